@@ -93,7 +93,7 @@ const artifactDetail = z.object({
   /** For a Nix artifact: the cache key that the publisher claims, and whether this agent or a policy trusts it. */
   signer: z.string().exactOptional(),
   signerTrusted: z.boolean().exactOptional(),
-  /** The name of a trusted key whose signature on the store path was verified. Absent for this node's own. */
+  /** The configured key or the member whose signature on the store path was verified. Absent for this node's own. */
   signedBy: z.string().exactOptional(),
   /** Why it is withheld from the local Nix: which keys signed it, and which are required. */
   refused: z.string().exactOptional(),

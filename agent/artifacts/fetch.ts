@@ -189,7 +189,12 @@ export async function fetchByRef(
   const entry = listed ?? resolve()
   const { network, body, name } = entry
   const fail = failIn(entry)
-  if (cid === undefined && body.type === 'nix' && !entry.isOwn) await nix.vouch(body, network, signal).catch(fail)
+  if (cid === undefined && body.type === 'nix' && !entry.isOwn)
+    await nix.vouch(body, network, signal).catch((cause: unknown) => {
+      if (!(cause instanceof AgentError)) throw cause
+      const next = `${cause.next ?? ''} To fetch it anyway, use its CID: ${entry.cid}`.trim()
+      fail(new AgentError(cause.code, cause.message, { cause, next }))
+    })
   // A pinned closure is installed later, which needs its signatures; `get` needs only the files.
   const also = body.type === 'nix' && pin !== undefined ? [blobOf(body.signatures).digest] : []
   const withPublisher: FetchArtifactDeps['sources'] = (...asked) => sources(...asked, entry.peerId)

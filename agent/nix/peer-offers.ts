@@ -146,12 +146,12 @@ export class PeerOffers {
     const [first] = faults
     const code = first === undefined ? 'not-found' : first.code === 'untrusted' ? 'not-allowed' : 'corrupt'
     throw new AgentError(code, `${body.root} is refused: ${refusals.join('; ') || 'nobody publishes it any more'}`, {
-      next: [first?.next, `To fetch it anyway, use its CID: ${body.cid.toString()}`].filter(Boolean).join(' '),
+      ...(first?.next && { next: first.next }),
     })
   }
 
   /** The trusted key that has signed the artifact's root, or why that would be withheld from the local Nix. Neither on timeout, or if it needs no signature. */
-  async inspect(candidate: Candidate): Promise<{ signedBy?: string; refused?: string }> {
+  async inspect(candidate: Candidate): Promise<{ signedBy?: string; member?: string; refused?: string }> {
     const { root } = candidate.body
     const closure = await this.#load(candidate, [candidate], AbortSignal.timeout(SHOWN_MS_MAX), [])
     if (closure === undefined) return {}
@@ -159,7 +159,9 @@ export class PeerOffers {
     if (closure.root !== root || entry?.path !== root) return { refused: OTHER_ROOT }
     const verdict = this.#verdictOn(entry, candidate.network)
     if (!verdict.ok) return { refused: verdict.reason }
-    return verdict.by === 'signature' ? { signedBy: verdict.keyName } : {}
+    return verdict.by === 'signature'
+      ? { signedBy: verdict.keyName, ...(verdict.member && { member: verdict.member }) }
+      : {}
   }
 
   /** The networks on one side in which a path is offered, starting with `first` if it is on that side. */

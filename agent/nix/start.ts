@@ -13,6 +13,7 @@ import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 import type { Host } from '../mesh/host.ts'
 import type { MetricTable } from '../metric.ts'
@@ -261,7 +262,10 @@ function startPushes({ log }: Context, deps: NixDeps, { trust, substituter, sign
 }
 
 /** What `agent publish`, `show` and `get` need for Nix closures. */
-function closureArtifacts({ content: { blobs }, nixStore }: NixDeps, { trust, signersIn, substituter }: Cache) {
+function closureArtifacts(
+  { content: { blobs }, networks, nixStore }: NixDeps,
+  { trust, signersIn, substituter }: Cache,
+) {
   const { store, cacheKey: key } = nixStore
   return {
     vouch: substituter.offers.vouch.bind(substituter.offers),
@@ -272,7 +276,11 @@ function closureArtifacts({ content: { blobs }, nixStore }: NixDeps, { trust, si
     async trustIn(entry: Artifact & { body: NixArtifactBody }) {
       const { signer } = entry.body
       const signerTrusted = trust.has(signer) || signersIn(entry.network).some(({ text }) => text === signer)
-      return { signer, signerTrusted, ...(!entry.isOwn && (await substituter.offers.inspect(entry))) }
+      if (entry.isOwn) return { signer, signerTrusted }
+      const { member, ...found } = await substituter.offers.inspect(entry)
+      const peerId = member && peerIdOf(Buffer.from(member, 'hex'))
+      const byMember = peerId && { signedBy: `the member ${networks.nameOf(peerId, entry.network) ?? peerId}` }
+      return { signer, signerTrusted, ...found, ...byMember }
     },
   }
 }

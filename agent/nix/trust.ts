@@ -26,9 +26,9 @@ export type MemberKey = PublicKey & { readonly member?: string }
 export type Verdict =
   /**
    * Either signed by a trusted key, so the agent may re-sign it for this machine, or named after the hash of
-   * its NAR. `ca` is set only if it is valid, because signatures do not cover it.
+   * its NAR. `ca` is set only if it is valid, because signatures do not cover it. `member` is set if the key is trusted only as that member's, who chose its name.
    */
-  | { ok: true; by: 'signature'; keyName: string; ca: string | undefined }
+  | { ok: true; by: 'signature'; keyName: string; member?: string; ca: string | undefined }
   | { ok: true; by: 'content'; ca: string }
   /**
    * `forged`: a trusted key is named, but did not sign this. `untrusted`: too few trusted keys have signed it; `counted`
@@ -142,12 +142,14 @@ export class TrustedKeys {
     const signers = new Map<string, PublicKey>()
     const counted = new Map<string, string>()
     for (const signature of signatures) {
-      const signer = keys.find((key) => !signers.has(key.text) && isSignedBy(key, facts, signature))
+      const signer: MemberKey | undefined = keys.find(
+        (key) => !signers.has(key.text) && isSignedBy(key, facts, signature),
+      )
       if (!signer) continue
       signers.set(signer.text, signer)
       counted.set(namelessOf(signer), signature)
       if (signer.text === this.#own.text || countSigners([...counted.keys()], configured, members) >= this.#required)
-        return { ok: true, by: 'signature', keyName: signer.name, ca }
+        return { ok: true, by: 'signature', keyName: signer.name, ...(signer.member && { member: signer.member }), ca }
     }
     if (ca !== undefined && provesContents(facts, ca)) return { ok: true, by: 'content', ca }
     if (facts.ca !== ca) {

@@ -8,6 +8,8 @@ import type { Environment } from '../../protocols/run/app.ts'
 import type { Artifact } from '../artifacts/artifacts.ts'
 import { cidIn, readManifest } from '../artifacts/fetch.ts'
 import { AgentError } from '../error.ts'
+import { publisherOf } from '../identity/peer-id.ts'
+import { ClosedNetwork } from '../networks/closed-network.ts'
 import { hashPartOf } from '../nix/closures.ts'
 import type { Nix } from '../nix/start.ts'
 import type { NetworkContent } from './network-content.ts'
@@ -80,15 +82,22 @@ export class AppClosures {
 
   async #pinPath(path: string, signal: AbortSignal): Promise<Environment> {
     const { network, artifacts } = this.#content
-    let failure: unknown = new AgentError('not-found', `nobody in ${network.name} publishes ${path}`, {
-      next: `Run \`agent publish ${path} --network ${network.name}\` on a machine that has it.`,
-    })
+    let failure: unknown
     // The same request should give the same app, whichever record came first.
-    const candidates = artifacts
+    const all = artifacts
       .candidates(hashPartOf(path))
-      .map(({ body, peerId }) => ({ body, isOwn: peerId === network.self, closure: body.cid.toString() }))
+      .map(({ body, peerId }) => ({ body, peerId, isOwn: peerId === network.self, closure: body.cid.toString() }))
       .map((one) => ({ ...one, rank: `${Number(one.body.root !== path)}${Number(!one.isOwn)}${one.closure}` }))
       .sort((a, b) => (a.rank < b.rank ? -1 : 1))
+    // A publisher chooses its CIDs, so publishers take turns. In each, those whose builds are trusted go first.
+    const candidates = [...Map.groupBy(all, ({ peerId }) => peerId)]
+      .flatMap(([peerId, own]) => {
+        const key = publisherOf(peerId)
+        const maySign = key !== undefined && network instanceof ClosedNetwork && network.allows(key, 'content:sign')
+        const isTrusted = maySign || peerId === network.self
+        return own.map((one, turn) => ({ ...one, turn, isTrusted }))
+      })
+      .sort((a, b) => a.turn - b.turn || Number(b.isTrusted) - Number(a.isTrusted))
     for (const { body, isOwn, closure } of candidates.slice(0, CANDIDATES_MAX)) {
       try {
         if (!isOwn) await this.#nix.vouch(body, network.id, signal)
@@ -96,9 +105,14 @@ export class AppClosures {
         return { path, closure }
       } catch (error) {
         signal.throwIfAborted()
-        failure = error
+        failure ??= error
       }
     }
-    throw failure
+    throw (
+      failure ??
+      new AgentError('not-found', `nobody in ${network.name} publishes ${path}`, {
+        next: `Run \`agent publish ${path} --network ${network.name}\` on a machine that has it.`,
+      })
+    )
   }
 }

@@ -35,7 +35,7 @@ export function addGet(line: CommandLine): void {
       usage: 'get <ref>',
       summary: 'fetch an artifact from the peers that have it',
       details:
-        'The reference is a name, publisher/name, name@version, or a content id (CID). In a closed network, names and CIDs refer to what is shared in it; add --network open for anything public. A CID that nobody lists there, such as an earlier version, is looked for in the default network. Every byte is verified against the CID, and a Nix closure that is not requested by CID must also be signed by a trusted key. A file or folder is written to DIR/<name>, a Nix closure to DIR/nix/store/... An existing copy is changed only with --update or --follow. They keep files that you added or edited, and rename one to NAME.local-1 if it is in the way. Nothing is sent back to the publisher.',
+        'The reference is a name, publisher/name, name@version, or a content id (CID). In a closed network, names and CIDs refer to what is shared in it; add --network open for anything public. A CID that nobody lists there, such as an earlier version, is looked for in the default network. Every byte is verified against the CID, and a Nix closure that is not requested by CID must also be signed by a trusted key, except for store paths that are named after the hash of their content. A file or folder is written to DIR/<name>, a Nix closure to DIR/nix/store/... An existing copy is changed only with --update or --follow. They keep files that you added or edited, and rename one to NAME.local-1 if it is in the way. Nothing is sent back to the publisher.',
       examples: [
         ['get site --to ./public', 'into ./public/site'],
         ['get site --to ./public --update', 'fetch only what has changed since'],
