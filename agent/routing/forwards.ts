@@ -30,6 +30,9 @@ const CONNECTIONS_MAX = 4_096
 /** Reports of a forward's refused connections are throttled to a readable rate. */
 const REPORT_MS_MIN = 1_000
 
+/** Loopback outside 127.0.0.0/16, where other services have their addresses. */
+const OTHERS_LOOPBACK = /^(::ffff:)?127\.(?!0\.)/
+
 export type ForwardOptions = {
   /** `web`, `web.home`, `web.nas.home.internal`. */
   name: string
@@ -195,6 +198,9 @@ export class Forward implements AsyncDisposable {
       const fault = await containerFault(socket, { mayHangUp: true })
       if (fault !== undefined) throw new AgentError('not-allowed', fault)
       const { services, webHosts, name, log } = this.#options
+      // A page at such an address would pass for one of this forward's own site.
+      if (['0.0.0.0', '::'].includes(this.address.host) && OTHERS_LOOPBACK.test(socket.localAddress ?? ''))
+        throw new AgentError('not-allowed', `${socket.localAddress} is for service names and apps: use 127.0.0.1`)
       const target = this.#target()
       const tunnel = await this.#options.dialer.open(target, signal, socket)
       const onRefused = (reason: string) => {

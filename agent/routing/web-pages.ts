@@ -52,12 +52,13 @@ export type Site = {
   readonly onRefused: (advice: string) => void
 }
 
-/** The network that each local port last led to. Entries stay, because a page outlives the forward that loaded it. */
-const networkByPort = new Map<number, string>()
+/** The network that each local port has led to, at any address; null if several. Entries stay, because a page outlives the forward that loaded it. */
+const networkByPort = new Map<number, string | null>()
 let own = { addresses: [] as string[], sinceMs: Number.NEGATIVE_INFINITY }
 
 export function noteForward(port: number, network: string): void {
-  networkByPort.set(port, network)
+  const isFirst = !networkByPort.has(port) || networkByPort.get(port) === network
+  networkByPort.set(port, isFirst ? network : null)
 }
 
 /** The response that refuses a request from a foreign page; undefined for any other request. */
@@ -213,7 +214,8 @@ function isLocalPage(page: URL, hostHeader: string, site: Site): boolean {
   const [name, host] = [withoutPort(page.host), withoutPort(hostHeader).toLowerCase()]
   const forwarded = parseForwardedName(name)
   if (isAllowed(name, site) || page.host === hostHeader.toLowerCase()) return true
-  const isOwnPort = (networkByPort.get(Number(page.port || 80)) ?? network) === network
+  const ledTo = networkByPort.get(Number(page.port || 80))
+  const isOwnPort = ledTo === undefined || ledTo === network
   if (forwarded !== undefined) return forwarded.network === network && isOwnPort
   if (isInternal(name) && isInternal(host) && networkOf(name) === network) return true
   if (![name, host].some((one) => /[.:]/.test(one)) && site.services.resolve(inNetwork(name, network))) return true

@@ -62,6 +62,12 @@ describe('a forward', () => {
     await expect(once(connect({ host, port }), 'connect')).rejects.toMatchObject({ code: 'ECONNREFUSED' })
   })
 
+  it('on all addresses does not answer at those of service names', async () => {
+    const { forward, targets, refused } = await start({ host: '0.0.0.0' })
+    await once(connect(forward.address.port, '127.77.0.1').resume(), 'error')
+    expect([targets, refused]).toEqual([[], [expect.stringContaining('use 127.0.0.1')]])
+  })
+
   it.each([
     ['tcp', 'udp'],
     ['udp', 'tcp'],

@@ -15,6 +15,8 @@ const site = {
   forward: { port: 8000, isIsolated: false },
 }
 noteForward(8001, 'work')
+// The same port at another address, which a page can request to relabel itself.
+noteForward(8001, 'home')
 const BROWSER = ['User-Agent: Mozilla/5.0 (X11) Gecko/20100101', 'Accept-Language: en']
 const [FORWARD, NAME] = ['Host: 127.0.0.1:8000', 'Host: web.home.internal']
 const LAN = ['Host: 192.168.1.5:8000', 'Cookie: undernet-same-site=1']
