@@ -251,7 +251,7 @@ export class Artifacts implements Disposable {
   isPublisher(typed: string, peerId: string): boolean {
     const key = this.#keyOf(typed)
     if (key !== undefined) return peerIdOf(key) === peerId
-    return this.network === OPEN_NETWORK_ID && typed === this.#nodes.nameOf(peerId)
+    return this.network === OPEN_NETWORK_ID && typed === this.#nameOf(peerId)
   }
 
   /** Ids of the peers that announce this content. */
@@ -328,7 +328,7 @@ export class Artifacts implements Disposable {
       throw new AgentError('usage', `${ref} is ambiguous: too many nodes publish ${name}`, {
         next: `Say which one you mean, for example \`PEER-ID/${name}\`.`,
       })
-    return rows.filter((row) => publisher === this.#nodes.nameOf(peerIdOf(row.publisher)))
+    return rows.filter((row) => publisher === this.#nameOf(peerIdOf(row.publisher)))
   }
 
   #meaningOf({ publisher, name, cid, issued }: ArtifactRow): Meaning {

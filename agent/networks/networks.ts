@@ -233,9 +233,9 @@ export class RunningNetworks {
     const chosen = this.get(OPEN_NETWORK_ID)?.names.nameOf(peerId) ?? null
     // Other characters can look like a member's name.
     if (chosen === null || !/^[\w.-]+$/.test(chosen)) return null
-    return this.#memberships.list().some((one) => this.#lastBearer(one.id, bareName(chosen)) !== undefined)
-      ? null
-      : chosen
+    const isTaken = (one: { id: string; name: string }) =>
+      one.name === chosen.toLowerCase() || this.#lastBearer(one.id, bareName(chosen)) !== undefined
+    return this.#memberships.list().some(isTaken) ? null : chosen
   }
 
   /** Replaces the peer ids of members in a message by their names. Strangers keep their ids, since they can claim any name. */

@@ -9,7 +9,7 @@ import type { RunningNetworks } from '../networks/networks.ts'
 import type { Router } from '../routing/router.ts'
 
 export type FindPeerDeps = Pick<Router, 'services' | 'dialer'> & {
-  networks: Pick<RunningNetworks, 'closed' | 'get' | 'machineCalled' | 'memberCalled'>
+  networks: Pick<RunningNetworks, 'closed' | 'get' | 'machineCalled' | 'memberCalled' | 'nameOf'>
   /** This node's peer id. */
   self: string
 }
@@ -39,7 +39,7 @@ export function findPeer(reference: string, { networks, services, dialer, self }
     networks
       .get(OPEN_NETWORK_ID)
       ?.nodes.list()
-      .filter(({ name }) => name === reference) ?? [],
+      .filter(({ name, peerId }) => name === reference && networks.nameOf(peerId) === name) ?? [],
   )
 }
 

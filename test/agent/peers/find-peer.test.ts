@@ -27,6 +27,7 @@ function makeNames(closed: Record<string, Called>, open: Called, offered?: { ser
       machineCalled: (name: string) => (name === 'gone' ? nas : undefined),
       memberCalled: (name: string) => (name === 'gone' ? nas : undefined),
       get: () => ({ nodes: namesOf(open) }),
+      nameOf: (peerId: string) => open[peerId] ?? null,
     },
     services: {
       resolve: (name: string) => (name === offered?.service ? { network: 'home', service: name } : undefined),
