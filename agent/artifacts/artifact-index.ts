@@ -18,6 +18,8 @@ const PATH_ROWS_MAX = 2_048
 const SIGNERS_MAX = 8
 /** Choosing among more than ROWS_MAX rows of one CID reads them all, so the choice is remembered: for this long, and for this many CIDs. */
 const CROWDS = { msMax: 60_000, max: 64 }
+/** Every status counts the artifacts, which reads them all. From this many rows on, a count is kept for this long. */
+const COUNTED = { rowsMin: 2_000, msMax: 5_000 }
 const AES_BLOCK_BYTES = 16
 /** Search weights of name, description, type and publisher. */
 const WEIGHTS = '10, 3, 1, 2'
@@ -79,6 +81,8 @@ export class ArtifactIndex {
   readonly #mayPublish: PublisherFilter | undefined
   /** Publishers in hex, by CID, the best last. Only in the open network, where no policy can hide one. */
   #crowds = { at: 0, lists: new Map<string, Set<string>>() }
+  /** The last count of other publishers' rows, and of the visible ones among them. */
+  #others = { at: 0, rows: 0, found: 0 }
   /** Results of `mayPublish`, cached for the current query. */
   readonly #verdicts = new Map<string, boolean>()
   /** SQL condition for visible rows: unexpired, and from an allowed publisher. */
@@ -252,14 +256,21 @@ export class ArtifactIndex {
     return [...rows, ...favoured.flatMap((publisher) => this.#rows(newest, { cid, publisher, now }))]
   }
 
-  /** Counts live artifacts, for one publisher and in total. */
+  /** Counts live artifacts, for one publisher and in total. The total of a large index may lag (COUNTED). */
   counts(publisher: Uint8Array, now: number): { own: number; known: number } {
-    this.#verdicts.clear()
-    const sql = `
-      WITH totals AS MATERIALIZED (
-        SELECT publisher, count(*) AS count, max(expires) AS expires FROM artifacts WHERE expires > $now GROUP BY publisher
-      ) SELECT total(count * (publisher = $publisher)) AS own, total(count) AS known FROM totals WHERE ${this.#isFound}`
-    return this.#statement(sql).get({ publisher, now }) as { own: number; known: number }
+    const { own } = this.#statement('SELECT count(*) AS own FROM artifacts WHERE publisher = ? AND expires > ?').get(
+      publisher,
+      now,
+    ) as { own: number }
+    if (this.#others.rows < COUNTED.rowsMin || Math.abs(now - this.#others.at) > COUNTED.msMax) {
+      this.#verdicts.clear()
+      const sql = `
+        WITH totals AS MATERIALIZED (
+          SELECT publisher, count(*) AS count, max(expires) AS expires FROM artifacts WHERE expires > $now AND publisher <> $publisher GROUP BY publisher
+        ) SELECT total(count) AS rows, total(count * (${this.#isFound})) AS found FROM totals`
+      this.#others = { at: now, ...(this.#statement(sql).get({ publisher, now }) as { rows: number; found: number }) }
+    }
+    return { own, known: own + this.#others.found }
   }
 
   /**

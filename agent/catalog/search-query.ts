@@ -72,17 +72,21 @@ export function queryOf(
 /** A stranger's text for the index, without what FTS5 would take for further repetitions of a word, or too many words. */
 export function withFewRepeats(text: string): string {
   const counts = new Map<string, number>()
+  // To FTS5, marks that are newer than its Unicode are letters. Each may make another word.
+  let marks = 0
   const isFew = (token: string) => {
     const count = (counts.get(token) ?? 0) + 1
     counts.set(token, count)
-    return token === '' || (count <= REPEATS_MAX && counts.size <= STRANGERS_WORDS_MAX)
+    return (token === '' || count <= REPEATS_MAX) && counts.size + marks <= STRANGERS_WORDS_MAX
   }
   // FTS5 splits a word at most marks, but reads on over an accent. Both readings count.
   const readingsOf = (word: string) => new Set([word, word.replace(/[\u0300-\u036f]/g, '')])
-  const isKept = (word: string) =>
-    readingsOf(word)
+  const isKept = (word: string) => {
+    marks += word.match(/(?![\u0300-\u036f])\p{M}/gu)?.length ?? 0
+    return readingsOf(word)
       .values()
       .every((one) => one.split(SEPARATORS).map(folded).every(isFew))
+  }
   return (text.match(/[\p{L}\p{M}\p{N}]+/gu) ?? []).filter(isKept).join(' ')
 }
 

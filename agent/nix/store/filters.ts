@@ -34,6 +34,8 @@ const MEMORY_BYTES_MAX = 64 * 1024 * 1024
 /** What the objects of a part, and a store's `slots`, take beside the filter's bytes. Otherwise tiny parts would be free. */
 const PART_OVERHEAD_BYTES = 1_024
 const SLOTS_BYTES = 12 * 1024
+/** Choosing what to unload sorts all stores, so it makes room for hundreds of parts if strangers have that much. */
+const FULL_AFTER_UNLOADING = 15 / 16
 const RANKS = 2 ** 32
 const NO_PREFIXES = new Prefixes(new Uint8Array())
 
@@ -169,11 +171,12 @@ export class Filters implements Disposable {
 
   #makeRoom(): void {
     for (const store of this.#inOrderOfUnloading()) {
+      if (this.#memoryBytes <= this.#memoryBytesMax && this.#options.records.isFavoured(store.publisher)) return
       this.#memoryBytes -= memoryOf(store)
       unload(store)
       // Or a filter that does not fit would be loaded over and over.
       this.#reloading.delete(store)
-      if (this.#memoryBytes <= this.#memoryBytesMax) return
+      if (this.#memoryBytes <= this.#memoryBytesMax * FULL_AFTER_UNLOADING) return
     }
   }
 

@@ -324,6 +324,26 @@ describe('searching', () => {
     expect(names()).not.toContain('real')
   })
 
+  it('counts a large index only now and then, but its own artifacts at once', () => {
+    using view = makeView()
+    view.hear(alice, 'first', fileBody('1'))
+    view.db.exec(`WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 2999)
+      INSERT INTO artifacts (publisher, name, cid, type, issued, expires)
+        SELECT randomblob(32), 'decoy', cid, type, issued, expires FROM n, artifacts WHERE name = 'first'`)
+    expect(view.artifacts.count()).toEqual({ own: 0, known: 3_000 })
+    view.hear(bob, 'second', fileBody('2'))
+    view.artifacts.announce('mine', fileBody('3'))
+    expect(view.artifacts.count()).toEqual({ own: 1, known: 3_001 })
+    view.clock.at += MINUTE_MS
+    expect(view.artifacts.count().known).toBe(3_002)
+  })
+
+  it('limits a stranger’s words that consist of marks', () => {
+    const marks = Array.from({ length: 5_000 }, () => '\u1ab0').join(' ')
+    expect(withFewRepeats(marks).split(' ').length).toBeLessThanOrEqual(1_000)
+    expect(withFewRepeats(`a${marks.replaceAll(' ', '\u0903')}`)).toBe('')
+  })
+
   it('forgets what expired, was taken back, or was crowded out', () => {
     using view = makeView()
     view.hear(alice, 'a', fileBody('1'), 1)
