@@ -459,10 +459,12 @@ export class Statements implements AsyncDisposable {
   }
 
   #compared(peerId: string, peer: Peer): void {
+    // An offer may have failed since this comparison began, and only the retry makes up for that.
+    const mustRetry = peer.failures > 0
     peer.failures = 0
     this.outOfSync.forget(peerId)
     if (this.#peers.get(peerId) !== peer || peer.isCompared) return
-    clearTimeout(peer.timer)
+    if (!mustRetry) clearTimeout(peer.timer)
     peer.isCompared = true
     this.#begin(this.#offerVoidable(peerId, peer))
     // Without the policies that would take over, a member would store any older one that it is sent in their place.
