@@ -194,14 +194,20 @@ export class ArtifactIndex {
     )
   }
 
-  /** The newest Nix artifacts that list a path prefix, in order of arrival. */
+  /** The newest Nix artifacts that list a path prefix, in order of arrival. If members have too many, they take turns. */
   withPath(prefix: Uint8Array, now: number, rowsMax = PATH_ROWS_MAX): PathRow[] {
     this.#verdicts.clear()
-    const rows = this.#statement(
-      `SELECT lower(hex(publisher)) || '/' || name AS key, cid, signer FROM artifact_paths CROSS JOIN artifacts ON artifact = artifact_paths.rowid
-         WHERE artifact_paths MATCH $word AND ${this.#isFound} ORDER BY artifact_paths.rowid DESC LIMIT $rowsMax`,
-    ).all({ word: this.#pathWords(prefix), now, rowsMax }) as PathRow[]
-    return rows.reverse()
+    const values = { word: this.#pathWords(prefix), now, rowsMax }
+    const columns = "lower(hex(publisher)) || '/' || name AS key, cid, signer"
+    const matches = `artifact_paths CROSS JOIN artifacts ON artifact = artifact_paths.rowid WHERE artifact_paths MATCH $word AND ${this.#isFound}`
+    const newest = `SELECT ${columns} FROM ${matches} ORDER BY artifact_paths.rowid DESC LIMIT $rowsMax`
+    const rows = this.#statement(newest).all(values) as PathRow[]
+    // This reads every match, which strangers could make too slow.
+    if (rows.length < rowsMax || this.#mayPublish === undefined) return rows.reverse()
+    const inTurns = `SELECT ${columns} FROM artifacts WHERE artifact IN (
+      SELECT artifact FROM ${matches} ORDER BY row_number() OVER (PARTITION BY publisher ORDER BY artifact DESC) LIMIT $rowsMax
+    ) ORDER BY artifact`
+    return this.#statement(inTurns).all(values) as PathRow[]
   }
 
   /** The distinct signing keys of each publisher's Nix artifacts, oldest first. */

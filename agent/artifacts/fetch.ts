@@ -105,8 +105,8 @@ export type FetchByRefDeps = {
     RunningNetworks,
     'find' | 'get' | 'closed' | 'nameOf' | 'withNames' | 'absenceFrom' | 'localName' | 'byDefault'
   >
-  /** `vouch` rejects unless a trusted key signed the closure. */
-  nix: { vouch(body: NixArtifactBody, network: string, signal: AbortSignal): Promise<unknown> }
+  /** `vouch` rejects unless a trusted key signed the closure, and returns the blobs with the signatures. */
+  nix: { vouch(body: NixArtifactBody, network: string, signal: AbortSignal): Promise<CID[]> }
 }
 
 /** `entry` is the artifact's record, if it has one; `network` is the id of the network that it was fetched from. */
@@ -166,9 +166,11 @@ export async function fetchByRef(
     const terms = { ...deps, network, isReusable: reusableIn(content, network, cid) }
     const records = catalogs.byMembers(text, network).flatMap((one) => catalogs.open(one) ?? [])
     const [first] = records
-    // Content requested by hash verifies itself, so it needs no record, and one of another type does not count.
-    const type = first?.isOwn ? first.body.type : first && (await typeOf(cid, terms, signal).catch(failIn(first)))
-    listed = records.find(({ body }) => body.type === type)
+    // Content requested by hash verifies itself, so it needs no record, and one that contradicts it does not count.
+    const facts = first && !first.isOwn ? await factsOf(cid, terms, signal).catch(failIn(first)) : undefined
+    listed = facts
+      ? records.find(({ body }) => body.type === facts.type && (body.type !== 'nix' || body.root === facts.root))
+      : first
     if (listed === undefined) {
       const kept = content.pins.find(text, network).find((one) => one.cid === text && network !== OPEN_NETWORK_ID)
       const known = kept && { name: kept.name, type: kept.type }
@@ -189,14 +191,16 @@ export async function fetchByRef(
   const entry = listed ?? resolve()
   const { network, body, name } = entry
   const fail = failIn(entry)
-  if (cid === undefined && body.type === 'nix' && !entry.isOwn)
-    await nix.vouch(body, network, signal).catch((cause: unknown) => {
+  let signatures = body.type === 'nix' ? [body.signatures] : []
+  if (body.type === 'nix' && !entry.isOwn && (cid === undefined || pin !== undefined))
+    signatures = await nix.vouch(body, network, signal).catch((cause: unknown) => {
       if (!(cause instanceof AgentError)) throw cause
+      if (cid !== undefined) return signatures
       const next = `${cause.next ?? ''} To fetch it anyway, use its CID: ${entry.cid}`.trim()
-      fail(new AgentError(cause.code, cause.message, { cause, next }))
+      return fail(new AgentError(cause.code, cause.message, { cause, next }))
     })
   // A pinned closure is installed later, which needs its signatures; `get` needs only the files.
-  const also = body.type === 'nix' && pin !== undefined ? [blobOf(body.signatures).digest] : []
+  const also = pin === undefined ? [] : [...new Set(signatures.map((one) => blobOf(one).digest))]
   const withPublisher: FetchArtifactDeps['sources'] = (...asked) => sources(...asked, entry.peerId)
   // Anyone can publish a record for a CID, so its size binds only when the user chose the record.
   const size = cid === undefined && { sizeBytes: body.sizeBytes }
@@ -212,9 +216,13 @@ export async function fetchByRef(
 }
 
 /** What a CID's own bytes say that it is. Of the things with a manifest, an app is the one that is no artifact's manifest. */
-async function typeOf(cid: CID, deps: FetchArtifactDeps, signal: AbortSignal): Promise<Fetched['type']> {
+async function factsOf(
+  cid: CID,
+  deps: FetchArtifactDeps,
+  signal: AbortSignal,
+): Promise<Pick<Fetched, 'type' | 'root'>> {
   const { digest, isManifest } = blobOf(cid)
-  if (!isManifest) return 'file'
+  if (!isManifest) return { type: 'file' }
   const { blobs, holdings, fetcher, network } = deps
   const pin = `${TEMPORARY_PIN}${randomUUID()}`
   blobs.pin(digest, pin)
@@ -224,7 +232,10 @@ async function typeOf(cid: CID, deps: FetchArtifactDeps, signal: AbortSignal): P
       await fetcher.fetch(digest, { sizeBytesMax: MANIFEST_BYTES_MAX, network, sources, signal })
     }
     const manifest = await readManifest(holdings, digest, signal).catch(() => signal.throwIfAborted())
-    return !manifest ? 'app' : manifest.type === 'closure' ? 'nix' : 'folder'
+    if (!manifest) return { type: 'app' }
+    return manifest.type === 'closure'
+      ? { type: 'nix', root: manifest.paths[manifest.root]?.path ?? '' }
+      : { type: 'folder' }
   } finally {
     blobs.unpin(digest, pin)
   }

@@ -119,16 +119,21 @@ export class PeerOffers {
 
   /**
    * Resolves if some publisher in the network offers this closure with every path trusted. Needed when an artifact is
-   * requested by name, since only a CID authenticates its content.
+   * requested by name, since only a CID authenticates its content. Returns the blobs of the signatures that it relied on, which the CID does not cover.
    * @throws {AgentError} `not-allowed` (untrusted), `corrupt` (forged) or `not-found`; the message names the
    * publishers.
    */
-  async vouch(body: Pick<NixArtifactBody, 'cid' | 'root'>, network: string, signal: AbortSignal): Promise<void> {
+  async vouch(
+    body: Pick<NixArtifactBody, 'cid' | 'root'>,
+    network: string,
+    signal: AbortSignal,
+  ): Promise<NixArtifactBody['signatures'][]> {
     const cid = body.cid.toString()
     const isMeant = (claim: Claim) => claim.network === network && claim.cid === cid
     const all = this.#ranked(hashPartOf(body.root), sideOf(network), { isMeant })
     const refusals: string[] = []
     const faults: Fault[] = []
+    const signatures: NixArtifactBody['signatures'][] = []
     for (const candidate of all) {
       const closure = await this.#load(candidate, all, signal, refusals)
       signal.throwIfAborted()
@@ -138,7 +143,8 @@ export class PeerOffers {
           next: '`agent search` shows who publishes it. Name the publisher, as in `PUBLISHER/NAME`.',
         })
       const fault = closure && (await this.#faultIn(candidate, closure))
-      if (closure && !fault) return
+      if (closure) signatures.push(candidate.body.signatures)
+      if (closure && !fault) return signatures
       if (!fault) continue
       this.#faults.report(providerOf(candidate), fault, refusals)
       faults.push(fault)

@@ -279,7 +279,9 @@ function closureArtifacts(
       if (entry.isOwn) return { signer, signerTrusted }
       const { member, ...found } = await substituter.offers.inspect(entry)
       const peerId = member && peerIdOf(Buffer.from(member, 'hex'))
-      const byMember = peerId && { signedBy: `the member ${networks.nameOf(peerId, entry.network) ?? peerId}` }
+      const byMember = peerId && {
+        signedBy: `a key that the member ${networks.nameOf(peerId, entry.network) ?? peerId} vouches for`,
+      }
       return { signer, signerTrusted, ...found, ...byMember }
     },
   }

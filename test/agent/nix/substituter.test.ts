@@ -336,7 +336,7 @@ it('vouches for a whole closure, or says of each publisher why not', async () =>
   const friend = await publisher('peer-friend', nix.store, root)
   here.meet(friend)
   here.trust.add(friend.key.publicKey.text)
-  await here.substituter.offers.vouch(body, OPEN_NETWORK_ID, signal)
+  expect(await here.substituter.offers.vouch(body, OPEN_NETWORK_ID, signal)).toContain(friend.candidate.body.signatures)
 
   // A copy of the record with another root, which has the same hash part so that the honest one is found.
   const copy = { ...friend.candidate, body: { ...friend.candidate.body, root: `${root}-evil` } }
