@@ -251,7 +251,7 @@ export class Artifacts implements Disposable {
   isPublisher(typed: string, peerId: string): boolean {
     const key = this.#keyOf(typed)
     if (key !== undefined) return peerIdOf(key) === peerId
-    return this.network === OPEN_NETWORK_ID && typed === this.#nameOf(peerId)
+    return this.network === OPEN_NETWORK_ID && this.#announces(peerId, typed)
   }
 
   /** Ids of the peers that announce this content. */
@@ -299,6 +299,11 @@ export class Artifacts implements Disposable {
     return (this.#members ?? this.#nodes).nameOf(peerId) ?? undefined
   }
 
+  /** A stranger's name counts only if it may be shown. A member's always does, so that no stranger has it alone. */
+  #announces(peerId: string, name: string): boolean {
+    return this.#nodes.nameOf(peerId) === name && this.#nameOf(peerId) !== undefined
+  }
+
   #keyOf(publisher: string): Uint8Array | undefined {
     return publisherOf(publisher) ?? publisherOf(this.#members?.memberCalled(publisher) ?? '')
   }
@@ -328,7 +333,7 @@ export class Artifacts implements Disposable {
       throw new AgentError('usage', `${ref} is ambiguous: too many nodes publish ${name}`, {
         next: `Say which one you mean, for example \`PEER-ID/${name}\`.`,
       })
-    return rows.filter((row) => publisher === this.#nameOf(peerIdOf(row.publisher)))
+    return rows.filter((row) => this.#announces(peerIdOf(row.publisher), publisher))
   }
 
   #meaningOf({ publisher, name, cid, issued }: ArtifactRow): Meaning {

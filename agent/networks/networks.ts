@@ -232,9 +232,9 @@ export class RunningNetworks {
     if (certified !== undefined) return certified
     const chosen = this.get(OPEN_NETWORK_ID)?.names.nameOf(peerId) ?? null
     // Other characters can look like a member's name.
-    if (chosen === null || !/^[\w.-]+$/.test(chosen)) return null
+    if (chosen === null || !/^[^\W_][\w.-]*$/.test(chosen) || bareName(chosen) === 'open') return null
     const isTaken = (one: { id: string; name: string }) =>
-      one.name === chosen.toLowerCase() || this.#lastBearer(one.id, bareName(chosen)) !== undefined
+      one.name === bareName(chosen) || this.#lastBearer(one.id, bareName(chosen)) !== undefined
     return this.#memberships.list().some(isTaken) ? null : chosen
   }
 

@@ -39,7 +39,7 @@ export function findPeer(reference: string, { networks, services, dialer, self }
     networks
       .get(OPEN_NETWORK_ID)
       ?.nodes.list()
-      .filter(({ name, peerId }) => name === reference && networks.nameOf(peerId) === name) ?? [],
+      .filter(({ name, peerId }) => name === reference && networks.nameOf(peerId) !== null) ?? [],
   )
 }
 
