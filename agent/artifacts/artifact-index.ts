@@ -123,11 +123,11 @@ export class ArtifactIndex {
     const { lastInsertRowid } = this.#statement(
       'INSERT INTO artifacts (publisher, name, cid, type, issued, expires) VALUES (?, ?, ?, ?, ?, ?)',
     ).run(publisher, name, body.cid.toString(), body.type, issued, expires)
-    const text = isStrangers ? withFewRepeats(searchTextOf(body)) : searchTextOf(body)
+    const limited = (text: string) => (isStrangers ? withFewRepeats(text) : text)
     this.#vocabulary.changed()
     this.#statement(
       'INSERT INTO artifact_words (rowid, name, description, type, publisher) VALUES (?, ?, ?, ?, ?)',
-    ).run(lastInsertRowid, name, text, body.type, publisherWords)
+    ).run(lastInsertRowid, limited(name), limited(searchTextOf(body)), body.type, publisherWords)
     if (body.type === 'nix') this.#addPaths(Number(lastInsertRowid), body)
     const crowd = this.#crowds.lists.get(body.cid.toString())
     if (crowd === undefined || !this.#isFavoured(publisher)) return

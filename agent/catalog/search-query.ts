@@ -79,15 +79,12 @@ export function withFewRepeats(text: string): string {
     counts.set(token, count)
     return (token === '' || count <= REPEATS_MAX) && counts.size + marks <= STRANGERS_WORDS_MAX
   }
-  // FTS5 splits a word at most marks, but reads on over an accent. Both readings count.
-  const readingsOf = (word: string) => new Set([word, word.replace(/[\u0300-\u036f]/g, '')])
   const isKept = (word: string) => {
-    marks += word.match(/(?![\u0300-\u036f])\p{M}/gu)?.length ?? 0
-    return readingsOf(word)
-      .values()
-      .every((one) => one.split(SEPARATORS).map(folded).every(isFew))
+    marks += word.match(/\p{M}/gu)?.length ?? 0
+    return word.split(SEPARATORS).map(folded).every(isFew)
   }
-  return (text.match(/[\p{L}\p{M}\p{N}]+/gu) ?? []).filter(isKept).join(' ')
+  // FTS5 ignores some accents and splits a word at others.
+  return (text.replace(/[\u0300-\u036f]/g, '').match(/[\p{L}\p{M}\p{N}]+/gu) ?? []).filter(isKept).join(' ')
 }
 
 /** SQL for a match's score, lowest first. `column` is the one with free text. */

@@ -29,6 +29,9 @@ const WEIGHTS = '10, 6, 3, 1, 2'
 
 const COLUMNS = 'publisher, name, repository, tag, digest, blob, subject, moved, expires'
 
+/** As in `linux/arm64/v8.2`. One with more is not searched for. */
+const PLATFORM_WORDS_MAX = 4
+
 const STEPS = [
   `CREATE TABLE image_tags (
      image INTEGER PRIMARY KEY,
@@ -160,11 +163,13 @@ export class ImageIndex {
     )
     if (tag !== null) this.#remember({ repository, tag, publisher, moved, digest })
     if (isGone) return
-    const labels = withFewRepeats(Object.entries(body.labels).flat().join(' '))
+    const texts = [repository, tag ?? '', Object.entries(body.labels).flat().join(' ')].map(withFewRepeats)
+    // Real ones all repeat `linux`, and must match as phrases.
+    const platforms = body.platforms.filter((one) => one.split(/[^a-z0-9]+/i).length <= PLATFORM_WORDS_MAX)
     this.#vocabulary.changed()
     this.#statement(
       'INSERT INTO image_words (rowid, repository, tag, labels, platforms, publisher) VALUES (?, ?, ?, ?, ?, ?)',
-    ).run(lastInsertRowid, repository, tag ?? '', labels, body.platforms.join(' '), publisherWords)
+    ).run(lastInsertRowid, ...texts, platforms.join(' '), publisherWords)
   }
 
   delete({ publisher, name }: ImageKey): void {

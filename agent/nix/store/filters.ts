@@ -170,8 +170,9 @@ export class Filters implements Disposable {
   }
 
   #makeRoom(): void {
+    const { records } = this.#options
     for (const store of this.#inOrderOfUnloading()) {
-      if (this.#memoryBytes <= this.#memoryBytesMax && this.#options.records.isFavoured(store.publisher)) return
+      if (this.#memoryBytes <= this.#memoryBytesMax && (records.isClosed || records.tierOf(store.publisher) > 0)) return
       this.#memoryBytes -= memoryOf(store)
       unload(store)
       // Or a filter that does not fit would be loaded over and over.

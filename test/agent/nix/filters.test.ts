@@ -182,7 +182,7 @@ it('unloads connected strangers before the larger filter of a publisher that was
 it('keeps changes within the limit too, and still knows their signers', () => {
   using small = new Filters({ ...options(), memoryBytesMax: 200 })
   const [a, b] = [node(), node()]
-  connect(a.peerId)
+  store.records.noteUse(a.peerId)
   for (const { key } of [a, b]) says(key, CHANGES_NAME, encodeChanges('x-1:AA', prefixes(...hashParts), []))
   expect(small.memoryBytes).toBeLessThanOrEqual(200)
   expect(holders(one, small)).toEqual([a.peerId])
