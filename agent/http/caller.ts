@@ -23,6 +23,7 @@ const LINE_PATTERN = /: ([0-9A-F]+:[0-9A-F]{4} [0-9A-F]+:[0-9A-F]{4}) 0[14589B] 
 /** The prefix of an IPv4-mapped IPv6 address. */
 const MAPPED_PATTERN = /\b0{16}FFFF0000(?=[0-9A-F]{8}:)/g
 
+const EPHEMERAL_PORTS = '/proc/sys/net/ipv4/ip_local_port_range'
 const LOOPBACK_PATTERN = /^(?:(?:::ffff:)?127\.|::1$)/
 
 /** `_handle` is internal to Node: no public API asks the kernel whether a connection still exists. */
@@ -46,7 +47,7 @@ export function ownRules(isShared: boolean): CallerRules {
 /** Why the calling user may not make changes, and how to fix that. Undefined if the user is authorized. */
 export async function callerFault(socket: Socket, { uid, gid }: CallerRules): Promise<string | undefined> {
   const caller = await userOf(socket)
-  if (caller === undefined) return UNKNOWN_USER
+  if (caller === undefined || (caller === 0 && !isEphemeral(socket.remotePort))) return UNKNOWN_USER
   if (caller === uid || caller === 0 || (gid !== undefined && isMember(caller, gid))) return undefined
   const user = userName(caller)
   const owner = uid === 0 ? '' : ` or as ${userName(uid)}`
@@ -131,6 +132,19 @@ export function endsOf({ remoteAddress, remotePort, localAddress, localPort }: S
 
 function endOf(address = '', port = 0): string {
   return `${addressInTable(address.replace(/^::ffff:/, ''))}:${port.toString(16).toUpperCase().padStart(4, '0')}`
+}
+
+/**
+ * systemd's listeners count as root's, and older kernels let the service that inherits one turn it into a client. It keeps its port then, unlike
+ * root's own clients. True if the range is hidden, as in the service's sandbox.
+ */
+function isEphemeral(port = 0): boolean {
+  try {
+    const [first = 0, last = 0] = readFileSync(EPHEMERAL_PORTS, 'utf8').trim().split(/\s+/).map(Number)
+    return port >= first && port <= last
+  } catch {
+    return true
+  }
 }
 
 /** Reads local files only, so users from a directory service are refused. */

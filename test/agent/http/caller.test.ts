@@ -7,6 +7,7 @@ import { setImmediate } from 'node:timers/promises'
 import { afterEach, describe, expect, it } from 'vitest'
 import { callerFault, connectedUsers, ownRules } from '../../../agent/http/caller.ts'
 import { ownerOfClient } from '../../../agent/http/socket-owner.ts'
+import { needs } from '../../needs.ts'
 
 const UNKNOWN = 'cannot tell which user'
 const stack: (() => void)[] = []
@@ -111,3 +112,15 @@ describe('a caller', () => {
     expect(await callerFault(first.accepted, ownRules(false))).toContain(UNKNOWN)
   })
 })
+
+it(
+  'gives no rights to a socket of root’s at a server’s port, which a service may have inherited',
+  needs('root'),
+  async () => {
+    const { accepted } = await (await serverAt('127.0.0.1'))({
+      localAddress: `127.63.0.${1 + (process.pid % 250)}`,
+      localPort: 999,
+    })
+    expect(await callerFault(accepted, ownRules(false))).toContain(UNKNOWN)
+  },
+)
