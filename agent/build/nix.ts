@@ -9,6 +9,11 @@ import { join, resolve } from 'node:path'
 import { text } from 'node:stream/consumers'
 import { AgentError } from '../error.ts'
 
+/** As in Nix, `nixpkgs#hello` and `github:a/b` never mean a local directory, which another user could have made. */
+export function isFlakeReference(source: string): boolean {
+  return /^[\w+-]+[:#]/.test(source)
+}
+
 /** `source` is a Nix file or a flake, with `#attribute` if needed, or a derivation. Resolves with the store path of the first output. */
 export async function buildWithNix(
   source: string,
@@ -17,12 +22,13 @@ export async function buildWithNix(
 ): Promise<string> {
   const [place = '', attribute] = source.split(/#(.*)/s)
   const options = settings.flatMap(([name, value]) => ['--option', name, value])
-  const isFlake = !existsSync(place) || existsSync(join(place, 'flake.nix'))
+  const isLocal = !isFlakeReference(source) && existsSync(place)
+  const isFlake = !isLocal || existsSync(join(place, 'flake.nix'))
   if (!isFlake) {
     const words = [resolve(place), ...(attribute ? ['--attr', attribute] : []), ...options]
     return (await outputOf('nix-build', words, signal)).split('\n')[0] ?? ''
   }
-  const flake = existsSync(place) ? resolve(place) + source.slice(place.length) : source
+  const flake = isLocal ? resolve(place) + source.slice(place.length) : source
   const words = ['--extra-experimental-features', 'nix-command flakes', 'build', '--json', ...options, '--', flake]
   const [built] = JSON.parse(await outputOf('nix', words, signal)) as {
     outputs?: Record<string, string>

@@ -3,6 +3,7 @@
  *
  * containerd: docs/hosts.md. podman, skopeo, buildah: containers-registries.conf(5). docker: daemon.json, which mirrors docker.io only.
  */
+import { seemsToHaveToken } from '../config/url-token.ts'
 import type { MirroredRegistry, OciConf } from './api.ts'
 import { registryPrefix } from './keys.ts'
 
@@ -28,7 +29,12 @@ function containerdConf(url: string, registries: readonly MirroredRegistry[]): C
   const directory = '/etc/containerd/certs.d'
   const mirrors = registries.map((registry) => ({
     path: `${directory}/${registry.prefix}/hosts.toml`,
-    lines: [`server = ${quoted(registry.url)}`, '', `[host.${quoted(url)}]`, '  capabilities = ["pull", "resolve"]'],
+    // Every user can read this file. Without `server`, containerd falls back to the registry's own name.
+    lines: [
+      ...(seemsToHaveToken(registry.url) ? [] : [`server = ${quoted(registry.url)}`, '']),
+      `[host.${quoted(url)}]`,
+      '  capabilities = ["pull", "resolve"]',
+    ],
   }))
   const own = {
     path: `${directory}/${hostOf(url)}/hosts.toml`,

@@ -9,7 +9,7 @@ import { nixConfOf } from '../../install/said.ts'
 import { nixSettings } from '../../nix/client-conf.ts'
 import { printable } from '../../printable.ts'
 import { variableIn } from '../../run/commands/flags.ts'
-import { buildWithNix } from '../nix.ts'
+import { buildWithNix, isFlakeReference } from '../nix.ts'
 import { buildImage, containerfileIn } from './image.ts'
 
 type Naming = { name?: string; network?: string }
@@ -41,11 +41,12 @@ export function addBuild(line: CommandLine): void {
     .option('--rebuild', 'build every step again, even if nothing has changed')
   line.asks<[string | undefined], Options>(command, async (session, options, source = '.') => {
     const { name, network, ...forImages } = options
-    if (options.file !== undefined || containerfileIn(source) !== undefined)
+    const isReference = isFlakeReference(source)
+    if (options.file !== undefined || (!isReference && containerfileIn(source) !== undefined))
       return await image(session, source, options)
     const [place = ''] = source.split('#')
     const isNix = ['flake.nix', 'default.nix'].some((one) => existsSync(join(place, one)))
-    if (!isNix && !(existsSync(place) ? /\.(?:nix|drv)$/.test(place) : /^[\w+-]+[:#]/.test(source)))
+    if (!isNix && !isReference && !(existsSync(place) && /\.(?:nix|drv)$/.test(place)))
       throw new AgentError('usage', `there is nothing to build in ${source}`, {
         next: 'Give a directory with a Containerfile, flake.nix or default.nix, a Nix file, or a flake such as nixpkgs#hello.',
       })
