@@ -6,7 +6,6 @@ import { FILE_BYTES_MAX, merged, parseTree, type Scope, type Tree } from './docu
 import { Field } from './field.ts'
 import type { Findings } from './findings.ts'
 import { readLocalFile, shown } from './local-file.ts'
-import { isPresent } from './names.ts'
 import { checkSchema, plain } from './schema.ts'
 import { type Lookup, parseEnvFile } from './variables.ts'
 
@@ -129,7 +128,7 @@ export class ComposeFiles {
 /** Undefined if there is none. Python users call their virtual environment .env. */
 export function envFileIn(directory: string): string | undefined {
   const path = join(directory, '.env')
-  return !existsSync(`${path}/`) && isPresent(path) ? path : undefined
+  return existsSync(path) && !existsSync(`${path}/`) ? path : undefined
 }
 
 function refused(field: Field, message: string): undefined {

@@ -1,9 +1,8 @@
 /** Where a compose project's files are, and what its parts are called in a network. */
 import { createHash } from 'node:crypto'
-import { constants, existsSync, lstatSync, statSync } from 'node:fs'
-import { dirname, join } from 'node:path'
+import { existsSync } from 'node:fs'
+import { join } from 'node:path'
 import { NAME_PATTERN } from '../../protocols/membership/words.ts'
-import { AgentError } from '../error.ts'
 
 /** In Docker's order. */
 const FILE_NAMES = ['compose.yaml', 'compose.yml', 'docker-compose.yml', 'docker-compose.yaml']
@@ -17,21 +16,11 @@ const HASH_LENGTH = 6
 
 /** The compose file in a directory, followed by its override file if there is one. */
 export function composeFilesIn(directory: string): string[] {
-  const main = FILE_NAMES.find((name) => isPresent(join(directory, name)))
+  const main = FILE_NAMES.find((name) => existsSync(join(directory, name)))
   if (main === undefined) return []
   const overrides = ['yaml', 'yml'].map((ending) => main.replace(/ya?ml$/, `override.${ending}`))
-  const override = overrides.find((name) => isPresent(join(directory, name)))
+  const override = overrides.find((name) => existsSync(join(directory, name)))
   return [main, ...(override ? [override] : [])].map((name) => join(directory, name))
-}
-
-/** Whether a file that the user did not name exists. @throws {AgentError} `not-allowed` if it is another user's, in a directory such as /tmp */
-export function isPresent(path: string): boolean {
-  if (!existsSync(path)) return false
-  const trusted = [0, process.getuid?.(), Number(process.env.SUDO_UID)]
-  if (trusted.includes(lstatSync(path).uid) || (statSync(dirname(path)).mode & constants.S_IWOTH) === 0) return true
-  throw new AgentError('not-allowed', `${path} belongs to another user, in a directory where anybody can write`, {
-    next: 'Move the project to a directory of its own.',
-  })
 }
 
 /** `My_Blog` becomes `my-blog`. */

@@ -39,6 +39,8 @@ const PATHS_IN_MEMORY_MAX = 50_000
 const PENDING_MAX = 256
 /** One stranger's share of them: as many as one lookup tries. */
 const LOADS_PER_STRANGER_MAX = 16
+/** A member's: Nix may want paths from many of its closures at once. */
+const LOADS_PER_MEMBER_MAX = 64
 /** Of the CPU time, for decoding strangers' manifests. One can take 300 ms. */
 const STRANGERS_SHARE = 0.1
 
@@ -162,7 +164,7 @@ export class Closures implements AsyncDisposable {
     const { peerId, network } = wanted
     const key = pendingKeyOf(wanted)
     const pending = this.#pending.of(network)
-    if (network === OPEN_NETWORK_ID) checkShare(pending, peerId)
+    checkShare(pending, peerId, network === OPEN_NETWORK_ID ? LOADS_PER_STRANGER_MAX : LOADS_PER_MEMBER_MAX)
     makeRoom(pending)
     const loading = this.#fetch(wanted)
     const entry: Pending = { peerId, loading, since: this.#now(), failedAt: undefined }
@@ -250,10 +252,10 @@ class LoadedClosures {
   }
 }
 
-function checkShare(pending: ReadonlyMap<string, Pending>, stranger: string): void {
-  const running = [...pending.values()].filter(({ peerId, failedAt }) => peerId === stranger && failedAt === undefined)
-  if (running.length >= LOADS_PER_STRANGER_MAX)
-    throw new AgentError('limit', `${LOADS_PER_STRANGER_MAX} of its manifests are already being fetched`)
+function checkShare(pending: ReadonlyMap<string, Pending>, publisher: string, loadsMax: number): void {
+  const running = [...pending.values()].filter(({ peerId, failedAt }) => peerId === publisher && failedAt === undefined)
+  if (running.length >= loadsMax)
+    throw new AgentError('limit', `${loadsMax} of its manifests are already being fetched`)
 }
 
 /** Evicts the oldest failure. Throws if every entry is still loading. */

@@ -143,7 +143,10 @@ export class PeerOffers {
           next: '`agent search` shows who publishes it. Name the publisher, as in `PUBLISHER/NAME`.',
         })
       const fault = closure && (await this.#faultIn(candidate, closure))
-      if (closure) signatures.push(candidate.body.signatures)
+      const root = fault && closure?.byHashPart(hashPartOf(body.root))
+      const verdict = root && this.#verdictOn(root, network)
+      // Too few signatures still count towards the next publisher's.
+      if (closure && (!verdict || verdict.ok || verdict.counted)) signatures.push(candidate.body.signatures)
       if (closure && !fault) return signatures
       if (!fault) continue
       this.#faults.report(providerOf(candidate), fault, refusals)
@@ -413,7 +416,7 @@ export class PeerOffers {
     return this.#pool.judge(entry, network, this.#deps.signersIn(network))
   }
 
-  /** The most promising candidates first: already decoded, or built with a trusted key. Decoys claim that too, so publishers take turns and refused offers come last. */
+  /** The most promising candidates first: already decoded, or built with a trusted key. Decoys claim that too, so publishers take turns and refused offers come last in each. */
   #ranked(
     hashPart: string,
     side: Side,
@@ -421,20 +424,21 @@ export class PeerOffers {
   ): Candidate[] {
     const rank = ({ body }: Candidate) =>
       this.#deps.closures.peek(body) ? 0 : this.#deps.trust.has(body.signer) ? 1 : 2
+    const isRefused = (candidate: Candidate) => Number(this.#faults.has(providerOf(candidate)))
     const counts = new Map<string, number>()
     const meant = this.#deps.candidates(hashPart, side, isMeant, rowsMax)
     return [...Map.groupBy(meant, ({ peerId }) => peerId).values()]
       .flatMap((offers) =>
         offers
-          .sort((one, other) => rank(one) - rank(other))
+          .sort((one, other) => isRefused(one) - isRefused(other) || rank(one) - rank(other))
           .map((candidate, nth) => ({
             candidate,
             nth,
             rank: rank(candidate),
-            refused: Number(this.#faults.has(providerOf(candidate))),
+            refused: isRefused(candidate),
           })),
       )
-      .sort((one, other) => one.refused - other.refused || one.nth - other.nth || one.rank - other.rank)
+      .sort((one, other) => one.nth - other.nth || one.refused - other.refused || one.rank - other.rank)
       .map(({ candidate }) => candidate)
       .filter(({ network }) => {
         const count = (counts.get(network) ?? 0) + 1
