@@ -2,7 +2,9 @@
  * Whether users other than a directory's owner can replace its entries. Which owners to trust is up to the caller: held-path.ts trusts
  * whoever ran sudo, api/client.ts the current user, and state/owner.ts only root.
  */
-import { constants, type Stats } from 'node:fs'
+import { constants, type Stats, statSync } from 'node:fs'
+import { resolve } from 'node:path'
+import { AgentError } from './error.ts'
 
 /** In a sticky directory such as /tmp, users cannot replace each other's entries. */
 const STICKY = 0o1000
@@ -14,4 +16,17 @@ const STICKY = 0o1000
 export function isShared({ gid, mode }: Pick<Stats, 'gid' | 'mode'>, ownGid?: number): boolean {
   const writers = gid === ownGid && gid !== 0 ? constants.S_IWOTH : constants.S_IWOTH | constants.S_IWGRP
   return (mode & writers) !== 0 && (mode & STICKY) === 0
+}
+
+/** Call before taking files that the user did not name from a directory. @throws {AgentError} `not-allowed` for one like /tmp */
+export function refuseCommonDirectory(directory: string): void {
+  const { mode } = statSync(directory)
+  if ((mode & STICKY) === 0 || (mode & constants.S_IWOTH) === 0) return
+  throw new AgentError(
+    'not-allowed',
+    `any user can add files to ${resolve(directory)}, and they would become part of the project`,
+    {
+      next: 'Move the project to a directory of its own.',
+    },
+  )
 }

@@ -8,10 +8,11 @@ import { existsSync } from 'node:fs'
 import { join, resolve } from 'node:path'
 import { text } from 'node:stream/consumers'
 import { AgentError } from '../error.ts'
+import { refuseCommonDirectory } from '../shared-directory.ts'
 
 /** As in Nix, `nixpkgs#hello` and `github:a/b` never mean a local directory, which another user could have made. */
 export function isFlakeReference(source: string): boolean {
-  return /^[\w+-]+[:#]/.test(source)
+  return /^[\w+-]+(?::|(?:\/[\w.+-]+)*(?<!\.nix|\.drv)#)/.test(source)
 }
 
 /** `source` is a Nix file or a flake, with `#attribute` if needed, or a derivation. Resolves with the store path of the first output. */
@@ -23,6 +24,7 @@ export async function buildWithNix(
   const [place = '', attribute] = source.split(/#(.*)/s)
   const options = settings.flatMap(([name, value]) => ['--option', name, value])
   const isLocal = !isFlakeReference(source) && existsSync(place)
+  if (isLocal) refuseCommonDirectory(place)
   const isFlake = !isLocal || existsSync(join(place, 'flake.nix'))
   if (!isFlake) {
     const words = [resolve(place), ...(attribute ? ['--attr', attribute] : []), ...options]

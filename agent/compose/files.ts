@@ -2,6 +2,7 @@
 import { existsSync } from 'node:fs'
 import { dirname, join, resolve } from 'node:path'
 import { isDeepStrictEqual } from 'node:util'
+import { refuseCommonDirectory } from '../shared-directory.ts'
 import { FILE_BYTES_MAX, merged, parseTree, type Scope, type Tree } from './document.ts'
 import { Field } from './field.ts'
 import type { Findings } from './findings.ts'
@@ -128,7 +129,9 @@ export class ComposeFiles {
 /** Undefined if there is none. Python users call their virtual environment .env. */
 export function envFileIn(directory: string): string | undefined {
   const path = join(directory, '.env')
-  return existsSync(path) && !existsSync(`${path}/`) ? path : undefined
+  if (!existsSync(path) || existsSync(`${path}/`)) return undefined
+  refuseCommonDirectory(directory)
+  return path
 }
 
 function refused(field: Field, message: string): undefined {

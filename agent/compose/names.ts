@@ -3,6 +3,7 @@ import { createHash } from 'node:crypto'
 import { existsSync } from 'node:fs'
 import { join } from 'node:path'
 import { NAME_PATTERN } from '../../protocols/membership/words.ts'
+import { refuseCommonDirectory } from '../shared-directory.ts'
 
 /** In Docker's order. */
 const FILE_NAMES = ['compose.yaml', 'compose.yml', 'docker-compose.yml', 'docker-compose.yaml']
@@ -18,6 +19,7 @@ const HASH_LENGTH = 6
 export function composeFilesIn(directory: string): string[] {
   const main = FILE_NAMES.find((name) => existsSync(join(directory, name)))
   if (main === undefined) return []
+  refuseCommonDirectory(directory)
   const overrides = ['yaml', 'yml'].map((ending) => main.replace(/ya?ml$/, `override.${ending}`))
   const override = overrides.find((name) => existsSync(join(directory, name)))
   return [main, ...(override ? [override] : [])].map((name) => join(directory, name))

@@ -1,27 +1,35 @@
 /** Files that another user has put where a command looks, or that it would write for all to read. */
-import { chmodSync, chownSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
+import { chmodSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { expect, it, onTestFinished } from 'vitest'
-import { isFlakeReference } from '../../agent/build/nix.ts'
+import { buildWithNix, isFlakeReference } from '../../agent/build/nix.ts'
 import { envFileIn } from '../../agent/compose/files.ts'
 import { composeFilesIn } from '../../agent/compose/names.ts'
 import { mirroredRegistry, ociConf } from '../../agent/oci/client-conf.ts'
-import { needs } from '../needs.ts'
 
-it('a compose project takes no file of another user’s from a directory like /tmp', needs('root'), () => {
+it('a project takes no files from a directory like /tmp', async () => {
   const directory = mkdtempSync(join(tmpdir(), 'undernet-planted-'))
   onTestFinished(() => rmSync(directory, { recursive: true }))
   for (const name of ['compose.yaml', 'compose.override.yaml', '.env']) writeFileSync(join(directory, name), '')
-  for (const name of ['compose.override.yaml', '.env']) chownSync(join(directory, name), 65_534, 0)
   expect(composeFilesIn(directory)).toHaveLength(2)
   chmodSync(directory, 0o1777)
-  for (const find of [composeFilesIn, envFileIn]) expect(() => find(directory)).toThrow('belongs to another user')
+  for (const find of [composeFilesIn, envFileIn]) expect(() => find(directory)).toThrow('any user can add files')
+  await expect(buildWithNix(directory, [], AbortSignal.abort())).rejects.toThrow('any user can add files')
 })
 
 it('a flake reference is told from a path by its form alone', () => {
-  const sources = ['nixpkgs#hello', 'github:a/b', './nixpkgs#hello', 'hello.nix#a', '.#a', 'site']
-  expect(sources.filter(isFlakeReference)).toEqual(['nixpkgs#hello', 'github:a/b'])
+  const sources = [
+    'nixpkgs#hello',
+    'github:a/b',
+    'nixpkgs/nixos-24.05#hello',
+    'sub/hello.nix#a',
+    './nixpkgs#hello',
+    'hello.nix#a',
+    '.#a',
+    'site',
+  ]
+  expect(sources.filter(isFlakeReference)).toEqual(sources.slice(0, 3))
 })
 
 it('containerd’s settings repeat no token', () => {

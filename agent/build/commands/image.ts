@@ -5,6 +5,7 @@ import type { Session } from '../../cli/command-line.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { readHeld } from '../../held-path.ts'
 import { printable } from '../../printable.ts'
+import { refuseCommonDirectory } from '../../shared-directory.ts'
 import type { BuildEvent, BuildRequest, Built, ContextReply } from '../api.ts'
 import { basesOf, confine } from '../containerfile.ts'
 import { PACKED_CONTAINERFILE, packContext } from '../context.ts'
@@ -25,6 +26,7 @@ export async function buildImage(session: Session, wanted: ImageBuild, signal: A
   } catch (cause) {
     throw new AgentError('usage', `cannot read the Containerfile: ${reasonOf(cause)}`, { cause })
   }
+  refuseCommonDirectory(directory)
   const bases = basesOf(containerfile, rest.args ?? {})
   const tar = packContext(directory, confine(containerfile))
   const { context } = await client.upload<ContextReply>('builds/context', {}, tar, signal)
