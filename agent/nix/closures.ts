@@ -152,7 +152,12 @@ export class Closures implements AsyncDisposable {
     if (pending && (pending.failedAt === undefined || this.#now() - pending.failedAt < RETRY_MS)) {
       return untilAborted(pending.loading, signal)
     }
-    return untilAborted(this.#start(wanted), signal)
+    const running = runningOf(this.#pending.of(wanted.network), wanted.peerId)
+    if (wanted.network === OPEN_NETWORK_ID || running.length < LOADS_PER_MEMBER_MAX)
+      return untilAborted(this.#start(wanted), signal)
+    // A member's load waits for its turn, since Nix would remember a miss.
+    await untilAborted(Promise.race(running.map(({ loading }) => loading.catch(() => undefined))), signal)
+    return await this.load(wanted, signal)
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -164,7 +169,8 @@ export class Closures implements AsyncDisposable {
     const { peerId, network } = wanted
     const key = pendingKeyOf(wanted)
     const pending = this.#pending.of(network)
-    checkShare(pending, peerId, network === OPEN_NETWORK_ID ? LOADS_PER_STRANGER_MAX : LOADS_PER_MEMBER_MAX)
+    if (network === OPEN_NETWORK_ID && runningOf(pending, peerId).length >= LOADS_PER_STRANGER_MAX)
+      throw new AgentError('limit', `${LOADS_PER_STRANGER_MAX} of its manifests are already being fetched`)
     makeRoom(pending)
     const loading = this.#fetch(wanted)
     const entry: Pending = { peerId, loading, since: this.#now(), failedAt: undefined }
@@ -252,10 +258,8 @@ class LoadedClosures {
   }
 }
 
-function checkShare(pending: ReadonlyMap<string, Pending>, publisher: string, loadsMax: number): void {
-  const running = [...pending.values()].filter(({ peerId, failedAt }) => peerId === publisher && failedAt === undefined)
-  if (running.length >= loadsMax)
-    throw new AgentError('limit', `${loadsMax} of its manifests are already being fetched`)
+function runningOf(pending: ReadonlyMap<string, Pending>, publisher: string): Pending[] {
+  return [...pending.values()].filter(({ peerId, failedAt }) => peerId === publisher && failedAt === undefined)
 }
 
 /** Evicts the oldest failure. Throws if every entry is still loading. */
