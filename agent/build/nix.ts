@@ -24,7 +24,8 @@ export async function buildWithNix(
   const [place = '', attribute] = source.split(/#(.*)/s)
   const options = settings.flatMap(([name, value]) => ['--option', name, value])
   const isLocal = !isFlakeReference(source) && existsSync(place)
-  if (isLocal) refuseCommonDirectory(place)
+  const local = isLocal ? place : /^(?:path|git\+file):(?:\/\/)?([^?]+)/.exec(place)?.[1]
+  if (local !== undefined && existsSync(local)) refuseCommonDirectory(local)
   const isFlake = !isLocal || existsSync(join(place, 'flake.nix'))
   if (!isFlake) {
     const words = [resolve(place), ...(attribute ? ['--attr', attribute] : []), ...options]

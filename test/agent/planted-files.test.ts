@@ -15,7 +15,8 @@ it('a project takes no files from a directory like /tmp', async () => {
   expect(composeFilesIn(directory)).toHaveLength(2)
   chmodSync(directory, 0o1777)
   for (const find of [composeFilesIn, envFileIn]) expect(() => find(directory)).toThrow('any user can add files')
-  await expect(buildWithNix(directory, [], AbortSignal.abort())).rejects.toThrow('any user can add files')
+  for (const source of [directory, `path:${directory}#a`])
+    await expect(buildWithNix(source, [], AbortSignal.abort())).rejects.toThrow('any user can add files')
 })
 
 it('a flake reference is told from a path by its form alone', () => {

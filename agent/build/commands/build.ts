@@ -42,7 +42,9 @@ export function addBuild(line: CommandLine): void {
   line.asks<[string | undefined], Options>(command, async (session, options, source = '.') => {
     const { name, network, ...forImages } = options
     const isReference = isFlakeReference(source)
-    if (options.file !== undefined || (!isReference && containerfileIn(source) !== undefined))
+    // Another user could make a directory that is named like the source with its attribute.
+    const mayBeImage = !isReference && !source.includes('#')
+    if (options.file !== undefined || (mayBeImage && containerfileIn(source) !== undefined))
       return await image(session, source, options)
     const [place = ''] = source.split('#')
     const isNix = ['flake.nix', 'default.nix'].some((one) => existsSync(join(place, one)))
