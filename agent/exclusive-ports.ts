@@ -2,6 +2,7 @@
  * Keeps other users out of a loopback port that the agent listens on. A listener alone does not: whoever binds a second socket to a TCP port can
  * intercept its clients by a simultaneous open, whoever shares a UDP port receives its datagrams, and whoever has it at another address can forge its replies.
  */
+
 import type { Socket as UdpSocket } from 'node:dgram'
 import { closeSync } from 'node:fs'
 import { type AddressInfo, createServer, isIPv4, type Server } from 'node:net'
@@ -10,6 +11,7 @@ import { sharingUdpPort } from './bound-sockets.ts'
 import type { HttpAddress } from './config/values.ts'
 import { hasListener } from './http/socket-owner.ts'
 import type { Log } from './log.ts'
+import { FIRST_UNPRIVILEGED_PORT } from './loopback-names.ts'
 
 const AF_INET = 2
 const SOCK = { stream: 1, datagram: 2, nonBlocking: 0o4000, closeOnExec: 0o2000000 }
@@ -17,7 +19,6 @@ const SOL_SOCKET = 1
 const SO = { reuseAddress: 2, reusePort: 15 }
 /** As in Node. */
 const BACKLOG = 511
-const FIRST_UNPRIVILEGED_PORT = 1024
 
 type Place = { host: string; port: number }
 

@@ -11,6 +11,9 @@ export function isLoopbackName(name: string): boolean {
 /** The address of the interface in systemd/dns-unit.ts, which no other machine can reach: the IPv4 dummy address of RFC 7600. */
 export const DNS_LINK_ADDRESS = '192.0.0.8'
 
+/** Linux's default: only root binds lower ports. */
+export const FIRST_UNPRIVILEGED_PORT = 1_024
+
 /** Where systemd-resolved asks the service: see systemd/low-ports-unit.ts. Below 512, where RPC programs pick no ports. */
 export const RESOLVER_PLACE = { host: '127.0.0.1', port: 453 }
 

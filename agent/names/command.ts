@@ -4,10 +4,10 @@ import type { CommandLine } from '../cli/command-line.ts'
 import { table } from '../cli/table.ts'
 import { AgentError } from '../error.ts'
 import { dnsConfOf } from '../install/said.ts'
+import { FIRST_UNPRIVILEGED_PORT } from '../loopback-names.ts'
 import { printable } from '../printable.ts'
 import type { NameList } from './api.ts'
 
-const FIRST_UNPRIVILEGED_PORT = 1024
 const SHARED_PORT =
   'Note: other users of this machine can forge answers on a port above 1023. If you do not trust them, first set dns = "127.0.0.1:753" for the service.'
 

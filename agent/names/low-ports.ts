@@ -6,14 +6,15 @@
  * They exchange Unix datagrams. A request is the socket type, port and IPv4 address, in 7 bytes. The reply is one byte: an errno, or 0 with a
  * descriptor. Node cannot pass descriptors to an unrelated process, so both sides call libc through koffi. The structures are those of 64-bit Linux.
  */
+
 import { closeSync } from 'node:fs'
 import { constants } from 'node:os'
 import { setTimeout as delay } from 'node:timers/promises'
 import { getSystemErrorName } from 'node:util'
+import { FIRST_UNPRIVILEGED_PORT } from '../loopback-names.ts'
 
 /** Other programs, such as resolvers, use lower loopback addresses. */
 export const FIRST_OCTET = 64
-const FIRST_UNPRIVILEGED_PORT = 1_024
 /** The helper exits after this long without a request. systemd starts it again for the next one. */
 const IDLE_SECONDS = 10n
 /** Includes the helper's start on a busy machine. */

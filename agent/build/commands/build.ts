@@ -22,7 +22,7 @@ export function addBuild(line: CommandLine): void {
       usage: 'build [source]',
       summary: 'build an image or a Nix derivation, unless a member has, and publish it',
       details:
-        'The source is a directory with a Containerfile or Dockerfile (default: the current one), a Nix file, a flake or a derivation. Podman builds an image, which needs `sudo agent install --run`; Nix builds the others, and leaves the link ./result. If a member with the grant content:sign has built the same, nothing is built. For Nix, that needs `sudo agent install --nix`, unless you started the agent yourself.',
+        'The source is a directory with a Containerfile or Dockerfile (default: the current one), a Nix file, a flake or a derivation. As in Nix, site#hello means the flake registry: write ./site#hello for a directory. A source with # is an image only with --file. Podman builds an image, which needs `sudo agent install --run`; Nix builds the others, and leaves the link ./result. If a member with the grant content:sign has built the same, nothing is built. For Nix, that needs `sudo agent install --nix`, unless you started the agent yourself.',
       examples: [
         ['build . --name team/site:1', 'an image, for `agent run --image team/site:1`'],
         ['build ./hello.nix --name hello', 'an environment, for `agent run --env-path hello`'],
