@@ -2,12 +2,13 @@
  * One fetch of a blob for one network, shared by all its waiters: which sources to use, how many at once, and when to
  * give up. See fetcher.ts for the rules. Large blobs use several sources in parallel, small ones one at a time.
  * While only strangers run and they are slow, more sources are added, so that no stranger can keep the others waiting.
+ * For a manifest, members count as strangers: any member can list its CID, and the caller cannot wait long.
  * A member that is late but still delivering keeps its request, and the next source is asked as well.
  *
  * While all its waiters are paused, a job has no sources running, and so no deadlines.
  */
 
-import type { Digest } from '../../../protocols/artifact/artifact.ts'
+import { type Digest, MANIFEST_BYTES_MAX } from '../../../protocols/artifact/artifact.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { fromHex } from '../../../protocols/hex.ts'
 import { BLOB_BYTES_MAX } from '../../../protocols/pieces/tree.ts'
@@ -397,7 +398,13 @@ export class FetchJob {
   }
 
   #isTrusted(peerId: string): boolean {
-    return this.network !== OPEN_NETWORK_ID || this.#waiters.values().some(({ isTrusted }) => isTrusted?.(peerId))
+    if (this.network !== OPEN_NETWORK_ID) return !this.#isManifest
+    return this.#waiters.values().some(({ isTrusted }) => isTrusted?.(peerId))
+  }
+
+  /** Small, of unknown size, and without a reader, so a change of list loses little and fails nobody. */
+  get #isManifest(): boolean {
+    return !this.#hasReader && this.sizeBytesMax !== undefined && this.sizeBytesMax <= MANIFEST_BYTES_MAX
   }
 
   /** Periodically replaces the slowest source, since a waiting one may be faster. */
@@ -611,9 +618,10 @@ export class FetchJob {
     // It may have some of it later, or be less busy.
     const isNo = (code === 'absent' || code === 'refused') && this.#isLarge
     if (code === 'busy' && !Number.isFinite(this.#busyMs)) this.#busyMs = performance.now()
-    const isGone = code === 'closed' && isUnreachable && this.network === OPEN_NETWORK_ID
+    const isOpen = this.network === OPEN_NETWORK_ID
+    const isGone = isOpen && code === 'closed' && isUnreachable
     // A stranger can be slow to say no, for each of a folder's files.
-    const isUseless = !this.#isLarge && code !== 'busy' && !this.#isTrusted(peerId)
+    const isUseless = isOpen && !this.#isLarge && code !== 'busy' && !this.#isTrusted(peerId)
     if (code === 'timeout' || isGone || isUseless) this.#init.onSilence(peerId, this.#isLarge)
     if (gaveBytes > 0) this.#candidates.failedOnTheWay(peerId)
     else if (code === 'timeout') this.#candidates.keptSilent(source)

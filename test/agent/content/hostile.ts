@@ -50,6 +50,15 @@ export function until(gets: number, honest: PieceHolder, next: PieceHolder['get'
   return { ...honest, get: (...request) => (answered++ < gets ? honest.get(...request) : next(...request)) }
 }
 
+/** Begins to answer each request for pieces, and sends none. */
+export function trickling(holder: PieceHolder): PieceHolder {
+  const get: PieceHolder['get'] = async (...request) => ({
+    ...(await holder.get(...request)),
+    chunks: { [Symbol.asyncIterator]: () => ({ next: () => new Promise<never>(() => undefined) }) },
+  })
+  return { ...holder, get }
+}
+
 export async function serve(peer: Peer, holder: PieceHolder): Promise<void> {
   await serveRaw(peer, async (stream) => {
     await answerPieces(new Frames(stream), holder, never, () => undefined).catch((error: Error) => stream.abort(error))

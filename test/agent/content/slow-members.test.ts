@@ -4,9 +4,11 @@ import { Deadline } from '../../../agent/content/fetch/deadline.ts'
 import { Deliveries } from '../../../agent/content/fetch/deliveries.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { answerOf } from '../../../agent/oci/errors.ts'
+import { MANIFEST_BYTES_MAX } from '../../../protocols/artifact/artifact.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
-import { liar, serve, serveRaw } from './hostile.ts'
+import { soon } from '../../waiting.ts'
+import { liar, serve, serveRaw, trickling, until } from './hostile.ts'
 import { ContentNode, digestOf, never, Peer } from './peers.ts'
 
 const HOME = 'ab'.repeat(32)
@@ -45,6 +47,25 @@ test.each([
     expect(asked).toBe(1)
   },
 )
+
+const MANIFEST = pattern(3 * PIECE_BYTES)
+
+test.each([
+  ['the true list', MANIFEST],
+  ['a false list', new Uint8Array(12 * PIECE_BYTES)],
+  ['a false list of the largest size', new Uint8Array(MANIFEST_BYTES_MAX)],
+])('a member that states %s for a manifest and sends it slowly gives way to another', async (_what, stated) => {
+  const known = new Map()
+  await using node = await ContentNode.start(known, { limits: { hasteMs: 300, pieceMs: 600_000 } })
+  await using slow = await Peer.start(known)
+  await using honest = await Peer.start(known)
+  await serve(slow, until(1, liar(stated), trickling(liar(stated)).get))
+  await serve(honest, liar(MANIFEST))
+  const sources = [slow.peerId, honest.peerId]
+  const terms = { network: HOME, sources, sizeBytesMax: MANIFEST_BYTES_MAX, signal: soon() }
+  await node.fetcher.fetch(digestOf(MANIFEST).digest, terms)
+  expect(node.faults.map(({ peerId }) => peerId)).toEqual(stated === MANIFEST ? [] : [slow.peerId])
+})
 
 test.each([
   ['a member that delivers', 320, HOME, () => 16_000],

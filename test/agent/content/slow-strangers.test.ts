@@ -8,7 +8,7 @@ import type { PieceHolder } from '../../../protocols/pieces/exchange.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
 import { soon } from '../../waiting.ts'
-import { until as honestUntil, liar, serve } from './hostile.ts'
+import { until as honestUntil, liar, serve, trickling } from './hostile.ts'
 import { ContentNode, digestOf, never, Peer, until } from './peers.ts'
 
 const LARGE = pattern(20 * PIECE_BYTES)
@@ -30,15 +30,6 @@ async function peer(holder: PieceHolder): Promise<string> {
   onTestFinished(() => started[Symbol.asyncDispose]())
   await serve(started, holder)
   return started.peerId
-}
-
-/** Begins to answer each request for pieces, and sends none. */
-function trickling(holder: PieceHolder): PieceHolder {
-  const get: PieceHolder['get'] = async (...request) => ({
-    ...(await holder.get(...request)),
-    chunks: { [Symbol.asyncIterator]: () => ({ next: stall }) },
-  })
-  return { ...holder, get }
 }
 
 const falseList = (bytes: Uint8Array) => trickling(liar(new Uint8Array(bytes.byteLength)))
