@@ -124,13 +124,17 @@ export class PeerOffers {
    * publishers.
    */
   async vouch(
-    body: Pick<NixArtifactBody, 'cid' | 'root'>,
+    body: Pick<NixArtifactBody, 'cid' | 'root' | 'signatures'>,
     network: string,
     signal: AbortSignal,
   ): Promise<NixArtifactBody['signatures'][]> {
     const cid = body.cid.toString()
     const isMeant = (claim: Claim) => claim.network === network && claim.cid === cid
-    const all = this.#ranked(hashPartOf(body.root), sideOf(network), { isMeant })
+    // The chosen record goes first: a copy of it may name signatures that never arrive.
+    const isOther = (one: Candidate) => Number(!one.body.signatures.equals(body.signatures))
+    const all = this.#ranked(hashPartOf(body.root), sideOf(network), { isMeant }).sort(
+      (one, other) => isOther(one) - isOther(other),
+    )
     const refusals: string[] = []
     const faults: Fault[] = []
     const signatures: NixArtifactBody['signatures'][] = []

@@ -316,6 +316,19 @@ it('does not wait for a hung peer when another answers', async () => {
   expect(elapsedMs()).toBeLessThan(1_000)
 })
 
+it('vouches by the chosen record, without waiting for a copy whose signatures never arrive', async () => {
+  using nix = new FakeNix()
+  const { root } = await closureOn(nix)
+  await using here = new Receiver(nix.store)
+  const [copier, friend] = [await publisher('copier', nix.store, root), await publisher('friend', nix.store, root)]
+  copier.candidate.body.signer = friend.candidate.body.signer
+  here.meet(copier, { hangs: true })
+  here.meet(friend)
+  here.trust.add(friend.key.publicKey.text)
+  await here.substituter.offers.vouch(friend.candidate.body, OPEN_NETWORK_ID, soon())
+  expect(here.peers.asked.map(({ peerId }) => peerId)).not.toContain('copier')
+})
+
 it('vouches for a whole closure, or says of each publisher why not', async () => {
   using nix = new FakeNix()
   const { root } = await closureOn(nix)
