@@ -149,3 +149,18 @@ it('are bounded while they are under way: for each stranger, for all strangers, 
   await closures[Symbol.asyncDispose]()
   expect((await ended).every(({ status }) => status === 'rejected')).toBe(true)
 })
+
+it('of one member wait for their turn beyond its share, and leave room for other members', async () => {
+  const { closures, peers, publish } = network()
+  const go = Promise.withResolvers<void>()
+  async function* late() {
+    await go.promise
+    yield 'peer'
+  }
+  const bodies = await Promise.all(Array.from({ length: 300 }, (_, nth) => publish(nth)))
+  const loads = bodies.map((body) => closures.load({ peerId: 'slow', body, network: CLOSED, sources: late }, never))
+  await closures.load({ ...from(await publish(301), 'peer'), network: CLOSED }, never)
+  expect(peers.asked).toHaveLength(2)
+  go.resolve()
+  expect((await Promise.all(loads)).every(({ pathCount }) => pathCount === 1)).toBe(true)
+})

@@ -339,6 +339,12 @@ describe('in a closed network', () => {
     expect(party.means('app', '1')).toEqual([two.digest, two.digest])
   })
 
+  it('does not index a platform with more words than real ones have', () => {
+    using party = new Party(1)
+    party.at(0).move('app', '1', manifest('image', { platforms: ['linux/arm64/v8.2', 'zebra/a-a-a-a-a'] }))
+    expect(['arm64', 'zebra'].map((words) => party.at(0).search(words, 10).images.length)).toEqual([1, 0])
+  })
+
   it('lists tags in order, finds images by words, and referrers by what they belong to', async () => {
     using party = new Party(2)
     const image = manifest('image', { labels: { title: 'Zebra' }, platforms: ['linux/arm64/v8'] })

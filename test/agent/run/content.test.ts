@@ -9,10 +9,11 @@ import { architectureOf } from '../../../agent/nix/architecture.ts'
 import { OCI_INDEX, OCI_MANIFEST } from '../../../agent/oci/manifests.ts'
 import { Passes } from '../../../agent/oci/passes.ts'
 import type { RepositoryName } from '../../../agent/oci/repositories.ts'
+import { AppClosures } from '../../../agent/run/closures.ts'
 import { isEntering } from '../../../agent/run/host/rights.ts'
 import { expectNoTriggers, expectPlain, partsOf } from '../../../agent/run/image-checks.ts'
 import { NetworkContent } from '../../../agent/run/network-content.ts'
-import { fileCid } from '../../../protocols/artifact/artifact.ts'
+import { encodeManifest, fileCid, manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { type App, outlineOf } from '../../../protocols/run/app.ts'
 
 it('uses a local blob only in a network that has it', async () => {
@@ -37,6 +38,29 @@ it('uses a local blob only in a network that has it', async () => {
       .fetch({ digest }, { cid: fileCid(digest), what: 'hello' }, new AbortController().signal)
   await fetchIn('work')
   await expect(fetchIn('home')).rejects.toThrow('cannot fetch hello: no peer has it')
+})
+
+it('finds a store path although another member lists it in many untrusted closures that sort first', async () => {
+  const path = `/nix/store/${'0'.repeat(32)}-hello`
+  const paths = [{ path, nar: new Uint8Array(32), sizeBytes: 1, references: [] }]
+  const manifest = encodeManifest({ v: 1, type: 'closure', root: 0, paths })
+  const honest = { peerId: 'honest', body: { cid: manifestCid(manifest), root: `${path}-user` } }
+  const decoys = Array.from({ length: 20 }, (_, nth) => ({
+    peerId: 'hostile',
+    body: { cid: manifestCid(Uint8Array.of(nth)), root: path },
+  }))
+  const source = { sizeBytes: manifest.byteLength, read: () => [manifest] }
+  const content = {
+    network: {},
+    artifacts: { candidates: () => [...decoys, honest] },
+    hold: () => ({ fetch() {}, open: () => source, [Symbol.dispose]() {} }),
+  }
+  const vouch = async (body: unknown) => {
+    if (body !== honest.body) throw new AgentError('not-allowed', 'untrusted')
+    return []
+  }
+  const pinned = await new AppClosures(content as never, { vouch }).pin(path, new AbortController().signal)
+  expect(pinned).toEqual({ path, closure: honest.body.cid.toString() })
 })
 
 it('refuses metadata that Podman acts on, and accepts that of real images', () => {
