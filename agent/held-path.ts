@@ -20,7 +20,7 @@ import {
 import { type FileHandle, open } from 'node:fs/promises'
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
 import { AgentError } from './error.ts'
-import { isShared } from './shared-directory.ts'
+import { isShared, refusePlanted } from './shared-directory.ts'
 
 /** See open(2). Node does not define it. */
 export const O_PATH = 0o10000000
@@ -69,7 +69,7 @@ export function realPathOf(given: string): string {
   }
 }
 
-/** Creates a directory and its parents, if they are missing. @throws {AgentError} `not-found` at a dangling link */
+/** Creates a directory and its parents, if they are missing. @throws {AgentError} `not-found` at a dangling link, `not-allowed` at a planted directory */
 export function createDestination(given: string): Resolved {
   const path = resolve(given)
   // Node has replaced those bytes, so this would create a directory that only looks the same.
@@ -109,12 +109,14 @@ function walk(given: string, onMissing?: (entry: string) => void): Held & { isEx
     if (storeLink !== undefined && !readlinkSync(aliasOf(fd)).startsWith(NIX_STORE)) throw untrustedLink(storeLink)
   }
   const enter = (entry: string, isDirectory: boolean) => {
+    const parent = fstatSync(fd)
     // Only O_DIRECTORY triggers an automount.
     const inner = openSync(entry, O_PATH | constants.O_NOFOLLOW | (isDirectory ? constants.O_DIRECTORY : 0))
     closeSync(fd)
     fd = inner
     const stats = fstatSync(fd)
     if (stats.isSymbolicLink()) throw untrustedLink(given)
+    if (onMissing) refusePlanted(readlinkSync(aliasOf(fd)), stats, parent)
     // A user's private group has the same number as the user.
     isExposed ||= isForeign(stats) || (isRoot() && isShared(stats, stats.uid))
   }

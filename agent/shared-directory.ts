@@ -3,7 +3,7 @@
  * whoever ran sudo, api/client.ts the current user, and state/owner.ts only root.
  */
 import { constants, type Stats, statSync } from 'node:fs'
-import { resolve } from 'node:path'
+import { dirname, resolve } from 'node:path'
 import { AgentError } from './error.ts'
 
 /** In a sticky directory such as /tmp, users cannot replace each other's entries. */
@@ -20,8 +20,7 @@ export function isShared({ gid, mode }: Pick<Stats, 'gid' | 'mode'>, ownGid?: nu
 
 /** Call before taking files that the user did not name from a directory. @throws {AgentError} `not-allowed` for one like /tmp */
 export function refuseCommonDirectory(directory: string): void {
-  const { mode } = statSync(directory)
-  if ((mode & STICKY) === 0 || (mode & constants.S_IWOTH) === 0) return
+  if (!isCommon(statSync(directory))) return
   throw new AgentError(
     'not-allowed',
     `any user can add files to ${resolve(directory)}, and they would become part of the project`,
@@ -29,4 +28,21 @@ export function refuseCommonDirectory(directory: string): void {
       next: 'Move the project to a directory of its own.',
     },
   )
+}
+
+/**
+ * Call before using an existing entry of a directory. Like the kernel's `protected_regular`, but for directories too.
+ *
+ * @throws {AgentError} `not-allowed` if another user has put it into a directory like /tmp
+ */
+export function refusePlanted(path: string, entry: Stats, parent = statSync(dirname(path))): void {
+  const trusted = [0, process.getuid?.(), Number(process.env.SUDO_UID), parent.uid]
+  if (!isCommon(parent) || trusted.includes(entry.uid)) return
+  throw new AgentError('not-allowed', `${path} belongs to another user, and any user could have created it there`, {
+    next: 'Use a directory of your own, such as one in your home.',
+  })
+}
+
+function isCommon({ mode }: Stats): boolean {
+  return (mode & STICKY) !== 0 && (mode & constants.S_IWOTH) !== 0
 }

@@ -4,11 +4,11 @@
  */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
-import { existsSync } from 'node:fs'
-import { join, resolve } from 'node:path'
+import { existsSync, lstatSync, realpathSync } from 'node:fs'
+import { dirname, join, resolve } from 'node:path'
 import { text } from 'node:stream/consumers'
 import { AgentError } from '../error.ts'
-import { refuseCommonDirectory } from '../shared-directory.ts'
+import { refuseCommonDirectory, refusePlanted } from '../shared-directory.ts'
 
 /** As in Nix, `nixpkgs#hello` and `github:a/b` never mean a local directory, which another user could have made. */
 export function isFlakeReference(source: string): boolean {
@@ -31,6 +31,7 @@ export async function buildWithNix(
     const words = [resolve(place), ...(attribute ? ['--attr', attribute] : []), ...options]
     return (await outputOf('nix-build', words, signal)).split('\n')[0] ?? ''
   }
+  if (isLocal) checkRepository(realpathSync(place))
   const flake = isLocal ? resolve(place) + source.slice(place.length) : source
   const words = ['--extra-experimental-features', 'nix-command flakes', 'build', '--json', ...options, '--', flake]
   const [built] = JSON.parse(await outputOf('nix', words, signal)) as {
@@ -38,6 +39,14 @@ export async function buildWithNix(
     path?: string
   }[]
   return built?.outputs?.bin ?? built?.outputs?.out ?? Object.values(built?.outputs ?? {})[0] ?? built?.path ?? ''
+}
+
+/** Nix reads a local flake from the nearest Git repository above it. */
+function checkRepository(directory: string): void {
+  const path = join(directory, '.git')
+  const stats = lstatSync(path, { throwIfNoEntry: false })
+  if (stats) refusePlanted(path, stats)
+  else if (directory !== '/') checkRepository(dirname(directory))
 }
 
 async function outputOf(program: string, words: string[], signal: AbortSignal): Promise<string> {

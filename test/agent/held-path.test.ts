@@ -1,5 +1,6 @@
 /** Root follows only those links that nobody else could have placed. */
 import { execFileSync, spawn } from 'node:child_process'
+import { hash } from 'node:crypto'
 import { once } from 'node:events'
 import {
   chmodSync,
@@ -16,9 +17,11 @@ import {
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, test, vi } from 'vitest'
+import { place } from '../../agent/artifacts/commands/place.ts'
 import { sourceOf } from '../../agent/artifacts/commands/source.ts'
 import { confine } from '../../agent/build/containerfile.ts'
 import { packContext } from '../../agent/build/context.ts'
+import { buildWithNix } from '../../agent/build/nix.ts'
 import { readText } from '../../agent/cli/text-input.ts'
 import { readLocalFile } from '../../agent/compose/local-file.ts'
 import { Directory } from '../../agent/folders/commands/directory.ts'
@@ -29,6 +32,7 @@ import { soon } from '../waiting.ts'
 const MODULE = new URL('../../agent/held-path.ts', import.meta.url).href
 const OTHER_UID = 41_991
 const UNTRUSTED = 'someone else could have placed'
+const PLANTED = 'belongs to another user'
 
 describe('a path that root names', needs('root'), () => {
   let top = ''
@@ -64,6 +68,25 @@ describe('a path that root names', needs('root'), () => {
   test('may be in another user’s directory', () => {
     chownSync(at('outer'), OTHER_UID, 0)
     expect(createDestination(at('outer/new'))).toEqual({ path: at('outer/new'), isExposed: true })
+  })
+
+  test('is refused in a directory that another user has created in one like /tmp, unless that user ran sudo', () => {
+    chmodSync(at('outer'), 0o1777)
+    chownSync(at('outer/inner'), OTHER_UID, 0)
+    expect(() => createDestination(at('outer/inner/new'))).toThrow(`${at('outer/inner')} ${PLANTED}`)
+    expect(readdirSync(at('outer/inner'))).toEqual(['link'])
+    vi.stubEnv('SUDO_UID', String(OTHER_UID))
+    expect(createDestination(at('outer/inner/new')).isExposed).toBe(false)
+  })
+
+  test('is not up to date because another user has planted a copy, nor built from a planted repository', async () => {
+    chmodSync(at('outer'), 0o1777)
+    for (const name of ['notes', '.git', 'inner/flake.nix']) writeFileSync(at(`outer/${name}`), '')
+    for (const name of ['notes', '.git']) chownSync(at(`outer/${name}`), OTHER_UID, 0)
+    const part = { digest: hash('sha256', ''), kind: 'file' as const, sizeBytes: 0 }
+    const placing = place(part, { name: 'notes', directory: at('outer') }, () => expect.unreachable(), soon())
+    await expect(placing).rejects.toThrow(PLANTED)
+    await expect(buildWithNix(at('outer/inner'), [], soon())).rejects.toThrow(`.git ${PLANTED}`)
   })
 
   test('is neither read nor written through another user’s link', async () => {

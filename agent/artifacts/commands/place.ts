@@ -15,6 +15,7 @@ import { showSize } from '../../cli/measures.ts'
 import { AgentError } from '../../error.ts'
 import { Directory } from '../../folders/commands/directory.ts'
 import { createDestination, ensureDirectory } from '../../held-path.ts'
+import { refusePlanted } from '../../shared-directory.ts'
 import type { ArtifactPart } from '../api.ts'
 import { unpackNar } from './unpack.ts'
 
@@ -52,6 +53,7 @@ export async function place(
   const entry = basename(path)
   const there = parent.stat(entry)
   if (there) {
+    refusePlanted(join(parent.path, entry), there)
     if (await isIdentical(parent, entry, there, part, signal)) return { path, isNew: false }
     const canUpdate = part.kind === 'file' && there.isFile()
     if (!canUpdate || !update) throw taken(path, { canUpdate })
@@ -130,7 +132,9 @@ function openParent(part: ArtifactPart, directory: string): Directory {
   for (const level of ['nix', 'nix/store']) {
     top.at(level, ensureDirectory)
     // An earlier artifact named `nix` could have left a link here.
-    if (!top.stat(level)?.isDirectory()) throw taken(resolve(directory, level))
+    const stats = top.stat(level)
+    if (!stats?.isDirectory()) throw taken(resolve(directory, level))
+    refusePlanted(join(path, level), stats)
   }
   return new Directory(join(path, 'nix/store'))
 }

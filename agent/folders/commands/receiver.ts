@@ -23,6 +23,7 @@ import { Progress } from '../../cli/progress.ts'
 import { AgentError } from '../../error.ts'
 import { createDestination } from '../../held-path.ts'
 import { printable } from '../../printable.ts'
+import { refusePlanted } from '../../shared-directory.ts'
 import { BATCH_BLOBS_MAX, BATCH_BYTES_MAX, type BatchRequest } from '../api.ts'
 import { ByteReader } from '../byte-reader.ts'
 import { Directory } from './directory.ts'
@@ -68,6 +69,7 @@ export async function receiveFolder(
     })
   }
   if (existing?.isDirectory() === false) throw taken(path)
+  if (existing) refusePlanted(folder, existing)
   const receipts = new Receipts(folder, artifact.publisher?.peerId ?? '')
   if (!existing) receipts.begin(entries.slice(0, 1))
   else if (receipts.load() && update && !namesKey) {
