@@ -47,6 +47,8 @@ import {
 
 /** Used to repeat the hello on an established connection after a membership change. */
 export const HELLO_PROTOCOL = '/undernet/hello/1'
+/** What anyone can cause without a certificate of the network. */
+const FORGED = new Set<Fault>(['foreign', 'not-yours', 'bad-signature'])
 
 /** A network that this node is in. */
 export type Credentials = NetworkSecret & {
@@ -140,6 +142,9 @@ export type HelloOptions = {
   readonly signal: AbortSignal
 }
 
+/** A dialler that has sent its proof, with its chains for the networks in `shown`. */
+type Dialled = { options: HelloOptions; transcript: Transcript; shown: readonly Credentials[] }
+
 type ListenerOptions = HelloOptions & { readonly desk?: TokenDesk | undefined; readonly door?: Door | undefined }
 
 /**
@@ -174,7 +179,7 @@ export async function greet(
   const silence = token === undefined ? 'the peer shares no network with this node' : tokenFaultText('unknown-token')
   const reply = transcript.readReply(await readOr(options, silence))
   const open = opening.open && reply.open
-  hear(party, reply)
+  hear(party, reply, certifiedNetworks(reply.chains, credentials, options))
   const judged = judgeAll(reply.chains, credentials, options)
   const shown = credentials.filter(({ network }) => judged.members.some((one) => sameBytes(one.network, network)))
   const chains = shown.map(({ chain }) => chain.bytes)
@@ -186,10 +191,11 @@ export async function greet(
     ...(token && { token: transcript.tokenProof(token), ...(wished !== undefined && { name: wished }) }),
   }
   await frames.write(transcript.sign(proof, party.key), signal)
-  if (token !== undefined) return join(options, token, transcript, { open, ...judged })
-  if (pass !== undefined) return visit(options, pass, transcript, { open, ...judged })
+  const dialled = { options, transcript, shown }
+  if (token !== undefined) return join(dialled, token, { open, ...judged })
+  if (pass !== undefined) return visit(dialled, pass, { open, ...judged })
   if (!open && judged.members.length === 0) throw nothingShared(judged.faults)
-  const afterwards = readVerdict(options, transcript).then((verdict) => verdict.refused ?? [])
+  const afterwards = readVerdict(dialled).then((verdict) => verdict.refused ?? [])
   // Callers that await it still get the error.
   afterwards.catch(() => undefined)
   return { open, ...judged, joined: undefined, afterwards }
@@ -229,7 +235,7 @@ export async function answer(options: ListenerOptions): Promise<Admission> {
 
   const expected = token && transcript.tokenProof(token)
   const proof = transcript.readProof(await readOr(options, 'the peer gave up'))
-  hear(party, proof)
+  hear(party, proof, shared)
   const judged = { open, ...judgeAll(proof.chains, shared, options), ...(guest && { guest }) }
   const isProven = expected !== undefined && proof.token !== undefined && timingSafeEqual(expected, proof.token)
   const shown = opening.token && { id: opening.token, isProven, network: token?.network, wished: proof.name }
@@ -284,9 +290,9 @@ function verdictOf(faults: readonly ChainFault[], used: Used | undefined, guest?
 }
 
 /** The dialler's last step with a token. */
-async function join(options: HelloOptions, token: Token, transcript: Transcript, before: Admission): Promise<Greeting> {
-  const { party, peer } = options
-  const verdict = await readVerdict(options, transcript)
+async function join(dialled: Dialled, token: Token, before: Admission): Promise<Greeting> {
+  const { party, peer } = dialled.options
+  const verdict = await readVerdict(dialled)
   const { network } = token
   if (verdict.grant === undefined) throw new WireError('refused', tokenFaultText(verdict.token ?? 'unknown-token'))
   const { name, secret } = verdict.grant
@@ -303,8 +309,8 @@ async function join(options: HelloOptions, token: Token, transcript: Transcript,
 }
 
 /** The dialler's last step with a pass. */
-async function visit(options: HelloOptions, pass: Pass, transcript: Transcript, before: Admission): Promise<Greeting> {
-  const { refused = [], guest } = await readVerdict(options, transcript)
+async function visit(dialled: Dialled, pass: Pass, before: Admission): Promise<Greeting> {
+  const { refused = [], guest } = await readVerdict(dialled)
   if (guest !== true && !before.open && before.members.length === 0) throw nothingShared(before.faults, refused)
   return { ...before, ...(guest && { guest: pass }), joined: undefined, afterwards: Promise.resolve(refused) }
 }
@@ -321,10 +327,10 @@ function guestBy(bytes: Uint8Array | undefined, { party, door }: ListenerOptions
   return pass.expires > party.now() && door.admits(pass) ? pass : undefined
 }
 
-async function readVerdict(options: HelloOptions, transcript: Transcript): Promise<Verdict> {
+async function readVerdict({ options, transcript, shown }: Dialled): Promise<Verdict> {
   const bytes = await readOr(options, 'the peer ended the connection without giving a reason')
   const verdict = bytes.byteLength === 0 ? {} : transcript.readVerdict(bytes)
-  hear(options.party, verdict)
+  hear(options.party, verdict, shown)
   return verdict
 }
 
@@ -346,15 +352,44 @@ function undoingsOf(party: Party, networks: readonly Credentials[], parts: reado
   return fitting.length === 0 ? undefined : fitting
 }
 
-/** Each revocation costs a signature check, so a network's first invalid one is its last, and so is its first refusal. */
-function hear(party: Party, { undoings = [], refused = [] }: Pick<Proof, 'undoings' | 'refused'>): void {
-  const done = new Set<string>()
+/**
+ * Reads revocations only in `networks`, which the peer knows that this node is in: the time that it takes would reveal any other.
+ * Each costs a signature check, so a network's first invalid one is its last, and so is its first refusal.
+ */
+function hear(
+  party: Party,
+  { undoings = [], refused = [] }: Pick<Proof, 'undoings' | 'refused'>,
+  networks: readonly Credentials[],
+): void {
+  const left = new Set(networks.map(({ network }) => hexOf(network)))
   for (const { network, revocation } of undoings)
-    if (!done.has(hexOf(network)) && !party.hear(network, revocation)) done.add(hexOf(network))
-  for (const { network, revocation } of refused) {
-    if (revocation !== undefined && !done.has(hexOf(network))) party.hear(network, revocation)
-    done.add(hexOf(network))
-  }
+    if (left.has(hexOf(network)) && !party.hear(network, revocation)) left.delete(hexOf(network))
+  for (const { network, revocation } of refused)
+    if (left.delete(hexOf(network)) && revocation !== undefined) party.hear(network, revocation)
+}
+
+/**
+ * The networks that have issued the listener's chains. A listener proves no secret, so a forged chain must end the hello in the same way and time
+ * whether or not this node is in its network.
+ */
+function certifiedNetworks(
+  chains: readonly Uint8Array[],
+  credentials: readonly Credentials[],
+  { party, peer }: HelloOptions,
+): Credentials[] {
+  return chains.map((bytes) => {
+    const chain = decodeChain(bytes)
+    const { network } = chain.statement
+    const verdict = judgeChain(chain, { network, subject: peer, now: party.now(), revocations: NOTHING_REVOKED })
+    if ('fault' in verdict && FORGED.has(verdict.fault)) throw nothingShared([{ network, ...verdict }])
+    return credentialsIn(network, credentials)
+  })
+}
+
+function credentialsIn(network: Uint8Array, credentials: readonly Credentials[]): Credentials {
+  const own = credentials.find((one) => sameBytes(one.network, network))
+  if (own !== undefined) return own
+  throw new WireError('malformed', 'a certificate for a network that is not part of the handshake')
 }
 
 /** The networks in which this node's certificate is within its validity period. */
@@ -407,9 +442,8 @@ function judgeAll(
   for (const bytes of chains) {
     const chain = decodeChain(bytes)
     const { network } = chain.statement
-    const own = credentials.find((one) => sameBytes(one.network, network))
-    if (seen.has(hexOf(network)) || own === undefined)
-      throw new WireError('malformed', 'a certificate for a network that is not part of the handshake')
+    const own = credentialsIn(network, credentials)
+    if (seen.has(hexOf(network))) throw new WireError('malformed', 'two certificates for one network')
     seen.add(hexOf(network))
     const revocations = party.revocations(network)
     const verdict = judgeChain(chain, { network, subject: peer, now, revocations })

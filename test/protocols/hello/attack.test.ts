@@ -18,6 +18,14 @@ const mallory = makeKey().publicKey
 
 const told = (said: readonly Said[], by: Said['by']) => said.filter((one) => one.by === by).map(({ bytes }) => bytes)
 
+/** Until disposed, the party's signed messages have further fields. */
+function adding(party: TestParty, extra: (message: object) => object): Disposable {
+  const sign = Reflect.get(Transcript.prototype, 'sign')
+  return vi.spyOn(Transcript.prototype, 'sign').mockImplementation(function (this: Transcript, message, key) {
+    return sign.call(this, key === party.key ? { ...message, ...extra(message) } : message, key)
+  })
+}
+
 describe('an attacker', () => {
   it('who sends our own messages back to us gets nothing', async () => {
     const opening: { bytes: Uint8Array } = { bytes: new Uint8Array() }
@@ -59,12 +67,32 @@ describe('an attacker', () => {
     const hear = vi.spyOn(listener, 'hear').mockReturnValue(isValid)
     const cited = { network: home.id, revocation: new Uint8Array(100) }
     const extra = { undoings: Array(8).fill(cited), refused: Array(16).fill({ ...cited, fault: 'revoked' }) }
-    const sign = Reflect.get(Transcript.prototype, 'sign')
-    using _sign = vi.spyOn(Transcript.prototype, 'sign').mockImplementation(function (this: Transcript, message, key) {
-      return sign.call(this, key === alice.key ? { ...message, ...extra } : message, key)
-    })
+    using _proof = adding(alice, () => extra)
     await converse(alice, listener)
     expect(hear).toHaveBeenCalledTimes(checks)
+  })
+
+  it('who knows only a network’s id gets no revocation checked, as dialler or as listener', async () => {
+    const [member, stranger] = [home.member(), new TestParty()]
+    member.open = stranger.open = true
+    const hear = vi.spyOn(member, 'hear')
+    const cited = { network: home.id, revocation: new Uint8Array(100) }
+    const [undoings, refused] = [[cited], [{ ...cited, fault: 'revoked' }]]
+    using _proof = adding(stranger, (message) => ('nonce' in message ? { undoings } : { undoings, refused }))
+    expect(view((await converse(stranger, member)).listener)).toBe('open')
+    expect(view((await converse(member, stranger)).dialler)).toBe('open')
+    expect(hear).not.toHaveBeenCalled()
+  })
+
+  it('who shows a dialler another’s certificate cannot tell whether it is in that network', async () => {
+    const stranger = new TestParty()
+    using _reply = adding(stranger, () => ({ chains: bob.networks().map(({ chain }) => chain.bytes) }))
+    for (const dialler of [home.member(), new TestNetwork().member()]) {
+      dialler.open = stranger.open = true
+      const { said, ...ends } = await converse(dialler, stranger)
+      expect(told(said, 'dialler')).toHaveLength(1)
+      expect(view(ends.dialler)).toMatch(/^refused: .*belongs to another key/)
+    }
   })
 
   it('who is a member itself cannot pass as another one', async () => {
