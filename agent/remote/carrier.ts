@@ -5,7 +5,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import { findInNetworks } from '../networks/member-named.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Carried, Target } from './api.ts'
-import { connectionOn } from './member-access.ts'
+import { connectionOn } from './member-connection.ts'
 
 /** Enough to dial through a relay. */
 const OPEN_MS_MAX = 20_000

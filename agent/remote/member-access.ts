@@ -10,22 +10,15 @@ import { API_PROTOCOL, STREAMS_PER_MEMBER_MAX } from '../../protocols/api/api.ts
 import type { Caller, Right } from '../api/caller.ts'
 import type { Guard, Need } from '../api/remote-server.ts'
 import { AgentError } from '../error.ts'
-import { GatedSocket } from '../gated-socket.ts'
 import type { Membership } from '../identity/membership.ts'
 import type { AdmissionControl } from '../networks/admission-control.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
-import { CreditStream } from '../routing/credit-stream.ts'
 import { allowHint } from '../routing/services.ts'
-import { TunnelStream } from '../routing/tunnel-stream.ts'
-import { TimeSlice } from '../slices.ts'
 import type { RemoteConfig } from './keys.ts'
+import { connectionOn, PacedSocket } from './member-connection.ts'
 
 /** For all members of one network together. */
 const STREAMS_MAX = 128
-/** What the other end may send ahead on one stream. */
-const WINDOW_BYTES = 1024 * 1024
-/** Parsed at once: over four hundred of the shortest requests. */
-const PIECE_BYTES = 8 * 1024
 /** The verbs that give each right. */
 const VERBS: Record<Right, readonly string[]> = { read: ['api:read', 'api:admin'], admin: ['api:admin'] }
 
@@ -40,8 +33,6 @@ export class MemberAccess implements Disposable {
   readonly #deps: Deps
   /** Whether the latest request on each connection would still be granted as it was. */
   readonly #open = new Map<Duplex, () => boolean>()
-  /** By connected member. */
-  readonly #slices = new WeakMap<object, TimeSlice>()
   readonly #unlisten: (() => void)[]
 
   constructor(deps: Deps) {
@@ -69,10 +60,7 @@ export class MemberAccess implements Disposable {
   #accept(stream: Stream, membership: Membership, peerId: string): void {
     const { admission } = this.#deps
     const { audit, gate } = admission
-    const member = gate.memberOf(membership.network, peerId) ?? membership
-    const slice = this.#slices.get(member) ?? new TimeSlice()
-    this.#slices.set(member, slice)
-    const connection = new PacedSocket(connectionOn(stream), slice)
+    const connection = new PacedSocket(connectionOn(stream), gate.memberOf(membership.network, peerId) ?? membership)
     connection.once('close', () => this.#open.delete(connection))
     const who = () => ({ network: membership.name, peerId, name: admission.connectedAs(membership, peerId) })
     const noteRefusal = (why: string, route: string) =>
@@ -123,34 +111,4 @@ export class MemberAccess implements Disposable {
     const decisions = VERBS[right].map((verb) => membership.decide(member, membership.self, verb))
     return decisions.find((decision) => decision.allowed)?.rule.text
   }
-}
-
-/** Hands a member's input to the HTTP parser in turns, since parsing comes before any check of its grants. */
-class PacedSocket extends GatedSocket<Duplex> {
-  readonly #slice: TimeSlice
-
-  constructor(socket: Duplex, slice: TimeSlice) {
-    super(socket)
-    this.#slice = slice
-  }
-
-  protected async *slices(): AsyncGenerator<Buffer, void> {
-    for await (const chunk of this.socket.iterator({ destroyOnReturn: false }) as AsyncIterable<Buffer>) {
-      for (let at = 0; at < chunk.byteLength; at += PIECE_BYTES) {
-        // One read can wake many streams, which would all find the slice unspent.
-        await (at === 0 ? new Promise<void>((resolve) => this.#slice.later(resolve)) : this.#slice.turn())
-        if (this.destroyed) return
-        yield chunk.subarray(at, at + PIECE_BYTES)
-      }
-    }
-  }
-}
-
-/** The HTTP connection that a stream of the protocol carries, at either end. */
-export function connectionOn(stream: Stream): CreditStream {
-  const tunnel = new TunnelStream(stream)
-  tunnel.begin()
-  const connection = new CreditStream(tunnel)
-  connection.shareWindow(() => WINDOW_BYTES)
-  return connection
 }

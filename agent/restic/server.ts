@@ -15,7 +15,7 @@ import { rangeOf } from '../http/ranges.ts'
 import type { Audit } from '../identity/audit.ts'
 import type { Log } from '../log.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
-import { connectionOn } from '../remote/member-access.ts'
+import { connectionOn, PacedSocket } from '../remote/member-connection.ts'
 import type { CreditStream } from '../routing/credit-stream.ts'
 import { allowHint } from '../routing/services.ts'
 import type { Repositories } from './repositories.ts'
@@ -45,13 +45,14 @@ export class ResticServer {
 
   constructor(deps: Deps) {
     this.#deps = deps
-    serializeRequests(this.#http)
+    // No deep pipelines, as in the API: they need no grant.
+    serializeRequests(this.#http, undefined, 0)
   }
 
   accept(network: ClosedNetwork, stream: Stream, peerId: string): void {
     const client: Client = { network, peerId }
     const isAllowed = () => client.repository === undefined || !this.#refusal(client, client.repository)
-    const connection = watchedConnection(stream, isAllowed)
+    const connection = new PacedSocket(watchedConnection(stream, isAllowed), network.memberOf(peerId) ?? network)
     this.#clients.set(connection, client)
     this.#http.emit('connection', connection)
   }
@@ -109,6 +110,7 @@ export class ResticServer {
       // Node holds the body to this length.
       const sizeBytes = Number(headers['content-length'])
       if (!Number.isSafeInteger(sizeBytes)) throw new AgentError('usage', 'an upload needs a Content-Length')
+      if (request.socket instanceof PacedSocket) request.socket.expectBody(sizeBytes - request.readableLength)
       const body = request.iterator({ destroyOnReturn: false })
       await repositories.put(network, target, { sizeBytes, body, quotaBytes: quotaBytes() ?? 0 })
     } else if (target.is !== 'repository' || method !== 'POST') throw new AgentError('usage', 'not a request of restic')
