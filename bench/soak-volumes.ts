@@ -276,7 +276,7 @@ async function odd(net: Net): Promise<void> {
   execFileSync('sh', ['-ec', `mknod disk b 8 1; ${bury}`], { cwd })
   print(await refuses(nas, 'volume', 'save', 'db'))
   const { summary } = await net.when('nas', 'db', ({ goodCopies }) => goodCopies === 0)
-  holds(`a long path: "${summary}"`, summary.startsWith('0 of 2: nas: the volume has a path over'))
+  holds(`a long path: "${summary}"`, /^0 of 2: nas.*: the volume has a path over/.test(summary))
   execFileSync('rm', ['-r', 'd'], { cwd })
   await net.when('nas', 'db', ({ goodCopies }) => goodCopies === 2)
   await says(nas, 'volume', 'move', 'db', 'pi')

@@ -36,9 +36,10 @@ export function findInNetworks(
     })
 }
 
-/** Puts a member's name before its error, unless it only passes on an error that has another member's. */
-export function errorFrom({ members }: ClosedNetwork, peerId: string, message: string): string {
+/** Puts a member's name before its error. One that it passes on keeps the other member's name, and says who claims so. */
+export function errorFrom({ members, self }: ClosedNetwork, peerId: string, message: string): string {
+  const sender = members.nameOf(peerId) ?? peerId
   const [, name] = /^(\S+): /.exec(message) ?? []
-  const isPassedOn = name !== undefined && members.byName(name).length > 0
-  return isPassedOn ? message : `${members.nameOf(peerId) ?? peerId}: ${message}`
+  if (name === undefined || members.byName(name).length === 0) return `${sender}: ${message}`
+  return peerId === self || name === sender ? message : `${name} (according to ${sender})${message.slice(name.length)}`
 }

@@ -20,7 +20,7 @@ import type { DeployEvent, DeployRequest, PlanStep } from './api.ts'
 import type { Directory, Placed } from './directory.ts'
 import { chooseGroup, expectMovable, formGroup, votersOf } from './failover/groups.ts'
 import { isImageVolume } from './host/image-volumes.ts'
-import type { Asking, Hosts } from './hosts.ts'
+import { type Asking, type Hosts, mayHost } from './hosts.ts'
 import { type Candidate, place } from './placement.ts'
 import { agreeing, expectAttachable, expectSurvivable, plainVolumesOf, replicatedOf } from './volume-rules.ts'
 
@@ -205,15 +205,22 @@ async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: S
       next: '`agent member ls` shows the labels, and `agent member label` sets them.',
     })
   }
-  const rank = ({ peerId }: MemberView) => (involved.has(peerId) ? 0 : hosts.isOnline(peerId) ? 1 + Math.random() : 2)
+  const isAllowed = (peerId: string) => peerId === network.self || mayHost(network, peerId, name)
+  const rank = ({ peerId }: MemberView) => {
+    if (involved.has(peerId)) return 0
+    if (!isAllowed(peerId)) return 4
+    if (!hosts.isOnline(peerId)) return 3
+    // A delegate can invent members that claim to be online.
+    return (peerId === network.self || network.memberOf(peerId) ? 1 : 2) + Math.random()
+  }
   const drawn = matching.map((member) => ({ member, rank: rank(member) })).sort((a, b) => a.rank - b.rank)
   const count = everywhere || nodes.length > 0 ? drawn.length : ASKED_MAX + involved.size
   const askRoom = (peerId: string, more: { authors?: string[] } = {}) => {
     const request = { op: 'fit', name, app: encodeApp(outlineOf(app)), ...more } as const
     return hosts.ask(peerId, request, 'room', { signal: withTimeout(FIT_MS_MAX, signal) })
   }
-  const roomOf = async ({ peerId, key, name: node }: MemberView) => {
-    if (peerId !== network.self && !network.allows(key, `run:host ${name}`))
+  const roomOf = async ({ peerId, name: node }: MemberView) => {
+    if (!isAllowed(peerId))
       throw new AgentError('not-allowed', `${node}: the policy does not let it run ${name} (run:host)`, {
         next: allowHint('everyone', "'run:*'", network.name),
       })

@@ -1,6 +1,7 @@
 /** Sends requests to the members that run apps, this node included. Errors name the machine that they are about. */
 import { encodeCbor } from '../../protocols/cbor.ts'
 import { Frames } from '../../protocols/frame.ts'
+import { verbsOf } from '../../protocols/membership/policy.ts'
 import {
   decodeRunReply,
   REQUEST_BYTES_MAX,
@@ -123,6 +124,13 @@ export class Hosts {
 export function mayHost(network: ClosedNetwork, peerId: string, app: string): boolean {
   const member = network.members.get(peerId)
   return member !== undefined && network.membership.allows(member, `run:host ${app}`)
+}
+
+/** Whether it lets the member run any app at all. */
+export function mayHostAny(network: ClosedNetwork, peerId: string): boolean {
+  const verbs = verbsOf(network.membership.policy?.statement.grants ?? [])
+  const apps = [...verbs].flatMap((verb) => /^run:host (.+)/.exec(verb)?.[1]?.replace('*', 'any') ?? [])
+  return apps.some((app) => mayHost(network, peerId, app))
 }
 
 async function pump(input: AsyncIterable<RunInput>, frames: Frames, signal: AbortSignal): Promise<void> {

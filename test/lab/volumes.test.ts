@@ -51,7 +51,9 @@ describe('a volume with copies', needs('btrfs'), () => {
   test('moves without a loss, but not while it is in use', async () => {
     const path = await net.pathOf('nas', 'db')
     const file = openSync(join(path, 'open'), 'w')
-    expect(await fails('laptop', 'move', 'db', 'pi')).toMatch(/^[^:]+: nas: the volume db is in use/m)
+    expect(await fails('laptop', 'move', 'db', 'pi')).toMatch(
+      /^[^:]+: nas( \(according to pi\))?: the volume db is in use/m,
+    )
     expect(await fails('laptop', 'rm', 'db')).toContain('in use')
     closeSync(file)
     await run('btrfs', ['subvolume', 'create', join(path, 'inner')])

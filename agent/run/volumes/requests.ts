@@ -1,9 +1,10 @@
-/** Lists and deletes volumes on any member. No record says where an unused volume is, so the members are asked. */
+/** Lists and deletes volumes on any member. No record says where an unused volume is, so those that have `run:host` are asked. */
 import { withTimeout } from '../../abort.ts'
 import type { MemberView } from '../../catalog/members.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { memberNamed } from '../../networks/member-named.ts'
 import type { Site } from '../deploy.ts'
+import { mayHostAny } from '../hosts.ts'
 import type { RunRequests } from '../requests.ts'
 import type { VolumeList } from './api.ts'
 
@@ -53,7 +54,9 @@ async function askAll(site: Site, question: Question, signal: AbortSignal): Prom
         ],
       }
     })
-  const lists = await Promise.all(site.network.members.list().map(ask))
+  const { network } = site
+  const hosts = network.members.list().filter(({ peerId }) => peerId === network.self || mayHostAny(network, peerId))
+  const lists = await Promise.all(hosts.map(ask))
   return { volumes: lists.flatMap((one) => one.volumes), skipped: lists.flatMap((one) => one.skipped) }
 }
 

@@ -59,7 +59,10 @@ test.each([
   await using node = await ContentNode.start(known, { limits: { hasteMs: 300, pieceMs: 600_000 } })
   await using slow = await Peer.start(known)
   await using honest = await Peer.start(known)
-  await serve(slow, until(1, liar(stated), trickling(liar(stated)).get))
+  await serve(
+    slow,
+    until(1, liar(stated), (...request) => trickling(liar(stated)).get(...request)),
+  )
   await serve(honest, liar(MANIFEST))
   const sources = [slow.peerId, honest.peerId]
   const terms = { network: HOME, sources, sizeBytesMax: MANIFEST_BYTES_MAX, signal: soon() }
