@@ -1,6 +1,6 @@
 /**
  * Resolves the paths that commands are given. Root follows no symbolic link that another user or a publisher could have placed: it would
- * share or overwrite files of their choice. Root trusts whoever ran sudo. Other users follow all links.
+ * share or overwrite files of their choice. Root trusts whoever ran sudo. Other users follow all links, except a planted one in a destination.
  */
 import {
   accessSync,
@@ -136,6 +136,7 @@ function walk(given: string, onMissing?: (entry: string) => void): Held & { isEx
       // A process's links in /proc do not lead where their text says.
       if (isExposed || isForeign(stats) || isLikeTmp(fd) || parent.startsWith('/proc/'))
         throw untrustedLink(join(parent, name))
+      if (onMissing) refusePlanted(join(parent, name), stats, fstatSync(fd))
       if (isRoot() && `${parent}/`.startsWith(NIX_STORE)) storeLink = join(parent, name)
       if (++links > LINKS_MAX) throw new AgentError('usage', `${given} has too many levels of symbolic links`)
       const target = readlinkSync(entry)

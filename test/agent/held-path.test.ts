@@ -79,6 +79,14 @@ describe('a path that root names', needs('root'), () => {
     expect(createDestination(at('outer/inner/new')).isExposed).toBe(false)
   })
 
+  test('is refused behind a planted link even for a user who is not root', () => {
+    using _user = vi.spyOn(process, 'getuid').mockReturnValue(OTHER_UID + 1)
+    chmodSync(at('outer/inner'), 0o1777)
+    expect(createDestination(at('outer/inner/link')).path).toBe(at('real'))
+    lchownSync(at('outer/inner/link'), OTHER_UID, 0)
+    expect(() => createDestination(at('outer/inner/link'))).toThrow(PLANTED)
+  })
+
   test('is not up to date because another user has planted a copy, nor built from a planted repository', async () => {
     chmodSync(at('outer'), 0o1777)
     for (const name of ['notes', '.git', 'inner/flake.nix']) writeFileSync(at(`outer/${name}`), '')
