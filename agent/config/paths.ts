@@ -14,8 +14,10 @@ export const SERVICE_CONFIG = '/etc/undernet/agent.toml'
 export const SERVICE_SOCKET = '/run/undernet/agent.sock'
 export const SERVICE_STATE = '/var/lib/undernet'
 export const SOCKET_NAME = 'agent.sock'
-/** In the service's runtime directory: a list of DNS zones that the resolver has not been given yet. */
-export const NEW_ZONES_NAME = 'dns-zones.new'
+/** In the service's runtime directory: the list of its DNS zones. */
+export const ZONES_NAME = 'dns-zones'
+/** The only entry of its second runtime directory, for as long as the resolver has not been given that list. */
+export const ZONES_CHANGED_NAME = 'changed'
 /** Where the helper for ports below 1024 takes requests, and the word that starts it: see names/low-ports.ts. */
 export const LOW_PORTS_SOCKET = '/run/undernet-low-ports.sock'
 export const LOW_PORTS_COMMAND = 'bind-low-ports'

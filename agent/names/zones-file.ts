@@ -1,7 +1,7 @@
 /** Lists the service's DNS zones in a file whenever it joins or leaves a network. systemd/dns-unit.ts passes them on to systemd-resolved. */
 import { renameSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { NEW_ZONES_NAME } from '../config/paths.ts'
+import { ZONES_CHANGED_NAME, ZONES_NAME } from '../config/paths.ts'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import { OPEN_NETWORK_NAME } from '../networks/admission-control.ts'
@@ -9,14 +9,15 @@ import type { Part } from '../part.ts'
 import { domainOf } from '../routing/internal-names.ts'
 import type { LoopbackNames } from './names.ts'
 
-/** `directory` is the runtime directory, which only the service has. */
+/** `directories` are the runtime directories as systemd lists them. Only the service has any. */
 export function startZonesFile(
-  directory: string | undefined,
+  directories: string | undefined,
   names: Pick<LoopbackNames, 'reverseZone'>,
   log: Log,
 ): Part {
+  const [directory, watched] = directories?.split(':') ?? []
   if (directory === undefined) return {}
-  const file = join(directory, NEW_ZONES_NAME)
+  const file = join(directory, ZONES_NAME)
   const domains = new Set<string>()
   // Networks also come and go when the agent restarts, and their names must not leak to other DNS servers meanwhile.
   let isOpen = false
@@ -25,6 +26,7 @@ export function startZonesFile(
     try {
       writeFileSync(`${file}.part`, [...domains, names.reverseZone ?? ''].join('\n'))
       renameSync(`${file}.part`, file)
+      if (watched !== undefined) writeFileSync(join(watched, ZONES_CHANGED_NAME), '')
     } catch (error) {
       log.warn({ reason: reasonOf(error) }, 'names.zones_write_failed')
     }

@@ -6,11 +6,11 @@
  * (names/zones-file.ts), and two more units apply each new list.
  */
 
-import { NEW_ZONES_NAME } from '../config/paths.ts'
+import { ZONES_CHANGED_NAME, ZONES_NAME } from '../config/paths.ts'
 import { DNS_LINK_ADDRESS } from '../loopback-names.ts'
 import { RESERVED_NETWORK_NAMES } from '../reserved-names.ts'
 import { RESOLVER_ADDRESS } from './low-ports-unit.ts'
-import { SERVICE_NAME } from './unit.ts'
+import { SERVICE_NAME, ZONES_DIRECTORY_NAME } from './unit.ts'
 
 export const DNS_UNIT = `${SERVICE_NAME}-dns.service`
 /** The name of a path unit and its service. */
@@ -22,8 +22,8 @@ export const RESOLVED_DIRECTORY = '/run/systemd/resolve'
 export const WITHOUT_RESOLVED =
   'Service names need systemd-resolved: run `sudo apt install systemd-resolved` (it takes over /etc/resolv.conf), reboot, then run `sudo agent install --dns`. `agent open NAME` works without it.'
 const LINK = `${SERVICE_NAME}-dns`
-const NEW_ZONES = `/run/${SERVICE_NAME}/${NEW_ZONES_NAME}`
-const ZONES = `/run/${SERVICE_NAME}/dns-zones`
+const WATCHED = `/run/${ZONES_DIRECTORY_NAME}`
+const ZONES = `/run/${SERVICE_NAME}/${ZONES_NAME}`
 /** Room for over a hundred networks with the longest names. */
 const ZONES_BYTES_MAX = 8_192
 
@@ -61,7 +61,10 @@ export function dnsUnit(): string[] {
   ]
 }
 
-/** Unlike PathChanged, PathExists does not miss a list that arrives while the previous one is being applied. */
+/**
+ * PathChanged would miss a list that arrives while the previous one is being applied. With PathExists, systemd itself would follow a link of the
+ * agent's, perhaps into a file system that never answers.
+ */
 export function zonesPathUnit(): string[] {
   return [
     '[Unit]',
@@ -69,7 +72,7 @@ export function zonesPathUnit(): string[] {
     `PartOf=${DNS_UNIT}`,
     '',
     '[Path]',
-    `PathExists=${NEW_ZONES}`,
+    `DirectoryNotEmpty=${WATCHED}`,
   ]
 }
 
@@ -94,7 +97,7 @@ export function zonesUnit(): string[] {
  * the agent's user, since the agent could leave its sandbox through such a process.
  */
 function applyZones(): string[] {
-  const read = `{ mv -T ${NEW_ZONES} ${ZONES}; dd iflag=nofollow,nonblock bs=${ZONES_BYTES_MAX} count=1 if=${ZONES}; } 2>/dev/null`
+  const read = `{ rm -f ${WATCHED}/${ZONES_CHANGED_NAME}; dd iflag=nofollow,nonblock bs=${ZONES_BYTES_MAX} count=1 if=${ZONES}; } 2>/dev/null`
   return [
     'Environment=LC_ALL=C',
     `ExecStart=sh -c 'set -- $$(${read} | ${ZONES_FILTER} | sed s/^/~/); resolvectl domain ${LINK} "$\${@:-}"'`,

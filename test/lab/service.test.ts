@@ -30,7 +30,7 @@ describe('the installed service', needs('namespaces', 'systemd', 'curl'), () => 
   })
 
   it('lists the DNS zones of the networks that it is in', async () => {
-    const zones = 'cat /run/undernet/dns-zones.new'
+    const zones = 'rm /run/undernet-zones/changed && cat /run/undernet/dns-zones'
     expect(await prints(`agent network create home &>/dev/null && ${zones}`)).toBe('home.internal\n')
     expect(await prints(`agent network leave home --force &>/dev/null && ${zones}`)).toBe('')
   })
