@@ -20,7 +20,7 @@ import {
   type RecordsAsker,
 } from '../../protocols/records/exchange.ts'
 import { MEMBER_KIND, MEMBER_NAME } from '../../protocols/records/member.ts'
-import { compareRank, keyTag, parseRecord } from '../../protocols/records/record.ts'
+import { compareRank, keyTag, parseRecord, type SignedRecord } from '../../protocols/records/record.ts'
 import type { Acceptance, Records } from './records.ts'
 
 /** Limit per session and direction; the next session continues. */
@@ -101,26 +101,30 @@ type Session = SyncOptions & {
 /** A stranger becomes favoured by connecting, so this node's own key stands apart. */
 type Priorities = Record<'own' | 'favoured' | 'others', Uint8Array[]>
 
-/** Ids of records that were fetched and refused. */
+/** Ids of records that were fetched and refused. A refusal ends early if its publisher becomes favoured, since any peer can send a record while there is no room for it. */
 export class RefusedIds {
-  readonly #until = new Map<string, number>()
+  /** `stranger` is the publisher, unless it was favoured. */
+  readonly #all = new Map<string, { untilMs: number; stranger: Uint8Array | undefined }>()
   /** Incremented by `forget`. */
   epoch = 0
 
-  add(id: Uint8Array, now: number): void {
-    if (this.#until.size >= REFUSED_MAX) this.#until.clear()
-    this.#until.set(hexOf(id), now + REFUSED_MS)
+  add({ id, publisher }: Pick<SignedRecord, 'id' | 'publisher'>, store: SyncStore): void {
+    if (this.#all.size >= REFUSED_MAX) this.#all.clear()
+    // A copy, or it would keep the whole record in memory.
+    const stranger = store.isFavoured(publisher) ? undefined : Uint8Array.from(publisher)
+    this.#all.set(hexOf(id), { untilMs: store.now() + REFUSED_MS, stranger })
   }
 
   /** Call when a stranger may have become a member. */
   forget(): void {
-    this.#until.clear()
+    this.#all.clear()
     this.epoch++
   }
 
-  has(id: Uint8Array, now: number): boolean {
-    const until = this.#until.get(hexOf(id))
-    return until !== undefined && until > now && until <= now + REFUSED_MS
+  has(id: Uint8Array, store: SyncStore): boolean {
+    const { untilMs = 0, stranger } = this.#all.get(hexOf(id)) ?? {}
+    const now = store.now()
+    return untilMs > now && untilMs <= now + REFUSED_MS && !(stranger && store.isFavoured(stranger))
   }
 }
 
@@ -261,7 +265,7 @@ async function fetchAll(session: Session, newer: Uint8Array[]): Promise<number> 
   const { requester, store, refused, turn, signal } = session
   const wanted: Uint8Array[] = []
   await eachInTurns(newer, turn, (id) => {
-    if (!refused.has(id, store.now()) && !store.has(id)) wanted.push(id)
+    if (!refused.has(id, store) && !store.has(id)) wanted.push(id)
   })
   let at = 0
   while (at < wanted.length && session.fetchedBytes < SESSION_BYTES_MAX) {
@@ -276,7 +280,7 @@ async function fetchAll(session: Session, newer: Uint8Array[]): Promise<number> 
       // Records refused before a membership change may be acceptable now.
       if (refused.epoch !== epoch) return
       // By their own ids: a peer that answers with other records must not get the requested ones refused.
-      refused.add(parseRecord(bytes).id, store.now())
+      refused.add(parseRecord(bytes), store)
     })
     const received = records.filter((_, nth) => acceptances[nth] === 'new')
     session.fetchedBytes += records.reduce((sum, bytes) => sum + bytes.byteLength, 0)

@@ -434,7 +434,7 @@ describe('stores of a closed network', () => {
       },
     }
     await sync({ records: racing as unknown as Records }, two, { refused, isOffering: false })
-    expect(refused.has(record.id, START_MS)).toBe(false)
+    expect(refused.has(record.id, two.records)).toBe(false)
   })
 
   /** What people there are, and what each said; the first of each list makes it a member, or not. */
@@ -562,5 +562,18 @@ it('still fetches a record after a peer has sent another in its place', async ()
   there.records.accept(wanted.bytes)
   const refused = new RefusedIds()
   await sync(here, there, { refused, over: { fetch: () => known.bytes } })
+  expect(await sync(here, there, { refused })).toMatchObject({ received: 1 })
+})
+
+it('fetches a refused record again once its publisher connects, and not before', async () => {
+  let isConnected = false
+  using here = makeStore({ groupOf: () => (isConnected ? '192.0.2' : undefined) })
+  using there = makeStore()
+  const record = recordBy(alice)
+  there.records.accept(record.bytes)
+  const refused = new RefusedIds()
+  refused.add(record, here.records)
+  expect(await sync(here, there, { refused })).toMatchObject({ received: 0 })
+  isConnected = true
   expect(await sync(here, there, { refused })).toMatchObject({ received: 1 })
 })
