@@ -71,6 +71,8 @@ const NAMED_VERBS = [
 ] as const
 const IMAGE_VERBS = ['image:pull', 'image:push', 'image:private'] as const
 const ROUTE_VERBS: readonly string[] = ['route:offer', 'route:use']
+/** The verbs that can name ports. */
+const VPN_WORDS = ['net:connect', 'route:use']
 export const VERB_WORDS: readonly string[] = [...VERBS, ...NAMED_VERBS, ...IMAGE_VERBS, 'net:connect', ...ROUTE_VERBS]
 /** Prefixes on the wire: of a denied verb, of an allowed one that a denial restricts, and of one that a denial of a range or of a route's ports does. */
 const DENY = 'deny'
@@ -176,7 +178,7 @@ export function decodePolicy(bytes: Uint8Array, network: Uint8Array, revocations
 const TOO_COSTLY = `only the root key can sign more than ${DELEGATED_VPN_VERBS_MAX} grants and denials of ports and routes`
 
 function isTooCostly(grants: readonly Grant[]): boolean {
-  const counts = ['net:connect', 'route:use'].map((word) => {
+  const counts = VPN_WORDS.map((word) => {
     const { allow, deny } = entriesFor(grants, word)
     return allow.length + deny.length
   })
@@ -273,6 +275,10 @@ function indexOf(grants: readonly Grant[]): Map<string, Entries> {
   return byWord
 }
 
+function isOfVpn(verb: string): boolean {
+  return VPN_WORDS.includes(wordOf(verb))
+}
+
 function wordOf(verb: string): string {
   return verb.split(' ', 1)[0] as string
 }
@@ -310,20 +316,25 @@ export function narrowestCover(grants: readonly Grant[], verb: string): string |
   if (verbFault(verb) !== undefined || verb.includes('*')) return undefined
   if (portVerbOf(verb) !== undefined) return verb
   const known = verbsOf(grants)
-  if (known.has(verb)) return verb
-  for (let at = verb.length - 1; at > 0; at--) {
-    if (verb[at] !== '/' && verb[at] !== ' ') continue
-    const pattern = `${verb.slice(0, at + 1)}*`
-    if (known.has(pattern)) return pattern
-  }
-  return undefined
+  return coversOf(verb).find((one) => known.has(one))
+}
+
+/** The verb and the patterns with `*` that cover it, narrowest first. */
+function coversOf(verb: string): string[] {
+  const patterns = Array.from(verb.matchAll(/[ /]/g), ({ index }) => `${verb.slice(0, index + 1)}*`)
+  return [verb, ...patterns.reverse()]
 }
 
 /** Encodes rules so that a node that does not know denials allows less than they say, never more. */
 export function grantsOf(rules: readonly Rule[]): Grant[] {
-  const denied = [...new Set(rules.flatMap(({ deny }) => deny))]
+  const denied = new Set(rules.flatMap(({ deny }) => deny))
+  const overDenied = new Set([...denied].flatMap(coversOf))
+  const deniedInVpn = [...denied].filter(isOfVpn)
   const guard = (verb: string) => {
-    const rivals = denied.filter((one) => overlaps(one, verb))
+    // A delegate's policy may have thousands of these, too many to compare each with each.
+    if (!isOfVpn(verb))
+      return (overDenied.has(verb) || coversOf(verb).some((one) => denied.has(one)) ? GUARDED : '') + toWire(verb)
+    const rivals = deniedInVpn.filter((one) => overlaps(one, verb))
     if (rivals.some((one) => /^(net:connect .*-|route:use \S+ )/.test(one))) return RANGED + toWire(verb)
     return (rivals.length > 0 ? GUARDED : '') + toWire(verb)
   }

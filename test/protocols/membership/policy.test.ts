@@ -14,12 +14,14 @@ import {
   grantsOf,
   implies,
   issuePolicy,
+  overlaps,
   rulesOf,
   selectorFault,
   verbFault,
 } from '../../../protocols/membership/policy.ts'
 import { formatPolicy, parseFormatted, parsePolicy } from '../../../protocols/membership/policy-text.ts'
 import { Revocations } from '../../../protocols/membership/revocation.ts'
+import { stopwatch } from '../../waiting.ts'
 import { makeKey, NOW, TestNetwork } from './people.ts'
 
 const vectors = JSON.parse(readFileSync('protocols/membership/vectors.json', 'utf8')) as {
@@ -340,4 +342,22 @@ it('one verb implies another only if nobody can have the first without the secon
   )
   expect(implies(DEFAULT_GRANTS, push, pull)).toBe(true)
   expect(implies([{ from: 'name:web1', to: '*', allow: [push] }], push, pull)).toBe(false)
+})
+
+it('guards exactly the verbs that overlap a denial, in linear time', () => {
+  const names = ['*', 'a', 'a/*', 'a/b', 'a/b/*', 'ab', 'b/*']
+  const others = ['image:push *', 'api:read', 'net:connect tcp/22', 'net:connect tcp/*', 'route:use *']
+  const verbs = fc.subarray([...names.map((name) => `image:pull ${name}`), ...others])
+  fc.assert(
+    fc.property(verbs, verbs, (allow, deny) => {
+      const written = grantsOf([{ from: '*', to: '*', allow, deny }])[0]?.allow ?? []
+      expect(allow.map((verb, at) => written[at] !== verb)).toEqual(
+        allow.map((verb) => deny.some((one) => overlaps(one, verb))),
+      )
+    }),
+  )
+  const many = (prefix: string) => Array.from({ length: 10_000 }, (_, nth) => `image:pull ${prefix}${nth}`)
+  const elapsedMs = stopwatch()
+  grantsOf([{ from: '*', to: '*', allow: many('a'), deny: many('b') }])
+  expect(elapsedMs()).toBeLessThan(3_000)
 })
