@@ -69,7 +69,9 @@ export async function changePolicy(session: Session, { network, before, text, ye
     yes || (kind === 'edit' && warnings.length === 0),
     `Apply this change${await inNetworkText(client, name)}?`,
   )
-  const request = { text, network, replaces: before?.version, ...(kind === 'undo' && { undo: true }) }
+  // With --yes, a whole policy replaces whatever is in force, so a delegate cannot block it by changing versions.
+  const replaces = kind === 'set' && yes ? undefined : before?.version
+  const request = { text, network, replaces, ...(kind === 'undo' && { undo: true }) }
   const policy = await client.put<PolicyView>('policy', request)
   if (isJson) return terminal.json({ ...policy, added, removed, effects, warnings })
   const undo = `agent policy undo${network === undefined ? '' : ` --network ${printable(name)}`}`

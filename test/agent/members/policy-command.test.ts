@@ -71,10 +71,8 @@ describe('agent policy', () => {
       added: [expect.any(String)],
       removed: [expect.any(String)],
     })
-    expect(asked).toEqual([
-      { text: NEW, replaces: 1 },
-      { text: NEW, replaces: 1 },
-    ])
+    await ask(['policy', 'set', file, '--yes'], { setPolicy })
+    expect(asked).toEqual([{ text: NEW, replaces: 1 }, { text: NEW, replaces: 1 }, { text: NEW }])
   })
 
   it('can be the first one, and can be empty', async () => {
