@@ -10,7 +10,14 @@
  */
 
 import { hexOf } from '../../protocols/hex.ts'
-import { type Chain, isLetInBy, type Member, type RevocationCheck } from '../../protocols/membership/certificate.ts'
+import {
+  type Chain,
+  delegatesOf,
+  isJoint,
+  isLetInBy,
+  type Member,
+  type RevocationCheck,
+} from '../../protocols/membership/certificate.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { looksLikeId } from '../../protocols/membership/words.ts'
 import {
@@ -145,7 +152,11 @@ export class Members implements Names, Disposable {
   admits(record: SignedRecord): boolean {
     if (!isMemberKey(record)) return this.isMember(record.publisher)
     const member = this.#judge(record)
-    return member !== undefined && (this.isMember(record.publisher) || this.#hasRoomFor(member))
+    if (member === undefined) return false
+    const before = this.of(record.publisher)
+    // Otherwise a delegate could make room for more by having others renew its members.
+    const keepsPlace = before !== undefined && (isJoint(before.chain) || !isJoint(member.chain))
+    return keepsPlace || this.#hasRoomFor(member)
   }
 
   /** Whether records of this key count. */
@@ -221,15 +232,18 @@ export class Members implements Names, Disposable {
     this.#timer = setTimeout(() => this.sweep(), Math.max(nextEnd - now, SWEEP_MS_MIN)).unref()
   }
 
-  /** A delegate's members may take half of the room that the others leave, whoever has renewed them, so that it cannot keep out those of the root key. */
+  /**
+   * A delegate's members may take half of the room that the others leave, whoever has renewed them, so that it cannot keep out those of the root key.
+   * Another delegate can name it in `renews`, so a member that is only its own competes only with such members.
+   */
   #hasRoomFor({ chain }: MemberView): boolean {
     const free = PUBLISHERS_MAX - this.#members.size
     if (this.#members.size < free) return true
+    const isOwn = !isJoint(chain)
+    const competes = (other: Chain, delegate: Uint8Array) => isLetInBy(other, delegate) && !(isOwn && isJoint(other))
     const countFor = (delegate: Uint8Array) =>
-      this.#members.values().reduce((count, one) => count + Number(isLetInBy(one.chain, delegate)), 0)
-    const { issuer, renews = [] } = chain.statement
-    const delegates = [...(chain.delegation ? [issuer] : []), ...renews.map((one) => one.issuer)]
-    return delegates.every((delegate) => countFor(delegate) < free)
+      this.#members.values().reduce((count, one) => count + Number(competes(one.chain, delegate)), 0)
+    return delegatesOf(chain).every((delegate) => countFor(delegate) < free)
   }
 
   #revoked(): void {

@@ -9,7 +9,7 @@
 
 import { isDeepStrictEqual } from 'node:util'
 import { hexOf } from '../../protocols/hex.ts'
-import { type Chain, type Delegation, excessIn, isLetInBy } from '../../protocols/membership/certificate.ts'
+import { type Chain, type Delegation, excessIn, isJoint, isLetInBy } from '../../protocols/membership/certificate.ts'
 import { ENDS_MAX, type LabelChanges, type Labels, mergeLabels, namedIn } from '../../protocols/membership/labels.ts'
 import { isKept, isSelfRevocation, KEPT_MAX, keptMark, type Revocation } from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
@@ -97,7 +97,8 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
       ...own,
       ...ofDelegates.flatMap((all) => [all[0], earliest(all), ...endingsOf(all)]),
       ...out.members.map(([first]) => first),
-      ...ended.certificates,
+      // Another delegate can invent any number that name this one.
+      ...ended.certificates.toSorted((a, b) => Number(isJoint(a)) - Number(isJoint(b))),
       ...others.flatMap((all) => [all[0], earliest(all), ...endingsOf(all)]),
     ]),
   ]

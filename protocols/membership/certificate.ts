@@ -383,3 +383,14 @@ function hasLifetime({
 export function isLetInBy({ statement: { issuer, renews = [] } }: Chain, key: Uint8Array): boolean {
   return sameBytes(issuer, key) || renews.some((one) => sameBytes(one.issuer, key))
 }
+
+/** Whether the chain depends on more than one delegate. Any of them could have made the others up. */
+export function isJoint(chain: Chain): boolean {
+  const [first, ...others] = delegatesOf(chain)
+  return first !== undefined && others.some((other) => !sameBytes(other, first))
+}
+
+/** The delegates that a chain depends on, perhaps with repeats. */
+export function delegatesOf({ statement: { issuer, renews = [] }, delegation }: Chain): Uint8Array[] {
+  return [...(delegation ? [issuer] : []), ...renews.map((one) => one.issuer)]
+}

@@ -74,6 +74,26 @@ describe('records in a closed network', () => {
     expect(take(store, memberRecord(network, alice), inviter()(bob))).toEqual(['new', 'new'])
   })
 
+  it('leave room for a delegate that another names as an earlier issuer, which gains none by renewals', () => {
+    using store = makeClosedStore(network)
+    const [gate, thief] = [makeKey(), makeKey()]
+    const certifier =
+      (issuer: typeof gate, named?: typeof gate, delegation = network.delegate(issuer.publicKey)) =>
+      (key = ephemeralNodeKey(), seq = 1) => {
+        const renews = named && [{ issuer: Uint8Array.from(named.publicKey), issued: START_MS, delegated: START_MS }]
+        const chain = network.certify(key.publicKey, renews ? { renews } : {}, issuer, delegation)
+        return memberRecord(network, key, chain, { seq })
+      }
+    const forge = certifier(thief, gate)
+    take(store, ...Array.from({ length: PUBLISHERS_MAX / 2 }, () => forge()))
+    expect(take(store, forge(), certifier(gate)(alice), certifier(thief)(bob))).toEqual([
+      'refused:stranger',
+      'new',
+      'new',
+    ])
+    expect(take(store, certifier(gate, thief)(bob, 2), certifier(gate)(alice, 2))).toEqual(['refused:stranger', 'new'])
+  })
+
   it('are kept of nobody whose certificate is not good', () => {
     using store = makeClosedStore(network)
     const other = new TestNetwork(START_MS)

@@ -401,6 +401,15 @@ describe('a preview', () => {
     expect(namesOf(outWith)).toEqual([`ci-${EXEMPTED_MAX}`])
   })
 
+  it('keeps a delegate’s own members before those that depend on another too', () => {
+    const { requests, admit } = makeNetwork()
+    const renews = [{ issuer: Uint8Array.from(makeKey().publicKey), issued: Date.now(), delegated: 0 }]
+    for (let nth = 0; nth < EXEMPTED_MAX; nth++) admit(`ci-${nth}`, {}, undefined, { renews })
+    admit('web')
+    const { outWith } = requests.delegationPlan('lab', { member: 'gate', may: [], days: 1 })
+    expect(namesOf(outWith)).toEqual([`ci-${EXEMPTED_MAX - 1}`])
+  })
+
   it('keeps a label removed from a member that returns to the root’s certificate, behind any number of invented ones', async () => {
     const {
       founder: { net, issuer },
