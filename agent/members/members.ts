@@ -14,6 +14,7 @@ import { AgentError } from '../error.ts'
 import type { Audit } from '../identity/audit.ts'
 import { ownIfLetIn } from '../identity/exemptions.ts'
 import type { Invitations } from '../identity/invitations.ts'
+import { hasLabels } from '../identity/issued-certificates.ts'
 import type { Issuer } from '../identity/issuing.ts'
 import { redone } from '../identity/lost-changes.ts'
 import { toMemberName, withoutSuffix } from '../identity/member-names.ts'
@@ -57,7 +58,7 @@ import type { AuditEntry, AuditRequest } from './audit/api.ts'
 import type { Joining } from './joining.ts'
 import { asCertified, keptMembers } from './kept-members.ts'
 import type { ExplainRequest, Explanation, PolicyCheck, PolicyView, SetPolicyRequest } from './policy/api.ts'
-import { checkFormerNames, renamedGrants } from './renaming.ts'
+import { checkExceptions, checkFormerNames, renamedGrants } from './renaming.ts'
 import { type Predecessor, replacementNotice } from './replacement.ts'
 import { returnersOf, returningView } from './returning.ts'
 import { iso } from './times.ts'
@@ -408,6 +409,7 @@ export class MemberRequests {
           ),
         },
       )
+    if (grants !== undefined) checkExceptions(before, grants, old)
     const chain = issuer.rename(membership, member, name)
     if (grants !== undefined) {
       issuer.setPolicy(membership, grants)
@@ -533,7 +535,12 @@ export class MemberRequests {
     const shown = keepAsShown && new Map(keepAsShown.map(({ certificate, labels }) => [certificate, labels]))
     const kept = keptMembers(this.#views, membership, { key, called, certified }, request)
     // The certificate is what gets exempted, so its claims count, not those that are displayed.
-    const given = certified.filter((one) => issuer.gave(membership, one.key, one.chain.statement))
+    // One that lacks a label ends, so that its member returns to this node's certificate.
+    const given = certified.filter(
+      ({ key: subject, chain: { statement } }) =>
+        issuer.gave(membership, subject, statement) &&
+        hasLabels(statement.labels, issuer.fallback(membership, subject)?.statement.labels ?? {}),
+    )
     const issuedAfter = request.issuedAfter === undefined ? undefined : Date.parse(request.issuedAfter)
     issuer.revoke(membership, {
       key,

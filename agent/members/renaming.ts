@@ -33,8 +33,12 @@ export function renamedGrants(
     )
   if (differing.length === 0) return undefined
   const moved = (selector: string) => (selector === `name:${old}` ? `peer:${peerId}` : selector)
-  const after = grants.map(({ from, to, allow }) => ({ from: moved(from), to: moved(to), allow }))
-  if (exceptionsIn(after) === exceptionsIn(grants)) return after
+  return grants.map(({ from, to, allow }) => ({ from: moved(from), to: moved(to), allow }))
+}
+
+/** Takes quadratic time, so call it only for the root's policy. @throws {AgentError} `usage` if a moved grant would override a denial */
+export function checkExceptions(before: readonly Grant[], after: readonly Grant[], old: string): void {
+  if (exceptionsIn(after) === exceptionsIn(before)) return
   throw new AgentError(
     'usage',
     `a rename moves the grants for name:${old} to its key, where one would override a denial`,

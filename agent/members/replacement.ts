@@ -8,6 +8,8 @@ import { shellWord } from '../printable.ts'
 import { rightsView } from './views.ts'
 
 const DAY_MS = 24 * 3_600_000
+/** More entries than this are easier to move by editing the policy, and ordering them takes quadratic time. */
+const CARRIED_OVER_MAX = 256
 
 /** The key that has or had the name. `labels` is undefined if none of its certificates is known. */
 export type Predecessor = Pick<Member, 'key' | 'name'> & {
@@ -31,7 +33,11 @@ export function replacementNotice(
     .flatMap((rule) =>
       (['allow', 'deny'] as const).flatMap((effect) => rule[effect].map((verb) => ({ ...rule, effect, verb }))),
     )
-  const typable = entries.filter(({ from, to, verb }) => from === old && to === '*' && verbFault(verb) === undefined)
+  // If the key was stolen, the thief would choose the commands.
+  const isOwnPolicy = membership.policy?.delegation !== undefined && sameBytes(membership.policy.statement.issuer, key)
+  const typable = (entries.length > CARRIED_OVER_MAX ? [] : entries)
+    .filter(({ from, to, verb }) => from === old && to === '*' && verbFault(verb) === undefined)
+    .filter(({ effect }) => effect === 'deny' || !isOwnPolicy)
   // Each command replaces the opposite entries that it includes, so wider ones go first. Of two equal ones, the denial has to stay.
   const rank = ({ verb, effect }: (typeof entries)[number]) =>
     2 * typable.filter((one) => covers(one.verb, verb)).length + Number(effect === 'deny')
@@ -82,6 +88,7 @@ export function replacementNotice(
     carryOver.length > 0 &&
       membership.rootKey === 'absent' &&
       'After a replacement by a delegate, commands may need the new peer id in place of the name. To avoid that, make the invitation on the machine with the root key.',
+    isOwnPolicy && 'The old key signed the current policy, so review its grants before you repeat any.',
     labels === undefined && 'Not all of those labels may be known here.',
     typable.length < entries.length &&
       `Some rules for ${old} can only be moved by editing the policy: see \`agent policy show ${network}\`.`,

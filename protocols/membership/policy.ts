@@ -225,7 +225,9 @@ export function decide(
 /** Whether all that may do the first may do the second, whoever the members are. A denial of the second makes it false, even if it has exceptions. */
 export function implies(grants: readonly Grant[], verb: string, other: string): boolean {
   const { allow, deny } = entriesFor(grants, other)
-  const isIncluded = (one: Access) => allow.some((outer) => isPartOf({ ...one, verb: other }, outer))
+  const pairs = new Set(allow.filter((one) => covers(one.verb, other)).map(({ from, to }) => `${from} ${to}`))
+  const isIncluded = ({ from, to }: Access) =>
+    [`${from} ${to}`, `${from} *`, `* ${to}`, '* *'].some((pair) => pairs.has(pair))
   const granted = entriesFor(grants, verb).allow.filter((one) => covers(one.verb, verb))
   return !deny.some((one) => covers(one.verb, other)) && granted.every(isIncluded)
 }
@@ -338,10 +340,12 @@ export function grantsOf(rules: readonly Rule[]): Grant[] {
     if (rivals.some((one) => /^(net:connect .*-|route:use \S+ )/.test(one))) return RANGED + toWire(verb)
     return (rivals.length > 0 ? GUARDED : '') + toWire(verb)
   }
+  // Repeats do not count towards a delegate's limit.
+  const guarded = new Map([...new Set(rules.flatMap(({ allow }) => allow))].map((verb) => [verb, guard(verb)]))
   return rules.map(({ from, to, allow, deny }) => ({
     from,
     to,
-    allow: [...allow.map(guard), ...deny.map((one) => DENY + toWire(one))],
+    allow: [...allow.map((verb) => guarded.get(verb) as string), ...deny.map((one) => DENY + toWire(one))],
   }))
 }
 

@@ -10,6 +10,7 @@ import {
   issueCertificate,
   type Member,
 } from '../../../protocols/membership/certificate.ts'
+import { grantsOf } from '../../../protocols/membership/policy.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
@@ -93,6 +94,17 @@ function makeNetwork() {
 }
 
 describe('the name in an invitation', () => {
+  it('comes with no advice to repeat what its bearer granted itself', () => {
+    const { founder, gate, gateNet, clock, invite } = makeNetwork()
+    clock.at += 1_000
+    const from = `peer:${peerIdOf(gate.key.publicKey)}`
+    gate.issuer.setPolicy(gateNet, grantsOf([{ from, to: '*', allow: ['api:admin'], deny: ['content:sign'] }]))
+    founder.net.takePolicy(gateNet.policy?.bytes ?? expect.unreachable())
+    const commands = invite('gate').carryOver?.join('\n')
+    expect(commands).toContain('agent deny gate content:sign')
+    expect(commands).not.toContain('api:admin')
+  })
+
   it.each([false, true])('goes to the invited machine, not to a key that was quicker (renewed: %s)', async (renews) => {
     const { founder, requests, admit, invite, meant } = makeNetwork()
     const { redeem } = invite('nas')
@@ -408,6 +420,19 @@ describe('a preview', () => {
     admit('web')
     const { outWith } = requests.delegationPlan('lab', { member: 'gate', may: [], days: 1 })
     expect(namesOf(outWith)).toEqual([`ci-${EXEMPTED_MAX - 1}`])
+  })
+
+  it.each([
+    ['keeps a certificate that repeats the root’s', { role: 'ops' }, undefined],
+    ['ends a certificate that lacks one of the root’s labels', {}, 'issuer-revoked'],
+  ])('%s', async (_what, labels, fault) => {
+    const { founder, requests, clock, admit } = makeNetwork()
+    const subject = makeKey().publicKey
+    founder.issuer.issue(founder.net, { subject, name: 'web', labels: { role: 'ops' } })
+    clock.at += 1_000
+    const web = admit('web', labels, subject)
+    expect((await requests.revoke('gate', { issuer: true })).alsoOut).toEqual([])
+    expect(founder.net.revocations.faultOf(web)).toBe(fault)
   })
 
   it('keeps a label removed from a member that returns to the root’s certificate, behind any number of invented ones', async () => {

@@ -8,7 +8,7 @@ import { describe, expect, it } from 'vitest'
 import { Issuer } from '../../../agent/identity/issuing.ts'
 import { peerIdOf, publisherOf } from '../../../agent/identity/peer-id.ts'
 import { effectsOf } from '../../../agent/members/policy-preview.ts'
-import { renamedGrants } from '../../../agent/members/renaming.ts'
+import { checkExceptions, renamedGrants } from '../../../agent/members/renaming.ts'
 import { MembershipViews, type ViewsDeps } from '../../../agent/members/views.ts'
 import { contestedWarnings } from '../../../agent/members/warnings.ts'
 import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
@@ -222,7 +222,11 @@ it.each(['db', 'dev'])('does not open an app while a delegate has taken a label 
 it('moves a renamed member’s grants to its key, unless one would then override a denial', () => {
   const grant = { from: 'name:db', to: '*', allow: ['service:connect web'], deny: [] }
   const denial = { from: `peer:${peerId}`, to: '*', allow: [], deny: ['service:connect *'] }
-  const renamed = (...rules: Rule[]) => renamedGrants(grantsOf(rules), { name: 'db', peerId }, 'postgres', true)
+  const renamed = (...rules: Rule[]) => {
+    const after = renamedGrants(grantsOf(rules), { name: 'db', peerId }, 'postgres', true)
+    checkExceptions(grantsOf(rules), after ?? [], 'db')
+    return after
+  }
   expect(renamed(grant)).toMatchObject([{ from: `peer:${peerId}` }])
   expect(() => renamed(grant, denial)).toThrow('override a denial')
 })
