@@ -16,8 +16,8 @@ export const SERVICE_STATE = '/var/lib/undernet'
 export const SOCKET_NAME = 'agent.sock'
 /** In the service's runtime directory: the list of its DNS zones. */
 export const ZONES_NAME = 'dns-zones'
-/** The only entry of its second runtime directory, for as long as the resolver has not been given that list. */
-export const ZONES_CHANGED_NAME = 'changed'
+/** A pipe that systemd holds while names are set up. A byte in it says that the list has changed. */
+export const ZONES_FIFO = '/run/undernet-dns-zones.fifo'
 /** Where the helper for ports below 1024 takes requests, and the word that starts it: see names/low-ports.ts. */
 export const LOW_PORTS_SOCKET = '/run/undernet-low-ports.sock'
 export const LOW_PORTS_COMMAND = 'bind-low-ports'

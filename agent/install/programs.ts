@@ -14,7 +14,7 @@ import {
   RESOLVED_UNIT,
   WITHOUT_RESOLVED,
   ZONES_UNIT,
-  zonesPathUnit,
+  zonesSocketUnit,
   zonesUnit,
 } from '../systemd/dns-unit.ts'
 import {
@@ -42,7 +42,7 @@ const CONTAINERD_CONF = '/etc/containerd/config.toml'
 const RESOLVED_CONF = '/etc/systemd/resolved.conf.d/undernet.conf'
 export const DNS_UNIT_FILE = `/etc/systemd/system/${DNS_UNIT}`
 const DNS_UNIT_LINK = `/etc/systemd/system/${RESOLVED_UNIT}.wants/${DNS_UNIT}`
-const ZONES_PATH_FILE = `/etc/systemd/system/${ZONES_UNIT}.path`
+const ZONES_SOCKET_FILE = `/etc/systemd/system/${ZONES_UNIT}.socket`
 const ZONES_UNIT_FILE = `/etc/systemd/system/${ZONES_UNIT}.service`
 const LOW_PORTS_SOCKET_FILE = `/etc/systemd/system/${LOW_PORTS_UNIT}.socket`
 const LOW_PORTS_UNIT_FILE = `/etc/systemd/system/${LOW_PORTS_UNIT}.service`
@@ -65,7 +65,7 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
     [
       DNS_UNIT_FILE,
       DNS_UNIT_LINK,
-      ZONES_PATH_FILE,
+      ZONES_SOCKET_FILE,
       ZONES_UNIT_FILE,
       ...LOW_PORTS_FILES,
       GATEWAY_ACCESS_FILE,
@@ -143,7 +143,7 @@ export function dnsFiles(root: Root): Wanted[] {
   const part = 'dns'
   return [
     wholeFile(part, DNS_UNIT_FILE, dnsUnit()),
-    wholeFile(part, ZONES_PATH_FILE, zonesPathUnit()),
+    wholeFile(part, ZONES_SOCKET_FILE, zonesSocketUnit()),
     wholeFile(part, ZONES_UNIT_FILE, zonesUnit()),
     { kind: 'link', part, path: DNS_UNIT_LINK, target: DNS_UNIT_FILE },
     wholeFile(part, RESOLVER_FILE, resolverSocketUnit()),

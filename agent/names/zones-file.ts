@@ -1,7 +1,7 @@
 /** Lists the service's DNS zones in a file whenever it joins or leaves a network. systemd/dns-unit.ts passes them on to systemd-resolved. */
-import { renameSync, writeFileSync } from 'node:fs'
+import { closeSync, constants, openSync, renameSync, writeFileSync, writeSync } from 'node:fs'
 import { join } from 'node:path'
-import { ZONES_CHANGED_NAME, ZONES_NAME } from '../config/paths.ts'
+import { ZONES_FIFO, ZONES_NAME } from '../config/paths.ts'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import { OPEN_NETWORK_NAME } from '../networks/admission-control.ts'
@@ -9,13 +9,12 @@ import type { Part } from '../part.ts'
 import { domainOf } from '../routing/internal-names.ts'
 import type { LoopbackNames } from './names.ts'
 
-/** `directories` are the runtime directories as systemd lists them. Only the service has any. */
+/** `directory` is the runtime directory, which only the service has. */
 export function startZonesFile(
-  directories: string | undefined,
+  directory: string | undefined,
   names: Pick<LoopbackNames, 'reverseZone'>,
   log: Log,
 ): Part {
-  const [directory, watched] = directories?.split(':') ?? []
   if (directory === undefined) return {}
   const file = join(directory, ZONES_NAME)
   const domains = new Set<string>()
@@ -26,7 +25,7 @@ export function startZonesFile(
     try {
       writeFileSync(`${file}.part`, [...domains, names.reverseZone ?? ''].join('\n'))
       renameSync(`${file}.part`, file)
-      if (watched !== undefined) writeFileSync(join(watched, ZONES_CHANGED_NAME), '')
+      notifyResolver()
     } catch (error) {
       log.warn({ reason: reasonOf(error) }, 'names.zones_write_failed')
     }
@@ -48,5 +47,18 @@ export function startZonesFile(
         isOpen = false
       })
     },
+  }
+}
+
+function notifyResolver(): void {
+  let fd: number | undefined
+  try {
+    fd = openSync(ZONES_FIFO, constants.O_WRONLY | constants.O_NONBLOCK)
+    writeSync(fd, '\n')
+  } catch (error) {
+    // Names are not set up, or a notice is already waiting. Either way, the list is read later.
+    if (!['ENOENT', 'ENXIO', 'EAGAIN'].includes((error as NodeJS.ErrnoException).code ?? '')) throw error
+  } finally {
+    if (fd !== undefined) closeSync(fd)
   }
 }

@@ -6,14 +6,14 @@
  * (names/zones-file.ts), and two more units apply each new list.
  */
 
-import { ZONES_CHANGED_NAME, ZONES_NAME } from '../config/paths.ts'
+import { ZONES_FIFO, ZONES_NAME } from '../config/paths.ts'
 import { DNS_LINK_ADDRESS } from '../loopback-names.ts'
 import { RESERVED_NETWORK_NAMES } from '../reserved-names.ts'
 import { RESOLVER_ADDRESS } from './low-ports-unit.ts'
-import { SERVICE_NAME, ZONES_DIRECTORY_NAME } from './unit.ts'
+import { SERVICE_NAME } from './unit.ts'
 
 export const DNS_UNIT = `${SERVICE_NAME}-dns.service`
-/** The name of a path unit and its service. */
+/** The name of a socket unit and its service. */
 export const ZONES_UNIT = `${SERVICE_NAME}-dns-zones`
 export const RESOLVED_UNIT = 'systemd-resolved.service'
 /** Exists once systemd-resolved has started. */
@@ -22,7 +22,6 @@ export const RESOLVED_DIRECTORY = '/run/systemd/resolve'
 export const WITHOUT_RESOLVED =
   'Service names need systemd-resolved: run `sudo apt install systemd-resolved` (it takes over /etc/resolv.conf), reboot, then run `sudo agent install --dns`. `agent open NAME` works without it.'
 const LINK = `${SERVICE_NAME}-dns`
-const WATCHED = `/run/${ZONES_DIRECTORY_NAME}`
 const ZONES = `/run/${SERVICE_NAME}/${ZONES_NAME}`
 /** Room for over a hundred networks with the longest names. */
 const ZONES_BYTES_MAX = 8_192
@@ -37,9 +36,9 @@ export function dnsUnit(): string[] {
   return [
     '[Unit]',
     'Description=undernet agent: service names for systemd-resolved',
-    `After=${RESOLVED_UNIT}`,
+    `After=${RESOLVED_UNIT} ${ZONES_UNIT}.socket`,
     `PartOf=${RESOLVED_UNIT}`,
-    `Wants=${ZONES_UNIT}.path ${ZONES_UNIT}.service`,
+    `Wants=${ZONES_UNIT}.socket`,
     '',
     '[Service]',
     'Type=oneshot',
@@ -55,24 +54,23 @@ export function dnsUnit(): string[] {
     `ExecStart=resolvectl dnssec ${LINK} no`,
     `ExecStart=resolvectl dnsovertls ${LINK} no`,
     `ExecStart=resolvectl dns ${LINK} ${RESOLVER_ADDRESS}`,
-    `# ${ZONES_UNIT}.service would not run again if it is still finishing.`,
     ...applyZones(),
     `ExecStopPost=-ip link delete ${LINK}`,
   ]
 }
 
-/**
- * PathChanged would miss a list that arrives while the previous one is being applied. With PathExists, systemd itself would follow a link of the
- * agent's, perhaps into a file system that never answers.
- */
-export function zonesPathUnit(): string[] {
+/** Not a path unit: systemd itself would follow the agent's links or list its directory, and the agent could freeze it that way. */
+export function zonesSocketUnit(): string[] {
   return [
     '[Unit]',
-    'Description=undernet agent: watch for joined and left networks',
+    'Description=undernet agent: notices of joined and left networks',
     `PartOf=${DNS_UNIT}`,
     '',
-    '[Path]',
-    `DirectoryNotEmpty=${WATCHED}`,
+    '[Socket]',
+    `ListenFIFO=${ZONES_FIFO}`,
+    `SocketUser=${SERVICE_NAME}`,
+    'SocketMode=0200',
+    'RemoveOnStop=yes',
   ]
 }
 
@@ -86,6 +84,9 @@ export function zonesUnit(): string[] {
     '[Service]',
     'Type=oneshot',
     'TimeoutStartSec=30s',
+    'StandardInput=socket',
+    'StandardOutput=journal',
+    'ExecStart=-dd iflag=nonblock bs=64K count=1 of=/dev/null status=none',
     ...applyZones(),
     '# At most once a second.',
     'ExecStopPost=sleep 1',
@@ -97,7 +98,7 @@ export function zonesUnit(): string[] {
  * the agent's user, since the agent could leave its sandbox through such a process.
  */
 function applyZones(): string[] {
-  const read = `{ rm -f ${WATCHED}/${ZONES_CHANGED_NAME}; dd iflag=nofollow,nonblock bs=${ZONES_BYTES_MAX} count=1 if=${ZONES}; } 2>/dev/null`
+  const read = `dd iflag=nofollow,nonblock bs=${ZONES_BYTES_MAX} count=1 if=${ZONES} 2>/dev/null`
   return [
     'Environment=LC_ALL=C',
     `ExecStart=sh -c 'set -- $$(${read} | ${ZONES_FILTER} | sed s/^/~/); resolvectl domain ${LINK} "$\${@:-}"'`,

@@ -27,9 +27,6 @@ const NO_CAPABILITIES = [
   { key: 'AmbientCapabilities', value: '' },
 ]
 
-/** Below /run. See dns-unit.ts. */
-export const ZONES_DIRECTORY_NAME = `${SERVICE_NAME}-zones`
-
 export type UnitOptions = {
   /** The command before `start`, with absolute paths: a launcher, or Node with its flags and the bundle. */
   program: readonly string[]
@@ -155,11 +152,7 @@ function directories(): Setting[] {
   return [
     { key: 'StateDirectory', value: SERVICE_NAME },
     { key: 'StateDirectoryMode', value: '0700' },
-    {
-      key: 'RuntimeDirectory',
-      value: `${SERVICE_NAME} ${ZONES_DIRECTORY_NAME}`,
-      comment: 'The first contains the socket, which group members may use. The second signals a change of DNS zones.',
-    },
+    { key: 'RuntimeDirectory', value: SERVICE_NAME, comment: 'Contains the socket, which group members may use.' },
     { key: 'RuntimeDirectoryMode', value: '0750' },
     ...[...KEYS.values()]
       .flatMap(({ credential }) => credential ?? [])

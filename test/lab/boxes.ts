@@ -24,11 +24,11 @@ unit=/etc/systemd/system/undernet.service
 pid=/run/undernet.pid
 running() { [ -e $pid ] && kill -0 "$(cat $pid)" 2>/dev/null; }
 start() {
-  export STATE_DIRECTORY=/var/lib/undernet RUNTIME_DIRECTORY=/run/undernet:/run/undernet-zones CACHE_DIRECTORY=/var/cache/undernet
-  mkdir -p $STATE_DIRECTORY /run/undernet /run/undernet-zones $CACHE_DIRECTORY
+  export STATE_DIRECTORY=/var/lib/undernet RUNTIME_DIRECTORY=/run/undernet CACHE_DIRECTORY=/var/cache/undernet
+  mkdir -p $STATE_DIRECTORY $RUNTIME_DIRECTORY $CACHE_DIRECTORY
   setsid $(sed -n 's/^ExecStart=//p' $unit) >>/var/log/undernet.log 2>&1 </dev/null &
   echo $! >$pid
-  while running && [ ! -S /run/undernet/agent.sock ]; do sleep 0.05; done
+  while running && [ ! -S $RUNTIME_DIRECTORY/agent.sock ]; do sleep 0.05; done
   running
 }
 stop() { if running; then kill "$(cat $pid)"; while running; do sleep 0.05; done; fi; }

@@ -30,9 +30,13 @@ describe('the installed service', needs('namespaces', 'systemd', 'curl'), () => 
   })
 
   it('lists the DNS zones of the networks that it is in', async () => {
-    const zones = 'rm /run/undernet-zones/changed && cat /run/undernet/dns-zones'
-    expect(await prints(`agent network create home &>/dev/null && ${zones}`)).toBe('home.internal\n')
-    expect(await prints(`agent network leave home --force &>/dev/null && ${zones}`)).toBe('')
+    const fifo = '/run/undernet-dns-zones.fifo'
+    const zonesAfter = (command: string) =>
+      prints(
+        `mkfifo ${fifo} && exec 3<>${fifo} && ${command} &>/dev/null && read -u 3 && rm ${fifo} && cat /run/undernet/dns-zones`,
+      )
+    expect(await zonesAfter('agent network create home')).toBe('home.internal\n')
+    expect(await zonesAfter('agent network leave home --force')).toBe('')
   })
 
   it('tells a browser what it is', async () => {

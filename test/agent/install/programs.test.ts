@@ -47,11 +47,7 @@ describe('filesOf', () => {
         path: '/etc/systemd/system/undernet-dns.service',
         text: expect.stringMatching(/dns undernet-dns 127\.0\.0\.1:453\n/),
       },
-      // systemd must not resolve a name that the agent can replace with a link.
-      {
-        path: '/etc/systemd/system/undernet-dns-zones.path',
-        text: expect.stringMatching(/\[Path\]\nDirectoryNotEmpty=\/run\/undernet-zones\n$/),
-      },
+      { path: '/etc/systemd/system/undernet-dns-zones.socket' },
       { path: '/etc/systemd/system/undernet-dns-zones.service' },
       { kind: 'link', path: '/etc/systemd/system/systemd-resolved.service.wants/undernet-dns.service' },
       {
