@@ -259,6 +259,13 @@ export class Artifacts implements Disposable {
     return this.#index.publishersOf(cid, this.#records.now()).map(peerIdOf)
   }
 
+  /** Whether using an artifact counts in its publisher's favour. Not if the reference could mean a copy of its record, which must earn nothing. */
+  isCredited(ref: string, { peerId, name, cid }: Artifact): boolean {
+    if (ref.startsWith(`${peerId}/`)) return true
+    const same = this.meanings(cidOf(ref) === undefined ? name : cid).filter((one) => one.cid === cid)
+    return same.every(({ publisher }) => peerIdOf(publisher) === peerId)
+  }
+
   /** Whether more records than that list this content, so that `holders` takes long. */
   isListedMore(cid: string, count: number): boolean {
     return this.#index.hasMoreRows(cid, count)
@@ -457,11 +464,6 @@ export function theOne(
   throw new AgentError('usage', `${ref} is ambiguous: ${listed.join(', ')}${more}`, {
     next: `Say which one you mean, for example \`${example}\`.`,
   })
-}
-
-/** Whether using an artifact counts in its publisher's favour. Copying another's record must earn nothing. */
-export function isCredited(ref: string, { peerId }: Artifact, holders: readonly string[]): boolean {
-  return ref.startsWith(`${peerId}/`) || holders.every((one) => one === peerId)
 }
 
 export function unknownArtifact(ref: string, similar: readonly string[] = []): AgentError {

@@ -30,7 +30,17 @@ const SIMILAR_MAX = 50
 /** The artifacts of one network. */
 export type NetworkArtifacts = Pick<
   Artifacts,
-  'shares' | 'network' | 'search' | 'meanings' | 'open' | 'holders' | 'isPublisher' | 'candidates' | 'count' | 'own'
+  | 'shares'
+  | 'network'
+  | 'search'
+  | 'meanings'
+  | 'open'
+  | 'holders'
+  | 'isPublisher'
+  | 'isCredited'
+  | 'candidates'
+  | 'count'
+  | 'own'
 >
 
 type Joined = Pick<RunningNetworks, 'joined' | 'closed' | 'byDefault' | 'missingByDefault' | 'machineCalled'>
@@ -131,6 +141,11 @@ export class Catalogs {
   /** See `Artifacts.isPublisher`. Only a peer id will do while the network does not run. */
   isPublisher(typed: string, peerId: string, network: string): boolean {
     return this.#networks.get(network)?.artifacts.isPublisher(typed, peerId) ?? typed === peerId
+  }
+
+  /** See `Artifacts.isCredited`. */
+  isCredited(ref: string, artifact: Artifact): boolean {
+    return this.#networks.get(artifact.network)?.artifacts.isCredited(ref, artifact) ?? false
   }
 
   /** The networks in which this node publishes this content. */

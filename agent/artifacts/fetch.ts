@@ -44,7 +44,7 @@ import type { PinnedArtifact } from '../content/store/pins.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { eachInSlices } from '../slices.ts'
-import { type Artifact, isCredited } from './artifacts.ts'
+import type { Artifact } from './artifacts.ts'
 import { networkForCid } from './by-cid.ts'
 import type { Catalog } from './catalog.ts'
 import { parseCid } from './cid-text.ts'
@@ -210,7 +210,7 @@ export async function fetchByRef(
     { ...deps, ...size, ...reuse, sources: withPublisher, network, name, type: body.type, also },
     signal,
   ).catch(fail)
-  if (isCredited(ref, entry, catalogs.holders(entry.cid, network))) networks.get(network)?.records.noteUse(entry.peerId)
+  if (catalogs.isCredited(ref, entry)) networks.get(network)?.records.noteUse(entry.peerId)
   const digests = digestsOf(body.cid, fetched, also)
   return { cid: body.cid, network, entry, ...(!isKnown(entry) && { stranger: entry.peerId }), fetched, digests }
 }

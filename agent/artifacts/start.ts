@@ -5,6 +5,7 @@ import type { NixArtifactBody } from '../../protocols/artifact/artifact.ts'
 import { PATH_PREFIX_BYTES } from '../../protocols/artifact/artifact.ts'
 import { readInTurns } from '../catalog/chore.ts'
 import { TEMPORARY_PIN } from '../content/content.ts'
+import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
 import { reasonOf } from '../error.ts'
@@ -85,11 +86,12 @@ export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
         ...(body.type === 'nix' && (await nix.trustIn({ ...entry, body }))),
       }
     },
-    history: (ref, network) => ({
-      versions: versionsOf(catalogs.resolve(ref, networks.idOf(network), 'publisher')).map((one) =>
-        viewOf(one, networks),
-      ),
-    }),
+    history(ref, network) {
+      const id = networks.idOf(network)
+      // `get --follow` polls this with a peer id.
+      if (id === OPEN_NETWORK_ID) networks.get(id)?.follow(ref.split('/', 1)[0] ?? '')
+      return { versions: versionsOf(catalogs.resolve(ref, id, 'publisher')).map((one) => viewOf(one, networks)) }
+    },
     async fetch(ref, onProgress, signal, network, isLazy = false) {
       try {
         return resultOf(

@@ -100,6 +100,8 @@ export class Replicator implements AsyncDisposable {
   readonly #limits: PeerLimits
   /** Peers to compare with next, in order of arrival. */
   readonly #queue = new Set<string>()
+  /** Followed publishers that were queued within the last interval. */
+  readonly #followed = new Set<string>()
   readonly #driving = new Map<string, Promise<void>>()
   readonly #timers = new Set<NodeJS.Timeout>()
   readonly #publishing = new Set<Promise<unknown>>()
@@ -160,6 +162,17 @@ export class Replicator implements AsyncDisposable {
   /** Median of the peers' clocks minus ours; undefined if none is known. */
   clockOffsetMs(): number | undefined {
     return this.#limits.clockOffsetMs()
+  }
+
+  /**
+   * Syncs with a publisher that was of use, at most once per interval, and dials it if necessary. The nodes in between may have no room for its
+   * records. Call it for as long as the user waits for them.
+   */
+  follow(peerId: string): void {
+    if (this.#followed.has(peerId) || !this.#peers.wasOfUse?.(peerId)) return
+    this.#followed.add(peerId)
+    this.#after(this.#intervalMs, () => this.#followed.delete(peerId))
+    this.#enqueue(peerId)
   }
 
   #validate(bytes: Uint8Array, from: string): Verdict {

@@ -136,6 +136,11 @@ export class Network {
     return this.#replicator?.clockOffsetMs()
   }
 
+  /** See `Replicator.follow`. */
+  follow(peerId: string): void {
+    this.#replicator?.follow(peerId)
+  }
+
   /** Undefined when this node may publish with this verb, as it always may in the open network. */
   refusal(_verb: string): PublishRefusal | undefined {
     return undefined

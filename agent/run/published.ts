@@ -8,7 +8,7 @@ import { blobOf, manifestCid } from '../../protocols/artifact/artifact.ts'
 import { WireError } from '../../protocols/error.ts'
 import { APP_BYTES_MAX, type App, decodeApp, sourceText } from '../../protocols/run/app.ts'
 import type { PublishResult } from '../artifacts/api.ts'
-import { type Artifact, isCredited } from '../artifacts/artifacts.ts'
+import type { Artifact } from '../artifacts/artifacts.ts'
 import { cidOf } from '../artifacts/cid-text.ts'
 import { networkToPublish } from '../artifacts/destination.ts'
 import { readWhole } from '../artifacts/fetch.ts'
@@ -117,8 +117,7 @@ export class PublishedApps {
     if (!isChosen && (source === network ? isPrivileged(app) : wantsOf(app).length > 0))
       throw new AgentError('not-allowed', text, { next })
     note(text)
-    if (publisher !== undefined && isCredited(ref, entry, content.artifacts.holders(entry.cid)))
-      source.records.noteUse(publisher)
+    if (publisher !== undefined && content.artifacts.isCredited(ref, entry)) source.records.noteUse(publisher)
     const origin: Origin | undefined = isChosen
       ? undefined
       : { authors: [entry.peerId], text, next, isForeign: source !== network }

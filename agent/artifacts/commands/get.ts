@@ -22,7 +22,7 @@ import { artifactText, strangerLines } from './search.ts'
 const CID_PATTERN = /^[0-9A-Za-z]{46,}$/
 const PEER_ID_PREFIX = /^12D3KooW\w{44}\//
 const VERSION_SUFFIX = /@\d+$/
-/** How often --follow asks the local agent for the latest version. This causes no network traffic. */
+/** How often --follow asks the local agent for the latest version. In the open network, the agent then syncs with the publisher twice a minute. */
 const POLL_MS = 500
 
 type Wanted = { ref: string; network: string | undefined; to: string; update: boolean; namesKey: boolean }

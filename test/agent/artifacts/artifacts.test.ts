@@ -3,7 +3,7 @@
 import fc from 'fast-check'
 import { describe, expect, it, vi } from 'vitest'
 import { ArtifactIndex, ROWS_MAX } from '../../../agent/artifacts/artifact-index.ts'
-import { ARTIFACT_KIND, ARTIFACT_LEASE_MS, Artifacts, isCredited } from '../../../agent/artifacts/artifacts.ts'
+import { ARTIFACT_KIND, ARTIFACT_LEASE_MS, Artifacts } from '../../../agent/artifacts/artifacts.ts'
 import { resolveVersion } from '../../../agent/artifacts/versions.ts'
 import { Nodes } from '../../../agent/catalog/nodes.ts'
 import { queryOf, RANKED_MAX, Vocabulary, withFewRepeats } from '../../../agent/catalog/search-query.ts'
@@ -103,7 +103,9 @@ describe('this node’s artifacts', () => {
     for (const key of [alice, bob]) view.hear(key, 'tool', fileBody('1'))
     const resolve = (ref: string) => resolveVersion(ref, (named, by) => view.artifacts.resolve(named, by))
     const copied = resolve('tool')
-    expect(isCredited('tool', copied, view.artifacts.holders(copied.cid))).toBe(false)
+    expect(view.artifacts.isCredited('tool', copied)).toBe(false)
+    view.hear(alice, 'only', fileBody('1'))
+    expect(['only', copied.cid].map((ref) => view.artifacts.isCredited(ref, resolve(ref)))).toEqual([true, false])
     expect(() => resolve('tool@1')).toThrow('is ambiguous')
     expect(resolve(`${alice.peerId}/tool@1`).peerId).toBe(alice.peerId)
   })

@@ -104,7 +104,7 @@ export class FakeMesh {
     const replicator = await Replicator.start({
       records: store.records,
       gossip: this.#gossipOf(peerId),
-      peers: this.#peersOf(peerId),
+      peers: { ...this.#peersOf(peerId), wasOfUse: (other) => store.records.wasOfUse(other) },
       log: store.log,
       random: () => 0.5,
       intervalMs,

@@ -59,6 +59,22 @@ describe('replication', () => {
     await until(() => agree([a, b]), 2_000)
   })
 
+  it('compares with a followed publisher that was of use, once per interval', async () => {
+    await using mesh = new FakeMesh()
+    mesh.isGossiping = false
+    const [follower, publisher, other] = [await mesh.node(), await mesh.node(), await mesh.node()]
+    for (const peer of [publisher, other]) mesh.connect(peer, follower)
+    follower.records.noteUse(publisher.peerId)
+    say(publisher, 'x')
+    for (const { peerId } of [other, publisher, publisher]) follower.replicator.follow(peerId)
+    await until(() => names(follower).includes('x'))
+    follower.replicator.follow(publisher.peerId)
+    await until(() => mesh.opened.length > 4)
+    expect(mesh.opened.filter(({ from }) => from === follower.peerId)).toEqual([
+      { from: follower.peerId, to: publisher.peerId },
+    ])
+  })
+
   it('compares with a member in every interval, however many strangers have connected', async () => {
     await using mesh = new FakeMesh()
     const [node, member] = [await mesh.node({ intervalMs: 50 }), await mesh.node()]
