@@ -103,6 +103,7 @@ export type ArtifactsOptions = {
     | 'dropLost'
     | 'isClosed'
     | 'isFavoured'
+    | 'wasOfUse'
   >
   /** Resolves publisher names. */
   nodes: Names
@@ -340,7 +341,12 @@ export class Artifacts implements Disposable {
       throw new AgentError('usage', `${ref} is ambiguous: too many nodes publish ${name}`, {
         next: `Say which one you mean, for example \`PEER-ID/${name}\`.`,
       })
-    return rows.filter((row) => this.#announces(peerIdOf(row.publisher), publisher))
+    const announcing = rows.filter((row) => this.#announces(peerIdOf(row.publisher), publisher))
+    // A publisher has no name while it is offline, and anyone can take the one that the user knows it by.
+    const isAway = (peerId: string) => this.#records.wasOfUse(peerId) && this.#nodes.nameOf(peerId) === undefined
+    return announcing.length === 0
+      ? []
+      : rows.filter((row) => announcing.includes(row) || isAway(peerIdOf(row.publisher)))
   }
 
   #meaningOf({ publisher, name, cid, issued }: ArtifactRow): Meaning {
@@ -447,8 +453,9 @@ export function theOne(
     cid !== first.cid || (by === 'publisher' && own === undefined && Buffer.compare(publisher, first.publisher) !== 0)
   if (!meanings.some(isRival)) return own ?? first
   const fullName = (one: Meaning) => {
+    // One that is offline has no name, but may have had the same.
     const isShared = meanings.some(
-      (other) => other !== one && other.network === one.network && other.nodeName === one.nodeName,
+      (other) => other !== one && other.network === one.network && [one.nodeName, undefined].includes(other.nodeName),
     )
     const isUsable = !isShared && PLAIN_NAME.test(one.nodeName ?? '')
     return `${isUsable ? one.nodeName : peerIdOf(one.publisher)}/${one.name}`

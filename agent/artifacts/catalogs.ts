@@ -143,6 +143,10 @@ export class Catalogs {
     return this.#networks.get(network)?.artifacts.isPublisher(typed, peerId) ?? typed === peerId
   }
 
+  has(ref: string, network: string): boolean {
+    return this.#of(network).some(({ artifacts }) => artifacts.meanings(ref).length > 0)
+  }
+
   /** See `Artifacts.isCredited`. */
   isCredited(ref: string, artifact: Artifact): boolean {
     return this.#networks.get(artifact.network)?.artifacts.isCredited(ref, artifact) ?? false

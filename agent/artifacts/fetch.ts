@@ -45,6 +45,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { eachInSlices } from '../slices.ts'
 import type { Artifact } from './artifacts.ts'
+import { askPublisher } from './ask-publisher.ts'
 import { networkForCid } from './by-cid.ts'
 import type { Catalog } from './catalog.ts'
 import { parseCid } from './cid-text.ts'
@@ -143,6 +144,7 @@ export async function fetchByRef(
     isLazy,
     ...(pin !== undefined && { pin }),
   }
+  await askPublisher({ ref, network: wanted }, { catalogs, networks }, signal)
   const cid = cidIn(ref)
   const resolve = () => {
     try {

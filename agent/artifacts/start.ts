@@ -17,6 +17,7 @@ import type { Part } from '../part.ts'
 import type { ArtifactDetail, ArtifactView, FetchResult, PublishRequest, PublishResult } from './api.ts'
 import { artifactRoutes } from './api.ts'
 import type { Artifact } from './artifacts.ts'
+import { askPublisher } from './ask-publisher.ts'
 import type { Catalog } from './catalog.ts'
 import { copiesOf } from './copies.ts'
 import { networkToPublish, networkToWithdraw } from './destination.ts'
@@ -78,7 +79,9 @@ export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
       return { artifacts: views, truncated, images: found.images, imagesTruncated: found.truncated }
     },
     async artifact(ref, reference, signal) {
-      const entry = catalogs.resolve(ref, networks.idOf(reference))
+      const network = networks.idOf(reference)
+      await askPublisher({ ref, network }, { catalogs, networks }, signal)
+      const entry = catalogs.resolve(ref, network)
       const { body } = entry
       return {
         ...viewOf(entry, networks),

@@ -175,6 +175,12 @@ export class Replicator implements AsyncDisposable {
     this.#enqueue(peerId)
   }
 
+  /** Syncs with a peer that the user has named, without waiting for a slot, and dials it if necessary. Resolves whatever the outcome. */
+  async syncNow(peerId: string): Promise<void> {
+    if (this.#stopping.signal.aborted || this.#limits.isPaused(peerId)) return
+    await (this.#driving.get(peerId) ?? this.#begin(peerId))
+  }
+
   #validate(bytes: Uint8Array, from: string): Verdict {
     if (this.#stopping.signal.aborted) return 'ignore'
     this.#limits.chargeGossip(from, this.#records.isClosed)
@@ -235,13 +241,18 @@ export class Replicator implements AsyncDisposable {
       if (peerId === undefined) return
       this.#queue.delete(peerId)
       this.#unranked ??= peerId
-      const driven = this.#compare(peerId).finally(() => {
-        this.#driving.delete(peerId)
-        if (this.#unranked === peerId) this.#unranked = undefined
-        this.#drive()
-      })
-      this.#driving.set(peerId, driven)
+      void this.#begin(peerId)
     }
+  }
+
+  #begin(peerId: string): Promise<void> {
+    const driven = this.#compare(peerId).finally(() => {
+      this.#driving.delete(peerId)
+      if (this.#unranked === peerId) this.#unranked = undefined
+      this.#drive()
+    })
+    this.#driving.set(peerId, driven)
+    return driven
   }
 
   /** The waiting peer of the highest rank; among equals, or for the unranked slot, the one that has waited longest. */

@@ -141,6 +141,11 @@ export class Network {
     this.#replicator?.follow(peerId)
   }
 
+  /** See `Replicator.syncNow`. */
+  async syncNow(peerId: string): Promise<void> {
+    await this.#replicator?.syncNow(peerId)
+  }
+
   /** Undefined when this node may publish with this verb, as it always may in the open network. */
   refusal(_verb: string): PublishRefusal | undefined {
     return undefined

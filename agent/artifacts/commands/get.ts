@@ -71,7 +71,12 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
   const latest = async ({ ref, network }: Wanted) =>
     (await client.get<History>('history', { ref, network })).versions[0]
   await waitForAgent(session, signal)
-  const first = await latest(asked)
+  const first = await latest(asked).catch(async (error: unknown) => {
+    if (!asked.namesKey || !(error instanceof AgentError) || error.code !== 'not-found') throw error
+    // This makes the agent ask the publisher.
+    await fetchArtifact(session, { ref: asked.ref, network: asked.network }, signal)
+    return await latest(asked)
+  })
   if (first === undefined || first.type === 'nix')
     throw new AgentError('usage', '--follow works only with folders and files')
   const { publisher, network } = first

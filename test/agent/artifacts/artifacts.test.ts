@@ -98,6 +98,18 @@ describe('this node’s artifacts', () => {
     expect(view.names('')).toEqual([cid])
   })
 
+  it('is not another key’s under a node name while a publisher that was of use is offline', () => {
+    using view = makeView()
+    view.hear(alice, 'tool', fileBody('1'))
+    view.records.noteUse(alice.peerId)
+    expect(() => view.artifacts.resolve('apple/tool')).toThrow('no artifact')
+    view.hear(bob, 'tool', fileBody('2'))
+    view.call(bob, 'apple')
+    expect(() => view.artifacts.resolve('apple/tool')).toThrow('is ambiguous')
+    view.call(alice, 'pear')
+    expect(view.artifacts.resolve('apple/tool').peerId).toBe(bob.peerId)
+  })
+
   it('has no versions or followers by a name whose record another publisher has copied', () => {
     using view = makeView()
     for (const key of [alice, bob]) view.hear(key, 'tool', fileBody('1'))
