@@ -40,8 +40,9 @@ type Definition<Input, Reply, Message> = Access & {
   input?: z.ZodType<Input>
   /** Defaults to `query` for GET and DELETE, and to `json` otherwise. */
   takes?: 'query' | 'json' | 'query and bytes'
-  /** Overrides the server's limit on JSON bodies. */
+  /** These override the server's limits on JSON bodies. */
   bodyBytesMax?: number
+  bodyValuesMax?: number
 } & (
     | { answers?: 'json'; reply: z.ZodType<Reply>; handle(call: Call<Input>): Awaitable<NoInfer<Reply>> }
     // Both stream JSON lines, and `reply` describes one line. Only `lines` waits for a slow client, and can also be read as a WebSocket.

@@ -599,6 +599,9 @@ function certificateRoutes(api: MembershipApi): Route[] {
       path: 'members/:member/revoke',
       summary: 'Permanently revoke a key as a member, and optionally as an issuer',
       input: revokeRequest,
+      // For `keepAsShown`, whose size the revoked delegate chooses.
+      bodyBytesMax: KEPT_MAX * 4_096,
+      bodyValuesMax: KEPT_MAX * 64,
       reply: revokeResult,
       handle: ({ input: { member, ...request } }) => api.revoke(member, request),
     }),

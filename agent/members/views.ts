@@ -1,7 +1,9 @@
 /** Converts closed networks, members and invitations to the types of the local API (api.ts). */
+
 import { type Delegation, excessIn } from '../../protocols/membership/certificate.ts'
 import { networkOf } from '../../protocols/membership/network.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
+import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { intended } from '../config/nearest.ts'
 import { AgentError } from '../error.ts'
 import type { GivenNames } from '../identity/given-names.ts'
@@ -176,23 +178,26 @@ export class MembershipViews {
     }
   }
 
-  /** Goes by the delegate's statements instead of certificates, since a newer certificate may have replaced the one with the label. */
+  /** Goes by the delegate's statements instead of certificates, since a newer certificate may have replaced the one with the label. Of many, it lists all that the policy selects. */
   #undoneRemovals(membership: Membership, draft: Membership, delegate: Uint8Array, listed: LostLabels) {
     const gained = new Map(listed.map(({ peerId, labels }) => [peerId, labels]))
+    const selectors = (draft.policy?.statement.grants ?? []).flatMap(({ from, to }) => [from, to])
+    const selected = new Set(selectors.flatMap((one) => /^label:([^=]+)/.exec(one)?.[1] ?? []))
     const signed = Map.groupBy(membership.revocations.by(delegate), ({ statement }) => peerIdOf(statement.key))
     return this.roll(membership).flatMap((member) => {
       const { key } = member
       const changed = (signed.get(peerIdOf(key)) ?? []).flatMap(({ statement }) =>
         Object.keys({ ...statement.ends, ...statement.labels }),
       )
-      const probe = { key, labels: Object.fromEntries(changed.map((label) => [label, ANY_VALUE])) }
-      const [before, after] = [membership.labelsOf(probe), draft.labelsOf(probe)]
-      const labels = Object.keys(probe.labels).filter(
-        (label) =>
-          after[label] === ANY_VALUE &&
-          before[label] !== ANY_VALUE &&
-          !Object.hasOwn(gained.get(peerIdOf(key)) ?? {}, label),
-      )
+      const probe = Object.fromEntries(changed.map((label) => [label, ANY_VALUE]))
+      // Without the usual limit, which a thief's made-up labels would fill.
+      const left = ({ revocations }: Membership) =>
+        revocations.labelsNow(key, probe, Date.now(), Number.POSITIVE_INFINITY)
+      const [before, after, returned] = [left(membership), left(draft), gained.get(peerIdOf(key)) ?? {}]
+      const labels = Object.keys(probe)
+        .filter((label) => after[label] === ANY_VALUE && before[label] !== ANY_VALUE && !Object.hasOwn(returned, label))
+        .sort((one, other) => Number(selected.has(other)) - Number(selected.has(one)))
+        .filter((label, nth) => nth < LABELS_MAX || selected.has(label))
       return labels.length === 0 ? [] : { ...this.named(membership, member), labels }
     })
   }

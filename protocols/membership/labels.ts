@@ -20,8 +20,8 @@ type LabelStatement = {
   readonly isGranting: boolean
 }
 
-/** Takes a key's statements, newest first. Returns the function from the labels in a certificate to those that count. */
-export function mergeLabels(statements: readonly LabelStatement[]): (certified: Labels) => Labels {
+/** Takes a key's statements, newest first. Returns the function from the labels in a certificate to those that count, of which there are at most `countMax`. */
+export function mergeLabels(statements: readonly LabelStatement[]): (certified: Labels, countMax?: number) => Labels {
   const named = new Set(statements.flatMap((one) => namedIn(one) ?? []))
   /** Labels that no older statement or certificate can change. */
   const settled = new Map<string, string | null>()
@@ -42,9 +42,9 @@ export function mergeLabels(statements: readonly LabelStatement[]): (certified: 
     areOthersEnded ||= ends === undefined
   }
   const given = [...settled].filter((pair): pair is [string, string] => pair[1] !== null).slice(0, LABELS_MAX)
-  return (certified) => {
+  return (certified, countMax = LABELS_MAX) => {
     const left = Object.entries(certified).filter(([label, value]) => !settled.has(label) && fits(label, value))
-    return Object.fromEntries([...given, ...left].slice(0, LABELS_MAX).sort(([a], [b]) => (a < b ? -1 : 1)))
+    return Object.fromEntries([...given, ...left].slice(0, countMax).sort(([a], [b]) => (a < b ? -1 : 1)))
   }
 }
 

@@ -78,7 +78,8 @@ export const VERB_WORDS: readonly string[] = [...VERBS, ...NAMED_VERBS, ...IMAGE
 const DENY = 'deny'
 const GUARDED = 'guarded'
 const RANGED = 'ranged'
-const ALLOW_PREFIX = new RegExp(`^(${GUARDED}|${RANGED})`)
+/** Not before another prefix, which would take effect once the rule is encoded again. */
+const ALLOW_PREFIX = new RegExp(`^(${GUARDED}|${RANGED})(?!${GUARDED}|${RANGED}|${DENY})`)
 const PORTS_HELP = 'such as tcp/22, udp/53, tcp/8000-8100 or tcp/*'
 /** The limit for a verb's argument. Longer names must be granted by prefix. */
 export const VERB_NAME_LENGTH_MAX = 64

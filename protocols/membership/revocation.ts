@@ -170,7 +170,7 @@ export class Revocations {
   /** Newest first. */
   readonly #ofLabels = new Map<string, Revocation[]>()
   /** Caches their effect until an addition may change it, or until a delegation ends, since every policy decision reads it. */
-  readonly #labels = new Map<string, { apply: (certified: Labels) => Labels; from: number; until: number }>()
+  readonly #labels = new Map<string, { apply: ReturnType<typeof mergeLabels>; from: number; until: number }>()
   /** Smallest first, since a hello has to carry the one that is found. */
   readonly #ofSigned = new Map<string, Ending[]>()
   /** The weight of each delegate's revocations: of all, and of those that are not void. */
@@ -365,11 +365,11 @@ export class Revocations {
    * A key's effective labels. A delegate's statement removes labels until the root voids it. It grants them only while its delegation lasts,
    * and not once another delegate has revoked its issuer. Backdating cannot be detected, so neither date may bring a label back.
    */
-  labelsNow(key: Uint8Array, certified: Labels, now: number): Labels {
+  labelsNow(key: Uint8Array, certified: Labels, now: number, countMax?: number): Labels {
     const name = hexOf(key)
     if (!this.#ofLabels.has(name)) return certified
     const known = this.#labels.get(name)
-    if (known !== undefined && known.from <= now && now < known.until) return known.apply(certified)
+    if (known !== undefined && known.from <= now && now < known.until) return known.apply(certified, countMax)
     let until = Number.POSITIVE_INFINITY
     const apply = mergeLabels(
       this.statedFor(key).map((one) => {
@@ -380,7 +380,7 @@ export class Revocations {
       }),
     )
     this.#labels.set(name, { apply, from: now, until })
-    return apply(certified)
+    return apply(certified, countMax)
   }
 
   /** The statements of labels for the key that are not void, newest first. */

@@ -1,4 +1,5 @@
 /** Describes what a delegate may do, and what ends with it. */
+import { LABELS_MAX } from '../../../protocols/membership/words.ts'
 import { printable } from '../../printable.ts'
 import type { DelegatedRights, LostLabels, Preview, Returning } from '../api.ts'
 import { labelsText } from './labels.ts'
@@ -35,7 +36,9 @@ export function previewLines(preview: Preview, network: string, willAsk: boolean
     ...undoneRemovals.flatMap(({ peerId, name, labels }) =>
       [
         `If ${name} has an older certificate from another issuer, it can use that again, with its ${labels.join(', ')} label. To prevent that:`,
-        `    agent member label ${peerId} ${labels.map((label) => `--remove ${label}`).join(' ')} --network ${network}`,
+        ...Map.groupBy(labels, (_, nth) => Math.floor(nth / LABELS_MAX))
+          .values()
+          .map((some) => `    agent member label ${peerId} --remove ${some.join(' --remove ')} --network ${network}`),
       ].map((line) => printable(line)),
     ),
     ...lostLabelsLines(lostLabels),

@@ -286,6 +286,18 @@ describe('a member that is kept', () => {
     ])
   })
 
+  it('is listed with an undone removal of a label that the policy selects, however many others a thief has removed', () => {
+    const { founder, requests, state } = makeNetwork()
+    const { publicKey: subject } = makeKey()
+    founder.issuer.issue(founder.net, { subject, name: 'db', labels: {} })
+    founder.issuer.setPolicy(founder.net, [{ from: 'label:role=admin', to: '*', allow: ['api:admin'] }])
+    state(subject, {}, { role: null })
+    state(subject, {}, Object.fromEntries(Array.from({ length: 100 }, (_, nth) => [nth, null])))
+    const labels = requests.revocationPlan('gate', { issuer: true }).undoneRemovals?.[0]?.labels
+    expect(labels).toHaveLength(16)
+    expect(labels?.[0]).toBe('role')
+  })
+
   it('does not keep its name with a token if its certificate could expire before the new one is signed', () => {
     const { founder, admit, clock } = makeNetwork()
     const { key, chain } = admit('db')

@@ -361,3 +361,11 @@ it('guards exactly the verbs that overlap a denial, in linear time', () => {
   grantsOf([{ from: '*', to: '*', allow: many('a'), deny: many('b') }])
   expect(elapsedMs()).toBeLessThan(3_000)
 })
+
+it.each(['guardeddenyapi:admin', 'guardedguardedapi:admin', 'rangedguardedapi:admin'])(
+  'the unknown verb %s gains no meaning by being shown as text',
+  (verb) => {
+    const grants = [{ from: '*', to: '*', allow: [verb] }]
+    expect(parseFormatted(formatPolicy(grants))).toEqual(grants)
+  },
+)
