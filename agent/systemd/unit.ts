@@ -85,6 +85,12 @@ export function unitSections({ program, flags = [], systemdVersion = SYSTEMD_VER
           value: 'seccomp',
           comment: 'The agent adds a filter that systemd has no setting for.',
         },
+        {
+          key: 'SystemCallFilter',
+          value: '~splice tee vmsplice sendfile sendfile64',
+          comment:
+            'These can keep a pipe locked, and root would then hang unkillably when it opens or closes that pipe.',
+        },
       ],
     },
     {
