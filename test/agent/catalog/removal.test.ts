@@ -2,7 +2,7 @@
 import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { expect, it, onTestFinished } from 'vitest'
+import { expect, it, onTestFinished, vi } from 'vitest'
 import { ARTIFACT_KIND, Artifacts } from '../../../agent/artifacts/artifacts.ts'
 import { Chore } from '../../../agent/catalog/chore.ts'
 import { Nodes } from '../../../agent/catalog/nodes.ts'
@@ -18,6 +18,15 @@ const FOLDERS = 10
 const stranger = ephemeralNodeKey()
 const names = Array.from({ length: FOLDERS }, (_, nth) => `f${nth}`)
 const fileWords = Array.from({ length: 7_000 }, (_, nth) => (1_296 + nth * 6).toString(36)).join(' ')
+
+/** A slice then ends after its first step, however fast this machine is. */
+function slowCpu(): Disposable {
+  let user = process.threadCpuUsage().user
+  return vi.spyOn(process, 'threadCpuUsage').mockImplementation(() => {
+    user += 10_000
+    return { user, system: 0 }
+  })
+}
 
 function makeView(path = ':memory:') {
   const store = makeStore({ path })
@@ -39,6 +48,7 @@ function makeView(path = ':memory:') {
 it('records that expire together are hidden at once, and removed a few at a time', async () => {
   using view = makeView()
   view.fill(DAY_MS)
+  using _cpu = slowCpu()
   view.clock.at += DAY_MS
   // Any peer can ask for the digests, which starts a sweep.
   view.records.bucketDigests()
@@ -63,6 +73,7 @@ it.each([
     before.fill(leaseMs)
     before.db.exec(`UPDATE main.records SET expires = ${START_MS}; UPDATE artifacts SET expires = ${START_MS}`)
   }
+  using _cpu = slowCpu()
   using view = makeView(path)
   expect(view.count('artifact_words')).toBeGreaterThan(0)
   await until(() => view.count('artifact_words') === 0)
@@ -85,6 +96,7 @@ it('a search does not wait for all of a renamed publisher’s records', async ()
   view.fill(DAY_MS)
   const body = { name: 'attic', version: '1', capabilities: { system: 'x', cpus: 1, memoryBytes: 1 } }
   view.records.accept(recordBy(stranger, { kind: 'presence', name: 'node', body }).bytes)
+  using _cpu = slowCpu()
   expect(view.artifacts.search('attic', 20).artifacts.length).toBeLessThan(FOLDERS)
   await until(() => view.count("artifact_words('attic')") === FOLDERS)
 })
@@ -92,6 +104,7 @@ it('a search does not wait for all of a renamed publisher’s records', async ()
 it('a publisher is expelled in slices', () => {
   using view = makeView()
   view.fill(DAY_MS)
+  using _cpu = slowCpu()
   expect(view.records.expel(() => true)).toBe(false)
   expect(view.count('artifacts')).toBeGreaterThan(0)
 })
