@@ -52,6 +52,20 @@ export class Shares implements Disposable {
     this.#timer = undefined
   }
 
+  /** Writes the counts of what one peer did now. Not those of changes to it, which others can repeat at will. */
+  flushOf(peerId: string): void {
+    for (const repeat of this.#repeats.values())
+      if (repeat.fields.peerId === peerId && KINDS[repeat.fields.event] !== 'membership') this.#writeCount(repeat)
+  }
+
+  #writeCount(repeat: Repeat): void {
+    const { fields, share, sums } = repeat
+    if (sums === undefined) return
+    this.#spend(share)
+    this.#write({ ...fields, ...(fields.flows === undefined ? { count: sums.count } : sums) })
+    repeat.sums = undefined
+  }
+
   #note(key: string, fields: AuditFields, share?: string): void {
     const repeat = this.#repeats.get(key)
     if (repeat !== undefined) {
@@ -89,12 +103,8 @@ export class Shares implements Disposable {
   /** Forgets the entries that did not repeat, so that their next occurrence is written at once, and those that their share cannot pay for. */
   #flush(): void {
     for (const [key, repeat] of this.#repeats) {
-      const { fields, share, sums } = repeat
-      if (sums !== undefined) {
-        this.#spend(share)
-        this.#write({ ...fields, ...(fields.flows === undefined ? { count: sums.count } : sums) })
-      }
-      repeat.sums = undefined
+      const { share, sums } = repeat
+      this.#writeCount(repeat)
       if (sums === undefined || (share !== undefined && !this.#hasRoom(share))) this.#repeats.delete(key)
     }
   }

@@ -63,6 +63,8 @@ export class Audit implements Disposable {
 
   /** Records an event. Never throws. */
   append(fields: AuditFields): void {
+    // Counts are dated when they are written, and a revoked key must not seem to have been admitted afterwards.
+    if (fields.event === 'member.revoked' && fields.peerId) this.#shares.flushOf(fields.peerId)
     if (KINDS[fields.event] === 'local') this.#write(bounded(fields))
     else this.#shares.add(bounded(fields))
   }

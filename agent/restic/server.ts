@@ -73,7 +73,7 @@ export class ResticServer {
       await this.#serve(network.id, target, exchange)
     } catch (error) {
       const { code, syscall } = error as NodeJS.ErrnoException
-      if (syscall !== undefined && !exchange.request.socket?.destroyed)
+      if ((syscall !== undefined || code === 'limit') && !exchange.request.socket?.destroyed)
         this.#deps.log.warn({ peerId, reason: reasonOf(error) }, 'restic.request_failed')
       refuse(exchange, explained(error, code, network.membership.self.name))
     }

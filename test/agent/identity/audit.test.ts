@@ -130,6 +130,18 @@ describe('what repeats', () => {
     expect(all).toContainEqual({ at: AT, ...made(1) })
   })
 
+  it('is counted before its peer’s revocation, not after', async () => {
+    const { audit } = makeAudit()
+    for (const event of ['peer.admitted', 'peer.admitted', 'member.revoked'] as const)
+      audit.append({ event, peerId: 'peer', name: 'laptop' })
+    audit[Symbol.dispose]()
+    expect((await entries(audit)).map(({ event }) => event)).toEqual([
+      'peer.admitted',
+      'peer.admitted',
+      'member.revoked',
+    ])
+  })
+
   it('and was counted is written when the agent stops', async () => {
     const { audit } = makeAudit()
     for (let nth = 0; nth < 3; nth++) audit.append(refused(1))
