@@ -37,9 +37,13 @@ export async function changePolicy(session: Session, { network, before, text, ye
     kind === 'set' && before?.issuer.root === false && (await networkNamed(client, network)).rootKey !== 'absent'
   if (before !== undefined && kind !== 'undo' && !isAdopted && added.length + removed.length === 0) {
     if (isJson) return terminal.json({ ...before, added, removed, effects: [], warnings: [] })
-    return terminal.print(
-      `No changes: version ${before.version} of the policy of ${printable(before.network)} already says that.`,
-    )
+    const where = printable(before.network)
+    terminal.print(`No changes: version ${before.version} of the policy of ${where} already says that.`)
+    if (!before.issuer.root && (await networkNamed(client, network)).rootKey !== 'absent')
+      terminal.note(
+        `A delegate set that policy, and it ends with the delegation. To make it last, run \`agent policy show --network ${where} > policy.toml\`, review the file, then run \`agent policy set policy.toml --network ${where}\`.`,
+      )
+    return
   }
   const { members, network: name } = await client.get<MemberList>('members', { network })
   const { may, member } = await networkNamed(client, name)
