@@ -263,7 +263,8 @@ export class Artifacts implements Disposable {
   /** Whether using an artifact counts in its publisher's favour. Not if the reference could mean a copy of its record, which must earn nothing. */
   isCredited(ref: string, { peerId, name, cid }: Artifact): boolean {
     if (ref.startsWith(`${peerId}/`)) return true
-    const same = this.meanings(cidOf(ref) === undefined ? name : cid).filter((one) => one.cid === cid)
+    const latest = cidOf(ref) === undefined ? ref.slice(0, ref.lastIndexOf('/') + 1) + name : cid
+    const same = this.meanings(latest).filter((one) => one.cid === cid)
     return same.every(({ publisher }) => peerIdOf(publisher) === peerId)
   }
 

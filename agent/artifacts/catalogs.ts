@@ -84,7 +84,7 @@ export class Catalogs {
   /**
    * Resolves a CID, a name or `publisher/name`. Among records of the same content it prefers this node's own, then one in a closed network (so that
    * strangers do not learn what is requested), then a member's, then the newest. Without a network, a CID means this node's own records
-   * and those of the default network. Case matters only if a name matches exactly.
+   * and those of the default network. Another letter case is only suggested, since anyone could publish the exact one later.
    *
    * @throws {AgentError} `not-found`, also when only strangers use the name or CID and the open network was not specified; `usage` when it is ambiguous.
    */
@@ -100,29 +100,20 @@ export class Catalogs {
     const places = [OPEN_NETWORK_ID, byDefault?.id]
     const counts = (one: Pick<Meaning, 'network' | 'isOwn'>) =>
       isExact || (cid !== undefined && one.isOwn) || (!isFromStranger(one) && (!isBare || places.includes(one.network)))
-    const lookUp = (spelled: string) => this.#of(network).flatMap(({ artifacts }) => artifacts.meanings(spelled))
     const near = cid === undefined ? [] : this.#nearMeanings(cid, network)
-    const all = near.length > 0 ? near : lookUp(ref)
+    const all = near.length > 0 ? near : this.#of(network).flatMap(({ artifacts }) => artifacts.meanings(ref))
     const closed = this.#joined.closed()
     const isByMember = (one: Meaning) => closed.some(({ members }) => members.isMember(one.publisher))
-    let meanings = all.filter(counts).filter(isByPublisher)
+    const meanings = all.filter(counts).filter(isByPublisher)
     if (meanings.length === 0) {
-      const name = ref.slice(at).toLowerCase()
-      // A CID in another case is another CID, or none.
+      const name = ref.slice(at)
       const isName = name !== '' && cid === undefined
       const similar = isName ? this.search(name, SIMILAR_MAX, network).artifacts.filter(counts) : []
       const names = [...new Set(similar.map((one) => one.name))]
-      meanings = names
-        .filter((one) => one.toLowerCase() === name)
-        .flatMap((one) => lookUp(ref.slice(0, at) + one))
-        .filter(counts)
-        .filter(isByPublisher)
-      if (meanings.length === 0) {
-        const has = ({ id }: { id: string }) => all.some((one) => one.network === id)
-        const missing = isBare ? this.#joined.missingByDefault(`artifact ${ref}`, has) : undefined
-        const inOpen = all.filter(isFromStranger)
-        throw missing ?? (inOpen.length > 0 ? openOnly(ref, inOpen.some(isByMember)) : this.#unknown(ref, names))
-      }
+      const has = ({ id }: { id: string }) => all.some((one) => one.network === id)
+      const missing = isBare ? this.#joined.missingByDefault(`artifact ${ref}`, has) : undefined
+      const inOpen = all.filter(isFromStranger)
+      throw missing ?? (inOpen.length > 0 ? openOnly(ref, inOpen.some(isByMember)) : this.#unknown(ref, names))
     }
     const rankOf = (one: Meaning) => (one.network !== OPEN_NETWORK_ID ? 0 : isByMember(one) ? 1 : 2)
     meanings.sort((a, b) => rankOf(a) - rankOf(b) || b.issued - a.issued)

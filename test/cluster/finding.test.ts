@@ -38,11 +38,13 @@ test('an ambiguous name is listed by machine and age', async () => {
   expect(await refuses(laptop, 'get', 'notes.pdf')).toMatch(/laptop\/notes.pdf \(\d+ \w+ ago\), nas\/notes.pdf \(/)
 })
 
-test('a machine holds what it has fetched, under a name in any case, and not what it has only looked at', async () => {
+test('a machine holds what it has fetched, and not what it has only looked at', async () => {
   expect(await says(laptop, 'show', 'holidays')).toMatch(/Held by +nas$/m)
   expect(await says(nas, 'show', 'holidays')).not.toContain('laptop')
-  await says(laptop, 'get', 'Holidays', '--to', lab.path('got'))
-  expect(readdirSync(lab.path('got/Holidays'))).toContain('beach.jpg')
+  // Anyone could publish the other spelling later, and would so take the name over.
+  expect(await refuses(laptop, 'get', 'Holidays', '--to', lab.path('got'))).toContain('Did you mean holidays?')
+  await says(laptop, 'get', 'holidays', '--to', lab.path('got'))
+  expect(readdirSync(lab.path('got/holidays'))).toContain('beach.jpg')
   expect(await says(nas, 'show', 'holidays')).toMatch(/Held by +nas \(this machine\)\n +laptop$/m)
 })
 

@@ -190,17 +190,9 @@ async function fetchArtifact(
   using progress = new Progress(terminal.progressOutput, `Fetching ${nameIn(asked.ref)}`)
   for await (const event of client.events<FetchEvent>('fetch', { ...asked, lazy: true }, signal)) {
     if (event.type === 'progress') progress.show(event.doneBytes, event.totalBytes)
-    else if (event.type === 'done') return spelledAs(asked.ref, event.result)
+    else if (event.type === 'done') return event.result
   }
   throw new Error('unreachable: the client throws on a truncated response')
-}
-
-/** Names match in any case, but the entry is created as the user spelled it: the agent must not turn `Makefile` into `makefile`. */
-function spelledAs(ref: string, result: FetchResult): FetchResult {
-  const name = nameIn(ref)
-  return name.toLowerCase() === result.artifact.name.toLowerCase()
-    ? { ...result, artifact: { ...result.artifact, name } }
-    : result
 }
 
 async function placeParts(

@@ -116,6 +116,8 @@ describe('this node’s artifacts', () => {
     const resolve = (ref: string) => resolveVersion(ref, (named, by) => view.artifacts.resolve(named, by))
     const copied = resolve('tool')
     expect(view.artifacts.isCredited('tool', copied)).toBe(false)
+    view.call(alice, 'apple')
+    expect(view.artifacts.isCredited('apple/tool', resolve('apple/tool'))).toBe(true)
     view.hear(alice, 'only', fileBody('1'))
     expect(['only', copied.cid].map((ref) => view.artifacts.isCredited(ref, resolve(ref)))).toEqual([true, false])
     expect(() => resolve('tool@1')).toThrow('is ambiguous')
