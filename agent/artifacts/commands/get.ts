@@ -39,7 +39,7 @@ export function addGet(line: CommandLine): void {
       examples: [
         ['get site --to ./public', 'into ./public/site'],
         ['get site --to ./public --update', 'fetch only what has changed since'],
-        ['get apple/hello --to ~/hello', 'the one published by the node apple'],
+        ['get apple/hello --to ~/tools', 'the one published by the node apple'],
       ],
     })
     .option('--to <dir>', 'destination directory', '.')
