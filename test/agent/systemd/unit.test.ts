@@ -19,6 +19,10 @@ describe('serviceUnit', () => {
     expect(odd).toContain('\nExecStart="/a b/$$HOME/100%%/\\"x\\"\\\\y" start\n')
   })
 
+  it.each(['splice', 'tee', 'vmsplice', 'sendfile'])('forbids %s, which can make root hang on a pipe', (call) => {
+    expect(serviceUnit({ program: ['/x'] })).toMatch(new RegExp(`^SystemCallFilter=~.*\\b${call}\\b`, 'm'))
+  })
+
   it('leaves settings that this systemd does not know out', () => {
     expect(serviceUnit({ program: ['/x'] })).not.toContain('RestartSteps')
     expect(serviceUnit({ program: ['/x'], systemdVersion: 254 })).toContain('RestartSteps')
