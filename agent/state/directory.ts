@@ -16,10 +16,11 @@ import {
   statSync,
   writeFileSync,
 } from 'node:fs'
-import { join } from 'node:path'
+import { dirname, join, resolve } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { SERVICE_STATE, STOP_SERVICE } from '../config/paths.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { refusePlanted } from '../shared-directory.ts'
 import { diskError } from './disk.ts'
 import { remove } from './entries.ts'
 import { otherOwner } from './owner.ts'
@@ -45,8 +46,8 @@ export class StateDirectory implements Disposable {
   /**
    * Creates the directory if needed, makes it private and locks it until disposed.
    *
-   * @throws {AgentError} `taken` if another agent holds it; `not-allowed` if it is unusable, or root opens another
-   *   user's; `limit` if the disk is full; `failed` if a restore is unfinished, unless `evenRestoring` is set.
+   * @throws {AgentError} `taken` if another agent holds it; `not-allowed` if it is unusable, root opens another
+   *   user's, or another user has planted it or a directory above it; `limit` if the disk is full; `failed` if a restore is unfinished, unless `evenRestoring` is set.
    */
   static open(path: string, { evenRestoring = false } = {}): StateDirectory {
     try {
@@ -54,6 +55,7 @@ export class StateDirectory implements Disposable {
       mkdirSync(path, { recursive: true, mode: 0o700 })
       // Another user may have created it first, and may be moving it in and out of sight.
       refuseRoot(path, { mustExist: true })
+      for (let at = resolve(path); at !== '/'; at = dirname(at)) refusePlanted(at, lstatSync(at))
       if ((statSync(path).mode & 0o777) !== 0o700) chmodSync(path, 0o700)
     } catch (cause) {
       throw cause instanceof AgentError ? cause : unusable(path, cause)

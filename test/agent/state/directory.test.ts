@@ -1,12 +1,15 @@
 /** The state directory: modes, and one agent at a time, also after kill -9. */
-import { spawn } from 'node:child_process'
+import { spawn, spawnSync } from 'node:child_process'
 import { once } from 'node:events'
-import { chmodSync, mkdtempSync, statSync } from 'node:fs'
+import { chmodSync, chownSync, mkdtempSync, readdirSync, statSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { describe, expect, it } from 'vitest'
 import { StateDirectory } from '../../../agent/state/directory.ts'
+import { needs } from '../../needs.ts'
+import { NOBODY } from '../../users.ts'
 
+const MODULE = new URL('../../../agent/state/directory.ts', import.meta.url).href
 const scratch = () => join(mkdtempSync(join(tmpdir(), 'undernet-state-')), 'state')
 
 describe('state directory', () => {
@@ -31,7 +34,7 @@ describe('state directory', () => {
 
   it('is free at once after its holder was killed', async () => {
     const path = scratch()
-    const source = `import { StateDirectory } from ${JSON.stringify(new URL('../../../agent/state/directory.ts', import.meta.url).href)}
+    const source = `import { StateDirectory } from ${JSON.stringify(MODULE)}
       globalThis.state = StateDirectory.open(${JSON.stringify(path)}); console.log('held'); setInterval(() => {}, 1e6)`
     const child = spawn(process.execPath, ['--input-type=module-typescript', '-e', source], {
       stdio: ['ignore', 'pipe', 'inherit'],
@@ -41,6 +44,21 @@ describe('state directory', () => {
     child.kill('SIGKILL')
     await once(child, 'exit')
     StateDirectory.open(path)[Symbol.dispose]()
+  })
+
+  it('is refused below a directory that another user has planted in one like /tmp', needs('root'), () => {
+    const common = mkdtempSync(join(tmpdir(), 'undernet-state-'))
+    const planted = mkdtempSync(join(common, 'planted-'))
+    chmodSync(common, 0o1777)
+    chmodSync(planted, 0o777)
+    chownSync(planted, NOBODY - 1, NOBODY - 1)
+    const errorFor = (path: string) => {
+      const script = `import('${MODULE}').then(({ StateDirectory }) => { process.setuid(${NOBODY}); StateDirectory.open('${path}') })`
+      return spawnSync(process.execPath, ['-e', script], { encoding: 'utf8' }).stderr
+    }
+    expect(errorFor(join(planted, 'state'))).toContain(`${planted} belongs to another user`)
+    expect(readdirSync(join(planted, 'state'))).toEqual([])
+    expect(errorFor(join(common, 'own/state'))).toBe('')
   })
 
   it('says what to do when it cannot be made', () => {
