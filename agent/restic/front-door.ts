@@ -12,6 +12,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
 import { refuseNavigation } from '../http/server.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
+import { lapseOf } from '../networks/lapse.ts'
 import { findInNetworks } from '../networks/member-named.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { type Exchange, type ResticServer, reasonPhrase, refuse, watchedConnection } from './server.ts'
@@ -73,7 +74,7 @@ function keeperOf(networks: Deps['networks'], reference: string): Keeper {
 
 async function pass({ network, peerId, name }: Keeper, { url, request, response }: Exchange): Promise<void> {
   const stream = await network.scope.openStream(peerId, RESTIC_PROTOCOL, withTimeout(OPEN_MS_MAX)).catch((cause) => {
-    throw new AgentError('failed', `${name} cannot be reached: ${reasonOf(cause)}`, { cause })
+    throw lapseOf(network) ?? new AgentError('failed', `${name} cannot be reached: ${reasonOf(cause)}`, { cause })
   })
   const connection = watchedConnection(stream)
   response.once('close', () => connection.destroy())

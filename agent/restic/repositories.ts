@@ -41,6 +41,7 @@ export class Repositories {
   /** The uploads in progress, with their directories. */
   readonly #uploads = new Map<Upload, string>()
   #isPrepared = false
+  #hasRefused = false
   /** Counting and changing never overlap, so the count is exact. */
   readonly #turns = new Turns()
 
@@ -53,10 +54,16 @@ export class Repositories {
     return this.#usedBytes
   }
 
+  /** Whether the quota has refused an upload since the last count or deletion of data. One large upload can do that to an empty store. */
+  get hasRefused(): boolean {
+    return this.#hasRefused
+  }
+
   /** Counts again, in case a person has added or deleted repositories. */
   recount(): Promise<number> {
     return this.#turns.take(() => {
       this.#usedBytes = undefined
+      this.#hasRefused = false
       return this.#count()
     })
   }
@@ -103,6 +110,7 @@ export class Repositories {
       if (before === undefined) return
       await rm(path)
       this.#add(-counted(before.size))
+      if (object.is === 'object' && object.type === 'data') this.#hasRefused = false
     })
     // restic deletes an index before the data that it lists, and relies on that order after a power cut.
     await syncPath(dirname(path)).catch(unlessMissing)
@@ -128,8 +136,10 @@ export class Repositories {
     const neededBytes = this.#uploads.keys().reduce((sum, one) => sum + counted(one.sizeBytes), sizeBytes)
     const prune = 'Make room there, or run `restic forget --prune --max-repack-size 0` with the snapshots to drop.'
     const next = type === 'locks' ? 'Run `restic unlock`.' : prune
-    if ((await this.#count()) + neededBytes > quotaBytes * (type === 'index' ? 1 : DATA_SHARE_MAX))
+    if ((await this.#count()) + neededBytes > quotaBytes * (type === 'index' ? 1 : DATA_SHARE_MAX)) {
+      this.#hasRefused = true
       throw full(`its restic_quota of ${sizeText(quotaBytes)} is used up`, next)
+    }
     if ((freeBytesOf(this.#root) ?? 0) - neededBytes < FREE_BYTES_MIN * (type === 'index' ? 0.5 : 1))
       throw full('its disk is full', next)
   }

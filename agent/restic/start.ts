@@ -33,9 +33,10 @@ export function startRestic(
     repositories.recount().catch((error: unknown) => log.warn({ reason: reasonOf(error) }, 'restic.count_failed'))
   }
   const usage = () => {
-    const { usedBytes } = repositories
+    const { usedBytes, hasRefused } = repositories
     if (quotaBytes === undefined || usedBytes === undefined) return []
     const message = `restic repositories take ${sizeText(usedBytes)} of ${sizeText(quotaBytes)} in ${directory}`
+    if (hasRefused) return [{ message: `${message}, and a backup did not fit`, isHigh: true }]
     return [{ message, isHigh: usedBytes > quotaBytes * NEARLY_FULL }]
   }
   const next = 'Raise restic_quota, or run `restic forget --prune` on the machines that back up here.'

@@ -80,6 +80,7 @@ describe('restic', needs('restic'), () => {
     expect((await range('bytes=99999999-')).status).toBe(416)
     const refused = await ask(`${onLaptop}/data/${'0'.repeat(64)}`, { method: 'POST' }, bytes)
     expect(refused).toMatchObject({ status: 507, reason: expect.stringContaining('nas has no room') })
+    expect(await says(nas, 'status')).toContain('a backup did not fit')
     expect((await ask(url, { method: 'DELETE' })).status).toBe(200)
   })
 
@@ -114,5 +115,12 @@ describe('restic', needs('restic'), () => {
     expect((await answered)[0].statusCode).toBe(503)
     upload.destroy()
     await until(() => arriving() === 0, { what: 'the cleanup' })
+  })
+
+  it('tells a revoked machine that it is the one that is out', async () => {
+    await says(nas, 'member', 'revoke', 'laptop', '--yes')
+    await until(async () => (await ask(`${onLaptop}/config`)).reason?.includes('this machine was revoked from home'), {
+      what: 'the explanation',
+    })
   })
 })
