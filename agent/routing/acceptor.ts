@@ -32,7 +32,7 @@ import { Datagrams, joinDatagrams } from './datagrams.ts'
 import type { Flow, Flows } from './flows.ts'
 import { readBeforeFailing, resetAfterDelivery } from './last-bytes.ts'
 import { type Offer, type Offers, placeOf } from './offers.ts'
-import { metadataReason, ownPortReason, type Place } from './own-ports.ts'
+import type { Place } from './own-ports.ts'
 import { proxyHeader } from './proxy-protocol.ts'
 import { splice } from './splice.ts'
 import { steadySocket } from './steady-socket.ts'
@@ -66,8 +66,8 @@ export type AcceptorOptions = {
   /** The source address and path of a peer's connection. */
   linkOf: (peerId: string) => { path: string; address: { host: string; port: number } | undefined }
   offers: Pick<Offers, 'get' | 'suspect' | 'probe' | 'onChange'>
-  /** Whether the agent itself listens there: see own-ports.ts. */
-  isOwnPort: (place: Place) => boolean
+  /** Why no service may lead to an address, if so: see own-ports.ts. */
+  refusalOf: (place: Place) => string | undefined
   flows: Flows
   audit: { append(fields: AuditFields): void }
   log: Log
@@ -250,13 +250,13 @@ export class Acceptor implements AsyncDisposable {
     return socket
   }
 
-  /** Checked after connecting, because ports can be reconfigured and names can resolve differently. @throws {AgentError} `not-allowed` */
+  /** Checked after connecting, because ports can be reconfigured and names can resolve differently. @throws {AgentError} `failed`, since no grant would help */
   #expectApplication(place: Place, socket: Socket | DatagramSocket): void {
-    const fault = metadataReason(place) ?? (this.#options.isOwnPort(place) ? ownPortReason(place) : undefined)
+    const fault = this.#options.refusalOf(place)
     if (fault === undefined) return
     if ('destroy' in socket) socket.destroy()
     else socket.close()
-    throw new AgentError('not-allowed', fault)
+    throw new AgentError('failed', fault)
   }
 
   #self(): { name: string; peerId: string; network: string } {

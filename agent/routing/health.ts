@@ -5,9 +5,11 @@
  * probed with exponential backoff, but no less often than healthy ones. A failed client connection triggers an immediate probe, and so does a
  * client that wants an unhealthy application.
  */
-import { connect } from 'node:net'
+import { once } from 'node:events'
+import { connect, type Socket } from 'node:net'
 import { withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
+import type { Place } from './own-ports.ts'
 
 const INTERVAL_MS = 5_000
 /** The delay after a first failure. Short, so that a dead application is detected within seconds. */
@@ -25,10 +27,12 @@ export type HealthOptions = {
   host: string
   port: number
   check: Check
+  /** Why no service may lead to an address, if so. Asked before anything is sent, since a host name can resolve to any. */
+  refusalOf?: ((place: Place) => string | undefined) | undefined
   /** Called when the health changes. */
   onChange: (health: Health, why: string | undefined) => void
-  /** Called after each successful probe. */
-  onPass?: () => void
+  /** Called after each successful probe, with the address that it reached. */
+  onPass?: (place: Place) => void
   /** For tests. */
   intervalMs?: number
   suspectMs?: number
@@ -77,12 +81,12 @@ export class HealthCheck implements Disposable {
   }
 
   async #run(): Promise<string | undefined> {
-    const why = await failureOf(this.#options, withTimeout(ANSWER_MS_MAX, this.#stopping.signal))
+    const { why, reached } = await outcomeOf(this.#options, withTimeout(ANSWER_MS_MAX, this.#stopping.signal))
     this.#probing = undefined
     if (this.#stopping.signal.aborted) return why
     this.#streak = why === undefined ? Math.max(this.#streak, 0) + 1 : Math.min(this.#streak, 0) - 1
     this.#settle(why)
-    if (why === undefined) this.#options.onPass?.()
+    if (reached !== undefined) this.#options.onPass?.(reached)
     this.#timer = setTimeout(() => void this.probe(), this.#waitMs()).unref()
     return why
   }
@@ -116,36 +120,35 @@ export function checkText(check: Check): string {
   return check.kind === 'http' ? `http:${check.path}` : check.kind
 }
 
-/** Undefined if the probe succeeds. */
-async function failureOf({ host, port, check }: HealthOptions, signal: AbortSignal): Promise<string | undefined> {
+async function outcomeOf(
+  { host, port, check, refusalOf }: HealthOptions,
+  signal: AbortSignal,
+): Promise<{ reached: Place; why?: never } | { reached?: never; why: string }> {
+  const socket = connect({ host, port, signal })
   try {
-    if (check.kind === 'http') await probeHttp(host, port, check.path, signal)
-    else await probeTcp(host, port, signal)
-    return undefined
+    await once(socket, 'connect')
+    const reached = { host: socket.remoteAddress ?? host, port }
+    const why = refusalOf?.(reached)
+    if (why !== undefined) return { why }
+    if (check.kind === 'http') await probeHttp(socket, { host, port, path: check.path })
+    return { reached }
   } catch (error) {
-    if (signal.aborted && signal.reason instanceof DOMException) return `no answer within ${ANSWER_MS_MAX / 1_000} s`
-    if ((error as NodeJS.ErrnoException).code === 'ECONNREFUSED') return `nothing is listening on ${host}:${port}`
-    return reasonOf(error) || (error as NodeJS.ErrnoException).code || 'no response'
+    const { code } = error as NodeJS.ErrnoException
+    if (signal.aborted && signal.reason instanceof DOMException)
+      return { why: `no answer within ${ANSWER_MS_MAX / 1_000} s` }
+    if (code === 'ECONNREFUSED') return { why: `nothing is listening on ${host}:${port}` }
+    return { why: reasonOf(error) || code || 'no response' }
+  } finally {
+    socket.destroy()
   }
 }
 
-function probeTcp(host: string, port: number, signal: AbortSignal): Promise<void> {
-  return new Promise((resolve, reject) => {
-    const socket = connect({ host, port, signal })
-    socket.once('error', reject)
-    socket.once('connect', () => {
-      socket.destroy()
-      resolve()
-    })
-  })
-}
-
-function probeHttp(host: string, port: number, path: string, signal: AbortSignal): Promise<void> {
+function probeHttp(socket: Socket, target: { host: string; port: number; path: string }): Promise<void> {
   // Importing node:http as an ES module loads all of undici, which adds a tenth to the startup time.
   const { request } = process.getBuiltinModule('node:http')
   return new Promise((resolve, reject) => {
     const probe = request(
-      { host, port, path, signal, agent: false, headers: { 'user-agent': 'undernet' } },
+      { ...target, defaultPort: 80, createConnection: () => socket, headers: { 'user-agent': 'undernet' } },
       (response) => {
         const { statusCode = 0 } = response
         response.destroy()

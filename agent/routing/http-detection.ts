@@ -20,7 +20,6 @@ const PRINTER_PORT = 9_100
 const WANTS_TLS = /^HTTP\/1\.\d 400 .*(HTTPS (port|server)|SSL-enabled)/s
 
 export class HttpDetection {
-  readonly #place: Place
   readonly #onResult: (proto: 'http' | 'tcp') => void
   #passes = 0
   #isDone = false
@@ -28,19 +27,18 @@ export class HttpDetection {
   settled = Promise.resolve()
 
   /** `onResult` is called at most once, and not at all if the application never answers. It must not throw. */
-  constructor(place: Place, onResult: (proto: 'http' | 'tcp') => void) {
-    this.#place = place
+  constructor(onResult: (proto: 'http' | 'tcp') => void) {
     this.#onResult = onResult
   }
 
-  /** Call whenever the application has passed a health check. */
-  passed(): void {
-    if (ASKED_AT_PASSES.includes(++this.#passes)) this.settled = this.settled.then(() => this.#ask())
+  /** Call whenever the application has passed a health check, with the address that was checked. */
+  passed(place: Place): void {
+    if (ASKED_AT_PASSES.includes(++this.#passes)) this.settled = this.settled.then(() => this.#ask(place))
   }
 
-  async #ask(): Promise<void> {
-    if (this.#isDone || this.#place.port === PRINTER_PORT) return
-    const answer = await answerOf(this.#place)
+  async #ask(place: Place): Promise<void> {
+    if (this.#isDone || place.port === PRINTER_PORT) return
+    const answer = await answerOf(place)
     if (answer === '') return
     this.#isDone = true
     this.#onResult(answer.startsWith('HTTP/1.') && !WANTS_TLS.test(answer) ? 'http' : 'tcp')

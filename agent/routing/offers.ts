@@ -66,6 +66,8 @@ export type OffersOptions = {
   records: Pick<Records, 'put' | 'remove' | 'publisher' | 'now'>
   /** Instances known in the network. */
   instanceCount: () => number
+  /** Why no service may lead to an address, if so: see own-ports.ts. */
+  refusalOf: (place: Place) => string | undefined
   log: Log
 }
 
@@ -262,11 +264,11 @@ export class Offers implements Disposable {
       this.#options.log.info({ service: name, state, ...(why !== undefined && { why }) }, 'service.health_changed')
       this.#changed(name)
     }
-    const detection = detectsHttp
-      ? new HttpDetection({ host, port }, (proto) => this.#detected(offering, proto))
-      : undefined
-    const onPass = () => detection?.passed()
-    const watched = { ...entry, offering, detection, health: new HealthCheck({ host, port, check, onChange, onPass }) }
+    const detection = detectsHttp ? new HttpDetection((proto) => this.#detected(offering, proto)) : undefined
+    const onPass = (reached: Place) => detection?.passed(reached)
+    const refusalOf = offering.endedBy === undefined ? this.#options.refusalOf : undefined
+    const health = new HealthCheck({ host, port, check, refusalOf, onChange, onPass })
+    const watched = { ...entry, offering, detection, health }
     this.#offers.set(name, watched)
     return watched
   }

@@ -24,7 +24,7 @@ import { inNetwork, isBare } from './internal-names.ts'
 import type { RoutingConfig } from './keys.ts'
 import { takesName } from './member-names.ts'
 import { type Offering, Offers } from './offers.ts'
-import { ownPortReason, type Place } from './own-ports.ts'
+import { metadataReason, ownPortReason, type Place } from './own-ports.ts'
 import { type RoutedNetwork, ServiceDialer } from './service-dialer.ts'
 import { parseForward, parseOffer, type WrittenOffer } from './service-values.ts'
 import { type ServiceSource, Services } from './services.ts'
@@ -101,7 +101,9 @@ export class Router implements AsyncDisposable {
     const isOffered = (service: string, except: Uint8Array) =>
       [...instances.of(service), ...instances.away(service)].some(({ peerId }) => peerId !== peerIdOf(except))
     stack.use(closed.reserveNames(isOffered))
-    const offers = stack.use(new Offers({ db, records, instanceCount: () => instances.count, log }))
+    const refusalOf = (place: Place) =>
+      metadataReason(place) ?? (this.isOwnPort(place) ? ownPortReason(place) : undefined)
+    const offers = stack.use(new Offers({ db, records, instanceCount: () => instances.count, refusalOf, log }))
     const memberOf = (peerId: string): Member | undefined => gate.memberOf(network, peerId)
     const acceptor = stack.use(
       await Acceptor.start({
@@ -113,7 +115,7 @@ export class Router implements AsyncDisposable {
         onProven: (listener) => gate.onProven(listener),
         linkOf: (peerId) => this.linkOf(peerId),
         offers,
-        isOwnPort: (place) => this.isOwnPort(place),
+        refusalOf,
         flows: this.flows,
         audit,
         log,

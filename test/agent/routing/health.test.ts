@@ -105,6 +105,19 @@ describe('a health check', () => {
     })
   })
 
+  it('sends nothing to a refused address that a host name leads to', async () => {
+    let asked = 0
+    const port = await listening(createHttpServer((_request, response) => void response.end(String(asked++))))
+    using health = new HealthCheck({
+      host: 'localhost',
+      port,
+      check: { kind: 'http', path: '/' },
+      refusalOf: ({ host }) => `${host} is refused`,
+      onChange: () => undefined,
+    })
+    expect([await health.probe(), asked]).toEqual(['127.0.0.1 is refused', 0])
+  })
+
   it('takes an application at its word that is not to be asked', async () => {
     const { health, changes } = watch(1, { kind: 'none' })
     health.suspect()

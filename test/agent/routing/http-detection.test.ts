@@ -13,8 +13,8 @@ it.each([
   let asked = 0
   await using server = await TcpServer.start((socket) => socket.resume().end(answers[asked++] ?? ''))
   const results: string[] = []
-  const detection = new HttpDetection({ host: '127.0.0.1', port: server.port }, (proto) => results.push(proto))
-  for (let nth = 0; nth < 100; nth++) detection.passed()
+  const detection = new HttpDetection((proto) => results.push(proto))
+  for (let nth = 0; nth < 100; nth++) detection.passed({ host: '127.0.0.1', port: server.port })
   await detection.settled
   expect([results, asked]).toEqual([expected, requests])
 })

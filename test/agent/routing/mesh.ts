@@ -9,6 +9,7 @@ import type { AuditFields } from '../../../agent/identity/audit-events.ts'
 import { Acceptor } from '../../../agent/routing/acceptor.ts'
 import { Flows } from '../../../agent/routing/flows.ts'
 import type { Offer } from '../../../agent/routing/offers.ts'
+import { ownPortReason } from '../../../agent/routing/own-ports.ts'
 import { ServiceDialer } from '../../../agent/routing/service-dialer.ts'
 import type { Instance } from '../../../agent/routing/services.ts'
 import { decide, type Grant } from '../../../protocols/membership/policy.ts'
@@ -65,7 +66,7 @@ export class FakeMesh {
         suspect: (service) => void suspected.push(service),
         onChange: (listener) => listening(changed, listener),
       },
-      isOwnPort: ({ port }) => this.ownPorts.includes(port),
+      refusalOf: (place) => (this.ownPorts.includes(place.port) ? ownPortReason(place) : undefined),
       flows,
       audit: { append: (fields) => void audit.push(fields) },
       log,

@@ -64,7 +64,13 @@ function makeNode() {
   /** Bypasses the store and its signatures. */
   const apply = subscribing.mock.lastCall?.[0]
   const start = () =>
-    new Offers({ db: store.db, records: store.records, instanceCount: () => instances.count, log: store.log })
+    new Offers({
+      db: store.db,
+      records: store.records,
+      instanceCount: () => instances.count,
+      refusalOf: () => undefined,
+      log: store.log,
+    })
   const change = (which: keyof typeof listeners) => {
     for (const listener of listeners[which]) listener()
   }
