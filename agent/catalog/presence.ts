@@ -2,6 +2,7 @@
  * Announces that this node is online, and withdraws the announcement on disposal. A node whose lease runs out counts as offline.
  *
  * The lease grows with the network to keep total renewals below five per second: one minute at 100 nodes, ten minutes at 1,000.
+ * Strangers can invent nodes, so it stops at an hour: a longer one would have to be stored on disk.
  */
 import {
   ADDRESSES_MAX,
@@ -14,6 +15,7 @@ import {
 import { safeParseAs } from '../../protocols/schema.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
+import { LIVE_LEASE_MS_MAX } from './record-tables.ts'
 import type { Records } from './records.ts'
 
 const LEASE_MS_MIN = 60_000
@@ -110,5 +112,5 @@ export class Presence implements Disposable {
 }
 
 export function renewalIntervalMs(nodeCount: number): number {
-  return Math.max(LEASE_MS_MIN, nodeCount * LEASE_MS_PER_NODE) / RENEWALS_PER_LEASE
+  return Math.min(Math.max(LEASE_MS_MIN, nodeCount * LEASE_MS_PER_NODE), LIVE_LEASE_MS_MAX) / RENEWALS_PER_LEASE
 }

@@ -24,7 +24,7 @@ import { costOf, ROW_COST } from './cost.ts'
 import { PROOFS_STEP } from './proofs.ts'
 
 /** Records with a lease up to this live in memory only. */
-const LIVE_LEASE_MS_MAX = 3_600_000
+export const LIVE_LEASE_MS_MAX = 3_600_000
 /** The size of the table in memory: enough for 25,000 presence records. */
 const LIVE_BYTES_MAX = 32 * 1024 * 1024
 /** In the open network, presence up to this size fits whatever else fills that table. Each of a limited number of publishers has one. */

@@ -100,12 +100,12 @@ export class Replicator implements AsyncDisposable {
   readonly #limits: PeerLimits
   /** Peers to compare with next, in order of arrival. */
   readonly #queue = new Set<string>()
-  /** Followed publishers that were queued within the last interval. */
+  /** Followed publishers that were asked within the last interval. */
   readonly #followed = new Set<string>()
   readonly #driving = new Map<string, Promise<void>>()
   readonly #timers = new Set<NodeJS.Timeout>()
   readonly #publishing = new Set<Promise<unknown>>()
-  /** One slot goes by waiting time alone, since strangers can earn any rank. This peer has it. */
+  /** Address ranges take turns at one slot, since strangers can earn any rank. This peer has it. */
   #unranked: string | undefined
   #isRoundDue = false
   /** No round starts before this time, by `performance.now()`. */
@@ -172,7 +172,7 @@ export class Replicator implements AsyncDisposable {
     if (this.#followed.has(peerId) || !this.#peers.wasOfUse?.(peerId)) return
     this.#followed.add(peerId)
     this.#after(this.#intervalMs, () => this.#followed.delete(peerId))
-    this.#enqueue(peerId)
+    void this.syncNow(peerId)
   }
 
   /** Syncs with a peer that the user has named, without waiting for a slot, and dials it if necessary. Resolves whatever the outcome. */
@@ -240,8 +240,19 @@ export class Replicator implements AsyncDisposable {
       const peerId = this.#next()
       if (peerId === undefined) return
       this.#queue.delete(peerId)
-      this.#unranked ??= peerId
+      if (this.#unranked === undefined) this.#takeTurn(peerId)
       void this.#begin(peerId)
+    }
+  }
+
+  /** Gives the peer the unranked slot, and sends the rest of its address range to the back of the queue. */
+  #takeTurn(peerId: string): void {
+    this.#unranked = peerId
+    const range = this.#peers.groupOf?.(peerId)
+    if (range === undefined) return
+    for (const other of [...this.#queue].filter((one) => this.#peers.groupOf?.(one) === range)) {
+      this.#queue.delete(other)
+      this.#queue.add(other)
     }
   }
 
@@ -266,9 +277,10 @@ export class Replicator implements AsyncDisposable {
     return next
   }
 
-  /** Members come first, then the peers that have been reliable for longest. One stalled sync costs a stranger its rank. */
+  /** Members come first, then peers that were of use, then those that have been reliable for longest. One stalled sync costs a stranger its rank. */
   #rankOf(peerId: string): number {
-    return this.#isMember(peerId) ? Number.POSITIVE_INFINITY : this.#limits.syncsOf(peerId)
+    if (this.#isMember(peerId)) return Number.POSITIVE_INFINITY
+    return this.#peers.wasOfUse?.(peerId) ? Number.MAX_SAFE_INTEGER : this.#limits.syncsOf(peerId)
   }
 
   #isMember(peerId: string): boolean {

@@ -78,6 +78,8 @@ export type FakeNode = Store & AsyncDisposable & { peerId: string; replicator: R
 /** Nodes whose links, gossip and streams the test decides over. */
 export class FakeMesh {
   readonly nodes: FakeNode[] = []
+  /** Address ranges, by peer id. */
+  readonly ranges = new Map<string, string>()
   readonly #links = new Map<string, Set<string>>()
   readonly #dialled = new Set<string>()
   readonly #handlers = new Map<string, (stream: Stream, peerId: string) => Promise<void> | void>()
@@ -174,6 +176,7 @@ export class FakeMesh {
         return () => void this.#listeners.delete(peerId)
       },
       isMember: (other) => this.members.has(other),
+      groupOf: (other) => this.ranges.get(other),
       dialledRange: (other) => (this.#dialled.has(peerId + other) ? other : undefined),
       connected: () => [...(this.#links.get(peerId) ?? [])],
       openStream: async (to) => {

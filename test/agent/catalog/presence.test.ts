@@ -47,6 +47,12 @@ describe('presence', () => {
     expect((1_000 * 3) / (leaseMs / 1_000)).toBeLessThanOrEqual(5)
   })
 
+  it('has a lease of an hour at most, however many nodes strangers have invented', () => {
+    using store = makeStore()
+    using _presence = Presence.start({ records: store.records, body, nodeCount: () => 10_000, log: store.log })
+    expect(new Nodes(store.records).list()).toMatchObject([{ expires: store.clock.at + 3_600_000 }])
+  })
+
   it('never touches the disk', () => {
     using store = makeStore()
     const before = store.db.prepare('SELECT count(*) AS n FROM main.records').get()

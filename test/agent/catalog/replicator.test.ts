@@ -151,7 +151,7 @@ describe('replication', () => {
     })
   })
 
-  it.each(['has completed syncs before', 'is a member'])(
+  it.each(['has completed syncs before', 'is a member', 'was of use', 'has another address range'])(
     'syncs with a peer that %s ahead of any number of silent strangers',
     async (why) => {
       vi.useFakeTimers({ toFake: ['setInterval', 'clearInterval'] })
@@ -160,13 +160,15 @@ describe('replication', () => {
       mesh.isGossiping = false
       const [node, honest] = [await mesh.node(), await mesh.node()]
       if (why === 'is a member') mesh.members.add(honest.peerId)
-      else {
+      else if (why === 'was of use') node.records.noteUse(honest.peerId)
+      else if (why === 'has completed syncs before') {
         mesh.connect(node, honest)
         await until(() => node.replicator.clockOffsetMs() !== undefined)
       }
       const strangers = await Promise.all(Array.from({ length: 12 }, () => mesh.node()))
       for (const silent of strangers) {
         mesh.mute(silent)
+        mesh.ranges.set(silent.peerId, '192.0.2.0/24')
         mesh.connect(node, silent)
       }
       await until(() => mesh.opened.filter(({ to }) => to !== honest.peerId).length === 4)
@@ -178,6 +180,22 @@ describe('replication', () => {
       await until(() => names(node).includes('x'))
     },
   )
+
+  it('syncs with a followed publisher at once, although slow peers have every slot', async () => {
+    await using mesh = new FakeMesh()
+    mesh.isGossiping = false
+    const [follower, publisher] = [await mesh.node(), await mesh.node()]
+    mesh.connect(publisher, follower)
+    await until(() => publisher.replicator.clockOffsetMs() !== undefined)
+    for (const silent of await Promise.all(Array.from({ length: 12 }, () => mesh.node()))) {
+      mesh.mute(silent)
+      mesh.connect(follower, silent)
+    }
+    await until(() => mesh.opened.filter(({ from }) => from === follower.peerId).length === 4)
+    follower.records.noteUse(publisher.peerId)
+    follower.replicator.follow(publisher.peerId)
+    await until(() => mesh.opened.some(({ to }) => to === publisher.peerId), 1_000)
+  })
 
   it('gives a slot to the longest waiter, however many peers outrank it', async () => {
     vi.useFakeTimers({ toFake: ['setInterval', 'clearInterval'] })
