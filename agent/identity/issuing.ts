@@ -9,6 +9,7 @@ import {
   type Delegation,
   excessIn,
   fitsInCertificate,
+  isLetInBy,
   issueCertificate,
   issueDelegation,
   isWithin,
@@ -431,11 +432,36 @@ export class Issuer {
     return membership.together(() => {
       this.#revoker.endHidden(membership, key, keeps, shown)
       const ended = { certificates: keeps, ...(isRoots && { undoneAfter: issuedAfter ?? -1 }) }
-      if (by.delegation === undefined) return this.#revoker.end(membership, { key, scope, reason }, ended)
+      const isDependent = membership.revocations.renewedBy(membership.chain).some((one) => sameBytes(one.issuer, key))
       // Always, since this node cannot know that the key has no delegation. It goes first because it has no effect by itself.
-      this.#revoker.sign(membership, { key, scope: 'certificates', keeps: keptByDelegate(membership, key, keeps) }, by)
-      return this.#revoker.sign(membership, { key, scope, reason }, by)
+      if (by.delegation !== undefined)
+        this.#revoker.sign(
+          membership,
+          { key, scope: 'certificates', keeps: keptByDelegate(membership, key, keeps) },
+          by,
+        )
+      const revocation =
+        by.delegation === undefined
+          ? this.#revoker.end(membership, { key, scope, reason }, ended)
+          : this.#revoker.sign(membership, { key, scope, reason }, by)
+      if (isDependent) this.#endOwnLabels(membership, key)
+      return revocation
     })
+  }
+
+  /** This node keeps its certificate from a delegate that it has revoked, but not the labels that it has only on that delegate's word. */
+  #endOwnLabels(membership: Membership, delegate: Uint8Array): void {
+    const by = membership.labeller({})
+    const { key, labels } = membership.self
+    const others = membership
+      .chainsHeld()
+      .filter((chain) => !isLetInBy(chain, delegate) && membership.revocations.faultOf({ key, chain }) === undefined)
+    const lasting = [{}, ...others.map(({ statement }) => statement.labels)].map((certified) =>
+      membership.labelsOf({ key, labels: certified }),
+    )
+    const ended = Object.keys(labels).filter((label) => lasting.every((one) => one[label] !== labels[label]))
+    if (by !== undefined && ended.length > 0)
+      this.#state(membership, key, { changes: Object.fromEntries(ended.map((label) => [label, null])), by })
   }
 
   /**

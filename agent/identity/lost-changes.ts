@@ -12,8 +12,12 @@ import {
   VERBS_PER_GRANT_MAX,
 } from '../../protocols/membership/policy.ts'
 
-/** A change made on this node. */
-export type PolicyChange = { readonly before: readonly Grant[]; readonly after: readonly Grant[] }
+export type PolicyChange = {
+  readonly before: readonly Grant[]
+  readonly after: readonly Grant[]
+  /** It was made elsewhere, and only accepted here. That ends this node's claim to those rules, but does not adopt the change. */
+  readonly isAccepted?: boolean
+}
 /** Rules of one verb each: those added here that are `missing`, and those removed here that are `back`. */
 export type Lost = { readonly missing: readonly Rule[]; readonly back: readonly Rule[] }
 
@@ -22,8 +26,11 @@ export function lostIn(current: readonly Grant[], changes: readonly PolicyChange
   const wanted = new Map<string, { entry: Rule; isWanted: boolean }>()
   for (const change of changes) {
     const [before, after] = [entriesOf(change.before), entriesOf(change.after)]
-    for (const [text, entry] of before) if (!after.has(text)) wanted.set(text, { entry, isWanted: false })
-    for (const [text, entry] of after) if (!before.has(text)) wanted.set(text, { entry, isWanted: true })
+    for (const [text, entry] of [...before, ...after]) {
+      if (before.has(text) === after.has(text)) continue
+      if (change.isAccepted) wanted.delete(text)
+      else wanted.set(text, { entry, isWanted: after.has(text) })
+    }
   }
   const present = entriesOf(current)
   const lost = [...wanted].flatMap(([text, one]) => (present.has(text) === one.isWanted ? [] : one))

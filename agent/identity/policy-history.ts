@@ -14,6 +14,7 @@ const SCHEMA = [
      old_grants TEXT NOT NULL,
      new_grants TEXT NOT NULL
    ) STRICT;`,
+  'ALTER TABLE policy_changes ADD COLUMN is_accepted INTEGER NOT NULL DEFAULT 0;',
 ]
 const LATEST = 'SELECT id FROM policy_changes WHERE network = $network ORDER BY id DESC LIMIT 1'
 
@@ -25,9 +26,11 @@ export class PolicyHistory {
     this.#db = db
   }
 
-  push(network: string, before: readonly Grant[], after: readonly Grant[]): void {
+  push(network: string, before: readonly Grant[], after: readonly Grant[], { isAccepted = false } = {}): void {
     durably(this.#db, () => {
-      this.#db.prepare('INSERT INTO policy_changes VALUES (NULL, ?, ?, ?)').run(network, textOf(before), textOf(after))
+      this.#db
+        .prepare('INSERT INTO policy_changes VALUES (NULL, ?, ?, ?, ?)')
+        .run(network, textOf(before), textOf(after), Number(isAccepted))
       this.#db
         .prepare(`DELETE FROM policy_changes WHERE network = $network AND id <= (${LATEST} OFFSET ${CHANGES_MAX})`)
         .run({ network })
@@ -51,7 +54,11 @@ export class PolicyHistory {
   changes(network: string): PolicyChange[] {
     const rows = this.#db.prepare('SELECT * FROM policy_changes WHERE network = ? ORDER BY id').all(network)
     const grantsIn = (text: unknown) => JSON.parse(text as string) as Grant[]
-    return rows.map((row) => ({ before: grantsIn(row.old_grants), after: grantsIn(row.new_grants) }))
+    return rows.map((row) => ({
+      before: grantsIn(row.old_grants),
+      after: grantsIn(row.new_grants),
+      isAccepted: row.is_accepted === 1,
+    }))
   }
 
   pop(network: string): void {

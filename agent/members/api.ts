@@ -367,6 +367,8 @@ const revocationPlan = z.object({
   sharesRootKey: z.boolean().exactOptional(),
   /** Members it admitted that would stay, with the name, labels and certificate that they would keep. */
   kept: z.array(named.extend({ labels: labelsView, certificate: z.string() })),
+  /** Members it revoked, which would stay revoked. */
+  stillOut: z.array(named).optional(),
   ...preview.shape,
 })
 export type RevocationPlan = z.infer<typeof revocationPlan>
@@ -389,7 +391,7 @@ const revokeResult = z.object({
   /** Those of them that hold a delegation, with which they can admit themselves again. */
   delegates: z.array(named),
   /** Members it revoked, which stay revoked. */
-  stillOut: z.array(z.object({ peerId, name: z.string().nullable() })),
+  stillOut: z.array(named),
   returning: returning.optional(),
   /** This node's invitations that it joined with, and whose tokens still work. */
   openInvitations: z.array(z.string()).optional(),

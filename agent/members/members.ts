@@ -58,7 +58,7 @@ import type { AuditEntry, AuditRequest } from './audit/api.ts'
 import type { Joining } from './joining.ts'
 import { asCertified, keptMembers } from './kept-members.ts'
 import type { ExplainRequest, Explanation, PolicyCheck, PolicyView, SetPolicyRequest } from './policy/api.ts'
-import { checkExceptions, checkFormerNames, renamedGrants } from './renaming.ts'
+import { checkExceptions, checkFormerNames, checkWaitingPolicies, renamedGrants } from './renaming.ts'
 import { type Predecessor, replacementNotice } from './replacement.ts'
 import { returnersOf, returningView } from './returning.ts'
 import { iso } from './times.ts'
@@ -185,9 +185,10 @@ export class MemberRequests {
     const member = this.#views.delegate(membership, request.member)
     const { delegation, stay } = this.#delegate(membership, member, request)
     const limits = request.may.includes('issue') ? delegation : { labels: {} }
-    const beyond = stay
-      .map(asCertified)
-      .filter((one) => excessIn({ name: one.name, labels: membership.labelsOf(one) }, limits))
+    const beyond = [
+      ...stay.map(asCertified),
+      ...(ownIfLetIn(membership, member.key).length > 0 ? [membership.self] : []),
+    ].filter((one) => excessIn({ name: one.name, labels: membership.labelsOf(one) }, limits))
     const peerId = peerIdOf(member.key)
     audit.append({
       event: 'issuer.delegated',
@@ -302,6 +303,7 @@ export class MemberRequests {
         labels: { ...draft.labelsOf({ key, labels: statement.labels }) },
         certificate: hexOf(statement.id),
       })),
+      stillOut: this.#revokedBy(draft, key),
       ...this.#views.preview(membership, draft, key),
     }
   }
@@ -327,13 +329,6 @@ export class MemberRequests {
     const cut = gate.recheck()
     const alsoOut = before.filter(({ member }) => this.#views.isOutWithIssuer(membership, member))
     const returning = returningView(returnersOf(earlier, membership, issuer))
-    const named = issuer.names.byKey(membership.id)
-    const revoked = revocations.by(key).filter(({ statement }) => statement.scope === 'member')
-    const onePerKey = new Map(revoked.map(({ statement }) => [hexOf(statement.key), statement]))
-    const stillOut = [...onePerKey.values()].flatMap((statement) => {
-      const called = issuer.known(membership, statement.key)?.name ?? named.get(hexOf(statement.key))
-      return called === undefined ? [] : [this.#views.named(membership, { key: statement.key, name: called })]
-    })
     const running = this.#closed(membership)
     const unconfirmed = (await running?.unconfirmed(CONFIRM_MS_MAX)) ?? []
     const isMeant = this.#views.soleNames(membership)
@@ -351,7 +346,7 @@ export class MemberRequests {
       delegates: alsoOut
         .filter(({ member }) => membership.delegationsOf(member.key).some((one) => rightsView(one).may.length > 0))
         .map(({ named }) => named),
-      stillOut,
+      stillOut: this.#revokedBy(membership, key),
       ...returning,
       openInvitations: this.#parts.invitations.stillOpenAfter(membership.id, key),
       policyEnded: policy !== undefined && isPolicyVoid(policy, revocations),
@@ -410,6 +405,7 @@ export class MemberRequests {
         },
       )
     if (grants !== undefined) checkExceptions(before, grants, old)
+    checkWaitingPolicies(membership, old, name)
     const chain = issuer.rename(membership, member, name)
     if (grants !== undefined) {
       issuer.setPolicy(membership, grants)
@@ -466,14 +462,14 @@ export class MemberRequests {
     return this.policy(membership.id)
   }
 
-  /** Records the loss of this node's changes as if it had taken them back itself. */
+  /** Stops reporting the changes of this node that the present policy has undone. */
   acceptPolicy(network?: string): PolicyView {
     const { networks, issuer } = this.#parts
     const { history } = issuer
     const membership = networks.meant(network)
     const { grants } = this.#policyOf(membership)
     const lost = history.lost(membership.id, grants)
-    if (lost !== undefined) history.push(membership.id, redone(grants, lost), grants)
+    if (lost !== undefined) history.push(membership.id, redone(grants, lost), grants, { isAccepted: true })
     return this.policy(membership.id)
   }
 
@@ -552,6 +548,18 @@ export class MemberRequests {
       reason: request.reason,
     })
     return kept.filter((one) => membership.revocations.faultOf(one) === undefined)
+  }
+
+  /** The known members that this key's revocations keep out. */
+  #revokedBy(membership: Membership, key: Uint8Array): RevokeResult['stillOut'] {
+    const { issuer } = this.#parts
+    const named = issuer.names.byKey(membership.id)
+    const revoked = membership.revocations.by(key).filter(({ statement }) => statement.scope === 'member')
+    const onePerKey = new Map(revoked.map(({ statement }) => [hexOf(statement.key), statement]))
+    return [...onePerKey.values()].flatMap((statement) => {
+      const called = issuer.known(membership, statement.key)?.name ?? named.get(hexOf(statement.key))
+      return called === undefined ? [] : [this.#views.named(membership, { key: statement.key, name: called })]
+    })
   }
 
   /**

@@ -1,7 +1,9 @@
 /** Keeps a rename from changing who may do what. */
-import { type Grant, isException, namesIn, rulesOf } from '../../protocols/membership/policy.ts'
+import { comparePolicies, type Grant, isException, namesIn, rulesOf } from '../../protocols/membership/policy.ts'
 import { fitsName } from '../../protocols/membership/statement.ts'
+import { adviceIn } from '../advice.ts'
 import { AgentError } from '../error.ts'
+import type { Membership } from '../identity/membership.ts'
 
 /** A name that the member now called `current` can still prove. */
 type Former = { readonly name: string; readonly current: string; readonly untilMs: number }
@@ -34,6 +36,27 @@ export function renamedGrants(
   if (differing.length === 0) return undefined
   const moved = (selector: string) => (selector === `name:${old}` ? `peer:${peerId}` : selector)
   return grants.map(({ from, to, allow }) => ({ from: moved(from), to: moved(to), allow }))
+}
+
+/** A delegate's policy can hide a selector until it ends. @throws {AgentError} `usage` if one that may apply again tells the two names apart */
+export function checkWaitingPolicies(membership: Membership, old: string, name: string): void {
+  const stored = membership.policies()
+  const roots = stored.find(({ delegation }) => delegation === undefined)
+  const waiting = stored.filter((one) => one !== membership.policy && !(roots && comparePolicies(one, roots) < 0))
+  const pattern = namesIn(waiting.flatMap(({ statement }) => statement.grants)).find(
+    (one) => fitsName(one, old) !== fitsName(one, name),
+  )
+  if (pattern === undefined) return
+  throw new AgentError(
+    'usage',
+    `as ${name}, ${old} would ${fitsName(pattern, name) ? 'gain' : 'lose'} the grants for name:${pattern} in a policy that may apply again when a delegate's rights change`,
+    {
+      next: adviceIn(
+        membership.name,
+        'Choose another name, or adopt the present policy first: run `agent policy show > policy.toml`, review the file, then run `agent policy set policy.toml`.',
+      ),
+    },
+  )
 }
 
 /** Takes quadratic time, so call it only for the root's policy. @throws {AgentError} `usage` if a moved grant would override a denial */

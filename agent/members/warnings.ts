@@ -244,11 +244,21 @@ function revokerWarnings(membership: Membership, { names, now }: Pick<NetworksCo
       (one) =>
         one.may.includes('revoke') && revocations.isRevoked(one.subject) && !revocations.endsDelegation(one, now),
     )
-  return [...new Map(left.map(({ subject }) => [peerIdOf(subject), subject]))].map(([peerId, key]) => ({
-    code: 'delegate.can-revoke',
-    message: `a delegate has revoked ${names.nameOf(id, key) ?? peerId}, which can still revoke members of "${name}" if one of them helps it`,
-    next: `End that with the root key: \`agent member revoke ${peerId} --network ${name}\`.`,
-  }))
+  const nameOf = (key: Uint8Array) => names.nameOf(id, key) ?? peerIdOf(key)
+  return [...new Map(left.map(({ subject }) => [peerIdOf(subject), subject]))].map(([peerId, key]) => {
+    const command = `agent member revoke ${peerId} --network ${name}`
+    const rival = left.find(({ subject }) =>
+      revocations.asMember(subject).some(({ statement }) => sameBytes(statement.issuer, key)),
+    )?.subject
+    return {
+      code: 'delegate.can-revoke',
+      message: `a delegate has revoked ${nameOf(key)}, which can still revoke members of "${name}" through any member that helps it or has not heard of that`,
+      next:
+        rival === undefined
+          ? `End that with the root key: \`${command}\`.`
+          : `It has revoked the delegate ${nameOf(rival)} too. If you do not trust ${nameOf(key)}, undo that with the root key: \`${command} --issuer\`.`,
+    }
+  })
 }
 
 /** A policy set by a delegate expires with the delegation, and the previous one applies again. */

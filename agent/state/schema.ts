@@ -40,7 +40,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'oci-uploads': 1,
   peers: 3,
   'piece-lists': 1,
-  'policy-history': 1,
+  'policy-history': 2,
   removals: 1,
   run: 1,
   'run-deployed': 1,

@@ -224,13 +224,19 @@ function addRevoke(line: CommandLine, parent: Command): void {
   })
 }
 
-function lossLines({ name, peerId, hasRootKey, sharesRootKey }: RevocationPlan): string[] {
+function lossLines({ name, peerId, hasRootKey, sharesRootKey, stillOut = [] }: RevocationPlan): string[] {
   const who = printable(name ?? peerId)
   return [
     `Images and artifacts that only ${who} published are no longer listed once it is revoked, even where they are cached.`,
     ...(hasRootKey || sharesRootKey
       ? [`Revoking ${who} does not disable its copy of the root key. If that was stolen, create a new network.`]
       : []),
+    ...(stillOut.length === 0
+      ? []
+      : [
+          `Members that ${who} has revoked stay revoked: ${stillOut.map(nameText).join(', ')}.`,
+          'To undo those revocations, now or later, run this command with --issuer on a machine that has the root key.',
+        ]),
   ]
 }
 
@@ -240,7 +246,7 @@ function stayingLines({ kept }: RevocationPlan): string[] {
 
 /** A revocation's side effects and limits, and what to do about them. */
 function consequences(result: RevokeResult): string[] {
-  const { network, peerId, canRevoke, kept, alsoOut, delegates, stillOut, policyEnded } = result
+  const { network, peerId, canRevoke, kept, alsoOut, delegates, policyEnded } = result
   const shown = printable(network)
   const who = printable(result.name ?? peerId)
   return [
@@ -267,12 +273,6 @@ function consequences(result: RevokeResult): string[] {
     ...returningLines(result.returning, network, 'These are members again. To remove one, run its command:').map(
       (line) => `  ${line}`,
     ),
-    ...(stillOut.length === 0
-      ? []
-      : [
-          `  Members that ${who} had revoked stay revoked: ${stillOut.map(nameText).join(', ')}.`,
-          `  To undo those revocations: agent member revoke ${printable(peerId)} --network ${shown} --issuer`,
-        ]),
     ...(policyEnded
       ? [
           `  The policy it had set no longer applies. The previous one is in force: agent policy show --network ${shown}`,
@@ -280,7 +280,7 @@ function consequences(result: RevokeResult): string[] {
       : []),
     ...(canRevoke
       ? [
-          `  ${who} can still revoke members if one of them helps it.`,
+          `  ${who} can still revoke members, through any member that helps it or has not heard of this.`,
           `  Only the root key can stop that. On a machine that has it: agent member revoke ${printable(peerId)} --network ${shown}${kept.length === 0 ? '' : ` --keep ${printable(kept.join(','))}`}`,
         ]
       : []),

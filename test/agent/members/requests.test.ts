@@ -3,6 +3,7 @@ import { describe, expect, it, vi } from 'vitest'
 import { EXEMPTED_MAX } from '../../../agent/identity/exemptions.ts'
 import { peerIdOf, publisherOf } from '../../../agent/identity/peer-id.ts'
 import { MemberRequests, type MembershipParts } from '../../../agent/members/members.ts'
+import { networkWarnings } from '../../../agent/members/warnings.ts'
 import {
   type CertificateFields,
   type Chain,
@@ -567,6 +568,67 @@ it('ending a delegation ends the labels that the delegate gave itself, and lists
   admit('plain')
   expect(requests.delegate('lab', { member: 'gate', may: [], days: 9 }).beyond).toMatchObject([{ name: 'friend' }])
   expect(founder.net.revocations.faultOf(own)).toBe('issuer-revoked')
+})
+
+it('revoking a delegate ends the labels that it gave this node, and narrowing lists them', async () => {
+  const { founder, gate, clock, requests, connected, admit } = makeNetwork()
+  const { net } = founder
+  await requests.label(net.self.name, { labels: { role: 'nas' } })
+  clock.at += 1_000
+  net.takeChain(admit(net.self.name, { role: 'nas', env: 'test' }, net.self.key).chain)
+  connected.pop()
+  const lostLabels = [{ name: net.self.name, labels: { env: 'test' } }]
+  const peerId = peerIdOf(gate.key.publicKey)
+  expect(requests.delegate('lab', { member: peerId, may: [], days: 9 }).beyond).toMatchObject([{ name: net.self.name }])
+  expect(requests.revocationPlan(peerId, {})).toMatchObject({ lostLabels })
+  await requests.revoke(peerId, {})
+  expect([net.fault(), { ...net.self.labels }]).toEqual([undefined, { role: 'nas' }])
+  const renewed = founder.issuer.renew(net, net.self.key) as Chain
+  expect({ ...renewed.statement.labels }).toEqual({ role: 'nas' })
+})
+
+it('two delegates that have revoked each other are shown with the command that undoes one revocation', () => {
+  const { founder, gate, gateNet, clock, requests, admit } = makeNetwork()
+  const { net, issuer } = founder
+  const rival = makeKey()
+  admit('rival', {}, rival.publicKey)
+  const delegation = issuer.delegate(net, rival.publicKey, { may: ['revoke'], notAfter: clock.at + DAY })
+  const fields = { network: net.network, scope: 'member', issued: clock.at } as const
+  net.takeRevocation(issueRevocation({ ...fields, key: gate.key.publicKey }, rival, delegation).bytes)
+  net.takeRevocation(gate.issuer.revoke(gateNet, { key: rival.publicKey, scope: 'member' }).bytes)
+  const warnings = networkWarnings({ memberships: [net], failed: [], orphans: [], names: issuer.names, now: clock.at })
+  expect(warnings.map(({ next }) => next?.endsWith('--issuer`.'))).toEqual([true, true])
+  expect(requests.revocationPlan(peerIdOf(gate.key.publicKey), {}).stillOut).toMatchObject([{ name: 'rival' }])
+})
+
+describe('a delegate’s policy that has replaced the root key’s', () => {
+  function replaced() {
+    const network = makeNetwork()
+    const { founder, gate, gateNet, clock, requests } = network
+    requests.setPolicy({ text: '[[grants]]\nfrom = "name:ops-*"\nto = "*"\nallow = ["api:admin"]\n' })
+    clock.at += 1_000
+    founder.net.takePolicy(gate.issuer.setPolicy(gateNet, []).bytes)
+    return network
+  }
+
+  it('hides no selector from a rename, until it is adopted', async () => {
+    const { requests, invite } = replaced()
+    invite('mallory').redeem()
+    await expect(requests.rename('mallory', { name: 'ops-test' })).rejects.toThrow(
+      'would gain the grants for name:ops-*',
+    )
+    requests.setPolicy({ text: requests.policy().text })
+    await requests.rename('mallory', { name: 'ops-test' })
+  })
+
+  it('does not become this node’s change by being accepted', async () => {
+    const { requests } = replaced()
+    expect(requests.policy().redone).toContain('api:admin')
+    expect(requests.acceptPolicy().redone).toBeUndefined()
+    await requests.revoke('gate', {})
+    expect(requests.policy().text).toContain('api:admin')
+    expect(requests.policy().redone).toBeUndefined()
+  })
 })
 
 describe('a name that the root key gives by a rename', () => {
