@@ -62,7 +62,6 @@ type Group = [Revocation, ...Revocation[]]
 export function exemptionsFor(membership: Membership, ended: Ended, known: Known): Exemptions {
   const { chain, revocations } = membership
   const own = ownIfLetIn(membership, ended.key)
-  const certificates = [...own, ...ended.certificates]
   // While this node is revoked, no member listens to it.
   const isOwnEnd = ({ statement }: Revocation) =>
     statement.scope === 'member' && sameBytes(statement.key, chain.statement.subject)
@@ -114,7 +113,7 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
   for (const all of [...staying, ...[doubtful, labelled.unknown].flatMap((some) => some.slice(0, EXEMPTED_MAX))]) {
     const { key } = all[0].statement
     const chains = [chain, ...known.chainsOf(key)]
-    const lasting = lastingLabels(membership, { ...ended, certificates }, key, chains, known.now)
+    const lasting = lastingLabels(membership, ended, key, chains, known.now)
     // Each statement must be harmless by itself, so it does not matter which of them a reader applies.
     const isHarmless = all.every(
       (one) => hasLabels(lasting, one.statement.labels ?? {}) || isStillAllowed(membership, one, ended.limits),
@@ -172,7 +171,7 @@ export function labelsDespite(
   return mergeLabels(byOthers)(labels)
 }
 
-/** This node stays a member even if the revoked key admitted it. */
+/** This node stays a member even if the revoked key admitted it. That adopts none of its labels. */
 export function ownIfLetIn({ chain }: Membership, key: Uint8Array): Chain[] {
   return isLetInBy(chain, key) ? [chain] : []
 }

@@ -9,7 +9,6 @@ import {
   type Delegation,
   excessIn,
   fitsInCertificate,
-  isLetInBy,
   issueCertificate,
   issueDelegation,
   isWithin,
@@ -444,24 +443,9 @@ export class Issuer {
         by.delegation === undefined
           ? this.#revoker.end(membership, { key, scope, reason }, ended)
           : this.#revoker.sign(membership, { key, scope, reason }, by)
-      if (isDependent) this.#endOwnLabels(membership, key)
+      if (isDependent) this.#revoker.endOwnLabels(membership, key)
       return revocation
     })
-  }
-
-  /** This node keeps its certificate from a delegate that it has revoked, but not the labels that it has only on that delegate's word. */
-  #endOwnLabels(membership: Membership, delegate: Uint8Array): void {
-    const by = membership.labeller({})
-    const { key, labels } = membership.self
-    const others = membership
-      .chainsHeld()
-      .filter((chain) => !isLetInBy(chain, delegate) && membership.revocations.faultOf({ key, chain }) === undefined)
-    const lasting = [{}, ...others.map(({ statement }) => statement.labels)].map((certified) =>
-      membership.labelsOf({ key, labels: certified }),
-    )
-    const ended = Object.keys(labels).filter((label) => lasting.every((one) => one[label] !== labels[label]))
-    if (by !== undefined && ended.length > 0)
-      this.#state(membership, key, { changes: Object.fromEntries(ended.map((label) => [label, null])), by })
   }
 
   /**

@@ -1,6 +1,6 @@
 /** Signs revocations: of a member, of labels, and of what a delegate has signed. exemptions.ts decides what remains of the last. */
 import { hexOf } from '../../protocols/hex.ts'
-import type { Chain, Member } from '../../protocols/membership/certificate.ts'
+import { type Chain, isLetInBy, type Member } from '../../protocols/membership/certificate.ts'
 import type { Labels } from '../../protocols/membership/labels.ts'
 import { issueRevocation, type Revocation, type RevocationFields } from '../../protocols/membership/revocation.ts'
 import { AgentError } from '../error.ts'
@@ -87,6 +87,24 @@ export class Revoker {
       const dated = Math.min(Math.max(issued, by.delegation?.notBefore ?? 0), this.#deps.now())
       this.sign(membership, { key, scope: 'labels', labels: {}, ends, issued: dated }, by)
     }
+  }
+
+  /** Call after revoking a delegate behind this node's certificate. That stays valid, but not the labels in it that rest on the delegate alone, hidden or not. */
+  endOwnLabels(membership: Membership, delegate: Uint8Array): void {
+    const { subject: key, labels: claimed } = membership.chain.statement
+    const stated = membership.labelsOf({ key, labels: {} })
+    const certified = membership
+      .chainsHeld()
+      .filter((chain) => !isLetInBy(chain, delegate) && membership.revocations.faultOf({ key, chain }) === undefined)
+      .map(({ statement }) => labelsDespite(membership, delegate, statement))
+    const ended = Object.keys(claimed).filter((label) =>
+      [stated, ...certified].every((labels) => labels[label] !== claimed[label]),
+    )
+    const by = membership.labeller({})
+    if (by === undefined || ended.length === 0) return
+    const spared = new Map(Object.entries(stated))
+    const ends = Object.fromEntries(ended.map((label) => [label, spared.get(label) ?? null]))
+    this.sign(membership, { key, scope: 'labels', labels: {}, ends }, by)
   }
 
   sign(

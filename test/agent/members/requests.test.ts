@@ -570,21 +570,45 @@ it('ending a delegation ends the labels that the delegate gave itself, and lists
   expect(founder.net.revocations.faultOf(own)).toBe('issuer-revoked')
 })
 
-it('revoking a delegate ends the labels that it gave this node, and narrowing lists them', async () => {
-  const { founder, gate, clock, requests, connected, admit } = makeNetwork()
-  const { net } = founder
-  await requests.label(net.self.name, { labels: { role: 'nas' } })
-  clock.at += 1_000
-  net.takeChain(admit(net.self.name, { role: 'nas', env: 'test' }, net.self.key).chain)
-  connected.pop()
-  const lostLabels = [{ name: net.self.name, labels: { env: 'test' } }]
-  const peerId = peerIdOf(gate.key.publicKey)
-  expect(requests.delegate('lab', { member: peerId, may: [], days: 9 }).beyond).toMatchObject([{ name: net.self.name }])
-  expect(requests.revocationPlan(peerId, {})).toMatchObject({ lostLabels })
-  await requests.revoke(peerId, {})
-  expect([net.fault(), { ...net.self.labels }]).toEqual([undefined, { role: 'nas' }])
-  const renewed = founder.issuer.renew(net, net.self.key) as Chain
-  expect({ ...renewed.statement.labels }).toEqual({ role: 'nas' })
+describe('a label that a delegate has put into this node’s own certificate', () => {
+  async function labelled() {
+    const network = makeNetwork()
+    const { founder, gate, clock, requests, connected, admit } = network
+    const { net } = founder
+    await requests.label(net.self.name, { labels: { role: 'nas' } })
+    clock.at += 1_000
+    net.takeChain(admit(net.self.name, { role: 'nas', env: 'test' }, net.self.key).chain)
+    connected.pop()
+    return { ...network, net, peerId: peerIdOf(gate.key.publicKey) }
+  }
+
+  it('is listed when the delegate is narrowed or revoked', async () => {
+    const { net, requests, peerId } = await labelled()
+    const { name } = net.self
+    expect(requests.delegate('lab', { member: peerId, may: [], days: 9 }).beyond).toMatchObject([{ name }])
+    expect(requests.revocationPlan(peerId, {}).lostLabels).toMatchObject([{ name, labels: { env: 'test' } }])
+  })
+
+  it.each([
+    ['in no statement', undefined],
+    ['also stated', { labels: { env: 'test' }, ends: {} }],
+    ['stated with all labels, an hour ahead', { labels: { env: 'test', role: 'nas' }, aheadMs: 3_600_000 }],
+    ['hidden', { labels: {}, ends: { env: null } }],
+  ] as const)('ends with the delegate, and does not return with --issuer: %s', async (_, stated) => {
+    const { founder, gate, gateNet, clock, net, requests, peerId } = await labelled()
+    if (stated !== undefined) {
+      const { aheadMs, ...claims } = { aheadMs: 0, ...stated }
+      const fields = { network: net.network, key: net.self.key, scope: 'labels', issued: clock.at + aheadMs } as const
+      net.takeRevocation(issueRevocation({ ...fields, ...claims }, gate.key, gateNet.can('revoke')?.delegation).bytes)
+    }
+    for (const request of [{}, { issuer: true }]) {
+      clock.at += 1_000
+      await requests.revoke(peerId, request)
+      expect([net.fault(), { ...net.self.labels }]).toEqual([undefined, { role: 'nas' }])
+    }
+    const renewed = founder.issuer.renew(net, net.self.key) as Chain
+    expect({ ...renewed.statement.labels }).toEqual({ role: 'nas' })
+  })
 })
 
 it('two delegates that have revoked each other are shown with the command that undoes one revocation', () => {
