@@ -2,8 +2,8 @@
  * Canonical DAG-CBOR. Decoding rejects non-canonical bytes, so each value has one encoding and a signature or hash over the bytes also
  * covers the value. See protocols/spec.md.
  *
- * Follows https://ipld.io/specs/codecs/dag-cbor/spec/ (strict mode: sorted keys, shortest integers), and also forbids integer-valued floats
- * and deep nesting.
+ * Follows https://ipld.io/specs/codecs/dag-cbor/spec/ (strict mode: sorted keys, shortest integers), and also forbids integer-valued floats,
+ * deep nesting and numeric keys.
  */
 import * as dagCbor from '@ipld/dag-cbor'
 import type { ZodType } from 'zod'
@@ -17,6 +17,9 @@ const DEPTH_MAX = 32
  * could block this node for half a second. Long lists are packed into byte strings, and the few larger messages set their own limit.
  */
 export const VALUES_MAX = 1_024
+/** V8 stores such keys as array indices, so a map of 12 bytes can take 31 KB, and so does each copy of it. */
+export const NUMERIC_KEY_PATTERN = /^\d+$/
+const [ZERO, NINE] = [0x30, 0x39]
 /** Major types. */
 const [BYTES, TEXT, LIST, MAP, TAG] = [2, 3, 4, 5, 6]
 
@@ -32,10 +35,11 @@ export function encodeCbor(value: unknown): Uint8Array {
  *   canonical, or don't fit the schema.
  */
 export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax = VALUES_MAX): T {
-  const { count, depth } = measure(bytes, valuesMax)
+  const { count, depth, hasNumericKey } = measure(bytes, valuesMax)
   if (count > valuesMax) throw new WireError('too-large', `more than ${valuesMax} values`)
   // Encoding takes time for each value at each level.
   if (depth > DEPTH_MAX) throw new WireError('malformed', `nested deeper than ${DEPTH_MAX} levels`)
+  if (hasNumericKey) throw new WireError('malformed', 'a map key consists only of digits')
   let value: unknown
   let canonical: Uint8Array
   try {
@@ -60,10 +64,10 @@ export function countValues(bytes: Uint8Array, max = VALUES_MAX): number {
  * Counts values, and the levels of maps and lists: each value begins with a head, and one head follows the other, however they are nested. Bytes that are
  * not CBOR may be measured wrongly, but never as less than the decoder would build.
  */
-function measure(bytes: Uint8Array, max: number): { count: number; depth: number } {
-  /** For each open map or list, how many values it still lacks. */
-  const lacking: number[] = []
-  let [at, count, depth] = [0, 0, 0]
+function measure(bytes: Uint8Array, max: number): { count: number; depth: number; hasNumericKey: boolean } {
+  /** Each open map or list, with how many values it still lacks. */
+  const open: { isMap: boolean; lacking: number }[] = []
+  let [at, count, depth, hasNumericKey] = [0, 0, 0, false]
   for (; at < bytes.byteLength && count <= max; count++) {
     const head = bytes[at++] ?? 0
     const [major, info] = [head >> 5, head & 0x1f]
@@ -75,9 +79,20 @@ function measure(bytes: Uint8Array, max: number): { count: number; depth: number
     if (major === BYTES || major === TEXT) at += number
     // A tag belongs to the value after it.
     if (major === TAG || depth > DEPTH_MAX) continue
-    while (lacking.at(-1) === 0) lacking.pop()
-    if (lacking.length > 0) lacking.push((lacking.pop() ?? 0) - 1)
-    if (major === LIST || major === MAP) depth = Math.max(depth, lacking.push(major === MAP ? 2 * number : number))
+    while (open.at(-1)?.lacking === 0) open.pop()
+    const parent = open.at(-1)
+    if (parent?.isMap && parent.lacking % 2 === 0 && major === TEXT) hasNumericKey ||= areDigits(bytes, end, at)
+    if (parent !== undefined) parent.lacking--
+    const isMap = major === MAP
+    if (isMap || major === LIST) depth = Math.max(depth, open.push({ isMap, lacking: isMap ? 2 * number : number }))
   }
-  return { count, depth }
+  return { count, depth, hasNumericKey }
+}
+
+function areDigits(bytes: Uint8Array, start: number, end: number): boolean {
+  for (let at = start; at < end; at++) {
+    const byte = bytes[at] ?? 0
+    if (byte < ZERO || byte > NINE) return false
+  }
+  return end > start
 }

@@ -7,7 +7,7 @@ import fc from 'fast-check'
 import { CID } from 'multiformats/cid'
 import { describe, expect, it } from 'vitest'
 import { z } from 'zod'
-import { decodeCbor, encodeCbor, VALUES_MAX } from '../../protocols/cbor.ts'
+import { decodeCbor, encodeCbor, NUMERIC_KEY_PATTERN, VALUES_MAX } from '../../protocols/cbor.ts'
 import { WireError } from '../../protocols/error.ts'
 import { encodeFrame, FRAME_BYTES_MAX, Frames } from '../../protocols/frame.ts'
 import { streamPair } from '../stream-pair.ts'
@@ -154,6 +154,15 @@ describe('canonical DAG-CBOR', () => {
     expect(() => decodeCbor(encodeCbor(nested(33)).subarray(0, -1), z.unknown())).toThrow('nested deeper than 32')
   })
 
+  it('refuses a numeric key wherever it is, before it builds anything', () => {
+    fc.assert(
+      fc.property(plain(), plain(), fc.nat(), (before, value, key) => {
+        const bytes = encodeCbor([before, { '': before, [key]: value }, '1023'])
+        expect(() => decodeCbor(bytes.subarray(0, -1), z.unknown())).toThrow('only of digits')
+      }),
+    )
+  })
+
   it('refuses a long list of wrong values about as quickly as it takes a right one', () => {
     const schema = z.array(z.int())
     const [right, wrong] = [encodeCbor(Array(50_000).fill(1)), encodeCbor(Array(50_000).fill(null))]
@@ -203,7 +212,7 @@ function plain(): fc.Arbitrary<unknown> {
     fc.uint8Array(),
     fc.double({ noNaN: true, noDefaultInfinity: true, noInteger: true }),
   )
-  const key = fc.string().filter((text) => text !== '__proto__')
+  const key = fc.string().filter((text) => text !== '__proto__' && !NUMERIC_KEY_PATTERN.test(text))
   return fc.letrec((tie) => ({
     value: fc.oneof(
       { maxDepth: 5 },
