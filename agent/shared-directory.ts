@@ -2,8 +2,8 @@
  * Whether users other than a directory's owner can replace its entries. Which owners to trust is up to the caller: held-path.ts trusts
  * whoever ran sudo, api/client.ts the current user, and state/owner.ts only root.
  */
-import { constants, type Stats, statSync } from 'node:fs'
-import { dirname, resolve } from 'node:path'
+import { constants, lstatSync, readlinkSync, type Stats, statSync } from 'node:fs'
+import { dirname, isAbsolute, resolve } from 'node:path'
 import { AgentError } from './error.ts'
 
 /** In a sticky directory such as /tmp, users cannot replace each other's entries. */
@@ -41,6 +41,20 @@ export function refusePlanted(path: string, entry: Stats, parent = statSync(dirn
   throw new AgentError('not-allowed', `${path} belongs to another user, and any user could have created it there`, {
     next: 'Use a directory of your own, such as one in your home.',
   })
+}
+
+/** `refusePlanted` for every entry on the way to an existing path, through links too. From the top, so that nobody can change a part that was checked. */
+export function refusePlantedAbove(given: string): void {
+  // A slash at the end would make lstat follow a link.
+  const path = (isAbsolute(given) ? given : `${process.cwd()}/${given}`).replace(/(?<=[^/])\/+$/, '')
+  const parent = dirname(path)
+  if (parent === path) return
+  refusePlantedAbove(parent)
+  const entry = lstatSync(path)
+  refusePlanted(path, entry)
+  if (!entry.isSymbolicLink()) return
+  const target = readlinkSync(path)
+  refusePlantedAbove(isAbsolute(target) ? target : `${parent}/${target}`)
 }
 
 function isCommon({ mode }: Stats): boolean {

@@ -8,6 +8,7 @@ import { chmodSync, lstatSync, mkdirSync, renameSync, rmSync, type Stats } from 
 import { connect } from 'node:net'
 import { dirname } from 'node:path'
 import { AgentError, reasonOf } from '../error.ts'
+import { refusePlantedAbove } from '../shared-directory.ts'
 
 const TEMPORARY_SUFFIX = '.new'
 /** On Linux, sun_path holds 108 bytes including the NUL. Longer paths are silently truncated. */
@@ -39,6 +40,7 @@ export class SocketPlace implements Disposable {
     }
     try {
       mkdirSync(dirname(path), { recursive: true, mode: 0o700 })
+      refusePlantedAbove(dirname(path))
       const there = statOf(path)
       if (there && !there.isSocket()) {
         throw new AgentError('taken', `${path} exists and is not a socket`, {

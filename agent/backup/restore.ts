@@ -187,7 +187,8 @@ function putConfig(from: string, to: string | undefined, directory: string): str
     if (existsSync(to) && readFileSync(to).equals(text)) return undefined
     try {
       mkdirSync(dirname(to), { recursive: true })
-      writeFileSync(to, text, { mode: 0o644, flag: 'wx' })
+      // It may have a token in a URL.
+      writeFileSync(to, text, { mode: 0o600, flag: 'wx' })
       return to
     } catch (error) {
       if (!/^(EEXIST|EACCES|EPERM|EROFS)$/.test((error as NodeJS.ErrnoException).code ?? '')) throw error

@@ -16,11 +16,11 @@ import {
   statSync,
   writeFileSync,
 } from 'node:fs'
-import { dirname, join, resolve } from 'node:path'
+import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { SERVICE_STATE, STOP_SERVICE } from '../config/paths.ts'
 import { AgentError, reasonOf } from '../error.ts'
-import { refusePlanted } from '../shared-directory.ts'
+import { refusePlantedAbove } from '../shared-directory.ts'
 import { diskError } from './disk.ts'
 import { remove } from './entries.ts'
 import { otherOwner } from './owner.ts'
@@ -55,7 +55,7 @@ export class StateDirectory implements Disposable {
       mkdirSync(path, { recursive: true, mode: 0o700 })
       // Another user may have created it first, and may be moving it in and out of sight.
       refuseRoot(path, { mustExist: true })
-      for (let at = resolve(path); at !== '/'; at = dirname(at)) refusePlanted(at, lstatSync(at))
+      refusePlantedAbove(path)
       if ((statSync(path).mode & 0o777) !== 0o700) chmodSync(path, 0o700)
     } catch (cause) {
       throw cause instanceof AgentError ? cause : unusable(path, cause)

@@ -23,7 +23,7 @@ import {
 } from 'node:fs'
 import { createServer } from 'node:http'
 import { tmpdir } from 'node:os'
-import { dirname, join } from 'node:path'
+import { basename, dirname, join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { fileURLToPath } from 'node:url'
 import { gunzipSync, gzipSync } from 'node:zlib'
@@ -141,6 +141,11 @@ describe('a backup', () => {
     const directory = scratch()
     const { config } = await into(directory, (await backedUp()).file, { configFile: undefined })
     expect(config).toBe(join(directory, 'agent.toml.restored'))
+  })
+
+  it('installs its configuration for its owner only, since a URL in it may have a token', async () => {
+    const { config = '' } = await into(scratch(), (await backedUp()).file)
+    expect([basename(config), statSync(config).mode & 0o777]).toEqual(['agent.toml', 0o600])
   })
 
   it('of a restored node can be restored too', async () => {

@@ -1,7 +1,7 @@
 /** The state directory: modes, and one agent at a time, also after kill -9. */
 import { spawn, spawnSync } from 'node:child_process'
 import { once } from 'node:events'
-import { chmodSync, chownSync, mkdtempSync, readdirSync, statSync } from 'node:fs'
+import { chmodSync, chownSync, mkdtempSync, readdirSync, statSync, symlinkSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { describe, expect, it } from 'vitest'
@@ -57,6 +57,8 @@ describe('state directory', () => {
       return spawnSync(process.execPath, ['-e', script], { encoding: 'utf8' }).stderr
     }
     expect(errorFor(join(planted, 'state'))).toContain(`${planted} belongs to another user`)
+    symlinkSync(planted, join(common, 'link'))
+    expect(errorFor(join(common, 'link/state'))).toContain(`${planted} belongs to another user`)
     expect(readdirSync(join(planted, 'state'))).toEqual([])
     expect(errorFor(join(common, 'own/state'))).toBe('')
   })
