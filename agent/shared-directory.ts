@@ -1,6 +1,6 @@
 /**
  * Whether users other than a directory's owner can replace its entries. Which owners to trust is up to the caller: held-path.ts trusts
- * whoever ran sudo, api/client.ts the current user, and state/owner.ts only root.
+ * whoever ran sudo, `isOutOfOthersReach` the current user, and state/owner.ts only root.
  */
 import { constants, lstatSync, readlinkSync, type Stats, statSync } from 'node:fs'
 import { dirname, isAbsolute, resolve } from 'node:path'
@@ -43,18 +43,30 @@ export function refusePlanted(path: string, entry: Stats, parent = statSync(dirn
   })
 }
 
-/** `refusePlanted` for every entry on the way to an existing path, through links too. From the top, so that nobody can change a part that was checked. */
-export function refusePlantedAbove(given: string): void {
+/** `refusePlanted` for every entry on the way to an existing path. */
+export function refusePlantedAbove(path: string): void {
+  for (const [at, entry] of wayTo(path)) refusePlanted(at, entry)
+}
+
+/** Whether only this user and root can replace entries in an existing directory, and on the way to it. */
+export function isOutOfOthersReach(directory: string): boolean {
+  return wayTo(directory).every(
+    ([, entry]) =>
+      [0, process.getuid?.()].includes(entry.uid) && !(entry.isDirectory() && isShared(entry, process.getgid?.())),
+  )
+}
+
+/** Every entry that resolving a path passes, through links too. From the top, so that nobody can change a part that was checked. */
+function* wayTo(given: string): Generator<[path: string, entry: Stats]> {
   // A slash at the end would make lstat follow a link.
   const path = (isAbsolute(given) ? given : `${process.cwd()}/${given}`).replace(/(?<=[^/])\/+$/, '')
   const parent = dirname(path)
-  if (parent === path) return
-  refusePlantedAbove(parent)
+  if (parent !== path) yield* wayTo(parent)
   const entry = lstatSync(path)
-  refusePlanted(path, entry)
+  yield [path, entry]
   if (!entry.isSymbolicLink()) return
   const target = readlinkSync(path)
-  refusePlantedAbove(isAbsolute(target) ? target : `${parent}/${target}`)
+  yield* wayTo(isAbsolute(target) ? target : `${parent}/${target}`)
 }
 
 function isCommon({ mode }: Stats): boolean {

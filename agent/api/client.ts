@@ -5,17 +5,17 @@
  * node:http is loaded with getBuiltinModule because importing it adds 50 ms to a short-lived command.
  */
 
-import { closeSync, constants, lstatSync, openSync, realpathSync } from 'node:fs'
+import { closeSync, constants, lstatSync, openSync } from 'node:fs'
 import type { ClientRequest, IncomingMessage, RequestOptions } from 'node:http'
 import type { Socket } from 'node:net'
-import { resolve as absolute, dirname } from 'node:path'
+import { dirname } from 'node:path'
 import type { Duplex } from 'node:stream'
 import { onAbort } from '../abort.ts'
 import { hasService, SERVICE_SOCKET, startService } from '../config/paths.ts'
 import { AGENT_ERROR_CODES, AgentError, reasonOf } from '../error.ts'
 import { O_PATH } from '../held-path.ts'
 import { parseJson } from '../parse-json.ts'
-import { isShared } from '../shared-directory.ts'
+import { isOutOfOthersReach } from '../shared-directory.ts'
 import type { GroupConnector } from './group-connector.ts'
 import type { ErrorLine } from './schemas.ts'
 
@@ -86,8 +86,7 @@ export class Client {
     socket.destroy()
     this.#candidates = async () => [path]
     if (this.#group !== undefined) return false
-    const directory = dirname(absolute(path))
-    if (!isOutOfOthersReach(directory) || !isOutOfOthersReach(realpathSync(directory))) return false
+    if (!isOutOfOthersReach(dirname(path))) return false
     const stats = lstatSync(path)
     return stats.isSocket() && stats.uid === process.getuid?.()
   }
@@ -246,15 +245,6 @@ export class Client {
     const remedy = this.#group ? 'log in again' : 'join the agent’s group: sudo usermod -aG undernet $USER'
     throw new AgentError('not-allowed', message, { next: `Run the command with sudo, or ${remedy}` })
   }
-}
-
-/** Whether only this user and root can replace entries in the directory and above. From the top, so that nobody can change a part that was checked. */
-function isOutOfOthersReach(directory: string): boolean {
-  const above = dirname(directory)
-  if (above !== directory && !isOutOfOthersReach(above)) return false
-  const stats = lstatSync(directory)
-  if (stats.isDirectory() && isShared(stats, process.getgid?.())) return false
-  return [0, process.getuid?.()].includes(stats.uid)
 }
 
 /** Resolves to undefined if nothing listens on the path. */

@@ -4,10 +4,22 @@
  * The socket is bound under a temporary name, given its permissions and then renamed, so the path never has overly broad permissions and is
  * replaced atomically.
  */
-import { chmodSync, lstatSync, mkdirSync, renameSync, rmSync, type Stats } from 'node:fs'
+import {
+  chmodSync,
+  closeSync,
+  constants,
+  fstatSync,
+  lstatSync,
+  mkdirSync,
+  openSync,
+  renameSync,
+  rmSync,
+  type Stats,
+} from 'node:fs'
 import { connect } from 'node:net'
 import { dirname } from 'node:path'
 import { AgentError, reasonOf } from '../error.ts'
+import { O_PATH } from '../held-path.ts'
 import { refusePlantedAbove } from '../shared-directory.ts'
 
 const TEMPORARY_SUFFIX = '.new'
@@ -66,7 +78,7 @@ export class SocketPlace implements Disposable {
 
   /** Moves the bound socket to its final path, replacing a stale one. */
   publish(mode: number): void {
-    chmodSync(this.temporaryPath, mode)
+    setMode(this.temporaryPath, mode)
     this.#inode = lstatSync(this.temporaryPath).ino
     renameSync(this.temporaryPath, this.path)
   }
@@ -75,6 +87,25 @@ export class SocketPlace implements Disposable {
   [Symbol.dispose](): void {
     rmSync(this.temporaryPath, { force: true })
     if (this.#inode !== undefined && statOf(this.path)?.ino === this.#inode) rmSync(this.path, { force: true })
+  }
+}
+
+/** Follows no link: whoever else can write to the directory may have swapped one in. @throws {AgentError} `not-allowed` */
+function setMode(path: string, mode: number): void {
+  if (process.platform !== 'linux') {
+    chmodSync(path, mode)
+    return
+  }
+  const fd = openSync(path, O_PATH | constants.O_NOFOLLOW)
+  try {
+    const stats = fstatSync(fd)
+    if (!stats.isSocket() || stats.nlink !== 1)
+      throw new AgentError('not-allowed', `another program has replaced the socket ${path}`, {
+        next: 'Give --socket a path in a directory that other users cannot write to.',
+      })
+    chmodSync(`/proc/self/fd/${fd}`, mode)
+  } finally {
+    closeSync(fd)
   }
 }
 

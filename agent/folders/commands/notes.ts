@@ -8,6 +8,7 @@ import { homedir } from 'node:os'
 import { join } from 'node:path'
 import { AgentError } from '../../error.ts'
 import { lockFile } from '../../file-lock.ts'
+import { refusePlantedAbove } from '../../shared-directory.ts'
 
 export const NOTES_DIRECTORY = 'undernet-folders'
 
@@ -58,6 +59,7 @@ export class Notes<Value> {
       // Under sudo, these can be another user's directories.
       if (lstatSync(path).uid !== process.getuid?.()) throw new Error(`${path} belongs to another user`)
     }
+    refusePlantedAbove(path)
     return join(path, this.#name)
   }
 }
