@@ -245,7 +245,7 @@ export class Networks {
       chains: () => [...this.#all.values()].map(({ chain }) => chain),
       isOpen: open,
       revocations: (network) => this.#all.get(hexOf(network))?.revocations ?? new Revocations(network),
-      hear: (network, revocation) => this.#hear(hexOf(network), revocation),
+      hear: (network, revocation, peer) => this.#hear(hexOf(network), revocation, peer),
       now: this.now,
     }
   }
@@ -331,14 +331,14 @@ export class Networks {
   }
 
   /** Anyone who knows the secret can send one in a hello, so what a revoked key signed must come through a member. */
-  #hear(id: string, revocation: Uint8Array): boolean {
+  #hear(id: string, revocation: Uint8Array, peer: Uint8Array): boolean {
     const membership = this.#all.get(id)
     if (membership === undefined) return false
     try {
       const { revocations, network } = membership
       const heard = decodeRevocation(revocation, network)
       const isFromOutside = heard.delegation !== undefined && revocations.isRevoked(heard.statement.issuer)
-      if (!revocations.noteIfVoid(heard) && !isFromOutside) membership.takeRevocation(revocation)
+      if (!revocations.noteIfVoid(heard, peer) && !isFromOutside) membership.takeRevocation(revocation)
       return true
     } catch (error) {
       this.#log.warn({ network: id, reason: reasonOf(error) }, 'revocation.refused')

@@ -67,7 +67,7 @@ export type Party = {
   isOpen(): boolean
   revocations(network: Uint8Array): Pick<Revocations, 'faultOf' | 'against' | 'isRevoked' | 'undoings' | 'reprieves'>
   /** Applies a revocation that the peer cited, and returns whether it is valid. Never throws, which would reveal to strangers which networks exist. */
-  hear(network: Uint8Array, revocation: Uint8Array): boolean
+  hear(network: Uint8Array, revocation: Uint8Array, peer: Uint8Array): boolean
   now(): number
 }
 
@@ -179,14 +179,14 @@ export async function greet(
   const silence = token === undefined ? 'the peer shares no network with this node' : tokenFaultText('unknown-token')
   const reply = transcript.readReply(await readOr(options, silence))
   const open = opening.open && reply.open
-  hear(party, reply, certifiedNetworks(reply.chains, credentials, options))
+  hear(options, reply, certifiedNetworks(reply.chains, credentials, options))
   const judged = judgeAll(reply.chains, credentials, options)
   const shown = credentials.filter(({ network }) => judged.members.some((one) => sameBytes(one.network, network)))
   const chains = shown.map(({ chain }) => chain.bytes)
   const refused = refusedOf(judged.faults, chains)
   const proof = {
     chains,
-    undoings: undoingsOf(party, shown, [...chains, ...refused.map(({ revocation }) => revocation)]),
+    undoings: undoingsOf(options, shown, [...chains, ...refused.map(({ revocation }) => revocation)]),
     ...(refused.length > 0 && { refused }),
     ...(token && { token: transcript.tokenProof(token), ...(wished !== undefined && { name: wished }) }),
   }
@@ -229,13 +229,13 @@ export async function answer(options: ListenerOptions): Promise<Admission> {
     nonce: randomBytes(NONCE_BYTES),
     open: party.isOpen(),
     chains,
-    undoings: undoingsOf(party, shared, chains),
+    undoings: undoingsOf(options, shared, chains),
   } as const
   await frames.write(transcript.sign(reply, party.key), signal)
 
   const expected = token && transcript.tokenProof(token)
   const proof = transcript.readProof(await readOr(options, 'the peer gave up'))
-  hear(party, proof, shared)
+  hear(options, proof, shared)
   const judged = { open, ...judgeAll(proof.chains, shared, options), ...(guest && { guest }) }
   const isProven = expected !== undefined && proof.token !== undefined && timingSafeEqual(expected, proof.token)
   const shown = opening.token && { id: opening.token, isProven, network: token?.network, wished: proof.name }
@@ -330,21 +330,25 @@ function guestBy(bytes: Uint8Array | undefined, { party, door }: ListenerOptions
 async function readVerdict({ options, transcript, shown }: Dialled): Promise<Verdict> {
   const bytes = await readOr(options, 'the peer ended the connection without giving a reason')
   const verdict = bytes.byteLength === 0 ? {} : transcript.readVerdict(bytes)
-  hear(options.party, verdict, shown)
+  hear(options, verdict, shown)
   return verdict
 }
 
 /** As many as fit beside the message's other `parts`; undefined if there are none. */
-function undoingsOf(party: Party, networks: readonly Credentials[], parts: readonly (Uint8Array | undefined)[]) {
+function undoingsOf(
+  { party, peer }: HelloOptions,
+  networks: readonly Credentials[],
+  parts: readonly (Uint8Array | undefined)[],
+) {
   let room = parts.reduce((left, part) => left - (part?.byteLength ?? 0) - REFUSAL_BYTES_MAX, CHAINS_BYTES_MAX)
   const all = networks.flatMap(({ network }) =>
     party
       .revocations(network)
-      .undoings()
-      .map(({ bytes }, rank) => ({ network, revocation: bytes, rank })),
+      .undoings(peer)
+      .map(({ bytes, citedMs }) => ({ network, revocation: bytes, citedMs })),
   )
   const fitting = []
-  for (const { network, revocation } of all.sort((a, b) => a.rank - b.rank).slice(0, UNDOINGS_MAX)) {
+  for (const { network, revocation } of all.sort((a, b) => b.citedMs - a.citedMs).slice(0, UNDOINGS_MAX)) {
     if (revocation.byteLength + REFUSAL_BYTES_MAX > room) continue
     room -= revocation.byteLength + REFUSAL_BYTES_MAX
     fitting.push({ network, revocation })
@@ -357,15 +361,15 @@ function undoingsOf(party: Party, networks: readonly Credentials[], parts: reado
  * Each costs a signature check, so a network's first invalid one is its last, and so is its first refusal.
  */
 function hear(
-  party: Party,
+  { party, peer }: HelloOptions,
   { undoings = [], refused = [] }: Pick<Proof, 'undoings' | 'refused'>,
   networks: readonly Credentials[],
 ): void {
   const left = new Set(networks.map(({ network }) => hexOf(network)))
   for (const { network, revocation } of undoings)
-    if (left.has(hexOf(network)) && !party.hear(network, revocation)) left.delete(hexOf(network))
+    if (left.has(hexOf(network)) && !party.hear(network, revocation, peer)) left.delete(hexOf(network))
   for (const { network, revocation } of refused)
-    if (left.delete(hexOf(network)) && revocation !== undefined) party.hear(network, revocation)
+    if (left.delete(hexOf(network)) && revocation !== undefined) party.hear(network, revocation, peer)
 }
 
 /**

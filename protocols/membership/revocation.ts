@@ -150,6 +150,12 @@ function hasExemptions({ issuedAfter, delegatedBefore, keeps }: Exemptions): boo
   return issuedAfter !== undefined || delegatedBefore !== undefined || keeps !== undefined
 }
 
+/** Peers whose citations are remembered. Displacing one takes as many handshakes between two of its hellos. */
+const CITERS_MAX = 10_000
+
+/** An encoded revocation, and when a peer last showed that it lacks it, from performance.now(). */
+type Undoing = { readonly bytes: Uint8Array; readonly citedMs: number }
+
 /** A root revocation that voids a key's statements. */
 type Ending = Omit<Exemptions, 'keeps'> & { readonly kept: ReadonlySet<string>; readonly by: Revocation }
 
@@ -177,8 +183,8 @@ export class Revocations {
   readonly #perDelegate = new Map<string, { all: number; live: number }>()
   /** In order of arrival, with each new copy of a known one. */
   readonly #arrived: Revocation[] = []
-  /** The root's revocations that void one which a peer has cited, the latest last. */
-  readonly #needed = new Set<Revocation>()
+  /** By peer, the root's revocation that voids the last void one that it cited. The latest peer is last. */
+  readonly #needed = new Map<string, Undoing>()
   #reprieves = 0
 
   constructor(network: Uint8Array) {
@@ -262,22 +268,27 @@ export class Revocations {
   }
 
   /** Call with a revocation that a peer has cited. Returns whether it is void, in which case that peer lacks the root's revocation. */
-  noteIfVoid(cited: Revocation): boolean {
+  noteIfVoid(cited: Revocation, peer: Uint8Array): boolean {
     const undoing = this.#voidedBy(cited)
     if (undoing === undefined) return false
-    this.#needed.delete(undoing)
-    this.#needed.add(undoing)
+    const name = hexOf(peer)
+    if (this.#needed.get(name)?.bytes !== undoing.bytes) this.#reprieves++
+    this.#needed.delete(name)
+    this.#needed.set(name, { bytes: undoing.bytes, citedMs: performance.now() })
+    const [oldest] = this.#needed.keys()
+    if (oldest !== undefined && this.#needed.size > CITERS_MAX) this.#needed.delete(oldest)
     return true
   }
 
-  /** The root's revocations that peers lack, most recently needed first. Those peers refuse members, so a hello must carry these. */
-  undoings(): Revocation[] {
-    return [...this.#needed].reverse()
+  /** The root's revocation that this peer lacks, if any. It refuses members, so a hello must carry that. What other peers cite cannot crowd it out. */
+  undoings(peer: Uint8Array): Undoing[] {
+    const needed = this.#needed.get(hexOf(peer))
+    return needed === undefined ? [] : [needed]
   }
 
   /** Grows whenever a hello that was refused might succeed now. */
   get reprieves(): number {
-    return this.#reprieves + this.#needed.size
+    return this.#reprieves
   }
 
   /** This delegate's revocations that are in force. */

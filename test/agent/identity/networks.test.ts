@@ -280,10 +280,10 @@ describe('a party', () => {
     const [revocation] = founder.net.revocations.list()
     const bytes = revocation?.bytes as Uint8Array
     // What is false, or of a network that is not here, shows the one who says it nothing.
-    expect(party.hear(membership.network, bytes.subarray(1))).toBe(false)
-    party.hear(OPEN_NETWORK, bytes)
+    expect(party.hear(membership.network, bytes.subarray(1), founder.key.publicKey)).toBe(false)
+    party.hear(OPEN_NETWORK, bytes, founder.key.publicKey)
     expect(membership.fault()).toBeUndefined()
-    expect(party.hear(membership.network, bytes)).toBe(true)
+    expect(party.hear(membership.network, bytes, founder.key.publicKey)).toBe(true)
     expect(membership.fault()).toMatchObject({ fault: 'revoked' })
     expect(party.networks()).toEqual([membership])
     expect(party.revocations(membership.network)).toBe(membership.revocations)

@@ -82,7 +82,9 @@ it('cannot deliver a revocation of its own in a hello', () => {
   const { guard, thief } = makeNetwork()
   const { network } = guard.net
   const fields = { network, key: guard.key.publicKey, scope: 'member' as const, issued: NOW }
-  guard.networks.party(() => false).hear(network, issueRevocation(fields, thief.key, thief.delegation).bytes)
+  guard.networks
+    .party(() => false)
+    .hear(network, issueRevocation(fields, thief.key, thief.delegation).bytes, thief.key.publicKey)
   expect(guard.net.fault()).toBeUndefined()
 })
 

@@ -106,6 +106,12 @@ describe('those who are no members any more', () => {
       network.revoke(gate.publicKey)
       const meet = () => (nth < 2 ? converse(informed, misled) : converse(misled, informed))
       await meet()
+      // What others cite takes no room in this peer's hello.
+      for (const thief of Array.from({ length: 9 }, makeKey)) {
+        const { bytes } = issueRevocation(fields, thief, network.delegate(thief.publicKey))
+        network.revoke(thief.publicKey)
+        informed.hear(network.id, bytes, thief.publicKey)
+      }
       const { dialler, listener } = await meet()
       const admitted = { members: [expect.anything()] }
       expect([dialler, listener]).toMatchObject([admitted, admitted])

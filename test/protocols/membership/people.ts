@@ -112,9 +112,9 @@ export class TestParty implements Party {
     return this.known.get(hex(network)) ?? new Revocations(network)
   }
 
-  hear(network: Uint8Array, revocation: Uint8Array): boolean {
+  hear(network: Uint8Array, revocation: Uint8Array, peer: Uint8Array = new Uint8Array(32)): boolean {
     const known = this.known.get(hex(network))
-    if (known?.noteIfVoid(decodeRevocation(revocation, network)) === false) known.add(revocation)
+    if (known?.noteIfVoid(decodeRevocation(revocation, network), peer) === false) known.add(revocation)
     return known !== undefined
   }
 
