@@ -23,6 +23,9 @@ const [ZERO, NINE] = [0x30, 0x39]
 /** Major types. */
 const [BYTES, TEXT, LIST, MAP, TAG] = [2, 3, 4, 5, 6]
 
+/** Earlier agents accept such keys, so an honest one may pass them on. */
+export class NumericKeyError extends WireError {}
+
 /** Encodes plain data (maps, arrays, strings, bytes, integers, booleans, null, CIDs). Throws TypeError on anything else. */
 export function encodeCbor(value: unknown): Uint8Array {
   return dagCbor.encode(value)
@@ -39,7 +42,7 @@ export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax =
   if (count > valuesMax) throw new WireError('too-large', `more than ${valuesMax} values`)
   // Encoding takes time for each value at each level.
   if (depth > DEPTH_MAX) throw new WireError('malformed', `nested deeper than ${DEPTH_MAX} levels`)
-  if (hasNumericKey) throw new WireError('malformed', 'a map key consists only of digits')
+  if (hasNumericKey) throw new NumericKeyError('malformed', 'a map key consists only of digits')
   let value: unknown
   let canonical: Uint8Array
   try {

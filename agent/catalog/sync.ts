@@ -20,7 +20,8 @@ import {
   type RecordsAsker,
 } from '../../protocols/records/exchange.ts'
 import { MEMBER_KIND, MEMBER_NAME } from '../../protocols/records/member.ts'
-import { compareRank, keyTag, parseRecord, type SignedRecord } from '../../protocols/records/record.ts'
+import { compareRank, keyTag, type SignedRecord } from '../../protocols/records/record.ts'
+import { readable } from './record-tables.ts'
 import type { Acceptance, Records } from './records.ts'
 
 /** Limit per session and direction; the next session continues. */
@@ -280,7 +281,7 @@ async function fetchAll(session: Session, newer: Uint8Array[]): Promise<number> 
       // Records refused before a membership change may be acceptable now.
       if (refused.epoch !== epoch) return
       // By their own ids: a peer that answers with other records must not get the requested ones refused.
-      refused.add(parseRecord(bytes), store)
+      for (const record of readable(bytes)) refused.add(record, store)
     })
     const received = records.filter((_, nth) => acceptances[nth] === 'new')
     session.fetchedBytes += records.reduce((sum, bytes) => sum + bytes.byteLength, 0)
