@@ -16,6 +16,8 @@ export class Positions {
   readonly #liveIds: LiveIds
   readonly #buckets: Map<string, Entry>[] = Array.from({ length: BUCKETS }, () => new Map())
   readonly #digests: (Uint8Array | undefined)[] = Array.from({ length: BUCKETS })
+  /** Sorted. Anyone can ask for all of them with a few bytes. */
+  readonly #lists: (PublisherDigest[] | undefined)[] = Array.from({ length: BUCKETS })
 
   constructor(liveIds: LiveIds) {
     this.#liveIds = liveIds
@@ -27,6 +29,7 @@ export class Positions {
     const slices = slice === undefined ? undefined : this.#entryOf(publisher)?.slices
     if (slice !== undefined) slices?.delete(slice)
     this.#digests[bucket] = undefined
+    this.#lists[bucket] = undefined
     // A copy: the key may be a view of a whole message.
     const entry = { publisher: Uint8Array.from(publisher), count: 0, digest: undefined, ...(slices && { slices }) }
     this.#buckets[bucket]?.set(mapKeyOf(publisher), entry)
@@ -45,7 +48,9 @@ export class Positions {
 
   /** The publishers of these buckets that have live records, sorted. */
   publishers(buckets: Iterable<number>): PublisherDigest[] {
-    return [...new Set(buckets)].sort((a, b) => a - b).flatMap((bucket) => this.#bucket(bucket))
+    const lists = [...new Set(buckets)].sort((a, b) => a - b).map((bucket) => this.#bucket(bucket))
+    // Many times faster than flatMap.
+    return ([] as PublisherDigest[]).concat(...lists)
   }
 
   #bucketDigest(bucket: number): Uint8Array {
@@ -60,14 +65,16 @@ export class Positions {
 
   #bucket(bucket: number): PublisherDigest[] {
     const entries = this.#buckets[bucket]
-    if (!entries) return []
+    const known = this.#lists[bucket]
+    if (known || !entries) return known ?? []
     const list: PublisherDigest[] = []
     for (const [name, entry] of entries) {
       if (!entry.digest) this.#count(entry)
       if (entry.count === 0) entries.delete(name)
       else if (entry.digest) list.push({ publisher: entry.publisher, count: entry.count, digest: entry.digest })
     }
-    return list.sort((a, b) => Buffer.compare(a.publisher, b.publisher))
+    this.#lists[bucket] = list.sort((a, b) => Buffer.compare(a.publisher, b.publisher))
+    return list
   }
 
   #entryOf(publisher: Uint8Array): Entry | undefined {

@@ -70,7 +70,7 @@ export function canonicalRegistry(name: string): string {
   return name.replace(/^[^/]+/, (host) =>
     host
       .toLowerCase()
-      .replace(/\.?(?::0*(\d+))?$/, (_, port = '443') => (port === '443' ? '' : `:${port}`))
+      .replace(/\.?(?::0*(0|[1-9]\d*))?$/, (_, port = '443') => (port === '443' ? '' : `:${port}`))
       .replace(/^(?:(?:index|registry-1)\.docker\.io|registry\.hub\.docker\.com)$/, 'docker.io'),
   )
 }

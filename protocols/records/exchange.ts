@@ -268,14 +268,15 @@ async function firstThatFit<T extends Uint8Array | null>(list: Iterable<T>, limi
 }
 
 function packPublishers(list: PublisherDigest[]): Uint8Array {
-  const entries = list.slice(0, PUBLISHERS_MAX).map(({ publisher, count, digest }) => {
-    const entry = Buffer.alloc(SUMMARY_ENTRY_BYTES)
-    entry.set(publisher)
-    entry.writeUInt32BE(count, PUBLISHER_BYTES)
-    entry.set(digest, PUBLISHER_BYTES + 4)
-    return entry
-  })
-  return Buffer.concat(entries)
+  const listed = list.slice(0, PUBLISHERS_MAX)
+  const entries = Buffer.alloc(listed.length * SUMMARY_ENTRY_BYTES)
+  for (const [nth, { publisher, count, digest }] of listed.entries()) {
+    const at = nth * SUMMARY_ENTRY_BYTES
+    entries.set(publisher, at)
+    entries.writeUInt32BE(count, at + PUBLISHER_BYTES)
+    entries.set(digest, at + PUBLISHER_BYTES + 4)
+  }
+  return entries
 }
 
 function packPositions(list: Position[]): Uint8Array {

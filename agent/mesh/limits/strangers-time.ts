@@ -1,5 +1,5 @@
 /**
- * Limits strangers to half of the event loop's time, in short slices, round-robin by address range. Expensive input therefore slows only its sender: the
+ * Limits strangers to half of the event loop's time, in short slices, of which address ranges get equal time. Expensive input therefore slows only its sender: the
  * rest stays unread, and flow control stops the peer.
  *
  * This covers every protocol, because it hooks in below them, where connections, muxer frames and inbound streams are read.
@@ -36,13 +36,18 @@ const GONE = 'gone'
 const MEMBERS = 'members'
 /** Further turns of a range are refused. Honest peers wait for one per stream at most. */
 export const WAITING_MAX = 1_024
+/** Ranges whose use of time is remembered; the one served longest ago is forgotten. More than can be connected. */
+const RANGES_KEPT_MAX = 4_096
 
 type Work = () => void
 
 export class StrangersTime {
   readonly #gate: Pick<Gate, 'isMember'>
-  /** Queued work by address range; the first range is next. */
+  /** Queued work by address range. Among those that have had equal time, the first is next. */
   readonly #waiting = new Map<string, Set<Work>>()
+  /** Start-time fair queuing: the time that each range has had, and that the range served last had before its turn. One that has had less saves up nothing. */
+  readonly #usedMs = new Map<string, number>()
+  #levelMs = 0
   readonly #slices = new WeakMap<Connection, TimeSlice>()
   #isRunning = false
   /** When strangers will have rested for as long as they worked. */
@@ -93,7 +98,7 @@ export class StrangersTime {
   /** Like `turn`, for work that cannot wait for strangers to rest. Callers go on one per turn of the event loop, and must limit their own rate. */
   urgentTurn(): Promise<void> {
     const { promise, resolve } = Promise.withResolvers<void>()
-    this.#urgent = this.#urgent.then(() => new Promise((done) => this.#run(resolve, done)))
+    this.#urgent = this.#urgent.then(() => new Promise((done) => this.#run(resolve, () => done())))
     return promise
   }
 
@@ -175,24 +180,40 @@ export class StrangersTime {
   }
 
   #next(): void {
-    const [first] = this.#waiting
-    if (first === undefined) {
+    const next = this.#leastServed()
+    if (next === undefined) {
       this.#isRunning = false
+      this.#usedMs.clear()
       return
     }
-    const [range, waiting] = first
+    const { range, waiting, usedMs } = next
+    this.#levelMs = usedMs
     const [work] = waiting
     if (work !== undefined) waiting.delete(work)
     this.#waiting.delete(range)
     if (waiting.size > 0) this.#waiting.set(range, waiting)
-    this.#run(work, () => {
+    this.#run(work, (costMs) => {
+      this.#usedMs.delete(range)
+      this.#usedMs.set(range, usedMs + costMs)
+      const [oldest] = this.#usedMs.keys()
+      if (oldest !== undefined && this.#usedMs.size > RANGES_KEPT_MAX) this.#usedMs.delete(oldest)
       const restMs = this.#restMs
       if (restMs > 0) setTimeout(() => this.#next(), restMs)
       else this.#next()
     })
   }
 
-  #run(work: Work | undefined, done: () => void): void {
+  #leastServed(): { range: string; waiting: Set<Work>; usedMs: number } | undefined {
+    let least: { range: string; waiting: Set<Work>; usedMs: number } | undefined
+    for (const [range, waiting] of this.#waiting) {
+      const usedMs = Math.max(this.#levelMs, this.#usedMs.get(range) ?? 0)
+      if (least === undefined || usedMs < least.usedMs) least = { range, waiting, usedMs }
+      if (usedMs === this.#levelMs) break
+    }
+    return least
+  }
+
+  #run(work: Work | undefined, done: (costMs: number) => void): void {
     let startedMs = 0
     setImmediate(() => {
       startedMs = cpuMs()
@@ -201,9 +222,10 @@ export class StrangersTime {
     })
     // Runs after the work and its microtasks, which precede the next immediate.
     setImmediate(() => {
-      this.#charge(Math.max(0, cpuMs() - startedMs + (this.#extraMs ?? 0)))
+      const costMs = Math.max(0, cpuMs() - startedMs + (this.#extraMs ?? 0))
+      this.#charge(costMs)
       this.#extraMs = undefined
-      done()
+      done(costMs)
     })
   }
 

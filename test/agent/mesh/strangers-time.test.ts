@@ -76,6 +76,19 @@ describe('strangers', () => {
     await Promise.all(many)
     expect(order).toHaveLength(52)
   })
+
+  it('with expensive requests get fewer turns, so that each address range has the same time', async () => {
+    const time = new StrangersTime({ isMember: () => false })
+    let expensive = 0
+    const many = Array.from({ length: 60 }, async () => {
+      await time.turn(from('192.0.2.1'))
+      work()
+      expensive++
+    })
+    for (let nth = 0; nth < 50; nth++) await time.turn(from('198.51.100.1'))
+    expect(expensive).toBeLessThan(25)
+    await Promise.all(many)
+  })
 })
 
 describe('what a peer leaves behind', () => {
