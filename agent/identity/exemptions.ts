@@ -103,6 +103,8 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
   ]
   const kept = wanted.slice(0, EXEMPTED_MAX)
   const removals: Removal[] = []
+  /** Statements that are to give no labels: exempted ones, and ones that the root replaces. */
+  const [muted, replaced]: [Revocation[], Revocation[]] = [[], []]
   // The delegate can invent any number of its own members. One that stays can also hide from this node, so each sort gets its share.
   const { staying = [], doubtful = [] } = Object.groupBy(labelled.members, ([{ statement }]) =>
     known.hasFallback(statement.key) ||
@@ -120,16 +122,29 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
     )
     // One that is dated ahead would keep other delegates from changing the labels.
     const isPast = all.every(({ statement }) => statement.issued <= known.now + SKEW_MS_MAX)
-    if (isHarmless && isPast && kept.length + all.length <= EXEMPTED_MAX) kept.push(...all)
-    else removals.push({ key, ...removalOf(all, lasting), issued: removalDate(membership, all, known.now) })
+    // Giving a label again would undo a removal that this node has not heard of.
+    const giving = all.filter(
+      (one) => Object.keys(one.statement.labels ?? {}).length > 0 && !isStillAllowed(membership, one, ended.limits),
+    )
+    if (isHarmless && isPast && kept.length + muted.length + all.length + giving.length <= EXEMPTED_MAX) {
+      kept.push(...all)
+      muted.push(...giving)
+      continue
+    }
+    removals.push({ key, ...removalOf(all, lasting), issued: removalDate(membership, all, known.now) })
+    if (isPast && replaced.length < EXEMPTED_MAX) replaced.push(...all)
   }
-  const ids = kept.map(({ statement }) => statement.id)
+  const markOf = ({ statement }: Revocation) => keptMark(statement.id)
+  const ids = [...kept.map(({ statement }) => statement.id), ...muted.map(markOf)]
   // Tells the delegate that this was no accident, or it would revoke this node again.
   if (ended.limits !== undefined && inForce.some(isOwnEnd)) ids.push(chain.statement.subject)
   // A node that has not seen a kept certificate needs the keys to tell whose names are free: see `endsCertificates`.
   const keys = kept.flatMap(({ statement }) => ('subject' in statement ? [statement.subject] : []))
-  if (ended.limits === undefined && keys.length > 0 && ids.length + keys.length < EXEMPTED_MAX)
+  const hasUnknownIds = keys.length + muted.length + replaced.length > 0
+  if (ended.limits === undefined && hasUnknownIds && ids.length + keys.length < EXEMPTED_MAX)
     ids.push(...[ended.key, ...keys].map(keptMark))
+  // A member could pass the revocation on without the root's replacement.
+  ids.push(...replaced.slice(0, Math.max(0, EXEMPTED_MAX - ids.length)).map(markOf))
   return { keeps: ids.length === 0 ? undefined : Buffer.concat(ids), removals }
 }
 

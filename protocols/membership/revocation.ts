@@ -374,7 +374,7 @@ export class Revocations {
 
   /**
    * A key's effective labels. A delegate's statement removes labels until the root voids it. It grants them only while its delegation lasts,
-   * and not once another delegate has revoked its issuer. Backdating cannot be detected, so neither date may bring a label back.
+   * and not once another delegate has revoked its issuer. One that the root has marked only removes, void or not. Backdating cannot be detected, so neither date may bring a label back.
    */
   labelsNow(key: Uint8Array, certified: Labels, now: number, countMax?: number): Labels {
     const name = hexOf(key)
@@ -383,9 +383,13 @@ export class Revocations {
     if (known !== undefined && known.from <= now && now < known.until) return known.apply(certified, countMax)
     let until = Number.POSITIVE_INFINITY
     const apply = mergeLabels(
-      this.statedFor(key).map((one) => {
+      (this.#ofLabels.get(name) ?? []).flatMap((one) => {
         const { statement, delegation } = one
-        const isGranting = delegation === undefined || (now < delegation.notAfter && !this.#endOf(one))
+        const endings = this.#endingsOf(one)
+        const mark = endings.length === 0 ? '' : hexOf(keptMark(statement.id))
+        if (endings.some((ending) => voids(ending, one) && !ending.kept.has(mark))) return []
+        const isMarked = endings.some(({ kept }) => kept.has(mark))
+        const isGranting = delegation === undefined || (now < delegation.notAfter && !isMarked && !this.#endOf(one))
         if (isGranting) until = Math.min(until, delegation?.notAfter ?? until)
         return { labels: statement.labels ?? {}, ends: statement.ends, isGranting }
       }),
@@ -438,18 +442,12 @@ export class Revocations {
     )
   }
 
-  #voidedBy({ statement, delegation }: Signed): Revocation | undefined {
-    if (delegation === undefined) return undefined
-    const against = this.#ofSigned.get(hexOf(statement.issuer)) ?? []
-    // A narrower delegation is backdated, and anyone can attach it to an earlier policy or revocation. Renewed certificates move to it on purpose.
-    const isDated = 'grants' in statement || 'scope' in statement
-    const ending = against.find(
-      ({ issuedAfter = -1, delegatedBefore = Number.POSITIVE_INFINITY, kept, by }) =>
-        statement.issued > issuedAfter &&
-        (delegation.issued < delegatedBefore || (isDated && statement.issued < by.statement.issued)) &&
-        !kept.has(hexOf(statement.id)),
-    )
-    return ending?.by
+  #voidedBy(signed: Signed): Revocation | undefined {
+    return this.#endingsOf(signed).find((ending) => voids(ending, signed))?.by
+  }
+
+  #endingsOf({ statement, delegation }: Signed): readonly Ending[] {
+    return (delegation && this.#ofSigned.get(hexOf(statement.issuer))) ?? []
   }
 
   /** Leaves out what is void, and a revocation of certificates whose signer has not also revoked the member. */
@@ -473,6 +471,17 @@ export class Revocations {
   }
 }
 
+function voids({ issuedAfter = -1, delegatedBefore, kept, by }: Ending, { statement, delegation }: Signed): boolean {
+  // A narrower delegation is backdated, and anyone can attach it to an earlier policy or revocation. Renewed certificates move to it on purpose.
+  const isDated = 'grants' in statement || 'scope' in statement
+  const isSuperseded = delegatedBefore === undefined || (delegation?.issued ?? 0) < delegatedBefore
+  return (
+    statement.issued > issuedAfter &&
+    (isSuperseded || (isDated && statement.issued < by.statement.issued)) &&
+    !kept.has(hexOf(statement.id))
+  )
+}
+
 const NONE: Standing = { asMember: [], ofCertificates: [] }
 
 /** Whether it can void a delegate's statements. */
@@ -487,7 +496,10 @@ export function isKept({ statement: { keeps } }: Revocation, id: Uint8Array): bo
   )
 }
 
-/** Stands for a kept member in the root's `keeps`, where the key itself means that a revocation of it was undone. */
+/**
+ * In the root's `keeps`, a key's mark stands for a kept member, where the key itself means that a revocation of it was undone. The mark of a
+ * statement's id says that it goes on removing labels, but gives none.
+ */
 export function keptMark(key: Uint8Array): Uint8Array {
   return hash('sha256', Buffer.concat([Buffer.from('undernet/kept/1\0'), key]), 'buffer')
 }

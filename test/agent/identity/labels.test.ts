@@ -173,7 +173,8 @@ describe("a delegate's label change", () => {
     const kept = gate.issuer.relabel(gate.net, { ...member, chain: first }, { role: 'guest' })
     sync()
     root.issuer.revoke(root.net, { key: gate.key.publicKey, scope: 'member', keeps: [kept] })
-    expect(root.net.labelsOf({ key, labels: ADMIN })).toEqual({ role: 'guest' })
+    expect(root.net.labelsOf({ key, labels: kept.statement.labels })).toEqual({ role: 'guest' })
+    expect(root.net.labelsOf({ key, labels: ADMIN })).toEqual({})
   })
 
   it('is reported once when it expires, like its policy, so that open tunnels are checked again', () => {

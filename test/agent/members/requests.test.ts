@@ -293,7 +293,7 @@ describe('a member that is kept', () => {
     founder.issuer.issue(founder.net, { subject, name: 'db', labels: {} })
     founder.issuer.setPolicy(founder.net, [{ from: 'label:role=admin', to: '*', allow: ['api:admin'] }])
     state(subject, {}, { role: null })
-    state(subject, {}, Object.fromEntries(Array.from({ length: 100 }, (_, nth) => [nth, null])))
+    state(subject, {}, Object.fromEntries(Array.from({ length: 100 }, (_, nth) => [`a${nth}`, null])))
     const labels = requests.revocationPlan('gate', { issuer: true }).undoneRemovals?.[0]?.labels
     expect(labels).toHaveLength(16)
     expect(labels?.[0]).toBe('role')
@@ -608,6 +608,42 @@ describe('a label that a delegate has put into this node’s own certificate', (
     }
     const renewed = founder.issuer.renew(net, net.self.key) as Chain
     expect({ ...renewed.statement.labels }).toEqual({ role: 'nas' })
+  })
+})
+
+describe.each(['revoked', 'narrowed'])('a statement of labels by a delegate that is then %s', (how) => {
+  function labelled() {
+    const network = makeNetwork()
+    const { founder, clock, requests, connect } = network
+    const web = { key: makeKey().publicKey, labels: { role: 'ops' } }
+    connect(founder.issuer.issue(founder.net, { subject: web.key, name: 'web', labels: web.labels }))
+    clock.at += 1_000
+    const end = () =>
+      how === 'revoked' ? requests.revoke('gate', {}) : requests.delegate('lab', { member: 'gate', may: [], days: 9 })
+    return { ...network, net: founder.net, web, end }
+  }
+
+  it('does not override a removal that the root key had not heard of', async () => {
+    const { founder, net, clock, web, state, end } = labelled()
+    const honest = makeKey()
+    const wish = { may: ['issue', 'revoke'], notAfter: clock.at + DAY } as const
+    const fields = { network: net.network, key: web.key, scope: 'labels', labels: {}, issued: clock.at } as const
+    const delegation = founder.issuer.delegate(net, honest.publicKey, wish)
+    const removal = issueRevocation({ ...fields, ends: { role: null } }, honest, delegation)
+    state(web.key, { role: 'ops' }, {})
+    await end()
+    expect(net.labelsOf(web)).toEqual({ role: 'ops' })
+    net.takeRevocation(removal.bytes)
+    expect(net.labelsOf(web)).toEqual({})
+  })
+
+  it('keeps a replaced label away on a node that gets the ending without the root’s repeat', async () => {
+    const { net, clock, web, state, end } = labelled()
+    state(web.key, { role: 'lab' }, {})
+    const sleeper = net.revocations.copy()
+    await end()
+    for (const one of net.revocations.list()) if (one.statement.scope !== 'labels') sleeper.restore(one)
+    expect(sleeper.labelsNow(web.key, web.labels, clock.at)).toEqual({})
   })
 })
 
