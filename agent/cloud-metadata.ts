@@ -23,10 +23,14 @@ export const METADATA = {
 
 const ALL = [...METADATA.ipv4, ...METADATA.ipv6]
 /** RFC 6052 forbids translating most of these, but a translator need not check. */
-const BY_NAT64 = METADATA.ipv4.map((one) => `64:ff9b::${one.replace(/(?<=\/)\d+/, (bits) => `${96 + Number(bits)}`)}`)
-const LIST = listOf([...ALL, ...BY_NAT64])
+const BY_NAT64 = ['64:ff9b::', '64:ff9b:1::'].flatMap((prefix) =>
+  METADATA.ipv4.map((one) => prefix + one.replace(/(?<=\/)\d+/, (bits) => `${96 + Number(bits)}`)),
+)
+/** OpenStack's. It is not in METADATA, because no route leads to a link-local address. */
+const LINK_LOCAL = 'fe80::a9fe:a9fe'
+const LIST = listOf([...ALL, ...BY_NAT64, LINK_LOCAL])
 
-/** Also true for an IPv4 address that is mapped into IPv6, or into NAT64's well-known prefix. */
+/** Also true for an IPv4 address that is mapped into IPv6, or into one of NAT64's well-known prefixes. */
 export function isMetadata(address: string): boolean {
   return LIST.check(address, familyOf(address))
 }

@@ -2,6 +2,7 @@
 import { Hash } from 'node:crypto'
 import { expect, it, vi } from 'vitest'
 import { coversMetadata, isMetadata, METADATA } from '../../agent/cloud-metadata.ts'
+import { metadataReason } from '../../agent/routing/own-ports.ts'
 import { VpnRequests } from '../../agent/vpn/requests.ts'
 import type { Vpn } from '../../agent/vpn/vpn.ts'
 import { rangeFault } from '../../protocols/vpc/range.ts'
@@ -18,6 +19,11 @@ it('is found in the prefix of a network', () => {
 
 it('is found behind NAT64', () => {
   expect(['64:ff9b::a9fe:a9fe', '64:ff9b::a83f:8110', '64:ff9b::808:808'].map(isMetadata)).toEqual([true, true, false])
+})
+
+it('backs no service at a link-local IPv6 address, with or without a zone', () => {
+  const isRefused = (host: string) => metadataReason({ host, port: 80 }) !== undefined
+  expect(['fe80::a9fe:a9fe', 'FE80::169.254.169.254%eth0', 'fe80::1'].map(isRefused)).toEqual([true, true, false])
 })
 
 it('keeps the VPN down in a network whose prefix covers it', async () => {
