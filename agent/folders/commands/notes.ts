@@ -9,6 +9,7 @@ import { join } from 'node:path'
 import { AgentError } from '../../error.ts'
 import { lockFile } from '../../file-lock.ts'
 import { refusePlantedAbove } from '../../shared-directory.ts'
+import { otherOwner } from '../../state/owner.ts'
 
 export const NOTES_DIRECTORY = 'undernet-folders'
 
@@ -32,7 +33,7 @@ export class Notes<Value> {
     try {
       return await lockFile(`${this.path()}.lock`, conflict)
     } catch (error) {
-      if (error instanceof AgentError) throw error
+      if (error instanceof AgentError && error.code !== 'not-allowed') throw error
       return undefined
     }
   }
@@ -55,9 +56,10 @@ export class Notes<Value> {
     let path = ''
     for (const name of chain) {
       path = join(path, name)
-      mkdirSync(path, { recursive: true, mode: 0o700 })
-      // Under sudo, these can be another user's directories.
-      if (lstatSync(path).uid !== process.getuid?.()) throw new Error(`${path} belongs to another user`)
+      // Under sudo, these or the directories above them can be another user's.
+      if (otherOwner(path) === undefined) mkdirSync(path, { recursive: true, mode: 0o700 })
+      if (otherOwner(path, { mustExist: true }) !== undefined || lstatSync(path).uid !== process.getuid?.())
+        throw new Error(`${path} belongs to another user`)
     }
     refusePlantedAbove(path)
     return join(path, this.#name)
