@@ -35,6 +35,7 @@ import {
   askPeers,
   dialBeside,
   findNeighbours,
+  listeningPorts,
   makeStack,
   refreshAddresses,
   type Services,
@@ -226,6 +227,10 @@ export class Host implements Streams, AsyncDisposable {
   /** The announced addresses, including the peer id. */
   addresses(): string[] {
     return this.#node.getMultiaddrs().map(String)
+  }
+
+  ports(): number[] {
+    return listeningPorts(this.#node)
   }
 
   connected(): string[] {

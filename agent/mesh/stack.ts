@@ -49,6 +49,7 @@ import { withBufferLimits } from './limits/yamux-buffers.ts'
 import { BoundedDatastore, type Owners } from './peering/datastore.ts'
 import { type LookupParts, steerLookups } from './peering/dht-lookups.ts'
 import { DhtTable } from './peering/dht-table.ts'
+import { DhtTurns, type Rpc } from './peering/dht-turns.ts'
 import { guardPeerStore } from './peering/peer-store.ts'
 import type { RelayTransport } from './relay/relay-transport.ts'
 import { eager } from './transports/eager-noise.ts'
@@ -243,6 +244,12 @@ export async function refreshAddresses(node: Libp2p<Services>): Promise<void> {
   })
 }
 
+/** The ports of all listeners, announced or not. */
+export function listeningPorts(node: Libp2p<Services>): number[] {
+  const addresses = componentsOf(node).transportManager.getAddrs()
+  return addresses.map((address) => Number(/\/(?:tcp|udp)\/(\d+)/.exec(address.toString())?.[1]))
+}
+
 /** Dials exactly this address, in parallel with other dials. libp2p's own dial would merge with one under way to the same peer. */
 export async function dialBeside(node: Libp2p<Services>, address: Multiaddr, signal: AbortSignal): Promise<Connection> {
   return await componentsOf(node).transportManager.dial(address, { signal })
@@ -288,6 +295,7 @@ function makeDht(components: DhtComponents, options: StackOptions): KadDHT {
     onRemoved: (peer) => void parts.routingTable.remove(peer).catch(() => undefined),
   })
   components.events.addEventListener('peer:disconnect', ({ detail }) => table.disconnected(detail))
+  const turns = new DhtTurns((peer) => options.strangers.turn(components.connectionManager.getConnections(peer)[0]))
   const dht = kadDHT({
     protocol: KAD_PROTOCOL,
     // The default waits for a public address, and drops private ones.
@@ -302,11 +310,12 @@ function makeDht(components: DhtComponents, options: StackOptions): KadDHT {
     prefixLength: KAD_PREFIX_BITS,
     // Silent peers would stretch the adaptive timeout to a minute, so that no lookup lasts long enough to see them fail.
     networkDialTimeout: { maxTimeout: DIAL_MS_MAX },
-  })(connectedOnly(components, options.heard, table))
+  })(connectedOnly(components, options.heard, table, turns))
   const parts: KadParts = dht as unknown as KadParts
   parts.routingTableRefresh.refreshInterval = KAD_REFRESH_MS
   filterResponses(parts, components, options)
   limitProviders(parts)
+  turns.pace(parts.rpc)
   steerLookups(parts, table, components.peerId)
   // Agents store no values. Without a handler, the library resets the stream.
   delete parts.rpc.handlers.PUT_VALUE
@@ -365,7 +374,7 @@ function sample<One>(peers: One[], count: number): One[] {
  * `table` has a place for them; others enter the table when a query connects to them. A direct connection needs no ping, since liveness.ts watches it: the DHT tries once, and would
  * never ask a peer that was busy at that moment. Queries connect through `heard`, not through libp2p's dial queue.
  */
-function connectedOnly(components: DhtComponents, heard: Heard, table: DhtTable): DhtComponents {
+function connectedOnly(components: DhtComponents, heard: Heard, table: DhtTable, turns: DhtTurns): DhtComponents {
   const quietPing: Pick<Ping, 'ping'> = {
     ping: async (peer, options) => {
       const connections = components.connectionManager.getConnections(peer as PeerId)
@@ -387,7 +396,11 @@ function connectedOnly(components: DhtComponents, heard: Heard, table: DhtTable)
     return await connection.newStream(protocol, options)
   }
   const connectionManager = withThese(components.connectionManager, { openStream })
-  return withThese(components, { ping: quietPing, peerStore: participantsOf(components.peerStore), connectionManager })
+  return withThese(components, {
+    ping: quietPing,
+    peerStore: participantsOf(components.peerStore, turns),
+    connectionManager,
+  })
 }
 
 /** The same object with some members overridden. */
@@ -404,15 +417,18 @@ function withThese<T extends object>(target: T, others: Record<string, unknown>)
  * Restricts the DHT's view of the peer store to DHT participants, because it reveals any known peer on request. Other peers are there for a closed
  * network, and neither their addresses nor their presence may leak.
  */
-function participantsOf(peerStore: PeerStore): PeerStore {
+function participantsOf(peerStore: PeerStore, turns: DhtTurns): PeerStore {
   const get: PeerStore['get'] = async (id, options) => {
+    await turns.step()
     const peer = await peerStore.get(id, options)
-    if (peer.protocols.includes(KAD_PROTOCOL)) return peer
-    throw new NotFoundError('not in the DHT')
+    if (!peer.protocols.includes(KAD_PROTOCOL)) throw new NotFoundError('not in the DHT')
+    // An address is encoded on first use, which would otherwise be for the whole response at once.
+    for (const { multiaddr } of peer.addresses) void multiaddr.bytes
+    return peer
   }
   const getInfo: PeerStore['getInfo'] = async (id, options) => {
-    await get(id, options)
-    return await peerStore.getInfo(id, options)
+    const peer = await get(id, options)
+    return { id: peer.id, multiaddrs: peer.addresses.map(({ multiaddr }) => multiaddr) }
   }
   return withThese(peerStore, { get, getInfo })
 }
@@ -439,7 +455,7 @@ type KadParts = LookupParts & {
   routingTableRefresh: { refreshInterval: number }
   providers: { getProviders(...query: unknown[]): Promise<PeerId[]> }
   contentRouting: { providers: KadParts['providers'] }
-  rpc: {
+  rpc: Rpc & {
     handlers: {
       PUT_VALUE?: unknown
       GET_PROVIDERS: { peerStore: { get(id: PeerId): Promise<Pick<Peer, 'id' | 'addresses'>> } }

@@ -76,7 +76,7 @@ export function startPeers({ config, log }: Context<MeshConfig>, deps: PeersDeps
   const part: Part = {
     routes: peerRoutes({ peers: list, ping: (peer, signal) => ping(peer, deps, signal) }),
     metrics: meter(METRICS, { ...deps, bootstraps }),
-    ports: () => host.addresses().map((address) => Number(/\/(?:tcp|udp)\/(\d+)/.exec(address)?.[1])),
+    ports: () => host.ports(),
     udpPorts: () => [...hostPorts, ...deps.traversal.stunPorts],
     warnings: () =>
       peerWarnings({

@@ -51,3 +51,12 @@ test('every TCP and UDP port of the agent is refused as a service', async () => 
   }
   expect(offered).toEqual([])
 })
+
+test('so is a port for peers that it does not announce', async () => {
+  const [hidden, lan] = [await freePort(), await freePort()]
+  const flags = ['--no-open', `--listen=/ip4/127.0.0.1/tcp/${hidden}`, `--listen=/ip4/0.0.0.0/tcp/${lan}`]
+  await using agent = await RealAgent.start({ name: 'nas', flags })
+  await agent.json('network', 'create', 'home')
+  const request = { name: 'own', port: hidden, check: 'none' }
+  await expect(agent.client.post('services', request)).rejects.toThrow('a port of the agent itself')
+})

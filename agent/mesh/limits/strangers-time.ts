@@ -56,7 +56,7 @@ export class StrangersTime {
   #extraMs: number | undefined
   /** Charged outside the queue in this turn of the event loop, if anything was. */
   #unqueuedMs: number | undefined
-  #urgent = Promise.resolve()
+  #urgent: Promise<unknown> = Promise.resolve()
 
   constructor(gate: Pick<Gate, 'isMember'>) {
     this.#gate = gate
@@ -98,7 +98,7 @@ export class StrangersTime {
   /** Like `turn`, for work that cannot wait for strangers to rest. Callers go on one per turn of the event loop, and must limit their own rate. */
   urgentTurn(): Promise<void> {
     const { promise, resolve } = Promise.withResolvers<void>()
-    this.#urgent = this.#urgent.then(() => new Promise((done) => this.#run(resolve, () => done())))
+    this.#urgent = this.#urgent.then(() => new Promise((done) => this.#run(resolve, done)))
     return promise
   }
 
@@ -132,7 +132,10 @@ export class StrangersTime {
       own: this.#sliceOf(connection),
       inTurn: (work) => this.#add(range, work),
       isSpent: () => this.#restMs > 0 || (this.#unqueuedMs ?? 0) >= SLICE_MS_MAX,
-      spend: (costMs, workedMs) => this.#spend(costMs, workedMs),
+      spend: (costMs, workedMs) => {
+        if (this.#extraMs === undefined) this.#noteUse(range, costMs)
+        this.#spend(costMs, workedMs)
+      },
     }
     if (muxer instanceof QuicMuxer) holdQuic(muxer, account)
     else if (muxer !== undefined) holdFrames(muxer, maConn, account)
@@ -193,14 +196,19 @@ export class StrangersTime {
     this.#waiting.delete(range)
     if (waiting.size > 0) this.#waiting.set(range, waiting)
     this.#run(work, (costMs) => {
-      this.#usedMs.delete(range)
-      this.#usedMs.set(range, usedMs + costMs)
-      const [oldest] = this.#usedMs.keys()
-      if (oldest !== undefined && this.#usedMs.size > RANGES_KEPT_MAX) this.#usedMs.delete(oldest)
+      this.#noteUse(range, costMs)
       const restMs = this.#restMs
       if (restMs > 0) setTimeout(() => this.#next(), restMs)
       else this.#next()
     })
+  }
+
+  #noteUse(range: string, costMs: number): void {
+    const usedMs = Math.max(this.#levelMs, this.#usedMs.get(range) ?? 0) + costMs
+    this.#usedMs.delete(range)
+    this.#usedMs.set(range, usedMs)
+    const [oldest] = this.#usedMs.keys()
+    if (oldest !== undefined && this.#usedMs.size > RANGES_KEPT_MAX) this.#usedMs.delete(oldest)
   }
 
   #leastServed(): { range: string; waiting: Set<Work>; usedMs: number } | undefined {
