@@ -22,7 +22,7 @@ const cid = fileCid('0'.repeat(64))
 /** Keys that differ only at their end are the slowest to sort. */
 function mapOf(keys: number, value: unknown): Record<string, unknown> {
   const keyBytes = Math.floor(PADDING_BYTES / keys) - encodeCbor(value).byteLength - (keys > VALUES_MAX ? 1 : 2)
-  return Object.fromEntries(Array.from({ length: keys }, (_, nth) => [nth.toString(36).padStart(keyBytes, '0'), value]))
+  return Object.fromEntries(Array.from({ length: keys }, (_, nth) => [nth.toString(36).padStart(keyBytes, '_'), value]))
 }
 
 const PADDINGS = {
