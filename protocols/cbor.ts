@@ -2,8 +2,8 @@
  * Canonical DAG-CBOR. Decoding rejects non-canonical bytes, so each value has one encoding and a signature or hash over the bytes also
  * covers the value. See protocols/spec.md.
  *
- * Follows https://ipld.io/specs/codecs/dag-cbor/spec/ (strict mode: sorted keys, shortest integers), and also forbids integer-valued floats,
- * deep nesting and numeric keys.
+ * Follows https://ipld.io/specs/codecs/dag-cbor/spec/ (strict mode: sorted keys, shortest integers), and also forbids integer-valued floats
+ * and deep nesting.
  */
 import * as dagCbor from '@ipld/dag-cbor'
 import type { ZodType } from 'zod'
@@ -17,13 +17,18 @@ const DEPTH_MAX = 32
  * could block this node for half a second. Long lists are packed into byte strings, and the few larger messages set their own limit.
  */
 export const VALUES_MAX = 1_024
-/** V8 stores such keys as array indices, so a map of 12 bytes can take 31 KB, and so does each copy of it. */
-export const NUMERIC_KEY_PATTERN = /^\d+$/
+/**
+ * Added for a map with a key of digits only. V8 stores those as array indices, so a map of 12 bytes can take 40 KB and 0.3 ms, and so does each
+ * copy of it. The largest statement of labels has two such maps, and must still fit.
+ */
+export const NUMERIC_MAP_VALUES = 320
+/** The highest array index. An object that has had it keeps its indices in a hash table. */
+const INDEX_MAX = 2 ** 32 - 2
 const [ZERO, NINE] = [0x30, 0x39]
 /** Major types. */
 const [BYTES, TEXT, LIST, MAP, TAG] = [2, 3, 4, 5, 6]
 
-/** Earlier agents accept such keys, so an honest one may pass them on. */
+/** Too many values, with numeric keys among them. Earlier agents add nothing for those, so an honest one may pass it on. */
 export class NumericKeyError extends WireError {}
 
 /** Encodes plain data (maps, arrays, strings, bytes, integers, booleans, null, CIDs). Throws TypeError on anything else. */
@@ -39,14 +44,19 @@ export function encodeCbor(value: unknown): Uint8Array {
  */
 export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax = VALUES_MAX): T {
   const { count, depth, hasNumericKey } = measure(bytes, valuesMax)
+  if (count > valuesMax && hasNumericKey)
+    throw new NumericKeyError(
+      'too-large',
+      `more than ${valuesMax} values, at ${NUMERIC_MAP_VALUES} for a map with a numeric key`,
+    )
   if (count > valuesMax) throw new WireError('too-large', `more than ${valuesMax} values`)
   // Encoding takes time for each value at each level.
   if (depth > DEPTH_MAX) throw new WireError('malformed', `nested deeper than ${DEPTH_MAX} levels`)
-  if (hasNumericKey) throw new NumericKeyError('malformed', 'a map key consists only of digits')
   let value: unknown
   let canonical: Uint8Array
   try {
     value = dagCbor.decode(bytes)
+    if (hasNumericKey) compact(value)
     canonical = dagCbor.encode(value)
   } catch (cause) {
     throw new WireError('malformed', 'not DAG-CBOR', { cause })
@@ -69,7 +79,7 @@ export function countValues(bytes: Uint8Array, max = VALUES_MAX): number {
  */
 function measure(bytes: Uint8Array, max: number): { count: number; depth: number; hasNumericKey: boolean } {
   /** Each open map or list, with how many values it still lacks. */
-  const open: { isMap: boolean; lacking: number }[] = []
+  const open: { isMap: boolean; lacking: number; isNumeric?: boolean }[] = []
   let [at, count, depth, hasNumericKey] = [0, 0, 0, false]
   for (; at < bytes.byteLength && count <= max; count++) {
     const head = bytes[at++] ?? 0
@@ -84,12 +94,29 @@ function measure(bytes: Uint8Array, max: number): { count: number; depth: number
     if (major === TAG || depth > DEPTH_MAX) continue
     while (open.at(-1)?.lacking === 0) open.pop()
     const parent = open.at(-1)
-    if (parent?.isMap && parent.lacking % 2 === 0 && major === TEXT) hasNumericKey ||= areDigits(bytes, end, at)
+    const isKey = parent?.isMap && parent.lacking % 2 === 0 && major === TEXT
+    if (isKey && !parent.isNumeric && areDigits(bytes, end, at)) {
+      parent.isNumeric = true
+      hasNumericKey = true
+      count += NUMERIC_MAP_VALUES
+    }
     if (parent !== undefined) parent.lacking--
     const isMap = major === MAP
     if (isMap || major === LIST) depth = Math.max(depth, open.push({ isMap, lacking: isMap ? 2 * number : number }))
   }
   return { count, depth, hasNumericKey }
+}
+
+/** Frees the arrays behind maps with numeric keys, since callers may keep them. */
+function compact(value: unknown): void {
+  if (typeof value !== 'object' || value === null) return
+  const isMap = Object.getPrototypeOf(value) === Object.prototype
+  if (!isMap && !Array.isArray(value)) return
+  if (isMap && !(INDEX_MAX in value)) {
+    Reflect.set(value, INDEX_MAX, 0)
+    Reflect.deleteProperty(value, INDEX_MAX)
+  }
+  for (const inner of Object.values(value)) compact(inner)
 }
 
 function areDigits(bytes: Uint8Array, start: number, end: number): boolean {

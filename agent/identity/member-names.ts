@@ -97,7 +97,7 @@ export function checkLabels(labels: Readonly<Record<string, string>>): void {
       ? `"${value.slice(0, 80)}" is not a valid label value`
       : `"${key.slice(0, 80)}" is not a valid label name`
     throw new AgentError('usage', what, {
-      next: 'A label is KEY=VALUE, using letters, digits, dots and hyphens. Keys are lower-case with up to 32 characters, and not only digits; values have up to 63.',
+      next: 'A label is KEY=VALUE, using letters, digits, dots and hyphens. Keys are lower-case with up to 32 characters; values have up to 63.',
     })
   }
 }

@@ -3,7 +3,6 @@
  * skipped: the manifest has already been accepted, and this data is purely informational.
  */
 import { z } from 'zod'
-import { NUMERIC_KEY_PATTERN } from '../../protocols/cbor.ts'
 import {
   ALIASES_MAX,
   LABEL_KEY_LENGTH_MAX,
@@ -80,11 +79,7 @@ export function boundedLabels(all: ReadonlyMap<string, string>): Record<string, 
   const kept: [string, string][] = []
   for (const [key, value] of [...all].sort(([a], [b]) => (a < b ? -1 : 1))) {
     const length = key.length + value.length
-    const isBad =
-      key === '' ||
-      NUMERIC_KEY_PATTERN.test(key) ||
-      key.length > LABEL_KEY_LENGTH_MAX ||
-      value.length > LABEL_VALUE_LENGTH_MAX
+    const isBad = key === '' || key.length > LABEL_KEY_LENGTH_MAX || value.length > LABEL_VALUE_LENGTH_MAX
     // A lone UTF-16 surrogate cannot be encoded.
     if (isBad || length > left || kept.length >= LABELS_MAX || !(key + value).isWellFormed()) continue
     kept.push([key, value])

@@ -74,7 +74,10 @@ function keeperOf(networks: Deps['networks'], reference: string): Keeper {
 
 async function pass({ network, peerId, name }: Keeper, { url, request, response }: Exchange): Promise<void> {
   const stream = await network.scope.openStream(peerId, RESTIC_PROTOCOL, withTimeout(OPEN_MS_MAX)).catch((cause) => {
-    throw lapseOf(network) ?? new AgentError('failed', `${name} cannot be reached: ${reasonOf(cause)}`, { cause })
+    const lapse = lapseOf(network)
+    // restic retries any other error for a quarter of an hour.
+    if (lapse !== undefined) throw new AgentError('not-allowed', `${lapse.message}. ${lapse.next}`)
+    throw new AgentError('failed', `${name} cannot be reached: ${reasonOf(cause)}`, { cause })
   })
   const connection = watchedConnection(stream)
   response.once('close', () => connection.destroy())

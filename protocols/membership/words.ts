@@ -10,8 +10,7 @@ const UNPRINTABLE = /[\p{Cc}\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]/u
 
 /** A label of a DNS name: what a member is called, and so its name in DNS. */
 export const NAME_PATTERN = /^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$/
-/** Not only digits: see NUMERIC_KEY_PATTERN. */
-export const LABEL_KEY_PATTERN = /^(?!\d+$)[a-z0-9][a-z0-9.-]{0,31}$/
+export const LABEL_KEY_PATTERN = /^[a-z0-9][a-z0-9.-]{0,31}$/
 export const LABEL_VALUE_PATTERN = /^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$/
 /** The one form in which a member's key is written. */
 export const PEER_ID_PATTERN = /^12D3KooW[1-9A-HJ-NP-Za-km-z]{44}$/

@@ -91,9 +91,7 @@ const capability = z.string().regex(/^[A-Z][A-Z_]{1,31}$/, 'not a capability')
 const address = z.union([z.ipv4(), z.ipv6()], 'not an IP address')
 const hostName = z.string().regex(/^\w[\w.-]{0,252}$/, 'not a host name')
 /** Podman and the node act on labels with these prefixes. */
-const label = word
-  .regex(/^(?!undernet\.|io\.containers\.|io\.podman\.|podman_)/i, 'this label is reserved')
-  .regex(/\D/, 'a label cannot be only digits')
+const label = word.regex(/^(?!undernet\.|io\.containers\.|io\.podman\.|podman_)/i, 'this label is reserved')
 /** Those that a container has its own copy of. */
 const sysctl = word.regex(
   /^(?:(?:net|fs\.mqueue)(?:\.[\w-]+)+|kernel\.(?:shm|msg|sem)\w*)$/,
@@ -115,9 +113,7 @@ export const appFields = z.strictObject({
   environments: list(environment, ENVIRONMENTS_MAX),
   entrypoint: list(text, WORDS_MAX),
   command: list(text, WORDS_MAX),
-  variables: z
-    .record(z.string().regex(/^(?!\d+$)[^=\p{Cc}]{1,255}$/u, 'not the name of a variable'), text)
-    .exactOptional(),
+  variables: z.record(z.string().regex(/^[^=\p{Cc}]{1,255}$/u, 'not the name of a variable'), text).exactOptional(),
   user: word.exactOptional(),
   /** Further groups of that user. */
   groups: list(word),

@@ -8,7 +8,8 @@ import { CID } from 'multiformats/cid'
 import * as Digest from 'multiformats/hashes/digest'
 import { z } from 'zod'
 import { encodeCbor } from '../cbor.ts'
-import { LABEL_KEY_PATTERN, LABEL_VALUE_PATTERN, LABELS_MAX, NAME_PATTERN } from '../membership/words.ts'
+import { labelMap } from '../membership/statement.ts'
+import { LABEL_VALUE_PATTERN, NAME_PATTERN } from '../membership/words.ts'
 import { safeParseAs } from '../schema.ts'
 
 export const SERVICE_KIND = 'service'
@@ -24,9 +25,8 @@ const PROTOS = ['tcp', 'udp', 'http'] as const
 /** `unknown` until the first health check. */
 const STATES = ['healthy', 'ill', 'draining', 'unknown'] as const
 
-const labels = z
-  .record(z.string().regex(LABEL_KEY_PATTERN, 'not a label'), z.string().regex(LABEL_VALUE_PATTERN, 'not a value'))
-  .refine((all) => Object.keys(all).length <= LABELS_MAX, `more than ${LABELS_MAX} labels`)
+/** Not `z.record`, whose copy of a map with numeric keys is large, and would be kept with the instance. */
+const labels = labelMap((value): value is string => typeof value === 'string' && LABEL_VALUE_PATTERN.test(value))
 
 /** Unknown fields are part of the offer, and of its address. */
 const offer = z.looseObject({

@@ -1,13 +1,14 @@
 /**
  * The shared ground of all protocols against its vectors, which were made by another implementation: frames, canonical DAG-CBOR, signing.
  */
+import { execFileSync } from 'node:child_process'
 import { createPrivateKey, createPublicKey, sign } from 'node:crypto'
 import { readFileSync } from 'node:fs'
 import fc from 'fast-check'
 import { CID } from 'multiformats/cid'
 import { describe, expect, it } from 'vitest'
 import { z } from 'zod'
-import { decodeCbor, encodeCbor, NUMERIC_KEY_PATTERN, VALUES_MAX } from '../../protocols/cbor.ts'
+import { decodeCbor, encodeCbor, NUMERIC_MAP_VALUES, VALUES_MAX } from '../../protocols/cbor.ts'
 import { WireError } from '../../protocols/error.ts'
 import { encodeFrame, FRAME_BYTES_MAX, Frames } from '../../protocols/frame.ts'
 import { streamPair } from '../stream-pair.ts'
@@ -154,13 +155,28 @@ describe('canonical DAG-CBOR', () => {
     expect(() => decodeCbor(encodeCbor(nested(33)).subarray(0, -1), z.unknown())).toThrow('nested deeper than 32')
   })
 
-  it('refuses a numeric key wherever it is, before it builds anything', () => {
+  it('counts more for a map with numeric keys, wherever it is', () => {
     fc.assert(
-      fc.property(plain(), plain(), fc.nat(), (before, value, key) => {
-        const bytes = encodeCbor([before, { '': before, [key]: value }, '1023'])
-        expect(() => decodeCbor(bytes.subarray(0, -1), z.unknown())).toThrow('only of digits')
+      fc.property(plain(), plain(), fc.nat({ max: 2 ** 32 }), (before, inner, key) => {
+        const value = [before, { '': before, [key]: inner, 4294967294: 1 }, '1023']
+        const count = valuesIn(value) + NUMERIC_MAP_VALUES
+        expect(decodeCbor(encodeCbor(value), z.unknown(), count)).toEqual(value)
+        expect(() => decodeCbor(encodeCbor(value), z.unknown(), count - 1)).toThrow('numeric key')
       }),
     )
+  })
+
+  it('keeps little memory for such maps', () => {
+    const script = `
+      const { decodeCbor, encodeCbor } = await import('./protocols/cbor.ts')
+      const { z } = await import('zod')
+      const bytes = encodeCbor([{ 1023: 0, 2575: 0 }])
+      const usedBytes = () => (gc(), process.memoryUsage().heapUsed)
+      const before = usedBytes()
+      const all = Array.from({ length: 2_000 }, () => decodeCbor(bytes, z.unknown()))
+      console.log(String((usedBytes() - before) / all.length))`
+    const output = execFileSync(process.execPath, ['--expose-gc', '--input-type=module', '-e', script])
+    expect(Number(output)).toBeLessThan(2_000)
   })
 
   it('refuses a long list of wrong values about as quickly as it takes a right one', () => {
@@ -212,7 +228,7 @@ function plain(): fc.Arbitrary<unknown> {
     fc.uint8Array(),
     fc.double({ noNaN: true, noDefaultInfinity: true, noInteger: true }),
   )
-  const key = fc.string().filter((text) => text !== '__proto__' && !NUMERIC_KEY_PATTERN.test(text))
+  const key = fc.string().filter((text) => text !== '__proto__' && !/^\d+$/.test(text))
   return fc.letrec((tie) => ({
     value: fc.oneof(
       { maxDepth: 5 },

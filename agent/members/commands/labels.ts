@@ -41,7 +41,7 @@ export function readLabelLists(words: readonly string[]): Record<string, string[
 export function readLabelKey(key: string): string {
   if (LABEL_KEY_PATTERN.test(key)) return key
   throw new AgentError('usage', `${JSON.stringify(key)} is not a valid label key`, {
-    next: 'A label key has at most 32 characters: a-z, 0-9, . and -. It cannot be only digits.',
+    next: 'A label key has at most 32 characters: a-z, 0-9, . and -.',
   })
 }
 

@@ -105,12 +105,15 @@ it('records are judged a few at a time, and others have their turn between', asy
 })
 
 describe('one comparison', () => {
-  it('goes on past a record with a numeric key, which an earlier agent may hold', async () => {
+  it('goes on past a record with too many numeric keys, which an earlier agent may hold', async () => {
     using older = makeStore()
     using newer = makeStore()
-    const [odd, good] = [recordBy(ephemeralNodeKey(), { body: { zzzz: 1 } }), recordBy(ephemeralNodeKey())]
+    const [odd, good] = [
+      recordBy(ephemeralNodeKey(), { body: Array(4).fill({ zzzz: 1 }) }),
+      recordBy(ephemeralNodeKey()),
+    ]
     fill(older, [odd, good])
-    const numeric = Buffer.from(Buffer.from(odd.bytes).toString('latin1').replace('zzzz', '1023'), 'latin1')
+    const numeric = Buffer.from(Buffer.from(odd.bytes).toString('latin1').replaceAll('zzzz', '1023'), 'latin1')
     vi.spyOn(older.records, 'fetch').mockImplementation((id) => (Buffer.compare(id, odd.id) ? good.bytes : numeric))
     expect(await sync(newer, older)).toMatchObject({ received: 1 })
   })

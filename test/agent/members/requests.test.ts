@@ -293,7 +293,7 @@ describe('a member that is kept', () => {
     founder.issuer.issue(founder.net, { subject, name: 'db', labels: {} })
     founder.issuer.setPolicy(founder.net, [{ from: 'label:role=admin', to: '*', allow: ['api:admin'] }])
     state(subject, {}, { role: null })
-    state(subject, {}, Object.fromEntries(Array.from({ length: 100 }, (_, nth) => [`a${nth}`, null])))
+    state(subject, {}, Object.fromEntries(Array.from({ length: 100 }, (_, nth) => [nth, null])))
     const labels = requests.revocationPlan('gate', { issuer: true }).undoneRemovals?.[0]?.labels
     expect(labels).toHaveLength(16)
     expect(labels?.[0]).toBe('role')

@@ -73,7 +73,6 @@ describe('facts', () => {
   })
 
   it('have labels that fit a record', () => {
-    expect(boundedLabels(new Map(Object.entries({ 2026: 'a', v1: 'b' })))).toEqual({ v1: 'b' })
     fc.assert(
       fc.property(fc.dictionary(fc.string({ maxLength: 200 }), fc.string({ maxLength: 800 })), (all) => {
         const kept = Object.entries(boundedLabels(new Map(Object.entries(all))))

@@ -86,7 +86,7 @@ describe('a certificate', () => {
   it('round-trips whatever may be issued', () => {
     const name = fc.stringMatching(/^[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?$/)
     const labels = fc.dictionary(
-      fc.stringMatching(/^[a-z0-9][a-z0-9.-]{0,9}$/).filter((key) => /\D/.test(key)),
+      fc.stringMatching(/^[a-z0-9][a-z0-9.-]{0,9}$/),
       fc.stringMatching(/^[A-Za-z0-9][\w.-]{0,9}$/),
       {
         maxKeys: 8,

@@ -64,7 +64,7 @@ describe('bodies', () => {
       imageBytes: Number.MAX_SAFE_INTEGER,
       platforms: Array.from({ length: PLATFORMS_MAX }, () => ['a', 'b', 'c'].map((one) => one.repeat(32)).join('/')),
       labels: Object.fromEntries(
-        Array.from({ length: 4 }, (_, nth) => ['abcd'.charAt(nth), '\uffff'.repeat(LABELS_LENGTH_MAX / 4 - 1)]),
+        Array.from({ length: 4 }, (_, nth) => [`${nth}`, '\uffff'.repeat(LABELS_LENGTH_MAX / 4 - 1)]),
       ),
       aliases: Array.from({ length: ALIASES_MAX }, () => alias),
       upstream: true,
