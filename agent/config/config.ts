@@ -8,7 +8,7 @@ import { parse, TomlError } from 'smol-toml'
 import { AgentError, reasonOf } from '../error.ts'
 import { nearest } from './nearest.ts'
 import { configFile, type Environment } from './paths.ts'
-import { type KeyTable, path, type ValuesOf } from './values.ts'
+import { type KeyTable, path, quoted, type ValuesOf } from './values.ts'
 
 type ConfigOrigin = 'default' | 'file' | 'env' | 'flag'
 type ConfigEntry = {
@@ -160,7 +160,10 @@ function readToml(file: string, mustExist: boolean): Record<string, unknown> | u
 function unknownKeys(names: string[], table: Record<string, unknown>, file: string): string[] {
   return Object.keys(table)
     .filter((key) => !names.includes(key))
-    .map((key) => `${file}: unknown key ${key}; did you mean ${nearest(key, names)}?`)
+    .map(
+      (key) =>
+        `${file}: unknown key ${/^[a-z_-]{1,32}$/.test(key) ? key : quoted(key)}; did you mean ${nearest(key, names)}?`,
+    )
 }
 
 function unknownVariables(names: string[], env: Environment): string[] {

@@ -277,6 +277,8 @@ export function list(kind: Kind<string>): Kind<string[]> {
   return {
     form: { is: 'list', of: kind.form },
     read(raw, base) {
+      const isTable = (one: unknown) => typeof one === 'object' && !Array.isArray(one) && !(one instanceof Date)
+      if ([raw].flat().some(isTable)) throw new Error('must be a list like ["a", "b"], without tables')
       const values = Array.isArray(raw) ? raw : String(raw).split(/[\s,]+/)
       const read = (one: unknown, index: number) => {
         try {

@@ -103,8 +103,10 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
   ]
   const kept = wanted.slice(0, EXEMPTED_MAX)
   const removals: Removal[] = []
-  /** Statements that are to give no labels: exempted ones, and ones that the root replaces. */
-  const [muted, replaced]: [Revocation[], Revocation[]] = [[], []]
+  /** Exempted statements that are to give no labels. */
+  const muted: Revocation[] = []
+  /** Those that the root replaces, or did when it last ended the delegate. */
+  const replaced = revocations.markedOf(ended.key).filter(({ statement }) => statement.issued <= undoneAfter)
   // The delegate can invent any number of its own members. One that stays can also hide from this node, so each sort gets its share.
   const { staying = [], doubtful = [] } = Object.groupBy(labelled.members, ([{ statement }]) =>
     known.hasFallback(statement.key) ||
@@ -180,7 +182,7 @@ export function labelsDespite(
   { subject, labels }: Chain['statement'],
 ): Labels {
   const byOthers = revocations
-    .statedFor(subject)
+    .effectiveFor(subject)
     .filter(({ statement }) => !sameBytes(statement.issuer, delegate))
     .map(({ statement }) => ({ labels: statement.labels ?? {}, ends: statement.ends, isGranting: false }))
   return mergeLabels(byOthers)(labels)
@@ -223,7 +225,7 @@ function removalOf(all: Group, lasting: Labels): Pick<Removal, 'labels' | 'ends'
 function removalDate({ revocations }: Membership, all: Group, now: number): number {
   const { key, issuer } = all[0].statement
   const latest = (some: readonly Revocation[]) => some.reduce((at, { statement }) => Math.max(at, statement.issued), 0)
-  const others = revocations.statedFor(key).filter(({ statement }) => !sameBytes(statement.issuer, issuer))
+  const others = revocations.effectiveFor(key).filter(({ statement }) => !sameBytes(statement.issuer, issuer))
   return Math.min(latest(all), Math.max(now, latest(others) + 1))
 }
 

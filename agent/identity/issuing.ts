@@ -509,7 +509,7 @@ export class Issuer {
 
   #state(membership: Membership, key: Uint8Array, { changes, by }: Stated): void {
     const replaced = membership.revocations
-      .statedFor(key)
+      .effectiveFor(key)
       .find(({ statement }) => namedIn(statement)?.some((label) => Object.hasOwn(changes, label)) ?? true)
     const issued = this.#dateAfter(replaced?.statement.issued ?? 0, by.delegation?.notAfter)
     const ends = Object.fromEntries(Object.entries(changes).filter(([, value]) => value === null))

@@ -10,6 +10,7 @@ import { connect, type Socket } from 'node:net'
 import { withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
 import type { Place } from './own-ports.ts'
+import { LOCAL_HEADER } from './proxy-protocol.ts'
 
 const INTERVAL_MS = 5_000
 /** The delay after a first failure. Short, so that a dead application is detected within seconds. */
@@ -27,6 +28,8 @@ export type HealthOptions = {
   host: string
   port: number
   check: Check
+  /** Whether the application expects the PROXY protocol. */
+  proxyProtocol?: boolean
   /** Why no service may lead to an address, if so. Asked before anything is sent, since a host name can resolve to any. */
   refusalOf?: ((place: Place) => string | undefined) | undefined
   /** Called when the health changes. */
@@ -121,7 +124,7 @@ export function checkText(check: Check): string {
 }
 
 async function outcomeOf(
-  { host, port, check, refusalOf }: HealthOptions,
+  { host, port, check, proxyProtocol, refusalOf }: HealthOptions,
   signal: AbortSignal,
 ): Promise<{ reached: Place; why?: never } | { reached?: never; why: string }> {
   const socket = connect({ host, port, signal })
@@ -130,6 +133,7 @@ async function outcomeOf(
     const reached = { host: socket.remoteAddress ?? host, port }
     const why = refusalOf?.(reached)
     if (why !== undefined) return { why }
+    if (check.kind === 'http' && proxyProtocol) socket.write(LOCAL_HEADER)
     if (check.kind === 'http') await probeHttp(socket, { host, port, path: check.path })
     return { reached }
   } catch (error) {

@@ -258,7 +258,7 @@ export class Offers implements Disposable {
     // The name has two addresses, and another user could listen on the one that the application leaves free.
     const offering =
       entry.offering.host.toLowerCase() === 'localhost' ? { ...entry.offering, host: '127.0.0.1' } : entry.offering
-    const { name, check, detectsHttp } = offering
+    const { name, check, detectsHttp, proxyProtocol } = offering
     const { host, port } = placeOf(offering)
     const onChange = (state: string, why: string | undefined) => {
       this.#options.log.info({ service: name, state, ...(why !== undefined && { why }) }, 'service.health_changed')
@@ -267,7 +267,7 @@ export class Offers implements Disposable {
     const detection = detectsHttp ? new HttpDetection((proto) => this.#detected(offering, proto)) : undefined
     const onPass = (reached: Place) => detection?.passed(reached)
     const refusalOf = offering.endedBy === undefined ? this.#options.refusalOf : undefined
-    const health = new HealthCheck({ host, port, check, refusalOf, onChange, onPass })
+    const health = new HealthCheck({ host, port, check, proxyProtocol, refusalOf, onChange, onPass })
     const watched = { ...entry, offering, detection, health }
     this.#offers.set(name, watched)
     return watched

@@ -16,6 +16,9 @@ const MEMBER_NAME = 0xe0
 const PEER_ID = 0xe1
 const NETWORK_NAME = 0xe2
 
+/** For a health check: version 2, command LOCAL, and no addresses. */
+export const LOCAL_HEADER = Buffer.concat([SIGNATURE, Buffer.of(0x20, UNSPEC, 0, 0)])
+
 export type Caller = {
   name: string
   peerId: string

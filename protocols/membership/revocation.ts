@@ -383,12 +383,9 @@ export class Revocations {
     if (known !== undefined && known.from <= now && now < known.until) return known.apply(certified, countMax)
     let until = Number.POSITIVE_INFINITY
     const apply = mergeLabels(
-      (this.#ofLabels.get(name) ?? []).flatMap((one) => {
+      this.effectiveFor(key).map((one) => {
         const { statement, delegation } = one
-        const endings = this.#endingsOf(one)
-        const mark = endings.length === 0 ? '' : hexOf(keptMark(statement.id))
-        if (endings.some((ending) => voids(ending, one) && !ending.kept.has(mark))) return []
-        const isMarked = endings.some(({ kept }) => kept.has(mark))
+        const isMarked = this.#endingsOf(one).some((ending) => marks(ending, one))
         const isGranting = delegation === undefined || (now < delegation.notAfter && !isMarked && !this.#endOf(one))
         if (isGranting) until = Math.min(until, delegation?.notAfter ?? until)
         return { labels: statement.labels ?? {}, ends: statement.ends, isGranting }
@@ -401,6 +398,22 @@ export class Revocations {
   /** The statements of labels for the key that are not void, newest first. */
   statedFor(key: Uint8Array): readonly Revocation[] {
     return this.#ofLabels.get(hexOf(key))?.filter((one) => !this.isVoid(one)) ?? []
+  }
+
+  /** As `statedFor`, but with the void ones that go on removing labels. */
+  effectiveFor(key: Uint8Array): readonly Revocation[] {
+    return this.#ofLabels.get(hexOf(key))?.filter((one) => this.#isEffective(one)) ?? []
+  }
+
+  /** This delegate's void statements that go on removing labels. */
+  markedOf(issuer: Uint8Array): Revocation[] {
+    return this.list().filter(
+      (one) => sameBytes(one.statement.issuer, issuer) && this.isVoid(one) && this.#isEffective(one),
+    )
+  }
+
+  #isEffective(one: Revocation): boolean {
+    return this.#endingsOf(one).every((ending) => !voids(ending, one) || marks(ending, one))
   }
 
   /** Void revocations take no room from those that count, or a thief could keep out what the delegate signed before. @throws {WireError} `too-large` */
@@ -480,6 +493,10 @@ function voids({ issuedAfter = -1, delegatedBefore, kept, by }: Ending, { statem
     (isSuperseded || (isDated && statement.issued < by.statement.issued)) &&
     !kept.has(hexOf(statement.id))
   )
+}
+
+function marks({ kept }: Ending, { statement }: Signed): boolean {
+  return kept.size > 0 && kept.has(hexOf(keptMark(statement.id)))
 }
 
 const NONE: Standing = { asMember: [], ofCertificates: [] }

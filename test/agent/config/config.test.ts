@@ -128,6 +128,14 @@ describe('loadConfig', () => {
     expect(values).toMatchObject({ http: undefined, mdns: false })
   })
 
+  it('repeats no secret of a URL that was taken for a key, and explains a table in place of a list', () => {
+    writeConfig('upstreams = [{ url = "x" }]\n["https://bob:hunter2@h.test/"]\n')
+    const { message } = mistake(() => loadConfig({ env }))
+    expect(message).toMatch(/unknown key/)
+    expect(message).toMatch(/upstreams must be a list/)
+    expect(message).not.toContain('hunter2')
+  })
+
   it('names the nearest key for an unknown one, in the file and in the environment, all mistakes at once', () => {
     writeConfig('listn = []\nquota = "much"\n[log]\nlevel = 1\n')
     const { code, message } = mistake(() => loadConfig({ env: { ...env, UNDERNET_BOOTSTRAPS: 'x' } }))

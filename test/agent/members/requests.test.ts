@@ -645,6 +645,28 @@ describe.each(['revoked', 'narrowed'])('a statement of labels by a delegate that
     for (const one of net.revocations.list()) if (one.statement.scope !== 'labels') sleeper.restore(one)
     expect(sleeper.labelsNow(web.key, web.labels, clock.at)).toEqual({})
   })
+
+  it('does so too if that node gets only a second ending', async () => {
+    const { net, gate, clock, requests, web, state, end } = labelled()
+    state(web.key, { role: 'lab' }, {})
+    const sleeper = net.revocations.copy()
+    await end()
+    clock.at += 1_000
+    await requests.revoke(peerIdOf(gate.key.publicKey), {})
+    sleeper.restore(net.revocations.list().at(-1) ?? expect.unreachable())
+    expect(sleeper.isRevoked(gate.key.publicKey)).toBe(true)
+    expect(sleeper.labelsNow(web.key, web.labels, clock.at)).toEqual({})
+  })
+
+  it('does not outrank a later assignment by being dated a little ahead', async () => {
+    const { clock, requests, web, state, end } = labelled()
+    clock.at += 540_000
+    state(web.key, { zone: 'a' }, { role: null })
+    clock.at -= 540_000
+    await end()
+    const { member } = await requests.label('web', { labels: { role: 'admin' } })
+    expect(member?.labels).toEqual({ role: 'admin' })
+  })
 })
 
 it('two delegates that have revoked each other are shown with the command that undoes one revocation', () => {

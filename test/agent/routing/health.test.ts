@@ -105,6 +105,21 @@ describe('a health check', () => {
     })
   })
 
+  it('begins with a PROXY header if the application expects one', async () => {
+    const server = createServer((socket) => {
+      let heard = ''
+      socket.on('data', (chunk) => {
+        heard += chunk.toString('latin1')
+        const isRight = heard.startsWith('\r\n\r\n\0\r\nQUIT\n\x20\0\0\0GET / ')
+        if (heard.includes('Host:')) socket.end(`HTTP/1.1 ${isRight ? 204 : 400} -\r\n\r\n`)
+      })
+    })
+    const place = { host: '127.0.0.1', port: await listening(server) }
+    const check = { kind: 'http', path: '/' } as const
+    using health = new HealthCheck({ ...place, check, proxyProtocol: true, onChange: () => undefined })
+    expect(await health.probe()).toBeUndefined()
+  })
+
   it('sends nothing to a refused address that a host name leads to', async () => {
     let asked = 0
     const port = await listening(createHttpServer((_request, response) => void response.end(String(asked++))))
