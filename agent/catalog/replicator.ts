@@ -57,7 +57,7 @@ const REQUESTS_MAX = 4_096
 
 export type Gossip = {
   /** How many peers it was sent to. */
-  publish(bytes: Uint8Array): Promise<number>
+  publish(bytes: Uint8Array, options?: { isRelayed: boolean }): Promise<number>
   subscribe(validate: (bytes: Uint8Array, fromPeerId: string) => Verdict, maySend: (peerId: string) => boolean): void
 }
 /** Forward it; drop it without penalty; drop it and penalise the sender. */
@@ -130,7 +130,7 @@ export class Replicator implements AsyncDisposable {
     })
     const unlisten = records.onChange((changes) => {
       for (const { kind, name, cause, record } of changes) {
-        if (cause === 'put' && record) replicator.#publish(record.bytes)
+        if (cause === 'put' && record) void replicator.#publish(record.bytes, { isRelayed: false })
         replicator.#log.debug({ kind, name, cause }, 'record.changed')
       }
     })
@@ -194,13 +194,15 @@ export class Replicator implements AsyncDisposable {
     }
   }
 
-  #publish(bytes: Uint8Array): void {
+  /** Never rejects. */
+  async #publish(bytes: Uint8Array, options: { isRelayed: boolean }): Promise<void> {
     if (this.#stopping.signal.aborted) return
     const publishing = this.#gossip
-      .publish(bytes)
+      .publish(bytes, options)
       .catch((error) => this.#log.debug({ reason: reasonOf(error) }, 'record.gossip_failed'))
       .finally(() => this.#publishing.delete(publishing))
     this.#publishing.add(publishing)
+    await publishing
   }
 
   #met(peerId: string): void {
@@ -313,7 +315,7 @@ export class Replicator implements AsyncDisposable {
       const result = await syncWith(new RecordsAsker(frames), this.#records, {
         refused: this.#refused,
         isOffering: !this.#limits.isDeaf(peerId),
-        onReceived: (records) => this.#spread(records),
+        onReceived: (records) => this.#spread(records, () => this.#turn(peerId, signal)),
         turn: () => this.#turn(peerId, signal),
         signal,
       })
@@ -372,7 +374,7 @@ export class Replicator implements AsyncDisposable {
   async #take(list: Uint8Array[], turn: () => Promise<void>): Promise<OfferResult> {
     const acceptances = await acceptInTurns(this.#records, list, turn)
     const fresh = list.filter((_, nth) => acceptances[nth] === 'new')
-    this.#spread(fresh)
+    await this.#spread(fresh, turn)
     const kept = acceptances.filter((acceptance) => acceptance === 'known' || acceptance === 'older').length
     return { accepted: fresh.length, refused: list.length - fresh.length - kept }
   }
@@ -382,10 +384,13 @@ export class Replicator implements AsyncDisposable {
     await (this.#peers.chargedTurn?.(peerId, signal) ?? nextTurn())
   }
 
-  /** Passes newly learned records on to other peers. */
-  #spread(fresh: Uint8Array[]): void {
+  /** Passes newly learned records on to other peers, in the turns of the one that brought them. */
+  async #spread(fresh: Uint8Array[], turn: () => Promise<void>): Promise<void> {
     if (fresh.length <= GOSSIPED_MAX) {
-      for (const bytes of fresh) this.#publish(bytes)
+      for (const [nth, bytes] of fresh.entries()) {
+        if (nth > 0) await turn()
+        await this.#publish(bytes, { isRelayed: true })
+      }
       return
     }
     if (this.#isRoundDue) return

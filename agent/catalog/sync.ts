@@ -85,7 +85,7 @@ export type SyncOptions = {
   /** If false, only this node's own and favoured records are offered, and in a closed network none. */
   isOffering: boolean
   /** Called with each page of new records. */
-  onReceived: (records: Uint8Array[]) => void
+  onReceived: (records: Uint8Array[]) => Promise<void> | void
   /** Resolves when the peer's input may be processed further. */
   turn: () => Promise<void>
   signal: AbortSignal
@@ -286,7 +286,7 @@ async function fetchAll(session: Session, newer: Uint8Array[]): Promise<number> 
     const received = records.filter((_, nth) => acceptances[nth] === 'new')
     session.fetchedBytes += records.reduce((sum, bytes) => sum + bytes.byteLength, 0)
     session.result.received += received.length
-    session.onReceived(received)
+    await session.onReceived(received)
   }
   return at
 }

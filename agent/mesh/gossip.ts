@@ -75,6 +75,8 @@ const GOSSIP_OPTIONS: Partial<GossipsubOpts> = {
   // No floodsub peers: they cannot be scored.
   fallbackToFloodsub: false,
   msgIdFn: ({ data }) => createHash('sha256').update(data).digest(),
+  // The default encodes in JavaScript, which takes a tenth of a second for the largest list of ids.
+  msgIdToStrFn: (id) => Buffer.from(id.buffer, id.byteOffset, id.byteLength).toString('base64'),
   // The same id before anything is checked: a message comes from several peers, and its signature need be verified only once.
   fastMsgIdFn: ({ data }) =>
     createHash('sha256')
@@ -142,8 +144,11 @@ function offerRecent(pubsub: GossipSub, { peerId, topic }: MeshPeer): void {
 /** What Topic needs of gossipsub. */
 export type PubSub = Pick<
   GossipSub,
-  'publish' | 'subscribe' | 'unsubscribe' | 'topicValidators' | 'getSubscribers' | 'getTopics'
->
+  'subscribe' | 'unsubscribe' | 'topicValidators' | 'getSubscribers' | 'getTopics'
+> & {
+  /** The options are in the class, but not in its interface (17.x). */
+  publish(topic: string, data: Uint8Array, options?: { floodPublish: boolean }): ReturnType<GossipSub['publish']>
+}
 
 type Verdict = 'accept' | 'ignore' | 'reject'
 /** Validates and consumes a message. `fromPeerId` is the forwarder, not the author. */
@@ -177,13 +182,14 @@ export class Topic implements Disposable {
 
   /**
    * Sends `bytes` to the topic, and resolves with the number of peers that it went to at once (they pass it on).
-   * What was published within the last two minutes is not sent again.
+   * What was published within the last two minutes is not sent again. This node's own messages go to every subscriber. One that `isRelayed`
+   * goes only to the mesh, as if it had arrived by gossip: anyone can subscribe hundreds of keys.
    */
-  async publish(bytes: Uint8Array): Promise<number> {
+  async publish(bytes: Uint8Array, { isRelayed = false } = {}): Promise<number> {
     if (bytes.byteLength > MESSAGE_BYTES_MAX) {
       throw new RangeError(`a message of ${bytes.byteLength} bytes; the limit is ${MESSAGE_BYTES_MAX}`)
     }
-    const { recipients } = await this.#pubsub.publish(this.#name, bytes)
+    const { recipients } = await this.#pubsub.publish(this.#name, bytes, { floodPublish: !isRelayed })
     return recipients.length
   }
 

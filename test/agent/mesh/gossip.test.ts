@@ -52,6 +52,18 @@ test('the open network advertises a message to a peer although another range has
   }
 })
 
+test('a relayed message goes only to the mesh, and an own one to every subscriber', async () => {
+  const hub = await startHost()
+  const { topic } = take(hub)
+  for (const other of await Promise.all(Array.from({ length: 14 }, () => startHost()))) {
+    take(other)
+    await join(other, hub)
+  }
+  await until('all have subscribed', () => topic.subscribers().length === 14)
+  await until('the mesh is pruned', async () => (await topic.publish(randomBytes(8), { isRelayed: true })) <= 12)
+  expect(await topic.publish(randomBytes(8))).toBe(14)
+})
+
 describe('gossip to a connected peer', () => {
   test('drops messages while the peer is behind, and keeps its stream', async () => {
     const { a, b, ta, bothHear } = await gossiping()
