@@ -20,8 +20,6 @@ import { type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
 
 /** Fewer than a reader accepts, so that the revocation fits in a hello beside the certificates (`undoings`). */
 export const EXEMPTED_MAX = 768
-/** How often one delegate may have revoked another, each time keeping fewer members, for all of that to survive. */
-const ENDINGS_KEPT_MAX = 4
 
 export type Ended = {
   /** The delegate. */
@@ -82,7 +80,7 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
     signed.filter(({ statement }) => statement.scope === 'certificates'),
     ({ statement }) => hexOf(statement.key),
   )
-  const endingsOf = ([{ statement }]: Group) => endings.get(hexOf(statement.key))?.slice(0, ENDINGS_KEPT_MAX) ?? []
+  const endingsOf = ([{ statement }]: Group) => endings.get(hexOf(statement.key)) ?? []
   const [out, labelled] = [groupsOf('member'), groupsOf('labels')]
   // A key may be a delegate without this node knowing. If there is no room for all, those that it knows come first.
   const delegates = new Set(membership.delegations().map(({ subject }) => hexOf(subject)))

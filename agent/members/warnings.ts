@@ -3,6 +3,7 @@
 import { hexOf } from '../../protocols/hex.ts'
 import type { Fault, Member } from '../../protocols/membership/certificate.ts'
 import { namesIn, rulesOf, ruleText, selects } from '../../protocols/membership/policy.ts'
+import type { Revocation } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { adviceIn } from '../advice.ts'
 import type { Warning } from '../api/schemas.ts'
@@ -58,6 +59,7 @@ export function networkWarnings(condition: NetworksCondition): Warning[] {
     ...memberships.flatMap((membership) => certificateWarning(membership, condition) ?? []),
     ...memberships.flatMap((membership) => policyWarning(membership, condition.now) ?? []),
     ...memberships.flatMap((membership) => revokerWarnings(membership, condition)),
+    ...memberships.flatMap((membership) => issuerWarnings(membership, condition)),
     ...orphans.map(
       (id): Warning => ({
         code: 'network.lost',
@@ -259,6 +261,27 @@ function revokerWarnings(membership: Membership, { names, now }: Pick<NetworksCo
           : `It has revoked the delegate ${nameOf(rival)} too. If you do not trust ${nameOf(key)}, undo that with the root key: \`${command} --issuer\`.`,
     }
   })
+}
+
+/**
+ * A delegate ends another's earlier certificates by a second statement. Narrowing or revoking the first delegate voids that for good, unless it had
+ * reached this node, and this node cannot tell whether it has them all.
+ */
+function issuerWarnings(membership: Membership, { names, now }: Pick<NetworksCondition, 'names' | 'now'>): Warning[] {
+  const { id, name, revocations } = membership
+  if (membership.rootKey === 'absent') return []
+  const isInDoubt = ({ statement: { issuer, issued } }: Revocation) =>
+    revocations.isRevoked(issuer) || issued < revocations.narrowedAt(issuer)
+  const left = membership.delegations().filter((one) => {
+    if (!one.may.includes('issue') || one.may.includes('revoke') || one.notAfter <= now) return false
+    const against = revocations.asMember(one.subject)
+    return against.length > 0 && against.every(isInDoubt) && !revocations.endsDelegation(one, now)
+  })
+  return [...new Map(left.map(({ subject }) => [peerIdOf(subject), subject]))].map(([peerId, key]) => ({
+    code: 'delegate.can-issue',
+    message: `${names.nameOf(id, key) ?? peerId} may be able to admit machines to "${name}" with backdated certificates: the delegate that revoked it has since been narrowed or revoked`,
+    next: `End that with the root key: \`agent member revoke ${peerId} --network ${name}\`.`,
+  }))
 }
 
 /** A policy set by a delegate expires with the delegation, and the previous one applies again. */

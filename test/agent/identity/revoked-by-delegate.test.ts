@@ -78,6 +78,25 @@ it('stays out when the root revokes the first delegate too, unless that is undon
   expect(worth(forged)).toBe('member')
 })
 
+it('stays out however many of the first delegate’s statements keep its certificate', () => {
+  const { root, guard, thief, backdated, worth } = makeNetwork()
+  const [{ network }, key] = [root.net, makeKey().publicKey]
+  const [honest, later] = [backdated(key), backdated(makeKey().publicKey)]
+  // Only the last to arrive ends the second certificate.
+  const other = makeKey()
+  const delegation = root.issuer.delegate(root.net, other.publicKey, { may: ['revoke'], notAfter: NOW + 30 * DAY })
+  const sign = (fields: { scope: 'member' | 'certificates'; keeps?: Uint8Array }, nth = 0) =>
+    issueRevocation({ network, key: thief.key.publicKey, issued: NOW + DAY + nth, ...fields }, other, delegation).bytes
+  root.issuer.revoke(root.net, { key: guard.key.publicKey, scope: 'member', endsSigned: true })
+  root.net.takeRevocation(sign({ scope: 'member' }))
+  for (let nth = 0; nth < 6; nth++) {
+    const keeps = Buffer.concat([honest, ...(nth < 5 ? [later] : [])].map(({ statement }) => statement.id))
+    root.net.takeRevocation(sign({ scope: 'certificates', keeps }, nth))
+  }
+  root.issuer.revoke(root.net, { key: other.publicKey, scope: 'member' })
+  expect([honest, later].map(worth)).toEqual(['member', 'issuer-revoked'])
+})
+
 it('cannot deliver a revocation of its own in a hello', () => {
   const { guard, thief } = makeNetwork()
   const { network } = guard.net

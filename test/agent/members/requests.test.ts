@@ -669,6 +669,24 @@ describe.each(['revoked', 'narrowed'])('a statement of labels by a delegate that
   })
 })
 
+it.each(['revoked', 'narrowed'])('an issuer is reported once the delegate that revoked it is %s', async (how) => {
+  const { founder, gate, gateNet, clock, requests, admit } = makeNetwork()
+  const { net, issuer } = founder
+  const old = admit('old')
+  issuer.delegate(net, old.key, { may: ['issue'], notAfter: clock.at + DAY })
+  // Only the half that a hello carries.
+  net.takeRevocation(gate.issuer.revoke(gateNet, { key: old.key, scope: 'member' }).bytes)
+  const condition = { memberships: [net], failed: [], orphans: [], names: issuer.names, now: clock.at }
+  const codes = () => networkWarnings(condition).map(({ code }) => code)
+  expect(codes()).toEqual([])
+  clock.at += 1_000
+  if (how === 'revoked') await requests.revoke('gate', {})
+  else requests.delegate('lab', { member: 'gate', may: [], days: 9 })
+  expect(codes()).toEqual(['delegate.can-issue'])
+  await requests.revoke(old.peerId, {})
+  expect(codes()).toEqual([])
+})
+
 it('two delegates that have revoked each other are shown with the command that undoes one revocation', () => {
   const { founder, gate, gateNet, clock, requests, admit } = makeNetwork()
   const { net, issuer } = founder
