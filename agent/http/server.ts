@@ -100,8 +100,9 @@ export class HttpServer implements AsyncDisposable {
       keepAliveTimeout: KEEP_ALIVE_MS,
       forceCloseConnections: 'idle',
       // Plain text like all other errors here, instead of Fastify's JSON format.
-      frameworkErrors: (error, _request, reply) =>
-        void (reply as unknown as FastifyReply).code(400).type('text/plain').send(`${error.message}\n`),
+      // This runs before the hooks, so it repeats nothing of the request.
+      frameworkErrors: (_error, _request, reply) =>
+        void (reply as unknown as FastifyReply).code(400).type('text/plain').send('the URL is not valid\n'),
       http: { headersTimeout: HEADERS_MS_MAX, connectionsCheckingInterval: LATE_EVERY_MS },
     })
     app.addHook('onRequest', async ({ headers, socket, routeOptions }, reply) => {

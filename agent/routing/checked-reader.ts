@@ -27,6 +27,8 @@ import {
 
 /** Held back for one request. Servers take less. */
 const HEAD_BYTES_MAX = 64 * 1024
+/** An unfinished head up to this size is a script's, as from `printf | nc`: a browser sends at least a whole TCP segment before it can abort. */
+const UNCHECKED_BYTES_MAX = 256
 /** Time for a refused client to finish sending, or it might not read the response. */
 const PARTING_MS_MAX = 5_000
 const REQUEST_START = /^(?:GET|HEAD|POST|PUT|PATCH|DELETE) \//
@@ -59,6 +61,8 @@ export function readChecked(socket: Socket, site: Site) {
     let callerFault: string | undefined
     const early = holdEarlyResponse(tunnel, socket, site)
     const end = () => {
+      // Some servers act on a head that ends early, and a page can abort a long request. It has not been checked.
+      if (heldBytes > UNCHECKED_BYTES_MAX) return refuse(answerOf(400, 'Bad Request', 'The request is incomplete.'))
       early.release()
       for (const chunk of held) tunnel.write(chunk)
       tunnel.end()

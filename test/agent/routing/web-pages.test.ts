@@ -232,6 +232,21 @@ it('passes nothing of a head that does not end, and other protocols at once', as
     expect((await sent(start)).passed).toBe(start)
 })
 
+it.each([
+  ['a long head', `DELETE /a HTTP/1.1\r\nHost: evil.example\r\nx: ${'a'.repeat(1_400)}`, false],
+  ['a long request line', `GET /${'a'.repeat(1_400)}`, false],
+  ['a script’s request', 'GET / HTTP/1.0\r\n', true],
+])('passes an unfinished head only if no browser can have sent it: %s', async (_, text, isPassed) => {
+  const passed: Buffer[] = []
+  const socket = Object.assign(new PassThrough(), { end: vi.fn() })
+  const tunnel = Object.assign(new PassThrough(), { write: (chunk: Buffer) => passed.push(chunk) > 0, end: vi.fn() })
+  readChecked(socket as unknown as Socket, { ...site, onRefused: () => undefined })(tunnel)
+  socket.push(text)
+  socket.push(null)
+  await vi.waitFor(() => expect(isPassed ? tunnel.end : socket.end).toHaveBeenCalled())
+  expect(Buffer.concat(passed).toString()).toBe(isPassed ? text : '')
+})
+
 it('parses the input of many connections in turns, so that other work goes on', async () => {
   const heads = requestOf('GET', [NAME, 'Origin: http://web.home.internal']).repeat(300)
   let done = 0
