@@ -52,6 +52,7 @@ import { DhtTable } from './peering/dht-table.ts'
 import { DhtTurns, type Rpc } from './peering/dht-turns.ts'
 import { guardPeerStore } from './peering/peer-store.ts'
 import type { RelayTransport } from './relay/relay-transport.ts'
+import { BACKLOG, withAcceptLimit } from './transports/accept-limit.ts'
 import { eager } from './transports/eager-noise.ts'
 import { endable } from './transports/last-words.ts'
 import type { Quic } from './transports/quic.ts'
@@ -111,7 +112,7 @@ export type StackOptions = {
   userAgent: string
   gater: ConnectionGater
   gate: Pick<Gate, 'secure' | 'service' | 'isMember'>
-  newcomers: Pick<Newcomers, 'paced'>
+  newcomers: Pick<Newcomers, 'paced' | 'isFamiliar'>
   relays: Pick<RelayTransport, 'factory'>
   /** Undefined on platforms without QUIC. */
   quic: Pick<Quic, 'factory'> | undefined
@@ -153,10 +154,14 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
     addresses: { listen, announceFilter: (all) => announced(all).slice(0, ADDRESSES_MAX) },
     transports: [
       withSparePort(
-        tcp({
-          inboundSocketInactivityTimeout: SOCKET_IDLE_MS,
-          outboundSocketInactivityTimeout: SOCKET_IDLE_MS,
-        }),
+        withAcceptLimit(
+          tcp({
+            backlog: BACKLOG,
+            inboundSocketInactivityTimeout: SOCKET_IDLE_MS,
+            outboundSocketInactivityTimeout: SOCKET_IDLE_MS,
+          }),
+          (range) => options.newcomers.isFamiliar(range),
+        ),
         options.taken,
       ),
       ...(options.quic === undefined ? [] : [options.quic.factory]),

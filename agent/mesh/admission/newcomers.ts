@@ -108,6 +108,10 @@ export class Newcomers {
     return this.#familiar.list().filter((group) => !group.startsWith('relay '))
   }
 
+  isFamiliar(range: string): boolean {
+    return this.#familiar.has(range)
+  }
+
   /** For libp2p's `connectionGater`. Connections that pass here are then checked by `others`. */
   gater(others: ConnectionGater & Upgraded): ConnectionGater {
     return {
