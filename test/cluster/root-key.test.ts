@@ -181,6 +181,7 @@ describe('the root key', () => {
       sharesRootKey: false,
       outWith: [],
       kept: [expect.objectContaining({ name: 'web', labels: {} })],
+      stillOut: [],
       lostLabels: [],
       gainedLabels: [],
     })
