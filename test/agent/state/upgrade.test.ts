@@ -2,13 +2,11 @@
  * Between versions: a database of the first days is brought to today's tables with all that is in it, a copy of it is kept, kill -9 at any moment
  * of that loses nothing, and what a newer agent wrote is not touched.
  */
-import { spawn } from 'node:child_process'
-import { once } from 'node:events'
+import { spawnSync } from 'node:child_process'
 import { existsSync, globSync, mkdtempSync, readFileSync, statSync, utimesSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
-import { setTimeout as delay } from 'node:timers/promises'
 import { fileURLToPath } from 'node:url'
 import { describe, expect, it } from 'vitest'
 import { BlobIndex } from '../../../agent/content/store/blob-index.ts'
@@ -18,10 +16,6 @@ import { SCHEMA_VERSIONS } from '../../../agent/state/schema.ts'
 import { COPY_SUFFIX } from '../../../agent/state/upgrade.ts'
 import { oldDatabase } from '../../first-days.ts'
 
-/** So many that the step takes a while. */
-const MANY = `WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20000)
-  INSERT INTO content_blobs SELECT printf('%064x', i), 1, i FROM n`
-const MANY_BLOBS = 20_006
 /** Of the part that is looked at. */
 const NEWEST = SCHEMA_VERSIONS.content
 
@@ -86,34 +80,26 @@ describe('an upgrade', () => {
     expect(existsSync(other + COPY_SUFFIX)).toBe(false)
   })
 
-  it('loses nothing when it is killed at any moment', async () => {
-    const path = scratch()
-    oldDatabase(path, MANY)
+  it('loses nothing when it is killed after any statement', () => {
     const script = fileURLToPath(new URL('upgrading-process.ts', import.meta.url))
-    const said: string[] = []
-    // Each later than the one before: while it opens and copies, and while it changes tables.
-    for (let tries = 0; said.at(-1) !== 'done'; tries++) {
-      const child = spawn(process.execPath, [script, path], { stdio: ['ignore', 'pipe', 'inherit'] })
-      const closed = once(child, 'close')
-      let last = ''
-      const begun = Promise.withResolvers<void>()
-      child.stdout.on('data', (bytes: Buffer) => {
-        last = bytes.toString().trim().split('\n').at(-1) ?? ''
-        begun.resolve()
-      })
-      await Promise.race([begun.promise, closed])
-      await Promise.race([delay(tries * tries * 8), closed])
-      child.kill('SIGKILL')
-      await closed
-      said.push(last)
-      const { check, version, blobs, pins, fetched } = look(path)
-      expect({ check, blobs, pins }).toEqual({ check: 'ok', blobs: MANY_BLOBS, pins: 5 })
-      expect(fetched).toBe(version < 2 ? 0 : 1)
-      if (version > 1) expect(look(path + COPY_SUFFIX)).toMatchObject({ check: 'ok', version: 1, blobs: MANY_BLOBS })
+    const versions = new Set<number>()
+    for (let statements = 1; ; statements++) {
+      const path = scratch()
+      oldDatabase(path)
+      const { status, signal } = spawnSync(process.execPath, [script, path, String(statements)], { stdio: 'inherit' })
+      if (status === 0) break
+      expect(signal).toBe('SIGKILL')
+      const { version, ...kept } = look(path)
+      expect(kept).toEqual({ check: 'ok', blobs: 6, pins: 5, fetched: version < 2 ? 0 : 1 })
+      versions.add(version)
+
+      const db = openDatabase(path)
+      new BlobIndex(db)
+      db.close()
+      expect(look(path)).toEqual({ check: 'ok', version: NEWEST, blobs: 6, pins: 5, fetched: 1 })
+      expect(look(path + COPY_SUFFIX)).toEqual({ check: 'ok', version: 1, blobs: 6, pins: 5, fetched: 0 })
     }
-    expect(said).toContain('opens')
-    expect(look(path)).toEqual({ check: 'ok', version: NEWEST, blobs: MANY_BLOBS, pins: 5, fetched: 1 })
-    expect(look(path + COPY_SUFFIX)).toEqual({ check: 'ok', version: 1, blobs: MANY_BLOBS, pins: 5, fetched: 0 })
+    expect(versions.size).toBe(NEWEST)
   })
 
   it('that was killed between two parts leaves the copy from before the first', () => {
