@@ -2,6 +2,7 @@
  * In-memory state per peer: gossip rate, protocol violations, whether it accepts offers, and how its syncs went; and clock
  * offsets per voter. Bounded: the least recently seen peers are forgotten first.
  */
+import { setLatest } from '../../protocols/latest.ts'
 
 /** Rate and burst of gossiped records per peer. Any excess has to wait for a sync. */
 const GOSSIP_PER_SECOND = 50
@@ -76,9 +77,7 @@ export class PeerLimits {
 
   /** Replaces the voter's earlier vote. */
   noteClock(voter: string, offsetMs: number): void {
-    this.#clocks.delete(voter)
-    this.#clocks.set(voter, { offsetMs, at: this.#now() })
-    if (this.#clocks.size > PEERS_MAX) this.#clocks.delete(this.#clocks.keys().next().value ?? '')
+    setLatest(this.#clocks, voter, { offsetMs, at: this.#now() }, PEERS_MAX)
   }
 
   /** Median of the recent votes. */
@@ -94,20 +93,14 @@ export class PeerLimits {
   }
 
   #peer(peerId: string): Peer {
-    const known = this.#peers.get(peerId)
-    const peer = known ?? {
+    const peer = this.#peers.get(peerId) ?? {
       tokens: GOSSIP_BURST,
       tokensAt: this.#now(),
       pausedUntil: 0,
       deafUntil: 0,
       syncs: 0,
     }
-    if (!known && this.#peers.size >= PEERS_MAX) {
-      const [oldest] = this.#peers.keys()
-      if (oldest !== undefined) this.#peers.delete(oldest)
-    }
-    this.#peers.delete(peerId)
-    this.#peers.set(peerId, peer)
+    setLatest(this.#peers, peerId, peer, PEERS_MAX)
     return peer
   }
 }

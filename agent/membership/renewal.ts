@@ -5,10 +5,12 @@
  *
  * Wire format: protocols/membership/spec.md, "Renewal". Members can renew only their own certificate, at a limited rate.
  */
+
 import type { Stream } from '@libp2p/interface'
 import { peerIdFromString } from '@libp2p/peer-id'
 import { WireError } from '../../protocols/error.ts'
 import { Frames } from '../../protocols/frame.ts'
+import { setLatest } from '../../protocols/latest.ts'
 import type { Chain, Member } from '../../protocols/membership/certificate.ts'
 import {
   addsIssuer,
@@ -340,11 +342,8 @@ export class Renewal implements AsyncDisposable {
   #isAnswered(peerId: string): boolean {
     const now = performance.now()
     const recent = (this.#answers.get(peerId) ?? []).filter((at) => now - at < ANSWERS_MS)
-    this.#answers.delete(peerId)
-    const [oldest] = this.#answers.keys()
-    if (this.#answers.size >= COUNTED_MAX && oldest !== undefined) this.#answers.delete(oldest)
     const isAnswered = recent.length < ANSWERS_MAX
-    this.#answers.set(peerId, isAnswered ? [...recent, now] : recent)
+    setLatest(this.#answers, peerId, isAnswered ? [...recent, now] : recent, COUNTED_MAX)
     return isAnswered
   }
 

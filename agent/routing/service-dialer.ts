@@ -5,8 +5,10 @@
  * If none opens, and one is missing only because its agent may be restarting, a stream waits for news of the service and tries again. Datagrams
  * never wait, since they would arrive stale.
  */
+
 import type { Socket } from 'node:net'
 import { WireError } from '../../protocols/error.ts'
+import { setLatest } from '../../protocols/latest.ts'
 import {
   ANSWER_BYTES_MAX,
   type Carrier,
@@ -219,9 +221,7 @@ export class ServiceDialer implements TunnelDialer, Disposable {
   }
 
   #avoid(instance: Instance): void {
-    const oldest = this.#failed.keys().next().value
-    if (this.#failed.size >= FAILED_MAX && oldest !== undefined) this.#failed.delete(oldest)
-    this.#failed.set(keyOf(instance), performance.now() + FAILED_MS)
+    setLatest(this.#failed, keyOf(instance), performance.now() + FAILED_MS, FAILED_MAX)
   }
 
   async #openStream(network: RoutedNetwork, instance: Instance, signal: AbortSignal): Promise<Opened<Tunnel>> {

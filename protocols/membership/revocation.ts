@@ -4,10 +4,12 @@
  * The effect of a set of revocations is independent of their order. Only the root can void a delegate's revocation, so two revocations can
  * never cancel each other.
  */
+
 import { hash } from 'node:crypto'
 import { z } from 'zod'
 import { WireError } from '../error.ts'
 import { fromHex, hexOf } from '../hex.ts'
+import { setLatest } from '../latest.ts'
 import {
   type Chain,
   type Delegation,
@@ -273,10 +275,7 @@ export class Revocations {
     if (undoing === undefined) return false
     const name = hexOf(peer)
     if (this.#needed.get(name)?.bytes !== undoing.bytes) this.#reprieves++
-    this.#needed.delete(name)
-    this.#needed.set(name, { bytes: undoing.bytes, citedMs: performance.now() })
-    const [oldest] = this.#needed.keys()
-    if (oldest !== undefined && this.#needed.size > CITERS_MAX) this.#needed.delete(oldest)
+    setLatest(this.#needed, name, { bytes: undoing.bytes, citedMs: performance.now() }, CITERS_MAX)
     return true
   }
 

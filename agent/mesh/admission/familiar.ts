@@ -1,4 +1,5 @@
 /** The address ranges that members have used. A range stays familiar for as long as one of those members has not been revoked. */
+import { setLatest } from '../../../protocols/latest.ts'
 import type { Gate } from './gate.ts'
 
 const RANGES_MAX = 1_024
@@ -30,11 +31,4 @@ export class Familiar {
   list(): string[] {
     return [...this.#ranges.keys()].filter((range) => this.has(range))
   }
-}
-
-function setLatest<Value>(map: Map<string, Value>, key: string, value: Value, sizeMax: number): void {
-  map.delete(key)
-  map.set(key, value)
-  const [oldest = ''] = map.keys()
-  if (map.size > sizeMax) map.delete(oldest)
 }

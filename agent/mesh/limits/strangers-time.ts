@@ -14,6 +14,7 @@
 import { type Connection, type Stream, StreamMessageEvent } from '@libp2p/interface'
 import { WireError } from '../../../protocols/error.ts'
 import { paceFrames } from '../../../protocols/frame.ts'
+import { setLatest } from '../../../protocols/latest.ts'
 import { TimeSlice } from '../../slices.ts'
 import type { Gate } from '../admission/gate.ts'
 import { groupOf } from '../connections.ts'
@@ -205,10 +206,7 @@ export class StrangersTime {
 
   #noteUse(range: string, costMs: number): void {
     const usedMs = Math.max(this.#levelMs, this.#usedMs.get(range) ?? 0) + costMs
-    this.#usedMs.delete(range)
-    this.#usedMs.set(range, usedMs)
-    const [oldest] = this.#usedMs.keys()
-    if (oldest !== undefined && this.#usedMs.size > RANGES_KEPT_MAX) this.#usedMs.delete(oldest)
+    setLatest(this.#usedMs, range, usedMs, RANGES_KEPT_MAX)
   }
 
   #leastServed(): { range: string; waiting: Set<Work>; usedMs: number } | undefined {

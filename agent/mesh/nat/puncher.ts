@@ -6,6 +6,7 @@
  */
 
 import type { Stream } from '@libp2p/interface'
+import { setLatest } from '../../../protocols/latest.ts'
 import type { PunchRefusal } from '../../../protocols/punch/punch.ts'
 import { PUNCH_PROTOCOL } from '../../../protocols/punch/punch.ts'
 import { withTimeout } from '../../abort.ts'
@@ -166,9 +167,8 @@ export class Puncher implements AsyncDisposable {
   #of(peerId: string, nowMs: number): Known {
     let known = this.#known.get(peerId)
     if (known === undefined) {
-      if (this.#known.size >= PEERS_MAX) this.#known.delete(this.#known.keys().next().value ?? '')
       known = { dueMs: nowMs + FIRST_MS, failures: 0, askedMs: Number.NEGATIVE_INFINITY, punchedMs: undefined }
-      this.#known.set(peerId, known)
+      setLatest(this.#known, peerId, known, PEERS_MAX)
     }
     return known
   }

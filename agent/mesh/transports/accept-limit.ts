@@ -1,6 +1,8 @@
 /** Closes an address range's excess TCP connections before libp2p sees them. Each would cost a millisecond, and a flood would fill the kernel's queue for everybody. */
+
 import type { Server, Socket } from 'node:net'
 import type { Transport } from '@libp2p/interface'
+import { setLatest } from '../../../protocols/latest.ts'
 import { rangeOf, siteOf } from '../addresses.ts'
 
 /** For each site (/24, /48). Far more than it can get handshakes for. */
@@ -43,10 +45,7 @@ export function acceptLimit(isExempt: (range: string) => boolean): (range: strin
     const [site, nowMs] = [siteOf(range), performance.now()]
     const dueMs = Math.max(paidMs.get(site) ?? 0, nowMs) + ACCEPTS.everyMs
     if (dueMs - nowMs > ACCEPTS.burst * ACCEPTS.everyMs) return false
-    paidMs.delete(site)
-    paidMs.set(site, dueMs)
-    const [oldest] = paidMs.keys()
-    if (oldest !== undefined && paidMs.size > SITES_MAX) paidMs.delete(oldest)
+    setLatest(paidMs, site, dueMs, SITES_MAX)
     return true
   }
 }

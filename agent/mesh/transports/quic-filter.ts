@@ -6,7 +6,9 @@
  *   forge a first packet, they take no new connections.
  * - All input is paused while the QUIC thread is stuck (quic-thread.ts).
  */
+
 import { readdirSync } from 'node:fs'
+import { setLatest } from '../../../protocols/latest.ts'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { rangeOf, siteOf } from '../addresses.ts'
@@ -92,10 +94,9 @@ export class QuicFilter implements Disposable {
     if (packedFrames === 0) return true
     const budget = this.#budgets.get(site) ?? new CpuBudget(SITE_SHARE)
     this.#budgets.delete(site)
-    if (this.#budgets.size >= SITES_MAX) this.#budgets.delete(this.#budgets.keys().next().value ?? '')
     budget.charge(packedFrames * FRAME_CPU_MS)
     if (budget.waitMs === 0) {
-      this.#budgets.set(site, budget)
+      setLatest(this.#budgets, site, budget, SITES_MAX)
       return true
     }
     this.#log.info({ host, forMs: BLOCK_MS }, 'quic.range_blocked')

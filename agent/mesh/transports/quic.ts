@@ -20,6 +20,7 @@ import {
   type Upgrader,
 } from '@libp2p/interface'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
+import { setLatest } from '../../../protocols/latest.ts'
 import type { Place } from '../../../protocols/reflect/reflect.ts'
 import { untilAborted } from '../../abort.ts'
 import { reasonOf } from '../../error.ts'
@@ -273,9 +274,7 @@ export class Quic implements AsyncDisposable {
   #note({ remotePeer, remoteAddr }: QuicConnection): void {
     const peerId = remotePeer.toString()
     if (!this.#init.gate.isMember(peerId)) return
-    this.#from.delete(peerId)
-    if (this.#from.size >= FROM_MAX) this.#from.delete(this.#from.keys().next().value ?? '')
-    this.#from.set(peerId, { place: endpointOf(remoteAddr), ms: performance.now() })
+    setLatest(this.#from, peerId, { place: endpointOf(remoteAddr), ms: performance.now() }, FROM_MAX)
   }
 
   get #libp2p(): Components {
