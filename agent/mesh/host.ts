@@ -185,7 +185,7 @@ export class Host implements Streams, AsyncDisposable {
       isAlive: (connection, waitMs) => liveness.isAlive(connection, waitMs),
     })
     const host = new Host(node, relays, quic, liveness, strangersTime, options)
-    host.#listenTo(node)
+    host.#listenTo(node, newcomers)
     try {
       await startStack(node)
     } catch (error) {
@@ -457,7 +457,7 @@ export class Host implements Streams, AsyncDisposable {
     await this.quic?.[Symbol.asyncDispose]()
   }
 
-  #listenTo(node: Libp2p<Services>): void {
+  #listenTo(node: Libp2p<Services>, newcomers: Newcomers): void {
     // The gate may have forgotten a peer by the time its connection is reported closed.
     const ofMembers = new WeakSet<Connection>()
     node.addEventListener('connection:open', ({ detail }) => {
@@ -484,6 +484,9 @@ export class Host implements Streams, AsyncDisposable {
     })
     node.addEventListener('connection:close', ({ detail }) => {
       if (this.#liveness.isDead(detail)) this.#dialler.noteStalled(detail, ofMembers.has(detail))
+      // A peer usually becomes of use while it is connected.
+      const peerId = detail.remotePeer.toString()
+      if (this.wasOfUse(peerId)) newcomers.noteUseful(peerId, groupOf(detail))
       this.#moveOn(detail)
     })
     node.addEventListener('peer:discovery', ({ detail }) => {

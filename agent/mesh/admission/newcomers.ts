@@ -4,8 +4,9 @@
  * - A silent connection costs only a socket. When there are too many, one is evicted (limits/yielding.ts).
  * - Handshakes cost CPU and are rate-limited, the more so the more they cost. Their measured time, with the hello, is charged to the strangers' time, in
  *   both directions; those that prove membership are not counted. A connection queues for one only when its first Noise message is complete.
- * - Next in line is the site (addresses.ts) with the fewest under way, then a range that members have used, then the site and range that have asked least
- *   of late, then the newest connection: an honest peer asks once and speaks at once, and must not queue behind a flood.
+ * - Next in line is the site (addresses.ts) with the fewest under way, then a range that members have used, then one of a peer that was of use (within
+ *   their reserve), then the site and range that have asked least of late, then the newest connection: an honest peer asks once and speaks at once,
+ *   and must not queue behind a flood.
  *
  * libp2p's own limits are off (stack.ts), because they use one global count and refuse the latest arrival.
  */
@@ -19,9 +20,11 @@ import type {
 } from '@libp2p/interface'
 import { multiaddr } from '@multiformats/multiaddr'
 import { WireError } from '../../../protocols/error.ts'
+import { setLatest } from '../../../protocols/latest.ts'
 import { untilAborted } from '../../abort.ts'
 import { hostIn, rangeOf, siteOf } from '../addresses.ts'
 import { CpuBudget } from '../limits/cpu-budget.ts'
+import { RESERVED_SHARE } from '../limits/reserve.ts'
 import { SetupTime } from '../limits/setup-time.ts'
 import { type Holder, yielding } from '../limits/yielding.ts'
 import { relayIn } from '../relay/relay-transport.ts'
@@ -46,6 +49,8 @@ const RANGE = { burst: 128, everyMs: 100 }
 const WAITING_BYTES_MAX = 64 * 1024
 /** Requests for a handshake are remembered for one or two periods. A period ends early when it has seen this many sites and ranges: about 1 MB. */
 const ASKED = { periodMs: 60_000, max: 16_384 }
+/** Peers that were of use whose address range is remembered. */
+const USEFUL_MAX = 1_000
 /** `/multistream/1.0.0` as a frame. A dialler may wait for our answer before it sends more. */
 const HEADER_BYTES = 20
 /** The first Noise message is an ephemeral key, after a length of two bytes. */
@@ -56,6 +61,8 @@ type Newcomer = Holder & {
   /** A range that members have used is a site of its own. */
   readonly site: string
   readonly isFamiliar: boolean
+  /** Whether a peer that was of use last connected from its range. */
+  readonly isUseful: boolean
   activeMs: number
   /** True when its handshake may start, false if it closed before. */
   readonly turn: PromiseWithResolvers<boolean>
@@ -77,6 +84,8 @@ export class Newcomers {
   /** Those of them that are older than HANDSHAKE_MS, oldest first. */
   readonly #expired = new Set<Newcomer>()
   readonly #familiar: Familiar
+  /** By peer id. One range each, or a single key could favour any number. */
+  readonly #useful = new Map<string, string>()
   readonly #times = new WeakMap<MessageStream, SetupTime>()
   readonly #budget = new CpuBudget(HANDSHAKES_SHARE)
   readonly #charge: (cpuMs: number) => void
@@ -110,6 +119,11 @@ export class Newcomers {
 
   isFamiliar(range: string): boolean {
     return this.#familiar.has(range)
+  }
+
+  /** Notes the address range of a peer that was of use. */
+  noteUseful(peerId: string, range: string): void {
+    setLatest(this.#useful, peerId, range, USEFUL_MAX)
   }
 
   /** For libp2p's `connectionGater`. Connections that pass here are then checked by `others`. */
@@ -172,6 +186,7 @@ export class Newcomers {
       group,
       site,
       isFamiliar,
+      isUseful: this.#useful.values().some((range) => range === group),
       activeMs: performance.now(),
       turn: Promise.withResolvers(),
     }
@@ -269,9 +284,11 @@ export class Newcomers {
     const underWay = new Map<string, number>()
     for (const { site } of this.#handshakes) underWay.set(site, (underWay.get(site) ?? 0) + 1)
     const asked = (key: string) => (this.#asked.now.get(key) ?? 0) + (this.#asked.before.get(key) ?? 0)
+    const hasReserve = [...this.#handshakes].filter(({ isUseful }) => isUseful).length < HANDSHAKES_MAX * RESERVED_SHARE
     const compare = (a: Newcomer, b: Newcomer) =>
       (underWay.get(a.site) ?? 0) - (underWay.get(b.site) ?? 0) ||
       Number(b.isFamiliar) - Number(a.isFamiliar) ||
+      (hasReserve ? Number(b.isUseful) - Number(a.isUseful) : 0) ||
       asked(a.site) - asked(b.site) ||
       asked(a.group) - asked(b.group)
     let next: Newcomer | undefined

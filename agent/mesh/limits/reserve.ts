@@ -6,7 +6,7 @@ import { siteOf } from '../addresses.ts'
 import { inTurns } from './yielding.ts'
 
 /** The rest stays open to newcomers. */
-const RESERVED_SHARE = 1 / 4
+export const RESERVED_SHARE = 1 / 4
 /** For one address range (/24, /48), also of all slots: 8 streams for content and 4 bulk connections, which is enough for a download. */
 const SITE_SHARE = 1 / 16
 

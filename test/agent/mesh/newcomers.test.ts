@@ -177,6 +177,25 @@ describe('newcomers', () => {
     expect([familiar.begun.length, other.begun.length]).toEqual([1, 0])
   })
 
+  test('the last range of a peer that was of use goes before strangers, for a quarter of the handshakes', async () => {
+    const newcomers = new Newcomers(GATE, charge)
+    newcomers.noteUseful('peer 0', '10.1.0')
+    const useful = Array.from({ length: HANDSHAKES_MAX }, (_, nth) => {
+      newcomers.noteUseful(`peer ${nth}`, `10.0.${nth}`)
+      return arrive(newcomers, `10.0.${nth}.1`, 1)
+    })
+    const flood = arrive(newcomers, '198.51.100.1', HANDSHAKES_MAX)
+    const former = arrive(newcomers, '10.1.0.1', 1)
+    // These are newer, and would otherwise go first.
+    const strangers = Array.from({ length: HANDSHAKES_MAX }, (_, nth) => arrive(newcomers, `10.2.${nth}.1`, 1))
+    for (const { sockets } of [flood, ...useful, former, ...strangers]) for (const socket of sockets) socket.say()
+    await settled()
+    for (const socket of flood.sockets) newcomers.proven(socket, 'member')
+    await settled()
+    const begun = (all: typeof useful) => all.flatMap((one) => one.begun).length
+    expect([begun(useful), begun([former]), begun(strangers)]).toEqual([16, 0, 48])
+  })
+
   test('a member that has proven itself makes room for the next at once, a stranger does not', async () => {
     const newcomers = new Newcomers(GATE, charge)
     const { sockets, begun } = arrive(newcomers, '192.0.2.1', HANDSHAKES_MAX + 2)
