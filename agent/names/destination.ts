@@ -16,6 +16,7 @@ const DEFAULT_PORTS = [80, 443]
 
 export type Destinations = {
   services: Pick<ServiceNames, 'resolve'>
+  forwarded: Site['forwarded']
   /** Networks of this node, by name. */
   networks: () => readonly string[]
   /** Reverse lookup. */
@@ -27,11 +28,11 @@ export type Destinations = {
 /** The rules for web requests to a service by its name. */
 export function siteOf(
   target: Site['target'],
-  { services, webHosts }: Pick<Destinations, 'services' | 'webHosts'>,
+  { services, forwarded, webHosts }: Pick<Destinations, 'services' | 'forwarded' | 'webHosts'>,
   log: Log,
 ): Site {
   const onRefused = (reason: string) => log.info({ name: serviceName(target), reason }, 'web_request.refused')
-  return { target, services, allowed: webHosts(), onRefused }
+  return { target, services, forwarded, allowed: webHosts(), onRefused }
 }
 
 /** @throws {AgentError} `not-allowed` for a name outside this node's networks, `not-found` if no member offers it, `usage` for a wrong port. */

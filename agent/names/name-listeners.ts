@@ -33,7 +33,7 @@ import { isInternal, normalName, serviceName } from '../routing/internal-names.t
 import type { Resolved, ServiceNames } from '../routing/services.ts'
 import { splice } from '../routing/splice.ts'
 import { sendTo } from '../udp.ts'
-import { siteOf } from './destination.ts'
+import { type Destinations, siteOf } from './destination.ts'
 import type { LowPort } from './low-ports.ts'
 import type { NameAddresses } from './name-addresses.ts'
 
@@ -100,6 +100,7 @@ type Init = {
   self: string
   addresses: NameAddresses
   services: ServiceNames
+  forwarded: Destinations['forwarded']
   webHosts: () => readonly string[]
   dialer: TunnelDialer
   /** The application's address, if this node offers the service from this machine on that port. */

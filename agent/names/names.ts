@@ -20,7 +20,7 @@ const OWN_HOSTS = ['127.0.0.1', '0.0.0.0', '::']
 
 type Init = {
   db: Database
-  router: Pick<Router, 'dialable' | 'dialer' | 'get'>
+  router: Pick<Router, 'dialable' | 'dialer' | 'forwarded' | 'get'>
   config: Pick<NamesConfig, 'addresses'>
   webHosts: () => readonly string[]
   /** This node's peer id. */
@@ -131,6 +131,7 @@ export class LoopbackNames implements AsyncDisposable {
         services,
         dialer,
         ownHost,
+        forwarded: this.#init.router.forwarded,
         webHosts: this.#init.webHosts,
         bindLowPort: lowPort,
         log,

@@ -44,10 +44,10 @@ export function startNames(
     udpPorts: () => proxy?.udpPorts ?? [],
     async open(stack) {
       stack.use(names)
-      const { dialable: services, dialer } = router
+      const { dialable: services, dialer, forwarded } = router
       const networks = () => router.networks().map(({ name }) => name)
       const nameAt = (address: string) => names.nameAt(address)
-      const destinations = { services, networks, nameAt, webHosts }
+      const destinations = { services, forwarded, networks, nameAt, webHosts }
       proxy =
         config.proxy &&
         stack.use(

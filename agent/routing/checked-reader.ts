@@ -19,7 +19,6 @@ import {
   hostRefusal,
   isAllowed,
   isFromBrowser,
-  noteForward,
   pageRefusal,
   type Site,
   stunFault,
@@ -49,7 +48,6 @@ const EARLY_MS_MAX = 1_000
 
 /** A reader for `splice` that checks HTTP/1 requests while piping a socket to a service. */
 export function readChecked(socket: Socket, site: Site) {
-  if (site.forward !== undefined) noteForward(site.forward.port, site.target.network)
   return (tunnel: Duplex): void => {
     mergeIn(socket)
     const heads = new RequestHeads()

@@ -19,6 +19,7 @@ import type { ForwardEvent } from './api.ts'
 import { readChecked } from './checked-reader.ts'
 import { DatagramFlows } from './datagram-flows.ts'
 import type { Target, TunnelDialer } from './dialer.ts'
+import type { ForwardedPorts } from './forwarded-ports.ts'
 import { type Place, reaches } from './own-ports.ts'
 import type { Proto, ServiceNames } from './services.ts'
 import { splice } from './splice.ts'
@@ -49,6 +50,7 @@ export type ForwardOptions = {
   isIsolated?: boolean
   /** The only network whose pages may share the origins and cookies of `localhost`, unless `webHosts` says how the forward is used. */
   defaultNetwork: () => string | undefined
+  forwarded: ForwardedPorts
   /** This node's peer id. */
   self: string
   /** Asked for `name` at each connection. It must never answer with another network than before. */
@@ -197,7 +199,7 @@ export class Forward implements AsyncDisposable {
     try {
       const fault = await containerFault(socket, { mayHangUp: true })
       if (fault !== undefined) throw new AgentError('not-allowed', fault)
-      const { services, webHosts, name, log } = this.#options
+      const { services, forwarded, webHosts, name, log } = this.#options
       // A page at such an address would pass for one of this forward's own site.
       if (['0.0.0.0', '::'].includes(this.address.host) && OTHERS_LOOPBACK.test(socket.localAddress ?? ''))
         throw new AgentError('not-allowed', `${socket.localAddress} is for service names and apps: use 127.0.0.1`)
@@ -208,7 +210,9 @@ export class Forward implements AsyncDisposable {
         this.#options.onRefused(new Error(reason))
       }
       const forward = { port: this.address.port, isIsolated: this.#isolates(socket, target) }
-      await splice(socket, tunnel, readChecked(socket, { target, services, allowed: webHosts, forward, onRefused }))
+      forwarded.note(forward.port, target.network)
+      const site = { target, services, forwarded, allowed: webHosts, forward, onRefused }
+      await splice(socket, tunnel, readChecked(socket, site))
     } catch (error) {
       if (!gone.signal.aborted) this.#refused(error)
       socket.resetAndDestroy()

@@ -17,6 +17,7 @@ import type { HeldSockets } from '../systemd/held-sockets.ts'
 import { Acceptor } from './acceptor.ts'
 import type { DefaultPlaces } from './default-places.ts'
 import { Flows } from './flows.ts'
+import type { ForwardedPorts } from './forwarded-ports.ts'
 import { Forward, type ForwardOptions } from './forwards.ts'
 import { checkIn } from './health.ts'
 import { Instances } from './instances.ts'
@@ -45,6 +46,7 @@ export type RoutingDeps = {
   audit: Pick<Audit, 'append'>
   networks: Pick<RunningNetworks, 'byDefault'>
   places: Pick<DefaultPlaces, 'keep' | 'of'>
+  forwarded: ForwardedPorts
   sockets: Pick<HeldSockets, 'borrow' | 'hasIdle' | 'isService'>
   /** Whether another feature of the agent listens there. */
   isOwnPort: (place: Place) => boolean
@@ -66,6 +68,7 @@ export class Router implements AsyncDisposable {
   readonly dialable: Services
   readonly dialer: ServiceDialer
   readonly flows: Flows
+  readonly forwarded: ForwardedPorts
   readonly #deps: RoutingDeps
   readonly #networks = new Map<string, Routed>()
   /** Configured forwards by their text, or why they failed to start. */
@@ -77,6 +80,7 @@ export class Router implements AsyncDisposable {
 
   constructor(deps: RoutingDeps) {
     this.#deps = deps
+    this.forwarded = deps.forwarded
     this.services = new Services(deps.networks)
     this.dialable = new Services(deps.networks)
     this.flows = new Flows(deps.audit, deps.log)
@@ -186,7 +190,9 @@ export class Router implements AsyncDisposable {
   }
 
   /** Forwards a local port to a service until disposed. A bare name means the default network, and stays in it even if this node leaves it. */
-  forward(options: Omit<ForwardOptions, 'self' | 'services' | 'dialer' | 'defaultNetwork' | 'log'>): Promise<Forward> {
+  forward(
+    options: Omit<ForwardOptions, 'self' | 'services' | 'dialer' | 'forwarded' | 'defaultNetwork' | 'log'>,
+  ): Promise<Forward> {
     const { host, log } = this.#deps
     let pinned: string | undefined
     const resolve = (name: string) => {
@@ -200,6 +206,7 @@ export class Router implements AsyncDisposable {
       self: host.peerId,
       services: { resolve },
       dialer: this.dialer,
+      forwarded: this.forwarded,
       defaultNetwork,
       log,
     })

@@ -11,6 +11,7 @@ import type { Part } from '../part.ts'
 import { serviceRoutes } from './api.ts'
 import { DefaultPlaces } from './default-places.ts'
 import type { Flows } from './flows.ts'
+import { ForwardedPorts } from './forwarded-ports.ts'
 import type { RoutingConfig } from './keys.ts'
 import { addressOf, isOwnPort, type Place } from './own-ports.ts'
 import { ServiceRequests } from './requests.ts'
@@ -51,7 +52,10 @@ export function startRouting({ config, db, log, stack }: Context<RoutingConfig>,
         one.hasAddress?.(addressOf(place.host)),
     )
   const places = new DefaultPlaces(db, networks)
-  const router = stack.use(new Router({ host, gate, audit, networks, places, sockets, isOwnPort: isOwn, log }))
+  const forwarded = new ForwardedPorts(db, log)
+  const router = stack.use(
+    new Router({ host, gate, audit, networks, places, forwarded, sockets, isOwnPort: isOwn, log }),
+  )
   const api = new ServiceRequests({
     router,
     networks,

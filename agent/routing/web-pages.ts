@@ -14,6 +14,7 @@ import { hostname, networkInterfaces } from 'node:os'
 import { isLoopbackName } from '../loopback-names.ts'
 import type { ClientHello } from './client-hello.ts'
 import type { Target } from './dialer.ts'
+import type { ForwardedPorts } from './forwarded-ports.ts'
 import {
   forwardedName,
   inNetwork,
@@ -44,6 +45,7 @@ export type Answer = { status: number; phrase: string; headers: Record<string, s
 export type Site = {
   readonly target: Pick<Target, 'network' | 'service' | 'node'>
   readonly services: Pick<ServiceNames, 'resolve'>
+  readonly forwarded: Pick<ForwardedPorts, 'hasLedBeyond'>
   /** Additional host names, as the user wrote them. */
   readonly allowed: readonly string[]
   /** `isIsolated`: browsers must use its own name, so that the service shares no cookies, caches or service workers with other apps on this machine. */
@@ -52,14 +54,7 @@ export type Site = {
   readonly onRefused: (advice: string) => void
 }
 
-/** The network that each local port has led to, at any address; null if several. Entries stay, because a page outlives the forward that loaded it. */
-const networkByPort = new Map<number, string | null>()
 let own = { addresses: [] as string[], sinceMs: Number.NEGATIVE_INFINITY }
-
-export function noteForward(port: number, network: string): void {
-  const isFirst = !networkByPort.has(port) || networkByPort.get(port) === network
-  networkByPort.set(port, isFirst ? network : null)
-}
 
 /** The response that refuses a request from a foreign page; undefined for any other request. */
 export function pageRefusal(head: Head, site: Site): Answer | undefined {
@@ -76,10 +71,10 @@ export function pageRefusal(head: Head, site: Site): Answer | undefined {
     origin === undefined ? isUnmarked || head.headers['sec-fetch-mode'] === 'navigate' : origin !== 'null'
   if (seemsLocal && isBelieved) return undefined
   const foreign = seemsLocal ? null : page
+  if (origin !== undefined && hasSiblings(withoutPort(host))) return forbidden(isBelieved ? page : null, host, site)
   // The ports of one host are one site, whichever networks they lead to.
   const isOneNetwork =
-    parseForwardedName(withoutPort(host)) !== undefined ||
-    networkByPort.values().every((network) => network === site.target.network)
+    parseForwardedName(withoutPort(host)) !== undefined || !site.forwarded.hasLedBeyond(site.target.network)
   const mayBeLink = head.method === 'GET' && head.headers['upgrade-insecure-requests'] !== undefined
   const cookieDecides =
     isOneNetwork || mayBeLink || site.forward === undefined || networkOf(withoutPort(host)) === site.target.network
@@ -214,8 +209,7 @@ function isLocalPage(page: URL, hostHeader: string, site: Site): boolean {
   const [name, host] = [withoutPort(page.host), withoutPort(hostHeader).toLowerCase()]
   const forwarded = parseForwardedName(name)
   if (isAllowed(name, site) || page.host === hostHeader.toLowerCase()) return true
-  const ledTo = networkByPort.get(Number(page.port || 80))
-  const isOwnPort = ledTo === undefined || ledTo === network
+  const isOwnPort = !site.forwarded.hasLedBeyond(network, Number(page.port || (page.protocol === 'https:' ? 443 : 80)))
   if (forwarded !== undefined) return forwarded.network === network && isOwnPort
   if (isInternal(name) && isInternal(host) && networkOf(name) === network) return true
   if (![name, host].some((one) => /[.:]/.test(one)) && site.services.resolve(inNetwork(name, network))) return true
@@ -255,6 +249,12 @@ function isOwnName(name: string): boolean {
   const full = hostname().toLowerCase()
   const [first] = full.split('.')
   return isLoopbackName(name) || [full, first, `${first}.local`].includes(name)
+}
+
+/** To a browser, `laptop.corp.example` is the same site as every other host in its domain, so SameSite cookies prove nothing there. */
+function hasSiblings(host: string): boolean {
+  const name = normalName(host)
+  return name === hostname().toLowerCase() && name.split('.').length > 2
 }
 
 function isOwnAddress(host: string): boolean {

@@ -138,7 +138,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     siteOf: (network) => requests.onlySite(network),
     routes: [
       ...runRoutes(requests),
-      ...vpcRoutes(new VpcRequests(requests, networks)),
+      ...vpcRoutes(new VpcRequests(requests, networks, router.forwarded)),
       ...volumeRoutes(new VolumeRequests(requests)),
     ],
     metrics: meter(METRICS, sites),

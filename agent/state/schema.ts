@@ -23,6 +23,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   folders: 1,
   'former-labels': 1,
   'former-names': 1,
+  'forwarded-ports': 1,
   'given-names': 6,
   'image-names': 1,
   images: 5,

@@ -16,13 +16,16 @@ import { overlapping } from './subnet.ts'
 export class VpcRequests {
   readonly #run: Pick<RunRequests, 'sitesOf' | 'onlySite' | 'reachable'>
   readonly #networks: Pick<RunningNetworks, 'byDefault'>
+  readonly #forwarded: ForwardOptions['forwarded']
 
   constructor(
     run: Pick<RunRequests, 'sitesOf' | 'onlySite' | 'reachable'>,
     networks: Pick<RunningNetworks, 'byDefault'>,
+    forwarded: ForwardOptions['forwarded'],
   ) {
     this.#run = run
     this.#networks = networks
+    this.#forwarded = forwarded
   }
 
   list(network: string | undefined): VpcList {
@@ -93,6 +96,7 @@ export class VpcRequests {
       name: `${ref}:${target}`,
       host,
       webHosts,
+      forwarded: this.#forwarded,
       defaultNetwork: () => this.#networks.byDefault()?.name,
       self,
       log,

@@ -10,7 +10,9 @@ import { promisify } from 'node:util'
 import { pino } from 'pino'
 import { beforeEach, expect, it } from 'vitest'
 import { HttpServer, refuseNavigation } from '../../../agent/http/server.ts'
+import { ForwardedPorts } from '../../../agent/routing/forwarded-ports.ts'
 import { Forward } from '../../../agent/routing/forwards.ts'
+import { openDatabase } from '../../../agent/state/database.ts'
 import { needs } from '../../needs.ts'
 
 const QUIET = ['gpu', 'quic', 'background-networking', 'component-update', 'sync'].map((what) => `--disable-${what}`)
@@ -139,6 +141,7 @@ async function forwardToApp(service = 'web', isIsolated = false): Promise<number
     port: 0,
     isSticky: false,
     webHosts: [],
+    forwarded: new ForwardedPorts(openDatabase(':memory:'), pino({ level: 'silent' })),
     self: 'me',
     services: { resolve: () => ({ network: 'home', service, instances: [] }) },
     dialer: {

@@ -36,6 +36,7 @@ beforeAll(async () => {
       dialer,
       self: instance().peerId,
       ownHost,
+      forwarded: { hasLedBeyond: () => false },
       webHosts: () => [],
       bindLowPort: async () => undefined,
       log,

@@ -89,6 +89,7 @@ describe('the helper for low ports', needs('root', 'python3'), () => {
       dialer: new FakeDialer(services, { web: echo.port, time: echo.port }),
       self: instance().peerId,
       ownHost: () => undefined,
+      forwarded: { hasLedBeyond: () => false },
       webHosts: () => [],
       bindLowPort: (wanted) => bindLowPort(helper, wanted),
       log: pino({ level: 'silent' }),

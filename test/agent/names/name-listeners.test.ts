@@ -49,6 +49,7 @@ function start(host?: string): NameListeners {
     dialer,
     self: instance().peerId,
     ownHost: () => ownHost,
+    forwarded: { hasLedBeyond: () => false },
     webHosts: () => [],
     bindLowPort: async () => undefined,
     now: () => nowMs,

@@ -87,6 +87,7 @@ beforeAll(async () => {
     services,
     networks: () => ['home'],
     nameAt: (address: string) => (address === '127.77.0.9' ? 'web.home.internal' : undefined),
+    forwarded: { hasLedBeyond: () => false },
     webHosts: () => [],
   }
   proxy = stack.use(await ServiceProxy.start({ host: '127.0.0.1', port: 0 }, { destinations, dialer, log }))
@@ -306,7 +307,13 @@ describe('hostile clients', () => {
 
   it('that say nothing, or do not end what they say, are not waited for', async () => {
     const init = {
-      destinations: { services, networks: () => [], nameAt: () => undefined, webHosts: () => [] },
+      destinations: {
+        services,
+        networks: () => [],
+        nameAt: () => undefined,
+        forwarded: { hasLedBeyond: () => false },
+        webHosts: () => [],
+      },
       dialer,
       handshakeMs: 100,
     }

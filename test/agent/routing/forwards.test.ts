@@ -8,8 +8,10 @@ import pino from 'pino'
 import { describe, expect, it, onTestFinished } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import type { Target, Tunnel } from '../../../agent/routing/dialer.ts'
+import { ForwardedPorts } from '../../../agent/routing/forwarded-ports.ts'
 import { Forward, type ForwardOptions } from '../../../agent/routing/forwards.ts'
 import { forwardWarnings } from '../../../agent/routing/warnings.ts'
+import { openDatabase } from '../../../agent/state/database.ts'
 import { freePort, until } from '../../agents.ts'
 import { SOON_MS_MAX } from '../../waiting.ts'
 import { instanceOf } from './instance.ts'
@@ -26,6 +28,7 @@ async function start(more: Partial<ForwardOptions> = {}) {
     port: 0,
     isSticky: false,
     webHosts: [],
+    forwarded: new ForwardedPorts(openDatabase(':memory:'), pino({ level: 'silent' })),
     defaultNetwork: () => 'home',
     self: 'me',
     services: { resolve: () => ({ network: 'home', service: 'web', instances: [instanceOf()] }) },
@@ -271,4 +274,24 @@ describe('a forward', () => {
     await expect(start({ port })).rejects.toMatchObject({ code: 'taken' })
     await expect(start({ host: '192.0.2.1' })).rejects.toMatchObject({ code: 'usage' })
   })
+})
+
+it("remembers across restarts, for a month, that a port has served another network's pages", async () => {
+  const db = openDatabase(':memory:')
+  const restarted = () => new ForwardedPorts(db, pino({ level: 'silent' }))
+  const { forward } = await start({ forwarded: restarted() })
+  const { port } = forward.address
+  const client = connect(port, '127.0.0.1')
+  onTestFinished(() => void client.destroy())
+  client.write('ping\r\n')
+  await once(client, 'data')
+  const seen = (ports: ForwardedPorts) => [
+    ports.hasLedBeyond('work', port),
+    ports.hasLedBeyond('work'),
+    ports.hasLedBeyond('work', port + 1),
+    ports.hasLedBeyond('home', port),
+  ]
+  expect(seen(restarted())).toEqual([true, true, false, false])
+  db.exec('UPDATE forwarded_ports SET day = day - 31')
+  expect(seen(restarted())).toEqual([false, false, false, false])
 })

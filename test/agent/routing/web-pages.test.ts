@@ -1,22 +1,28 @@
 /** What reaches a service from a browser. A web page chooses the method, path, headers and body of its requests, and how they are split. */
 import type { Socket } from 'node:net'
-import { hostname } from 'node:os'
 import { PassThrough } from 'node:stream'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import fc from 'fast-check'
+import pino from 'pino'
 import { expect, it, vi } from 'vitest'
 import { readChecked } from '../../../agent/routing/checked-reader.ts'
-import { noteForward } from '../../../agent/routing/web-pages.ts'
+import { ForwardedPorts } from '../../../agent/routing/forwarded-ports.ts'
+import { pageRefusal } from '../../../agent/routing/web-pages.ts'
+import { openDatabase } from '../../../agent/state/database.ts'
+
+vi.mock('node:os', async (original) => ({ ...(await original<object>()), hostname: () => 'laptop.corp.example' }))
 
 const site = {
   target: { network: 'home', service: 'web' },
   services: { resolve: () => ({ network: 'home', service: 'web', instances: [] }) },
+  forwarded: new ForwardedPorts(openDatabase(':memory:'), pino({ level: 'silent' })),
   allowed: ['wiki.example.org'],
   forward: { port: 8000, isIsolated: false },
 }
-noteForward(8001, 'work')
+site.forwarded.note(443, 'work')
+site.forwarded.note(8001, 'work')
 // The same port at another address, which a page can request to relabel itself.
-noteForward(8001, 'home')
+site.forwarded.note(8001, 'home')
 const BROWSER = ['User-Agent: Mozilla/5.0 (X11) Gecko/20100101', 'Accept-Language: en']
 const [FORWARD, NAME] = ['Host: 127.0.0.1:8000', 'Host: web.home.internal']
 const LAN = ['Host: 192.168.1.5:8000', 'Cookie: undernet-same-site=1']
@@ -74,6 +80,8 @@ it.each([
   ['POST', NAME, 'Origin: null', `Cookie: session=${'a'.repeat(4_000)}; undernet-same-site=1`],
   ['GET', 'Host: wiki.example.org', 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Dest: image'],
   ['POST', NAME, 'User-Agent: curl/8'],
+  ['POST', NAME, 'Origin: http://localhost'],
+  ['POST', 'Host: laptop.corp.example:8000', 'Origin: http://laptop.corp.example:8000'],
 ])('passes %s %s %s %s', async (method, ...fields) => {
   const request = requestOf(method, fields)
   expect(await sent(request)).toEqual({ passed: request, told: '' })
@@ -95,12 +103,13 @@ it.each([
   ['POST', NAME, 'Origin: http://web.home.internal.evil.example'],
   ['POST', NAME, 'Origin: http://203.0.113.7'],
   ['POST', NAME, 'Origin: http://127.0.0.1:8001'],
+  ['POST', NAME, 'Origin: https://localhost'],
   ['POST', NAME, 'Origin: http://wiki.work.localhost:8002'],
   ['POST', NAME, 'Origin: http://web.home.localhost:8001'],
   ['POST', FORWARD, 'Sec-Fetch-Site: same-site', 'Origin: http://127.0.0.1:8001'],
   ['POST', FORWARD, 'Sec-Fetch-Site: same-site', 'Origin: null'],
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: http://host.docker.internal'],
-  ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', `Origin: http://${hostname()}.local`],
+  ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: http://laptop.local'],
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: http://forged.home.internal'],
   ['GET', FORWARD, 'Sec-Fetch-Site: cross-site', 'Referer: http://localhost/'],
   ['GET', FORWARD, 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Mode: no-cors', 'Referer: https://wiki.example.org/'],
@@ -111,6 +120,14 @@ it.each([
 ])('refuses %s %s %s %s', async (method, ...fields) => {
   const told = expect.stringMatching(/^HTTP\/1.1 403 .*agent forward web.home.internal/s)
   expect(await sent(requestOf(method, fields))).toEqual({ passed: '', told })
+})
+
+it("refuses a form without an origin at the machine's full name, where a sibling's page has the cookie too", () => {
+  const alone = { ...site, forwarded: { hasLedBeyond: () => false }, onRefused: () => undefined }
+  const statusAt = (host: string) =>
+    pageRefusal({ method: 'POST', url: '/', headers: { host, origin: 'null', cookie: 'undernet-same-site=1' } }, alone)
+      ?.status
+  expect(['laptop:8000', 'laptop.corp.example:8000'].map(statusAt)).toEqual([undefined, 403])
 })
 
 it.each([
