@@ -24,13 +24,3 @@ export function onLastByte(source: BlobSource, then: () => void): BlobSource {
     close: async () => source.close?.(),
   }
 }
-
-/** Calls `then` before passing on the first chunk, which proves nothing about the blob. */
-export async function* onFirstChunk(chunks: AsyncIterable<Uint8Array>, then: () => void): AsyncGenerator<Uint8Array> {
-  let hasBegun = false
-  for await (const chunk of chunks) {
-    if (!hasBegun) then()
-    hasBegun = true
-    yield chunk
-  }
-}

@@ -34,7 +34,6 @@ import type { Log } from '../../log.ts'
 import type { Streams } from '../../mesh/streams.ts'
 import { PROGRESS_BYTES_MIN } from '../../outbound.ts'
 import { OciError } from '../errors.ts'
-import { onFirstChunk } from '../read-hooks.ts'
 
 /** Followers per blob: a node sends this many copies while receiving one. */
 const FOLLOWERS_OF_ONE_MAX = 2
@@ -359,11 +358,10 @@ export class Arrivals implements AsyncDisposable {
     }
     const { sizeBytes } = source
     if (from > sizeBytes) return { error: 'range' }
-    // The upstream's response may show that the blob is private.
-    const chunks = onFirstChunk(source.read(from, sizeBytes - from, signal), () => {
-      if (!mayFetch(peerId, network, digest, use))
-        throw new AgentError('not-allowed', 'the peer may not fetch this blob')
-    })
+    // The upstream's response may show that the blob is private, and a slow reader may lose its grant.
+    const chunks = whileAllowed(source.read(from, sizeBytes - from, signal), () =>
+      mayFetch(peerId, network, digest, use),
+    )
     return { sizeBytes, bytes: uploads.paced(peerId, chunks, (turn) => turn, signal) }
   }
 
@@ -374,6 +372,13 @@ export class Arrivals implements AsyncDisposable {
 
   #isSpoilt(digest: Digest): boolean {
     return (this.#spoilt.get(digest) ?? 0) > performance.now()
+  }
+}
+
+async function* whileAllowed(chunks: AsyncIterable<Uint8Array>, isAllowed: () => boolean): AsyncGenerator<Uint8Array> {
+  for await (const chunk of chunks) {
+    if (!isAllowed()) throw new AgentError('not-allowed', 'the peer may not fetch this blob')
+    yield chunk
   }
 }
 

@@ -347,6 +347,21 @@ describe('members who want the same', () => {
     await all(source)
   })
 
+  it('get no more of a blob once they have lost their grant', async () => {
+    crowd = await Crowd.of(2)
+    const [one = '', two = ''] = crowd.members.map(({ id }) => id)
+    crowd.outside.limitBytes = 10 * CHUNK
+    const source = await crowd.want(0)
+    const frames = new Frames(await crowd.open(one, two))
+    await frames.write(encodeArrivingRequest({ digest: Buffer.from(digest, 'hex'), from: 0 }), never)
+    await frames.read(never)
+    await frames.readBytes(1, never)
+    crowd.mayFetch = () => false
+    crowd.outside.limitBytes = Number.POSITIVE_INFINITY
+    await expect(frames.readBytes(10 * CHUNK, never)).rejects.toMatchObject({ code: 'closed' })
+    await all(source)
+  })
+
   it('take it from who has all of it, and from outside when he does not give it', async () => {
     crowd = await Crowd.of(2)
     const [one] = crowd.members.map(({ id }) => id)
