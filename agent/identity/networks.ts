@@ -119,16 +119,16 @@ export class Networks {
   }
 
   /**
-   * Finds a network by name or id prefix.
+   * Finds a network by name or id prefix. A name comes first, since another network's owner can choose how its id begins.
    *
    * @throws {AgentError} `not-found`; `usage` if the reference is ambiguous
    */
   find(reference: string): Membership {
     const all = this.list()
     const isPrefix = reference.length >= PREFIX_LENGTH_MIN
-    const [found, ...others] = all.filter(
-      ({ id, name }) => name === reference || (isPrefix && id.startsWith(reference.toLowerCase())),
-    )
+    const named = all.filter(({ name }) => name === reference)
+    const [found, ...others] =
+      named.length > 0 ? named : all.filter(({ id }) => isPrefix && id.startsWith(reference.toLowerCase()))
     if (others.length > 0)
       throw new AgentError('usage', `${reference} matches several networks`, {
         next: `Give more of the id: ${[found, ...others].map((one) => `${one?.id} (${one?.name})`).join(' or ')}.`,
@@ -201,7 +201,9 @@ export class Networks {
     const verdict = judgeChain(chain, by)
     if ('fault' in verdict) throw new AgentError('not-allowed', `the network cannot be joined: ${verdict.why}`)
     this.#checkRoom()
-    const local = this.#freeName(name, id)
+    // Such a name would hide the other network from those who type its id.
+    const isPrefix = name.length >= PREFIX_LENGTH_MIN && this.#all.keys().some((other) => other.startsWith(name))
+    const local = this.#freeName(isPrefix ? `${name}-2` : name, id)
     const bytes = Uint8Array.from(secret)
     this.#rows.add({ id, name: local, secret: bytes, chain: chain.bytes })
     // The row may date from an earlier key of this node.

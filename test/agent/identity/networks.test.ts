@@ -100,10 +100,10 @@ describe('finding a network', () => {
     expect(() => makeHome().networks.find('lab')).toThrow(/not in a closed network/)
   })
 
-  it('refuses a name that is the beginning of the id of another one', () => {
+  it('prefers a name to the beginning of another one’s id', () => {
     const { net, networks } = makeFounder()
     const other = networks.create(net.id.slice(0, 6), { memberName: 'a' })
-    expect(() => networks.find(net.id.slice(0, 6))).toThrow(/matches several networks/)
+    expect(networks.find(net.id.slice(0, 6))).toBe(other)
     expect(networks.find(net.id.slice(0, 7))).toBe(net)
     expect(networks.find(other.id)).toBe(other)
   })
@@ -204,6 +204,15 @@ describe('joining', () => {
     const again = guest.restart()
     expect(again.networks.list().map(({ name }) => name)).toEqual(['google-2'])
     expect(again.restart().networks.find('google-2').id).toBe(id)
+  })
+
+  it('never takes a name that is the beginning of another network’s id', () => {
+    const guest = makeHome()
+    const { id } = letIn(makeFounder(), guest)
+    const { network, secret, chain } = guest.networks.find(id)
+    guest.networks.leave(id)
+    const name = guest.networks.create('home', { memberName: 'a' }).id.slice(0, 6)
+    expect(guest.networks.join({ network, secret, chain, name }).name).toBe(`${name}-2`)
   })
 
   it('again renews the certificate and nothing else', () => {
