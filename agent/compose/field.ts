@@ -70,7 +70,7 @@ export class Field {
   }
 
   number(): number | undefined {
-    return /^-?(\d+\.?\d*|\.\d+)$/.test(this.text) ? Number(this.text) : this.#expected('a number')
+    return /^-?(\d+(\.\d*)?|\.\d+)$/.test(this.text) ? Number(this.text) : this.#expected('a number')
   }
 
   /** As in Docker, `1kb` is 1,024 bytes. */

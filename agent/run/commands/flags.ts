@@ -104,7 +104,7 @@ function environmentIn(text: string): string {
 }
 
 function milliCpusIn(text: string): number {
-  const milliCpus = /^\d*\.?\d+$/.test(text) ? Math.round(Number(text) * 1_000) : 0
+  const milliCpus = /^(\d*\.)?\d+$/.test(text) ? Math.round(Number(text) * 1_000) : 0
   if (milliCpus >= 10) return milliCpus
   throw new AgentError('usage', `--cpu must be a number of cores like 0.5 or 2, not ${JSON.stringify(text)}`)
 }

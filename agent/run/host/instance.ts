@@ -254,7 +254,7 @@ export function missingProgramIn(reason: string): string | undefined {
 
 function startError(cause: unknown): unknown {
   const reason = reasonOf(cause)
-  const [, port] = /(\d+):? (?:bind: )?address already in use/i.exec(reason) ?? []
+  const [, port] = /\b(\d{1,5}):? (?:bind: )?address already in use/i.exec(reason) ?? []
   if (port !== undefined)
     return new AgentError('taken', `port ${port} is in use by another program`, {
       cause,
