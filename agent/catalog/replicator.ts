@@ -242,6 +242,8 @@ export class Replicator implements AsyncDisposable {
       const peerId = this.#next()
       if (peerId === undefined) return
       this.#queue.delete(peerId)
+      // Otherwise a stranger could hang up in order to be dialled.
+      if (!this.#isMember(peerId) && !this.#peers.connected().includes(peerId)) continue
       if (this.#unranked === undefined) this.#takeTurn(peerId)
       void this.#begin(peerId)
     }

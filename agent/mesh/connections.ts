@@ -14,11 +14,11 @@ import type { Liveness } from './liveness.ts'
 import { isRelayed, relayIn } from './relay/relay-transport.ts'
 
 /**
- * Inbound peers allowed, as a multiple of max_peers; the connection manager trims the surplus later. A bootstrap node needs the headroom, because every
+ * Peers allowed in each direction, as a multiple of max_peers; the connection manager trims the surplus later. A bootstrap node needs the headroom, because every
  * new node connects to it first and leaves once it knows others.
  */
-const INBOUND_FACTOR = 4
-const INBOUND_MAX_LEAST = 100
+const EACH_WAY_FACTOR = 4
+const EACH_WAY_MAX_LEAST = 100
 
 /** How long a direct connection must last to count as stable; and a hole-punched one, which a NAT may still close. */
 const PROVEN_MS = 10_000
@@ -55,6 +55,7 @@ export type ConnectionsInit = {
   isPunched: (connection: Connection) => boolean
   gate: Pick<Gate, 'isMember'>
   wasOfUse: (peerId: string) => boolean
+  isBootstrap: (peerId: string) => boolean
   maxPeers: number
 }
 
@@ -64,17 +65,19 @@ export class Connections {
   readonly #isPunched: ConnectionsInit['isPunched']
   readonly #gate: ConnectionsInit['gate']
   readonly #wasOfUse: ConnectionsInit['wasOfUse']
-  readonly #inboundMax: number
+  readonly #isBootstrap: ConnectionsInit['isBootstrap']
+  readonly #eachWayMax: number
   /** Evicted connections, which report 'open' until their streams have closed. */
   readonly #leaving = new WeakSet<Connection>()
 
-  constructor({ node, liveness, isPunched, gate, wasOfUse, maxPeers }: ConnectionsInit) {
+  constructor({ node, liveness, isPunched, gate, wasOfUse, isBootstrap, maxPeers }: ConnectionsInit) {
     this.#node = node
     this.#liveness = liveness
     this.#isPunched = isPunched
     this.#gate = gate
     this.#wasOfUse = wasOfUse
-    this.#inboundMax = Math.max(INBOUND_MAX_LEAST, maxPeers * INBOUND_FACTOR)
+    this.#isBootstrap = isBootstrap
+    this.#eachWayMax = Math.max(EACH_WAY_MAX_LEAST, maxPeers * EACH_WAY_FACTOR)
   }
 
   /** The most direct open connection, if any. */
@@ -96,21 +99,24 @@ export class Connections {
   }
 
   /**
-   * Call when a peer connects: evicts another inbound peer if there are too many. Members and strangers are counted separately, so strangers can never
-   * lock out a member. Peers that were of use have a reserve among the strangers. Outbound connections are left to the connection manager.
+   * Call when a peer connects: evicts another of its direction if there are too many. Members and strangers are counted separately, so strangers can
+   * never lock out a member. Peers that were of use have a reserve among the strangers. Dialled strangers count too, since they can bring a dial about;
+   * dialled members and bootstraps are left to the connection manager.
    */
   makeRoomFor(newcomer: Connection): void {
-    if (newcomer.direction === 'outbound') return
+    const { direction } = newcomer
     const isMember = this.#gate.isMember(newcomer.remotePeer.toString())
+    if (isMember && direction === 'outbound') return
     const others = this.#node
       .getConnections()
       .filter(
-        (one) => one !== newcomer && one.direction === 'inbound' && one.status === 'open' && !this.#leaving.has(one),
+        (one) => one !== newcomer && one.direction === direction && one.status === 'open' && !this.#leaving.has(one),
       )
       .filter(({ remotePeer }) => this.#gate.isMember(remotePeer.toString()) === isMember)
-    if (others.length < this.#inboundMax) return
+      .filter(({ remotePeer }) => direction === 'inbound' || !this.#isBootstrap(remotePeer.toString()))
+    if (others.length < this.#eachWayMax) return
     const holders = others.map((connection) => this.#holderOf(connection))
-    const reserved = reservedAmong(holders, this.#inboundMax)
+    const reserved = reservedAmong(holders, this.#eachWayMax)
     const leaving = yielding(
       holders.filter((one) => !reserved.has(one)),
       groupOf(newcomer),

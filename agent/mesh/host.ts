@@ -136,7 +136,8 @@ export class Host implements Streams, AsyncDisposable {
     this.#identifying = new Identifying({ ask: (connection, how) => identify.identify(connection, how), log })
     this.quic = quic
     const isPunched = (connection: Connection) => quic?.isPunched(connection) === true
-    this.#connections = new Connections({ node, liveness, gate, wasOfUse: this.wasOfUse, isPunched, maxPeers })
+    const [wasOfUse, isBootstrap] = [this.wasOfUse, (peerId: string) => this.#isBootstrap(peerId)]
+    this.#connections = new Connections({ node, liveness, gate, wasOfUse, isBootstrap, isPunched, maxPeers })
     const isDirect = (peer: PeerId) => this.#connections.isDirect(peer)
     const announced = (peerId: string) => this.#announced(peerId)
     this.#dialler = new Dialler({ node, hasQuic: quic !== undefined, isDirect, hearsay: this.#hearsay, announced, log })

@@ -92,6 +92,8 @@ export class FakeMesh {
   /** Bytes sent over streams. */
   streamedBytes = 0
   readonly opened: { from: string; to: string }[] = []
+  /** Peers that a stream was asked for while they were not connected. */
+  readonly redialled: string[] = []
 
   async node(
     options: { clock?: Clock; intervalMs?: number; store?: Store & Disposable } & Pick<
@@ -181,6 +183,7 @@ export class FakeMesh {
       connected: () => [...(this.#links.get(peerId) ?? [])],
       openStream: async (to) => {
         const handler = this.#handlers.get(to)
+        if (!this.#links.get(peerId)?.has(to)) this.redialled.push(to)
         if (!this.#links.get(peerId)?.has(to) || !handler) throw new Error('not connected')
         this.opened.push({ from: peerId, to })
         const [ours, theirs] = streamPair()

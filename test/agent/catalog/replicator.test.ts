@@ -49,6 +49,16 @@ describe('replication', () => {
     await until(() => names(a).includes('late'), 4_000)
   })
 
+  it('does not dial a stranger that has hung up before its turn', async () => {
+    await using mesh = new FakeMesh()
+    const [node, stranger, other] = [await mesh.node(), await mesh.node(), await mesh.node()]
+    mesh.connect(node, stranger)
+    mesh.disconnect(node, stranger)
+    mesh.connect(node, other)
+    await until(() => mesh.opened.some(({ to }) => to === other.peerId))
+    expect(mesh.redialled).toEqual([])
+  })
+
   it('compares with somebody now and then', async () => {
     await using mesh = new FakeMesh()
     mesh.isGossiping = false

@@ -13,6 +13,7 @@ class Crowd {
   readonly connections: Connection[] = []
   readonly members = new Set<string>()
   readonly closed: Connection[] = []
+  bootstrap: Connection | undefined
   readonly #rooms = new Connections({
     node: {
       getConnections: () => this.connections,
@@ -26,6 +27,7 @@ class Crowd {
     isPunched: () => false,
     gate: { isMember: (peerId) => this.members.has(peerId) },
     wasOfUse: () => false,
+    isBootstrap: (peerId) => peerId === this.bootstrap?.remotePeer.toString(),
     maxPeers: 24,
   })
 
@@ -65,6 +67,15 @@ describe('when there are too many connections', () => {
     const crowd = new Crowd()
     for (let nth = 0; nth < ROOM + 10; nth++) crowd.connect('198.51.100.1', { isSlow: true })
     expect(new Set(crowd.closed).size).toBe(10)
+  })
+
+  test('strangers that this node dialled are limited too, even busy ones, but not members and bootstraps', () => {
+    const crowd = new Crowd()
+    const dial = (how = {}) => crowd.connect('198.51.100.1', { direction: 'outbound', ...how })
+    crowd.bootstrap = dial()
+    for (let nth = 0; nth < ROOM + 10; nth++) dial({ isMember: true })
+    const strangers = Array.from({ length: ROOM + 10 }, () => dial({ isBusy: true }))
+    expect(crowd.closed).toEqual(strangers.slice(0, 10))
   })
 
   test('strangers take no place of a member, and none of a peer that this node dialled', () => {
