@@ -1,6 +1,6 @@
 /** The rules by which this node, as an issuer, decides which key may have which name. See protocols/membership/spec.md, "Certificate". */
 import type { Chain, Member } from '../../protocols/membership/certificate.ts'
-import { namesIn } from '../../protocols/membership/policy.ts'
+import { type Grant, namesIn, rulesOf } from '../../protocols/membership/policy.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
 import type { FormerNames } from './former-names.ts'
@@ -9,6 +9,9 @@ import type { IssuedCertificates } from './issued-certificates.ts'
 import { memberNameFor } from './member-names.ts'
 import type { Membership } from './membership.ts'
 import type { PolicyHistory } from './policy-history.ts'
+
+/** In `agent allow`, this word means all members. */
+const EVERYONE = 'everyone'
 
 /** Whether something would lose the name if the member with this key took it. */
 export type NameUse = (name: string, key: Uint8Array) => boolean
@@ -53,7 +56,8 @@ export class Naming {
     const isTaken = (name: string) => this.#isTaken(membership, key, name, yields)
     const { id } = membership
     // Not only the policy in force: a delegate could hide a selector for a moment, and `undo` and `redo` bring old ones back.
-    const selected = namesIn(membership.policies().flatMap(({ statement }) => statement.grants))
+    const policies = membership.policies().map(({ statement }) => statement.grants)
+    const selected = [...namesIn(policies.flat()), ...policies.flatMap(servicesIn), EVERYONE]
     const former = namesIn(this.#deps.history.changes(id).flatMap(({ before, after }) => [...before, ...after]))
     const wasSelected = (name: string) => this.#deps.names.isKept(id, { key, name }, former, pattern)
     const isKept = (name: string) =>
@@ -155,4 +159,9 @@ export class Naming {
     if (owner === undefined || sameBytes(owner, key) || revocations.isRevoked(owner)) return false
     return owner === self.key || isCertified(owner)
   }
+}
+
+/** The services that grants spell out. A member with such a name would get their clients, even if they do not run yet. */
+function servicesIn(grants: readonly Grant[]): string[] {
+  return rulesOf(grants).flatMap(({ allow }) => allow.flatMap((verb) => /^service:\w+ ([^*]+)$/.exec(verb)?.[1] ?? []))
 }

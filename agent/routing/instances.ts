@@ -130,6 +130,12 @@ export class Instances implements Disposable {
     })
   }
 
+  /** The members that announce the service, whatever the policy says. */
+  announcing(service: string): Member[] {
+    const all = [...(this.#known.get(service)?.values() ?? [])]
+    return all.flatMap(({ publisher }) => this.#options.members.of(publisher) ?? [])
+  }
+
   /** Whether a member may offer a service to this node. */
   mayOffer(member: Member, service: string): boolean {
     const { membership, records, takesName } = this.#options

@@ -1,6 +1,6 @@
 /** Members and services share the names below `NETWORK.internal`. A member's name is its own, so no other member may offer a service under it. */
 import type { Member } from '../../protocols/membership/certificate.ts'
-import { rulesOf, selects } from '../../protocols/membership/policy.ts'
+import { covers, rulesOf, selects } from '../../protocols/membership/policy.ts'
 import type { Membership } from '../identity/membership.ts'
 import type { KnownMembers } from '../networks/known-members.ts'
 
@@ -15,6 +15,21 @@ export function takesName({ known, membership }: Network, offering: Member, serv
   const subject = membership.subjectOf(offering)
   const rules = rulesOf(membership.policy?.statement.grants ?? [])
   return !rules.some(({ from, allow }) => allow.includes(`service:offer ${service}`) && selects(from, subject))
+}
+
+/** Whether the policy lets the member offer the service to anyone at all, which need not be this node. */
+export function mayOfferSomewhere({ membership }: Network, member: Member, service: string): boolean {
+  const subject = membership.subjectOf(member)
+  return rulesOf(membership.policy?.statement.grants ?? []).some(
+    ({ from, allow }) => selects(from, subject) && allow.some((verb) => covers(verb, `service:offer ${service}`)),
+  )
+}
+
+/** The other side of the exception in `takesName`: the name then means the service, and a member that may not offer it must not get its clients. */
+export function isServiceName(membership: Pick<Membership, 'policy' | 'decide' | 'self'>, bearer: Member): boolean {
+  const verb = `service:offer ${bearer.name}`
+  const isSpelledOut = rulesOf(membership.policy?.statement.grants ?? []).some(({ allow }) => allow.includes(verb))
+  return isSpelledOut && !membership.decide(bearer, membership.self, verb).allowed
 }
 
 export function takenNameRefusal(network: string, service: string): { why: string; next: string } {

@@ -1,5 +1,6 @@
 /** The service router: the services of each running closed network, the configured services and forwards, and the open tunnels. */
 import type { Member } from '../../protocols/membership/certificate.ts'
+import { sameBytes } from '../../protocols/membership/statement.ts'
 import type { Warning } from '../api/schemas.ts'
 import type { Members } from '../catalog/members.ts'
 import { reasonOf } from '../error.ts'
@@ -23,7 +24,7 @@ import { checkIn } from './health.ts'
 import { Instances } from './instances.ts'
 import { inNetwork, isBare } from './internal-names.ts'
 import type { RoutingConfig } from './keys.ts'
-import { takesName } from './member-names.ts'
+import { mayOfferSomewhere, takesName } from './member-names.ts'
 import { type Offering, Offers } from './offers.ts'
 import { metadataReason, ownPortReason, type Place } from './own-ports.ts'
 import { type RoutedNetwork, ServiceDialer } from './service-dialer.ts'
@@ -103,7 +104,14 @@ export class Router implements AsyncDisposable {
     const takes = (member: Member, service: string) => takesName(closed, member, service)
     const instances = stack.use(new Instances({ records, members, membership, takesName: takes, rttMs, isConnected }))
     const isOffered = (service: string, except: Uint8Array) =>
-      [...instances.of(service), ...instances.away(service)].some(({ peerId }) => peerId !== peerIdOf(except))
+      instances.away(service).some(({ peerId }) => peerId !== peerIdOf(except)) ||
+      instances
+        .announcing(service)
+        .some(
+          (one) =>
+            !sameBytes(one.key, except) &&
+            (instances.mayOffer(one, service) || mayOfferSomewhere(closed, one, service)),
+        )
     stack.use(closed.reserveNames(isOffered))
     const refusalOf = (place: Place) =>
       metadataReason(place) ?? (this.isOwnPort(place) ? ownPortReason(place) : undefined)

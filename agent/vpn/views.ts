@@ -1,10 +1,12 @@
 /** What the VPN shows: its status, routes, names, warnings and checks, and a guest's configuration. */
+
 import { isIPv4 } from 'node:net'
 import { fromHex } from '../../protocols/hex.ts'
 import { IPV4_RANGE, ipv4Of, ipv6Of, VPN_PORT } from '../../protocols/vpn/addresses.ts'
 import type { Check, Warning } from '../api/schemas.ts'
 import { AgentError } from '../error.ts'
 import { isPublicHost } from '../mesh/addresses.ts'
+import { isServiceName } from '../routing/member-names.ts'
 import type { GuestRequest, GuestView, RouteView, VpnStatus } from './api.ts'
 import { allows } from './net/allowed.ts'
 import type { PeerStatus } from './net/wanted.ts'
@@ -55,11 +57,12 @@ export function statusOf(vpn: Vpn): VpnStatus {
 
 /** The addresses of a member in the VPN, or of this machine. `ipv4` is set only if the user has asked for such names. */
 export function machineNamed({ tunnel, choices }: Vpn, site: Site, name: string) {
-  const { members, self, id } = site.network
+  const { members, membership, self, id } = site.network
   const [member] = members.byName(name)
   const choice = choices.networks[id]
   if (tunnel === undefined || choice === undefined || member === undefined) return undefined
   if (site.nameOf(member.peerId) !== name || !(member.peerId === self || site.deviceOf(member.peerId))) return undefined
+  if (member.peerId !== self && isServiceName(membership, member)) return undefined
   const { address, ipv4 } = addressesOf(site, member.key)
   return { ipv6: address, ipv4: choice.ipv4 && !contestedAddresses(tunnel.joined()).has(ipv4) ? ipv4 : undefined }
 }

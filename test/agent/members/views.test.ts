@@ -17,7 +17,7 @@ import { memberNamed } from '../../../agent/networks/member-named.ts'
 import { NameContests } from '../../../agent/networks/name-contests.ts'
 import { type FindPeerDeps, findPeer } from '../../../agent/peers/find-peer.ts'
 import { findTarget } from '../../../agent/remote/carrier.ts'
-import { takesName } from '../../../agent/routing/member-names.ts'
+import { isServiceName, mayOfferSomewhere, takesName } from '../../../agent/routing/member-names.ts'
 import { Grants } from '../../../agent/run/host/grants.ts'
 import { guestWarnings } from '../../../agent/vpn/guest-names.ts'
 import { issueCertificate, type Member } from '../../../protocols/membership/certificate.ts'
@@ -308,6 +308,19 @@ describe('a member that hides', () => {
       if (!isAnnounced) expect(takesName(network, decoy, 'gate')).toBe(false)
     },
   )
+
+  it('does not get the clients of a service that the policy gives to another', () => {
+    const { net, issuer, network } = makeViews({ gate: publicKey })
+    const gate = { ...net.self, key: publicKey, name: 'gate' }
+    const under = (from: string, to: string, service: string) => {
+      issuer.setPolicy(net, [{ from, to, allow: [`service:offer ${service}`] }])
+      return [isServiceName(net, gate), mayOfferSomewhere(network, gate, 'gate')]
+    }
+    expect(under('name:db', 'name:laptop', 'gate')).toEqual([true, false])
+    expect(under(`peer:${peerId}`, '*', 'gate')).toEqual([false, true])
+    expect(under('name:db', '*', '*')).toEqual([false, false])
+    expect(under('*', 'name:laptop', '*')).toEqual([false, true])
+  })
 
   it.each([{}, { other: publicKey }, { gate: publicKey }])(
     'is a decoy if only its hello has the name (%#)',
