@@ -288,8 +288,9 @@ function wireBytesOf(socket: Socket): number {
 
 /** A remote server must not point the agent at forwarded services, other local programs or a cloud's metadata. */
 function mayReach(address: string, url: URL, { hostname, origin }: URL): boolean {
-  // Without a certificate to check, the server could point its own name here and then redirect to any port.
-  const isSameServer = url.origin === origin || (url.hostname === hostname && url.protocol === 'https:')
+  // Without a certificate to check, the server could point its own name here and then redirect to any port, or at the metadata.
+  const isSameServer =
+    url.protocol === 'https:' ? url.hostname === hostname : url.origin === origin && !isMetadata(address)
   const isLocal = LOCAL_ADDRESS.test(address) || isMetadata(address)
   return isSameServer || isLoopbackName(hostname) || LOCAL_ADDRESS.test(hostname) || !isLocal
 }

@@ -187,6 +187,8 @@ it('lets no server point it at a cloud’s metadata', async () => {
   for (const one of ['fd00:ec2::254', '100.100.100.200', '168.63.129.16', '::ffff:168.63.129.16']) {
     peer.mockReturnValue({ address: one })
     await expect(get(server.url, { namedBy })).rejects.toThrow('local address')
+    // Stands for the configured name, which now resolves there.
+    await expect(get(new URL(`http://0.0.0.0:${server.url.port}`))).rejects.toThrow('local address')
   }
   peer.mockReturnValue({ address: '168.63.129.17' })
   expect(await get(server.url, { namedBy })).toBe('ok')
