@@ -11,9 +11,7 @@ import { printable } from './printable.ts'
 const URL_LENGTH_MAX = 300
 /** Others choose some values, such as host names and reasons. A stack needs more room. */
 const LENGTH_MAX = { field: 1_000, stack: 4_000 }
-/** Others can cause these events at will, so each is logged only so often. Metrics count all of them. */
-const LIMITED_EVENT =
-  /(refused|failed)$|^(peer\.(connected|gone)|link\.dead|hole\.punched|tcp\.stalling|quic\.range_blocked|addresses\.changed|blob\.(fault|lie))$/
+/** For each event, since others can cause many at will. Metrics count all of them. */
 const ENTRIES_PER_MINUTE_MAX = 100
 
 export type Log = Pick<Logger, 'debug' | 'info' | 'warn' | 'error'>
@@ -70,7 +68,7 @@ function counting(onEntry: Told['onEntry']): NonNullable<NonNullable<LoggerOptio
     const [, second] = args as unknown[]
     const event = typeof second === 'string' ? second : ''
     onEntry?.(levels.labels[level] ?? String(level), event)
-    if (this.level === 'debug' || !LIMITED_EVENT.test(event)) return method.apply(this, args)
+    if (this.level === 'debug') return method.apply(this, args)
     if (performance.now() - sinceMs > 60_000) {
       counts.clear()
       sinceMs = performance.now()

@@ -46,15 +46,18 @@ it('shows no more of a URL than cannot be a secret', () => {
   ])
 })
 
-it.each(['proxy.refused', 'peer.connected'])('logs only the start of a flood of %s, but counts them all', (event) => {
-  const lines: string[] = []
-  let counted = 0
-  const log = makeLog('info', { journal: { write: (one) => void lines.push(one) }, onEntry: () => counted++ })
-  for (let nth = 0; nth < 1_000; nth++) log.child({}).info({}, event)
-  log.info({}, 'peer.refused')
-  expect([lines.length, counted]).toEqual([102, 1_001])
-  expect(lines[100]).toContain('log.rate_limited')
-})
+it.each(['proxy.refused', 'peer.connected', 'image.stale'])(
+  'logs only the start of a flood of %s, but counts them all',
+  (event) => {
+    const lines: string[] = []
+    let counted = 0
+    const log = makeLog('info', { journal: { write: (one) => void lines.push(one) }, onEntry: () => counted++ })
+    for (let nth = 0; nth < 1_000; nth++) log.child({}).info({}, event)
+    log.info({}, 'peer.refused')
+    expect([lines.length, counted]).toEqual([102, 1_001])
+    expect(lines[100]).toContain('log.rate_limited')
+  },
+)
 
 it('shortens long values, wherever they are', () => {
   const lines: string[] = []
