@@ -19,7 +19,8 @@ import { FOLDER_MARK } from '../content/store/blob-notes.ts'
 import { AgentError } from '../error.ts'
 import type { ArtifactDetail } from './api.ts'
 import type { Artifact } from './artifacts.ts'
-import { eachBySize, type FetchByRefDeps, isHere, partsOf, readEntries, readManifest } from './fetch.ts'
+import { eachBySize, type FetchByRefDeps, isHere, readEntries, readManifest } from './fetch.ts'
+import { partsOf } from './manifest-parts.ts'
 
 /** A user is waiting, and the publishers can be listed without the manifest. */
 const MANIFEST_MS_MAX = 2_000

@@ -25,7 +25,6 @@ import {
   totalBytesOf,
 } from '../../protocols/artifact/tree.ts'
 import { WireError } from '../../protocols/error.ts'
-import { hexOf } from '../../protocols/hex.ts'
 import { PIECE_BYTES } from '../../protocols/pieces/tree.ts'
 import { adviceIn } from '../advice.ts'
 import {
@@ -50,6 +49,7 @@ import { networkForCid } from './by-cid.ts'
 import type { Catalog } from './catalog.ts'
 import { parseCid } from './cid-text.ts'
 import { type LocalCopies, reusableIn } from './local-copies.ts'
+import { partsOf } from './manifest-parts.ts'
 import { checkSize } from './stated-size.ts'
 import { resolveVersion } from './versions.ts'
 
@@ -390,12 +390,6 @@ function failOn({ path }: Listed): (error: unknown) => never {
     const { code, message, next } = error
     throw new AgentError(code, `${path}: ${message}`, { cause: error, ...(next !== undefined && { next }) })
   }
-}
-
-/** The blobs that a manifest lists: one per store path, or a folder's single NAR. */
-export function partsOf(manifest: Exclude<Manifest, TreeManifest>): ArtifactPart[] {
-  if (manifest.type === 'folder') return [{ digest: hexOf(manifest.nar), sizeBytes: manifest.sizeBytes, kind: 'nar' }]
-  return manifest.paths.map(({ path, nar, sizeBytes }) => ({ digest: hexOf(nar), sizeBytes, kind: 'nar', path }))
 }
 
 /** @throws {AgentError} `corrupt` if the blob is not a manifest, which is the publisher's fault. */

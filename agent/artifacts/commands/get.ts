@@ -6,6 +6,7 @@
 import { existsSync } from 'node:fs'
 import { dirname } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
+import type { CID } from 'multiformats/cid'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { Interrupted } from '../../cli/interruption.ts'
 import { count, showMs, showSize } from '../../cli/measures.ts'
@@ -106,7 +107,10 @@ async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promi
   const { ref, network, to } = wanted
   const startedAt = performance.now()
   const result = await fetchArtifact(session, { ref, network }, signal)
-  checkResult(ref, result)
+  const cid = await typedCid(ref)
+  checkResult(ref, cid !== undefined, result)
+  if (cid && !(await (await import('./cid-check.ts')).matchesCid(cid, result, session.client, signal)))
+    throw wrongAnswer(ref)
   const kept: Kept[] = []
   // Reported at once, because the update may still fail.
   const onKept = ({ path, movedTo }: Kept) => {
@@ -126,7 +130,7 @@ async function write(
 ): Promise<Got> {
   if (parts[0]?.kind === 'tree') {
     const { receiveFolder } = await import('../../folders/commands/receiver.ts')
-    const statedBytes = (await isCid(how.ref)) ? undefined : artifact.sizeBytes
+    const statedBytes = (await typedCid(how.ref)) ? undefined : artifact.sizeBytes
     const { sizeBytes, changes, ...placed } = await receiveFolder(session, artifact, parts[0], { ...how, statedBytes })
     return { artifact: { ...artifact, sizeBytes }, files: [placed], changes }
   }
@@ -146,9 +150,9 @@ function explainDenial(cause: NodeJS.ErrnoException): never {
 }
 
 /** CID_PATTERN also matches long names. */
-async function isCid(ref: string): Promise<boolean> {
+async function typedCid(ref: string): Promise<CID | undefined> {
   const { parseCid } = await import('../cid-text.ts')
-  return parseCid(ref) !== undefined
+  return parseCid(ref)
 }
 
 async function versionDigests(
@@ -223,9 +227,9 @@ async function placeParts(
 }
 
 /** The caller may be root, so the agent does not get to choose what is created: either store paths, or one entry with the requested name. */
-function checkResult(ref: string, { artifact, parts }: FetchResult): void {
+function checkResult(ref: string, isCid: boolean, { artifact, parts }: FetchResult): void {
   const areStorePaths = parts.every(({ kind, path }) => kind === 'nar' && path !== undefined)
-  const isNamed = CID_PATTERN.test(ref) || artifact.name === nameIn(ref)
+  const isNamed = isCid || artifact.name === nameIn(ref)
   const isEntry = isNamed && parts.length === 1 && parts[0]?.path === undefined
   // Digests become part of a request's path, and sizes limit what is written.
   const areValid = parts.every(

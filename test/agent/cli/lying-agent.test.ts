@@ -5,6 +5,7 @@ import { createServer } from 'node:http'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
+import { manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { needs } from '../../needs.ts'
 import { artifact } from '../api/fake-agent.ts'
 import { run } from './capture.ts'
@@ -132,6 +133,16 @@ it('a file is not written beyond the size that the agent gave', async () => {
     const { err } = await ask(['get', artifact.name, '--to', directory], reply(sizeBytes))
     expect(err).toContain('answered with something other than')
   }
+})
+
+it.each([
+  ['another file', artifact.cid, 'file'],
+  ['a folder in place of a file', artifact.cid, 'nar'],
+  ['NARs that the manifest does not list', manifestCid(Buffer.from('x')).toString(), 'nar'],
+])('a CID does not lead to %s', async (_, cid, kind) => {
+  const parts = [{ kind, digest: 'f'.repeat(64), sizeBytes: 1_000_000 }]
+  const reply = { type: 'done', result: { artifact: { ...artifact, cid }, parts } }
+  expect((await ask(['get', cid, '--to', directory], reply)).err).toContain('answered with something other than')
 })
 
 it('a store path is quoted in a suggested command', async () => {

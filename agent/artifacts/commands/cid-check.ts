@@ -1,0 +1,33 @@
+/** Checks the agent's answer against the CID that the user typed. The caller may be root, and the agent compromised. */
+import { hash } from 'node:crypto'
+import { isDeepStrictEqual } from 'node:util'
+import type { CID } from 'multiformats/cid'
+import { blobOf, decodeManifest, MANIFEST_BYTES_MAX } from '../../../protocols/artifact/artifact.ts'
+import type { Client } from '../../api/client.ts'
+import type { FetchResult } from '../api.ts'
+import { cidOf } from '../cid-text.ts'
+import { partsOf } from '../manifest-parts.ts'
+
+/** Whether the parts are those of the CID. Their bytes are checked as they are written. */
+export async function matchesCid(
+  cid: CID,
+  { artifact, parts }: FetchResult,
+  client: Pick<Client, 'download'>,
+  signal: AbortSignal,
+): Promise<boolean> {
+  if (cidOf(artifact.cid) !== cid.toV1().toString()) return false
+  const { digest, isManifest } = blobOf(cid)
+  if (parts.length === 1 && parts[0]?.kind !== 'nar') return parts[0]?.digest === digest
+  if (!isManifest) return false
+  const chunks: Uint8Array[] = []
+  let sizeBytes = 0
+  for await (const chunk of client.download(`blobs/${digest}`, signal)) {
+    sizeBytes += chunk.byteLength
+    if (sizeBytes > MANIFEST_BYTES_MAX) return false
+    chunks.push(chunk)
+  }
+  const bytes = Buffer.concat(chunks)
+  if (hash('sha256', bytes) !== digest) return false
+  const manifest = decodeManifest(bytes)
+  return manifest.type !== 'tree' && isDeepStrictEqual(partsOf(manifest), parts)
+}
