@@ -315,7 +315,10 @@ export class Renewal implements AsyncDisposable {
     if (!sameBytes(chain.statement.subject, own.subject)) return 'not-yours'
     if (chain.statement.issued <= own.issued) return sameBytes(chain.statement.id, own.id) ? false : 'older'
     try {
-      return this.#harmOf(chain) ?? membership.takeChain(chain)
+      const taken = this.#harmOf(chain) ?? membership.takeChain(chain)
+      // Nobody else can make a newer one of these, and a user may rename or label a member several times in a row.
+      if (taken === true && chain.delegation === undefined) this.#answers.delete(peerId)
+      return taken
     } catch (error) {
       if (!(error instanceof WireError)) throw error
       this.#log.debug({ peerId, reason: error.message }, 'certificate.refused')

@@ -174,6 +174,18 @@ describe('a certificate that was issued unasked', () => {
     await expect(hand(c, c.net.chain)).rejects.toThrow('not-yours')
     expect(b.net.self.labels).toEqual({ zone: 'a' })
   })
+
+  it('is taken from the root key however often', async () => {
+    const [founder, b] = await startNetwork('b')
+    if (b === undefined) throw new Error('two')
+    const [{ renewal }] = await Promise.all([startRenewal(founder), startRenewal(b)])
+    await meet(founder, b)
+    for (const zone of 'abcdefgh') {
+      laterBy(1_000, founder, b)
+      const labelled = founder.home.issuer.relabel(founder.net, { key: b.key.publicKey, name: 'b' }, { zone })
+      expect(await renewal.push(b.peerId, labelled, soon())).toBe(true)
+    }
+  })
 })
 
 describe("a delegate's certificate", () => {
