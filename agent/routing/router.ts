@@ -13,6 +13,7 @@ import type { Link } from '../mesh/connections.ts'
 import type { Host } from '../mesh/host.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import type { KnownMembers } from '../networks/known-members.ts'
+import { lapseOf } from '../networks/lapse.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { HeldSockets } from '../systemd/held-sockets.ts'
 import { Acceptor } from './acceptor.ts'
@@ -149,7 +150,8 @@ export class Router implements AsyncDisposable {
       return peerId === host.peerId || (member !== undefined && instances.mayOffer(member, service))
     }
     const parts = { membership, members, known, instances, offers, acceptor }
-    const routed: Routed = { name, ...parts, zone, openStream, mayUse, mayOffer }
+    const [ownName, lapse] = [() => membership.self.name, () => lapseOf(closed)]
+    const routed: Routed = { name, ...parts, ownName, lapse, zone, openStream, mayUse, mayOffer }
     this.#networks.set(name, routed)
     stack.defer(this.services.add(routed))
     stack.defer(this.dialable.add({ name, instances: withAway(instances) }))

@@ -55,6 +55,10 @@ export type RoutedNetwork = ServiceSource & {
   mayUse(instance: Instance): boolean
   /** Whether the instance's node may still offer it to this one. */
   mayOffer(instance: Instance): boolean
+  /** This node's name in the network. */
+  ownName(): string
+  /** Why this node is no longer a member, if it is not. */
+  lapse(): AgentError | undefined
   /** This node's zone in the network. */
   zone(): string | undefined
   openStream: Streams['openStream']
@@ -192,7 +196,7 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     }
     over.abort(new AgentError('cancelled', 'the dial was abandoned'))
     signal.throwIfAborted()
-    throw failureOf(target, failures)
+    throw network.lapse() ?? failureOf(target, failures, network.ownName())
   }
 
   /** Closes the tunnel and returns undefined if another attempt has already won. */
@@ -348,12 +352,12 @@ async function soonest<T>(
   return await Promise.race([promise, ...tries])
 }
 
-function failureOf({ network, service }: Target, failures: readonly Failure[]): AgentError {
+function failureOf({ network, service }: Target, failures: readonly Failure[], ownName: string): AgentError {
   const reasons = failures.slice(0, REASONS_MAX).map(({ instance, reason }) => `${instance.node}: ${reason}`)
   const shown = serviceName({ service, network })
   if (failures.length > 0 && failures.every(({ isRefused }) => isRefused)) {
     return new AgentError('not-allowed', `${shown} may not be used from this node: ${failures[0]?.reason}`, {
-      next: allowHint('MEMBER', service, network),
+      next: allowHint(ownName, service, network),
     })
   }
   return new AgentError('failed', `no instance of ${shown} can be reached: ${reasons.join('; ')}`, {

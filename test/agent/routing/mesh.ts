@@ -77,7 +77,15 @@ export class FakeMesh {
     const mayUse = ({ peerId, service }: Instance) =>
       decide({ grants: this.grants }, subject(name), subject(peerId), `service:connect ${service}`).allowed
     const openStream = async (peerId: string): Promise<Stream> => this.#open(peerId, name)
-    const rest = { zone: () => undefined, openStream, acceptor, mayUse, mayOffer: () => true }
+    const rest = {
+      ownName: () => 'me',
+      lapse: () => undefined,
+      zone: () => undefined,
+      openStream,
+      acceptor,
+      mayUse,
+      mayOffer: () => true,
+    }
     const routed = () => ({ ...source(instances, away, watchers), ...rest })
     const dialer = new ServiceDialer({
       self: name,
