@@ -4,6 +4,7 @@ import { PEER_ID_PATTERN } from '../../../protocols/membership/words.ts'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
+import { parseServiceName } from '../../routing/internal-names.ts'
 import type { MemberList, MemberView } from '../api.ts'
 import type { PolicyView } from '../policy/api.ts'
 import type { Effect } from '../policy-edit.ts'
@@ -47,7 +48,8 @@ function addEdit(line: CommandLine, command: Command, effect: Effect): void {
   line.asks<[string, string[]], { network?: string; yes?: boolean }>(command, async (session, options, who, words) => {
     const { client, terminal } = session
     const group = groupOf(who, effect)
-    const network = options.network ?? (group === undefined ? await networkOfMember(client, who) : undefined)
+    const { what, inNetwork } = whatOf(words.join(' '), options.network)
+    const network = inNetwork ?? (group === undefined ? await networkOfMember(client, who) : undefined)
     if (
       who === 'everyone' &&
       (await client.get<MemberList>('members', { network })).members.some(
@@ -60,7 +62,6 @@ function addEdit(line: CommandLine, command: Command, effect: Effect): void {
     // A member must not escape a denial by hiding from this machine.
     const isKey = effect === 'deny' && PEER_ID_PATTERN.test(who)
     const from = group ?? `peer:${isKey ? who : (await client.get<MemberView>(memberPath(who), { network })).peerId}`
-    const what = words.join(' ')
     const { changePolicy } = await import('./policy-change.ts')
     const { edited } = await import('../policy-edit.ts')
     const before = await client.get<PolicyView>('policy', { network })
@@ -74,6 +75,19 @@ function addEdit(line: CommandLine, command: Command, effect: Effect): void {
     const verbs = [...new Set(remaining.map(({ verb }) => verb))].join(', ')
     if (verbs !== '') terminal.note(`A denial of ${printable(verbs)} still applies: see \`agent policy show\`.`)
   })
+}
+
+/** Accepts a service as `agent service ls` shows it: `web.home.internal`, or `web.home`. @throws {AgentError} `usage` */
+function whatOf(text: string, network: string | undefined): { what: string; inNetwork: string | undefined } {
+  const name = parseServiceName(text)
+  if (name?.network === undefined) return { what: text, inNetwork: network }
+  if (name.node !== undefined)
+    throw new AgentError('usage', `${text} is one member's instance, but a permission covers the whole service`, {
+      next: `Write ${name.service}.${name.network} instead.`,
+    })
+  if (network !== undefined && network !== name.network)
+    throw new AgentError('usage', `${text} names a network, and so does --network`, { next: 'Leave one of them out.' })
+  return { what: name.service, inNetwork: name.network }
 }
 
 /** `run:*` allows everything short of privileged containers, and denies those as well. */

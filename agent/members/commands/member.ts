@@ -177,7 +177,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
     })
     const { network, lostLabels, policyEffects } = plan
     const others = outWith(plan)
-    if (!terminal.canAsk && options.yes !== true && options.keep === undefined && others.length > 0)
+    if (!terminal.canAsk && options.yes !== true && others.length > 0)
       throw new AgentError(
         'usage',
         `revoking ${printable(plan.name ?? ref)} would also remove ${others.join(', ')}, which it invited`,

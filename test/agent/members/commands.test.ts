@@ -289,6 +289,8 @@ Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
     const script = await ask(['member', 'revoke', 'pear'], replaced)
     expect(script).toMatchObject({ status: 2, out: '' })
     expect(script.err).toContain('Add --keep pi,tv,cam to keep them, or --yes')
+    const partial = await ask(['member', 'revoke', 'pear', '--keep', 'pi'], replaced)
+    expect(partial).toMatchObject({ status: 2, err: expect.stringContaining('would also remove') })
     expect(await ask(['member', 'revoke', 'pear', '--yes'], replaced)).toMatchObject({ status: 0 })
     const all = await ask(['member', 'revoke', 'pear', '--keep', '*'], replaced, { answers: ['y'] })
     expect(plain(all.err)).toContain(`Permanently revoke pear (${pear.peerId})? [y/N]`)

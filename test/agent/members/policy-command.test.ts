@@ -45,6 +45,13 @@ describe('agent policy', () => {
     expect(out).toContain('Version 2 is in force')
   })
 
+  it('takes a service by the name that `service ls` shows', async () => {
+    const deny = (...words: string[]) => ask(['deny', `12D3KooW${'a'.repeat(44)}`, ...words, '--yes'], {})
+    expect((await deny('web.home.internal')).out).toContain('Version 2 is in force')
+    expect((await deny('web.nas.home')).err).toContain('Write web.home instead')
+    expect((await deny('web.home', '--network', 'work')).err).toContain('Leave one of them out')
+  })
+
   it("signs a delegate's policy with the root key, even unchanged", async () => {
     const delegated = () => ({ ...policy, issuer: { root: false, peerId: null, name: 'pear' } })
     const { out } = await ask(['policy', 'set', '-'], { policy: delegated }, { input: policy.text })
