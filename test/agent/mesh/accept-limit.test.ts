@@ -5,22 +5,31 @@ import { expect, it, onTestFinished, vi } from 'vitest'
 import { ACCEPTS, acceptLimit } from '../../../agent/mesh/transports/accept-limit.ts'
 import { startHost } from './nodes.ts'
 
-it('refuses a site beyond its burst until it has waited, but no other and no range that a member has used', () => {
-  using clock = vi.spyOn(performance, 'now').mockReturnValue(1_000)
-  const mayAccept = acceptLimit((range) => range === '2001:db8:1:ff00')
-  const flood = Array.from({ length: 2 * ACCEPTS.burst }, (_, nth) => mayAccept(`2001:db8:1:${nth % 9}00`))
-  expect(flood.filter(Boolean)).toHaveLength(ACCEPTS.burst)
-  expect(['192.0.2', '2001:db8:1:ff00', '2001:db8:1:100'].map(mayAccept)).toEqual([true, true, false])
-  clock.mockReturnValue(1_000 + ACCEPTS.everyMs)
-  expect(['2001:db8:1:100', '2001:db8:1:100'].map(mayAccept)).toEqual([true, false])
+it.each([1, 4, 100, 5_000])('passes on a bounded part of a flood from %i ranges, and every newcomer', (ranges) => {
+  let nowMs = 1_000
+  using _clock = vi.spyOn(performance, 'now').mockImplementation(() => nowMs)
+  const mayAccept = acceptLimit()
+  const second = () =>
+    Array.from({ length: 1_000 }, () => {
+      const nth = nowMs++ % ranges
+      return mayAccept(`10.${nth >> 8}.${nth & 255}`)
+    }).filter(Boolean).length
+  for (let seconds = 0; seconds < 20; seconds++) second()
+  for (let newcomer = 0; newcomer < 10; newcomer++) {
+    expect(second()).toBeLessThanOrEqual(1_000 / ACCEPTS.everyMs + 1)
+    expect(mayAccept(`192.0.${newcomer}`)).toBe(true)
+  }
 })
 
-it('applies to a host’s TCP port, where another range still gets an answer', async () => {
+it('applies to a host’s TCP port, where silence costs nothing and another range still gets an answer', async () => {
   const usual = { ...ACCEPTS }
   onTestFinished(() => void Object.assign(ACCEPTS, usual))
-  Object.assign(ACCEPTS, { burst: 1.5, everyMs: 60_000 })
+  Object.assign(ACCEPTS, { burst: 2.5, everyMs: 60_000 })
   const host = await startHost()
   const port = Number(/\/tcp\/(\d+)/.exec(host.addresses().join())?.[1])
+  const silent = connect({ host: '127.0.0.1', port, localAddress: '127.0.9.3' }).on('error', () => undefined)
+  onTestFinished(() => void silent.destroy())
+  await once(silent, 'connect')
   const isAnswered = async (localAddress: string) => {
     const socket = connect({ host: '127.0.0.1', port, localAddress })
     onTestFinished(() => void socket.destroy())
