@@ -69,7 +69,7 @@ export function queryOf(
     .join(' AND ')
 }
 
-/** A stranger's text for the index, without what FTS5 would take for further repetitions of a word, or too many words. */
+/** A stranger's text for the index, without what FTS5 would take for further repetitions of a word, too many words, or overlong ones. */
 export function withFewRepeats(text: string): string {
   const counts = new Map<string, number>()
   // To FTS5, marks that are newer than its Unicode are letters. Each may make another word.
@@ -80,6 +80,7 @@ export function withFewRepeats(text: string): string {
     return (token === '' || count <= REPEATS_MAX) && counts.size + marks <= STRANGERS_WORDS_MAX
   }
   const isKept = (word: string) => {
+    if (word.length > ALTERNATIVE_LENGTH_MAX) return false
     marks += word.match(/\p{M}/gu)?.length ?? 0
     return word.split(SEPARATORS).map(folded).every(isFew)
   }
@@ -101,7 +102,8 @@ function asFileName(word: string): string[] {
 /** The words of one FTS5 table. */
 export class Vocabulary {
   readonly #count: StatementSync
-  readonly #read: StatementSync
+  readonly #newest: StatementSync
+  readonly #names: StatementSync
   readonly #occurrence: StatementSync
   /** What is scanned; read when it is first needed after a change. */
   #text: string | undefined
@@ -114,15 +116,17 @@ export class Vocabulary {
       .map(({ name }) => name)
     // Any three letters occur in some peer id, so only the publisher's name counts, which follows it.
     const texts = columns.map((name) => (name === 'publisher' ? "substr(publisher, instr(publisher, ' '))" : name))
-    const newest = `SELECT concat_ws(' ', ${texts.join(', ')}) AS text FROM ${table} ORDER BY rowid DESC`
-    const joined = (source: string, limit: number) =>
-      `SELECT substr(group_concat(text, ' '), 1, ${TEXT_LENGTH_MAX}) AS text FROM (${source} LIMIT ${limit})`
+    this.#newest = db.prepare(
+      `SELECT concat_ws(' ', ${texts.join(', ')}) AS text FROM ${table} ORDER BY rowid DESC LIMIT ${SCANNED_ENTRIES_MAX}`,
+    )
+    this.#names = db.prepare(
+      `SELECT substr(group_concat(text, ' '), 1, ${TEXT_LENGTH_MAX}) AS text FROM (${names} LIMIT ${SCANNED_NAMES_MAX})`,
+    )
     this.#count = db.prepare(
       `SELECT count(*) AS count FROM (SELECT 1 FROM ${table} WHERE ${table} MATCH ? LIMIT ${ENOUGH_MATCHES})`,
     )
     db.exec(`CREATE VIRTUAL TABLE IF NOT EXISTS temp.${table}_terms USING fts5vocab (main, ${table}, instance)`)
     this.#occurrence = db.prepare(`SELECT term FROM ${table}_terms WHERE term >= ? AND term <= ? LIMIT 1 OFFSET ?`)
-    this.#read = db.prepare(`${joined(newest, SCANNED_ENTRIES_MAX)} UNION ALL ${joined(names, SCANNED_NAMES_MAX)}`)
   }
 
   /** Call whenever the table changes. */
@@ -165,12 +169,19 @@ export class Vocabulary {
     return terms.map((term) => quoted([...tokens, term].join(' '))).join(' OR ')
   }
 
+  /** Stops as soon as it has enough, since a thousand entries can have ten times as much. */
+  #read(): string {
+    let text = ''
+    for (const row of this.#newest.iterate()) {
+      text += `${row.text as string} `
+      if (text.length >= TEXT_LENGTH_MAX) break
+    }
+    return `${text}${(this.#names.get()?.text as string | null) ?? ''}`
+  }
+
   #alternatives(word: string, isKnown: boolean): string[] {
     const typos = isKnown ? [] : typoPatterns(word)
-    this.#text ??= (this.#read.all() as { text: string | null }[])
-      .map((row) => row.text)
-      .join(' ')
-      .toLowerCase()
+    this.#text ??= this.#read().toLowerCase()
     const text = this.#text
     const containing = wordsIn(text, `(${RegExp.escape(word)})(?<=(${IN_WORD}*)\\1)${IN_WORD}*`)
     if (containing.length > 0 || typos.length === 0) return containing.filter((other) => other !== word)
