@@ -333,7 +333,11 @@ export class Artifacts implements Disposable {
     if (slash < 0) return withOwn(this.#index.named(name, now), [name])
     const publisher = ref.slice(0, slash)
     const key = this.#keyOf(publisher)
-    if (key !== undefined) return this.#index.namedBy(key, name, now)
+    if (key !== undefined) {
+      const rows = this.#index.namedBy(key, name, now)
+      if (rows.length > 0 && publisherOf(publisher) === undefined) this.#expectNoRival(key, publisher, name)
+      return rows
+    }
     // A member's record can show a name that it does not go by.
     if (this.network !== OPEN_NETWORK_ID) return []
     const rows = this.#index.named(name, now)
@@ -348,6 +352,24 @@ export class Artifacts implements Disposable {
     return announcing.length === 0
       ? []
       : rows.filter((row) => announcing.includes(row) || isAway(peerIdOf(row.publisher)))
+  }
+
+  /** A new member may have chosen the name by which the user knows a publisher in the open network. @throws {AgentError} `usage` */
+  #expectNoRival(member: Uint8Array, nodeName: string, name: string): void {
+    if (this.network !== OPEN_NETWORK_ID || this.#isOwn(member)) return
+    const rival = this.#index
+      .named(name, this.#records.now())
+      .map((row) => peerIdOf(row.publisher))
+      .filter((peerId) => peerId !== peerIdOf(member) && this.#records.wasOfUse(peerId))
+      .find((peerId) => (this.#nodes.nameOf(peerId) ?? this.#nameOf(peerId) ?? nodeName) === nodeName)
+    if (rival === undefined) return
+    throw new AgentError(
+      'usage',
+      `${nodeName}/${name} is ambiguous: you have also fetched from another publisher of ${name}`,
+      {
+        next: `Use ${peerIdOf(member)}/${name} for the member ${nodeName}, or ${rival}/${name} for the other.`,
+      },
+    )
   }
 
   #meaningOf({ publisher, name, cid, issued }: ArtifactRow): Meaning {

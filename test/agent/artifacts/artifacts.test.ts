@@ -110,6 +110,24 @@ describe('this node’s artifacts', () => {
     expect(view.artifacts.resolve('apple/tool').peerId).toBe(bob.peerId)
   })
 
+  it('is not a new member’s under the name of a publisher that was of use', () => {
+    using view = makeView()
+    const members = {
+      memberCalled: () => bob.peerId,
+      nameOf: (peerId: string) => (peerId === bob.peerId ? 'apple' : null),
+    }
+    using artifacts = new Artifacts({ db: view.db, records: view.records, nodes: view.nodes, members })
+    view.hear(alice, 'tool', fileBody('1'))
+    view.hear(bob, 'tool', fileBody('2'))
+    view.call(alice, 'apple')
+    expect(artifacts.resolve('apple/tool').peerId).toBe(bob.peerId)
+    view.records.noteUse(alice.peerId)
+    expect(() => artifacts.resolve('apple/tool')).toThrow('is ambiguous')
+    expect(artifacts.resolve(`${bob.peerId}/tool`).peerId).toBe(bob.peerId)
+    view.call(alice, 'pear', 2)
+    expect(artifacts.resolve('apple/tool').peerId).toBe(bob.peerId)
+  })
+
   it('has no versions or followers by a name whose record another publisher has copied', () => {
     using view = makeView()
     for (const key of [alice, bob]) view.hear(key, 'tool', fileBody('1'))
@@ -368,6 +386,7 @@ describe('searching', () => {
 
   it('limits a stranger’s words that consist of marks', () => {
     const marks = Array.from({ length: 5_000 }, () => '\u1ab0').join(' ')
+    expect(withFewRepeats(`a ${'b'.repeat(32_000)} c`)).toBe('a c')
     expect(withFewRepeats(marks).split(' ').length).toBeLessThanOrEqual(1_000)
     expect(withFewRepeats(`a${marks.replaceAll(' ', '\u0903')}`)).toBe('')
   })
