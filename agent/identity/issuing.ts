@@ -464,7 +464,7 @@ export class Issuer {
     )
     const fields = { network: membership.network, version, grants: [...grants], issued }
     const policy = valid('policy', () => issuePolicy(fields, signer, delegation))
-    membership.takePolicy(policy.bytes)
+    membership.takePolicy(policy.bytes, { isOwn: true })
     return policy
   }
 

@@ -35,7 +35,7 @@ import { decodeRevocation, delegatedAt, type Revocation, Revocations } from '../
 import { type StatementSigner, sameBytes } from '../../protocols/membership/statement.ts'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
-import type { NetworkRows, StatementKind } from './network-rows.ts'
+import type { NetworkRows, StatementKind, StatementRow } from './network-rows.ts'
 import { peerIdOf } from './peer-id.ts'
 
 /**
@@ -84,7 +84,9 @@ export class Membership {
   /** See `draft`. */
   readonly isDraft: boolean
   readonly #options: MembershipOptions
-  /** Revocations that are in the database, by id, with the rank of the stored copy. */
+  /** Received statements that apply, but that the disk has not taken yet. By kind and key. */
+  readonly #unsaved = new Map<string, StatementRow>()
+  /** Revocations that are in the database or in `#unsaved`, by id, with the rank of the stored copy. */
   readonly #stored = new Map<string, number>()
   /** One per signing delegation, plus the root's. */
   readonly #policies = new Map<string, Policy>()
@@ -309,15 +311,17 @@ export class Membership {
     const revocation = decodeRevocation(bytes, this.network)
     const key = hexOf(revocation.statement.id)
     if ((this.#stored.get(key) ?? -1) >= delegatedAt(revocation)) return false
-    // Enforce it even if storing fails; the sender will then retry.
     this.revocations.addVerified(revocation)
     this.#decided = undefined
     this.#noteEnd(revocation)
-    this.#options.rows.putStatement(this.id, { kind: 'revocation', key, bytes }, isOwn)
-    this.#stored.set(key, delegatedAt(revocation))
-    this.#fallBack()
-    this.#notify('revocations')
-    this.#settlePolicy()
+    try {
+      this.#save({ kind: 'revocation', key, bytes }, isOwn)
+      this.#stored.set(key, delegatedAt(revocation))
+    } finally {
+      this.#fallBack()
+      this.#notify('revocations')
+      this.#settlePolicy()
+    }
     return true
   }
 
@@ -343,7 +347,7 @@ export class Membership {
    *
    * @throws {WireError} `too-large`, `malformed`, `bad-signature`, `refused`
    */
-  takePolicy(bytes: Uint8Array): boolean {
+  takePolicy(bytes: Uint8Array, { isOwn = false } = {}): boolean {
     const policy = decodePolicy(Uint8Array.from(bytes), this.network, NOTHING_VOID)
     if (policy.delegation !== undefined && policy.statement.issued > this.#options.now() + POLICY_AHEAD_MS_MAX)
       throw new WireError('refused', "a delegate's policy is dated more than a day ahead")
@@ -351,7 +355,7 @@ export class Membership {
     if (this.revocations.isVoid(policy)) return false
     const before = this.#policies.get(slotOf(policy))
     if (before !== undefined && comparePolicies(policy, before) <= 0) return false
-    this.#storePolicy(policy)
+    this.#storePolicy(policy, isOwn)
     this.#alignPolicies(policy.statement.issuer)
     this.#boundPolicies(policy.statement.issuer)
     const former = this.#policy
@@ -416,8 +420,14 @@ export class Membership {
     return () => void this.#listeners.delete(own)
   }
 
-  /** Call regularly: tells the listeners when a policy or labels have expired with their delegation, or a name's grants have moved. */
+  /** Whether a restart would forget revocations or policies that the disk has not taken. */
+  get hasUnsaved(): boolean {
+    return this.#unsaved.size > 0
+  }
+
+  /** Call regularly: saves what the disk has refused, and tells the listeners when a policy or labels have expired with their delegation, or a name's grants have moved. */
   checkExpiry(): void {
+    this.#saveAgain()
     if (this.#policy !== undefined && !this.#isInTime(this.#policy)) this.#settlePolicy()
     const ended = [...this.#labelEndsMs].filter((endMs) => endMs <= this.#options.now())
     for (const endMs of ended) this.#labelEndsMs.delete(endMs)
@@ -453,7 +463,12 @@ export class Membership {
     const chain = earlier
       .sort((a, b) => b.statement.issued - a.statement.issued)
       .find((one) => 'member' in judgeChain(one, { network, subject, now: this.#options.now(), revocations }))
-    if (chain !== undefined) this.takeChain(chain)
+    try {
+      if (chain !== undefined) this.takeChain(chain)
+    } catch (error) {
+      // The revocation must apply on a full disk too.
+      this.#noteFailure(error, 'certificate.fallback_failed')
+    }
   }
 
   #noteEnd({ statement, delegation }: Revocation): void {
@@ -473,8 +488,33 @@ export class Membership {
     return delegation === undefined || this.#options.now() < delegation.notAfter
   }
 
-  #storePolicy(policy: Policy): void {
-    this.#options.rows.putStatement(this.id, { kind: 'policy', key: slotOf(policy), bytes: policy.bytes }, true)
+  /** A full disk fails this node's own change. One that was received must apply regardless, so it is saved later. */
+  #save(row: StatementRow, isOwn: boolean): void {
+    const name = `${row.kind} ${row.key}`
+    try {
+      this.#options.rows.putStatement(this.id, row, isOwn || row.kind === 'policy')
+      this.#unsaved.delete(name)
+    } catch (error) {
+      if (isOwn) throw error
+      if (this.#unsaved.size === 0) this.#noteFailure(error, 'statement.save_failed')
+      this.#unsaved.set(name, row)
+    }
+  }
+
+  #saveAgain(): void {
+    for (const [name, row] of this.#unsaved) {
+      this.#save(row, false)
+      if (this.#unsaved.has(name)) return
+      if (this.#unsaved.size === 0) this.#fallBack()
+    }
+  }
+
+  #noteFailure(error: unknown, event: string): void {
+    this.#options.log.error({ network: this.id, reason: reasonOf(error) }, event)
+  }
+
+  #storePolicy(policy: Policy, isOwn = false): void {
+    this.#save({ kind: 'policy', key: slotOf(policy), bytes: policy.bytes }, isOwn)
     this.#policies.set(slotOf(policy), policy)
   }
 
@@ -494,8 +534,10 @@ export class Membership {
   #boundPolicies(issuer: Uint8Array): void {
     const signed = [...this.#policies.values()].filter(({ statement }) => sameBytes(statement.issuer, issuer))
     for (const policy of signed.sort(comparePolicies).slice(0, -POLICIES_KEPT_MAX)) {
-      this.#options.rows.dropStatement(this.id, 'policy', slotOf(policy))
       this.#policies.delete(slotOf(policy))
+      this.#unsaved.delete(`policy ${slotOf(policy)}`)
+      // On a full disk it stays, and goes with the next one after a restart.
+      if (this.#unsaved.size === 0) this.#options.rows.dropStatement(this.id, 'policy', slotOf(policy))
     }
   }
 
@@ -520,8 +562,15 @@ export class Membership {
 
   #notify(what: MembershipChange): void {
     this.#decided = undefined
-    if (this.#deferred !== undefined) this.#deferred.add(what)
-    else for (const listener of this.#listeners) listener(what)
+    if (this.#deferred !== undefined) return void this.#deferred.add(what)
+    for (const listener of this.#listeners) {
+      try {
+        listener(what)
+      } catch (error) {
+        // One that cannot write must not keep the next from closing connections.
+        this.#noteFailure(error, 'membership.update_failed')
+      }
+    }
   }
 }
 

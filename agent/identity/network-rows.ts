@@ -36,7 +36,7 @@ export type NetworkRow = {
 
 /** `certificate` is an earlier one of this node. */
 export type StatementKind = 'revocation' | 'policy' | 'delegation' | 'certificate' | 'former-certificate'
-type StatementRow = { readonly kind: StatementKind; readonly key: string; readonly bytes: Uint8Array }
+export type StatementRow = { readonly kind: StatementKind; readonly key: string; readonly bytes: Uint8Array }
 
 export class NetworkRows {
   readonly #db: Database

@@ -57,6 +57,15 @@ export function networkWarnings(condition: NetworksCondition): Warning[] {
       }),
     ),
     ...memberships.flatMap((membership) => certificateWarning(membership, condition) ?? []),
+    ...memberships
+      .filter(({ hasUnsaved }) => hasUnsaved)
+      .map(
+        ({ name }): Warning => ({
+          code: 'network.not-saved',
+          message: `revocations or a policy of "${name}" apply, but cannot be saved: a restart would forget them until a member sends them again`,
+          next: 'Free some space on the disk. The agent keeps trying.',
+        }),
+      ),
     ...memberships.flatMap((membership) => policyWarning(membership, condition.now) ?? []),
     ...memberships.flatMap((membership) => revokerWarnings(membership, condition)),
     ...memberships.flatMap((membership) => issuerWarnings(membership, condition)),
