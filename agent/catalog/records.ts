@@ -150,7 +150,8 @@ export class Records implements Disposable {
     })
     this.#writes = new StrangersWrites({
       isExempt: (publisher) => this.isClosed || isSame(publisher, this.publisher),
-      reserveOf: (publisher) => (this.tierOf(publisher) > 0 ? peerIdOf(publisher) : options.groupOf?.(publisher)),
+      isKnown: (publisher) => this.tierOf(publisher) > 0,
+      groupOf: (publisher) => options.groupOf?.(publisher),
       now: this.now,
       log: this.#log,
     })

@@ -4,6 +4,7 @@
  *
  * Expiry and eviction cannot be refused. They overdraw the shared budget, which then stays spent for longer.
  */
+import { hexOf } from '../../protocols/hex.ts'
 import type { Log } from '../log.ts'
 import { bytesWritten, UNMEASURED_BYTES, WriteBudget } from '../state/write-budget.ts'
 
@@ -17,8 +18,10 @@ const WARNING_MS_MIN = 3_600_000
 type Init = {
   /** This node, and the members of a closed network. */
   isExempt: (publisher: Uint8Array) => boolean
-  /** Names the publisher's reserve, if it has one. */
-  reserveOf: (publisher: Uint8Array) => string | undefined
+  /** Whether it is a member or was of use. Those have a reserve each. */
+  isKnown: (publisher: Uint8Array) => boolean
+  /** The address range of a connected publisher. Each has a reserve. */
+  groupOf: (publisher: Uint8Array) => string | undefined
   now: () => number
   log: Log
 }
@@ -26,7 +29,8 @@ type Init = {
 export class StrangersWrites {
   readonly #init: Init
   readonly #shared: WriteBudget
-  readonly #allReserves: WriteBudget
+  /** Apart, so that strangers cannot spend what the known ones need. */
+  readonly #allReserves: Record<'known' | 'connected', WriteBudget>
   readonly #reserves = new Map<string, WriteBudget>()
   /** Those that pay for the work under way. */
   readonly #paying = new Set<WriteBudget>()
@@ -35,7 +39,8 @@ export class StrangersWrites {
   constructor(init: Init) {
     this.#init = init
     this.#shared = new WriteBudget(WRITTEN_MAX.shared, init.now)
-    this.#allReserves = new WriteBudget(WRITTEN_MAX.allReserves, init.now)
+    const half = () => new WriteBudget(WRITTEN_MAX.allReserves / 2, init.now)
+    this.#allReserves = { known: half(), connected: half() }
   }
 
   get usesReserves(): boolean {
@@ -79,11 +84,13 @@ export class StrangersWrites {
 
   #budgetsOf(publisher: Uint8Array): WriteBudget[] {
     if (this.#init.isExempt(publisher)) return []
-    const name = this.#shared.isSpent ? this.#init.reserveOf(publisher) : undefined
+    if (!this.#shared.isSpent) return [this.#shared]
+    const isKnown = this.#init.isKnown(publisher)
+    const name = isKnown ? hexOf(publisher) : this.#init.groupOf(publisher)
     if (name === undefined) return [this.#shared]
     if (this.#reserves.size >= RESERVES_MAX) this.#reserves.clear()
     const reserve = this.#reserves.get(name) ?? new WriteBudget(WRITTEN_MAX.reserve, this.#init.now)
     this.#reserves.set(name, reserve)
-    return [reserve, this.#allReserves]
+    return [reserve, this.#allReserves[isKnown ? 'known' : 'connected']]
   }
 }

@@ -15,7 +15,7 @@ const BUDGET_BYTES = 4 * 1024 * 1024
 // Spending the real budgets takes minutes. Other test files share the module, so they get them back.
 beforeAll(() => {
   const real = { ...WRITTEN_MAX }
-  Object.assign(WRITTEN_MAX, { shared: BUDGET_BYTES, reserve: BUDGET_BYTES / 4, allReserves: BUDGET_BYTES })
+  Object.assign(WRITTEN_MAX, { shared: BUDGET_BYTES, reserve: BUDGET_BYTES / 4, allReserves: 2 * BUDGET_BYTES })
   return () => Object.assign(WRITTEN_MAX, real)
 })
 
@@ -110,7 +110,7 @@ it('charges strangers nothing for what an index writes for this node', () => {
   expect(offer(store, mallory)).toBe('new')
 })
 
-it('leaves a newcomer its reserve whatever one range does, and limits all reserves together', () => {
+it('leaves a newcomer its reserve whatever one range does, and limits the ranges together, apart from known publishers', () => {
   using store = storeAt('ranges')
   const connectedFrom = (range: string) => {
     const key = ephemeralNodeKey()
@@ -123,6 +123,8 @@ it('leaves a newcomer its reserve whatever one range does, and limits all reserv
   expect(offer(store, connectedFrom('203.0.113'))).toBe('new')
   for (let nth = 0; nth < 8; nth++) flood(store, connectedFrom(`10.0.${nth}`))
   expect(logged() / BUDGET_BYTES).toBeCloseTo(2, 1)
+  store.records.noteUse(alice.peerId)
+  expect(offer(store, alice)).toBe('new')
 })
 
 it('stops indexing the new names of a publisher that keeps changing its name', () => {
