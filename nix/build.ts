@@ -12,8 +12,16 @@ import { build, type Metafile, type Plugin } from 'esbuild'
 
 const root = fileURLToPath(new URL('..', import.meta.url))
 
-/** CommonJS packages inside an ES module call `require` for Node's builtins. */
-const REQUIRE = `import { createRequire as __createRequire } from 'node:module'; const require = __createRequire(import.meta.url);`
+/**
+ * CommonJS packages inside an ES module call `require` for Node's builtins and native code. Some also try optional packages, which Node would look
+ * for in every directory above the bundle, where another user may have planted one.
+ */
+const REQUIRE = [
+  `import { createRequire as __createRequire, isBuiltin as __isBuiltin } from 'node:module';`,
+  'const require = (name) => {',
+  `if (__isBuiltin(name) || name.startsWith('./')) return __createRequire(import.meta.url)(name);`,
+  `throw new Error(name + ' is not in the bundle') };`,
+].join(' ')
 
 /**
  * Unused parts of dependencies, and one large table of numbers that is needed once an hour. Together they are a fifth of the bundle, which
