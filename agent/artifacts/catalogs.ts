@@ -43,7 +43,10 @@ export type NetworkArtifacts = Pick<
   | 'own'
 >
 
-type Joined = Pick<RunningNetworks, 'joined' | 'closed' | 'byDefault' | 'missingByDefault' | 'machineCalled'>
+type Joined = Pick<
+  RunningNetworks,
+  'joined' | 'closed' | 'byDefault' | 'isAlone' | 'missingByDefault' | 'machineCalled'
+>
 type Entry = { name: string; artifacts: NetworkArtifacts }
 
 export class Catalogs {
@@ -90,7 +93,7 @@ export class Catalogs {
    */
   resolve(ref: string, network?: string, by: SettledBy = 'content'): Artifact {
     const byDefault = this.#joined.byDefault()
-    const isExact = network !== undefined || byDefault === undefined
+    const isExact = network !== undefined || this.#joined.isAlone()
     const cid = cidOf(ref)
     const at = ref.lastIndexOf('/') + 1
     // The publisher is settled first, whoever has the artifact.

@@ -77,6 +77,7 @@ export class Networks {
   /** Networks whose local root key has been exported. */
   readonly #exported = new Set<string>()
   readonly #listeners = new Set<(change: NetworkChange) => void>()
+  #isExpectingOne = false
 
   constructor({ db, directory, key, now = Date.now, log }: NetworksOptions) {
     this.key = { publicKey: key.publicKey, sign: (bytes) => key.sign(bytes) }
@@ -112,6 +113,16 @@ export class Networks {
   first(): { id: string; name: string } | undefined {
     const [first] = this.#joined
     return first && { id: first[0], name: first[1] }
+  }
+
+  /** Call if this node is configured to join a network. */
+  expectOne(): void {
+    this.#isExpectingOne = true
+  }
+
+  /** Whether this node is in no closed network and is not meant to be. Only then may a name without a network mean a stranger's. */
+  get isAlone(): boolean {
+    return !this.#isExpectingOne && this.#joined.size === 0
   }
 
   get(id: string): Membership | undefined {

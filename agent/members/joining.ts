@@ -10,6 +10,7 @@ import { publicKeyFromRaw } from '@libp2p/crypto/keys'
 import { peerIdFromPublicKey } from '@libp2p/peer-id'
 import { WireError } from '../../protocols/error.ts'
 import { hexOf } from '../../protocols/hex.ts'
+import { sameBytes } from '../../protocols/membership/statement.ts'
 import { decodeToken, type Token } from '../../protocols/membership/token.ts'
 import { withTimeout } from '../abort.ts'
 import type { Warning } from '../api/schemas.ts'
@@ -51,7 +52,7 @@ export type JoiningDeps = {
   gate: Pick<Gate, 'join' | 'refresh'>
   host: Pick<Host, 'peerId' | 'connected'>
   guests: Pick<Guests, 'reach'>
-  networks: Pick<Networks, 'get'>
+  networks: Pick<Networks, 'get' | 'first' | 'expectOne'>
   /** The name that this node asks for. */
   name: string
   log: Log
@@ -80,20 +81,31 @@ export class Joining implements AsyncDisposable {
   }
 
   /**
-   * Starts joining with the tokens in a file, one per line, skipping networks that this node is already in.
+   * Starts joining with the tokens in a file, one per line, skipping networks that this node is already in. On a node that is in none, the other
+   * networks wait for the first line's, which becomes the default.
    *
    * @throws {AgentError} `usage` when the file is unreadable or a line is not a token
    */
   useFile(path: string): void {
-    for (const { place, text } of linesOf(path)) {
-      let token: Token
+    const lines = linesOf(path).map(({ place, text }) => {
       try {
-        token = readToken(text)
+        return { place, token: readToken(text) }
       } catch (cause) {
         throw new AgentError('usage', `${place}: ${reasonOf(cause)}`, { cause })
       }
-      this.#begin(this.#joinSomeTime(place, token))
-    }
+    })
+    const [first] = lines
+    if (first === undefined) return
+    const { networks } = this.#deps
+    networks.expectOne()
+    const hasDefault = networks.first() !== undefined
+    const { now = [], later = [] } = Object.groupBy(lines, ({ token }) =>
+      hasDefault || sameBytes(token.network, first.token.network) ? 'now' : 'later',
+    )
+    const started = now.map(({ place, token }) => this.#joinSomeTime(place, token))
+    const joined = Promise.race(started)
+    for (const work of started) this.#begin(work)
+    for (const { place, token } of later) this.#begin(joined.then(() => this.#joinSomeTime(place, token)))
   }
 
   /** Repeats the hello with all connected peers, after this node has entered or left a network without a token. */

@@ -111,6 +111,11 @@ export class RunningNetworks {
     return this.#memberships.first()
   }
 
+  /** See `Networks.isAlone`. */
+  isAlone(): boolean {
+    return this.#memberships.isAlone
+  }
+
   /**
    * The error for a name without a network that the default network lacks: which others have it, or else why the default one is out of reach.
    * Undefined if there is nothing of the kind to say. `what` is like `service web`.

@@ -43,6 +43,7 @@ function makeCatalogs(isMember = true) {
     closed: () => [
       { members: { isMember: (key: Uint8Array) => alice.publicKey.every((byte, at) => byte === key[at]) } } as never,
     ],
+    isAlone: () => !isMember,
     byDefault: () => (isMember ? { id: home.network, name: 'home' } : undefined),
     missingByDefault: () => undefined,
     machineCalled: () => undefined,

@@ -121,6 +121,18 @@ describe('a file of tokens', () => {
     expect(joining.warnings()).toEqual([])
   })
 
+  test('makes the first line’s network the default, whichever issuer answers first', async () => {
+    const { joining, gate, enter, members, rests } = parts()
+    gate.join
+      .mockRejectedValueOnce(new Error('ECONNREFUSED'))
+      .mockImplementation(async ({ network }: Token) => enter(network[0] as number))
+    joining.useFile(file(`${token(1)}\n${token(2)}\n`))
+    await vi.waitFor(() => expect(rests).toHaveLength(1), SOON_MS_MAX)
+    expect(members.size).toBe(0)
+    rests[0]?.resolve()
+    await vi.waitFor(() => expect([...members.keys()]).toEqual([idOf(1), idOf(2)]), SOON_MS_MAX)
+  })
+
   test('is refused at the start when a line is no token, and says which', () => {
     const { joining, gate } = parts()
     const path = file(`# ours\nun1nonsense\n`)
@@ -195,7 +207,7 @@ function parts({ connected = [] as string[] } = {}) {
   const gate = { join: vi.fn(), refresh: vi.fn() }
   const host = { peerId: self.peerId, connected: () => connected }
   const guests = { reach: async ({ addresses }: Token) => void dialled.push(addresses.map(String)) }
-  const networks = { get: (id: string) => members.get(id) }
+  const networks = { get: (id: string) => members.get(id), first: () => members.values().next().value, expectOne() {} }
   const rests: { ms: number; resolve: () => void }[] = []
   const rest = (ms: number) => new Promise<void>((resolve) => rests.push({ ms, resolve }))
   const joining = new Joining({
