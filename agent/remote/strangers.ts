@@ -3,14 +3,16 @@
  * handshakes they cause. Limits are per address range, and shared fairly by the addresses in it, so a flood mostly shuts out its own sender.
  */
 import { rangeOf } from '../mesh/addresses.ts'
+import { siteBudget } from '../mesh/limits/site-budget.ts'
 import { type Holder, yielding } from '../mesh/limits/yielding.ts'
 
 /** For the handshake, the headers and the body together. */
 const AUTHENTICATE_MS_MAX = 10_000
 const CONNECTIONS_MAX = 256
 const CONNECTIONS_PER_RANGE_MAX = 32
-/** Per second. A handshake costs about a millisecond of CPU. */
-const HANDSHAKES_MAX = 128
+/** For all ranges together. A handshake costs about a millisecond of CPU. */
+const HANDSHAKES = { burst: 256, everyMs: 8 }
+/** Per second. */
 const HANDSHAKES_PER_RANGE_MAX = 64
 /** Once a range has used this many, the rest is kept for its addresses that have used none. */
 const HANDSHAKES_SHARED_MAX = 32
@@ -26,11 +28,12 @@ export class Strangers {
   /** The address that each token was last used from. It has a limit of its own, and its range is exempt from the total of handshakes. */
   readonly #known = new Map<string, string>()
   readonly #now: () => number
-  #total = 0
+  readonly #isInBudget: (range: string) => boolean
   #second = 0
 
   constructor(now = () => performance.now()) {
     this.#now = now
+    this.#isInBudget = siteBudget(HANDSHAKES, now)
   }
 
   /** Counts a new connection. If this returns false, the caller closes it before any handshake. */
@@ -77,7 +80,6 @@ export class Strangers {
     const second = Math.floor(this.#now() / 1_000)
     if (second !== this.#second) {
       this.#second = second
-      this.#total = 0
       this.#handshakes.clear()
       this.#handshakesOfHosts.clear()
     }
@@ -86,9 +88,8 @@ export class Strangers {
     const hasShare = known.includes(host)
       ? ofHost < HANDSHAKES_SHARED_MAX
       : ofRange < (ofHost === 0 ? HANDSHAKES_PER_RANGE_MAX : HANDSHAKES_SHARED_MAX)
-    if (!hasShare || (this.#total >= HANDSHAKES_MAX && !known.some((one) => rangeOf(one) === group))) return false
+    if (!hasShare || !(known.some((one) => rangeOf(one) === group) || this.#isInBudget(group))) return false
     this.#count(group, host, 1)
-    this.#total++
     return true
   }
 

@@ -5,7 +5,9 @@
  *
  * A handler may outlive its stream. Such handlers are limited too, or a peer could start any number by resetting its streams.
  */
+
 import type { Stream } from '@libp2p/interface'
+import { siteOf } from '../addresses.ts'
 import { onClosed } from './closed-streams.ts'
 import { type Claimant, reservedAmong } from './reserve.ts'
 import { type Holder, yielding } from './yielding.ts'
@@ -84,7 +86,7 @@ export class ServedStreams {
   /** Once the total is reached, only groups that have left nothing behind are served. */
   #hasLeftTooMany({ isMember, group }: Standing): boolean {
     const alike = [...this.#left.values()].filter((one) => one.isMember === isMember)
-    const own = alike.filter((one) => one.group === group).length
+    const own = alike.filter((one) => siteOf(one.group) === siteOf(group)).length
     return own >= this.#leftMax || (own > 0 && this.#max !== undefined && alike.length >= this.#max)
   }
 }

@@ -16,6 +16,7 @@ import { WireError } from '../../../protocols/error.ts'
 import { paceFrames } from '../../../protocols/frame.ts'
 import { setLatest } from '../../../protocols/latest.ts'
 import { TimeSlice } from '../../slices.ts'
+import { siteOf } from '../addresses.ts'
 import type { Gate } from '../admission/gate.ts'
 import { groupOf } from '../connections.ts'
 import { QuicMuxer } from '../transports/quic-muxer.ts'
@@ -71,7 +72,7 @@ export class StrangersTime {
   async turn(connection: Connection | undefined, laterMs = 0, signal?: AbortSignal): Promise<void> {
     if (connection !== undefined && this.#isMember(connection))
       return await new Promise((resolve) => this.#sliceOf(connection).later(resolve))
-    await this.#wait(connection === undefined ? GONE : groupOf(connection), signal)
+    await this.#wait(connection === undefined ? GONE : siteOf(groupOf(connection)), signal)
     this.#spend(laterMs, 0)
   }
 
@@ -87,8 +88,8 @@ export class StrangersTime {
       this.#spend(HANDSHAKE_MS, 0)
       begin()
     }
-    this.#add(range, work)
-    return () => this.#cancel(range, work)
+    this.#add(siteOf(range), work)
+    return () => this.#cancel(siteOf(range), work)
   }
 
   /** Charges for work that was not delayed. Callers must limit their own rate. */
@@ -114,7 +115,7 @@ export class StrangersTime {
 
   /** Holds all of a stranger's input on the stream until its turn. */
   hold(stream: Stream, connection: Connection): void {
-    const range = groupOf(connection)
+    const range = siteOf(groupOf(connection))
     holdStream(
       stream as unknown as Held,
       () => this.#isMember(connection),
@@ -126,7 +127,7 @@ export class StrangersTime {
   /** Throttles the connection's input. */
   watch(connection: Connection): void {
     const { muxer, maConn } = connection as unknown as Internals
-    const range = groupOf(connection)
+    const range = siteOf(groupOf(connection))
     muxer?.addEventListener('stream', ({ detail }) => this.hold(detail, connection))
     const account: Account = {
       isMember: () => this.#isMember(connection),

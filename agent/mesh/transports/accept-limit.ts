@@ -4,15 +4,11 @@
  */
 import type { Server, Socket } from 'node:net'
 import type { Transport } from '@libp2p/interface'
-import { setLatest } from '../../../protocols/latest.ts'
-import { rangeOf, siteOf } from '../addresses.ts'
+import { rangeOf } from '../addresses.ts'
+import { siteBudget } from '../limits/site-budget.ts'
 
 /** For all sites (/24, /48) together. More than can get handshakes. */
 export const ACCEPTS = { burst: 2_048, everyMs: 10 }
-/** A site's earlier connections count half as much after this long. */
-const HALF_LIFE_MS = 60_000
-/** Sites that are remembered: about 2 MB. When there are more, the one that asked longest ago is forgotten. */
-const SITES_MAX = 16_384
 /** Sockets that have not spoken, and how long they may take. A dialler speaks at once, so the oldest goes. */
 const SILENT = { max: 2_048, ms: 10_000 }
 /** Connections that the kernel queues. Linux caps it at net.core.somaxconn, which is this by default. */
@@ -23,7 +19,7 @@ export function withAcceptLimit<Components>(
   factory: (components: Components) => Transport,
   isExempt: (range: string) => boolean,
 ): (components: Components) => Transport {
-  const mayAccept = acceptLimit()
+  const mayAccept = siteBudget(ACCEPTS)
   return (components) => {
     const transport = factory(components)
     const create = transport.createListener.bind(transport)
@@ -73,21 +69,4 @@ function whenSpoken(socket: Socket, silent: Set<Socket>, spoken: () => void): vo
     spoken()
     socket.resume()
   })
-}
-
-/** The more a site has asked of late, the more of the budget it must leave for others, up to half. So a flood never takes what a newcomer needs. */
-export function acceptLimit(): (range: string) => boolean {
-  const asked = new Map<string, { count: number; atMs: number }>()
-  /** When the connections so far will have been paid for. */
-  let paidMs = 0
-  return (range) => {
-    const [site, nowMs] = [siteOf(range), performance.now()]
-    const last = asked.get(site)
-    const count = last === undefined ? 0 : last.count / 2 ** ((nowMs - last.atMs) / HALF_LIFE_MS)
-    setLatest(asked, site, { count: count + 1, atMs: nowMs }, SITES_MAX)
-    const left = ACCEPTS.burst - Math.max(0, paidMs - nowMs) / ACCEPTS.everyMs
-    if (left < 1 + Math.min(count, ACCEPTS.burst / 2)) return false
-    paidMs = Math.max(paidMs, nowMs) + ACCEPTS.everyMs
-    return true
-  }
 }

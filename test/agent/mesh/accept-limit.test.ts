@@ -1,14 +1,14 @@
 /** How many TCP connections an address range may open. */
 import { once } from 'node:events'
 import { connect } from 'node:net'
-import { expect, it, onTestFinished, vi } from 'vitest'
-import { ACCEPTS, acceptLimit } from '../../../agent/mesh/transports/accept-limit.ts'
+import { expect, it, onTestFinished } from 'vitest'
+import { siteBudget } from '../../../agent/mesh/limits/site-budget.ts'
+import { ACCEPTS } from '../../../agent/mesh/transports/accept-limit.ts'
 import { startHost } from './nodes.ts'
 
 it.each([1, 4, 100, 5_000])('passes on a bounded part of a flood from %i ranges, and every newcomer', (ranges) => {
   let nowMs = 1_000
-  using _clock = vi.spyOn(performance, 'now').mockImplementation(() => nowMs)
-  const mayAccept = acceptLimit()
+  const mayAccept = siteBudget(ACCEPTS, () => nowMs)
   const second = () =>
     Array.from({ length: 1_000 }, () => {
       const nth = nowMs++ % ranges

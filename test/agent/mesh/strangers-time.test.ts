@@ -30,7 +30,10 @@ function work(): void {
 
 /** A stranger's connection. */
 function from(host: string): Connection {
-  return { remoteAddr: multiaddr(`/ip4/${host}/tcp/1`), remotePeer: 'stranger' } as unknown as Connection
+  return {
+    remoteAddr: multiaddr(`/ip${host.includes(':') ? 6 : 4}/${host}/tcp/1`),
+    remotePeer: 'stranger',
+  } as unknown as Connection
 }
 
 describe('strangers', () => {
@@ -66,16 +69,19 @@ describe('strangers', () => {
     }
   })
 
-  it('of another address range do not wait behind one that sends much', async () => {
-    const time = new StrangersTime({ isMember: () => false })
-    const order: string[] = []
-    const ask = (host: string) => time.turn(from(host)).then(() => void order.push(host))
-    const many = Array.from({ length: 50 }, (_, nth) => ask(`192.0.2.${nth}`))
-    await Promise.all([ask('198.51.100.1'), ask('198.51.100.1')])
-    expect(order.length).toBeLessThan(8)
-    await Promise.all(many)
-    expect(order).toHaveLength(52)
-  })
+  it.each(['192.0.2.%', '2001:db8:0:%00::1'])(
+    'of another address range do not wait behind a flood from %s',
+    async (form) => {
+      const time = new StrangersTime({ isMember: () => false })
+      const order: string[] = []
+      const ask = (host: string) => time.turn(from(host)).then(() => void order.push(host))
+      const many = Array.from({ length: 50 }, (_, nth) => ask(form.replace('%', String(nth))))
+      await Promise.all([ask('198.51.100.1'), ask('198.51.100.1')])
+      expect(order.length).toBeLessThan(8)
+      await Promise.all(many)
+      expect(order).toHaveLength(52)
+    },
+  )
 
   it('with expensive requests get fewer turns, so that each address range has the same time', async () => {
     const time = new StrangersTime({ isMember: () => false })

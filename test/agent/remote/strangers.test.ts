@@ -53,9 +53,18 @@ it('bounds a flood from many ranges, and still admits a range that has authentic
     vi.advanceTimersByTime(1_000)
     return knock(250, (nth) => `10.${second}.${nth}.1`)
   })
-  expect(flood).toHaveLength(3 * 128)
+  expect(flood).toHaveLength(256 + 2 * 125)
   expect(flood.filter(({ isClosed }) => !isClosed)).toHaveLength(256)
   expect(knock(1, () => '192.0.2.1')).toHaveLength(1)
+})
+
+it.each(['2001:db8:0:%00::1', '10.0.%.1'])('admits a new client during a flood from twenty ranges like %s', (form) => {
+  const { knock } = door()
+  for (let second = 0; second < 10; second++) {
+    vi.advanceTimersByTime(1_000)
+    knock(1_000, (nth) => form.replace('%', String(nth % 20)))
+    expect(knock(1, () => `192.0.${second}.1`)).toHaveLength(1)
+  }
 })
 
 it('closes a connection that does not authenticate in time', () => {
