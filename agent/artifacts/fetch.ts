@@ -175,8 +175,11 @@ export async function fetchByRef(
       : first
     if (listed === undefined) {
       const kept = content.pins.find(text, network).find((one) => one.cid === text && network !== OPEN_NETWORK_ID)
-      const known = kept && { name: kept.name, type: kept.type }
-      const fetched = await fetchArtifact(cid, { ...terms, ...known }, signal).catch((error) => {
+      const fetchUnlisted = async () => {
+        const { type } = kept ?? facts ?? (await factsOf(cid, terms, signal))
+        return await fetchArtifact(cid, { ...terms, ...(kept && { name: kept.name }), type }, signal)
+      }
+      const fetched = await fetchUnlisted().catch((error) => {
         if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
         const message = networks.withNames(error.message).replace(blobOf(cid).digest, text)
         const mayBePublic = network !== OPEN_NETWORK_ID && networks.get(OPEN_NETWORK_ID) !== undefined

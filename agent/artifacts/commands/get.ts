@@ -19,8 +19,6 @@ import type { FetchEvent, FetchedArtifact, FetchResult, History } from '../api.t
 import { checkRoomForAll, type Destination, type Kept, type Placed, place } from './place.ts'
 import { artifactText, strangerLines } from './search.ts'
 
-/** A CID, in any of its usual encodings. */
-const CID_PATTERN = /^[0-9A-Za-z]{46,}$/
 const PEER_ID_PREFIX = /^12D3KooW\w{44}\//
 const VERSION_SUFFIX = /@\d+$/
 /** How often --follow asks the local agent for the latest version. In the open network, the agent then syncs with the publisher twice a minute. */
@@ -50,7 +48,7 @@ export function addGet(line: CommandLine): void {
   type Options = { to: string; network?: string; update?: boolean; follow?: boolean }
   line.asks<[string], Options>(command, async (session, { to, network, follow = false, update = follow }, ref) => {
     // With a CID, the agent would choose which directory is changed.
-    if ((update && CID_PATTERN.test(ref)) || (follow && VERSION_SUFFIX.test(ref)))
+    if ((update && (await typedCid(ref))) || (follow && VERSION_SUFFIX.test(ref)))
       throw new AgentError(
         'usage',
         follow ? '--follow needs a name, not a version or CID' : '--update needs a name, not a CID',
@@ -149,7 +147,6 @@ function explainDenial(cause: NodeJS.ErrnoException): never {
   })
 }
 
-/** CID_PATTERN also matches long names. */
 async function typedCid(ref: string): Promise<CID | undefined> {
   const { parseCid } = await import('../cid-text.ts')
   return parseCid(ref)
