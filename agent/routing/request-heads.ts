@@ -7,6 +7,8 @@ const NEWLINE = 0x0a
 const REQUEST_LINE = /^([!#$%&'*+.^_`|~\w-]+) (.+) HTTP\/1\.\d\r$/
 /** A request line that is incomplete, or was truncated anywhere: in its method, its target or its version. */
 const LONG_REQUEST_LINE = /^([!#$%&'*+.^_`|~\w-]+)(?: |$)/
+/** The end of a request line, which tells a truncated one from another protocol's long line. */
+const REQUEST_END = { pattern: /^ HTTP\/1\.\d\r$/, length: 10 }
 /** Enough of a request line to expect the rest without a reply. Browsers escape spaces and control characters in the path. */
 const REQUEST_START = /^[!#$%&'*+.^_`|~\w-]+ \/[!-\xff]*( [HTP/.\d]*\r?)?$/
 /** The start of a header line. A truncated one may consist of the name alone. */
@@ -39,6 +41,8 @@ export class RequestHeads {
   /** No more heads can follow: this is another protocol, or a request that browsers do not send on a connection that they reuse. */
   isOver = false
   #line = ''
+  /** The line's last characters, even if it was truncated. */
+  #tail = ''
   #head: Head | undefined
   #bodyBytesLeft = 0
 
@@ -56,6 +60,9 @@ export class RequestHeads {
       const newline = chunk.indexOf(NEWLINE, at)
       const end = newline < 0 ? chunk.byteLength : newline
       this.#line += chunk.toString('latin1', at, Math.min(end, at + LINE_LENGTH_MAX - this.#line.length))
+      this.#tail = (this.#tail + chunk.toString('latin1', Math.max(at, end - REQUEST_END.length), end)).slice(
+        -REQUEST_END.length,
+      )
       if (newline < 0) {
         this.isOver = this.#head === undefined && this.#line !== '' && !LONG_REQUEST_LINE.test(this.#line)
         return
@@ -63,6 +70,7 @@ export class RequestHeads {
       at = newline + 1
       const head = this.#take(this.#line)
       this.#line = ''
+      this.#tail = ''
       if (head !== undefined) yield head
     }
   }
@@ -71,7 +79,7 @@ export class RequestHeads {
     const head = this.#head
     if (head === undefined) {
       const [, method, url = ''] = (line.length < LINE_LENGTH_MAX ? REQUEST_LINE : LONG_REQUEST_LINE).exec(line) ?? []
-      if (method === undefined) this.isOver = true
+      if (method === undefined || !REQUEST_END.pattern.test(this.#tail)) this.isOver = true
       else this.#head = { method, url, headers: {} }
       return undefined
     }
