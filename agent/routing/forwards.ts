@@ -210,7 +210,7 @@ export class Forward implements AsyncDisposable {
         this.#options.onRefused(new Error(reason))
       }
       const forward = { port: this.address.port, isIsolated: this.#isolates(socket, target) }
-      forwarded.note(forward.port, target.network)
+      forwarded.note(forward.port, target.network, socket.localAddress ?? '')
       const site = { target, services, forwarded, allowed: webHosts, forward, onRefused }
       await splice(socket, tunnel, readChecked(socket, site))
     } catch (error) {

@@ -74,7 +74,8 @@ export function pageRefusal(head: Head, site: Site): Answer | undefined {
   if (origin !== undefined && hasSiblings(withoutPort(host))) return forbidden(isBelieved ? page : null, host, site)
   // The ports of one host are one site, whichever networks they lead to.
   const isOneNetwork =
-    parseForwardedName(withoutPort(host)) !== undefined || !site.forwarded.hasLedBeyond(site.target.network)
+    parseForwardedName(withoutPort(host)) !== undefined ||
+    !site.forwarded.hasLedBeyond(site.target.network, isLanAddress(withoutPort(host)) ? 'lan' : undefined)
   const mayBeLink = head.method === 'GET' && head.headers['upgrade-insecure-requests'] !== undefined
   const cookieDecides =
     isOneNetwork || mayBeLink || site.forward === undefined || networkOf(withoutPort(host)) === site.target.network
@@ -255,6 +256,10 @@ function isOwnName(name: string): boolean {
 function hasSiblings(host: string): boolean {
   const name = normalName(host)
   return name === hostname().toLowerCase() && name.split('.').length > 2
+}
+
+function isLanAddress(host: string): boolean {
+  return !LOOPBACK_HOSTS.includes(host) && !host.startsWith('127.') && isOwnAddress(host)
 }
 
 function isOwnAddress(host: string): boolean {

@@ -289,9 +289,12 @@ it("remembers across restarts, for a month, that a port has served another netwo
     ports.hasLedBeyond('work', port),
     ports.hasLedBeyond('work'),
     ports.hasLedBeyond('work', port + 1),
+    ports.hasLedBeyond('work', 'lan'),
     ports.hasLedBeyond('home', port),
   ]
-  expect(seen(restarted())).toEqual([true, true, false, false])
+  expect(seen(restarted())).toEqual([true, true, false, false, false])
   db.exec('UPDATE forwarded_ports SET day = day - 31')
-  expect(seen(restarted())).toEqual([false, false, false, false])
+  expect(seen(restarted())).toEqual([false, false, false, false, false])
+  restarted().note(port, 'home', '192.168.1.5')
+  expect(seen(restarted())).toEqual([true, true, false, true, false])
 })

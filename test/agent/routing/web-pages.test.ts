@@ -19,10 +19,10 @@ const site = {
   allowed: ['wiki.example.org'],
   forward: { port: 8000, isIsolated: false },
 }
-site.forwarded.note(443, 'work')
-site.forwarded.note(8001, 'work')
+site.forwarded.note(443, 'work', '127.0.0.1')
+site.forwarded.note(8001, 'work', '192.168.1.5')
 // The same port at another address, which a page can request to relabel itself.
-site.forwarded.note(8001, 'home')
+site.forwarded.note(8001, 'home', '127.0.0.1')
 const BROWSER = ['User-Agent: Mozilla/5.0 (X11) Gecko/20100101', 'Accept-Language: en']
 const [FORWARD, NAME] = ['Host: 127.0.0.1:8000', 'Host: web.home.internal']
 const LAN = ['Host: 192.168.1.5:8000', 'Cookie: undernet-same-site=1']
@@ -128,6 +128,11 @@ it("refuses a form without an origin at the machine's full name, where a sibling
     pageRefusal({ method: 'POST', url: '/', headers: { host, origin: 'null', cookie: 'undernet-same-site=1' } }, alone)
       ?.status
   expect(['laptop:8000', 'laptop.corp.example:8000'].map(statusAt)).toEqual([undefined, 403])
+})
+
+it.each(['SET key ', 'error in /', ''])("passes another protocol's long line that starts with %j", async (start) => {
+  const line = `${start}${'a'.repeat(17_000)}\r\n`
+  expect(await sent(line.slice(0, -5), line.slice(-5))).toEqual({ passed: line, told: '' })
 })
 
 it.each([
