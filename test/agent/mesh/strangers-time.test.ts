@@ -8,7 +8,6 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
-import { cpuMs } from '../../../agent/mesh/limits/cpu-budget.ts'
 import type { Raw } from '../../../agent/mesh/limits/held-connection.ts'
 import { LEFT_HANDLERS_MIN } from '../../../agent/mesh/limits/served-streams.ts'
 import { StrangersTime, WAITING_MAX } from '../../../agent/mesh/limits/strangers-time.ts'
@@ -291,17 +290,14 @@ describe.each(['stranger', 'member'])('the event loop goes on turning while a %s
     return Promise.all([startHost({ key, gate }), startHost()])
   }
 
-  /** Of all that the event loop did until `isDone`, how much of the time its longest turn took. Turns are in CPU time, which other programs do not stretch. */
-  async function longestShare(isDone: () => boolean): Promise<number> {
-    const startedMs = performance.now()
-    let longestMs = 0
-    for (let beforeMs = cpuMs(); !isDone(); ) {
+  /** The most steps that one turn of the event loop took until `isOver`. Time would not do: one garbage collection can be a quarter of it. */
+  async function mostInOneTurn(steps: () => number, isOver: () => boolean): Promise<number> {
+    let most = 0
+    for (let before = 0; !isOver(); before = steps()) {
       await nextTurn()
-      const now = cpuMs()
-      longestMs = Math.max(longestMs, now - beforeMs)
-      beforeMs = now
+      most = Math.max(most, steps() - before)
     }
-    return longestMs / (performance.now() - startedMs)
+    return most
   }
 
   it('has sent many requests that are slow to answer', async () => {
@@ -319,7 +315,8 @@ describe.each(['stranger', 'member'])('the event loop goes on turning while a %s
     const stream = await peer.openStream(host.peerId, '/test/slow/1', never)
     const request = encodeFrame(new Uint8Array(4_000))
     stream.send(Buffer.concat(Array.from({ length: 40 }, () => request)))
-    expect(await longestShare(() => answered === 40)).toBeLessThan(0.25)
+    const isOver = () => answered === 40
+    expect(await mostInOneTurn(() => answered, isOver)).toBeLessThan(10)
   })
 
   it('opens and resets streams as fast as it can', async () => {
@@ -338,7 +335,7 @@ describe.each(['stranger', 'member'])('the event loop goes on turning while a %s
     muxer.maConn.send(Buffer.concat(Array.from({ length: count }, (_, nth) => [opened(nth), reset(nth)]).flat()))
     // On a busy machine its pings wait so long behind them that the connection is given up.
     const isOver = () => received >= 2 * count || !host.isConnected(peer.peerId)
-    expect(await longestShare(isOver)).toBeLessThan(0.25)
+    expect(await mostInOneTurn(() => received, isOver)).toBeLessThan(count / 2)
   })
 })
 
