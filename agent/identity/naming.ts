@@ -10,8 +10,8 @@ import { memberNameFor } from './member-names.ts'
 import type { Membership } from './membership.ts'
 import type { PolicyHistory } from './policy-history.ts'
 
-/** In `agent allow`, this word means all members. */
-const EVERYONE = 'everyone'
+/** Only for invitations that specify them. The first means all members in `agent allow`. With a search domain, browsers take their proxy from the second. */
+const SPECIAL_NAMES = ['everyone', 'wpad']
 
 /** Whether something would lose the name if the member with this key took it. */
 export type NameUse = (name: string, key: Uint8Array) => boolean
@@ -57,7 +57,7 @@ export class Naming {
     const { id } = membership
     // Not only the policy in force: a delegate could hide a selector for a moment, and `undo` and `redo` bring old ones back.
     const policies = membership.policies().map(({ statement }) => statement.grants)
-    const selected = [...namesIn(policies.flat()), ...policies.flatMap(servicesIn), EVERYONE]
+    const selected = [...namesIn(policies.flat()), ...policies.flatMap(servicesIn), ...SPECIAL_NAMES]
     const former = namesIn(this.#deps.history.changes(id).flatMap(({ before, after }) => [...before, ...after]))
     const wasSelected = (name: string) => this.#deps.names.isKept(id, { key, name }, former, pattern)
     const isKept = (name: string) =>
