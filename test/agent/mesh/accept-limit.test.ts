@@ -2,8 +2,9 @@
 import { once } from 'node:events'
 import { connect } from 'node:net'
 import { expect, it, onTestFinished } from 'vitest'
+import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { siteBudget } from '../../../agent/mesh/limits/site-budget.ts'
-import { ACCEPTS } from '../../../agent/mesh/transports/accept-limit.ts'
+import { ACCEPTS, FAMILIAR_ACCEPTS } from '../../../agent/mesh/transports/accept-limit.ts'
 import { startHost } from './nodes.ts'
 
 it.each([1, 4, 100, 5_000])('passes on a bounded part of a flood from %i ranges, and every newcomer', (ranges) => {
@@ -21,26 +22,31 @@ it.each([1, 4, 100, 5_000])('passes on a bounded part of a flood from %i ranges,
   }
 })
 
-it('applies to a host’s TCP port, where silence costs nothing and another range still gets an answer', async () => {
-  const usual = { ...ACCEPTS }
-  onTestFinished(() => void Object.assign(ACCEPTS, usual))
-  Object.assign(ACCEPTS, { burst: 2.5, everyMs: 60_000 })
-  const host = await startHost()
-  const port = Number(/\/tcp\/(\d+)/.exec(host.addresses().join())?.[1])
-  const silent = connect({ host: '127.0.0.1', port, localAddress: '127.0.9.3' }).on('error', () => undefined)
-  onTestFinished(() => void silent.destroy())
-  await once(silent, 'connect')
-  const isAnswered = async (localAddress: string) => {
-    const socket = connect({ host: '127.0.0.1', port, localAddress })
-    onTestFinished(() => void socket.destroy())
-    socket.write('\x13/multistream/1.0.0\n')
-    return await Promise.race([once(socket, 'data').then(() => true), once(socket, 'end').then(() => false)]).catch(
-      () => false,
-    )
-  }
-  expect([await isAnswered('127.0.9.1'), await isAnswered('127.0.9.2'), await isAnswered('127.0.8.1')]).toEqual([
-    true,
-    false,
-    true,
-  ])
-})
+it.each(['strangers', 'members'])(
+  'limits a range of %s at a TCP port, where silence is free and others get answers',
+  async (whose) => {
+    const rate = whose === 'members' ? FAMILIAR_ACCEPTS : ACCEPTS
+    const usual = { ...rate }
+    onTestFinished(() => void Object.assign(rate, usual))
+    Object.assign(rate, { burst: 2.5, everyMs: 60_000 })
+    const seen = [{ peerId: ephemeralNodeKey().peerId, addresses: ['/ip4/127.0.9.7/tcp/1'] }]
+    const host = await startHost(whose === 'members' ? { seen } : {})
+    const port = Number(/\/tcp\/(\d+)/.exec(host.addresses().join())?.[1])
+    const silent = connect({ host: '127.0.0.1', port, localAddress: '127.0.9.3' }).on('error', () => undefined)
+    onTestFinished(() => void silent.destroy())
+    await once(silent, 'connect')
+    const isAnswered = async (localAddress: string) => {
+      const socket = connect({ host: '127.0.0.1', port, localAddress })
+      onTestFinished(() => void socket.destroy())
+      socket.write('\x13/multistream/1.0.0\n')
+      return await Promise.race([once(socket, 'data').then(() => true), once(socket, 'end').then(() => false)]).catch(
+        () => false,
+      )
+    }
+    expect([await isAnswered('127.0.9.1'), await isAnswered('127.0.9.2'), await isAnswered('127.0.8.1')]).toEqual([
+      true,
+      false,
+      true,
+    ])
+  },
+)
