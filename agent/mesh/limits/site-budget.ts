@@ -1,6 +1,6 @@
 /**
- * A rate that all sites (/24, /48) share. The more a site has asked of late, the more of the budget it must leave for others, up to half. So a flood,
- * even from thousands of ranges, never takes what a newcomer needs.
+ * A rate that all sites (/24, /48) share. The more a site has asked of late, the more of the budget it must leave for others, up to half. So a flood
+ * leaves room for a newcomer, unless it comes from more sites than are remembered.
  */
 import { setLatest } from '../../../protocols/latest.ts'
 import { siteOf } from '../addresses.ts'

@@ -28,7 +28,7 @@ const closure: ArtifactBody = {
 }
 
 /** Two networks of one node: the open one, and a closed one called home, of which it is a member unless said otherwise. */
-function makeCatalogs(isMember = true) {
+function makeCatalogs(isMember = true, isJoining = false) {
   const made = [OPEN_NETWORK, new Uint8Array(32).fill(7) as Uint8Array].map((network) => {
     const store = makeStore({ network, key: me })
     const artifacts = new Artifacts({ db: store.db, records: store.records, nodes: new Nodes(store.records) })
@@ -43,7 +43,7 @@ function makeCatalogs(isMember = true) {
     closed: () => [
       { members: { isMember: (key: Uint8Array) => alice.publicKey.every((byte, at) => byte === key[at]) } } as never,
     ],
-    isAlone: () => !isMember,
+    isAlone: () => !isMember && !isJoining,
     byDefault: () => (isMember ? { id: home.network, name: 'home' } : undefined),
     missingByDefault: () => undefined,
     machineCalled: () => undefined,
@@ -206,4 +206,10 @@ describe('several networks', () => {
     all.catalogs.add('home', all.home.artifacts)
     expect(all.found('hello')).toEqual(['hello home'])
   })
+})
+
+it('takes no bare name from a stranger while the first network is being joined', () => {
+  using view = makeCatalogs(false, true)
+  view.open.hear('setup', body('1'), ephemeralNodeKey())
+  expect(() => view.catalogs.resolve('setup')).toThrow('strangers do')
 })

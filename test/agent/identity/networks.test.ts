@@ -88,6 +88,13 @@ describe('a new network', () => {
   })
 })
 
+it('is not alone once it is in a network, or is meant to join one', () => {
+  const { networks } = makeHome()
+  expect([networks.isAlone, makeFounder().networks.isAlone]).toEqual([true, false])
+  networks.expectOne()
+  expect(networks.isAlone).toBe(false)
+})
+
 describe('finding a network', () => {
   it('goes by name, or by the beginning of the id, and says what there is', () => {
     const { net, networks } = makeFounder()

@@ -122,13 +122,13 @@ describe('a file of tokens', () => {
   })
 
   test('makes the first line’s network the default, whichever issuer answers first', async () => {
-    const { joining, gate, enter, members, rests } = parts()
+    const { joining, gate, enter, members, rests, networks } = parts()
     gate.join
       .mockRejectedValueOnce(new Error('ECONNREFUSED'))
       .mockImplementation(async ({ network }: Token) => enter(network[0] as number))
     joining.useFile(file(`${token(1)}\n${token(2)}\n`))
     await vi.waitFor(() => expect(rests).toHaveLength(1), SOON_MS_MAX)
-    expect(members.size).toBe(0)
+    expect([members.size, networks.expectOne.mock.calls.length]).toEqual([0, 1])
     rests[0]?.resolve()
     await vi.waitFor(() => expect([...members.keys()]).toEqual([idOf(1), idOf(2)]), SOON_MS_MAX)
   })
@@ -207,7 +207,11 @@ function parts({ connected = [] as string[] } = {}) {
   const gate = { join: vi.fn(), refresh: vi.fn() }
   const host = { peerId: self.peerId, connected: () => connected }
   const guests = { reach: async ({ addresses }: Token) => void dialled.push(addresses.map(String)) }
-  const networks = { get: (id: string) => members.get(id), first: () => members.values().next().value, expectOne() {} }
+  const networks = {
+    get: (id: string) => members.get(id),
+    first: () => members.values().next().value,
+    expectOne: vi.fn<() => void>(),
+  }
   const rests: { ms: number; resolve: () => void }[] = []
   const rest = (ms: number) => new Promise<void>((resolve) => rests.push({ ms, resolve }))
   const joining = new Joining({
@@ -222,7 +226,7 @@ function parts({ connected = [] as string[] } = {}) {
   onTestFinished(() => joining[Symbol.asyncDispose]())
   const enter = (nth: number, fault?: { fault: string; why: string }) =>
     void members.set(idOf(nth), { name: `network${nth}`, fault: () => fault } as unknown as Membership)
-  return { joining, gate, members, dialled, enter, rests }
+  return { networks, joining, gate, members, dialled, enter, rests }
 }
 
 function token(nth: number, { publicKey } = issuer): string {

@@ -17,9 +17,10 @@ import { memberNamed } from '../../../agent/networks/member-named.ts'
 import { NameContests } from '../../../agent/networks/name-contests.ts'
 import { type FindPeerDeps, findPeer } from '../../../agent/peers/find-peer.ts'
 import { findTarget } from '../../../agent/remote/carrier.ts'
-import { isServiceName, mayOfferSomewhere, takesName } from '../../../agent/routing/member-names.ts'
+import { mayOfferSomewhere, takesName } from '../../../agent/routing/member-names.ts'
 import { Grants } from '../../../agent/run/host/grants.ts'
 import { guestWarnings } from '../../../agent/vpn/guest-names.ts'
+import { machineNamed } from '../../../agent/vpn/views.ts'
 import { issueCertificate, type Member } from '../../../protocols/membership/certificate.ts'
 import { grantsOf, type Rule } from '../../../protocols/membership/policy.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
@@ -312,9 +313,13 @@ describe('a member that hides', () => {
   it('does not get the clients of a service that the policy gives to another', () => {
     const { net, issuer, network } = makeViews({ gate: publicKey })
     const gate = { ...net.self, key: publicKey, name: 'gate' }
+    const members = { byName: () => [{ ...gate, peerId }] }
+    const vpn = { tunnel: {}, choices: { networks: { [net.id]: {} } } }
+    const site = { network: { id: net.id, membership: net, members }, nameOf: () => 'gate', deviceOf: () => ({}) }
+    const isLeftToService = () => machineNamed(vpn as never, site as never, 'gate') === undefined
     const under = (from: string, to: string, service: string) => {
       issuer.setPolicy(net, [{ from, to, allow: [`service:offer ${service}`] }])
-      return [isServiceName(net, gate), mayOfferSomewhere(network, gate, 'gate')]
+      return [isLeftToService(), mayOfferSomewhere(network, gate, 'gate')]
     }
     expect(under('name:db', 'name:laptop', 'gate')).toEqual([true, false])
     expect(under(`peer:${peerId}`, '*', 'gate')).toEqual([false, true])

@@ -2,9 +2,11 @@
  * Members of a network whose streams are in memory: each takes tunnels for its offers, and dials those of the others. What they may do is decided
  * by a policy, as ever.
  */
+
 import type { Stream } from '@libp2p/interface'
 import pino from 'pino'
 import { onTestFinished } from 'vitest'
+import type { AgentError } from '../../../agent/error.ts'
 import type { AuditFields } from '../../../agent/identity/audit-events.ts'
 import { Acceptor } from '../../../agent/routing/acceptor.ts'
 import { Flows } from '../../../agent/routing/flows.ts'
@@ -20,6 +22,8 @@ const log = pino({ level: 'silent' })
 type Handler = (stream: Stream, peerId: string) => Promise<void> | void
 
 export class FakeMesh {
+  /** Why its nodes are no longer members. */
+  lapse: AgentError | undefined
   readonly #handlers = new Map<string, Handler>()
   readonly #listeners = new Set<() => void>()
   /** Peers that take streams and never answer. */
@@ -79,7 +83,7 @@ export class FakeMesh {
     const openStream = async (peerId: string): Promise<Stream> => this.#open(peerId, name)
     const rest = {
       ownName: () => 'me',
-      lapse: () => undefined,
+      lapse: () => this.lapse,
       zone: () => undefined,
       openStream,
       acceptor,

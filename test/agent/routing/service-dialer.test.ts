@@ -1,9 +1,11 @@
 /** Tunnels between members, opened and taken: grants, moving on, datagrams, and what ends them. */
+
 import { createSocket, Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { type AddressInfo, createServer, type Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import { describe, expect, it, onTestFinished, vi } from 'vitest'
+import { AgentError } from '../../../agent/error.ts'
 import { CreditStream } from '../../../agent/routing/credit-stream.ts'
 import { FLOWS_MAX } from '../../../agent/routing/flows.ts'
 import type { Offer } from '../../../agent/routing/offers.ts'
@@ -112,9 +114,13 @@ describe('a tunnel', () => {
       await expect(apple.dialer.open({ ...WEB, service }, signal)).rejects.toMatchObject({
         code: 'not-allowed',
         message: expect.stringContaining(`no grant gives service:connect ${service} from apple to pear`),
+        next: expect.stringContaining(`agent allow me ${service}`),
       })
     }
     expect(pear.audit).toMatchObject([{ event: 'access.refused' }, { event: 'access.refused' }])
+    mesh.lapse = new AgentError('not-found', 'this machine was revoked from home')
+    await expect(apple.dialer.open(WEB, signal)).rejects.toBe(mesh.lapse)
+    mesh.lapse = undefined
     const stranger = await mesh.member('stranger')
     stranger.instances.push(instanceOf({ peerId: 'pear' }))
     await expect(stranger.dialer.open(WEB, signal)).rejects.toMatchObject({
