@@ -4,15 +4,15 @@
  */
 import type { Server, Socket } from 'node:net'
 import type { Transport } from '@libp2p/interface'
-import { rangeOf } from '../addresses.ts'
+import { rangeOf, siteOf } from '../addresses.ts'
 import { siteBudget } from '../limits/site-budget.ts'
 
 /** For all sites (/24, /48) together. More than can get handshakes. */
 export const ACCEPTS = { burst: 2_048, everyMs: 10 }
 /** The same for ranges that members have used. They need a limit too: a stranger can share one, or forward a member's connection from its own. */
 export const FAMILIAR_ACCEPTS = { burst: 2_048, everyMs: 5 }
-/** Sockets that have not spoken, and how long they may take. A dialler speaks at once, so the oldest goes. */
-const SILENT = { max: 2_048, ms: 10_000 }
+/** Sockets that have not spoken, and how long they may take. A dialler speaks at once, unless a packet is lost. */
+export const SILENT = { max: 2_048, ms: 10_000 }
 /** Connections that the kernel queues. Linux caps it at net.core.somaxconn, which is this by default. */
 export const BACKLOG = 4_096
 
@@ -33,16 +33,16 @@ export function withAcceptLimit<Components>(
       const pass = (socket: Socket) => {
         for (const handler of handlers) handler(socket)
       }
-      const silent = { familiar: new Set<Socket>(), other: new Set<Socket>() }
+      const silent = { familiar: new Silent(), other: new Silent() }
       server.removeAllListeners('connection').on('connection', (socket) => {
         if (socket.remoteAddress === undefined) return void socket.destroy()
         const range = rangeOf(socket.remoteAddress)
         const kind = isFamiliar(range) ? 'familiar' : 'other'
-        whenSpoken(socket, silent[kind], () => (budgets[kind](range) ? pass(socket) : socket.destroy()))
+        silent[kind].whenSpoken(socket, siteOf(range), () => (budgets[kind](range) ? pass(socket) : socket.destroy()))
       })
       const close = listener.close.bind(listener)
       listener.close = (...how) => {
-        for (const socket of [...silent.familiar, ...silent.other]) socket.destroy()
+        for (const one of Object.values(silent)) one.close()
         return close(...how)
       }
       return listener
@@ -51,24 +51,43 @@ export function withAcceptLimit<Components>(
   }
 }
 
-/** Calls back with the first bytes still unread. Until then the socket is in `silent`. */
-function whenSpoken(socket: Socket, silent: Set<Socket>, spoken: () => void): void {
-  const [oldest] = silent
-  if (oldest !== undefined && silent.size >= SILENT.max) {
-    silent.delete(oldest)
+/** Sockets that have not spoken. `yielding` would be fairer, but it visits every holder, and here arrivals have no budget yet. */
+class Silent {
+  /** Oldest first, each with the function that removes it. */
+  readonly #all = new Map<Socket, () => void>()
+  readonly #bySite = new Map<string, Set<Socket>>()
+
+  /** Calls back with the first bytes still unread. */
+  whenSpoken(socket: Socket, site: string, spoken: () => void): void {
+    if (this.#all.size >= SILENT.max) this.#evictFor(site)
+    const ofSite = this.#bySite.get(site) ?? new Set()
+    const late = setTimeout(() => socket.destroy(), SILENT.ms).unref()
+    const leave = () => {
+      clearTimeout(late)
+      this.#all.delete(socket)
+      if (ofSite.delete(socket) && ofSite.size === 0) this.#bySite.delete(site)
+    }
+    this.#all.set(socket, leave)
+    this.#bySite.set(site, ofSite.add(socket))
+    socket.on('error', leave).once('close', leave)
+    socket.once('data', (bytes: Buffer) => {
+      leave()
+      socket.pause().unshift(bytes)
+      spoken()
+      socket.resume()
+    })
+  }
+
+  close(): void {
+    for (const socket of this.#all.keys()) socket.destroy()
+  }
+
+  /** A site that holds half an equal share or more gives up its own oldest, so a flood evicts itself. */
+  #evictFor(site: string): void {
+    const own = this.#bySite.get(site)
+    const [oldest] = own !== undefined && 2 * own.size * this.#bySite.size >= SILENT.max ? own : this.#all.keys()
+    if (oldest === undefined) return
+    this.#all.get(oldest)?.()
     oldest.destroy()
   }
-  silent.add(socket)
-  const late = setTimeout(() => socket.destroy(), SILENT.ms).unref()
-  const leave = () => {
-    clearTimeout(late)
-    silent.delete(socket)
-  }
-  socket.on('error', leave).once('close', leave)
-  socket.once('data', (bytes: Buffer) => {
-    leave()
-    socket.pause().unshift(bytes)
-    spoken()
-    socket.resume()
-  })
 }

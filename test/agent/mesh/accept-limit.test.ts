@@ -4,7 +4,7 @@ import { connect } from 'node:net'
 import { expect, it, onTestFinished } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { siteBudget } from '../../../agent/mesh/limits/site-budget.ts'
-import { ACCEPTS, FAMILIAR_ACCEPTS } from '../../../agent/mesh/transports/accept-limit.ts'
+import { ACCEPTS, FAMILIAR_ACCEPTS, SILENT } from '../../../agent/mesh/transports/accept-limit.ts'
 import { startHost } from './nodes.ts'
 
 it.each([1, 4, 100, 5_000])('passes on a bounded part of a flood from %i ranges, and every newcomer', (ranges) => {
@@ -48,5 +48,29 @@ it.each(['strangers', 'members'])(
       false,
       true,
     ])
+  },
+)
+
+it.each([1, 3])(
+  'keeps a socket that is slow to speak while silent ones from %i ranges flood the port',
+  async (ranges) => {
+    const usual = { ...SILENT }
+    onTestFinished(() => void Object.assign(SILENT, usual))
+    Object.assign(SILENT, { max: 16, ms: 600_000 })
+    const host = await startHost({})
+    const port = Number(/\/tcp\/(\d+)/.exec(host.addresses().join())?.[1])
+    let evicted = 0
+    const open = async (localAddress: string) => {
+      const socket = connect({ host: '127.0.0.1', port, localAddress }).on('error', () => undefined)
+      onTestFinished(() => void socket.destroy())
+      await once(socket, 'connect')
+      return socket.once('close', () => evicted++).resume()
+    }
+    const slow = await open('127.0.8.1')
+    for (let nth = 0; nth < 99; nth++) await open(`127.0.${10 + (nth % ranges)}.1`)
+    await expect.poll(() => evicted).toBe(100 - SILENT.max)
+    expect(slow.closed).toBe(false)
+    slow.write('\x13/multistream/1.0.0\n')
+    await once(slow, 'data')
   },
 )
