@@ -9,7 +9,6 @@ import { SharedFetches } from '../../../agent/content/fetch/shared-fetches.ts'
 import { AgentError } from '../../../agent/error.ts'
 import type { StreamHandler, Streams } from '../../../agent/mesh/streams.ts'
 import { streamPair } from '../../stream-pair.ts'
-import { stopwatch } from '../../waiting.ts'
 import { memoryLog } from '../nix/peers.ts'
 
 const HOME = 'ab'.repeat(32)
@@ -37,6 +36,8 @@ class Member {
   readonly shared: SharedFetches
   /** Fetches from upstream. */
   fetched: string[] = []
+  /** Streams opened to it. */
+  asked = 0
   isSilent = false
   isBarred = false
   /** Says that it has everything. */
@@ -87,6 +88,7 @@ class Member {
       openStream: async (peerId) => {
         const other = this.#town.members.get(peerId)
         await delay(this.latencyMs + (other?.latencyMs ?? 0) * Math.random())
+        if (other) other.asked++
         const [near, far] = streamPair()
         if (!other?.isSilent) void Promise.resolve(other?.answer(far, this.peerId)).catch(() => undefined)
         return near
@@ -143,12 +145,11 @@ describe('a blob from upstream', () => {
     expect(copies(others)).toBe(1)
   })
 
-  it('waits once for a member that is silent, and not long', async () => {
+  it('no longer waits for a member that was silent three times', async () => {
     const [a, b] = (await town.join(2)) as [Member, Member]
     b.isSilent = true
-    const elapsedMs = stopwatch()
     for (let nth = 0; nth < 5; nth++) await a.want(digestOf(nth))
-    expect(elapsedMs()).toBeLessThan(3 * 150 + 5 * 60 + 300)
+    expect(b.asked).toBe(3)
     expect(a.fetched).toHaveLength(5)
   })
 

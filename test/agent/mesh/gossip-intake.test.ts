@@ -36,9 +36,9 @@ test('a flood of messages is worked on, and the event loop has its turns', async
   await until('they gossip', () => from.subscribers().length === 1)
   await Promise.all(Array.from({ length: MESSAGES }, () => from.publish(randomBytes(200))))
   while (taken < MESSAGES) {
-    const elapsedMs = stopwatch()
-    await delay(5)
-    expect(elapsedMs()).toBeLessThan(MESSAGES * WORK_MS * 0.5)
+    const before = taken
+    await nextTurn()
+    expect(taken - before).toBeLessThan(MESSAGES / 2)
   }
 })
 
