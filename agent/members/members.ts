@@ -58,6 +58,7 @@ import type { AuditEntry, AuditRequest } from './audit/api.ts'
 import type { Joining } from './joining.ts'
 import { asCertified, keptMembers } from './kept-members.ts'
 import type { ExplainRequest, Explanation, PolicyCheck, PolicyView, SetPolicyRequest } from './policy/api.ts'
+import { changedRules } from './policy-preview.ts'
 import { checkExceptions, checkFormerNames, checkWaitingPolicies, renamedGrants } from './renaming.ts'
 import { type Predecessor, replacementNotice } from './replacement.ts'
 import { returnersOf, returningView } from './returning.ts'
@@ -422,7 +423,9 @@ export class MemberRequests {
 
   policy(network?: string): PolicyView {
     const membership = this.#parts.networks.meant(network)
-    const { version, grants, issued, issuer } = this.#policyOf(membership)
+    const { id, version, grants, issued, issuer } = this.#policyOf(membership)
+    const isForeign = membership.policy?.delegation !== undefined && !sameBytes(issuer, membership.self.key)
+    const roots = membership.policies().find(({ delegation }) => delegation === undefined)?.statement.grants ?? []
     const previous = this.#parts.issuer.history.before(membership.id, grants)
     const lost = this.#parts.issuer.history.lost(membership.id, grants)
     const text = formatPolicy(grants, (peerId) => {
@@ -435,7 +438,9 @@ export class MemberRequests {
     return {
       network: membership.name,
       version,
+      id: hexOf(id),
       text,
+      ...(isForeign && { delegated: changedRules(roots, grants) }),
       ...(previous && { previous: formatPolicy(previous) }),
       ...(lost && { redone: formatPolicy(redone(grants, lost)) }),
       issued: iso(issued),
@@ -449,9 +454,9 @@ export class MemberRequests {
     const membership = this.#parts.networks.meant(network)
     const { grants, mistakes } = this.checkPolicy(text)
     if (mistakes.length > 0) throw new AgentError('usage', `the policy has mistakes:\n${mistakes.join('\n')}`)
-    const present = membership.policy?.statement.version
+    const present = membership.policy && hexOf(membership.policy.statement.id)
     if (replaces !== undefined && replaces !== present)
-      throw new AgentError('taken', `version ${present ?? 'none'} of the policy is now in force, not ${replaces}`, {
+      throw new AgentError('taken', `the policy of "${membership.name}" has changed in the meantime`, {
         next: 'Review it with `agent policy show`, then set yours again.',
       })
     const before = membership.policy?.statement.grants

@@ -6,6 +6,7 @@ import {
   namesIn,
   type Rule,
   rulesOf,
+  ruleText,
   type Subject,
   selects,
 } from '../../protocols/membership/policy.ts'
@@ -29,6 +30,14 @@ export type Listed = Subject & {
 }
 
 type When = 'before' | 'after'
+
+export type ChangedRules = { added: string[]; removed: string[] }
+
+/** Compares grants by content, ignoring their order. One line per rule. */
+export function changedRules(before: readonly Grant[], after: readonly Grant[]): ChangedRules {
+  const [old, now] = [new Set(rulesOf(before).map(ruleText)), new Set(rulesOf(after).map(ruleText))]
+  return { added: [...now].filter((line) => !old.has(line)), removed: [...old].filter((line) => !now.has(line)) }
+}
 
 /** Sentences such as `laptop, pi lose content:fetch on nas`, losses first. */
 export function effectsOf(before: Grant[], after: Grant[], members: readonly Listed[]): string[] {

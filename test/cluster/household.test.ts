@@ -159,6 +159,8 @@ describe('a household', () => {
     expect(await warningsOf(laptop)).not.toContain('network.no-issuer')
   })
 
+  const adoption = async () => `--adopt ${(await nas.client.get<{ id: string }>('policy')).id}`
+
   test('grants nothing as a side effect of an edit', async () => {
     await type(nas, 'deny kids content:sign')
     expect(await type(nas, 'allow everyone content:sign')).toContain('A denial of content:sign still applies')
@@ -168,7 +170,13 @@ describe('a household', () => {
     await soon(() => type(nas, 'policy show')).toContain('name:garage')
     expect(await type(nas, 'deny kids web', 2)).toContain('kids set the current policy')
     expect(await type(nas, 'member rename garage everyone', 2)).toContain('would adopt grants')
-    await type(nas, 'deny kids web --yes')
+    const reviewed = await adoption()
+    await type(laptop, 'allow everyone api:admin')
+    await soon(() => type(nas, 'policy show')).toContain('"api:admin"')
+    expect(await type(nas, `deny kids web --yes ${reviewed}`, 2)).toMatch(/^\+ .*api:admin/m)
+    await type(laptop, 'policy undo')
+    await soon(() => type(nas, 'policy show')).not.toContain('"api:admin"')
+    await type(nas, `deny kids web ${await adoption()}`)
     await type(nas, 'member rename garage everyone')
     expect(await type(nas, 'allow everyone web', 2)).toContain('ambiguous')
   })
@@ -183,11 +191,11 @@ describe('a household', () => {
     }
     await lose('relay:use')
     expect(await type(nas, 'status')).toMatch(/kids signed.*"kids -> \*: deny relay:use" is gone.*agent policy redo/s)
-    expect(await type(nas, 'policy redo', 2)).toContain('kids set the current policy')
-    expect(await type(nas, 'policy redo --yes')).toContain('kids loses relay:use')
+    expect(await type(nas, `policy redo ${await adoption()}`)).toContain('kids loses relay:use')
     expect(await warningsOf(nas)).not.toContain('policy.changes-lost')
     await lose('net:ping')
     await type(nas, 'policy accept')
+    expect(await type(nas, 'policy undo --yes', 2)).toContain('kids set the current policy')
     expect(await warningsOf(nas)).not.toContain('policy.changes-lost')
     await type(nas, `policy set ${stale}`)
   })

@@ -9,6 +9,7 @@ import type { MemberList, MemberView } from '../api.ts'
 import type { PolicyView } from '../policy/api.ts'
 import type { Effect } from '../policy-edit.ts'
 import { memberPath, networkOfMember } from './network-named.ts'
+import { ADOPT, type EditOptions } from './policy.ts'
 
 const WHAT =
   "<what> is a service, '*' for all services, 'run:*' for running apps, or a verb from `agent policy --help`."
@@ -44,8 +45,9 @@ export function addDeny(line: CommandLine): void {
 function addEdit(line: CommandLine, command: Command, effect: Effect): void {
   command
     .option(...IN_NETWORK)
-    .option('-y, --yes', 'do not ask, even if a name looks like a typo or a delegate set the policy')
-  line.asks<[string, string[]], { network?: string; yes?: boolean }>(command, async (session, options, who, words) => {
+    .option('-y, --yes', 'do not ask, even if a name looks like a typo')
+    .option(...ADOPT)
+  line.asks<[string, string[]], EditOptions>(command, async (session, options, who, words) => {
     const { client, terminal } = session
     const group = groupOf(who, effect)
     const { what, inNetwork } = whatOf(words.join(' '), options.network)
@@ -71,7 +73,14 @@ function addEdit(line: CommandLine, command: Command, effect: Effect): void {
       text = result.text
       return result.remaining
     })
-    await changePolicy(session, { network, before, text, yes: options.yes === true, kind: 'edit' })
+    await changePolicy(session, {
+      network,
+      before,
+      text,
+      yes: options.yes === true,
+      adopt: options.adopt,
+      kind: 'edit',
+    })
     const verbs = [...new Set(remaining.map(({ verb }) => verb))].join(', ')
     if (verbs !== '') terminal.note(`A denial of ${printable(verbs)} still applies: see \`agent policy show\`.`)
   })

@@ -2,7 +2,7 @@
  * Changes a policy for `agent policy set`, `undo`, `allow` and `deny`: shows what the change does, asks, and applies it unless the policy
  * has changed meanwhile. Commands load this file on demand, because it brings the parser.
  */
-import { type Grant, rulesOf, ruleText, type Subject } from '../../../protocols/membership/policy.ts'
+import type { Grant, Subject } from '../../../protocols/membership/policy.ts'
 import { parseFormatted } from '../../../protocols/membership/policy-text.ts'
 import { agreed } from '../../cli/agreement.ts'
 import type { Session } from '../../cli/command-line.ts'
@@ -14,7 +14,7 @@ import type { VpnStatus } from '../../vpn/api.ts'
 import type { MemberList } from '../api.ts'
 import type { PolicyView } from '../policy/api.ts'
 import { grantsIn } from '../policy-edit.ts'
-import { doubtsAbout, effectsOf, matchesOf } from '../policy-preview.ts'
+import { type ChangedRules, changedRules, doubtsAbout, effectsOf, matchesOf } from '../policy-preview.ts'
 import { inNetworkText, networkNamed } from './network-named.ts'
 
 type Change = {
@@ -24,14 +24,19 @@ type Change = {
   /** The new policy, which must be valid. */
   text: string
   yes: boolean
+  /** The id of a delegate's policy whose changes the user has reviewed. */
+  adopt?: string | undefined
   /** An `edit` shows no grants, and asks only if something looks like a typo. */
   kind: 'set' | 'undo' | 'edit'
 }
 
-export async function changePolicy(session: Session, { network, before, text, yes, kind }: Change): Promise<void> {
+export async function changePolicy(
+  session: Session,
+  { network, before, text, yes, adopt, kind }: Change,
+): Promise<void> {
   const { client, terminal, isJson } = session
   const [old, grants] = [parseFormatted(before?.text ?? ''), validGrants(text, 'the new policy')]
-  const [added, removed] = [linesOnlyIn(grants, old), linesOnlyIn(old, grants)]
+  const { added, removed } = changedRules(old, grants)
   // A delegate's policy expires, so signing the same grants with the root key is a change.
   const isAdopted =
     kind === 'set' && before?.issuer.root === false && (await networkNamed(client, network)).rootKey !== 'absent'
@@ -48,7 +53,6 @@ export async function changePolicy(session: Session, { network, before, text, ye
   const { members, network: name } = await client.get<MemberList>('members', { network })
   const { may, member } = await networkNamed(client, name)
   if (!may.includes('policy')) throw missingRight('policy', name, member.name, (one) => may.includes(one))
-  if (kind === 'edit' && before !== undefined && !yes) checkSigner(before, members)
   const { services } = await client.get<ServiceList>('services', { network: name })
   const effects = effectsOf(old, grants, members)
   const serviceNames = services.map((one) => one.name)
@@ -57,12 +61,23 @@ export async function changePolicy(session: Session, { network, before, text, ye
   if (grants.length === 0) warnings.push('Without any grants, everything is denied.')
   const named = (line: string) =>
     printable(line.replaceAll(/peer:(\w+)/g, (all, id) => members.find(({ peerId }) => peerId === id)?.name ?? all))
+  const lines = (rules: ChangedRules) => [
+    ...rules.removed.map((one) => terminal.style('red', `- ${named(one)}`)),
+    ...rules.added.map((one) => terminal.style('green', `+ ${named(one)}`)),
+  ]
+  const adopted = lines(adoptedBy({ before, kind }, { added, removed }))
+  const isUnreviewed = before !== undefined && adopted.length > 0 && adopt !== before.id
+  if (isUnreviewed) {
+    const signer = printable(before.issuer.name ?? before.issuer.peerId ?? 'a delegate')
+    terminal.note(`This also adopts these changes by ${signer}, so they stay if ${signer} is revoked:`, ...adopted, '')
+    // The delegate can swap its policy between two commands, so --yes cannot stand for a review.
+    if (kind !== 'set' && (yes || !terminal.canAsk))
+      throw new AgentError('usage', `${signer} set the current policy, and its changes need your review`, {
+        next: `To adopt them, repeat this command with --adopt ${printable(before.id)}. To drop them, set a whole policy with \`agent policy set\`.`,
+      })
+  }
   if (!isJson && kind !== 'edit')
-    terminal.print(
-      ...removed.map((one) => terminal.style('red', `- ${named(one)}`)),
-      ...added.map((one) => terminal.style('green', `+ ${named(one)}`)),
-      ...matchesOf(old, grants, members).map((one) => `  ${printable(one)}`),
-    )
+    terminal.print(...lines({ added, removed }), ...matchesOf(old, grants, members).map((one) => `  ${printable(one)}`))
   if (!isJson)
     terminal.print(
       ...(effects.length > 0 ? effects.map(printable) : ['No current member gains or loses anything.']),
@@ -70,11 +85,11 @@ export async function changePolicy(session: Session, { network, before, text, ye
     )
   await agreed(
     session,
-    yes || (kind === 'edit' && warnings.length === 0),
+    yes || (kind === 'edit' && warnings.length === 0 && !isUnreviewed),
     `Apply this change${await inNetworkText(client, name)}?`,
   )
-  // With --yes, a whole policy replaces whatever is in force, so a delegate cannot block it by changing versions.
-  const replaces = kind === 'set' && yes ? undefined : before?.version
+  // With --yes, a whole policy replaces whatever is in force, so a delegate cannot block it by changing its own.
+  const replaces = kind === 'set' && yes ? undefined : before?.id
   const request = { text, network, replaces, ...(kind === 'undo' && { undo: true }) }
   const policy = await client.put<PolicyView>('policy', request)
   if (isJson) return terminal.json({ ...policy, added, removed, effects, warnings })
@@ -90,17 +105,17 @@ async function guestsIn(client: Session['client'], network: string): Promise<Sub
   return networks.find((one) => one.network === network)?.guests.map(({ name }) => ({ name, labels: {} })) ?? []
 }
 
-/** An edit signs the whole policy again, which would make a delegate's grants outlive the delegate. @throws {AgentError} `usage` */
-function checkSigner({ issuer, network }: PolicyView, members: MemberList['members']): void {
-  if (issuer.root || members.some(({ own, peerId }) => own && peerId === issuer.peerId)) return
-  const signer = issuer.name ?? issuer.peerId
-  throw new AgentError(
-    'usage',
-    `${signer} set the current policy; if you change it here, its grants stay even after ${signer} is revoked`,
-    {
-      next: `Review them with \`agent policy show --network ${network}\`, then repeat this command with --yes.`,
-    },
-  )
+/**
+ * What the new policy takes over from a delegate's, beyond the change that was asked for. Signing that would make it outlast the delegate.
+ * For a whole policy, these are the lines that it shares with the delegate's.
+ */
+function adoptedBy({ before, kind }: Pick<Change, 'before' | 'kind'>, asked: ChangedRules): ChangedRules {
+  const { added = [], removed = [] } = before?.delegated ?? {}
+  if (kind !== 'set') return { added, removed }
+  return {
+    added: added.filter((line) => !asked.removed.includes(line)),
+    removed: removed.filter((line) => !asked.added.includes(line)),
+  }
 }
 
 /** `source` names the text in errors. @throws {AgentError} `usage` */
@@ -111,12 +126,4 @@ export function validGrants(text: string, source: string): Grant[] {
   throw new AgentError('usage', mistakes.map((one) => `${where}: ${one}`).join('\n'), {
     next: 'Nothing was changed. `agent policy show` prints the current policy.',
   })
-}
-
-/** Compares grants by content, ignoring their order. */
-function linesOnlyIn(grants: readonly Grant[], others: readonly Grant[]): string[] {
-  const known = new Set(rulesOf(others).map(ruleText))
-  return rulesOf(grants)
-    .map(ruleText)
-    .filter((line) => !known.has(line))
 }

@@ -15,12 +15,17 @@ import { signerText } from './member.ts'
 import { defaultAmongSeveral, membersToRead } from './network-named.ts'
 
 type InNetwork = { network?: string }
+export type EditOptions = InNetwork & { yes?: boolean; adopt?: string }
 
 /** The limit of protocols/membership/policy-text.ts, in bytes. */
 const POLICY_BYTES_MAX = 768 * 1024
 /** The usual exit status for "not allowed". */
 const EXIT_DENIED = 4
 const EXIT_USAGE = 2
+export const ADOPT = [
+  '--adopt <id>',
+  'keep the changes in a delegate’s policy, which the command lists with this id',
+] as const
 const VERBS_HELP = `The verbs are service:connect NAME and service:offer NAME (use or offer a service; * for any); content:fetch and content:publish (download or share files and Nix paths); content:sign (be trusted to build Nix paths); image:pull, image:push and image:private, each with a REPOSITORY, PREFIX/* or * (private: images fetched with a login); relay:use (reach others through a member); run:start, run:stop, run:logs and run:exec, each with the NAME of an app or * (manage it on another member); run:host NAME (be chosen to run it, and so learn its secrets); run:publish NAME (open its ports to the outside); run:privileged NAME (give it paths or devices of the machine, and so control all containers there); volume:use NAME and vpc:use NAME; volume:hold NAME (only keep a copy of a volume, and so read it); restic:use NAME (read, write and delete that restic repository); net:ping, and net:connect with ports such as tcp/22, tcp/8000-8100, udp/* or * (reach a member through the VPN); route:offer SUBNET, route:use SUBNET (which ports can follow) and exit:use (reach a LAN or the internet through one); and api:read and api:admin (inspect or control a member with --on).`
 
 export function addPolicy(line: CommandLine): void {
@@ -102,14 +107,15 @@ function addUndo(line: CommandLine, parent: Command): void {
     })
     .option(...IN_NETWORK)
     .option('-y, --yes', 'do not ask for confirmation')
-  line.asks<[], InNetwork & { yes?: boolean }>(command, async (session, { network, yes = false }) => {
+    .option(...ADOPT)
+  line.asks<[], EditOptions>(command, async (session, { network, yes = false, adopt }) => {
     const before = await session.client.get<PolicyView>('policy', { network })
     if (before.previous === undefined)
       throw new AgentError('not-found', `this machine has no change to undo in ${before.network}`, {
         next: `Version ${before.version} was ${signedText(before)}. If it was set on another machine, undo it there.`,
       })
     const { changePolicy } = await import('./policy-change.ts')
-    await changePolicy(session, { network, before, text: before.previous, yes, kind: 'undo' })
+    await changePolicy(session, { network, before, text: before.previous, yes, adopt, kind: 'undo' })
   })
 }
 
@@ -124,11 +130,12 @@ function addRedo(line: CommandLine, parent: Command): void {
       examples: [['policy redo', 'shows who gains and loses what']],
     })
     .option(...IN_NETWORK)
-    .option('-y, --yes', 'do not ask, even if a delegate set the policy')
-  line.asks<[], InNetwork & { yes?: boolean }>(command, async (session, { network, yes = false }) => {
+    .option('-y, --yes', 'do not ask, even if a name looks like a typo')
+    .option(...ADOPT)
+  line.asks<[], EditOptions>(command, async (session, { network, yes = false, adopt }) => {
     const before = await session.client.get<PolicyView>('policy', { network })
     const { changePolicy } = await import('./policy-change.ts')
-    await changePolicy(session, { network, before, text: before.redone ?? before.text, yes, kind: 'edit' })
+    await changePolicy(session, { network, before, text: before.redone ?? before.text, yes, adopt, kind: 'edit' })
   })
 }
 

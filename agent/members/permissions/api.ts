@@ -1,7 +1,7 @@
 /** The local API for a matrix of permissions: many decisions at once, and what changing one would do. */
 import { z } from 'zod'
 import { type Route, route } from '../../api/route.ts'
-import { count, networkRef, ref } from '../../api/schemas.ts'
+import { networkRef, ref } from '../../api/schemas.ts'
 import type { Networks } from '../../identity/networks.ts'
 import { publisherOf } from '../../identity/peer-id.ts'
 import type { MembershipApi } from '../api.ts'
@@ -25,7 +25,7 @@ export type Matrix = z.infer<typeof matrix>
 
 const editRequest = z.strictObject({ network, effect: z.enum(['allow', 'deny']), member: ref, verb: ref })
 /** `PUT policy` with `text` and `replaces` applies it. */
-const edit = z.object({ text: z.string(), replaces: count, effects: z.array(z.string()) })
+const edit = z.object({ text: z.string(), replaces: z.string(), effects: z.array(z.string()) })
 export type PolicyEdit = z.infer<typeof edit>
 
 export function permissionRoutes(
@@ -63,7 +63,7 @@ export function permissionRoutes(
         const before = api.policy(network)
         const { text } = edited(before.text, effect, `peer:${api.member(member, network).peerId}`, verb)
         const effects = effectsOf(grantsIn(before.text).grants, grantsIn(text).grants, api.members(network).members)
-        return { text, replaces: before.version, effects }
+        return { text, replaces: before.id, effects }
       },
     }),
   ]

@@ -151,10 +151,14 @@ function Change({ network, effect, who, verb }: { network: string; effect: 'allo
   const { value, error } = useLoaded(async () => {
     const body = { network, effect, member: who.peerId, verb }
     const edit = await call<PolicyEdit>('POST', 'policy/edit', { body, isExact: true })
-    return { ...edit, before: await call<PolicyView>('GET', 'policy', { query: { network } }) }
+    const before = await call<PolicyView>('GET', 'policy', { query: { network }, isExact: true })
+    if (before.id !== edit.replaces) throw new Error('The policy has just changed. Try again.')
+    return { ...edit, before }
   }, [])
   if (value === undefined) return error ? <Failure error={error} /> : null
   const { text, replaces, effects, before } = value
+  const { added = [], removed = [] } = before.delegated ?? {}
+  const adopted = [...removed.map((rule) => `- ${rule}`), ...added.map((rule) => `+ ${rule}`)]
   const action = {
     command: command`${effect} ${who.name} ${verb} --network ${network}`,
     run: () => call('PUT', 'policy', { body: { network, text, replaces } }),
@@ -175,11 +179,19 @@ function Change({ network, effect, who, verb }: { network: string; effect: 'allo
           <li key={one}>{one}</li>
         ))}
       </ul>
-      {!before.issuer.root && (
-        <p class="caution">
-          {before.issuer.name} set the current policy. If another machine changes it, its grants stay even after{' '}
-          {before.issuer.name} is revoked.
-        </p>
+      {adopted.length > 0 && (
+        <>
+          <p class="caution">
+            This also adopts these changes by {before.issuer.name}, so they stay if {before.issuer.name} is revoked:
+          </p>
+          <ul class="effects">
+            {adopted.map((one) => (
+              <li key={one}>
+                <code>{one}</code>
+              </li>
+            ))}
+          </ul>
+        </>
       )}
     </Form>
   )

@@ -13,8 +13,8 @@ const POLICY_BODY_BYTES_MAX = 1024 * 1024
 const setPolicyRequest = z.strictObject({
   network: networkRef.exactOptional(),
   text: z.string().max(POLICY_TEXT_LENGTH_MAX),
-  /** The version to replace. The request fails with `taken` if another is in force. */
-  replaces: count.exactOptional(),
+  /** The `id` of the policy to replace. The request fails with `taken` if another is in force. */
+  replaces: z.string().max(REF_LENGTH_MAX).exactOptional(),
   /** `text` is the policy's `previous`: take the last change off the history instead of adding one. */
   undo: z.boolean().exactOptional(),
 })
@@ -32,12 +32,16 @@ export type ExplainRequest = z.infer<typeof explainRequest>
 const policyView = z.object({
   network: z.string(),
   version: count,
+  /** A hash of the signed policy. Unlike the version, its signer cannot give it to another. */
+  id: z.string(),
   /** TOML, as accepted by `PUT policy`. */
   text: z.string(),
   /** The policy that it replaced, if that change was made on this node. */
   previous: z.string().exactOptional(),
   /** If it undoes changes that were made on this node: the policy with those changes made again. */
   redone: z.string().exactOptional(),
+  /** If a delegate other than this node signed it: how its rules differ from the root key's last policy. An edit here adopts that. */
+  delegated: z.object({ added: z.array(z.string()), removed: z.array(z.string()) }).exactOptional(),
   issued: time,
   issuer: signer,
 })

@@ -86,6 +86,7 @@ export const members: MemberView[] = [
 ]
 
 export const policy: PolicyView = {
+  id: 'ab'.repeat(32),
   network: 'home',
   version: 1,
   text: `# Anything not granted is denied.

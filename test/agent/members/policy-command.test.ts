@@ -58,7 +58,24 @@ describe('agent policy', () => {
     expect(out).toContain('Version 2 is in force')
   })
 
-  it('shows which grants come and go, asks, and says which version it takes the place of', async () => {
+  it.each([
+    ['deny', 'everyone', 'db'],
+    ['policy', 'undo'],
+    ['policy', 'redo'],
+  ])('adopts a delegate’s changes with `%s %s` only after a review of that very policy', async (...line) => {
+    const delegated = { added: ['* -> *: api:admin'], removed: ['* -> *: deny relay:use'] }
+    const issuer = { root: false, peerId: null, name: 'pear' }
+    const agent = { policy: () => ({ ...policy, issuer, delegated, previous: NEW, redone: NEW }) }
+    const listed = expect.stringContaining('- * -> *: deny relay:use\n+ * -> *: api:admin')
+    for (const flags of [[], ['--yes'], ['--adopt', 'cd'.repeat(32)]])
+      expect(await ask([...line, ...flags], agent)).toMatchObject({ status: 2, err: listed })
+    expect(await ask([...line, '--yes'], agent, { answers: ['y'] })).toMatchObject({ status: 2 })
+    expect(await ask(line, agent, { answers: ['n'] })).toMatchObject({ status: 1, err: listed })
+    expect(await ask(line, agent, { answers: ['y'] })).toMatchObject({ status: 0, err: listed })
+    expect(await ask([...line, '--adopt', policy.id], agent)).toMatchObject({ status: 0 })
+  })
+
+  it('shows which grants come and go, asks, and says which policy it takes the place of', async () => {
     const asked: unknown[] = []
     const setPolicy: MembershipApi['setPolicy'] = (request) => {
       asked.push(request)
@@ -79,7 +96,7 @@ describe('agent policy', () => {
       removed: [expect.any(String)],
     })
     await ask(['policy', 'set', file, '--yes'], { setPolicy })
-    expect(asked).toEqual([{ text: NEW, replaces: 1 }, { text: NEW, replaces: 1 }, { text: NEW }])
+    expect(asked).toEqual([{ text: NEW, replaces: policy.id }, { text: NEW, replaces: policy.id }, { text: NEW }])
   })
 
   it('can be the first one, and can be empty', async () => {
