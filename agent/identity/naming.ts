@@ -13,8 +13,8 @@ import type { PolicyHistory } from './policy-history.ts'
 /** Only for invitations that specify them. The first means all members in `agent allow`. With a search domain, browsers take their proxy from the second. */
 const SPECIAL_NAMES = ['everyone', 'wpad']
 
-/** Whether something would lose the name if the member with this key took it. */
-export type NameUse = (name: string, key: Uint8Array) => boolean
+/** Whether something would lose the name if the member with this key took it. A name is self-chosen unless an issuer's user typed it. */
+export type NameUse = (name: string, key: Uint8Array, isSelfChosen: boolean) => boolean
 
 export type NameRefusal = { readonly fault: 'name-taken'; readonly why: string }
 
@@ -64,7 +64,7 @@ export class Naming {
       promised.includes(name) ||
       this.#deps.names.isKept(id, { key, name }, selected, pattern) ||
       this.#deps.formerNames.has(id, { key, name }) ||
-      this.#isReserved(id, key, name)
+      this.#isReserved(id, key, name, true)
     const allowed = membership.can('issue')?.delegation?.names
     return memberNameFor({ key, wished, pattern, allowed, isTaken, isKept, wasSelected })
   }
@@ -82,7 +82,7 @@ export class Naming {
       throw new AgentError('taken', `the name ${name} is taken in "${membership.name}"`, {
         next: 'Choose another name, or first rename or revoke the member that has it. A renamed member keeps its name until it is online.',
       })
-    if (this.#isReserved(membership.id, key, name))
+    if (this.#isReserved(membership.id, key, name, false))
       throw new AgentError(
         'taken',
         `${name} is the name of a service or VPN guest in "${membership.name}", which would stop working`,
@@ -137,8 +137,8 @@ export class Naming {
     )
   }
 
-  #isReserved(network: string, key: Uint8Array, name: string): boolean {
-    return this.#reserved.values().some(({ id, isInUse }) => id === network && isInUse(name, key))
+  #isReserved(network: string, key: Uint8Array, name: string, isSelfChosen: boolean): boolean {
+    return this.#reserved.values().some(({ id, isInUse }) => id === network && isInUse(name, key, isSelfChosen))
   }
 
   /**

@@ -6,6 +6,7 @@ import type { Members } from '../catalog/members.ts'
 import { reasonOf } from '../error.ts'
 import type { Audit } from '../identity/audit.ts'
 import type { Membership } from '../identity/membership.ts'
+import type { NameUse } from '../identity/naming.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 import type { Gate } from '../mesh/admission/gate.ts'
@@ -26,6 +27,7 @@ import { Instances } from './instances.ts'
 import { inNetwork, isBare } from './internal-names.ts'
 import type { RoutingConfig } from './keys.ts'
 import { mayOfferSomewhere, takesName } from './member-names.ts'
+import { OfferedNames } from './offered-names.ts'
 import { type Offering, Offers } from './offers.ts'
 import { metadataReason, ownPortReason, type Place } from './own-ports.ts'
 import { type RoutedNetwork, ServiceDialer } from './service-dialer.ts'
@@ -104,15 +106,19 @@ export class Router implements AsyncDisposable {
     const isConnected = (peerId: string) => this.#knownLinks().has(peerId)
     const takes = (member: Member, service: string) => takesName(closed, member, service)
     const instances = stack.use(new Instances({ records, members, membership, takesName: takes, rttMs, isConnected }))
-    const isOffered = (service: string, except: Uint8Array) =>
-      instances.away(service).some(({ peerId }) => peerId !== peerIdOf(except)) ||
-      instances
-        .announcing(service)
-        .some(
-          (one) =>
-            !sameBytes(one.key, except) &&
-            (instances.mayOffer(one, service) || mayOfferSomewhere(closed, one, service)),
-        )
+    const offeredNames = stack.use(new OfferedNames({ db, records, log }))
+    const isOffered: NameUse = (service, except, isSelfChosen) => {
+      const mayOffer = (one: Member) => instances.mayOffer(one, service) || mayOfferSomewhere(closed, one, service)
+      const mayReturn = (key: Uint8Array) => {
+        const member = members.of(key)
+        return member === undefined ? !membership.revocations.isRevoked(key) : mayOffer(member)
+      }
+      return (
+        instances.away(service).some(({ peerId }) => peerId !== peerIdOf(except)) ||
+        instances.announcing(service).some((one) => !sameBytes(one.key, except) && mayOffer(one)) ||
+        (isSelfChosen && offeredNames.offerersOf(service).some((key) => !sameBytes(key, except) && mayReturn(key)))
+      )
+    }
     stack.use(closed.reserveNames(isOffered))
     const refusalOf = (place: Place) =>
       metadataReason(place) ?? (this.isOwnPort(place) ? ownPortReason(place) : undefined)

@@ -39,6 +39,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'oci-fetched': 2,
   'oci-parts': 3,
   'oci-uploads': 1,
+  'offered-names': 1,
   peers: 3,
   'piece-lists': 1,
   'policy-history': 2,

@@ -1,0 +1,30 @@
+/** The names of services are remembered within a limit. */
+import { expect, it } from 'vitest'
+import type { Change } from '../../../agent/catalog/records.ts'
+import { OFFERED_NAMES_MAX, OfferedNames } from '../../../agent/routing/offered-names.ts'
+import { openDatabase } from '../../../agent/state/database.ts'
+import { SERVICE_KIND } from '../../../protocols/service/service.ts'
+import { memoryLog } from '../nix/peers.ts'
+
+it('keeps a name through another member’s flood and a restart, but not for ever', () => {
+  using db = openDatabase(':memory:')
+  let now = Date.now()
+  let tell: (changes: Change[]) => void
+  const onChange = (listener: typeof tell) => {
+    tell = listener
+    return () => undefined
+  }
+  const start = () =>
+    new OfferedNames({ db, records: { list: () => [].values(), onChange, now: () => now }, log: memoryLog() })
+  const offer = (name: string, publisher: Uint8Array) =>
+    tell([{ kind: SERVICE_KIND, name, publisher, record: { deleted: false } } as Change])
+  const [honest, flooder] = [new Uint8Array(32).fill(1), new Uint8Array(32).fill(2)]
+  using _first = start()
+  offer('db', honest)
+  for (let nth = 0; nth < OFFERED_NAMES_MAX; nth++) offer(`s${nth}`, flooder)
+
+  using names = start()
+  expect(['db', 's0', 's1'].map((name) => names.offerersOf(name).length)).toEqual([1, 0, 1])
+  now += 91 * 24 * 3_600_000
+  expect(names.offerersOf('db')).toEqual([])
+})
