@@ -202,9 +202,13 @@ export class Records implements Disposable {
     return this.#publish({ kind, name, body }, leaseMs)
   }
 
-  /** Like `put`, for a record that the network can do without. It is never renewed, and is skipped if room is short. */
-  putOptional({ kind, name, body, leaseMs }: Put): void {
-    const isWanted = this.get(this.publisher, kind, name) || this.#bounds.hasSpareRoom(this.#tables.shelfOf(kind))
+  /**
+   * Like `put`, for a record that the network can do without. It is never renewed, and is skipped if room is short,
+   * unless it `isOwed` because of an earlier one. It then takes the room of later ones.
+   */
+  putOptional({ kind, name, body, leaseMs }: Put, { isOwed = false } = {}): void {
+    const isWanted =
+      isOwed || this.get(this.publisher, kind, name) || this.#bounds.hasSpareRoom(this.#tables.shelfOf(kind))
     if (isWanted) this.#publish({ kind, name, body }, leaseMs, { mine: false, isSynced: false })
   }
 

@@ -14,6 +14,8 @@ import { type Database, migrate } from '../state/database.ts'
 import type { Parts, Place } from './parts.ts'
 import { prefixOf } from './upstream/repositories.ts'
 
+/** The rows of evicted blobs are dropped after this many fetches. */
+const SWEEP_GUARDS = 10_000
 const STORED = 'SELECT digest, network FROM content_fetched UNION SELECT digest, network FROM content_partials'
 const SCHEMA = [
   `
@@ -42,20 +44,22 @@ export class BlobGrants {
   readonly #running = new Map<string, number>()
   /** The same for files and NARs. */
   readonly #files = new Map<string, number>()
+  #guards = 0
 
   /** Construct after LocalRepositories, whose tables this reads. */
   constructor(init: BlobGrantsInit) {
     const { db } = init
     this.#init = init
     migrate(db, 'oci-fetched', SCHEMA)
-    // No fetch is running yet, so the rows of absent blobs guard nothing.
-    db.exec(`DELETE FROM oci_fetched AS o
-      WHERE NOT EXISTS (SELECT 1 FROM content_fetched WHERE digest = o.blob AND network = o.network)`)
     this.#sql = {
       add: db.prepare('INSERT OR REPLACE INTO oci_fetched VALUES (?, ?, ?)'),
       drop: db.prepare('DELETE FROM oci_fetched WHERE blob = ? AND network = ?'),
       find: db.prepare('SELECT repository FROM oci_fetched WHERE blob = ? AND network = ?'),
+      sweep: db.prepare(`DELETE FROM oci_fetched AS o
+        WHERE NOT EXISTS (SELECT 1 FROM content_fetched WHERE digest = o.blob AND network = o.network)
+          AND o.blob || ' ' || o.network NOT IN (SELECT value FROM json_each(?))`),
     }
+    this.#sweep()
   }
 
   /**
@@ -63,6 +67,7 @@ export class BlobGrants {
    * trace, or an image that names a file's hash would acquire the file when it arrives later.
    */
   guard(blob: Digest, network: string, repository?: string): Disposable {
+    if (++this.#guards % SWEEP_GUARDS === 0) this.#sweep()
     const key = `${blob} ${network}`
     const isStored = () => this.#init.index.fetchedIn(blob).includes(network)
     // Otherwise a repository could take over the pieces that arrive for another.
@@ -163,6 +168,11 @@ export class BlobGrants {
       .filter((one) => repository === undefined || one.name === repository || isPublicMirror(one))
       .map((one) => `image:${one.isPrivate ? 'private' : 'pull'} ${one.name}`)
     return isPublished && !isForImage ? ['content:fetch', ...verbs] : verbs
+  }
+
+  /** The row of an absent blob guards nothing, unless its fetch is running. */
+  #sweep(): void {
+    this.#sql.sweep.run(JSON.stringify([...this.#running.keys()]))
   }
 }
 

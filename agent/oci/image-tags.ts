@@ -361,7 +361,7 @@ export class ImageTags implements Disposable {
   }
 
   /** Deletes a manifest and its tags, whoever pushed them. @throws {AgentError} `limit` */
-  removeManifest(repository: string, digest: string): void {
+  removeManifest(repository: string, digest: string, { isMirrored = false } = {}): void {
     const { said, named } = this.placeOfOwn(repository)
     const moved = this.#nextStatement(named, digest)
     for (const { tag } of this.#about(named, digest))
@@ -369,7 +369,7 @@ export class ImageTags implements Disposable {
     const now = this.#records.now()
     for (const old of this.#index.manifestDeletions(now))
       if (this.#isOwn(old.publisher) && now - old.moved > DELETION_MS_MIN) this.#records.remove(OCI_TAG_KIND, old.name)
-    this.#publish({ repository: said, digest, moved, gone: true })
+    this.#publish({ repository: said, digest, moved, gone: true }, { isOwed: isMirrored })
   }
 
   /** Whether the manifest was deleted from the repository, and not pushed again since. */
@@ -451,11 +451,11 @@ export class ImageTags implements Disposable {
     return () => this.#listeners.delete(listener)
   }
 
-  #publish(body: OciTagBody, { isOptional = false } = {}): void {
+  #publish(body: OciTagBody, { isOptional = false, isOwed = false } = {}): void {
     const name = ociTagName(body)
     const put = { kind: OCI_TAG_KIND, name, body: parseAs(ociTagBody, body), leaseMs: OCI_TAG_LEASE_MS }
     // Any local user can have a tag mirrored, and other members can look it up for themselves.
-    if (isOptional || (body.gone !== true && body.upstream)) this.#records.putOptional(put)
+    if (isOptional || isOwed || (body.gone !== true && body.upstream)) this.#records.putOptional(put, { isOwed })
     else this.#records.put(put)
   }
 

@@ -17,6 +17,7 @@ import { type BlobSource, type BlobStore, TEMPORARY_PIN } from '../content/conte
 import { freshPin, imageKey } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
 import { type Database, durably, transaction } from '../state/database.ts'
+import { CachedRows } from './cached-rows.ts'
 import { OciError } from './errors.ts'
 import { type Manifest, readManifest } from './manifests.ts'
 import { algorithmOf, type OciDigest, ofSha256, ofSha512, type Reference, type Tag } from './names.ts'
@@ -44,6 +45,8 @@ const DEPTH_MAX = 4
 /** Size limit of a referrers page; each entry may have 4 MiB of annotations. */
 const REFERRERS_BYTES_MAX = 4 * 1024 * 1024
 const REFERRERS_MAX = 1_000
+/** A fetched referrer with more is listed without its annotations: a large row slows every lookup in its table. */
+const ANNOTATION_BYTES_MAX = 64 * 1024
 /** Missing references listed in an error. */
 const MISSING_MAX = 20
 
@@ -60,20 +63,28 @@ type Peers = {
   keepServing(blob: Digest, network: string): void
 }
 
-type Init = { db: Database; blobs: RepositoryBlobs; peers?: Peers; now?: () => number }
+type Init = {
+  db: Database
+  blobs: RepositoryBlobs
+  peers?: Peers
+  isPrivate?: (place: Place) => boolean
+  now?: () => number
+}
 
 export class LocalRepositories implements Repositories, Disposable {
   readonly #db: Database
   readonly #blobs: RepositoryBlobs
   readonly #rows: RepositoryRows
+  readonly #cached: CachedRows
   readonly #peers: Peers | undefined
   readonly #now: () => number
   readonly #sweeping: NodeJS.Timeout
 
-  constructor({ db, blobs, peers, now = Date.now }: Init) {
+  constructor({ db, blobs, peers, isPrivate = () => false, now = Date.now }: Init) {
     this.#db = db
     this.#blobs = blobs
     this.#rows = new RepositoryRows(db)
+    this.#cached = new CachedRows(db, isPrivate)
     this.#peers = peers
     this.#now = now
     this.sweep()
@@ -137,7 +148,12 @@ export class LocalRepositories implements Repositories, Disposable {
 
   /** Stores a manifest from a peer or upstream registry. Its references may be missing. Unless tagged, it is evictable. */
   async adoptManifest(name: RepositoryName, fetched: ManifestPush, signal: AbortSignal): Promise<PushedManifest> {
-    return await this.#put(name, readManifest(fetched.bytes, fetched.mediaType), fetched, signal, undefined)
+    const manifest = readManifest(fetched.bytes, fetched.mediaType)
+    const bytes = Buffer.byteLength(JSON.stringify(manifest.annotations ?? {}))
+    const annotations = bytes > ANNOTATION_BYTES_MAX ? undefined : manifest.annotations
+    const references = manifest.blobs.length + manifest.manifests.length
+    this.#cached.makeRoom(name.space, { references, annotationBytes: annotations ? bytes : 0 })
+    return await this.#put(name, { ...manifest, annotations }, fetched, signal, undefined)
   }
 
   /**
@@ -145,6 +161,7 @@ export class LocalRepositories implements Repositories, Disposable {
    * @param also runs in the same transaction
    */
   addBlob({ space, path }: RepositoryName, blob: Digest, isPushed: boolean, also: () => void = () => {}): void {
+    if (!isPushed) this.#cached.makeRoom(space)
     transaction(this.#db, () => {
       this.#rows.putBlob(this.#rows.findOrMake(space, path), blob, isPushed ? this.#now() : undefined)
       if (isPushed) this.#blobs.pin(blob, freshPin(space, path))
@@ -157,6 +174,7 @@ export class LocalRepositories implements Repositories, Disposable {
    * the repository until `addBlob`, even if it is on disk. Until then the row only determines which grants cover the arriving pieces.
    */
   expectBlob({ space, path }: RepositoryName, blob: Digest): void {
+    this.#cached.makeRoom(space)
     transaction(this.#db, () => this.#rows.expectBlob(this.#rows.findOrMake(space, path), blob))
   }
 
@@ -336,7 +354,9 @@ export class LocalRepositories implements Repositories, Disposable {
     { digest, blob, push, isPushed }: { digest: OciDigest; blob: Digest; push: ManifestPush; isPushed: boolean },
   ): void {
     const repository = this.#rows.findOrMake(space, path)
-    const { mediaType, artifactType, annotations, subject } = manifest
+    const { mediaType, artifactType, subject } = manifest
+    // Only a list of referrers shows them.
+    const annotations = subject && manifest.annotations
     const children = manifest.manifests.map((one) => this.#rows.blobNamed(one.digest))
     const depths = children.map((child) =>
       child === undefined ? 0 : (this.#rows.manifest(repository, child)?.depth ?? 0),

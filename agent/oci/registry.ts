@@ -74,7 +74,8 @@ export class Registry {
         blobs.index.addFetched(blob, network)
       },
     }
-    const local = stack.use(new LocalRepositories({ db, blobs, peers }))
+    const isPrivate = (place: Place) => this.#isPrivate(place)
+    const local = stack.use(new LocalRepositories({ db, blobs, peers, isPrivate }))
     this.local = local
     this.uploads = stack.use(
       Uploads.open({ directory: join(state.file('blobs'), 'uploads'), db, blobs, repositories: this.local, log }),
@@ -82,7 +83,6 @@ export class Registry {
     const parts = new Parts(db)
     this.parts = parts
     this.#registries = registriesOf(config, parts, log)
-    const isPrivate = (place: Place) => this.#isPrivate(place)
     const nameIn = (network: string, { space, path }: Place) => this.#repositoryIn(network, space, path)
     const grants = new BlobGrants({ db, index: blobs.index, holdings, parts, nameIn, isPrivate })
     this.grants = grants

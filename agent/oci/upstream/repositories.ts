@@ -289,7 +289,8 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     try {
       for (const { body, tag } of announced ?? []) {
         if (!body.upstream || tag !== undefined || listed.has(body.digest)) continue
-        if (!network?.tags.isDeleted(called, body.digest)) network?.tags.removeManifest(called, body.digest)
+        if (!network?.tags.isDeleted(called, body.digest))
+          network?.tags.removeManifest(called, body.digest, { isMirrored: true })
       }
     } catch (error) {
       log.warn({ image: `${called}@${subject}`, reason: reasonOf(error) }, 'image.announce_failed')

@@ -43,6 +43,8 @@ it('optional records take an eighth of the room at most, stay up to date, and ex
   expect(records.list('oci-tag').toArray()).toHaveLength(10)
   records.putOptional(tag(0, 'moved'))
   expect(records.get(records.publisher, 'oci-tag', '0')?.body).toBe('moved')
+  records.putOptional(tag('owed'), { isOwed: true })
+  expect(records.list('oci-tag').toArray()).toHaveLength(11)
   expect(records.own('oci-tag')).toEqual([])
   store.clock.at += DAY_MS
   records.sweep()

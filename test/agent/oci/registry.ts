@@ -82,7 +82,9 @@ export class Registry implements AsyncDisposable {
     const index = new BlobIndex(db)
     const now = () => this.now
     const blobs = Blobs.open({ directory, index, lists: new PieceLists(db), quotaBytes: this.#quotaBytes, log, now })
-    const repositories = stack.use(new LocalRepositories({ db, blobs, now }))
+    const repositories = stack.use(
+      new LocalRepositories({ db, blobs, now, isPrivate: ({ path }) => path === 'private' }),
+    )
     const uploads = stack.use(
       Uploads.open({ directory: join(directory, 'uploads'), db, blobs, repositories, log, now }),
     )
