@@ -60,6 +60,8 @@ const STEPS = [
   `DROP INDEX artifacts_by_cid;
    CREATE INDEX artifacts_by_cid ON artifacts (cid, issued DESC, publisher);
    CREATE INDEX artifacts_by_holder ON artifacts (cid, publisher, issued, expires, name);`,
+  `DROP INDEX artifacts_by_signer;
+   CREATE INDEX artifacts_by_signer ON artifacts (publisher, signer) WHERE type = 'nix';`,
 ]
 
 /** Identifies an artifact's record. */
@@ -221,14 +223,23 @@ export class ArtifactIndex {
     return [...kept.values()].flat().sort((a, b) => a.artifact - b.artifact)
   }
 
-  /** The distinct signing keys of each publisher's Nix artifacts, oldest first. */
-  signers(): { publisher: Uint8Array; signer: string }[] {
-    return this.#statement(
-      `SELECT publisher, signer FROM (
-         SELECT publisher, signer, min(artifact) AS first, row_number() OVER (PARTITION BY publisher ORDER BY min(artifact)) AS nth
-           FROM artifacts WHERE type = 'nix' AND signer IS NOT NULL GROUP BY signer, publisher
-       ) WHERE nth <= ${SIGNERS_MAX} ORDER BY first`,
-    ).all() as { publisher: Uint8Array; signer: string }[]
+  /** Up to SIGNERS_MAX signing keys of each publisher of Nix artifacts. It jumps through an index, since one publisher can have 300,000 rows. */
+  signers(): { publisher: Uint8Array; signers: string[] }[] {
+    const rows = "FROM artifacts INDEXED BY artifacts_by_signer WHERE type = 'nix'"
+    const nextPublisher = this.#statement(`SELECT min(publisher) AS next ${rows} AND publisher > ?`)
+    const nextSigner = this.#statement(`SELECT min(signer) AS next ${rows} AND publisher = ? AND signer > ?`)
+    const all: { publisher: Uint8Array; signers: string[] }[] = []
+    for (;;) {
+      const publisher = nextPublisher.get(all.at(-1)?.publisher ?? Uint8Array.of(0))?.next
+      if (!(publisher instanceof Uint8Array)) return all
+      const signers: string[] = []
+      while (signers.length < SIGNERS_MAX) {
+        const signer = nextSigner.get(publisher, signers.at(-1) ?? '')?.next
+        if (typeof signer !== 'string') break
+        signers.push(signer)
+      }
+      all.push({ publisher, signers })
+    }
   }
 
   named(name: string, now: number): ArtifactRow[] {

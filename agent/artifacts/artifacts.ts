@@ -285,14 +285,7 @@ export class Artifacts implements Disposable {
 
   /** The distinct signing keys that each publisher claims. The caller must validate them. */
   signers(): { publisher: Uint8Array; signers: string[] }[] {
-    const all = new Map<string, { publisher: Uint8Array; signers: string[] }>()
-    for (const { publisher, signer } of this.#index.signers()) {
-      const key = hexOf(publisher)
-      const entry = all.get(key) ?? { publisher, signers: [] }
-      entry.signers.push(signer)
-      all.set(key, entry)
-    }
-    return [...all.values()]
+    return this.#index.signers()
   }
 
   /** How many artifact records are live. */

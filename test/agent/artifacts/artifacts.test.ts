@@ -520,6 +520,14 @@ describe('candidates for a store path', () => {
     expect(again.candidates(hashParts[0])).toEqual([])
   })
 
+  it('name a few signers of each publisher', () => {
+    using view = makeView()
+    for (let nth = 0; nth < 20; nth++) view.hear(alice, `a${nth}`, { ...nixBody(hashParts), signer: `k-${nth}:AAAA` })
+    for (const name of ['one', 'two']) view.hear(bob, name, nixBody(hashParts))
+    const counts = view.artifacts.signers().map(({ signers }) => signers.length)
+    expect(counts.sort((a, b) => a - b)).toEqual([1, 8])
+  })
+
   it('include those stored before paths were indexed', () => {
     using view = makeView()
     view.hear(alice, 'old', nixBody(hashParts))
