@@ -146,6 +146,7 @@ function recordRequests(random: Random, records: readonly Buffer[]): Buffer[] {
 const HOLDINGS: RecordHoldings = {
   network: OPEN_NETWORK,
   now: () => NOW,
+  recount: async () => undefined,
   bucketDigests: () => new Uint8Array(BUCKETS * DIGEST_BYTES),
   publishers: () => [{ publisher: new Uint8Array(32), count: 1, digest: new Uint8Array(DIGEST_BYTES) }],
   sliceDigests: () => new Uint8Array(SLICES * DIGEST_BYTES),

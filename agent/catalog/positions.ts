@@ -1,20 +1,28 @@
 /**
  * Digests of the catalog per publisher and per bucket of publishers, so that one message shows whether two nodes agree.
- * Held in memory and recomputed lazily. The same set of records yields the same digests on every node.
+ * Held in memory, and as of the last `recount`. The same set of records yields the same digests on every node.
  *
  * A large publisher's digest is made from the digests of its slices, so that a change rereads only one slice.
  */
-import { createHash } from 'node:crypto'
+import { hash } from 'node:crypto'
 import { BUCKETS, DIGEST_BYTES, POSITIONS_MAX, type PublisherDigest, SLICES } from '../../protocols/records/exchange.ts'
 
-type Slice = { count: number; digest: Uint8Array }
-type Entry = { publisher: Uint8Array; count: number; digest: Uint8Array | undefined; slices?: Map<number, Slice> }
-/** The ids of a publisher's unexpired records, in any order. Without a slice, it may stop after more than POSITIONS_MAX. */
-type LiveIds = (publisher: Uint8Array, slice?: number) => Uint8Array[]
+type Summary = { count: number; digest: Uint8Array }
+type Entry = {
+  readonly publisher: Uint8Array
+  changes: number
+  /** The `changes` that `summary` includes. */
+  counted: number
+  summary?: Summary
+  slices?: Map<number, Summary>
+}
+/** The ids of a publisher's unexpired records in hexadecimal, in any order. Without a slice, it may stop after more than POSITIONS_MAX. */
+type LiveIds = (publisher: Uint8Array, slice?: number) => string[]
 
 export class Positions {
   readonly #liveIds: LiveIds
   readonly #buckets: Map<string, Entry>[] = Array.from({ length: BUCKETS }, () => new Map())
+  readonly #changed = new Set<Entry>()
   readonly #digests: (Uint8Array | undefined)[] = Array.from({ length: BUCKETS })
   /** Sorted. Anyone can ask for all of them with a few bytes. */
   readonly #lists: (PublisherDigest[] | undefined)[] = Array.from({ length: BUCKETS })
@@ -25,20 +33,39 @@ export class Positions {
 
   /** To be called whenever a publisher's set of live records may have changed: in one slice, or else in all. */
   changed(publisher: Uint8Array, slice?: number): void {
-    const bucket = publisher[0] ?? 0
-    const slices = slice === undefined ? undefined : this.#entryOf(publisher)?.slices
-    if (slice !== undefined) slices?.delete(slice)
-    this.#digests[bucket] = undefined
-    this.#lists[bucket] = undefined
     // A copy: the key may be a view of a whole message.
-    const entry = { publisher: Uint8Array.from(publisher), count: 0, digest: undefined, ...(slices && { slices }) }
-    this.#buckets[bucket]?.set(mapKeyOf(publisher), entry)
+    const entry = this.#entryOf(publisher) ?? { publisher: Uint8Array.from(publisher), changes: 0, counted: 0 }
+    if (slice === undefined) entry.slices?.clear()
+    else entry.slices?.delete(slice)
+    entry.changes++
+    this.#buckets[publisher[0] ?? 0]?.set(mapKeyOf(publisher), entry)
+    this.#changed.add(entry)
+  }
+
+  /**
+   * Brings the digests up to date, in steps of at most 2 ms: one small record makes it reread a thousand ids.
+   * What changes meanwhile may be left to the next call. Several calls can be under way at once.
+   */
+  *recount(): Generator<void> {
+    const due = [...this.#changed]
+    for (const entry of due) {
+      if (!this.#changed.has(entry)) continue
+      const { changes } = entry
+      const summary = yield* this.#count(entry)
+      if (changes > entry.counted) this.#settle(entry, changes, summary)
+      yield
+    }
+    for (let bucket = 0; bucket < BUCKETS; bucket++) {
+      if (this.#digests[bucket] !== undefined) continue
+      this.#bucketDigest(bucket)
+      yield
+    }
   }
 
   /** One digest for each slice, concatenated. */
   sliceDigests(publisher: Uint8Array): Uint8Array {
     const known = this.#entryOf(publisher)?.slices ?? new Map()
-    return Buffer.concat(this.#slices(publisher, known).map(({ digest }) => digest))
+    return Buffer.concat(Array.from({ length: SLICES }, (_, nth) => this.#slice(publisher, known, nth).digest))
   }
 
   /** One digest for each value of the first byte of a publisher's key, concatenated. Zeros for an empty bucket. */
@@ -64,55 +91,58 @@ export class Positions {
   }
 
   #bucket(bucket: number): PublisherDigest[] {
-    const entries = this.#buckets[bucket]
-    const known = this.#lists[bucket]
-    if (known || !entries) return known ?? []
-    const list: PublisherDigest[] = []
-    for (const [name, entry] of entries) {
-      if (!entry.digest) this.#count(entry)
-      if (entry.count === 0) entries.delete(name)
-      else if (entry.digest) list.push({ publisher: entry.publisher, count: entry.count, digest: entry.digest })
-    }
-    this.#lists[bucket] = list.sort((a, b) => Buffer.compare(a.publisher, b.publisher))
-    return list
+    this.#lists[bucket] ??= [...(this.#buckets[bucket]?.values() ?? [])]
+      .flatMap(({ publisher, summary }) => (summary?.count ? { publisher, ...summary } : []))
+      .sort((a, b) => Buffer.compare(a.publisher, b.publisher))
+    return this.#lists[bucket]
   }
 
   #entryOf(publisher: Uint8Array): Entry | undefined {
     return this.#buckets[publisher[0] ?? 0]?.get(mapKeyOf(publisher))
   }
 
-  #count(entry: Entry): void {
-    if (entry.slices) {
-      const slices = this.#slices(entry.publisher, entry.slices)
-      entry.count = slices.reduce((sum, { count }) => sum + count, 0)
-      entry.digest = digestOf(slices.map(({ digest }) => digest))
-      if (entry.count > POSITIONS_MAX) return
-      delete entry.slices
-    }
-    Object.assign(entry, summaryOf(this.#liveIds(entry.publisher)))
-    if (entry.count <= POSITIONS_MAX) return
-    entry.slices = new Map()
-    this.#count(entry)
+  #settle(entry: Entry, counted: number, summary: Summary): void {
+    const bucket = entry.publisher[0] ?? 0
+    Object.assign(entry, { counted, summary })
+    this.#digests[bucket] = undefined
+    this.#lists[bucket] = undefined
+    if (counted < entry.changes) return
+    this.#changed.delete(entry)
+    if (summary.count === 0) this.#buckets[bucket]?.delete(mapKeyOf(entry.publisher))
   }
 
-  /** Adds the missing slices to `known`, and returns all in order. */
-  #slices(publisher: Uint8Array, known: Map<number, Slice>): Slice[] {
-    return Array.from({ length: SLICES }, (_, nth) => {
-      const slice = known.get(nth) ?? summaryOf(this.#liveIds(publisher, nth))
-      known.set(nth, slice)
-      return slice
-    })
+  *#count(entry: Entry): Generator<void, Summary> {
+    if (entry.slices === undefined) {
+      const whole = summaryOf(this.#liveIds(entry.publisher))
+      if (whole.count <= POSITIONS_MAX) return whole
+      entry.slices = new Map()
+    }
+    const known = entry.slices
+    const slices: Summary[] = []
+    for (let nth = 0; nth < SLICES; nth++) {
+      if (!known.has(nth)) yield
+      slices.push(this.#slice(entry.publisher, known, nth))
+    }
+    const count = slices.reduce((sum, one) => sum + one.count, 0)
+    if (count > POSITIONS_MAX) return { count, digest: digestOf(slices.map(({ digest }) => digest)) }
+    delete entry.slices
+    return summaryOf(this.#liveIds(entry.publisher))
+  }
+
+  #slice(publisher: Uint8Array, known: Map<number, Summary>, nth: number): Summary {
+    const slice = known.get(nth) ?? summaryOf(this.#liveIds(publisher, nth))
+    known.set(nth, slice)
+    return slice
   }
 }
 
-function summaryOf(ids: Uint8Array[]): Slice {
-  return { count: ids.length, digest: digestOf(ids.sort((a, b) => Buffer.compare(a, b))) }
+/** Sorting text is several times faster than sorting bytes, and gives the same order. */
+function summaryOf(ids: string[]): Summary {
+  return { count: ids.length, digest: digestOf([Buffer.from(ids.sort().join(''), 'hex')]) }
 }
 
 function digestOf(parts: Uint8Array[]): Uint8Array {
-  const hash = createHash('sha256')
-  for (const part of parts) hash.update(part)
-  return hash.digest().subarray(0, DIGEST_BYTES)
+  return hash('sha256', Buffer.concat(parts), 'buffer').subarray(0, DIGEST_BYTES)
 }
 
 function mapKeyOf(publisher: Uint8Array): string {

@@ -138,8 +138,8 @@ export class RecordTables implements Disposable {
       .slice(0, limit)
   }
 
-  /** Ids of unexpired records, unsorted. Without a slice, stops after more than POSITIONS_MAX. */
-  liveIds(publisher: Uint8Array, now: number, slice?: number): Uint8Array[] {
+  /** Ids of unexpired records in hexadecimal, unsorted. Without a slice, stops after more than POSITIONS_MAX. */
+  liveIds(publisher: Uint8Array, now: number, slice?: number): string[] {
     return this.#all.flatMap((table) => table.liveIds(publisher, now, slice))
   }
 
@@ -384,13 +384,14 @@ class RecordTable {
     )
   }
 
-  liveIds(publisher: Uint8Array, now: number, slice: number | undefined): Uint8Array[] {
-    const sql = 'SELECT id FROM RECORDS WHERE publisher = ? AND expires > ?'
-    const rows =
+  liveIds(publisher: Uint8Array, now: number, slice: number | undefined): string[] {
+    // As one value, since a row costs more than reading its id.
+    const sql = 'SELECT group_concat(hex(id)) AS ids FROM (SELECT id FROM RECORDS WHERE publisher = ? AND expires > ?'
+    const row =
       slice === undefined
-        ? this.#statement(`${sql} LIMIT ${POSITIONS_MAX + 1}`).all(publisher, now)
-        : this.#statement(`${sql} AND slice = ?`).all(publisher, now, slice)
-    return rows.map((row) => (row as { id: Uint8Array }).id)
+        ? this.#statement(`${sql} LIMIT ${POSITIONS_MAX + 1})`).get(publisher, now)
+        : this.#statement(`${sql} AND slice = ?)`).get(publisher, now, slice)
+    return (row as { ids: string | null }).ids?.split(',') ?? []
   }
 
   /** The newest positions of a shelf or a slice. */

@@ -340,13 +340,17 @@ export class Records implements Disposable {
     return this.#received
   }
 
-  bucketDigests(): Uint8Array {
+  /** The steps that bring `bucketDigests` and `publishers` up to date. */
+  recount(): Iterable<void> {
     this.#refresh()
+    return this.#positions.recount()
+  }
+
+  bucketDigests(): Uint8Array {
     return this.#positions.bucketDigests()
   }
 
   publishers(buckets: Uint8Array): PublisherDigest[] {
-    this.#refresh()
     return this.#positions.publishers(buckets)
   }
 

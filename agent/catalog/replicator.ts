@@ -27,7 +27,7 @@ import { closedSignal } from '../mesh/limits/closed-streams.ts'
 import type { Streams } from '../mesh/streams.ts'
 import { PeerLimits } from './peer-limits.ts'
 import type { Records } from './records.ts'
-import { acceptInTurns, isDeaf, isFault, RefusedIds, type SyncStore, syncWith } from './sync.ts'
+import { acceptInTurns, isDeaf, isFault, RefusedIds, recountInTurns, type SyncStore, syncWith } from './sync.ts'
 
 /** Time between syncs with random peers. */
 const INTERVAL_MS = 30_000
@@ -363,6 +363,7 @@ export class Replicator implements AsyncDisposable {
     return {
       network: records.network,
       now: records.now,
+      recount: () => recountInTurns(records, turn),
       bucketDigests: () => records.bucketDigests(),
       publishers: (buckets) => records.publishers(buckets),
       sliceDigests: (publisher) => records.sliceDigests(publisher),

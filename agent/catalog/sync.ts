@@ -56,6 +56,7 @@ export type SyncStore = Pick<
   | 'network'
   | 'publisher'
   | 'now'
+  | 'recount'
   | 'bucketDigests'
   | 'publishers'
   | 'isClosed'
@@ -144,6 +145,7 @@ export async function syncWith(requester: RecordsAsker, store: SyncStore, option
   const isTelling = rttMs >= 0 && rttMs <= CLOCK_RTT_MS_MAX
   const clockOffsetMs = isTelling ? Math.round(summary.now - asked - rttMs / 2) : undefined
   const result: SyncResult = { received: 0, accepted: 0, refused: 0, clockOffsetMs }
+  await recountInTurns(store, options.turn)
   const buckets = Uint8Array.from(differingDigests(store.bucketDigests(), summary.buckets))
   if (buckets.byteLength === 0) return result
 
@@ -191,6 +193,7 @@ async function syncPublishers(session: Session, publishers: Uint8Array[], isOffe
 async function syncSlices(session: Session, { publisher, digest }: PublisherDigest): Promise<void> {
   const { requester, store, result, signal } = session
   if (session.fetchedBytes >= SESSION_BYTES_MAX || !store.get(publisher, MEMBER_KIND, MEMBER_NAME)) return
+  await recountInTurns(store, session.turn)
   if (store.publishers(publisher.subarray(0, 1)).some((ours) => Buffer.compare(ours.digest, digest) === 0)) return
   const digests = await requester.sliceDigests(publisher, signal)
   const slices = differingDigests(store.sliceDigests(publisher), digests)
@@ -223,6 +226,10 @@ export async function acceptInTurns(
       throw new WireError(fault === 'refused:bad-signature' ? 'bad-signature' : 'malformed', `a record was ${fault}`)
   }
   return all
+}
+
+export function recountInTurns(store: Pick<Records, 'recount'>, turn: () => Promise<void>): Promise<void> {
+  return eachInTurns(store.recount(), turn, () => undefined)
 }
 
 /** For lists whose length or cost a peer decides. */

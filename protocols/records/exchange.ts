@@ -47,6 +47,8 @@ export type OfferResult = { accepted: number; refused: number }
 export type RecordHoldings = {
   readonly network: Uint8Array
   now(): number
+  /** Brings the next two up to date. */
+  recount(): Promise<void>
   /** BUCKETS × DIGEST_BYTES. */
   bucketDigests(): Uint8Array
   /** The publishers in these buckets, sorted. */
@@ -204,8 +206,10 @@ async function answerTo(asked: Request, holdings: RecordHoldings, limits: Answer
     case 'summary':
       if (Buffer.compare(asked.network, holdings.network) !== 0) throw new WireError('refused', 'another network')
       holdings.onClock(asked.now)
+      await holdings.recount()
       return { buckets: holdings.bucketDigests(), now: holdings.now() }
     case 'publishers':
+      await holdings.recount()
       return { publishers: packPublishers(holdings.publishers(asked.buckets)) }
     case 'positions': {
       const lists = split(asked.publishers, PUBLISHER_BYTES)

@@ -70,6 +70,7 @@ export function recordBy(key: NodeKey, said: Said = {}): SignedRecord {
 
 /** What two stores must have in common to agree. */
 export function stateOf({ records }: Pick<Store, 'records'>): string {
+  Array.from(records.recount())
   return Buffer.from(records.bucketDigests()).toString('hex')
 }
 

@@ -297,6 +297,7 @@ describe('bounds of the whole store', () => {
     for (const { bytes } of strangers) records.accept(bytes)
     // The newcomers have removed only as much as they added, and peers no longer hear of the rest.
     expect(records.counts().publishers).toBe(10_000)
+    Array.from(records.recount())
     const listed = records.publishers(Uint8Array.from({ length: 256 }, (_, nth) => nth)).length
     expect(listed).toBeLessThan(9_500)
     await until(() => records.counts().publishers === listed)

@@ -51,7 +51,7 @@ it('records that expire together are hidden at once, and removed a few at a time
   using _cpu = slowCpu()
   view.clock.at += DAY_MS
   // Any peer can ask for the digests, which starts a sweep.
-  view.records.bucketDigests()
+  Array.from(view.records.recount())
   expect(view.count('artifact_words')).toBeGreaterThan(0)
   for (const words of ['', 'wordy', 'word', 'f9']) expect(view.artifacts.search(words, 20).artifacts).toEqual([])
   expect(view.artifacts.meanings('f9')).toEqual([])

@@ -74,6 +74,7 @@ function holdingsOf(records: Records): RecordHoldings {
   return {
     network: records.network,
     now: records.now,
+    recount: async () => void Array.from(records.recount()),
     bucketDigests: () => records.bucketDigests(),
     publishers: (buckets) => records.publishers(buckets),
     sliceDigests: (publisher) => records.sliceDigests(publisher),
@@ -440,6 +441,7 @@ describe('stores of a closed network', () => {
       isClosed: true,
       has: () => false,
       ...holdingsOf(records),
+      recount: () => records.recount(),
       acceptAll: (list: readonly Uint8Array[]) => {
         const acceptances = list.map(() => 'refused:stranger' as const)
         refused.forget()

@@ -49,6 +49,7 @@ function holdings(over: Partial<RecordHoldings> = {}): RecordHoldings {
   return {
     network,
     now: () => (presence?.fields.seq ?? 0) + 5,
+    recount: async () => undefined,
     bucketDigests() {
       const all = Buffer.alloc(BUCKETS * DIGEST_BYTES)
       all.set(hex(vectors.digests.bucketDigest), vectors.digests.bucket * DIGEST_BYTES)
@@ -96,8 +97,11 @@ describe('answering', () => {
     const sha256 = (data: string | Uint8Array) => createHash('sha256').update(data).digest()
     const names = Array.from({ length: count }, (_, nth) => String(nth))
     const sliced = Map.groupBy(names, (name) => sliceOf(keyTag('artifact', name)))
-    const positions = new Positions((_, slice) => (slice === undefined ? names : (sliced.get(slice) ?? [])).map(sha256))
+    const positions = new Positions((_, slice) =>
+      (slice === undefined ? names : (sliced.get(slice) ?? [])).map((name) => text(sha256(name))),
+    )
     positions.changed(publisher)
+    Array.from(positions.recount())
     expect(positions.publishers(publisher).map(({ digest }) => text(digest))).toEqual([publisherDigest])
     const { frames } = connected(holdings({ sliceDigests: (key) => positions.sliceDigests(key) }))
     await frames.write(hex(request), signal)
