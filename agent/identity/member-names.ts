@@ -29,7 +29,7 @@ export type NameWish = {
   readonly isTaken: (name: string) => boolean
   /** Whether the name is reserved for invitations that specify it. */
   readonly isKept?: (name: string) => boolean
-  /** Whether only a former policy selects the name. It is given only if no other is left, and never at the member's request. */
+  /** Whether only a replaced policy, or a revoked delegate's, selects the name. It is given only if no other is left, and never at the member's request. */
   readonly wasSelected?: (name: string) => boolean
 }
 

@@ -180,6 +180,12 @@ export class Membership {
     return [...this.#policies.values()].filter((policy) => this.#isInTime(policy) && !this.revocations.isVoid(policy))
   }
 
+  /** The part of the succession that can ever apply, since the root's policy does not end. */
+  contenders(): Policy[] {
+    const all = this.succession()
+    return all.slice(0, all.findIndex(({ delegation }) => delegation === undefined) + 1 || undefined)
+  }
+
   /** The policy in force, then those that would take over from it in turn. */
   succession(): Policy[] {
     return [...this.#policies.values()]

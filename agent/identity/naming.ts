@@ -56,9 +56,11 @@ export class Naming {
     const isTaken = (name: string) => this.#isTaken(membership, key, name, yields)
     const { id } = membership
     // Not only the policy in force: a delegate could hide a selector for a moment, and `undo` and `redo` bring old ones back.
-    const policies = membership.policies().map(({ statement }) => statement.grants)
+    const policies = membership.contenders().map(({ statement }) => statement.grants)
     const selected = [...namesIn(policies.flat()), ...policies.flatMap(servicesIn), ...SPECIAL_NAMES]
-    const former = namesIn(this.#deps.history.changes(id).flatMap(({ before, after }) => [...before, ...after]))
+    const stored = membership.policies().flatMap(({ statement }) => statement.grants)
+    const changed = this.#deps.history.changes(id).flatMap(({ before, after }) => [...before, ...after])
+    const former = [...namesIn([...stored, ...changed]), ...servicesIn(stored)]
     const wasSelected = (name: string) => this.#deps.names.isKept(id, { key, name }, former, pattern)
     const isKept = (name: string) =>
       promised.includes(name) ||

@@ -1,5 +1,5 @@
 /** Keeps a rename from changing who may do what. */
-import { comparePolicies, type Grant, isException, namesIn, rulesOf } from '../../protocols/membership/policy.ts'
+import { type Grant, isException, namesIn, rulesOf } from '../../protocols/membership/policy.ts'
 import { fitsName } from '../../protocols/membership/statement.ts'
 import { adviceIn } from '../advice.ts'
 import { AgentError } from '../error.ts'
@@ -40,9 +40,7 @@ export function renamedGrants(
 
 /** A delegate's policy can hide a selector until it ends. @throws {AgentError} `usage` if one that may apply again tells the two names apart */
 export function checkWaitingPolicies(membership: Membership, old: string, name: string): void {
-  const stored = membership.policies()
-  const roots = stored.find(({ delegation }) => delegation === undefined)
-  const waiting = stored.filter((one) => one !== membership.policy && !(roots && comparePolicies(one, roots) < 0))
+  const waiting = membership.contenders().slice(1)
   const pattern = namesIn(waiting.flatMap(({ statement }) => statement.grants)).find(
     (one) => fitsName(one, old) !== fitsName(one, name),
   )

@@ -10,6 +10,7 @@ import { hexOf } from '../../../protocols/hex.ts'
 import { type Chain, issueCertificate } from '../../../protocols/membership/certificate.ts'
 import { kindOf } from '../../../protocols/membership/exchange.ts'
 import { DEFAULT_GRANTS, issuePolicy } from '../../../protocols/membership/policy.ts'
+import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { NAME_PATTERN } from '../../../protocols/membership/words.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
 import { DAY, type Home, letIn, makeFounder, makeHome, NOW } from './homes.ts'
@@ -179,6 +180,27 @@ describe('names', () => {
     }))
     issuer.history.push(net.id, hostile, [])
     expect(issuer.nameFor(net, makeKey().publicKey, 'admin')).toMatch(/^node-/)
+  })
+
+  it.each(['replaced', 'revoked'])('can still be given when the delegate that selected them all is %s', (how) => {
+    const { founder, net, issuer } = makeDelegate({ may: ['policy'] })
+    const hostile = Array.from('abcdefghijklmnopqrstuvwxyz0123456789').map((first) => ({
+      from: `name:${first}*`,
+      to: '*',
+      allow: ['api:admin'],
+    }))
+    const key = makeKey().publicKey
+    net.takePolicy(founder.issuer.setPolicy(founder.net, []).bytes)
+    founder.net.takePolicy(issuer.setPolicy(net, hostile).bytes)
+    expect(() => founder.issuer.nameFor(founder.net, key, 'admin')).toThrow(notAllowed)
+    if (how === 'replaced') founder.issuer.setPolicy(founder.net, [])
+    else {
+      const other = makeKey()
+      const delegation = founder.issuer.delegate(founder.net, other.publicKey, { may: ['revoke'], notAfter: NOW + DAY })
+      const fields = { network: net.network, key: net.self.key, scope: 'member', issued: NOW } as const
+      founder.net.takeRevocation(issueRevocation(fields, other, delegation).bytes)
+    }
+    expect(founder.issuer.nameFor(founder.net, key, 'admin')).toMatch(/^node-/)
   })
 
   it('that this node took from a key are never copied back from a certificate of a delegate', () => {
