@@ -181,12 +181,10 @@ export class Invitations implements TokenDesk {
     return rows.filter((row) => network === undefined || row.network === network).map((row) => this.#read(row))
   }
 
-  /** The ids of the invitations that the key has used, and that another key can still use. */
-  stillOpenAfter(network: string, key: Uint8Array): string[] {
+  /** The invitations that the key has used, and that another key can still use. */
+  stillOpenAfter(network: string, key: Uint8Array): Invitation[] {
     const use = this.#db.prepare('SELECT 1 FROM invitation_uses WHERE invitation = ? AND key = ?')
-    return this.list(network)
-      .filter(({ id, state }) => state === 'open' && use.get(id, hexOf(key)) !== undefined)
-      .map(({ id }) => id)
+    return this.list(network).filter(({ id, state }) => state === 'open' && use.get(id, hexOf(key)) !== undefined)
   }
 
   /**

@@ -414,6 +414,8 @@ const labelResult = changedMember.extend({
   member: memberView.nullable(),
   /** Whether it has a new certificate. A removal applies even without one. */
   certified: z.boolean(),
+  /** This node's invitations that it joined with, and whose tokens still give a label that it has lost. */
+  openInvitations: z.array(z.string()).optional(),
 })
 export type LabelResult = z.infer<typeof labelResult>
 

@@ -349,7 +349,7 @@ export class MemberRequests {
         .map(({ named }) => named),
       stillOut: this.#revokedBy(membership, key),
       ...returning,
-      openInvitations: this.#parts.invitations.stillOpenAfter(membership.id, key),
+      openInvitations: this.#parts.invitations.stillOpenAfter(membership.id, key).map(({ id }) => id),
       policyEnded: policy !== undefined && isPolicyVoid(policy, revocations),
       announcedTo: Math.max(0, (running?.connected().length ?? 0) - unconfirmed.length),
       unconfirmed,
@@ -358,7 +358,7 @@ export class MemberRequests {
   }
 
   async label(reference: string, request: LabelRequest): Promise<LabelResult> {
-    const { issuer, audit } = this.#parts
+    const { issuer, invitations, audit } = this.#parts
     const membership = this.#parts.networks.meant(request.network)
     const values = Object.values(request.labels)
     const isRemoval = values.length > 0 && values.every((value) => value === null)
@@ -369,8 +369,16 @@ export class MemberRequests {
       isRemoval || member === undefined
         ? issuer.removeLabels(membership, key, Object.keys(request.labels), member)
         : issuer.relabel(membership, member, request.labels)
-    if (member === undefined || chain === undefined)
-      return { member: member ? this.#views.memberView(membership, member) : null, certified: false, delivered: false }
+    const isChanged = ([label, value]: [string, string]) =>
+      Object.hasOwn(request.labels, label) && request.labels[label] !== value
+    const open = invitations
+      .stillOpenAfter(membership.id, key)
+      .filter((one) => Object.entries(one.labels).some(isChanged))
+    const returning = open.length > 0 && { openInvitations: open.map(({ id }) => id) }
+    if (member === undefined || chain === undefined) {
+      const view = member ? this.#views.memberView(membership, member) : null
+      return { member: view, certified: false, delivered: false, ...returning }
+    }
     const labels = { ...membership.labelsOf({ key, labels: chain.statement.labels }) }
     // Labels that were sent to all members as a statement are audited when it is applied, as on every member.
     if (membership.revocations.labelsOf(key) === stated)
@@ -382,7 +390,12 @@ export class MemberRequests {
         labels: labelsText(labels),
       })
     const delivered = await this.#handOver(membership, chain)
-    return { member: { ...this.#views.memberView(membership, member), labels }, certified: true, delivered }
+    return {
+      member: { ...this.#views.memberView(membership, member), labels },
+      certified: true,
+      delivered,
+      ...returning,
+    }
   }
 
   async rename(reference: string, { network, name }: RenameRequest): Promise<RenameResult> {

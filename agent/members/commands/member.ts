@@ -322,10 +322,14 @@ function addLabel(line: CommandLine, parent: Command): void {
     network ??= await networkOfMember(client, ref)
     const result = await client.post<LabelResult>(`${memberPath(ref)}/labels`, { labels, network })
     if (isJson) return terminal.json(result)
-    if (result.member === null)
-      return terminal.print(`Removed ${remove.join(', ')} from ${ref}, although no certificate for it is known here.`)
     terminal.print(
-      `${nameText(result.member)} now has ${labelsText(result.member.labels, 'no labels')}${await inNetworkText(client, network)}.`,
+      result.member === null
+        ? `Removed ${remove.join(', ')} from ${ref}, although no certificate for it is known here.`
+        : `${nameText(result.member)} now has ${labelsText(result.member.labels, 'no labels')}${await inNetworkText(client, network)}.`,
+      ...(result.openInvitations ?? []).map(
+        (id) =>
+          `  The token that it joined with still works, so it can get its old labels with a new key. To prevent that: agent invite rm ${printable(shellWord(id))}`,
+      ),
     )
     if (result.certified && !result.delivered)
       terminal.print('  It is offline and will get its new certificate when it reconnects.')

@@ -67,8 +67,8 @@ function makeNetwork() {
     net.takeRevocation(bytes)
     return bytes
   }
-  const invite = (name: string, uses = 1) => {
-    const { invitation, warning, carryOver } = requests.invite({ name, labels: {}, uses, expiresSeconds: 3_600 })
+  const invite = (name: string, uses = 1, labels = {}) => {
+    const { invitation, warning, carryOver } = requests.invite({ name, labels, uses, expiresSeconds: 3_600 })
     const redeem = (key = makeKey().publicKey) => {
       const grant = invitations.redeem(Buffer.from(invitation.id, 'hex'), key)
       if (typeof grant === 'string') throw new Error(grant)
@@ -780,4 +780,14 @@ it('a revocation names the invitation with which the member could return under a
   const [once, reusable] = [invite('tv'), invite('ci-*', 5)]
   const openAfter = async ({ peerId }: { peerId: string }) => (await requests.revoke(peerId, {})).openInvitations
   expect([await openAfter(once.redeem()), await openAfter(reusable.redeem())]).toEqual([[], [reusable.id]])
+})
+
+it('a change of labels names the invitation that still gives the old ones', async () => {
+  const { requests, invite } = makeNetwork()
+  const { id, redeem } = invite('ci-*', 5, { role: 'admin' })
+  const { peerId } = redeem()
+  const openAfter = async (labels: Record<string, string | null>) =>
+    (await requests.label(peerId, { labels })).openInvitations
+  expect(await openAfter({ zone: 'a', role: 'admin' })).toBeUndefined()
+  expect([await openAfter({ role: 'guest' }), await openAfter({ role: null })]).toEqual([[id], [id]])
 })
