@@ -30,6 +30,8 @@ const PREFIX_BYTES = 6
 const PREFIX_DIVISOR = 2 ** 4
 /** Bucket positions are sampled at this interval, costing 0.02 bytes per path. */
 const SAMPLE_BITS = 8
+/** From one sample to the next, where hashes give about 512. A lookup walks them, so keys that were made to crowd there are not found. */
+const SPAN_BITS_MAX = 1_024
 const SIGNER_LENGTH_MAX = 256
 const NIX32_DIGITS = '0123456789abcdfghijklmnpqrsvwxyz'
 
@@ -139,6 +141,8 @@ export class FilterPart {
   has(key: number): boolean {
     if (this.paths === 0 || partOfKey(key, this.parts) !== this.part) return false
     const bucket = bucketOf(key, this.paths)
+    const sample = bucket >> SAMPLE_BITS
+    if ((this.#samples[sample + 1] ?? 2 * this.paths) - (this.#samples[sample] ?? 0) > SPAN_BITS_MAX) return false
     const start = this.#startOf(bucket)
     let end = start
     while (isSet(this.#counts, end)) end++

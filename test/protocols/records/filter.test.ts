@@ -43,6 +43,12 @@ it.each(vectors.keys)('the key of $hashPart is its first 52 bits', ({ hashPart, 
 })
 
 describe('a part', () => {
+  it('is not searched where its keys were made to crowd, but elsewhere', () => {
+    const [crowded, other] = [5, 2 ** 43]
+    const part = readPart(encodePart(0, 1, [...Array.from({ length: 2_000 }, () => crowded), other]))
+    expect([part.has(crowded), part.has(other)]).toEqual([false, true])
+  })
+
   it.each(vectors.parts)('of $what is read, and written in the same bytes', ({ part, parts, paths, absent, body }) => {
     const read = readPart(bodyOf(body))
     expect(read).toMatchObject({ part, parts, paths: paths.length })
