@@ -7,7 +7,8 @@ import type { StatementSync } from 'node:sqlite'
 import { type ArtifactBody, type NixArtifactBody, PATH_PREFIX_BYTES } from '../../protocols/artifact/artifact.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import type { Key, Total } from '../catalog/record-tables.ts'
-import { RANKED_MAX, scoreIn, Vocabulary, withFewRepeats } from '../catalog/search-query.ts'
+import { RANKED_MAX, scoreIn, VISITED_MAX, Vocabulary, withFewRepeats } from '../catalog/search-query.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
 
 /** Publishers examined per name or CID. */
@@ -313,21 +314,24 @@ export class ArtifactIndex {
     const columns = 'publisher, name, cid, issued, expires'
     const newest = (where: string) =>
       `SELECT * FROM (SELECT ${columns}, 0 AS rank FROM artifacts WHERE ${where} AND ${this.#isFound} ORDER BY issued DESC LIMIT $limit + ${RANKED_MAX})`
+    const visited = isFirst ? `ORDER BY rowid DESC LIMIT $limit + ${VISITED_MAX}` : ''
     const matches = (match: string, score: string, where: string) => `SELECT * FROM (
       SELECT ${columns}, score AS rank
-        FROM (SELECT rowid AS hit, ${score} AS score FROM artifact_words WHERE artifact_words MATCH ${match})
+        FROM (SELECT rowid AS hit, ${score} AS score FROM artifact_words WHERE artifact_words MATCH ${match} ${visited})
         CROSS JOIN artifacts ON artifact = hit WHERE ${where} AND ${this.#isFound} ORDER BY hit DESC LIMIT $limit + ${RANKED_MAX})`
     // Names are searched separately, so that a word that is common in descriptions does not hide them.
-    const partsOf = (whose: string) =>
+    const partsOf = (whose: string, only = '') =>
       isEmpty
         ? [newest(`$query = '' AND ${whose}`)]
         : [
             newest(`name = $typed AND ${whose}`),
-            matches("'name : (' || $query || ')'", `bm25(artifact_words, ${WEIGHTS})`, whose),
-            matches('$query', scoreIn('artifact_words', WEIGHTS, 'description'), whose),
+            matches(`'${only} name : (' || $query || ')'`, `bm25(artifact_words, ${WEIGHTS})`, whose),
+            matches(`'${only} (' || $query || ')'`, scoreIn('artifact_words', WEIGHTS, 'description'), whose),
           ]
     const hasFirst = isFirst && this.has(preferred)
-    const found = ['TRUE', ...(hasFirst ? ['publisher = $preferred'] : [])].flatMap(partsOf).join(' UNION ALL ')
+    // The index of words must select them, or it would visit everybody's matches. The peer id is the first word of its column.
+    const first = hasFirst ? partsOf('publisher = $preferred', `publisher : ^"${peerIdOf(preferred)}" AND`) : []
+    const found = [...partsOf('TRUE'), ...first].join(' UNION ALL ')
     const sql = `
       SELECT ${columns} FROM (
         SELECT *, row_number() OVER (PARTITION BY name, cid ORDER BY publisher = $preferred DESC, rank, issued DESC) AS nth

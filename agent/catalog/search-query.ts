@@ -13,6 +13,8 @@ const WORDS_MAX = 16
 const QUERY_LENGTH_MAX = 500
 /** A common word matches much of a large catalog, and ranking is slow, so only the newest matches are ranked: this many more than requested. */
 export const RANKED_MAX = 250
+/** In the open network, the newest matches that are looked at to find those. Strangers can add any number that are then skipped. */
+export const VISITED_MAX = 2_000
 /** Ranking visits every occurrence of a word once for each term of the query, and publishers choose the text. Entries with more come last. */
 const RANKED_BYTES_MAX = 1_024
 /** A word with this many matches fills the screen without being widened. */

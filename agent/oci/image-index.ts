@@ -13,14 +13,15 @@ import { hexOf } from '../../protocols/hex.ts'
 import { deletedBy, type OciTagBody } from '../../protocols/oci-tag/oci-tag.ts'
 import { ISSUED_AHEAD_MS_MAX } from '../../protocols/records/record.ts'
 import type { Key } from '../catalog/record-tables.ts'
-import { RANKED_MAX, scoreIn, Vocabulary, withFewRepeats } from '../catalog/search-query.ts'
+import type { Records } from '../catalog/records.ts'
+import { RANKED_MAX, scoreIn, VISITED_MAX, Vocabulary, withFewRepeats } from '../catalog/search-query.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
 
 /** Records examined per publisher and subject, or per digest. */
 const ROWS_MAX = 1_000
 /** Records examined when there may be as many as a publisher has. */
 const MANY_ROWS_MAX = 150_000
-/** History entries across all tags. Publishers can create any number, so the one with the most loses its oldest. Half is safe for this node's own. */
+/** History entries across all tags. Publishers can create any number, so the one with the most loses its oldest, strangers first. Half is safe for this node's own. */
 const HISTORY_MAX = 20_000
 /** Inserts between prunings, which scan the whole table. */
 const HISTORY_SLACK = 1_000
@@ -122,11 +123,12 @@ export class ImageIndex {
   readonly #prepared = new Map<string, StatementSync>()
   #prunedRound = 0
 
-  constructor(db: Database, own: Uint8Array, mayPush: MayPush) {
+  constructor(db: Database, own: Uint8Array, mayPush: MayPush, tierOf: Records['tierOf'] = () => 0) {
     this.#db = db
     this.#own = own
     this.#mayPush = mayPush
     db.function('may_push', (publisher, repository) => Number(mayPush(publisher as Uint8Array, repository as string)))
+    db.function('tier_of', (publisher) => tierOf(publisher as Uint8Array))
     migrate(db, 'images', STEPS)
     this.#vocabulary = new Vocabulary(db, 'image_words', 'SELECT DISTINCT repository AS text FROM image_tags')
   }
@@ -304,15 +306,17 @@ export class ImageIndex {
       AND NOT EXISTS (SELECT 1 FROM image_tags later INDEXED BY image_tags_by_tag
         WHERE later.repository = image_tags.repository AND later.tag = image_tags.tag AND ${counts('later')}
           AND (later.moved, later.publisher) > (image_tags.moved, image_tags.publisher) AND may_push(later.publisher, later.repository))`
+    const visited = first ? `ORDER BY rowid DESC LIMIT $wanted + ${VISITED_MAX}` : ''
     const matches = (match: string, score: string) => `SELECT * FROM (
       SELECT image AS hit, score
-        FROM (SELECT rowid AS word, ${score} AS score FROM image_words WHERE image_words MATCH ${match})
+        FROM (SELECT rowid AS word, ${score} AS score FROM image_words WHERE image_words MATCH ${match} ${visited})
         CROSS JOIN image_tags ON image = word WHERE ${isFound}
         ORDER BY word DESC LIMIT $wanted + ${RANKED_MAX})`
     // Each part reads an index in order, whereas sorting by publisher would read every tag.
     const newest = (first ? ['AND publisher = $first', 'AND publisher != $first'] : ['']).map(
       (whose) =>
-        `SELECT * FROM (SELECT ${COLUMNS} FROM image_tags WHERE ${isFound} ${whose} ORDER BY moved DESC, repository, tag LIMIT -1)`,
+        `SELECT * FROM (SELECT ${COLUMNS} FROM image_tags WHERE moved <= $now + ${ISSUED_AHEAD_MS_MAX} AND ${isFound} ${whose}
+          ORDER BY moved DESC, repository, tag LIMIT -1)`,
     )
     // Strangers choose the text, and pages cover too many rows to rank it.
     const isRanked = first === undefined || wanted <= RANKED_MAX
@@ -350,7 +354,8 @@ export class ImageIndex {
     this.#statement(
       `DELETE FROM image_history WHERE nth IN (
          SELECT nth FROM (SELECT nth, publisher, row_number() OVER (PARTITION BY publisher ORDER BY nth DESC) AS age FROM image_history)
-         WHERE publisher != $own OR age > $max / 2 ORDER BY age DESC, nth LIMIT max(0, (SELECT count(*) FROM image_history) - $max))`,
+         WHERE publisher != $own OR age > $max / 2 ORDER BY iif(publisher = $own, 0, tier_of(publisher)), age DESC, nth
+         LIMIT max(0, (SELECT count(*) FROM image_history) - $max))`,
     ).run({ own: this.#own, max: HISTORY_MAX })
   }
 

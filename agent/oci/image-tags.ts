@@ -82,6 +82,7 @@ export type ImageTagsOptions = {
     Records,
     | 'network'
     | 'publisher'
+    | 'tierOf'
     | 'now'
     | 'put'
     | 'putOptional'
@@ -116,8 +117,11 @@ export class ImageTags implements Disposable {
     this.#records = records
     this.#nodes = nodes
     this.#mayPush = mayPush
-    this.#index = new ImageIndex(db, records.publisher, (publisher, repository) =>
-      this.#isAuthorized(publisher, repository),
+    this.#index = new ImageIndex(
+      db,
+      records.publisher,
+      (publisher, repository) => this.#isAuthorized(publisher, repository),
+      (publisher) => records.tierOf(publisher),
     )
     this.#names = mayPush && new KnownNames(db)
     this.#index.fillPrivacy((key) => this.open(key)?.body.private === true)

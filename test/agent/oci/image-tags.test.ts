@@ -466,20 +466,26 @@ describe('a flood of records', () => {
     expect(party.at(0).holders('other/app', body.digest)).toHaveLength(32)
   })
 
-  it('cannot displace this node’s history with made-up publishers', () => {
+  it('cannot displace this node’s history or a member’s with made-up publishers', () => {
     using store = makeStore()
-    const index = new ImageIndex(store.db, OWN, () => true)
+    const member = Buffer.alloc(32, 99)
+    const index = new ImageIndex(
+      store.db,
+      OWN,
+      () => true,
+      (publisher) => (member.equals(publisher) ? 2 : 0),
+    )
     const move = (publisher: Uint8Array, moved: number) =>
       index.set(
         { publisher, name: 'a:1', repository: 'a', expires: 1 },
         { repository: 'a', tag: '1', gone: true, moved },
         '',
       )
-    for (const moved of [1, 2, 3]) move(OWN, moved)
+    for (const moved of [1, 2, 3]) for (const publisher of [OWN, member]) move(publisher, moved)
     store.db.exec(`WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 21000)
       INSERT INTO image_history (repository, tag, publisher, moved) SELECT 'b', '1', randomblob(32), i FROM n`)
     move(Buffer.alloc(32), 4)
-    expect(index.history('a', '1')).toHaveLength(4)
+    expect(index.history('a', '1')).toHaveLength(7)
   })
 
   it('cannot skip the pruning of the history by repeating a move', () => {
