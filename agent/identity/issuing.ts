@@ -124,7 +124,7 @@ export class Issuer {
     const { names, formerNames, history } = this
     const holderOf = (id: string, name: string) => roll(id)?.holderOf(name)
     const certifiedAs = (membership: Membership, name: string) =>
-      this.subjects(membership, name).filter((key) => this.certified(membership, key) ?? this.fallback(membership, key))
+      this.subjects(membership, name).filter((key) => this.certified(membership, key))
     this.naming = new Naming({ names, formerNames, history, certificates: this.#certificates, certifiedAs, holderOf })
     this.#now = now
     this.#roll = roll
@@ -133,7 +133,6 @@ export class Issuer {
       removals: this.removals,
       chainsOf: (membership, key) => this.#held(membership, key).map(({ chain }) => chain),
       fallback: (membership, key) => this.fallback(membership, key),
-      certified: (membership, key) => this.certified(membership, key),
       gave: (membership, key, what) => this.gave(membership, key, what),
       now,
     })
@@ -346,11 +345,16 @@ export class Issuer {
     return name === undefined ? this.#certificates.subjects(id) : this.#certificates.holdersOf(id, name)
   }
 
-  /** The member that this node's latest certificate for the key describes, while that certificate is valid. */
-  certified({ id, revocations }: Membership, key: Uint8Array): Member | undefined {
-    const chain = this.#certificates.get(id, key)?.chain
-    if (chain === undefined || chain.statement.notAfter <= this.#now()) return undefined
-    return revocations.faultOf({ key, chain }) === undefined ? { ...chain.statement, key, chain } : undefined
+  /** The member that this node's latest valid certificate for the key describes. If that predates a rename, it has the new name all the same. */
+  certified(membership: Membership, key: Uint8Array): Member | undefined {
+    const { id, revocations } = membership
+    const latest = this.#certificates.get(id, key)?.chain
+    if (latest === undefined) return undefined
+    const isValid = latest.statement.notAfter > this.#now() && revocations.faultOf({ key, chain: latest }) === undefined
+    if (isValid) return { ...latest.statement, key, chain: latest }
+    const chain = this.fallback(membership, key)
+    const name = chain && this.naming.current(id, { key, name: chain.statement.name })
+    return chain && { ...chain.statement, name: name ?? chain.statement.name, key, chain }
   }
 
   /** The valid certificate from this node alone that a member returns to when a delegate ends. Later ones may depend on that delegate. */
@@ -597,9 +601,12 @@ export class Issuer {
    * A member's certificates that were issued here, announced or presented, newest first. Those voided with their
    * issuer are left out, so that nothing is copied from them, and a name that this node took away is replaced with the one that it gave.
    */
-  #held({ id, revocations }: Membership, key: Uint8Array, shown?: Chain): Held[] {
+  #held(membership: Membership, key: Uint8Array, shown?: Chain): Held[] {
+    const { id, revocations } = membership
     const issued = this.#certificates.get(id, key)
-    const [own, presented] = [issued?.chain, shown].map((chain) => chain && { ...chain.statement, chain })
+    const isEnded = issued !== undefined && revocations.faultOf({ key, chain: issued.chain }) === 'issuer-revoked'
+    const latest = isEnded ? this.fallback(membership, key) : issued?.chain
+    const [own, presented] = [latest, shown].map((chain) => chain && { ...chain.statement, chain })
     const owed = issued?.isOwed ? issued.chain : undefined
     return [own, this.#roll(id)?.memberOf(key), presented]
       .filter((one) => one !== undefined)

@@ -1,6 +1,6 @@
 /** Signs revocations: of a member, of labels, and of what a delegate has signed. exemptions.ts decides what remains of the last. */
 import { hexOf } from '../../protocols/hex.ts'
-import { type Chain, isLetInBy, type Member } from '../../protocols/membership/certificate.ts'
+import { type Chain, isLetInBy } from '../../protocols/membership/certificate.ts'
 import type { Labels } from '../../protocols/membership/labels.ts'
 import { issueRevocation, type Revocation, type RevocationFields } from '../../protocols/membership/revocation.ts'
 import { AgentError } from '../error.ts'
@@ -19,7 +19,6 @@ type RevokerDeps = {
   readonly removals: Pick<Removals, 'noteOwn'>
   chainsOf(membership: Membership, key: Uint8Array): Chain[]
   fallback(membership: Membership, key: Uint8Array): Chain | undefined
-  certified(membership: Membership, key: Uint8Array): Member | undefined
   gave(membership: Membership, key: Uint8Array, what: { labels: Labels }): boolean
   now(): number
 }
@@ -54,7 +53,8 @@ export class Revoker {
   endReplaced(membership: Membership, { statement, delegation }: Chain, root: Issuing): void {
     if (!delegation?.may.includes('revoke') || statement.renews !== undefined) return
     const { subject: key, issued } = statement
-    const given = this.#deps.certified(membership, key)
+    // Not what it has only copied, or a delegate could have it sign any number of statements.
+    const given = this.#deps.fallback(membership, key)?.statement
     if (given === undefined || given.issued > issued) return
     const old = remaining(membership, key, given.labels)
     const replaced = Object.entries(remaining(membership, key, statement.labels)).filter(

@@ -26,7 +26,7 @@ export function returnersOf(
   if (freed.length === 0) return []
   const dependants = issuer
     .subjects(before)
-    .filter((key) => !issuer.certified(before, key) && issuer.certified(after, key))
+    .filter((key) => (issuer.certified(after, key)?.issued ?? 0) > (issuer.certified(before, key)?.issued ?? 0))
   const keys = new Map([...freed, ...dependants].map((key) => [hexOf(key), key]))
   keys.delete(hexOf(before.self.key))
   // What a key has signed may show a delegation that this node never received.

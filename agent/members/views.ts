@@ -225,7 +225,7 @@ export class MembershipViews {
   /** The labels of each certificate that `judge` accepts. A member whose certificate ends returns to the one from this node. */
   #labelsIn(judge: Membership, { key, chain: used }: Known): Known['labels'][] {
     const { issuer } = this.#parts
-    return [used, issuer.certified(judge, key)?.chain ?? issuer.fallback(judge, key) ?? []]
+    return [used, issuer.certified(judge, key)?.chain ?? []]
       .flat()
       .filter((chain) => judge.revocations.faultOf({ key, chain }) === undefined)
       .map(({ statement: { labels } }) => judge.labelsOf({ key, labels }))

@@ -268,6 +268,30 @@ describe('names', () => {
 })
 
 describe('a certificate', () => {
+  it('from the root key loses its labels to a new invitation, even if a later one ended with a delegate', () => {
+    const { founder, ...gate } = makeDelegate({ may: ['issue'] })
+    const { net, issuer, clock } = founder
+    const subject = makeKey().publicKey
+    const first = issuer.issue(net, { subject, name: 'm', labels: { role: 'admin' } })
+    gate.clock.at = ++clock.at
+    const labelled = gate.issuer.issue(gate.net, { subject, name: 'm', labels: { role: 'admin', zone: 'a' } })
+    expect(chainOf(issuer.renew(net, subject, labelled)).renews).toHaveLength(1)
+    issuer.revoke(net, { key: gate.net.self.key, scope: 'member' })
+    issuer.issue(net, { subject, name: 'm', labels: { role: 'guest' } })
+    expect(net.labelsOf({ key: subject, labels: first.statement.labels })).toEqual({ role: 'guest' })
+  })
+
+  it('that a delegate keeps changing makes the root key sign no statements when it renews it', () => {
+    const { founder, ...gate } = makeDelegate({ may: ['issue', 'revoke'] })
+    const subject = makeKey().publicKey
+    for (const value of ['a', 'b', 'c']) {
+      gate.clock.at = founder.clock.at += 1_000
+      const chain = gate.issuer.issue(gate.net, { subject, name: 'm', labels: { value } })
+      expect(chainOf(founder.issuer.renew(founder.net, subject, chain)).labels).toEqual({ value })
+    }
+    expect(founder.net.revocations.list()).toEqual([])
+  })
+
   it('is refused to a key that was revoked, by a node that may not, and with labels that are none', () => {
     const founder = makeFounder()
     const guest = makeHome()

@@ -758,6 +758,15 @@ describe('a name that the root key gives by a rename', () => {
     for (const one of chains) expect(net.revocations.faultOf({ key, chain: one })).toBe('issuer-revoked')
   })
 
+  it('stays with an offline member when the delegate that labelled it is revoked', async () => {
+    const { net, issuer, requests, key, connected } = renamed({ room: 'attic' })
+    await requests.revoke('gate', {})
+    connected.length = 0
+    expect(requests.member(peerIdOf(key))).toMatchObject({ name: 'db', labels: {} })
+    expect(issuer.nameFor(net, key, 'pi')).toBe('db')
+    expect(issuer.reissue(net, key, () => ({ name: 'pi', labels: {} })).statement.name).toBe('db')
+  })
+
   it('cannot be imitated by a delegate, even through a renewal by the root key', () => {
     const { founder, admit, clock } = makeNetwork()
     const { key, chain } = admit('db', {}, undefined, { notBefore: clock.at + 1 })
