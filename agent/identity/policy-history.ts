@@ -15,6 +15,8 @@ const SCHEMA = [
      new_grants TEXT NOT NULL
    ) STRICT;`,
   'ALTER TABLE policy_changes ADD COLUMN is_accepted INTEGER NOT NULL DEFAULT 0;',
+  // The key of the delegate that set the old grants, unless that was this node.
+  'ALTER TABLE policy_changes ADD COLUMN old_signer BLOB;',
 ]
 const LATEST = 'SELECT id FROM policy_changes WHERE network = $network ORDER BY id DESC LIMIT 1'
 
@@ -26,11 +28,17 @@ export class PolicyHistory {
     this.#db = db
   }
 
-  push(network: string, before: readonly Grant[], after: readonly Grant[], { isAccepted = false } = {}): void {
+  /** `signer` is another delegate that had set `before`. */
+  push(
+    network: string,
+    before: readonly Grant[],
+    after: readonly Grant[],
+    { isAccepted = false, signer }: { isAccepted?: boolean; signer?: Uint8Array | undefined } = {},
+  ): void {
     durably(this.#db, () => {
       this.#db
-        .prepare('INSERT INTO policy_changes VALUES (NULL, ?, ?, ?, ?)')
-        .run(network, textOf(before), textOf(after), Number(isAccepted))
+        .prepare('INSERT INTO policy_changes VALUES (NULL, ?, ?, ?, ?, ?)')
+        .run(network, textOf(before), textOf(after), Number(isAccepted), signer ?? null)
       this.#db
         .prepare(`DELETE FROM policy_changes WHERE network = $network AND id <= (${LATEST} OFFSET ${CHANGES_MAX})`)
         .run({ network })
@@ -38,11 +46,12 @@ export class PolicyHistory {
   }
 
   /** The grants that `current` replaced; undefined unless they are the result of the latest change made here. */
-  before(network: string, current: readonly Grant[]): Grant[] | undefined {
+  before(network: string, current: readonly Grant[]): { grants: Grant[]; signer: Uint8Array | undefined } | undefined {
     const row = this.#db
-      .prepare(`SELECT old_grants FROM policy_changes WHERE id = (${LATEST}) AND new_grants = $current`)
+      .prepare(`SELECT old_grants, old_signer FROM policy_changes WHERE id = (${LATEST}) AND new_grants = $current`)
       .get({ network, current: textOf(current) })
-    return row && (JSON.parse(row.old_grants as string) as Grant[])
+    const signer = row?.old_signer instanceof Uint8Array ? row.old_signer : undefined
+    return row && { grants: JSON.parse(row.old_grants as string) as Grant[], signer }
   }
 
   /** What `current` has undone of the changes made here. */

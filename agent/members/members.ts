@@ -437,7 +437,6 @@ export class MemberRequests {
   policy(network?: string): PolicyView {
     const membership = this.#parts.networks.meant(network)
     const { id, version, grants, issued, issuer } = this.#policyOf(membership)
-    const isForeign = membership.policy?.delegation !== undefined && !sameBytes(issuer, membership.self.key)
     const roots = membership.policies().find(({ delegation }) => delegation === undefined)?.statement.grants ?? []
     const previous = this.#parts.issuer.history.before(membership.id, grants)
     const lost = this.#parts.issuer.history.lost(membership.id, grants)
@@ -453,8 +452,9 @@ export class MemberRequests {
       version,
       id: hexOf(id),
       text,
-      ...(isForeign && { delegated: changedRules(roots, grants) }),
-      ...(previous && { previous: formatPolicy(previous) }),
+      ...(foreignSigner(membership) && { delegated: changedRules(roots, grants) }),
+      ...(previous && { previous: formatPolicy(previous.grants) }),
+      ...(previous?.signer && { previousIssuer: this.#views.signer(membership, previous.signer) }),
       ...(lost && { redone: formatPolicy(redone(grants, lost)) }),
       issued: iso(issued),
       issuer: this.#views.signer(membership, issuer),
@@ -474,9 +474,10 @@ export class MemberRequests {
       })
     const before = membership.policy?.statement.grants
     checkFormerNames(before ?? [], grants, this.#formerNames(membership))
+    const signer = foreignSigner(membership)
     issuer.setPolicy(membership, grants)
     if (undo) history.pop(membership.id)
-    else if (before !== undefined) history.push(membership.id, before, grants)
+    else if (before !== undefined) history.push(membership.id, before, grants, { signer })
     return this.policy(membership.id)
   }
 
@@ -647,6 +648,11 @@ export class MemberRequests {
   #closed({ id }: Membership): ClosedNetwork | undefined {
     return this.#parts.running.getClosed(id)
   }
+}
+
+/** The delegate that set the policy in force, unless that is this node. */
+function foreignSigner({ policy, self }: Membership): Uint8Array | undefined {
+  return policy?.delegation && !sameBytes(policy.statement.issuer, self.key) ? policy.statement.issuer : undefined
 }
 
 function underEachName(member: Known): Known[] {

@@ -42,7 +42,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'offered-names': 1,
   peers: 3,
   'piece-lists': 1,
-  'policy-history': 2,
+  'policy-history': 3,
   removals: 1,
   run: 1,
   'run-deployed': 1,

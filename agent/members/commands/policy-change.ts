@@ -68,11 +68,12 @@ export async function changePolicy(
   const adopted = lines(adoptedBy({ before, kind }, { added, removed }))
   const isUnreviewed = before !== undefined && adopted.length > 0 && adopt !== before.id
   if (isUnreviewed) {
-    const signer = printable(before.issuer.name ?? before.issuer.peerId ?? 'a delegate')
-    terminal.note(`This also adopts these changes by ${signer}, so they stay if ${signer} is revoked:`, ...adopted, '')
+    const { name: called, peerId } = (kind === 'undo' && before.previousIssuer) || before.issuer
+    const signer = printable(called ?? peerId ?? 'a delegate')
+    terminal.note(`This adopts these changes by ${signer}, so they stay if ${signer} is revoked:`, ...adopted, '')
     // The delegate can swap its policy between two commands, so --yes cannot stand for a review.
     if (kind !== 'set' && (yes || !terminal.canAsk))
-      throw new AgentError('usage', `${signer} set the current policy, and its changes need your review`, {
+      throw new AgentError('usage', `the changes that ${signer} made to the policy need your review`, {
         next: `To adopt them, repeat this command with --adopt ${printable(before.id)}. To drop them, set a whole policy with \`agent policy set\`.`,
       })
   }
@@ -106,11 +107,13 @@ async function guestsIn(client: Session['client'], network: string): Promise<Sub
 }
 
 /**
- * What the new policy takes over from a delegate's, beyond the change that was asked for. Signing that would make it outlast the delegate.
+ * What the new policy takes over from a delegate's, which is in force or which an undo restores. Signing that would make it outlast the delegate.
  * For a whole policy, these are the lines that it shares with the delegate's.
  */
 function adoptedBy({ before, kind }: Pick<Change, 'before' | 'kind'>, asked: ChangedRules): ChangedRules {
   const { added = [], removed = [] } = before?.delegated ?? {}
+  if (kind === 'undo' && before?.previousIssuer !== undefined)
+    return { added: [...added, ...asked.added], removed: [...removed, ...asked.removed] }
   if (kind !== 'set') return { added, removed }
   return {
     added: added.filter((line) => !asked.removed.includes(line)),

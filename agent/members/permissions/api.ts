@@ -44,7 +44,10 @@ export function permissionRoutes(
         const members = new Map(
           api
             .members(membership.id)
-            .members.map((one) => [one.peerId, { ...one, key: publisherOf(one.peerId) as Uint8Array }]),
+            .members.map((one) => [
+              one.peerId,
+              { ...one, name: one.contestedName ?? one.name, key: publisherOf(one.peerId) as Uint8Array },
+            ]),
         )
         const may = (from: string, to: string, verb: string) => {
           const [one, other] = [members.get(from), members.get(to)]

@@ -182,7 +182,7 @@ function Change({ network, effect, who, verb }: { network: string; effect: 'allo
       {adopted.length > 0 && (
         <>
           <p class="caution">
-            This also adopts these changes by {before.issuer.name}, so they stay if {before.issuer.name} is revoked:
+            This adopts these changes by {before.issuer.name}, so they stay if {before.issuer.name} is revoked:
           </p>
           <ul class="effects">
             {adopted.map((one) => (

@@ -38,6 +38,8 @@ const policyView = z.object({
   text: z.string(),
   /** The policy that it replaced, if that change was made on this node. */
   previous: z.string().exactOptional(),
+  /** Who set `previous`, if that was a delegate other than this node. */
+  previousIssuer: signer.exactOptional(),
   /** If it undoes changes that were made on this node: the policy with those changes made again. */
   redone: z.string().exactOptional(),
   /** If a delegate other than this node signed it: how its rules differ from the root key's last policy. An edit here adopts that. */
