@@ -94,7 +94,7 @@ function userOf(socket: Socket): Promise<number | undefined> {
 /** The user who holds the other end open. */
 async function lookUp(socket: Accepted): Promise<number | undefined> {
   const user = (await ownerOfClient(socket)) ?? (await connectedUsers()).get(endsOf(socket))
-  // While our end exists, no other user can be connected from that port, so check it after reading the table.
+  // While our end exists, no other user can have connected from that port, so check it after reading the table.
   return socket._handle?.getpeername?.({}) === 0 ? user : undefined
 }
 
@@ -115,14 +115,19 @@ export function connectedUsers(): Promise<Map<string, number>> {
 }
 
 async function readUsers(): Promise<Map<string, number>> {
-  const users = new Map<string, number>()
+  return new Map(await connections())
+}
+
+/** The ends and the owner of each open connection. Two can have the same ends: see twin-sockets.ts. */
+export async function connections(): Promise<[ends: string, user: number][]> {
+  const all: [string, number][] = []
   for (const path of TABLES) {
     // Missing on systems other than Linux, or without IPv6.
     const table = await readFile(path, 'latin1').catch(() => '')
     for (const [, ends = '', user] of table.matchAll(LINE_PATTERN))
-      users.set(ends.replace(MAPPED_PATTERN, ''), Number(user))
+      all.push([ends.replace(MAPPED_PATTERN, ''), Number(user)])
   }
-  return users
+  return all
 }
 
 /** Both ends of an accepted connection, the client's first. */

@@ -22,6 +22,7 @@ import { containerFault } from './caller.ts'
 import { ConnectionLimit } from './connection-limit.ts'
 import { serializeRequests } from './pipelining.ts'
 import { SCHEMALESS } from './schemaless.ts'
+import { refuseTwins } from './twin-sockets.ts'
 import { accountBehind, readInTurns, takeTurn } from './user-turns.ts'
 
 /** Applies to buffered bodies. Routes that stream an upload enforce their own limit. */
@@ -127,6 +128,7 @@ export class HttpServer implements AsyncDisposable {
     app.server.on('connection', (socket: Socket) => connections.add(socket, socket))
     app.server.on('request', ({ socket }, response) => connections.use(socket, response))
     serializeRequests(app.server, takeTurn)
+    await refuseTwins(app.server, port)
     try {
       const where = { host, port, fd: fds?.tcp }
       await app.listen(where)

@@ -3,7 +3,8 @@
  * little-endian, as on all machines that the agent runs on.
  */
 import { readSync, writeSync } from 'node:fs'
-import { isIPv4, type Socket } from 'node:net'
+import type { Socket } from 'node:net'
+import { constants } from 'node:os'
 import { addressInTable, boundSockets, isListenedOn, type Protocol } from '../bound-sockets.ts'
 
 const AF = { inet: 2, inet6: 10, netlink: 16 }
@@ -19,6 +20,9 @@ const IPPROTO = { tcp: 6, udp: 17 }
  * instead: one that listens, or one that is still connecting.
  */
 const CONNECTED_STATES = [1, 4, 5, 8, 9, 11]
+/** FIN_WAIT2 and TIME_WAIT, in which a socket sends no more data. */
+const FINISHED_STATES = [5, 6]
+const LISTEN = 10
 const LOOPBACK_DEVICE = 1
 /** Offsets in nlmsghdr and the inet_diag_req_v2 after it. */
 const REQUEST = { type: 4, flags: 6, family: 16, protocol: 17, ports: 24, from: 28, to: 44, device: 60, cookie: 64 }
@@ -43,6 +47,27 @@ export async function ownerOfClient(socket: Socket): Promise<number | undefined>
     { address: localAddress, port: localPort },
   ]
   return ownerOf(await connection(), IPPROTO.tcp, client, server)
+}
+
+export async function canAskAboutClients(): Promise<boolean> {
+  await connection()
+  return opened.has('tcp')
+}
+
+/** What has become of the client with these ends, as `endsOf` gives them. Call `canAskAboutClients` first. */
+export function clientState(ends: string): 'absent' | 'finished' | 'alive' {
+  const [client = '', clientPort = '', server = '', serverPort = ''] = ends.split(/[ :]/)
+  const request = encodeRequest(
+    IPPROTO.tcp,
+    { address: client, port: Number.parseInt(clientPort, 16) },
+    { address: server, port: Number.parseInt(serverPort, 16) },
+  )
+  if (!ask(opened.get('tcp') ?? -1, request)) return 'alive'
+  if (reply.readUInt16LE(REPLY.type) !== SOCK_DIAG_BY_FAMILY)
+    return reply.readInt32LE(REPLY.error) === -constants.errno.ENOENT ? 'absent' : 'alive'
+  const state = reply.readUInt8(REPLY.state)
+  if (state === LISTEN) return 'absent'
+  return FINISHED_STATES.includes(state) ? 'finished' : 'alive'
 }
 
 /** A lookup of the user who would receive the reply to a datagram that `receiver` got. Undefined if the kernel cannot tell for UDP. */
@@ -105,18 +130,23 @@ async function open(): Promise<number> {
 }
 
 function requestFor(protocol: number, first: End, second: End): Buffer {
-  const [from = '', to = ''] = [first.address, second.address].map((one) => one.replace(/^::ffff:/, ''))
-  const bytesOf = (address: string) => Buffer.from(addressInTable(address), 'hex').swap32()
+  const inTable = ({ address, port }: End) => ({ address: addressInTable(address.replace(/^::ffff:/, '')), port })
+  return encodeRequest(protocol, inTable(first), inTable(second))
+}
+
+/** Takes addresses as the kernel's tables write them. */
+function encodeRequest(protocol: number, first: End, second: End): Buffer {
+  const bytesOf = ({ address }: End) => Buffer.from(address, 'hex').swap32()
   const request = Buffer.alloc(REQUEST_BYTES)
   request.writeUInt32LE(REQUEST_BYTES)
   request.writeUInt16LE(SOCK_DIAG_BY_FAMILY, REQUEST.type)
   request.writeUInt16LE(NLM_F_REQUEST, REQUEST.flags)
-  request[REQUEST.family] = isIPv4(from) ? AF.inet : AF.inet6
+  request[REQUEST.family] = bytesOf(first).byteLength > 4 ? AF.inet6 : AF.inet
   request[REQUEST.protocol] = protocol
   request.writeUInt16BE(first.port, REQUEST.ports)
   request.writeUInt16BE(second.port, REQUEST.ports + 2)
-  bytesOf(from).copy(request, REQUEST.from)
-  bytesOf(to).copy(request, REQUEST.to)
+  bytesOf(first).copy(request, REQUEST.from)
+  bytesOf(second).copy(request, REQUEST.to)
   // Matches sockets that are bound to that device, and those that are bound to none.
   request.writeUInt32LE(LOOPBACK_DEVICE, REQUEST.device)
   // INET_DIAG_NOCOOKIE.

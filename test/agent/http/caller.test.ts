@@ -103,7 +103,8 @@ describe('a caller', () => {
 
   it('has no rights by another connection that has its port now', async () => {
     const connect = await serverAt('127.0.0.1')
-    const first = await connect()
+    // Binding gets a port of its own. Connecting alone may share one with other connections, and then it cannot be bound.
+    const first = await connect({ localAddress: '127.0.0.1' })
     const { remotePort: localPort = 0 } = first.accepted
     first.client.resetAndDestroy()
     await once(first.client, 'close')

@@ -1,0 +1,64 @@
+/** A connection is refused while another user's socket with the same ends may still exist. Newer kernels allow no such twin, so these tests show only the rule. */
+import { spawn } from 'node:child_process'
+import { once } from 'node:events'
+import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
+import { setImmediate as nextTurn } from 'node:timers/promises'
+import { expect, it, onTestFinished } from 'vitest'
+import { endsOf } from '../../../agent/http/caller.ts'
+import { clientState } from '../../../agent/http/socket-owner.ts'
+import { refuseTwins } from '../../../agent/http/twin-sockets.ts'
+import { needs } from '../../needs.ts'
+
+/** It reads nothing, so it does not notice that a client has gone. */
+async function serverAt(host: string) {
+  const server = createServer({ pauseOnConnect: true })
+  await refuseTwins(server, 0)
+  await once(server.listen(0, host), 'listening')
+  onTestFinished(() => void server.close())
+  const accept = async () => {
+    const [socket] = (await once(server, 'connection')) as [Socket]
+    onTestFinished(() => void socket.destroy())
+    await nextTurn()
+    return socket
+  }
+  return { port: (server.address() as AddressInfo).port, accept }
+}
+
+it.for([
+  { host: '127.0.0.1', uid: 65_534, isNoticed: false, isServed: false },
+  { host: '127.0.0.1', uid: 65_534, isNoticed: true, isServed: true },
+  { host: '127.0.0.1', uid: 0, isNoticed: false, isServed: true },
+  { host: '::1', uid: 65_534, isNoticed: false, isServed: false },
+])(
+  'at $host, after a reset by user $uid (noticed: $isNoticed), serves root from the same port: $isServed',
+  needs('root'),
+  async ({ host, uid, isNoticed, isServed }) => {
+    const { port, accept } = await serverAt(host)
+    // It binds, or it may share its port with other connections, which would keep the next client from binding it.
+    const script = `process.setuid(${uid})
+      const socket = net.connect({ port: ${port}, host: '${host}', localAddress: '${host}' })
+      process.stdin.on('end', () => socket.resetAndDestroy()).resume()`
+    using earlier = spawn(process.execPath, ['-e', script])
+    const first = await accept()
+    const [localPort, ends] = [first.remotePort ?? 0, endsOf(first)]
+    expect(clientState(ends)).toBe('alive')
+    earlier.stdin.end()
+    await once(earlier, 'exit')
+    expect(clientState(ends)).toBe('absent')
+    if (isNoticed) await once(first.destroy(), 'close')
+
+    const client = connect({ host, port, localAddress: host, localPort })
+    onTestFinished(() => void client.destroy())
+    const [second] = await Promise.all([accept(), once(client, 'connect')])
+    expect(second.destroyed).toBe(!isServed)
+  },
+)
+
+it('counts a client that has closed in the usual way as finished, so that its port can go to another user at once', async () => {
+  const { port, accept } = await serverAt('127.0.0.1')
+  const client = connect(port, '127.0.0.1')
+  const accepted = await accept()
+  const ends = endsOf(accepted)
+  client.destroy()
+  await expect.poll(() => clientState(ends)).toBe('finished')
+})
