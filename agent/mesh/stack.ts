@@ -7,6 +7,8 @@
  */
 
 import { randomBytes } from 'node:crypto'
+import { createSocket } from 'node:dgram'
+import { once } from 'node:events'
 import { yamux } from '@chainsafe/libp2p-yamux'
 import type { GossipSub, GossipSubComponents } from '@libp2p/gossipsub'
 import { type Identify, type IdentifyPush, identify, identifyPush } from '@libp2p/identify'
@@ -134,7 +136,10 @@ type Heard = {
 
 /** Builds the host, not started yet. */
 export async function makeStack(options: StackOptions): Promise<Libp2p<Services>> {
-  const listen = options.listen.filter((address) => options.quic !== undefined || !address.includes('/quic-v1'))
+  const hasIpv6 = await canUseIpv6()
+  const isUsable = (address: string) =>
+    (options.quic !== undefined || !address.includes('/quic-v1')) && (hasIpv6 || !address.startsWith('/ip6/::/'))
+  const listen = options.listen.filter(isUsable)
   const { connectionEncrypter, connectionProtector } = eager(limitedNoise)
   const muxer = yamux({
     enableKeepAlive: false,
@@ -212,6 +217,19 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
   mergeInLibp2p()
   readOnlyEd25519Keys()
   return node
+}
+
+/** False on a kernel without IPv6, where the default addresses would keep the agent from starting. */
+async function canUseIpv6(): Promise<boolean> {
+  const socket = createSocket('udp6')
+  try {
+    await once(socket.bind(0, '::1'), 'listening')
+    return true
+  } catch (error) {
+    return (error as NodeJS.ErrnoException).code !== 'EAFNOSUPPORT'
+  } finally {
+    socket.close()
+  }
 }
 
 /** Starts the host. Rejects with libp2p's error when it cannot listen. */
