@@ -23,14 +23,21 @@ import {
 
 /** Allows for comments and whitespace, which are not transmitted. */
 const POLICY_TEXT_LENGTH_MAX = 4 * POLICY_BYTES_MAX
+/** A grant opens four at most. A table with a number as its key takes kilobytes. */
+const OPENINGS_MAX = 5 * GRANTS_MAX
+const FAULTS_MAX = 100
+/** Strings of TOML or JSON, closed or not, and comments. */
+const TEXT_PATTERN = /"""(?:[^\\]|\\.)*?(?:"{3,5}|\\?$)|'''.*?(?:'{3,5}|$)|"(?:[^"\\\n]|\\.)*"?|'[^'\n]*'?|#[^\n]*/gs
 
 /**
  * The grants in a file, TOML, or JSON if it begins with a brace. `faultOf` checks a verb, for callers that can word the error better.
  *
- * @throws {WireError} `too-large`; `malformed`, with every fault that was found on a line of its own
+ * @throws {WireError} `too-large`; `malformed`, with each of the first FAULTS_MAX faults on a line of its own
  */
 export function parsePolicy(text: string, faultOf = verbFault): Grant[] {
   if (text.length > POLICY_TEXT_LENGTH_MAX) throw new WireError('too-large', 'too long for a policy')
+  if (text.replace(TEXT_PATTERN, '').replace(/[^[{.]/g, '').length > OPENINGS_MAX)
+    throw new WireError('too-large', `too many tables and lists for a policy, which has at most ${GRANTS_MAX} grants`)
   const isJson = text.trimStart().startsWith('{')
   const document = isJson ? parseJson(text) : parseToml(text)
   const lines = isJson ? [] : fieldLines(text)
@@ -46,7 +53,7 @@ export function parsePolicy(text: string, faultOf = verbFault): Grant[] {
       faults.push(`${line === undefined ? '' : `line ${line}: `}grants[${index}]${what}: ${why}`)
     }),
   )
-  if (faults.length > 0) throw new WireError('malformed', faults.join('\n'))
+  if (faults.length > 0) throw new WireError('malformed', faults.slice(0, FAULTS_MAX).join('\n'))
   return grantsOf(rules)
 }
 
@@ -113,7 +120,8 @@ function readVerbs(value: unknown, what: string, faultOf: typeof verbFault, faul
     fault(what, value === undefined ? 'is missing' : 'must be a list of verbs')
     return []
   }
-  return value.map((one: unknown, index) => {
+  // One too many is enough to report that.
+  return value.slice(0, VERBS_PER_GRANT_MAX + 1).map((one: unknown, index) => {
     const text = typeof one === 'string' ? one : ''
     const why = typeof one === 'string' ? (faultOf(text) ?? lengthFault(text)) : 'must be a string'
     if (why !== undefined) fault(`${what}[${index}]`, why)

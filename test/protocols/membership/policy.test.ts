@@ -369,3 +369,10 @@ it.each(['guardeddenyapi:admin', 'guardedguardedapi:admin', 'rangedguardedapi:ad
     expect(parseFormatted(formatPolicy(grants))).toEqual(grants)
   },
 )
+
+it('counts the tables of a policy file before it builds any, but not the brackets in its text', () => {
+  const many = '{999=1},'.repeat(5_000)
+  for (const text of [`a=[${many}]`, `a=['''x'y"''',${many}]`, `a=["#",${many}]`, `${'999.'.repeat(5_000)}a=1`])
+    expect(() => parsePolicy(text)).toThrow('too many tables')
+  expect(parsePolicy(`# ${many}`)).toEqual([])
+})
