@@ -154,6 +154,8 @@ export function rangeOf(host: string): string {
   const [before = [], after = []] = address.split('::').map((part) => (part === '' ? [] : part.split(':')))
   const zeros = Array.from({ length: 8 - before.length - after.length }, () => '0')
   const [a = 0, b = 0, c = 0, d = 0] = [...before, ...zeros, ...after].map((word) => Number.parseInt(word, 16))
+  // 6to4 gives each IPv4 address a /48.
+  if (a === 0x2002) return [b >> 8, b & 0xff, c >> 8].join('.')
   return [a, b, c, d & 0xff00].map((word) => word.toString(16)).join(':')
 }
 

@@ -118,5 +118,8 @@ export function leavingFor<One extends Holder>(
   const countOf = (one: string) => alike.filter((other) => other.group === one).length
   const busy = yielding(alike, group)
   if (reserved.has(newcomer) || (!isMember && countOf(group) === 0)) return busy
-  return busy !== undefined && countOf(busy.group) > UNFAIR_FACTOR * (countOf(group) + 1) ? busy : undefined
+  if (busy === undefined) return undefined
+  const siteCountOf = (one: string) => alike.filter((other) => siteOf(other.group) === siteOf(one)).length
+  const heldBy = siteOf(busy.group) === siteOf(group) ? countOf : siteCountOf
+  return heldBy(busy.group) > UNFAIR_FACTOR * (heldBy(group) + 1) ? busy : undefined
 }

@@ -28,6 +28,10 @@ import { type Account, type Framed, holdFrames, holdQuic, type Raw, SLICE_MS_MAX
 const PIECE_BYTES = 4 * 1024
 /** Burst allowance: honest strangers send a lot when a node starts, and little later. With 20 ms, thirty nodes took twice as long to converge. */
 const BURST_MS = 1_000
+/** The queue rests at most this many times as long as it has worked. Work outside it, such as on new connections, could otherwise stop all ranges. */
+const RESTS_MAX = 8
+/** Such work may add this much rest at most, so that it does not outlast a flood for long. */
+const DEBT_MS_MAX = 2_000
 /** Charged for a TLS handshake, which native code performs later, where it cannot be measured. */
 const HANDSHAKE_MS = 2
 /** Charged for each turn: going round the event loop takes longer than tiny work, and is not measured with it. */
@@ -199,7 +203,7 @@ export class StrangersTime {
     if (waiting.size > 0) this.#waiting.set(range, waiting)
     this.#run(work, (costMs) => {
       this.#noteUse(range, costMs)
-      const restMs = this.#restMs
+      const restMs = Math.min(this.#restMs, RESTS_MAX * costMs)
       if (restMs > 0) setTimeout(() => this.#next(), restMs)
       else this.#next()
     })
@@ -242,7 +246,7 @@ export class StrangersTime {
       return
     }
     if (costMs === 0) return
-    this.#charge(costMs)
+    if (this.#restMs < DEBT_MS_MAX) this.#charge(costMs)
     if (this.#unqueuedMs === undefined)
       setImmediate(() => {
         this.#unqueuedMs = undefined

@@ -41,6 +41,12 @@ describe('streams of one protocol', () => {
     expect([many.open(), few.open()]).toEqual([6, 2])
   })
 
+  test('of one IPv6 site give way like those of one range', () => {
+    const served = new ServedStreams({ maxStreams: MAX, maxInboundStreams: MAX })
+    for (let nth = 0; nth < MAX; nth++) ask(served, `2001:db8:1:${nth}00`)
+    expect(ask(served, 'b', MAX).open()).toBe(2)
+  })
+
   test("make room for one stream of a range that has none, though not at a member's expense", () => {
     for (const isMember of [false, true]) {
       const served = new ServedStreams({ maxStreams: MAX, maxInboundStreams: MAX })

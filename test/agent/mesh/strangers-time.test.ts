@@ -58,6 +58,15 @@ describe('strangers', () => {
     expect(cancelled).toHaveBeenCalledOnce()
   })
 
+  it('still get turns while work outside them takes all of their time', async () => {
+    const time = new StrangersTime({ isMember: () => false })
+    for (let nth = 0; nth < 20; nth++) {
+      await nextTurn()
+      time.charge(60_000)
+      await time.turn(from('192.0.2.1'))
+    }
+  })
+
   it('have urgent work done one piece per turn of the event loop', async () => {
     const time = new StrangersTime({ isMember: () => false })
     let done = 0
