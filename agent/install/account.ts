@@ -23,7 +23,7 @@ const CONTAINER_CGROUPS = 'machine.slice/|system.slice/(docker|nerdctl|cri-conta
  * Another engine's container may use the same uid by chance, as PostgreSQL's image does with 999. It is known by its cgroup, and left alone.
  * Namespaces prove nothing: a setuid program such as Chromium's sandbox creates them for anyone.
  */
-export const END_ACCOUNT = String.raw`# The live processes of the user $1 with the uid $2, and of its subordinate ids.
+export const END_ACCOUNT = String.raw`# The live processes of the user $1 with the uid $2, and of its subordinate ids: those that are $3, which is own or spared.
 processes_of() {
   ranges=$(grep -sE "^($1|$2):" /etc/subuid | cut -d: -f2,3 | tr ':\n' '  ')
   printf '%s\n' /proc/[0-9]*/status | xargs grep -asHE '^(State|Uid|Threads):' | awk -v ranges="$2 1 $ranges" '
@@ -34,8 +34,16 @@ processes_of() {
       split($1, path, "/")
       for (i = 1; i < count; i += 2) if (uid > 0 && uid >= range[i] && uid < range[i] + range[i + 1]) print path[3]
     }' | while read -r pid; do
-    grep -qsE '^(0:|[0-9]+:name=systemd):/(${CONTAINER_CGROUPS})' "/proc/$pid/cgroup" || echo "$pid"
+    grep -qsE '^(0:|[0-9]+:name=systemd):/(${CONTAINER_CGROUPS})' "/proc/$pid/cgroup" && kind=spared || kind=own
+    [ $kind != "$3" ] || echo "$pid"
   done
+}
+
+# A process that keeps forking is in no listing, but cannot escape a signal to all that the uid $2 may signal. That includes its user namespaces.
+kill_all_of() {
+  [ "$2" -gt 0 ] && [ -z "$(processes_of "$1" "$2" spared)" ] && command -v setpriv >/dev/null || return 0
+  (cd / && timeout -s KILL 5 setsid -w setpriv --reuid "$2" --regid "$(id -g "$1")" --clear-groups --reset-env \
+    /bin/sh -c 'kill -9 -1; exit 0') </dev/null >/dev/null 2>&1
 }
 
 end_account() {
@@ -43,10 +51,10 @@ end_account() {
   # From here on, cron, at, ssh and systemd start nothing for it.
   usermod --expiredate 1 "$1" >/dev/null || return
   rounds=0
-  while pids=$(processes_of "$1" "$uid"); [ -n "$pids" ]; do
+  until kill_all_of "$1" "$uid" && missed= || missed=unlisted; pids=$(processes_of "$1" "$uid" own); [ -z "$pids$missed" ]; do
     rounds=$((rounds + 1))
     if [ $rounds -gt ${ROUNDS_MAX} ]; then
-      echo "these processes of $1 do not end:" $pids >&2
+      echo "these processes of $1 do not end:" $pids $missed >&2
       return 1
     fi
     kill -s KILL $pids 2>/dev/null || true

@@ -26,6 +26,17 @@ end_account intruder; end_account missing
 { find . ! -type d; pgrep -af ^job- | cut -d' ' -f2; grep -E '^(intruder|bystander):' /etc/shadow | cut -d: -f1,8; } | LC_ALL=C sort`
 
 describe('ending an account', () => {
+  it('ends a process that keeps changing its pid', needs('mounts', 'systemd'), () => {
+    const script = `${SCRIPT.slice(0, SCRIPT.indexOf('start() {'))}
+      mkfifo -m 666 /run/held
+      setpriv --reuid 41001 perl -e 'print "ready\\n"; STDOUT->flush; fork and exit while 1' >/run/held &
+      exec 3</run/held; read -r _ <&3
+      ${END_ACCOUNT}
+      end_account intruder; timeout 10 cat <&3; echo ended`
+    const namespaces = ['--mount', '--pid', '--fork', '--kill-child', '--mount-proc']
+    expect(execFileSync('unshare', [...namespaces, 'sh'], { input: script, encoding: 'utf8' })).toBe('ended\n')
+  })
+
   it('locks it and ends its jobs and processes, but no others, and follows no link', needs('mounts', 'systemd'), () => {
     const namespaces = ['--mount', '--pid', '--fork', '--kill-child', '--mount-proc']
     const left = execFileSync('unshare', [...namespaces, 'sh'], { input: SCRIPT, encoding: 'utf8', timeout: 20_000 })
