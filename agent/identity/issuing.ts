@@ -9,6 +9,7 @@ import {
   type Delegation,
   excessIn,
   fitsInCertificate,
+  isNamedByRoot,
   issueCertificate,
   issueDelegation,
   isWithin,
@@ -24,6 +25,7 @@ import { type Grant, issuePolicy, type Policy } from '../../protocols/membership
 import { isCutShort } from '../../protocols/membership/renewal.ts'
 import type { Revocation } from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
+import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
 import type { Database } from '../state/database.ts'
 import { rootFor, valid, way } from './authority.ts'
@@ -154,7 +156,7 @@ export class Issuer {
     const by = membership.labeller(labels)
     if (by !== undefined) return this.#issue(membership, wanted, held, { stated: { changes, by } })
     this.check(membership, wanted)
-    const kept = remaining(membership, subject, { ...labels, ...copied(membership, subject, held) })
+    const kept = remaining(membership, subject, { ...labels, ...this.#copied(membership, subject, held) })
     return this.#issue(membership, { ...wanted, labels: kept }, held)
   }
 
@@ -166,7 +168,10 @@ export class Issuer {
    */
   reissue(membership: Membership, subject: Uint8Array, first: () => Pick<Wanted, 'name' | 'labels'>): Chain {
     const held = this.#sources(membership, subject)
-    const { name, labels } = held[0] ? { ...held[0], labels: copied(membership, subject, held) } : first()
+    const last = this.#certificates.get(membership.id, subject)?.chain
+    if (held.length === 0 && last && membership.revocations.faultOf({ key: subject, chain: last }) !== undefined)
+      throw new AgentError('not-allowed', 'the member went out with its issuer, and needs a new invitation')
+    const { name, labels } = held[0] ? { ...held[0], labels: this.#copied(membership, subject, held) } : first()
     return this.#issue(membership, { subject, name, labels: remaining(membership, subject, labels) }, held)
   }
 
@@ -201,7 +206,7 @@ export class Issuer {
     const issued = this.#certificates.seen(membership.id, chain)
     const held = this.#sources(membership, subject, chain)
     const { name } = held[0] ?? present
-    const labels = held[0] ? copied(membership, subject, held) : remaining(membership, subject, present.labels)
+    const labels = held[0] ? this.#copied(membership, subject, held) : remaining(membership, subject, present.labels)
     if (
       issued !== undefined &&
       isSame(issued.chain.statement, { name, labels }) &&
@@ -244,10 +249,11 @@ export class Issuer {
     changes: LabelChanges,
   ): Chain {
     const { key } = member
-    const name = this.naming.current(membership.id, member) ?? member.name
     const lifetimeMs = this.#certificates.get(membership.id, key)?.lifetimeMs
     const held = this.#sources(membership, key, member.chain)
-    const certified = copied(membership, key, held)
+    const source = held.find(({ chain }) => chain.statement.name === member.name)
+    const name = source?.name ?? this.naming.current(membership.id, member) ?? member.name
+    const certified = this.#copied(membership, key, held)
     checkLabels(assignedBy({ ...membership.labelsOf({ key, labels: certified }), ...changes }))
     const labels = assignedBy({ ...certified, ...changes })
     const by = membership.labeller(assignedBy(changes))
@@ -293,7 +299,7 @@ export class Issuer {
     this.naming.checkFree(membership, key, name)
     const held = this.#sources(membership, key, shown)
     const lifetimeMs = this.#certificates.get(id, key)?.lifetimeMs
-    const labels = copied(membership, key, held)
+    const labels = this.#copied(membership, key, held)
     const chain = this.#certify(membership, { subject: key, name, labels, lifetimeMs, isRename: true }, held)
     if ('fault' in chain) throw new AgentError('not-allowed', chain.why)
     const untilMs = Math.max(...held.map((one) => one.chain.statement.notAfter))
@@ -331,7 +337,10 @@ export class Issuer {
   known(membership: Membership, key: Uint8Array): Pick<Member, 'name' | 'labels'> | undefined {
     const held = this.#held(membership, key)
     return (
-      held[0] && { name: held[0].name, labels: membership.labelsOf({ key, labels: copied(membership, key, held) }) }
+      held[0] && {
+        name: held[0].name,
+        labels: membership.labelsOf({ key, labels: this.#copied(membership, key, held) }),
+      }
     )
   }
 
@@ -608,17 +617,45 @@ export class Issuer {
     const latest = isEnded ? this.fallback(membership, key) : issued?.chain
     const [own, presented] = [latest, shown].map((chain) => chain && { ...chain.statement, chain })
     const owed = issued?.isOwed ? issued.chain : undefined
+    const withGiven = this.#keeperOfGiven(membership, key)
     return [own, this.#roll(id)?.memberOf(key), presented]
       .filter((one) => one !== undefined)
       .filter(({ chain }) => revocations.faultOf({ key, chain }) !== 'issuer-revoked')
       .sort((a, b) => b.issued - a.issued)
       .map(({ name, labels, issued, chain }) => ({
-        name: this.naming.current(id, { key, name }) ?? name,
+        name: withGiven(this.naming.current(id, { key, name }) ?? name, chain),
         labels,
         issued,
         chain,
         isOwed: chain === owed,
       }))
+  }
+
+  /** A delegate that does not know a member can give it a second name. Copying that would make the root key forget the first, which stays valid. */
+  #keeperOfGiven(membership: Membership, key: Uint8Array): (name: string, chain: Chain) => string {
+    const { id, rootKey } = membership
+    const given = rootKey === 'absent' ? undefined : this.names.assignedTo(id, key)
+    return (name, chain) =>
+      given === undefined ||
+      given === name ||
+      isNamedByRoot(name, chain) ||
+      this.names.wasByRoot(id, { key, name }) ||
+      this.certified(membership, key)?.name !== given
+        ? name
+        : given
+  }
+
+  /** The labels for a member's next certificate. The root key keeps those that it gave, since only a statement ends them. */
+  #copied(membership: Membership, key: Uint8Array, held: readonly Held[]): Labels {
+    const labels = copied(membership, key, held)
+    const given = membership.rootKey === 'absent' ? undefined : this.fallback(membership, key)
+    if (given === undefined) return labels
+    const own = remaining(membership, key, given.statement.labels)
+    const { delegation, statement } = held[0]?.chain ?? given
+    // Another value wins only if the old one ends: see `endReplaced`.
+    const mayReplace = delegation === undefined || (delegation.may.includes('revoke') && statement.renews === undefined)
+    const all = Object.entries({ ...own, ...labels, ...(!mayReplace && own) })
+    return Object.fromEntries(all.slice(0, LABELS_MAX))
   }
 
   /** The held certificates that a new one may copy from. An expired one counts only if the caller accepted it, or it is still to be delivered. */

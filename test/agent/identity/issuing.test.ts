@@ -268,6 +268,29 @@ describe('names', () => {
 })
 
 describe('a certificate', () => {
+  it.each([{}, { role: 'guest' }])(
+    'from the root key keeps its name and labels beside a second one with %j',
+    (labels) => {
+      const { founder, ...gate } = makeDelegate({ may: ['issue'] })
+      const { net, issuer, clock } = founder
+      const subject = makeKey().publicKey
+      issuer.issue(net, { subject, name: 'db', labels: { role: 'admin' } })
+      gate.clock.at = ++clock.at
+      const second = gate.issuer.issue(gate.net, { subject, name: 'ci-1', labels })
+      expect(chainOf(issuer.renew(net, subject, second))).toMatchObject({ name: 'db', labels: { role: 'admin' } })
+      expect(issuer.certified(net, subject)).toMatchObject({ name: 'db', labels: { role: 'admin' } })
+    },
+  )
+
+  it('that ended with a delegate is not issued again for a spent token', () => {
+    const { founder, ...gate } = makeDelegate({ may: ['issue'] })
+    const { net, issuer } = founder
+    const key = makeKey().publicKey
+    issuer.rename(net, { key, chain: gate.issuer.issue(gate.net, { subject: key, name: 'db', labels: {} }) }, 'old')
+    issuer.revoke(net, { key: gate.net.self.key, scope: 'member' })
+    expect(() => issuer.reissue(net, key, () => ({ name: 'db', labels: {} }))).toThrow(notAllowed)
+  })
+
   it('from the root key loses its labels to a new invitation, even if a later one ended with a delegate', () => {
     const { founder, ...gate } = makeDelegate({ may: ['issue'] })
     const { net, issuer, clock } = founder

@@ -68,13 +68,13 @@ describe.each(['renew', 'redeem'] as const)(
 
 describe('adding a label', () => {
   it('does not adopt the name that a delegate gave a member without a record', () => {
-    const { root, gate, key, renew, revokeGate } = makeNetwork(['issue'])
+    const { root, gate, key, renew } = makeNetwork(['issue'])
     const shown = gate.issuer.issue(gate.net, { subject: key, name: 'boss', labels: {} })
     root.clock.at += DAY
     renew()
     const chain = root.issuer.relabel(root.net, { key, name: 'boss', chain: shown }, { zone: 'a' })
-    revokeGate()
-    expect(root.net.revocations.faultOf({ key, chain })).toBe('issuer-revoked')
+    expect(chain.statement.name).toBe(root.issuer.names.assignedTo(root.net.id, key))
+    expect(chain.statement.name).not.toBe('boss')
   })
 
   it('fails at a delegate whose certificate the member would refuse as too short', () => {
