@@ -20,6 +20,8 @@ const SMALL_READ_BYTES = 512
 const LATE_FRAMES_MAX = 32
 /** After a read of this size, Node may go on reading in the same turn of the event loop. */
 const LARGE_READ_BYTES = 32 * 1024
+/** Of a stranger's input, decrypted at once. That is up to 200 Noise messages, which need not complete any frame. */
+const STEP_BYTES = 4 * 1024
 const NOTHING = new Uint8Array()
 
 /** A connection's access to the strangers' time. */
@@ -84,8 +86,9 @@ export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
     if (account.isMember()) account.own.later(goOn)
     else account.inTurn(goOn)
   }
+  const isMeteredOver = () => slice !== undefined && cpuMs() - slice.startedMs + slice.feesMs >= SLICE_MS_MAX
   const isSliceOver = ({ data }: Frame) => {
-    if (slice !== undefined) return cpuMs() - slice.startedMs + slice.feesMs >= SLICE_MS_MAX
+    if (slice !== undefined) return isMeteredOver()
     lateFrames = account.own.isSpent() ? lateFrames + 1 + (data?.byteLength ?? 0) / 1024 : 0
     return lateFrames >= LATE_FRAMES_MAX
   }
@@ -104,9 +107,10 @@ export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
       metered(() => {
         take(NOTHING)
         if (isHeld || raw.readStatus !== 'paused') return
-        while (raw.readBufferLength > PIECE_BYTES) {
-          decryptPiece(raw)
-          if (isHeld || !account.isMember() || account.own.isSpent()) return hold()
+        const stepBytes = slice === undefined ? PIECE_BYTES : STEP_BYTES
+        while (raw.readBufferLength > stepBytes) {
+          decryptPiece(raw, stepBytes)
+          if (isHeld || (slice === undefined ? account.own.isSpent() : isMeteredOver())) return hold()
         }
         raw.resume()
         // A pause from inside resume() is undone by its second half.
@@ -135,7 +139,16 @@ export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
     }
     const mustWait = account.isSpent()
     if (mustWait && data.byteLength > SMALL_READ_BYTES) hold()
-    metered(() => read(data))
+    metered(() => {
+      let rest = data
+      while (!isHeld && rest.byteLength > STEP_BYTES) {
+        read(rest.subarray(0, STEP_BYTES))
+        if (raw.status !== 'open') return
+        rest = rest.subarray(STEP_BYTES)
+        if (isMeteredOver()) hold()
+      }
+      read(rest)
+    })
     if (mustWait) hold()
   }
 }
@@ -160,9 +173,9 @@ export function holdQuic(muxer: QuicMuxer, account: Account): void {
   }
 }
 
-function decryptPiece(raw: Raw): void {
-  const piece = raw.readBuffer.sublist(0, PIECE_BYTES)
-  raw.readBuffer.consume(PIECE_BYTES)
+function decryptPiece(raw: Raw, bytes: number): void {
+  const piece = raw.readBuffer.sublist(0, bytes)
+  raw.readBuffer.consume(bytes)
   raw.dispatchEvent(new StreamMessageEvent(piece))
 }
 

@@ -5,6 +5,8 @@ import { cpuMs } from './cpu-budget.ts'
 
 /** A setup takes about ten, and the longest message of the hello would add 66 in segments of 536 bytes. Slowness adds none. */
 const READS_MAX = 128
+/** Of those, before the handshake's turn, when nobody is charged yet. A dialler has sent three short messages by then. */
+const EARLY_READS_MAX = 12
 /** Charged for each read on top of the measured time, for the system call and the buffer. */
 const READ_MS = 0.02
 
@@ -27,7 +29,8 @@ export class SetupTime {
     const reading = raw as Reading
     const onData = reading.onData.bind(raw)
     reading.onData = (data) => {
-      if (this.#isOver || ++this.#reads <= READS_MAX) onData(data)
+      const readsMax = this.#done === undefined ? EARLY_READS_MAX : READS_MAX
+      if (this.#isOver || ++this.#reads <= readsMax) onData(data)
       else raw.abort(new WireError('too-large', 'the handshake arrived in too many pieces'))
     }
   }

@@ -120,9 +120,15 @@ describe('newcomers', () => {
     for (const socket of flood.sockets) socket.say(WORD.slice(0, -4))
     await settled()
     flood.sockets.forEach(act)
-    for (const byte of WORD) honest.sockets[0]?.say(Uint8Array.of(byte))
+    for (const piece of [WORD.subarray(0, 1), WORD.subarray(1, -1), WORD.subarray(-1)]) honest.sockets[0]?.say(piece)
     await settled()
     expect([flood.begun.length, honest.begun.length]).toEqual([0, 1])
+  })
+
+  test('a socket that drips its bytes before its handshake is closed', () => {
+    const [socket] = arrive(new Newcomers(GATE, charge), '192.0.2.1', 1).sockets
+    for (const byte of WORD.slice(0, 13)) socket?.say(Uint8Array.of(byte))
+    expect(socket?.status).toBe('aborted')
   })
 
   test('a socket that sends something other than a Noise message is closed', async () => {
