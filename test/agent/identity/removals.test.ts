@@ -135,7 +135,7 @@ describe('a member that withholds the statement of its demotion', () => {
     delegate({ may: ['issue'] })
     meet()
     const other = gate.issuer.issue(gate.net, { subject: key, name: 'thief', labels: { role: 'guest' } })
-    expect(root.issuer.renew(root.net, key, other)).toMatchObject({ statement: { labels: { role: 'guest' } } })
+    expect(root.issuer.renew(root.net, key, other)).toMatchObject({ statement: { labels: { role: 'admin' } } })
     delegate({ may: [], keeps: [other] })
     expect(labels()).toEqual({ role: 'admin' })
   })

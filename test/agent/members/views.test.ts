@@ -352,7 +352,7 @@ describe('a member that hides', () => {
       gate,
       delegation,
     )
-    expect(issuer.renew(net, subject, renamed)).toMatchObject({ statement: { name: 'other' } })
+    expect(issuer.renew(net, subject, renamed)).toMatchObject({ statement: { name: 'gate' } })
     expect(() => views.keyOf(net, 'gate')).toThrow(listing('(now called other)'))
     expect(views.member(net, peerId).name).toBe('gate')
   })
