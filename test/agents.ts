@@ -47,6 +47,8 @@ export type AgentOptions = {
   uid?: number
   /** A directory with the `passwd` and `subuid` that it sees in /etc. Requires root. */
   users?: string
+  /** A command that runs the agent's, given as its last arguments. */
+  wrapper?: string[]
   listen?: string | string[]
   /** In place of LOOPBACK. */
   loopback?: Partial<typeof LOOPBACK>
@@ -207,7 +209,15 @@ export class RealAgent implements AsyncDisposable {
     const binding = 'mount --bind "$0/passwd" /etc/passwd && mount --bind "$0/subuid" /etc/subuid && exec "$@"'
     const users = options.users ? ['unshare', '--mount', '--propagation=slave', 'sh', '-c', binding, options.users] : []
     // As the service's unit starts it.
-    const command = [...DIES_WITH_US, ...within, ...users, ...user, process.execPath, YOUNG_HEAP_FLAG]
+    const command = [
+      ...DIES_WITH_US,
+      ...within,
+      ...users,
+      ...user,
+      ...(options.wrapper ?? []),
+      process.execPath,
+      YOUNG_HEAP_FLAG,
+    ]
     const child = spawn(command[0] ?? '', [...command.slice(1), ...args], {
       // Nobody's own configuration.
       env: { ...process.env, XDG_CONFIG_HOME: this.state, ...Bundle.shared?.env, ...options.env },

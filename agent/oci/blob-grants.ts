@@ -15,7 +15,7 @@ import type { Parts, Place } from './parts.ts'
 import { prefixOf } from './upstream/repositories.ts'
 
 /** The rows of evicted blobs are dropped after this many fetches. */
-const SWEEP_GUARDS = 10_000
+export const SWEEP_GUARDS = 10_000
 const STORED = 'SELECT digest, network FROM content_fetched UNION SELECT digest, network FROM content_partials'
 const SCHEMA = [
   `

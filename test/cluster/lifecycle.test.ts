@@ -13,7 +13,7 @@ import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vit
 import type { FetchEvent, PublishResult } from '../../agent/artifacts/api.ts'
 import type { ConfigView } from '../../agent/daemon/api.ts'
 import { type AgentOptions, Bundle, endedChildrenSeconds, fairClock, freePort, RealAgent, until } from '../agents.ts'
-import { needs } from '../needs.ts'
+import { needs, PYTHON } from '../needs.ts'
 import { soon, stopwatch } from '../waiting.ts'
 
 /** What the contract promises of SIGTERM. */
@@ -384,4 +384,22 @@ test('the service adds its seccomp filter, and an agent that a person starts doe
     Number(/^Seccomp_filters:\s*(\d+)/m.exec(readFileSync(`/proc/${pid}/status`, 'utf8'))?.[1])
   const [service, plain] = await Promise.all([start({ name: 'a', env }), start({ name: 'b' })])
   expect([filtersOf(service), filtersOf(plain)]).toEqual([filtersOf(process) + 1, filtersOf(process)])
+})
+
+/** Runs a command in which socket(AF_INET6) fails with EAFNOSUPPORT, as it does after booting with ipv6.disable=1. */
+const WITHOUT_IPV6 = `import ctypes, errno, os, platform, socket, struct, sys
+LOAD, IF_EQUAL, RETURN, FAIL, ALLOW = 0x20, 0x15, 6, 0x50000, 0x7fff0000
+call = {'x86_64': 41, 'aarch64': 198}[platform.machine()]
+steps = [(LOAD, 0, 0, 0), (IF_EQUAL, 0, 3, call), (LOAD, 0, 0, 16), (IF_EQUAL, 0, 1, socket.AF_INET6),
+  (RETURN, 0, 0, FAIL | errno.EAFNOSUPPORT), (RETURN, 0, 0, ALLOW)]
+program = ctypes.create_string_buffer(b''.join(struct.pack('HBBI', *step) for step in steps))
+PR_SET_SECCOMP, FILTER = 22, 2
+assert ctypes.CDLL(None).prctl(PR_SET_SECCOMP, FILTER, struct.pack('HP', len(steps), ctypes.addressof(program))) == 0
+os.execv(sys.argv[1], sys.argv[1:])`
+
+test('an agent starts and meets another on a kernel without IPv6', needs('mounts', 'python3'), async () => {
+  const listen = ['/ip4/127.0.0.1/tcp/0', '/ip6/::/tcp/0', '/ip6/::/udp/0/quic-v1']
+  const a = await start({ name: 'a', listen, wrapper: [PYTHON, '-c', WITHOUT_IPV6] })
+  await start({ name: 'b', bootstrap: [await a.address()] })
+  await until(async () => (await a.status()).peers.length === 1, { what: 'they meet' })
 })

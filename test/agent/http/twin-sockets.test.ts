@@ -1,10 +1,13 @@
 /** A connection is refused while another user's socket with the same ends may still exist. Newer kernels allow no such twin, so these tests show only the rule. */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
+import { get } from 'node:http'
 import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
 import { setImmediate as nextTurn } from 'node:timers/promises'
-import { expect, it, onTestFinished } from 'vitest'
+import { pino } from 'pino'
+import { expect, it, onTestFinished, vi } from 'vitest'
 import { endsOf } from '../../../agent/http/caller.ts'
+import { HttpServer } from '../../../agent/http/server.ts'
 import { clientState } from '../../../agent/http/socket-owner.ts'
 import { refuseTwins } from '../../../agent/http/twin-sockets.ts'
 import { needs } from '../../needs.ts'
@@ -53,6 +56,31 @@ it.for([
     expect(second.destroyed).toBe(!isServed)
   },
 )
+
+it('the HTTP server refuses the ends of a connection that it found open at its start', needs('root'), async () => {
+  const host = '127.0.0.1'
+  const former = createServer({ pauseOnConnect: true })
+  await once(former.listen(0, host), 'listening')
+  const { port } = former.address() as AddressInfo
+  const script = `process.setuid(65534)
+    const socket = net.connect({ port: ${port}, host: '${host}', localAddress: '${host}' })
+    process.stdin.on('end', () => socket.resetAndDestroy()).resume()`
+  using earlier = spawn(process.execPath, ['-e', script])
+  const [first] = (await once(former, 'connection')) as [Socket]
+  onTestFinished(() => void first.destroy())
+  const localPort = first.remotePort ?? 0
+  former.close()
+  // Keeps the sweep from noticing that the earlier client has gone.
+  vi.useFakeTimers({ toFake: ['setInterval'] })
+  onTestFinished(() => void vi.useRealTimers())
+  await using server = await HttpServer.start({ host, port }, () => undefined, pino({ level: 'silent' }))
+  earlier.stdin.end()
+  await once(earlier, 'exit')
+
+  const ask = (from = {}) => once(get(server.url, { agent: false, localAddress: host, ...from }), 'response')
+  await expect(ask({ localPort })).rejects.toMatchObject({ code: 'ECONNRESET' })
+  await expect(ask()).resolves.toMatchObject([{ statusCode: 404 }])
+})
 
 it('counts a client that has closed in the usual way as finished, so that its port can go to another user at once', async () => {
   const { port, accept } = await serverAt('127.0.0.1')

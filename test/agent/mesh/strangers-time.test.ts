@@ -449,6 +449,20 @@ it("a stranger's read is not even decrypted while another has used up this turn 
   expect(rawOf(second).readBufferLength).toBeGreaterThan(1_000)
 })
 
+it("a stranger's read of tiny Noise messages is decrypted in steps, although they complete no frame", async () => {
+  const [host, stranger] = await Promise.all([startHost(), startHost()])
+  await join(stranger, host)
+  await until('it is connected', () => host.isConnected(stranger.peerId))
+  const [ours, theirs] = [muxerOf(host), muxerOf(stranger)]
+  await until('it reads', () => hasReadAll(theirs, ours))
+  const header = Buffer.alloc(12)
+  header.writeUInt32BE(1_001, 4)
+  header.writeUInt32BE(4_000, 8)
+  deliver(theirs, ours, [header], ...Array.from({ length: 3_000 }, () => [Uint8Array.of(0)]))
+  expect(ours.maConn.stream.readBufferLength).toBeGreaterThan(20_000)
+  await until('the rest follows in turns', () => ours.maConn.stream.readBufferLength === 0)
+})
+
 /** Private in libp2p's types. */
 type Muxer = StreamMuxer & { handleFrame(frame: unknown): void; maConn: Stream & { stream: Raw & { socket: Socket } } }
 type Components = { connectionManager: { getConnections(): (Connection & { muxer: Muxer })[] } }
@@ -467,9 +481,9 @@ function hasReadAll({ maConn: { stream: from } }: Muxer, { maConn: { stream: to 
 }
 
 /** Bypasses the socket, so that the frames arrive at once and in a read of their own. Nothing else may be on its way. */
-function deliver(from: Muxer, to: Muxer, frames: Uint8Array[]): void {
+function deliver(from: Muxer, to: Muxer, ...messages: Uint8Array[][]): void {
   using send = vi.spyOn(from.maConn.stream, 'send').mockReturnValue(true)
-  from.maConn.send(Buffer.concat(frames))
+  for (const frames of messages) from.maConn.send(Buffer.concat(frames))
   to.maConn.stream.onData(Buffer.concat(send.mock.calls.map(([sealed]) => sealed.subarray())))
 }
 

@@ -1,7 +1,7 @@
 /** Which verbs entitle a peer to a blob: never `content:fetch` for an image's, and never an image's for a file. */
 import { afterEach, beforeEach, expect, it } from 'vitest'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
-import { BlobGrants } from '../../../agent/oci/blob-grants.ts'
+import { BlobGrants, SWEEP_GUARDS } from '../../../agent/oci/blob-grants.ts'
 import type { OciDigest } from '../../../agent/oci/names.ts'
 import { Parts } from '../../../agent/oci/parts.ts'
 import { never } from '../content/peers.ts'
@@ -137,6 +137,17 @@ it('distrusts what an earlier version added to a mirror, if it is absent or priv
   parts = new Parts(registry.db)
   const holders = (one: string) => parts.placesOf(one).flatMap(({ path, isExpected }) => (isExpected ? [] : path))
   expect([blob, absent, free].map(holders)).toEqual([['secret'], [], ['evil']])
+})
+
+it('forgets blobs that are gone, but not one that is stored or still arriving', async () => {
+  await fetchAsImage(HOME)
+  const grants = start()
+  const [arriving, evicted] = ['a'.repeat(64), 'e'.repeat(64)]
+  using _arriving = grants.guard(arriving, HOME, 'app')
+  registry.db.prepare("INSERT INTO oci_fetched VALUES (?, ?, 'app')").run(evicted, HOME)
+  for (let nth = 0; nth < SWEEP_GUARDS; nth++) grants.guard(blob, HOME, 'app')[Symbol.dispose]()
+  const rows = registry.db.prepare('SELECT blob FROM oci_fetched').all()
+  expect(new Set(rows.map((row) => row.blob))).toEqual(new Set([blob, arriving]))
 })
 
 function start(): BlobGrants {
