@@ -21,6 +21,7 @@ import { type FileHandle, open } from 'node:fs/promises'
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
 import { AgentError } from './error.ts'
 import { isShared, refusePlanted } from './shared-directory.ts'
+import { VOLUMES_MOUNTS } from './systemd/volumes-unit.ts'
 
 /** See open(2). Node does not define it. */
 export const O_PATH = 0o10000000
@@ -28,8 +29,8 @@ export const O_PATH = 0o10000000
 const LINKS_MAX = 40
 /** Any user can add links there, and root owns them. */
 const NIX_STORE = '/nix/store/'
-/** Reserved, so no account has it. */
-const NO_UID = 65_535
+/** Owns the links that root must not trust. Reserved, so no account has it. */
+export const NO_UID = 65_535
 /** What the shell has opened, as for `<(command)`. */
 const DESCRIPTOR_PATTERN = /^\/(?:dev\/stdin|(?:dev|proc\/self)\/fd\/\d+)$/
 
@@ -118,7 +119,7 @@ function walk(given: string, onMissing?: (entry: string) => void): Held & { isEx
     if (stats.isSymbolicLink()) throw untrustedLink(given)
     if (onMissing) refusePlanted(readlinkSync(aliasOf(fd)), stats, parent)
     // A user's private group has the same number as the user.
-    isExposed ||= isForeign(stats) || (isRoot() && isShared(stats, stats.uid))
+    isExposed ||= isForeign(stats) || (isRoot() && (isShared(stats, stats.uid) || isInVolume(fd)))
   }
   try {
     for (let name = names.shift(); name !== undefined; name = names.shift()) {
@@ -172,6 +173,11 @@ function isRoot(): boolean {
 
 function isForeign({ uid }: Stats): boolean {
   return isRoot() && uid !== 0 && uid !== Number(process.env.SUDO_UID)
+}
+
+/** Its writers choose the owners of files there, root included. */
+function isInVolume(fd: number): boolean {
+  return readlinkSync(aliasOf(fd)).startsWith(`${VOLUMES_MOUNTS}/`)
 }
 
 /** Whether any user can move a link of root's into this directory. Kubernetes gives its secrets the same mode, but mounts them read-only. */

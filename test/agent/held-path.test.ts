@@ -26,6 +26,7 @@ import { readText } from '../../agent/cli/text-input.ts'
 import { readLocalFile } from '../../agent/compose/local-file.ts'
 import { Directory } from '../../agent/folders/commands/directory.ts'
 import { createDestination, createReceivedLink, holdNewPath, readHeld } from '../../agent/held-path.ts'
+import { VOLUMES_MOUNTS } from '../../agent/systemd/volumes-unit.ts'
 import { needs } from '../needs.ts'
 import { soon } from '../waiting.ts'
 
@@ -143,6 +144,16 @@ describe('a path that root names', needs('root'), () => {
     expect(() => new Directory(at('swapped/inner'))).toThrow('ENOTDIR')
   })
 
+  /** Changing the root after Node has loaded leaves the real store alone, even if Node comes from there. */
+  function runInChroot(code: string): string {
+    const script = `import { createDestination, readHeld } from '${MODULE}'
+      import koffi from 'koffi'
+      if (koffi.load(null).func('int chroot(const char *)')('${top}') !== 0) throw new Error('chroot failed')
+      ${code}`
+    const shell = 'mount --rbind /proc "$0" && exec "$1" --input-type=module -e "$2"'
+    return String(execFileSync('unshare', ['--mount', 'sh', '-c', shell, at('proc'), process.execPath, script]))
+  }
+
   test('follows a link in the Nix store only if it stays there', () => {
     for (const path of ['nix/store/package', 'proc']) mkdirSync(at(path), { recursive: true })
     for (const path of ['nix/store/package/key', 'real/key']) writeFileSync(at(path), path)
@@ -152,17 +163,21 @@ describe('a path that root names', needs('root'), () => {
       'package/up': '../../../real',
     }))
       symlinkSync(target, at(`nix/store/${name}`))
-    // Changing the root after Node has loaded leaves the real store alone, even if Node comes from there.
-    const script = `import { createDestination, readHeld } from '${MODULE}'
-      import koffi from 'koffi'
-      if (koffi.load(null).func('int chroot(const char *)')('${top}') !== 0) throw new Error('chroot failed')
-      for (const link of ['inside', 'absolute', 'package/up'])
+    const output = runInChroot(`for (const link of ['inside', 'absolute', 'package/up'])
         for (const [use, name] of [[readHeld, '/key'], [createDestination, '/new']])
-          try { use('/nix/store/' + link + name); console.log('followed') } catch (error) { console.log(error.code) }`
-    const shell = 'mount --rbind /proc "$0" && exec "$1" --input-type=module -e "$2"'
-    const output = execFileSync('unshare', ['--mount', 'sh', '-c', shell, at('proc'), process.execPath, script])
-    expect(String(output)).toBe('followed\n'.repeat(2) + 'not-allowed\n'.repeat(4))
+          try { use('/nix/store/' + link + name); console.log('followed') } catch (error) { console.log(error.code) }`)
+    expect(output).toBe('followed\n'.repeat(2) + 'not-allowed\n'.repeat(4))
     expect(readdirSync(at('real'))).toEqual(['key'])
+  })
+
+  test('follows no link in a mounted volume, where its writers choose the owners', () => {
+    const volume = `${VOLUMES_MOUNTS}/0/data`
+    for (const path of [volume, 'proc']) mkdirSync(at(`./${path}`), { recursive: true })
+    writeFileSync(at('secret'), '')
+    for (const link of ['own', `.${volume}/dump.sql`]) symlinkSync('/secret', at(link))
+    const output = runInChroot(`for (const path of ['/own', '${volume}/dump.sql'])
+      try { readHeld(path); console.log('followed') } catch (error) { console.log(error.code) }`)
+    expect(output).toBe('followed\nnot-allowed\n')
   })
 
   test('is refused at a loop of links', () => {

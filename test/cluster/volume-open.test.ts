@@ -101,6 +101,10 @@ describe('agent volume open', needs('btrfs', 'fuse'), () => {
     expect(stdout).toContain(hash('sha256', PHOTO))
   })
 
+  it('does not let root’s commands follow a link in it', async () => {
+    expect(await refuses(laptop, 'publish', lab.path('old/link'))).toContain('someone else could have placed')
+  })
+
   it('keeps an open snapshot while later ones are thinned out, and unmounts when its process is told to end', async () => {
     const own = await nas.json<{ pid: number }>('volume', 'open', 'films', lab.path('new'))
     const snapshots = async () => (await nas.client.get<VolumeView>('volumes/films')).snapshots

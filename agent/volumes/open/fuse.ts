@@ -1,14 +1,15 @@
 /**
  * Serves an immutable tree to the kernel, read-only, in the protocol of <linux/fuse.h> on a little-endian machine. Requests run concurrently.
  *
- * The tree is untrusted. Only files, directories and symbolic links are shown. They belong to this user, who can read all of them, and they have
- * no special permission bits. Memory grows only with what the kernel has open or cached.
+ * The tree is untrusted. Only files, directories and symbolic links are shown. Files and directories belong to this user, who can read all of them,
+ * and have no special permission bits. Memory grows only with what the kernel has open or cached.
  */
 import { hash } from 'node:crypto'
 import { closeSync, constants as fs, read, readFileSync, writevSync } from 'node:fs'
 import { constants } from 'node:os'
 import { promisify } from 'node:util'
 import { AgentError } from '../../error.ts'
+import { NO_UID } from '../../held-path.ts'
 import type { Entry } from '../disk/disks.ts'
 import { type OpenFile, ReadAhead } from './read-ahead.ts'
 
@@ -273,7 +274,8 @@ function attributes(id: bigint, { mode, sizeBytes, modifiedMs }: Entry): Buffer 
   const permissions = type === fs.S_IFLNK ? 0o777 : (mode & 0o755) | (type === fs.S_IFDIR ? 0o500 : 0o400)
   const seconds = BigInt(Math.floor(modifiedMs / 1_000))
   const nanoseconds = (modifiedMs % 1_000) * 1e6
-  const owner = [process.getuid?.() ?? 0, process.getgid?.() ?? 0]
+  // The volume's writers chose the links, so root's commands must not take them for root's own.
+  const owner = [type === fs.S_IFLNK ? NO_UID : (process.getuid?.() ?? 0), process.getgid?.() ?? 0]
   const small = new Uint32Array([nanoseconds, nanoseconds, nanoseconds, type | permissions, 1, ...owner, 0, 0, 0])
   const blocks = BigInt(Math.ceil(sizeBytes / 512))
   return Buffer.concat([words(id, BigInt(sizeBytes), blocks, seconds, seconds, seconds), new Uint8Array(small.buffer)])
