@@ -24,6 +24,9 @@ const LINE_PATTERN = /: ([0-9A-F]+:[0-9A-F]{4} [0-9A-F]+:[0-9A-F]{4}) 0[14589B] 
 const MAPPED_PATTERN = /\b0{16}FFFF0000(?=[0-9A-F]{8}:)/g
 
 const EPHEMERAL_PORTS = '/proc/sys/net/ipv4/ip_local_port_range'
+const OVERFLOW_UID = { path: '/proc/sys/kernel/overflowuid', usual: '65534' }
+/** The length of the one range in `uid_map` if all users are mapped. */
+const ALL_UIDS = '4294967295'
 const LOOPBACK_PATTERN = /^(?:(?:::ffff:)?127\.|::1$)/
 
 /** `_handle` is internal to Node: no public API asks the kernel whether a connection still exists. */
@@ -48,6 +51,8 @@ export function ownRules(isShared: boolean): CallerRules {
 export async function callerFault(socket: Socket, { uid, gid }: CallerRules): Promise<string | undefined> {
   const caller = await userOf(socket)
   if (caller === undefined || (caller === 0 && !isEphemeral(socket.remotePort))) return UNKNOWN_USER
+  if (standsForOthers(caller))
+    return `in the agent's user namespace, uid ${caller} stands for every user outside it: run the agent and its clients as a user with another uid there`
   if (caller === uid || caller === 0 || (gid !== undefined && isMember(caller, gid))) return undefined
   const user = userName(caller)
   const owner = uid === 0 ? '' : ` or as ${userName(uid)}`
@@ -144,11 +149,22 @@ function endOf(address = '', port = 0): string {
  * root's own clients. True if the range is hidden, as in the service's sandbox.
  */
 function isEphemeral(port = 0): boolean {
+  const [first = 0, last = 0] = readOr(EPHEMERAL_PORTS, '0 65535').trim().split(/\s+/).map(Number)
+  return port >= first && port <= last
+}
+
+/** Whether this is the uid that the kernel reports for all users that the agent's user namespace does not map. */
+function standsForOthers(uid: number): boolean {
+  if (uid !== Number(readOr(OVERFLOW_UID.path, OVERFLOW_UID.usual))) return false
+  // Missing on a kernel without user namespaces.
+  return !readOr('/proc/self/uid_map', ALL_UIDS).trim().endsWith(ALL_UIDS)
+}
+
+function readOr(path: string, otherwise: string): string {
   try {
-    const [first = 0, last = 0] = readFileSync(EPHEMERAL_PORTS, 'utf8').trim().split(/\s+/).map(Number)
-    return port >= first && port <= last
+    return readFileSync(path, 'utf8')
   } catch {
-    return true
+    return otherwise
   }
 }
 
@@ -161,13 +177,7 @@ function isMember(uid: number, gid: number): boolean {
 
 /** Looks up an id in /etc/passwd or /etc/group. Lines of both start with name, password and id. */
 function entryOf(path: string, id: number): { name: string; rest: string[] } | undefined {
-  let text: string
-  try {
-    text = readFileSync(path, 'utf8')
-  } catch {
-    return undefined
-  }
-  for (const line of text.split('\n')) {
+  for (const line of readOr(path, '').split('\n')) {
     const [name = '', , own, ...rest] = line.split(':')
     if (name !== '' && own !== '' && Number(own) === id) return { name, rest }
   }

@@ -1,5 +1,5 @@
 /** Who is at the other end of a loopback connection, by the kernel's word. */
-import { spawn } from 'node:child_process'
+import { execFileSync, spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { readFileSync } from 'node:fs'
 import { createConnection, createServer, type Socket, type TcpNetConnectOpts } from 'node:net'
@@ -125,3 +125,16 @@ it(
     expect(await callerFault(accepted, ownRules(false))).toContain(UNKNOWN)
   },
 )
+
+it.for([
+  { uid: 1_000, output: 'authorized' },
+  { uid: 65_534, output: 'stands for every user outside it' },
+])('as uid $uid of a user namespace, says of that uid: $output', needs('user namespaces'), ({ uid, output }) => {
+  const script = `const { callerFault, ownRules } = await import('${new URL('../../../agent/http/caller.ts', import.meta.url)}')
+    const server = net.createServer(async (socket) => {
+      console.log((await callerFault(socket, ownRules(false))) ?? 'authorized')
+      process.exit()
+    })
+    server.listen(0, '127.0.0.1', () => net.connect(server.address().port, '127.0.0.1'))`
+  expect(String(execFileSync('unshare', [`--map-user=${uid}`, process.execPath, '-e', script]))).toContain(output)
+})
