@@ -134,9 +134,11 @@ function contextOf(build: Field): Build['context'] {
   const repository = repositoryOf(text)
   if (repository !== undefined) return repository
   const directory = resolve((from ?? build).tree.directory, text)
-  if (/^(\w+:\/\/|git@)/.test(text))
-    from?.refuse('must be a directory, or a Git repository as in URL.git#REF:DIRECTORY')
-  else if (!existsSync(`${directory}/`)) (from ?? build).refuse(`${text} is not a directory`)
+  if (existsSync(`${directory}/`)) return directory
+  const expected = 'must be a directory, or a Git repository as in URL.git#REF:DIRECTORY'
+  // An address may contain a password, so it is not repeated.
+  if (text.includes('@')) from?.refuse(`${expected}; in a password, write / as %2F and # as %23`)
+  else (from ?? build).refuse(text.includes('://') ? expected : `${text} is not a directory`)
   return directory
 }
 

@@ -9,9 +9,17 @@ import { containerfileIn } from '../build/commands/image.ts'
 import { IGNORE_FILES } from '../build/context.ts'
 import { AgentError, reasonOf } from '../error.ts'
 
-/** Without `.git`, Docker takes a web address for an archive. Neither part may look like an option of Git. */
-const ADDRESS =
-  /^(?<url>https?:\/\/[^\s#]+\.git|(?:git:\/\/|ssh:\/\/|git@)\w[^\s#]*)(?:#(?<ref>\w[\w./+@-]*)?(?::(?<directory>.*))?)?$/
+/** An `@` in a path, or a port that is no number, may be part of a password, which would then reach messages and argument lists. */
+const URLS = [
+  // Without `.git`, Docker takes a web address for an archive.
+  /https?:\/\/(?:[^\s#/]*@)?(?:[^\s#/@:[]+|\[[\w:.]+\])(?::\d+)?\/[^\s#@]*\.git/,
+  /(?:git|ssh):\/\/(?:\w[^\s#/:]*@)?(?:\w[\w.-]*|\[[\w:.]+\])(?::\d+)?\/[^\s#@]*/,
+  /git@\w[^\s#@]*/,
+]
+/** Neither part may look like an option of Git. */
+const ADDRESS = new RegExp(
+  `^(?<url>${URLS.map(({ source }) => source).join('|')})(?:#(?<ref>\\w[\\w./+@-]*)?(?::(?<directory>.*))?)?$`,
+)
 /** Also for submodules. The others read local files or run programs. */
 const PROTOCOLS = 'https:http:ssh:git'
 const LOGIN = /^(?<scheme>https?:\/\/)(?<user>[^/:]*)(?::(?<password>[^/]*))?@(?<host>[^/@]*)(?<path>\/.*)?$/

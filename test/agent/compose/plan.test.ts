@@ -179,6 +179,32 @@ services:
     expect(refusalsOf(text)).toEqual(['compose.yaml:1: services.a.build.context: app is not a directory'])
   })
 
+  it.each([
+    'https://u:SECRET/a=@example.org/a.git',
+    'https://u:1/SECRET@example.org/a.git',
+    'https://SECRET/a@example.org/a.git',
+    'https://u:SECRET.git#a@example.org/a.git',
+    'ssh://u:SECRET@example.org/a.git',
+    'ssh://u:SECRET#a@example.org/a.git',
+    'git+https://u:SECRET@example.org/a.git',
+    'u:SECRET@example.org/a.git',
+  ])('refuses the context %s without repeating its password', (address) => {
+    const refusals = refusalsOf(`services: { a: { build: "${address}" } }`)
+    expect(refusals).toEqual([expect.stringContaining('write / as %2F')])
+    expect(refusals.join()).not.toContain('SECRET')
+  })
+
+  it.each([
+    'https://u:a%2Fb@example.org:8443/a.git',
+    'http://[::1]:3000/a.git',
+    'ssh://me@example.com@example.org:2022/p/a',
+    'git://example.org/~me/a',
+    'git@example.org:me/a.git',
+  ])('takes %s for a repository', (url) => {
+    const { services } = planOf(`services: { a: { build: "${url}#v@1:app" } }`)
+    expect(services[0]?.build?.context).toEqual({ url, ref: 'v@1', directory: 'app' })
+  })
+
   it('stays on one node unless it says otherwise, and keeps the users of a volume together', () => {
     const text = `
 services:
