@@ -35,6 +35,7 @@ import { removeDefaultAcl } from './acl.ts'
 import { type BackupManifest, CONFIG_FILE, KEY_DIRECTORY } from './format.ts'
 import { isKept, surveyKept } from './kept.ts'
 import { readBackup } from './read.ts'
+import { type EndedTokens, endTokens } from './tokens.ts'
 
 /** Holds extracted files until they are verified. */
 const ARRIVING = 'restore.new'
@@ -67,6 +68,7 @@ export type Restored = {
   damagedBlobs: number
   /** Symbolic links that were not kept: `blobs`, `restic` or parts of repositories. */
   links: number
+  ended: EndedTokens
 }
 
 /**
@@ -89,6 +91,7 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
     const keep = (name: string, bytes: AsyncIterable<Uint8Array>) => writeFile(join(arriving, name), bytes)
     const manifest = await readBackup(file, passphrase, keep, refuseNewer, opened)
     checkFiles(arriving, manifest)
+    const ended = endTokens(join(arriving, 'state.db'))
     // The backup of a restored node has one from that time.
     remove(join(arriving, RESTORED_CONFIG))
     const { strays, ...found } = await surveyKept(directory, join(arriving, 'state.db')).catch((cause: unknown) => {
@@ -110,7 +113,7 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
     removeStrays(strays, directory)
     rmdirSync(restoring)
     sync(directory)
-    return { manifest, replaced, config, ...found }
+    return { manifest, replaced, config, ended, ...found }
   } finally {
     remove(arriving)
   }
@@ -121,7 +124,10 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
  *
  * @throws {AgentError} `not-found` if there are none
  */
-export function undoUpgrade(directory: string, now = () => new Date()): { databases: string[]; replaced: string } {
+export function undoUpgrade(
+  directory: string,
+  now = () => new Date(),
+): { databases: string[]; replaced: string; ended?: EndedTokens } {
   using state = StateDirectory.open(directory)
   const copies = databaseFiles(directory, COPY_SUFFIX)
   if (copies.length === 0)
@@ -130,6 +136,7 @@ export function undoUpgrade(directory: string, now = () => new Date()): { databa
     })
   const replaced = asideName(directory, now())
   const databases = copies.map((copy) => copy.slice(0, -COPY_SUFFIX.length))
+  const ended = databases.includes('state.db') && endTokens(state.file(`state.db${COPY_SUFFIX}`))
   allOrNothing(directory, (moves) => {
     moves.makeDirectory(state.file(replaced))
     moves.makeDirectory(state.file(join(replaced, KEY_DIRECTORY)))
@@ -142,7 +149,7 @@ export function undoUpgrade(directory: string, now = () => new Date()): { databa
     }
   })
   sync(directory)
-  return { databases, replaced: state.file(replaced) }
+  return { databases, replaced: state.file(replaced), ...(ended && { ended }) }
 }
 
 function refuseNewer({ schema, version }: BackupManifest): void {

@@ -19,8 +19,12 @@ import { loadConfig } from '../../keys.ts'
 import { printable, shellWord } from '../../printable.ts'
 import { trustedOwners } from '../../state/owner.ts'
 import { workOnState } from '../../state-work.ts'
+import type { EndedTokens } from '../tokens.ts'
 
-const FORGOTTEN = 'This node has forgotten later revocations and policy changes, until it meets a member that has them.'
+const FORGOTTEN = [
+  'This node has forgotten later revocations and policy changes, until it meets a member that has them.',
+  'Services, shared content, trusted Nix keys and VPN guests that you removed later are back: remove them again.',
+]
 
 type Options = { state?: string; replace?: boolean; beforeUpgrade?: boolean; passphraseFile?: string }
 
@@ -30,7 +34,7 @@ export function addRestore(line: CommandLine): void {
       usage: 'restore [file]',
       summary: 'restore a node from a backup; its agent must be stopped',
       details:
-        'The restored node keeps its peer id, its memberships and its records. Content that is already there stays if the backup lists it and it matches its hash, which takes a while to check. Only one machine may run as this node, so never start the old one again. If the service is installed, run this with sudo.',
+        'The restored node keeps its peer id, its memberships and its records. Its invitations, access tokens and dashboard links end. Content that is already there stays if the backup lists it and it matches its hash, which takes a while to check. Only one machine may run as this node, so never start the old one again. If the service is installed, run this with sudo.',
       examples: [
         ['restore node.age', 'asks for the passphrase'],
         ['restore node.age --state ./node --passphrase-file pass', 'into another directory, without a prompt'],
@@ -56,7 +60,7 @@ export function addRestore(line: CommandLine): void {
     }
     if (file === undefined) return await undo(directory, terminal, isJson)
     const configPlace = isService || directory === SERVICE_STATE ? SERVICE_CONFIG : configFile(process.env)
-    const { manifest, replaced, config, damagedBlobs, links } = await workOnState('restore', {
+    const { manifest, replaced, config, damagedBlobs, links, ended } = await workOnState('restore', {
       file,
       directory,
       passphrase: await knownPassphrase(terminal, options.passphraseFile),
@@ -76,9 +80,11 @@ export function addRestore(line: CommandLine): void {
         config: config ?? null,
         damagedBlobs,
         links,
+        ended,
       })
     terminal.print(`Restored ${printable(name)} (${peerId}) as of ${made} to ${directory}.`)
     if (replaced !== undefined) terminal.print(`The previous state was moved to ${replaced}.`)
+    terminal.print(...endedLines(ended))
     if (damagedBlobs > 0)
       terminal.print(`Deleted ${count(damagedBlobs, 'stored item')} that had been damaged or changed.`)
     if (links > 0)
@@ -91,7 +97,7 @@ export function addRestore(line: CommandLine): void {
         `The agent reads ${configPlace} instead. To see what differs: ${isRoot ? 'sudo ' : ''}diff -N ${configPlace} ${config} | cat -v`,
       )
     terminal.note(
-      FORGOTTEN,
+      ...FORGOTTEN,
       'A backup has no content, and no settings for Nix, containers or names. Once the agent runs, `agent doctor` lists what is missing.',
       isService || directory === SERVICE_STATE
         ? `Start it: ${startService()}. Never start the old one again: two nodes with one key conflict.`
@@ -100,14 +106,26 @@ export function addRestore(line: CommandLine): void {
   })
 }
 
+function endedLines({ invitations, accessTokens }: EndedTokens = { invitations: 0, accessTokens: 0 }): string[] {
+  const line = (total: number, what: string, command: string) =>
+    total > 0
+      ? `Removed ${count(total, what)}, which you may have cancelled since. Create new ones with \`${command}\`.`
+      : []
+  return [
+    line(invitations, 'invitation', 'agent invite'),
+    line(accessTokens, 'access token', 'agent access-token create NAME'),
+  ].flat()
+}
+
 async function undo(directory: string, terminal: Terminal, isJson: boolean): Promise<void> {
-  const { databases, replaced } = await workOnState('undoUpgrade', { directory })
-  if (isJson) return terminal.json({ state: directory, databases, replaced })
+  const { databases, replaced, ended } = await workOnState('undoUpgrade', { directory })
+  if (isJson) return terminal.json({ state: directory, databases, replaced, ended })
   terminal.print(
     `Rolled ${printable(databases.join(', '))} back to before the upgrade; the newer versions were moved to ${replaced}.`,
+    ...endedLines(ended),
   )
   terminal.note(
-    FORGOTTEN,
+    ...FORGOTTEN,
     directory === SERVICE_STATE
       ? `Install the older agent, then start it: ${startService()}`
       : 'Start the older agent now.',

@@ -6,6 +6,7 @@ import {
   appendFileSync,
   chmodSync,
   chownSync,
+  copyFileSync,
   createReadStream,
   existsSync,
   linkSync,
@@ -35,14 +36,21 @@ import { readBackup } from '../../../agent/backup/read.ts'
 import { restoreBackup, undoUpgrade } from '../../../agent/backup/restore.ts'
 import { type WriteOptions, writeBackup } from '../../../agent/backup/write.ts'
 import { BlobIndex } from '../../../agent/content/store/blob-index.ts'
+import { Sessions } from '../../../agent/dashboard/sessions.ts'
 import { encrypterFor } from '../../../agent/identity/passphrase.ts'
+import { Tokens } from '../../../agent/remote/tokens.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 import { StateDirectory } from '../../../agent/state/directory.ts'
 import { SCHEMA_VERSIONS } from '../../../agent/state/schema.ts'
+import { COPY_SUFFIX } from '../../../agent/state/upgrade.ts'
 import { writeTar } from '../../../agent/tar.ts'
+import { fromHex } from '../../../protocols/hex.ts'
 import { ELDER, oldState } from '../../first-days.ts'
 import { needs } from '../../needs.ts'
+import { makeKey } from '../../protocols/membership/people.ts'
 import { SOON_MS_MAX } from '../../waiting.ts'
+import { clockAt } from '../catalog/catalog.ts'
+import { DAY, makeFounder } from '../identity/homes.ts'
 
 const PASSPHRASE = 'correct horse battery'
 /** As quick as age lets it be. */
@@ -671,6 +679,32 @@ describe('root, in a state of another user', needs('root'), () => {
     expect(files()).toEqual(before)
     expect(readdirSync(state).filter((name) => lstatSync(join(state, name)).uid !== OTHER)).toEqual([])
   })
+})
+
+it.each(['backup', 'copy from before an upgrade'])('a %s revives no token', async (kind) => {
+  const founder = makeFounder({ clock: clockAt(Date.now()) })
+  const { db } = founder
+  const sessions = new Sessions(db)
+  const invite = () =>
+    founder.invitations.create({ membership: founder.net, addresses: [], expires: founder.net.self.issued + DAY })
+  invite()
+  founder.invitations.redeem(fromHex(invite().invitation.id), makeKey().publicKey)
+  new Tokens(db).create({ name: 'ci', may: 'admin' })
+  const session = sessions.redeem(sessions.newCode()) ?? ''
+  db.exec("INSERT INTO dashboard_share VALUES ('home', 'key')")
+  new BlobIndex(db)
+  const directory = scratch()
+  copyFileSync(join(node().directory, 'node.key'), join(directory, 'node.key'))
+  for (const suffix of ['', COPY_SUFFIX]) db.prepare('VACUUM INTO ?').run(join(directory, `state.db${suffix}`))
+  const file = await sealedFile(await makeBackup(source(directory)))
+
+  const { ended } = kind === 'backup' ? await into(directory, file, { replace: true }) : undoUpgrade(directory)
+  expect(ended).toEqual({ invitations: 1, accessTokens: 1 })
+  using restored = new DatabaseSync(join(directory, 'state.db'))
+  const rowsOf = (table: string) => restored.prepare(`SELECT * FROM ${table}`).all()
+  expect(['invitations', 'invitation_uses', 'access_tokens', 'dashboard_share'].flatMap(rowsOf)).toEqual([])
+  expect(new Sessions(restored).isSession(session)).toBe(false)
+  expect(rowsOf('networks')).toHaveLength(1)
 })
 
 describe('going back to before an upgrade', () => {
