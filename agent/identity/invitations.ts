@@ -187,6 +187,16 @@ export class Invitations implements TokenDesk {
     return this.list(network).filter(({ id, state }) => state === 'open' && use.get(id, hexOf(key)) !== undefined)
   }
 
+  /** The open invitations whose token a revoked key knows, each with one such key. */
+  knownToRevoked({ id: network, revocations }: Membership): { id: string; key: Uint8Array }[] {
+    const users = this.#db.prepare('SELECT key FROM invitation_uses WHERE invitation = ?')
+    return this.list(network).flatMap(({ id, state }) => {
+      const keys = state === 'open' ? users.all(id).map(({ key }) => fromHex(key as string)) : []
+      const key = keys.find((one) => revocations.isRevoked(one))
+      return key ? { id, key } : []
+    })
+  }
+
   /**
    * Deletes an invitation. Members that already used it stay.
    *

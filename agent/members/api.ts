@@ -356,6 +356,17 @@ export type MemberDetail = z.infer<typeof memberDetail>
 const memberList = z.object({ network: z.string(), members: z.array(memberView) })
 export type MemberList = z.infer<typeof memberList>
 
+/** What a revocation leaves open. */
+const waysBack = z.object({
+  /** It was given the right to revoke, which only the root key can end. */
+  canRevoke: z.boolean(),
+  /** Members that go out with it but hold a delegation, with which they can admit themselves again. */
+  delegates: z.array(named),
+  /** This node's invitations that it joined with, and whose tokens still work. */
+  openInvitations: z.array(z.string()).optional(),
+})
+export type WaysBack = z.infer<typeof waysBack>
+
 const revocationPlan = z.object({
   network: z.string(),
   peerId,
@@ -370,6 +381,7 @@ const revocationPlan = z.object({
   /** Members it revoked, which would stay revoked. */
   stillOut: z.array(named).optional(),
   ...preview.shape,
+  ...waysBack.partial().shape,
 })
 export type RevocationPlan = z.infer<typeof revocationPlan>
 
@@ -382,19 +394,14 @@ const revokeResult = z.object({
   scopes: z.array(z.enum(['member', 'issuer'])),
   /** It was known to be an issuer. */
   issues: z.boolean(),
-  /** It was given the right to revoke, which only the root key can end. */
-  canRevoke: z.boolean(),
   /** Members it admitted that stay, by name, or by peer id if the name is ambiguous. */
   kept: z.array(z.string()),
   /** Members it admitted, which lost their membership too. */
   alsoOut: z.array(named.extend({ labels: memberFields.labels })),
-  /** Those of them that hold a delegation, with which they can admit themselves again. */
-  delegates: z.array(named),
   /** Members it revoked, which stay revoked. */
   stillOut: z.array(named),
   returning: returning.optional(),
-  /** This node's invitations that it joined with, and whose tokens still work. */
-  openInvitations: z.array(z.string()).optional(),
+  ...waysBack.shape,
   /** It had signed the current policy, so the previous one applies again. */
   policyEnded: z.boolean(),
   /** Connected members that have acknowledged it. */

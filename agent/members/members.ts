@@ -53,6 +53,7 @@ import type {
   RevocationPlan,
   RevokeRequest,
   RevokeResult,
+  WaysBack,
 } from './api.ts'
 import type { AuditEntry, AuditRequest } from './audit/api.ts'
 import type { Joining } from './joining.ts'
@@ -292,6 +293,7 @@ export class MemberRequests {
     const { key, name } = this.#views.keyOf(membership, reference)
     const draft = membership.draft()
     const staying = this.#revoke(draft, key, request, name ?? peerIdOf(key)).map(asCertified)
+    const preview = this.#views.preview(membership, draft, key)
     return {
       network: membership.name,
       peerId: peerIdOf(key),
@@ -305,7 +307,21 @@ export class MemberRequests {
         certificate: hexOf(statement.id),
       })),
       stillOut: this.#revokedBy(draft, key),
-      ...this.#views.preview(membership, draft, key),
+      ...preview,
+      ...this.#waysBack(draft, key, preview.outWith),
+    }
+  }
+
+  /** `after` has the revocation of the key. */
+  #waysBack(after: Membership, key: Uint8Array, outWith: readonly { peerId: string; name: string }[]): WaysBack {
+    const holders = after.delegations().map(({ subject }) => subject)
+    const delegates = new Set(
+      holders.filter((one) => after.delegationsOf(one).some((its) => rightsView(its).may.length > 0)).map(peerIdOf),
+    )
+    return {
+      canRevoke: after.delegationsOf(key).some(({ may }) => may.includes('revoke')),
+      delegates: outWith.filter(({ peerId }) => delegates.has(peerId)).map(({ peerId, name }) => ({ peerId, name })),
+      openInvitations: this.#parts.invitations.stillOpenAfter(after.id, key).map(({ id }) => id),
     }
   }
 
@@ -339,17 +355,17 @@ export class MemberRequests {
       name,
       scopes: membership.rootKey === 'absent' ? ['member'] : ['issuer', 'member'],
       issues,
-      canRevoke: membership.delegationsOf(key).some(({ may }) => may.includes('revoke')),
       kept: [...kept, ...(ownIfLetIn(membership, key).length > 0 ? [membership.self] : [])].map((one) =>
         isMeant(one) ? one.name : peerIdOf(one.key),
       ),
       alsoOut: alsoOut.map(({ named, labels }) => ({ ...named, labels })),
-      delegates: alsoOut
-        .filter(({ member }) => membership.delegationsOf(member.key).some((one) => rightsView(one).may.length > 0))
-        .map(({ named }) => named),
       stillOut: this.#revokedBy(membership, key),
       ...returning,
-      openInvitations: this.#parts.invitations.stillOpenAfter(membership.id, key).map(({ id }) => id),
+      ...this.#waysBack(
+        membership,
+        key,
+        alsoOut.map(({ named }) => named),
+      ),
       policyEnded: policy !== undefined && isPolicyVoid(policy, revocations),
       announcedTo: Math.max(0, (running?.connected().length ?? 0) - unconfirmed.length),
       unconfirmed,

@@ -20,6 +20,7 @@ import { permissionRoutes } from './permissions/api.ts'
 import { policyRoutes } from './policy/api.ts'
 import {
   contestedWarnings,
+  invitationWarnings,
   lostWarning,
   networkWarnings,
   removalWarnings,
@@ -104,6 +105,7 @@ export function startMembers({ config, log }: Context<MembersConfig & DaemonConf
       ...running.closed().flatMap(({ membership, members }) => rightsWarnings(membership, members.list(), Date.now())),
       ...networks.list().flatMap((membership) => lostWarning(membership, issuer.history, names) ?? []),
       ...networks.list().flatMap((membership) => removalWarnings(membership, issuer.removals, names)),
+      ...networks.list().flatMap((membership) => invitationWarnings(membership, invitations, names)),
       ...running.closed().flatMap(contestedWarnings),
       ...syncWarnings(running.closed()),
       ...roomWarnings(running.list()),

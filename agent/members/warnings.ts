@@ -11,6 +11,7 @@ import { NEARLY_FULL } from '../catalog/bounds.ts'
 import type { MemberView } from '../catalog/members.ts'
 import { type Records, roomAdvice } from '../catalog/records.ts'
 import type { GivenNames } from '../identity/given-names.ts'
+import type { Invitations } from '../identity/invitations.ts'
 import type { Membership } from '../identity/membership.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { PolicyHistory } from '../identity/policy-history.ts'
@@ -175,6 +176,22 @@ export function removalWarnings(
       next: `${how}: \`agent member ${command} --network ${network}\`. Otherwise this warning ends within ${LOST_DAYS_MAX} days.`,
     }
   })
+}
+
+/** Whoever revoked the member elsewhere knows nothing of this node's invitations. */
+export function invitationWarnings(
+  membership: Membership,
+  invitations: Pick<Invitations, 'knownToRevoked'>,
+  names: Pick<GivenNames, 'nameOf'>,
+): Warning[] {
+  return invitations
+    .knownToRevoked(membership)
+    .slice(0, NAMED_MAX)
+    .map(({ id, key }) => ({
+      code: 'invitation.known-to-revoked',
+      message: `${names.nameOf(membership.id, key) ?? peerIdOf(key)} was revoked, but the token with which it joined "${membership.name}" still works, so it can return with a new key`,
+      next: `Cancel that invitation with \`agent invite rm ${id}\`, and create a new one if you need it.`,
+    }))
 }
 
 /** Members that another issuer gave a name which this node has, gave or promised, other names that several members have, and grants that skip a replacement. */

@@ -1,4 +1,5 @@
 /** The dialog for one machine: what is known of it, why it cannot be reached, and renaming, labelling and revoking it. */
+import type { ComponentChildren } from 'preact'
 import { useState } from 'preact/hooks'
 import { showDuration, showMs, showSize } from '../../cli/measures.ts'
 import { command, Field, Form, NAME_FIELD, showDialog } from '../../page/actions.tsx'
@@ -8,7 +9,7 @@ import { useMembers, useNetwork } from '../../page/network.tsx'
 import { Button, Copyable, Facts, Failure, Sentence } from '../../page/parts.tsx'
 import type { PingResult } from '../../peers/api.ts'
 import type { ConfinedStatus } from '../../status/api.ts'
-import type { MemberView, RevocationPlan } from '../api.ts'
+import type { LabelResult, MemberView, RevocationPlan } from '../api.ts'
 
 /** Another machine decides how many it sends. */
 const WARNINGS_MAX = 10
@@ -133,7 +134,11 @@ function Label({ network, member }: Props) {
       text && value === null
         ? command`member label ${member.name} --remove ${key} --network ${network}`
         : command`member label ${member.name} ${text || 'KEY=VALUE'} --network ${network}`,
-    run: () => call('POST', at`members/${member.peerId}/labels`, { body: { network, labels: { [key]: value } } }),
+    async run() {
+      const body = { network, labels: { [key]: value } }
+      const { openInvitations } = await call<LabelResult>('POST', at`members/${member.peerId}/labels`, { body })
+      if (openInvitations) showDialog(`${member.name} can get its old labels back`, openTokens(openInvitations))
+    },
     done: `Changed the labels of ${member.name}.`,
   }
   return (
@@ -175,6 +180,17 @@ function Revoke({ network, member: { peerId, name } }: Props) {
           {value.outWith.map((one) => (one.sharesName ? one.peerId : one.name)).join(', ')}.
         </p>
       )}
+      {value.delegates?.map((one) => (
+        <Remedy key={one.peerId} command={command`member revoke ${one.peerId} --network ${network}`}>
+          {one.name} is a delegate itself, and can still use its rights, also to let itself back in. To end that:
+        </Remedy>
+      ))}
+      {value.canRevoke && (
+        <Remedy command={action.command}>
+          {name} can still revoke members. To end that, run this on a machine that has the root key:
+        </Remedy>
+      )}
+      {openTokens(value.openInvitations ?? [])}
       {value.returning && (
         <p class="caution">
           Removed machines become members again ({value.returning.total} in all):{' '}
@@ -185,6 +201,23 @@ function Revoke({ network, member: { peerId, name } }: Props) {
       {labelChanges('gets back', value.gainedLabels)}
       {value.policyEffects && <p class="caution">The current policy ends too: {value.policyEffects.join('; ')}</p>}
     </Form>
+  )
+}
+
+function openTokens(invitations: string[]) {
+  return invitations.map((id) => (
+    <Remedy key={id} command={command`invite rm ${id}`}>
+      The token that it joined with still works, so it can join again with a new key. To prevent that:
+    </Remedy>
+  ))
+}
+
+function Remedy({ command, children }: { command: string; children: ComponentChildren }) {
+  return (
+    <>
+      <p class="caution">{children}</p>
+      <Copyable>{command}</Copyable>
+    </>
   )
 }
 

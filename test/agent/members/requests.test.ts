@@ -3,7 +3,7 @@ import { describe, expect, it, vi } from 'vitest'
 import { EXEMPTED_MAX } from '../../../agent/identity/exemptions.ts'
 import { peerIdOf, publisherOf } from '../../../agent/identity/peer-id.ts'
 import { MemberRequests, type MembershipParts } from '../../../agent/members/members.ts'
-import { networkWarnings } from '../../../agent/members/warnings.ts'
+import { invitationWarnings, networkWarnings } from '../../../agent/members/warnings.ts'
 import {
   type CertificateFields,
   type Chain,
@@ -789,6 +789,35 @@ it('a revocation names the invitation with which the member could return under a
   const [once, reusable] = [invite('tv'), invite('ci-*', 5)]
   const openAfter = async ({ peerId }: { peerId: string }) => (await requests.revoke(peerId, {})).openInvitations
   expect([await openAfter(once.redeem()), await openAfter(reusable.redeem())]).toEqual([[], [reusable.id]])
+})
+
+it('the inviter is warned of a token that a revoked member knows, whoever revoked it', () => {
+  const { founder, gate, gateNet, requests, invite } = makeNetwork()
+  const [once, reusable] = [invite('tv'), invite('ci-*', 5)]
+  const warnings = () => invitationWarnings(founder.net, founder.invitations, founder.issuer.names)
+  reusable.redeem()
+  const leaving = [once.redeem(), reusable.redeem()].map(({ peerId }) => publisherOf(peerId) ?? expect.unreachable())
+  expect(warnings()).toEqual([])
+  for (const key of leaving) founder.net.takeRevocation(gate.issuer.revoke(gateNet, { key, scope: 'member' }).bytes)
+  expect(warnings()).toMatchObject([
+    { code: 'invitation.known-to-revoked', next: expect.stringContaining(`invite rm ${reusable.id}`) },
+  ])
+  requests.withdrawInvitation(reusable.id)
+  expect(warnings()).toEqual([])
+})
+
+it('the plan of a revocation tells what it leaves open, as its result does', async () => {
+  const { founder, gateNet, requestsOf, gate, requests, admit, invite, clock } = makeNetwork()
+  const [box, reusable] = [admit('box'), invite('ci-*', 5)]
+  admit('tv')
+  gateNet.takeDelegation(
+    founder.issuer.delegate(founder.net, box.key, { may: ['revoke'], notAfter: clock.at + DAY }).bytes,
+  )
+  expect(requests.revocationPlan(reusable.redeem().peerId, {}).openInvitations).toEqual([reusable.id])
+  expect(requestsOf(gate).revocationPlan(box.peerId, {}).canRevoke).toBe(true)
+  const open = { canRevoke: false, delegates: [{ name: 'box', peerId: box.peerId }], openInvitations: [] }
+  expect(requests.revocationPlan('gate', {})).toMatchObject(open)
+  expect(await requests.revoke('gate', {})).toMatchObject(open)
 })
 
 it('a change of labels names the invitation that still gives the old ones', async () => {
