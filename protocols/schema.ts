@@ -13,6 +13,7 @@ type Verdict<T> = { success: true; data: T; error?: never } | { success: false; 
 
 /** Like `safeParse`, but stops at the first value of a wrong type, and words only the first few faults, when `error` is read. */
 export function safeParseAs<Schema extends z.ZodType>(schema: Schema, input: unknown): Verdict<z.output<Schema>> {
+  refuseBytesAsMaps(schema)
   // zod has `abortEarly` for its own `validate`.
   const context = { async: false, abortEarly: true }
   const { value, issues } = schema._zod.run({ value: input, issues: [] }, context) as z.core.ParsePayload
@@ -24,6 +25,31 @@ export function safeParseAs<Schema extends z.ZodType>(schema: Schema, input: unk
       return new z.ZodRealError(first.map((issue) => z.core.util.finalizeIssue(issue, context, z.config())))
     },
   }
+}
+
+const guarded = new WeakSet<z.core.$ZodType>()
+
+/** zod takes a byte string for an object, and lists each of its bytes as an unknown key. This guards the schema and all that it contains, once. */
+function refuseBytesAsMaps(schema: z.core.$ZodType): void {
+  if (guarded.has(schema)) return
+  guarded.add(schema)
+  const { _zod: internals } = schema
+  const { run, def } = internals
+  if (def.type === 'object')
+    internals.run = (payload, context) => {
+      if (!ArrayBuffer.isView(payload.value)) return run(payload, context)
+      payload.issues.push({ code: 'invalid_type', expected: 'object', input: payload.value })
+      return payload
+    }
+  const { shape = {}, getter } = def as { shape?: object; getter?: unknown }
+  const lazy = getter && (internals as z.core.$ZodLazyInternals).innerType
+  for (const part of [...Object.values(shape), ...definitionParts(def), lazy])
+    if (part instanceof z.core.$ZodType) refuseBytesAsMaps(part)
+}
+
+/** Leaves out getters, which would compute default values. */
+function definitionParts(def: object): unknown[] {
+  return Object.values(Object.getOwnPropertyDescriptors(def)).flatMap(({ value }) => value)
 }
 
 /** @throws {z.ZodError} the error of `safeParseAs` */

@@ -19,3 +19,32 @@ test('of other faults, only the first few are worded', () => {
   expect(() => parseAs(z.array(z.string().min(1, { error })), Array(100).fill(''))).toThrow('too short')
   expect(error).toHaveBeenCalledTimes(8)
 })
+
+test.each<[string, (map: z.ZodObject) => z.ZodType, (bytes: Uint8Array) => unknown]>([
+  ['alone', (map) => map, (bytes) => bytes],
+  ['in a map', (map) => z.object({ a: map.partial().optional() }), (a) => ({ a })],
+  ['in a list', (map) => z.array(map.refine(() => true)).default([]), (bytes) => [bytes]],
+  ['in a tuple', (map) => z.tuple([z.int(), map.loose()]), (bytes) => [1, bytes]],
+  ['in a union', (map) => z.union([z.int(), map.transform(String)]), (bytes) => bytes],
+  [
+    'in a record',
+    (map) =>
+      z.record(
+        z.string(),
+        z.lazy(() => map.extend({})),
+      ),
+    (a) => ({ a }),
+  ],
+  [
+    'in a variant',
+    (a) => z.discriminatedUnion('type', [z.strictObject({ type: z.literal('x'), a })]),
+    (a) => ({ type: 'x', a }),
+  ],
+])('a byte string in place of a map %s is refused without a look at its bytes', (_where, schemaOf, inputOf) => {
+  const look = vi.fn()
+  const bytes = Object.defineProperty(new Uint8Array(3), 'b', { get: look })
+  const schema = schemaOf(z.strictObject({ b: z.int().optional() }))
+  expect(safeParseAs(schema, inputOf(bytes)).success).toBe(false)
+  expect(look).not.toHaveBeenCalled()
+  expect(safeParseAs(schema, inputOf({ b: 1 } as never)).success).toBe(true)
+})
