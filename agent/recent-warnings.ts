@@ -1,5 +1,6 @@
 /** Warnings about events, as opposed to states: the last few, each shown for an hour or until its cause is gone. */
 
+import { shortMessage } from '../protocols/error.ts'
 import type { Warning } from './api/schemas.ts'
 
 /** An older event no longer says how the node is doing. */
@@ -18,7 +19,12 @@ export class RecentWarnings {
   /** Replaces the warning about a subject; undefined clears it. */
   set(subject: string, warning: Warning | undefined, isResolved = () => false): void {
     this.#recent.delete(subject)
-    if (warning !== undefined) this.#recent.set(subject, { warning, atMs: this.#now(), isResolved })
+    if (warning !== undefined)
+      this.#recent.set(subject, {
+        warning: { ...warning, message: shortMessage(warning.message) },
+        atMs: this.#now(),
+        isResolved,
+      })
     for (const oldest of [...this.#recent.keys()].slice(0, -SHOWN_MAX)) this.#recent.delete(oldest)
   }
 

@@ -26,12 +26,20 @@ export type WireCode =
   /** The stream ended before the message did. */
   | 'closed'
 
+/** A message may quote a peer's input, and is kept in warnings and caches. */
+const MESSAGE_LENGTH_MAX = 1_000
+
+/** Copies what it keeps, since a slice would hold the whole text in memory. */
+export function shortMessage(text: string): string {
+  return text.length > MESSAGE_LENGTH_MAX ? `${[...text.slice(0, MESSAGE_LENGTH_MAX)].join('')}…` : text
+}
+
 export class WireError extends Error {
   override readonly name = 'WireError'
   readonly code: WireCode
 
   constructor(code: WireCode, message: string, options?: ErrorOptions) {
-    super(message, options)
+    super(shortMessage(message), options)
     this.code = code
   }
 }

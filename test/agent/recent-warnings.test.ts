@@ -15,3 +15,9 @@ it('shows the last five subjects, each once, until they are cleared or an hour h
   now += 61 * 60_000
   expect(shown()).toEqual([])
 })
+
+it('shortens a message, which may quote a peer', () => {
+  const recent = new RecentWarnings()
+  recent.set('peer', { code: 'peer.fault', message: 'x'.repeat(100_000), next: '' })
+  expect(recent.list()[0]?.message).toMatch(/^x{1000}…$/)
+})

@@ -186,6 +186,21 @@ describe('canonical DAG-CBOR', () => {
     expect(refused).toBeLessThan(3 * quickest(() => decodeCbor(right, schema, 60_000)))
   })
 
+  it('keeps neither the text nor the memory of a long key that it refuses', () => {
+    const script = `
+      const { decodeCbor, encodeCbor } = await import('./protocols/cbor.ts')
+      const { z } = await import('zod')
+      const bytes = encodeCbor({ ['k'.repeat(500_000)]: 0 })
+      const usedBytes = () => (gc(), process.memoryUsage().heapUsed)
+      const before = usedBytes()
+      const all = Array.from({ length: 50 }, () => {
+        try { decodeCbor(bytes, z.strictObject({})) } catch (error) { return error.message }
+      })
+      console.log(String((usedBytes() - before) / all.length))`
+    const output = execFileSync(process.execPath, ['--expose-gc', '--input-type=module', '-e', script])
+    expect(Number(output)).toBeLessThan(100_000)
+  })
+
   it('reads no further than the bytes go, whatever a length says', () => {
     for (const bytes of ['5bffffffffffffffff00', '7affffffff', '9bffffffffffffffff', 'bb00', '5b', '1b00'])
       expect(() => decodeCbor(hex(bytes), z.unknown())).toThrow(expect.objectContaining({ code: 'malformed' }))
