@@ -22,8 +22,8 @@ import { hexOf } from '../../protocols/hex.ts'
 import { untilAborted, withTimeout } from '../abort.ts'
 import type { BlobFetcher, BlobHolder } from '../content/content.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
-import { Sides } from '../content/sides.ts'
-import { AgentError } from '../error.ts'
+import { Sides, sideOf } from '../content/sides.ts'
+import { AgentError, reasonOf } from '../error.ts'
 import { CpuBudget } from '../mesh/limits/cpu-budget.ts'
 import { isSignature, type SignedFacts } from './signing.ts'
 
@@ -41,8 +41,8 @@ const PENDING_MAX = 256
 const LOADS_PER_STRANGER_MAX = 16
 /** A member's: Nix may want paths from many of its closures at once. */
 const LOADS_PER_MEMBER_MAX = 64
-/** Of the CPU time, for decoding strangers' manifests. One can take 300 ms. */
-const STRANGERS_SHARE = 0.1
+/** Of the CPU time, for decoding manifests. One can take 300 ms. */
+const SHARE = { open: 0.1, closed: 0.5 }
 
 /** A path in a peer's closure, not yet verified. */
 export type PublishedPath = SignedFacts & { ca: string | undefined; signatures: readonly string[] }
@@ -113,7 +113,7 @@ export class Closures implements AsyncDisposable {
   readonly #now: () => number
   readonly #stopping = new AbortController()
   readonly #loaded = new Sides(() => new LoadedClosures())
-  readonly #strangers = new CpuBudget(STRANGERS_SHARE)
+  readonly #budgets = { open: new CpuBudget(SHARE.open), closed: new CpuBudget(SHARE.closed) }
   /** By network and both CIDs. */
   readonly #pending = new Sides(() => new Map<string, Pending>())
 
@@ -183,6 +183,8 @@ export class Closures implements AsyncDisposable {
       (error: unknown) => {
         // The same bytes would be malformed again.
         entry.failedAt = error instanceof WireError ? Number.POSITIVE_INFINITY : this.#now()
+        entry.loading = Promise.reject(copyOf(error))
+        entry.loading.catch(() => undefined)
       },
     )
     return loading
@@ -195,9 +197,9 @@ export class Closures implements AsyncDisposable {
       this.#blob(blobOf(body.cid).digest, wanted, signal),
       this.#blob(blobOf(body.signatures).digest, wanted, signal),
     ])
-    if (wanted.network !== OPEN_NETWORK_ID) return closureOf(manifestBytes, signatureBytes)
-    while (this.#strangers.waitMs > 0) await delay(this.#strangers.waitMs, undefined, { signal })
-    return this.#strangers.spend(() => closureOf(manifestBytes, signatureBytes))
+    const budget = this.#budgets[sideOf(wanted.network)]
+    while (budget.waitMs > 0) await delay(budget.waitMs, undefined, { signal })
+    return budget.spend(() => closureOf(manifestBytes, signatureBytes))
   }
 
   async #blob(digest: Digest, { network, sources }: Wanted, signal: AbortSignal): Promise<Uint8Array> {
@@ -256,6 +258,13 @@ class LoadedClosures {
       this.#pathCount -= pathCount
     }
   }
+}
+
+/** An error holds its cause and the functions on its stack, and through them both blobs. */
+function copyOf(error: unknown): Error {
+  if (error instanceof WireError) return new WireError(error.code, error.message)
+  const { code = 'failed', next }: Partial<AgentError> = error instanceof AgentError ? error : {}
+  return new AgentError(code, reasonOf(error), next === undefined ? {} : { next })
 }
 
 function runningOf(pending: ReadonlyMap<string, Pending>, publisher: string): Pending[] {

@@ -81,6 +81,16 @@ it('that failed are not asked for again at once, but later', async () => {
   expect((await closures.load(from(body, 'peer'), never)).pathCount).toBe(1)
 })
 
+it('that are malformed are remembered without the first error, whose stack holds their bytes', async () => {
+  const { closures, peers, publish } = network()
+  const { cid, signatures } = await publish(1)
+  const failure = () => closures.load(from({ cid: signatures, signatures: cid }, 'peer'), never).catch((error) => error)
+  const [first, second] = [await failure(), await failure()]
+  expect(second).toMatchObject({ name: 'WireError', code: 'malformed', message: first.message })
+  expect(second).not.toBe(first)
+  expect(peers.asked).toHaveLength(2)
+})
+
 it('that failed in one network are asked for in another, and are shared once they are here', async () => {
   const { closures, peers, publish } = network()
   const body = await publish(1)
