@@ -34,10 +34,11 @@ function refuseBytesAsMaps(schema: z.core.$ZodType): void {
   if (guarded.has(schema)) return
   guarded.add(schema)
   const { _zod: internals } = schema
-  const { run, def } = internals
+  const { run, parse, def } = internals
   if (def.type === 'object')
     internals.run = (payload, context) => {
-      if (!ArrayBuffer.isView(payload.value)) return run(payload, context)
+      // zod replaces `parse` with a faster one at its first use.
+      if (!ArrayBuffer.isView(payload.value)) return (run === parse ? internals.parse : run)(payload, context)
       payload.issues.push({ code: 'invalid_type', expected: 'object', input: payload.value })
       return payload
     }
