@@ -3,8 +3,9 @@
  * machine's addresses itself, and allowed.ts removes what root has not allowed.
  */
 import { z } from 'zod'
-import { CIRCUIT_PORTS } from '../../../protocols/vpn/addresses.ts'
+import { CIRCUIT_PORTS, prefixOf } from '../../../protocols/vpn/addresses.ts'
 import { port, subnet } from '../../../protocols/vpn/records.ts'
+import { coversMetadata } from '../../cloud-metadata.ts'
 import { AGENT_PORTS } from './names.ts'
 
 export const WANTED_BYTES_MAX = 4 * 1024 * 1024
@@ -17,6 +18,8 @@ export const CIRCUITS_MAX = 256
 export const ITEMS_MAX = 4_096
 
 const hex32 = z.string().regex(/^[0-9a-f]{64}$/)
+/** An intruder can search for an id that derives a chosen prefix. */
+const networkId = hex32.refine((id) => !coversMetadata(prefixOf(Buffer.from(id, 'hex'))))
 const key = z.string().regex(/^[A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=$/)
 const address = z.union([z.ipv4(), z.ipv6()])
 const addresses = list(address).max(4 * PEERS_MAX)
@@ -35,7 +38,7 @@ export const wanted = z.strictObject({
   probePort: agentPort,
   /** This node's key, and the ids of its networks. */
   node: hex32,
-  networks: list(hex32).min(1).max(64),
+  networks: list(networkId).min(1).max(64),
   peers: list(
     z.strictObject({
       key,
