@@ -86,13 +86,13 @@ export class Bootstraps {
   }
 
   /** Dials those that are not connected and due. Resolves when these attempts have ended; never rejects. */
-  async tend(nowMs: number, enoughPeers: boolean, signal: AbortSignal): Promise<void> {
+  async tend(nowMs: number, hasEnough: (without: string | undefined) => boolean, signal: AbortSignal): Promise<void> {
     for (const entry of this.#entries) {
       this.#look(entry)
-      if (entry.state === 'resting' && !enoughPeers) entry.dueMs = 0
+      if (entry.state === 'resting' && !hasEnough(entry.peerId)) entry.dueMs = 0
     }
     const due = this.#entries.filter((entry) => entry.state !== 'connected' && !entry.dialling && entry.dueMs <= nowMs)
-    await Promise.all(due.map((entry) => this.#dial(entry, nowMs, enoughPeers, signal)))
+    await Promise.all(due.map((entry) => this.#dial(entry, nowMs, hasEnough(entry.peerId), signal)))
   }
 
   /** Stops dialling a bootstrap that disconnected us, until `untilMs` or until peers run short. */

@@ -113,10 +113,11 @@ export class Candidates {
     return known?.isMember || this.#isMember(peerId) ? (known?.own ?? []) : undefined
   }
 
-  /** The peers to dial now, best first: nearest source, fewest failures, then at random. */
-  due(nowMs: number, alone: boolean, skip: (candidate: Candidate) => boolean): Candidate[] {
+  /** The peers to dial now, best first: nearest source, fewest failures, then at random. `isAlone`: no peer of that kind is connected. */
+  due(nowMs: number, isAlone: (candidate: Candidate) => boolean, skip: (candidate: Candidate) => boolean): Candidate[] {
     const ready = [...this.#known.values()].filter(
-      (candidate) => !skip(candidate) && (candidate.dueMs <= nowMs || (alone && this.#isLate(candidate, nowMs))),
+      (candidate) =>
+        !skip(candidate) && (candidate.dueMs <= nowMs || (isAlone(candidate) && this.#isLate(candidate, nowMs))),
     )
     return ready
       .map((candidate) => ({ candidate, rank: this.#rank(candidate) }))

@@ -246,12 +246,18 @@ export class ConnectionManager implements AsyncDisposable {
     this.#begin(Promise.try(() => this.#book.credit(peerId, now - sinceMs)))
     this.#log.info({ peerId, seconds: Math.round((now - sinceMs) / 1_000) }, 'peer.gone')
     this.#candidates.lost(peerId, now - sinceMs, now)
-    if (wasGraceful && this.#host.links().length >= PEERS_ENOUGH) {
+    if (wasGraceful && this.#hasEnough(peerId, this.#host.links())) {
       const untilMs = now + DISMISSED_MS * (0.5 + this.#random())
       this.#candidates.dismiss(peerId, untilMs)
       this.#bootstraps.rest(peerId, untilMs)
     }
     this.#tickSoon()
+  }
+
+  /** Whether this node can do without a peer for a while. Strangers never make up for a member. */
+  #hasEnough(peerId: string | undefined, links: readonly Link[]): boolean {
+    if (peerId === undefined || !this.#isMember(peerId)) return links.length >= PEERS_ENOUGH
+    return !this.#wants(peerId) && links.filter((link) => this.#isMember(link.peerId)).length >= PEERS_ENOUGH
   }
 
   get #wanted(): number {
@@ -263,11 +269,11 @@ export class ConnectionManager implements AsyncDisposable {
     const now = Date.now()
     const links = this.#host.links()
     if (now >= this.#addressesDueMs) this.#watchAddresses(now)
-    this.#begin(this.#bootstraps.tend(now, links.length >= PEERS_ENOUGH, this.#stopping.signal))
+    this.#begin(this.#bootstraps.tend(now, (peerId) => this.#hasEnough(peerId, links), this.#stopping.signal))
     this.#host.dropSpare()
     this.#dialDue(now, links)
     this.#trim(now, links)
-    if (links.length > 0) this.#lookAround(now, links.length)
+    if (links.length > 0) this.#lookAround(now, links)
   }
 
   #dialDue(now: number, links: readonly Link[]): void {
@@ -283,7 +289,8 @@ export class ConnectionManager implements AsyncDisposable {
       (paths.has(candidate.peerId) && paths.get(candidate.peerId) !== 'relay') ||
       this.#dialling.has(candidate.peerId) ||
       (room[kindOf(candidate)] <= 0 && !isWanted(candidate))
-    const due = this.#candidates.due(now, links.length === 0, skip)
+    const alone = { strangers: links.length === 0, members: !links.some(({ peerId }) => this.#isMember(peerId)) }
+    const due = this.#candidates.due(now, ({ isMember }) => (isMember ? alone.members : alone.strangers), skip)
     const wanted = due.filter(isWanted)
     const others = Map.groupBy(
       due.filter((one) => !wanted.includes(one)),
@@ -384,9 +391,11 @@ export class ConnectionManager implements AsyncDisposable {
       .flatMap(({ one, held }) => (isSettled(one) || held > share ? [one] : []))
   }
 
-  #lookAround(now: number, connected: number): void {
+  #lookAround(now: number, links: readonly Link[]): void {
     const signal = () => withTimeout(LOOKUP_MS_MAX, this.#stopping.signal)
-    if (now >= this.#askDueMs && connected < this.#wanted) {
+    // Peers that dial in must not keep this node from finding its own.
+    const dialled = links.filter(({ direction }) => direction === 'outbound').length
+    if (now >= this.#askDueMs && (links.length < this.#wanted || dialled < this.#chosenMax)) {
       this.#askDueMs = now + this.#askMs * (1 + this.#random())
       this.#askMs = Math.min(this.#askMs * 2, ASK_MAX_MS)
       this.#begin(this.#host.askPeers(signal()))

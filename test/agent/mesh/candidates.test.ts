@@ -16,9 +16,9 @@ describe('Candidates', () => {
     const larger = new Candidates('b', half)
     smaller.hear('b', at, 'lan', 0)
     larger.hear('a', at, 'lan', 0)
-    expect(ids(smaller.due(0, false, nobody))).toEqual(['b'])
-    expect(ids(larger.due(0, false, nobody))).toEqual([])
-    expect(ids(larger.due(2_000, false, nobody))).toEqual(['a'])
+    expect(ids(smaller.due(0, nobody, nobody))).toEqual(['b'])
+    expect(ids(larger.due(0, nobody, nobody))).toEqual([])
+    expect(ids(larger.due(2_000, nobody, nobody))).toEqual(['a'])
   })
 
   test.each(['dht', 'lan'] as const)('claims from the %s do not displace remembered addresses', (source) => {
@@ -26,7 +26,7 @@ describe('Candidates', () => {
     const claimed = Array.from({ length: 32 }, (_, nth) => multiaddr(`/ip4/192.0.2.9/tcp/${nth + 1}`))
     candidates.hear('b', at, 'book', 0)
     candidates.hear('b', claimed, source, 0)
-    expect(candidates.due(0, false, nobody)[0]?.addresses[0]).toBe(at[0])
+    expect(candidates.due(0, nobody, nobody)[0]?.addresses[0]).toBe(at[0])
   })
 
   test.each(['lan', 'dht', 'network'] as const)("hearsay from the %s never counts as a member's own word", (source) => {
@@ -42,7 +42,7 @@ describe('Candidates', () => {
     candidates.hear('member', at, 'network', 0)
     candidates.failed('member', 0)
     for (let nth = 0; nth < 1_001; nth++) candidates.hear(`fake-${nth}`, at, 'lan', 1)
-    expect(ids(candidates.due(60_000, false, nobody))).toContain('member')
+    expect(ids(candidates.due(60_000, nobody, nobody))).toContain('member')
   })
 
   test('the LAN goes before remembered peers, and those before the DHT; who failed less goes first', () => {
@@ -52,19 +52,19 @@ describe('Candidates', () => {
     candidates.hear('lan', at, 'lan', 0)
     candidates.hear('lan2', at, 'lan', 0)
     candidates.failed('lan', 0)
-    expect(ids(candidates.due(60_000, false, nobody))).toEqual(['lan2', 'lan', 'book', 'dht'])
-    expect(ids(candidates.due(60_000, false, ({ peerId }) => peerId === 'lan2'))).toEqual(['lan', 'book', 'dht'])
+    expect(ids(candidates.due(60_000, nobody, nobody))).toEqual(['lan2', 'lan', 'book', 'dht'])
+    expect(ids(candidates.due(60_000, nobody, ({ peerId }) => peerId === 'lan2'))).toEqual(['lan', 'book', 'dht'])
   })
 
   test('failures are waited out, longer each time; being seen on the LAN ends the wait', () => {
     const candidates = new Candidates('a', half)
     candidates.hear('b', at, 'dht', 0)
     for (let failures = 0; failures < 6; failures++) candidates.failed('b', 0)
-    expect(candidates.due(10_000, false, nobody)).toEqual([])
+    expect(candidates.due(10_000, nobody, nobody)).toEqual([])
     candidates.hear('b', at, 'dht', 10_000)
-    expect(candidates.due(10_000, false, nobody)).toEqual([])
+    expect(candidates.due(10_000, nobody, nobody)).toEqual([])
     candidates.hear('b', at, 'lan', 10_000)
-    expect(ids(candidates.due(10_000, false, nobody))).toEqual(['b'])
+    expect(ids(candidates.due(10_000, nobody, nobody))).toEqual(['b'])
   })
 
   test('a member that says a new address has moved, which ends the wait; one that says the old ones again has not', () => {
@@ -72,17 +72,17 @@ describe('Candidates', () => {
     candidates.hear('b', at, 'network', 0)
     for (let failures = 0; failures < 6; failures++) candidates.failed('b', 0)
     candidates.hear('b', at, 'network', 10_000)
-    expect(candidates.due(10_000, false, nobody)).toEqual([])
+    expect(candidates.due(10_000, nobody, nobody)).toEqual([])
     candidates.hear('b', [multiaddr('/ip4/192.0.2.2/tcp/7477'), ...at], 'network', 10_000)
-    expect(ids(candidates.due(10_000, false, nobody))).toEqual(['b'])
+    expect(ids(candidates.due(10_000, nobody, nobody))).toEqual(['b'])
   })
 
   test('a node with no peer tries everybody again within 15 s', () => {
     const candidates = new Candidates('a', half)
     candidates.hear('b', at, 'book', 0)
     for (let failures = 0; failures < 12; failures++) candidates.failed('b', 0)
-    expect(candidates.due(16_000, false, nobody)).toEqual([])
-    expect(ids(candidates.due(16_000, true, nobody))).toEqual(['b'])
+    expect(candidates.due(16_000, nobody, nobody)).toEqual([])
+    expect(ids(candidates.due(16_000, () => true, nobody))).toEqual(['b'])
   })
 
   test('a connection that lasted is dialled again at once; one that did not counts as a failure', () => {
@@ -94,8 +94,8 @@ describe('Candidates', () => {
     }
     candidates.lost('lasted', 120_000, 200_000)
     candidates.lost('short', 5_000, 200_000)
-    expect(ids(candidates.due(201_000, false, nobody))).toEqual(['lasted'])
-    expect(ids(candidates.due(205_000, false, nobody))).toEqual(['lasted', 'short'])
+    expect(ids(candidates.due(201_000, nobody, nobody))).toEqual(['lasted'])
+    expect(ids(candidates.due(205_000, nobody, nobody))).toEqual(['lasted', 'short'])
   })
 
   test('made-up peers push out those that failed, and never make it grow', () => {
@@ -106,7 +106,7 @@ describe('Candidates', () => {
       candidates.failed(`x${number}`, number + 1)
     }
     expect(candidates.size).toBe(1_000)
-    expect(ids(candidates.due(10_000_000, false, nobody))).toContain('good')
+    expect(ids(candidates.due(10_000_000, nobody, nobody))).toContain('good')
   })
 
   test('made-up peers evict only those that the same source named', () => {
@@ -115,7 +115,7 @@ describe('Candidates', () => {
     candidates.failed('good', 0)
     for (let nth = 0; nth < 1_010; nth++) candidates.hear(`fake-${nth}`, at, 'dht', 1)
     expect(candidates.size).toBe(1_000)
-    expect(ids(candidates.due(60_000, false, nobody))).toContain('good')
+    expect(ids(candidates.due(60_000, nobody, nobody))).toContain('good')
   })
 
   test('a round of dialling classifies no address, yet knows the ranges that were heard later', () => {
@@ -123,7 +123,7 @@ describe('Candidates', () => {
     for (const peerId of ['b', 'c']) candidates.hear(peerId, [multiaddr('/ip4/10.0.0.1/tcp/1')], 'dht', 0)
     candidates.hear('b', at, 'dht', 0)
     using check = vi.spyOn(BlockList.prototype, 'check')
-    expect(ids(spread(candidates.due(0, false, nobody), ['192.0.2']))).toEqual(['c', 'b'])
+    expect(ids(spread(candidates.due(0, nobody, nobody), ['192.0.2']))).toEqual(['c', 'b'])
     expect(check).not.toHaveBeenCalled()
   })
 

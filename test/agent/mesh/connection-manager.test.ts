@@ -1,6 +1,6 @@
 /** Nodes that find each other by one bootstrap, or by memory, and say what stands in the way. */
 import { multiaddr } from '@multiformats/multiaddr'
-import { describe, expect, onTestFinished, test } from 'vitest'
+import { describe, expect, onTestFinished, test, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Link } from '../../../agent/mesh/connections.ts'
 import { ConnectionManager, type KeptHost } from '../../../agent/mesh/peering/connection-manager.ts'
@@ -27,6 +27,7 @@ function keep(
 ) {
   const [dialled, closed]: [string[], string[]] = [[], []]
   const nothing = () => () => undefined
+  const onGone = new Set<(peerId: string, wasGraceful: boolean) => void>()
   const host: KeptHost = {
     // Smaller than any other, so that it does not leave the first dial to them.
     peerId: '1',
@@ -43,12 +44,15 @@ function keep(
     isConnected: () => false,
     isDirect: () => true,
     links: () => [...links],
-    askPeers: async () => undefined,
+    askPeers: vi.fn(async () => undefined),
     findNeighbours: async () => undefined,
     refreshAddresses: async () => undefined,
     onFound: nothing,
     onPeer: nothing,
-    onPeerGone: nothing,
+    onPeerGone: (listener) => {
+      onGone.add(listener)
+      return () => undefined
+    },
   }
   const book = new PeerBook(memoryDatabase())
   for (const [peerId, address] of known) {
@@ -58,7 +62,7 @@ function keep(
   const isMember = (peerId: string) => members.includes(peerId)
   const connectionManager = ConnectionManager.start({ host, book, bootstrap: [], maxPeers: 24, isMember, log: quiet })
   onTestFinished(() => connectionManager[Symbol.asyncDispose]())
-  return { dialled, closed }
+  return { dialled, closed, host, onGone }
 }
 
 describe('however many strangers dial a node', () => {
@@ -69,6 +73,31 @@ describe('however many strangers dial a node', () => {
     expect(keep(strangers, { known, members: [...known.keys()] }).dialled.toSorted()).toEqual(
       [...known.keys()].toSorted(),
     )
+  })
+
+  test('it keeps redialling a member that has shut down, as it does without them', async () => {
+    vi.useFakeTimers()
+    onTestFinished(() => void vi.useRealTimers())
+    const links = [...arrived(1, '45.10.0', 'outbound'), ...arrived(4, '45.9.0', 'outbound')]
+    const [peerId = ''] = idsOf(links)
+    const { host, onGone } = keep(links, { known: new Map([[peerId, '45.10.0.1']]), members: [peerId] })
+    const reach = vi.spyOn(host, 'reach').mockRejectedValue(new Error('it is down'))
+    links.shift()
+    for (const listener of onGone) listener(peerId, true)
+    for (let round = 0; round < 20; round++) {
+      await vi.advanceTimersByTimeAsync(20_000)
+      expect(reach.mock.calls.length).toBeGreaterThan(round)
+    }
+  })
+
+  test('it goes on asking for peers of its own choice', async () => {
+    vi.useFakeTimers()
+    onTestFinished(() => void vi.useRealTimers())
+    const links = arrived(1, '45.9.0')
+    const { host } = keep(links, {})
+    links.push(...arrived(20, '45.9.0'))
+    await vi.advanceTimersByTimeAsync(2_000)
+    expect(host.askPeers).toHaveBeenCalled()
   })
 
   test('it dials some of its own choice, of as many address ranges as it can', () => {
