@@ -22,6 +22,7 @@ const SCHEMA = [
      bytes BLOB NOT NULL,
      PRIMARY KEY (network, kind, key)
    ) STRICT;`,
+  'ALTER TABLE networks ADD COLUMN awaited TEXT;',
 ]
 
 /** One network. Its id is hexadecimal, as everywhere outside the wire format. */
@@ -32,6 +33,8 @@ export type NetworkRow = {
   readonly chain: Uint8Array
   /** When the local root key was exported. */
   readonly rootExportedMs: number | undefined
+  /** The peer id of the inviter, until it has sent its statements. */
+  readonly awaited: string | undefined
 }
 
 /** `certificate` is an earlier one of this node. */
@@ -54,8 +57,13 @@ export class NetworkRows {
       secret: Uint8Array
       chain: Uint8Array
       root_exported_ms: number | null
+      awaited: string | null
     }[]
-    return rows.map(({ root_exported_ms, ...row }) => ({ ...row, rootExportedMs: root_exported_ms ?? undefined }))
+    return rows.map(({ root_exported_ms, awaited, ...row }) => ({
+      ...row,
+      rootExportedMs: root_exported_ms ?? undefined,
+      awaited: awaited ?? undefined,
+    }))
   }
 
   has(id: string): boolean {
@@ -68,14 +76,14 @@ export class NetworkRows {
   }
 
   /** Adds a network and its initial policy. Replaces an unreadable row but keeps its statements and its place. */
-  add({ id, name, secret, chain }: Omit<NetworkRow, 'rootExportedMs'>, policy?: StatementRow): void {
+  add({ id, name, secret, chain, awaited }: Omit<NetworkRow, 'rootExportedMs'>, policy?: StatementRow): void {
     durably(this.#db, () => {
       this.#db
         .prepare(
-          `INSERT INTO networks (id, name, secret, chain) VALUES (?, ?, ?, ?)
-           ON CONFLICT (id) DO UPDATE SET name = excluded.name, secret = excluded.secret, chain = excluded.chain`,
+          `INSERT INTO networks (id, name, secret, chain, awaited) VALUES (?, ?, ?, ?, ?)
+           ON CONFLICT (id) DO UPDATE SET name = excluded.name, secret = excluded.secret, chain = excluded.chain, awaited = excluded.awaited`,
         )
-        .run(id, name, secret, chain)
+        .run(id, name, secret, chain, awaited ?? null)
       if (policy !== undefined) this.putStatement(id, policy, true)
     })
   }
@@ -96,6 +104,10 @@ export class NetworkRows {
 
   setChain(id: string, chain: Uint8Array): void {
     durably(this.#db, () => this.#db.prepare('UPDATE networks SET chain = ? WHERE id = ?').run(chain, id))
+  }
+
+  setAwaited(id: string, peerId: string | undefined): void {
+    durably(this.#db, () => this.#db.prepare('UPDATE networks SET awaited = ? WHERE id = ?').run(peerId ?? null, id))
   }
 
   setRootExported(id: string, atMs: number | undefined): void {

@@ -31,6 +31,7 @@ import { signerOf } from './key-file.ts'
 import { checkLabels, toMemberName } from './member-names.ts'
 import { Membership, type MembershipChange } from './membership.ts'
 import { type NetworkRow, NetworkRows } from './network-rows.ts'
+import { peerIdOf } from './peer-id.ts'
 import { type ExportedRoot, formatRoot, parseRoot } from './root-export.ts'
 import { RootKeys } from './root-keys.ts'
 
@@ -76,6 +77,8 @@ export class Networks {
   readonly #joined = new Map<string, string>()
   /** Networks whose local root key has been exported. */
   readonly #exported = new Set<string>()
+  /** See `awaited`. By network id. */
+  readonly #awaited = new Map<string, string>()
   readonly #listeners = new Set<(change: NetworkChange) => void>()
   #isExpectingOne = false
 
@@ -190,9 +193,9 @@ export class Networks {
       const chain = this.#certify(network, own, signer)
       const policy = issuePolicy({ network, version: 1, grants: [...grants], issued: this.now() }, signer)
       const row = { kind: 'policy', key: hexOf(signer.publicKey), bytes: policy.bytes } as const
-      this.#rows.add({ id, name, secret, chain: chain.bytes }, row)
+      this.#rows.add({ id, name, secret, chain: chain.bytes, awaited: undefined }, row)
       this.#roots.settle(id)
-      return this.#enter({ id, name, secret, chain, rootExportedMs: undefined })
+      return this.#enter({ id, name, secret, chain, rootExportedMs: undefined, awaited: undefined })
     } catch (error) {
       if (!this.#rows.has(id)) this.#roots.remove(id)
       throw error
@@ -200,14 +203,14 @@ export class Networks {
   }
 
   /**
-   * Stores the membership obtained with a token. Rejoining only renews the certificate.
+   * Stores the membership obtained with a token from the peer `inviter`. Rejoining only renews the certificate.
    *
    * @throws {AgentError} `not-allowed` if the credentials are invalid; `limit`
    */
-  join({ network, name, secret, chain }: Joined): Membership {
+  join({ network, name, secret, chain }: Joined, inviter?: string): Membership {
     const id = hexOf(network)
     const present = this.#all.get(id)
-    if (present !== undefined) return this.#rejoin(present, { secret, chain })
+    if (present !== undefined) return this.#rejoin(present, { secret, chain }, inviter)
     const by = { network, subject: this.key.publicKey, now: this.now(), revocations: new Revocations(network) }
     const verdict = judgeChain(chain, by)
     if ('fault' in verdict) throw new AgentError('not-allowed', `the network cannot be joined: ${verdict.why}`)
@@ -216,10 +219,32 @@ export class Networks {
     const isPrefix = name.length >= PREFIX_LENGTH_MIN && this.#all.keys().some((other) => other.startsWith(name))
     const local = this.#freeName(isPrefix ? `${name}-2` : name, id)
     const bytes = Uint8Array.from(secret)
-    this.#rows.add({ id, name: local, secret: bytes, chain: chain.bytes })
+    this.#rows.add({ id, name: local, secret: bytes, chain: chain.bytes, awaited: inviter })
     // The row may date from an earlier key of this node.
     if (!this.#joined.has(id)) this.#rows.moveLast(id)
-    return this.#enter({ id, name: local, secret: bytes, chain, rootExportedMs: undefined })
+    return this.#enter({ id, name: local, secret: bytes, chain, rootExportedMs: undefined, awaited: inviter })
+  }
+
+  /**
+   * The peer id of the inviter, until it has sent its statements. A new machine knows no revocation, so no other peer counts as a member meanwhile.
+   */
+  awaited(id: string): string | undefined {
+    return this.#awaited.get(id)
+  }
+
+  /** Whether a peer has to wait for the inviter. */
+  isHeldBack(network: Uint8Array, peerId: string): boolean {
+    return this.#awaited.size > 0 && (this.#awaited.get(hexOf(network)) ?? peerId) !== peerId
+  }
+
+  /** Call once the inviter has sent its statements. If the disk is full, a restart waits for them again. */
+  stopAwaiting(id: string): void {
+    this.#awaited.delete(id)
+    try {
+      if (this.#all.get(id)?.hasUnsaved === false) this.#rows.setAwaited(id, undefined)
+    } catch (error) {
+      this.#log.warn({ network: id, reason: reasonOf(error) }, 'join.save_failed')
+    }
   }
 
   /**
@@ -246,6 +271,7 @@ export class Networks {
     }
     this.#all.delete(membership.id)
     this.#joined.delete(membership.id)
+    this.#awaited.delete(membership.id)
     this.#roots.remove(membership.id)
     this.#notify({ id: membership.id, what: 'left' })
   }
@@ -346,7 +372,7 @@ export class Networks {
   /** Anyone who knows the secret can send one in a hello, so what a revoked key signed must come through a member. */
   #hear(id: string, revocation: Uint8Array, peer: Uint8Array): boolean {
     const membership = this.#all.get(id)
-    if (membership === undefined) return false
+    if (membership === undefined || this.isHeldBack(membership.network, peerIdOf(peer))) return false
     try {
       const { revocations, network } = membership
       const heard = decodeRevocation(revocation, network)
@@ -366,7 +392,11 @@ export class Networks {
     return issueCertificate({ network, subject, name: toMemberName(memberName) ?? 'node', labels, ...times }, root)
   }
 
-  #rejoin(present: Membership, { secret, chain }: Pick<Joined, 'secret' | 'chain'>): Membership {
+  #rejoin(
+    present: Membership,
+    { secret, chain }: Pick<Joined, 'secret' | 'chain'>,
+    inviter: string | undefined,
+  ): Membership {
     if (!sameBytes(secret, present.secret))
       throw new AgentError(
         'not-allowed',
@@ -375,6 +405,12 @@ export class Networks {
           next: `One of the two nodes was given a false secret. Leave the network and rejoin with a token from someone you trust.`,
         },
       )
+    // A machine whose certificate has expired may have missed any number of revocations.
+    const isBehind = this.#awaited.has(present.id) || present.fault()?.fault === 'expired'
+    if (isBehind && inviter !== undefined) {
+      this.#rows.setAwaited(present.id, inviter)
+      this.#awaited.set(present.id, inviter)
+    }
     try {
       present.takeChain(chain)
     } catch (cause) {
@@ -397,7 +433,8 @@ export class Networks {
     return membership
   }
 
-  #keep({ id, name, secret, chain, rootExportedMs }: Kept): Membership {
+  #keep({ id, name, secret, chain, rootExportedMs, awaited }: Kept): Membership {
+    if (awaited !== undefined) this.#awaited.set(id, awaited)
     if (rootExportedMs !== undefined) this.#exported.add(id)
     const membership = new Membership({
       id,

@@ -21,6 +21,7 @@ import { policyRoutes } from './policy/api.ts'
 import {
   contestedWarnings,
   invitationWarnings,
+  inviterWarning,
   lostWarning,
   networkWarnings,
   removalWarnings,
@@ -102,6 +103,7 @@ export function startMembers({ config, log }: Context<MembersConfig & DaemonConf
         names,
         now: Date.now(),
       }),
+      ...networks.list().flatMap((one) => inviterWarning(one, networks.awaited(one.id), Date.now()) ?? []),
       ...running.closed().flatMap(({ membership, members }) => rightsWarnings(membership, members.list(), Date.now())),
       ...networks.list().flatMap((membership) => lostWarning(membership, issuer.history, names) ?? []),
       ...networks.list().flatMap((membership) => removalWarnings(membership, issuer.removals, names)),

@@ -28,6 +28,8 @@ const ENDING_SHARE = 0.2
 const POLICY_ENDING_MS = 14 * DAY_MS
 /** A machine that has just joined learns of the other members within this time. */
 const JOINING_MS = 60_000
+/** The inviter sends its statements within this time, even thousands. */
+export const INVITER_MS = 15_000
 /** Members or rules listed in one warning. */
 const NAMED_MAX = 5
 /** Warning codes, by the reason why this node is no longer a member. */
@@ -78,6 +80,20 @@ export function networkWarnings(condition: NetworksCondition): Warning[] {
       }),
     ),
   ]
+}
+
+/** The inviter went away in the moment after it admitted this machine. */
+export function inviterWarning(
+  { name, self }: Membership,
+  inviter: string | undefined,
+  now: number,
+): Warning | undefined {
+  if (inviter === undefined || now - self.issued < INVITER_MS) return undefined
+  return {
+    code: 'join.unfinished',
+    message: `this machine ignores the members of "${name}" until the node that invited it (${inviter}) has sent the network's revocations`,
+    next: 'Start that node, or run `agent join` again, with the same token or a new one from any machine that can invite.',
+  }
 }
 
 /** Nobody is left to renew certificates, or the policy shuts this machine out. */

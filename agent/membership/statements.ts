@@ -44,6 +44,8 @@ const PATIENCE_MS = 3_000
 const PAUSE_MS = 60_000
 /** Statements queued for one member. Beyond this, a comparison is cheaper for those of the busiest issuers. */
 const NEWS_MAX = 256
+/** A member that lacks this many is offered the root's latest revocations at once: comparisons go by id, so a delegate could bury its own. */
+const FAR_BEHIND = 64
 /** Concurrent outbound comparisons, each of which holds about two frames in memory. Offers do not count, because they must not wait. */
 const DRIVEN_MAX = 16
 /** A comparison stops counting after this time, so that slow members cannot block the rest. */
@@ -96,6 +98,8 @@ type Peer = {
   /** By id. */
   policies: Set<string>
   failures: number
+  /** How many statements it has lacked in comparisons. */
+  lacked: number
   timer: NodeJS.Timeout | undefined
 }
 
@@ -206,6 +210,7 @@ export class Statements implements AsyncDisposable {
       news: [],
       policies: new Set(),
       failures: 0,
+      lacked: 0,
       timer: undefined,
     }
     this.#peers.set(peerId, peer)
@@ -355,6 +360,12 @@ export class Statements implements AsyncDisposable {
     for (const statements of statementPages(voidable)) await this.#send(peerId, peer, { statements })
   }
 
+  async #offerEndings(peerId: string, peer: Peer): Promise<void> {
+    const endings = this.#membership.revocations.since(0).filter(isEnding).slice(-NEWS_MAX).reverse()
+    for (const statements of statementPages(held(endings).map(({ kind, bytes }) => ({ kind, bytes }))))
+      await this.#send(peerId, peer, { statements })
+  }
+
   /** Resolves to whether the member has acknowledged the offer. */
   async #send(peerId: string, peer: Peer, offer: Offer): Promise<boolean> {
     const signal = withTimeout(WAIT_MS_MAX, this.#stopping.signal)
@@ -408,7 +419,11 @@ export class Statements implements AsyncDisposable {
       digests: () => index.digests(),
       ids: (buckets, after) => index.ids(buckets, after),
       has: (id) => index.has(id),
-      statement: (id) => index.get(id),
+      statement: (id) => {
+        const peer = this.#peers.get(peerId)
+        if (peer !== undefined && ++peer.lacked === FAR_BEHIND) this.#begin(this.#offerEndings(peerId, peer))
+        return index.get(id)
+      },
       policy: () => positioned(this.#membership.policy),
       takeAll: (offer) => this.#take(peerId, offer),
     }

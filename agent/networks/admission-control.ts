@@ -77,8 +77,10 @@ export class AdmissionControl implements Disposable {
     this.gate = new Gate({
       party: this.networks.party(() => open),
       desk: this.invitations,
-      joined: (joined) => {
-        const membership = this.networks.join(joined)
+      isHeldBack: (network, peerId) => this.networks.isHeldBack(network, peerId),
+      joined: (joined, inviter) => {
+        const membership = this.networks.join(joined, inviter)
+        this.gate.reconsider()
         this.audit.append({ event: 'network.joined', network: membership.name, name: membership.self.name })
       },
       onAdmitted: (peerId, admission) => {
@@ -119,6 +121,14 @@ export class AdmissionControl implements Disposable {
     stack.defer(() => this.#announced.delete(id))
     stack.defer(() => this.#rolls.delete(id))
     return stack
+  }
+
+  /** Call when a member has sent its statements. Once the inviter has, the other members count too, unless they are revoked. */
+  noteCompared(id: string, peerId: string): void {
+    if (this.networks.awaited(id) !== peerId) return
+    this.gate.recheck()
+    this.networks.stopAwaiting(id)
+    this.gate.reconsider()
   }
 
   /** As `KnownMembers.nameOf`, also in a network that does not run. */

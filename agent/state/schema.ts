@@ -30,7 +30,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   invitations: 2,
   issuing: 2,
   'name-addresses': 1,
-  networks: 1,
+  networks: 2,
   nix: 2,
   'nix-held': 4,
   'nix-side-files': 1,

@@ -6,6 +6,7 @@ import { createConnection, createServer, type Socket } from 'node:net'
 import { multiaddr } from '@multiformats/multiaddr'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
 import type { InvitationView, InviteResult, NetworkDetail } from '../../agent/members/api.ts'
+import { INVITER_MS } from '../../agent/members/warnings.ts'
 import { NETWORKS_MAX } from '../../protocols/hello/limits.ts'
 import { decodeToken, encodeToken, type Token } from '../../protocols/membership/token.ts'
 import { type RealAgent, until } from '../agents.ts'
@@ -175,6 +176,32 @@ describe('a token', () => {
     expect(await joinWith(unlucky, token)).toMatchObject({ id, member: { name: 'unlucky' } })
     expect((await used()).find((one) => one.id === invitation)).toMatchObject({ used: 1 })
   })
+})
+
+test('a machine whose inviter vanishes in the join ignores other members, says so, and goes on when it returns', async () => {
+  await using lab = await Lab.open()
+  const start = (name: string, bootstrap: string[] = []) => lab.start({ name, bootstrap, flags: ['--no-open'] })
+  let [founder, other] = await Promise.all([start('founder'), start('other')])
+  await says(founder, 'network', 'create', 'home')
+  await joinWith(other, await invite(founder))
+  await allSee([founder, other], ['founder', 'other'])
+  let newcomer = await start('newcomer', [await other.address()])
+  // Nothing gets through once the newcomer has its certificate.
+  const hasJoined = async () => (await newcomer.client.get<{ networks: [] }>('networks')).networks.length > 0
+  const proxy = await cutBefore((await founder.status()).listen[0] ?? '', hasJoined)
+  const token = altered(await invite(founder), { addresses: [multiaddr(`/ip4/127.0.0.1/tcp/${proxy.port}`)] })
+  const joining = newcomer.client.post('join', { token }).catch(() => undefined)
+  await until(hasJoined, { what: 'it has joined' })
+  await lab.end(founder)
+  await joining
+
+  newcomer = await lab.restart(newcomer, { aheadMs: INVITER_MS })
+  await until(async () => (await newcomer.status()).peers.length > 0, { what: 'the other member is connected' })
+  expect((await newcomer.status()).warnings.map(({ code }) => code)).toContain('join.unfinished')
+  expect(await newcomer.client.get('networks/home')).toMatchObject({ policyVersion: null })
+  founder = await lab.restart(founder, { bootstrap: [await newcomer.address()] })
+  await allSee([founder, other, newcomer], ['founder', 'newcomer', 'other'])
+  expect((await newcomer.status()).warnings.map(({ code }) => code)).not.toContain('join.unfinished')
 })
 
 function altered(text: string, changes: Partial<Token>): string {

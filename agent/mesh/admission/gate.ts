@@ -75,7 +75,9 @@ export type GateOptions = {
   party: Party
   desk?: TokenDesk
   /** Stores the membership obtained with a token; `party.networks()` includes it afterwards. */
-  joined?(joined: Joined): Promise<void> | void
+  joined?(joined: Joined, inviter: string): Promise<void> | void
+  /** Whether a peer's membership does not count yet. Call `reconsider` when that changes. */
+  isHeldBack?(network: Uint8Array, peerId: string): boolean
   /** Called for each admitted connection, and again when its proven memberships change. */
   onAdmitted?(peerId: string, admission: Admission, direction: Direction): void
   /** Called for each connection that is refused or cut. */
@@ -234,6 +236,7 @@ export class Gate implements Disposable {
 
   /** A peer's membership in the network; undefined if it is not a connected member. */
   memberOf(network: Uint8Array, peerId: string): Member | undefined {
+    if (this.#options.isHeldBack?.(network, peerId)) return undefined
     return this.admitted(peerId)?.members.find((member) => sameBytes(member.network, network))
   }
 
@@ -241,6 +244,11 @@ export class Gate implements Disposable {
   onProven(listener: (peerId: string) => void): () => void {
     this.#listeners.add(listener)
     return () => void this.#listeners.delete(listener)
+  }
+
+  /** Reports all connected peers to the listeners of `onProven`. */
+  reconsider(): void {
+    for (const peerId of this.#live.keys()) for (const listener of this.#listeners) listener(peerId)
   }
 
   /** Connected members of the network. */
@@ -313,7 +321,7 @@ export class Gate implements Disposable {
     const key = hexOf(token.issuer)
     if (this.#joining.has(key))
       throw new AgentError('taken', 'a join with another token from the same node is in progress')
-    const attempt = new JoinAttempt({ token, wished, store: (joined) => this.#options.joined?.(joined) })
+    const attempt = new JoinAttempt({ token, wished, store: (joined) => this.#options.joined?.(joined, issuer) })
     this.#joining.set(key, attempt)
     try {
       await this.#show(attempt, issuer, dial, signal)

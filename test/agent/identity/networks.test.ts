@@ -199,6 +199,30 @@ describe('joining', () => {
     expect(guest.restart().networks.find('lab-2').secret).toEqual(net.secret)
   })
 
+  it('believes only its inviter until that has sent its statements, also after a restart', () => {
+    const founder = makeFounder()
+    const { net, invitations, issuer } = founder
+    let guest = makeHome()
+    const { invitation } = invitations.create({ membership: net, addresses: [], expires: NOW + DAY })
+    const grant = invitations.redeem(Buffer.from(invitation.id, 'hex'), guest.key.publicKey)
+    if (typeof grant === 'string') throw new Error(grant)
+    const join = (inviter: string) => guest.networks.join({ network: net.network, ...grant }, inviter)
+    const heldBack = () => ['first', 'second'].filter((peerId) => guest.networks.isHeldBack(net.network, peerId))
+    join('first')
+    guest = guest.restart()
+    expect(heldBack()).toEqual(['second'])
+    const { bytes } = issuer.revoke(net, { key: makeKey().publicKey, scope: 'member' })
+    const hears = () => guest.networks.party(() => false).hear(net.network, bytes, makeKey().publicKey)
+    expect(hears()).toBe(false)
+    join('second')
+    expect(heldBack()).toEqual(['first'])
+
+    guest.networks.stopAwaiting(net.id)
+    guest = guest.restart()
+    join('first')
+    expect([heldBack(), hears()]).toEqual([[], true])
+  })
+
   it('never takes over names that mean something else, such as metadata.google.internal', () => {
     const founder = makeFounder()
     const guest = makeHome()

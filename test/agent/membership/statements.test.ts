@@ -14,7 +14,12 @@ import {
   StatementsAsker,
 } from '../../../protocols/membership/exchange.ts'
 import { issuePolicy } from '../../../protocols/membership/policy.ts'
-import { decodeRevocation, issueRevocation, REPEATS_MAX } from '../../../protocols/membership/revocation.ts'
+import {
+  decodeRevocation,
+  issueRevocation,
+  REPEATS_MAX,
+  type Revocation,
+} from '../../../protocols/membership/revocation.ts'
 import { HOUR, makeKey } from '../../protocols/membership/people.ts'
 import { SOON_MS_MAX, soon, stopwatch } from '../../waiting.ts'
 import { join, until } from '../mesh/nodes.ts'
@@ -197,6 +202,28 @@ describe('a revoked delegate', () => {
     await meet(again, nas)
     expect(again.net.fault()).toBeUndefined()
   })
+})
+
+it('a member that is far behind gets the root’s revocation before the statements that would bury it', async () => {
+  const [a, b] = await startNetwork('b')
+  const root = a.net.can('revoke')?.signer
+  if (b === undefined || root === undefined) throw new Error('two')
+  const fields = { network: a.net.network, scope: 'labels', labels: {}, issued: Date.now() } as const
+  for (let nth = 0; nth < 2_500; nth++)
+    a.net.takeRevocation(issueRevocation({ ...fields, key: randomBytes(32) }, root).bytes)
+  const isLast = ({ statement }: { statement: { id: Uint8Array } }) => statement.id[0] === 0xff
+  let ending: Revocation
+  do
+    ending = issueRevocation(
+      { network: a.net.network, scope: 'member', issued: Date.now(), key: randomBytes(32) },
+      root,
+    )
+  while (!isLast(ending))
+  a.net.takeRevocation(ending.bytes)
+  await Promise.all([startStatements(a), startStatements(b)])
+  await meet(b, a)
+  await until('it has arrived', () => b.net.revocations.isRevoked(ending.statement.key))
+  expect(b.net.revocations.since(0).findIndex(({ statement }) => statement.scope === 'member')).toBeLessThan(2_000)
 })
 
 describe('a member that does not compare', () => {
