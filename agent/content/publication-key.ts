@@ -12,6 +12,7 @@ export const OPEN_NETWORK_ID: string = hexOf(OPEN_NETWORK)
 
 /** The prefix reserved for pins of publications. */
 export const PUBLICATION_PIN = 'artifact:'
+export const IMAGE_PIN = 'image:'
 const NETWORK_ID_PATTERN = /^[0-9a-f]{64}$/
 
 export function publicationKey(network: string, name: string): string {
@@ -27,7 +28,7 @@ export function publicationOf(key: string): { network: string; name: string } {
 
 /** The pin for a tagged manifest and the blobs it references. If `space` is not a network id, the pin allows no peer to fetch them. */
 export function imageKey(space: string, repository: string, digest: string): string {
-  return `image:${space}/${repository}@${digest}`
+  return `${IMAGE_PIN}${space}/${repository}@${digest}`
 }
 
 /** The pin for pushed content that has no tag yet. Peers may fetch it, since another node may add it to an index. */

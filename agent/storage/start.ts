@@ -2,7 +2,7 @@
 
 import { statfsSync, statSync } from 'node:fs'
 import { join } from 'node:path'
-import { PUBLICATION_PIN, publicationOf } from '../content/publication-key.ts'
+import { IMAGE_PIN, imageOfPin, networkOfPin, PUBLICATION_PIN, publicationOf } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
 import type { DaemonConfig } from '../daemon/keys.ts'
@@ -17,7 +17,14 @@ import { freeBytesOf } from '../state/disk.ts'
 import { storageRoutes } from './api.ts'
 import type { StorageDeps } from './storage.ts'
 import { Storage } from './storage.ts'
-import { diskWarnings, lieWarnings, missingContentWarnings, quotaChecks, storageWarnings } from './warnings.ts'
+import {
+  diskWarnings,
+  lieWarnings,
+  missingContentWarnings,
+  missingImageWarnings,
+  quotaChecks,
+  storageWarnings,
+} from './warnings.ts'
 
 /** Liars that `agent status` names. The database keeps all of them. */
 const LIARS_SHOWN_MAX = 3
@@ -82,10 +89,17 @@ export function startStorage({ config: { state: directory }, log }: Context<Daem
   const missing = () => {
     if (performance.now() - completeMs < RECHECK_MS) return []
     const incomplete = blobs.index.incomplete(PUBLICATION_PIN)
-    if (incomplete.length === 0) completeMs = performance.now()
-    return incomplete
+    // Only if the manifest itself is gone: an index may name layers that another member holds.
+    const images = blobs.index
+      .incomplete(IMAGE_PIN)
+      .filter((pin) => networkOfPin(pin) !== undefined && !blobs.has(pin.slice(pin.lastIndexOf(':') + 1)))
+      .flatMap((pin) => imageOfPin(pin) ?? [])
+      .map(({ space, repository }) => `${deps.networks.localName(space)}/${repository}`)
+    if (incomplete.length + images.length === 0) completeMs = performance.now()
+    const artifacts = incomplete
       .map((pin) => publicationOf(pin.slice(PUBLICATION_PIN.length)))
       .map(({ name, network }) => ({ name, network: deps.networks.localName(network) }))
+    return [...missingContentWarnings(artifacts), ...missingImageWarnings([...new Set(images)])]
   }
   const part: Part = {
     routes: storageRoutes(storage),
@@ -101,7 +115,7 @@ export function startStorage({ config: { state: directory }, log }: Context<Daem
         pins: storage.pins().pins,
         now: Date.now(),
       }),
-      ...missingContentWarnings(missing()),
+      ...missing(),
       ...content.faults.both
         .flatMap((side) => side.list())
         .map((one) => ({ ...one, message: deps.networks.withNames(one.message) })),

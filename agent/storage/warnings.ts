@@ -130,3 +130,16 @@ export function missingContentWarnings(missing: readonly { name: string; network
     },
   ]
 }
+
+/** The same for repositories that were pushed to here, as `network/name`. */
+export function missingImageWarnings(repositories: readonly string[]): Warning[] {
+  if (repositories.length === 0) return []
+  const shown = `${repositories.slice(0, SHOWN_MAX).join(', ')}${repositories.length > SHOWN_MAX ? ', …' : ''}`
+  return [
+    {
+      code: 'image.missing',
+      message: `images that were pushed to this machine are missing locally: ${shown}`,
+      next: 'Pull them here to restore them from a peer that has them. Otherwise push them again, or remove them with `agent image rm`.',
+    },
+  ]
+}

@@ -16,6 +16,8 @@ import { ALL_METRICS } from '../../nix/metrics-page.ts'
 import { type RealAgent, until } from '../agents.ts'
 import { readExposition } from '../exposition.ts'
 import { ELDER, oldState } from '../first-days.ts'
+import { copy, imageAt, writeImage } from '../images.ts'
+import { needs } from '../needs.ts'
 import { allSee, invite, joinWith, Lab } from './members.ts'
 
 const PASSPHRASE = 'correct-horse-battery-staple'
@@ -123,59 +125,70 @@ describe('a node that is looked after', () => {
 })
 
 describe('a node that is lost', () => {
-  test('is made again of its backup: the same id, still a member, with its root key, and its records go on', async () => {
-    const passphrase = lab.file('passphrase', `${PASSPHRASE}\n`)
-    const file = lab.path('oak.age')
-    await done(oak, 'publish', published('before'), '--network', 'grove')
-    const said = await done(oak, 'backup', file, '--passphrase-file', passphrase)
-    expect(said).toMatch(/Wrote and verified/)
-    expect(statSync(file).mode & 0o777).toBe(0o600)
-    expect((await lab.run(oak, 'backup', file, '--passphrase-file', passphrase)).stderr).toMatch(/exists/)
-    // What is said after the backup is known to others, and not to what comes of it.
-    await done(oak, 'publish', published('after'), '--network', 'grove')
-    await sees(elm, 'after')
-    await done(elm, 'get', 'before', '--to', lab.path('kept-elsewhere'))
-    const { peerId } = await oak.status()
+  test(
+    'is made again of its backup: the same id, still a member, with its root key, and its records go on',
+    needs('skopeo'),
+    async () => {
+      const passphrase = lab.file('passphrase', `${PASSPHRASE}\n`)
+      const file = lab.path('oak.age')
+      await done(oak, 'publish', published('before'), '--network', 'grove')
+      const image = writeImage(lab.path('image'), { layers: [Buffer.from('layer')] })
+      const push = async () => copy(`oci:${image.directory}`, imageAt((await oak.status()).http ?? '', 'grove/app:1'))
+      await push()
+      const said = await done(oak, 'backup', file, '--passphrase-file', passphrase)
+      expect(said).toMatch(/Wrote and verified/)
+      expect(statSync(file).mode & 0o777).toBe(0o600)
+      expect((await lab.run(oak, 'backup', file, '--passphrase-file', passphrase)).stderr).toMatch(/exists/)
+      // What is said after the backup is known to others, and not to what comes of it.
+      await done(oak, 'publish', published('after'), '--network', 'grove')
+      await sees(elm, 'after')
+      await done(elm, 'get', 'before', '--to', lab.path('kept-elsewhere'))
+      const { peerId } = await oak.status()
 
-    const running = await lab.run(oak, 'restore', file, '--replace', '--passphrase-file', passphrase)
-    expect(running).toMatchObject({ code: 1, stderr: expect.stringContaining('another agent uses the state') })
-    await oak.end('SIGKILL')
-    rmSync(oak.state, { recursive: true })
-    mkdirSync(oak.state, { mode: 0o700 })
-    const wrong = lab.file('wrong', 'something else\n')
-    expect(await lab.run(oak, 'restore', file, '--passphrase-file', wrong)).toMatchObject({
-      code: 4,
-      stderr: expect.stringContaining('passphrase'),
-    })
-    expect(await lab.run(oak, 'restore', file, '--passphrase-file', passphrase)).toMatchObject({
-      code: 0,
-      stdout: expect.stringContaining(peerId),
-      stderr: expect.stringContaining('`agent doctor` lists what is missing'),
-    })
+      const running = await lab.run(oak, 'restore', file, '--replace', '--passphrase-file', passphrase)
+      expect(running).toMatchObject({ code: 1, stderr: expect.stringContaining('another agent uses the state') })
+      await oak.end('SIGKILL')
+      rmSync(oak.state, { recursive: true })
+      mkdirSync(oak.state, { mode: 0o700 })
+      const wrong = lab.file('wrong', 'something else\n')
+      expect(await lab.run(oak, 'restore', file, '--passphrase-file', wrong)).toMatchObject({
+        code: 4,
+        stderr: expect.stringContaining('passphrase'),
+      })
+      expect(await lab.run(oak, 'restore', file, '--passphrase-file', passphrase)).toMatchObject({
+        code: 0,
+        stdout: expect.stringContaining(peerId),
+        stderr: expect.stringContaining('`agent doctor` lists what is missing'),
+      })
 
-    oak = await lab.restart(oak)
-    expect((await oak.status()).peerId).toBe(peerId)
-    await allSee([oak, elm], ['oak-tree', 'elm-tree'])
-    expect(JSON.parse(await done(oak, 'network', 'show', 'grove', '--json'))).toMatchObject({
-      issues: true,
-      member: { state: 'member' },
-    })
-    await sees(oak, 'before')
-    await done(oak, 'publish', published('again'), '--network', 'grove')
-    await sees(elm, 'again')
-    await sees(elm, 'before')
-    // Content is in no backup: that is told, and a peer who has it helps.
-    const missing = async () => {
-      const { checks } = await oak.client.get<DoctorResult>('doctor')
-      return checks.find(({ id }) => id === 'content.missing')?.message
-    }
-    expect(await missing()).toMatch(/1 .*artifact .*: before$/)
-    expect((await oak.status()).warnings.map(({ code }) => code)).toContain('content.missing')
-    await done(oak, 'get', 'before', '--to', lab.path('back'))
-    expect(await missing()).toBeUndefined()
-    // Two truths with one seq are a proof that anybody would keep.
-    for (const { state } of [oak, elm]) expect(proofsIn(state)).toEqual([0, 0])
-  })
+      oak = await lab.restart(oak)
+      expect((await oak.status()).peerId).toBe(peerId)
+      await allSee([oak, elm], ['oak-tree', 'elm-tree'])
+      expect(JSON.parse(await done(oak, 'network', 'show', 'grove', '--json'))).toMatchObject({
+        issues: true,
+        member: { state: 'member' },
+      })
+      await sees(oak, 'before')
+      await done(oak, 'publish', published('again'), '--network', 'grove')
+      await sees(elm, 'again')
+      await sees(elm, 'before')
+      // Content is in no backup: that is told, and a peer who has it helps.
+      const missing = async () => {
+        const { checks } = await oak.client.get<DoctorResult>('doctor')
+        return checks.find(({ id }) => id === 'content.missing')?.message
+      }
+      expect(await missing()).toMatch(/1 .*artifact .*: before$/)
+      expect((await oak.status()).warnings.map(({ code }) => code)).toContain('content.missing')
+      await done(oak, 'get', 'before', '--to', lab.path('back'))
+      expect(await missing()).toBeUndefined()
+      const lostImages = async () => (await oak.status()).warnings.find(({ code }) => code === 'image.missing')?.message
+      expect(await lostImages()).toMatch(/: grove\/app$/)
+      await push()
+      expect(await lostImages()).toBeUndefined()
+      // Two truths with one seq are a proof that anybody would keep.
+      for (const { state } of [oak, elm]) expect(proofsIn(state)).toEqual([0, 0])
+    },
+  )
 })
 
 function proofsIn(state: string): number[] {
