@@ -74,7 +74,7 @@ export async function readBackup(
     if ((cause as NodeJS.ErrnoException).syscall !== undefined) throw cause
     throw new AgentError('corrupt', `${path} is not a backup of an agent, or it is damaged: ${firstLine(cause)}`, {
       cause,
-      next: 'Use a complete file written by `agent backup`.',
+      next: 'Use a complete file written by `agent backup`. For an exported root key, use `agent network restore`.',
     })
   } finally {
     sealed.destroy()

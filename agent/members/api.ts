@@ -292,7 +292,12 @@ const preview = z.object({
 })
 export type Preview = z.infer<typeof preview>
 
-const delegationPlan = named.extend({ lostRights: z.array(right), ...preview.shape })
+const delegationPlan = named.extend({
+  lostRights: z.array(right),
+  /** Limits on what it assigns now, which would be lifted. */
+  liftedLimits: delegatedRights.pick({ names: true, labels: true }).optional(),
+  ...preview.shape,
+})
 export type DelegationPlan = z.infer<typeof delegationPlan>
 
 const delegation = delegatedRights.extend({

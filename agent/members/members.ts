@@ -174,8 +174,12 @@ export class MemberRequests {
     this.#delegate(draft, member, request)
     const current = membership.delegationsOf(member.key).filter(({ notAfter }) => notAfter > Date.now())
     const rights = new Set(current.flatMap((one) => rightsView(one).may))
+    const issuing = request.may.includes('issue') ? current.filter(({ may }) => may.includes('issue')) : []
+    const { names, labels } = issuing.toSorted((a, b) => b.issued - a.issued)[0] ?? {}
+    const liftedLimits = { ...(names && !request.names && { names }), ...(labels && !request.labels && { labels }) }
     return {
       ...this.#views.named(membership, member),
+      ...(Object.keys(liftedLimits).length > 0 && { liftedLimits }),
       lostRights: [...rights.difference(new Set(request.may))],
       ...this.#views.preview(membership, draft, member.key),
     }

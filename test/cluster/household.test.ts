@@ -201,10 +201,20 @@ describe('a household', () => {
     await type(nas, `policy set ${stale}`)
   })
 
+  const declined = async (line: string) => (await run(line.split(' '), { socket: nas.socket, answers: ['n'] })).out
+
+  test('says that denying a member the right to publish hides what it has published', async () => {
+    expect(await type(nas, 'deny kids image:push * --yes')).toContain('is hidden until they get that grant back')
+    expect(await type(nas, 'policy undo --yes')).not.toContain('is hidden')
+  })
+
   test('shows the limits of a delegation, and ends it without losing the member', async () => {
     await type(nas, 'network delegate home kids --may issue,revoke --labels role=ci --days 7')
     const shown = /Delegation +issue, revoke; only the labels role=ci; expires in 7 d/
     expect(await type(nas, 'member show kids')).toMatch(shown)
+    expect(await declined('network delegate home kids --may issue,revoke,policy')).toMatch(
+      /^So far, kids \S+ may only assign the labels role=ci\. This lifts that limit/,
+    )
     await soon(() => type(laptop, 'network show')).toMatch(shown)
     expect(await type(laptop, 'invite --label role=admin', 4)).toContain('this machine may only assign role=ci')
     expect(await type(laptop, 'member revoke nas', 2)).toContain('has the root key')
@@ -221,7 +231,6 @@ describe('a household', () => {
     await type(laptop, 'member label everyone room=attic role=ci')
     const labelled = /Labels +role=ci, room=attic.*Issued by +kids/s
     await soon(() => type(nas, 'member show everyone')).toMatch(labelled)
-    const declined = async (line: string) => (await run(line.split(' '), { socket: nas.socket, answers: ['n'] })).out
     const lost = /^everyone loses role=ci, room=attic$/m
     expect(await declined('member revoke kids')).toMatch(lost)
     // The root had given room another value, which rules out the one in the certificate that is kept.

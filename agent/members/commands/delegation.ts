@@ -17,7 +17,7 @@ export function rightsText({ may }: Pick<DelegatedRights, 'may'>, network: strin
 }
 
 /** `the names ci-* and the labels role=ci`, or empty if it may assign any. */
-export function limitsText({ names, labels }: DelegatedRights): string {
+export function limitsText({ names, labels }: Pick<DelegatedRights, 'names' | 'labels'>): string {
   const pairs = Object.entries(labels ?? {}).flatMap(([key, values]) => values.map((value) => `${key}=${value}`))
   const limits = [names && `the names ${names.join(', ')}`, labels && `the labels ${pairs.join(', ') || '(none)'}`]
   return printable(limits.filter(Boolean).join(' and '))

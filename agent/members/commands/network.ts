@@ -237,7 +237,7 @@ function rootKeyText({ name, rootKey }: NetworkDetail): string {
   const shown = printable(name)
   if (rootKey === 'here') return `only on this machine: agent network export-root ${shown} --to ${shown}-root.age`
   return rootKey === 'exported'
-    ? `on this machine, and exported: agent network remove-root ${shown}`
+    ? `on this machine, and exported; to take it offline: agent network remove-root ${shown}`
     : 'not on this machine'
 }
 

@@ -30,6 +30,9 @@ type Change = {
   kind: 'set' | 'undo' | 'edit'
 }
 
+/** A loss that also hides the member's earlier images or artifacts. */
+const HIDING = / loses? .*(?:image:push|content:publish)/
+
 export async function changePolicy(
   session: Session,
   { network, before, text, yes, adopt, kind }: Change,
@@ -82,6 +85,9 @@ export async function changePolicy(
   if (!isJson)
     terminal.print(
       ...(effects.length > 0 ? effects.map(printable) : ['No current member gains or loses anything.']),
+      ...(effects.some((one) => HIDING.test(one))
+        ? ['What they have pushed or published is hidden until they get that grant back.']
+        : []),
       ...warnings.map((one) => `${terminal.style('yellow', '!')} ${printable(one)}`),
     )
   await agreed(

@@ -112,7 +112,7 @@ function addUndo(line: CommandLine, parent: Command): void {
     const before = await session.client.get<PolicyView>('policy', { network })
     if (before.previous === undefined)
       throw new AgentError('not-found', `this machine has no change to undo in ${before.network}`, {
-        next: `Version ${before.version} was ${signedText(before)}. If it was set on another machine, undo it there.`,
+        next: `Version ${before.version} was ${signedText(before)}. If it was set on another machine, undo it there, or replace it with \`agent policy set\`.`,
       })
     const { changePolicy } = await import('./policy-change.ts')
     await changePolicy(session, { network, before, text: before.previous, yes, adopt, kind: 'undo' })

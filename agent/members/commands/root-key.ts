@@ -127,7 +127,13 @@ async function readExported(terminal: Terminal, file: string, passphraseFile: st
     throw new AgentError('usage', 'standard input cannot supply both the key and the passphrase', {
       next: 'Give --passphrase-file FILE.',
     })
-  const armored = await readText(file, terminal, EXPORT_LENGTH_MAX)
+  const armored = await readText(file, terminal, EXPORT_LENGTH_MAX).catch((cause: unknown) => {
+    if (!(cause instanceof AgentError && cause.code === 'usage')) throw cause
+    throw new AgentError('usage', `${cause.message}, so it is not a root key`, {
+      cause,
+      next: 'Use the file written by `agent network export-root`. For a backup of a node, use `agent restore`.',
+    })
+  })
   return { root: await openRoot(armored, await knownPassphrase(terminal, passphraseFile)) }
 }
 
@@ -181,7 +187,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
       usage: 'delegate <network> <member>',
       summary: 'allow a member to invite, revoke or set the policy for a limited time',
       details:
-        'Needs the root key. A new delegation replaces the previous one; --may none ends it. Members already let in stay. If rights or labels would be lost, the command lists them and asks first. --names and --labels limit only what the delegate assigns: with the right to revoke, it can revoke any member.',
+        'Needs the root key. A new delegation replaces the previous one; --may none ends it. Members already let in stay. If rights, labels or limits would be lost, the command lists them and asks first. --names and --labels limit only what the delegate assigns: with the right to revoke, it can revoke any member.',
       examples: [
         ['network delegate home gate', 'gate may invite, for 90 days'],
         [
@@ -218,6 +224,10 @@ function addDelegate(line: CommandLine, parent: Command): void {
       )
     if (lostRights.length > 0)
       losses.unshift(`${nameText(plan)} loses the right to ${rightsText({ may: lostRights }, printable(name))}.`)
+    if (plan.liftedLimits)
+      losses.unshift(
+        `So far, ${nameText(plan)} may only assign ${limitsText(plan.liftedLimits)}. This lifts that limit: repeat it with --names or --labels to keep it.`,
+      )
     if (!isJson) terminal.print(...losses)
     await agreed(session, options.yes === true || losses.length === 0, 'Apply this change?')
     const made = await client.post<DelegationView>(path, { ...request, member: plan.peerId })
