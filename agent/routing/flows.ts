@@ -127,7 +127,14 @@ export class Flows implements Disposable {
       ({ carrier, stream }) => carrier === 'udp' && now - stream.activeMs > DATAGRAM_IDLE_MS_MAX,
       'the tunnel was idle for too long',
     )
-    this.cut(({ mayServe }) => mayServe?.() === false, 'the member may no longer serve this connection')
+    // A verdict takes a query and a decision, and any local user can open thousands of flows to one service.
+    const verdicts = new Map<string, boolean>()
+    this.cut(({ mayServe, network, peerId, service, port }) => {
+      if (mayServe === undefined) return false
+      const key = `${network} ${peerId} ${service} ${port === undefined}`
+      if (!verdicts.has(key)) verdicts.set(key, mayServe())
+      return verdicts.get(key) === false
+    }, 'the member may no longer serve this connection')
     for (const [flow, askedMs] of this.#busy)
       if (now - askedMs > CHECK_MS && flow.stream.heldBytes === 0) this.#busy.delete(flow)
     let held = this.#flows.values().reduce((sum, { stream }) => sum + stream.heldBytes, 0)

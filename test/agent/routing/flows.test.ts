@@ -50,6 +50,21 @@ describe('open tunnels', () => {
     vi.useRealTimers()
   })
 
+  it('are rechecked once for each service and member, however many there are', () => {
+    const open = (more: Partial<Flow>, mayServe: () => boolean) => {
+      const stream = new FakeStream()
+      flows.add(flow(stream, { direction: 'out', mayServe, ...more }))
+      return stream
+    }
+    const allowed = vi.fn(() => true)
+    const kept = Array.from({ length: 100 }, () => open({}, allowed))
+    const others = [{ peerId: 'other' }, { service: 'db' }, { network: 'work' }, { port: 80 }]
+    const cut = [...others, ...others].map((more) => open(more, () => false))
+    vi.advanceTimersToNextTimer()
+    expect(allowed).toHaveBeenCalledOnce()
+    expect([kept, cut].map((all) => all.filter(({ destroyed }) => destroyed).length)).toEqual([0, 8])
+  })
+
   it('are noted when they end', () => {
     const stream = new FakeStream()
     flows.add(flow(stream))
