@@ -40,10 +40,11 @@ processes_of() {
 }
 
 # A process that keeps forking is in no listing, but cannot escape a signal to all that the uid $2 may signal. That includes its user namespaces.
+# One process drops the uid and signals: that user could trace a program that starts after the drop, and take root's descriptors and keys.
 kill_all_of() {
-  [ "$2" -gt 0 ] && [ -z "$(processes_of "$1" "$2" spared)" ] && command -v setpriv >/dev/null || return 0
-  (cd / && timeout -s KILL 5 setsid -w setpriv --reuid "$2" --regid "$(id -g "$1")" --clear-groups --reset-env \
-    /bin/sh -c 'kill -9 -1; exit 0') </dev/null >/dev/null 2>&1
+  [ "$2" -gt 0 ] && [ -z "$(processes_of "$1" "$2" spared)" ] && perl -MPOSIX -e 1 2>/dev/null || return 0
+  (cd / && timeout -s KILL 5 setsid -w perl -MPOSIX \
+    -e 'POSIX::setuid($ARGV[0]); $< == $ARGV[0] && $> == $ARGV[0] or exit 1; kill 9, -1' "$2") </dev/null >/dev/null 2>&1
 }
 
 end_account() {
