@@ -221,7 +221,8 @@ function loopFault({ 'cdn-loop': loop }: IncomingHttpHeaders) {
  * Chromium fetches an address that it found in a site's certificate.
  */
 function webPageFault(headers: IncomingHttpHeaders) {
-  const { host = '', origin } = headers
+  // Only HTTP/1.0 may omit the host, as health checks do. Browsers never do.
+  const { host = 'localhost', origin } = headers
   const site = headers['sec-fetch-site'] ?? (isBrowser(headers) ? 'unknown' : 'none')
   if (!isLoopback(host))
     return { status: 421, reason: 'This is an agent on loopback: use http://127.0.0.1 or http://localhost.' }

@@ -26,7 +26,7 @@ export async function refuseTwins(server: Server, port: number): Promise<void> {
   const entries = new Map<string, Entry>()
   const note = (ends: string, user: number | undefined) => {
     const known = entries.get(ends)
-    const entry = known ?? { user, open: 0, mayHideTwin: user === undefined }
+    const entry = known ?? { user, open: 0, mayHideTwin: false }
     entries.set(ends, entry)
     if (known === undefined) return { entry, isSafe: true }
     entry.mayHideTwin = true

@@ -25,6 +25,13 @@ function statusFor(url: string, host: string, headers: OutgoingHttpHeaders = {})
 }
 
 describe('loopback HTTP', () => {
+  it('answers a health check in HTTP/1.0 without a host, as HAProxy sends it', async () => {
+    server = await HttpServer.start(place, (app) => app.get('/hello', () => 'hello'), log)
+    const socket = connect(Number(new URL(server.url).port), place.host)
+    socket.write('GET /hello HTTP/1.0\r\n\r\n')
+    expect((await socket.toArray()).join('')).toMatch(/^HTTP\/1\.1 200 /)
+  })
+
   it('answers loopback names, and no name that a web page could point here', async () => {
     server = await HttpServer.start(place, (app) => app.get('/hello', () => 'hello'), log)
     for (const host of [

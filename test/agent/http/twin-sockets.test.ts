@@ -1,8 +1,8 @@
 /** A connection is refused while another user's socket with the same ends may still exist. Newer kernels allow no such twin, so these tests show only the rule. */
-import { spawn } from 'node:child_process'
+import { execFileSync, spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { get } from 'node:http'
-import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
+import { type AddressInfo, connect, createServer, Socket } from 'node:net'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { pino } from 'pino'
 import { expect, it, onTestFinished, vi } from 'vitest'
@@ -24,7 +24,7 @@ async function serverAt(host: string) {
     await nextTurn()
     return socket
   }
-  return { port: (server.address() as AddressInfo).port, accept }
+  return { server, port: (server.address() as AddressInfo).port, accept }
 }
 
 it.for([
@@ -80,6 +80,28 @@ it('the HTTP server refuses the ends of a connection that it found open at its s
   const ask = (from = {}) => once(get(server.url, { agent: false, localAddress: host, ...from }), 'response')
   await expect(ask({ localPort })).rejects.toMatchObject({ code: 'ECONNRESET' })
   await expect(ask()).resolves.toMatchObject([{ statusCode: 404 }])
+})
+
+it('serves the port of a probe that had closed before it was accepted', async () => {
+  const host = '127.0.0.1'
+  const { server, port, accept } = await serverAt(host)
+  execFileSync(process.execPath, [
+    '-e',
+    `net.connect({ port: ${port}, localAddress: '${host}', host: '${host}' }, process.exit)`,
+  ])
+  const probe = await accept()
+  const { remoteAddress, remotePort, localAddress, localPort } = probe
+  await once(probe.destroy(), 'close')
+  // The kernel reuses a port in TIME_WAIT only at random, so the next connection is made up.
+  const next = Object.defineProperties(
+    new Socket(),
+    Object.fromEntries(
+      Object.entries({ remoteAddress, remotePort, localAddress, localPort }).map(([key, value]) => [key, { value }]),
+    ),
+  )
+  server.emit('connection', next)
+  await nextTurn()
+  expect(next.destroyed).toBe(false)
 })
 
 it('counts a client that has closed in the usual way as finished, so that its port can go to another user at once', async () => {
