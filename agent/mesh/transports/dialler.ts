@@ -29,6 +29,8 @@ const DIAL_MS_MAX = 10_000
 const QUIC_AFTER_MS = 400
 /** Head start for a member's own addresses, for the same reason. */
 const HEARSAY_AFTER_MS = 400
+/** Head start for known addresses. A lookup cannot wait for them to fail: a stranger may have named silent ones. */
+const LOOKUP_AFTER_MS = 1_500
 /** Dialled in parallel. */
 const QUIC_ADDRESSES_MAX = 4
 /** Peers exchange large packets as soon as they meet, so a later stall has another cause. */
@@ -116,14 +118,23 @@ export class Dialler {
       this.#options.log.info({ peerId, hint: 'the path may drop large packets' }, 'tcp.stalling')
   }
 
-  /** The addresses that the peer gave or was last seen with, then those that the DHT knows. */
+  /** The addresses that the peer gave or was last seen with, and soon beside them those that the DHT knows. */
   async dialKnown(peer: PeerId, signal: AbortSignal, isNeeded = false): Promise<void> {
+    const { isDirect } = this.#options
+    const known = async (limited: AbortSignal) => {
+      await this.dialHeard(peer, await this.#stored(peer), limited, isNeeded)
+      return peer.toString()
+    }
+    const lookedUp = async (limited: AbortSignal) => {
+      await this.#dialByDht(peer, limited, isNeeded)
+      if (isDirect(peer)) return peer.toString()
+      throw new Error('the DHT knows no address that works')
+    }
     try {
-      await this.dialHeard(peer, await this.#stored(peer), signal, isNeeded)
+      await staggered(known, lookedUp, LOOKUP_AFTER_MS, signal)
     } catch (error) {
       signal.throwIfAborted()
-      await this.#dialByDht(peer, signal, isNeeded)
-      if (!this.#options.isDirect(peer)) throw error
+      if (!isDirect(peer)) throw error
     }
   }
 

@@ -1,4 +1,5 @@
 /** The order in which the dialler tries TCP and QUIC. */
+import { once } from 'node:events'
 import { peerIdFromString } from '@libp2p/peer-id'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { expect, it, vi } from 'vitest'
@@ -57,4 +58,25 @@ it("remembers a member's stalls, and lists them first, however many strangers st
   stall('member', true)
   for (let nth = 0; nth < 1_024; nth++) stall(`stranger-${nth}`, false)
   expect(dialler.stalledPeers()[0]).toBe('member')
+})
+
+it('looks a peer up while the silent addresses that a stranger named are still being dialled', async () => {
+  let isDirect = false
+  const dial = (to: Multiaddr, { signal }: { signal: AbortSignal }) => {
+    if (!to.equals(TCP)) return once(signal, 'abort').then(() => signal.throwIfAborted())
+    isDirect = true
+    return Promise.resolve({ remotePeer })
+  }
+  const findPeer = async function* () {
+    yield { name: 'FINAL_PEER', peer: { multiaddrs: [TCP] } }
+  }
+  const peerStore = { has: async () => false, merge: async () => undefined }
+  const node = { components: { transportManager: { dial } }, peerStore, services: { dht: { findPeer } } }
+  const hearsay = new Hearsay()
+  const silent = [1, 2, 3].map((port) => multiaddr(`/ip4/198.51.100.1/tcp/${port}`))
+  hearsay.note('stranger', remotePeer.toString(), silent)
+  const rest = { hasQuic: false, isDirect: () => isDirect, announced: () => undefined, log: quiet }
+  // The host's limit, which three silent addresses outlast.
+  await new Dialler({ node: node as never, hearsay, ...rest }).dialKnown(remotePeer, AbortSignal.timeout(10_000))
+  expect(isDirect).toBe(true)
 })
