@@ -233,7 +233,7 @@ export class RunningNetworks {
   /** A peer's name. In a closed network only its name there counts; elsewhere a certified name wins over a self-chosen one, which must not be a member's. */
   nameOf(peerId: string, id = OPEN_NETWORK_ID): string | null {
     if (id !== OPEN_NETWORK_ID) return this.getClosed(id)?.names.nameOf(peerId) ?? null
-    const [certified] = this.closed().flatMap(({ names }) => names.nameOf(peerId) ?? [])
+    const certified = this.#certifiedName(peerId)
     if (certified !== undefined) return certified
     const chosen = this.get(OPEN_NETWORK_ID)?.names.nameOf(peerId) ?? null
     // Other characters can look like a member's name.
@@ -245,15 +245,26 @@ export class RunningNetworks {
 
   /** Replaces the peer ids of members in a message by their names. Strangers keep their ids, since they can claim any name. */
   withNames(message: string): string {
-    return message.replace(
-      /(?<!\/)\b12D3KooW\w{44}\b/g,
-      (peerId) => this.closed().flatMap(({ names }) => names.nameOf(peerId) ?? [])[0] ?? peerId,
-    )
+    return message.replace(/(?<!\/)\b12D3KooW\w{44}\b/g, (peerId) => this.#certifiedName(peerId) ?? peerId)
   }
 
   /** The peers' clocks minus ours; undefined until one is known. */
   clockOffsetMs(): number | undefined {
     return this.list().flatMap((network) => network.clockOffsetMs() ?? [])[0]
+  }
+
+  /** A member's name outside its network: `nas`, or `nas.club` if another machine has that name in another network. */
+  #certifiedName(peerId: string): string | undefined {
+    for (const { id, name: network, names } of this.closed()) {
+      const name = names.nameOf(peerId) ?? undefined
+      if (name === undefined) continue
+      const isOthers = (other: { id: string }) => {
+        const key = other.id === id ? undefined : this.#lastBearer(other.id, name)
+        return key !== undefined && peerIdOf(key) !== peerId
+      }
+      return this.#memberships.list().some(isOthers) ? `${name}.${network}` : name
+    }
+    return undefined
   }
 
   #lastBearer(id: string, name: string): Uint8Array | undefined {

@@ -135,6 +135,8 @@ it('lets no network stand in for one that does not run', async () => {
   running.expectOneClosed({ among: (id) => id === club.id })
   expect(() => findTarget(running, 'nas')).toThrow('several machines are called nas')
   expect(findTarget(running, 'nas.club').peerId).toBe(self)
+  expect([running.nameOf(self), running.nameOf(self, club.id)]).toEqual(['nas.club', 'nas'])
+  expect(running.withNames(`${self} is away`)).toBe('nas.club is away')
 })
 
 it('names a peer as the given network does, and by a certificate before its own choice', async () => {
