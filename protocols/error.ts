@@ -31,7 +31,7 @@ const MESSAGE_LENGTH_MAX = 1_000
 
 /** Copies what it keeps, since a slice would hold the whole text in memory. */
 export function shortMessage(text: string): string {
-  return text.length > MESSAGE_LENGTH_MAX ? `${[...text.slice(0, MESSAGE_LENGTH_MAX)].join('')}…` : text
+  return text.length > MESSAGE_LENGTH_MAX ? `${structuredClone(text.slice(0, MESSAGE_LENGTH_MAX))}…` : text
 }
 
 export class WireError extends Error {

@@ -34,14 +34,19 @@ function refuseBytesAsMaps(schema: z.core.$ZodType): void {
   if (guarded.has(schema)) return
   guarded.add(schema)
   const { _zod: internals } = schema
-  const { run, parse, def } = internals
-  if (def.type === 'object')
+  const { def } = internals
+  if (def.type === 'object') {
+    // zod replaces `parse` with a faster one at its first use.
+    const run: typeof internals.run =
+      internals.run === internals.parse
+        ? (payload, context) => internals.parse(payload, context)
+        : internals.run.bind(internals)
     internals.run = (payload, context) => {
-      // zod replaces `parse` with a faster one at its first use.
-      if (!ArrayBuffer.isView(payload.value)) return (run === parse ? internals.parse : run)(payload, context)
+      if (!ArrayBuffer.isView(payload.value)) return run(payload, context)
       payload.issues.push({ code: 'invalid_type', expected: 'object', input: payload.value })
       return payload
     }
+  }
   const { shape = {}, getter } = def as { shape?: object; getter?: unknown }
   const lazy = getter && (internals as z.core.$ZodLazyInternals).innerType
   for (const part of [...Object.values(shape), ...definitionParts(def), lazy])

@@ -130,7 +130,7 @@ it.for([
   { uid: 1_000, output: 'authorized' },
   { uid: 65_534, output: 'stands for every user outside it' },
 ])('as uid $uid of a user namespace, says of that uid: $output', needs('user namespaces'), ({ uid, output }) => {
-  const script = `const { callerFault, ownRules } = await import('${new URL('../../../agent/http/caller.ts', import.meta.url)}')
+  const script = `const { callerFault, ownRules } = await import('${new URL('../../../agent/http/caller.ts', import.meta.url).href}')
     const server = net.createServer(async (socket) => {
       console.log((await callerFault(socket, ownRules(false))) ?? 'authorized')
       process.exit()
