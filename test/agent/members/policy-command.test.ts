@@ -83,7 +83,7 @@ describe('agent policy', () => {
     }
     const file = fileOf('policy.toml', NEW)
     const change =
-      '- * -> *: content:fetch, content:publish\n+ name:p* -> name:db1: service:connect pg\n  name:p* matches pear\napple, pear, quince lose content:fetch, content:publish\n! name:db1 matches nobody yet.\n! No service called pg is known here. This does not affect files or folders.\n'
+      '- * -> *: content:fetch, content:publish\n+ name:p* -> name:db1: service:connect pg\n  name:p* matches pear\napple, pear, quince lose content:fetch, content:publish\nWhat they have pushed or published is hidden until they get that grant back.\n! name:db1 matches nobody yet.\n! No service called pg is known here. This does not affect files or folders.\n'
     const no = await ask(['policy', 'set', file], { setPolicy }, { answers: ['n'] })
     expect(no).toMatchObject({ status: 1, out: change })
     expect(asked).toEqual([])
