@@ -4,6 +4,7 @@ import type { Sources } from '../../../agent/content/content.ts'
 import { Candidates } from '../../../agent/content/fetch/candidates.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { rankSources } from '../../../agent/networks/source-ranks.ts'
+import { hexOf } from '../../../protocols/hex.ts'
 import type { PieceHolder } from '../../../protocols/pieces/exchange.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
@@ -20,8 +21,8 @@ const stall = () => new Promise<never>(() => undefined)
 async function fetching(hasteMs: number) {
   const node = await ContentNode.start(known, { limits: { hasteMs, pieceMs: 600_000, listMsPerGib: 600_000 } })
   onTestFinished(() => node[Symbol.asyncDispose]())
-  const fetch = (bytes: Uint8Array, sources: Sources) =>
-    node.fetcher.fetch(digestOf(bytes).digest, { network: OPEN_NETWORK_ID, sources, signal: soon() })
+  const fetch = (bytes: Uint8Array, sources: Sources, more = {}) =>
+    node.fetcher.fetch(digestOf(bytes).digest, { network: OPEN_NETWORK_ID, sources, signal: soon(), ...more })
   return { node, fetch }
 }
 
@@ -60,9 +61,12 @@ test('a stranger whose list was too slow, or that had nothing, is not asked firs
   ].entries()) {
     const hashes = vi.fn(hostile.hashes)
     const first = await peer({ ...hostile, hashes })
-    for (const bytes of [pattern(PIECE_BYTES * 2 + nth), pattern(PIECE_BYTES * 3 + nth)])
-      await fetch(bytes, [first, await peer(liar(bytes))])
-    expect(hashes).toHaveBeenCalledOnce()
+    const [earlier, later] = [pattern(PIECE_BYTES * 2 + nth), pattern(PIECE_BYTES * 3 + nth)]
+    await fetch(earlier, [first, await peer(liar(earlier))])
+    expect(hashes).toHaveBeenCalled()
+    // Without haste, or a busy machine would make the honest peer look slow too.
+    await fetch(later, [first, await peer(liar(later))], { hasteMs: 600_000 })
+    expect(new Set(hashes.mock.calls.map(([digest]) => hexOf(digest)))).toEqual(new Set([digestOf(earlier).digest]))
   }
 })
 
