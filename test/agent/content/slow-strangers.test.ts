@@ -66,7 +66,9 @@ test('a stranger whose list was too slow, or that had nothing, is not asked firs
     expect(hashes).toHaveBeenCalled()
     // Without haste, or a busy machine would make the honest peer look slow too.
     await fetch(later, [first, await peer(liar(later))], { hasteMs: 600_000 })
-    expect(new Set(hashes.mock.calls.map(([digest]) => hexOf(digest)))).toEqual(new Set([digestOf(earlier).digest]))
+    expect(new Set(hashes.mock.calls.map(([digest]) => digest && hexOf(digest)))).toEqual(
+      new Set([digestOf(earlier).digest]),
+    )
   }
 })
 
