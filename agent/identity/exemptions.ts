@@ -199,7 +199,11 @@ function isStillAllowed(membership: Membership, { statement, delegation }: Revoc
   if (limits === undefined || !limits.may.includes('issue') || !limits.may.includes('revoke')) return false
   const attachable = membership.delegations().filter(({ subject }) => sameBytes(subject, statement.issuer))
   if (attachable.concat(delegation ?? []).some(({ notAfter }) => notAfter > limits.notAfter)) return false
-  return excessIn({ labels: statement.labels ?? {} }, limits) === undefined
+  const { labels = {} } = statement
+  // The statements of a delegate with `names` need a certificate, unless a delegation without them can be attached.
+  const isUnlimited = attachable.concat(delegation ?? []).some(({ names }) => names === undefined)
+  if (limits.names !== undefined && isUnlimited && Object.keys(labels).length > 0) return false
+  return excessIn({ labels }, limits) === undefined
 }
 
 /** Of several revocations of one member, the earliest has the effect of them all. */

@@ -18,6 +18,8 @@ type LabelStatement = {
   readonly ends: LabelChanges | undefined
   /** Whether its issuer can still give labels. It ends them regardless. */
   readonly isGranting: boolean
+  /** Its issuer is limited to some names, which only a certificate shows. So a value that it gives counts only if the certificate has it too. */
+  readonly needsCertificate?: boolean
 }
 
 /** Takes a key's statements, newest first. Returns the function from the labels in a certificate to those that count, of which there are at most `countMax`. */
@@ -27,9 +29,10 @@ export function mergeLabels(statements: readonly LabelStatement[]): (certified: 
   const settled = new Map<string, string | null>()
   /** Labels that can have only this value, if something older gives it. */
   const open = new Map<string, string>()
+  const unproven = new Set<string>()
   let areOthersEnded = false
   const fits = (label: string, value: string) => (open.has(label) ? open.get(label) === value : !areOthersEnded)
-  for (const { labels, ends, isGranting } of statements) {
+  for (const { labels, ends, isGranting, needsCertificate } of statements) {
     const ended = ends ?? Object.fromEntries(open.keys().map((label) => [label, null]))
     for (const [label, value] of Object.entries({ ...ended, ...labels })) {
       if (settled.has(label)) continue
@@ -38,13 +41,15 @@ export function mergeLabels(statements: readonly LabelStatement[]): (certified: 
       if (value === null || !fits(label, value)) settled.set(label, null)
       else (isGiven ? settled : open).set(label, value)
       if (settled.has(label)) open.delete(label)
+      if (isGiven && needsCertificate) unproven.add(label)
     }
     areOthersEnded ||= ends === undefined
   }
   const given = [...settled].filter((pair): pair is [string, string] => pair[1] !== null).slice(0, LABELS_MAX)
   return (certified, countMax = LABELS_MAX) => {
     const left = Object.entries(certified).filter(([label, value]) => !settled.has(label) && fits(label, value))
-    return Object.fromEntries([...given, ...left].slice(0, countMax).sort(([a], [b]) => (a < b ? -1 : 1)))
+    const proven = given.filter(([label, value]) => !unproven.has(label) || certified[label] === value)
+    return Object.fromEntries([...proven, ...left].slice(0, countMax).sort(([a], [b]) => (a < b ? -1 : 1)))
   }
 }
 

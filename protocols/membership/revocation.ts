@@ -387,7 +387,12 @@ export class Revocations {
         const isMarked = this.#endingsOf(one).some((ending) => marks(ending, one))
         const isGranting = delegation === undefined || (now < delegation.notAfter && !isMarked && !this.#endOf(one))
         if (isGranting) until = Math.min(until, delegation?.notAfter ?? until)
-        return { labels: statement.labels ?? {}, ends: statement.ends, isGranting }
+        return {
+          labels: statement.labels ?? {},
+          ends: statement.ends,
+          isGranting,
+          needsCertificate: delegation?.names !== undefined,
+        }
       }),
     )
     this.#labels.set(name, { apply, from: now, until })

@@ -119,7 +119,8 @@ describe.each(['revoked', 'narrowed'] as const)('a delegate that is %s', (how) =
 
 describe('a label that a delegate stated', () => {
   it.each([
-    ['stays if a narrower delegation could state it for as long', { names: ['web'] }, ADMIN],
+    ['stays if a narrower delegation could state it for as long', { labels: { role: ['admin'] } }, ADMIN],
+    ['ends when the delegation is limited to some names', { names: ['web'] }, {}],
     ['ends with the right to issue', { may: ['revoke'] }, {}],
     ['ends with the right to revoke', { may: ['issue'] }, {}],
     ['ends when the delegation is shortened', { notAfter: NOW + DAY }, {}],

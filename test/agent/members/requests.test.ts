@@ -806,6 +806,31 @@ it('the inviter is warned of a token that a revoked member knows, whoever revoke
   expect(warnings()).toEqual([])
 })
 
+it('a delegate that is limited to some names gives no label to a member with another, before or after it is narrowed', () => {
+  const { founder, gate, clock, requests, invite, state } = makeNetwork()
+  const { net } = founder
+  const labelsOf = (reference: string) => requests.member(reference).labels
+  const key = publisherOf(invite('db').redeem().peerId) ?? expect.unreachable()
+  state(key, { role: 'ci' }, {})
+  expect(labelsOf('db')).toEqual({ role: 'ci' })
+  clock.at += 1_000
+  const narrower = { member: 'gate', may: ['issue' as const, 'revoke' as const], names: ['ci-*'], days: 300 }
+  expect(requests.delegationPlan('lab', narrower).lostLabels).toMatchObject([{ name: 'db' }])
+  requests.delegate('lab', narrower)
+  expect(labelsOf('db')).toEqual({})
+
+  const limited = net.delegationsOf(gate.key.publicKey).find(({ names }) => names !== undefined)
+  for (const target of [key, net.self.key]) {
+    const fields = { network: net.network, key: target, scope: 'labels', labels: { role: 'ci' }, ends: {} } as const
+    expect(net.takeRevocation(issueRevocation({ ...fields, issued: ++clock.at }, gate.key, limited).bytes)).toBe(true)
+  }
+  expect([labelsOf('db'), net.self.labels]).toEqual([{}, {}])
+  // With a certificate, its latest value counts.
+  const later = { network: net.network, key, scope: 'labels', labels: { role: 'web' }, ends: {} } as const
+  net.takeRevocation(issueRevocation({ ...later, issued: ++clock.at }, gate.key, limited).bytes)
+  expect(['ci', 'web'].map((role) => net.labelsOf({ key, labels: { role } }))).toEqual([{}, { role: 'web' }])
+})
+
 it('the plan of a revocation tells what it leaves open, as its result does', async () => {
   const { founder, gateNet, requestsOf, gate, requests, admit, invite, clock } = makeNetwork()
   const [box, reusable] = [admit('box'), invite('ci-*', 5)]
