@@ -6,6 +6,7 @@ import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import type { NetworkChange } from '../../../agent/identity/networks.ts'
 import { WireError } from '../../../protocols/error.ts'
+import { issueCertificate } from '../../../protocols/membership/certificate.ts'
 import { OPEN_NETWORK } from '../../../protocols/records/record.ts'
 import { converse } from '../../protocols/hello/conversation.ts'
 import { makeKey, TestNetwork } from '../../protocols/membership/people.ts'
@@ -221,6 +222,19 @@ describe('joining', () => {
     guest = guest.restart()
     join('first')
     expect([heldBack(), hears()]).toEqual([[], true])
+  })
+
+  it('waits for its inviter again if it rejoins after its certificate has expired', () => {
+    const founder = makeFounder()
+    const { net, clock } = founder
+    const guest = makeHome({ clock })
+    const { self } = letIn(founder, guest)
+    clock.at = self.notAfter + DAY
+    const times = { issued: clock.at, notBefore: clock.at, notAfter: clock.at + DAY }
+    const fields = { network: net.network, subject: self.key, name: self.name, labels: {}, ...times }
+    const chain = issueCertificate(fields, net.can('issue')?.signer ?? expect.unreachable())
+    guest.networks.join({ network: net.network, name: 'lab', secret: net.secret, chain }, 'inviter')
+    expect(guest.restart().networks.awaited(net.id)).toBe('inviter')
   })
 
   it('never takes over names that mean something else, such as metadata.google.internal', () => {
