@@ -214,6 +214,8 @@ test('the totals of pins follow every change, and start from what an older agent
 })
 
 test('the last use of a blob in the open network is recorded only so often, unlike that of others', async () => {
+  // The budget refills with time, and would then allow one of the last uses.
+  using _stopped = vi.spyOn(Date, 'now').mockReturnValue(Date.now())
   using store = new Store()
   const open = (await store.blobs.write(undefined, [pattern(10)], never)).digest
   const closed = (await store.blobs.write(undefined, [pattern(20)], never)).digest
