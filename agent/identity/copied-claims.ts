@@ -10,8 +10,8 @@ import type { Membership } from './membership.ts'
 export type Held = Dated & Pick<Member, 'chain'> & { readonly isOwed: boolean }
 
 /** The labels that no statement has removed. What a statement adds is never copied into a certificate, where it would outlive its signer. */
-export function remaining(membership: Membership, key: Uint8Array, labels: Labels): Labels {
-  const effective = membership.labelsOf({ key, labels })
+export function remaining(membership: Membership, key: Uint8Array, labels: Labels, name?: string): Labels {
+  const effective = membership.labelsOf({ key, name, labels })
   return Object.fromEntries(Object.entries(labels).filter(([label, value]) => effective[label] === value))
 }
 
@@ -23,7 +23,7 @@ export function copied(membership: Membership, key: Uint8Array, held: readonly H
   const newest = held.find(({ isOwed }) => !isOwed)
   const labels = new Map<string, string>()
   for (const one of held.filter((one) => one.isOwed || one === newest))
-    for (const [label, value] of Object.entries(remaining(membership, key, one.labels)))
+    for (const [label, value] of Object.entries(remaining(membership, key, one.labels, one.chain.statement.name)))
       if (!labels.has(label) && labels.size < LABELS_MAX) labels.set(label, value)
   return Object.fromEntries(labels)
 }

@@ -160,13 +160,17 @@ export class Membership {
   /** This node as its certificate describes it, even after expiry. */
   get self(): Member {
     const { name, issued, notAfter, issuer, subject } = this.#chain.statement
-    const labels = this.labelsOf({ key: subject, labels: this.#chain.statement.labels })
+    const labels = this.labelsOf({ key: subject, name, labels: this.#chain.statement.labels })
     return { network: this.network, key: subject, name, labels, issued, notAfter, issuer, chain: this.#chain }
   }
 
-  /** A member's effective labels: those in its certificate, unless a statement overrides them. */
-  labelsOf({ key, labels }: Pick<Member, 'key' | 'labels'>): Member['labels'] {
-    return this.revocations.labelsNow(key, labels, this.#options.now())
+  /** A member's effective labels: those in its certificate, unless a statement overrides them. Access decisions must pass its name: see `labelsNow`. */
+  labelsOf({
+    key,
+    name,
+    labels,
+  }: Pick<Member, 'key' | 'labels'> & { readonly name?: string | undefined }): Member['labels'] {
+    return this.revocations.labelsNow(key, labels, this.#options.now(), { name })
   }
 
   /** The policy in force; undefined until one is received. */

@@ -192,7 +192,7 @@ export class MembershipViews {
       const probe = Object.fromEntries(changed.map((label) => [label, ANY_VALUE]))
       // Without the usual limit, which a thief's made-up labels would fill.
       const left = ({ revocations }: Membership) =>
-        revocations.labelsNow(key, probe, Date.now(), Number.POSITIVE_INFINITY)
+        revocations.labelsNow(key, probe, Date.now(), { countMax: Number.POSITIVE_INFINITY })
       const [before, after, returned] = [left(membership), left(draft), gained.get(peerIdOf(key)) ?? {}]
       const labels = Object.keys(probe)
         .filter((label) => after[label] === ANY_VALUE && before[label] !== ANY_VALUE && !Object.hasOwn(returned, label))
@@ -228,7 +228,7 @@ export class MembershipViews {
     return [used, issuer.certified(judge, key)?.chain ?? []]
       .flat()
       .filter((chain) => judge.revocations.faultOf({ key, chain }) === undefined)
-      .map(({ statement: { labels } }) => judge.labelsOf({ key, labels }))
+      .map(({ statement: { name, labels } }) => judge.labelsOf({ key, name, labels }))
   }
 
   #labelsOnlyIn(membership: Membership, having: Membership, lacking: Membership): LostLabels {

@@ -26,6 +26,7 @@ import {
   bytes32,
   encodeStatement,
   type Form,
+  fitsName,
   isLabelValue,
   labelMap,
   SKEW_MS_MAX,
@@ -161,6 +162,10 @@ type Undoing = { readonly bytes: Uint8Array; readonly citedMs: number }
 /** A root revocation that voids a key's statements. */
 type Ending = Omit<Exemptions, 'keeps'> & { readonly kept: ReadonlySet<string>; readonly by: Revocation }
 
+type Merged = ReturnType<typeof mergeLabels>
+/** Names of one key whose labels are cached. A key has several only around a rename. */
+const MERGED_NAMES_MAX = 4
+
 /** A key, and the certificate by which it is a member. */
 type Holder = { readonly key: Uint8Array; readonly chain: Signed }
 
@@ -178,7 +183,7 @@ export class Revocations {
   /** Newest first. */
   readonly #ofLabels = new Map<string, Revocation[]>()
   /** Caches their effect until an addition may change it, or until a delegation ends, since every policy decision reads it. */
-  readonly #labels = new Map<string, { apply: ReturnType<typeof mergeLabels>; from: number; until: number }>()
+  readonly #labels = new Map<string, { byName: Map<string | undefined, Merged>; from: number; until: number }>()
   /** Smallest first, since a hello has to carry the one that is found. */
   readonly #ofSigned = new Map<string, Ending[]>()
   /** The weight of each delegate's revocations: of all, and of those that are not void. */
@@ -374,29 +379,44 @@ export class Revocations {
   /**
    * A key's effective labels. A delegate's statement removes labels until the root voids it. It grants them only while its delegation lasts,
    * and not once another delegate has revoked its issuer. One that the root has marked only removes, void or not. Backdating cannot be detected, so neither date may bring a label back.
+   *
+   * `name` is the one in the certificate. Without it, the result has all that a certificate of any name could get, so grant nothing by that.
    */
-  labelsNow(key: Uint8Array, certified: Labels, now: number, countMax?: number): Labels {
-    const name = hexOf(key)
-    if (!this.#ofLabels.has(name)) return certified
-    const known = this.#labels.get(name)
-    if (known !== undefined && known.from <= now && now < known.until) return known.apply(certified, countMax)
-    let until = Number.POSITIVE_INFINITY
-    const apply = mergeLabels(
-      this.effectiveFor(key).map((one) => {
-        const { statement, delegation } = one
-        const isMarked = this.#endingsOf(one).some((ending) => marks(ending, one))
-        const isGranting = delegation === undefined || (now < delegation.notAfter && !isMarked && !this.#endOf(one))
-        if (isGranting) until = Math.min(until, delegation?.notAfter ?? until)
-        return {
-          labels: statement.labels ?? {},
-          ends: statement.ends,
-          isGranting,
-          needsCertificate: delegation?.names !== undefined,
-        }
-      }),
+  labelsNow(
+    key: Uint8Array,
+    certified: Labels,
+    now: number,
+    { name, countMax }: { name?: string | undefined; countMax?: number } = {},
+  ): Labels {
+    const hex = hexOf(key)
+    if (!this.#ofLabels.has(hex)) return certified
+    let cached = this.#labels.get(hex)
+    if (cached === undefined || now < cached.from || now >= cached.until) {
+      const ends = this.effectiveFor(key).flatMap(({ delegation }) => delegation?.notAfter ?? [])
+      const until = ends.reduce((first, end) => (end > now ? Math.min(first, end) : first), Number.POSITIVE_INFINITY)
+      cached = { byName: new Map(), from: now, until }
+      this.#labels.set(hex, cached)
+    }
+    const merged = cached.byName.get(name) ?? this.#merge(key, name, now)
+    setLatest(cached.byName, name, merged, MERGED_NAMES_MAX)
+    return merged(certified, countMax)
+  }
+
+  #merge(key: Uint8Array, name: string | undefined, now: number): Merged {
+    const isGranting = (one: Revocation) => {
+      if (one.delegation === undefined) return true
+      const { notAfter, names } = one.delegation
+      if (name !== undefined && names?.some((pattern) => fitsName(pattern, name)) === false) return false
+      return now < notAfter && !this.#endingsOf(one).some((ending) => marks(ending, one)) && !this.#endOf(one)
+    }
+    return mergeLabels(
+      this.effectiveFor(key).map((one) => ({
+        labels: one.statement.labels ?? {},
+        ends: one.statement.ends,
+        isGranting: isGranting(one),
+        needsCertificate: one.delegation?.names !== undefined,
+      })),
     )
-    this.#labels.set(name, { apply, from: now, until })
-    return apply(certified, countMax)
   }
 
   /** The statements of labels for the key that are not void, newest first. */

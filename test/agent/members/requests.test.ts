@@ -829,6 +829,14 @@ it('a delegate that is limited to some names gives no label to a member with ano
   const later = { network: net.network, key, scope: 'labels', labels: { role: 'web' }, ends: {} } as const
   net.takeRevocation(issueRevocation({ ...later, issued: ++clock.at }, gate.key, limited).bytes)
   expect(['ci', 'web'].map((role) => net.labelsOf({ key, labels: { role } }))).toEqual([{}, { role: 'web' }])
+
+  // It cannot bring back a label of an older certificate either.
+  clock.at += 1_000
+  founder.issuer.removeLabels(net, key, ['role'])
+  clock.at += 1_000
+  net.takeRevocation(issueRevocation({ ...later, issued: clock.at }, gate.key, limited).bytes)
+  const judged = (name: string) => net.subjectOf({ key, name, labels: { role: 'web' } }).labels
+  expect(['db', 'ci-1', 'db'].map(judged)).toEqual([{}, { role: 'web' }, {}])
 })
 
 it('the plan of a revocation tells what it leaves open, as its result does', async () => {
