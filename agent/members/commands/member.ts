@@ -260,6 +260,7 @@ function consequences(result: RevokeResult): string[] {
       : [
           `  Also removed, because ${who} had let them in: ${alsoOut.map(({ name }) => printable(name)).join(', ')}.`,
           '  One that still has a valid certificate from another issuer returns with it. To prevent that, revoke it too.',
+          `  ${who} may have chosen the names and labels below, and the policy can give rights by them. Check them first.`,
           '  To bring one back, run its command here, then `agent join TOKEN` on that machine:',
           ...alsoOut.map(
             (one) =>
