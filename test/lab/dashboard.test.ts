@@ -401,6 +401,31 @@ describe('the dashboard', needs('chromium', 'btrfs', 'rootless podman'), () => {
     expect(dashboard.faults).toEqual([])
   })
 
+  it('warns that a machine can come back with its token, when it is labelled or revoked', async () => {
+    const { token } = await laptop.json<{ token: string }>('invite', '--uses', '2', '--label', 'role=admin')
+    const kiosk = await machines.lab.start({ name: 'kiosk', flags: ['--no-open', '--podman', 'off'] })
+    await joinWith(kiosk, token)
+    await using dashboard = await Dashboard.open(browser, laptop)
+    const { dialog } = dashboard
+    await dashboard.press(/^kiosk /)
+    await dashboard.press('Label')
+    await dialog.getByLabel('Label', { exact: true }).fill('role')
+    await dashboard.press('Apply')
+    await dashboard.shows('kiosk can get its old labels back', dialog)
+    await dashboard.shows('agent invite rm', dialog)
+    await dashboard.press('Close')
+    await dashboard.press(/^kiosk /)
+    await dashboard.press('Revoke')
+    await dashboard.shows('The token that it joined with still works', dialog)
+    const { invitations } = await laptop.client.get<InvitationList>('invitations')
+    const id = invitations.find(({ state }) => state === 'open')?.id ?? expect.unreachable()
+    await dashboard.shows(`agent invite rm ${id}`, dialog)
+    await dashboard.press('Revoke')
+    await says(laptop, 'invite', 'rm', id)
+    await kiosk.end()
+    expect(dashboard.faults).toEqual([])
+  })
+
   it('works in five windows at once', async () => {
     await using dashboard = await Dashboard.open(browser, laptop)
     await dashboard.shows('photos')

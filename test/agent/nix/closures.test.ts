@@ -1,6 +1,7 @@
 /** Manifests of peers: fetched once, kept while there is room, and not asked for again and again when it fails. */
 import { expect, it, vi } from 'vitest'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
+import { CpuBudget } from '../../../agent/mesh/limits/cpu-budget.ts'
 import { Closures } from '../../../agent/nix/closures.ts'
 import {
   encodeManifest,
@@ -158,6 +159,17 @@ it('are bounded while they are under way: for each stranger, for all strangers, 
   const ended = Promise.allSettled(loads)
   await closures[Symbol.asyncDispose]()
   expect((await ended).every(({ status }) => status === 'rejected')).toBe(true)
+})
+
+it.each([OPEN_NETWORK_ID, CLOSED])('are not decoded while their share of the CPU is used up, in %s', async (id) => {
+  const { closures, publish } = network()
+  const body = await publish(1)
+  using waitMs = vi.spyOn(CpuBudget.prototype, 'waitMs', 'get').mockReturnValue(1)
+  const loading = closures.load({ ...from(body, 'peer'), network: id }, never)
+  await expect.poll(() => waitMs.mock.calls.length).toBeGreaterThan(10)
+  expect(closures.peek(body)).toBeUndefined()
+  waitMs.mockReturnValue(0)
+  expect((await loading).pathCount).toBe(1)
 })
 
 it('of one member wait for their turn beyond its share, and leave room for other members', async () => {
