@@ -18,7 +18,7 @@ import {
   helloRefusal,
   hostRefusal,
   isAllowed,
-  isFromBrowser,
+  mayBeBrowser,
   pageRefusal,
   type Site,
   stunFault,
@@ -107,7 +107,7 @@ export function readChecked(socket: Socket, site: Site) {
         if (refusal !== undefined) return refuse(refusal)
         early.release()
         // A page can follow a link with a form, on the same connection. A reverse proxy's visitors are the app's own concern.
-        isProgram = !isFromBrowser(head) || isAllowed(head.headers.host ?? '', site)
+        isProgram = !mayBeBrowser(head) || isAllowed(head.headers.host ?? '', site)
         if (isProgram) break
       }
       held.push(chunk)

@@ -23,6 +23,8 @@ const FIELDS = [
   'sec-fetch-dest',
   'sec-fetch-mode',
   'accept-language',
+  'accept-encoding',
+  'connection',
   'upgrade-insecure-requests',
   'sec-purpose',
   'content-length',

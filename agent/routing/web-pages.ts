@@ -155,9 +155,10 @@ export function stunFault(bytes: Uint8Array, service: string, kind: 'stream' | '
   return `${service} refused a STUN or TURN request, which any web page can send. If it needs those, name the service ${service}-webrtc.`
 }
 
-/** A page can change its User-Agent, but only after a preflight, which has an Origin. */
-export function isFromBrowser({ headers }: Head): boolean {
+/** Whether a page's request may follow on this connection. An app's own page can change its User-Agent, but neither Connection nor Accept-Encoding. */
+export function mayBeBrowser({ headers }: Head): boolean {
   return (
+    (headers.connection === 'keep-alive' && headers['accept-encoding'] !== undefined) ||
     (headers.origin ?? headers['sec-fetch-site']) !== undefined ||
     headers['user-agent']?.startsWith('Mozilla/') === true
   )

@@ -290,3 +290,10 @@ it('holds a head that arrives byte by byte in a few large chunks', async () => {
   expect(write.mock.calls.length).toBeGreaterThan(0)
   expect(write.mock.calls.length).toBeLessThan(50)
 })
+
+it("checks a form that follows a request whose User-Agent the app's own page has set", async () => {
+  const own = `GET /api HTTP/1.1\r\n${NAME}\r\nUser-Agent: app/1\r\nAccept-Encoding: gzip, deflate\r\nConnection: keep-alive\r\n\r\n`
+  const { passed, told } = await sent(own, requestOf('POST', [NAME, 'Origin: http://evil.example']))
+  expect(passed).toBe(own)
+  expect(told).toContain('403 Forbidden')
+})
