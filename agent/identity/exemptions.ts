@@ -20,6 +20,8 @@ import { type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
 
 /** Fewer than a reader accepts, so that the revocation fits in a hello beside the certificates (`undoings`). */
 export const EXEMPTED_MAX = 768
+/** Members that a delegate's revocation keeps. Each takes two ids. */
+export const KEPT_BY_DELEGATE_MAX = KEPT_MAX / 2
 
 export type Ended = {
   /** The delegate. */
@@ -166,10 +168,14 @@ export function boundTo(delegation: Delegation | undefined, issued: number, now:
 /** `keeps` for a delegate's revocation of a key's certificates. @throws {AgentError} `limit` */
 export function keptByDelegate(membership: Membership, key: Uint8Array, chains: readonly Chain[]): Uint8Array {
   const all = [...ownIfLetIn(membership, key), ...chains]
-  if (2 * all.length > KEPT_MAX)
-    throw new AgentError('limit', `a delegate can keep at most ${KEPT_MAX / 2} members when it revokes their issuer`, {
-      next: 'Run this on the machine that has the root key.',
-    })
+  if (all.length > KEPT_BY_DELEGATE_MAX)
+    throw new AgentError(
+      'limit',
+      `a delegate can keep at most ${KEPT_BY_DELEGATE_MAX} members when it revokes their issuer`,
+      {
+        next: 'Name fewer with --keep, or run this on the machine that has the root key.',
+      },
+    )
   return Buffer.concat(all.flatMap(({ statement }) => [statement.id, statement.subject]))
 }
 

@@ -12,7 +12,7 @@ import { adviceIn } from '../advice.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
 import type { Audit } from '../identity/audit.ts'
-import { ownIfLetIn } from '../identity/exemptions.ts'
+import { EXEMPTED_MAX, KEPT_BY_DELEGATE_MAX, ownIfLetIn } from '../identity/exemptions.ts'
 import type { Invitations } from '../identity/invitations.ts'
 import { hasLabels } from '../identity/issued-certificates.ts'
 import type { Issuer } from '../identity/issuing.ts'
@@ -576,13 +576,18 @@ export class MemberRequests {
         issuer.gave(membership, subject, statement) &&
         hasLabels(statement.labels, issuer.fallback(membership, subject)?.statement.labels ?? {}),
     )
+    // The key can replace any number of this node's certificates. Those get only the room that the user's choice leaves, beside this node's own.
+    const room = membership.can('revoke')?.delegation === undefined ? EXEMPTED_MAX : KEPT_BY_DELEGATE_MAX
+    const chosen = new Set(kept)
+    const unasked = given.filter((one) => !chosen.has(one)).slice(0, Math.max(0, room - 1 - chosen.size))
+    const staying = new Set([...given.filter((one) => chosen.has(one)), ...kept, ...unasked])
     const issuedAfter = request.issuedAfter === undefined ? undefined : Date.parse(request.issuedAfter)
     issuer.revoke(membership, {
       key,
       scope: 'member',
       endsSigned: request.issuer === true,
       issuedAfter,
-      keeps: [...new Set([...given, ...kept])].map(({ chain }) => chain),
+      keeps: [...staying].map(({ chain }) => chain),
       shown,
       reason: request.reason,
     })

@@ -839,6 +839,30 @@ it('a delegate that is limited to some names gives no label to a member with ano
   expect(['db', 'ci-1', 'db'].map(judged)).toEqual([{}, { role: 'web' }, {}])
 })
 
+it.each(['a delegate', 'the root key'])(
+  '%s revokes a delegate that replaced more certificates than it can keep',
+  async (who) => {
+    const { founder, gate, clock, requestsOf, admit } = makeNetwork()
+    const guard = who === 'a delegate' ? makeHome({ clock }) : founder
+    const net = guard === founder ? founder.net : letIn(founder, guard, { name: 'guard' })
+    const wish = { may: ['issue', 'revoke'] as const, notAfter: clock.at + 80 * DAY }
+    if (guard !== founder) net.takeDelegation(founder.issuer.delegate(founder.net, guard.key.publicKey, wish).bytes)
+    const fleet = Array.from({ length: EXEMPTED_MAX + 1 }, (_, nth) => ({
+      subject: makeKey().publicKey,
+      name: `ci-${nth}`,
+      labels: {},
+    }))
+    net.together(() => fleet.map((one) => guard.issuer.issue(net, one)))
+    clock.at += 1_000
+    const replaced = fleet.map(({ subject, name }) => admit(name, {}, subject))
+    const chosen = admit('web')
+    await requestsOf(guard).revoke(peerIdOf(gate.key.publicKey), { keep: [chosen.peerId] })
+    const isIn = (one: Member) => net.revocations.faultOf(one) === undefined
+    expect([chosen, admit('new')].map(isIn)).toEqual([true, false])
+    expect(replaced.filter(isIn).length).toBeGreaterThan(500)
+  },
+)
+
 it('the plan of a revocation tells what it leaves open, as its result does', async () => {
   const { founder, gateNet, requestsOf, gate, requests, admit, invite, clock } = makeNetwork()
   const [box, reusable] = [admit('box'), invite('ci-*', 5)]
