@@ -42,6 +42,14 @@ export class Positions {
     this.#changed.add(entry)
   }
 
+  /** Call when a publisher's last record has gone. If no digest includes it, it is forgotten now: the next `recount` may never come. */
+  left(publisher: Uint8Array): void {
+    const entry = this.#entryOf(publisher)
+    if (entry === undefined || (entry.summary ?? entry.slices) !== undefined) return
+    this.#changed.delete(entry)
+    this.#buckets[publisher[0] ?? 0]?.delete(mapKeyOf(publisher))
+  }
+
   /**
    * Brings the digests up to date, in steps of at most 2 ms: one small record makes it reread a thousand ids.
    * What changes meanwhile may be left to the next call. Several calls can be under way at once.

@@ -576,7 +576,10 @@ export class Records implements Disposable {
       for (const undone of this.#undone) undone()
       throw error
     }
-    for (const { publisher, kind, name } of changes) this.#positions.changed(publisher, sliceOf(keyTag(kind, name)))
+    for (const { publisher, kind, name, record } of changes) {
+      this.#positions.changed(publisher, sliceOf(keyTag(kind, name)))
+      if (record === undefined && !this.#tables.holds(publisher)) this.#positions.left(publisher)
+    }
     if (changes.length > 0) for (const listener of this.#listeners) listener(changes)
   }
 

@@ -30,6 +30,20 @@ it('rereads about a thousand ids at most in one step', () => {
   expect(positions.publishers([19, 20]).map(({ count }) => count)).toEqual([1_000, 20_000])
 })
 
+it('forgets a publisher that came and left between two recounts, and still drops one that was counted', () => {
+  const sizes = [1]
+  const { positions } = catalog(sizes)
+  Array.from(positions.recount())
+  sizes[0] = 0
+  for (let publisher = 0; publisher < 200; publisher++) {
+    positions.changed(keyOf(publisher))
+    positions.left(keyOf(publisher))
+  }
+  // One step for that publisher, and one for its bucket.
+  expect(Array.from(positions.recount())).toHaveLength(2)
+  expect(positions.publishers([0, 1])).toEqual([])
+})
+
 it('ends with the right digests, however changes and recounts overlap or are abandoned', () => {
   const resize = fc.record({ size: fc.constantFrom(0, 1, POSITIONS_MAX, POSITIONS_MAX + 1, POSITIONS_MAX + 9) })
   const advance = fc.record({ call: fc.nat(2), steps: fc.constantFrom(1, 600, 2_000) })
