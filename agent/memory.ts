@@ -51,6 +51,8 @@ export function tuneHeap(): void {
   // V8 counts buffers as heap growth, and allows only a third of growth after a few idle seconds. Each burst then started with ten full collections,
   // which cost more CPU than the traffic (bench/forward.ts). Letting the heap triple costs an idle agent 3 MB.
   setFlagsFromString('--heap-growing-percent=200')
+  // A small buffer would keep a 64 KiB block of Node's pool alive, and a peer can use up the rest of each block. No limit in bytes would hold.
+  Buffer.poolSize = 0
   // V8 reads YOUNG_HEAP_FLAG only at startup. Without a launcher, keep the young generation at its initial size instead.
   const options = [...process.execArgv, process.env.NODE_OPTIONS].join(' ')
   if (!options.includes('--max-semi-space-size')) setFlagsFromString('--semi-space-growth-factor=1')

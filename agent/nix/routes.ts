@@ -190,6 +190,9 @@ async function answerNar(
   }
 }
 
+/** Smaller chunks are not worth freeing, and may be constants of the NAR format. */
+const SHARED_BYTES_MAX = 4_096
+
 /**
  * Writes each chunk while the next is read, then frees it. The garbage collector counts objects, and would leave 60 MB
  * uncollected with twenty clients.
@@ -201,7 +204,7 @@ async function writeChunks(to: ServerResponse, chunks: AsyncIterable<Uint8Array>
     written = new Promise((resolve, reject) => {
       to.write(chunk, (error) => {
         if (error) return reject(error)
-        giveBack(chunk)
+        if (chunk.byteLength > SHARED_BYTES_MAX) giveBack(chunk)
         resolve()
       })
     })

@@ -78,6 +78,15 @@ it('keeps the young generation small without a launcher', () => {
   expect(Number(execFileSync(process.execPath, ['--input-type=module', '-e', script]))).toBeLessThanOrEqual(8 * MIB)
 })
 
+it('lets no small buffer keep a large block alive', () => {
+  const script = `
+    import { tuneHeap } from '${new URL('../../agent/memory.ts', import.meta.url).href}'
+    tuneHeap()
+    const made = [Buffer.allocUnsafe(100), Buffer.from('a'.repeat(100)), Buffer.concat([new Uint8Array(100)])]
+    process.stdout.write(made.map(({ buffer }) => buffer.byteLength).join())`
+  expect(String(execFileSync(process.execPath, ['--input-type=module', '-e', script]))).toBe('100,100,100')
+})
+
 it('frees a whole buffer at once, but never a view of part of one', () => {
   const whole = Buffer.allocUnsafeSlow(MIB)
   const pooled = Buffer.from('pooled')

@@ -2,7 +2,7 @@
  * Dial candidates from the LAN, the peer book, the DHT and other members, each with the time of its next attempt. It does no I/O and has no clock, so
  * that its rules are easy to test: back-off with jitter, priority, and a size limit.
  */
-import type { Multiaddr } from '@multiformats/multiaddr'
+import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { hostIn, isPublicHost, rangeOf } from '../addresses.ts'
 import { isFirstToDial } from '../admission/duplicates.ts'
 
@@ -80,8 +80,8 @@ export class Candidates {
       if (this.#known.size >= CANDIDATES_MAX) this.#dropWorst()
       this.#known.set(peerId, {
         peerId,
-        addresses: addresses.slice(0, ADDRESSES_MAX),
-        own: isOwn ? addresses.slice(0, ADDRESSES_MAX) : [],
+        addresses: merge(addresses, []),
+        own: isOwn ? merge(addresses, []) : [],
         isMember,
         ranges: rangesOf(addresses.slice(0, ADDRESSES_MAX)),
         namedBy: this.#namedBy(peerId),
@@ -211,8 +211,7 @@ export function backoffMs(failures: number, maxMs: number, random: () => number)
   return fullMs * (0.5 + random() / 2)
 }
 
-/** New addresses first, without duplicates. */
+/** New addresses first, without duplicates. They are copies: a decoded address keeps the whole message that it came in. */
 function merge(fresh: readonly Multiaddr[], old: readonly Multiaddr[]): Multiaddr[] {
-  const all = new Map([...fresh, ...old].map((address) => [address.toString(), address]))
-  return [...all.values()].slice(0, ADDRESSES_MAX)
+  return [...new Set([...fresh, ...old].map(String))].slice(0, ADDRESSES_MAX).map((text) => multiaddr(text))
 }

@@ -69,7 +69,8 @@ export class BoundedDatastore extends BaseDatastore {
     // The DHT accepts a provider record only from the provider itself.
     const peer = name.slice(parent.length + 1)
     const standing = this.#owners.standingOf(peer) ?? section.entries.get(name)?.standing ?? HEARSAY
-    const entry = { name, value, peer, standing: { ...standing, group: siteOf(standing.group) } }
+    // A copy, since a view would keep its whole buffer.
+    const entry = { name, value: new Uint8Array(value), peer, standing: { ...standing, group: siteOf(standing.group) } }
     this.#remove(name)
     const siblings = (this.#children.get(parent) ?? new Set()).add(entry)
     this.#children.set(parent, siblings)

@@ -7,6 +7,7 @@
  */
 import { hash } from 'node:crypto'
 import type { Connection, PeerId } from '@libp2p/interface'
+import { peerIdFromString } from '@libp2p/peer-id'
 import { siteOf } from '../addresses.ts'
 import { groupOf } from '../connections.ts'
 import { inTurns } from '../limits/yielding.ts'
@@ -53,7 +54,9 @@ export class DhtTable {
     const wasDialled = connection.direction === 'outbound' || this.#entries.get(peerId)?.wasDialled === true
     const [position, site] = [positionOf(peer.toMultihash().bytes), siteOf(groupOf(connection))]
     this.#entries.delete(peerId)
-    this.#entries.set(peerId, { peer, peerId, position, site, wasDialled, hasFailed: false })
+    // A decoded peer id keeps the whole message that it came in.
+    const copy = peerIdFromString(peerId)
+    this.#entries.set(peerId, { peer: copy, peerId, position, site, wasDialled, hasFailed: false })
     if (this.#entries.size > ENTRIES_MAX) this.#evict()
     return this.#entries.has(peerId)
   }

@@ -11,6 +11,16 @@ const half = () => 0.5
 const ids = (found: { peerId: string }[]) => found.map(({ peerId }) => peerId)
 
 describe('Candidates', () => {
+  test('do not keep the message that an address came in', () => {
+    const message = new Uint8Array(65_536)
+    message.set([4, 192, 0, 2, 1, 6, 1, 1])
+    const candidates = new Candidates('a', half)
+    candidates.hear('b', [multiaddr(message.subarray(0, 8))], 'dht', 0)
+    const [kept] = candidates.due(0, nobody, nobody).flatMap(({ addresses }) => addresses)
+    expect(String(kept)).toBe('/ip4/192.0.2.1/tcp/257')
+    expect(kept?.getComponents().some(({ bytes }) => bytes?.buffer === message.buffer)).toBe(false)
+  })
+
   test('of two peers that hear of each other, the smaller id dials at once and the larger later', () => {
     const smaller = new Candidates('a', half)
     const larger = new Candidates('b', half)
@@ -26,7 +36,7 @@ describe('Candidates', () => {
     const claimed = Array.from({ length: 32 }, (_, nth) => multiaddr(`/ip4/192.0.2.9/tcp/${nth + 1}`))
     candidates.hear('b', at, 'book', 0)
     candidates.hear('b', claimed, source, 0)
-    expect(candidates.due(0, nobody, nobody)[0]?.addresses[0]).toBe(at[0])
+    expect(String(candidates.due(0, nobody, nobody)[0]?.addresses[0])).toBe(String(at[0]))
   })
 
   test.each(['lan', 'dht', 'network'] as const)("hearsay from the %s never counts as a member's own word", (source) => {

@@ -27,6 +27,12 @@ describe('BoundedDatastore', () => {
     expect(store.has(new Key('/peers/a'))).toBe(false)
   })
 
+  test('does not keep the buffer that a value is part of', () => {
+    const store = storeOf()
+    store.put(new Key('/dht/provider/x/a'), Buffer.alloc(65_536).subarray(0, 6))
+    expect(store.get(new Key('/dht/provider/x/a')).buffer.byteLength).toBe(6)
+  })
+
   test('lists what is below a path, and nothing for a path that has nothing', async () => {
     const store = storeOf()
     for (const name of ['/peers/a', '/peers/b', '/dht/provider/x/a', '/dht/provider/y/a']) {
