@@ -214,7 +214,8 @@ function isLocalPage(page: URL, hostHeader: string, site: Site): boolean {
   const isOwnPort = !site.forwarded.hasLedBeyond(network, Number(page.port || (page.protocol === 'https:' ? 443 : 80)))
   if (forwarded !== undefined) return forwarded.network === network && isOwnPort
   if (isInternal(name) && isInternal(host) && networkOf(name) === network) return true
-  if (![name, host].some((one) => /[.:]/.test(one)) && site.services.resolve(inNetwork(name, network))) return true
+  const isBareToo = host === site.target.service && !/[.:]/.test(name)
+  if (isBareToo && site.services.resolve(inNetwork(name, network))) return true
   const isHere = name === host || /(^|\.)localhost$/.test(name) || isOwnAddress(name)
   return isHere && isOwnPort
 }

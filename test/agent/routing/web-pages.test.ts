@@ -297,3 +297,12 @@ it("checks a form that follows a request whose User-Agent the app's own page has
   expect(passed).toBe(own)
   expect(told).toContain('403 Forbidden')
 })
+
+it.each(['localhost:8000', 'laptop:8000'])(
+  'refuses a page under the bare name of a service at %s, since the LAN can answer for that name',
+  async (host) => {
+    const { passed, told } = await sent(requestOf('POST', [`Host: ${host}`, 'Origin: http://db:8080']))
+    expect(passed).toBe('')
+    expect(told).toContain('403 Forbidden')
+  },
+)
