@@ -168,6 +168,14 @@ export class GivenNames {
     return new Map((rows as { key: string; name: string }[]).map(({ key, name }) => [key, name]))
   }
 
+  /** All names with their keys, latest first. Those from this node or the root key come before the rest, which a delegate can invent. */
+  ranked(network: string): IteratorObject<Named> {
+    const rows = this.#db
+      .prepare('SELECT key, name FROM given_names WHERE network = ? ORDER BY is_assigned OR by_root DESC, rowid DESC')
+      .all(network) as { key: string; name: string }[]
+    return rows.values().map(({ key, name }) => ({ key: fromHex(key), name }))
+  }
+
   /** The name's latest bearer, in hexadecimal. */
   holderOf(network: string, name: string): string | undefined {
     const row = this.#db
