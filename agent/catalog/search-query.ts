@@ -5,7 +5,6 @@
  * instead: a scan finds the indexed words that contain it or, if there are none, that are one typo away.
  */
 import type { StatementSync } from 'node:sqlite'
-import { folded } from '../folded.ts'
 import type { Database } from '../state/database.ts'
 
 /** Input beyond these limits is ignored. */
@@ -227,4 +226,9 @@ function typoPatterns(word: string): string[] {
 
 function quoted(word: string): string {
   return `"${word.replaceAll('"', '""')}"`
+}
+
+/** Text without case or accents, for comparing. Marks are removed first, since normalising sorts them in quadratic time. */
+function folded(text: string): string {
+  return text.replace(/\p{M}/gu, '').normalize('NFKD').replace(/\p{M}/gu, '').toUpperCase()
 }

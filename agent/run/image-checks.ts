@@ -1,7 +1,6 @@
 /** Refuses images that would make Podman do more than run their files: act on their metadata, or hand over a layer of another image. */
 import { z } from 'zod'
 import { AgentError } from '../error.ts'
-import { folded } from '../folded.ts'
 import { jsonIn } from '../json.ts'
 import { isIndex, readManifest, VALUES_MAX } from '../oci/manifests.ts'
 import { type OciDigest, parseDigest } from '../oci/names.ts'
@@ -47,7 +46,6 @@ export function partsOf(
   architecture: string,
 ): { manifests: OciDigest[]; blobs: OciDigest[] } {
   const { blobs, annotations } = readManifest(bytes, mediaType)
-  // Go matches keys in any case, also outside ASCII.
   const fields = new Map(FIELDS.map((field) => [folded(field), field]))
   for (const { key } of keysOf(bytes))
     if ((fields.get(folded(key)) ?? key) !== key)
@@ -76,6 +74,11 @@ export function refusal(image: string, reason: string): AgentError {
   return new AgentError('not-allowed', `the image ${image} is refused: ${reason}`, {
     next: 'Use another image, or build this one again without that.',
   })
+}
+
+/** Go matches keys in any case, also by the Kelvin sign, the long s and the Turkish i. Normalising would cover more, but can make a key 18 times as long. */
+function folded(key: string): string {
+  return key.toLowerCase().replaceAll('\u0307', '').toUpperCase()
 }
 
 /** Reads the text, because Go merges the values of a repeated key where JSON.parse keeps only the last. */

@@ -79,6 +79,7 @@ it('refuses metadata that Podman acts on, and accepts that of real images', () =
 it('finds ONBUILD wherever Go would', () => {
   const check = (text: string) => () => expectNoTriggers('a', Buffer.from(text))
   expect(check('{"config":{"OnBuild":null,"Cmd":["\\"OnBuild\\":[1]"]},"a":{"OnBuild":[ ]}}')).not.toThrow()
+  for (const key of ['ONBUİLD', 'onbuıld']) expect(check(`{"config":{"${key}":["RUN a"]}}`)).toThrow('ONBUILD')
   expect(check('{"config":{"onbuil\\u0064" : ["RUN a"]},"config":{}}')).toThrow('ONBUILD')
 })
 
