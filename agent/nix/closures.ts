@@ -33,15 +33,17 @@ const HASTE_MS = 400
 const LOAD_MS_MAX = 30_000
 /** How long a failure is cached: Nix requests a closure's thousand paths one after another. */
 const RETRY_MS = 15_000
-/** Paths of closures in memory; each takes about half a kilobyte. */
-const PATHS_IN_MEMORY_MAX = 50_000
+/** What a decoded path takes at least. */
+const PATH_BYTES = 512
+/** Of closures in memory, by estimate. */
+const LOADED_BYTES_MAX = 50_000 * PATH_BYTES
 /** Running and failed loads. Peers can publish any number of closures. */
 const PENDING_MAX = 256
 /** One stranger's share of them: as many as one lookup tries. */
 const LOADS_PER_STRANGER_MAX = 16
 /** A member's: Nix may want paths from many of its closures at once. */
 const LOADS_PER_MEMBER_MAX = 64
-/** Of the CPU time, for decoding manifests. One can take 300 ms. */
+/** Of the CPU time, for decoding manifests. One can take 700 ms. */
 const SHARE = { open: 0.1, closed: 0.5 }
 
 /** A path in a peer's closure, not yet verified. */
@@ -49,15 +51,17 @@ export type PublishedPath = SignedFacts & { ca: string | undefined; signatures: 
 
 /** A decoded manifest with its signatures. */
 export class PublishedClosure {
-  readonly pathCount: number
+  /** An estimate. The blobs stay in memory, beside the text that was decoded from them. */
+  readonly memoryBytes: number
   /** The store path that it is the closure of. A record may claim another. */
   readonly root: string | undefined
   readonly #paths: readonly ClosurePath[]
   readonly #signatures: readonly (readonly string[])[]
   readonly #indices: ReadonlyMap<string, number>
 
-  constructor({ paths, root }: ClosureManifest, signatures: readonly (readonly string[])[]) {
-    this.pathCount = paths.length
+  constructor({ paths, root }: ClosureManifest, signatures: readonly (readonly string[])[], blobBytes: number) {
+    const references = paths.reduce((sum, one) => sum + one.references.length, 0)
+    this.memoryBytes = Math.max(paths.length * PATH_BYTES, 2 * blobBytes + 8 * references)
     this.root = paths[root]?.path
     this.#paths = paths
     this.#signatures = signatures
@@ -236,7 +240,7 @@ export class Closures implements AsyncDisposable {
 /** Decoded closures by both CIDs, in LRU order. */
 class LoadedClosures {
   readonly #all = new Map<string, PublishedClosure>()
-  #pathCount = 0
+  #bytes = 0
 
   get(key: string): PublishedClosure | undefined {
     const closure = this.#all.get(key)
@@ -251,11 +255,11 @@ class LoadedClosures {
     // Two networks may have been asked at the same time.
     if (this.#all.has(key)) return
     this.#all.set(key, closure)
-    this.#pathCount += closure.pathCount
-    for (const [oldest, { pathCount }] of this.#all) {
-      if (this.#pathCount <= PATHS_IN_MEMORY_MAX || oldest === key) break
+    this.#bytes += closure.memoryBytes
+    for (const [oldest, { memoryBytes }] of this.#all) {
+      if (this.#bytes <= LOADED_BYTES_MAX || oldest === key) break
       this.#all.delete(oldest)
-      this.#pathCount -= pathCount
+      this.#bytes -= memoryBytes
     }
   }
 }
@@ -289,7 +293,7 @@ function closureOf(manifestBytes: Uint8Array, signatureBytes: Uint8Array): Publi
   if (signatures.length !== manifest.paths.length) {
     throw new WireError('malformed', `${signatures.length} signatures for ${manifest.paths.length} paths`)
   }
-  return new PublishedClosure(manifest, signatures)
+  return new PublishedClosure(manifest, signatures, manifestBytes.byteLength + signatureBytes.byteLength)
 }
 
 function keyOf({ cid, signatures }: Wanted['body']): string {

@@ -19,7 +19,7 @@ import { type Side, sideOf } from '../content/sides.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import { type Closures, hashPartOf, type PublishedClosure, type PublishedPath } from './closures.ts'
-import { JudgingLimit } from './judging-limit.ts'
+import { JudgingLimit, TOO_LARGE } from './judging-limit.ts'
 import {
   type Candidate,
   type Fault,
@@ -30,7 +30,7 @@ import {
   providerOf,
 } from './path-faults.ts'
 import { SearchLimit } from './search-limit.ts'
-import { SignaturePool } from './signature-pool.ts'
+import { SignaturePool, type Trust } from './signature-pool.ts'
 import type { PublicKey } from './signing.ts'
 import type { Holder } from './store/filters.ts'
 import type { NixStore } from './store/nix-store.ts'
@@ -45,14 +45,14 @@ const MEMBER_MS_MAX = 30_000
 const SHOWN_MS_MAX = 1_000
 /** Publishers tried per path and network. With many publishers, one of the first is likely to work. */
 const CANDIDATES_MAX = 16
-/** Signatures verified before yielding to the event loop: about 5 ms. */
-const JUDGED_AT_ONCE = 32
+/** How long signatures are verified before yielding to the event loop. */
+const JUDGING_MS_MAX = 5
 const OTHER_ROOT = 'its record names this store path, but its closure is that of another'
 
 export type PeerOffersDeps = {
   store: Pick<NixStore, 'directory'>
   closures: Pick<Closures, 'peek' | 'load' | 'delayMs'>
-  trust: Pick<TrustedKeys, 'judge' | 'has'>
+  trust: Trust & Pick<TrustedKeys, 'has'>
   /** Artifacts of other nodes whose prefixes have this hash part. In memory: called for every path that Nix asks for. */
   candidates(hashPart: string, side: Side, isMeant: (claim: Claim) => boolean, rowsMax?: number): readonly Candidate[]
   /** Whether lookups may turn to a peer that claims this signing key in this network. A request tells it what Nix is looking for. */
@@ -362,7 +362,7 @@ export class PeerOffers {
       const fault: Fault = {
         path: offer.path,
         code: 'malformed',
-        reason: 'it has too many references',
+        reason: TOO_LARGE,
         next: undefined,
       }
       this.#faults.report(provider, fault, lookup.refusals)
@@ -399,10 +399,10 @@ export class PeerOffers {
 
   /** The first reason to distrust a closure. */
   async #faultIn(candidate: Candidate, closure: PublishedClosure): Promise<Fault | undefined> {
-    let judged = 0
+    let sinceMs = performance.now()
     let fault: Fault | undefined
     for (const entry of closure.paths()) {
-      if (++judged % JUDGED_AT_ONCE === 0) await nextTurn()
+      if (performance.now() - sinceMs > JUDGING_MS_MAX) sinceMs = await nextTurn().then(() => performance.now())
       const verdict = this.#verdictOn(entry, candidate.network)
       if (verdict.ok) continue
       fault ??= this.#faultOf(providerOf(candidate), entry, verdict)
@@ -413,7 +413,8 @@ export class PeerOffers {
   }
 
   #faultOf(...[provider, entry, verdict]: Parameters<typeof faultOf>): Fault {
-    return { ...faultOf(provider, entry, verdict), isResolved: () => this.#verdictOn(entry, provider.network).ok }
+    const isResolved = this.#pool.watch(entry, provider.network, () => this.#deps.signersIn(provider.network))
+    return { ...faultOf(provider, entry, verdict), isResolved }
   }
 
   #verdictOn(entry: PublishedPath, network: string) {

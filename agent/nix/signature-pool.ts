@@ -7,18 +7,21 @@
 import { hash } from 'node:crypto'
 import { PATHS_MAX, SIGNATURES_MAX } from '../../protocols/artifact/artifact.ts'
 import type { PublishedPath } from './closures.ts'
+import { isTooLarge, TOO_LARGE } from './judging-limit.ts'
 import { fingerprint } from './signing.ts'
 import type { MemberKey, TrustedKeys, Verdict } from './trust.ts'
 
 /** Room for two of the largest closures. The oldest entries are dropped, and collected again by the next lookup. */
 const POOLED_MAX = 2 * PATHS_MAX
 
+export type Trust = Pick<TrustedKeys, 'judge' | 'list' | 'changes'>
+
 export class SignaturePool {
-  readonly #trust: Pick<TrustedKeys, 'judge'>
+  readonly #trust: Trust
   /** By the hash of network and fingerprint, oldest first. */
   readonly #pooled = new Map<string, readonly string[]>()
 
-  constructor(trust: Pick<TrustedKeys, 'judge'>) {
+  constructor(trust: Trust) {
     this.#trust = trust
   }
 
@@ -28,9 +31,10 @@ export class SignaturePool {
     network: string,
     members: readonly MemberKey[],
   ): Verdict & { signatures: readonly string[] } {
+    if (isTooLarge(entry)) return { ok: false, fault: 'forged', reason: TOO_LARGE, signatures: [] }
     const alone = this.#trust.judge(entry, entry.signatures, members)
     if (alone.ok || alone.counted === undefined) return { ...alone, signatures: entry.signatures }
-    const key = hash('sha256', `${network} ${fingerprint(entry)}`)
+    const key = keyOf(entry, network)
     const earlier = this.#pooled.get(key) ?? []
     const signatures = [...new Set([...earlier, ...entry.signatures])]
     const verdict = this.#trust.judge(entry, signatures, members)
@@ -45,4 +49,23 @@ export class SignaturePool {
     if (this.#pooled.size > POOLED_MAX) this.#pooled.delete(oldest)
     return { ...verdict, signatures }
   }
+
+  /** For a path that was just refused: tells whether it would be accepted now. It judges again only after a change, since every status request asks. */
+  watch(entry: PublishedPath, network: string, members: () => readonly MemberKey[]): () => boolean {
+    if (isTooLarge(entry)) return () => false
+    const key = keyOf(entry, network)
+    const inputs = () => {
+      const keys = [...this.#trust.list().map((one) => one.key), ...members().map((one) => `${one.member} ${one.text}`)]
+      return [this.#trust.changes, ...keys, ...(this.#pooled.get(key) ?? [])].join()
+    }
+    let last = { isOk: false, inputs: inputs() }
+    return () => {
+      if (inputs() !== last.inputs) last = { isOk: this.judge(entry, network, members()).ok, inputs: inputs() }
+      return last.isOk
+    }
+  }
+}
+
+function keyOf(entry: PublishedPath, network: string): string {
+  return hash('sha256', `${network} ${fingerprint(entry)}`)
 }

@@ -23,7 +23,7 @@ function network(now?: () => number) {
   peers.peers.set('peer', { holds: theirs })
   const isFileIn = (digest: string, network: string) => blobs.networksOf(digest).includes(network)
   const closures = new Closures({ blobs, fetcher: peers, isFileIn, ...(now && { now }) })
-  const publish = async (nth: number, count = 1): Promise<Body> => {
+  const publish = async (nth: number, count = 1, signed: string[] = []): Promise<Body> => {
     const paths = Array.from({ length: count }, (_, at) => ({
       path: `/nix/store/${`${nth}x${at.toString().padStart(6, '0')}`.padStart(32, '0')}-p`,
       nar: new Uint8Array(32),
@@ -31,7 +31,7 @@ function network(now?: () => number) {
       references: [],
     }))
     const manifest = encodeManifest({ v: 1, type: 'closure', root: 0, paths })
-    const signatures = encodeSignatures(paths.map(() => []))
+    const signatures = encodeSignatures(paths.map(() => signed))
     for (const bytes of [manifest, signatures]) await theirs.write(undefined, [bytes], never)
     return { cid: manifestCid(manifest), signatures: manifestCid(signatures) }
   }
@@ -79,7 +79,7 @@ it('that failed are not asked for again at once, but later', async () => {
   for (const [digest, bytes] of held) theirs.blobs.set(digest, bytes)
   now = 60_000
   expect(closures.delayMs({ body, network: OPEN_NETWORK_ID })).toBe(0)
-  expect((await closures.load(from(body, 'peer'), never)).pathCount).toBe(1)
+  expect((await closures.load(from(body, 'peer'), never)).root).toBeDefined()
 })
 
 it('that are malformed are remembered without the first error, whose stack holds their bytes', async () => {
@@ -135,6 +135,15 @@ it('make room for each other, those unused for longest first', async () => {
   expect(bodies.map((body) => closures.peek(body) !== undefined)).toEqual([true, false, true, true, true, true])
 })
 
+it('make room by their size, not only by their paths', async () => {
+  const { closures, publish } = network()
+  const junk = Array.from({ length: 8 }, (_, nth) => `${nth}:`.padEnd(256, 'A'))
+  const bodies: Body[] = []
+  for (let nth = 1; nth <= 8; nth++) bodies.push(await publish(nth, 1_000, junk))
+  for (const body of bodies) await closures.load(from(body, 'peer'), never)
+  expect(bodies.filter((body) => closures.peek(body))).toEqual(bodies.slice(-5))
+})
+
 it('of members do not make room for those of strangers', async () => {
   const { closures, publish } = network()
   const ours = await publish(9, 10_000)
@@ -155,7 +164,7 @@ it('are bounded while they are under way: for each stranger, for all strangers, 
     if (nth === 15) await expect(load(await publish(300), 'stranger-0')).rejects.toThrow('16 of its manifests')
   }
   await expect(load(await publish(301), 'another')).rejects.toThrow('256 manifests')
-  expect((await closures.load({ ...from(await publish(302), 'peer'), network: CLOSED }, never)).pathCount).toBe(1)
+  expect((await closures.load({ ...from(await publish(302), 'peer'), network: CLOSED }, never)).root).toBeDefined()
   const ended = Promise.allSettled(loads)
   await closures[Symbol.asyncDispose]()
   expect((await ended).every(({ status }) => status === 'rejected')).toBe(true)
@@ -169,7 +178,7 @@ it.each([OPEN_NETWORK_ID, CLOSED])('are not decoded while their share of the CPU
   await expect.poll(() => waitMs.mock.calls.length).toBeGreaterThan(10)
   expect(closures.peek(body)).toBeUndefined()
   waitMs.mockReturnValue(0)
-  expect((await loading).pathCount).toBe(1)
+  expect((await loading).root).toBeDefined()
 })
 
 it('of one member wait for their turn beyond its share, and leave room for other members', async () => {
@@ -184,5 +193,5 @@ it('of one member wait for their turn beyond its share, and leave room for other
   await closures.load({ ...from(await publish(301), 'peer'), network: CLOSED }, never)
   expect(peers.asked).toHaveLength(2)
   go.resolve()
-  expect((await Promise.all(loads)).every(({ pathCount }) => pathCount === 1)).toBe(true)
+  expect((await Promise.all(loads)).every(({ root }) => root !== undefined)).toBe(true)
 })
