@@ -5,7 +5,7 @@
  * is a full mesh. Surplus connections close after a grace period, in which a new node can learn of others from its bootstrap. Bootstraps stay, and so do
  * connections in use, except those of strangers whose address range is above its share. A bootstrap that disconnects us is not redialled while there are enough other peers.
  *
- * Members and strangers are counted separately, so strangers never displace members. Some strangers are always dialled, because all inbound ones could
+ * Members and strangers are counted separately, so strangers never displace members. Some strangers are always dialled, in different sites if possible, because all inbound ones could
  * belong to one attacker. Address ranges with few peers are dialled first, and those with the most are trimmed first.
  * Peers that were of use are not trimmed within their reserve (limits/reserve.ts).
  *
@@ -280,6 +280,11 @@ export class ConnectionManager implements AsyncDisposable {
     const free = { member: DIALS_MAX, rendezvous: DIALS_MAX, stranger: DIALS_MAX }
     for (const kind of this.#dialling.values()) free[kind]--
     const room = this.#roomFor(links)
+    const sites = this.#dialledSites(links)
+    // A peer can get itself dialled, so those of one site must not take all the places.
+    const isElsewhere = (one: Candidate) =>
+      kindOf(one) === 'stranger' && !one.ranges.some((range) => sites.has(siteOf(range)))
+    const roomElsewhere = this.#chosenMax - sites.size - (DIALS_MAX - free.stranger)
     const paths = new Map(links.map(({ peerId, path }) => [peerId, path]))
     // Keep trying for a direct path.
     const isWanted = (one: Candidate) =>
@@ -288,7 +293,7 @@ export class ConnectionManager implements AsyncDisposable {
       free[kindOf(candidate)] <= 0 ||
       (paths.has(candidate.peerId) && paths.get(candidate.peerId) !== 'relay') ||
       this.#dialling.has(candidate.peerId) ||
-      (room[kindOf(candidate)] <= 0 && !isWanted(candidate))
+      (room[kindOf(candidate)] <= 0 && !isWanted(candidate) && !(roomElsewhere > 0 && isElsewhere(candidate)))
     const alone = { strangers: links.length === 0, members: !links.some(({ peerId }) => this.#isMember(peerId)) }
     const due = this.#candidates.due(now, ({ isMember }) => (isMember ? alone.members : alone.strangers), skip)
     const wanted = due.filter(isWanted)
@@ -301,7 +306,10 @@ export class ConnectionManager implements AsyncDisposable {
       ...wanted,
       ...(others.get('member') ?? []).slice(0, room.member),
       ...this.#bySource(others.get('rendezvous') ?? []).slice(0, room.rendezvous),
-      ...this.#bySource(spread(others.get('stranger') ?? [], connected)).slice(0, room.stranger),
+      ...this.#bySource(spread(others.get('stranger') ?? [], connected)).slice(
+        0,
+        room.stranger > 0 ? room.stranger : roomElsewhere,
+      ),
     ]
     for (const candidate of chosen) if (free[kindOf(candidate)]-- > 0) this.#begin(this.#dial(candidate))
   }
@@ -327,10 +335,18 @@ export class ConnectionManager implements AsyncDisposable {
     return Math.ceil(this.#wanted * CHOSEN_SHARE)
   }
 
-  /** Strangers that this node dialled, those connected for longest. */
+  #dialledSites(links: readonly Link[]): Set<string> {
+    const dialled = links.filter(({ peerId, direction }) => direction === 'outbound' && !this.#isMember(peerId))
+    return new Set(dialled.map(({ group }) => siteOf(group)))
+  }
+
+  /** Strangers that this node dialled: one of each site in turn, those connected for longest first. */
   #chosen(strangers: readonly Link[]): Link[] {
     const chosen = strangers.filter(({ direction }) => direction === 'outbound')
-    return chosen.sort((a, b) => a.connectedMs - b.connectedMs).slice(0, this.#chosenMax)
+    chosen.sort((a, b) => a.connectedMs - b.connectedMs)
+    return inTurns(chosen, ({ group }) => siteOf(group))
+      .slice(0, this.#chosenMax)
+      .map(({ one }) => one)
   }
 
   async #dial(candidate: Candidate): Promise<void> {
@@ -394,7 +410,8 @@ export class ConnectionManager implements AsyncDisposable {
   #lookAround(now: number, links: readonly Link[]): void {
     const signal = () => withTimeout(LOOKUP_MS_MAX, this.#stopping.signal)
     // Peers that dial in must not keep this node from finding its own.
-    const dialled = links.filter(({ direction }) => direction === 'outbound').length
+    const members = links.filter(({ peerId, direction }) => direction === 'outbound' && this.#isMember(peerId))
+    const dialled = members.length + this.#dialledSites(links).size
     if (now >= this.#askDueMs && (links.length < this.#wanted || dialled < this.#chosenMax)) {
       this.#askDueMs = now + this.#askMs * (1 + this.#random())
       this.#askMs = Math.min(this.#askMs * 2, ASK_MAX_MS)

@@ -68,11 +68,24 @@ function keep(
 describe('however many strangers dial a node', () => {
   test('it dials members, as many as without them', () => {
     const known = new Map(Array.from({ length: 3 }, () => [newId(), '45.10.0.1']))
-    const strangers = [...arrived(20, '45.9.0'), ...arrived(4, '45.8.0', 'outbound')]
+    const strangers = [
+      ...arrived(20, '45.9.0'),
+      ...[1, 2, 3, 4].flatMap((nth) => arrived(1, `45.8.${nth}`, 'outbound')),
+    ]
     expect(keep(strangers, { known }).dialled).toEqual([])
     expect(keep(strangers, { known, members: [...known.keys()] }).dialled.toSorted()).toEqual(
       [...known.keys()].toSorted(),
     )
+  })
+
+  test('and get it to dial them from one range, it dials peers elsewhere, but no more in that range', () => {
+    const strangers = [...arrived(4, '45.9.0'), ...arrived(4, '45.9.0', 'outbound')]
+    const near = Array.from({ length: 9 }, () => [newId(), '45.9.0.7'] as const)
+    const far = Array.from({ length: 5 }, (_, nth) => [newId(), `45.10.${nth}.1`] as const)
+    expect(keep(strangers, { known: new Map(near) }).dialled).toEqual([])
+    const { dialled } = keep(strangers, { known: new Map([...near, ...far]) })
+    expect(dialled).toHaveLength(3)
+    expect(far.map(([peerId]) => peerId)).toEqual(expect.arrayContaining(dialled))
   })
 
   test('it keeps redialling a member that has shut down, as it does without them', async () => {
