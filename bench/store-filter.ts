@@ -274,6 +274,7 @@ class View implements Disposable {
       isClosed: false,
       isFavoured: () => true,
       tierOf: () => 0,
+      guard: <Item>(apply: (item: Item) => void) => apply,
       get: () => undefined,
       list: () => [].values(),
       // As changes, because a list is loaded in the background.

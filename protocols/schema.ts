@@ -11,19 +11,35 @@ const FAULTS_MAX = 8
 
 type Verdict<T> = { success: true; data: T; error?: never } | { success: false; data?: never; error: z.ZodError }
 
-/** Like `safeParse`, but stops at the first value of a wrong type, and words only the first few faults, when `error` is read. */
+/** Like `safeParse`, but stops at the first value of a wrong type, and words only the first few faults, when `error` is read. It never throws. */
 export function safeParseAs<Schema extends z.ZodType>(schema: Schema, input: unknown): Verdict<z.output<Schema>> {
   refuseBytesAsMaps(schema)
   // zod has `abortEarly` for its own `validate`.
   const context = { async: false, abortEarly: true }
-  const { value, issues } = schema._zod.run({ value: input, issues: [] }, context) as z.core.ParsePayload
+  const { value, issues } = orElse(
+    () => schema._zod.run({ value: input, issues: [] }, context) as z.core.ParsePayload,
+    (issue): z.core.ParsePayload => ({ value: undefined, issues: [{ ...issue, input }] }),
+  )
   if (issues.length === 0) return { success: true, data: value as z.output<Schema> }
   return {
     success: false,
     get error() {
-      const first = issues.slice(0, FAULTS_MAX)
-      return new z.ZodRealError(first.map((issue) => z.core.util.finalizeIssue(issue, context, z.config())))
+      const worded = (issue: z.core.$ZodRawIssue) =>
+        orElse(
+          () => z.core.util.finalizeIssue(issue, context, z.config()),
+          (instead) => instead,
+        )
+      return new z.ZodRealError(issues.slice(0, FAULTS_MAX).map(worded))
     },
+  }
+}
+
+/** A check can throw on a value of the wrong type: zod compares the `length` of anything, and a map with the keys `toString` and `valueOf` compares with nothing. */
+function orElse<T>(work: () => T, instead: (issue: { code: 'custom'; path: []; message: string }) => T): T {
+  try {
+    return work()
+  } catch (error) {
+    return instead({ code: 'custom', path: [], message: `cannot be checked: ${(error as Error).message}` })
   }
 }
 

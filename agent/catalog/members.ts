@@ -70,7 +70,7 @@ export type OwnMembership = {
 }
 
 export type MembersOptions = {
-  records: Pick<Records, 'publisher' | 'now' | 'get' | 'list' | 'put' | 'expel' | 'addIndex' | 'onChange'>
+  records: Pick<Records, 'publisher' | 'now' | 'get' | 'list' | 'guard' | 'put' | 'expel' | 'addIndex' | 'onChange'>
   membership: OwnMembership
   /** Whether the member's name belongs to another key, whatever the records say. */
   isDecoy?: (member: Member) => boolean
@@ -279,10 +279,11 @@ export class Members implements Names, Disposable {
     this.#members.clear()
     this.#named = undefined
     this.#changed.clear()
-    for (const record of this.#records.list(MEMBER_KIND, MEMBER_NAME)) {
+    const add = (record: SignedRecord) => {
       const member = this.#judge(record)
       if (member) this.#members.set(hexOf(member.key), member)
     }
+    this.#records.list(MEMBER_KIND, MEMBER_NAME).forEach(this.#records.guard(add))
   }
 
   /** Runs inside the change's transaction, so that later records in it are checked against the new state. */

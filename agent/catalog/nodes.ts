@@ -42,10 +42,11 @@ export class Nodes implements Names, Disposable {
   readonly #stopLoading: () => void
   readonly #unlisten: () => void
 
-  constructor(records: Pick<Records, 'list' | 'onChange' | 'now'>) {
+  constructor(records: Pick<Records, 'list' | 'guard' | 'onChange' | 'now'>) {
     this.#now = records.now
-    this.#stopLoading = gradually(records.list(PRESENCE_KIND, PRESENCE_NAME), (record) =>
-      this.#apply({ ...record, record, cause: 'accepted' }),
+    this.#stopLoading = gradually(
+      records.list(PRESENCE_KIND, PRESENCE_NAME),
+      records.guard((record) => this.#apply({ ...record, record, cause: 'accepted' })),
     )
     this.#unlisten = records.onChange((changes) => {
       for (const change of changes) this.#apply(change)

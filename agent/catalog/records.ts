@@ -240,6 +240,18 @@ export class Records implements Disposable {
     return this.#tables.list(kind, name, this.now)
   }
 
+  /** Wraps what reads stored records, so that it logs and skips one that makes it throw. That record would otherwise stop every start, on each node that has it. */
+  guard<Item extends Pick<SignedRecord, 'publisher' | 'kind'>>(read: (item: Item) => void): (item: Item) => void {
+    return (item) => {
+      try {
+        read(item)
+      } catch (error) {
+        const about = { peerId: peerIdOf(item.publisher), kind: item.kind }
+        this.#log.warn({ ...about, reason: reasonOf(error) }, 'record.unreadable')
+      }
+    }
+  }
+
   /** This node's records that have not been deleted, including expired ones. */
   own(kind: string, range: ExpiryRange = {}): SignedRecord[] {
     return this.#tables.mine(kind, range)
@@ -580,7 +592,16 @@ export class Records implements Disposable {
       this.#positions.changed(publisher, sliceOf(keyTag(kind, name)))
       if (record === undefined && !this.#tables.holds(publisher)) this.#positions.left(publisher)
     }
-    if (changes.length > 0) for (const listener of this.#listeners) listener(changes)
+    if (changes.length > 0) for (const listener of this.#listeners) this.#tell(listener, changes)
+  }
+
+  #tell(listener: (changes: readonly Change[]) => void, changes: readonly Change[]): void {
+    try {
+      listener(changes)
+    } catch {
+      // One record must not keep the others from it.
+      changes.forEach(this.guard((change) => listener([change])))
+    }
   }
 
   /** Call before reading digests, which cover only live records. */

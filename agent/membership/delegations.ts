@@ -23,7 +23,7 @@ const CHECK_MS = 6 * 3_600_000
 
 export type DelegationsOptions = {
   membership: Pick<Membership, 'network' | 'revocations' | 'delegations' | 'takeDelegation' | 'onChange'>
-  records: Pick<Records, 'now' | 'list' | 'put' | 'onChange'>
+  records: Pick<Records, 'now' | 'list' | 'guard' | 'put' | 'onChange'>
   log: Log
 }
 
@@ -54,7 +54,12 @@ export class Delegations implements Disposable {
 
   static start(options: DelegationsOptions): Delegations {
     const delegations = new Delegations(options)
-    delegations.#stop.push(gradually(options.records.list(DELEGATION_KIND), (record) => delegations.#take(record)))
+    delegations.#stop.push(
+      gradually(
+        options.records.list(DELEGATION_KIND),
+        options.records.guard((record) => delegations.#take(record)),
+      ),
+    )
     delegations.#publish()
     return delegations
   }

@@ -30,7 +30,7 @@ const SWEEP_MS = 1_000
 const AWAY_MAX = 1_000
 
 export type InstancesOptions = {
-  records: Pick<Records, 'list' | 'onChange' | 'now' | 'publisher'>
+  records: Pick<Records, 'list' | 'guard' | 'onChange' | 'now' | 'publisher'>
   members: Pick<Members, 'of' | 'nameOf' | 'onChange'>
   membership: {
     readonly name: string
@@ -80,7 +80,7 @@ export class Instances implements Disposable {
     this.#options = options
     this.#steadyMs = options.steadyMs ?? (() => performance.now())
     const { records, members, membership } = options
-    for (const record of records.list(SERVICE_KIND)) this.#apply({ ...record, record, cause: 'accepted' })
+    records.list(SERVICE_KIND).forEach(records.guard((record) => this.#apply({ ...record, record, cause: 'accepted' })))
     const timer = setInterval(() => this.#sweep(), SWEEP_MS).unref()
     this.#stop = [
       records.onChange((changes) => {

@@ -17,8 +17,9 @@ export class Directory implements Disposable {
 
   constructor(network: ClosedNetwork) {
     this.#network = network
-    for (const record of network.records.list(INSTANCE_KIND)) this.#apply(record.publisher, record.name, record)
-    this.#unlisten = network.records.onChange((changes) => {
+    const { records } = network
+    records.list(INSTANCE_KIND).forEach(records.guard((record) => this.#apply(record.publisher, record.name, record)))
+    this.#unlisten = records.onChange((changes) => {
       for (const { kind, publisher, name, record } of changes)
         if (kind === INSTANCE_KIND) this.#apply(publisher, name, record)
     })

@@ -2,8 +2,10 @@
  * The volumes of one network: a view of the `volume` records, and this node's own. A record
  * counts if its publisher has `volume:use` on this node; with `volume:hold` only what a writer has signed counts. Rules: protocols/volume/spec.md.
  */
+
 import { isDeepStrictEqual } from 'node:util'
 import type { StatementSigner } from '../../protocols/membership/statement.ts'
+import type { SignedRecord } from '../../protocols/records/record.ts'
 import { LEASE_MS_MAX } from '../../protocols/records/record.ts'
 import { safeParseAs } from '../../protocols/schema.ts'
 import type { News } from '../../protocols/volume/exchange.ts'
@@ -74,8 +76,9 @@ export class VolumeCatalog implements Disposable {
     this.#network = network
     this.#inventory = inventory
     this.#signer = signer
-    for (const all of [records.own(VOLUME_KIND), records.list(VOLUME_KIND)])
-      for (const record of all) this.hear(peerIdOf(record.publisher), record.name, record)
+    const hear = (record: SignedRecord) => this.hear(peerIdOf(record.publisher), record.name, record)
+    records.own(VOLUME_KIND).forEach(hear)
+    records.list(VOLUME_KIND).forEach(records.guard(hear))
     for (const { network: id, key, entry } of inventory.list()) {
       if (id !== network.id || this.own(key) !== undefined) continue
       this.#set(self, key, { seq: 0, entry })

@@ -35,7 +35,7 @@ export class Site implements Disposable {
     const { records, membership, members } = network
     this.network = network
     for (const [kind, leaseMs] of Object.entries(LEASES_MS)) {
-      for (const record of records.list(kind, RECORD_NAME)) this.#apply({ ...record, record })
+      records.list(kind, RECORD_NAME).forEach(records.guard((record) => this.#apply({ ...record, record })))
       this.#stack.use(network.renew(kind, leaseMs))
     }
     this.#stack.defer(

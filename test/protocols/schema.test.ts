@@ -10,6 +10,17 @@ test('results and errors are those of zod', () => {
   expect(safeParseAs(schema, { a: '' }).error?.issues).toEqual(schema.safeParse({ a: '' }).error?.issues)
 })
 
+const UNPRINTABLE = { toString: 1, valueOf: 1 }
+
+test.each<[string, z.ZodType, unknown]>([
+  ['a length', z.object({ a: z.string().max(9) }), { a: { length: UNPRINTABLE } }],
+  ['the length of a list', z.array(z.int()).min(1), { length: UNPRINTABLE }],
+  ['a refinement', z.unknown().refine((value) => String(value) === ''), UNPRINTABLE],
+  ['a message', z.string({ error: ({ input }) => String(input) }), UNPRINTABLE],
+])('a map that makes %s throw is just a wrong value', (_, schema, input) => {
+  expect(safeParseAs(schema, input).error?.issues).toHaveLength(1)
+})
+
 test('checking stops at the first value of a wrong type', () => {
   expect(safeParseAs(z.array(z.object({ a: z.int(), b: z.int() })), [{}, {}]).error?.issues).toHaveLength(1)
 })

@@ -62,7 +62,10 @@ type StoreOf = {
 }
 
 export type FiltersOptions = {
-  records: Pick<Records, 'network' | 'publisher' | 'isClosed' | 'isFavoured' | 'tierOf' | 'get' | 'list' | 'onChange'>
+  records: Pick<
+    Records,
+    'network' | 'publisher' | 'isClosed' | 'isFavoured' | 'tierOf' | 'get' | 'list' | 'guard' | 'onChange'
+  >
   peers: { onPeer(listener: (peerId: string) => void): () => void }
   nodes: Pick<Nodes, 'get'>
   /** Whether a publisher's paths are visible. Checked on every query, because policies change. */
@@ -90,7 +93,10 @@ export class Filters implements Disposable {
     const { records, peers } = options
     this.network = hexOf(records.network)
     this.#options = options
-    this.#stopLoading = gradually(records.list(FILTER_KIND), (record) => this.#apply({ ...record, record }))
+    this.#stopLoading = gradually(
+      records.list(FILTER_KIND),
+      records.guard((record) => this.#apply({ ...record, record })),
+    )
     this.#unlisten = records.onChange((changes) => {
       for (const change of changes) if (change.kind === FILTER_KIND) this.#apply(change)
     })

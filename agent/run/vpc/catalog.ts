@@ -31,7 +31,7 @@ export class VpcCatalog implements Disposable {
   constructor(network: ClosedNetwork) {
     const { records, membership, members } = network
     this.#network = network
-    for (const record of records.list(VPC_KIND)) this.#apply(record.publisher, record.name, record)
+    records.list(VPC_KIND).forEach(records.guard((record) => this.#apply(record.publisher, record.name, record)))
     const notify = () => {
       this.#residents.clear()
       this.#hosts.clear()

@@ -5,7 +5,7 @@ import { Presence } from '../../../agent/catalog/presence.ts'
 import { Renewer } from '../../../agent/catalog/renewer.ts'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
-import { ISSUED_AHEAD_MS_MAX } from '../../../protocols/records/record.ts'
+import { ISSUED_AHEAD_MS_MAX, type SignedRecord } from '../../../protocols/records/record.ts'
 import { DAY_MS, keptLog, MINUTE_MS, makeStore, recordBy } from './catalog.ts'
 
 const body = {
@@ -19,6 +19,35 @@ const presenceOf = (over: object, seq = 1) =>
 const HOUR_MS = 60 * MINUTE_MS
 
 afterEach(() => void vi.useRealTimers())
+
+describe('a record that makes its reader throw', () => {
+  it('is no presence, on arrival or at the next start', () => {
+    using store = makeStore()
+    using running = new Nodes(store.records)
+    expect(store.records.accept(presenceOf({ version: { length: { toString: 1, valueOf: 1 } } }).bytes)).toBe('new')
+    using restarted = new Nodes(store.records)
+    expect([running.list(), restarted.list(), store.log.entries]).toEqual([[], [], []])
+  })
+
+  it('is logged, and keeps no other record from any reader', () => {
+    using store = makeStore()
+    const { records, log } = store
+    const heard: string[] = []
+    const read = ({ name }: Pick<SignedRecord, 'name' | 'kind' | 'publisher'>) => {
+      if (name === 'bad') throw new TypeError('a bug')
+      heard.push(name)
+    }
+    records.onChange((changes) => changes.forEach(read))
+    const later = vi.fn()
+    records.onChange(later)
+    records.acceptAll(['bad', 'good'].map((name, nth) => recordBy(alice, { kind: 'note', name, seq: nth + 1 }).bytes))
+    records.list('note').forEach(records.guard(read))
+    expect(heard).toEqual(['good', 'good'])
+    expect(later).toHaveBeenCalledOnce()
+    const fields = { peerId: alice.peerId, kind: 'note', reason: 'a bug' }
+    expect(log.entries).toEqual([0, 1].map(() => ({ event: 'record.unreadable', fields })))
+  })
+})
 
 describe('presence', () => {
   it('is said at start, again before its lease ends, and taken back on leaving', () => {
