@@ -66,7 +66,7 @@ export function startVpn(
       stack.use(vpn).open()
       stack.defer(reach.onAddresses(() => vpn.tunnel?.networkChanged()))
     },
-    udpPorts: () => (vpn.tunnel ? [VPN_PORT] : []),
+    udpPorts: () => (vpn.tunnel ? [VPN_PORT, ...vpn.tunnel.ports] : []),
     warnings: () => [...warningsOf(vpn), ...sites.values().flatMap((site) => guestWarnings(vpn, site))],
     checks: () => checksOf(vpn),
   }

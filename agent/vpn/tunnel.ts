@@ -98,6 +98,11 @@ export class Tunnel implements AsyncDisposable {
     this.#timer = setInterval(() => this.#tick(), TICK_MS).unref()
   }
 
+  /** The UDP ports of the agent's own sockets. */
+  get ports(): number[] {
+    return [this.#port.number, ...this.peers.values().map(({ meshPlace }) => meshPlace.port)]
+  }
+
   /** @throws {AgentError} `taken` */
   static async start(deps: TunnelDeps): Promise<Tunnel> {
     const byProbeId = new Map<string, Peer>()

@@ -3,7 +3,7 @@
  * `use 192.168.0.0/16`, `offer 192.168.7.0/24`, `use exit` and `offer exit`.
  */
 import { readFile } from 'node:fs/promises'
-import { isIPv4 } from 'node:net'
+import { BlockList, isIPv4 } from 'node:net'
 import { SKEW_MS_MAX } from '../../../protocols/membership/statement.ts'
 import { contains, IPV4_RANGE, prefixOf } from '../../../protocols/vpn/addresses.ts'
 import { CIRCUIT_LEASE_MS } from '../../../protocols/vpn/exchange.ts'
@@ -29,9 +29,10 @@ export function allows(allowed: readonly string[], verb: 'use' | 'offer', to: st
 
 /** Leaves out what is not allowed, instead of refusing the whole: a revoked grant in it must still take effect. The agent said it at `toldMs`. */
 export function permitted(wanted: Wanted, allowed: readonly string[], nowMs: number, toldMs: number): Wanted {
-  const prefixes = wanted.networks.map((id) => prefixOf(Buffer.from(id, 'hex')).replace('::/48', ':'))
+  const prefixes = new BlockList()
+  for (const id of wanted.networks) prefixes.addSubnet(prefixOf(Buffer.from(id, 'hex')).replace('/48', ''), 48, 'ipv6')
   const isInside = (address: string) =>
-    isIPv4(address) ? contains(IPV4_RANGE, `${address}/32`) : prefixes.some((prefix) => address.startsWith(prefix))
+    isIPv4(address) ? contains(IPV4_RANGE, `${address}/32`) : prefixes.check(address, 'ipv6')
   const uses = new Set(wanted.uses.filter((to) => allows(allowed, 'use', to)))
   const offers = wanted.offers.filter(
     ({ to, as = to }) => allows(allowed, 'offer', to) && as.split('/')[1] === to.split('/')[1],

@@ -9,7 +9,7 @@ import { deniedAt, type Joined, portsAt, withDenied } from '../../../agent/vpn/p
 import { withVpcs } from '../../../agent/vpn/vpc-plan.ts'
 import { fromHex } from '../../../protocols/hex.ts'
 import { decide, grantsOf } from '../../../protocols/membership/policy.ts'
-import { ipv6Of } from '../../../protocols/vpn/addresses.ts'
+import { ipv6Of, prefixOf } from '../../../protocols/vpn/addresses.ts'
 
 const SUBNET = 'route:use 10.0.0.0/8'
 const RANGES = ['*', '1', '2', '22', '20-30', '25-40', '65535']
@@ -128,6 +128,15 @@ describe('the helper', () => {
       peers: [{ vpcs: [inside] }],
       containers: [inside],
     })
+  })
+
+  it('takes no more than a /48 for a network whose prefix ends in zeros', () => {
+    const idOf = (nth: number) => nth.toString(16).padStart(64, '0')
+    let nth = 0
+    while (!/^\w+:\w+::/.test(prefixOf(fromHex(idOf(nth))))) nth++
+    const [own, beside] = ['::1', ':1::1'].map((end) => prefixOf(fromHex(idOf(nth))).replace('::/48', end))
+    const asked = { ...greedy, networks: [idOf(nth)], containers: [own ?? '', beside ?? ''] }
+    expect(permitted(asked, [], 1, 1).containers).toEqual([own])
   })
 
   it('is never sent more containers and hosts of VPCs than it takes', () => {
