@@ -548,7 +548,7 @@ export class MemberRequests {
     // What it gave itself beyond the new limits ends, if it has a certificate from this node to return to.
     const isUndone = ({ key, chain }: Known) =>
       sameBytes(key, member.key) &&
-      this.#views.isOwn(membership, key) &&
+      issuer.fallback(membership, key) !== undefined &&
       !issuer.gave(membership, key, chain.statement) &&
       (!may.includes('issue') || excessIn(chain.statement, limits) !== undefined)
     const stay = letIn.filter((one) => !isUndone(one))

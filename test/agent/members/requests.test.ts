@@ -560,15 +560,19 @@ describe('a member that hides from this node', () => {
   })
 })
 
-it('ending a delegation ends the labels that the delegate gave itself, and lists who else has some', () => {
-  const { founder, gate, clock, requests, admit } = makeNetwork()
-  clock.at++
-  const own = admit('gate', { role: 'admin' }, gate.key.publicKey)
-  admit('friend', { role: 'admin' })
-  admit('plain')
-  expect(requests.delegate('lab', { member: 'gate', may: [], days: 9 }).beyond).toMatchObject([{ name: 'friend' }])
-  expect(founder.net.revocations.faultOf(own)).toBe('issuer-revoked')
-})
+it.each([false, true])(
+  'ending a delegation ends the labels that the delegate gave itself, and lists who else has some (renewed: %s)',
+  (isRenewed) => {
+    const { founder, gate, clock, requests, admit } = makeNetwork()
+    clock.at++
+    const own = admit('gate', { role: 'admin' }, gate.key.publicKey)
+    if (isRenewed) expect(founder.issuer.renew(founder.net, own.key, own.chain)).toHaveProperty('statement')
+    admit('friend', { role: 'admin' })
+    admit('plain')
+    expect(requests.delegate('lab', { member: 'gate', may: [], days: 9 }).beyond).toMatchObject([{ name: 'friend' }])
+    expect(founder.net.revocations.faultOf(own)).toBe('issuer-revoked')
+  },
+)
 
 describe('a label that a delegate has put into this node’s own certificate', () => {
   async function labelled() {
