@@ -169,11 +169,11 @@ export class GivenNames {
   }
 
   /** All names with their keys, latest first. Those from this node or the root key come before the rest, which a delegate can invent. */
-  ranked(network: string): IteratorObject<Named> {
+  ranked(network: string): Named[] {
     const rows = this.#db
       .prepare('SELECT key, name FROM given_names WHERE network = ? ORDER BY is_assigned OR by_root DESC, rowid DESC')
       .all(network) as { key: string; name: string }[]
-    return rows.values().map(({ key, name }) => ({ key: fromHex(key), name }))
+    return rows.map(({ key, name }) => ({ key: fromHex(key), name }))
   }
 
   /** The name's latest bearer, in hexadecimal. */

@@ -34,6 +34,7 @@ import { boundTo, checkPolicySigner, keptByDelegate } from './exemptions.ts'
 import { FormerLabels } from './former-labels.ts'
 import { FormerNames } from './former-names.ts'
 import { GivenNames, type Named } from './given-names.ts'
+import { HeardNames } from './heard-names.ts'
 import { type Dated, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
 import { checkLabels } from './member-names.ts'
 import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
@@ -108,6 +109,7 @@ export class Issuer {
   readonly names: GivenNames
   readonly formerNames: FormerNames
   readonly formerLabels: FormerLabels
+  readonly heardNames: HeardNames
   readonly removals: Removals
   readonly history: PolicyHistory
   readonly naming: Naming
@@ -121,6 +123,7 @@ export class Issuer {
     this.names = new GivenNames(db)
     this.formerNames = new FormerNames(db, now)
     this.formerLabels = new FormerLabels(db)
+    this.heardNames = new HeardNames(db)
     this.removals = new Removals(db, now)
     this.history = new PolicyHistory(db)
     const { names, formerNames, history } = this

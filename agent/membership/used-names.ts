@@ -1,6 +1,6 @@
 /**
- * Shares the names of former members among issuers, from construction until disposed. A former member's records are dropped, so a delegate that came later
- * would give its name to anyone who asks, along with the scripts and bookmarks that still use it. Specification: protocols/records/spec.md.
+ * Shares the names of former members, from construction until disposed. A former member's records are dropped, so an issuer that came later would give
+ * its name to anyone who asks, along with the scripts and bookmarks that still use it. Specification: protocols/records/spec.md.
  */
 
 import { isDeepStrictEqual } from 'node:util'
@@ -11,49 +11,55 @@ import { USED_NAMES, USED_NAMES_MAX, type UsedNamesBody, usedNamesIn } from '../
 import type { Members } from '../catalog/members.ts'
 import type { Records } from '../catalog/records.ts'
 import { reasonOf } from '../error.ts'
-import type { GivenNames } from '../identity/given-names.ts'
+import type { Named } from '../identity/given-names.ts'
+import type { Issuer } from '../identity/issuing.ts'
 import type { Membership } from '../identity/membership.ts'
 import type { Log } from '../log.ts'
 
 /** Often enough for a lease that lasts months. */
 const CHECK_MS = 6 * 3_600_000
-/** After a change of members, so that a fleet that comes and goes causes few records. */
-const SETTLE_MS = 10_000
+/** After a change of members, who may come and go in fleets. */
+const SETTLE_MS = 250
+/** How long to rest after publishing, and for each millisecond of work: a delegate can invent members without end. */
+const REST = { ms: 10_000, perMs: 100 }
 
 export type UsedNamesOptions = {
-  membership: Pick<Membership, 'id' | 'can' | 'delegations' | 'onChange'>
+  membership: Membership
   members: Pick<Members, 'list' | 'of' | 'onChange'>
-  records: Pick<Records, 'publisher' | 'now' | 'get' | 'put'>
-  names: Pick<GivenNames, 'ranked'>
+  records: Pick<Records, 'publisher' | 'now' | 'get' | 'put' | 'onChange'>
+  issuer: Pick<Issuer, 'names' | 'heardNames' | 'certified'>
   log: Log
 }
 
 export class UsedNames implements Disposable {
   readonly #options: UsedNamesOptions
   readonly #stop: (() => void)[]
-  readonly #timer = setInterval(() => this.#publish(), CHECK_MS).unref()
+  readonly #timer = setInterval(() => this.#soon(), CHECK_MS).unref()
   #due: NodeJS.Timeout | undefined
+  /** From performance.now(). */
+  #restUntilMs = 0
 
   constructor(options: UsedNamesOptions) {
+    const { records, members, membership } = options
     this.#options = options
     this.#stop = [
-      options.members.onChange(() => this.#publishIn(SETTLE_MS)),
-      options.membership.onChange((what) => {
-        if (what !== 'rights') return
-        // A new delegate can admit a machine at once.
-        clearTimeout(this.#due)
-        this.#due = undefined
-        this.#publishIn(0)
+      members.onChange(() => this.#soon()),
+      membership.onChange(() => this.#soon()),
+      records.onChange((changes) => {
+        // At once, since the publisher may be about to give up its rights.
+        for (const { kind, name, publisher } of changes)
+          if (kind === USED_NAMES.kind && name === USED_NAMES.name) this.#learnFrom(publisher)
       }),
     ]
-    this.#publish()
+    this.#soon()
   }
 
-  /** Whether an issuer says that another key had the name. */
-  has(name: string, key: Uint8Array): boolean {
-    const lists = (issuer: Uint8Array) =>
-      usedNamesIn(this.#recordOf(issuer)?.body).some(([used, by]) => used === name && !sameBytes(by, key))
-    return this.#options.members.list().some((one) => one.issues && lists(one.key))
+  /** Whether an issuer has said that another key had the name, and this node has not seen the name pass to this key. */
+  has(named: Named): boolean {
+    const { membership, issuer } = this.#options
+    if (issuer.names.bearersOf(membership.id, named.name).some((key) => sameBytes(key, named.key))) return false
+    this.#learn()
+    return issuer.heardNames.has(membership.id, named)
   }
 
   /** The published record remains. */
@@ -63,31 +69,56 @@ export class UsedNames implements Disposable {
     for (const stop of this.#stop) stop()
   }
 
-  #recordOf(publisher: Uint8Array) {
-    return this.#options.records.get(publisher, USED_NAMES.kind, USED_NAMES.name)
+  /** A list can arrive before its publisher's delegation. */
+  #learn(): void {
+    for (const { key, issues } of this.#options.members.list()) if (issues) this.#learnFrom(key)
   }
 
-  #publishIn(ms: number): void {
-    this.#due ??= setTimeout(() => {
-      this.#due = undefined
-      this.#publish()
-    }, ms).unref()
+  #learnFrom(publisher: Uint8Array): void {
+    const { membership, members, records, issuer } = this.#options
+    if (!members.of(publisher)?.issues || sameBytes(publisher, records.publisher)) return
+    const listed = usedNamesIn(records.get(publisher, USED_NAMES.kind, USED_NAMES.name)?.body)
+    issuer.heardNames.note(
+      membership.id,
+      publisher,
+      listed.map(([name, key]) => ({ name, key })),
+    )
   }
 
-  #publish(): void {
-    const { membership, members, records, names, log } = this.#options
-    if (membership.can('issue') === undefined || membership.delegations().length === 0) return
+  #soon(): void {
+    this.#due ??= setTimeout(() => this.#update(), Math.max(SETTLE_MS, this.#restUntilMs - performance.now())).unref()
+  }
+
+  #update(): void {
+    const startMs = performance.now()
+    let restMs = REST.ms
     try {
-      const former = names.ranked(membership.id).filter(({ key, name }) => members.of(key)?.name !== name)
-      const listed = former.take(USED_NAMES_MAX).toArray()
-      const body: UsedNamesBody = { v: 1, names: listed.map(({ name, key }) => [name, key]) }
-      const held = this.#recordOf(records.publisher)
-      const textOf = (all: UsedNamesBody['names']) => all.map(([name, key]) => name + hexOf(key))
-      const isSame = isDeepStrictEqual(textOf(usedNamesIn(held?.body)), textOf(body.names))
-      if (isSame && (held === undefined || held.expires > records.now() + LEASE_MS_MAX / 2)) return
-      records.put({ ...USED_NAMES, body, leaseMs: LEASE_MS_MAX })
+      this.#learn()
+      if (!this.#publish()) restMs = Math.min(restMs, (performance.now() - startMs) * REST.perMs)
     } catch (error) {
-      log.warn({ reason: reasonOf(error) }, 'used_names.publish_failed')
+      // Probably a full disk.
+      this.#options.log.warn({ reason: reasonOf(error) }, 'used_names.update_failed')
     }
+    this.#restUntilMs = performance.now() + restMs
+    this.#due = undefined
+  }
+
+  /** Returns whether there was anything to publish. */
+  #publish(): boolean {
+    const { membership, members, records, issuer } = this.#options
+    if (membership.can('issue') === undefined) return false
+    const listed = new Map<string, UsedNamesBody['names'][number]>()
+    for (const { name, key } of [...issuer.names.ranked(membership.id), ...issuer.heardNames.list(membership.id)]) {
+      if (listed.size === USED_NAMES_MAX) break
+      if ((members.of(key) ?? issuer.certified(membership, key))?.name !== name)
+        listed.set(name + hexOf(key), [name, key])
+    }
+    const held = records.get(records.publisher, USED_NAMES.kind, USED_NAMES.name)
+    const before = usedNamesIn(held?.body).map(([name, key]) => name + hexOf(key))
+    const isFresh = held === undefined || held.expires > records.now() + LEASE_MS_MAX / 2
+    if (isFresh && isDeepStrictEqual(before, [...listed.keys()])) return false
+    const body: UsedNamesBody = { v: 1, names: [...listed.values()] }
+    records.put({ ...USED_NAMES, body, leaseMs: LEASE_MS_MAX })
+    return true
   }
 }

@@ -25,6 +25,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'former-names': 1,
   'forwarded-ports': 1,
   'given-names': 6,
+  'heard-names': 1,
   'image-names': 1,
   images: 5,
   invitations: 2,

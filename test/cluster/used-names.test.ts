@@ -13,14 +13,14 @@ it('gives a revoked member’s name only to the machine that is invited under it
   await joinWith(old, await invite(nas))
   await says(nas, 'member', 'revoke', 'builder', '--yes')
   await old.end()
-  const { id } = await joinWith(gate, await invite(nas))
-  await says(nas, 'network', 'delegate', 'home', 'gate', '--yes')
-  const isReady = async () => {
-    using db = new DatabaseSync(`${gate.state}/networks/${id}.db`, { readOnly: true })
-    const isListed = db.prepare("SELECT 1 FROM records WHERE kind = 'used-names'").get() !== undefined
-    return isListed && (await gate.client.get<NetworkDetail>('networks/home')).issues
+  await joinWith(gate, await invite(nas))
+  const hasHeard = () => {
+    using db = new DatabaseSync(`${gate.state}/state.db`, { readOnly: true })
+    return db.prepare("SELECT 1 FROM heard_names WHERE name = 'builder'").get() !== undefined
   }
-  await until(isReady, { what: 'gate has its delegation and the list' })
+  await until(hasHeard, { what: 'gate has the list, before it is a delegate' })
+  await says(nas, 'network', 'delegate', 'home', 'gate', '--yes')
+  await until(async () => (await gate.client.get<NetworkDetail>('networks/home')).issues, { what: 'gate issues' })
 
   expect((await joinWith(asker, await invite(gate))).member?.name).toMatch(/^builder-\w{5}$/)
   const invited = await start('spare')
