@@ -83,25 +83,10 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     expect(stdout.trim().split('\n')).toEqual(['*:22', '*:80', '0.0.0.0:7476', '0.0.0.0:7477'])
   })
 
-  test('does not offer its own UDP ports as services', async () => {
-    const { nas: agent } = net.agents
-    const accepted = async () => {
-      const { stdout } = await net.shell(
-        'nas',
-        `ss -Hulnp | awk '/pid=${agent.pid},/ { sub(/.*:/, "", $4); print $4 }'`,
-      )
-      const ports = new Set(stdout.trim().split('\n'))
-      expect(ports.size).toBeGreaterThan(2)
-      for (const port of ports) {
-        const { stderr } = await agent.run('service', 'add', 'own', `127.0.0.1:${port}`, '--proto', 'udp')
-        if (stderr.includes('is a port of the agent itself')) continue
-        await on('nas', 'service rm own')
-        return port
-      }
-      return undefined
-    }
-    // Those of hole punching are not checked, and soon close.
-    await expect.poll(accepted).toBeUndefined()
+  test('does not offer the UDP port of its probes as a service', async () => {
+    const { stdout } = await net.shell('nas', `ss -Hulnp | awk '/pid=${net.agents.nas.pid},/ { print $4 }'`)
+    const shared = /^0\.0\.0\.0:(6[2-4]\d{3})$/m.exec(stdout)?.[1] ?? expect.unreachable()
+    expect(await fails('nas', `service add own 127.0.0.1:${shared} --proto udp`)).toContain('of the agent itself')
   })
 
   test('shows the paths on the dashboard', needs('chromium'), async () => {

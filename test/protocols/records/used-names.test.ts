@@ -28,5 +28,5 @@ it('fit into a record, however long they are', () => {
 
 it('are none in any other body', () => {
   const body = fc.oneof(fc.anything(), fc.record({ v: fc.constant(1), names: fc.anything() }))
-  fc.assert(fc.property(body, (one) => void expect(usedNamesIn(one)).toEqual([])))
+  fc.assert(fc.property(body, (one) => usedNamesIn(one).length === 0))
 })
