@@ -413,7 +413,8 @@ export class Issuer {
     )
     if (revocations.isRevoked(subject) || revocations.endsDelegation(delegation, now))
       throw new AgentError('not-allowed', 'the key was revoked permanently')
-    if (!others.every((one) => isWithin(one, delegation))) {
+    // Ending all rights must not depend on which delegations this node knows.
+    if (may.length === 0 || !others.every((one) => isWithin(one, delegation))) {
       if (!wish.endsPolicy) checkPolicySigner(membership, subject)
       membership.together(() => {
         this.#revoker.endHidden(membership, subject, keeps)

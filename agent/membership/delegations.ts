@@ -93,24 +93,30 @@ export class Delegations implements Disposable {
     this.#due = undefined
     try {
       const now = records.now()
-      for (const delegation of membership.delegations()) {
+      const all = membership.delegations()
+      // An expired delegate can backdate revocations, so the root key must be able to narrow it anywhere.
+      const revokers = all.filter(({ may }) => may.includes('revoke')).sort((a, b) => a.notAfter - b.notAfter)
+      const lasting = new Set(new Map(revokers.map((one) => [hexOf(one.subject), one])).values())
+      for (const delegation of all) {
         const name = hexOf(delegation.id)
-        if (!this.#isWanted(delegation, records.list(DELEGATION_KIND, name), now)) continue
+        const untilMs =
+          delegation.notAfter <= now && lasting.has(delegation) ? Number.POSITIVE_INFINITY : delegation.notAfter
+        if (!this.#isWanted(delegation, untilMs, records.list(DELEGATION_KIND, name), now)) continue
         const body: DelegationBody = { v: 1, delegation: delegation.bytes }
-        records.put({ kind: DELEGATION_KIND, name, body, leaseMs: Math.min(delegation.notAfter - now, LEASE_MS_MAX) })
+        records.put({ kind: DELEGATION_KIND, name, body, leaseMs: Math.min(untilMs - now, LEASE_MS_MAX) })
       }
     } catch (error) {
       log.warn({ reason: reasonOf(error) }, 'delegation.publish_failed')
     }
   }
 
-  /** Whether it is still valid, and all records of it are missing or expiring. */
-  #isWanted(delegation: Delegation, published: IteratorObject<SignedRecord>, now: number): boolean {
+  /** Whether it still matters, and all records of it are missing or expiring. */
+  #isWanted(delegation: Delegation, untilMs: number, published: IteratorObject<SignedRecord>, now: number): boolean {
     const { revocations } = this.#options.membership
-    const { notAfter, bytes } = delegation
+    const { bytes } = delegation
     // One that only another delegate has revoked still counts for revocations.
-    if (notAfter <= now || revocations.endsDelegation(delegation, now)) return false
-    const dueMs = Math.min(notAfter, now + LEASE_MS_MAX / 2)
+    if (untilMs <= now || revocations.endsDelegation(delegation, now)) return false
+    const dueMs = Math.min(untilMs, now + LEASE_MS_MAX / 2)
     return !published.some(({ expires, body }) => {
       const held = (body as Partial<DelegationBody> | null | undefined)?.delegation
       return expires >= dueMs && held instanceof Uint8Array && sameBytes(held, bytes)

@@ -4,6 +4,7 @@ import { describe, expect, it, onTestFinished } from 'vitest'
 import { Records } from '../../../agent/catalog/records.ts'
 import type { Membership } from '../../../agent/identity/membership.ts'
 import { Delegations } from '../../../agent/membership/delegations.ts'
+import { hexOf } from '../../../protocols/hex.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import type { StatementSigner } from '../../../protocols/membership/statement.ts'
 import { DELEGATION_KIND } from '../../../protocols/records/delegation.ts'
@@ -97,6 +98,34 @@ describe('a delegation', () => {
     founder.net.takeRevocation(revocation.bytes)
     founder.clock.at += 60 * DAY
     expect(start(founder, founder.net).said()).toMatchObject([{ expires: NOW + 140 * DAY }])
+  })
+
+  it('with the right to revoke is still published after it has expired, until the root ends it', () => {
+    const { founder, guest } = makePair()
+    const { issuer, net, clock } = founder
+    const delegate = (may: ('issue' | 'revoke')[], days: number) =>
+      issuer.delegate(net, guest.key.publicKey, { may, notAfter: clock.at + days * DAY })
+    const publishedAfter = (days: number) => {
+      clock.at += days * DAY
+      const { said, stop } = start(founder, net)
+      const names = said().map(({ name }) => name)
+      stop()
+      return names
+    }
+    delegate(['revoke'], 1)
+    const last = delegate(['revoke'], 2)
+    expect([publishedAfter(3), publishedAfter(100)]).toEqual([[hexOf(last.id)], [hexOf(last.id)]])
+    delegate(['issue'], 1)
+    expect(publishedAfter(100)).toEqual([])
+  })
+
+  it('without rights ends the earlier ones, even those that this node never saw', () => {
+    const { founder, guest } = makePair()
+    const { issuer, net, clock } = founder
+    const unseen = issuer.delegate(net.draft(), guest.key.publicKey, { may: ['revoke'], notAfter: NOW + DAY })
+    clock.at += 2 * DAY
+    issuer.delegate(net, guest.key.publicKey, { may: [], notAfter: NOW + 9 * DAY })
+    expect(net.revocations.endsDelegation(unseen, NOW)).toBe(true)
   })
 
   it('by another root is nothing to anybody, whoever says it', () => {
