@@ -358,7 +358,12 @@ export type MemberView = z.infer<typeof memberView>
 const memberDetail = memberView.extend({ network: z.string() })
 export type MemberDetail = z.infer<typeof memberDetail>
 
-const memberList = z.object({ network: z.string(), members: z.array(memberView) })
+const memberList = z.object({
+  network: z.string(),
+  members: z.array(memberView),
+  /** On request: keys that a delegate has named and that announce nothing. They may have expired. */
+  unlisted: z.array(named).exactOptional(),
+})
 export type MemberList = z.infer<typeof memberList>
 
 /** What a revocation leaves open. */
@@ -588,9 +593,9 @@ function certificateRoutes(api: MembershipApi): Route[] {
       remote: 'read',
       confines: true,
       summary: 'List the members of a network',
-      input: ofNetworkRequest,
+      input: ofNetworkRequest.extend({ unlisted: flag }),
       reply: memberList,
-      handle: ({ input, caller }) => api.members(networkFor(caller, input.network)),
+      handle: ({ input, caller }) => api.members(networkFor(caller, input.network), input),
     }),
     route({
       method: 'GET',

@@ -64,6 +64,7 @@ import { checkExceptions, checkFormerNames, checkWaitingPolicies, renamedGrants 
 import { type Predecessor, replacementNotice } from './replacement.ts'
 import { returnersOf, returningView } from './returning.ts'
 import { iso } from './times.ts'
+import { unlistedIn } from './unlisted.ts'
 import { MembershipViews, rightsView } from './views.ts'
 
 /** Time to deliver a certificate to a connected member. */
@@ -275,12 +276,14 @@ export class MemberRequests {
     return { ...detail, asked: { name: asked, isTaken: isTaken(asked) } }
   }
 
-  members(network?: string): MemberList {
+  members(network?: string, { unlisted = false }: { unlisted?: boolean | undefined } = {}): MemberList {
     const membership = this.#parts.networks.meant(network)
-    const views = this.#views.roll(membership).map((member) => this.#views.memberView(membership, member))
+    const roll = this.#views.roll(membership)
+    const views = roll.map((member) => this.#views.memberView(membership, member))
     return {
       network: membership.name,
       members: views.sort((a, b) => ((a.contestedName ?? a.name) < (b.contestedName ?? b.name) ? -1 : 1)),
+      ...(unlisted && { unlisted: unlistedIn(membership, this.#parts.issuer, roll) }),
     }
   }
 

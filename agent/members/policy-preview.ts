@@ -101,6 +101,20 @@ export function matchesOf(before: Grant[], after: Grant[], members: readonly Lis
   })
 }
 
+/** Warnings about newly used names that match a machine which is not listed as a member. */
+export function unlistedMatches(
+  before: Grant[],
+  after: Grant[],
+  unlisted: readonly { peerId: string; name: string }[],
+): string[] {
+  return [...new Set(namesIn(after)).difference(new Set(namesIn(before)))].flatMap((pattern) => {
+    const [first, ...more] = unlisted.filter(({ name }) => selects(`name:${pattern}`, { name, labels: {} }))
+    if (first === undefined) return []
+    const others = more.length > 0 ? ` (and ${more.length} more)` : ''
+    return `name:${pattern} also matches ${first.name}${others}, which a delegate admitted but which is not listed. It may have expired, or be hiding. To be sure: agent member revoke ${first.peerId}`
+  })
+}
+
 /** Warnings about newly used selectors that match no member, and verbs that match no service. */
 export function doubtsAbout(
   before: Grant[],

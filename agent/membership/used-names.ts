@@ -15,11 +15,14 @@ import type { Named } from '../identity/given-names.ts'
 import type { Issuer } from '../identity/issuing.ts'
 import type { Membership } from '../identity/membership.ts'
 import type { Log } from '../log.ts'
+import type { NetworkScope } from '../mesh/network-streams.ts'
 
 /** Often enough for a lease that lasts months. */
 const CHECK_MS = 6 * 3_600_000
 /** After a change of members, who may come and go in fleets. */
 const SETTLE_MS = 250
+/** A new member announces itself at once. One that has not by now is listed too, so that nobody grants to its name unawares. */
+const ANNOUNCED_MS_MAX = 10_000
 /** How long to rest after publishing, and for each millisecond of work: a delegate can invent members without end. */
 const REST = { ms: 10_000, perMs: 100 }
 
@@ -28,6 +31,7 @@ export type UsedNamesOptions = {
   members: Pick<Members, 'list' | 'of' | 'onChange'>
   records: Pick<Records, 'publisher' | 'now' | 'get' | 'put' | 'onChange'>
   issuer: Pick<Issuer, 'names' | 'heardNames' | 'certified'>
+  scope: Pick<NetworkScope, 'onPeer'>
   log: Log
 }
 
@@ -38,13 +42,15 @@ export class UsedNames implements Disposable {
   #due: NodeJS.Timeout | undefined
   /** From performance.now(). */
   #restUntilMs = 0
+  #isAwaiting = false
 
   constructor(options: UsedNamesOptions) {
-    const { records, members, membership } = options
+    const { records, members, membership, scope } = options
     this.#options = options
     this.#stop = [
       members.onChange(() => this.#soon()),
       membership.onChange(() => this.#soon()),
+      scope.onPeer(() => this.#soon()),
       records.onChange((changes) => {
         // At once, since the publisher may be about to give up its rights.
         for (const { kind, name, publisher } of changes)
@@ -92,15 +98,17 @@ export class UsedNames implements Disposable {
   #update(): void {
     const startMs = performance.now()
     let restMs = REST.ms
+    this.#isAwaiting = false
     try {
       this.#learn()
-      if (!this.#publish()) restMs = Math.min(restMs, (performance.now() - startMs) * REST.perMs)
+      if (!this.#publish() && !this.#isAwaiting) restMs = Math.min(restMs, (performance.now() - startMs) * REST.perMs)
     } catch (error) {
       // Probably a full disk.
       this.#options.log.warn({ reason: reasonOf(error) }, 'used_names.update_failed')
     }
     this.#restUntilMs = performance.now() + restMs
     this.#due = undefined
+    if (this.#isAwaiting) this.#soon()
   }
 
   /** Returns whether there was anything to publish. */
@@ -110,8 +118,11 @@ export class UsedNames implements Disposable {
     const listed = new Map<string, UsedNamesBody['names'][number]>()
     for (const { name, key } of [...issuer.names.ranked(membership.id), ...issuer.heardNames.list(membership.id)]) {
       if (listed.size === USED_NAMES_MAX) break
-      if ((members.of(key) ?? issuer.certified(membership, key))?.name !== name)
-        listed.set(name + hexOf(key), [name, key])
+      const announced = members.of(key)
+      const certified = announced === undefined ? issuer.certified(membership, key) : undefined
+      const isNew = certified !== undefined && Math.abs(records.now() - certified.issued) < ANNOUNCED_MS_MAX
+      this.#isAwaiting ||= isNew
+      if (!isNew && announced?.name !== name) listed.set(name + hexOf(key), [name, key])
     }
     const held = records.get(records.publisher, USED_NAMES.kind, USED_NAMES.name)
     const before = usedNamesIn(held?.body).map(([name, key]) => name + hexOf(key))

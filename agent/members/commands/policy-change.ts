@@ -14,7 +14,14 @@ import type { VpnStatus } from '../../vpn/api.ts'
 import type { MemberList } from '../api.ts'
 import type { PolicyView } from '../policy/api.ts'
 import { grantsIn } from '../policy-edit.ts'
-import { type ChangedRules, changedRules, doubtsAbout, effectsOf, matchesOf } from '../policy-preview.ts'
+import {
+  type ChangedRules,
+  changedRules,
+  doubtsAbout,
+  effectsOf,
+  matchesOf,
+  unlistedMatches,
+} from '../policy-preview.ts'
 import { inNetworkText, networkNamed } from './network-named.ts'
 
 type Change = {
@@ -53,7 +60,7 @@ export async function changePolicy(
       )
     return
   }
-  const { members, network: name } = await client.get<MemberList>('members', { network })
+  const { members, unlisted = [], network: name } = await client.get<MemberList>('members', { network, unlisted: 'true' })
   const { may, member } = await networkNamed(client, name)
   if (!may.includes('policy')) throw missingRight('policy', name, member.name, (one) => may.includes(one))
   const { services } = await client.get<ServiceList>('services', { network: name })
@@ -61,6 +68,7 @@ export async function changePolicy(
   const serviceNames = services.map((one) => one.name)
   const doubts = (guests: Subject[]) => doubtsAbout(old, grants, [...members, ...guests], serviceNames)
   const warnings = doubts([]).length === 0 ? [] : doubts(await guestsIn(client, name))
+  warnings.push(...unlistedMatches(old, grants, unlisted))
   if (grants.length === 0) warnings.push('Without any grants, everything is denied.')
   const named = (line: string) =>
     printable(line.replaceAll(/peer:(\w+)/g, (all, id) => members.find(({ peerId }) => peerId === id)?.name ?? all))

@@ -75,6 +75,20 @@ describe('agent policy', () => {
     expect(await ask([...line, '--adopt', policy.id], agent)).toMatchObject({ status: 0 })
   })
 
+  it('warns of a hidden machine whose name a new pattern matches', async () => {
+    const unlisted = ['prod', 'other'].map((name) => ({
+      name,
+      peerId: `12D3KooW${name.padEnd(44, 'a').replaceAll('o', 'b')}`,
+    }))
+    const members: MembershipApi['members'] = (network, wanted) => ({
+      ...fakeMembership().members(network),
+      ...(wanted?.unlisted && { unlisted }),
+    })
+    const { out } = await ask(['policy', 'set', '-', '--yes'], { members }, { input: NEW })
+    expect(out).toContain('! name:p* also matches prod, which a delegate admitted but which is not listed.')
+    expect(out).toContain(`agent member revoke ${unlisted[0]?.peerId}`)
+  })
+
   it('shows which grants come and go, asks, and says which policy it takes the place of', async () => {
     const asked: unknown[] = []
     const setPolicy: MembershipApi['setPolicy'] = (request) => {

@@ -867,6 +867,17 @@ it.each(['a delegate', 'the root key'])(
   },
 )
 
+it('lists on request the keys that a delegate named and that announce nothing, until they are revoked', async () => {
+  const { founder, gate, requests, admit, connected } = makeNetwork()
+  const [seen, shown, key] = [admit('ci-8'), admit('ci-1'), makeKey().publicKey]
+  connected.shift()
+  founder.issuer.heardNames.note(founder.net.id, gate.key.publicKey, [{ name: 'ci-9', key }, shown, seen])
+  const unlisted = () => requests.members('lab', { unlisted: true }).unlisted?.map(({ name }) => name)
+  expect(unlisted()).toEqual(['ci-9', 'ci-8'])
+  await requests.revoke(peerIdOf(key), {})
+  expect(unlisted()).toEqual(['ci-8'])
+})
+
 it('the plan of a revocation tells what it leaves open, as its result does', async () => {
   const { founder, gateNet, requestsOf, gate, requests, admit, invite, clock } = makeNetwork()
   const [box, reusable] = [admit('box'), invite('ci-*', 5)]
