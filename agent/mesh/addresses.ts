@@ -8,6 +8,7 @@ import { BlockList, isIP, SocketAddress } from 'node:net'
 import { networkInterfaces } from 'node:os'
 import type { Address } from '@libp2p/interface'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
+import { hexOf } from '../../protocols/hex.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { DNS_LINK_ADDRESS, VPN_DEVICE } from '../loopback-names.ts'
 
@@ -24,6 +25,9 @@ const PORT_MAX = 65_535
 /** A host, a TCP or QUIC port, and optionally a peer id. */
 const DIALABLE =
   /^\/(?:ip4\/[\d.]{7,15}|ip6\/[\da-fA-F:.]{2,45}|dns[46]?\/\w[\w.-]{0,252})\/(?:tcp\/([1-9]\d{0,4})|udp\/([1-9]\d{0,4})\/quic-v1)(?:\/p2p\/(\w{1,64}))?$/
+
+/** The same without DNS names, as bytes in hexadecimal: ip4 or ip6, tcp or udp and quic-v1, and optionally p2p with an Ed25519 key. */
+const NUMERIC_BYTES = /^(?:04.{8}|29.{32})(?:06.{4}|9102.{4}cd03)(?:a50326.{76})?$/
 
 /** How long the list of local subnets is cached. */
 const INTERFACES_MS_MAX = 1_000
@@ -75,6 +79,11 @@ export function dialable(addresses: Claimed, peerId: string): Multiaddr[] {
       return []
     }
   })
+}
+
+/** Call before decoding a stranger's addresses: a made-up one can take a millisecond, and a message holds hundreds. */
+export function decodable(addresses: readonly Uint8Array[]): Uint8Array[] {
+  return addresses.slice(0, PEER_ADDRESSES_MAX).filter((bytes) => NUMERIC_BYTES.test(hexOf(bytes)))
 }
 
 /** A stranger must not point us at loopback, unless that is all we have ourselves, nor at a DNS name, which could resolve to it. */

@@ -34,7 +34,7 @@ import { base32 } from 'multiformats/bases/base32'
 import { base58btc } from 'multiformats/bases/base58'
 import { CID } from 'multiformats/cid'
 import type { TakenPorts } from '../taken-ports.ts'
-import { announced, byReach, fromStranger, PEER_ADDRESSES_MAX } from './addresses.ts'
+import { announced, byReach, decodable, fromStranger, PEER_ADDRESSES_MAX } from './addresses.ts'
 import type { Gate } from './admission/gate.ts'
 import type { Newcomers } from './admission/newcomers.ts'
 import { standingOf } from './connections.ts'
@@ -338,6 +338,7 @@ function makeDht(components: DhtComponents, options: StackOptions): KadDHT {
   parts.routingTableRefresh.refreshInterval = KAD_REFRESH_MS
   filterResponses(parts, components, options)
   limitProviders(parts)
+  filterAnnouncements(parts)
   turns.pace(parts.rpc)
   steerLookups(parts, table, components.peerId)
   // Agents store no values. Without a handler, the library resets the stream.
@@ -361,7 +362,7 @@ function filterResponses(parts: KadParts, components: DhtComponents, { strangers
     for (const [nth, peer] of [...response.closer, ...response.providers].entries()) {
       if (nth % TURN_PEERS === 0) await strangers.turn(connection)
       const peerId = base58btc.baseEncode(peer.id)
-      const multiaddrs = fromStranger(peer.multiaddrs, peerId, own)
+      const multiaddrs = fromStranger(decodable(peer.multiaddrs), peerId, own)
       peer.multiaddrs = multiaddrs.map(({ bytes }) => bytes)
       const detail = { id: peerIdFromString(peerId), multiaddrs }
       heard.note(connection, peerId, multiaddrs)
@@ -370,6 +371,16 @@ function filterResponses(parts: KadParts, components: DhtComponents, { strangers
       else network.safeDispatchEvent('peer', { detail })
     }
     return response
+  }
+}
+
+/** The library decodes all of a provider's addresses before the peer store sees them. */
+function filterAnnouncements({ rpc }: KadParts): void {
+  const handler = rpc.handlers.ADD_PROVIDER
+  const handle = handler.handle.bind(handler)
+  handler.handle = (peer, message) => {
+    for (const provider of message.providers) provider.multiaddrs = decodable(provider.multiaddrs)
+    return handle(peer, message)
   }
 }
 
@@ -481,6 +492,7 @@ type KadParts = LookupParts & {
   rpc: Rpc & {
     handlers: {
       PUT_VALUE?: unknown
+      ADD_PROVIDER: { handle(peer: PeerId, message: { providers: KadPeer[] }): Promise<unknown> }
       GET_PROVIDERS: { peerStore: { get(id: PeerId): Promise<Pick<Peer, 'id' | 'addresses'>> } }
     }
   }

@@ -10,14 +10,15 @@ const FIELDS_MAX = 40_000
 const FIELDS_FREE = 64
 const BYTES_PER_FIELD_MIN = 16
 
-const SUBSCRIPTION: Shape = { 1: VARINT, 2: BYTES }
-const MESSAGE: Shape = { 1: ID, 2: BYTES, 3: BYTES, 4: BYTES, 5: BYTES, 6: PUBLIC_KEY }
+const TOPIC = { bytesMax: 256 }
+const SUBSCRIPTION: Shape = { 1: VARINT, 2: TOPIC }
+const MESSAGE: Shape = { 1: ID, 2: BYTES, 3: BYTES, 4: TOPIC, 5: BYTES, 6: PUBLIC_KEY }
 /** IHAVE, IWANT, GRAFT, PRUNE, IDONTWANT. */
 const CONTROL: Shape = {
-  1: { shape: { 1: BYTES, 2: ID } },
+  1: { shape: { 1: TOPIC, 2: ID } },
   2: { shape: { 1: ID } },
-  3: { shape: { 1: BYTES } },
-  4: { shape: { 1: BYTES, 2: { shape: { 1: ID, 2: SIGNED_PEER_RECORD } }, 3: VARINT } },
+  3: { shape: { 1: TOPIC } },
+  4: { shape: { 1: TOPIC, 2: { shape: { 1: ID, 2: SIGNED_PEER_RECORD } }, 3: VARINT } },
   5: { shape: { 1: ID } },
 }
 const RPC: Shape = { 1: { shape: SUBSCRIPTION }, 2: { shape: MESSAGE }, 3: { shape: CONTROL } }

@@ -4,6 +4,7 @@ import { describe, expect, test } from 'vitest'
 import {
   announced,
   byReach,
+  decodable,
   dialable,
   fromStranger,
   isLoopback,
@@ -89,5 +90,22 @@ describe('addresses', () => {
     expect(peerIdIn(parseAddress(`/ip4/192.0.2.1/tcp/1/p2p/${PEER}`))).toBe(PEER)
     expect(peerIdIn(parseAddress('/dns4/host.example/tcp/1'))).toBeUndefined()
     expect(() => parseAddress('192.0.2.1:7477')).toThrow(expect.objectContaining({ code: 'usage' }))
+  })
+})
+
+describe('the addresses that are decoded from a stranger’s DHT message', () => {
+  const id = '/p2p/12D3KooWStAebPEgTAywraXgoySwbTyYYoWhVuwR9ypEstvUnK1C'
+  const kept = (all: string[]) => decodable(all.map((one) => multiaddr(one).bytes)).map((one) => String(multiaddr(one)))
+
+  test('are all that it could be dialled at', () => {
+    const ways = ['/ip4/192.0.2.1', '/ip6/2001:db8::1'].flatMap((host) => [`${host}/tcp/7477`, `${host}/udp/1/quic-v1`])
+    const all = [...ways, ...ways.map((way) => way + id)]
+    expect(kept(all)).toEqual(all)
+  })
+
+  test('are no others, and not too many', () => {
+    const way = '/ip4/192.0.2.1/tcp/7477'
+    expect(kept([id, way + id + id, way + way, '/dns4/example.org/tcp/1', `${way}${id}/p2p-circuit`])).toEqual([])
+    expect(kept(Array.from({ length: 256 }, () => way))).toHaveLength(32)
   })
 })
