@@ -5,12 +5,14 @@ const LINE_LENGTH_MAX = 16 * 1024
 const NEWLINE = 0x0a
 /** The first line of a request. Other protocols have lines like `host:/` as well: STOMP after `CONNECT`. */
 const REQUEST_LINE = /^([!#$%&'*+.^_`|~\w-]+) (.+) HTTP\/1\.\d\r$/
-/** A request line that is incomplete, or was truncated anywhere: in its method, its target or its version. */
+/** A request line that is incomplete, or was truncated in its target or its version. */
 const LONG_REQUEST_LINE = /^([!#$%&'*+.^_`|~\w-]+)(?: |$)/
 /** The end of a request line, which tells a truncated one from another protocol's long line. */
 const REQUEST_END = { pattern: /^ HTTP\/1\.\d\r$/, length: 10 }
 /** Enough of a request line to expect the rest without a reply. Browsers escape spaces and control characters in the path. */
 const REQUEST_START = /^[!#$%&'*+.^_`|~\w-]+ \/[!-\xff]*( [HTP/.\d]*\r?)?$/
+/** A page can choose a method of any length. It is shortened, so that truncating the line does not hide the path. */
+const LONG_METHOD = /^([!#$%&'*+.^_`|~\w-]{64})[!#$%&'*+.^_`|~\w-]+/
 /** The start of a header line. A truncated one may consist of the name alone. */
 const FIELD_LINE = /^([!#$%&'*+.^_`|~\w-]+)(?::|$)/
 const FIELDS = [
@@ -61,7 +63,8 @@ export class RequestHeads {
       at += skipped
       const newline = chunk.indexOf(NEWLINE, at)
       const end = newline < 0 ? chunk.byteLength : newline
-      this.#line += chunk.toString('latin1', at, Math.min(end, at + LINE_LENGTH_MAX - this.#line.length))
+      const line = this.#line + chunk.toString('latin1', at, end)
+      this.#line = (this.#head === undefined ? line.replace(LONG_METHOD, '$1') : line).slice(0, LINE_LENGTH_MAX)
       this.#tail = (this.#tail + chunk.toString('latin1', Math.max(at, end - REQUEST_END.length), end)).slice(
         -REQUEST_END.length,
       )

@@ -306,3 +306,11 @@ it.each(['localhost:8000', 'laptop:8000'])(
     expect(told).toContain('403 Forbidden')
   },
 )
+
+it('passes on nothing of the path that follows an endless method', async () => {
+  const method = 'A'.repeat(17_000)
+  const path = ['chosen', 'more', 'text'].map((word) => word.padEnd(60_000, ';'))
+  const { passed, told } = await sent(method, ' /', ...path)
+  expect(passed).toBe(method)
+  expect(told).toContain('431')
+})
