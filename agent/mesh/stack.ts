@@ -28,6 +28,7 @@ import { type KadDHT, kadDHT, MessageType, type QueryEvent } from '@libp2p/kad-d
 import { peerIdFromCID, peerIdFromString } from '@libp2p/peer-id'
 import { type Ping, ping } from '@libp2p/ping'
 import { tcp } from '@libp2p/tcp'
+import { lpStream } from '@libp2p/utils'
 import type { Multiaddr } from '@multiformats/multiaddr'
 import { createLibp2p, type Libp2pOptions } from 'libp2p'
 import { base32 } from 'multiformats/bases/base32'
@@ -45,7 +46,7 @@ import { limitNegotiation, type Negotiators } from './limits/negotiation.ts'
 import { limitedNoise } from './limits/noise-limits.ts'
 import { ADDRESSES_MAX } from './limits/protobuf.ts'
 import { readOnlyEd25519Keys } from './limits/public-keys.ts'
-import { inputGuards, KAD_PROTOCOL, type Strangers } from './limits/stream-input.ts'
+import { inputGuards, KAD_PROTOCOL, type KadPeer, peersIn, type Strangers } from './limits/stream-input.ts'
 import { roomed, STREAMS_MAX } from './limits/stream-room.ts'
 import { withBufferLimits } from './limits/yamux-buffers.ts'
 import { BoundedDatastore, type Owners } from './peering/datastore.ts'
@@ -353,10 +354,12 @@ function makeDht(components: DhtComponents, options: StackOptions): KadDHT {
 function filterResponses(parts: KadParts, components: DhtComponents, { strangers, heard }: StackOptions): void {
   const { network } = parts
   const own = () => components.addressManager.getAddresses()
-  const exchange = network._writeReadMessage.bind({ safeDispatchEvent: () => undefined })
-  network._writeReadMessage = async (stream, ...request) => {
+  network._writeReadMessage = async (stream, request, options) => {
     const connection = components.connectionManager.getConnections().find(({ streams }) => streams.includes(stream))
-    const response = await exchange(stream, ...request)
+    // The library's own reading decodes every address at once.
+    const reader = lpStream(stream)
+    await network._writeMessage(stream, request, options)
+    const response = { type: request.type, ...peersIn((await reader.read(options)).subarray()) }
     if (response.providers.length > PROVIDERS_LISTED_MAX)
       response.providers = sample(response.providers, PROVIDERS_LISTED_MAX)
     for (const [nth, peer] of [...response.closer, ...response.providers].entries()) {
@@ -498,11 +501,14 @@ type KadParts = LookupParts & {
   }
 }
 
-type KadPeer = { id: Uint8Array; multiaddrs: Uint8Array[] }
-
 type KadNetwork = {
   safeDispatchEvent(type: 'peer', event: { detail: { id: PeerId; multiaddrs: Multiaddr[] } }): void
-  _writeReadMessage(stream: Stream, ...request: unknown[]): Promise<{ closer: KadPeer[]; providers: KadPeer[] }>
+  _writeMessage(stream: Stream, request: { type: unknown }, options: { signal?: AbortSignal }): Promise<void>
+  _writeReadMessage(
+    stream: Stream,
+    request: { type: unknown },
+    options: { signal?: AbortSignal },
+  ): Promise<ReturnType<typeof peersIn>>
   sendRequest(
     to: PeerId,
     message: { type: MessageType; key: Uint8Array },

@@ -60,7 +60,11 @@ export async function changePolicy(
       )
     return
   }
-  const { members, unlisted = [], network: name } = await client.get<MemberList>('members', { network, unlisted: 'true' })
+  const {
+    members,
+    unlisted = [],
+    network: name,
+  } = await client.get<MemberList>('members', { network, unlisted: 'true' })
   const { may, member } = await networkNamed(client, name)
   if (!may.includes('policy')) throw missingRight('policy', name, member.name, (one) => may.includes(one))
   const { services } = await client.get<ServiceList>('services', { network: name })

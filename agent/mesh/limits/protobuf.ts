@@ -80,3 +80,15 @@ export function checkFields(bytes: Uint8Array, root: Shape, fieldsMax: number): 
   }
   walk(root, bytes.byteLength)
 }
+
+/** The values of a message's length-delimited fields with this number. The message must have passed `checkFields`. */
+export function valuesOf(bytes: Uint8Array, number: number): Uint8Array[] {
+  const values: Uint8Array[] = []
+  for (let tag = readVarint(bytes, 0); tag !== undefined; ) {
+    const { value = 0, end = bytes.byteLength } = readVarint(bytes, tag.end) ?? {}
+    const next = (tag.value & 7) === WIRE_BYTES ? end + value : end
+    if (tag.value === ((number << 3) | WIRE_BYTES)) values.push(bytes.subarray(end, next))
+    tag = readVarint(bytes, next)
+  }
+  return values
+}

@@ -11,6 +11,7 @@ import {
   type Shape,
   SIGNED_PEER_RECORD,
   VARINT,
+  valuesOf,
 } from './protobuf.ts'
 import type { StrangersTime } from './strangers-time.ts'
 
@@ -69,6 +70,18 @@ const LIMITS = new Map<string, Limits>([
   ['/ipfs/id/push/1.0.0', { bytesMax: IDENTIFY_BYTES_MAX, inbound: IDENTIFY }],
   ['/ipfs/ping/1.0.0', { bytesMax: PING_BYTES_MAX }],
 ])
+
+export type KadPeer = { id: Uint8Array; multiaddrs: Uint8Array[] }
+
+/** The peers in a DHT response that has passed its guard, with their addresses still encoded. */
+export function peersIn(response: Uint8Array): { closer: KadPeer[]; providers: KadPeer[] } {
+  const peersAt = (number: number) =>
+    valuesOf(response, number).map((peer) => ({
+      id: valuesOf(peer, 1).at(-1) ?? new Uint8Array(),
+      multiaddrs: valuesOf(peer, 2),
+    }))
+  return { closer: peersAt(8), providers: peersAt(9) }
+}
 
 export type Strangers = Pick<StrangersTime, 'hold' | 'turn'>
 

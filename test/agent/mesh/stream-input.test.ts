@@ -1,10 +1,11 @@
 /** Input that would be expensive to decode or buffer is refused before libp2p sees it. */
 import { yamux } from '@chainsafe/libp2p-yamux'
 import { type Stream, StreamMessageEvent } from '@libp2p/interface'
+import fc from 'fast-check'
 import { expect, test, vi } from 'vitest'
 import { Topic } from '../../../agent/mesh/gossip.ts'
 import { checkRpc } from '../../../agent/mesh/limits/gossip-fields.ts'
-import { inputGuards, KAD_PROTOCOL as KAD } from '../../../agent/mesh/limits/stream-input.ts'
+import { inputGuards, KAD_PROTOCOL as KAD, peersIn } from '../../../agent/mesh/limits/stream-input.ts'
 import { withBufferLimits } from '../../../agent/mesh/limits/yamux-buffers.ts'
 import { encodeFrame } from '../../../protocols/frame.ts'
 import { soon } from '../../waiting.ts'
@@ -119,4 +120,26 @@ test('the rest of an RPC is dropped once its sender is graylisted', async () => 
   sender.sendRpc(b.peerId, { messages: [last] })
   await until('the next RPC is read', () => verify.mock.calls.length > 3)
   expect(verify.mock.calls.slice(3)).toMatchObject([[{}, last]])
+})
+
+test('the peers of a DHT response are read whatever other fields lie between them', () => {
+  const wrapped = (number: number, ...parts: Uint8Array[]) =>
+    Buffer.concat([Buffer.of(number * 8 + 2), encodeFrame(Buffer.concat(parts))])
+  const bytes = fc.uint8Array({ minLength: 1, maxLength: 200 }).map((one) => Buffer.from(one))
+  const peers = fc.array(fc.record({ id: bytes, multiaddrs: fc.array(bytes, { maxLength: 4 }) }), { maxLength: 4 })
+  fc.assert(
+    fc.property(peers, peers, bytes, (closer, providers, junk) => {
+      // A type, and an unknown field.
+      const others = Buffer.concat([Buffer.of(8, 4), wrapped(15, junk)])
+      const listed = (number: number, all: typeof closer) =>
+        all.flatMap(({ id, multiaddrs }) => [
+          others,
+          wrapped(number, wrapped(1, id), Buffer.of(24, 1), ...multiaddrs.map((one) => wrapped(2, one))),
+        ])
+      expect(peersIn(Buffer.concat([...listed(9, providers), ...listed(8, closer), others]))).toEqual({
+        closer,
+        providers,
+      })
+    }),
+  )
 })
