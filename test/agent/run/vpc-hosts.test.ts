@@ -22,7 +22,7 @@ function hostsSeenBy(self: Name, granted: Name[], aliases: string[] = []): strin
     id: '09'.repeat(32),
     name: 'home',
     self: peerIdOf(keyOf(self)),
-    records: { list: () => records, onChange },
+    records: { guard: (read: unknown) => read, list: () => records, onChange },
     membership: { self: { key: keyOf(self) }, onChange },
     members: { onChange },
     renew: () => new DisposableStack(),

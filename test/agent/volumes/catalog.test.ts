@@ -63,7 +63,7 @@ function networkWith(grants: Grants, put = () => ({ seq: 1 })): ClosedNetwork {
     id: 'home',
     self: self.peerId,
     known: { restored: (member: Judged) => member },
-    records: { own: () => [], list: () => [], put, onChange },
+    records: { own: () => [], list: () => [], guard: (read: unknown) => read, put, onChange },
     membership: {
       allows: (grant: string, verb: string) => verb === grant,
       decide: () => ({ allowed: true }),
