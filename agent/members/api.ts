@@ -361,7 +361,7 @@ export type MemberDetail = z.infer<typeof memberDetail>
 const memberList = z.object({
   network: z.string(),
   members: z.array(memberView),
-  /** On request: keys that a delegate has named and that announce nothing. They may have expired. */
+  /** On request: keys that another issuer has named and that announce nothing. They may have expired. */
   unlisted: z.array(named).exactOptional(),
 })
 export type MemberList = z.infer<typeof memberList>

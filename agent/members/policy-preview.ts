@@ -106,12 +106,13 @@ export function unlistedMatches(
   before: Grant[],
   after: Grant[],
   unlisted: readonly { peerId: string; name: string }[],
+  network: string,
 ): string[] {
   return [...new Set(namesIn(after)).difference(new Set(namesIn(before)))].flatMap((pattern) => {
     const [first, ...more] = unlisted.filter(({ name }) => selects(`name:${pattern}`, { name, labels: {} }))
     if (first === undefined) return []
     const others = more.length > 0 ? ` (and ${more.length} more)` : ''
-    return `name:${pattern} also matches ${first.name}${others}, which a delegate admitted but which is not listed. It may have expired, or be hiding. To be sure: agent member revoke ${first.peerId}`
+    return `name:${pattern} also matches ${first.name}${others}, which another machine admitted but which is not listed. It may have expired, or be hiding. To be sure: agent member revoke ${first.peerId} --network ${network}`
   })
 }
 

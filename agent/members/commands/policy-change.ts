@@ -72,7 +72,7 @@ export async function changePolicy(
   const serviceNames = services.map((one) => one.name)
   const doubts = (guests: Subject[]) => doubtsAbout(old, grants, [...members, ...guests], serviceNames)
   const warnings = doubts([]).length === 0 ? [] : doubts(await guestsIn(client, name))
-  warnings.push(...unlistedMatches(old, grants, unlisted))
+  warnings.push(...unlistedMatches(old, grants, unlisted, name))
   if (grants.length === 0) warnings.push('Without any grants, everything is denied.')
   const named = (line: string) =>
     printable(line.replaceAll(/peer:(\w+)/g, (all, id) => members.find(({ peerId }) => peerId === id)?.name ?? all))

@@ -85,8 +85,8 @@ describe('agent policy', () => {
       ...(wanted?.unlisted && { unlisted }),
     })
     const { out } = await ask(['policy', 'set', '-', '--yes'], { members }, { input: NEW })
-    expect(out).toContain('! name:p* also matches prod, which a delegate admitted but which is not listed.')
-    expect(out).toContain(`agent member revoke ${unlisted[0]?.peerId}`)
+    expect(out).toContain('! name:p* also matches prod, which another machine admitted but which is not listed.')
+    expect(out).toContain(`agent member revoke ${unlisted[0]?.peerId} --network home`)
   })
 
   it('shows which grants come and go, asks, and says which policy it takes the place of', async () => {
