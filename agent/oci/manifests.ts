@@ -103,7 +103,7 @@ export function readManifest(bytes: Uint8Array, contentType: string | undefined)
   }
   const type = typeOf(json, contentType)
   const kind = KINDS.get(type)
-  if (kind === undefined) throw invalid(`${type} is not a supported manifest media type`)
+  if (kind === undefined) throw invalid(`${type.slice(0, 256)} is not a supported manifest media type`)
   if (kind === 'index') {
     const read = checked(index, json)
     return {
