@@ -49,10 +49,13 @@ export class HeardNames {
     return found.get(network, name, hexOf(key)) !== undefined
   }
 
-  /** Latest first. */
+  /** Latest first, with issuers taking turns, so that none can crowd out the others. */
   list(network: string): Named[] {
     const rows = this.#db
-      .prepare('SELECT key, name FROM heard_names WHERE network = ? ORDER BY rowid DESC')
+      .prepare(
+        `SELECT key, name FROM heard_names WHERE network = ?
+         ORDER BY row_number() OVER (PARTITION BY issuer ORDER BY rowid DESC), rowid DESC`,
+      )
       .all(network) as { key: string; name: string }[]
     return rows.map(({ key, name }) => ({ key: fromHex(key), name }))
   }

@@ -417,7 +417,7 @@ export class Issuer {
     if (may.length === 0 || !others.every((one) => isWithin(one, delegation))) {
       if (!wish.endsPolicy) checkPolicySigner(membership, subject)
       membership.together(() => {
-        this.#revoker.endHidden(membership, subject, keeps)
+        this.#revoker.endUnassignable(membership, delegation, keeps)
         this.#revoker.end(
           membership,
           { key: subject, scope: 'issuer', delegatedBefore: issued, reason: 'it has a narrower delegation now' },

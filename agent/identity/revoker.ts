@@ -1,8 +1,9 @@
 /** Signs revocations: of a member, of labels, and of what a delegate has signed. exemptions.ts decides what remains of the last. */
 import { hexOf } from '../../protocols/hex.ts'
-import { type Chain, isLetInBy } from '../../protocols/membership/certificate.ts'
+import { type Chain, type Delegation, excessIn, isLetInBy } from '../../protocols/membership/certificate.ts'
 import type { Labels } from '../../protocols/membership/labels.ts'
 import { issueRevocation, type Revocation, type RevocationFields } from '../../protocols/membership/revocation.ts'
+import { sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
 import { rootFor, valid } from './authority.ts'
 import { remaining } from './copied-claims.ts'
@@ -87,6 +88,25 @@ export class Revoker {
       const dated = Math.min(Math.max(issued, by.delegation?.notBefore ?? 0), this.#deps.now())
       this.sign(membership, { key, scope: 'labels', labels: {}, ends, issued: dated }, by)
     }
+  }
+
+  /**
+   * As `endHidden`, before a delegate is narrowed. The labels in its own certificate end too if it could no longer assign them, since this node
+   * cannot tell which it gave itself. Those that a statement gives are left to that statement.
+   */
+  endUnassignable(membership: Membership, narrower: Delegation, kept: readonly Chain[]): void {
+    const { subject: key, may } = narrower
+    const stated = membership.labelsOf({ key, labels: {} })
+    const stays = ([label, value]: [string, string]) =>
+      stated[label] === value ||
+      (may.includes('issue') && excessIn({ labels: { [label]: value } }, narrower) === undefined)
+    const own = kept
+      .filter(({ statement }) => sameBytes(statement.subject, key))
+      .map(({ statement: { id, labels } }) => {
+        const left = Object.entries(membership.labelsOf({ key, labels })).filter(stays)
+        return [hexOf(id), Object.fromEntries(left)] as const
+      })
+    this.endHidden(membership, key, kept, new Map(own))
   }
 
   /** Call after revoking a delegate behind this node's certificate. That stays valid, but not the labels in it that rest on the delegate alone, hidden or not. */

@@ -4,7 +4,7 @@ import type { Issuer } from '../identity/issuing.ts'
 import type { Membership } from '../identity/membership.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 
-/** A delegate can invent any number. */
+/** Of those that this node has seen, and as many that it has heard of. A delegate can invent any number. */
 const UNLISTED_MAX = 2_000
 
 /** Whether their certificates have expired is unknown. Those that this node or the root key named are left out, since nobody chose those names unseen. */
@@ -14,11 +14,15 @@ export function unlistedIn(
   listed: readonly { key: Uint8Array }[],
 ): { peerId: string; name: string }[] {
   const shown = new Set(listed.map(({ key }) => hexOf(key)))
-  const unlisted = [...heardNames.list(id), ...names.ranked(id)]
+  const unlisted = [heardNames.list(id), names.ranked(id)]
     .values()
-    .filter(({ key }) => !shown.has(hexOf(key)) && !revocations.isRevoked(key))
-    .filter((one) => !names.wasByRoot(id, one) && names.assignedTo(id, one.key) !== one.name)
-    .take(UNLISTED_MAX)
+    .flatMap((source) =>
+      source
+        .values()
+        .filter(({ key }) => !shown.has(hexOf(key)) && !revocations.isRevoked(key))
+        .filter((one) => !names.wasByRoot(id, one) && names.assignedTo(id, one.key) !== one.name)
+        .take(UNLISTED_MAX),
+    )
     .map(({ key, name }) => [name + hexOf(key), { peerId: peerIdOf(key), name }] as const)
   return [...new Map(unlisted).values()]
 }

@@ -1,4 +1,5 @@
 /** Requests about members on a node with real state, in a network where a delegate has admitted keys. */
+import { randomBytes } from 'node:crypto'
 import { describe, expect, it, vi } from 'vitest'
 import { EXEMPTED_MAX } from '../../../agent/identity/exemptions.ts'
 import { peerIdOf, publisherOf } from '../../../agent/identity/peer-id.ts'
@@ -574,6 +575,20 @@ it.each([false, true])(
   },
 )
 
+it('a narrower delegation ends the delegate’s own labels that it could no longer assign, also where it was not admitted', async () => {
+  const { founder, gate, clock, requests, admit } = makeNetwork()
+  const key = gate.key.publicKey
+  clock.at++
+  const own = admit('gate', { role: 'admin', env: 'test', site: 'attic' }, key)
+  await requests.label('gate', { labels: { site: 'attic' } })
+  founder.db.exec('DELETE FROM issued_certificates')
+  const request = { member: own.peerId, may: ['issue' as const], labels: { env: ['*'] }, days: 9 }
+  expect(requests.delegationPlan('lab', request).lostLabels).toMatchObject([{ labels: { role: 'admin' } }])
+  requests.delegate('lab', request)
+  expect(founder.net.revocations.faultOf(own)).toBeUndefined()
+  expect({ ...founder.net.labelsOf(own) }).toEqual({ env: 'test', site: 'attic' })
+})
+
 describe('a label that a delegate has put into this node’s own certificate', () => {
   async function labelled() {
     const network = makeNetwork()
@@ -876,6 +891,18 @@ it('lists on request the keys that a delegate named and that announce nothing, u
   expect(unlisted()).toEqual(['ci-9', 'ci-8'])
   await requests.revoke(peerIdOf(key), {})
   expect(unlisted()).toEqual(['ci-8'])
+})
+
+it('an issuer that lists thousands of names hides none that another issuer lists, or that this node has seen', () => {
+  const { founder, gate, requests, admit, connected } = makeNetwork()
+  const { heardNames } = founder.issuer
+  admit('seen')
+  connected.shift()
+  heardNames.note(founder.net.id, makeKey().publicKey, [{ name: 'heard', key: makeKey().publicKey }])
+  const invented = Array.from({ length: 4_000 }, (_, nth) => ({ name: `x-${nth}`, key: randomBytes(32) }))
+  heardNames.note(founder.net.id, gate.key.publicKey, invented)
+  const unlisted = requests.members('lab', { unlisted: true }).unlisted?.map(({ name }) => name)
+  expect(unlisted).toEqual(expect.arrayContaining(['heard', 'seen']))
 })
 
 it('the plan of a revocation tells what it leaves open, as its result does', async () => {

@@ -1,0 +1,39 @@
+/** What an issuer publishes about members that do not announce themselves. */
+import { expect, it, onTestFinished, vi } from 'vitest'
+import { UsedNames, type UsedNamesOptions } from '../../../agent/membership/used-names.ts'
+import { usedNamesIn } from '../../../protocols/records/used-names.ts'
+import { clockAt } from '../catalog/catalog.ts'
+import { letIn, makeFounder, makeHome, NOW } from '../identity/homes.ts'
+
+it('lists a new member that has not announced itself after ten seconds, and not before', () => {
+  vi.useFakeTimers({ now: NOW })
+  onTestFinished(() => void vi.useRealTimers())
+  const clock = clockAt(NOW)
+  const founder = makeFounder({ clock })
+  const { net, issuer, log } = founder
+  letIn(founder, makeHome({ clock }), { name: 'hidden' })
+  const published: string[][] = []
+  const unheard = () => () => {}
+  using _ = new UsedNames({
+    membership: net,
+    issuer,
+    log,
+    scope: { onPeer: unheard },
+    members: { list: () => [], of: () => undefined, onChange: unheard },
+    records: {
+      publisher: net.self.key,
+      now: clock.now,
+      get: () => undefined,
+      put: ({ body }: { body: unknown }) => published.push(usedNamesIn(body).map(([name]) => name)),
+      onChange: unheard,
+    } as unknown as UsedNamesOptions['records'],
+  })
+  const wait = (ms: number) => {
+    clock.at += ms
+    vi.advanceTimersByTime(ms)
+  }
+  wait(9_000)
+  expect(published.flat()).not.toContain('hidden')
+  wait(2_000)
+  expect(published.flat()).toContain('hidden')
+})
