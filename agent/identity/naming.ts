@@ -10,8 +10,11 @@ import { memberNameFor } from './member-names.ts'
 import type { Membership } from './membership.ts'
 import type { PolicyHistory } from './policy-history.ts'
 
-/** Only for invitations that specify them. The first means all members in `agent allow`. With a search domain, browsers take their proxy from the second. */
-const SPECIAL_NAMES = ['everyone', 'wpad']
+/**
+ * Only for invitations that specify them. `everyone` means all members in `agent allow`, and with a search domain, browsers take their proxy from
+ * `wpad`. The rest, like the network's own name, would make `publisher/name` look like the name of an image.
+ */
+const SPECIAL_NAMES = ['everyone', 'wpad', 'localhost', 'open']
 
 /** Whether something would lose the name if the member with this key took it. A name is self-chosen unless an issuer's user typed it. */
 export type NameUse = (name: string, key: Uint8Array, isSelfChosen: boolean) => boolean
@@ -57,7 +60,7 @@ export class Naming {
     const { id } = membership
     // Not only the policy in force: a delegate could hide a selector for a moment, and `undo` and `redo` bring old ones back.
     const policies = membership.contenders().map(({ statement }) => statement.grants)
-    const selected = [...namesIn(policies.flat()), ...policies.flatMap(servicesIn), ...SPECIAL_NAMES]
+    const selected = [...namesIn(policies.flat()), ...policies.flatMap(servicesIn), ...SPECIAL_NAMES, membership.name]
     const stored = membership.policies().flatMap(({ statement }) => statement.grants)
     const changed = this.#deps.history.changes(id).flatMap(({ before, after }) => [...before, ...after])
     const former = [...namesIn([...stored, ...changed]), ...servicesIn(stored)]
