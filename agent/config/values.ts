@@ -160,11 +160,14 @@ export function text(pattern: RegExp, what: string): Kind<string> {
   }
 }
 
+/** A URL or `user:password`. Once resolved as a path, it would no longer be recognized, and the password would be shown. */
+const LOGIN_START = /^[^/]*:/
+
 /** Resolves to an absolute path, expanding `~/`. */
 export const path: Kind<string> = {
   form: { is: 'path' },
   read(raw, base) {
-    if (typeof raw !== 'string' || raw === '' || raw.includes('\0'))
+    if (typeof raw !== 'string' || raw === '' || raw.includes('\0') || LOGIN_START.test(raw))
       throw new Error(`must be a path, not ${quoted(raw)}`)
     return resolve(base, raw.replace(/^~(?=\/|$)/, homedir()))
   },

@@ -187,6 +187,8 @@ describe('loadConfig', () => {
     [{ mdns: 'maybe' }, /true or false/],
     [{ open: 'closed' }, /true or false/],
     [{ join_file: '' }, /must be a path/],
+    [{ podman: 'ssh://me:secret@host/podman.sock' }, /must be a path, not "ssh:\/\/…@…"/],
+    [{ registry_auth: 'me:secret' }, /must be a path, not "…"/],
     [{ registries: ['registry.example'] }, /must be the URL of a registry/],
     [{ registries: ['https://me:secret@registry.example'] }, /not have a password in its URL: log in/],
     [{ registries: ['https://registry.example?mirror=x'] }, /accepts only .* not "mirror"/],
