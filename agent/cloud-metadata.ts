@@ -2,7 +2,7 @@
  * The addresses at which clouds give a machine its credentials and configuration, without authentication. No member may answer at them, and no member
  * or remote server may reach them through this machine. Their names are in reserved-names.ts.
  */
-import { BlockList, isIPv4 } from 'node:net'
+import { BlockList, isIPv4, SocketAddress } from 'node:net'
 
 /** Written as `ip route` prints them. */
 export const METADATA = {
@@ -24,11 +24,17 @@ export const METADATA = {
 const ALL = [...METADATA.ipv4, ...METADATA.ipv6]
 /** RFC 6052 forbids translating most of these, but a translator need not check. */
 const BY_NAT64 = ['64:ff9b::', '64:ff9b:1::'].flatMap((prefix) =>
-  METADATA.ipv4.map((one) => prefix + one.replace(/(?<=\/)\d+/, (bits) => `${96 + Number(bits)}`)),
+  METADATA.ipv4.map((one) => {
+    const [first, bits = 32] = one.split('/')
+    // In hexadecimal, since nft rejects the dotted form.
+    return `${new SocketAddress({ address: prefix + first, family: 'ipv6' }).address}/${96 + Number(bits)}`
+  }),
 )
 /** OpenStack's. It is not in METADATA, because no route leads to a link-local address. */
 const LINK_LOCAL = 'fe80::a9fe:a9fe'
-const LIST = listOf([...ALL, ...BY_NAT64, LINK_LOCAL])
+/** For a firewall: every address that leads there, whether or not a route can. */
+export const ANY_METADATA = { ipv4: METADATA.ipv4, ipv6: [...METADATA.ipv6, ...BY_NAT64, LINK_LOCAL] } as const
+const LIST = listOf([...ANY_METADATA.ipv4, ...ANY_METADATA.ipv6])
 
 /** Also true for an IPv4 address that is mapped into IPv6, or into one of NAT64's well-known prefixes. */
 export function isMetadata(address: string): boolean {

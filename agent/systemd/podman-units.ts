@@ -2,7 +2,10 @@
  * Generates the files that give the agent a rootless Podman under a user of its own. `agent install --run` writes them, and the NixOS module is
  * generated from them. All of them belong to root and are outside that user's home, which root therefore never has to enter.
  */
+import { ANY_METADATA } from '../cloud-metadata.ts'
 
+/** Pasta gives containers the machine's own address, so Podman (from 5.3) maps this one to the machine instead. */
+export const PASTA_ADDRESS = '169.254.1.2'
 export const RUN_USER = 'undernet-run'
 /** Holds the images, containers and volumes. */
 export const RUN_HOME = `/var/lib/${RUN_USER}`
@@ -90,6 +93,11 @@ const LOOPBACK_RULES = [
   'add chain inet loopback out { type filter hook output priority 0; }',
   'add rule inet loopback out oif != lo ip daddr { 0.0.0.0, 127.0.0.0/8 } drop',
   'add rule inet loopback out oif != lo ip6 daddr { ::/127, ::ffff:0:0/96 } drop',
+  // Some clouds serve DNS at their metadata address.
+  'add rule inet loopback out udp dport 53 accept',
+  'add rule inet loopback out tcp dport 53 accept',
+  `add rule inet loopback out oif != lo ip daddr != ${PASTA_ADDRESS} ip daddr { ${ANY_METADATA.ipv4.join(', ')} } drop`,
+  `add rule inet loopback out oif != lo ip6 daddr { ${ANY_METADATA.ipv6.join(', ')} } drop`,
 ]
 
 /**
@@ -106,7 +114,7 @@ const LOOPBACK_SCRIPT = [
 
 /**
  * An OCI hook that keeps packets for loopback addresses inside their container. Any process can send one out by naming the device (SO_BINDTODEVICE,
- * IP_PKTINFO), and slirp4netns delivers it to the machine's loopback.
+ * IP_PKTINFO), and slirp4netns delivers it to the machine's loopback. It also drops those for a cloud's metadata, which holds the machine's credentials.
  */
 export const LOOPBACK_HOOK = JSON.stringify(
   {

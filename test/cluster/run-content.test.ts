@@ -222,14 +222,22 @@ RUN ${cache},sharing=locked test -L /cache/link && ! touch /dev/.undernet-lock/n
     expect((await net.engines.nas.containers()).flatMap(({ Names }) => Names).join()).not.toContain('undernet-build')
   })
 
-  test('lets no datagram of a build or an app out to the machine’s loopback', async () => {
+  test('lets no datagram of a build or an app out to the machine’s loopback, or to a cloud’s metadata', async () => {
     const heard: string[] = []
     await using socket = createSocket('udp6').on('message', (bytes) => heard.push(String(bytes)))
     await once(socket.bind(0), 'listening')
     const { port } = socket.address()
+    const ipv4 = (address: string, to: number) => `pack('SnC4x8', 2, ${to}, ${address.replaceAll('.', ',')})`
+    const toMetadata = [
+      ...['169.254.169.254', '100.100.100.200'].map((address) => ipv4(address, 80)),
+      "pack('Snx4H32x4', 10, 80, 'fd000ec2000000000000000000000254')",
+    ]
     // Busybox cannot name the device (option 25 is SO_BINDTODEVICE), so the image gets this machine's Perl.
     const script = `for $to (pack('Sna4x8', 2, ${port}, "\\x7f\\0\\0\\1"), pack('Snx19Cx4', 10, ${port}, 1)) {
       socket(S, unpack('S', $to), 2, 0) or next; setsockopt(S, 1, 25, 'tap0') or die $!; send(S, 'out', 0, $to); close S }
+      for $to (${toMetadata.join(', ')}) {
+      socket(S, unpack('S', $to), 2, 0) or next; defined send(S, '', 0, $to) and die 'reached the metadata'; close S }
+      socket(S, 2, 2, 0); defined send(S, '', 0, ${ipv4('169.254.77.77', 53)}) or die 'no DNS';
       sleep 1; print "tried\\n"`
     const context = net.lab.path('sender')
     mkdirSync(context)

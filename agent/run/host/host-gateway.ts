@@ -6,9 +6,8 @@
 import { networkInterfaces } from 'node:os'
 import { type App, HOST_GATEWAY } from '../../../protocols/run/app.ts'
 import type { Podman } from '../../podman/podman.ts'
+import { PASTA_ADDRESS } from '../../systemd/podman-units.ts'
 
-/** Pasta gives containers the machine's own address, so Podman (from 5.3) maps this one to the machine instead. */
-const PASTA_ADDRESS = '169.254.1.2'
 const LOOPBACK = '127.0.0.1'
 
 /** Never leads to the machine's loopback, unless the app shares the machine's network. */
