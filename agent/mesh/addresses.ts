@@ -27,7 +27,7 @@ const DIALABLE =
   /^\/(?:ip4\/[\d.]{7,15}|ip6\/[\da-fA-F:.]{2,45}|dns[46]?\/\w[\w.-]{0,252})\/(?:tcp\/([1-9]\d{0,4})|udp\/([1-9]\d{0,4})\/quic-v1)(?:\/p2p\/(\w{1,64}))?$/
 
 /** The same without DNS names, as bytes in hexadecimal: ip4 or ip6, tcp or udp and quic-v1, and optionally p2p with an Ed25519 key. */
-const NUMERIC_BYTES = /^(?:04.{8}|29.{32})(?:06.{4}|9102.{4}cd03)(?:a50326.{76})?$/
+const NUMERIC_BYTES = /^(?:04.{8}|29.{32})(?:06.{4}|9102.{4}cd03)(?=(?:a50326.{76})?$)/
 
 /** How long the list of local subnets is cached. */
 const INTERFACES_MS_MAX = 1_000
@@ -81,9 +81,12 @@ export function dialable(addresses: Claimed, peerId: string): Multiaddr[] {
   })
 }
 
-/** Call before decoding a stranger's addresses: a made-up one can take a millisecond, and a message holds hundreds. */
+/** Call before decoding a stranger's addresses: a made-up one can take a millisecond, and a message holds hundreds. Drops their peer ids, the slowest part. */
 export function decodable(addresses: readonly Uint8Array[]): Uint8Array[] {
-  return addresses.slice(0, PEER_ADDRESSES_MAX).filter((bytes) => NUMERIC_BYTES.test(hexOf(bytes)))
+  return addresses.slice(0, PEER_ADDRESSES_MAX).flatMap((bytes) => {
+    const [bare] = NUMERIC_BYTES.exec(hexOf(bytes)) ?? []
+    return bare === undefined ? [] : [bytes.subarray(0, bare.length / 2)]
+  })
 }
 
 /** A stranger must not point us at loopback, unless that is all we have ourselves, nor at a DNS name, which could resolve to it. */

@@ -95,8 +95,11 @@ const KAD_PREFIX_BITS = 256
 const PROVIDERS_LISTED_MAX = 40
 /** From this node's own store, per lookup. With twenty there, which any stranger can arrange, the library would ask nobody. */
 const PROVIDERS_STORED_MAX = 10
-/** Peers of a response that are processed in one turn, at about a millisecond each. */
-const TURN_PEERS = 10
+/** Shared equally among a response's peers: all that twenty can have. The library decodes them in one go. */
+const RESPONSE_ADDRESSES_MAX = 20 * PEER_ADDRESSES_MAX
+/** Addresses of a response that are processed in one turn, at about 0.1 ms each. A peer counts as PEER_COST more. */
+const TURN_ADDRESSES = 64
+const PEER_COST = 4
 
 export type Services = {
   identify: Identify
@@ -362,10 +365,17 @@ function filterResponses(parts: KadParts, components: DhtComponents, { strangers
     const response = { type: request.type, ...peersIn((await reader.read(options)).subarray()) }
     if (response.providers.length > PROVIDERS_LISTED_MAX)
       response.providers = sample(response.providers, PROVIDERS_LISTED_MAX)
-    for (const [nth, peer] of [...response.closer, ...response.providers].entries()) {
-      if (nth % TURN_PEERS === 0) await strangers.turn(connection)
+    let cost = TURN_ADDRESSES
+    const peers = [...response.closer, ...response.providers]
+    for (const peer of peers) {
+      if (cost >= TURN_ADDRESSES) {
+        await strangers.turn(connection)
+        cost = 0
+      }
+      const listed = decodable(peer.multiaddrs).slice(0, RESPONSE_ADDRESSES_MAX / peers.length)
+      cost += PEER_COST + listed.length
       const peerId = base58btc.baseEncode(peer.id)
-      const multiaddrs = fromStranger(decodable(peer.multiaddrs), peerId, own)
+      const multiaddrs = fromStranger(listed, peerId, own)
       peer.multiaddrs = multiaddrs.map(({ bytes }) => bytes)
       const detail = { id: peerIdFromString(peerId), multiaddrs }
       heard.note(connection, peerId, multiaddrs)

@@ -2,6 +2,7 @@
  * Checks the size and number of a protobuf message's fields before libp2p decodes it. The libraries convert peer ids, including those inside addresses,
  * to base58 in quadratic time: one address of 125 KB blocked the event loop for over half a minute.
  */
+import { varint } from 'multiformats'
 
 /** Enough for every tag, length and enum. Decoders disagree on where longer 32-bit numbers end. */
 const VARINT_BYTES_MAX = 4
@@ -50,7 +51,7 @@ export function readVarint(
 export function checkFields(bytes: Uint8Array, root: Shape, fieldsMax: number): void {
   let fields = 0
   let at = 0
-  const varint = (end: number, bytesMax?: number) => {
+  const next = (end: number, bytesMax?: number) => {
     const read = readVarint(bytes, at, bytesMax)
     if (read === undefined || read.end > end) throw new RangeError('a message is truncated')
     at = read.end
@@ -59,7 +60,7 @@ export function checkFields(bytes: Uint8Array, root: Shape, fieldsMax: number): 
   const walk = (shape: Shape, end: number) => {
     const counts: number[] = []
     while (at < end) {
-      const tag = varint(end)
+      const tag = next(end)
       const number = tag >>> 3
       const type = tag & 7
       const field = shape[number] ?? (type === WIRE_VARINT ? VARINT : BYTES)
@@ -70,7 +71,7 @@ export function checkFields(bytes: Uint8Array, root: Shape, fieldsMax: number): 
       // The libraries ignore the wire type of the fields that they know, so a wrong one could hide fields from this check.
       if (type !== (field.varintBytesMax ? WIRE_VARINT : WIRE_BYTES))
         throw new RangeError('a message has a field of the wrong type')
-      const value = varint(end, field.varintBytesMax)
+      const value = next(end, field.varintBytesMax)
       if (type === WIRE_VARINT) continue
       if (value > (field.bytesMax ?? Infinity)) throw new RangeError('a message has a field that is too long')
       if (at + value > end) throw new RangeError('a message is truncated')
@@ -79,6 +80,15 @@ export function checkFields(bytes: Uint8Array, root: Shape, fieldsMax: number): 
     }
   }
   walk(root, bytes.byteLength)
+}
+
+/** Encodes length-delimited fields with this number, as pieces to concatenate. */
+export function fieldsOf(values: readonly Uint8Array[], number: number): Uint8Array[] {
+  return values.flatMap((value) => [varintOf((number << 3) | WIRE_BYTES), varintOf(value.byteLength), value])
+}
+
+export function varintOf(value: number): Uint8Array {
+  return varint.encodeTo(value, new Uint8Array(varint.encodingLength(value)))
 }
 
 /** The values of a message's length-delimited fields with this number. The message must have passed `checkFields`. */

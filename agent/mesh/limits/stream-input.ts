@@ -1,10 +1,12 @@
 /** Limits what a peer may send on the streams of libp2p's own protocols (DHT, identify, ping), in both requests and responses. */
-import type { Stream, StreamMessageEvent, StreamMiddleware } from '@libp2p/interface'
+import { type Stream, StreamMessageEvent, type StreamMiddleware } from '@libp2p/interface'
 import { mergeTail } from '../../chunks.ts'
+import { decodable } from '../addresses.ts'
 import {
   ADDRESS,
   BYTES,
   checkFields,
+  fieldsOf,
   ID,
   PUBLIC_KEY,
   readVarint,
@@ -12,6 +14,7 @@ import {
   SIGNED_PEER_RECORD,
   VARINT,
   valuesOf,
+  varintOf,
 } from './protobuf.ts'
 import type { StrangersTime } from './strangers-time.ts'
 
@@ -71,6 +74,8 @@ const LIMITS = new Map<string, Limits>([
   ['/ipfs/ping/1.0.0', { bytesMax: PING_BYTES_MAX }],
 ])
 
+type Data = StreamMessageEvent['data']
+
 export type KadPeer = { id: Uint8Array; multiaddrs: Uint8Array[] }
 
 /** The peers in a DHT response that has passed its guard, with their addresses still encoded. */
@@ -81,6 +86,16 @@ export function peersIn(response: Uint8Array): { closer: KadPeer[]; providers: K
       multiaddrs: valuesOf(peer, 2),
     }))
   return { closer: peersAt(8), providers: peersAt(9) }
+}
+
+/**
+ * An identify message, with its length, cut down to what the agent uses: the library decodes and keeps the rest without a check. An observed address that is valid
+ * only as bytes would make it throw from then on. The signed record repeats the addresses, and the connection already proves who sent those.
+ */
+function usedPartOf(identify: Uint8Array): Uint8Array {
+  const kept = [1, 3, 5, 6].flatMap((number) => fieldsOf(valuesOf(identify, number), number))
+  const message = Buffer.concat([...kept, ...fieldsOf(decodable(valuesOf(identify, 2)), 2)])
+  return Buffer.concat([varintOf(message.byteLength), message])
 }
 
 export type Strangers = Pick<StrangersTime, 'hold' | 'turn'>
@@ -109,21 +124,32 @@ export function inputGuards(protocol: string, strangers: Strangers): StreamMiddl
 }
 
 /** Checks data on delivery rather than on arrival, because some may be buffered already. If `check` throws, the stream is reset. */
-export function checkInput(stream: Stream, check: (data: StreamMessageEvent['data']) => void): void {
+export function checkInput(stream: Stream, check: (data: Data) => void): void {
+  filterInput(stream, (data) => {
+    check(data)
+    return data
+  })
+}
+
+/** As `checkInput`, but the reader gets what `filter` returns. */
+function filterInput(stream: Stream, filter: (data: Data) => Data): void {
   const dispatch = stream.dispatchEvent.bind(stream)
   // Aborting has no effect on a closed stream, which may still hold data.
   let hasFailed = false
   stream.dispatchEvent = (event) => {
     if (event.type !== 'message') return dispatch(event)
     if (hasFailed) return false
+    const { data } = event as StreamMessageEvent
+    let passed: Data
     try {
-      check((event as StreamMessageEvent).data)
+      passed = filter(data)
     } catch (error) {
       hasFailed = true
       stream.abort(error as Error)
       return false
     }
-    return dispatch(event)
+    if (passed === data) return dispatch(event)
+    return passed.byteLength === 0 || dispatch(new StreamMessageEvent(passed))
   }
 }
 
@@ -131,33 +157,38 @@ function guarded(stream: Stream, limits: Limits): Stream {
   const shape = limits[stream.direction]
   const check = shape && messageChecker(shape)
   let leftBytes = limits.bytesMax
-  checkInput(stream, (data) => {
+  filterInput(stream, (data) => {
     leftBytes -= data.byteLength
     if (leftBytes < 0) throw new RangeError(`more than ${limits.bytesMax} bytes`)
-    check?.(data.subarray())
+    const messages = check?.(data.subarray()) ?? []
+    return shape === IDENTIFY ? Buffer.concat(messages.map(usedPartOf)) : data
   })
   return stream
 }
 
-/** Reassembles length-prefixed messages, and throws on the chunk that completes an invalid one. */
-function messageChecker(shape: Shape): (chunk: Uint8Array) => void {
+/** Reassembles length-prefixed messages, and returns those that a chunk completes. Throws if one is invalid. */
+function messageChecker(shape: Shape): (chunk: Uint8Array) => Uint8Array[] {
   let chunks: Uint8Array[] = []
   let missingBytes = 0
   let messages = 0
   return (chunk) => {
+    const complete: Uint8Array[] = []
     chunks.push(chunk)
     mergeTail(chunks)
     missingBytes -= chunk.byteLength
     while (missingBytes <= 0) {
       const pending = Buffer.concat(chunks)
       const length = readVarint(pending, 0, PREFIX_BYTES_MAX)
-      if (length === undefined) return
+      if (length === undefined) break
       const end = length.end + length.value
       missingBytes = end - pending.byteLength
-      if (missingBytes > 0) return
+      if (missingBytes > 0) break
       if (++messages > MESSAGES_MAX) throw new RangeError('too many messages on one stream')
-      checkFields(pending.subarray(length.end, end), shape, FIELDS_MAX)
+      const message = pending.subarray(length.end, end)
+      checkFields(message, shape, FIELDS_MAX)
+      complete.push(message)
       chunks = [pending.subarray(end)]
     }
+    return complete
   }
 }

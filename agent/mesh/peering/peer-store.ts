@@ -13,7 +13,8 @@ export function guardPeerStore(node: Pick<Libp2p, 'peerId' | 'peerStore' | 'getM
   const allowed = (peer: PeerId, data: PeerData): PeerData => {
     const { multiaddrs, addresses } = data
     const keep = (all: Multiaddr[]) => fromStranger(all, peer.toString(), () => node.getMultiaddrs())
-    const keepEntry = (entry: Address) => keep([entry.multiaddr]).map((multiaddr) => ({ ...entry, multiaddr }))
+    // Only identify gives `addresses`, so they are the peer's own word.
+    const keepEntry = (entry: Address) => keep([entry.multiaddr]).map((multiaddr) => ({ multiaddr, isCertified: true }))
     return {
       ...data,
       ...(multiaddrs && { multiaddrs: keep(multiaddrs) }),
@@ -25,7 +26,7 @@ export function guardPeerStore(node: Pick<Libp2p, 'peerId' | 'peerStore' | 'getM
     const added = allowed(peer, data)
     const update = await merge(peer, added)
     if (update.peer.addresses.length <= PEER_ADDRESSES_MAX || peer.equals(node.peerId)) return update
-    // Addresses that the peer signed outrank hearsay, and new hearsay outranks old.
+    // Addresses from the peer itself outrank hearsay, and new hearsay outranks old.
     const fresh = new Set(added.multiaddrs?.map(String))
     const rank = ({ isCertified, multiaddr }: Address) => (isCertified ? 2 : Number(fresh.has(String(multiaddr))))
     const addresses = update.peer.addresses.toSorted((a, b) => rank(b) - rank(a)).slice(0, PEER_ADDRESSES_MAX)

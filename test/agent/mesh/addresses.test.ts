@@ -93,14 +93,14 @@ describe('addresses', () => {
   })
 })
 
-describe('the addresses that are decoded from a stranger’s DHT message', () => {
+describe('the addresses that are decoded from a stranger’s message', () => {
   const id = '/p2p/12D3KooWStAebPEgTAywraXgoySwbTyYYoWhVuwR9ypEstvUnK1C'
   const kept = (all: string[]) => decodable(all.map((one) => multiaddr(one).bytes)).map((one) => String(multiaddr(one)))
 
-  test('are all that it could be dialled at', () => {
+  test('are all that it could be dialled at, without its peer id', () => {
     const ways = ['/ip4/192.0.2.1', '/ip6/2001:db8::1'].flatMap((host) => [`${host}/tcp/7477`, `${host}/udp/1/quic-v1`])
     const all = [...ways, ...ways.map((way) => way + id)]
-    expect(kept(all)).toEqual(all)
+    expect(kept(all)).toEqual([...ways, ...ways])
   })
 
   test('are no others, and not too many', () => {

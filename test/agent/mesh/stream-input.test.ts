@@ -1,6 +1,8 @@
 /** Input that would be expensive to decode or buffer is refused before libp2p sees it. */
 import { yamux } from '@chainsafe/libp2p-yamux'
 import { type Stream, StreamMessageEvent } from '@libp2p/interface'
+import { peerIdFromString } from '@libp2p/peer-id'
+import { multiaddr } from '@multiformats/multiaddr'
 import fc from 'fast-check'
 import { expect, test, vi } from 'vitest'
 import { Topic } from '../../../agent/mesh/gossip.ts'
@@ -9,7 +11,7 @@ import { inputGuards, KAD_PROTOCOL as KAD, peersIn } from '../../../agent/mesh/l
 import { withBufferLimits } from '../../../agent/mesh/limits/yamux-buffers.ts'
 import { encodeFrame } from '../../../protocols/frame.ts'
 import { soon } from '../../waiting.ts'
-import { join, pubsubOf, quiet, startHost, until } from './nodes.ts'
+import { addressesOf, join, pubsubOf, quiet, startHost, until } from './nodes.ts'
 
 const IDENTIFY = '/ipfs/id/1.0.0'
 const PUSH = '/ipfs/id/push/1.0.0'
@@ -19,18 +21,24 @@ const field = (path: number[], bytes: number) =>
   path.reduceRight((body, number) => Buffer.concat([Buffer.of(number * 8 + 2), encodeFrame(body)]), Buffer.alloc(bytes))
 const times = (count: number, bytes: Uint8Array) => Buffer.alloc(count * bytes.byteLength, bytes)
 
-/** Whether all of the input reaches the reader when it arrives in small chunks. */
-function passes(protocol: string, direction: string, input: Uint8Array): boolean {
-  const stream = Object.assign(new EventTarget(), { direction, close: vi.fn(), abort: vi.fn() }) as unknown as Stream
+const wrapped = (number: number, ...parts: Uint8Array[]) =>
+  Buffer.concat([Buffer.of(number * 8 + 2), encodeFrame(Buffer.concat(parts))])
+
+/** What reaches the reader when the input arrives in small chunks; undefined if the stream is reset. */
+function readFrom(protocol: string, direction: string, input: Uint8Array): Buffer | undefined {
+  const abort = vi.fn()
+  const stream = Object.assign(new EventTarget(), { direction, close: vi.fn(), abort }) as unknown as Stream
   void inputGuards(protocol, { hold: vi.fn(), turn: vi.fn() })[0]?.(stream, {} as never, vi.fn())
-  let delivered = 0
-  stream.addEventListener('message', ({ data }) => {
-    delivered += data.byteLength
-  })
+  const delivered: Uint8Array[] = []
+  stream.addEventListener('message', ({ data }) => void delivered.push(data.subarray()))
   for (let at = 0; at < input.byteLength; at += 7)
     stream.dispatchEvent(new StreamMessageEvent(input.subarray(at, at + 7)))
-  return delivered === input.byteLength
+  if (abort.mock.calls.length === 0) return Buffer.concat(delivered)
+  expect(Buffer.concat(delivered).byteLength).toBeLessThan(input.byteLength)
+  return undefined
 }
+
+const passes = (...input: Parameters<typeof readFrom>) => Boolean(readFrom(...input)?.byteLength)
 
 test.each([
   ['a DHT key', KAD, 'inbound', [2]],
@@ -43,6 +51,38 @@ test.each([
 ])('the length of %s is limited', (_what, protocol, direction, path) => {
   expect(passes(protocol, direction, encodeFrame(field(path, 100)))).toBe(true)
   expect(passes(protocol, direction, encodeFrame(field(path, 1_000)))).toBe(false)
+})
+
+test.each([
+  [IDENTIFY, 'outbound'],
+  [PUSH, 'inbound'],
+])('%s reaches the library without observed, signed or slow addresses', (protocol, direction) => {
+  const used = Buffer.concat([field([1], 36), times(2, field([3], 200)), field([5], 9), field([6], 9)])
+  const address = wrapped(2, multiaddr('/ip4/192.0.2.1/tcp/7477').bytes)
+  const unused = Buffer.concat([field([4], 20), field([2], 380), field([8, 3, 3, 1], 380)])
+  const sent = encodeFrame(Buffer.concat([address, unused, used]))
+  expect(readFrom(protocol, direction, times(2, sent))).toEqual(times(2, encodeFrame(Buffer.concat([used, address]))))
+})
+
+test('an observed address that is valid only as bytes does not break the host', async () => {
+  const [liar, victim] = [await startHost(), await startHost()]
+  // /ip4/192.0.3.1/udp/1/dns/a/b/c
+  const observed = wrapped(4, Buffer.from('04c00003019102000135', 'hex'), encodeFrame(Buffer.from('a/b/c')))
+  const key = wrapped(1, peerIdFromString(liar.peerId).toMultihash().digest)
+  await liar.unhandle(IDENTIFY)
+  await liar.handle(
+    IDENTIFY,
+    async (stream) => {
+      stream.send(encodeFrame(Buffer.concat([key, observed, wrapped(3, Buffer.from('/liar'))])))
+      await stream.close()
+    },
+    { maxStreams: 1, maxInboundStreams: 1 },
+  )
+  const identified = vi.fn()
+  victim.onPeer(identified)
+  await join(liar, victim)
+  await until('it is identified', () => identified.mock.calls.length > 0)
+  expect(() => addressesOf(victim)).not.toThrow()
 })
 
 test('a padded length is refused', () => {
@@ -123,8 +163,6 @@ test('the rest of an RPC is dropped once its sender is graylisted', async () => 
 })
 
 test('the peers of a DHT response are read whatever other fields lie between them', () => {
-  const wrapped = (number: number, ...parts: Uint8Array[]) =>
-    Buffer.concat([Buffer.of(number * 8 + 2), encodeFrame(Buffer.concat(parts))])
   const bytes = fc.uint8Array({ minLength: 1, maxLength: 200 }).map((one) => Buffer.from(one))
   const peers = fc.array(fc.record({ id: bytes, multiaddrs: fc.array(bytes, { maxLength: 4 }) }), { maxLength: 4 })
   fc.assert(
