@@ -9,7 +9,14 @@
 
 import { isDeepStrictEqual } from 'node:util'
 import { hexOf } from '../../protocols/hex.ts'
-import { type Chain, type Delegation, excessIn, isJoint, isLetInBy } from '../../protocols/membership/certificate.ts'
+import {
+  areNamesWithin,
+  type Chain,
+  type Delegation,
+  excessIn,
+  isJoint,
+  isLetInBy,
+} from '../../protocols/membership/certificate.ts'
 import { ENDS_MAX, type LabelChanges, type Labels, mergeLabels, namedIn } from '../../protocols/membership/labels.ts'
 import { isKept, isSelfRevocation, KEPT_MAX, keptMark, type Revocation } from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
@@ -206,9 +213,9 @@ function isStillAllowed(membership: Membership, { statement, delegation }: Revoc
   const attachable = membership.delegations().filter(({ subject }) => sameBytes(subject, statement.issuer))
   if (attachable.concat(delegation ?? []).some(({ notAfter }) => notAfter > limits.notAfter)) return false
   const { labels = {} } = statement
-  // The statements of a delegate with `names` need a certificate, unless a delegation without them can be attached.
-  const isUnlimited = attachable.concat(delegation ?? []).some(({ names }) => names === undefined)
-  if (limits.names !== undefined && isUnlimited && Object.keys(labels).length > 0) return false
+  // It goes on granting to any name that an attachable delegation allows.
+  const isForMore = attachable.concat(delegation ?? []).some((older) => !areNamesWithin(older, limits))
+  if (isForMore && Object.keys(labels).length > 0) return false
   return excessIn({ labels }, limits) === undefined
 }
 

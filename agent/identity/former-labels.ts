@@ -68,6 +68,15 @@ export class FormerLabels {
     return pairs
   }
 
+  /** The labels that a delegate with `names` has stated, and that an earlier certificate had. They count again if the member presents that one. */
+  restated({ id, revocations }: Membership, key: Uint8Array): Labels {
+    const limited = revocations.statedFor(key).filter(({ delegation }) => delegation?.names !== undefined)
+    if (limited.length === 0) return {}
+    const certified = new Set(this.#certified(id, key))
+    const stated = limited.toReversed().flatMap(({ statement }) => Object.entries(statement.labels ?? {}))
+    return Object.fromEntries(stated.filter(([label, value]) => certified.has(`${label}=${value}`)))
+  }
+
   #certified(network: string, key: Uint8Array): string[] {
     const row = this.#db
       .prepare('SELECT pairs FROM former_labels WHERE network = ? AND key = ?')

@@ -225,10 +225,11 @@ export class MembershipViews {
   /** The labels of each certificate that `judge` accepts. A member whose certificate ends returns to the one from this node. */
   #labelsIn(judge: Membership, { key, chain: used }: Known): Known['labels'][] {
     const { issuer } = this.#parts
+    const restated = issuer.formerLabels.restated(judge, key)
     return [used, issuer.certified(judge, key)?.chain ?? []]
       .flat()
       .filter((chain) => judge.revocations.faultOf({ key, chain }) === undefined)
-      .map(({ statement: { name, labels } }) => judge.labelsOf({ key, name, labels }))
+      .map(({ statement: { name, labels } }) => judge.labelsOf({ key, name, labels: { ...labels, ...restated } }))
   }
 
   #labelsOnlyIn(membership: Membership, having: Membership, lacking: Membership): LostLabels {

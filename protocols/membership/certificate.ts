@@ -310,9 +310,13 @@ export function excessIn(
   return undefined
 }
 
+/** Whether the newer delegation allows every name that the older one does. */
+export function areNamesWithin(older: Delegation, { names }: Delegation): boolean {
+  return names === undefined || older.names?.every((name) => names.includes(name)) === true
+}
+
 /** Whether the newer delegation grants everything the older one does, for at least as long. */
 export function isWithin(older: Delegation, newer: Delegation): boolean {
-  const areNamesWithin = newer.names === undefined || older.names?.every((name) => newer.names?.includes(name))
   const areLabelsWithin =
     newer.labels === undefined ||
     (older.labels !== undefined &&
@@ -322,7 +326,7 @@ export function isWithin(older: Delegation, newer: Delegation): boolean {
       }))
   return (
     older.may.every((right) => newer.may.includes(right)) &&
-    areNamesWithin === true &&
+    areNamesWithin(older, newer) &&
     areLabelsWithin &&
     older.lifetimeMsMax <= newer.lifetimeMsMax &&
     older.notAfter <= newer.notAfter

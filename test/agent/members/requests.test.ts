@@ -825,6 +825,30 @@ it('the inviter is warned of a token that a revoked member knows, whoever revoke
   expect(warnings()).toEqual([])
 })
 
+it('a label that a delegate with names gives back is listed, and ends when it loses that name', async () => {
+  const { founder, gate, clock, requests, connect, connected } = makeNetwork()
+  const { net, issuer } = founder
+  const narrowTo = (...names: string[]) => ({
+    member: 'gate',
+    may: ['issue' as const, 'revoke' as const],
+    names,
+    days: 300,
+  })
+  requests.delegate('lab', narrowTo('ci-*', 'web-*'))
+  const old = connect(issuer.issue(net, { subject: makeKey().publicKey, name: 'web-1', labels: { role: 'admin' } }))
+  issuer.formerLabels.note(net.id, [old])
+  connected.pop()
+  clock.at += 1_000
+  await requests.label('web-1', { labels: { role: null } })
+  const limited = net.delegationsOf(gate.key.publicKey).find(({ names }) => names !== undefined)
+  const fields = { network: net.network, key: old.key, scope: 'labels', labels: { role: 'admin' }, ends: {} } as const
+  net.takeRevocation(issueRevocation({ ...fields, issued: ++clock.at }, gate.key, limited).bytes)
+  expect([net.labelsOf(old), requests.member('web-1').labels]).toEqual([{ role: 'admin' }, { role: 'admin' }])
+  expect(requests.delegationPlan('lab', narrowTo('ci-*')).lostLabels).toMatchObject([{ name: 'web-1' }])
+  requests.delegate('lab', narrowTo('ci-*'))
+  expect([net.labelsOf(old), requests.member('web-1').labels]).toEqual([{}, {}])
+})
+
 it('a delegate that is limited to some names gives no label to a member with another, before or after it is narrowed', () => {
   const { founder, gate, clock, requests, invite, state } = makeNetwork()
   const { net } = founder
