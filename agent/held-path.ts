@@ -193,6 +193,6 @@ function isLikeTmp(fd: number): boolean {
 
 function untrustedLink(path: string): AgentError {
   return new AgentError('not-allowed', `${path} is a symbolic link that someone else could have placed`, {
-    next: 'Root does not follow it. See where it leads with `ls -l`, and give that path if you mean it.',
+    next: 'Root does not follow it. See where it leads with `ls -l`. If you trust the target, use its path instead.',
   })
 }

@@ -4,6 +4,7 @@
 const WORD_LENGTH_MAX = 64
 /** Beyond this, it is another word. */
 const TYPOS_MAX = 3
+const PREFIX_LENGTH_MIN = 3
 
 /** The word of `known` (at least one) with the smallest edit distance, the first of them on a tie. */
 export function nearest(word: string, known: readonly string[]): string {
@@ -13,8 +14,10 @@ export function nearest(word: string, known: readonly string[]): string {
   return ranked[0]?.one as string
 }
 
-/** The word of `known` that `word` may be a typo of: at most half of its letters differ, and at most three. */
+/** The only word of `known` that starts with `word`, or else the one that it may be a typo of: at most half of its letters differ, and at most three. */
 export function intended(word: string, known: readonly string[]): string | undefined {
+  const [longer, rival] = known.filter((one) => one.startsWith(word))
+  if (longer !== undefined && rival === undefined && word.length >= PREFIX_LENGTH_MIN) return longer
   const [best] = known
     .map((one) => ({ one, distance: editDistance(word, one) }))
     .sort((a, b) => a.distance - b.distance)

@@ -60,7 +60,7 @@ export async function callerFault(socket: Socket, { uid, gid }: CallerRules): Pr
   const isListed = entryOf('/etc/passwd', caller) !== undefined
   const how = isListed ? `: sudo usermod -aG ${group} ${user}` : ', which counts only for users in /etc/passwd'
   const joining = group ? `, or add the user to the agent's group${how}` : ''
-  return `user ${user} has no rights on this agent: ask as root${owner}${joining}`
+  return `user ${user} has no rights on this agent: run this as root${owner}${joining}`
 }
 
 /**

@@ -1,4 +1,4 @@
-/** The error for a change that this node may not sign. It is separate so that commands can refuse before they show a preview. */
+/** What to say about a missing right or grant. It is separate so that commands can refuse before they show a preview. */
 import { type Delegation, excessIn, type Right } from '../../protocols/membership/certificate.ts'
 import { AgentError } from '../error.ts'
 
@@ -29,4 +29,9 @@ export function assignable(name: string, delegation: Delegation): string {
   if (excessIn({ name, labels: {} }, delegation) !== undefined) return `the names ${names.join(', ')}`
   const pairs = Object.entries(labels).flatMap(([key, values]) => values.map((value) => `${key}=${value}`))
   return pairs.join(', ') || 'names, not labels'
+}
+
+/** Advice for a member that the policy refuses. `what` is a service or a verb. */
+export function allowHint(member: string, what: string, network: string): string {
+  return `To allow it, run \`agent allow ${member} ${what} --network ${network}\` on the machine that manages ${network}.`
 }

@@ -41,7 +41,10 @@ export async function withPrivacy<T>(
   const { name, repository, network, needsLogin } = wanted
   const isPrivate = notePrivacy(parts, wanted)
   if (isPrivate && name.isForAnyone)
-    throw new OciError('DENIED', `${name.text} is a private image: ask as root, or as a user with access to the agent`)
+    throw new OciError(
+      'DENIED',
+      `${name.text} is a private image: pull it as root, or as a user with access to the agent`,
+    )
   let isWithheld = false
   const onPrivate = (peerId: string) => {
     isWithheld ||= needsLogin || network.mayPush(peerId, repository)

@@ -13,11 +13,11 @@ import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
 import { serializeRequests } from '../http/pipelining.ts'
 import { rangeOf } from '../http/ranges.ts'
 import type { Audit } from '../identity/audit.ts'
+import { allowHint } from '../identity/missing-right.ts'
 import type { Log } from '../log.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import { connectionOn, PacedSocket } from '../remote/member-connection.ts'
 import type { CreditStream } from '../routing/credit-stream.ts'
-import { allowHint } from '../routing/services.ts'
 import type { Repositories } from './repositories.ts'
 
 const { createServer } = process.getBuiltinModule('node:http')

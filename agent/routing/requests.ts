@@ -5,6 +5,7 @@ import { withTimeout } from '../abort.ts'
 import { acceptingOnLoopback, userName } from '../bound-sockets.ts'
 import { intended } from '../config/nearest.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { allowHint } from '../identity/missing-right.ts'
 import type { Log } from '../log.ts'
 import type { RunningNetworks, Spelled } from '../networks/networks.ts'
 import type {
@@ -30,7 +31,7 @@ import type { Offer } from './offers.ts'
 import { metadataReason, ownPortReason } from './own-ports.ts'
 import type { Routed, Router } from './router.ts'
 import { offeringOf } from './router.ts'
-import { allowHint, type Instance, type Resolved, showState } from './services.ts'
+import { type Instance, type Resolved, showState } from './services.ts'
 
 /** For all steps together. */
 const TRACE_MS_MAX = 20_000

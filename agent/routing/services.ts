@@ -127,8 +127,3 @@ export function isUsable({ state }: Pick<Instance, 'state'>): boolean {
 export function showState(state: InstanceState): string {
   return state === 'ill' ? 'unhealthy' : state
 }
-
-/** Advice for a member that the policy refuses. `what` is a service or a verb. */
-export function allowHint(member: string, what: string, network: string): string {
-  return `To allow it, run \`agent allow ${member} ${what} --network ${network}\` on the machine that manages ${network}.`
-}

@@ -139,7 +139,7 @@ export function helloRefusal(hello: ClientHello | 'too-long', site: Site): Answe
     return answerOf(403, 'Forbidden', `${serviceName(site.target)} refused a TLS hello that is too long to check.`)
   // A page at an IP address has no name, and Firefox takes its session to any host and port that it gives in Alt-Svc.
   if (hello.browser === 'firefox' && hello.serverName === '') {
-    const text = `${serviceName(site.target)} refused HTTPS from Firefox at an IP address, which a web page could have started. Use a name instead, such as localhost or this machine's host name.`
+    const text = `${serviceName(site.target)} refused TLS from Firefox or Thunderbird at an IP address, which a web page could have started. Use a name instead, such as localhost or this machine's host name.`
     return answerOf(421, 'Misdirected Request', text)
   }
   return hello.browser ? hostRefusal({ method: '', url: '', headers: { host: hello.serverName } }, site) : undefined
@@ -231,10 +231,9 @@ To allow all pages at ${own}, ${howToAllow(own, site)}`
   return answerOf(403, 'Forbidden', text)
 }
 
-function howToAllow(name: string, { target, forward }: Site): string {
+function howToAllow(name: string, { forward }: Site): string {
   if (forward === undefined) return `add "${name}" to web_hosts in the configuration, and run \`agent config reload\`.`
-  const command = `agent forward ${serviceName(target)} ${forward.port} --host ${name}`
-  return `stop this forward and run \`${command}\`. For a forward in the configuration, add ?host=${name} to it there.`
+  return `start this forward again with --host ${name} added. For a forward in the configuration, add ?host=${name} to it there.`
 }
 
 /** Repeats a request at `start`. A path that was truncated or cannot go into a header gets the refusal. */

@@ -4,14 +4,15 @@
  * A request is checked against the records that are known when it arrives. The asker can choose that moment, so a copy that was made for it is
  * checked again at each node that it is fetched from.
  */
+
 import type { VolumeRequest } from '../../protocols/volume/exchange.ts'
 import { History } from '../../protocols/volume/history.ts'
 import { type Entry, nameOf } from '../../protocols/volume/volume.ts'
 import { AgentError } from '../error.ts'
 import type { Judged } from '../identity/membership.ts'
+import { allowHint } from '../identity/missing-right.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
-import { allowHint } from '../routing/services.ts'
 import type { VolumeCatalog } from './catalog.ts'
 
 type Deps = { network: ClosedNetwork; catalog: VolumeCatalog }

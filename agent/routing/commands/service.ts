@@ -5,10 +5,11 @@ import { readCount, showMs, showShortDuration } from '../../cli/measures.ts'
 import { fields, table } from '../../cli/table.ts'
 import type { Style, Terminal } from '../../cli/terminal.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { allowHint } from '../../identity/missing-right.ts'
 import { printable } from '../../printable.ts'
 import type { AddServiceRequest, ServiceDetail, ServiceList, ServiceView } from '../api.ts'
 import { endpointIn, labelsIn, PROTOS } from '../service-values.ts'
-import { allowHint, showState } from '../services.ts'
+import { showState } from '../services.ts'
 
 const WEIGHT_MAX = 1_000
 /** Members named in one line. */

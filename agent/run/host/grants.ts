@@ -2,13 +2,14 @@
  * Judges an app that somebody asked for earlier by the grants of today. Nobody gains rights by entering another member's app, and no app gains
  * any because another member starts it. See protocols/run/spec.md.
  */
+
 import type { Member } from '../../../protocols/membership/certificate.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
 import type { App, Image } from '../../../protocols/run/app.ts'
 import { WHY_LENGTH_MAX } from '../../../protocols/run/instance.ts'
 import { AgentError } from '../../error.ts'
+import { allowHint } from '../../identity/missing-right.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
-import { allowHint } from '../../routing/services.ts'
 import type { Assignment } from './assignments.ts'
 import { verbsFor } from './rights.ts'
 

@@ -1,4 +1,5 @@
 /** Reads a snapshot's files from whichever holder answers, this node first. It keeps nothing about a mount, so a restart loses nothing. */
+
 import { WireError } from '../../../protocols/error.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { nameOf } from '../../../protocols/volume/volume.ts'
@@ -11,7 +12,7 @@ import {
 } from '../../../protocols/volume-files/files.ts'
 import { withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
-import { allowHint } from '../../routing/services.ts'
+import { allowHint } from '../../identity/missing-right.ts'
 import type { Volumes } from '../volumes.ts'
 import type { Answer, FileServer } from './file-server.ts'
 

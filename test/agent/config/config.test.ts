@@ -5,7 +5,7 @@ import { join, resolve } from 'node:path'
 import fc from 'fast-check'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { changedKeys, socketInFile } from '../../../agent/config/config.ts'
-import { nearest } from '../../../agent/config/nearest.ts'
+import { intended, nearest } from '../../../agent/config/nearest.ts'
 import { AgentError } from '../../../agent/error.ts'
 import { KEYS, loadConfig } from '../../../agent/keys.ts'
 
@@ -275,6 +275,10 @@ describe('socketInFile', () => {
 })
 
 describe('nearest', () => {
+  it('suggests the only word that starts with what was typed', () => {
+    expect(intended('lap', ['nas', 'laptop', 'pi'])).toBe('laptop')
+  })
+
   it('finds what was meant', () => {
     const keys = [...KEYS.keys()]
     expect(['max-peers', 'Listen', 'trustedkeys', 'loglevel', 'mdsn'].map((word) => nearest(word, keys))).toEqual([

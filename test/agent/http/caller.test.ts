@@ -82,7 +82,7 @@ describe('a caller', () => {
     expect(await callerFault(accepted, ownRules(false))).toBeUndefined()
     const others = await callerFault(accepted, { uid: 12_345, gid: undefined })
     if (process.getuid?.() === 0) expect(others).toBeUndefined()
-    else expect(others).toContain('ask as root or as 12345')
+    else expect(others).toContain('run this as root or as 12345')
   })
 
   it('that has said all it has to say, and waits, is known', async () => {

@@ -149,8 +149,7 @@ describe('a forward', () => {
       'evil.example.wiki.example.org',
     ])
       expect(await ask(`${host}:8000`)).toMatch(/^HTTP\/1.1 421 /)
-    const toType = `agent forward web.home.internal ${forward.address.port} --host other.example.org\``
-    expect(await ask('other.example.org')).toContain(toType)
+    expect(await ask('other.example.org')).toContain('again with --host other.example.org added')
   })
 
   it('sends browsers to its own name if it leads to another network than the default one', async () => {

@@ -118,7 +118,7 @@ it.each([
   ['GET', NAME, 'Referer: http://evil.example/'],
   ['GET', 'Host: 0.0.0.0:8000', 'Referer: http://evil.example/'],
 ])('refuses %s %s %s %s', async (method, ...fields) => {
-  const told = expect.stringMatching(/^HTTP\/1.1 403 .*agent forward web.home.internal/s)
+  const told = expect.stringMatching(/^HTTP\/1.1 403 .*web.home.internal/s)
   expect(await sent(requestOf(method, fields))).toEqual({ passed: '', told })
 })
 
