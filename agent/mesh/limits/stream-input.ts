@@ -1,5 +1,6 @@
 /** Limits what a peer may send on the streams of libp2p's own protocols (DHT, identify, ping), in both requests and responses. */
 import { type Stream, StreamMessageEvent, type StreamMiddleware } from '@libp2p/interface'
+import { hexOf } from '../../../protocols/hex.ts'
 import { mergeTail } from '../../chunks.ts'
 import { decodable } from '../addresses.ts'
 import {
@@ -41,6 +42,9 @@ const MESSAGES_MAX = 2
 /** Enough for any length allowed here. The library never finds the end of a prefix that is padded beyond eight bytes. */
 const PREFIX_BYTES_MAX = 3
 
+/** Of an Ed25519 key, in hexadecimal. */
+const PEER_ID = /^002408011220.{64}$/
+
 /** https://github.com/libp2p/specs/tree/master/kad-dht#rpc-messages */
 const KAD_PEER: Shape = { 1: ID, 2: ADDRESS, 3: VARINT }
 const KAD_RESPONSE: Shape = {
@@ -78,13 +82,13 @@ type Data = StreamMessageEvent['data']
 
 export type KadPeer = { id: Uint8Array; multiaddrs: Uint8Array[] }
 
-/** The peers in a DHT response that has passed its guard, with their addresses still encoded. */
+/** The peers in a DHT response that has passed its guard, with their addresses still encoded. Omits those that cannot be agents. */
 export function peersIn(response: Uint8Array): { closer: KadPeer[]; providers: KadPeer[] } {
   const peersAt = (number: number) =>
-    valuesOf(response, number).map((peer) => ({
-      id: valuesOf(peer, 1).at(-1) ?? new Uint8Array(),
-      multiaddrs: valuesOf(peer, 2),
-    }))
+    valuesOf(response, number).flatMap((peer) => {
+      const id = valuesOf(peer, 1).at(-1)
+      return id !== undefined && PEER_ID.test(hexOf(id)) ? { id, multiaddrs: valuesOf(peer, 2) } : []
+    })
   return { closer: peersAt(8), providers: peersAt(9) }
 }
 
@@ -107,20 +111,25 @@ export function inputGuards(protocol: string, strangers: Strangers): StreamMiddl
   const guard: StreamMiddleware = (stream, connection, next) => {
     // Inbound streams are held already.
     if (limits[stream.direction] === KAD_RESPONSE) strangers.hold(stream, connection)
-    if (limits[stream.direction] === IDENTIFY) {
-      // The library closes the stream before it processes the messages, however the peer ended them.
-      const close = stream.close.bind(stream)
-      stream.close = async (options) => {
-        try {
-          await close(options)
-        } finally {
-          await strangers.turn(connection)
-        }
-      }
-    }
+    if (limits[stream.direction] === IDENTIFY) processInTurn(stream, () => strangers.turn(connection))
     next(guarded(stream, limits), connection)
   }
   return [guard]
+}
+
+/** Identify closes the stream before it processes the messages, however the peer ended them. If that fails, it aborts the stream and goes on, unless that throws too. */
+function processInTurn(stream: Stream, turn: () => Promise<void>): void {
+  const [close, abort] = [stream.close.bind(stream), stream.abort.bind(stream)]
+  const giveUp = (refusal: unknown): never => {
+    stream.abort = (error) => {
+      abort(error)
+      if (error !== refusal) return
+      stream.abort = abort
+      throw error
+    }
+    throw refusal
+  }
+  stream.close = (options) => close(options).finally(() => turn().catch(giveUp))
 }
 
 /** Checks data on delivery rather than on arrival, because some may be buffered already. If `check` throws, the stream is reset. */

@@ -16,10 +16,10 @@
 
 import { hash, randomBytes } from 'node:crypto'
 import type { RemoteInfo, Socket } from 'node:dgram'
-import { peerIdFromString } from '@libp2p/peer-id'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { type Answer, AUTHORITATIVE_ANSWER, decode, encode, type Packet } from 'dns-packet'
 import type { NodeKey } from '../../identity/node-key.ts'
+import { publisherOf } from '../../identity/peer-id.ts'
 import type { Log } from '../../log.ts'
 import { hostIn, isLoopback, isNear, isOurs, peerIdIn } from '../addresses.ts'
 import { CpuBudget, cpuMs } from '../limits/cpu-budget.ts'
@@ -284,8 +284,8 @@ function parseText(text: string): Multiaddr | undefined {
   if (!text.startsWith(TEXT_PREFIX)) return undefined
   try {
     const address = multiaddr(text.slice(TEXT_PREFIX.length))
-    peerIdFromString(peerIdIn(address) ?? '')
-    return address
+    // Another spelling of a connected peer's id would pass for a new peer.
+    return publisherOf(peerIdIn(address) ?? '') && address
   } catch {
     return undefined
   }

@@ -4,9 +4,10 @@ import { type Stream, StreamMessageEvent } from '@libp2p/interface'
 import { peerIdFromString } from '@libp2p/peer-id'
 import { multiaddr } from '@multiformats/multiaddr'
 import fc from 'fast-check'
-import { expect, test, vi } from 'vitest'
+import { expect, onTestFinished, test, vi } from 'vitest'
 import { Topic } from '../../../agent/mesh/gossip.ts'
 import { checkRpc } from '../../../agent/mesh/limits/gossip-fields.ts'
+import { StrangersTime } from '../../../agent/mesh/limits/strangers-time.ts'
 import { inputGuards, KAD_PROTOCOL as KAD, peersIn } from '../../../agent/mesh/limits/stream-input.ts'
 import { withBufferLimits } from '../../../agent/mesh/limits/yamux-buffers.ts'
 import { encodeFrame } from '../../../protocols/frame.ts'
@@ -83,6 +84,26 @@ test('an observed address that is valid only as bytes does not break the host', 
   await join(liar, victim)
   await until('it is identified', () => identified.mock.calls.length > 0)
   expect(() => addressesOf(victim)).not.toThrow()
+})
+
+test('an identify push that is refused its turn is not processed', async () => {
+  const [sender, receiver] = [await startHost(), await startHost()]
+  await join(sender, receiver)
+  const push = async (address: string) => {
+    const stream = await sender.openStream(receiver.peerId, PUSH, soon())
+    stream.send(encodeFrame(wrapped(2, multiaddr(address).bytes)))
+    await stream.close()
+    await until('it is read', () => stream.status !== 'open' && stream.status !== 'closing')
+  }
+  const stored = async () => (await receiver.addressesOf(sender.peerId)).join()
+  const turn = vi.spyOn(StrangersTime.prototype, 'turn').mockRejectedValue(new Error('too much work'))
+  onTestFinished(() => turn.mockRestore())
+  await push('/ip4/192.0.2.1/tcp/1')
+  await receiver.ping(sender.peerId, soon())
+  expect(await stored()).not.toContain('192.0.2.1')
+  turn.mockRestore()
+  await push('/ip4/192.0.2.2/tcp/1')
+  await until('the next one is stored', async () => (await stored()).includes('192.0.2.2'))
 })
 
 test('a padded length is refused', () => {
@@ -164,11 +185,14 @@ test('the rest of an RPC is dropped once its sender is graylisted', async () => 
 
 test('the peers of a DHT response are read whatever other fields lie between them', () => {
   const bytes = fc.uint8Array({ minLength: 1, maxLength: 200 }).map((one) => Buffer.from(one))
-  const peers = fc.array(fc.record({ id: bytes, multiaddrs: fc.array(bytes, { maxLength: 4 }) }), { maxLength: 4 })
+  const id = fc
+    .uint8Array({ minLength: 32, maxLength: 32 })
+    .map((key) => Buffer.concat([Buffer.from('002408011220', 'hex'), key]))
+  const peers = fc.array(fc.record({ id, multiaddrs: fc.array(bytes, { maxLength: 4 }) }), { maxLength: 4 })
   fc.assert(
     fc.property(peers, peers, bytes, (closer, providers, junk) => {
-      // A type, and an unknown field.
-      const others = Buffer.concat([Buffer.of(8, 4), wrapped(15, junk)])
+      // A type, an unknown field, and a peer without a key.
+      const others = Buffer.concat([Buffer.of(8, 4), wrapped(15, junk), wrapped(9, wrapped(1, junk))])
       const listed = (number: number, all: typeof closer) =>
         all.flatMap(({ id, multiaddrs }) => [
           others,
