@@ -11,6 +11,7 @@ import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-li
 import { Interrupted } from '../../cli/interruption.ts'
 import { count, showMs, showSize } from '../../cli/measures.ts'
 import { Progress } from '../../cli/progress.ts'
+import { matching, validated } from '../../cli/reply-form.ts'
 import { AgentError } from '../../error.ts'
 import type { Changes } from '../../folders/commands/mirror.ts'
 import { Retries, waitForAgent } from '../../folders/commands/retries.ts'
@@ -19,12 +20,20 @@ import type { FetchEvent, FetchedArtifact, FetchResult, History } from '../api.t
 import { checkRoomForAll, type Destination, type Kept, type Placed, place } from './place.ts'
 import { artifactText, strangerLines } from './search.ts'
 
-const PEER_ID_PREFIX = /^12D3KooW\w{44}\//
+const PEER_ID = /^12D3KooW\w{44}$/
 const VERSION_SUFFIX = /@\d+$/
 /** How often --follow asks the local agent for the latest version. In the open network, the agent then syncs with the publisher twice a minute. */
 const POLL_MS = 500
 
-type Wanted = { ref: string; network: string | undefined; to: string; update: boolean; namesKey: boolean }
+/** `cid` is set only if the user typed one: then the agent chooses the name. */
+type Wanted = {
+  ref: string
+  cid: CID | undefined
+  network: string | undefined
+  to: string
+  update: boolean
+  namesKey: boolean
+}
 /** `changes` is set if an existing folder was updated. */
 type Got = { artifact: FetchedArtifact; files: Placed[]; changes?: Changes | undefined }
 
@@ -47,15 +56,17 @@ export function addGet(line: CommandLine): void {
     .option(...IN_NETWORK)
   type Options = { to: string; network?: string; update?: boolean; follow?: boolean }
   line.asks<[string], Options>(command, async (session, { to, network, follow = false, update = follow }, ref) => {
+    const cid = (await import('../cid-text.ts')).parseCid(ref)
     // With a CID, the agent would choose which directory is changed.
-    if ((update && (await typedCid(ref))) || (follow && VERSION_SUFFIX.test(ref)))
+    if ((update && cid) || (follow && VERSION_SUFFIX.test(ref)))
       throw new AgentError(
         'usage',
         follow ? '--follow needs a name, not a version or CID' : '--update needs a name, not a CID',
       )
+    const namesKey = PEER_ID.test(ref.slice(0, ref.lastIndexOf('/')))
     const signal = session.interrupted()
     try {
-      await (follow ? keepUp : get)(session, { ref, network, to, update, namesKey: PEER_ID_PREFIX.test(ref) }, signal)
+      await (follow ? keepUp : get)(session, { ref, cid, network, to, update, namesKey }, signal)
     } catch (error) {
       if (signal.aborted)
         throw new Interrupted('Interrupted. The agent keeps what it has fetched: run the command again to resume.')
@@ -79,7 +90,7 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
   if (first === undefined || first.type === 'nix')
     throw new AgentError('usage', '--follow works only with folders and files')
   const { publisher, network } = first
-  const wanted = { ...asked, network, ref: `${publisher.peerId}/${nameIn(asked.ref)}` }
+  const wanted = { ...asked, network, ref: publishedBy(publisher, asked.ref) }
   terminal.note(
     printable(`Following ${publisher.name ?? publisher.peerId}/${first.name}. Keep this running; Ctrl-C stops it.`),
   )
@@ -102,10 +113,9 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
 
 async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promise<FetchedArtifact> {
   const { terminal, isJson } = session
-  const { ref, network, to } = wanted
+  const { ref, cid, network, to } = wanted
   const startedAt = performance.now()
   const result = await fetchArtifact(session, { ref, network }, signal)
-  const cid = await typedCid(ref)
   checkResult(ref, cid !== undefined, result)
   if (cid && !(await (await import('./cid-check.ts')).matchesCid(cid, result, session.client, signal)))
     throw wrongAnswer(ref)
@@ -128,7 +138,7 @@ async function write(
 ): Promise<Got> {
   if (parts[0]?.kind === 'tree') {
     const { receiveFolder } = await import('../../folders/commands/receiver.ts')
-    const statedBytes = (await typedCid(how.ref)) ? undefined : artifact.sizeBytes
+    const statedBytes = how.cid ? undefined : artifact.sizeBytes
     const { sizeBytes, changes, ...placed } = await receiveFolder(session, artifact, parts[0], { ...how, statedBytes })
     return { artifact: { ...artifact, sizeBytes }, files: [placed], changes }
   }
@@ -147,9 +157,9 @@ function explainDenial(cause: NodeJS.ErrnoException): never {
   })
 }
 
-async function typedCid(ref: string): Promise<CID | undefined> {
-  const { parseCid } = await import('../cid-text.ts')
-  return parseCid(ref)
+/** The reference, with its publisher given by key. */
+function publishedBy(publisher: { peerId: string }, ref: string): string {
+  return `${validated('history', () => matching(publisher.peerId, PEER_ID))}/${nameIn(ref)}`
 }
 
 async function versionDigests(
@@ -159,7 +169,7 @@ async function versionDigests(
 ): Promise<string[]> {
   const { CID } = await import('multiformats/cid')
   // Several machines may publish the same content under this name.
-  const named = publisher ? `${publisher.peerId}/${nameIn(ref)}` : ref.replace(VERSION_SUFFIX, '')
+  const named = publisher ? publishedBy(publisher, ref) : ref.replace(VERSION_SUFFIX, '')
   const { versions } = await client.get<History>('history', { ref: named, network })
   return versions.map(({ cid }) => Buffer.from(CID.parse(cid).multihash.digest).toString('hex'))
 }

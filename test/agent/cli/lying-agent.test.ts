@@ -145,6 +145,13 @@ it.each([
   expect((await ask(['get', cid, '--to', directory], reply)).err).toContain('answered with something other than')
 })
 
+it('a publisher’s id cannot turn a followed name into a CID, for which the agent would choose the file', async () => {
+  // With /web, this is a CID in base64.
+  const publisher = { peerId: 'mAVUSIEFI8nSDSsjOl/hLseBwK/IUyt2O2r4hCA27c6mQ', name: 'nas' }
+  const reply = { versions: [{ ...artifact, type: 'file', publisher }] }
+  expect(await ask(['get', 'web', '--follow', '--to', directory], reply)).toMatchObject(REFUSED)
+})
+
 it('a store path is quoted in a suggested command', async () => {
   const root = `/$(id)/${'0'.repeat(32)}-a`
   writeFileSync(join(directory, 'a'), '')
