@@ -8,6 +8,7 @@
 import * as dagCbor from '@ipld/dag-cbor'
 import type { ZodType } from 'zod'
 import { WireError } from './error.ts'
+import { NUMERIC_KEYS_MAX } from './numeric-keys.ts'
 import { safeParseAs } from './schema.ts'
 
 /** Readers differ in how deep they can recurse; nothing here needs more than a few levels. */
@@ -47,7 +48,7 @@ export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax =
   if (count > valuesMax && hasNumericKey)
     throw new NumericKeyError(
       'too-large',
-      `more than ${valuesMax} values, at ${NUMERIC_MAP_VALUES} for a map with a numeric key`,
+      `more than ${valuesMax} values, at ${NUMERIC_MAP_VALUES} for a map with a numeric key, or more than ${NUMERIC_KEYS_MAX} such keys in one`,
     )
   if (count > valuesMax) throw new WireError('too-large', `more than ${valuesMax} values`)
   // Encoding takes time for each value at each level.
@@ -79,7 +80,7 @@ export function countValues(bytes: Uint8Array, max = VALUES_MAX): number {
  */
 function measure(bytes: Uint8Array, max: number): { count: number; depth: number; hasNumericKey: boolean } {
   /** Each open map or list, with how many values it still lacks. */
-  const open: { isMap: boolean; lacking: number; isNumeric?: boolean }[] = []
+  const open: { isMap: boolean; lacking: number; numericKeys: number }[] = []
   let [at, count, depth, hasNumericKey] = [0, 0, 0, false]
   for (; at < bytes.byteLength && count <= max; count++) {
     const head = bytes[at++] ?? 0
@@ -95,14 +96,15 @@ function measure(bytes: Uint8Array, max: number): { count: number; depth: number
     while (open.at(-1)?.lacking === 0) open.pop()
     const parent = open.at(-1)
     const isKey = parent?.isMap && parent.lacking % 2 === 0 && major === TEXT
-    if (isKey && !parent.isNumeric && areDigits(bytes, end, at)) {
-      parent.isNumeric = true
+    if (isKey && areDigits(bytes, end, at)) {
       hasNumericKey = true
-      count += NUMERIC_MAP_VALUES
+      if (++parent.numericKeys === 1) count += NUMERIC_MAP_VALUES
+      if (parent.numericKeys > NUMERIC_KEYS_MAX) count += max
     }
     if (parent !== undefined) parent.lacking--
     const isMap = major === MAP
-    if (isMap || major === LIST) depth = Math.max(depth, open.push({ isMap, lacking: isMap ? 2 * number : number }))
+    if (isMap || major === LIST)
+      depth = Math.max(depth, open.push({ isMap, lacking: isMap ? 2 * number : number, numericKeys: 0 }))
   }
   return { count, depth, hasNumericKey }
 }

@@ -21,6 +21,7 @@ import { parseJson } from '../parse-json.ts'
 import { containerFault } from './caller.ts'
 import { ConnectionLimit } from './connection-limit.ts'
 import { serializeRequests } from './pipelining.ts'
+import { querystringParser } from './query.ts'
 import { SCHEMALESS } from './schemaless.ts'
 import { refuseTwins } from './twin-sockets.ts'
 import { accountBehind, readInTurns, takeTurn } from './user-turns.ts'
@@ -97,7 +98,7 @@ export class HttpServer implements AsyncDisposable {
     const app = fastify({
       ...SCHEMALESS,
       bodyLimit: BODY_BYTES_MAX,
-      routerOptions: { maxParamLength: PARAMETER_LENGTH_MAX },
+      routerOptions: { maxParamLength: PARAMETER_LENGTH_MAX, querystringParser },
       keepAliveTimeout: KEEP_ALIVE_MS,
       forceCloseConnections: 'idle',
       // Plain text like all other errors here, instead of Fastify's JSON format.

@@ -23,7 +23,7 @@ import {
 
 /** Allows for comments and whitespace, which are not transmitted. */
 const POLICY_TEXT_LENGTH_MAX = 4 * POLICY_BYTES_MAX
-/** A grant opens four at most. A table with a number as its key takes kilobytes. */
+/** Of tables and lists, and of fields: a grant has four of each at most. A numeric key takes kilobytes, and many take quadratic time. */
 const OPENINGS_MAX = 5 * GRANTS_MAX
 const FAULTS_MAX = 100
 /** Strings of TOML or JSON, closed or not, and comments. */
@@ -36,8 +36,12 @@ const TEXT_PATTERN = /"""(?:[^\\]|\\.)*?(?:"{3,5}|\\?$)|'''.*?(?:'{3,5}|$)|"(?:[
  */
 export function parsePolicy(text: string, faultOf = verbFault): Grant[] {
   if (text.length > POLICY_TEXT_LENGTH_MAX) throw new WireError('too-large', 'too long for a policy')
-  if (text.replace(TEXT_PATTERN, '').replace(/[^[{.]/g, '').length > OPENINGS_MAX)
-    throw new WireError('too-large', `too many tables and lists for a policy, which has at most ${GRANTS_MAX} grants`)
+  const syntax = text.replace(TEXT_PATTERN, '')
+  if ([/[^[{.]/g, /[^=]/g].some((others) => syntax.replace(others, '').length > OPENINGS_MAX))
+    throw new WireError(
+      'too-large',
+      `too many tables, lists or fields for a policy, which has at most ${GRANTS_MAX} grants`,
+    )
   const isJson = text.trimStart().startsWith('{')
   const document = isJson ? parseJson(text) : parseToml(text)
   const lines = isJson ? [] : fieldLines(text)

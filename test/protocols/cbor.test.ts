@@ -166,6 +166,14 @@ describe('canonical DAG-CBOR', () => {
     )
   })
 
+  it('limits the numeric keys of each map, however many values are allowed', () => {
+    const mapOf = (length: number) => Object.fromEntries(Array.from({ length }, (_, nth) => [nth, 0]))
+    const decode = (value: unknown) => decodeCbor(encodeCbor(value), z.unknown(), 100_000)
+    const full = { ...mapOf(256), a: mapOf(256) }
+    expect(decode([full, full])).toEqual([full, full])
+    expect(() => decode({ ...mapOf(257), 1: mapOf(1) })).toThrow('such keys')
+  })
+
   it('keeps little memory for such maps', () => {
     const script = `
       const { decodeCbor, encodeCbor } = await import('./protocols/cbor.ts')

@@ -6,7 +6,7 @@ import { route } from '../../../agent/api/route.ts'
 import { serveRoutes } from './serve.ts'
 
 const labels = (length: number, value: unknown) => ({
-  labels: Object.fromEntries(Array.from({ length }, (_, at) => [at, value])),
+  labels: Object.fromEntries(Array.from({ length }, (_, at) => [`k${at}`, value])),
 })
 
 test('a body may be as large as an app, but its values and faults are limited', async () => {

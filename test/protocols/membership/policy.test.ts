@@ -374,5 +374,6 @@ it('counts the tables of a policy file before it builds any, but not the bracket
   const many = '{999=1},'.repeat(5_000)
   for (const text of [`a=[${many}]`, `a=['''x'y"''',${many}]`, `a=["#",${many}]`, `${'999.'.repeat(5_000)}a=1`])
     expect(() => parsePolicy(text)).toThrow('too many tables')
+  expect(() => parsePolicy(Array.from({ length: 5_000 }, (_, nth) => `${nth}=0`).join('\n'))).toThrow('too many')
   expect(parsePolicy(`# ${many}`)).toEqual([])
 })

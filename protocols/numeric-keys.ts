@@ -1,0 +1,5 @@
+/**
+ * The most keys of digits only in one map from outside. V8 stores those as array indices, and certain ones make it convert the whole map between
+ * array and hash table, so that filling or copying it takes quadratic time: 150 KB took over ten seconds. These take 0.3 ms.
+ */
+export const NUMERIC_KEYS_MAX = 256
