@@ -99,6 +99,11 @@ export class Client {
     return readJson(await this.#request('POST', path, { json, signal, isWork: signal !== undefined }), this.#valuesMax)
   }
 
+  /** As `post`, but without a deadline. A delegate chooses how much work it takes to end it, and must not be able to make that fail. */
+  async postAndWait<Reply>(path: string, json: unknown): Promise<Reply> {
+    return readJson(await this.#request('POST', path, { json, isWork: true }), this.#valuesMax)
+  }
+
   async put<Reply>(path: string, json: unknown): Promise<Reply> {
     return readJson(await this.#request('PUT', path, { json }), this.#valuesMax)
   }

@@ -170,7 +170,15 @@ const MERGED_NAMES_MAX = 4
 type Holder = { readonly key: Uint8Array; readonly chain: Signed }
 
 /** The revocations of one key that are in force. */
-type Standing = { readonly asMember: readonly Revocation[]; readonly ofCertificates: readonly Revocation[] }
+type Standing = {
+  readonly asMember: readonly Revocation[]
+  readonly ofCertificates: readonly Revocation[]
+  /** What `notKeeping` has found, by a decoded statement's id. A delegate can make each member depend on over a hundred revocations. */
+  found?: Record<'signed' | 'renewed', WeakMap<Uint8Array, Revocation | undefined>>
+}
+
+/** A certificate that renews one of another issuer. */
+type Renewal = { readonly key: Uint8Array; readonly issued: number }
 
 /** All revocations of one network that this node knows. */
 export class Revocations {
@@ -465,17 +473,14 @@ export class Revocations {
    * The revocation that voids the statement, or by which another delegate has ended it. That delegate names a certificate by its id, but future
    * renewals by the member's key, since they still depend on the revoked issuer. An earlier one may be of a certificate that it never saw.
    */
-  #endOf(signed: Signed, renewal?: { key: Uint8Array; issued: number }): Revocation | undefined {
+  #endOf(signed: Signed, renewal?: Renewal): Revocation | undefined {
     const { delegation, statement } = signed
     if (delegation === undefined) return undefined
-    const { asMember, ofCertificates } = this.#inForce(statement.issuer)
-    // A member can have an issuer date its renewal ahead by the skew.
-    const isKeptByKey = (one: Revocation) =>
-      renewal !== undefined && renewal.issued > one.statement.issued + SKEW_MS_MAX && isKept(one, renewal.key)
+    const standing = this.#inForce(statement.issuer)
     return (
       this.#voidedBy(signed) ??
-      asMember.find((one) => isLate(statement, one) || isSelfRevocation(one)) ??
-      ofCertificates.find((one) => !isKept(one, statement.id) && !isKeptByKey(one))
+      standing.asMember.find((one) => isLate(statement, one) || isSelfRevocation(one)) ??
+      notKeeping(standing, statement.id, renewal)
     )
   }
 
@@ -519,6 +524,22 @@ function voids({ issuedAfter = -1, delegatedBefore, kept, by }: Ending, { statem
   )
 }
 
+/** The first revocation of certificates that does not keep the statement with this id. */
+function notKeeping(standing: Standing, id: Uint8Array, renewal: Renewal | undefined): Revocation | undefined {
+  if (standing.ofCertificates.length === 0) return undefined
+  standing.found ??= { signed: new WeakMap(), renewed: new WeakMap() }
+  const found = standing.found[renewal === undefined ? 'signed' : 'renewed']
+  // A member can have an issuer date its renewal ahead by the skew.
+  const isKeptByKey = (one: Revocation) =>
+    renewal !== undefined && renewal.issued > one.statement.issued + SKEW_MS_MAX && isKept(one, renewal.key)
+  if (!found.has(id))
+    found.set(
+      id,
+      standing.ofCertificates.find((one) => !isKept(one, id) && !isKeptByKey(one)),
+    )
+  return found.get(id)
+}
+
 function marks({ kept }: Ending, { statement }: Signed): boolean {
   return kept.size > 0 && kept.has(hexOf(keptMark(statement.id)))
 }
@@ -531,10 +552,23 @@ export function isEnding({ statement, delegation }: Revocation): boolean {
 }
 
 /** Whether the revocation lists this id or key in `keeps`. */
-export function isKept({ statement: { keeps } }: Revocation, id: Uint8Array): boolean {
-  return (
-    keeps !== undefined && Buffer.from(keeps.buffer, keeps.byteOffset, keeps.byteLength).indexOf(id) % ID_BYTES === 0
+export function isKept(revocation: Revocation, id: Uint8Array): boolean {
+  return keptBy(revocation).has(hexOf(id))
+}
+
+const keptSets = new WeakMap<Revocation['statement'], ReadonlySet<string>>()
+
+/** `keeps` in hexadecimal. It is split once. */
+function keptBy({ statement }: Revocation): ReadonlySet<string> {
+  const known = keptSets.get(statement)
+  if (known !== undefined) return known
+  const { keeps = new Uint8Array() } = statement
+  const ids = Array.from({ length: keeps.byteLength / ID_BYTES }, (_, nth) =>
+    hexOf(keeps.subarray(nth * ID_BYTES, (nth + 1) * ID_BYTES)),
   )
+  const kept = new Set(ids)
+  keptSets.set(statement, kept)
+  return kept
 }
 
 /**
@@ -583,11 +617,8 @@ function insert(list: Revocation[], added: Revocation): void {
 }
 
 function endingOf(by: Revocation): Ending {
-  const { issuedAfter, delegatedBefore, keeps = new Uint8Array() } = by.statement
-  const ids = Array.from({ length: keeps.byteLength / ID_BYTES }, (_, nth) =>
-    hexOf(keeps.subarray(nth * ID_BYTES, (nth + 1) * ID_BYTES)),
-  )
-  return { issuedAfter, delegatedBefore, kept: new Set(ids), by }
+  const { issuedAfter, delegatedBefore } = by.statement
+  return { issuedAfter, delegatedBefore, kept: keptBy(by), by }
 }
 
 /** It ends all of the delegate's certificates, or dating it ahead would hide the delegate and leave it its rights. */

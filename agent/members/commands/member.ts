@@ -171,7 +171,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
     const { client, terminal, isJson } = session
     const request = revocationOf(options)
     // Resolve the name once, so that the revoked key is the one that was shown.
-    const plan = await client.post<RevocationPlan>(`${memberPath(ref)}/revoke/plan`, {
+    const plan = await client.postAndWait<RevocationPlan>(`${memberPath(ref)}/revoke/plan`, {
       ...request,
       network: options.network,
     })
@@ -200,7 +200,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
       (plan.hasRootKey ? `${rootKeyText(plan)}.\n` : '') +
         revokeQuestion(ref, plan, options, await inNetworkText(client, network)),
     )
-    const result = await client.post<RevokeResult>(`${memberPath(plan.peerId)}/revoke`, {
+    const result = await client.postAndWait<RevokeResult>(`${memberPath(plan.peerId)}/revoke`, {
       ...request,
       ...((request.keep ?? request.issuedAfter) !== undefined && {
         keepAsShown: plan.kept.map(({ certificate, labels }) => ({ certificate, labels })),

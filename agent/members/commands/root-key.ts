@@ -215,7 +215,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
     }
     const { id, name } = await networkNamed(client, named)
     const path = `${networkPath(id)}/delegate`
-    const plan = await client.post<DelegationPlan>(`${path}/plan`, request)
+    const plan = await client.postAndWait<DelegationPlan>(`${path}/plan`, request)
     const { lostRights, lostLabels, gainedLabels, policyEffects, outWith, returning } = plan
     const losses = previewLines(plan, name, terminal.canAsk && options.yes !== true)
     if (outWith.length > 0)
@@ -230,7 +230,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
       )
     if (!isJson) terminal.print(...losses)
     await agreed(session, options.yes === true || losses.length === 0, 'Apply this change?')
-    const made = await client.post<DelegationView>(path, { ...request, member: plan.peerId })
+    const made = await client.postAndWait<DelegationView>(path, { ...request, member: plan.peerId })
     if (isJson)
       return terminal.json({ ...made, lostRights, lostLabels, gainedLabels, policyEffects, outWith, returning })
     terminal.print(
