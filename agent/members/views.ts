@@ -68,7 +68,14 @@ export class MembershipViews {
 
   /** Every key known to have a valid certificate, and always this node. */
   roll(membership: Membership): Known[] {
-    return this.#known(membership).list()
+    return this.#known(membership)
+      .list()
+      .map((member) => this.#withRestated(membership, member))
+  }
+
+  #withRestated(membership: Membership, member: Known): Known {
+    const restated = this.#parts.issuer.formerLabels.restated(membership, member.key)
+    return { ...member, labels: { ...member.labels, ...restated } }
   }
 
   #known(membership: Membership): KnownMembers {
@@ -83,7 +90,7 @@ export class MembershipViews {
   member(membership: Membership, reference: string): Known {
     const known = this.#known(membership)
     const found = known.soleBearer(reference)
-    if (found !== undefined) return found
+    if (found !== undefined) return this.#withRestated(membership, found)
     const former = known.formerText(reference)
     const near = intended(
       reference,

@@ -89,7 +89,7 @@ export class KnownMembers {
       ...newest,
       name,
       alsoCalled,
-      labels: { ...labels, ...issuer.formerLabels.restated(membership, key) },
+      labels,
       issues: announced?.issues ?? false,
       hasRootKey: announced?.hasRootKey ?? false,
     }

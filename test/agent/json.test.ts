@@ -50,9 +50,9 @@ it.each([
   ['escaped', (nth: number) => `${nth}`.replace(/\d/g, '\\u003$&')],
 ])('limits the %s numeric keys of each map, but not numeric values', (_, keyOf) => {
   const mapOf = (length: number, value: string) =>
-    `{${Array.from({ length }, (_, nth) => `"${keyOf(nth)}" :${value}`)}}`
+    `{${Array.from({ length }, (_, nth) => `"${keyOf(nth)}" :${value}`).join()}}`
   const parse = (text: string) => () => parseJson(bytesOf(text), 100_000)
   expect(parse(`[${mapOf(256, mapOf(2, '"1"'))},${mapOf(256, '"1"')}]`)).not.toThrow()
-  expect(parse(`{${Array.from({ length: 300 }, (_, nth) => `"a${nth}":"${nth}"`)}}`)).not.toThrow()
+  expect(parse(`{${Array.from({ length: 300 }, (_, nth) => `"a${nth}":"${nth}"`).join()}}`)).not.toThrow()
   expect(parse(mapOf(257, '{"a":"}"}'))).toThrow('too many numeric keys')
 })

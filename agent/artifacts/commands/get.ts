@@ -63,7 +63,7 @@ export function addGet(line: CommandLine): void {
         'usage',
         follow ? '--follow needs a name, not a version or CID' : '--update needs a name, not a CID',
       )
-    const namesKey = PEER_ID.test(ref.slice(0, ref.lastIndexOf('/')))
+    const namesKey = PEER_ID.test(dirname(ref))
     const signal = session.interrupted()
     try {
       await (follow ? keepUp : get)(session, { ref, cid, network, to, update, namesKey }, signal)

@@ -129,7 +129,13 @@ function processInTurn(stream: Stream, turn: () => Promise<void>): void {
     }
     throw refusal
   }
-  stream.close = (options) => close(options).finally(() => turn().catch(giveUp))
+  stream.close = async (options) => {
+    try {
+      await close(options)
+    } finally {
+      await turn().catch(giveUp)
+    }
+  }
 }
 
 /** Checks data on delivery rather than on arrival, because some may be buffered already. If `check` throws, the stream is reset. */
