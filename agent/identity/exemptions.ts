@@ -256,6 +256,7 @@ function lastingLabels(
   const isAdopted = (one: Chain) => limits === undefined && certificates.includes(one)
   const vouched = [...chains, ...certificates]
     .filter((one) => sameBytes(one.statement.subject, key) && one.statement.notAfter > now)
+    .filter((chain) => !revocations.hasEnded({ key, chain }))
     .filter((one) => revocations.renewedBy(one).every(({ issuer }) => isAdopted(one) && sameBytes(issuer, delegate)))
   const certified = [{}, ...vouched.map(({ statement }) => statement.labels)]
   return Object.assign({}, ...certified.map((labels) => revocations.labelsNow(key, labels, Number.POSITIVE_INFINITY)))

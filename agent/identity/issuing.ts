@@ -617,14 +617,14 @@ export class Issuer {
   #held(membership: Membership, key: Uint8Array, shown?: Chain): Held[] {
     const { id, revocations } = membership
     const issued = this.#certificates.get(id, key)
-    const isEnded = issued !== undefined && revocations.faultOf({ key, chain: issued.chain }) === 'issuer-revoked'
+    const isEnded = issued !== undefined && revocations.hasEnded({ key, chain: issued.chain })
     const latest = isEnded ? this.fallback(membership, key) : issued?.chain
     const [own, presented] = [latest, shown].map((chain) => chain && { ...chain.statement, chain })
     const owed = issued?.isOwed ? issued.chain : undefined
     const withGiven = this.#keeperOfGiven(membership, key)
     return [own, this.#roll(id)?.memberOf(key), presented]
       .filter((one) => one !== undefined)
-      .filter(({ chain }) => revocations.faultOf({ key, chain }) !== 'issuer-revoked')
+      .filter(({ chain }) => !revocations.hasEnded({ key, chain }))
       .sort((a, b) => b.issued - a.issued)
       .map(({ name, labels, issued, chain }) => ({
         name: withGiven(this.naming.current(id, { key, name }) ?? name, chain),

@@ -337,9 +337,16 @@ export class Revocations {
   }
 
   /** The revocation that excludes a member, sufficient for another node to reach the same verdict. */
-  against({ key, chain }: Holder): Revocation | undefined {
-    const [own] = this.#inForce(key).asMember
-    if (own !== undefined) return own
+  against(member: Holder): Revocation | undefined {
+    return this.#inForce(member.key).asMember[0] ?? this.#againstChain(member)
+  }
+
+  /** Whether the certificate has ended with an issuer. `faultOf` hides that while the key is revoked, which the root can undo. */
+  hasEnded(member: Holder): boolean {
+    return this.#againstChain(member) !== undefined
+  }
+
+  #againstChain({ key, chain }: Holder): Revocation | undefined {
     const { id, issued, renews = [] } = chain.statement
     let ended = this.#endOf(chain)
     for (const one of renews) ended ??= this.#endOf(signedOf(one, id), { key, issued })

@@ -825,6 +825,20 @@ it('the inviter is warned of a token that a revoked member knows, whoever revoke
   expect(warnings()).toEqual([])
 })
 
+it('a label that ended with its delegate stays ended when the member’s key is revoked too', async () => {
+  const { founder, clock, requests, connect, connected, admit } = makeNetwork()
+  const { net, issuer } = founder
+  const { key } = connect(issuer.issue(net, { subject: makeKey().publicKey, name: 'web', labels: {} }))
+  connected.pop()
+  clock.at += 1_000
+  issuer.renew(net, key, admit('web', { role: 'admin' }, key).chain)
+  connected.pop()
+  expect(issuer.known(net, key)?.labels).toEqual({ role: 'admin' })
+  await requests.revoke('gate', {})
+  await requests.revoke(peerIdOf(key), {})
+  expect({ ...issuer.known(net, key)?.labels }).toEqual({})
+})
+
 it('a label that a delegate with names gives back is listed, and ends when it loses that name', async () => {
   const { founder, gate, clock, requests, connect, connected } = makeNetwork()
   const { net, issuer } = founder
