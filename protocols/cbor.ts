@@ -23,14 +23,16 @@ export const VALUES_MAX = 1_024
  * copy of it. The largest statement of labels has two such maps, and must still fit.
  */
 export const NUMERIC_MAP_VALUES = 320
+/** Ours take 37 bytes. Printing a CID of version 0 takes quadratic time: half a minute for 60 KB. */
+const LINK_BYTES_MAX = 128
 /** The highest array index. An object that has had it keeps its indices in a hash table. */
 const INDEX_MAX = 2 ** 32 - 2
 const [ZERO, NINE] = [0x30, 0x39]
 /** Major types. */
 const [BYTES, TEXT, LIST, MAP, TAG] = [2, 3, 4, 5, 6]
 
-/** Too many values, with numeric keys among them. Earlier agents add nothing for those, so an honest one may pass it on. */
-export class NumericKeyError extends WireError {}
+/** Too many values with numeric keys among them, or a link that is too long. Earlier agents accept those, so an honest one may pass it on. */
+export class CostlyValueError extends WireError {}
 
 /** Encodes plain data (maps, arrays, strings, bytes, integers, booleans, null, CIDs). Throws TypeError on anything else. */
 export function encodeCbor(value: unknown): Uint8Array {
@@ -44,9 +46,10 @@ export function encodeCbor(value: unknown): Uint8Array {
  *   canonical, or don't fit the schema.
  */
 export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax = VALUES_MAX): T {
-  const { count, depth, hasNumericKey } = measure(bytes, valuesMax)
+  const { count, depth, hasNumericKey, linkBytes } = measure(bytes, valuesMax)
+  if (linkBytes > LINK_BYTES_MAX) throw new CostlyValueError('too-large', `a link of more than ${LINK_BYTES_MAX} bytes`)
   if (count > valuesMax && hasNumericKey)
-    throw new NumericKeyError(
+    throw new CostlyValueError(
       'too-large',
       `more than ${valuesMax} values, at ${NUMERIC_MAP_VALUES} for a map with a numeric key, or more than ${NUMERIC_KEYS_MAX} such keys in one`,
     )
@@ -74,14 +77,18 @@ export function countValues(bytes: Uint8Array, max = VALUES_MAX): number {
   return measure(bytes, max).count
 }
 
+/** `linkBytes` is the length of the longest link. */
+type Measures = { count: number; depth: number; hasNumericKey: boolean; linkBytes: number }
+
 /**
  * Counts values, and the levels of maps and lists: each value begins with a head, and one head follows the other, however they are nested. Bytes that are
  * not CBOR may be measured wrongly, but never as less than the decoder would build.
  */
-function measure(bytes: Uint8Array, max: number): { count: number; depth: number; hasNumericKey: boolean } {
+function measure(bytes: Uint8Array, max: number): Measures {
   /** Each open map or list, with how many values it still lacks. */
   const open: { isMap: boolean; lacking: number; numericKeys: number }[] = []
   let [at, count, depth, hasNumericKey] = [0, 0, 0, false]
+  let [linkBytes, isTagged] = [0, false]
   for (; at < bytes.byteLength && count <= max; count++) {
     const head = bytes[at++] ?? 0
     const [major, info] = [head >> 5, head & 0x1f]
@@ -91,6 +98,8 @@ function measure(bytes: Uint8Array, max: number): { count: number; depth: number
     let number = widthBytes === 0 ? info : 0
     while (at < end) number = number * 256 + (bytes[at++] ?? 0)
     if (major === BYTES || major === TEXT) at += number
+    if (isTagged) linkBytes = Math.max(linkBytes, number)
+    isTagged = major === TAG
     // A tag belongs to the value after it.
     if (major === TAG || depth > DEPTH_MAX) continue
     while (open.at(-1)?.lacking === 0) open.pop()
@@ -106,7 +115,7 @@ function measure(bytes: Uint8Array, max: number): { count: number; depth: number
     if (isMap || major === LIST)
       depth = Math.max(depth, open.push({ isMap, lacking: isMap ? 2 * number : number, numericKeys: 0 }))
   }
-  return { count, depth, hasNumericKey }
+  return { count, depth, hasNumericKey, linkBytes }
 }
 
 /** Frees the arrays behind maps with numeric keys, since callers may keep them. */

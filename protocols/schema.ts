@@ -13,7 +13,7 @@ type Verdict<T> = { success: true; data: T; error?: never } | { success: false; 
 
 /** Like `safeParse`, but stops at the first value of a wrong type, and words only the first few faults, when `error` is read. It never throws. */
 export function safeParseAs<Schema extends z.ZodType>(schema: Schema, input: unknown): Verdict<z.output<Schema>> {
-  refuseBytesAsMaps(schema)
+  guard(schema)
   // zod has `abortEarly` for its own `validate`.
   const context = { async: false, abortEarly: true }
   const { value, issues } = orElse(
@@ -34,7 +34,7 @@ export function safeParseAs<Schema extends z.ZodType>(schema: Schema, input: unk
   }
 }
 
-/** A check can throw on a value of the wrong type: zod compares the `length` of anything, and a map with the keys `toString` and `valueOf` compares with nothing. */
+/** A check can throw: a map with the keys `toString` and `valueOf` cannot be converted to text. */
 function orElse<T>(work: () => T, instead: (issue: { code: 'custom'; path: []; message: string }) => T): T {
   try {
     return work()
@@ -43,14 +43,18 @@ function orElse<T>(work: () => T, instead: (issue: { code: 'custom'; path: []; m
   }
 }
 
+const MEASURING = /length|size/
 const guarded = new WeakSet<z.core.$ZodType>()
 
-/** zod takes a byte string for an object, and lists each of its bytes as an unknown key. This guards the schema and all that it contains, once. */
-function refuseBytesAsMaps(schema: z.core.$ZodType): void {
+/** Keeps zod from working on a value of the wrong type, in the schema and all that it contains. Each is changed once. */
+function guard(schema: z.core.$ZodType): void {
   if (guarded.has(schema)) return
   guarded.add(schema)
   const { _zod: internals } = schema
   const { def } = internals
+  // With `when`, a check runs after the type has failed. One of length would convert whatever a map has under that key to text.
+  for (const { _zod: check } of def.checks ?? []) if (MEASURING.test(check.def.check)) delete check.def.when
+  // zod takes a byte string for an object, and lists each of its bytes as an unknown key.
   if (def.type === 'object') {
     // zod replaces `parse` with a faster one at its first use.
     const run: typeof internals.run =
@@ -66,7 +70,7 @@ function refuseBytesAsMaps(schema: z.core.$ZodType): void {
   const { shape = {}, getter } = def as { shape?: object; getter?: unknown }
   const lazy = getter && (internals as z.core.$ZodLazyInternals).innerType
   for (const part of [...Object.values(shape), ...definitionParts(def), lazy])
-    if (part instanceof z.core.$ZodType) refuseBytesAsMaps(part)
+    if (part instanceof z.core.$ZodType) guard(part)
 }
 
 /** Leaves out getters, which would compute default values. */

@@ -11,7 +11,7 @@
  * Every change is committed when the call returns. This node's own records are also synced to disk. Strangers' records are refused
  * while they have written too much (strangers-writes.ts).
  */
-import { NumericKeyError } from '../../protocols/cbor.ts'
+import { CostlyValueError } from '../../protocols/cbor.ts'
 import { WireError } from '../../protocols/error.ts'
 import { type Position, type PublisherDigest, sliceOf } from '../../protocols/records/exchange.ts'
 import {
@@ -51,7 +51,7 @@ const STEP_ROWS_MAX = 64
 
 type Refusal =
   | 'malformed'
-  | 'numeric-key'
+  | 'costly'
   | 'too-large'
   | 'bad-signature'
   | 'network'
@@ -475,7 +475,7 @@ export class Records implements Disposable {
       return 'new'
     } catch (error) {
       if (!(error instanceof WireError)) throw error
-      if (error instanceof NumericKeyError) return 'refused:numeric-key'
+      if (error instanceof CostlyValueError) return 'refused:costly'
       return error.code === 'too-large' || error.code === 'bad-signature'
         ? `refused:${error.code}`
         : 'refused:malformed'

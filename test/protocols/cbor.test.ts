@@ -166,6 +166,12 @@ describe('canonical DAG-CBOR', () => {
     )
   })
 
+  it('refuses a long link, but not as long a byte string', () => {
+    const bytes = Buffer.concat([Buffer.of(0, 0x12, 0xc8, 0x01), Buffer.alloc(200, 1)])
+    expect(decodeCbor(encodeCbor(bytes), z.unknown())).toHaveLength(204)
+    expect(() => decodeCbor(Buffer.concat([Buffer.of(0xd8, 42), encodeCbor(bytes)]), z.unknown())).toThrow('a link of')
+  })
+
   it('limits the numeric keys of each map, however many values are allowed', () => {
     const mapOf = (length: number) => Object.fromEntries(Array.from({ length }, (_, nth) => [nth, 0]))
     const decode = (value: unknown) => decodeCbor(encodeCbor(value), z.unknown(), 100_000)

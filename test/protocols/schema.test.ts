@@ -21,6 +21,19 @@ test.each<[string, z.ZodType, unknown]>([
   expect(safeParseAs(schema, input).error?.issues).toHaveLength(1)
 })
 
+test.each<[string, z.ZodType]>([
+  ['a string', z.string().min(1).max(9)],
+  ['a string with a format', z.base64().length(4)],
+  ['a list', z.array(z.int()).min(1).max(9)],
+  ['a nested list', z.union([z.int(), z.array(z.int()).max(9).optional()])],
+  ['a set', z.set(z.int()).max(9)],
+])('the length of a map in place of %s is never converted', (_, schema) => {
+  const converted = vi.fn(() => '1')
+  const length = { valueOf: converted, toString: converted }
+  expect(safeParseAs(z.object({ a: schema }), { a: { length, size: length } }).error?.issues).toHaveLength(1)
+  expect(converted).not.toHaveBeenCalled()
+})
+
 test('checking stops at the first value of a wrong type', () => {
   expect(safeParseAs(z.array(z.object({ a: z.int(), b: z.int() })), [{}, {}]).error?.issues).toHaveLength(1)
 })
