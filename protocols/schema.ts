@@ -52,8 +52,11 @@ function guard(schema: z.core.$ZodType): void {
   guarded.add(schema)
   const { _zod: internals } = schema
   const { def } = internals
-  // With `when`, a check runs after the type has failed. One of length would convert whatever a map has under that key to text.
-  for (const { _zod: check } of def.checks ?? []) if (MEASURING.test(check.def.check)) delete check.def.when
+  // A check of length runs even after the type has failed, and would convert whatever a map has under that key to text.
+  for (const { def: check } of (def.checks ?? []).map(({ _zod }) => _zod)) {
+    const { when } = check
+    if (when && MEASURING.test(check.check)) check.when = (payload) => !z.core.util.aborted(payload) && when(payload)
+  }
   // zod takes a byte string for an object, and lists each of its bytes as an unknown key.
   if (def.type === 'object') {
     // zod replaces `parse` with a faster one at its first use.

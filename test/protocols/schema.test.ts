@@ -34,6 +34,12 @@ test.each<[string, z.ZodType]>([
   expect(converted).not.toHaveBeenCalled()
 })
 
+test('a list that is too long is reported as such, and may still fit another variant', () => {
+  const short = z.array(z.int()).max(1)
+  expect(safeParseAs(short, [1, 2]).error?.issues).toMatchObject([{ code: 'too_big', maximum: 1 }])
+  expect(parseAs(z.union([short, z.array(z.int())]), [1, 2])).toEqual([1, 2])
+})
+
 test('checking stops at the first value of a wrong type', () => {
   expect(safeParseAs(z.array(z.object({ a: z.int(), b: z.int() })), [{}, {}]).error?.issues).toHaveLength(1)
 })
