@@ -30,3 +30,13 @@ test('a body may be as large as an app, but its values and faults are limited', 
   await expect(post('text')).rejects.toThrow('must be an object')
   await expect(post({ labels: { ['__proto__']: '' } })).rejects.toThrow('not valid JSON')
 })
+
+test('only the first thousand keys of a query are read', async () => {
+  const input = z.looseObject({})
+  const handle = ({ input: query }: { input: object }) => ({ keys: Object.keys(query).length })
+  await using served = await serveRoutes([
+    route({ method: 'GET', path: 'x', summary: 'x', input, reply: z.object({ keys: z.int() }), handle }),
+  ])
+  const query = Object.fromEntries(Array.from({ length: 1_500 }, (_, at) => [at, 0]))
+  expect(await new Client(async () => [served.socket]).get('x', query)).toEqual({ keys: 1_000 })
+})

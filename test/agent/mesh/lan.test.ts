@@ -2,6 +2,7 @@
 import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { BlockList } from 'node:net'
+import { peerIdFromString } from '@libp2p/peer-id'
 import { type Answer, decode, encode, type Packet } from 'dns-packet'
 import fc from 'fast-check'
 import { describe, expect, onTestFinished, test, vi } from 'vitest'
@@ -211,6 +212,8 @@ describe('readAnswer', () => {
     expect(read(answer(`x.${SERVICE}`, []))).toBeUndefined()
     expect(read(answer(`x.${SERVICE}`, ['dnsaddr=/ip4/192.0.2.1/tcp/7477', 'path=/']))).toBeUndefined()
     expect(read(answer(`x.${SERVICE}`, ['dnsaddr=/ip4/192.0.2.1/tcp/7477/p2p/nobody']))).toBeUndefined()
+    const respelled = peerIdFromString(PEER).toCID().toString()
+    expect(read(answer(`x.${SERVICE}`, [text.replace(PEER, respelled)]))).toBeUndefined()
   })
 
   test('takes the addresses of one peer only, and twenty of them', () => {
