@@ -30,6 +30,7 @@ const INDEX_MAX = 2 ** 32 - 2
 const [ZERO, NINE] = [0x30, 0x39]
 /** Major types. */
 const [BYTES, TEXT, LIST, MAP, TAG] = [2, 3, 4, 5, 6]
+const LINK_TAG = 42
 
 /** Too many values with numeric keys among them, or a link that is too long. Earlier agents accept those, so an honest one may pass it on. */
 export class CostlyValueError extends WireError {}
@@ -88,7 +89,7 @@ function measure(bytes: Uint8Array, max: number): Measures {
   /** Each open map or list, with how many values it still lacks. */
   const open: { isMap: boolean; lacking: number; numericKeys: number }[] = []
   let [at, count, depth, hasNumericKey] = [0, 0, 0, false]
-  let [linkBytes, isTagged] = [0, false]
+  let [linkBytes, isLink] = [0, false]
   for (; at < bytes.byteLength && count <= max; count++) {
     const head = bytes[at++] ?? 0
     const [major, info] = [head >> 5, head & 0x1f]
@@ -98,8 +99,8 @@ function measure(bytes: Uint8Array, max: number): Measures {
     let number = widthBytes === 0 ? info : 0
     while (at < end) number = number * 256 + (bytes[at++] ?? 0)
     if (major === BYTES || major === TEXT) at += number
-    if (isTagged) linkBytes = Math.max(linkBytes, number)
-    isTagged = major === TAG
+    if (isLink && major === BYTES && at <= bytes.byteLength) linkBytes = Math.max(linkBytes, number)
+    isLink = major === TAG && number === LINK_TAG
     // A tag belongs to the value after it.
     if (major === TAG || depth > DEPTH_MAX) continue
     while (open.at(-1)?.lacking === 0) open.pop()

@@ -172,6 +172,14 @@ describe('canonical DAG-CBOR', () => {
     expect(() => decodeCbor(Buffer.concat([Buffer.of(0xd8, 42), encodeCbor(bytes)]), z.unknown())).toThrow('a link of')
   })
 
+  it.each([
+    ['another tag', `d82958c8${'00'.repeat(200)}`],
+    ['a number', 'd82a18c8'],
+    ['missing bytes', 'd82a58c8'],
+  ])('does not take %s for a long link, which would excuse the sender', (_what, bytes) => {
+    expect(() => decodeCbor(hex(bytes), z.unknown())).toThrow(expect.objectContaining({ code: 'malformed' }))
+  })
+
   it('limits the numeric keys of each map, however many values are allowed', () => {
     const mapOf = (length: number) => Object.fromEntries(Array.from({ length }, (_, nth) => [nth, 0]))
     const decode = (value: unknown) => decodeCbor(encodeCbor(value), z.unknown(), 100_000)

@@ -1,5 +1,5 @@
 /** Statements and certificates on their way: messages against vectors made by another implementation, and whoever does not keep to the rules. */
-import { createHash, randomBytes } from 'node:crypto'
+import { createHash } from 'node:crypto'
 import { readFileSync } from 'node:fs'
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
@@ -300,7 +300,7 @@ describe('certificates are handed over', () => {
 
   it.each([
     ['nothing', {}],
-    ['a chain that is none', { chain: randomBytes(100) }],
+    ['a chain that is none', { chain: new Uint8Array(100).fill(0xd8) }],
     ['a chain too long', { chain: new Uint8Array(2_065) }],
     ['a word that is none', { refused: 'No!' }],
   ])('but not by a peer that answers with %s', async (_what, answer) => {
