@@ -1,6 +1,6 @@
 /** What a member's next certificate takes from those that it holds, and which delegates it then depends on. */
 import { hexOf } from '../../protocols/hex.ts'
-import type { Member, Renewed } from '../../protocols/membership/certificate.ts'
+import { type Chain, excessIn, type Member, type Renewed } from '../../protocols/membership/certificate.ts'
 import type { Labels } from '../../protocols/membership/labels.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import type { Dated } from './issued-certificates.ts'
@@ -17,15 +17,23 @@ export function remaining(membership: Membership, key: Uint8Array, labels: Label
 
 /**
  * The labels for a member's next certificate: those of its newest, and of one that it is still owed. Neither replaces the other, since each may
- * have been issued without knowledge of the other.
+ * have been issued without knowledge of the other. A delegate's label does not move to a `name` that it may not assign.
  */
-export function copied(membership: Membership, key: Uint8Array, held: readonly Held[]): Labels {
+export function copied(membership: Membership, key: Uint8Array, held: readonly Held[], name?: string): Labels {
+  const fitting = held.filter(({ chain }) => name === undefined || mayLabel(chain, name))
+  const isAllowed = (label: string, value: string) => fitting.some((one) => one.labels[label] === value)
   const newest = held.find(({ isOwed }) => !isOwed)
   const labels = new Map<string, string>()
   for (const one of held.filter((one) => one.isOwed || one === newest))
     for (const [label, value] of Object.entries(remaining(membership, key, one.labels, one.chain.statement.name)))
-      if (!labels.has(label) && labels.size < LABELS_MAX) labels.set(label, value)
+      if (!labels.has(label) && labels.size < LABELS_MAX && isAllowed(label, value)) labels.set(label, value)
   return Object.fromEntries(labels)
+}
+
+/** Whether all who are behind the certificate may label a member of this name. The limits of those in `renews` are unknown. */
+function mayLabel({ statement, delegation }: Chain, name: string): boolean {
+  if (statement.name === name) return true
+  return statement.renews === undefined && (delegation && excessIn({ name, labels: {} }, delegation)) === undefined
 }
 
 /** The delegates behind a member's first certificate in `held`, and behind the first one that has each wanted claim. */

@@ -159,7 +159,7 @@ export class Issuer {
     const by = membership.labeller(labels)
     if (by !== undefined) return this.#issue(membership, wanted, held, { stated: { changes, by } })
     this.check(membership, wanted)
-    const kept = remaining(membership, subject, { ...labels, ...this.#copied(membership, subject, held) })
+    const kept = remaining(membership, subject, { ...labels, ...this.#copied(membership, subject, held, wanted.name) })
     return this.#issue(membership, { ...wanted, labels: kept }, held)
   }
 
@@ -256,7 +256,7 @@ export class Issuer {
     const held = this.#sources(membership, key, member.chain)
     const source = held.find(({ chain }) => chain.statement.name === member.name)
     const name = source?.name ?? this.naming.current(membership.id, member) ?? member.name
-    const certified = this.#copied(membership, key, held)
+    const certified = this.#copied(membership, key, held, name)
     checkLabels(assignedBy({ ...membership.labelsOf({ key, labels: certified }), ...changes }))
     const labels = assignedBy({ ...certified, ...changes })
     const by = membership.labeller(assignedBy(changes))
@@ -650,8 +650,8 @@ export class Issuer {
   }
 
   /** The labels for a member's next certificate. The root key keeps those that it gave, since only a statement ends them. */
-  #copied(membership: Membership, key: Uint8Array, held: readonly Held[]): Labels {
-    const labels = copied(membership, key, held)
+  #copied(membership: Membership, key: Uint8Array, held: readonly Held[], name = held[0]?.name): Labels {
+    const labels = copied(membership, key, held, name)
     const given = membership.rootKey === 'absent' ? undefined : this.fallback(membership, key)
     if (given === undefined) return labels
     const own = remaining(membership, key, given.statement.labels)

@@ -4,14 +4,17 @@ import { covers, rulesOf, selects } from '../../protocols/membership/policy.ts'
 import type { Membership } from '../identity/membership.ts'
 import type { KnownMembers } from '../networks/known-members.ts'
 
+/** With a search domain, browsers take their proxy from this host. */
+const PROXY_DISCOVERY = 'wpad'
+
 type Network = {
   known: Pick<KnownMembers, 'isTaken'>
   membership: Pick<Membership, 'policy' | 'subjectOf'>
 }
 
-/** Whether the service is named after another member. A grant that spells out the name makes an exception; `service:offer *` does not. */
+/** Whether the service is named after another member, or would set others' proxy. A grant that spells out the name makes an exception; `service:offer *` does not. */
 export function takesName({ known, membership }: Network, offering: Member, service: string): boolean {
-  if (!known.isTaken(service, offering.key)) return false
+  if (service !== PROXY_DISCOVERY && !known.isTaken(service, offering.key)) return false
   const subject = membership.subjectOf(offering)
   const rules = rulesOf(membership.policy?.statement.grants ?? [])
   return !rules.some(({ from, allow }) => allow.includes(`service:offer ${service}`) && selects(from, subject))
@@ -34,7 +37,10 @@ export function isServiceName(membership: Pick<Membership, 'policy' | 'decide' |
 
 export function takenNameRefusal(network: string, service: string): { why: string; next: string } {
   return {
-    why: `${service} is the name of another member of ${network}`,
+    why:
+      service === PROXY_DISCOVERY
+        ? `${service} is reserved, because browsers take their proxy settings from it`
+        : `${service} is the name of another member of ${network}`,
     next: `Choose another name for the service, or grant this machine "service:offer ${service}" with \`agent policy set\`.`,
   }
 }

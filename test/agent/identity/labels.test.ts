@@ -7,7 +7,7 @@ import { DAY, letIn, makeFounder, makeHome, NOW } from './homes.ts'
 const ADMIN = { role: 'admin' }
 
 /** A root, its delegate `gate`, and a member that joined at the root. `record.chain` is the certificate that the member announces. */
-function makeNetwork(may: Right[], labels = {}) {
+function makeNetwork(may: Right[], labels = {}, limits: { names?: string[] } = {}) {
   const key = makeKey().publicKey
   const record: { chain?: Chain } = {}
   const memberOf = (one: Uint8Array) =>
@@ -17,7 +17,7 @@ function makeNetwork(may: Right[], labels = {}) {
   const { net, issuer, invitations, clock } = root
   const home = makeHome({ clock, roll })
   const gate = { ...home, net: letIn(root, home) }
-  gate.net.takeDelegation(issuer.delegate(net, gate.key.publicKey, { may, notAfter: NOW + 30 * DAY }).bytes)
+  gate.net.takeDelegation(issuer.delegate(net, gate.key.publicKey, { may, notAfter: NOW + 30 * DAY, ...limits }).bytes)
   const { invitation } = invitations.create({ membership: net, addresses: [], labels, expires: NOW + 9 * DAY })
   const redeem = () => (invitations.redeem(Buffer.from(invitation.id, 'hex'), key, 'web') as { chain: Chain }).chain
   const first = redeem()
@@ -65,6 +65,28 @@ describe.each(['renew', 'redeem'] as const)(
     })
   },
 )
+
+describe("a delegate's label does not move to a name that it may not assign", () => {
+  const ZONE = { zone: 'a' }
+
+  it('when the root renews a second name under the first', () => {
+    const { root, gate, key } = makeNetwork(['issue'], ZONE, { names: ['ci-*'] })
+    const shown = gate.issuer.issue(gate.net, { subject: key, name: 'ci-1', labels: ADMIN })
+    const { name, labels } = (root.issuer.renew(root.net, key, shown) as Chain).statement
+    expect({ name, labels }).toEqual({ name: 'web', labels: ZONE })
+  })
+
+  it('after a rename, which keeps the labels of that time', () => {
+    const { root, gate, key, first } = makeNetwork(['issue'], {}, { names: ['web'] })
+    const before = gate.issuer.relabel(gate.net, { key, name: 'web', chain: first }, ZONE)
+    root.clock.at += DAY
+    root.issuer.rename(root.net, { key, chain: before }, 'db')
+    root.clock.at += DAY
+    const after = gate.issuer.relabel(gate.net, { key, name: 'web', chain: before }, ADMIN)
+    const { name, labels } = (root.issuer.owed(root.net, after) as Chain).statement
+    expect({ name, labels }).toEqual({ name: 'db', labels: ZONE })
+  })
+})
 
 describe('adding a label', () => {
   it('does not adopt the name that a delegate gave a member without a record', () => {
