@@ -38,6 +38,11 @@ const INTERIM_MAX = 8
 const IDLE_CONNECTIONS_MAX = 64
 /** An attempt at a download that gets no further than this has failed. */
 export const PROGRESS_BYTES_MIN = 64 * 1024
+/**
+ * A server chooses the bytes of its TLS ticket, which would go out before any certificate is checked. By pointing its name at another server,
+ * it could send that one commands.
+ */
+const NO_RESUMPTION = { session: undefined }
 /** Decoders by Content-Encoding. */
 const ENCODINGS = new Map<string, Parameters<typeof decompressed>[1]>([
   ['gzip', 'gzip'],
@@ -85,6 +90,7 @@ export async function send(target: URL, request: OutboundRequest): Promise<Outbo
     ...request.headers,
     'cdn-loop': LOOP_ID,
   }
+  if (request.namedBy && !isWebPort(target, request.namedBy)) throw new Error('it points to a port that is not allowed')
   let url = target
   for (let redirects = 0; redirects <= REDIRECTS_MAX; redirects++) {
     const response = new OutboundResponse(await exchange(url, { namedBy: target, ...request, headers }), request)
@@ -191,7 +197,12 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
     // Importing node:http as an ES module loads all of undici. It rejects every other protocol.
     const client = process.getBuiltinModule(url.protocol === 'https:' ? 'node:https' : 'node:http')
     // A POST cannot be repeated, so it never risks a pooled connection.
-    const outgoing = client.request(url, { method, headers, ...(method === 'POST' && { agent: false }) })
+    const outgoing = client.request(url, {
+      method,
+      headers,
+      ...NO_RESUMPTION,
+      ...(method === 'POST' && { agent: false }),
+    })
     let incoming: IncomingMessage | undefined
     let hasFailed = false
     const fail = (error: Error) => {
@@ -288,9 +299,9 @@ function wireBytesOf(socket: Socket): number {
 
 /** A remote server must not point the agent at forwarded services, other local programs or a cloud's metadata. */
 function mayReach(address: string, url: URL, { hostname, origin }: URL): boolean {
-  // Without a certificate to check, the server could point its own name here and then redirect to any port, or at the metadata.
+  // Without a certificate to check, the server could point its own name here and then redirect to any port.
   const isSameServer =
-    url.protocol === 'https:' ? url.hostname === hostname : url.origin === origin && !isMetadata(address)
+    (url.protocol === 'https:' ? url.hostname === hostname : url.origin === origin) && !isMetadata(address)
   const isLocal = LOCAL_ADDRESS.test(address) || isMetadata(address)
   return isSameServer || isLoopbackName(hostname) || LOCAL_ADDRESS.test(hostname) || !isLocal
 }

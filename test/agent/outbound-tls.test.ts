@@ -49,6 +49,16 @@ describe('an HTTPS server', needs('openssl'), () => {
     await expect(get(other.url)).rejects.toThrow('does not match')
   })
 
+  it('never gets its session ticket back, which another server could take for commands', async () => {
+    const resumed: boolean[] = []
+    using server = await rawServer((socket) => {
+      resumed.push((socket as TLSSocket).isSessionReused())
+      socket.end('HTTP/1.1 200 OK\r\nconnection: close\r\n\r\nok')
+    }, trusted)
+    for (let nth = 0; nth < 3; nth++) await get(server.url)
+    expect(resumed).toEqual([false, false, false])
+  })
+
   it('fails one request when it drops the connection at any byte', async () => {
     using server = await rawServer(
       (socket, path) => socket.write(OK.slice(0, Number(path.slice(1))), () => socket.destroy()),

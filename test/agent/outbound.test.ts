@@ -179,6 +179,11 @@ it('sends nothing to this machine for a remote server, on a new connection or a 
   expect(requests).toBe(2)
 })
 
+it('lets no server name another protocol’s port', async () => {
+  const namedBy = new URL('https://registry.example')
+  await expect(get(new URL('https://registry.example:25'), { namedBy })).rejects.toThrow('port that is not allowed')
+})
+
 it('lets no server point it at a cloud’s metadata', async () => {
   using server = await rawServer((socket) => socket.write(OK))
   // Private in Node: the source of `remoteAddress`, which cannot be replaced itself.
@@ -188,7 +193,8 @@ it('lets no server point it at a cloud’s metadata', async () => {
     peer.mockReturnValue({ address: one })
     await expect(get(server.url, { namedBy })).rejects.toThrow('local address')
     // Stands for the configured name, which now resolves there.
-    await expect(get(new URL(`http://0.0.0.0:${server.url.port}`))).rejects.toThrow('local address')
+    for (const scheme of ['http', 'https'])
+      await expect(get(new URL(`${scheme}://0.0.0.0:${server.url.port}`))).rejects.toThrow('local address')
   }
   peer.mockReturnValue({ address: '168.63.129.17' })
   expect(await get(server.url, { namedBy })).toBe('ok')
