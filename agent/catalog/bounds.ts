@@ -84,7 +84,9 @@ export class Bounds {
     if (this.#isSpared(record)) return undefined
     const growth = { bytes: record.bytes.byteLength - (held?.size ?? 0), cost: costOf(record) - (held?.cost ?? 0) }
     if (this.#isClosed && !this.#isOwn(publisher) && !this.#mayGrow(shelf, cost, growth.cost)) return 'full'
-    const max = this.#limitsOf(publisher, shelf)
+    // A publisher whose share has shrunk needs room only for this record, or each would cost reading its whole excess. The sweep evicts that.
+    const limits = this.#limitsOf(publisher, shelf)
+    const max = { ...limits, cost: Math.max(limits.cost, cost) }
     const left = { count: count + (held ? 0 : 1), bytes: bytes + growth.bytes, cost: cost + growth.cost }
     if (fits(left, max)) return undefined
     // Enough rows to make room, even if one of them is the one being replaced.

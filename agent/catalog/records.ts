@@ -178,17 +178,20 @@ export class Records implements Disposable {
   }
 
   /**
-   * Like `accept`, in one transaction. Each record blocks the event loop for about 0.2 ms, so keep lists short. A small record can
-   * displace a large one, so this stops, and returns fewer outcomes, once it has removed `removedBytesMax`.
+   * Like `accept`, in one transaction. The sender decides how long each record takes, and a small one can displace a large one. So with a
+   * `turn`, this stops, and returns fewer outcomes, once it has taken that long or removed that much. There is always one.
    */
-  acceptAll(list: readonly Uint8Array[], removedBytesMax = Number.POSITIVE_INFINITY): Acceptance[] {
+  acceptAll(list: readonly Uint8Array[], turn?: { ms: number; removedBytes: number }): Acceptance[] {
     const outcomes: Acceptance[] = []
-    const end = this.#removedBytes + removedBytesMax
+    const end = turn && { ms: performance.now() + turn.ms, bytes: this.#removedBytes + turn.removedBytes }
+    const isOver = () => end && outcomes.length > 0 && (performance.now() >= end.ms || this.#removedBytes >= end.bytes)
     // One publisher's reserve must not pay for another's records.
-    for (const batch of this.#writes.usesReserves ? list.map((bytes) => [bytes]) : [list])
+    for (const batch of this.#writes.usesReserves ? list.map((bytes) => [bytes]) : [list]) {
+      if (isOver()) break
       this.#commit((changes) => {
-        for (const bytes of batch) if (this.#removedBytes < end) outcomes.push(this.#accept(bytes, changes))
+        for (const bytes of batch) if (!isOver()) outcomes.push(this.#accept(bytes, changes))
       })
+    }
     for (const outcome of outcomes) this.#received.set(outcome, (this.#received.get(outcome) ?? 0) + 1)
     return outcomes
   }

@@ -39,7 +39,7 @@ const DEAF_REFUSED_MIN = 16
 const DEAF_REFUSED_PER_ACCEPTED = 3
 /** Time spent on one response before yielding to the event loop. */
 const TURN_MS = 5
-/** Records verified and stored before yielding to the event loop: about 10 ms. */
+/** Records stored in one turn at most, since their listeners run after its time is up. */
 const TURN_RECORDS = 48
 /** Large records, added or displaced, end a turn sooner: indexing the paths of the largest closure takes 20 ms. */
 const TURN_BYTES = 48 * 1024
@@ -219,7 +219,7 @@ export async function acceptInTurns(
   const all: Acceptance[] = []
   while (all.length < list.length) {
     if (all.length > 0) await turn()
-    const acceptances = store.acceptAll(oneTurn(list, all.length), TURN_BYTES)
+    const acceptances = store.acceptAll(oneTurn(list, all.length), { ms: TURN_MS, removedBytes: TURN_BYTES })
     all.push(...acceptances)
     const fault = acceptances.find(isFault)
     if (fault)

@@ -1,5 +1,6 @@
 /** The store of records under floods that take long to sign. */
-import { describe, expect, it } from 'vitest'
+import { describe, expect, it, vi } from 'vitest'
+import { RecordTables } from '../../../agent/catalog/record-tables.ts'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { PUBLISHER_RECORDS_MAX } from '../../../protocols/records/record.ts'
 import { makeStore, recordBy, shuffled, stateOf, until } from './catalog.ts'
@@ -38,6 +39,22 @@ describe('the bounds of the whole store', () => {
     // No single record had to wait for all that the smaller shares evict.
     expect(records.counts().bytes).toBeGreaterThan(250 * 2 ** 20)
     await until(() => records.counts().bytes < 240 * 2 ** 20)
+  })
+
+  it('read few rows to judge a record of a publisher that has lost its larger share', async () => {
+    let isConnected = true
+    using store = makeStore({
+      groupOf: (publisher) => (isConnected && Buffer.compare(publisher, alice.publicKey) === 0 ? 'range' : undefined),
+    })
+    const { records } = store
+    const body = Array(1_000).fill(0)
+    for (let nth = 0; nth < 200; nth++) records.accept(recordBy(alice, { name: `n${nth}` }).bytes)
+    for (let nth = 0; nth < 4_200; nth++) records.accept(recordBy(ephemeralNodeKey(), { body }).bytes)
+    await until(() => records.counts().publishers === 1)
+    isConnected = false
+    using lowest = vi.spyOn(RecordTables.prototype, 'lowest')
+    expect(records.accept(recordBy(alice, { seq: 0 }).bytes)).toBe('refused:bounds')
+    expect(lowest.mock.results.flatMap(({ value }) => value).length).toBeLessThan(5)
   })
 
   it('leave a used publisher its records, however small the shares of strangers get', async () => {

@@ -98,11 +98,16 @@ it('records are judged a few at a time, and others have their turn between', asy
   const list = Array.from({ length: 100 }, (_, nth) => recordBy(from.key, { name: `n${nth}`, seq: nth + 1 }).bytes)
   let turns = 0
   const turn = async () => void turns++
+  using now = vi.spyOn(performance, 'now').mockReturnValue(0)
   expect(await acceptInTurns(to.records, list, turn)).toEqual(list.map(() => 'new'))
   expect(turns).toBe(2)
   const large = [201, 202, 203].map((seq) => recordBy(from.key, { seq, body: new Uint8Array(60_000) }).bytes)
   await acceptInTurns(to.records, large, turn)
   expect(turns).toBe(4)
+  let slowMs = 0
+  now.mockImplementation(() => (slowMs += 10))
+  expect(await acceptInTurns(to.records, list.slice(0, 3), turn)).toEqual(['known', 'known', 'known'])
+  expect(turns).toBe(6)
 })
 
 describe('one comparison', () => {
