@@ -17,8 +17,10 @@ export async function matchesCid(
 ): Promise<boolean> {
   if (cidOf(artifact.cid) !== cid.toV1().toString()) return false
   const { digest, isManifest } = blobOf(cid)
-  if (parts.length === 1 && parts[0]?.kind !== 'nar') return parts[0]?.digest === digest
-  if (!isManifest) return false
+  const ownKind = parts.length === 1 && parts[0]?.digest === digest ? parts[0].kind : undefined
+  if (!isManifest) return ownKind === 'file'
+  // The receiver decodes it as a tree, or fails.
+  if (ownKind === 'tree') return true
   const chunks: Uint8Array[] = []
   let sizeBytes = 0
   for await (const chunk of client.download(`blobs/${digest}`, signal)) {
@@ -28,6 +30,17 @@ export async function matchesCid(
   }
   const bytes = Buffer.concat(chunks)
   if (hash('sha256', bytes) !== digest) return false
+  if (ownKind === 'file') return isApp(bytes)
   const manifest = decodeManifest(bytes)
   return manifest.type !== 'tree' && isDeepStrictEqual(partsOf(manifest), parts)
+}
+
+/** An app is the only manifest that is written as a file. It may be of a later version, so any that lists no parts counts. */
+function isApp(bytes: Uint8Array): boolean {
+  try {
+    decodeManifest(bytes)
+    return false
+  } catch {
+    return true
+  }
 }

@@ -238,11 +238,12 @@ function checkResult(ref: string, isCid: boolean, { artifact, parts }: FetchResu
   const areStorePaths = parts.every(({ kind, path }) => kind === 'nar' && path !== undefined)
   const isNamed = isCid || artifact.name === nameIn(ref)
   const isEntry = isNamed && parts.length === 1 && parts[0]?.path === undefined
+  const areKnown = parts.every(({ kind }) => ['file', 'nar', 'tree'].includes(kind))
   // Digests become part of a request's path, and sizes limit what is written.
   const areValid = parts.every(
     ({ digest, sizeBytes }) => /^[0-9a-f]{64}$/.test(digest) && Number.isInteger(sizeBytes) && sizeBytes >= 0,
   )
-  if (!((areStorePaths || isEntry) && areValid)) throw wrongAnswer(ref)
+  if (!((areStorePaths || isEntry) && areKnown && areValid)) throw wrongAnswer(ref)
 }
 
 function wrongAnswer(ref: string): AgentError {

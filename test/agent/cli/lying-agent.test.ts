@@ -4,8 +4,13 @@ import { chownSync, existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync
 import { createServer } from 'node:http'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { Readable } from 'node:stream'
+import { CID } from 'multiformats/cid'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
-import { manifestCid } from '../../../protocols/artifact/artifact.ts'
+import type { Client } from '../../../agent/api/client.ts'
+import type { FetchResult } from '../../../agent/artifacts/api.ts'
+import { matchesCid } from '../../../agent/artifacts/commands/cid-check.ts'
+import { blobOf, encodeManifest, manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { needs } from '../../needs.ts'
 import { artifact } from '../api/fake-agent.ts'
 import { run } from './capture.ts'
@@ -143,6 +148,21 @@ it.each([
   const parts = [{ kind, digest: 'f'.repeat(64), sizeBytes: 1_000_000 }]
   const reply = { type: 'done', result: { artifact: { ...artifact, cid }, parts } }
   expect((await ask(['get', cid, '--to', directory], reply)).err).toContain('answered with something other than')
+})
+
+it.each(['nar', 'tree', 'other'])('the file of a CID is not unpacked as a part of kind %s', async (kind) => {
+  const parts = [{ kind, digest: blobOf(CID.parse(artifact.cid)).digest, sizeBytes: 1 }]
+  const { err } = await ask(['get', artifact.cid, '--to', directory], { type: 'done', result: { artifact, parts } })
+  expect(err).toContain('answered with something other than')
+})
+
+it('a folder’s CID does not lead to a file that holds its manifest', async () => {
+  const bytes = encodeManifest({ v: 1, type: 'folder', nar: new Uint8Array(32), sizeBytes: 1 })
+  const cid = manifestCid(bytes)
+  const parts = [{ kind: 'file', digest: blobOf(cid).digest, sizeBytes: bytes.byteLength }]
+  const result = { artifact: { ...artifact, cid: cid.toString() }, parts } as FetchResult
+  const client = { download: () => Readable.from([bytes]) } as unknown as Client
+  expect(await matchesCid(cid, result, client, AbortSignal.timeout(5_000))).toBe(false)
 })
 
 it('a publisher’s id cannot turn a followed name into a CID, for which the agent would choose the file', async () => {
