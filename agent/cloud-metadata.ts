@@ -9,6 +9,7 @@ export const METADATA = {
   ipv4: [
     '169.254.0.0/16', // Most clouds, at various link-local addresses
     '100.100.100.200', // Alibaba
+    '100.96.0.96', // Volcano Engine
     '168.63.129.16', // Azure
     '192.0.0.192', // Oracle Classic
   ],
