@@ -192,6 +192,14 @@ export class ImageIndex {
     for (let row = next.get(0); row; row = next.get(row.rowid as number)) yield row as ImageKey
   }
 
+  /** Each repository with each publisher that announces a manifest there. Each pair is found on demand. */
+  *named(): Generator<{ repository: string; publisher: Uint8Array }> {
+    const next = this.#statement(`SELECT publisher, repository FROM image_tags INDEXED BY image_tags_by_publisher
+      WHERE (repository, publisher) > (?, ?) AND digest IS NOT NULL ORDER BY repository, publisher LIMIT 1`)
+    for (let row = next.get('', ''); row; row = next.get(row.repository as string, row.publisher as Uint8Array))
+      yield row as { repository: string; publisher: Uint8Array }
+  }
+
   /** Completes the rows that an earlier version wrote. */
   fillPrivacy(isPrivate: (key: ImageKey) => boolean): void {
     const sql =

@@ -111,6 +111,7 @@ export class ImageTags implements Disposable {
   readonly #listeners = new Set<(repository: string, reference: string) => void>()
   readonly #stopFilling: () => void
   readonly #stop: () => void
+  #stopNaming: (() => void) | undefined
 
   constructor({ db, records, nodes, mayPush }: ImageTagsOptions) {
     this.network = hexOf(records.network)
@@ -147,6 +148,7 @@ export class ImageTags implements Disposable {
 
   [Symbol.dispose](): void {
     this.#stopFilling()
+    this.#stopNaming?.()
     this.#stop()
     this.#listeners.clear()
   }
@@ -209,6 +211,19 @@ export class ImageTags implements Disposable {
   standingOf(repository: string): 'tagged' | 'gone' | 'unknown' {
     if (this.tags(repository, '', 1).length > 0) return 'tagged'
     return this.#names?.has(repository) ? 'gone' : 'unknown'
+  }
+
+  /** Call when grants may have changed. Remembers the repositories whose publishers got the right to push after their records arrived. */
+  noteGrants(): void {
+    this.#stopNaming?.()
+    this.#stopNaming = gradually(this.#index.named(), ({ repository, publisher }) => {
+      try {
+        if (this.#names?.has(repository) === false && this.#isAuthorized(publisher, repository))
+          this.#names.add(repository, publisher)
+      } catch {
+        // Probably a full disk. The next change tries again.
+      }
+    })
   }
 
   /** Makes a repository that is `gone` unknown. */

@@ -65,7 +65,11 @@ export function startOci(
       const policy = network instanceof ClosedNetwork && {
         mayPush: (publisher: Uint8Array, repository: string) => network.allows(publisher, `image:push ${repository}`),
       }
-      tags.set(network, stack.use(new ImageTags({ db, records, nodes: names, ...policy })))
+      const view = stack.use(new ImageTags({ db, records, nodes: names, ...policy }))
+      tags.set(network, view)
+      if (network instanceof ClosedNetwork)
+        for (const source of [network.membership, network.members])
+          stack.defer(source.onChange(() => view.noteGrants()))
     },
     join: (network, stack) => registry.join(network, stack),
     withdraw: (network) => tags.of(network).withdrawAll(WITHDRAWN_MAX),

@@ -101,6 +101,20 @@ describe('in a closed network', () => {
     expect(upgraded.manifestDeletions()).toEqual([{ repository: 'app', digest }])
   })
 
+  it('a name is remembered if its publisher gets the right to push later', () => {
+    using party = new Party(2)
+    const repositories = ['app', 'db', 'web']
+    for (const repository of repositories) {
+      party.only.set(repository, party.key(1))
+      for (const tag of ['1', '2']) party.at(0).move(repository, tag, manifest('one'))
+    }
+    party.meet()
+    for (const repository of ['app', 'web']) party.only.delete(repository)
+    party.at(1).noteGrants()
+    for (const repository of repositories) party.only.set(repository, party.key(1))
+    expect(repositories.map((one) => party.at(1).standingOf(one))).toEqual(['gone', 'unknown', 'gone'])
+  })
+
   it('a name is remembered after its deletion until it is forgotten, unless its publisher could not push', () => {
     using party = new Party(2)
     party.only.set('postgres', party.key(1))
