@@ -214,16 +214,9 @@ export class Invitations implements TokenDesk {
     return found
   }
 
-  /**
-   * Whether an invitation promises the name to another machine. An expired one counts until it is forgotten, since the inviter may not have
-   * noticed that nobody used it.
-   */
+  /** Whether an invitation promises the name to another machine. */
   isPromisedAway(network: string, { key, name }: Named): boolean {
-    const rows = this.#db.prepare(`${SELECT} WHERE network = ? AND name = ? GROUP BY id`).all(network, name) as Row[]
-    return rows.some(
-      (row) =>
-        row.used < row.uses && !this.#isForgotten(row) && row.incumbent !== hexOf(key) && !this.#hasUsed(row.id, key),
-    )
+    return this.#promising(network, name).some((row) => row.incumbent !== hexOf(key) && !this.#hasUsed(row.id, key))
   }
 
   find(id: Uint8Array): Pick<Token, 'network' | 'secret'> | undefined {
@@ -246,7 +239,7 @@ export class Invitations implements TokenDesk {
     if (membership.can('issue') === undefined || membership.fault() !== undefined) return 'not-issuing'
     try {
       const chain = durably(this.#db, () => {
-        const promised = this.list(row.network).flatMap(({ name, state }) => (state === 'open' && name) || [])
+        const promised = this.#promising(row.network).flatMap(({ name }) => name ?? [])
         const incumbent = row.incumbent === null ? undefined : fromHex(row.incumbent)
         const invited = () => ({
           name: issuer.nameFor(membership, key, wished, row.name ?? undefined, { promised, incumbent }),
@@ -263,6 +256,18 @@ export class Invitations implements TokenDesk {
       if (error instanceof AgentError) return 'not-issuing'
       throw error
     }
+  }
+
+  /**
+   * Those with this name, or any, that have uses left or whose users got other names. They count until they are forgotten, since the inviter may
+   * not have noticed that one expired, or that the name was taken.
+   */
+  #promising(network: string, name?: string): Row[] {
+    const sql = `${SELECT} WHERE network = ? AND name = coalesce(?, name) GROUP BY id`
+    const rows = this.#db.prepare(sql).all(network, name ?? null) as Row[]
+    const isKept = (row: Row) =>
+      this.#options.issuer.names.bearersOf(network, row.name as string).some((key) => this.#hasUsed(row.id, key))
+    return rows.filter((row) => !this.#isForgotten(row) && (row.used < row.uses || !isKept(row)))
   }
 
   #row(id: string): Row | undefined {

@@ -45,7 +45,7 @@ export class Naming {
   }
 
   /**
-   * Picks a name that no other known member has. `promised` lists the names of open invitations, and a holder that `yields` does not count.
+   * Picks a name that no other known member has. `promised` lists the names of unused invitations, and a holder that `yields` does not count.
    *
    * @throws {AgentError} `not-allowed` when this node may give none
    */
@@ -126,11 +126,17 @@ export class Naming {
     return delegation !== undefined || issued < (this.#deps.certificates.get(network, key)?.chain.statement.issued ?? 0)
   }
 
-  /** Whether the key has the name only on another delegate's word, as far as this certificate and this node's own records show. */
-  isDoubtful({ id, self, revocations }: Membership, { key, name }: Named, chain: Chain | undefined): boolean {
+  /** Whether the key is this node's, or this node gave it the name. */
+  isNamedHere({ id, self }: Membership, { key, name }: Named): boolean {
     const assignee = this.#deps.names.assigneeOf(id, name)
-    if (sameBytes(key, self.key) || (assignee !== undefined && sameBytes(key, assignee))) return false
-    if (chain?.statement.name !== name) return true
+    return sameBytes(key, self.key) || (assignee !== undefined && sameBytes(key, assignee))
+  }
+
+  /** Whether the key has the name only on another delegate's word, as far as this certificate and this node's own records show. */
+  isDoubtful(membership: Membership, named: Named, chain: Chain): boolean {
+    const { self, revocations } = membership
+    if (this.isNamedHere(membership, named)) return false
+    if (chain.statement.name !== named.name) return true
     return revocations.renewedBy(chain).some(({ issuer }) => !sameBytes(issuer, self.key))
   }
 

@@ -7,7 +7,7 @@ import { peerIdOf } from '../identity/peer-id.ts'
 /** Of those that this node has seen, and as many that it has heard of. A delegate can invent any number. */
 const UNLISTED_MAX = 2_000
 
-/** Whether their certificates have expired is unknown. Those that this node or the root key named are left out, since nobody chose those names unseen. */
+/** Whether their certificates have expired is unknown. Those that this node named are left out. Those that the root key named are not, since they may have asked for the name. */
 export function unlistedIn(
   { id, revocations }: Membership,
   { names, heardNames }: Pick<Issuer, 'names' | 'heardNames'>,
@@ -20,7 +20,7 @@ export function unlistedIn(
       source
         .values()
         .filter(({ key }) => !shown.has(hexOf(key)) && !revocations.isRevoked(key))
-        .filter((one) => !names.wasByRoot(id, one) && names.assignedTo(id, one.key) !== one.name)
+        .filter((one) => names.assignedTo(id, one.key) !== one.name)
         .take(UNLISTED_MAX),
     )
     .map(({ key, name }) => [name + hexOf(key), { peerId: peerIdOf(key), name }] as const)

@@ -239,11 +239,8 @@ export class KnownMembers {
     return member === undefined ? own : [...own, member]
   }
 
-  /** Whether the key is this node's, or this node gave it the name. */
-  #isNamedHere({ key, name }: Pick<Member, 'key' | 'name'>): boolean {
-    const { id, chain } = this.#membership
-    const assignee = this.#witnesses.issuer.names.assigneeOf(id, name)
-    return sameBytes(key, chain.statement.subject) || (assignee !== undefined && sameBytes(key, assignee))
+  #isNamedHere(named: Pick<Member, 'key' | 'name'>): boolean {
+    return this.#witnesses.issuer.naming.isNamedHere(this.#membership, named)
   }
 
   /** Whether the root key gave the member's name to another key, whatever became of that one, and neither it nor this node gave it to the member. */
@@ -271,13 +268,9 @@ export class KnownMembers {
     )
   }
 
-  /** Whether another delegate gave the key a name that an invitation of this node specifies. */
+  /** Whether another issuer gave the key a name that an invitation of this node specifies. The root key too gives names that are asked for. */
   #isUninvited(named: Pick<Member, 'key' | 'name'>): boolean {
-    const { invitations, issuer } = this.#witnesses
-    return (
-      invitations.isPromisedAway(this.#membership.id, named) &&
-      issuer.naming.isDoubtful(this.#membership, named, this.of(named.key)?.chain)
-    )
+    return this.#witnesses.invitations.isPromisedAway(this.#membership.id, named) && !this.#isNamedHere(named)
   }
 
   #uninvited({ key, name }: Known): AgentError {
@@ -286,7 +279,7 @@ export class KnownMembers {
       'usage',
       `${peerId} is called ${name}, but did not use the invitation that was made here for that name`,
       {
-        next: `A delegate admitted it. Compare that peer id with \`agent status\` on the machine that you invited. If they match, cancel the invitation: \`agent invite ls\`, then \`agent invite rm ID\`. Otherwise run \`agent member revoke ${peerId}\`.`,
+        next: `Another machine admitted it. Compare that peer id with \`agent status\` on the machine that you invited. If they match, cancel the invitation: \`agent invite ls\`, then \`agent invite rm ID\`. Otherwise run \`agent member revoke ${peerId}\`.`,
       },
     )
   }

@@ -22,7 +22,7 @@ function given(answer: Grant | TokenFault): Grant['chain']['statement'] {
 }
 
 describe('an invitation', () => {
-  it('reserves its name for as long as it is open', () => {
+  it('reserves its name until a week after it has expired', () => {
     const founder = makeFounder()
     const join = (token: Token, wished: string) =>
       given(founder.invitations.redeem(idOf(token), makeKey().publicKey, wished)).name
@@ -31,6 +31,8 @@ describe('an invitation', () => {
     for (const wish of [{}, { name: 'lap*' }]) expect(join(invite(founder, wish), 'laptop')).not.toBe('laptop')
     expect(join(named, 'thinkpad')).toBe('laptop')
     founder.clock.at += DAY
+    expect(join(invite(founder), 'phone')).not.toBe('phone')
+    founder.clock.at += 7 * DAY
     expect(join(invite(founder), 'phone')).toBe('phone')
   })
 

@@ -183,15 +183,19 @@ describe('the name in an invitation', () => {
     expect(pattern.redeem().name).toMatch(/^ci-.{5}$/)
   })
 
-  it('at a delegate does not outrank the root key', () => {
+  it('at a delegate does not outrank the root key, but is refused there until the invitation is cancelled', () => {
     const { founder, gate, gateNet, requestsOf, connect } = makeNetwork()
     const atGate = requestsOf(gate)
     const { invitation } = atGate.invite({ name: 'nas', labels: {}, uses: 1, expiresSeconds: 3_600 })
     const nas = connect(founder.issuer.issue(founder.net, { subject: makeKey().publicKey, name: 'nas', labels: {} }))
-    expect(atGate.member('nas', gateNet.id).peerId).toBe(nas.peerId)
+    const meant = () => atGate.member('nas', gateNet.id).peerId
+    expect(meant).toThrow('did not use the invitation')
     expect(gate.invitations.redeem(Buffer.from(invitation.id, 'hex'), makeKey().publicKey)).toMatchObject({
       chain: { statement: { name: expect.stringMatching(/^nas-/) } },
     })
+    expect(meant).toThrow('did not use the invitation')
+    gate.invitations.withdraw(invitation.id)
+    expect(meant()).toBe(nas.peerId)
   })
 })
 
@@ -929,6 +933,15 @@ it('lists on request the keys that a delegate named and that announce nothing, u
   expect(unlisted()).toEqual(['ci-9', 'ci-8'])
   await requests.revoke(peerIdOf(key), {})
   expect(unlisted()).toEqual(['ci-8'])
+})
+
+it('lists on a delegate a key that the root named and that announces nothing, since it may have chosen that name', () => {
+  const { founder, gate, gateNet, requestsOf } = makeNetwork()
+  const key = makeKey().publicKey
+  const chain = founder.issuer.issue(founder.net, { subject: key, name: 'db', labels: {} })
+  gate.issuer.names.note(gateNet.id, [{ key, name: 'db', chain }])
+  const { unlisted } = requestsOf(gate).members(undefined, { unlisted: true })
+  expect(unlisted).toContainEqual({ name: 'db', peerId: peerIdOf(key) })
 })
 
 it('an issuer that lists thousands of names hides none that another issuer lists, or that this node has seen', () => {
