@@ -23,7 +23,7 @@ import type { BlobHolder, BlobSource, PartSource, PieceList } from '../content.t
 import type { Deadline } from '../fetch/deadline.ts'
 import type { Run } from '../fetch/piece-picker.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
-import type { PieceLists } from '../store/piece-lists.ts'
+import type { PieceLists, Pieces } from '../store/piece-lists.ts'
 
 /** Lists of partial blobs remembered per stream. A requester continues with the most recent one. */
 const STATED_MAX = 16
@@ -66,14 +66,13 @@ type IsSound = (piece: Uint8Array, hashes: Uint8Array, index: number) => boolean
 type Reader = Pick<StreamBlobSourceInit, 'holdings' | 'pay' | 'deadline'>
 type Range = { from: number; count: number; isSound: IsSound }
 
-type Pieces = Pick<PieceList, 'sizeBytes' | 'hashes'>
 /** A complete blob. It has no source until its bytes are needed; opening it then costs `openingMs`. */
 type Whole = {
   digest: Digest
   sizeBytes: number
   openingMs?: number
   source?: BlobSource | undefined
-  list?: PieceList | undefined
+  list?: Pieces | undefined
 }
 
 /** Keeps the last requested blob open, since the next request is probably for it too. */
@@ -107,7 +106,7 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     const others = this.#init.mayGet(hexOf(digest), id, use) ? this.#init.asked(hexOf(digest), id) : []
     const found = await this.#take(digest, network, use)
     if (!found) return this.#refusal(digest, network, use)
-    const list = 'part' in found ? found.part.list : await this.#listOf(found.whole, id, signal)
+    const list = 'part' in found ? found.part.list : await this.#rootedListOf(found.whole, id, signal)
     if (!list) return { error: 'absent' }
     const { sizeBytes, root, hashes } = list
     const some = { sizeBytes, root, hashes: hashes.subarray(from * HASH_BYTES, (from + count) * HASH_BYTES) }
@@ -179,7 +178,12 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     return whole.source
   }
 
-  async #listOf(whole: Whole, network: string, signal: AbortSignal): Promise<PieceList | undefined> {
+  async #rootedListOf(whole: Whole, network: string, signal: AbortSignal): Promise<PieceList | undefined> {
+    const list = await this.#listOf(whole, network, signal)
+    return list && (await this.#init.deadline.hold(this.#init.lists.withRoot(whole.digest, list)))
+  }
+
+  async #listOf(whole: Whole, network: string, signal: AbortSignal): Promise<Pieces | undefined> {
     const { lists, deadline } = this.#init
     whole.list ??= lists.get(whole.digest, whole.sizeBytes)
     if (whole.list) return whole.list

@@ -2,9 +2,11 @@
  * A bounded cache of piece lists in the state database. A list is computed while its blob is written or fetched, or on
  * a peer's first request. Reading also verifies the digest, so a list never describes corrupt data.
  */
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { fromHex } from '../../../protocols/hex.ts'
-import { HASH_BYTES, merkleRoot, PIECE_BYTES, PieceHasher } from '../../../protocols/pieces/tree.ts'
+import { setLatest } from '../../../protocols/latest.ts'
+import { HASH_BYTES, merkleRoot, merkleRootInTurns, PIECE_BYTES, PieceHasher } from '../../../protocols/pieces/tree.ts'
 import { AgentError } from '../../error.ts'
 import { type Database, migrate } from '../../state/database.ts'
 import type { BlobSource, PieceList } from '../content.ts'
@@ -15,6 +17,10 @@ import { Sides } from '../sides.ts'
 const LISTS_BYTES_MAX = 64 * 1024 * 1024
 /** Concurrent list computations, limited so that they do not starve transfers. The open network has as many again. */
 const READING_MAX = 2
+/** The root of a longer list takes over 0.3 ms, and is remembered for as many as can be stored. */
+const SHORT_LIST_BYTES = 4 * 1024
+
+export type Pieces = Omit<PieceList, 'root'>
 
 const SCHEMA = [
   `
@@ -27,7 +33,8 @@ const SCHEMA = [
 export class PieceLists {
   readonly #sql
   /** A stranger's read waits for its turns, so members do not share it. */
-  readonly #reading = new Sides(() => new Map<Digest, Promise<PieceList>>())
+  readonly #reading = new Sides(() => new Map<Digest, Promise<Pieces>>())
+  readonly #roots = new Map<Digest, Promise<Uint8Array>>()
   readonly #slots = new Sides(() => new Slots(READING_MAX))
   readonly #bytesMax: number
   #bytes: number
@@ -48,10 +55,18 @@ export class PieceLists {
   }
 
   /** The cached list. A single-piece blob needs none, since the piece hash is its digest. */
-  get(digest: Digest, sizeBytes: number): PieceList | undefined {
-    if (sizeBytes <= PIECE_BYTES) return listOf(sizeBytes, sizeBytes === 0 ? new Uint8Array(0) : fromHex(digest))
+  get(digest: Digest, sizeBytes: number): Pieces | undefined {
+    if (sizeBytes <= PIECE_BYTES) return { sizeBytes, hashes: sizeBytes === 0 ? new Uint8Array(0) : fromHex(digest) }
     const row = this.#sql.get.get(digest) as { sizeBytes: number; hashes: Uint8Array } | undefined
-    return row && row.sizeBytes === sizeBytes ? listOf(sizeBytes, row.hashes) : undefined
+    return row && row.sizeBytes === sizeBytes ? row : undefined
+  }
+
+  /** Adds the root to a list from `get` or `of`. Any peer can ask for it, and that of the largest blob takes seconds. */
+  async withRoot(digest: Digest, { sizeBytes, hashes }: Pieces): Promise<PieceList> {
+    if (hashes.byteLength <= SHORT_LIST_BYTES) return listOf(sizeBytes, hashes)
+    const root = this.#roots.get(digest) ?? merkleRootInTurns(hashes, () => nextTurn())
+    setLatest(this.#roots, digest, root, LISTS_BYTES_MAX / SHORT_LIST_BYTES)
+    return { sizeBytes, hashes, root: await root }
   }
 
   put(digest: Digest, sizeBytes: number, hashes: Uint8Array): void {
@@ -71,7 +86,7 @@ export class PieceLists {
    *
    * @throws {AgentError} `corrupt` on a digest mismatch, after notifying the blob's holder.
    */
-  async of(digest: Digest, source: BlobSource, signal: AbortSignal, network?: string): Promise<PieceList> {
+  async of(digest: Digest, source: BlobSource, signal: AbortSignal, network?: string): Promise<Pieces> {
     const readings = this.#reading.of(network)
     for (;;) {
       signal.throwIfAborted()
@@ -87,7 +102,7 @@ export class PieceLists {
     return reading
   }
 
-  async #read(digest: Digest, source: BlobSource, slots: Slots, signal: AbortSignal): Promise<PieceList> {
+  async #read(digest: Digest, source: BlobSource, slots: Slots, signal: AbortSignal): Promise<Pieces> {
     const hasher = new PieceHasher()
     const free = await slots.take(signal)
     try {
@@ -101,7 +116,7 @@ export class PieceLists {
       throw new AgentError('corrupt', `the stored blob ${digest} no longer matches its digest`)
     }
     this.put(digest, sizeBytes, hashes)
-    return listOf(sizeBytes, hashes)
+    return { sizeBytes, hashes }
   }
 }
 

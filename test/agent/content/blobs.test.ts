@@ -6,7 +6,7 @@ import { describe, expect, test } from 'vitest'
 import { TEMPORARY_PIN } from '../../../agent/content/content.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { PieceLists } from '../../../agent/content/store/piece-lists.ts'
-import { PieceHasher } from '../../../protocols/pieces/tree.ts'
+import { merkleRoot, PieceHasher } from '../../../protocols/pieces/tree.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
 import { digestOf, never, Store } from './peers.ts'
 
@@ -231,6 +231,18 @@ describe('a blob that the disk lost', () => {
 })
 
 describe('piece lists', () => {
+  test('get their root in turns, and only once', async () => {
+    using store = new Store()
+    const list = { sizeBytes: 2 ** 32, hashes: pattern(2 ** 19) }
+    let hasYielded = false
+    setImmediate(() => {
+      hasYielded = true
+    })
+    const { root } = await store.lists.withRoot('a', list)
+    expect([hasYielded, Buffer.compare(root, merkleRoot(list.hashes))]).toEqual([true, 0])
+    expect((await store.lists.withRoot('a', list)).root).toBe(root)
+  })
+
   test('are kept from writing, made again when lost, and bounded', async () => {
     using store = new Store()
     const bytes = pattern(3 * MIB)
