@@ -99,7 +99,7 @@ export class Uploads implements Disposable {
     const now = this.#now()
     // Members never wait for strangers.
     const group = this.#groupOf(peerId)
-    const ahead = this.#present().filter((peer) => peer.group.isMember || !group.isMember)
+    const ahead = this.#present().filter((peer) => (peer.group.isMember || !group.isMember) && !isStalled(peer, now))
     const own = ahead.filter((peer) => peer.group === group)
     const groups = new Set([group, ...ahead.map((peer) => peer.group)]).size
     if (waitingOf(ahead) >= WAITING_MAX && waitingOf(own) * groups >= WAITING_MAX) return true
@@ -315,6 +315,11 @@ function nextOf(peers: readonly PeerQueue[], isAlone: boolean, now: number): Pee
     if (hasSlot && (best === undefined || isBefore(peer, best))) best = peer
   }
   return best
+}
+
+/** Whether it only leaves its turns unread, which takes nothing from the others. */
+function isStalled({ waiting, sending }: PeerQueue, now: number): boolean {
+  return waiting.size === 0 && sending.size > 0 && sending.values().every(({ sinceMs }) => now - sinceMs >= SLOT_MS_MAX)
 }
 
 function isBefore(one: PeerQueue, other: PeerQueue): boolean {

@@ -156,6 +156,13 @@ describe('with a rate', () => {
     )
   })
 
+  test('peers that read nothing do not make this node busy', async () => {
+    const { clock, uploads } = uploadsAt(MIB / 2)
+    for (let nth = 0; nth < 16; nth++) peerOf(uploads, clock, { takesMs: 60_000 })
+    await clock.pass(10_000)
+    expect(uploads.isBusy('newcomer')).toBe(false)
+  })
+
   test('a newcomer who would wait too long is told to ask another; those that are served are not', async () => {
     const { clock, uploads } = uploadsAt(MIB / 2)
     const peers = Array.from({ length: 16 }, () => peerOf(uploads, clock))
