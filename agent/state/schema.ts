@@ -41,7 +41,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'oci-parts': 3,
   'oci-uploads': 1,
   'offered-names': 1,
-  peers: 3,
+  peers: 4,
   'piece-lists': 1,
   'policy-history': 3,
   removals: 1,

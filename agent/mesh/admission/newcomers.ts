@@ -68,8 +68,8 @@ type Newcomer = Holder & {
   readonly turn: PromiseWithResolvers<boolean>
 }
 
-/** A member's earlier addresses. */
-export type Seen = { readonly peerId: string; readonly addresses: readonly string[] }
+/** A member's earlier addresses, and the range that it last came from. */
+export type Seen = { readonly peerId: string; readonly addresses: readonly string[]; readonly range?: string }
 
 type MakeEncrypter<Components> = (components: Components) => ConnectionEncrypter
 type Upgraded = Required<Pick<ConnectionGater, 'denyInboundUpgradedConnection'>>
@@ -105,11 +105,10 @@ export class Newcomers {
     this.#charge = charge
     this.#gate = gate
     this.#familiar = new Familiar(gate)
-    for (const { peerId, addresses } of seen.toReversed())
-      for (const address of addresses) {
-        const host = hostIn(multiaddr(address))
-        if (host !== undefined) this.#familiar.note(rangeOf(host), peerId)
-      }
+    for (const { peerId, addresses, range = [] } of seen.toReversed()) {
+      const announced = addresses.flatMap((address) => hostIn(multiaddr(address)) ?? []).map(rangeOf)
+      for (const one of announced.concat(range)) this.#familiar.note(one, peerId)
+    }
   }
 
   /** The address ranges that members have used, the latest last. */

@@ -33,6 +33,7 @@ const SCHEMA = [
    ALTER TABLE known_peers ADD COLUMN has_stayed INTEGER NOT NULL DEFAULT 0;
    ALTER TABLE known_peers ADD COLUMN site TEXT NOT NULL DEFAULT '';
    UPDATE known_peers SET site = peer_id;`,
+  'ALTER TABLE known_peers ADD COLUMN member_range TEXT;',
 ]
 
 const RANK = 'is_member DESC, was_dialled DESC, has_stayed DESC'
@@ -47,8 +48,17 @@ export type KnownPeer = {
   connectedMs: number
   isMember: boolean
   wasDialled: boolean
+  /** The address range that a member last came from. Behind a NAT, it is none of its addresses. */
+  range?: string
 }
-type Row = { peer_id: string; addresses: string; connected_ms: number; is_member: number; was_dialled: number }
+type Row = {
+  peer_id: string
+  addresses: string
+  connected_ms: number
+  is_member: number
+  was_dialled: number
+  member_range: string | null
+}
 
 export class PeerBook {
   readonly #db: Database
@@ -69,17 +79,19 @@ export class PeerBook {
     const known = this.#db.prepare('SELECT * FROM known_peers WHERE peer_id = ?').get(peerId) as Row | undefined
     const [isMember, wasDialled] = [Number(sighting.isMember), Number(sighting.wasDialled || known?.was_dialled === 1)]
     const isSame = known?.addresses === json && known.is_member === isMember && known.was_dialled === wasDialled
-    if (isSame && nowMs - known.connected_ms < REWRITE_MS) return
+    // A relay's id has neither sign.
+    const range = sighting.isMember && /[.:]/.test(sighting.group) ? sighting.group : (known?.member_range ?? null)
+    if (isSame && known.member_range === range && nowMs - known.connected_ms < REWRITE_MS) return
     const site = siteOf(sighting.group)
     const put = this.#db.prepare(
-      `INSERT INTO known_peers (peer_id, addresses, connected_ms, is_member, was_dialled, site) VALUES (?, ?, ?, ?, ?, ?)
+      `INSERT INTO known_peers (peer_id, addresses, connected_ms, is_member, was_dialled, site, member_range) VALUES (?, ?, ?, ?, ?, ?, ?)
          ON CONFLICT (peer_id) DO UPDATE SET
            addresses = excluded.addresses, connected_ms = excluded.connected_ms, is_member = excluded.is_member,
-           was_dialled = excluded.was_dialled, site = excluded.site`,
+           was_dialled = excluded.was_dialled, site = excluded.site, member_range = excluded.member_range`,
     )
     const write = () =>
       transaction(this.#db, () => {
-        put.run(peerId, json, nowMs, isMember, wasDialled, site)
+        put.run(peerId, json, nowMs, isMember, wasDialled, site, range)
         this.#prune(site)
       })
     // A former member must lose its rank.
@@ -105,6 +117,7 @@ export class PeerBook {
       connectedMs: row.connected_ms,
       isMember: row.is_member === 1,
       wasDialled: row.was_dialled === 1,
+      ...(row.member_range !== null && { range: row.member_range }),
     }))
   }
 

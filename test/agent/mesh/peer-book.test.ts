@@ -3,6 +3,7 @@ import { mkdtempDisposableSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { describe, expect, test } from 'vitest'
+import { Newcomers } from '../../../agent/mesh/admission/newcomers.ts'
 import { PeerBook } from '../../../agent/mesh/peering/peer-book.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 import { memoryDatabase } from './nodes.ts'
@@ -23,6 +24,14 @@ describe('PeerBook', () => {
       { peerId: 'b', addresses: ['/ip4/192.0.2.2/tcp/1'], connectedMs: 2_000, isMember: false, wasDialled: false },
     ])
     expect(new PeerBook(db).recent(1)).toHaveLength(1)
+  })
+
+  test('keeps the range of a member behind a NAT familiar after a restart, also if it has used a relay since', () => {
+    const book = new PeerBook(memoryDatabase())
+    for (const group of ['198.51.100', '203.0.113', '12D3KooWRelay'])
+      book.remember('a', ADDRESSES, { ...MEMBER, group }, 0)
+    const gate = { isMember: () => false, revocationTest: () => () => false }
+    expect(new Newcomers(gate, () => undefined, book.recent(1)).familiar()).toEqual(['192.0.2', '203.0.113'])
   })
 
   test('stops writing for strangers that keep connecting, but not for members or peers that it dials', () => {
