@@ -11,6 +11,11 @@ import { siteBudget } from '../limits/site-budget.ts'
 export const ACCEPTS = { burst: 2_048, everyMs: 10 }
 /** The same for ranges that members have used. They need a limit too: a stranger can share one, or forward a member's connection from its own. */
 export const FAMILIAR_ACCEPTS = { burst: 2_048, everyMs: 5 }
+/**
+ * Node accepts one connection in each turn of the event loop, so while the loop is saturated the kernel's queue grows, and members wait in it too.
+ * A stranger's connection then counts as several.
+ */
+const SATURATED = { share: 0.9, lookMs: 100, weight: 16 }
 /** Sockets that have not spoken, and how long they may take. A dialler speaks at once, unless a packet is lost. */
 export const SILENT = { max: 2_048, ms: 10_000 }
 /** Connections that the kernel queues. Linux caps it at net.core.somaxconn, which is this by default. */
@@ -22,6 +27,7 @@ export function withAcceptLimit<Components>(
   isFamiliar: (range: string) => boolean,
 ): (components: Components) => Transport {
   const budgets = { familiar: siteBudget(FAMILIAR_ACCEPTS), other: siteBudget(ACCEPTS) }
+  const isSaturated = saturation()
   return (components) => {
     const transport = factory(components)
     const create = transport.createListener.bind(transport)
@@ -38,7 +44,10 @@ export function withAcceptLimit<Components>(
         if (socket.remoteAddress === undefined) return void socket.destroy()
         const range = rangeOf(socket.remoteAddress)
         const kind = isFamiliar(range) ? 'familiar' : 'other'
-        silent[kind].whenSpoken(socket, siteOf(range), () => (budgets[kind](range) ? pass(socket) : socket.destroy()))
+        silent[kind].whenSpoken(socket, siteOf(range), () => {
+          if (budgets[kind](range, kind === 'other' && isSaturated() ? SATURATED.weight : 1)) pass(socket)
+          else socket.destroy()
+        })
       })
       const close = listener.close.bind(listener)
       listener.close = (...how) => {
@@ -48,6 +57,17 @@ export function withAcceptLimit<Components>(
       return listener
     }
     return transport
+  }
+}
+
+/** Returns a function that tells whether the event loop has hardly rested of late. */
+function saturation(): () => boolean {
+  let [last, isSaturated] = [performance.eventLoopUtilization(), false]
+  return () => {
+    const now = performance.eventLoopUtilization()
+    const { idle, active, utilization } = performance.eventLoopUtilization(now, last)
+    if (idle + active >= SATURATED.lookMs) [last, isSaturated] = [now, utilization >= SATURATED.share]
+    return isSaturated
   }
 }
 

@@ -7,20 +7,23 @@ import { siteBudget } from '../../../agent/mesh/limits/site-budget.ts'
 import { ACCEPTS, FAMILIAR_ACCEPTS, SILENT } from '../../../agent/mesh/transports/accept-limit.ts'
 import { startHost } from './nodes.ts'
 
-it.each([1, 4, 100, 5_000])('passes on a bounded part of a flood from %i ranges, and every newcomer', (ranges) => {
-  let nowMs = 1_000
-  const mayAccept = siteBudget(ACCEPTS, () => nowMs)
-  const second = () =>
-    Array.from({ length: 1_000 }, () => {
-      const nth = nowMs++ % ranges
-      return mayAccept(`10.${nth >> 8}.${nth & 255}`)
-    }).filter(Boolean).length
-  for (let seconds = 0; seconds < 20; seconds++) second()
-  for (let newcomer = 0; newcomer < 10; newcomer++) {
-    expect(second()).toBeLessThanOrEqual(1_000 / ACCEPTS.everyMs + 1)
-    expect(mayAccept(`192.0.${newcomer}`)).toBe(true)
-  }
-})
+it.each([1, 4, 100, 5_000].flatMap((ranges) => [1, 16].map((weight) => [ranges, weight])))(
+  'passes on a bounded part of a flood from %i ranges at weight %i, and every newcomer',
+  (ranges, weight) => {
+    let nowMs = 1_000
+    const mayAccept = siteBudget(ACCEPTS, () => nowMs)
+    const second = () =>
+      Array.from({ length: 1_000 }, () => {
+        const nth = nowMs++ % ranges
+        return mayAccept(`10.${nth >> 8}.${nth & 255}`, weight)
+      }).filter(Boolean).length
+    for (let seconds = 0; seconds < 20; seconds++) second()
+    for (let newcomer = 0; newcomer < 10; newcomer++) {
+      expect(second()).toBeLessThanOrEqual(1_000 / ACCEPTS.everyMs / weight + 1)
+      expect(mayAccept(`192.0.${newcomer}`, weight)).toBe(true)
+    }
+  },
+)
 
 it.each(['strangers', 'members'])(
   'limits a range of %s at a TCP port, where silence is free and others get answers',
