@@ -3,6 +3,7 @@
  * queue for everybody. A socket is passed on only when its first bytes arrive, and only within a budget.
  */
 import type { Server, Socket } from 'node:net'
+import { performance } from 'node:perf_hooks'
 import type { Transport } from '@libp2p/interface'
 import { rangeOf, siteOf } from '../addresses.ts'
 import { siteBudget } from '../limits/site-budget.ts'
