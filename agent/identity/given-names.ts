@@ -53,10 +53,17 @@ type Origin = { by_root: number; delegates: string }
 
 export class GivenNames {
   readonly #db: Database
+  readonly #listeners = new Set<() => void>()
 
   constructor(db: Database) {
     migrate(db, 'given-names', SCHEMA)
     this.#db = db
+  }
+
+  /** Calls the listener when a name is recorded, possibly inside a transaction. Returns a function that unsubscribes. */
+  onChange(listener: () => void): () => void {
+    this.#listeners.add(listener)
+    return () => this.#listeners.delete(listener)
   }
 
   /** Records the names of certified or known members, writing only changes. */
@@ -87,6 +94,7 @@ export class GivenNames {
         )
         .run({ network })
     })
+    for (const listener of this.#listeners) listener()
   }
 
   /** Records that this node chose the name for the key, rather than copying it from a certificate. The name's earlier bearers are forgotten. */
@@ -96,6 +104,7 @@ export class GivenNames {
       this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
       this.#db.prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '')").run(network, name, hexOf(key))
     })
+    for (const listener of this.#listeners) listener()
   }
 
   /** The key that this node gave the name to, unless it has renamed that key since. */

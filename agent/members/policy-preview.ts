@@ -101,7 +101,7 @@ export function matchesOf(before: Grant[], after: Grant[], members: readonly Lis
   })
 }
 
-/** Warnings about newly used names that match a machine which is not listed as a member. */
+/** Warnings about newly used names that match a machine which is not listed under that name. */
 export function unlistedMatches(
   before: Grant[],
   after: Grant[],
@@ -112,7 +112,7 @@ export function unlistedMatches(
     const [first, ...more] = unlisted.filter(({ name }) => selects(`name:${pattern}`, { name, labels: {} }))
     if (first === undefined) return []
     const others = more.length > 0 ? ` (and ${more.length} more)` : ''
-    return `name:${pattern} also matches ${first.name}${others}, which another machine admitted but which is not listed. It may have expired, or be hiding. To be sure: agent member revoke ${first.peerId} --network ${network}`
+    return `name:${pattern} also matches ${first.peerId}${others}, which was called ${first.name} but is not listed under that name. That certificate may have expired, or be hidden. If you do not trust that machine: agent member revoke ${first.peerId} --network ${network}`
   })
 }
 

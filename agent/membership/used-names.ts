@@ -15,7 +15,6 @@ import type { Named } from '../identity/given-names.ts'
 import type { Issuer } from '../identity/issuing.ts'
 import type { Membership } from '../identity/membership.ts'
 import type { Log } from '../log.ts'
-import type { NetworkScope } from '../mesh/network-streams.ts'
 
 /** Often enough for a lease that lasts months. */
 const CHECK_MS = 6 * 3_600_000
@@ -31,7 +30,6 @@ export type UsedNamesOptions = {
   members: Pick<Members, 'list' | 'of' | 'onChange'>
   records: Pick<Records, 'publisher' | 'now' | 'get' | 'put' | 'onChange'>
   issuer: Pick<Issuer, 'names' | 'heardNames' | 'certified'>
-  scope: Pick<NetworkScope, 'onPeer'>
   log: Log
 }
 
@@ -45,12 +43,12 @@ export class UsedNames implements Disposable {
   #isAwaiting = false
 
   constructor(options: UsedNamesOptions) {
-    const { records, members, membership, scope } = options
+    const { records, members, membership, issuer } = options
     this.#options = options
     this.#stop = [
       members.onChange(() => this.#soon()),
       membership.onChange(() => this.#soon()),
-      scope.onPeer(() => this.#soon()),
+      issuer.names.onChange(() => this.#soon()),
       records.onChange((changes) => {
         // At once, since the publisher may be about to give up its rights.
         for (const { kind, name, publisher } of changes)

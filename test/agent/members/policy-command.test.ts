@@ -85,7 +85,7 @@ describe('agent policy', () => {
       ...(wanted?.unlisted && { unlisted }),
     })
     const { out } = await ask(['policy', 'set', '-', '--yes'], { members }, { input: NEW })
-    expect(out).toContain('! name:p* also matches prod, which another machine admitted but which is not listed.')
+    expect(out).toContain(`! name:p* also matches ${unlisted[0]?.peerId}, which was called prod but is not listed`)
     expect(out).toContain(`agent member revoke ${unlisted[0]?.peerId} --network home`)
   })
 

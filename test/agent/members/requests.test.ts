@@ -944,6 +944,16 @@ it('lists on a delegate a key that the root named and that announces nothing, si
   expect(unlisted).toContainEqual({ name: 'db', peerId: peerIdOf(key) })
 })
 
+it('lists a member’s second name, and a name from this node whose certificate has expired', () => {
+  const { founder, gate, clock, requests, admit, invite } = makeNetwork()
+  const unlisted = () => requests.members('lab', { unlisted: true }).unlisted?.map(({ name }) => name)
+  founder.issuer.heardNames.note(founder.net.id, gate.key.publicKey, [{ name: 'db', key: admit('printer').key }])
+  invite('web').redeem()
+  expect(unlisted()).toEqual(['db'])
+  clock.at += 95 * DAY
+  expect(unlisted()).toContain('web')
+})
+
 it('an issuer that lists thousands of names hides none that another issuer lists, or that this node has seen', () => {
   const { founder, gate, requests, admit, connected } = makeNetwork()
   const { heardNames } = founder.issuer

@@ -18,7 +18,6 @@ it('lists a new member that has not announced itself after ten seconds, and not 
     membership: net,
     issuer,
     log,
-    scope: { onPeer: unheard },
     members: { list: () => [], of: () => undefined, onChange: unheard },
     records: {
       publisher: net.self.key,
@@ -36,4 +35,9 @@ it('lists a new member that has not announced itself after ten seconds, and not 
   expect(published.flat()).not.toContain('hidden')
   wait(2_000)
   expect(published.flat()).toContain('hidden')
+  wait(60_000)
+  // Without any connection or record to announce it.
+  letIn(founder, makeHome({ clock }), { name: 'later' })
+  wait(11_000)
+  expect(published.flat()).toContain('later')
 })
