@@ -97,9 +97,16 @@ export function peersIn(response: Uint8Array): { closer: KadPeer[]; providers: K
  * only as bytes would make it throw from then on. The signed record repeats the addresses, and the connection already proves who sent those.
  */
 function usedPartOf(identify: Uint8Array): Uint8Array {
-  const kept = [1, 3, 5, 6].flatMap((number) => fieldsOf(valuesOf(identify, number), number))
-  const message = Buffer.concat([...kept, ...fieldsOf(decodable(valuesOf(identify, 2)), 2)])
+  const kept = [1, 5, 6].flatMap((number) => fieldsOf(valuesOf(identify, number), number))
+  const protocols = fieldsOf(distinctNames(valuesOf(identify, 3)), 3)
+  const message = Buffer.concat([...kept, ...protocols, ...fieldsOf(decodable(valuesOf(identify, 2)), 2)])
   return Buffer.concat([varintOf(message.byteLength), message])
+}
+
+/** The library runs a protocol's handlers each time it is listed. Only in ASCII does a name have just one spelling. */
+function distinctNames(protocols: readonly Uint8Array[]): Uint8Array[] {
+  const ascii = protocols.filter((name) => name.every((byte) => byte < 0x80))
+  return [...new Map(ascii.map((name) => [hexOf(name), name])).values()]
 }
 
 export type Strangers = Pick<StrangersTime, 'hold' | 'turn'>

@@ -57,13 +57,17 @@ test.each([
 test.each([
   [IDENTIFY, 'outbound'],
   [PUSH, 'inbound'],
-])('%s reaches the library without observed, signed or slow addresses', (protocol, direction) => {
-  const used = Buffer.concat([field([1], 36), times(2, field([3], 200)), field([5], 9), field([6], 9)])
-  const address = wrapped(2, multiaddr('/ip4/192.0.2.1/tcp/7477').bytes)
-  const unused = Buffer.concat([field([4], 20), field([2], 380), field([8, 3, 3, 1], 380)])
-  const sent = encodeFrame(Buffer.concat([address, unused, used]))
-  expect(readFrom(protocol, direction, times(2, sent))).toEqual(times(2, encodeFrame(Buffer.concat([used, address]))))
-})
+])(
+  '%s reaches the library without observed, signed or slow addresses, or repeated protocols',
+  (protocol, direction) => {
+    const protocolOf = (name: string) => wrapped(3, Buffer.from(name))
+    const used = Buffer.concat([field([1], 36), field([5], 9), field([6], 9), protocolOf('/a'), protocolOf('/b')])
+    const address = wrapped(2, multiaddr('/ip4/192.0.2.1/tcp/7477').bytes)
+    const unused = Buffer.concat([field([4], 20), field([2], 380), field([8, 3, 3, 1], 380)])
+    const sent = encodeFrame(Buffer.concat([address, unused, used, protocolOf('/a'), protocolOf('\ufeff/a')]))
+    expect(readFrom(protocol, direction, times(2, sent))).toEqual(times(2, encodeFrame(Buffer.concat([used, address]))))
+  },
+)
 
 test('an observed address that is valid only as bytes does not break the host', async () => {
   const [liar, victim] = [await startHost(), await startHost()]
