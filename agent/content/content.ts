@@ -25,8 +25,11 @@ export type BlobSource = {
 
 /** Something that can hand out blobs: the blob directory, the Nix store. */
 export type BlobHolder = {
-  /** The blob, or undefined when it is not here. The caller closes it. `reader` is the request's signal, which shows its rights (store/holds.ts). */
-  open(digest: Digest, reader?: AbortSignal): Promise<BlobSource | undefined>
+  /**
+   * The blob, or undefined when it is not here. The caller closes it. `reader` is the request's signal, which shows its rights (store/holds.ts), and
+   * `network` is the one in which a peer asked for it.
+   */
+  open(digest: Digest, reader?: AbortSignal, network?: string): Promise<BlobSource | undefined>
   /** For holders that have an index: the blob's size, without any waiting. `open` may still find it gone. */
   sizeOf?(digest: Digest): number | undefined
   /** For holders that must read a lot to open a blob: its size, without reading. Undefined when it is not here. `open` may still find it changed. */

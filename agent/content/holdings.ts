@@ -9,9 +9,9 @@ export class Holdings implements BlobHolder {
     this.#holders = holders
   }
 
-  async open(digest: Digest, reader?: AbortSignal): Promise<BlobSource | undefined> {
+  async open(digest: Digest, reader?: AbortSignal, network?: string): Promise<BlobSource | undefined> {
     for (const holder of this.#holders) {
-      const source = await holder.open(digest, reader)
+      const source = await holder.open(digest, reader, network)
       if (source) return source
     }
     return undefined

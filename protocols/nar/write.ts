@@ -34,6 +34,8 @@ type FilePart = {
 
 export class NarLayout {
   readonly sizeBytes: number
+  /** The layout's approximate memory use, for sizing caches. */
+  readonly memoryBytes: number
   readonly #files: readonly FilePart[]
   readonly #literals: Buffer
 
@@ -41,13 +43,9 @@ export class NarLayout {
   constructor(files: readonly FilePart[], literals: Buffer) {
     const last = files.at(-1)
     this.sizeBytes = literals.byteLength + (last ? last.contentsBefore + last.sizeBytes : 0)
+    this.memoryBytes = literals.byteLength + files.reduce((sum, { path }) => sum + path.length + 64, 0)
     this.#files = files
     this.#literals = literals
-  }
-
-  /** The layout's approximate memory use, for sizing caches. */
-  get memoryBytes(): number {
-    return this.#literals.byteLength + this.#files.reduce((sum, { path }) => sum + path.length + 64, 0)
   }
 
   /**

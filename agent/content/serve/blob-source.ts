@@ -171,10 +171,10 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
   }
 
   /** Undefined if the blob turns out to be gone. */
-  async #sourceOf(whole: Whole): Promise<BlobSource | undefined> {
+  async #sourceOf(whole: Whole, network: string): Promise<BlobSource | undefined> {
     if (whole.source) return whole.source
     if (whole.openingMs !== undefined) await this.#init.pay(whole.openingMs)
-    whole.source = await openCharged(whole.digest, this.#init)
+    whole.source = await openCharged(whole.digest, network, this.#init)
     return whole.source
   }
 
@@ -187,7 +187,7 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     const { lists, deadline } = this.#init
     whole.list ??= lists.get(whole.digest, whole.sizeBytes)
     if (whole.list) return whole.list
-    const source = await this.#sourceOf(whole)
+    const source = await this.#sourceOf(whole, network)
     whole.list = source && (await deadline.hold(lists.of(whole.digest, source, signal, network)))
     // It may have been computed for another peer.
     await this.#init.pay(0)
@@ -195,7 +195,7 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
   }
 
   async #piecesOf(whole: Whole, network: string, range: Range, signal: AbortSignal) {
-    const source = await this.#sourceOf(whole)
+    const source = await this.#sourceOf(whole, network)
     if (!source) return undefined
     const list = this.#init.isUnchecked
       ? { sizeBytes: whole.sizeBytes, hashes: NO_HASHES }
@@ -215,14 +215,14 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     if (mayGet === 'whole' && this.#last?.digest === digest) return { whole: this.#last }
     await this[Symbol.asyncDispose]()
     if (mayGet === undefined) return undefined
-    this.#last = mayGet === 'whole' ? await wholeIn(digest, this.#init) : undefined
+    this.#last = mayGet === 'whole' ? await wholeIn(digest, id, this.#init) : undefined
     if (this.#last) return { whole: this.#last }
     const part = this.#init.arriving(digest, id)
     return part && { part }
   }
 }
 
-async function wholeIn(digest: Digest, reader: Reader): Promise<Whole | undefined> {
+async function wholeIn(digest: Digest, network: string, reader: Reader): Promise<Whole | undefined> {
   const { holdings, pay } = reader
   const indexedBytes = holdings.sizeOf?.(digest)
   if (indexedBytes !== undefined) return { digest, sizeBytes: indexedBytes }
@@ -230,13 +230,17 @@ async function wholeIn(digest: Digest, reader: Reader): Promise<Whole | undefine
   await pay(DISK_MS)
   if (sizeBytes !== undefined)
     return { digest, sizeBytes, openingMs: Math.min(OPENING.msMax, sizeBytes / OPENING.bytesPerMs) }
-  const source = await openCharged(digest, reader)
+  const source = await openCharged(digest, network, reader)
   return source && { digest, sizeBytes: source.sizeBytes, source }
 }
 
 /** Opens a blob. The opening and each chunk that is read are followed by a turn. */
-async function openCharged(digest: Digest, { holdings, pay, deadline }: Reader): Promise<BlobSource | undefined> {
-  const source = await holdings.open(digest, deadline.signal)
+async function openCharged(
+  digest: Digest,
+  network: string,
+  { holdings, pay, deadline }: Reader,
+): Promise<BlobSource | undefined> {
+  const source = await holdings.open(digest, deadline.signal, network)
   try {
     await pay(DISK_MS)
   } catch (error) {

@@ -163,14 +163,14 @@ export class NarSource implements BlobHolder {
     return undefined
   }
 
-  async open(digest: Digest): Promise<BlobSource | undefined> {
+  async open(digest: Digest, _reader?: AbortSignal, network?: string): Promise<BlobSource | undefined> {
     // Paths of different names may have the same contents; any that is still there will do.
     for (const { path, size_bytes: sizeBytes } of this.#rows(digest)) {
       if (!this.#valid(path, digest)) continue
       try {
         // A cached layout would not notice that the path was deleted.
         await lstat(path)
-        const layout = await this.#layouts.of(digest, path)
+        const layout = await this.#layouts.of(digest, path, network)
         if (layout.sizeBytes === sizeBytes) return this.#source(digest, path, layout)
         this.#gone(path, false, `its NAR has ${layout.sizeBytes} bytes, not the ${sizeBytes} that Nix registered`)
       } catch (error) {

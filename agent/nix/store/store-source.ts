@@ -36,7 +36,7 @@ export class StoreSource implements BlobHolder {
     return info && (await lstat(info.path).catch(() => undefined)) ? info.narSize : undefined
   }
 
-  async open(digest: Digest): Promise<BlobSource | undefined> {
+  async open(digest: Digest, _reader?: AbortSignal, network?: string): Promise<BlobSource | undefined> {
     const { index, log } = this.#deps
     const info = this.#shared(digest)
     if (!info) return undefined
@@ -49,7 +49,7 @@ export class StoreSource implements BlobHolder {
     try {
       // A cached layout would not notice that the path was deleted.
       await lstat(path)
-      const layout = await this.#layouts.of(digest, path)
+      const layout = await this.#layouts.of(digest, path, network)
       if (layout.sizeBytes === narSize) {
         return {
           sizeBytes: narSize,
