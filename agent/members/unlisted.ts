@@ -12,11 +12,9 @@ const UNLISTED_MAX = 2_000
 export function unlistedIn(
   { id, revocations }: Membership,
   { names, heardNames }: Pick<Issuer, 'names' | 'heardNames'>,
-  listed: readonly Pick<Known, 'key' | 'name' | 'alsoCalled'>[],
+  listed: readonly Pick<Known, 'key' | 'name'>[],
 ): { peerId: string; name: string }[] {
-  const shown = new Set(
-    listed.flatMap(({ key, name, alsoCalled = name }) => [name, alsoCalled].map((one) => one + hexOf(key))),
-  )
+  const shown = new Set(listed.map(({ key, name }) => name + hexOf(key)))
   const unlisted = [heardNames.list(id), names.ranked(id)]
     .values()
     .flatMap((source) =>

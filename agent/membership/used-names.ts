@@ -41,6 +41,8 @@ export class UsedNames implements Disposable {
   /** From performance.now(). */
   #restUntilMs = 0
   #isAwaiting = false
+  /** When each unannounced name was first issued, as far as this run has seen. A member can have its certificate dated anew at any time. */
+  #issuedMs = new Map<string, number>()
 
   constructor(options: UsedNamesOptions) {
     const { records, members, membership, issuer } = options
@@ -114,14 +116,19 @@ export class UsedNames implements Disposable {
     const { membership, members, records, issuer } = this.#options
     if (membership.can('issue') === undefined) return false
     const listed = new Map<string, UsedNamesBody['names'][number]>()
+    const issuedMs = new Map<string, number>()
     for (const { name, key } of [...issuer.names.ranked(membership.id), ...issuer.heardNames.list(membership.id)]) {
       if (listed.size === USED_NAMES_MAX) break
       const announced = members.of(key)
       const certified = announced === undefined ? issuer.certified(membership, key) : undefined
-      const isNew = certified !== undefined && Math.abs(records.now() - certified.issued) < ANNOUNCED_MS_MAX
+      const id = name + hexOf(key)
+      const firstMs = certified && (this.#issuedMs.get(id) ?? certified.issued)
+      if (firstMs !== undefined) issuedMs.set(id, firstMs)
+      const isNew = firstMs !== undefined && Math.abs(records.now() - firstMs) < ANNOUNCED_MS_MAX
       this.#isAwaiting ||= isNew
-      if (!isNew && announced?.name !== name) listed.set(name + hexOf(key), [name, key])
+      if (!isNew && announced?.name !== name) listed.set(id, [name, key])
     }
+    this.#issuedMs = issuedMs
     const held = records.get(records.publisher, USED_NAMES.kind, USED_NAMES.name)
     const before = usedNamesIn(held?.body).map(([name, key]) => name + hexOf(key))
     const isFresh = held === undefined || held.expires > records.now() + LEASE_MS_MAX / 2

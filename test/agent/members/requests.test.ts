@@ -950,6 +950,11 @@ it('lists a member’s second name, and a name from this node whose certificate 
   founder.issuer.heardNames.note(founder.net.id, gate.key.publicKey, [{ name: 'db', key: admit('printer').key }])
   invite('web').redeem()
   expect(unlisted()).toEqual(['db'])
+  const key = makeKey().publicKey
+  admit('shown', {}, key)
+  founder.issuer.issue(founder.net, { subject: key, name: 'newer', labels: {} })
+  founder.issuer.names.note(founder.net.id, [{ key, name: 'shown' }])
+  expect(unlisted()?.filter((name) => name === 'shown' || name === 'newer')).toHaveLength(1)
   clock.at += 95 * DAY
   expect(unlisted()).toContain('web')
 })

@@ -36,8 +36,11 @@ it('lists a new member that has not announced itself after ten seconds, and not 
   wait(2_000)
   expect(published.flat()).toContain('hidden')
   wait(60_000)
-  // Without any connection or record to announce it.
-  letIn(founder, makeHome({ clock }), { name: 'later' })
-  wait(11_000)
+  // Without any connection or record to announce it, and reusing its token for a fresh date.
+  const later = letIn(founder, makeHome({ clock }), { name: 'later' })
+  for (let nth = 0; nth < 3; nth++) {
+    wait(4_000)
+    issuer.reissue(net, later.self.key, () => expect.unreachable())
+  }
   expect(published.flat()).toContain('later')
 })
