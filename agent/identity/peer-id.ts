@@ -1,6 +1,11 @@
 /** Converts between raw 32-byte keys (wire format, database) and peer ids (12D3Koo..., for users and libp2p). */
 import { publicKeyFromRaw } from '@libp2p/crypto/keys'
 import { peerIdFromPublicKey, peerIdFromString } from '@libp2p/peer-id'
+import { setLatest } from '../../protocols/latest.ts'
+
+/** Decoding takes far longer than the lookups that need it. This is as many as a network can have members. */
+const DECODED_MAX = 10_000
+const decoded = new Map<string, Uint8Array>()
 
 export function peerIdOf(publisher: Uint8Array): string {
   const key = publicKeyFromRaw(publisher)
@@ -13,9 +18,14 @@ export function peerIdOf(publisher: Uint8Array): string {
  * member names, and a name must never be read as a key.
  */
 export function publisherOf(peerId: string): Uint8Array | undefined {
+  const known = decoded.get(peerId)
+  if (known) return known.slice()
   try {
     const id = peerIdFromString(peerId)
-    return id.type === 'Ed25519' && id.toString() === peerId ? id.publicKey.raw : undefined
+    if (id.type !== 'Ed25519' || id.toString() !== peerId) return undefined
+    // Both are copies: the argument may be a slice of a large text.
+    setLatest(decoded, id.toString(), Uint8Array.from(id.publicKey.raw), DECODED_MAX)
+    return id.publicKey.raw
   } catch {
     return undefined
   }

@@ -34,7 +34,12 @@ const UNDO_MS_MAX = 10 * 60_000
 const PUT_BACK = { msMax: 90_000, everyMs: 1_000 }
 const WHY_RESTART = 'a machine with fewer rights deployed it, so it gets a new container'
 
-export type Site = { network: ClosedNetwork; directory: Directory; hosts: Hosts; volumes: Pick<Volumes, 'find'> }
+export type Site = {
+  network: ClosedNetwork
+  directory: Directory
+  hosts: Hosts
+  volumes: Pick<Volumes, 'find' | 'names'>
+}
 type Job = { site: Site; wanted: Deployment; emit: (event: DeployEvent) => void; signal: AbortSignal }
 export type Deployment = Omit<DeployRequest, 'app' | 'cid' | 'published' | 'from' | 'network'> & {
   name: string

@@ -12,6 +12,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import { lapseOf } from '../networks/lapse.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { serviceName } from '../routing/internal-names.ts'
+import { eachInSlices } from '../slices.ts'
 import type {
   AppDraft,
   AppPublication,
@@ -165,12 +166,16 @@ export class RunRequests {
     return await this.#published.publish(manifest, site.network, { ...asked, name: asked.name ?? one.name }, signal)
   }
 
-  list(asked: Filter): InstanceList {
+  async list(asked: Filter): Promise<InstanceList> {
     const found = this.#all(asked)
     const notes = found
       .flatMap(({ site }) => lapseOf(site.network) ?? [])
       .map(({ message, next }) => `${message}, so the others look offline. ${next}`)
-    const instances = found.flatMap(({ site, instances }) => instances.map((one) => viewOf(site, one)))
+    const instances: InstanceView[] = []
+    for (const { site, instances: placed } of found) {
+      const view = viewer(site)
+      await eachInSlices(placed, (one) => instances.push(view(one)))
+    }
     return { instances, ...(notes.length > 0 && { notes }) }
   }
 
@@ -196,7 +201,7 @@ export class RunRequests {
     this.#expectNamed(ref.network)
     const { site, instances } = this.#find(ref)
     const removed = online(site, instances)
-    const views = removed.map((one) => viewOf(site, one))
+    const views = removed.map(viewer(site))
     for (const { name, slot, peerId } of removed)
       await site.hosts.ask(peerId, { op: 'remove', name, slot, withVolumes: ref.volumes }, 'removed', { signal })
     await site.directory.settled(() => removed.every((one) => recordOf(site, one) === undefined), RECORD_MS_MAX)
@@ -243,21 +248,22 @@ export class RunRequests {
   }
 
   async stats(asked: Filter, signal: AbortSignal): Promise<StatsList> {
-    const all = this.#all(asked).flatMap(({ site, instances }) =>
-      online(site, instances)
+    const all = this.#all(asked).flatMap(({ site, instances }) => {
+      const view = viewer(site)
+      return online(site, instances)
         .filter((one) => isServing(one) || ['starting', 'unhealthy'].includes(one.state))
-        .map((one) => ({ site, one })),
-    )
-    const measure = async ({ site, one }: (typeof all)[number]) => {
+        .map((one) => ({ site, one, view }))
+    })
+    const measure = async ({ site, one, view }: (typeof all)[number]) => {
       const request = { op: 'stats', name: one.name, slot: one.slot } as const
       try {
         const { usage } = await site.hosts.ask(one.peerId, request, 'usage', {
           signal: withTimeout(READ_MS_MAX, signal),
         })
-        return { ...viewOf(site, one), usage, error: null }
+        return { ...view(one), usage, error: null }
       } catch (error) {
         signal.throwIfAborted()
-        return { ...viewOf(site, one), usage: null, error: reasonOf(error) }
+        return { ...view(one), usage: null, error: reasonOf(error) }
       }
     }
     const instances: StatsList['instances'] = []
@@ -487,7 +493,7 @@ async function settled(site: RunSite, placed: readonly Placed[]): Promise<Instan
     return known?.app === one.app && (known.state === one.state || known.since > one.since)
   }
   await site.directory.settled(() => placed.every(hasArrived), RECORD_MS_MAX)
-  return { instances: placed.map((one) => viewOf(site, one)) }
+  return { instances: placed.map(viewer(site)) }
 }
 
 function recordOf({ directory }: Site, { name, slot, peerId }: Placed): Placed | undefined {
@@ -498,12 +504,24 @@ function online({ hosts }: Site, instances: readonly Placed[]): Placed[] {
   return instances.filter(({ peerId }) => hosts.isOnline(peerId))
 }
 
+/** Looks through the volumes and each app's instances only once, for any number of views: members decide how many there are of all three. */
+function viewer(site: RunSite): (placed: Placed) => InstanceView {
+  const shared = new Set(site.volumes.names())
+  const current = new Map<string, Map<number, number>>()
+  return (placed) => {
+    const { name, slot, epoch } = placed
+    const epochs = current.get(name) ?? new Map(site.directory.current(name).map((one) => [one.slot, one.epoch]))
+    current.set(name, epochs)
+    return viewOf(site, placed, { shared, replaced: (epochs.get(slot) ?? epoch) > epoch })
+  }
+}
+
 function viewOf(
-  { network, directory, hosts, seats, volumes: shared, vpcs: { catalog } }: RunSite,
+  { network, hosts, seats, vpcs: { catalog } }: RunSite,
   placed: Placed,
+  { shared, replaced }: { shared: ReadonlySet<string>; replaced: boolean },
 ): InstanceView {
-  const { name, slot, peerId, epoch, app, source, volumes, vpcs, state, restarts, failover } = placed
-  const replaced = directory.of(name).some((one) => one.slot === slot && one.epoch > epoch)
+  const { name, slot, peerId, app, source, volumes, vpcs, state, restarts, failover } = placed
   const group = failover && seats.get(failover.group)?.fields.group
   const why = placed.why && network.known.withFormerNames(placed.why)
   return {
@@ -526,7 +544,7 @@ function viewOf(
     volumes,
     replicated: (placed.replicated ?? []).map((one) => ({
       name: one.name,
-      known: shared.find(one.name) !== undefined,
+      known: shared.has(one.name),
       ageSeconds: one.ageSeconds ?? null,
     })),
     vpcs,

@@ -85,6 +85,6 @@ export function expectSurvivable(site: Site, app: string, volumes: readonly Volu
 }
 
 /** The instances of all members that have a replicated volume, whether or not they are running. */
-export function usersOf({ directory }: Pick<Site, 'directory'>, volume: string): Placed[] {
+function usersOf({ directory }: Pick<Site, 'directory'>, volume: string): Placed[] {
   return directory.list().filter(({ replicated }) => replicated?.some(({ name }) => name === volume))
 }

@@ -32,8 +32,8 @@ export type Users = {
   of(name: string): string[]
   /** Resolves once `of` can be trusted. After a crash, a container may be running that it does not list. */
   known?(): Promise<void>
-  /** The apps of any member that name the volume, whether or not they are running. */
-  apps?(name: string): string[]
+  /** The volumes that any member's apps name, whether or not those are running. */
+  apps?(): { volume: string; app: string }[]
   /** Whether this node must keep a copy even if that is surplus, as a standby does. */
   keeps?(name: string): boolean
   /** Another node has taken the volume over. */

@@ -18,7 +18,7 @@ import { FileReader } from './open/file-reader.ts'
 import { FileServer } from './open/file-server.ts'
 import { VolumeServer } from './server.ts'
 import { imageIdOf, Stores } from './stores.ts'
-import { warningsAbout } from './views.ts'
+import { mayWarnAbout, warningsAbout } from './views.ts'
 import { Volumes } from './volumes.ts'
 
 type Deps = {
@@ -95,8 +95,7 @@ export function startVolumes(
     return siteOf(meant)
   }
 
-  const attached = () =>
-    sitesOf().flatMap((site) => site.list().filter(({ writer }) => writer?.peerId === site.network.self))
+  const attached = () => sitesOf().flatMap((site) => site.list(({ writer }) => writer?.peerId === site.network.self))
 
   return {
     of,
@@ -106,7 +105,12 @@ export function startVolumes(
       ...fileRoutes((network) => readers.get(siteOf(network)) as FileReader),
     ],
     metrics: meter(METRICS, attached),
-    warnings: () => sitesOf().flatMap((site) => site.list().flatMap((view) => warningsAbout(view, site.network))),
+    warnings: () =>
+      sitesOf().flatMap((site) =>
+        site
+          .list((one) => mayWarnAbout(one, site.peers, site.network.self))
+          .flatMap((view) => warningsAbout(view, site.network)),
+      ),
     probes: () =>
       leftBehind(
         inventory.list().filter(({ network }) => !sites.has(network)),

@@ -63,6 +63,7 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake, apps }: Su
     ...heads.filter((one) => one !== main),
     ...history.heads(doubted).filter((one) => sourcesOf(one.name).length > 0),
   ]
+  const branchesByNode = Map.groupBy(branchHeads, nodeOfBranch)
   return {
     name,
     id: key.slice(name.length + 1),
@@ -87,14 +88,17 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake, apps }: Su
       }))
       .filter((one) => one.holders.length > 0),
     branches: branchHeads.map((head) => {
-      const isUnique = branchHeads.every((one) => one === head || nodeOfBranch(one) !== nodeOfBranch(head))
-      return {
-        name: isUnique && !isDoubted(head) ? nodeOfBranch(head) : head.name,
-        node: nodeOfBranch(head),
-        snapshot: head.name,
-      }
+      const node = nodeOfBranch(head)
+      const isUnique = branchesByNode.get(node)?.length === 1
+      return { name: isUnique && !isDoubted(head) ? node : head.name, node, snapshot: head.name }
     }),
   }
+}
+
+/** Whether `warningsAbout` can have anything to say. It spares every status the views of others' volumes, whose size they decide. */
+export function mayWarnAbout({ writer, entries }: Volume, peers: Pick<Peers, 'isOnline'>, self: string): boolean {
+  const isStranded = writer !== undefined && !peers.isOnline(writer.peerId)
+  return entries.some(({ peerId }) => peerId === self || (isStranded && peers.isOnline(peerId)))
 }
 
 /** A node that has nothing of the volume is only told that it is out of reach. */

@@ -83,9 +83,12 @@ export class Volumes implements AsyncDisposable {
   }
 
   /** Those that this node has a grant for, sorted. */
-  list(): VolumeView[] {
+  list(isWanted: (volume: Volume) => boolean = () => true): VolumeView[] {
     const all = this.#visible()
-    return all.map((one) => this.#viewOf(one, all)).sort((a, b) => a.ref.localeCompare(b.ref))
+    return all
+      .filter(isWanted)
+      .map(this.#viewer(all))
+      .sort((a, b) => a.ref.localeCompare(b.ref))
   }
 
   names(): string[] {
@@ -95,11 +98,11 @@ export class Volumes implements AsyncDisposable {
   /** `ref` is a name, or `NAME.ID` with a prefix of the id. An orphan needs its whole id. */
   find(ref: string): VolumeView | undefined {
     const volume = this.#find(ref)
-    return volume && this.#viewOf(volume, this.#visible())
+    return volume && this.#viewer(this.#visible())(volume)
   }
 
   view(ref: string): VolumeView {
-    return this.#viewOf(this.volumeOf(ref), this.#visible())
+    return this.#viewer(this.#visible())(this.volumeOf(ref))
   }
 
   volumeOf(ref: string): Volume {
@@ -152,7 +155,7 @@ export class Volumes implements AsyncDisposable {
   async remove(ref: string, { anyway }: { anyway: boolean }, signal: AbortSignal): Promise<void> {
     const volume = this.volumeOf(ref)
     const { key, name, writer } = volume
-    const apps = this.#appsOf(name)
+    const apps = this.#apps().get(name) ?? []
     if (apps.length > 0 && !anyway)
       throw new AgentError('taken', `the volume ${name} is used by ${apps.join(', ')}`, {
         next: `Run \`agent rm ${apps.join(' ')}\` first${this.view(key).ref === name ? '' : `, or add --anyway if that uses the other volume called ${name}`}.`,
@@ -377,18 +380,36 @@ export class Volumes implements AsyncDisposable {
     const [volume, ...others] = here.length === 1 && prefix !== ref ? here : all
     if (others.length === 0) return volume
     throw new AgentError('usage', `${all.length} volumes are called ${ref}`, {
-      next: `Choose one: ${all.map((one) => this.#viewOf(one, all).ref).join(' or ')}.`,
+      next: `Choose one: ${all
+        .map(this.#viewer(all))
+        .map((one) => one.ref)
+        .join(' or ')}.`,
     })
   }
 
-  #viewOf(volume: Volume, all: readonly Volume[]): VolumeView {
-    const hasNamesake = all.some((one) => one.name === volume.name && one.key !== volume.key && !one.isOrphan)
-    const apps = this.#appsOf(volume.name)
-    return viewOf(volume, { peers: this.peers, network: this.network.name, hasNamesake, apps })
+  /** Looks through the other volumes and the apps only once, for any number of views. */
+  #viewer(all: readonly Volume[]): (volume: Volume) => VolumeView {
+    const byName = Map.groupBy(all, ({ name }) => name)
+    let apps: Map<string, string[]> | undefined
+    return (volume) => {
+      apps ??= this.#apps()
+      const hasNamesake = byName.get(volume.name)?.some((one) => one.key !== volume.key && !one.isOrphan) === true
+      return viewOf(volume, {
+        peers: this.peers,
+        network: this.network.name,
+        hasNamesake,
+        apps: apps.get(volume.name) ?? [],
+      })
+    }
   }
 
-  #appsOf(name: string): string[] {
-    return [...this.#users].flatMap((one) => one.apps?.(name) ?? [])
+  /** By the volume's name. */
+  #apps(): Map<string, string[]> {
+    const uses = Map.groupBy(
+      [...this.#users].flatMap((one) => one.apps?.() ?? []),
+      ({ volume }) => volume,
+    )
+    return new Map(uses.entries().map(([volume, all]) => [volume, [...new Set(all.map(({ app }) => app))]]))
   }
 
   #quietly(): Work {

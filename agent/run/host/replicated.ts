@@ -13,7 +13,6 @@ import { refusalOf } from '../../volumes/askers.ts'
 import type { Volumes as NetworkVolumes } from '../../volumes/volumes.ts'
 import type { Directory } from '../directory.ts'
 import type { Seats } from '../failover/seats.ts'
-import { usersOf } from '../volume-rules.ts'
 import type { Instance } from './instance.ts'
 import type { Preparation, Supplied, Supply, Work } from './supply.ts'
 import { localVolumes, type Volumes } from './volumes.ts'
@@ -48,7 +47,10 @@ export class Replicated implements Supply, Disposable {
     this.#users = deps.volumes.addUsers({
       of: (name) => [...new Set(this.#using(name).map(({ assignment }) => `the app ${assignment.name}`))],
       known: deps.swept,
-      apps: (name) => [...new Set(usersOf(deps, name).map((one) => one.name))],
+      apps: () =>
+        deps.directory
+          .list()
+          .flatMap(({ name: app, replicated = [] }) => replicated.map(({ name }) => ({ volume: name, app }))),
       keeps: (name) => deps.seats.standing().some(({ app }) => app.volumes?.some((one) => one.name === name)),
       stop: async (name) => void (await Promise.all(this.#using(name).map((one) => this.#stop(one)))),
     })

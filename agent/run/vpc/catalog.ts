@@ -84,6 +84,7 @@ export class VpcCatalog implements Disposable {
   hostsOf(vpc: string): readonly Host[] {
     const known = this.#hosts.get(vpc)
     if (known !== undefined) return known
+    if (!this.#vpcs.has(vpc)) return []
     const { id, self, membership } = this.#network
     const addressOf = (key: Uint8Array, number: number) => vpcAddressOf(fromHex(id), vpc, key, number)
     const residents = Map.groupBy(this.residentsOf(vpc), ({ peerId }) => peerId)

@@ -16,7 +16,7 @@ import type { Peers } from '../../../agent/volumes/peers.ts'
 import { Replica } from '../../../agent/volumes/replica.ts'
 import { Image } from '../../../agent/volumes/store.ts'
 import { Stores } from '../../../agent/volumes/stores.ts'
-import { viewOf } from '../../../agent/volumes/views.ts'
+import { mayWarnAbout, viewOf } from '../../../agent/volumes/views.ts'
 import { Volumes } from '../../../agent/volumes/volumes.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
@@ -184,6 +184,19 @@ describe('a member with only volume:hold', () => {
     const peers = { nameOf: String, isOnline: () => true, errorFrom: String }
     const view = viewOf(volume, { peers, network: '', hasNamesake: false, apps: [] })
     expect(view).toMatchObject({ snapshots: [nth(2)], branches: [] })
+  })
+
+  it('costs a view little for each of its branches, and a status nothing', () => {
+    const ids = Array.from({ length: 64 }, (_, at) => at.toString(16).padStart(16, '0'))
+    const writers = ids.map((id, at) => ({ id, epoch: at + 1, node: ephemeralNodeKey().peerId, from: undefined }))
+    const catalog = catalogOf({ liar: USUAL.liar })
+    const key = 'db.fedcba9876543210'
+    catalog.hear(liar.peerId, key, { seq: 1, body: bodyOf({ ...EMPTY, writers, holds: ids.map((id) => nth(1, id)) }) })
+    const peers = { nameOf: vi.fn(String), isOnline: () => true, errorFrom: String }
+    const { branches } = viewOf(catalog.expect(key), { peers, network: '', hasNamesake: false, apps: [] })
+    expect(branches).toHaveLength(63)
+    expect(peers.nameOf.mock.calls.length).toBeLessThan(4 * ids.length)
+    expect([self, liar].map(({ peerId }) => mayWarnAbout(catalog.expect(key), peers, peerId))).toEqual([false, true])
   })
 
   it('delivers the links of a revoked writer that lead to a snapshot that counts', async () => {
