@@ -218,8 +218,9 @@ export class ImageTags implements Disposable {
     this.#stopNaming?.()
     this.#stopNaming = gradually(this.#index.named(), ({ repository, publisher }) => {
       try {
-        if (this.#names?.has(repository) === false && this.#isAuthorized(publisher, repository))
-          this.#names.add(repository, publisher)
+        if (this.#names?.has(repository) !== false || !this.#isAuthorized(publisher, repository)) return
+        // One without tags may have been forgotten on purpose.
+        if (this.standingOf(repository) === 'tagged') this.#names.add(repository, publisher)
       } catch {
         // Probably a full disk. The next change tries again.
       }

@@ -125,6 +125,7 @@ describe('in a closed network', () => {
     party.meet()
     expect(party.at(1).standingOf('app')).toBe('gone')
     party.at(1).forget('app')
+    party.at(1).noteGrants()
     expect(party.tags.map((one) => one.standingOf('app'))).toEqual(['gone', 'unknown'])
   })
 
