@@ -9,21 +9,24 @@ import { siteOf } from '../addresses.ts'
 const HALF_LIFE_MS = 60_000
 /** Sites that are remembered: about 2 MB. When there are more, the one that asked longest ago is forgotten. */
 const SITES_MAX = 16_384
+/** Weights are ignored until this part of the budget is spent, so that an ordinary burst is not taken for a flood. */
+const UNWEIGHTED_SHARE = 1 / 8
 
-/** Returns a function that counts a request from an address range, and tells whether to serve it. One of a greater `weight` uses up more. */
+/** Returns a function that counts a request from an address range, and tells whether to serve it. In a flood, it counts `floodWeight` times. */
 export function siteBudget(
   rate: { readonly burst: number; readonly everyMs: number },
   now = () => performance.now(),
-): (range: string, weight?: number) => boolean {
+): (range: string, floodWeight?: number) => boolean {
   const asked = new Map<string, { count: number; atMs: number }>()
   /** When the requests so far will have been paid for. */
   let paidMs = 0
-  return (range, weight = 1) => {
+  return (range, floodWeight = 1) => {
     const [site, nowMs] = [siteOf(range), now()]
     const last = asked.get(site)
     const count = last === undefined ? 0 : last.count / 2 ** ((nowMs - last.atMs) / HALF_LIFE_MS)
     setLatest(asked, site, { count: count + 1, atMs: nowMs }, SITES_MAX)
     const left = rate.burst - Math.max(0, paidMs - nowMs) / rate.everyMs
+    const weight = left > rate.burst * (1 - UNWEIGHTED_SHARE) ? 1 : floodWeight
     // A site that has asked before must leave its margin whatever the weight.
     const margin = Math.min(count, rate.burst / 2) + Math.min(count, 1) * (weight - 1)
     if (left < 1 + margin) return false

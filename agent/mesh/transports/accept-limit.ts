@@ -16,7 +16,7 @@ export const FAMILIAR_ACCEPTS = { burst: 2_048, everyMs: 5 }
  * Node accepts one connection in each turn of the event loop, so while the loop is saturated the kernel's queue grows, and members wait in it too.
  * A stranger's connection then counts as several.
  */
-const SATURATED = { share: 0.9, lookMs: 100, weight: 16 }
+export const SATURATED = { share: 0.9, lookMs: 100, weight: 16 }
 /** Sockets that have not spoken, and how long they may take. A dialler speaks at once, unless a packet is lost. */
 export const SILENT = { max: 2_048, ms: 10_000 }
 /** Connections that the kernel queues. Linux caps it at net.core.somaxconn, which is this by default. */

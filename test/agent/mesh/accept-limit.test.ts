@@ -4,8 +4,17 @@ import { connect } from 'node:net'
 import { expect, it, onTestFinished } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { siteBudget } from '../../../agent/mesh/limits/site-budget.ts'
-import { ACCEPTS, FAMILIAR_ACCEPTS, SILENT } from '../../../agent/mesh/transports/accept-limit.ts'
+import { ACCEPTS, FAMILIAR_ACCEPTS, SATURATED, SILENT } from '../../../agent/mesh/transports/accept-limit.ts'
 import { startHost } from './nodes.ts'
+
+async function isAnswered(port: number, localAddress: string): Promise<boolean> {
+  const socket = connect({ host: '127.0.0.1', port, localAddress })
+  onTestFinished(() => void socket.destroy())
+  socket.write('\x13/multistream/1.0.0\n')
+  return await Promise.race([once(socket, 'data').then(() => true), once(socket, 'end').then(() => false)]).catch(
+    () => false,
+  )
+}
 
 it.each([1, 4, 100, 5_000].flatMap((ranges) => [1, 16].map((weight) => [ranges, weight])))(
   'passes on a bounded part of a flood from %i ranges at weight %i, and every newcomer',
@@ -38,21 +47,25 @@ it.each(['strangers', 'members'])(
     const silent = connect({ host: '127.0.0.1', port, localAddress: '127.0.9.3' }).on('error', () => undefined)
     onTestFinished(() => void silent.destroy())
     await once(silent, 'connect')
-    const isAnswered = async (localAddress: string) => {
-      const socket = connect({ host: '127.0.0.1', port, localAddress })
-      onTestFinished(() => void socket.destroy())
-      socket.write('\x13/multistream/1.0.0\n')
-      return await Promise.race([once(socket, 'data').then(() => true), once(socket, 'end').then(() => false)]).catch(
-        () => false,
-      )
-    }
-    expect([await isAnswered('127.0.9.1'), await isAnswered('127.0.9.2'), await isAnswered('127.0.8.1')]).toEqual([
-      true,
-      false,
-      true,
-    ])
+    expect([
+      await isAnswered(port, '127.0.9.1'),
+      await isAnswered(port, '127.0.9.2'),
+      await isAnswered(port, '127.0.8.1'),
+    ]).toEqual([true, false, true])
   },
 )
+
+it.each([false, true])('accepts fewer strangers if the event loop is saturated: %s', async (isSaturated) => {
+  const usual = { rate: { ...ACCEPTS }, saturated: { ...SATURATED } }
+  onTestFinished(() => void Object.assign(ACCEPTS, usual.rate))
+  onTestFinished(() => void Object.assign(SATURATED, usual.saturated))
+  Object.assign(ACCEPTS, { burst: 4.5, everyMs: 60_000 })
+  Object.assign(SATURATED, { lookMs: 0, share: isSaturated ? 0 : 2 })
+  const port = Number(/\/tcp\/(\d+)/.exec((await startHost({})).addresses().join())?.[1])
+  const answers: boolean[] = []
+  for (const range of [7, 8, 9]) answers.push(await isAnswered(port, `127.0.${range}.1`))
+  expect(answers).toEqual([true, true, !isSaturated])
+})
 
 it.each([1, 3])(
   'keeps a socket that is slow to speak while silent ones from %i ranges flood the port',
