@@ -39,6 +39,9 @@ const LONG = [
   'test/agent/routing/steady-socket.test.ts',
   'test/cluster/{joining,meeting,discovery,certificates}.test.ts',
   'test/lab/{punch,paths,mesh-netns,agents-netns,vpn}.test.ts',
+  // Membership across many agents, and timing measurements.
+  'test/lab/revocation.test.ts',
+  'test/cluster/{networks,guessed-hashes}.test.ts',
   // Containers and volumes.
   'test/cluster/{run,run-content,compose,failover,vpc}.test.ts',
   'test/lab/{volumes,volume-apps,vpc-addresses}.test.ts',
