@@ -2,6 +2,7 @@
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, excessIn, type Member, type Renewed } from '../../protocols/membership/certificate.ts'
 import type { Labels } from '../../protocols/membership/labels.ts'
+import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import type { Dated } from './issued-certificates.ts'
 import type { Membership } from './membership.ts'
@@ -36,6 +37,13 @@ function mayLabel({ statement, delegation }: Chain, name: string): boolean {
   return statement.renews === undefined && (delegation && excessIn({ name, labels: {} }, delegation)) === undefined
 }
 
+/** The certificate that says who chose the name. Only the root key confirms a name, so its word comes first. */
+export function namingOf(name: string, held: readonly Held[]): Held | undefined {
+  const named = held.filter(({ chain }) => chain.statement.name === name)
+  const [newest, roots] = [named[0], named.find(({ chain }) => chain.delegation === undefined)]
+  return newest && roots && invitedAs(newest.chain.statement) !== invitedAs(roots.chain.statement) ? roots : newest
+}
+
 /** The delegates behind a member's first certificate in `held`, and behind the first one that has each wanted claim. */
 export function vouchersFor(
   { revocations }: Membership,
@@ -45,6 +53,7 @@ export function vouchersFor(
   const sources = [
     held[0],
     held.find((one) => one.name === name),
+    namingOf(name, held),
     ...Object.entries(labels).map(([label, value]) => held.find((one) => one.labels[label] === value)),
   ]
   const all = sources.flatMap((one) => (one ? revocations.renewedBy(one.chain) : []))

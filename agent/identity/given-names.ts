@@ -5,7 +5,8 @@
 
 import { isDeepStrictEqual } from 'node:util'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
-import { type Chain, isNamedByRoot } from '../../protocols/membership/certificate.ts'
+import type { Chain } from '../../protocols/membership/certificate.ts'
+import { isNamedByRoot } from '../../protocols/membership/name-origin.ts'
 import type { Revocations } from '../../protocols/membership/revocation.ts'
 import { fitsName, sameBytes } from '../../protocols/membership/statement.ts'
 import { type Database, durably, migrate } from '../state/database.ts'

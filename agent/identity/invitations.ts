@@ -243,6 +243,7 @@ export class Invitations implements TokenDesk {
         const incumbent = row.incumbent === null ? undefined : fromHex(row.incumbent)
         const invited = () => ({
           name: issuer.nameFor(membership, key, wished, row.name ?? undefined, { promised, incumbent }),
+          invitedAs: row.name ?? '*',
           labels: JSON.parse(row.labels) as Record<string, string>,
         })
         if (isAgain) return issuer.reissue(membership, key, invited)

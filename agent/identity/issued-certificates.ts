@@ -6,6 +6,7 @@
 import { WireError } from '../../protocols/error.ts'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
 import { type Chain, decodeChain, type Member } from '../../protocols/membership/certificate.ts'
+import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 
 /** Retention after expiry, so that the member can return under its name. Equals the usual certificate lifetime. */
@@ -31,6 +32,8 @@ const SCHEMA = [
 type Row = { lifetime_ms: number | null; is_owed: number; chain: Uint8Array }
 /** A certificate's claims and issue time. */
 export type Dated = Pick<Member, 'name' | 'labels' | 'issued'>
+/** Claims to compare with a certificate's. A name counts as the same only if its bearer chose as much of it. */
+export type Given = Pick<Dated, 'labels'> & ({ name?: never } | { name: string; invitedAs: string | undefined })
 export type Issued = {
   readonly chain: Chain
   readonly isOwed: boolean
@@ -58,10 +61,11 @@ export class IssuedCertificates {
   }
 
   /** Whether this node assigned the name and labels itself, without relying on another issuer, in a certificate that has not expired. */
-  gave(id: string, key: Uint8Array, { name, labels }: { name?: string; labels: Dated['labels'] }): boolean {
+  gave(id: string, key: Uint8Array, what: Given): boolean {
     const given = this.get(id, key)?.chain.statement
     if (given === undefined || given.notAfter <= this.#now() || given.renews !== undefined) return false
-    return (name ?? given.name) === given.name && hasLabels(given.labels, labels)
+    const isNamed = what.name === undefined || (what.name === given.name && what.invitedAs === invitedAs(given))
+    return isNamed && hasLabels(given.labels, what.labels)
   }
 
   /** The latest certificate that relies on no other issuer, unless it has expired. */
@@ -100,6 +104,7 @@ export class IssuedCertificates {
     const issued = this.get(id, statement.subject)
     if (!issued?.isOwed) return issued
     const owed = issued.chain.statement
+    if (invitedAs(statement) !== invitedAs(owed)) return issued
     const isIncluded = statement.issued > owed.issued && hasLabels(statement.labels, owed.labels)
     if (!isSame(statement, owed) && !(isIncluded && statement.name === owed.name)) return issued
     durably(this.#db, () =>
@@ -133,6 +138,10 @@ function readable(bytes: Uint8Array): Chain | undefined {
     if (error instanceof WireError) return undefined
     throw error
   }
+}
+
+export function claimsOf({ statement }: Chain): Given {
+  return { name: statement.name, invitedAs: invitedAs(statement), labels: statement.labels }
 }
 
 export function isSame(a: Omit<Dated, 'issued'>, b: Omit<Dated, 'issued'>): boolean {

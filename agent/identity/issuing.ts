@@ -9,7 +9,6 @@ import {
   type Delegation,
   excessIn,
   fitsInCertificate,
-  isNamedByRoot,
   issueCertificate,
   issueDelegation,
   isWithin,
@@ -18,9 +17,9 @@ import {
   RENEWED_MAX,
   type Refusal,
   type Right,
-  ROOT_NAMED_MS,
 } from '../../protocols/membership/certificate.ts'
 import { assignedBy, type LabelChanges, type Labels, namedIn } from '../../protocols/membership/labels.ts'
+import { delayFor, invitedAs, isNamedByRoot } from '../../protocols/membership/name-origin.ts'
 import { type Grant, issuePolicy, type Policy } from '../../protocols/membership/policy.ts'
 import { isCutShort } from '../../protocols/membership/renewal.ts'
 import type { Revocation } from '../../protocols/membership/revocation.ts'
@@ -29,13 +28,13 @@ import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
 import type { Database } from '../state/database.ts'
 import { rootFor, valid, way } from './authority.ts'
-import { copied, type Held, remaining, vouchersFor } from './copied-claims.ts'
+import { copied, type Held, namingOf, remaining, vouchersFor } from './copied-claims.ts'
 import { boundTo, checkPolicySigner, keptByDelegate } from './exemptions.ts'
 import { FormerLabels } from './former-labels.ts'
 import { FormerNames } from './former-names.ts'
 import { GivenNames, type Named } from './given-names.ts'
 import { HeardNames } from './heard-names.ts'
-import { type Dated, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
+import { type Dated, type Given, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
 import { checkLabels } from './member-names.ts'
 import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
 import { assignable, mayOnlyAddLabels } from './missing-right.ts'
@@ -61,6 +60,8 @@ export type Roll = {
 export type Wanted = {
   readonly subject: Uint8Array
   readonly name: string
+  /** The invitation's name or pattern, or `*` if it had none. By default, a user assigned the name. Ignored if the key has that name already. */
+  readonly invitedAs?: string | undefined
   readonly labels: Readonly<Record<string, string>>
   /** LIFETIME_MS, or as long as the delegation allows. */
   readonly lifetimeMs?: number | undefined
@@ -169,13 +170,13 @@ export class Issuer {
    *
    * @throws {AgentError} as `issue` does
    */
-  reissue(membership: Membership, subject: Uint8Array, first: () => Pick<Wanted, 'name' | 'labels'>): Chain {
+  reissue(membership: Membership, subject: Uint8Array, first: () => Omit<Wanted, 'subject'>): Chain {
     const held = this.#sources(membership, subject)
     const last = this.#certificates.get(membership.id, subject)?.chain
     if (held.length === 0 && last && membership.revocations.faultOf({ key: subject, chain: last }) !== undefined)
       throw new AgentError('not-allowed', 'the member went out with its issuer, and needs a new invitation')
-    const { name, labels } = held[0] ? { ...held[0], labels: this.#copied(membership, subject, held) } : first()
-    return this.#issue(membership, { subject, name, labels: remaining(membership, subject, labels) }, held)
+    const claims = held[0] ? { name: held[0].name, labels: this.#copied(membership, subject, held) } : first()
+    return this.#issue(membership, { ...claims, subject, labels: remaining(membership, subject, claims.labels) }, held)
   }
 
   /** A dry run of `issue`. @throws {AgentError} as `issue` does */
@@ -376,7 +377,7 @@ export class Issuer {
   }
 
   /** Whether this node assigned the name and labels itself, so that they depend on no other issuer. */
-  gave({ id }: Membership, key: Uint8Array, what: { name?: string; labels: Dated['labels'] }): boolean {
+  gave({ id }: Membership, key: Uint8Array, what: Given): boolean {
     return this.#certificates.gave(id, key, what)
   }
 
@@ -540,7 +541,9 @@ export class Issuer {
    */
   #certify(membership: Membership, wanted: Claims, held: readonly Held[] = []): Chain | Refusal | NameRefusal {
     const { subject, name, labels, lifetimeMs = LIFETIME_MS, isRename = false } = wanted
-    const isGiven = this.gave(membership, subject, isRename ? { labels } : { name, labels })
+    const naming = isRename ? undefined : namingOf(name, held)
+    const invited = naming ? invitedAs(naming.chain.statement) : wanted.invitedAs
+    const isGiven = this.gave(membership, subject, isRename ? { labels } : { name, invitedAs: invited, labels })
     const vouchers = isGiven ? [] : vouchersFor(membership, wanted, held)
     const isChosen = isRename || this.names.assignedTo(membership.id, subject) === name
     checkLabels(labels)
@@ -559,12 +562,14 @@ export class Issuer {
         issued + Math.min(lifetimeMs, delegation?.lifetimeMsMax ?? Number.POSITIVE_INFINITY),
         delegation?.notAfter ?? Number.POSITIVE_INFINITY,
       )
-      if (notAfter <= issued) continue
+      const renews = vouchers.filter(({ issuer }) => !sameBytes(issuer, signer.publicKey))
+      const isByRoot = isChosen && delegation === undefined && renews.length > 0
+      const notBefore = issued + delayFor(name, { isByRoot, invitedAs: invited })
+      if (notAfter <= notBefore) continue
       if (delegation !== undefined && excessIn(wanted, delegation) !== undefined) {
         refusal = { fault: 'exceeds', why: `this machine may only assign ${assignable(name, delegation)}` }
         continue
       }
-      const renews = vouchers.filter(({ issuer }) => !sameBytes(issuer, signer.publicKey))
       if (renews.length > RENEWED_MAX) {
         refusal = {
           fault: 'exceeds',
@@ -573,7 +578,6 @@ export class Issuer {
         continue
       }
       const claims = { subject, name, labels: { ...labels }, ...(renews.length > 0 && { renews }) }
-      const notBefore = isChosen && delegation === undefined && renews.length > 0 ? issued + ROOT_NAMED_MS : issued
       const fields = { network: membership.network, ...claims, issued, notBefore, notAfter }
       if (held.length > 0 && !fitsInCertificate(fields)) {
         refusal = { fault: 'exceeds', why: `the labels of "${name}" are too long for a certificate: remove some` }

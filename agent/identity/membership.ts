@@ -21,6 +21,7 @@ import {
   type Right,
   verifyDelegation,
 } from '../../protocols/membership/certificate.ts'
+import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import {
   comparePolicies,
   type Decision,
@@ -55,7 +56,10 @@ export type Issuing = { readonly signer: StatementSigner; readonly delegation: D
 
 /** The attributes of a member, or of one of this node's VPN guests, that the policy evaluates. */
 export type Judged = Pick<Member, 'key' | 'name' | 'labels'> &
-  Pick<Subject, 'hadLabel'> & { readonly isGuest?: boolean }
+  Pick<Subject, 'hadLabel'> & { readonly isGuest?: boolean } & (
+    | Pick<Member, 'chain'>
+    | { readonly invitedAs: string | undefined }
+  )
 
 /** See networks/name-contests.ts. */
 type Contests = { has(member: Judged): boolean; note(member: Pick<Judged, 'name'>): void; refresh(): boolean }
@@ -261,11 +265,16 @@ export class Membership {
   }
 
   /**
-   * For checks that get looser when a member lacks a grant. A delegate can suspend the grants for a name and restore them, so here they count.
+   * For checks that get looser when a member lacks a grant. A delegate can suspend the grants for a name and restore them, or assign a name that
+   * the member chose, so here they count.
    * It can do the same with labels: pass members through `KnownMembers.restored`.
    */
   couldAllow(from: Judged, to: Judged, verb: string): boolean {
-    const uncontested = (member: Judged) => ({ ...this.subjectOf(member), isContested: () => false })
+    const uncontested = (member: Judged) => ({
+      ...this.subjectOf(member),
+      invitedAs: undefined,
+      isContested: () => false,
+    })
     return decide(this.policy?.statement, uncontested(from), uncontested(to), verb).allowed
   }
 
@@ -298,6 +307,7 @@ export class Membership {
     let peerId: string | undefined
     return {
       name: member.name,
+      invitedAs: 'chain' in member ? invitedAs(member.chain.statement) : member.invitedAs,
       labels: this.labelsOf(member),
       hadLabel: member.hadLabel,
       // While the network does not run, no other member's claim can be checked.

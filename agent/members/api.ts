@@ -340,6 +340,8 @@ const memberFields = {
   contestedName: z.string().exactOptional(),
   /** The name in its other certificate, if its record and its connection show different ones. Grants for both apply. */
   alsoCalled: z.string().exactOptional(),
+  /** Set if it chose its own name: the invitation's pattern, or `*`. A `name:` selector applies only if it covers all of that. */
+  invitedAs: z.string().exactOptional(),
   labels: labelsView,
   own: z.boolean(),
   /** `here` (online), `away` (offline), `left` (by its own account), or a fault. */
@@ -361,8 +363,6 @@ export type MemberDetail = z.infer<typeof memberDetail>
 const memberList = z.object({
   network: z.string(),
   members: z.array(memberView),
-  /** On request: keys that another issuer has named and that announce nothing. They may have expired. */
-  unlisted: z.array(named).exactOptional(),
 })
 export type MemberList = z.infer<typeof memberList>
 
@@ -593,9 +593,9 @@ function certificateRoutes(api: MembershipApi): Route[] {
       remote: 'read',
       confines: true,
       summary: 'List the members of a network',
-      input: ofNetworkRequest.extend({ unlisted: flag }),
+      input: ofNetworkRequest,
       reply: memberList,
-      handle: ({ input, caller }) => api.members(networkFor(caller, input.network), input),
+      handle: ({ input, caller }) => api.members(networkFor(caller, input.network)),
     }),
     route({
       method: 'GET',

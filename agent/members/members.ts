@@ -4,6 +4,7 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { WireError } from '../../protocols/error.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, excessIn } from '../../protocols/membership/certificate.ts'
+import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import { DEFAULT_GRANTS, isPolicyVoid, verbFault } from '../../protocols/membership/policy.ts'
 import { formatPolicy, parsePolicy } from '../../protocols/membership/policy-text.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
@@ -14,7 +15,7 @@ import { AgentError } from '../error.ts'
 import type { Audit } from '../identity/audit.ts'
 import { EXEMPTED_MAX, KEPT_BY_DELEGATE_MAX, ownIfLetIn } from '../identity/exemptions.ts'
 import type { Invitations } from '../identity/invitations.ts'
-import { hasLabels } from '../identity/issued-certificates.ts'
+import { claimsOf, hasLabels } from '../identity/issued-certificates.ts'
 import type { Issuer } from '../identity/issuing.ts'
 import { redone } from '../identity/lost-changes.ts'
 import { toMemberName, withoutSuffix } from '../identity/member-names.ts'
@@ -64,7 +65,6 @@ import { checkExceptions, checkFormerNames, checkWaitingPolicies, renamedGrants 
 import { type Predecessor, replacementNotice } from './replacement.ts'
 import { returnersOf, returningView } from './returning.ts'
 import { iso } from './times.ts'
-import { unlistedIn } from './unlisted.ts'
 import { MembershipViews, rightsView } from './views.ts'
 
 /** Time to deliver a certificate to a connected member. */
@@ -276,14 +276,12 @@ export class MemberRequests {
     return { ...detail, asked: { name: asked, isTaken: isTaken(asked) } }
   }
 
-  members(network?: string, { unlisted = false }: { unlisted?: boolean | undefined } = {}): MemberList {
+  members(network?: string): MemberList {
     const membership = this.#parts.networks.meant(network)
-    const roll = this.#views.roll(membership)
-    const views = roll.map((member) => this.#views.memberView(membership, member))
+    const views = this.#views.roll(membership).map((member) => this.#views.memberView(membership, member))
     return {
       network: membership.name,
       members: views.sort((a, b) => ((a.contestedName ?? a.name) < (b.contestedName ?? b.name) ? -1 : 1)),
-      ...(unlisted && { unlisted: unlistedIn(membership, this.#parts.issuer, roll) }),
     }
   }
 
@@ -426,10 +424,11 @@ export class MemberRequests {
     const membership = this.#parts.networks.meant(network)
     const member = this.#views.member(membership, reference)
     const { key, name: old } = member
+    const bearer = { name: old, invitedAs: invitedAs(member.chain.statement), peerId: peerIdOf(key) }
     const before = this.#policyOf(membership).grants
     const isShared = this.#views.roll(membership).some((one) => one.name === old && !sameBytes(one.key, key))
     const isItsOwn = !isShared && !issuer.naming.isDoubtful(membership, member, member.chain)
-    const grants = renamedGrants(before, { name: old, peerId: peerIdOf(key) }, name, isItsOwn)
+    const grants = renamedGrants(before, bearer, name, isItsOwn)
     if (grants !== undefined && membership.policy?.delegation !== undefined)
       throw new AgentError(
         'usage',
@@ -442,7 +441,7 @@ export class MemberRequests {
         },
       )
     if (grants !== undefined) checkExceptions(before, grants, old)
-    checkWaitingPolicies(membership, old, name)
+    checkWaitingPolicies(membership, bearer, name)
     const chain = issuer.rename(membership, member, name)
     if (grants !== undefined) {
       issuer.setPolicy(membership, grants)
@@ -451,7 +450,7 @@ export class MemberRequests {
     audit.append({ event: 'member.renamed', network: membership.name, peerId: peerIdOf(key), name, why: `was ${old}` })
     const delivered = await this.#handOver(membership, chain)
     return {
-      member: this.#views.memberView(membership, { ...member, name }),
+      member: this.#views.memberView(membership, { ...member, name, chain }),
       delivered,
       policyChanged: grants !== undefined,
     }
@@ -552,7 +551,7 @@ export class MemberRequests {
     const isUndone = ({ key, chain }: Known) =>
       sameBytes(key, member.key) &&
       issuer.fallback(membership, key) !== undefined &&
-      !issuer.gave(membership, key, chain.statement) &&
+      !issuer.gave(membership, key, claimsOf(chain)) &&
       (!may.includes('issue') || excessIn(chain.statement, limits) !== undefined)
     const stay = letIn.filter((one) => !isUndone(one))
     const delegation = issuer.delegate(membership, member.key, {
@@ -575,9 +574,9 @@ export class MemberRequests {
     // The certificate is what gets exempted, so its claims count, not those that are displayed.
     // One that lacks a label ends, so that its member returns to this node's certificate.
     const given = certified.filter(
-      ({ key: subject, chain: { statement } }) =>
-        issuer.gave(membership, subject, statement) &&
-        hasLabels(statement.labels, issuer.fallback(membership, subject)?.statement.labels ?? {}),
+      ({ key: subject, chain }) =>
+        issuer.gave(membership, subject, claimsOf(chain)) &&
+        hasLabels(chain.statement.labels, issuer.fallback(membership, subject)?.statement.labels ?? {}),
     )
     // The key can replace any number of this node's certificates. Those get only the room that the user's choice leaves, beside this node's own.
     const room = membership.can('revoke')?.delegation === undefined ? EXEMPTED_MAX : KEPT_BY_DELEGATE_MAX

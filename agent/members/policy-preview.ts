@@ -9,6 +9,7 @@ import {
   ruleText,
   type Subject,
   selects,
+  skipsChosen,
 } from '../../protocols/membership/policy.ts'
 import { samplesOf } from '../../protocols/vpn/ports.ts'
 import { intended } from '../config/nearest.ts'
@@ -93,26 +94,27 @@ function listEffects(
   return [...sentences('lose', 'before', 'after'), ...sentences('gain', 'after', 'before')]
 }
 
-/** Who matches each newly used name: a member may have picked its name before that granted anything. */
+/** The name patterns that only `after` uses. */
+export function newNames(before: readonly Grant[], after: readonly Grant[]): string[] {
+  return [...new Set(namesIn(after)).difference(new Set(namesIn(before)))]
+}
+
+/** Who matches each newly used name. */
 export function matchesOf(before: Grant[], after: Grant[], members: readonly Listed[]): string[] {
-  return [...new Set(namesIn(after)).difference(new Set(namesIn(before)))].flatMap((pattern) => {
+  return newNames(before, after).flatMap((pattern) => {
     const matching = members.filter((member) => selects(`name:${pattern}`, judged(member)))
     return matching.length === 0 ? [] : `name:${pattern} matches ${namesText(matching)}`
   })
 }
 
-/** Warnings about newly used names that match a machine which is not listed under that name. */
-export function unlistedMatches(
-  before: Grant[],
-  after: Grant[],
-  unlisted: readonly { peerId: string; name: string }[],
-  network: string,
-): string[] {
-  return [...new Set(namesIn(after)).difference(new Set(namesIn(before)))].flatMap((pattern) => {
-    const [first, ...more] = unlisted.filter(({ name }) => selects(`name:${pattern}`, { name, labels: {} }))
+/** Warnings about newly used names that seem to match a member, but do not count because it chose its name. */
+export function skippedBy(before: Grant[], after: Grant[], members: readonly Listed[], network: string): string[] {
+  return newNames(before, after).flatMap((pattern) => {
+    const skipped = members.filter((member) => skipsChosen(`name:${pattern}`, judged(member)))
+    const [first] = skipped
     if (first === undefined) return []
-    const others = more.length > 0 ? ` (and ${more.length} more)` : ''
-    return `name:${pattern} also matches ${first.peerId}${others}, which was called ${first.name} but is not listed under that name. That certificate may have expired, or be hidden. If you do not trust that machine: agent member revoke ${first.peerId} --network ${network}`
+    const confirm = `agent member rename ${first.peerId} ${judged(first).name} --network ${network}`
+    return `name:${pattern} skips ${namesText(skipped)}: a name that a machine chose for itself brings no grants. To confirm one, run this on the machine with the root key: ${confirm}`
   })
 }
 
@@ -130,8 +132,9 @@ export function doubtsAbout(
     name: members.map(({ name }) => name),
     label: members.flatMap(({ labels }) => Object.entries(labels).map(([key, value]) => `${key}=${value}`)),
   }
+  const isNamed = (selector: string, member: Subject) => selects(selector, member) || skipsChosen(selector, member)
   const unmatched = fresh(selectorsIn)
-    .filter((selector) => !members.some((member) => selects(selector, judged(member))))
+    .filter((selector) => !members.some((member) => isNamed(selector, judged(member))))
     .map((selector) => {
       const [kind = '', word = ''] = selector.split(':')
       return `${selector} matches nobody yet.${suggestion(word, known[kind] ?? [], `${kind}:`)}`

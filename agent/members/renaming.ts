@@ -1,9 +1,11 @@
 /** Keeps a rename from changing who may do what. */
-import { type Grant, isException, namesIn, rulesOf } from '../../protocols/membership/policy.ts'
+import { fitsAssigned, type Grant, isException, namesIn, rulesOf } from '../../protocols/membership/policy.ts'
 import { fitsName } from '../../protocols/membership/statement.ts'
 import { adviceIn } from '../advice.ts'
 import { AgentError } from '../error.ts'
 import type { Membership } from '../identity/membership.ts'
+
+type Bearer = { readonly name: string; readonly invitedAs?: string | undefined; readonly peerId: string }
 
 /** A name that the member now called `current` can still prove. */
 type Former = { readonly name: string; readonly current: string; readonly untilMs: number }
@@ -16,11 +18,12 @@ type Former = { readonly name: string; readonly current: string; readonly untilM
  */
 export function renamedGrants(
   grants: readonly Grant[],
-  { name: old, peerId }: { name: string; peerId: string },
+  bearer: Bearer,
   name: string,
   isItsOwn: boolean,
 ): Grant[] | undefined {
-  const differing = namesIn(grants).filter((pattern) => fitsName(pattern, old) !== fitsName(pattern, name))
+  const { name: old, peerId } = bearer
+  const differing = changedBy(grants, bearer, name)
   const obstacle = differing.find((pattern) => pattern !== old || !isItsOwn)
   if (obstacle !== undefined)
     throw new AgentError(
@@ -39,15 +42,17 @@ export function renamedGrants(
 }
 
 /** A delegate's policy can hide a selector until it ends. @throws {AgentError} `usage` if one that may apply again tells the two names apart */
-export function checkWaitingPolicies(membership: Membership, old: string, name: string): void {
+export function checkWaitingPolicies(membership: Membership, bearer: Bearer, name: string): void {
   const waiting = membership.contenders().slice(1)
-  const pattern = namesIn(waiting.flatMap(({ statement }) => statement.grants)).find(
-    (one) => fitsName(one, old) !== fitsName(one, name),
+  const [pattern] = changedBy(
+    waiting.flatMap(({ statement }) => statement.grants),
+    bearer,
+    name,
   )
   if (pattern === undefined) return
   throw new AgentError(
     'usage',
-    `as ${name}, ${old} would ${fitsName(pattern, name) ? 'gain' : 'lose'} the grants for name:${pattern} in a policy that may apply again when a delegate's rights change`,
+    `as ${name}, ${bearer.name} would ${fitsName(pattern, name) ? 'gain' : 'lose'} the grants for name:${pattern} in a policy that may apply again when a delegate's rights change`,
     {
       next: adviceIn(
         membership.name,
@@ -55,6 +60,12 @@ export function checkWaitingPolicies(membership: Membership, old: string, name: 
       ),
     },
   )
+}
+
+/** The patterns that select the member under one of the two names only. Keeping its name confirms it, which is meant to bring grants. */
+function changedBy(grants: readonly Grant[], bearer: Bearer, name: string): string[] {
+  if (name === bearer.name) return []
+  return namesIn(grants).filter((pattern) => fitsAssigned(pattern, bearer) !== fitsName(pattern, name))
 }
 
 /** Takes quadratic time, so call it only for the root's policy. @throws {AgentError} `usage` if a moved grant would override a denial */

@@ -1,6 +1,7 @@
 /** Converts closed networks, members and invitations to the types of the local API (api.ts). */
 
 import { type Delegation, excessIn } from '../../protocols/membership/certificate.ts'
+import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import { networkOf } from '../../protocols/membership/network.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
@@ -216,7 +217,12 @@ export class MembershipViews {
       const left = this.#labelsIn(draft, member)
       if (left.length === 0 || back.has(peerIdOf(member.key))) return []
       const labels = Object.fromEntries(left.toReversed().flatMap((one) => Object.entries(one)))
-      return { ...this.named(membership, member), contestedName: member.name, labels }
+      return {
+        ...this.named(membership, member),
+        contestedName: member.name,
+        invitedAs: invitedAs(member.chain.statement),
+        labels,
+      }
     })
     const taken = new Set(staying.map(({ contestedName }) => contestedName))
     const returning = returners.map(({ peerId, name, labels }) => ({
@@ -303,12 +309,14 @@ export class MembershipViews {
     const peerId = peerIdOf(key)
     const isOwn = sameBytes(key, membership.self.key)
     const state = this.#parts.running.getClosed(membership.id)?.stateOf(peerId) ?? 'away'
+    const invited = invitedAs(member.chain.statement)
     const fault = isOwn ? membership.fault()?.fault : membership.revocations.faultOf(member)
     return {
       peerId,
       name,
       ...(name !== member.name && { contestedName: member.name }),
       ...(member.alsoCalled !== undefined && { alsoCalled: member.alsoCalled }),
+      ...(invited !== undefined && { invitedAs: invited }),
       labels: { ...membership.labelsOf(member) },
       own: isOwn,
       state: isStanding(fault) ? fault : state,

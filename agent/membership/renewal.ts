@@ -12,6 +12,7 @@ import { WireError } from '../../protocols/error.ts'
 import { Frames } from '../../protocols/frame.ts'
 import { setLatest } from '../../protocols/latest.ts'
 import type { Chain, Member } from '../../protocols/membership/certificate.ts'
+import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import {
   addsIssuer,
   answerRenewal,
@@ -331,7 +332,9 @@ export class Renewal implements AsyncDisposable {
     if (chain.delegation === undefined) return undefined
     const { membership } = this.#options
     const own = membership.chain
-    if (chain.statement.name !== own.statement.name) return 'renamed'
+    // Older issuers do not say who chose a name.
+    const isDemoted = ![undefined, invitedAs(own.statement)].includes(invitedAs(chain.statement))
+    if (chain.statement.name !== own.statement.name || isDemoted) return 'renamed'
     if (isCutShort(chain, own, this.#now())) return 'shortened'
     // It could list any key there, whose revocation would one day shut the root key out.
     if (membership.rootKey !== 'absent' && chain.statement.renews !== undefined) return 'dependent'

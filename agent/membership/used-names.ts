@@ -20,7 +20,7 @@ import type { Log } from '../log.ts'
 const CHECK_MS = 6 * 3_600_000
 /** After a change of members, who may come and go in fleets. */
 const SETTLE_MS = 250
-/** A new member announces itself at once. One that has not by now is listed too, so that nobody grants to its name unawares. */
+/** A new member announces itself at once. One that has not by now is listed too, so that no other issuer gives its name away. */
 const ANNOUNCED_MS_MAX = 10_000
 /** How long to rest after publishing, and for each millisecond of work: a delegate can invent members without end. */
 const REST = { ms: 10_000, perMs: 100 }

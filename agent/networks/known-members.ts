@@ -8,7 +8,8 @@
  * Revoking a member that the root key named does not pass its grants to a key that a delegate gives the name, before or afterwards (`#isStandIn`).
  */
 import { hexOf } from '../../protocols/hex.ts'
-import { isNamedByRoot, type Member } from '../../protocols/membership/certificate.ts'
+import type { Member } from '../../protocols/membership/certificate.ts'
+import { isNamedByRoot } from '../../protocols/membership/name-origin.ts'
 import type { Revocation } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { looksLikeId } from '../../protocols/membership/words.ts'
@@ -96,13 +97,14 @@ export class KnownMembers {
   }
 
   /** The member as the policy would see it if delegates gave back the labels that they took. Never use it to give that member anything. */
-  restored({ key, name, labels }: Judged): Judged {
+  restored(member: Judged): Judged {
+    const { key, labels } = member
     let pairs: Set<string> | undefined
     const hadLabel = (pair: string) => {
       pairs ??= this.#witnesses.issuer.formerLabels.of(this.#membership, { key, labels })
       return pairs.has(pair)
     }
-    return { key, name, labels, hadLabel }
+    return { ...member, hadLabel }
   }
 
   /** Resolves a peer id or a name. @throws {AgentError} `usage` if it could mean more than one member */

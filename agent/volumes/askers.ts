@@ -46,7 +46,7 @@ export function expectSource({ network, catalog }: Deps, asker: Judged, key: str
   const { membership, known, self } = network
   const name = nameOf(key)
   // The certificate that it asked with may be void by now, so its name and labels then only count against it.
-  const present = memberOf(network, peerIdOf(asker.key)) ?? { key: asker.key, name: '', labels: {} }
+  const present = memberOf(network, peerIdOf(asker.key)) ?? { key: asker.key, name: '', invitedAs: '*', labels: {} }
   const here = known.restored(membership.self)
   const mayRead = [known.restored(asker), known.restored(present)].some((one) =>
     ['use', 'hold'].some((verb) => membership.couldAllow(one, here, `volume:${verb} ${name}`)),

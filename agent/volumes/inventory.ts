@@ -36,7 +36,7 @@ export class Inventory {
     const row = this.#db.prepare('SELECT * FROM volume_askers WHERE network = ? AND key = ?').get(network, key) as
       | { asker: Uint8Array; name: string; labels: string }
       | undefined
-    return row && { key: row.asker, name: row.name, labels: JSON.parse(row.labels) }
+    return row && { key: row.asker, name: row.name, invitedAs: undefined, labels: JSON.parse(row.labels) }
   }
 
   noteAsker(network: string, key: string, asker: Judged | undefined): void {

@@ -135,7 +135,7 @@ export function contestedAddresses(joined: readonly Joined[]): Set<string> {
 
 /** A guest as the policy sees it. Other members see only its host, so it never gets more than that has. */
 export function guestOf({ name, key }: Guest): Judged {
-  return { name, key: Buffer.from(key, 'base64'), labels: {}, isGuest: true }
+  return { name, key: Buffer.from(key, 'base64'), invitedAs: undefined, labels: {}, isGuest: true }
 }
 
 /** Finds the open ports of a member (`head` is `net:connect`) or of a subnet (`route:use SUBNET`). It asks once for each range that `verbs` treat alike. */

@@ -34,8 +34,6 @@ export const CHAIN_BYTES_MAX = 2 * STATEMENT_BYTES_MAX + 16
 const LISTED_MAX = 16
 /** Earlier issuers that a renewed certificate can list. The maximum makes it a third longer. */
 export const RENEWED_MAX = 4
-/** The root marks a name as its own choice by setting `notBefore` this long after `issued`. Older nodes would reject a new field. */
-export const ROOT_NAMED_MS = 1
 /** Caches parsed chains (4 KB each) and their signature checks, since the same peers keep reconnecting. */
 const CHAINS_KEPT_MAX = 1_024
 
@@ -185,13 +183,6 @@ export function issueDelegation(fields: Omit<DelegationFields, 'v' | 'issuer'>, 
 /** Claims that are copied from valid certificates may not fit, since `renews` grows. */
 export function fitsInCertificate(fields: Omit<CertificateFields, 'v' | 'issuer'>): boolean {
   return statementBytes({ v: 1, ...fields, issuer: new Uint8Array(32) }) <= CERTIFICATE.bytesMax
-}
-
-/** Whether the root key chose this name, rather than copying it from a delegate. The membership and labels may still depend on one. */
-export function isNamedByRoot(name: string, { delegation, statement }: Chain): boolean {
-  // A member can use certificates with different names, and each vouches only for its own.
-  if (statement.name !== name || delegation !== undefined) return false
-  return statement.renews === undefined || statement.notBefore === statement.issued + ROOT_NAMED_MS
 }
 
 export function endorse<T>(statement: Statement<T>, delegation: Delegation | undefined): Endorsed<T> {

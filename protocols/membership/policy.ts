@@ -136,6 +136,8 @@ export type PolicyCheck = { isRevoked(key: Uint8Array): boolean; isVoid(signed: 
 /** The member attributes that selectors match. */
 export type Subject = Pick<Member, 'name' | 'labels'> & {
   readonly peerId?: string
+  /** Set if the member chose its name: the name with `*` in place of the part that it chose. */
+  readonly invitedAs?: string | undefined
   /** Whether another key has at least as good a claim to the name. */
   readonly isContested?: () => boolean
   /** Further labels that count, as `KEY=VALUE`, to find out what a member could regain. */
@@ -466,12 +468,26 @@ export function overlaps(one: string, other: string): boolean {
 export function selects(selector: string, subject: Subject): boolean {
   if (selector === '*') return true
   if (selector.startsWith('peer:')) return selector.slice(5) === subject.peerId
-  if (selector === `name:${subject.name}`) return !subject.isContested?.()
-  if (selector.startsWith('name:')) return fitsName(selector.slice(5), subject.name)
+  if (selector.startsWith('name:'))
+    return fitsAssigned(selector.slice(5), subject) && (selector.includes('*') || !subject.isContested?.())
   if (!selector.startsWith('label:')) return false
   const [key, value] = labelIn(selector.slice(6))
   if (Object.hasOwn(subject.labels, key) && subject.labels[key] === value) return true
   return subject.hadLabel?.(selector.slice(6)) ?? false
+}
+
+/** Whether the pattern fits the member's name, and would fit whatever name the member had chosen instead. */
+export function fitsAssigned(
+  pattern: string,
+  { name, invitedAs = name }: Pick<Subject, 'name' | 'invitedAs'>,
+): boolean {
+  return fitsName(pattern, name) && fitsName(pattern, invitedAs)
+}
+
+/** Whether the selector skips the member only because it chose its own name. */
+export function skipsChosen(selector: string, subject: Pick<Subject, 'name' | 'invitedAs'>): boolean {
+  const pattern = selector.slice(5)
+  return selector.startsWith('name:') && fitsName(pattern, subject.name) && !fitsAssigned(pattern, subject)
 }
 
 function labelIn(text: string): [key: string, value: string] {
@@ -488,12 +504,17 @@ function missingText(
   verb: string,
 ): string {
   const wanted = `no grant gives ${verb} from ${subjectText(from)} to ${subjectText(to)}`
-  for (const [side, { name, isContested }] of [
+  for (const [side, subject] of [
     ['from', from],
     ['to', to],
-  ] as const)
+  ] as const) {
+    const { name, isContested } = subject
+    const skipping = relevant.find((one) => skipsChosen(one[side], subject))
+    if (skipping !== undefined)
+      return `${wanted}; ${skipping[side]} does not count, because ${name} chose its own name: confirm it with \`agent member rename ${subject.peerId ?? name} ${name}\``
     if (relevant.some((one) => one[side] === `name:${name}`) && isContested?.())
       return `${wanted}; name:${name} does not count, because that name was also given or promised to another machine: see \`agent status\``
+  }
   const [near] = relevant
   if (near !== undefined) {
     const who = selects(near.from, from) ? 'to' : 'from'

@@ -118,8 +118,11 @@ function addRename(line: CommandLine, parent: Command): void {
       usage: 'rename <member> <name>',
       summary: 'change the name of a member',
       details:
-        'Run this on the machine that has the root key. The member keeps its labels and permissions; a name that would change its permissions is refused. So is any rename if a delegate chose the old name and the policy uses it.',
-      examples: [['member rename db1 postgres', 'db1 is called postgres from now on']],
+        'Run this on the machine that has the root key. The member keeps its labels and permissions; a name that would change its permissions is refused. So is any rename if a delegate chose the old name and the policy uses it. Give the present name to confirm one that the member chose: name: in a policy selects it from then on.',
+      examples: [
+        ['member rename db1 postgres', 'db1 is called postgres from now on'],
+        ['member rename db1 db1', 'confirm the name that db1 chose'],
+      ],
     })
     .option(...IN_NETWORK)
   line.asks<[string, string], InNetwork>(command, async ({ client, terminal, isJson }, { network }, ref, word) => {
@@ -127,7 +130,10 @@ function addRename(line: CommandLine, parent: Command): void {
     network ??= await networkOfMember(client, ref)
     const result = await client.post<RenameResult>(`${memberPath(ref)}/name`, { name, network })
     if (isJson) return terminal.json(result)
-    terminal.print(`${printable(ref)} is now called ${name}${await inNetworkText(client, network)}.`)
+    const where = await inNetworkText(client, network)
+    terminal.print(
+      ref === name ? `The name ${name} is confirmed${where}.` : `${printable(ref)} is now called ${name}${where}.`,
+    )
     if (result.policyChanged) terminal.print('  The policy now uses its peer id instead of the old name.')
     if (!result.delivered) terminal.print('  It will take the name when it next connects to this machine.')
   })

@@ -3,7 +3,7 @@
  * has changed meanwhile. Commands load this file on demand, because it brings the parser.
  */
 import type { Grant, Subject } from '../../../protocols/membership/policy.ts'
-import { parseFormatted } from '../../../protocols/membership/policy-text.ts'
+import { formatPolicy, parseFormatted } from '../../../protocols/membership/policy-text.ts'
 import { agreed } from '../../cli/agreement.ts'
 import type { Session } from '../../cli/command-line.ts'
 import { AgentError } from '../../error.ts'
@@ -14,14 +14,8 @@ import type { VpnStatus } from '../../vpn/api.ts'
 import type { MemberList } from '../api.ts'
 import type { PolicyView } from '../policy/api.ts'
 import { grantsIn } from '../policy-edit.ts'
-import {
-  type ChangedRules,
-  changedRules,
-  doubtsAbout,
-  effectsOf,
-  matchesOf,
-  unlistedMatches,
-} from '../policy-preview.ts'
+import { type ChangedRules, changedRules, doubtsAbout, effectsOf, matchesOf, skippedBy } from '../policy-preview.ts'
+import { withChosenNamesResolved } from './chosen-names.ts'
 import { inNetworkText, networkNamed } from './network-named.ts'
 
 type Change = {
@@ -42,10 +36,16 @@ const HIDING = / loses? .*(?:image:push|content:publish)/
 
 export async function changePolicy(
   session: Session,
-  { network, before, text, yes, adopt, kind }: Change,
+  { network, before, text: written, yes, adopt, kind }: Change,
 ): Promise<void> {
   const { client, terminal, isJson } = session
-  const [old, grants] = [parseFormatted(before?.text ?? ''), validGrants(text, 'the new policy')]
+  const [old, asked] = [parseFormatted(before?.text ?? ''), validGrants(written, 'the new policy')]
+  const { members, network: name } = await client.get<MemberList>('members', { network })
+  const { grants, notes } =
+    kind === 'set'
+      ? await withChosenNamesResolved(client, { old, asked, members, network: name })
+      : { grants: asked, notes: [] }
+  const text = notes.length === 0 ? written : formatPolicy(grants)
   const { added, removed } = changedRules(old, grants)
   // A delegate's policy expires, so signing the same grants with the root key is a change.
   const isAdopted =
@@ -60,11 +60,6 @@ export async function changePolicy(
       )
     return
   }
-  const {
-    members,
-    unlisted = [],
-    network: name,
-  } = await client.get<MemberList>('members', { network, unlisted: 'true' })
   const { may, member } = await networkNamed(client, name)
   if (!may.includes('policy')) throw missingRight('policy', name, member.name, (one) => may.includes(one))
   const { services } = await client.get<ServiceList>('services', { network: name })
@@ -72,7 +67,7 @@ export async function changePolicy(
   const serviceNames = services.map((one) => one.name)
   const doubts = (guests: Subject[]) => doubtsAbout(old, grants, [...members, ...guests], serviceNames)
   const warnings = doubts([]).length === 0 ? [] : doubts(await guestsIn(client, name))
-  warnings.push(...unlistedMatches(old, grants, unlisted, name))
+  warnings.push(...notes, ...skippedBy(old, grants, members, name))
   if (grants.length === 0) warnings.push('Without any grants, everything is denied.')
   const named = (line: string) =>
     printable(line.replaceAll(/peer:(\w+)/g, (all, id) => members.find(({ peerId }) => peerId === id)?.name ?? all))

@@ -42,12 +42,15 @@ export function permissionRoutes(
       handle({ input }) {
         const membership = networks.meant(input.network)
         const members = new Map(
-          api
-            .members(membership.id)
-            .members.map((one) => [
-              one.peerId,
-              { ...one, name: one.contestedName ?? one.name, key: publisherOf(one.peerId) as Uint8Array },
-            ]),
+          api.members(membership.id).members.map((one) => [
+            one.peerId,
+            {
+              ...one,
+              name: one.contestedName ?? one.name,
+              invitedAs: one.invitedAs,
+              key: publisherOf(one.peerId) as Uint8Array,
+            },
+          ]),
         )
         const may = (from: string, to: string, verb: string) => {
           const [one, other] = [members.get(from), members.get(to)]

@@ -10,7 +10,7 @@ const PUSH = 'image:push team/app'
 it('decides once for any number of repositories that the policy treats alike', () => {
   const { net, issuer } = makeFounder()
   issuer.setPolicy(net, [{ from: 'name:ci', to: '*', allow: ['image:push team/*'] }])
-  const flooder = { key: makeKey().publicKey, name: 'flooder', labels: {} }
+  const flooder = { key: makeKey().publicKey, name: 'flooder', invitedAs: undefined, labels: {} }
   const decide = vi.spyOn(net, 'decide')
   for (let nth = 0; nth < 1_000; nth++)
     for (const owner of ['team', 'other']) expect(net.allows(flooder, `image:push ${owner}/${nth}/app`)).toBe(false)
@@ -19,7 +19,7 @@ it('decides once for any number of repositories that the policy treats alike', (
 
 it('agrees with the policy in force, whatever was asked before', () => {
   const { net, issuer } = makeFounder()
-  const members = ['one', 'two'].map((name) => ({ key: makeKey().publicKey, name, labels: {} }))
+  const members = ['one', 'two'].map((name) => ({ key: makeKey().publicKey, name, invitedAs: undefined, labels: {} }))
   const verbsOf = (...names: string[]) =>
     fc.constantFrom(...names.map((name) => `image:push ${name}`), 'content:publish')
   const patterns = fc.uniqueArray(verbsOf('*', 'a', 'a/*', 'a/b', 'a/b/*', 'b/*'), { maxLength: 2 })

@@ -593,7 +593,7 @@ describe('a delegate', () => {
     expect(renewed.delegation).toBeDefined()
     clock.at += DAY
     expect(chainOf(founder.issuer.renew(founder.net, subject, renewed)).renews).toBeUndefined()
-    const named = { name: 'web', labels: { zone: 'a' } }
+    const named = { name: 'web', invitedAs: undefined, labels: { zone: 'a' } }
     expect(founder.issuer.gave(founder.net, subject, named)).toBe(true)
     expect(founder.issuer.gave(founder.net, subject, { ...named, labels: { role: 'admin' } })).toBe(false)
     expect(founder.issuer.gave(founder.net, key.publicKey, { ...named, name: 'web2' })).toBe(false)

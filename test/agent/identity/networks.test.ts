@@ -22,7 +22,7 @@ describe('a new network', () => {
     for (const right of ['issue', 'revoke', 'policy'] as const) expect(net.can(right)?.delegation).toBeUndefined()
     expect(net.can('issue')?.signer.publicKey).toEqual(net.self.issuer)
     expect(net.policy?.statement).toMatchObject({ version: 1 })
-    const other = { key: makeKey().publicKey, name: 'x', labels: {} }
+    const other = { key: makeKey().publicKey, name: 'x', invitedAs: undefined, labels: {} }
     expect(net.decide(net.self, other, 'content:fetch').allowed).toBe(true)
     expect(net.decide(net.self, other, 'api:admin').allowed).toBe(false)
     expect(net.rootKey).toBe('here')

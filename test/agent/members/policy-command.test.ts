@@ -75,18 +75,45 @@ describe('agent policy', () => {
     expect(await ask([...line, '--adopt', policy.id], agent)).toMatchObject({ status: 0 })
   })
 
-  it('warns of a hidden machine whose name a new pattern matches', async () => {
-    const unlisted = ['prod', 'other'].map((name) => ({
-      name,
-      peerId: `12D3KooW${name.padEnd(44, 'a').replaceAll('o', 'b')}`,
-    }))
-    const members: MembershipApi['members'] = (network, wanted) => ({
-      ...fakeMembership().members(network),
-      ...(wanted?.unlisted && { unlisted }),
+  describe('with a member that chose its name', () => {
+    const chosen = { ...fakeMembership().member('pear'), invitedAs: '*' }
+    const grantTo = (selector: string) => `[[grants]]\nfrom = "${selector}"\nto = "*"\nallow = ["api:read"]\n`
+    async function set(selector: string, more: Partial<MembershipApi> = {}) {
+      let sent = ''
+      const agent: Partial<MembershipApi> = {
+        members: () => ({ network: 'home', members: [chosen] }),
+        setPolicy({ text }) {
+          sent = text
+          return policy
+        },
+        ...more,
+      }
+      const { out } = await ask(['policy', 'set', '-', '--yes'], agent, { input: grantTo(selector) })
+      return { out, sent }
+    }
+
+    it('shows that member and sends its key', async () => {
+      const { out, sent } = await set('name:pear')
+      expect(out).toContain(`! name:pear is saved as peer:${chosen.peerId}`)
+      expect(out).toContain('pear gains api:read')
+      expect(sent).toContain(`peer:${chosen.peerId}`)
     })
-    const { out } = await ask(['policy', 'set', '-', '--yes'], { members }, { input: NEW })
-    expect(out).toContain(`! name:p* also matches ${unlisted[0]?.peerId}, which was called prod but is not listed`)
-    expect(out).toContain(`agent member revoke ${unlisted[0]?.peerId} --network home`)
+
+    it('says that a pattern skips it, and how to confirm the name', async () => {
+      const { out } = await set('name:p*')
+      expect(out).toContain('! name:p* skips pear')
+      expect(out).toContain(`agent member rename ${chosen.peerId} pear --network home`)
+      expect(out).not.toMatch(/gains api:read|matches nobody/)
+    })
+
+    it('leaves a name that has meant another machine, or that the policy has already', async () => {
+      const member = () => {
+        throw notFound
+      }
+      expect((await set('name:pear', { member })).sent).toBe(grantTo('name:pear'))
+      const text = grantTo('name:pear').replace('api:read', 'relay:use')
+      expect((await set('name:pear', { policy: () => ({ ...policy, text }) })).sent).toBe(grantTo('name:pear'))
+    })
   })
 
   it('shows which grants come and go, asks, and says which policy it takes the place of', async () => {

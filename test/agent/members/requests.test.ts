@@ -1,5 +1,4 @@
 /** Requests about members on a node with real state, in a network where a delegate has admitted keys. */
-import { randomBytes } from 'node:crypto'
 import { describe, expect, it, vi } from 'vitest'
 import { EXEMPTED_MAX } from '../../../agent/identity/exemptions.ts'
 import { peerIdOf, publisherOf } from '../../../agent/identity/peer-id.ts'
@@ -8,10 +7,10 @@ import { invitationWarnings, networkWarnings } from '../../../agent/members/warn
 import {
   type CertificateFields,
   type Chain,
-  isNamedByRoot,
   issueCertificate,
   type Member,
 } from '../../../protocols/membership/certificate.ts'
+import { isNamedByRoot } from '../../../protocols/membership/name-origin.ts'
 import { grantsOf } from '../../../protocols/membership/policy.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
@@ -896,7 +895,7 @@ it('a delegate that is limited to some names gives no label to a member with ano
   founder.issuer.removeLabels(net, key, ['role'])
   clock.at += 1_000
   net.takeRevocation(issueRevocation({ ...later, issued: clock.at }, gate.key, limited).bytes)
-  const judged = (name: string) => net.subjectOf({ key, name, labels: { role: 'web' } }).labels
+  const judged = (name: string) => net.subjectOf({ key, name, invitedAs: undefined, labels: { role: 'web' } }).labels
   expect(['db', 'ci-1', 'db'].map(judged)).toEqual([{}, { role: 'web' }, {}])
 })
 
@@ -923,53 +922,6 @@ it.each(['a delegate', 'the root key'])(
     expect(replaced.filter(isIn).length).toBeGreaterThan(500)
   },
 )
-
-it('lists on request the keys that a delegate named and that announce nothing, until they are revoked', async () => {
-  const { founder, gate, requests, admit, connected } = makeNetwork()
-  const [seen, shown, key] = [admit('ci-8'), admit('ci-1'), makeKey().publicKey]
-  connected.shift()
-  founder.issuer.heardNames.note(founder.net.id, gate.key.publicKey, [{ name: 'ci-9', key }, shown, seen])
-  const unlisted = () => requests.members('lab', { unlisted: true }).unlisted?.map(({ name }) => name)
-  expect(unlisted()).toEqual(['ci-9', 'ci-8'])
-  await requests.revoke(peerIdOf(key), {})
-  expect(unlisted()).toEqual(['ci-8'])
-})
-
-it('lists on a delegate a key that the root named and that announces nothing, since it may have chosen that name', () => {
-  const { founder, gate, gateNet, requestsOf } = makeNetwork()
-  const key = makeKey().publicKey
-  const chain = founder.issuer.issue(founder.net, { subject: key, name: 'db', labels: {} })
-  gate.issuer.names.note(gateNet.id, [{ key, name: 'db', chain }])
-  const { unlisted } = requestsOf(gate).members(undefined, { unlisted: true })
-  expect(unlisted).toContainEqual({ name: 'db', peerId: peerIdOf(key) })
-})
-
-it('lists a member’s second name, and a name from this node whose certificate has expired', () => {
-  const { founder, gate, clock, requests, admit, invite } = makeNetwork()
-  const unlisted = () => requests.members('lab', { unlisted: true }).unlisted?.map(({ name }) => name)
-  founder.issuer.heardNames.note(founder.net.id, gate.key.publicKey, [{ name: 'db', key: admit('printer').key }])
-  invite('web').redeem()
-  expect(unlisted()).toEqual(['db'])
-  const key = makeKey().publicKey
-  admit('shown', {}, key)
-  founder.issuer.issue(founder.net, { subject: key, name: 'newer', labels: {} })
-  founder.issuer.names.note(founder.net.id, [{ key, name: 'shown' }])
-  expect(unlisted()?.filter((name) => name === 'shown' || name === 'newer')).toHaveLength(1)
-  clock.at += 95 * DAY
-  expect(unlisted()).toContain('web')
-})
-
-it('an issuer that lists thousands of names hides none that another issuer lists, or that this node has seen', () => {
-  const { founder, gate, requests, admit, connected } = makeNetwork()
-  const { heardNames } = founder.issuer
-  admit('seen')
-  connected.shift()
-  heardNames.note(founder.net.id, makeKey().publicKey, [{ name: 'heard', key: makeKey().publicKey }])
-  const invented = Array.from({ length: 4_000 }, (_, nth) => ({ name: `x-${nth}`, key: randomBytes(32) }))
-  heardNames.note(founder.net.id, gate.key.publicKey, invented)
-  const unlisted = requests.members('lab', { unlisted: true }).unlisted?.map(({ name }) => name)
-  expect(unlisted).toEqual(expect.arrayContaining(['heard', 'seen']))
-})
 
 it('the plan of a revocation tells what it leaves open, as its result does', async () => {
   const { founder, gateNet, requestsOf, gate, requests, admit, invite, clock } = makeNetwork()

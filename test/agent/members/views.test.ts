@@ -180,7 +180,7 @@ it('withholds the grants for a name from a member that switches certificates dur
 it('gives no grants for another member’s name while the network does not run', () => {
   const { net, issuer } = makeViews({})
   issuer.setPolicy(net, [{ from: 'name:db', to: '*', allow: ['content:fetch'] }])
-  expect(net.allows({ name: 'db', key: publicKey, labels: {} }, 'content:fetch')).toBe(false)
+  expect(net.allows({ name: 'db', invitedAs: undefined, key: publicKey, labels: {} }, 'content:fetch')).toBe(false)
 })
 
 it('does not open an app to a member who suspends the grants of the app’s asker', () => {

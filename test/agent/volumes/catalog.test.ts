@@ -399,7 +399,7 @@ describe('a member with volume:use only on this node, which asks early', () => {
 })
 
 describe('a copy that was made for eve', () => {
-  const EVE: Judged = { key: liar.publicKey, name: 'eve', labels: { team: 'db' } }
+  const EVE: Judged = { key: liar.publicKey, name: 'eve', invitedAs: undefined, labels: { team: 'db' } }
   const LACK = 'was made for eve, which lacks the grant'
 
   /** `here` and `atNas` select who may use the volume on this node and at its source. */

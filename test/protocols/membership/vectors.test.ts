@@ -2,7 +2,8 @@
 import { createPrivateKey, sign } from 'node:crypto'
 import { readFileSync } from 'node:fs'
 import { describe, expect, it } from 'vitest'
-import { decodeChain, isNamedByRoot, issueCertificate, judgeChain } from '../../../protocols/membership/certificate.ts'
+import { decodeChain, issueCertificate, judgeChain } from '../../../protocols/membership/certificate.ts'
+import { delayFor, invitedAs, isNamedByRoot } from '../../../protocols/membership/name-origin.ts'
 import { deriveKey, meetingKeys, networkOf, opaqueName } from '../../../protocols/membership/network.ts'
 import { decodePass, encodePass } from '../../../protocols/membership/pass.ts'
 import { decodePolicy } from '../../../protocols/membership/policy.ts'
@@ -22,6 +23,7 @@ type Vectors = {
   keptMark: { key: string; mark: string }
   chains: { name: string; chain: string; network: string; subject: string; now: number; expect: string }[]
   namedByRoot: { by: string; chain: string; named: boolean }[]
+  nameOrigins: { name: string; invitation?: string; delay: number; pattern: string | null }[]
   refusedChains: { why: string; chain: string; code: string }[]
   revocations: { name: string; revocation: string; code: string | null }[]
   policies: { name: string; policy: string; code: string | null }[]
@@ -78,6 +80,12 @@ describe('vectors of membership', () => {
   it.each(vectors.namedByRoot)('takes a certificate by $by as named by the root: $named', ({ chain, named }) => {
     const decoded = decodeChain(bytes(chain))
     expect(isNamedByRoot(decoded.statement.name, decoded)).toBe(named)
+  })
+
+  it.each(vectors.nameOrigins)('reads $name with a delay of $delay ms as $pattern', (one) => {
+    const { name, invitation, delay, pattern } = one
+    expect(invitedAs({ name, issued: 1, notBefore: 1 + delay }) ?? null).toBe(pattern)
+    if (invitation !== undefined) expect(delayFor(name, { isByRoot: false, invitedAs: invitation })).toBe(delay)
   })
 
   it('writes the same certificate', () => {

@@ -1,0 +1,82 @@
+/** A name that a member chose brings no grants, whichever issuers it renews at, until the root key confirms it. */
+import { expect, it } from 'vitest'
+import type { Membership } from '../../../agent/identity/membership.ts'
+import { type Chain, issueCertificate } from '../../../protocols/membership/certificate.ts'
+import { selects } from '../../../protocols/membership/policy.ts'
+import { makeKey } from '../../protocols/membership/people.ts'
+import { DAY, type Home, letIn, makeFounder, makeHome } from './homes.ts'
+
+type Node = Home & { net: Membership }
+
+function makeNetwork() {
+  const founder = makeFounder()
+  const { clock } = founder
+  const { publicKey: key } = makeKey()
+  const delegate = (name: string) => {
+    const home = makeHome({ clock })
+    const net = letIn(founder, home, { name })
+    const wish = { may: ['issue'], notAfter: clock.at + 300 * DAY } as const
+    const delegation = founder.issuer.delegate(founder.net, home.key.publicKey, wish)
+    net.takeDelegation(delegation.bytes)
+    return { ...home, net, delegation }
+  }
+  const join = ({ net, invitations }: Node, name: string | undefined, wished: string) => {
+    const { invitation } = invitations.create({ membership: net, addresses: [], name, expires: clock.at + DAY })
+    const grant = invitations.redeem(Buffer.from(invitation.id, 'hex'), key, wished)
+    return typeof grant === 'string' ? expect.unreachable(grant) : grant.chain
+  }
+  const renew = ({ net, issuer }: Node, chain: Chain) => {
+    clock.at += DAY
+    const later = issuer.renew(net, key, chain)
+    return 'fault' in later ? expect.unreachable(later.why) : later
+  }
+  const memberOf = (chain: Chain) => ({ ...chain.statement, key, chain })
+  const selectorsOf = (chain: Chain, ...patterns: string[]) =>
+    patterns.filter((one) =>
+      selects(`name:${one}`, { ...founder.net.subjectOf(memberOf(chain)), isContested: () => false }),
+    )
+  return { founder, gate: delegate('gate'), other: delegate('other'), key, join, renew, memberOf, selectorsOf }
+}
+
+it.each([
+  [undefined, ['*']],
+  ['ci-*', ['*', 'c*', 'ci-*']],
+  ['*-admin', ['*', '*-admin']],
+  ['ci-admin', ['*', 'c*', 'ci-*', 'ci-a*', '*-admin', 'ci-admin']],
+])('an invitation for %s lets these select ci-admin, also after renewals: %j', (name, expected) => {
+  const { founder, gate, other, join, renew, selectorsOf } = makeNetwork()
+  let chain = join(gate, name, 'ci-admin')
+  for (const issuer of [other, founder, gate, founder]) {
+    expect(selectorsOf(chain, '*', 'c*', 'ci-*', 'ci-a*', '*-admin', 'ci-admin', 'db')).toEqual(expected)
+    chain = renew(issuer, chain)
+  }
+})
+
+it('neither a label nor a second token confirms a name', () => {
+  const { founder, join, memberOf, selectorsOf } = makeNetwork()
+  const labelled = founder.issuer.relabel(founder.net, memberOf(join(founder, undefined, 'db')), { zone: 'a' })
+  for (const chain of [labelled, join(founder, 'web', 'db'), join(founder, '*', 'db')])
+    expect(selectorsOf(chain, 'db')).toEqual([])
+})
+
+it('a rename to the same name confirms it, also at the delegate that admitted the member', () => {
+  const { founder, gate, other, join, renew, memberOf, selectorsOf } = makeNetwork()
+  const first = join(gate, undefined, 'db')
+  const confirmed = founder.issuer.rename(founder.net, memberOf(first), 'db')
+  // The member was offline, and returns with its first certificate.
+  const owed = founder.issuer.owed(founder.net, first) ?? expect.unreachable()
+  for (const chain of [confirmed, owed, renew(gate, confirmed), renew(gate, renew(other, confirmed))])
+    expect(selectorsOf(chain, 'db')).toEqual(['db'])
+})
+
+it('a delegate that calls a chosen name assigned does not persuade the root key, and other delegates only while it lasts', () => {
+  const { founder, gate, other, key, join, renew, selectorsOf } = makeNetwork()
+  const first = join(gate, undefined, 'db')
+  renew(founder, first)
+  const issued = ++founder.clock.at
+  const fields = { network: founder.net.network, subject: key, name: 'db', labels: {} }
+  const times = { issued, notBefore: issued, notAfter: issued + 60 * DAY }
+  const forged = issueCertificate({ ...fields, ...times }, other.key, other.delegation)
+  expect(selectorsOf(renew(founder, forged), 'db')).toEqual([])
+  expect(renew(gate, forged).statement.renews).toMatchObject([{ issuer: other.key.publicKey }])
+})

@@ -1,0 +1,33 @@
+/** A guest takes the name `db` at a delegate and stays out of sight until a policy grants something to that name. */
+import { writeFileSync } from 'node:fs'
+import { expect, it } from 'vitest'
+import type { NetworkDetail } from '../../agent/members/api.ts'
+import { until } from '../agents.ts'
+import { invite, joinWith, Lab, says } from './members.ts'
+
+it('grants nothing to a name that its bearer chose, until the root key confirms it', async () => {
+  await using lab = await Lab.open()
+  const start = (name: string) => lab.start({ name, flags: ['--no-open'] })
+  const [nas, gate, laptop, guest] = await Promise.all([start('nas'), start('gate'), start('laptop'), start('db')])
+  await says(nas, 'network', 'create', 'home', '--strict')
+  for (const one of [gate, laptop]) await joinWith(one, await invite(nas))
+  await says(nas, 'network', 'delegate', 'home', 'gate', '--yes')
+  await until(async () => (await gate.client.get<NetworkDetail>('networks/home')).issues, { what: 'gate issues' })
+  await joinWith(guest, await invite(gate))
+  await until(async () => (await nas.run('member', 'show', 'db')).code === 0, { what: 'nas knows db' })
+
+  // The command would find the guest, so this stands for a policy that was set while it was hidden.
+  const grantTo = (name: string) => `[[grants]]\nfrom = "name:${name}"\nto = "name:nas"\nallow = ["api:read"]\n`
+  await nas.client.put('policy', { text: grantTo('db') })
+  writeFileSync(`${nas.state}/policy.toml`, grantTo('db') + grantTo('laptop'))
+  const set = () => says(nas, 'policy', 'set', `${nas.state}/policy.toml`, '--yes')
+  expect(await set()).toContain('name:laptop is saved as peer:12D3KooW')
+  expect(await set()).toContain('No changes')
+  const reads = async (who: typeof guest) => (await who.run('--on', 'nas', 'status')).code === 0
+  await until(() => reads(laptop), { what: 'laptop has its grant' })
+  expect(await reads(guest)).toBe(false)
+  expect((await nas.run('policy', 'explain', 'db', 'nas', 'api:read')).stdout).toContain('db chose its own name')
+
+  expect(await says(nas, 'member', 'rename', 'db', 'db')).toContain('The name db is confirmed')
+  await until(() => reads(guest), { what: 'the confirmed name has its grant' })
+})
