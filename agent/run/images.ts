@@ -9,6 +9,7 @@ import { showSize } from '../cli/measures.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
+import type { RunningNetworks } from '../networks/networks.ts'
 import { factsOf } from '../oci/image-facts.ts'
 import { algorithmOf, canonicalRegistry, digestHex, type OciDigest, parsePath, parseReference } from '../oci/names.ts'
 import type { Passes } from '../oci/passes.ts'
@@ -36,6 +37,7 @@ const REFERENCE = /^(?<path>[^@]+?)(?::(?<tag>[^:/@]+))?(?:@(?<digest>.+))?$/
 
 export type AppImagesDeps = {
   network: Pick<ClosedNetwork, 'id' | 'name'>
+  networks: Pick<RunningNetworks, 'closed'>
   registry: Pick<Registry, 'places' | 'network' | 'networkOfUpstream' | 'needsLogin'>
   repositories: Pick<Repositories, 'resolve' | 'blob'>
   loopback: Pick<Loopback, 'url'>
@@ -82,6 +84,9 @@ export class AppImages implements Supply {
     const inNetwork = isOurs || standing === 'tagged' || (standing === 'gone' && said.digest !== undefined)
     const image = inNetwork ? said : onRegistry(said)
     if (isShort && !inNetwork) {
+      const [first = '', ...rest] = said.repository.split('/')
+      if (rest.length > 0 && this.#deps.networks.closed().some(({ name }) => name === first))
+        throw otherNetworkError(network.name, first, said)
       await onHub?.(image)
       if (standing === 'gone') throw goneError(network.name, said)
       note(`${network.name} has no image ${said.repository}, so this means ${imageText(image)}`)
@@ -471,6 +476,13 @@ function goneError(network: string, image: Image): AgentError {
       next: `If you mean yours, push or build ${ours} again. If you mean Docker Hub’s, write ${theirs}, or run \`agent image forget ${ours}\` to give it the short name.`,
     },
   )
+}
+
+function otherNetworkError(network: string, other: string, image: Image): AgentError {
+  const theirs = imageText(onRegistry(image))
+  return new AgentError('usage', `${imageText(image)} names an image of ${other}, but this command is for ${network}`, {
+    next: `Use \`--network ${other}\`, or push the image to ${network}. If you mean Docker Hub’s, write ${theirs}.`,
+  })
 }
 
 function pullError(image: Image, reason: string): AgentError {

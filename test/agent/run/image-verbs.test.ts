@@ -30,6 +30,16 @@ const images = new AppImages({
 const grants = new Grants({ network: {} as never, images })
 const appOf = (registry: string) => ({ image: { registry, repository: 'app', tag: '1' } }) as Asked['app']
 
+it('does not take the image of another network of this machine for Docker Hub’s', async () => {
+  const networks = { closed: () => [{ name: 'home' }, { name: 'acme' }] }
+  const registry = { places, network: () => undefined }
+  const inHome = new AppImages({ network: { id: 'home', name: 'home' }, networks, registry } as never)
+  const pin = (text: string) => inHome.pin(text, () => undefined, never)
+  await expect(pin('acme/app:1')).rejects.toThrow('acme/app:1 names an image of acme, but this command is for home')
+  for (const text of ['docker.io/acme/app:1', 'acme', 'other/app'])
+    expect(await pin(text)).toMatchObject({ registry: 'docker.io' })
+})
+
 it('takes an image that an older agent pulled for private, except for the member that deployed it', () => {
   const asked = { name: 'web', app: appOf('index.docker.io:443'), askedBy: 'nas' }
   expect(grants.verbsFor(asked, 'nas')).toEqual([])
