@@ -15,8 +15,6 @@ const SLICE_MS = 10
 const OPEN_SHARE = 0.2
 /** What `gradually` does before it returns: all there is in a small network, and a third of a second for the worst records. */
 const AT_ONCE_MAX = 128
-/** Records that a request reads in one turn of the event loop. The worst take about 3 ms each. */
-const TURN_RECORDS_MAX = 16
 /** About 30 MB. */
 const BACKLOG_MAX = 50_000
 
@@ -80,17 +78,19 @@ export class Backlog implements Disposable {
   }
 }
 
-/** Reads a record for each item, a few in each turn of the event loop. Leaves out those for which `read` returns undefined. */
+/** Reads a record for each item, a slice in each turn of the event loop. Leaves out those for which `read` returns undefined. */
 export async function readInTurns<T, R>(
   items: readonly T[],
   read: (item: T) => R | undefined | Promise<R | undefined>,
   signal: AbortSignal,
 ): Promise<R[]> {
   const all: R[] = []
-  for (const [nth, item] of items.entries()) {
-    if (nth > 0 && nth % TURN_RECORDS_MAX === 0) {
+  let endMs = performance.now() + SLICE_MS
+  for (const item of items) {
+    if (performance.now() >= endMs) {
       await nextTurn()
       signal.throwIfAborted()
+      endMs = performance.now() + SLICE_MS
     }
     const one = await read(item)
     if (one !== undefined) all.push(one)

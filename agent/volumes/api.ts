@@ -128,9 +128,10 @@ export function volumeRoutes({ siteOf, siteWith, sitesOf }: Sites): Route[] {
       summary: 'List the volumes',
       input: z.strictObject({ network }),
       reply: z.object({ volumes: z.array(volumeView) }),
-      handle: ({ input, caller }) => ({
-        volumes: sitesOf(networkFor(caller, input.network)).flatMap((one) => one.list()),
-      }),
+      handle: async ({ input, caller, signal }) => {
+        const sites = sitesOf(networkFor(caller, input.network))
+        return { volumes: (await Promise.all(sites.map((one) => one.listAll(signal)))).flat() }
+      },
     }),
     route({
       method: 'GET',

@@ -3,6 +3,7 @@ import { randomBytes } from 'node:crypto'
 import type { How, Outcome, Pull, VolumeRequest } from '../../protocols/volume/exchange.ts'
 import { DROPPED_MAX, type Entry, emptyEntry, LABELS_MAX, nameOf } from '../../protocols/volume/volume.ts'
 import { untilAborted, withTimeout } from '../abort.ts'
+import { readInTurns } from '../catalog/chore.ts'
 import { AgentError } from '../error.ts'
 import { allowHint } from '../identity/missing-right.ts'
 import type { NodeKey } from '../identity/node-key.ts'
@@ -82,8 +83,14 @@ export class Volumes implements AsyncDisposable {
     return { [Symbol.dispose]: () => void this.#users.delete(users) }
   }
 
-  /** Those that this node has a grant for, sorted. */
-  list(isWanted: (volume: Volume) => boolean = () => true): VolumeView[] {
+  /** Those that this node has a grant for, sorted. Other members decide how long that takes. */
+  async listAll(signal: AbortSignal): Promise<VolumeView[]> {
+    const all = this.#visible()
+    return (await readInTurns(all, this.#viewer(all), signal)).sort((a, b) => a.ref.localeCompare(b.ref))
+  }
+
+  /** As `listAll`, for a few. */
+  list(isWanted: (volume: Volume) => boolean): VolumeView[] {
     const all = this.#visible()
     return all
       .filter(isWanted)
@@ -380,10 +387,7 @@ export class Volumes implements AsyncDisposable {
     const [volume, ...others] = here.length === 1 && prefix !== ref ? here : all
     if (others.length === 0) return volume
     throw new AgentError('usage', `${all.length} volumes are called ${ref}`, {
-      next: `Choose one: ${all
-        .map(this.#viewer(all))
-        .map((one) => one.ref)
-        .join(' or ')}.`,
+      next: `Choose one: ${all.map(({ key }) => key).join(' or ')}.`,
     })
   }
 
