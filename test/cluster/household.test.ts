@@ -99,6 +99,8 @@ describe('a household', () => {
     const grant = (name: string) => `[[grants]]\nfrom = "name:${name}"\nto = "*"\nallow = ["image:private *"]\n`
     const withGrants = async (...names: string[]) =>
       `policy set ${lab.file('named.toml', (await type(nas, 'policy show')) + names.map(grant).join(''))}`
+    await type(nas, 'member rename laptop laptop')
+    await soon(() => type(nas, 'member show laptop --json')).not.toContain('invitedAs')
     await type(nas, await withGrants('laptop', 'admin-*'))
     await type(nas, 'deny laptop web')
     expect(await type(nas, 'member rename laptop pi', 1)).toContain('is taken')
@@ -156,7 +158,7 @@ describe('a household', () => {
     await soon(() => warningsOf(laptop)).toContain('network.no-issuer')
     await type(nas, `network restore ${lab.path('home.age')} ${pass}`)
     await allSee([nas, laptop], ['nas', 'kids', 'garage'])
-    expect(await warningsOf(laptop)).not.toContain('network.no-issuer')
+    await soon(() => warningsOf(laptop)).not.toContain('network.no-issuer')
   })
 
   const adoption = async () => `--adopt ${(await nas.client.get<{ id: string }>('policy')).id}`
