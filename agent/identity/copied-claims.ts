@@ -37,8 +37,18 @@ function mayLabel({ statement, delegation }: Chain, name: string): boolean {
   return statement.renews === undefined && (delegation && excessIn({ name, labels: {} }, delegation)) === undefined
 }
 
+/** The pattern within which the member chose the name; undefined if it was assigned. A name that nothing vouches for counts as chosen. */
+export function originOf(
+  wanted: { name: string; invitedAs?: string | undefined },
+  held: readonly Held[],
+): string | undefined {
+  const naming = namingOf(wanted.name, held)
+  if (naming !== undefined) return invitedAs(naming.chain.statement)
+  return wanted.invitedAs ?? (held.length > 0 ? '*' : undefined)
+}
+
 /** The certificate that says who chose the name. Only the root key confirms a name, so its word comes first. */
-export function namingOf(name: string, held: readonly Held[]): Held | undefined {
+function namingOf(name: string, held: readonly Held[]): Held | undefined {
   const named = held.filter(({ chain }) => chain.statement.name === name)
   const [newest, roots] = [named[0], named.find(({ chain }) => chain.delegation === undefined)]
   return newest && roots && invitedAs(newest.chain.statement) !== invitedAs(roots.chain.statement) ? roots : newest

@@ -19,7 +19,7 @@ import {
   type Right,
 } from '../../protocols/membership/certificate.ts'
 import { assignedBy, type LabelChanges, type Labels, namedIn } from '../../protocols/membership/labels.ts'
-import { delayFor, invitedAs, isNamedByRoot } from '../../protocols/membership/name-origin.ts'
+import { delayFor, isNamedByRoot } from '../../protocols/membership/name-origin.ts'
 import { type Grant, issuePolicy, type Policy } from '../../protocols/membership/policy.ts'
 import { isCutShort } from '../../protocols/membership/renewal.ts'
 import type { Revocation } from '../../protocols/membership/revocation.ts'
@@ -28,7 +28,7 @@ import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
 import type { Database } from '../state/database.ts'
 import { rootFor, valid, way } from './authority.ts'
-import { copied, type Held, namingOf, remaining, vouchersFor } from './copied-claims.ts'
+import { copied, type Held, originOf, remaining, vouchersFor } from './copied-claims.ts'
 import { boundTo, checkPolicySigner, keptByDelegate } from './exemptions.ts'
 import { FormerLabels } from './former-labels.ts'
 import { FormerNames } from './former-names.ts'
@@ -60,7 +60,7 @@ export type Roll = {
 export type Wanted = {
   readonly subject: Uint8Array
   readonly name: string
-  /** The invitation's name or pattern, or `*` if it had none. By default, a user assigned the name. Ignored if the key has that name already. */
+  /** The invitation's name or pattern, or `*` if it had none. Without it, a new member's name is assigned. Ignored if the key has the name already. */
   readonly invitedAs?: string | undefined
   readonly labels: Readonly<Record<string, string>>
   /** LIFETIME_MS, or as long as the delegation allows. */
@@ -541,8 +541,7 @@ export class Issuer {
    */
   #certify(membership: Membership, wanted: Claims, held: readonly Held[] = []): Chain | Refusal | NameRefusal {
     const { subject, name, labels, lifetimeMs = LIFETIME_MS, isRename = false } = wanted
-    const naming = isRename ? undefined : namingOf(name, held)
-    const invited = naming ? invitedAs(naming.chain.statement) : wanted.invitedAs
+    const invited = isRename ? undefined : originOf(wanted, held)
     const isGiven = this.gave(membership, subject, isRename ? { labels } : { name, invitedAs: invited, labels })
     const vouchers = isGiven ? [] : vouchersFor(membership, wanted, held)
     const isChosen = isRename || this.names.assignedTo(membership.id, subject) === name

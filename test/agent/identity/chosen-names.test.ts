@@ -69,6 +69,24 @@ it('a rename to the same name confirms it, also at the delegate that admitted th
     expect(selectorsOf(chain, 'db')).toEqual(['db'])
 })
 
+it('a name that replaces a former one does not become assigned once its certificate has expired', () => {
+  const { founder, gate, join, renew, memberOf, selectorsOf } = makeNetwork()
+  let old = join(founder, undefined, 'old')
+  founder.issuer.rename(founder.net, memberOf(old), 'printer')
+  const hide = () => {
+    for (const _ of [1, 2]) {
+      founder.clock.at += 45 * DAY
+      old = renew(gate, old)
+      for (const { net, issuer } of [founder, gate]) net.takeChain(issuer.renew(net, net.self.key) as Chain)
+    }
+  }
+  hide()
+  expect(join(founder, undefined, 'db').statement.name).toBe('db')
+  hide()
+  const later = renew(founder, old)
+  expect([later.statement.name, selectorsOf(later, 'db')]).toEqual(['db', []])
+})
+
 it('a delegate that calls a chosen name assigned does not persuade the root key, and other delegates only while it lasts', () => {
   const { founder, gate, other, key, join, renew, selectorsOf } = makeNetwork()
   const first = join(gate, undefined, 'db')
