@@ -119,7 +119,9 @@ export class NetworkRepositories implements Repositories {
         return this.#init.fetched.fetch(name, evenIfHere ? { ...wanted, isUnlisted: false } : wanted, from, signal)
       })
       // Signatures and other referrers are fetched merely to show an image.
-      if (announced && reference.tag !== undefined && !/^sha\d+-/.test(reference.tag)) network.tags.noteUse(announced)
+      const isImage = reference.tag !== undefined && !/^sha\d+-/.test(reference.tag)
+      // Only the owner decides who was of use. Others could push the real publishers off that list.
+      if (announced && isImage && !name.isForAnyone && !name.isForApp) network.tags.noteUse(announced)
       return got
     } catch (error) {
       signal.throwIfAborted()

@@ -112,13 +112,15 @@ it.each([
 })
 
 it.each([
-  ['latest', true],
-  ['sha256-00.sig', false],
-])('counts fetching the tag %s as use of its publisher: %s', async (tag, isUse) => {
+  ['latest', true, {}],
+  ['sha256-00.sig', false, {}],
+  ['for-anyone', false, { isForAnyone: true as const }],
+  ['for-an-app', false, { isForApp: true as const }],
+])('counts fetching the tag %s as use of its publisher: %s', async (tag, isUse, caller) => {
   const manifest = manifestOf(Buffer.from(tag))
   await stranger.store.publish(manifest, HOME)
   said.set(tag, digestOf(manifest))
-  const name = { space: HOME, path: tag as RepositoryPath, text: tag }
+  const name = { space: HOME, path: tag as RepositoryPath, text: tag, ...caller }
   expect(await repositories.resolve(name, { tag: tag as Tag }, never)).toBeDefined()
   expect(used.has(tag)).toBe(isUse)
 })
