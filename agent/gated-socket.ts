@@ -1,7 +1,14 @@
 /** A socket to put below TLS or an HTTP parser, so that a subclass decides when its input is processed. Output passes unchanged. */
 import type { Socket } from 'node:net'
 import { Duplex } from 'node:stream'
+import { setTimeout as sleep } from 'node:timers/promises'
 import type { TLSSocket } from 'node:tls'
+
+/** Below this size, the system call costs more than the bytes. */
+const SHORT_READ_BYTES = 1_024
+/** A handshake and a request take about five. */
+const SHORT_READS_FREE = 8
+const REST_MS = { first: 16, max: 250 }
 
 export abstract class GatedSocket<Below extends Duplex = Socket> extends Duplex {
   readonly socket: Below
@@ -23,6 +30,19 @@ export abstract class GatedSocket<Below extends Duplex = Socket> extends Duplex 
 
   /** The socket's input, as it may be processed. Throwing closes the connection. */
   protected abstract slices(): AsyncGenerator<Buffer, void>
+
+  /**
+   * The socket's input. Until `isCharged`, nobody pays for a read, so a peer that drips its bytes is read ever more rarely, and the kernel gathers
+   * them. The socket must not read ahead.
+   */
+  protected async *chunks(isCharged: () => boolean): AsyncGenerator<Buffer, void> {
+    let excess = -SHORT_READS_FREE
+    for await (const chunk of this.socket as AsyncIterable<Buffer>) {
+      yield chunk
+      if (isCharged() || chunk.byteLength >= SHORT_READ_BYTES || ++excess <= 0) continue
+      await sleep(Math.min(REST_MS.first * excess ** 2, REST_MS.max), undefined, { ref: false })
+    }
+  }
 
   override _read(): void {
     this.#slices.next().then(

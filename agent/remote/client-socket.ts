@@ -35,7 +35,7 @@ export class ClientSocket extends GatedSocket {
   }
 
   protected async *slices(): AsyncGenerator<Buffer, void> {
-    for await (const chunk of this.socket as AsyncIterable<Buffer>) {
+    for await (const chunk of this.chunks(() => this.#isReleased)) {
       const allowedBytes = this.#isReleased ? 0 : this.#count(chunk)
       if (allowedBytes > 0) yield chunk.subarray(0, allowedBytes)
       if (allowedBytes === chunk.byteLength) continue

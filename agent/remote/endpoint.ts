@@ -37,9 +37,9 @@ export class Endpoint implements Disposable {
 
   private constructor(certificate: Certificate, deps: Deps) {
     this.#deps = deps
-    this.#listener = createServer({ noDelay: true, keepAlive: true, keepAliveInitialDelay: KEEP_ALIVE_MS }, (socket) =>
-      this.#accept(socket),
-    )
+    // Sockets do not read ahead: see GatedSocket.
+    const options = { noDelay: true, keepAlive: true, keepAliveInitialDelay: KEEP_ALIVE_MS, highWaterMark: 1 }
+    this.#listener = createServer(options, (socket) => this.#accept(socket))
     this.#tls = createTlsServer(certificate.tls, (secure) => {
       const client = ClientSocket.below(secure)
       if (client === undefined) secure.destroy()

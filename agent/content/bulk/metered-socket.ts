@@ -25,7 +25,7 @@ export class MeteredSocket extends GatedSocket {
 
   protected async *slices(): AsyncGenerator<Buffer, void> {
     let helloBytes = 0
-    for await (const chunk of this.socket as AsyncIterable<Buffer>) {
+    for await (const chunk of this.chunks(() => this.turn !== undefined)) {
       for (let at = 0; at < chunk.byteLength; at += SLICE_BYTES) {
         const slice = chunk.subarray(at, at + SLICE_BYTES)
         if (this.turn === undefined) helloBytes += slice.byteLength
