@@ -30,6 +30,7 @@ import { Terminal } from './terminal.ts'
 const EXIT: Partial<Record<AgentErrorCode, number>> = { usage: 2, 'not-running': 3, 'not-allowed': 4, 'not-found': 5 }
 /** The status that a shell reports for a process killed by SIGINT. */
 const EXIT_INTERRUPTED = 130
+const EXIT_STATUS_MAX = 255
 
 /** Longer lines are hard to read. */
 const HELP_COLUMNS = 100
@@ -214,9 +215,14 @@ export class CommandLine {
       })
   }
 
-  /** Sets the exit status, for a command that has reported the problem itself. */
+  /** Sets the exit status, for a command that has reported the problem itself. It may come from another machine, so anything invalid counts as 1. */
   endWith(status: number): void {
-    this.#status = status
+    this.#status = Number.isInteger(status) && status >= 0 && status <= EXIT_STATUS_MAX ? status : 1
+  }
+
+  /** Reports an error that escapes the command like any other. Node would print it raw, with whatever escape sequences a peer has put into it. */
+  reportCrashes(): void {
+    process.on('uncaughtException', (error) => process.exit(this.#report(error)))
   }
 
   /** Runs one command and returns its exit status. Errors are printed, not thrown. */
