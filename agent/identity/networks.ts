@@ -259,7 +259,7 @@ export class Networks {
         'usage',
         `the only copy of the root key of "${membership.name}" is on this node and would be lost`,
         {
-          next: `Export it first: agent network export-root ${membership.name} --to FILE. Without it, issuers can never be added or revoked again.`,
+          next: `Export it first: agent network export-root ${membership.name} --to FILE. Without it, issuers can never be added or revoked again. To delete it anyway, add --force.`,
         },
       )
     this.#roots.unsettle(membership.id)

@@ -31,7 +31,7 @@ export async function unheldPort(part: OtherPart, root: Root, run: Run): Promise
   const { http, dns } = await serviceConfig(root)
   const configured = part === 'dns' ? dns : http
   if (configured === undefined || configured.port === 0) return undefined
-  const isOnBoth = configured.host === 'localhost' && part !== 'dns' && existsSync('/proc/net/if_inet6')
+  const isOnBoth = configured.host === 'localhost' && part !== 'dns' && existsSync('/proc/self/net/if_inet6')
   const places = [numeric(configured), ...(isOnBoth ? [{ ...configured, host: '::1' }] : [])]
   for (const place of places)
     if (!(await isHeld(place, run))) {

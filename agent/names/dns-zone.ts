@@ -6,6 +6,7 @@
  *
  * Unhealthy and draining instances are never listed. All other names are refused: this is not a resolver.
  */
+import { setTimeout as sleep } from 'node:timers/promises'
 import type { Answer, SrvAnswer } from 'dns-packet'
 import { domainOf, networkOf, normalName, serviceName } from '../routing/internal-names.ts'
 import { isUsable, type Resolved, type ServiceNames } from '../routing/services.ts'
@@ -16,6 +17,8 @@ import type { Held } from './name-listeners.ts'
 const TTL_SECONDS = 5
 /** Short, so that a newly started service resolves soon. */
 const NEGATIVE_SECONDS = 2
+/** How often to look again for a name that may yet be announced. */
+const RECHECK_MS = 100
 /** Zone records do not change while the agent runs. */
 const ZONE_SECONDS = 300
 /** RFC 1035, section 3.3.14. */
@@ -36,9 +39,20 @@ export type Zones = {
   nameAt: (address: string) => string | undefined
   /** Undefined while no address range is claimed. */
   reverseZone: string | undefined
+  /** Whether the agent has only just started, and may not have heard of the members' services yet. */
+  isStarting?: () => boolean
 }
 
-export async function answer({ name, type }: Pick<Query, 'name' | 'type'>, zones: Zones): Promise<Reply> {
+/** Waits for an unknown name while the agent is starting: a resolver would cache the NXDOMAIN, and clients would fail. */
+export async function answer(query: Pick<Query, 'name' | 'type'>, zones: Zones): Promise<Reply> {
+  for (;;) {
+    const reply = await answerNow(query, zones)
+    if (reply.rcode !== RCODE.noName || !zones.isStarting?.()) return reply
+    await sleep(RECHECK_MS, undefined, { ref: false })
+  }
+}
+
+async function answerNow({ name, type }: Pick<Query, 'name' | 'type'>, zones: Zones): Promise<Reply> {
   const qname = normalName(name)
   if (qname === undefined) return empty(RCODE.refused)
   const reverse = zones.reverseZone

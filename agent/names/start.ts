@@ -16,6 +16,9 @@ import type { NamesConfig } from './keys.ts'
 import { LoopbackNames } from './names.ts'
 import { ServiceProxy } from './proxy.ts'
 
+/** Members announce their services within this time. Resolvers give up after five seconds. */
+const STARTING_MS = 3_000
+
 /** `resolver` is a second address for the DNS server. */
 export function startNames(
   { config, db, key, log }: Context<NamesConfig>,
@@ -57,12 +60,14 @@ export function startNames(
             ServiceProxy.start(config.proxy, { destinations, dialer, log }),
           ),
         )
+      const settledMs = performance.now() + STARTING_MS
       const zones = {
         networks,
         services,
         machine,
         hold: (name: string) => names.hold(name),
         nameAt,
+        isStarting: () => performance.now() < settledMs,
         get reverseZone() {
           return names.reverseZone
         },

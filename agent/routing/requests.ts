@@ -382,7 +382,7 @@ function refusalOf(
   }
   if (service === undefined || !instances.every(isRefused)) return undefined
   return {
-    message: `this machine is not allowed to use ${service}: no grant gives it service:connect ${service}`,
+    message: `this machine is not allowed to use ${service}: the policy does not give it service:connect ${service}`,
     next: allowHint(membership.self.name, service, name),
   }
 }

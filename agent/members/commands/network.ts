@@ -146,7 +146,8 @@ function addLeave(line: CommandLine, parent: Command): void {
     const before = await networkNamed(client, name)
     await agreed(
       session,
-      yes || force,
+      // With the only copy of the root key, the agent refuses and says why.
+      yes || force || before.rootKey === 'here',
       `Remove this machine (${printable(before.member.name)}) from the network ${printable(before.name)}?`,
     )
     const left = await client.delete<NetworkDetail>(networkPath(before.id), { force: String(force) })

@@ -136,6 +136,10 @@ function addRedo(line: CommandLine, parent: Command): void {
     const before = await session.client.get<PolicyView>('policy', { network })
     const { changePolicy } = await import('./policy-change.ts')
     await changePolicy(session, { network, before, text: before.redone ?? before.text, yes, adopt, kind: 'edit' })
+    if (before.redone === undefined && !session.isJson)
+      session.terminal.note(
+        'No other machine has undone a change from here. This command does not reverse `agent policy undo`.',
+      )
   })
 }
 

@@ -2,7 +2,7 @@
 import { readFileSync } from 'node:fs'
 import { connectUdp } from '../../udp.ts'
 
-const ROUTES = '/proc/net/route'
+const ROUTES = '/proc/self/net/route'
 /** RTF_UP and RTF_GATEWAY, of linux/route.h. */
 const FLAGS_OF_GATEWAY = 0x3
 /** A machine with a full Internet routing table does not need port mapping. */

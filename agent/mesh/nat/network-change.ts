@@ -17,8 +17,8 @@ const SLEPT_MS_MIN = 8_000
 /** Addresses change one by one, so report once they are stable for one poll, or after this many polls. */
 const UNSETTLED_MAX = 6
 /** Default routes of IPv6, whose next hop is a router: the rest comes and goes with addresses. */
-const ROUTES_V6 = '/proc/net/ipv6_route'
-const ROUTES_V4 = '/proc/net/route'
+const ROUTES_V6 = '/proc/self/net/ipv6_route'
+const ROUTES_V4 = '/proc/self/net/route'
 const ROUTES_CHARS_MAX = 256 * 1024
 const ANYWHERE_V6 = /^0{32} 00 \S+ \S+ (?!0{32})(\S{32})/gm
 

@@ -20,6 +20,7 @@ const stack = new AsyncDisposableStack()
 let server: DnsServer
 let addresses: NameAddresses
 let port: number
+const isStarting = vi.fn(() => false)
 
 beforeAll(async () => {
   const db = new DatabaseSync(':memory:')
@@ -48,6 +49,7 @@ beforeAll(async () => {
     hold: (name: string) => listeners.hold(name),
     nameAt: (address: string) => addresses.nameAt(address),
     reverseZone: reverseZone(range),
+    isStarting,
   }
   server = stack.use(await DnsServer.start({ host: '127.0.0.1', port: 0 }, zones, log))
   port = await freePort()
@@ -220,4 +222,12 @@ describe('noise', () => {
     cut.destroy()
     udp.close()
   })
+})
+
+it('waits for a name that is announced just after the start', async () => {
+  isStarting.mockImplementationOnce(() => {
+    services.set(instance({ service: 'late', port }))
+    return true
+  })
+  expect(await answers('late.home.internal')).toContain('IN A 127.')
 })
