@@ -45,6 +45,7 @@ const SCHEMA = [
   'ALTER TABLE given_names ADD COLUMN delegate TEXT;',
   `ALTER TABLE given_names DROP COLUMN delegate;
    ALTER TABLE given_names ADD COLUMN delegates TEXT NOT NULL DEFAULT '';`,
+  'ALTER TABLE given_names ADD COLUMN by_rename INTEGER NOT NULL DEFAULT 0;',
 ]
 
 export type Named = { readonly key: Uint8Array; readonly name: string }
@@ -81,7 +82,7 @@ export class GivenNames {
     if (fresh.length === 0) return
     durably(this.#db, () => {
       const put = this.#db.prepare(
-        `INSERT INTO given_names VALUES ($network, $name, $key, 0, $by_root, $delegates)
+        `INSERT INTO given_names VALUES ($network, $name, $key, 0, $by_root, $delegates, 0)
          ON CONFLICT DO UPDATE SET by_root = $by_root, delegates = $delegates`,
       )
       for (const one of fresh) {
@@ -99,11 +100,13 @@ export class GivenNames {
   }
 
   /** Records that this node chose the name for the key, rather than copying it from a certificate. The name's earlier bearers are forgotten. */
-  assign(network: string, { key, name }: Named): void {
+  assign(network: string, { key, name }: Named, { isRename = false } = {}): void {
     durably(this.#db, () => {
       this.#db.prepare('DELETE FROM given_names WHERE network = ? AND name = ?').run(network, name)
       this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
-      this.#db.prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '')").run(network, name, hexOf(key))
+      this.#db
+        .prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '', ?)")
+        .run(network, name, hexOf(key), Number(isRename))
     })
     for (const listener of this.#listeners) listener()
   }
@@ -122,6 +125,14 @@ export class GivenNames {
       .prepare('SELECT name FROM given_names WHERE network = ? AND key = ? AND is_assigned ORDER BY rowid DESC')
       .get(network, hexOf(key))
     return row && (row.name as string)
+  }
+
+  /** Whether the name that this node last gave the key is this one, and by a rename. The certificate that says so may end with a delegate. */
+  isRenamedTo(network: string, { key, name }: Named): boolean {
+    const row = this.#db.prepare(
+      'SELECT 1 FROM given_names WHERE network = ? AND name = ? AND key = ? AND is_assigned AND by_rename',
+    )
+    return row.get(network, name, hexOf(key)) !== undefined
   }
 
   /** Whether the key has had the name from the root key. Its present certificate does not tell, since a delegate can replace that. */

@@ -310,7 +310,7 @@ export class Issuer {
     for (const former of new Set(held.map((one) => one.chain.statement.name)))
       if (former !== name) this.formerNames.add(id, { key, name: former, untilMs })
     this.#certificates.put(id, chain, { lifetimeMs, isOwed: !sameBytes(key, membership.self.key) })
-    this.names.assign(id, { key, name })
+    this.names.assign(id, { key, name }, { isRename: true })
     return chain
   }
 
@@ -541,7 +541,8 @@ export class Issuer {
    */
   #certify(membership: Membership, wanted: Claims, held: readonly Held[] = []): Chain | Refusal | NameRefusal {
     const { subject, name, labels, lifetimeMs = LIFETIME_MS, isRename = false } = wanted
-    const invited = isRename ? undefined : originOf(wanted, held)
+    const isAssigned = isRename || this.names.isRenamedTo(membership.id, { key: subject, name })
+    const invited = isAssigned ? undefined : originOf(wanted, held)
     const isGiven = this.gave(membership, subject, isRename ? { labels } : { name, invitedAs: invited, labels })
     const vouchers = isGiven ? [] : vouchersFor(membership, wanted, held)
     const isChosen = isRename || this.names.assignedTo(membership.id, subject) === name

@@ -69,6 +69,16 @@ it('a rename to the same name confirms it, also at the delegate that admitted th
     expect(selectorsOf(chain, 'db')).toEqual(['db'])
 })
 
+it.each(['web', 'db'])('a rename from %s to db outlasts a delegate that had labelled the member', (old) => {
+  const { founder, gate, join, renew, memberOf, selectorsOf } = makeNetwork()
+  const first = join(founder, undefined, old)
+  founder.clock.at += DAY
+  const labelled = gate.issuer.relabel(gate.net, memberOf(first), { zone: 'a' })
+  founder.issuer.rename(founder.net, memberOf(labelled), 'db')
+  founder.issuer.revoke(founder.net, { key: gate.key.publicKey, scope: 'member' })
+  expect(selectorsOf(renew(founder, first), 'db')).toEqual(['db'])
+})
+
 it('a name that replaces a former one does not become assigned once its certificate has expired', () => {
   const { founder, gate, join, renew, memberOf, selectorsOf } = makeNetwork()
   let old = join(founder, undefined, 'old')
