@@ -15,7 +15,7 @@ export abstract class GatedSocket<Below extends Duplex = Socket> extends Duplex 
   readonly #slices: AsyncIterator<Buffer, void>
 
   /** The socket of this class below a TLS socket, if there is one. */
-  static below<One>(this: new (socket: Socket) => One, tls: TLSSocket): One | undefined {
+  static below<One>(this: new (socket: Socket, ...more: never[]) => One, tls: TLSSocket): One | undefined {
     const stream = (tls as unknown as Wrapping)._handle?._parentWrap?.stream
     // biome-ignore lint/complexity/noThisInStatic: the subclass is meant
     return stream instanceof this ? stream : undefined

@@ -271,6 +271,11 @@ export class Host implements Streams, AsyncDisposable {
     return this.#strangersTime.chargedTurn(this.#open(peerIdFromString(peerId)), signal)
   }
 
+  /** Like `turn`, for somebody in this address range who is no peer. Rejects when the signal fires, or if too much is waiting. */
+  rangeTurn(range: string, signal: AbortSignal): Promise<void> {
+    return this.#strangersTime.rangeTurn(range, signal)
+  }
+
   /** Starts a TLS handshake with an unknown peer on its address range's turn. Returns a function that cancels it. */
   handshake(range: string, begin: () => void): () => void {
     return this.#strangersTime.handshake(range, begin)

@@ -1,8 +1,10 @@
 /**
- * A client's TCP socket, as the endpoint's TLS sees it. Until the client has authenticated, only its first records are handed on. Small records have
+ * A client's TCP socket, as the endpoint's TLS sees it. Until the client has authenticated, only its first records are handed on, in the strangers' time. Small records have
  * their own limit, because a key update or a one-byte record costs about as much as a full one, and may never yield any data. After that, all clients share a slice
  * of each turn of the event loop.
  */
+import type { Socket } from 'node:net'
+import { WireError } from '../../protocols/error.ts'
 import { GatedSocket } from '../gated-socket.ts'
 import { TimeSlice } from '../slices.ts'
 
@@ -12,6 +14,10 @@ const SMALL_RECORDS_MAX = 128
 const LARGE_RECORD_BYTES = 4_096
 /** Above the largest signed body, which is an app's. */
 const BYTES_MAX = 3 * 1024 * 1024
+/** For a ClientHello and its retry. OpenSSL takes quadratic time over the key shares: 140 ms for 64 KB. */
+const HELLO_BYTES_MAX = 8 * 1024
+/** The type of the records that carry a ClientHello. */
+const HANDSHAKE_RECORD = 22
 /** A record's type, version and two bytes of length (RFC 8446, section 5.1). */
 const HEADER_BYTES = 5
 /** Decrypted at once: a full record, or some seven hundred of the smallest. */
@@ -21,12 +27,20 @@ const authenticated = new TimeSlice()
 
 export class ClientSocket extends GatedSocket {
   readonly #released = Promise.withResolvers<void>()
+  readonly #turn: (signal: AbortSignal) => Promise<void>
   #smallRecords = 0
+  #helloBytes = 0
   #bytes = 0
   #header: number[] = []
   /** What is still to come of the current record. */
   #restBytes = 0
   #isReleased = false
+
+  /** `turn` waits until the client's address range may have input processed. */
+  constructor(socket: Socket, turn: (signal: AbortSignal) => Promise<void>) {
+    super(socket)
+    this.#turn = turn
+  }
 
   /** The client has authenticated. */
   release(): void {
@@ -35,9 +49,14 @@ export class ClientSocket extends GatedSocket {
   }
 
   protected async *slices(): AsyncGenerator<Buffer, void> {
+    const closed = new AbortController()
+    this.once('close', () => closed.abort())
     for await (const chunk of this.chunks(() => this.#isReleased)) {
       const allowedBytes = this.#isReleased ? 0 : this.#count(chunk)
-      if (allowedBytes > 0) yield chunk.subarray(0, allowedBytes)
+      for (let at = 0; at < allowedBytes; at += PIECE_BYTES) {
+        await this.#turn(closed.signal)
+        yield chunk.subarray(at, Math.min(at + PIECE_BYTES, allowedBytes))
+      }
       if (allowedBytes === chunk.byteLength) continue
       // Not an error: an upload may be ahead of the check of its headers. Strangers are disconnected at their deadline.
       await this.#released.promise
@@ -48,13 +67,15 @@ export class ClientSocket extends GatedSocket {
     }
   }
 
-  /** Counts the records in a chunk. Returns how many of its bytes are within the limits. */
+  /** Counts the records in a chunk. Returns how many of its bytes are within the limits. @throws {WireError} `too-large` */
   #count(chunk: Buffer): number {
     let at = this.#restBytes
     while (at < chunk.byteLength) {
       if (this.#smallRecords >= SMALL_RECORDS_MAX || this.#bytes >= BYTES_MAX) return at
       if (this.#header.push(chunk.readUInt8(at++)) < HEADER_BYTES) continue
       const length = Buffer.from(this.#header).readUInt16BE(HEADER_BYTES - 2)
+      if (this.#header[0] === HANDSHAKE_RECORD) this.#helloBytes += length
+      if (this.#helloBytes > HELLO_BYTES_MAX) throw new WireError('too-large', 'a TLS handshake that is too long')
       this.#header = []
       if (length < LARGE_RECORD_BYTES) this.#smallRecords++
       this.#bytes += length

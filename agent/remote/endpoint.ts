@@ -10,6 +10,8 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { Audit } from '../identity/audit.ts'
 import { writeKeyFile } from '../identity/key-file.ts'
 import type { Log } from '../log.ts'
+import { rangeOf } from '../mesh/addresses.ts'
+import type { Host } from '../mesh/host.ts'
 import { pinOf, selfSigned } from './certificate.ts'
 import { ClientSocket } from './client-socket.ts'
 import type { Address } from './keys.ts'
@@ -23,7 +25,13 @@ const KEEP_ALIVE_MS = 60_000
 
 /** `pin` is null for the owner's certificate, whose key may change when it is renewed. */
 export type Certificate = { tls: { cert: string; key: string; minVersion: 'TLSv1.3' }; pin: string | null }
-type Deps = { server: Pick<RemoteServer, 'serve'>; tokens: Tokens; audit: Pick<Audit, 'append'>; log: Log }
+type Deps = {
+  server: Pick<RemoteServer, 'serve'>
+  tokens: Tokens
+  audit: Pick<Audit, 'append'>
+  host: Pick<Host, 'rangeTurn'>
+  log: Log
+}
 
 export class Endpoint implements Disposable {
   readonly #deps: Deps
@@ -92,7 +100,10 @@ export class Endpoint implements Disposable {
       this.#sockets.delete(socket)
       this.#users.delete(socket)
     })
-    this.#tls.emit('connection', new ClientSocket(socket))
+    this.#tls.emit(
+      'connection',
+      new ClientSocket(socket, (signal) => this.#deps.host.rangeTurn(rangeOf(remoteAddress), signal)),
+    )
   }
 
   #guard(client: ClientSocket): Guard {

@@ -5,6 +5,7 @@ import type { Duplex } from 'node:stream'
 import { type Guard, RemoteServer } from '../api/remote-server.ts'
 import type { Context } from '../context.ts'
 import type { DaemonConfig } from '../daemon/keys.ts'
+import type { Host } from '../mesh/host.ts'
 import type { AdmissionControl } from '../networks/admission-control.ts'
 import { ClosedNetwork } from '../networks/closed-network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
@@ -22,12 +23,18 @@ import { Tokens } from './tokens.ts'
 const KEY_FILE = 'endpoint.key'
 const ANY_HOST = ['0.0.0.0', '::']
 
-type Deps = { admission: AdmissionControl; networks: RunningNetworks; taken: TakenPorts; parts: readonly Part[] }
+type Deps = {
+  host: Host
+  admission: AdmissionControl
+  networks: RunningNetworks
+  taken: TakenPorts
+  parts: readonly Part[]
+}
 type Https = { endpoint: Endpoint; url: string; certificate: Certificate; load(config: RemoteConfig): Certificate }
 
 export function startRemote(
   context: Context<RemoteConfig & DaemonConfig>,
-  { admission, networks, taken, parts }: Deps,
+  { host, admission, networks, taken, parts }: Deps,
 ): Part {
   const { config, db, log } = context
   const { audit } = admission
@@ -77,7 +84,7 @@ export function startRemote(
         openServer = undefined
         server = undefined
       })
-      https = await startHttps(context, { server: { serve }, tokens, audit, log }, taken, stack)
+      https = await startHttps(context, { server: { serve }, tokens, audit, host, log }, taken, stack)
     },
     validate: (next) => void https?.load(next),
     configure(next) {

@@ -8,15 +8,18 @@ import { ClientSocket } from '../../agent/remote/client-socket.ts'
 
 const BYTES = 1_000
 
-it.each([MeteredSocket, ClientSocket])('%o gathers dripped bytes, and loses none', async (Gated) => {
+it.each([
+  ['the bulk port', (socket: Socket) => new MeteredSocket(socket)],
+  ['the endpoint', (socket: Socket) => new ClientSocket(socket, async () => undefined)],
+])('%s gathers dripped bytes, and loses none', async (_, gate) => {
   await using server = createServer({ highWaterMark: 1 }).listen(0, '127.0.0.1')
   await once(server, 'listening')
   const client = connect({ host: '127.0.0.1', port: (server.address() as AddressInfo).port, noDelay: true })
   const [socket] = (await once(server, 'connection')) as [Socket]
-  using gated = Object.assign(new Gated(socket), { [Symbol.dispose]: () => void socket.destroy() })
+  using _socket = { [Symbol.dispose]: () => void socket.destroy() }
   onTestFinished(() => void client.destroy())
   const sizes: number[] = []
-  gated.on('data', (chunk: Buffer) => sizes.push(chunk.byteLength))
+  gate(socket).on('data', (chunk: Buffer) => sizes.push(chunk.byteLength))
   for (let nth = 0; nth < BYTES; nth++) {
     client.write(Buffer.of(0xff))
     await nextTurn()

@@ -11,7 +11,7 @@ import { GatedSocket } from '../../gated-socket.ts'
 /** Decrypted in one turn: under two hundred records. */
 const SLICE_BYTES = 4 * 1024
 /** Accepted before the peer is known, on the handshake's fee. A ClientHello takes a tenth of it. */
-const HELLO_BYTES_MAX = 4 * 1024
+export const HELLO_BYTES_MAX = 4 * 1024
 /** Charged for each read from the socket, however small. */
 const READ_MS = 0.05
 const CHECK_MS = 250

@@ -37,7 +37,7 @@ import { Deadline } from '../fetch/deadline.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import type { PieceServer, PieceServerInit } from '../serve/server.ts'
 import { BulkFrames } from './frames.ts'
-import { MeteredSocket, onOverhead } from './metered-socket.ts'
+import { HELLO_BYTES_MAX, MeteredSocket, onOverhead } from './metered-socket.ts'
 
 /** Offers plus connections per peer: two in use, and two opening while those close. */
 const CONNECTIONS_PER_PEER_MAX = 4
@@ -264,6 +264,11 @@ export class BulkServer implements AsyncDisposable {
     return slots
   }
 
+  #meter(peerId: string): void {
+    if (this.#isUnmetered(peerId)) this.#init.log.warn({ peerId }, 'bulk.excessive_overhead')
+    if (this.#wasteful.size < WASTEFUL_MAX) this.#wasteful.add(peerId)
+  }
+
   #isUnmetered(peerId: string): boolean {
     return this.#init.isMember(peerId) && !this.#wasteful.has(peerId) && this.#wasteful.size < WASTEFUL_MAX
   }
@@ -297,7 +302,10 @@ export class BulkServer implements AsyncDisposable {
     const alike = [...this.#handshakes.values()].filter((one) => one.isExpected === isExpected && !one.socket.destroyed)
     if (alike.length >= HANDSHAKES_MAX) yielding(alike, group)?.socket.destroy()
     this.#handshakes.set(socket, { socket, group, isExpected, activeMs: performance.now() })
-    socket.once('close', () => this.#handshakes.delete(socket))
+    socket.once('close', () => {
+      const hasFailed = this.#handshakes.delete(socket)
+      if (hasFailed && isExpected && socket.bytesRead > HELLO_BYTES_MAX) this.#meter(offer.control.peerId)
+    })
     if (isExpected) {
       offer.expected = undefined
       tls.emit('connection', socket)
@@ -362,8 +370,7 @@ export class BulkServer implements AsyncDisposable {
     }
     if (metered === undefined)
       onOverhead(raw, socket, () => {
-        this.#init.log.warn({ peerId: control.peerId }, 'bulk.excessive_overhead')
-        this.#wasteful.add(control.peerId)
+        this.#meter(control.peerId)
         socket.destroy()
       })
     const serving = this.#serve(socket, control).finally(() => this.#serving.delete(serving))

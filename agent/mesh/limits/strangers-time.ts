@@ -86,6 +86,11 @@ export class StrangersTime {
     return this.#wait(MEMBERS, signal)
   }
 
+  /** Like `turn`, for input from an address range that has no connection to the mesh. */
+  rangeTurn(range: string, signal: AbortSignal): Promise<void> {
+    return this.#wait(siteOf(range), signal)
+  }
+
   /** Starts a TLS handshake on the address range's turn. Returns a function that cancels it. */
   handshake(range: string, begin: Work): () => void {
     const work = () => {

@@ -388,6 +388,17 @@ describe("a stranger's input", () => {
     },
   )
 
+  test("takes turns, as does a member's after a long hello that failed", async () => {
+    let fees = 0
+    const { offerTo } = await started({ turn: async (_peerId, costMs) => void (costMs && fees++) })
+    const ALPNProtocols = Array.from({ length: 50 }, (_, nth) => String(nth).padEnd(200, 'x'))
+    const failed = await opened({ ...(await offerTo('member')), psk: Buffer.alloc(32) }, { ALPNProtocols })
+    expect(failed).toBeInstanceOf(Error)
+    const socket = await connection(await offerTo('member'))
+    socket.write(encodeFrame(Buffer.alloc(10)))
+    await until(() => fees > 0)
+  })
+
   test("is refused in a member's place, which is not metered", async () => {
     const { offerTo } = await started()
     await offerTo('member')

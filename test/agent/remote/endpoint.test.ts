@@ -2,7 +2,7 @@
 import { generateKeyPairSync } from 'node:crypto'
 import { once } from 'node:events'
 import { connect } from 'node:tls'
-import { expect, it, onTestFinished } from 'vitest'
+import { expect, it, onTestFinished, vi } from 'vitest'
 import type { Guard } from '../../../agent/api/remote-server.ts'
 import { selfSigned } from '../../../agent/remote/certificate.ts'
 import { Endpoint } from '../../../agent/remote/endpoint.ts'
@@ -12,14 +12,15 @@ import { openDatabase } from '../../../agent/state/database.ts'
 import { until } from '../../agents.ts'
 import { quiet } from '../mesh/nodes.ts'
 
-it('decrypts only the first records of a client, and the rest once it has authenticated', async () => {
+async function startEndpoint() {
   const { privateKey } = generateKeyPairSync('ec', { namedCurve: 'P-256' })
   const key = String(privateKey.export({ type: 'pkcs8', format: 'pem' }))
   const tls = { key, cert: selfSigned(privateKey).toString(), minVersion: 'TLSv1.3' } as const
-  using db = openDatabase(':memory:')
+  const db = openDatabase(':memory:')
+  const rangeTurn = vi.fn(async (_range: string) => undefined)
   const tokens = new Tokens(db)
   const served: { guard: Guard; bytes: number }[] = []
-  using endpoint = await Endpoint.start(
+  const endpoint = await Endpoint.start(
     { host: '127.0.0.1', port: 0 },
     { tls, pin: null },
     {
@@ -32,9 +33,26 @@ it('decrypts only the first records of a client, and the rest once it has authen
       },
       tokens,
       audit: { append: () => undefined },
+      host: { rangeTurn },
       log: quiet,
     },
   )
+  onTestFinished(() => {
+    endpoint[Symbol.dispose]()
+    db.close()
+  })
+  return { endpoint, tokens, served, rangeTurn }
+}
+
+it('closes a connection whose ClientHello is too long', async () => {
+  const { endpoint } = await startEndpoint()
+  const ALPNProtocols = [...Array.from({ length: 50 }, (_, nth) => String(nth).padEnd(200, 'x')), 'http/1.1']
+  const socket = connect({ host: '127.0.0.1', port: endpoint.port, rejectUnauthorized: false, ALPNProtocols })
+  await expect(once(socket, 'secureConnect')).rejects.toMatchObject({ code: 'ECONNRESET' })
+})
+
+it('decrypts only the first records of a client, in turns, and the rest once it has authenticated', async () => {
+  const { endpoint, tokens, served, rangeTurn } = await startEndpoint()
   const sent = async (records: number, record: Buffer) => {
     const nth = served.length
     const socket = connect({ host: '127.0.0.1', port: endpoint.port, rejectUnauthorized: false })
@@ -55,6 +73,7 @@ it('decrypts only the first records of a client, and the rest once it has authen
   await expect(authenticate('guess')).rejects.toThrow('does not match')
   const large = await sent(1, Buffer.alloc(2 ** 21))
   await until(() => large.bytes === 2 ** 21, { what: 'a large body has arrived' })
+  expect(rangeTurn.mock.calls.length).toBeGreaterThan(2 ** 21 / 16_384)
   expect(tiny.bytes).toBeLessThan(128)
   await authenticate(token.secretKey)
   await until(() => tiny.bytes === 1_000, { what: 'the rest has arrived' })
