@@ -6,7 +6,7 @@
 import { isDeepStrictEqual } from 'node:util'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
 import type { Chain } from '../../protocols/membership/certificate.ts'
-import { isNamedByRoot } from '../../protocols/membership/name-origin.ts'
+import { invitedAs, isNamedByRoot } from '../../protocols/membership/name-origin.ts'
 import type { Revocations } from '../../protocols/membership/revocation.ts'
 import { fitsName, sameBytes } from '../../protocols/membership/statement.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
@@ -45,7 +45,8 @@ const SCHEMA = [
   'ALTER TABLE given_names ADD COLUMN delegate TEXT;',
   `ALTER TABLE given_names DROP COLUMN delegate;
    ALTER TABLE given_names ADD COLUMN delegates TEXT NOT NULL DEFAULT '';`,
-  'ALTER TABLE given_names ADD COLUMN by_rename INTEGER NOT NULL DEFAULT 0;',
+  `ALTER TABLE given_names ADD COLUMN by_rename INTEGER NOT NULL DEFAULT 0;
+   UPDATE given_names SET by_root = 2 WHERE by_root;`,
 ]
 
 export type Named = { readonly key: Uint8Array; readonly name: string }
@@ -135,16 +136,23 @@ export class GivenNames {
     return row.get(network, name, hexOf(key)) !== undefined
   }
 
-  /** Whether the key has had the name from the root key. Its present certificate does not tell, since a delegate can replace that. */
-  wasByRoot(network: string, { key, name }: Named): boolean {
-    const row = this.#db.prepare('SELECT 1 FROM given_names WHERE network = ? AND name = ? AND key = ? AND by_root')
-    return row.get(network, name, hexOf(key)) !== undefined
+  /**
+   * The root key's part in the key's name, by this certificate or an earlier one, since a delegate can replace that: 2 if it assigned the name, 1 if
+   * it signed the member's own choice, and otherwise 0.
+   */
+  rankOf(network: string, { key, name, chain }: Seen): number {
+    const row = this.#db
+      .prepare('SELECT by_root FROM given_names WHERE network = ? AND name = ? AND key = ?')
+      .get(network, name, hexOf(key))
+    return Math.max(Number(row?.by_root ?? 0), rankIn({ name, chain }))
   }
 
-  /** Whether any key has had the name from the root key, since this node last assigned it. */
-  wasGivenByRoot(network: string, name: string): boolean {
-    const row = this.#db.prepare('SELECT 1 FROM given_names WHERE network = ? AND name = ? AND by_root')
-    return row.get(network, name) !== undefined
+  /** The highest rank that any key has had with the name, since this node last assigned it. */
+  bestRank(network: string, name: string): number {
+    const row = this.#db
+      .prepare('SELECT max(by_root) AS best FROM given_names WHERE network = ? AND name = ? AND by_root')
+      .get(network, name)
+    return Number(row?.best ?? 0)
   }
 
   /** Every key seen under the name since this node last assigned it, earliest first. */
@@ -206,9 +214,15 @@ export class GivenNames {
   }
 }
 
+/** The `by_root` that one certificate shows. */
+function rankIn({ name, chain }: { name: string; chain: Chain | undefined }): number {
+  if (chain === undefined || !isNamedByRoot(name, chain)) return 0
+  return invitedAs(chain.statement) === undefined ? 2 : 1
+}
+
 /** Adds a certificate to what is known about how a key got a name. */
 function originOf({ name, chain }: Seen, known: Origin | undefined): Origin {
-  const by_root = Math.max(known?.by_root ?? 0, chain && isNamedByRoot(name, chain) ? 1 : 0)
+  const by_root = Math.max(known?.by_root ?? 0, rankIn({ name, chain }))
   if (chain === undefined || known?.delegates === '') return { by_root, delegates: '' }
   const { statement, delegation } = chain
   const seen = wordsOf(known?.delegates ?? '')

@@ -19,7 +19,7 @@ import {
   type Right,
 } from '../../protocols/membership/certificate.ts'
 import { assignedBy, type LabelChanges, type Labels, namedIn } from '../../protocols/membership/labels.ts'
-import { delayFor, isNamedByRoot } from '../../protocols/membership/name-origin.ts'
+import { delayFor } from '../../protocols/membership/name-origin.ts'
 import { type Grant, issuePolicy, type Policy } from '../../protocols/membership/policy.ts'
 import { isCutShort } from '../../protocols/membership/renewal.ts'
 import type { Revocation } from '../../protocols/membership/revocation.ts'
@@ -646,8 +646,7 @@ export class Issuer {
     return (name, chain) =>
       given === undefined ||
       given === name ||
-      isNamedByRoot(name, chain) ||
-      this.names.wasByRoot(id, { key, name }) ||
+      this.names.rankOf(id, { key, name, chain }) > 0 ||
       this.certified(membership, key)?.name !== given
         ? name
         : given

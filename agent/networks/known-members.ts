@@ -186,12 +186,12 @@ export class KnownMembers {
     const assignee = names.assigneeOf(id, name)
     const all = this.#all(name)
     const current = all.filter((one) => one.name === name)
+    const byRank = Object.groupBy(current, (one) => names.rankOf(id, one))
     const [best, rival] =
       [
         current.filter(({ key }) => sameBytes(key, chain.statement.subject)),
         current.filter(({ key }) => assignee !== undefined && sameBytes(key, assignee)),
-        current.filter((one) => isNamedByRoot(name, one.chain) || names.wasByRoot(id, one)),
-        current,
+        byRank[2] ?? byRank[1] ?? current,
       ].find((some) => some.length > 0) ?? all
     return all.map((one) => ({
       key: one.key,
@@ -245,13 +245,16 @@ export class KnownMembers {
     return this.#witnesses.issuer.naming.isNamedHere(this.#membership, named)
   }
 
-  /** Whether the root key gave the member's name to another key, whatever became of that one, and neither it nor this node gave it to the member. */
+  /** Whether the root key gave the member's name to another key, whatever became of that one, and neither it nor this node gave it to the member. Assigning a name outranks accepting it. */
   #isStandIn(member: Member): boolean {
     const { id, rootKey } = this.#membership
     const { names } = this.#witnesses.issuer
-    const { name, chain } = member
-    if (isNamedByRoot(name, chain) || names.wasByRoot(id, member) || this.#isNamedHere(member)) return false
-    return names.wasGivenByRoot(id, name) || (rootKey !== 'absent' && names.assigneeOf(id, name) !== undefined)
+    if (this.#isNamedHere(member)) return false
+    const [{ name }, rank] = [member, names.rankOf(id, member)]
+    return (
+      rank < names.bestRank(id, name) ||
+      (rank === 0 && rootKey !== 'absent' && names.assigneeOf(id, name) !== undefined)
+    )
   }
 
   #unconfirmed({ key, name }: Known): AgentError {

@@ -163,6 +163,23 @@ it.each([true, false])('revoking a member leaves nothing to a delegate’s names
   expect([net.allows(decoy, 'api:admin'), contestedWarnings(network)]).toEqual([true, []])
 })
 
+it('gives an assigned name’s grants to no member that only chose that name, whatever a delegate signs', () => {
+  const connected: Member[] = []
+  const { net, issuer, network } = makeViews({}, connected)
+  using _heeded = net.heed(new NameContests(network.known))
+  issuer.setPolicy(net, [{ from: 'name:db', to: '*', allow: ['api:admin'] }])
+  const chain = chainAs(net.chain, 'db')
+  const chosen = { ...chain, statement: { ...chain.statement, notBefore: chain.statement.issued + 2 } }
+  issuer.names.note(net.id, [
+    { key: publicKey, name: 'db', chain: chosen },
+    { key: makeKey().publicKey, name: 'db', chain },
+  ])
+  const delegation = issuer.delegate(net, publicKey, { may: ['issue'], notAfter: NOW + DAY })
+  const decoy = { ...net.self, name: 'db', key: publicKey, chain: { ...chain, delegation } }
+  connected.push(decoy)
+  expect(net.allows(decoy, 'api:admin')).toBe(false)
+})
+
 it('withholds the grants for a name from a member that switches certificates during a request', () => {
   const connected: Member[] = []
   const { net, issuer, network } = makeViews({}, connected)
