@@ -13,6 +13,7 @@ import { isMetadata } from './cloud-metadata.ts'
 import { decompressed } from './compression.ts'
 import { reasonOf } from './error.ts'
 import { isLoopbackName } from './loopback-names.ts'
+import { trustSystemAuthorities } from './system-authorities.ts'
 
 /** As in the Fetch standard. */
 const REDIRECTS_MAX = 20
@@ -194,6 +195,7 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
   return new Promise((resolve, reject) => {
     signal.throwIfAborted()
     if (url.username !== '' || url.password !== '') throw new Error('it points to a URL that contains credentials')
+    if (url.protocol === 'https:') trustSystemAuthorities()
     // Importing node:http as an ES module loads all of undici. It rejects every other protocol.
     const client = process.getBuiltinModule(url.protocol === 'https:' ? 'node:https' : 'node:http')
     // A POST cannot be repeated, so it never risks a pooled connection.

@@ -7,6 +7,7 @@ import type { EndpointChoice } from '../cli/destination.ts'
 import type { Terminal } from '../cli/terminal.ts'
 import { readText } from '../cli/text-input.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { trustSystemAuthorities } from '../system-authorities.ts'
 import { pinOf } from './certificate.ts'
 import { signedHeaders } from './signature.ts'
 
@@ -35,6 +36,7 @@ export async function endpointClient(choice: EndpointChoice, terminal: Terminal)
 async function connectTo(url: URL, pin: string | undefined): Promise<TLSSocket> {
   const host = url.hostname.replace(/^\[|\]$/g, '')
   const port = Number(url.port || HTTPS_PORT)
+  if (pin === undefined) trustSystemAuthorities()
   const socket = connect({ host, port, rejectUnauthorized: false, ...(isIP(host) === 0 && { servername: host }) })
   const late = setTimeout(() => socket.destroy(new Error('timed out')), CONNECT_MS_MAX)
   try {
@@ -52,6 +54,6 @@ async function connectTo(url: URL, pin: string | undefined): Promise<TLSSocket> 
   socket.destroy()
   const fault = pin === undefined ? `is not trusted (${String(socket.authorizationError)})` : 'does not match the pin'
   throw new AgentError('not-allowed', `the certificate of ${url.origin} ${fault}`, {
-    next: 'Set AGENT_ENDPOINT_PIN to the pin that `agent access-token ls` shows on that machine.',
+    next: 'Set AGENT_ENDPOINT_PIN to the pin that `agent access-token ls` shows on that machine. If it has `endpoint_cert` instead, add that certificate’s authority to this system.',
   })
 }

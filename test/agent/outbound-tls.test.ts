@@ -1,8 +1,12 @@
 /** The client for external servers over HTTPS: certificates are checked, and a broken connection costs one request. */
-import { execFileSync } from 'node:child_process'
+import { execFile, execFileSync } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
+import { mkdtempDisposableSync, writeFileSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { getCACertificates, setDefaultCACertificates, type TLSSocket } from 'node:tls'
+import { promisify } from 'node:util'
 import { beforeAll, describe, expect, it } from 'vitest'
 import { type OutboundRequest, send } from '../../agent/outbound.ts'
 import { until } from '../agents.ts'
@@ -47,6 +51,22 @@ describe('an HTTPS server', needs('openssl'), () => {
     using other = await rawServer((socket) => socket.end(OK), misnamed)
     await expect(get(unknown.url)).rejects.toThrow('certificate')
     await expect(get(other.url)).rejects.toThrow('does not match')
+  })
+
+  it('is trusted if the system trusts its authority', async () => {
+    const pem = pemFor('127.0.0.1')
+    using server = await rawServer((socket) => socket.end(OK), pem)
+    using directory = mkdtempDisposableSync(join(tmpdir(), 'undernet-authorities-'))
+    const SSL_CERT_FILE = join(directory.path, 'ca.pem')
+    writeFileSync(SSL_CERT_FILE, pem)
+    const script = `
+      const { send } = await import('./agent/outbound.ts')
+      console.log((await send(new URL('${server.url}'), { signal: AbortSignal.timeout(60_000) })).status)
+      process.exit()`
+    const { stdout } = await promisify(execFile)(process.execPath, ['--input-type=module', '--eval', script], {
+      env: { SSL_CERT_FILE },
+    })
+    expect(stdout.trim()).toBe('200')
   })
 
   it('never gets its session ticket back, which another server could take for commands', async () => {
