@@ -66,8 +66,7 @@ export function startRemote(
         return { ...token, endpoint: endpointView() }
       },
       removeToken(name) {
-        const token = tokens.remove(name)
-        https?.endpoint.cut(token.accessToken)
+        const token = tokens.remove(name, ({ accessToken }) => https?.endpoint.cut(accessToken))
         audit.append({ event: 'token.removed', name: token.name })
         return token
       },

@@ -3,7 +3,7 @@
  * stored as they are. Used signatures are in the database so that a restart does not allow a replay.
  */
 import { randomBytes } from 'node:crypto'
-import { AgentError } from '../error.ts'
+import { AgentError, reasonOf } from '../error.ts'
 import { type Database, durably, migrate, transaction } from '../state/database.ts'
 import type { TokenView } from './api.ts'
 
@@ -23,6 +23,8 @@ export type Token = TokenView & { secretKey: string }
 
 export class Tokens {
   readonly #db: Database
+  /** Tokens that were removed, but are still in the database because it could not be written. */
+  readonly #disabled = new Set<string>()
 
   constructor(db: Database) {
     this.#db = db
@@ -36,6 +38,7 @@ export class Tokens {
   }
 
   get(accessToken: string): Token | undefined {
+    if (this.#disabled.has(accessToken)) return undefined
     return this.#db.prepare('SELECT * FROM access_tokens WHERE accessToken = ?').get(accessToken) as Token | undefined
   }
 
@@ -64,17 +67,31 @@ export class Tokens {
     return token
   }
 
-  /** @throws {AgentError} `not-found` */
-  remove(reference: string): TokenView {
+  /** `onDisabled` is called as soon as the token no longer works, even if that cannot be saved. @throws {AgentError} `not-found`, `limit` */
+  remove(reference: string, onDisabled: (token: TokenView) => void): TokenView {
     const token = this.list().find(({ name, accessToken }) => name === reference || accessToken === reference)
     if (token === undefined)
       throw new AgentError('not-found', `no access token is called ${reference}`, {
         next: '`agent access-token ls` lists them.',
       })
-    durably(this.#db, () => {
-      this.#db.prepare('DELETE FROM access_tokens WHERE accessToken = ?').run(token.accessToken)
-      this.#db.prepare('DELETE FROM used_signatures WHERE token = ?').run(token.accessToken)
-    })
+    this.#disabled.add(token.accessToken)
+    onDisabled(token)
+    try {
+      durably(this.#db, () => {
+        this.#db.prepare('DELETE FROM access_tokens WHERE accessToken = ?').run(token.accessToken)
+        this.#db.prepare('DELETE FROM used_signatures WHERE token = ?').run(token.accessToken)
+      })
+    } catch (cause) {
+      throw new AgentError(
+        'limit',
+        `the access token ${token.name} is disabled only until the agent restarts: ${reasonOf(cause)}`,
+        {
+          cause,
+          next: `Free some disk space, then run \`agent access-token rm ${token.name}\` again.`,
+        },
+      )
+    }
+    this.#disabled.delete(token.accessToken)
     return token
   }
 

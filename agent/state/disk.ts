@@ -11,9 +11,8 @@ const SQLITE_NOTADB = 26
 
 /** Translates a disk error that occurred in `directory`; returns other errors unchanged. */
 export function diskError(cause: unknown, directory: string): unknown {
-  const { code, errcode } = cause as { code?: string; errcode?: number }
-  const sqlite = code === 'ERR_SQLITE_ERROR' && errcode !== undefined ? errcode & 0xff : undefined
-  if (code === 'ENOSPC' || code === 'EDQUOT' || sqlite === SQLITE_FULL) {
+  const sqlite = sqliteCodeOf(cause)
+  if (isDiskFull(cause)) {
     return new AgentError('limit', `the disk of ${directory} is full: ${freeText(directory)} free`, {
       cause,
       next: 'Free some space there, or lower `quota` in the configuration so that the agent keeps less.',
@@ -26,6 +25,16 @@ export function diskError(cause: unknown, directory: string): unknown {
     })
   }
   return cause
+}
+
+export function isDiskFull(cause: unknown): boolean {
+  const { code } = cause as { code?: string }
+  return code === 'ENOSPC' || code === 'EDQUOT' || sqliteCodeOf(cause) === SQLITE_FULL
+}
+
+function sqliteCodeOf(cause: unknown): number | undefined {
+  const { code, errcode } = cause as { code?: string; errcode?: number }
+  return code === 'ERR_SQLITE_ERROR' && errcode !== undefined ? errcode & 0xff : undefined
 }
 
 /** Wraps a write error as an AgentError, which marks it as a local failure and not a peer's fault. */

@@ -136,8 +136,9 @@ export class Storage {
     const { blobs } = content
     const named = new Map<Digest, string | null>()
     const onFree = (digest: Digest) => void named.set(digest, this.whatIs(digest))
-    if (!dryRun) blobs.index.notes.sweep((digest) => this.#isHere(digest))
     const freed = await collectGarbage(blobs, { all, dryRun, onFree }, signal)
+    // Afterwards, since it writes, and the disk may have been full.
+    if (!dryRun) blobs.index.notes.sweep((digest) => this.#isHere(digest))
     const bytes = freed.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0)
     if (!dryRun) log.info({ blobs: freed.length, bytes, all }, 'blobs.collected')
     const groups = Map.groupBy(freed, (one) =>

@@ -24,7 +24,7 @@ import { BLOB_BYTES_MAX, PieceHasher } from '../../../protocols/pieces/tree.ts'
 import { untilAborted } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
-import { diskError, freeBytesOf, sizeText, syncPath } from '../../state/disk.ts'
+import { diskError, freeBytesOf, isDiskFull, sizeText, syncPath } from '../../state/disk.ts'
 import type { BlobSource, BlobStore, WriteOptions } from '../content.ts'
 import { cancelled } from '../fetch/outcomes.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
@@ -588,7 +588,14 @@ export class Blobs implements BlobStore, AsyncDisposable {
   }
 
   #remove(digest: Digest, sizeBytes: number): void {
-    this.index.drop(digest)
+    try {
+      this.index.drop(digest)
+    } catch (error) {
+      if (!isDiskFull(error)) throw error
+      // Deleting a row takes room too. If it outlives its file, the blob counts as lost when it is opened.
+      rmSync(this.pathOf(digest), { force: true })
+      this.index.drop(digest)
+    }
     this.#blobs--
     this.#bytes -= sizeBytes
     rmSync(this.pathOf(digest), { force: true })

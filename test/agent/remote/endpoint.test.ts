@@ -78,3 +78,16 @@ it('decrypts only the first records of a client, in turns, and the rest once it 
   await authenticate(token.secretKey)
   await until(() => tiny.bytes === 1_000, { what: 'the rest has arrived' })
 })
+
+it('disables a removed token even if the database cannot be written', () => {
+  using db = openDatabase(':memory:')
+  const tokens = new Tokens(db)
+  const { accessToken } = tokens.create({ name: 'leaked', may: 'admin' })
+  const cut = vi.fn()
+  db.exec('PRAGMA query_only = ON')
+  expect(() => tokens.remove('leaked', cut)).toThrow('disabled only until the agent restarts')
+  expect([tokens.get(accessToken), cut.mock.calls.length]).toEqual([undefined, 1])
+  db.exec('PRAGMA query_only = OFF')
+  tokens.remove('leaked', cut)
+  expect(tokens.list()).toEqual([])
+})
