@@ -171,6 +171,11 @@ export function rangeOf(host: string): string {
   return [a, b, c, d & 0xff00].map((word) => word.toString(16)).join(':')
 }
 
+/** These cost nothing: any local user can bind all of 127/8. */
+export function isLocalRange(range: string): boolean {
+  return range.startsWith('127.')
+}
+
 /** The /48 around an IPv6 range: tunnel brokers give one away, with its 256 ranges. Any other group is its own site. */
 export function siteOf(range: string): string {
   return /^((?:[\da-f]+:){3})[\da-f]+$/.exec(range)?.[1] ?? range

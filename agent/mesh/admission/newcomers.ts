@@ -5,7 +5,7 @@
  * - Handshakes cost CPU and are rate-limited, the more so the more they cost. Their measured time, with the hello, is charged to the strangers' time, in
  *   both directions; those that prove membership are not counted. A connection queues for one only when its first Noise message is complete.
  * - Next in line is the site (addresses.ts) with the fewest under way, then a range that members have used, then one of a peer that was of use (within
- *   their reserve), then the site and range that have asked least of late, then the newest connection: an honest peer asks once and speaks at once,
+ *   their reserve), then other machines before local users, then the site and range that have asked least of late, then the newest connection: an honest peer asks once and speaks at once,
  *   and must not queue behind a flood.
  *
  * libp2p's own limits are off (stack.ts), because they use one global count and refuse the latest arrival.
@@ -22,7 +22,7 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { WireError } from '../../../protocols/error.ts'
 import { setLatest } from '../../../protocols/latest.ts'
 import { untilAborted } from '../../abort.ts'
-import { hostIn, rangeOf, siteOf } from '../addresses.ts'
+import { hostIn, isLocalRange, rangeOf, siteOf } from '../addresses.ts'
 import { CpuBudget } from '../limits/cpu-budget.ts'
 import { RESERVED_SHARE } from '../limits/reserve.ts'
 import { SetupTime } from '../limits/setup-time.ts'
@@ -288,6 +288,7 @@ export class Newcomers {
       (underWay.get(a.site) ?? 0) - (underWay.get(b.site) ?? 0) ||
       Number(b.isFamiliar) - Number(a.isFamiliar) ||
       (hasReserve ? Number(b.isUseful) - Number(a.isUseful) : 0) ||
+      Number(isLocalRange(a.group)) - Number(isLocalRange(b.group)) ||
       asked(a.site) - asked(b.site) ||
       asked(a.group) - asked(b.group)
     let next: Newcomer | undefined

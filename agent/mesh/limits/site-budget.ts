@@ -1,9 +1,9 @@
 /**
  * A rate that all sites (/24, /48) share. The more a site has asked of late, the more of the budget it must leave for others, up to half. So a flood
- * leaves room for a newcomer, unless it comes from more sites than are remembered.
+ * leaves room for a newcomer, unless it comes from more sites than are remembered. Local users have that many, so they have a budget of their own.
  */
 import { setLatest } from '../../../protocols/latest.ts'
-import { siteOf } from '../addresses.ts'
+import { isLocalRange, siteOf } from '../addresses.ts'
 
 /** A site's earlier requests count half as much after this long. */
 const HALF_LIFE_MS = 60_000
@@ -19,18 +19,19 @@ export function siteBudget(
 ): (range: string, floodWeight?: number) => boolean {
   const asked = new Map<string, { count: number; atMs: number }>()
   /** When the requests so far will have been paid for. */
-  let paidMs = 0
+  const paidMs = { local: 0, remote: 0 }
   return (range, floodWeight = 1) => {
     const [site, nowMs] = [siteOf(range), now()]
     const last = asked.get(site)
     const count = last === undefined ? 0 : last.count / 2 ** ((nowMs - last.atMs) / HALF_LIFE_MS)
     setLatest(asked, site, { count: count + 1, atMs: nowMs }, SITES_MAX)
-    const left = rate.burst - Math.max(0, paidMs - nowMs) / rate.everyMs
+    const payer = isLocalRange(range) ? 'local' : 'remote'
+    const left = rate.burst - Math.max(0, paidMs[payer] - nowMs) / rate.everyMs
     const weight = left > rate.burst * (1 - UNWEIGHTED_SHARE) ? 1 : floodWeight
     // A site that has asked before must leave its margin whatever the weight.
     const margin = Math.min(count, rate.burst / 2) + Math.min(count, 1) * (weight - 1)
     if (left < 1 + margin) return false
-    paidMs = Math.max(paidMs, nowMs) + weight * rate.everyMs
+    paidMs[payer] = Math.max(paidMs[payer], nowMs) + weight * rate.everyMs
     return true
   }
 }

@@ -90,3 +90,9 @@ it.each([1, 3])(
     await once(slow, 'data')
   },
 )
+
+it('leaves the budget to other machines while a local user floods from all of loopback', () => {
+  const isServed = siteBudget(ACCEPTS, () => 0)
+  const served = Array.from({ length: 10_000 }, (_, nth) => isServed(`127.${nth >> 8}.${nth & 255}`))
+  expect([served.at(-1), isServed('192.0.2')]).toEqual([false, true])
+})
