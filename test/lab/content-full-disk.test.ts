@@ -6,6 +6,7 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { PassThrough } from '../../agent/content/fetch/pass-through.ts'
 import { OPEN_NETWORK_ID } from '../../agent/content/publication-key.ts'
+import { collectGarbage } from '../../agent/content/store/gc.ts'
 import { ContentNode, never } from '../agent/content/peers.ts'
 import { needs } from '../needs.ts'
 import { pattern } from '../protocols/pieces/pattern.ts'
@@ -35,6 +36,15 @@ describe('on a full disk', needs('mounts'), () => {
     expect(readdirSync(join(directory, 'blobs', 'incoming'))).toEqual([])
     expect((await node.store.contents(kept.digest))?.byteLength).toBe(MIB)
     expect(node.store.blobs.stats.bytes).toBe(MIB)
+  })
+
+  test('garbage is collected although no byte is free', async () => {
+    await using node = await ContentNode.start(new Map(), { directory })
+    const { digest } = await node.store.blobs.write(undefined, [pattern(MIB, 9)], never)
+    expect(() => writeFileSync(filler, Buffer.alloc(8 * MIB))).toThrow('ENOSPC')
+    const freed = await collectGarbage(node.store.blobs, { all: true, dryRun: false }, never)
+    rmSync(filler)
+    expect(freed).toContainEqual(expect.objectContaining({ digest }))
   })
 
   test('a fetch is refused before it begins, without blaming the peer, and done when there is room', async () => {

@@ -1,4 +1,7 @@
 /** What a large JSON body can make the API do. */
+import { once } from 'node:events'
+import { request } from 'node:http'
+import { text } from 'node:stream/consumers'
 import { expect, test } from 'vitest'
 import { z } from 'zod'
 import { Client } from '../../../agent/api/client.ts'
@@ -29,6 +32,22 @@ test('a body may be as large as an app, but its values and faults are limited', 
   await expect(post({ labels: { ['k'.repeat(9_999)]: 0 } })).rejects.toHaveProperty('message.length', 1_024)
   await expect(post('text')).rejects.toThrow('must be an object')
   await expect(post({ labels: { ['__proto__']: '' } })).rejects.toThrow('not valid JSON')
+})
+
+test('parameters in the wrong place are refused, not ignored', async () => {
+  const [input, reply] = [z.strictObject({ dryRun: z.unknown().optional() }), z.object({})]
+  const handle = () => expect.unreachable()
+  await using served = await serveRoutes([
+    route({ method: 'POST', path: 'x', summary: 'x', input, reply, handle }),
+    route({ method: 'DELETE', path: 'x', summary: 'x', input, reply, handle }),
+  ])
+  const send = async (method: string, path: string, body: string) => {
+    const headers = { 'content-type': 'application/json', 'content-length': body.length }
+    const [response] = await once(request({ socketPath: served.socket, method, path, headers }).end(body), 'response')
+    return await text(response)
+  }
+  expect(await send('POST', '/v1/x?dryRun=true', '{}')).toContain('not in the query')
+  expect(await send('DELETE', '/v1/x', '{"dryRun":true}')).toContain('not as a body')
 })
 
 test('only the first thousand keys of a query are read', async () => {
