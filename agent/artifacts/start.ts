@@ -8,7 +8,7 @@ import { TEMPORARY_PIN } from '../content/content.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
-import { reasonOf } from '../error.ts'
+import { AgentError, reasonOf } from '../error.ts'
 import type { MetricTable } from '../metric.ts'
 import { gauge, meter } from '../metric.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
@@ -96,6 +96,11 @@ export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
       return { versions: versionsOf(catalogs.resolve(ref, id, 'publisher')).map((one) => viewOf(one, networks)) }
     },
     async fetch(ref, onProgress, signal, network, isLazy = false) {
+      // Before anything is logged, since a URL may contain a secret.
+      if (/:\/\/|:[^@]*@(?!sha256:)/.test(ref))
+        throw new AgentError('usage', 'a URL is not the name or CID of an artifact', {
+          next: 'Download it with curl or wget. `agent search` finds artifacts.',
+        })
       try {
         return resultOf(
           await fetchByRef({ ref, network: networks.idOf(network) }, deps, { onProgress, isLazy }, signal),

@@ -43,6 +43,9 @@ test('a machine holds what it has fetched, and not what it has only looked at', 
   expect(await says(nas, 'show', 'holidays')).not.toContain('laptop')
   // Anyone could publish the other spelling later, and would so take the name over.
   expect(await refuses(laptop, 'get', 'Holidays', '--to', lab.path('got'))).toContain('Did you mean holidays?')
+  for (const url of ['https://example.org/f?sig=hunter2', 'me:hunter2@example.org/f'])
+    expect(await refuses(laptop, 'get', url)).toContain('a URL is not')
+  expect(laptop.log.join()).not.toContain('hunter2')
   await says(laptop, 'get', 'holidays', '--to', lab.path('got'))
   expect(readdirSync(lab.path('got/holidays'))).toContain('beach.jpg')
   expect(await says(nas, 'show', 'holidays')).toMatch(/Held by +nas \(this machine\)\n +laptop$/m)
