@@ -61,7 +61,7 @@ describe('an HTTPS server', needs('openssl'), () => {
     writeFileSync(SSL_CERT_FILE, pem)
     const script = `
       const { send } = await import('./agent/outbound.ts')
-      console.log((await send(new URL('${server.url}'), { signal: AbortSignal.timeout(60_000) })).status)
+      console.log((await send(new URL('${server.url.href}'), { signal: AbortSignal.timeout(60_000) })).status)
       process.exit()`
     const { stdout } = await promisify(execFile)(process.execPath, ['--input-type=module', '--eval', script], {
       env: { SSL_CERT_FILE },
