@@ -52,7 +52,7 @@ function withShortFields(line: string): string {
 
 /** Reduces a `url` field to host and port, or to the path of a local request. Credentials, queries and remote paths may contain secrets. */
 function shownUrl(url: string): string {
-  const [, host, path = ''] = /^(?:[a-z]+:\/\/(?:[^/?#]*@)?([^/?#]*))?([^?#]*)/i.exec(url) ?? []
+  const [, host, path = ''] = /^(?:[a-z][a-z\d+.-]*:\/\/(?:[^/?#]*@)?([^/?#]*))?([^?#]*)/i.exec(url) ?? []
   // With a slash in a password, what looks like the host is the login.
   if (host !== undefined && url.slice(url.indexOf(host) + host.length).includes('@') && host.includes(':')) return '…'
   const shown = host ?? (path.startsWith('/') ? path : path.slice(path.lastIndexOf('@') + 1))

@@ -31,6 +31,7 @@ it('shows no more of a URL than cannot be a secret', () => {
   const urls = [
     'http://ann:hunter2@web.home.internal:81/hunter2?hunter2#hunter2',
     'https://hooks.example/hunter2',
+    'git+https://hooks.example/hunter2',
     '/v2/app?hunter2',
     'http://ann:hunter/2@web.home.internal/',
   ]
@@ -39,6 +40,7 @@ it('shows no more of a URL than cannot be a secret', () => {
   expect(lines.pop()).toContain('"/v2/pass-…/manifests/1"')
   expect(lines.map((one) => (JSON.parse(one) as { url: string }).url)).toEqual([
     'web.home.internal:81',
+    'hooks.example',
     'hooks.example',
     '/v2/app',
     '…',
