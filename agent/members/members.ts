@@ -5,7 +5,7 @@ import { WireError } from '../../protocols/error.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, excessIn } from '../../protocols/membership/certificate.ts'
 import { invitedAs } from '../../protocols/membership/name-origin.ts'
-import { DEFAULT_GRANTS, isPolicyVoid, verbFault } from '../../protocols/membership/policy.ts'
+import { DEFAULT_GRANTS, type Grant, isPolicyVoid, namesIn, verbFault } from '../../protocols/membership/policy.ts'
 import { formatPolicy, parsePolicy } from '../../protocols/membership/policy-text.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { encodeToken } from '../../protocols/membership/token.ts'
@@ -459,7 +459,11 @@ export class MemberRequests {
   policy(network?: string): PolicyView {
     const membership = this.#parts.networks.meant(network)
     const { id, version, grants, issued, issuer } = this.#policyOf(membership)
-    const roots = membership.policies().find(({ delegation }) => delegation === undefined)?.statement.grants ?? []
+    const roots = rootsGrants(membership)
+    const changed = this.#parts.issuer.history
+      .changes(membership.id)
+      .flatMap(({ before, after }) => [...before, ...after])
+    const earlierNames = namesIn([...roots, ...changed])
     const previous = this.#parts.issuer.history.before(membership.id, grants)
     const lost = this.#parts.issuer.history.lost(membership.id, grants)
     const text = formatPolicy(grants, (peerId) => {
@@ -478,6 +482,7 @@ export class MemberRequests {
       ...(previous && { previous: formatPolicy(previous.grants) }),
       ...(previous?.signer && { previousIssuer: this.#views.signer(membership, previous.signer) }),
       ...(lost && { redone: formatPolicy(redone(grants, lost)) }),
+      ...(earlierNames.length > 0 && { earlierNames }),
       issued: iso(issued),
       issuer: this.#views.signer(membership, issuer),
     }
@@ -495,8 +500,9 @@ export class MemberRequests {
         next: 'Review it with `agent policy show`, then set yours again.',
       })
     const before = membership.policy?.statement.grants
-    checkFormerNames(before ?? [], grants, this.#formerNames(membership))
     const signer = foreignSigner(membership)
+    // Another delegate could mention a name just to make it seem accepted.
+    checkFormerNames(signer ? rootsGrants(membership) : (before ?? []), grants, this.#formerNames(membership))
     issuer.setPolicy(membership, grants)
     if (undo) history.pop(membership.id)
     else if (before !== undefined) history.push(membership.id, before, grants, { signer })
@@ -680,6 +686,10 @@ export class MemberRequests {
 /** The delegate that set the policy in force, unless that is this node. */
 function foreignSigner({ policy, self }: Membership): Uint8Array | undefined {
   return policy?.delegation && !sameBytes(policy.statement.issuer, self.key) ? policy.statement.issuer : undefined
+}
+
+function rootsGrants(membership: Membership): readonly Grant[] {
+  return membership.policies().find(({ delegation }) => delegation === undefined)?.statement.grants ?? []
 }
 
 function underEachName(member: Known): Known[] {

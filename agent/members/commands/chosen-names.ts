@@ -9,14 +9,20 @@ import type { MemberDetail, MemberView } from '../api.ts'
 import { newNames } from '../policy-preview.ts'
 import { memberPath } from './network-named.ts'
 
-type Change = { old: Grant[]; asked: Grant[]; members: readonly MemberView[]; network: string }
+type Change = {
+  old: Grant[]
+  earlierNames: readonly string[]
+  asked: Grant[]
+  members: readonly MemberView[]
+  network: string
+}
 
-/** The grants with keys in place of such names, and a sentence about each. A name that the old policy has stays, since it meant another machine. */
+/** The grants with keys in place of such names, and a sentence about each. A name that an earlier policy had stays, since it meant another machine. */
 export async function withChosenNamesResolved(
   client: Client,
-  { old, asked, members, network }: Change,
+  { old, earlierNames, asked, members, network }: Change,
 ): Promise<{ grants: Grant[]; notes: string[] }> {
-  const fresh = new Set(newNames(old, asked))
+  const fresh = new Set(newNames(old, asked)).difference(new Set(earlierNames))
   const selectors = new Map<string, string>()
   for (const { name, peerId, invitedAs } of members)
     if (invitedAs !== undefined && fresh.has(name) && (await soleBearer(client, name, network)) === peerId)

@@ -43,7 +43,13 @@ export async function changePolicy(
   const { members, network: name } = await client.get<MemberList>('members', { network })
   const { grants, notes } =
     kind === 'set'
-      ? await withChosenNamesResolved(client, { old, asked, members, network: name })
+      ? await withChosenNamesResolved(client, {
+          old,
+          earlierNames: before?.earlierNames ?? [],
+          asked,
+          members,
+          network: name,
+        })
       : { grants: asked, notes: [] }
   const text = notes.length === 0 ? written : formatPolicy(grants)
   const { added, removed } = changedRules(old, grants)

@@ -42,6 +42,8 @@ const policyView = z.object({
   previousIssuer: signer.exactOptional(),
   /** If it undoes changes that were made on this node: the policy with those changes made again. */
   redone: z.string().exactOptional(),
+  /** The patterns of `name:` in the root key's last policy, and in those that this node set or replaced. */
+  earlierNames: z.array(z.string()).exactOptional(),
   /** If a delegate other than this node signed it: how its rules differ from the root key's last policy. An edit here adopts that. */
   delegated: z.object({ added: z.array(z.string()), removed: z.array(z.string()) }).exactOptional(),
   issued: time,

@@ -106,11 +106,13 @@ describe('agent policy', () => {
       expect(out).not.toMatch(/gains api:read|matches nobody/)
     })
 
-    it('leaves a name that has meant another machine, or that the policy has already', async () => {
+    it('leaves a name that has meant another machine, or that a policy has had', async () => {
       const member = () => {
         throw notFound
       }
       expect((await set('name:pear', { member })).sent).toBe(grantTo('name:pear'))
+      const earlier = () => ({ ...policy, earlierNames: ['pear'] })
+      expect((await set('name:pear', { policy: earlier })).sent).toBe(grantTo('name:pear'))
       const text = grantTo('name:pear').replace('api:read', 'relay:use')
       expect((await set('name:pear', { policy: () => ({ ...policy, text }) })).sent).toBe(grantTo('name:pear'))
     })

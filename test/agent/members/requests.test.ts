@@ -923,6 +923,18 @@ it.each(['a delegate', 'the root key'])(
   },
 )
 
+it('a delegate’s policy neither makes a former name acceptable, nor an earlier one new', async () => {
+  const { founder, gate, gateNet, clock, requests, invite } = makeNetwork()
+  const grantTo = (name: string) => `[[grants]]\nfrom = "name:${name}"\nto = "*"\nallow = ["api:admin"]\n`
+  invite('hr-1').redeem()
+  await requests.rename('hr-1', { name: 'kiosk' })
+  requests.setPolicy({ text: grantTo('db') })
+  clock.at += 1_000
+  founder.net.takePolicy(gate.issuer.setPolicy(gateNet, [{ from: 'name:hr-*', to: '*', allow: ['net:ping'] }]).bytes)
+  expect(requests.policy()).toMatchObject({ issuer: { root: false }, earlierNames: ['db'] })
+  expect(() => requests.setPolicy({ text: grantTo('hr-*') })).toThrow('kiosk can still pass as hr-1')
+})
+
 it('the plan of a revocation tells what it leaves open, as its result does', async () => {
   const { founder, gateNet, requestsOf, gate, requests, admit, invite, clock } = makeNetwork()
   const [box, reusable] = [admit('box'), invite('ci-*', 5)]
