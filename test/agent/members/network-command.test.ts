@@ -53,11 +53,12 @@ describe('agent network', () => {
       left.push([network, force])
       return home
     }
-    expect(await ask(['network', 'leave', 'home'], { leaveNetwork }, { answers: ['n'] })).toMatchObject({ status: 1 })
+    const exported: Partial<MembershipApi> = { leaveNetwork, network: () => ({ ...home, rootKey: 'exported' }) }
+    expect(await ask(['network', 'leave', 'home'], exported, { answers: ['n'] })).toMatchObject({ status: 1 })
     expect(left).toEqual([])
-    await ask(['network', 'leave', 'home'], { leaveNetwork }, { answers: ['y'] })
-    await ask(['network', 'leave', 'home', '--force'], { leaveNetwork }, { answers: [] })
-    await ask(['network', 'leave', 'home'], { leaveNetwork })
+    await ask(['network', 'leave', 'home'], exported, { answers: ['y'] })
+    await ask(['network', 'leave', 'home', '--force'], exported, { answers: [] })
+    await ask(['network', 'leave', 'home'], exported)
     expect(left).toEqual([
       [home.id, false],
       [home.id, true],

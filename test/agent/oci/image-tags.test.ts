@@ -404,9 +404,10 @@ describe('in the open network', () => {
   })
 })
 
-/** Counts the records that `work` reads: in all, and the most in one turn of the event loop. */
+/** Counts the records that `work` reads: in all, and the most in one turn of the event loop. Each takes a millisecond. */
 async function reading<T>({ records }: Store, work: () => Promise<T>) {
   const get = vi.spyOn(records, 'get')
+  const clock = vi.spyOn(performance, 'now').mockImplementation(() => get.mock.calls.length)
   let [all, most] = [0, 0]
   const count = () => {
     most = Math.max(most, get.mock.calls.length - all)
@@ -419,6 +420,7 @@ async function reading<T>({ records }: Store, work: () => Promise<T>) {
   const result = await work().finally(() => clearImmediate(next))
   count()
   get.mockRestore()
+  clock.mockRestore()
   return { result, all, most }
 }
 
