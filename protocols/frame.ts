@@ -105,7 +105,7 @@ export class Frames {
 
   /** Yields to the event loop during long work on the peer's input, which is then charged like a frame. */
   async turn(): Promise<void> {
-    await (turns.get(this.#stream)?.() ?? nextTurn())
+    await (turns.get(this.#stream) ?? nextTurn)()
   }
 
   /** Exactly `count` bytes, which the caller has bounded. @throws {WireError} `closed` */

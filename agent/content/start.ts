@@ -189,8 +189,10 @@ function contentRules({ db, log }: Context, access: ContentDeps['access']) {
       isOpen = true
     },
     mayFetch: (peerId: string, network: string, digest: Digest, use?: BlobUse) => {
+      // First, so that the time taken tells an outsider nothing about the network's content.
+      if (!isOpen || !access.mayAsk(peerId, network)) return false
       const verbs = verbsOf(digest, network, use)
-      return isOpen && verbs?.length !== 0 && access.mayFetch(peerId, network, verbs)
+      return verbs?.length !== 0 && access.mayFetch(peerId, network, verbs)
     },
     onFault: ({ peerId, digest, reason }: Fault) => noteFault(peerId, describe(digest), reason),
     onLie: (lie: Lie) => {

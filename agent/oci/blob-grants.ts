@@ -32,8 +32,8 @@ export type BlobGrantsInit = {
   index: Pick<BlobIndex, 'pins' | 'fetchedIn' | 'networksOf'>
   holdings: Pick<BlobHolder, 'networksOf'>
   parts: Pick<Parts, 'placesOf'>
-  /** A local repository's name in a network, if it belongs to that network. */
-  nameIn: (network: string, place: Place) => string | undefined
+  /** The spaces of the upstream registries that are mirrored in a network. */
+  mirrorsIn: (network: string) => string[]
   isPrivate: (place: Place) => boolean
 }
 
@@ -135,11 +135,10 @@ export class BlobGrants {
    */
   verbsFor(blob: Digest, network: string, use: BlobUse = { private: true }): string[] | undefined {
     const { repository } = use
-    const { index, holdings, parts, nameIn, isPrivate } = this.#init
-    const places = parts
-      .placesOf(blob)
-      .map((one) => ({ ...one, name: nameIn(network, one), isPrivate: isPrivate(one) }))
-    const named = places.filter(({ name }) => name !== undefined)
+    const { index, holdings, parts, mirrorsIn, isPrivate } = this.#init
+    const named = parts
+      .placesOf(blob, [network, ...mirrorsIn(network)])
+      .map((one) => ({ ...one, name: nameOf(one), isPrivate: isPrivate(one) }))
     const holding = named.filter(({ isExpected }) => !isExpected)
     const pins = index.pins(blob).filter((pin) => networkOfPin(pin) === network)
     const isForImage = Boolean(repository)
@@ -153,15 +152,15 @@ export class BlobGrants {
     const isStorePath = !index.networksOf(blob).has(network) && [...holdings.networksOf(blob)].includes(network)
     const isPublished = isStorePath || pins.some((pin) => pin.startsWith(PUBLICATION_PIN))
     // Anyone can reference any digest, so a repository that merely expects the blob counts only if the bytes were fetched for it.
-    const isPrivateAnywhere = places.some((one) => one.isPrivate)
-    const entitling =
-      holding.length > 0 || isPublished || fetched === undefined
-        ? holding
-        : named
-            .filter(({ name, space }) =>
-              fetched.repository === null ? prefixOf(space) !== undefined : name === fetched.repository,
-            )
-            .filter((one) => one.isPrivate || !isPrivateAnywhere)
+    const isOnlyFetched = holding.length === 0 && !isPublished && fetched !== undefined
+    const isPrivateAnywhere = isOnlyFetched && parts.placesOf(blob).some(isPrivate)
+    const entitling = !isOnlyFetched
+      ? holding
+      : named
+          .filter(({ name, space }) =>
+            fetched.repository === null ? prefixOf(space) !== undefined : name === fetched.repository,
+          )
+          .filter((one) => one.isPrivate || !isPrivateAnywhere)
     const verbs = entitling
       // The open network grants every verb to everybody.
       .filter((one) => !one.isPrivate || (use.private && network !== OPEN_NETWORK_ID))
@@ -174,6 +173,12 @@ export class BlobGrants {
   #sweep(): void {
     this.#sql.sweep.run(JSON.stringify([...this.#running.keys()]))
   }
+}
+
+/** A repository's name in the network that it belongs to. */
+function nameOf({ space, path }: Place): string {
+  const prefix = prefixOf(space)
+  return prefix === undefined ? path : `${prefix}/${path}`
 }
 
 /** Anyone can download these from upstream, and their base layers are shared among repositories. */

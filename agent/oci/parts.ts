@@ -82,7 +82,8 @@ export class Parts {
         SELECT r.space, r.path, b.expected AS isExpected FROM (
           SELECT repository, expected FROM oci_blobs WHERE blob = :blob
           UNION SELECT repository, 0 FROM oci_manifests WHERE blob = :blob
-        ) AS b JOIN oci_repositories AS r ON r.id = b.repository`),
+        ) AS b JOIN oci_repositories AS r ON r.id = b.repository
+        WHERE :spaces IS NULL OR r.space IN (SELECT value FROM json_each(:spaces))`),
     }
   }
 
@@ -130,9 +131,9 @@ export class Parts {
     return this.#sql.isPrivate.get(space, path) !== undefined
   }
 
-  /** The local repositories that contain or expect a blob. */
-  placesOf(blob: Digest): BlobPlace[] {
-    const rows = this.#sql.places.all({ blob }) as {
+  /** The local repositories that contain or expect a blob: all of them, or those in `spaces`. */
+  placesOf(blob: Digest, spaces?: readonly string[]): BlobPlace[] {
+    const rows = this.#sql.places.all({ blob, spaces: spaces ? JSON.stringify(spaces) : null }) as {
       space: string
       path: RepositoryPath
       isExpected: number

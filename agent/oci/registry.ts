@@ -83,8 +83,8 @@ export class Registry {
     const parts = new Parts(db)
     this.parts = parts
     this.#registries = registriesOf(config, parts, log)
-    const nameIn = (network: string, { space, path }: Place) => this.#repositoryIn(network, space, path)
-    const grants = new BlobGrants({ db, index: blobs.index, holdings, parts, nameIn, isPrivate })
+    const mirrorsIn = (network: string) => this.#mirrorsIn(network)
+    const grants = new BlobGrants({ db, index: blobs.index, holdings, parts, mirrorsIn, isPrivate })
     this.grants = grants
     const guarded = grants.guarding(deps.content.fetcher, blobs)
     const fetched = new FetchedManifests({ local, parts, ...guarded })
@@ -291,11 +291,10 @@ export class Registry {
     )
   }
 
-  /** A local repository's name in a network, if it belongs to that network. */
-  #repositoryIn(network: string, space: string, path: string): string | undefined {
-    if (space === network) return path
-    const prefix = prefixOf(space)
-    return prefix !== undefined && this.#upstreamOf(prefix)?.network?.id === network ? `${prefix}/${path}` : undefined
+  #mirrorsIn(network: string): string[] {
+    return this.#registries
+      .filter(({ registry }) => this.#upstreamOf(registry.prefix)?.network?.id === network)
+      .map(({ registry }) => upstreamSpace(registry.prefix))
   }
 
   /** The upstream repository that has this name within a network. */

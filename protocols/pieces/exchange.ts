@@ -109,6 +109,12 @@ export type Holding = z.infer<typeof holding>
 /** Size, root and some piece hashes of a blob, as a peer states them. */
 export type PieceHashes = z.infer<typeof hashesAnswer>
 
+type ListTerms = {
+  sizeBytesMax: number
+  /** Awaited with the stated size before a list is read beyond its first answer. Throws to refuse it. */
+  admit?: ((sizeBytes: number) => Promise<void>) | undefined
+}
+
 /** Exported for the vectors. */
 export const encodeRequest = (request: PieceRequest): Uint8Array => encodeCbor(request)
 
@@ -164,7 +170,7 @@ export class PieceAsker {
       first = await this.#frames.readBytes(lengthBytes, signal)
     }
     if (list instanceof WireError) throw list
-    return { stated: await this.#restOf(list, digest, sizeBytesMax, signal), first }
+    return { stated: await this.#restOf(list, digest, { sizeBytesMax }, signal), first }
   }
 
   /** Requests a partial holder's current pieces without waiting. `readPieces` reads the replies in order. */
@@ -184,24 +190,25 @@ export class PieceAsker {
    */
   async hashes(
     digest: Uint8Array,
-    { sizeBytesMax, known }: { sizeBytesMax: number; known?: Uint8Array | undefined },
+    { known, ...terms }: ListTerms & { known?: Uint8Array | undefined },
     signal: AbortSignal,
   ): Promise<PieceHashes> {
     const first = await this.#someHashes(digest, 0, known ? 0 : HASHES_MAX, signal)
-    if (known && Buffer.compare(known, first.root) === 0 && first.sizeBytes <= sizeBytesMax) return first
-    return await this.#restOf(first, digest, sizeBytesMax, signal)
+    if (known && Buffer.compare(known, first.root) === 0 && first.sizeBytes <= terms.sizeBytesMax) return first
+    return await this.#restOf(first, digest, terms, signal)
   }
 
   /** Fetches the rest of a hash list and verifies the whole. */
   async #restOf(
     first: PieceHashes,
     digest: Uint8Array,
-    sizeBytesMax: number,
+    { sizeBytesMax, admit }: ListTerms,
     signal: AbortSignal,
   ): Promise<PieceHashes> {
     if (first.sizeBytes > sizeBytesMax)
       throw new WireError('refused', `it has ${first.sizeBytes} bytes, more than the ${sizeBytesMax} that are wanted`)
     const count = pieceCount(first.sizeBytes)
+    if (count > HASHES_MAX) await admit?.(first.sizeBytes)
     const parts = [first.hashes]
     for (let have = first.hashes.byteLength / HASH_BYTES; have < count; ) {
       const next = await this.#someHashes(digest, have, Math.min(HASHES_MAX, count - have), signal)
@@ -322,7 +329,7 @@ export type PieceHolder = {
  * @throws {WireError}
  */
 export async function answerPieces(
-  frames: Pick<Frames, 'read' | 'write' | 'writeBytes'>,
+  frames: Pick<Frames, 'read' | 'write' | 'writeBytes' | 'turn'>,
   holder: PieceHolder,
   signal: AbortSignal,
   onProgress: (writtenBytes: number) => void,
@@ -335,7 +342,7 @@ export async function answerPieces(
     if (request === 'unknown') {
       await frames.write(encodeCbor({ error: 'unknown' }), signal)
     } else if (request.op === 'have') {
-      await frames.write(encodeCbor({ have: await haveAll(request, holder, signal) }), signal)
+      await frames.write(encodeCbor({ have: await haveAll(request, holder, frames, signal) }), signal)
     } else if (request.op === 'hashes') {
       const { digest, from, count, network, op: _op, ...use } = request
       await frames.write(encodeCbor(await holder.hashes(digest, from, count, signal, network, use)), signal)
@@ -360,11 +367,14 @@ export async function answerPieces(
 async function haveAll(
   { digests, network, op: _op, ...use }: Extract<PieceRequest, { op: 'have' }>,
   holder: PieceHolder,
+  frames: Pick<Frames, 'turn'>,
   signal: AbortSignal,
 ): Promise<(Holding | null)[]> {
   const answers: (Holding | null)[] = []
   let roomBytes = FRAME_BYTES_MAX - HAVE_DIGESTS_MAX * 64
   for (const digest of digests) {
+    // Each digest costs as much as a request of its own.
+    if (answers.length > 0) await frames.turn()
     const one = await holder.have(digest, signal, network, use)
     if (one && one.pieces !== 'all') roomBytes -= one.pieces.byteLength
     answers.push(roomBytes < 0 ? null : one)

@@ -47,7 +47,7 @@ export class BulkFrames {
     for (;;) {
       const payload = this.#next(bytesMax)
       if (payload !== undefined) {
-        await this.#turn?.()
+        await this.turn()
         return payload
       }
       if (this.#isEnded) {
@@ -57,6 +57,11 @@ export class BulkFrames {
       this.#socket.resume()
       await this.#nextEvent(signal)
     }
+  }
+
+  /** Waits for the peer's turn during long work on a request. */
+  async turn(): Promise<void> {
+    await this.#turn?.()
   }
 
   async write(payload: Uint8Array, signal: AbortSignal): Promise<void> {

@@ -29,7 +29,7 @@ import { Feed } from './feed.ts'
 import { Filling } from './filling.ts'
 import { cancelled, Outcomes } from './outcomes.ts'
 import type { Done, PieceSession, PieceSessions } from './piece-sessions.ts'
-import type { SlotsByPeer } from './slots.ts'
+import type { Slots, SlotsByPeer } from './slots.ts'
 import { type SignedList, type Stated, stateList } from './statements.ts'
 import type { Supply } from './supply.ts'
 import { WholeBlobs } from './whole-blobs.ts'
@@ -46,6 +46,9 @@ const EXCHANGE_MS = 5_000
 const COMEBACK_MS_MAX = 20_000
 /** Once no other source is left, one gets this many times as long to read the blob for its list: a small machine manages about 30 MB/s. */
 const SLOW_LISTING = 10
+
+/** From this size, a blob's piece list has a mebibyte or more. It can have 32. */
+const LONG_LIST_BYTES_MIN = 2 ** 33
 
 const PAUSED = new WireError('closed', 'the download was paused')
 
@@ -78,6 +81,8 @@ export type FetchJobInit = {
   deliveries: Deliveries
   whole: WholeBlobs
   slots: SlotsByPeer
+  /** Held while a stranger's long piece list is read and judged. */
+  longLists: Slots
   limits: JobLimits
   /** Why the peer is banned for this blob, if it is. */
   shunned: (peerId: string) => string | undefined
@@ -94,6 +99,7 @@ export type FetchJobInit = {
   log: Log
 }
 
+type Offered = Omit<Stated, 'list'>
 type Waiter = {
   onProgress: FetchOptions['onProgress']
   onPrivate: FetchOptions['onPrivate']
@@ -528,15 +534,10 @@ export class FetchJob {
 
   async #fetchOn(session: PieceSession, run: Run): Promise<Done> {
     run.isUnreachable = false
-    let stated: Stated
-    try {
-      stated = await this.#state(session, run)
-    } catch (error) {
-      if (error instanceof WireError && error.code === 'absent') return { isOrderly: true, failure: error }
-      throw error
-    }
+    const settled = await this.#settle(session, run)
+    if (settled instanceof WireError) return { isOrderly: true, failure: settled }
+    const { supply, stated } = settled
     const { peerId } = run.source
-    const supply = await this.#filling.settle(stated, peerId, () => this.#isTurnOf(run))
     if (supply) run.role = stated.pieces === undefined ? 'seeder' : 'leecher'
     const isOrderly = !supply || (await this.#feed(session, run, supply, stated))
     // Its list was not adopted, or has been replaced.
@@ -544,7 +545,29 @@ export class FetchJob {
     return { isOrderly }
   }
 
-  async #state({ requester, peerId, bulk }: PieceSession, run: Run): Promise<Stated> {
+  /** Reads the source's list, and keeps it only if it is adopted. Returns the error if the source lacks the blob. */
+  async #settle(session: PieceSession, run: Run): Promise<WireError | { supply: Supply | undefined; stated: Offered }> {
+    const { peerId } = session
+    using held = new DisposableStack()
+    const admit = async (sizeBytes: number) => {
+      this.#init.blobs.checkRoom(sizeBytes, this.#fetching)
+      if (sizeBytes < LONG_LIST_BYTES_MIN || this.#isTrusted(peerId)) return
+      held.defer(await this.#init.longLists.take(AbortSignal.any([this.#stopping.signal, run.stop.signal])))
+    }
+    const answer = await this.#state(session, run, admit).catch((error: unknown) => {
+      if (error instanceof WireError && error.code === 'absent') return error
+      throw error
+    })
+    if (answer instanceof WireError) return answer
+    const { list: _list, ...stated } = answer
+    return { supply: await this.#filling.settle(answer, peerId, () => this.#isTurnOf(run)), stated }
+  }
+
+  async #state(
+    { requester, peerId, bulk }: PieceSession,
+    run: Run,
+    admit: (sizeBytes: number) => Promise<void>,
+  ): Promise<Stated> {
     const { source } = run
     const { limits, onAnswer } = this.#init
     const sizes = { sizeBytes: this.sizeBytes, sizeBytesMax: this.sizeBytesMax ?? BLOB_BYTES_MAX }
@@ -553,14 +576,14 @@ export class FetchJob {
     const known = this.#filling.supply?.list
     const isListOnly = (this.sizeBytes ?? 0) >= BULK_BYTES_MIN && bulk?.hasOpen(peerId) === true
     const grace = () => this.#grace(run)
-    const terms = { ...sizes, ...patience, grace, known, isListOnly, peerId, network: this.network }
+    const terms = { ...sizes, ...patience, grace, known, isListOnly, admit, peerId, network: this.network }
     const stated = await stateList(requester, fromHex(this.digest), terms, this.#stopping.signal)
     onAnswer(peerId)
     return stated
   }
 
   /** @returns whether the stream can be used again. */
-  async #feed({ requester, peerId, bulk }: PieceSession, run: Run, supply: Supply, stated: Stated): Promise<boolean> {
+  async #feed({ requester, peerId, bulk }: PieceSession, run: Run, supply: Supply, stated: Offered): Promise<boolean> {
     const { limits, onAnswer } = this.#init
     using deadline = new Deadline(
       run.source.patienceMs,

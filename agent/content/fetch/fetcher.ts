@@ -33,12 +33,14 @@ import { FetchJob } from './fetch-job.ts'
 import type { Lie } from './lies.ts'
 import { cancelled } from './outcomes.ts'
 import { type OpenStreams, PieceSessions } from './piece-sessions.ts'
-import { SlotsByPeer } from './slots.ts'
+import { Slots, SlotsByPeer } from './slots.ts'
 import { WholeBlobs } from './whole-blobs.ts'
 
 /** Concurrent streams per peer (below the server's limit) and in total, for the open network and again for closed ones. Each may have 8 MiB in flight. */
 const DOWNLOADS_PER_PEER_MAX = 12
 const DOWNLOADS_MAX = 48
+/** Strangers' long piece lists that are read at once. */
+const LONG_LISTS_MAX = 2
 /** Equivalent to 13 KB/s, for all of a member's streams together. Below that, another source or a later retry serves the user better. */
 const PIECE_MS_MAX = 20_000
 /** An honest peer responds within a round trip. A slower one may be overloaded, so it gets more time once no other is left. */
@@ -80,6 +82,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   readonly #limits: JobLimits
   readonly #jobs = new Map<Digest, FetchJob>()
   readonly #slots = new Sides(() => new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, DOWNLOADS_MAX))
+  readonly #longLists = new Slots(LONG_LISTS_MAX)
   readonly #bans: Bans
   /** Peer id -> when its last timeout is forgotten, and its last one with a large blob. */
   readonly #silent = new Sides(() => new Map<string, { any: number; large: number }>())
@@ -280,6 +283,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       deliveries: this.#deliveries,
       whole: this.#whole,
       slots: this.#slots.of(network),
+      longLists: this.#longLists,
       limits: this.#limits,
       mayAsk: (peerId) => mayAsk?.(peerId, network) ?? false,
       shunned: (peerId) => this.#bans.reasonFor(peerId, digest),

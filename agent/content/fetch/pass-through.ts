@@ -34,6 +34,8 @@ import { checkEmpty } from './statements.ts'
 
 /** Held in memory until it is read. */
 const WHOLE_BYTES_MAX = 8 * 1024 * 1024
+/** For the open network. The piece list is held in memory too, and has 4 MiB at this size. */
+const OPEN_BYTES_MAX = 2 ** 35
 /** Concurrent transfers, for the open network and again for all others; each holds a blob or a window of pieces in memory. */
 const AT_ONCE_MAX = 8
 /** For each user without rights: as many layers as Docker pulls at once. */
@@ -252,7 +254,8 @@ class Peers {
     using deadline = new Deadline(LIST_MS_MAX, signal, grace)
     const session = await this.#sessions.take({ peerId, network, repository, isPrivate }, deadline.signal, how)
     try {
-      const limit = { sizeBytesMax: sizeBytes ?? sizeBytesMax }
+      const bytesMax = sideOf(network) === 'open' ? OPEN_BYTES_MAX : BLOB_BYTES_MAX
+      const limit = { sizeBytesMax: Math.min(sizeBytes ?? sizeBytesMax, bytesMax) }
       const list = await session.requester.hashes(fromHex(this.#digest), limit, deadline.signal)
       if (sizeBytes !== undefined && list.sizeBytes !== sizeBytes)
         throw new WireError('refused', `it has ${list.sizeBytes} bytes instead of ${sizeBytes}`)

@@ -48,18 +48,20 @@ type Terms = Asked & {
   known: PieceList | undefined
   /** Request no piece with the list, because all will arrive another way. */
   isListOnly: boolean
+  /** Awaited before a long list is read. Throws to refuse it. */
+  admit: (sizeBytes: number) => Promise<void>
 }
 
 /** @throws {WireError} */
 export async function stateList(
   requester: PieceAsker,
   digest: Uint8Array,
-  { sizeBytes, sizeBytesMax, patienceMs, listMsPerGib, grace, known, isListOnly, ...asked }: Terms,
+  { sizeBytes, sizeBytesMax, patienceMs, listMsPerGib, grace, known, isListOnly, admit, ...asked }: Terms,
   signal: AbortSignal,
 ): Promise<Stated> {
   const readBytes = Math.min(sizeBytes ?? UNKNOWN_BYTES, sizeBytesMax, LISTING_BYTES_MAX)
   using deadline = new Deadline(patienceMs + (listMsPerGib * readBytes) / 2 ** 30, signal, grace)
-  const bound = { sizeBytesMax: sizeBytes ?? sizeBytesMax }
+  const bound = { sizeBytesMax: sizeBytes ?? sizeBytesMax, admit: (bytes: number) => deadline.hold(admit(bytes)) }
   const isSmall = known === undefined && (sizeBytes === undefined ? sizeBytesMax : sizeBytes) <= LIKELY_SMALL_BYTES
   const { stated, first }: { stated: PieceHashes; first?: Uint8Array | undefined } =
     isSmall && sizeBytes !== 0 && !isListOnly

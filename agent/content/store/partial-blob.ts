@@ -44,7 +44,7 @@ export class PartialBlob implements PartSource {
   readonly #file: FileHandle
   readonly #name: string
   #list: PieceList
-  /** One byte a piece: 1 if it is present. */
+  /** The pieces present, in wire format. */
   #have: Uint8Array
   #doneBytes = 0
   readonly #whole: WholeHash
@@ -87,8 +87,8 @@ export class PartialBlob implements PartSource {
     this.#list = list
     this.#file = file
     this.#name = `${digest} ${network}`
-    this.#have = new Uint8Array(pieceCount(list.sizeBytes))
-    this.#missing = this.#have.length
+    this.#missing = this.pieceCount
+    this.#have = new Uint8Array(Math.ceil(this.pieceCount / 8))
     this.#whole = new WholeHash({
       has: (index) => this.has(index),
       peek: (index) => blobs.fresh.peek(this.#name, index),
@@ -103,7 +103,7 @@ export class PartialBlob implements PartSource {
   }
 
   get pieceCount(): number {
-    return this.#have.length
+    return pieceCount(this.#list.sizeBytes)
   }
 
   get doneBytes(): number {
@@ -116,7 +116,7 @@ export class PartialBlob implements PartSource {
   }
 
   has(index: number): boolean {
-    return (this.#have[index] ?? 0) !== 0
+    return offers(this.#have, index)
   }
 
   get isFull(): boolean {
@@ -130,10 +130,7 @@ export class PartialBlob implements PartSource {
 
   /** The pieces present, in wire format: bit 0x80 of byte 0 is piece 0. */
   bitmap(): Uint8Array {
-    const bitmap = new Uint8Array(Math.ceil(this.#have.length / 8))
-    for (const [at, state] of this.#have.entries())
-      if (state !== 0) bitmap[at >> 3] = (bitmap[at >> 3] ?? 0) | (0x80 >> (at & 7))
-    return bitmap
+    return this.#have.slice()
   }
 
   /** Stores a piece that the caller has verified, taking ownership of its buffer. May resolve with a free buffer for reuse. */
@@ -210,12 +207,12 @@ export class PartialBlob implements PartSource {
     this.#blobs.fresh.drop(this.#name)
     this.signed = undefined
     this.#list = list
-    this.#have = new Uint8Array(pieceCount(list.sizeBytes))
-    this.#missing = this.#have.length
+    this.#missing = this.pieceCount
+    this.#have = new Uint8Array(Math.ceil(this.pieceCount / 8))
     this.#doneBytes = 0
     this.#savedBytes = 0
-    for (const index of had.keys()) {
-      if (had[index] === 0) continue
+    for (let index = 0; index < had.length * 8; index++) {
+      if (!offers(had, index)) continue
       if (isSame(index, before, list)) this.#mark(index, pieceBytes(list.sizeBytes, index))
       else this.#generation++
     }
@@ -276,7 +273,7 @@ export class PartialBlob implements PartSource {
     const { progress } = this.#blobs.index
     const { size } = fstatSync(this.#file.fd)
     this.#wasLonger = size > this.#list.sizeBytes
-    const count = Math.min(pieceCount(size), this.#have.length)
+    const count = Math.min(pieceCount(size), this.pieceCount)
     const saved = count === 0 ? undefined : progress.get(this.digest)
     if (saved === undefined) progress.drop(this.digest)
     const isOurs =
@@ -330,7 +327,7 @@ export class PartialBlob implements PartSource {
 
   /** Verifies every piece and marks bad ones as missing. Returns whether there were any. */
   async #findHoles(signal: AbortSignal): Promise<boolean> {
-    for (let index = 0; index < this.#have.length; index++) {
+    for (let index = 0; index < this.pieceCount; index++) {
       signal.throwIfAborted()
       if (!(await this.#isSound(index))) this.#lose(index)
     }
@@ -354,14 +351,18 @@ export class PartialBlob implements PartSource {
 
   #mark(index: number, length: number): void {
     if (this.has(index)) return
-    this.#have[index] = 1
+    this.#flip(index)
     this.#missing--
     this.#doneBytes += length
   }
 
+  #flip(index: number): void {
+    this.#have[index >> 3] = (this.#have[index >> 3] ?? 0) ^ (0x80 >> (index & 7))
+  }
+
   #lose(index: number): void {
     if (!this.has(index)) return
-    this.#have[index] = 0
+    this.#flip(index)
     this.#missing++
     this.#doneBytes -= pieceBytes(this.#list.sizeBytes, index)
     this.#generation++

@@ -157,7 +157,7 @@ function start(): BlobGrants {
     index: blobs.index,
     holdings: blobs,
     parts,
-    nameIn: (network, { space, path }) => (space === network ? path : undefined),
+    mirrorsIn: () => [],
     isPrivate: (place) => parts.isPrivate(place),
   })
 }

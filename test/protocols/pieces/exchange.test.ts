@@ -3,7 +3,7 @@ import fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { WireError } from '../../../protocols/error.ts'
-import { encodeFrame, Frames } from '../../../protocols/frame.ts'
+import { encodeFrame, Frames, paceFrames } from '../../../protocols/frame.ts'
 import {
   answerPieces,
   decodeRequest,
@@ -305,6 +305,21 @@ describe('an answerer', () => {
     )
     expect(have[0]).toEqual({ sizeBytes, pieces })
     expect(have.at(-1)).toBeNull()
+  })
+
+  test('waits for the peer’s turn before each digest', async () => {
+    const [ours, theirs] = duplexPair()
+    const steps: string[] = []
+    paceFrames(theirs, () => void steps.push('turn'))
+    const have = async () => {
+      steps.push('have')
+      return null
+    }
+    const holder = { ...holderOf(new Uint8Array(0), new Uint8Array(0)), have }
+    answerPieces(new Frames(theirs), holder, never, () => undefined).catch(() => undefined)
+    const name = new Uint8Array(32)
+    await new PieceAsker(new Frames(ours)).have([name, name, name], never)
+    expect(steps).toEqual(['turn', 'have', 'turn', 'have', 'turn', 'have'])
   })
 
   test('any bytes end it with a WireError or in peace', async () => {
