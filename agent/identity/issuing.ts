@@ -266,7 +266,8 @@ export class Issuer {
       hasLabels(remaining(membership, key, labels), labels) &&
       held.every((one) => hasLabels(labels, remaining(membership, key, one.labels)))
     if (by === undefined && !isAddition()) throw mayOnlyAddLabels(membership.name, membership.self.name)
-    return this.#issue(membership, { subject: key, name, labels, lifetimeMs }, held, {
+    // Even if no certificate is left to say who chose the name, a label must not confirm it.
+    return this.#issue(membership, { subject: key, name, labels, lifetimeMs, invitedAs: '*' }, held, {
       stated: by && { changes, by },
       replaces: member.chain,
       isOwed: true,
