@@ -19,7 +19,7 @@ import { writeTar } from '../../tar.ts'
 import { VERSION } from '../../version.ts'
 import { allChecks } from './doctor.ts'
 import { type Machine, thisMachine } from './machine.ts'
-import { type Named, Redaction } from './redaction.ts'
+import { hostsIn, type Named, Redaction } from './redaction.ts'
 
 /** A few hours' worth on a quiet node. */
 const LOG_LINES_MAX = 1_000
@@ -33,7 +33,7 @@ export function addBugreport(line: CommandLine): void {
       usage: 'bugreport [file]',
       summary: 'collect diagnostics for a bug report, without secrets',
       details:
-        'Includes the status, checks, configuration, log and metrics. Ids and names of peers, networks and services are replaced with pseudonyms, and addresses are truncated. Review the report before you send it: tar xzf FILE.',
+        'Includes the status, checks, configuration, log and metrics. Ids and names of peers, networks, services and configured hosts are replaced with pseudonyms, and addresses are truncated. Review the report before you send it: tar xzf FILE.',
       examples: [
         ['bugreport', 'undernet-report-DATE.tar.gz in this directory'],
         ['bugreport /tmp/report.tar.gz --with-names', 'keep the real ids and names'],
@@ -60,7 +60,7 @@ async function gather(client: Client, withNames: boolean): Promise<Part[]> {
   const status = await client.get<Status>('status').catch(saying)
   const config = await client.get<ConfigView>('config').catch(localConfig)
   const metrics = await client.get<{ text: string }>('metrics').catch(saying)
-  const names = await namesIn(client, status)
+  const names = [...(await namesIn(client, status)), ...hostsIn(config)]
   const [machine, log, doctor] = [
     await aboutMachine(),
     await logText(thisMachine),

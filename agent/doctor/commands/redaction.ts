@@ -54,7 +54,20 @@ const NAME_FIELD = new RegExp(
 )
 const NAME_FIELD_OR_WORD = new RegExp(String.raw`${NAME_FIELD.source}|[\w-]+(?:\.[\w-]+)*`, 'g')
 
-export type Named = { kind: 'node' | 'network' | 'service'; name: string }
+export type Named = { kind: 'node' | 'network' | 'service' | 'host'; name: string }
+
+const CONFIGURED_HOST = /(?:\/\/|@|prefix=|\/dns(?:4|6|addr)?\/)([\w.-]+)/g
+/** The defaults, and what nearly everybody uses. */
+const PUBLIC_HOSTS = new Set(['cache.nixos.org', 'docker.io', 'registry-1.docker.io', 'ghcr.io', 'quay.io'])
+
+/** The host names in a configuration's URLs and peer addresses. They can name a company, or contain a token. */
+export function hostsIn(config: object): Named[] {
+  const hosts = Array.from(JSON.stringify(config).matchAll(CONFIGURED_HOST), ([, host = '']) => host)
+  return hosts
+    .flatMap((host) => [host.toLowerCase(), host])
+    .filter((name) => isName(name) && !PUBLIC_HOSTS.has(name))
+    .map((name) => ({ kind: 'host', name }))
+}
 
 export class Redaction {
   readonly #withNames: boolean

@@ -2,7 +2,7 @@
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { logText } from '../../../agent/doctor/commands/bugreport.ts'
-import { type Named, Redaction } from '../../../agent/doctor/commands/redaction.ts'
+import { hostsIn, type Named, Redaction } from '../../../agent/doctor/commands/redaction.ts'
 
 const PEER = '12D3KooWEZXjE41uU4EL2gpkAQeDXYok6wghN7wwNVPF5bwkaNfS'
 const OTHER = '12D3KooWJbJFaZ1dwpuu9tQY3ELCKCpWMJc1dSRVbcMwhiLiFq7q'
@@ -52,6 +52,19 @@ describe('redaction', () => {
       invitationToken: '[secret]',
       name: 'ok',
     })
+  })
+
+  it('replaces the hosts of the configuration everywhere, except public ones', () => {
+    const entries = [
+      { key: 'upstreams', value: ['https://Hunter22.cache.example/', 'https://cache.nixos.org'] },
+      { key: 'bootstrap', value: ['/dns4/gate.acme.example/tcp/4001'] },
+    ]
+    const redaction = new Redaction({ names: hostsIn({ entries }), withNames: false })
+    expect(redaction.json(entries)).toEqual([
+      { key: 'upstreams', value: ['https://host-1', 'https://cache.nixos.org'] },
+      { key: 'bootstrap', value: ['/dns4/host-3/tcp/4001'] },
+    ])
+    expect(redaction.text('hunter22.cache.example is unreachable')).toBe('host-1 is unreachable')
   })
 
   it('leaves only the safe part of a field that may hold a token', () => {
