@@ -349,10 +349,10 @@ export class ArtifactIndex {
   #pathWords(prefixes: Uint8Array): string {
     const count = prefixes.byteLength / PATH_PREFIX_BYTES
     const blocks = Buffer.alloc(count * AES_BLOCK_BYTES)
-    for (let nth = 0; nth < count; nth++)
-      blocks.set(prefixes.subarray(nth * PATH_PREFIX_BYTES, (nth + 1) * PATH_PREFIX_BYTES), nth * AES_BLOCK_BYTES)
-    const mixed = createCipheriv('aes-128-ecb', this.#pathKey, null).update(blocks)
-    const wordAt = (at: number) => mixed.toString('hex', at, at + PATH_PREFIX_BYTES)
+    for (let at = 0; at < prefixes.byteLength; at++)
+      blocks[Math.floor(at / PATH_PREFIX_BYTES) * AES_BLOCK_BYTES + (at % PATH_PREFIX_BYTES)] = prefixes[at] ?? 0
+    const mixed = createCipheriv('aes-128-ecb', this.#pathKey, null).update(blocks).toString('hex')
+    const wordAt = (at: number) => mixed.slice(2 * at, 2 * (at + PATH_PREFIX_BYTES))
     return Array.from({ length: count }, (_, nth) => wordAt(nth * AES_BLOCK_BYTES)).join(' ')
   }
 

@@ -36,6 +36,8 @@ const DEBT_MS_MAX = 2_000
 const HANDSHAKE_MS = 2
 /** Charged for each turn: going round the event loop takes longer than tiny work, and is not measured with it. */
 const TURN_MS = 0.03
+/** A turn cannot be interrupted, and a command needs several. So what a turn takes beyond `freeMs` is charged this many more times, which keeps long turns rare. */
+const LONG_TURN = { freeMs: 10, surcharge: 3 }
 /** Peers that have disconnected share one range. Otherwise a stranger could leave its input behind for free. */
 const GONE = 'gone'
 /** Members take their charged turns as one range, so that none waits behind a stranger in its own. */
@@ -238,7 +240,9 @@ export class StrangersTime {
     })
     // Runs after the work and its microtasks, which precede the next immediate.
     setImmediate(() => {
-      const costMs = Math.max(0, cpuMs() - startedMs + (this.#extraMs ?? 0))
+      const workedMs = cpuMs() - startedMs
+      const surchargeMs = LONG_TURN.surcharge * Math.max(0, workedMs - LONG_TURN.freeMs)
+      const costMs = Math.max(0, workedMs + surchargeMs + (this.#extraMs ?? 0))
       this.#charge(costMs)
       this.#extraMs = undefined
       done(costMs)

@@ -47,6 +47,17 @@ describe('strangers', () => {
     expect(restedMs).toBeGreaterThan(0.9 * (300 * WORK_MS - 1_000))
   })
 
+  it('rest longer after turns that are long', async () => {
+    const time = new StrangersTime({ isMember: () => false })
+    const startedMs = performance.now()
+    for (let nth = 0; nth < 7; nth++) {
+      await time.turn(from('192.0.2.1'))
+      for (let step = 0; step < 10; step++) work()
+    }
+    // Six turns of 50 ms are charged as 170 each, and rest as long again, less the first second.
+    expect(performance.now() - startedMs).toBeGreaterThan(650)
+  })
+
   it('pay for handshakes, which wait once their time is used up', async () => {
     const time = new StrangersTime({ isMember: () => false })
     const startedMs = performance.now()
