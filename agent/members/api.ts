@@ -343,6 +343,10 @@ const memberFields = {
   /** Set if it chose its own name: the invitation's pattern, or `*`. A `name:` selector applies only if it covers all of that. */
   invitedAs: z.string().exactOptional(),
   labels: labelsView,
+  /** What its other certificates say, where that differs. It has the grants of whichever it presents. */
+  variants: z
+    .array(z.object({ name: z.string(), invitedAs: z.string().exactOptional(), labels: labelsView }))
+    .exactOptional(),
   own: z.boolean(),
   /** `here` (online), `away` (offline), `left` (by its own account), or a fault. */
   state: z.enum(['here', 'away', 'left', 'not-yet-valid', 'expired', 'revoked', 'issuer-revoked']),
@@ -386,8 +390,10 @@ const revocationPlan = z.object({
   hasRootKey: z.boolean(),
   /** It seems to have the root key, as this node does. */
   sharesRootKey: z.boolean().exactOptional(),
-  /** Members it admitted that would stay, with the name, labels and certificate that they would keep. */
-  kept: z.array(named.extend({ labels: labelsView, certificate: z.string() })),
+  /** Members it admitted that would stay, with the name, labels and certificate that they would keep. `grantedNames` are the policy's name patterns that select it. */
+  kept: z.array(
+    named.extend({ labels: labelsView, grantedNames: z.array(z.string()).exactOptional(), certificate: z.string() }),
+  ),
   /** Members it revoked, which would stay revoked. */
   stillOut: z.array(named).optional(),
   ...preview.shape,

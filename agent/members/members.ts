@@ -5,7 +5,14 @@ import { WireError } from '../../protocols/error.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, excessIn } from '../../protocols/membership/certificate.ts'
 import { invitedAs } from '../../protocols/membership/name-origin.ts'
-import { DEFAULT_GRANTS, type Grant, isPolicyVoid, namesIn, verbFault } from '../../protocols/membership/policy.ts'
+import {
+  DEFAULT_GRANTS,
+  fitsAssigned,
+  type Grant,
+  isPolicyVoid,
+  namesIn,
+  verbFault,
+} from '../../protocols/membership/policy.ts'
 import { formatPolicy, parsePolicy } from '../../protocols/membership/policy-text.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { encodeToken } from '../../protocols/membership/token.ts'
@@ -299,18 +306,24 @@ export class MemberRequests {
     const draft = membership.draft()
     const staying = this.#revoke(draft, key, request, name ?? peerIdOf(key)).map(asCertified)
     const preview = this.#views.preview(membership, draft, key)
+    const patterns = [...new Set(namesIn(draft.policy?.statement.grants ?? []))]
     return {
       network: membership.name,
       peerId: peerIdOf(key),
       name: name ?? this.#parts.issuer.names.nameOf(membership.id, key) ?? null,
       hasRootKey: membership.rootKey === 'absent' && this.#views.hasRootKey(membership, key),
       sharesRootKey: membership.rootKey !== 'absent' && this.#views.hasRootKey(membership, key),
-      kept: staying.map(({ key, name, chain: { statement } }) => ({
-        peerId: peerIdOf(key),
-        name,
-        labels: { ...draft.labelsOf({ key, labels: statement.labels }) },
-        certificate: hexOf(statement.id),
-      })),
+      kept: staying.map(({ key, name, chain: { statement } }) => {
+        const bearer = { name, invitedAs: invitedAs(statement) }
+        const grantedNames = patterns.filter((pattern) => fitsAssigned(pattern, bearer))
+        return {
+          peerId: peerIdOf(key),
+          name,
+          labels: { ...draft.labelsOf({ key, labels: statement.labels }) },
+          ...(grantedNames.length > 0 && { grantedNames }),
+          certificate: hexOf(statement.id),
+        }
+      }),
       stillOut: this.#revokedBy(draft, key),
       ...preview,
       ...this.#waysBack(draft, key, preview.outWith),
@@ -424,10 +437,16 @@ export class MemberRequests {
     const membership = this.#parts.networks.meant(network)
     const member = this.#views.member(membership, reference)
     const { key, name: old } = member
-    const bearer = { name: old, invitedAs: invitedAs(member.chain.statement), peerId: peerIdOf(key) }
+    // A delegate can sign the name again as assigned, so the root key's word counts.
+    const own = issuer.fallback(membership, key)
+    const naming = own && this.#views.overstatesName(membership, member) ? own : member.chain
+    const bearer = { name: old, invitedAs: invitedAs(naming.statement), peerId: peerIdOf(key) }
     const before = this.#policyOf(membership).grants
     const isShared = this.#views.roll(membership).some((one) => one.name === old && !sameBytes(one.key, key))
-    const isItsOwn = !isShared && !issuer.naming.isDoubtful(membership, member, member.chain)
+    const isItsOwn =
+      !isShared &&
+      !issuer.naming.isDoubtful(membership, member, member.chain) &&
+      issuer.names.rankOf(membership.id, member) === 2
     const grants = renamedGrants(before, bearer, name, isItsOwn)
     if (grants !== undefined && membership.policy?.delegation !== undefined)
       throw new AgentError(
@@ -534,7 +553,9 @@ export class MemberRequests {
     const fault = verbFault(verb)
     if (fault !== undefined) throw new AgentError('usage', fault)
     const [one, other] = [this.#views.member(membership, from), this.#views.member(membership, to)]
-    const decisions = underEachName(one).flatMap((a) => underEachName(other).map((b) => membership.decide(a, b, verb)))
+    const decisions = underEachCertificate(one).flatMap((a) =>
+      underEachCertificate(other).map((b) => membership.decide(a, b, verb)),
+    )
     const decision = decisions.find(({ allowed }) => allowed) ?? membership.decide(one, other, verb)
     return { network: membership.name, ...decision }
   }
@@ -559,7 +580,7 @@ export class MemberRequests {
       issuer.fallback(membership, key) !== undefined &&
       !issuer.gave(membership, key, claimsOf(chain)) &&
       (!may.includes('issue') || excessIn(chain.statement, limits) !== undefined)
-    const stay = letIn.filter((one) => !isUndone(one))
+    const stay = letIn.filter((one) => !isUndone(one) && !this.#views.overstatesName(membership, one))
     const delegation = issuer.delegate(membership, member.key, {
       may,
       ...limits,
@@ -576,7 +597,9 @@ export class MemberRequests {
     const certified = this.#views.certifiedBy(membership, key)
     const { keepAsShown } = request
     const shown = keepAsShown && new Map(keepAsShown.map(({ certificate, labels }) => [certificate, labels]))
-    const kept = keptMembers(this.#views, membership, { key, called, certified }, request)
+    const kept = keptMembers(this.#views, membership, { key, called, certified }, request).filter(
+      (one) => !this.#views.overstatesName(membership, one),
+    )
     // The certificate is what gets exempted, so its claims count, not those that are displayed.
     // One that lacks a label ends, so that its member returns to this node's certificate.
     const given = certified.filter(
@@ -692,6 +715,6 @@ function rootsGrants(membership: Membership): readonly Grant[] {
   return membership.policies().find(({ delegation }) => delegation === undefined)?.statement.grants ?? []
 }
 
-function underEachName(member: Known): Known[] {
-  return member.alsoCalled === undefined ? [member] : [member, { ...member, name: member.alsoCalled }]
+function underEachCertificate(member: Known): Known[] {
+  return [member, ...(member.others ?? [])]
 }

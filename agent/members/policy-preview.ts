@@ -13,6 +13,7 @@ import {
 } from '../../protocols/membership/policy.ts'
 import { samplesOf } from '../../protocols/vpn/ports.ts'
 import { intended } from '../config/nearest.ts'
+import type { MemberView } from './api.ts'
 
 /** Members named in one line. */
 const NAMED_MAX = 5
@@ -28,7 +29,10 @@ export type Listed = Subject & {
   readonly contestedName?: string
   /** It is no member before the change, so it gains all that it is allowed after. */
   readonly isReturning?: boolean
+  readonly variants?: readonly Variant[]
 }
+/** What another of a member's certificates says. */
+export type Variant = NonNullable<MemberView['variants']>[number]
 
 type When = 'before' | 'after'
 
@@ -67,7 +71,9 @@ function listEffects(
   // Members that the same selectors match fare alike, which keeps a large fleet cheap.
   const groups = [
     ...Map.groupBy(members, (member) =>
-      inTime([member.isReturning, ...selectors.filter((one) => selects(one, judged(member)))].join(' ')),
+      inTime(
+        [member.isReturning, ...subjectsOf(member).map((as) => selectors.filter((one) => selects(one, as)))].join(' '),
+      ),
     ).values(),
   ]
   const samples = new Map(verbs.map((verb) => [verb, inTime(sampleOf(verb, verbs))]))
@@ -75,7 +81,11 @@ function listEffects(
     from !== undefined &&
     to !== undefined &&
     (when === 'after' || !from.isReturning) &&
-    decide({ grants: { before, after }[when] }, judged(from), judged(to), samples.get(verb) ?? verb).allowed
+    subjectsOf(from).some((one) =>
+      subjectsOf(to).some(
+        (other) => decide({ grants: { before, after }[when] }, one, other, samples.get(verb) ?? verb).allowed,
+      ),
+    )
   const sentences = (word: string, allowing: When, refusing: When) => {
     const affected = new Map<string, Subject[]>()
     for (const from of groups) {
@@ -102,7 +112,7 @@ export function newNames(before: readonly Grant[], after: readonly Grant[]): str
 /** Who matches each newly used name. */
 export function matchesOf(before: Grant[], after: Grant[], members: readonly Listed[]): string[] {
   return newNames(before, after).flatMap((pattern) => {
-    const matching = members.filter((member) => selects(`name:${pattern}`, judged(member)))
+    const matching = members.filter((member) => subjectsOf(member).some((one) => selects(`name:${pattern}`, one)))
     return matching.length === 0 ? [] : `name:${pattern} matches ${namesText(matching)}`
   })
 }
@@ -110,7 +120,11 @@ export function matchesOf(before: Grant[], after: Grant[], members: readonly Lis
 /** Warnings about newly used names that seem to match a member, but do not count because it chose its name. */
 export function skippedBy(before: Grant[], after: Grant[], members: readonly Listed[], network: string): string[] {
   return newNames(before, after).flatMap((pattern) => {
-    const skipped = members.filter((member) => skipsChosen(`name:${pattern}`, judged(member)))
+    const skipped = members.filter(
+      (member) =>
+        skipsChosen(`name:${pattern}`, judged(member)) &&
+        !subjectsOf(member).some((one) => selects(`name:${pattern}`, one)),
+    )
     const [first] = skipped
     if (first === undefined) return []
     const confirm = `agent member rename ${first.peerId} ${judged(first).name} --network ${network}`
@@ -134,7 +148,7 @@ export function doubtsAbout(
   }
   const isNamed = (selector: string, member: Subject) => selects(selector, member) || skipsChosen(selector, member)
   const unmatched = fresh(selectorsIn)
-    .filter((selector) => !members.some((member) => isNamed(selector, judged(member))))
+    .filter((selector) => !members.flatMap(subjectsOf).some((one) => isNamed(selector, one)))
     .map((selector) => {
       const [kind = '', word = ''] = selector.split(':')
       return `${selector} matches nobody yet.${suggestion(word, known[kind] ?? [], `${kind}:`)}`
@@ -145,6 +159,12 @@ export function doubtsAbout(
     return `No service called ${name} is known here.${suggestion(name, services) || ' This does not affect files or folders.'}`
   })
   return [...unmatched, ...idle]
+}
+
+/** A member under each of its certificates. */
+export function subjectsOf(member: Listed): Subject[] {
+  const variants = (member.variants ?? []).map((one) => ({ ...member, invitedAs: undefined, ...one }))
+  return [judged(member), ...variants]
 }
 
 function judged(member: Listed): Subject {

@@ -1,6 +1,6 @@
 /** Converts closed networks, members and invitations to the types of the local API (api.ts). */
 
-import { type Delegation, excessIn } from '../../protocols/membership/certificate.ts'
+import { type Delegation, excessIn, type Member } from '../../protocols/membership/certificate.ts'
 import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import { networkOf } from '../../protocols/membership/network.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
@@ -9,6 +9,7 @@ import { intended } from '../config/nearest.ts'
 import { AgentError } from '../error.ts'
 import type { GivenNames } from '../identity/given-names.ts'
 import type { Invitation, Invitations } from '../identity/invitations.ts'
+import { hasLabels } from '../identity/issued-certificates.ts'
 import type { Issuer } from '../identity/issuing.ts'
 import type { Membership } from '../identity/membership.ts'
 import type { Networks } from '../identity/networks.ts'
@@ -31,7 +32,7 @@ import type {
 } from './api.ts'
 import { policyChange } from './ended-policy.ts'
 import { asCertified } from './kept-members.ts'
-import type { Listed } from './policy-preview.ts'
+import type { Listed, Variant } from './policy-preview.ts'
 import { type Returner, returnersOf, returningView } from './returning.ts'
 import { lapseOf } from './standing.ts'
 import { iso } from './times.ts'
@@ -76,7 +77,8 @@ export class MembershipViews {
 
   #withRestated(membership: Membership, member: Known): Known {
     const restated = this.#parts.issuer.formerLabels.restated(membership, member.key)
-    return { ...member, labels: { ...member.labels, ...restated } }
+    const withLabels = <T extends Member>(one: T) => ({ ...one, labels: { ...one.labels, ...restated } })
+    return { ...withLabels(member), others: (member.others ?? []).map(withLabels) }
   }
 
   #known(membership: Membership): KnownMembers {
@@ -132,6 +134,15 @@ export class MembershipViews {
   /** Whether the key has a valid certificate from this node that depends on no other issuer. */
   isOwn(membership: Membership, key: Uint8Array): boolean {
     return this.#parts.issuer.gave(membership, key, { labels: {} })
+  }
+
+  /**
+   * Whether its certificate says that more of its name was assigned than this node's own says. Only the root key confirms a name, so such a certificate
+   * is never kept, and the member returns to this node's.
+   */
+  overstatesName(membership: Membership, { key, chain: { statement } }: Known): boolean {
+    const own = this.#parts.issuer.fallback(membership, key)?.statement
+    return own?.name === statement.name && ![undefined, invitedAs(statement)].includes(invitedAs(own))
   }
 
   /** A member that this node admitted never is: it returns to this node's certificate. */
@@ -222,6 +233,9 @@ export class MembershipViews {
         contestedName: member.name,
         invitedAs: invitedAs(member.chain.statement),
         labels,
+        variants: (member.others ?? [])
+          .filter((one) => draft.revocations.faultOf(one) === undefined)
+          .map((one) => variantOf(draft, one)),
       }
     })
     const taken = new Set(staying.map(({ contestedName }) => contestedName))
@@ -310,6 +324,10 @@ export class MembershipViews {
     const isOwn = sameBytes(key, membership.self.key)
     const state = this.#parts.running.getClosed(membership.id)?.stateOf(peerId) ?? 'away'
     const invited = invitedAs(member.chain.statement)
+    const labels = membership.labelsOf(member)
+    const variants = (member.others ?? [])
+      .map((one) => variantOf(membership, one))
+      .filter((one) => one.name !== member.name || one.invitedAs !== invited || !hasLabels(labels, one.labels))
     const fault = isOwn ? membership.fault()?.fault : membership.revocations.faultOf(member)
     return {
       peerId,
@@ -317,7 +335,8 @@ export class MembershipViews {
       ...(name !== member.name && { contestedName: member.name }),
       ...(member.alsoCalled !== undefined && { alsoCalled: member.alsoCalled }),
       ...(invited !== undefined && { invitedAs: invited }),
-      labels: { ...membership.labelsOf(member) },
+      labels: { ...labels },
+      ...(variants.length > 0 && { variants }),
       own: isOwn,
       state: isStanding(fault) ? fault : state,
       connected: !isOwn && this.#parts.host.isConnected(peerId),
@@ -340,6 +359,15 @@ export class MembershipViews {
 
   hasRootKey(membership: Membership, key: Uint8Array): boolean {
     return this.#known(membership).of(key)?.hasRootKey === true
+  }
+}
+
+function variantOf(judge: Membership, member: Member): Variant {
+  const invited = invitedAs(member.chain.statement)
+  return {
+    name: member.name,
+    ...(invited !== undefined && { invitedAs: invited }),
+    labels: { ...judge.labelsOf(member) },
   }
 }
 

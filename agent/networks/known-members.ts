@@ -30,6 +30,8 @@ export type Known = Member & {
   readonly hasRootKey?: boolean
   /** The name in an older certificate that it is using too. Its issuer chose that one's date. */
   readonly alsoCalled?: string | undefined
+  /** Its other known certificates, any of which it may present. */
+  readonly others?: readonly Member[]
 }
 
 type Announced = Pick<Members, 'list' | 'of' | 'nameOf'>
@@ -90,6 +92,9 @@ export class KnownMembers {
       ...newest,
       name,
       alsoCalled,
+      others: all
+        .filter(({ chain }) => !sameBytes(chain.statement.id, newest.chain.statement.id))
+        .map((one) => (isFormer(one.name) ? { ...one, name } : one)),
       labels,
       issues: announced?.issues ?? false,
       hasRootKey: announced?.hasRootKey ?? false,

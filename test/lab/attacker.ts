@@ -102,8 +102,8 @@ export class Attacker implements AsyncDisposable {
   }
 
   /** Lets an honest token do its work. @throws {AgentError} with the issuer's reason */
-  async join(token: Token, address: string): Promise<void> {
-    await this.#gate.join(token, peerOf(address), () => this.#dial(address), AbortSignal.timeout(TRY_MS_MAX))
+  async join(token: Token, address: string, name?: string): Promise<void> {
+    await this.#gate.join(token, peerOf(address), () => this.#dial(address), AbortSignal.timeout(TRY_MS_MAX), name)
   }
 
   /**

@@ -247,7 +247,10 @@ function lossLines({ name, peerId, hasRootKey, sharesRootKey, stillOut = [] }: R
 }
 
 function stayingLines({ kept }: RevocationPlan): string[] {
-  return kept.map((one) => `${nameText(one)} stays, with ${labelsText(one.labels, 'no labels')}`)
+  return kept.map(({ labels, grantedNames = [], ...one }) => {
+    const grants = grantedNames.map((pattern) => printable(`name:${pattern}`)).join(', ')
+    return `${nameText(one)} stays, with ${labelsText(labels, 'no labels')}${grants && ` and the grants for ${grants}`}`
+  })
 }
 
 /** A revocation's side effects and limits, and what to do about them. */
@@ -363,7 +366,7 @@ export function membersScreen(
   const rows = members.map((member) => [
     listedName(member),
     stateText(member),
-    labelsText(member.labels, '-'),
+    listedLabels(member, '-'),
     member.state === 'left' ? '-' : renewalText(endingOf(member, nowMs)),
     signerText(member.issuer),
     member.peerId,
@@ -388,7 +391,7 @@ function memberScreen(member: MemberView, where: string, terminal: Terminal, now
     ['Peer id', printable(member.peerId)],
     ['State', style === undefined ? stateText(member) : terminal.style(style, stateText(member))],
     ['Connected', member.own ? '' : member.connected ? 'to this machine' : 'not to this machine'],
-    ['Labels', labelsText(member.labels, 'none')],
+    ['Labels', listedLabels(member, 'none')],
     [
       'Certificate',
       `${ending.style === undefined ? end : terminal.style(ending.style, end)} (${minuteText(member.expires)}), issued ${minuteText(member.issued)}`,
@@ -420,6 +423,15 @@ export function nameText({ name, peerId }: { name?: string | null | undefined; p
 function listedName({ name, contestedName, alsoCalled }: MemberView): string {
   const also = alsoCalled === undefined ? '' : ` (also ${alsoCalled})`
   return (contestedName === undefined ? name : `${contestedName} (contested)`) + also
+}
+
+/** Includes the values that only its other certificates have. */
+function listedLabels({ labels, variants = [] }: MemberView, none: string): string {
+  const others = variants
+    .flatMap((one) => Object.entries(one.labels))
+    .filter(([label, value]) => labels[label] !== value)
+    .map(([label, value]) => printable(`${label}=${value}`))
+  return labelsText(labels, none) + (others.length === 0 ? '' : ` (also ${[...new Set(others)].join(', ')})`)
 }
 
 function stateText({ state, own }: MemberView): string {

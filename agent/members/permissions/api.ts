@@ -6,7 +6,7 @@ import type { Networks } from '../../identity/networks.ts'
 import { publisherOf } from '../../identity/peer-id.ts'
 import type { MembershipApi } from '../api.ts'
 import { edited, grantsIn } from '../policy-edit.ts'
-import { effectsOf } from '../policy-preview.ts'
+import { effectsOf, subjectsOf } from '../policy-preview.ts'
 
 /** Together with the largest policy, about a second's work. */
 const QUESTIONS_MAX = 64
@@ -42,20 +42,14 @@ export function permissionRoutes(
       handle({ input }) {
         const membership = networks.meant(input.network)
         const members = new Map(
-          api.members(membership.id).members.map((one) => [
-            one.peerId,
-            {
-              ...one,
-              name: one.contestedName ?? one.name,
-              invitedAs: one.invitedAs,
-              key: publisherOf(one.peerId) as Uint8Array,
-            },
-          ]),
+          api.members(membership.id).members.map((one) => {
+            const key = publisherOf(one.peerId) as Uint8Array
+            return [one.peerId, subjectsOf(one).map((as) => ({ ...as, invitedAs: as.invitedAs, key }))]
+          }),
         )
-        const may = (from: string, to: string, verb: string) => {
-          const [one, other] = [members.get(from), members.get(to)]
-          return one !== undefined && other !== undefined && membership.decide(one, other, verb).allowed
-        }
+        const as = (peerId: string) => members.get(peerId) ?? []
+        const may = (from: string, to: string, verb: string) =>
+          as(from).some((one) => as(to).some((other) => membership.decide(one, other, verb).allowed))
         return { allowed: input.questions.map(({ to, verb }) => input.from.map((from) => may(from, to, verb))) }
       },
     }),
