@@ -161,7 +161,7 @@ export class Registry {
     const { log } = this.#deps
     const host = prefix === 'docker.io' ? 'registry-1.docker.io' : prefix
     const auth = new RegistryAuth(authFiles(this.#config.registryAuthFile), log)
-    if ((await auth.find([prefix], path)) === undefined) return false
+    if ((await auth.find(prefix, path)) === undefined) return false
     const anonymous = new UpstreamRegistry({ url: `https://${host}`, prefix, auth: undefined, log })
     return (await anonymous.head(path, reference, signal).catch(() => signal.throwIfAborted())) === undefined
   }

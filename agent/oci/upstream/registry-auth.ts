@@ -46,12 +46,11 @@ export class RegistryAuth {
   }
 
   /** The credentials of the most specific matching entry, if any: `host/team` before `host`. */
-  async find(hosts: readonly string[], repository: string): Promise<Credentials | undefined> {
+  async find(host: string, repository: string): Promise<Credentials | undefined> {
     for (const file of this.#files) {
       const auths = await this.#read(file)
       if (auths === undefined) continue
-      const keys = hosts.flatMap((host) => prefixes(`${canonicalRegistry(host)}/${repository}`))
-      for (const key of keys.sort((a, b) => b.length - a.length)) {
+      for (const key of prefixes(`${canonicalRegistry(host)}/${repository}`)) {
         const entry = auths.get(key)
         const [user, ...rest] = Buffer.from(entry ?? '', 'base64')
           .toString('utf8')

@@ -18,7 +18,15 @@ import { type OutboundRequest, type OutboundResponse, send } from '../../outboun
 import { parseJson } from '../../parse-json.ts'
 import { OciError } from '../errors.ts'
 import { MANIFEST_BYTES_MAX, VALUES_MAX } from '../manifests.ts'
-import { type OciDigest, parseDigest, parseTag, type Reference, type RepositoryPath, type Tag } from '../names.ts'
+import {
+  canonicalRegistry,
+  type OciDigest,
+  parseDigest,
+  parseTag,
+  type Reference,
+  type RepositoryPath,
+  type Tag,
+} from '../names.ts'
 import type { Descriptor, TagPage } from '../repositories.ts'
 import type { RegistryAuth } from './registry-auth.ts'
 
@@ -38,6 +46,8 @@ const PAUSE_MS_MAX = 2_000
 const TOKEN_SPARE_MS = 10_000
 /** The token specification's default lifetime. */
 const TOKEN_SECONDS = 60
+/** How long a password is used before auth.json is read again, so that logging out takes effect. */
+const BASIC_MS = 10_000
 const TOKEN_BYTES_MAX = 64 * 1024
 const TOKENS_MAX = 1_000
 /** Size limit of a tag or referrer list, which is read into memory. */
@@ -247,6 +257,7 @@ export class UpstreamRegistry {
         token = fresh
         response = await this.#send(repository, request, token, signal)
       }
+      if (response.status === 401) this.#tokens.delete(repository)
       const isPrivate = hasToken || (token?.isPrivate ?? false)
       if (response.ok && isPrivate) this.#onPrivate?.(repository)
       return this.#judge(response, isPrivate)
@@ -275,7 +286,7 @@ export class UpstreamRegistry {
     }
     if (status === 401 || status === 403) {
       throw new AgentError('not-allowed', `${this.prefix} denied access (HTTP ${status})`, {
-        next: this.#auth === undefined ? FOR_PUSHERS : `Log in: podman login ${this.prefix}`,
+        next: this.#auth === undefined ? FOR_PUSHERS : `Log in: podman login ${canonicalRegistry(this.host)}`,
       })
     }
     throw this.#errorFor(response)
@@ -333,14 +344,15 @@ export class UpstreamRegistry {
     isPrivate: boolean,
     signal: AbortSignal,
   ): Promise<Token | undefined> {
-    const credentials = isPrivate ? await this.#auth?.find([this.prefix, this.host], repository) : undefined
+    // Never by prefix: a mirror must not get the login of the registry that it stands for.
+    const credentials = isPrivate ? await this.#auth?.find(this.host, repository) : undefined
     if (isPrivate && credentials === undefined) return undefined
     const basic =
       credentials && `Basic ${Buffer.from(`${credentials.user}:${credentials.password}`).toString('base64')}`
     const { scheme, realm, service, scope } = parseChallenge(challenge ?? '')
     let token: Token | undefined
     if (scheme === 'basic')
-      token = basic === undefined ? undefined : { header: basic, isPrivate, untilMs: Number.POSITIVE_INFINITY }
+      token = basic === undefined ? undefined : { header: basic, isPrivate, untilMs: this.#now() + BASIC_MS }
     else if (scheme === 'bearer' && realm !== undefined)
       token = await this.#bearer(
         { realm, service, scope: scope ?? `repository:${repository}:pull` },

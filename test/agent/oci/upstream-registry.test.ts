@@ -116,6 +116,22 @@ describe('tokens', () => {
     expect(JSON.stringify(entries)).not.toContain('se:cret')
   })
 
+  it('are replaced by the password of the host that is asked, never that of its prefix, until the user logs out', async () => {
+    answer = ({ headers }, response) =>
+      void response.writeHead(headers.authorization ? 200 : 401, { 'www-authenticate': 'Basic realm="x"' }).end()
+    const logins = new Map([['docker.io', login]])
+    const auth = { find: async (host: string) => logins.get(host) }
+    const mirror = new UpstreamRegistry({ url, prefix: 'docker.io', auth, log, now: () => now })
+    const refusal = { next: `Log in: podman login ${mirror.host}` }
+    await expect(mirror.head(path, { tag }, never)).rejects.toMatchObject(refusal)
+    logins.set(mirror.host, login)
+    expect(await mirror.head(path, { tag }, never)).toMatchObject({ isPrivate: true })
+    logins.delete(mirror.host)
+    now = 10_000
+    await expect(mirror.head(path, { tag }, never)).rejects.toMatchObject(refusal)
+    expect(asked.filter((one) => one.includes('Basic'))).toHaveLength(1)
+  })
+
   it('are not asked for at a place that is not safe', async () => {
     answer = (_request, response) =>
       void response.writeHead(401, { 'www-authenticate': 'Bearer realm="file:///etc/passwd"' }).end()
@@ -244,11 +260,11 @@ describe('credentials', () => {
       auths: { 'https://c.example/v1/': entry('c:4'), 'https://index.docker.io/v1/': entry('d:5') },
     })
     const auth = new RegistryAuth([join(directory, 'absent'), first, second], log)
-    expect(await auth.find(['a.example'], 'team/app')).toEqual({ user: 'b', password: '2:3' })
-    expect(await auth.find(['a.example'], 'teams/app')).toEqual({ user: 'a', password: '1' })
-    expect(await auth.find(['prefix', 'c.example'], 'x')).toEqual({ user: 'c', password: '4' })
-    expect(await auth.find(['docker.io'], 'x')).toEqual({ user: 'd', password: '5' })
-    expect(await auth.find(['d.example'], 'x')).toBeUndefined()
+    expect(await auth.find('a.example', 'team/app')).toEqual({ user: 'b', password: '2:3' })
+    expect(await auth.find('a.example', 'teams/app')).toEqual({ user: 'a', password: '1' })
+    expect(await auth.find('c.example', 'x')).toEqual({ user: 'c', password: '4' })
+    expect(await auth.find('docker.io', 'x')).toEqual({ user: 'd', password: '5' })
+    expect(await auth.find('d.example', 'x')).toBeUndefined()
   })
 
   it('that cannot be read are none, and nothing of them is in the log', async () => {
@@ -259,7 +275,7 @@ describe('credentials', () => {
       [],
     ]) {
       const auth = new RegistryAuth([write('bad', content)], log)
-      expect(await auth.find(['a.example'], 'x')).toBeUndefined()
+      expect(await auth.find('a.example', 'x')).toBeUndefined()
     }
     expect(JSON.stringify(entries)).not.toContain('c2VjcmV0')
   })
