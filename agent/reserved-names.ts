@@ -9,7 +9,10 @@ const CLOUDS = 'google ec2 compute aws azure metadata railway'
 const ENGINES = 'docker containers kubernetes minikube k3d lima orb rancher-desktop'
 /** Docker asks its mirror for `library/nginx`, which would be an image of a network called that. */
 const IMAGES = 'library'
-export const RESERVED_NETWORK_NAMES: ReadonlySet<string> = new Set(`open ${CLOUDS} ${ENGINES} ${IMAGES}`.split(' '))
+/** VPCs use `ipv6.internal`. */
+export const RESERVED_NETWORK_NAMES: ReadonlySet<string> = new Set(
+  `open ipv6 ${CLOUDS} ${ENGINES} ${IMAGES}`.split(' '),
+)
 
 /** Metadata services outside `.internal`. A bare `metadata` is an ordinary name for an app. */
 const METADATA_HOSTS = [
@@ -18,7 +21,7 @@ const METADATA_HOSTS = [
   'metadata.platformequinix.com',
   'api.metadata.cloud.ibm.com',
 ]
-const RESERVED_DOMAINS = [...METADATA_HOSTS, ...[...RESERVED_NETWORK_NAMES, 'ipv6'].map((one) => `${one}.internal`)]
+const RESERVED_DOMAINS = [...METADATA_HOSTS, ...[...RESERVED_NETWORK_NAMES].map((one) => `${one}.internal`)]
 
 /**
  * Whether a container in a VPC of `network` must not answer to this name. The agent gives out the names under `NETWORK.internal` and `ipv6.internal`.
