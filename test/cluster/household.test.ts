@@ -270,6 +270,7 @@ describe('a household', () => {
     await type(impostor, `join ${(await laptop.json<InviteResult>('invite', '--name', 'vault')).token}`)
     await soon(() => warningsOf(nas)).toContain('member.name-contested')
     expect(await type(nas, 'member ls')).toContain('vault (contested)')
+    await soon(() => impostor.client.get('networks/home')).not.toMatchObject({ policyVersion: null })
     await type(impostor, `publish ${lab.file('tool', 'not yours')}`)
     await soon(() => type(nas, 'search tool')).toContain('tool')
     const fetches = [`get vault/tool --network home --to ${lab.path('got')}`, 'run vault/tool --network home']
