@@ -25,6 +25,8 @@ export const VALUES_MAX = 1_024
 export const NUMERIC_MAP_VALUES = 320
 /** Ours take 37 bytes. Printing a CID of version 0 takes quadratic time: half a minute for 60 KB. */
 const LINK_BYTES_MAX = 128
+/** In one map, and links in one message. Only the few larger messages could have more, and both cost several times as much as other values. */
+const [KEYS_MAX, LINKS_MAX] = [VALUES_MAX / 2, 32_768]
 /** The highest array index. An object that has had it keeps its indices in a hash table. */
 const INDEX_MAX = 2 ** 32 - 2
 const [ZERO, NINE] = [0x30, 0x39]
@@ -43,11 +45,11 @@ export function encodeCbor(value: unknown): Uint8Array {
 /**
  * Decodes canonical DAG-CBOR and validates it against `schema`.
  *
- * @throws {WireError} `too-large` for more than `valuesMax` values, before any is built; `malformed` when the bytes don't parse, are not
+ * @throws {WireError} `too-large` for more than `valuesMax` values or `keysMax` keys in a map, before any is built; `malformed` when the bytes don't parse, are not
  *   canonical, or don't fit the schema.
  */
-export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax = VALUES_MAX): T {
-  const { count, depth, hasNumericKey, linkBytes } = measure(bytes, valuesMax)
+export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax = VALUES_MAX, keysMax = KEYS_MAX): T {
+  const { count, depth, hasNumericKey, linkBytes, keys, links } = measure(bytes, valuesMax)
   if (linkBytes > LINK_BYTES_MAX) throw new CostlyValueError('too-large', `a link of more than ${LINK_BYTES_MAX} bytes`)
   if (count > valuesMax && hasNumericKey)
     throw new CostlyValueError(
@@ -55,6 +57,8 @@ export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax =
       `more than ${valuesMax} values, at ${NUMERIC_MAP_VALUES} for a map with a numeric key, or more than ${NUMERIC_KEYS_MAX} such keys in one`,
     )
   if (count > valuesMax) throw new WireError('too-large', `more than ${valuesMax} values`)
+  if (keys > keysMax) throw new WireError('too-large', `a map of more than ${keysMax} keys`)
+  if (links > LINKS_MAX) throw new WireError('too-large', `more than ${LINKS_MAX} links`)
   // Encoding takes time for each value at each level.
   if (depth > DEPTH_MAX) throw new WireError('malformed', `nested deeper than ${DEPTH_MAX} levels`)
   let value: unknown
@@ -78,8 +82,8 @@ export function countValues(bytes: Uint8Array, max = VALUES_MAX): number {
   return measure(bytes, max).count
 }
 
-/** `linkBytes` is the length of the longest link. */
-type Measures = { count: number; depth: number; hasNumericKey: boolean; linkBytes: number }
+/** `linkBytes` is the length of the longest link, and `keys` the size of the largest map. */
+type Measures = { count: number; depth: number; hasNumericKey: boolean; linkBytes: number; keys: number; links: number }
 
 /**
  * Counts values, and the levels of maps and lists: each value begins with a head, and one head follows the other, however they are nested. Bytes that are
@@ -87,9 +91,9 @@ type Measures = { count: number; depth: number; hasNumericKey: boolean; linkByte
  */
 function measure(bytes: Uint8Array, max: number): Measures {
   /** Each open map or list, with how many values it still lacks. */
-  const open: { isMap: boolean; lacking: number; numericKeys: number }[] = []
+  const open: { isMap: boolean; lacking: number; keys: number; numericKeys: number }[] = []
   let [at, count, depth, hasNumericKey] = [0, 0, 0, false]
-  let [linkBytes, isLink] = [0, false]
+  let [linkBytes, isLink, links, keys] = [0, false, 0, 0]
   for (; at < bytes.byteLength && count <= max; count++) {
     const head = bytes[at++] ?? 0
     const [major, info] = [head >> 5, head & 0x1f]
@@ -101,6 +105,7 @@ function measure(bytes: Uint8Array, max: number): Measures {
     if (major === BYTES || major === TEXT) at += number
     if (isLink && major === BYTES && at <= bytes.byteLength) linkBytes = Math.max(linkBytes, number)
     isLink = major === TAG && number === LINK_TAG
+    if (isLink) links++
     // A tag belongs to the value after it.
     if (major === TAG || depth > DEPTH_MAX) continue
     while (open.at(-1)?.lacking === 0) open.pop()
@@ -111,12 +116,13 @@ function measure(bytes: Uint8Array, max: number): Measures {
       if (++parent.numericKeys === 1) count += NUMERIC_MAP_VALUES
       if (parent.numericKeys > NUMERIC_KEYS_MAX) count += max
     }
+    if (parent?.isMap && parent.lacking % 2 === 0) keys = Math.max(keys, ++parent.keys)
     if (parent !== undefined) parent.lacking--
     const isMap = major === MAP
     if (isMap || major === LIST)
-      depth = Math.max(depth, open.push({ isMap, lacking: isMap ? 2 * number : number, numericKeys: 0 }))
+      depth = Math.max(depth, open.push({ isMap, lacking: isMap ? 2 * number : number, keys: 0, numericKeys: 0 }))
   }
-  return { count, depth, hasNumericKey, linkBytes }
+  return { count, depth, hasNumericKey, linkBytes, keys, links }
 }
 
 /** Frees the arrays behind maps with numeric keys, since callers may keep them. */

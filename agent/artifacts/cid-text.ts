@@ -8,8 +8,12 @@ import { CID } from 'multiformats/cid'
 /** Besides base32, base36 and base58, which `CID.parse` knows. */
 const OTHER_BASES = [base16, base16upper, base32upper, base36upper, base64, base64url]
 
+/** Some bases take quadratic time. The longest link of 128 bytes has 257 characters in base 16. */
+const CID_LENGTH_MAX = 512
+
 /** Undefined if the text is not a CID. */
 export function parseCid(text: string): CID | undefined {
+  if (text.length > CID_LENGTH_MAX) return undefined
   try {
     const base = OTHER_BASES.find(({ prefix }) => text.startsWith(prefix))
     // `CID.parse` would keep the spelling for `toString`.

@@ -13,6 +13,9 @@ export function peerIdOf(publisher: Uint8Array): string {
   return peerIdFromPublicKey(key).toString()
 }
 
+/** Of an Ed25519 key, in base58. */
+const PEER_ID_LENGTH = 52
+
 /**
  * Extracts the key from a peer id in the form that `peerIdOf` produces; otherwise undefined. Other encodings (`k51...`, a CID) are valid
  * member names, and a name must never be read as a key.
@@ -20,6 +23,8 @@ export function peerIdOf(publisher: Uint8Array): string {
 export function publisherOf(peerId: string): Uint8Array | undefined {
   const known = decoded.get(peerId)
   if (known) return known.slice()
+  // Base58 takes quadratic time.
+  if (peerId.length !== PEER_ID_LENGTH) return undefined
   try {
     const id = peerIdFromString(peerId)
     if (id.type !== 'Ed25519' || id.toString() !== peerId) return undefined

@@ -219,7 +219,7 @@ export function encodeApp(fields: AppFields): Uint8Array {
 export function decodeApp(encoded: Uint8Array): App {
   if (encoded.byteLength > APP_BYTES_MAX)
     throw new WireError('too-large', `an app of ${encoded.byteLength} bytes; the limit is ${APP_BYTES_MAX}`)
-  return decodeCbor(encoded, app, APP_VALUES_MAX)
+  return decodeCbor(encoded, app, APP_VALUES_MAX, APP_VALUES_MAX / 2)
 }
 
 /** What a node needs to say whether it would run the app. The other fields may hold secrets, which only the chosen node learns. */

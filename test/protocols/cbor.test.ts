@@ -188,6 +188,15 @@ describe('canonical DAG-CBOR', () => {
     expect(() => decode({ ...mapOf(257), 1: mapOf(1) })).toThrow('such keys')
   })
 
+  it('limits the keys of each map and the links, however many values are allowed', () => {
+    const mapOf = (length: number) => Object.fromEntries(Array.from({ length }, (_, nth) => [`k${nth}`, 0]))
+    const decode = (value: unknown) => decodeCbor(encodeCbor(value), z.unknown(), 100_000)
+    const link = CID.decode(hex('01550000'))
+    expect(decode([mapOf(512), mapOf(512)])).toHaveLength(2)
+    expect(() => decode(mapOf(513))).toThrow('512 keys')
+    expect(() => decode(Array.from({ length: 32_769 }, () => link))).toThrow('32768 links')
+  })
+
   it('keeps little memory for such maps', () => {
     const script = `
       const { decodeCbor, encodeCbor } = await import('./protocols/cbor.ts')
