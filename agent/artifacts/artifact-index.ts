@@ -63,6 +63,9 @@ const STEPS = [
    CREATE INDEX artifacts_by_holder ON artifacts (cid, publisher, issued, expires, name);`,
   `DROP INDEX artifacts_by_signer;
    CREATE INDEX artifacts_by_signer ON artifacts (publisher, signer) WHERE type = 'nix';`,
+  // Whether its words include a name of its publisher.
+  `ALTER TABLE artifacts ADD COLUMN is_named INTEGER NOT NULL DEFAULT 0;
+   CREATE INDEX artifacts_unnamed ON artifacts (publisher, name) WHERE NOT is_named;`,
 ]
 
 /** Identifies an artifact's record. */
@@ -122,18 +125,18 @@ export class ArtifactIndex {
   set(
     { publisher, name, issued, expires }: ArtifactRow,
     body: ArtifactBody,
-    publisherWords: string,
+    nodeName: string | undefined,
     isStrangers = false,
   ): void {
     this.delete({ publisher, name })
     const { lastInsertRowid } = this.#statement(
-      'INSERT INTO artifacts (publisher, name, cid, type, issued, expires) VALUES (?, ?, ?, ?, ?, ?)',
-    ).run(publisher, name, body.cid.toString(), body.type, issued, expires)
+      'INSERT INTO artifacts (publisher, name, cid, type, issued, expires, is_named) VALUES (?, ?, ?, ?, ?, ?, ?)',
+    ).run(publisher, name, body.cid.toString(), body.type, issued, expires, Number(nodeName !== undefined))
     const limited = (text: string) => (isStrangers ? withFewRepeats(text) : text)
     this.#vocabulary.changed()
     this.#statement(
       'INSERT INTO artifact_words (rowid, name, description, type, publisher) VALUES (?, ?, ?, ?, ?)',
-    ).run(lastInsertRowid, limited(name), limited(searchTextOf(body)), body.type, publisherWords)
+    ).run(lastInsertRowid, limited(name), limited(searchTextOf(body)), body.type, wordsOf(publisher, nodeName))
     if (body.type === 'nix') this.#addPaths(Number(lastInsertRowid), body)
     const crowd = this.#crowds.lists.get(body.cid.toString())
     if (crowd === undefined || !this.#isFavoured(publisher)) return
@@ -166,11 +169,17 @@ export class ArtifactIndex {
   /**
    * Updates the publisher's search terms in the artifacts whose names follow `after`. FTS5 indexes all of a row's text again, so this
    * deducts from `left` and stops when that is used up. Returns the name to continue after; undefined if none is left.
+   * With `isOnce`, artifacts that have a publisher's name keep it.
    */
-  rename(publisher: Uint8Array, publisherWords: string, after: string, left: Total): string | undefined {
+  rename(
+    publisher: Uint8Array,
+    nodeName: string | undefined,
+    { after, isOnce }: { after: string; isOnce: boolean },
+    left: Total,
+  ): string | undefined {
     const following = this.#statement(
       `SELECT artifact, a.name, octet_length(description) AS bytes FROM artifacts a CROSS JOIN artifact_words w ON w.rowid = artifact
-         WHERE a.publisher = ? AND a.name > ? ORDER BY a.name`,
+         WHERE a.publisher = ? AND a.name > ? ${isOnce ? 'AND NOT is_named' : ''} ORDER BY a.name`,
     ).iterate(publisher, after) as Iterable<{ artifact: number; name: string; bytes: number }>
     const rows: number[] = []
     let last: string | undefined
@@ -185,7 +194,10 @@ export class ArtifactIndex {
     this.#vocabulary.changed()
     this.#statement(
       'UPDATE artifact_words SET publisher = $words WHERE rowid IN (SELECT value FROM json_each($rows)) AND publisher <> $words',
-    ).run({ words: publisherWords, rows: JSON.stringify(rows) })
+    ).run({ words: wordsOf(publisher, nodeName), rows: JSON.stringify(rows) })
+    this.#statement(
+      'UPDATE artifacts SET is_named = $isNamed WHERE artifact IN (SELECT value FROM json_each($rows)) AND is_named <> $isNamed',
+    ).run({ isNamed: Number(nodeName !== undefined), rows: JSON.stringify(rows) })
     return last
   }
 
@@ -378,6 +390,10 @@ export class ArtifactIndex {
     this.#verdicts.set(name, verdict)
     return verdict
   }
+}
+
+function wordsOf(publisher: Uint8Array, nodeName = ''): string {
+  return `${peerIdOf(publisher)} ${nodeName}`
 }
 
 /** A folder's file names are searched like its description. Ranking visits every occurrence of a word, so repetitions are dropped. */

@@ -145,7 +145,10 @@ export class Artifacts implements Disposable {
     records.addIndex((change) => this.#apply(change))
     records.dropLost(this.#index.lost())
     this.#stop = nodes.onRename((publisher) => {
-      if (this.#index.has(publisher)) this.#renamed.set(peerIdOf(publisher), { publisher, after: '' })
+      const peerId = peerIdOf(publisher)
+      // It goes to the back, or one that is renamed often would keep the others waiting.
+      this.#renamed.delete(peerId)
+      if (this.#index.has(publisher)) this.#renamed.set(peerId, { publisher, after: '' })
     })
   }
 
@@ -403,7 +406,12 @@ export class Artifacts implements Disposable {
     const body = record && bodyOf(record)
     const isStrangers = !this.#records.isClosed && !this.#isOwn(publisher)
     if (record && body)
-      this.#index.set({ ...record, cid: body.cid.toString() }, body, this.#wordsOf(publisher), isStrangers)
+      this.#index.set(
+        { ...record, cid: body.cid.toString() },
+        body,
+        this.#nodes.nameOf(peerIdOf(publisher)),
+        isStrangers,
+      )
     else this.#index.delete({ publisher, name })
     if (!body && this.#renamed.size > 0 && !this.#index.has(publisher)) this.#renamed.delete(peerIdOf(publisher))
   }
@@ -436,7 +444,11 @@ export class Artifacts implements Disposable {
     const left = { count: RENAMED_MAX, bytes: STEP_BYTES }
     for (const [peerId, progress] of this.#renamed) {
       const { publisher, after } = progress
-      const rename = () => this.#index.rename(publisher, this.#wordsOf(publisher), after, left)
+      const name = this.#nodes.nameOf(peerId)
+      // A rename costs a stranger one small record, so each of its artifacts keeps the first name until it is renewed.
+      const isOnce = !this.#records.isClosed && !this.#isOwn(publisher)
+      const rename = () =>
+        isOnce && name === undefined ? undefined : this.#index.rename(publisher, name, { after, isOnce }, left)
       // If that is refused, searches know the old name until the artifacts are renewed.
       const last = this.#records.writeFor(publisher, () => transaction(this.#db, rename))
       if (last === undefined) this.#renamed.delete(peerId)
@@ -444,11 +456,6 @@ export class Artifacts implements Disposable {
       if (last !== undefined || --left.count === 0) break
     }
     return this.#renamed.size > 0
-  }
-
-  #wordsOf(publisher: Uint8Array): string {
-    const peerId = peerIdOf(publisher)
-    return `${peerId} ${this.#nodes.nameOf(peerId) ?? ''}`
   }
 }
 

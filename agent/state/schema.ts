@@ -9,7 +9,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'access-tokens': 1,
   'address-range': 1,
   'artifact-pins': 3,
-  artifacts: 5,
+  artifacts: 6,
   catalog: 3,
   content: 5,
   'content-lies': 1,

@@ -255,16 +255,27 @@ describe('searching', () => {
     expect(() => view.artifacts.resolve('a')).toThrow(`${alice.peerId}/a (`)
   })
 
-  it('follows nodes that are renamed', () => {
+  it('finds a stranger’s artifact by its first name, until the artifact is renewed', () => {
     using view = makeView()
     view.hear(alice, 'a', fileBody('1'))
     expect(view.names('attic')).toEqual([])
     view.call(alice, 'attic', 1)
     expect(view.names('attic')).toEqual(['a'])
     view.call(alice, 'cellar', 2)
-    expect(view.names('attic')).toEqual([])
-    expect(view.names('cellar')).toEqual(['a'])
+    expect(view.names('attic')).toEqual(['a'])
     expect(view.artifacts.search('', 5).artifacts[0]?.nodeName).toBe('cellar')
+    view.hear(alice, 'a', fileBody('1'), 2)
+    expect([view.names('attic'), view.names('cellar')]).toEqual([[], ['a']])
+  })
+
+  it('follows every rename of this node', () => {
+    using view = makeView()
+    const call = (name: string) =>
+      view.records.put({ kind: 'presence', name: 'node', body: { name, version: '1' }, leaseMs: 60_000 })
+    call('attic')
+    view.artifacts.announce('a', fileBody('1'))
+    call('cellar')
+    expect([view.names('attic'), view.names('cellar')]).toEqual([[], ['a']])
   })
 
   it('shows the same content under the same name once, and says when there is more', () => {
