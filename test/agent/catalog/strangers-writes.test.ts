@@ -127,7 +127,7 @@ it('leaves a newcomer its reserve whatever one range does, and limits the ranges
   expect(offer(store, alice)).toBe('new')
 })
 
-it('stops indexing the new names of a publisher that keeps changing its name', () => {
+it('writes next to nothing for a publisher that keeps changing its name', () => {
   using store = storeAt('renamed')
   using nodes = new Nodes(store.records)
   using artifacts = new Artifacts({ db: store.db, records: store.records, nodes })
@@ -143,5 +143,5 @@ it('stops indexing the new names of a publisher that keeps changing its name', (
     })
     artifacts.search('a', 1)
   }
-  expect(logged() / BUDGET_BYTES).toBeCloseTo(1, 1)
+  expect(logged() / BUDGET_BYTES).toBeLessThan(0.02)
 })
