@@ -1,23 +1,47 @@
 /** Chooses the members whose certificates from a delegate stay valid when it is revoked. A delegate can invent thousands, so the work is linear. */
 import { hexOf } from '../../protocols/hex.ts'
+import { invitedAs } from '../../protocols/membership/name-origin.ts'
+import { fitsAssigned, namesIn } from '../../protocols/membership/policy.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
 import { keptBefore } from '../identity/exemptions.ts'
 import type { Membership } from '../identity/membership.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import type { Known } from '../networks/known-members.ts'
-import type { RevokeRequest } from './api.ts'
+import type { RevocationPlan, RevokeRequest } from './api.ts'
 
 type Views = {
   member(membership: Membership, reference: string): Known
   soleNames(membership: Membership): (member: Known) => boolean
   isOwn(membership: Membership, key: Uint8Array): boolean
+  overstatesName(membership: Membership, member: Known): boolean
 }
 /** The revoked key, what to call it, and the members that it certified. */
 type Revoked = { key: Uint8Array; called: string; certified: readonly Known[] }
 
-/** Those of `certified` that the request asks to keep. @throws {AgentError} `not-found`, `usage` */
+/** Those of `certified` that the request asks to keep, and that may be kept. @throws {AgentError} `not-found`, `usage` */
 export function keptMembers(views: Views, membership: Membership, revoked: Revoked, request: RevokeRequest): Known[] {
+  return askedFor(views, membership, revoked, request).filter((one) => !views.overstatesName(membership, one))
+}
+
+/** What the kept certificates still bring in `after`, which has the revocation. */
+export function keptView(after: Membership, kept: readonly Known[]): RevocationPlan['kept'] {
+  const patterns = [...new Set(namesIn(after.policy?.statement.grants ?? []))]
+  return kept.map(({ key, chain: { statement } }) => {
+    const { name, labels, id } = statement
+    const bearer = { name, invitedAs: invitedAs(statement) }
+    const grantedNames = patterns.filter((pattern) => fitsAssigned(pattern, bearer))
+    return {
+      peerId: peerIdOf(key),
+      name,
+      labels: { ...after.labelsOf({ key, labels }) },
+      ...(grantedNames.length > 0 && { grantedNames }),
+      certificate: hexOf(id),
+    }
+  })
+}
+
+function askedFor(views: Views, membership: Membership, revoked: Revoked, request: RevokeRequest): Known[] {
   const { key, certified } = revoked
   const { keep, keepAsShown, issuedAfter } = request
   if (keepAsShown !== undefined) {

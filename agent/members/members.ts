@@ -5,14 +5,7 @@ import { WireError } from '../../protocols/error.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, excessIn } from '../../protocols/membership/certificate.ts'
 import { invitedAs } from '../../protocols/membership/name-origin.ts'
-import {
-  DEFAULT_GRANTS,
-  fitsAssigned,
-  type Grant,
-  isPolicyVoid,
-  namesIn,
-  verbFault,
-} from '../../protocols/membership/policy.ts'
+import { DEFAULT_GRANTS, type Grant, isPolicyVoid, namesIn, verbFault } from '../../protocols/membership/policy.ts'
 import { formatPolicy, parsePolicy } from '../../protocols/membership/policy-text.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { encodeToken } from '../../protocols/membership/token.ts'
@@ -65,7 +58,7 @@ import type {
 } from './api.ts'
 import type { AuditEntry, AuditRequest } from './audit/api.ts'
 import type { Joining } from './joining.ts'
-import { asCertified, keptMembers } from './kept-members.ts'
+import { asCertified, keptMembers, keptView } from './kept-members.ts'
 import type { ExplainRequest, Explanation, PolicyCheck, PolicyView, SetPolicyRequest } from './policy/api.ts'
 import { changedRules } from './policy-preview.ts'
 import { checkExceptions, checkFormerNames, checkWaitingPolicies, renamedGrants } from './renaming.ts'
@@ -304,26 +297,15 @@ export class MemberRequests {
     const membership = this.#networkOf([reference], request.network)
     const { key, name } = this.#views.keyOf(membership, reference)
     const draft = membership.draft()
-    const staying = this.#revoke(draft, key, request, name ?? peerIdOf(key)).map(asCertified)
+    const staying = this.#revoke(draft, key, request, name ?? peerIdOf(key))
     const preview = this.#views.preview(membership, draft, key)
-    const patterns = [...new Set(namesIn(draft.policy?.statement.grants ?? []))]
     return {
       network: membership.name,
       peerId: peerIdOf(key),
       name: name ?? this.#parts.issuer.names.nameOf(membership.id, key) ?? null,
       hasRootKey: membership.rootKey === 'absent' && this.#views.hasRootKey(membership, key),
       sharesRootKey: membership.rootKey !== 'absent' && this.#views.hasRootKey(membership, key),
-      kept: staying.map(({ key, name, chain: { statement } }) => {
-        const bearer = { name, invitedAs: invitedAs(statement) }
-        const grantedNames = patterns.filter((pattern) => fitsAssigned(pattern, bearer))
-        return {
-          peerId: peerIdOf(key),
-          name,
-          labels: { ...draft.labelsOf({ key, labels: statement.labels }) },
-          ...(grantedNames.length > 0 && { grantedNames }),
-          certificate: hexOf(statement.id),
-        }
-      }),
+      kept: keptView(draft, staying),
       stillOut: this.#revokedBy(draft, key),
       ...preview,
       ...this.#waysBack(draft, key, preview.outWith),
@@ -597,9 +579,7 @@ export class MemberRequests {
     const certified = this.#views.certifiedBy(membership, key)
     const { keepAsShown } = request
     const shown = keepAsShown && new Map(keepAsShown.map(({ certificate, labels }) => [certificate, labels]))
-    const kept = keptMembers(this.#views, membership, { key, called, certified }, request).filter(
-      (one) => !this.#views.overstatesName(membership, one),
-    )
+    const kept = keptMembers(this.#views, membership, { key, called, certified }, request)
     // The certificate is what gets exempted, so its claims count, not those that are displayed.
     // One that lacks a label ends, so that its member returns to this node's certificate.
     const given = certified.filter(

@@ -147,8 +147,9 @@ export function doubtsAbout(
     label: members.flatMap(({ labels }) => Object.entries(labels).map(([key, value]) => `${key}=${value}`)),
   }
   const isNamed = (selector: string, member: Subject) => selects(selector, member) || skipsChosen(selector, member)
+  const subjects = members.flatMap(subjectsOf)
   const unmatched = fresh(selectorsIn)
-    .filter((selector) => !members.flatMap(subjectsOf).some((one) => isNamed(selector, one)))
+    .filter((selector) => !subjects.some((one) => isNamed(selector, one)))
     .map((selector) => {
       const [kind = '', word = ''] = selector.split(':')
       return `${selector} matches nobody yet.${suggestion(word, known[kind] ?? [], `${kind}:`)}`

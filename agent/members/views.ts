@@ -1,7 +1,7 @@
 /** Converts closed networks, members and invitations to the types of the local API (api.ts). */
 
 import { type Delegation, excessIn, type Member } from '../../protocols/membership/certificate.ts'
-import { invitedAs } from '../../protocols/membership/name-origin.ts'
+import { invitedAs, isNamedByRoot } from '../../protocols/membership/name-origin.ts'
 import { networkOf } from '../../protocols/membership/network.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
@@ -137,12 +137,14 @@ export class MembershipViews {
   }
 
   /**
-   * Whether its certificate says that more of its name was assigned than this node's own says. Only the root key confirms a name, so such a certificate
-   * is never kept, and the member returns to this node's.
+   * Whether a delegate says that more of the name was assigned than the root key has said here. Only the root key confirms a name, so such a
+   * certificate is never kept, and the member returns to this node's.
    */
-  overstatesName(membership: Membership, { key, chain: { statement } }: Known): boolean {
-    const own = this.#parts.issuer.fallback(membership, key)?.statement
-    return own?.name === statement.name && ![undefined, invitedAs(statement)].includes(invitedAs(own))
+  overstatesName(membership: Membership, { key, chain }: Known): boolean {
+    const own = this.#parts.issuer.fallback(membership, key)
+    const { name } = chain.statement
+    if (own === undefined || !isNamedByRoot(name, own) || isNamedByRoot(name, chain)) return false
+    return ![undefined, invitedAs(chain.statement)].includes(invitedAs(own.statement))
   }
 
   /** A member that this node admitted never is: it returns to this node's certificate. */

@@ -62,6 +62,7 @@ describe('a new network', () => {
     'open',
     'google',
     'ec2',
+    'ipv6',
     'library',
     'a b',
     '*',
