@@ -17,7 +17,11 @@ import { type Caller, networkFor, sees } from '../api/caller.ts'
 import { type Route, route } from '../api/route.ts'
 import { count, networkRef, time } from '../api/schemas.ts'
 import { EXPORT_LENGTH_MAX } from '../identity/sealed-root.ts'
-import type { MemberRequests } from './members.ts'
+import type { InvitationRequests } from './requests/invitations.ts'
+import type { MemberRequests } from './requests/members.ts'
+import type { NetworkRequests } from './requests/networks.ts'
+import type { PolicyRequests } from './requests/policy.ts'
+import type { RevocationRequests } from './requests/revocations.ts'
 
 /** Long enough for a peer id, or a verb with its service. */
 export const REF_LENGTH_MAX = 128
@@ -448,11 +452,24 @@ const renameResult = changedMember.extend({
 })
 export type RenameResult = z.infer<typeof renameResult>
 
-/** The public methods: one for each route. */
-export type MembershipApi = Pick<MemberRequests, keyof MemberRequests>
+type Public<T> = Pick<T, keyof T>
+
+/** One method for each route. */
+export type MembershipApi = {
+  networks: Public<NetworkRequests>
+  invitations: Public<InvitationRequests>
+  members: Public<MemberRequests>
+  revocations: Public<RevocationRequests>
+  policy: Public<PolicyRequests>
+}
 
 export function memberRoutes(api: MembershipApi): Route[] {
-  return [...networkRoutes(api), ...invitationRoutes(api), ...certificateRoutes(api)]
+  return [
+    ...networkRoutes(api.networks),
+    ...invitationRoutes(api.invitations),
+    ...certificateRoutes(api.members),
+    ...revocationRoutes(api.revocations),
+  ]
 }
 
 function shownTo({ kind, confinedTo }: Caller, network: NetworkDetail): NetworkDetail {
@@ -460,7 +477,7 @@ function shownTo({ kind, confinedTo }: Caller, network: NetworkDetail): NetworkD
   return kind === 'local' ? network : { ...(confinedTo === undefined ? network : confined), invitations: [] }
 }
 
-function networkRoutes(api: MembershipApi): Route[] {
+function networkRoutes(api: MembershipApi['networks']): Route[] {
   return [
     route({
       method: 'GET',
@@ -535,26 +552,10 @@ function networkRoutes(api: MembershipApi): Route[] {
       reply: networkDetail,
       handle: ({ input }) => api.removeRoot(input.network),
     }),
-    route({
-      method: 'POST',
-      path: 'networks/:network/delegate/plan',
-      summary: 'Preview what a delegation would take away',
-      input: delegateRequest,
-      reply: delegationPlan,
-      handle: ({ input: { network, ...request } }) => api.delegationPlan(network, request),
-    }),
-    route({
-      method: 'POST',
-      path: 'networks/:network/delegate',
-      summary: 'Allow a member to issue, revoke or set the policy; requires the root key',
-      input: delegateRequest,
-      reply: delegation,
-      handle: ({ input: { network, ...request } }) => api.delegate(network, request),
-    }),
   ]
 }
 
-function invitationRoutes(api: MembershipApi): Route[] {
+function invitationRoutes(api: MembershipApi['invitations']): Route[] {
   return [
     route({
       method: 'GET',
@@ -591,7 +592,7 @@ function invitationRoutes(api: MembershipApi): Route[] {
   ]
 }
 
-function certificateRoutes(api: MembershipApi): Route[] {
+function certificateRoutes(api: MembershipApi['members']): Route[] {
   return [
     route({
       method: 'GET',
@@ -615,6 +616,43 @@ function certificateRoutes(api: MembershipApi): Route[] {
     }),
     route({
       method: 'POST',
+      path: 'members/:member/labels',
+      summary: 'Change the labels of a member by issuing a new certificate',
+      input: labelRequest,
+      reply: labelResult,
+      handle: ({ input: { member, ...request } }) => api.label(member, request),
+    }),
+    route({
+      method: 'POST',
+      path: 'members/:member/name',
+      summary: 'Rename a member without changing its permissions; requires the root key',
+      input: renameRequest,
+      reply: renameResult,
+      handle: ({ input: { member, ...request } }) => api.rename(member, request),
+    }),
+  ]
+}
+
+function revocationRoutes(api: MembershipApi['revocations']): Route[] {
+  return [
+    route({
+      method: 'POST',
+      path: 'networks/:network/delegate/plan',
+      summary: 'Preview what a delegation would take away',
+      input: delegateRequest,
+      reply: delegationPlan,
+      handle: ({ input: { network, ...request } }) => api.delegationPlan(network, request),
+    }),
+    route({
+      method: 'POST',
+      path: 'networks/:network/delegate',
+      summary: 'Allow a member to issue, revoke or set the policy; requires the root key',
+      input: delegateRequest,
+      reply: delegation,
+      handle: ({ input: { network, ...request } }) => api.delegate(network, request),
+    }),
+    route({
+      method: 'POST',
       path: 'members/:member/revoke/plan',
       summary: 'Preview the effects of revoking a key',
       input: revokeRequest,
@@ -631,22 +669,6 @@ function certificateRoutes(api: MembershipApi): Route[] {
       bodyValuesMax: KEPT_MAX * 64,
       reply: revokeResult,
       handle: ({ input: { member, ...request } }) => api.revoke(member, request),
-    }),
-    route({
-      method: 'POST',
-      path: 'members/:member/labels',
-      summary: 'Change the labels of a member by issuing a new certificate',
-      input: labelRequest,
-      reply: labelResult,
-      handle: ({ input: { member, ...request } }) => api.label(member, request),
-    }),
-    route({
-      method: 'POST',
-      path: 'members/:member/name',
-      summary: 'Rename a member without changing its permissions; requires the root key',
-      input: renameRequest,
-      reply: renameResult,
-      handle: ({ input: { member, ...request } }) => api.rename(member, request),
     }),
   ]
 }

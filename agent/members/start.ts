@@ -14,10 +14,10 @@ import { memberRoutes } from './api.ts'
 import { auditRoutes } from './audit/api.ts'
 import { Joining } from './joining.ts'
 import type { MembersConfig } from './keys.ts'
-import type { MembershipParts } from './members.ts'
-import { MemberRequests } from './members.ts'
 import { permissionRoutes } from './permissions/api.ts'
 import { policyRoutes } from './policy/api.ts'
+import { membershipApi } from './requests/handlers.ts'
+import type { MembershipParts } from './requests/parts.ts'
 import {
   contestedWarnings,
   invitationWarnings,
@@ -68,7 +68,7 @@ export function startMembers({ config, log }: Context<MembersConfig & DaemonConf
   const { networks, issuer, invitations, audit, gate } = admission
   const { name, joinFile } = config
   const joining = new Joining({ gate, host, guests: traversal.guests, networks, name, log })
-  const api = new MemberRequests({
+  const api = membershipApi({
     ...deps,
     name,
     networks,
@@ -81,7 +81,7 @@ export function startMembers({ config, log }: Context<MembersConfig & DaemonConf
   })
   /** For `agent status`. */
   const overview = (): NetworkView[] => {
-    const { networks: closed, open } = api.networks()
+    const { networks: closed, open } = api.networks.networks()
     return [...(open === null ? [] : [open]), ...closed.map(briefView)]
   }
   /** Warnings also speak of former members, by the last name that they had. */
@@ -93,7 +93,12 @@ export function startMembers({ config, log }: Context<MembersConfig & DaemonConf
     },
   }
   const part: Part = {
-    routes: [...memberRoutes(api), ...policyRoutes(api), ...auditRoutes(api), ...permissionRoutes(api, networks)],
+    routes: [
+      ...memberRoutes(api),
+      ...policyRoutes(api.policy),
+      ...auditRoutes(api.networks, audit),
+      ...permissionRoutes(api, networks),
+    ],
     metrics: meter(METRICS, { networks: running, overview }),
     warnings: () => [
       ...networkWarnings({

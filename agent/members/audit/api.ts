@@ -3,6 +3,7 @@ import { z } from 'zod'
 import { sees } from '../../api/caller.ts'
 import { type Route, route } from '../../api/route.ts'
 import { count, time } from '../../api/schemas.ts'
+import type { Audit } from '../../identity/audit.ts'
 import { flag, type MembershipApi } from '../api.ts'
 
 /** Bounds the size of a reply. */
@@ -14,7 +15,6 @@ const auditRequest = z.strictObject({
   /** The reply starts with this many of the latest entries, oldest first. */
   limit: z.coerce.number().int().min(0).max(AUDIT_LINES_MAX).default(AUDIT_LINES_DEFAULT),
 })
-export type AuditRequest = z.infer<typeof auditRequest>
 
 /** One line of the audit log. `event` is stable and has the form `noun.verbed`; some events have additional fields. */
 const auditEntry = z.looseObject({
@@ -32,7 +32,7 @@ const auditEntry = z.looseObject({
 })
 export type AuditEntry = z.infer<typeof auditEntry>
 
-export function auditRoutes(api: Pick<MembershipApi, 'networks' | 'audit'>): Route[] {
+export function auditRoutes(api: Pick<MembershipApi['networks'], 'networks'>, audit: Pick<Audit, 'read'>): Route[] {
   return [
     route({
       method: 'GET',
@@ -47,7 +47,7 @@ export function auditRoutes(api: Pick<MembershipApi, 'networks' | 'audit'>): Rou
         // The log also covers networks that this node has left, where no member's grant applies.
         const { networks, open } = api.networks()
         const current = new Set([undefined, open?.name, ...networks.map(({ name }) => name)])
-        for await (const entry of api.audit(input, signal))
+        for await (const entry of audit.read({ follow: input.follow, last: input.limit, signal }))
           if (caller.kind !== 'member' || (current.has(entry.network) && sees(caller, entry.network))) yield entry
       },
     }),

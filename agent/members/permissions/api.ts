@@ -29,7 +29,7 @@ const edit = z.object({ text: z.string(), replaces: z.string(), effects: z.array
 export type PolicyEdit = z.infer<typeof edit>
 
 export function permissionRoutes(
-  api: Pick<MembershipApi, 'members' | 'member' | 'policy'>,
+  api: Pick<MembershipApi, 'members' | 'policy'>,
   networks: Pick<Networks, 'meant'>,
 ): Route[] {
   return [
@@ -42,7 +42,7 @@ export function permissionRoutes(
       handle({ input }) {
         const membership = networks.meant(input.network)
         const members = new Map(
-          api.members(membership.id).members.map((one) => {
+          api.members.members(membership.id).members.map((one) => {
             const key = publisherOf(one.peerId) as Uint8Array
             return [one.peerId, subjectsOf(one).map((as) => ({ ...as, invitedAs: as.invitedAs, key }))]
           }),
@@ -60,9 +60,13 @@ export function permissionRoutes(
       input: editRequest,
       reply: edit,
       handle({ input: { network, effect, member, verb } }) {
-        const before = api.policy(network)
-        const { text } = edited(before.text, effect, `peer:${api.member(member, network).peerId}`, verb)
-        const effects = effectsOf(grantsIn(before.text).grants, grantsIn(text).grants, api.members(network).members)
+        const before = api.policy.policy(network)
+        const { text } = edited(before.text, effect, `peer:${api.members.member(member, network).peerId}`, verb)
+        const effects = effectsOf(
+          grantsIn(before.text).grants,
+          grantsIn(text).grants,
+          api.members.members(network).members,
+        )
         return { text, replaces: before.id, effects }
       },
     }),

@@ -68,7 +68,7 @@ const explanation = z.object({
 })
 export type Explanation = z.infer<typeof explanation>
 
-export function policyRoutes(api: MembershipApi): Route[] {
+export function policyRoutes(api: MembershipApi['policy']): Route[] {
   return [
     route({
       method: 'GET',

@@ -1,4 +1,6 @@
 /** The closed networks of the agent in fake-agent.ts: one that is called home, with three members. */
+
+import type { Audit } from '../../../agent/identity/audit.ts'
 import type {
   InvitationView,
   MembershipApi,
@@ -112,7 +114,18 @@ export const auditLog: AuditEntry[] = [
   },
 ]
 
-export function fakeMembership(replaced: Partial<MembershipApi> = {}): MembershipApi {
+/** All handlers in one object, so that a test can replace any of them by name. */
+export type FakeMembership = MembershipApi['networks'] &
+  MembershipApi['invitations'] &
+  MembershipApi['members'] &
+  MembershipApi['revocations'] &
+  MembershipApi['policy'] & { audit: Audit['read'] }
+
+export function grouped(all: FakeMembership): MembershipApi {
+  return { networks: all, invitations: all, members: all, revocations: all, policy: all }
+}
+
+export function fakeMembership(replaced: Partial<FakeMembership> = {}): FakeMembership {
   const [, pear] = members as [MemberView, MemberView]
   return {
     networks: () => ({ networks: [home], open: { id: 'ab'.repeat(32), name: 'open', kind: 'open', nodes: 2 } }),

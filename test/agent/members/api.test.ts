@@ -16,18 +16,18 @@ describe('lines without a last one', () => {
     const asked: unknown[] = []
     await using agent = await serve({
       membership: fakeMembership({
-        audit: async function* (request, signal) {
+        audit: async function* ({ signal, ...request } = {}) {
           asked.push(request)
           yield entry('network.created')
-          await new Promise((resolve) => signal.addEventListener('abort', resolve))
-          aborted.resolve(signal.reason)
+          await new Promise((resolve) => signal?.addEventListener('abort', resolve))
+          aborted.resolve(signal?.reason)
         },
       }),
     })
     const hangUp = new AbortController()
     const lines = clientOf(agent.socket).lines<AuditEntry>('audit', { follow: 'true', limit: 3 }, hangUp.signal)
     expect((await lines.next()).value).toEqual(entry('network.created'))
-    expect(asked).toEqual([{ follow: true, limit: 3 }])
+    expect(asked).toEqual([{ follow: true, last: 3 }])
     hangUp.abort(new Error('Ctrl-C'))
     await expect(lines.next()).rejects.toThrow('Ctrl-C')
     expect(await aborted.promise).toMatchObject({ code: 'cancelled' })
@@ -69,9 +69,9 @@ describe('lines without a last one', () => {
   it('end when the agent stops', async () => {
     const agent = await serve({
       membership: fakeMembership({
-        audit: async function* (_request, signal) {
+        audit: async function* ({ signal } = {}) {
           yield entry('network.created')
-          await new Promise((_resolve, reject) => signal.addEventListener('abort', () => reject(signal.reason)))
+          await new Promise((_resolve, reject) => signal?.addEventListener('abort', () => reject(signal.reason)))
         },
       }),
     })

@@ -1,12 +1,12 @@
 /** Runs a command against an agent whose closed networks answer as a test wants. */
-import type { MembershipApi } from '../../../agent/members/api.ts'
+
 import { serve } from '../api/fake-agent.ts'
-import { fakeMembership } from '../api/fake-membership.ts'
+import { type FakeMembership, fakeMembership } from '../api/fake-membership.ts'
 import { run, type Surroundings } from '../cli/capture.ts'
 
 export async function ask(
   words: string[],
-  replaced: Partial<MembershipApi> = {},
+  replaced: Partial<FakeMembership> = {},
   surroundings: Omit<Surroundings, 'socket'> = {},
 ) {
   await using agent = await serve({ membership: fakeMembership(replaced) })

@@ -3,9 +3,9 @@ import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import type { MembershipApi, MemberView, NetworkDetail } from '../../../agent/members/api.ts'
+import type { MemberView, NetworkDetail } from '../../../agent/members/api.ts'
 import { notFound, serve, status } from '../api/fake-agent.ts'
-import { fakeMembership, home, invitation, members, policy } from '../api/fake-membership.ts'
+import { type FakeMembership, fakeMembership, home, invitation, members, policy } from '../api/fake-membership.ts'
 import { plain, run } from '../cli/capture.ts'
 import { ask } from './ask-membership.ts'
 
@@ -107,7 +107,7 @@ describe('every command', () => {
   it('shows nothing of what peers wrote but its printable characters, and cuts nothing that must be whole', async () => {
     const hostile = 'a\x1b[2Jb\u202ec'
     const shown = 'a[2Jbc'
-    const replaced: Partial<MembershipApi> = {
+    const replaced: Partial<FakeMembership> = {
       members: () => ({
         network: hostile,
         members: [
@@ -151,7 +151,7 @@ describe('colours', () => {
       member: { ...member, state: 'expired' },
       invitations: [{ ...invitation, state: 'used-up' }],
     }
-    const replaced: Partial<MembershipApi> = {
+    const replaced: Partial<FakeMembership> = {
       networks: () => ({ networks: [ended], open: null }),
       network: () => ended,
       invitations: () => ended.invitations,
@@ -178,7 +178,7 @@ describe('colours', () => {
 describe('agent member', () => {
   it('asks before a key is revoked, with who it is; not a script, and not with --yes', async () => {
     const revoked: unknown[] = []
-    const revoke: MembershipApi['revoke'] = (member, request) => {
+    const revoke: FakeMembership['revoke'] = (member, request) => {
       expect(member).toBe(pear.peerId)
       revoked.push(request)
       return fakeMembership().revoke(member, request)
@@ -212,7 +212,7 @@ Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
   })
 
   it('names the members that have not acknowledged a revocation', async () => {
-    const revoke: MembershipApi['revoke'] = async (member, request) => ({
+    const revoke: FakeMembership['revoke'] = async (member, request) => ({
       ...(await fakeMembership().revoke(member, request)),
       unconfirmed: [{ name: 'web', peerId: pear.peerId }],
     })
@@ -221,7 +221,7 @@ Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
 
   it('advises the root key only against a member that may revoke, and keeps the same members there', async () => {
     const revoked = async (canRevoke: boolean) => {
-      const revoke: MembershipApi['revoke'] = async (member, request) => ({
+      const revoke: FakeMembership['revoke'] = async (member, request) => ({
         ...(await fakeMembership().revoke(member, request)),
         issues: true,
         canRevoke,
@@ -254,7 +254,7 @@ Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
 
   it('names those who go with it, and what to type so that they stay, or come back', async () => {
     const outWith = ['pi', 'tv', 'cam'].map((name) => ({ name, peerId: pear.peerId, sharesName: false }))
-    const replaced: Partial<MembershipApi> = {
+    const replaced: Partial<FakeMembership> = {
       revocationPlan: (_, { keep = [] }) => ({
         network: 'home',
         peerId: pear.peerId,
@@ -324,7 +324,7 @@ Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
 
   it('sets and removes labels', async () => {
     const asked: unknown[] = []
-    const label: MembershipApi['label'] = async (member, request) => {
+    const label: FakeMembership['label'] = async (member, request) => {
       asked.push(request)
       return { ...(await fakeMembership().label(member, request)), delivered: false }
     }

@@ -4,8 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
-import type { MembershipApi } from '../../../agent/members/api.ts'
-import { fakeMembership } from '../api/fake-membership.ts'
+import { type FakeMembership, fakeMembership } from '../api/fake-membership.ts'
 import { plain } from '../cli/capture.ts'
 import { ask } from './ask-membership.ts'
 
@@ -33,7 +32,7 @@ describe('agent invite', () => {
 
   it('asks for what was said', async () => {
     const asked: unknown[] = []
-    const invite: MembershipApi['invite'] = (request) => {
+    const invite: FakeMembership['invite'] = (request) => {
       asked.push(request)
       return fakeMembership().invite(request)
     }
@@ -66,7 +65,7 @@ describe('agent invite', () => {
 
 describe('agent join', () => {
   const joined: string[] = []
-  const joining: Partial<MembershipApi> = {
+  const joining: Partial<FakeMembership> = {
     join: async (request, signal) => {
       joined.push(request.token)
       return await fakeMembership().join(request, signal)

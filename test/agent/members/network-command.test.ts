@@ -5,10 +5,9 @@ import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import { openRoot, sealRoot } from '../../../agent/identity/sealed-root.ts'
-import type { MembershipApi } from '../../../agent/members/api.ts'
 import type { AgentApi } from '../api/fake-agent.ts'
 import { artifact, notFound, serve } from '../api/fake-agent.ts'
-import { fakeMembership, home } from '../api/fake-membership.ts'
+import { type FakeMembership, fakeMembership, home } from '../api/fake-membership.ts'
 import { plain, run } from '../cli/capture.ts'
 import { ask } from './ask-membership.ts'
 
@@ -49,11 +48,11 @@ describe('agent network', () => {
 
   it('asks before it is left, but not a script', async () => {
     const left: unknown[] = []
-    const leaveNetwork: MembershipApi['leaveNetwork'] = async (network, force) => {
+    const leaveNetwork: FakeMembership['leaveNetwork'] = async (network, force) => {
       left.push([network, force])
       return home
     }
-    const exported: Partial<MembershipApi> = { leaveNetwork, network: () => ({ ...home, rootKey: 'exported' }) }
+    const exported: Partial<FakeMembership> = { leaveNetwork, network: () => ({ ...home, rootKey: 'exported' }) }
     expect(await ask(['network', 'leave', 'home'], exported, { answers: ['n'] })).toMatchObject({ status: 1 })
     expect(left).toEqual([])
     await ask(['network', 'leave', 'home'], exported, { answers: ['y'] })
@@ -68,7 +67,7 @@ describe('agent network', () => {
 
   it('delegates what was said, and no more', async () => {
     const asked: unknown[] = []
-    const delegate: MembershipApi['delegate'] = (network, request) => {
+    const delegate: FakeMembership['delegate'] = (network, request) => {
       asked.push(request)
       return fakeMembership().delegate(network, request)
     }
@@ -162,7 +161,7 @@ describe('a root key', () => {
 
   it('comes back from a file or standard input', async () => {
     const given: unknown[] = []
-    const importRoot: MembershipApi['importRoot'] = (_network, request) => {
+    const importRoot: FakeMembership['importRoot'] = (_network, request) => {
       given.push(request)
       return home
     }

@@ -3,10 +3,9 @@ import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import type { MembershipApi } from '../../../agent/members/api.ts'
 import type { AuditEntry } from '../../../agent/members/audit/api.ts'
 import { notFound } from '../api/fake-agent.ts'
-import { auditLog, fakeMembership, policy } from '../api/fake-membership.ts'
+import { auditLog, type FakeMembership, fakeMembership, policy } from '../api/fake-membership.ts'
 import { run } from '../cli/capture.ts'
 import { ask } from './ask-membership.ts'
 
@@ -78,9 +77,9 @@ describe('agent policy', () => {
   describe('with a member that chose its name', () => {
     const chosen = { ...fakeMembership().member('pear'), invitedAs: '*' }
     const grantTo = (selector: string) => `[[grants]]\nfrom = "${selector}"\nto = "*"\nallow = ["api:read"]\n`
-    async function set(selector: string, more: Partial<MembershipApi> = {}) {
+    async function set(selector: string, more: Partial<FakeMembership> = {}) {
       let sent = ''
-      const agent: Partial<MembershipApi> = {
+      const agent: Partial<FakeMembership> = {
         members: () => ({ network: 'home', members: [chosen] }),
         setPolicy({ text }) {
           sent = text
@@ -120,7 +119,7 @@ describe('agent policy', () => {
 
   it('shows which grants come and go, asks, and says which policy it takes the place of', async () => {
     const asked: unknown[] = []
-    const setPolicy: MembershipApi['setPolicy'] = (request) => {
+    const setPolicy: FakeMembership['setPolicy'] = (request) => {
       asked.push(request)
       return fakeMembership().setPolicy(request)
     }
@@ -144,7 +143,7 @@ describe('agent policy', () => {
 
   it('can be the first one, and can be empty', async () => {
     const asked: unknown[] = []
-    const replaced: Partial<MembershipApi> = {
+    const replaced: Partial<FakeMembership> = {
       policy: () => {
         throw notFound
       },
@@ -230,15 +229,15 @@ describe('agent audit', () => {
 
   it('passes on how much, and whether to go on', async () => {
     const asked: unknown[] = []
-    const audit: MembershipApi['audit'] = async function* (request) {
+    const audit: FakeMembership['audit'] = async function* (request) {
       asked.push(request)
       yield* [] as AuditEntry[]
     }
     expect((await ask(['audit', '--follow', '-n', '3'], { audit })).out).toMatch(/No events yet/)
     await ask(['audit'], { audit })
-    expect(asked).toEqual([
-      { follow: true, limit: 3 },
-      { follow: false, limit: 50 },
+    expect(asked).toMatchObject([
+      { follow: true, last: 3 },
+      { follow: false, last: 50 },
     ])
   })
 

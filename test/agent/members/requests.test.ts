@@ -2,7 +2,8 @@
 import { describe, expect, it, vi } from 'vitest'
 import { EXEMPTED_MAX } from '../../../agent/identity/exemptions.ts'
 import { peerIdOf, publisherOf } from '../../../agent/identity/peer-id.ts'
-import { MemberRequests, type MembershipParts } from '../../../agent/members/members.ts'
+import { membershipApi } from '../../../agent/members/requests/handlers.ts'
+import type { MembershipParts } from '../../../agent/members/requests/parts.ts'
 import { invitationWarnings, networkWarnings } from '../../../agent/members/warnings.ts'
 import {
   type CertificateFields,
@@ -35,7 +36,7 @@ function makeNetwork() {
   gateNet.takeDelegation(delegation.bytes)
   const audited: unknown[] = []
   const requestsOf = (home: Home, closed?: object) =>
-    new MemberRequests({
+    membershipApi({
       ...home,
       running: { getClosed: () => closed },
       audit: { append: (entry: unknown) => audited.push(entry) },
@@ -68,7 +69,12 @@ function makeNetwork() {
     return bytes
   }
   const invite = (name: string, uses = 1, labels = {}) => {
-    const { invitation, warning, carryOver } = requests.invite({ name, labels, uses, expiresSeconds: 3_600 })
+    const { invitation, warning, carryOver } = requests.invitations.invite({
+      name,
+      labels,
+      uses,
+      expiresSeconds: 3_600,
+    })
     const redeem = (key = makeKey().publicKey) => {
       const grant = invitations.redeem(Buffer.from(invitation.id, 'hex'), key)
       if (typeof grant === 'string') throw new Error(grant)
@@ -76,7 +82,7 @@ function makeNetwork() {
     }
     return { id: invitation.id, warning, carryOver, redeem }
   }
-  const meant = (name: string) => requests.member(name).peerId
+  const meant = (name: string) => requests.members.member(name).peerId
   return {
     founder,
     gate,
@@ -111,20 +117,20 @@ describe('the name in an invitation', () => {
     const { redeem } = invite('nas')
     const { key, chain, peerId } = admit('nas')
     if (renews) expect(founder.issuer.renew(founder.net, key, chain)).toHaveProperty('statement')
-    expect(requests.member(peerId)).toMatchObject({ name: peerId, contestedName: 'nas' })
+    expect(requests.members.member(peerId)).toMatchObject({ name: peerId, contestedName: 'nas' })
     expect(() => meant('nas')).toThrow('did not use the invitation')
-    await expect(requests.label('nas', { labels: { role: 'backup' } })).rejects.toEqual(usage)
+    await expect(requests.members.label('nas', { labels: { role: 'backup' } })).rejects.toEqual(usage)
     const invited = redeem()
     expect(invited.name).toBe('nas')
     expect(() => meant('nas')).toThrow('2 machines are or were called nas')
-    await requests.revoke(peerId, {})
+    await requests.revocations.revoke(peerId, {})
     expect(founder.issuer.names.assigneeOf(founder.net.id, 'nas')).toSatisfy((one) => peerIdOf(one) === invited.peerId)
   })
 
   it('is not lost to a key that took it between the revocation and the invitation', async () => {
     const { requests, admit, invite, meant } = makeNetwork()
     invite('nas').redeem()
-    await requests.revoke('nas', {})
+    await requests.revocations.revoke('nas', {})
     const { peerId } = admit('nas')
     const { warning, redeem } = invite('nas')
     expect(warning).toContain(`agent member revoke ${peerId}`)
@@ -139,8 +145,10 @@ describe('the name in an invitation', () => {
       if (how === 'promised') invite('nas')
       else admit('nas')
       const { peerId } = admit('nas')
-      await expect(requests.revoke('gate', { keep: ['*'] })).rejects.toThrow('it has also meant another machine')
-      expect(await requests.revoke('gate', { keep: [peerId] })).toHaveProperty('kept.length', 1)
+      await expect(requests.revocations.revoke('gate', { keep: ['*'] })).rejects.toThrow(
+        'it has also meant another machine',
+      )
+      expect(await requests.revocations.revoke('gate', { keep: [peerId] })).toHaveProperty('kept.length', 1)
     },
   )
 
@@ -166,7 +174,7 @@ describe('the name in an invitation', () => {
       const { id, redeem } = invite('nas', how === 'used' ? 1 : 2)
       const { key, peerId } = admit('nas')
       expect(() => meant('nas')).toThrow(usage)
-      if (how === 'withdrawn') requests.withdrawInvitation(id)
+      if (how === 'withdrawn') requests.invitations.withdrawInvitation(id)
       else expect(redeem(key).name).toBe('nas')
       expect(meant('nas')).toBe(peerId)
     },
@@ -185,9 +193,9 @@ describe('the name in an invitation', () => {
   it('at a delegate does not outrank the root key, but is refused there until the invitation is cancelled', () => {
     const { founder, gate, gateNet, requestsOf, connect } = makeNetwork()
     const atGate = requestsOf(gate)
-    const { invitation } = atGate.invite({ name: 'nas', labels: {}, uses: 1, expiresSeconds: 3_600 })
+    const { invitation } = atGate.invitations.invite({ name: 'nas', labels: {}, uses: 1, expiresSeconds: 3_600 })
     const nas = connect(founder.issuer.issue(founder.net, { subject: makeKey().publicKey, name: 'nas', labels: {} }))
-    const meant = () => atGate.member('nas', gateNet.id).peerId
+    const meant = () => atGate.members.member('nas', gateNet.id).peerId
     expect(meant).toThrow('did not use the invitation')
     expect(gate.invitations.redeem(Buffer.from(invitation.id, 'hex'), makeKey().publicKey)).toMatchObject({
       chain: { statement: { name: expect.stringMatching(/^nas-/) } },
@@ -207,7 +215,7 @@ describe('a name that a delegate chose', () => {
     const { publicKey: subject } = makeKey()
     issuer.issue(net, { subject, name: 'pear', labels: {} })
     const { peerId } = admit('ops', {}, subject)
-    await expect(requests.rename(peerId, { name: 'pear' })).rejects.toThrow(
+    await expect(requests.members.rename(peerId, { name: 'pear' })).rejects.toThrow(
       'would lose what the policy grants to name:ops',
     )
     expect(net.policy?.statement.grants).toEqual(grants)
@@ -216,8 +224,8 @@ describe('a name that a delegate chose', () => {
   it('does not decide the commands for a replacement', async () => {
     const { founder, gate, requests, invite } = makeNetwork()
     const { peerId } = invite('kid').redeem()
-    await requests.label(peerId, { labels: { role: 'kid' } })
-    await requests.revoke(peerId, {})
+    await requests.members.label(peerId, { labels: { role: 'kid' } })
+    await requests.revocations.revoke(peerId, {})
     expect(invite('kid').carryOver).toEqual([expect.stringContaining('role=kid')])
     founder.issuer.names.note(founder.net.id, [{ key: gate.key.publicKey, name: 'kid' }])
     expect(invite('kid')).toMatchObject({ carryOver: undefined, warning: expect.stringContaining(peerId) })
@@ -232,8 +240,8 @@ describe('a name that a delegate chose', () => {
     const announced = connected.pop()
     const members = { of: () => announced, list: () => [announced], nameOf: () => 'pear' }
     const requests = requestsOf(founder, { members, stateOf: () => 'here' })
-    expect(requests.member(peerId)).toMatchObject({ name: 'pear', alsoCalled: 'ops-1' })
-    expect(requests.explain({ from: peerId, to: peerId, verb: 'api:admin' })).toMatchObject({ allowed: true })
+    expect(requests.members.member(peerId)).toMatchObject({ name: 'pear', alsoCalled: 'ops-1' })
+    expect(requests.policy.explain({ from: peerId, to: peerId, verb: 'api:admin' })).toMatchObject({ allowed: true })
   })
 })
 
@@ -248,10 +256,10 @@ describe('a member that is kept', () => {
       const { requests, admit, state } = makeNetwork()
       const { key, peerId } = admit('pear', { role: 'admin' })
       state(key, labels, ends)
-      expect(requests.member(peerId).labels).not.toHaveProperty('role')
-      if (ending === 'narrowed') requests.delegate('lab', { member: 'gate', may: ['issue'], days: 1 })
-      else await requests.revoke('gate', { keep: ['pear'], issuer: ending === 'undone' })
-      expect(requests.member(peerId).labels).toEqual({})
+      expect(requests.members.member(peerId).labels).not.toHaveProperty('role')
+      if (ending === 'narrowed') requests.revocations.delegate('lab', { member: 'gate', may: ['issue'], days: 1 })
+      else await requests.revocations.revoke('gate', { keep: ['pear'], issuer: ending === 'undone' })
+      expect(requests.members.member(peerId).labels).toEqual({})
     }
   })
 
@@ -265,8 +273,8 @@ describe('a member that is kept', () => {
     const labels = Object.fromEntries(Object.keys(junk).map((label) => [label.repeat(32), '1']))
     const { key, peerId, issuer } = admit('pear', labels)
     otherNet.takeRevocation(state(key, junk, {}))
-    await requestsOf(other).revoke(peerIdOf(issuer), { keep: [peerId] })
-    expect(requestsOf(other).member(peerId).labels).toEqual({})
+    await requestsOf(other).revocations.revoke(peerIdOf(issuer), { keep: [peerId] })
+    expect(requestsOf(other).members.member(peerId).labels).toEqual({})
   })
 
   it('gets back a label from the root key with --issuer, as the plan says', async () => {
@@ -274,10 +282,12 @@ describe('a member that is kept', () => {
     const { publicKey: subject } = makeKey()
     founder.issuer.issue(founder.net, { subject, name: 'db', labels: { zone: 'a' } })
     state(subject, {}, { zone: null })
-    expect(requests.revocationPlan('gate', {}).gainedLabels).toEqual([])
-    expect(requests.revocationPlan('gate', { issuer: true }).gainedLabels).toMatchObject([{ labels: { zone: 'a' } }])
-    await requests.revoke('gate', { issuer: true })
-    expect(requests.member('db').labels).toEqual({ zone: 'a' })
+    expect(requests.revocations.revocationPlan('gate', {}).gainedLabels).toEqual([])
+    expect(requests.revocations.revocationPlan('gate', { issuer: true }).gainedLabels).toMatchObject([
+      { labels: { zone: 'a' } },
+    ])
+    await requests.revocations.revoke('gate', { issuer: true })
+    expect(requests.members.member('db').labels).toEqual({ zone: 'a' })
   })
 
   it('is listed with a removal that --issuer undoes, although no certificate here has that label', () => {
@@ -285,8 +295,8 @@ describe('a member that is kept', () => {
     const { publicKey: subject } = makeKey()
     founder.issuer.issue(founder.net, { subject, name: 'db', labels: {} })
     state(subject, {}, { role: null })
-    expect(requests.revocationPlan('gate', {}).undoneRemovals).toBeUndefined()
-    expect(requests.revocationPlan('gate', { issuer: true }).undoneRemovals).toMatchObject([
+    expect(requests.revocations.revocationPlan('gate', {}).undoneRemovals).toBeUndefined()
+    expect(requests.revocations.revocationPlan('gate', { issuer: true }).undoneRemovals).toMatchObject([
       { name: 'db', labels: ['role'] },
     ])
   })
@@ -298,7 +308,7 @@ describe('a member that is kept', () => {
     founder.issuer.setPolicy(founder.net, [{ from: 'label:role=admin', to: '*', allow: ['api:admin'] }])
     state(subject, {}, { role: null })
     state(subject, {}, Object.fromEntries(Array.from({ length: 100 }, (_, nth) => [nth, null])))
-    const labels = requests.revocationPlan('gate', { issuer: true }).undoneRemovals?.[0]?.labels
+    const labels = requests.revocations.revocationPlan('gate', { issuer: true }).undoneRemovals?.[0]?.labels
     expect(labels).toHaveLength(16)
     expect(labels?.[0]).toBe('role')
   })
@@ -315,24 +325,24 @@ describe('a member that is kept', () => {
     const { requests, admit, state } = makeNetwork()
     const { key, peerId } = admit('pear', { role: 'admin' })
     state(key, junk, {})
-    const { kept } = requests.revocationPlan('gate', { keep: ['pear'] })
+    const { kept } = requests.revocations.revocationPlan('gate', { keep: ['pear'] })
     state(key, {}, Object.fromEntries(Object.keys(junk).map((label) => [label, null])))
-    expect(requests.member(peerId).labels).toEqual({ role: 'admin' })
-    await requests.revoke('gate', { keepAsShown: kept })
-    expect(requests.member(peerId).labels).toEqual({})
+    expect(requests.members.member(peerId).labels).toEqual({ role: 'admin' })
+    await requests.revocations.revoke('gate', { keepAsShown: kept })
+    expect(requests.members.member(peerId).labels).toEqual({})
   })
 
   it('is removed instead if it has switched certificates since the plan', async () => {
     const { requests, connected, admit } = makeNetwork()
     const [pear, plum] = [admit('pear'), admit('plum', { zone: 'a' })]
-    const { kept } = requests.revocationPlan('gate', { keep: ['*'] })
+    const { kept } = requests.revocations.revocationPlan('gate', { keep: ['*'] })
     expect(kept).toMatchObject([
       { peerId: pear.peerId, labels: {} },
       { peerId: plum.peerId, labels: { zone: 'a' } },
     ])
     connected.shift()
     admit('pear', { role: 'admin' }, pear.key)
-    expect(await requests.revoke('gate', { keep: ['*'], keepAsShown: kept })).toMatchObject({
+    expect(await requests.revocations.revoke('gate', { keep: ['*'], keepAsShown: kept })).toMatchObject({
       kept: ['plum'],
       alsoOut: [{ peerId: pear.peerId }],
     })
@@ -385,15 +395,17 @@ describe('a preview', () => {
       stolen,
     } = makeHistory()
     const member = peerIdOf(gate.key.publicKey)
-    if (again) await requests.revoke(member, { keep: ['*'] })
+    if (again) await requests.revocations.revoke(member, { keep: ['*'] })
     const request = { ...flags, ...(dated && { issuedAfter: date }) }
     const narrower = { member, may: [], days: 1 }
     const before = inside()
-    const plan = narrow ? requests.delegationPlan('lab', narrower) : requests.revocationPlan(member, request)
+    const plan = narrow
+      ? requests.revocations.delegationPlan('lab', narrower)
+      : requests.revocations.revocationPlan(member, request)
     expect([plan.outWith, plan.returning?.members].map(namesOf)).toEqual([out, back])
-    if (narrow) requests.delegate('lab', narrower)
+    if (narrow) requests.revocations.delegate('lab', narrower)
     else {
-      const result = await requests.revoke(member, request)
+      const result = await requests.revocations.revoke(member, request)
       expect([result.alsoOut, result.returning?.members].map(namesOf)).toEqual([out, back])
     }
     expect([[...before.difference(inside())], [...inside().difference(before)]]).toEqual([out, back])
@@ -405,8 +417,8 @@ describe('a preview', () => {
   it('lists a few of those who return and what they regain, but none that the root key has revoked', async () => {
     const { requests, expel, stolen } = makeHistory()
     for (let nth = 0; nth < 25; nth++) expel(makeKey().publicKey)
-    await requests.revoke(peerIdOf(stolen.key), {})
-    const { returning, regained } = requests.revocationPlan('gate', { issuer: true })
+    await requests.revocations.revoke(peerIdOf(stolen.key), {})
+    const { returning, regained } = requests.revocations.revocationPlan('gate', { issuer: true })
     expect(returning).toMatchObject({ total: 26 })
     expect(namesOf(returning?.members)).toEqual(['lost', ...Array(19).fill(null)])
     expect(regained).toEqual([expect.stringContaining('21 more gain')])
@@ -416,7 +428,7 @@ describe('a preview', () => {
     const { founder, requests, clock, date, admit, expel, inside } = makeHistory()
     clock.at = Date.parse(date)
     const namesake = admit('founder')
-    await requests.revoke('gate', { issuer: true, issuedAfter: date })
+    await requests.revocations.revoke('gate', { issuer: true, issuedAfter: date })
     for (const one of [namesake, admit('forged')]) expect(founder.net.revocations.faultOf(one)).toBe('issuer-revoked')
     expel(founder.key.publicKey)
     expect(founder.net.fault()).toBeUndefined()
@@ -426,7 +438,7 @@ describe('a preview', () => {
   it('lists the members that there is no room to keep', () => {
     const { requests, admit } = makeNetwork()
     for (let nth = 0; nth <= EXEMPTED_MAX; nth++) admit(`ci-${nth}`)
-    const { outWith } = requests.delegationPlan('lab', { member: 'gate', may: [], days: 1 })
+    const { outWith } = requests.revocations.delegationPlan('lab', { member: 'gate', may: [], days: 1 })
     expect(namesOf(outWith)).toEqual([`ci-${EXEMPTED_MAX}`])
   })
 
@@ -435,7 +447,7 @@ describe('a preview', () => {
     const renews = [{ issuer: Uint8Array.from(makeKey().publicKey), issued: Date.now(), delegated: 0 }]
     for (let nth = 0; nth < EXEMPTED_MAX; nth++) admit(`ci-${nth}`, {}, undefined, { renews })
     admit('web')
-    const { outWith } = requests.delegationPlan('lab', { member: 'gate', may: [], days: 1 })
+    const { outWith } = requests.revocations.delegationPlan('lab', { member: 'gate', may: [], days: 1 })
     expect(namesOf(outWith)).toEqual([`ci-${EXEMPTED_MAX - 1}`])
   })
 
@@ -448,7 +460,7 @@ describe('a preview', () => {
     founder.issuer.issue(founder.net, { subject, name: 'web', labels: { role: 'ops' } })
     clock.at += 1_000
     const web = admit('web', labels, subject)
-    expect((await requests.revoke('gate', { issuer: true })).alsoOut).toEqual([])
+    expect((await requests.revocations.revoke('gate', { issuer: true })).alsoOut).toEqual([])
     expect(founder.net.revocations.faultOf(web)).toBe(fault)
   })
 
@@ -468,7 +480,7 @@ describe('a preview', () => {
     state(key, { zone: 'a' }, { role: null })
     const renewed = issuer.renew(net, key, admit('web', { zone: 'a' }, key).chain)
     connect('fault' in renewed ? expect.unreachable() : renewed)
-    await requests.revoke('gate', {})
+    await requests.revocations.revoke('gate', {})
     expect(net.labelsOf({ key, labels })).toEqual({})
   })
 
@@ -476,7 +488,7 @@ describe('a preview', () => {
     const { founder, requests, admit } = makeNetwork()
     const lookUps = vi.spyOn(founder.issuer, 'certified')
     for (let nth = 0; nth < 60; nth++) admit('ci')
-    expect(requests.revocationPlan('gate', {}).outWith).toHaveLength(60)
+    expect(requests.revocations.revocationPlan('gate', {}).outWith).toHaveLength(60)
     expect(lookUps.mock.calls.length).toBeLessThan(60 * 20)
   })
 
@@ -499,26 +511,26 @@ describe('a preview', () => {
     const state = () => ({
       writes: [founder, gate].map((home) => home.db.prepare('SELECT total_changes() AS n').get()?.n),
       held: [net, gateNet].map((one) => [one.revocations.since(0), one.delegations(), one.policy, one.chain]),
-      members: requests.members(),
+      members: requests.members.members(),
       told: [...changes, ...audited],
     })
     const before = state()
     const narrower = { member: 'gate', may: [], days: 1, endsPolicy: true }
     const lostLabels = [{ name: 'db', labels: { zone: 'b' } }]
-    expect(requests.delegationPlan('lab', narrower)).toMatchObject({
+    expect(requests.revocations.delegationPlan('lab', narrower)).toMatchObject({
       lostRights: ['issue', 'revoke', 'policy'],
       lostLabels,
     })
     for (const request of [{}, { issuer: true }, { keep: ['*'] }])
-      expect(requests.revocationPlan('gate', request)).toMatchObject({
+      expect(requests.revocations.revocationPlan('gate', request)).toMatchObject({
         outWith: request.keep ? [] : [{ peerId }],
         lostLabels,
       })
-    expect(requestsOf(gate).revocationPlan('web', {})).toMatchObject({ peerId })
-    expect(() => requests.delegationPlan('lab', { ...narrower, endsPolicy: false })).toThrow(usage)
+    expect(requestsOf(gate).revocations.revocationPlan('web', {})).toMatchObject({ peerId })
+    expect(() => requests.revocations.delegationPlan('lab', { ...narrower, endsPolicy: false })).toThrow(usage)
     expect(state()).toEqual(before)
 
-    await requests.revoke('gate', {})
+    await requests.revocations.revoke('gate', {})
     for (const part of ['writes', 'held', 'members', 'told'] as const) expect(state()[part]).not.toEqual(before[part])
   })
 })
@@ -539,7 +551,7 @@ describe.each([
   it('does not keep a label from being removed', async () => {
     const { founder, requests, admit } = makeNetwork()
     const { key, peerId } = admit('mallory', {}, undefined, filling)
-    expect(await requests.label(peerId, { labels: { role: null } })).toMatchObject({ certified: false })
+    expect(await requests.members.label(peerId, { labels: { role: null } })).toMatchObject({ certified: false })
     expect(founder.net.labelsOf({ key, labels: { role: 'admin' } })).toEqual({})
   })
 })
@@ -548,18 +560,18 @@ describe('a member that hides from this node', () => {
   it('can lose labels, but gain none', async () => {
     const { founder, requests } = makeNetwork()
     const key = makeKey().publicKey
-    await expect(requests.label(peerIdOf(key), { labels: { zone: 'a' } })).rejects.toThrow('no member')
-    expect(await requests.label(peerIdOf(key), { labels: { role: null } })).toMatchObject({ member: null })
+    await expect(requests.members.label(peerIdOf(key), { labels: { zone: 'a' } })).rejects.toThrow('no member')
+    expect(await requests.members.label(peerIdOf(key), { labels: { role: null } })).toMatchObject({ member: null })
     expect(founder.net.labelsOf({ key, labels: { role: 'admin' } })).toEqual({})
   })
 
   it('can lose its delegation', () => {
     const { founder, requests, admit, connected } = makeNetwork()
     const { key, peerId: member } = admit('mallory')
-    requests.delegate('lab', { member, may: ['issue'], days: 9 })
+    requests.revocations.delegate('lab', { member, may: ['issue'], days: 9 })
     connected.pop()
-    expect(requests.delegationPlan('lab', { member, may: [], days: 9 }).lostRights).toEqual(['issue'])
-    requests.delegate('lab', { member, may: [], days: 9 })
+    expect(requests.revocations.delegationPlan('lab', { member, may: [], days: 9 }).lostRights).toEqual(['issue'])
+    requests.revocations.delegate('lab', { member, may: [], days: 9 })
     expect(founder.net.delegationsOf(key).flatMap(({ may }) => may)).toEqual(['none'])
   })
 })
@@ -573,7 +585,9 @@ it.each([false, true])(
     if (isRenewed) expect(founder.issuer.renew(founder.net, own.key, own.chain)).toHaveProperty('statement')
     admit('friend', { role: 'admin' })
     admit('plain')
-    expect(requests.delegate('lab', { member: 'gate', may: [], days: 9 }).beyond).toMatchObject([{ name: 'friend' }])
+    expect(requests.revocations.delegate('lab', { member: 'gate', may: [], days: 9 }).beyond).toMatchObject([
+      { name: 'friend' },
+    ])
     expect(founder.net.revocations.faultOf(own)).toBe('issuer-revoked')
   },
 )
@@ -583,11 +597,11 @@ it('a narrower delegation ends the delegate’s own labels that it could no long
   const key = gate.key.publicKey
   clock.at++
   const own = admit('gate', { role: 'admin', env: 'test', site: 'attic' }, key)
-  await requests.label('gate', { labels: { site: 'attic' } })
+  await requests.members.label('gate', { labels: { site: 'attic' } })
   founder.db.exec('DELETE FROM issued_certificates')
   const request = { member: own.peerId, may: ['issue' as const], labels: { env: ['*'] }, days: 9 }
-  expect(requests.delegationPlan('lab', request).lostLabels).toMatchObject([{ labels: { role: 'admin' } }])
-  requests.delegate('lab', request)
+  expect(requests.revocations.delegationPlan('lab', request).lostLabels).toMatchObject([{ labels: { role: 'admin' } }])
+  requests.revocations.delegate('lab', request)
   expect(founder.net.revocations.faultOf(own)).toBeUndefined()
   expect({ ...founder.net.labelsOf(own) }).toEqual({ env: 'test', site: 'attic' })
 })
@@ -597,7 +611,7 @@ describe('a label that a delegate has put into this node’s own certificate', (
     const network = makeNetwork()
     const { founder, gate, clock, requests, connected, admit } = network
     const { net } = founder
-    await requests.label(net.self.name, { labels: { role: 'nas' } })
+    await requests.members.label(net.self.name, { labels: { role: 'nas' } })
     clock.at += 1_000
     net.takeChain(admit(net.self.name, { role: 'nas', env: 'test' }, net.self.key).chain)
     connected.pop()
@@ -607,8 +621,10 @@ describe('a label that a delegate has put into this node’s own certificate', (
   it('is listed when the delegate is narrowed or revoked', async () => {
     const { net, requests, peerId } = await labelled()
     const { name } = net.self
-    expect(requests.delegate('lab', { member: peerId, may: [], days: 9 }).beyond).toMatchObject([{ name }])
-    expect(requests.revocationPlan(peerId, {}).lostLabels).toMatchObject([{ name, labels: { env: 'test' } }])
+    expect(requests.revocations.delegate('lab', { member: peerId, may: [], days: 9 }).beyond).toMatchObject([{ name }])
+    expect(requests.revocations.revocationPlan(peerId, {}).lostLabels).toMatchObject([
+      { name, labels: { env: 'test' } },
+    ])
   })
 
   it.each([
@@ -625,7 +641,7 @@ describe('a label that a delegate has put into this node’s own certificate', (
     }
     for (const request of [{}, { issuer: true }]) {
       clock.at += 1_000
-      await requests.revoke(peerId, request)
+      await requests.revocations.revoke(peerId, request)
       expect([net.fault(), { ...net.self.labels }]).toEqual([undefined, { role: 'nas' }])
     }
     const renewed = founder.issuer.renew(net, net.self.key) as Chain
@@ -641,7 +657,9 @@ describe.each(['revoked', 'narrowed'])('a statement of labels by a delegate that
     connect(founder.issuer.issue(founder.net, { subject: web.key, name: 'web', labels: web.labels }))
     clock.at += 1_000
     const end = () =>
-      how === 'revoked' ? requests.revoke('gate', {}) : requests.delegate('lab', { member: 'gate', may: [], days: 9 })
+      how === 'revoked'
+        ? requests.revocations.revoke('gate', {})
+        : requests.revocations.delegate('lab', { member: 'gate', may: [], days: 9 })
     return { ...network, net: founder.net, web, end }
   }
 
@@ -674,7 +692,7 @@ describe.each(['revoked', 'narrowed'])('a statement of labels by a delegate that
     const sleeper = net.revocations.copy()
     await end()
     clock.at += 1_000
-    await requests.revoke(peerIdOf(gate.key.publicKey), {})
+    await requests.revocations.revoke(peerIdOf(gate.key.publicKey), {})
     sleeper.restore(net.revocations.list().at(-1) ?? expect.unreachable())
     expect(sleeper.isRevoked(gate.key.publicKey)).toBe(true)
     expect(sleeper.labelsNow(web.key, web.labels, clock.at)).toEqual({})
@@ -686,7 +704,7 @@ describe.each(['revoked', 'narrowed'])('a statement of labels by a delegate that
     state(web.key, { zone: 'a' }, { role: null })
     clock.at -= 540_000
     await end()
-    const { member } = await requests.label('web', { labels: { role: 'admin' } })
+    const { member } = await requests.members.label('web', { labels: { role: 'admin' } })
     expect(member?.labels).toEqual({ role: 'admin' })
   })
 })
@@ -702,10 +720,10 @@ it.each(['revoked', 'narrowed'])('an issuer is reported once the delegate that r
   const codes = () => networkWarnings(condition).map(({ code }) => code)
   expect(codes()).toEqual([])
   clock.at += 1_000
-  if (how === 'revoked') await requests.revoke('gate', {})
-  else requests.delegate('lab', { member: 'gate', may: [], days: 9 })
+  if (how === 'revoked') await requests.revocations.revoke('gate', {})
+  else requests.revocations.delegate('lab', { member: 'gate', may: [], days: 9 })
   expect(codes()).toEqual(['delegate.can-issue'])
-  await requests.revoke(old.peerId, {})
+  await requests.revocations.revoke(old.peerId, {})
   expect(codes()).toEqual([])
 })
 
@@ -720,14 +738,16 @@ it('two delegates that have revoked each other are shown with the command that u
   net.takeRevocation(gate.issuer.revoke(gateNet, { key: rival.publicKey, scope: 'member' }).bytes)
   const warnings = networkWarnings({ memberships: [net], failed: [], orphans: [], names: issuer.names, now: clock.at })
   expect(warnings.map(({ next }) => next?.endsWith('--issuer`.'))).toEqual([true, true])
-  expect(requests.revocationPlan(peerIdOf(gate.key.publicKey), {}).stillOut).toMatchObject([{ name: 'rival' }])
+  expect(requests.revocations.revocationPlan(peerIdOf(gate.key.publicKey), {}).stillOut).toMatchObject([
+    { name: 'rival' },
+  ])
 })
 
 describe('a delegate’s policy that has replaced the root key’s', () => {
   function replaced() {
     const network = makeNetwork()
     const { founder, gate, gateNet, clock, requests } = network
-    requests.setPolicy({ text: '[[grants]]\nfrom = "name:ops-*"\nto = "*"\nallow = ["api:admin"]\n' })
+    requests.policy.setPolicy({ text: '[[grants]]\nfrom = "name:ops-*"\nto = "*"\nallow = ["api:admin"]\n' })
     clock.at += 1_000
     founder.net.takePolicy(gate.issuer.setPolicy(gateNet, []).bytes)
     return network
@@ -736,20 +756,20 @@ describe('a delegate’s policy that has replaced the root key’s', () => {
   it('hides no selector from a rename, until it is adopted', async () => {
     const { requests, invite } = replaced()
     invite('mallory').redeem()
-    await expect(requests.rename('mallory', { name: 'ops-test' })).rejects.toThrow(
+    await expect(requests.members.rename('mallory', { name: 'ops-test' })).rejects.toThrow(
       'would gain the grants for name:ops-*',
     )
-    requests.setPolicy({ text: requests.policy().text })
-    await requests.rename('mallory', { name: 'ops-test' })
+    requests.policy.setPolicy({ text: requests.policy.policy().text })
+    await requests.members.rename('mallory', { name: 'ops-test' })
   })
 
   it('does not become this node’s change by being accepted', async () => {
     const { requests } = replaced()
-    expect(requests.policy().redone).toContain('api:admin')
-    expect(requests.acceptPolicy().redone).toBeUndefined()
-    await requests.revoke('gate', {})
-    expect(requests.policy().text).toContain('api:admin')
-    expect(requests.policy().redone).toBeUndefined()
+    expect(requests.policy.policy().redone).toContain('api:admin')
+    expect(requests.policy.acceptPolicy().redone).toBeUndefined()
+    await requests.revocations.revoke('gate', {})
+    expect(requests.policy.policy().text).toContain('api:admin')
+    expect(requests.policy.policy().redone).toBeUndefined()
   })
 })
 
@@ -776,15 +796,15 @@ describe('a name that the root key gives by a rename', () => {
     const { net, issuer, requests, key, chain } = renamed({}, { isInvited: false })
     const chains = [chain, issuer.renew(net, key, chain) as Chain]
     expect(chains.map((one) => isNamedByRoot('db', one))).toEqual([true, true])
-    expect((await requests.revoke('gate', {})).alsoOut).toMatchObject([{ name: 'db' }])
+    expect((await requests.revocations.revoke('gate', {})).alsoOut).toMatchObject([{ name: 'db' }])
     for (const one of chains) expect(net.revocations.faultOf({ key, chain: one })).toBe('issuer-revoked')
   })
 
   it('stays with an offline member when the delegate that labelled it is revoked', async () => {
     const { net, issuer, requests, key, connected } = renamed({ room: 'attic' })
-    await requests.revoke('gate', {})
+    await requests.revocations.revoke('gate', {})
     connected.length = 0
-    expect(requests.member(peerIdOf(key))).toMatchObject({ name: 'db', labels: {} })
+    expect(requests.members.member(peerIdOf(key))).toMatchObject({ name: 'db', labels: {} })
     expect(issuer.nameFor(net, key, 'pi')).toBe('db')
     expect(issuer.reissue(net, key, () => ({ name: 'pi', labels: {} })).statement.name).toBe('db')
   })
@@ -799,8 +819,8 @@ describe('a name that the root key gives by a rename', () => {
   it('outlasts a delegate that only labelled the member', async () => {
     const { net, issuer, requests, first, chain } = renamed({ room: 'attic' })
     expect(isNamedByRoot('db', chain)).toBe(true)
-    expect(requests.revocationPlan('gate', {})).toMatchObject({ outWith: [], lostLabels: [{ name: 'db' }] })
-    expect((await requests.revoke('gate', {})).alsoOut).toEqual([])
+    expect(requests.revocations.revocationPlan('gate', {})).toMatchObject({ outWith: [], lostLabels: [{ name: 'db' }] })
+    expect((await requests.revocations.revoke('gate', {})).alsoOut).toEqual([])
     const { name, labels, renews } = (issuer.owed(net, first) as Chain).statement
     expect([name, labels, renews]).toEqual(['db', {}, undefined])
   })
@@ -809,7 +829,8 @@ describe('a name that the root key gives by a rename', () => {
 it('a revocation names the invitation with which the member could return under a new key', async () => {
   const { requests, invite } = makeNetwork()
   const [once, reusable] = [invite('tv'), invite('ci-*', 5)]
-  const openAfter = async ({ peerId }: { peerId: string }) => (await requests.revoke(peerId, {})).openInvitations
+  const openAfter = async ({ peerId }: { peerId: string }) =>
+    (await requests.revocations.revoke(peerId, {})).openInvitations
   expect([await openAfter(once.redeem()), await openAfter(reusable.redeem())]).toEqual([[], [reusable.id]])
 })
 
@@ -824,7 +845,7 @@ it('the inviter is warned of a token that a revoked member knows, whoever revoke
   expect(warnings()).toMatchObject([
     { code: 'invitation.known-to-revoked', next: expect.stringContaining(`invite rm ${reusable.id}`) },
   ])
-  requests.withdrawInvitation(reusable.id)
+  requests.invitations.withdrawInvitation(reusable.id)
   expect(warnings()).toEqual([])
 })
 
@@ -837,8 +858,8 @@ it('a label that ended with its delegate stays ended when the member’s key is 
   issuer.renew(net, key, admit('web', { role: 'admin' }, key).chain)
   connected.pop()
   expect(issuer.known(net, key)?.labels).toEqual({ role: 'admin' })
-  await requests.revoke('gate', {})
-  await requests.revoke(peerIdOf(key), {})
+  await requests.revocations.revoke('gate', {})
+  await requests.revocations.revoke(peerIdOf(key), {})
   expect({ ...issuer.known(net, key)?.labels }).toEqual({})
 })
 
@@ -851,32 +872,32 @@ it('a label that a delegate with names gives back is listed, and ends when it lo
     names,
     days: 300,
   })
-  requests.delegate('lab', narrowTo('ci-*', 'web-*'))
+  requests.revocations.delegate('lab', narrowTo('ci-*', 'web-*'))
   const old = connect(issuer.issue(net, { subject: makeKey().publicKey, name: 'web-1', labels: { role: 'admin' } }))
   issuer.formerLabels.note(net.id, [old])
   connected.pop()
   clock.at += 1_000
-  await requests.label('web-1', { labels: { role: null } })
+  await requests.members.label('web-1', { labels: { role: null } })
   const limited = net.delegationsOf(gate.key.publicKey).find(({ names }) => names !== undefined)
   const fields = { network: net.network, key: old.key, scope: 'labels', labels: { role: 'admin' }, ends: {} } as const
   net.takeRevocation(issueRevocation({ ...fields, issued: ++clock.at }, gate.key, limited).bytes)
-  expect([net.labelsOf(old), requests.member('web-1').labels]).toEqual([{ role: 'admin' }, { role: 'admin' }])
-  expect(requests.delegationPlan('lab', narrowTo('ci-*')).lostLabels).toMatchObject([{ name: 'web-1' }])
-  requests.delegate('lab', narrowTo('ci-*'))
-  expect([net.labelsOf(old), requests.member('web-1').labels]).toEqual([{}, {}])
+  expect([net.labelsOf(old), requests.members.member('web-1').labels]).toEqual([{ role: 'admin' }, { role: 'admin' }])
+  expect(requests.revocations.delegationPlan('lab', narrowTo('ci-*')).lostLabels).toMatchObject([{ name: 'web-1' }])
+  requests.revocations.delegate('lab', narrowTo('ci-*'))
+  expect([net.labelsOf(old), requests.members.member('web-1').labels]).toEqual([{}, {}])
 })
 
 it('a delegate that is limited to some names gives no label to a member with another, before or after it is narrowed', () => {
   const { founder, gate, clock, requests, invite, state } = makeNetwork()
   const { net } = founder
-  const labelsOf = (reference: string) => requests.member(reference).labels
+  const labelsOf = (reference: string) => requests.members.member(reference).labels
   const key = publisherOf(invite('db').redeem().peerId) ?? expect.unreachable()
   state(key, { role: 'ci' }, {})
   expect(labelsOf('db')).toEqual({ role: 'ci' })
   clock.at += 1_000
   const narrower = { member: 'gate', may: ['issue' as const, 'revoke' as const], names: ['ci-*'], days: 300 }
-  expect(requests.delegationPlan('lab', narrower).lostLabels).toMatchObject([{ name: 'db' }])
-  requests.delegate('lab', narrower)
+  expect(requests.revocations.delegationPlan('lab', narrower).lostLabels).toMatchObject([{ name: 'db' }])
+  requests.revocations.delegate('lab', narrower)
   expect(labelsOf('db')).toEqual({})
 
   const limited = net.delegationsOf(gate.key.publicKey).find(({ names }) => names !== undefined)
@@ -916,7 +937,7 @@ it.each(['a delegate', 'the root key'])(
     clock.at += 1_000
     const replaced = fleet.map(({ subject, name }) => admit(name, {}, subject))
     const chosen = admit('web')
-    await requestsOf(guard).revoke(peerIdOf(gate.key.publicKey), { keep: [chosen.peerId] })
+    await requestsOf(guard).revocations.revoke(peerIdOf(gate.key.publicKey), { keep: [chosen.peerId] })
     const isIn = (one: Member) => net.revocations.faultOf(one) === undefined
     expect([chosen, admit('new')].map(isIn)).toEqual([true, false])
     expect(replaced.filter(isIn).length).toBeGreaterThan(500)
@@ -927,12 +948,12 @@ it('a delegate’s policy neither makes a former name acceptable, nor an earlier
   const { founder, gate, gateNet, clock, requests, invite } = makeNetwork()
   const grantTo = (name: string) => `[[grants]]\nfrom = "name:${name}"\nto = "*"\nallow = ["api:admin"]\n`
   invite('hr-1').redeem()
-  await requests.rename('hr-1', { name: 'kiosk' })
-  requests.setPolicy({ text: grantTo('db') })
+  await requests.members.rename('hr-1', { name: 'kiosk' })
+  requests.policy.setPolicy({ text: grantTo('db') })
   clock.at += 1_000
   founder.net.takePolicy(gate.issuer.setPolicy(gateNet, [{ from: 'name:hr-*', to: '*', allow: ['net:ping'] }]).bytes)
-  expect(requests.policy()).toMatchObject({ issuer: { root: false }, earlierNames: ['db'] })
-  expect(() => requests.setPolicy({ text: grantTo('hr-*') })).toThrow('kiosk can still pass as hr-1')
+  expect(requests.policy.policy()).toMatchObject({ issuer: { root: false }, earlierNames: ['db'] })
+  expect(() => requests.policy.setPolicy({ text: grantTo('hr-*') })).toThrow('kiosk can still pass as hr-1')
 })
 
 it('the plan of a revocation tells what it leaves open, as its result does', async () => {
@@ -942,11 +963,11 @@ it('the plan of a revocation tells what it leaves open, as its result does', asy
   gateNet.takeDelegation(
     founder.issuer.delegate(founder.net, box.key, { may: ['revoke'], notAfter: clock.at + DAY }).bytes,
   )
-  expect(requests.revocationPlan(reusable.redeem().peerId, {}).openInvitations).toEqual([reusable.id])
-  expect(requestsOf(gate).revocationPlan(box.peerId, {}).canRevoke).toBe(true)
+  expect(requests.revocations.revocationPlan(reusable.redeem().peerId, {}).openInvitations).toEqual([reusable.id])
+  expect(requestsOf(gate).revocations.revocationPlan(box.peerId, {}).canRevoke).toBe(true)
   const open = { canRevoke: false, delegates: [{ name: 'box', peerId: box.peerId }], openInvitations: [] }
-  expect(requests.revocationPlan('gate', {})).toMatchObject(open)
-  expect(await requests.revoke('gate', {})).toMatchObject(open)
+  expect(requests.revocations.revocationPlan('gate', {})).toMatchObject(open)
+  expect(await requests.revocations.revoke('gate', {})).toMatchObject(open)
 })
 
 it('a change of labels names the invitation that still gives the old ones', async () => {
@@ -954,7 +975,7 @@ it('a change of labels names the invitation that still gives the old ones', asyn
   const { id, redeem } = invite('ci-*', 5, { role: 'admin' })
   const { peerId } = redeem()
   const openAfter = async (labels: Record<string, string | null>) =>
-    (await requests.label(peerId, { labels })).openInvitations
+    (await requests.members.label(peerId, { labels })).openInvitations
   expect(await openAfter({ zone: 'a', role: 'admin' })).toBeUndefined()
   expect([await openAfter({ role: 'guest' }), await openAfter({ role: null })]).toEqual([[id], [id]])
 })

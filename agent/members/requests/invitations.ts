@@ -1,0 +1,107 @@
+/** Creates and withdraws invitations, and joins with one. */
+
+import { multiaddr } from '@multiformats/multiaddr'
+import { sameBytes } from '../../../protocols/membership/statement.ts'
+import { encodeToken } from '../../../protocols/membership/token.ts'
+import { toMemberName, withoutSuffix } from '../../identity/member-names.ts'
+import type { Membership } from '../../identity/membership.ts'
+import { isLoopback } from '../../mesh/addresses.ts'
+import type { InvitationView, InviteRequest, InviteResult, JoinRequest, JoinResult } from '../api.ts'
+import { type Predecessor, replacementNotice } from '../replacement.ts'
+import { MembershipViews } from '../views.ts'
+import type { MembershipParts } from './parts.ts'
+
+/** How long a join waits for other members to appear, so that its result can list them. */
+const MET_MS_MAX = 2_000
+/** A token cannot hold more addresses than this. */
+const TOKEN_ADDRESSES_MAX = 8
+
+export class InvitationRequests {
+  readonly #parts: MembershipParts
+  readonly #views: MembershipViews
+
+  constructor(parts: MembershipParts) {
+    this.#parts = parts
+    this.#views = new MembershipViews(parts)
+  }
+
+  invite({ network, name, labels, uses, expiresSeconds }: InviteRequest): InviteResult {
+    const { invitations, audit, host, reach } = this.#parts
+    const membership = this.#parts.networks.meant(network)
+    const relays = this.#parts.running.getClosed(membership.id)?.guestAddresses() ?? []
+    const own = reach.addresses().slice(0, TOKEN_ADDRESSES_MAX - relays.length)
+    const old = name === undefined ? undefined : this.#predecessor(membership, name)
+    const made = invitations.create({
+      membership,
+      addresses: own.map((address) => multiaddr(address).decapsulate(`/p2p/${host.peerId}`)),
+      relays,
+      name,
+      incumbent: old?.standing === 'incumbent' ? old.key : undefined,
+      labels,
+      uses,
+      expires: Date.now() + expiresSeconds * 1_000,
+    })
+    this.#parts.running.getClosed(membership.id)?.recheckName(name)
+    const invitation = this.#views.invitation(made.invitation)
+    audit.append({ event: 'invitation.made', network: membership.name, invitation: invitation.id })
+    const isLocal = [...own, ...relays].every((address) => isLoopback(multiaddr(address)))
+    const { text, carryOver = [] } = old ? replacementNotice(membership, old, labels) : {}
+    const warning = [
+      text,
+      isLocal &&
+        'The token contains only loopback addresses. To invite another machine, connect this one to a network (or check `listen`) and create a new token.',
+    ]
+      .filter(Boolean)
+      .join(' ')
+    return {
+      token: encodeToken(made.token),
+      invitation,
+      ...(warning !== '' && { warning }),
+      ...(carryOver.length > 0 && { carryOver }),
+    }
+  }
+
+  invitations(network?: string): InvitationView[] {
+    return this.#views.invitations(network === undefined ? undefined : this.#parts.networks.find(network).id)
+  }
+
+  withdrawInvitation(id: string): InvitationView {
+    const { invitations, audit, running } = this.#parts
+    const withdrawn = invitations.withdraw(id)
+    running.getClosed(withdrawn.network)?.recheckName(withdrawn.name)
+    const view = this.#views.invitation(withdrawn)
+    audit.append({ event: 'invitation.withdrawn', network: view.network, invitation: view.id })
+    return view
+  }
+
+  async join({ token, name }: JoinRequest, signal: AbortSignal): Promise<JoinResult> {
+    const { joining, running } = this.#parts
+    const membership = await joining.join(token, name ?? this.#parts.name, signal)
+    await running.settled()
+    await this.#parts.running.getClosed(membership.id)?.met(MET_MS_MAX)
+    const detail = this.#views.detail(membership)
+    const isTaken = (wanted: string) => this.#views.roll(membership).some((one) => one.name === wanted)
+    // A token does not contain the name that it was made for, but a suffix shows it.
+    const base = name === undefined ? withoutSuffix(detail.member.name, membership.self.key) : undefined
+    const asked = base !== undefined && isTaken(base) ? base : toMemberName(name ?? this.#parts.name)
+    if (asked === undefined || asked === detail.member.name) return detail
+    return { ...detail, asked: { name: asked, isTaken: isTaken(asked) } }
+  }
+
+  /** The key that has the name, or else the first that had it. */
+  #predecessor(membership: Membership, name: string): Predecessor | undefined {
+    const { issuer, invitations } = this.#parts
+    const member = this.#views.roll(membership).find((one) => one.name === name)
+    if (member !== undefined) {
+      // A delegate can take the name as soon as it sees the revocation, before the replacement is invited.
+      const isContested =
+        issuer.naming.isDoubtful(membership, member, member.chain) &&
+        (invitations.isPromisedAway(membership.id, member) ||
+          issuer.names.bearersOf(membership.id, name).some((one) => !sameBytes(one, member.key)))
+      return { ...member, labels: membership.labelsOf(member), standing: isContested ? 'contested' : 'incumbent' }
+    }
+    const [key, ...others] = issuer.names.bearersOf(membership.id, name)
+    const standing = others.length === 0 ? 'gone' : 'unclear'
+    return key && { key, name, labels: issuer.known(membership, key)?.labels, standing }
+  }
+}

@@ -1,0 +1,142 @@
+/** Lists members, and changes their labels and names. */
+
+import type { Chain } from '../../../protocols/membership/certificate.ts'
+import { invitedAs } from '../../../protocols/membership/name-origin.ts'
+import { sameBytes } from '../../../protocols/membership/statement.ts'
+import { adviceIn } from '../../advice.ts'
+import { AgentError } from '../../error.ts'
+import type { Membership } from '../../identity/membership.ts'
+import { peerIdOf } from '../../identity/peer-id.ts'
+import { labelsText } from '../../networks/admission-control.ts'
+import type { LabelRequest, LabelResult, MemberDetail, MemberList, RenameRequest, RenameResult } from '../api.ts'
+import { checkExceptions, checkWaitingPolicies, renamedGrants } from '../renaming.ts'
+import { MembershipViews } from '../views.ts'
+import { type MembershipParts, networkWith, policyOf } from './parts.ts'
+
+/** Time to deliver a certificate to a connected member. */
+const HAND_OVER_MS_MAX = 5_000
+
+export class MemberRequests {
+  readonly #parts: MembershipParts
+  readonly #views: MembershipViews
+
+  constructor(parts: MembershipParts) {
+    this.#parts = parts
+    this.#views = new MembershipViews(parts)
+  }
+
+  members(network?: string): MemberList {
+    const membership = this.#parts.networks.meant(network)
+    const views = this.#views.roll(membership).map((member) => this.#views.memberView(membership, member))
+    return {
+      network: membership.name,
+      members: views.sort((a, b) => ((a.contestedName ?? a.name) < (b.contestedName ?? b.name) ? -1 : 1)),
+    }
+  }
+
+  member(reference: string, network?: string): MemberDetail {
+    const membership = networkWith(this.#parts, [reference], network)
+    return {
+      network: membership.name,
+      ...this.#views.memberView(membership, this.#views.member(membership, reference)),
+    }
+  }
+
+  async label(reference: string, request: LabelRequest): Promise<LabelResult> {
+    const { issuer, invitations, audit } = this.#parts
+    const membership = this.#parts.networks.meant(request.network)
+    const values = Object.values(request.labels)
+    const isRemoval = values.length > 0 && values.every((value) => value === null)
+    const { key, name } = this.#views.keyOf(membership, reference)
+    const member = isRemoval && name === null ? undefined : this.#views.member(membership, peerIdOf(key))
+    const stated = membership.revocations.labelsOf(key)
+    const chain =
+      isRemoval || member === undefined
+        ? issuer.removeLabels(membership, key, Object.keys(request.labels), member)
+        : issuer.relabel(membership, member, request.labels)
+    const isChanged = ([label, value]: [string, string]) =>
+      Object.hasOwn(request.labels, label) && request.labels[label] !== value
+    const open = invitations
+      .stillOpenAfter(membership.id, key)
+      .filter((one) => Object.entries(one.labels).some(isChanged))
+    const returning = open.length > 0 && { openInvitations: open.map(({ id }) => id) }
+    if (member === undefined || chain === undefined) {
+      const view = member ? this.#views.memberView(membership, member) : null
+      return { member: view, certified: false, delivered: false, ...returning }
+    }
+    const labels = { ...membership.labelsOf({ key, labels: chain.statement.labels }) }
+    // Labels that were sent to all members as a statement are audited when it is applied, as on every member.
+    if (membership.revocations.labelsOf(key) === stated)
+      audit.append({
+        event: 'member.labelled',
+        network: membership.name,
+        peerId: peerIdOf(key),
+        name: this.#views.nameOf(membership, member),
+        labels: labelsText(labels),
+      })
+    const delivered = await this.#handOver(membership, chain)
+    return {
+      member: { ...this.#views.memberView(membership, member), labels },
+      certified: true,
+      delivered,
+      ...returning,
+    }
+  }
+
+  async rename(reference: string, { network, name }: RenameRequest): Promise<RenameResult> {
+    const { issuer, audit } = this.#parts
+    const membership = this.#parts.networks.meant(network)
+    const member = this.#views.member(membership, reference)
+    const { key, name: old } = member
+    // A delegate can sign the name again as assigned, so the root key's word counts.
+    const own = issuer.fallback(membership, key)
+    const naming = own && this.#views.overstatesName(membership, member) ? own : member.chain
+    const bearer = { name: old, invitedAs: invitedAs(naming.statement), peerId: peerIdOf(key) }
+    const before = policyOf(membership).grants
+    const isShared = this.#views.roll(membership).some((one) => one.name === old && !sameBytes(one.key, key))
+    const isItsOwn =
+      !isShared &&
+      !issuer.naming.isDoubtful(membership, member, member.chain) &&
+      issuer.names.rankOf(membership.id, member) === 2
+    const grants = renamedGrants(before, bearer, name, isItsOwn)
+    if (grants !== undefined && membership.policy?.delegation !== undefined)
+      throw new AgentError(
+        'usage',
+        `the policy mentions ${old}, and changing it here would adopt grants that a delegate set`,
+        {
+          next: adviceIn(
+            membership.name,
+            'Adopt them first: run `agent policy show > policy.toml`, review the file, then run `agent policy set policy.toml`.',
+          ),
+        },
+      )
+    if (grants !== undefined) checkExceptions(before, grants, old)
+    checkWaitingPolicies(membership, bearer, name)
+    const chain = issuer.rename(membership, member, name)
+    if (grants !== undefined) {
+      issuer.setPolicy(membership, grants)
+      issuer.history.push(membership.id, before, grants)
+    }
+    audit.append({ event: 'member.renamed', network: membership.name, peerId: peerIdOf(key), name, why: `was ${old}` })
+    const delivered = await this.#handOver(membership, chain)
+    return {
+      member: this.#views.memberView(membership, { ...member, name, chain }),
+      delivered,
+      policyChanged: grants !== undefined,
+    }
+  }
+
+  /** Returns whether the certificate was delivered. An offline member receives it when it reconnects. */
+  async #handOver(membership: Membership, chain: Chain): Promise<boolean> {
+    if (sameBytes(chain.statement.subject, membership.self.key)) return membership.takeChain(chain)
+    const peerId = peerIdOf(chain.statement.subject)
+    const running = this.#parts.running.getClosed(membership.id)
+    if (running === undefined || !running.connected().includes(peerId)) return false
+    try {
+      await running.renewal.push(peerId, chain, AbortSignal.timeout(HAND_OVER_MS_MAX))
+      return true
+    } catch {
+      return false
+    }
+  }
+}

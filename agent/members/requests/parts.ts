@@ -1,0 +1,57 @@
+import { AgentError } from '../../error.ts'
+import type { Audit } from '../../identity/audit.ts'
+import type { Invitations } from '../../identity/invitations.ts'
+import type { Issuer } from '../../identity/issuing.ts'
+import type { Membership } from '../../identity/membership.ts'
+import type { Networks } from '../../identity/networks.ts'
+import { publisherOf } from '../../identity/peer-id.ts'
+import type { Gate } from '../../mesh/admission/gate.ts'
+import type { Host } from '../../mesh/host.ts'
+import type { Reach } from '../../mesh/nat/reach.ts'
+import type { RunningNetworks } from '../../networks/networks.ts'
+import type { ShareMode } from '../../nix/api.ts'
+import type { Joining } from '../joining.ts'
+
+export type MembershipParts = {
+  /** This node's name, and its default name in a network. */
+  name: string
+  networks: Networks
+  running: RunningNetworks
+  issuer: Issuer
+  invitations: Invitations
+  joining: Joining
+  audit: Audit
+  gate: Gate
+  host: Pick<Host, 'peerId' | 'isConnected'>
+  reach: Pick<Reach, 'addresses'>
+  /** What this node shares in a network. */
+  shareOf: (id: string) => ShareMode
+}
+
+/**
+ * The named network, or else the only one that has or had these members.
+ *
+ * @throws {AgentError} `usage` if a name could mean more than one machine, or a machine is in more than one network
+ */
+export function networkWith(
+  { networks, running, issuer }: MembershipParts,
+  references: readonly string[],
+  network: string | undefined,
+): Membership {
+  if (network !== undefined || networks.list().length <= 1) return networks.meant(network)
+  for (const reference of references) running.machineCalled(reference)
+  const hasSeen = (id: string, reference: string) => {
+    const key = publisherOf(reference)
+    return (key ? issuer.names.nameOf(id, key) : issuer.names.holderOf(id, reference)) !== undefined
+  }
+  const [only, ...others] = networks.list().filter(({ id }) => references.every((one) => hasSeen(id, one)))
+  return networks.meant(others.length === 0 ? only?.id : undefined)
+}
+
+/** @throws {AgentError} `not-found` */
+export function policyOf({ name, policy }: Membership) {
+  if (policy !== undefined) return policy.statement
+  throw new AgentError('not-found', `this machine has not received the policy of "${name}" yet`, {
+    next: 'It arrives as soon as this machine connects to a member: see `agent status`.',
+  })
+}
