@@ -2,7 +2,8 @@
  * Assigns each name a loopback address. It is derived from a hash of the name, so it is usually the same on every node. It is stored before it is
  * handed out, so it survives restarts and no two names share one.
  *
- * Names are evicted only when the table is full, least recently used first.
+ * Names are evicted only when the table is full, from the network and member that have the most. A program may still use an evicted name's
+ * address, so a member that could evict others' names could take their connections with a name that has the same hash.
  */
 import { createHash } from 'node:crypto'
 import { type Database, migrate, transaction } from '../state/database.ts'
@@ -17,7 +18,19 @@ const FULL_PARTS = 3 / 4
 const STEPS = [
   `CREATE TABLE name_addresses (name TEXT PRIMARY KEY, place INTEGER NOT NULL UNIQUE, used_ms INTEGER NOT NULL) STRICT;
    CREATE INDEX name_addresses_used ON name_addresses (used_ms)`,
+  `ALTER TABLE name_addresses ADD COLUMN network TEXT NOT NULL DEFAULT '';
+   ALTER TABLE name_addresses ADD COLUMN payer TEXT NOT NULL DEFAULT '';
+   CREATE INDEX name_addresses_payer ON name_addresses (network, payer, used_ms)`,
 ]
+
+const EVICT = `
+  WITH n AS (SELECT network FROM name_addresses GROUP BY network ORDER BY count(*) DESC LIMIT 1),
+       p AS (SELECT network, payer FROM name_addresses WHERE network = (SELECT network FROM n) GROUP BY payer ORDER BY count(*) DESC LIMIT 1)
+  DELETE FROM name_addresses
+  WHERE rowid = (SELECT rowid FROM name_addresses WHERE (network, payer) = (SELECT network, payer FROM p) ORDER BY used_ms LIMIT 1)`
+
+/** Whose room a name takes: `payer` is the peer id of a member that offers it. */
+export type Owner = { network: string; payer: string }
 
 export type NamedAddress = { name: string; address: string; usedMs: number }
 
@@ -36,11 +49,11 @@ export class NameAddresses {
   }
 
   /** Returns a name's address, assigning one if necessary, and marks it as used. */
-  use(name: string, nowMs: number): string {
+  use(name: string, nowMs: number, { network, payer }: Owner): string {
     const known = this.#db
-      .prepare('UPDATE name_addresses SET used_ms = ? WHERE name = ? RETURNING place')
-      .get(nowMs, name) as { place: number } | undefined
-    return addressAt(this.range, known?.place ?? this.#add(name, nowMs))
+      .prepare('UPDATE name_addresses SET used_ms = ?, network = ?, payer = ? WHERE name = ? RETURNING place')
+      .get(nowMs, network, payer, name) as { place: number } | undefined
+    return addressAt(this.range, known?.place ?? this.#add(name, nowMs, { network, payer }))
   }
 
   /** Looks up a name's address without assigning one. */
@@ -67,17 +80,16 @@ export class NameAddresses {
     return rows.map(({ name, place, usedMs }) => ({ name, address: addressAt(this.range, place), usedMs }))
   }
 
-  #add(name: string, nowMs: number): number {
+  #add(name: string, nowMs: number, { network, payer }: Owner): number {
     return transaction(this.#db, () => {
       const { count } = this.#db.prepare('SELECT count(*) AS count FROM name_addresses').get() as { count: number }
-      if (count >= this.#max) {
-        const oldest = 'SELECT name FROM name_addresses ORDER BY used_ms LIMIT ?'
-        this.#db.prepare(`DELETE FROM name_addresses WHERE name IN (${oldest})`).run(count - this.#max + 1)
-      }
+      for (let left = count; left >= this.#max; left--) this.#db.prepare(EVICT).run()
       const isTaken = this.#db.prepare('SELECT 1 FROM name_addresses WHERE place = ?')
       let place = createHash('sha256').update(name).digest().readUInt32BE(0) % sizeOf(this.range)
       while (isTaken.get(place) !== undefined) place = (place + 1) % sizeOf(this.range)
-      this.#db.prepare('INSERT INTO name_addresses (name, place, used_ms) VALUES (?, ?, ?)').run(name, place, nowMs)
+      this.#db
+        .prepare('INSERT INTO name_addresses (name, place, used_ms, network, payer) VALUES (?, ?, ?, ?, ?)')
+        .run(name, place, nowMs, network, payer)
       return place
     })
   }

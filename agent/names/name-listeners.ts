@@ -235,7 +235,7 @@ export class NameListeners implements AsyncDisposable {
     entry.usedMs = this.#now()
     if (entry.usedMs - entry.notedMs < NOTE_EVERY_MS) return
     entry.notedMs = entry.usedMs
-    this.#init.addresses.use(entry.name, entry.usedMs)
+    this.#init.addresses.use(entry.name, entry.usedMs, { network: entry.target.network, payer: entry.payer })
   }
 
   #resolve(text: string): Resolved | undefined {
@@ -263,7 +263,7 @@ export class NameListeners implements AsyncDisposable {
     if (payer === undefined) return undefined
     const { network, service, node } = resolved
     const target = { network, service, ...(node !== undefined && { node }) }
-    const address = this.#init.addresses.use(name, usedMs)
+    const address = this.#init.addresses.use(name, usedMs, { network, payer })
     const [listeners, refusing] = [new Map<string, Listener>(), new Map<string, number>()]
     const entry: Entry = {
       name,

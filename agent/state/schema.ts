@@ -30,7 +30,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   images: 5,
   invitations: 2,
   issuing: 2,
-  'name-addresses': 1,
+  'name-addresses': 2,
   networks: 2,
   nix: 2,
   'nix-held': 4,

@@ -25,6 +25,7 @@ let files = 0
 const newFile = () => join(directory, `${files++}.db`)
 const range = addressRange.read('127.77.0.0/16', '/') as NonNullable<ReturnType<typeof addressRange.read>>
 const small = addressRange.read('127.77.5.0/24', '/') as typeof range
+const pear = { network: 'home', payer: 'pear' }
 
 describe('addresses of names', () => {
   it('are the same after a restart, and no two names share one', () => {
@@ -32,7 +33,7 @@ describe('addresses of names', () => {
     const names = Array.from({ length: 500 }, (_, nth) => `s${nth}.home.internal`)
     const db = openDatabase(file)
     const before = new NameAddresses(db, range)
-    const given = names.map((name, nth) => before.use(name, nth))
+    const given = names.map((name, nth) => before.use(name, nth, pear))
     expect(new Set(given).size).toBe(names.length)
     db.close()
     const after = new NameAddresses(openDatabase(file), range)
@@ -46,15 +47,15 @@ describe('addresses of names', () => {
       new NameAddresses(openDatabase(newFile()), range),
       new NameAddresses(openDatabase(newFile()), range),
     ]
-    other.use('something.else.internal', 1)
-    expect(one.use('web.home.internal', 1)).toBe(other.use('web.home.internal', 1))
+    other.use('something.else.internal', 1, pear)
+    expect(one.use('web.home.internal', 1, pear)).toBe(other.use('web.home.internal', 1, pear))
   })
 
   it('are taken from names that were not used for longest when there is no room', () => {
     const addresses = new NameAddresses(openDatabase(newFile()), small)
     for (let nth = 0; nth < 400; nth += 1) {
-      addresses.use(`s${nth}.home.internal`, nth)
-      addresses.use('kept.home.internal', nth)
+      addresses.use(`s${nth}.home.internal`, nth, pear)
+      addresses.use('kept.home.internal', nth, pear)
     }
     expect(addresses.get('s0.home.internal')).toBeUndefined()
     expect(addresses.get('s399.home.internal')).toMatch(/^127\.77\.5\./)
@@ -62,6 +63,16 @@ describe('addresses of names', () => {
     const kept = addresses.usedSince(0).map(({ address }) => address)
     expect(new Set(kept).size).toBe(kept.length)
     expect(kept.length).toBeLessThanOrEqual(sizeOf(small))
+  })
+
+  it.each([
+    ['another member', () => ({ network: 'home', payer: 'mallory' })],
+    ['the invented members of another network', (nth: number) => ({ network: 'club', payer: `m${nth}` })],
+  ])('stay with an idle name, however many names %s may use', (_who, ownerOf) => {
+    const addresses = new NameAddresses(openDatabase(':memory:'), small)
+    const idle = ['db', 'web'].map((service) => addresses.use(`${service}.home.internal`, 0, pear))
+    for (let nth = 1; nth < 1_000; nth++) addresses.use(`s${nth}.internal`, nth, ownerOf(nth))
+    expect(idle.map((address) => addresses.nameAt(address))).toEqual(['db.home.internal', 'web.home.internal'])
   })
 })
 

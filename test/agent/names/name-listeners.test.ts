@@ -79,7 +79,7 @@ async function addressOf(listeners: NameListeners, name = 'web.home.internal'): 
 describe('a name', () => {
   it('takes no port before somebody asks for it: members cannot take ports here by offering something', async () => {
     const listeners = start()
-    addresses.use('web.home.internal', nowMs - 2 * HOUR_MS)
+    addresses.use('web.home.internal', nowMs - 2 * HOUR_MS, { network: 'home', payer: 'pear' })
     await using stranger = await TcpServer.start((socket) => socket.end(), '0.0.0.0', port)
     expect(stranger.port).toBe(port)
     expect(listeners.list()).toEqual([])
@@ -316,7 +316,7 @@ describe('the second address of a web app on this machine', needs('root'), () =>
 
   it('is not given out while another program has that port', async () => {
     stack.use(await application('127.0.0.1'))
-    stack.use(await application(addresses.use(NAME, 0)))
+    stack.use(await application(addresses.use(NAME, 0, { network: 'home', payer: 'pear' })))
     const listeners = start('127.0.0.1')
     expect(await listeners.hold(NAME)).toEqual({ address: '127.0.0.1' })
     expect(listeners.faults()).toMatchObject([{ port, code: 'used' }])
