@@ -1,7 +1,7 @@
 /** What another user of the machine gets of an agent on loopback: neither rights, nor what the owner's login gives, nor all of the places. */
 import { createHash } from 'node:crypto'
 import { once } from 'node:events'
-import { createServer, type IncomingMessage, request, type Server } from 'node:http'
+import { createServer, type IncomingMessage, request, type Server, type ServerResponse } from 'node:http'
 import { text } from 'node:stream/consumers'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { freePort, type RealAgent } from '../agents.ts'
@@ -23,6 +23,12 @@ const manifest = Buffer.from(
     mediaType: MANIFEST_TYPE,
     config: { mediaType: 'application/vnd.oci.image.config.v1+json', digest, size: config.byteLength },
     layers: [],
+  }),
+)
+const signature = Buffer.from(
+  JSON.stringify({
+    ...JSON.parse(manifest.toString()),
+    subject: { mediaType: MANIFEST_TYPE, digest: digestOf(manifest), size: manifest.byteLength },
   }),
 )
 
@@ -52,12 +58,15 @@ describe('another user of this machine', needs('root'), () => {
     upstream?.close()
   })
 
-  async function statusAs(uid: number, path: string, method = 'GET'): Promise<number | undefined> {
+  async function askAs(uid: number, path: string, method = 'GET') {
     const socket = await connectAs(uid, placeOf(http.host))
     const asking = request(new URL(path, http), { method, createConnection: () => socket }).end()
     const [answer] = (await once(asking, 'response')) as [IncomingMessage]
-    await text(answer)
-    return answer.statusCode
+    return { status: answer.statusCode, body: await text(answer) }
+  }
+
+  async function statusAs(uid: number, path: string, method?: string): Promise<number | undefined> {
+    return (await askAs(uid, path, method)).status
   }
 
   it('gets what the registry gives to anyone, and nothing that it gives for the owner’s login', async () => {
@@ -78,6 +87,16 @@ describe('another user of this machine', needs('root'), () => {
     expect(await all(NOBODY, 'public/app')).toEqual([200, 200, 200, 200, 200])
     // A private image's blob, by the name of a repository that does not have it.
     expect(await statusAs(NOBODY, `/v2/acme.example/public/other/blobs/${digest}`)).toBe(404)
+  })
+
+  it('gets no referrer that the owner fetched while its own request was waiting for the registry', async () => {
+    const repository = '/v2/acme.example/team/signed'
+    const stalled = once(upstream, 'stalled')
+    const listing = askAs(NOBODY, `${repository}/referrers/${digestOf(manifest)}`)
+    const [waiting] = (await stalled) as [ServerResponse]
+    expect(await statusAs(0, `${repository}/manifests/${digestOf(signature)}`)).toBe(200)
+    waiting.writeHead(401).end()
+    expect((await listing).body).not.toContain(digestOf(signature))
   })
 
   it('is told what is wrong with a request that has no body, or one of another type', async () => {
@@ -124,15 +143,17 @@ function placeOf(address: string): { hostname: string; port: number } {
 /** Has one image, below `public/` for anyone, elsewhere for who logs in. */
 async function registry(): Promise<Server> {
   const server = createServer(({ url = '', method, headers }, answer) => {
+    if (url.includes('/signed/referrers/') && server.emit('stalled', answer)) return
     if (!url.startsWith('/v2/public/') && headers.authorization !== LOGIN)
       return answer.writeHead(401, { 'www-authenticate': 'Basic realm="acme"' }).end()
     if (url.includes('/other/')) return answer.writeHead(404).end()
     const isManifest = url.includes('/manifests/')
-    const body = isManifest ? manifest : url.includes('/blobs/') ? config : Buffer.from('{"tags":["1"],"manifests":[]}')
+    const wanted = url.endsWith(digestOf(signature)) ? signature : manifest
+    const body = isManifest ? wanted : url.includes('/blobs/') ? config : Buffer.from('{"tags":["1"],"manifests":[]}')
     answer.writeHead(200, {
       'content-type': isManifest ? MANIFEST_TYPE : 'application/octet-stream',
       'content-length': body.byteLength,
-      ...(isManifest && { 'docker-content-digest': digestOf(manifest) }),
+      ...(isManifest && { 'docker-content-digest': digestOf(wanted) }),
     })
     answer.end(method === 'HEAD' ? undefined : body)
   })

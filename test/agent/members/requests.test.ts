@@ -11,7 +11,7 @@ import {
   issueCertificate,
   type Member,
 } from '../../../protocols/membership/certificate.ts'
-import { isNamedByRoot } from '../../../protocols/membership/name-origin.ts'
+import { invitedAs, isNamedByRoot } from '../../../protocols/membership/name-origin.ts'
 import { grantsOf } from '../../../protocols/membership/policy.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
@@ -203,6 +203,40 @@ describe('the name in an invitation', () => {
     expect(meant).toThrow('did not use the invitation')
     gate.invitations.withdraw(invitation.id)
     expect(meant()).toBe(nas.peerId)
+  })
+})
+
+describe('a name that its bearer chose, which a delegate then calls assigned', () => {
+  const chosen = { name: 'db', invitedAs: '*', labels: {} }
+
+  it.each(['narrowed', 'revoked'])('is not confirmed when the delegate is %s', async (ending) => {
+    const { founder, clock, requests, admit } = makeNetwork()
+    const { publicKey: subject } = makeKey()
+    founder.issuer.issue(founder.net, { subject, ...chosen })
+    clock.at += 1_000
+    const [overstated, honest] = [admit('db', {}, subject), admit('web')]
+    clock.at += 1_000
+    if (ending === 'narrowed') requests.revocations.delegate('lab', { member: 'gate', may: ['issue'], days: 1 })
+    else await requests.revocations.revoke('gate', { keep: [overstated.peerId, honest.peerId] })
+    expect([overstated, honest].map((one) => founder.net.revocations.faultOf(one))).toEqual([
+      'issuer-revoked',
+      undefined,
+    ])
+    expect(invitedAs((founder.issuer.fallback(founder.net, subject) as Chain).statement)).toBe('*')
+  })
+
+  it('can be kept by another delegate, which cannot know whether the root key confirmed it', async () => {
+    const { founder, gate, clock, requestsOf, admit } = makeNetwork()
+    const guard = makeHome({ clock })
+    const net = letIn(founder, guard, { name: 'guard' })
+    const wish = { may: ['issue', 'revoke'] as const, notAfter: clock.at + 80 * DAY }
+    net.takeDelegation(founder.issuer.delegate(founder.net, guard.key.publicKey, wish).bytes)
+    const { publicKey: subject } = makeKey()
+    guard.issuer.issue(net, { subject, ...chosen })
+    clock.at += 1_000
+    const renewed = admit('db', {}, subject)
+    await requestsOf(guard).revocations.revoke(peerIdOf(gate.key.publicKey), { keep: [renewed.peerId] })
+    expect(net.revocations.faultOf(renewed)).toBeUndefined()
   })
 })
 
