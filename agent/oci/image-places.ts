@@ -4,7 +4,8 @@
  */
 import { parsePath, type RepositoryPath } from './names.ts'
 import type { NetworkRepositories } from './network-repositories.ts'
-import type { Places, Repositories, RepositoryName } from './repositories.ts'
+import { privateImageError } from './privacy.ts'
+import type { Held, Places, Repositories, RepositoryName } from './repositories.ts'
 import { prefixOf, type UpstreamRepositories, upstreamSpace } from './upstream/repositories.ts'
 
 /** The only registry that Docker's `registry-mirrors` applies to. */
@@ -67,15 +68,38 @@ function isLoopback(ns: string): boolean {
   return /^(?:localhost|127\.\d{1,3}\.\d{1,3}\.\d{1,3})(?::\d+)?$/.test(ns)
 }
 
-/** Dispatches to network or upstream repositories, depending on the name's space. */
-export function imageRepositories(networks: NetworkRepositories, upstreams: UpstreamRepositories): Repositories {
+/**
+ * Dispatches to network or upstream repositories, depending on the name's space. A read for a caller without rights is checked again when it
+ * is done: while it waited, the owner may have fetched the same content with a login.
+ */
+export function imageRepositories(
+  networks: NetworkRepositories,
+  upstreams: UpstreamRepositories,
+  isPrivate: Places['isPrivate'],
+): Repositories {
   const of = ({ space }: RepositoryName) => (prefixOf(space) === undefined ? networks : upstreams)
+  const isBarred = (name: RepositoryName) => name.isForAnyone === true && isPrivate(name)
+  const checked = <T>(name: RepositoryName, result: T): T => {
+    if (isBarred(name)) throw privateImageError(name)
+    return result
+  }
+  const checkedContent = <T extends Held>(name: RepositoryName, held: T | undefined): T | undefined => {
+    if (held === undefined || !name.isForAnyone) return held
+    const open = async (signal: AbortSignal) => {
+      const source = await held.open(signal)
+      if (!isBarred(name)) return source
+      await source.close?.()
+      throw privateImageError(name)
+    }
+    return checked(name, { ...held, open })
+  }
   return {
     exists: (name, signal) => of(name).exists(name, signal),
-    resolve: (name, reference, signal) => of(name).resolve(name, reference, signal),
-    blob: (name, digest, signal) => of(name).blob(name, digest, signal),
-    tags: (name, page, signal) => of(name).tags(name, page, signal),
-    referrers: (name, digest, query, signal) => of(name).referrers(name, digest, query, signal),
+    resolve: async (name, reference, signal) => checkedContent(name, await of(name).resolve(name, reference, signal)),
+    blob: async (name, digest, signal) => checkedContent(name, await of(name).blob(name, digest, signal)),
+    tags: async (name, page, signal) => checked(name, await of(name).tags(name, page, signal)),
+    referrers: async (name, digest, query, signal) =>
+      checked(name, await of(name).referrers(name, digest, query, signal)),
     // Writes to an upstream were already rejected by ImagePlaces.writeFault.
     putManifest: (name, push, signal) => networks.putManifest(name, push, signal),
     deleteTag: (name, tag) => networks.deleteTag(name, tag),

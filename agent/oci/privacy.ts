@@ -40,11 +40,7 @@ export async function withPrivacy<T>(
 ): Promise<T> {
   const { name, repository, network, needsLogin } = wanted
   const isPrivate = notePrivacy(parts, wanted)
-  if (isPrivate && name.isForAnyone)
-    throw new OciError(
-      'DENIED',
-      `${name.text} is a private image: pull it as root, or as a user with access to the agent`,
-    )
+  if (isPrivate && name.isForAnyone) throw privateImageError(name)
   let isWithheld = false
   const onPrivate = (peerId: string) => {
     isWithheld ||= needsLogin || network.mayPush(peerId, repository)
@@ -56,4 +52,8 @@ export async function withPrivacy<T>(
     parts.markPrivate(name)
     return await withPrivacy(parts, wanted, fetch)
   }
+}
+
+export function privateImageError({ text }: RepositoryName): OciError {
+  return new OciError('DENIED', `${text} is a private image: pull it as root, or as a user with access to the agent`)
 }

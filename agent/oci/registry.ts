@@ -112,7 +112,7 @@ export class Registry {
       log,
     })
     this.#inNetworks = networks
-    this.repositories = imageRepositories(networks, this.upstreams)
+    this.repositories = imageRepositories(networks, this.upstreams, isPrivate)
     this.places = new ImagePlaces({
       networkNamed: (name) => this.#idOf(name),
       upstreamNamed: (name) => this.#registryNamed(name),

@@ -25,6 +25,7 @@ const manifest = Buffer.from(
     layers: [],
   }),
 )
+const layer = Buffer.from('a private layer')
 const signature = Buffer.from(
   JSON.stringify({
     ...JSON.parse(manifest.toString()),
@@ -99,6 +100,16 @@ describe('another user of this machine', needs('root'), () => {
     expect((await listing).body).not.toContain(digestOf(signature))
   })
 
+  it('gets no blob that the owner fetched while the registry was telling it the size', async () => {
+    const path = `/v2/acme.example/team/raced/blobs/${digestOf(layer)}`
+    const stalled = once(upstream, 'stalled')
+    const pulling = askAs(NOBODY, path)
+    const [waiting] = (await stalled) as [ServerResponse]
+    expect(await askAs(0, path)).toEqual({ status: 200, body: layer.toString() })
+    waiting.writeHead(200, { 'content-length': layer.byteLength }).end()
+    expect(await pulling).toEqual({ status: 403, body: expect.stringContaining('is a private image') })
+  })
+
   it('is told what is wrong with a request that has no body, or one of another type', async () => {
     const hash = `sha256:${'0'.repeat(64)}`
     const paths = [
@@ -143,13 +154,14 @@ function placeOf(address: string): { hostname: string; port: number } {
 /** Has one image, below `public/` for anyone, elsewhere for who logs in. */
 async function registry(): Promise<Server> {
   const server = createServer(({ url = '', method, headers }, answer) => {
-    if (url.includes('/signed/referrers/') && server.emit('stalled', answer)) return
+    if (/\/(signed\/referrers|raced\/blobs)\//.test(url) && server.emit('stalled', answer)) return
     if (!url.startsWith('/v2/public/') && headers.authorization !== LOGIN)
       return answer.writeHead(401, { 'www-authenticate': 'Basic realm="acme"' }).end()
     if (url.includes('/other/')) return answer.writeHead(404).end()
     const isManifest = url.includes('/manifests/')
     const wanted = url.endsWith(digestOf(signature)) ? signature : manifest
-    const body = isManifest ? wanted : url.includes('/blobs/') ? config : Buffer.from('{"tags":["1"],"manifests":[]}')
+    const blob = url.endsWith(digestOf(layer)) ? layer : config
+    const body = isManifest ? wanted : url.includes('/blobs/') ? blob : Buffer.from('{"tags":["1"],"manifests":[]}')
     answer.writeHead(200, {
       'content-type': isManifest ? MANIFEST_TYPE : 'application/octet-stream',
       'content-length': body.byteLength,

@@ -260,8 +260,6 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     signal: AbortSignal,
   ): Promise<ReferrerPage> {
     const page = await this.#init.local.referrers(name, subject, query)
-    // A login may have been used for it since the request began.
-    if (name.isForAnyone && this.#init.isPrivate(name)) return { descriptors: [], hasMore: false }
     if (network === undefined) return page
     const called = `${registry.prefix}/${path}`
     const announced = (await network.tags.referrers(called, subject, signal)).filter(
