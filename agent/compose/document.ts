@@ -2,7 +2,7 @@
  * Turns one compose file into a tree in which every value knows its line. Aliases, merge keys and variables are resolved here, and the tree
  * is bounded however the file was written. `merged` follows "Merge and override" of the Compose specification.
  */
-import { isAlias, isMap, isScalar, isSeq, LineCounter, type ParsedNode, parseDocument } from 'yaml'
+import { isAlias, isMap, isScalar, isSeq, Lexer, LineCounter, type ParsedNode, parseDocument } from 'yaml'
 import type { Findings, Place } from './findings.ts'
 import { interpolate, type Lookup } from './variables.ts'
 
@@ -12,6 +12,8 @@ export const FILE_BYTES_MAX = 512 * 1024
 const WEIGHT_MAX = 4 * 1024 * 1024
 const VALUE_WEIGHT = 64
 const DEPTH_MAX = 32
+/** Counted before any value is built. A line such as `  image: nginx` has eight. */
+const TOKENS_MAX = 50_000
 /** The longest list that an app can have is its command. */
 const LIST_LENGTH_MAX = 1_024
 
@@ -33,8 +35,13 @@ export type Tree = Place & Source & Shape & { tag?: '!reset' | '!override' }
 export function parseTree(source: Source, text: string, findings: Findings): Tree | undefined {
   const lines = new LineCounter()
   const placeOf = (offset: number) => ({ ...source, line: Math.max(1, lines.linePos(offset).line) })
-  // The library's own check for duplicate keys takes quadratic time, and so does its search for anchors.
-  const document = parseDocument(text, { lineCounter: lines, prettyErrors: false, uniqueKeys: false, schema: 'core' })
+  if (!new Lexer().lex(text).drop(TOKENS_MAX).next().done) {
+    findings.refuse(placeOf(0), '', 'the file is too large; split it and use `include`')
+    return undefined
+  }
+  // The library takes quadratic time to find duplicate keys, also in `!!omap`, and to find anchors.
+  const options = { uniqueKeys: false, resolveKnownTags: false, schema: 'core' }
+  const document = parseDocument(text, { ...options, lineCounter: lines, prettyErrors: false })
   const [fault] = document.errors
   if (fault !== undefined || !isMap(document.contents)) {
     const message = fault ? `not valid YAML: ${fault.message}` : 'expected a compose file, with a key `services`'

@@ -322,6 +322,8 @@ describe('hostile files', () => {
     ['merge keys', bomb((at) => `{ a: { <<: *a${at} }, b: { <<: [*a${at}, *a${at}] } }`), /too large/],
     ['an alias of itself', 'services: &a { web: *a }', /\*a is not defined/],
     ['nesting', `services: ${'['.repeat(20_000)}${']'.repeat(20_000)}`, /not valid YAML|too deeply/],
+    ['a mistake in each character', `x-a: ${']'.repeat(500_000)}`, /too large; split it/],
+    ['an ordered map', `x-a: !!omap [${'k,'.repeat(15_000)}]`, /more than 1024 items/],
     ['a long variable, often', web(`command: [${'$A,'.repeat(1_000)}]`), /too large/],
     ['an endless env file', web('env_file: /dev/zero'), /not a regular file/],
   ])('cannot exhaust memory with %s', (_, text, message) => {
