@@ -78,10 +78,7 @@ const GOSSIP_OPTIONS: Partial<GossipsubOpts> = {
   // The default encodes in JavaScript, which takes a tenth of a second for the largest list of ids.
   msgIdToStrFn: (id) => Buffer.from(id.buffer, id.byteOffset, id.byteLength).toString('base64'),
   // The same id before anything is checked: a message comes from several peers, and its signature need be verified only once.
-  fastMsgIdFn: ({ data }) =>
-    createHash('sha256')
-      .update(data ?? NOTHING)
-      .digest('base64'),
+  fastMsgIdFn: ({ data }) => idTextOf(data ?? NOTHING),
   scoreParams: {
     // Peers behind one NAT, and all of a lab, share an address. With the default, a hub ignores everybody from the eleventh on.
     IPColocationFactorWeight: 0,
@@ -97,6 +94,10 @@ const GOSSIP_OPTIONS: Partial<GossipsubOpts> = {
   maxOutboundStreams: 4,
   // The connection manager decides which connections stay.
   tagMeshPeers: false,
+}
+
+function idTextOf(data: Uint8Array): string {
+  return createHash('sha256').update(data).digest('base64')
 }
 
 /** Gossipsub of this agent over the given parts of a libp2p host; one of libp2p's `services`. `turn` is for networks with strangers. */
@@ -213,7 +214,14 @@ export class Topic implements Disposable {
   #judge: TopicValidatorFn = async (peer, message: Message) => {
     if (message.data.byteLength > MESSAGE_BYTES_MAX) return TopicValidatorResult.Reject
     const peerId = peer.toString()
-    await this.#turn(peerId)
+    try {
+      await this.#turn(peerId)
+    } catch {
+      // A sender can fill its own queue, and must not suppress the copies of others that way.
+      const { seenCache, fastMsgIdCache } = this.#pubsub as unknown as Internals
+      for (const { entries } of [seenCache, fastMsgIdCache]) entries.delete(idTextOf(message.data))
+      return TopicValidatorResult.Ignore
+    }
     try {
       return RESULTS[await this.#validate(message.data, peerId)]
     } catch (error) {
@@ -240,6 +248,8 @@ type Internals = {
   /** Read whenever a peer is scored, so that topics may be added while it runs. */
   opts: { scoreParams: { topics: Record<string, TopicScoreParams> }; Dlazy: number; gossipFactor: number }
   doEmitGossip(topic: string, peerIds: Set<string>, messageIds: Uint8Array[]): void
+  seenCache: { entries: Map<string, unknown> }
+  fastMsgIdCache: { entries: Map<string, unknown> }
   mcache: { getGossipIDs(topics: Set<string>): Map<string, Uint8Array[]> }
   /** Goes out with the next message to the peer, or at the next heartbeat. */
   gossip: Map<string, { topicID: string; messageIDs: Uint8Array[] }[]>

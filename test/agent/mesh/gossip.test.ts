@@ -96,6 +96,20 @@ describe('gossip to a connected peer', () => {
     await expect.poll(() => validate.mock.calls.map(([, from]) => from)).toEqual([a.peerId])
   })
 
+  test('arrives although a sender whose queue is full sent the same message first', async () => {
+    const [a, b, censor] = await Promise.all([startHost(), startHost(), startHost()])
+    const [honest, first] = [take(a).topic, take(censor).topic]
+    const turn = vi.fn(async (from: string) => void (from === censor.peerId && expect.unreachable()))
+    const validate = vi.fn<Validate>(() => 'accept')
+    Topic.join(pubsubOf(b), '/test/topic', quiet, turn).subscribe(validate)
+    for (const one of [a, censor]) await join(one, b)
+    await until('they gossip', () => [honest, first].every((one) => one.subscribers().includes(b.peerId)))
+    await first.publish(Uint8Array.of(1))
+    await until('its turn is refused', () => turn.mock.calls.length > 0)
+    await honest.publish(Uint8Array.of(1))
+    await expect.poll(() => validate.mock.calls.map(([, from]) => from)).toEqual([a.peerId])
+  })
+
   test('resumes after both streams were reset', async () => {
     const { a, b, bothHear } = await gossiping()
     for (const stream of [streamOf(a, b), streamOf(b, a)]) stream?.abort(new Error('lost'))
