@@ -187,13 +187,19 @@ export class Invitations implements TokenDesk {
     return this.list(network).filter(({ id, state }) => state === 'open' && use.get(id, hexOf(key)) !== undefined)
   }
 
-  /** The open invitations whose token a revoked key knows, each with one such key. */
-  knownToRevoked({ id: network, revocations }: Membership): { id: string; key: Uint8Array }[] {
+  /** The open invitations whose token gives back what a key has lost, each with one such key. `label` is what it lost, unless it was revoked. */
+  waysBack({ id: network, revocations }: Membership): { id: string; key: Uint8Array; label?: string }[] {
     const users = this.#db.prepare('SELECT key FROM invitation_uses WHERE invitation = ?')
-    return this.list(network).flatMap(({ id, state }) => {
+    return this.list(network).flatMap(({ id, state, labels }) => {
       const keys = state === 'open' ? users.all(id).map(({ key }) => fromHex(key as string)) : []
-      const key = keys.find((one) => revocations.isRevoked(one))
-      return key ? { id, key } : []
+      const revoked = keys.find((one) => revocations.isRevoked(one))
+      if (revoked) return { id, key: revoked }
+      for (const key of keys) {
+        const left = revocations.labelsNow(key, labels, this.#now())
+        const lost = Object.entries(labels).find(([label, value]) => left[label] !== value)
+        if (lost) return { id, key, label: lost.join('=') }
+      }
+      return []
     })
   }
 

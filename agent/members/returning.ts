@@ -1,5 +1,7 @@
 /** Who becomes a member again when the root key voids a delegate's revocations. The list of members has none of them, so previews add them. */
 import { hexOf } from '../../protocols/hex.ts'
+import { networkOf } from '../../protocols/membership/network.ts'
+import { sameBytes } from '../../protocols/membership/statement.ts'
 import type { Issuer } from '../identity/issuing.ts'
 import type { Membership } from '../identity/membership.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
@@ -23,6 +25,8 @@ export function returnersOf(
   const freed = statements
     .map(({ statement }) => statement.key)
     .filter((key) => before.revocations.isRevoked(key) && !after.revocations.isRevoked(key))
+    // Revoking the root key has no effect, and it is no machine.
+    .filter((key) => !sameBytes(networkOf(key), before.network))
   if (freed.length === 0) return []
   const dependants = issuer
     .subjects(before)

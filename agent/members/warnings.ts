@@ -194,18 +194,18 @@ export function removalWarnings(
   })
 }
 
-/** Whoever revoked the member elsewhere knows nothing of this node's invitations. */
+/** Whoever revoked the member or removed its label elsewhere knows nothing of this node's invitations. */
 export function invitationWarnings(
   membership: Membership,
-  invitations: Pick<Invitations, 'knownToRevoked'>,
+  invitations: Pick<Invitations, 'waysBack'>,
   names: Pick<GivenNames, 'nameOf'>,
 ): Warning[] {
   return invitations
-    .knownToRevoked(membership)
+    .waysBack(membership)
     .slice(0, NAMED_MAX)
-    .map(({ id, key }) => ({
+    .map(({ id, key, label }) => ({
       code: 'invitation.known-to-revoked',
-      message: `${names.nameOf(membership.id, key) ?? peerIdOf(key)} was revoked, but the token with which it joined "${membership.name}" still works, so it can return with a new key`,
+      message: `${names.nameOf(membership.id, key) ?? peerIdOf(key)} ${label ? `has lost the label ${label}` : 'was revoked'}, but the token with which it joined "${membership.name}" still works, so it can ${label ? 'get it back' : 'return'} with a new key`,
       next: `Cancel that invitation with \`agent invite rm ${id}\`, and create a new one if you need it.`,
     }))
 }

@@ -883,6 +883,24 @@ it('the inviter is warned of a token that a revoked member knows, whoever revoke
   expect(warnings()).toEqual([])
 })
 
+it('the inviter is warned of a token that gives back a label which another issuer removed', () => {
+  const { founder, invite, state } = makeNetwork()
+  const key = publisherOf(invite('ci-*', 5, { role: 'admin' }).redeem().peerId) ?? expect.unreachable()
+  const warnings = () => invitationWarnings(founder.net, founder.invitations, founder.issuer.names)
+  state(key, { zone: 'a' }, {})
+  expect(warnings()).toEqual([])
+  state(key, {}, { role: null })
+  expect(warnings()).toMatchObject([{ message: expect.stringContaining('has lost the label role=admin') }])
+})
+
+it('the root key is not listed as a machine that returns', () => {
+  const { founder, gate, gateNet, requests } = makeNetwork()
+  const key = founder.net.policy?.statement.issuer ?? expect.unreachable()
+  const fields = { network: gateNet.network, key, scope: 'member', issued: founder.clock.at } as const
+  founder.net.takeRevocation(issueRevocation(fields, gate.key, gateNet.can('revoke')?.delegation).bytes)
+  expect(requests.revocations.revocationPlan('gate', { issuer: true }).returning).toBeUndefined()
+})
+
 it('a label that ended with its delegate stays ended when the member’s key is revoked too', async () => {
   const { founder, clock, requests, connect, connected, admit } = makeNetwork()
   const { net, issuer } = founder
