@@ -19,6 +19,7 @@ import {
   type Member,
   type Refusal,
   type Right,
+  type Signed,
   verifyDelegation,
 } from '../../protocols/membership/certificate.ts'
 import { invitedAs } from '../../protocols/membership/name-origin.ts'
@@ -77,6 +78,16 @@ export type MembershipOptions = {
   readonly rows: Pick<NetworkRows, 'setChain' | 'statements' | 'putStatement' | 'dropStatement' | 'together'>
   readonly now: () => number
   readonly log: Log
+}
+
+/** The only refusal of a policy that ends with time. */
+export class EarlyPolicyError extends WireError {
+  readonly policy: Policy
+
+  constructor(policy: Policy) {
+    super('refused', "a delegate's policy is dated more than a day ahead")
+    this.policy = policy
+  }
 }
 
 export class Membership {
@@ -369,8 +380,7 @@ export class Membership {
    */
   takePolicy(bytes: Uint8Array, { isOwn = false } = {}): boolean {
     const policy = decodePolicy(Uint8Array.from(bytes), this.network, NOTHING_VOID)
-    if (policy.delegation !== undefined && policy.statement.issued > this.#options.now() + POLICY_AHEAD_MS_MAX)
-      throw new WireError('refused', "a delegate's policy is dated more than a day ahead")
+    if (this.isEarly(policy)) throw new EarlyPolicyError(policy)
     // What the root key has voided never returns.
     if (this.revocations.isVoid(policy)) return false
     const before = this.#policies.get(slotOf(policy))
@@ -381,6 +391,11 @@ export class Membership {
     const former = this.#policy
     this.#settlePolicy()
     return this.#policy !== undefined && this.#policy !== former && comparePolicies(this.#policy, policy) === 0
+  }
+
+  /** Whether a delegate has dated the policy too far ahead of this node's clock. */
+  isEarly({ statement, delegation }: Signed): boolean {
+    return delegation !== undefined && statement.issued > this.#options.now() + POLICY_AHEAD_MS_MAX
   }
 
   /**

@@ -20,6 +20,7 @@ import { membershipApi } from './requests/handlers.ts'
 import type { MembershipParts } from './requests/parts.ts'
 import {
   contestedWarnings,
+  earlyPolicyWarning,
   invitationWarnings,
   inviterWarning,
   lostWarning,
@@ -114,6 +115,7 @@ export function startMembers({ config, log }: Context<MembersConfig & DaemonConf
       ...networks.list().flatMap((membership) => removalWarnings(membership, issuer.removals, names)),
       ...networks.list().flatMap((membership) => invitationWarnings(membership, invitations, names)),
       ...running.closed().flatMap(contestedWarnings),
+      ...running.closed().flatMap((network) => earlyPolicyWarning(network, names) ?? []),
       ...syncWarnings(running.closed()),
       ...roomWarnings(running.list()),
       ...joining.warnings(),

@@ -2,7 +2,7 @@
 
 import { hexOf } from '../../protocols/hex.ts'
 import type { Fault, Member } from '../../protocols/membership/certificate.ts'
-import { namesIn, rulesOf, ruleText, selects } from '../../protocols/membership/policy.ts'
+import { isPolicyVoid, namesIn, rulesOf, ruleText, selects } from '../../protocols/membership/policy.ts'
 import type { Revocation } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { adviceIn } from '../advice.ts'
@@ -19,6 +19,7 @@ import { LOST_DAYS_MAX, type Removals } from '../identity/removals.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { lapseOf } from './standing.ts'
+import { iso } from './times.ts'
 
 const HOUR_MS = 3_600_000
 const DAY_MS = 24 * HOUR_MS
@@ -240,6 +241,22 @@ export function contestedWarnings({ name: network, known, membership }: ClosedNe
       next: `\`agent member show ${peerIdOf(key)} --network ${network}\` names the issuer. If you do not know that member, revoke it. Otherwise rename it, or cancel the invitation with \`agent invite rm ID\`.`,
     }))
     .concat(shared, skipped)
+}
+
+/** Changes made here lose to such a policy wherever it applies. */
+export function earlyPolicyWarning(
+  network: Pick<ClosedNetwork, 'membership' | 'earlyPolicies'>,
+  names: Pick<GivenNames, 'nameOf'>,
+): Warning | undefined {
+  const { id, name, revocations } = network.membership
+  const { statement } = network.earlyPolicies().find((one) => !isPolicyVoid(one, revocations)) ?? {}
+  if (statement === undefined) return undefined
+  const peerId = peerIdOf(statement.issuer)
+  return {
+    code: 'policy.dated-ahead',
+    message: `${names.nameOf(id, statement.issuer) ?? peerId} set a policy of "${name}" that is dated ${iso(statement.issued)}, over a day ahead of this machine's clock: it does not apply here yet, but may on other members`,
+    next: `Check the clock here and on that machine. If both are right, run \`agent member revoke ${peerId} --network ${name}\`.`,
+  }
 }
 
 export function syncWarnings(

@@ -13,6 +13,7 @@ import type { Stream } from '@libp2p/interface'
 import { WireError } from '../../protocols/error.ts'
 import { Frames } from '../../protocols/frame.ts'
 import { hexOf } from '../../protocols/hex.ts'
+import type { Signed } from '../../protocols/membership/certificate.ts'
 import {
   answerStatements,
   isRevocation,
@@ -28,11 +29,13 @@ import type { Policy } from '../../protocols/membership/policy.ts'
 import { isEnding, type Revocation } from '../../protocols/membership/revocation.ts'
 import { withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
+import { EarlyPolicyError } from '../identity/membership.ts'
 import type { Log } from '../log.ts'
 import type { Direction } from '../mesh/host.ts'
 import { Turns } from '../mesh/limits/gossip-intake.ts'
 import type { NetworkScope } from '../mesh/network-streams.ts'
 import { type Compared, compareWith, RefusedStatements } from './comparison.ts'
+import { EarlyPolicies } from './early-policies.ts'
 import { OutOfSyncMembers } from './out-of-sync.ts'
 import { type Held, StatementIndex } from './statement-index.ts'
 
@@ -70,6 +73,7 @@ export type StatementStore = {
   takeRevocation(bytes: Uint8Array): boolean
   /** False when it is not newer. @throws {WireError} */
   takePolicy(bytes: Uint8Array): boolean
+  isEarly(policy: Signed): boolean
   onChange(listener: () => void): () => void
 }
 
@@ -107,6 +111,10 @@ type Listener = (peerId: string, direction: Direction) => void
 
 export class Statements implements AsyncDisposable {
   readonly outOfSync: OutOfSyncMembers
+  readonly earlyPolicies = new EarlyPolicies(
+    (policy) => this.#membership.isEarly(policy),
+    (peerId) => this.#enqueue(peerId),
+  )
   readonly #membership: StatementStore
   readonly #scope: StatementsOptions['scope']
   readonly #recheck: () => unknown
@@ -195,6 +203,7 @@ export class Statements implements AsyncDisposable {
     for (const unlisten of this.#unlisten) unlisten()
     for (const { timer } of this.#peers.values()) clearTimeout(timer)
     this.#peers.clear()
+    this.earlyPolicies[Symbol.dispose]()
     await this.#scope.unhandle(STATEMENTS_PROTOCOL)
     await Promise.all(this.#work)
   }
@@ -222,6 +231,7 @@ export class Statements implements AsyncDisposable {
     clearTimeout(this.#peers.get(peerId)?.timer)
     this.#peers.delete(peerId)
     this.outOfSync.forget(peerId)
+    this.earlyPolicies.forget(peerId)
     this.#queue.delete(peerId)
   }
 
@@ -469,6 +479,7 @@ export class Statements implements AsyncDisposable {
       // Its issuer was revoked or it is dated ahead of our clock, neither of which the peer need know.
       if (!(error instanceof WireError && error.code === 'refused')) throw error
       this.#log.debug({ peerId, reason: error.message }, 'policy.refused')
+      if (error instanceof EarlyPolicyError && this.#peers.has(peerId)) this.earlyPolicies.note(peerId, error.policy)
       return false
     }
   }

@@ -2,6 +2,8 @@
 
 import { randomBytes } from 'node:crypto'
 import { describe, expect, it, onTestFinished } from 'vitest'
+import { POLICY_AHEAD_MS_MAX } from '../../../agent/identity/membership.ts'
+import { earlyPolicyWarning } from '../../../agent/members/warnings.ts'
 import { Statements } from '../../../agent/membership/statements.ts'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { Frames } from '../../../protocols/frame.ts'
@@ -45,6 +47,31 @@ const revoked = ({ net }: MemberNode) =>
     .sort()
 
 describe('members that meet', () => {
+  it('ask again for a policy that was dated too far ahead of their own clock, and warn until then', async () => {
+    const [a, b] = await startNetwork('b')
+    const root = a.net.can('policy')?.signer
+    if (b === undefined || root === undefined) throw new Error('two')
+    const [{ network }, delegate, now] = [a.net, makeKey(), Date.now()]
+    const times = { issued: now, notBefore: now, notAfter: now + 100 * HOUR, lifetimeMsMax: HOUR }
+    const delegation = issueDelegation({ network, subject: delegate.publicKey, may: ['policy'], ...times }, root)
+    const issued = now + POLICY_AHEAD_MS_MAX + 60_000
+    const policy = issuePolicy({ network, version: 9, grants: [], issued }, delegate, delegation)
+    const [{ statements }] = [await startStatements(a), await startStatements(b)]
+    const warning = () =>
+      earlyPolicyWarning(
+        { membership: a.net, earlyPolicies: () => statements.earlyPolicies.list() },
+        a.home.issuer.names,
+      )
+    b.home.clock.at = now + 60_000
+    b.net.takePolicy(policy.bytes)
+    await meet(b, a)
+    await until('the root’s node warns', () => warning()?.code === 'policy.dated-ahead')
+    expect(a.net.policy?.statement.version).toBe(1)
+    a.home.clock.at = now + 60_000
+    await until('it has the policy', () => a.net.policy?.statement.version === 9)
+    expect(warning()).toBeUndefined()
+  })
+
   it('have the same revocations and policy afterwards, and are told when', async () => {
     const [a, b] = await startNetwork('b')
     if (b === undefined) throw new Error('two')
