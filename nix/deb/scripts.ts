@@ -3,7 +3,10 @@
  * The service keeps running while its files are replaced and restarts afterwards. Disabled or masked units stay that way. Removal keeps
  * the state; purge deletes the state and the user.
  */
+
+import { SERVICE_CONFIG } from '../../agent/config/paths.ts'
 import { END_ACCOUNT } from '../../agent/install/account.ts'
+import { LAUNCHER } from '../../agent/install/layout.ts'
 import { PAST_FUSE } from '../../agent/install/mounts.ts'
 import { WITH_DEADLINE } from '../../agent/systemd/deadline.ts'
 import { RUN_HOME, RUN_USER } from '../../agent/systemd/podman-units.ts'
@@ -47,12 +50,14 @@ Description: peer-to-peer agent that shares Nix paths, images and services
 `
 }
 
+/** Whether `agent install` has installed the program itself. A unit in /etc proves nothing: it may be a mask, or an edited copy. */
+const IS_TAKEN_OVER = `grep -qsF '"${LAUNCHER}"' "\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}-install/manifest.json"`
+
 /** A unit created by `agent install` would silently override the package's unit of the same name. */
 const PREINST = `#!/bin/sh
 set -e
 
-root="\${DPKG_ROOT:-}"
-if [ "$1" = install ] && [ -e "$root/etc/systemd/system/${UNIT}" ] && [ -e "$root/var/lib/${SERVICE_NAME}-install/manifest.json" ]; then
+if [ "$1" = install ] && ${IS_TAKEN_OVER}; then
   echo "${SERVICE_NAME}: the agent was already installed by 'agent install'. Run 'sudo agent uninstall' first: the node" >&2
   echo "keeps its identity and state, and this package will use them." >&2
   exit 1
@@ -146,18 +151,22 @@ if [ "$1" = remove ] && [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; 
   systemctl --system daemon-reload >/dev/null || true
 fi
 
-if [ "$1" = purge ]; then
+# The units' names, the users and the state then belong to that installation.
+if [ "$1" = purge ] && ${IS_TAKEN_OVER}; then
+  echo "${SERVICE_NAME}: the agent that 'agent install' has installed since stays, with its state. To remove it: sudo agent uninstall --purge" >&2
+  echo "Warning: dpkg has deleted ${SERVICE_CONFIG}. If you had changed it, restore it before the agent restarts." >&2
+elif [ "$1" = purge ]; then
   if command -v deb-systemd-helper >/dev/null; then
     deb-systemd-helper purge ${UNITS} >/dev/null || true
     deb-systemd-helper unmask ${UNITS} >/dev/null || true
   fi
   [ -n "\${DPKG_ROOT:-}" ] || end_account ${SERVICE_NAME}
   # Purging also deletes the node's key.
-  remove_trees "\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}" "\${DPKG_ROOT:-}/var/cache/${SERVICE_NAME}"
+  remove_trees "\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}" "\${DPKG_ROOT:-}/var/cache/${SERVICE_NAME}" "\${DPKG_ROOT:-}/run/${SERVICE_NAME}"
   users=${SERVICE_NAME}
-  # And the volumes that 'agent uninstall --run' kept, unless 'agent install' has taken over since.
+  # And the volumes that 'agent uninstall --run' kept.
   record="\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}-install"
-  if grep -qs '"${RUN_USER}"' "$record/manifest.json" && [ ! -e "\${DPKG_ROOT:-}/etc/systemd/system/${UNIT}" ]; then
+  if grep -qs '"${RUN_USER}"' "$record/manifest.json"; then
     [ -n "\${DPKG_ROOT:-}" ] || end_account ${RUN_USER}
     remove_trees "\${DPKG_ROOT:-}${RUN_HOME}"
     # Until the home was gone, mail could start a program through its .forward.
@@ -167,15 +176,13 @@ if [ "$1" = purge ]; then
   fi
   # And those that 'agent uninstall --volumes' kept. The directory may be a link to another disk.
   images="\${DPKG_ROOT:-}${VOLUMES_IMAGES}"
-  if [ -d "$images" ] && [ ! -e "\${DPKG_ROOT:-}/etc/systemd/system/${UNIT}" ]; then
+  if [ -d "$images" ]; then
     rm -f "$images"/*.img
     rm -rf --one-file-system "$images"
   fi
   # And the edited file that 'agent uninstall --vpn' kept.
-  if [ ! -e "\${DPKG_ROOT:-}/etc/systemd/system/${UNIT}" ]; then
-    rm -f "\${DPKG_ROOT:-}${ALLOW_FILE}"
-    if grep -qs '"${ALLOW_FILE}"' "$record/manifest.json"; then rm -rf "$record"; fi
-  fi
+  rm -f "\${DPKG_ROOT:-}${ALLOW_FILE}"
+  if grep -qs '"${ALLOW_FILE}"' "$record/manifest.json"; then rm -rf "$record"; fi
   # The users' directories are gone. Exit status 6 means not found: userdel may already have removed the group.
   for user in $users; do
     for program in userdel groupdel; do

@@ -19,6 +19,7 @@ import { basename, dirname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { commentedConfig } from '../../agent/install/commented-config.ts'
+import { LAUNCHER } from '../../agent/install/layout.ts'
 import { ipv6SocketUnit, socketUnit } from '../../agent/systemd/socket-unit.ts'
 import { serviceUnit } from '../../agent/systemd/unit.ts'
 import { VERSION } from '../../agent/version.ts'
@@ -30,6 +31,9 @@ const SCRIPT = fileURLToPath(new URL('../../nix/deb.ts', import.meta.url))
 const NEWER = `${VERSION}+next`
 /** The link that starts it with the machine. */
 const ENABLED = 'etc/systemd/system/multi-user.target.wants/undernet.service'
+
+const MANIFEST = 'var/lib/undernet-install/manifest.json'
+const manifestWith = (path: string) => JSON.stringify({ entries: [{ path }] })
 
 describe('the Debian package', needs('root', 'systemd', 'deb tools'), () => {
   const directory = mkdtempSync(join(tmpdir(), 'undernet-deb-test-'))
@@ -134,15 +138,27 @@ describe('the Debian package', needs('root', 'systemd', 'deb tools'), () => {
 
   it('is not installed beside what `agent install` put there', async () => {
     const system = new System(at('taken'))
-    for (const file of ['etc/systemd/system/undernet.service', 'var/lib/undernet-install/manifest.json']) {
-      mkdirSync(dirname(system.path(file)), { recursive: true })
-      writeFileSync(system.path(file), '')
-    }
+    system.put(MANIFEST, manifestWith(LAUNCHER))
     const { code, stderr } = await system.tries('-i', newer)
     expect([code, stderr]).toEqual([1, expect.stringContaining("Run 'sudo agent uninstall' first")])
     expect([existsSync(system.path('usr/bin/agent')), ...system.users()]).toEqual([false])
-    rmSync(system.path('etc/systemd/system/undernet.service'))
+    rmSync(system.path(MANIFEST))
     await system.dpkg('-i', newer)
+  })
+
+  it.each([
+    ['leaves what `agent install` has taken over since', LAUNCHER, true],
+    ['deletes everything, although the service is masked', 'undernet-run', false],
+  ])('a purge %s', async (_, recorded, isKept) => {
+    const system = new System(at(`purge-${isKept}`))
+    await system.dpkg('-i', file)
+    await system.dpkg('--remove', 'undernet')
+    const files = ['var/lib/undernet/node.key', 'var/lib/undernet-run/.config/systemd/user/evil.service']
+    for (const one of [...files, 'etc/systemd/system/undernet.service']) system.put(one, '')
+    system.put(MANIFEST, manifestWith(recorded))
+    await system.dpkg('--purge', 'undernet')
+    const left = [...files.map((one) => existsSync(system.path(one))), system.isEnabled(), system.users().length > 0]
+    expect(left).toEqual(Array(4).fill(isKept))
   })
 
   it('is installed, upgraded, removed, installed again and purged; what is the user’s stays until then', async () => {
@@ -222,6 +238,11 @@ class System {
   /** As systemctl does. */
   disable(): void {
     rmSync(this.path(ENABLED))
+  }
+
+  put(path: string, text: string): void {
+    mkdirSync(dirname(this.path(path)), { recursive: true })
+    writeFileSync(this.path(path), text)
   }
 
   users(): string[] {
