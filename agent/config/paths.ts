@@ -11,6 +11,8 @@ import { dirname, join } from 'node:path'
 export type Environment = Readonly<Record<string, string | undefined>>
 
 export const SERVICE_CONFIG = '/etc/undernet/agent.toml'
+/** Tells Podman and CRI-O about the agent's registry. */
+export const PODMAN_CONF = '/etc/containers/registries.conf.d/undernet.conf'
 export const SERVICE_SOCKET = '/run/undernet/agent.sock'
 export const SERVICE_STATE = '/var/lib/undernet'
 export const SOCKET_NAME = 'agent.sock'

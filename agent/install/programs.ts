@@ -5,7 +5,7 @@
 import { existsSync } from 'node:fs'
 import { delimiter, join } from 'node:path'
 import { parse } from 'smol-toml'
-import { LOW_PORTS_CONF, PACKAGE_LAUNCHER } from '../config/paths.ts'
+import { LOW_PORTS_CONF, PACKAGE_LAUNCHER, PODMAN_CONF } from '../config/paths.ts'
 import { withMark } from '../systemd/client-marks.ts'
 import {
   DNS_UNIT,
@@ -58,6 +58,9 @@ export const OTHER_PARTS: readonly OtherPart[] = ['nix', 'containers', 'dns']
 const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])[] = [
   [[NIX_CONF], ['systemctl', 'try-restart', 'nix-daemon.service']],
   [[CONTAINERD_CONF], ['systemctl', 'try-restart', 'containerd.service']],
+  // Both cache it. Their containers keep running.
+  [[PODMAN_CONF], ['systemctl', 'try-restart', 'podman.service']],
+  [[PODMAN_CONF], ['systemctl', 'try-reload-or-restart', 'crio.service']],
   // Before systemd forgets how to stop a removed unit.
   [[DNS_UNIT_FILE], ['systemctl', 'stop', DNS_UNIT]],
   [LOW_PORTS_FILES, ['systemctl', 'stop', RESOLVER_UNIT, `${LOW_PORTS_UNIT}.socket`, `${LOW_PORTS_UNIT}.service`]],

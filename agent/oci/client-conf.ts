@@ -3,6 +3,7 @@
  *
  * containerd: docs/hosts.md. podman, skopeo, buildah: containers-registries.conf(5). docker: daemon.json, which mirrors docker.io only.
  */
+import { PODMAN_CONF } from '../config/paths.ts'
 import { seemsToHaveToken } from '../config/url-token.ts'
 import type { MirroredRegistry, OciConf } from './api.ts'
 import { registryPrefix } from './keys.ts'
@@ -68,7 +69,7 @@ function podmanConf(url: string, registries: readonly MirroredRegistry[]): Clien
     ]),
   ]
   return {
-    files: [{ path: '/etc/containers/registries.conf.d/undernet.conf', lines }],
+    files: [{ path: PODMAN_CONF, lines }],
     next: `podman pull ${host}/NETWORK/REPOSITORY:TAG`,
   }
 }

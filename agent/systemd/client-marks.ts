@@ -4,9 +4,11 @@
  *
  * The manifest would not do: /var may not be mounted when generators run. And the settings alone do not tell the agent from another local registry.
  */
+
 import { globSync } from 'node:fs'
 import { join } from 'node:path'
 import type { Warning } from '../api/schemas.ts'
+import { PODMAN_CONF } from '../config/paths.ts'
 import { type HttpAddress, showHttp } from '../config/values.ts'
 
 /** An address follows it. */
@@ -15,7 +17,7 @@ export const MARK = '# undernet: systemd holds this address for the agent: '
 /** Where marks can be, as shell patterns, by the flag of `agent install`. */
 export const MARKED_FILES = {
   nix: ['/etc/nix/nix.conf'],
-  containers: ['/etc/containers/registries.conf.d/undernet.conf', '/etc/containerd/certs.d/*/hosts.toml'],
+  containers: [PODMAN_CONF, '/etc/containerd/certs.d/*/hosts.toml'],
 } as const
 
 /** Marks the lines that point at `url`. */

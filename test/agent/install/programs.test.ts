@@ -68,6 +68,11 @@ describe('filesOf', () => {
     ])
   })
 
+  it('restarts the services that would otherwise keep trusting a released port', () => {
+    const commands = commandsFor(['/etc/containers/registries.conf.d/undernet.conf'])
+    expect(commands.map((command) => command.at(-1))).toEqual(['podman.service', 'crio.service'])
+  })
+
   it('gives each engine its files, by the configuration and without the agent', async () => {
     using tree = new Tree()
     tree.put('etc/containers/policy.json', '{}')
@@ -193,6 +198,5 @@ describe("containerd's own file", () => {
 describe('commandsFor', () => {
   it('tells only those whose files were changed', () => {
     expect(commandsFor(['/etc/nix/nix.conf', '/etc/x'])).toEqual([['systemctl', 'try-restart', 'nix-daemon.service']])
-    expect(commandsFor(['/etc/containers/registries.conf.d/undernet.conf'])).toEqual([])
   })
 })
