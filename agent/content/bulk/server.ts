@@ -27,6 +27,7 @@ import {
   type LaneRequest,
   OFFER_MS_MAX,
 } from '../../../protocols/lane/lane.ts'
+import { setLatest } from '../../../protocols/latest.ts'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { rangeOf } from '../../mesh/addresses.ts'
@@ -56,6 +57,8 @@ const CONTROL_STREAMS_PER_PEER_MAX = 2
 const PORT_TRIES_MAX = 5
 /** Members remembered for their TLS overhead. With more, all members are metered. */
 const WASTEFUL_MAX = 64
+/** Address ranges that are metered because an oversized handshake came from there, and for how long. */
+const NOISY = { max: 1_024, forMs: 10 * 60_000 }
 
 export type BulkServerInit = {
   streams: PieceServerInit['streams']
@@ -100,6 +103,8 @@ export class BulkServer implements AsyncDisposable {
   readonly #controlStreams = new Set<ControlStream>()
   readonly #handshakes = new Map<Socket, Holder & { socket: Socket; isExpected: boolean }>()
   readonly #wasteful = new Set<string>()
+  /** By address range, until when. */
+  readonly #noisy = new Map<string, number>()
   readonly #stopping = new AbortController()
   readonly #serving = new Set<Promise<void>>()
   #tls: TlsServer | undefined
@@ -214,7 +219,9 @@ export class BulkServer implements AsyncDisposable {
     if (control.isOver) throw new WireError('closed', 'the stream was closed')
     const room = this.#makeRoom(peerId, count)
     if (room <= 0) return { error: 'busy' }
-    const expected = this.#isUnmetered(peerId) ? rangeOf(hostOf?.(peerId) ?? '') : undefined
+    const range = rangeOf(hostOf?.(peerId) ?? '')
+    const isNoisy = (this.#noisy.get(range) ?? 0) > performance.now()
+    const expected = this.#isUnmetered(peerId) && !isNoisy ? range : undefined
     const lanes = Array.from({ length: room }, () => {
       const [id, key] = [randomBytes(16), randomBytes(32)]
       const identity = identityOf(id)
@@ -304,7 +311,9 @@ export class BulkServer implements AsyncDisposable {
     this.#handshakes.set(socket, { socket, group, isExpected, activeMs: performance.now() })
     socket.once('close', () => {
       const hasFailed = this.#handshakes.delete(socket)
-      if (hasFailed && isExpected && socket.bytesRead > HELLO_BYTES_MAX) this.#meter(offer.control.peerId)
+      // It has proven no key, so it may be the member's neighbour.
+      if (hasFailed && isExpected && socket.bytesRead > HELLO_BYTES_MAX)
+        setLatest(this.#noisy, group, performance.now() + NOISY.forMs, NOISY.max)
     })
     if (isExpected) {
       offer.expected = undefined
