@@ -61,6 +61,12 @@ const LOAD_KEY: Instruction[] = [
   [JUMP.ifAtLeast, 3, 0, 0x60],
   [OP.loadWord, 0, 0, IP_HEADER + 12],
   [OP.and, 0, 0, 0xffff_ff00],
+  [JUMP.always, 0, 0, 10],
+  // A 6to4 address counts as the IPv4 address in it.
+  [OP.loadHalf, 0, 0, IP_HEADER + 8],
+  [JUMP.ifEqual, 0, 3, 0x2002],
+  [OP.loadWord, 0, 0, IP_HEADER + 10],
+  [OP.and, 0, 0, 0xffff_ff00],
   [JUMP.always, 0, 0, 5],
   [OP.loadWord, 0, 0, IP_HEADER + 8],
   [OP.toX, 0, 0, 0],
