@@ -19,6 +19,8 @@ const SECOND_MS = 1_500
 /** A connection that lasted this long was a good one, and is dialled again at once when it breaks. Longer than the connection manager's GRACE_MS. */
 const LASTED_MS = 60_000
 const REDIAL_MS = 500
+/** Members that have failed this often take turns, so that none waits for the others to fail as often. */
+const FAILURES_RANKED_MAX = 3
 
 export type Source = 'lan' | 'network' | 'book' | 'dht'
 const ORDER: readonly Source[] = ['lan', 'network', 'book', 'dht']
@@ -39,6 +41,8 @@ export type Candidate = {
   /** Not dialled before this time. */
   dueMs: number
   heardMs: number
+  /** From when a member may be dialled early, because the LAN or the DHT has news of it. Anyone can make that up, so members that are due go first. */
+  sightedMs?: number | undefined
 }
 
 export class Candidates {
@@ -64,7 +68,7 @@ export class Candidates {
     return this.#known.size
   }
 
-  /** Records a peer and its addresses. A LAN sighting or a member's new address resets the back-off. `isOwn`: the peer itself gave them. */
+  /** Records a peer and its addresses. A LAN sighting or a new address resets the back-off, but a member's only on its own word. `isOwn`: the peer itself gave them. */
   hear(
     peerId: string,
     addresses: readonly Multiaddr[],
@@ -99,8 +103,12 @@ export class Candidates {
     known.ranges = rangesOf(known.addresses)
     if (isOwn) known.own = merge(addresses, known.own)
     known.isMember ||= isMember
+    known.source = sourceAfter(known, source)
+    if (known.isMember && !isOwn) {
+      if (source === 'lan' || hasMoved) known.sightedMs ??= politeMs
+      return
+    }
     known.heardMs = nowMs
-    if (ORDER.indexOf(source) <= ORDER.indexOf(known.source)) known.source = source
     if (source === 'lan' || hasMoved) {
       known.failures = Math.min(known.failures, 1)
       known.dueMs = Math.min(known.dueMs, politeMs)
@@ -113,22 +121,24 @@ export class Candidates {
     return known?.isMember || this.#isMember(peerId) ? (known?.own ?? []) : undefined
   }
 
-  /** The peers to dial now, best first: nearest source, fewest failures, then at random. `isAlone`: no peer of that kind is connected. */
+  /** The peers to dial now, best first. `isAlone`: no peer of that kind is connected. */
   due(nowMs: number, isAlone: (candidate: Candidate) => boolean, skip: (candidate: Candidate) => boolean): Candidate[] {
-    const ready = [...this.#known.values()].filter(
-      (candidate) =>
-        !skip(candidate) && (candidate.dueMs <= nowMs || (isAlone(candidate) && this.#isLate(candidate, nowMs))),
-    )
-    return ready
+    const all = [...this.#known.values()].filter((candidate) => !skip(candidate))
+    const isDue = (one: Candidate) => one.dueMs <= nowMs || (isAlone(one) && this.#isLate(one, nowMs))
+    const sighted = all.filter((one) => one.sightedMs !== undefined && one.sightedMs <= nowMs && !isDue(one))
+    return all
+      .filter(isDue)
       .map((candidate) => ({ candidate, rank: this.#rank(candidate) }))
-      .sort((a, b) => a.rank - b.rank)
+      .sort((a, b) => a.rank - b.rank || a.candidate.heardMs - b.candidate.heardMs)
       .map(({ candidate }) => candidate)
+      .concat(sighted.sort((a, b) => a.heardMs - b.heardMs))
   }
 
   failed(peerId: string, nowMs: number): void {
     const known = this.#known.get(peerId)
     if (known === undefined) return
     known.failures++
+    known.sightedMs = undefined
     known.heardMs = nowMs
     known.dueMs = nowMs + backoffMs(known.failures, BACKOFF_MAX_MS, this.#random)
   }
@@ -142,13 +152,16 @@ export class Candidates {
       return
     }
     known.failures = 0
+    known.sightedMs = undefined
     known.dueMs = nowMs + REDIAL_MS * (1 + this.#random())
   }
 
   /** Leaves a peer alone for a while. */
   dismiss(peerId: string, untilMs: number): void {
     const known = this.#known.get(peerId)
-    if (known !== undefined) known.dueMs = untilMs
+    if (known === undefined) return
+    known.dueMs = untilMs
+    known.sightedMs = undefined
   }
 
   /** Makes all candidates due within a few seconds, after our own network changed. */
@@ -159,8 +172,10 @@ export class Candidates {
     }
   }
 
-  #rank(candidate: Candidate): number {
-    return ORDER.indexOf(candidate.source) * 100 + Math.min(candidate.failures, 90) + this.#random()
+  /** Nearest source, fewest failures, then at random. A member's source may be a stranger's claim, so it counts only until a dial has failed. */
+  #rank({ isMember, source, failures }: Candidate): number {
+    if (isMember && failures > 0) return ORDER.length * 100 + Math.min(failures, FAILURES_RANKED_MAX)
+    return ORDER.indexOf(source) * 100 + Math.min(failures, 90) + this.#random()
   }
 
   #isLate(candidate: Candidate, nowMs: number): boolean {
@@ -196,6 +211,12 @@ export function spread(due: readonly Candidate[], connected: Iterable<string>): 
     return { candidate, nth }
   })
   return ranked.sort((a, b) => a.nth - b.nth).map(({ candidate }) => candidate)
+}
+
+/** The nearer source. A claim on the LAN must not take a possible member's places among the dials away. */
+function sourceAfter({ isMember, source }: Candidate, heard: Source): Source {
+  if (!isMember && [source, heard].includes('network')) return 'network'
+  return ORDER.indexOf(heard) < ORDER.indexOf(source) ? heard : source
 }
 
 /** A candidate's address ranges. Unrelated peers often share the same private addresses. */

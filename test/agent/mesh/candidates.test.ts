@@ -47,6 +47,41 @@ describe('Candidates', () => {
     expect([candidates.announced('b'), candidates.announced('c')]).toEqual([at, undefined])
   })
 
+  test.each(['lan', 'network'] as const)('claims from the %s about absent members starve no other member', (source) => {
+    const candidates = new Candidates('a', half, () => true)
+    const absent = Array.from({ length: 8 }, (_, nth) => `off-${nth}`)
+    for (const peerId of [...absent, 'vps']) candidates.hear(peerId, at, 'network', 0)
+    for (let nth = 0; nth < 50; nth++) candidates.failed('vps', 0)
+    const triedMs: number[] = []
+    // Four dials at a time, which silent addresses stretch to ten seconds.
+    for (let nowMs = 10_000; nowMs <= 600_000; nowMs += 10_000) {
+      for (const peerId of absent)
+        candidates.hear(peerId, [multiaddr(`/ip4/192.0.2.9/tcp/${nowMs / 10_000}`)], source, nowMs, false)
+      const dialled = ids(candidates.due(nowMs, () => true, nobody)).slice(0, 4)
+      for (const peerId of dialled) candidates.failed(peerId, nowMs + 9_999)
+      if (dialled.includes('vps')) triedMs.push(nowMs)
+    }
+    const gapsMs = [...triedMs, 600_000].map((ms, nth) => ms - (triedMs[nth - 1] ?? 0))
+    expect(Math.max(...gapsMs)).toBeLessThanOrEqual(70_000)
+  })
+
+  test('a member that the LAN announces is dialled at once, and once', () => {
+    const candidates = new Candidates('a', half)
+    candidates.hear('b', at, 'network', 0)
+    for (let nth = 0; nth < 9; nth++) candidates.failed('b', 0)
+    candidates.hear('b', at, 'lan', 1)
+    expect(ids(candidates.due(1, nobody, nobody))).toEqual(['b'])
+    candidates.failed('b', 2)
+    expect(candidates.due(60_000, nobody, nobody)).toEqual([])
+  })
+
+  test('a claim on the LAN does not turn a possible member into a stranger', () => {
+    const candidates = new Candidates('a', half)
+    candidates.hear('b', at, 'network', 0, false)
+    candidates.hear('b', at, 'lan', 0)
+    expect(candidates.due(0, nobody, nobody)).toMatchObject([{ source: 'network' }])
+  })
+
   test('made-up peers do not evict a member that is down', () => {
     const candidates = new Candidates('a', half, (peerId) => peerId === 'member')
     candidates.hear('member', at, 'network', 0)
