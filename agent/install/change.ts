@@ -57,7 +57,7 @@ export function planChanges(wanted: readonly Wanted[], root: Root, manifest: Man
 export function withoutTakenOut(steps: readonly Step[], manifest: Manifest): Step[] {
   return steps.map((step) => {
     const { wanted, action, before = '' } = step
-    if (manifest.wasInterrupted || manifest.get(wanted.path) === undefined) return step
+    if (manifest.get(wanted.path) === undefined) return step
     if (action === 'same' || action === 'keep') return step
     if (action === 'create' || (wanted.kind === 'block' && withoutBlock(before) === undefined))
       return { wanted, action: 'keep', note: `removed manually; --${wanted.part} adds it again` }

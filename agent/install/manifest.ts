@@ -46,15 +46,12 @@ export type Entry =
 export class Manifest {
   readonly #root: Root
   readonly #entries: Map<string, Entry>
-  #isUnfinished: boolean
-  /** Whether it was unfinished when it was loaded. */
-  readonly wasInterrupted: boolean
+  readonly #unfinished: Set<Part>
 
-  private constructor(root: Root, entries: readonly Entry[], isUnfinished: boolean) {
+  private constructor(root: Root, entries: readonly Entry[], unfinished: readonly Part[]) {
     this.#root = root
     this.#entries = new Map(entries.map((entry) => [entry.path, entry]))
-    this.#isUnfinished = isUnfinished
-    this.wasInterrupted = isUnfinished
+    this.#unfinished = new Set(unfinished)
   }
 
   /** Only root can read an existing manifest. */
@@ -66,10 +63,10 @@ export class Manifest {
   static load(root: Root): Manifest {
     const file = join(DIRECTORY, 'manifest.json')
     const text = root.read(file)?.toString('utf8')
-    if (text === undefined) return new Manifest(root, [], false)
+    if (text === undefined) return new Manifest(root, [], [])
     try {
-      const { entries, isUnfinished } = parseManifest(JSON.parse(text))
-      return new Manifest(root, entries, isUnfinished)
+      const { entries, unfinished } = parseManifest(JSON.parse(text))
+      return new Manifest(root, entries, unfinished)
     } catch (cause) {
       throw new AgentError('corrupt', `${root.at(file)} is not what \`agent install\` wrote: ${reasonOf(cause)}`, {
         cause,
@@ -83,19 +80,21 @@ export class Manifest {
     return [...this.#entries.values()]
   }
 
-  /** True after an interrupted run: programs may not have reloaded files that are already in place. */
-  get isUnfinished(): boolean {
-    return this.#isUnfinished
+  /**
+   * True after an interrupted run: programs may not have reloaded files that are already in place. An intruder can make a run fail, so this must never
+   * bring back what root has removed or stopped.
+   */
+  isUnfinished(part: Part): boolean {
+    return this.#unfinished.has(part)
   }
 
-  begin(): void {
-    this.#isUnfinished = true
+  begin(part: Part): void {
+    this.#unfinished.add(part)
     this.#save()
   }
 
-  finish(): void {
-    this.#isUnfinished = false
-    this.#save()
+  finish(part: Part): void {
+    if (this.#unfinished.delete(part)) this.#save()
   }
 
   get(path: string): Entry | undefined {
@@ -146,7 +145,7 @@ export class Manifest {
 
   #save(): void {
     this.#makeDirectory()
-    const text = `${JSON.stringify({ format: FORMAT, isUnfinished: this.#isUnfinished, entries: this.entries }, undefined, 1)}\n`
+    const text = `${JSON.stringify({ format: FORMAT, unfinished: [...this.#unfinished], entries: this.entries }, undefined, 1)}\n`
     writeDurably(this.#root.at(join(DIRECTORY, 'manifest.json')), Buffer.from(text))
   }
 
@@ -173,11 +172,14 @@ function writeDurably(file: string, bytes: Buffer): void {
 }
 
 /** @throws a plain Error */
-export function parseManifest(raw: unknown): { entries: Entry[]; isUnfinished: boolean } {
-  const { format, entries, isUnfinished } = record(raw)
+export function parseManifest(raw: unknown): { entries: Entry[]; unfinished: Part[] } {
+  const { format, entries, unfinished, isUnfinished } = record(raw)
   if (format !== FORMAT) throw new Error(`its format is ${JSON.stringify(format)}, not ${FORMAT}`)
   if (!Array.isArray(entries) || entries.length > ENTRIES_MAX) throw new Error('it has no list of entries')
-  return { entries: entries.map(parseEntry), isUnfinished: isUnfinished === true }
+  const parsed = entries.map(parseEntry)
+  // Earlier versions had one flag for all parts.
+  const named = isUnfinished === true ? parsed.map(({ part }) => part) : [unfinished].flat()
+  return { entries: parsed, unfinished: PARTS.filter((part) => named.includes(part)) }
 }
 
 function parseEntry(raw: unknown): Entry {

@@ -45,7 +45,8 @@ const SOCKET = `${PODMAN_UNIT}.socket`
 const AS_USER = ['systemctl', '--user', '-M', `${RUN_USER}@`] as const
 
 /** What the commands depend on, besides the files. */
-export type PodmanState = { isManagerActive: boolean; isListening: boolean; isUnfinished: boolean }
+/** Without `mayStart`, a manager that root has stopped stays stopped. */
+export type PodmanState = { isManagerActive: boolean; isListening: boolean; isUnfinished: boolean; mayStart: boolean }
 
 /** @throws {AgentError} `not-found` if packages are missing, `taken` if the user's name is in use */
 export async function checkPodman(root: Root, run: Run): Promise<void> {
@@ -88,11 +89,11 @@ export function createUserCommand(root: Root): Command {
   return ['systemd-sysusers', '--inline', ...RUN_SYSUSERS.map((line) => line.replace(' - ', ` ${id ?? '-'} `))]
 }
 
-export async function podmanState(root: Root, run: Run, isUnfinished: boolean): Promise<PodmanState> {
+export async function podmanState(root: Root, run: Run): Promise<Pick<PodmanState, 'isManagerActive' | 'isListening'>> {
   const isManagerActive = (await run(['systemctl', 'is-active', managerUnit(root)])).status === 0
   const isListening =
     isManagerActive && root.has(PODMAN_SOCKET) && (await run([...AS_USER, 'is-active', SOCKET])).status === 0
-  return { isManagerActive, isListening, isUnfinished }
+  return { isManagerActive, isListening }
 }
 
 /** The commands to run once the user and the files exist. */
@@ -111,8 +112,8 @@ export function podmanCommands(steps: readonly Step[], root: Root, state: Podman
   if (needsDirectories) commands.push(['systemd-tmpfiles', '--create', TMPFILES_FILE])
   if (isChanged('/etc/systemd/system/')) commands.push(['systemctl', 'daemon-reload'])
   if (state.isManagerActive && isStale) commands.push(['systemctl', 'stop', managerUnit(root)])
-  if (!state.isManagerActive || isStale) commands.push(['systemctl', 'start', managerUnit(root)])
-  else if (!state.isListening || isChanged(USER_UNITS) || isChanged(PODMAN_CONFIG))
+  if (state.isManagerActive ? isStale : state.mayStart) commands.push(['systemctl', 'start', managerUnit(root)])
+  else if (state.isManagerActive && (!state.isListening || isChanged(USER_UNITS) || isChanged(PODMAN_CONFIG)))
     commands.push([...AS_USER, 'daemon-reload'], [...AS_USER, 'stop', SOCKET], [...AS_USER, 'start', SOCKET])
   // The agent's sandbox only includes directories that existed when it started.
   if (needsDirectories || isChanged(GATEWAY_ACCESS_FILE)) commands.push(['systemctl', 'try-restart', UNIT])

@@ -41,11 +41,9 @@ const WITHOUT_HELPER =
 
 /** Mounted volumes stay mounted. */
 export const RESTART_HELPER: Command = ['systemctl', 'try-restart', SERVICE]
-export const START_VOLUMES: Command[] = [
-  ['systemctl', 'daemon-reload'],
-  RESTART_HELPER,
-  ['systemctl', 'start', SOCKET, DRIVER],
-]
+/** A helper that root has stopped stays stopped. */
+export const REFRESH_VOLUMES: Command[] = [['systemctl', 'daemon-reload'], RESTART_HELPER]
+export const START_VOLUMES: Command[] = [...REFRESH_VOLUMES, ['systemctl', 'start', SOCKET, DRIVER]]
 export const IS_LISTENING: Command = ['systemctl', 'is-active', SOCKET]
 const STOP_HELPER: Command = ['systemctl', 'stop', SOCKET, DRIVER, SERVICE]
 const UNMOUNT: Command = ['systemctl', 'stop', VOLUMES_MOUNT_UNIT]

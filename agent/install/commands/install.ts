@@ -49,6 +49,7 @@ import {
   IS_LISTENING,
   imageDirectory,
   makeDirectory,
+  REFRESH_VOLUMES,
   RESTART_HELPER,
   START_VOLUMES,
   VOLUMES_SERVICE_FILE,
@@ -157,15 +158,15 @@ async function install(line: CommandLine, session: Session, options: Options): P
   const manifest = Manifest.load(root)
   const client = new Client(async () => [serviceSocket()])
   const work: Work = { session, options, root, manifest, client, steps: [], commands: [] }
-  const isUpgrade = manifest.get(UNIT_FILE) !== undefined && !manifest.isUnfinished
+  // Names are the default, but an upgrade must not give the agent more rights than it had.
+  const wantsNames = isPlain(options) && manifest.get(UNIT_FILE) === undefined && options.dns !== false
   if (options.refresh && !isPackaged(root) && !manifest.has('agent'))
     throw new AgentError('not-found', 'the agent is not installed here', { next: 'Run `sudo agent install`.' })
-  if (!isPackaged(root)) await installAgent(line, version, work)
+  if (!isPackaged(root)) await installAgent(line, { version, wantsNames }, work)
   else if (isPlain(options) && !session.isJson)
     session.terminal.note('The agent is already installed by a package, so this only sets up other programs.')
-  const isDone = !root.isMachine || (await installParts(isUpgrade, images || undefined, work))
+  const isDone = !root.isMachine || (await installParts(wantsNames, images || undefined, work))
   if (!isDone) return line.endWith(1)
-  if (!isDryRun && manifest.isUnfinished) manifest.finish()
   await conclude(work)
 }
 
@@ -175,7 +176,11 @@ function isPlain(options: Options): boolean {
 }
 
 /** Installs the agent's own files and starts it. */
-async function installAgent(line: CommandLine, version: number, work: Work): Promise<void> {
+async function installAgent(
+  line: CommandLine,
+  { version, wantsNames }: { version: number; wantsNames: boolean },
+  work: Work,
+): Promise<void> {
   const { session, options, root, manifest } = work
   const { program } = await line.withAllCommands()
   const completion = (shell: (typeof SHELLS)[number]) => completionScript(shell, program)
@@ -188,17 +193,25 @@ async function installAgent(line: CommandLine, version: number, work: Work): Pro
   const steps = planChanges(wanted, root, manifest, options.force)
   const state = await serviceState(root, runCommand)
   const userExists = hasUser(root)
-  const commands = startCommands(steps, { root, hasUser: userExists, isUnfinished: manifest.isUnfinished, state })
+  const commands = startCommands(steps, {
+    root,
+    hasUser: userExists,
+    isUnfinished: manifest.isUnfinished('agent'),
+    state,
+  })
   const person = process.geteuid?.() === 0 ? process.env.SUDO_USER : process.env.USER
-  if (root.isMachine && (!userExists || manifest.isUnfinished) && person && person !== 'root')
-    commands.push(['usermod', '-aG', SERVICE_NAME, person])
+  // Right after the group is created, since the start may fail.
+  if (root.isMachine && !userExists && person && person !== 'root')
+    commands.splice(1, 0, ['usermod', '-aG', SERVICE_NAME, person])
   work.steps.push(...steps)
   work.commands.push(...commands)
 
   const say = (...lines: string[]) => void (session.isJson || session.terminal.print(...lines))
   const shown = options.verbose ? shownSteps(steps) : summarized(shownSteps(steps))
   if (options.dryRun) return say(...planLines(shown, commands))
-  if (steps.some(({ action }) => action !== 'same' && action !== 'keep') || commands.length > 0) manifest.begin()
+  if (steps.some(({ action }) => action !== 'same' && action !== 'keep') || commands.length > 0) manifest.begin('agent')
+  // If this run fails, the next one is no longer the first.
+  if (wantsNames && root.isMachine && isHere('dns', root)) manifest.begin('dns')
   for (const step of steps) applyChange(step, root, manifest)
   say(...shown.map(doneLine))
   if (!userExists) manifest.record({ kind: 'user', path: SERVICE_NAME, part: 'agent' })
@@ -207,6 +220,7 @@ async function installAgent(line: CommandLine, version: number, work: Work): Pro
     await runOnService(runCommand, command)
   }
   for (const path of oldTrees(manifest, steps)) removeTree(path, work)
+  manifest.finish('agent')
 }
 
 /** The parts need a running machine. @throws {AgentError} `usage` */
@@ -231,23 +245,29 @@ function checkFlags(options: Options, root: Root): void {
  * Installs the requested and previously installed parts; on a terminal, offers the clients. With --refresh, a part that fails does not hold up the
  * others, and the result is false.
  */
-async function installParts(isUpgrade: boolean, images: string | undefined, work: Work): Promise<boolean> {
+async function installParts(wantsNames: boolean, images: string | undefined, work: Work): Promise<boolean> {
   const { session, options, root, manifest } = work
   const { terminal } = session
   const canAsk = isPlain(options) && !options.dryRun && !session.isJson && terminal.canAsk
-  // Names are the default, but an upgrade must not give the agent more rights than it had.
-  const wantsNames = isPlain(options) && !isUpgrade && options.dns !== false
   const isChosen = (part: OtherPart) =>
-    options[part] || manifest.has(part) || (part === 'dns' && wantsNames && isHere(part, root))
+    options[part] ||
+    manifest.has(part) ||
+    (part === 'dns' && (wantsNames || manifest.isUnfinished(part)) && isHere(part, root))
   const hasHelper = (part: Part, marker: string) => manifest.has(part) && manifest.file(marker) !== undefined
   const jobs: (() => Promise<void>)[] = []
+  const add = (part: Part, job: () => Promise<void>) =>
+    jobs.push(async () => {
+      await job()
+      if (!options.dryRun) manifest.finish(part)
+    })
+  if (options.dns === false && !options.dryRun && !manifest.has('dns')) manifest.finish('dns')
   for (const part of OTHER_PARTS.filter((one) => options[one] !== false))
-    if (isChosen(part)) jobs.push(() => installPart(part, work))
-    else if (canAsk && isHere(part, root)) jobs.push(() => installPart(part, work, QUESTIONS[part]))
-  if (options.run || hasHelper('run', SYSUSERS_FILE)) jobs.push(() => installPodman(work))
+    if (isChosen(part)) add(part, () => installPart(part, work))
+    else if (canAsk && isHere(part, root)) add(part, () => installPart(part, work, QUESTIONS[part]))
+  if (options.run || hasHelper('run', SYSUSERS_FILE)) add('run', () => installPodman(work))
   if (images || hasHelper('volumes', VOLUMES_SERVICE_FILE))
-    jobs.push(() => installVolumes(images ?? imageDirectory(root), work))
-  if (options.vpn || hasHelper('vpn', VPN_SERVICE_FILE)) jobs.push(() => installVpn(work))
+    add('volumes', () => installVolumes(images ?? imageDirectory(root), work))
+  if (options.vpn || hasHelper('vpn', VPN_SERVICE_FILE)) add('vpn', () => installVpn(work))
   if (options.refresh) jobs.push(async () => terminal.note(...(await takenPorts(root))))
   let isDone = true
   for (const job of jobs)
@@ -283,7 +303,7 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
   const planned = planChanges(files.wanted, root, manifest, options.force)
   const steps = options[part] ? planned : withoutTakenOut(planned, manifest)
   const changed = steps.filter(({ action }) => action !== 'same' && action !== 'keep').map(({ wanted }) => wanted.path)
-  const commands = commandsFor(manifest.wasInterrupted ? files.wanted.map(({ path }) => path) : changed)
+  const commands = commandsFor(manifest.isUnfinished(part) ? files.wanted.map(({ path }) => path) : changed)
   if (question !== undefined && changed.length === 0) return
   const isBrief = part === 'dns' && !options.verbose && changed.length === steps.length
   if (!isJson) terminal.print(...(isBrief ? [DNS_SUMMARY] : planLines(shownSteps(steps), commands)))
@@ -294,7 +314,7 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
   work.commands.push(...commands)
   if (options.dryRun) return
   checkWritable(root, changed)
-  if (changed.length > 0) manifest.begin()
+  if (changed.length > 0) manifest.begin(part)
   for (const step of steps) applyChange(step, root, manifest)
   terminal.note(...(await restartPrograms(commands)))
 }
@@ -302,7 +322,7 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
 /** Sets up the Podman that runs the agent's containers. Without --run, only updates its files. */
 async function installPodman(work: Work): Promise<void> {
   const { options, root, manifest } = work
-  const isUnfinished = manifest.wasInterrupted
+  const isUnfinished = manifest.isUnfinished('run')
   const plan = () => {
     const planned = planChanges(podmanFiles(root), root, manifest, options.force)
     return options.run ? planned : withoutTakenOut(planned, manifest)
@@ -315,7 +335,7 @@ async function installPodman(work: Work): Promise<void> {
       root,
       steps.map(({ wanted }) => wanted.path),
     )
-    manifest.begin()
+    manifest.begin('run')
   }
   // The user comes first, because one of the paths contains its uid.
   const isNew = accountOf(root, RUN_USER) === undefined
@@ -331,7 +351,7 @@ async function installPodman(work: Work): Promise<void> {
       runCommand,
       RUN_DIRECTORIES.map(({ path }) => path),
     )
-  const state = await podmanState(root, runCommand, isUnfinished)
+  const state = { ...(await podmanState(root, runCommand)), isUnfinished, mayStart: options.run === true }
   const unlock = options.run && !isNew && !state.isManagerActive ? [UNLOCK_USER] : []
   await apply([], [...unlock, ...podmanCommands(steps, root, state)], work)
 }
@@ -340,16 +360,18 @@ async function installPodman(work: Work): Promise<void> {
 async function installVolumes(directory: string, work: Work): Promise<void> {
   const { options, root } = work
   const { steps, isChanged } = beginHelper('volumes', volumesFiles(root, directory), work)
-  const isDown = options.volumes && (await runCommand(IS_LISTENING)).status !== 0
+  const isListening = (await runCommand(IS_LISTENING)).status === 0
+  const isDown = options.volumes && !isListening
+  const start = options.volumes || isListening ? START_VOLUMES : REFRESH_VOLUMES
   if (!options.dryRun && options.volumes) makeDirectory(root, directory)
-  await apply(steps, isChanged || isDown ? START_VOLUMES : isNewProgram(work) ? [RESTART_HELPER] : [], work)
+  await apply(steps, isChanged || isDown ? start : isNewProgram(work) ? [RESTART_HELPER] : [], work)
 }
 
 /** Sets up the helper for the VPN. Without --vpn, only updates it. */
 async function installVpn(work: Work): Promise<void> {
   const { steps, isChanged } = beginHelper('vpn', vpnFiles(work.root), work)
   const isDown = work.options.vpn && (await runCommand(IS_VPN_RUNNING)).status !== 0
-  const start = work.options.refresh && !isDown ? REFRESH_VPN : START_VPN
+  const start = work.options.vpn ? START_VPN : REFRESH_VPN
   await apply(steps, isChanged || isDown ? start : isNewProgram(work) ? [RESTART_VPN] : [], work)
 }
 
@@ -359,13 +381,13 @@ function beginHelper(part: 'volumes' | 'vpn', files: readonly Wanted[], work: Wo
   const planned = planChanges(files, root, manifest, options.force)
   const steps = options[part] ? planned : withoutTakenOut(planned, manifest)
   noteKept(steps, work)
-  const isChanged = manifest.wasInterrupted || shownSteps(steps).some(({ action }) => action !== 'keep')
+  const isChanged = manifest.isUnfinished(part) || shownSteps(steps).some(({ action }) => action !== 'keep')
   if (!options.dryRun && isChanged) {
     checkWritable(
       root,
       steps.map(({ wanted }) => wanted.path),
     )
-    manifest.begin()
+    manifest.begin(part)
   }
   return { steps, isChanged }
 }

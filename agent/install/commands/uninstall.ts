@@ -214,7 +214,8 @@ async function takeAway(work: Work): Promise<void> {
   // A part that was removed earlier may have created a directory that these shared.
   const absent = PARTS.filter((part) => parts.includes(part) || !manifest.has(part))
   removeDirectories(root, manifest, absent)
-  if (manifest.entries.some(({ kind }) => kind !== 'directory')) return manifest.finish()
+  for (const part of parts) manifest.finish(part)
+  if (manifest.entries.some(({ kind }) => kind !== 'directory')) return
   const left = manifest.entries.map(({ path }) => path).toReversed()
   manifest.remove()
   removeLastDirectories(root, left)

@@ -228,9 +228,9 @@ describe('a later installation', () => {
     tree.put('etc/nix/nix.conf', 'a = 1\nb = 2\n')
     rmSync(join(tree.directory, 'usr/local/share/x'))
     expect(steps([newer, other, fresh])).toEqual(['keep', 'keep', 'create'])
-    // One that was cut off is another matter.
-    Manifest.load(root).begin()
-    expect(steps([newer, other, fresh])).toEqual(['edit', 'create', 'create'])
+    // An intruder can make a run fail.
+    for (const { part } of [newer, other]) Manifest.load(root).begin(part)
+    expect(steps([newer, other, fresh])).toEqual(['keep', 'keep', 'create'])
   })
 })
 
@@ -325,6 +325,16 @@ describe('a directory that will be a machine', () => {
 })
 
 describe('the manifest', () => {
+  it('knows which parts are unfinished, also from an earlier version', () => {
+    using tree = new Tree()
+    const root = new Root(tree.directory)
+    for (const one of ['run', 'nix'] as const) Manifest.load(root).begin(one)
+    Manifest.load(root).finish('nix')
+    expect(PARTS.filter((one) => Manifest.load(root).isUnfinished(one))).toEqual(['run'])
+    const entries = [{ kind: 'directory', path: '/etc/a', part: 'vpn' }]
+    expect(parseManifest({ format: 1, isUnfinished: true, entries }).unfinished).toEqual(['vpn'])
+  })
+
   it('is believed only as it was written', () => {
     const hash = 'a'.repeat(64)
     const entry = { kind: 'file', path: '/etc/a', part, how: 'whole', before: null, ours: [hash] }

@@ -40,7 +40,7 @@ it('gives out no id that a process still has', () => {
 })
 
 describe('installing again', needs('root'), () => {
-  const RUNNING = { isManagerActive: true, isListening: true, isUnfinished: false }
+  const RUNNING = { isManagerActive: true, isListening: true, isUnfinished: false, mayStart: true }
 
   function commandsAfter(damage: (tree: Tree, root: Root) => void, state: Partial<PodmanState> = {}): string {
     using tree = new Tree()
@@ -71,6 +71,12 @@ describe('installing again', needs('root'), () => {
       expect(commands).toContain('start undernet-podman.socket')
       expect(commands).not.toContain('stop user@')
     }
+  })
+
+  it('starts a stopped Podman only if that was asked for', () => {
+    const stopped = { isManagerActive: false, isListening: false, isUnfinished: true }
+    expect(commandsAfter(() => undefined, stopped)).toContain('start user@801')
+    expect(commandsAfter(() => undefined, { ...stopped, mayStart: false })).not.toMatch(/\bstart /)
   })
 
   it('closes a directory that was opened to others', () => {
