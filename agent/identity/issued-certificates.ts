@@ -29,6 +29,10 @@ const SCHEMA = [
   'ALTER TABLE issued_certificates ADD COLUMN independent BLOB;',
 ]
 
+/** A node whose clock is far ahead renews its own certificate at once, so the time must also fit another member's certificate. */
+const FORGET = `DELETE FROM issued_certificates WHERE not_after_ms + ${KEPT_MS} <
+  min($now, (SELECT max(not_after_ms) - ${KEPT_MS} FROM issued_certificates WHERE subject != $subject))`
+
 type Row = { lifetime_ms: number | null; is_owed: number; chain: Uint8Array }
 /** A certificate's claims and issue time. */
 export type Dated = Pick<Member, 'name' | 'labels' | 'issued'>
@@ -83,7 +87,7 @@ export class IssuedCertificates {
     const { subject, name, notAfter, renews } = chain.statement
     const independent = renews && this.independent(id, subject)
     durably(this.#db, () => {
-      this.#db.prepare('DELETE FROM issued_certificates WHERE not_after_ms < ?').run(this.#now() - KEPT_MS)
+      this.#db.prepare(FORGET).run({ now: this.#now(), subject: hexOf(subject) })
       this.#db
         .prepare('INSERT OR REPLACE INTO issued_certificates VALUES (?, ?, ?, ?, ?, ?, ?, ?)')
         .run(

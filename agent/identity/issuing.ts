@@ -9,6 +9,7 @@ import {
   type Delegation,
   excessIn,
   fitsInCertificate,
+  isOutOfTime,
   issueCertificate,
   issueDelegation,
   isWithin,
@@ -196,7 +197,7 @@ export class Issuer {
 
   /**
    * Renews a current member's certificate, or returns why it cannot. `shown` proves membership and defaults to the latest certificate
-   * issued here. This node may renew its own even after expiry, or with the root key after its issuer's revocation, since it may certify anyone else.
+   * issued here. This node may renew its own even if it has expired or is dated ahead, or with the root key after its issuer's revocation, since it may certify anyone else.
    */
   renew(membership: Membership, subject: Uint8Array, shown?: Chain): Chain | Refusal | NameRefusal {
     const isOwn = sameBytes(subject, membership.self.key)
@@ -204,7 +205,7 @@ export class Issuer {
     if (chain === undefined) return { fault: 'foreign', why: 'no certificate of this key is known here' }
     const fault = this.#faultOf(membership, chain, subject)
     const isEnded = membership.revocations.faultOf({ key: subject, chain }) === 'issuer-revoked'
-    const isExcused = isOwn && (fault?.fault === 'expired' || (isEnded && membership.rootKey !== 'absent'))
+    const isExcused = isOwn && (isOutOfTime(fault) || (isEnded && membership.rootKey !== 'absent'))
     if (fault !== undefined && !isExcused) return fault
     const present = isEnded ? { ...chain.statement, labels: {} } : chain.statement
     const issued = this.#certificates.seen(membership.id, chain)

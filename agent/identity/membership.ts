@@ -34,7 +34,7 @@ import {
   type Subject,
 } from '../../protocols/membership/policy.ts'
 import { decodeRevocation, delegatedAt, type Revocation, Revocations } from '../../protocols/membership/revocation.ts'
-import { type StatementSigner, sameBytes } from '../../protocols/membership/statement.ts'
+import { SKEW_MS_MAX, type StatementSigner, sameBytes } from '../../protocols/membership/statement.ts'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import type { NetworkRows, StatementKind, StatementRow } from './network-rows.ts'
@@ -111,6 +111,9 @@ export class Membership {
   #decided: { atMs: number; of: WeakMap<Judged, Map<string, boolean>> } | undefined
   /** When delegations end under which labels were stated. */
   readonly #labelEndsMs = new Set<number>()
+  /** The clock at the last `checkExpiry`, and when the policy was last chosen. It can be set back, so nothing that it has ended is forgotten. */
+  #checkedMs: number
+  #settledMs: number
   #contests: Contests | undefined
   /** See `together`. */
   #deferred: Set<MembershipChange> | undefined
@@ -125,6 +128,7 @@ export class Membership {
     this.name = name
     this.#options = options
     this.#chain = chain
+    this.#checkedMs = this.#settledMs = options.now()
     this.isDraft = drafted !== undefined
     this.revocations = drafted ?? new Revocations(this.network)
     this.#load('revocation', (bytes) => {
@@ -190,7 +194,7 @@ export class Membership {
 
   /** The policy in force; undefined until one is received. */
   get policy(): Policy | undefined {
-    if (this.#policy !== undefined && !this.#isInTime(this.#policy)) this.#settlePolicy()
+    this.#followClock()
     return this.#policy
   }
 
@@ -460,13 +464,16 @@ export class Membership {
     return this.#unsaved.size > 0
   }
 
-  /** Call regularly: saves what the disk has refused, and tells the listeners when a policy or labels have expired with their delegation, or a name's grants have moved. */
+  /** Call regularly: saves what the disk has refused, and tells the listeners when the clock has passed the start or end of something, or a name's grants have moved. */
   checkExpiry(): void {
     this.#saveAgain()
-    if (this.#policy !== undefined && !this.#isInTime(this.#policy)) this.#settlePolicy()
-    const ended = [...this.#labelEndsMs].filter((endMs) => endMs <= this.#options.now())
-    for (const endMs of ended) this.#labelEndsMs.delete(endMs)
-    if (this.#contests?.refresh() || ended.length > 0) this.#notify('revocations')
+    this.#followClock()
+    const [before, now] = [this.#checkedMs, this.#options.now()]
+    this.#checkedMs = now
+    const { notBefore, notAfter } = this.#chain.statement
+    const isCrossed = (atMs: number) => Math.min(before, now) < atMs && atMs <= Math.max(before, now)
+    const hasChanged = [notBefore - SKEW_MS_MAX, notAfter, ...this.#labelEndsMs].some(isCrossed)
+    if (this.#contests?.refresh() || hasChanged) this.#notify('revocations')
   }
 
   /** Decides again, at once, who gets the grants for a name. */
@@ -510,8 +517,14 @@ export class Membership {
     if (statement.scope === 'labels' && delegation !== undefined) this.#labelEndsMs.add(delegation.notAfter)
   }
 
+  #followClock(): void {
+    const hasEnded = this.#policy !== undefined && !this.#isInTime(this.#policy)
+    if (hasEnded || this.#options.now() < this.#settledMs) this.#settlePolicy()
+  }
+
   /** Re-evaluates which policy is in force. */
   #settlePolicy(): void {
+    this.#settledMs = this.#options.now()
     const [policy] = this.succession()
     if (policy === this.#policy) return
     this.#policy = policy

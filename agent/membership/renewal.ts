@@ -11,7 +11,7 @@ import { peerIdFromString } from '@libp2p/peer-id'
 import { WireError } from '../../protocols/error.ts'
 import { Frames } from '../../protocols/frame.ts'
 import { setLatest } from '../../protocols/latest.ts'
-import type { Chain, Member } from '../../protocols/membership/certificate.ts'
+import { type Chain, isOutOfTime, type Member, type Refusal } from '../../protocols/membership/certificate.ts'
 import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import {
   addsIssuer,
@@ -64,6 +64,7 @@ type RenewedMembership = {
   readonly rootKey: 'here' | 'exported' | 'absent'
   chainsHeld(): Chain[]
   can(right: 'issue'): unknown
+  fault(): Refusal | undefined
   labelsOf(member: Pick<Member, 'key' | 'labels'>): Member['labels']
   /** Verifies and stores it; false if it is already current. @throws if it is invalid */
   takeChain(chain: Chain): boolean
@@ -149,10 +150,11 @@ export class Renewal implements AsyncDisposable {
     this.#look()
   }
 
-  /** Whether this node's certificate has ended with a delegate, and the root key is here to replace it. */
+  /** Whether this node must replace its certificate itself: it has ended with a delegate, or dates from when the clock was wrong. */
   #isStranded(): boolean {
     const { membership } = this.#options
     const { chain, revocations } = membership
+    if (membership.can('issue') !== undefined && isOutOfTime(membership.fault())) return true
     return (
       revocations.faultOf({ key: chain.statement.subject, chain }) === 'issuer-revoked' &&
       membership.rootKey !== 'absent'

@@ -389,3 +389,8 @@ export function isJoint(chain: Chain): boolean {
 export function delegatesOf({ statement: { issuer, renews = [] }, delegation }: Chain): Uint8Array[] {
   return [...(delegation ? [issuer] : []), ...renews.map((one) => one.issuer)]
 }
+
+/** Whether the clock is outside the certificate's lifetime. Its revocations have then not been checked. */
+export function isOutOfTime(refusal: Refusal | undefined): boolean {
+  return refusal?.fault === 'expired' || refusal?.fault === 'not-yet-valid'
+}

@@ -59,6 +59,23 @@ async function ask(from: MemberNode, to: MemberNode) {
 }
 
 describe('a certificate', () => {
+  it.each([50, 400])('that an issuer gave itself while its clock was %i days fast is replaced', async (days) => {
+    const [founder, member] = await startNetwork('b')
+    const { net, home } = founder
+    const step = async (ms: number) => {
+      laterBy(ms, founder)
+      net.checkExpiry()
+      await until('it is a member, with a new certificate', () => net.self.issued === home.clock.at)
+    }
+    home.clock.at += 1_000
+    laterBy(days * DAY, founder)
+    await startRenewal(founder)
+    await step(0)
+    await step(-days * DAY)
+    expect(net.fault()).toBeUndefined()
+    expect(home.issuer.fallback(net, member?.net.self.key ?? expect.unreachable())).toBeDefined()
+  })
+
   it('that this node fails to renew itself does not end the agent', async () => {
     const [founder] = await startNetwork()
     laterBy(50 * DAY, founder)
