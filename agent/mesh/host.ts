@@ -27,7 +27,7 @@ import { BufferTotals } from './limits/buffer-totals.ts'
 import { type HandleOptions, ServedStreams } from './limits/served-streams.ts'
 import { StrangersTime } from './limits/strangers-time.ts'
 import { closedGracefully, Liveness } from './liveness.ts'
-import { Hearsay } from './peering/hearsay.ts'
+import { BOOK, Hearsay } from './peering/hearsay.ts'
 import { Lan } from './peering/lan.ts'
 import { RelayTransport, relayedAddress } from './relay/relay-transport.ts'
 import type { Relays } from './relay/relays.ts'
@@ -424,6 +424,16 @@ export class Host implements Streams, AsyncDisposable {
   /** Who named a peer first: see peering/hearsay.ts. */
   sourceOf(peerId: string): string {
     return this.#hearsay.sourceOf(peerId)
+  }
+
+  /** Who announced a peer on the LAN: see peering/hearsay.ts. */
+  senderOf(peerId: string): string {
+    return this.#hearsay.senderOf(peerId)
+  }
+
+  /** Has every dial of the peer try these addresses, from an earlier run. */
+  recall(peerId: string, addresses: readonly Multiaddr[]): void {
+    this.#hearsay.note(BOOK, peerId, addresses)
   }
 
   /** The addresses that a peer has announced. */

@@ -5,6 +5,7 @@
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { hostIn, isPublicHost, rangeOf } from '../addresses.ts'
 import { isFirstToDial } from '../admission/duplicates.ts'
+import type { Hearsay } from './hearsay.ts'
 
 /** Far more than a node keeps connected. Whoever named the most loses one, failed candidates first, but no member. */
 const CANDIDATES_MAX = 1_000
@@ -45,20 +46,22 @@ export type Candidate = {
   sightedMs?: number | undefined
 }
 
+type Origins = Pick<Hearsay, 'sourceOf' | 'senderOf'>
+
 export class Candidates {
   readonly #self: string
   readonly #random: () => number
   readonly #isMember: (peerId: string) => boolean
-  readonly #namedBy: (peerId: string) => string
+  readonly #hearsay: Origins
   readonly #known = new Map<string, Candidate>()
 
   constructor(
     self: string,
     random: () => number = Math.random,
     isMember: (peerId: string) => boolean = () => false,
-    namedBy: (peerId: string) => string = () => '',
+    hearsay: Origins = { sourceOf: () => '', senderOf: () => '' },
   ) {
-    this.#namedBy = namedBy
+    this.#hearsay = hearsay
     this.#isMember = isMember
     this.#self = self
     this.#random = random
@@ -88,7 +91,7 @@ export class Candidates {
         own: isOwn ? merge(addresses, []) : [],
         isMember,
         ranges: rangesOf(addresses.slice(0, ADDRESSES_MAX)),
-        namedBy: this.#namedBy(peerId),
+        namedBy: this.#hearsay.sourceOf(peerId),
         source,
         failures: 0,
         dueMs: politeMs,
@@ -184,10 +187,9 @@ export class Candidates {
 
   #dropWorst(): void {
     const strangers = [...this.#known.values()].filter(({ isMember }) => !isMember)
-    const shares = [...Map.groupBy(strangers, ({ namedBy }) => namedBy).values()]
-    const most = Math.max(...shares.map(({ length }) => length))
+    const ofSource = fullest(strangers, ({ namedBy }) => namedBy)
     let worst: Candidate | undefined
-    for (const one of shares.filter(({ length }) => length === most).flat()) {
+    for (const one of fullest(ofSource, ({ peerId }) => this.#hearsay.senderOf(peerId))) {
       const isWorse = worst === undefined || (one.failures - worst.failures || worst.heardMs - one.heardMs) > 0
       if (isWorse) worst = one
     }
@@ -211,6 +213,13 @@ export function spread(due: readonly Candidate[], connected: Iterable<string>): 
     return { candidate, nth }
   })
   return ranked.sort((a, b) => a.nth - b.nth).map(({ candidate }) => candidate)
+}
+
+/** The candidates of the largest groups. */
+function fullest(all: readonly Candidate[], groupOf: (one: Candidate) => string): Candidate[] {
+  const shares = [...Map.groupBy(all, groupOf).values()]
+  const most = Math.max(...shares.map(({ length }) => length))
+  return shares.filter(({ length }) => length === most).flat()
 }
 
 /** The nearer source. A claim on the LAN must not take a possible member's places among the dials away. */

@@ -69,6 +69,8 @@ export type KeptHost = Pick<
   | 'addressesOf'
   | 'dial'
   | 'reach'
+  | 'recall'
+  | 'senderOf'
   | 'sourceOf'
   | 'dropSpare'
   | 'hangUp'
@@ -136,9 +138,7 @@ export class ConnectionManager implements AsyncDisposable {
     this.#wants = options.wants ?? (() => false)
     this.#isMember = options.isMember ?? (() => false)
     this.#random = options.random ?? Math.random
-    this.#candidates = new Candidates(this.#host.peerId, this.#random, this.#isMember, (peerId) =>
-      this.#host.sourceOf(peerId),
-    )
+    this.#candidates = new Candidates(this.#host.peerId, this.#random, this.#isMember, this.#host)
     this.#bootstraps = new Bootstraps(this.#host, this.#log, this.#random)
     this.#addresses = this.#host.addresses().join()
     this.#addressesDueMs = Date.now() + ADDRESSES_MS
@@ -204,7 +204,9 @@ export class ConnectionManager implements AsyncDisposable {
     const known = this.#book.recent(REMEMBERED_MAX)
     const othersMs = known.some(({ isMember, wasDialled }) => wasDialled && !isMember) ? now + DIALLED_AHEAD_MS : now
     for (const { peerId, addresses, isMember, wasDialled } of known) {
-      this.#candidates.hear(peerId, addresses.map(multiaddr), 'book', isMember || wasDialled ? now : othersMs)
+      const own = addresses.map(multiaddr)
+      this.#host.recall(peerId, own)
+      this.#candidates.hear(peerId, own, 'book', isMember || wasDialled ? now : othersMs)
     }
   }
 
@@ -314,12 +316,15 @@ export class ConnectionManager implements AsyncDisposable {
     for (const candidate of chosen) if (free[kindOf(candidate)]-- > 0) this.#begin(this.#dial(candidate))
   }
 
-  /** Reorders so that the sources that named the candidates take turns, counting the dials under way. */
+  /** Reorders so that the sources that named the candidates take turns, as do the senders within the LAN's. The dials under way count. */
   #bySource(due: readonly Candidate[]): Candidate[] {
     const underWay = [...this.#dialling.keys()].map((peerId) => ({ peerId }))
-    return inTurns<Candidate | { peerId: string }>([...underWay, ...due], ({ peerId }) =>
-      this.#host.sourceOf(peerId),
-    ).flatMap(({ one }) => ('addresses' in one ? [one] : []))
+    const ordered = (all: readonly Candidate[], groupOf: (peerId: string) => string) =>
+      inTurns<Candidate | { peerId: string }>([...underWay, ...all], ({ peerId }) => groupOf(peerId)).flatMap(
+        ({ one }) => ('addresses' in one ? [one] : []),
+      )
+    const bySender = ordered(due, (peerId) => this.#host.senderOf(peerId))
+    return ordered(bySender, (peerId) => this.#host.sourceOf(peerId))
   }
 
   /** How many more peers of each kind to dial. */

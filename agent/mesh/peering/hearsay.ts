@@ -15,8 +15,10 @@ const LAN_CLAIMS_MAX = 1_024
 const LAN_STALE_MS = 25 * 60_000
 /** Sources whose claims are tried in one dial, and as many senders on the LAN. They are drawn at random, so that neither the first nor the last can hide the rest. */
 const SOURCES_MAX = 8
-/** Pays for addresses whose source is forgotten, such as those of the peer book. */
+/** Pays for addresses whose claim was replaced or evicted. */
 const UNKNOWN = 'unknown'
+/** The source for the peer book's addresses. Without one, a stranger could make them the last of its own series just by naming them. */
+export const BOOK = 'book'
 const LAN = 'lan'
 
 export type Claim = { source: string; addresses: Multiaddr[] }
@@ -42,6 +44,13 @@ export class Hearsay {
   sourceOf(peerId: string): string {
     if (this.#lan.about(peerId).next().value !== undefined) return LAN
     return this.#peers.about(peerId).next().value?.source ?? UNKNOWN
+  }
+
+  /** Of the hosts on the LAN that announced the peer, the one that has announced the fewest. Empty if there is none. */
+  senderOf(peerId: string): string {
+    const fewer = (one: string, { source }: Noted) =>
+      one === '' || this.#lan.countOf(source) < this.#lan.countOf(one) ? source : one
+    return this.#lan.about(peerId).reduce(fewer, '')
   }
 
   /** What was said of a peer, and those of `others` that no source answers for. All addresses end in the peer id. */
@@ -85,6 +94,10 @@ class ClaimTable {
   /** Oldest first. */
   about(peerId: string): IteratorObject<Noted, undefined> {
     return (this.#claims.get(peerId) ?? []).values()
+  }
+
+  countOf(source: string): number {
+    return this.#named.get(source)?.size ?? 0
   }
 
   forget(source: string, peerId: string): void {

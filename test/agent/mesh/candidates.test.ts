@@ -155,7 +155,10 @@ describe('Candidates', () => {
   })
 
   test('made-up peers evict only those that the same source named', () => {
-    const candidates = new Candidates('a', half, nobody, (peerId) => (peerId === 'good' ? 'honest' : 'liar'))
+    const candidates = new Candidates('a', half, nobody, {
+      sourceOf: (peerId) => (peerId === 'good' ? 'honest' : 'liar'),
+      senderOf: () => '',
+    })
     candidates.hear('good', at, 'dht', 0)
     candidates.failed('good', 0)
     for (let nth = 0; nth < 1_010; nth++) candidates.hear(`fake-${nth}`, at, 'dht', 1)

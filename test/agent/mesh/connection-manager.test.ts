@@ -36,6 +36,8 @@ function keep(
     dial: async () => '',
     reach: async (peerId) => void dialled.push(peerId),
     sourceOf: () => '',
+    senderOf: () => '',
+    recall: () => undefined,
     dropSpare() {},
     useAnnounced() {},
     useBootstraps() {},

@@ -8,7 +8,7 @@ import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
 import { KAD_PROTOCOL } from '../../../agent/mesh/limits/stream-input.ts'
 import { DialTurns, IN_ALL, PER_SOURCE } from '../../../agent/mesh/peering/dial-turns.ts'
-import { Hearsay } from '../../../agent/mesh/peering/hearsay.ts'
+import { BOOK, Hearsay } from '../../../agent/mesh/peering/hearsay.ts'
 import { Lan } from '../../../agent/mesh/peering/lan.ts'
 import { encodeFrame, Frames } from '../../../protocols/frame.ts'
 import { soon } from '../../waiting.ts'
@@ -77,6 +77,17 @@ describe('while made-up peers hold silent ports', () => {
     node.connectionManager.hear(member.peerId, addressesOf(member))
     await until('the member is connected', () => node.host.isConnected(member.peerId))
     expect(pit.sockets.some(({ destroyed }) => destroyed)).toBe(false)
+  })
+
+  test('a remembered address is tried by itself, although a stranger has named it after silent ones', async () => {
+    const [host, peer, pit] = await Promise.all([startHost(), startHost(), silentPort()])
+    const own = addressesOf(peer)
+    host.recall(peer.peerId, own)
+    const hearsay = new Hearsay()
+    hearsay.note(BOOK, peer.peerId, own)
+    hearsay.note('liar', peer.peerId, [pit.address, ...own])
+    expect(hearsay.claims(peer.peerId, own).find(({ source }) => source === BOOK)?.addresses).toHaveLength(own.length)
+    await host.ping(peer.peerId, soon())
   })
 
   test('false addresses for a connected peer are not stored as its own', async () => {
@@ -155,6 +166,19 @@ describe('claims on the LAN', () => {
     heard?.({ peerId: peer.peerId, addresses: [multiaddr('/ip4/127.0.0.1/tcp/1')] }, '10.0.0.66')
     await host.reach(peer.peerId, [], soon())
     expect(host.isConnected(peer.peerId)).toBe(true)
+  })
+
+  test('a peer is dialled as soon as a dial is free, however many another sender has made up', async () => {
+    using start = vi.spyOn(Lan, 'start')
+    const [node, peer, pit] = await Promise.all([startNode({ mdns: true }), startHost(), silentPort()])
+    const heard = start.mock.lastCall?.[0].heard
+    const flood = () => {
+      for (const one of newIds(1_000)) heard?.({ peerId: one, addresses: [pit.address] }, '10.0.0.66')
+    }
+    flood()
+    heard?.({ peerId: peer.peerId, addresses: addressesOf(peer) }, '10.0.0.1')
+    flood()
+    await until('they have met', () => node.host.isConnected(peer.peerId))
   })
 
   test('one sender evicts no other, and many senders hide no other source', () => {
