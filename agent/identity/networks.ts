@@ -405,8 +405,8 @@ export class Networks {
           next: `One of the two nodes was given a false secret. Leave the network and rejoin with a token from someone you trust.`,
         },
       )
-    // A machine whose certificate has expired may have missed any number of revocations.
-    const isBehind = this.#awaited.has(present.id) || present.fault()?.fault === 'expired'
+    // A machine that was no longer a member may have missed any number of revocations.
+    const isBehind = this.#awaited.has(present.id) || present.fault() !== undefined
     if (isBehind && inviter !== undefined) {
       this.#rows.setAwaited(present.id, inviter)
       this.#awaited.set(present.id, inviter)

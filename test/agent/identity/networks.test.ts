@@ -225,18 +225,27 @@ describe('joining', () => {
     expect([heldBack(), hears()]).toEqual([[], true])
   })
 
-  it('waits for its inviter again if it rejoins after its certificate has expired', () => {
-    const founder = makeFounder()
-    const { net, clock } = founder
-    const guest = makeHome({ clock })
-    const { self } = letIn(founder, guest)
-    clock.at = self.notAfter + DAY
-    const times = { issued: clock.at, notBefore: clock.at, notAfter: clock.at + DAY }
-    const fields = { network: net.network, subject: self.key, name: self.name, labels: {}, ...times }
-    const chain = issueCertificate(fields, net.can('issue')?.signer ?? expect.unreachable())
-    guest.networks.join({ network: net.network, name: 'lab', secret: net.secret, chain }, 'inviter')
-    expect(guest.restart().networks.awaited(net.id)).toBe('inviter')
-  })
+  it.each(['expired', 'ended with its issuer'])(
+    'waits for its inviter again if it rejoins after its certificate has %s',
+    (how) => {
+      const founder = makeFounder()
+      const { net, clock } = founder
+      const guest = makeHome({ clock })
+      const gate = makeHome({ clock })
+      const gateNet = letIn(founder, gate)
+      const wish = { may: ['issue'] as const, notAfter: clock.at + 9 * DAY }
+      gateNet.takeDelegation(founder.issuer.delegate(net, gate.key.publicKey, wish).bytes)
+      const guestNet = letIn({ ...gate, net: gateNet }, guest)
+      const { self } = guestNet
+      if (how === 'expired') clock.at = self.notAfter + DAY
+      else guestNet.takeRevocation(founder.issuer.revoke(net, { key: gate.key.publicKey, scope: 'member' }).bytes)
+      const times = { issued: clock.at, notBefore: clock.at, notAfter: clock.at + DAY }
+      const fields = { network: net.network, subject: self.key, name: self.name, labels: {}, ...times }
+      const chain = issueCertificate(fields, net.can('issue')?.signer ?? expect.unreachable())
+      guest.networks.join({ network: net.network, name: 'lab', secret: net.secret, chain }, 'inviter')
+      expect(guest.restart().networks.awaited(net.id)).toBe('inviter')
+    },
+  )
 
   it('never takes over names that mean something else, such as metadata.google.internal', () => {
     const founder = makeFounder()
