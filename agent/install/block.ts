@@ -23,7 +23,8 @@ export function withBlock(text: string, lines: readonly string[]): string {
 /** Removes the block. Undefined if there is none. */
 export function withoutBlock(text: string): string | undefined {
   const there = find(text)
-  return there && `${there.before}${there.after}`
+  // The block's first newline must stay if a line follows.
+  return there && `${there.before}${there.isBroken && there.after !== '' ? '\n' : ''}${there.after}`
 }
 
 /** The lines between the markers. Undefined if there is no block. */
@@ -35,7 +36,7 @@ type Found = { before: string; lines: string[]; after: string; isBroken: boolean
 
 /** Finds the last end marker and the last begin marker before it. Unpaired markers are ignored. */
 function find(text: string): Found | undefined {
-  const end = lastLine(text, END)
+  const end = lastLine(`${text}\n`, END)
   if (end < 0) return undefined
   const at = Math.max(lastLine(text.slice(0, end), BEGIN), lastLine(text.slice(0, end), BEGIN_BROKEN))
   if (at < 0) return undefined

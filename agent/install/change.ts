@@ -139,6 +139,7 @@ function planBlock(wanted: Extract<Wanted, { kind: 'block' }>, root: Root): Step
 
 /** Applies one step, which may be a no-op. */
 export function applyChange({ wanted, action, after }: Step, root: Root, manifest: Manifest): void {
+  if (action === 'same') adopt(wanted, root, manifest)
   if (action === 'same' || action === 'keep') return
   const { path, part } = wanted
   makeDirectories(dirname(path), part, root, manifest)
@@ -161,6 +162,18 @@ export function applyChange({ wanted, action, after }: Step, root: Root, manifes
         there === undefined || !isBlock ? { mode: isBlock ? 0o644 : wanted.mode } : root.attributes(path)
       root.write(path, bytes, attributes)
     }
+  }
+}
+
+/** Records what is in place without an entry, as after /etc was restored from a backup. An uninstall would otherwise leave it active. */
+function adopt(wanted: Wanted, root: Root, manifest: Manifest): void {
+  const { kind, path, part } = wanted
+  if (manifest.get(path) !== undefined || (kind === 'file' && wanted.isYours)) return
+  if (kind === 'tree') manifest.record({ kind, path, part })
+  else if (kind === 'link') manifest.record({ kind, path, part, target: wanted.target })
+  else {
+    const bytes = root.read(path) ?? Buffer.alloc(0)
+    manifest.record(entryFor(wanted, kind === 'block' ? bytes : undefined, bytes, root, manifest))
   }
 }
 

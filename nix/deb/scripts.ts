@@ -8,6 +8,7 @@ import { SERVICE_CONFIG } from '../../agent/config/paths.ts'
 import { END_ACCOUNT } from '../../agent/install/account.ts'
 import { LAUNCHER } from '../../agent/install/layout.ts'
 import { PAST_FUSE } from '../../agent/install/mounts.ts'
+import { MARK, MARKED_FILES } from '../../agent/systemd/client-marks.ts'
 import { WITH_DEADLINE } from '../../agent/systemd/deadline.ts'
 import { RUN_HOME, RUN_USER } from '../../agent/systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../agent/systemd/unit.ts'
@@ -119,7 +120,7 @@ record="\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}-install"
 ${WITH_DEADLINE}
 
 undo() {
-  [ -d "$record" ] || return 0
+  [ -d "$record" ] || grep -qsF '${MARK}' ${Object.values(MARKED_FILES).flat().join(' ')} || return 0
   said=$(agent uninstall "$@") || return
   echo "$said" | sed '/^Nothing to remove/d; /^$/d'
 }

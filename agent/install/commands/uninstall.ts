@@ -1,8 +1,10 @@
 /** `agent uninstall`: removes exactly what `agent install` added. That includes this program, so no code may be imported lazily. */
 
+import { join, relative } from 'node:path'
 import { agreed } from '../../cli/agreement.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { marksIn } from '../../systemd/client-marks.ts'
 import { RUN_HOME, RUN_USER } from '../../systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../systemd/unit.ts'
 import { VOLUMES_IMAGES } from '../../systemd/volumes-unit.ts'
@@ -102,6 +104,7 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
   const allStops = [...(hasVpn ? STOP_VPN : []), ...stops, ...(hasHelper ? STOP_VOLUMES : [])]
   const images = parts.includes('volumes') && hasImages(root) ? imageDirectory(root) : undefined
   if (undoing.length === 0 && !(isPurge && (hasUser || state.length > 0 || images))) {
+    checkUnmarked(root, parts)
     if (session.isJson) return session.terminal.json({ changes: [], commands: [], kept: state })
     const what = named.map((part) => ` --${part}`).join('')
     session.terminal.print(`Nothing to remove: \`agent install${what}\` was not run here, or has already been undone.`)
@@ -123,6 +126,7 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
     const work = { session, root, manifest, undoing: rest, parts, isPurge, isWhole, state }
     // Before anything else can fail: once the agent stops, any user could bind its ports, and the clients would trust that user.
     await undo(clients, work)
+    checkUnmarked(root, parts)
     if (hasVpn) session.terminal.note(...(await stopVpn(runCommand)))
     await stopParts(podman, hasHelper, work)
     if (isPurge) for (const { entry } of clients) manifest.forget(entry.path)
@@ -141,6 +145,17 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
     isDryRun,
     hasVolumes,
     images,
+  })
+}
+
+/** @throws {AgentError} `failed` if settings of these parts still point at the agent, which the manifest does not list or which were rewritten */
+function checkUnmarked(root: Root, parts: readonly Part[]): void {
+  const read = (file: string) => root.read(join('/', relative(root.directory, file)))?.toString('latin1')
+  const left = marksIn(root.directory, read).filter(({ part }) => parts.includes(part as Part))
+  if (left.length === 0) return
+  const places = left.map(({ where }) => where).join('; ')
+  throw new AgentError('failed', `${places}: any user could take that port once the agent is removed`, {
+    next: 'Delete the undernet settings there, with their comment, and run the command again.',
   })
 }
 

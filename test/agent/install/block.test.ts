@@ -46,7 +46,8 @@ describe('a block', () => {
 
   it('goes alone when somebody wrote around it since', () => {
     const once = withBlock('a = 1', ['b = 2'])
-    expect(withoutBlock(`# top\n${once}c = 3\n`)).toBe('# top\na = 1c = 3\n')
+    expect(withoutBlock(`# top\n${once}c = 3\n`)).toBe('# top\na = 1\nc = 3\n')
+    expect(withoutBlock(once.trimEnd())).toBe('a = 1')
     expect(withoutBlock(once.replace('# undernet: end', ''))).toBeUndefined()
   })
 })

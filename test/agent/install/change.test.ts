@@ -183,13 +183,25 @@ describe('an installation', () => {
     expect(tree.snapshot()).toEqual(before)
   })
 
-  it('takes over what is the same already, without making it its own', () => {
+  it('takes over its own files from a machine that has lost the manifest', () => {
     using tree = new Tree()
-    tree.put('usr/local/bin/agent', '#!/bin/sh\n')
+    tree.put('etc/nix/nix.conf', 'a = 1\n')
+    const root = new Root(tree.directory)
+    install(root, ALL)
+    Manifest.load(root).remove()
+    expect(new Set(install(root, ALL))).toEqual(new Set(['same']))
+    uninstall(root)
+    expect(ALL.filter(({ path }) => root.stat(path) !== undefined)).toEqual([YOURS, CONF])
+    expect(tree.read('etc/nix/nix.conf')).toBe('a = 1\n')
+  })
+
+  it('leaves the user’s own settings as they are, even if they are the same', () => {
+    using tree = new Tree()
+    tree.put('etc/undernet/agent.toml', '#a\n')
     tree.put('etc/nix/nix.conf', ' extra = 1\n')
     const before = tree.snapshot()
     const root = new Root(tree.directory)
-    expect(install(root, [PROGRAM_FILE, CONF])).toEqual(['same', 'keep'])
+    expect(install(root, [YOURS, CONF])).toEqual(['same', 'keep'])
     expect(tree.snapshot()).toEqual(before)
   })
 

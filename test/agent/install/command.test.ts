@@ -15,6 +15,7 @@ import { Manifest } from '../../../agent/install/manifest.ts'
 import { podmanFiles } from '../../../agent/install/podman.ts'
 import { Root } from '../../../agent/install/root.ts'
 import { loadConfig } from '../../../agent/keys.ts'
+import { withMark } from '../../../agent/systemd/client-marks.ts'
 import { LINGER_FILE } from '../../../agent/systemd/podman-units.ts'
 import { needs } from '../../needs.ts'
 import { run } from '../cli/capture.ts'
@@ -140,6 +141,18 @@ describe('agent install --root', needs('root', 'systemd'), () => {
     expect(purged.status, purged.err).toBe(0)
     expect(elsewhere.read('kept')).toBe('of somebody else')
     expect(tree.snapshot(OF_THEIR_OWN)).toEqual(before)
+  })
+
+  it('is not removed while a setting that it does not know still points at its port', async () => {
+    using tree = machine()
+    const to = ['--root', tree.directory]
+    await run(['install', ...to])
+    tree.put('etc/nix/nix.conf', withMark('http://127.0.0.1:7478', ['extra-substituters = x']).join('\n'))
+    for (const flags of [['--nix'], []])
+      expect((await run(['uninstall', ...flags, ...to])).err).toContain('any user could take that port')
+    expect(tree.read('etc/systemd/system/undernet.socket')).toContain('[Socket]')
+    tree.put('etc/nix/nix.conf', '')
+    expect((await run(['uninstall', ...to])).status).toBe(0)
   })
 
   it('keeps the volumes of containers, and their user, until they are purged', async () => {
