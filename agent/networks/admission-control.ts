@@ -160,9 +160,9 @@ export class AdmissionControl implements Disposable {
     return false
   }
 
-  /** Whether a network's content may be requested from a peer. Non-members must not learn of the network. */
+  /** Whether a network's content may be requested from a peer. Non-members must not learn of the network, and another spelling of a peer id would get its owner blamed. */
   mayAsk(peerId: string, id: string): boolean {
-    if (id === OPEN_NETWORK_ID) return this.isOpen
+    if (id === OPEN_NETWORK_ID) return this.isOpen && publisherOf(peerId) !== undefined
     const membership = this.networks.get(id)
     return membership !== undefined && this.gate.memberOf(membership.network, peerId) !== undefined
   }

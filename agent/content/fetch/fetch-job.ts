@@ -81,6 +81,7 @@ export type FetchJobInit = {
   deliveries: Deliveries
   whole: WholeBlobs
   slots: SlotsByPeer
+  strangersSlots: SlotsByPeer
   /** Held while a stranger's long piece list is read and judged. */
   longLists: Slots
   limits: JobLimits
@@ -484,8 +485,10 @@ export class FetchJob {
   /** A slow member's slots stay taken for long, so waiting for one counts as being late. */
   async #takeSlot(run: Run): Promise<() => void> {
     const late = setInterval(() => this.#grace(run), this.#init.limits.pieceMs)
+    const { peerId } = run.source
+    const isStranger = this.network === OPEN_NETWORK_ID && !this.#isTrusted(peerId)
     try {
-      return await this.#init.slots.take(run.source.peerId, this.#stopping.signal)
+      return await this.#init[isStranger ? 'strangersSlots' : 'slots'].take(peerId, this.#stopping.signal)
     } finally {
       clearInterval(late)
     }

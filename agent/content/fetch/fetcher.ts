@@ -39,6 +39,8 @@ import { WholeBlobs } from './whole-blobs.ts'
 /** Concurrent streams per peer (below the server's limit) and in total, for the open network and again for closed ones. Each may have 8 MiB in flight. */
 const DOWNLOADS_PER_PEER_MAX = 12
 const DOWNLOADS_MAX = 48
+/** Streams from strangers other than the publisher. They count separately, since made-up keys can keep them all busy. */
+const STRANGERS_DOWNLOADS_MAX = 36
 /** Strangers' long piece lists that are read at once. */
 const LONG_LISTS_MAX = 2
 /** Equivalent to 13 KB/s, for all of a member's streams together. Below that, another source or a later retry serves the user better. */
@@ -82,6 +84,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   readonly #limits: JobLimits
   readonly #jobs = new Map<Digest, FetchJob>()
   readonly #slots = new Sides(() => new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, DOWNLOADS_MAX))
+  readonly #strangersSlots = new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, STRANGERS_DOWNLOADS_MAX)
   readonly #longLists = new Slots(LONG_LISTS_MAX)
   readonly #bans: Bans
   /** Peer id -> when its last timeout is forgotten, and its last one with a large blob. */
@@ -283,6 +286,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       deliveries: this.#deliveries,
       whole: this.#whole,
       slots: this.#slots.of(network),
+      strangersSlots: this.#strangersSlots,
       longLists: this.#longLists,
       limits: this.#limits,
       mayAsk: (peerId) => mayAsk?.(peerId, network) ?? false,

@@ -2,7 +2,7 @@
  * Chooses the piece list by which a blob is fetched. Sources advertise lists, one is used at a time, and the blob
  * digest confirms or refutes it. When the list changes, pieces common to both are kept.
  *
- * A trusted source's list replaces a stranger's at once. Among strangers nobody knows who lies, so a list stays for as long as its pieces
+ * A trusted source's list replaces a stranger's at once, and once pieces have arrived no stranger's replaces it. Among strangers nobody knows who lies, so a list stays for as long as its pieces
  * arrive fast enough, and slow lists take turns that double in length.
  */
 
@@ -83,7 +83,7 @@ export class Filling {
    * next.
    *
    * @returns undefined if the source must wait for the current list to fail.
-   * @throws {WireError} if the list is known to be false.
+   * @throws {WireError} if the list is known to be false, or would discard a trusted source's pieces.
    * @throws {AgentError} `limit` if there is no room for a blob of its size.
    */
   settle(stated: Stated, peerId: string, isItsTurn: () => boolean): Promise<Supply | undefined> {
@@ -149,6 +149,9 @@ export class Filling {
     const vouchers = before ? this.#claims.vouchersOf(before.list) : []
     const isBetter = !isHearsay && (vouchers.length === 0 || (isTrusted(peerId) && !vouchers.some(isTrusted)))
     if (!isBetter && !isItsTurn()) return undefined
+    // A change of list discards what has arrived, which a stranger could otherwise do whenever the publisher drops out.
+    if (before?.partial.doneBytes && vouchers.some(isTrusted) && !isTrusted(peerId))
+      throw new WireError('closed', 'its piece list differs from that of a trusted source')
     const last = before && this.isOverdue ? this.#turn.peerId : undefined
     if (this.#partial) this.#partial.useList(list)
     else this.#partial = await PartialBlob.open(blobs, fetching, list, signal)

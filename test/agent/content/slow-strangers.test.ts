@@ -105,6 +105,38 @@ test('a stranger’s list does not replace that of a slow trusted source', async
   expect(node.fetcher.fetchedBytes).toBe(LARGE.byteLength)
 })
 
+test('a stranger’s list does not discard the pieces of a trusted source that has dropped out', async () => {
+  const { node, fetch } = await fetching(100)
+  const [honest, hostile] = [liar(LARGE), falseList(LARGE)]
+  const refused = () => node.store.entries.some(({ reason }) => String(reason).includes('list differs'))
+  let isDown = false
+  const publisher = await peer({
+    ...honest,
+    hashes: async (...request) => (isDown && !refused() ? { error: 'busy' } : await honest.hashes(...request)),
+    async get(digest, from, count) {
+      isDown ||= from >= 8
+      return from >= 8 && !refused() ? { error: 'busy' } : await honest.get(digest, from, count)
+    },
+  })
+  await fetch(LARGE, trusting(publisher, [publisher, await peer(hostile)]))
+  expect([isDown, refused()]).toEqual([true, true])
+})
+
+test('strangers that hold all of their streams do not keep a publisher waiting', async () => {
+  const { fetch } = await fetching(600_000)
+  const hashes = vi.fn(stall)
+  const strangers = await Promise.all(Array.from({ length: 4 }, () => peer({ ...liar(SMALL), hashes })))
+  const over = new AbortController()
+  const held = Array.from({ length: 48 }, (_, nth) =>
+    fetch(pattern(nth + 1), strangers.slice(nth % 4), { signal: over.signal }).catch(() => undefined),
+  )
+  await until(() => hashes.mock.calls.length >= 36)
+  const publisher = await peer(liar(LARGE))
+  await fetch(LARGE, trusting(publisher, [publisher]))
+  over.abort()
+  await Promise.all(held)
+})
+
 test('a peer that could not be reached is not tried first for the next blob', async () => {
   const { node, fetch } = await fetching(600_000)
   for (const bytes of [LARGE, SMALL]) await fetch(bytes, ['ghost', await peer(liar(bytes))])
