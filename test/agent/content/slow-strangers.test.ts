@@ -113,9 +113,10 @@ test('a stranger’s list does not discard the pieces of a trusted source that h
   const publisher = await peer({
     ...honest,
     hashes: async (...request) => (isDown && !refused() ? { error: 'busy' } : await honest.hashes(...request)),
-    async get(digest, from, count) {
+    async get(...request) {
+      const [, from] = request
       isDown ||= from >= 8
-      return from >= 8 && !refused() ? { error: 'busy' } : await honest.get(digest, from, count)
+      return from >= 8 && !refused() ? { error: 'busy' } : await honest.get(...request)
     },
   })
   await fetch(LARGE, trusting(publisher, [publisher, await peer(hostile)]))

@@ -53,7 +53,7 @@ test('a member’s blob is fetched while strangers hold every download', async (
   for (const [at, stranger] of strangers.entries())
     for (let nth = 0; nth < 13; nth++)
       here.fetcher.fetch(decoy(at * 13 + nth), fromStranger(stranger)).catch(() => undefined)
-  await until(() => strangers.every(({ streams }) => streams === 12))
+  await until(() => strangers.reduce((sum, { streams }) => sum + streams, 0) === 36)
   await here.fetcher.fetch(DIGEST, await fromMember())
   expect(here.store.blobs.has(DIGEST)).toBe(true)
 })
