@@ -16,7 +16,8 @@ describe('lines without a last one', () => {
     const asked: unknown[] = []
     await using agent = await serve({
       membership: fakeMembership({
-        audit: async function* ({ signal, ...request } = {}) {
+        audit: async function* (reading) {
+          const { signal, ...request } = reading ?? {}
           asked.push(request)
           yield entry('network.created')
           await new Promise((resolve) => signal?.addEventListener('abort', resolve))
@@ -69,7 +70,8 @@ describe('lines without a last one', () => {
   it('end when the agent stops', async () => {
     const agent = await serve({
       membership: fakeMembership({
-        audit: async function* ({ signal } = {}) {
+        audit: async function* (reading) {
+          const signal = reading?.signal
           yield entry('network.created')
           await new Promise((_resolve, reject) => signal?.addEventListener('abort', () => reject(signal.reason)))
         },
