@@ -13,7 +13,7 @@ export const YOUNG_HEAP_FLAG = '--max-semi-space-size=2'
 /** Poll interval: prompt enough for users, and negligible next to a transfer. */
 const LOOK_MS = 5_000
 /** Less growth is normal variation and not worth a trim. */
-const GROWN_BYTES_MIN = 24 * 1024 * 1024
+export const GROWN_BYTES_MIN = 24 * 1024 * 1024
 /** After a trim that frees less than this, the pause doubles, up to PAUSE_MAX polls. */
 const WORTH_BYTES = 8 * 1024 * 1024
 const PAUSE_MAX = 8

@@ -14,6 +14,7 @@ import type { PublishResult } from '../agent/artifacts/api.ts'
 import { HOLD_FIRST_PORT } from '../agent/config/paths.ts'
 import { copyProgram, runningProgram } from '../agent/install/program.ts'
 import { Root } from '../agent/install/root.ts'
+import { GROWN_BYTES_MIN } from '../agent/memory.ts'
 import type { Status } from '../agent/status/api.ts'
 import { bundle } from '../nix/build.ts'
 import { until } from '../test/agents.ts'
@@ -411,6 +412,9 @@ async function programs({ first, second }: Machines): Promise<string> {
     everyMs: POLL_MS,
   })
   // bulk threads, and memory that is given back.
+  const rssBytes = async () =>
+    1_024 * Number(await first.does('sh', '-c', `ps -o rss= -p "$(systemctl show -P MainPID ${UNIT})"`))
+  const before = await rssBytes()
   await first.does('sh', '-c', `head -c ${LARGE_BYTES} /dev/urandom >/root/large`)
   await first.asks<PublishResult>('publish', '/root/large', '--network', 'home')
   await until(async () => (await second.run('agent', 'get', 'large', '--to', '/root/got')).code === 0, {
@@ -420,12 +424,15 @@ async function programs({ first, second }: Machines): Promise<string> {
   })
   const threads = await second.does('sh', '-c', `ps -L -o comm=,ni= -p "$(systemctl show -P MainPID ${UNIT})"`)
   if (!/^bulk +5$/m.test(threads)) throw new Error(`bulk threads do not give way:\n${threads}`)
-  for (const event of ['bulk.accepted', 'memory.returned'])
-    await until(async () => (await first.run('journalctl', '-q', '-n', '1', `UNDERNET_EVENT=${event}`)).stdout !== '', {
-      what: `the first says ${event}`,
-      ms: SOON_MS_MAX,
-      everyMs: POLL_MS,
-    })
+  const says = async (event: string) =>
+    (await first.run('journalctl', '-q', '-n', '1', `UNDERNET_EVENT=${event}`)).stdout !== ''
+  const waiting = { ms: SOON_MS_MAX, everyMs: POLL_MS }
+  await until(() => says('bulk.accepted'), { ...waiting, what: 'the first accepts a bulk connection' })
+  // The transfer does not always make it grow enough for a trim.
+  await until(async () => (await says('memory.returned')) || (await rssBytes()) - before < GROWN_BYTES_MIN, {
+    ...waiting,
+    what: 'the first gives memory back',
+  })
   return path
 }
 
@@ -494,7 +501,7 @@ async function upgrade({ first }: Machines, known: Known): Promise<string> {
 async function uninstall({ first, second }: Machines, known: Known): Promise<string> {
   await second.does('sh', '-c', 'echo "cores = 1" >>/etc/nix/nix.conf')
   await second.does('agent', 'uninstall')
-  same(await second.does('cat', '/etc/nix/nix.conf'), 'max-jobs = 2cores = 1')
+  same(await second.does('cat', '/etc/nix/nix.conf'), 'max-jobs = 2\ncores = 1')
   const said = await first.does('agent', 'uninstall')
   // It has a line more since.
   if (!said.includes('left     /etc/undernet/agent.toml (modified since installation)')) throw new Error(said)
