@@ -44,8 +44,7 @@ const USER_UNITS = '/etc/systemd/user'
 const SOCKET = `${PODMAN_UNIT}.socket`
 const AS_USER = ['systemctl', '--user', '-M', `${RUN_USER}@`] as const
 
-/** What the commands depend on, besides the files. */
-/** Without `mayStart`, a manager that root has stopped stays stopped. */
+/** What the commands depend on, besides the files. Without `mayStart`, a manager that root has stopped stays stopped. */
 export type PodmanState = { isManagerActive: boolean; isListening: boolean; isUnfinished: boolean; mayStart: boolean }
 
 /** @throws {AgentError} `not-found` if packages are missing, `taken` if the user's name is in use */
