@@ -1,3 +1,5 @@
+/** Creates, lists and leaves closed networks, and moves their root keys. */
+
 import { DEFAULT_GRANTS } from '../../../protocols/membership/policy.ts'
 import { OPEN_NETWORK_ID } from '../../content/publication-key.ts'
 import type { CreateNetworkRequest, ImportRootRequest, NetworkDetail, NetworkList, RestoreRequest } from '../api.ts'

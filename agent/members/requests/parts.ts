@@ -1,3 +1,5 @@
+/** What the handlers of the local API's requests about closed networks share. */
+
 import { AgentError } from '../../error.ts'
 import type { Audit } from '../../identity/audit.ts'
 import type { Invitations } from '../../identity/invitations.ts'

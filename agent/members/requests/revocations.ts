@@ -1,3 +1,5 @@
+/** Revokes keys and changes delegations, which both end what a delegate has signed. Each has a plan, which tries it on a draft. */
+
 import { hexOf } from '../../../protocols/hex.ts'
 import { excessIn } from '../../../protocols/membership/certificate.ts'
 import { isPolicyVoid } from '../../../protocols/membership/policy.ts'
