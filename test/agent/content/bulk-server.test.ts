@@ -388,15 +388,17 @@ describe("a stranger's input", () => {
     },
   )
 
-  test("takes turns, as does a member's after a long hello that failed", async () => {
+  test("takes turns, as does a member's after a long hello that failed, for which nobody is blamed", async () => {
     let fees = 0
-    const { offerTo } = await started({ turn: async (_peerId, costMs) => void (costMs && fees++) })
+    const { log, entries } = recordingLog()
+    const { offerTo } = await started({ log, turn: async (_peerId, costMs) => void (costMs && fees++) })
     const ALPNProtocols = Array.from({ length: 50 }, (_, nth) => String(nth).padEnd(200, 'x'))
     const failed = await opened({ ...(await offerTo('member')), psk: Buffer.alloc(32) }, { ALPNProtocols })
     expect(failed).toBeInstanceOf(Error)
     const socket = await connection(await offerTo('member'))
     socket.write(encodeFrame(Buffer.alloc(10)))
     await until(() => fees > 0)
+    expect(entries.map(({ msg }) => msg)).not.toContain('bulk.excessive_overhead')
   })
 
   test("is refused in a member's place, which is not metered", async () => {

@@ -2,6 +2,7 @@
 import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { peerIdFromString } from '@libp2p/peer-id'
 import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
@@ -48,6 +49,13 @@ function dialled(host: Host, { host: other }: Node): Promise<unknown> {
 }
 
 describe('admission control', () => {
+  it('lets no stranger have a peer asked under another spelling of its id', async () => {
+    const { admission } = await start({ open: true })
+    const { peerId } = ephemeralNodeKey()
+    const spellings = [peerId, peerIdFromString(peerId).toCID().toString()]
+    expect(spellings.map((one) => admission.mayAsk(one, OPEN_NETWORK_ID))).toEqual([true, false])
+  })
+
   it('lets in by a token who is then a member, and both sides have that in their audit logs', async () => {
     const [founder, guest] = [await start(), await start()]
     const home = founder.admission.networks.create('home', { memberName: 'founder' })
