@@ -161,10 +161,16 @@ elif [ "$1" = purge ]; then
     deb-systemd-helper purge ${UNITS} >/dev/null || true
     deb-systemd-helper unmask ${UNITS} >/dev/null || true
   fi
-  [ -n "\${DPKG_ROOT:-}" ] || end_account ${SERVICE_NAME}
+  users=${SERVICE_NAME}
+  # Ours has the home /, or the state directory if an earlier version created it. Only root can change that.
+  if grep -s '^${SERVICE_NAME}:' "\${DPKG_ROOT:-}/etc/passwd" | grep -Eqv ':/(var/lib/${SERVICE_NAME})?:[^:]*$'; then
+    echo "${SERVICE_NAME}: the user ${SERVICE_NAME} stays, because it has a home directory. To remove it: sudo userdel ${SERVICE_NAME}" >&2
+    users=
+  elif [ -z "\${DPKG_ROOT:-}" ]; then
+    end_account ${SERVICE_NAME}
+  fi
   # Purging also deletes the node's key.
   remove_trees "\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}" "\${DPKG_ROOT:-}/var/cache/${SERVICE_NAME}" "\${DPKG_ROOT:-}/run/${SERVICE_NAME}"
-  users=${SERVICE_NAME}
   # And the volumes that 'agent uninstall --run' kept.
   record="\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}-install"
   if grep -qs '"${RUN_USER}"' "$record/manifest.json"; then

@@ -161,6 +161,15 @@ describe('the Debian package', needs('root', 'systemd', 'deb tools'), () => {
     expect(left).toEqual(Array(4).fill(isKept))
   })
 
+  it('a purge leaves a person’s account that has the service’s name', async () => {
+    const system = new System(at('person'))
+    system.put('etc/passwd', 'undernet:x:1000:1000::/home/undernet:/bin/bash\n')
+    system.put('etc/group', 'undernet:x:1000:\n')
+    await system.dpkg('-i', file)
+    const { stderr } = await system.dpkg('--purge', 'undernet')
+    expect([stderr, system.users()]).toEqual([expect.stringContaining('sudo userdel undernet'), ['undernet']])
+  })
+
   it('is installed, upgraded, removed, installed again and purged; what is the user’s stays until then', async () => {
     const system = new System(at('system'))
     const config = system.path('etc/undernet/agent.toml')
