@@ -136,7 +136,7 @@ export function undoUpgrade(
     })
   const replaced = asideName(directory, now())
   const databases = copies.map((copy) => copy.slice(0, -COPY_SUFFIX.length))
-  const ended = databases.includes('state.db') && endTokens(state.file(`state.db${COPY_SUFFIX}`))
+  const ended = databases.includes('state.db') && endTokensInCopy(state.file(`state.db${COPY_SUFFIX}`))
   allOrNothing(directory, (moves) => {
     moves.makeDirectory(state.file(replaced))
     moves.makeDirectory(state.file(join(replaced, KEY_DIRECTORY)))
@@ -150,6 +150,17 @@ export function undoUpgrade(
   })
   sync(directory)
   return { databases, replaced: state.file(replaced), ...(ended && { ended }) }
+}
+
+function endTokensInCopy(path: string): EndedTokens {
+  try {
+    return endTokens(path)
+  } catch (cause) {
+    throw new AgentError('corrupt', `cannot use the copy ${path}: ${reasonOf(cause)}`, {
+      cause,
+      next: 'Nothing was replaced. Install the newer agent again, or restore a backup.',
+    })
+  }
 }
 
 function refuseNewer({ schema, version }: BackupManifest): void {

@@ -719,4 +719,13 @@ describe('going back to before an upgrade', () => {
     expect(version(join(replaced, 'state.db'))).toEqual({ version: SCHEMA_VERSIONS.content })
     expect(() => undoUpgrade(directory)).toThrow(/no copy/)
   })
+
+  it('refuses a damaged copy, and replaces nothing', () => {
+    const { directory, db } = node()
+    db.close()
+    const before = readFileSync(join(directory, 'state.db'))
+    writeFileSync(join(directory, 'state.db.before-upgrade'), 'not a database'.repeat(100))
+    expect(() => undoUpgrade(directory)).toThrow(expect.objectContaining({ code: 'corrupt' }))
+    expect(readFileSync(join(directory, 'state.db')).equals(before)).toBe(true)
+  })
 })
