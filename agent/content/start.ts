@@ -91,7 +91,10 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const mayAsk = access.mayAsk.bind(access)
   const downloads = new Downloads()
   const fetching = { streams, downloads, log, onFault }
-  const fetcher = stack.use(new Fetcher({ ...fetching, blobs, self, ...(bulk && { bulk }), mayAsk, onLie, guardFile }))
+  const reach = host.reachGroup.bind(host)
+  const fetcher = stack.use(
+    new Fetcher({ ...fetching, blobs, self, ...(bulk && { bulk }), mayAsk, reach, onLie, guardFile }),
+  )
 
   const sign: PieceServerInit['sign'] = (digest, network, { sizeBytes, root }) => {
     // The digest of a single piece is its own list.

@@ -248,6 +248,11 @@ export class Host implements Streams, AsyncDisposable {
     return connection && siteOf(standingOf(connection, this).group)
   }
 
+  /** Like `groupOf`, but dials the peer if necessary, as `openStream` does. */
+  async reachGroup(peerId: string, signal: AbortSignal): Promise<string> {
+    return siteOf(standingOf(await this.#connect(peerIdFromString(peerId), signal), this).group)
+  }
+
   /** The address range (/24, /48) or relay of a connection that this node opened to the peer; undefined if there is none. */
   dialledRange(peerId: string): string | undefined {
     const dialled = this.#node

@@ -12,6 +12,7 @@ import { askLanes, identityOf, LANE_PROTOCOL, type LaneOffers, type LaneRequest 
 import { withTimeout } from '../../abort.ts'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
+import { rangeOf, siteOf } from '../../mesh/addresses.ts'
 import type { Streams } from '../../mesh/streams.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import { Sides } from '../sides.ts'
@@ -28,6 +29,8 @@ const WANTED_MS = 5_000
 const WANTED_MAX = 1_000
 /** For the open network, and again for closed ones. Each holds one piece in memory. */
 const CONNECTIONS_MAX = 16
+/** Of the open network's, to one address range. */
+const RANGE_CONNECTIONS_MAX = 8
 /** How long a connection stays open between blobs. */
 const IDLE_MS = 5_000
 /** Timeout for an offer; the handshake has its own. */
@@ -90,8 +93,8 @@ export class BulkConnections implements BulkSource, AsyncDisposable {
   readonly #wanted = new Sides(() => new Map<string, { bytes: number; sinceMs: number }>())
   readonly #backoffs = new Sides(() => new Map<string, number>())
   readonly #stopping = new AbortController()
-  /** Connections that are open or requested. */
-  readonly #used = new Sides(() => ({ count: 0 }))
+  /** The address range of each connection that is open or requested. */
+  readonly #used = new Sides(() => new Set<{ range: string }>())
 
   constructor(init: BulkConnectionsInit) {
     this.#init = init
@@ -176,17 +179,28 @@ export class BulkConnections implements BulkSource, AsyncDisposable {
   async #openAll(want: BulkWant): Promise<void> {
     if (this.#stopping.signal.aborted || this.#rests(want.peerId)) return
     const host = this.#init.hostOf(want.peerId)
-    const used = this.#used.of(want.network)
-    if (host === undefined || used.count + CONNECTIONS_PER_PEER > CONNECTIONS_MAX) return
-    used.count += CONNECTIONS_PER_PEER
+    if (host === undefined || !this.#hasRoom(want.network, host)) return
+    using requested = new DisposableStack()
+    for (let nth = 0; nth < CONNECTIONS_PER_PEER; nth++) requested.defer(this.#count(want.network, host))
     try {
       this.#workers.start()
       await this.#open(want, host)
     } catch (error) {
       if (!this.#stopping.signal.aborted) this.#failed(want, error)
-    } finally {
-      used.count -= CONNECTIONS_PER_PEER
     }
+  }
+
+  #hasRoom(network: string, host: string): boolean {
+    const used = [...this.#used.of(network)]
+    const ofRange = network === OPEN_NETWORK_ID ? used.filter(({ range }) => range === siteOf(rangeOf(host))) : []
+    return Math.min(CONNECTIONS_MAX - used.length, RANGE_CONNECTIONS_MAX - ofRange.length) >= CONNECTIONS_PER_PEER
+  }
+
+  /** Counts a connection until the result is called. */
+  #count(network: string, host: string): () => void {
+    const [used, one] = [this.#used.of(network), { range: siteOf(rangeOf(host)) }]
+    used.add(one)
+    return () => void used.delete(one)
   }
 
   async #open({ peerId, network, digest }: BulkWant, host: string): Promise<void> {
@@ -199,9 +213,9 @@ export class BulkConnections implements BulkSource, AsyncDisposable {
       const connection = this.#workers.open({ host, port: offers.port, identity: identityOf(id), key })
       control.connections.add(connection)
       this.#byPeer.set(peerId, control.connections)
-      this.#used.of(network).count++
+      const uncount = this.#count(network, host)
       void connection.ended.then((end) => {
-        this.#used.of(network).count--
+        uncount()
         this.#ended(control, network, connection, end)
       })
       return connection

@@ -12,7 +12,7 @@ import { type Digest, MANIFEST_BYTES_MAX } from '../../../protocols/artifact/art
 import { WireError } from '../../../protocols/error.ts'
 import { fromHex } from '../../../protocols/hex.ts'
 import { BLOB_BYTES_MAX } from '../../../protocols/pieces/tree.ts'
-import { untilAborted } from '../../abort.ts'
+import { untilAborted, withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { BULK_BYTES_MIN } from '../bulk/runs.ts'
@@ -29,7 +29,8 @@ import { Feed } from './feed.ts'
 import { Filling } from './filling.ts'
 import { cancelled, Outcomes } from './outcomes.ts'
 import type { Done, PieceSession, PieceSessions } from './piece-sessions.ts'
-import type { Slots, SlotsByPeer } from './slots.ts'
+import type { RangeSlots } from './range-slots.ts'
+import type { SlotsByPeer } from './slots.ts'
 import { type SignedList, type Stated, stateList } from './statements.ts'
 import type { Supply } from './supply.ts'
 import { WholeBlobs } from './whole-blobs.ts'
@@ -50,6 +51,7 @@ const SLOW_LISTING = 10
 /** From this size, a blob's piece list has a mebibyte or more. It can have 32. */
 const LONG_LIST_BYTES_MIN = 2 ** 33
 
+/** Stops a source that will be asked again. */
 const PAUSED = new WireError('closed', 'the download was paused')
 
 /** The timeouts of a fetch. */
@@ -81,9 +83,10 @@ export type FetchJobInit = {
   deliveries: Deliveries
   whole: WholeBlobs
   slots: SlotsByPeer
-  strangersSlots: SlotsByPeer
-  /** Held while a stranger's long piece list is read and judged. */
-  longLists: Slots
+  /** Instead of `slots`. One of `longLists` is held while a long piece list is read and judged. */
+  strangers: { byPeer: SlotsByPeer; streams: RangeSlots; longLists: RangeSlots }
+  /** Connects to a stranger if necessary, and resolves with its address range. */
+  reach: (peerId: string, signal: AbortSignal) => Promise<string>
   limits: JobLimits
   /** Why the peer is banned for this blob, if it is. */
   shunned: (peerId: string) => string | undefined
@@ -116,8 +119,12 @@ type Run = {
   /** What it is, once its list is in use. */
   role?: 'seeder' | 'leecher'
   gaveBytes: number
-  /** Stops it in favour of a better source, or for a pause. */
+  /** A stranger's address range, once it is connected. */
+  range?: string
+  /** Stops it in favour of a better source or another range, or for a pause. */
   stop: AbortController
+  /** Fires when it or the job is stopped. */
+  signal: AbortSignal
   ended: Promise<void>
 }
 
@@ -365,12 +372,14 @@ export class FetchJob {
 
   #start({ pauses, ...source }: Source & { pauses: number }): void {
     if (this.#runs.has(source.peerId)) return
+    const stop = new AbortController()
     const run: Run = {
       source,
       isPatient: source.isPatient,
       isUnreachable: true,
       gaveBytes: 0,
-      stop: new AbortController(),
+      stop,
+      signal: AbortSignal.any([this.#stopping.signal, stop.signal]),
       ended: Promise.resolve(),
     }
     this.#runs.set(source.peerId, run)
@@ -452,11 +461,11 @@ export class FetchJob {
 
   async #try(run: Run, pauses: number): Promise<void> {
     const { signal } = this.#stopping
-    let free: (() => void) | undefined
+    using held = new DisposableStack()
     try {
       if (WholeBlobs.isSmall(this.sizeBytes)) return await this.#fetchSmall(run)
-      free = await this.#takeSlot(run)
-      run.stop.signal.throwIfAborted()
+      await this.#takeSlots(run, held)
+      run.signal.throwIfAborted()
       if (!(await this.#fetchOverBulk(run.source))) await this.#fetchFrom(run)
     } catch (error) {
       if (signal.aborted) return
@@ -465,8 +474,6 @@ export class FetchJob {
       else if (run.stop.signal.reason !== PAUSED || isLie(error)) this.#note(run, error, pauses)
       else if (run.gaveBytes > 0)
         this.#outcomes.note(run.source.peerId, { reason: PAUSED.message, lied: false, hasGiven: true })
-    } finally {
-      free?.()
     }
   }
 
@@ -483,14 +490,24 @@ export class FetchJob {
   }
 
   /** A slow member's slots stay taken for long, so waiting for one counts as being late. */
-  async #takeSlot(run: Run): Promise<() => void> {
-    const late = setInterval(() => this.#grace(run), this.#init.limits.pieceMs)
+  async #takeSlots(run: Run, held: DisposableStack): Promise<void> {
+    const { slots, strangers, limits } = this.#init
+    using _late = setInterval(() => this.#grace(run), limits.pieceMs)
     const { peerId } = run.source
     const isStranger = this.network === OPEN_NETWORK_ID && !this.#isTrusted(peerId)
+    held.defer(await (isStranger ? strangers.byPeer : slots).take(peerId, run.signal))
+    if (!isStranger) return
+    run.range = await this.#reach(run)
+    held.defer(await takeShare(strangers.streams, run))
+  }
+
+  /** Only a connection proves a stranger's range. @throws {WireError} `closed` */
+  async #reach({ source, signal }: Run): Promise<string> {
     try {
-      return await this.#init[isStranger ? 'strangersSlots' : 'slots'].take(peerId, this.#stopping.signal)
-    } finally {
-      clearInterval(late)
+      return await this.#init.reach(source.peerId, withTimeout(this.#init.limits.openMs, signal))
+    } catch (cause) {
+      signal.throwIfAborted()
+      throw new WireError('closed', `it cannot be reached (${reasonOf(cause)})`, { cause })
     }
   }
 
@@ -530,7 +547,7 @@ export class FetchJob {
     const terms = {
       openMs: this.#init.limits.openMs,
       grace: () => this.#grace(run),
-      signal: AbortSignal.any([this.#stopping.signal, run.stop.signal]),
+      signal: run.signal,
     }
     await this.#init.sessions.use(asked, terms, (session) => this.#fetchOn(session, run))
   }
@@ -555,7 +572,7 @@ export class FetchJob {
     const admit = async (sizeBytes: number) => {
       this.#init.blobs.checkRoom(sizeBytes, this.#fetching)
       if (sizeBytes < LONG_LIST_BYTES_MIN || this.#isTrusted(peerId)) return
-      held.defer(await this.#init.longLists.take(AbortSignal.any([this.#stopping.signal, run.stop.signal])))
+      held.defer(await takeShare(this.#init.strangers.longLists, run))
     }
     const answer = await this.#state(session, run, admit).catch((error: unknown) => {
       if (error instanceof WireError && error.code === 'absent') return error
@@ -580,7 +597,7 @@ export class FetchJob {
     const isListOnly = (this.sizeBytes ?? 0) >= BULK_BYTES_MIN && bulk?.hasOpen(peerId) === true
     const grace = () => this.#grace(run)
     const terms = { ...sizes, ...patience, grace, known, isListOnly, admit, peerId, network: this.network }
-    const stated = await stateList(requester, fromHex(this.digest), terms, this.#stopping.signal)
+    const stated = await stateList(requester, fromHex(this.digest), terms, run.signal)
     onAnswer(peerId)
     return stated
   }
@@ -588,10 +605,8 @@ export class FetchJob {
   /** @returns whether the stream can be used again. */
   async #feed({ requester, peerId, bulk }: PieceSession, run: Run, supply: Supply, stated: Offered): Promise<boolean> {
     const { limits, onAnswer } = this.#init
-    using deadline = new Deadline(
-      run.source.patienceMs,
-      AbortSignal.any([this.#stopping.signal, run.stop.signal, supply.over]),
-      () => this.#grace(run),
+    using deadline = new Deadline(run.source.patienceMs, AbortSignal.any([run.signal, supply.over]), () =>
+      this.#grace(run),
     )
     let isAnswering = false
     this.#addRequesters(stated.askers)
@@ -673,6 +688,10 @@ export class FetchJob {
     this.#changed.resolve()
     this.#changed = Promise.withResolvers()
   }
+}
+
+function takeShare(slots: RangeSlots, { range, source, stop, signal }: Run): Promise<() => void> {
+  return slots.take(range ?? source.peerId, () => stop.abort(PAUSED), signal)
 }
 
 function isLie({ code }: WireError): boolean {

@@ -33,7 +33,8 @@ import { FetchJob } from './fetch-job.ts'
 import type { Lie } from './lies.ts'
 import { cancelled } from './outcomes.ts'
 import { type OpenStreams, PieceSessions } from './piece-sessions.ts'
-import { Slots, SlotsByPeer } from './slots.ts'
+import { RangeSlots } from './range-slots.ts'
+import { SlotsByPeer } from './slots.ts'
 import { WholeBlobs } from './whole-blobs.ts'
 
 /** Concurrent streams per peer (below the server's limit) and in total, for the open network and again for closed ones. Each may have 8 MiB in flight. */
@@ -70,6 +71,8 @@ export type FetcherInit = {
   log: Log
   /** Whether a suggested peer may be asked in a network. Defaults to false. */
   mayAsk?: (peerId: string, network: string) => boolean
+  /** Connects to a stranger if necessary, and resolves with its address range. By default, each peer is its own range. */
+  reach?: (peerId: string, signal: AbortSignal) => Promise<string>
   /** Held during each fetch that has no `guard` of its own. */
   guardFile?: (digest: Digest, network: string) => Disposable
   onFault?: (fault: Fault) => void
@@ -84,8 +87,11 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   readonly #limits: JobLimits
   readonly #jobs = new Map<Digest, FetchJob>()
   readonly #slots = new Sides(() => new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, DOWNLOADS_MAX))
-  readonly #strangersSlots = new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, STRANGERS_DOWNLOADS_MAX)
-  readonly #longLists = new Slots(LONG_LISTS_MAX)
+  readonly #strangers = {
+    byPeer: new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, Number.POSITIVE_INFINITY),
+    streams: new RangeSlots(STRANGERS_DOWNLOADS_MAX),
+    longLists: new RangeSlots(LONG_LISTS_MAX),
+  }
   readonly #bans: Bans
   /** Peer id -> when its last timeout is forgotten, and its last one with a large blob. */
   readonly #silent = new Sides(() => new Map<string, { any: number; large: number }>())
@@ -286,8 +292,8 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       deliveries: this.#deliveries,
       whole: this.#whole,
       slots: this.#slots.of(network),
-      strangersSlots: this.#strangersSlots,
-      longLists: this.#longLists,
+      strangers: this.#strangers,
+      reach: this.#init.reach ?? (async (peerId) => peerId),
       limits: this.#limits,
       mayAsk: (peerId) => mayAsk?.(peerId, network) ?? false,
       shunned: (peerId) => this.#bans.reasonFor(peerId, digest),

@@ -79,6 +79,14 @@ describe('bulk connections', () => {
     expect(logged(source, 'bulk.accepted')).toHaveLength(2)
   })
 
+  test('to one address range of the open network leave room for others', async () => {
+    const sources = await Promise.all(Array.from({ length: 5 }, () => seed()))
+    const { bulk } = await node()
+    const want = { network: OPEN_NETWORK_ID, digest: DIGEST, bytes: BLOB.byteLength }
+    await Promise.all(sources.map(({ peerId }) => bulk?.open({ ...want, peerId })))
+    expect(sources.map(({ peerId }) => bulk?.hasOpen(peerId))).toEqual([true, true, true, true, false])
+  })
+
   test('go between those who fetch at once, too', async () => {
     const uploads = new Uploads({ rateBytes: 8 * 2 ** 20 })
     const [source, one, other] = [await seed({ uploads }), await node(), await node()]

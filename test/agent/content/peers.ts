@@ -14,7 +14,7 @@ import { BulkServer } from '../../../agent/content/bulk/server.ts'
 import type { Fault, PieceList } from '../../../agent/content/content.ts'
 import { Downloads } from '../../../agent/content/downloads.ts'
 import type { JobLimits } from '../../../agent/content/fetch/fetch-job.ts'
-import { Fetcher } from '../../../agent/content/fetch/fetcher.ts'
+import { Fetcher, type FetcherInit } from '../../../agent/content/fetch/fetcher.ts'
 import type { Lie } from '../../../agent/content/fetch/lies.ts'
 import { Holdings } from '../../../agent/content/holdings.ts'
 import { OPEN_NETWORK_ID, PUBLICATION_PIN, publicationKey } from '../../../agent/content/publication-key.ts'
@@ -170,6 +170,8 @@ export type NodeOptions = StoreOptions & {
   /** Whether it gives and uses bulk connections, and under which address it looks for those of others. */
   bulk?: { hostOf?: () => string; offerMs?: number; pieceMs?: number }
   uploads?: Uploads
+  /** The address range of a stranger. */
+  reach?: FetcherInit['reach']
 }
 
 /** A node that serves and fetches. */
@@ -184,7 +186,7 @@ export class ContentNode implements AsyncDisposable {
   readonly faults: Fault[] = []
   readonly lies: Lie[] = []
 
-  private constructor(peer: Peer, store: Store, { limits = {}, bulk }: NodeOptions) {
+  private constructor(peer: Peer, store: Store, { limits = {}, bulk, reach }: NodeOptions) {
     this.peer = peer
     this.store = store
     const hostOf = bulk?.hostOf ?? (() => '127.0.0.1')
@@ -201,6 +203,7 @@ export class ContentNode implements AsyncDisposable {
       streams: peer.streams,
       self: peer.peerId,
       ...(this.bulk && { bulk: this.bulk }),
+      ...(reach && { reach }),
       downloads: this.downloads,
       mayAsk: () => true,
       log: store.log,

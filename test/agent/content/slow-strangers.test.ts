@@ -10,7 +10,7 @@ import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
 import { soon } from '../../waiting.ts'
 import { until as honestUntil, liar, serve, trickling } from './hostile.ts'
-import { ContentNode, digestOf, never, Peer, until } from './peers.ts'
+import { ContentNode, digestOf, type NodeOptions, never, Peer, until } from './peers.ts'
 
 const LARGE = pattern(20 * PIECE_BYTES)
 const SMALL = pattern(6 * PIECE_BYTES)
@@ -18,8 +18,8 @@ const known = new Map()
 const stall = () => new Promise<never>(() => undefined)
 
 /** A peer that has answered never times out, like one that sends a piece just in time. */
-async function fetching(hasteMs: number) {
-  const node = await ContentNode.start(known, { limits: { hasteMs, pieceMs: 600_000, listMsPerGib: 600_000 } })
+async function fetching(hasteMs: number, more: NodeOptions = {}) {
+  const node = await ContentNode.start(known, { ...more, limits: { hasteMs, pieceMs: 600_000, listMsPerGib: 600_000 } })
   onTestFinished(() => node[Symbol.asyncDispose]())
   const fetch = (bytes: Uint8Array, sources: Sources, more = {}) =>
     node.fetcher.fetch(digestOf(bytes).digest, { network: OPEN_NETWORK_ID, sources, signal: soon(), ...more })
@@ -135,6 +135,23 @@ test('strangers that hold all of their streams do not keep a publisher waiting',
   const publisher = await peer(liar(LARGE))
   await fetch(LARGE, trusting(publisher, [publisher]))
   over.abort()
+  await Promise.all(held)
+})
+
+test('a range that holds all of the strangers’ streams gives one up for another range, and is asked again', async () => {
+  const go = Promise.withResolvers<void>()
+  const blobs = Array.from({ length: 48 }, (_, nth) => pattern(nth + 1))
+  const holderOf = (digest: Uint8Array) => liar(blobs.find((one) => digestOf(one).digest === hexOf(digest)) ?? SMALL)
+  const hashes = vi.fn<PieceHolder['hashes']>((...request) =>
+    go.promise.then(() => holderOf(request[0]).hashes(...request)),
+  )
+  const get: PieceHolder['get'] = (...request) => holderOf(request[0]).get(...request)
+  const slow = await Promise.all(Array.from({ length: 4 }, () => peer({ ...liar(SMALL), hashes, get })))
+  const { fetch } = await fetching(600_000, { reach: async (peerId) => (slow.includes(peerId) ? 'crowd' : 'other') })
+  const held = blobs.map((bytes, nth) => fetch(bytes, [slow[nth % 4] as string]))
+  await until(() => hashes.mock.calls.length >= 36)
+  await fetch(LARGE, [await peer(liar(LARGE))])
+  go.resolve()
   await Promise.all(held)
 })
 
