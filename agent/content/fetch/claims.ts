@@ -33,6 +33,11 @@ export class Claims {
     return this.#false.has(keyOf(list))
   }
 
+  /** Whether the peer has vouched for a different list. */
+  contradicts(list: PieceList, peerId: string): boolean {
+    return this.#vouchers.entries().some(([key, vouchers]) => key !== keyOf(list) && vouchers.has(peerId))
+  }
+
   vouchersOf(list: PieceList): string[] {
     return [...(this.#vouchers.get(keyOf(list)) ?? [])]
   }

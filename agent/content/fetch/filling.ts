@@ -9,6 +9,7 @@
 import { WireError } from '../../../protocols/error.ts'
 import type { PieceHashes } from '../../../protocols/pieces/exchange.ts'
 import { AgentError } from '../../error.ts'
+import type { PieceList } from '../content.ts'
 import type { Fetching } from '../store/blob-directory.ts'
 import type { Blobs } from '../store/blobs.ts'
 import { PartialBlob } from '../store/partial-blob.ts'
@@ -20,6 +21,8 @@ import { Supply } from './supply.ts'
 const HOLES_MAX = 3
 /** A mebibyte keeps a list in use for another second. So a liar pays for the delay, and cannot displace an honest source that is this fast. */
 const EARNED_MS_PER_BYTE = 1_000 / 2 ** 20
+/** Whole blobs' worth of pieces that may be discarded under one peer's lists. Turns that double cost an honest peer less than two. */
+const WASTED_MAX = 3
 const FALSE_LIST = 'it advertised piece hashes that do not match the blob'
 
 type Verdict = 'whole' | 'wrong' | 'hole' | 'replaced'
@@ -51,6 +54,8 @@ export class Filling {
   #refuted: Supply | undefined
   /** How many turns each peer has used up. Being replaced early does not count, since other keys can arrange that for free. */
   readonly #turns = new Map<string, number>()
+  /** By peer: the pieces that were discarded under its lists, as a share of their stated size. */
+  readonly #wasted = new Map<string, number>()
   /** `keptBytes` were there when it began. */
   #turn = { peerId: '', endsMs: 0, keptBytes: 0 }
   #holes = 0
@@ -83,7 +88,7 @@ export class Filling {
    * next.
    *
    * @returns undefined if the source must wait for the current list to fail.
-   * @throws {WireError} if the list is known to be false, or would discard a trusted source's pieces.
+   * @throws {WireError} if the list is known to be false, would discard a trusted source's pieces, or comes from a peer that has wasted too much.
    * @throws {AgentError} `limit` if there is no room for a blob of its size.
    */
   settle(stated: Stated, peerId: string, isItsTurn: () => boolean): Promise<Supply | undefined> {
@@ -143,6 +148,8 @@ export class Filling {
     const isHearsay = pieces !== undefined
     if (this.#claims.isFalse(list) && signed) this.#blame({ peerIds: [signed.peerId], proofs: [signed] }, FALSE_LIST)
     if (this.#claims.isFalse(list)) throw new WireError(isHearsay ? 'absent' : 'mismatch', FALSE_LIST)
+    if (!isHearsay && this.#claims.contradicts(list, peerId))
+      throw new WireError('mismatch', 'it advertised two different piece lists')
     this.#claims.add(list, peerId, isHearsay, signed)
     const before = this.#supply
     if (before && isSameList(before.list, list)) return before
@@ -152,8 +159,10 @@ export class Filling {
     // A change of list discards what has arrived, which a stranger could otherwise do whenever the publisher drops out.
     if (before?.partial.doneBytes && vouchers.some(isTrusted) && !isTrusted(peerId))
       throw new WireError('closed', 'its piece list differs from that of a trusted source')
+    if ((this.#wasted.get(peerId) ?? 0) >= WASTED_MAX)
+      throw new WireError('closed', 'too many of its pieces had to be discarded')
     const last = before && this.isOverdue ? this.#turn.peerId : undefined
-    if (this.#partial) this.#partial.useList(list)
+    if (this.#partial) this.#switch(this.#partial, list)
     else this.#partial = await PartialBlob.open(blobs, fetching, list, signal)
     // Only now, so that a list that does not fit leaves the current one running.
     before?.end()
@@ -170,6 +179,14 @@ export class Filling {
     await (before ?? this.#refuted)?.drained()
     this.#refuted = undefined
     return this.#supply
+  }
+
+  /** Charges the pieces that a change of list discards to the peer whose turn it was. */
+  #switch(partial: PartialBlob, list: PieceList): void {
+    const [{ peerId }, { doneBytes }, { sizeBytes }] = [this.#turn, partial, partial.list]
+    partial.useList(list)
+    const share = (doneBytes - partial.doneBytes) / Math.max(1, sizeBytes)
+    this.#wasted.set(peerId, (this.#wasted.get(peerId) ?? 0) + share)
   }
 }
 

@@ -1,4 +1,5 @@
 /** Nothing that a stranger merely claims keeps a better source waiting. */
+import { randomBytes } from 'node:crypto'
 import { expect, onTestFinished, test, vi } from 'vitest'
 import type { Sources } from '../../../agent/content/content.ts'
 import { Candidates } from '../../../agent/content/fetch/candidates.ts'
@@ -19,7 +20,10 @@ const stall = () => new Promise<never>(() => undefined)
 
 /** A peer that has answered never times out, like one that sends a piece just in time. */
 async function fetching(hasteMs: number, more: NodeOptions = {}) {
-  const node = await ContentNode.start(known, { ...more, limits: { hasteMs, pieceMs: 600_000, listMsPerGib: 600_000 } })
+  const node = await ContentNode.start(known, {
+    ...more,
+    limits: { hasteMs, pieceMs: 600_000, listMsPerGib: 600_000, ...more.limits },
+  })
   onTestFinished(() => node[Symbol.asyncDispose]())
   const fetch = (bytes: Uint8Array, sources: Sources, more = {}) =>
     node.fetcher.fetch(digestOf(bytes).digest, { network: OPEN_NETWORK_ID, sources, signal: soon(), ...more })
@@ -121,6 +125,43 @@ test('a stranger’s list does not discard the pieces of a trusted source that h
   })
   await fetch(LARGE, trusting(publisher, [publisher, await peer(hostile)]))
   expect([isDown, refused()]).toEqual([true, true])
+})
+
+/** Sends all but the last of the pieces that `nextBytes` gives for each attempt. */
+function unfinished(nextBytes: () => Uint8Array, more = {}): PieceHolder {
+  let [holder, isSpent] = [liar(SMALL), true]
+  return {
+    ...holder,
+    async hashes(...request) {
+      if (isSpent) [holder, isSpent] = [liar(nextBytes()), false]
+      return { ...(await holder.hashes(...request)), ...more }
+    },
+    async get(...request) {
+      const [, from, count] = request
+      if (from + count < 20) return await holder.get(...request)
+      isSpent = true
+      throw new Error('reset')
+    },
+  }
+}
+const invented = () => randomBytes(LARGE.byteLength)
+
+test.each([
+  ['a seeder with a new list each time', () => [unfinished(invented)], 'corrupt'],
+  [
+    'a leecher with a new list each time',
+    () => [unfinished(invented, { pieces: Uint8Array.of(255, 255, 240) })],
+    'not-found',
+  ],
+  [
+    'two seeders that replace each other’s lists',
+    () => [invented(), invented()].map((one) => unfinished(() => one)),
+    'not-found',
+  ],
+])('%s cannot keep a fetch running', async (_who, holders, code) => {
+  const { node, fetch } = await fetching(300, { limits: { comebackMs: 0 } })
+  await expect(fetch(LARGE, await Promise.all(holders().map(peer)))).rejects.toMatchObject({ code })
+  expect(node.fetcher.fetchedBytes).toBeLessThan(10 * LARGE.byteLength)
 })
 
 test('strangers that hold all of their streams do not keep a publisher waiting', async () => {
