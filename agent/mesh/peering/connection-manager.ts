@@ -6,7 +6,7 @@
  * connections in use, except those of strangers whose address range is above its share. A bootstrap that disconnects us is not redialled while there are enough other peers.
  *
  * Members and strangers are counted separately, so strangers never displace members. Some strangers are always dialled, in different sites if possible, because all inbound ones could
- * belong to one attacker. Address ranges with few peers are dialled first, and those with the most are trimmed first.
+ * belong to one attacker. So are strangers at a few different hosts of the LAN. Address ranges with few peers are dialled first, and those with the most are trimmed first.
  * Peers that were of use are not trimmed within their reserve (limits/reserve.ts).
  *
  * Members of a network with too few connections are wanted regardless of the limits: they are dialled first and never trimmed.
@@ -282,11 +282,8 @@ export class ConnectionManager implements AsyncDisposable {
     const free = { member: DIALS_MAX, rendezvous: DIALS_MAX, stranger: DIALS_MAX }
     for (const kind of this.#dialling.values()) free[kind]--
     const room = this.#roomFor(links)
-    const sites = this.#dialledSites(links)
-    // A peer can get itself dialled, so those of one site must not take all the places.
-    const isElsewhere = (one: Candidate) =>
-      kindOf(one) === 'stranger' && !one.ranges.some((range) => sites.has(siteOf(range)))
-    const roomElsewhere = this.#chosenMax - sites.size - (DIALS_MAX - free.stranger)
+    const extras = this.#extraRoom(links, DIALS_MAX - free.stranger)
+    const isExtra = (one: Candidate) => kindOf(one) === 'stranger' && extras.some(({ fits }) => fits(one))
     const paths = new Map(links.map(({ peerId, path }) => [peerId, path]))
     // Keep trying for a direct path.
     const isWanted = (one: Candidate) =>
@@ -295,7 +292,7 @@ export class ConnectionManager implements AsyncDisposable {
       free[kindOf(candidate)] <= 0 ||
       (paths.has(candidate.peerId) && paths.get(candidate.peerId) !== 'relay') ||
       this.#dialling.has(candidate.peerId) ||
-      (room[kindOf(candidate)] <= 0 && !isWanted(candidate) && !(roomElsewhere > 0 && isElsewhere(candidate)))
+      (room[kindOf(candidate)] <= 0 && !isWanted(candidate) && !isExtra(candidate))
     const alone = { strangers: links.length === 0, members: !links.some(({ peerId }) => this.#isMember(peerId)) }
     const due = this.#candidates.due(now, ({ isMember }) => (isMember ? alone.members : alone.strangers), skip)
     const wanted = due.filter(isWanted)
@@ -304,16 +301,27 @@ export class ConnectionManager implements AsyncDisposable {
       kindOf,
     )
     const connected = links.map(({ group }) => group)
+    const strangers = this.#bySource(spread(others.get('stranger') ?? [], connected))
+    const extra = extras.flatMap(({ fits, count }) => strangers.filter(fits).slice(0, count))
     const chosen = [
       ...wanted,
       ...(others.get('member') ?? []).slice(0, room.member),
       ...this.#bySource(others.get('rendezvous') ?? []).slice(0, room.rendezvous),
-      ...this.#bySource(spread(others.get('stranger') ?? [], connected)).slice(
-        0,
-        room.stranger > 0 ? room.stranger : roomElsewhere,
-      ),
+      ...(room.stranger > 0 ? strangers.slice(0, room.stranger) : new Set(extra)),
     ]
     for (const candidate of chosen) if (free[kindOf(candidate)]-- > 0) this.#begin(this.#dial(candidate))
+  }
+
+  /** Which strangers to dial although there are enough. A peer can get itself dialled, so neither one site nor one host of the LAN may take all places. */
+  #extraRoom(links: readonly Link[], dialling: number): { count: number; fits: (one: Candidate) => boolean }[] {
+    const sites = this.#dialledSites(links)
+    const senders = new Set(links.map(({ peerId }) => this.#host.senderOf(peerId)).filter(Boolean))
+    const isElsewhere = ({ ranges }: Candidate) => !ranges.some((range) => sites.has(siteOf(range)))
+    const isOtherHost = ({ peerId, source }: Candidate) => source === 'lan' && !senders.has(this.#host.senderOf(peerId))
+    return [
+      { count: this.#chosenMax - dialling - sites.size, fits: isElsewhere },
+      { count: this.#chosenMax - dialling - senders.size, fits: isOtherHost },
+    ].filter(({ count }) => count > 0)
   }
 
   /** Reorders so that the sources that named the candidates take turns, as do the senders within the LAN's. The dials under way count. */

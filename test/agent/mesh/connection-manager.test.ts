@@ -3,6 +3,7 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, onTestFinished, test, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Link } from '../../../agent/mesh/connections.ts'
+import type { Found } from '../../../agent/mesh/host.ts'
 import { ConnectionManager, type KeptHost } from '../../../agent/mesh/peering/connection-manager.ts'
 import { PeerBook } from '../../../agent/mesh/peering/peer-book.ts'
 import { soon } from '../../waiting.ts'
@@ -28,6 +29,7 @@ function keep(
   const [dialled, closed]: [string[], string[]] = [[], []]
   const nothing = () => () => undefined
   const onGone = new Set<(peerId: string, wasGraceful: boolean) => void>()
+  const onFound = new Set<(found: Found) => void>()
   const host: KeptHost = {
     // Smaller than any other, so that it does not leave the first dial to them.
     peerId: '1',
@@ -49,7 +51,10 @@ function keep(
     askPeers: vi.fn(async () => undefined),
     findNeighbours: async () => undefined,
     refreshAddresses: async () => undefined,
-    onFound: nothing,
+    onFound: (listener) => {
+      onFound.add(listener)
+      return () => undefined
+    },
     onPeer: nothing,
     onPeerGone: (listener) => {
       onGone.add(listener)
@@ -64,7 +69,7 @@ function keep(
   const isMember = (peerId: string) => members.includes(peerId)
   const connectionManager = ConnectionManager.start({ host, book, bootstrap: [], maxPeers: 24, isMember, log: quiet })
   onTestFinished(() => connectionManager[Symbol.asyncDispose]())
-  return { dialled, closed, host, onGone }
+  return { dialled, closed, host, onGone, onFound }
 }
 
 describe('however many strangers dial a node', () => {
@@ -88,6 +93,17 @@ describe('however many strangers dial a node', () => {
     const { dialled } = keep(strangers, { known: new Map([...near, ...far]) })
     expect(dialled).toHaveLength(3)
     expect(far.map(([peerId]) => peerId)).toEqual(expect.arrayContaining(dialled))
+  })
+
+  test('and get it to dial them from one host of the LAN, it dials other hosts there, but no more of that one', async () => {
+    const { dialled, host, onFound } = keep(arrived(8, '192.168.1', 'outbound'), {})
+    const [crowd, neighbour] = [newId(), newId()]
+    host.senderOf = (peerId) => (peerId === neighbour ? '192.168.1.2' : '192.168.1.66')
+    for (const peerId of [crowd, neighbour])
+      for (const tell of onFound)
+        tell({ peerId, addresses: [multiaddr(`/ip4/${host.senderOf(peerId)}/tcp/7477`)], by: 'lan' })
+    await vi.waitFor(() => expect(dialled).toContain(neighbour))
+    expect(dialled).not.toContain(crowd)
   })
 
   test('it keeps redialling a member that has shut down, as it does without them', async () => {
