@@ -409,7 +409,8 @@ export class Issuer {
           lifetimeMsMax,
           issued,
           notBefore: issued,
-          notAfter,
+          // An earlier one may be dated past the end of this one, which must still replace it.
+          notAfter: notAfter > now ? Math.max(notAfter, issued + 1) : notAfter,
         },
         signer,
       ),

@@ -474,6 +474,7 @@ export class Membership {
     const isCrossed = (atMs: number) => Math.min(before, now) < atMs && atMs <= Math.max(before, now)
     const hasChanged = [notBefore - SKEW_MS_MAX, notAfter, ...this.#labelEndsMs].some(isCrossed)
     if (this.#contests?.refresh() || hasChanged) this.#notify('revocations')
+    if (this.delegationsOf(this.#options.key.publicKey).some((one) => isCrossed(one.notBefore))) this.#notify('rights')
   }
 
   /** Decides again, at once, who gets the grants for a name. */

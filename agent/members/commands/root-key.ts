@@ -238,6 +238,11 @@ function addDelegate(line: CommandLine, parent: Command): void {
         ? `${nameText(made)} is no longer a delegate in ${printable(made.network)}. It stays a member, as do the machines that it invited.`
         : `${nameText(made)} may ${rightsText(made, printable(made.network))}; this expires ${endingOf(made, Date.now()).text}.`,
     )
+    if (made.may.length > 0 && Date.parse(made.issued) > Date.now())
+      terminal.print(
+        `  Warning: this starts only at ${printable(made.issued)}, because an earlier delegation was signed while a clock was ahead.`,
+        '  Until then, it cannot repeat removals that had not reached this node. `agent status` on that machine lists them.',
+      )
     if (limitsText(made) !== '') terminal.print(`  It may only assign ${limitsText(made)}.`)
     if (made.labels === undefined && made.may.includes('issue'))
       terminal.print(

@@ -218,3 +218,35 @@ it('a lost revocation is reported even if its member was kept', () => {
   meet()
   expect(advice(root)).toEqual([expect.stringContaining('agent member revoke')])
 })
+
+describe('after the root has signed a delegation with a clock that was ahead', () => {
+  function signedAhead(days: number) {
+    const network = makeNetwork()
+    const { clock } = network.root
+    network.revoke(network.gate)
+    const before = clock.at
+    clock.at += days * DAY
+    network.delegate({ may: ['issue', 'revoke', 'policy'], notAfter: clock.at + 90 * DAY })
+    clock.at = before
+    return network
+  }
+
+  it.each([[[]], [['issue']]] as const)('the delegate can still be narrowed to %j', (may) => {
+    const { root, gate, first, delegate } = signedAhead(100)
+    delegate({ may })
+    expect(root.net.revocations.endsDelegation(first, root.clock.at)).toBe(true)
+    expect(root.net.delegationsOf(gate.key.publicKey).flatMap((one) => one.may)).not.toContain('policy')
+  })
+
+  it('the delegate repeats its removals when its narrower delegation starts', () => {
+    const { root, gate, key, delegate, meet } = signedAhead(5)
+    const { notBefore } = delegate()
+    meet()
+    gate.net.checkExpiry()
+    expect(advice(root)).toHaveLength(1)
+    root.clock.at = notBefore
+    gate.net.checkExpiry()
+    meet()
+    expect(root.net.revocations.isRevoked(key)).toBe(true)
+  })
+})
