@@ -25,7 +25,7 @@ export const DAEMON_KEYS = {
     kind: path,
     byDefault: stateDirectory,
     inWords: '`/var/lib/undernet` for the service, otherwise `~/.local/state/undernet`',
-    help: 'directory for the node key, the database and stored content',
+    help: 'directory for the node key, the database and stored content. The service accepts only its default: mount another disk there',
   },
   socket: {
     field: 'socket',

@@ -84,4 +84,11 @@ describe('the installed service', needs('namespaces', 'systemd', 'curl'), () => 
     expect(await prints(`${AS_ANN} agent start`, 2)).toContain('sudo systemctl start undernet')
     expect(await prints(`${AS_ANN} agent restore node.age`, 4)).toContain('sudo agent restore node.age --replace')
   })
+
+  it('does not start on a state directory that root’s commands would miss', async () => {
+    box.file('/etc/undernet/agent.toml', 'state = "/srv/undernet"\n')
+    expect(await prints('STATE_DIRECTORY=/var/lib/undernet agent start', 2)).toContain(
+      '/srv/undernet /var/lib/undernet none bind',
+    )
+  })
 })

@@ -5,7 +5,7 @@
 import type { Command } from 'commander'
 import type { CommandLine } from '../../cli/command-line.ts'
 import type { LoadedConfig } from '../../config/config.ts'
-import { hasService, isService } from '../../config/paths.ts'
+import { hasService, isService, SERVICE_CONFIG, SERVICE_STATE } from '../../config/paths.ts'
 import type { Key } from '../../config/values.ts'
 import { AgentError } from '../../error.ts'
 import { KEYS, loadConfig } from '../../keys.ts'
@@ -36,6 +36,7 @@ export function addStart(line: CommandLine): void {
     try {
       const config = loadConfig({ flags, file: file as string | undefined })
       refuseSecondNode(config)
+      refuseMovedState(config.values.state)
       const { runAgent } = await import('../run.ts')
       line.endWith(await runAgent(config, sockets))
     } catch (error) {
@@ -51,6 +52,14 @@ function refuseSecondNode({ entries }: LoadedConfig): void {
   if (isDeliberate || isService(process.env) || !hasService()) return
   throw new AgentError('usage', 'the agent is installed as a service here, and this would start a second node', {
     next: 'Run `sudo systemctl start undernet`. If you do want a second node, give it a directory with --state.',
+  })
+}
+
+/** `agent restore` and a purge act on the usual directory, and would leave an intruder's changes or the keys in any other. */
+function refuseMovedState(state: string): void {
+  if (process.env.STATE_DIRECTORY !== SERVICE_STATE || state === SERVICE_STATE) return
+  throw new AgentError('usage', `the service keeps its state in ${SERVICE_STATE}, but \`state\` is set to ${state}`, {
+    next: `Remove \`state\` from ${SERVICE_CONFIG}. To use that directory, add "${state} ${SERVICE_STATE} none bind" to /etc/fstab, and run \`sudo mount ${SERVICE_STATE}\`.`,
   })
 }
 
