@@ -116,6 +116,8 @@ export type InvitationsOptions = {
   readonly networks: Pick<Networks, 'get' | 'key'>
   readonly issuer: Issuer
   readonly now?: () => number
+  /** No token is redeemed in a network that does not run, since the names in use there are unknown. */
+  readonly isRunning?: (network: string) => boolean
   /** Called once a key's first use of an invitation has been stored. */
   readonly onRedeemed?: (redeemed: Redeemed) => void
 }
@@ -234,7 +236,7 @@ export class Invitations implements TokenDesk {
 
   /** Synchronous and in one transaction, so concurrent joins are serialised. */
   redeem(id: Uint8Array, key: Uint8Array, wished?: string): Grant | TokenFault {
-    const { networks, issuer, onRedeemed } = this.#options
+    const { networks, issuer, isRunning, onRedeemed } = this.#options
     const row = this.#row(hexOf(id))
     const membership = row && networks.get(row.network)
     if (row === undefined || membership === undefined || this.#isForgotten(row)) return 'unknown-token'
@@ -243,6 +245,7 @@ export class Invitations implements TokenDesk {
     if (!isAgain && row.used >= row.uses) return 'used-up'
     if (this.#now() >= row.expires_ms) return 'token-expired'
     if (membership.can('issue') === undefined || membership.fault() !== undefined) return 'not-issuing'
+    if (isRunning?.(membership.id) === false) return 'not-issuing'
     try {
       const chain = durably(this.#db, () => {
         const promised = this.#promising(row.network).flatMap(({ name }) => name ?? [])

@@ -65,6 +65,7 @@ export class AdmissionControl implements Disposable {
       db,
       networks: this.networks,
       issuer: this.issuer,
+      isRunning: (id) => this.#rolls.has(id),
       onRedeemed: ({ membership, invitation, key: member, name }) =>
         this.audit.append({
           event: 'member.joined',

@@ -5,6 +5,8 @@ import { join } from 'node:path'
 import { peerIdFromString } from '@libp2p/peer-id'
 import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, it, onTestFinished, vi } from 'vitest'
+import { Members } from '../../../agent/catalog/members.ts'
+import { Records } from '../../../agent/catalog/records.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import type { Membership } from '../../../agent/identity/membership.ts'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
@@ -14,7 +16,7 @@ import { AdmissionControl } from '../../../agent/networks/admission-control.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import { SOON_MS_MAX, soon } from '../../waiting.ts'
-import { quiet, startHost } from '../mesh/nodes.ts'
+import { memoryDatabase, quiet, startHost } from '../mesh/nodes.ts'
 
 async function start({ open = false } = {}) {
   const directory = mkdtempSync(join(tmpdir(), 'undernet-admission-'))
@@ -29,7 +31,7 @@ async function start({ open = false } = {}) {
     rmSync(directory, { recursive: true })
   })
   const audited = async (): Promise<AuditEntry[]> => await Array.fromAsync(admission.audit.read())
-  return { admission, host, peerId: key.peerId, audited }
+  return { admission, host, key, peerId: key.peerId, audited }
 }
 
 type Node = Awaited<ReturnType<typeof start>>
@@ -37,6 +39,11 @@ type Node = Awaited<ReturnType<typeof start>>
 /** By a token of the first. */
 async function admit(issuer: Node, membership: Membership, guest: Node): Promise<void> {
   const { token } = issuer.admission.invitations.create({ membership, addresses: [], expires: Date.now() + 60_000 })
+  const db = memoryDatabase()
+  const { network, id } = membership
+  using records = new Records(db, { network, signer: issuer.key, admits: () => true, log: quiet })
+  using members = Members.start({ records, membership, log: quiet })
+  using _running = issuer.admission.follow(id, members, quiet)
   const dial = () => dialled(guest.host, issuer)
   await guest.admission.gate.join(token, issuer.peerId, dial, soon(), 'guest')
 }

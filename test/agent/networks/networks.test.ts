@@ -6,6 +6,7 @@ import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Network } from '../../../agent/networks/network.ts'
 import type { RunningNetworks } from '../../../agent/networks/networks.ts'
 import { findTarget } from '../../../agent/remote/carrier.ts'
+import { fromHex } from '../../../protocols/hex.ts'
 import { makeNode } from './node.ts'
 
 const names = (running: RunningNetworks) => running.list().map(({ name }) => name)
@@ -67,6 +68,22 @@ describe('closed networks', () => {
     expect(closed.failed()).toEqual([])
     expect(existsSync(fileOf(bad?.id ?? ''))).toBe(false)
     expect(names(closed)).toEqual([good?.name])
+  })
+
+  it('that do not run admit nobody, since they cannot tell which names are in use', async () => {
+    const { networks, admission, start, fileOf } = await makeNode()
+    const both = ['bad', 'good'].map((name) => networks.create(name, { memberName: 'node' }))
+    writeFileSync(fileOf(both[0]?.id ?? ''), 'not a database'.repeat(100))
+    await start()
+    const answers = both.map((membership) => {
+      const { invitation } = admission.invitations.create({
+        membership,
+        addresses: [],
+        expires: Date.now() + 3_600_000,
+      })
+      return admission.invitations.redeem(fromHex(invitation.id), ephemeralNodeKey().publicKey, 'payroll')
+    })
+    expect(answers).toMatchObject(['not-issuing', { name: 'good' }])
   })
 
   it('go on when one cannot be forgotten', async () => {
