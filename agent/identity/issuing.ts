@@ -9,6 +9,7 @@ import {
   type Delegation,
   excessIn,
   fitsInCertificate,
+  HEEDED_MAX,
   isOutOfTime,
   issueCertificate,
   issueDelegation,
@@ -573,14 +574,21 @@ export class Issuer {
         refusal = { fault: 'exceeds', why: `this machine may only assign ${assignable(name, delegation)}` }
         continue
       }
-      if (renews.length > RENEWED_MAX) {
+      const heeds = membership.revocations.heedsFor(renews)
+      if (renews.length > RENEWED_MAX || heeds.length > HEEDED_MAX) {
         refusal = {
           fault: 'exceeds',
-          why: `the certificate of "${name}" was renewed by too many different issuers: the member needs a new invitation`,
+          why: `the certificate of "${name}" depends on too many issuers or revocations: the member needs a new invitation`,
         }
         continue
       }
-      const claims = { subject, name, labels: { ...labels }, ...(renews.length > 0 && { renews }) }
+      const claims = {
+        subject,
+        name,
+        labels: { ...labels },
+        ...(renews.length > 0 && { renews }),
+        ...(heeds.length > 0 && { heeds }),
+      }
       const fields = { network: membership.network, ...claims, issued, notBefore, notAfter }
       if (held.length > 0 && !fitsInCertificate(fields)) {
         refusal = { fault: 'exceeds', why: `the labels of "${name}" are too long for a certificate: remove some` }
@@ -593,8 +601,7 @@ export class Issuer {
           this.#revoker.endReplaced(membership, held[0].chain, { signer, delegation })
         return chain
       }
-      const why = `"${name}" cannot get a new certificate until ten minutes after its issuer was revoked: try again then`
-      refusal = fault.fault === 'issuer-revoked' && renews.length > 0 ? { ...fault, why } : fault
+      refusal = fault
     }
     return refusal
   }

@@ -34,6 +34,8 @@ export const CHAIN_BYTES_MAX = 2 * STATEMENT_BYTES_MAX + 16
 const LISTED_MAX = 16
 /** Earlier issuers that a renewed certificate can list. The maximum makes it a third longer. */
 export const RENEWED_MAX = 4
+/** Revocations of those issuers that it can name. */
+export const HEEDED_MAX = 8
 /** Caches parsed chains (4 KB each) and their signature checks, since the same peers keep reconnecting. */
 const CHAINS_KEPT_MAX = 1_024
 
@@ -65,6 +67,8 @@ const certificateFields = z
     labels: labelMap(isLabelValue),
     /** The earlier certificates it relies on. Voiding one of them voids this one too. */
     renews: z.array(renewed).min(1).max(RENEWED_MAX).optional(),
+    /** The revocations of those delegates' certificates that the issuer knew and applied: see `heedMark`. */
+    heeds: z.array(bytes32).min(1).max(HEEDED_MAX).optional(),
     ...lifetime,
     issuer: bytes32,
   })
@@ -141,6 +145,7 @@ export type Signed = {
     readonly issued: number
     /** Certificates only. */
     readonly renews?: readonly Renewed[] | undefined
+    readonly heeds?: readonly Uint8Array[] | undefined
   }
   readonly delegation: { readonly issued: number } | undefined
 }

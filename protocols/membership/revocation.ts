@@ -29,7 +29,6 @@ import {
   fitsName,
   isLabelValue,
   labelMap,
-  SKEW_MS_MAX,
   STATEMENT_BYTES_MAX,
   type StatementSigner,
   sameBytes,
@@ -178,7 +177,7 @@ type Standing = {
 }
 
 /** A certificate that renews one of another issuer. */
-type Renewal = { readonly key: Uint8Array; readonly issued: number }
+type Renewal = { readonly key: Uint8Array; readonly heeds: readonly Uint8Array[] }
 
 /** All revocations of one network that this node knows. */
 export class Revocations {
@@ -347,9 +346,9 @@ export class Revocations {
   }
 
   #againstChain({ key, chain }: Holder): Revocation | undefined {
-    const { id, issued, renews = [] } = chain.statement
+    const { id, renews = [], heeds = [] } = chain.statement
     let ended = this.#endOf(chain)
-    for (const one of renews) ended ??= this.#endOf(signedOf(one, id), { key, issued })
+    for (const one of renews) ended ??= this.#endOf(signedOf(one, id), { key, heeds })
     return ended
   }
 
@@ -366,6 +365,12 @@ export class Revocations {
         return { ...one, delegated: Math.max(one.delegated, ...narrowed) }
       })
       .filter((one) => !this.isVoid(signedOf(one, NO_ID)))
+  }
+
+  /** For a renewal that depends on these delegates, and copies only from certificates that have not ended: its `heeds`. */
+  heedsFor(renews: readonly Renewed[]): Uint8Array[] {
+    const marks = renews.flatMap(({ issuer }) => this.#inForce(issuer).ofCertificates.map(heedMark))
+    return [...new Map(marks.map((mark) => [hexOf(mark), mark])).values()]
   }
 
   /** Whether the root voided this delegate's statement. The root's own statements are never void. */
@@ -478,7 +483,7 @@ export class Revocations {
 
   /**
    * The revocation that voids the statement, or by which another delegate has ended it. That delegate names a certificate by its id, but future
-   * renewals by the member's key, since they still depend on the revoked issuer. An earlier one may be of a certificate that it never saw.
+   * renewals by the member's key, since they still depend on the revoked issuer. One whose issuer did not know the revocation may be of a certificate that it never saw.
    */
   #endOf(signed: Signed, renewal?: Renewal): Revocation | undefined {
     const { delegation, statement } = signed
@@ -536,9 +541,8 @@ function notKeeping(standing: Standing, id: Uint8Array, renewal: Renewal | undef
   if (standing.ofCertificates.length === 0) return undefined
   standing.found ??= { signed: new WeakMap(), renewed: new WeakMap() }
   const found = standing.found[renewal === undefined ? 'signed' : 'renewed']
-  // A member can have an issuer date its renewal ahead by the skew.
   const isKeptByKey = (one: Revocation) =>
-    renewal !== undefined && renewal.issued > one.statement.issued + SKEW_MS_MAX && isKept(one, renewal.key)
+    renewal?.heeds.some((mark) => sameBytes(mark, heedMark(one))) === true && isKept(one, renewal.key)
   if (!found.has(id))
     found.set(
       id,
@@ -584,6 +588,18 @@ function keptBy({ statement }: Revocation): ReadonlySet<string> {
  */
 export function keptMark(key: Uint8Array): Uint8Array {
   return hash('sha256', Buffer.concat([Buffer.from('undernet/kept/1\0'), key]), 'buffer')
+}
+
+type Marked = Pick<RevocationFields, 'key' | 'keeps'>
+const heedMarks = new WeakMap<Marked, Uint8Array>()
+
+/** Stands for a revocation of certificates in `heeds`. Unlike the id, it stays the same when the revocation is signed again. */
+export function heedMark({ statement }: { statement: Marked }): Uint8Array {
+  const { key, keeps = new Uint8Array() } = statement
+  const mark =
+    heedMarks.get(statement) ?? hash('sha256', Buffer.concat([Buffer.from('undernet/heeds/1\0'), key, keeps]), 'buffer')
+  heedMarks.set(statement, mark)
+  return mark
 }
 
 /** Ranks the copies of one revocation. The root's needs no delegation. */

@@ -18,7 +18,7 @@ function makeNetwork() {
     net.takeDelegation(delegation.bytes)
     return { ...home, net, delegation }
   }
-  const [guard, thief] = [delegate('guard'), delegate('thief')]
+  const [guard, thief, unaware] = [delegate('guard'), delegate('thief'), delegate('unaware')]
   const kept = thief.issuer.issue(thief.net, { subject: makeKey().publicKey, name: 'kept', labels: {} })
   clock.at += DAY
   // A renewal of another certificate, which the member shows to nobody.
@@ -36,7 +36,7 @@ function makeNetwork() {
     const verdict = judgeChain(chain, { network, subject: chain.statement.subject, now: clock.at, revocations })
     return 'member' in verdict ? 'member' : verdict.fault
   }
-  return { root, guard, thief, kept, hidden, backdated, worth }
+  return { root, guard, thief, unaware, kept, hidden, backdated, worth }
 }
 
 it('admits nobody, and gives no name or label to a member that was kept', () => {
@@ -55,6 +55,19 @@ it('admits nobody, and gives no name or label to a member that was kept', () => 
 it('leaves a kept member no renewal of a certificate that was not kept', () => {
   const { hidden, worth } = makeNetwork()
   expect([hidden.statement.labels, worth(hidden)]).toEqual([{ role: 'admin' }, 'issuer-revoked'])
+})
+
+it('refuses a renewal by an issuer that has not heard, however late it is dated', () => {
+  const { root, kept, backdated, worth, unaware } = makeNetwork()
+  const key = kept.statement.subject
+  root.clock.at += DAY
+  const renewed = unaware.issuer.renew(unaware.net, key, backdated(key)) as Chain
+  expect([renewed.statement.name, worth(renewed)]).toEqual(['boss', 'issuer-revoked'])
+})
+
+it('accepts a renewal at once from an issuer that has heard', () => {
+  const { guard, kept, worth } = makeNetwork()
+  expect(worth(guard.issuer.renew(guard.net, kept.statement.subject, kept) as Chain)).toBe('member')
 })
 
 it('lets a kept member renew again and again, still depending on its issuer', () => {

@@ -7,7 +7,7 @@ import { delayFor, invitedAs, isNamedByRoot } from '../../../protocols/membershi
 import { deriveKey, meetingKeys, networkOf, opaqueName } from '../../../protocols/membership/network.ts'
 import { decodePass, encodePass } from '../../../protocols/membership/pass.ts'
 import { decodePolicy } from '../../../protocols/membership/policy.ts'
-import { decodeRevocation, keptMark } from '../../../protocols/membership/revocation.ts'
+import { decodeRevocation, heedMark, keptMark } from '../../../protocols/membership/revocation.ts'
 import { decodeToken, encodeToken, tokenId, tokenKey } from '../../../protocols/membership/token.ts'
 import { hex } from './people.ts'
 
@@ -20,6 +20,7 @@ type Vectors = {
     gossipName: string
     meetings: { now: number; keys: string[] }[]
   }
+  heedMark: { key: string; keeps: string; mark: string }
   keptMark: { key: string; mark: string }
   chains: { name: string; chain: string; network: string; subject: string; now: number; expect: string }[]
   namedByRoot: { by: string; chain: string; named: boolean }[]
@@ -103,6 +104,11 @@ describe('vectors of membership', () => {
     const read = () => decodeRevocation(bytes(revocation), network)
     if (code !== null) expect(read).toThrow(expect.objectContaining({ name: 'WireError', code }))
     else expect(read().statement.v).toBe(1)
+  })
+
+  it('derives the mark of a revocation that a renewal heeds', () => {
+    const { key, keeps, mark } = vectors.heedMark
+    expect(hex(heedMark({ statement: { key: bytes(key), keeps: bytes(keeps) } }))).toBe(mark)
   })
 
   it('derives the mark of a kept member', () => {
