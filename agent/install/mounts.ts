@@ -2,6 +2,7 @@
  * Gets root past the FUSE mounts that an intruder can put wherever one of our accounts may write. Root cannot even stat such a mount, and it outlives
  * its process. Mounts that root made, such as an administrator's disk, are left alone.
  */
+import { STOP_SERVICE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import type { Run } from './machine.ts'
 
@@ -38,6 +39,17 @@ uncover() {
   for top; do fuse_mounts "$top" ''; done | detach
 }
 
+# A purge frees the uid that owns the files on such a disk.
+refuse_disks() {
+  for top; do
+    disks=$(awk -v top="$(realpath -m "$(dirname "$top")")/$(basename "$top")" '
+      index($5 "/", top "/") == 1 && !(/ - fuse[. ]/ && $NF ~ /,user_id=[1-9]/) { printf " %s", $5 }' /proc/self/mountinfo 2>/dev/null)
+    [ -n "$disks" ] || continue
+    echo "another disk is mounted at$disks. Delete the agent's files on it, or the next new account may own them. Then unmount it." >&2
+    return 1
+  done
+}
+
 remove_trees() {
   for top; do fuse_mounts "$top" /; done | detach
   rm -rf --one-file-system -- "$@" || return
@@ -53,6 +65,15 @@ remove_trees() {
 export async function uncover(run: Run, paths: readonly string[]): Promise<void> {
   // A mount that stays makes the next step fail, with a better error.
   await run(['/bin/sh', '-c', `${PAST_FUSE}\nuncover "$@"`, 'sh', ...paths])
+}
+
+/** @throws {AgentError} `taken` if root has mounted something on or below one of these directories */
+export async function refuseDisks(run: Run, paths: readonly string[]): Promise<void> {
+  const { status, output } = await run(['/bin/sh', '-c', `${PAST_FUSE}\nrefuse_disks "$@"`, 'sh', ...paths])
+  if (status !== 0)
+    throw new AgentError('taken', output, {
+      next: `Nothing was removed. Stop the agent first with \`${STOP_SERVICE}\`, and run this command again afterwards.`,
+    })
 }
 
 /** Deletes directories without following links or entering other file systems. @throws {AgentError} `failed` */

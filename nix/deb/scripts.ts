@@ -157,6 +157,7 @@ if [ "$1" = purge ] && ${IS_TAKEN_OVER}; then
   echo "${SERVICE_NAME}: the agent that 'agent install' has installed since stays, with its state. To remove it: sudo agent uninstall --purge" >&2
   echo "Warning: dpkg has deleted ${SERVICE_CONFIG}. If you had changed it, restore it before the agent restarts." >&2
 elif [ "$1" = purge ]; then
+  refuse_disks "\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}"
   if command -v deb-systemd-helper >/dev/null; then
     deb-systemd-helper purge ${UNITS} >/dev/null || true
     deb-systemd-helper unmask ${UNITS} >/dev/null || true

@@ -20,7 +20,7 @@ import {
   runCommand,
 } from '../machine.ts'
 import { Manifest, PARTS, type Part } from '../manifest.ts'
-import { removeTrees } from '../mounts.ts'
+import { refuseDisks, removeTrees } from '../mounts.ts'
 import { podmanRemoval } from '../podman.ts'
 import { commandsFor, OTHER_PARTS, restartPrograms } from '../programs.ts'
 import { Root } from '../root.ts'
@@ -117,6 +117,11 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
       root,
       undoing.map(({ entry }) => entry.path),
     )
+    if (isPurge)
+      await refuseDisks(
+        runCommand,
+        state.map((path) => root.at(path)),
+      )
     const lost = [
       ...(state.length > 0 ? [`this node’s identity, networks, root keys and content (${state.join(', ')})`] : []),
       ...(hasVolumes ? [VOLUMES] : []),

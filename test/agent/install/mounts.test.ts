@@ -43,6 +43,13 @@ remove_trees /var/home 2>/dev/null || echo failed; find home`)
     expect(left).toEqual(['failed', 'home', 'home/disk', 'home/disk/data', '/var/home/disk'])
   })
 
+  it('do not keep a purge from starting, as an administrator’s disk does', () => {
+    const left = after(`mkdir -p home/m homely big/blobs; fuse 3 /var/home/m
+mount -t tmpfs tmpfs homely; mount -t tmpfs tmpfs big/blobs
+refuse_disks /var/home && echo accepted; refuse_disks /var/home /var/big 2>&1 | grep -o 'at /[^.]*'`)
+    expect(left.slice(0, 3)).toEqual(['accepted', 'at', '/var/big/blobs'])
+  })
+
   it('cannot lead root to another mount through a link that is swapped in', () => {
     const left = after(`mkdir -p lib; mount -t tmpfs tmpfs lib; mkdir -p lib/home/d/lib
 fuse 3 /var/lib/home/d/lib
