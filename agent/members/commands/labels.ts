@@ -14,6 +14,11 @@ export function collect(value: string, before: string[] | undefined): string[] {
   return [...(before ?? []), value]
 }
 
+/** For a flag that takes a comma-separated list: repeating it adds to the list. */
+export function withCommas(value: string, before: string | undefined): string {
+  return before === undefined ? value : `${before},${value}`
+}
+
 /** @throws {AgentError} `usage` */
 export function readLabels(words: readonly string[]): Record<string, string> {
   const labels: Record<string, string> = {}

@@ -20,7 +20,7 @@ import type {
   SignerView,
 } from '../api.ts'
 import { delegationFields, previewLines, returningLines } from './delegation.ts'
-import { collect, labelsText, readLabelKey, readLabels, readName } from './labels.ts'
+import { collect, labelsText, readLabelKey, readLabels, readName, withCommas } from './labels.ts'
 import { endingOf, endingText, minuteText, renewalText } from './lifetime.ts'
 import {
   defaultAmongSeveral,
@@ -166,7 +166,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
     })
     .option(...IN_NETWORK)
     .option('--reason <text>', 'reason to record, at most 200 bytes')
-    .option('--keep <members>', 'comma-separated members it invited that should stay, or * for all')
+    .option('--keep <members>', 'comma-separated members it invited that should stay, or * for all', withCommas)
     .option('--issuer', 'also undo its revocations and label removals; needs the root key')
     .option(
       '--issued-after <time>',

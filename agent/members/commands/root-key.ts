@@ -18,7 +18,7 @@ import { EXPORT_LENGTH_MAX, openRoot, sealRoot } from '../../identity/sealed-roo
 import { printable } from '../../printable.ts'
 import type { DelegationPlan, DelegationView, ExportedRoot, NetworkDetail, Right } from '../api.ts'
 import { limitsText, previewLines, rightsText } from './delegation.ts'
-import { collect, readLabelLists, readNamePattern } from './labels.ts'
+import { collect, readLabelLists, readNamePattern, withCommas } from './labels.ts'
 import { endingOf } from './lifetime.ts'
 import { nameText } from './member.ts'
 import { furtherNetworkNotice, networkNamed, networkPath } from './network-named.ts'
@@ -26,6 +26,8 @@ import { furtherNetworkNotice, networkNamed, networkPath } from './network-named
 /** One line of JSON, of a few hundred characters. */
 const ROOT_PATTERN = /^\{.{0,4096}\}$/
 const RIGHTS: readonly Right[] = ['issue', 'revoke', 'policy']
+/** A delegation that starts later than this gets a warning. */
+const LATE_START_MS = 60_000
 const DAYS_DEFAULT = 90
 const DAYS_MAX = 3_650
 
@@ -172,7 +174,7 @@ function addRemove(line: CommandLine, parent: Command): void {
 }
 
 type DelegateOptions = {
-  may: string
+  may?: string
   names?: string[]
   labels?: string[]
   days: string
@@ -197,7 +199,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
         ["network delegate home builder --names 'ci-*' --labels role=ci", 'only machines of one kind'],
       ],
     })
-    .option('--may <rights>', `comma-separated rights: ${RIGHTS.join(', ')}; or none`, 'issue')
+    .option('--may <rights>', `comma-separated rights: ${RIGHTS.join(', ')}; or none (default: issue)`, withCommas)
     .option('--names <pattern>', 'only names that match, such as ci-*; repeatable', collect)
     .option('--labels <k=v>', 'only these labels, k=* for any value; repeatable', collect)
     .option('--days <number>', 'how many days the delegation lasts', String(DAYS_DEFAULT))
@@ -207,7 +209,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
     const { client, terminal, isJson } = session
     const request = {
       member,
-      may: readRights(options.may),
+      may: readRights(options.may ?? 'issue'),
       days: readCount(options.days, '--days', { min: 1, max: DAYS_MAX }),
       ...(options.names && { names: options.names.map((one) => readNamePattern(one, '--names')) }),
       ...(options.labels && { labels: readLabelLists(options.labels) }),
@@ -238,7 +240,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
         ? `${nameText(made)} is no longer a delegate in ${printable(made.network)}. It stays a member, as do the machines that it invited.`
         : `${nameText(made)} may ${rightsText(made, printable(made.network))}; this expires ${endingOf(made, Date.now()).text}.`,
     )
-    if (made.may.length > 0 && Date.parse(made.issued) > Date.now())
+    if (made.may.length > 0 && Date.parse(made.issued) > Date.now() + LATE_START_MS)
       terminal.print(
         `  Warning: this starts only at ${printable(made.issued)}, because an earlier delegation was signed while a clock was ahead.`,
         '  Until then, it cannot repeat removals that had not reached this node. `agent status` on that machine lists them.',

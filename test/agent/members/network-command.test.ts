@@ -73,7 +73,9 @@ describe('agent network', () => {
     }
     const words = [
       '--may',
-      'policy,issue',
+      'policy',
+      '--may',
+      'issue',
       '--names',
       'ci-*',
       '--labels',
