@@ -1,11 +1,13 @@
 /**
- * Chooses the next peer to ask for a blob. Untried peers come first, in order of discovery. Peers that failed midway or
+ * Chooses the next peer to ask for a blob. Untried peers come first, in order of discovery, then strangers that were slow with another blob. Peers that failed midway or
  * had nothing yet are retried with backoff while others deliver. Once no source delivers, peers with a different piece
  * list are tried, and finally unresponsive ones. They also get a chance while strangers deliver too slowly: see `relief`.
  */
 import { untilAborted } from '../../abort.ts'
 import type { FetchOptions } from '../content.ts'
 
+/** An honest peer responds within a round trip. A slower one may be overloaded, so it gets more time once no other is left. */
+export const HASTE_MS = 4_000
 /** How long to wait for new sources before retrying known ones. In a small network the DHT answers within this time. */
 const SEARCH_MS_MAX = 50
 /** Exponential backoff for a peer that had nothing or was unreachable. */
@@ -41,6 +43,8 @@ export type CandidatesInit = {
   isShunned: (peerId: string) => boolean
   /** Whether it timed out recently. */
   isSilent: (peerId: string) => boolean
+  /** When a stranger was last slow, if that was recently. */
+  slowMs: (peerId: string) => number | undefined
   isTrusted: (peerId: string) => boolean
   /** A candidate may have become available. */
   onChange: () => void
@@ -65,6 +69,8 @@ export class Candidates implements Disposable {
   /** How often each dissenter was given a turn. */
   readonly #turns = new Map<string, number>()
   readonly #silent: string[] = []
+  /** The one that was slow longest ago is first. */
+  readonly #slow: { peerId: string; atMs: number }[] = []
   /** Start time of the running search. */
   #searchingMs: number | undefined
   #isExhausted = false
@@ -160,6 +166,8 @@ export class Candidates implements Disposable {
     const heard = isHeardWanted ? this.#shift(this.#heard) : undefined
     if (heard !== undefined) return { ...haste, peerId: heard, isHeard: true }
     if (isAlone && this.#isStillSearching()) return undefined
+    const slow = this.#slow.shift()
+    if (slow !== undefined) return { ...haste, peerId: slow.peerId }
     const again = this.#due(isAlone)
     if (again !== undefined && !isShunned(again.peerId)) return { ...haste, ...again }
     if (!isAlone) return undefined
@@ -193,7 +201,7 @@ export class Candidates implements Disposable {
   /** Whether an untried peer is available. */
   get hasFound(): boolean {
     this.#search()
-    return this.#found.length + this.#heard.length > 0
+    return this.#found.length + this.#heard.length + this.#slow.length > 0
   }
 
   /** Peers that may have something later. */
@@ -221,12 +229,14 @@ export class Candidates implements Disposable {
     return best
   }
 
-  /** The next eligible peer in the queue; unresponsive ones are deferred. */
+  /** The next eligible peer in the queue; slow and unresponsive ones are deferred. */
   #shift(queue: string[]): string | undefined {
     for (let peerId = queue.shift(); peerId !== undefined; peerId = queue.shift()) {
       if (this.#init.isShunned(peerId)) continue
-      if (!this.#init.isSilent(peerId)) return peerId
-      this.#silent.push(peerId)
+      const atMs = this.#init.isTrusted(peerId) ? undefined : this.#init.slowMs(peerId)
+      if (this.#init.isSilent(peerId)) this.#silent.push(peerId)
+      else if (atMs === undefined) return peerId
+      else this.#slow.splice(this.#slow.findLastIndex((one) => one.atMs <= atMs) + 1, 0, { peerId, atMs })
     }
     return undefined
   }

@@ -27,6 +27,7 @@ import { Deadline } from './deadline.ts'
 import type { Deliveries } from './deliveries.ts'
 import { Feed } from './feed.ts'
 import { Filling } from './filling.ts'
+import type { Laggards } from './laggards.ts'
 import { cancelled, Outcomes } from './outcomes.ts'
 import type { Done, PieceSession, PieceSessions } from './piece-sessions.ts'
 import type { RangeSlots } from './range-slots.ts'
@@ -92,10 +93,7 @@ export type FetchJobInit = {
   shunned: (peerId: string) => string | undefined
   /** Whether a suggested peer may be asked in this network. */
   mayAsk: (peerId: string) => boolean
-  /** Whether the peer timed out or was of no use recently, in which case it is asked last. */
-  isSilent: (peerId: string, blobs: 'any' | 'large') => boolean
-  onSilence: (peerId: string, isLarge: boolean) => void
-  onAnswer: (peerId: string) => void
+  laggards: Laggards
   onFault: (peerId: string, reason: string) => void
   /** Called with each signed list that proved false. */
   onLie: (proof: SignedList) => void
@@ -188,7 +186,7 @@ export class FetchJob {
       turnMs: init.limits.hasteMs / 2,
       isTrusted: (peerId) => this.#isTrusted(peerId),
       // A reader fails when the list changes, and its next attempt must not begin with the same peer.
-      onTooSlow: (peerId) => this.#isTrusted(peerId) || init.onSilence(peerId, this.#isLarge),
+      onTooSlow: (peerId) => this.#isTrusted(peerId) || this.#noteSilence(peerId),
       onSupply: (supply) => this.#begin(supply),
       onFault: (peerId, reason) => this.#outcomes.blame(peerId, reason),
       onLie: init.onLie,
@@ -199,7 +197,8 @@ export class FetchJob {
       patienceMs: init.limits.pieceMs,
       isShunned: (peerId) => peerId === init.self || this.#isShunned(peerId),
       // A further source keeps nobody waiting, so how it did with small blobs does not matter.
-      isSilent: (peerId) => init.isSilent(peerId, this.#isShared ? 'large' : 'any'),
+      isSilent: (peerId) => init.laggards.isSilent(peerId, this.network, this.#isShared ? 'large' : 'any'),
+      slowMs: (peerId) => (this.#isStranger(peerId) ? init.laggards.slowMs(peerId) : undefined),
       isTrusted: (peerId) => this.#isTrusted(peerId),
       onChange: () => this.#notifyChanged(),
       signal: this.#stopping.signal,
@@ -418,6 +417,14 @@ export class FetchJob {
     return this.#waiters.values().some(({ isTrusted }) => isTrusted?.(peerId))
   }
 
+  #isStranger(peerId: string): boolean {
+    return this.network === OPEN_NETWORK_ID && !this.#isTrusted(peerId)
+  }
+
+  #noteSilence(peerId: string): void {
+    this.#init.laggards.noteSilence(peerId, this.network, this.#isLarge)
+  }
+
   /** Small, of unknown size, and without a reader, so a change of list loses little and fails nobody. */
   get #isManifest(): boolean {
     return !this.#hasReader && this.sizeBytesMax !== undefined && this.sizeBytesMax <= MANIFEST_BYTES_MAX
@@ -463,10 +470,15 @@ export class FetchJob {
     const { signal } = this.#stopping
     using held = new DisposableStack()
     try {
-      if (WholeBlobs.isSmall(this.sizeBytes)) return await this.#fetchSmall(run)
-      await this.#takeSlots(run, held)
+      const isSmall = WholeBlobs.isSmall(this.sizeBytes)
+      if (!isSmall) await this.#takeSlots(run, held)
       run.signal.throwIfAborted()
-      if (!(await this.#fetchOverBulk(run.source))) await this.#fetchFrom(run)
+      const { peerId } = run.source
+      const { laggards, limits } = this.#init
+      if (this.#isStranger(peerId))
+        held.adopt(performance.now(), (sinceMs) => laggards.judge(peerId, sinceMs, run.gaveBytes, limits.hasteMs))
+      if (isSmall) await this.#fetchSmall(run)
+      else if (!(await this.#fetchOverBulk(run))) await this.#fetchFrom(run)
     } catch (error) {
       if (signal.aborted) return
       if (error instanceof AgentError && error.code === 'limit' && this.sizeBytes === undefined) this.#noRoom = error
@@ -483,7 +495,7 @@ export class FetchJob {
     const graceMs = this.#init.deliveries.graceMs({ peerId, network: this.network })
     if (graceMs > 0) {
       run.isPatient = true
-      this.#init.onSilence(peerId, this.#isLarge)
+      this.#noteSilence(peerId)
       this.#notifyChanged()
     }
     return graceMs
@@ -494,7 +506,7 @@ export class FetchJob {
     const { slots, strangers, limits } = this.#init
     using _late = setInterval(() => this.#grace(run), limits.pieceMs)
     const { peerId } = run.source
-    const isStranger = this.network === OPEN_NETWORK_ID && !this.#isTrusted(peerId)
+    const isStranger = this.#isStranger(peerId)
     held.defer(await (isStranger ? strangers.byPeer : slots).take(peerId, run.signal))
     if (!isStranger) return
     run.range = await this.#reach(run)
@@ -516,11 +528,12 @@ export class FetchJob {
     const { sizeBytes = 0 } = this
     const blob = { ...this.#fetching, peerId, sizeBytes, patienceMs, grace: () => this.#grace(run) }
     await this.#init.whole.fetchSmall(blob, this.#stopping.signal)
-    this.#cameWhole(peerId, sizeBytes, false)
+    this.#cameWhole(run, sizeBytes, false)
   }
 
   /** @returns false if the blob must be fetched piece by piece. */
-  async #fetchOverBulk({ peerId }: Source): Promise<boolean> {
+  async #fetchOverBulk(run: Run): Promise<boolean> {
+    const { peerId } = run.source
     if (this.#filling.partial !== undefined) return false
     const { sizeBytes = 0 } = this
     const { whole, terms } = this.#init
@@ -530,12 +543,14 @@ export class FetchJob {
       this.#askedWhole--
       return false
     }
-    this.#cameWhole(peerId, sizeBytes, true)
+    this.#cameWhole(run, sizeBytes, true)
     return true
   }
 
-  #cameWhole(peerId: string, sizeBytes: number, isBulk: boolean): void {
-    this.#init.onAnswer(peerId)
+  #cameWhole(run: Run, sizeBytes: number, isBulk: boolean): void {
+    const { peerId } = run.source
+    run.gaveBytes += sizeBytes
+    this.#init.laggards.noteAnswer(peerId, this.network)
     this.#received(peerId, sizeBytes, isBulk)
     this.#tellProgress(sizeBytes, sizeBytes)
     this.#isWhole = true
@@ -589,7 +604,7 @@ export class FetchJob {
     admit: (sizeBytes: number) => Promise<void>,
   ): Promise<Stated> {
     const { source } = run
-    const { limits, onAnswer } = this.#init
+    const { limits } = this.#init
     const sizes = { sizeBytes: this.sizeBytes, sizeBytesMax: this.sizeBytesMax ?? BLOB_BYTES_MAX }
     const slowness = source.isPatient && this.sizeBytes !== undefined ? SLOW_LISTING : 1
     const patience = { patienceMs: source.patienceMs, listMsPerGib: slowness * limits.listMsPerGib }
@@ -598,13 +613,13 @@ export class FetchJob {
     const grace = () => this.#grace(run)
     const terms = { ...sizes, ...patience, grace, known, isListOnly, admit, peerId, network: this.network }
     const stated = await stateList(requester, fromHex(this.digest), terms, run.signal)
-    onAnswer(peerId)
+    this.#init.laggards.noteAnswer(peerId, this.network)
     return stated
   }
 
   /** @returns whether the stream can be used again. */
   async #feed({ requester, peerId, bulk }: PieceSession, run: Run, supply: Supply, stated: Offered): Promise<boolean> {
-    const { limits, onAnswer } = this.#init
+    const { limits } = this.#init
     using deadline = new Deadline(run.source.patienceMs, AbortSignal.any([run.signal, supply.over]), () =>
       this.#grace(run),
     )
@@ -624,7 +639,7 @@ export class FetchJob {
         isAnswering = true
         run.isPatient = false
         deadline.allow(limits.pieceMs)
-        onAnswer(peerId)
+        this.#init.laggards.noteAnswer(peerId, this.network)
       },
       onPiece: (bytes, isBulk) => {
         run.gaveBytes += bytes
@@ -663,7 +678,7 @@ export class FetchJob {
     const isGone = isOpen && code === 'closed' && isUnreachable
     // A stranger can be slow to say no, for each of a folder's files.
     const isUseless = isOpen && !this.#isLarge && code !== 'busy' && !this.#isTrusted(peerId)
-    if (code === 'timeout' || isGone || isUseless) this.#init.onSilence(peerId, this.#isLarge)
+    if (code === 'timeout' || isGone || isUseless) this.#noteSilence(peerId)
     if (gaveBytes > 0) this.#candidates.failedOnTheWay(peerId)
     else if (code === 'timeout') this.#candidates.keptSilent(source)
     else if ((isUnreachable && hasGiven) || isNo || code === 'busy') this.#candidates.rests(peerId, pauses)

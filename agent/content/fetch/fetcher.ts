@@ -27,9 +27,11 @@ import type { Blobs } from '../store/blobs.ts'
 import { isWithoutRights } from '../store/holds.ts'
 import type { PartialBlob } from '../store/partial-blob.ts'
 import { Bans } from './bans.ts'
+import { HASTE_MS } from './candidates.ts'
 import { Deliveries } from './deliveries.ts'
 import type { JobLimits } from './fetch-job.ts'
 import { FetchJob } from './fetch-job.ts'
+import { Laggards } from './laggards.ts'
 import type { Lie } from './lies.ts'
 import { cancelled } from './outcomes.ts'
 import { type OpenStreams, PieceSessions } from './piece-sessions.ts'
@@ -46,16 +48,11 @@ const STRANGERS_DOWNLOADS_MAX = 36
 const LONG_LISTS_MAX = 2
 /** Equivalent to 13 KB/s, for all of a member's streams together. Below that, another source or a later retry serves the user better. */
 const PIECE_MS_MAX = 20_000
-/** An honest peer responds within a round trip. A slower one may be overloaded, so it gets more time once no other is left. */
-const HASTE_MS = 4_000
 /** A peer may have to read the whole blob before it can list its pieces; it is given this much longer for each GiB. */
 const LIST_MS_PER_GIB = 10_000
 const OPEN_MS_MAX = 10_000
 /** A restarted agent reconnects to its peers within this time, even on a busy machine. */
 const MEETING_MS = 30_000
-/** A peer that timed out, or was unreachable or of no use in the open network, is asked last for this long, unless it responds in the meantime. */
-const SILENT_MS = 60_000
-const SILENT_MAX = 1_000
 
 /** Ends a job whose waiters should try again. */
 const YIELDED = new AgentError('cancelled', 'a closed network is asked first')
@@ -93,9 +90,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     longLists: new RangeSlots(LONG_LISTS_MAX),
   }
   readonly #bans: Bans
-  /** Peer id -> when its last timeout is forgotten, and its last one with a large blob. */
-  readonly #silent = new Sides(() => new Map<string, { any: number; large: number }>())
-  readonly #now: () => number
+  readonly #laggards: Laggards
   readonly #startedMs = performance.now()
   readonly #deliveries: Deliveries
   readonly #sessions: PieceSessions
@@ -113,7 +108,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       listMsPerGib: LIST_MS_PER_GIB,
       ...init.limits,
     }
-    this.#now = init.now ?? Date.now
+    this.#laggards = new Laggards(init.now)
     this.#bans = new Bans(init.now)
     this.#deliveries = new Deliveries(this.#limits.pieceMs)
     this.#sessions = new PieceSessions(init.streams, init.bulk, this.#deliveries)
@@ -281,7 +276,6 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     const { network } = terms
     const { blobs, self, mayAsk, log } = this.#init
     const guard = terms.guard?.() ?? this.#init.guardFile?.(digest, network)
-    const silent = this.#silent.of(network)
     const job = new FetchJob({
       digest,
       terms,
@@ -297,9 +291,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       limits: this.#limits,
       mayAsk: (peerId) => mayAsk?.(peerId, network) ?? false,
       shunned: (peerId) => this.#bans.reasonFor(peerId, digest),
-      isSilent: (peerId, blobs) => (silent.get(peerId)?.[blobs] ?? 0) > this.#now(),
-      onSilence: (peerId, isLarge) => this.#noteSilence(peerId, network, isLarge),
-      onAnswer: (peerId) => void silent.delete(peerId),
+      laggards: this.#laggards,
       onFault: (peerId, reason) => this.#blame({ peerId, digest, reason }, network),
       onLie: (proof) => this.#init.onLie?.({ ...proof, digest, network }),
       onBytes: (bytes, isBulk) => {
@@ -318,15 +310,9 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
 
   #blame(fault: Fault, network: string): void {
     this.#bans.add(fault, network)
+    if (network === OPEN_NETWORK_ID) this.#laggards.noteSlow(fault.peerId)
     this.#init.log.warn({ ...fault }, 'blob.fault')
     this.#init.onFault?.(fault)
-  }
-
-  #noteSilence(peerId: string, network: string, isLarge: boolean): void {
-    const silent = this.#silent.of(network)
-    if (silent.size >= SILENT_MAX) silent.clear()
-    const untilMs = this.#now() + SILENT_MS
-    silent.set(peerId, { any: untilMs, large: isLarge ? untilMs : (silent.get(peerId)?.large ?? 0) })
   }
 }
 

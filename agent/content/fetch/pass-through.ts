@@ -4,7 +4,7 @@
  *
  * A large blob is read from the start, with each piece verified against its source's list. The last piece is withheld
  * until the digest matches, so a complete read is always correct. A failed peer is replaced by the next with the same
- * list. Such blobs cannot be served to other peers.
+ * list. Strangers are asked in the order of a stored fetch (candidates.ts), and a slow one gives way to the others. Such blobs cannot be served to other peers.
  */
 import { createHash } from 'node:crypto'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
@@ -19,6 +19,7 @@ import {
   pieceCount,
   rangeBytes,
 } from '../../../protocols/pieces/tree.ts'
+import { untilAborted } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import type { BlobSource, Fault, FetchOptions, PieceList } from '../content.ts'
@@ -26,8 +27,10 @@ import type { BlobDownload, Downloads } from '../downloads.ts'
 import { type Side, Sides, sideOf } from '../sides.ts'
 import { accountWithoutRights } from '../store/holds.ts'
 import { Bans } from './bans.ts'
+import { Candidates, HASTE_MS, type Source } from './candidates.ts'
 import { Deadline, type Grace } from './deadline.ts'
 import { Deliveries } from './deliveries.ts'
+import { Laggards } from './laggards.ts'
 import { type OpenStreams, type PieceSession, PieceSessions } from './piece-sessions.ts'
 import { Slots, SlotsByPeer } from './slots.ts'
 import { checkEmpty } from './statements.ts'
@@ -44,6 +47,8 @@ const AT_ONCE_PER_USER_MAX = 3
 const GET_PIECES = 4
 /** Idle timeout before trying the next peer. A member gets longer while its streams together deliver a piece in this time. */
 const QUIET_MS_MAX = 20_000
+/** The time that each piece earns a stranger while others have yet to be tried: 256 KiB/s. */
+const HASTY_PIECE_MS = 1_000
 /** The peer may have to read the whole blob to list its pieces. */
 const LIST_MS_MAX = 60_000
 /** Reasons per error message. */
@@ -55,17 +60,20 @@ export type PassThroughInit = {
   log: Log
   onFault?: (fault: Fault) => void
   now?: () => number
+  /** For tests. */
+  hasteMs?: number
 }
 
 /** A seeder and its piece list. */
-type Listed = { session: PieceSession; list: PieceList; grace: Grace }
-type PeersInit = PassThroughInit & { deliveries: Deliveries; bans: Bans }
+type Listed = { source: Source; askedMs: number; session: PieceSession; list: PieceList; grace: Grace }
+type PeersInit = PassThroughInit & { deliveries: Deliveries; bans: Bans; laggards: Laggards }
 
 export class PassThrough implements AsyncDisposable {
   readonly #init: PassThroughInit
   readonly #sessions: PieceSessions
   readonly #deliveries = new Deliveries(QUIET_MS_MAX)
   readonly #bans = new Bans()
+  readonly #laggards = new Laggards()
   readonly #slots = new Sides(() => new Slots(AT_ONCE_MAX))
   /** Separate, because a stalled read keeps its slot. */
   readonly #slotsWithoutRights = new Sides(() => new SlotsByPeer(AT_ONCE_PER_USER_MAX, AT_ONCE_MAX))
@@ -97,6 +105,7 @@ export class PassThrough implements AsyncDisposable {
       ...this.#init,
       deliveries: this.#deliveries,
       bans: this.#bans,
+      laggards: this.#laggards,
     })
     try {
       await part?.untilResumed()
@@ -107,8 +116,9 @@ export class PassThrough implements AsyncDisposable {
         const blob = new StreamedBlob(digest, listed, peers, free, part)
         const { sizeBytes } = blob
         const source = sizeBytes <= WHOLE_BYTES_MAX ? await inMemory(blob, options.signal, free) : blob
-        // A false small blob only costs a retry; a false large one is detected at its end.
+        // A false or slow source of a small blob only costs a retry; a false large blob is detected at its end.
         if (source === undefined) continue
+        peers.judge(listed, source === blob ? 0 : sizeBytes)
         this.#note(digest, sizeBytes)
         return source
       }
@@ -183,13 +193,14 @@ async function* verified(
   if (last !== undefined && end === sizeBytes) yield last.subarray(0, length)
 }
 
-/** Returns undefined if verification fails. */
+/** Returns undefined if its source fails. */
 async function inMemory(blob: StreamedBlob, signal: AbortSignal, free: () => void): Promise<BlobSource | undefined> {
   let bytes: Buffer
   try {
     bytes = Buffer.concat(await Array.fromAsync(blob.read(0, blob.sizeBytes, signal)))
   } catch (error) {
-    if (error instanceof AgentError && error.code === 'corrupt' && !signal.aborted) return undefined
+    if (error instanceof AgentError && ['corrupt', 'not-found'].includes(error.code) && !signal.aborted)
+      return undefined
     throw error
   }
   return {
@@ -208,9 +219,8 @@ class Peers {
   readonly #options: FetchOptions
   readonly #sessions: PieceSessions
   readonly #init: PeersInit
-  readonly #iterator: AsyncIterator<string> | Iterator<string>
-  /** A source that was left for a pause. */
-  #putBack: string | undefined
+  readonly #candidates: Candidates
+  #changed = Promise.withResolvers<void>()
   /** Tells callers that the blob may exist after all: see `isTimedOut`. */
   #timeout: WireError | undefined
   readonly #reasons: { peerId: string; reason: string; lied: boolean }[] = []
@@ -220,38 +230,69 @@ class Peers {
     this.#options = options
     this.#sessions = sessions
     this.#init = init
-    const { sources } = options
-    this.#iterator = Symbol.asyncIterator in sources ? sources[Symbol.asyncIterator]() : sources[Symbol.iterator]()
+    const { sources, signal } = options
+    this.#candidates = new Candidates({
+      hasteMs: init.hasteMs ?? HASTE_MS,
+      patienceMs: LIST_MS_MAX,
+      isShunned: (peerId) => this.#isBanned(peerId),
+      isSilent: () => false,
+      slowMs: (peerId) => init.laggards.slowMs(peerId),
+      isTrusted: (peerId) => !this.#isStranger(peerId),
+      onChange: () => this.#changed.resolve(),
+      signal,
+    })
+    this.#candidates.join(this, sources)
   }
 
   /** The next seeder, with the same list if one is given; undefined if none is left. */
   async next(list?: PieceList): Promise<Listed | undefined> {
     const { signal } = this.#options
-    for (;;) {
-      signal.throwIfAborted()
-      const peerId: string | undefined = this.#putBack ?? (await this.#iterator.next()).value
-      this.#putBack = undefined
-      if (peerId === undefined) return undefined
-      const reason = this.#init.bans.reasonFor(peerId, this.#digest)
-      if (reason !== undefined) {
-        this.#reasons.push({ peerId, reason, lied: true })
-        continue
-      }
+    let isDisputed = false
+    for (let source = await this.#nextSource(); source !== undefined; source = await this.#nextSource()) {
+      // The reader is better off starting again with the other list than waiting for a stranger that was slow.
+      if (isDisputed && source.isPatient) return undefined
       try {
-        const listed = await this.#ask(peerId)
+        const listed = await this.#ask(source)
         if (list === undefined || Buffer.compare(listed.list.root, list.root) === 0) return listed
+        isDisputed = true
         this.#sessions.give(listed.session)
       } catch (error) {
         if (signal.aborted) throw signal.reason
-        this.failed(peerId, error)
+        this.failed(source, error)
       }
+    }
+    return undefined
+  }
+
+  /** Only strangers are hurried. */
+  async #nextSource(): Promise<Source | undefined> {
+    const { signal } = this.#options
+    for (;;) {
+      signal.throwIfAborted()
+      this.#changed = Promise.withResolvers()
+      const next = this.#candidates.next(true, false)
+      if (next === 'none') return undefined
+      if (next !== undefined) return this.#isStranger(next.peerId) ? next : { ...next, patienceMs: LIST_MS_MAX }
+      await untilAborted(this.#changed.promise, signal)
     }
   }
 
-  async #ask(peerId: string, how?: { fresh: boolean }): Promise<Listed> {
+  #isStranger(peerId: string): boolean {
+    const { network, sources } = this.#options
+    return sideOf(network) === 'open' && !sources.isTrusted?.(peerId)
+  }
+
+  #isBanned(peerId: string): boolean {
+    const reason = this.#init.bans.reasonFor(peerId, this.#digest)
+    if (reason !== undefined) this.#reasons.push({ peerId, reason, lied: true })
+    return reason !== undefined
+  }
+
+  async #ask(source: Source, how?: { fresh: boolean }): Promise<Listed> {
+    const [{ peerId, patienceMs }, askedMs] = [source, performance.now()]
     const { network, repository = '', isPrivate, sizeBytes, sizeBytesMax = BLOB_BYTES_MAX, signal } = this.#options
     const grace = () => this.#init.deliveries.graceMs({ peerId, network })
-    using deadline = new Deadline(LIST_MS_MAX, signal, grace)
+    using deadline = new Deadline(patienceMs, signal, grace)
     const session = await this.#sessions.take({ peerId, network, repository, isPrivate }, deadline.signal, how)
     try {
       const bytesMax = sideOf(network) === 'open' ? OPEN_BYTES_MAX : BLOB_BYTES_MAX
@@ -262,28 +303,38 @@ class Peers {
       // A leecher cannot vouch for its list and may lack the next piece.
       if (list.pieces !== undefined) throw new WireError('absent', 'the peer has only part of the blob')
       checkEmpty(list, fromHex(this.#digest))
-      return { session, list, grace }
+      return { source, askedMs, session, list, grace }
     } catch (error) {
       const code = error instanceof WireError ? error.code : undefined
       if (code === 'private') this.#options.onPrivate?.(peerId)
       if (isRefusal(error)) this.#sessions.give(session)
       else session.frames.abort(asError(error))
       // A pooled stream may have been closed since, which is not the peer's fault.
-      if (code === 'closed' && session.isUsed && !signal.aborted) return await this.#ask(peerId, { fresh: true })
+      if (code === 'closed' && session.isUsed && !signal.aborted) return await this.#ask(source, { fresh: true })
       throw error
     }
   }
 
-  failed(peerId: string, error: unknown): void {
+  failed(source: Source, error: unknown): void {
+    const { peerId } = source
     const reason = reasonOf(error)
     const lied = error instanceof WireError && (error.code === 'mismatch' || error.code === 'malformed')
     this.#reasons.push({ peerId, reason, lied })
-    if (error instanceof WireError && error.code === 'timeout') this.#timeout = error
+    if (this.#isStranger(peerId)) this.#init.laggards.noteSlow(peerId)
+    if (error instanceof WireError && error.code === 'timeout') {
+      this.#timeout = error
+      this.#candidates.keptSilent(source)
+    }
     if (!lied) return
     const fault = { peerId, digest: this.#digest, reason }
     this.#init.bans.add(fault, this.#options.network)
     this.#init.log.warn(fault, 'blob.fault')
     this.#init.onFault?.(fault)
+  }
+
+  judge({ source: { peerId }, askedMs }: Listed, gaveBytes: number): void {
+    const { laggards, hasteMs = HASTE_MS } = this.#init
+    if (this.#isStranger(peerId)) laggards.judge(peerId, askedMs, gaveBytes, hasteMs)
   }
 
   failure(): AgentError {
@@ -298,7 +349,7 @@ class Peers {
 
   putBack({ peerId, frames }: PieceSession): void {
     frames.abort(new Error('the download was paused'))
-    this.#putBack = peerId
+    this.#candidates.putBack(peerId)
   }
 
   give(session: PieceSession): void {
@@ -317,7 +368,7 @@ class StreamedBlob implements BlobSource {
   /** The current source; undefined once it has failed or finished. */
   #listed: Listed | undefined
   /** Peers that advertised the list. */
-  readonly #claimants = new Set<string>()
+  readonly #claimants = new Map<string, Source>()
 
   constructor(digest: Digest, listed: Listed, peers: Peers, free: () => void, part: BlobDownload | undefined) {
     this.#part = part
@@ -369,7 +420,7 @@ class StreamedBlob implements BlobSource {
         throw this.#peers.failure()
       }
       const { peerId } = listed.session
-      this.#claimants.add(peerId)
+      this.#claimants.set(peerId, listed.source)
       try {
         for await (const piece of piecesFrom(listed, fromHex(this.#digest), next, signal)) {
           next++
@@ -384,28 +435,33 @@ class StreamedBlob implements BlobSource {
       } catch (error) {
         listed.session.frames.abort(asError(error))
         if (signal.aborted || !(error instanceof WireError)) throw error
-        this.#peers.failed(peerId, error)
+        this.#peers.failed(listed.source, error)
+        // Nothing of it has reached the reader, so the next source may have another list.
+        if (this.sizeBytes <= WHOLE_BYTES_MAX) throw this.#peers.failure()
       }
       this.#listed = undefined
     }
   }
 
   #refuted(): AgentError {
-    for (const peerId of this.#claimants)
-      this.#peers.failed(peerId, new WireError('mismatch', 'its pieces do not match the blob digest'))
+    for (const source of this.#claimants.values())
+      this.#peers.failed(source, new WireError('mismatch', 'its pieces do not match the blob digest'))
     return this.#peers.failure()
   }
 }
 
 /** Yields verified pieces from an index on, with two requests in flight. */
 async function* piecesFrom(
-  { session: { requester }, list, grace }: Listed,
+  { source: { patienceMs }, session: { requester }, list, grace }: Listed,
   digest: Uint8Array,
   from: number,
   signal: AbortSignal,
 ): AsyncGenerator<Uint8Array> {
   const count = pieceCount(list.sizeBytes)
-  using deadline = new Deadline(QUIET_MS_MAX, signal, grace)
+  const quietMs = Math.min(patienceMs, QUIET_MS_MAX)
+  const pieceMs = patienceMs < LIST_MS_MAX ? HASTY_PIECE_MS : quietMs
+  let [leftMs, sinceMs] = [quietMs, performance.now()]
+  using deadline = new Deadline(leftMs, signal, grace)
   const runAt = (start: number) => Math.min(GET_PIECES, count - start)
   await requester.askGet(digest, from, runAt(from), deadline.signal)
   for (let start = from; start < count; start += GET_PIECES) {
@@ -418,10 +474,12 @@ async function* piecesFrom(
       await requester.readInto(piece, deadline.signal)
       if (!isPiece(piece, list.hashes, index))
         throw new WireError('mismatch', `piece ${index} does not match its advertised hash`)
+      leftMs = Math.min(quietMs, Math.max(0, leftMs - (performance.now() - sinceMs)) + pieceMs)
       // A slow reader is not the peer's fault.
       deadline.allow(2 ** 30)
       yield piece
-      deadline.allow(QUIET_MS_MAX)
+      sinceMs = performance.now()
+      deadline.allow(leftMs)
     }
   }
 }

@@ -6,10 +6,10 @@ import type { BlobSource, Fault } from '../../../agent/content/content.ts'
 import { PassThrough } from '../../../agent/content/fetch/pass-through.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { answerOf } from '../../../agent/oci/errors.ts'
-import type { PieceHashes } from '../../../protocols/pieces/exchange.ts'
+import type { PieceHashes, PieceHolder } from '../../../protocols/pieces/exchange.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
-import { altered, until as honestUntil, liar, serve } from './hostile.ts'
+import { altered, until as honestUntil, liar, serve, trickling } from './hostile.ts'
 import { ContentNode, digestOf, never, Peer, recordingLog } from './peers.ts'
 
 /** Read into memory first, and read as it arrives. */
@@ -29,13 +29,14 @@ afterAll(async () => {
   await honest[Symbol.asyncDispose]()
 })
 
-async function passing() {
+async function passing(more: { hasteMs?: number } = {}) {
   const peer = await Peer.start(known)
   const faults: Fault[] = []
   const passThrough = new PassThrough({
     streams: peer.streams,
     log: recordingLog().log,
     onFault: (fault) => faults.push(fault),
+    ...more,
   })
   onTestFinished(async () => {
     await passThrough[Symbol.asyncDispose]()
@@ -235,4 +236,39 @@ test('a source that times out makes the registry answer 503, and one without the
   await asked.promise
   for (const [expire, ms] of timers.mock.calls) if (ms === 20_000) expire()
   expect(await answer).toMatchObject({ status: 503 })
+})
+
+describe('a stranger that is asked first', () => {
+  async function stranger(holder: PieceHolder) {
+    const peer = await Peer.start(known)
+    onTestFinished(() => peer[Symbol.asyncDispose]())
+    const hashes = vi.fn(holder.hashes)
+    await serve(peer, { ...holder, hashes })
+    return { hashes, sources: [peer.peerId, honest.peerId] }
+  }
+  const sizeOf = async (opening: Promise<BlobSource>) => {
+    const source = await opening
+    try {
+      return Buffer.concat(await Array.fromAsync(source.read(0, source.sizeBytes, never))).byteLength
+    } finally {
+      await source.close?.()
+    }
+  }
+
+  test.each([
+    ['never answers', 'small', { ...liar(SMALL), hashes: () => new Promise<never>(() => undefined) }],
+    ['states a false list and sends nothing', 'small', trickling(liar(new Uint8Array(SMALL.byteLength)))],
+    ['states the true list and sends nothing', 'large', trickling(liar(LARGE))],
+  ] as const)('and %s of a %s blob gives way', async (_what, size, holder) => {
+    const [{ open }, { sources }] = await Promise.all([passing({ hasteMs: 500 }), stranger(holder)])
+    expect(await sizeOf(open(ID[size], sources))).toBe({ small: SMALL, large: LARGE }[size].byteLength)
+  })
+
+  test('and stalls a large blob with a false list fails one read, and is asked last for the next', async () => {
+    const { open } = await passing({ hasteMs: 3_000 })
+    const { hashes, sources } = await stranger(trickling(liar(new Uint8Array(LARGE.byteLength))))
+    await expect(sizeOf(open(ID.large, sources))).rejects.toMatchObject({ code: 'not-found' })
+    expect(await sizeOf(open(ID.large, sources))).toBe(LARGE.byteLength)
+    expect(hashes).toHaveBeenCalledOnce()
+  })
 })

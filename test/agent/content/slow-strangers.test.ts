@@ -76,6 +76,25 @@ test('a stranger whose list was too slow, or that had nothing, is not asked firs
   }
 })
 
+test.each(['busy', 'wrong', 'right'])(
+  'a stranger that answered %s slowly is not asked first for the next blob',
+  async (answer) => {
+    const { node, fetch } = await fetching(2_000)
+    const [earlier, later] = [pattern(100), pattern(101)]
+    const get = vi.fn<PieceHolder['get']>(async (...request) => {
+      const startedMs = performance.now()
+      await until(() => performance.now() - startedMs > 600)
+      return answer === 'busy'
+        ? { error: 'busy' }
+        : await liar(answer === 'right' ? earlier : new Uint8Array(100)).get(...request)
+    })
+    const first = await peer({ ...liar(earlier), get })
+    await fetch(earlier, [first, await peer(liar(earlier))], { sizeBytes: 100 })
+    await fetch(later, [first, await peer(liar(later))], { sizeBytes: 101, hasteMs: 600_000 })
+    expect([get.mock.calls.length, node.fetcher.fetchedBytes]).toEqual([1, 201])
+  },
+)
+
 test('the list of a trusted source replaces a stranger’s at once', async () => {
   const { fetch } = await fetching(600_000)
   const publisher = await peer(liar(LARGE))
@@ -204,7 +223,7 @@ test('a peer that could not be reached is not tried first for the next blob', as
 
 test('a peer cannot end its backoff by asking again', () => {
   const no = () => false
-  const rules = { isShunned: no, isSilent: no, isTrusted: no, onChange: no }
+  const rules = { slowMs: () => undefined, isShunned: no, isSilent: no, isTrusted: no, onChange: no }
   using candidates = new Candidates({ ...rules, hasteMs: 1, patienceMs: 1, signal: never })
   candidates.heard('leecher')
   expect(candidates.next(false, true)).toMatchObject({ peerId: 'leecher' })
