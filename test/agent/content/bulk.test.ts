@@ -83,7 +83,7 @@ describe('bulk connections', () => {
     const sources = await Promise.all(Array.from({ length: 5 }, () => seed()))
     const { bulk } = await node()
     const want = { network: OPEN_NETWORK_ID, digest: DIGEST, bytes: BLOB.byteLength }
-    await Promise.all(sources.map(({ peerId }) => bulk?.open({ ...want, peerId })))
+    await Promise.all(sources.map(async ({ peerId }) => await bulk?.open({ ...want, peerId })))
     expect(sources.map(({ peerId }) => bulk?.hasOpen(peerId))).toEqual([true, true, true, true, false])
   })
 

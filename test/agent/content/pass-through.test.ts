@@ -242,7 +242,7 @@ describe('a stranger that is asked first', () => {
   async function stranger(holder: PieceHolder) {
     const peer = await Peer.start(known)
     onTestFinished(() => peer[Symbol.asyncDispose]())
-    const hashes = vi.fn(holder.hashes)
+    const hashes = vi.fn(holder.hashes.bind(holder))
     await serve(peer, { ...holder, hashes })
     return { hashes, sources: [peer.peerId, honest.peerId] }
   }
