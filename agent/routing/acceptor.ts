@@ -145,7 +145,8 @@ export class Acceptor implements AsyncDisposable {
     if ('error' in decided) return refuse(tunnel, decided)
     const { offer, member, rule } = decided
     const { membership, flows, linkOf, nameOf } = this.#options
-    using _room = flows.reserve()
+    using room = flows.reserve({ network: membership.name, peerId })
+    if (room === undefined) return refuse(tunnel, { error: 'limit', why: 'this node has too many tunnels' })
     const link = linkOf(peerId)
     const flow = {
       direction: 'in' as const,
@@ -201,7 +202,7 @@ export class Acceptor implements AsyncDisposable {
     peerId: string,
     { service, carrier }: TunnelRequest,
   ): Refusal | { offer: Offer; member: Member; rule: string } {
-    const { membership, memberOf, nameOf, flows, audit } = this.#options
+    const { membership, memberOf, nameOf, audit } = this.#options
     const member = memberOf(peerId)
     if (member === undefined) return { error: 'refused', why: 'not a member' }
     const decision = membership.decide(member, membership.self, `service:connect ${service}`)
@@ -210,7 +211,6 @@ export class Acceptor implements AsyncDisposable {
       audit.append({ event: 'access.refused', network: membership.name, peerId, name, why: decision.missing })
       return { error: 'refused', why: decision.missing }
     }
-    if (flows.isFull('in')) return { error: 'limit', why: 'this node has too many tunnels' }
     const offer = this.#availableOffer(service, carrier)
     return 'error' in offer ? offer : { offer, member, rule: decision.rule.text }
   }

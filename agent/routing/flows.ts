@@ -46,6 +46,7 @@ export type Flow = {
   }
 }
 export type OpenFlow = Flow & { readonly openedMs: number }
+type Caller = Pick<Flow, 'network' | 'peerId'>
 
 /** Totals since the agent started. */
 export type FlowTotal = { opened: number; sentBytes: number; receivedBytes: number }
@@ -54,7 +55,8 @@ export class Flows implements Disposable {
   readonly #audit: { append(fields: AuditFields): void }
   readonly #log: Pick<Log, 'warn'>
   readonly #flows = new Set<OpenFlow>()
-  readonly #counts = { in: 0, out: 0 }
+  /** Incoming tunnels, with those that are still connecting to their application. */
+  readonly #incoming = new Set<Caller | OpenFlow>()
   /** Flows that receive in bulk or have stalled while doing so, with the time at which each last asked for its share. */
   readonly #busy = new Map<OpenFlow, number>()
   /** Totals of closed flows. */
@@ -70,14 +72,12 @@ export class Flows implements Disposable {
     this.#timer = setInterval(() => this.#check(), CHECK_MS).unref()
   }
 
-  isFull(direction: Flow['direction']): boolean {
-    return this.#counts[direction] >= FLOWS_MAX
-  }
-
-  /** Counts an incoming tunnel towards the limit while it connects to its application. */
-  reserve(): Disposable {
-    this.#counts.in++
-    return { [Symbol.dispose]: () => void this.#counts.in-- }
+  /** Holds room for an incoming tunnel while it connects to its application. Undefined if there is none, and the caller has its share. */
+  reserve({ network, peerId }: Caller): Disposable | undefined {
+    const caller = { network, peerId }
+    if (this.#incoming.size >= FLOWS_MAX && !this.#makeRoom(caller)) return undefined
+    this.#incoming.add(caller)
+    return { [Symbol.dispose]: () => void this.#incoming.delete(caller) }
   }
 
   /** Oldest first. */
@@ -96,7 +96,7 @@ export class Flows implements Disposable {
   add(flow: Flow): void {
     const open = { ...flow, openedMs: performance.now() }
     this.#flows.add(open)
-    this.#counts[flow.direction]++
+    if (flow.direction === 'in') this.#incoming.add(open)
     flow.stream.shareWindow?.(() => this.#shareOf(open))
     flow.stream.once('close', () => this.#closed(open))
     if (flow.stream.destroyed) this.#closed(open)
@@ -113,6 +113,21 @@ export class Flows implements Disposable {
   [Symbol.dispose](): void {
     clearInterval(this.#timer)
     for (const flow of this.list()) this.#closed(flow)
+  }
+
+  /** Resets the longest idle tunnel of the member with the most. Networks are compared first, since one can admit any number of keys. */
+  #makeRoom(caller: Caller): boolean {
+    const networks = Map.groupBy(this.#incoming, ({ network }) => network)
+    const own = networks.get(caller.network) ?? []
+    const other = aboveShare(networks, own.length)
+    const members = Map.groupBy(other ?? own, ({ peerId }) => peerId)
+    const held = other ? largest(members) : aboveShare(members, members.get(caller.peerId)?.length ?? 0)
+    const [idlest] = (held ?? []).filter((one) => 'stream' in one).sort((a, b) => a.stream.activeMs - b.stream.activeMs)
+    if (idlest === undefined) return false
+    this.#log.warn({ service: idlest.service, node: idlest.node }, 'tunnel.evicted')
+    idlest.stream.destroy(new Error('this node has too many tunnels'))
+    this.#closed(idlest)
+    return true
   }
 
   #shareOf(flow: OpenFlow): number {
@@ -149,7 +164,7 @@ export class Flows implements Disposable {
 
   #closed(flow: OpenFlow): void {
     if (!this.#flows.delete(flow)) return
-    this.#counts[flow.direction]--
+    this.#incoming.delete(flow)
     this.#busy.delete(flow)
     addTo(this.#ended[flow.direction], flow.stream)
     const { direction, network, service, peerId, node: name, path, rule, stream } = flow
@@ -157,6 +172,16 @@ export class Flows implements Disposable {
     const { sentBytes, receivedBytes } = stream
     this.#audit.append({ event, network, service, peerId, name, path, rule, flows: 1, sentBytes, receivedBytes })
   }
+}
+
+/** The largest group, if it can give one up to a group of `count` without becoming the smaller of the two. */
+function aboveShare<One>(groups: Map<string, One[]>, count: number): One[] | undefined {
+  const most = largest(groups)
+  return most.length >= count + 2 ? most : undefined
+}
+
+function largest<One>(groups: Map<string, One[]>): One[] {
+  return groups.values().reduce((most, group) => (group.length > most.length ? group : most), [])
 }
 
 function addTo(total: FlowTotal, { sentBytes, receivedBytes }: Flow['stream']): void {

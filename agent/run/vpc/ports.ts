@@ -108,7 +108,8 @@ export class Ports implements AsyncDisposable {
       audit.append({ event: 'access.refused', network: network.name, peerId, name, why: decision.missing })
       return refuse(tunnel, { error: 'refused', why: decision.missing })
     }
-    if (router.flows.isFull('in')) return refuse(tunnel, { error: 'limit', why: 'this node has too many tunnels' })
+    using room = router.flows.reserve({ network: network.name, peerId })
+    if (room === undefined) return refuse(tunnel, { error: 'limit', why: 'this node has too many tunnels' })
     let socket: Socket
     try {
       socket = await this.#connect(request, withTimeout(CONNECT_MS_MAX, signal))

@@ -118,8 +118,19 @@ describe('open tunnels', () => {
 
   it('are so many at most', () => {
     for (let nth = 0; nth < 4_096; nth++) flows.add(flow(new FakeStream()))
-    expect([flows.isFull('in'), flows.isFull('out')]).toEqual([true, false])
+    expect(flows.reserve({ network: 'home', peerId: 'id' })).toBeUndefined()
     expect(flows.cut(({ service }) => service === 'web', 'enough')).toBe(4_096)
-    expect(flows.isFull('in')).toBe(false)
+    expect(flows.reserve({ network: 'home', peerId: 'id' })).toBeDefined()
+  })
+
+  it.each([
+    ['member', (nth: number) => ({ network: 'home', peerId: `greedy-${Math.min(1, nth % 3)}` })],
+    ['network', (nth: number) => ({ network: 'club', peerId: `made-up-${Math.max(2, nth)}` })],
+  ])('of the greediest %s give way to a newcomer, the longest idle first', (_, callerOf) => {
+    const streams = Array.from({ length: 4_096 }, (_, nth) => Object.assign(new FakeStream(), { activeMs: nth }))
+    for (const [nth, stream] of streams.entries()) flows.add(flow(stream, nth === 0 ? {} : callerOf(nth)))
+    expect(flows.reserve({ network: 'home', peerId: 'laptop' })).toBeDefined()
+    expect(flows.reserve(callerOf(1))).toBeUndefined()
+    expect(streams.filter(({ destroyed }) => destroyed)).toEqual([streams[1]])
   })
 })
