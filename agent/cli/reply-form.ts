@@ -1,6 +1,9 @@
 /** Holds values from the agent to a strict form before they reach a program, or a file that a program will read. The agent may be compromised. */
 import { AgentError } from '../error.ts'
 
+/** No key, token or address is longer. */
+const VALUE_LENGTH_MAX = 8_192
+
 /** Runs `make`, which checks the reply to `path`. @throws {AgentError} `failed` */
 export function validated<Made>(path: string, make: () => Made): Made {
   try {
@@ -15,6 +18,6 @@ export function validated<Made>(path: string, make: () => Made): Made {
 
 /** For use inside `validated`. */
 export function matching(text: unknown, pattern: RegExp): string {
-  if (typeof text === 'string' && pattern.test(text)) return text
+  if (typeof text === 'string' && text.length <= VALUE_LENGTH_MAX && pattern.test(text)) return text
   throw new Error(`a value does not match ${pattern}`)
 }

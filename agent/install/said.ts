@@ -28,7 +28,7 @@ export type Asking = { get<Reply>(path: string): Promise<Reply>; isOwn(): Promis
 /** A network's domain. */
 const DOMAIN_PATTERN = /^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\.internal$/
 /** Nix allows more in a key's name, but users paste this one into shells and Nix expressions. */
-const KEY_NAME_PATTERN = /^[\w.-]+:/
+const KEY_NAME_PATTERN = /^[\w.-]{1,128}:/
 /** A reverse zone within 127.0.0.0/8. */
 const REVERSE_PATTERN = /^(\d{1,3}\.){1,2}127\.in-addr\.arpa$/
 

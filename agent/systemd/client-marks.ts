@@ -34,10 +34,10 @@ function markedAddresses(text: string): string[] {
 type Mark = { part: string; address: string; where: string }
 
 /** The marks in the files below the directory `root`. `read` returns undefined for a file that it cannot read. */
-export function marksIn(root: string, read: (file: string) => string | undefined): Mark[] {
+export function marksIn(root: string, read: (file: string, part: string) => string | undefined): Mark[] {
   return Object.entries(MARKED_FILES).flatMap(([part, patterns]) => {
     const marks = globSync(patterns.map((pattern) => join(root, pattern))).flatMap((file) =>
-      markedAddresses(read(file) ?? '').map((address) => ({ file, address })),
+      markedAddresses(read(file, part) ?? '').map((address) => ({ file, address })),
     )
     return [...Map.groupBy(marks, ({ address }) => address)].map(([address, same]) => ({
       part,

@@ -155,8 +155,10 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
 
 /** @throws {AgentError} `failed` if settings of these parts still point at the agent, which the manifest does not list or which were rewritten */
 function checkUnmarked(root: Root, parts: readonly Part[]): void {
-  const read = (file: string) => root.read(join('/', relative(root.directory, file)))?.toString('latin1')
-  const left = marksIn(root.directory, read).filter(({ part }) => parts.includes(part as Part))
+  // Another part's file may be unreadable, which must not keep these from being removed.
+  const read = (file: string, part: string) =>
+    parts.includes(part as Part) ? root.read(join('/', relative(root.directory, file)))?.toString('latin1') : undefined
+  const left = marksIn(root.directory, read)
   if (left.length === 0) return
   const places = left.map(({ where }) => where).join('; ')
   throw new AgentError('failed', `${places}: any user could take that port once the agent is removed`, {

@@ -150,6 +150,7 @@ describe('what an agent says for the configuration of others', () => {
       [nixConfOf, 'nix-conf', { ...nix, publicKey: `${hook} ${KEY}` }],
       [nixConfOf, 'nix-conf', { ...nix, url: `${URL}${hook}/nix` }],
       [nixConfOf, 'nix-conf', { ...nix, url: 'http://192.0.2.1:80/nix' }],
+      [nixConfOf, 'nix-conf', { ...nix, publicKey: 'a'.repeat(128) + KEY }],
       [nixConfOf, 'nix-conf', { lines: nix.lines }],
       [dnsConfOf, 'dns-conf', { ...dns, domains: ['com'] }],
       [dnsConfOf, 'dns-conf', { ...dns, domains: ['google.internal'] }],
