@@ -7,6 +7,7 @@
  * Linux protects its memory because it began as root, and Node's signal-activated debugger is disabled.
  */
 import { spawn } from 'node:child_process'
+import { readFileSync } from 'node:fs'
 import { fileURLToPath } from 'node:url'
 import type { Explained } from './cli/explained.ts'
 import { AgentError } from './error.ts'
@@ -17,6 +18,11 @@ import { printable } from './printable.ts'
 const ANSWER_BYTES_MAX = 256 * 1024
 /** The directory's owner can suspend the helper. Checking the largest databases takes minutes. A restore has no limit, since it reads all content. */
 const WORK_MS_MAX = 60 * 60_000
+/** Within that limit, the helper gets this long, and a second for each mebibyte that it reads. A planted pipe or query would never end. */
+const STALL_MS_MAX = 60_000
+/** The helper runs outside the service's limits. Deriving a backup's key takes up to 1 GiB. */
+const MEMORY_KIB_MAX = 1_536 * 1024
+const WATCH_MS = 100
 const ENDING_SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP']
 const PROCESS = new URL(import.meta.url.endsWith('.ts') ? './state-process.ts' : './state-process.js', import.meta.url)
 
@@ -86,7 +92,16 @@ async function askProcess(request: string, msMax: number | undefined): Promise<A
   }
   for (const signal of ENDING_SIGNALS) process.once(signal, end)
   try {
-    const failed = new Promise<never>((_, reject) => child.once('error', reject))
+    const { promise: failed, reject } = Promise.withResolvers<never>()
+    child.once('error', reject)
+    const startedMs = performance.now()
+    using _watching = setInterval(() => {
+      const excess = excessOf(child.pid, msMax === undefined ? 0 : performance.now() - startedMs)
+      if (excess === undefined) return
+      const next =
+        'A file there is damaged or was planted. Stop the agent, and run `sudo agent restore FILE --replace`.'
+      reject(new AgentError('limit', `reading the state directory took ${excess}`, { next }))
+    }, WATCH_MS)
     // A failed write shows up in the response.
     child.stdin.on('error', () => undefined)
     // The pipe stays open, so that the helper exits when this command does.
@@ -97,6 +112,18 @@ async function askProcess(request: string, msMax: number | undefined): Promise<A
   } finally {
     for (const signal of ENDING_SIGNALS) process.off(signal, end)
     child.kill('SIGKILL')
+  }
+}
+
+function excessOf(pid: number | undefined, elapsedMs: number): string | undefined {
+  const read = (file: string, field: string) =>
+    Number(new RegExp(`^${field}:\\s*(\\d+)`, 'm').exec(readFileSync(`/proc/${pid}/${file}`, 'latin1'))?.[1])
+  try {
+    if (read('status', 'VmRSS') + read('status', 'VmSwap') > MEMORY_KIB_MAX) return 'too much memory'
+    return elapsedMs > STALL_MS_MAX + (1_000 * read('io', 'rchar')) / 2 ** 20 ? 'too long' : undefined
+  } catch {
+    // It has exited, or root lacks CAP_SYS_PTRACE.
+    return undefined
   }
 }
 

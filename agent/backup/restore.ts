@@ -255,7 +255,8 @@ function allOrNothing<Result>(directory: string, work: (moves: Moves) => Result)
         // Only a writable directory can move to another parent.
         if (stats.isDirectory() && (stats.mode & 0o200) === 0) {
           chmodSync(from, 0o700)
-          undo.push(() => chmodSync(from, stats.mode))
+          // No setuid or setgid bit: the owner may have swapped in a program by then.
+          undo.push(() => chmodSync(from, stats.mode & 0o777))
         }
         renameSync(from, to)
         undo.push(() => renameSync(to, from))

@@ -7,12 +7,14 @@
 
 import {
   chmodSync,
+  closeSync,
   constants,
   existsSync,
   lstatSync,
   mkdirSync,
+  openSync,
   readdirSync,
-  readFileSync,
+  readSync,
   statSync,
   writeFileSync,
 } from 'node:fs'
@@ -30,6 +32,7 @@ export const RESTORING = 'restoring'
 
 const LOCK = 'lock'
 const HOLDER = 'holder.json'
+const HOLDER_BYTES_MAX = 256
 /** While the directory is held, these are an empty file and one that the holder wrote. */
 export const LOCK_FILES = [LOCK, HOLDER]
 type Holder = { pid: number; since: string }
@@ -125,8 +128,10 @@ function clearLock(file: string): void {
 /** ` (process 1234, since ...)`; empty when the other agent has not written it yet. */
 function whoHolds(path: string): string {
   try {
-    const flag = constants.O_RDONLY | constants.O_NONBLOCK
-    const { pid, since } = JSON.parse(readFileSync(join(path, HOLDER), { encoding: 'utf8', flag })) as Holder
+    using stack = new DisposableStack()
+    const flags = constants.O_RDONLY | constants.O_NONBLOCK | constants.O_NOFOLLOW
+    const [fd, bytes] = [stack.adopt(openSync(join(path, HOLDER), flags), closeSync), Buffer.alloc(HOLDER_BYTES_MAX)]
+    const { pid, since } = JSON.parse(bytes.toString('utf8', 0, readSync(fd, bytes))) as Holder
     return ` (process ${Number(pid)}, since ${String(since)})`
   } catch {
     return ''

@@ -1,5 +1,5 @@
 /** Read-only checks of a stopped agent's state directory, for `agent doctor`. */
-import { existsSync, statSync } from 'node:fs'
+import { existsSync, lstatSync, statSync } from 'node:fs'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { AgentError, reasonOf } from '../error.ts'
@@ -25,11 +25,16 @@ export function examineState(directory: string): StateFinding[] {
 }
 
 function examineDatabase(path: string): StateFinding | undefined {
+  const companions = ['-journal', '-wal', '-shm'].map((suffix) => `${path}${suffix}`)
+  const odd = companions.find((one) => lstatSync(one, { throwIfNoEntry: false })?.isFile() === false)
+  if (odd !== undefined) return corrupt(odd, 'it is not a regular file')
   // Check this first, because opening the database recovers the log.
   const log = statSync(`${path}-wal`, { throwIfNoEntry: false })
   let db: DatabaseSync | undefined
   try {
     db = new DatabaseSync(path, { readOnly: true })
+    if (db.prepare("SELECT 1 FROM sqlite_master WHERE type = 'view' COLLATE NOCASE").get())
+      return corrupt(path, 'it has a view, which no agent creates')
     const { quick_check } = db.prepare('PRAGMA quick_check(1)').get() as { quick_check: string }
     if (quick_check !== 'ok') return corrupt(path, quick_check)
     refuseNewer(db, path)

@@ -1,0 +1,67 @@
+/** What the state directory's owner plants there costs root's commands neither their time nor the machine's memory. */
+import { execFileSync } from 'node:child_process'
+import { mkdtempSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { DatabaseSync } from 'node:sqlite'
+import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
+import { StateDirectory } from '../../../agent/state/directory.ts'
+import { COPY_SUFFIX } from '../../../agent/state/upgrade.ts'
+import { workOnState } from '../../../agent/state-work.ts'
+import { needs } from '../../needs.ts'
+
+const ENDLESS = 'WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c'
+
+describe('a planted file', needs('root'), () => {
+  let directory = ''
+  beforeEach(() => {
+    directory = mkdtempSync(join(tmpdir(), 'undernet-planted-'))
+  })
+  afterEach(() => {
+    vi.restoreAllMocks()
+    rmSync(directory, { recursive: true })
+  })
+
+  function plant(name: string, sql: string): void {
+    using db = new DatabaseSync(join(directory, name))
+    db.exec(sql)
+    execFileSync('chown', ['-R', '41993:41993', directory])
+  }
+
+  function undoWithTrigger(query: string) {
+    plant(
+      `state.db${COPY_SUFFIX}`,
+      `CREATE TABLE access_tokens (id); INSERT INTO access_tokens VALUES (1);
+       CREATE TRIGGER planted AFTER DELETE ON access_tokens BEGIN ${query}; END`,
+    )
+    return workOnState('undoUpgrade', { directory })
+  }
+
+  it('is reported by the doctor', async () => {
+    plant('a.db', `CREATE VIEW schema_versions (part, version) AS SELECT 1, (${ENDLESS})`)
+    plant('b.db', 'CREATE TABLE schema_versions (part, version)')
+    execFileSync('mkfifo', [join(directory, 'b.db-journal')])
+    const findings = JSON.stringify(await workOnState('examine', { directory }))
+    expect(findings).toContain('a.db is damaged: it has a view')
+    expect(findings).toContain('b.db-journal is damaged: it is not a regular file')
+  })
+
+  it('cannot keep the helper running', async () => {
+    const now = performance.now.bind(performance)
+    vi.spyOn(performance, 'now').mockImplementation(() => 30 * now())
+    await expect(undoWithTrigger(ENDLESS)).rejects.toThrow('took too long')
+  })
+
+  it('cannot fill the memory', async () => {
+    const blobs = Array.from({ length: 6 }, (_, nth) => `zeroblob(400000000 + ${nth}) || 'x'`)
+    await expect(undoWithTrigger(`SELECT ${blobs.join()}`)).rejects.toThrow('took too much memory')
+  })
+
+  it('is not followed to name the agent that holds the directory', () => {
+    using held = StateDirectory.open(directory)
+    writeFileSync(held.file('bait'), '{"pid":1}')
+    rmSync(held.file('holder.json'))
+    symlinkSync('bait', held.file('holder.json'))
+    expect(() => StateDirectory.open(directory)).toThrow(/uses the state in \S+$/)
+  })
+})
