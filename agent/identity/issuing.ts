@@ -524,8 +524,8 @@ export class Issuer {
         },
       )
     this.#certificates.put(membership.id, chain, { lifetimeMs, isOwed })
-    if (held.some((one) => one.name === name)) this.names.note(membership.id, [{ key, name }])
-    else this.names.assign(membership.id, { key, name })
+    if (!held.some((one) => one.name === name)) this.names.assign(membership.id, { key, name })
+    this.names.note(membership.id, [{ key, name, ...(held.length === 0 && { chain }) }])
     return chain
   }
 
@@ -549,7 +549,9 @@ export class Issuer {
     const invited = isAssigned ? undefined : originOf(wanted, held)
     const isGiven = this.gave(membership, subject, isRename ? { labels } : { name, invitedAs: invited, labels })
     const vouchers = isGiven ? [] : vouchersFor(membership, wanted, held)
-    const isChosen = isRename || this.names.assignedTo(membership.id, subject) === name
+    // Once the root key's certificate has expired, a delegate's may call the member's own choice assigned.
+    const isOverstated = invited === undefined && this.names.rankOf(membership.id, { key: subject, name }) === 1
+    const isChosen = isAssigned || (!isOverstated && this.names.assignedTo(membership.id, subject) === name)
     checkLabels(labels)
     if (membership.revocations.isRevoked(subject)) return { fault: 'revoked', why: `the key of "${name}" was revoked` }
     const taken = this.naming.refusal(membership, wanted, held, (key) => this.#sources(membership, key).length > 0)

@@ -254,11 +254,8 @@ export class Revocations {
       const weights = this.#perDelegate.get(hexOf(key))
       if (weights) weights.live = this.by(key).reduce((sum, one) => sum + weightOf(one.statement), 0)
     }
-    if (scope === 'labels') this.#labels.delete(hexOf(key))
-    else this.#standing.delete(hexOf(key))
-    // Ending an issuer changes what its statements about other keys do.
-    if (scope !== 'labels' && this.#perDelegate.has(hexOf(key)))
-      for (const cache of [this.#labels, this.#standing]) cache.clear()
+    // A former delegate can still sign void ones, which must not cost a new merge each.
+    if (known !== undefined || this.#isEffective(revocation)) this.#forgetEffects(statement)
     this.#arrived.push(revocation)
     if (delegation === undefined && scope !== 'labels' && this.#perDelegate.has(hexOf(key))) this.#reprieves++
     return true
@@ -454,6 +451,14 @@ export class Revocations {
     return this.list().filter(
       (one) => sameBytes(one.statement.issuer, issuer) && this.isVoid(one) && this.#isEffective(one),
     )
+  }
+
+  #forgetEffects({ scope, key }: RevocationFields): void {
+    if (scope === 'labels') this.#labels.delete(hexOf(key))
+    else this.#standing.delete(hexOf(key))
+    // Ending an issuer changes what its statements about other keys do.
+    if (scope !== 'labels' && this.#perDelegate.has(hexOf(key)))
+      for (const cache of [this.#labels, this.#standing]) cache.clear()
   }
 
   #isEffective(one: Revocation): boolean {

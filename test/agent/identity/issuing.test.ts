@@ -1,7 +1,7 @@
 /** What a node signs for a network: within what it may, under names that are one key's, never older than what it replaces. */
 import { randomBytes } from 'node:crypto'
 import fc from 'fast-check'
-import { describe, expect, it } from 'vitest'
+import { describe, expect, it, vi } from 'vitest'
 import { EXEMPTED_MAX } from '../../../agent/identity/exemptions.ts'
 import type { Roll } from '../../../agent/identity/issuing.ts'
 import { memberNameFor, toMemberName, withoutSuffix } from '../../../agent/identity/member-names.ts'
@@ -9,6 +9,7 @@ import type { Membership } from '../../../agent/identity/membership.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import { type Chain, issueCertificate } from '../../../protocols/membership/certificate.ts'
 import { kindOf } from '../../../protocols/membership/exchange.ts'
+import { isNamedByRoot } from '../../../protocols/membership/name-origin.ts'
 import { DEFAULT_GRANTS, issuePolicy } from '../../../protocols/membership/policy.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { NAME_PATTERN } from '../../../protocols/membership/words.ts'
@@ -597,6 +598,37 @@ describe('a delegate', () => {
     expect(founder.issuer.gave(founder.net, subject, named)).toBe(true)
     expect(founder.issuer.gave(founder.net, subject, { ...named, labels: { role: 'admin' } })).toBe(false)
     expect(founder.issuer.gave(founder.net, key.publicKey, { ...named, name: 'web2' })).toBe(false)
+  })
+
+  it.each([
+    ['*', false],
+    ['db', true],
+  ])(
+    'cannot have the root key vouch for more of a name than it invited as %s, even after an expiry',
+    (invitedAs, isVouched) => {
+      const { founder, net, issuer, clock } = makeDelegate({ may: ['issue'] })
+      const claims = { subject: makeKey().publicKey, name: 'db', labels: {} }
+      founder.issuer.issue(founder.net, { ...claims, invitedAs, lifetimeMs: DAY })
+      clock.at += 2 * DAY
+      const renewed = founder.issuer.renew(founder.net, claims.subject, issuer.issue(net, claims)) as Chain
+      expect(isNamedByRoot('db', renewed)).toBe(isVouched)
+    },
+  )
+
+  it('that has lost its rights cannot have labels merged again', () => {
+    const { founder, key, delegation } = makeDelegate({ may: ['issue', 'revoke'] })
+    const { network, revocations, self } = founder.net
+    const state = (issued: number) => {
+      const fields = { network, key: self.key, labels: {}, ends: { role: null }, issued }
+      revocations.add(issueRevocation({ ...fields, scope: 'labels' }, key, delegation).bytes)
+      return revocations.labelsNow(self.key, { role: 'admin' }, NOW)
+    }
+    state(NOW)
+    founder.issuer.delegate(founder.net, key.publicKey, { may: ['issue'], notAfter: NOW + 30 * DAY })
+    state(NOW + 1)
+    const merging = vi.spyOn(revocations, 'effectiveFor')
+    expect(state(NOW + 2)).toEqual({})
+    expect(merging).not.toHaveBeenCalled()
   })
 
   it('takes no label away unless it may revoke', () => {
