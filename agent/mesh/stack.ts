@@ -11,7 +11,7 @@ import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { yamux } from '@chainsafe/libp2p-yamux'
 import type { GossipSub, GossipSubComponents } from '@libp2p/gossipsub'
-import { type Identify, type IdentifyPush, identify, identifyPush } from '@libp2p/identify'
+import { type Identify, type IdentifyPush, type IdentifyPushComponents, identify } from '@libp2p/identify'
 import {
   type Connection,
   type ConnectionGater,
@@ -40,6 +40,7 @@ import type { Gate } from './admission/gate.ts'
 import type { Newcomers } from './admission/newcomers.ts'
 import { standingOf } from './connections.ts'
 import { makeGossip } from './gossip.ts'
+import { makeIdentifyPush } from './identify-push.ts'
 import { mergeInLibp2p } from './limits/chunk-lists.ts'
 import { heldUntilOpen } from './limits/early-input.ts'
 import { limitNegotiation, type Negotiators } from './limits/negotiation.ts'
@@ -201,8 +202,7 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
     services: {
       hello: options.gate.service,
       identify: identify(),
-      // Protocols and addresses change while connected (a network is joined, a laptop moves).
-      identifyPush: identifyPush(),
+      identifyPush: (parts: IdentifyPushComponents) => makeIdentifyPush(parts, options.gate),
       // Each open for one round trip: the DHT, `agent ping` and its impatient user at once.
       ping: ping({ maxInboundStreams: 8, maxOutboundStreams: 8 }),
       ...(options.open && {
