@@ -246,7 +246,12 @@ export class Newcomers {
 
   #makeRoom(group: string): void {
     if (this.#all.size < UNPROVEN_MAX) return
-    const idle = this.#all.values().filter((one) => !this.#handshakes.has(one))
+    let idle = [...this.#all.values()].filter((one) => !this.#handshakes.has(one))
+    // Known ranges are spared only within a reserve, since a flood may come from one.
+    for (const known of ['isFamiliar', 'isUseful'] as const) {
+      const others = idle.filter((one) => !one[known])
+      if (idle.length - others.length <= UNPROVEN_MAX * RESERVED_SHARE) idle = others
+    }
     yielding(idle, group)?.raw.abort(new Error('silent connection evicted to make room for another'))
   }
 

@@ -4,6 +4,7 @@ import { AbstractMultiaddrConnection } from '@libp2p/utils'
 import { multiaddr } from '@multiformats/multiaddr'
 import { afterEach, beforeEach, describe, expect, test, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
+import { rangeOf } from '../../../agent/mesh/addresses.ts'
 import { Gate } from '../../../agent/mesh/admission/gate.ts'
 import { Newcomers } from '../../../agent/mesh/admission/newcomers.ts'
 import { cpuMs } from '../../../agent/mesh/limits/cpu-budget.ts'
@@ -84,6 +85,14 @@ describe('newcomers', () => {
     honest.sockets[0]?.say()
     await settled()
     expect([honest.begun.length, neighbour.begun.length]).toEqual([1, 1])
+  })
+
+  test('sockets from the ranges of members and useful peers outlast a flood from any number of ranges', () => {
+    const newcomers = new Newcomers(GATE, charge, seenAt('/ip4/192.0.2.1/tcp/1'))
+    newcomers.noteUseful('publisher', rangeOf('198.51.100.1'))
+    const known = ['192.0.2.1', '198.51.100.1'].flatMap((host) => arrive(newcomers, host, 2).sockets)
+    for (let nth = 0; nth < SOCKETS_MAX + 10; nth++) arrive(newcomers, `45.${nth >> 8}.${nth % 256}.1`, 1)
+    expect(known.filter(({ status }) => status === 'open')).toHaveLength(4)
   })
 
   test('handshakes that come to nothing are so many a second; other ranges go first, then the newest', async () => {
