@@ -1,6 +1,7 @@
 /** Charges a peer for what its connection costs below the streams, and makes it wait for its turn (strangers-time.ts). */
 import { type MultiaddrConnection, type Stream, StreamMessageEvent } from '@libp2p/interface'
 import { PAUSED_BYTES_MAX } from '../../../protocols/frame.ts'
+import { PIECES_PROTOCOL } from '../../../protocols/pieces/exchange.ts'
 import type { TimeSlice } from '../../slices.ts'
 import type { QuicMuxer } from '../transports/quic-muxer.ts'
 import { cpuMs } from './cpu-budget.ts'
@@ -12,7 +13,7 @@ export const SLICE_MS_MAX = 5
 const STREAM_MS = 0.5
 /** Charged for each read of a QUIC stream, however small: a round trip through a native thread. */
 const QUIC_READ_MS = 0.1
-/** This much data on streams that this node opened makes a millisecond free. It takes a tenth to half of that. */
+/** This much downloaded content makes a millisecond free. It takes a tenth to half of that. */
 const REQUESTED_BYTES_PER_MS = 64 * 1024
 /** A read this small never waits, since it may be the last before the connection closes. */
 const SMALL_READ_BYTES = 512
@@ -47,37 +48,41 @@ export type Raw = MultiaddrConnection &
   }
 /** Yamux. */
 export type Framed = {
-  readonly client: boolean
+  /** The encrypted channel. */
+  readonly maConn: Sending
   /** Buffers data that it has not decoded yet. */
   decoder: { buffer: { append(data: Uint8Array): void }; emitFrames(data: Uint8Array): Iterable<Frame> }
-  readonly streams: readonly { streamId: number }[]
+  readonly streams: readonly (Stream & Sending & { streamId: number })[]
+  _newStream(...args: unknown[]): Sending
   addEventListener(type: 'stream', listener: (event: { detail: Stream }) => void): void
   onData(data: Uint8Array): void
   handleFrame(frame: Frame): void
   abort(error: Error): void
 }
+type Sending = { processSendQueue(): boolean }
 type Frame = { header: { streamID: number }; data?: { byteLength: number } }
 
-/** Yamux: charges for every read, and pauses the connection until its turn once it has used up its slice, or strangers their time. */
+/** Yamux: charges for every read and write, and pauses the connection until its turn once it has used up its slice, or strangers their time. */
 export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
   let isHeld = false
   let lateFrames = 0
   const endIfDue = deferEnd(raw, () => isHeld && account.isMember())
   raw.maxReadBufferLength = PAUSED_BYTES_MAX
-  /** The read that is under way. */
+  /** The read or write that is under way. */
   let slice: { startedMs: number; feesMs: number; freeMs: number } | undefined
-  const metered = (work: () => void) => {
+  const metered = <T>(work: () => T): T => {
     if (slice !== undefined || account.isMember()) return work()
     const own = { startedMs: cpuMs(), feesMs: 0, freeMs: 0 }
     slice = own
     try {
-      work()
+      return work()
     } finally {
       slice = undefined
       const workedMs = cpuMs() - own.startedMs
       account.spend(Math.max(0, workedMs - own.freeMs) + own.feesMs, workedMs)
     }
   }
+  meterOutput(muxer, metered)
   const hold = () => {
     // Also while it closes, which takes seconds if the peer does not read.
     if (raw.readStatus === 'readable') raw.pause()
@@ -156,10 +161,10 @@ export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
 /** QUIC: takes one new stream per turn, and charges for every read. What waits stays in the native code, whose limits stop the peer. */
 export function holdQuic(muxer: QuicMuxer, account: Account): void {
   muxer.beforeDelivery = () => (account.isMember() ? account.own.turn() : undefined)
-  muxer.afterRead = (sizeBytes, isRequested) => {
+  muxer.afterRead = (sizeBytes, stream) => {
     if (account.isMember()) return undefined
     const bytesMs = sizeBytes / REQUESTED_BYTES_PER_MS
-    account.spend(isRequested ? Math.max(0, QUIC_READ_MS - bytesMs) : QUIC_READ_MS + bytesMs / 2, 0)
+    account.spend(isDownload(stream) ? Math.max(0, QUIC_READ_MS - bytesMs) : QUIC_READ_MS + bytesMs / 2, 0)
     return account.isSpent() ? new Promise((resolve) => account.inTurn(resolve)) : undefined
   }
   muxer.turn = () => {
@@ -171,6 +176,18 @@ export function holdQuic(muxer: QuicMuxer, account: Account): void {
       }),
     )
   }
+}
+
+/** Output that had to wait is sent outside any read or turn, in portions that the peer chooses with its window updates. */
+function meterOutput(muxer: Framed, metered: (send: () => boolean) => boolean): void {
+  const meter = (sending: Sending) => {
+    const send = sending.processSendQueue.bind(sending)
+    sending.processSendQueue = () => metered(send)
+    return sending
+  }
+  for (const one of [muxer.maConn, ...muxer.streams]) meter(one)
+  const makeStream = muxer._newStream.bind(muxer)
+  muxer._newStream = (...args) => meter(makeStream(...args))
 }
 
 function decryptPiece(raw: Raw, bytes: number): void {
@@ -192,8 +209,11 @@ function deferEnd(raw: Raw, mustWait: () => boolean): () => void {
   return () => void (isEnding && raw.onTransportClosed())
 }
 
-function requestedBytes({ client, streams }: Framed, { header: { streamID }, data }: Frame): number {
-  // The dialler's streams have odd ids.
-  if (data === undefined || client !== (streamID % 2 === 1)) return 0
-  return streams.some(({ streamId }) => streamId === streamID) ? data.byteLength : 0
+function requestedBytes({ streams }: Framed, { header: { streamID }, data }: Frame): number {
+  return data && streams.some((one) => one.streamId === streamID && isDownload(one)) ? data.byteLength : 0
+}
+
+/** A stranger can make this node open streams of other protocols, and then fill them with anything. */
+function isDownload({ direction, protocol }: Pick<Stream, 'direction' | 'protocol'>): boolean {
+  return direction === 'outbound' && protocol === PIECES_PROTOCOL
 }

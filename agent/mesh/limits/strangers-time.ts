@@ -4,7 +4,7 @@
  *
  * This covers every protocol, because it hooks in below them, where connections, muxer frames and inbound streams are read.
  * Each request and response is processed in a charged turn, which ends when its handler first waits: a handler that goes on must take another. Only the
- * bytes of responses are free, so that downloads stay fast.
+ * bytes of requested content are free, so that downloads stay fast.
  *
  * Members are outside that half, except in `chargedTurn`. Each of their connections has its own slice of every turn of the event loop instead.
  *

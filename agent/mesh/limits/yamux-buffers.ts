@@ -31,7 +31,11 @@ type Internals = {
     readFrame(): { data?: ChunkList } | undefined
   }
   send(frame: { byteLength: number }): boolean
-  _newStream(...args: unknown[]): { sendData(data: unknown): { sentBytes: number; canSendMore: boolean } }
+  _newStream(...args: unknown[]): {
+    maxMessageSize: number
+    handleWindowUpdate(frame: unknown): void
+    sendData(data: unknown): { sentBytes: number; canSendMore: boolean }
+  }
 }
 
 /** `bytesMax` is the largest window that we grant, since a single frame may fill it. As much again may wait to be sent. */
@@ -101,6 +105,12 @@ function limitOutput(muxer: Internals, channel: MessageStream, bytesMax: number)
     const sendData = stream.sendData.bind(stream)
     stream.sendData = (data) =>
       channel.writeBufferLength > bytesMax ? { sentBytes: 0, canSendMore: false } : sendData(data)
+    const update = stream.handleWindowUpdate.bind(stream)
+    // Yamux cuts its output to the window less a header, so a window of 13 bytes would make 13 frames.
+    stream.handleWindowUpdate = (frame) => {
+      update(frame)
+      stream.maxMessageSize = Math.max(stream.maxMessageSize, PIECE_BYTES)
+    }
     return stream
   }
 }

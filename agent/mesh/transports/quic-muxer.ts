@@ -47,8 +47,9 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
   status: 'open' | 'closing' | 'closed' = 'open'
   /** Resolves when the next inbound stream may be taken; undefined if it need not wait. */
   turn = (): Promise<void> | undefined => undefined
-  /** Resolves when a stream that has just read may read again; undefined if it need not wait. `isRequested`: this node opened it. */
-  afterRead = (_sizeBytes: number, _isRequested: boolean): Promise<void> | undefined => undefined
+  /** Resolves when a stream that has just read may read again; undefined if it need not wait. */
+  afterRead = (_sizeBytes: number, _stream: Pick<QuicStream, 'direction' | 'protocol'>): Promise<void> | undefined =>
+    undefined
   /** Resolves when a stream may hand on what it has just read; undefined if it need not wait. */
   beforeDelivery = (): Promise<void> | undefined => undefined
   readonly #raw: QuicConnection
@@ -175,7 +176,7 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
     const heard = (sizeBytes: number) => {
       this.#input.read(sizeBytes)
       this.#heard()
-      const turn = this.afterRead(sizeBytes, direction === 'outbound')
+      const turn = this.afterRead(sizeBytes, stream)
       return turn && this.#wait(turn)
     }
     this.#holding++
@@ -184,7 +185,15 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
       this.#unwrittenBytes += sizeBytes
     }
     const beforeDelivery = () => this.beforeDelivery()
-    const stream = new QuicStream({ native, direction, log: this.#raw.log, heard, beforeDelivery, emptied, writing })
+    const stream: QuicStream = new QuicStream({
+      native,
+      direction,
+      log: this.#raw.log,
+      heard,
+      beforeDelivery,
+      emptied,
+      writing,
+    })
     this.streams.push(stream)
     const forget = () => {
       this.streams = this.streams.filter((one) => one !== stream)

@@ -439,11 +439,13 @@ describe('new streams', () => {
   ])('of %s over QUIC are charged for each read, or not', async (_who, isMember) => {
     const { ours, theirs } = await counted('/ip4/127.0.0.1/udp/0/quic-v1', isMember)
     const muxer = ours as unknown as QuicMuxer
-    const waits = Array.from({ length: 100 }, () => muxer.afterRead(1, false))
+    const waits = Array.from({ length: 100 }, () => muxer.afterRead(1, { direction: 'inbound', protocol: '' }))
     expect(waits.at(-1) !== undefined).toBe(!isMember)
     const afterRead = vi.spyOn(muxer, 'afterRead')
     ;(await theirs.createStream()).send(Uint8Array.of(1))
-    await until('a read is reported', () => afterRead.mock.calls.some(([bytes, isOurs]) => bytes === 1 && !isOurs))
+    await until('a read is reported', () =>
+      afterRead.mock.calls.some(([bytes, { direction }]) => bytes === 1 && direction === 'inbound'),
+    )
   })
 })
 
