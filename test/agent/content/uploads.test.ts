@@ -282,7 +282,8 @@ describe('over real streams', () => {
     const store = new Store()
     const node = await Peer.start(known)
     await store.publish(BLOB)
-    const uploads = new Uploads({ rateBytes })
+    // On a busy machine, a peer would count as absent between two of its turns.
+    const uploads = new Uploads({ rateBytes, ...(rateBytes === undefined && { now: () => 0 }) })
     let servedBytes = 0
     let begins = 0
     const server = await PieceServer.start({
