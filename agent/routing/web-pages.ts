@@ -118,7 +118,8 @@ export function hostRefusal(head: Head, site: Site): Answer | undefined {
   if (isAllowed(host, site)) return undefined
   const service = serviceName(target)
   const isBrowser = head.headers['sec-fetch-site'] !== undefined || couldBeFromPage(head)
-  if (forward?.isIsolated && isBrowser && parseForwardedName(host) === undefined) {
+  const isLocal = leadsTo(host, site) || host.endsWith('.localhost')
+  if (forward?.isIsolated && isBrowser && isLocal && parseForwardedName(host) === undefined) {
     // With `ssh -L`, the browser uses another port.
     const [port = ''] = /:\d+$/.exec(head.headers.host ?? '') ?? []
     const address = `http://${forwardedName(target)}${port}`
@@ -128,7 +129,8 @@ export function hostRefusal(head: Head, site: Site): Answer | undefined {
   const name = normalName(host) ?? 'NAME'
   if (parseForwardedName(name) !== undefined && forward !== undefined)
     return answerOf(421, 'Misdirected Request', `This is ${service}, not ${name}: use ${forwardedName(target)}.`)
-  const text = `This is ${service}, which does not answer to ${name}: a web page could have sent this request.
+  // A page that has rebound its name can read this, so it names neither the service nor its network.
+  const text = `This service does not answer to ${name}: a web page could have sent this request.
 If ${name} is a name of this machine, or a site of your own reverse proxy, ${howToAllow(name, site)}`
   return answerOf(421, 'Misdirected Request', text)
 }

@@ -7,7 +7,7 @@ import pino from 'pino'
 import { expect, it, vi } from 'vitest'
 import { readChecked } from '../../../agent/routing/checked-reader.ts'
 import { ForwardedPorts } from '../../../agent/routing/forwarded-ports.ts'
-import { pageRefusal } from '../../../agent/routing/web-pages.ts'
+import { hostRefusal, pageRefusal } from '../../../agent/routing/web-pages.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 
 vi.mock('node:os', async (original) => ({ ...(await original<object>()), hostname: () => 'laptop.corp.example' }))
@@ -313,4 +313,11 @@ it('passes on nothing of the path that follows an endless method', async () => {
   const { passed, told } = await sent(method, ' /', ...path)
   expect(passed).toBe(method)
   expect(told).toContain('431')
+})
+
+it.each([false, true])('tells a rebound name neither the service nor its network (isolated: %s)', (isIsolated) => {
+  const head = { method: 'GET', url: '/', headers: { host: 'rebound.example:8000', 'sec-fetch-site': 'same-origin' } }
+  const refusal = hostRefusal(head, { ...site, forward: { port: 8000, isIsolated }, onRefused: () => undefined })
+  expect(refusal?.status).toBe(421)
+  expect(JSON.stringify(refusal)).not.toContain('home')
 })
