@@ -3,7 +3,7 @@
  * authorization first.
  */
 import type { FastifyReply, FastifyRequest } from 'fastify'
-import { Slots } from '../content/fetch/slots.ts'
+import { Slots } from '../slots.ts'
 import { OciError } from './errors.ts'
 import { MANIFEST_BYTES_MAX, tooLarge } from './manifests.ts'
 import { type Algorithm, algorithmOf, type OciDigest, parsePath, parseTag, type Reference, type Tag } from './names.ts'

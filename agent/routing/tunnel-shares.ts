@@ -11,10 +11,16 @@ import { AgentError } from '../error.ts'
 import { accountOf } from '../http/accounts.ts'
 import { connectedUsers, endsOf } from '../http/caller.ts'
 import { READ_EVERY_MS } from '../http/connection-limit.ts'
+import { accountBehind, takeTurn } from '../http/user-turns.ts'
+import { SlotsByPeer } from '../slots.ts'
 import { FLOWS_MAX, type Flow } from './flows.ts'
 
 /** The member also counts pooled streams, and those whose end it has not seen yet. */
 const PER_MEMBER_MAX = TUNNELS_PER_PEER_MAX - 32
+/** Tunnels that one user may be opening to one member. Others' requests queue behind these, here and at that member. */
+export const OPENING_MAX = 32
+/** A slower one no longer counts, so that a service that hangs does not hold up the member's others. */
+const OPENING_MS_MAX = 500
 
 type Stream = Pick<Flow['stream'], 'activeMs' | 'destroyed' | 'destroy' | 'once'>
 export type Share = { readonly peerId: string | undefined; readonly client: Socket | undefined }
@@ -31,6 +37,7 @@ export class TunnelShares {
   readonly #limits: { perMember: number; total: number }
   readonly #slots = new Set<Slot>()
   readonly #counts = new Map<string | undefined, number>()
+  readonly #opening = new SlotsByPeer(OPENING_MAX, Number.POSITIVE_INFINITY)
   #reading: Promise<Map<string, number>> | undefined
   #readMs = Number.NEGATIVE_INFINITY
 
@@ -50,7 +57,7 @@ export class TunnelShares {
   ): Promise<T> {
     const slot = await this.#take(share, signal)
     try {
-      const opened = await open(AbortSignal.any([signal, slot.evicted.signal]))
+      const opened = await this.#inTurn(share, AbortSignal.any([signal, slot.evicted.signal]), open)
       // Not every step of opening heeds the signal.
       if (slot.evicted.signal.aborted) opened.stream.destroy(slot.evicted.signal.reason as Error)
       slot.evicted.signal.throwIfAborted()
@@ -71,6 +78,26 @@ export class TunnelShares {
       return await wait(AbortSignal.any([signal, slot.evicted.signal]))
     } finally {
       this.#release(slot)
+    }
+  }
+
+  /** Opening takes milliseconds of work at both ends, and a client need not send a byte for it. */
+  async #inTurn<T>(
+    { peerId, client }: Share,
+    signal: AbortSignal,
+    open: (signal: AbortSignal) => Promise<T>,
+  ): Promise<T> {
+    const account = client === undefined ? accountOf(undefined) : await accountBehind(client)
+    const free = await this.#opening.take(`${account} ${peerId}`, signal)
+    let late: NodeJS.Timeout | undefined
+    try {
+      if (client !== undefined) await takeTurn(client)
+      signal.throwIfAborted()
+      late = setTimeout(free, OPENING_MS_MAX)
+      return await open(signal)
+    } finally {
+      clearTimeout(late)
+      free()
     }
   }
 

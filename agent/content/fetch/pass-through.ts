@@ -22,6 +22,7 @@ import {
 import { untilAborted } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
+import { Slots, SlotsByPeer } from '../../slots.ts'
 import type { BlobSource, Fault, FetchOptions, PieceList } from '../content.ts'
 import type { BlobDownload, Downloads } from '../downloads.ts'
 import { type Side, Sides, sideOf } from '../sides.ts'
@@ -32,7 +33,6 @@ import { Deadline, type Grace } from './deadline.ts'
 import { Deliveries } from './deliveries.ts'
 import { Laggards } from './laggards.ts'
 import { type OpenStreams, type PieceSession, PieceSessions } from './piece-sessions.ts'
-import { Slots, SlotsByPeer } from './slots.ts'
 import { checkEmpty } from './statements.ts'
 
 /** Held in memory until it is read. */

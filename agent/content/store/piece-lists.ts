@@ -8,9 +8,9 @@ import { fromHex } from '../../../protocols/hex.ts'
 import { setLatest } from '../../../protocols/latest.ts'
 import { HASH_BYTES, merkleRoot, merkleRootInTurns, PIECE_BYTES, PieceHasher } from '../../../protocols/pieces/tree.ts'
 import { AgentError } from '../../error.ts'
+import { Slots } from '../../slots.ts'
 import { type Database, migrate } from '../../state/database.ts'
 import type { BlobSource, PieceList } from '../content.ts'
-import { Slots } from '../fetch/slots.ts'
 import { Sides } from '../sides.ts'
 
 /** Lists take 1/8192 of what they describe: this is for 512 GiB of blobs. */

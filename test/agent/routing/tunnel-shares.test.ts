@@ -2,8 +2,9 @@
 import { once } from 'node:events'
 import { createServer, type Socket } from 'node:net'
 import { PassThrough } from 'node:stream'
-import { describe, expect, it, onTestFinished } from 'vitest'
-import { TunnelShares } from '../../../agent/routing/tunnel-shares.ts'
+import { setImmediate as nextTurn } from 'node:timers/promises'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
+import { OPENING_MAX, TunnelShares } from '../../../agent/routing/tunnel-shares.ts'
 import { needs } from '../../needs.ts'
 import { connectAs, NOBODY } from '../../users.ts'
 
@@ -47,6 +48,19 @@ describe('tunnels', needs('root'), () => {
     const held = await Promise.all([1, 2, 3].map((activeMs) => open(shares, undefined, undefined, activeMs)))
     await open(shares, ROOT, 'nas')
     expect(held.map(({ destroyed }) => destroyed)).toEqual([true, false, false])
+  })
+
+  it('open a few at a time for each user, unless those hang', async () => {
+    const [shares, client] = [new TunnelShares(), await clientOf(NOBODY)]
+    vi.useFakeTimers({ toFake: ['setTimeout'] })
+    onTestFinished(() => void vi.useRealTimers())
+    const hangs = vi.fn(() => new Promise<never>(() => undefined))
+    for (let nth = 0; nth < 2 * OPENING_MAX; nth++) void shares.open({ peerId: 'nas', client }, never, hangs)
+    while (hangs.mock.calls.length < OPENING_MAX) await nextTurn()
+    await open(shares, ROOT, 'nas')
+    expect(hangs).toHaveBeenCalledTimes(OPENING_MAX)
+    vi.runOnlyPendingTimers()
+    await expect.poll(() => hangs.mock.calls.length).toBe(2 * OPENING_MAX)
   })
 
   it('are closed if they open after they were cancelled', async () => {

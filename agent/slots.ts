@@ -1,5 +1,5 @@
 /** Semaphores with a first-come, first-served queue. */
-import { onAbort } from '../../abort.ts'
+import { onAbort } from './abort.ts'
 
 export class Slots {
   #free: number
