@@ -8,6 +8,8 @@ import type { Run } from './machine.ts'
 
 /** Enough for the 1,000 mounts that FUSE allows. Their owner can suspend the process that detaches them. */
 const DETACH_SECONDS_MAX = 20
+/** PATH_MAX, at four bytes for each escape. Renaming can make a mount's path far longer, but no call takes such a path. */
+const ESCAPED_PATH_BYTES_MAX = 4 * 4096
 
 /**
  * Shell functions, shared with the package's scripts. Each takes directories whose parents only root can write.
@@ -15,13 +17,14 @@ const DETACH_SECONDS_MAX = 20
  * Root must not unmount here: an intruder can swap in a link or withdraw a mount, and so lead `umount` to any other. Each mount is detached as its owner,
  * who gains nothing by misleading that process. Only the parent's listing proves that a directory is gone, since a mount can answer that it does not exist.
  */
-export const PAST_FUSE = String.raw`# Users' FUSE mounts on the directory $1, and below it if $2 is "/": the path, escaped for printf's %b, the uid and the gid. Outermost first.
+export const PAST_FUSE = String.raw`# Users' FUSE mounts on the directory $1, and below it if $2 is "/": the uid, the gid and the path, escaped for printf's %b. Outermost first.
 fuse_mounts() {
   awk -F '[ ]' -v top="$(realpath -m "$(dirname "$1")")/$(basename "$1")" -v below="$2" '
+    length($5) > ${ESCAPED_PATH_BYTES_MAX} { next }
     / - fuse[. ]/ && ($5 == top || (below && index($5, top below) == 1)) && match($NF, /,user_id=[1-9][0-9]*,group_id=[0-9]+/) {
       split(substr($NF, RSTART, RLENGTH), ids, /[,=]/)
-      print $5, ids[3], ids[5]
-    }' /proc/self/mountinfo 2>/dev/null | sed 's/\\/\\0/g' | LC_ALL=C sort
+      print ids[3], ids[5], $5
+    }' /proc/self/mountinfo 2>/dev/null | sed 's/\\/\\0/g' | LC_ALL=C sort -k3
 }
 
 detach() {
@@ -29,10 +32,11 @@ detach() {
   [ -u $program ] || program=/bin/fusermount
   # The owner could trace a program that is not setuid, and take what it inherits from root.
   [ -u $program ] || return 0
-  while read -r path uid gid; do
-    printf '%s\0' "--reuid=$uid" "--regid=$gid" --clear-groups $program -uz
-    printf '%b\0' "$path"
-  done | env -i -C / PATH="$PATH" setsid -w timeout -s KILL ${DETACH_SECONDS_MAX} xargs -0rn6 setpriv >/dev/null 2>&1 || true
+  # Not xargs: it also splits its input by size, which made a path the program.
+  env -i -C / PATH="$PATH" setsid -w timeout -s KILL ${DETACH_SECONDS_MAX} sh -c 'while read -r uid gid escaped; do
+    path=$(printf %b. "$escaped")
+    setpriv --reuid="$uid" --regid="$gid" --clear-groups -- "$1" -uz -- "${'$'}{path%.}" </dev/null
+  done' sh $program >/dev/null 2>&1 || true
 }
 
 uncover() {
@@ -60,6 +64,26 @@ remove_trees() {
     fi
   done
 }`
+
+/**
+ * Unmounts the volumes at `$1/DIRECTORY/ID`, and then `$1`. Only root can change those paths. Stopping the mount unit would have systemd unmount
+ * users' mounts inside the volumes too, by paths that may lead anywhere by then.
+ */
+export const UNMOUNT_VOLUMES = `unmount_volumes() {
+  fuse_mounts "$1" / | detach
+  for path in $(cut -d ' ' -f5 /proc/self/mountinfo | grep -aEx "$1/[a-z0-9]+/[0-9a-f]{32}" | tac); do
+    umount --no-canonicalize --internal-only "$path" || return
+  done
+  # Any user can keep the empty directory busy.
+  ! mountpoint -q "$1" || umount --lazy "$1"
+}`
+
+/** @throws {AgentError} `failed` if one is in use */
+export async function unmountVolumes(run: Run, top: string): Promise<void> {
+  const script = `${PAST_FUSE}\n${UNMOUNT_VOLUMES}\nunmount_volumes "$1"`
+  const { status, output } = await run(['/bin/sh', '-c', script, 'sh', top])
+  if (status !== 0) throw new AgentError('failed', `cannot unmount a volume, which may be in use:\n${output}`)
+}
 
 /** Detaches the mounts that cover these directories. */
 export async function uncover(run: Run, paths: readonly string[]): Promise<void> {

@@ -25,6 +25,7 @@ import { requireRootOnly } from '../volumes/disk/root-directory.ts'
 import type { Wanted } from './change.ts'
 import { LAUNCHER } from './layout.ts'
 import { type Command, isPackaged, must, type Run, stopUnits } from './machine.ts'
+import { unmountVolumes } from './mounts.ts'
 import { packageAdvice } from './podman-needs.ts'
 import type { Root } from './root.ts'
 
@@ -46,18 +47,15 @@ export const REFRESH_VOLUMES: Command[] = [['systemctl', 'daemon-reload'], RESTA
 export const START_VOLUMES: Command[] = [...REFRESH_VOLUMES, ['systemctl', 'start', SOCKET, DRIVER]]
 export const IS_LISTENING: Command = ['systemctl', 'is-active', SOCKET]
 const STOP_HELPER: Command = ['systemctl', 'stop', SOCKET, DRIVER, SERVICE]
-const UNMOUNT: Command = ['systemctl', 'stop', VOLUMES_MOUNT_UNIT]
+/** How plans show `unmountVolumes`. */
+const UNMOUNT: Command = ['umount', `${VOLUMES_MOUNTS}/*/*`, VOLUMES_MOUNTS]
 const REMOVE_MOUNTS: Command = ['rm', '-df', VOLUMES_MOUNTS]
 export const STOP_VOLUMES = [STOP_HELPER, UNMOUNT, REMOVE_MOUNTS]
 
 /** Stops the helper and unmounts the volumes. @throws {AgentError} `failed` if one is in use */
 export async function stopVolumes(run: Run): Promise<void> {
   await stopUnits(run, STOP_HELPER)
-  await stopUnits(run, UNMOUNT).catch(async (error: unknown) => {
-    if (readFileSync('/proc/self/mounts', 'utf8').includes(` ${VOLUMES_MOUNTS}/`)) throw error
-    // Any user can keep the empty directory busy.
-    await must(run, ['umount', '--lazy', VOLUMES_MOUNTS])
-  })
+  await unmountVolumes(run, VOLUMES_MOUNTS)
   await must(run, REMOVE_MOUNTS)
 }
 

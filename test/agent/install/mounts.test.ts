@@ -1,7 +1,7 @@
 /** Deleting past an intruder's FUSE mounts, in a mount namespace with its own /var. Nobody answers for these mounts, so whatever enters one hangs. */
 import { execFileSync } from 'node:child_process'
 import { describe, expect, it } from 'vitest'
-import { PAST_FUSE } from '../../../agent/install/mounts.ts'
+import { PAST_FUSE, UNMOUNT_VOLUMES } from '../../../agent/install/mounts.ts'
 import { needs } from '../../needs.ts'
 
 /** Runs the script, and returns what it printed, followed by the mounts that are left. */
@@ -11,8 +11,9 @@ mount -t tmpfs tmpfs /var; cd /var
 fuse() { mount -ci -t fuse.evil -o "fd=$1,rootmode=40000,user_id=\${3:-65534},group_id=65534,allow_other" evil "$2"; }
 exec 3<>/dev/fuse 4<>/dev/fuse 5<>/dev/fuse 6<>/dev/fuse 7<>/dev/fuse
 ${PAST_FUSE}
+${UNMOUNT_VOLUMES}
 # Runs a command right after the mounts have been listed.
-race() { move=$1; sort() { listed=$(command sort); eval "$move"; echo "$listed"; }; }
+race() { move=$1; sort() { listed=$(command sort "$@"); eval "$move"; echo "$listed"; }; }
 ${script}
 grep -o ' /var/[^ ]*' /proc/self/mountinfo | tail -n +$((before + 1))`
   const prefix = `before=$(grep -o ' /var/[^ ]*' /proc/self/mountinfo | wc -l)\n`
@@ -64,6 +65,26 @@ fuse 3 /var/home
 race 'umount -cil /var/home'
 uncover /var/home; ls home`)
     expect(left).toEqual(['volume', '/var/home'])
+  })
+
+  it('cannot make root run a path, however long another one is', () => {
+    const left = after(String.raw`mkdir last; fuse 3 /var/last
+printf '#!/bin/sh\ntouch /var/ran\n' >program; chmod +x program
+for length in $(seq 130985 131000); do printf "65534 100000 /%0$length""d\n65534 65534 /var/program\n" 0; done >list
+echo 65534 65534 /var/last >>list; detach <list; echo *`)
+    expect(left).toEqual(['last', 'list', 'program'])
+  })
+
+  it.each([
+    ['do not keep it mounted', ':', ['data', '/var/victim']],
+    ['cannot lead root elsewhere', 'mv $v/z $v/y; ln -s /var $v/z', ['failed', 'data', '/var/victim']],
+  ])('in a volume %s', (_, move, expected) => {
+    const left = after(`v=/var/top/65534/${'a'.repeat(32)}
+for one in victim top $v; do mkdir -p $one; mount -t tmpfs tmpfs $one; done
+touch victim/data; mkdir -p $v/z/victim; fuse 3 $v/z/victim
+race '${move}'
+unmount_volumes /var/top 2>/dev/null || echo failed; ls victim`)
+    expect(left.slice(0, 3)).toEqual(expected)
   })
 
   it('cannot pass for a deleted directory', () => {
