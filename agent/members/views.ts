@@ -94,6 +94,11 @@ export class MembershipViews {
     const known = this.#known(membership)
     const found = known.soleBearer(reference)
     if (found !== undefined) return this.#withRestated(membership, found)
+    const key = publisherOf(reference)
+    if (key !== undefined && membership.revocations.isRevoked(key))
+      throw new AgentError('not-found', `${reference} was revoked from ${membership.name}`, {
+        next: '`agent audit` shows when and by whom.',
+      })
     const former = known.formerText(reference)
     const near = intended(
       reference,

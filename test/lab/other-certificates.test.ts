@@ -65,7 +65,7 @@ test('a backdated one is listed, explained and previewed', async () => {
   await squat('old', delegation.issued + 1)
   expect(await says(nas, 'member', 'ls')).toContain('role=guest (also role=admin)')
   expect(await says(nas, 'policy', 'explain', 'old', 'nas', 'api:read')).toContain('Allowed')
-  expect(await says(nas, 'allow', 'label:role=admin', 'content:fetch', '--yes')).toContain('old gains content:fetch')
+  expect(await says(nas, 'allow', 'role=admin', 'content:fetch', '--yes')).toContain('old gains content:fetch')
 })
 
 test('a rename does not move the grants of a name that only the delegate calls assigned', async () => {

@@ -32,7 +32,7 @@ export function addDeny(line: CommandLine): void {
   const command = line.command({
     usage: 'deny <who> <what...>',
     summary: 'stop a member from using a service, or take another permission away',
-    details: `<who> is a member, or everyone. ${WHAT} Open connections are closed, and renaming the member does not lift the denial. Upgrade all machines first: an agent that lacks this command ignores the grants that a denial restricts, so it may refuse other members and services too.`,
+    details: `<who> is a member, or everyone. ${WHAT} Earlier exceptions that the denial covers are deleted. Open connections are closed, and renaming the member does not lift the denial. Upgrade all machines first: an agent that lacks this command ignores the grants that a denial restricts, so it may refuse other members and services too.`,
     examples: [
       ['deny builder db', 'builder can no longer use the service db'],
       ['deny everyone admin', 'then make exceptions with `agent allow`'],
@@ -109,8 +109,8 @@ async function verbsIn(what: string, effect: Effect): Promise<string[]> {
 /** The selector for a word that means several members; undefined for one member. @throws {AgentError} `usage` */
 function groupOf(who: string, effect: Effect): string | undefined {
   if (who === 'everyone' || who === '*') return '*'
-  if (!who.includes(':')) return undefined
-  if (effect === 'allow') return who
+  if (!/[:=]/.test(who)) return undefined
+  if (effect === 'allow') return who.includes(':') ? who : `label:${who}`
   throw new AgentError('usage', 'a denial applies to one member or to everyone, because names and labels can change', {
     next: 'Give the member’s name alone, or deny everyone and make exceptions with `agent allow`.',
   })

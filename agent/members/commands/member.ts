@@ -263,7 +263,7 @@ function consequences(result: RevokeResult): string[] {
       (id) =>
         `  The token that ${who} joined with still works, so it can return with a new key. To prevent that: agent invite rm ${printable(shellWord(id))}`,
     ),
-    '  Apps that it deployed run on, but cannot resume or fail over: `agent status` on their machines shows what to do.',
+    '  Any apps that it deployed keep running, but cannot resume or fail over: `agent status` on their machines shows what to do.',
     ...(alsoOut.length === 0
       ? []
       : [
@@ -484,7 +484,7 @@ function revokeQuestion(ref: string, plan: RevocationPlan, options: RevokeOption
     value === undefined ? '' : ` --${flag} ${shellWord(value)}`,
   )
   const flags = printable((issuer ? ' --issuer' : '') + valued.join(''))
-  const removed = `${printable(name ?? ref)} also let in ${names.join(', ')}. They will be removed too.`
+  const removed = `${printable(name ?? ref)} admitted ${names.join(', ')}, which will be removed too.`
   // With *, only those are left for which the revocation has no room.
   const more = keptOf(keep).includes('*') ? [] : keepable(plan)
   return [

@@ -94,6 +94,12 @@ describe('a member', () => {
     expect(() => views.member(net, peerId.slice(0, 12))).toThrow(usage)
   })
 
+  it('that was revoked is reported as such', () => {
+    const { net, views, issuer } = makeViews({})
+    issuer.revoke(net, { key: publicKey, scope: 'member' })
+    expect(() => views.member(net, peerId)).toThrow('was revoked from')
+  })
+
   it('that nobody knows can be meant by its peer id, where a key is wanted', () => {
     const { net, views } = makeViews({})
     expect(views.keyOf(net, peerId)).toEqual({ key: publicKey, name: null })
