@@ -248,8 +248,8 @@ async function upgrade(
       abandoning[Symbol.dispose]()
       return await splice(socket, tunnel)
     }
-    reply.on('error', () => socket.resetAndDestroy())
-    if (reply.destroyed) socket.resetAndDestroy()
+    reply.on('error', () => reset(socket))
+    if (reply.destroyed) reset(socket)
     reply.pipe(socket.resume()).once('finish', () => socket.destroy())
   } catch (error) {
     refuseOn(socket, incoming.url ?? '', error, deps.log)

@@ -31,7 +31,7 @@ import { DatagramFlows } from '../routing/datagram-flows.ts'
 import type { Target, TunnelDialer } from '../routing/dialer.ts'
 import { isInternal, normalName, serviceName } from '../routing/internal-names.ts'
 import type { Resolved, ServiceNames } from '../routing/services.ts'
-import { splice } from '../routing/splice.ts'
+import { reset, splice } from '../routing/splice.ts'
 import { sendTo } from '../udp.ts'
 import { type Destinations, siteOf } from './destination.ts'
 import type { LowPort } from './low-ports.ts'
@@ -220,7 +220,7 @@ export class NameListeners implements AsyncDisposable {
     this.#unsubscribe()
     for (const timer of this.#timers) clearInterval(timer)
     this.#stopping.abort()
-    for (const socket of this.#connections) socket.resetAndDestroy()
+    for (const socket of this.#connections) reset(socket)
     await this.#work
     await Promise.all([...this.#entries.values()].map((entry) => this.#closeAll(entry)))
   }
@@ -463,7 +463,7 @@ export class NameListeners implements AsyncDisposable {
   async #listenTcp(entry: Entry, port: number): Promise<Listener> {
     const server = createServer({ allowHalfOpen: true, pauseOnConnect: true, noDelay: true }, (socket) => {
       socket.on('error', () => undefined)
-      if (this.#refuses(entry, `tcp ${port}`)) socket.resetAndDestroy()
+      if (this.#refuses(entry, `tcp ${port}`)) reset(socket)
       else void this.#accept(entry, socket)
     })
     const { address } = entry
@@ -504,7 +504,7 @@ export class NameListeners implements AsyncDisposable {
       if (!gone.signal.aborted) log.info({ name: entry.name, reason: reasonOf(error) }, 'names.refused')
       const resolved = this.#resolve(entry.name)
       if (socket.localPort === HTTP_PORT && resolved && isWeb(resolved)) sendErrorPage(socket, error)
-      else socket.resetAndDestroy()
+      else reset(socket)
     }
   }
 

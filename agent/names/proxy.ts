@@ -15,6 +15,7 @@ import { readInTurns } from '../http/user-turns.ts'
 import { listenOnIpv6Too } from '../ipv6-loopback.ts'
 import type { Log } from '../log.ts'
 import type { TunnelDialer } from '../routing/dialer.ts'
+import { reset } from '../routing/splice.ts'
 import type { Destinations } from './destination.ts'
 import { httpProxy } from './http-proxy.ts'
 import { SOCKS_VERSION } from './socks-messages.ts'
@@ -105,7 +106,7 @@ export class ServiceProxy implements AsyncDisposable {
   async [Symbol.asyncDispose](): Promise<void> {
     const closed = Promise.all(this.#servers.map((server) => new Promise((resolve) => server.close(resolve))))
     this.#stop.abort()
-    for (const socket of this.#connections) socket.resetAndDestroy()
+    for (const socket of this.#connections) reset(socket)
     await closed
   }
 }

@@ -22,7 +22,7 @@ import type { Target, TunnelDialer } from './dialer.ts'
 import type { ForwardedPorts } from './forwarded-ports.ts'
 import { type Place, reaches } from './own-ports.ts'
 import type { Proto, ServiceNames } from './services.ts'
-import { splice } from './splice.ts'
+import { reset, splice } from './splice.ts'
 
 /** Deadline for opening a tunnel. Clients typically time out after about a minute. */
 const OPEN_MS_MAX = 30_000
@@ -215,7 +215,7 @@ export class Forward implements AsyncDisposable {
       await splice(socket, tunnel, readChecked(socket, site))
     } catch (error) {
       if (!gone.signal.aborted) this.#refused(error)
-      socket.resetAndDestroy()
+      reset(socket)
     }
   }
 

@@ -61,10 +61,12 @@ export function keepAlive(socket: Socket): void {
   socket.once('close', () => clearInterval(timer))
 }
 
+/** Use this instead of `resetAndDestroy`, which leaks the descriptor if the socket's shutdown is under way. */
 export function reset(end: Socket | Duplex): void {
   if (end.destroyed) return
-  if ('resetAndDestroy' in end) end.resetAndDestroy()
-  else end.destroy(goneError())
+  if (!('resetAndDestroy' in end)) end.destroy(goneError())
+  else if (end.writableEnded && !end.writableFinished && end.writableLength === 0) end.destroy()
+  else end.resetAndDestroy()
 }
 
 function goneError(): Error {

@@ -69,7 +69,13 @@ export class NetworkChange implements AsyncDisposable {
       // Sleep stops only the monotonic clock; a stopped process is late by both clocks.
       const lateMs = Math.max(wall - wallMs, look - lookMs) - LOOK_MS
       ;[wallMs, lookMs] = [wall, look]
-      const seen = surroundings()
+      let seen = last
+      try {
+        seen = surroundings()
+      } catch (error) {
+        // For example, no file descriptor is free.
+        log.info({ err: error }, 'network.check_failed')
+      }
       const isSettled = seen === last || ++unsettled >= UNSETTLED_MAX
       last = seen
       if (seen !== told && isSettled) {

@@ -3,7 +3,7 @@ import { once } from 'node:events'
 import { connect, type Socket } from 'node:net'
 import { Duplex } from 'node:stream'
 import { expect, it, onTestFinished, vi } from 'vitest'
-import { splice } from '../../../agent/routing/splice.ts'
+import { reset, splice } from '../../../agent/routing/splice.ts'
 import { until } from '../../agents.ts'
 import { TcpServer } from './fake-services.ts'
 
@@ -31,4 +31,15 @@ it('probes a half-closed client, keeps it while it lives, and resets the tunnel 
   await until(isReset, { what: 'the tunnel is reset' })
   await spliced
   expect(vi.getTimerCount()).toBe(0)
+})
+
+it.each([0, 1, 2, 3])('closes a socket that is reset %i ticks after its end', async (ticks) => {
+  const accepted = Promise.withResolvers<Socket>()
+  await using server = await TcpServer.start(accepted.resolve)
+  const client = connect({ port: server.port, host: '127.0.0.1', allowHalfOpen: true }).on('error', () => undefined)
+  onTestFinished(() => void client.destroy())
+  const socket = (await accepted.promise).end()
+  for (let nth = 0; nth < ticks; nth++) await new Promise((resolve) => process.nextTick(resolve))
+  reset(socket)
+  await once(socket, 'close')
 })

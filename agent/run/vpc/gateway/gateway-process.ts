@@ -77,7 +77,9 @@ function carry(socket: Socket, first: string): void {
   agent.write(first)
   socket.setNoDelay(true).setKeepAlive(true, KEEP_ALIVE_MS)
   socket.on('error', () => agent.destroy())
-  agent.on('error', () => socket.destroyed || socket.resetAndDestroy())
+  // Resetting a socket during its shutdown would leak the descriptor.
+  const isShutDown = () => socket.writableEnded && socket.writableLength === 0
+  agent.on('error', () => (socket.destroyed || isShutDown() ? socket.destroy() : socket.resetAndDestroy()))
   // A unix socket has no reset. Writing nothing fails if the agent has closed it altogether, rather than only finished sending.
   agent.once('end', () => {
     if (agent.writableEnded) socket.end()
