@@ -6,7 +6,7 @@
  * A delegate signs again only what was made on this node, since a thief may have signed with a copy of its key, and never gives a label that way.
  */
 import { hexOf } from '../../protocols/hex.ts'
-import type { LabelChanges } from '../../protocols/membership/labels.ts'
+import { ENDS_MAX, type LabelChanges } from '../../protocols/membership/labels.ts'
 import {
   delegatedAt,
   isEnding,
@@ -173,7 +173,8 @@ function lostAmong(revocations: Revocations, noted: readonly Revocation[]): Lost
       })
       return { key, issuer, ends: undefined, again }
     }
-    const lost = lostLabels(labels, revocations.statedFor(key))
+    // A thief can name thousands. The rest come up once these have been repeated.
+    const lost = lostLabels(labels, revocations.statedFor(key)).slice(0, ENDS_MAX)
     if (lost.length === 0) return []
     const endsOf = (some: typeof lost) => Object.fromEntries(some.map(({ label, spared }) => [label, spared]))
     const again = [...Map.groupBy(lost, ({ issued }) => issued)].map(

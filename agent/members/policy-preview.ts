@@ -21,8 +21,8 @@ const NAMED_MAX = 5
 const PREVIEW_MS_MAX = 2_000
 /** Ports of a range that are compared. */
 const SAMPLES_MAX = 16
-/** Stands in for `*` in a verb, since only a definite service, repository or subnet can be decided. */
-const ANY_OTHER = { name: 'any-other-name', subnet: '192.0.2.0/31' }
+/** Stands in for `*` in a verb, since only a definite service, repository or subnet can be decided. A delegate must not guess the name, and write a rule for it. */
+const ANY_OTHER = { name: `any-${crypto.randomUUID().slice(0, 8)}`, subnet: '192.0.2.0/31' }
 
 /** As in the list of members: `name` is what to show, but selectors match the name in the certificate. */
 export type Listed = Subject & {

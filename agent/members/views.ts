@@ -119,7 +119,10 @@ export class MembershipViews {
 
   /** The member's name, or its peer id if another member has that name too. */
   nameOf(membership: Membership, member: Pick<Known, 'key' | 'name'>): string {
-    return this.#known(membership).nameOf(member)
+    const known = this.#known(membership)
+    const name = known.nameOf(member)
+    // What is reviewed here gets signed, so a name must not pass for an earlier bearer's.
+    return name === member.name && known.isInherited(member) && membership.can('policy') ? peerIdOf(member.key) : name
   }
 
   named(membership: Membership, member: Pick<Known, 'key' | 'name'>): { peerId: string; name: string } {
@@ -212,16 +215,19 @@ export class MembershipViews {
     const signed = Map.groupBy(membership.revocations.by(delegate), ({ statement }) => peerIdOf(statement.key))
     return this.roll(membership).flatMap((member) => {
       const { key } = member
-      const changed = (signed.get(peerIdOf(key)) ?? []).flatMap(({ statement }) =>
-        Object.keys({ ...statement.ends, ...statement.labels }),
-      )
-      const probe = Object.fromEntries(changed.map((label) => [label, ANY_VALUE]))
-      // Without the usual limit, which a thief's made-up labels would fill.
-      const left = ({ revocations }: Membership) =>
-        revocations.labelsNow(key, probe, Date.now(), { countMax: Number.POSITIVE_INFINITY })
-      const [before, after, returned] = [left(membership), left(draft), gained.get(peerIdOf(key)) ?? {}]
-      const labels = Object.keys(probe)
-        .filter((label) => after[label] === ANY_VALUE && before[label] !== ANY_VALUE && !Object.hasOwn(returned, label))
+      const returned = gained.get(peerIdOf(key)) ?? {}
+      // One statement at a time, since an object of all their labels could take quadratic time.
+      const undone = (signed.get(peerIdOf(key)) ?? []).flatMap(({ statement }) => {
+        const changed = Object.keys({ ...statement.ends, ...statement.labels })
+        const probe = Object.fromEntries(changed.map((label) => [label, ANY_VALUE]))
+        // Without the usual limit, which a thief's made-up labels would fill.
+        const left = ({ revocations }: Membership) =>
+          revocations.labelsNow(key, probe, Date.now(), { countMax: Number.POSITIVE_INFINITY })
+        const [before, after] = [left(membership), left(draft)]
+        return changed.filter((label) => after[label] === ANY_VALUE && before[label] !== ANY_VALUE)
+      })
+      const labels = [...new Set(undone)]
+        .filter((label) => !Object.hasOwn(returned, label))
         .sort((one, other) => Number(selected.has(other)) - Number(selected.has(one)))
         .filter((label, nth) => nth < LABELS_MAX || selected.has(label))
       return labels.length === 0 ? [] : { ...this.named(membership, member), labels }

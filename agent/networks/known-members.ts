@@ -171,6 +171,15 @@ export class KnownMembers {
     return this.#assignedAs(name).some((one) => !sameBytes(one.key, key)) || this.#isUninvited({ key, name })
   }
 
+  /** Whether the name has meant another key, and neither this node nor the root key passed it on to the member. */
+  isInherited({ key, name }: Pick<Member, 'key' | 'name'>): boolean {
+    const seen = this.#witnesses.issuer.names.bearersOf(this.#membership.id, name)
+    const found = seen.some((one) => !sameBytes(one, key)) ? this.of(key) : undefined
+    if (found === undefined || this.#assignedAs(name).some((one) => sameBytes(one.key, key))) return false
+    const [member, bearers] = [{ ...found, name }, distinct([...this.#bearers(name), key])]
+    return this.#isStandIn(member) || (bearers.length > 1 && !this.#isSuccessor(member, bearers))
+  }
+
   /** The decoys, by the certificate in their records or in their hellos, which may differ. */
   decoys(): Member[] {
     const announced = this.#announced

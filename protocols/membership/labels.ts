@@ -32,8 +32,16 @@ export function mergeLabels(statements: readonly LabelStatement[]): (certified: 
   const unproven = new Set<string>()
   let areOthersEnded = false
   const fits = (label: string, value: string) => (open.has(label) ? open.get(label) === value : !areOthersEnded)
+  /** Ends the open labels except these, which it returns. One object of them all would take quadratic time: see numeric-keys.ts. */
+  const endOpen = (except: Labels): LabelChanges => {
+    for (const label of open.keys().filter((one) => !Object.hasOwn(except, one))) {
+      settled.set(label, null)
+      open.delete(label)
+    }
+    return Object.fromEntries(open)
+  }
   for (const { labels, ends, isGranting, needsCertificate } of statements) {
-    const ended = ends ?? Object.fromEntries(open.keys().map((label) => [label, null]))
+    const ended = ends ?? endOpen(labels)
     for (const [label, value] of Object.entries({ ...ended, ...labels })) {
       if (settled.has(label)) continue
       // A statement of all labels may just repeat this one, unaware that it was removed.

@@ -41,7 +41,7 @@ export class PolicyRequests {
       if (key !== undefined && membership.revocations.isRevoked(key))
         return `${this.#parts.issuer.names.nameOf(membership.id, key) ?? 'this key'} was revoked, so this rule has no effect`
       const name = this.#parts.running.getClosed(membership.id)?.members.nameOf(peerId)
-      return name === peerId ? undefined : name
+      return key && name && name !== peerId && this.#views.nameOf(membership, { key, name }) === name ? name : undefined
     })
     return {
       network: membership.name,

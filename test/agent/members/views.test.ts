@@ -159,7 +159,8 @@ it.each([true, false])('revoking a member leaves nothing to a delegate’s names
   expect(net.allows(decoy, 'api:admin')).toBe(false)
   expect(() => views.keyOf(net, 'db')).toThrow(usage)
   expect(contestedWarnings(network)).toEqual([listing(`name:db to peer:${peerId}`)])
-  if (!hasRoot) expect(network.known.meantBy('db')?.key).toEqual(publicKey)
+  if (hasRoot) expect(views.memberView(net, decoy)).toMatchObject({ name: peerId, contestedName: 'db' })
+  else expect(network.known.meantBy('db')?.key).toEqual(publicKey)
 
   connected[0] = { ...decoy, chain: net.chain }
   net.checkExpiry()
