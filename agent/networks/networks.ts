@@ -190,11 +190,16 @@ export class RunningNetworks {
   /**
    * The peer id of the member that a name typed for the open network means, in any case and with any domain. Undefined if no member has had the name.
    *
-   * @throws {AgentError} `usage` if it could mean more than one; `not-found` if no member has it now
+   * @throws {AgentError} `usage` if it could mean more than one; `not-found` if no member has it now, or none of the network in its domain
    */
   memberCalled(name: string): string | undefined {
     const bare = bareName(name)
     const peerId = this.machineCalled(bare, (network) => `the peer id of ${bare} in ${network}`)
+    const named = this.#memberships.list().find((one) => one.name === name.toLowerCase().split('.')[1])
+    if (named !== undefined && this.getClosed(named.id)?.known.meantBy(bare) === undefined)
+      throw new AgentError('not-found', `no member of ${named.name} is called ${bare}`, {
+        next: `\`agent member ls --network ${named.name}\` lists the members. For any other machine, give its peer id.`,
+      })
     if (peerId === undefined || this.closed().some(({ known }) => known.meantBy(bare) !== undefined)) return peerId
     throw new AgentError('not-found', `no member is called ${bare} now, but one was`, {
       next: '`agent member ls` lists the members. For any other machine, give its peer id.',

@@ -285,6 +285,7 @@ describe('a household', () => {
     await type(nas, `member revoke ${(await impostor.status()).peerId} --yes`)
     expect(await warningsOf(nas)).not.toContain('member.name-contested')
     expect(await refuses(nas, 'show', 'vault/tool', '--network', 'open')).toContain('no member is called vault now')
+    expect(await refuses(nas, 'show', 'builds.home/tool', '--network', 'open')).toContain('no member of home is called')
     await lab.end(impostor)
   })
 
