@@ -11,10 +11,14 @@ const FLAGS_OFFSET = 2
 const OPENING_FLAGS = 0b11
 /** The most input that is handled in one step: as much as one read from a socket. */
 export const PIECE_BYTES = 64 * 1024
+/** Of data. With its header, such a frame fills one Noise message. */
+const CONGESTED_FRAME_BYTES_MAX = 65_519 - HEADER_BYTES
+const FRAME_BYTES_MAX = 4 * PIECE_BYTES
 /** Frames without data (3 MiB) queued on a congested connection. With every tunnel active, window updates take a minute to reach this. */
 export const UNSENT_HEADERS_MAX = 256 * 1024
 
 type MakeYamux = ReturnType<typeof yamux>
+type Output = { byteLength: number; sublist(from: number, to: number): Output }
 /** Private to yamux. */
 type Internals = {
   decoder: {
@@ -34,7 +38,8 @@ type Internals = {
   _newStream(...args: unknown[]): {
     maxMessageSize: number
     handleWindowUpdate(frame: unknown): void
-    sendData(data: unknown): { sentBytes: number; canSendMore: boolean }
+    onMuxerNeedsDrain(): void
+    sendData(data: Output): { sentBytes: number; canSendMore: boolean }
   }
 }
 
@@ -89,22 +94,40 @@ function splitFrame(buffer: Internals['decoder']['buffer']): void {
 /**
  * However congested the connection is, yamux answers every ping and new stream, and sends more data after every window update. Data can wait in its
  * stream. Replies cannot, so too many abort the connection; pausing our input instead could deadlock two honest peers.
+ *
+ * Each stream gets one frame into a congested connection's queue at a time. On a slow link, one download's window would otherwise delay all else by many seconds.
  */
 function limitOutput(muxer: Internals, channel: MessageStream, bytesMax: number): void {
   const send = muxer.send.bind(muxer)
   let unsentHeaders = 0
+  let totalBytes = 0
   muxer.send = (frame) => {
     if (channel.writeBufferLength === 0) unsentHeaders = 0
     if (frame.byteLength === HEADER_BYTES && ++unsentHeaders === UNSENT_HEADERS_MAX)
       queueMicrotask(() => channel.abort(new RangeError('the peer keeps sending but does not read')))
+    totalBytes += frame.byteLength
     return send(frame)
   }
   const makeStream = muxer._newStream.bind(muxer)
   muxer._newStream = (...args) => {
     const stream = makeStream(...args)
     const sendData = stream.sendData.bind(stream)
-    stream.sendData = (data) =>
-      channel.writeBufferLength > bytesMax ? { sentBytes: 0, canSendMore: false } : sendData(data)
+    /** Where its last frame ends in the connection's output. */
+    let endBytes = 0
+    stream.sendData = (data) => {
+      const isQueued = channel.writableNeedsDrain && endBytes > totalBytes - channel.writeBufferLength
+      if (isQueued || channel.writeBufferLength > bytesMax) return { sentBytes: 0, canSendMore: false }
+      const result = sendData(
+        data.sublist(
+          0,
+          Math.min(data.byteLength, channel.writableNeedsDrain ? CONGESTED_FRAME_BYTES_MAX : FRAME_BYTES_MAX),
+        ),
+      )
+      if (result.sentBytes > 0) endBytes = totalBytes
+      return result
+    }
+    // Yamux would pause all streams, and the oldest would fill the connection again before the others woke.
+    stream.onMuxerNeedsDrain = () => undefined
     const update = stream.handleWindowUpdate.bind(stream)
     // Yamux cuts its output to the window less a header, so a window of 13 bytes would make 13 frames.
     stream.handleWindowUpdate = (frame) => {

@@ -1,4 +1,4 @@
-/** What a stranger is charged for below the streams, against the real yamux. */
+/** What a stranger is charged for below the streams, and how streams share a connection, against the real yamux. */
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { yamux } from '@chainsafe/libp2p-yamux'
 import { multiaddrConnectionPair } from '@libp2p/utils'
@@ -45,7 +45,7 @@ async function opened() {
     await nextTurn()
     return { workedMs: ms.worked - before.worked, chargedMs: ms.charged - before.charged }
   }
-  return { stream, work, receive }
+  return { raw, muxer, stream, work, receive }
 }
 
 it('a tiny window update releases one frame, and is charged for it', async () => {
@@ -62,4 +62,22 @@ it.each([
   Object.assign(stream, { protocol }).addEventListener('message', work)
   const { workedMs, chargedMs } = await receive(DATA, 64 * 1024)
   expect(workedMs - chargedMs).toBe(freeMs)
+})
+
+it('on a congested connection, a new stream waits behind one frame of a download, not its whole window', async () => {
+  const { raw, muxer, stream, receive } = await opened()
+  const written: Uint8Array[] = []
+  raw.sendData = (data) => {
+    written.push((data as Uint8Array).subarray())
+    return { sentBytes: data.byteLength, canSendMore: false }
+  }
+  const other = await muxer.createStream()
+  stream.send(new Uint8Array(WINDOW_BYTES_MAX))
+  for (let nth = 0; nth < 8; nth++) await receive(WINDOW_UPDATE, WINDOW_BYTES_MAX / 8)
+  other.send(Buffer.from('answer'))
+  while (stream.writeBufferLength + raw.writeBufferLength > 0) {
+    raw.dispatchEvent(new Event('drain'))
+    await nextTurn()
+  }
+  expect(Buffer.concat(written).subarray(0, WINDOW_BYTES_MIN).includes('answer')).toBe(true)
 })
