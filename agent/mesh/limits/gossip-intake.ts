@@ -14,6 +14,7 @@ import { varint } from 'multiformats'
 import { PAUSED_BYTES_MAX } from '../../../protocols/frame.ts'
 import { untilAborted } from '../../abort.ts'
 import { countBuffer } from './buffer-totals.ts'
+import { onClosed } from './closed-streams.ts'
 import { checkRpc } from './gossip-fields.ts'
 import { Leftovers } from './leftovers.ts'
 import { checkInput } from './stream-input.ts'
@@ -24,6 +25,7 @@ const TURN_MS_MAX = 10
 /** Public in the class, though not in its interface (17.x). */
 type Internals = {
   peers: Map<string, PeerId>
+  streamsInbound: Map<string, { rawStream: Stream }>
   topicValidators: Map<string, Partial<SenderCheck>>
   /** Reads one peer's RPCs until the stream ends. */
   pipePeerReadStream(peerId: PeerId, inbound: { rawStream: Stream; source: AsyncIterable<Encoded> }): Promise<void>
@@ -86,6 +88,10 @@ export function guardIntake(pubsub: GossipSub, rpcBytesMax: number, turn?: PeerT
     } catch (error) {
       stream.abort(error as Error)
     }
+    // The entry holds an unfinished RPC, which nothing counts once the stream has closed.
+    onClosed(stream, () => {
+      if (insides.streamsInbound.get(peerId)?.rawStream === stream) insides.streamsInbound.delete(peerId)
+    })
     if (!insides.peers.has(peerId)) insides.acceptFromWhitelist.delete(peerId)
   }
 }

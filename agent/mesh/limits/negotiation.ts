@@ -4,6 +4,7 @@
  */
 import type { Connection, Stream, StreamMuxer } from '@libp2p/interface'
 import { WireError } from '../../../protocols/error.ts'
+import { countBuffer } from './buffer-totals.ts'
 import { readVarint } from './protobuf.ts'
 import { checkInput } from './stream-input.ts'
 
@@ -53,7 +54,11 @@ function checkProposals(stream: Stream, protocols: readonly string[]): void {
   const readLength = lengthReader()
   let pending: Buffer | undefined = Buffer.alloc(0)
   let length: ReturnType<typeof readVarint>
+  // libp2p's reader keeps all input until it has sent its reply, which the peer can delay.
+  let readBytes = 0
+  countBuffer(stream, () => (stream.protocol ? 0 : readBytes))
   checkInput(stream, (data) => {
+    readBytes += data.byteLength
     if (pending !== undefined) pending = Buffer.concat([pending, data.subarray()])
     while (pending !== undefined) {
       length ??= readLength(pending)

@@ -342,7 +342,7 @@ function holdStream(
     inTurn(handOn)
   }
   stream.addEventListener('close', () => {
-    if (!isHeld) return
+    if (!isHeld) return dropIfClosed()
     cancel(handOn)
     handOn()
   })

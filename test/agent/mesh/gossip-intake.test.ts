@@ -77,6 +77,21 @@ test.each([
   expect((await a.ping(b.peerId, soon())).rttMs).toBeGreaterThan(0)
 })
 
+test('an unfinished RPC is not kept once its stream is reset', async () => {
+  const [a, b] = [await startHost(), await startHost()]
+  const { streamsInbound } = pubsubOf(b) as unknown as { streamsInbound: Map<string, { rawStream: Stream }> }
+  const topics = [Topic.join(pubsubOf(a), 't', quiet), Topic.join(pubsubOf(b), 't', quiet)]
+  await join(a, b)
+  await until('they gossip', () => topics.every((topic) => topic.subscribers().length === 1))
+  // Otherwise the library would replace the stream with its own.
+  Object.assign(pubsubOf(a), { createOutboundStream: async () => undefined })
+  const stream = await a.openStream(b.peerId, '/meshsub/1.2.0', soon())
+  stream.send(Uint8Array.from(sized(times(1_000, [0])).slice(0, -1)))
+  await until('it is read', () => streamsInbound.get(a.peerId)?.rawStream.id === stream.id)
+  stream.abort(new Error('enough'))
+  await until('it is forgotten', () => streamsInbound.size === 0)
+})
+
 test('the numbers of unknown fields do not change what checking them costs', () => {
   const costMs = (numbers: number[]) => {
     const unknown = numbers.flatMap((number) => [...varint(number * 8), 0])

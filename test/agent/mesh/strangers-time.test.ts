@@ -149,6 +149,24 @@ describe('what a peer leaves behind', () => {
     await until('the work has ended', () => state === 'ended')
   })
 
+  it('is dropped when the stream closes, although nothing reads it', async () => {
+    const [host, stranger] = await Promise.all([startHost(), startHost()])
+    const [accepted, over] = [Promise.withResolvers<Stream>(), Promise.withResolvers<void>()]
+    const ignore = (stream: Stream) => {
+      accepted.resolve(stream)
+      return over.promise
+    }
+    await host.handle('/test/unread/1', ignore, { maxInboundStreams: 1 })
+    onTestFinished(() => over.resolve())
+    await join(stranger, host)
+    const theirs = await stranger.openStream(host.peerId, '/test/unread/1', never)
+    const ours = await accepted.promise
+    theirs.send(new Uint8Array(10_000))
+    await until('it has arrived', () => ours.readBufferLength === 10_000)
+    theirs.abort(new Error('enough'))
+    await until('it is dropped', () => ours.readBufferLength === 0)
+  })
+
   it('keeps it from starting more handlers, until they end', async () => {
     const [host, peer] = await Promise.all([startHost(), startHost()])
     const { promise, resolve } = Promise.withResolvers<void>()
