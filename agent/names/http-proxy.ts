@@ -34,8 +34,8 @@ import { DIAL_MS_MAX } from './socks-session.ts'
 /** Importing node:http as an ES module loads all of undici, which adds a tenth to the startup time. */
 const { createServer, request, STATUS_CODES } = process.getBuiltinModule('node:http')
 
-/** For requests and responses. This pins Node's default. */
-const HEADER_BYTES_MAX = 16 * 1024
+/** For requests and responses. As for names and forwards: a Kerberos ticket can exceed Node's default. */
+const HEADER_BYTES_MAX = 64 * 1024
 const HEADERS_MAX = 200
 /** How long an idle connection stays open for the next request. */
 const KEEP_ALIVE_MS = 30_000

@@ -40,8 +40,8 @@ import { TunnelStream } from './tunnel-stream.ts'
 
 /** A member may open streams before it needs them. */
 const REQUEST_MS_MAX = 30_000
-/** The application is local or nearby, and the caller has other instances to try. */
-const CONNECT_MS_MAX = 2_000
+/** If the application's backlog is full, the kernel tries again after 1, 3 and 7 s. The caller tries other instances meanwhile. */
+const CONNECT_MS_MAX = 7_500
 /** Time for a refused caller to read the reason. */
 const REFUSED_MS_MAX = 5_000
 /** Grace period at shutdown for tunnels that are about to finish. */

@@ -38,7 +38,7 @@ import { TunnelStream } from './tunnel-stream.ts'
 
 /** Allows for a round trip and the application's accept. After this, the next instance is tried in parallel. */
 const PATIENCE_MS = 750
-/** Per instance, including the time to dial its node. */
+/** Per instance, including the time to dial its node, but not the wait for the user's turn. */
 const OPEN_MS_MAX = 8_000
 /** How long later dials rank an instance last after it failed or was too slow. */
 const FAILED_MS = 5_000
@@ -168,8 +168,7 @@ export class ServiceDialer implements TunnelDialer, Disposable {
       const instance = waiting.shift()
       if (instance === undefined) return
       latest = instance
-      const limited = withTimeout(OPEN_MS_MAX, outer)
-      const trying: Promise<T | undefined> = open(network, instance, limited)
+      const trying: Promise<T | undefined> = open(network, instance, outer)
         .then(
           (opened) => this.#opened(instance, opened, over.signal),
           (error: unknown) => {
@@ -276,7 +275,9 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     return async (routed, instance, signal) => {
       const { network, service, peerId, node } = instance
       const share = this.#shareOf(instance, client)
-      const { tunnel, stream } = await this.shares.open(share, signal, (limited) => open(routed, instance, limited))
+      const { tunnel, stream } = await this.shares.open(share, signal, (limited) =>
+        open(routed, instance, withTimeout(OPEN_MS_MAX, limited)),
+      )
       const [{ path }, mayServe] = [tunnel, () => routed.mayOffer(instance)]
       this.#options.flows.add({ direction: 'out', network, service, peerId, node, carrier, path, stream, mayServe })
       return tunnel

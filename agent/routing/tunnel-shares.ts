@@ -20,7 +20,7 @@ const PER_MEMBER_MAX = TUNNELS_PER_PEER_MAX - 32
 /** Tunnels that one user may be opening to one member. Others' requests queue behind these, here and at that member. */
 export const OPENING_MAX = 32
 /** A slower one no longer counts, so that a service that hangs does not hold up the member's others. */
-const OPENING_MS_MAX = 500
+const OPENING_MS_MAX = 250
 
 type Stream = Pick<Flow['stream'], 'activeMs' | 'destroyed' | 'destroy' | 'once'>
 export type Share = { readonly peerId: string | undefined; readonly client: Socket | undefined }

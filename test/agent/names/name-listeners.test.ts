@@ -376,7 +376,9 @@ describe('a connection to a name', () => {
     for (const head of heads)
       for (const at of [1, 500, head.length - 4, head.length - 3]) {
         heard.length = 0
-        expect(await say(address, head.slice(0, at), head.slice(at))).toMatch(/^HTTP\/1.1 421 .*web\.home\.internal/s)
+        expect(await say(address, head.slice(0, at), head.slice(at))).toMatch(
+          /^HTTP\/1.1 421 .*does not answer to evil/s,
+        )
         expect(heard.join('')).not.toContain('evil.example\r\n')
       }
   })

@@ -297,7 +297,7 @@ describe('hostile clients', () => {
     expect(await refused('CONNECT / HTTP/1.1\r\nHost: x\r\n\r\n')).toMatch(/^HTTP\/1.1 (400|502)/)
     expect(await refused('CONNECT web.home.internal:99999 HTTP/1.1\r\nHost: x\r\n\r\n')).toMatch(/^HTTP\/1.1 502/)
     expect(await refused('GET https://web.home.internal/ HTTP/1.1\r\nHost: x\r\n\r\n')).toMatch(/^HTTP\/1.1 400/)
-    expect(await refused(`GET http://web.home.internal/ HTTP/1.1\r\nX: ${'y'.repeat(20_000)}\r\n\r\n`)).toMatch(/ 431 /)
+    expect(await refused(`GET http://web.home.internal/ HTTP/1.1\r\nX: ${'y'.repeat(70_000)}\r\n\r\n`)).toMatch(/ 431 /)
     expect(await refused('\x16\x03\x01\x02\x00\x01\x00\r\n\r\n')).toMatch(/400|^$/)
     for (let nth = 0; nth < 20; nth += 1) {
       await talk(Uint8Array.of(5, ...randomBytes(nth + 1), 0), randomBytes(400), '\r\n\r\n')
