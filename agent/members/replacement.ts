@@ -89,7 +89,9 @@ export function replacementNotice(
       membership.rootKey === 'absent' &&
       'After a replacement by a delegate, commands may need the new peer id in place of the name. To avoid that, make the invitation on the machine with the root key.',
     isOwnPolicy && 'The old key signed the current policy, so review its grants before you repeat any.',
-    latest && pairs.length > 0 && 'It was a delegate and could have given itself labels, so review them before you repeat any.',
+    latest &&
+      pairs.length > 0 &&
+      'It was a delegate and could have given itself labels, so review them before you repeat any.',
     labels === undefined && 'Not all of those labels may be known here.',
     typable.length < entries.length &&
       `Some rules for ${old} can only be moved by editing the policy: see \`agent policy show ${network}\`.`,
