@@ -26,7 +26,7 @@ import type { Tunnel, TunnelDialer } from '../routing/dialer.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import { isUsable } from '../routing/services.ts'
 import { keepAlive, reset, splice } from '../routing/splice.ts'
-import { type Answer, pageRefusal } from '../routing/web-pages.ts'
+import { type Answer, mayBeBrowser, pageRefusal } from '../routing/web-pages.ts'
 import { type Destinations, destinationOf, type Refusal, refusalOf, siteOf } from './destination.ts'
 import { KeptTunnels } from './kept-tunnels.ts'
 import { DIAL_MS_MAX } from './socks-session.ts'
@@ -51,6 +51,8 @@ const CONTINUE = 100
 /** Statuses that never have a body. */
 const BODILESS = [204, 304]
 const SWITCHING_PROTOCOLS = 101
+/** Clients disagree on whether this has a body. */
+const RESET_CONTENT = 205
 
 const CLIENT_ERRORS: Record<string, string> = {
   HPE_HEADER_OVERFLOW: '431 Request Header Fields Too Large',
@@ -145,6 +147,8 @@ async function forward(
   try {
     const { socket } = incoming
     const place = placeOf(incoming, deps)
+    // If a browser saw a response end earlier than we do, it would take the rest for the next service's answer, and run its scripts there.
+    if (mayBeBrowser({ method: '', url: '', headers: incoming.headers })) answer.shouldKeepAlive = false
     const reused = kept.take(socket, hostOf(place), (tunnel) => isStillUsable(tunnel, deps.destinations))
     const tunnel = reused ?? (await dial(place, socket, deps, gone))
     const abandoning = onAbort(gone, () => tunnel.destroy())
@@ -212,6 +216,7 @@ function trailerOf({ headers: { trailer, 'transfer-encoding': coding } }: Incomi
 /** A failure resets the client, which may have no other way to tell that the body is incomplete. */
 function relay(reply: IncomingMessage, answer: ServerResponse, client: Socket): void {
   const { statusCode = 502, statusMessage } = reply
+  if (statusCode === RESET_CONTENT) answer.shouldKeepAlive = false
   const canChunk = answer.req.httpVersion === '1.1' && answer.req.method !== 'HEAD' && !BODILESS.includes(statusCode)
   answer.writeHead(statusCode, statusMessage, { ...endToEnd(reply), ...(canChunk && trailerOf(reply)), via: VIA })
   // Sends the head now, since an event stream may stay silent. Unlike flushHeaders(), this keeps non-ASCII bytes intact.

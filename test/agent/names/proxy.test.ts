@@ -524,3 +524,17 @@ describe('a plain request', () => {
     await receives('/next')
   })
 })
+
+it.each([
+  ['close', 200, 'Connection: keep-alive\r\nAccept-Encoding: gzip\r\n'],
+  ['close', 205, ''],
+  ['keep-alive', 200, ''],
+])('says %s after a %i for %j, so that one service cannot answer for another', async (connection, status, fields) => {
+  onRaw = (socket) =>
+    socket.write(`HTTP/1.1 ${status} OK\r\nContent-Length: 50\r\nProxy-Connection: keep-alive\r\n\r\n`)
+  const client = connect(port, '127.0.0.1')
+  client.write(`GET http://web.home.internal/raw HTTP/1.1\r\nHost: web.home.internal\r\n${fields}\r\n`)
+  const head = String(await once(client, 'data'))
+  client.destroy()
+  expect(head.match(/connection: .*/gi)).toEqual([`Connection: ${connection}`])
+})
