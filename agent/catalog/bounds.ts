@@ -110,7 +110,8 @@ export class Bounds {
   /** Whether the store has room for this publisher at all. */
   takes(publisher: Uint8Array): boolean {
     const { publisherCount } = this.#tables
-    if (publisherCount < PUBLISHERS_MAX / 2) this.#lowestRank = 0
+    // Room that expiry has freed, beyond that of an eviction, is open to all again.
+    if (publisherCount < PUBLISHERS_MAX - 2 * DISMISSED) this.#lowestRank = 0
     if (this.isLeaving(publisher)) return this.isFavoured(publisher)
     if (this.#isOwn(publisher) || this.#tables.holds(publisher)) return true
     if (this.#isClosed) return publisherCount < PUBLISHERS_MAX
