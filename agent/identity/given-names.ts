@@ -191,6 +191,12 @@ export class GivenNames {
     return row && (row as { name: string }).name
   }
 
+  /** The earliest name of a key, which no later theft of a delegate's key can change. */
+  firstNameOf(network: string, key: Uint8Array): string | undefined {
+    const sql = 'SELECT name FROM given_names WHERE network = ? AND key = ? ORDER BY rowid'
+    return this.#db.prepare(sql).get(network, hexOf(key))?.name as string | undefined
+  }
+
   /** Maps each key, in hexadecimal, to its most recent name. */
   byKey(network: string): ReadonlyMap<string, string> {
     const rows = this.#db.prepare('SELECT key, name FROM given_names WHERE network = ? ORDER BY rowid').all(network)

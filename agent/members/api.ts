@@ -275,7 +275,16 @@ const policyEffects = z.array(z.string()).optional()
 
 /** Keys whose revocations are undone. Only the first few are listed, starting with delegates. */
 const returning = z.object({
-  members: z.array(z.object({ peerId, name: z.string().nullable(), labels: labelsView, isDelegate: z.boolean() })),
+  members: z.array(
+    z.object({
+      peerId,
+      name: z.string().nullable(),
+      labels: labelsView,
+      isDelegate: z.boolean(),
+      /** Its known certificates end with the delegate. */
+      needsInvitation: z.boolean().optional(),
+    }),
+  ),
   total: count,
 })
 export type Returning = z.infer<typeof returning>

@@ -10,7 +10,8 @@ import type { Returning } from './api.ts'
 /** A delegate can revoke thousands of invented keys. */
 const LISTED_MAX = 20
 
-export type Returner = Returning['members'][number]
+/** `name` is the key's latest, which a thief may have chosen. */
+export type Returner = Returning['members'][number] & { readonly key: Uint8Array }
 
 /**
  * The other keys that are barred `before` and not `after`: delegates, then those certified here, then those with a known name. Each group is in
@@ -48,13 +49,25 @@ export function returnersOf(
       const labels = { ...after.labelsOf({ key, labels: certified?.labels ?? {} }) }
       const isDelegate = delegates.has(hex)
       const rank = [isDelegate, certified !== undefined, name !== null, true].indexOf(true)
-      return { rank, returner: { peerId: peerIdOf(key), name, labels, isDelegate } }
+      return { rank, returner: { key, peerId: peerIdOf(key), name, labels, isDelegate } }
     })
     .sort((a, b) => a.rank - b.rank)
     .map(({ returner }) => returner)
 }
 
 /** Empty if nobody returns. */
-export function returningView(all: readonly Returner[]): { returning?: Returning } {
-  return all.length === 0 ? {} : { returning: { members: all.slice(0, LISTED_MAX), total: all.length } }
+export function returningView(
+  all: readonly Returner[],
+  after: Membership,
+  issuer: Pick<Issuer, 'names' | 'certified'>,
+): { returning?: Returning } {
+  const [{ id, revocations }, { names }] = [after, issuer]
+  const members = all.slice(0, LISTED_MAX).map(({ key, ...returner }) => {
+    const name = names.assignedTo(id, key) ?? names.firstNameOf(id, key) ?? returner.name
+    if (name === null) return returner
+    const isShared = names.assignedTo(id, key) !== name && names.bearersOf(id, name).some((one) => !sameBytes(one, key))
+    const needsInvitation = !issuer.certified(after, key) && names.orphansOf(id, name, revocations).has(hexOf(key))
+    return { ...returner, name: isShared ? returner.peerId : name, ...(needsInvitation && { needsInvitation }) }
+  })
+  return all.length === 0 ? {} : { returning: { members, total: all.length } }
 }

@@ -193,13 +193,13 @@ export class MembershipViews {
     const isMeant = this.soleNames(membership)
     const returners = returnersOf(membership, draft, this.#parts.issuer)
     const gainedLabels = this.#labelsOnlyIn(membership, draft, membership)
-    const undoneRemovals = this.#undoneRemovals(membership, draft, delegate, gainedLabels)
+    const undoneRemovals = this.#undoneRemovals(membership, draft, delegate, gainedLabels, returners)
     return {
       outWith: this.certifiedBy(membership, delegate)
         .filter((one) => this.isOutWithIssuer(draft, one))
         .map(asCertified)
         .map((one) => ({ peerId: peerIdOf(one.key), name: one.name, sharesName: !isMeant(one) })),
-      ...returningView(returners),
+      ...returningView(returners, draft, this.#parts.issuer),
       lostLabels: this.#labelsOnlyIn(membership, membership, draft),
       gainedLabels,
       ...(undoneRemovals.length > 0 && { undoneRemovals }),
@@ -208,12 +208,21 @@ export class MembershipViews {
   }
 
   /** Goes by the delegate's statements instead of certificates, since a newer certificate may have replaced the one with the label. Of many, it lists all that the policy selects. */
-  #undoneRemovals(membership: Membership, draft: Membership, delegate: Uint8Array, listed: LostLabels) {
+  #undoneRemovals(
+    membership: Membership,
+    draft: Membership,
+    delegate: Uint8Array,
+    listed: LostLabels,
+    returners: readonly Returner[],
+  ) {
     const gained = new Map(listed.map(({ peerId, labels }) => [peerId, labels]))
     const selectors = (draft.policy?.statement.grants ?? []).flatMap(({ from, to }) => [from, to])
     const selected = new Set(selectors.flatMap((one) => /^label:([^=]+)/.exec(one)?.[1] ?? []))
     const signed = Map.groupBy(membership.revocations.by(delegate), ({ statement }) => peerIdOf(statement.key))
-    return this.roll(membership).flatMap((member) => {
+    // A thief can take its accomplice off the roll by revoking it.
+    const back = returners.flatMap(({ key, name, peerId }) => (name === null ? [] : { key, name: peerId }))
+    const all = new Map([...back, ...this.roll(membership)].map((one) => [peerIdOf(one.key), one]))
+    return [...all.values()].flatMap((member) => {
       const { key } = member
       const returned = gained.get(peerIdOf(key)) ?? {}
       // One statement at a time, since an object of all their labels could take quadratic time.

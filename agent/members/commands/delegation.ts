@@ -35,7 +35,7 @@ export function previewLines(preview: Preview, network: string, willAsk: boolean
     ...gainedLabels.map(({ name, labels }) => printable(`${name} gets back ${labelsText(labels)}`)),
     ...undoneRemovals.flatMap(({ peerId, name, labels }) =>
       [
-        `If ${name} has an older certificate from another issuer, it can use that again, with its ${labels.join(', ')} label. To prevent that:`,
+        `If ${name} has an older certificate, it can use that again, with its ${labels.join(', ')} label. To prevent that:`,
         ...Map.groupBy(labels, (_, nth) => Math.floor(nth / LABELS_MAX))
           .values()
           .map((some) => `    agent member label ${peerId} --remove ${some.join(' --remove ')} --network ${network}`),
@@ -52,8 +52,13 @@ export function returningLines(returning: Returning | undefined, network: string
   const { members, total } = returning
   return [
     heading,
-    ...members.flatMap(({ peerId, name, labels, isDelegate }) => [
+    ...members.flatMap(({ peerId, name, labels, isDelegate, needsInvitation }) => [
       `  ${printable(name ?? 'an unknown machine')} (${printable(labelsText(labels, 'no known labels'))})${isDelegate ? ', a delegate: its rights, its policy and the members that it let in return too' : ''}`,
+      ...(needsInvitation
+        ? [
+            '    Its certificate ends with the delegate, despite --keep. Unless it has another, it needs a new invitation.',
+          ]
+        : []),
       `    agent member revoke ${printable(peerId)} --network ${printable(network)}`,
     ]),
     ...(total > members.length ? [`  and ${total - members.length} more`] : []),

@@ -120,7 +120,7 @@ export class RevocationRequests {
     const kept = this.#revoke(membership, key, request, name ?? peerId)
     const cut = gate.recheck()
     const alsoOut = before.filter(({ member }) => this.#views.isOutWithIssuer(membership, member))
-    const returning = returningView(returnersOf(earlier, membership, issuer))
+    const returning = returningView(returnersOf(earlier, membership, issuer), membership, issuer)
     const running = this.#parts.running.getClosed(membership.id)
     const unconfirmed = (await running?.unconfirmed(CONFIRM_MS_MAX)) ?? []
     const isMeant = this.#views.soleNames(membership)

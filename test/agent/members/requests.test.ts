@@ -458,6 +458,26 @@ describe('a preview', () => {
     expect(regained).toEqual([expect.stringContaining('21 more gain')])
   })
 
+  it('tells the truth about members that a thief has revoked', () => {
+    const { founder, gate, gateNet, requests, admit, state, connected } = makeNetwork()
+    const mal = makeKey().publicKey
+    founder.issuer.issue(founder.net, { subject: mal, name: 'mal', labels: {} })
+    state(mal, {}, { role: null })
+    const tv = admit('tv')
+    admit('gate', {}, tv.key)
+    const namesake = admit('mal')
+    connected.length = 0
+    for (const key of [mal, tv.key, namesake.key]) gate.issuer.revoke(gateNet, { key, scope: 'member' })
+    for (const { bytes } of gateNet.revocations.list()) founder.net.takeRevocation(bytes)
+    const plan = requests.revocations.revocationPlan(peerIdOf(gate.key.publicKey), { issuer: true, keep: ['*'] })
+    expect(plan.undoneRemovals).toMatchObject([{ peerId: peerIdOf(mal), labels: ['role'] }])
+    expect(plan.returning?.members.map(({ name, needsInvitation }) => [name, needsInvitation])).toEqual([
+      ['mal', undefined],
+      ['tv', true],
+      [namesake.peerId, true],
+    ])
+  })
+
   it('with a date keeps no namesake, and nothing that is backdated afterwards', async () => {
     const { founder, requests, clock, date, admit, expel, inside } = makeHistory()
     clock.at = Date.parse(date)
