@@ -2,6 +2,7 @@
  * Gets root past the FUSE mounts that an intruder can put wherever one of our accounts may write. Root cannot even stat such a mount, and it outlives
  * its process. Mounts that root made, such as an administrator's disk, are left alone.
  */
+import { readFileSync } from 'node:fs'
 import { STOP_SERVICE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import type { Run } from './machine.ts'
@@ -10,6 +11,7 @@ import type { Run } from './machine.ts'
 const DETACH_SECONDS_MAX = 20
 /** PATH_MAX, at four bytes for each escape. Renaming can make a mount's path far longer, but no call takes such a path. */
 const ESCAPED_PATH_BYTES_MAX = 4 * 4096
+const VOLUME_PATH = /^\/[a-z0-9]+\/[0-9a-f]{32}$/
 
 /**
  * Shell functions, shared with the package's scripts. Each takes directories whose parents only root can write.
@@ -31,7 +33,7 @@ detach() {
   program=/bin/fusermount3
   [ -u $program ] || program=/bin/fusermount
   # The owner could trace a program that is not setuid, and take what it inherits from root.
-  [ -u $program ] || return 0
+  [ -u $program ] && ! grep -q '^NoNewPrivs:.1' /proc/self/status || return 0
   # Not xargs: it also splits its input by size, which made a path the program.
   env -i -C / PATH="$PATH" setsid -w timeout -s KILL ${DETACH_SECONDS_MAX} sh -c 'while read -r uid gid escaped; do
     path=$(printf %b. "$escaped")
@@ -66,23 +68,24 @@ remove_trees() {
 }`
 
 /**
- * Unmounts the volumes at `$1/DIRECTORY/ID`, and then `$1`. Only root can change those paths. Stopping the mount unit would have systemd unmount
- * users' mounts inside the volumes too, by paths that may lead anywhere by then.
+ * Unmounts the volumes at `top/DIRECTORY/ID`, and then `top`. Only root can change those paths, and only the system call keeps to them: systemd also unmounts
+ * what was mounted inside a volume, by paths that may lead anywhere by then, and `umount` falls back on any mount whose source has that name.
+ *
+ * @throws {AgentError} `failed` if one is in use
  */
-export const UNMOUNT_VOLUMES = `unmount_volumes() {
-  fuse_mounts "$1" / | detach
-  for path in $(cut -d ' ' -f5 /proc/self/mountinfo | grep -aEx "$1/[a-z0-9]+/[0-9a-f]{32}" | tac); do
-    umount --no-canonicalize --internal-only "$path" || return
-  done
-  # Any user can keep the empty directory busy.
-  ! mountpoint -q "$1" || umount --lazy "$1"
-}`
-
-/** @throws {AgentError} `failed` if one is in use */
 export async function unmountVolumes(run: Run, top: string): Promise<void> {
-  const script = `${PAST_FUSE}\n${UNMOUNT_VOLUMES}\nunmount_volumes "$1"`
-  const { status, output } = await run(['/bin/sh', '-c', script, 'sh', top])
-  if (status !== 0) throw new AgentError('failed', `cannot unmount a volume, which may be in use:\n${output}`)
+  await run(['/bin/sh', '-c', `${PAST_FUSE}\nfuse_mounts "$1" / | detach`, 'sh', top])
+  // The program is removed only after this.
+  const { unmount } = await import('../volumes/disk/kernel.ts')
+  const lines = readFileSync('/proc/self/mountinfo', 'latin1').split('\n')
+  const paths = lines.map((line) => line.split(' ')[4] ?? '')
+  const volumes = paths.filter((path) => path.startsWith(top) && VOLUME_PATH.test(path.slice(top.length)))
+  // Any user can keep the empty directory busy.
+  for (const path of [...volumes.toReversed(), top])
+    await unmount(path, path === top ? 'now' : 'if-unused').catch((cause: NodeJS.ErrnoException) => {
+      if (cause.code === 'EINVAL' || cause.code === 'ENOENT') return
+      throw new AgentError('failed', `cannot unmount ${path}, which may be in use: ${cause.message}`, { cause })
+    })
 }
 
 /** Detaches the mounts that cover these directories. */

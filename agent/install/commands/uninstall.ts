@@ -1,4 +1,4 @@
-/** `agent uninstall`: removes exactly what `agent install` added. That includes this program, so no code may be imported lazily. */
+/** `agent uninstall`: removes exactly what `agent install` added. That includes this program, so no code may be imported once `takeAway` has begun. */
 
 import { join, relative } from 'node:path'
 import { agreed } from '../../cli/agreement.ts'

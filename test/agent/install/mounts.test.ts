@@ -1,7 +1,8 @@
 /** Deleting past an intruder's FUSE mounts, in a mount namespace with its own /var. Nobody answers for these mounts, so whatever enters one hangs. */
 import { execFileSync } from 'node:child_process'
+import { readFileSync } from 'node:fs'
 import { describe, expect, it } from 'vitest'
-import { PAST_FUSE, UNMOUNT_VOLUMES } from '../../../agent/install/mounts.ts'
+import { PAST_FUSE } from '../../../agent/install/mounts.ts'
 import { needs } from '../../needs.ts'
 
 /** Runs the script, and returns what it printed, followed by the mounts that are left. */
@@ -11,7 +12,6 @@ mount -t tmpfs tmpfs /var; cd /var
 fuse() { mount -ci -t fuse.evil -o "fd=$1,rootmode=40000,user_id=\${3:-65534},group_id=65534,allow_other" evil "$2"; }
 exec 3<>/dev/fuse 4<>/dev/fuse 5<>/dev/fuse 6<>/dev/fuse 7<>/dev/fuse
 ${PAST_FUSE}
-${UNMOUNT_VOLUMES}
 # Runs a command right after the mounts have been listed.
 race() { move=$1; sort() { listed=$(command sort "$@"); eval "$move"; echo "$listed"; }; }
 ${script}
@@ -76,15 +76,24 @@ echo 65534 65534 /var/last >>list; detach <list; echo *`)
   })
 
   it.each([
-    ['do not keep it mounted', ':', ['data', '/var/victim']],
-    ['cannot lead root elsewhere', 'mv $v/z $v/y; ln -s /var $v/z', ['failed', 'data', '/var/victim']],
-  ])('in a volume %s', (_, move, expected) => {
+    ['do not keep it mounted', 'runCommand', ['data', '/var/victim']],
+    ['are never unmounted by root', '() => {}', ['failed', 'data', '/var/victim']],
+  ])('in a volume %s', (_, run, expected) => {
+    const from = `${import.meta.dirname}/../../../agent/install`
     const left = after(`v=/var/top/65534/${'a'.repeat(32)}
 for one in victim top $v; do mkdir -p $one; mount -t tmpfs tmpfs $one; done
-touch victim/data; mkdir -p $v/z/victim; fuse 3 $v/z/victim
-race '${move}'
-unmount_volumes /var/top 2>/dev/null || echo failed; ls victim`)
+touch victim/data; mkdir -p $v/z/victim; fuse 3 $v/z/victim; mv $v/z $v/y; ln -s /var $v/z
+${process.execPath} -e 'import { runCommand } from "${from}/machine.ts"
+import { unmountVolumes } from "${from}/mounts.ts"
+await unmountVolumes(${run}, "/var/top")' 2>/dev/null || echo failed; ls victim`)
     expect(left.slice(0, 3)).toEqual(expected)
+  })
+
+  it('add no arguments to the search for setuid files that SECURITY.md gives', () => {
+    const [, places] = /^sudo find (\$\(findmnt .*?\))/m.exec(readFileSync('.github/SECURITY.md', 'utf8')) ?? []
+    const words = after(`mkdir 'x -quit'; fuse 3 '/var/x -quit'; printf '%s\\n' ${places}`)
+    expect(words).toContain('/')
+    expect(words.filter((word) => !word.startsWith('/'))).toEqual([])
   })
 
   it('cannot pass for a deleted directory', () => {
