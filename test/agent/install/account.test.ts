@@ -18,7 +18,8 @@ touch elsewhere/intruder; ln -s /var/elsewhere spool/cron/atjobs/link; chown -h 
 start() { name=$1 id=$2; shift 2; "$@" setpriv --reuid $id bash -c "exec -a $name sleep 60" >/dev/null 2>&1 & }
 start job-own 41001; start job-subordinate 565535; start job-beyond 565536; start job-bystander 41002
 start job-sandboxed 41001 unshare --pid --fork; start job-container 41001; start job-pretender 41001
-until [ "$(pgrep -cf ^job-)" = 7 ]; do sleep 0.05; done
+start job-in-sudo 0 sh -c 'printf 41001 >/proc/self/loginuid; exec "$@"' sh
+until [ "$(pgrep -cf ^job-)" = 8 ]; do sleep 0.05; done
 cgroup() { echo "0::$2" >/run/$1; mount --bind /run/$1 /proc/$(pgrep -f ^$1)/cgroup; }
 cgroup job-container /system.slice/docker-1.scope; cgroup job-pretender /user.slice/user@41001.service/system.slice/docker-1.scope
 ${END_ACCOUNT}
