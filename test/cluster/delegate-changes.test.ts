@@ -28,7 +28,7 @@ test('a delegate’s replacement gets the grants for a name from the root key on
   await type(pi, `join ${(await invite(laptop, 'pi')).token}`)
   const { peerId } = await pi.status()
   const explain = `policy explain ${peerId} nas api:read`
-  await soon(() => type(nas, 'member ls')).toMatch(/pi +online/)
+  await soon(() => type(nas, 'member ls')).toMatch(/pi \(contested\) +online/)
   await type(nas, explain, 4)
   expect(await type(nas, 'status')).toContain(`peer:${peerId}`)
 
@@ -38,8 +38,8 @@ test('a delegate’s replacement gets the grants for a name from the root key on
   await type(nas, `invite rm ${invitation.id}`)
   const confirm = `member rename ${peerId} pi --network home`
   expect((await nas.run('allow', 'pi', 'api:admin', '--yes')).stderr).toContain(confirm)
-  expect(await type(nas, 'member ls')).not.toContain('contested')
   await type(nas, confirm)
+  expect(await type(nas, 'member ls')).not.toContain('contested')
   await soon(() => type(nas, explain)).toContain('name:pi')
   await type(pi, '--on nas status')
 })
