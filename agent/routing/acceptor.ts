@@ -145,7 +145,7 @@ export class Acceptor implements AsyncDisposable {
     if ('error' in decided) return refuse(tunnel, decided)
     const { offer, member, rule } = decided
     const { membership, flows, linkOf, nameOf } = this.#options
-    using room = flows.reserve({ network: membership.name, peerId })
+    using room = flows.reserve({ network: membership.name, peerId, service: request.service, stream: tunnel })
     if (room === undefined) return refuse(tunnel, { error: 'limit', why: 'this node has too many tunnels' })
     const link = linkOf(peerId)
     const flow = {
@@ -160,15 +160,16 @@ export class Acceptor implements AsyncDisposable {
     }
     const isWithdrawn = () => this.#options.offers.get(request.service) === undefined
     let opened: TunnelStream | CreditStream = tunnel
+    const gone = new AbortController()
+    tunnel.once('close', () => gone.abort(new Error('the caller disconnected')))
     try {
       await this.#expectHealthy(offer)
+      gone.signal.throwIfAborted()
       if (request.carrier === 'udp') {
         const socket = await this.#connectDatagrams(offer)
         this.#open(tunnel)
         joinDatagrams(socket, new Datagrams(tunnel))
       } else {
-        const gone = new AbortController()
-        tunnel.once('close', () => gone.abort(new Error('the caller disconnected')))
         const caller = { name: flow.node, peerId, network: membership.name, address: link.address }
         const { socket, readInto } = steadySocket(placeOf(offer))
         await this.#connected(socket, offer, caller, AbortSignal.any([signal, gone.signal]))

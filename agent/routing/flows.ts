@@ -47,6 +47,8 @@ export type Flow = {
 }
 export type OpenFlow = Flow & { readonly openedMs: number }
 type Caller = Pick<Flow, 'network' | 'peerId'>
+/** An incoming tunnel, which may still be connecting to its application. */
+type Incoming = Caller & Pick<Flow, 'service'> & { stream: Pick<Flow['stream'], 'activeMs' | 'destroy'> }
 
 /** Totals since the agent started. */
 export type FlowTotal = { opened: number; sentBytes: number; receivedBytes: number }
@@ -55,8 +57,7 @@ export class Flows implements Disposable {
   readonly #audit: { append(fields: AuditFields): void }
   readonly #log: Pick<Log, 'warn'>
   readonly #flows = new Set<OpenFlow>()
-  /** Incoming tunnels, with those that are still connecting to their application. */
-  readonly #incoming = new Set<Caller | OpenFlow>()
+  readonly #incoming = new Set<Incoming>()
   /** Flows that receive in bulk or have stalled while doing so, with the time at which each last asked for its share. */
   readonly #busy = new Map<OpenFlow, number>()
   /** Totals of closed flows. */
@@ -73,11 +74,10 @@ export class Flows implements Disposable {
   }
 
   /** Holds room for an incoming tunnel while it connects to its application. Undefined if there is none, and the caller has its share. */
-  reserve({ network, peerId }: Caller): Disposable | undefined {
-    const caller = { network, peerId }
-    if (this.#incoming.size >= FLOWS_MAX && !this.#makeRoom(caller)) return undefined
-    this.#incoming.add(caller)
-    return { [Symbol.dispose]: () => void this.#incoming.delete(caller) }
+  reserve(tunnel: Incoming): Disposable | undefined {
+    if (this.#incoming.size >= FLOWS_MAX && !this.#makeRoom(tunnel)) return undefined
+    this.#incoming.add(tunnel)
+    return { [Symbol.dispose]: () => void this.#incoming.delete(tunnel) }
   }
 
   /** Oldest first. */
@@ -122,11 +122,11 @@ export class Flows implements Disposable {
     const other = aboveShare(networks, own.length)
     const members = Map.groupBy(other ?? own, ({ peerId }) => peerId)
     const held = other ? largest(members) : aboveShare(members, members.get(caller.peerId)?.length ?? 0)
-    const [idlest] = (held ?? []).filter((one) => 'stream' in one).sort((a, b) => a.stream.activeMs - b.stream.activeMs)
+    const [idlest] = (held ?? []).sort((a, b) => a.stream.activeMs - b.stream.activeMs)
     if (idlest === undefined) return false
-    this.#log.warn({ service: idlest.service, node: idlest.node }, 'tunnel.evicted')
+    this.#log.warn({ service: idlest.service, peerId: idlest.peerId }, 'tunnel.evicted')
     idlest.stream.destroy(new Error('this node has too many tunnels'))
-    this.#closed(idlest)
+    this.#incoming.delete(idlest)
     return true
   }
 
