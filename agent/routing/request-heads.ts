@@ -31,7 +31,6 @@ const FIELDS = [
   'sec-purpose',
   'content-length',
   'transfer-encoding',
-  'upgrade',
 ] as const
 
 export type Head = {
@@ -94,10 +93,11 @@ export class RequestHeads {
       if (known !== undefined) head.headers[known] ??= line.slice(name.length + 1).trim()
       return undefined
     }
-    const { upgrade, 'transfer-encoding': coding, 'content-length': length = '0' } = head.headers
+    const { 'transfer-encoding': coding, 'content-length': length = '0' } = head.headers
     this.#head = undefined
     this.#bodyBytesLeft = Number(length)
-    this.isOver = line.trim() !== '' || !/^\d+$/.test(length) || (upgrade ?? coding) !== undefined
+    // An upgrade may be refused. If it is not, the first WebSocket frame is no request line.
+    this.isOver = line.trim() !== '' || !/^\d+$/.test(length) || coding !== undefined
     return head
   }
 }

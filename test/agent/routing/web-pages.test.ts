@@ -321,3 +321,11 @@ it.each([false, true])('tells a rebound name neither the service nor its network
   expect(refusal?.status).toBe(421)
   expect(JSON.stringify(refusal)).not.toContain('home')
 })
+
+it('checks the request after a refused upgrade, and passes the frames after an accepted one', async () => {
+  const upgrade = requestOf('GET', [NAME, 'Origin: http://web.home.internal', 'Upgrade: websocket'])
+  const foreign = requestOf('POST', [NAME, 'Origin: http://evil.example'])
+  expect(await sent(upgrade, foreign)).toEqual({ passed: upgrade, told: expect.stringContaining('403') })
+  for (const frame of ['\x81\xfe', 'A\xfe'])
+    expect(await sent(upgrade, ...frame, foreign)).toEqual({ passed: upgrade + frame + foreign, told: '' })
+})
