@@ -192,9 +192,11 @@ function passHalfClose(client: Socket, tunnel: Tunnel, gone: AbortSignal): void 
 function inform({ statusCode, headers }: InformationEvent, answer: ServerResponse): void {
   const { httpVersion, socket } = answer.req
   if (httpVersion !== '1.1' || answer.headersSent || !socket.writable || socket.writableNeedDrain) return
-  const fields = Object.entries(headers).filter(([name]) => !HOP_BY_HOP.test(name))
-  if (statusCode === CONTINUE) answer.writeContinue()
-  else socket.write(headOf(statusCode, STATUS_CODES[statusCode] ?? '', Object.fromEntries(fields) as Fields), 'latin1')
+  if (statusCode === CONTINUE) return void answer.writeContinue()
+  // Python takes this for the final response. It would take the real one for the answer to its next request, which may go to another network.
+  answer.shouldKeepAlive = false
+  const fields = Object.fromEntries(Object.entries(headers).filter(([name]) => !HOP_BY_HOP.test(name))) as Fields
+  socket.write(headOf(statusCode, STATUS_CODES[statusCode] ?? '', { ...fields, connection: 'close' }), 'latin1')
 }
 
 function pipeWithTrailers(from: IncomingMessage, to: OutgoingMessage): void {

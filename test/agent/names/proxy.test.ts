@@ -474,9 +474,14 @@ describe('a plain request', () => {
     const hints = 'HTTP/1.1 103 Early Hints\r\nlink: </a>\r\n\r\n'
     onRaw = (socket) => socket.write(`${hints}HTTP/1.1 200 OK\r\n${chunked}`)
     const { receives } = open(head('/raw'))
-    for (const part of [hints, 'trailer: sum', '0\r\nsum: 1\r\n\r\n']) await receives(part)
+    for (const part of [hints.trim(), 'trailer: sum', '0\r\nsum: 1\r\n\r\n']) await receives(part)
     await open(head('/').replace(/Content-Length.*/s, chunked)).receives('"trailers":{"sum":"1"}')
     expect(String(await talk(head('/raw').replace('1.1', '1.0')))).toMatch(/^HTTP\/1.1 200 .*\r\n\r\nx$/s)
+  })
+
+  it('is not reused by a client that takes early hints for the response', async () => {
+    onRaw = (socket) => socket.write('HTTP/1.1 103 Early Hints\r\n\r\n')
+    await open(head('/raw')).receives('103 Early Hints\r\nconnection: close\r\n')
   })
 
   it('fails if the application sends interim responses without end', async () => {
