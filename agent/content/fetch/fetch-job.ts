@@ -17,8 +17,8 @@ import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import type { SlotsByPeer } from '../../slots.ts'
 import { BULK_BYTES_MIN } from '../bulk/runs.ts'
-import type { FetchOptions, Sources } from '../content.ts'
-import type { BlobDownload, Download } from '../downloads.ts'
+import type { FetchOptions } from '../content.ts'
+import type { BlobDownload } from '../downloads.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import type { Fetching } from '../store/blob-directory.ts'
 import type { Blobs } from '../store/blobs.ts'
@@ -34,6 +34,7 @@ import type { Done, PieceSession, PieceSessions } from './piece-sessions.ts'
 import type { RangeSlots } from './range-slots.ts'
 import { type SignedList, type Stated, stateList } from './statements.ts'
 import type { Supply } from './supply.ts'
+import { Waiters } from './waiters.ts'
 import { WholeBlobs } from './whole-blobs.ts'
 
 /** Below this, the first source finishes before a second one has listed its pieces. */
@@ -102,12 +103,6 @@ export type FetchJobInit = {
 }
 
 type Offered = Omit<Stated, 'list'>
-type Waiter = {
-  onProgress: FetchOptions['onProgress']
-  onPrivate: FetchOptions['onPrivate']
-  isTrusted: Sources['isTrusted']
-  blob: BlobDownload | undefined
-}
 /** An active source. */
 type Run = {
   source: Source
@@ -138,7 +133,7 @@ export class FetchJob {
   readonly ended: Promise<void>
   readonly #init: FetchJobInit
   readonly #stopping = new AbortController()
-  readonly #waiters = new Set<Waiter>()
+  readonly #waiters = new Waiters()
   readonly #candidates: Candidates
   readonly #outcomes: Outcomes
   readonly #filling: Filling
@@ -339,7 +334,7 @@ export class FetchJob {
   }
 
   get #isPaused(): boolean {
-    return this.#queued === 0 && this.#waiters.values().every(({ blob }) => blob?.isPaused)
+    return this.#queued === 0 && this.#waiters.areAllPaused
   }
 
   #applyPause(): void {
@@ -350,7 +345,7 @@ export class FetchJob {
   #begin({ partial, list }: Supply): void {
     if (this.#askedWhole === 0) this.#started.resolve(partial)
     if (this.#isShared) this.#candidates.recheckSilent()
-    this.#tellProgress(partial.doneBytes, list.sizeBytes)
+    this.#waiters.tellProgress(partial.doneBytes, list.sizeBytes)
     this.#notifyChanged()
   }
 
@@ -414,7 +409,7 @@ export class FetchJob {
 
   #isTrusted(peerId: string): boolean {
     if (this.network !== OPEN_NETWORK_ID) return !this.#isManifest
-    return this.#waiters.values().some(({ isTrusted }) => isTrusted?.(peerId))
+    return this.#waiters.trust(peerId)
   }
 
   #isStranger(peerId: string): boolean {
@@ -552,7 +547,7 @@ export class FetchJob {
     run.gaveBytes += sizeBytes
     this.#init.laggards.noteAnswer(peerId, this.network)
     this.#received(peerId, sizeBytes, isBulk)
-    this.#tellProgress(sizeBytes, sizeBytes)
+    this.#waiters.tellProgress(sizeBytes, sizeBytes)
     this.#isWhole = true
   }
 
@@ -646,7 +641,7 @@ export class FetchJob {
         this.#gaveMs = performance.now()
         this.#received(peerId, bytes, isBulk)
         this.#exchange()
-        this.#tellProgress(supply.partial.doneBytes, supply.list.sizeBytes)
+        this.#waiters.tellProgress(supply.partial.doneBytes, supply.list.sizeBytes)
         this.#notifyChanged()
       },
       onStated: (now) => {
@@ -670,7 +665,7 @@ export class FetchJob {
     }
     const hasGiven = this.#init.isResumed || this.#outcomes.hasGiven(peerId) || gaveBytes > 0
     this.#outcomes.note(peerId, { reason, lied: false, hasGiven, error })
-    if (code === 'private') for (const { onPrivate } of this.#waiters) onPrivate?.(peerId)
+    if (code === 'private') this.#waiters.tellPrivate(peerId)
     // It may have some of it later, or be less busy.
     const isNo = (code === 'absent' || code === 'refused') && this.#isLarge
     if (code === 'busy' && !Number.isFinite(this.#busyMs)) this.#busyMs = performance.now()
@@ -686,17 +681,7 @@ export class FetchJob {
 
   #received(peerId: string, bytes: number, isBulk: boolean): void {
     this.#init.onBytes(bytes, isBulk)
-    // One download may wait twice: Nix asks for a blob that is being prefetched.
-    let counted: Download | undefined
-    for (const { blob } of this.#waiters) {
-      if (blob === undefined || blob.download === counted) continue
-      counted = blob.download
-      counted.received(peerId, bytes)
-    }
-  }
-
-  #tellProgress(doneBytes: number, sizeBytes: number): void {
-    for (const { onProgress } of this.#waiters) onProgress?.(doneBytes, sizeBytes)
+    this.#waiters.tellReceived(peerId, bytes)
   }
 
   #notifyChanged(): void {
