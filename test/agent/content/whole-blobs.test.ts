@@ -16,7 +16,7 @@ import { type ContentNode, digestOf, type NodeOptions, never, Peer, type Store, 
 
 /** Enough for bulk connections to be opened. */
 const LARGE = pattern(72 * PIECE_BYTES, 3)
-const { digest: LARGE_DIGEST } = digestOf(LARGE)
+const { digest: LARGE_DIGEST, hashes: LARGE_HASHES } = digestOf(LARGE)
 const BLOB = pattern(6 * PIECE_BYTES + 999, 4)
 const { digest: DIGEST } = digestOf(BLOB)
 const known = new Map()
@@ -313,7 +313,7 @@ const isLarge = (digest: Uint8Array) => Buffer.from(digest).toString('hex') === 
 
 /** Has the large blob, and these bytes as the other one. */
 function both(bytes: Uint8Array, hashes = digestOf(bytes).hashes): PieceHolder {
-  const [large, other] = [liar(LARGE), liar(bytes, hashes)]
+  const [large, other] = [liar(LARGE, LARGE_HASHES), liar(bytes, hashes)]
   return {
     have: (...request) => large.have(...request),
     hashes: (digest, ...rest) => (isLarge(digest) ? large : other).hashes(digest, ...rest),
