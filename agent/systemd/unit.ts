@@ -130,7 +130,11 @@ function running(program: readonly string[], flags: readonly string[], systemdVe
       comment:
         'As root, because an intruder could take over a process of its own user, which would lack the filter below.',
     },
-    { key: 'Environment', value: 'BOOT_ID=%b', comment: 'ProcSubset hides the boot id in /proc.' },
+    {
+      key: 'Environment',
+      value: 'BOOT_ID=%b HOME=/',
+      comment: 'ProcSubset hides the boot id in /proc. Node looks for modules in HOME, also when root reloads.',
+    },
     { key: 'User', value: SERVICE_NAME },
     { key: 'Group', value: SERVICE_NAME },
     { key: 'Restart', value: 'always' },
