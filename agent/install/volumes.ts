@@ -47,10 +47,9 @@ export const REFRESH_VOLUMES: Command[] = [['systemctl', 'daemon-reload'], RESTA
 export const START_VOLUMES: Command[] = [...REFRESH_VOLUMES, ['systemctl', 'start', SOCKET, DRIVER]]
 export const IS_LISTENING: Command = ['systemctl', 'is-active', SOCKET]
 const STOP_HELPER: Command = ['systemctl', 'stop', SOCKET, DRIVER, SERVICE]
-/** How plans show `unmountVolumes`. */
-const UNMOUNT: Command = ['umount', `${VOLUMES_MOUNTS}/*/*`, VOLUMES_MOUNTS]
 const REMOVE_MOUNTS: Command = ['rm', '-df', VOLUMES_MOUNTS]
-export const STOP_VOLUMES = [STOP_HELPER, UNMOUNT, REMOVE_MOUNTS]
+/** Plans show no `umount` between these: someone might type it, and it is not as safe as `unmountVolumes`. */
+export const STOP_VOLUMES = [STOP_HELPER, REMOVE_MOUNTS]
 
 /** Stops the helper and unmounts the volumes. @throws {AgentError} `failed` if one is in use */
 export async function stopVolumes(run: Run): Promise<void> {

@@ -139,6 +139,7 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
   } else if (!session.isJson)
     session.terminal.print(
       ...planLines(shownUndoing(clients), [...commandsAfter(clients), ...allStops]),
+      ...(hasHelper ? ['Volumes are unmounted once their helper has stopped.'] : []),
       ...planLines(shownUndoing(rest), commandsAfter(rest)),
     )
   tell(session, {
