@@ -10,6 +10,7 @@
 import { randomInt } from 'node:crypto'
 import { WireError } from '../../protocols/error.ts'
 import { hexOf } from '../../protocols/hex.ts'
+import { setLatest } from '../../protocols/latest.ts'
 import {
   ASKED_MAX,
   DIGEST_BYTES,
@@ -111,10 +112,9 @@ export class RefusedIds {
   epoch = 0
 
   add({ id, publisher }: Pick<SignedRecord, 'id' | 'publisher'>, store: SyncStore): void {
-    if (this.#all.size >= REFUSED_MAX) this.#all.clear()
     // A copy, or it would keep the whole record in memory.
     const stranger = store.isFavoured(publisher) ? undefined : Uint8Array.from(publisher)
-    this.#all.set(hexOf(id), { untilMs: store.now() + REFUSED_MS, stranger })
+    setLatest(this.#all, hexOf(id), { untilMs: store.now() + REFUSED_MS, stranger }, REFUSED_MAX)
   }
 
   /** Call when a stranger may have become a member. */
