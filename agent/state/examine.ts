@@ -48,7 +48,7 @@ function examineDatabase(path: string): StateFinding | undefined {
   return {
     id: 'database.unclean',
     state: 'warning',
-    message: `the agent did not shut down cleanly: ${path} has an unrecovered write-ahead log`,
+    message: `the agent is still starting, or did not shut down cleanly: ${path} has an unrecovered write-ahead log`,
     next: 'Nothing is lost: the agent recovers it when it next starts. If this happens again, check `sudo journalctl -u undernet`.',
   }
 }
