@@ -71,7 +71,10 @@ export function addClose(line: CommandLine, parent: Command): void {
     const directory = pathOf(given, all)
     if (!all.includes(directory))
       throw new AgentError('not-found', `no volume is open in ${directory}`, {
-        next: all.length === 0 ? 'None is open on this machine.' : `These are open: ${all.join(', ')}.`,
+        next:
+          all.length === 0
+            ? 'You have none open. Only the user who opened a volume can close it.'
+            : `These are open: ${all.join(', ')}.`,
       })
     unmount(directory, { isLazy: force })
     if (session.isJson) session.terminal.json({ directory })

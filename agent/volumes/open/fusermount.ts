@@ -58,12 +58,12 @@ export function unmountSoon(directory: string): void {
   spawn('fusermount3', ['-uz', '--', directory], { stdio: 'ignore', detached: true })
 }
 
-/** The directories on which volumes are open. */
+/** The directories on which this user has volumes open. Another user could move a mount's path, and so choose what root unmounts. */
 export function openDirectories(): string[] {
   return readFileSync('/proc/self/mounts', 'utf8')
     .split('\n')
     .map((line) => line.split(' '))
-    .filter(([, , type]) => type === `fuse.${SUBTYPE}`)
+    .filter(([, , type, options]) => type === `fuse.${SUBTYPE}` && options?.includes(`,user_id=${process.getuid?.()},`))
     .map(([, path = '']) => path.replace(/\\(\d{3})/g, (_, octal) => String.fromCharCode(Number.parseInt(octal, 8))))
 }
 

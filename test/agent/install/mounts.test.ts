@@ -96,6 +96,26 @@ await unmountVolumes(${run}, "/var/top")' 2>/dev/null || echo failed; ls victim`
     expect(words.filter((word) => !word.startsWith('/'))).toEqual([])
   })
 
+  it('cannot pass for a volume that root has opened', () => {
+    const left = after(`mkdir own other
+mount -ci -t fuse.undernet -o fd=3,rootmode=40000,user_id=0,group_id=0 db /var/own
+mount -ci -t fuse.undernet -o fd=4,rootmode=40000,user_id=65534,group_id=0 ,user_id=0, /var/other
+${process.execPath} -e 'import { openDirectories } from "${import.meta.dirname}/../../../agent/volumes/open/fusermount.ts"
+console.log(openDirectories().filter((path) => /^.var.o/.test(path)).join())'`)
+    expect(left[0]).toBe('/var/own')
+  })
+
+  it('are left alone if fusermount cannot become root, since their owner could trace it', () => {
+    const left = after(`mkdir home; fuse 3 /var/home
+cat >script <<'END'
+${PAST_FUSE}
+env() { echo started >&9; }
+uncover /var/home 9>&1
+END
+sh script; setpriv --no-new-privs sh script`)
+    expect(left).toEqual(['started', '/var/home'])
+  })
+
   it('cannot pass for a deleted directory', () => {
     // This is what rm does if a mount answers that it does not exist.
     expect(after('mkdir home; rm() { :; }; remove_trees /var/home 2>/dev/null || echo failed')).toEqual(['failed'])
