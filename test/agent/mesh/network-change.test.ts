@@ -13,7 +13,10 @@ async function looks(
   const change = NetworkChange.start({
     onChange: (what) => told.push([step, what]),
     log: quiet,
-    surroundings: () => seen,
+    surroundings: () => {
+      if (seen === 'EMFILE') throw new Error(seen)
+      return seen
+    },
     now: () => wall,
     monotonic: () => monotonic,
     rest: async (ms, signal) => {
@@ -37,6 +40,10 @@ describe('NetworkChange', () => {
     expect(await looks([{}, { surroundings: 'none' }, { surroundings: 'cafe' }, {}, {}])).toEqual([[3, 'moved']])
     const restless = Array.from({ length: 7 }, (_, nth) => ({ surroundings: `flapping ${nth}` }))
     expect(await looks(restless)).toEqual([[5, 'moved']])
+  })
+
+  it('goes on after it could not list the addresses', async () => {
+    expect(await looks([{ surroundings: 'EMFILE' }, {}, { surroundings: 'cafe' }, {}])).toEqual([[3, 'moved']])
   })
 
   it('tells nothing where an address went and came back', async () => {
