@@ -1,7 +1,7 @@
 /**
  * The operations that commands perform on a stopped agent's state directory.
  *
- * If another user owns the directory, root runs them in a helper process that drops to that user. The user's other processes can signal the
+ * Root runs them in a helper process with limits, since an agent wrote the files. If another user owns the directory, it drops to that user, whose other processes can signal the
  * helper and could hijack any program it started, so it starts none and inherits nothing from root: no terminal, working directory, open files or environment
  * (except SUDO_UID, for held-path.ts).
  * Linux protects its memory because it began as root, and Node's signal-activated debugger is disabled.
@@ -57,8 +57,7 @@ export type Answer = { result: unknown } | { error: Explained }
 
 /** @throws {AgentError} the operation's error; `not-allowed` if the directory has no owner that root can safely become */
 export async function workOnState<N extends Name>(name: N, options: Options<N>): Promise<Result<N>> {
-  const { otherOwner } = await owners()
-  if (otherOwner(options.directory) === undefined) return await workHere(name, options)
+  if (process.getuid?.() !== 0) return await workHere(name, options)
   const answer = await askProcess(JSON.stringify([name, options]), name === 'restore' ? undefined : WORK_MS_MAX)
   if (answer === undefined)
     throw new AgentError('failed', `the helper process for ${options.directory} exited without a result`, {

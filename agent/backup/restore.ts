@@ -43,6 +43,8 @@ const ARRIVING = 'restore.new'
 const RESTORED_CONFIG = 'agent.toml.restored'
 /** The restore has made or checked these itself by the time of the swap. */
 const OWN = [...LOCK_FILES, RESTORING, ARRIVING]
+/** A backup's databases are whole without these. SQLite would act on a forged one, and some versions delete any file that it names. */
+const JOURNAL = /-(journal|wal|shm)$/i
 
 export type RestoreOptions = {
   /** The backup file and the target state directory. */
@@ -90,6 +92,7 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
   try {
     const keep = (name: string, bytes: AsyncIterable<Uint8Array>) => writeFile(join(arriving, name), bytes)
     const manifest = await readBackup(file, passphrase, keep, refuseNewer, opened)
+    for (const { name } of manifest.files) if (JOURNAL.test(name)) remove(join(arriving, name))
     checkFiles(arriving, manifest)
     const ended = endTokens(join(arriving, 'state.db'))
     // The backup of a restored node has one from that time.

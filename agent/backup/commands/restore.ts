@@ -17,8 +17,9 @@ import {
 import { AgentError } from '../../error.ts'
 import { loadConfig } from '../../keys.ts'
 import { printable, shellWord } from '../../printable.ts'
-import { trustedOwners } from '../../state/owner.ts'
+import { prepareServiceState, trustedOwners } from '../../state/owner.ts'
 import { workOnState } from '../../state-work.ts'
+import { SERVICE_NAME } from '../../systemd/unit.ts'
 import type { EndedTokens } from '../tokens.ts'
 
 const FORGOTTEN = [
@@ -59,6 +60,7 @@ export function addRestore(line: CommandLine): void {
       })
     }
     if (file === undefined) return await undo(directory, terminal, isJson)
+    if (isRoot && directory === SERVICE_STATE) prepareServiceState(SERVICE_NAME)
     const configPlace = isService || directory === SERVICE_STATE ? SERVICE_CONFIG : configFile(process.env)
     const { manifest, replaced, config, damagedBlobs, links, ended } = await workOnState('restore', {
       file,

@@ -512,6 +512,16 @@ describe('restoring', () => {
     expect(readdirSync(directory).filter((name) => !/^(lock|holder)/.test(name))).toEqual([])
   })
 
+  it('drops a journal that came with the backup', async () => {
+    const { directory, db } = node()
+    writeFileSync(join(directory, 'state.db-journal'), Buffer.alloc(1024))
+    writeFileSync(join(directory, 'networks', 'later.db-journal'), 'forged')
+    const restored = scratch()
+    await into(restored, await sealedFile(await makeBackup(source(directory))))
+    expect(filesIn(restored).filter((name) => name.endsWith('-journal'))).toEqual([])
+    db.close()
+  })
+
   it('refuses a backup of a newer agent', async () => {
     const { directory, db } = node()
     db.prepare("UPDATE schema_versions SET version = 9 WHERE part = 'catalog'").run()

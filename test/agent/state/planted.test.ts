@@ -22,17 +22,18 @@ describe('a planted file', needs('root'), () => {
     rmSync(directory, { recursive: true })
   })
 
-  function plant(name: string, sql: string): void {
+  function plant(name: string, sql: string, uid = 41993): void {
     using db = new DatabaseSync(join(directory, name))
     db.exec(sql)
-    execFileSync('chown', ['-R', '41993:41993', directory])
+    execFileSync('chown', ['-R', `${uid}:${uid}`, directory])
   }
 
-  function undoWithTrigger(query: string) {
+  function undoWithTrigger(query: string, uid?: number) {
     plant(
       `state.db${COPY_SUFFIX}`,
       `CREATE TABLE access_tokens (id); INSERT INTO access_tokens VALUES (1);
        CREATE TRIGGER planted AFTER DELETE ON access_tokens BEGIN ${query}; END`,
+      uid,
     )
     return workOnState('undoUpgrade', { directory })
   }
@@ -52,9 +53,9 @@ describe('a planted file', needs('root'), () => {
     await expect(undoWithTrigger(ENDLESS)).rejects.toThrow('took too long')
   })
 
-  it('cannot fill the memory', async () => {
+  it.each([41993, 0])('cannot fill the memory in a directory of uid %i', async (uid) => {
     const blobs = Array.from({ length: 6 }, (_, nth) => `zeroblob(400000000 + ${nth}) || 'x'`)
-    await expect(undoWithTrigger(`SELECT ${blobs.join()}`)).rejects.toThrow('took too much memory')
+    await expect(undoWithTrigger(`SELECT ${blobs.join()}`, uid)).rejects.toThrow('took too much memory')
   })
 
   it('is not followed to name the agent that holds the directory', () => {
