@@ -13,6 +13,7 @@ function openParty(key: Key): Party {
   const unrevoked = {
     faultOf: () => undefined,
     against: () => undefined,
+    asMember: () => [],
     isRevoked: () => false,
     undoings: () => [],
     reprieves: 0,

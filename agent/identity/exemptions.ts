@@ -18,7 +18,13 @@ import {
   isLetInBy,
 } from '../../protocols/membership/certificate.ts'
 import { ENDS_MAX, type LabelChanges, type Labels, mergeLabels, namedIn } from '../../protocols/membership/labels.ts'
-import { isKept, isSelfRevocation, KEPT_MAX, keptMark, type Revocation } from '../../protocols/membership/revocation.ts'
+import {
+  DELEGATE_KEEPS_MAX,
+  isKept,
+  isSelfRevocation,
+  keptMark,
+  type Revocation,
+} from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
@@ -28,7 +34,7 @@ import { type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
 /** Fewer than a reader accepts, so that the revocation fits in a hello beside the certificates (`undoings`). */
 export const EXEMPTED_MAX = 768
 /** Members that a delegate's revocation keeps. Each takes two ids. */
-export const KEPT_BY_DELEGATE_MAX = KEPT_MAX / 2
+export const KEPT_BY_DELEGATE_MAX = DELEGATE_KEEPS_MAX / 2
 
 export type Ended = {
   /** The delegate. */

@@ -22,7 +22,7 @@ import {
 } from '../membership/certificate.ts'
 import type { NetworkSecret } from '../membership/network.ts'
 import { decodePass, type Pass } from '../membership/pass.ts'
-import type { Revocations } from '../membership/revocation.ts'
+import type { Revocation, Revocations } from '../membership/revocation.ts'
 import { SKEW_MS_MAX, type StatementSigner, sameBytes } from '../membership/statement.ts'
 import { type Token, tokenId } from '../membership/token.ts'
 import { NETWORKS_MAX } from './limits.ts'
@@ -65,7 +65,9 @@ export type Party = {
   chains?(): readonly Chain[]
   /** Whether this node takes part in the open network. */
   isOpen(): boolean
-  revocations(network: Uint8Array): Pick<Revocations, 'faultOf' | 'against' | 'isRevoked' | 'undoings' | 'reprieves'>
+  revocations(
+    network: Uint8Array,
+  ): Pick<Revocations, 'faultOf' | 'against' | 'asMember' | 'isRevoked' | 'undoings' | 'reprieves'>
   /** Applies a revocation that the peer cited, and returns whether it is valid. Never throws, which would reveal to strangers which networks exist. */
   hear(network: Uint8Array, revocation: Uint8Array, peer: Uint8Array): boolean
   now(): number
@@ -111,15 +113,16 @@ export type Admission = {
   readonly guest?: Pass | undefined
 }
 
-type ChainFault = {
+/** For the peer, which may not have heard of them. */
+type Cited = Pick<Refused[number], 'revocation' | 'certificates'>
+
+type ChainFault = Cited & {
   readonly network: Uint8Array
   /** `not-member` means that the local node was revoked. */
   readonly fault: Fault | 'not-member'
   readonly why: string
   /** The rejected chain, if only the time was against it. */
   readonly untimely?: Chain
-  /** For the peer, which may not have heard of it. */
-  readonly revocation?: Uint8Array | undefined
 }
 
 /** The membership obtained with a token. Store it before using it. */
@@ -186,7 +189,7 @@ export async function greet(
   const refused = refusedOf(judged.faults, chains)
   const proof = {
     chains,
-    undoings: undoingsOf(options, shown, [...chains, ...refused.map(({ revocation }) => revocation)]),
+    undoings: undoingsOf(options, shown, [...chains, ...refused.flatMap((one) => [one.revocation, one.certificates])]),
     ...(refused.length > 0 && { refused }),
     ...(token && { token: transcript.tokenProof(token), ...(wished !== undefined && { name: wished }) }),
   }
@@ -368,8 +371,10 @@ function hear(
   const left = new Set(networks.map(({ network }) => hexOf(network)))
   for (const { network, revocation } of undoings)
     if (left.has(hexOf(network)) && !party.hear(network, revocation, peer)) left.delete(hexOf(network))
-  for (const { network, revocation } of refused)
-    if (left.delete(hexOf(network)) && revocation !== undefined) party.hear(network, revocation, peer)
+  for (const { network, revocation, certificates } of refused) {
+    const isValid = left.delete(hexOf(network)) && revocation !== undefined && party.hear(network, revocation, peer)
+    if (isValid && certificates !== undefined) party.hear(network, certificates, peer)
+  }
 }
 
 /**
@@ -454,19 +459,26 @@ function judgeAll(
     const ownEnd = revocations.against({ key: party.key.publicKey, chain: own.chain })
     if ('fault' in verdict) {
       const isRevoked = verdict.fault === 'revoked' || verdict.fault === 'issuer-revoked'
-      const revocation = isRevoked ? revocations.against({ key: peer, chain })?.bytes : undefined
+      const end = isRevoked ? revocations.against({ key: peer, chain }) : undefined
       const isUntimely = verdict.fault === 'not-yet-valid' || verdict.fault === 'expired'
-      faults.push({ network, ...verdict, revocation, ...(isUntimely && { untimely: chain }) })
+      faults.push({ network, ...verdict, ...(end && cite(end, revocations)), ...(isUntimely && { untimely: chain }) })
     } else if (ownEnd === undefined) members.push(verdict.member)
     else
       faults.push({
         network,
         fault: 'not-member',
         why: 'this node is no longer a member of the network',
-        revocation: ownEnd.bytes,
+        ...cite(ownEnd, revocations),
       })
   }
   return { members, faults }
+}
+
+/** A revocation of certificates applies only beside its signer's revocation of the member. */
+function cite({ statement: { scope, key, issuer }, bytes }: Revocation, known: Pick<Revocations, 'asMember'>): Cited {
+  if (scope !== 'certificates') return { revocation: bytes }
+  const ofMember = known.asMember(key).find(({ statement }) => sameBytes(statement.issuer, issuer))
+  return { revocation: ofMember?.bytes, certificates: bytes }
 }
 
 /** @throws {WireError} `refused` when the peer ends instead of speaking, and what Frames throws */
@@ -486,14 +498,16 @@ function withMember(members: readonly Member[], added: Member): Member[] {
   return [...members.filter(({ network }) => !sameBytes(network, added.network)), added]
 }
 
-/** Lists the refusals, with as many revocations as fit beside the chains. Without chains, one always fits. */
+/** Lists the refusals, with as many revocations as fit beside the chains. Without chains, those of one refusal always fit. */
 function refusedOf(faults: readonly ChainFault[], chains: readonly Uint8Array[]): Refused {
   let room = CHAINS_BYTES_MAX - faults.length * REFUSAL_BYTES_MAX
   for (const { byteLength } of chains) room -= byteLength
-  return faults.map(({ network, fault, revocation }) => {
+  return faults.map(({ network, fault, revocation, certificates }) => {
     if (revocation === undefined || revocation.byteLength > room) return { network, fault }
     room -= revocation.byteLength
-    return { network, fault, revocation }
+    if (certificates === undefined || certificates.byteLength > room) return { network, fault, revocation }
+    room -= certificates.byteLength
+    return { network, fault, revocation, certificates }
   })
 }
 

@@ -21,8 +21,8 @@ export const CHAINS_BYTES_MAX = NETWORKS_MAX * (CHAIN_BYTES_MAX + 64)
 export const MESSAGE_BYTES_MAX = CHAINS_BYTES_MAX + 1_024
 /** In one message. They are rare, and each costs the reader a signature check. */
 export const UNDOINGS_MAX = 8
-/** One refusal or undoing, without its revocation. */
-export const REFUSAL_BYTES_MAX = 100
+/** One refusal or undoing, without its revocations. */
+export const REFUSAL_BYTES_MAX = 116
 
 const SIGNATURE_BYTES = 64
 const TAG_DOMAIN = 'undernet/hello/1/tag\0'
@@ -50,6 +50,8 @@ const refused = z
       fault: word,
       /** The endorsed revocation that justifies the refusal. */
       revocation: revocation.optional(),
+      /** The same signer's revocation of that key's certificates, if the refusal takes both. */
+      certificates: revocation.optional(),
     }),
   )
   .max(NETWORKS_MAX)

@@ -43,6 +43,8 @@ export const REPEATS_MAX = 16
 /** Statements that one revocation exempts. With them it is no larger than a policy. */
 export const KEPT_MAX = 1_024
 const ID_BYTES = 32
+/** For a delegate, so that both of its revocations fit in a hello. Otherwise it could shut out members without their learning why. */
+export const DELEGATE_KEEPS_MAX = 896
 /** With its delegation. */
 export const REVOCATION_BYTES_MAX = KEPT_MAX * ID_BYTES + 2 * STATEMENT_BYTES_MAX + 16
 
@@ -131,6 +133,8 @@ export function decodeRevocation(bytes: Uint8Array, network: Uint8Array): Revoca
   if (fault !== undefined)
     throw new WireError(fault.fault === 'bad-signature' ? 'bad-signature' : 'refused', `a revocation: ${fault.why}`)
   if (delegation !== undefined && statement.scope !== 'certificates') checkDelegate(statement, delegation)
+  if (delegation !== undefined && (statement.keeps?.byteLength ?? 0) > DELEGATE_KEEPS_MAX * ID_BYTES)
+    throw new WireError('refused', 'the revocation exceeds the size limit for delegates')
   return revocation
 }
 
@@ -332,7 +336,7 @@ export class Revocations {
     return this.against(member) === undefined ? undefined : 'issuer-revoked'
   }
 
-  /** The revocation that excludes a member, sufficient for another node to reach the same verdict. */
+  /** The revocation that excludes a member. For the same verdict from one of certificates, another node also needs its signer's from `asMember`. */
   against(member: Holder): Revocation | undefined {
     return this.#inForce(member.key).asMember[0] ?? this.#againstChain(member)
   }

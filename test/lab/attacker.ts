@@ -74,6 +74,7 @@ export class Attacker implements AsyncDisposable {
           return undefined
         },
         against: () => undefined,
+        asMember: () => [],
         isRevoked: () => false,
         undoings: () => [],
         reprieves: 0,

@@ -1,6 +1,6 @@
 /** Who gets in, and what anybody learns: members, strangers, and those who once were or pretend to be members. */
 import { describe, expect, it } from 'vitest'
-import { issueRevocation, KEPT_MAX, Revocations } from '../../../protocols/membership/revocation.ts'
+import { DELEGATE_KEEPS_MAX, issueRevocation, KEPT_MAX, Revocations } from '../../../protocols/membership/revocation.ts'
 import { HOUR, hex, makeKey, NOW, TestNetwork, TestParty } from '../membership/people.ts'
 import { converse, view } from './conversation.ts'
 
@@ -158,6 +158,23 @@ describe('those who are no members any more', () => {
       const told = dialler === pi ? listener : dialler
       expect(told.revocations(network.id).isRevoked(laptop.publicKey)).toBe(true)
     }
+  })
+
+  it.each(['dials', 'listens'])('tell one that %s that a delegate has ended its certificate', async (role) => {
+    const network = new TestNetwork()
+    const [admin, gate, key] = [makeKey(), makeKey(), makeKey()]
+    const chain = network.certify(key.publicKey, {}, gate, network.delegate(gate.publicKey))
+    const [pi, nas] = [new TestParty(key).join(network, chain), network.member()]
+    pi.known.set(hex(network.id), new Revocations(network.id))
+    const fields = { network: network.id, key: gate.publicKey, issued: NOW + 1, reason: 'x'.repeat(200) }
+    const wide = network.delegate(admin.publicKey, { names: 'abcdefghij'.split('').map((one) => one.repeat(63)) })
+    const keeping = (count: number) =>
+      issueRevocation({ ...fields, scope: 'certificates', keeps: new Uint8Array(count * 32) }, admin, wide).bytes
+    expect(() => network.revocations.add(keeping(DELEGATE_KEEPS_MAX + 1))).toThrow('size limit')
+    network.revocations.add(keeping(DELEGATE_KEEPS_MAX))
+    network.revocations.add(issueRevocation({ ...fields, scope: 'member' }, admin, wide).bytes)
+    await (role === 'dials' ? converse(pi, nas) : converse(nas, pi))
+    expect(pi.revocations(network.id).faultOf({ key: key.publicKey, chain })).toBe('issuer-revoked')
   })
 
   it('and strangers are handed no revocation, whatever they know of the network', async () => {

@@ -22,6 +22,7 @@ type Vectors = {
   nonce: string
   members: { messages: string[]; chains: { listener: string; dialler: string } }
   revoked: { revocation: string; messages: string[] }
+  issuerRevoked: { revocation: string; certificates: string; messages: string[] }
   undone: { revocation: string; messages: string[] }
   join: { token: { network: string; secret: string; id: string }; proof: string; messages: string[] }
   joinNamed: { name: string; messages: string[] }
@@ -86,6 +87,13 @@ describe('messages of the hello', () => {
     const { revocation, messages } = vectors.revoked
     const proof = having(messages.slice(0, 2)).readProof(bytes(messages[2]))
     expect(proof.refused).toMatchObject([{ fault: 'revoked', revocation: bytes(revocation) }])
+    expect(hex(having(messages.slice(0, 2)).sign(proof, signer(vectors.dialler)))).toBe(messages[2])
+  })
+
+  it("hand over both of a delegate's revocations of an issuer", () => {
+    const { revocation, certificates, messages } = vectors.issuerRevoked
+    const proof = having(messages.slice(0, 2)).readProof(bytes(messages[2]))
+    expect(proof.refused).toMatchObject([{ revocation: bytes(revocation), certificates: bytes(certificates) }])
     expect(hex(having(messages.slice(0, 2)).sign(proof, signer(vectors.dialler)))).toBe(messages[2])
   })
 

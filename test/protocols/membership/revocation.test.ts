@@ -111,8 +111,8 @@ describe('revocations', () => {
 
   it('by a delegate count by their size', () => {
     const large = () =>
-      revocation({ key: makeKey().publicKey, scope: 'certificates', keeps: new Uint8Array(31 * 1_024) }, issuer)
-    const known = knowing(...Array.from({ length: REVOCATIONS_PER_DELEGATE_MAX / 32 }, large))
+      revocation({ key: makeKey().publicKey, scope: 'certificates', keeps: new Uint8Array(15 * 1_024) }, issuer)
+    const known = knowing(...Array.from({ length: REVOCATIONS_PER_DELEGATE_MAX / 16 }, large))
     expect(() => known.add(revocation({}, issuer))).toThrow('revocations by one issuer')
   })
 
