@@ -6,10 +6,16 @@ import type { IncomingMessage, RequestListener, Server, ServerResponse } from 'n
 import type { Socket } from 'node:net'
 import { mergeIn } from '../chunks.ts'
 
-/** Requests that may always wait on one connection. apt, the deepest pipeliner in common use, sends 10. */
+/** A small request takes this much memory, and counts as one. A larger one counts as several. */
+const REQUEST_BYTES = 4 * 1024
+/** Requests that may always wait on one connection, or one of any size. apt, the deepest pipeliner in common use, sends 10. */
 const WAITING_MAX = 32
-/** Deeper pipelines are accepted while the whole server has fewer waiting requests than this. Each takes a few kilobytes. */
+/** Deeper pipelines are accepted while the whole server has fewer waiting requests than this. */
 const SERVER_WAITING_MAX = 4_096
+/** What a header's name or value takes beside its characters. */
+const STRING_BYTES = 32
+/** Node stops reading before a waiting body is larger than this. */
+const BODY_BYTES_MAX = 128 * 1024
 
 const waiting = new WeakMap<Socket, number>()
 
@@ -42,12 +48,14 @@ export function serializeRequests(
     const start = turn === undefined ? run : () => void turn(socket).then(run)
     // Node gives a response its socket once all earlier responses are complete.
     if (response.socket !== null) return start()
-    const count = (waiting.get(socket) ?? 0) + 1
-    if (socket.destroyed || (count > WAITING_MAX && total >= serverWaitingMax)) return void socket.destroy()
+    const weight = weightOf(request)
+    const count = (waiting.get(socket) ?? 0) + weight
+    const isDeep = count > Math.max(weight, WAITING_MAX)
+    if (socket.destroyed || (isDeep && total >= serverWaitingMax)) return void socket.destroy()
     if (!waiting.has(socket)) socket.once('close', () => setWaiting(socket, 0))
     setWaiting(socket, count)
     response.once('socket', () => {
-      setWaiting(socket, Math.max(0, (waiting.get(socket) ?? 0) - 1))
+      setWaiting(socket, Math.max(0, (waiting.get(socket) ?? 0) - weight))
       setImmediate(start)
     })
   }
@@ -58,4 +66,10 @@ export function serializeRequests(
     const lacksHost = request.httpVersion === '1.1' && request.headers.host === undefined
     queue(request, response, lacksHost ? 400 : undefined)
   })
+}
+
+function weightOf({ url = '', rawHeaders, headers }: IncomingMessage): number {
+  const headBytes = rawHeaders.reduce((sum, text) => sum + text.length + STRING_BYTES, url.length)
+  const bodyBytes = headers['transfer-encoding'] === undefined ? Number(headers['content-length'] ?? 0) : BODY_BYTES_MAX
+  return Math.ceil((headBytes + Math.min(bodyBytes, BODY_BYTES_MAX)) / REQUEST_BYTES)
 }

@@ -192,7 +192,10 @@ function passHalfClose(client: Socket, tunnel: Tunnel, gone: AbortSignal): void 
 function inform({ statusCode, headers }: InformationEvent, answer: ServerResponse): void {
   const { httpVersion, socket } = answer.req
   if (httpVersion !== '1.1' || answer.headersSent || !socket.writable || socket.writableNeedDrain) return
-  if (statusCode === CONTINUE) return void answer.writeContinue()
+  if (statusCode === CONTINUE) {
+    answer.writeContinue()
+    return
+  }
   // Python takes this for the final response. It would take the real one for the answer to its next request, which may go to another network.
   answer.shouldKeepAlive = false
   const fields = Object.fromEntries(Object.entries(headers).filter(([name]) => !HOP_BY_HOP.test(name))) as Fields

@@ -479,6 +479,22 @@ describe('a plain request', () => {
     expect(String(await talk(head('/raw').replace('1.1', '1.0')))).toMatch(/^HTTP\/1.1 200 .*\r\n\r\nx$/s)
   })
 
+  it.each([
+    ['heads', head(`/${'x'.repeat(60_000)}`)],
+    ['bodies', head('/', 60_000) + 'x'.repeat(60_000)],
+    [
+      'bodies whose length hides behind other headers',
+      head('/', 60_000).replace('Content', `${'a: b\r\n'.repeat(230)}$&`) + 'x'.repeat(60_000),
+    ],
+  ])('cannot have megabytes of %s waiting behind it on each connection', async (_, large) => {
+    onRaw = () => undefined
+    const clients = Array.from({ length: 20 }, () =>
+      open(head('/raw') + large.repeat(32)).client.on('error', () => undefined),
+    )
+    await expect.poll(() => clients.filter(({ closed }) => !closed).length).toBeLessThanOrEqual(9)
+    for (const client of clients) client.resetAndDestroy()
+  })
+
   it('is not reused by a client that takes early hints for the response', async () => {
     onRaw = (socket) => socket.write('HTTP/1.1 103 Early Hints\r\n\r\n')
     await open(head('/raw')).receives('103 Early Hints\r\nconnection: close\r\n')

@@ -327,5 +327,5 @@ it('checks the request after a refused upgrade, and passes the frames after an a
   const foreign = requestOf('POST', [NAME, 'Origin: http://evil.example'])
   expect(await sent(upgrade, foreign)).toEqual({ passed: upgrade, told: expect.stringContaining('403') })
   for (const frame of ['\x81\xfe', 'A\xfe'])
-    expect(await sent(upgrade, ...frame, foreign)).toEqual({ passed: upgrade + frame + foreign, told: '' })
+    expect(await sent(upgrade, ...frame.split(''), foreign)).toEqual({ passed: upgrade + frame + foreign, told: '' })
 })
