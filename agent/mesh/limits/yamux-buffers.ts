@@ -52,10 +52,17 @@ export function withBufferLimits(bytesMax: number, make: MakeYamux): MakeYamux {
       const muxer = create(channel)
       limitInput(muxer as unknown as Internals, bytesMax)
       limitOutput(muxer as unknown as Internals, channel, bytesMax)
+      channel.addEventListener('close', () => setImmediate(dropBuffers, muxer as unknown as Internals, channel))
       return muxer
     }
     return factory
   }
+}
+
+/** No total counts a closed connection, but timers here and in libp2p keep it in memory for seconds. */
+function dropBuffers({ decoder }: Internals, channel: MessageStream): void {
+  const { writeBuffer } = channel as unknown as { writeBuffer: typeof decoder.buffer }
+  for (const buffer of [decoder.buffer, writeBuffer]) buffer.consume(buffer.byteLength)
 }
 
 /** Yamux buffers a whole data frame, of up to 4 GiB, before it compares the length with the stream's window. This aborts the connection at the header. */

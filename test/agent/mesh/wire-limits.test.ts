@@ -87,6 +87,13 @@ test("single bytes are merged for a tunnel's slow reader", async () => {
   expect(Buffer.concat([...read, await buffer(readable.end())]).equals(BYTES)).toBe(true)
 })
 
+test('a closed connection does not keep an incomplete frame', async () => {
+  const { near, far, stream, feed } = await connected()
+  feed(Buffer.concat([header(DATA, stream.id, MIB), BYTES]))
+  far.abort(new Error('hung up'))
+  await until('it is dropped', () => near.muxer.decoder.buffer.bufs.length === 0)
+})
+
 test('a buffered byte does not keep its message alive', async () => {
   const { stream, feed } = await connected()
   feed(Buffer.concat([header(DATA, stream.id, 1), Buffer.of(7), header(DATA, '999', BYTES.byteLength), BYTES]))
