@@ -20,7 +20,7 @@ import {
   type RecordHoldings,
   RecordsAsker,
 } from '../../protocols/records/exchange.ts'
-import { onAbort, withTimeout } from '../abort.ts'
+import { onAbort, stepTimeouts, withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import { closedSignal } from '../mesh/limits/closed-streams.ts'
@@ -345,13 +345,10 @@ export class Replicator implements AsyncDisposable {
     const frames = new Frames(stream)
     const closed = closedSignal(stream)
     const turn = () => this.#turn(peerId, closed)
+    using signal = stepTimeouts(WAIT_MS_MAX, this.#stopping.signal)
     try {
-      await answerRecords(frames, this.#holdingsFor(peerId, turn), {
-        requestsMax: REQUESTS_MAX,
-        turn,
-        signal: () => withTimeout(WAIT_MS_MAX, this.#stopping.signal),
-      })
-      await frames.close(AbortSignal.timeout(WAIT_MS_MAX))
+      await answerRecords(frames, this.#holdingsFor(peerId, turn), { requestsMax: REQUESTS_MAX, turn, signal })
+      await frames.close(signal())
     } catch (error) {
       frames.abort(error as Error)
       this.#failed(peerId, error)

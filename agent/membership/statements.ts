@@ -27,7 +27,7 @@ import {
 } from '../../protocols/membership/exchange.ts'
 import type { Policy } from '../../protocols/membership/policy.ts'
 import { isEnding, type Revocation } from '../../protocols/membership/revocation.ts'
-import { withTimeout } from '../abort.ts'
+import { stepTimeouts, withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
 import { EarlyPolicyError } from '../identity/membership.ts'
 import type { Log } from '../log.ts'
@@ -325,7 +325,7 @@ export class Statements implements AsyncDisposable {
 
   async #compare(peerId: string, peer: Peer): Promise<void> {
     const session = withTimeout(SESSION_MS_MAX, this.#stopping.signal)
-    const signal = () => withTimeout(WAIT_MS_MAX, session)
+    using signal = stepTimeouts(WAIT_MS_MAX, session)
     let frames: Frames | undefined
     try {
       frames = new Frames(await this.#scope.openStream(peerId, STATEMENTS_PROTOCOL, signal()))
@@ -402,16 +402,10 @@ export class Statements implements AsyncDisposable {
     const frames = new Frames(stream)
     const ours = this.#comparedBy(peerId)
     const take = async (offer: Offer) => (await ours.takeAll(offer)).taken
+    using signal = stepTimeouts(WAIT_MS_MAX, this.#stopping.signal)
     try {
-      const { isCompared } = await answerStatements(
-        frames,
-        { ...ours, take },
-        {
-          requestsMax: REQUESTS_MAX,
-          signal: () => withTimeout(WAIT_MS_MAX, this.#stopping.signal),
-        },
-      )
-      await frames.close(AbortSignal.timeout(WAIT_MS_MAX))
+      const { isCompared } = await answerStatements(frames, { ...ours, take }, { requestsMax: REQUESTS_MAX, signal })
+      await frames.close(signal())
       const peer = this.#peers.get(peerId)
       if (isCompared && peer !== undefined) this.#compared(peerId, peer)
     } catch (error) {

@@ -2,7 +2,7 @@
 import { execFileSync } from 'node:child_process'
 import { getEventListeners, once } from 'node:events'
 import { expect, it } from 'vitest'
-import { untilAborted, withTimeout } from '../../agent/abort.ts'
+import { stepTimeouts, untilAborted, withTimeout } from '../../agent/abort.ts'
 
 it('stops waiting when the signal fires, or has fired', async () => {
   const controller = new AbortController()
@@ -36,4 +36,17 @@ it('frees a deadline that was combined with another signal', () => {
       process.stdout.write(typeof deadline.deref())
     })`
   expect(String(execFileSync(process.execPath, ['--expose-gc', '--input-type=module', '-e', script]))).toBe('undefined')
+})
+
+it('times out only the latest step, and stops it with its parent', async () => {
+  const parent = new AbortController()
+  const [next, unused] = [stepTimeouts(1, parent.signal), stepTimeouts(1, parent.signal)]
+  const earlier = [unused(), next()]
+  unused[Symbol.dispose]()
+  await once(next(), 'abort')
+  expect(earlier.map(({ aborted }) => aborted)).toEqual([false, false])
+  expect(getEventListeners(parent.signal, 'abort')).toHaveLength(1)
+  const last = next()
+  parent.abort('stopped')
+  expect([last.reason, next().reason]).toEqual(['stopped', 'stopped'])
 })

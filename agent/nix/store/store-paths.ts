@@ -19,7 +19,7 @@ import {
   PATHS_PROTOCOL,
   type PathFacts,
 } from '../../../protocols/paths/exchange.ts'
-import { onAbort, withTimeout } from '../../abort.ts'
+import { onAbort, stepTimeouts, withTimeout } from '../../abort.ts'
 import { Deadline } from '../../content/fetch/deadline.ts'
 import { Sides } from '../../content/sides.ts'
 import { AgentError, reasonOf } from '../../error.ts'
@@ -56,7 +56,7 @@ const JUDGED_MS = 500
 const STREAMS_MAX = 2
 /** Concurrent inbound streams per network. */
 const ANSWERED_MAX = 128
-/** After this much work, all requesters wait equally long, which limits them to half a core in total. */
+/** After this much work, all requesters wait equally long, which limits them to half a core. Members do not wait for strangers' work. */
 const REST_MS_MIN = 5
 
 /** The streams of one network. */
@@ -104,8 +104,7 @@ export class StorePaths implements AsyncDisposable {
   readonly #lines = new Map<string, Line>()
   readonly #backoffs = new Sides(() => new Map<string, { untilMs: number; times: number }>())
   readonly #stopping = new AbortController()
-  #workedMs = 0
-  #pause: Promise<void> | undefined
+  readonly #paces = new Sides((): { workedMs: number; pause?: Promise<void> | undefined } => ({ workedMs: 0 }))
 
   constructor(init: Init) {
     this.#init = init
@@ -261,7 +260,7 @@ export class StorePaths implements AsyncDisposable {
 
   async #answer(stream: Stream, peerId: string, network: string, cached?: CachedPaths): Promise<void> {
     const frames = new Frames(stream)
-    const signal = () => withTimeout(QUIET_MS_MAX, this.#stopping.signal)
+    using signal = stepTimeouts(QUIET_MS_MAX, this.#stopping.signal)
     let judged = { isAllowed: false, ms: Number.NEGATIVE_INFINITY }
     const mayFetch = () => {
       const ms = performance.now()
@@ -270,7 +269,7 @@ export class StorePaths implements AsyncDisposable {
     }
     try {
       const factsOf = async (hashPart: string) => {
-        await this.#rest(frames)
+        await this.#rest(frames, network)
         return this.#factsFor(hashPart, mayFetch, network, cached)
       }
       await answerPaths(frames, factsOf, signal)
@@ -281,16 +280,17 @@ export class StorePaths implements AsyncDisposable {
     }
   }
 
-  async #rest(frames: Frames): Promise<void> {
-    if (this.#workedMs >= REST_MS_MIN) {
-      const pause = delay(this.#workedMs).then(() => {
-        if (this.#pause === pause) this.#pause = undefined
+  async #rest(frames: Frames, network: string): Promise<void> {
+    const pace = this.#paces.of(network)
+    if (pace.workedMs >= REST_MS_MIN) {
+      const pause = delay(pace.workedMs).then(() => {
+        if (pace.pause === pause) pace.pause = undefined
       })
-      this.#pause = pause
-      this.#workedMs = 0
+      pace.pause = pause
+      pace.workedMs = 0
     }
-    if (this.#pause === undefined) return
-    await this.#pause
+    if (pace.pause === undefined) return
+    await pace.pause
     // The wait has ended the turn in which a stranger's request was charged.
     await frames.turn()
   }
@@ -302,7 +302,7 @@ export class StorePaths implements AsyncDisposable {
     const info = stored ?? (cached && mayFetch() ? cached(hashPart) : undefined)
     if (info === undefined || !info.path.startsWith(`${storeDirectory}/`)) return null
     const facts = this.#factsOf(info, stored ? signaturesOf(stored, key) : info.signatures)
-    this.#workedMs += performance.now() - startMs
+    this.#paces.of(network).workedMs += performance.now() - startMs
     return factsFit(facts) ? facts : null
   }
 
