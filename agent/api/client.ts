@@ -29,6 +29,8 @@ const CONNECT_MS_MAX = 5_000
 const LINE_BYTES_MAX = 16 * 1024 * 1024
 /** A compromised agent must not exhaust the memory of a command that root runs. */
 const REPLY_BYTES_MAX = 128 * 1024 * 1024
+/** Nor with several replies: one that is larger than `replyBytes` is refused while the process has more than `bytesMax`. */
+const MEMORY = { replyBytes: 256 * 1024, bytesMax: 1024 * 1024 * 1024 }
 /** In a reply or a line, at up to 100 bytes of memory each. Another machine's agent gets less: enough to list some 20,000 things. */
 const VALUES_MAX = { local: 4_000_000, remote: 400_000, error: 1_000 }
 /** Of each text in an error: some hundred lines. */
@@ -374,12 +376,19 @@ async function readJson<Reply>(response: IncomingMessage, valuesMax: number): Pr
     for await (const chunk of response as AsyncIterable<Uint8Array>) {
       sizeBytes += chunk.byteLength
       if (sizeBytes > REPLY_BYTES_MAX) throw new Error('reply too long')
+      checkMemory(sizeBytes)
       chunks.push(chunk)
     }
+    checkMemory(sizeBytes)
     return checked(parseJson(Buffer.concat(chunks), valuesMax)) as Reply
   } catch (cause) {
     throw interrupted(cause)
   }
+}
+
+function checkMemory(replyBytes: number): void {
+  if (replyBytes > MEMORY.replyBytes && process.memoryUsage.rss() > MEMORY.bytesMax)
+    throw new SyntaxError('its replies take too much memory')
 }
 
 /** Commands load no schemas. In place of a string or a list, `{ "length": 1e9 }` would make `Buffer.from` take gigabytes. No reply has such a field. */
@@ -407,6 +416,7 @@ async function* linesOf(response: IncomingMessage): AsyncGenerator<Uint8Array, v
     begun.push(chunk)
     begunBytes += chunk.byteLength
     if (begunBytes > LINE_BYTES_MAX) throw new Error('line too long')
+    checkMemory(begunBytes)
   }
 }
 
@@ -417,6 +427,7 @@ async function* parsedLines<Line extends object>(
 ): AsyncGenerator<Line, void, void> {
   try {
     for await (const line of linesOf(response)) {
+      checkMemory(line.byteLength)
       const item = checked(parseJson(line, valuesMax)) as Line | ErrorLine
       if ('type' in item && item.type === 'error') throw errorOf(item)
       yield item as Line

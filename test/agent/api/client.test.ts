@@ -2,7 +2,7 @@
 import { once } from 'node:events'
 import { createServer } from 'node:http'
 import { type AddressInfo, connect } from 'node:net'
-import { expect, onTestFinished, test } from 'vitest'
+import { expect, onTestFinished, test, vi } from 'vitest'
 import { Client } from '../../../agent/api/client.ts'
 import { soon } from '../../waiting.ts'
 
@@ -53,4 +53,13 @@ test('an error keeps only its well-formed parts', async () => {
   for (const body of [null, {}, { error: odd }])
     await expect(thrown(body)).rejects.toMatchObject({ code: 'failed', next: undefined, elsewhere: undefined })
   await expect(thrown({ error: { message: '\n'.repeat(200_000) } })).rejects.toHaveProperty('message.length', 32_768)
+})
+
+test('refuses large replies once earlier ones have filled the memory', async () => {
+  const large = await answering(200, [`"${'x'.repeat(2 ** 20)}"`])
+  using rss = vi.spyOn(process.memoryUsage, 'rss').mockReturnValue(2 ** 28)
+  expect(await large.get('members')).toHaveLength(2 ** 20)
+  rss.mockReturnValue(2 ** 31)
+  await expect(large.get('members')).rejects.toThrow('too much memory')
+  expect(await (await answering(200, ['{}'])).get('status')).toEqual({})
 })
