@@ -3,7 +3,7 @@
  * the agent uses them on trust, so nothing stays just because of its name.
  */
 import { createHash } from 'node:crypto'
-import { createReadStream, existsSync, lstatSync } from 'node:fs'
+import { createReadStream, existsSync, lstatSync, statSync } from 'node:fs'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { entriesOf, isDirectory, type Path } from '../state/entries.ts'
@@ -76,8 +76,16 @@ function surveyRepositories(path: Buffer, depth: number, survey: Survey): void {
 }
 
 function keptEntries(directory: Path): ReturnType<typeof entriesOf> {
+  if (isForeign(directory)) throw new Error(`${directory.toString()} belongs to another user`)
   removeDefaultAcl(directory)
   return entriesOf(directory)
+}
+
+/** Its owner could lock the agent out of it. A disk that is mounted here may show any owner. */
+function isForeign(directory: Path): boolean {
+  const parent = statSync(directory.slice(0, directory.lastIndexOf('/') + 1))
+  const [{ uid, dev }, own] = [lstatSync(directory), process.getuid?.()]
+  return own !== 0 && dev === parent.dev && ![0, own, parent.uid].includes(uid)
 }
 
 function blobSizes(database: string): Map<string, number> {

@@ -25,6 +25,7 @@ import { dirname, join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
+import { SERVICE_STATE } from '../config/paths.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { loadNodeKey } from '../identity/node-key.ts'
 import { databaseFiles, LOCK_FILES, RESTORING, StateDirectory } from '../state/directory.ts'
@@ -239,7 +240,7 @@ function removeStrays(strays: Buffer[], directory: string): void {
   } catch (cause) {
     throw new AgentError('failed', `restoring a backup into ${directory} did not finish: ${reasonOf(cause)}`, {
       cause,
-      next: 'Move or delete that path as root, and run the command again. The agent will not start until then.',
+      next: `Move or delete that path as root, and run the command again. The agent will not start until then.${reclaimAdvice(directory)}`,
     })
   }
 }
@@ -275,8 +276,14 @@ function allOrNothing<Result>(directory: string, work: (moves: Moves) => Result)
 function unchangedError(directory: string, cause: unknown): AgentError {
   return new AgentError('failed', `the state in ${directory} cannot be replaced: ${reasonOf(cause)}`, {
     cause,
-    next: 'Nothing was changed. Unmount that path, or make it writable for the agent’s user, and run the command again.',
+    next: `Nothing was changed. Unmount that path, or make it writable for the agent’s user, and run the command again.${reclaimAdvice(directory)}`,
   })
+}
+
+/** Only directories, since a file may be a hard link to someone else's, and only at a path that no user can redirect. */
+function reclaimAdvice(directory: string): string {
+  if (directory !== SERVICE_STATE) return ''
+  return ` If other users own directories there, take them all back: sudo find ${directory}/ -type d ! -user root ! -user undernet -execdir chown -h undernet {} +`
 }
 
 function nodeExistsError(directory: string): AgentError {

@@ -1,6 +1,7 @@
 /** `agent restore`: restores a node from a backup, on any machine, or rolls back an upgrade. */
 
-import { existsSync } from 'node:fs'
+import { spawnSync } from 'node:child_process'
+import { existsSync, realpathSync } from 'node:fs'
 import { resolve } from 'node:path'
 import type { CommandLine } from '../../cli/command-line.ts'
 import { count } from '../../cli/measures.ts'
@@ -59,6 +60,7 @@ export function addRestore(line: CommandLine): void {
         next: `Run \`${STOP_SERVICE} && sudo agent restore ${what}\`. For a second node, use --state.`,
       })
     }
+    if (isRoot && isServiceState(directory)) refuseRunningService()
     if (file === undefined) return await undo(directory, terminal, isJson)
     if (isRoot && directory === SERVICE_STATE) prepareServiceState(SERVICE_NAME)
     const configPlace = isService || directory === SERVICE_STATE ? SERVICE_CONFIG : configFile(process.env)
@@ -106,6 +108,19 @@ export function addRestore(line: CommandLine): void {
         : 'Start it: agent start. Never start the old one again: two nodes with one key conflict.',
     )
   })
+}
+
+function isServiceState(directory: string): boolean {
+  return existsSync(directory) && existsSync(SERVICE_STATE) && realpathSync(directory) === realpathSync(SERVICE_STATE)
+}
+
+/** An intruder can delete the lock, and then use links to make the restore read and write outside the service's sandbox. */
+function refuseRunningService(): void {
+  const { stdout } = spawnSync('systemctl', ['is-active', `${SERVICE_NAME}.service`], { encoding: 'utf8' })
+  if (/^(active|activating|deactivating|reloading|refreshing)$/m.test(stdout))
+    throw new AgentError('taken', `the service is running, and uses the state in ${SERVICE_STATE}`, {
+      next: `Stop it first: ${STOP_SERVICE}`,
+    })
 }
 
 function endedLines({ invitations, accessTokens }: EndedTokens = { invitations: 0, accessTokens: 0 }): string[] {

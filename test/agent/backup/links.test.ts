@@ -79,6 +79,17 @@ describe('root’s backup in another user’s directory', needs('root'), () => {
     await expect(backUp('home/out', () => renameSync(at('home/bait'), partial()))).rejects.toThrow('is not a backup')
   })
 
+  it('is not restored over content directories of a third user', async () => {
+    await backUp('secret')
+    mkdirSync(at('home/state/blobs/00'), { recursive: true })
+    execFileSync('chown', ['-R', String(OTHER_UID), at('home/state')])
+    chownSync(at('home/state/blobs/00'), OTHER_UID + 1, 0)
+    const options = { file: at('secret/node.age'), directory: at('home/state'), passphrase, trustedOwners: [OTHER_UID] }
+    await expect(workOnState('restore', { ...options, configFile: undefined, replace: true })).rejects.toThrow(
+      'blobs/00 belongs to another user',
+    )
+  })
+
   it.each(['state', 'home/state'])('is restored to %s through a link only if that user ran sudo', async (state) => {
     await backUp('secret')
     const options = { file: at('home/link/node.age'), directory: at(state), passphrase, trustedOwners: [OTHER_UID] }
