@@ -1,4 +1,6 @@
 /** Keeps a rename from changing who may do what. */
+import type { Chain } from '../../protocols/membership/certificate.ts'
+import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import { fitsAssigned, type Grant, isException, namesIn, rulesOf } from '../../protocols/membership/policy.ts'
 import { fitsName } from '../../protocols/membership/statement.ts'
 import { adviceIn } from '../advice.ts'
@@ -60,6 +62,26 @@ export function checkWaitingPolicies(membership: Membership, bearer: Bearer, nam
       ),
     },
   )
+}
+
+/** @throws {AgentError} `usage` if one of the member's other certificates would keep a grant that neither its present nor its new name has */
+export function checkOtherCertificates(
+  membership: Membership,
+  chains: readonly Chain[],
+  bearer: Bearer,
+  name: string,
+): void {
+  const patterns = namesIn(membership.contenders().flatMap(({ statement }) => statement.grants))
+  const hidden = patterns.filter((one) => !fitsAssigned(one, bearer) && !fitsName(one, name))
+  for (const { statement } of chains) {
+    const pattern = hidden.find((one) => fitsAssigned(one, { name: statement.name, invitedAs: invitedAs(statement) }))
+    if (pattern === undefined) continue
+    throw new AgentError(
+      'usage',
+      `${bearer.name} has another certificate as ${statement.name}, and would keep the grants for name:${pattern}`,
+      { next: `Revoke it, or take name:${pattern} out of the policy first: see \`agent policy show\`.` },
+    )
+  }
 }
 
 /** The patterns that select the member under one of the two names only. Keeping its name confirms it, which is meant to bring grants. */

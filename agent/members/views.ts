@@ -145,14 +145,16 @@ export class MembershipViews {
   }
 
   /**
-   * Whether a delegate says that more of the name was assigned than the root key has said here. Only the root key confirms a name, so such a
+   * Whether a delegate says that more of the name was assigned than the root key has said here, or gives one that a rename has taken away. Only the root key confirms a name, so such a
    * certificate is never kept, and the member returns to this node's.
    */
   overstatesName(membership: Membership, { key, chain }: Known): boolean {
-    const own = this.#parts.issuer.fallback(membership, key)
+    const { issuer } = this.#parts
+    const own = issuer.fallback(membership, key)
     const { name } = chain.statement
-    if (own === undefined || !isNamedByRoot(name, own) || isNamedByRoot(name, chain)) return false
-    return ![undefined, invitedAs(chain.statement)].includes(invitedAs(own.statement))
+    if (own === undefined || isNamedByRoot(name, chain)) return false
+    if (issuer.naming.current(membership.id, { key, name }) !== name) return true
+    return isNamedByRoot(name, own) && ![undefined, invitedAs(chain.statement)].includes(invitedAs(own.statement))
   }
 
   /** A member that this node admitted never is: it returns to this node's certificate. */

@@ -92,9 +92,8 @@ export class KnownMembers {
       ...newest,
       name,
       alsoCalled,
-      others: all
-        .filter(({ chain }) => !sameBytes(chain.statement.id, newest.chain.statement.id))
-        .map((one) => (isFormer(one.name) ? { ...one, name } : one)),
+      // Under their own names, by which the policy judges them.
+      others: all.filter(({ chain }) => isRenamed || !sameBytes(chain.statement.id, newest.chain.statement.id)),
       labels,
       issues: announced?.issues ?? false,
       hasRootKey: announced?.hasRootKey ?? false,

@@ -1,7 +1,7 @@
 /** Lists members, and changes their labels and names. */
 
 import type { Chain } from '../../../protocols/membership/certificate.ts'
-import { invitedAs } from '../../../protocols/membership/name-origin.ts'
+import { invitedAs, isNamedByRoot } from '../../../protocols/membership/name-origin.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { adviceIn } from '../../advice.ts'
 import { AgentError } from '../../error.ts'
@@ -9,7 +9,7 @@ import type { Membership } from '../../identity/membership.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 import { labelsText } from '../../networks/admission-control.ts'
 import type { LabelRequest, LabelResult, MemberDetail, MemberList, RenameRequest, RenameResult } from '../api.ts'
-import { checkExceptions, checkWaitingPolicies, renamedGrants } from '../renaming.ts'
+import { checkExceptions, checkOtherCertificates, checkWaitingPolicies, renamedGrants } from '../renaming.ts'
 import { MembershipViews } from '../views.ts'
 import { type MembershipParts, networkWith, policyOf } from './parts.ts'
 
@@ -88,9 +88,9 @@ export class MemberRequests {
     const membership = this.#parts.networks.meant(network)
     const member = this.#views.member(membership, reference)
     const { key, name: old } = member
-    // A delegate can sign the name again as assigned, so the root key's word counts.
-    const own = issuer.fallback(membership, key)
-    const naming = own && this.#views.overstatesName(membership, member) ? own : member.chain
+    // The member chooses which certificate it shows, and a delegate can sign its name as assigned, so the root key's latest word counts.
+    const signed = [issuer.certified(membership, key)?.chain ?? [], issuer.fallback(membership, key) ?? []].flat()
+    const naming = signed.find((one) => isNamedByRoot(old, one)) ?? member.chain
     const bearer = { name: old, invitedAs: invitedAs(naming.statement), peerId: peerIdOf(key) }
     const before = policyOf(membership).grants
     const isShared = this.#views.roll(membership).some((one) => one.name === old && !sameBytes(one.key, key))
@@ -111,6 +111,7 @@ export class MemberRequests {
         },
       )
     if (grants !== undefined) checkExceptions(before, grants, old)
+    checkOtherCertificates(membership, signed, bearer, name)
     checkWaitingPolicies(membership, bearer, name)
     const chain = issuer.rename(membership, member, name)
     if (grants !== undefined) {

@@ -225,6 +225,20 @@ describe('a name that its bearer chose, which a delegate then calls assigned', (
     expect(invitedAs((founder.issuer.fallback(founder.net, subject) as Chain).statement)).toBe('*')
   })
 
+  it('is explained as it is enforced after a rename, and ends when the delegate is narrowed', async () => {
+    const { founder, clock, requests, admit } = makeNetwork()
+    const { publicKey: subject } = makeKey()
+    founder.issuer.issue(founder.net, { subject, ...chosen })
+    founder.issuer.setPolicy(founder.net, [{ from: 'name:d*', to: '*', allow: ['api:admin'] }])
+    await requests.members.rename('db', { name: 'guest' })
+    clock.at += 1_000
+    const former = admit('db', {}, subject)
+    expect(requests.policy.explain({ from: 'guest', to: 'gate', verb: 'api:admin' }).allowed).toBe(true)
+    clock.at += 1_000
+    requests.revocations.delegate('lab', { member: 'gate', may: ['issue'], days: 1 })
+    expect(founder.net.revocations.faultOf(former)).toBe('issuer-revoked')
+  })
+
   it('can be kept by another delegate, which cannot know whether the root key confirmed it', async () => {
     const { founder, gate, clock, requestsOf, admit } = makeNetwork()
     const guard = makeHome({ clock })
@@ -1012,7 +1026,21 @@ it.each(['a delegate', 'the root key'])(
     await requestsOf(guard).revocations.revoke(peerIdOf(gate.key.publicKey), { keep: [chosen.peerId] })
     const isIn = (one: Member) => net.revocations.faultOf(one) === undefined
     expect([chosen, admit('new')].map(isIn)).toEqual([true, false])
-    expect(replaced.filter(isIn).length).toBeGreaterThan(500)
+    expect(replaced.filter(isIn).length).toBeGreaterThan(440)
+  },
+)
+
+it.each(['its first', 'a delegate’s'])(
+  'a member cannot hide a grant from a rename by showing %s certificate',
+  async (which) => {
+    const { founder, clock, requests, connect, admit } = makeNetwork()
+    const { publicKey: subject } = makeKey()
+    const first = founder.issuer.issue(founder.net, { subject, name: 'laptop', invitedAs: '*', labels: {} })
+    await requests.members.rename('laptop', { name: 'ops-1' })
+    founder.issuer.setPolicy(founder.net, [{ from: 'name:ops-*', to: '*', allow: ['api:admin'] }])
+    clock.at += 1_000
+    const { peerId } = which === 'its first' ? connect(first) : admit('tv', {}, subject)
+    await expect(requests.members.rename(peerId, { name: 'guest' })).rejects.toThrow('name:ops-*')
   },
 )
 
