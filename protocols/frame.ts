@@ -31,6 +31,8 @@ const GATHERED_BYTES = 16 * 1024
 
 /** Buffered frames need no waiting, so a peer that pipelines requests could otherwise keep the event loop to itself. */
 const FRAMES_PER_TURN = 16
+/** Time for the peer to end its side of a finished exchange that we began. Nothing else limits such a stream. */
+const LINGER_MS_MAX = 20_000
 
 type Duplex = Pick<
   Stream,
@@ -42,12 +44,19 @@ type Duplex = Pick<
   | 'close'
   | 'abort'
   | 'status'
+  | 'direction'
   | 'readableEnded'
   | 'maxReadBufferLength'
   | 'writeBufferLength'
 >
 
 const turns = new WeakMap<Duplex, () => Promise<void> | undefined>()
+const readAhead = new WeakMap<object, () => number>()
+
+/** What `Frames` has taken from the stream, and nobody has read yet. */
+export function readAheadBytes(stream: object): number {
+  return readAhead.get(stream)?.() ?? 0
+}
 
 /** Makes the stream's reader wait for `turn` before it gets each frame, so that the work that follows can be charged to the sender. */
 export function paceFrames(stream: Duplex, turn: () => Promise<void> | undefined): void {
@@ -73,16 +82,19 @@ export class Frames {
   #bufferedBytes = 0
   #framesRead = 0
   #paused = false
+  #lingering: NodeJS.Timeout | undefined
   #failure: Error | undefined
   #wake: (() => void) | undefined
 
   /** From now on everything that the stream receives is read through this object. */
   constructor(stream: Duplex) {
     this.#stream = stream
+    readAhead.set(stream, () => this.#bufferedBytes)
     stream.maxReadBufferLength = PAUSED_BYTES_MAX
     stream.addEventListener('message', ({ data }) => this.#arrived(data))
     stream.addEventListener('end', () => this.#wake?.())
     stream.addEventListener('close', ({ error }) => {
+      clearTimeout(this.#lingering)
       this.#failure = error
       this.#wake?.()
     })
@@ -138,8 +150,11 @@ export class Frames {
     }
   }
 
-  /** Ends our side; the peer reads what was sent, then a clean end. */
+  /** Ends our side; the peer reads what was sent, then a clean end. On an outbound stream, read the last answer first. */
   async close(signal?: AbortSignal): Promise<void> {
+    const giveUp = () => this.abort(new WireError('timeout', 'the peer did not end the stream'))
+    if (this.#stream.direction === 'outbound' && this.#stream.status === 'open')
+      this.#lingering ??= setTimeout(giveUp, LINGER_MS_MAX).unref()
     await this.#stream.close(signal ? { signal } : {})
   }
 

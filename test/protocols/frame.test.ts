@@ -7,7 +7,7 @@ import { tcp } from '@libp2p/tcp'
 import fc from 'fast-check'
 import { createLibp2p, type Libp2p } from 'libp2p'
 import { afterAll, beforeAll, describe, expect, test, vi } from 'vitest'
-import { encodeFrame, Frames } from '../../protocols/frame.ts'
+import { encodeFrame, Frames, readAheadBytes } from '../../protocols/frame.ts'
 import { SOON_MS_MAX } from '../waiting.ts'
 
 const PROTOCOL = '/test/frames/1'
@@ -36,6 +36,17 @@ async function streamPair(): Promise<[Stream, Stream]> {
 }
 
 describe('frames over a libp2p stream', () => {
+  test('a peer that never ends a finished exchange is counted, and then reset', async () => {
+    const [ours, theirs] = await streamPair()
+    const frames = new Frames(ours)
+    theirs.send(new Uint8Array(1_000))
+    await expect.poll(() => readAheadBytes(ours)).toBe(1_000)
+    vi.useFakeTimers({ toFake: ['setTimeout'] })
+    await frames.close()
+    vi.runAllTimers().useRealTimers()
+    await expect.poll(() => theirs.status).toBe('reset')
+  })
+
   test('any payloads, cut anywhere on the way, arrive as they were sent, then a clean end', async () => {
     const payloads = fc.array(fc.uint8Array({ maxLength: 2_000 }), { minLength: 1, maxLength: 8 })
     await fc.assert(

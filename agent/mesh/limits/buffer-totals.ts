@@ -7,6 +7,7 @@
  *   their own (routing/flows.ts).
  */
 import type { Connection, MessageStream, Stream } from '@libp2p/interface'
+import { readAheadBytes } from '../../../protocols/frame.ts'
 import type { Log } from '../../log.ts'
 import { siteOf } from '../addresses.ts'
 import type { Gate } from '../admission/gate.ts'
@@ -114,7 +115,7 @@ function usagesOf(connection: Connection, group: string): Usage[] {
 
 function bytesOf(stream: MessageStream | undefined): number {
   if (stream === undefined) return 0
-  let bytes = stream.readBufferLength + stream.writeBufferLength
+  let bytes = stream.readBufferLength + stream.writeBufferLength + readAheadBytes(stream)
   for (const sizeBytes of otherBuffers.get(stream) ?? []) bytes += sizeBytes()
   return bytes
 }

@@ -63,7 +63,7 @@ export class ServedStreams {
       return send(data)
     }
     this.#all.add(served)
-    stream.addEventListener('close', () => this.#all.delete(served), { once: true })
+    onClosed(stream, () => this.#all.delete(served))
     return true
   }
 
