@@ -24,6 +24,7 @@ import { serializeRequests } from './pipelining.ts'
 import { querystringParser } from './query.ts'
 import { SCHEMALESS } from './schemaless.ts'
 import { refuseTwins } from './twin-sockets.ts'
+import { limitUnreadResponses } from './unread-responses.ts'
 import { accountBehind, readInTurns, takeTurn } from './user-turns.ts'
 
 /** Applies to buffered bodies. Routes that stream an upload enforce their own limit. */
@@ -123,6 +124,7 @@ export class HttpServer implements AsyncDisposable {
         .send(`${reasonOf(error)}\n`)
     })
     app.addContentTypeParser('application/json', { parseAs: 'buffer' }, readJson)
+    limitUnreadResponses(app)
     register(app)
     const undecided = http2 === undefined ? new Set<Socket>() : dispatchByVersion(app.server, http2)
     const connections = new ConnectionLimit(CONNECTIONS_MAX)

@@ -7,12 +7,14 @@
  */
 import type { Socket } from 'node:net'
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
+import { onAbort } from '../abort.ts'
 import { markWithoutRights } from '../content/store/holds.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { containerFault } from '../http/caller.ts'
 import { hangUpOf, refuseNavigation } from '../http/server.ts'
 import { accountBehind } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
+import { SlotsByPeer } from '../slots.ts'
 import { answerOf, OciError } from './errors.ts'
 import type { RepositoryPath } from './names.ts'
 import type { Passes } from './passes.ts'
@@ -34,6 +36,8 @@ import { type Endpoint, type OciRequest, parseEndpoint, sendJson } from './reque
 const METHODS = ['GET', 'HEAD', 'POST', 'PUT', 'PATCH', 'DELETE']
 /** How long to drain a rejected request's body, so that the client sees the response rather than a reset. */
 const LINGER_MS_MAX = 5_000
+/** Manifests and lists at a time for each user without rights. Each is downloaded, parsed and held whole, and may have megabytes. */
+const DOCUMENTS_MAX = 8
 /** A host name, with a port. */
 const NS_PATTERN = /^[A-Za-z0-9][A-Za-z0-9.-]{0,252}(?::\d{1,5})?$/
 
@@ -50,7 +54,8 @@ type Answer = (call: OciRequest) => Promise<FastifyReply>
 type Answers = Partial<Record<string, Answer>>
 
 export function registerOciRoutes(server: FastifyInstance, deps: OciDeps): void {
-  const handler = (request: FastifyRequest, reply: FastifyReply) => answer(request, reply, deps)
+  const documents = new SlotsByPeer(DOCUMENTS_MAX, Number.POSITIVE_INFINITY)
+  const handler = (request: FastifyRequest, reply: FastifyReply) => answer(request, reply, deps, documents)
   refuseNavigation(server, '/v2/')
   void server.register(async (scope) => {
     // Treat every body as a stream, regardless of its content type.
@@ -61,7 +66,12 @@ export function registerOciRoutes(server: FastifyInstance, deps: OciDeps): void 
   })
 }
 
-async function answer(request: FastifyRequest, reply: FastifyReply, deps: OciDeps): Promise<FastifyReply> {
+async function answer(
+  request: FastifyRequest,
+  reply: FastifyReply,
+  deps: OciDeps,
+  documents: SlotsByPeer,
+): Promise<FastifyReply> {
   const hangUp = hangUpOf(reply)
   reply.header('docker-distribution-api-version', 'registry/2.0')
   try {
@@ -81,7 +91,11 @@ async function answer(request: FastifyRequest, reply: FastifyReply, deps: OciDep
     if (!isRead && passed === undefined) await requireRights(request, deps)
     const located = passed ?? locate(endpoint.path, query, reply, deps)
     const name = isRead && passed === undefined ? await readable(located, request, deps) : located
-    if (name.isForAnyone) markWithoutRights(hangUp, () => reply.raw.destroy(), await accountBehind(request.raw.socket))
+    if (name.isForAnyone) {
+      const account = await accountBehind(request.raw.socket)
+      markWithoutRights(hangUp, () => reply.raw.destroy(), account)
+      if (endpoint.kind !== 'blob') onAbort(hangUp, await documents.take(String(account), hangUp))
+    }
     const fault = isRead ? undefined : deps.places.writeFault(name)
     if (fault !== undefined) throw new OciError('DENIED', fault)
     return await act({ request, reply, name, query, hangUp })

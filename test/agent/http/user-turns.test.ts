@@ -7,8 +7,10 @@ import { setImmediate as nextTurn } from 'node:timers/promises'
 import { pino } from 'pino'
 import { afterEach, beforeEach, expect, it } from 'vitest'
 import { HttpServer } from '../../../agent/http/server.ts'
+import { UNREAD_BYTES_MAX } from '../../../agent/http/unread-responses.ts'
 import { isFlooding } from '../../../agent/http/user-turns.ts'
 import { registerNixRoutes } from '../../../agent/nix/routes.ts'
+import { registerOciRoutes } from '../../../agent/oci/routes.ts'
 import { until } from '../../agents.ts'
 import { needs } from '../../needs.ts'
 import { connectAs, NOBODY } from '../../users.ts'
@@ -150,4 +152,37 @@ it('makes one Nix listing at a time for each user, and none for a client that ha
   first.destroy()
   await until(() => closed === 2, { what: 'the running listing to end', everyMs: 5 })
   expect(reads.map(({ aborted }) => aborted)).toEqual([true, false, false])
+})
+
+it('closes the oldest responses of a user who leaves too much unread', needs('root'), async () => {
+  const body = Buffer.alloc(UNREAD_BYTES_MAX / 2)
+  const responses: { destroyed: boolean }[] = []
+  const connect = await serve((app) => app.get('/', (_request, reply) => void responses.push(reply.send(body).raw)))
+  for (const uid of [own, NOBODY, NOBODY, NOBODY]) {
+    const socket = await connect(uid)
+    await get(socket, '/')
+    socket.pause()
+  }
+  await expect.poll(() => responses.map(({ destroyed }) => destroyed)).toEqual([false, true, false, false])
+})
+
+it('fetches only a few of a user’s tag lists at a time, and lets another user pass', needs('root'), async () => {
+  const upstream = Promise.withResolvers<void>()
+  let [arrived, started] = [0, 0]
+  const tags = () => {
+    started++
+    return upstream.promise
+  }
+  const deps = {
+    repositories: { tags },
+    places: { locate: () => ({ text: 'app' }), isPrivate: () => false },
+    refusal: async () => `no rights ${++arrived}`,
+    log,
+  }
+  const connect = await serve((app) => registerOciRoutes(app, deps as never))
+  const answers: Promise<void>[] = []
+  for (const uid of [...Array(20).fill(own), NOBODY]) answers.push(get(await connect(uid), '/v2/app/tags/list'))
+  await expect.poll(() => ({ arrived, started })).toEqual({ arrived: 21, started: 9 })
+  upstream.resolve()
+  await Promise.all(answers)
 })
