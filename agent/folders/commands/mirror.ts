@@ -310,14 +310,19 @@ export class Mirror {
     ifSupported(() => fs.fchmodSync(opened.fd, this.#modeOf(entry, stats) | setgidAndSticky))
   }
 
-  /** Existing permissions are widened only when the publisher changes them. The owner keeps what the next update needs. */
+  /**
+   * The publisher can widen only a file whose permissions are still its own, and no directory, which may protect the user's files.
+   * The owner keeps what the next update needs.
+   */
   #modeOf({ type, path, mode }: Exclude<Entry, { type: 'link' }>, existing: fs.Stats | undefined): number {
     const needed = type === 'directory' ? 0o700 : 0o400
-    const wanted = (mode & 0o777 & ~this.#umask) | needed
+    const applied = (published: number) => (published & 0o777 & ~this.#umask) | needed
     const before = this.#init.receipts.modeOf(path)
-    if (existing === undefined) return wanted
-    if (before === undefined) return wanted & (existing.mode | 0o700)
-    return before === mode ? existing.mode & 0o777 : wanted
+    if (existing === undefined) return applied(mode)
+    const present = existing.mode & 0o777
+    if (before === mode) return present
+    const mayWiden = type === 'file' && before !== undefined && present === applied(before)
+    return mayWiden ? applied(mode) : applied(mode) & (present | 0o700)
   }
 
   #rename(from: string, to: string): void {

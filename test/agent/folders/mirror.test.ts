@@ -207,18 +207,22 @@ describe('a mirror', () => {
     expect(await textsIn(root)).toEqual(['six'])
   })
 
-  it('lets the publisher widen its own directories but not the user’s, and keeps their sticky bit', async () => {
+  it('lets the publisher widen its own files, but no directory and nothing that the user has closed', async () => {
     using root = fresh()
-    fs.mkdirSync(join(root.path, 'a'), 0o700)
-    const entries = treeOf(['directory', 'directory'])
-    await update(root, entries)
-    fs.chmodSync(join(root.path, 'a.local-1'), 0o1700)
-    await update(
-      root,
-      entries.map((entry) => ({ ...entry, mode: 0o755 })),
-    )
-    expect(root.stat('a')?.mode).toBe(0o40700)
-    expect(root.stat('a.local-1')?.mode).toBe(0o41755 & ~process.umask())
+    const entries = treeOf(['directory', 'one', 'two'])
+    const updateTo = (mode: number) =>
+      update(
+        root,
+        entries.map((entry) => ({ ...entry, mode })),
+      )
+    await updateTo(0o740)
+    fs.chmodSync(join(root.path, 'a'), 0o1740)
+    fs.chmodSync(join(root.path, 'a/a'), 0o700)
+    await updateTo(0o755)
+    const modes = ['a', 'a/a', 'a.local-1'].map((path) => root.stat(path)?.mode)
+    expect(modes).toEqual([0o41740, 0o100700, 0o100755].map((mode) => mode & ~process.umask()))
+    await updateTo(0o700)
+    expect(root.stat('a')?.mode).toBe(0o41700)
   })
 
   it('does not let one publisher delete the files of another', async () => {
