@@ -6,6 +6,7 @@
  */
 
 import {
+  accessSync,
   chmodSync,
   closeSync,
   constants,
@@ -118,11 +119,20 @@ function hold(path: string): DatabaseSync {
   }
 }
 
-/** An agent's lock is an empty file. SQLite would refuse anything else, or block on it, and likewise with a journal. */
+/** An agent's lock is an empty file. SQLite would refuse anything else, or block on it, and likewise with a journal. On a file that it cannot write, it locks nothing. */
 function clearLock(file: string): void {
   const stats = lstatSync(file, { throwIfNoEntry: false })
-  if (stats && !(stats.isFile() && stats.size === 0 && (stats.mode & 0o600) === 0o600)) remove(file)
+  if (stats && !(stats.isFile() && stats.size === 0 && isWritable(file))) remove(file)
   for (const suffix of ['-journal', '-wal']) remove(`${file}${suffix}`)
+}
+
+function isWritable(file: string): boolean {
+  try {
+    accessSync(file, constants.R_OK | constants.W_OK)
+    return true
+  } catch {
+    return false
+  }
 }
 
 /** ` (process 1234, since ...)`; empty when the other agent has not written it yet. */

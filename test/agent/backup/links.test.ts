@@ -9,7 +9,9 @@ import {
   readdirSync,
   renameSync,
   rmSync,
+  statSync,
   symlinkSync,
+  writeFileSync,
 } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -88,6 +90,17 @@ describe('root’s backup in another user’s directory', needs('root'), () => {
     await expect(workOnState('restore', { ...options, configFile: undefined, replace: true })).rejects.toThrow(
       'blobs/00 belongs to another user',
     )
+  })
+
+  it.each([0o600, 0o644])('replaces a lock of a third user that has mode %i', async (mode) => {
+    await backUp('secret')
+    mkdirSync(at('home/state'))
+    writeFileSync(at('home/state/lock'), '', { mode })
+    chownSync(at('home/state'), OTHER_UID, 0)
+    chownSync(at('home/state/lock'), OTHER_UID + 1, 0)
+    const options = { file: at('secret/node.age'), directory: at('home/state'), passphrase, trustedOwners: [OTHER_UID] }
+    await workOnState('restore', { ...options, configFile: undefined, replace: true })
+    expect(statSync(at('home/state/lock')).uid).toBe(OTHER_UID)
   })
 
   it.each(['state', 'home/state'])('is restored to %s through a link only if that user ran sudo', async (state) => {
