@@ -10,6 +10,8 @@ import { withMark } from '../systemd/client-marks.ts'
 import {
   DNS_UNIT,
   dnsUnit,
+  GLOBAL_DNS,
+  RESOLVED_CONF,
   RESOLVED_DIRECTORY,
   RESOLVED_UNIT,
   WITHOUT_RESOLVED,
@@ -38,8 +40,6 @@ import { VPN_SERVICE_FILE } from './vpn.ts'
 
 const NIX_CONF = '/etc/nix/nix.conf'
 const CONTAINERD_CONF = '/etc/containerd/config.toml'
-/** Written by earlier versions, or by hand from `agent dns-conf`. */
-const RESOLVED_CONF = '/etc/systemd/resolved.conf.d/undernet.conf'
 export const DNS_UNIT_FILE = `/etc/systemd/system/${DNS_UNIT}`
 const DNS_UNIT_LINK = `/etc/systemd/system/${RESOLVED_UNIT}.wants/${DNS_UNIT}`
 const ZONES_SOCKET_FILE = `/etc/systemd/system/${ZONES_UNIT}.socket`
@@ -122,7 +122,7 @@ export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promi
     checkDnsIsOn(config)
     const wanted = dnsFiles(root)
     if (!isHere(part, root)) return { wanted, notes: [WITHOUT_RESOLVED] }
-    const obsolete = `${RESOLVED_CONF} is no longer needed: delete it, then restart systemd-resolved.`
+    const obsolete = `${GLOBAL_DNS.message}. ${GLOBAL_DNS.next}`
     return { wanted, notes: root.stat(RESOLVED_CONF) === undefined ? [] : [obsolete] }
   }
   const all: OtherFiles = { wanted: [], notes: [] }

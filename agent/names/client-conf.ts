@@ -1,5 +1,6 @@
-/** Settings that point resolved.conf(5) and dnsmasq at the agent. Pure, so the command line can build them itself rather than trust the agent's. */
+/** Settings that point systemd-resolved and dnsmasq at the agent. Pure, so the command line can build them itself rather than trust the agent's. */
 import type { HttpAddress } from '../config/values.ts'
+import { MANUAL_DNS, manualDnsUnit } from '../systemd/dns-unit.ts'
 import type { DnsConfView } from './api.ts'
 
 /** `reverse` is the reverse DNS zone of the service addresses; null until there are any. */
@@ -13,14 +14,9 @@ export function dnsConf({ host, port }: HttpAddress, domains: readonly string[],
     resolvers: [
       {
         resolver: 'systemd-resolved',
-        file: '/etc/systemd/resolved.conf.d/undernet.conf',
-        lines: [
-          '[Resolve]',
-          `DNS=${address}`,
-          // `~` marks a routing domain: only these names go to this server.
-          `Domains=${zones.map((zone) => `~${zone}`).join(' ')}`,
-        ],
-        restart: 'systemctl restart systemd-resolved',
+        file: `/etc/systemd/system/${MANUAL_DNS}.service`,
+        lines: manualDnsUnit(address, zones),
+        restart: `sh -c 'systemctl enable ${MANUAL_DNS} && systemctl restart ${MANUAL_DNS}'`,
       },
       {
         resolver: 'dnsmasq',

@@ -16,14 +16,14 @@ export function addDnsConf(line: CommandLine): void {
     usage: 'dns-conf [resolver]',
     summary: 'print the DNS settings for systemd-resolved or dnsmasq',
     details:
-      'Run it again after joining or leaving a network. For systemd-resolved, prefer `sudo agent install --dns`, which follows your networks and works alongside other DNS servers.',
+      'Run it again after joining or leaving a network. For systemd-resolved, prefer `sudo agent install --dns`, which follows your networks.',
     examples: [
       ['dns-conf', 'print the settings for both'],
       [
-        'dns-conf systemd-resolved | sudo install -Dm644 /dev/stdin /etc/systemd/resolved.conf.d/undernet.conf',
-        'install them',
+        'dns-conf systemd-resolved | sudo install -Dm644 /dev/stdin /etc/systemd/system/undernet-names.service',
+        'then enable and start that unit',
       ],
-      ['dns-conf dnsmasq | sudo install -Dm644 /dev/stdin /etc/dnsmasq.d/undernet.conf', 'the same for dnsmasq'],
+      ['dns-conf dnsmasq | sudo install -Dm644 /dev/stdin /etc/dnsmasq.d/undernet.conf', 'then restart dnsmasq'],
     ],
   })
   line.asks(command, async ({ client, terminal, isJson }, _options: object, resolver: string | undefined) => {

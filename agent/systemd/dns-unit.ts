@@ -21,6 +21,14 @@ export const RESOLVED_DIRECTORY = '/run/systemd/resolve'
 /** Debian does not install resolved by default. Doing so replaces the machine's DNS settings, so that is left to its owner. */
 export const WITHOUT_RESOLVED =
   'Service names need systemd-resolved: run `sudo apt install systemd-resolved` (it takes over /etc/resolv.conf), reboot, then run `sudo agent install --dns`. `agent open NAME` works without it.'
+/** Written by earlier versions, or from their `agent dns-conf`. It makes the agent a global server, which resolved asks whatever `Domains` says. */
+export const RESOLVED_CONF = '/etc/systemd/resolved.conf.d/undernet.conf'
+export const GLOBAL_DNS = {
+  message: `${RESOLVED_CONF} sends all of this machine's lookups to the agent's port, where they could be forged`,
+  next: `Run \`sudo rm ${RESOLVED_CONF} && sudo systemctl restart systemd-resolved\`, and then \`agent doctor\`.`,
+}
+/** The unit from `agent dns-conf`, and its interface. */
+export const MANUAL_DNS = `${SERVICE_NAME}-names`
 const LINK = `${SERVICE_NAME}-dns`
 const ZONES = `/run/${SERVICE_NAME}/${ZONES_NAME}`
 /** Room for over a hundred networks with the longest names. */
@@ -41,21 +49,24 @@ export function dnsUnit(): string[] {
     `Wants=${ZONES_UNIT}.socket`,
     '',
     '[Service]',
-    'Type=oneshot',
-    'RemainAfterExit=yes',
-    '# In a container, the interface can outlive a crash.',
-    `ExecStartPre=-sh -c 'ip link delete ${LINK} 2>/dev/null'`,
-    '# Some kernels lack dummy interfaces.',
-    `ExecStart=sh -c 'ip link add ${LINK} type dummy || ip link add ${LINK} type bridge'`,
-    '# resolved ignores an interface without an address.',
-    `ExecStart=ip address add ${DNS_LINK_ADDRESS}/32 dev ${LINK}`,
-    `ExecStart=ip link set ${LINK} multicast off up`,
-    `ExecStart=resolvectl default-route ${LINK} no`,
-    `ExecStart=resolvectl dnssec ${LINK} no`,
-    `ExecStart=resolvectl dnsovertls ${LINK} no`,
-    `ExecStart=resolvectl dns ${LINK} ${RESOLVER_ADDRESS}`,
-    ...applyZones(),
-    `ExecStopPost=-ip link delete ${LINK}`,
+    ...linkSettings(LINK, RESOLVER_ADDRESS, applyZones()),
+  ]
+}
+
+/** For an agent that is not the service: its address and zones are fixed. Pass only validated values. */
+export function manualDnsUnit(address: string, zones: readonly string[]): string[] {
+  const domains = `ExecStart=resolvectl domain ${MANUAL_DNS} ${zones.map((zone) => `~${zone}`).join(' ')}`
+  return [
+    '[Unit]',
+    'Description=undernet agent: fixed service domains for systemd-resolved',
+    `After=${RESOLVED_UNIT}`,
+    `PartOf=${RESOLVED_UNIT}`,
+    '',
+    '[Service]',
+    ...linkSettings(MANUAL_DNS, address, [domains]),
+    '',
+    '[Install]',
+    `WantedBy=${RESOLVED_UNIT}`,
   ]
 }
 
@@ -90,6 +101,26 @@ export function zonesUnit(): string[] {
     ...applyZones(),
     '# At most once a second.',
     'ExecStopPost=sleep 1',
+  ]
+}
+
+function linkSettings(link: string, address: string, zones: readonly string[]): string[] {
+  return [
+    'Type=oneshot',
+    'RemainAfterExit=yes',
+    '# In a container, the interface can outlive a crash.',
+    `ExecStartPre=-sh -c 'ip link delete ${link} 2>/dev/null'`,
+    '# Some kernels lack dummy interfaces.',
+    `ExecStart=sh -c 'ip link add ${link} type dummy || ip link add ${link} type bridge'`,
+    '# resolved ignores an interface without an address.',
+    `ExecStart=ip address add ${DNS_LINK_ADDRESS}/32 dev ${link}`,
+    `ExecStart=ip link set ${link} multicast off up`,
+    `ExecStart=resolvectl default-route ${link} no`,
+    `ExecStart=resolvectl dnssec ${link} no`,
+    `ExecStart=resolvectl dnsovertls ${link} no`,
+    `ExecStart=resolvectl dns ${link} ${address}`,
+    ...zones,
+    `ExecStopPost=-ip link delete ${link}`,
   ]
 }
 

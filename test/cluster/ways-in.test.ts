@@ -328,8 +328,8 @@ describe('services by their names', () => {
 
   test('the lines for resolvers name the networks', async () => {
     const lines = (await says(client, 'dns-conf', 'systemd-resolved')).split('\n')
-    expect(lines).toContain(`DNS=${dns}`)
-    expect(lines.some((line) => line.startsWith('Domains=~home.internal'))).toBe(true)
+    expect(lines).toContain(`ExecStart=resolvectl dns undernet-names ${dns}`)
+    expect(lines.some((line) => line.includes('domain undernet-names ~home.internal'))).toBe(true)
     expect(await says(client, 'dns-conf', 'dnsmasq')).toContain(`server=/home.internal/${dns.replace(':', '#')}`)
   })
 })

@@ -147,12 +147,10 @@ async function reachByName({ all: [first, second] }: ThreeMachines): Promise<str
     return code === 0 && (JSON.parse(stdout) as ServiceDetail).instances.some(({ state }) => state === 'healthy')
   }
   await until(healthy, { what: 'the second knows of the service', ms: SOON_MS_MAX, everyMs: POLL_MS })
-  await second.does(
-    'sh',
-    '-c',
-    'mkdir -p /etc/systemd/resolved.conf.d && agent dns-conf systemd-resolved >/etc/systemd/resolved.conf.d/undernet.conf',
-  )
-  await second.does('systemctl', 'restart', 'systemd-resolved')
+  await second.does('sh', '-c', 'agent dns-conf systemd-resolved >/etc/systemd/system/undernet-names.service')
+  await second.does('systemctl', 'enable', '--now', 'undernet-names')
+  // Other names must not go to the agent.
+  same(await second.does('sh', '-c', 'resolvectl default-route undernet-names | cut -d: -f2 | xargs'), 'no')
   const url = 'http://web.home.internal:8080/'
   same(await second.does('curl', '-sS', '--max-time', '10', url), 'web')
   return url

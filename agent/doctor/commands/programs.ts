@@ -9,7 +9,7 @@ import type { Root } from '../../install/root.ts'
 import { dnsConfOf, nixConfOf, ociConfOf, serviceConfig } from '../../install/said.ts'
 import type { DnsConfView } from '../../names/api.ts'
 import { marksIn, staleWarning } from '../../systemd/client-marks.ts'
-import { DNS_UNIT, RESOLVED_DIRECTORY, WITHOUT_RESOLVED } from '../../systemd/dns-unit.ts'
+import { DNS_UNIT, GLOBAL_DNS, RESOLVED_CONF, RESOLVED_DIRECTORY, WITHOUT_RESOLVED } from '../../systemd/dns-unit.ts'
 import { listsAddress, SOCKET_UNITS } from '../../systemd/socket-unit.ts'
 import type { Machine } from './machine.ts'
 
@@ -159,6 +159,8 @@ export async function checkAddresses(root: Root, machine: Machine): Promise<Chec
 
 /** Checks that the system resolver forwards service names to the agent. */
 export async function checkDns(client: Asked, machine: Machine): Promise<Check[]> {
+  if (/^DNS=/m.test(machine.read(RESOLVED_CONF) ?? ''))
+    return [{ id: 'dns.global', name: 'dns', state: 'failed', ...GLOBAL_DNS }]
   const conf = await dnsConfOf(client).catch(() => undefined)
   if (conf === undefined) return []
   const found = await Promise.all(conf.domains.map((domain) => machine.hasZone(domain)))
@@ -184,11 +186,9 @@ function dnsAdvice({ resolvers }: DnsConfView, machine: Machine): string {
   const hasResolved = machine.exists(RESOLVED_DIRECTORY)
   if (!hasResolved && !machine.exists('/etc/dnsmasq.conf')) return WITHOUT_RESOLVED
   const name = hasResolved ? 'systemd-resolved' : 'dnsmasq'
-  const { file = '', lines = [], restart } = resolvers.find(({ resolver }) => resolver === name) ?? {}
+  const { file = '', restart } = resolvers.find(({ resolver }) => resolver === name) ?? {}
   const byHand = `Run \`agent dns-conf ${name} | sudo install -Dm644 /dev/stdin ${file} && sudo ${restart}\`.`
-  if (!hasResolved) return byHand
-  const ignored = `${file} is up to date. If \`sudo ${restart}\` does not help, look for another global DNS server in \`resolvectl dns\`: systemd-resolved asks only one of them. Move that one to your network connection's settings, or run the agent as a service (\`agent install\`), which has no such conflict.`
-  return serviceAdvice('dns', machine) ?? (hasLines(machine.read(file), lines) ? ignored : byHand)
+  return (hasResolved ? serviceAdvice('dns', machine) : undefined) ?? byHand
 }
 
 /** Asks systemd about synchronization. The agent itself reports actual skew against its peers. */

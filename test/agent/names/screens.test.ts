@@ -30,14 +30,14 @@ web.home.internal  127.77.3.4  80 8080            2
 
 describe('dns-conf', () => {
   it('prints a file for one resolver, and both with where they go', async () => {
-    expect((await ask(['dns-conf', 'systemd-resolved'])).out).toBe(
-      '[Resolve]\nDNS=127.0.0.1:7453\nDomains=~home.internal ~77.127.in-addr.arpa\n',
+    expect((await ask(['dns-conf', 'systemd-resolved'])).out).toMatch(
+      /default-route undernet-names no\n.* 127.0.0.1:7453\n.* ~home.internal ~77.127.in-addr.arpa\n/s,
     )
     expect((await ask(['dns-conf', 'dnsmasq'])).out).toBe(
       'server=/home.internal/127.0.0.1#7453\nserver=/77.127.in-addr.arpa/127.0.0.1#7453\nrebind-domain-ok=/home.internal/\n',
     )
     const both = (await ask(['dns-conf'])).out
-    expect(both).toContain('# /etc/systemd/resolved.conf.d/undernet.conf; then: systemctl restart systemd-resolved\n')
+    expect(both).toContain('# /etc/systemd/system/undernet-names.service; then:')
     expect(both).toContain('# /etc/dnsmasq.d/undernet.conf; then:')
   })
 
@@ -51,6 +51,6 @@ describe('dns-conf', () => {
     const alone = namesApi({ ...parts, routing: { networks: () => [] } })
     expect((await ask(['dns-conf'], alone)).err).toMatch(/not in any closed network.*agent join/s)
     const six = namesApi({ ...parts, routing: { networks: () => [{ name: 'home' }] as never } })
-    expect((await ask(['dns-conf', 'systemd-resolved'], six)).out).toContain('DNS=[::1]:53\n')
+    expect((await ask(['dns-conf', 'systemd-resolved'], six)).out).toContain('dns undernet-names [::1]:53\n')
   })
 })
