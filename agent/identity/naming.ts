@@ -1,5 +1,6 @@
 /** The rules by which this node, as an issuer, decides which key may have which name. See protocols/membership/spec.md, "Certificate". */
 import type { Chain, Member } from '../../protocols/membership/certificate.ts'
+import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import { type Grant, namesIn, rulesOf } from '../../protocols/membership/policy.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
@@ -118,6 +119,17 @@ export class Naming {
   /** The name itself, unless this node took it from the key: then the one that it gave instead, if that is still the key's. */
   current(network: string, named: Named): string | undefined {
     return this.#deps.formerNames.has(network, named) ? this.#deps.names.assignedTo(network, named.key) : named.name
+  }
+
+  /** Whether a delegate has signed itself another name than it came with or got from the root key, or calls one assigned that it chose. */
+  isSelfGiven(network: string, { statement }: Chain): boolean {
+    const { subject: key, issuer, name } = statement
+    const { names } = this.#deps
+    if (!sameBytes(key, issuer) || names.isRenamedTo(network, { key, name })) return false
+    const rank = names.rankOf(network, { key, name })
+    if (this.current(network, { key, name }) !== name) return true
+    if (rank === 0) return (names.firstNameOf(network, key) ?? name) !== name
+    return rank === 1 && invitedAs(statement) === undefined
   }
 
   /** Whether the certificate has a name that this node took from the key, and that the root key has not given back on another machine. */

@@ -97,9 +97,9 @@ export class Revoker {
   endUnassignable(membership: Membership, narrower: Delegation, kept: readonly Chain[]): void {
     const { subject: key, may } = narrower
     const stated = membership.labelsOf({ key, labels: {} })
-    const stays = ([label, value]: [string, string]) =>
-      stated[label] === value ||
-      (may.includes('issue') && excessIn({ labels: { [label]: value } }, narrower) === undefined)
+    const isAssignable = ([label, value]: [string, string]) =>
+      may.includes('issue') && excessIn({ labels: { [label]: value } }, narrower) === undefined
+    const stays = ([label, value]: [string, string]) => stated[label] === value || isAssignable([label, value])
     const own = kept
       .filter(({ statement }) => sameBytes(statement.subject, key))
       .map(({ statement: { id, labels } }) => {
@@ -107,6 +107,15 @@ export class Revoker {
         return [hexOf(id), Object.fromEntries(left)] as const
       })
     this.endHidden(membership, key, kept, new Map(own))
+    const copied = own
+      .flatMap(([, labels]) => Object.entries(labels))
+      .filter(
+        (pair) => !isAssignable(pair) && !this.#deps.gave(membership, key, { labels: Object.fromEntries([pair]) }),
+      )
+    if (copied.length === 0) return
+    // Dated before every statement, so that it ends only the certificate's copy.
+    const ends = Object.fromEntries(copied.map(([label]) => [label, null]))
+    this.sign(membership, { key, scope: 'labels', labels: {}, ends, issued: 0 }, rootFor(membership, 'can delegate'))
   }
 
   /** Call after revoking a delegate behind this node's certificate. That stays valid, but not the labels in it that rest on the delegate alone, hidden or not. */

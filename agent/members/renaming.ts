@@ -1,6 +1,6 @@
 /** Keeps a rename from changing who may do what. */
 import type { Chain } from '../../protocols/membership/certificate.ts'
-import { invitedAs } from '../../protocols/membership/name-origin.ts'
+import { invitedAs, isNamedByRoot } from '../../protocols/membership/name-origin.ts'
 import { fitsAssigned, type Grant, isException, namesIn, rulesOf } from '../../protocols/membership/policy.ts'
 import { fitsName } from '../../protocols/membership/statement.ts'
 import { adviceIn } from '../advice.ts'
@@ -64,7 +64,11 @@ export function checkWaitingPolicies(membership: Membership, bearer: Bearer, nam
   )
 }
 
-/** @throws {AgentError} `usage` if one of the member's other certificates would keep a grant that neither its present nor its new name has */
+/**
+ * `chains` are from this node, latest first.
+ *
+ * @throws {AgentError} `usage` if one would keep a grant that neither name has, or the root key would adopt a grant that came with a delegate's name
+ */
 export function checkOtherCertificates(
   membership: Membership,
   chains: readonly Chain[],
@@ -72,9 +76,17 @@ export function checkOtherCertificates(
   name: string,
 ): void {
   const patterns = namesIn(membership.contenders().flatMap(({ statement }) => statement.grants))
+  const given = chains.find((one) => isNamedByRoot(one.statement.name, one))?.statement
+  const adopted = given && name !== bearer.name && patterns.find((one) => fitsName(one, name) && !selects(one, given))
+  if (adopted)
+    throw new AgentError(
+      'usage',
+      `the root key knows ${bearer.name} as ${given.name}, which would gain what the policy grants to name:${adopted}`,
+      { next: 'Another issuer chose its present name. If that was not intended, revoke that issuer or the member.' },
+    )
   const hidden = patterns.filter((one) => !fitsAssigned(one, bearer) && !fitsName(one, name))
   for (const { statement } of chains) {
-    const pattern = hidden.find((one) => fitsAssigned(one, { name: statement.name, invitedAs: invitedAs(statement) }))
+    const pattern = hidden.find((one) => selects(one, statement))
     if (pattern === undefined) continue
     throw new AgentError(
       'usage',
@@ -82,6 +94,10 @@ export function checkOtherCertificates(
       { next: `Revoke it, or take name:${pattern} out of the policy first: see \`agent policy show\`.` },
     )
   }
+}
+
+function selects(pattern: string, certificate: Chain['statement']): boolean {
+  return fitsAssigned(pattern, { name: certificate.name, invitedAs: invitedAs(certificate) })
 }
 
 /** The patterns that select the member under one of the two names only. Keeping its name confirms it, which is meant to bring grants. */

@@ -90,14 +90,13 @@ export class MemberRequests {
     const { key, name: old } = member
     // The member chooses which certificate it shows, and a delegate can sign its name as assigned, so the root key's latest word counts.
     const signed = [issuer.certified(membership, key)?.chain ?? [], issuer.fallback(membership, key) ?? []].flat()
-    const naming = signed.find((one) => isNamedByRoot(old, one)) ?? member.chain
-    const bearer = { name: old, invitedAs: invitedAs(naming.statement), peerId: peerIdOf(key) }
+    // The root key may have signed on another machine.
+    const isByRoot = issuer.names.rankOf(membership.id, member) === 2
+    const naming = signed.find((one) => isNamedByRoot(old, one)) ?? (isByRoot ? undefined : member.chain)
+    const bearer = { name: old, invitedAs: naming && invitedAs(naming.statement), peerId: peerIdOf(key) }
     const before = policyOf(membership).grants
     const isShared = this.#views.roll(membership).some((one) => one.name === old && !sameBytes(one.key, key))
-    const isItsOwn =
-      !isShared &&
-      !issuer.naming.isDoubtful(membership, member, member.chain) &&
-      issuer.names.rankOf(membership.id, member) === 2
+    const isItsOwn = !isShared && !issuer.naming.isDoubtful(membership, member, member.chain) && isByRoot
     const grants = renamedGrants(before, bearer, name, isItsOwn)
     if (grants !== undefined && membership.policy?.delegation !== undefined)
       throw new AgentError(
@@ -111,8 +110,8 @@ export class MemberRequests {
         },
       )
     if (grants !== undefined) checkExceptions(before, grants, old)
-    checkOtherCertificates(membership, signed, bearer, name)
     checkWaitingPolicies(membership, bearer, name)
+    checkOtherCertificates(membership, signed, bearer, name)
     const chain = issuer.rename(membership, member, name)
     if (grants !== undefined) {
       issuer.setPolicy(membership, grants)

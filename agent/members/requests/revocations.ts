@@ -158,10 +158,10 @@ export class RevocationRequests {
     const shown = new Map(signed.flatMap((one) => one?.delegation ?? []).map(({ id, bytes }) => [hexOf(id), bytes]))
     for (const bytes of shown.values()) membership.takeDelegation(bytes)
     const limits = { ...(names && { names }), ...(labels && { labels }) }
-    // What it gave itself beyond the new limits ends, if it has a certificate from this node to return to.
+    // What it gave itself beyond the new limits ends, if it has a certificate from this node to return to. A name of its own choice ends anyway.
     const isUndone = ({ key, chain }: Known) =>
       sameBytes(key, member.key) &&
-      issuer.fallback(membership, key) !== undefined &&
+      (issuer.fallback(membership, key) !== undefined || issuer.naming.isSelfGiven(membership.id, chain)) &&
       !issuer.gave(membership, key, claimsOf(chain)) &&
       (!may.includes('issue') || excessIn(chain.statement, limits) !== undefined)
     const stay = letIn.filter((one) => !isUndone(one) && !this.#views.overstatesName(membership, one))

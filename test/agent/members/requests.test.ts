@@ -1079,3 +1079,48 @@ it('a change of labels names the invitation that still gives the old ones', asyn
   expect(await openAfter({ zone: 'a', role: 'admin' })).toBeUndefined()
   expect([await openAfter({ role: 'guest' }), await openAfter({ role: null })]).toEqual([[id], [id]])
 })
+
+describe('a delegate that another delegate admitted, when it loses its rights', () => {
+  /** It has signed itself a certificate with these claims. */
+  function narrowed(claims: Pick<CertificateFields, 'name' | 'labels'>) {
+    const { founder, clock, requests, admit, state, connect, connected } = makeNetwork()
+    const key = makeKey()
+    const { chain } = admit('box', {}, key.publicKey)
+    state(key.publicKey, { role: 'admin' }, {})
+    const delegation = founder.issuer.delegate(founder.net, key.publicKey, {
+      may: ['issue'],
+      notAfter: clock.at + 70 * DAY,
+    })
+    clock.at += 1_000
+    const { network, subject, notAfter } = chain.statement
+    connected.length = 0
+    const fields = { network, subject, issued: clock.at, notBefore: clock.at, notAfter, ...claims }
+    const box = connect(issueCertificate(fields, key, delegation))
+    clock.at += 1_000
+    requests.revocations.delegate('lab', { member: box.peerId, may: [], days: 1 })
+    return { net: founder.net, requests, box }
+  }
+
+  it('loses a name that it gave itself', () => {
+    const { net, box } = narrowed({ name: 'ops-1', labels: {} })
+    expect(net.revocations.faultOf(box)).toBe('issuer-revoked')
+  })
+
+  it('stays, and keeps a label only as long as its giver', async () => {
+    const { net, requests, box } = narrowed({ name: 'box', labels: { role: 'admin' } })
+    expect(net.labelsOf(box)).toEqual({ role: 'admin' })
+    await requests.revocations.revoke('gate', { issuer: true })
+    expect([net.revocations.faultOf(box), net.labelsOf(box)]).toEqual([undefined, {}])
+  })
+})
+
+it('a rename does not adopt the grants of a second name from a delegate', async () => {
+  const { founder, clock, requests, admit } = makeNetwork()
+  const { publicKey: subject } = makeKey()
+  founder.issuer.issue(founder.net, { subject, name: 'ops-1', invitedAs: '*', labels: {} })
+  founder.issuer.setPolicy(founder.net, [{ from: 'name:ops-*', to: '*', allow: ['api:admin'] }])
+  clock.at += 1_000
+  await expect(requests.members.rename(admit('ops-01', {}, subject).peerId, { name: 'ops-9' })).rejects.toThrow(
+    'would gain',
+  )
+})
