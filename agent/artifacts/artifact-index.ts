@@ -90,6 +90,8 @@ export class ArtifactIndex {
   readonly #mayPublish: PublisherFilter | undefined
   /** Publishers in hex, by CID, the best last. Only in the open network, where no policy can hide one. */
   #crowds = { at: 0, lists: new Map<string, Set<string>>() }
+  /** The known publishers of Nix artifacts. Finding them reads every row, so they are remembered like a crowd. */
+  #builders = { at: 0, publishers: [] as Uint8Array[] }
   /** The last count of other publishers' rows, and of the visible ones among them. */
   #others = { at: 0, rows: 0, found: 0 }
   /** Results of `mayPublish`, cached for the current query. */
@@ -97,7 +99,8 @@ export class ArtifactIndex {
   /** SQL condition for visible rows: unexpired, and from an allowed publisher. */
   readonly #isFound: string
 
-  constructor(db: Database, isFavoured: PublisherFilter, mayPublish?: PublisherFilter) {
+  /** `isKnown`: a member, or a publisher that has been of use. Unlike `isFavoured`, a stranger cannot get that by connecting. */
+  constructor(db: Database, isFavoured: PublisherFilter, isKnown: PublisherFilter, mayPublish?: PublisherFilter) {
     this.#db = db
     this.#isFavoured = isFavoured
     this.#mayPublish = mayPublish
@@ -110,6 +113,7 @@ export class ArtifactIndex {
     )
     this.#isFound = mayPublish ? 'expires > $now AND mayPublish(publisher)' : 'expires > $now'
     db.function('isFavoured', (publisher) => Number(isFavoured(publisher as Uint8Array)))
+    db.function('isKnown', (publisher) => Number(isKnown(publisher as Uint8Array)))
     // Filter inside SQLite, so that limits and deduplication apply to visible rows only.
     if (mayPublish) db.function('mayPublish', (publisher) => Number(this.#isAllowed(publisher as Uint8Array)))
   }
@@ -226,8 +230,10 @@ export class ArtifactIndex {
     for (let page = 0; page < PATH_PAGES_MAX; page++) {
       const skipped = Buffer.from([...kept].flatMap(([hex, own]) => (own.length >= share ? hex : [])).join(''), 'hex')
       const rows = newest.all({ ...values, skipped }) as (PathRow & { artifact: number })[]
+      if (page === 0 && rows.length < rowsMax) return rows.reverse()
       // Skipping rows takes time too, and strangers have any number of keys.
-      if (page === 0 && (rows.length < rowsMax || this.#mayPublish === undefined)) return rows.reverse()
+      if (this.#mayPublish === undefined)
+        return [...this.#knownWithPath({ ...values, before: rows.at(-1)?.artifact ?? 0 }), ...rows.reverse()]
       for (const [hex, own] of Map.groupBy(rows, ({ key }) => key.slice(0, key.indexOf('/'))))
         kept.set(hex, [...(kept.get(hex) ?? []), ...own].slice(0, share))
       if (rows.length < rowsMax) break
@@ -260,6 +266,10 @@ export class ArtifactIndex {
     if (rows.length < ROWS_MAX || rows.some(({ cid }) => cid !== rows[0]?.cid)) return rows
     // Made-up publishers of one file must not hide that the name is ambiguous.
     return [...rows, ...this.#found('name = $name AND cid <> $cid', { name, cid: rows[0]?.cid ?? '', now })]
+  }
+
+  namedByKnown(name: string, now: number): ArtifactRow[] {
+    return this.#found('name = $name AND isKnown(publisher)', { name, now })
   }
 
   namedBy(publisher: Uint8Array, name: string, now: number): ArtifactRow[] {
@@ -372,6 +382,25 @@ export class ArtifactIndex {
     const statement = this.#prepared.get(sql) ?? this.#db.prepare(sql)
     this.#prepared.set(sql, statement)
     return statement
+  }
+
+  /** Looks among the known publishers' newest artifacts, so the time does not depend on how many strangers list the path. */
+  #knownWithPath(values: { word: string; now: number; rowsMax: number; before: number }): PathRow[] {
+    if (Math.abs(values.now - this.#builders.at) > CROWDS.msMax) {
+      const sql = `WITH every AS MATERIALIZED (SELECT DISTINCT publisher FROM artifacts INDEXED BY artifacts_by_signer WHERE type = 'nix')
+        SELECT publisher FROM every WHERE isKnown(publisher)`
+      this.#builders = {
+        at: values.now,
+        publishers: (this.#statement(sql).all() as ArtifactKey[]).map((row) => row.publisher),
+      }
+    }
+    const { publishers } = this.#builders
+    const own = this.#statement(`SELECT lower(hex(publisher)) || '/' || name AS key, cid, signer FROM (
+        SELECT * FROM artifacts INDEXED BY artifacts_by_signer
+          WHERE type = 'nix' AND publisher = $publisher AND artifact < $before AND expires > $now ORDER BY artifact DESC LIMIT $rowsMax
+      ) CROSS JOIN artifact_paths ON artifact_paths.rowid = artifact WHERE artifact_paths MATCH $word`)
+    const rowsMax = Math.ceil(values.rowsMax / publishers.length)
+    return publishers.flatMap((publisher) => own.all({ ...values, rowsMax, publisher }) as PathRow[])
   }
 
   #found(where: string, values: Record<string, string | number | Uint8Array>): ArtifactRow[] {

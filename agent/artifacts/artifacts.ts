@@ -104,6 +104,7 @@ export type ArtifactsOptions = {
     | 'isClosed'
     | 'isFavoured'
     | 'wasOfUse'
+    | 'tierOf'
   >
   /** Resolves publisher names. */
   nodes: Names
@@ -138,6 +139,7 @@ export class Artifacts implements Disposable {
     this.#index = new ArtifactIndex(
       db,
       (publisher) => records.isFavoured(publisher),
+      (publisher) => records.tierOf(publisher) > 0,
       mayPublish && ((publisher) => this.#isOwn(publisher) || mayPublish(publisher)),
     )
     this.#index.addMissingPaths((key) => this.#entry(key)[0]?.body)
@@ -282,7 +284,7 @@ export class Artifacts implements Disposable {
     const rows = this.#index
       .withPath(pathPrefix(hashPart), this.#records.now(), rowsMax)
       .filter(({ cid, signer }) => isMeant({ network, cid, signer }))
-    const read = network === OPEN_NETWORK_ID ? inTurns(rows).slice(0, STRANGERS_CANDIDATES_MAX) : rows
+    const read = network === OPEN_NETWORK_ID ? inTurns(rows, this.#records).slice(0, STRANGERS_CANDIDATES_MAX) : rows
     return read.flatMap(({ key }) => this.#candidate(key) ?? [])
   }
 
@@ -354,7 +356,7 @@ export class Artifacts implements Disposable {
   #expectNoRival(member: Uint8Array, nodeName: string, name: string): void {
     if (this.network !== OPEN_NETWORK_ID || this.#isOwn(member)) return
     const rival = this.#index
-      .named(name, this.#records.now())
+      .namedByKnown(name, this.#records.now())
       .map((row) => peerIdOf(row.publisher))
       .filter((peerId) => peerId !== peerIdOf(member) && this.#records.wasOfUse(peerId))
       .find((peerId) => (this.#nodes.nameOf(peerId) ?? this.#nameOf(peerId) ?? nodeName) === nodeName)
@@ -505,10 +507,12 @@ export function unknownArtifact(ref: string, similar: readonly string[] = []): A
   })
 }
 
-/** The first row of each publisher, then the second of each, and so on. */
-function inTurns(rows: readonly PathRow[]): PathRow[] {
-  return [...Map.groupBy(rows, ({ key }) => key.slice(0, key.indexOf('/'))).values()]
-    .flatMap((own) => own.slice(0, STRANGERS_CANDIDATES_MAX).map((row, turn) => ({ row, turn })))
+/** The first row of each publisher, then the second of each, and so on. In each turn, strangers come last. */
+function inTurns(rows: readonly PathRow[], records: Pick<Records, 'tierOf'>): PathRow[] {
+  return [...Map.groupBy(rows, ({ key }) => key.slice(0, key.indexOf('/')))]
+    .map(([hex, own]) => ({ own, tier: records.tierOf(Buffer.from(hex, 'hex')) }))
+    .sort((a, b) => b.tier - a.tier)
+    .flatMap(({ own }) => own.slice(0, STRANGERS_CANDIDATES_MAX).map((row, turn) => ({ row, turn })))
     .sort((a, b) => a.turn - b.turn)
     .map(({ row }) => row)
 }

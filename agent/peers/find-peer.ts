@@ -8,6 +8,9 @@ import { findInNetworks } from '../networks/member-named.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Router } from '../routing/router.ts'
 
+/** Peer ids in the error about an ambiguous name. Strangers can give one name to thousands of nodes. */
+const LISTED_MAX = 5
+
 export type FindPeerDeps = Pick<Router, 'services' | 'dialer'> & {
   networks: Pick<RunningNetworks, 'closed' | 'get' | 'machineCalled' | 'memberCalled' | 'nameOf'>
   /** This node's peer id. */
@@ -34,12 +37,15 @@ export function findPeer(reference: string, { networks, services, dialer, self }
     throw new AgentError('usage', `${reference} is on this node only`)
   }
   if (networks.memberCalled(reference) !== undefined) throw unknown(reference)
-  return onlyOne(
-    reference,
+  const named =
     networks
       .get(OPEN_NETWORK_ID)
       ?.nodes.list()
-      .filter(({ name, peerId }) => name === reference && networks.nameOf(peerId) !== null) ?? [],
+      .filter(({ name }) => name === reference) ?? []
+  // A crowd is ambiguous in any case, and judging each of its names would take a second.
+  return onlyOne(
+    reference,
+    named.length > LISTED_MAX ? named : named.filter(({ peerId }) => networks.nameOf(peerId) !== null),
   )
 }
 
@@ -48,7 +54,7 @@ function onlyOne(name: string, nodes: readonly { peerId: string }[]): string {
   if (only === undefined) throw unknown(name)
   if (others.length === 0) return only
   throw new AgentError('usage', `${others.length + 1} nodes are named ${name}`, {
-    next: `Give the peer id: ${[only, ...others].join(' or ')}.`,
+    next: `Give the peer id: ${[only, ...others].slice(0, LISTED_MAX).join(' or ')}${others.length < LISTED_MAX ? '' : ', or one from `agent peers`'}.`,
   })
 }
 

@@ -19,7 +19,8 @@ const CONTROL: Shape = {
   2: { shape: { 1: ID } },
   3: { shape: { 1: TOPIC } },
   4: { shape: { 1: TOPIC, 2: { shape: { 1: ID, 2: SIGNED_PEER_RECORD } }, 3: VARINT } },
-  5: { shape: { 1: ID } },
+  // The library keeps thousands of these ids for each peer.
+  5: { shape: { 1: { bytesMax: 64 } } },
 }
 const RPC: Shape = { 1: { shape: SUBSCRIPTION }, 2: { shape: MESSAGE }, 3: { shape: CONTROL } }
 

@@ -122,6 +122,8 @@ describe('this node’s artifacts', () => {
     view.call(alice, 'apple')
     expect(artifacts.resolve('apple/tool').peerId).toBe(bob.peerId)
     view.records.noteUse(alice.peerId)
+    view.clock.at += 1_000
+    for (let nth = 0; nth < 1_000; nth++) view.hear(ephemeralNodeKey(), 'tool', fileBody(String(nth)))
     expect(() => artifacts.resolve('apple/tool')).toThrow('is ambiguous')
     expect(artifacts.resolve(`${bob.peerId}/tool`).peerId).toBe(bob.peerId)
     view.call(alice, 'pear', 2)
@@ -599,6 +601,14 @@ describe('a flood of strangers', () => {
     expect(read).not.toHaveBeenCalled()
     expect(view.artifacts.candidates(hashParts[0])[1]?.name).toBe('real')
     expect(read).toHaveBeenCalledTimes(32)
+  })
+
+  it('does not hide the path of a publisher that was of use', () => {
+    using view = makeView()
+    view.hear(bob, 'real', nixBody(hashParts))
+    view.records.noteUse(bob.peerId)
+    for (let nth = 0; nth < 50; nth++) view.hear(ephemeralNodeKey(), 'decoy', nixBody(hashParts))
+    expect(view.artifacts.candidates(hashParts[0], undefined, 40)[0]?.name).toBe('real')
   })
 
   it('leaves no pending renames behind for publishers without artifacts', () => {
