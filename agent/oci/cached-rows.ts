@@ -14,14 +14,14 @@ const REFERENCE_BYTES = 160
 /** The limit is enforced whenever rows of this part of it have been added. */
 const SLACK = 1 / 8
 
-/** Those beyond the limit, when the recently used come first and the evicted last. What the repository pins does not count: see publication-key.ts. */
+/** Those beyond the limit, when the favoured and then the recently used come first and the evicted last. What the repository pins does not count: see publication-key.ts. */
 const EXCESS = `
   WITH cached AS (
-    SELECT r.id, r.path, m.blob, 1 AS isManifest, ${ROW_BYTES} + coalesce(octet_length(m.annotations), 0)
+    SELECT r.id, r.path, r.favoured, m.blob, 1 AS isManifest, ${ROW_BYTES} + coalesce(octet_length(m.annotations), 0)
       + ${REFERENCE_BYTES} * (SELECT count(*) FROM oci_references WHERE repository = r.id AND parent = m.blob) AS bytes
       FROM oci_repositories AS r CROSS JOIN oci_manifests AS m ON m.repository = r.id
       WHERE r.space = :space AND m.kept = 0 AND m.fresh_ms IS NULL
-    UNION ALL SELECT r.id, r.path, b.blob, 0, ${ROW_BYTES}
+    UNION ALL SELECT r.id, r.path, r.favoured, b.blob, 0, ${ROW_BYTES}
       FROM oci_repositories AS r CROSS JOIN oci_blobs AS b ON b.repository = r.id
       WHERE r.space = :space AND b.fresh_ms IS NULL AND NOT EXISTS (
         SELECT 1 FROM content_pins WHERE digest = b.blob
@@ -31,13 +31,14 @@ const EXCESS = `
       (SELECT used_ms FROM content_blobs WHERE digest = blob), (SELECT used_ms FROM content_partials WHERE digest = blob)
     ) AS usedMs FROM cached
   )
-  SELECT * FROM (SELECT *, sum(bytes) OVER (ORDER BY usedMs DESC NULLS LAST ROWS UNBOUNDED PRECEDING) AS total FROM used)
+  SELECT * FROM (SELECT *, sum(bytes) OVER (ORDER BY usedMs IS NULL, favoured DESC, usedMs DESC ROWS UNBOUNDED PRECEDING) AS total FROM used)
     WHERE total > :bytesMax`
 
 type Excess = Pick<Place, 'path'> & { id: number; blob: Digest; isManifest: number; usedMs: number | null }
 
 export class CachedRows {
   readonly #db: Database
+  readonly #favour
   readonly #isPrivate: (place: Place) => boolean
   /** By space, since the limit was last enforced there. */
   readonly #addedBytes = new Map<string, number>()
@@ -45,6 +46,7 @@ export class CachedRows {
   /** Construct after RepositoryRows, whose tables this changes. */
   constructor(db: Database, isPrivate: (place: Place) => boolean) {
     this.#db = db
+    this.#favour = db.prepare('UPDATE oci_repositories SET favoured = 1 WHERE space = ? AND path = ? AND NOT favoured')
     this.#isPrivate = isPrivate
   }
 
@@ -55,6 +57,15 @@ export class CachedRows {
     const isDue = added > CACHED_ROWS.bytesMax * SLACK
     if (isDue) this.#trim(space)
     this.#addedBytes.set(space, isDue ? bytes : added)
+  }
+
+  /** Call when a user with rights pulls from the repository, so that other users cannot push its rows out. */
+  favour({ space, path }: Place): void {
+    try {
+      this.#favour.run(space, path)
+    } catch {
+      // Probably a full disk, which is no reason to refuse a cached image.
+    }
   }
 
   #trim(space: string): void {

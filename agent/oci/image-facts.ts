@@ -17,6 +17,8 @@ import { type OciDigest, parseDigest } from './names.ts'
 
 /** A config may hold the history of hundreds of build steps. */
 const CONFIG_BYTES_MAX = 1024 * 1024
+/** For all parts of one image, since a small index can list many large ones. A real platform takes about 20 KB. */
+const PARTS_BYTES_MAX = 2 * 1024 * 1024
 
 const text = z.string().nullish()
 const platformShape = z.object({ os: text, architecture: text, variant: text })
@@ -40,7 +42,13 @@ export type ImageFacts = {
 /** Reads a local part of the image; undefined if it is missing or too large. */
 export type ReadPart = (digest: OciDigest, bytesMax: number) => Promise<Uint8Array | undefined>
 
-export async function factsOf(bytes: Uint8Array, mediaType: string, read: ReadPart): Promise<ImageFacts> {
+export async function factsOf(bytes: Uint8Array, mediaType: string, readPart: ReadPart): Promise<ImageFacts> {
+  let leftBytes = PARTS_BYTES_MAX
+  const read: ReadPart = async (digest, bytesMax) => {
+    const part = await readPart(digest, Math.min(bytesMax, leftBytes))
+    leftBytes -= part?.byteLength ?? 0
+    return part
+  }
   const manifest = readManifest(bytes, mediaType)
   const sizes = new Map<OciDigest, number>()
   const platforms = new Set<string>()

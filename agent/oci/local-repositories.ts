@@ -98,6 +98,7 @@ export class LocalRepositories implements Repositories, Disposable {
   async resolve(name: RepositoryName, reference: Reference): Promise<HeldManifest | undefined> {
     const found = this.#find(name, reference)
     if (found === undefined || !this.#blobs.has(found.row.blob)) return undefined
+    if (!name.isForAnyone) this.#cached.favour(name)
     const { digest, row } = found
     const { blob, sizeBytes, mediaType } = row
     return { digest, sizeBytes, mediaType, open: (reader) => this.#open(blob, reader) }
@@ -153,7 +154,9 @@ export class LocalRepositories implements Repositories, Disposable {
     const annotations = bytes > ANNOTATION_BYTES_MAX ? undefined : manifest.annotations
     const references = manifest.blobs.length + manifest.manifests.length
     this.#cached.makeRoom(name.space, { references, annotationBytes: annotations ? bytes : 0 })
-    return await this.#put(name, { ...manifest, annotations }, fetched, signal, undefined)
+    const adopted = await this.#put(name, { ...manifest, annotations }, fetched, signal, undefined)
+    if (!name.isForAnyone) this.#cached.favour(name)
+    return adopted
   }
 
   /**

@@ -125,7 +125,8 @@ export async function unknownBlob(
   repositories: Repositories,
   signal: AbortSignal,
 ): Promise<OciError> {
-  if (!(await repositories.exists(name, signal))) return unknownName(name)
+  // The better error may take an upstream's whole list of tags, and requests for blobs are not queued.
+  if (!name.isForAnyone && !(await repositories.exists(name, signal))) return unknownName(name)
   return new OciError('BLOB_UNKNOWN', `there is no blob ${digest} in ${name.text}`)
 }
 

@@ -44,6 +44,8 @@ const SCHEMA = [
   'ALTER TABLE oci_blobs ADD COLUMN expected INTEGER NOT NULL DEFAULT 0',
   // Marks referrers that are kept although no tag on this node reaches their subject.
   'ALTER TABLE oci_manifests ADD COLUMN standalone INTEGER NOT NULL DEFAULT 0',
+  // Marks repositories that a user with rights has pulled from: see cached-rows.ts.
+  'ALTER TABLE oci_repositories ADD COLUMN favoured INTEGER NOT NULL DEFAULT 0',
 ]
 
 export type ManifestRow = {

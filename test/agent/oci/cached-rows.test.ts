@@ -9,10 +9,15 @@ const { signal } = new AbortController()
 const absent = (nth: number) => ({ mediaType: OCI_MANIFEST, size: 1, digest: digestOf(Buffer.from(`${nth}`)) })
 const hexOf = ({ digest }: { digest: string }) => digest.slice('sha256:'.length)
 
-async function adopt({ repositories }: Registry, name: string, fields: Json): Promise<OciDigest> {
+async function adopt(
+  { repositories }: Registry,
+  name: string,
+  fields: Json,
+  rights: { isForAnyone?: true } = { isForAnyone: true },
+): Promise<OciDigest> {
   const bytes = Buffer.from(JSON.stringify({ schemaVersion: 2, manifests: [], ...fields }))
   const fetched = { tags: [], bytes, mediaType: OCI_INDEX }
-  return (await repositories.adoptManifest(named(name), fetched, signal)).digest
+  return (await repositories.adoptManifest({ ...named(name), ...rights }, fetched, signal)).digest
 }
 
 const floods: Record<string, (registry: Registry, nth: number) => unknown> = {
@@ -51,3 +56,22 @@ it.each(Object.keys(floods))('keeps the rows of %s within the limit, and what is
     expect((await registry.ask('GET', path)).status, path).toBe(200)
   expect(await registry.repositories.resolve(named('home/private'), { digest: secret })).toBeDefined()
 })
+
+it.each(['first', 'second'])(
+  'keeps what a user with rights has pulled %s, whatever others pull later',
+  async (when) => {
+    const usual = { ...CACHED_ROWS }
+    onTestFinished(() => void Object.assign(CACHED_ROWS, usual))
+    CACHED_ROWS.bytesMax = 10_000
+    await using registry = await Registry.start()
+    const digest = await adopt(registry, 'home/app', {}, when === 'first' ? {} : undefined)
+    const pull = () => registry.repositories.resolve(named('home/app'), { digest })
+    if (when === 'second') await pull()
+    for (let nth = 0; nth < 50; nth++) {
+      registry.now += 1_000
+      const other = await adopt(registry, `home/r${nth}`, { annotations: { nth: String(nth) } })
+      await registry.repositories.resolve({ ...named(`home/r${nth}`), isForAnyone: true }, { digest: other })
+    }
+    expect(await pull()).toBeDefined()
+  },
+)

@@ -58,6 +58,19 @@ describe('facts', () => {
     expect(facts.imageBytes).toBeGreaterThan(3_000)
   })
 
+  it('take a limited number of bytes, however many large images an index lists', async () => {
+    const { bytes: _bytes, ...large } = image('amd64', 1, { a: 'x'.repeat(900_000) })
+    const { bytes } = put({ schemaVersion: 2, mediaType: OCI_INDEX, manifests: Array(32).fill(large) }, OCI_INDEX)
+    let readBytes = 0
+    const { platforms } = await factsOf(bytes, OCI_INDEX, async (digest, bytesMax) => {
+      const part = held.get(digest)
+      if (part === undefined || part.byteLength > bytesMax) return undefined
+      readBytes += part.byteLength
+      return part
+    })
+    expect([platforms, readBytes <= 2 ** 21]).toEqual([['linux/amd64'], true])
+  })
+
   it('are what can be read, whatever the config is', async () => {
     await fc.assert(
       fc.asyncProperty(fc.jsonValue(), async (value) => {
