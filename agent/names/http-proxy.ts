@@ -5,14 +5,7 @@
  * A refusal consists of a status, a Proxy-Status header (RFC 9209) and a readable explanation.
  */
 
-import type {
-  ClientRequest,
-  IncomingMessage,
-  InformationEvent,
-  OutgoingMessage,
-  Server,
-  ServerResponse,
-} from 'node:http'
+import type { ClientRequest, IncomingMessage, OutgoingMessage, Server, ServerResponse } from 'node:http'
 import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 import { onAbort, withTimeout } from '../abort.ts'
@@ -32,7 +25,7 @@ import { KeptTunnels } from './kept-tunnels.ts'
 import { DIAL_MS_MAX } from './socks-session.ts'
 
 /** Importing node:http as an ES module loads all of undici, which adds a tenth to the startup time. */
-const { createServer, request, STATUS_CODES } = process.getBuiltinModule('node:http')
+const { createServer, request } = process.getBuiltinModule('node:http')
 
 /** For requests and responses. As for names and forwards: a Kerberos ticket can exceed Node's default. */
 const HEADER_BYTES_MAX = 64 * 1024
@@ -47,7 +40,6 @@ const PROXY_NAME = 'undernet'
 const VIA = `1.1 ${PROXY_NAME}`
 /** For one request: hours of `102 Processing` at the usual one in twenty seconds. */
 const INTERIM_MAX = 1_000
-const CONTINUE = 100
 /** Statuses that never have a body. */
 const BODILESS = [204, 304]
 const SWITCHING_PROTOCOLS = 101
@@ -166,7 +158,8 @@ async function forward(
     incoming.on('error', () => tunnel.destroy())
     // Node ends a body without a length normally, even if the tunnel was reset.
     forwarded.once('response', (reply) => forwarded.once('error', () => reply.complete || reset(socket)))
-    forwarded.on('information', (interim) => inform(interim, answer))
+    // Only this interim response is passed on. Python takes any other for the final one, and that for its next request's, which may go to another network.
+    forwarded.once('continue', () => incoming.httpVersion === '1.1' && !answer.headersSent && answer.writeContinue())
     forwarded.once('finish', () => passHalfClose(socket, tunnel, gone))
     pipeWithTrailers(incoming, forwarded)
     // An application may answer before the upload ends. The client sends the rest anyway, before it reads the response or sends its next request.
@@ -186,20 +179,6 @@ function passHalfClose(client: Socket, tunnel: Tunnel, gone: AbortSignal): void 
   if (client.readableEnded) return void end()
   client.once('end', end)
   onAbort(gone, () => client.off('end', end))
-}
-
-/** Passes on a 1xx response, unless the client is too old for it or has stopped reading: their number is unlimited. */
-function inform({ statusCode, headers }: InformationEvent, answer: ServerResponse): void {
-  const { httpVersion, socket } = answer.req
-  if (httpVersion !== '1.1' || answer.headersSent || !socket.writable || socket.writableNeedDrain) return
-  if (statusCode === CONTINUE) {
-    answer.writeContinue()
-    return
-  }
-  // Python takes this for the final response. It would take the real one for the answer to its next request, which may go to another network.
-  answer.shouldKeepAlive = false
-  const fields = Object.fromEntries(Object.entries(headers).filter(([name]) => !HOP_BY_HOP.test(name))) as Fields
-  socket.write(headOf(statusCode, STATUS_CODES[statusCode] ?? '', { ...fields, connection: 'close' }), 'latin1')
 }
 
 function pipeWithTrailers(from: IncomingMessage, to: OutgoingMessage): void {

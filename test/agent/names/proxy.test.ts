@@ -469,12 +469,13 @@ describe('a plain request', () => {
     await once(application, 'close')
   })
 
-  it('carries early hints, and trailers in both directions', async () => {
+  it('carries trailers in both directions, but no early hints, which some clients take for the response', async () => {
     const chunked = 'Transfer-Encoding: chunked\r\nTrailer: sum\r\n\r\n1\r\nx\r\n0\r\nsum: 1\r\n\r\n'
     const hints = 'HTTP/1.1 103 Early Hints\r\nlink: </a>\r\n\r\n'
     onRaw = (socket) => socket.write(`${hints}HTTP/1.1 200 OK\r\n${chunked}`)
-    const { receives } = open(head('/raw'))
-    for (const part of [hints.trim(), 'trailer: sum', '0\r\nsum: 1\r\n\r\n']) await receives(part)
+    const { client, receives } = open(head('/raw'))
+    expect(String(await once(client, 'data'))).toMatch(/^HTTP\/1.1 200 /)
+    for (const part of ['trailer: sum', '0\r\nsum: 1\r\n\r\n']) await receives(part)
     await open(head('/').replace(/Content-Length.*/s, chunked)).receives('"trailers":{"sum":"1"}')
     expect(String(await talk(head('/raw').replace('1.1', '1.0')))).toMatch(/^HTTP\/1.1 200 .*\r\n\r\nx$/s)
   })
@@ -493,11 +494,6 @@ describe('a plain request', () => {
     )
     await expect.poll(() => clients.filter(({ closed }) => !closed).length).toBeLessThanOrEqual(9)
     for (const client of clients) client.resetAndDestroy()
-  })
-
-  it('is not reused by a client that takes early hints for the response', async () => {
-    onRaw = (socket) => socket.write('HTTP/1.1 103 Early Hints\r\n\r\n')
-    await open(head('/raw')).receives('103 Early Hints\r\nconnection: close\r\n')
   })
 
   it('fails if the application sends interim responses without end', async () => {
