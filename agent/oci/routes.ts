@@ -36,7 +36,7 @@ import { type Endpoint, type OciRequest, parseEndpoint, sendJson } from './reque
 const METHODS = ['GET', 'HEAD', 'POST', 'PUT', 'PATCH', 'DELETE']
 /** How long to drain a rejected request's body, so that the client sees the response rather than a reset. */
 const LINGER_MS_MAX = 5_000
-/** Manifests and lists at a time for each user without rights. Each is downloaded, parsed and held whole, and may have megabytes. */
+/** Manifests and lists at a time for each user without rights, from each registry or network, so that a slow one delays no other. Each is downloaded, parsed and held whole, and may have megabytes. */
 const DOCUMENTS_MAX = 8
 /** A host name, with a port. */
 const NS_PATTERN = /^[A-Za-z0-9][A-Za-z0-9.-]{0,252}(?::\d{1,5})?$/
@@ -94,7 +94,7 @@ async function answer(
     if (name.isForAnyone) {
       const account = await accountBehind(request.raw.socket)
       markWithoutRights(hangUp, () => reply.raw.destroy(), account)
-      if (endpoint.kind !== 'blob') onAbort(hangUp, await documents.take(String(account), hangUp))
+      if (endpoint.kind !== 'blob') onAbort(hangUp, await documents.take(`${account} ${name.space}`, hangUp))
     }
     const fault = isRead ? undefined : deps.places.writeFault(name)
     if (fault !== undefined) throw new OciError('DENIED', fault)
