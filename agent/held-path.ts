@@ -50,7 +50,10 @@ export function holdNewPath(given: string): Held {
   return { ...parent, alias: `${parent.alias}/${basename(given)}` }
 }
 
-export async function openHeld(given: string): Promise<FileHandle> {
+/** A helper passes its command's `pid`, since a path such as /dev/stdin means a descriptor of that process. */
+export async function openHeld(given: string, pid = process.pid): Promise<FileHandle> {
+  if (pid !== process.pid && DESCRIPTOR_PATTERN.test(given))
+    return await open(`/proc/${pid}/fd/${basename(given).replace('stdin', '0')}`)
   using file = holdPath(given)
   return await open(file.alias)
 }

@@ -37,9 +37,11 @@ const WORK = {
     becomeOwner(directory)
     return examine(directory, examineState)
   },
-  restore: async (options: import('./backup/restore.ts').RestoreOptions & { trustedOwners: number[] }) => {
+  restore: async (
+    options: import('./backup/restore.ts').RestoreOptions & { trustedOwners: number[]; pid?: number },
+  ) => {
     const [{ restoreBackup }, { becomeOwner }] = await Promise.all([import('./backup/restore.ts'), owners()])
-    await using backup = await openHeld(options.file)
+    await using backup = await openHeld(options.file, options.pid)
     becomeOwner(options.directory, options.trustedOwners)
     return await restoreBackup(options, backup)
   },

@@ -82,6 +82,7 @@ export type Restored = {
  */
 export async function restoreBackup(options: RestoreOptions, opened?: FileHandle): Promise<Restored> {
   const { file, directory, passphrase, configFile, replace, now = () => new Date() } = options
+  if (!replace) refuseOtherFiles(directory)
   using state = StateDirectory.open(directory, { evenRestoring: true })
   removeDefaultAcl(`${directory}/`)
   const isUnfinished = existsSync(state.file(RESTORING))
@@ -284,6 +285,16 @@ function unchangedError(directory: string, cause: unknown): AgentError {
 function reclaimAdvice(directory: string): string {
   if (directory !== SERVICE_STATE) return ''
   return ` If other users own directories there, take them all back: sudo find ${directory}/ -type d ! -user root ! -user undernet -execdir chown -h undernet {} +`
+}
+
+/** A restore would move them aside and make the directory private. @throws {AgentError} `taken` unless it is empty or an agent's */
+function refuseOtherFiles(directory: string): void {
+  const names = existsSync(directory) ? readdirSync(directory) : []
+  if (names.some((name) => name === 'node.key' || name === RESTORING)) return
+  if (names.every((name) => OWN.includes(name) || isKept(name, join(directory, name)))) return
+  throw new AgentError('taken', `${directory} is not empty, and contains no node`, {
+    next: 'Choose a new directory with --state, or use --replace to move its contents into a subdirectory.',
+  })
 }
 
 function nodeExistsError(directory: string): AgentError {

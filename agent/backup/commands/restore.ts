@@ -49,6 +49,7 @@ export function addRestore(line: CommandLine): void {
     .option('--before-upgrade', 'restore the copy made before the last upgrade instead of a file')
     .option(...PASSPHRASE_FILE)
   line.asks<[string | undefined], Options>(command, async ({ terminal, isJson }, options, file) => {
+    if (options.state === '') throw new AgentError('usage', '--state needs a directory')
     const isRoot = process.getuid?.() === 0
     const isService = isRoot && options.state === undefined && (hasService() || existsSync(SERVICE_STATE))
     const directory = resolve(options.state ?? (isService ? SERVICE_STATE : loadConfig().values.state))
@@ -72,6 +73,7 @@ export function addRestore(line: CommandLine): void {
       configFile: isRoot || configPlace === SERVICE_CONFIG ? undefined : configPlace,
       replace: options.replace === true,
       trustedOwners: trustedOwners(),
+      pid: process.pid,
     })
     const { peerId, name, made } = manifest
     if (isJson)
@@ -105,12 +107,13 @@ export function addRestore(line: CommandLine): void {
       'A backup has no content, and no settings for Nix, containers or names. Once the agent runs, `agent doctor` lists what is missing.',
       isService || directory === SERVICE_STATE
         ? `Start it: ${startService()}. Never start the old one again: two nodes with one key conflict.`
-        : 'Start it: agent start. Never start the old one again: two nodes with one key conflict.',
+        : `Start it: agent start${options.state === undefined ? '' : ` --state ${shellWord(directory)}`}. Never start the old one again: two nodes with one key conflict.`,
     )
   })
 }
 
 function isServiceState(directory: string): boolean {
+  if (directory === SERVICE_STATE) return true
   return existsSync(directory) && existsSync(SERVICE_STATE) && realpathSync(directory) === realpathSync(SERVICE_STATE)
 }
 

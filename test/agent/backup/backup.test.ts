@@ -512,6 +512,13 @@ describe('restoring', () => {
     expect(readdirSync(directory).filter((name) => !/^(lock|holder)/.test(name))).toEqual([])
   })
 
+  it('leaves a directory with other files alone', async () => {
+    const directory = scratch()
+    mkdirSync(join(directory, 'photos'))
+    await expect(into(directory, (await backedUp()).file)).rejects.toThrow('is not empty')
+    expect(readdirSync(directory)).toEqual(['photos'])
+  })
+
   it('drops a journal that came with the backup', async () => {
     const { directory, db } = node()
     writeFileSync(join(directory, 'state.db-journal'), Buffer.alloc(1024))

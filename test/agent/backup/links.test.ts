@@ -13,6 +13,7 @@ import {
   symlinkSync,
   writeFileSync,
 } from 'node:fs'
+import { open } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
@@ -90,6 +91,20 @@ describe('root’s backup in another user’s directory', needs('root'), () => {
     await expect(workOnState('restore', { ...options, configFile: undefined, replace: true })).rejects.toThrow(
       'blobs/00 belongs to another user',
     )
+  })
+
+  it('is restored from a descriptor of the command, as for a pipe', async () => {
+    await backUp('secret')
+    await using backup = await open(at('secret/node.age'))
+    const options = {
+      file: `/dev/fd/${backup.fd}`,
+      pid: process.pid,
+      directory: at('state'),
+      passphrase,
+      trustedOwners: [],
+    }
+    const { manifest } = await workOnState('restore', { ...options, configFile: undefined, replace: false })
+    expect(manifest.peerId).toBe(ELDER.peerId)
   })
 
   it.each([0o600, 0o644])('replaces a lock of a third user that has mode %i', async (mode) => {
