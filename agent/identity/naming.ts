@@ -1,5 +1,5 @@
 /** The rules by which this node, as an issuer, decides which key may have which name. See protocols/membership/spec.md, "Certificate". */
-import type { Chain, Member } from '../../protocols/membership/certificate.ts'
+import { type Chain, isLetInBy, type Member } from '../../protocols/membership/certificate.ts'
 import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import { type Grant, namesIn, rulesOf } from '../../protocols/membership/policy.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
@@ -122,10 +122,11 @@ export class Naming {
   }
 
   /** Whether a delegate has signed itself another name than it came with or got from the root key, or calls one assigned that it chose. */
-  isSelfGiven(network: string, { statement }: Chain): boolean {
-    const { subject: key, issuer, name } = statement
+  isSelfGiven(network: string, chain: Chain): boolean {
+    const { statement } = chain
+    const { subject: key, name } = statement
     const { names } = this.#deps
-    if (!sameBytes(key, issuer) || names.isRenamedTo(network, { key, name })) return false
+    if (!isLetInBy(chain, key) || names.isRenamedTo(network, { key, name })) return false
     const rank = names.rankOf(network, { key, name })
     if (this.current(network, { key, name }) !== name) return true
     if (rank === 0) return (names.firstNameOf(network, key) ?? name) !== name

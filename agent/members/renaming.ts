@@ -72,17 +72,23 @@ export function checkWaitingPolicies(membership: Membership, bearer: Bearer, nam
 export function checkOtherCertificates(
   membership: Membership,
   chains: readonly Chain[],
-  bearer: Bearer,
+  bearer: Bearer & { isByRoot: boolean },
   name: string,
 ): void {
   const patterns = namesIn(membership.contenders().flatMap(({ statement }) => statement.grants))
   const given = chains.find((one) => isNamedByRoot(one.statement.name, one))?.statement
-  const adopted = given && name !== bearer.name && patterns.find((one) => fitsName(one, name) && !selects(one, given))
+  const isVouched = (one: string) => (given ? selects(one, given) : bearer.isByRoot || one === '*')
+  const adopted = name !== bearer.name && patterns.find((one) => fitsName(one, name) && !isVouched(one))
   if (adopted)
     throw new AgentError(
       'usage',
-      `the root key knows ${bearer.name} as ${given.name}, which would gain what the policy grants to name:${adopted}`,
-      { next: 'Another issuer chose its present name. If that was not intended, revoke that issuer or the member.' },
+      `as ${name}, ${bearer.name} would gain the grants for name:${adopted} from the root key, which has not confirmed its name`,
+      {
+        next: adviceIn(
+          membership.name,
+          `If it should have them, confirm its name first: \`agent member rename ${bearer.peerId} ${bearer.name}\`.`,
+        ),
+      },
     )
   const hidden = patterns.filter((one) => !fitsAssigned(one, bearer) && !fitsName(one, name))
   for (const { statement } of chains) {

@@ -222,7 +222,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
     const losses = previewLines(plan, name, terminal.canAsk && options.yes !== true)
     if (outWith.length > 0)
       losses.unshift(
-        `It has signed too much to keep it all, so these members are removed: ${outWith.map(nameText).join(', ')}.`,
+        `It has renamed itself, or signed too much to keep it all, so these members are removed: ${outWith.map(nameText).join(', ')}.`,
       )
     if (lostRights.length > 0)
       losses.unshift(`${nameText(plan)} loses the right to ${rightsText({ may: lostRights }, printable(name))}.`)
@@ -237,7 +237,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
       return terminal.json({ ...made, lostRights, lostLabels, gainedLabels, policyEffects, outWith, returning })
     terminal.print(
       made.may.length === 0
-        ? `${nameText(made)} is no longer a delegate in ${printable(made.network)}. It stays a member, as do the machines that it invited.`
+        ? `${nameText(made)} is no longer a delegate in ${printable(made.network)}.${outWith.length > 0 ? '' : ' It stays a member, as do the machines that it invited.'}`
         : `${nameText(made)} may ${rightsText(made, printable(made.network))}; this expires ${endingOf(made, Date.now()).text}.`,
     )
     if (made.may.length > 0 && Date.parse(made.issued) > Date.now() + LATE_START_MS)

@@ -111,7 +111,7 @@ export class MemberRequests {
       )
     if (grants !== undefined) checkExceptions(before, grants, old)
     checkWaitingPolicies(membership, bearer, name)
-    checkOtherCertificates(membership, signed, bearer, name)
+    checkOtherCertificates(membership, signed, { ...bearer, isByRoot }, name)
     const chain = issuer.rename(membership, member, name)
     if (grants !== undefined) {
       issuer.setPolicy(membership, grants)

@@ -1124,3 +1124,13 @@ it('a rename does not adopt the grants of a second name from a delegate', async 
     'would gain',
   )
 })
+
+it('a rename within a pattern needs the root key to confirm a delegate’s name first', async () => {
+  const { founder, requests, admit, clock } = makeNetwork()
+  founder.issuer.setPolicy(founder.net, [{ from: 'name:ops-*', to: '*', allow: ['api:admin'] }])
+  const { peerId } = admit('ops-1')
+  await expect(requests.members.rename(peerId, { name: 'ops-9' })).rejects.toThrow('has not confirmed')
+  clock.at += 1_000
+  await requests.members.rename(peerId, { name: 'ops-1' })
+  expect((await requests.members.rename(peerId, { name: 'ops-9' })).member.name).toBe('ops-9')
+})
