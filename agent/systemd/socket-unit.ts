@@ -225,7 +225,9 @@ Description=undernet agent: turn clients away while it is masked
 StartLimitIntervalSec=0
 
 [Service]
-DynamicUser=yes
+# Not DynamicUser: systemd would walk /dev/shm each time, and a deep tree there crashes it.
+CapabilityBoundingSet=
+NoNewPrivileges=yes
 # Any user can start this, so at most once a second.
 ExecStart=sleep 1
 `

@@ -193,8 +193,9 @@ export function confinement(): Setting[] {
     { key: 'ProtectHome', value: 'yes' },
     {
       key: 'InaccessiblePaths',
-      value: '-/run/dbus',
-      comment: 'logind would start processes for it outside the sandbox.',
+      value: '-/run/dbus -/dev/shm',
+      comment:
+        'logind would start processes for it outside the sandbox. RemoveIPC is off, since a deep tree in /dev/shm crashes systemd.',
     },
     { key: 'ProtectProc', value: 'invisible' },
     { key: 'ProcSubset', value: 'pid' },
@@ -210,7 +211,6 @@ export function confinement(): Setting[] {
     { key: 'ProtectControlGroups', value: 'yes' },
     { key: 'LockPersonality', value: 'yes' },
     { key: 'KeyringMode', value: 'private' },
-    { key: 'RemoveIPC', value: 'yes' },
     { key: 'RestrictAddressFamilies', value: 'AF_UNIX AF_INET AF_INET6 AF_NETLINK' },
     { key: 'RestrictNamespaces', value: 'yes' },
     { key: 'RestrictRealtime', value: 'yes' },
