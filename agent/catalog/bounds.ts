@@ -129,6 +129,11 @@ export class Bounds {
     return this.#leaving.size > 0 && this.#leaving.has(hexOf(publisher))
   }
 
+  /** Whether it turns publishers away by rank. */
+  get isCrowded(): boolean {
+    return this.#lowestRank !== 0
+  }
+
   /** Whether the store exceeds its limits. It must then not grow. */
   get isOverfull(): boolean {
     return this.#tables.publisherCount > PUBLISHERS_MAX || SHELVES.some((shelf) => this.#isOverfull(shelf))

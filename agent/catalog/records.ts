@@ -379,6 +379,11 @@ export class Records implements Disposable {
     return this.isClosed || this.#bounds.isFavoured(publisher)
   }
 
+  /** Whether it keeps only a selection of the open network's publishers, which differs from every other node's. */
+  get isCrowded(): boolean {
+    return this.#bounds.isCrowded
+  }
+
   /** Whether the store has room for this publisher at all. */
   takes(publisher: Uint8Array): boolean {
     return this.#bounds.takes(publisher)

@@ -22,6 +22,7 @@ import {
 } from '../../protocols/records/exchange.ts'
 import { onAbort, stepTimeouts, withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
+import { publisherOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 import { closedSignal } from '../mesh/limits/closed-streams.ts'
 import type { Streams } from '../mesh/streams.ts'
@@ -315,6 +316,7 @@ export class Replicator implements AsyncDisposable {
       if (!this.#records.isClosed) paceFrames(stream, () => this.#peers.chargedTurn?.(peerId, signal))
       frames = new Frames(stream)
       const result = await syncWith(new RecordsAsker(frames), this.#records, {
+        peer: publisherOf(peerId),
         refused: this.#refused,
         isOffering: !this.#limits.isDeaf(peerId),
         onReceived: (records) => this.#spread(records, () => this.#turn(peerId, signal)),

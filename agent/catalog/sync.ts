@@ -49,6 +49,8 @@ const CLOCK_RTT_MS_MAX = 5_000
 /** How many refused ids are remembered, and for how long: a record refused for clock skew is worth retrying. */
 const REFUSED_MAX = 20_000
 const REFUSED_MS = 10 * 60_000
+/** Crowded stores never agree, and listing all their publishers takes half a megabyte. So each sync compares only this many random buckets. */
+const SAMPLED_BUCKETS = 16
 
 const MEMBER_TAG = keyTag(MEMBER_KIND, MEMBER_NAME)
 
@@ -61,6 +63,7 @@ export type SyncStore = Pick<
   | 'bucketDigests'
   | 'publishers'
   | 'isClosed'
+  | 'isCrowded'
   | 'isFavoured'
   | 'takes'
   | 'sliceDigests'
@@ -83,6 +86,8 @@ export type SyncResult = {
 }
 
 export type SyncOptions = {
+  /** The peer's key. */
+  peer: Uint8Array | undefined
   refused: RefusedIds
   /** If false, only this node's own and favoured records are offered, and in a closed network none. */
   isOffering: boolean
@@ -146,7 +151,8 @@ export async function syncWith(requester: RecordsAsker, store: SyncStore, option
   const clockOffsetMs = isTelling ? Math.round(summary.now - asked - rttMs / 2) : undefined
   const result: SyncResult = { received: 0, accepted: 0, refused: 0, clockOffsetMs }
   await recountInTurns(store, options.turn)
-  const buckets = Uint8Array.from(differingDigests(store.bucketDigests(), summary.buckets))
+  const differing = differingDigests(store.bucketDigests(), summary.buckets)
+  const buckets = Uint8Array.from(store.isCrowded ? sampleOf(differing, [store.publisher, options.peer]) : differing)
   if (buckets.byteLength === 0) return result
 
   const session = { ...options, requester, store, result, fetchedBytes: 0, offeredBytes: 0 }
@@ -158,6 +164,13 @@ export async function syncWith(requester: RecordsAsker, store: SyncStore, option
   await syncPublishers(session, others, isHeard(session))
   for (const one of reported) if (store.isClosed && one.count > POSITIONS_MAX) await syncSlices(session, one)
   return result
+}
+
+/** Always includes the buckets of these publishers. */
+function sampleOf(buckets: readonly number[], publishers: readonly (Uint8Array | undefined)[]): number[] {
+  return buckets.filter(
+    (bucket) => publishers.some((key) => key?.[0] === bucket) || randomInt(buckets.length) < SAMPLED_BUCKETS,
+  )
 }
 
 /** Whether the peer refuses most offers, because its store is full or its clock is wrong. It can still fetch what it wants. */

@@ -59,6 +59,7 @@ async function sync(
   )
   answering.catch((error: Error) => ours.abort(error))
   const result = await syncWith(new RecordsAsker(frames), from.records, {
+    peer: to.records.publisher,
     refused: options.refused ?? new RefusedIds(),
     isOffering: options.isOffering ?? true,
     onReceived: () => {},
@@ -596,4 +597,16 @@ it('fetches a refused record again once its publisher connects, and not before',
   expect(await sync(here, there, { refused })).toMatchObject({ received: 0 })
   isConnected = true
   expect(await sync(here, there, { refused })).toMatchObject({ received: 1 })
+})
+
+it('a crowded store compares a sample of the publishers, and always the two nodes’ own records', async () => {
+  using a = makeStore({ key: alice })
+  using b = makeStore({ key: bob })
+  vi.spyOn(a.records, 'isCrowded', 'get').mockReturnValue(true)
+  for (let nth = 0; nth < 500; nth++) b.records.accept(recordBy(ephemeralNodeKey()).bytes)
+  const [ours, theirs] = [recordBy(alice), recordBy(bob)]
+  a.records.accept(ours.bytes)
+  b.records.accept(theirs.bytes)
+  expect((await sync(a, b)).received).toBeLessThan(150)
+  expect([a.records.has(theirs.id), b.records.has(ours.id)]).toEqual([true, true])
 })
