@@ -21,9 +21,9 @@ const POLL_MS = 200
 const UNIT = 'undernet.service'
 const IMAGE_BYTES = 4 * 1024 * 1024
 const PATH_BYTES = 4 * 1024 * 1024
-/** What is fetched while its only source is upgraded takes eight seconds; the upgrade two or three. */
+/** What is fetched while its only source is upgraded takes 16 seconds; the upgrade two or three. */
 const LARGE_BYTES = 64 * 1024 * 1024
-const RATE = '8MiB'
+const RATE = '4MiB'
 const BEGUN_BYTES = 4 * 1024 * 1024
 /** Of what nobody asked for: a program that answers each request with its own name. */
 const APPLICATION = `require('node:http').createServer((_, answer) => answer.end('web')).listen(8080, '127.0.0.1')`
