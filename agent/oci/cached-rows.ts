@@ -5,6 +5,7 @@
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { type Database, transaction } from '../state/database.ts'
 import type { Place } from './parts.ts'
+import type { RepositoryName } from './repositories.ts'
 
 /** Per network or upstream registry: about 5,000 images of ten layers. */
 export const CACHED_ROWS = { bytesMax: 32 * 1024 * 1024 }
@@ -59,8 +60,9 @@ export class CachedRows {
     this.#addedBytes.set(space, isDue ? bytes : added)
   }
 
-  /** Call when a user with rights pulls from the repository, so that other users cannot push its rows out. */
-  favour({ space, path }: Place): void {
+  /** Favours the repository if a user with rights has pulled, so that neither other users nor members' apps can push its rows out. */
+  notePull({ space, path, isForAnyone, isForApp }: RepositoryName): void {
+    if (isForAnyone || isForApp) return
     try {
       this.#favour.run(space, path)
     } catch {

@@ -98,7 +98,7 @@ export class LocalRepositories implements Repositories, Disposable {
   async resolve(name: RepositoryName, reference: Reference): Promise<HeldManifest | undefined> {
     const found = this.#find(name, reference)
     if (found === undefined || !this.#blobs.has(found.row.blob)) return undefined
-    if (!name.isForAnyone) this.#cached.favour(name)
+    this.#cached.notePull(name)
     const { digest, row } = found
     const { blob, sizeBytes, mediaType } = row
     return { digest, sizeBytes, mediaType, open: (reader) => this.#open(blob, reader) }
@@ -155,7 +155,7 @@ export class LocalRepositories implements Repositories, Disposable {
     const references = manifest.blobs.length + manifest.manifests.length
     this.#cached.makeRoom(name.space, { references, annotationBytes: annotations ? bytes : 0 })
     const adopted = await this.#put(name, { ...manifest, annotations }, fetched, signal, undefined)
-    if (!name.isForAnyone) this.#cached.favour(name)
+    this.#cached.notePull(name)
     return adopted
   }
 

@@ -45,7 +45,7 @@ export function addRestore(line: CommandLine): void {
       ],
     })
     .option('--state <directory>', 'the state directory')
-    .option('--replace', 'if a node already exists there, move its state aside')
+    .option('--replace', 'move an existing node or other files there aside')
     .option('--before-upgrade', 'restore the copy made before the last upgrade instead of a file')
     .option(...PASSPHRASE_FILE)
   line.asks<[string | undefined], Options>(command, async ({ terminal, isJson }, options, file) => {

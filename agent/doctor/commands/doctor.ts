@@ -12,7 +12,7 @@ import { printable } from '../../printable.ts'
 import type { DoctorResult } from '../api.ts'
 import { checkConfig, checkPorts, checkSilence, checkState } from './checks.ts'
 import { thisMachine } from './machine.ts'
-import { checkAddresses, checkClock, checkDns, checkEngines, checkNix } from './programs.ts'
+import { checkAddresses, checkClock, checkDns, checkEngines, checkGlobalDns, checkNix } from './programs.ts'
 
 const MARKS = { ok: ['green', '✓'], optional: ['dim', '-'], warning: ['yellow', '!'], failed: ['red', '✗'] } as const
 
@@ -44,7 +44,7 @@ export async function allChecks({ client }: Pick<Session, 'client'>, machine = t
   })
   const { checks, config } = checkConfig()
   checks.push(...checkInstallation(new Root(), (path) => machine.read(path)))
-  checks.push(...(await checkAddresses(new Root(), machine)))
+  checks.push(...(await checkAddresses(new Root(), machine)), ...checkGlobalDns(machine))
   if (running instanceof AgentError) {
     checks.push(checkSilence(running))
     if (config !== undefined && running.code === 'not-running')

@@ -157,10 +157,14 @@ export async function checkAddresses(root: Root, machine: Machine): Promise<Chec
   })
 }
 
+/** Needs no running agent: while it is down, any user could answer at its port. */
+export function checkGlobalDns(machine: Machine): Check[] {
+  const isGlobal = /^DNS=/m.test(machine.read(RESOLVED_CONF) ?? '')
+  return isGlobal ? [{ id: 'dns.global', name: 'dns', state: 'failed', ...GLOBAL_DNS }] : []
+}
+
 /** Checks that the system resolver forwards service names to the agent. */
 export async function checkDns(client: Asked, machine: Machine): Promise<Check[]> {
-  if (/^DNS=/m.test(machine.read(RESOLVED_CONF) ?? ''))
-    return [{ id: 'dns.global', name: 'dns', state: 'failed', ...GLOBAL_DNS }]
   const conf = await dnsConfOf(client).catch(() => undefined)
   if (conf === undefined) return []
   const found = await Promise.all(conf.domains.map((domain) => machine.hasZone(domain)))

@@ -27,6 +27,7 @@ import {
   checkClock,
   checkDns,
   checkEngines,
+  checkGlobalDns,
   checkNix,
 } from '../../../agent/doctor/commands/programs.ts'
 import { findingsOf } from '../../../agent/doctor/start.ts'
@@ -494,7 +495,7 @@ describe('beside the agent', () => {
     const byHand = { ...lost, exists: (path: string) => path === '/run/systemd/resolve' }
     expectFinding(await checkDns(dns, byHand), 'dns.not-routed', 'optional', /./, /dns-conf systemd-resolved/)
     const read = () => '[Resolve]\nDNS=127.0.0.1:7453\nDomains=~home.internal ~lab.internal\n'
-    expectFinding(await checkDns(dns, { ...byHand, read }), 'dns.global', 'failed', /all of this/, /sudo rm/)
+    expectFinding(checkGlobalDns({ ...byHand, read }), 'dns.global', 'failed', /all of this/, /sudo rm/)
     const plain = await checkDns(dns, { ...lost, exists: () => false })
     expectFinding(plain, 'dns.not-routed', 'optional', /./, /apt install systemd-resolved.*agent install --dns/)
     const broken = await checkDns(dns, { ...lost, exists: () => true })

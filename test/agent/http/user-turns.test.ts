@@ -166,23 +166,28 @@ it('closes the oldest responses of a user who leaves too much unread', needs('ro
   await expect.poll(() => responses.map(({ destroyed }) => destroyed)).toEqual([false, true, false, false])
 })
 
-it('fetches only a few of a user’s tag lists at a time, and lets another user pass', needs('root'), async () => {
-  const upstream = Promise.withResolvers<void>()
-  let [arrived, started] = [0, 0]
-  const tags = () => {
-    started++
-    return upstream.promise
-  }
-  const deps = {
-    repositories: { tags },
-    places: { locate: () => ({ text: 'app' }), isPrivate: () => false },
-    refusal: async () => `no rights ${++arrived}`,
-    log,
-  }
-  const connect = await serve((app) => registerOciRoutes(app, deps as never))
-  const answers: Promise<void>[] = []
-  for (const uid of [...Array(20).fill(own), NOBODY]) answers.push(get(await connect(uid), '/v2/app/tags/list'))
-  await expect.poll(() => ({ arrived, started })).toEqual({ arrived: 21, started: 9 })
-  upstream.resolve()
-  await Promise.all(answers)
-})
+it(
+  'fetches only a few of a user’s tag lists at a time, and delays no other user or registry',
+  needs('root'),
+  async () => {
+    const upstream = Promise.withResolvers<void>()
+    let [arrived, started] = [0, 0]
+    const tags = () => {
+      started++
+      return upstream.promise
+    }
+    const deps = {
+      repositories: { tags },
+      places: { locate: (text: string) => ({ text, space: text }), isPrivate: () => false },
+      refusal: async () => `no rights ${++arrived}`,
+      log,
+    }
+    const connect = await serve((app) => registerOciRoutes(app, deps as never))
+    const answers: Promise<void>[] = []
+    for (const uid of [...Array(20).fill(own), NOBODY]) answers.push(get(await connect(uid), '/v2/app/tags/list'))
+    answers.push(get(await connect(own), '/v2/elsewhere/tags/list'))
+    await expect.poll(() => ({ arrived, started })).toEqual({ arrived: 22, started: 10 })
+    upstream.resolve()
+    await Promise.all(answers)
+  },
+)

@@ -571,3 +571,18 @@ describe('what looks like an id', () => {
 function chainAs(chain: Member['chain'], name: string): Member['chain'] {
   return { ...chain, statement: { ...chain.statement, name } }
 }
+
+it('refuses a name that a crowd of strangers has, without judging each of them', () => {
+  const list = () => Array.from({ length: 1_000 }, (_, nth) => ({ name: 'bob', peerId: `id${nth}` }))
+  const none = () => undefined
+  const networks = {
+    closed: () => [],
+    machineCalled: none,
+    memberCalled: none,
+    get: () => ({ nodes: { list } }),
+    nameOf: expect.unreachable,
+  }
+  expect(() => findPeer('bob', { networks, services: { resolve: none } } as unknown as FindPeerDeps)).toThrow(
+    '1000 nodes are named bob',
+  )
+})

@@ -70,7 +70,8 @@ it.each(['first', 'second'])(
     for (let nth = 0; nth < 50; nth++) {
       registry.now += 1_000
       const other = await adopt(registry, `home/r${nth}`, { annotations: { nth: String(nth) } })
-      await registry.repositories.resolve({ ...named(`home/r${nth}`), isForAnyone: true }, { digest: other })
+      for (const caller of [{ isForAnyone: true }, { isForApp: true }] as const)
+        await registry.repositories.resolve({ ...named(`home/r${nth}`), ...caller }, { digest: other })
     }
     expect(await pull()).toBeDefined()
   },
