@@ -47,12 +47,18 @@ const SCHEMA = [
    ALTER TABLE given_names ADD COLUMN delegates TEXT NOT NULL DEFAULT '';`,
   `ALTER TABLE given_names ADD COLUMN by_rename INTEGER NOT NULL DEFAULT 0;
    UPDATE given_names SET by_root = 2 WHERE by_root;`,
+  'ALTER TABLE given_names ADD COLUMN invited_as TEXT;',
 ]
 
 export type Named = { readonly key: Uint8Array; readonly name: string }
 export type Seen = Named & { readonly chain?: Chain }
-/** Each of a key's certificates with a name depends on one of `delegates`, which are hexadecimal words. If it is empty, one may not. */
-type Origin = { by_root: number; delegates: string }
+type Origin = {
+  by_root: number
+  /** Each of a key's certificates with a name depends on one of these hexadecimal words. If there are none, one may not. */
+  delegates: string
+  /** The pattern within which the member chose the name, in the first such certificate from the root key. */
+  invited_as: string | null
+}
 
 export class GivenNames {
   readonly #db: Database
@@ -72,7 +78,7 @@ export class GivenNames {
   /** Records the names of certified or known members, writing only changes. */
   note(network: string, members: readonly Seen[]): void {
     const find = this.#db.prepare(
-      'SELECT by_root, delegates FROM given_names WHERE network = ? AND name = ? AND key = ?',
+      'SELECT by_root, delegates, invited_as FROM given_names WHERE network = ? AND name = ? AND key = ?',
     )
     const changeOf = (one: Seen) => {
       const known = find.get(network, one.name, hexOf(one.key)) as Origin | undefined
@@ -83,8 +89,8 @@ export class GivenNames {
     if (fresh.length === 0) return
     durably(this.#db, () => {
       const put = this.#db.prepare(
-        `INSERT INTO given_names VALUES ($network, $name, $key, 0, $by_root, $delegates, 0)
-         ON CONFLICT DO UPDATE SET by_root = $by_root, delegates = $delegates`,
+        `INSERT INTO given_names VALUES ($network, $name, $key, 0, $by_root, $delegates, 0, $invited_as)
+         ON CONFLICT DO UPDATE SET by_root = $by_root, delegates = $delegates, invited_as = $invited_as`,
       )
       for (const one of fresh) {
         const origin = changeOf(one)
@@ -106,7 +112,7 @@ export class GivenNames {
       this.#db.prepare('DELETE FROM given_names WHERE network = ? AND name = ?').run(network, name)
       this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
       this.#db
-        .prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '', ?)")
+        .prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '', ?, NULL)")
         .run(network, name, hexOf(key), Number(isRename))
     })
     for (const listener of this.#listeners) listener()
@@ -145,6 +151,16 @@ export class GivenNames {
       .prepare('SELECT by_root FROM given_names WHERE network = ? AND name = ? AND key = ?')
       .get(network, name, hexOf(key))
     return Math.max(Number(row?.by_root ?? 0), rankIn({ name, chain }))
+  }
+
+  /** Whether the `claimed` pattern calls more of the name assigned than the root key has. Undefined claims all of it. */
+  isOverstated(network: string, { key, name }: Named, claimed: string | undefined): boolean {
+    const row = this.#db
+      .prepare('SELECT invited_as FROM given_names WHERE network = ? AND name = ? AND key = ? AND by_root = 1')
+      .get(network, name, hexOf(key)) as Pick<Origin, 'invited_as'> | undefined
+    if (row === undefined) return false
+    // Earlier versions did not record the pattern.
+    return claimed === undefined || !fitsName(claimed, row.invited_as ?? claimed)
   }
 
   /** The highest rank that any key has had with the name, since this node last assigned it. */
@@ -228,14 +244,16 @@ function rankIn({ name, chain }: { name: string; chain: Chain | undefined }): nu
 
 /** Adds a certificate to what is known about how a key got a name. */
 function originOf({ name, chain }: Seen, known: Origin | undefined): Origin {
-  const by_root = Math.max(known?.by_root ?? 0, rankIn({ name, chain }))
-  if (chain === undefined || known?.delegates === '') return { by_root, delegates: '' }
+  const rank = rankIn({ name, chain })
+  const signed = chain && rank > 0 ? invitedAs(chain.statement) : undefined
+  const roots = { by_root: Math.max(known?.by_root ?? 0, rank), invited_as: known?.invited_as ?? signed ?? null }
+  if (chain === undefined || known?.delegates === '') return { ...roots, delegates: '' }
   const { statement, delegation } = chain
   const seen = wordsOf(known?.delegates ?? '')
   // A delegate can invent the earlier issuers, so they count only if this node has seen them sign.
   const isRenewal = statement.renews?.some(({ issuer }) => seen.includes(hexOf(issuer)))
   const delegates = isRenewal ? seen : delegation ? [...new Set([...seen, hexOf(statement.issuer)])] : []
-  return { by_root, delegates: delegates.length > DELEGATES_MAX ? '' : delegates.join(' ') }
+  return { ...roots, delegates: delegates.length > DELEGATES_MAX ? '' : delegates.join(' ') }
 }
 
 function wordsOf(text: string): string[] {

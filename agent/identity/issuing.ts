@@ -550,7 +550,7 @@ export class Issuer {
     const isGiven = this.gave(membership, subject, isRename ? { labels } : { name, invitedAs: invited, labels })
     const vouchers = isGiven ? [] : vouchersFor(membership, wanted, held)
     // Once the root key's certificate has expired, a delegate's may call the member's own choice assigned.
-    const isOverstated = invited === undefined && this.names.rankOf(membership.id, { key: subject, name }) === 1
+    const isOverstated = this.names.isOverstated(membership.id, { key: subject, name }, invited)
     const isChosen = isAssigned || (!isOverstated && this.names.assignedTo(membership.id, subject) === name)
     checkLabels(labels)
     if (membership.revocations.isRevoked(subject)) return { fault: 'revoked', why: `the key of "${name}" was revoked` }

@@ -130,7 +130,7 @@ export class Naming {
     const rank = names.rankOf(network, { key, name })
     if (this.current(network, { key, name }) !== name) return true
     if (rank === 0) return (names.firstNameOf(network, key) ?? name) !== name
-    return rank === 1 && invitedAs(statement) === undefined
+    return names.isOverstated(network, { key, name }, invitedAs(statement))
   }
 
   /** Whether the certificate has a name that this node took from the key, and that the root key has not given back on another machine. */

@@ -2,6 +2,7 @@
 import { expect, it } from 'vitest'
 import type { Membership } from '../../../agent/identity/membership.ts'
 import { type Chain, issueCertificate } from '../../../protocols/membership/certificate.ts'
+import { delayFor } from '../../../protocols/membership/name-origin.ts'
 import { selects } from '../../../protocols/membership/policy.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
 import { DAY, type Home, letIn, makeFounder, makeHome } from './homes.ts'
@@ -107,4 +108,22 @@ it('a delegate that calls a chosen name assigned does not persuade the root key,
   const forged = issueCertificate({ ...fields, ...times }, other.key, other.delegation)
   expect(selectorsOf(renew(founder, forged), 'db')).toEqual([])
   expect(renew(gate, forged).statement.renews).toMatchObject([{ issuer: other.key.publicKey }])
+})
+
+it.each([
+  ['*', false],
+  ['ci-*', false],
+  ['ci-a*', true],
+  ['*-admin', true],
+  [undefined, true],
+])('a node that only saw the root key invite ci-* knows whether %s overstates that: %s', (invitedAs, expected) => {
+  const { founder, gate, other, key, join, memberOf } = makeNetwork()
+  const { id, network } = other.net
+  const name = 'ci-admin'
+  other.issuer.names.note(id, [memberOf(join(founder, 'ci-*', name))])
+  const issued = ++founder.clock.at
+  const times = { issued, notBefore: issued + delayFor(name, { isByRoot: false, invitedAs }), notAfter: issued + DAY }
+  const forged = issueCertificate({ network, subject: key, name, labels: {}, ...times }, gate.key, gate.delegation)
+  other.issuer.names.note(id, [memberOf(forged)])
+  expect(other.restart().issuer.names.isOverstated(id, { key, name }, invitedAs)).toBe(expected)
 })
