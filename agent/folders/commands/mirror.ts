@@ -172,9 +172,12 @@ export class Mirror {
   /** Returns true if the new files fit only once the obsolete ones are gone. */
   #checkRoom(steps: readonly Step[], obsolete: readonly string[]): boolean {
     const { bavail, bsize, blocks } = fs.statfsSync(this.#root.path)
-    let neededBytes = 0
-    for (const { entry, found } of steps)
-      if (entry.type === 'file') neededBytes += entry.sizeBytes - (found?.stats.size ?? 0)
+    let [neededBytes, grownBytes] = [0, 0]
+    for (const { entry, found } of filesOf(steps)) {
+      // The old version stays until the new one is complete.
+      neededBytes = Math.max(neededBytes, grownBytes + entry.sizeBytes)
+      grownBytes += entry.sizeBytes - (found?.stats.size ?? 0)
+    }
     // Some file systems report no size.
     if (blocks === 0 || neededBytes <= bavail * bsize) return false
     for (const path of obsolete) neededBytes -= this.#root.stat(path)?.size ?? 0
@@ -188,11 +191,8 @@ export class Mirror {
     )
   }
 
-  /** Oldest first: a file that keeps changing may no longer be available, and must not hold up the others. */
   async #writeFiles(steps: readonly Step[], read: ReadBlobs): Promise<void> {
-    const files = steps
-      .flatMap(({ entry, found }) => (entry.type === 'file' ? { entry, found, local: blocksIn(found) } : []))
-      .sort((a, b) => a.entry.mtimeMs - b.entry.mtimeMs)
+    const files = filesOf(steps).map((step) => ({ ...step, local: blocksIn(step.found) }))
     const groups = [files]
     const failures: AgentError[] = []
     for (let group = groups.shift(); group && failures.length < UNAVAILABLE_MAX; group = groups.shift()) {
@@ -370,4 +370,11 @@ function ifSupported(work: () => void): void {
   } catch (error) {
     if (!['EPERM', 'ENOTSUP'].includes((error as NodeJS.ErrnoException).code ?? '')) throw error
   }
+}
+
+/** Oldest first: a file that keeps changing may no longer be available, and must not hold up the others. */
+function filesOf(steps: readonly Step[]): Omit<FileStep, 'local'>[] {
+  return steps
+    .flatMap(({ entry, found }) => (entry.type === 'file' ? { entry, found } : []))
+    .sort((a, b) => a.entry.mtimeMs - b.entry.mtimeMs)
 }

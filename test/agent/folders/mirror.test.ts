@@ -207,6 +207,13 @@ describe('a mirror', () => {
     expect(await textsIn(root)).toEqual(['six'])
   })
 
+  it('needs room for both versions of a changed file', async () => {
+    using root = fresh()
+    await update(root, treeOf(['one']))
+    vi.mocked(fs.statfsSync).mockReturnValueOnce(Object.assign(fs.statfsSync(top), { bavail: 0 }))
+    await expect(update(root, treeOf(['two']))).rejects.toThrow('the folder needs 3 B')
+  })
+
   it('lets the publisher widen its own files, but no directory and nothing that the user has closed', async () => {
     using root = fresh()
     const entries = treeOf(['directory', 'one', 'two'])
