@@ -42,6 +42,10 @@ const WORK = {
   ) => {
     const [{ restoreBackup }, { becomeOwner }] = await Promise.all([import('./backup/restore.ts'), owners()])
     await using backup = await openHeld(options.file, options.pid)
+    if ((await backup.stat()).isDirectory())
+      throw new AgentError('usage', `${options.file} is a directory`, {
+        next: 'Name the file that `agent backup` wrote.',
+      })
     becomeOwner(options.directory, options.trustedOwners)
     return await restoreBackup(options, backup)
   },

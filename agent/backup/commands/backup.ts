@@ -6,6 +6,7 @@ import { existsSync } from 'node:fs'
 import type { CommandLine } from '../../cli/command-line.ts'
 import { showSize } from '../../cli/measures.ts'
 import { newPassphrase, PASSPHRASE_FILE } from '../../cli/passphrase.ts'
+import { AgentError } from '../../error.ts'
 
 export function addBackup(line: CommandLine): void {
   const command = line
@@ -24,6 +25,10 @@ export function addBackup(line: CommandLine): void {
   line.asks<[string], Options>(command, async (session, { passphraseFile }, file) => {
     const { client, terminal, isJson } = session
     const { existsError, writeBackup } = await import('../write.ts')
+    if (file === '-')
+      throw new AgentError('usage', 'a backup cannot go to standard output, because it is read back to verify it', {
+        next: 'Name a file: `agent backup node.age`.',
+      })
     if (existsSync(file)) throw existsError(file)
     const passphrase = await newPassphrase(terminal, passphraseFile)
     const { sizeBytes, peerId, files } = await writeBackup({
