@@ -213,6 +213,15 @@ export class GivenNames {
     return this.#db.prepare(sql).get(network, hexOf(key))?.name as string | undefined
   }
 
+  /** What to call a key without a valid certificate: the name that it got here, or else its first, unless that has meant another key too. */
+  soleNameOf(network: string, key: Uint8Array): string | undefined {
+    const assigned = this.assignedTo(network, key)
+    const first = this.firstNameOf(network, key)
+    if (assigned !== undefined || first === undefined) return assigned
+    const other = this.#db.prepare('SELECT 1 FROM given_names WHERE network = ? AND name = ? AND key != ?')
+    return other.get(network, first, hexOf(key)) === undefined ? first : undefined
+  }
+
   /** Maps each key, in hexadecimal, to its most recent name. */
   byKey(network: string): ReadonlyMap<string, string> {
     const rows = this.#db.prepare('SELECT key, name FROM given_names WHERE network = ? ORDER BY rowid').all(network)

@@ -426,7 +426,7 @@ const revokeResult = z.object({
   /** Members it admitted that stay, by name, or by peer id if the name is ambiguous. */
   kept: z.array(z.string()),
   /** Members it admitted, which lost their membership too. */
-  alsoOut: z.array(named.extend({ labels: memberFields.labels })),
+  alsoOut: z.array(named.extend({ labels: memberFields.labels, invitedAs: z.string().exactOptional() })),
   /** Members it revoked, which stay revoked. */
   stillOut: z.array(named),
   returning: returning.optional(),

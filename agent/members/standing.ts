@@ -1,9 +1,11 @@
 /** Why this node is no longer a member of a closed network, and how to rejoin: for `agent status`, `agent doctor` and `agent network show`. */
 import type { Fault } from '../../protocols/membership/certificate.ts'
+import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import type { GivenNames } from '../identity/given-names.ts'
 import type { Membership } from '../identity/membership.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
+import { nameOption } from './name-option.ts'
 import { iso } from './times.ts'
 
 /** `why` and `next` are shown to the user. */
@@ -15,7 +17,7 @@ export function lapseOf(membership: Membership, names: Pick<GivenNames, 'nameOf'
   if (refusal === undefined) return undefined
   const { id, name: network, self, chain, revocations } = membership
   const revocation = revocations.against({ key: self.key, chain })
-  const again = `To rejoin, run \`agent invite --name ${self.name}\` on a machine that may invite, then \`agent join TOKEN\` here.`
+  const again = `To rejoin, run \`agent invite${nameOption(self.name, invitedAs(chain.statement))}\` on a machine that may invite, then \`agent join TOKEN\` here.`
   if (revocation === undefined) return { ...refusal, next: again }
   const { key, issued, reason } = revocation.statement
   const when = `revoked on ${iso(issued)

@@ -376,7 +376,12 @@ export class MembershipViews {
     if (sameBytes(networkOf(key), membership.network)) return { root: true, peerId: null, name: null }
     const peerId = peerIdOf(key)
     if (membership.revocations.isRevoked(key))
-      return { root: false, peerId, name: this.#parts.issuer.names.nameOf(membership.id, key) ?? null, revoked: true }
+      return {
+        root: false,
+        peerId,
+        name: this.#parts.issuer.names.soleNameOf(membership.id, key) ?? null,
+        revoked: true,
+      }
     const member = this.#known(membership).of(key)
     return { root: false, peerId, name: member ? this.nameOf(membership, member) : null }
   }

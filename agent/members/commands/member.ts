@@ -19,6 +19,7 @@ import type {
   RevokeResult,
   SignerView,
 } from '../api.ts'
+import { nameOption } from '../name-option.ts'
 import { delegationFields, previewLines, returningLines } from './delegation.ts'
 import { collect, labelsText, readLabelKey, readLabels, readName, withCommas } from './labels.ts'
 import { endingOf, endingText, minuteText, renewalText } from './lifetime.ts'
@@ -273,7 +274,7 @@ function consequences(result: RevokeResult): string[] {
           '  To bring one back, run its command here, then `agent join TOKEN` on that machine:',
           ...alsoOut.map(
             (one) =>
-              `    agent invite --network ${shown}${one.name === one.peerId ? '' : ` --name ${printable(one.name)}`}${labelOptions(one.labels)}`,
+              `    agent invite --network ${shown}${one.name === one.peerId ? '' : nameOption(one.name, one.invitedAs)}${labelOptions(one.labels)}`,
           ),
         ]),
     ...delegates.flatMap((one) => [

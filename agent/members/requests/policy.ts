@@ -39,7 +39,7 @@ export class PolicyRequests {
     const text = formatPolicy(grants, (peerId) => {
       const key = publisherOf(peerId)
       if (key !== undefined && membership.revocations.isRevoked(key))
-        return `${this.#parts.issuer.names.nameOf(membership.id, key) ?? 'this key'} was revoked, so this rule has no effect`
+        return `${this.#parts.issuer.names.soleNameOf(membership.id, key) ?? 'this key'} was revoked, so this rule has no effect`
       const name = this.#parts.running.getClosed(membership.id)?.members.nameOf(peerId)
       return key && name && name !== peerId && this.#views.nameOf(membership, { key, name }) === name ? name : undefined
     })

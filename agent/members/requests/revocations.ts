@@ -2,6 +2,7 @@
 
 import { hexOf } from '../../../protocols/hex.ts'
 import { excessIn } from '../../../protocols/membership/certificate.ts'
+import { invitedAs } from '../../../protocols/membership/name-origin.ts'
 import { isPolicyVoid } from '../../../protocols/membership/policy.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { EXEMPTED_MAX, KEPT_BY_DELEGATE_MAX, ownIfLetIn } from '../../identity/exemptions.ts'
@@ -90,7 +91,7 @@ export class RevocationRequests {
     return {
       network: membership.name,
       peerId: peerIdOf(key),
-      name: name ?? this.#parts.issuer.names.nameOf(membership.id, key) ?? null,
+      name: name ?? this.#parts.issuer.names.soleNameOf(membership.id, key) ?? null,
       hasRootKey: membership.rootKey === 'absent' && this.#views.hasRootKey(membership, key),
       sharesRootKey: membership.rootKey !== 'absent' && this.#views.hasRootKey(membership, key),
       kept: keptView(draft, staying),
@@ -133,7 +134,10 @@ export class RevocationRequests {
       kept: [...kept, ...(ownIfLetIn(membership, key).length > 0 ? [membership.self] : [])].map((one) =>
         isMeant(one) ? one.name : peerIdOf(one.key),
       ),
-      alsoOut: alsoOut.map(({ named, labels }) => ({ ...named, labels })),
+      alsoOut: alsoOut.map(({ member, named, labels }) => {
+        const invited = invitedAs(member.chain.statement)
+        return { ...named, labels, ...(invited !== undefined && { invitedAs: invited }) }
+      }),
       stillOut: this.#revokedBy(membership, key),
       ...returning,
       ...this.#waysBack(

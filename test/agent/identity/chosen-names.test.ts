@@ -1,6 +1,7 @@
 /** A name that a member chose brings no grants, whichever issuers it renews at, until the root key confirms it. */
 import { expect, it } from 'vitest'
 import type { Membership } from '../../../agent/identity/membership.ts'
+import { lapseOf } from '../../../agent/members/standing.ts'
 import { type Chain, issueCertificate } from '../../../protocols/membership/certificate.ts'
 import { delayFor } from '../../../protocols/membership/name-origin.ts'
 import { selects } from '../../../protocols/membership/policy.ts'
@@ -126,4 +127,27 @@ it.each([
   const forged = issueCertificate({ network, subject: key, name, labels: {}, ...times }, gate.key, gate.delegation)
   other.issuer.names.note(id, [memberOf(forged)])
   expect(other.restart().issuer.names.isOverstated(id, { key, name }, invitedAs)).toBe(expected)
+})
+
+it.each([
+  [undefined, '`agent invite`'],
+  ['ci-*', "`agent invite --name 'ci-*'`"],
+  ['ci-admin', '`agent invite --name ci-admin`'],
+])('the advice for rejoining repeats an invitation for %s', (name, advice) => {
+  const { founder, join } = makeNetwork()
+  const chain = join(founder, name, 'ci-admin')
+  const self = { ...founder.net.self, name: 'ci-admin' }
+  const expired = { chain, self, revocations: founder.net.revocations, fault: () => ({ fault: 'expired', why: '' }) }
+  expect(lapseOf(expired as unknown as Membership, founder.issuer.names)?.next).toContain(advice)
+})
+
+it('calls a former member neither by a later name from a delegate, nor by another key’s', () => {
+  const { founder, key } = makeNetwork()
+  const [{ id }, { names }, decoy] = [founder.net, founder.issuer, makeKey().publicKey]
+  names.note(id, [
+    { key, name: 'pi' },
+    { key, name: 'nas' },
+    { key: decoy, name: 'gate' },
+  ])
+  expect([key, decoy].map((one) => names.soleNameOf(id, one))).toEqual(['pi', undefined])
 })
