@@ -22,7 +22,7 @@ const SLOW_MS = 1_000
 const OWN_SHARE_MAX = 0.7
 /** Failures in a row. */
 const FAILURES_MAX = 3
-/** The suspension doubles with each failure, up to the maximum. */
+/** The suspension doubles with each failed probe, up to the maximum. */
 const REST_MS = 15_000
 const REST_MS_MAX = 10 * 60_000
 /** Attempts at a NAR without progress, and the first pause between them, which doubles. Both as in Nix. */
@@ -134,7 +134,7 @@ export class Upstream implements Disposable {
         const hasAdvanced = at - before >= PROGRESS_BYTES_MIN
         if (hasAdvanced) failures = 0
         if (++failures >= ATTEMPTS_MAX || this.#stopping.signal.aborted) {
-          this.#failed(reasonOf(error))
+          // This does not suspend the cache: any local user can ask for a NAR that it fails to serve.
           throw new AgentError('failed', `${this.host} failed to serve the NAR: ${reasonOf(error)}`, { cause: error })
         }
         if (hasAdvanced) continue
@@ -224,6 +224,9 @@ export class Upstream implements Disposable {
       .catch(() => undefined)
       .finally(() => {
         this.#isTrying = false
+        if (this.state === 'well') return
+        this.#restMs = Math.min(2 * this.#restMs, REST_MS_MAX)
+        this.#restsUntil = this.#now() + this.#restMs
       })
   }
 
@@ -234,9 +237,7 @@ export class Upstream implements Disposable {
 
   #failed(reason: string): void {
     this.#reason = reason
-    this.#failures++
-    if (this.#failures < FAILURES_MAX) return
-    if (this.#failures > FAILURES_MAX) this.#restMs = Math.min(2 * this.#restMs, REST_MS_MAX)
+    if (++this.#failures !== FAILURES_MAX) return
     this.#restsUntil = this.#now() + this.#restMs
     this.#waiting.abort(new AgentError('failed', reason))
     this.#waiting = new AbortController()

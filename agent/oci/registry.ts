@@ -153,7 +153,11 @@ export class Registry {
 
   /** Upstream registries, in configuration order. */
   registries(): { prefix: string; url: string; outage: string | undefined }[] {
-    return this.#registries.map(({ registry: { prefix, url, outage } }) => ({ prefix, url, outage }))
+    return this.#registries.map(({ registry: { prefix, url, outage }, anonymous }) => ({
+      prefix,
+      url,
+      outage: outage ?? anonymous.outage,
+    }))
   }
 
   /** Whether this agent knows a login for a registry that is not mirrored, and does not get the image without. Podman may know more logins. */

@@ -3,13 +3,13 @@
  * authentication. Anonymous access is tried first, so public content is never fetched under a user's identity.
  *
  * Brief outages are bridged by retries, and rate limits are passed on to the client.
- * After several consecutive failures the registry is suspended for a while, and requests fail immediately.
+ * After several consecutive failures the registry is probed. If that fails too, it is suspended for a while, and requests fail immediately.
  */
 
 import { setTimeout as delay } from 'node:timers/promises'
 import { z } from 'zod'
 import { safeParseAs } from '../../../protocols/schema.ts'
-import { withTimeout } from '../../abort.ts'
+import { untilAborted, withTimeout } from '../../abort.ts'
 import { seemsToHaveToken } from '../../config/url-token.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { textMap } from '../../json.ts'
@@ -35,6 +35,7 @@ const ANSWER_MS_MAX = 15_000
 /** Failures in a row. */
 const FAILURES_MAX = 3
 const REST_MS = 15_000
+const PROBE_MS_MAX = 5_000
 /** What a registry's load balancer answers during a restart or an overload. */
 const RETRIED_STATUSES = new Set([502, 503, 504])
 /** Attempts at one request, and the first pause between them, which doubles. */
@@ -114,6 +115,7 @@ export class UpstreamRegistry {
   #failures = 0
   #restsUntil = 0
   #reason = ''
+  #probing: Promise<void> | undefined
 
   constructor({ url, prefix, auth, onPrivate, log, now = () => performance.now(), pauseMs = PAUSE_MS }: RegistryInit) {
     const { host, href } = new URL(url)
@@ -236,6 +238,7 @@ export class UpstreamRegistry {
     repository: RepositoryPath,
     request: RegistryRequest,
   ): Promise<{ response: OutboundResponse; isPrivate: boolean } | undefined> {
+    if (this.#probing) await untilAborted(this.#probing, request.signal)
     if (this.outage !== undefined)
       throw new OciError('UNAVAILABLE', `${this.prefix} is temporarily skipped because ${this.#reason}`, {
         retryAfterMs: this.#restsUntil - this.#now(),
@@ -393,7 +396,17 @@ export class UpstreamRegistry {
   #failed(reason: string): void {
     this.#failures++
     this.#reason = reason
-    if (this.#failures >= FAILURES_MAX) this.#restsUntil = this.#now() + REST_MS
+    if (this.#failures >= FAILURES_MAX && this.outage === undefined) this.#probing ??= this.#probe()
+  }
+
+  /** Failures alone prove nothing, since any local user can choose requests that fail, such as for a layer as a manifest. */
+  async #probe(): Promise<void> {
+    const signal = AbortSignal.timeout(PROBE_MS_MAX)
+    const response = await send(new URL(`${this.url}/v2/`), { signal }).catch(() => undefined)
+    response?.discard()
+    if (response !== undefined && response.status < 500) this.#failures = 0
+    else this.#restsUntil = this.#now() + REST_MS
+    this.#probing = undefined
   }
 }
 

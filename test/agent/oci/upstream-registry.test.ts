@@ -220,10 +220,39 @@ describe('what it says', () => {
     for (let nth = 0; nth < 3; nth++)
       await expect(registry.head(path, { tag }, never)).rejects.toMatchObject({ code: 'failed' })
     await expect(registry.head(path, { tag }, never)).rejects.toThrow('temporarily skipped')
-    expect(asked).toHaveLength(3 * 4)
+    expect(asked).toHaveLength(3 * 4 + 1)
     now = 16_000
     answer = withTokens({ isPrivate: false })
     expect(await registry.head(path, { tag }, never)).toMatchObject({ digest })
+  })
+})
+
+describe('requests that are chosen to fail', () => {
+  it.each(['an error', 'a reset'])('do not suspend a registry with %s', async (how) => {
+    const working = withTokens({ isPrivate: false })
+    answer = (request, response) => {
+      if (!request.url?.endsWith(digest)) working(request, response)
+      else if (how === 'an error') response.writeHead(500).end()
+      else response.destroy()
+    }
+    for (let nth = 0; nth < 6; nth++) await expect(registry.head(path, { digest }, never)).rejects.toThrow()
+    expect(await registry.head(path, { tag }, never)).toMatchObject({ digest })
+  })
+
+  it('neither suspend a Nix cache nor prolong its suspension', async () => {
+    using cache = new Upstream(url, { now: () => now, pauseMs: 1 })
+    const lookUp = () => cache.narinfo('0'.repeat(32), never).catch(() => 'failed')
+    const download = () => Array.fromAsync(cache.nar({ url: 'a.nar', compression: 'none' }, never))
+    const repeat = (work: () => Promise<unknown>) => Promise.allSettled(Array.from({ length: 8 }, work))
+    answer = (_request, response) => void response.writeHead(500).end()
+    await repeat(download)
+    expect(cache.state).toBe('well')
+    await repeat(lookUp)
+    await repeat(download)
+    expect(cache.state).toBe('resting')
+    answer = (_request, response) => void response.end('found')
+    now = 15_000
+    await expect.poll(lookUp).toBe('found')
   })
 })
 
