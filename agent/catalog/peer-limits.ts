@@ -9,6 +9,8 @@ const GOSSIP_PER_SECOND = 50
 const GOSSIP_BURST = 2_000
 /** A member's record costs less of that budget, or pushing many tags would crowd out presence and service renewals. */
 const MEMBER_COST = 1 / 20
+/** Strangers can spend the budget of an honest forwarder, so its own records and members' have a reserve of this share. */
+const RESERVE_SHARE = 1 / 10
 /** How long a peer is ignored after a protocol violation. */
 const PAUSE_MS = 5 * 60_000
 /** How long to stop offering others' records to a peer that refused most: its clock is wrong or its store is full. */
@@ -19,6 +21,7 @@ const PEERS_MAX = 1_024
 
 type Peer = {
   tokens: number
+  reserve: number
   tokensAt: number
   pausedUntil: number
   deafUntil: number
@@ -36,17 +39,19 @@ export class PeerLimits {
   }
 
   /** Whether any of the peer's gossip budget is left. */
-  mayGossip(peerId: string): boolean {
+  mayGossip(peerId: string, mayUseReserve: () => boolean): boolean {
     const peer = this.#peer(peerId)
     const now = this.#now()
-    const elapsedMs = Math.max(0, now - peer.tokensAt)
-    peer.tokens = Math.min(GOSSIP_BURST, peer.tokens + (elapsedMs / 1_000) * GOSSIP_PER_SECOND)
+    const earned = (Math.max(0, now - peer.tokensAt) / 1_000) * GOSSIP_PER_SECOND
+    peer.tokens = Math.min(GOSSIP_BURST, peer.tokens + earned)
+    peer.reserve = Math.min(GOSSIP_BURST * RESERVE_SHARE, peer.reserve + earned * RESERVE_SHARE)
     peer.tokensAt = now
-    return peer.tokens > 0
+    return peer.tokens > 0 || (peer.reserve > 0 && mayUseReserve())
   }
 
   chargeGossip(peerId: string, isMember = false): void {
-    this.#peer(peerId).tokens -= isMember ? MEMBER_COST : 1
+    const peer = this.#peer(peerId)
+    peer[peer.tokens > 0 ? 'tokens' : 'reserve'] -= isMember ? MEMBER_COST : 1
   }
 
   pause(peerId: string): void {
@@ -95,6 +100,7 @@ export class PeerLimits {
   #peer(peerId: string): Peer {
     const peer = this.#peers.get(peerId) ?? {
       tokens: GOSSIP_BURST,
+      reserve: GOSSIP_BURST * RESERVE_SHARE,
       tokensAt: this.#now(),
       pausedUntil: 0,
       deafUntil: 0,

@@ -85,10 +85,11 @@ export class RecordTables implements Disposable {
     return expires - issued <= LIVE_LEASE_MS_MAX && this.shelfOf(kind) === 'general'
   }
 
-  /** Whether another's record would be written to the disk, itself or in a search index; `freed` is the row that it would replace. */
+  /** Whether another's record would write to the disk: itself, in a search index, or by replacing the row `freed`. */
   needsDisk(record: SignedRecord, freed: Row | undefined): boolean {
     if (!this.isLive(record) || LISTING_KINDS.includes(record.kind)) return true
-    return !this.#fitsMemory(record, freed && this.#live.has(freed.id) ? freed.size + ROW_COST : 0)
+    if (freed && !this.#live.has(freed.id)) return true
+    return !this.#fitsMemory(record, freed ? freed.size + ROW_COST : 0)
   }
 
   #fitsMemory({ kind, name, bytes }: SignedRecord, freedBytes = 0): boolean {

@@ -539,6 +539,8 @@ export class Records implements Disposable {
     // A record makes room for itself, at its sender's cost, so the store cannot outgrow the sweep, which evicts the rest.
     this.#evictUntil(end, () => this.#bounds.surplusOf(publisher, this.#tables.shelfOf(kind)), changes)
     for (const leaving of this.#bounds.stored(publisher)) this.#positions.changed(leaving)
+    // Strangers decide what their eviction costs, so a reserve does not pay for it. It is too small to outgrow the sweep.
+    if (this.#writes.isReservePaying) return
     this.#evictUntil(end, () => (this.#bounds.isOverfull ? this.#bounds.nextEvicted() : undefined), changes)
   }
 

@@ -20,9 +20,10 @@ import {
   type RecordHoldings,
   RecordsAsker,
 } from '../../protocols/records/exchange.ts'
+import { parseRecord } from '../../protocols/records/record.ts'
 import { onAbort, stepTimeouts, withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
-import { publisherOf } from '../identity/peer-id.ts'
+import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 import { closedSignal } from '../mesh/limits/closed-streams.ts'
 import type { Streams } from '../mesh/streams.ts'
@@ -59,7 +60,10 @@ const REQUESTS_MAX = 4_096
 export type Gossip = {
   /** How many peers it was sent to. */
   publish(bytes: Uint8Array, options?: { isRelayed: boolean }): Promise<number>
-  subscribe(validate: (bytes: Uint8Array, fromPeerId: string) => Verdict, maySend: (peerId: string) => boolean): void
+  subscribe(
+    validate: (bytes: Uint8Array, fromPeerId: string) => Verdict,
+    maySend: (peerId: string, bytes: Uint8Array) => boolean,
+  ): void
 }
 /** Forward it; drop it without penalty; drop it and penalise the sender. */
 export type Verdict = 'accept' | 'ignore' | 'reject'
@@ -146,7 +150,7 @@ export class Replicator implements AsyncDisposable {
     })
     gossip.subscribe(
       (bytes, from) => replicator.#validate(bytes, from),
-      (from) => replicator.#limits.mayGossip(from),
+      (from, bytes) => replicator.#limits.mayGossip(from, () => replicator.#comesFirst(bytes, from)),
     )
     replicator.#compareNowAndThen()
     return replicator
@@ -180,6 +184,17 @@ export class Replicator implements AsyncDisposable {
   async syncNow(peerId: string): Promise<void> {
     if (this.#stopping.signal.aborted || this.#limits.isPaused(peerId)) return
     await (this.#driving.get(peerId) ?? this.#begin(peerId))
+  }
+
+  /** Whether the record claims to be the forwarder's own or a member's. An honest forwarder has checked that, and another spends its own reserve. */
+  #comesFirst(bytes: Uint8Array, from: string): boolean {
+    if (this.#records.isClosed) return false
+    try {
+      const publisher = peerIdOf(parseRecord(bytes).publisher)
+      return publisher === from || this.#peers.isMember?.(publisher) === true
+    } catch {
+      return false
+    }
   }
 
   #validate(bytes: Uint8Array, from: string): Verdict {

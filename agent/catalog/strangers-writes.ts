@@ -47,6 +47,11 @@ export class StrangersWrites {
     return this.#shared.isSpent
   }
 
+  /** Whether a reserve pays for the transaction under way. */
+  get isReservePaying(): boolean {
+    return this.#paying.size > 0 && !this.#paying.has(this.#shared)
+  }
+
   /** Whether more may be written for this publisher. Logs a warning now and then if not. */
   allows(publisher: Uint8Array): boolean {
     if (!this.#budgetsOf(publisher).some(({ isSpent }) => isSpent)) return true
@@ -68,6 +73,7 @@ export class StrangersWrites {
     this.#paying.clear()
     const bytes = bytesWritten(commit) ?? (this.#paying.size > 0 ? UNMEASURED_BYTES : 0)
     for (const budget of this.#paying.size > 0 ? this.#paying : [this.#shared]) budget.spend(bytes)
+    this.#paying.clear()
   }
 
   /** Runs a transaction on one publisher's account, if that is allowed. */

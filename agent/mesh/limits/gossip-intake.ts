@@ -39,11 +39,11 @@ type Internals = {
 }
 type Encoded = { subarray(): Uint8Array }
 type Rpc = { subscriptions: unknown[]; messages: Message[]; control?: unknown }
-type Message = { topic: string }
+type Message = { topic: string; data?: Uint8Array }
 /** Private in libp2p's types, but present in 3.x. */
 type Buffered = { readBuffer: { sublist(): StreamMessageEvent['data']; consume(bytes: number): void } }
 /** On a topic's validator. The library marks a message as seen before it validates, so refusing a sender only then would suppress honest copies. */
-export type SenderCheck = { maySend: (peerId: string) => boolean }
+export type SenderCheck = { maySend: (peerId: string, bytes: Uint8Array) => boolean }
 /** Resolves when a peer's input may be processed. */
 export type PeerTurn = (peer: PeerId, signal: AbortSignal) => Promise<void>
 
@@ -79,7 +79,8 @@ export function guardIntake(pubsub: GossipSub, rpcBytesMax: number, turn?: PeerT
           await takeTurn({ isInOne: true })
           // One RPC may hold thousands of forged signatures.
           if (!insides.acceptFrom(peerId)) break
-          if (insides.topicValidators.get(message.topic)?.maySend?.(peerId) === false) continue
+          const { topic, data = new Uint8Array(0) } = message
+          if (insides.topicValidators.get(topic)?.maySend?.(peerId, data) === false) continue
           const receiving = insides.handleReceivedMessage(peer, copyOf(message)).catch(() => undefined)
           await untilAborted(receiving, signal)
         }

@@ -168,7 +168,7 @@ export class FakeMesh {
     return {
       publish: async (bytes) => (this.isGossiping ? this.#flood(peerId, bytes, new Set()) : 0),
       subscribe: (validate, maySend) =>
-        void this.#validators.set(peerId, (bytes, from) => (maySend(from) ? validate(bytes, from) : 'ignore')),
+        void this.#validators.set(peerId, (bytes, from) => (maySend(from, bytes) ? validate(bytes, from) : 'ignore')),
     }
   }
 

@@ -279,6 +279,20 @@ describe('judging gossip', () => {
     expect(mesh.tell('loud', node, new Uint8Array(3))).toBe('reject')
   })
 
+  it('still takes a forwarder’s own records and members’ once strangers have spent its budget', async () => {
+    await using mesh = new FakeMesh()
+    const node = await mesh.node()
+    const [member, stranger] = [ephemeralNodeKey(), ephemeralNodeKey()]
+    mesh.members.add(member.peerId)
+    const forward = (key: typeof alice, seq: number) => mesh.tell(alice.peerId, node, recordBy(key, { seq }).bytes)
+    const flood = (key: typeof alice) => {
+      let seq = 1
+      while (forward(key, seq) === 'accept') seq++
+      return seq - 1
+    }
+    expect([flood(stranger), forward(member, 1), flood(alice)]).toEqual([2_000, 'accept', 199])
+  })
+
   it('stays up when the disk does not take a record, and says so', async () => {
     await using mesh = new FakeMesh()
     const node = await mesh.node()

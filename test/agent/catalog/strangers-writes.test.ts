@@ -145,3 +145,9 @@ it('writes next to nothing for a publisher that keeps changing its name', () => 
   }
   expect(logged() / BUDGET_BYTES).toBeLessThan(0.02)
 })
+
+it('refuses a brief record that would delete one from the disk', () => {
+  using store = storeAt('replaced')
+  flood(store, mallory)
+  expect(offer(store, mallory, { leaseMs: MINUTE_MS })).toBe('refused:disk')
+})
