@@ -261,12 +261,10 @@ export class ImageTags implements Disposable {
   /** Whether a valid record announces the manifest in another repository. In the open network, it must have the same owner. */
   isElsewhere(repository: string, digest: string): boolean {
     const now = this.#records.now()
-    return this.#index
-      .holders(digest, now)
-      .filter((publisher) => this.#mayPush !== undefined || repository.startsWith(`${ownerName(publisher)}/`))
-      .some((publisher) =>
-        this.#index.heldBy(publisher, digest, now).some((row) => row.repository !== repository && this.#counts(row)),
-      )
+    const holders = this.#mayPush ? this.#index.holders(digest, now, Number.POSITIVE_INFINITY) : ownersOf(repository)
+    return holders.some((publisher) =>
+      this.#index.heldBy(publisher, digest, now).some((row) => row.repository !== repository && this.#counts(row)),
+    )
   }
 
   /** Whether this node has seen one of the repository's tags point to the manifest. History does not say what was private, so it applies only while the repository has records. */
@@ -547,6 +545,13 @@ export function ownerName(publisher: Uint8Array): string {
   // The protobuf of an Ed25519 key, as libp2p hashes it.
   const key = Buffer.concat([Buffer.from('08011220', 'hex'), publisher])
   return CID.createV1(LIBP2P_KEY, identity.digest(key)).toString(base36)
+}
+
+/** The key that the repository's first component names, if any. */
+function ownersOf(repository: string): Uint8Array[] {
+  const [name] = /^k51[0-9a-z]{59}(?=\/)/.exec(repository) ?? []
+  const key = name && base36.decode(name).subarray(-32)
+  return key && ownerName(key) === name ? [key] : []
 }
 
 function bodyOf(record: SignedRecord): OciTagBody | undefined {

@@ -398,6 +398,7 @@ describe('in the open network', () => {
     expect(party.means(of(1), '1')).toEqual([two.digest, two.digest])
     expect(party.at(0).announcement(of(0), two.digest)).toBeUndefined()
     expect(party.at(0).isElsewhere(of(0), two.digest)).toBe(false)
+    expect(party.at(0).isElsewhere(`${of(1)}-prod`, two.digest)).toBe(true)
     expect(party.at(0).callOf('app')).toBe(of(0))
     expect(party.at(0).callOf(of(1))).toBe(of(1))
     expect(party.at(0).placeOfOwn(of(0))).toEqual({ named: of(0), said: 'app' })
