@@ -6,8 +6,8 @@ import { createHash } from 'node:crypto'
 import { createReadStream, existsSync, lstatSync, statSync } from 'node:fs'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
-import { entriesOf, isDirectory, type Path } from '../state/entries.ts'
-import { removeDefaultAcl } from './acl.ts'
+import { entriesOf, isDirectory, makePrivate, type Path } from '../state/entries.ts'
+import { clearInherited } from './inherited.ts'
 
 const BLOBS = 'blobs'
 const RESTIC = 'restic'
@@ -64,21 +64,22 @@ async function surveyBlobs(directory: string, sizes: Map<string, number>, survey
 }
 
 /**
- * Hard links stay: the agent never writes into an object, so they give no more than a copy would, and this may be a member's only backup. Empty
- * files go, since restic stores none and one could be the state's lock, which closing it would release.
+ * A file with other hard links stays if it can be closed to other users, since this may be a member's only backup. Empty files go, since
+ * restic stores none and one could be the state's lock, which closing it would release.
  */
 function surveyRepositories(path: Buffer, depth: number, survey: Survey): void {
   const stats = lstatSync(path)
   if (stats.isDirectory() && depth <= RESTIC_DEPTH_MAX)
     for (const entry of keptEntries(path)) surveyRepositories(entry.path, depth + 1, survey)
-  else if (!stats.isFile() || stats.size === 0) survey.strays.push(path)
+  else if (!stats.isFile() || stats.size === 0 || (stats.nlink > 1 && !makePrivate(path))) survey.strays.push(path)
   if (stats.isSymbolicLink()) survey.links++
 }
 
 function keptEntries(directory: Path): ReturnType<typeof entriesOf> {
   if (isForeign(directory)) throw new Error(`${directory.toString()} belongs to another user`)
-  removeDefaultAcl(directory)
-  return entriesOf(directory)
+  const entries = entriesOf(directory)
+  clearInherited(directory)
+  return entries
 }
 
 /** Its owner could lock the agent out of it. A disk that is mounted here may show any owner. */

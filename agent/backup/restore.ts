@@ -32,8 +32,8 @@ import { databaseFiles, LOCK_FILES, RESTORING, StateDirectory } from '../state/d
 import { entriesOf, inside, type Path, remove } from '../state/entries.ts'
 import { SCHEMA_VERSIONS } from '../state/schema.ts'
 import { COPY_SUFFIX } from '../state/upgrade.ts'
-import { removeDefaultAcl } from './acl.ts'
 import { type BackupManifest, CONFIG_FILE, KEY_DIRECTORY } from './format.ts'
+import { clearInherited } from './inherited.ts'
 import { isKept, surveyKept } from './kept.ts'
 import { readBackup } from './read.ts'
 import { type EndedTokens, endTokens } from './tokens.ts'
@@ -84,7 +84,7 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
   const { file, directory, passphrase, configFile, replace, now = () => new Date() } = options
   if (!replace) refuseOtherFiles(directory)
   using state = StateDirectory.open(directory, { evenRestoring: true })
-  removeDefaultAcl(`${directory}/`)
+  clearInherited(`${directory}/`)
   const isUnfinished = existsSync(state.file(RESTORING))
   if (!replace && !isUnfinished && existsSync(state.file('node.key'))) throw nodeExistsError(directory)
   const arriving = state.file(ARRIVING)

@@ -25,7 +25,7 @@ import { SERVICE_STATE, STOP_SERVICE } from '../config/paths.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { refusePlantedAbove } from '../shared-directory.ts'
 import { diskError } from './disk.ts'
-import { remove } from './entries.ts'
+import { makePrivate, remove } from './entries.ts'
 import { otherOwner } from './owner.ts'
 
 /** A marker file that exists during a restore, while the state is inconsistent. */
@@ -122,7 +122,8 @@ function hold(path: string): DatabaseSync {
 /** An agent's lock is an empty file. SQLite would refuse anything else, or block on it, and likewise with a journal. On a file that it cannot write, it locks nothing. */
 function clearLock(file: string): void {
   const stats = lstatSync(file, { throwIfNoEntry: false })
-  if (stats && !(stats.isFile() && stats.size === 0 && isWritable(file))) remove(file)
+  if (stats && !(stats.isFile() && stats.size === 0 && isWritable(file) && (stats.nlink === 1 || makePrivate(file))))
+    remove(file)
   for (const suffix of ['-journal', '-wal']) remove(`${file}${suffix}`)
 }
 

@@ -1,6 +1,6 @@
 /** Lists and deletes what an intruder may have left in the state directory: links, pipes, locked or very deep directories, names that are not UTF-8. */
 import { randomUUID } from 'node:crypto'
-import { chmodSync, lstatSync, readdirSync, renameSync, rmdirSync, unlinkSync } from 'node:fs'
+import { chmodSync, lstatSync, readdirSync, renameSync, rmdirSync, statSync, unlinkSync } from 'node:fs'
 
 export type Path = string | Buffer
 /** `name` is only for comparing: it has lost any bytes that are not UTF-8. */
@@ -54,4 +54,13 @@ function removeDirectory(path: Path): void {
 function unlock(path: Path): void {
   const stats = lstatSync(path)
   if (stats.isDirectory() && (stats.mode & 0o700) !== 0o700) chmodSync(path, 0o700)
+}
+
+/** Closes a plain file to other users, who may have a hard link to it. Returns false if one of them owns it. */
+export function makePrivate(file: Path): boolean {
+  const { uid, mode } = lstatSync(file)
+  // Some file systems show one owner for everything.
+  if (uid !== process.getuid?.()) return uid === 0 || uid === statSync(file.slice(0, file.lastIndexOf('/') + 1)).uid
+  if ((mode & 0o077) !== 0) chmodSync(file, 0o600)
+  return true
 }

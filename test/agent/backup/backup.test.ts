@@ -371,6 +371,24 @@ describe('restoring', () => {
     expect(filesIn(directory, 'networks')).toHaveLength(2)
   })
 
+  it('leaves other users nothing through hard links', needs('root'), async () => {
+    const { file, directory } = await backedUp()
+    const [lock, own, foreign] = [
+      join(directory, 'lock'),
+      join(directory, REPOSITORY, 'own'),
+      join(directory, REPOSITORY, 'foreign'),
+    ]
+    for (const path of [lock, own, foreign]) {
+      put(path, path === lock ? '' : 'theirs')
+      chmodSync(path, 0o666)
+      linkSync(path, join(scratch(), 'link'))
+    }
+    chownSync(foreign, 1_001, 0)
+    await into(directory, file, { replace: true })
+    expect([lock, own].map((path) => statSync(path).mode & 0o777)).toEqual([0o600, 0o600])
+    expect(existsSync(foreign)).toBe(false)
+  })
+
   it('keeps nothing because of its name', async () => {
     const { file, directory } = await backedUp('good')
     renameSync(join(directory, 'blobs'), join(directory, 'lock-b'))
