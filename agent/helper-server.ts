@@ -4,8 +4,11 @@
  *
  * A connection carries one call. When there are too many connections, the oldest one that the helper is not working for is closed.
  */
+
+import { statSync } from 'node:fs'
 import type { IncomingMessage, Server, ServerOptions, ServerResponse } from 'node:http'
 import type { Socket } from 'node:net'
+import { loadPeerOf } from './socket-peer.ts'
 
 const { createServer } = process.getBuiltinModule('node:http')
 
@@ -17,10 +20,12 @@ export type Caller = {
 }
 type Connection = { number: number; hasCalled: boolean; isKept: boolean }
 
-export function createHelperServer(
-  { connectionsMax, ...options }: ServerOptions & { connectionsMax: number },
+/** It answers only root and the owner of the socket at `path`. The socket's mode proves nothing, since that owner can change it. */
+export async function createHelperServer(
+  { path, connectionsMax, ...options }: ServerOptions & { path: string; connectionsMax: number },
   answer: (request: IncomingMessage, response: ServerResponse, caller: Caller) => Promise<void>,
-): Server {
+): Promise<Server> {
+  const peerOf = await loadPeerOf()
   const connections = new Map<Socket, Connection>()
   let count = 0
   const onRequest = (request: IncomingMessage, response: ServerResponse) => {
@@ -39,6 +44,7 @@ export function createHelperServer(
   // Node would itself answer any number of requests that lack a Host or have an unknown Expect.
   const server = createServer({ ...options, requireHostHeader: false }, onRequest).on('checkExpectation', onRequest)
   return server.on('connection', (socket: Socket) => {
+    if (![0, statSync(path, { throwIfNoEntry: false })?.uid].includes(peerOf(socket).uid)) return void socket.destroy()
     connections.set(socket, { number: ++count, hasCalled: false, isKept: false })
     socket.once('close', () => connections.delete(socket))
     if (connections.size <= connectionsMax) return

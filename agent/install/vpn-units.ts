@@ -96,7 +96,7 @@ function sandbox(): string[] {
     'TasksMax=1024',
     'LimitCORE=0',
     ...confinement().flatMap(({ key, value }) =>
-      ['ProcSubset', 'ProtectProc'].includes(key) ? [] : `${key}=${value}`,
+      ['ProcSubset', 'ProtectProc', 'ReadOnlyPaths'].includes(key) ? [] : `${key}=${value}`,
     ),
   ]
 }

@@ -190,6 +190,7 @@ export function confinement(): Setting[] {
   return [
     { key: 'NoNewPrivileges', value: 'yes' },
     { key: 'ProtectSystem', value: 'strict' },
+    { key: 'ReadOnlyPaths', value: '/run', comment: 'Some versions of systemd leave it writable despite that.' },
     { key: 'ProtectHome', value: 'yes' },
     {
       key: 'InaccessiblePaths',

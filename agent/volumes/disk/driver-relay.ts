@@ -14,10 +14,10 @@ import { basename, dirname, join } from 'node:path'
 import { withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { accountOf } from '../../http/accounts.ts'
+import { peerOf, USER_HEADER } from '../../socket-peer.ts'
 import { Turns } from '../../turns.ts'
 import { isMounted } from './image.ts'
 import type { KnownVolumes } from './known-volumes.ts'
-import { peerOf, USER_HEADER } from './peer-user.ts'
 
 const { createServer, request } = process.getBuiltinModule('node:http')
 

@@ -11,7 +11,7 @@ import { join } from 'node:path'
 import { driverSocket, SERVICE_SOCKET } from '../../config/paths.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { createHelperServer } from '../../helper-server.ts'
-import { DRIVER_UNIT, VOLUMES_UNIT } from '../../systemd/volumes-unit.ts'
+import { DRIVER_UNIT, VOLUMES_SOCKET, VOLUMES_UNIT } from '../../systemd/volumes-unit.ts'
 import { CALL_BYTES_MAX, type Call, type Failure, parseCall } from './calls.ts'
 import { createDriverRelay } from './driver-relay.ts'
 import { listFiles, readBytes, statFile } from './files.ts'
@@ -42,10 +42,13 @@ export async function serveVolumes([images, mounts, socket, driver, agent]: read
     await mkdir(join(await realpath(mounts), 'images'), { recursive: true })
     const helper = new Helper(await ImageFiles.open(await realpath(images)), await realpath(mounts))
     const limits = { connectionsMax: CONNECTIONS_MAX, maxHeaderSize: CALL_BYTES_MAX, requestTimeout: 0 }
-    const server = createHelperServer(limits, (request, response, caller) => {
-      caller.keep()
-      return helper.answer(request, response)
-    })
+    const server = await createHelperServer(
+      { ...limits, path: socket ?? VOLUMES_SOCKET },
+      (request, response, caller) => {
+        caller.keep()
+        return helper.answer(request, response)
+      },
+    )
     server.timeout = STALL_MS_MAX
     const known = new KnownVolumes(await realpath(images))
     const relay = createDriverRelay(agent ?? driverSocket(SERVICE_SOCKET), await realpath(mounts), known)

@@ -56,7 +56,8 @@ export async function serveVpn([state, scratch, allowFile, socket]: readonly str
       process.kill(process.pid, 'SIGTERM')
     })
     if (!isPassed) await rm(socket, { force: true })
-    await once(serverFor(machine, changes).listen(isPassed ? { fd: SYSTEMD_FIRST_FD } : socket), 'listening')
+    const server = await serverFor(machine, changes, socket)
+    await once(server.listen(isPassed ? { fd: SYSTEMD_FIRST_FD } : socket), 'listening')
     const notifier = await Notifier.fromEnvironment()
     onTableDeleted(() => changes.take(() => machine.restoreRules()))
     const late = setTimeout(() => notifier?.ready('still setting up the VPN'), READY_MS_MAX)
@@ -100,7 +101,7 @@ class Changes {
   }
 }
 
-function serverFor(machine: Machine, changes: Changes) {
+function serverFor(machine: Machine, changes: Changes, path: string) {
   let newest = 0
   const perform = async (request: IncomingMessage, body: unknown, caller: Caller): Promise<void> => {
     if (ORDERED_CALLS.includes(request.url ?? '')) {
@@ -116,7 +117,7 @@ function serverFor(machine: Machine, changes: Changes) {
     else if (request.url !== '/status') throw new AgentError('usage', 'the helper for the VPN has no such call')
   }
   let calls = 0
-  return createHelperServer({ connectionsMax: CONNECTIONS_MAX }, async (request, response, caller) => {
+  return createHelperServer({ path, connectionsMax: CONNECTIONS_MAX }, async (request, response, caller) => {
     try {
       // A call that never arrives in full must not count.
       const bytes = await bytesOf(request)
