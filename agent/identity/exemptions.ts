@@ -192,17 +192,13 @@ export function keptByDelegate(membership: Membership, key: Uint8Array, chains: 
   return Buffer.concat(all.flatMap(({ statement }) => [statement.id, statement.subject]))
 }
 
-/** A certificate's labels that could count, if the delegate had removed none and no others crowded them out. */
-export function labelsDespite(
-  { revocations }: Membership,
-  delegate: Uint8Array,
-  { subject, labels }: Chain['statement'],
-): Labels {
-  const byOthers = revocations
+/** A certificate's labels that could count, if other delegates' removals were undone and no labels crowded them out. */
+export function possibleLabels({ revocations, self }: Membership, { subject, labels }: Chain['statement']): Labels {
+  const lasting = revocations
     .effectiveFor(subject)
-    .filter(({ statement }) => !sameBytes(statement.issuer, delegate))
+    .filter(({ statement, delegation }) => delegation === undefined || sameBytes(statement.issuer, self.key))
     .map(({ statement }) => ({ labels: statement.labels ?? {}, ends: statement.ends, isGranting: false }))
-  return mergeLabels(byOthers)(labels)
+  return mergeLabels(lasting)(labels)
 }
 
 /** This node stays a member even if the revoked key admitted it. That adopts none of its labels. */

@@ -451,7 +451,7 @@ export class Issuer {
     const isRoots = scope === 'issuer' || endsSigned || issuedAfter !== undefined
     const by = isRoots ? rootFor(membership, 'can void what a member signed') : way(membership, 'revoke')
     return membership.together(() => {
-      this.#revoker.endHidden(membership, key, keeps, shown)
+      this.#revoker.endHidden(membership, keeps, shown)
       const ended = { certificates: keeps, ...(isRoots && { undoneAfter: issuedAfter ?? -1 }) }
       const isDependent = membership.revocations.renewedBy(membership.chain).some((one) => sameBytes(one.issuer, key))
       // Always, since this node cannot know that the key has no delegation. It goes first because it has no effect by itself.

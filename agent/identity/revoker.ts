@@ -7,7 +7,7 @@ import { sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
 import { rootFor, valid } from './authority.ts'
 import { remaining } from './copied-claims.ts'
-import { type Ended, exemptionsFor, labelsDespite, narrowingDate } from './exemptions.ts'
+import { type Ended, exemptionsFor, narrowingDate, possibleLabels } from './exemptions.ts'
 import type { GivenNames } from './given-names.ts'
 import type { Issuing, Membership } from './membership.ts'
 import type { Removals } from './removals.ts'
@@ -67,23 +67,19 @@ export class Revoker {
     this.sign(membership, { key, scope: 'labels', labels: {}, ends, issued: Math.min(issued, this.#deps.now()) }, root)
   }
 
-  /** Keeping a certificate adopts only the labels that the user could see, or that this node assigned. Its issuer may have hidden others. */
-  endHidden(
-    membership: Membership,
-    delegate: Uint8Array,
-    kept: readonly Chain[],
-    shown?: ReadonlyMap<string, Labels>,
-  ): void {
+  /** Keeping a certificate adopts only the labels that the user could see, or that this node assigned. A delegate may have hidden others. */
+  endHidden(membership: Membership, kept: readonly Chain[], shown?: ReadonlyMap<string, Labels>): void {
     const by = membership.labeller({})
     if (by === undefined) return
     for (const { statement } of kept) {
       const { subject: key, issued } = statement
       const seen = shown?.get(hexOf(statement.id)) ?? membership.labelsOf({ key, labels: statement.labels })
-      const hidden = Object.entries(labelsDespite(membership, delegate, statement)).filter(
+      const hidden = Object.entries(possibleLabels(membership, statement)).filter(
         ([label, value]) => seen[label] !== value && !this.#deps.gave(membership, key, { labels: { [label]: value } }),
       )
       if (hidden.length === 0) continue
-      const ends = Object.fromEntries(hidden.map(([label]) => [label, null]))
+      const spared = new Map(Object.entries(seen))
+      const ends = Object.fromEntries(hidden.map(([label]) => [label, spared.get(label) ?? null]))
       // Dated like the certificate, so that later changes stay in force.
       const dated = Math.min(Math.max(issued, by.delegation?.notBefore ?? 0), this.#deps.now())
       this.sign(membership, { key, scope: 'labels', labels: {}, ends, issued: dated }, by)
@@ -97,43 +93,56 @@ export class Revoker {
   endUnassignable(membership: Membership, narrower: Delegation, kept: readonly Chain[]): void {
     const { subject: key, may } = narrower
     const stated = membership.labelsOf({ key, labels: {} })
-    const isAssignable = ([label, value]: [string, string]) =>
-      may.includes('issue') && excessIn({ labels: { [label]: value } }, narrower) === undefined
-    const stays = ([label, value]: [string, string]) => stated[label] === value || isAssignable([label, value])
-    const own = kept
-      .filter(({ statement }) => sameBytes(statement.subject, key))
-      .map(({ statement: { id, labels } }) => {
-        const left = Object.entries(membership.labelsOf({ key, labels })).filter(stays)
-        return [hexOf(id), Object.fromEntries(left)] as const
-      })
-    this.endHidden(membership, key, kept, new Map(own))
-    const copied = own
-      .flatMap(([, labels]) => Object.entries(labels))
-      .filter(
-        (pair) => !isAssignable(pair) && !this.#deps.gave(membership, key, { labels: Object.fromEntries([pair]) }),
+    const shown = new Map<string, Labels>()
+    const copied: string[] = []
+    for (const { statement } of kept.filter((one) => sameBytes(one.statement.subject, key))) {
+      const { id, name, labels } = statement
+      const isAssignable = (one: Labels) =>
+        may.includes('issue') && excessIn({ name, labels: one }, narrower) === undefined
+      const left = Object.entries(membership.labelsOf({ key, labels })).filter(
+        ([label, value]) => stated[label] === value || isAssignable({ [label]: value }),
       )
-    if (copied.length === 0) return
-    // Dated before every statement, so that it ends only the certificate's copy.
-    const ends = Object.fromEntries(copied.map(([label]) => [label, null]))
-    this.sign(membership, { key, scope: 'labels', labels: {}, ends, issued: 0 }, rootFor(membership, 'can delegate'))
+      shown.set(hexOf(id), Object.fromEntries(left))
+      for (const [label, value] of left)
+        if (!isAssignable({ [label]: value }) && !this.#deps.gave(membership, key, { labels: { [label]: value } }))
+          copied.push(label)
+    }
+    this.endHidden(membership, kept, shown)
+    this.#endCopies(membership, key, copied, rootFor(membership, 'can delegate'))
   }
 
-  /** Call after revoking a delegate behind this node's certificate. That stays valid, but not the labels in it that rest on the delegate alone, hidden or not. */
+  /**
+   * Call after revoking a delegate behind this node's certificate. That stays valid, but its labels end, hidden or not, unless they come from
+   * the root key or from delegates that it still depends on. A copy of another delegate's label would outlast that delegate.
+   */
   endOwnLabels(membership: Membership, delegate: Uint8Array): void {
-    const { subject: key, labels: claimed } = membership.chain.statement
-    const stated = membership.labelsOf({ key, labels: {} })
-    const certified = membership
-      .chainsHeld()
-      .filter((chain) => !isLetInBy(chain, delegate) && membership.revocations.faultOf({ key, chain }) === undefined)
-      .map(({ statement }) => labelsDespite(membership, delegate, statement))
-    const ended = Object.keys(claimed).filter((label) =>
-      [stated, ...certified].every((labels) => labels[label] !== claimed[label]),
-    )
     const by = membership.labeller({})
-    if (by === undefined || ended.length === 0) return
-    const spared = new Map(Object.entries(stated))
-    const ends = Object.fromEntries(ended.map((label) => [label, spared.get(label) ?? null]))
+    if (by === undefined) return
+    const { revocations, chain: own } = membership
+    const { subject: key, labels: claimed } = own.statement
+    const delegatesOf = (chain: Chain) => new Set(revocations.renewedBy(chain).map(({ issuer }) => hexOf(issuer)))
+    const lasting = membership
+      .chainsHeld()
+      .filter((chain) => !isLetInBy(chain, delegate) && revocations.faultOf({ key, chain }) === undefined)
+      .filter((chain) => delegatesOf(chain).isSubsetOf(delegatesOf(own)))
+      .map(({ statement }) => possibleLabels(membership, statement))
+      .concat(revocations.labelsNow(key, {}, Number.POSITIVE_INFINITY))
+    const stated = new Map(Object.entries(membership.labelsOf({ key, labels: {} })))
+    const { copied = [], ended = [] } = Object.groupBy(
+      Object.keys(claimed).filter((label) => lasting.every((labels) => labels[label] !== claimed[label])),
+      (label) => (stated.get(label) === claimed[label] ? 'copied' : 'ended'),
+    )
+    this.#endCopies(membership, key, copied, by)
+    if (ended.length === 0) return
+    const ends = Object.fromEntries(ended.map((label) => [label, stated.get(label) ?? null]))
     this.sign(membership, { key, scope: 'labels', labels: {}, ends }, by)
+  }
+
+  /** Ends these labels in the key's certificates. It is dated as early as possible, so that statements can still give them. */
+  #endCopies(membership: Membership, key: Uint8Array, labels: readonly string[], by: Issuing): void {
+    if (labels.length === 0) return
+    const ends = Object.fromEntries(labels.map((label) => [label, null]))
+    this.sign(membership, { key, scope: 'labels', labels: {}, ends, issued: by.delegation?.notBefore ?? 0 }, by)
   }
 
   sign(

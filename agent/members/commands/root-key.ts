@@ -248,7 +248,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
     if (limitsText(made) !== '') terminal.print(`  It may only assign ${limitsText(made)}.`)
     if (made.labels === undefined && made.may.includes('issue'))
       terminal.print(
-        'It can add any label to any member, including itself, and labels carry grants. Limit that with --labels.',
+        `It can add any label to ${made.names ? 'members with those names' : 'any member, including itself'}, and labels carry grants. Limit that with --labels.`,
       )
     const [first] = made.beyond
     if (first === undefined) return
