@@ -51,6 +51,10 @@ const REFUSED_MAX = 20_000
 const REFUSED_MS = 10 * 60_000
 /** Crowded stores never agree, and listing all their publishers takes half a megabyte. So each sync compares only this many random buckets. */
 const SAMPLED_BUCKETS = 16
+/** Once a sync has spent this much on strangers' records that the store refuses, it asks for no more of theirs. */
+const UNWANTED_BYTES_MAX = 256 * 1024
+/** About what it takes to list a record. */
+const POSITION_BYTES = 64
 
 const MEMBER_TAG = keyTag(MEMBER_KIND, MEMBER_NAME)
 
@@ -104,6 +108,8 @@ type Session = SyncOptions & {
   result: SyncResult
   fetchedBytes: number
   offeredBytes: number
+  /** What it may still spend on refused records. */
+  spareBytes: number
 }
 
 /** A stranger becomes favoured by connecting, so this node's own key stands apart. */
@@ -155,12 +161,25 @@ export async function syncWith(requester: RecordsAsker, store: SyncStore, option
   const buckets = Uint8Array.from(store.isCrowded ? sampleOf(differing, [store.publisher, options.peer]) : differing)
   if (buckets.byteLength === 0) return result
 
-  const session = { ...options, requester, store, result, fetchedBytes: 0, offeredBytes: 0 }
+  const session = {
+    ...options,
+    requester,
+    store,
+    result,
+    fetchedBytes: 0,
+    offeredBytes: 0,
+    spareBytes: Number.POSITIVE_INFINITY,
+  }
   const reported = await requester.publishers(buckets, signal)
   const { own, favoured, others } = await byPriority(session, await differingPublishers(session, buckets, reported))
   // Anyone can give this node records that the peer refuses. Those must not keep its own from the peer.
   await syncPublishers(session, own, true)
   await syncPublishers(session, favoured, true)
+  if (!store.isClosed) {
+    session.spareBytes = UNWANTED_BYTES_MAX
+    // Otherwise the same publishers would spend that each time.
+    others.push(...others.splice(0, randomInt(others.length + 1)))
+  }
   await syncPublishers(session, others, isHeard(session))
   for (const one of reported) if (store.isClosed && one.count > POSITIONS_MAX) await syncSlices(session, one)
   return result
@@ -183,10 +202,14 @@ function isHeard({ isOffering, result }: Session): boolean {
   return isOffering && !isDeaf(result)
 }
 
+function mayFetch({ fetchedBytes, spareBytes }: Session): boolean {
+  return fetchedBytes < SESSION_BYTES_MAX && spareBytes > 0
+}
+
 async function syncPublishers(session: Session, publishers: Uint8Array[], isOffering: boolean): Promise<void> {
   const { requester, store, turn, signal } = session
   const offers: Uint8Array[] = []
-  for (let at = 0; at < publishers.length && session.fetchedBytes < SESSION_BYTES_MAX; ) {
+  for (let at = 0; at < publishers.length && mayFetch(session); ) {
     const batch = publishers.slice(at, at + PUBLISHERS_ASKED_MAX)
     const lists = await requester.positions(batch, signal)
     const wanted: Uint8Array[] = []
@@ -285,11 +308,13 @@ export function isFault(acceptance: Acceptance): boolean {
 async function fetchAll(session: Session, newer: Uint8Array[]): Promise<number> {
   const { requester, store, refused, turn, signal } = session
   const wanted: Uint8Array[] = []
+  let skipped = 0
   await eachInTurns(newer, turn, (id) => {
-    if (!refused.has(id, store) && !store.has(id)) wanted.push(id)
+    if (refused.has(id, store)) skipped++
+    else if (!store.has(id)) wanted.push(id)
   })
   let at = 0
-  while (at < wanted.length && session.fetchedBytes < SESSION_BYTES_MAX) {
+  while (at < wanted.length && mayFetch(session)) {
     const ids = wanted.slice(at, at + ASKED_MAX)
     const answered = await requester.records(ids, signal)
     at += answered.length
@@ -303,11 +328,14 @@ async function fetchAll(session: Session, newer: Uint8Array[]): Promise<number> 
       // By their own ids: a peer that answers with other records must not get the requested ones refused.
       for (const record of readable(bytes)) refused.add(record, store)
     })
+    for (const [nth, bytes] of records.entries())
+      if (acceptances[nth]?.startsWith('refused:')) session.spareBytes -= bytes.byteLength
     const received = records.filter((_, nth) => acceptances[nth] === 'new')
     session.fetchedBytes += records.reduce((sum, bytes) => sum + bytes.byteLength, 0)
     session.result.received += received.length
     await session.onReceived(received)
   }
+  session.spareBytes -= skipped * POSITION_BYTES
   return at
 }
 

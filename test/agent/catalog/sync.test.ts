@@ -610,3 +610,22 @@ it('a crowded store compares a sample of the publishers, and always the two node
   expect((await sync(a, b)).received).toBeLessThan(150)
   expect([a.records.has(theirs.id), b.records.has(ours.id)]).toEqual([true, true])
 })
+
+it('stops fetching strangers’ records that it refuses, and reaches the others in later syncs', async () => {
+  using a = makeStore({ key: alice })
+  using b = makeStore({ key: bob })
+  const honest = recordBy(ephemeralNodeKey())
+  b.records.accept(honest.bytes)
+  for (let nth = 0; nth < 200; nth++) b.records.accept(recordBy(ephemeralNodeKey(), { body: 'x'.repeat(50_000) }).bytes)
+  const acceptAll = a.records.acceptAll.bind(a.records)
+  const judge = vi
+    .spyOn(a.records, 'acceptAll')
+    .mockImplementation((list) =>
+      list.flatMap((bytes) => (bytes.byteLength > 1_000 ? 'refused:bounds' : acceptAll([bytes]))),
+    )
+  const refused = new RefusedIds()
+  await sync(a, b, { refused })
+  expect(judge.mock.calls.flatMap(([list]) => list).length).toBeLessThan(50)
+  for (let nth = 0; nth < 40; nth++) await sync(a, b, { refused })
+  expect(a.records.has(honest.id)).toBe(true)
+})
