@@ -29,6 +29,16 @@ export const SOCKET_UNITS = `${SERVICE_NAME}*.socket`
 
 /** Stands in for the agent while that is masked. */
 const MASKED_UNIT = `${SERVICE_NAME}-masked.service`
+const REFUSE_SCRIPT = `${SERVICE_NAME}-refuse.pl`
+/** Not FlushPending: an intruder can leave a socket in a state in which reading it blocks, and that would freeze systemd. */
+const REFUSE_CLIENTS = `use Socket qw(MSG_ERRQUEUE);
+alarm 1;
+for my $fd (3 .. 2 + $ENV{LISTEN_FDS}) {
+  open my $socket, '+<&=', $fd or next;
+  1 while accept my $client, $socket;
+  for my $flags (MSG_ERRQUEUE, 0) { 1 while defined recv $socket, my $byte, 1, $flags }
+}
+`
 
 const GUARD_UNIT = `${SERVICE_NAME}-guard.socket`
 /** Only root can share a port with root. */
@@ -168,9 +178,11 @@ masks ${UNIT_FILE} || masks ${RUNTIME_MASK} || exit 0
 # A socket unit whose service is masked fails and releases its port, so it gets another service, which answers nobody.
 cat >"$units/${MASKED_UNIT}" <<END
 ${maskedUnit()}END
+cat >"$units/${REFUSE_SCRIPT}" <<'END'
+${REFUSE_CLIENTS}END
 for unit in ${SERVICE_NAME}.socket ${IPV6_SOCKET_UNIT} ${GUARD_UNIT} ${SERVICE_NAME}-tcp@.socket ${SERVICE_NAME}-udp@.socket ${SERVICE_NAME}-guard@.socket ${RESOLVER_UNIT}; do
   mkdir -p "$units/$unit.d"
-  printf '[Socket]\nService=${MASKED_UNIT}\nFlushPending=yes\n' >"$units/$unit.d/masked.conf"
+  printf '[Socket]\nService=${MASKED_UNIT}\n' >"$units/$unit.d/masked.conf"
 done
 # The socket units of an agent that was masked while running accept nothing until they have seen their new service exit.
 mkdir -p "$units/${SERVICE_NAME}.service.d"
@@ -218,7 +230,7 @@ TriggerLimitIntervalSec=0
 `
 }
 
-/** When it exits, systemd closes the waiting connections (FlushPending). */
+/** For the generator, which fills in `$units`. Without Perl, clients wait until they give up. */
 function maskedUnit(): string {
   return `[Unit]
 Description=undernet agent: turn clients away while it is masked
@@ -228,7 +240,8 @@ StartLimitIntervalSec=0
 # Not DynamicUser: systemd would walk /dev/shm each time, and a deep tree there crashes it.
 CapabilityBoundingSet=
 NoNewPrivileges=yes
+NonBlocking=yes
 # Any user can start this, so at most once a second.
-ExecStart=sleep 1
+ExecStart=sh -c 'perl $units/${REFUSE_SCRIPT}; sleep 1'
 `
 }

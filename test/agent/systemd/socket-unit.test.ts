@@ -153,6 +153,23 @@ forwards = [ # "no=1"
     expect(readlinkSync(join(output, 'undernet.service'))).toBe(MASKED)
   })
 
+  it('are emptied by the stand-in and never by systemd, also of errors that an intruder has queued', () => {
+    const output = generate('', { [`/run${SERVICE}`]: MASKED })
+    expect(readFileSync(join(output, 'undernet-udp@.socket.d/masked.conf'), 'utf8')).not.toContain('FlushPending')
+    // Option 37 is SO_TIMESTAMPING, which reports through the error queue.
+    const script = `$^F = 4;
+      my @held = map { IO::Socket::INET->new(LocalAddr => '127.0.0.1', Blocking => 0, @$_) } [Listen => 1], [Proto => 'udp'];
+      my $client = IO::Socket::INET->new('127.0.0.1:' . $held[0]->sockport);
+      setsockopt $held[1], 1, 37, 18;
+      send $held[1], 'x', 0, $held[1]->sockname;
+      print scalar(() = IO::Select->new($_)->can_read(60)) for @held;
+      $ENV{LISTEN_FDS} = 2;
+      system 'perl', 'undernet-refuse.pl';
+      print scalar(() = IO::Select->new(@held)->can_read(0))`
+    const words = ['-MIO::Socket::INET', '-MIO::Select', '-e', script]
+    expect(execFileSync('perl', words, { cwd: output, encoding: 'utf8' })).toBe('110')
+  })
+
   it('do not list an address whose own unit has failed', () => {
     const shown = 'Listen=[::1]:1 (Stream)\nActiveState=active\n\nListen=[::1]:2 (Stream)\nActiveState=failed\n'
     expect([listsAddress(shown, '[::1]:1'), listsAddress(shown, '[::1]:2')]).toEqual([true, false])
