@@ -99,7 +99,8 @@ export class Records implements Disposable {
   readonly #writes: StrangersWrites
   readonly #signer: RecordSigner
   readonly #admits: (record: SignedRecord) => boolean
-  readonly #isMember: (publisher: Uint8Array) => boolean
+  /** Whether the publisher shares a closed network with this node, connected or not. */
+  readonly isMember: (publisher: Uint8Array) => boolean
   readonly #log: Log
   readonly #db: Database
   readonly #tables: RecordTables
@@ -131,7 +132,7 @@ export class Records implements Disposable {
     this.now = options.now ?? Date.now
     this.#signer = options.signer
     this.#admits = options.admits ?? (() => true)
-    this.#isMember = options.isMember ?? (() => false)
+    this.isMember = options.isMember ?? (() => false)
     this.#log = options.log
     this.#db = db
     this.isClosed = options.admits !== undefined
@@ -142,7 +143,7 @@ export class Records implements Disposable {
     this.#bounds = new Bounds(this.#tables, this.publisher, {
       isClosed: this.isClosed,
       standings: {
-        isMember: this.#isMember,
+        isMember: this.isMember,
         wasOfUse: (publisher) => this.#used.has(publisher),
         rangeOf: (publisher) => options.groupOf?.(publisher),
         connected: options.connected ?? (() => []),
@@ -371,7 +372,7 @@ export class Records implements Disposable {
 
   /** Orders the favoured ones in the open network: 2 for a member, 1 for one that has been of use, and 0 for the rest. */
   tierOf(publisher: Uint8Array): number {
-    return this.#isMember(publisher) ? 2 : Number(this.#used.has(publisher))
+    return this.isMember(publisher) ? 2 : Number(this.#used.has(publisher))
   }
 
   /** Whether the publisher comes before strangers when room is short: it is a member, is connected, or has been of use. */

@@ -37,7 +37,9 @@ const INTERVAL_MS = 30_000
 const CONNECTED_MS = [0, 2_000, 6_000]
 /** Up to this many records learned in a sync are gossiped; more trigger a sync with every peer. */
 const GOSSIPED_MAX = 64
-/** Jittered delay before such a round, so that triggers coalesce. */
+/** Larger records cannot use a peer's gossip reserve, since finding their publisher would cost too much. */
+const RESERVED_BYTES_MAX = 8 * 1024
+/** Jittered delay before a round of syncs, so that triggers coalesce. */
 const ROUND_MS = 500
 /** Time between rounds in the open network, where a few small records can make every peer send megabytes of positions. */
 const OPEN_ROUND_GAP_MS = 5_000
@@ -82,7 +84,7 @@ export type Peers = Streams & {
 }
 
 export type ReplicatorOptions = {
-  records: SyncStore & Pick<Records, 'accept' | 'onChange'>
+  records: SyncStore & Pick<Records, 'accept' | 'onChange' | 'isMember'>
   gossip: Gossip
   peers: Peers
   /** Closed networks only: fires when a stranger may have become a member. */
@@ -188,10 +190,10 @@ export class Replicator implements AsyncDisposable {
 
   /** Whether the record claims to be the forwarder's own or a member's. An honest forwarder has checked that, and another spends its own reserve. */
   #comesFirst(bytes: Uint8Array, from: string): boolean {
-    if (this.#records.isClosed) return false
+    if (this.#records.isClosed || bytes.byteLength > RESERVED_BYTES_MAX) return false
     try {
-      const publisher = peerIdOf(parseRecord(bytes).publisher)
-      return publisher === from || this.#peers.isMember?.(publisher) === true
+      const { publisher } = parseRecord(bytes)
+      return this.#records.isMember(publisher) || peerIdOf(publisher) === from
     } catch {
       return false
     }
@@ -335,6 +337,7 @@ export class Replicator implements AsyncDisposable {
         refused: this.#refused,
         isOffering: !this.#limits.isDeaf(peerId),
         onReceived: (records) => this.#spread(records, () => this.#turn(peerId, signal)),
+        onCutShort: () => this.#planRound(),
         turn: () => this.#turn(peerId, signal),
         signal,
       })
@@ -389,7 +392,7 @@ export class Replicator implements AsyncDisposable {
   }
 
   async #take(list: Uint8Array[], turn: () => Promise<void>): Promise<OfferResult> {
-    const acceptances = await acceptInTurns(this.#records, list, turn)
+    const acceptances = await acceptInTurns(this.#records, list, { turn, onCutShort: () => this.#planRound() })
     const fresh = list.filter((_, nth) => acceptances[nth] === 'new')
     await this.#spread(fresh, turn)
     const kept = acceptances.filter((acceptance) => acceptance === 'known' || acceptance === 'older').length
@@ -403,13 +406,20 @@ export class Replicator implements AsyncDisposable {
 
   /** Passes newly learned records on to other peers, in the turns of the one that brought them. */
   async #spread(fresh: Uint8Array[], turn: () => Promise<void>): Promise<void> {
-    if (fresh.length <= GOSSIPED_MAX) {
+    if (fresh.length > GOSSIPED_MAX) return this.#planRound()
+    try {
       for (const [nth, bytes] of fresh.entries()) {
         if (nth > 0) await turn()
         await this.#publish(bytes, { isRelayed: true })
       }
-      return
+    } catch (error) {
+      this.#planRound()
+      throw error
     }
+  }
+
+  /** For records that were stored but not gossiped. Later copies count as known, so only a sync passes them on. */
+  #planRound(): void {
     if (this.#isRoundDue) return
     this.#isRoundDue = true
     const gapMs = Math.max(0, this.#nextRoundMs - performance.now())

@@ -93,6 +93,8 @@ export type SyncOptions = {
   /** The peer's key. */
   peer: Uint8Array | undefined
   refused: RefusedIds
+  /** Called if the sync fails after it has stored records that `onReceived` was not told of. */
+  onCutShort?: () => void
   /** If false, only this node's own and favoured records are offered, and in a closed network none. */
   isOffering: boolean
   /** Called with each page of new records. */
@@ -250,16 +252,21 @@ async function syncSlices(session: Session, { publisher, digest }: PublisherDige
 export async function acceptInTurns(
   store: Pick<Records, 'acceptAll'>,
   list: readonly Uint8Array[],
-  turn: () => Promise<void>,
+  { turn, onCutShort }: Pick<SyncOptions, 'turn' | 'onCutShort'>,
 ): Promise<Acceptance[]> {
   const all: Acceptance[] = []
-  while (all.length < list.length) {
-    if (all.length > 0) await turn()
-    const acceptances = store.acceptAll(oneTurn(list, all.length), { ms: TURN_MS, removedBytes: TURN_BYTES })
-    all.push(...acceptances)
-    const fault = acceptances.find(isFault)
-    if (fault)
-      throw new WireError(fault === 'refused:bad-signature' ? 'bad-signature' : 'malformed', `a record was ${fault}`)
+  try {
+    while (all.length < list.length) {
+      if (all.length > 0) await turn()
+      const acceptances = store.acceptAll(oneTurn(list, all.length), { ms: TURN_MS, removedBytes: TURN_BYTES })
+      all.push(...acceptances)
+      const fault = acceptances.find(isFault)
+      if (fault)
+        throw new WireError(fault === 'refused:bad-signature' ? 'bad-signature' : 'malformed', `a record was ${fault}`)
+    }
+  } catch (error) {
+    if (all.includes('new')) onCutShort?.()
+    throw error
   }
   return all
 }
@@ -320,7 +327,13 @@ async function fetchAll(session: Session, newer: Uint8Array[]): Promise<number> 
     at += answered.length
     const records = answered.filter((bytes) => bytes !== null)
     const { epoch } = refused
-    const acceptances = await acceptInTurns(store, records, turn)
+    const acceptances = await acceptInTurns(store, records, session)
+    for (const [nth, bytes] of records.entries())
+      if (acceptances[nth]?.startsWith('refused:')) session.spareBytes -= bytes.byteLength
+    const received = records.filter((_, nth) => acceptances[nth] === 'new')
+    session.fetchedBytes += records.reduce((sum, bytes) => sum + bytes.byteLength, 0)
+    session.result.received += received.length
+    await session.onReceived(received)
     const notTaken = records.filter((_, nth) => acceptances[nth] !== 'new')
     await eachInTurns(notTaken, turn, (bytes) => {
       // Records refused before a membership change may be acceptable now.
@@ -328,12 +341,6 @@ async function fetchAll(session: Session, newer: Uint8Array[]): Promise<number> 
       // By their own ids: a peer that answers with other records must not get the requested ones refused.
       for (const record of readable(bytes)) refused.add(record, store)
     })
-    for (const [nth, bytes] of records.entries())
-      if (acceptances[nth]?.startsWith('refused:')) session.spareBytes -= bytes.byteLength
-    const received = records.filter((_, nth) => acceptances[nth] === 'new')
-    session.fetchedBytes += records.reduce((sum, bytes) => sum + bytes.byteLength, 0)
-    session.result.received += received.length
-    await session.onReceived(received)
   }
   session.spareBytes -= skipped * POSITION_BYTES
   return at

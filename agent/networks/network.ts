@@ -15,6 +15,7 @@ import { Replicator } from '../catalog/replicator.ts'
 import type { Sources } from '../content/content.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { NodeKey } from '../identity/node-key.ts'
+import { publisherOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 import { Topic } from '../mesh/gossip.ts'
 import type { Host } from '../mesh/host.ts'
@@ -111,7 +112,11 @@ export class Network {
     const providers = stack.use(Providers.start({ dht, host, log }))
     const [id, name] = [OPEN_NETWORK_ID, OPEN_NETWORK_NAME]
     const standings: PeerStandings = {
-      isMember: host.isMember,
+      // The host knows only the connected ones.
+      isMember(peerId) {
+        const publisher = publisherOf(peerId)
+        return host.isMember(peerId) || (publisher !== undefined && isMember(publisher))
+      },
       wasOfUse: (peerId) => records.wasOfUse(peerId),
       groupOf: (peerId) => host.groupOf(peerId),
     }

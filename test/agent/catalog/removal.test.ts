@@ -88,7 +88,9 @@ it('small deletions of large records take several turns', async () => {
   const left: number[] = []
   // Turns also end by time.
   using _now = vi.spyOn(performance, 'now').mockReturnValue(0)
-  const outcomes = await acceptInTurns(view.records, deletions, async () => void left.push(view.count('artifacts')))
+  const outcomes = await acceptInTurns(view.records, deletions, {
+    turn: async () => void left.push(view.count('artifacts')),
+  })
   expect(outcomes).toEqual(names.map(() => 'new'))
   expect(left).toEqual([8, 6, 4, 2])
 })

@@ -283,7 +283,7 @@ describe('judging gossip', () => {
     await using mesh = new FakeMesh()
     const node = await mesh.node()
     const [member, stranger] = [ephemeralNodeKey(), ephemeralNodeKey()]
-    mesh.members.add(member.peerId)
+    vi.spyOn(node.records, 'isMember').mockImplementation((key) => Buffer.compare(key, member.publicKey) === 0)
     const forward = (key: typeof alice, seq: number) => mesh.tell(alice.peerId, node, recordBy(key, { seq }).bytes)
     const flood = (key: typeof alice) => {
       let seq = 1

@@ -82,7 +82,7 @@ function holdingsOf(records: Records): RecordHoldings {
     positions: (publisher, slice) => records.positions(publisher, slice),
     fetch: (id) => records.fetch(id),
     offer: async (list) => {
-      const acceptances = await acceptInTurns(records, list, nextTurn)
+      const acceptances = await acceptInTurns(records, list, { turn: nextTurn })
       const accepted = acceptances.filter((one) => one === 'new').length
       return { accepted, refused: acceptances.length - accepted }
     },
@@ -100,14 +100,14 @@ it('records are judged a few at a time, and others have their turn between', asy
   let turns = 0
   const turn = async () => void turns++
   using now = vi.spyOn(performance, 'now').mockReturnValue(0)
-  expect(await acceptInTurns(to.records, list, turn)).toEqual(list.map(() => 'new'))
+  expect(await acceptInTurns(to.records, list, { turn })).toEqual(list.map(() => 'new'))
   expect(turns).toBe(2)
   const large = [201, 202, 203].map((seq) => recordBy(from.key, { seq, body: new Uint8Array(60_000) }).bytes)
-  await acceptInTurns(to.records, large, turn)
+  await acceptInTurns(to.records, large, { turn })
   expect(turns).toBe(4)
   let slowMs = 0
   now.mockImplementation(() => (slowMs += 10))
-  expect(await acceptInTurns(to.records, list.slice(0, 3), turn)).toEqual(['known', 'known', 'known'])
+  expect(await acceptInTurns(to.records, list.slice(0, 3), { turn })).toEqual(['known', 'known', 'known'])
   expect(turns).toBe(6)
 })
 
@@ -628,4 +628,12 @@ it('stops fetching strangers’ records that it refuses, and reaches the others 
   expect(judge.mock.calls.flatMap(([list]) => list).length).toBeLessThan(50)
   for (let nth = 0; nth < 40; nth++) await sync(a, b, { refused })
   expect(a.records.has(honest.id)).toBe(true)
+})
+
+it('reports an offer that fails after new records were stored, so that they are passed on', async () => {
+  using store = makeStore()
+  const [offer, onCutShort] = [[recordBy(alice).bytes, Uint8Array.of(0)], vi.fn()]
+  for (const _ of [1, 2])
+    await expect(acceptInTurns(store.records, offer, { turn: nextTurn, onCutShort })).rejects.toThrow('malformed')
+  expect(onCutShort).toHaveBeenCalledOnce()
 })
