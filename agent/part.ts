@@ -21,8 +21,10 @@ export type Part = NetworkHooks &
     metrics?: Meter
     /** Ports that the feature listens on, or is about to. They cannot be offered as services. */
     ports?(): (number | undefined)[]
-    /** The same for UDP alone. A user can have such a port opened on any number, which must not block a TCP service. */
+    /** The same for UDP alone. */
     udpPorts?(): readonly number[]
+    /** The same for UDP at one address. A user can have such a port opened on any number, which must not block a service at another address. */
+    udpPlaces?(): readonly { host: string; port: number }[]
     /** Whether the feature may listen on any port of this address. It cannot be offered either. */
     hasAddress?(address: string): boolean
     /** Starts listening or dialling. Called once all parts exist and the networks run; what goes on `stack` stops before the networks. */

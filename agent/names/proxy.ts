@@ -97,9 +97,9 @@ export class ServiceProxy implements AsyncDisposable {
     return new ServiceProxy(`${shown}:${bound.port}`, ipv6 ? [server, ipv6] : [server], stop, connections, associations)
   }
 
-  /** The ports that SOCKS clients send their datagrams to. */
-  get udpPorts(): number[] {
-    return [...this.#associations].map((udp) => udp.address().port)
+  /** Where SOCKS clients send their datagrams. */
+  get udpPlaces(): { host: string; port: number }[] {
+    return [...this.#associations].map((udp) => udp.address()).map(({ address, port }) => ({ host: address, port }))
   }
 
   /** Stops listening and resets all connections. */

@@ -44,7 +44,7 @@ export function startNames(
       dns?.address.port,
       resolver?.port,
     ],
-    udpPorts: () => proxy?.udpPorts ?? [],
+    udpPlaces: () => proxy?.udpPlaces ?? [],
     async open(stack) {
       stack.use(names)
       const { dialable: services, dialer, forwarded } = router

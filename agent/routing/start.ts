@@ -13,7 +13,7 @@ import { DefaultPlaces } from './default-places.ts'
 import type { Flows } from './flows.ts'
 import { ForwardedPorts } from './forwarded-ports.ts'
 import type { RoutingConfig } from './keys.ts'
-import { addressOf, isOwnPort, type Place } from './own-ports.ts'
+import { addressOf, isOwnPort, type Place, reaches } from './own-ports.ts'
 import { ServiceRequests } from './requests.ts'
 import { Router, type RoutingDeps } from './router.ts'
 
@@ -49,6 +49,7 @@ export function startRouting({ config, db, log, stack }: Context<RoutingConfig>,
       (one) =>
         isOwnPort(place, one.ports?.() ?? []) ||
         (place.proto === 'udp' && isOwnPort(place, one.udpPorts?.() ?? [])) ||
+        (place.proto === 'udp' && one.udpPlaces?.().some((bound) => reaches(place, bound))) ||
         one.hasAddress?.(addressOf(place.host)),
     )
   const places = new DefaultPlaces(db, networks)

@@ -173,7 +173,14 @@ export function isAllowed(host: string, { allowed }: Site): boolean {
 
 export function answerOf(status: number, phrase: string, text: string, more: Answer['headers'] = {}): Answer {
   const body = `${text}\n`
-  const headers = { 'content-type': 'text/plain', 'content-length': String(body.length), connection: 'close', ...more }
+  const headers = {
+    'content-type': 'text/plain',
+    'content-length': String(body.length),
+    connection: 'close',
+    // Otherwise a foreign page could tell a refusal from a name that does not exist.
+    ...(status >= 400 && { 'cross-origin-resource-policy': 'same-origin' }),
+    ...more,
+  }
   return { status, phrase, headers, body }
 }
 

@@ -263,7 +263,7 @@ describe('SOCKS 5 datagrams', () => {
 
   it('go to a service and back, for the program that asked, for as long as it stays', async () => {
     const { control, relay } = await associated()
-    expect(proxy.udpPorts).toContain(relay)
+    expect(proxy.udpPlaces).toContainEqual({ host: '127.0.0.1', port: relay })
     const client = createSocket('udp4')
     const stranger = createSocket('udp4')
     const heard: string[] = []
