@@ -1,13 +1,13 @@
 /** Signs revocations: of a member, of labels, and of what a delegate has signed. exemptions.ts decides what remains of the last. */
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, type Delegation, excessIn, isLetInBy } from '../../protocols/membership/certificate.ts'
-import type { Labels } from '../../protocols/membership/labels.ts'
+import type { LabelChanges, Labels } from '../../protocols/membership/labels.ts'
 import { issueRevocation, type Revocation, type RevocationFields } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
 import { rootFor, valid } from './authority.ts'
 import { remaining } from './copied-claims.ts'
-import { type Ended, exemptionsFor, narrowingDate, possibleLabels } from './exemptions.ts'
+import { type Ended, exemptionsFor, narrowingDate, ownIfLetIn, possibleLabels } from './exemptions.ts'
 import type { GivenNames } from './given-names.ts'
 import type { Issuing, Membership } from './membership.ts'
 import type { Removals } from './removals.ts'
@@ -23,6 +23,9 @@ type RevokerDeps = {
   gave(membership: Membership, key: Uint8Array, what: { labels: Labels }): boolean
   now(): number
 }
+
+/** A delegate's statement has room for this many of the longest labels. */
+const DELEGATE_ENDS_MAX = 4
 
 export class Revoker {
   readonly #deps: RevokerDeps
@@ -77,12 +80,11 @@ export class Revoker {
       const hidden = Object.entries(possibleLabels(membership, statement)).filter(
         ([label, value]) => seen[label] !== value && !this.#deps.gave(membership, key, { labels: { [label]: value } }),
       )
-      if (hidden.length === 0) continue
       const spared = new Map(Object.entries(seen))
       const ends = Object.fromEntries(hidden.map(([label]) => [label, spared.get(label) ?? null]))
       // Dated like the certificate, so that later changes stay in force.
       const dated = Math.min(Math.max(issued, by.delegation?.notBefore ?? 0), this.#deps.now())
-      this.sign(membership, { key, scope: 'labels', labels: {}, ends, issued: dated }, by)
+      this.#endLabels(membership, { key, ends, issued: dated }, by)
     }
   }
 
@@ -107,7 +109,7 @@ export class Revoker {
         if (!isAssignable({ [label]: value }) && !this.#deps.gave(membership, key, { labels: { [label]: value } }))
           copied.push(label)
     }
-    this.endHidden(membership, kept, shown)
+    this.endHidden(membership, [...kept, ...ownIfLetIn(membership, key)], shown)
     this.#endCopies(membership, key, copied, rootFor(membership, 'can delegate'))
   }
 
@@ -133,16 +135,27 @@ export class Revoker {
       (label) => (stated.get(label) === claimed[label] ? 'copied' : 'ended'),
     )
     this.#endCopies(membership, key, copied, by)
-    if (ended.length === 0) return
     const ends = Object.fromEntries(ended.map((label) => [label, stated.get(label) ?? null]))
-    this.sign(membership, { key, scope: 'labels', labels: {}, ends }, by)
+    this.#endLabels(membership, { key, ends, issued: this.#deps.now() }, by)
   }
 
   /** Ends these labels in the key's certificates. It is dated as early as possible, so that statements can still give them. */
   #endCopies(membership: Membership, key: Uint8Array, labels: readonly string[], by: Issuing): void {
-    if (labels.length === 0) return
     const ends = Object.fromEntries(labels.map((label) => [label, null]))
-    this.sign(membership, { key, scope: 'labels', labels: {}, ends, issued: by.delegation?.notBefore ?? 0 }, by)
+    this.#endLabels(membership, { key, ends, issued: by.delegation?.notBefore ?? 0 }, by)
+  }
+
+  /** Signs as many statements as it takes, since another issuer chose the labels. */
+  #endLabels(
+    membership: Membership,
+    ending: { key: Uint8Array; ends: LabelChanges; issued: number },
+    by: Issuing,
+  ): void {
+    const left = Object.entries(ending.ends)
+    while (left.length > 0) {
+      const ends = Object.fromEntries(left.splice(0, by.delegation ? DELEGATE_ENDS_MAX : left.length))
+      this.sign(membership, { ...ending, scope: 'labels', labels: {}, ends }, by)
+    }
   }
 
   sign(

@@ -405,7 +405,13 @@ const revocationPlan = z.object({
   sharesRootKey: z.boolean().exactOptional(),
   /** Members it admitted that would stay, with the name, labels and certificate that they would keep. `grantedNames` are the policy's name patterns that select it. */
   kept: z.array(
-    named.extend({ labels: labelsView, grantedNames: z.array(z.string()).exactOptional(), certificate: z.string() }),
+    named.extend({
+      labels: labelsView,
+      /** In its certificate but not in effect, if this node cannot end them. */
+      hiddenLabels: labelsView.exactOptional(),
+      grantedNames: z.array(z.string()).exactOptional(),
+      certificate: z.string(),
+    }),
   ),
   /** Members it revoked, which would stay revoked. */
   stillOut: z.array(named).optional(),

@@ -4,7 +4,7 @@ import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import { fitsAssigned, namesIn } from '../../protocols/membership/policy.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
-import { keptBefore } from '../identity/exemptions.ts'
+import { keptBefore, possibleLabels } from '../identity/exemptions.ts'
 import type { Membership } from '../identity/membership.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import type { Known } from '../networks/known-members.ts'
@@ -31,10 +31,15 @@ export function keptView(after: Membership, kept: readonly Known[]): RevocationP
     const { name, labels, id } = statement
     const bearer = { name, invitedAs: invitedAs(statement) }
     const grantedNames = patterns.filter((pattern) => fitsAssigned(pattern, bearer))
+    const effective = after.labelsOf({ key, labels })
+    // A node that can end hidden labels has done so.
+    const possible = after.labeller({}) ? {} : possibleLabels(after, statement)
+    const hidden = Object.entries(possible).filter(([label, value]) => effective[label] !== value)
     return {
       peerId: peerIdOf(key),
       name,
-      labels: { ...after.labelsOf({ key, labels }) },
+      labels: { ...effective },
+      ...(hidden.length > 0 && { hiddenLabels: Object.fromEntries(hidden) }),
       ...(grantedNames.length > 0 && { grantedNames }),
       certificate: hexOf(id),
     }

@@ -248,9 +248,10 @@ function lossLines({ name, peerId, hasRootKey, sharesRootKey, stillOut = [] }: R
 }
 
 function stayingLines({ kept }: RevocationPlan): string[] {
-  return kept.map(({ labels, grantedNames = [], ...one }) => {
+  return kept.map(({ labels, hiddenLabels, grantedNames = [], ...one }) => {
     const grants = grantedNames.map((pattern) => printable(`name:${pattern}`)).join(', ')
-    return `${nameText(one)} stays, with ${labelsText(labels, 'no labels')}${grants && ` and the grants for ${grants}`}`
+    const hidden = hiddenLabels ? `; it can also get back ${labelsText(hiddenLabels)}` : ''
+    return `${nameText(one)} stays, with ${labelsText(labels, 'no labels')}${grants && ` and the grants for ${grants}`}${hidden}`
   })
 }
 

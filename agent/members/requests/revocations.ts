@@ -1,7 +1,7 @@
 /** Revokes keys and changes delegations, which both end what a delegate has signed. Each has a plan, which tries it on a draft. */
 
 import { hexOf } from '../../../protocols/hex.ts'
-import { excessIn } from '../../../protocols/membership/certificate.ts'
+import { excessIn, isLetInBy } from '../../../protocols/membership/certificate.ts'
 import { invitedAs } from '../../../protocols/membership/name-origin.ts'
 import { isPolicyVoid } from '../../../protocols/membership/policy.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
@@ -194,9 +194,13 @@ export class RevocationRequests {
         hasLabels(chain.statement.labels, issuer.fallback(membership, subject)?.statement.labels ?? {}),
     )
     // The key can replace any number of this node's certificates. Those get only the room that the user's choice leaves, beside this node's own.
-    const room = membership.can('revoke')?.delegation === undefined ? EXEMPTED_MAX : KEPT_BY_DELEGATE_MAX
+    const isRoot = membership.can('revoke')?.delegation === undefined
+    const room = isRoot ? EXEMPTED_MAX : KEPT_BY_DELEGATE_MAX
     const chosen = new Set(kept)
-    const unasked = given.filter((one) => !chosen.has(one)).slice(0, Math.max(0, room - 1 - chosen.size))
+    // A copy that does not depend on this delegate would outlast it.
+    const unasked = given
+      .filter((one) => !chosen.has(one) && (isRoot || isLetInBy(one.chain, membership.self.key)))
+      .slice(0, Math.max(0, room - 1 - chosen.size))
     const staying = new Set([...given.filter((one) => chosen.has(one)), ...kept, ...unasked])
     const issuedAfter = request.issuedAfter === undefined ? undefined : Date.parse(request.issuedAfter)
     issuer.revoke(membership, {

@@ -66,3 +66,12 @@ it.each([
   })
   expect(roleOf(first.key)).toBe(role)
 })
+
+it('narrowing ends a label that the delegate has crowded out of this node’s own certificate', () => {
+  const { net, issuer, notAfter, first } = makeNetwork()
+  const { key, name } = net.self
+  net.takeChain(first.certify(key, name))
+  first.state(key, Object.fromEntries(Array.from({ length: 16 }, (_, nth) => [`a${nth}`, 'x'])), {})
+  issuer.delegate(net, first.key, { may: [], notAfter })
+  expect({ ...net.self.labels }).toEqual({})
+})

@@ -1,6 +1,6 @@
 /** Requests about members on a node with real state, in a network where a delegate has admitted keys. */
 import { describe, expect, it, vi } from 'vitest'
-import { EXEMPTED_MAX } from '../../../agent/identity/exemptions.ts'
+import { EXEMPTED_MAX, possibleLabels } from '../../../agent/identity/exemptions.ts'
 import { peerIdOf, publisherOf } from '../../../agent/identity/peer-id.ts'
 import { membershipApi } from '../../../agent/members/requests/handlers.ts'
 import type { MembershipParts } from '../../../agent/members/requests/parts.ts'
@@ -1021,7 +1021,11 @@ it.each(['a delegate', 'the root key'])(
     }))
     net.together(() => fleet.map((one) => guard.issuer.issue(net, one)))
     clock.at += 1_000
-    const replaced = fleet.map(({ subject, name }) => admit(name, {}, subject))
+    const renewing = (subject: Uint8Array) => {
+      const renews = net.revocations.renewedBy(guard.issuer.fallback(net, subject) as Chain)
+      return renews.length > 0 ? { renews } : {}
+    }
+    const replaced = fleet.map(({ subject, name }) => admit(name, {}, subject, renewing(subject)))
     const chosen = admit('web')
     await requestsOf(guard).revocations.revoke(peerIdOf(gate.key.publicKey), { keep: [chosen.peerId] })
     const isIn = (one: Member) => net.revocations.faultOf(one) === undefined
@@ -1133,4 +1137,46 @@ it('a rename within a pattern needs the root key to confirm a delegate’s name 
   clock.at += 1_000
   await requests.members.rename(peerId, { name: 'ops-1' })
   expect((await requests.members.rename(peerId, { name: 'ops-9' })).member.name).toBe('ops-9')
+})
+
+describe('a second delegate that revokes the first', () => {
+  const labelsOf = (count: number, value: string) =>
+    Object.fromEntries(Array.from({ length: count }, (_, nth) => [`a${nth}`, value]))
+  function withSecond(...may: ('issue' | 'revoke')[]) {
+    const network = makeNetwork()
+    const { founder, gate, clock, requestsOf } = network
+    const home = makeHome({ clock })
+    const net = letIn(founder, home, { name: 'second' })
+    net.takeDelegation(
+      founder.issuer.delegate(founder.net, home.key.publicKey, { may, notAfter: clock.at + DAY }).bytes,
+    )
+    return { ...network, home, net, first: peerIdOf(gate.key.publicKey), revocations: requestsOf(home).revocations }
+  }
+
+  it('does not keep a copy of its own certificate, which would outlast it', async () => {
+    const { home, net, clock, first, admit, revocations } = withSecond('issue', 'revoke')
+    const { publicKey: subject } = makeKey()
+    home.issuer.issue(net, { subject, name: 'web', labels: {} })
+    clock.at += 1_000
+    const copy = admit('web', {}, subject)
+    expect((await revocations.revoke(first, {})).alsoOut).toEqual([])
+    expect(net.revocations.faultOf(copy)).toBe('issuer-revoked')
+  })
+
+  it('shows the hidden labels that it cannot end', () => {
+    const { net, first, admit, state, revocations } = withSecond('revoke')
+    const { key, peerId } = admit('web', { role: 'admin' })
+    net.takeRevocation(state(key, {}, { role: null }))
+    expect(revocations.revocationPlan(first, { keep: [peerId] }).kept).toMatchObject([
+      { hiddenLabels: { role: 'admin' } },
+    ])
+  })
+
+  it('ends hidden labels of any length', async () => {
+    const { net, first, admit, state, revocations } = withSecond('issue', 'revoke')
+    const web = admit('web', labelsOf(16, 'x'))
+    for (const label of Object.keys(web.labels)) net.takeRevocation(state(web.key, { [label]: 'y'.repeat(63) }, {}))
+    await revocations.revoke(first, { keep: [web.peerId] })
+    expect(possibleLabels(net, web.chain.statement)).toEqual({})
+  })
 })
