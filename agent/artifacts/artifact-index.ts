@@ -99,8 +99,13 @@ export class ArtifactIndex {
   /** SQL condition for visible rows: unexpired, and from an allowed publisher. */
   readonly #isFound: string
 
-  /** `isKnown`: a member, or a publisher that has been of use. Unlike `isFavoured`, a stranger cannot get that by connecting. */
-  constructor(db: Database, isFavoured: PublisherFilter, isKnown: PublisherFilter, mayPublish?: PublisherFilter) {
+  /** `tierOf` is that of `Records`: 0 for a stranger. Unlike `isFavoured`, connecting does not change it. */
+  constructor(
+    db: Database,
+    isFavoured: PublisherFilter,
+    tierOf: (publisher: Uint8Array) => number,
+    mayPublish?: PublisherFilter,
+  ) {
     this.#db = db
     this.#isFavoured = isFavoured
     this.#mayPublish = mayPublish
@@ -113,7 +118,7 @@ export class ArtifactIndex {
     )
     this.#isFound = mayPublish ? 'expires > $now AND mayPublish(publisher)' : 'expires > $now'
     db.function('isFavoured', (publisher) => Number(isFavoured(publisher as Uint8Array)))
-    db.function('isKnown', (publisher) => Number(isKnown(publisher as Uint8Array)))
+    db.function('tierOf', (publisher) => tierOf(publisher as Uint8Array))
     // Filter inside SQLite, so that limits and deduplication apply to visible rows only.
     if (mayPublish) db.function('mayPublish', (publisher) => Number(this.#isAllowed(publisher as Uint8Array)))
   }
@@ -263,13 +268,18 @@ export class ArtifactIndex {
 
   named(name: string, now: number): ArtifactRow[] {
     const rows = this.#found('name = $name', { name, now })
-    if (rows.length < ROWS_MAX || rows.some(({ cid }) => cid !== rows[0]?.cid)) return rows
-    // Made-up publishers of one file must not hide that the name is ambiguous.
-    return [...rows, ...this.#found('name = $name AND cid <> $cid', { name, cid: rows[0]?.cid ?? '', now })]
+    if (rows.length < ROWS_MAX) return rows
+    const cid = rows[0]?.cid ?? ''
+    // Made-up publishers of one file must hide neither that the name is ambiguous, nor the known ones.
+    const others = rows.every((row) => row.cid === cid)
+      ? this.#found('name = $name AND cid <> $cid', { name, cid, now })
+      : []
+    const all = [...rows, ...others, ...this.namedByKnown(name, now)]
+    return [...new Map(all.map((row) => [hexOf(row.publisher), row])).values()]
   }
 
   namedByKnown(name: string, now: number): ArtifactRow[] {
-    return this.#found('name = $name AND isKnown(publisher)', { name, now })
+    return this.#found('name = $name AND tierOf(publisher) > 0', { name, now })
   }
 
   namedBy(publisher: Uint8Array, name: string, now: number): ArtifactRow[] {
@@ -326,7 +336,7 @@ export class ArtifactIndex {
 
   /**
    * Best match first; an empty query lists everything, newest first. Artifacts with the same name and content appear
-   * once, attributed to `preferred` if it is one of their publishers.
+   * once, attributed to `preferred` if it is one of their publishers, and otherwise to the best known.
    */
   search(typed: string, { limit, now, preferred, isFirst }: SearchOptions): ArtifactRow[] {
     this.#verdicts.clear()
@@ -353,10 +363,11 @@ export class ArtifactIndex {
     const hasFirst = isFirst && this.has(preferred)
     // The index of words must select them, or it would visit everybody's matches. The peer id is the first word of its column.
     const first = hasFirst ? partsOf('publisher = $preferred', `publisher : ^"${peerIdOf(preferred)}" AND`) : []
-    const found = [...partsOf('TRUE'), ...first].join(' UNION ALL ')
+    const known = isFirst ? [newest('name = $typed AND tierOf(publisher) > 0')] : []
+    const found = [...partsOf('TRUE'), ...first, ...known].join(' UNION ALL ')
     const sql = `
       SELECT ${columns} FROM (
-        SELECT *, row_number() OVER (PARTITION BY name, cid ORDER BY publisher = $preferred DESC, rank, issued DESC) AS nth
+        SELECT *, row_number() OVER (PARTITION BY name, cid ORDER BY publisher = $preferred DESC, ${isFirst ? 'tierOf(publisher) DESC,' : ''} rank, issued DESC) AS nth
           FROM (${found})
       ) WHERE nth = 1 ORDER BY ${hasFirst ? 'publisher = $preferred DESC,' : ''} name = $typed DESC, rank, issued DESC, name LIMIT $limit`
     return this.#statement(sql).all({ query, limit, now, preferred, typed: typed.trim() }) as ArtifactRow[]
@@ -388,7 +399,7 @@ export class ArtifactIndex {
   #knownWithPath(values: { word: string; now: number; rowsMax: number; before: number }): PathRow[] {
     if (Math.abs(values.now - this.#builders.at) > CROWDS.msMax) {
       const sql = `WITH every AS MATERIALIZED (SELECT DISTINCT publisher FROM artifacts INDEXED BY artifacts_by_signer WHERE type = 'nix')
-        SELECT publisher FROM every WHERE isKnown(publisher)`
+        SELECT publisher FROM every WHERE tierOf(publisher) > 0`
       this.#builders = {
         at: values.now,
         publishers: (this.#statement(sql).all() as ArtifactKey[]).map((row) => row.publisher),

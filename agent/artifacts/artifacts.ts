@@ -103,6 +103,7 @@ export type ArtifactsOptions = {
     | 'dropLost'
     | 'isClosed'
     | 'isFavoured'
+    | 'isMember'
     | 'wasOfUse'
     | 'tierOf'
   >
@@ -139,7 +140,7 @@ export class Artifacts implements Disposable {
     this.#index = new ArtifactIndex(
       db,
       (publisher) => records.isFavoured(publisher),
-      (publisher) => records.tierOf(publisher) > 0,
+      (publisher) => records.tierOf(publisher),
       mayPublish && ((publisher) => this.#isOwn(publisher) || mayPublish(publisher)),
     )
     this.#index.addMissingPaths((key) => this.#entry(key)[0]?.body)
@@ -233,11 +234,14 @@ export class Artifacts implements Disposable {
 
   /**
    * Resolves a CID, a name or `publisher/name`, where the publisher is a peer id or node name. Among matches with the
-   * same content, prefers this node's, then the newest.
+   * same content, prefers this node's, then a member's, then the newest.
    * @throws {AgentError} `not-found`; `usage` if the name is ambiguous.
    */
   resolve(ref: string, by: SettledBy = 'content'): Artifact {
-    const meant = theOne(ref, this.meanings(ref), by)
+    const { members = [], others = [] } = Object.groupBy(this.meanings(ref), ({ publisher }) =>
+      this.#records.isMember(publisher) ? 'members' : 'others',
+    )
+    const meant = theOne(ref, [...members, ...others], by)
     const artifact = meant && this.open(meant)
     if (artifact) return artifact
     throw unknownArtifact(ref)

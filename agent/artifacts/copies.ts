@@ -47,7 +47,7 @@ export async function copiesOf(
   const blobs = await sampleOf(artifact, deps, signal)
   const held = await content.holders.of(
     blobs,
-    { network, peers: nodes.filter((peerId) => connected.has(peerId)) },
+    { network, peers: running.ranked(nodes.filter((peerId) => connected.has(peerId))) },
     signal,
   )
   const here = await Promise.all(blobs.map((digest) => isHere(content.holdings, digest)))

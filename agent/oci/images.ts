@@ -247,7 +247,8 @@ export class Images {
     for (const [network, ones] of Map.groupBy(found, ({ image }) => image.network)) {
       const tags = registry.network(network)?.tags
       const blobs = [...new Set(ones.map(({ image }) => hexOf(image.body.blob)))]
-      const asked = await holders.of(blobs, { network, peers: networks.get(network)?.connected() ?? [] }, signal)
+      const running = networks.get(network)
+      const asked = await holders.of(blobs, { network, peers: running?.ranked(running.connected()) ?? [] }, signal)
       const holdersOf = async ({ image, name }: Found) => {
         const { digest } = image.body
         const blob = hexOf(image.body.blob)

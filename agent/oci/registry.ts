@@ -249,7 +249,9 @@ export class Registry {
       sources: (near, blob, signal, chosen = []) =>
         network.sources(cidText(blob), { chosen, claimed: () => [...near, ...network.connected()] }, signal),
       isHeld: async (near, blob, signal) => {
-        const peers = [...new Set([...near, ...network.connected()])].filter((peerId) => peerId !== network.self)
+        const peers = network
+          .ranked(new Set([...near, ...network.connected()]))
+          .filter((peerId) => peerId !== network.self)
         return (await this.#deps.holders.of([blob], { network: id, peers }, signal)).has(blob)
       },
       provide: (blob) => network.providers?.provide(cidText(blob)),

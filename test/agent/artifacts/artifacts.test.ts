@@ -191,6 +191,18 @@ describe('this node’s artifacts', () => {
     expect([view.names('backup', 2), view.names('', 1)]).toEqual([['backup-2026.tar', 'backup'], ['backup-2026.tar']])
   })
 
+  it.each([1, ROWS_MAX + 50])('stays a member’s, although %i strangers copy its record', (count) => {
+    using view = makeView()
+    vi.spyOn(view.records, 'isMember').mockImplementation((key) => Buffer.compare(key, alice.publicKey) === 0)
+    view.hear(alice, 'tool', fileBody('1', 'the real one'))
+    const copy = { kind: ARTIFACT_KIND, name: 'tool', body: fileBody('1', 'tool'), issued: START_MS + 1 }
+    for (let nth = 0; nth < count; nth++) view.records.accept(recordBy(ephemeralNodeKey(), copy).bytes)
+    expect(view.artifacts.resolve('tool').peerId).toBe(alice.peerId)
+    expect(view.artifacts.search('tool', 5).artifacts.map(({ publisher }) => peerIdOf(publisher))).toEqual([
+      alice.peerId,
+    ])
+  })
+
   it('is found quickly among repetitions and spellings that only FTS5 takes for one word', () => {
     using view = makeView()
     const folder = { type: 'folder', cid: manifestCid(Buffer.from('f')), sizeBytes: 1, description: '' }
