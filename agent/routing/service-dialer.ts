@@ -284,8 +284,8 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     }
   }
 
-  #shareOf({ peerId }: Instance, client: Socket | undefined): Share {
-    return { peerId: peerId === this.#options.self ? undefined : peerId, client }
+  #shareOf({ peerId, service }: Instance, client: Socket | undefined): Share {
+    return { peerId: peerId === this.#options.self ? undefined : peerId, service, client }
   }
 
   #network(name: string): RoutedNetwork {

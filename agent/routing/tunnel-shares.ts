@@ -21,9 +21,15 @@ const PER_MEMBER_MAX = TUNNELS_PER_PEER_MAX - 32
 export const OPENING_MAX = 32
 /** A slower one no longer counts, so that a service that hangs does not hold up the member's others. */
 const OPENING_MS_MAX = 250
+/** The same for one service, however slow they are. Otherwise the backlog at a busy member would keep growing. */
+const PENDING_MAX = 2 * OPENING_MAX
 
 type Stream = Pick<Flow['stream'], 'activeMs' | 'destroyed' | 'destroy' | 'once'>
-export type Share = { readonly peerId: string | undefined; readonly client: Socket | undefined }
+export type Share = {
+  readonly peerId: string | undefined
+  readonly service?: string
+  readonly client: Socket | undefined
+}
 type Slot = Share & {
   readonly evicted: AbortController
   ends?: string
@@ -38,6 +44,7 @@ export class TunnelShares {
   readonly #slots = new Set<Slot>()
   readonly #counts = new Map<string | undefined, number>()
   readonly #opening = new SlotsByPeer(OPENING_MAX, Number.POSITIVE_INFINITY)
+  readonly #pending = new SlotsByPeer(PENDING_MAX, Number.POSITIVE_INFINITY)
   #reading: Promise<Map<string, number>> | undefined
   #readMs = Number.NEGATIVE_INFINITY
 
@@ -83,22 +90,19 @@ export class TunnelShares {
 
   /** Opening takes milliseconds of work at both ends, and a client need not send a byte for it. */
   async #inTurn<T>(
-    { peerId, client }: Share,
+    { peerId, service, client }: Share,
     signal: AbortSignal,
     open: (signal: AbortSignal) => Promise<T>,
   ): Promise<T> {
     const account = client === undefined ? accountOf(undefined) : await accountBehind(client)
+    using stack = new DisposableStack()
+    stack.defer(await this.#pending.take(`${account} ${peerId} ${service}`, signal))
     const free = await this.#opening.take(`${account} ${peerId}`, signal)
-    let late: NodeJS.Timeout | undefined
-    try {
-      if (client !== undefined) await takeTurn(client)
-      signal.throwIfAborted()
-      late = setTimeout(free, OPENING_MS_MAX)
-      return await open(signal)
-    } finally {
-      clearTimeout(late)
-      free()
-    }
+    stack.defer(free)
+    if (client !== undefined) await takeTurn(client)
+    signal.throwIfAborted()
+    stack.adopt(setTimeout(free, OPENING_MS_MAX), clearTimeout)
+    return await open(signal)
   }
 
   async #take({ peerId, client }: Share, signal: AbortSignal): Promise<Slot> {

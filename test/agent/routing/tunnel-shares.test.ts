@@ -50,17 +50,21 @@ describe('tunnels', needs('root'), () => {
     expect(held.map(({ destroyed }) => destroyed)).toEqual([true, false, false])
   })
 
-  it('open a few at a time for each user, unless those hang', async () => {
+  it('open a few at a time for each user, and those that hang hold up only their own service', async () => {
     const [shares, client] = [new TunnelShares(), await clientOf(NOBODY)]
     vi.useFakeTimers({ toFake: ['setTimeout'] })
     onTestFinished(() => void vi.useRealTimers())
     const hangs = vi.fn(() => new Promise<never>(() => undefined))
-    for (let nth = 0; nth < 2 * OPENING_MAX; nth++) void shares.open({ peerId: 'nas', client }, never, hangs)
+    for (let nth = 0; nth < 3 * OPENING_MAX; nth++)
+      void shares.open({ peerId: 'nas', service: 'slow', client }, never, hangs)
     while (hangs.mock.calls.length < OPENING_MAX) await nextTurn()
     await open(shares, ROOT, 'nas')
     expect(hangs).toHaveBeenCalledTimes(OPENING_MAX)
     vi.runOnlyPendingTimers()
     await expect.poll(() => hangs.mock.calls.length).toBe(2 * OPENING_MAX)
+    vi.runOnlyPendingTimers()
+    await open(shares, NOBODY, 'nas')
+    expect(hangs).toHaveBeenCalledTimes(2 * OPENING_MAX)
   })
 
   it('are closed if they open after they were cancelled', async () => {
