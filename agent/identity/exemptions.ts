@@ -7,6 +7,7 @@
  * come first, in order of arrival: a thief cannot crowd out what the delegate did before the theft.
  */
 
+import { hash } from 'node:crypto'
 import { isDeepStrictEqual } from 'node:util'
 import { hexOf } from '../../protocols/hex.ts'
 import {
@@ -29,12 +30,12 @@ import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
 import { hasLabels } from './issued-certificates.ts'
-import { type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
+import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
 
 /** Fewer than a reader accepts, so that the revocation fits in a hello beside the certificates (`undoings`). */
 export const EXEMPTED_MAX = 768
-/** Members that a delegate's revocation keeps. Each takes two ids. */
-export const KEPT_BY_DELEGATE_MAX = DELEGATE_KEEPS_MAX / 2
+/** Members that a delegate's revocation keeps. Each takes two ids, and the salt one. */
+const KEPT_BY_DELEGATE_MAX = DELEGATE_KEEPS_MAX / 2 - 1
 
 export type Ended = {
   /** The delegate. */
@@ -179,7 +180,12 @@ export function boundTo(delegation: Delegation | undefined, issued: number, now:
 }
 
 /** `keeps` for a delegate's revocation of a key's certificates. @throws {AgentError} `limit` */
-export function keptByDelegate(membership: Membership, key: Uint8Array, chains: readonly Chain[]): Uint8Array {
+export function keptByDelegate(
+  membership: Membership,
+  key: Uint8Array,
+  chains: readonly Chain[],
+  { signer }: Issuing,
+): Uint8Array {
   const all = [...ownIfLetIn(membership, key), ...chains]
   if (all.length > KEPT_BY_DELEGATE_MAX)
     throw new AgentError(
@@ -189,7 +195,11 @@ export function keptByDelegate(membership: Membership, key: Uint8Array, chains: 
         next: 'Name fewer with --keep, or run this on the machine that has the root key.',
       },
     )
-  return Buffer.concat(all.flatMap(({ statement }) => [statement.id, statement.subject]))
+  const ids = Buffer.concat(all.flatMap(({ statement }) => [statement.id, statement.subject]))
+  if (all.length === 0) return ids
+  // Otherwise a certificate could claim to heed this revocation before it exists. Unlike a random salt, this one adds no mark when it is repeated.
+  const secret = signer.sign(Buffer.concat([Buffer.from('undernet/salt/1\0'), key, ids]))
+  return Buffer.concat([ids, hash('sha256', secret, 'buffer')])
 }
 
 /** A certificate's labels that could count, if other delegates' removals were undone and no labels crowded them out. */

@@ -458,7 +458,7 @@ export class Issuer {
       if (by.delegation !== undefined)
         this.#revoker.sign(
           membership,
-          { key, scope: 'certificates', keeps: keptByDelegate(membership, key, keeps) },
+          { key, scope: 'certificates', keeps: keptByDelegate(membership, key, keeps, by) },
           by,
         )
       const revocation =

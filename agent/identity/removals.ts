@@ -164,7 +164,10 @@ function lostAmong(revocations: Revocations, noted: readonly Revocation[]): Lost
   const groups = Map.groupBy(voided, ({ statement }) => `${hexOf(statement.issuer)} ${hexOf(statement.key)}`)
   return [...groups.values()].flatMap((all): LostRemoval | [] => {
     const { key, issuer } = (all[0] as Revocation).statement
-    if (revocations.isRevoked(key)) return []
+    // Another delegate's statement may do less, or end before this one would have.
+    const settles = ({ statement, delegation }: Revocation) =>
+      delegation === undefined || sameBytes(statement.issuer, issuer)
+    if (revocations.asMember(key).some(settles)) return []
     const { member = [], certificates = [], labels = [] } = Object.groupBy(all, ({ statement }) => statement.scope)
     const revoked = member.find((one) => !isUndone(one))
     if (revoked !== undefined) {
@@ -174,7 +177,7 @@ function lostAmong(revocations: Revocations, noted: readonly Revocation[]): Lost
       return { key, issuer, ends: undefined, again }
     }
     // A thief can name thousands. The rest come up once these have been repeated.
-    const lost = lostLabels(labels, revocations.statedFor(key)).slice(0, ENDS_MAX)
+    const lost = lostLabels(labels, revocations.statedFor(key).filter(settles)).slice(0, ENDS_MAX)
     if (lost.length === 0) return []
     const endsOf = (some: typeof lost) => Object.fromEntries(some.map(({ label, spared }) => [label, spared]))
     const again = [...Map.groupBy(lost, ({ issued }) => issued)].map(
@@ -194,7 +197,10 @@ function lostLabels(voided: readonly Revocation[], inForce: readonly Revocation[
     for (const label of ends === undefined ? lost.keys() : Object.keys({ ...ends, ...labels })) {
       const one = lost.get(label)
       if (one === undefined || issued < one.issued) continue
-      if (Object.hasOwn(labels, label) || (ends?.[label] ?? one.spared) === one.spared) lost.delete(label)
+      const isListed = Object.hasOwn(labels, label)
+      // A statement of all labels may just repeat this one.
+      const left = isListed ? labels[label] : ends?.[label]
+      if ((isListed && ends !== undefined) || (left ?? one.spared) === one.spared) lost.delete(label)
     }
   }
   return [...lost.values()]

@@ -329,8 +329,10 @@ function revokerWarnings(membership: Membership, { names, now }: Pick<NetworksCo
 function issuerWarnings(membership: Membership, { names, now }: Pick<NetworksCondition, 'names' | 'now'>): Warning[] {
   const { id, name, revocations } = membership
   if (membership.rootKey === 'absent') return []
-  const isInDoubt = ({ statement: { issuer, issued } }: Revocation) =>
-    revocations.isRevoked(issuer) || issued < revocations.narrowedAt(issuer)
+  const isInDoubt = ({ statement: { issuer, issued, key } }: Revocation) =>
+    revocations.isRevoked(issuer) ||
+    issued < revocations.narrowedAt(issuer) ||
+    !revocations.ofCertificates(key).some(({ statement }) => sameBytes(statement.issuer, issuer))
   const left = membership.delegations().filter((one) => {
     if (!one.may.includes('issue') || one.may.includes('revoke') || one.notAfter <= now) return false
     const against = revocations.asMember(one.subject)
@@ -338,7 +340,7 @@ function issuerWarnings(membership: Membership, { names, now }: Pick<NetworksCon
   })
   return [...new Map(left.map(({ subject }) => [peerIdOf(subject), subject]))].map(([peerId, key]) => ({
     code: 'delegate.can-issue',
-    message: `${names.nameOf(id, key) ?? peerId} may be able to admit machines to "${name}" with backdated certificates: the delegate that revoked it has since been narrowed or revoked`,
+    message: `${names.nameOf(id, key) ?? peerId} may be able to admit machines to "${name}" with backdated certificates: the delegate that revoked it has not ended them, or has since been narrowed or revoked`,
     next: `End that with the root key: \`agent member revoke ${peerId} --network ${name}\`.`,
   }))
 }

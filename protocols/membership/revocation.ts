@@ -368,6 +368,11 @@ export class Revocations {
       .filter((one) => !this.isVoid(signedOf(one, NO_ID)))
   }
 
+  /** The delegates' revocations of the key's certificates that are in force. */
+  ofCertificates(key: Uint8Array): readonly Revocation[] {
+    return this.#inForce(key).ofCertificates
+  }
+
   /** For a renewal that depends on these delegates, and copies only from certificates that have not ended: its `heeds`. */
   heedsFor(renews: readonly Renewed[]): Uint8Array[] {
     const marks = renews.flatMap(({ issuer }) => this.#inForce(issuer).ofCertificates.map(heedMark))

@@ -1,11 +1,11 @@
 /** Revokes keys and changes delegations, which both end what a delegate has signed. Each has a plan, which tries it on a draft. */
 
 import { hexOf } from '../../../protocols/hex.ts'
-import { excessIn, isLetInBy } from '../../../protocols/membership/certificate.ts'
+import { excessIn } from '../../../protocols/membership/certificate.ts'
 import { invitedAs } from '../../../protocols/membership/name-origin.ts'
 import { isPolicyVoid } from '../../../protocols/membership/policy.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
-import { EXEMPTED_MAX, KEPT_BY_DELEGATE_MAX, ownIfLetIn } from '../../identity/exemptions.ts'
+import { EXEMPTED_MAX, ownIfLetIn } from '../../identity/exemptions.ts'
 import { claimsOf, hasLabels } from '../../identity/issued-certificates.ts'
 import type { Membership } from '../../identity/membership.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
@@ -194,13 +194,10 @@ export class RevocationRequests {
         hasLabels(chain.statement.labels, issuer.fallback(membership, subject)?.statement.labels ?? {}),
     )
     // The key can replace any number of this node's certificates. Those get only the room that the user's choice leaves, beside this node's own.
-    const isRoot = membership.can('revoke')?.delegation === undefined
-    const room = isRoot ? EXEMPTED_MAX : KEPT_BY_DELEGATE_MAX
+    // A delegate keeps none unasked: the revoked key wrote them, and could make them outlast it.
+    const room = membership.can('revoke')?.delegation === undefined ? EXEMPTED_MAX : 0
     const chosen = new Set(kept)
-    // A copy that does not depend on this delegate would outlast it.
-    const unasked = given
-      .filter((one) => !chosen.has(one) && (isRoot || isLetInBy(one.chain, membership.self.key)))
-      .slice(0, Math.max(0, room - 1 - chosen.size))
+    const unasked = given.filter((one) => !chosen.has(one)).slice(0, Math.max(0, room - 1 - chosen.size))
     const staying = new Set([...given.filter((one) => chosen.has(one)), ...kept, ...unasked])
     const issuedAfter = request.issuedAfter === undefined ? undefined : Date.parse(request.issuedAfter)
     issuer.revoke(membership, {

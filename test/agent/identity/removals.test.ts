@@ -250,3 +250,23 @@ describe('after the root has signed a delegation with a clock that was ahead', (
     expect(root.net.revocations.isRevoked(key)).toBe(true)
   })
 })
+
+it.each(['member', 'labels'] as const)(
+  'another delegate’s statement does not keep a lost one from being repeated: %s',
+  (scope) => {
+    const { root, gate, key, delegate, label, revoke, meet } = makeNetwork()
+    const other = makeKey()
+    const rights = root.issuer.delegate(root.net, other.publicKey, {
+      may: ['issue', 'revoke'],
+      notAfter: NOW + 60 * DAY,
+    })
+    if (scope === 'member') revoke(gate)
+    else label(gate, { role: null })
+    const claims = scope === 'labels' && { labels: { role: 'admin' }, ends: {} }
+    const fields = { network: root.net.network, key, scope, issued: ++root.clock.at, ...claims }
+    root.net.takeRevocation(issueRevocation(fields, other, rights).bytes)
+    delegate()
+    meet()
+    expect(root.net.revocations.by(gate.key.publicKey).map(({ statement }) => statement.scope)).toContain(scope)
+  },
+)

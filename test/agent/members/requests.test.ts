@@ -13,7 +13,7 @@ import {
 } from '../../../protocols/membership/certificate.ts'
 import { invitedAs, isNamedByRoot } from '../../../protocols/membership/name-origin.ts'
 import { grantsOf } from '../../../protocols/membership/policy.ts'
-import { issueRevocation } from '../../../protocols/membership/revocation.ts'
+import { heedMark, issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
 import { clockAt } from '../catalog/catalog.ts'
@@ -786,6 +786,8 @@ it.each(['revoked', 'narrowed'])('an issuer is reported once the delegate that r
   net.takeRevocation(gate.issuer.revoke(gateNet, { key: old.key, scope: 'member' }).bytes)
   const condition = { memberships: [net], failed: [], orphans: [], names: issuer.names, now: clock.at }
   const codes = () => networkWarnings(condition).map(({ code }) => code)
+  expect(codes()).toEqual(['delegate.can-issue'])
+  for (const { bytes } of gateNet.revocations.list()) net.takeRevocation(bytes)
   expect(codes()).toEqual([])
   clock.at += 1_000
   if (how === 'revoked') await requests.revocations.revoke('gate', {})
@@ -1021,16 +1023,12 @@ it.each(['a delegate', 'the root key'])(
     }))
     net.together(() => fleet.map((one) => guard.issuer.issue(net, one)))
     clock.at += 1_000
-    const renewing = (subject: Uint8Array) => {
-      const renews = net.revocations.renewedBy(guard.issuer.fallback(net, subject) as Chain)
-      return renews.length > 0 ? { renews } : {}
-    }
-    const replaced = fleet.map(({ subject, name }) => admit(name, {}, subject, renewing(subject)))
+    const replaced = fleet.map(({ subject, name }) => admit(name, {}, subject))
     const chosen = admit('web')
     await requestsOf(guard).revocations.revoke(peerIdOf(gate.key.publicKey), { keep: [chosen.peerId] })
     const isIn = (one: Member) => net.revocations.faultOf(one) === undefined
     expect([chosen, admit('new')].map(isIn)).toEqual([true, false])
-    expect(replaced.filter(isIn).length).toBeGreaterThan(440)
+    expect(replaced.filter(isIn).length).toBe(guard === founder ? EXEMPTED_MAX - 2 : 0)
   },
 )
 
@@ -1161,6 +1159,20 @@ describe('a second delegate that revokes the first', () => {
     const copy = admit('web', {}, subject)
     expect((await revocations.revoke(first, {})).alsoOut).toEqual([])
     expect(net.revocations.faultOf(copy)).toBe('issuer-revoked')
+  })
+
+  it('signs a mark that no certificate can have heeded before, and the same one when repeated', async () => {
+    const { gate, net, clock, first, admit, revocations } = withSecond('revoke')
+    const [key, web] = [gate.key.publicKey, admit('web')]
+    for (const request of [{ keep: [web.peerId] }, {}]) {
+      clock.at++
+      await revocations.revoke(first, request)
+    }
+    const marks = net.revocations.heedsFor([{ issuer: key, issued: 0, delegated: 0 }])
+    expect(marks).toHaveLength(1)
+    expect(marks[0]).not.toEqual(
+      heedMark({ statement: { key, keeps: Buffer.concat([web.chain.statement.id, web.key]) } }),
+    )
   })
 
   it('shows the hidden labels that it cannot end', () => {
