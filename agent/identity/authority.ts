@@ -1,8 +1,8 @@
 /** Finds the authority with which this node may sign, or says why it has none. */
-import type { Right } from '../../protocols/membership/certificate.ts'
+import type { Delegation, Right } from '../../protocols/membership/certificate.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Issuing, Membership } from './membership.ts'
-import { missingRight } from './missing-right.ts'
+import { mayOnlyAddLabels, missingRight } from './missing-right.ts'
 
 /** `does` completes "only the root key …". @throws {AgentError} `not-allowed` */
 export function rootFor(membership: Membership, does: string): Issuing {
@@ -16,7 +16,16 @@ export function rootFor(membership: Membership, does: string): Issuing {
 export function way(membership: Membership, right: Right): Issuing {
   const found = membership.can(right)
   if (found !== undefined) return found
-  throw missingRight(right, membership.name, membership.self.name, (one) => membership.can(one) !== undefined)
+  throw missingRight(right, membership.name, membership.self.name, delegationOf(membership))
+}
+
+/** For a node that cannot sign statements of labels. */
+export function cannotChangeLabels(membership: Membership): AgentError {
+  return mayOnlyAddLabels(membership.name, membership.self.name, delegationOf(membership))
+}
+
+function delegationOf(membership: Membership): Delegation | undefined {
+  return (membership.can('policy') ?? membership.can('revoke') ?? membership.can('issue'))?.delegation
 }
 
 /** A statement that peers would reject comes from a local request, so report a usage error. */

@@ -29,7 +29,7 @@ import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
 import type { Database } from '../state/database.ts'
-import { rootFor, valid, way } from './authority.ts'
+import { cannotChangeLabels, rootFor, valid, way } from './authority.ts'
 import { copied, type Held, originOf, remaining, vouchersFor } from './copied-claims.ts'
 import { boundTo, checkPolicySigner, keptByDelegate } from './exemptions.ts'
 import { FormerLabels } from './former-labels.ts'
@@ -39,7 +39,7 @@ import { HeardNames } from './heard-names.ts'
 import { type Dated, type Given, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
 import { checkLabels } from './member-names.ts'
 import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
-import { assignable, mayOnlyAddLabels } from './missing-right.ts'
+import { assignable } from './missing-right.ts'
 import { type NameRefusal, Naming } from './naming.ts'
 import { PolicyHistory } from './policy-history.ts'
 import { Removals } from './removals.ts'
@@ -267,7 +267,7 @@ export class Issuer {
       !Object.values(changes).includes(null) &&
       hasLabels(remaining(membership, key, labels), labels) &&
       held.every((one) => hasLabels(labels, remaining(membership, key, one.labels)))
-    if (by === undefined && !isAddition()) throw mayOnlyAddLabels(membership.name, membership.self.name)
+    if (by === undefined && !isAddition()) throw cannotChangeLabels(membership)
     // Even if no certificate is left to say who chose the name, a label must not confirm it.
     return this.#issue(membership, { subject: key, name, labels, lifetimeMs, invitedAs: '*' }, held, {
       stated: by && { changes, by },
@@ -285,7 +285,7 @@ export class Issuer {
   removeLabels(membership: Membership, key: Uint8Array, labels: readonly string[], member?: Member): Chain | undefined {
     const changes = Object.fromEntries(labels.map((label) => [label, null]))
     const by = membership.labeller({})
-    if (by === undefined) throw mayOnlyAddLabels(membership.name, membership.self.name)
+    if (by === undefined) throw cannotChangeLabels(membership)
     try {
       if (member !== undefined) return this.relabel(membership, member, changes)
     } catch (error) {

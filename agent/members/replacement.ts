@@ -3,6 +3,7 @@ import type { Delegation, Member } from '../../protocols/membership/certificate.
 import { covers, namesIn, rulesOf, verbFault } from '../../protocols/membership/policy.ts'
 import { fitsName, sameBytes } from '../../protocols/membership/statement.ts'
 import type { Membership } from '../identity/membership.ts'
+import { delegateCommand } from '../identity/missing-right.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import { shellWord } from '../printable.ts'
 import { rightsView } from './views.ts'
@@ -54,7 +55,7 @@ export function replacementNotice(
     .sort((a, b) => a.rank - b.rank)
     .map(({ effect, verb }) => `agent ${effect} ${name} ${shellWord(verb)} ${network}`)
     .concat(pairs.length === 0 ? [] : `agent member label ${name} ${pairs.join(' ')} ${network}`)
-    .concat(delegation ? delegateCommand(membership.name, name, delegation) : [])
+    .concat(delegation ? delegationAdvice(membership.name, name, delegation) : [])
   const selectors = namesIn(grants).flatMap((pattern) => (fitsName(pattern, name) ? `name:${pattern}` : []))
   const lacks = [
     entries.some(({ effect }) => effect === 'deny') && 'denials',
@@ -100,15 +101,8 @@ export function replacementNotice(
 }
 
 /** With the same limits, and for the days that are left. None for a limit to nothing, which cannot be typed. */
-function delegateCommand(network: string, name: string, delegation: Delegation): string[] {
-  const { may, names, labels } = rightsView(delegation)
-  const pairs = labels && Object.entries(labels).flatMap(([label, values]) => values.map((one) => `${label}=${one}`))
-  if (names?.length === 0 || pairs?.length === 0) return []
-  const words = [
-    `agent network delegate ${network} ${name} --may ${may.join(',')}`,
-    ...(names ?? []).map((pattern) => `--names ${shellWord(pattern)}`),
-    ...(pairs ?? []).map((pair) => `--labels ${shellWord(pair)}`),
-    `--days ${Math.ceil((delegation.notAfter - Date.now()) / DAY_MS)}`,
-  ]
-  return [words.join(' ')]
+function delegationAdvice(network: string, name: string, delegation: Delegation): string[] {
+  const { names, labels, notAfter } = delegation
+  if (names?.length === 0 || (labels && Object.values(labels).flat().length === 0)) return []
+  return [`${delegateCommand(network, name, delegation)} --days ${Math.ceil((notAfter - Date.now()) / DAY_MS)}`]
 }

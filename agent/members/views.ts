@@ -250,6 +250,13 @@ export class MembershipViews {
     const back = new Set(returners.map(({ peerId }) => peerId))
     const staying = this.roll(membership).flatMap((member) => {
       const left = this.#labelsIn(draft, member)
+      // A delegate does not know the certificates from the root key with which members return.
+      if (
+        left.length === 0 &&
+        membership.rootKey === 'absent' &&
+        draft.revocations.faultOf(member) === 'issuer-revoked'
+      )
+        left.push(draft.labelsOf(member))
       if (left.length === 0 || back.has(peerIdOf(member.key))) return []
       const labels = Object.fromEntries(left.toReversed().flatMap((one) => Object.entries(one)))
       return {

@@ -340,7 +340,7 @@ function issuerWarnings(membership: Membership, { names, now }: Pick<NetworksCon
   })
   return [...new Map(left.map(({ subject }) => [peerIdOf(subject), subject]))].map(([peerId, key]) => ({
     code: 'delegate.can-issue',
-    message: `${names.nameOf(id, key) ?? peerId} may be able to admit machines to "${name}" with backdated certificates: the delegate that revoked it has not ended them, or has since been narrowed or revoked`,
+    message: `${names.nameOf(id, key) ?? peerId} may be able to admit machines to "${name}" with backdated certificates: the root key has not confirmed its revocation`,
     next: `End that with the root key: \`agent member revoke ${peerId} --network ${name}\`.`,
   }))
 }

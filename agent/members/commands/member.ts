@@ -187,7 +187,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
     if (!terminal.canAsk && options.yes !== true && others.length > 0)
       throw new AgentError(
         'usage',
-        `revoking ${printable(plan.name ?? ref)} would also remove ${others.join(', ')}, which it invited`,
+        `revoking ${printable(plan.name ?? ref)} would also remove ${others.join(', ')}, which it invited, labelled or renewed; one that has another valid certificate returns with that`,
         {
           next: [
             keepable(plan).length === 0
@@ -269,7 +269,7 @@ function consequences(result: RevokeResult): string[] {
     ...(alsoOut.length === 0
       ? []
       : [
-          `  Also removed, because ${who} had let them in: ${alsoOut.map(({ name }) => printable(name)).join(', ')}.`,
+          `  Also removed, because ${who} had invited, labelled or renewed them: ${alsoOut.map(({ name }) => printable(name)).join(', ')}.`,
           '  One that still has a valid certificate from another issuer returns with it. To prevent that, revoke it too.',
           `  ${who} may have chosen the names and labels below, and the policy can give rights by them. Check them first.`,
           '  To bring one back, run its command here, then `agent join TOKEN` on that machine:',
@@ -479,14 +479,14 @@ function rootKeyText({ name, peerId }: RevocationPlan): string {
 function revokeQuestion(ref: string, plan: RevocationPlan, options: RevokeOptions, inNetwork: string): string {
   const { name, peerId } = plan
   const { keep = '', network, issuer, issuedAfter, reason } = options
-  const who = name === null ? `the unknown machine ${printable(peerId)}` : `${printable(name)} (${peerId})`
+  const who = name === null ? `the machine ${printable(peerId)}` : `${printable(name)} (${peerId})`
   const names = outWith(plan)
   if (names.length === 0) return `Permanently revoke ${who}${inNetwork}?`
   const valued = Object.entries({ 'issued-after': issuedAfter, network, reason }).map(([flag, value]) =>
     value === undefined ? '' : ` --${flag} ${shellWord(value)}`,
   )
   const flags = printable((issuer ? ' --issuer' : '') + valued.join(''))
-  const removed = `${printable(name ?? ref)} admitted ${names.join(', ')}, which will be removed too.`
+  const removed = `${printable(name ?? ref)} invited, labelled or renewed ${names.join(', ')}, which will be removed too unless they have another valid certificate.`
   // With *, only those are left for which the revocation has no room.
   const more = keptOf(keep).includes('*') ? [] : keepable(plan)
   return [

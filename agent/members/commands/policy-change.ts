@@ -66,8 +66,8 @@ export async function changePolicy(
       )
     return
   }
-  const { may, member } = await networkNamed(client, name)
-  if (!may.includes('policy')) throw missingRight('policy', name, member.name, (one) => may.includes(one))
+  const { may, member, delegation } = await networkNamed(client, name)
+  if (!may.includes('policy')) throw missingRight('policy', name, member.name, { ...delegation, may })
   const { services } = await client.get<ServiceList>('services', { network: name })
   const effects = effectsOf(old, grants, members)
   const serviceNames = services.map((one) => one.name)

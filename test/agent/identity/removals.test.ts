@@ -270,3 +270,11 @@ it.each(['member', 'labels'] as const)(
     expect(root.net.revocations.by(gate.key.publicKey).map(({ statement }) => statement.scope)).toContain(scope)
   },
 )
+
+it('the advice for a missing right repeats the delegate’s rights and limits', () => {
+  const { gate, key, delegate, meet } = makeNetwork()
+  delegate({ may: ['issue', 'policy'], names: ['t*'], labels: { role: ['ci'] } })
+  meet()
+  const next = expect.stringMatching(/--may issue,revoke,policy --names 't\*' --labels '?role=ci/)
+  expect(() => gate.issuer.removeLabels(gate.net, key, ['role'])).toThrow(expect.objectContaining({ next }))
+})

@@ -312,7 +312,7 @@ Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
     }
     const { err, status } = await ask(['member', 'revoke', pear.peerId], unknown, { answers: ['y'] })
     expect(status).toBe(0)
-    expect(plain(err)).toMatch(/the unknown machine \w+ and cam\?/)
+    expect(plain(err)).toMatch(/the machine \w+ and cam\?/)
     const revocationPlan = () => {
       throw notFound
     }

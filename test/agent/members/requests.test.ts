@@ -1175,6 +1175,15 @@ describe('a second delegate that revokes the first', () => {
     )
   })
 
+  it('is told of the denials that end for a member which may return', () => {
+    const { founder, gate, gateNet, net, clock, first, admit, revocations } = withSecond('revoke')
+    admit('tv')
+    net.takePolicy(founder.issuer.setPolicy(founder.net, [{ from: 'name:tv', to: '*', allow: ['api:read'] }]).bytes)
+    clock.at += 1_000
+    net.takePolicy(gate.issuer.setPolicy(gateNet, []).bytes)
+    expect(revocations.revocationPlan(first, {}).policyEffects?.join()).toContain('tv')
+  })
+
   it('shows the hidden labels that it cannot end', () => {
     const { net, first, admit, state, revocations } = withSecond('revoke')
     const { key, peerId } = admit('web', { role: 'admin' })
