@@ -41,6 +41,8 @@ export type Changes = { written: number; removed: number; receivedBytes: number 
 type Found = { stats: fs.Stats; content: Content | undefined }
 type Step = { entry: Entry; found: Found | undefined }
 type Move = { path: string; found: Found }
+/** `tight`: the new files fit only if each replaces its old version before the next is written. `after-deleting`: the obsolete ones must go first, too. */
+type Room = 'ample' | 'tight' | 'after-deleting'
 type FileStep = Step & { entry: FileEntry; local: Map<string, Block> }
 type MirrorInit = {
   root: Directory
@@ -98,7 +100,7 @@ export class Mirror {
       obsolete.filter((path) => !isInTheWay(path)),
     )
     const moved = new Set(moves.values().map(({ path }) => path))
-    const isTight = this.#checkRoom(
+    const room = this.#checkRoom(
       steps.filter((step) => !moves.has(step)),
       obsolete.filter((path) => !moved.has(path)),
     )
@@ -115,9 +117,9 @@ export class Mirror {
       this.#changes.written++
     }
     const unwritten = steps.filter((step) => !this.#move(moves.get(step), step))
-    if (!isTight) await this.#writeFiles(unwritten, read)
+    if (room !== 'after-deleting') await this.#writeFiles(unwritten, room, read)
     for (const path of obsolete) if (!isInTheWay(path)) await this.#remove(path)
-    if (isTight) await this.#writeFiles(unwritten, read)
+    if (room === 'after-deleting') await this.#writeFiles(unwritten, room, read)
     for (const entry of entries) if (!this.#edited.has(entry.path)) this.#setAttributes(entry)
     return this.#changes
   }
@@ -169,19 +171,23 @@ export class Mirror {
     return { stats, content: blocks === undefined ? undefined : { type: 'file', blocks } }
   }
 
-  /** Returns true if the new files fit only once the obsolete ones are gone. */
-  #checkRoom(steps: readonly Step[], obsolete: readonly string[]): boolean {
+  #checkRoom(steps: readonly Step[], obsolete: readonly string[]): Room {
     const { bavail, bsize, blocks } = fs.statfsSync(this.#root.path)
-    let [neededBytes, grownBytes] = [0, 0]
-    for (const { entry, found } of filesOf(steps)) {
+    const files = filesOf(steps, 'tight')
+    let [neededBytes, grownBytes, totalBytes] = [0, 0, 0]
+    for (const file of files) {
       // The old version stays until the new one is complete.
-      neededBytes = Math.max(neededBytes, grownBytes + entry.sizeBytes)
-      grownBytes += entry.sizeBytes - (found?.stats.size ?? 0)
+      neededBytes = Math.max(neededBytes, grownBytes + file.entry.sizeBytes)
+      grownBytes += growthOf(file)
+      totalBytes += file.entry.sizeBytes
     }
+    // Each entry may waste a block. That is no reason to refuse, since some file systems pack small files.
+    const sureBytes = (bavail - steps.length) * bsize
     // Some file systems report no size.
-    if (blocks === 0 || neededBytes <= bavail * bsize) return false
+    if (blocks === 0 || totalBytes <= sureBytes) return 'ample'
+    if (neededBytes <= sureBytes) return 'tight'
     for (const path of obsolete) neededBytes -= this.#root.stat(path)?.size ?? 0
-    if (neededBytes <= bavail * bsize) return true
+    if (neededBytes <= bavail * bsize) return 'after-deleting'
     throw new AgentError(
       'limit',
       `the folder needs ${showSize(neededBytes)}, but only ${showSize(bavail * bsize)} is free`,
@@ -191,14 +197,14 @@ export class Mirror {
     )
   }
 
-  async #writeFiles(steps: readonly Step[], read: ReadBlobs): Promise<void> {
-    const files = filesOf(steps).map((step) => ({ ...step, local: blocksIn(step.found) }))
+  async #writeFiles(steps: readonly Step[], room: Room, read: ReadBlobs): Promise<void> {
+    const files = filesOf(steps, room).map((step) => ({ ...step, local: blocksIn(step.found) }))
     const groups = [files]
     const failures: AgentError[] = []
     for (let group = groups.shift(); group && failures.length < UNAVAILABLE_MAX; group = groups.shift()) {
       let done = 0
       try {
-        await this.#writeGroup(group, read, () => done++)
+        await this.#writeGroup(group, room, read, () => done++)
       } catch (error) {
         if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
         // Blocks are fetched in batches, so any of the next files may be the cause.
@@ -210,7 +216,7 @@ export class Mirror {
     if (failures[0]) throw failures[0]
   }
 
-  async #writeGroup(files: readonly FileStep[], read: ReadBlobs, onWritten: () => void): Promise<void> {
+  async #writeGroup(files: readonly FileStep[], room: Room, read: ReadBlobs, onWritten: () => void): Promise<void> {
     const missing = files.flatMap(({ entry, local }) => blocksOf(entry).filter(({ digest }) => !local.has(digest)))
     const fetched = read(missing)
     const finishing: Promise<void>[] = []
@@ -224,6 +230,7 @@ export class Mirror {
         })
         onWritten()
         finishing.push(this.#finish(fd, entry, found).catch((error) => failed.abort(error)))
+        if (room !== 'ample' && found) await finishing.pop()
         if (finishing.length >= SYNCS_AT_ONCE) await finishing.shift()
         failed.signal.throwIfAborted()
       }
@@ -372,9 +379,14 @@ function ifSupported(work: () => void): void {
   }
 }
 
-/** Oldest first: a file that keeps changing may no longer be available, and must not hold up the others. */
-function filesOf(steps: readonly Step[]): Omit<FileStep, 'local'>[] {
+/** Oldest first: a file that keeps changing may no longer be available, and must not hold up the others. If room is short, those that free some go first. */
+function filesOf(steps: readonly Step[], room: Room): Omit<FileStep, 'local'>[] {
+  const rankOf = (file: Omit<FileStep, 'local'>) => (room === 'ample' ? 0 : Math.sign(growthOf(file)))
   return steps
     .flatMap(({ entry, found }) => (entry.type === 'file' ? { entry, found } : []))
-    .sort((a, b) => a.entry.mtimeMs - b.entry.mtimeMs)
+    .sort((a, b) => rankOf(a) - rankOf(b) || a.entry.mtimeMs - b.entry.mtimeMs)
+}
+
+function growthOf({ entry, found }: Omit<FileStep, 'local'>): number {
+  return entry.sizeBytes - (found?.stats.size ?? 0)
 }
