@@ -25,6 +25,8 @@ const FAILURES_MAX = 3
 /** The suspension doubles with each failed probe, up to the maximum. */
 const REST_MS = 15_000
 const REST_MS_MAX = 10 * 60_000
+/** How long other caches are preferred after a download has failed. */
+const UNRELIABLE_MS = 60_000
 /** Attempts at a NAR without progress, and the first pause between them, which doubles. Both as in Nix. */
 const ATTEMPTS_MAX = 5
 const PAUSE_MS = 250
@@ -63,6 +65,7 @@ export class Upstream implements Disposable {
   #failures = 0
   #restMs = REST_MS
   #restsUntil = 0
+  #unreliableUntil = Number.NEGATIVE_INFINITY
   #isTrying = false
   #reason: string | undefined
 
@@ -82,6 +85,11 @@ export class Upstream implements Disposable {
 
   get state(): UpstreamState {
     return this.#failures >= FAILURES_MAX ? 'resting' : 'well'
+  }
+
+  /** Whether no download has failed lately. */
+  get isReliable(): boolean {
+    return this.#now() >= this.#unreliableUntil
   }
 
   /** The last error, while the cache is suspended or refuses the login, which waiting does not cure. */
@@ -135,6 +143,7 @@ export class Upstream implements Disposable {
         if (hasAdvanced) failures = 0
         if (++failures >= ATTEMPTS_MAX || this.#stopping.signal.aborted) {
           // This does not suspend the cache: any local user can ask for a NAR that it fails to serve.
+          this.#unreliableUntil = this.#now() + UNRELIABLE_MS
           throw new AgentError('failed', `${this.host} failed to serve the NAR: ${reasonOf(error)}`, { cause: error })
         }
         if (hasAdvanced) continue

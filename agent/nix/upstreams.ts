@@ -142,7 +142,8 @@ export class Upstreams implements AsyncDisposable {
     const answers = asked.map((upstream) => this.#askOne(upstream, query, refusals))
     const standIn = async (upstream: Upstream, nth: number) =>
       (await answers[nth]) === 'down' ? await this.#askMembers(upstream, hashPart, signal) : 'refused'
-    const found = (await firstFound(answers)) ?? (await firstFound(asked.map(standIn)))
+    const preferred = answers.filter((_, nth) => asked[nth]?.isReliable)
+    const found = (await firstFound(preferred)) ?? (await firstFound(answers)) ?? (await firstFound(asked.map(standIn)))
     signal.throwIfAborted()
     if (found) {
       this.#remember(found)

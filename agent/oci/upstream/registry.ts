@@ -115,6 +115,8 @@ export class UpstreamRegistry {
   #failures = 0
   #restsUntil = 0
   #reason = ''
+  /** The manifest that it last served. */
+  #served: { repository: RepositoryPath; path: string } | undefined
   #probing: Promise<void> | undefined
 
   constructor({ url, prefix, auth, onPrivate, log, now = () => performance.now(), pauseMs = PAUSE_MS }: RegistryInit) {
@@ -233,7 +235,6 @@ export class UpstreamRegistry {
     }
   }
 
-  /** Sends a request with the cached token, and retries with a new one if challenged. */
   async #ask(
     repository: RepositoryPath,
     request: RegistryRequest,
@@ -248,19 +249,8 @@ export class UpstreamRegistry {
       throw new AgentError('not-allowed', `the URL of ${this.prefix} seems to contain a token`, { next: FOR_PUSHERS })
     const signal = withTimeout(ANSWER_MS_MAX, request.signal)
     try {
-      let token = this.#tokenFor(repository)
-      let response = await this.#send(repository, request, token, signal)
-      // Try anonymously first, then with the credentials of the agent's user.
-      for (const isPrivate of [false, true]) {
-        if (response.status !== 401 && !(response.status === 403 && !token?.isPrivate)) break
-        response.discard()
-        const challenge = response.headers['www-authenticate']
-        const fresh = await this.#token(repository, challenge, isPrivate, signal)
-        if (fresh === undefined) continue
-        token = fresh
-        response = await this.#send(repository, request, token, signal)
-      }
-      if (response.status === 401) this.#tokens.delete(repository)
+      const { response, token } = await this.#sendWithToken(repository, request, signal)
+      if (response.ok && request.path.startsWith('manifests/')) this.#served = { repository, path: request.path }
       const isPrivate = hasToken || (token?.isPrivate ?? false)
       if (response.ok && isPrivate) this.#onPrivate?.(repository)
       return this.#judge(response, isPrivate)
@@ -271,6 +261,24 @@ export class UpstreamRegistry {
       this.#failed(reason)
       throw badGateway(`${this.prefix} does not answer: ${reason}`, error)
     }
+  }
+
+  /** Uses the cached token, and retries with a new one if challenged. */
+  async #sendWithToken(repository: RepositoryPath, request: RegistryRequest, signal: AbortSignal) {
+    let token = this.#tokenFor(repository)
+    let response = await this.#send(repository, request, token, signal)
+    // Try anonymously first, then with the credentials of the agent's user.
+    for (const isPrivate of [false, true]) {
+      if (response.status !== 401 && !(response.status === 403 && !token?.isPrivate)) break
+      response.discard()
+      const challenge = response.headers['www-authenticate']
+      const fresh = await this.#token(repository, challenge, isPrivate, signal)
+      if (fresh === undefined) continue
+      token = fresh
+      response = await this.#send(repository, request, token, signal)
+    }
+    if (response.status === 401) this.#tokens.delete(repository)
+    return { response, token }
   }
 
   #judge(
@@ -401,12 +409,24 @@ export class UpstreamRegistry {
 
   /** Failures alone prove nothing, since any local user can choose requests that fail, such as for a layer as a manifest. */
   async #probe(): Promise<void> {
-    const signal = AbortSignal.timeout(PROBE_MS_MAX)
-    const response = await send(new URL(`${this.url}/v2/`), { signal }).catch(() => undefined)
-    response?.discard()
-    if (response !== undefined && response.status < 500) this.#failures = 0
+    const status = await this.#sendProbe(AbortSignal.timeout(PROBE_MS_MAX)).then(
+      (response) => {
+        response.discard()
+        return response.status
+      },
+      (error: unknown) => (error instanceof OciError ? error.status : undefined),
+    )
+    if (status !== undefined && status < 500) this.#failures = 0
     else this.#restsUntil = this.#now() + REST_MS
     this.#probing = undefined
+  }
+
+  /** A registry's root may answer while its storage or token service is down. */
+  async #sendProbe(signal: AbortSignal): Promise<OutboundResponse> {
+    if (this.#served === undefined) return await send(new URL(`${this.url}/v2/`), { signal })
+    const { repository, path } = this.#served
+    const request = { path, method: 'HEAD' as const, headers: { accept: ACCEPT }, signal }
+    return (await this.#sendWithToken(repository, request, signal)).response
   }
 }
 

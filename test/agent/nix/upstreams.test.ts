@@ -273,6 +273,20 @@ describe('a cache upstream that misbehaves', () => {
     },
   )
 
+  it('comes after a slower one once a download has failed', async () => {
+    const good = stack.use(await UpstreamServer.start(upstream.key))
+    const here = receiver({ urls: [upstream.url, good.url], limits: patient })
+    const download = async (name: string, ...caches: UpstreamServer[]) => {
+      const one = await path(name)
+      for (const cache of caches) await cache.add(nix.store, one)
+      return (await narOf(here, (await here.server.inject(narinfoUrl(one))).body)).statusCode
+    }
+    good.delayMs = 50
+    upstream.busyFor = 10
+    expect([await download('first', upstream), await download('second', upstream, good)]).toEqual([404, 200])
+    expect(upstream.busyFor).toBe(5)
+  })
+
   it('is asked again, with pauses, while it is busy', async () => {
     const root = await path('root')
     const { narHash } = await upstream.add(nix.store, root)

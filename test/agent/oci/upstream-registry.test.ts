@@ -257,6 +257,14 @@ describe('requests that are chosen to fail', () => {
 })
 
 describe('a busy registry', () => {
+  it('is suspended if only its root still answers', async () => {
+    answer = withTokens({ isPrivate: false })
+    await registry.head(path, { tag }, never)
+    answer = (request, response) => void response.writeHead(request.url === '/v2/' ? 200 : 500).end()
+    for (let nth = 0; nth < 3; nth++) await expect(registry.head(path, { tag }, never)).rejects.toThrow('500')
+    await expect(registry.head(path, { tag }, never)).rejects.toThrow('temporarily skipped')
+  })
+
   it('is asked again after a 503, and so is its token service', async () => {
     const working = withTokens({ isPrivate: false })
     answer = (request, response) =>
