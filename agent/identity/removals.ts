@@ -9,6 +9,7 @@ import { hexOf } from '../../protocols/hex.ts'
 import { ENDS_MAX, type LabelChanges } from '../../protocols/membership/labels.ts'
 import {
   delegatedAt,
+  heedMark,
   isEnding,
   isKept,
   issueRevocation,
@@ -167,11 +168,21 @@ function lostAmong(revocations: Revocations, noted: readonly Revocation[]): Lost
     // Another delegate's statement may do less, or end before this one would have.
     const settles = ({ statement, delegation }: Revocation) =>
       delegation === undefined || sameBytes(statement.issuer, issuer)
-    if (revocations.asMember(key).some(settles)) return []
+    const standing = revocations.asMember(key).filter(settles)
+    if (standing.some(({ delegation }) => delegation === undefined)) return []
     const { member = [], certificates = [], labels = [] } = Object.groupBy(all, ({ statement }) => statement.scope)
-    const revoked = member.find((one) => !isUndone(one))
-    if (revoked !== undefined) {
-      const again = [...certificates, revoked].map(({ statement: { scope, keeps, reason, issued } }) => {
+    const revoked = standing.length > 0 ? [] : member.filter((one) => !isUndone(one)).slice(0, 1)
+    if (standing.length + revoked.length > 0) {
+      // A later one may have kept fewer members than the one that survived.
+      const marks = new Set(
+        revocations
+          .ofCertificates(key)
+          .filter(settles)
+          .map((one) => hexOf(heedMark(one))),
+      )
+      const missing = [...certificates.filter((one) => !marks.has(hexOf(heedMark(one)))), ...revoked]
+      if (missing.length === 0) return []
+      const again = missing.map(({ statement: { scope, keeps, reason, issued } }) => {
         return { key, scope, keeps, reason, issued }
       })
       return { key, issuer, ends: undefined, again }

@@ -323,7 +323,7 @@ function revokerWarnings(membership: Membership, { names, now }: Pick<NetworksCo
 }
 
 /**
- * A delegate ends another's earlier certificates by a second statement. Narrowing or revoking the first delegate voids that for good, unless it had
+ * A delegate ends another's earlier certificates by a second statement. Narrowing or revoking the first delegate voids that, unless it had
  * reached this node, and this node cannot tell whether it has them all.
  */
 function issuerWarnings(membership: Membership, { names, now }: Pick<NetworksCondition, 'names' | 'now'>): Warning[] {
@@ -336,7 +336,7 @@ function issuerWarnings(membership: Membership, { names, now }: Pick<NetworksCon
   const left = membership.delegations().filter((one) => {
     if (!one.may.includes('issue') || one.may.includes('revoke') || one.notAfter <= now) return false
     const against = revocations.asMember(one.subject)
-    return against.length > 0 && against.every(isInDoubt) && !revocations.endsDelegation(one, now)
+    return against.some(isInDoubt) && !revocations.endsDelegation(one, now)
   })
   return [...new Map(left.map(({ subject }) => [peerIdOf(subject), subject]))].map(([peerId, key]) => ({
     code: 'delegate.can-issue',

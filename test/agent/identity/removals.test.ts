@@ -278,3 +278,14 @@ it('the advice for a missing right repeats the delegate’s rights and limits', 
   const next = expect.stringMatching(/--may issue,revoke,policy --names 't\*' --labels '?role=ci/)
   expect(() => gate.issuer.removeLabels(gate.net, key, ['role'])).toThrow(expect.objectContaining({ next }))
 })
+
+it('repeats a second revocation that keeps fewer members than the one that survived', () => {
+  const { root, gate, key, delegate, revoke, meet } = makeNetwork()
+  gate.issuer.revoke(gate.net, { key, scope: 'member', keeps: [root.net.chain] })
+  meet()
+  revoke(gate)
+  delegate()
+  meet()
+  expect(root.net.revocations.ofCertificates(key)).toHaveLength(2)
+  expect([root, gate].flatMap(advice)).toEqual([])
+})
