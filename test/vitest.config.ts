@@ -43,11 +43,11 @@ const LONG = [
   'test/lab/revocation.test.ts',
   'test/cluster/{networks,guessed-hashes}.test.ts',
   // Containers and volumes.
-  'test/cluster/{run,run-content,compose,failover,vpc}.test.ts',
+  'test/cluster/{run,run-content,compose,failover,vpc,volume-open}.test.ts',
   'test/lab/{volumes,volume-apps,vpc-addresses}.test.ts',
   // Whole days of use.
-  'test/cluster/{household,team-day,ways-in,folders,root-key,run-examples}.test.ts',
-  'test/lab/nix-store-share.test.ts',
+  'test/cluster/{household,team-day,ways-in,folders,root-key,run-examples,services,pins}.test.ts',
+  'test/lab/{nix-store-share,nix-push}.test.ts',
   // Every page and every command, and the Nix package.
   'test/agent/cli/process.test.ts',
   'test/lab/{dashboard,examples,nix-package}.test.ts',
