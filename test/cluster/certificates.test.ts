@@ -89,7 +89,7 @@ describe('certificates', () => {
     })
     const { stdout } = await lab.run(web, 'status')
     expect(stdout).toMatch(/home: this node is web, but certificate expired/)
-    expect(stdout).toContain('`agent invite --name web`')
+    expect(stdout).toContain('`agent invite`')
     expect(stdout).toContain('`agent join TOKEN`')
 
     // The issuer is back, too late for a renewal, and renews its own.
