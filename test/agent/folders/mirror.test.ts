@@ -207,6 +207,18 @@ describe('a mirror', () => {
     expect(await textsIn(root)).toEqual(['six'])
   })
 
+  it('replaces one file at a time if the disk has no room for more', async () => {
+    using root = fresh()
+    await update(root, treeOf(['directory', 'one', 'one']))
+    vi.mocked(fs.statfsSync).mockReturnValueOnce(Object.assign(fs.statfsSync(top), { bavail: 5, bsize: 1 }))
+    const counts: number[] = []
+    await update(root, treeOf(['directory', 'two', 'six']), () => {
+      counts.push(fs.readdirSync(root.path, { recursive: true }).length)
+    })
+    // The directory, its two files and one partial file.
+    expect(counts).toEqual([4, 4])
+  })
+
   it('needs room for both versions of a changed file', async () => {
     using root = fresh()
     await update(root, treeOf(['one']))
