@@ -180,7 +180,8 @@ describe('one comparison', () => {
     const arrived: string[] = []
     two.records.onChange((changes) => arrived.push(...changes.map(({ name }) => name)))
     expect(isDeaf(await sync(one, two, { isOffering }))).toBe(isOffering)
-    expect(arrived).toEqual(['own', 'favoured'])
+    // Strangers are offered in random order, so the other one may arrive before the peer becomes deaf.
+    expect(isOffering ? arrived.slice(0, 2) : arrived).toEqual(['own', 'favoured'])
   })
 
   it('offers its own records ahead of a connected stranger’s, and stops when those are refused', async () => {
