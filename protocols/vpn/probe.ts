@@ -3,10 +3,10 @@ import { createHmac, createPrivateKey, createPublicKey, diffieHellman, hkdfSync,
 import { hexOf } from '../hex.ts'
 
 export const NONCE_BYTES = 12
-const MAGIC = Buffer.from('unv1')
+export const PROBE_MAGIC = Buffer.from('unv1')
 const ID_BYTES = 8
 const MAC_BYTES = 16
-export const PROBE_ID_AT = MAGIC.byteLength + 1
+export const PROBE_ID_AT = PROBE_MAGIC.byteLength + 1
 const NONCE_AT = PROBE_ID_AT + ID_BYTES
 const MAC_AT = NONCE_AT + NONCE_BYTES
 /** A `call` is a ping that also asks the receiver to keep the path open from its side. */
@@ -48,13 +48,14 @@ export function probeKeys(
 }
 
 export function encodeProbe(key: ProbeKey, { type, nonce }: Probe): Uint8Array {
-  const signed = Buffer.concat([MAGIC, Uint8Array.of(TYPES.indexOf(type)), key.id, nonce])
+  const signed = Buffer.concat([PROBE_MAGIC, Uint8Array.of(TYPES.indexOf(type)), key.id, nonce])
   return Buffer.concat([signed, macOf(key, signed)])
 }
 
 /** The id of the key that a probe claims, in hexadecimal. Undefined for any other datagram. */
 export function probeIdOf(bytes: Uint8Array): string | undefined {
-  const isProbe = bytes.byteLength === MAC_AT + MAC_BYTES && MAGIC.equals(bytes.subarray(0, MAGIC.byteLength))
+  const isProbe =
+    bytes.byteLength === MAC_AT + MAC_BYTES && PROBE_MAGIC.equals(bytes.subarray(0, PROBE_MAGIC.byteLength))
   return isProbe ? hexOf(bytes.subarray(PROBE_ID_AT, NONCE_AT)) : undefined
 }
 
@@ -62,7 +63,7 @@ export function probeIdOf(bytes: Uint8Array): string | undefined {
 export function decodeProbe(key: ProbeKey, bytes: Uint8Array): Probe | undefined {
   if (probeIdOf(bytes) === undefined) return undefined
   if (!timingSafeEqual(macOf(key, bytes.subarray(0, MAC_AT)), bytes.subarray(MAC_AT))) return undefined
-  const type = TYPES[bytes[MAGIC.byteLength] ?? -1]
+  const type = TYPES[bytes[PROBE_MAGIC.byteLength] ?? -1]
   return type && { type, nonce: bytes.subarray(NONCE_AT, MAC_AT) }
 }
 

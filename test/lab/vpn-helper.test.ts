@@ -6,7 +6,9 @@ import { connect } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { describe, expect, onTestFinished, test } from 'vitest'
+import { permitted } from '../../agent/vpn/net/allowed.ts'
 import { connectNet } from '../../agent/vpn/net/client.ts'
+import { rulesetOf } from '../../agent/vpn/net/ruleset.ts'
 import { WANTED_VALUES_MAX, type Wanted } from '../../agent/vpn/net/wanted.ts'
 import { needs } from '../needs.ts'
 import { soon } from '../waiting.ts'
@@ -90,6 +92,34 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
     const { net } = await start()
     const uses = Array<string>(WANTED_VALUES_MAX).fill('')
     await expect(net.want({ ...granting(REFUSED), uses })).rejects.toMatchObject({ code: 'limit' })
+  })
+
+  test('relays only WireGuard and probes, and nothing to a cloud’s metadata', () => {
+    const [relay, sender, ...targets] = ['10.0.0.1', '10.0.0.2', '169.254.169.254', '10.0.0.3'] as const
+    const circuits: Wanted['circuits'] = targets.map((address, nth) => [
+      { address: sender, port: 53, localPort: 61_000 + nth },
+      { address, port: 53, localPort: 61_100 + nth },
+    ])
+    const ways = new Map([sender, ...targets].map((to) => [to, { device: 'lan', source: relay, nextHop: sender }]))
+    const wanted = permitted({ ...granting(REFUSED), circuits }, [], 1, 1)
+    // One socket plays every host. It sends many rounds, so that whatever can pass does.
+    const hosts = `let count = 0
+      const socket = dgram.createSocket('udp4').bind(53).on('message', (bytes, { port }) => {
+        fs.writeSync(1, String(bytes).slice(4) + '@' + port + ' ')
+        if (++count === 20) process.exit()
+      })
+      for (const port of [61000, 61001])
+        for (const text of ['....query', '\\4\\0\\0\\0data', 'unv1probe']) setInterval(() => socket.send(text, port, '${relay}'), 10)`
+    const script = `mount -t tmpfs none /run; ip netns add hosts; ip link add lan up type veth peer e netns hosts
+      ip address add ${relay}/24 dev lan; ip -n hosts link set e up; cat | nft -f -
+      for address in ${sender} ${targets.join(' ')}; do ip -n hosts address add $address/24 dev e; done
+      exec nsenter --net=/run/netns/hosts "$0" -e "$1" 3</proc/self/ns/net # Keeps the relay's namespace alive.`
+    const arrived = execFileSync('unshare', ['--net', '--mount', 'sh', '-ec', script, process.execPath, hosts], {
+      input: rulesetOf(wanted, { ways, forwarding: [], containerUids: [] }),
+      env: { PATH: process.env.PATH },
+      timeout: 20_000,
+    })
+    expect(new Set(String(arrived).trim().split(' '))).toEqual(new Set(['data@61101', 'probe@61101']))
   })
 
   test('leaves no nft behind when it is stopped', async () => {

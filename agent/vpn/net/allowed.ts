@@ -7,6 +7,7 @@ import { BlockList, isIPv4 } from 'node:net'
 import { SKEW_MS_MAX } from '../../../protocols/membership/statement.ts'
 import { contains, IPV4_RANGE, prefixOf } from '../../../protocols/vpn/addresses.ts'
 import { CIRCUIT_LEASE_MS } from '../../../protocols/vpn/exchange.ts'
+import { isMetadata } from '../../cloud-metadata.ts'
 import type { Wanted } from './wanted.ts'
 
 const LINE = /^(use|offer) (exit|[\d.]{7,15}\/\d{1,2})$/
@@ -38,6 +39,7 @@ export function permitted(wanted: Wanted, allowed: readonly string[], nowMs: num
     ({ to, as = to }) => allows(allowed, 'offer', to) && as.split('/')[1] === to.split('/')[1],
   )
   const offered = new Set(offers.map(({ to, as = to }) => as))
+  const circuits = wanted.circuits.filter((sides) => !sides.some(({ address }) => isMetadata(address)))
   return {
     ...wanted,
     uses: [...uses],
@@ -51,7 +53,7 @@ export function permitted(wanted: Wanted, allowed: readonly string[], nowMs: num
         routes: peer.routes.filter((to) => uses.has(to)),
       })),
     ...(wanted.containers && { containers: wanted.containers.filter(isInside) }),
-    circuits: toldMs + CIRCUIT_LEASE_MS > nowMs ? wanted.circuits : [],
+    circuits: toldMs + CIRCUIT_LEASE_MS > nowMs ? circuits : [],
     forward: wanted.forward.filter(({ to }) => offered.has(to)),
     guests: wanted.guests.map((guest) => ({ ...guest, to: guest.to.filter(isInside) })),
   }

@@ -1,6 +1,7 @@
 /** The nftables rules of the VPN, as text that replaces our two tables in one transaction. They drop only what concerns the tunnel. */
 import { isIPv4 } from 'node:net'
 import { IPV4_RANGE, ipv4Of, ipv6Of, prefixOf, VPN_PORT } from '../../../protocols/vpn/addresses.ts'
+import { PROBE_MAGIC } from '../../../protocols/vpn/probe.ts'
 import { METADATA } from '../../cloud-metadata.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
 import { CONTAINER_DEVICES, MARK, TABLE } from './names.ts'
@@ -18,7 +19,8 @@ const NOT_INTERNET = [
   '224.0.0.0/3',
 ]
 /** The first four bytes of WireGuard's messages. */
-const WIREGUARD = '{ 0x01000000, 0x02000000, 0x03000000, 0x04000000 }'
+const WIREGUARD = ['0x01000000', '0x02000000', '0x03000000', '0x04000000']
+const PROBE = `0x${PROBE_MAGIC.toString('hex')}`
 const TUNNEL = `"${VPN_DEVICE}"`
 /** Only replies pass by state, so that a revoked grant also cuts the connections that are open. */
 const REPLIES = 'ct direction reply ct state established,related accept'
@@ -77,7 +79,7 @@ function sharedPort({ holes, probePort }: Wanted): string[] {
     chain('arriving', 'filter hook input priority 310', [
       'iifname "lo" accept',
       ...arriving,
-      `udp dport ${VPN_PORT} iifname != ${TUNNEL} @th,64,32 != ${WIREGUARD} udp dport set ${probePort}`,
+      `udp dport ${VPN_PORT} iifname != ${TUNNEL} @th,64,32 != ${set(WIREGUARD)} udp dport set ${probePort}`,
     ]),
   ]
 }
@@ -196,7 +198,7 @@ function router({ offers, forward, denied = [], guests }: Wanted, forwarding: re
   ]
 }
 
-/** At ingress, where neither `ip_forward` nor another firewall has a say. `fwd` counts down the TTL. */
+/** At ingress, where neither `ip_forward` nor another firewall has a say. So it passes only WireGuard's messages and probes. `fwd` counts down the TTL. */
 function circuits({ circuits: all }: Wanted, ways: Machine['ways']): string[] {
   const turns = all.flatMap(([a, b]) =>
     (
@@ -209,6 +211,7 @@ function circuits({ circuits: all }: Wanted, ways: Machine['ways']): string[] {
       if (arrival === undefined || way === undefined) return []
       const rule = [
         `ip saddr ${from.address} ip daddr ${arrival.source} udp sport ${from.port}`,
+        `@th,64,32 ${set([...WIREGUARD, PROBE])}`,
         `ip saddr set ${way.source} ip daddr set ${to.address} udp sport set ${to.localPort} udp dport set ${to.port}`,
         `meta mark set ${MARK} fwd ip to ${way.nextHop} device "${way.device}"`,
       ].join(' ')
