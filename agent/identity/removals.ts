@@ -6,7 +6,7 @@
  * A delegate signs again only what was made on this node, since a thief may have signed with a copy of its key, and never gives a label that way.
  */
 import { hexOf } from '../../protocols/hex.ts'
-import { ENDS_MAX, type LabelChanges } from '../../protocols/membership/labels.ts'
+import { DELEGATE_ENDS_MAX } from '../../protocols/membership/labels.ts'
 import {
   delegatedAt,
   heedMark,
@@ -18,6 +18,7 @@ import {
   type Revocations,
 } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
+import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
@@ -45,13 +46,15 @@ const SCHEMA = [
 export type LostRemoval = {
   readonly key: Uint8Array
   readonly issuer: Uint8Array
-  /** The labels that should have ended; undefined if the member itself should have. */
-  readonly ends: LabelChanges | undefined
+  /** Labels that should have ended, as many as one command can remove. Empty if the member itself should have. */
+  readonly labels: readonly string[]
   /** The statements that would restore it, in order. */
   readonly again: readonly Unsigned[]
 }
 
 type Unsigned = Omit<RevocationFields, 'v' | 'network' | 'issuer'>
+/** Ends a label's older values, except the spared one. */
+type LabelEnd = { label: string; spared: string | null; issued: number }
 
 export class Removals {
   readonly #db: Database
@@ -84,7 +87,7 @@ export class Removals {
         if (membership.rootKey !== 'absent') this.#noteVoided(membership, arrived)
         if (areRightsNew || arrived.some(isEnding)) this.#signAgain(membership, log)
       } catch (error) {
-        // Probably a full disk, or the limit on a delegate's revocations.
+        // Probably a full disk.
         log.warn({ reason: reasonOf(error) }, 'removal.repeat_failed')
       }
     }
@@ -104,28 +107,38 @@ export class Removals {
   #signAgain(membership: Membership, log: Log): void {
     const own = this.#noted(membership, 'own')
     this.#noteVoided(membership, own)
-    for (const { ends, again } of lostAmong(membership.revocations, own)) {
-      // The root key never signs for a delegate.
-      const by = membership
-        .ways('revoke')
-        .find(({ delegation }) => delegation !== undefined && (ends === undefined || delegation.may.includes('issue')))
-      if (by?.delegation === undefined) continue
-      const earliest = Math.max(by.delegation.notBefore, membership.revocations.narrowedAt(by.signer.publicKey))
-      if (earliest >= by.delegation.notAfter) continue
-      for (const fields of again) {
-        // As early as possible, so that later changes stay in force.
-        const issued = Math.min(Math.max(fields.issued, earliest), by.delegation.notAfter - 1)
-        const delegated = ends && boundTo(by.delegation, issued, this.#now())
-        const revocation = issueRevocation(
-          { ...fields, network: membership.network, issued, delegated },
-          by.signer,
-          by.delegation,
-        )
-        this.noteOwn(membership, revocation)
-        membership.takeRevocation(revocation.bytes, { isOwn: true })
-        log.info({ scope: fields.scope }, 'removal.repeated')
+    // Members go first, since a delegate may sign only so many revocations.
+    const lost = lostAmong(membership.revocations, own).sort((a, b) => a.labels.length - b.labels.length)
+    for (const fields of lost.flatMap(({ again }) => again))
+      try {
+        if (this.#repeat(membership, fields)) log.info({ scope: fields.scope }, 'removal.repeated')
+      } catch (error) {
+        log.warn({ reason: reasonOf(error) }, 'removal.repeat_failed')
       }
-    }
+  }
+
+  /** Returns false if this node may no longer sign it. */
+  #repeat(membership: Membership, fields: Unsigned): boolean {
+    const { ends } = fields
+    // The root key never signs for a delegate.
+    const by = membership
+      .ways('revoke')
+      .find(({ delegation }) => delegation !== undefined && (ends === undefined || delegation.may.includes('issue')))
+    if (by?.delegation === undefined) return false
+    const { signer, delegation } = by
+    const earliest = Math.max(delegation.notBefore, membership.revocations.narrowedAt(signer.publicKey))
+    if (earliest >= delegation.notAfter) return false
+    // As early as possible, so that later changes stay in force.
+    const issued = Math.min(Math.max(fields.issued, earliest), delegation.notAfter - 1)
+    const delegated = ends && boundTo(delegation, issued, this.#now())
+    const revocation = issueRevocation(
+      { ...fields, network: membership.network, issued, delegated },
+      signer,
+      delegation,
+    )
+    this.noteOwn(membership, revocation)
+    membership.takeRevocation(revocation.bytes, { isOwn: true })
+    return true
   }
 
   #noteVoided(membership: Membership, some: readonly Revocation[]): void {
@@ -161,7 +174,7 @@ function lostAmong(revocations: Revocations, noted: readonly Revocation[]): Lost
           one.statement.issued < ending.statement.issued) &&
         isKept(ending, one.statement.key),
     )
-  voided.sort((a, b) => a.statement.issued - b.statement.issued)
+  voided.sort(({ statement: a }, { statement: b }) => a.issued - b.issued || Buffer.compare(a.id, b.id))
   const groups = Map.groupBy(voided, ({ statement }) => `${hexOf(statement.issuer)} ${hexOf(statement.key)}`)
   return [...groups.values()].flatMap((all): LostRemoval | [] => {
     const { key, issuer } = (all[0] as Revocation).statement
@@ -185,34 +198,47 @@ function lostAmong(revocations: Revocations, noted: readonly Revocation[]): Lost
       const again = missing.map(({ statement: { scope, keeps, reason, issued } }) => {
         return { key, scope, keeps, reason, issued }
       })
-      return { key, issuer, ends: undefined, again }
+      return { key, issuer, labels: [], again }
     }
-    // A thief can name thousands. The rest come up once these have been repeated.
-    const lost = lostLabels(labels, revocations.statedFor(key).filter(settles)).slice(0, ENDS_MAX)
+    const lost = lostLabels(labels, revocations.statedFor(key).filter(settles))
     if (lost.length === 0) return []
-    const endsOf = (some: typeof lost) => Object.fromEntries(some.map(({ label, spared }) => [label, spared]))
-    const again = [...Map.groupBy(lost, ({ issued }) => issued)].map(
-      ([issued, some]): Unsigned => ({ key, scope: 'labels', labels: {}, ends: endsOf(some), issued }),
-    )
-    return { key, issuer, ends: endsOf(lost), again }
+    const named = [...new Set(lost.map(({ label }) => label))]
+    return { key, issuer, labels: named.slice(0, LABELS_MAX), again: [...statementsFor(key, lost)] }
   })
 }
 
-/** The last change to each label in `voided` (oldest first), unless a statement in force has since repeated it or assigned the label. */
-function lostLabels(voided: readonly Revocation[], inForce: readonly Revocation[]) {
-  const lost = new Map<string, { label: string; spared: string | null; issued: number }>()
-  for (const { ends, labels, issued } of voided.map(({ statement }) => statement))
-    for (const [label, spared] of Object.entries({ ...ends, ...labels })) lost.set(label, { label, spared, issued })
+/** What `voided` (oldest first) has ended, unless a statement in force has since repeated it or assigned the label. */
+function lostLabels(voided: readonly Revocation[], inForce: readonly Revocation[]): LabelEnd[] {
+  const lost = new Map<string, LabelEnd[]>()
+  for (const { ends, labels = {}, issued } of voided.map(({ statement }) => statement))
+    for (const [label, spared] of Object.entries({ ...ends, ...labels })) {
+      // As in `mergeLabels`, sparing a value does not bring it back. Two ends that differ leave none, so they cover all older ones.
+      const isSettling = spared === null || Object.hasOwn(labels, label)
+      const earlier = isSettling ? undefined : lost.get(label)?.findLast((one) => one.spared !== spared)
+      lost.set(label, [...(earlier ? [earlier] : []), { label, spared, issued }])
+    }
   for (const { ends, labels = {}, issued } of inForce.map(({ statement }) => statement)) {
     // Without `ends`, it is about all labels.
     for (const label of ends === undefined ? lost.keys() : Object.keys({ ...ends, ...labels })) {
-      const one = lost.get(label)
-      if (one === undefined || issued < one.issued) continue
       const isListed = Object.hasOwn(labels, label)
       // A statement of all labels may just repeat this one.
       const left = isListed ? labels[label] : ends?.[label]
-      if ((isListed && ends !== undefined) || (left ?? one.spared) === one.spared) lost.delete(label)
+      const isCovered = (one: LabelEnd) =>
+        issued >= one.issued && ((isListed && ends !== undefined) || (left ?? one.spared) === one.spared)
+      const uncovered = lost.get(label)?.filter((one) => !isCovered(one)) ?? []
+      if (uncovered.length > 0) lost.set(label, uncovered)
+      else lost.delete(label)
     }
   }
-  return [...lost.values()]
+  return [...lost.values()].flat()
+}
+
+/** Each is small enough for a delegate to sign. */
+function* statementsFor(key: Uint8Array, lost: readonly LabelEnd[]): Generator<Unsigned> {
+  for (const [issued, some] of Map.groupBy(lost, (one) => one.issued)) {
+    const ends = new Map<string, string | null>()
+    for (const { label, spared } of some) ends.set(label, ends.has(label) ? null : spared)
+    for (const left = [...ends]; left.length > 0; )
+      yield { key, scope: 'labels', labels: {}, ends: Object.fromEntries(left.splice(0, DELEGATE_ENDS_MAX)), issued }
+  }
 }

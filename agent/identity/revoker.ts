@@ -1,7 +1,7 @@
 /** Signs revocations: of a member, of labels, and of what a delegate has signed. exemptions.ts decides what remains of the last. */
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, type Delegation, excessIn, isLetInBy } from '../../protocols/membership/certificate.ts'
-import type { LabelChanges, Labels } from '../../protocols/membership/labels.ts'
+import { DELEGATE_ENDS_MAX, type LabelChanges, type Labels } from '../../protocols/membership/labels.ts'
 import { issueRevocation, type Revocation, type RevocationFields } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
@@ -23,9 +23,6 @@ type RevokerDeps = {
   gave(membership: Membership, key: Uint8Array, what: { labels: Labels }): boolean
   now(): number
 }
-
-/** A delegate's statement has room for this many of the longest labels. */
-const DELEGATE_ENDS_MAX = 4
 
 export class Revoker {
   readonly #deps: RevokerDeps

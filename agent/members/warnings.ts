@@ -172,9 +172,7 @@ export function removalWarnings(
   // A delegate can invent any number of keys.
   const { known = [], unknown = [] } = Object.groupBy(all, ({ key }) => (named.has(hexOf(key)) ? 'known' : 'unknown'))
   const lost = [...known, ...unknown]
-  return lost.slice(0, NAMED_MAX).map(({ key, issuer: by, ends = {} }, nth) => {
-    // Every assignment counts: the member may have another value in a certificate that it does not show.
-    const labels = Object.keys(ends)
+  return lost.slice(0, NAMED_MAX).map(({ key, issuer: by, labels }, nth) => {
     const name = names.nameOf(id, key)
     const peerId = peerIdOf(key)
     const isOwn = sameBytes(by, self.key)

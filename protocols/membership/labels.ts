@@ -11,6 +11,8 @@ export type LabelChanges = Readonly<Record<string, string | null>>
 
 /** Labels in one statement's `ends`: enough for all that an issuer can know of one member. */
 export const ENDS_MAX = 128
+/** A delegate's statement has room for this many of the longest labels. */
+export const DELEGATE_ENDS_MAX = 4
 
 /** A statement that is not void. Without `ends`, it ends every label that it does not list. */
 type LabelStatement = {

@@ -1,4 +1,5 @@
 /** What becomes of the removals of a delegate that the root narrows or revokes while the two are out of contact. */
+import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import type { DelegationWish } from '../../../agent/identity/issuing.ts'
 import type { Membership } from '../../../agent/identity/membership.ts'
@@ -288,4 +289,53 @@ it('repeats a second revocation that keeps fewer members than the one that survi
   meet()
   expect(root.net.revocations.ofCertificates(key)).toHaveLength(2)
   expect([root, gate].flatMap(advice)).toEqual([])
+})
+
+/** Signs a statement about labels on the delegate, as it does for members that it keeps. */
+function state({ gate, key, first }: ReturnType<typeof makeNetwork>, ends: LabelChanges, labels = {}): void {
+  const fields = { network: gate.net.network, key, scope: 'labels' as const, labels, ends, issued: gate.clock.at }
+  const revocation = issueRevocation(fields, gate.key, first)
+  gate.issuer.removals.noteOwn(gate.net, revocation)
+  gate.net.takeRevocation(revocation.bytes, { isOwn: true })
+}
+
+it('no certificate regains a label when the delegate repeats its statements', () => {
+  const values = ['admin', 'user', 'guest']
+  const step = fc.record({ role: fc.constantFrom(null, ...values), isGiven: fc.boolean(), waitMs: fc.nat(1) })
+  const sparedAfterReplaced = ['user', 'admin'].map((role) => ({ role, isGiven: role === 'user', waitMs: 1 }))
+  fc.assert(
+    fc.property(fc.array(step, { minLength: 2, maxLength: 5 }), (steps) => {
+      const network = makeNetwork()
+      const { root, gate, key } = network
+      for (const { role, isGiven, waitMs } of steps) {
+        gate.clock.at += waitMs
+        if (isGiven && role !== null) state(network, {}, { role })
+        else state(network, { role })
+      }
+      const usable = ({ net }: Node) => values.filter((role) => net.labelsOf({ key, labels: { role } }).role === role)
+      const before = usable(gate)
+      network.delegate()
+      network.meet()
+      expect(before).toEqual(expect.arrayContaining(usable(root)))
+      expect([root, gate].flatMap(advice)).toEqual([])
+    }),
+    { numRuns: 20, examples: [[sparedAfterReplaced]] },
+  )
+})
+
+it('repeats the ends of many long labels, and advises no more than a command takes', () => {
+  const network = makeNetwork()
+  const { root, gate, key, delegate, meet } = network
+  const long = Array.from({ length: 20 }, (_, nth) => `l${nth}`.padEnd(32, 'x'))
+  for (const label of long) state(network, { [label]: 'v'.repeat(63) })
+  delegate({ may: [] })
+  meet()
+  expect(
+    advice(gate)
+      .join()
+      .match(/--remove/g),
+  ).toHaveLength(16)
+  delegate()
+  meet()
+  expect(root.net.labelsOf({ key, labels: Object.fromEntries(long.map((label) => [label, 'old'])) })).toEqual({})
 })
