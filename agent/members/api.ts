@@ -241,6 +241,8 @@ const networkDetail = z.object({
   /** `may` includes `issue`: this node can invite and renews certificates. */
   issues: z.boolean(),
   delegation: delegatedRights.exactOptional(),
+  /** Other keys with a delegation, even if they show no certificate. */
+  delegates: z.array(delegatedRights.extend({ peerId, name: z.string().nullable() })).exactOptional(),
   /** `here`: never exported, so this node has the only copy. */
   rootKey: z.enum(['here', 'exported', 'absent']),
   /** null until a policy has been received. */

@@ -316,6 +316,7 @@ export class MembershipViews {
   detail(membership: Membership): NetworkDetail {
     const may = RIGHTS.filter((right) => membership.can(right) !== undefined)
     const running = this.#parts.running.getClosed(membership.id)
+    const delegates = this.#otherDelegates(membership)
     return {
       id: membership.id,
       name: membership.name,
@@ -328,10 +329,20 @@ export class MembershipViews {
       may,
       issues: may.includes('issue'),
       ...delegationOf(membership, membership.self.key),
+      ...(delegates.length > 0 && { delegates }),
       rootKey: membership.rootKey,
       policyVersion: membership.policy?.statement.version ?? null,
       invitations: this.invitations(membership.id),
     }
+  }
+
+  #otherDelegates(membership: Membership): NonNullable<NetworkDetail['delegates']> {
+    const keys = new Map(membership.delegations().map(({ subject }) => [peerIdOf(subject), subject]))
+    keys.delete(peerIdOf(membership.self.key))
+    return [...keys].flatMap(([peerId, key]) => {
+      const { delegation } = delegationOf(membership, key)
+      return delegation ? [{ ...delegation, peerId, name: this.signer(membership, key).name }] : []
+    })
   }
 
   invitation({ network, name, issued, expires, ...rest }: Invitation): InvitationView {

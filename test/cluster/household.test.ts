@@ -214,6 +214,7 @@ describe('a household', () => {
     await type(nas, 'network delegate home kids --may issue,revoke --labels role=ci --days 7')
     const shown = /Delegation +issue, revoke; only the labels role=ci; expires in 7 d/
     expect(await type(nas, 'member show kids')).toMatch(shown)
+    expect(await type(nas, 'network show')).toMatch(/^Delegates\n *kids +issue, revoke; only the labels role=ci/m)
     expect(await declined('network delegate home kids --may issue,revoke,policy')).toMatch(
       /^So far, kids \S+ may only assign the labels role=ci\. This lifts that limit/,
     )
@@ -223,6 +224,7 @@ describe('a household', () => {
     expect(await type(nas, 'network delegate home kids --may none')).toContain('no longer a delegate')
     await soon(() => type(laptop, 'network show')).toContain('cannot invite, revoke or set the policy')
     expect(await type(nas, 'member show kids')).not.toContain('Delegation')
+    expect(await type(nas, 'network show')).not.toContain('Delegates')
     await type(nas, 'network delegate home kids')
     await soon(() => type(laptop, 'network show')).toMatch(/Rights +issue/)
   })

@@ -91,8 +91,12 @@ function endedPolicyLines(effects: string[] | undefined, network: string, willAs
 
 /** For `agent member show` and `agent network show`. */
 export function delegationFields(rights: DelegatedRights | undefined, nowMs: number): [string, string][] {
-  if (rights === undefined) return []
+  return rights === undefined ? [] : [['Delegation', delegationText(rights, nowMs)]]
+}
+
+/** `issue, revoke; only the names ci-*; expires in 7 d`. */
+export function delegationText(rights: DelegatedRights, nowMs: number): string {
   const limits = limitsText(rights)
   const only = limits === '' ? '' : `; only ${limits}`
-  return [['Delegation', `${printable(rights.may.join(', '))}${only}; ${endingText(endingOf(rights, nowMs))}`]]
+  return `${printable(rights.may.join(', '))}${only}; ${endingText(endingOf(rights, nowMs))}`
 }

@@ -8,7 +8,7 @@ import type { Terminal } from '../../cli/terminal.ts'
 import { addShare, addShareStoreOptions, offerStore, type ShareStoreOptions } from '../../nix/commands/share.ts'
 import { printable } from '../../printable.ts'
 import type { NetworkDetail, NetworkList, NetworkView } from '../api.ts'
-import { delegationFields } from './delegation.ts'
+import { delegationFields, delegationText } from './delegation.ts'
 import { invitationTable, inviteFirst } from './invite.ts'
 import { labelsText, readName } from './labels.ts'
 import { endingOf, endingText, renewalText } from './lifetime.ts'
@@ -111,7 +111,7 @@ function addShowNetwork(line: CommandLine, parent: Command): void {
   const show = line.command({
     parent,
     usage: 'show [network]',
-    summary: 'show the details of a network: rights, root key, invitations',
+    summary: 'show the details of a network: rights, root key, delegates, invitations',
     examples: [
       ['network show', 'the default network'],
       ['network show home', 'one of several'],
@@ -198,7 +198,7 @@ export function networksScreen(
 }
 
 function networkScreen(network: NetworkDetail, terminal: Terminal, nowMs: number): string[] {
-  const { member, invitations } = network
+  const { member, invitations, delegates = [] } = network
   const ending = endingOf(member, nowMs)
   const labels = labelsText(member.labels)
   const shown = printable(network.name)
@@ -225,11 +225,13 @@ function networkScreen(network: NetworkDetail, terminal: Terminal, nowMs: number
           `${terminal.style('red', '!')} This machine is no longer a member of ${shown}: ${printable(why)}`,
           `  ${printable(next)}`,
         ]
+  const delegateLines = fields(delegates.map((one) => [printable(one.name ?? one.peerId), delegationText(one, nowMs)]))
   return [
     terminal.style('bold', shown),
     '',
     ...fields(entries),
     ...fault,
+    ...(delegates.length > 0 ? ['', network.delegation ? 'Other delegates' : 'Delegates', ...delegateLines] : []),
     ...(invitations.length > 0 ? ['', 'Invitations made here', ...invitationTable(invitations, terminal, nowMs)] : []),
   ]
 }
