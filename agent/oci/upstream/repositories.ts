@@ -417,6 +417,8 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     const { answers } = this.#init
     const remote = await registry.head(path, { tag }, signal)
     if (remote === undefined) {
+      // The tag has turned out to be private while this request waited, so the 404 may only mean that it lacks the login.
+      if (name.isForAnyone && answers.get(registry.prefix, path, tag)?.isPrivate) return undefined
       this.#withdraw(target, tag)
       answers.drop(registry.prefix, path, tag)
       return undefined
