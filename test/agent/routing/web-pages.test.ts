@@ -296,6 +296,7 @@ it("checks a form that follows a request whose User-Agent the app's own page has
   const { passed, told } = await sent(own, requestOf('POST', [NAME, 'Origin: http://evil.example']))
   expect(passed).toBe(own)
   expect(told).toContain('403 Forbidden')
+  expect(told).toContain('cross-origin-resource-policy: same-origin')
 })
 
 it.each(['localhost:8000', 'laptop:8000'])(
