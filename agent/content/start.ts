@@ -24,6 +24,7 @@ import { Holdings } from './holdings.ts'
 import { Recipients } from './serve/recipients.ts'
 import type { PieceServerInit } from './serve/server.ts'
 import { PieceServer } from './serve/server.ts'
+import { SideTraffic } from './serve/side-traffic.ts'
 import { Uploads } from './serve/uploads.ts'
 import { Sides } from './sides.ts'
 import { BlobIndex } from './store/blob-index.ts'
@@ -85,7 +86,10 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   stack.use(index.notes)
   const hostOf = (peerId: string) => host.hostOf(peerId)
   const rangeOfPeer = (peerId: string) => siteOf(rangeOf(hostOf(peerId) ?? ''))
-  const uploads = stack.use(new Uploads({ rateBytes: config.uploadRateBytes, isMember, rangeOf: rangeOfPeer }))
+  const sharing = { rateBytes: config.uploadRateBytes, isMember, rangeOf: rangeOfPeer }
+  const uploads = stack.use(new Uploads(sharing))
+  const sideTraffic = stack.use(new SideTraffic(sharing))
+  host.useOutputLimit(sideTraffic)
 
   const bulk = port === undefined ? undefined : stack.use(new BulkConnections({ streams, hostOf, log }))
   const mayAsk = access.mayAsk.bind(access)
@@ -115,6 +119,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
     arriving,
     onAsked,
     uploads,
+    sideTraffic,
     recipients,
     onServed,
     sign,
@@ -148,6 +153,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
     shared,
     downloads,
     uploads,
+    sideTraffic,
     recipients,
     pieces,
     bulkServer,

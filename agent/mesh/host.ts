@@ -24,6 +24,7 @@ import { Connections, groupOf, isBusy, isGone, type Link, standingOf } from './c
 import type { PubSub } from './gossip.ts'
 import { Identifying } from './identifying.ts'
 import { BufferTotals } from './limits/buffer-totals.ts'
+import { holdOutput, type OutputLimit } from './limits/held-output.ts'
 import { type HandleOptions, ServedStreams } from './limits/served-streams.ts'
 import { StrangersTime } from './limits/strangers-time.ts'
 import { closedGracefully, Liveness } from './liveness.ts'
@@ -113,6 +114,7 @@ export class Host implements Streams, AsyncDisposable {
   readonly #latest = new Map<string, Connection>()
   readonly #strangersTime: StrangersTime
   readonly #bufferTotals: BufferTotals
+  #outputLimit: OutputLimit | undefined
   #lan: Lan | undefined
   #relays: Pick<Relays, 'knows' | 'reach'> | undefined
   #announced: DiallerOptions['announced'] = () => undefined
@@ -326,6 +328,11 @@ export class Host implements Streams, AsyncDisposable {
     this.#wasOfUse = wasOfUse
   }
 
+  /** Sets what the output of all streams waits for. */
+  useOutputLimit(limit: OutputLimit): void {
+    this.#outputLimit = limit
+  }
+
   /** For Relays: ensures a direct connection. */
   async connectDirect(peerId: string, signal: AbortSignal): Promise<void> {
     if (!this.isDirect(peerId)) await this.#dialler.dialKnown(peerIdFromString(peerId), signal)
@@ -489,6 +496,7 @@ export class Host implements Streams, AsyncDisposable {
       this.#connections.makeRoomFor(detail)
       this.#strangersTime.watch(detail)
       this.#bufferTotals.watch(detail)
+      holdOutput(detail, () => this.#outputLimit)
     })
     node.addEventListener('peer:identify', ({ detail }) => {
       const peerId = detail.peerId.toString()

@@ -20,7 +20,8 @@ export const STORAGE_KEYS = {
     byDefault: () => 'off',
     reloads: true,
     help: 'limit on content sent to peers, in bytes per second, or off',
-    details: 'Shared fairly among the requesting peers.',
+    details:
+      'Shared fairly among the requesting peers. Other traffic to strangers, such as records, gets a further quarter of it, or at least 64 KiB/s.',
   },
   lanes: {
     field: 'lanePort',

@@ -138,6 +138,7 @@ export function startStorage({ config: { state: directory }, log }: Context<Daem
     configure({ quotaBytes, uploadRateBytes }) {
       blobs.setQuota(quotaBytes)
       content.uploads.setRate(uploadRateBytes)
+      content.sideTraffic.setRate(uploadRateBytes)
     },
   }
   /** For `agent status`. */

@@ -14,6 +14,7 @@ import { Frames } from '../../../protocols/frame.ts'
 import { answerPieces, type BlobUse, PIECES_PROTOCOL } from '../../../protocols/pieces/exchange.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
+import type { OutputLimit } from '../../mesh/limits/held-output.ts'
 import { reportedActivity } from '../../mesh/limits/served-streams.ts'
 import type { Streams } from '../../mesh/streams.ts'
 import type { BulkFrames } from '../bulk/frames.ts'
@@ -53,6 +54,8 @@ export type PieceServerInit = {
   quietMsMax?: number
   /** Shared with whatever else sends pieces to peers. */
   uploads?: Uploads
+  /** Limits the responses that are not pieces. */
+  sideTraffic?: OutputLimit
   recipients?: Recipients
   /** Counts bytes served to a peer; `isBegin` if they include the start of the blob. */
   onServed?: (digest: Digest, bytes: number, isBegin: boolean) => void
@@ -153,6 +156,19 @@ export class PieceServer implements AsyncDisposable {
     }
   }
 
+  #limited(frames: Frames | BulkFrames, peerId: string): Parameters<typeof answerPieces>[0] {
+    const { sideTraffic } = this.#init
+    return {
+      read: frames.read.bind(frames),
+      writeBytes: frames.writeBytes.bind(frames),
+      turn: frames.turn.bind(frames),
+      async write(bytes, signal) {
+        if (sideTraffic?.appliesTo(peerId)) await sideTraffic.turn(peerId, bytes.byteLength, signal)
+        await frames.write(bytes, signal)
+      },
+    }
+  }
+
   async #serve(frames: Frames | BulkFrames, peerId: string, onSent: (bytes: number) => void): Promise<void> {
     const { holdings, lists, arriving = () => undefined, sign, log, quietMsMax = QUIET_MS_MAX } = this.#init
     using deadline = new Deadline(quietMsMax, this.#stopping.signal)
@@ -177,7 +193,7 @@ export class PieceServer implements AsyncDisposable {
       isUnchecked,
     })
     try {
-      await answerPieces(frames, source, deadline.signal, (writtenBytes) => {
+      await answerPieces(this.#limited(frames, peerId), source, deadline.signal, (writtenBytes) => {
         this.#servedBytes += writtenBytes
         onSent(writtenBytes)
         deadline.wind()
