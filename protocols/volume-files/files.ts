@@ -40,8 +40,18 @@ const request = z.discriminatedUnion('op', [
   z.object({ op: z.literal('read'), ...opened, path, offset: integer, length: integer.max(READ_BYTES_MAX) }),
 ])
 
-const target = latin1.refine((text) => text.length <= PATH_BYTES_MAX && /^[^\0]+$/.test(text))
-const entry = z.tuple([latin1, integer.max(0xffff), integer, integer, target.nullable()])
+const isTarget = (text: string) => text.length <= PATH_BYTES_MAX && /^[^\0\u0100-\uffff]+$/.test(text)
+const mode = integer.max(0xffff)
+/** A decoded entry, for whoever gets it second-hand. `mode` includes the type. Only a symbolic link has a `target`. */
+export const fileEntry = z.object({
+  name: z.string().max(NAME_BYTES_MAX),
+  mode,
+  sizeBytes: integer,
+  modifiedMs: integer,
+  target: z.string().refine(isTarget).exactOptional(),
+})
+export const fileEntries = z.array(fileEntry).max(ENTRIES_MAX)
+const entry = z.tuple([latin1, mode, integer, integer, latin1.refine(isTarget).nullable()])
 const reply = z.object({
   error: z.string().optional(),
   entries: z.array(entry).max(ENTRIES_MAX).default([]),
@@ -50,8 +60,7 @@ const reply = z.object({
 })
 
 export type FilesRequest = z.infer<typeof request>
-/** `mode` includes the type. Only a symbolic link has a `target`. */
-export type FileEntry = { name: string; mode: number; sizeBytes: number; modifiedMs: number; target?: string }
+export type FileEntry = z.infer<typeof fileEntry>
 /** `length` raw bytes follow the frame. */
 export type FilesReply = { entries: FileEntry[]; more: boolean; length: number }
 export type Refusal = 'absent' | 'refused' | 'busy'
@@ -96,12 +105,15 @@ export function decodeReply(frame: Uint8Array, asked: FilesRequest): FilesReply 
   const entries = tuples.map(([name, mode, sizeBytes, modifiedMs, target]) => {
     return { name, mode, sizeBytes, modifiedMs, ...(target !== null && { target }) }
   })
-  const isInOrder = (after = '') =>
-    entries.every(({ name }, nth) => isName(name) && name > (entries[nth - 1]?.name ?? after))
-  const fits = asked.op === 'list' ? isInOrder(asked.after) : entries.length <= Number(asked.op === 'stat')
+  const fits = asked.op === 'list' ? isInOrder(entries, asked.after) : entries.length <= Number(asked.op === 'stat')
   if (!fits || (more && entries.length === 0) || length > (asked.op === 'read' ? asked.length : 0))
     throw new WireError('malformed', 'the reply does not fit the request')
   return { entries, more, length }
+}
+
+/** Whether a page of a directory has valid names in ascending order, all after `after`. */
+export function isInOrder(entries: readonly FileEntry[], after = ''): boolean {
+  return entries.every(({ name }, nth) => isName(name) && name > (entries[nth - 1]?.name ?? after))
 }
 
 function bytesOf(text: string): Uint8Array {

@@ -4,7 +4,7 @@ import { untilAborted, withTimeout } from '../../abort.ts'
 import type { Client } from '../../api/client.ts'
 import { AgentError } from '../../error.ts'
 import type { Listing, Opened } from './api.ts'
-import type { Tree } from './fuse.ts'
+import type { Tree } from './steady-tree.ts'
 
 /** Once calls have been failing for this long, each gets a single attempt, until one succeeds. */
 const OUTAGE_MS_MAX = 30_000

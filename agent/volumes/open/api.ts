@@ -1,7 +1,7 @@
 /** The local API for reading a snapshot's files. Names and paths are bytes, written as latin1; a path is relative, and empty for the root. */
 import { z } from 'zod'
 import { snapshotName, volumeKey } from '../../../protocols/volume/volume.ts'
-import { isName, isPath, READ_BYTES_MAX } from '../../../protocols/volume-files/files.ts'
+import { fileEntries, isName, isPath, READ_BYTES_MAX } from '../../../protocols/volume-files/files.ts'
 import { type Route, route } from '../../api/route.ts'
 import { count, networkRef } from '../../api/schemas.ts'
 import type { FileReader } from './file-reader.ts'
@@ -9,14 +9,7 @@ import type { FileReader } from './file-reader.ts'
 /** `volume` is `NAME.ID`. */
 const opened = z.strictObject({ network: networkRef, volume: volumeKey, snapshot: snapshotName })
 const place = opened.extend({ path: z.string().refine(isPath, 'is not a path in a volume') })
-const entry = z.object({
-  name: z.string(),
-  mode: count,
-  sizeBytes: count,
-  modifiedMs: count,
-  target: z.string().exactOptional(),
-})
-const listing = z.object({ entries: z.array(entry), more: z.boolean() })
+const listing = z.object({ entries: fileEntries, more: z.boolean() })
 
 export type Opened = z.infer<typeof opened>
 export type Listing = z.infer<typeof listing>

@@ -1,10 +1,9 @@
 /**
  * Serves an immutable tree to the kernel, read-only, in the protocol of <linux/fuse.h> on a little-endian machine. Requests run concurrently.
  *
- * The tree is untrusted. Only files, directories and symbolic links are shown. Files and directories belong to this user, who can read all of them,
+ * The tree is untrusted: see steady-tree.ts. Only files, directories and symbolic links are shown. Files and directories belong to this user, who can read all of them,
  * and have no special permission bits. Memory grows only with what the kernel has open or cached.
  */
-import { hash } from 'node:crypto'
 import { closeSync, constants as fs, read, readFileSync, writevSync } from 'node:fs'
 import { constants } from 'node:os'
 import { promisify } from 'node:util'
@@ -12,6 +11,7 @@ import { AgentError } from '../../error.ts'
 import { NO_UID } from '../../held-path.ts'
 import type { Entry } from '../disk/disks.ts'
 import { type OpenFile, ReadAhead } from './read-ahead.ts'
+import { childOf, idOf, SteadyTree, type Tree } from './steady-tree.ts'
 
 const { EACCES, EINTR, EIO, ENAMETOOLONG, ENOENT, ENOSYS } = constants.errno
 const OP = {
@@ -50,13 +50,6 @@ const SKIPPED_PAGES_MAX = 256
 const ROOT = 1n
 const SIGKILL_BIT = 0x100
 
-/** Paths are components joined by `/`, as latin1, and empty for the root. A method rejects with `not-allowed` for EACCES; anything else is EIO. */
-export type Tree = {
-  stat(path: string): Promise<Entry | null>
-  list(path: string, after: string | undefined): Promise<{ entries: Entry[]; more: boolean }>
-  read(path: string, offset: number, length: number, signal?: AbortSignal): Promise<Uint8Array>
-}
-
 type Node = { path: string; entry: Entry; lookups: bigint }
 /** One page of a directory; `first` is the position of its first entry. */
 type Page = { first: number; entries: Entry[]; after: string | undefined; more: boolean }
@@ -67,7 +60,7 @@ const NO_PAGE: Page = { first: 0, entries: [], after: undefined, more: true }
 
 export class FuseServer {
   readonly #fd: number
-  readonly #tree: Tree
+  readonly #tree: SteadyTree
   readonly #nodes = new Map<bigint, Node>()
   readonly #files = new Map<bigint, OpenFile>()
   readonly #pages = new Map<bigint, Page>()
@@ -78,7 +71,7 @@ export class FuseServer {
 
   constructor(fd: number, tree: Tree, root: Entry) {
     this.#fd = fd
-    this.#tree = tree
+    this.#tree = new SteadyTree(tree)
     this.#nodes.set(ROOT, { path: '', entry: { ...root, mode: fs.S_IFDIR | (root.mode & 0o777) }, lookups: 1n })
   }
 
@@ -93,6 +86,7 @@ export class FuseServer {
         const { code = '' } = error as NodeJS.ErrnoException
         if (['EINTR', 'EAGAIN', 'ENOENT'].includes(code)) continue
         this.#pending.clear()
+        this.#tree[Symbol.dispose]()
         closeSync(this.#fd)
         if (code === 'ENODEV' || code === 'ECONNABORTED') return
         throw error
@@ -172,12 +166,12 @@ export class FuseServer {
 
   async #lookUp(parent: Node, name: string): Promise<Result> {
     if (name.length > NAME_BYTES_MAX) return ENAMETOOLONG
-    const path = childOf(parent, name)
-    const entry = this.#nodes.get(idOf(path))?.entry ?? (await this.#tree.stat(path))
+    const path = childOf(parent.path, name)
+    const entry = await this.#tree.stat(path)
     return entry !== null && isShown(entry) ? this.#remember(path, entry) : ENOENT
   }
 
-  /** Returns a `fuse_entry_out`, which the kernel counts as one lookup. A node keeps the attributes that it first had. */
+  /** Returns a `fuse_entry_out`, which the kernel counts as one lookup. */
   #remember(path: string, entry: Entry): Uint8Array[] {
     const id = idOf(path)
     const node = this.#nodes.get(id) ?? { path, entry, lookups: 0n }
@@ -221,7 +215,7 @@ export class FuseServer {
     const parts: Uint8Array[] = []
     let leftBytes = length
     for (const [nth, entry] of [...dots, ...page.entries.slice(start - page.first)].entries()) {
-      const path = childOf(node, entry.name)
+      const path = childOf(node.path, entry.name)
       const isDot = nth < dots.length
       const dirent = direntOf(isDot ? id : idOf(path), offset + nth + 1, entry)
       leftBytes -= ENTRY_BYTES + dirent.length
@@ -235,15 +229,6 @@ export class FuseServer {
 
 function isShown({ mode }: Entry): boolean {
   return [fs.S_IFREG, fs.S_IFDIR, fs.S_IFLNK].includes(mode & fs.S_IFMT)
-}
-
-function childOf({ path }: Node, name: string): string {
-  return path === '' ? name : `${path}/${name}`
-}
-
-/** Also the inode number, which thus stays the same after the kernel has forgotten a node. */
-function idOf(path: string): bigint {
-  return (hash('sha256', path, 'buffer').readBigUInt64LE() >> 2n) + ROOT + 1n
 }
 
 function words(...values: bigint[]): Uint8Array {

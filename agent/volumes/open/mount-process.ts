@@ -3,6 +3,8 @@
  * restarts of the agent. It takes its orders from that command's first message, and replies once the mount is there.
  */
 import { once } from 'node:events'
+import { parseAs } from '../../../protocols/schema.ts'
+import { fileEntry } from '../../../protocols/volume-files/files.ts'
 import { Client } from '../../api/client.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Entry } from '../disk/disks.ts'
@@ -22,7 +24,8 @@ const report = (message: Report) => process.send?.(message, () => process.connec
 
 try {
   const tree = new AgentTree(new Client(async () => sockets), opened)
-  const serving = new FuseServer(await mount(directory, name), tree, root).serve()
+  const top = parseAs(fileEntry, root)
+  const serving = new FuseServer(await mount(directory, name), tree, top).serve()
   // An ordinary exit would wait for the thread that reads the kernel's requests, and leave the mount hanging.
   const abandon = () => {
     unmountSoon(directory)

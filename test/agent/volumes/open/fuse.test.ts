@@ -10,12 +10,13 @@ import { Client } from '../../../../agent/api/client.ts'
 import { AgentError } from '../../../../agent/error.ts'
 import type { Entry } from '../../../../agent/volumes/disk/disks.ts'
 import { AgentTree } from '../../../../agent/volumes/open/agent-tree.ts'
-import { FuseServer, type Tree } from '../../../../agent/volumes/open/fuse.ts'
+import { FuseServer } from '../../../../agent/volumes/open/fuse.ts'
 import { mount, openDirectories, unmount } from '../../../../agent/volumes/open/fusermount.ts'
+import { SteadyTree, type Tree } from '../../../../agent/volumes/open/steady-tree.ts'
 import { run } from '../../../agents.ts'
 import { needs } from '../../../needs.ts'
 
-const { S_IFCHR, S_IFDIR, S_IFIFO, S_IFREG } = constants
+const { S_IFCHR, S_IFDIR, S_IFIFO, S_IFLNK, S_IFREG } = constants
 const MIB = 2 ** 20
 const entry = (name: string, mode = S_IFREG | 0o644, sizeBytes = 10): Entry => ({
   name,
@@ -27,6 +28,7 @@ const ROOT = [
   entry('denied'),
   entry('device', S_IFCHR | 0o666),
   entry('endless', S_IFDIR),
+  entry('fickle', S_IFDIR),
   entry('fifo', S_IFIFO | 0o666),
   entry('film', S_IFREG, 2 ** 50),
   entry('lost'),
@@ -37,6 +39,8 @@ const ROOT = [
 const MANY = Array.from({ length: 1_300 }, (_, nth) => entry(String(nth).padStart(4, '0')))
 const nowhere = new AgentTree(new Client(async () => ['/nonexistent']), { network: '', volume: '', snapshot: '' }, 100)
 const reads: { offset: number; length: number }[] = []
+const LINK = { ...entry('f', S_IFLNK), target: '/etc/shadow' }
+const fickle = [LINK]
 const stuck = Promise.withResolvers<void>()
 
 const tree: Tree = {
@@ -47,6 +51,7 @@ const tree: Tree = {
   },
   async list(path, after = '') {
     if (path === 'endless') return { entries: [entry(`${after}x`, S_IFIFO)], more: true }
+    if (path === 'fickle') return { entries: [fickle.shift() ?? entry('f')], more: false }
     const rest = (path === '' ? ROOT : MANY).filter(({ name }) => name > after)
     return { entries: rest.slice(0, 512), more: rest.length > 512 }
   },
@@ -58,6 +63,26 @@ const tree: Tree = {
     return new Uint8Array(Float64Array.from({ length: length / 8 }, (_, nth) => offset + 8 * nth).buffer)
   },
 }
+
+describe('a lying tree', () => {
+  const listing = (entries: Entry[]) => new SteadyTree({ ...tree, list: async () => ({ entries, more: false }) })
+
+  it.each([['f', 'f'], ['g', 'f'], ['b'], ['\u0166'], ['f\0'], ['f/g']])('cannot list %j after b', async (...names) => {
+    using steady = listing(names.map((name) => entry(name)))
+    await expect(steady.list('', 'b')).rejects.toThrow('invalid or repeated')
+  })
+
+  it.each([{ mode: 2 ** 32 + S_IFLNK }, { sizeBytes: -1 }, { target: 'a\0' }])('cannot state %j', async (wrong) => {
+    using steady = listing([{ ...LINK, ...wrong }])
+    await expect(steady.list('', undefined)).rejects.toThrow(Object.keys(wrong)[0])
+  })
+
+  it('cannot deny a link that it has listed', async () => {
+    using steady = listing([...MANY.slice(0, 511), LINK])
+    for (let nth = 0; nth < 4; nth++) await steady.list(`d${nth}`, undefined)
+    expect(await steady.stat('d0/f')).toMatchObject({ mode: S_IFLNK, target: LINK.target })
+  })
+})
 
 describe('an open snapshot', needs('fuse'), () => {
   let directory: string
@@ -81,7 +106,7 @@ describe('an open snapshot', needs('fuse'), () => {
   it('has no special files or bits, and cannot be changed', async () => {
     expect(openDirectories()).toContain(directory)
     expect(await shell('findmnt -no OPTIONS "$0"')).toMatch(/^ro,nosuid,nodev/)
-    expect(await shell('echo *')).toBe('denied endless film lost many setuid short')
+    expect(await shell('echo *')).toBe('denied endless fickle film lost many setuid short')
     expect(await shell('stat -c "%a %u %.1Y" setuid film')).toBe(
       `755 ${process.getuid?.()} 1.5\n400 ${process.getuid?.()} 1.5`,
     )
@@ -92,6 +117,10 @@ describe('an open snapshot', needs('fuse'), () => {
   it('lists a directory of several pages', async () => {
     const names = ['.', '..', ...MANY.map(({ name }) => name)].join('\n')
     expect(await shell('ls -f many')).toBe(names)
+  })
+
+  it('never lists a link as a file later', async () => {
+    expect(await shell('find fickle -type l; find fickle -type l')).toBe('fickle/f\nfickle/f')
   })
 
   it('fails instead of hanging or passing on wrong data', async () => {

@@ -1,0 +1,79 @@
+/**
+ * Makes an untrusted tree behave like a snapshot: entries are well formed and listed once, and a path stays what it first was. Otherwise a holder or
+ * a compromised agent could show `cp` a link and then a file under one name, and so read or write any file as the user who copies.
+ */
+import { hash } from 'node:crypto'
+import { DatabaseSync, type StatementSync } from 'node:sqlite'
+import { parseAs } from '../../../protocols/schema.ts'
+import { fileEntries, fileEntry, isInOrder } from '../../../protocols/volume-files/files.ts'
+import { AgentError } from '../../error.ts'
+import type { Entry } from '../disk/disks.ts'
+
+/** Of 4 KiB each: a GiB, for about thirty million paths. Further ones fail. */
+const PAGES_MAX = 2 ** 18
+
+/** Paths are components joined by `/`, as latin1, and empty for the root. A method rejects with `not-allowed` for EACCES; anything else is EIO. */
+export type Tree = {
+  stat(path: string): Promise<Entry | null>
+  list(path: string, after: string | undefined): Promise<{ entries: Entry[]; more: boolean }>
+  read(path: string, offset: number, length: number, signal?: AbortSignal): Promise<Uint8Array>
+}
+
+export class SteadyTree implements Tree, Disposable {
+  readonly read: Tree['read']
+  readonly #tree: Tree
+  /** Temporary: beyond 2 MiB it moves to a file that has no name. */
+  readonly #db = new DatabaseSync('')
+  readonly #select: StatementSync
+  readonly #insert: StatementSync
+
+  constructor(tree: Tree) {
+    this.read = tree.read.bind(tree)
+    this.#tree = tree
+    this.#db.exec(`PRAGMA journal_mode = MEMORY; PRAGMA max_page_count = ${PAGES_MAX};
+      CREATE TABLE seen (id INTEGER PRIMARY KEY, mode INTEGER, sizeBytes INTEGER, modifiedMs INTEGER, target TEXT) STRICT`)
+    this.#select = this.#db.prepare('SELECT mode, sizeBytes, modifiedMs, target FROM seen WHERE id = ?')
+    this.#insert = this.#db.prepare('INSERT INTO seen VALUES (?, ?, ?, ?, ?)')
+  }
+
+  /** Does not ask for a path that has been listed, since programs take a failed `lstat` to mean that it is no link. */
+  async stat(path: string): Promise<Entry | null> {
+    const id = idOf(path)
+    const seen = this.#seen(id, '')
+    if (seen !== undefined) return seen
+    const said = await this.#tree.stat(path)
+    return said === null ? null : this.#first(id, parseAs(fileEntry, said))
+  }
+
+  async list(path: string, after: string | undefined): ReturnType<Tree['list']> {
+    const said = await this.#tree.list(path, after)
+    const entries = parseAs(fileEntries, said.entries)
+    if (!isInOrder(entries, after) || (said.more && entries.length === 0))
+      throw new AgentError('corrupt', 'the directory has invalid or repeated names')
+    return { entries: entries.map((one) => this.#first(idOf(childOf(path, one.name)), one)), more: said.more }
+  }
+
+  [Symbol.dispose](): void {
+    this.#db.close()
+  }
+
+  #seen(id: bigint, name: string): Entry | undefined {
+    const row = this.#select.get(id) as Omit<Entry, 'name'> | undefined
+    return row && { ...row, name }
+  }
+
+  #first(id: bigint, entry: Entry): Entry {
+    const seen = this.#seen(id, entry.name)
+    if (seen === undefined) this.#insert.run(id, entry.mode, entry.sizeBytes, entry.modifiedMs, entry.target ?? '')
+    return seen ?? entry
+  }
+}
+
+export function childOf(path: string, name: string): string {
+  return path === '' ? name : `${path}/${name}`
+}
+
+/** A path's node id and inode number, which thus stays the same after the kernel has forgotten the node. 1 is the root's. */
+export function idOf(path: string): bigint {
+  return (hash('sha256', path, 'buffer').readBigUInt64LE() >> 2n) + 2n
+}
