@@ -160,6 +160,9 @@ export class Issuer {
     const had = [...held.map((one) => one.labels), membership.labelsOf({ key: subject, labels: {} })]
     const changes = { ...Object.fromEntries(had.flatMap(Object.keys).map((label) => [label, null])), ...labels }
     const by = membership.labeller(labels)
+    // Whoever has a token decides how often this happens, and must leave room for the user's revocations.
+    if (by?.delegation && membership.revocations.isHalfFull(by.signer.publicKey))
+      throw new AgentError('not-allowed', 'this delegate has signed too many changes to admit a known key again')
     if (by !== undefined) return this.#issue(membership, wanted, held, { stated: { changes, by } })
     this.check(membership, wanted)
     const kept = remaining(membership, subject, { ...labels, ...this.#copied(membership, subject, held, wanted.name) })
@@ -260,7 +263,7 @@ export class Issuer {
     const source = held.find(({ chain }) => chain.statement.name === member.name)
     const name = source?.name ?? this.naming.current(membership.id, member) ?? member.name
     const certified = this.#copied(membership, key, held, name)
-    checkLabels(assignedBy({ ...membership.labelsOf({ key, labels: certified }), ...changes }))
+    checkLabels(assignedBy({ ...membership.labelsOf({ key, name, labels: certified }), ...changes }))
     const labels = assignedBy({ ...certified, ...changes })
     const by = membership.labeller(assignedBy(changes))
     const isAddition = () =>
@@ -346,7 +349,7 @@ export class Issuer {
     return (
       held[0] && {
         name: held[0].name,
-        labels: membership.labelsOf({ key, labels: this.#copied(membership, key, held) }),
+        labels: membership.labelsOf({ key, name: held[0].name, labels: this.#copied(membership, key, held) }),
       }
     )
   }

@@ -212,9 +212,8 @@ function lostLabels(voided: readonly Revocation[], inForce: readonly Revocation[
   const lost = new Map<string, LabelEnd[]>()
   for (const { ends, labels = {}, issued } of voided.map(({ statement }) => statement))
     for (const [label, spared] of Object.entries({ ...ends, ...labels })) {
-      // As in `mergeLabels`, sparing a value does not bring it back. Two ends that differ leave none, so they cover all older ones.
-      const isSettling = spared === null || Object.hasOwn(labels, label)
-      const earlier = isSettling ? undefined : lost.get(label)?.findLast((one) => one.spared !== spared)
+      // A void assignment only spares its value, which does not bring it back. Two ends that differ leave none, so they cover all older ones.
+      const earlier = spared === null ? undefined : lost.get(label)?.findLast((one) => one.spared !== spared)
       lost.set(label, [...(earlier ? [earlier] : []), { label, spared, issued }])
     }
   for (const { ends, labels = {}, issued } of inForce.map(({ statement }) => statement)) {

@@ -423,16 +423,24 @@ export class Revocations {
       cached = { byName: new Map(), from: now, until }
       this.#labels.set(hex, cached)
     }
-    const merged = cached.byName.get(name) ?? this.#merge(key, name, now)
+    const merged = cached.byName.get(name) ?? this.#mergeFor(key, name, now)
     setLatest(cached.byName, name, merged, MERGED_NAMES_MAX)
     return merged(certified, countMax)
   }
 
-  #merge(key: Uint8Array, name: string | undefined, now: number): Merged {
+  #mergeFor(key: Uint8Array, name: string | undefined, now: number): Merged {
+    if (name !== undefined) return this.#merge(key, now, (pattern) => fitsName(pattern, name))
+    // Where a delegate's statement fits, it masks an older one that gives the label without a certificate.
+    const [fitting, other] = [this.#merge(key, now, () => true), this.#merge(key, now, () => false)]
+    return (certified, countMax) => ({ ...fitting(certified, countMax), ...other(certified, countMax) })
+  }
+
+  /** `fits` tells whether the member's name matches a pattern in a delegation. */
+  #merge(key: Uint8Array, now: number, fits: (pattern: string) => boolean): Merged {
     const isGranting = (one: Revocation) => {
       if (one.delegation === undefined) return true
       const { notAfter, names } = one.delegation
-      if (name !== undefined && names?.some((pattern) => fitsName(pattern, name)) === false) return false
+      if (names?.some(fits) === false) return false
       return now < notAfter && !this.#endingsOf(one).some((ending) => marks(ending, one)) && !this.#endOf(one)
     }
     return mergeLabels(
@@ -453,6 +461,11 @@ export class Revocations {
   /** As `statedFor`, but with the void ones that go on removing labels. */
   effectiveFor(key: Uint8Array): readonly Revocation[] {
     return this.#ofLabels.get(hexOf(key))?.filter((one) => this.#isEffective(one)) ?? []
+  }
+
+  /** Whether the delegate has used half of its room for revocations. */
+  isHalfFull(issuer: Uint8Array): boolean {
+    return (this.#perDelegate.get(hexOf(issuer))?.live ?? 0) >= REVOCATIONS_PER_DELEGATE_MAX / 2
   }
 
   /** This delegate's void statements that go on removing labels. */

@@ -7,7 +7,7 @@ import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { LOST_DAYS_MAX } from '../../../agent/identity/removals.ts'
 import { removalWarnings } from '../../../agent/members/warnings.ts'
 import type { LabelChanges } from '../../../protocols/membership/labels.ts'
-import { issueRevocation } from '../../../protocols/membership/revocation.ts'
+import { issueRevocation, REVOCATIONS_PER_DELEGATE_MAX } from '../../../protocols/membership/revocation.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
 import { DAY, type Home, letIn, makeFounder, makeHome, NOW } from './homes.ts'
 
@@ -85,12 +85,15 @@ describe.each(['before', 'after'])('a removal that the root has not heard of, ma
     expect([root, gate].flatMap(advice)).toEqual([])
   })
 
-  it.each(['root', 'gate'] as const)('leaves a label that the %s has assigned again', (who) => {
+  it.each([
+    ['leaves', 'root', { role: 'admin' }],
+    ['ends', 'gate', {}],
+  ] as const)('%s a label that the %s has assigned again', (_what, who, left) => {
     const { labels } = race((network) => {
       network.label(network.gate, { role: null })
       network.label(network[who], { role: 'admin' })
     })
-    expect(labels()).toEqual({ role: 'admin' })
+    expect(labels()).toEqual(left)
   })
 
   it('is reported on both nodes if the delegate may no longer revoke, until it is repeated', () => {
@@ -338,4 +341,27 @@ it('repeats the ends of many long labels, and advises no more than a command tak
   delegate()
   meet()
   expect(root.net.labelsOf({ key, labels: Object.fromEntries(long.map((label) => [label, 'old'])) })).toEqual({})
+})
+
+it('a delegate that is limited to other names cannot hide a label from previews', () => {
+  const { root, key, label } = makeNetwork()
+  label(root, { zone: 'a' })
+  const other = makeKey()
+  const wish = { may: ['issue', 'revoke'] as const, names: ['ci-*'], notAfter: NOW + 60 * DAY }
+  const rights = root.issuer.delegate(root.net, other.publicKey, wish)
+  const fields = { network: root.net.network, key, scope: 'labels' as const, labels: { zone: 'a' }, ends: {} }
+  root.net.takeRevocation(issueRevocation({ ...fields, issued: ++root.clock.at }, other, rights).bytes)
+  for (const name of ['thief', undefined]) expect(root.net.labelsOf({ key, name, labels: {} })).toEqual({ zone: 'a' })
+})
+
+it('admitting known keys again leaves a delegate room to revoke', () => {
+  const network = makeNetwork()
+  const { gate, key, revoke } = network
+  const ends = Object.fromEntries(Array.from({ length: 64 }, (_, nth) => [`l${nth}`, null]))
+  for (let weight = 0; weight < REVOCATIONS_PER_DELEGATE_MAX / 2; weight += 64, gate.clock.at++) state(network, ends)
+  const admit = (subject: Uint8Array) => gate.issuer.issue(gate.net, { subject, name: 'new', labels: { a: 'b' } })
+  expect(() => admit(key)).toThrow('too many changes')
+  admit(makeKey().publicKey)
+  revoke(gate)
+  expect(gate.net.revocations.isRevoked(key)).toBe(true)
 })
