@@ -23,7 +23,7 @@ import type { Log } from '../log.ts'
 import { siteOf } from './addresses.ts'
 import { groupOf } from './connections.ts'
 import { guardIntake, type PeerTurn, type SenderCheck, Turns } from './limits/gossip-intake.ts'
-import { dropOverflow, keepStreams, QUEUED_BYTES_MAX } from './limits/gossip-output.ts'
+import { dropOverflow, keepStreams, ownMessages, QUEUED_BYTES_MAX } from './limits/gossip-output.ts'
 import { inTurns } from './limits/yielding.ts'
 
 type TopicScoreParams = NonNullable<GossipsubOpts['scoreParams']['topics']>[string]
@@ -190,6 +190,7 @@ export class Topic implements Disposable {
     if (bytes.byteLength > MESSAGE_BYTES_MAX) {
       throw new RangeError(`a message of ${bytes.byteLength} bytes; the limit is ${MESSAGE_BYTES_MAX}`)
     }
+    if (!isRelayed) ownMessages.add(bytes)
     const { recipients } = await this.#pubsub.publish(this.#name, bytes, { floodPublish: !isRelayed })
     return recipients.length
   }

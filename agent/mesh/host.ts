@@ -24,6 +24,7 @@ import { Connections, groupOf, isBusy, isGone, type Link, standingOf } from './c
 import type { PubSub } from './gossip.ts'
 import { Identifying } from './identifying.ts'
 import { BufferTotals } from './limits/buffer-totals.ts'
+import { limitRelayed } from './limits/gossip-output.ts'
 import { holdOutput, type OutputLimit } from './limits/held-output.ts'
 import { type HandleOptions, ServedStreams } from './limits/served-streams.ts'
 import { StrangersTime } from './limits/strangers-time.ts'
@@ -328,9 +329,11 @@ export class Host implements Streams, AsyncDisposable {
     this.#wasOfUse = wasOfUse
   }
 
-  /** Sets what the output of all streams waits for. */
+  /** Sets what the output of all streams waits for. Call it once. */
   useOutputLimit(limit: OutputLimit): void {
     this.#outputLimit = limit
+    const { pubsub } = this.#node.services
+    if (pubsub) limitRelayed(pubsub, (bytes) => limit.mayRelay(bytes))
   }
 
   /** For Relays: ensures a direct connection. */

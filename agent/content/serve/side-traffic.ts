@@ -9,11 +9,17 @@ import { Uploads, type UploadsInit } from './uploads.ts'
 const SHARE = 1 / 4
 /** Sends the largest response of a sync in half of the time that it may take. */
 const RATE_BYTES_MIN = 64 * 1024
+/** Of that rate, for passing on others' gossip. The rest is dropped, or this node's own records would queue behind it. */
+const RELAYED_SHARE = 1 / 4
+/** At the lowest rate, this saves up for the largest record. */
+const RELAYED_BURST_MS = 5_000
 
 export class SideTraffic implements OutputLimit, Disposable {
   readonly #uploads: Uploads
   readonly #isMember: (peerId: string) => boolean
-  #isLimited = false
+  #rateBytes: number | undefined
+  /** Up to when the allowance for relayed gossip is spent, by `performance.now()`. */
+  #relayedUntilMs = Number.NEGATIVE_INFINITY
 
   constructor(init: Required<Pick<UploadsInit, 'rateBytes' | 'isMember' | 'rangeOf'>>) {
     this.#uploads = new Uploads(init)
@@ -23,17 +29,27 @@ export class SideTraffic implements OutputLimit, Disposable {
 
   /** Takes `upload_rate` in bytes per second; undefined for no limit. */
   setRate(rateBytes: number | undefined): void {
-    this.#isLimited = rateBytes !== undefined
-    this.#uploads.setRate(rateBytes && Math.max(RATE_BYTES_MIN, rateBytes * SHARE))
+    this.#rateBytes = rateBytes && Math.max(RATE_BYTES_MIN, rateBytes * SHARE)
+    this.#uploads.setRate(this.#rateBytes)
   }
 
   appliesTo(peerId: string): boolean {
-    return this.#isLimited && !this.#isMember(peerId)
+    return this.#rateBytes !== undefined && !this.#isMember(peerId)
   }
 
   async turn(peerId: string, bytes: number, signal: AbortSignal): Promise<void> {
     const end = await this.#uploads.turn(peerId, bytes, signal)
     end()
+  }
+
+  mayRelay(bytes: number): boolean {
+    if (this.#rateBytes === undefined) return true
+    const now = performance.now()
+    const costMs = (bytes * 1_000) / (this.#rateBytes * RELAYED_SHARE)
+    const untilMs = Math.max(this.#relayedUntilMs, now - RELAYED_BURST_MS) + costMs
+    if (untilMs > now) return false
+    this.#relayedUntilMs = untilMs
+    return true
   }
 
   [Symbol.dispose](): void {

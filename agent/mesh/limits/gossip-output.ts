@@ -28,17 +28,34 @@ type Internals = {
 }
 type Rpc = { messages: { data?: Uint8Array }[]; control?: unknown }
 
+/** The data of the messages that this node wrote itself. */
+export const ownMessages = new WeakSet<Uint8Array>()
+
 /** Drops the messages that do not fit in a peer's queue, or in one RPC: a peer can ask for thousands at once. */
 export function dropOverflow(pubsub: GossipSub, rpcBytesMax: number): void {
-  const insides = pubsub as unknown as Internals
-  const send = insides.sendRpc.bind(pubsub)
-  insides.sendRpc = (peerId, rpc) => {
-    const queuedBytes = insides.streamsOutbound.get(peerId)?.rawStream.writeBufferLength ?? 0
+  const { streamsOutbound } = pubsub as unknown as Internals
+  select(pubsub, (messages, peerId) => {
+    const queuedBytes = streamsOutbound.get(peerId)?.rawStream.writeBufferLength ?? 0
     let roomBytes = Math.min(QUEUED_MESSAGE_BYTES_MAX - queuedBytes, rpcBytesMax / 2)
-    const messages = rpc.messages.filter(({ data }) => {
+    return messages.filter(({ data }) => {
       roomBytes -= (data?.byteLength ?? 0) + ENVELOPE_BYTES
       return roomBytes >= 0
     })
+  })
+}
+
+/** Drops the messages of other nodes that `mayRelay` refuses. */
+export function limitRelayed(pubsub: GossipSub, mayRelay: (bytes: number) => boolean): void {
+  select(pubsub, (messages) =>
+    messages.filter(({ data }) => data && (ownMessages.has(data) || mayRelay(data.byteLength + ENVELOPE_BYTES))),
+  )
+}
+
+function select(pubsub: GossipSub, choose: (messages: Rpc['messages'], peerId: string) => Rpc['messages']): void {
+  const insides = pubsub as unknown as Internals
+  const send = insides.sendRpc.bind(pubsub)
+  insides.sendRpc = (peerId, rpc) => {
+    const messages = choose(rpc.messages, peerId)
     if (messages.length === rpc.messages.length) return send(peerId, rpc)
     return (messages.length > 0 || rpc.control !== undefined) && send(peerId, { ...rpc, messages })
   }

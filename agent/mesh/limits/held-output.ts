@@ -6,13 +6,15 @@ import { closedSignal } from './closed-streams.ts'
 
 /** Sent in one turn. */
 const TURN_BYTES_MAX = 16 * 1024
-/** Negotiation has no protocol yet, the piece server takes its own turns, a guest is about to be a member, and a late ping would end the connection. */
-const EXEMPT = new Set(['', PIECES_PROTOCOL, RELAY_GUEST_PROTOCOL, '/ipfs/ping/1.0.0'])
+/** Charged for each turn: the headers of IP, TCP, Noise and yamux. */
+const FRAMING_BYTES = 100
 
 export type OutputLimit = {
   appliesTo(peerId: string): boolean
   /** Resolves when `bytes` may be sent. Rejects only with the signal's reason. */
   turn(peerId: string, bytes: number, signal: AbortSignal): Promise<void>
+  /** Whether this much of the open network's gossip may be passed on now, to any peer. If so, it is counted. */
+  mayRelay(bytes: number): boolean
 }
 
 /** Private in libp2p's types, but present in 3.x. */
@@ -46,7 +48,7 @@ function hold(stream: Sending, peerId: string, limitOf: () => OutputLimit | unde
   const wait = async (limit: OutputLimit, bytes: number) => {
     isWaiting = true
     closed ??= closedSignal(stream)
-    await limit.turn(peerId, bytes, closed)
+    await limit.turn(peerId, bytes + FRAMING_BYTES, closed)
     isWaiting = false
     allowedBytes = bytes
     stream.dispatchEvent(new Event('drain'))
@@ -54,7 +56,7 @@ function hold(stream: Sending, peerId: string, limitOf: () => OutputLimit | unde
   stream.sendData = (data) => {
     if (isWaiting) return { sentBytes: 0, canSendMore: false }
     const limit = limitOf()
-    if (!limit?.appliesTo(peerId) || EXEMPT.has(stream.protocol)) return send(data)
+    if (!limit?.appliesTo(peerId) || isExempt(stream)) return send(data)
     if (allowedBytes === 0) {
       wait(limit, Math.min(data.byteLength, TURN_BYTES_MAX)).catch(() => undefined)
       return { sentBytes: 0, canSendMore: false }
@@ -63,4 +65,9 @@ function hold(stream: Sending, peerId: string, limitOf: () => OutputLimit | unde
     allowedBytes -= sent.sentBytes
     return sent
   }
+}
+
+/** The piece server takes its own turns, a guest is about to be a member, and this node decides when it proposes a protocol. */
+function isExempt({ protocol, direction }: Stream): boolean {
+  return protocol === '' ? direction === 'outbound' : protocol === PIECES_PROTOCOL || protocol === RELAY_GUEST_PROTOCOL
 }

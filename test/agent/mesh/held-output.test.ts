@@ -2,9 +2,10 @@
 import { randomBytes } from 'node:crypto'
 import { describe, expect, it, vi } from 'vitest'
 import { SideTraffic } from '../../../agent/content/serve/side-traffic.ts'
+import { Topic } from '../../../agent/mesh/gossip.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { soon } from '../../waiting.ts'
-import { join, startHost } from './nodes.ts'
+import { join, pubsubOf, quiet, startHost, until } from './nodes.ts'
 
 const PROTOCOL = '/test/bulk/1'
 const BYTES = randomBytes(768 * 1024)
@@ -35,4 +36,23 @@ describe.each(['/ip4/127.0.0.1/tcp/0', '/ip4/127.0.0.1/udp/0/quic-v1'])('over %s
   it('a member does not wait', async () => {
     expect((await send('peer', true)).turns).toBe(0)
   })
+})
+
+it('others’ gossip is dropped instead of queued, and this node’s own is not', async () => {
+  const [sender, peer] = await Promise.all([startHost(), startHost()])
+  using limit = new SideTraffic({ rateBytes: 1, isMember: () => false, rangeOf: () => 'range' })
+  sender.useOutputLimit(limit)
+  using ours = Topic.join(pubsubOf(sender), 'topic', quiet)
+  using theirs = Topic.join(pubsubOf(peer), 'topic', quiet)
+  const sizes: number[] = []
+  theirs.subscribe(({ byteLength }) => {
+    sizes.push(byteLength)
+    return 'ignore'
+  })
+  await join(peer, sender)
+  await until('small messages are relayed', async () => (await ours.publish(randomBytes(8), { isRelayed: true })) > 0)
+  for (let nth = 0; nth < 40; nth++) await ours.publish(randomBytes(60_000), { isRelayed: true })
+  await ours.publish(randomBytes(70_000))
+  await until('its own has arrived', () => sizes.includes(70_000))
+  expect(sizes.length).toBeLessThan(10)
 })
