@@ -10,6 +10,7 @@ import { spawn } from 'node:child_process'
 import { readFileSync } from 'node:fs'
 import { fileURLToPath } from 'node:url'
 import type { Explained } from './cli/explained.ts'
+import { SERVICE_STATE } from './config/paths.ts'
 import { AgentError } from './error.ts'
 import { openHeld } from './held-path.ts'
 import { printable } from './printable.ts'
@@ -23,6 +24,9 @@ const STALL_MS_MAX = 60_000
 /** The helper runs outside the service's limits. Deriving a backup's key takes up to 1 GiB. */
 const MEMORY_KIB_MAX = 1_536 * 1024
 const WATCH_MS = 100
+/** What to do when the helper exceeds a limit. */
+const RESTORE = 'A file there is damaged or was planted. Stop the agent, and run `sudo agent restore FILE --replace`.'
+const MOVE_ASIDE = `It has too many files, which an intruder may have planted. Move it aside, and restore again. For the service: \`sudo mv -T ${SERVICE_STATE} ${SERVICE_STATE}.old\`. Its content and other members’ restic backups stay in the old directory.`
 const ENDING_SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP']
 const PROCESS = new URL(import.meta.url.endsWith('.ts') ? './state-process.ts' : './state-process.js', import.meta.url)
 
@@ -64,7 +68,8 @@ export type Answer = { result: unknown } | { error: Explained }
 /** @throws {AgentError} the operation's error; `not-allowed` if the directory has no owner that root can safely become */
 export async function workOnState<N extends Name>(name: N, options: Options<N>): Promise<Result<N>> {
   if (process.getuid?.() !== 0) return await workHere(name, options)
-  const answer = await askProcess(JSON.stringify([name, options]), name === 'restore' ? undefined : WORK_MS_MAX)
+  const [msMax, advice] = name === 'restore' ? [undefined, MOVE_ASIDE] : [WORK_MS_MAX, RESTORE]
+  const answer = await askProcess(JSON.stringify([name, options]), msMax, advice)
   if (answer === undefined)
     throw new AgentError('failed', `the helper process for ${options.directory} exited without a result`, {
       next: 'The directory’s owner may have killed it. Run the command again.',
@@ -81,7 +86,7 @@ export async function workHere<N extends Name>(name: N, options: Options<N>): Pr
 }
 
 /** The owner may control the response, as with a running agent, so it is only displayed and never acted on. */
-async function askProcess(request: string, msMax: number | undefined): Promise<Answer | undefined> {
+async function askProcess(request: string, msMax: number | undefined, next: string): Promise<Answer | undefined> {
   const child = spawn(process.execPath, ['--disable-sigusr1', fileURLToPath(PROCESS)], {
     // A new session has no controlling terminal.
     detached: true,
@@ -103,8 +108,6 @@ async function askProcess(request: string, msMax: number | undefined): Promise<A
     using _watching = setInterval(() => {
       const excess = excessOf(child.pid, msMax === undefined ? 0 : performance.now() - startedMs)
       if (excess === undefined) return
-      const next =
-        'A file there is damaged or was planted. Stop the agent, and run `sudo agent restore FILE --replace`.'
       reject(new AgentError('limit', `reading the state directory took ${excess}`, { next }))
     }, WATCH_MS)
     // A failed write shows up in the response.

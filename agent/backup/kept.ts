@@ -71,7 +71,8 @@ function surveyRepositories(path: Buffer, depth: number, survey: Survey): void {
   const stats = lstatSync(path)
   if (stats.isDirectory() && depth <= RESTIC_DEPTH_MAX)
     for (const entry of keptEntries(path)) surveyRepositories(entry.path, depth + 1, survey)
-  else if (!stats.isFile() || stats.size === 0 || (stats.nlink > 1 && !makePrivate(path))) survey.strays.push(path)
+  else if (depth === 1 || !stats.isFile() || stats.size === 0 || (stats.nlink > 1 && !makePrivate(path)))
+    survey.strays.push(path)
   if (stats.isSymbolicLink()) survey.links++
 }
 
