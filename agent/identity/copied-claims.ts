@@ -11,7 +11,7 @@ import type { Membership } from './membership.ts'
 export type Held = Dated & Pick<Member, 'chain'> & { readonly isOwed: boolean }
 
 /** The labels that no statement has removed. What a statement adds is never copied into a certificate, where it would outlive its signer. */
-export function remaining(membership: Membership, key: Uint8Array, labels: Labels, name?: string): Labels {
+export function remaining(membership: Membership, key: Uint8Array, labels: Labels, name: string): Labels {
   const effective = membership.labelsOf({ key, name, labels })
   return Object.fromEntries(Object.entries(labels).filter(([label, value]) => effective[label] === value))
 }

@@ -197,7 +197,9 @@ export class Invitations implements TokenDesk {
       const revoked = keys.find((one) => revocations.isRevoked(one))
       if (revoked) return { id, key: revoked }
       for (const key of keys) {
-        const left = revocations.labelsNow(key, labels, this.#now())
+        if (revocations.effectiveFor(key).length === 0) continue
+        const name = this.#options.issuer.names.nameOf(network, key)
+        const left = revocations.labelsNow(key, labels, this.#now(), { name })
         const lost = Object.entries(labels).find(([label, value]) => left[label] !== value)
         if (lost) return { id, key, label: lost.join('=') }
       }

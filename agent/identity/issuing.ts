@@ -153,11 +153,11 @@ export class Issuer {
    * @throws {AgentError} `not-allowed` if this node lacks the right, `usage` if the request is invalid
    */
   issue(membership: Membership, wanted: Wanted): Chain {
-    const { subject, labels } = wanted
+    const { subject, name, labels } = wanted
     const held = this.#held(membership, subject).filter(({ chain }) => chain.statement.notAfter > this.#now())
     if (held.length === 0 && membership.revocations.labelsOf(subject) === undefined)
       return this.#issue(membership, wanted, held)
-    const had = [...held.map((one) => one.labels), membership.labelsOf({ key: subject, labels: {} })]
+    const had = [...held.map((one) => one.labels), membership.labelsOf({ key: subject, name, labels: {} })]
     const changes = { ...Object.fromEntries(had.flatMap(Object.keys).map((label) => [label, null])), ...labels }
     const by = membership.labeller(labels)
     // Whoever has a token decides how often this happens, and must leave room for the user's revocations.
@@ -165,7 +165,7 @@ export class Issuer {
       throw new AgentError('not-allowed', 'this delegate has signed too many changes to admit a known key again')
     if (by !== undefined) return this.#issue(membership, wanted, held, { stated: { changes, by } })
     this.check(membership, wanted)
-    const kept = remaining(membership, subject, { ...labels, ...this.#copied(membership, subject, held, wanted.name) })
+    const kept = remaining(membership, subject, { ...labels, ...this.#copied(membership, subject, held, name) }, name)
     return this.#issue(membership, { ...wanted, labels: kept }, held)
   }
 
@@ -181,7 +181,8 @@ export class Issuer {
     if (held.length === 0 && last && membership.revocations.faultOf({ key: subject, chain: last }) !== undefined)
       throw new AgentError('not-allowed', 'the member went out with its issuer, and needs a new invitation')
     const claims = held[0] ? { name: held[0].name, labels: this.#copied(membership, subject, held) } : first()
-    return this.#issue(membership, { ...claims, subject, labels: remaining(membership, subject, claims.labels) }, held)
+    const labels = remaining(membership, subject, claims.labels, claims.name)
+    return this.#issue(membership, { ...claims, subject, labels }, held)
   }
 
   /** A dry run of `issue`. @throws {AgentError} as `issue` does */
@@ -215,7 +216,9 @@ export class Issuer {
     const issued = this.#certificates.seen(membership.id, chain)
     const held = this.#sources(membership, subject, chain)
     const { name } = held[0] ?? present
-    const labels = held[0] ? this.#copied(membership, subject, held) : remaining(membership, subject, present.labels)
+    const labels = held[0]
+      ? this.#copied(membership, subject, held)
+      : remaining(membership, subject, present.labels, name)
     if (
       issued !== undefined &&
       isSame(issued.chain.statement, { name, labels }) &&
@@ -229,7 +232,7 @@ export class Issuer {
     if ('fault' in later && membership.rootKey !== 'absent') {
       const bare = { subject, name, labels: {}, lifetimeMs }
       if (given?.name === name)
-        later = this.#certify(membership, { ...bare, labels: remaining(membership, subject, given.labels) }, held)
+        later = this.#certify(membership, { ...bare, labels: remaining(membership, subject, given.labels, name) }, held)
       // Its own node needs nobody to vouch for it.
       if ('fault' in later && isOwn) later = this.#certify(membership, bare)
     }
@@ -268,8 +271,8 @@ export class Issuer {
     const by = membership.labeller(assignedBy(changes))
     const isAddition = () =>
       !Object.values(changes).includes(null) &&
-      hasLabels(remaining(membership, key, labels), labels) &&
-      held.every((one) => hasLabels(labels, remaining(membership, key, one.labels)))
+      hasLabels(remaining(membership, key, labels, name), labels) &&
+      held.every((one) => hasLabels(labels, remaining(membership, key, one.labels, one.chain.statement.name)))
     if (by === undefined && !isAddition()) throw cannotChangeLabels(membership)
     // Even if no certificate is left to say who chose the name, a label must not confirm it.
     return this.#issue(membership, { subject: key, name, labels, lifetimeMs, invitedAs: '*' }, held, {
@@ -672,7 +675,7 @@ export class Issuer {
     const labels = copied(membership, key, held, name)
     const given = membership.rootKey === 'absent' ? undefined : this.fallback(membership, key)
     if (given === undefined) return labels
-    const own = remaining(membership, key, given.statement.labels)
+    const own = remaining(membership, key, given.statement.labels, given.statement.name)
     const { delegation, statement } = held[0]?.chain ?? given
     // Another value wins only if the old one ends: see `endReplaced`.
     const mayReplace = delegation === undefined || (delegation.may.includes('revoke') && statement.renews === undefined)

@@ -183,12 +183,12 @@ export class Membership {
     return { network: this.network, key: subject, name, labels, issued, notAfter, issuer, chain: this.#chain }
   }
 
-  /** A member's effective labels: those in its certificate, unless a statement overrides them. Access decisions must pass its name: see `labelsNow`. */
+  /** A member's effective labels: those in its certificate, unless a statement overrides them. Without its name, that is only an upper bound: see `labelsNow`. */
   labelsOf({
     key,
     name,
     labels,
-  }: Pick<Member, 'key' | 'labels'> & { readonly name?: string | undefined }): Member['labels'] {
+  }: Pick<Member, 'key' | 'labels'> & { readonly name: string | undefined }): Member['labels'] {
     return this.revocations.labelsNow(key, labels, this.#options.now(), { name })
   }
 

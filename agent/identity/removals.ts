@@ -207,7 +207,7 @@ function lostAmong(revocations: Revocations, noted: readonly Revocation[]): Lost
   })
 }
 
-/** What `voided` (oldest first) has ended, unless a statement in force has since repeated it or assigned the label. */
+/** What `voided` (oldest first) has ended, unless a statement in force has since repeated it, or the root key has assigned the label. */
 function lostLabels(voided: readonly Revocation[], inForce: readonly Revocation[]): LabelEnd[] {
   const lost = new Map<string, LabelEnd[]>()
   for (const { ends, labels = {}, issued } of voided.map(({ statement }) => statement))
@@ -216,14 +216,15 @@ function lostLabels(voided: readonly Revocation[], inForce: readonly Revocation[
       const earlier = spared === null ? undefined : lost.get(label)?.findLast((one) => one.spared !== spared)
       lost.set(label, [...(earlier ? [earlier] : []), { label, spared, issued }])
     }
-  for (const { ends, labels = {}, issued } of inForce.map(({ statement }) => statement)) {
+  for (const { statement, delegation } of inForce) {
+    const { ends, labels = {}, issued } = statement
     // Without `ends`, it is about all labels.
     for (const label of ends === undefined ? lost.keys() : Object.keys({ ...ends, ...labels })) {
       const isListed = Object.hasOwn(labels, label)
-      // A statement of all labels may just repeat this one.
+      // A statement of all labels may just repeat this one. A delegate's assignment can end, and the removal must then still hold.
+      const isAssigned = isListed && ends !== undefined && delegation === undefined
       const left = isListed ? labels[label] : ends?.[label]
-      const isCovered = (one: LabelEnd) =>
-        issued >= one.issued && ((isListed && ends !== undefined) || (left ?? one.spared) === one.spared)
+      const isCovered = (one: LabelEnd) => issued >= one.issued && (isAssigned || (left ?? one.spared) === one.spared)
       const uncovered = lost.get(label)?.filter((one) => !isCovered(one)) ?? []
       if (uncovered.length > 0) lost.set(label, uncovered)
       else lost.delete(label)

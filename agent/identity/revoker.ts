@@ -57,8 +57,8 @@ export class Revoker {
     // Not what it has only copied, or a delegate could have it sign any number of statements.
     const given = this.#deps.fallback(membership, key)?.statement
     if (given === undefined || given.issued > issued) return
-    const old = remaining(membership, key, given.labels)
-    const replaced = Object.entries(remaining(membership, key, statement.labels)).filter(
+    const old = remaining(membership, key, given.labels, given.name)
+    const replaced = Object.entries(remaining(membership, key, statement.labels, statement.name)).filter(
       ([label, value]) => Object.hasOwn(old, label) && old[label] !== value,
     )
     if (replaced.length === 0) return
@@ -73,7 +73,7 @@ export class Revoker {
     if (by === undefined) return
     for (const { statement } of kept) {
       const { subject: key, issued } = statement
-      const seen = shown?.get(hexOf(statement.id)) ?? membership.labelsOf({ key, labels: statement.labels })
+      const seen = shown?.get(hexOf(statement.id)) ?? membership.labelsOf({ ...statement, key })
       const hidden = Object.entries(possibleLabels(membership, statement)).filter(
         ([label, value]) => seen[label] !== value && !this.#deps.gave(membership, key, { labels: { [label]: value } }),
       )
@@ -91,14 +91,14 @@ export class Revoker {
    */
   endUnassignable(membership: Membership, narrower: Delegation, kept: readonly Chain[]): void {
     const { subject: key, may } = narrower
-    const stated = membership.labelsOf({ key, labels: {} })
     const shown = new Map<string, Labels>()
     const copied: string[] = []
     for (const { statement } of kept.filter((one) => sameBytes(one.statement.subject, key))) {
       const { id, name, labels } = statement
+      const stated = membership.labelsOf({ key, name, labels: {} })
       const isAssignable = (one: Labels) =>
         may.includes('issue') && excessIn({ name, labels: one }, narrower) === undefined
-      const left = Object.entries(membership.labelsOf({ key, labels })).filter(
+      const left = Object.entries(membership.labelsOf({ key, name, labels })).filter(
         ([label, value]) => stated[label] === value || isAssignable({ [label]: value }),
       )
       shown.set(hexOf(id), Object.fromEntries(left))
@@ -118,7 +118,7 @@ export class Revoker {
     const by = membership.labeller({})
     if (by === undefined) return
     const { revocations, chain: own } = membership
-    const { subject: key, labels: claimed } = own.statement
+    const { subject: key, name, labels: claimed } = own.statement
     const delegatesOf = (chain: Chain) => new Set(revocations.renewedBy(chain).map(({ issuer }) => hexOf(issuer)))
     const lasting = membership
       .chainsHeld()
@@ -126,7 +126,7 @@ export class Revoker {
       .filter((chain) => delegatesOf(chain).isSubsetOf(delegatesOf(own)))
       .map(({ statement }) => possibleLabels(membership, statement))
       .concat(revocations.labelsNow(key, {}, Number.POSITIVE_INFINITY))
-    const stated = new Map(Object.entries(membership.labelsOf({ key, labels: {} })))
+    const stated = new Map(Object.entries(membership.labelsOf({ key, name, labels: {} })))
     const { copied = [], ended = [] } = Object.groupBy(
       Object.keys(claimed).filter((label) => lasting.every((labels) => labels[label] !== claimed[label])),
       (label) => (stated.get(label) === claimed[label] ? 'copied' : 'ended'),

@@ -31,7 +31,7 @@ export function keptView(after: Membership, kept: readonly Known[]): RevocationP
     const { name, labels, id } = statement
     const bearer = { name, invitedAs: invitedAs(statement) }
     const grantedNames = patterns.filter((pattern) => fitsAssigned(pattern, bearer))
-    const effective = after.labelsOf({ key, labels })
+    const effective = after.labelsOf({ key, name, labels })
     // A node that can end hidden labels has done so.
     const possible = after.labeller({}) ? {} : possibleLabels(after, statement)
     const hidden = Object.entries(possible).filter(([label, value]) => effective[label] !== value)

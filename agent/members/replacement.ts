@@ -42,7 +42,7 @@ export function replacementNotice(
   // Each command replaces the opposite entries that it includes, so wider ones go first. Of two equal ones, the denial has to stay.
   const rank = ({ verb, effect }: (typeof entries)[number]) =>
     2 * typable.filter((one) => covers(one.verb, verb)).length + Number(effect === 'deny')
-  const pairs = Object.entries(labels ?? membership.labelsOf({ key, labels: {} }))
+  const pairs = Object.entries(labels ?? membership.labelsOf({ key, name: undefined, labels: {} }))
     .filter(([label]) => !Object.hasOwn(invited, label))
     .map((pair) => pair.join('='))
   const [latest] = membership

@@ -46,7 +46,7 @@ export function returnersOf(
     .map(([hex, key]) => {
       const certified = issuer.certified(after, key)
       const name = certified?.name ?? names.get(hex) ?? null
-      const labels = { ...after.labelsOf({ key, labels: certified?.labels ?? {} }) }
+      const labels = { ...after.labelsOf({ key, name: certified?.name, labels: certified?.labels ?? {} }) }
       const isDelegate = delegates.has(hex)
       const rank = [isDelegate, certified !== undefined, name !== null, true].indexOf(true)
       return { rank, returner: { key, peerId: peerIdOf(key), name, labels, isDelegate } }

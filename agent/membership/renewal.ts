@@ -343,7 +343,7 @@ export class Renewal implements AsyncDisposable {
     if (!isLastResort && addsIssuer(chain, membership.chainsHeld(), this.#now())) return 'dependent'
     // Such a delegate may remove labels, and its statement can arrive after the certificate.
     if (chain.delegation.may.includes('revoke')) return undefined
-    const labelsOf = ({ statement: { labels } }: Chain) => membership.labelsOf({ key: own.statement.subject, labels })
+    const labelsOf = ({ statement }: Chain) => membership.labelsOf({ ...statement, key: own.statement.subject })
     return hasLabels(labelsOf(chain), labelsOf(own)) ? undefined : 'labels-dropped'
   }
 

@@ -64,7 +64,7 @@ export class MemberRequests {
       const view = member ? this.#views.memberView(membership, member) : null
       return { member: view, certified: false, delivered: false, ...returning }
     }
-    const labels = { ...membership.labelsOf({ key, labels: chain.statement.labels }) }
+    const labels = { ...membership.labelsOf({ ...chain.statement, key }) }
     // Labels that were sent to all members as a statement are audited when it is applied, as on every member.
     if (membership.revocations.labelsOf(key) === stated)
       audit.append({

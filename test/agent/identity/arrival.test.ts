@@ -107,7 +107,7 @@ it('of revocations and policies, by those who were revoked, too', () => {
             false,
             false,
           ])
-          expect(node.labelsOf({ key: phone.publicKey, labels: ofPhone.statement.labels })).toEqual({})
+          expect(node.labelsOf({ key: phone.publicKey, name: undefined, labels: ofPhone.statement.labels })).toEqual({})
           expect(node.policy?.statement.issued).toBe(NOW - 30)
         }
       },

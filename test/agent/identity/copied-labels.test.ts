@@ -26,7 +26,7 @@ function makeNetwork() {
       issuer.revoke(net, { key, scope: 'member', endsSigned: true, keeps })
     return { key, certify, state, revoke }
   }
-  const roleOf = (key: Uint8Array) => net.labelsOf({ key, labels: ADMIN }).role
+  const roleOf = (key: Uint8Array) => net.labelsOf({ key, name: undefined, labels: ADMIN }).role
   return { net, issuer, notAfter, first: delegate(), second: delegate(), roleOf }
 }
 

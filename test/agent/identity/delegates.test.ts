@@ -71,7 +71,10 @@ function makeNetwork() {
     new Set(
       chains
         .filter(isValid)
-        .flatMap(({ statement: { name, labels } }) => [`name:${name}`, ...pairs(root.net.labelsOf({ key, labels }))]),
+        .flatMap(({ statement: { name, labels } }) => [
+          `name:${name}`,
+          ...pairs(root.net.labelsOf({ key, name: undefined, labels })),
+        ]),
     )
   return { root, delegates, nodes, people, isValid, sync, claims }
 }

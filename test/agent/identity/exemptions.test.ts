@@ -43,7 +43,7 @@ describe.each(['revoked', 'narrowed'] as const)('a delegate that is %s', (how) =
     for (let nth = 0; net.revocations.labelsOf(key)?.labels?.role === undefined; nth++)
       gate.say({ key, scope: 'labels', labels: nth === 0 ? {} : ADMIN, reason: `r${nth}`, issued: NOW })
     ends[how]()
-    expect(net.labelsOf({ key, labels: {} })).toEqual({})
+    expect(net.labelsOf({ key, name: undefined, labels: {} })).toEqual({})
   })
 
   it('has the listeners told once, however many labels the root must end', () => {
@@ -63,7 +63,7 @@ describe.each(['revoked', 'narrowed'] as const)('a delegate that is %s', (how) =
     clock.at += 2 * DAY
     gate.say({ key, scope: 'labels', labels: { ...ADMIN, x: 'y' }, issued: clock.at })
     ends[how]([expired])
-    expect(net.labelsOf({ key, labels: {} })).toEqual({})
+    expect(net.labelsOf({ key, name: undefined, labels: {} })).toEqual({})
   })
 
   it('leaves no label behind by naming more than a member can have, or the root can end one by one', () => {
@@ -71,9 +71,9 @@ describe.each(['revoked', 'narrowed'] as const)('a delegate that is %s', (how) =
     const key = join('web', { zone: 'a' })
     for (let nth = 0; nth <= ENDS_MAX; nth++)
       gate.say({ key, scope: 'labels', labels: { [`l${nth}`]: 'x' }, ends: {}, issued: NOW })
-    expect(Object.keys(net.labelsOf({ key, labels: { zone: 'a' } }))).toHaveLength(LABELS_MAX)
+    expect(Object.keys(net.labelsOf({ key, name: undefined, labels: { zone: 'a' } }))).toHaveLength(LABELS_MAX)
     ends[how]()
-    expect(net.labelsOf({ key, labels: { zone: 'a', l0: 'x' } })).toEqual({ zone: 'a' })
+    expect(net.labelsOf({ key, name: undefined, labels: { zone: 'a', l0: 'x' } })).toEqual({ zone: 'a' })
   })
 
   it('does not choose the date or the words of what the root signs', () => {
@@ -129,7 +129,7 @@ describe('a label that a delegate stated', () => {
     const key = join('friend', { zone: 'a' })
     gate.say({ key, scope: 'labels', labels: ADMIN, issued: NOW })
     issuer.delegate(net, gate.key, { ...wish, ...narrower })
-    expect(net.labelsOf({ key, labels: { zone: 'a' } })).toEqual(left)
+    expect(net.labelsOf({ key, name: undefined, labels: { zone: 'a' } })).toEqual(left)
   })
 
   it('ends if a longer delegation could be attached to the statement', () => {
@@ -138,7 +138,7 @@ describe('a label that a delegate stated', () => {
     issuer.delegate(net, gate.key, { ...wish, notAfter: NOW + 365 * DAY })
     gate.say({ key, scope: 'labels', labels: ADMIN, issued: NOW })
     issuer.delegate(net, gate.key, wish)
-    expect(net.labelsOf({ key, labels: {} })).toEqual({})
+    expect(net.labelsOf({ key, name: undefined, labels: {} })).toEqual({})
   })
 })
 

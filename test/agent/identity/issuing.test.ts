@@ -302,7 +302,7 @@ describe('a certificate', () => {
     expect(chainOf(issuer.renew(net, subject, labelled)).renews).toHaveLength(1)
     issuer.revoke(net, { key: gate.net.self.key, scope: 'member' })
     issuer.issue(net, { subject, name: 'm', labels: { role: 'guest' } })
-    expect(net.labelsOf({ key: subject, labels: first.statement.labels })).toEqual({ role: 'guest' })
+    expect(net.labelsOf({ key: subject, name: undefined, labels: first.statement.labels })).toEqual({ role: 'guest' })
   })
 
   it('that a delegate keeps changing makes the root key sign no statements when it renews it', () => {
@@ -578,7 +578,7 @@ describe('a delegate', () => {
     }
     const subjects = [label('admin'), label('ci')]
     for (const { bytes } of net.revocations.list()) home.takeRevocation(bytes)
-    const stated = () => subjects.map((key) => home.labelsOf({ key, labels: { role: 'web' } }))
+    const stated = () => subjects.map((key) => home.labelsOf({ key, name: undefined, labels: { role: 'web' } }))
     expect(stated()).toEqual([{ role: 'admin' }, { role: 'ci' }])
     const wish = { may: ['issue', 'revoke'] as const, labels: { role: ['ci'] }, notAfter: NOW + 30 * DAY }
     founder.issuer.delegate(home, key.publicKey, wish)
@@ -654,7 +654,7 @@ describe('a delegate', () => {
     founder.clock.at = NOW + 29 * DAY
     for (const { bytes } of net.revocations.list()) founder.net.takeRevocation(bytes)
     expect(founder.net.takePolicy(policy.bytes)).toBe(true)
-    const labelsOf = (key: Uint8Array, labels = {}) => founder.net.labelsOf({ key, labels })
+    const labelsOf = (key: Uint8Array, labels = {}) => founder.net.labelsOf({ key, name: undefined, labels })
     expect(labelsOf(friend)).toEqual({ role: 'admin' })
     founder.clock.at = NOW + 30 * DAY
     expect(labelsOf(friend)).toEqual({})
@@ -677,10 +677,10 @@ describe('a delegate', () => {
     for (const { bytes } of founder.net.revocations.list()) net.takeRevocation(bytes)
     for (const shown of [first, before]) expect(chainOf(issuer.renew(net, subject, shown)).labels).toEqual({})
     // The certificate that says otherwise is good, and its labels count for nobody.
-    expect(founder.net.labelsOf({ key: subject, labels: before.statement.labels })).toEqual({})
+    expect(founder.net.labelsOf({ key: subject, name: undefined, labels: before.statement.labels })).toEqual({})
     expect(issuer.issue(net, { subject, name: 'web', labels: { role: 'admin' } }).statement.labels).toEqual({})
     founder.issuer.issue(founder.net, { subject, name: 'web', labels: { role: 'admin' } })
-    expect(founder.net.labelsOf({ key: subject, labels: {} })).toEqual({ role: 'admin' })
+    expect(founder.net.labelsOf({ key: subject, name: undefined, labels: {} })).toEqual({ role: 'admin' })
   })
 
   it('that dates its policy as late as it can does not keep the root from setting one', () => {

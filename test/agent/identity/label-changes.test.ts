@@ -108,7 +108,7 @@ function check(network: Network, node: Node): void {
     node.heard.has(change) && endings.every(({ of, spares }) => of !== change.by || spares.has(change))
   const latest = new Map(changes.filter(counts).map(({ label, value }) => [label, value]))
   for (const { statement } of validAt(node, network)) {
-    const labels = node.net.labelsOf({ key, labels: statement.labels })
+    const labels = node.net.labelsOf({ key, name: undefined, labels: statement.labels })
     for (const [label, value] of latest)
       expect(state.isUndisturbed ? [value] : [value, null], label).toContain(labels[label] ?? null)
   }

@@ -35,7 +35,7 @@ function makeNetwork(may: Right[], labels = {}, limits: { names?: string[] } = {
     revokeGate: () => issuer.revoke(net, { key: gate.key.publicKey, scope: 'member' }),
     isAdmin: (chain: Chain) =>
       net.revocations.faultOf({ key, chain }) === undefined &&
-      net.labelsOf({ key, labels: chain.statement.labels }).role === 'admin',
+      net.labelsOf({ key, name: undefined, labels: chain.statement.labels }).role === 'admin',
   }
 }
 
@@ -187,7 +187,7 @@ describe("a delegate's label change", () => {
     gate.issuer.relabel(gate.net, { ...member, chain: first }, { role: 'guest', zone: 'a' })
     sync()
     root.issuer.revoke(root.net, { key: gate.key.publicKey, scope: 'member', endsSigned })
-    expect(root.net.labelsOf({ key, labels: first.statement.labels })).toEqual(left)
+    expect(root.net.labelsOf({ key, name: undefined, labels: first.statement.labels })).toEqual(left)
   })
 
   it('stands for a member that is kept when the delegate is revoked', () => {
@@ -195,8 +195,8 @@ describe("a delegate's label change", () => {
     const kept = gate.issuer.relabel(gate.net, { ...member, chain: first }, { role: 'guest' })
     sync()
     root.issuer.revoke(root.net, { key: gate.key.publicKey, scope: 'member', keeps: [kept] })
-    expect(root.net.labelsOf({ key, labels: kept.statement.labels })).toEqual({ role: 'guest' })
-    expect(root.net.labelsOf({ key, labels: ADMIN })).toEqual({})
+    expect(root.net.labelsOf({ key, name: undefined, labels: kept.statement.labels })).toEqual({ role: 'guest' })
+    expect(root.net.labelsOf({ key, name: undefined, labels: ADMIN })).toEqual({})
   })
 
   it('is reported once when it expires, like its policy, so that open tunnels are checked again', () => {

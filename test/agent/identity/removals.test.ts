@@ -44,7 +44,7 @@ function makeNetwork() {
     nextDay()
     issuer.revoke(net, { key: revoked, scope: 'member' })
   }
-  const labels = () => root.net.labelsOf({ key, labels: chain.statement.labels })
+  const labels = () => root.net.labelsOf({ key, name: undefined, labels: chain.statement.labels })
   return { root, gate, key, first, delegate, meet, label, revoke, labels }
 }
 
@@ -131,7 +131,7 @@ describe('a member that withholds the statement of its demotion', () => {
     if (how === 'renews') root.issuer.renew(root.net, key, demoted)
     delegate({ may: ['issue'], keeps: how === 'keeps' ? [demoted] : [] })
     expect(labels()).toEqual({})
-    expect(root.net.labelsOf({ key, labels: demoted.statement.labels })).toEqual({ role: 'guest' })
+    expect(root.net.labelsOf({ key, name: undefined, labels: demoted.statement.labels })).toEqual({ role: 'guest' })
   })
 
   it('keeps the old value if the delegate may only issue', () => {
@@ -315,7 +315,8 @@ it('no certificate regains a label when the delegate repeats its statements', ()
         if (isGiven && role !== null) state(network, {}, { role })
         else state(network, { role })
       }
-      const usable = ({ net }: Node) => values.filter((role) => net.labelsOf({ key, labels: { role } }).role === role)
+      const usable = ({ net }: Node) =>
+        values.filter((role) => net.labelsOf({ key, name: undefined, labels: { role } }).role === role)
       const before = usable(gate)
       network.delegate()
       network.meet()
@@ -340,7 +341,9 @@ it('repeats the ends of many long labels, and advises no more than a command tak
   ).toHaveLength(16)
   delegate()
   meet()
-  expect(root.net.labelsOf({ key, labels: Object.fromEntries(long.map((label) => [label, 'old'])) })).toEqual({})
+  expect(
+    root.net.labelsOf({ key, name: undefined, labels: Object.fromEntries(long.map((label) => [label, 'old'])) }),
+  ).toEqual({})
 })
 
 it('a delegate that is limited to other names cannot hide a label from previews', () => {
@@ -365,3 +368,16 @@ it('admitting known keys again leaves a delegate room to revoke', () => {
   revoke(gate)
   expect(gate.net.revocations.isRevoked(key)).toBe(true)
 })
+
+it.each([0, 1])(
+  'a label that the delegate removed and gave back ends with it, if the root has only statement %i',
+  (nth) => {
+    const { root, gate, key, label, delegate, meet, labels } = makeNetwork()
+    for (const role of [null, 'admin']) label(gate, { role })
+    for (const { bytes } of gate.net.revocations.statedFor(key).slice(nth, nth + 1)) root.net.takeRevocation(bytes)
+    delegate({ labels: { zone: ['a'] } })
+    meet()
+    expect(labels()).toEqual({})
+    expect([root, gate].flatMap(advice)).toEqual([])
+  },
+)

@@ -49,7 +49,7 @@ it('admits nobody, and gives no name or label to a member that was kept', () => 
   ])
   const fields = { network: root.net.network, key, scope: 'labels' as const, labels: { role: 'admin' }, issued: NOW }
   root.net.takeRevocation(issueRevocation(fields, thief.key, thief.delegation).bytes)
-  expect(root.net.labelsOf({ key, labels: {} })).toEqual({})
+  expect(root.net.labelsOf({ key, name: undefined, labels: {} })).toEqual({})
 })
 
 it('leaves a kept member no renewal of a certificate that was not kept', () => {
@@ -183,11 +183,11 @@ it('a label change that inherited a date far ahead does not return under a narro
   guard.issuer.relabel(guard.net, { key, name: 'pi', chain }, { role: 'admin' })
   const [{ statement, bytes } = expect.unreachable()] = guard.net.revocations.statedFor(key)
   root.net.takeRevocation(bytes)
-  expect(root.net.labelsOf({ key, labels: {} })).toEqual({ role: 'admin' })
+  expect(root.net.labelsOf({ key, name: undefined, labels: {} })).toEqual({ role: 'admin' })
   const narrower = root.issuer.delegate(root.net, guard.key.publicKey, {
     may: ['issue', 'revoke'],
     notAfter: NOW + 25 * DAY,
   })
   expect(() => root.net.takeRevocation(endorse(statement, narrower).bytes)).toThrow('another delegation')
-  expect(root.net.labelsOf({ key, labels: {} })).toEqual({})
+  expect(root.net.labelsOf({ key, name: undefined, labels: {} })).toEqual({})
 })

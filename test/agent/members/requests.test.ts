@@ -549,7 +549,7 @@ describe('a preview', () => {
     const renewed = issuer.renew(net, key, admit('web', { zone: 'a' }, key).chain)
     connect('fault' in renewed ? expect.unreachable() : renewed)
     await requests.revocations.revoke('gate', {})
-    expect(net.labelsOf({ key, labels })).toEqual({})
+    expect(net.labelsOf({ key, name: undefined, labels })).toEqual({})
   })
 
   it('does work in proportion to the number of namesakes', () => {
@@ -620,7 +620,7 @@ describe.each([
     const { founder, requests, admit } = makeNetwork()
     const { key, peerId } = admit('mallory', {}, undefined, filling)
     expect(await requests.members.label(peerId, { labels: { role: null } })).toMatchObject({ certified: false })
-    expect(founder.net.labelsOf({ key, labels: { role: 'admin' } })).toEqual({})
+    expect(founder.net.labelsOf({ key, name: undefined, labels: { role: 'admin' } })).toEqual({})
   })
 })
 
@@ -630,7 +630,7 @@ describe('a member that hides from this node', () => {
     const key = makeKey().publicKey
     await expect(requests.members.label(peerIdOf(key), { labels: { zone: 'a' } })).rejects.toThrow('no member')
     expect(await requests.members.label(peerIdOf(key), { labels: { role: null } })).toMatchObject({ member: null })
-    expect(founder.net.labelsOf({ key, labels: { role: 'admin' } })).toEqual({})
+    expect(founder.net.labelsOf({ key, name: undefined, labels: { role: 'admin' } })).toEqual({})
   })
 
   it('can lose its delegation', () => {
@@ -740,9 +740,9 @@ describe.each(['revoked', 'narrowed'])('a statement of labels by a delegate that
     const removal = issueRevocation({ ...fields, ends: { role: null } }, honest, delegation)
     state(web.key, { role: 'ops' }, {})
     await end()
-    expect(net.labelsOf(web)).toEqual({ role: 'ops' })
+    expect(net.labelsOf({ ...web, name: 'web' })).toEqual({ role: 'ops' })
     net.takeRevocation(removal.bytes)
-    expect(net.labelsOf(web)).toEqual({})
+    expect(net.labelsOf({ ...web, name: 'web' })).toEqual({})
   })
 
   it('keeps a replaced label away on a node that gets the ending without the root’s repeat', async () => {
@@ -997,7 +997,10 @@ it('a delegate that is limited to some names gives no label to a member with ano
   // With a certificate, its latest value counts.
   const later = { network: net.network, key, scope: 'labels', labels: { role: 'web' }, ends: {} } as const
   net.takeRevocation(issueRevocation({ ...later, issued: ++clock.at }, gate.key, limited).bytes)
-  expect(['ci', 'web'].map((role) => net.labelsOf({ key, labels: { role } }))).toEqual([{}, { role: 'web' }])
+  expect(['ci', 'web'].map((role) => net.labelsOf({ key, name: undefined, labels: { role } }))).toEqual([
+    {},
+    { role: 'web' },
+  ])
 
   // It cannot bring back a label of an older certificate either.
   clock.at += 1_000
