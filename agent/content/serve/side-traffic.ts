@@ -2,7 +2,7 @@
  * With `upload_rate`, limits what strangers get besides content: records, gossip, the DHT's responses and piece lists. It has its own scheduler,
  * because behind the pieces a member's long download would cut this node off from the open network.
  */
-import type { OutputLimit } from '../../mesh/limits/held-output.ts'
+import { type OutputLimit, TURN_BYTES_MAX } from '../../mesh/limits/held-output.ts'
 import { Uploads, type UploadsInit } from './uploads.ts'
 
 /** Of `upload_rate`, and on top of it. */
@@ -38,8 +38,10 @@ export class SideTraffic implements OutputLimit, Disposable {
   }
 
   async turn(peerId: string, bytes: number, signal: AbortSignal): Promise<void> {
-    const end = await this.#uploads.turn(peerId, bytes, signal)
-    end()
+    for (let left = bytes; left > 0; left -= TURN_BYTES_MAX) {
+      const end = await this.#uploads.turn(peerId, Math.min(left, TURN_BYTES_MAX), signal)
+      end()
+    }
   }
 
   mayRelay(bytes: number): boolean {

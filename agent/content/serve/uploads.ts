@@ -26,7 +26,7 @@ const WAITING_MAX = 128
 const WAIT_MS_MAX = 8_000
 /** A peer stays active this long after its turn, while its next piece is read from disk. */
 const PRESENT_MS = 100
-/** The most credit such a peer can build up. */
+/** The most credit such a peer can build up, unless the rate allows less in that time. */
 const OWED_BYTES_MAX = 4 * PIECE_BYTES
 /** How long an absent peer is remembered, so that reconnecting does not reset its count. */
 const REMEMBERED_MS = 10_000
@@ -125,7 +125,8 @@ export class Uploads implements Disposable {
         },
       }
       const { group } = peer
-      const owedBytesMax = this.#isPresent(peer, this.#now()) ? OWED_BYTES_MAX : 0
+      const missedBytes = ((this.#rateBytes ?? Number.POSITIVE_INFINITY) * PRESENT_MS) / 1_000
+      const owedBytesMax = this.#isPresent(peer, this.#now()) ? Math.min(OWED_BYTES_MAX, missedBytes) : 0
       peer.givenBytes = Math.max(peer.givenBytes, group.clockBytes - owedBytesMax)
       group.givenBytes = Math.max(group.givenBytes, this.#clockOf(group).clockBytes - owedBytesMax)
       peer.waiting.add(turn)

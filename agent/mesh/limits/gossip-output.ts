@@ -12,6 +12,7 @@ export const QUEUED_BYTES_MAX = 8 * 1024 * 1024
 const QUEUED_MESSAGE_BYTES_MAX = 6 * 1024 * 1024
 /** A message's author, signature, topic and framing. */
 const ENVELOPE_BYTES = 256
+const ID_BYTES = 34
 /** The first attempt is made at the next heartbeat. The wait then doubles, until a stream has lasted for the longest wait. */
 const REOPEN_MS_MIN = 1_000
 const REOPEN_MS_MAX = 60_000
@@ -24,6 +25,8 @@ type Internals = {
   sendRpc(peerId: string, rpc: Rpc): boolean
   /** Does nothing if there is a stream already. Never rejects. */
   createOutboundStream(peer: PeerId, connection: Connection): Promise<void>
+  /** Advertises message ids with the next RPC. */
+  pushGossip(peerId: string, ihave: { messageIDs: Uint8Array[] }): void
   removePeer(peer: PeerId): void
 }
 type Rpc = { messages: { data?: Uint8Array }[]; control?: unknown }
@@ -44,8 +47,13 @@ export function dropOverflow(pubsub: GossipSub, rpcBytesMax: number): void {
   })
 }
 
-/** Drops the messages of other nodes that `mayRelay` refuses. */
+/** Drops the messages of other nodes, and the lists of ids, that `mayRelay` refuses. */
 export function limitRelayed(pubsub: GossipSub, mayRelay: (bytes: number) => boolean): void {
+  const insides = pubsub as unknown as Internals
+  const advertise = insides.pushGossip.bind(pubsub)
+  insides.pushGossip = (peerId, ihave) => {
+    if (mayRelay(ihave.messageIDs.length * ID_BYTES + ENVELOPE_BYTES)) advertise(peerId, ihave)
+  }
   select(pubsub, (messages) =>
     messages.filter(({ data }) => data && (ownMessages.has(data) || mayRelay(data.byteLength + ENVELOPE_BYTES))),
   )

@@ -4,8 +4,8 @@ import { PIECES_PROTOCOL } from '../../../protocols/pieces/exchange.ts'
 import { RELAY_GUEST_PROTOCOL } from '../../../protocols/relay/exchange.ts'
 import { closedSignal } from './closed-streams.ts'
 
-/** Sent in one turn. */
-const TURN_BYTES_MAX = 16 * 1024
+/** Sent in one turn. Everybody waits until it is paid off. */
+export const TURN_BYTES_MAX = 4 * 1024
 /** Charged for each turn: the headers of IP, TCP, Noise and yamux. */
 const FRAMING_BYTES = 100
 
@@ -58,7 +58,7 @@ function hold(stream: Sending, peerId: string, limitOf: () => OutputLimit | unde
     const limit = limitOf()
     if (!limit?.appliesTo(peerId) || isExempt(stream)) return send(data)
     if (allowedBytes === 0) {
-      wait(limit, Math.min(data.byteLength, TURN_BYTES_MAX)).catch(() => undefined)
+      wait(limit, Math.min(data.byteLength, TURN_BYTES_MAX - FRAMING_BYTES)).catch(() => undefined)
       return { sentBytes: 0, canSendMore: false }
     }
     const sent = send(data.sublist(0, Math.min(data.byteLength, allowedBytes)))

@@ -1,6 +1,6 @@
 /** With `upload_rate`, what any protocol sends to strangers is limited. */
 import { randomBytes } from 'node:crypto'
-import { describe, expect, it, vi } from 'vitest'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { SideTraffic } from '../../../agent/content/serve/side-traffic.ts'
 import { Topic } from '../../../agent/mesh/gossip.ts'
 import { Frames } from '../../../protocols/frame.ts'
@@ -55,4 +55,21 @@ it('others’ gossip is dropped instead of queued, and this node’s own is not'
   await ours.publish(randomBytes(70_000))
   await until('its own has arrived', () => sizes.includes(70_000))
   expect(sizes.length).toBeLessThan(10)
+})
+
+it('a range gets ahead neither by saving up nor by a large response', async () => {
+  vi.useFakeTimers()
+  onTestFinished(() => void vi.useRealTimers())
+  using limit = new SideTraffic({ rateBytes: 1, isMember: () => false, rangeOf: (peerId) => peerId })
+  const { signal } = new AbortController()
+  void limit.turn('steady', 2 ** 30, signal)
+  for (let nth = 0; nth < 400; nth++) {
+    void limit.turn('saver', 1, signal)
+    await vi.advanceTimersByTimeAsync(50)
+  }
+  void limit.turn('saver', 2 ** 20, signal)
+  const served = vi.fn()
+  void limit.turn('newcomer', 100, signal).then(served)
+  await vi.advanceTimersByTimeAsync(500)
+  expect(served).toHaveBeenCalled()
 })
