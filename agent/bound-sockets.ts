@@ -1,36 +1,39 @@
-/** Lists this machine's listening sockets and their owners from the Linux kernel's tables. On other systems the list is empty. */
-import { readdirSync, readFileSync, readlinkSync } from 'node:fs'
+/** Lists this machine's listening sockets and their owners. It reads the tables in /proc only if it cannot ask the kernel. Without Linux, the list is empty. */
+import { existsSync, readdirSync, readFileSync, readlinkSync } from 'node:fs'
 import { isIPv4, isIPv6 } from 'node:net'
 import { AgentError, reasonOf } from './error.ts'
+import { type BoundSocket, describeSockets, type Filter, listSockets, type Protocol } from './kernel-sockets.ts'
 
 /** Below /proc/self they can be read even where the rest of /proc is hidden. */
 const TABLES = { tcp: ['tcp', 'tcp6'], udp: ['udp', 'udp6'] } as const
 /** A line: the local address and port, the other end's address, state, user and inode. */
 const LINE_PATTERN = /^ *\d+: ([0-9A-F]+):([0-9A-F]{4}) ([0-9A-F]+):\S+ (\S\S) \S+ \S+ \S+ +(\d+) +\d+ (\d+) /gm
 /** LISTEN for TCP, and for UDP a socket that is not connected. */
-const OPEN = { tcp: '0A', udp: '07' }
-const SYN_SENT = '02'
+const OPEN = { tcp: 10, udp: 7 }
+const SYN_SENT = 2
 const LOOPBACK_PATTERN = /^((0{16}FFFF0000)?.{6}7F|0{24}01000000)$/
 /** Bound to all addresses of this machine. */
 const ALL_PATTERN = /^0+$/
 /** The prefix of an IPv4 address on an IPv6 socket, as Java binds it. */
 const MAPPED_PATTERN = /^0{16}FFFF0000/
 
-export type Protocol = keyof typeof TABLES
-export type BoundSocket = { protocol: Protocol; address: string; port: number; uid: number; inode: string }
+export type { BoundSocket, Protocol }
 
-export function boundSockets(protocol: Protocol): BoundSocket[] {
-  return socketsIn(protocol, (state) => state === OPEN[protocol])
+/** Give the `port` where it is known: another user can make the whole list long and incomplete. */
+export function boundSockets(protocol: Protocol, port = 0): BoundSocket[] {
+  return socketsIn(protocol, { state: OPEN[protocol], port })
 }
 
 /** Sockets that are connecting to loopback. From a listener's port, they wait to intercept its clients: see exclusive-ports.ts. */
-export function connectingToLoopback(): BoundSocket[] {
-  return socketsIn('tcp', (state, to) => state === SYN_SENT && LOOPBACK_PATTERN.test(to)).map(unmapped)
+export function connectingToLoopback(port = 0): BoundSocket[] {
+  return socketsIn('tcp', { state: SYN_SENT, port })
+    .filter(({ to }) => LOOPBACK_PATTERN.test(to))
+    .map(unmapped)
 }
 
 /** At any address, since a socket that is bound to all shows just one while it is connected. */
 export function sharingUdpPort(port: number): BoundSocket[] {
-  return socketsIn('udp', () => true).filter((one) => one.port === port)
+  return socketsIn('udp', { port })
 }
 
 /** Whether a listener takes connections at the other socket's address and port. */
@@ -46,13 +49,17 @@ function unmapped(socket: BoundSocket): BoundSocket {
   return { ...socket, address: socket.address.replace(MAPPED_PATTERN, '') }
 }
 
-function socketsIn(protocol: Protocol, isWanted: (state: string, to: string) => boolean): BoundSocket[] {
-  return TABLES[protocol].flatMap((table) =>
-    [...readTable(table).matchAll(LINE_PATTERN)].flatMap(
-      ([, address = '', port = '', to = '', state = '', uid, inode = '']) =>
-        isWanted(state, to) ? [{ protocol, address, port: Number.parseInt(port, 16), uid: Number(uid), inode }] : [],
-    ),
-  )
+function socketsIn(protocol: Protocol, filter: Filter): (BoundSocket & { to: string })[] {
+  return listSockets(protocol, filter) ?? readSockets(protocol, filter)
+}
+
+function readSockets(protocol: Protocol, wanted: Filter): (BoundSocket & { to: string })[] {
+  const lines = TABLES[protocol].flatMap((table) => [...readTable(table).matchAll(LINE_PATTERN)])
+  return lines.flatMap(([, address = '', hexPort = '', to = '', hexState = '', uid, inode = '']) => {
+    const [port, state] = [Number.parseInt(hexPort, 16), Number.parseInt(hexState, 16)]
+    const isWanted = state === (wanted.state ?? state) && port === (wanted.port || port)
+    return isWanted ? { protocol, address, port, uid: Number(uid), inode, to } : []
+  })
 }
 
 /** What to tell the user about one of `connectingToLoopback`. */
@@ -63,19 +70,26 @@ export function interception({ port, uid }: BoundSocket): { message: string; nex
   }
 }
 
-/** Those that a process holds. */
-export function socketsOf(pid: number | 'self', protocol: Protocol): BoundSocket[] {
-  const sockets = boundSockets(protocol)
-  if (sockets.length === 0) return []
-  const links = readdirSync(`/proc/${pid}/fd`).flatMap((fd) => {
-    try {
-      return readlinkSync(`/proc/${pid}/fd/${fd}`)
-    } catch {
-      // It was closed meanwhile.
-      return []
-    }
+/** Those that a process holds, each with its descriptor. */
+export function socketsOf(pid: number | 'self', protocol: Protocol): (BoundSocket & { fd: number })[] {
+  const directory = `/proc/${pid}/fd`
+  const fds = existsSync(directory) ? readdirSync(directory).map(Number) : []
+  const own = pid === 'self' ? describeSockets(fds) : undefined
+  if (own !== undefined) return own.filter((socket) => socket.protocol === protocol)
+  const byInode = new Map(boundSockets(protocol).map((socket) => [socket.inode, socket]))
+  return fds.flatMap((fd) => {
+    const socket = byInode.get(inodeOf(fd, pid))
+    return socket === undefined ? [] : { ...socket, fd }
   })
-  return sockets.filter(({ inode }) => links.includes(`socket:[${inode}]`))
+}
+
+/** The inode of a descriptor's socket. Empty if it is none, or has been closed. */
+export function inodeOf(fd: number, pid: number | 'self' = 'self'): string {
+  try {
+    return /^socket:\[(\d+)\]$/.exec(readlinkSync(`/proc/${pid}/fd/${fd}`))?.[1] ?? ''
+  } catch {
+    return ''
+  }
 }
 
 /** Whether a socket is bound to exactly this address and port. */
@@ -99,7 +113,7 @@ export function acceptingOnLoopback(): BoundSocket[] {
 export function socketsOn(protocol: Protocol, place: { host: string; port: number }): BoundSocket[] {
   const wanted = addressInTable(place.host)
   const overlaps = (address: string) => covers(address, wanted) || covers(wanted, address.replace(MAPPED_PATTERN, ''))
-  return boundSockets(protocol).filter(
+  return boundSockets(protocol, place.port).filter(
     (socket) => isListenedOn(place, [socket]) || (socket.port === place.port && overlaps(socket.address)),
   )
 }

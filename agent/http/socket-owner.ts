@@ -6,15 +6,8 @@ import { readSync, writeSync } from 'node:fs'
 import type { Socket } from 'node:net'
 import { constants } from 'node:os'
 import { addressInTable, boundSockets, isListenedOn, type Protocol } from '../bound-sockets.ts'
+import { AF, IPPROTO, NETLINK, REPLY, REQUEST, REQUEST_BYTES, SOCK } from '../kernel-sockets.ts'
 
-const AF = { inet: 2, inet6: 10, netlink: 16 }
-const SOCK = { datagram: 2, nonBlocking: 0o4000, closeOnExec: 0o2000000 }
-const NETLINK_SOCK_DIAG = 4
-const SOCK_DIAG_BY_FAMILY = 20
-const NLM_F_REQUEST = 1
-const NLM_F_DUMP = 0x300
-const NLMSG_DONE = 3
-const IPPROTO = { tcp: 6, udp: 17 }
 /**
  * ESTABLISHED, FIN_WAIT1, FIN_WAIT2, CLOSE_WAIT, LAST_ACK and CLOSING. Once a client is gone, the kernel reports another user's socket on its port
  * instead: one that listens, or one that is still connecting.
@@ -24,11 +17,6 @@ const CONNECTED_STATES = [1, 4, 5, 8, 9, 11]
 const FINISHED_STATES = [5, 6]
 const LISTEN = 10
 const LOOPBACK_DEVICE = 1
-/** Offsets in nlmsghdr and the inet_diag_req_v2 after it. */
-const REQUEST = { type: 4, flags: 6, family: 16, protocol: 17, ports: 24, from: 28, to: 44, device: 60, cookie: 64 }
-const REQUEST_BYTES = 72
-/** Offsets in nlmsghdr and the inet_diag_msg after it. */
-const REPLY = { type: 4, error: 16, family: 16, state: 17, address: 24, uid: 80, inode: 84 }
 
 type End = { address: string; port: number }
 
@@ -63,7 +51,7 @@ export function clientState(ends: string): 'absent' | 'finished' | 'alive' {
     { address: server, port: Number.parseInt(serverPort, 16) },
   )
   if (!ask(opened.get('tcp') ?? -1, request)) return 'alive'
-  if (reply.readUInt16LE(REPLY.type) !== SOCK_DIAG_BY_FAMILY)
+  if (reply.readUInt16LE(REPLY.type) !== NETLINK.byFamily)
     return reply.readInt32LE(REPLY.error) === -constants.errno.ENOENT ? 'absent' : 'alive'
   const state = reply.readUInt8(REPLY.state)
   if (state === LISTEN) return 'absent'
@@ -84,10 +72,10 @@ export function hasListener(place: { host: string; port: number }, protocol: Pro
   const fd = opened.get(protocol)
   const end = { address: place.host, port: place.port }
   const request = protocol === 'tcp' ? requestFor(IPPROTO.tcp, end, NOWHERE) : requestFor(IPPROTO.udp, NOWHERE, end)
-  if (fd === undefined || !ask(fd, request)) return isListenedOn(place, boundSockets(protocol))
+  if (fd === undefined || !ask(fd, request)) return isListenedOn(place, boundSockets(protocol, place.port))
   // An IPv6 socket has an IPv4 address in its last four bytes.
   const at = REPLY.address + (reply[REPLY.family] === AF.inet6 ? 12 : 0)
-  return reply.readUInt16LE(REPLY.type) === SOCK_DIAG_BY_FAMILY && reply.subarray(at, at + 4).join('.') === place.host
+  return reply.readUInt16LE(REPLY.type) === NETLINK.byFamily && reply.subarray(at, at + 4).join('.') === place.host
 }
 
 /** Whether `reply` has the answer. */
@@ -105,7 +93,7 @@ function ask(fd: number, request: Buffer): boolean {
 function ownerOf(fd: number, protocol: number, first: End, second: End): number | undefined {
   if (!ask(fd, requestFor(protocol, first, second))) return undefined
   const isConnected = protocol === IPPROTO.udp || CONNECTED_STATES.includes(reply.readUInt8(REPLY.state))
-  const isFound = reply.readUInt16LE(REPLY.type) === SOCK_DIAG_BY_FAMILY && isConnected
+  const isFound = reply.readUInt16LE(REPLY.type) === NETLINK.byFamily && isConnected
   return isFound && reply.readUInt32LE(REPLY.inode) !== 0 ? reply.readUInt32LE(REPLY.uid) : undefined
 }
 
@@ -118,12 +106,12 @@ function connection(): Promise<number> {
 async function open(): Promise<number> {
   const { default: koffi } = await import('koffi')
   const socket = koffi.load(null).func('int socket(int domain, int type, int protocol)')
-  const fd: number = socket(AF.netlink, SOCK.datagram | SOCK.nonBlocking | SOCK.closeOnExec, NETLINK_SOCK_DIAG)
+  const fd: number = socket(AF.netlink, SOCK.datagram | SOCK.nonBlocking | SOCK.closeOnExec, NETLINK.sockDiag)
   for (const protocol of ['tcp', 'udp'] as const) {
     // A lookup fails alike for a missing socket and a missing kernel module. A listing of no states has one reply, which tells.
     const request = requestFor(IPPROTO[protocol], NOWHERE, NOWHERE)
-    request.writeUInt16LE(NLM_F_REQUEST | NLM_F_DUMP, REQUEST.flags)
-    if (ask(fd, request) && reply.readUInt16LE(REPLY.type) === NLMSG_DONE && reply.readInt32LE(REPLY.error) === 0)
+    request.writeUInt16LE(NETLINK.request | NETLINK.dump, REQUEST.flags)
+    if (ask(fd, request) && reply.readUInt16LE(REPLY.type) === NETLINK.done && reply.readInt32LE(REPLY.error) === 0)
       opened.set(protocol, fd)
   }
   return fd
@@ -139,8 +127,8 @@ function encodeRequest(protocol: number, first: End, second: End): Buffer {
   const bytesOf = ({ address }: End) => Buffer.from(address, 'hex').swap32()
   const request = Buffer.alloc(REQUEST_BYTES)
   request.writeUInt32LE(REQUEST_BYTES)
-  request.writeUInt16LE(SOCK_DIAG_BY_FAMILY, REQUEST.type)
-  request.writeUInt16LE(NLM_F_REQUEST, REQUEST.flags)
+  request.writeUInt16LE(NETLINK.byFamily, REQUEST.type)
+  request.writeUInt16LE(NETLINK.request, REQUEST.flags)
   request[REQUEST.family] = bytesOf(first).byteLength > 4 ? AF.inet6 : AF.inet
   request[REQUEST.protocol] = protocol
   request.writeUInt16BE(first.port, REQUEST.ports)

@@ -39,7 +39,9 @@ export async function unheldPort(part: OtherPart, root: Root, run: Run): Promise
       return refusal(place, socketsOn('tcp', place)[0]?.uid, hold)
     }
   const listeners = places.flatMap((place) => socketsOn('tcp', place))
-  const rival = connectingToLoopback().find((socket) => listeners.some((listener) => listensAt(listener, socket)))
+  const rival = connectingToLoopback(configured.port).find((socket) =>
+    listeners.some((listener) => listensAt(listener, socket)),
+  )
   if (rival !== undefined) return new AgentError('taken', interception(rival).message, interception(rival))
   if (part !== 'dns') return undefined
   // The unit that holds this one comes with the part. Some machines let users bind low ports.

@@ -59,7 +59,7 @@ export class ClaimedRange implements AsyncDisposable {
         reason = reasonOf(error)
       }
     }
-    const own = boundSockets('tcp').filter(({ uid }) => uid === process.geteuid?.())
+    const own = boundSockets('tcp', CLAIM_PORT).filter(({ uid }) => uid === process.geteuid?.())
     const shared = taken.find(
       ({ base }) => !own.some((socket) => isBoundTo(socket, { host: textOf(base + 1), port: CLAIM_PORT })),
     )

@@ -71,7 +71,6 @@ export function startPeers({ config, log }: Context<MeshConfig>, deps: PeersDeps
   const bootstraps = () => connections?.bootstraps() ?? []
   const list = (confinedTo?: Caller['confinedTo']) =>
     confinedTo === undefined ? listPeers(deps) : confined(listPeers(deps), confinedTo, networks)
-  // Once: any user can make the kernel's table slow to read.
   const hostPorts = [...socketsOf('self', 'udp').map(({ port }) => port), ...(mdns ? [MDNS_PORT] : [])]
   const part: Part = {
     routes: peerRoutes({ peers: list, ping: (peer, signal) => ping(peer, deps, signal) }),

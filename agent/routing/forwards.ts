@@ -75,6 +75,7 @@ export class Forward implements AsyncDisposable {
   /** Kept, because a borrowed server closes before the forward does. */
   #bound: AddressInfo | undefined
   /** Whether names below `localhost` lead here. */
+  #rival: string | undefined
   #hasOwnName = false
   #server: Server | undefined
   #ipv6: Server | undefined
@@ -128,7 +129,10 @@ export class Forward implements AsyncDisposable {
     const { host, port, proto } = this.address
     const ipv6 = { host: '::1', port }
     const isTaken = isOnIpv6Too(host) && !Forward.listensAt(ipv6) && hasIpv6Loopback()
-    return isTaken ? holderOf(proto, ipv6) : undefined
+    if (!isTaken) return undefined
+    // Once, since every request for metrics asks.
+    this.#rival ??= holderOf(proto, ipv6)
+    return this.#rival
   }
 
   /** Stops listening and closes all connections. */

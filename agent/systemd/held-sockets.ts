@@ -5,10 +5,9 @@
  * The sockets belong to systemd. The agent only closes its descriptors when it stops: shutdown(2) would break the sockets for the next start too.
  */
 import { createSocket } from 'node:dgram'
-import { readlinkSync } from 'node:fs'
 import { createServer, type Server } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
-import { type BoundSocket, boundSockets, isBoundTo, type Protocol } from '../bound-sockets.ts'
+import { type BoundSocket, inodeOf, isBoundTo, type Protocol, socketsOf } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
 import { needsGuard } from '../exclusive-ports.ts'
 import type { Config } from '../keys.ts'
@@ -47,13 +46,8 @@ export class HeldSockets implements Disposable {
     const { LISTEN_PID, LISTEN_FDS, LISTEN_FDNAMES, NOTIFY_SOCKET, RUNTIME_DIRECTORY } = env
     for (const name of ['LISTEN_PID', 'LISTEN_FDS', 'LISTEN_FDNAMES']) delete env[name]
     const count = Number(LISTEN_PID) === pid ? Number(LISTEN_FDS) : 0
-    const inodes = new Map<string, number>()
-    for (let fd = FIRST_DESCRIPTOR; fd < FIRST_DESCRIPTOR + count; fd++) inodes.set(inodeOf(fd), fd)
-    const all = count > 0 ? [...boundSockets('tcp'), ...boundSockets('udp')] : []
-    const held = all.flatMap((socket) => {
-      const fd = inodes.get(socket.inode)
-      return fd === undefined ? [] : [{ ...socket, fd }]
-    })
+    const all = count > 0 ? [...socketsOf('self', 'tcp'), ...socketsOf('self', 'udp')] : []
+    const held = all.filter(({ fd }) => fd >= FIRST_DESCRIPTOR && fd < FIRST_DESCRIPTOR + count)
     return new HeldSockets(held, Boolean(NOTIFY_SOCKET && RUNTIME_DIRECTORY), LISTEN_FDNAMES?.split(':') ?? [])
   }
 
@@ -170,14 +164,5 @@ export class HeldSockets implements Disposable {
 
   #boundTo(place: { host: string; port: number }, protocol: Protocol): Held[] {
     return this.#held.filter((socket) => socket.protocol === protocol && isBoundTo(socket, place))
-  }
-}
-
-/** The inode by which the kernel's tables identify a descriptor's socket. */
-function inodeOf(fd: number): string {
-  try {
-    return /^socket:\[(\d+)\]$/.exec(readlinkSync(`/proc/self/fd/${fd}`))?.[1] ?? ''
-  } catch {
-    return ''
   }
 }

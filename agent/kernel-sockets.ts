@@ -1,0 +1,139 @@
+/**
+ * Asks Linux about sockets without the tables in /proc. Any user can make those take quadratic time to read, or skip lines by closing sockets meanwhile.
+ * Structures are little-endian, as on all machines that the agent runs on.
+ */
+import { closeSync, fstatSync, readSync, writeSync } from 'node:fs'
+
+export const AF = { inet: 2, inet6: 10, netlink: 16 }
+export const SOCK = { datagram: 2, nonBlocking: 0o4000, closeOnExec: 0o2000000 }
+export const IPPROTO = { tcp: 6, udp: 17 }
+/** See sock_diag(7). */
+export const NETLINK = { sockDiag: 4, byFamily: 20, request: 1, dump: 0x300, done: 3 }
+/** Offsets in nlmsghdr and the inet_diag_req_v2 after it. */
+export const REQUEST = {
+  type: 4,
+  flags: 6,
+  family: 16,
+  protocol: 17,
+  states: 20,
+  ports: 24,
+  from: 28,
+  to: 44,
+  device: 60,
+  cookie: 64,
+}
+export const REQUEST_BYTES = 72
+/** Offsets in nlmsghdr and the inet_diag_msg after it. */
+export const REPLY = { type: 4, error: 16, family: 16, state: 17, port: 20, address: 24, to: 40, uid: 80, inode: 84 }
+/** The kernel sends at most half of this at once. */
+const REPLIES_BYTES = 64 * 1024
+const [SOL_SOCKET, SO_ACCEPTCONN, SO_PROTOCOL] = [1, 30, 38]
+const SOCKADDR_BYTES = 28
+
+export type Protocol = keyof typeof IPPROTO
+/** Addresses are written as in /proc. */
+export type BoundSocket = { protocol: Protocol; address: string; port: number; uid: number; inode: string }
+/** `state` is one of the kernel's TCP states, which UDP uses too. Port 0 stands for all. */
+export type Filter = { state?: number; port?: number }
+
+/** Loaded up front, since errors and warnings name a port's holder synchronously. */
+const libc = process.platform === 'linux' ? await loadLibc().catch(() => undefined) : undefined
+
+/** Each with the address of its other end. Undefined if the kernel cannot be asked. A list of more than a few dozen can still miss some. */
+export function listSockets(
+  protocol: Protocol,
+  { state, port = 0 }: Filter,
+): (BoundSocket & { to: string })[] | undefined {
+  const fd: number =
+    libc?.socket(AF.netlink, SOCK.datagram | SOCK.nonBlocking | SOCK.closeOnExec, NETLINK.sockDiag) ?? -1
+  if (fd < 0) return undefined
+  const request = Buffer.alloc(REQUEST_BYTES)
+  request.writeUInt32LE(REQUEST_BYTES)
+  request.writeUInt16LE(NETLINK.byFamily, REQUEST.type)
+  request.writeUInt16LE(NETLINK.request | NETLINK.dump, REQUEST.flags)
+  request[REQUEST.protocol] = IPPROTO[protocol]
+  request.writeInt32LE(state === undefined ? -1 : 1 << state, REQUEST.states)
+  request.writeUInt16BE(port, REQUEST.ports)
+  try {
+    return [AF.inet, AF.inet6].flatMap((family) => {
+      request[REQUEST.family] = family
+      writeSync(fd, request)
+      return Array.from(repliesOn(fd), (reply) => ({
+        protocol,
+        address: addressAt(reply, REPLY.address, family),
+        port: reply.readUInt16BE(REPLY.port),
+        uid: reply.readUInt32LE(REPLY.uid),
+        inode: String(reply.readUInt32LE(REPLY.inode)),
+        to: addressAt(reply, REPLY.to, family),
+      }))
+    })
+  } catch {
+    // Probably the kernel lacks the module for this protocol.
+    return undefined
+  } finally {
+    closeSync(fd)
+  }
+}
+
+/** Those of this process's descriptors that listen, or for UDP are bound and not connected. Undefined if libc is out of reach. */
+export function describeSockets(fds: readonly number[]): (BoundSocket & { fd: number })[] | undefined {
+  if (libc === undefined) return undefined
+  const [name, value] = [Buffer.alloc(SOCKADDR_BYTES), new Int32Array(1)]
+  return fds.flatMap((fd) => {
+    const option = (which: number) =>
+      libc.getsockopt(fd, SOL_SOCKET, which, value, Uint32Array.of(4)) === 0 ? value[0] : undefined
+    const protocol = (['tcp', 'udp'] as const).find((one) => IPPROTO[one] === option(SO_PROTOCOL))
+    if (protocol === undefined || (protocol === 'tcp' && option(SO_ACCEPTCONN) !== 1)) return []
+    if (libc.getpeername(fd, name, Uint32Array.of(SOCKADDR_BYTES)) === 0) return []
+    if (libc.getsockname(fd, name, Uint32Array.of(SOCKADDR_BYTES)) !== 0) return []
+    const [family, port] = [name.readUInt16LE(), name.readUInt16BE(2)]
+    if (![AF.inet, AF.inet6].includes(family) || port === 0) return []
+    try {
+      const { uid, ino } = fstatSync(fd)
+      return {
+        protocol,
+        address: addressAt(name, family === AF.inet ? 4 : 8, family),
+        port,
+        uid,
+        inode: String(ino),
+        fd,
+      }
+    } catch {
+      // Another thread has closed it.
+      return []
+    }
+  })
+}
+
+/** Each is valid until the next is taken. The kernel produces them during the reads, so those never wait. */
+function* repliesOn(fd: number): Generator<Buffer> {
+  const buffer = Buffer.alloc(REPLIES_BYTES)
+  for (;;) {
+    for (
+      let rest = buffer.subarray(0, readSync(fd, buffer));
+      rest.length > 0;
+      rest = rest.subarray(rest.readUInt32LE())
+    ) {
+      const type = rest.readUInt16LE(REPLY.type)
+      if (type === NETLINK.done && rest.readInt32LE(REPLY.error) === 0) return
+      if (type !== NETLINK.byFamily) throw new Error('the kernel cannot list these sockets')
+      yield rest
+    }
+  }
+}
+
+function addressAt(bytes: Buffer, at: number, family: number): string {
+  const address = Buffer.from(bytes.subarray(at, at + (family === AF.inet ? 4 : 16)))
+  return address.swap32().toString('hex').toUpperCase()
+}
+
+async function loadLibc() {
+  const { default: koffi } = await import('koffi')
+  const library = koffi.load(null)
+  return {
+    socket: library.func('int socket(int domain, int type, int protocol)'),
+    getsockopt: library.func('int getsockopt(int fd, int level, int name, void *value, void *length)'),
+    getsockname: library.func('int getsockname(int fd, void *address, void *length)'),
+    getpeername: library.func('int getpeername(int fd, void *address, void *length)'),
+  }
+}

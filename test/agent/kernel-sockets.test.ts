@@ -1,0 +1,27 @@
+/** What the kernel says about sockets when it is asked directly. */
+import { createSocket } from 'node:dgram'
+import { once } from 'node:events'
+import { type AddressInfo, connect, createServer } from 'node:net'
+import { expect, it } from 'vitest'
+import { addressInTable, boundSockets, socketsOf } from '../../agent/bound-sockets.ts'
+import { describeSockets, listSockets } from '../../agent/kernel-sockets.ts'
+
+it.each(['127.0.0.1', '::1'])('descriptors and the kernel’s list agree on what listens on %s', async (host) => {
+  await using server = createServer().listen(0, host)
+  await once(server, 'listening')
+  await using datagrams = createSocket(host === '::1' ? 'udp6' : 'udp4')
+  await once(datagrams.bind(0, host), 'listening')
+  const ports = { tcp: (server.address() as AddressInfo).port, udp: datagrams.address().port }
+  await using _client = connect(ports.tcp, host).on('error', () => undefined)
+  await once(server, 'connection')
+  for (const protocol of ['tcp', 'udp'] as const) {
+    const own = socketsOf('self', protocol).filter(({ port }) => port === ports[protocol])
+    expect(own).toMatchObject([{ address: addressInTable(host), uid: process.getuid?.() }])
+    expect(boundSockets(protocol, ports[protocol]).map(({ inode }) => inode)).toContain(own[0]?.inode)
+  }
+  expect(new Set(listSockets('tcp', { port: ports.tcp })?.map(({ port }) => port))).toEqual(new Set([ports.tcp]))
+})
+
+it('ignores descriptors that are closed or no network sockets', () => {
+  expect(describeSockets([0, 1, 2, 999_999])).toEqual([])
+})
