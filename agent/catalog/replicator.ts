@@ -54,6 +54,8 @@ const OUTRANKED_TURN_MS = 1_000
 const STREAMS_MAX = 2
 /** Timeout per response. Responses come from memory and an index, within milliseconds. */
 const WAIT_MS_MAX = 20_000
+/** With `upload_rate`: at the lowest rate, ANSWERED_MAX responses of this size still arrive in that time. */
+const LIMITED_ANSWER_BYTES = 32 * 1024
 /** Timeout per sync: enough for SESSION_BYTES_MAX (sync.ts) on a slow link. The next sync continues. */
 const SESSION_MS_MAX = 180_000
 /** Per sync: 10,000 publishers in batches of 256, plus pages of records. */
@@ -80,6 +82,8 @@ export type Peers = Streams & {
   dialledRange?(peerId: string): string | undefined
   /** Open network only: a stranger's address range. */
   groupOf?(peerId: string): string | undefined
+  /** Open network only: whether `upload_rate` slows what the peer is sent. */
+  isOutputLimited?(peerId: string): boolean
   wasOfUse?(peerId: string): boolean
 }
 
@@ -367,7 +371,9 @@ export class Replicator implements AsyncDisposable {
     const turn = () => this.#turn(peerId, closed)
     using signal = stepTimeouts(WAIT_MS_MAX, this.#stopping.signal)
     try {
-      await answerRecords(frames, this.#holdingsFor(peerId, turn), { requestsMax: REQUESTS_MAX, turn, signal })
+      const answerBytesMax = this.#peers.isOutputLimited?.(peerId) ? LIMITED_ANSWER_BYTES : undefined
+      const limits = { requestsMax: REQUESTS_MAX, answerBytesMax, turn, signal }
+      await answerRecords(frames, this.#holdingsFor(peerId, turn), limits)
       await frames.close(signal())
     } catch (error) {
       frames.abort(error as Error)

@@ -336,6 +336,10 @@ export class Host implements Streams, AsyncDisposable {
     if (pubsub) limitRelayed(pubsub, (bytes) => limit.mayRelay(bytes))
   }
 
+  isOutputLimited(peerId: string): boolean {
+    return this.#outputLimit?.appliesTo(peerId) === true
+  }
+
   /** For Relays: ensures a direct connection. */
   async connectDirect(peerId: string, signal: AbortSignal): Promise<void> {
     if (!this.isDirect(peerId)) await this.#dialler.dialKnown(peerIdFromString(peerId), signal)

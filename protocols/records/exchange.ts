@@ -195,6 +195,8 @@ export async function answerRecords(frames: Frames, holdings: RecordHoldings, li
 
 export type AnswerLimits = {
   requestsMax: number
+  /** Makes lists of positions and records shorter than usual, for a slow link. */
+  answerBytesMax?: number | undefined
   /** The deadline for one wait on the peer. */
   signal(): AbortSignal
   /** Resolves when more work may be done for this peer. */
@@ -263,7 +265,7 @@ async function firstThatFit<T extends Uint8Array | null>(list: Iterable<T>, limi
   for (const one of list) {
     fit.push(one)
     sizeBytes += one?.byteLength ?? 0
-    if (sizeBytes >= ANSWER_BYTES_MAX) break
+    if (sizeBytes >= (limits.answerBytesMax ?? ANSWER_BYTES_MAX)) break
     if (performance.now() - startedMs < TURN_MS) continue
     await limits.turn?.()
     startedMs = performance.now()
