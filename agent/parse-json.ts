@@ -1,5 +1,5 @@
 /** Parses untrusted JSON. JSON.parse is fast on long strings but slow on many small values, so values are counted first. Loads no zod, for commands. */
-import { NUMERIC_KEYS_MAX } from '../protocols/numeric-keys.ts'
+import { KEY_BYTES_MAX, NUMERIC_KEYS_MAX } from '../protocols/numeric-keys.ts'
 
 const [QUOTE, BACKSLASH, COMMA, COLON, LIST, MAP, MAP_END] = Buffer.from('"\\,:[{}')
 const [ZERO, NINE] = [0x30, 0x39]
@@ -7,7 +7,7 @@ const [ZERO, NINE] = [0x30, 0x39]
 /** @throws {SyntaxError} for what is not JSON in UTF-8, and for more than `valuesMax` values, before any is built */
 export function parseJson(bytes: Uint8Array, valuesMax: number): unknown {
   if (hasMoreValues(bytes, valuesMax))
-    throw new SyntaxError(`it has more than ${valuesMax} values, or too many numeric keys`)
+    throw new SyntaxError(`it has more than ${valuesMax} values, or too many numeric keys, or a key that is too long`)
   try {
     return JSON.parse(new TextDecoder('utf-8', { fatal: true }).decode(bytes))
   } catch {
@@ -16,9 +16,9 @@ export function parseJson(bytes: Uint8Array, valuesMax: number): unknown {
   }
 }
 
-/** Each value but the outermost follows a comma, or what opens a list or map. A map with too many numeric keys exceeds any limit. */
+/** Each value but the outermost follows a comma, or what opens a list or map. A map with too many numeric keys or too long a key exceeds any limit. */
 export function hasMoreValues(bytes: Uint8Array, max: number): boolean {
-  let [count, numericKeys] = [1, 0]
+  let [count, numericKeys, quoteAt, textBytes] = [1, 0, 0, 0]
   /** The numeric keys so far of the maps around the current one. */
   const outer: number[] = []
   let [isText, isNumeric] = [false, false]
@@ -27,12 +27,14 @@ export function hasMoreValues(bytes: Uint8Array, max: number): boolean {
     if (byte === QUOTE) {
       isText = !isText
       if (isText) isNumeric = true
+      textBytes = at - quoteAt - 1
+      quoteAt = at
     } else if (isText) {
       // An escaped digit is \u and four more digits.
       if (byte === BACKSLASH) at++
       else if (isNumeric) isNumeric = byte >= ZERO && byte <= NINE
     } else if (byte === COLON) {
-      if (isNumeric && ++numericKeys > NUMERIC_KEYS_MAX) return true
+      if (textBytes > KEY_BYTES_MAX || (isNumeric && ++numericKeys > NUMERIC_KEYS_MAX)) return true
     } else if (byte === MAP_END) numericKeys = outer.pop() ?? 0
     else if (byte === COMMA || byte === LIST || byte === MAP) {
       if (++count > max) return true

@@ -7,8 +7,8 @@
  */
 import * as dagCbor from '@ipld/dag-cbor'
 import type { ZodType } from 'zod'
-import { WireError } from './error.ts'
-import { NUMERIC_KEYS_MAX } from './numeric-keys.ts'
+import { shortMessage, WireError } from './error.ts'
+import { KEY_BYTES_MAX, NUMERIC_KEYS_MAX } from './numeric-keys.ts'
 import { safeParseAs } from './schema.ts'
 
 /** Readers differ in how deep they can recurse; nothing here needs more than a few levels. */
@@ -34,7 +34,7 @@ const [ZERO, NINE] = [0x30, 0x39]
 const [BYTES, TEXT, LIST, MAP, TAG] = [2, 3, 4, 5, 6]
 const LINK_TAG = 42
 
-/** Too many values with numeric keys among them, or a link that is too long. Earlier agents accept those, so an honest one may pass it on. */
+/** Too many values with numeric keys among them, or a link or key that is too long. Earlier agents accept those, so an honest one may pass it on. */
 export class CostlyValueError extends WireError {}
 
 /** Encodes plain data (maps, arrays, strings, bytes, integers, booleans, null, CIDs). Throws TypeError on anything else. */
@@ -49,8 +49,9 @@ export function encodeCbor(value: unknown): Uint8Array {
  *   canonical, or don't fit the schema.
  */
 export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax = VALUES_MAX, keysMax = KEYS_MAX): T {
-  const { count, depth, hasNumericKey, linkBytes, keys, links } = measure(bytes, valuesMax)
+  const { count, depth, hasNumericKey, linkBytes, keyBytes, keys, links } = measure(bytes, valuesMax)
   if (linkBytes > LINK_BYTES_MAX) throw new CostlyValueError('too-large', `a link of more than ${LINK_BYTES_MAX} bytes`)
+  if (keyBytes > KEY_BYTES_MAX) throw new CostlyValueError('too-large', `a key of more than ${KEY_BYTES_MAX} bytes`)
   if (count > valuesMax && hasNumericKey)
     throw new CostlyValueError(
       'too-large',
@@ -74,7 +75,9 @@ export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax =
   const parsed = safeParseAs(schema, value)
   if (parsed.success) return parsed.data
   const issue = parsed.error.issues[0]
-  throw new WireError('malformed', `${issue?.path.join('.') || 'message'}: ${issue?.message ?? 'does not fit'}`)
+  // It quotes the sender's keys, which must not start a line of their own.
+  const fault = `${issue?.path.join('.') || 'message'}: ${issue?.message ?? 'does not fit'}`
+  throw new WireError('malformed', shortMessage(fault).replace(/\s+/g, ' '))
 }
 
 /** How many values the bytes hold. Stops at the first one beyond `max`. */
@@ -82,8 +85,16 @@ export function countValues(bytes: Uint8Array, max = VALUES_MAX): number {
   return measure(bytes, max).count
 }
 
-/** `linkBytes` is the length of the longest link, and `keys` the size of the largest map. */
-type Measures = { count: number; depth: number; hasNumericKey: boolean; linkBytes: number; keys: number; links: number }
+/** `linkBytes` and `keyBytes` are the lengths of the longest link and key, and `keys` the size of the largest map. */
+type Measures = {
+  count: number
+  depth: number
+  hasNumericKey: boolean
+  linkBytes: number
+  keyBytes: number
+  keys: number
+  links: number
+}
 
 /**
  * Counts values, and the levels of maps and lists: each value begins with a head, and one head follows the other, however they are nested. Bytes that are
@@ -93,7 +104,7 @@ function measure(bytes: Uint8Array, max: number): Measures {
   /** Each open map or list, with how many values it still lacks. */
   const open: { isMap: boolean; lacking: number; keys: number; numericKeys: number }[] = []
   let [at, count, depth, hasNumericKey] = [0, 0, 0, false]
-  let [linkBytes, isLink, links, keys] = [0, false, 0, 0]
+  let [linkBytes, isLink, links, keys, keyBytes] = [0, false, 0, 0, 0]
   for (; at < bytes.byteLength && count <= max; count++) {
     const head = bytes[at++] ?? 0
     const [major, info] = [head >> 5, head & 0x1f]
@@ -111,6 +122,7 @@ function measure(bytes: Uint8Array, max: number): Measures {
     while (open.at(-1)?.lacking === 0) open.pop()
     const parent = open.at(-1)
     const isKey = parent?.isMap && parent.lacking % 2 === 0 && major === TEXT
+    if (isKey && at <= bytes.byteLength) keyBytes = Math.max(keyBytes, number)
     if (isKey && areDigits(bytes, end, at)) {
       hasNumericKey = true
       if (++parent.numericKeys === 1) count += NUMERIC_MAP_VALUES
@@ -122,7 +134,7 @@ function measure(bytes: Uint8Array, max: number): Measures {
     if (isMap || major === LIST)
       depth = Math.max(depth, open.push({ isMap, lacking: isMap ? 2 * number : number, keys: 0, numericKeys: 0 }))
   }
-  return { count, depth, hasNumericKey, linkBytes, keys, links }
+  return { count, depth, hasNumericKey, linkBytes, keyBytes, keys, links }
 }
 
 /** Frees the arrays behind maps with numeric keys, since callers may keep them. */
