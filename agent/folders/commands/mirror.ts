@@ -57,6 +57,8 @@ export class Mirror {
   readonly #root: Directory
   readonly #umask = process.umask()
   readonly #edited = new Set<string>()
+  /** The stamps of the files that had the publisher's content already, from when they were hashed. */
+  readonly #verified = new Map<string, string>()
   readonly #changes: Changes = { written: 0, removed: 0, receivedBytes: 0 }
 
   constructor(init: MirrorInit) {
@@ -79,8 +81,8 @@ export class Mirror {
       const isSameMode = 'mode' in entry && entry.mode === receipts.modeOf(entry.path)
       if (isUnchanged && isSameMode && looksLike(entry, this.#root.stat(entry.path))) continue
       const found = await this.#find(entry.path)
-      if (found?.content && idOf(found.content) === idOf(entry)) continue
-      if (found && isUnchanged) this.#edited.add(entry.path)
+      if (found?.content && idOf(found.content) === idOf(entry)) this.#verified.set(entry.path, stampOf(found.stats))
+      else if (found && isUnchanged) this.#edited.add(entry.path)
       else steps.push({ entry, found })
     }
     return steps
@@ -308,13 +310,17 @@ export class Mirror {
 
   #setAttributes(entry: Entry): void {
     const stats = this.#root.stat(entry.path)
-    if (stats === undefined) return
+    if (stats === undefined || stats.isDirectory() !== (entry.type === 'directory')) return
     if (Math.floor(stats.mtimeMs) !== entry.mtimeMs)
       ifSupported(() => this.#root.at(entry.path, (name) => fs.lutimesSync(name, stats.atime, timeOf(entry))))
-    if (entry.type === 'link' || stats.isSymbolicLink() || this.#modeOf(entry, stats) === (stats.mode & 0o777)) return
+    if (entry.type === 'link' || stats.isSymbolicLink()) return
+    // A sender can stall the download until the user has put a secret into the file.
+    const isVerified = this.#verified.get(entry.path) === stampOf(stats)
+    const mode = this.#modeOf(entry, stats) & (isVerified ? 0o777 : stats.mode | 0o700)
+    if (mode === (stats.mode & 0o777)) return
     using opened = this.#root.open(entry.path)
     const setgidAndSticky = fs.fstatSync(opened.fd).isDirectory() ? stats.mode & 0o3000 : 0
-    ifSupported(() => fs.fchmodSync(opened.fd, this.#modeOf(entry, stats) | setgidAndSticky))
+    ifSupported(() => fs.fchmodSync(opened.fd, mode | setgidAndSticky))
   }
 
   /**

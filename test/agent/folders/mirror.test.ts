@@ -139,6 +139,15 @@ describe('a mirror', () => {
     await fc.assert(property, { numRuns: 40 })
   })
 
+  it('does not open a file to others that the user has edited during an update', async () => {
+    using root = fresh()
+    const path = join(root.path, 'a')
+    const closed = treeOf(['one']).map((one) => (one.type === 'file' ? { ...one, mode: 0o600 } : one))
+    await update(root, closed)
+    await update(root, treeOf(['one', 'two']), () => fs.appendFileSync(path, 'secret'))
+    expect(fs.statSync(path).mode & 0o077).toBe(0)
+  })
+
   it('does not follow a link that replaces a directory during an update', async () => {
     using root = fresh()
     const before = outsideTimes()
