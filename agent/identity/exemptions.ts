@@ -202,6 +202,22 @@ export function keptByDelegate(
   return Buffer.concat([ids, hash('sha256', secret, 'buffer')])
 }
 
+/** A delegate's revocation ends all that is dated after it, even what it keeps. The revoked key may have dated that ahead, to take this node out with it. */
+export function keepingDate(
+  membership: Membership,
+  key: Uint8Array,
+  chains: readonly Chain[],
+  by: Delegation,
+  now: number,
+): number {
+  const signed = [...ownIfLetIn(membership, key), ...chains].flatMap(({ statement }) => [
+    statement,
+    ...(statement.renews ?? []),
+  ])
+  const dates = signed.filter(({ issuer }) => sameBytes(issuer, key)).map(({ issued }) => issued)
+  return Math.max(now, Math.min(Math.max(...dates), now + 2 * SKEW_MS_MAX, by.notAfter - 1))
+}
+
 /** A certificate's labels that could count, if other delegates' removals were undone and no labels crowded them out. */
 export function possibleLabels({ revocations, self }: Membership, { subject, labels }: Chain['statement']): Labels {
   const lasting = revocations

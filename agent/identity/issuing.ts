@@ -31,7 +31,7 @@ import { AgentError } from '../error.ts'
 import type { Database } from '../state/database.ts'
 import { cannotChangeLabels, rootFor, valid, way } from './authority.ts'
 import { copied, type Held, originOf, remaining, vouchersFor } from './copied-claims.ts'
-import { boundTo, checkPolicySigner, keptByDelegate } from './exemptions.ts'
+import { boundTo, checkPolicySigner, keepingDate, keptByDelegate } from './exemptions.ts'
 import { FormerLabels } from './former-labels.ts'
 import { FormerNames } from './former-names.ts'
 import { GivenNames, type Named } from './given-names.ts'
@@ -467,10 +467,11 @@ export class Issuer {
           { key, scope: 'certificates', keeps: keptByDelegate(membership, key, keeps, by) },
           by,
         )
+      const issued = by.delegation && keepingDate(membership, key, keeps, by.delegation, this.#now())
       const revocation =
-        by.delegation === undefined
+        issued === undefined
           ? this.#revoker.end(membership, { key, scope, reason }, ended)
-          : this.#revoker.sign(membership, { key, scope, reason }, by)
+          : this.#revoker.sign(membership, { key, scope, reason, issued }, by)
       if (isDependent) this.#revoker.endOwnLabels(membership, key)
       return revocation
     })

@@ -381,3 +381,18 @@ it.each([0, 1])(
     expect([root, gate].flatMap(advice)).toEqual([])
   },
 )
+
+it('a delegate can keep a certificate that the revoked issuer dated ahead', () => {
+  const { root, gate } = makeNetwork()
+  const home = makeHome({ clock: root.clock })
+  const net = letIn(root, home, { name: 'rogue' })
+  net.takeDelegation(
+    root.issuer.delegate(root.net, home.key.publicKey, { may: ['issue'], notAfter: NOW + 60 * DAY }).bytes,
+  )
+  const key = makeKey().publicKey
+  root.clock.at += 240_000
+  const chain = home.issuer.issue(net, { subject: key, name: 'kept', labels: {} })
+  root.clock.at -= 240_000
+  gate.issuer.revoke(gate.net, { key: home.key.publicKey, scope: 'member', keeps: [chain] })
+  expect(gate.net.revocations.faultOf({ key, chain })).toBeUndefined()
+})
