@@ -6,10 +6,11 @@
  */
 import type { EventEmitter } from 'node:events'
 import type { Socket } from 'node:net'
-import { setTimeout as delay } from 'node:timers/promises'
+import { setTimeout as delay, setImmediate as nextTurn } from 'node:timers/promises'
 import { accountOf } from './accounts.ts'
 import { connectedUsers, endsOf } from './caller.ts'
-import { noteAccepted } from './user-turns.ts'
+import { canAskAboutClients } from './socket-owner.ts'
+import { accountBehind, noteAccepted } from './user-turns.ts'
 
 /** Reading a large socket table takes tens of milliseconds. */
 export const READ_EVERY_MS = 100
@@ -19,7 +20,7 @@ const SURGE = 2
 /** A connection, or a stream on one. */
 type Member = EventEmitter & { destroy: () => unknown }
 /** The endpoints are saved because a closed socket no longer has an address. */
-type Slot = { readonly ends: string; work: number }
+type Slot = { readonly ends: string; work: number; account?: number }
 
 export class ConnectionLimit<T extends Member = Socket> implements Iterable<T> {
   readonly #max: number
@@ -37,7 +38,8 @@ export class ConnectionLimit<T extends Member = Socket> implements Iterable<T> {
   add(member: T, socket: Socket): void {
     noteAccepted()
     if (this.#slots.size >= this.#max * SURGE) this.#closeOne([...this.#surplus])
-    const slot = { ends: endsOf(socket), work: 0 }
+    const slot: Slot = { ends: endsOf(socket), work: 0 }
+    void accountBehind(socket).then((account) => Object.assign(slot, { account }))
     this.#slots.set(member, slot)
     if (this.#slots.size > this.#max) this.#surplus.set(member, slot)
     member.once('close', () => this.#forget(member))
@@ -62,8 +64,10 @@ export class ConnectionLimit<T extends Member = Socket> implements Iterable<T> {
   async #closeSurplus(): Promise<void> {
     this.#isClosing = true
     while (this.#slots.size > this.#max) {
-      const users = await connectedUsers()
-      const byUser = Map.groupBy(this.#slots, ([, { ends }]) => accountOf(users.get(ends)))
+      // Any user can make the table slow, and connections that arrive meanwhile are not in it.
+      const users = (await canAskAboutClients()) ? await nextTurn(undefined) : await connectedUsers()
+      const ownerOf = ({ ends, account }: Slot) => (users ? accountOf(users.get(ends)) : account)
+      const byUser = Map.groupBy(this.#slots, ([, slot]) => ownerOf(slot))
       while (this.#slots.size > this.#max)
         this.#closeOne([...byUser.values()].reduce((most, one) => (one.length > most.length ? one : most)))
       this.#surplus.clear()
