@@ -26,7 +26,7 @@ const MEMORY_KIB_MAX = 1_536 * 1024
 const WATCH_MS = 100
 /** What to do when the helper exceeds a limit. */
 const RESTORE = 'A file there is damaged or was planted. Stop the agent, and run `sudo agent restore FILE --replace`.'
-const MOVE_ASIDE = `It has too many files, which an intruder may have planted. Move it aside, and restore again. For the service: \`sudo mv -T ${SERVICE_STATE} ${SERVICE_STATE}.old\`. Its content and other members’ restic backups stay in the old directory.`
+const MOVE_ASIDE = `It has too many files, which an intruder may have planted. Move it aside, and restore again. For the service: \`sudo mkdir -m 700 ${SERVICE_STATE}.old && sudo mv ${SERVICE_STATE} ${SERVICE_STATE}.old/\`. Its keys, content and other members’ restic backups stay in the old directory until you delete it.`
 const ENDING_SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP']
 const PROCESS = new URL(import.meta.url.endsWith('.ts') ? './state-process.ts' : './state-process.js', import.meta.url)
 
