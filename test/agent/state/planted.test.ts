@@ -31,8 +31,10 @@ describe('a planted file', needs('root'), () => {
   function undoWithTrigger(query: string, uid?: number) {
     plant(
       `state.db${COPY_SUFFIX}`,
-      `CREATE TABLE access_tokens (id); INSERT INTO access_tokens VALUES (1);
-       CREATE TRIGGER planted AFTER DELETE ON access_tokens BEGIN ${query}; END`,
+      // A trigger on the tokens themselves would be refused.
+      `CREATE TABLE access_tokens (id PRIMARY KEY); INSERT INTO access_tokens VALUES (1);
+       CREATE TABLE other (id REFERENCES access_tokens ON DELETE CASCADE); INSERT INTO other VALUES (1);
+       CREATE TRIGGER planted AFTER DELETE ON other BEGIN ${query}; END`,
       uid,
     )
     return workOnState('undoUpgrade', { directory })
