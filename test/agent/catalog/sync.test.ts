@@ -34,6 +34,7 @@ async function sync(
   options: {
     refused?: RefusedIds
     isOffering?: boolean
+    answerBytesMax?: number
     over?: Partial<RecordHoldings>
     turn?: () => Promise<void>
   } = {},
@@ -54,6 +55,7 @@ async function sync(
     { ...holdingsOf(to.records), ...options.over },
     {
       requestsMax: 1_000,
+      answerBytesMax: options.answerBytesMax,
       signal: () => signal,
     },
   )
@@ -123,6 +125,19 @@ describe('one comparison', () => {
     const numeric = Buffer.from(Buffer.from(odd.bytes).toString('latin1').replaceAll('zzzz', '1023'), 'latin1')
     vi.spyOn(older.records, 'fetch').mockImplementation((id) => (Buffer.compare(id, odd.id) ? good.bytes : numeric))
     expect(await sync(newer, older)).toMatchObject({ received: 1 })
+  })
+
+  it('gets everything in small responses from a peer with a slow link', async () => {
+    using one = makeStore()
+    using two = makeStore()
+    const body = new Uint8Array(15_000)
+    fill(
+      two,
+      Array.from({ length: 10 }, () => recordBy(ephemeralNodeKey(), { body })),
+    )
+    using asked = vi.spyOn(RecordsAsker.prototype, 'records')
+    expect(await sync(one, two, { answerBytesMax: 30_000 })).toMatchObject({ received: 10 })
+    expect(asked).toHaveBeenCalledTimes(5)
   })
 
   it('yields between publishers that are slow to compare', async () => {
