@@ -62,3 +62,11 @@ export class TimeSlice {
     this.#endMs = undefined
   }
 }
+
+/** The event loop's CPU time. On a busy machine, elapsed time would also charge peers for whatever other programs did meanwhile. */
+export function cpuMs(): number {
+  // Linux updates a thread's time only every few milliseconds, which misses most of a short burst. Asking for the process's time updates it.
+  process.cpuUsage()
+  const { user, system } = process.threadCpuUsage()
+  return (user + system) / 1_000
+}

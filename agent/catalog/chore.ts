@@ -3,7 +3,8 @@
  * network within a share of the CPU. The owner keeps the timer that continues it.
  */
 import { setImmediate as nextTurn } from 'node:timers/promises'
-import { CpuBudget, cpuMs } from '../mesh/limits/cpu-budget.ts'
+import { CpuBudget } from '../mesh/limits/cpu-budget.ts'
+import { cpuMs } from '../slices.ts'
 
 /**
  * A step ends once its records add up to this size. The search index writes an entry for each word and prefix of a record, both to

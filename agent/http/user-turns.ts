@@ -7,11 +7,15 @@ import type { Socket } from 'node:net'
 import { setTimeout as delay, setImmediate as nextTurn } from 'node:timers/promises'
 import { onAbort } from '../abort.ts'
 import { mergeIn } from '../chunks.ts'
+import { cpuMs } from '../slices.ts'
 import { accountOf } from './accounts.ts'
 import { ownerOfClient } from './socket-owner.ts'
 
 /** Enough for dozens of ordinary requests, and too short for another user to notice. */
 const SLICE_MS = 5
+/** A step cannot be interrupted, and other users' commands need many turns. So after a slice of this much CPU time, its user rests for as long. */
+const OVERRUN_MS = 30
+const REST_MS_MAX = 1_000
 /** Far more than a slice, so that a pause of the process costs an honest user no datagrams. */
 const FLOOD_MS = 50
 /** How long users' work waits while new connections keep arriving: enough to accept a few hundred. */
@@ -112,12 +116,14 @@ async function serve(account: number, line: (() => void)[]): Promise<void> {
   lines.set(account, line)
   do {
     await nextRound()
-    const untilMs = performance.now() + SLICE_MS
+    const [untilMs, startedMs] = [performance.now() + SLICE_MS, cpuMs()]
     do {
       line.shift()?.()
       // A tick comes after all pending promises, so the clock then shows what the work has cost.
       await new Promise((resolve) => process.nextTick(resolve))
     } while (line.length > 0 && performance.now() < untilMs)
+    const workedMs = cpuMs() - startedMs
+    if (workedMs > OVERRUN_MS) await delay(Math.min(workedMs, REST_MS_MAX))
   } while (line.length > 0)
   lines.delete(account)
 }

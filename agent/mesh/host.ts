@@ -145,6 +145,7 @@ export class Host implements Streams, AsyncDisposable {
     const announced = (peerId: string) => this.#announced(peerId)
     this.#dialler = new Dialler({ node, hasQuic: quic !== undefined, isDirect, hearsay: this.#hearsay, announced, log })
     this.#strangersTime = strangersTime
+    strangersTime.wasOfUse = wasOfUse
     this.#bufferTotals = new BufferTotals(gate, log)
     this.#log = log
   }

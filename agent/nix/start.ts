@@ -54,7 +54,7 @@ import { FetchWarnings, missingPathWarnings, pushWarnings, storeCheck, upstreamW
 const LOG_DIRECTORY = '/nix/var/log/nix'
 
 type NixDeps = {
-  host: Pick<Host, 'peerId' | 'isConnected' | 'onPeer'>
+  host: Pick<Host, 'isMember' | 'wasOfUse' | 'peerId' | 'isConnected' | 'onPeer'>
   networks: RunningNetworks
   loopback: Loopback
   content: Content
@@ -199,6 +199,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
         mayAsk,
         paths,
         isConnected: (peerId) => host.isConnected(peerId),
+        isKnown: (peerId) => host.isMember(peerId) || host.wasOfUse(peerId),
         isTrusted: (signer) => trust.has(signer),
       }),
       sources: catalog.sources,

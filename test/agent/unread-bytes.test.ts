@@ -1,7 +1,7 @@
 /** Input that arrives in pieces. */
 import { expect, it } from 'vitest'
 import { messages } from '../../agent/discovery/grpc.ts'
-import { cpuMs } from '../../agent/mesh/limits/cpu-budget.ts'
+import { cpuMs } from '../../agent/slices.ts'
 import { UnreadBytes } from '../../agent/unread-bytes.ts'
 
 it('keeps the order, and never changes what it has handed on', () => {

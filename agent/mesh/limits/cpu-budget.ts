@@ -1,5 +1,7 @@
 /** A share of the event loop's CPU time, for input from strangers that does not arrive on their own streams (see strangers-time.ts for those). */
 
+import { cpuMs } from '../../slices.ts'
+
 /** Honest input comes in bursts, as when many nodes start. */
 const BURST_MS = 300
 
@@ -32,12 +34,4 @@ export class CpuBudget {
   charge(ms: number): void {
     this.#paidMs = Math.max(this.#paidMs, performance.now()) + ms / this.#share
   }
-}
-
-/** The event loop's CPU time. On a busy machine, elapsed time would also charge peers for whatever other programs did meanwhile. */
-export function cpuMs(): number {
-  // Linux updates a thread's time only every few milliseconds, which misses most of a short burst. Asking for the process's time updates it.
-  process.cpuUsage()
-  const { user, system } = process.threadCpuUsage()
-  return (user + system) / 1_000
 }

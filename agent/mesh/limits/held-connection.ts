@@ -3,8 +3,8 @@ import { type MultiaddrConnection, type Stream, StreamMessageEvent } from '@libp
 import { PAUSED_BYTES_MAX } from '../../../protocols/frame.ts'
 import { PIECES_PROTOCOL } from '../../../protocols/pieces/exchange.ts'
 import type { TimeSlice } from '../../slices.ts'
+import { cpuMs } from '../../slices.ts'
 import type { QuicMuxer } from '../transports/quic-muxer.ts'
-import { cpuMs } from './cpu-budget.ts'
 import { PIECE_BYTES } from './yamux-buffers.ts'
 
 /** Time spent on reading before yielding: for one connection in its turn, and for all strangers together outside theirs. */

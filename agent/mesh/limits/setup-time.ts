@@ -1,7 +1,7 @@
 /** Limits and measures the event loop's time that a connection takes before it is open: for Noise, the hello and the choice of a muxer. */
 import type { MessageStream } from '@libp2p/interface'
 import { WireError } from '../../../protocols/error.ts'
-import { cpuMs } from './cpu-budget.ts'
+import { cpuMs } from '../../slices.ts'
 
 /** A setup takes about ten, and the longest message of the hello would add 66 in segments of 536 bytes. Slowness adds none. */
 const READS_MAX = 128

@@ -15,13 +15,12 @@ import { type Connection, type Stream, StreamMessageEvent } from '@libp2p/interf
 import { WireError } from '../../../protocols/error.ts'
 import { paceFrames } from '../../../protocols/frame.ts'
 import { setLatest } from '../../../protocols/latest.ts'
-import { TimeSlice } from '../../slices.ts'
+import { cpuMs, TimeSlice } from '../../slices.ts'
 import { siteOf } from '../addresses.ts'
 import type { Gate } from '../admission/gate.ts'
 import { groupOf } from '../connections.ts'
 import { QuicMuxer } from '../transports/quic-muxer.ts'
 import { closedSignal } from './closed-streams.ts'
-import { cpuMs } from './cpu-budget.ts'
 import { type Account, type Framed, holdFrames, holdQuic, type Raw, SLICE_MS_MAX } from './held-connection.ts'
 
 /** Handed to a protocol at once: up to eighty requests. */
@@ -50,6 +49,7 @@ const RANGES_KEPT_MAX = 4_096
 type Work = () => void
 
 export class StrangersTime {
+  wasOfUse: (peerId: string) => boolean = () => false
   readonly #gate: Pick<Gate, 'isMember'>
   /** Queued work by address range. Among those that have had equal time, the first is next. */
   readonly #waiting = new Map<string, Set<Work>>()
@@ -78,7 +78,7 @@ export class StrangersTime {
   async turn(connection: Connection | undefined, laterMs = 0, signal?: AbortSignal): Promise<void> {
     if (connection !== undefined && this.#isMember(connection))
       return await new Promise((resolve) => this.#sliceOf(connection).later(resolve))
-    await this.#wait(connection === undefined ? GONE : siteOf(groupOf(connection)), signal)
+    await this.#wait(connection === undefined ? GONE : this.#rangeOf(connection), signal)
     this.#spend(laterMs, 0)
   }
 
@@ -126,7 +126,7 @@ export class StrangersTime {
 
   /** Holds all of a stranger's input on the stream until its turn. */
   hold(stream: Stream, connection: Connection): void {
-    const range = siteOf(groupOf(connection))
+    const range = this.#rangeOf(connection)
     holdStream(
       stream as unknown as Held,
       () => this.#isMember(connection),
@@ -138,12 +138,15 @@ export class StrangersTime {
   /** Throttles the connection's input. */
   watch(connection: Connection): void {
     const { muxer, maConn } = connection as unknown as Internals
-    const range = siteOf(groupOf(connection))
+    let range = this.#rangeOf(connection)
     muxer?.addEventListener('stream', ({ detail }) => this.hold(detail, connection))
     const account: Account = {
       isMember: () => this.#isMember(connection),
       own: this.#sliceOf(connection),
-      inTurn: (work) => this.#add(range, work),
+      inTurn: (work) => {
+        range = this.#rangeOf(connection)
+        this.#add(range, work)
+      },
       isSpent: () => this.#restMs > 0 || (this.#unqueuedMs ?? 0) >= SLICE_MS_MAX,
       spend: (costMs, workedMs) => {
         if (this.#extraMs === undefined) this.#noteUse(range, costMs)
@@ -152,6 +155,12 @@ export class StrangersTime {
     }
     if (muxer instanceof QuicMuxer) holdQuic(muxer, account)
     else if (muxer !== undefined) holdFrames(muxer, maConn, account)
+  }
+
+  /** The peers of a range that were of use count as a second range, so that they wait behind none of its strangers. */
+  #rangeOf(connection: Connection): string {
+    const site = siteOf(groupOf(connection))
+    return this.wasOfUse(connection.remotePeer.toString()) ? `used ${site}` : site
   }
 
   #sliceOf(connection: Connection): TimeSlice {

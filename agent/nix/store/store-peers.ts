@@ -22,6 +22,8 @@ type Init = {
   mayAsk: (holder: Holder) => boolean
   paths: Pick<StorePaths, 'ask' | 'isShunned'>
   isConnected: (peerId: string) => boolean
+  /** Whether it shares a closed network with this node, or was of use. */
+  isKnown: (peerId: string) => boolean
   /** Whether a cache key, `name:base64`, is trusted. */
   isTrusted: (signer: string) => boolean
 }
@@ -35,15 +37,18 @@ export class StorePeers {
     this.#init = init
   }
 
-  /** Peers that may have the path: members first, then by being connected and claiming a trusted key. Omits peers that failed recently, but not members that were only late. */
+  /** Peers that may have the path: members first, then by being connected, being known and claiming a trusted key. Omits peers that failed recently, but not members that were only late. */
   holders(hashPart: string, side: Side): Holder[] {
-    const { holders, mayAsk, paths, isConnected, isTrusted } = this.#init
+    const { holders, mayAsk, paths, isConnected, isKnown, isTrusted } = this.#init
     const found = holders(hashPart, side).filter(
       (one) => mayAsk(one) && (!paths.isShunned(one.peerId, one.network) || this.mayAwait(one)),
     )
     if (found.length < 2) return [...found]
     const rank = ({ peerId, network, signer }: Holder) =>
-      (network === OPEN_NETWORK_ID ? 4 : 0) + (isConnected(peerId) ? 0 : 2) + (isTrusted(signer) ? 0 : 1)
+      (network === OPEN_NETWORK_ID ? 8 : 0) +
+      (isConnected(peerId) ? 0 : 4) +
+      (isKnown(peerId) ? 0 : 2) +
+      (isTrusted(signer) ? 0 : 1)
     const ranked = found.map((holder) => ({ holder, rank: rank(holder) })).sort((one, other) => one.rank - other.rank)
     return ranked.map(({ holder }) => holder).slice(0, HOLDERS_MAX)
   }

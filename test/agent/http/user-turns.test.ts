@@ -11,6 +11,7 @@ import { UNREAD_BYTES_MAX } from '../../../agent/http/unread-responses.ts'
 import { isFlooding } from '../../../agent/http/user-turns.ts'
 import { registerNixRoutes } from '../../../agent/nix/routes.ts'
 import { registerOciRoutes } from '../../../agent/oci/routes.ts'
+import { cpuMs } from '../../../agent/slices.ts'
 import { until } from '../../agents.ts'
 import { needs } from '../../needs.ts'
 import { connectAs, NOBODY } from '../../users.ts'
@@ -51,6 +52,22 @@ it('serves a user without first working off the costly requests of another', nee
   served.length = 0
   await Promise.all([...many.map((socket) => get(socket, '/many')), get(other, '/other')])
   expect(served.indexOf('/other')).toBeLessThan(3)
+})
+
+it('leaves others many turns after a request that overruns its slice', needs('root'), async () => {
+  let costly = 0
+  const connect = await serve((app) =>
+    app.get('/:who', ({ url }) => {
+      if (url === '/other') return ''
+      for (const untilMs = cpuMs() + 100; cpuMs() < untilMs; );
+      return String(++costly)
+    }),
+  )
+  const many = await Promise.all(Array.from({ length: 20 }, () => connect(NOBODY)))
+  const other = await connect(own)
+  await Promise.any(many.map((socket) => get(socket, '/many')))
+  for (let nth = 0; nth < 20; nth++) await get(other, '/other')
+  expect(costly).toBeLessThan(15)
 })
 
 it('serves a user without first parsing all the input of another', needs('root'), async () => {

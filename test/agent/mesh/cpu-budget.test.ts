@@ -1,6 +1,7 @@
 /** The budget for decoding strangers' input. */
 import { expect, it, onTestFinished, vi } from 'vitest'
-import { CpuBudget, cpuMs } from '../../../agent/mesh/limits/cpu-budget.ts'
+import { CpuBudget } from '../../../agent/mesh/limits/cpu-budget.ts'
+import { cpuMs } from '../../../agent/slices.ts'
 
 it('allows a burst, then only its share, and charges for failures too', () => {
   let [nowMs, usedMs] = [0, 0]

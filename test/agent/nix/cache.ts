@@ -103,6 +103,7 @@ export class Receiver implements AsyncDisposable {
     mayAsk: () => true,
     paths: { ask: (...all) => this.askStore(...all), isShunned: () => false },
     isConnected: (peerId) => !this.offline.has(peerId),
+    isKnown: () => false,
     isTrusted: () => false,
   })
   /** Keys of members who may sign, by network. */

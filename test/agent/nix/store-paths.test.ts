@@ -240,6 +240,7 @@ describe('found among peers', () => {
     const peers = new StorePeers({
       holders: () => [{ peerId: 'not to be asked', network: OPEN_NETWORK_ID, signer: 'x' }, ...all],
       mayAsk: ({ signer }) => signer !== 'x',
+      isKnown: (peerId) => peerId === 'near-known',
       paths: {
         isShunned: (peerId) => peerId === 'shunned',
         ask: async (peerId) => {
@@ -255,16 +256,17 @@ describe('found among peers', () => {
     return { peers, asked }
   }
 
-  it('is asked first of those who are near and trusted, and never of those who were silent', () => {
+  it('is asked first of those who are near, known and trusted, and never of those who were silent', () => {
     const all = [
       holder('far'),
       holder('near'),
       holder('far-trusted', 'trusted'),
       holder('shunned'),
       holder('near-trusted', 'trusted'),
+      holder('near-known'),
     ]
     const { peers } = peersOf(all, {})
-    const order = ['near-trusted', 'near', 'far-trusted', 'far']
+    const order = ['near-known', 'near-trusted', 'near', 'far-trusted', 'far']
     expect(peers.holders(hashPart(1), 'open').map(({ peerId }) => peerId)).toEqual(order)
   })
 
