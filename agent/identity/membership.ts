@@ -63,7 +63,12 @@ export type Judged = Pick<Member, 'key' | 'name' | 'labels'> &
   )
 
 /** See networks/name-contests.ts. */
-type Contests = { has(member: Judged): boolean; note(member: Pick<Judged, 'name'>): void; refresh(): boolean }
+type Contests = {
+  has(member: Judged): boolean
+  nameOf(member: Judged): string
+  note(member: Pick<Judged, 'name'>): void
+  refresh(): boolean
+}
 
 export type MembershipChange = 'revocations' | 'policy' | 'certificate' | 'rights'
 
@@ -325,6 +330,7 @@ export class Membership {
       invitedAs: 'chain' in member ? invitedAs(member.chain.statement) : member.invitedAs,
       labels: this.labelsOf(member),
       hadLabel: member.hadLabel,
+      shownName: () => this.#contests?.nameOf(member) ?? member.name,
       // While the network does not run, no other member's claim can be checked.
       isContested: () =>
         this.#contests?.has(member) ?? !(this.isDraft || sameBytes(member.key, this.#chain.statement.subject)),

@@ -17,12 +17,14 @@ export type Predecessor = Pick<Member, 'key' | 'name'> & {
   readonly labels: Member['labels'] | undefined
   /** An incumbent keeps the name. A contested member, which a delegate put in another's place, does not. `unclear`: several keys had it. */
   readonly standing: 'incumbent' | 'contested' | 'gone' | 'unclear'
+  /** The key had another name first, and has this one only from a delegate, which may be itself. */
+  readonly isAlias?: boolean
 }
 
 /** `carryOver` are the commands that give the new machine the old one's denials, grants, labels and delegation. `invited` are the invitation's labels. */
 export function replacementNotice(
   membership: Membership,
-  { key, name, labels, standing }: Predecessor,
+  { key, name, labels, standing, isAlias }: Predecessor,
   invited: Member['labels'],
 ): { text: string; carryOver: string[] } {
   const peerId = peerIdOf(key)
@@ -71,6 +73,7 @@ export function replacementNotice(
       gone: `${name} was the name of ${peerId}.`,
       unclear: `${name} was the name of ${peerId}, and later of another key.`,
     }[standing],
+    ...(isAlias ? ['That key had another name before a delegate gave it this one.'] : []),
     `A new machine called ${name} gets what the policy grants to ${['everyone', ...new Set(selectors)].join(', ')}${Object.keys(invited).length > 0 ? ' and the labels of this invitation' : ''}.`,
   ]
   if (membership.rootKey === 'absent' && selectors.includes(`name:${name}`))
@@ -78,7 +81,7 @@ export function replacementNotice(
       `But if the root key named the old machine, grants for name:${name} follow only an invitation from the machine with the root key.`,
     )
   // A delegate can give any key the name, and would so choose the commands.
-  if (standing === 'contested' || standing === 'unclear') {
+  if (isAlias || standing === 'contested' || standing === 'unclear') {
     const rest = `It does not get the denials, grants or labels of another key: see \`agent policy show ${network}\`.`
     return { text: [...intro, rest].join(' '), carryOver: [] }
   }

@@ -7,7 +7,7 @@ import type { Judged } from '../identity/membership.ts'
 import type { KnownMembers } from './known-members.ts'
 
 export class NameContests {
-  readonly #known: Pick<KnownMembers, 'claimsTo'>
+  readonly #known: Pick<KnownMembers, 'claimsTo' | 'nameOf'>
   /** Whether a claim is contested, by name and then by key in hexadecimal. */
   readonly #claims = new Map<string, Map<string, boolean>>()
   /** Names to judge again. Contested ones stay, since a rival can expire without notice. */
@@ -16,7 +16,7 @@ export class NameContests {
   readonly #isClaimed = new Map<string, boolean>()
   #hasChanged = false
 
-  constructor(known: Pick<KnownMembers, 'claimsTo'>) {
+  constructor(known: Pick<KnownMembers, 'claimsTo' | 'nameOf'>) {
     this.#known = known
   }
 
@@ -31,6 +31,10 @@ export class NameContests {
     claims.set(hex, isContested)
     if (isContested) this.#due.add(name)
     return isContested
+  }
+
+  nameOf(member: Omit<Judged, 'labels'>): string {
+    return member.isGuest ? member.name : this.#known.nameOf(member)
   }
 
   /** Call when a member announces or presents a certificate, or an invitation for the name is made or cancelled. */

@@ -233,21 +233,21 @@ export function verifyDelegation(bytes: Uint8Array, network: Uint8Array): Delega
   return delegation
 }
 
-/** Whether the chain makes its subject a member now, and if not, why. Depends on nothing but its arguments. */
+/** Whether the chain makes its subject a member now, and if not, why. Depends on nothing but its arguments. Reasons omit the name, which may be another's. */
 export function judgeChain(chain: Chain, by: JudgedBy): Verdict {
   const { statement: certificate, delegation } = chain
   const { subject, name, labels: given, issued, notBefore, notAfter, issuer } = certificate
   if (!sameBytes(certificate.network, by.network)) return no('foreign', 'the certificate belongs to another network')
-  if (!sameBytes(subject, by.subject)) return no('not-yours', `the certificate of "${name}" belongs to another key`)
+  if (!sameBytes(subject, by.subject)) return no('not-yours', 'the certificate belongs to another key')
   const fault = endorsementFault(CERTIFICATE, chain, 'issue') ?? excessOf(certificate, delegation)
   if (fault !== undefined) return fault
   if (by.now + SKEW_MS_MAX < notBefore)
-    return no('not-yet-valid', `the certificate of "${name}" begins at ${iso(notBefore)}, and it is ${iso(by.now)}`)
-  if (by.now >= notAfter) return no('expired', `the certificate of "${name}" expired at ${iso(notAfter)}`)
+    return no('not-yet-valid', `the certificate begins at ${iso(notBefore)}, and it is ${iso(by.now)}`)
+  if (by.now >= notAfter) return no('expired', `the certificate expired at ${iso(notAfter)}`)
   const member = { network: by.network, key: subject, name, labels: given, issued, notAfter, issuer, chain }
   const revoked = by.revocations.faultOf(member)
-  if (revoked === 'revoked') return no(revoked, `the key of "${name}" was revoked`)
-  if (revoked !== undefined) return no(revoked, `the issuer of the certificate of "${name}" was revoked`)
+  if (revoked === 'revoked') return no(revoked, 'the key was revoked')
+  if (revoked !== undefined) return no(revoked, 'the issuer of the certificate was revoked')
   return { member }
 }
 

@@ -140,6 +140,8 @@ export type Subject = Pick<Member, 'name' | 'labels'> & {
   readonly invitedAs?: string | undefined
   /** Whether another key has at least as good a claim to the name. */
   readonly isContested?: () => boolean
+  /** What to call it in a refusal, since its name may be another's. */
+  readonly shownName?: () => string
   /** Further labels that count, as `KEY=VALUE`, to find out what a member could regain. */
   readonly hadLabel?: ((pair: string) => boolean) | undefined
 }
@@ -248,8 +250,14 @@ function decideOne(grants: readonly Grant[], from: Subject, to: Subject, verb: s
     selects(one.from, from) && selects(one.to, to) && denials.every((denial) => isException(one, denial))
   const found = denials.length > YIELDING_DENIALS_MAX ? undefined : relevant.find(applies)
   if (found !== undefined) return { allowed: true, rule: { index: found.index, text: ruleText(found.rule) } }
-  if (denials.length > 0) return { allowed: false, missing: `the policy denies ${verb} to ${from.name}` }
-  return { allowed: false, missing: missingText(grants, relevant, from, to, verb) }
+  return {
+    allowed: false,
+    // Most callers never read it.
+    get missing() {
+      if (denials.length > 0) return `the policy denies ${verb} to ${from.shownName?.() ?? from.name}`
+      return missingText(grants, relevant, from, to, verb)
+    },
+  }
 }
 
 type Entry = Access & { readonly rule: Rule; readonly index: number }
@@ -524,7 +532,8 @@ function missingText(
   return pair === undefined ? wanted : `${wanted}; "${ruleText(pair)}" does not name it`
 }
 
-function subjectText({ name, labels }: Subject): string {
+function subjectText({ name: claimed, shownName, labels }: Subject): string {
+  const name = shownName?.() ?? claimed
   const all = Object.entries(labels).map(([key, value]) => `${key}=${value}`)
   return all.length === 0 ? name : `${name} (${all.join(', ')})`
 }

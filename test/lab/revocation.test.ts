@@ -188,7 +188,7 @@ describe('in a network of five', () => {
       await puller?.ended
       const cut = await cutOff(holder, revoked.peerId)
       expectInTime(`clock ${name}`, cut)
-      expect(cut.why).toMatch(/^the key of ".*" was revoked$/)
+      expect(cut.why).toMatch(/^the key was revoked$/)
       // By the clock of the one who served.
       const askedMs = (puller?.lastServedAskedMs ?? 0) + others[name as keyof typeof others]
       expect(askedMs).toBeLessThanOrEqual(cut.cutMs)
@@ -268,7 +268,7 @@ describe('in a network of five', () => {
     await second.ended
     const cut = await cutOff(right(), late.peerId, 'member.revoked', peerId)
     expectInTime('issued after the stated time', cut)
-    expect(cut.why).toMatch(/^the issuer of the certificate of ".*" was revoked$/)
+    expect(cut.why).toMatch(/^the issuer of the certificate was revoked$/)
     await runs([first])
     await expectOut(late, [root, right()])
     const gone = async () => (await right().status()).peers.every((peer) => peer.peerId !== peerId)

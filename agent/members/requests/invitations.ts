@@ -91,6 +91,9 @@ export class InvitationRequests {
   /** The key that has the name, or else the first that had it. */
   #predecessor(membership: Membership, name: string): Predecessor | undefined {
     const { issuer, invitations } = this.#parts
+    const isAlias = (key: Uint8Array) =>
+      issuer.names.rankOf(membership.id, { key, name }) === 0 &&
+      (issuer.names.assignedTo(membership.id, key) ?? issuer.names.firstNameOf(membership.id, key) ?? name) !== name
     const member = this.#views.roll(membership).find((one) => one.name === name)
     if (member !== undefined) {
       // A delegate can take the name as soon as it sees the revocation, before the replacement is invited.
@@ -98,10 +101,15 @@ export class InvitationRequests {
         issuer.naming.isDoubtful(membership, member, member.chain) &&
         (invitations.isPromisedAway(membership.id, member) ||
           issuer.names.bearersOf(membership.id, name).some((one) => !sameBytes(one, member.key)))
-      return { ...member, labels: membership.labelsOf(member), standing: isContested ? 'contested' : 'incumbent' }
+      return {
+        ...member,
+        labels: membership.labelsOf(member),
+        standing: isContested ? 'contested' : 'incumbent',
+        isAlias: isAlias(member.key),
+      }
     }
     const [key, ...others] = issuer.names.bearersOf(membership.id, name)
     const standing = others.length === 0 ? 'gone' : 'unclear'
-    return key && { key, name, labels: issuer.known(membership, key)?.labels, standing }
+    return key && { key, name, labels: issuer.known(membership, key)?.labels, standing, isAlias: isAlias(key) }
   }
 }

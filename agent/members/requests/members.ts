@@ -114,12 +114,13 @@ export class MemberRequests {
     checkWaitingPolicies(membership, bearer, name)
     checkOtherCertificates(membership, signed, { ...bearer, isByRoot }, name)
     checkLabelsStay(membership, member, name)
+    const why = `was ${this.#views.nameOf(membership, member)}`
     const chain = issuer.rename(membership, member, name)
     if (grants !== undefined) {
       issuer.setPolicy(membership, grants)
       issuer.history.push(membership.id, before, grants)
     }
-    audit.append({ event: 'member.renamed', network: membership.name, peerId: peerIdOf(key), name, why: `was ${old}` })
+    audit.append({ event: 'member.renamed', network: membership.name, peerId: peerIdOf(key), name, why })
     const delivered = await this.#handOver(membership, chain)
     return {
       member: this.#views.memberView(membership, { ...member, name, chain }),

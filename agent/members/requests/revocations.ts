@@ -60,24 +60,24 @@ export class RevocationRequests {
     const { networks, audit } = this.#parts
     const membership = networks.find(reference)
     const member = this.#views.delegate(membership, request.member)
+    const { peerId, name } = this.#views.named(membership, member)
     const { delegation, stay } = this.#delegate(membership, member, request)
     const limits = request.may.includes('issue') ? delegation : { labels: {} }
     const beyond = [
       ...stay.map(asCertified),
       ...(ownIfLetIn(membership, member.key).length > 0 ? [membership.self] : []),
     ].filter((one) => excessIn({ name: one.name, labels: membership.labelsOf(one) }, limits))
-    const peerId = peerIdOf(member.key)
     audit.append({
       event: 'issuer.delegated',
       network: membership.name,
       peerId,
-      name: member.name,
+      name,
       why: request.may.join(', ') || 'none',
     })
     return {
       network: membership.name,
       peerId,
-      name: member.name,
+      name,
       ...rightsView(delegation),
       beyond: beyond.map((one) => this.#views.named(membership, one)),
     }

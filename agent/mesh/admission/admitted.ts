@@ -45,11 +45,11 @@ export function lossOf({ admission: { open, members, guest }, proven, sinceMs }:
   for (const member of new Set([...members, ...proven.values()])) {
     const own = networks.find(({ network }) => sameBytes(network, member.network))
     if (own === undefined) return ended('this node left the network')
-    if (member.notAfter <= now) return ended(`the certificate of "${member.name}" expired`)
+    if (member.notAfter <= now) return ended('the certificate expired')
     const revocations = party.revocations(member.network)
     const fault = revocations.faultOf(member)
-    if (fault === 'revoked') return revoked(`the key of "${member.name}" was revoked`)
-    if (fault !== undefined) return revoked(`the issuer of the certificate of "${member.name}" was revoked`)
+    if (fault === 'revoked') return revoked('the key was revoked')
+    if (fault !== undefined) return revoked('the issuer of the certificate was revoked')
     if (revocations.faultOf({ key: party.key.publicKey, chain: own.chain }) !== undefined)
       return revoked('the membership of this node was revoked')
   }

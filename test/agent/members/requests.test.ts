@@ -112,6 +112,12 @@ describe('the name in an invitation', () => {
     expect(commands).not.toContain('api:admin')
   })
 
+  it('comes with no advice to pass on the rights of a delegate that once called itself so', () => {
+    const { founder, gate, invite } = makeNetwork()
+    founder.issuer.names.note(founder.net.id, [{ key: gate.key.publicKey, name: 'guest' }])
+    expect(invite('guest')).toMatchObject({ carryOver: undefined, warning: expect.stringContaining('another name') })
+  })
+
   it.each([false, true])('goes to the invited machine, not to a key that was quicker (renewed: %s)', async (renews) => {
     const { founder, requests, admit, invite, meant } = makeNetwork()
     const { redeem } = invite('nas')

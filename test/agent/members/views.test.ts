@@ -209,7 +209,7 @@ it('gives no grants for another member’s name while the network does not run',
 
 it('does not open an app to a member who suspends the grants of the app’s asker', () => {
   const { net, issuer, network } = makeViews({})
-  using _heeded = net.heed({ has: () => true, note: () => undefined, refresh: () => false })
+  using _heeded = net.heed({ has: () => true, nameOf: ({ name }) => name, note: () => undefined, refresh: () => false })
   issuer.setPolicy(net, [{ from: 'name:dev', to: '*', allow: ['service:connect vault'] }])
   const named = (name: string) => ({ ...net.self, name, key: makeKey().publicKey })
   const members = { list: () => [{ ...net.self, peerId: 'self' }] }
@@ -270,7 +270,7 @@ it('warns of a member without a record that has a guest’s name, and withholds 
 
 it('reports each time that a guest loses or regains its name', () => {
   const claims: { key: Uint8Array; isContested: boolean }[] = []
-  const contests = new NameContests({ claimsTo: () => claims })
+  const contests = new NameContests({ nameOf: ({ name }) => name, claimsTo: () => claims })
   const guest = { key: makeKey().publicKey, name: 'phone', isGuest: true }
   expect(contests.has(guest)).toBe(false)
   contests.note(guest)

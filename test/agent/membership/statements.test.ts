@@ -401,7 +401,7 @@ describe('what is new', () => {
     a.net.takeRevocation(revocationOf(a, out.key.publicKey))
     await until('it is cut', () => !c.host.isConnected(out.peerId))
     expect(elapsedMs()).toBeLessThan(1_000)
-    expect(c.cuts).toMatchObject([{ peerId: out.peerId, why: 'the key of "out" was revoked' }])
+    expect(c.cuts).toMatchObject([{ peerId: out.peerId, why: 'the key was revoked' }])
     expect([b, c].map((node) => revoked(node))).toEqual([revoked(a), revoked(a)])
     await until('a refused hello has told it why', () => revoked(out).length === 1)
     expect(b.host.isConnected(c.peerId)).toBe(true)

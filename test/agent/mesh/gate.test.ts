@@ -199,7 +199,7 @@ describe('the gate', () => {
     expect([member.opened, member.asked]).toEqual([0, []])
     const whys = new Set(member.refusals.map(({ why }) => why.replace(/^.*: /, '')))
     expect(whys).toContain('the peer shares no network with this node')
-    expect(whys).toContain('the certificate of "web1" belongs to another key')
+    expect(whys).toContain('the certificate belongs to another key')
   })
 
   it('tells who dials why it was refused, also when that comes after it began', async () => {
@@ -241,7 +241,7 @@ describe('a connection', () => {
     expect(a.gate?.recheck()).toBe(1)
     expect(connection?.status).not.toBe('open')
     expect(a.gate?.admitted(b.peerId)).toBeUndefined()
-    expect(a.refusals).toMatchObject([{ peerId: b.peerId, wasIn: true, why: 'the key of "b" was revoked' }])
+    expect(a.refusals).toMatchObject([{ peerId: b.peerId, wasIn: true, why: 'the key was revoked' }])
     await until('b lost it', () => b.node.getConnections().length === 0)
     // It may not have said where it listens: then it is told when it comes back.
     await dial(b, a)
@@ -306,7 +306,7 @@ describe('a connection', () => {
     const [connection] = a.node.getConnections()
     a.party.clock = now + 3_600_000
     await until('it is cut', () => connection?.status !== 'open')
-    expect(a.refusals[0]?.why).toBe('the certificate of "brief" expired')
+    expect(a.refusals[0]?.why).toBe('the certificate expired')
   })
 
   it('is cut when this node leaves the network, or on demand', async () => {

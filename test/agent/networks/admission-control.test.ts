@@ -145,7 +145,7 @@ describe('admission control', () => {
           event: 'peer.cut',
           peerId: guest.peerId,
           name: 'guest',
-          why: 'the key of "guest" was revoked',
+          why: 'the key was revoked',
         }),
       SOON_MS_MAX,
     )

@@ -412,7 +412,12 @@ describe('a copy that was made for eve', () => {
       { from: atNas, to: 'name:nas', allow },
     ])
     const contested = new Set<string>()
-    net.heed({ has: ({ name }) => contested.has(name), note: () => undefined, refresh: () => false })
+    net.heed({
+      has: ({ name }) => contested.has(name),
+      nameOf: ({ name }) => name,
+      note: () => undefined,
+      refresh: () => false,
+    })
     const known = new KnownMembers(net, undefined, { issuer } as never)
     const fetchWhile = (eve: Judged | undefined) => () => {
       const get = (peerId: string) =>

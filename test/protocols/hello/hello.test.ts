@@ -124,12 +124,12 @@ describe('those who are no members any more', () => {
     former.known.set(hex(network.id), new Revocations(network.id))
     network.revoke(former.key.publicKey)
     const outward = await converse(member, former)
-    expect(view(outward.dialler)).toContain('the key of "former" was revoked')
+    expect(view(outward.dialler)).toContain('the key was revoked')
     expect(view(outward.listener)).toMatch(/^refused: /)
     expect(former.revocations(network.id).isRevoked(former.key.publicKey)).toBe(true)
     former.known.set(hex(network.id), new Revocations(network.id))
     const inward = await converse(former, member)
-    expect(view(inward.listener)).toContain('the key of "former" was revoked')
+    expect(view(inward.listener)).toContain('the key was revoked')
     expect(former.revocations(network.id).isRevoked(former.key.publicKey)).toBe(true)
     expect(view((await converse(former, network.member())).dialler)).toBe(
       'refused: the peer proved no membership: this node is no longer a member of the network',
@@ -207,7 +207,7 @@ describe('those who are no members any more', () => {
     for (const party of [early, late]) party.known.set(hex(network.id), new Revocations(network.id))
     network.revoke(issuer.publicKey, { scope: 'issuer', issuedAfter: NOW - 11 })
     const refused = await converse(late, member)
-    expect(view(refused.listener)).toContain('the issuer of the certificate of "late" was revoked')
+    expect(view(refused.listener)).toContain('the issuer of the certificate was revoked')
     const { afterwards } = refused.dialler as { afterwards: Promise<unknown> }
     expect(await afterwards).toMatchObject([{ network: network.id, fault: 'issuer-revoked' }])
     expect(view((await converse(early, member)).listener)).toBe('early')
