@@ -20,7 +20,12 @@ export function shellWord(text: string): string {
 
 /** JSON in which every such character is escaped, so that it is still the same value. */
 export function printableJson(value: unknown, indent?: number): string {
-  return JSON.stringify(value, undefined, indent).replace(UNPRINTABLE, (one) => (one === '\n' ? one : escaped(one)))
+  return escapeUnprintable(JSON.stringify(value, undefined, indent))
+}
+
+/** Writes such characters as JSON does, but keeps the lines. */
+export function escapeUnprintable(text: string): string {
+  return text.replace(UNPRINTABLE, (one) => (one === '\n' ? one : escaped(one)))
 }
 
 function escaped(character: string): string {

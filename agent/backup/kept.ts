@@ -6,7 +6,7 @@ import { createHash } from 'node:crypto'
 import { createReadStream, existsSync, lstatSync, statSync } from 'node:fs'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
-import { entriesOf, isDirectory, makePrivate, type Path } from '../state/entries.ts'
+import { entriesOf, isDirectory, makePrivate, type Path, trimAllocation } from '../state/entries.ts'
 import { clearInherited } from './inherited.ts'
 
 const BLOBS = 'blobs'
@@ -24,6 +24,8 @@ export type Survey = {
   damagedBlobs: number
   /** Links in place of `blobs`, `restic` or a part of a repository. A person may have made them, and has to be told. */
   links: number
+  /** Entries of `blobs` and `restic` that the agent does not use. They stay, since they may be a person's. */
+  unknown: number
 }
 
 /** Whether an entry of the state directory stays. These are directories, which may be mount points. */
@@ -34,13 +36,13 @@ export function isKept(name: string, path: Path): boolean {
 /** Deletes nothing, so the restore can still fail. `database` is the backup's `state.db`. */
 export async function surveyKept(directory: string, database: string): Promise<Survey> {
   const [blobs, restic] = [join(directory, BLOBS), join(directory, RESTIC)]
-  const survey: Survey = { strays: [], damagedBlobs: 0, links: [blobs, restic].filter(isLink).length }
+  const survey: Survey = { strays: [], damagedBlobs: 0, unknown: 0, links: [blobs, restic].filter(isLink).length }
   if (isDirectory(blobs)) await surveyBlobs(blobs, blobSizes(database), survey)
   if (isDirectory(restic))
     for (const { name, path } of keptEntries(restic)) {
       if (name === 'arriving') survey.strays.push(path)
-      // The agent opens nothing else here, and it may be a person's.
       else if (NETWORK_ID.test(name)) surveyRepositories(path, 1, survey)
+      else survey.unknown++
     }
   return survey
 }
@@ -48,10 +50,9 @@ export async function surveyKept(directory: string, database: string): Promise<S
 /** Unfinished transfers go too, since the agent trusts their saved progress. */
 async function surveyBlobs(directory: string, sizes: Map<string, number>, survey: Survey): Promise<void> {
   for (const prefix of keptEntries(directory)) {
-    // As in `restic`, the rest may be a person's.
-    if (!PREFIX.test(prefix.name) && !UNFINISHED.includes(prefix.name)) continue
     if (!PREFIX.test(prefix.name) || !isDirectory(prefix.path)) {
-      survey.strays.push(prefix.path)
+      if (PREFIX.test(prefix.name) || UNFINISHED.includes(prefix.name)) survey.strays.push(prefix.path)
+      else survey.unknown++
       continue
     }
     for (const { name, path } of keptEntries(prefix.path)) {
@@ -73,6 +74,7 @@ function surveyRepositories(path: Buffer, depth: number, survey: Survey): void {
     for (const entry of keptEntries(path)) surveyRepositories(entry.path, depth + 1, survey)
   else if (depth === 1 || !stats.isFile() || stats.size === 0 || (stats.nlink > 1 && !makePrivate(path)))
     survey.strays.push(path)
+  else trimAllocation(path, stats)
   if (stats.isSymbolicLink()) survey.links++
 }
 
@@ -101,6 +103,7 @@ function blobSizes(database: string): Map<string, number> {
 async function isIntact(path: Buffer, digest: string, sizeBytes: number): Promise<boolean> {
   const stats = lstatSync(path)
   if (!stats.isFile() || stats.nlink !== 1 || stats.size !== sizeBytes) return false
+  trimAllocation(path, stats)
   return (await hashOf(path).catch(() => undefined)) === digest
 }
 

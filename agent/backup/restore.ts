@@ -71,6 +71,8 @@ export type Restored = {
   damagedBlobs: number
   /** Symbolic links that were not kept: `blobs`, `restic` or parts of repositories. */
   links: number
+  /** Entries of `blobs` and `restic` that the agent does not use, and that were left. */
+  unknown: number
   ended: EndedTokens
 }
 

@@ -25,7 +25,7 @@ import { SERVICE_STATE, STOP_SERVICE } from '../config/paths.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { refusePlantedAbove } from '../shared-directory.ts'
 import { diskError } from './disk.ts'
-import { makePrivate, remove } from './entries.ts'
+import { makePrivate, remove, trimAllocation } from './entries.ts'
 import { otherOwner } from './owner.ts'
 
 /** A marker file that exists during a restore, while the state is inconsistent. */
@@ -124,6 +124,7 @@ function clearLock(file: string): void {
   const stats = lstatSync(file, { throwIfNoEntry: false })
   if (stats && !(stats.isFile() && stats.size === 0 && isWritable(file) && (stats.nlink === 1 || makePrivate(file))))
     remove(file)
+  else if (stats) trimAllocation(file, stats)
   for (const suffix of ['-journal', '-wal']) remove(`${file}${suffix}`)
 }
 

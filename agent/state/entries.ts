@@ -1,6 +1,21 @@
 /** Lists and deletes what an intruder may have left in the state directory: links, pipes, locked or very deep directories, names that are not UTF-8. */
 import { randomUUID } from 'node:crypto'
-import { chmodSync, lstatSync, readdirSync, renameSync, rmdirSync, statSync, unlinkSync } from 'node:fs'
+import {
+  chmodSync,
+  lstatSync,
+  readdirSync,
+  renameSync,
+  rmdirSync,
+  type Stats,
+  statSync,
+  truncateSync,
+  unlinkSync,
+} from 'node:fs'
+
+/** The unit of `blocks` in stat(2). */
+export const STAT_BLOCK_BYTES = 512
+/** What rounding up to the file system's blocks may add. */
+const SLACK_BYTES_MAX = 64 * 1024
 
 export type Path = string | Buffer
 /** `name` is only for comparing: it has lost any bytes that are not UTF-8. */
@@ -63,4 +78,15 @@ export function makePrivate(file: Path): boolean {
   if (uid !== process.getuid?.()) return uid === 0 || uid === statSync(file.slice(0, file.lastIndexOf('/') + 1)).uid
   if ((mode & 0o077) !== 0) chmodSync(file, 0o600)
   return true
+}
+
+/** Frees the blocks that are allocated beyond the end of a plain file, which no size shows. Closing the file releases this process's locks on it. */
+export function trimAllocation(file: Path, { size, blocks }: Stats): void {
+  if (blocks * STAT_BLOCK_BYTES <= size + SLACK_BYTES_MAX) return
+  try {
+    chmodSync(file, 0o600)
+    truncateSync(file, size)
+  } catch {
+    // It belongs to another user, and only takes space.
+  }
 }

@@ -65,7 +65,7 @@ export function addRestore(line: CommandLine): void {
     if (file === undefined) return await undo(directory, terminal, isJson)
     if (isRoot && directory === SERVICE_STATE) prepareServiceState(SERVICE_NAME)
     const configPlace = isService || directory === SERVICE_STATE ? SERVICE_CONFIG : configFile(process.env)
-    const { manifest, replaced, config, damagedBlobs, links, ended } = await workOnState('restore', {
+    const { manifest, replaced, config, damagedBlobs, links, unknown, ended } = await workOnState('restore', {
       file,
       directory,
       passphrase: await knownPassphrase(terminal, options.passphraseFile),
@@ -86,6 +86,7 @@ export function addRestore(line: CommandLine): void {
         config: config ?? null,
         damagedBlobs,
         links,
+        unknown,
         ended,
       })
     terminal.print(`Restored ${printable(name)} (${peerId}) as of ${made} to ${directory}.`)
@@ -93,6 +94,10 @@ export function addRestore(line: CommandLine): void {
     terminal.print(...endedLines(ended))
     if (damagedBlobs > 0)
       terminal.print(`Deleted ${count(damagedBlobs, 'stored item')} that had been damaged or changed.`)
+    if (unknown > 0)
+      terminal.print(
+        `Kept ${count(unknown, 'unknown item')} in ${directory}/blobs or ${directory}/restic. The agent neither uses nor counts such items: delete any that are not yours.`,
+      )
     if (links > 0)
       terminal.print(
         `Did not keep ${count(links, 'symbolic link')} at blobs or restic. To use another disk, mount it at ${directory} itself, with those directories on it, and restore again.`,

@@ -14,6 +14,7 @@ import { AgentError, reasonOf } from '../../error.ts'
 import { errorAt, holdNewPath } from '../../held-path.ts'
 import { loadConfig } from '../../keys.ts'
 import type { MemberList } from '../../members/api.ts'
+import { escapeUnprintable, printableJson } from '../../printable.ts'
 import type { Status } from '../../status/api.ts'
 import { writeTar } from '../../tar.ts'
 import { VERSION } from '../../version.ts'
@@ -69,15 +70,18 @@ async function gather(client: Client, withNames: boolean): Promise<Part[]> {
   const redaction = new Redaction({ names, withNames, home: homedir() })
   const json = (name: string, value: unknown): Part => ({
     name,
-    text: `${JSON.stringify(redaction.json(value), undefined, 2)}\n`,
+    text: `${printableJson(redaction.json(value), 2)}\n`,
   })
   return [
     json('report.json', machine),
     json('status.json', status),
     json('doctor.json', doctor),
     json('config.json', config),
-    { name: 'metrics.txt', text: redaction.text('text' in metrics ? metrics.text : `${metrics.error}\n`) },
-    { name: 'log.txt', text: redaction.log(log) },
+    {
+      name: 'metrics.txt',
+      text: escapeUnprintable(redaction.text('text' in metrics ? metrics.text : `${metrics.error}\n`)),
+    },
+    { name: 'log.txt', text: escapeUnprintable(redaction.log(log)) },
   ]
 }
 
