@@ -137,7 +137,8 @@ export async function fetchByRef(
   signal: AbortSignal,
 ): Promise<FetchedArtifact> {
   const { blobs, holdings, fetcher, downloads } = content
-  const named = (digest: Digest, what: string) => blobs.index.notes.name(digest, what)
+  // Anyone can list the hash of what is here under another name.
+  const named = (digest: Digest, what: string) => blobs.has(digest) || blobs.index.notes.name(digest, what)
   const deps = {
     blobs,
     holdings,

@@ -71,6 +71,8 @@ export type WriteOptions = {
   isLate?: boolean
   /** As in FetchOptions. */
   isUnrequested?: boolean
+  /** Ends a download, if only users without rights want it and others need its room. It must make the write's signal fire. */
+  stop?: (reason: Error) => void
   /** Called once the file exists. A reader that opens it now can keep reading after it is moved. */
   onFile?: (path: string) => void
 }

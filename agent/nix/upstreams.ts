@@ -303,7 +303,8 @@ export class Upstreams implements AsyncDisposable {
     if (narinfo === undefined)
       throw new AgentError('failed', `${upstream.host} is down, and no member supplied the NAR`)
     const bytes = decompressed(upstream.nar(narinfo, signal, isPrivate), narinfo.compression, signal)
-    const options = network === undefined ? { isLate: true } : { isLate: true, network }
+    const stop = (reason: Error) => signal.aborted || this.#jobs.get(info.narHash)?.stop.abort(reason)
+    const options = { isLate: true, stop, ...(network !== undefined && { network }) }
     using _guard = network === undefined ? undefined : this.#init.guardFile?.(info.narHash, network)
     await blobs.write(info.narHash, narChunks(this.#counted(bytes, info.narSize)), signal, options)
     log.info({ url: upstream.url, path: info.path, sizeBytes: info.narSize }, 'upstream.fetched')

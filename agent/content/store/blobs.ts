@@ -25,6 +25,7 @@ import { untilAborted } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { diskError, freeBytesOf, isDiskFull, sizeText, syncPath } from '../../state/disk.ts'
+import { STAT_BLOCK_BYTES } from '../../state/entries.ts'
 import type { BlobSource, BlobStore, WriteOptions } from '../content.ts'
 import { cancelled } from '../fetch/outcomes.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
@@ -42,8 +43,11 @@ const USED_MS_STEP = 10 * 60_000
 const DISK_SPARE_BYTES = 1024 * 1024
 /** Of the quota. Beyond this, a blob that only readers without rights are using is evicted like any other. */
 const READERS_SHARE = 1 / 2
-/** The unit of `blocks` in stat(2). */
-const STAT_BLOCK_BYTES = 512
+/**
+ * Eviction is synchronous, and a publisher can choose to have hundreds of thousands of tiny blobs. After this many, it ends as soon as they have freed
+ * enough file system blocks for what arrives. Later arrivals work off the excess.
+ */
+const EVICTED = { count: 64, blockBytes: 4_096 }
 
 export type BlobsInit = {
   directory: string
@@ -64,6 +68,8 @@ type Arrival = Pick<WriteOptions, 'isUnrequested'> & {
 }
 /** What a partial file holds, and the largest size stated for it: pieces under a new list overwrite those of the old one. */
 type PartialRoom = { heldBytes: number; bytesMax: number }
+/** A write that can be stopped. */
+type Download = { digest: Digest; stop: (reason: Error) => void; room: { bytes: number } }
 
 export class Blobs implements BlobStore, AsyncDisposable {
   readonly index: BlobIndex
@@ -76,6 +82,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
   readonly #holds = new Holds()
   /** Digests whose partial file a fetch is working on, and how to stop it. */
   readonly #fetching = new Map<Digest, Fetching['stop']>()
+  readonly #downloads = new Set<Download>()
   readonly #partials = new Map<Digest, PartialRoom>()
   /** The sizes of running fetches that later ones must leave room for, so that those are refused at once and not half-way. */
   readonly #promised = new Map<Digest, number>()
@@ -175,19 +182,26 @@ export class Blobs implements BlobStore, AsyncDisposable {
   ): Promise<{ digest: Digest; sizeBytes: number }> {
     const path = this.#incoming()
     const hasher = new PieceHasher()
+    const room = { bytes: 0 }
+    const download = expected && options.stop ? { digest: expected, stop: options.stop, room } : undefined
+    const arrival = download ? { ...options, digest: download.digest } : options
     let file: FileHandle | undefined
     try {
+      if (download) this.#downloads.add(download)
       file = await open(path, 'wx', 0o600)
       options.onFile?.(path)
       for await (const chunk of chunks) {
         signal.throwIfAborted()
-        this.takeRoom(chunk.byteLength, hasher.sizeBytes + chunk.byteLength, options)
+        this.takeRoom(chunk.byteLength, hasher.sizeBytes + chunk.byteLength, arrival)
+        room.bytes += chunk.byteLength
+        if (download) this.makeDiskRoom(chunk.byteLength, arrival)
         hasher.update(chunk)
         const admitted = expected && this.#expected.get(expected)
         if (admitted) admitted.writtenBytes = hasher.sizeBytes
         await writeAll(file, chunk)
       }
       signal.throwIfAborted()
+      if (download) this.#downloads.delete(download)
       const { digest, sizeBytes, hashes } = hasher.finish()
       if (expected !== undefined && digest !== expected)
         throw new AgentError('corrupt', `the bytes have the hash ${digest}, expected ${expected}`)
@@ -199,7 +213,8 @@ export class Blobs implements BlobStore, AsyncDisposable {
       if (expected !== undefined) this.#holds.noteDeleted(expected)
       throw diskError(cause, this.#directory)
     } finally {
-      this.giveRoom(hasher.sizeBytes)
+      if (download) this.#downloads.delete(download)
+      this.giveRoom(room.bytes)
       await file?.close()
     }
   }
@@ -303,7 +318,8 @@ export class Blobs implements BlobStore, AsyncDisposable {
    * Records a partial blob whose size would fit, until it is adopted, dropped or evicted. Pieces fetched for another network are
    * discarded: a peer can advertise a list without having the pieces, so a blob mixed from two networks could be served
    * in neither. The file name includes the network too, because after a power cut the row may be older than the file.
-   * Pieces fetched for another image repository are discarded too, since different grants cover them.
+   * Pieces fetched for another image repository are discarded too, since different grants cover them. A closed network's go for the open
+   * one only if a user with rights wants a blob of the same size there.
    *
    * @throws {AgentError} as checkRoom
    */
@@ -311,6 +327,11 @@ export class Blobs implements BlobStore, AsyncDisposable {
     const { digest, network, repository = '' } = fetching
     this.checkRoom(sizeBytes, fetching)
     const before = this.index.partial(digest)
+    const isSaved = before?.network !== OPEN_NETWORK_ID && (this.#partials.get(digest)?.heldBytes ?? 0) > 0
+    if (network === OPEN_NETWORK_ID && isSaved && (before?.sizeBytes !== sizeBytes || this.#holds.mayCut(digest)))
+      throw new AgentError('limit', `an unfinished download of ${digest} from a closed network is in the way`, {
+        next: 'Finish that download, or discard it with `agent gc --all`.',
+      })
     if (before !== undefined && (before.network !== network || before.repository !== repository))
       this.dropPartial(before)
     this.index.putPartial({ digest, sizeBytes, network, repository }, this.#now())
@@ -438,13 +459,13 @@ export class Blobs implements BlobStore, AsyncDisposable {
   #toFitQuota(bytes: number, blobBytes: number, arrival: Arrival): Room[] {
     if (blobBytes > BLOB_BYTES_MAX)
       throw new AgentError('limit', `a blob cannot be larger than ${sizeText(BLOB_BYTES_MAX)}`)
-    const leaving = bytes > 0 ? this.#toFree(this.excessBytes + bytes, arrival) : []
+    const leaving = bytes > 0 ? this.#toFree(this.excessBytes + bytes, bytes, arrival) : []
     if (leaving === undefined) throw this.#noRoom(blobBytes)
     return leaving
   }
 
   #toFitDisk(bytes: number, arrival: Arrival): Room[] {
-    const leaving = bytes > 0 ? this.#toFree(this.#diskExcessBytes(bytes), arrival) : []
+    const leaving = bytes > 0 ? this.#toFree(this.#diskExcessBytes(bytes), bytes, arrival) : []
     if (leaving === undefined)
       throw diskError(Object.assign(new Error('no space'), { code: 'ENOSPC' }), this.#directory)
     return leaving
@@ -479,14 +500,15 @@ export class Blobs implements BlobStore, AsyncDisposable {
   }
 
   /** What has to go to free `bytes`; undefined if there is too little. */
-  #toFree(bytes: number, arrival: Arrival): Room[] | undefined {
+  #toFree(bytes: number, arrivingBytes: number, arrival: Arrival): Room[] | undefined {
     if (bytes <= 0) return []
     const leaving: Room[] = []
-    let missing = bytes
+    let [missing, diskBytes] = [bytes, 0]
     for (const one of this.#freeable(arrival)) {
       leaving.push(one)
       missing -= one.sizeBytes
-      if (missing <= 0) return leaving
+      diskBytes += Math.max(one.sizeBytes, EVICTED.blockBytes)
+      if (missing <= 0 || (leaving.length >= EVICTED.count && diskBytes >= arrivingBytes)) return leaving
     }
     return undefined
   }
@@ -520,12 +542,26 @@ export class Blobs implements BlobStore, AsyncDisposable {
       const sizeBytes = this.#partials.get(digest)?.heldBytes ?? 0
       if (sizeBytes > 0 && this.#givesWay(digest, arrival)) yield { sizeBytes, free: () => this.#stopFetch(digest) }
     }
+    for (const one of this.#downloads)
+      if (one.room.bytes > 0 && this.#outranks(arrival, one.digest))
+        yield { sizeBytes: one.room.bytes, free: () => this.#stopDownload(one) }
   }
 
-  /** A fetch that only users without rights want leaves its room to a write, or to a blob that someone with rights holds. */
-  #givesWay(fetched: Digest, { digest, isUnrequested, sparesReaders }: Arrival): boolean {
+  #givesWay(fetched: Digest, arrival: Arrival): boolean {
+    return this.#fetching.get(fetched) !== undefined && this.#outranks(arrival, fetched)
+  }
+
+  /** What only users without rights want leaves its room to a write, or to a blob that someone with rights holds. */
+  #outranks({ digest, isUnrequested, sparesReaders }: Arrival, other: Digest): boolean {
     if (isUnrequested || sparesReaders || (digest !== undefined && this.#holds.mayCut(digest))) return false
-    return this.#fetching.get(fetched) !== undefined && this.#holds.mayCut(fetched)
+    return this.#holds.mayCut(other)
+  }
+
+  #stopDownload({ digest, stop, room }: Download): void {
+    this.#log.info({ digest }, 'blob.readers_cut')
+    stop(new AgentError('limit', 'no room: other content needed it'))
+    this.giveRoom(room.bytes)
+    room.bytes = 0
   }
 
   #stopFetch(digest: Digest): void {

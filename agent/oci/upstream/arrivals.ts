@@ -65,7 +65,7 @@ export type ArrivalScope = Pick<Streams, 'openStream' | 'handle' | 'unhandle'>
 
 export type ArrivalsInit = {
   self: string
-  blobs: Pick<BlobStore, 'write' | 'open'> & Pick<Blobs, 'hold' | 'expect' | 'makeDiskRoom'>
+  blobs: Pick<BlobStore, 'write' | 'open'> & Pick<Blobs, 'hold' | 'expect'>
   holdings: Pick<BlobHolder, 'open' | 'networksOf'>
   shared: {
     claim(digest: Digest, sizeBytes: number, network: string, signal: AbortSignal): Promise<Claim>
@@ -216,8 +216,12 @@ export class Arrivals implements AsyncDisposable {
     // Check for space before reading anything, so that callers can still fall back to streaming without storing.
     using _room = blobs.expect(wanted.sizeBytes, { digest, sparesReaders })
     try {
-      const options = { ...(network !== undefined && { network }), onFile: (path: string) => arrival.opens(path) }
-      await blobs.write(digest, this.#withDiskRoom(this.#bytes(arrival, wanted, claim)), arrival.signal, options)
+      const options = {
+        ...(network !== undefined && { network }),
+        onFile: (path: string) => arrival.opens(path),
+        stop: (reason: Error) => arrival.stop(reason),
+      }
+      await blobs.write(digest, this.#bytes(arrival, wanted, claim), arrival.signal, options)
       wanted.onStored()
       log.info({ digest, sizeBytes: wanted.sizeBytes, following: arrival.isFollowing }, 'image.blob_fetched')
     } catch (error) {
@@ -225,13 +229,6 @@ export class Arrivals implements AsyncDisposable {
       throw error
     }
     return undefined
-  }
-
-  async *#withDiskRoom(chunks: AsyncIterable<Uint8Array>): AsyncGenerator<Uint8Array> {
-    for await (const chunk of chunks) {
-      this.#init.blobs.makeDiskRoom(chunk.byteLength)
-      yield chunk
-    }
   }
 
   /** Streams the whole blob. Each source resumes where the previous one failed. */
@@ -458,6 +455,10 @@ class Arrival {
     this.ended = promise
     this.#end = resolve
     this.#begun.promise.catch(() => undefined)
+  }
+
+  stop(reason: Error): void {
+    this.#stop.abort(reason)
   }
 
   get isAbandoned(): boolean {

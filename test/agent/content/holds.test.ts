@@ -190,3 +190,25 @@ test('a cached blob is not evicted while a pinned copy takes its place', async (
   await writing
   expect(existsSync(blobs.pathOf(digest))).toBe(true)
 })
+
+test('tiny blobs are evicted a few at a time', async () => {
+  using store = new Store({ quotaBytes: 200 })
+  for (let nth = 0; nth < 200; nth++) await store.blobs.write(undefined, [Buffer.of(nth)], never, { isLate: true })
+  store.blobs.takeRoom(100, 100)
+  expect(store.blobs.stats.blobs).toBe(136)
+  store.blobs.takeRoom(1, 101)
+  expect(store.blobs.excessBytes).toBe(0)
+})
+
+test('a closed network’s saved download goes only for the same size, wanted by a user with rights', () => {
+  using store = new Store({ quotaBytes: 200 })
+  const { blobs } = store
+  const closed = { digest: 'a'.repeat(64), network: 'b'.repeat(64) }
+  blobs.keepPartial(closed, 100)
+  blobs.growPartial(closed, 50)
+  expect(() => blobs.keepPartial({ ...closed, network }, 100)).toThrow('is in the way')
+  blobs.hold(closed.digest)
+  expect(() => blobs.keepPartial({ ...closed, network }, 99)).toThrow('is in the way')
+  blobs.keepPartial({ ...closed, network }, 100)
+  expect(blobs.index.partial(closed.digest)?.network).toBe(network)
+})

@@ -175,6 +175,22 @@ describe('a blob from outside', () => {
     await source.close?.()
   })
 
+  it.each([true, false])('that stalls keeps its room only for a reader with rights: %s', async (hasRights) => {
+    crowd = await Crowd.of(1)
+    const { blobs } = crowd.at(0).store
+    blobs.setQuota(bytes.byteLength)
+    crowd.outside.limitBytes = 10 * CHUNK
+    const reader = new AbortController()
+    if (!hasRights) markWithoutRights(reader.signal, () => reader.abort())
+    const source = await crowd.want(0, {}, reader.signal)
+    await Array.fromAsync(source.read(0, 10 * CHUNK, never))
+    const pushing = blobs.write(undefined, [Buffer.alloc(bytes.byteLength)], never)
+    await expect(hasRights ? pushing : pushing.then(() => all(source))).rejects.toThrow('no room')
+    await source.close?.()
+    expect(blobs.stats.blobs).toBe(hasRights ? 0 : 1)
+    expect(blobs.excessBytes).toBe(hasRights ? 10 * CHUNK - bytes.byteLength : 0)
+  })
+
   it('is refused at once if it does not fit beside a running one, which takes no room from a push', async () => {
     crowd = await Crowd.of(1)
     const { blobs } = crowd.at(0).store
