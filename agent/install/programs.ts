@@ -84,8 +84,8 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
   [LOW_PORTS_FILES, ['systemctl', 'try-restart', UNIT]],
 ]
 
-/** `notes` lists manual steps. */
-export type OtherFiles = { wanted: Wanted[]; notes: string[] }
+/** `notes` lists manual steps. `newKey` is a key that the agent has named, and that Nix does not trust yet. */
+export type OtherFiles = { wanted: Wanted[]; notes: string[]; newKey?: string }
 
 /** The commands that make changes to these paths take effect. */
 export function commandsFor(paths: readonly string[]): Command[] {
@@ -115,8 +115,13 @@ export function isHere(part: OtherPart, root: Root): boolean {
 export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promise<OtherFiles> {
   const config = await serviceConfig(root)
   if (part === 'nix') {
-    const { url, lines } = await nixConfOf(agent, config)
-    return { wanted: [{ kind: 'block', part, path: NIX_CONF, lines: withMark(url, lines) }], notes: [] }
+    const { url, lines, publicKey } = await nixConfOf(agent, config)
+    const isTrusted = root.read(NIX_CONF)?.toString('utf8').split(/\s/).includes(publicKey)
+    return {
+      wanted: [{ kind: 'block', part, path: NIX_CONF, lines: withMark(url, lines) }],
+      notes: [],
+      ...(!isTrusted && { newKey: publicKey }),
+    }
   }
   if (part === 'dns') {
     checkDnsIsOn(config)

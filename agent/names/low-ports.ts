@@ -17,6 +17,8 @@ import { FIRST_UNPRIVILEGED_PORT } from '../loopback-names.ts'
 export const FIRST_OCTET = 64
 /** The helper exits after this long without a request. systemd starts it again for the next one. */
 const IDLE_SECONDS = 10n
+/** It also exits after this long in all, so that requests cannot keep a version running that an upgrade has replaced. */
+const LIFE_MS_MAX = 60_000
 /** Includes the helper's start on a busy machine. */
 const REPLY_MS_MAX = 10_000
 const POLL_MS = 2
@@ -68,12 +70,12 @@ export async function bindLowPort(path: string, { address, port }: LowPort): Pro
   }
 }
 
-/** The helper: answers requests on the socket that systemd passed as standard input, until it is idle. */
+/** The helper: answers requests on the socket that systemd passed as standard input, until it is idle or old. */
 export async function serveLowPorts(): Promise<void> {
   const libc = await loadLibc()
   const idle = new BigInt64Array([IDLE_SECONDS, 0n])
   libc.setsockopt(0, SOL_SOCKET, SO_RCVTIMEO, idle, idle.byteLength)
-  for (;;) {
+  while (performance.now() < LIFE_MS_MAX) {
     const [request, sender] = [Buffer.alloc(REQUEST_BYTES), Buffer.alloc(SOCKADDR_UN_BYTES)]
     const senderBytes = Uint32Array.of(SOCKADDR_UN_BYTES)
     const length = libc.recvfrom(0, request, REQUEST_BYTES, MSG_TRUNC, sender, senderBytes)

@@ -58,10 +58,18 @@ export function addBugreport(line: CommandLine): void {
 }
 
 async function gather(client: Client, withNames: boolean): Promise<Part[]> {
-  const status = await client.get<Status>('status').catch(saying)
+  const described = async (status: Status | { error: string }) => ({ status, named: await namesIn(client, status) })
+  // A status whose names cannot be read cannot be redacted either.
+  const { status, named } = await client
+    .get<Status>('status')
+    .then(described)
+    .catch((error: unknown) => described(saying(error)))
   const config = await client.get<ConfigView>('config').catch(localConfig)
-  const metrics = await client.get<{ text: string }>('metrics').catch(saying)
-  const names = [...(await namesIn(client, status)), ...hostsIn(config)]
+  const metrics = await client
+    .get<{ text: string }>('metrics')
+    .then(({ text }) => text.trimEnd())
+    .catch(reasonOf)
+  const names = [...named, ...hostsIn(config)]
   const [machine, log, doctor] = [
     await aboutMachine(),
     await logText(thisMachine),
@@ -79,7 +87,7 @@ async function gather(client: Client, withNames: boolean): Promise<Part[]> {
     json('config.json', config),
     {
       name: 'metrics.txt',
-      text: escapeUnprintable(redaction.text('text' in metrics ? metrics.text : `${metrics.error}\n`)),
+      text: escapeUnprintable(redaction.text(`${metrics}\n`)),
     },
     { name: 'log.txt', text: escapeUnprintable(redaction.log(log)) },
   ]

@@ -3,18 +3,21 @@
 import type { Check } from '../../api/schemas.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { count } from '../../cli/measures.ts'
+import { validated } from '../../cli/reply-form.ts'
 import { columnWidth, wrap } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
-import { AgentError } from '../../error.ts'
+import { AgentError, reasonOf } from '../../error.ts'
 import { checkMountPoints } from '../../install/mount-points.ts'
 import { checkInstallation } from '../../install/outdated.ts'
 import { Root } from '../../install/root.ts'
 import { printable } from '../../printable.ts'
 import type { DoctorResult } from '../api.ts'
 import { checkConfig, checkPorts, checkSilence, checkState } from './checks.ts'
-import { thisMachine } from './machine.ts'
+import { type Machine, thisMachine } from './machine.ts'
 import { checkAddresses, checkClock, checkDns, checkEngines, checkGlobalDns, checkNix } from './programs.ts'
 
+/** Hundreds of findings. */
+const REPLY_LENGTH_MAX = 256 * 1024
 const MARKS = { ok: ['green', '✓'], optional: ['dim', '-'], warning: ['yellow', '!'], failed: ['red', '✗'] } as const
 
 export function addDoctor(line: CommandLine): void {
@@ -30,34 +33,56 @@ export function addDoctor(line: CommandLine): void {
   })
   line.asks(command, async (session) => {
     const { client, terminal, isJson } = session
-    const checks = client.isRemote ? (await client.get<DoctorResult>('doctor')).checks : await allChecks(session)
+    const checks = client.isRemote ? await reportedChecks(client) : await allChecks(session)
     if (isJson) terminal.json({ checks })
     else terminal.print(...doctorScreen(checks, terminal))
     if (checks.some(({ state }) => state === 'failed')) line.endWith(1)
   })
 }
 
-/** Also used by `agent bugreport`. */
+/** Also used by `agent bugreport`. The agent's way to root comes last, where its findings cannot scroll that away. */
 export async function allChecks({ client }: Pick<Session, 'client'>, machine = thisMachine): Promise<Check[]> {
-  const running = await client.get<DoctorResult>('doctor').catch((error: unknown) => {
+  return [...(await ordinaryChecks(client, machine)), ...(await checkMountPoints())]
+}
+
+async function ordinaryChecks(client: Session['client'], machine: Machine): Promise<Check[]> {
+  const running = await reportedChecks(client).catch((error: unknown) => {
     if (error instanceof AgentError) return error
     throw error
   })
   const { checks, config } = checkConfig()
   checks.push(...checkInstallation(new Root(), (path) => machine.read(path)))
-  checks.push(...(await checkMountPoints()))
   checks.push(...(await checkAddresses(new Root(), machine)), ...checkGlobalDns(machine))
   if (running instanceof AgentError) {
     checks.push(checkSilence(running))
     if (config !== undefined && running.code === 'not-running')
       checks.push(...(await checkState(config.values.state)), ...(await checkPorts(config.values, machine)))
-    return [...checks, ...(await checkNix(client, machine)), ...(await checkClock(machine))]
+    return [...checks, ...(await orInvalid(checkNix(client, machine))), ...(await checkClock(machine))]
   }
   // Both this command and the agent check the configuration; report an error once.
-  const reported = running.checks.filter(({ id }) => !checks.some((one) => one.id === id))
+  const reported = running.filter(({ id }) => !checks.some((one) => one.id === id))
   checks.push({ id: 'agent', name: 'agent', state: 'ok', message: 'running and responding' }, ...reported)
-  const beside = [checkNix(client, machine, running.checks), checkEngines(client, machine), checkDns(client, machine)]
-  return [...checks, ...(await Promise.all([...beside, checkClock(machine)])).flat()]
+  const beside = [checkNix(client, machine, running), checkEngines(client, machine), checkDns(client, machine)]
+  return [...checks, ...(await Promise.all([...beside.map(orInvalid), checkClock(machine)])).flat()]
+}
+
+/** A compromised agent must not hide this command's own findings by making it fail. */
+async function reportedChecks(client: Session['client']): Promise<Check[]> {
+  const reply = await client.get<DoctorResult>('doctor')
+  return validated('doctor', () => {
+    if (JSON.stringify(reply).length > REPLY_LENGTH_MAX) throw new Error('it is too long')
+    const isValid = ({ id, name, state, message, next = '' }: Check) =>
+      [id, name, state, message, next].every((one) => typeof one === 'string') && Object.hasOwn(MARKS, state)
+    if (!reply.checks.every(isValid)) throw new Error('a check is malformed')
+    return reply.checks
+  })
+}
+
+/** For checks that depend on further replies. */
+async function orInvalid(checking: Promise<Check[]>): Promise<Check[]> {
+  return await checking.catch((error: unknown) => [
+    checkSilence(new AgentError('failed', `a check could not be completed: ${reasonOf(error)}`)),
+  ])
 }
 
 export function doctorScreen(

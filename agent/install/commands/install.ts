@@ -308,6 +308,11 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
   const changed = steps.filter(({ action }) => action !== 'same' && action !== 'keep').map(({ wanted }) => wanted.path)
   const commands = commandsFor(manifest.isUnfinished(part) ? files.wanted.map(({ path }) => path) : changed)
   if (question !== undefined && changed.length === 0) return
+  if (options.refresh && !options[part] && changed.length > 0 && files.newKey !== undefined)
+    return terminal.note(
+      `agent: skipped --${part}: the agent has a new signing key, ${files.newKey}`,
+      `       If you expected that: ${MORE[part]}`,
+    )
   const isBrief = part === 'dns' && !options.verbose && changed.length === steps.length
   if (!isJson) terminal.print(...(isBrief ? [DNS_SUMMARY] : planLines(shownSteps(steps), commands)))
   noteKept(steps, work)

@@ -5,6 +5,7 @@ import { createServer } from 'node:http'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
+import { gunzipSync } from 'node:zlib'
 import { CID } from 'multiformats/cid'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
 import type { Client } from '../../../agent/api/client.ts'
@@ -191,4 +192,23 @@ it('a project’s log shows no control sequence from the name of a service', asy
   const line = { type: 'output', stream: 'stdout', slot: 0, data: btoa('hello\n') }
   const { out } = await ask(['logs', 'shop'], { networks: [], instances, ...line })
   expect(out).toBe('web]52;c;aWQK\x1b[0m | hello\n')
+})
+
+describe('diagnostics', () => {
+  it.each([{}, { checks: [null] }, { checks: [{ id: '', name: '', state: 'toString', message: '' }] }])(
+    'keep the command’s own findings after %j',
+    async (reply) => {
+      const { status, out } = await ask(['doctor'], reply)
+      expect(status).toBe(1)
+      expect(out).toMatch(/config.*invalid response to doctor/s)
+    },
+  )
+
+  it('get into a bug report without terminal escapes', async () => {
+    const file = join(directory, 'report.tar.gz')
+    expect(await ask(['bugreport', file], { text: '\x1b]52;c;aWQK\x07\x9b' })).toMatchObject({ status: 0 })
+    const text = gunzipSync(readFileSync(file)).toString()
+    expect(text).toContain(']52;c;')
+    for (const one of '\x1b\x07\x9b') expect(text).not.toContain(one)
+  })
 })

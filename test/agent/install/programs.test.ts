@@ -40,6 +40,7 @@ describe('filesOf', () => {
     expect(await filesOf('nix', agent, root)).toEqual({
       wanted: [{ kind: 'block', part: 'nix', path: '/etc/nix/nix.conf', lines: [`${MARK}127.0.0.1:7578`, ...lines] }],
       notes: [],
+      newKey: KEY,
     })
     const { wanted } = await filesOf('dns', agent, root)
     expect(wanted).toMatchObject([

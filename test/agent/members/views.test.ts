@@ -207,6 +207,13 @@ it('gives no grants for another member’s name while the network does not run',
   expect(net.allows({ name: 'db', invitedAs: undefined, key: publicKey, labels: {} }, 'content:fetch')).toBe(false)
 })
 
+it('does not call an impostor by its victim’s name in a refusal', () => {
+  const { net } = makeViews({})
+  using _heeded = net.heed({ has: () => true, nameOf: () => 'PEER-ID', note: () => undefined, refresh: () => false })
+  const decision = net.decide({ ...net.self, name: 'victim', key: publicKey }, net.self, 'api:admin')
+  expect(JSON.stringify(decision)).toContain('from PEER-ID')
+})
+
 it('does not open an app to a member who suspends the grants of the app’s asker', () => {
   const { net, issuer, network } = makeViews({})
   using _heeded = net.heed({ has: () => true, nameOf: ({ name }) => name, note: () => undefined, refresh: () => false })
