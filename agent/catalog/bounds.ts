@@ -50,6 +50,7 @@ export type Fullness = { share: number; text: string }
 
 export class Bounds {
   readonly isFavoured: (publisher: Uint8Array) => boolean
+  readonly isNeighbour: (publisher: Uint8Array) => boolean
   readonly #tables: RecordTables
   readonly #own: Uint8Array
   readonly #isClosed: boolean
@@ -72,6 +73,7 @@ export class Bounds {
     this.#isClosed = isClosed
     const { isMember, wasOfUse, rangeOf } = standings
     this.isFavoured = (publisher) => isMember(publisher) || wasOfUse(publisher) || rangeOf(publisher) !== undefined
+    this.isNeighbour = (publisher) => tables.holds(publisher) && rangeOf(publisher) !== undefined
     this.#shares = new Shares(standings)
   }
 

@@ -380,6 +380,11 @@ export class Records implements Disposable {
     return this.isClosed || this.#bounds.isFavoured(publisher)
   }
 
+  /** Whether it is connected and has records here. Unlike the other reasons for favour, that is no secret. */
+  isNeighbour(publisher: Uint8Array): boolean {
+    return this.#bounds.isNeighbour(publisher)
+  }
+
   /** Whether it keeps only a selection of the open network's publishers, which differs from every other node's. */
   get isCrowded(): boolean {
     return this.#bounds.isCrowded

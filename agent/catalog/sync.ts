@@ -69,6 +69,8 @@ export type SyncStore = Pick<
   | 'isClosed'
   | 'isCrowded'
   | 'isFavoured'
+  | 'isMember'
+  | 'isNeighbour'
   | 'takes'
   | 'sliceDigests'
   | 'positions'
@@ -389,13 +391,18 @@ async function differingPublishers(
   return [...differing.values()]
 }
 
-/** In a closed network all publishers are members, and none goes first. */
-async function byPriority({ store, turn }: Session, publishers: Uint8Array[]): Promise<Priorities> {
+/** In a closed network all publishers are members, and none goes first. The order shows whom this node favours, so with a stranger only neighbours count. */
+async function byPriority({ store, turn, peer }: Session, publishers: Uint8Array[]): Promise<Priorities> {
   if (store.isClosed) return { own: [], favoured: [], others: publishers }
   const sorted: Priorities = { own: [], favoured: [], others: [] }
+  const isWithMember = peer !== undefined && store.isMember(peer)
+  const isFavoured = (one: Uint8Array) =>
+    isWithMember
+      ? store.isFavoured(one)
+      : store.isNeighbour(one) || (peer !== undefined && Buffer.compare(one, peer) === 0)
   await eachInTurns(publishers, turn, (publisher) => {
     if (Buffer.compare(publisher, store.publisher) === 0) sorted.own.push(publisher)
-    else sorted[store.isFavoured(publisher) ? 'favoured' : 'others'].push(publisher)
+    else sorted[isFavoured(publisher) ? 'favoured' : 'others'].push(publisher)
   })
   return sorted
 }

@@ -38,7 +38,10 @@ export function clockAt(at = START_MS): Clock {
 export type Store = { records: Records; db: Database; key: NodeKey; clock: Clock; log: ReturnType<typeof keptLog> }
 
 export function makeStore(
-  options: { clock?: Clock; key?: NodeKey; path?: string; network?: Uint8Array } & Pick<RecordsOptions, 'groupOf'> = {},
+  options: { clock?: Clock; key?: NodeKey; path?: string; network?: Uint8Array } & Pick<
+    RecordsOptions,
+    'groupOf' | 'isMember'
+  > = {},
 ): Store & Disposable {
   const { clock = clockAt(), key = ephemeralNodeKey(), path = ':memory:', network = OPEN_NETWORK, ...rest } = options
   const log = keptLog()

@@ -199,6 +199,15 @@ describe('one comparison', () => {
     expect(isOffering ? arrived.slice(0, 2) : arrived).toEqual(['own', 'favoured'])
   })
 
+  it('does not show a stranger by its requests which keys are members', async () => {
+    using one = makeStore({ isMember: (publisher) => Buffer.compare(publisher, bob.publicKey) === 0 })
+    using two = makeStore()
+    fill(two, [recordBy(alice), recordBy(bob)])
+    using positions = vi.spyOn(RecordsAsker.prototype, 'positions')
+    await sync(one, two)
+    expect(positions.mock.calls.map(([keys]) => keys.length)).toEqual([2])
+  })
+
   it('offers its own records ahead of a connected stranger’s, and stops when those are refused', async () => {
     using one = makeStore({ groupOf: () => '192.0.2' })
     using two = makeStore()
