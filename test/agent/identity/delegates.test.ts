@@ -35,7 +35,13 @@ const steps = fc.record({
   ),
 })
 type Step = typeof steps extends fc.Arbitrary<infer One> ? One : never
-type Person = { key: Uint8Array; chains: Chain[]; announced?: Chain | undefined; fromRoot: Set<string> }
+type Person = {
+  key: Uint8Array
+  chains: Chain[]
+  announced?: Chain | undefined
+  fromRoot: Set<string>
+  renamed?: string
+}
 
 function makeNetwork() {
   const people: Person[] = [0, 1].map(() => ({ key: makeKey().publicKey, chains: [], fromRoot: new Set() }))
@@ -110,8 +116,10 @@ function act({ root, delegates, nodes, people, isValid }: ReturnType<typeof make
   } else if (action === 'label' && shown) {
     const member = { key, name: shown.statement.name, chain: shown }
     receive(issuer.relabel(net, member, { ...(pick < 4 && { role: null, zone: null }), ...labels }), ...pairs(labels))
-  } else if (action === 'rename' && shown) receive(issuer.rename(net, { key, chain: shown }, wished), `name:${wished}`)
-  else if (action === 'renew' && shown) {
+  } else if (action === 'rename' && shown) {
+    receive(issuer.rename(net, { key, chain: shown }, wished), `name:${wished}`)
+    person.renamed = `name:${wished}`
+  } else if (action === 'renew' && shown) {
     const chain = issuer.renew(net, key, shown)
     if (!('fault' in chain)) receive(chain)
   } else if (action === 'announce') person.announced = shown
@@ -144,7 +152,8 @@ function play(sequence: readonly Step[]): void {
     sync()
     for (const [nth, person] of people.entries()) {
       const had = before[nth] as Set<string>
-      const gained = [...claims(person).difference(had)]
+      // The certificate of a rename can end with a delegate. The root's next one has that name again.
+      const gained = [...claims(person).difference(had)].filter((one) => step.by !== ROOT || one !== person.renamed)
       if (nth !== step.member || !GIVING.some((one) => one === step.action)) expect(gained).toEqual([])
       if (step.action === 'invite' && wasKnown[nth])
         expect(gained.filter((claim) => claim.startsWith('name:'))).toEqual([])
@@ -171,6 +180,16 @@ it.each<[string, Step[]]>([
     [step('invite', ROOT, ADMIN), step('label', 1, { zone: 'a' }), step('narrow', 1)],
   ],
   ['a demotion outlasts a backdated revocation of its delegate', [...DEMOTED, step('backdate', 2)]],
+  [
+    'a rename outlasts a delegate',
+    [
+      step('invite', ROOT),
+      step('invite', 1, { role: 'guest' }),
+      step('rename', ROOT, {}, 1),
+      step('revoke', 1),
+      step('renew', ROOT),
+    ],
+  ],
   ['a second token does not rename', [step('invite', ROOT), step('invite', 1, {}, 2), step('invite', ROOT, {}, 4)]],
 ])('%s', (_, sequence) => play(sequence))
 
