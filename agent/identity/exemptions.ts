@@ -147,7 +147,8 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
       muted.push(...giving)
       continue
     }
-    removals.push({ key, ...removalOf(all, lasting), issued: removalDate(membership, all, known.now) })
+    const removal = { key, ...removalOf(all, lasting), issued: removalDate(membership, all, known.now) }
+    removals.push(...sparing(membership, removal), removal)
     if (isPast && replaced.length < EXEMPTED_MAX) replaced.push(...all)
   }
   const markOf = ({ statement }: Revocation) => keptMark(statement.id)
@@ -259,6 +260,13 @@ function removalOf(all: Group, lasting: Labels): Pick<Removal, 'labels' | 'ends'
   if (named.size > ENDS_MAX || all.some(({ statement }) => statement.ends === undefined))
     return { labels: Object.fromEntries(spared.entries().take(LABELS_MAX)) }
   return { labels: {}, ends: Object.fromEntries(named.values().map((label) => [label, spared.get(label) ?? null])) }
+}
+
+/** A statement of all labels gives those that no other names. This one names them, so that they still end with their certificates. */
+function sparing({ revocations }: Membership, { key, labels, issued }: Removal): Removal[] {
+  const given = revocations.labelsNow(key, {}, Number.POSITIVE_INFINITY)
+  const certified = Object.entries(labels).filter(([label, value]) => given[label] !== value)
+  return certified.length === 0 ? [] : [{ key, labels: {}, ends: Object.fromEntries(certified), issued: issued - 1 }]
 }
 
 /**

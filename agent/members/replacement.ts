@@ -1,6 +1,6 @@
 /** What a machine gets when it is invited under another's name, and what it does not. Rights hang on keys, so nothing is carried over unasked. */
 import type { Delegation, Member } from '../../protocols/membership/certificate.ts'
-import { covers, namesIn, rulesOf, verbFault } from '../../protocols/membership/policy.ts'
+import { covers, namesIn, type Policy, rulesOf, verbFault } from '../../protocols/membership/policy.ts'
 import { fitsName, sameBytes } from '../../protocols/membership/statement.ts'
 import type { Membership } from '../identity/membership.ts'
 import { delegateCommand } from '../identity/missing-right.ts'
@@ -31,16 +31,10 @@ export function replacementNotice(
   const old = `peer:${peerId}`
   const network = `--network ${membership.name}`
   const grants = membership.policy?.statement.grants ?? []
-  const entries = rulesOf(grants)
-    .filter(({ from, to }) => from === old || to === old)
-    .flatMap((rule) =>
-      (['allow', 'deny'] as const).flatMap((effect) => rule[effect].map((verb) => ({ ...rule, effect, verb }))),
-    )
-  // If the key was stolen, the thief would choose the commands.
-  const isOwnPolicy = membership.policy?.delegation !== undefined && sameBytes(membership.policy.statement.issuer, key)
-  const typable = (entries.length > CARRIED_OVER_MAX ? [] : entries)
-    .filter(({ from, to, verb }) => from === old && to === '*' && verbFault(verb) === undefined)
-    .filter(({ effect }) => effect === 'deny' || !isOwnPolicy)
+  const { entries, hasDoubtful } = entriesToMove(membership, old)
+  const typable = (entries.length > CARRIED_OVER_MAX ? [] : entries).filter(
+    ({ from, to, verb }) => from === old && to === '*' && verbFault(verb) === undefined,
+  )
   // Each command replaces the opposite entries that it includes, so wider ones go first. Of two equal ones, the denial has to stay.
   const rank = ({ verb, effect }: (typeof entries)[number]) =>
     2 * typable.filter((one) => covers(one.verb, verb)).length + Number(effect === 'deny')
@@ -61,7 +55,7 @@ export function replacementNotice(
   const selectors = namesIn(grants).flatMap((pattern) => (fitsName(pattern, name) ? `name:${pattern}` : []))
   const lacks = [
     entries.some(({ effect }) => effect === 'deny') && 'denials',
-    entries.some(({ effect }) => effect === 'allow') && 'grants',
+    (hasDoubtful || entries.some(({ effect }) => effect === 'allow')) && 'grants',
     (pairs.length > 0 || labels === undefined) && 'labels',
     delegation !== undefined && 'delegation',
   ].filter(Boolean)
@@ -92,15 +86,42 @@ export function replacementNotice(
     carryOver.length > 0 &&
       membership.rootKey === 'absent' &&
       'After a replacement by a delegate, commands may need the new peer id in place of the name. To avoid that, make the invitation on the machine with the root key.',
-    isOwnPolicy && 'The old key signed the current policy, so review its grants before you repeat any.',
-    latest &&
-      pairs.length > 0 &&
-      'It was a delegate and could have given itself labels, so review them before you repeat any.',
+    hasDoubtful &&
+      `The grants that a delegate gave it are left out: review them with \`agent policy show ${network}\`.`,
+    pairs.length > 0 &&
+      membership.delegations().some(({ subject }) => !sameBytes(subject, membership.self.key)) &&
+      'A delegate could have given it labels, and repeating one makes it yours, so review them first.',
     labels === undefined && 'Not all of those labels may be known here.',
     typable.length < entries.length &&
       `Some rules for ${old} can only be moved by editing the policy: see \`agent policy show ${network}\`.`,
   ]
   return { text: text.filter(Boolean).join(' '), carryOver }
+}
+
+/**
+ * The policy's entries for a selector. A delegate, or the thief of its key, must not choose them. So a grant counts only if the latest policy from this
+ * node or the root key has it too, and that policy's denials count even if a delegate has dropped them.
+ */
+function entriesToMove(membership: Membership, selector: string) {
+  const entriesIn = (policy: Policy | undefined) =>
+    rulesOf(policy?.statement.grants ?? [])
+      .filter(({ from, to }) => from === selector || to === selector)
+      .flatMap(({ from, to, ...rule }) =>
+        (['allow', 'deny'] as const).flatMap((effect) => rule[effect].map((verb) => ({ from, to, effect, verb }))),
+      )
+      .map((one) => [JSON.stringify(one), one] as const)
+  const isTrusted = ({ delegation, statement }: Policy) =>
+    !delegation || sameBytes(statement.issuer, membership.self.key)
+  const [current, trusted] = [
+    new Map(entriesIn(membership.policy)),
+    new Map(entriesIn(membership.contenders().find(isTrusted))),
+  ]
+  return {
+    entries: [...new Map([...current, ...trusted])]
+      .filter(([id, { effect }]) => effect === 'deny' || (current.has(id) && trusted.has(id)))
+      .map(([, one]) => one),
+    hasDoubtful: current.entries().some(([id, { effect }]) => effect === 'allow' && !trusted.has(id)),
+  }
 }
 
 /** With the same limits, and for the days that are left. None for a limit to nothing, which cannot be typed. */

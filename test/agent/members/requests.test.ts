@@ -62,8 +62,15 @@ function makeNetwork() {
     return connect(issueCertificate(fields, gate.key, delegation))
   }
   /** The delegate signs a statement of labels, and no certificate. */
-  const state = (key: Uint8Array, labels: Record<string, string>, ends: Record<string, null>) => {
-    const fields = { network: net.network, key, scope: 'labels', labels, ends, issued: ++clock.at } as const
+  const state = (key: Uint8Array, labels: Record<string, string>, ends?: Record<string, null>) => {
+    const fields = {
+      network: net.network,
+      key,
+      scope: 'labels',
+      labels,
+      ...(ends && { ends }),
+      issued: ++clock.at,
+    } as const
     const { bytes } = issueRevocation(fields, gate.key, delegation)
     net.takeRevocation(bytes)
     return bytes
@@ -110,6 +117,18 @@ describe('the name in an invitation', () => {
     const commands = invite('gate').carryOver?.join('\n')
     expect(commands).toContain('agent deny gate content:sign')
     expect(commands).not.toContain('api:admin')
+  })
+
+  it('comes with the root key’s denials, and without a delegate’s grants', () => {
+    const { founder, gate, gateNet, clock, invite } = makeNetwork()
+    const from = `peer:${invite('pi').redeem().peerId}`
+    founder.issuer.setPolicy(founder.net, grantsOf([{ from, to: '*', allow: [], deny: ['api:read'] }]))
+    clock.at += 1_000
+    gate.issuer.setPolicy(gateNet, [{ from, to: '*', allow: ['api:admin'] }])
+    founder.net.takePolicy(gateNet.policy?.bytes ?? expect.unreachable())
+    const { carryOver, warning } = invite('pi')
+    expect(carryOver).toEqual([expect.stringContaining('agent deny pi api:read')])
+    expect(warning).toContain('are left out')
   })
 
   it('comes with no advice to pass on the rights of a delegate that once called itself so', () => {
@@ -1287,4 +1306,13 @@ describe('a second delegate that revokes the first', () => {
     await revocations.revoke(first, { keep: [web.peerId] })
     expect(possibleLabels(net, web.chain.statement)).toEqual({})
   })
+})
+
+it('keeps a label with its certificate only, also after a delegate’s statement of all labels', async () => {
+  const { founder, requests, admit, state } = makeNetwork()
+  const { key, peerId, labels } = admit('pi', { role: 'admin' })
+  state(key, { ...labels, other: '1' })
+  await requests.revocations.revoke('gate', { keep: [peerId] })
+  expect(founder.net.labelsOf({ key, name: 'pi', labels })).toEqual(labels)
+  expect(founder.net.labelsOf({ key, name: 'pi', labels: {} })).toEqual({})
 })
