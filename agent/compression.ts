@@ -170,7 +170,9 @@ async function* throughProgram(source: Readable, signal: AbortSignal): AsyncGene
     },
   )
   const ended = new Promise<number | null>((resolve) => child.once('close', resolve))
-  const failed = new Promise<never>((_, reject) => child.once('error', reject))
+  const failed = new Promise<never>((_, reject) =>
+    child.once('error', (cause) => reject(new AgentError('failed', `cannot run xz: ${reasonOf(cause)}`, { cause }))),
+  )
   failed.catch(() => undefined)
   let stderr = ''
   child.stderr.on('data', (bytes: Buffer) => {
@@ -184,7 +186,9 @@ async function* throughProgram(source: Readable, signal: AbortSignal): AsyncGene
   try {
     source.pipe(child.stdin)
     yield* child.stdout as AsyncIterable<Uint8Array>
-    const code = await Promise.race([ended, failed])
+    const code = await Promise.race([failed, ended])
+    // That says nothing about the data.
+    if (code === null) throw new AgentError('failed', 'xz was killed')
     if (code !== 0) throw new Error(stderr.trim() || 'xz ended early')
   } finally {
     kill()

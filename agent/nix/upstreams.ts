@@ -18,9 +18,11 @@ import { decompressed, hasXzProgram } from '../compression.ts'
 import { seemsToHaveToken } from '../config/url-token.ts'
 import type { BlobStore } from '../content/content.ts'
 import type { SharedFetches } from '../content/fetch/shared-fetches.ts'
+import { accountWithoutRights } from '../content/store/holds.ts'
 import { UnattendedDownloads } from '../content/unattended-downloads.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
+import { SlotsByPeer } from '../slots.ts'
 import { hashPartOf } from './closures.ts'
 import type { HeldPaths } from './held-paths.ts'
 import { checkedSource, narChunks } from './nar-blobs.ts'
@@ -42,6 +44,11 @@ const FAILED_MS = 10_000
 const SPOILT_MAX = 1_000
 /** Members asked for a path while its cache is down. Every miss costs that many queries. */
 const MEMBERS_ASKED_MAX = 16
+/** Downloads for each user without rights, and for all of them. Each may run `xz`, and the service has 256 tasks. Prefetches count as one user. */
+const DOWNLOADS_MAX = { each: 16, all: 48 }
+/** The same for large NARs, whose decoders take up to 128 MiB. */
+const LARGE_MAX = { each: 3, all: 7 }
+const LARGE_BYTES_MIN = 4 * 1024 * 1024
 
 export type UpstreamsInit = {
   urls: readonly string[]
@@ -84,6 +91,10 @@ export class Upstreams implements AsyncDisposable {
   /** NARs that are being fetched with a login. They are served while they arrive, before `held` knows them. */
   readonly #arrivingPrivately = new Set<Digest>()
   readonly #unattended = new UnattendedDownloads()
+  readonly #slots = {
+    small: new SlotsByPeer(DOWNLOADS_MAX.each, DOWNLOADS_MAX.all),
+    large: new SlotsByPeer(LARGE_MAX.each, LARGE_MAX.all),
+  }
   #fetchedBytes = 0
 
   constructor(init: UpstreamsInit) {
@@ -168,10 +179,20 @@ export class Upstreams implements AsyncDisposable {
   ): Promise<void> {
     const { blobs, held } = this.#init
     const withLogins = this.#usesLogins(mayPush)
-    while (!blobs.has(digest) || ((!mayPush || isUnsigned) && held.accessTo(digest) !== 'public')) {
+    const isMissing = () => !blobs.has(digest) || ((!mayPush || isUnsigned) && held.accessTo(digest) !== 'public')
+    while (isMissing()) {
       signal.throwIfAborted()
-      const running = this.#jobs.get(digest)
-      const job = running && !running.stop.signal.aborted ? running : this.#begin(digest, hashPart, withLogins)
+      let job = this.#running(digest)
+      if (job === undefined) {
+        // There is no job yet while it waits, so nobody else waits behind this user.
+        const free = await this.#takeSlot(hashPart, signal)
+        if (!isMissing() || this.#running(digest)) {
+          free()
+          continue
+        }
+        job = this.#begin(digest, hashPart, withLogins)
+        job.promise.then(free, free)
+      }
       if (job.withLogins === withLogins) return await this.#attend(digest, job, signal)
       // That job uses other caches than this caller would, so its outcome may not apply.
       await this.#attend(digest, job, signal).catch(() => undefined)
@@ -217,6 +238,18 @@ export class Upstreams implements AsyncDisposable {
       if (error instanceof AgentError && error.code !== 'failed') this.#noteSpoilt(upstream, narHash, error)
       throw error
     }
+  }
+
+  #running(digest: Digest): Job | undefined {
+    const job = this.#jobs.get(digest)
+    return job?.stop.signal.aborted ? undefined : job
+  }
+
+  async #takeSlot(hashPart: string, signal: AbortSignal): Promise<() => void> {
+    const account = accountWithoutRights(signal)
+    if (account === undefined) return () => undefined
+    const isSmall = (this.#found.get(hashPart)?.info.narSize ?? LARGE_BYTES_MIN) < LARGE_BYTES_MIN
+    return await this.#slots[isSmall ? 'small' : 'large'].take(String(account), signal)
   }
 
   async #attend(digest: Digest, job: Job, signal: AbortSignal): Promise<void> {

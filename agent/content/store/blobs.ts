@@ -45,7 +45,7 @@ const DISK_SPARE_BYTES = 1024 * 1024
 const READERS_SHARE = 1 / 2
 /**
  * Eviction is synchronous, and a publisher can choose to have hundreds of thousands of tiny blobs. After this many, it ends as soon as they have freed
- * enough file system blocks for what arrives. Later arrivals work off the excess.
+ * enough file system blocks for what arrives. The rest go in later turns.
  */
 const EVICTED = { count: 64, blockBytes: 4_096 }
 
@@ -95,6 +95,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
   #partialBytes = 0
   #writingBytes = 0
   #nextIncoming = 0
+  #evicting: NodeJS.Immediate | undefined
 
   /** Opens the directory and recovers from any crash. */
   static open(init: BlobsInit): Blobs {
@@ -124,6 +125,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
 
   /** Resolves when recent blobs are synced. */
   async [Symbol.asyncDispose](): Promise<void> {
+    clearImmediate(this.#evicting)
     await this.#late[Symbol.asyncDispose]()
   }
 
@@ -422,7 +424,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
 
   /** Other programs can fill the disk regardless of the quota. */
   makeDiskRoom(bytes: number, arrival: Arrival = {}): void {
-    for (const one of this.#toFitDisk(bytes, arrival)) one.free()
+    for (const one of this.#toFitDisk(bytes, arrival, bytes)) one.free()
   }
 
   /** Whether the disk takes this much without eviction. Bulk connections need that, since they write before room is made. */
@@ -452,20 +454,31 @@ export class Blobs implements BlobStore, AsyncDisposable {
   }
 
   #makeRoom(bytes: number, blobBytes: number, arrival: Arrival): void {
-    for (const one of this.#toFitQuota(bytes, blobBytes, arrival)) one.free()
+    const leaving = this.#toFitQuota(bytes, blobBytes, arrival, bytes)
+    for (const one of leaving) one.free()
+    if (leaving.length >= EVICTED.count) this.#evicting ??= setImmediate(() => this.#evictExcess(arrival))
+  }
+
+  #evictExcess(arrival: Arrival): void {
+    this.#evicting = undefined
+    try {
+      if (this.excessBytes > 0) this.#makeRoom(1, 0, { ...arrival, sparesReaders: true })
+    } catch (error) {
+      this.#log.debug({ reason: reasonOf(error) }, 'blob.evict_failed')
+    }
   }
 
   /** What has to go for `bytes` more to fit the quota. */
-  #toFitQuota(bytes: number, blobBytes: number, arrival: Arrival): Room[] {
+  #toFitQuota(bytes: number, blobBytes: number, arrival: Arrival, arrivedBytes?: number): Room[] {
     if (blobBytes > BLOB_BYTES_MAX)
       throw new AgentError('limit', `a blob cannot be larger than ${sizeText(BLOB_BYTES_MAX)}`)
-    const leaving = bytes > 0 ? this.#toFree(this.excessBytes + bytes, bytes, arrival) : []
+    const leaving = bytes > 0 ? this.#toFree(this.excessBytes + bytes, arrival, arrivedBytes) : []
     if (leaving === undefined) throw this.#noRoom(blobBytes)
     return leaving
   }
 
-  #toFitDisk(bytes: number, arrival: Arrival): Room[] {
-    const leaving = bytes > 0 ? this.#toFree(this.#diskExcessBytes(bytes), bytes, arrival) : []
+  #toFitDisk(bytes: number, arrival: Arrival, arrivedBytes?: number): Room[] {
+    const leaving = bytes > 0 ? this.#toFree(this.#diskExcessBytes(bytes), arrival, arrivedBytes) : []
     if (leaving === undefined)
       throw diskError(Object.assign(new Error('no space'), { code: 'ENOSPC' }), this.#directory)
     return leaving
@@ -499,8 +512,8 @@ export class Blobs implements BlobStore, AsyncDisposable {
     return partialOf === undefined ? !this.#holds.has(digest) : !this.#fetching.has(digest)
   }
 
-  /** What has to go to free `bytes`; undefined if there is too little. */
-  #toFree(bytes: number, arrivingBytes: number, arrival: Arrival): Room[] | undefined {
+  /** What has to go to free `bytes`; undefined if there is too little. With `arrivedBytes`, only what has to go now. */
+  #toFree(bytes: number, arrival: Arrival, arrivedBytes = Number.POSITIVE_INFINITY): Room[] | undefined {
     if (bytes <= 0) return []
     const leaving: Room[] = []
     let [missing, diskBytes] = [bytes, 0]
@@ -508,7 +521,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
       leaving.push(one)
       missing -= one.sizeBytes
       diskBytes += Math.max(one.sizeBytes, EVICTED.blockBytes)
-      if (missing <= 0 || (leaving.length >= EVICTED.count && diskBytes >= arrivingBytes)) return leaving
+      if (missing <= 0 || (leaving.length >= EVICTED.count && diskBytes >= arrivedBytes)) return leaving
     }
     return undefined
   }

@@ -196,8 +196,8 @@ test('tiny blobs are evicted a few at a time', async () => {
   for (let nth = 0; nth < 200; nth++) await store.blobs.write(undefined, [Buffer.of(nth)], never, { isLate: true })
   store.blobs.takeRoom(100, 100)
   expect(store.blobs.stats.blobs).toBe(136)
-  store.blobs.takeRoom(1, 101)
-  expect(store.blobs.excessBytes).toBe(0)
+  expect(() => store.blobs.checkRoom(101, { digest: 'a'.repeat(64) })).toThrow('no room')
+  await expect.poll(() => store.blobs.excessBytes).toBeLessThanOrEqual(0)
 })
 
 test('a closed network’s saved download goes only for the same size, wanted by a user with rights', () => {
