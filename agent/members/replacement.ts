@@ -99,8 +99,8 @@ export function replacementNotice(
 }
 
 /**
- * The policy's entries for a selector. A delegate, or the thief of its key, must not choose them. So a grant counts only if the latest policy from this
- * node or the root key has it too, and that policy's denials count even if a delegate has dropped them.
+ * The policy's entries for a selector. A delegate, or the thief of its key, must not choose them. So a grant counts only if every policy that
+ * could return has it too, back to one from this node or the root key, and a denial counts if any of them has it.
  */
 function entriesToMove(membership: Membership, selector: string) {
   const entriesIn = (policy: Policy | undefined) =>
@@ -112,15 +112,16 @@ function entriesToMove(membership: Membership, selector: string) {
       .map((one) => [JSON.stringify(one), one] as const)
   const isTrusted = ({ delegation, statement }: Policy) =>
     !delegation || sameBytes(statement.issuer, membership.self.key)
-  const [current, trusted] = [
-    new Map(entriesIn(membership.policy)),
-    new Map(entriesIn(membership.contenders().find(isTrusted))),
-  ]
+  const contenders = membership.contenders()
+  const last = contenders.findIndex(isTrusted)
+  const policies = (last < 0 ? [...contenders, undefined] : contenders.slice(0, last + 1)).map(
+    (one) => new Map(entriesIn(one)),
+  )
+  const counts = ([id, { effect }]: readonly [string, { effect: string }]) =>
+    effect === 'deny' || policies.every((one) => one.has(id))
   return {
-    entries: [...new Map([...current, ...trusted])]
-      .filter(([id, { effect }]) => effect === 'deny' || (current.has(id) && trusted.has(id)))
-      .map(([, one]) => one),
-    hasDoubtful: current.entries().some(([id, { effect }]) => effect === 'allow' && !trusted.has(id)),
+    entries: [...new Map(policies.flatMap((one) => [...one]))].filter(counts).map(([, one]) => one),
+    hasDoubtful: !entriesIn(membership.policy).every(counts),
   }
 }
 

@@ -53,17 +53,20 @@ export async function changePolicy(
       : { grants: asked, notes: [] }
   const text = notes.length === 0 ? written : formatPolicy(grants)
   const { added, removed } = changedRules(old, grants)
+  const hasRootKey = async () => (await networkNamed(client, network)).rootKey !== 'absent'
   // A delegate's policy expires, so signing the same grants with the root key is a change.
-  const isAdopted =
-    kind === 'set' && before?.issuer.root === false && (await networkNamed(client, network)).rootKey !== 'absent'
+  const isAdopted = kind === 'set' && before?.issuer.root === false && (await hasRootKey())
   if (before !== undefined && kind !== 'undo' && !isAdopted && added.length + removed.length === 0) {
-    if (isJson) return terminal.json({ ...before, added, removed, effects: [], warnings: [] })
     const where = printable(before.network)
+    const warnings =
+      before.delegated || (!before.issuer.root && (await hasRootKey()))
+        ? [
+            `A delegate set that policy, and it ends with the delegation. To make it last, on the machine with the root key run \`agent policy show --network ${where} > policy.toml\`, review the file, then run \`agent policy set policy.toml --network ${where}\`.`,
+          ]
+        : []
+    if (isJson) return terminal.json({ ...before, added, removed, effects: [], warnings })
     terminal.print(`No changes: version ${before.version} of the policy of ${where} already says that.`)
-    if (!before.issuer.root && (await networkNamed(client, network)).rootKey !== 'absent')
-      terminal.note(
-        `A delegate set that policy, and it ends with the delegation. To make it last, run \`agent policy show --network ${where} > policy.toml\`, review the file, then run \`agent policy set policy.toml --network ${where}\`.`,
-      )
+    for (const one of warnings) terminal.note(one)
     return
   }
   const { may, member, delegation } = await networkNamed(client, name)

@@ -11,7 +11,7 @@ import type { Membership } from '../../identity/membership.ts'
 import { peerIdOf, publisherOf } from '../../identity/peer-id.ts'
 import type { Known } from '../../networks/known-members.ts'
 import type { ExplainRequest, Explanation, PolicyCheck, PolicyView, SetPolicyRequest } from '../policy/api.ts'
-import { changedRules } from '../policy-preview.ts'
+import { type ChangedRules, changedRules } from '../policy-preview.ts'
 import { checkFormerNames } from '../renaming.ts'
 import { iso } from '../times.ts'
 import { MembershipViews } from '../views.ts'
@@ -48,7 +48,7 @@ export class PolicyRequests {
       version,
       id: hexOf(id),
       text,
-      ...(foreignSigner(membership) && { delegated: changedRules(roots, grants) }),
+      ...(foreignSigner(membership) && { delegated: adoptedRules(membership, grants) }),
       ...(previous && { previous: formatPolicy(previous.grants) }),
       ...(previous?.signer && { previousIssuer: this.#views.signer(membership, previous.signer) }),
       ...(lost && { redone: formatPolicy(redone(grants, lost)) }),
@@ -123,6 +123,16 @@ export class PolicyRequests {
 /** The delegate that set the policy in force, unless that is this node. */
 function foreignSigner({ policy, self }: Membership): Uint8Array | undefined {
   return policy?.delegation && !sameBytes(policy.statement.issuer, self.key) ? policy.statement.issuer : undefined
+}
+
+/** What signing these grants would make last. A thief can also revert another delegate's changes, so each policy that could return is compared. */
+function adoptedRules(membership: Membership, grants: readonly Grant[]): ChangedRules {
+  const earlier = [rootsGrants(membership), ...membership.contenders().map(({ statement }) => statement.grants)]
+  const changes = earlier.map((one) => changedRules(one, grants))
+  return {
+    added: [...new Set(changes.flatMap(({ added }) => added))],
+    removed: [...new Set(changes.flatMap(({ removed }) => removed))],
+  }
 }
 
 function rootsGrants(membership: Membership): readonly Grant[] {

@@ -1316,3 +1316,22 @@ it('keeps a label with its certificate only, also after a delegate’s statement
   expect(founder.net.labelsOf({ key, name: 'pi', labels })).toEqual(labels)
   expect(founder.net.labelsOf({ key, name: 'pi', labels: {} })).toEqual({})
 })
+
+it('shows that a delegate has reverted another’s denial, and carries the denial over', () => {
+  const { founder, gate, gateNet, clock, requests, invite } = makeNetwork()
+  const thief = makeHome({ clock })
+  const thiefNet = letIn(founder, thief)
+  thiefNet.takeDelegation(
+    founder.issuer.delegate(founder.net, thief.key.publicKey, { may: ['policy'], notAfter: clock.at + DAY }).bytes,
+  )
+  const from = `peer:${invite('kid').redeem().peerId}`
+  const allowing = [{ from, to: '*', allow: ['api:admin'] }]
+  founder.issuer.setPolicy(founder.net, allowing)
+  clock.at += 1_000
+  gate.issuer.setPolicy(gateNet, grantsOf([{ from, to: '*', allow: [], deny: ['api:admin'] }]))
+  clock.at += 1_000
+  thief.issuer.setPolicy(thiefNet, allowing)
+  for (const { policy } of [gateNet, thiefNet]) founder.net.takePolicy(policy?.bytes ?? expect.unreachable())
+  expect(requests.policy.policy().delegated?.added).toEqual([expect.stringContaining('api:admin')])
+  expect(invite('kid').carryOver).toEqual([expect.stringContaining('agent deny kid api:admin')])
+})
