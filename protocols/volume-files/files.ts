@@ -10,7 +10,7 @@ export const FILES_STREAMS_MAX = 64
 export const READ_BYTES_MAX = 512 * 1024
 const ENTRIES_MAX = 512
 /** Linux's limits, without the final zero. */
-const PATH_BYTES_MAX = 4_095
+export const PATH_BYTES_MAX = 4_095
 const NAME_BYTES_MAX = 255
 export const REQUEST_BYTES_MAX = 8 * 1024
 export const REPLY_BYTES_MAX = 256 * 1024

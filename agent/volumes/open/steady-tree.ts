@@ -5,7 +5,7 @@
 import { hash, randomUUID } from 'node:crypto'
 import { DatabaseSync, type StatementSync } from 'node:sqlite'
 import { parseAs } from '../../../protocols/schema.ts'
-import { fileEntries, fileEntry, isInOrder } from '../../../protocols/volume-files/files.ts'
+import { fileEntries, fileEntry, isInOrder, PATH_BYTES_MAX } from '../../../protocols/volume-files/files.ts'
 import { AgentError } from '../../error.ts'
 import type { Entry } from '../disk/disks.ts'
 
@@ -43,11 +43,13 @@ export class SteadyTree implements Tree, Disposable {
     const id = idOf(path)
     const seen = this.#seen(id, '')
     if (seen !== undefined) return seen
+    checkLength(path)
     const said = await this.#tree.stat(path)
     return said === null ? null : this.#first(id, parseAs(fileEntry, said))
   }
 
   async list(path: string, after: string | undefined): ReturnType<Tree['list']> {
+    checkLength(path)
     const said = await this.#tree.list(path, after)
     const entries = parseAs(fileEntries, said.entries)
     if (!isInOrder(entries, after) || (said.more && entries.length === 0))
@@ -56,12 +58,18 @@ export class SteadyTree implements Tree, Disposable {
   }
 
   [Symbol.dispose](): void {
-    this.#db.close()
+    this.#db[Symbol.dispose]()
   }
 
+  /** Even reading fails on a full disk. That is final, or a failed `lstat` of a link could be followed by an `open` that works. */
   #seen(id: bigint, name: string): Entry | undefined {
-    const row = this.#select.get(id) as Omit<Entry, 'name'> | undefined
-    return row && { ...row, name }
+    try {
+      const row = this.#select.get(id) as Omit<Entry, 'name'> | undefined
+      return row && { ...row, name }
+    } catch (error) {
+      this[Symbol.dispose]()
+      throw error
+    }
   }
 
   #first(id: bigint, entry: Entry): Entry {
@@ -69,6 +77,11 @@ export class SteadyTree implements Tree, Disposable {
     if (seen === undefined) this.#insert.run(id, entry.mode, entry.sizeBytes, entry.modifiedMs, entry.target ?? '')
     return seen ?? entry
   }
+}
+
+/** An honest agent refuses it too. Each node keeps its whole path, so an endless tree would take quadratic memory. */
+function checkLength(path: string): void {
+  if (path.length > PATH_BYTES_MAX) throw new AgentError('limit', 'the path is too long')
 }
 
 export function childOf(path: string, name: string): string {

@@ -1,10 +1,12 @@
 /** The FUSE server under the real kernel, with a tree that misbehaves. Only other programs touch the mount, since this process serves it. */
+
 import { spawn } from 'node:child_process'
 import { hash } from 'node:crypto'
 import { once } from 'node:events'
 import { constants, mkdtempSync, rmdirSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { StatementSync } from 'node:sqlite'
 import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
 import { Client } from '../../../../agent/api/client.ts'
 import { AgentError } from '../../../../agent/error.ts'
@@ -146,4 +148,15 @@ describe('an open snapshot', needs('fuse'), () => {
     await vi.waitFor(() => expect(fetchedBytes()).toBeGreaterThan(7 * MIB))
     expect(fetchedBytes()).toBeLessThanOrEqual(9 * MIB)
   })
+})
+
+it('finds no path again once it has failed to remember one', async () => {
+  const link = { name: 'a', mode: 0o120777, sizeBytes: 1, modifiedMs: 0, target: '/' }
+  using tree = new SteadyTree({ stat: async () => link, list: vi.fn(), read: vi.fn() })
+  await tree.stat('a')
+  using _full = vi.spyOn(StatementSync.prototype, 'get').mockImplementationOnce(() => {
+    throw new Error('database or disk is full')
+  })
+  await expect(tree.stat('a')).rejects.toThrow('full')
+  await expect(tree.stat('a')).rejects.toThrow()
 })
