@@ -45,9 +45,9 @@ const SPOILT_MAX = 1_000
 /** Members asked for a path while its cache is down. Every miss costs that many queries. */
 const MEMBERS_ASKED_MAX = 16
 /** Downloads for each user without rights, and for all of them. Each may run `xz`, and the service has 256 tasks. Prefetches count as one user. */
-const DOWNLOADS_MAX = { each: 16, all: 48 }
+const DOWNLOADS_MAX = { each: 16, all: 64 }
 /** The same for large NARs, whose decoders take up to 128 MiB. */
-const LARGE_MAX = { each: 3, all: 7 }
+const LARGE_MAX = { each: 3, all: 10 }
 const LARGE_BYTES_MIN = 4 * 1024 * 1024
 
 export type UpstreamsInit = {

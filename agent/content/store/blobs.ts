@@ -87,7 +87,10 @@ export class Blobs implements BlobStore, AsyncDisposable {
   /** The sizes of running fetches that later ones must leave room for, so that those are refused at once and not half-way. */
   readonly #promised = new Map<Digest, number>()
   /** Downloads that `expect` has admitted. */
-  readonly #expected = new Map<Digest, { sizeBytes: number; writtenBytes: number; callers: number }>()
+  readonly #expected = new Map<
+    Digest,
+    { sizeBytes: number; writtenBytes: number; callers: number; hasRights: boolean }
+  >()
   readonly #late: LateSync
   #quotaBytes: number
   #blobs: number
@@ -387,18 +390,21 @@ export class Blobs implements BlobStore, AsyncDisposable {
   /**
    * Like `checkRoom`, for a caller that can pass the blob through instead. Until the blob is stored or the result is disposed, later calls
    * leave room for it, so that they are refused before their first byte. Nothing else does: anyone may ask, and must not fail a push that way.
-   * A size from the open network is only checked.
+   * A size from the open network is only checked. A caller with rights leaves no room for downloads that others have only queued.
    */
   expect(sizeBytes: number, blob: Arrival & { digest: Digest; network?: string | undefined }): Disposable | undefined {
     const { digest } = blob
-    const entry = this.#expected.get(digest) ?? { sizeBytes: 0, writtenBytes: 0, callers: 0 }
+    const entry = this.#expected.get(digest) ?? { sizeBytes: 0, writtenBytes: 0, callers: 0, hasRights: false }
     if (sizeBytes > entry.sizeBytes) {
-      const coming = [...this.#expected].map(([key, one]) => [key, one.sizeBytes - one.writtenBytes] as const)
+      const coming = [...this.#expected]
+        .filter(([, one]) => blob.sparesReaders || one.hasRights || one.writtenBytes > 0)
+        .map(([key, one]) => [key, one.sizeBytes - one.writtenBytes] as const)
       this.checkRoom(sizeBytes, blob, new Map([...coming, ...this.#promised]))
     }
     if (blob.network === OPEN_NETWORK_ID) return undefined
     entry.sizeBytes = Math.max(entry.sizeBytes, sizeBytes)
     entry.callers++
+    entry.hasRights ||= !blob.sparesReaders
     this.#expected.set(digest, entry)
     return {
       [Symbol.dispose]: () => {

@@ -212,3 +212,13 @@ test('a closed network’s saved download goes only for the same size, wanted by
   blobs.keepPartial({ ...closed, network }, 100)
   expect(blobs.index.partial(closed.digest)?.network).toBe(network)
 })
+
+test('a download that is queued without rights reserves no room against a caller with rights', () => {
+  using store = new Store({ quotaBytes: 200 })
+  const admit = (letter: string, sparesReaders: boolean) =>
+    store.blobs.expect(200, { digest: letter.repeat(64), sparesReaders })
+  admit('a', true)
+  expect(() => admit('b', true)).toThrow('no room')
+  admit('c', false)
+  expect(() => admit('d', false)).toThrow('no room')
+})

@@ -3,6 +3,7 @@ import { randomBytes } from 'node:crypto'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
 import { untilAborted } from '../../../agent/abort.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
+import { markWithoutRights } from '../../../agent/content/store/holds.ts'
 import { AgentError } from '../../../agent/error.ts'
 import { Netrc, parseNetrc } from '../../../agent/nix/netrc.ts'
 import { isSignedBy } from '../../../agent/nix/signing.ts'
@@ -447,4 +448,25 @@ describe('a download whose client hangs up', () => {
     for (let nth = 0; nth < 33; nth++) await leave(`path-${nth}`)
     expect(jobs.map(({ aborted }) => aborted)).toEqual([true, ...Array(32).fill(false)])
   })
+})
+
+it('runs only some downloads of a user without rights, and lets others overtake the rest', async () => {
+  const gate = Promise.withResolvers<void>()
+  const once = vi.fn((_digest, _terms, fetch: () => Promise<void>) => gate.promise.then(fetch))
+  const { upstreams } = receiver({ limits: patient, networkOf: () => 'home', shared: { once } })
+  const [flooder, other] = [new AbortController().signal, new AbortController().signal]
+  markWithoutRights(flooder, () => undefined, 1)
+  markWithoutRights(other, () => undefined, 2)
+  const fetches: Promise<void>[] = []
+  for (let nth = 0; nth < 20; nth++) {
+    const root = await path(`root-${nth}`, 100)
+    const { narHash } = await upstream.add(nix.store, root)
+    await upstreams.find(hashPartOf(root), other)
+    for (const user of nth < 19 ? [flooder] : [flooder, other])
+      fetches.push(upstreams.fetch(narHash, hashPartOf(root), user))
+  }
+  await expect.poll(() => once.mock.calls.length).toBe(17)
+  gate.resolve()
+  await Promise.all(fetches)
+  expect(once).toHaveBeenCalledTimes(20)
 })
