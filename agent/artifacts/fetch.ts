@@ -26,6 +26,7 @@ import {
 } from '../../protocols/artifact/tree.ts'
 import { WireError } from '../../protocols/error.ts'
 import { PIECE_BYTES } from '../../protocols/pieces/tree.ts'
+import { APP_BYTES_MAX } from '../../protocols/run/app.ts'
 import { adviceIn } from '../advice.ts'
 import {
   type BlobFetcher,
@@ -357,6 +358,7 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
       note(digest, name)
       const size = deps.sizeBytes !== undefined && { sizeBytes: deps.sizeBytes }
       const sizeBytes = await fetch({ digest, ...size, purpose: { ...download, isSingle: true } }, deps.onProgress)
+      if (isManifest && sizeBytes > APP_BYTES_MAX) throw disguise()
       // Otherwise any record for a folder's CID could turn it into a file that holds its manifest.
       if (isManifest && (await readManifest(deps.holdings, digest, signal).then(Boolean, () => false))) throw disguise()
       return { type: isManifest ? 'app' : 'file', parts: [{ digest, sizeBytes, kind: 'file' }] }

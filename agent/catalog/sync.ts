@@ -72,6 +72,7 @@ export type SyncStore = Pick<
   | 'isMember'
   | 'isNeighbour'
   | 'takes'
+  | 'tierOf'
   | 'sliceDigests'
   | 'positions'
   | 'has'
@@ -116,8 +117,8 @@ type Session = SyncOptions & {
   spareBytes: number
 }
 
-/** A stranger becomes favoured by connecting, so this node's own key stands apart. */
-type Priorities = Record<'own' | 'favoured' | 'others', Uint8Array[]>
+/** A stranger becomes favoured by connecting, so it comes after the other favoured keys. */
+type Priorities = Record<'own' | 'peer' | 'known' | 'neighbours' | 'others', Uint8Array[]>
 
 /** Ids of records that were fetched and refused. A refusal ends early if its publisher becomes favoured, since any peer can send a record while there is no room for it. */
 export class RefusedIds {
@@ -147,7 +148,7 @@ export class RefusedIds {
 
 /**
  * 1. Compare 256 digests of buckets. 2. Of those that differ, compare digests of publishers. 3. Of those that differ, compare
- * positions; fetch what is newer there, offer what is newer here: first for this node, then for favoured publishers, then for the
+ * positions; fetch what is newer there, offer what is newer here: first for this node and the peer, then for favoured publishers, then for the
  * rest. 4. Compare large publishers slice by slice, last, so that they delay nobody else.
  *
  * @throws {WireError} for what the peer did wrong.
@@ -175,10 +176,12 @@ export async function syncWith(requester: RecordsAsker, store: SyncStore, option
     spareBytes: Number.POSITIVE_INFINITY,
   }
   const reported = await requester.publishers(buckets, signal)
-  const { own, favoured, others } = await byPriority(session, await differingPublishers(session, buckets, reported))
+  const { own, peer, known, neighbours, others } = await byPriority(
+    session,
+    await differingPublishers(session, buckets, reported),
+  )
   // Anyone can give this node records that the peer refuses. Those must not keep its own from the peer.
-  await syncPublishers(session, own, true)
-  await syncPublishers(session, favoured, true)
+  for (const favoured of [own, peer, known, neighbours]) await syncPublishers(session, favoured, true)
   if (!store.isClosed) {
     session.spareBytes = UNWANTED_BYTES_MAX
     // Otherwise the same publishers would spend that each time.
@@ -391,19 +394,18 @@ async function differingPublishers(
   return [...differing.values()]
 }
 
-/** In a closed network all publishers are members, and none goes first. The order shows whom this node favours, so with a stranger only neighbours count. */
+/** In a closed network all publishers are members, and none goes first. The order shows whom this node knows, which a stranger must not learn. */
 async function byPriority({ store, turn, peer }: Session, publishers: Uint8Array[]): Promise<Priorities> {
-  if (store.isClosed) return { own: [], favoured: [], others: publishers }
-  const sorted: Priorities = { own: [], favoured: [], others: [] }
+  const sorted: Priorities = { own: [], peer: [], known: [], neighbours: [], others: [] }
+  if (store.isClosed) return { ...sorted, others: publishers }
   const isWithMember = peer !== undefined && store.isMember(peer)
-  const isFavoured = (one: Uint8Array) =>
-    isWithMember
-      ? store.isFavoured(one)
-      : store.isNeighbour(one) || (peer !== undefined && Buffer.compare(one, peer) === 0)
-  await eachInTurns(publishers, turn, (publisher) => {
-    if (Buffer.compare(publisher, store.publisher) === 0) sorted.own.push(publisher)
-    else sorted[isFavoured(publisher) ? 'favoured' : 'others'].push(publisher)
-  })
+  const priorityOf = (publisher: Uint8Array) => {
+    if (Buffer.compare(publisher, store.publisher) === 0) return 'own'
+    if (peer !== undefined && Buffer.compare(publisher, peer) === 0) return 'peer'
+    if (isWithMember && store.tierOf(publisher) > 0) return 'known'
+    return store.isNeighbour(publisher) ? 'neighbours' : 'others'
+  }
+  await eachInTurns(publishers, turn, (publisher) => sorted[priorityOf(publisher)].push(publisher))
   return sorted
 }
 

@@ -24,6 +24,8 @@ const PEER_ID = /^12D3KooW\w{44}$/
 const VERSION_SUFFIX = /@\d+$/
 /** How often --follow asks the local agent for the latest version. In the open network, the agent then syncs with the publisher twice a minute. */
 const POLL_MS = 500
+/** In the open network, --follow rests this many times as long as an update took. A tiny record could otherwise keep the agent decoding what it already has. */
+const REST = { factor: 9, msMax: 120_000 }
 
 /** `cid` is set only if the user typed one: then the agent chooses the name. */
 type Wanted = {
@@ -97,6 +99,7 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
   const retries = new Retries(terminal)
   for (let current: string | undefined; ; ) {
     let waitMs = POLL_MS
+    const startedMs = performance.now()
     try {
       if ((await latest(wanted))?.cid !== current) {
         current = undefined
@@ -107,7 +110,8 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
       if (signal.aborted || (error instanceof AgentError && error.code === 'usage')) throw error
       waitMs = retries.failed(error)
     }
-    await delay(waitMs, undefined, { signal })
+    const restMs = network === 'open' ? Math.min(REST.msMax, REST.factor * (performance.now() - startedMs)) : 0
+    await delay(Math.max(waitMs, restMs), undefined, { signal })
   }
 }
 

@@ -208,6 +208,16 @@ describe('one comparison', () => {
     expect(positions.mock.calls.map(([keys]) => keys.length)).toEqual([2])
   })
 
+  it('asks for the peer’s own records before those of connected strangers', async () => {
+    using one = makeStore({ groupOf: () => '192.0.2' })
+    using two = makeStore({ key: bob })
+    fill(one, [recordBy(alice)])
+    fill(two, [recordBy(alice, { name: 'more' }), recordBy(bob)])
+    using positions = vi.spyOn(RecordsAsker.prototype, 'positions')
+    await sync(one, two)
+    expect(positions.mock.calls[0]?.[0].map((key) => Buffer.compare(key, bob.publicKey))).toEqual([0])
+  })
+
   it('offers its own records ahead of a connected stranger’s, and stops when those are refused', async () => {
     using one = makeStore({ groupOf: () => '192.0.2' })
     using two = makeStore()
