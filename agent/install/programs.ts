@@ -27,7 +27,7 @@ import {
   RESOLVER_UNIT,
   resolverSocketUnit,
 } from '../systemd/low-ports-unit.ts'
-import { withBlock, withoutBlock } from './block.ts'
+import { linesInBlock, withBlock, withoutBlock } from './block.ts'
 import type { Wanted } from './change.ts'
 import { LAUNCHER, UNIT } from './layout.ts'
 import { type Command, isPackaged, NO_SUCH_UNIT, runCommand } from './machine.ts'
@@ -84,7 +84,7 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
   [LOW_PORTS_FILES, ['systemctl', 'try-restart', UNIT]],
 ]
 
-/** `notes` lists manual steps. `newKey` is a key that the agent has named, and that Nix does not trust yet. */
+/** `notes` lists manual steps. `newKey` is a key that the agent has named, and that our block in nix.conf lacks. */
 export type OtherFiles = { wanted: Wanted[]; notes: string[]; newKey?: string }
 
 /** The commands that make changes to these paths take effect. */
@@ -116,7 +116,8 @@ export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promi
   const config = await serviceConfig(root)
   if (part === 'nix') {
     const { url, lines, publicKey } = await nixConfOf(agent, config)
-    const isTrusted = root.read(NIX_CONF)?.toString('utf8').split(/\s/).includes(publicKey)
+    const ours = linesInBlock(root.read(NIX_CONF)?.toString('latin1') ?? '') ?? []
+    const isTrusted = ours.some((line) => line.replace(/#.*/, '').split(' ').includes(publicKey))
     return {
       wanted: [{ kind: 'block', part, path: NIX_CONF, lines: withMark(url, lines) }],
       notes: [],

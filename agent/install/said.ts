@@ -51,7 +51,7 @@ export async function nixConfOf(agent: Asking, config?: Config): Promise<NixConf
   const configured = trusted && urlOf(trusted)
   return validated('nix-conf', () => {
     const url = configured ?? loopbackUrl(reply.url.replace(/\/nix$/, ''))
-    return nixConf(`${url}/nix`, matching(publicKey.read(reply.publicKey, ''), KEY_NAME_PATTERN))
+    return nixConf(`${url}/nix`, publicKey.read(matching(reply.publicKey, KEY_NAME_PATTERN), ''))
   })
 }
 

@@ -56,3 +56,8 @@ it.each([
   expect(parse(`{${Array.from({ length: 300 }, (_, nth) => `"a${nth}":"${nth}"`).join()}}`)).not.toThrow()
   expect(parse(mapOf(257, '{"a":"}"}'))).toThrow('too many numeric keys')
 })
+
+it('refuses deep nesting, but not many lists side by side', () => {
+  expect(() => parseJson(Buffer.from('['.repeat(65) + ']'.repeat(65)), 1_000)).toThrow('too many levels')
+  expect(parseJson(Buffer.from(JSON.stringify(Array(100).fill([{}]))), 1_000)).toHaveLength(100)
+})

@@ -213,6 +213,8 @@ async function installAgent(
   const shown = options.verbose ? shownSteps(steps) : summarized(shownSteps(steps))
   if (options.dryRun) return say(...planLines(shown, commands))
   if (steps.some(({ action }) => action !== 'same' && action !== 'keep') || commands.length > 0) manifest.begin('agent')
+  // The agent can make its start fail, and the next run must still restart the helpers.
+  for (const part of ['volumes', 'vpn'] as const) if (isNewProgram(work) && manifest.has(part)) manifest.begin(part)
   // If this run fails, the next one is no longer the first.
   if (wantsNames && root.isMachine && isHere('dns', root)) manifest.begin('dns')
   for (const step of steps) applyChange(step, root, manifest)
@@ -308,7 +310,7 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
   const changed = steps.filter(({ action }) => action !== 'same' && action !== 'keep').map(({ wanted }) => wanted.path)
   const commands = commandsFor(manifest.isUnfinished(part) ? files.wanted.map(({ path }) => path) : changed)
   if (question !== undefined && changed.length === 0) return
-  if (options.refresh && !options[part] && changed.length > 0 && files.newKey !== undefined)
+  if (question === undefined && !options[part] && changed.length > 0 && files.newKey !== undefined)
     return terminal.note(
       `agent: skipped --${part}: the agent has a new signing key, ${files.newKey}`,
       `       If you expected that: ${MORE[part]}`,
