@@ -5,8 +5,7 @@
  *
  * They are served to the local Nix only, never announced or sent to peers. Nothing is signed here: Nix verifies realisations by their own signatures.
  */
-import { createReadStream } from 'node:fs'
-import { access } from 'node:fs/promises'
+import { open } from 'node:fs/promises'
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import type { BlobStore } from '../content/content.ts'
 import { AgentError } from '../error.ts'
@@ -104,12 +103,10 @@ export class SideFiles {
     if (first === undefined || rest === undefined) return undefined
     for (const { ending, encoding } of LOG_ENDINGS) {
       const path = `${this.#deps.logDirectory}/drvs/${first}/${rest}${ending}`
-      const isHere = await access(path).then(
-        () => true,
-        () => false,
-      )
-      if (!isHere) continue
-      const bytes = createReadStream(path)
+      const file = await open(path).catch(() => undefined)
+      if (file === undefined) continue
+      // Nobody reads it if the client has gone, and an unhandled error would end the agent.
+      const bytes = file.createReadStream().on('error', () => undefined)
       return { bytes, encoding, close: async () => void bytes.destroy() }
     }
     return undefined

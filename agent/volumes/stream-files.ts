@@ -75,8 +75,8 @@ export class StreamFiles implements Store {
     return { snapshot, ...(link.parent && { parent: link.parent }) }
   }
 
-  send(increment: Increment, signal: AbortSignal): AsyncIterable<Uint8Array> {
-    return createReadStream(this.#pathOf(this.#links.get(increment.snapshot.name) ?? increment), { signal })
+  async *send(increment: Increment, signal: AbortSignal): AsyncIterable<Uint8Array> {
+    yield* createReadStream(this.#pathOf(this.#links.get(increment.snapshot.name) ?? increment), { signal })
   }
 
   async receive(increment: Increment, stream: AsyncIterable<Uint8Array>): Promise<void> {

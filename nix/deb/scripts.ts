@@ -28,8 +28,8 @@ export type Control = {
 }
 
 export function controlFile({ version, architecture, installedKiB, maintainer, libraries }: Control): string {
-  // sysusers creates the user and passwd removes it.
-  const depends = [...libraries, 'passwd', 'systemd | systemd-standalone-sysusers | systemd-sysusers']
+  // sysusers creates the user and passwd removes it. Without xz, NARs are decompressed one at a time.
+  const depends = [...libraries, 'passwd', 'systemd | systemd-standalone-sysusers | systemd-sysusers', 'xz-utils']
   return `Package: undernet
 Version: ${version}
 Architecture: ${architecture}
