@@ -62,6 +62,12 @@ export type Judged = Pick<Member, 'key' | 'name' | 'labels'> &
     | { readonly invitedAs: string | undefined }
   )
 
+/**
+ * The last certificate that was held this long, or since the start, is saved apart. It may be the one that was kept when its issuer was revoked, and that
+ * issuer could otherwise push it out with new ones.
+ */
+const SETTLED_MS = 3_600_000
+
 /** See networks/name-contests.ts. */
 type Contests = {
   has(member: Judged): boolean
@@ -120,6 +126,7 @@ export class Membership {
   #checkedMs: number
   #settledMs: number
   #contests: Contests | undefined
+  #certifiedMs = Number.NEGATIVE_INFINITY
   /** See `together`. */
   #deferred: Set<MembershipChange> | undefined
   #chain: Chain
@@ -444,7 +451,10 @@ export class Membership {
     // Only the first kind is for #fallBack. One of each per issuer, so the root's delegations limit their number.
     const kind = renews === undefined && this.fault() === undefined ? 'certificate' : 'former-certificate'
     rows.putStatement(this.id, { kind, key: hexOf(issuer), bytes: this.#chain.bytes }, true)
+    if (this.fault() === undefined && now() - this.#certifiedMs >= SETTLED_MS)
+      rows.putStatement(this.id, { kind: 'certificate', key: 'settled', bytes: this.#chain.bytes }, true)
     rows.setChain(this.id, chain.bytes)
+    this.#certifiedMs = now()
     this.#chain = chain
     this.#notify('certificate')
     return true

@@ -24,9 +24,9 @@ export function keptMembers(views: Views, membership: Membership, revoked: Revok
   return askedFor(views, membership, revoked, request).filter((one) => !views.overstatesName(membership, one))
 }
 
-/** What the kept certificates still bring in `after`, which has the revocation. */
+/** What the kept certificates still bring in `after`, which has the revocation, under any policy that can come into force. */
 export function keptView(after: Membership, kept: readonly Known[]): RevocationPlan['kept'] {
-  const patterns = [...new Set(namesIn(after.policy?.statement.grants ?? []))]
+  const patterns = [...new Set(namesIn(after.contenders().flatMap(({ statement }) => statement.grants)))]
   return kept.map(({ key, chain: { statement } }) => {
     const { name, labels, id } = statement
     const bearer = { name, invitedAs: invitedAs(statement) }

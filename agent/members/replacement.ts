@@ -30,7 +30,7 @@ export function replacementNotice(
   const peerId = peerIdOf(key)
   const old = `peer:${peerId}`
   const network = `--network ${membership.name}`
-  const grants = membership.policy?.statement.grants ?? []
+  const grants = membership.contenders().flatMap(({ statement }) => statement.grants)
   const { entries, hasDoubtful } = entriesToMove(membership, old)
   const typable = (entries.length > CARRIED_OVER_MAX ? [] : entries).filter(
     ({ from, to, verb }) => from === old && to === '*' && verbFault(verb) === undefined,

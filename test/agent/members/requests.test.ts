@@ -1335,3 +1335,16 @@ it('shows that a delegate has reverted another’s denial, and carries the denia
   expect(requests.policy.policy().delegated?.added).toEqual([expect.stringContaining('api:admin')])
   expect(invite('kid').carryOver).toEqual([expect.stringContaining('agent deny kid api:admin')])
 })
+
+it('lets a kept member return to its certificate, however many its revoked issuer has pushed since', async () => {
+  const { founder, gate, gateNet, clock, requests, connect, admit } = makeNetwork()
+  const kept = letIn({ ...gate, net: gateNet }, makeHome({ clock }), { name: 'kept' })
+  const { key, peerId } = connect(kept.chain)
+  await requests.revocations.revoke('gate', { keep: [peerId] })
+  for (const nth of '123') {
+    clock.at += 1_000
+    kept.takeChain(admit('kept', { nth }, key).chain)
+  }
+  for (const { bytes } of founder.net.revocations.list()) kept.takeRevocation(bytes)
+  expect(kept.fault()).toBeUndefined()
+})
