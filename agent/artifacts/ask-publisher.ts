@@ -11,11 +11,11 @@ const WAIT_MS_MAX = 10_000
 /** Does nothing unless `ref` is `PEER-ID/NAME` in the open network, and unknown here. `network` is an id. */
 export async function askPublisher(
   { ref, network }: { ref: string; network: string | undefined },
-  { catalogs, networks }: { catalogs: Pick<Catalogs, 'has'>; networks: Pick<RunningNetworks, 'get' | 'closed'> },
+  { catalogs, networks }: { catalogs: Pick<Catalogs, 'has'>; networks: Pick<RunningNetworks, 'get' | 'isAlone'> },
   signal: AbortSignal,
 ): Promise<void> {
   const [, peerId = '', name] = /^([^/]+)\/([^@]+)/.exec(ref) ?? []
-  const isOpen = network === undefined ? networks.closed().length === 0 : network === OPEN_NETWORK_ID
+  const isOpen = network === undefined ? networks.isAlone() : network === OPEN_NETWORK_ID
   const open = isOpen ? networks.get(OPEN_NETWORK_ID) : undefined
   if (open === undefined || publisherOf(peerId) === undefined || peerId === open.self) return
   if (catalogs.has(`${peerId}/${name}`, open.id)) return

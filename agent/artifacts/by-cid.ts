@@ -12,7 +12,7 @@ import { type LocalCopies, networksOfCopy } from './local-copies.ts'
 type Deps = {
   catalogs: Pick<Catalogs, 'sharing' | 'holders'>
   content: LocalCopies
-  networks: Pick<RunningNetworks, 'closed' | 'byDefault' | 'localName'>
+  networks: Pick<RunningNetworks, 'closed' | 'byDefault' | 'isAlone' | 'localName'>
 }
 
 /**
@@ -22,7 +22,11 @@ type Deps = {
  */
 export function networkForCid(cid: CID, { catalogs, content, networks }: Deps): string {
   const byDefault = networks.byDefault()?.id
-  if (byDefault === undefined) return OPEN_NETWORK_ID
+  if (networks.isAlone()) return OPEN_NETWORK_ID
+  if (byDefault === undefined)
+    throw new AgentError('usage', 'this machine has not joined its network yet', {
+      next: '`agent status` shows why. To ask strangers, add --network open.',
+    })
   const text = cid.toString()
   const best = (ids: string[]) => (ids.includes(byDefault) ? byDefault : ids.find((id) => id !== OPEN_NETWORK_ID))
   const own = catalogs.sharing(text)

@@ -105,7 +105,7 @@ export type FetchByRefDeps = {
   content: LocalCopies & Pick<Content, 'fetcher' | 'downloads' | 'pins'>
   networks: Pick<
     RunningNetworks,
-    'find' | 'get' | 'closed' | 'nameOf' | 'withNames' | 'absenceFrom' | 'localName' | 'byDefault'
+    'find' | 'get' | 'closed' | 'nameOf' | 'withNames' | 'absenceFrom' | 'localName' | 'byDefault' | 'isAlone'
   >
   /** `vouch` rejects unless a trusted key signed the closure, and returns the blobs with the signatures. */
   nix: {

@@ -80,7 +80,7 @@ export class Networks {
   /** See `awaited`. By network id. */
   readonly #awaited = new Map<string, string>()
   readonly #listeners = new Set<(change: NetworkChange) => void>()
-  #isExpectingOne = false
+  readonly #expected = new Set<string>()
 
   constructor({ db, directory, key, now = Date.now, log }: NetworksOptions) {
     this.key = { publicKey: key.publicKey, sign: (bytes) => key.sign(bytes) }
@@ -118,14 +118,19 @@ export class Networks {
     return first && { id: first[0], name: first[1] }
   }
 
-  /** Call if this node is configured to join a network. */
-  expectOne(): void {
-    this.#isExpectingOne = true
+  /** Call for each network that this node is configured to join. */
+  expect(id: string): void {
+    this.#expected.add(id)
+  }
+
+  /** Whether it has yet to join one of them, whose name is therefore unknown. */
+  get isJoining(): boolean {
+    return this.#expected.values().some((id) => !this.#joined.has(id))
   }
 
   /** Whether this node is in no closed network and is not meant to be. Only then may a name without a network mean a stranger's. */
   get isAlone(): boolean {
-    return !this.#isExpectingOne && this.#joined.size === 0
+    return this.#expected.size === 0 && this.#joined.size === 0
   }
 
   get(id: string): Membership | undefined {

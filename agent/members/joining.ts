@@ -52,7 +52,7 @@ export type JoiningDeps = {
   gate: Pick<Gate, 'join' | 'refresh'>
   host: Pick<Host, 'peerId' | 'connected'>
   guests: Pick<Guests, 'reach'>
-  networks: Pick<Networks, 'get' | 'first' | 'expectOne'>
+  networks: Pick<Networks, 'get' | 'first' | 'expect'>
   /** The name that this node asks for. */
   name: string
   log: Log
@@ -81,12 +81,12 @@ export class Joining implements AsyncDisposable {
   }
 
   /**
-   * Starts joining with the tokens in a file, one per line, skipping networks that this node is already in. On a node that is in none, the other
+   * Reads the tokens in a file, one per line. Returns a function that starts joining with them, skipping networks that this node is already in. On a node that is in none, the other
    * networks wait for the first line's, which becomes the default.
    *
    * @throws {AgentError} `usage` when the file is unreadable or a line is not a token
    */
-  useFile(path: string): void {
+  readFile(path: string): () => void {
     const lines = linesOf(path).map(({ place, text }) => {
       try {
         return { place, token: readToken(text) }
@@ -94,10 +94,14 @@ export class Joining implements AsyncDisposable {
         throw new AgentError('usage', `${place}: ${reasonOf(cause)}`, { cause })
       }
     })
+    for (const { token } of lines) this.#deps.networks.expect(hexOf(token.network))
+    return () => this.#joinAll(lines)
+  }
+
+  #joinAll(lines: readonly { place: string; token: Token }[]): void {
     const [first] = lines
     if (first === undefined) return
     const { networks } = this.#deps
-    networks.expectOne()
     const hasDefault = networks.first() !== undefined
     const { now = [], later = [] } = Object.groupBy(lines, ({ token }) =>
       hasDefault || sameBytes(token.network, first.token.network) ? 'now' : 'later',

@@ -69,6 +69,8 @@ export function startMembers({ config, log }: Context<MembersConfig & DaemonConf
   const { networks, issuer, invitations, audit, gate } = admission
   const { name, joinFile } = config
   const joining = new Joining({ gate, host, guests: traversal.guests, networks, name, log })
+  // Before any server opens, so that no name means a stranger's meanwhile.
+  const joinFromFile = joinFile === undefined ? undefined : joining.readFile(joinFile)
   const api = membershipApi({
     ...deps,
     name,
@@ -127,7 +129,7 @@ export function startMembers({ config, log }: Context<MembersConfig & DaemonConf
     },
     open(stack) {
       stack.use(joining)
-      if (joinFile !== undefined) joining.useFile(joinFile)
+      joinFromFile?.()
     },
   }
   return { overview, part }

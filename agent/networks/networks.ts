@@ -111,6 +111,11 @@ export class RunningNetworks {
     return this.#memberships.first()
   }
 
+  /** See `Networks.isJoining`. */
+  isJoining(): boolean {
+    return this.#memberships.isJoining
+  }
+
   /** See `Networks.isAlone`. */
   isAlone(): boolean {
     return this.#memberships.isAlone

@@ -221,7 +221,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
 function askingRule({ networks, nixStore }: NixDeps, trust: TrustedKeys) {
   return ({ network, signer }: { network: string; signer: string }) =>
     network !== OPEN_NETWORK_ID ||
-    networks.closed().length === 0 ||
+    networks.isAlone() ||
     trust.isChosen(signer) ||
     nixStore.shares.modeOf(OPEN_NETWORK_ID) === 'store'
 }

@@ -17,6 +17,8 @@ const DOCKER_LIBRARY = 'library'
 export type ImagePlacesInit = {
   /** The id of the network with this local name. */
   networkNamed: (name: string) => string | undefined
+  /** Whether a network of unknown name is still to come. */
+  isJoining: () => boolean
   /** The upstream of that prefix, or of that host. */
   upstreamNamed: (nameOrHost: string) => { prefix: string } | undefined
   /** Why this node's pushes to a repository would be ignored. */
@@ -44,6 +46,8 @@ export class ImagePlaces implements Places {
     if (rest !== undefined && network !== undefined) return { space: network, path: rest, text: path }
     const upstream = rest === undefined ? undefined : upstreamNamed(first)
     if (rest !== undefined && upstream) return ofUpstream(upstream.prefix, rest, path)
+    // Anyone can register that network's name at Docker Hub.
+    if (rest !== undefined && first !== DOCKER_LIBRARY && this.#init.isJoining()) return undefined
     const docker = upstreamNamed(DOCKER_PREFIX)
     return docker && ofUpstream(docker.prefix, path, path)
   }

@@ -116,6 +116,7 @@ export class Registry {
     this.repositories = imageRepositories(networks, this.upstreams, isPrivate)
     this.places = new ImagePlaces({
       networkNamed: (name) => this.#idOf(name),
+      isJoining: () => deps.networks.isJoining(),
       upstreamNamed: (name) => this.#registryNamed(name),
       pushFault: (space, repository) => this.#pushFault(space, repository),
       isPrivate,

@@ -6,6 +6,7 @@
 import { createHash, hash } from 'node:crypto'
 import { type Image, imageText } from '../../protocols/run/app.ts'
 import { showSize } from '../cli/measures.ts'
+import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
@@ -37,7 +38,7 @@ const REFERENCE = /^(?<path>[^@]+?)(?::(?<tag>[^:/@]+))?(?:@(?<digest>.+))?$/
 
 export type AppImagesDeps = {
   network: Pick<ClosedNetwork, 'id' | 'name'>
-  networks: Pick<RunningNetworks, 'closed'>
+  networks: Pick<RunningNetworks, 'joined'>
   registry: Pick<Registry, 'places' | 'network' | 'networkOfUpstream' | 'needsLogin'>
   repositories: Pick<Repositories, 'resolve' | 'blob'>
   loopback: Pick<Loopback, 'url'>
@@ -85,7 +86,10 @@ export class AppImages implements Supply {
     const image = inNetwork ? said : onRegistry(said)
     if (isShort && !inNetwork) {
       const [first = '', ...rest] = said.repository.split('/')
-      if (rest.length > 0 && this.#deps.networks.closed().some(({ name }) => name === first))
+      if (
+        rest.length > 0 &&
+        this.#deps.networks.joined().some(({ id, name }) => id !== OPEN_NETWORK_ID && name === first)
+      )
         throw otherNetworkError(network.name, first, said)
       await onHub?.(image)
       if (standing === 'gone') throw goneError(network.name, said)

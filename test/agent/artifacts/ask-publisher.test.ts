@@ -15,7 +15,7 @@ test.each([
   ['a node name', 'apple/new', OPEN_NETWORK_ID, 1, false],
 ])('for %s', async (_what, ref, network, closedCount, isAsked) => {
   const syncNow = vi.fn(async () => undefined)
-  const networks = { get: () => ({ id: OPEN_NETWORK_ID, syncNow }), closed: () => Array(closedCount) }
+  const networks = { get: () => ({ id: OPEN_NETWORK_ID, syncNow }), isAlone: () => closedCount === 0 }
   const catalogs = { has: (named: string) => named === `${peerId}/known` }
   await askPublisher({ ref, network }, { catalogs, networks: networks as never }, soon())
   expect(syncNow.mock.calls).toEqual(isAsked ? [[peerId]] : [])

@@ -93,7 +93,8 @@ describe('a new network', () => {
 it('is not alone once it is in a network, or is meant to join one', () => {
   const { networks } = makeHome()
   expect([networks.isAlone, makeFounder().networks.isAlone]).toEqual([true, false])
-  networks.expectOne()
+  networks.expect('ab')
+  expect(networks.isJoining).toBe(true)
   expect(networks.isAlone).toBe(false)
 })
 

@@ -115,7 +115,7 @@ describe('a file of tokens', () => {
     const { joining, gate, enter, members } = parts()
     const answers = [enter.bind(undefined, 1), enter.bind(undefined, 2)]
     gate.join.mockImplementation(async () => answers.shift()?.())
-    joining.useFile(file(`# ours\n\n${token(1)}\n  ${token(2)}  \n`))
+    joining.readFile(file(`# ours\n\n${token(1)}\n  ${token(2)}  \n`))()
     await vi.waitFor(() => expect(members.size).toBe(2), SOON_MS_MAX)
     expect(gate.join.mock.calls.map((call) => call[4])).toEqual(['node', 'node'])
     expect(joining.warnings()).toEqual([])
@@ -126,9 +126,9 @@ describe('a file of tokens', () => {
     gate.join
       .mockRejectedValueOnce(new Error('ECONNREFUSED'))
       .mockImplementation(async ({ network }: Token) => enter(network[0] as number))
-    joining.useFile(file(`${token(1)}\n${token(2)}\n`))
+    joining.readFile(file(`${token(1)}\n${token(2)}\n`))()
     await vi.waitFor(() => expect(rests).toHaveLength(1), SOON_MS_MAX)
-    expect([members.size, networks.expectOne.mock.calls.length]).toEqual([0, 1])
+    expect([members.size, networks.expect.mock.calls.length > 0]).toEqual([0, true])
     rests[0]?.resolve()
     await vi.waitFor(() => expect([...members.keys()]).toEqual([idOf(1), idOf(2)]), SOON_MS_MAX)
   })
@@ -136,8 +136,8 @@ describe('a file of tokens', () => {
   test('is refused at the start when a line is no token, and says which', () => {
     const { joining, gate } = parts()
     const path = file(`# ours\nun1nonsense\n`)
-    expect(() => joining.useFile(path)).toThrow(`${path}, line 2: this is not a token`)
-    expect(() => joining.useFile('/nowhere/at/all')).toThrow('the token file /nowhere/at/all cannot be read')
+    expect(() => joining.readFile(path)()).toThrow(`${path}, line 2: this is not a token`)
+    expect(() => joining.readFile('/nowhere/at/all')()).toThrow('the token file /nowhere/at/all cannot be read')
     expect(gate.join).not.toHaveBeenCalled()
   })
 
@@ -146,7 +146,7 @@ describe('a file of tokens', () => {
     enter(1)
     enter(2, { fault: 'expired', why: 'it ended' })
     gate.join.mockImplementation(async () => enter(2))
-    joining.useFile(file(`${token(1)}\n${token(2)}\n`))
+    joining.readFile(file(`${token(1)}\n${token(2)}\n`))()
     await vi.waitFor(() => expect(gate.join).toHaveBeenCalledTimes(1), SOON_MS_MAX)
     await vi.waitFor(() => expect(members.get(idOf(2))?.fault()).toBeUndefined(), SOON_MS_MAX)
     expect(gate.join).toHaveBeenCalledTimes(1)
@@ -155,7 +155,7 @@ describe('a file of tokens', () => {
   test('is no longer warned about once this node has joined in another way', async () => {
     const { joining, gate, enter, rests } = parts()
     gate.join.mockRejectedValue(new Error('ECONNREFUSED'))
-    joining.useFile(file(token(1)))
+    joining.readFile(file(token(1)))()
     await vi.waitFor(() => expect(joining.warnings()).toHaveLength(1), SOON_MS_MAX)
     enter(1)
     expect(joining.warnings()).toEqual([])
@@ -169,7 +169,7 @@ describe('a file of tokens', () => {
       .mockRejectedValueOnce(refusal('refused', 'the node that made the token cannot issue certificates now'))
       .mockImplementationOnce(async () => enter(1))
     const path = file(token(1))
-    joining.useFile(path)
+    joining.readFile(path)()
     await vi.waitFor(() => expect(rests).toHaveLength(1), SOON_MS_MAX)
     expect(rests[0]?.ms).toBeLessThan(2_000)
     expect(joining.warnings()).toMatchObject([
@@ -194,7 +194,7 @@ describe('a file of tokens', () => {
       (_token, _issuer, _dial, within: AbortSignal) =>
         new Promise((_resolve, reject) => within.addEventListener('abort', () => reject(within.reason as Error))),
     )
-    joining.useFile(file(token(1)))
+    joining.readFile(file(token(1)))()
     await vi.waitFor(() => expect(gate.join).toHaveBeenCalled(), SOON_MS_MAX)
     await joining[Symbol.asyncDispose]()
     expect(joining.warnings()).toEqual([])
@@ -210,7 +210,7 @@ function parts({ connected = [] as string[] } = {}) {
   const networks = {
     get: (id: string) => members.get(id),
     first: () => members.values().next().value,
-    expectOne: vi.fn<() => void>(),
+    expect: vi.fn<() => void>(),
   }
   const rests: { ms: number; resolve: () => void }[] = []
   const rest = (ms: number) => new Promise<void>((resolve) => rests.push({ ms, resolve }))

@@ -11,6 +11,7 @@ const registries = new Map([
   ['ghcr', 'ghcr'],
 ])
 const places = new ImagePlaces({
+  isJoining: () => false,
   networkNamed: (name) => (name === 'home' ? HOME : undefined),
   upstreamNamed: (name) => (registries.has(name) ? { prefix: registries.get(name) ?? '' } : undefined),
   pushFault: (_space, repository) => (repository === 'locked' ? 'no grant' : undefined),
@@ -39,6 +40,7 @@ describe('a name', () => {
 
   it('is nobody’s where docker.io is not mirrored', () => {
     const none = new ImagePlaces({
+      isJoining: () => false,
       networkNamed: () => undefined,
       upstreamNamed: () => undefined,
       pushFault: () => undefined,
@@ -90,4 +92,16 @@ describe('lines', () => {
     expect(read(mirrored)).toEqual({ 'registry-mirrors': [url], 'insecure-registries': ['127.0.0.1:7478'] })
     expect(read([{ prefix: 'ghcr', url }])).toEqual({ 'insecure-registries': ['127.0.0.1:7478'] })
   })
+})
+
+it('takes no name for Docker Hub’s that could be of a network that is still being joined', () => {
+  const joining = new ImagePlaces({
+    isJoining: () => true,
+    networkNamed: () => undefined,
+    upstreamNamed: (name) => (name === 'docker.io' ? { prefix: name } : undefined),
+    pushFault: () => undefined,
+    isPrivate: () => false,
+  })
+  const paths = ['home/app', 'alpine', 'library/alpine', 'docker.io/home/app']
+  expect(paths.filter((path) => joining.locate(path as never, undefined) === undefined)).toEqual(['home/app'])
 })

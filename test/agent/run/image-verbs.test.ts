@@ -12,6 +12,7 @@ import { encodeApp } from '../../../protocols/run/app.ts'
 import { never } from '../content/peers.ts'
 
 const places = new ImagePlaces({
+  isJoining: () => false,
   networkNamed: () => undefined,
   upstreamNamed: (name) => (name === 'corp.example' ? { prefix: 'corp' } : undefined),
   pushFault: () => undefined,
@@ -31,7 +32,7 @@ const grants = new Grants({ network: {} as never, images })
 const appOf = (registry: string) => ({ image: { registry, repository: 'app', tag: '1' } }) as Asked['app']
 
 it('does not take the image of another network of this machine for Docker Hub’s', async () => {
-  const networks = { closed: () => [{ name: 'home' }, { name: 'acme' }] }
+  const networks = { joined: () => [{ name: 'home' }, { name: 'acme' }] }
   const registry = { places, network: () => undefined }
   const inHome = new AppImages({ network: { id: 'home', name: 'home' }, networks, registry } as never)
   const pin = (text: string) => inHome.pin(text, () => undefined, never)
