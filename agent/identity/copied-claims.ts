@@ -64,7 +64,11 @@ export function vouchersFor(
     held[0],
     held.find((one) => one.name === name),
     namingOf(name, held),
-    ...Object.entries(labels).map(([label, value]) => held.find((one) => one.labels[label] === value)),
+    ...Object.entries(labels).flatMap(([label, value]) => {
+      const having = held.filter((one) => one.labels[label] === value)
+      // The second is why `copied` lets the label go to this name.
+      return [having[0], having.find(({ chain }) => mayLabel(chain, name))]
+    }),
   ]
   const all = sources.flatMap((one) => (one ? revocations.renewedBy(one.chain) : []))
   return [...new Map(all.map((one) => [`${hexOf(one.issuer)} ${one.issued} ${one.delegated}`, one])).values()]
