@@ -2,11 +2,12 @@
  * What a restore leaves in place: content, and other members' restic repositories. Whoever made the restore necessary may have changed both, and
  * the agent uses them on trust, so nothing stays just because of its name.
  */
-import { createHash } from 'node:crypto'
-import { createReadStream, existsSync, lstatSync, statSync } from 'node:fs'
+import { createHash, randomUUID } from 'node:crypto'
+import { createReadStream, existsSync, lstatSync, renameSync, statSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
-import { entriesOf, isDirectory, makePrivate, type Path, trimAllocation } from '../state/entries.ts'
+import { isDiskFull } from '../state/disk.ts'
+import { entriesOf, inside, isDirectory, makePrivate, type Path, remove, trimAllocation } from '../state/entries.ts'
 import { clearInherited } from './inherited.ts'
 
 const BLOBS = 'blobs'
@@ -16,6 +17,8 @@ const UNFINISHED = ['incoming', 'partial', 'uploads']
 const NETWORK_ID = /^[0-9a-f]{64}$/
 /** A network's repositories need four levels. Paths of this many still fit the kernel's limit. */
 const RESTIC_DEPTH_MAX = 12
+/** A btrfs subvolume has its own device number, like a disk. */
+const SUBVOLUME_INODE = 256
 
 export type Survey = {
   /** What has to be deleted before an agent starts. */
@@ -39,9 +42,9 @@ export async function surveyKept(directory: string, database: string): Promise<S
   const survey: Survey = { strays: [], damagedBlobs: 0, unknown: 0, links: [blobs, restic].filter(isLink).length }
   if (isDirectory(blobs)) await surveyBlobs(blobs, blobSizes(database), survey)
   if (isDirectory(restic))
-    for (const { name, path } of keptEntries(restic)) {
+    for (const { name, path } of keptEntries(restic, restic)) {
       if (name === 'arriving') survey.strays.push(path)
-      else if (NETWORK_ID.test(name)) surveyRepositories(path, 1, survey)
+      else if (NETWORK_ID.test(name)) surveyRepositories(path, restic, 1, survey)
       else survey.unknown++
     }
   return survey
@@ -49,13 +52,13 @@ export async function surveyKept(directory: string, database: string): Promise<S
 
 /** Unfinished transfers go too, since the agent trusts their saved progress. */
 async function surveyBlobs(directory: string, sizes: Map<string, number>, survey: Survey): Promise<void> {
-  for (const prefix of keptEntries(directory)) {
+  for (const prefix of keptEntries(directory, directory)) {
     if (!PREFIX.test(prefix.name) || !isDirectory(prefix.path)) {
       if (PREFIX.test(prefix.name) || UNFINISHED.includes(prefix.name)) survey.strays.push(prefix.path)
       else survey.unknown++
       continue
     }
-    for (const { name, path } of keptEntries(prefix.path)) {
+    for (const { name, path } of keptEntries(prefix.path, directory)) {
       const sizeBytes = name.startsWith(prefix.name) ? sizes.get(name) : undefined
       if (sizeBytes !== undefined && (await isIntact(path, name, sizeBytes))) continue
       survey.strays.push(path)
@@ -68,28 +71,45 @@ async function surveyBlobs(directory: string, sizes: Map<string, number>, survey
  * A file with other hard links stays if it can be closed to other users, since this may be a member's only backup. Empty files go, since
  * restic stores none and one could be the state's lock, which closing it would release.
  */
-function surveyRepositories(path: Buffer, depth: number, survey: Survey): void {
+function surveyRepositories(path: Buffer, top: string, depth: number, survey: Survey): void {
   const stats = lstatSync(path)
   if (stats.isDirectory() && depth <= RESTIC_DEPTH_MAX)
-    for (const entry of keptEntries(path)) surveyRepositories(entry.path, depth + 1, survey)
+    for (const entry of keptEntries(path, top)) surveyRepositories(entry.path, top, depth + 1, survey)
   else if (depth === 1 || !stats.isFile() || stats.size === 0 || (stats.nlink > 1 && !makePrivate(path)))
     survey.strays.push(path)
   else trimAllocation(path, stats)
   if (stats.isSymbolicLink()) survey.links++
 }
 
-function keptEntries(directory: Path): ReturnType<typeof entriesOf> {
+function keptEntries(directory: Path, top: string): ReturnType<typeof entriesOf> {
   if (isForeign(directory)) throw new Error(`${directory.toString()} belongs to another user`)
   const entries = entriesOf(directory)
   clearInherited(directory)
+  checkMove(top, directory)
   return entries
+}
+
+/** The agent moves finished files into place. Any user can prevent that with a btrfs subvolume or an XFS project, so try it. */
+function checkMove(from: string, to: Path): void {
+  const [source, target] = [inside(from, randomUUID()), inside(to, randomUUID())]
+  try {
+    writeFileSync(source, '', { flag: 'wx' })
+    renameSync(source, target)
+  } catch (cause) {
+    if (!isDiskFull(cause))
+      throw new Error(`the agent cannot store files in ${to.toString()} (${(cause as NodeJS.ErrnoException).code})`, {
+        cause,
+      })
+  } finally {
+    for (const path of [source, target]) remove(path)
+  }
 }
 
 /** Its owner could lock the agent out of it. A disk that is mounted here may show any owner. */
 function isForeign(directory: Path): boolean {
   const parent = statSync(directory.slice(0, directory.lastIndexOf('/') + 1))
-  const [{ uid, dev }, own] = [lstatSync(directory), process.getuid?.()]
-  return own !== 0 && dev === parent.dev && ![0, own, parent.uid].includes(uid)
+  const [{ uid, dev, ino }, own] = [lstatSync(directory), process.getuid?.()]
+  return own !== 0 && (dev === parent.dev || ino === SUBVOLUME_INODE) && ![0, own, parent.uid].includes(uid)
 }
 
 function blobSizes(database: string): Map<string, number> {

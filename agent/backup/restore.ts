@@ -279,7 +279,7 @@ function allOrNothing<Result>(directory: string, work: (moves: Moves) => Result)
 function unchangedError(directory: string, cause: unknown): AgentError {
   return new AgentError('failed', `the state in ${directory} cannot be replaced: ${reasonOf(cause)}`, {
     cause,
-    next: `Nothing was changed. Unmount that path, or make it writable for the agent’s user, and run the command again.${reclaimAdvice(directory)}`,
+    next: `Nothing was changed. Unmount that path, or make it writable for the agent’s user, and run the command again. If that does not help, move ${directory} aside first; its content and restic repositories then stay there.${reclaimAdvice(directory)}`,
   })
 }
 

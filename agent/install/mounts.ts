@@ -56,8 +56,17 @@ refuse_disks() {
   done
 }
 
+is_all_btrfs() {
+  [ "$(stat -fc %T "$(dirname "$1")" 2>/dev/null)" = btrfs ] &&
+    awk -F '[ ]' -v top="$(realpath -m "$(dirname "$1")")/$(basename "$1")" 'top ~ /[ \t\n\\]/ || index($5 "/", top "/") == 1 { exit 1 }' /proc/self/mountinfo
+}
+
 remove_trees() {
   for top; do fuse_mounts "$top" /; done | detach
+  for top; do
+    # To rm, a subvolume is another file system, and any user can make one.
+    if is_all_btrfs "$top"; then rm -rf -- "$top" 2>/dev/null || true; fi
+  done
   rm -rf --one-file-system -- "$@" || return
   for top; do
     if ls -A "$(dirname "$top")" 2>/dev/null | grep -qFx "$(basename "$top")"; then
@@ -108,6 +117,6 @@ export async function removeTrees(run: Run, paths: readonly string[]): Promise<v
   const { status, output } = await run(['/bin/sh', '-c', `${PAST_FUSE}\nremove_trees "$@"`, 'sh', ...paths])
   if (status === 0) return
   throw new AgentError('failed', `cannot delete ${paths.join(', ')}:\n${output}`, {
-    next: 'Unmount any disk of yours there, or else restart the machine. Then run the command again.',
+    next: 'Unmount any disk of yours there, or else restart the machine. A read-only subvolume needs `btrfs subvolume delete`. Then run the command again.',
   })
 }
