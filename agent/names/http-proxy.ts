@@ -18,7 +18,7 @@ import { readChecked } from '../routing/checked-reader.ts'
 import type { Tunnel, TunnelDialer } from '../routing/dialer.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import { isUsable } from '../routing/services.ts'
-import { keepAlive, reset, splice } from '../routing/splice.ts'
+import { endWith, keepAlive, reset, splice } from '../routing/splice.ts'
 import { type Answer, mayBeBrowser, pageRefusal } from '../routing/web-pages.ts'
 import { type Destinations, destinationOf, type Refusal, refusalOf, siteOf } from './destination.ts'
 import { KeptTunnels } from './kept-tunnels.ts'
@@ -86,7 +86,7 @@ export function httpProxy(deps: HttpProxyDeps, stopping: AbortSignal): Server {
   server.on('upgrade', (incoming, socket, head) => void upgrade(incoming, socket as Socket, head, deps, stopping))
   server.on('clientError', (error: NodeJS.ErrnoException, socket) => {
     const status = CLIENT_ERRORS[error.code ?? ''] ?? '400 Bad Request'
-    if (socket.writable) socket.end(`HTTP/1.1 ${status}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n`)
+    if (socket.writable) endWith(socket, `HTTP/1.1 ${status}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n`)
     else socket.destroy()
   })
   return server

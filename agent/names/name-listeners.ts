@@ -31,7 +31,7 @@ import { DatagramFlows } from '../routing/datagram-flows.ts'
 import type { Target, TunnelDialer } from '../routing/dialer.ts'
 import { isInternal, normalName, serviceName } from '../routing/internal-names.ts'
 import type { Resolved, ServiceNames } from '../routing/services.ts'
-import { reset, splice } from '../routing/splice.ts'
+import { endWith, reset, splice } from '../routing/splice.ts'
 import { sendTo } from '../udp.ts'
 import { type Destinations, siteOf } from './destination.ts'
 import type { LowPort } from './low-ports.ts'
@@ -59,8 +59,6 @@ const DIAL_MS_MAX = 30_000
 /** `http` services also get a listener on the default port, if the agent's user may bind it. */
 const HTTP_PORT = 80
 const HTTP_KEY = `tcp ${HTTP_PORT}`
-/** How long a client has to read an error page. */
-const ERROR_PAGE_MS = 2_000
 /** Fixed, because Prometheus identifies a target by its address and port. */
 const LISTED_PORT = 7481
 /** Sets a listed instance apart from its ordinary name in the table of addresses. No service has such a name. */
@@ -547,9 +545,7 @@ function sendErrorPage(socket: Socket, error: unknown): void {
       : ['502 Bad Gateway', 'This service is not responding.']
   const text = `${why} To see why, run "agent trace" with its name.\n`
   const fields = ['Content-Type: text/plain', `Content-Length: ${text.length}`, 'Connection: close']
-  // Closing with the request unread would reset the connection.
-  socket.resume().end(`HTTP/1.1 ${status}\r\n${fields.join('\r\n')}\r\n\r\n${text}`)
-  setTimeout(() => socket.destroy(), ERROR_PAGE_MS).unref()
+  endWith(socket, `HTTP/1.1 ${status}\r\n${fields.join('\r\n')}\r\n\r\n${text}`)
 }
 
 function isWeb({ instances }: Resolved): boolean {

@@ -15,7 +15,7 @@ import { readInTurns } from '../http/user-turns.ts'
 import { listenOnIpv6Too } from '../ipv6-loopback.ts'
 import type { Log } from '../log.ts'
 import type { TunnelDialer } from '../routing/dialer.ts'
-import { reset } from '../routing/splice.ts'
+import { endWith, reset } from '../routing/splice.ts'
 import type { Destinations } from './destination.ts'
 import { httpProxy } from './http-proxy.ts'
 import { SOCKS_VERSION } from './socks-messages.ts'
@@ -120,7 +120,7 @@ async function serve(socket: Socket, handlers: Handlers, handshakeMs: number): P
   const first = await firstByte(socket)
   clearTimeout(late)
   if (first === undefined) return void socket.destroy()
-  if (first === SOCKS_4) return void socket.end(SOCKS_4_REJECTED)
+  if (first === SOCKS_4) return endWith(socket, SOCKS_4_REJECTED)
   if (first === SOCKS_VERSION) handlers.socks(socket)
   else handlers.http(socket)
 }

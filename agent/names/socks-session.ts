@@ -15,7 +15,7 @@ import type { Log } from '../log.ts'
 import { readChecked } from '../routing/checked-reader.ts'
 import { DatagramFlows } from '../routing/datagram-flows.ts'
 import type { TunnelDialer } from '../routing/dialer.ts'
-import { splice } from '../routing/splice.ts'
+import { endWith, splice } from '../routing/splice.ts'
 import { stunFault } from '../routing/web-pages.ts'
 import { sendTo } from '../udp.ts'
 import { type Destinations, destinationOf, refusalOf, siteOf } from './destination.ts'
@@ -62,7 +62,7 @@ export async function serveSocks(socket: Socket, deps: SocksDeps, gone: AbortSig
     const methods = await read(socket, readGreeting, limit)
     // A web page can send STUN over TCP, with text of its choice. One of the right length begins like a greeting.
     const isStun = stunFault(Uint8Array.of(0, 0, ...methods), '', 'stream') !== undefined
-    if (isStun || !methods.includes(NO_AUTHENTICATION)) return void socket.end(writeMethod(NO_METHOD))
+    if (isStun || !methods.includes(NO_AUTHENTICATION)) return endWith(socket, writeMethod(NO_METHOD))
     socket.write(writeMethod(NO_AUTHENTICATION))
     const request = await read(socket, readRequest, limit)
     requested = request
@@ -75,7 +75,7 @@ export async function serveSocks(socket: Socket, deps: SocksDeps, gone: AbortSig
     if (gone.aborted) return void socket.destroy()
     const { socks, text } = error instanceof SocksFault ? { socks: error.reply, text: error.message } : refusalOf(error)
     deps.log.info({ way: 'socks', host: requested?.host, port: requested?.port, reason: text }, 'proxy.refused')
-    socket.end(writeReply(socks))
+    endWith(socket, writeReply(socks))
   }
 }
 

@@ -12,6 +12,7 @@ import { UnreadBytes } from '../unread-bytes.ts'
 import { readClientHello } from './client-hello.ts'
 import { serviceName } from './internal-names.ts'
 import { RequestHeads } from './request-heads.ts'
+import { endWith } from './splice.ts'
 import {
   type Answer,
   answerOf,
@@ -28,8 +29,6 @@ import {
 const HEAD_BYTES_MAX = 64 * 1024
 /** An unfinished head up to this size is a script's, as from `printf | nc`: a browser sends at least a whole TCP segment before it can abort. */
 const UNCHECKED_BYTES_MAX = 256
-/** Time for a refused client to finish sending, or it might not read the response. */
-const PARTING_MS_MAX = 5_000
 const REQUEST_START = /^(?:GET|HEAD|POST|PUT|PATCH|DELETE) \//
 const REQUEST_START_BYTES = 8
 /** SHOUTcast says ICY. */
@@ -71,12 +70,8 @@ export function readChecked(socket: Socket, site: Site) {
       early.drop()
       tunnel.unpipe(socket)
       const fields = Object.entries(headers).map(([name, value]) => `${name}: ${value}\r\n`)
-      socket.end(`HTTP/1.1 ${status} ${phrase}\r\n${fields.join('')}\r\n${body}`)
-      const late = setTimeout(() => socket.destroy(), PARTING_MS_MAX).unref()
-      socket.once('close', () => {
-        clearTimeout(late)
-        tunnel.destroy()
-      })
+      endWith(socket, `HTTP/1.1 ${status} ${phrase}\r\n${fields.join('')}\r\n${body}`)
+      socket.once('close', () => tunnel.destroy())
     }
     const waitForTurn = async (chunk: Buffer) => {
       socket.pause().unshift(chunk)

@@ -2,6 +2,9 @@
 import { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 
+/** Time for a refused client to finish sending, or it might not read the response. */
+const PARTING_MS_MAX = 5_000
+
 /** The silence before a TCP keepalive probe, as in Go's net package. */
 const KEEP_ALIVE_MS = 15_000
 /** An end that ignores probes for half a minute is gone. */
@@ -67,6 +70,13 @@ export function reset(end: Socket | Duplex): void {
   if (!('resetAndDestroy' in end)) end.destroy(goneError())
   else if (end.writableEnded && !end.writableFinished && end.writableLength === 0) end.destroy()
   else end.resetAndDestroy()
+}
+
+/** Sends a last response and closes. The input is discarded meanwhile: if unread, it would hide the client's close, or make ours a reset. */
+export function endWith(socket: Duplex, response: string | Uint8Array): void {
+  socket.resume().end(response)
+  const late = setTimeout(() => socket.destroy(), PARTING_MS_MAX).unref()
+  socket.once('close', () => clearTimeout(late))
 }
 
 function goneError(): Error {

@@ -4,7 +4,7 @@ import { spawnSync } from 'node:child_process'
 import { createHash, randomBytes } from 'node:crypto'
 import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
-import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
+import { mkdtempSync, readdirSync, rmSync, writeFileSync } from 'node:fs'
 import { createServer as createHttpServer } from 'node:http'
 import { connect, type Socket } from 'node:net'
 import { tmpdir } from 'node:os'
@@ -227,6 +227,13 @@ describe('refusals', () => {
     expect([...(await talk(Uint8Array.of(5, 1, 2)))], 'only a password').toEqual([5, 0xff])
     expect([...(await talk(Buffer.from('0508000104f42112a442', 'hex')))], 'STUN').toEqual([5, 0xff])
     expect([...(await talk(Uint8Array.of(4, 1, 0, 80, 1, 2, 3, 4, 0)))].slice(0, 2), 'SOCKS 4').toEqual([0, 0x5b])
+  })
+
+  it('closes a refused connection that has sent more than was read', async () => {
+    const open = () => readdirSync('/proc/self/fd').length
+    const before = open()
+    for (let nth = 0; nth < 20; nth++) await talk(Uint8Array.of(5, 1, 2, 9))
+    await expect.poll(open).toBeLessThan(before + 5)
   })
 })
 
