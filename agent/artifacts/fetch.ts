@@ -203,6 +203,8 @@ export async function fetchByRef(
   const entry = listed ?? resolve()
   const { network, body, name } = entry
   const fail = failIn(entry)
+  // A copycat can stretch the download until the record that it copied has changed.
+  const isCredited = catalogs.isCredited(ref, entry)
   let signatures = body.type === 'nix' ? [body.signatures] : []
   if (body.type === 'nix' && !entry.isOwn && (cid === undefined || pin !== undefined))
     signatures = await nix.vouch({ ...entry, body }, signal).catch((cause: unknown) => {
@@ -222,7 +224,7 @@ export async function fetchByRef(
     { ...deps, ...size, ...reuse, sources: withPublisher, network, name, type: body.type, also },
     signal,
   ).catch(fail)
-  if (catalogs.isCredited(ref, entry)) networks.get(network)?.records.noteUse(entry.peerId)
+  if (isCredited) networks.get(network)?.records.noteUse(entry.peerId)
   const digests = digestsOf(body.cid, fetched, also)
   return { cid: body.cid, network, entry, ...(!isKnown(entry) && { stranger: entry.peerId }), fetched, digests }
 }

@@ -288,6 +288,14 @@ export class ImageIndex {
     return this.#rows('digest IS NULL AND tag IS NULL AND may_push(publisher, repository)', { now }, MANY_ROWS_MAX)
   }
 
+  /** This node's records that deleted a manifest before that time, by name. It reads nobody else's. */
+  ownManifestDeletions(beforeMs: number): string[] {
+    const sql = 'SELECT name FROM image_tags WHERE digest IS NULL AND publisher = ? AND tag IS NULL AND +moved < ?'
+    return this.#statement(sql)
+      .all(this.#own, beforeMs)
+      .map(({ name }) => name as string)
+  }
+
   tagDeletions(publisher: Uint8Array, now: number): ImageRow[] {
     return this.#rows(
       'digest IS NULL AND tag IS NOT NULL AND +publisher = $publisher',

@@ -385,9 +385,8 @@ export class ImageTags implements Disposable {
     const moved = this.#nextStatement(named, digest)
     for (const { tag } of this.#about(named, digest))
       if (tag !== null && this.get(named, tag)?.body.digest === digest) this.remove(repository, tag)
-    const now = this.#records.now()
-    for (const old of this.#index.manifestDeletions(now))
-      if (this.#isOwn(old.publisher) && now - old.moved > DELETION_MS_MIN) this.#records.remove(OCI_TAG_KIND, old.name)
+    for (const old of this.#index.ownManifestDeletions(this.#records.now() - DELETION_MS_MIN))
+      this.#records.remove(OCI_TAG_KIND, old)
     this.#publish({ repository: said, digest, moved, gone: true }, { isOwed: isMirrored })
   }
 

@@ -100,6 +100,7 @@ export class PublishedApps {
     // Anyone can publish a record for a CID, with any type.
     const publisher = cidOf(ref) === undefined ? entry.peerId : undefined
     if (type !== 'app' && (publisher !== undefined || type === 'file')) throw mistyped
+    const isCredited = content.artifacts.isCredited(ref, entry)
     const { manifest, app } = await fetchApp(content, entry, publisher, signal).catch((error: unknown) => {
       throw type === 'app' || signal.aborted ? error : mistyped
     })
@@ -117,7 +118,7 @@ export class PublishedApps {
     if (!isChosen && (source === network ? isPrivileged(app) : wantsOf(app).length > 0))
       throw new AgentError('not-allowed', text, { next })
     note(text)
-    if (publisher !== undefined && content.artifacts.isCredited(ref, entry)) source.records.noteUse(publisher)
+    if (publisher !== undefined && isCredited) source.records.noteUse(publisher)
     const origin: Origin | undefined = isChosen
       ? undefined
       : { authors: [entry.peerId], text, next, isForeign: source !== network }
