@@ -6,6 +6,7 @@ import { hexOf } from '../../protocols/hex.ts'
 import type { LabelChanges, Labels } from '../../protocols/membership/labels.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
+import { remaining } from './copied-claims.ts'
 import type { Seen } from './given-names.ts'
 import type { Membership } from './membership.ts'
 
@@ -68,13 +69,19 @@ export class FormerLabels {
     return pairs
   }
 
-  /** The labels that a delegate with `names` has stated, and that an earlier certificate had. They count again if the member presents that one. */
-  restated({ id, revocations }: Membership, key: Uint8Array): Labels {
-    const limited = revocations.statedFor(key).filter(({ delegation }) => delegation?.names !== undefined)
-    if (limited.length === 0) return {}
-    const certified = new Set(this.#certified(id, key))
-    const stated = limited.toReversed().flatMap(({ statement }) => Object.entries(statement.labels ?? {}))
-    return Object.fromEntries(stated.filter(([label, value]) => certified.has(`${label}=${value}`)))
+  /**
+   * A certificate's labels, with those that a delegate with `names` has stated and that an earlier certificate had, or may have had. They count again if the
+   * member presents that one. None replaces a value that counts now.
+   */
+  withRestated(membership: Membership, key: Uint8Array, { name, labels }: { name: string; labels: Labels }): Labels {
+    const limited = membership.revocations.statedFor(key).filter(({ delegation }) => delegation?.names !== undefined)
+    if (limited.length === 0) return labels
+    const certified = new Set(this.#certified(membership.id, key))
+    const stated = limited.flatMap(({ statement }) => Object.entries(statement.labels ?? {}))
+    const known = stated.filter(
+      ([label, value], nth) => certified.has(`${label}=${value}`) || (certified.size >= PAIRS_MAX && nth < PAIRS_MAX),
+    )
+    return { ...labels, ...Object.fromEntries(known.toReversed()), ...remaining(membership, key, labels, name) }
   }
 
   #certified(network: string, key: Uint8Array): string[] {

@@ -90,7 +90,7 @@ export function replacementNotice(
       `The grants that a delegate gave it are left out: review them with \`agent policy show ${network}\`.`,
     pairs.length > 0 &&
       membership.delegations().some(({ subject }) => !sameBytes(subject, membership.self.key)) &&
-      'A delegate could have given it labels, and repeating one makes it yours, so review them first.',
+      'Check the labels before you reapply them: a delegate may have added them.',
     labels === undefined && 'Not all of those labels may be known here.',
     typable.length < entries.length &&
       `Some rules for ${old} can only be moved by editing the policy: see \`agent policy show ${network}\`.`,

@@ -76,8 +76,11 @@ export class MembershipViews {
   }
 
   #withRestated(membership: Membership, member: Known): Known {
-    const restated = this.#parts.issuer.formerLabels.restated(membership, member.key)
-    const withLabels = <T extends Member>(one: T) => ({ ...one, labels: { ...one.labels, ...restated } })
+    const { formerLabels } = this.#parts.issuer
+    const withLabels = <T extends Member>(one: T) => ({
+      ...one,
+      labels: formerLabels.withRestated(membership, member.key, one),
+    })
     return { ...withLabels(member), others: (member.others ?? []).map(withLabels) }
   }
 
@@ -289,11 +292,12 @@ export class MembershipViews {
   /** The labels of each certificate that `judge` accepts. A member whose certificate ends returns to the one from this node. */
   #labelsIn(judge: Membership, { key, chain: used }: Known): Known['labels'][] {
     const { issuer } = this.#parts
-    const restated = issuer.formerLabels.restated(judge, key)
     return [used, issuer.certified(judge, key)?.chain ?? []]
       .flat()
       .filter((chain) => judge.revocations.faultOf({ key, chain }) === undefined)
-      .map(({ statement: { name, labels } }) => judge.labelsOf({ key, name, labels: { ...labels, ...restated } }))
+      .map(({ statement }) =>
+        judge.labelsOf({ key, name: statement.name, labels: issuer.formerLabels.withRestated(judge, key, statement) }),
+      )
   }
 
   #labelsOnlyIn(membership: Membership, having: Membership, lacking: Membership): LostLabels {
