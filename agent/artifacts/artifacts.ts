@@ -348,12 +348,17 @@ export class Artifacts implements Disposable {
     // A member's record can show a name that it does not go by.
     if (this.network !== OPEN_NETWORK_ID) return []
     const rows = this.#index.named(name, now)
+    const announcing = rows.filter((row) => this.#announces(peerIdOf(row.publisher), publisher))
     // Another publisher with that node name may be among those that were left out.
     if (rows.length >= ROWS_MAX)
       throw new AgentError('usage', `${ref} is ambiguous: too many nodes publish ${name}`, {
         next: `Say which one you mean, for example \`PEER-ID/${name}\`.`,
       })
-    const announcing = rows.filter((row) => this.#announces(peerIdOf(row.publisher), publisher))
+    // Neither would be remembered, so a copycat could later have the name for itself. Different content is refused by the caller.
+    if (announcing.length > 1 && announcing.every(({ cid }) => cid === announcing[0]?.cid))
+      throw new AgentError('usage', `${ref} is ambiguous: ${announcing.length} nodes call themselves ${publisher}`, {
+        next: `Use \`PEER-ID/${name}\`; \`agent search ${name} --network open\` shows the ids.`,
+      })
     // A publisher has no name while it is offline, and anyone can take the one that the user knows it by.
     const isAway = (peerId: string) => this.#records.wasOfUse(peerId) && this.#nodes.nameOf(peerId) === undefined
     return announcing.length === 0

@@ -110,7 +110,16 @@ export class NetworkRepositories implements Repositories {
     const held = announced?.isOwn
       ? await this.#init.local.resolve(name, { digest })
       : await this.#init.fetched.held(name, { digest, aliases: announced?.body.aliases }, signal)
-    if (held) return held
+    // Signatures and other referrers are fetched merely to show an image.
+    const isImage = reference.tag !== undefined && !/^sha\d+-/.test(reference.tag)
+    // Only the owner decides who was of use. Others could push the real publishers off that list.
+    const noteUse = () => {
+      if (announced?.isOwn === false && isImage && !name.isForAnyone && !name.isForApp) network.tags.noteUse(announced)
+    }
+    if (held) {
+      noteUse()
+      return held
+    }
     const wanted: WantedManifest | undefined = announced
       ? { ...announced.body, digest, blob: hexOf(announced.body.blob) }
       : await this.#unannounced(name, digest, signal)
@@ -127,10 +136,7 @@ export class NetworkRepositories implements Repositories {
         }
         return this.#init.fetched.fetch(name, evenIfHere ? { ...wanted, isUnlisted: false } : wanted, from, signal)
       })
-      // Signatures and other referrers are fetched merely to show an image.
-      const isImage = reference.tag !== undefined && !/^sha\d+-/.test(reference.tag)
-      // Only the owner decides who was of use. Others could push the real publishers off that list.
-      if (announced && isImage && !name.isForAnyone && !name.isForApp) network.tags.noteUse(announced)
+      noteUse()
       return got
     } catch (error) {
       signal.throwIfAborted()

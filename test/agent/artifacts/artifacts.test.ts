@@ -142,6 +142,8 @@ describe('this node’s artifacts', () => {
     expect(['only', copied.cid].map((ref) => view.artifacts.isCredited(ref, resolve(ref)))).toEqual([true, false])
     expect(() => resolve('tool@1')).toThrow('is ambiguous')
     expect(resolve(`${alice.peerId}/tool@1`).peerId).toBe(alice.peerId)
+    view.call(bob, 'apple')
+    expect(() => resolve('apple/tool')).toThrow('2 nodes call themselves apple')
   })
 
   it('is not hidden by a thousand newer records', () => {
