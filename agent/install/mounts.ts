@@ -67,7 +67,7 @@ remove_trees() {
     # To rm, a subvolume is another file system, and any user can make one.
     if is_all_btrfs "$top"; then rm -rf -- "$top" 2>/dev/null || true; fi
   done
-  rm -rf --one-file-system -- "$@" || return
+  rm -rf --one-file-system -- "$@" || { echo "If something is mounted there, restart the machine first." >&2; return 1; }
   for top; do
     if ls -A "$(dirname "$top")" 2>/dev/null | grep -qFx "$(basename "$top")"; then
       echo "$top is still there" >&2

@@ -14,6 +14,7 @@ import { AgentError, reasonOf } from '../../error.ts'
 import { errorAt, holdNewPath } from '../../held-path.ts'
 import { loadConfig } from '../../keys.ts'
 import type { MemberList } from '../../members/api.ts'
+import type { AuditEntry } from '../../members/audit/api.ts'
 import { escapeUnprintable, printableJson } from '../../printable.ts'
 import type { Status } from '../../status/api.ts'
 import { writeTar } from '../../tar.ts'
@@ -24,6 +25,7 @@ import { hostsIn, type Named, Redaction } from './redaction.ts'
 
 /** A few hours' worth on a quiet node. */
 const LOG_LINES_MAX = 1_000
+const AUDIT = { linesMax: 10_000, msMax: 10_000, nameLengthMax: 63 }
 const UNIT = 'undernet'
 
 type Part = { name: string; text: string }
@@ -52,7 +54,7 @@ export function addBugreport(line: CommandLine): void {
       const names = parts.map(({ name }) => name)
       if (isJson) return terminal.json({ file, parts: names })
       terminal.print(`${file} contains ${names.join(', ')}.`)
-      terminal.note('Review it before you send it: the log may contain something that redaction missed.')
+      terminal.note('Review it before you send it: it may contain something that redaction missed.')
     },
   )
 }
@@ -120,7 +122,12 @@ async function namesIn(client: Client, status: Status | { error: string }): Prom
     closed.map(({ id }) => client.get<MemberList>('members', { network: id }).catch(() => undefined)),
   )
   const members = lists.flatMap((list) => list?.members ?? [])
-  const nodes = [status.name, ...status.peers.map(({ name }) => name), ...members.map(({ name }) => name)]
+  const nodes = [
+    status.name,
+    ...status.peers.map(({ name }) => name),
+    ...members.map(({ name }) => name),
+    ...(await auditedNames(client)),
+  ]
   const named = (kind: Named['kind'], names: readonly (string | null)[]) =>
     names.flatMap((name): Named[] => (name === null ? [] : [{ kind, name }]))
   return [
@@ -135,6 +142,22 @@ async function namesIn(client: Client, status: Status | { error: string }): Prom
     ]),
     ...machine,
   ].filter(isTelling)
+}
+
+/** Warnings also name former members. */
+async function auditedNames(client: Client): Promise<string[]> {
+  const names: string[] = []
+  try {
+    for await (const { name } of client.lines<AuditEntry>(
+      'audit',
+      { limit: AUDIT.linesMax },
+      AbortSignal.timeout(AUDIT.msMax),
+    ))
+      if (names.push(typeof name === 'string' ? name.slice(0, AUDIT.nameLengthMax) : '') >= AUDIT.linesMax) break
+  } catch {
+    // The report is still of use.
+  }
+  return [...new Set(names)]
 }
 
 /** Names like root and localhost identify nobody. */

@@ -10,6 +10,8 @@ const SOCK_STREAM = 1
 const SOCK_CLOEXEC = 0o2000000
 const MSG_DONTWAIT = 0x40
 const MSG_CMSG_CLOEXEC = 0x4000_0000
+/** The agent supplies the name. libc cuts long lines of the mount table, and fusermount3 then cannot find the mount. */
+const SOURCE_LENGTH_MAX = 200
 
 /** Returns the descriptor on which the kernel sends its requests. Without `allow_other`, only this user can enter the mount. */
 export async function mount(directory: string, name: string): Promise<number> {
@@ -33,7 +35,8 @@ export async function mount(directory: string, name: string): Promise<number> {
     throw new AgentError('failed', `cannot create a socket (errno ${koffi.errno()})`)
   const [ours = -1, theirs = -1] = pair
   try {
-    const options = `ro,nosuid,nodev,default_permissions,subtype=${SUBTYPE},fsname=${name.replace(/[^\w@.-]/g, '_')}`
+    const source = name.slice(0, SOURCE_LENGTH_MAX).replace(/^-|[^\w@.-]/g, '_')
+    const options = `ro,nosuid,nodev,default_permissions,subtype=${SUBTYPE},fsname=${source}`
     fusermount(['-o', options, '--', directory], `cannot mount on ${directory}`, theirs)
     const control = Buffer.alloc(64)
     const iov = { base: Buffer.alloc(1), length: 1 }
