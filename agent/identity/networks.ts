@@ -80,7 +80,8 @@ export class Networks {
   /** See `awaited`. By network id. */
   readonly #awaited = new Map<string, string>()
   readonly #listeners = new Set<(change: NetworkChange) => void>()
-  readonly #expected = new Set<string>()
+  /** Those that it is configured to join, and whether it has left them since. */
+  readonly #expected = new Map<string, boolean>()
 
   constructor({ db, directory, key, now = Date.now, log }: NetworksOptions) {
     this.key = { publicKey: key.publicKey, sign: (bytes) => key.sign(bytes) }
@@ -120,12 +121,12 @@ export class Networks {
 
   /** Call for each network that this node is configured to join. */
   expect(id: string): void {
-    this.#expected.add(id)
+    this.#expected.set(id, false)
   }
 
   /** Whether it has yet to join one of them, whose name is therefore unknown. */
   get isJoining(): boolean {
-    return this.#expected.values().some((id) => !this.#joined.has(id))
+    return this.#expected.entries().some(([id, hasLeft]) => !hasLeft && !this.#joined.has(id))
   }
 
   /** Whether this node is in no closed network and is not meant to be. Only then may a name without a network mean a stranger's. */
@@ -276,6 +277,7 @@ export class Networks {
     }
     this.#all.delete(membership.id)
     this.#joined.delete(membership.id)
+    if (this.#expected.has(membership.id)) this.#expected.set(membership.id, true)
     this.#awaited.delete(membership.id)
     this.#roots.remove(membership.id)
     this.#notify({ id: membership.id, what: 'left' })

@@ -409,8 +409,7 @@ function refuseOn(socket: Duplex, url: string, error: unknown, log: Log): void {
   if (socket.destroyed) return
   logRefusal(url, error, log)
   const { status, phrase, headers, body } = answerFor(error)
-  // Unread bytes would hide the client's close.
-  socket.resume().end(headOf(status, phrase, headers) + body)
+  endWith(socket, headOf(status, phrase, headers) + body)
 }
 
 /** Logs only a valid host and port. The rest of a target may contain secrets, as may all of an invalid one. */

@@ -46,9 +46,9 @@ const SPOILT_MAX = 1_000
 const MEMBERS_ASKED_MAX = 16
 /** Downloads for each user without rights, and for all of them. Each may run `xz`, and the service has 256 tasks. Prefetches count as one user. */
 const DOWNLOADS_MAX = { each: 16, all: 64 }
-/** The same for large NARs, whose decoders take up to 128 MiB. */
+/** The same for large NARs whose decoders take up to 128 MiB. That of gzip takes little. */
 const LARGE_MAX = { each: 3, all: 10 }
-const LARGE_BYTES_MIN = 4 * 1024 * 1024
+const LARGE_BYTES_MIN = 8 * 1024 * 1024
 
 export type UpstreamsInit = {
   urls: readonly string[]
@@ -73,7 +73,14 @@ export type UpstreamsInit = {
 /** `narinfo` is missing if a member answered in place of the cache. */
 type Found = { narinfo?: ForeignNarinfo; info: PathInfo; upstream: Upstream; isPrivate: boolean; isUnsigned: boolean }
 type Miss = 'absent' | 'refused' | 'down'
-type Job = { promise: Promise<void>; stop: AbortController; waiting: number; withLogins: boolean }
+type Job = {
+  promise: Promise<void>
+  stop: AbortController
+  waiting: number
+  withLogins: boolean
+  slot?: Slot | undefined
+}
+type Slot = { account: number; kind: 'small' | 'large'; free: () => void }
 type Query = { hashPart: string; withLogins: boolean; signal: AbortSignal }
 export type UpstreamAnswer = { info?: PathInfo; isPrivate?: boolean; isUnsigned?: boolean; refusals: readonly string[] }
 
@@ -185,12 +192,14 @@ export class Upstreams implements AsyncDisposable {
       let job = this.#running(digest)
       if (job === undefined) {
         // There is no job yet while it waits, so nobody else waits behind this user.
-        const free = await this.#takeSlot(hashPart, signal)
+        const slot = await this.#takeSlot(hashPart, signal)
+        const free = () => slot?.free()
         if (!isMissing() || this.#running(digest)) {
           free()
           continue
         }
         job = this.#begin(digest, hashPart, withLogins)
+        job.slot = slot
         job.promise.then(free, free)
       }
       if (job.withLogins === withLogins) return await this.#attend(digest, job, signal)
@@ -245,11 +254,16 @@ export class Upstreams implements AsyncDisposable {
     return job?.stop.signal.aborted ? undefined : job
   }
 
-  async #takeSlot(hashPart: string, signal: AbortSignal): Promise<() => void> {
+  /** A caller with rights needs none. A download that the user has left gives way to the next. */
+  async #takeSlot(hashPart: string, signal: AbortSignal): Promise<Slot | undefined> {
     const account = accountWithoutRights(signal)
-    if (account === undefined) return () => undefined
-    const isSmall = (this.#found.get(hashPart)?.info.narSize ?? LARGE_BYTES_MIN) < LARGE_BYTES_MIN
-    return await this.#slots[isSmall ? 'small' : 'large'].take(String(account), signal)
+    if (account === undefined) return undefined
+    const { narSize = LARGE_BYTES_MIN, compression } = this.#found.get(hashPart)?.narinfo ?? {}
+    const kind = narSize < LARGE_BYTES_MIN || compression === 'none' || compression === 'gzip' ? 'small' : 'large'
+    const own = [...this.#jobs.values()].filter(({ slot }) => slot?.account === account && slot.kind === kind)
+    const left = own.find(({ waiting, stop }) => waiting === 0 && !stop.signal.aborted)
+    if (left && own.length >= (kind === 'small' ? DOWNLOADS_MAX : LARGE_MAX).each) this.#unattended.cancel(left.stop)
+    return { account, kind, free: await this.#slots[kind].take(String(account), signal) }
   }
 
   async #attend(digest: Digest, job: Job, signal: AbortSignal): Promise<void> {

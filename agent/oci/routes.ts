@@ -148,7 +148,7 @@ function locate(
   if (name === undefined) {
     const message =
       ns === undefined
-        ? `no network or registry is called "${path.split('/')[0]}": name images ADDRESS/NETWORK/NAME:TAG, like 127.0.0.1:7478/home/app:1`
+        ? `no network or registry is called "${path.split('/')[0]}": name images ADDRESS/NETWORK/NAME:TAG, like 127.0.0.1:7478/home/app:1. Until a join from join_file has finished, a mirror of Docker Hub needs docker.io/ before the name`
         : `this node does not mirror the registry ${ns}`
     throw new OciError('NAME_UNKNOWN', message)
   }

@@ -24,8 +24,11 @@ const PEER_ID = /^12D3KooW\w{44}$/
 const VERSION_SUFFIX = /@\d+$/
 /** How often --follow asks the local agent for the latest version. In the open network, the agent then syncs with the publisher twice a minute. */
 const POLL_MS = 500
-/** In the open network, --follow rests this many times as long as an update took. A tiny record could otherwise keep the agent decoding what it already has. */
-const REST = { factor: 9, msMax: 120_000 }
+/**
+ * In the open network, --follow owes `factor` times as much rest as an update took, or tiny records could keep the agent decoding what it already has.
+ * Beyond `countedMs`, an update is mostly a download. It rests only for what it owes beyond `freeMs`.
+ */
+const REST = { factor: 9, countedMs: 3_000, freeMs: 60_000 }
 
 /** `cid` is set only if the user typed one: then the agent chooses the name. */
 type Wanted = {
@@ -97,6 +100,7 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
     printable(`Following ${publisher.name ?? publisher.peerId}/${first.name}. Keep this running; Ctrl-C stops it.`),
   )
   const retries = new Retries(terminal)
+  let restedMs = 0
   for (let current: string | undefined; ; ) {
     let waitMs = POLL_MS
     const startedMs = performance.now()
@@ -110,7 +114,9 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
       if (signal.aborted || (error instanceof AgentError && error.code === 'usage')) throw error
       waitMs = retries.failed(error)
     }
-    const restMs = network === 'open' ? Math.min(REST.msMax, REST.factor * (performance.now() - startedMs)) : 0
+    const nowMs = performance.now()
+    restedMs = Math.max(restedMs, nowMs) + REST.factor * Math.min(REST.countedMs, nowMs - startedMs)
+    const restMs = network === 'open' ? restedMs - nowMs - REST.freeMs : 0
     await delay(Math.max(waitMs, restMs), undefined, { signal })
   }
 }

@@ -390,14 +390,14 @@ export class Blobs implements BlobStore, AsyncDisposable {
   /**
    * Like `checkRoom`, for a caller that can pass the blob through instead. Until the blob is stored or the result is disposed, later calls
    * leave room for it, so that they are refused before their first byte. Nothing else does: anyone may ask, and must not fail a push that way.
-   * A size from the open network is only checked. A caller with rights leaves no room for what only others expect.
+   * A size from the open network is only checked. A caller with rights leaves no room for what others have only queued, or abandoned.
    */
   expect(sizeBytes: number, blob: Arrival & { digest: Digest; network?: string | undefined }): Disposable | undefined {
     const { digest } = blob
     const entry = this.#expected.get(digest) ?? { sizeBytes: 0, writtenBytes: 0, callers: 0, hasRights: false }
     if (sizeBytes > entry.sizeBytes) {
       const coming = [...this.#expected]
-        .filter(([, one]) => blob.sparesReaders || one.hasRights)
+        .filter(([key, one]) => blob.sparesReaders || one.hasRights || (one.writtenBytes > 0 && this.#holds.has(key)))
         .map(([key, one]) => [key, one.sizeBytes - one.writtenBytes] as const)
       this.checkRoom(sizeBytes, blob, new Map([...coming, ...this.#promised]))
     }

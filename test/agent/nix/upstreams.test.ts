@@ -470,3 +470,23 @@ it('runs only some downloads of a user without rights, and lets others overtake 
   await Promise.all(fetches)
   expect(once).toHaveBeenCalledTimes(20)
 })
+
+it('lets a user’s next download replace one that the user has left', async () => {
+  let client = new AbortController()
+  const jobs: AbortSignal[] = []
+  const once = (_digest: string, { signal }: { signal: AbortSignal }) => {
+    jobs.push(signal)
+    client.abort()
+    return untilAborted(Promise.withResolvers<void>().promise, signal)
+  }
+  const { upstreams } = receiver({ limits: patient, networkOf: () => 'home', shared: { once } })
+  for (let nth = 0; nth < 17; nth++) {
+    const root = await path(`root-${nth}`, 100)
+    const { narHash } = await upstream.add(nix.store, root)
+    client = new AbortController()
+    markWithoutRights(client.signal, () => undefined, 1)
+    await upstreams.find(hashPartOf(root), client.signal)
+    await expect(upstreams.fetch(narHash, hashPartOf(root), client.signal)).rejects.toThrow()
+  }
+  expect(jobs.filter(({ aborted }) => aborted)).toHaveLength(1)
+})
