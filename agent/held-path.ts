@@ -4,10 +4,10 @@
  */
 import {
   accessSync,
+  chownSync,
   closeSync,
   constants,
   fstatSync,
-  lchownSync,
   lstatSync,
   mkdirSync,
   openSync,
@@ -97,7 +97,10 @@ export function createReceivedLink(target: Buffer, entry: Buffer): void {
   symlinkSync(target, entry)
   if (!isRoot()) return
   try {
-    lchownSync(entry, NO_UID, -1)
+    // Through a descriptor, since the directory's owner may have swapped in a file of root's.
+    using stack = new DisposableStack()
+    const fd = stack.adopt(openSync(entry, O_PATH | constants.O_NOFOLLOW), closeSync)
+    if (fstatSync(fd).isSymbolicLink()) chownSync(aliasOf(fd), NO_UID, -1)
   } catch {
     // Some file systems and user namespaces have only one owner.
   }

@@ -97,7 +97,9 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
   const { publisher, network } = first
   const wanted = { ...asked, network, ref: publishedBy(publisher, asked.ref) }
   terminal.note(
-    printable(`Following ${publisher.name ?? publisher.peerId}/${first.name}. Keep this running; Ctrl-C stops it.`),
+    printable(
+      `Following ${(network !== 'open' && publisher.name) || publisher.peerId}/${first.name}. Keep this running; Ctrl-C stops it.`,
+    ),
   )
   const retries = new Retries(terminal)
   let restedMs = 0
@@ -136,7 +138,11 @@ async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promi
     kept.push({ path, ...(movedTo && { movedTo }) })
     if (!isJson) terminal.note(printable(`Kept your version of ${path}${movedTo ? ` as ${movedTo}` : ''}`))
   }
-  const got = await write(session, result, { ...wanted, onKept, signal }).catch(explainDenial)
+  const got = await write(session, result, { ...wanted, onKept, signal }).catch((error: Error) => {
+    // Some of its files may have been written. A follower has shown the peer id, and keeps trying.
+    if (!wanted.follow) for (const line of strangerLines(result.artifact)) terminal.note(line)
+    return explainDenial(error)
+  })
   if (isJson) terminal.json({ ...got, ...(wanted.update && { kept }) })
   else report(session, got, to, performance.now() - startedAt)
   return got.artifact

@@ -17,10 +17,20 @@ export async function unpackNar(
 ): Promise<void> {
   let fd: number | undefined
   let hasCreated = false
+  /** The directories above the current entry, with the lengths of their paths. */
+  const above: { directory: Directory; pathBytes: number }[] = []
+  const leaveTo = (pathBytes: number) => {
+    while ((above.at(-1)?.pathBytes ?? -1) > pathBytes) above.pop()?.directory[Symbol.dispose]()
+  }
+  using _leaving = { [Symbol.dispose]: () => leaveTo(-1) }
   const create = (path: Buffer, work: (entry: Buffer) => void) => {
     signal?.throwIfAborted()
-    parent.at(path.byteLength > 0 ? `${name}/${path.toString('latin1')}` : name, work)
+    const slash = path.lastIndexOf('/')
+    leaveTo(Math.max(0, slash))
+    const [outer, own] = [above.at(-1)?.directory ?? parent, path.toString('latin1', slash + 1) || name]
+    outer.at(own, work)
     hasCreated = true
+    return { outer, own }
   }
   const fileEnd = () => {
     const open = fd
@@ -29,10 +39,13 @@ export async function unpackNar(
   }
   try {
     await parseNar(chunks, {
-      directory: (path) => create(path, (entry) => mkdirSync(entry)),
-      symlink: (path, target) => create(path, (entry) => createReceivedLink(target, entry)),
+      directory(path) {
+        const { outer, own } = create(path, (entry) => (above.length > 0 ? mkdirSync(entry) : parent.create(name)))
+        above.push({ directory: outer.enter(own), pathBytes: path.byteLength })
+      },
+      symlink: (path, target) => void create(path, (entry) => createReceivedLink(target, entry)),
       file: (path, { executable }) =>
-        create(path, (entry) => {
+        void create(path, (entry) => {
           fd = openSync(entry, 'wx', executable ? 0o777 : 0o666)
         }),
       contents(bytes) {
@@ -43,6 +56,7 @@ export async function unpackNar(
     })
   } catch (error) {
     fileEnd()
+    leaveTo(-1)
     if (hasCreated) parent.remove(name)
     throw error
   }

@@ -9,6 +9,7 @@ import {
   createReadStream,
   fstatSync,
   lstatSync,
+  mkdirSync,
   openSync,
   type ReadStream,
   read,
@@ -22,6 +23,7 @@ import {
 import { join } from 'node:path'
 import { promisify } from 'node:util'
 import { type Block, blockBytesOf, pathText } from '../../../protocols/artifact/tree.ts'
+import { AgentError } from '../../error.ts'
 import { errorAt, O_PATH } from '../../held-path.ts'
 
 /** Without O_NONBLOCK, opening a named pipe would hang. */
@@ -36,22 +38,11 @@ export type OnBlock = (bytes: Uint8Array, digest: string) => void
 export class Directory implements Disposable {
   readonly path: string
   readonly #fd: number
+  readonly #created = new Set<string>()
 
   /** `path` is absolute and contains no links. */
-  constructor(path: string) {
+  constructor(path: string, fd = openByPath(path)) {
     this.path = path
-    // Step by step: through /proc/PID/root, a link can lead to another directory with the same path. With O_PATH, none need be readable.
-    let fd = openSync('/', ENTERING | O_PATH)
-    for (const name of path.split('/').filter(Boolean)) {
-      const outer = fd
-      try {
-        fd = openSync(`/proc/self/fd/${outer}/${name}`, ENTERING | O_PATH)
-      } catch (error) {
-        throw errorAt(path, error)
-      } finally {
-        closeSync(outer)
-      }
-    }
     this.#fd = fd
   }
 
@@ -76,6 +67,14 @@ export class Directory implements Disposable {
     } finally {
       if (fd !== this.#fd) closeSync(fd)
     }
+  }
+
+  /** Opens a subdirectory. `at` takes a step for each level, so a walk of a deep tree keeps these open. */
+  enter(name: string): Directory {
+    return new Directory(
+      `${this.path}/${pathText(name)}`,
+      this.at(name, (entry) => openSync(entry, ENTERING | O_PATH)),
+    )
   }
 
   stat(path: string): Stats | undefined {
@@ -104,9 +103,22 @@ export class Directory implements Disposable {
     return readdirSync(`/proc/self/fd/${directory.fd}`, 'latin1')
   }
 
-  /** Removes an entry and everything below it, if it exists. */
-  remove(path: string): void {
-    unlessGone(() => this.at(path, removeTree))
+  /** Creates a directory that `remove` may delete. */
+  create(path: string, mode?: number): void {
+    this.at(path, (name) => mkdirSync(name, mode))
+    using made = this.open(path)
+    if (readdirSync(`/proc/self/fd/${made.fd}`).length > 0)
+      throw new AgentError('taken', `another program has replaced ${join(this.path, pathText(path))}`)
+    this.#created.add(identityOf(made.fd))
+  }
+
+  /**
+   * Removes an entry and everything below it, if it exists. Whoever owns this directory can swap in a tree of root's, so one that `create` did not make
+   * stays, unless the caller knows that nobody can.
+   */
+  remove(path: string, { isPrivate = false } = {}): void {
+    const mayEnter = (fd: number) => isPrivate || this.#created.has(identityOf(fd))
+    unlessGone(() => this.at(path, (name) => removeTree(name, mayEnter)))
   }
 
   /** The digests of a file's blocks; undefined unless the file matches `stats` throughout. */
@@ -151,10 +163,11 @@ export function unlessGone<T>(work: () => T): T | undefined {
 }
 
 /** Node's recursive rm works by path, so it follows a link that replaces a subdirectory meanwhile. */
-function removeTree(entry: Buffer): void {
+function removeTree(entry: Buffer, mayEnter?: (fd: number) => boolean): void {
   if (lstatSync(entry).isDirectory()) {
     const fd = openSync(entry, ENTERING)
     try {
+      if (mayEnter?.(fd) === false) return
       for (const name of readdirSync(`/proc/self/fd/${fd}`, 'latin1'))
         removeTree(Buffer.from(`/proc/self/fd/${fd}/${name}`, 'latin1'))
     } finally {
@@ -162,6 +175,27 @@ function removeTree(entry: Buffer): void {
     }
     rmdirSync(entry)
   } else unlinkSync(entry)
+}
+
+function openByPath(path: string): number {
+  // Step by step: through /proc/PID/root, a link can lead to another directory with the same path. With O_PATH, none need be readable.
+  let fd = openSync('/', ENTERING | O_PATH)
+  for (const name of path.split('/').filter(Boolean)) {
+    const outer = fd
+    try {
+      fd = openSync(`/proc/self/fd/${outer}/${name}`, ENTERING | O_PATH)
+    } catch (error) {
+      throw errorAt(path, error)
+    } finally {
+      closeSync(outer)
+    }
+  }
+  return fd
+}
+
+function identityOf(fd: number): string {
+  const { dev, ino } = fstatSync(fd, { bigint: true })
+  return `${dev} ${ino}`
 }
 
 async function fill(fd: number, bytes: Uint8Array, offset: number): Promise<boolean> {

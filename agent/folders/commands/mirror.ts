@@ -7,6 +7,7 @@
 import { hash } from 'node:crypto'
 import * as fs from 'node:fs'
 import { basename, join } from 'node:path'
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import { promisify } from 'node:util'
 import {
   type Block,
@@ -30,6 +31,7 @@ export const PARTIAL_PATTERN = /^\.undernet-[0-9a-f]{16}\.partial$/
 const SYNCS_AT_ONCE = 32
 /** With this many files unavailable, the publisher is probably gone. */
 const UNAVAILABLE_MAX = 8
+const STEPS_AT_ONCE = 64
 
 const fsync = promisify(fs.fsync)
 
@@ -62,6 +64,7 @@ export class Mirror {
   /** By directory. Otherwise each move would take quadratic time in a depth that the publisher chooses. */
   readonly #reaches = new Map<string, number>()
   readonly #changes: Changes = { written: 0, removed: 0, receivedBytes: 0 }
+  #steps = 0
 
   constructor(init: MirrorInit) {
     this.#init = init
@@ -84,6 +87,7 @@ export class Mirror {
     const { entries, receipts } = this.#init
     const steps: Step[] = []
     for (const entry of entries) {
+      await this.#pause()
       const isUnchanged = entry.type !== 'directory' && receipts.isUnchanged(entry)
       const isSameMode = 'mode' in entry && entry.mode === receipts.modeOf(entry.path)
       if (!hashesAll && isUnchanged && isSameMode && looksLike(entry, this.#root.stat(entry.path))) continue
@@ -120,6 +124,7 @@ export class Mirror {
     for (const path of obsolete) if (isInTheWay(path)) await this.#remove(path)
     for (const { entry, found } of steps) {
       if (entry.type === 'file') continue
+      await this.#pause()
       if (this.#makeWay(entry.path, found)) this.#unlink(entry.path)
       this.#root.at(entry.path, (name) => {
         if (entry.type === 'link') createReceivedLink(Buffer.from(entry.target, 'latin1'), name)
@@ -131,8 +136,18 @@ export class Mirror {
     if (room !== 'after-deleting') await this.#writeFiles(unwritten, room, read)
     for (const path of obsolete) if (!isInTheWay(path)) await this.#remove(path)
     if (room === 'after-deleting') await this.#writeFiles(unwritten, room, read)
-    for (const entry of entries) if (!this.#edited.has(entry.path)) this.#setAttributes(entry)
+    for (const entry of entries) {
+      await this.#pause()
+      if (!this.#edited.has(entry.path)) this.#setAttributes(entry)
+    }
     return this.#changes
+  }
+
+  /** Lets Ctrl-C through: entries without content involve no waiting. */
+  async #pause(): Promise<void> {
+    if (++this.#steps % STEPS_AT_ONCE !== 0) return
+    await nextTurn()
+    this.#init.signal.throwIfAborted()
   }
 
   /** What the publisher has deleted, each directory after its contents. */
@@ -320,6 +335,7 @@ export class Mirror {
   }
 
   async #remove(path: string): Promise<void> {
+    await this.#pause()
     const found = await this.#find(path)
     if (found === undefined) return
     if (found.stats.isDirectory()) {
@@ -341,7 +357,10 @@ export class Mirror {
     const mode = this.#modeOf(entry, stats) & (isVerified ? 0o777 : stats.mode | 0o700)
     if (mode === (stats.mode & 0o777)) return
     using opened = this.#root.open(entry.path)
-    const setgidAndSticky = fs.fstatSync(opened.fd).isDirectory() ? stats.mode & 0o3000 : 0
+    // The directory's owner may have swapped in a private file.
+    const now = fs.fstatSync(opened.fd)
+    if (now.dev !== stats.dev || now.ino !== stats.ino) return
+    const setgidAndSticky = now.isDirectory() ? stats.mode & 0o3000 : 0
     ifSupported(() => fs.fchmodSync(opened.fd, mode | setgidAndSticky))
   }
 

@@ -1,6 +1,5 @@
 /** `agent get` for a folder. The caller may be root, so everything that the agent sends is verified against the CID again. */
 import { hash, randomBytes, randomUUID } from 'node:crypto'
-import { mkdirSync } from 'node:fs'
 import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { CID } from 'multiformats/cid'
@@ -59,7 +58,8 @@ export async function receiveFolder(
   const sizeBytes = totalBytesOf(filesOf(entries))
   checkSize(artifact.name, sizeBytes, statedBytes)
   new Mounts(path).update()
-  using parent = new Directory(createDestination(to).path)
+  const destination = createDestination(to)
+  using parent = new Directory(destination.path)
   const folder = join(parent.path, artifact.name)
   using _lock = await new Notes('received', folder).lock(`another \`agent get\` is writing to ${folder}`)
   const existing = parent.stat(artifact.name)
@@ -92,10 +92,10 @@ export async function receiveFolder(
     )
 
   const prefix = `.undernet-${hash('sha256', folder).slice(0, 8)}`
-  if (!existing) await removeLeftovers(parent, prefix)
+  if (!existing && !destination.isExposed) await removeLeftovers(parent, prefix)
   const target = existing || update ? artifact.name : `${prefix}${randomBytes(4).toString('hex')}.partial`
   const mode = entries[0]?.type === 'directory' ? entries[0].mode | 0o700 : 0o700
-  if (!existing) parent.at(target, (entry) => mkdirSync(entry, mode))
+  if (!existing) parent.create(target, mode)
   try {
     using root = new Directory(join(parent.path, target))
     const mirror = new Mirror({ root, entries, receipts, onKept, signal })
@@ -119,7 +119,7 @@ export async function receiveFolder(
 async function removeLeftovers(parent: Directory, prefix: string): Promise<void> {
   for (const name of await readdir(parent.path).catch(() => [])) {
     if (!name.startsWith(prefix) || !PARTIAL_PATTERN.test(name)) continue
-    if (parent.stat(name)?.uid === process.getuid?.()) parent.remove(name)
+    if (parent.stat(name)?.uid === process.getuid?.()) parent.remove(name, { isPrivate: true })
   }
 }
 
