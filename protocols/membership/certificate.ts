@@ -241,6 +241,9 @@ export function judgeChain(chain: Chain, by: JudgedBy): Verdict {
   if (!sameBytes(subject, by.subject)) return no('not-yours', 'the certificate belongs to another key')
   const fault = endorsementFault(CERTIFICATE, chain, 'issue') ?? excessOf(certificate, delegation)
   if (fault !== undefined) return fault
+  // Any revocation of that issuer would end it, even one by its own holder that keeps it.
+  if (certificate.renews?.some((one) => one.issued > notBefore + SKEW_MS_MAX))
+    return no('exceeds', 'the certificate renews one that is dated after it')
   if (by.now + SKEW_MS_MAX < notBefore)
     return no('not-yet-valid', `the certificate begins at ${iso(notBefore)}, and it is ${iso(by.now)}`)
   if (by.now >= notAfter) return no('expired', `the certificate expired at ${iso(notAfter)}`)

@@ -1348,3 +1348,10 @@ it('lets a kept member return to its certificate, however many its revoked issue
   for (const { bytes } of founder.net.revocations.list()) kept.takeRevocation(bytes)
   expect(kept.fault()).toBeUndefined()
 })
+
+it('refuses a certificate whose holder would go out by revoking its issuer', () => {
+  const { gate, gateNet, clock, admit } = makeNetwork()
+  const ops = letIn({ ...gate, net: gateNet }, makeHome({ clock }), { name: 'ops' })
+  const renews = [{ issuer: gate.key.publicKey, issued: clock.at + DAY, delegated: clock.at++ }]
+  expect(() => ops.takeChain(admit('ops', {}, ops.self.key, { renews }).chain)).toThrow('dated after it')
+})
