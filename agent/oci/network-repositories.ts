@@ -114,7 +114,8 @@ export class NetworkRepositories implements Repositories {
     const isImage = reference.tag !== undefined && !/^sha\d+-/.test(reference.tag)
     // Only the owner decides who was of use. Others could push the real publishers off that list.
     const noteUse = () => {
-      if (announced?.isOwn === false && isImage && !name.isForAnyone && !name.isForApp) network.tags.noteUse(announced)
+      if (announced && !announced.isOwn && isImage && !name.isForAnyone && !name.isForApp)
+        network.tags.noteUse(announced)
     }
     if (held) {
       noteUse()

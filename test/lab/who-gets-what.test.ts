@@ -157,7 +157,7 @@ describe.each(['closed', 'open'] as const)('of an agent whose open network is of
     expect(whys(attackers['former, revoked'].peerId, 'peer.refused').join()).toMatch(/was revoked/)
     for (const who of ['other network', 'stranger'] as const)
       expect(whys(attackers[who].peerId, 'peer.refused').join(), who).toMatch(/shares no network/)
-    expect(whys(attackers['former, ended'].peerId, 'peer.refused').join()).toMatch(/"ended" expired at/)
+    expect(whys(attackers['former, ended'].peerId, 'peer.refused').join()).toMatch(/certificate expired at/)
   })
 })
 

@@ -99,7 +99,7 @@ it.each([
   const { here, hashPart, statuses } = await privatePath(query)
   const write = vi.spyOn(here.blobs, 'write')
   await statuses(true)
-  expect(write.mock.lastCall?.[3]).toEqual({ isLate: true, network })
+  expect(write.mock.lastCall?.[3]).toEqual({ isLate: true, network, stop: expect.any(Function) })
   expect(here.held.sharedIn('home', hashPart)).toBeUndefined()
   expect(await statuses(false)).toEqual([404])
 })
