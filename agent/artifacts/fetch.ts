@@ -97,7 +97,7 @@ export type FetchArtifactDeps = {
   sizeBytes?: number
   /** The artifact's name, and a callback that labels its blobs. */
   name?: string
-  named?: (digest: Digest, what: string) => void
+  named?: (digest: Digest, what: string, network: string) => void
 }
 
 export type FetchByRefDeps = {
@@ -138,8 +138,10 @@ export async function fetchByRef(
   signal: AbortSignal,
 ): Promise<FetchedArtifact> {
   const { blobs, holdings, fetcher, downloads } = content
-  // Anyone can list the hash of what is here under another name.
-  const named = (digest: Digest, what: string) => blobs.has(digest) || blobs.index.notes.name(digest, what)
+  // Anyone can list the hash of another network's content under another name.
+  const named = (digest: Digest, what: string, network: string) => {
+    if (!blobs.has(digest) || content.isFileIn(digest, network)) blobs.index.notes.name(digest, what)
+  }
   const deps = {
     blobs,
     holdings,
@@ -335,7 +337,7 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
     return sizeBytes
   }
   const { name, named } = deps
-  const note = (wanted: Digest, what: string | undefined) => what !== undefined && named?.(wanted, what)
+  const note = (wanted: Digest, what: string | undefined) => what !== undefined && named?.(wanted, what, deps.network)
   const download = { key: randomUUID(), name: name ?? cid.toString() }
   const disguise = () =>
     new AgentError('corrupt', `${name} is published with the type "${deps.type}", but contains something else`)
