@@ -101,6 +101,7 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
       `Following ${(network !== 'open' && publisher.name) || publisher.peerId}/${first.name}. Keep this running; Ctrl-C stops it.`,
     ),
   )
+  if (network === 'open') terminal.note('It is in the open network, where any stranger can publish.')
   const retries = new Retries(terminal)
   let restedMs = 0
   for (let current: string | undefined; ; ) {
