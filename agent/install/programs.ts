@@ -6,7 +6,9 @@ import { existsSync } from 'node:fs'
 import { delimiter, join } from 'node:path'
 import { parse } from 'smol-toml'
 import { LOW_PORTS_CONF, PACKAGE_LAUNCHER, PODMAN_CONF } from '../config/paths.ts'
-import { withMark } from '../systemd/client-marks.ts'
+import { nixConf } from '../nix/client-conf.ts'
+import { mirroredRegistry, ociConf } from '../oci/client-conf.ts'
+import { markedAddresses, withMark } from '../systemd/client-marks.ts'
 import {
   DNS_UNIT,
   dnsUnit,
@@ -34,7 +36,7 @@ import { type Command, isPackaged, NO_SUCH_UNIT, runCommand } from './machine.ts
 import type { Part } from './manifest.ts'
 import { GATEWAY_ACCESS_FILE } from './podman.ts'
 import type { Root } from './root.ts'
-import { type Asking, checkDnsIsOn, nixConfOf, ociConfOf, serviceConfig } from './said.ts'
+import { type Asking, checkDnsIsOn, nixConfOf, ociConfOf, serviceConfig, urlOf } from './said.ts'
 import { VOLUMES_SERVICE_FILE } from './volumes.ts'
 import { VPN_SERVICE_FILE } from './vpn.ts'
 
@@ -116,13 +118,7 @@ export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promi
   const config = await serviceConfig(root)
   if (part === 'nix') {
     const { url, lines, publicKey } = await nixConfOf(agent, config)
-    const ours = linesInBlock(root.read(NIX_CONF)?.toString('latin1') ?? '') ?? []
-    const isTrusted = ours.some((line) => line.replace(/#.*/, '').split(' ').includes(publicKey))
-    return {
-      wanted: [{ kind: 'block', part, path: NIX_CONF, lines: withMark(url, lines) }],
-      notes: [],
-      ...(!isTrusted && { newKey: publicKey }),
-    }
+    return { wanted: [nixBlock(url, lines)], notes: [], ...(publicKey !== trustedKey(root) && { newKey: publicKey }) }
   }
   if (part === 'dns') {
     checkDnsIsOn(config)
@@ -146,6 +142,36 @@ export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promi
     else if (planned !== undefined) all.wanted.push(planned)
   }
   return all
+}
+
+/**
+ * This version's form of the settings that are there: it adds no address, key or registry. An upgrade falls back on it, since a compromised agent can
+ * refuse to answer or give up its port.
+ */
+export async function refreshedFiles(part: OtherPart, root: Root): Promise<Wanted[]> {
+  const textAt = (path: string) => root.read(path)?.toString('utf8') ?? ''
+  const urlsIn = (path: string) => markedAddresses(textAt(path)).map((address) => `http://${address}`)
+  if (part === 'dns') return []
+  if (part === 'nix') {
+    const [[url], key] = [urlsIn(NIX_CONF), trustedKey(root)]
+    return url && key ? [nixBlock(url, nixConf(`${url}/nix`, key).lines)] : []
+  }
+  const config = await serviceConfig(root)
+  const [url, registries] = [urlOf(config), config.registries.map(mirroredRegistry)]
+  const podmans = registries.filter(({ prefix }) => textAt(PODMAN_CONF).includes(`prefix = ${JSON.stringify(prefix)}`))
+  return [...ociConf('podman', url, podmans).files, ...ociConf('containerd', url, registries).files]
+    .filter(({ path }) => urlsIn(path).includes(url))
+    .map(({ path, lines }) => wholeFile(part, path, withMark(url, lines)))
+}
+
+/** The key in our block of nix.conf. */
+function trustedKey(root: Root): string | undefined {
+  const ours = linesInBlock(root.read(NIX_CONF)?.toString('latin1') ?? '') ?? []
+  return /^extra-trusted-public-keys = (\S+)/m.exec(ours.join('\n'))?.[1]
+}
+
+function nixBlock(url: string, lines: readonly string[]): Wanted {
+  return { kind: 'block', part: 'nix', path: NIX_CONF, lines: withMark(url, lines) }
 }
 
 export function dnsFiles(root: Root): Wanted[] {

@@ -98,7 +98,8 @@ export function checkDnsIsOn(config: Config): void {
   fixed('dns', config.dns)
 }
 
-function urlOf(config: Config): string {
+/** @throws {AgentError} `failed` if the configuration has no fixed address */
+export function urlOf(config: Config): string {
   return `http://${String(http.show(fixed('http', config.http)))}`
 }
 

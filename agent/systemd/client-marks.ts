@@ -26,7 +26,7 @@ export function withMark(url: string, lines: readonly string[]): string[] {
   return [`${MARK}${hostname}:${port || 80}`, ...lines]
 }
 
-function markedAddresses(text: string): string[] {
+export function markedAddresses(text: string): string[] {
   return text.split('\n').flatMap((line) => (line.startsWith(MARK) ? line.slice(MARK.length) : []))
 }
 

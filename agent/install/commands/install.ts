@@ -40,7 +40,15 @@ import {
 } from '../podman.ts'
 import { takenPorts, unheldPort } from '../ports.ts'
 import { runningProgram } from '../program.ts'
-import { commandsFor, filesOf, isHere, OTHER_PARTS, type OtherPart, restartPrograms } from '../programs.ts'
+import {
+  commandsFor,
+  filesOf,
+  isHere,
+  OTHER_PARTS,
+  type OtherPart,
+  refreshedFiles,
+  restartPrograms,
+} from '../programs.ts'
 import { Root } from '../root.ts'
 import { accountOf, hasUser, oldTrees, runOnService, serviceState, startCommands } from '../service.ts'
 import { applyUndo } from '../undo.ts'
@@ -212,7 +220,7 @@ async function installAgent(
   const say = (...lines: string[]) => void (session.isJson || session.terminal.print(...lines))
   const shown = options.verbose ? shownSteps(steps) : summarized(shownSteps(steps))
   if (options.dryRun) return say(...planLines(shown, commands))
-  if (steps.some(({ action }) => action !== 'same' && action !== 'keep') || commands.length > 0) manifest.begin('agent')
+  if (changedBy(steps).length > 0 || commands.length > 0) manifest.begin('agent')
   // The agent can make its start fail, and the next run must still restart the helpers.
   for (const part of ['volumes', 'vpn'] as const) if (isNewProgram(work) && manifest.has(part)) manifest.begin(part)
   // If this run fails, the next one is no longer the first.
@@ -290,6 +298,8 @@ async function installParts(wantsNames: boolean, images: string | undefined, wor
 async function installPart(part: OtherPart, work: Work, question?: string): Promise<void> {
   const { session, options, root, manifest, client } = work
   const { terminal, isJson } = session
+  const isUpdate = question === undefined && !options[part]
+  const plan = (wanted: readonly Wanted[]) => planPart(part, wanted, work)
   let files: Awaited<ReturnType<typeof filesOf>>
   // An update of the resolver's files names no new address, and a preview may come before the service exists.
   const needsPort = !(part === 'dns' && manifest.has(part) && !options.dns) && (!options.dryRun || hasService())
@@ -298,23 +308,23 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
     unheld = needsPort ? await unheldPort(part, root, runCommand) : undefined
     if (unheld) throw unheld
     files = await filesOf(part, client, root)
+    if (isUpdate && files.newKey !== undefined && changedBy(plan(files.wanted)).length > 0)
+      throw new AgentError('failed', `the agent has a new signing key, ${files.newKey}`, {
+        next: 'Make sure that you expected that.',
+      })
   } catch (error) {
     if (!(error instanceof AgentError) || (unheld && options[part])) throw error
     // Skip the part silently if it was only going to be offered.
-    if (question === undefined)
-      terminal.note(`agent: skipped --${part}: ${error.message}`, `       ${error.next ?? ''} Then: ${MORE[part]}`)
-    return
+    if (question !== undefined) return
+    files = { wanted: isUpdate ? await refreshedFiles(part, root).catch(() => []) : [], notes: [] }
+    const outcome = files.wanted.length === 0 ? `skipped --${part}` : `only the existing --${part} settings are updated`
+    terminal.note(`agent: ${outcome}: ${error.message}`, `       ${error.next ?? ''} Then: ${MORE[part]}`)
+    if (files.wanted.length === 0) return
   }
-  const planned = planChanges(files.wanted, root, manifest, options.force)
-  const steps = options[part] ? planned : withoutTakenOut(planned, manifest)
-  const changed = steps.filter(({ action }) => action !== 'same' && action !== 'keep').map(({ wanted }) => wanted.path)
+  const steps = plan(files.wanted)
+  const changed = changedBy(steps)
   const commands = commandsFor(manifest.isUnfinished(part) ? files.wanted.map(({ path }) => path) : changed)
   if (question !== undefined && changed.length === 0) return
-  if (question === undefined && !options[part] && changed.length > 0 && files.newKey !== undefined)
-    return terminal.note(
-      `agent: skipped --${part}: the agent has a new signing key, ${files.newKey}`,
-      `       If you expected that: ${MORE[part]}`,
-    )
   const isBrief = part === 'dns' && !options.verbose && changed.length === steps.length
   if (!isJson) terminal.print(...(isBrief ? [DNS_SUMMARY] : planLines(shownSteps(steps), commands)))
   noteKept(steps, work)
@@ -329,14 +339,21 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
   terminal.note(...(await restartPrograms(commands)))
 }
 
+/** Unless the command names the part, what the user has removed stays removed. */
+function planPart(part: Exclude<Part, 'agent'>, wanted: readonly Wanted[], { options, root, manifest }: Work): Step[] {
+  const planned = planChanges(wanted, root, manifest, options.force)
+  return options[part] ? planned : withoutTakenOut(planned, manifest)
+}
+
+function changedBy(steps: readonly Step[]): string[] {
+  return steps.filter(({ action }) => action !== 'same' && action !== 'keep').map(({ wanted }) => wanted.path)
+}
+
 /** Sets up the Podman that runs the agent's containers. Without --run, only updates its files. */
 async function installPodman(work: Work): Promise<void> {
   const { options, root, manifest } = work
   const isUnfinished = manifest.isUnfinished('run')
-  const plan = () => {
-    const planned = planChanges(podmanFiles(root), root, manifest, options.force)
-    return options.run ? planned : withoutTakenOut(planned, manifest)
-  }
+  const plan = () => planPart('run', podmanFiles(root), work)
   let steps = plan()
   noteKept(steps, work)
   if (!options.run && !isUnfinished && shownSteps(steps).every(({ action }) => action === 'keep')) return
@@ -388,8 +405,7 @@ async function installVpn(work: Work): Promise<void> {
 /** Plans a helper's files, and marks the installation as unfinished if any of them changes. */
 function beginHelper(part: 'volumes' | 'vpn', files: readonly Wanted[], work: Work) {
   const { options, root, manifest } = work
-  const planned = planChanges(files, root, manifest, options.force)
-  const steps = options[part] ? planned : withoutTakenOut(planned, manifest)
+  const steps = planPart(part, files, work)
   noteKept(steps, work)
   const isChanged = manifest.isUnfinished(part) || shownSteps(steps).some(({ action }) => action !== 'keep')
   if (!options.dryRun && isChanged) {

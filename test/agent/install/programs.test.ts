@@ -5,7 +5,7 @@ import { describe, expect, it } from 'vitest'
 import { withBlock } from '../../../agent/install/block.ts'
 import { planChanges } from '../../../agent/install/change.ts'
 import { Manifest } from '../../../agent/install/manifest.ts'
-import { commandsFor, containerdConf, filesOf } from '../../../agent/install/programs.ts'
+import { commandsFor, containerdConf, filesOf, refreshedFiles } from '../../../agent/install/programs.ts'
 import { Root } from '../../../agent/install/root.ts'
 import { type Asking, dnsConfOf, nixConfOf, ociConfOf } from '../../../agent/install/said.ts'
 import { dnsConf } from '../../../agent/names/client-conf.ts'
@@ -108,6 +108,21 @@ describe('filesOf', () => {
     for (const part of ['nix', 'dns'] as const)
       await expect(filesOf(part, agent, new Root(tree.directory))).rejects.toThrow(/no fixed port/)
   })
+})
+
+it('an upgrade that cannot rely on the agent updates the settings, but adds no key, registry or address', async () => {
+  using tree = new Tree()
+  const [root, mark] = [new Root(tree.directory), `${MARK}127.0.0.1:7478`]
+  expect([await refreshedFiles('nix', root), await refreshedFiles('containers', root)]).toEqual([[], []])
+  tree.put('etc/nix/nix.conf', withBlock('', [mark, `extra-trusted-public-keys = ${KEY}`]))
+  expect(await refreshedFiles('nix', root)).toMatchObject([{ lines: [mark, ...nixConf(`${URL}/nix`, KEY).lines] }])
+  tree.put('etc/undernet/agent.toml', 'registries = ["https://old.example", "https://new.example"]\n')
+  tree.put('etc/containers/registries.conf.d/undernet.conf', `${mark}\nprefix = "old.example"\n`)
+  const files = await refreshedFiles('containers', root)
+  expect(files).toMatchObject([{ text: expect.stringContaining('127.0.0.1:7478/old.example') }])
+  expect(JSON.stringify(files)).not.toContain('new.example')
+  tree.put('etc/undernet/agent.toml', 'http = "127.0.0.1:8000"\n')
+  expect(await refreshedFiles('containers', root)).toEqual([])
 })
 
 describe('what an agent says for the configuration of others', () => {
