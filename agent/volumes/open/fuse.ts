@@ -254,8 +254,9 @@ function initReply(request: Buffer): Buffer {
 }
 
 /** `fuse_attr`. A link count of 1 tells `find` that it says nothing about subdirectories. */
-function attributes(id: bigint, { mode, sizeBytes, modifiedMs }: Entry): Buffer {
+function attributes(id: bigint, { mode, sizeBytes: statedBytes, modifiedMs, target = '' }: Entry): Buffer {
   const type = mode & fs.S_IFMT
+  const sizeBytes = type === fs.S_IFLNK ? target.length : statedBytes
   const permissions = type === fs.S_IFLNK ? 0o777 : (mode & 0o755) | (type === fs.S_IFDIR ? 0o500 : 0o400)
   const seconds = BigInt(Math.floor(modifiedMs / 1_000))
   const nanoseconds = (modifiedMs % 1_000) * 1e6

@@ -1,5 +1,5 @@
 /**
- * Makes an untrusted tree behave like a snapshot: entries are well formed and listed once, and a path stays what it first was. Otherwise a holder or
+ * Makes an untrusted tree behave like a snapshot: entries are well formed and listed once, a listed directory gains none, and a path stays what it first was. Otherwise a holder or
  * a compromised agent could show `cp` a link and then a file under one name, and so read or write any file as the user who copies.
  */
 import { hash, randomUUID } from 'node:crypto'
@@ -13,6 +13,8 @@ import type { Entry } from '../disk/disks.ts'
 const PAGES_MAX = 2 ** 18
 /** Without a secret, anyone could find two paths with the same id, and make one stand for the other. */
 const SALT = randomUUID()
+/** Sorts after every name. */
+const END = '\u0100'
 
 /** Paths are components joined by `/`, as latin1, and empty for the root. A method rejects with `not-allowed` for EACCES; anything else is EIO. */
 export type Tree = {
@@ -28,14 +30,21 @@ export class SteadyTree implements Tree, Disposable {
   readonly #db = new DatabaseSync('')
   readonly #select: StatementSync
   readonly #insert: StatementSync
+  readonly #selectListed: StatementSync
+  readonly #extendListed: StatementSync
 
   constructor(tree: Tree) {
     this.read = tree.read.bind(tree)
     this.#tree = tree
     this.#db.exec(`PRAGMA journal_mode = MEMORY; PRAGMA max_page_count = ${PAGES_MAX};
-      CREATE TABLE seen (id INTEGER PRIMARY KEY, mode INTEGER, sizeBytes INTEGER, modifiedMs INTEGER, target TEXT) STRICT`)
+      CREATE TABLE seen (id INTEGER PRIMARY KEY, mode INTEGER, sizeBytes INTEGER, modifiedMs INTEGER, target TEXT) STRICT;
+      CREATE TABLE listed (id INTEGER PRIMARY KEY, last TEXT NOT NULL) STRICT`)
     this.#select = this.#db.prepare('SELECT mode, sizeBytes, modifiedMs, target FROM seen WHERE id = ?')
     this.#insert = this.#db.prepare('INSERT INTO seen VALUES (?, ?, ?, ?, ?)')
+    this.#selectListed = this.#db.prepare('SELECT last FROM listed WHERE id = ?')
+    this.#extendListed = this.#db.prepare(
+      'INSERT INTO listed VALUES (?, ?) ON CONFLICT DO UPDATE SET last = max(last, excluded.last)',
+    )
   }
 
   /** Does not ask for a path that has been listed, since programs take a failed `lstat` to mean that it is no link. */
@@ -45,7 +54,9 @@ export class SteadyTree implements Tree, Disposable {
     if (seen !== undefined) return seen
     checkLength(path)
     const said = await this.#tree.stat(path)
-    return said === null ? null : this.#first(id, parseAs(fileEntry, said))
+    const slash = path.lastIndexOf('/')
+    const isListed = path !== '' && path.slice(slash + 1) <= this.#lastListed(path.slice(0, Math.max(slash, 0)))
+    return said === null || isListed ? (this.#seen(id, '') ?? null) : this.#first(id, parseAs(fileEntry, said))
   }
 
   async list(path: string, after: string | undefined): ReturnType<Tree['list']> {
@@ -54,7 +65,15 @@ export class SteadyTree implements Tree, Disposable {
     const entries = parseAs(fileEntries, said.entries)
     if (!isInOrder(entries, after) || (said.more && entries.length === 0))
       throw new AgentError('corrupt', 'the directory has invalid or repeated names')
-    return { entries: entries.map((one) => this.#first(idOf(childOf(path, one.name)), one)), more: said.more }
+    const last = this.#lastListed(path)
+    const steady = entries.map((one) => {
+      const id = idOf(childOf(path, one.name))
+      const entry = one.name <= last ? this.#seen(id, one.name) : this.#first(id, one)
+      if (entry === undefined) throw new AgentError('corrupt', 'the directory has gained an entry')
+      return entry
+    })
+    this.#extendListed.run(idOf(path), said.more ? (entries.at(-1)?.name ?? '') : END)
+    return { entries: steady, more: said.more }
   }
 
   [Symbol.dispose](): void {
@@ -70,6 +89,11 @@ export class SteadyTree implements Tree, Disposable {
       this[Symbol.dispose]()
       throw error
     }
+  }
+
+  /** Listings start at the beginning, so every name up to this one is known. */
+  #lastListed(directory: string): string {
+    return (this.#selectListed.get(idOf(directory))?.last as string | undefined) ?? ''
   }
 
   #first(id: bigint, entry: Entry): Entry {

@@ -79,6 +79,15 @@ describe('a lying tree', () => {
     await expect(steady.list('', undefined)).rejects.toThrow(Object.keys(wrong)[0])
   })
 
+  it.each([true, false])('cannot add a link to what it has listed (more: %s)', async (more) => {
+    const entries = [entry('g')]
+    using steady = new SteadyTree({ ...tree, stat: async () => LINK, list: async () => ({ entries, more }) })
+    await steady.list('d', undefined)
+    entries.unshift(LINK)
+    await expect(steady.list('d', undefined)).rejects.toThrow('gained an entry')
+    expect([await steady.stat('d/f'), await steady.stat('d/\xff')]).toEqual([null, more ? LINK : null])
+  })
+
   it('cannot deny a link that it has listed', async () => {
     using steady = listing([...MANY.slice(0, 511), LINK])
     for (let nth = 0; nth < 4; nth++) await steady.list(`d${nth}`, undefined)
