@@ -104,7 +104,12 @@ export class Mirror {
   /** The caller finishes the receipts afterwards. Deletions come last, unless they make way or room for something. */
   async update(read: ReadBlobs): Promise<Changes> {
     const { entries, receipts } = this.#init
-    for (const path of receipts.paths()) if (receipts.isPending(path)) this.#unlink(partialOf(path))
+    for (const path of receipts.paths().filter((one) => receipts.isPending(one))) {
+      await this.#pause()
+      this.#unlink(partialOf(path))
+      // Otherwise a publisher could add any number, by listing new files and never sending them.
+      if (this.#root.stat(path) === undefined) receipts.forget(path)
+    }
     const steps = await this.#plan()
     for (const path of this.#edited) this.#init.onKept({ path: pathText(path) })
     const replaced = new Set(steps.map(({ entry }) => entry.path))
@@ -179,7 +184,7 @@ export class Mirror {
     // Whoever opens a file outside a closed directory can go on reading it inside.
     if (this.#reachOf(from.path) !== this.#reachOf(entry.path)) return false
     try {
-      this.#rename(from.path, entry.path)
+      this.#root.rename(from.path, entry.path)
     } catch (error) {
       if ((error as NodeJS.ErrnoException).code === 'EXDEV') return false
       throw error
@@ -311,7 +316,7 @@ export class Mirror {
       fs.closeSync(fd)
     }
     this.#makeWay(entry.path, found)
-    this.#rename(partialOf(entry.path), entry.path)
+    this.#root.rename(partialOf(entry.path), entry.path)
     this.#changes.written++
   }
 
@@ -322,7 +327,7 @@ export class Mirror {
     if (!stats.isDirectory() && this.#isReplaceable(path, found)) return true
     // Under a name that has a receipt, it would pass for the publisher's.
     const movedTo = keptNameOf(path, (other) => this.#root.stat(other) !== undefined || this.#init.receipts.has(other))
-    this.#rename(path, movedTo)
+    this.#root.rename(path, movedTo)
     this.#init.onKept({ path: pathText(path), movedTo: pathText(movedTo) })
     return false
   }
@@ -378,10 +383,6 @@ export class Mirror {
     const mayWiden =
       type === 'file' && !this.#init.receipts.isAdopted(path) && before !== undefined && present === applied(before)
     return mayWiden ? applied(mode) : applied(mode) & (present | 0o700)
-  }
-
-  #rename(from: string, to: string): void {
-    this.#root.rename(from, to)
   }
 
   #unlink(path: string): void {

@@ -78,6 +78,10 @@ export class Receipts {
     return this.#receipts.get(path)?.isAdopted === true
   }
 
+  forget(path: string): void {
+    this.#receipts.delete(path)
+  }
+
   begin(entries: readonly Entry[]): void {
     for (const entry of entries) {
       const receipt = this.#receipts.get(entry.path)

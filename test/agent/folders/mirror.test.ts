@@ -97,6 +97,17 @@ it('a scan may skip an unreadable path only if it is known to be new', async () 
 })
 
 describe('a mirror', () => {
+  it('keeps no receipts for files that never arrived', async () => {
+    using root = fresh()
+    for (const name of ['x', 'y', 'z']) {
+      const entries = treeOf(['out']).map((entry) => ({ ...entry, path: entry.path && name }))
+      await expect(update(root, entries)).rejects.toThrow('unavailable')
+    }
+    const receipts = new Receipts(root.path, 'nas')
+    receipts.load()
+    expect(receipts.paths()).toEqual(['z'])
+  })
+
   it('ends up as the last tree whatever failed before, and touches nothing outside', async () => {
     const before = outsideTimes()
     const property = fc.asyncProperty(fc.array(round, { maxLength: 3 }), tree, async (rounds, last) => {
