@@ -33,6 +33,8 @@ export type Flow = {
   readonly rule?: string
   /** For an outgoing flow: whether the peer may still serve it. A peer that has lost that right would not reset the flow itself. */
   readonly mayServe?: () => boolean
+  /** For an outgoing flow: the local account that opened it. */
+  readonly account?: number
   readonly stream: {
     readonly sentBytes: number
     readonly receivedBytes: number
@@ -152,13 +154,26 @@ export class Flows implements Disposable {
     }, 'the member may no longer serve this connection')
     for (const [flow, askedMs] of this.#busy)
       if (now - askedMs > CHECK_MS && flow.stream.heldBytes === 0) this.#busy.delete(flow)
-    let held = this.#flows.values().reduce((sum, { stream }) => sum + stream.heldBytes, 0)
-    if (held <= HELD_BYTES_MAX) return
-    for (const { stream, service, node } of this.list().sort((a, b) => b.stream.heldBytes - a.stream.heldBytes)) {
+    this.#freeBuffers()
+  }
+
+  /** Resets the fullest tunnel of the user or member that holds the most, since many small buffers would otherwise displace another's large one. */
+  #freeBuffers(): void {
+    const heldBy = (flows: Flow[]) => flows.reduce((sum, { stream }) => sum + stream.heldBytes, 0)
+    let excessBytes = heldBy(this.list()) - HELD_BYTES_MAX
+    if (excessBytes <= 0) return
+    const fullestLast = this.list().sort((a, b) => a.stream.heldBytes - b.stream.heldBytes)
+    const byOpener = Map.groupBy(fullestLast, (flow) => (flow.direction === 'in' ? flow.peerId : flow.account))
+    const openers = Array.from(byOpener.values(), (flows) => ({ flows, bytes: heldBy(flows) }))
+    while (excessBytes > 0) {
+      const most = openers.reduce((one, other) => (other.bytes > one.bytes ? other : one))
+      const flow = most.flows.pop()
+      if (flow === undefined) return
+      const { stream, service, node } = flow
       this.#log.warn({ service, node, heldBytes: stream.heldBytes }, 'tunnel.buffers_full')
-      held -= stream.heldBytes
+      excessBytes -= stream.heldBytes
+      most.bytes -= stream.heldBytes
       stream.destroy(new Error('the application is not reading its data, and the tunnel buffers are full'))
-      if (held <= HELD_BYTES_MAX) return
     }
   }
 

@@ -275,11 +275,23 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     return async (routed, instance, signal) => {
       const { network, service, peerId, node } = instance
       const share = this.#shareOf(instance, client)
-      const { tunnel, stream } = await this.shares.open(share, signal, (limited) =>
-        open(routed, instance, withTimeout(OPEN_MS_MAX, limited)),
-      )
+      const { tunnel, stream, account } = await this.shares.open(share, signal, async (limited, account) => ({
+        ...(await open(routed, instance, withTimeout(OPEN_MS_MAX, limited))),
+        account,
+      }))
       const [{ path }, mayServe] = [tunnel, () => routed.mayOffer(instance)]
-      this.#options.flows.add({ direction: 'out', network, service, peerId, node, carrier, path, stream, mayServe })
+      this.#options.flows.add({
+        direction: 'out',
+        network,
+        service,
+        peerId,
+        node,
+        carrier,
+        path,
+        stream,
+        mayServe,
+        account,
+      })
       return tunnel
     }
   }

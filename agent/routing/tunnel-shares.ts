@@ -62,7 +62,7 @@ export class TunnelShares {
   async open<T extends { stream: Stream }>(
     share: Share,
     signal: AbortSignal,
-    open: (signal: AbortSignal) => Promise<T>,
+    open: (signal: AbortSignal, account: number) => Promise<T>,
   ): Promise<T> {
     const slot = await this.#take(share, signal)
     try {
@@ -94,7 +94,7 @@ export class TunnelShares {
   async #inTurn<T>(
     { peerId, service, client, account }: Slot,
     signal: AbortSignal,
-    open: (signal: AbortSignal) => Promise<T>,
+    open: (signal: AbortSignal, account: number) => Promise<T>,
   ): Promise<T> {
     using stack = new DisposableStack()
     stack.defer(await this.#pending.take(`${account} ${peerId} ${service}`, signal))
@@ -103,7 +103,7 @@ export class TunnelShares {
     if (client !== undefined) await takeTurn(client)
     signal.throwIfAborted()
     stack.adopt(setTimeout(free, OPENING_MS_MAX), clearTimeout)
-    return await open(signal)
+    return await open(signal, account)
   }
 
   async #take(share: Share, signal: AbortSignal): Promise<Slot> {

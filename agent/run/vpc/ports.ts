@@ -74,11 +74,18 @@ export class Ports implements AsyncDisposable {
   async open(peerId: string, request: PortRequest, signal: AbortSignal, client?: Socket): Promise<Duplex> {
     const { network, router } = this.#deps
     if (peerId === network.self) return await this.#connect(request, signal)
-    const open = async (limited: AbortSignal) => ({ stream: await this.#openRemote(peerId, request, limited) })
+    const open = async (limited: AbortSignal, account: number) => ({
+      stream: await this.#openRemote(peerId, request, account, limited),
+    })
     return (await router.dialer.shares.open({ peerId, client }, signal, open)).stream
   }
 
-  async #openRemote(peerId: string, request: PortRequest, signal: AbortSignal): Promise<TunnelStream | CreditStream> {
+  async #openRemote(
+    peerId: string,
+    request: PortRequest,
+    account: number,
+    signal: AbortSignal,
+  ): Promise<TunnelStream | CreditStream> {
     const { network } = this.#deps
     const tunnel = new TunnelStream(await network.scope.openStream(peerId, PORT_PROTOCOL, signal))
     try {
@@ -88,7 +95,12 @@ export class Ports implements AsyncDisposable {
       if (answer.error !== undefined)
         throw new AgentError(answer.error === 'refused' ? 'not-allowed' : 'failed', answer.why || answer.error)
       const mayServe = () => mayHost(network, peerId, request.app)
-      return this.#begin(tunnel, credit && answer.credit === true, { direction: 'out', peerId, mayServe }, request)
+      return this.#begin(
+        tunnel,
+        credit && answer.credit === true,
+        { direction: 'out', peerId, mayServe, account },
+        request,
+      )
     } catch (error) {
       tunnel.destroy(error as Error)
       throw error
@@ -174,7 +186,7 @@ export class Ports implements AsyncDisposable {
   #begin(
     tunnel: TunnelStream,
     hasCredit: boolean,
-    way: Pick<Flow, 'direction' | 'peerId' | 'rule' | 'mayServe'>,
+    way: Pick<Flow, 'direction' | 'peerId' | 'rule' | 'mayServe' | 'account'>,
     { app: service, port }: PortRequest,
   ): TunnelStream | CreditStream {
     const { network, router } = this.#deps
