@@ -133,13 +133,13 @@ function advertiseByRange(pubsub: GossipSub, connections: GossipSubComponents['c
  * grafted between those two steps (up to a heartbeat after connecting) would miss them.
  */
 function offerRecent(pubsub: GossipSub, { peerId, topic }: MeshPeer): void {
-  const { gossip, mcache } = pubsub as unknown as Internals
+  const insides = pubsub as unknown as Internals
   const messageIDs =
-    mcache
+    insides.mcache
       .getGossipIDs(new Set([topic]))
       .get(topic)
       ?.slice(-OFFERED_MAX) ?? []
-  if (messageIDs.length > 0) gossip.set(peerId, [...(gossip.get(peerId) ?? []), { topicID: topic, messageIDs }])
+  if (messageIDs.length > 0) insides.pushGossip(peerId, { topicID: topic, messageIDs })
 }
 
 /** What Topic needs of gossipsub. */
@@ -253,5 +253,5 @@ type Internals = {
   fastMsgIdCache: { entries: Map<string, unknown> }
   mcache: { getGossipIDs(topics: Set<string>): Map<string, Uint8Array[]> }
   /** Goes out with the next message to the peer, or at the next heartbeat. */
-  gossip: Map<string, { topicID: string; messageIDs: Uint8Array[] }[]>
+  pushGossip(peerId: string, ihave: { topicID: string; messageIDs: Uint8Array[] }): void
 }

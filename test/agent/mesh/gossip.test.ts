@@ -1,9 +1,11 @@
 /** Topics over real hosts on loopback: what is passed on, what is not, and what a late comer gets. */
 import { randomBytes } from 'node:crypto'
+import type { GossipSub } from '@libp2p/gossipsub'
 import type { Stream } from '@libp2p/interface'
 import { describe, expect, test, vi } from 'vitest'
 import { MESSAGE_BYTES_MAX, Topic, type Validate } from '../../../agent/mesh/gossip.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
+import { limitRelayed } from '../../../agent/mesh/limits/gossip-output.ts'
 import { join, pubsubOf, quiet, startHost, until } from './nodes.ts'
 
 function take(host: Host, validate: Validate = () => 'accept') {
@@ -49,6 +51,19 @@ test('the open network advertises a message to a peer although another range has
     insides.doEmitGossip('/test/topic', peerIds, [randomBytes(32)])
     expect([insides.gossip.has(b.peerId), insides.gossip.size]).toEqual([true, 15])
     insides.gossip.clear()
+  }
+})
+
+test('the ids that a grafted peer is offered count as relayed traffic', async () => {
+  const { a, b, bothHear } = await gossiping()
+  await bothHear()
+  const mayRelay = vi.fn<() => boolean>().mockReturnValueOnce(false).mockReturnValue(true)
+  const pubsub = pubsubOf(a) as GossipSub
+  limitRelayed(pubsub, mayRelay)
+  for (const isOffered of [false, true]) {
+    insidesOf(a).gossip.clear()
+    pubsub.dispatchEvent(new CustomEvent('gossipsub:graft', { detail: { peerId: b.peerId, topic: '/test/topic' } }))
+    expect(insidesOf(a).gossip.has(b.peerId)).toBe(isOffered)
   }
 })
 
