@@ -19,6 +19,7 @@ import {
   askRenewal,
   handOver,
   isCutShort,
+  POSTDATED_MS_MAX,
   RENEWAL_PROTOCOL,
   SHORTENED_MS_MIN,
 } from '../../protocols/membership/renewal.ts'
@@ -195,7 +196,7 @@ export class Renewal implements AsyncDisposable {
     try {
       if (this.#takeOwn(reasons)) return
       const asked = this.#candidates().slice(0, ASKED_MAX)
-      // A node that was restored from a backup has forgotten its later issuers. Rather than expire, it asks again and believes the answer.
+      // A node that was restored from a backup has forgotten its later issuers, and a clock may be slow. Rather than expire, it asks again and believes the answer.
       const isUrgent = before.statement.notAfter - this.#now() < SHORTENED_MS_MIN
       const firstRound = asked.length
       for (const [nth, peerId] of asked.entries()) {
@@ -203,7 +204,7 @@ export class Renewal implements AsyncDisposable {
         try {
           const chain = await this.#with(peerId, this.#stopping.signal, askRenewal)
           const harm = this.#harmOf(chain, { isLastResort })
-          if (harm === 'dependent' && isUrgent && !isLastResort) asked.push(peerId)
+          if ((harm === 'dependent' || harm === 'postdated') && isUrgent && !isLastResort) asked.push(peerId)
           if (harm === undefined && this.#take(chain)) return
           reasons.push(`${peerId} returned an unusable certificate: ${harm ?? 'it does not expire later'}`)
         } catch (error) {
@@ -338,6 +339,7 @@ export class Renewal implements AsyncDisposable {
     const isDemoted = ![undefined, invitedAs(own.statement)].includes(invitedAs(chain.statement))
     if (chain.statement.name !== own.statement.name || isDemoted) return 'renamed'
     if (isCutShort(chain, own, this.#now())) return 'shortened'
+    if (!isLastResort && chain.statement.notBefore > this.#now() + POSTDATED_MS_MAX) return 'postdated'
     // It could list any key there, whose revocation would one day shut the root key out.
     if (membership.rootKey !== 'absent' && chain.statement.renews !== undefined) return 'dependent'
     if (!isLastResort && addsIssuer(chain, membership.chainsHeld(), this.#now())) return 'dependent'

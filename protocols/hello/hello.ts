@@ -459,8 +459,9 @@ function judgeAll(
     const ownEnd = revocations.against({ key: party.key.publicKey, chain: own.chain })
     if ('fault' in verdict) {
       const isRevoked = verdict.fault === 'revoked' || verdict.fault === 'issuer-revoked'
-      const end = isRevoked ? revocations.against({ key: peer, chain }) : undefined
       const isUntimely = verdict.fault === 'not-yet-valid' || verdict.fault === 'expired'
+      // The issuer chose the dates, so they must not keep its revocation from the holder.
+      const end = isRevoked || isUntimely ? revocations.against({ key: peer, chain }) : undefined
       faults.push({ network, ...verdict, ...(end && cite(end, revocations)), ...(isUntimely && { untimely: chain }) })
     } else if (ownEnd === undefined) members.push(verdict.member)
     else

@@ -7,11 +7,13 @@ import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { WireError } from '../error.ts'
 import type { Frames } from '../frame.ts'
 import { CHAIN_BYTES_MAX, type Chain, decodeChain } from './certificate.ts'
-import { sameBytes } from './statement.ts'
+import { SKEW_MS_MAX, sameBytes } from './statement.ts'
 
 export const RENEWAL_PROTOCOL = '/undernet/renewal/1'
 /** The least that is left of a shortened lifetime: enough to find another issuer, or to notice the warning. */
 export const SHORTENED_MS_MIN = 7 * 24 * 3_600_000
+/** A certificate that used up the whole allowance for clocks would cut its holder off from every member whose clock is slightly slower. */
+export const POSTDATED_MS_MAX = SKEW_MS_MAX / 2
 /** A chain plus encoding overhead. */
 const MESSAGE_BYTES_MAX = CHAIN_BYTES_MAX + 128
 

@@ -237,6 +237,13 @@ describe("a delegate's certificate", () => {
     expect(await hand({ labels: { role: 'admin', zone: 'a' } })).toBe(true)
   })
 
+  it('may not begin so late that members with slower clocks would refuse it', async () => {
+    const { b, hand } = await startDelegate(30)
+    await startRenewal(b)
+    await expect(hand({ notBefore: b.home.clock.now() + 9 * 60_000 })).rejects.toThrow('postdated')
+    expect(await hand({ notBefore: b.home.clock.now() + 4 * 60_000 })).toBe(true)
+  })
+
   it('cannot keep the root from renewing, by naming invented issuers', async () => {
     const { founder, b, sign } = await startDelegate(30)
     const renews = [1, 2, 3, 4].map((nth) => ({ issuer: new Uint8Array(32).fill(nth), issued: 1, delegated: 1 }))

@@ -177,6 +177,19 @@ describe('those who are no members any more', () => {
     expect(pi.revocations(network.id).faultOf({ key: key.publicKey, chain })).toBe('issuer-revoked')
   })
 
+  it.each(['dials', 'listens'])('tell one that %s of its issuer’s revocation, whatever its dates', async (role) => {
+    const network = new TestNetwork()
+    const [gate, key] = [makeKey(), makeKey()]
+    const times = { issued: NOW, notBefore: NOW + HOUR / 4, notAfter: NOW + HOUR }
+    const chain = network.certify(key.publicKey, times, gate, network.delegate(gate.publicKey))
+    const [pi, nas] = [new TestParty(key).join(network, chain), network.member()]
+    pi.now = () => NOW + HOUR / 4
+    pi.known.set(hex(network.id), new Revocations(network.id))
+    network.revoke(gate.publicKey, { scope: 'issuer' })
+    await (role === 'dials' ? converse(pi, nas) : converse(nas, pi))
+    expect(pi.revocations(network.id).faultOf({ key: key.publicKey, chain })).toBe('issuer-revoked')
+  })
+
   it('and strangers are handed no revocation, whatever they know of the network', async () => {
     const network = new TestNetwork()
     const [gone, member, thief] = [makeKey(), network.member(), new TestParty()]
