@@ -16,7 +16,16 @@ export function rootFor(membership: Membership, does: string): Issuing {
 export function way(membership: Membership, right: Right): Issuing {
   const found = membership.can(right)
   if (found !== undefined) return found
+  checkNotRevoked(membership)
   throw missingRight(right, membership.name, membership.self.name, delegationOf(membership))
+}
+
+/** @throws {AgentError} `not-allowed` */
+export function checkNotRevoked({ revocations, self, name }: Membership): void {
+  if (!revocations.isRevoked(self.key)) return
+  throw new AgentError('not-allowed', `this machine was revoked from "${name}", so it cannot invite or manage others`, {
+    next: '`agent status` shows what to do.',
+  })
 }
 
 /** For a node that cannot sign statements of labels. */

@@ -29,7 +29,7 @@ import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
 import type { Database } from '../state/database.ts'
-import { cannotChangeLabels, rootFor, valid, way } from './authority.ts'
+import { cannotChangeLabels, checkNotRevoked, rootFor, valid, way } from './authority.ts'
 import { copied, type Held, originOf, remaining, vouchersFor } from './copied-claims.ts'
 import { boundTo, checkPolicySigner, keepingDate, keptByDelegate } from './exemptions.ts'
 import { FormerLabels } from './former-labels.ts'
@@ -96,7 +96,6 @@ export type RevocationWish = {
   readonly shown?: ReadonlyMap<string, Labels> | undefined
 }
 
-/** A revocation without its issuer and time. */
 type Claims = Wanted & { readonly isRename?: boolean }
 
 type Stated = { readonly changes: LabelChanges; readonly by: Issuing }
@@ -190,14 +189,7 @@ export class Issuer {
   /** A dry run of `issue`. @throws {AgentError} as `issue` does */
   check(membership: Membership, wanted: Wanted): void {
     way(membership, 'issue')
-    if (membership.revocations.isRevoked(membership.self.key))
-      throw new AgentError(
-        'not-allowed',
-        `this machine was revoked from "${membership.name}", so it cannot invite others`,
-        {
-          next: '`agent status` shows what to do.',
-        },
-      )
+    checkNotRevoked(membership)
     const chain = this.#certify(membership, wanted)
     if ('fault' in chain) throw new AgentError('not-allowed', chain.why)
   }

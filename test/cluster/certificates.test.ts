@@ -250,7 +250,7 @@ describe('labels', () => {
     })
     const said = await says(founder, 'member', 'label', 'web', 'tier=gold', '--remove', 'zone')
     expect(said).toContain('now has role=web, tier=gold.')
-    expect(said).toContain('It is offline and will get its new certificate when it reconnects.')
+    expect(said).toContain('It does not have its new certificate yet, and will get it when it next connects.')
     web = await lab.restart(web)
     await known([founder, web, db], 'web', { role: 'web', tier: 'gold' })
     const { member } = await web.client.get<NetworkDetail>('networks/home')

@@ -61,7 +61,7 @@ function auditLine(entry: AuditEntry, terminal: Pick<Terminal, 'style'>): string
 
 /** The event's details. Fields that this version does not know appear only with --json. */
 function reasonsOf(entry: AuditEntry): string[] {
-  const { why, rule, labels, version, by, address, count } = entry
+  const { why, rule, labels, version, by, address, invitation, count } = entry
   const text = (value: unknown, before = '') => (typeof value === 'string' ? before + printable(value) : '')
   return [
     ...flowText(entry),
@@ -69,6 +69,7 @@ function reasonsOf(entry: AuditEntry): string[] {
     text(rule, 'rule '),
     text(labels),
     typeof version === 'number' ? `version ${version}` : '',
+    text(invitation, 'invitation '),
     text(by, 'by '),
     text(address, 'from '),
     count === undefined || 'flows' in entry

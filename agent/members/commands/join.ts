@@ -1,7 +1,6 @@
 /** `agent join`: joins a network with an invitation token. */
 import { NAME_PATTERN } from '../../../protocols/membership/words.ts'
 import type { CommandLine } from '../../cli/command-line.ts'
-import { count } from '../../cli/measures.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { readText } from '../../cli/text-input.ts'
 import { AgentError } from '../../error.ts'
@@ -44,10 +43,7 @@ export function addJoin(line: CommandLine): void {
     const token = given ?? tokenIn(await terminal.ask('Paste the token (it is not shown):', { isSecret: true }))
     const network = await client.post<JoinResult>('join', { token, name }, session.interrupted())
     if (isJson) return terminal.json(await offerStore(session, network, shareStore))
-    const { member, members } = network
-    // The member list comes from peers and may not have arrived yet.
-    const others = members > 1 ? `; ${count(members, 'member')}` : ''
-    terminal.print(`This machine is ${printable(member.name)} in network ${printable(network.name)}${others}.`)
+    terminal.print(`This machine is ${printable(network.member.name)} in network ${printable(network.name)}.`)
     terminal.note(
       ...[...memberNameNotice(network, name !== undefined), ...networkNameNotice(network, before)].map(printable),
       ...(await furtherNetworkNotice(client, network)),

@@ -357,7 +357,7 @@ function addLabel(line: CommandLine, parent: Command): void {
       ),
     )
     if (result.certified && !result.delivered)
-      terminal.print('  It is offline and will get its new certificate when it reconnects.')
+      terminal.print('  It does not have its new certificate yet, and will get it when it next connects.')
   })
 }
 

@@ -3,9 +3,11 @@
 import { multiaddr } from '@multiformats/multiaddr'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { encodeToken } from '../../../protocols/membership/token.ts'
+import { count } from '../../cli/measures.ts'
 import { toMemberName, withoutSuffix } from '../../identity/member-names.ts'
 import type { Membership } from '../../identity/membership.ts'
 import { isLoopback } from '../../mesh/addresses.ts'
+import { labelsText } from '../../networks/admission-control.ts'
 import type { InvitationView, InviteRequest, InviteResult, JoinRequest, JoinResult } from '../api.ts'
 import { type Predecessor, replacementNotice } from '../replacement.ts'
 import { MembershipViews } from '../views.ts'
@@ -43,7 +45,13 @@ export class InvitationRequests {
     })
     this.#parts.running.getClosed(membership.id)?.recheckName(name)
     const invitation = this.#views.invitation(made.invitation)
-    audit.append({ event: 'invitation.made', network: membership.name, invitation: invitation.id })
+    audit.append({
+      event: 'invitation.made',
+      network: membership.name,
+      invitation: invitation.id,
+      why: `for ${count(uses, 'machine')}${name === undefined ? '' : ` named ${name}`}`,
+      labels: labelsText(labels ?? {}),
+    })
     const isLocal = [...own, ...relays].every((address) => isLoopback(multiaddr(address)))
     const { text, carryOver = [] } = old ? replacementNotice(membership, old, labels) : {}
     const warning = [

@@ -330,7 +330,7 @@ Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
     }
     const words = ['member', 'label', 'pear', 'zone=a', 'role=web', '--remove', 'old', '--network', 'home']
     expect((await ask(words, { label })).out).toBe(
-      'pear (12D3KooW…iLiFq7q) now has zone=a, role=web.\n  It is offline and will get its new certificate when it reconnects.\n',
+      'pear (12D3KooW…iLiFq7q) now has zone=a, role=web.\n  It does not have its new certificate yet, and will get it when it next connects.\n',
     )
     expect(asked).toEqual([{ labels: { zone: 'a', role: 'web', old: null }, network: 'home' }])
   })

@@ -82,7 +82,7 @@ describe('agent join', () => {
       await ask(['join'], joining, { answers: ['un1asked'] }),
     ]
     expect(joined).toEqual(['un1typed', 'un1file', 'un1piped', 'un1asked'])
-    for (const { out } of results) expect(out).toBe('This machine is web1 in network home; 3 members.\n')
+    for (const { out } of results) expect(out).toBe('This machine is web1 in network home.\n')
   })
 
   it('joins the lines of a token that a mail has broken', async () => {
