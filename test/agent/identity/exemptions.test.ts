@@ -118,6 +118,23 @@ describe.each(['revoked', 'narrowed'] as const)('a delegate that is %s', (how) =
 })
 
 describe('a label that a delegate stated', () => {
+  it('is shown while an earlier certificate would make it count, but never in place of one that counts', () => {
+    const { issuer, net, wish } = makeNetwork()
+    const [signer, key] = [makeKey(), makeKey().publicKey]
+    const limited = issuer.delegate(net, signer.publicKey, { ...wish, names: ['web'] })
+    const state = (role: string, issued: number) => {
+      const fields = { network: net.network, key, scope: 'labels', labels: { role }, ends: {}, issued } as const
+      net.takeRevocation(issueRevocation(fields, signer, limited).bytes)
+    }
+    const shown = (labels = {}) => issuer.formerLabels.withRestated(net, key, { name: 'web', labels })
+    const chain = issuer.issue(net, { subject: key, name: 'web', labels: ADMIN })
+    issuer.formerLabels.note(net.id, [{ key, name: 'web', chain }])
+    state('admin', NOW)
+    expect(shown()).toEqual(ADMIN)
+    state('ci', NOW + 1)
+    expect(shown({ role: 'ci' })).toEqual({ role: 'ci' })
+  })
+
   it.each([
     ['stays if a narrower delegation could state it for as long', { labels: { role: ['admin'] } }, ADMIN],
     ['ends when the delegation is limited to some names', { names: ['web'] }, {}],

@@ -121,3 +121,18 @@ sh script; setpriv --no-new-privs sh script`)
     expect(after('mkdir home; rm() { :; }; remove_trees /var/home 2>/dev/null || echo failed')).toEqual(['failed'])
   })
 })
+
+describe('a subvolume that the agent has made', needs('mounts', 'fuse', 'btrfs'), () => {
+  const planted = `truncate -s 120M image; mkfs.btrfs -q image >/dev/null; mkdir disk; mount -o loop image disk
+mkdir -p disk/state/blobs; btrfs -q subvolume create disk/state/blobs/ab; touch disk/state/blobs/ab/file`
+
+  it('is deleted by a purge', () => {
+    expect(after(`${planted}; remove_trees /var/disk/state; ls disk`)).toEqual(['/var/disk'])
+  })
+
+  it('does not make a purge enter a disk of the administrator', () => {
+    const left = after(`${planted}; mkdir disk/state/own; mount -t tmpfs tmpfs disk/state/own; touch disk/state/own/data
+remove_trees /var/disk/state 2>/dev/null || ls disk/state/own`)
+    expect(left[0]).toBe('data')
+  })
+})

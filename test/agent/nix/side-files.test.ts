@@ -1,5 +1,5 @@
 /** Logs and realisations beside the paths: kept as they were sent, and read where Nix has them. */
-import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
+import { mkdirSync, mkdtempDisposableSync, mkdtempSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import fc from 'fast-check'
@@ -24,6 +24,18 @@ it('serves the log of a build on this machine as Nix keeps it', async () => {
   const packed = await here.server.inject(`/nix/log/${drv}`)
   expect([packed.headers['content-encoding'], packed.body]).toEqual(['bzip2', 'BZh'])
   rmSync(logDirectory, { recursive: true })
+})
+
+it('survives a log that cannot be opened', async () => {
+  using logs = mkdtempDisposableSync(join(tmpdir(), 'undernet-logs-'))
+  using nix = new FakeNix()
+  await using here = new Receiver(nix.store, { logDirectory: logs.path })
+  const directory = join(logs.path, 'drvs', drv.slice(0, 2))
+  mkdirSync(directory, { recursive: true })
+  // Not even root may read this.
+  symlinkSync('/proc/sys/vm/drop_caches', join(directory, drv.slice(2)))
+  for (const method of ['HEAD', 'GET'] as const)
+    expect((await here.server.inject({ method, url: `/nix/log/${drv}` })).statusCode).toBe(404)
 })
 
 it('keeps what was pushed, from those who may push', async () => {
