@@ -8,7 +8,7 @@ import type { FetchResult } from '../api.ts'
 import { cidOf } from '../cid-text.ts'
 import { partsOf } from '../manifest-parts.ts'
 
-/** Whether the parts are those of the CID. Their bytes are checked as they are written. */
+/** Whether the parts and the store path are those of the CID. Their bytes are checked as they are written. */
 export async function matchesCid(
   cid: CID,
   { artifact, parts }: FetchResult,
@@ -18,6 +18,7 @@ export async function matchesCid(
   if (cidOf(artifact.cid) !== cid.toV1().toString()) return false
   const { digest, isManifest } = blobOf(cid)
   const ownKind = parts.length === 1 && parts[0]?.digest === digest ? parts[0].kind : undefined
+  if (ownKind !== undefined && artifact.root !== undefined) return false
   if (!isManifest) return ownKind === 'file'
   // The receiver decodes it as a tree, or fails.
   if (ownKind === 'tree') return true
@@ -32,6 +33,8 @@ export async function matchesCid(
   if (hash('sha256', bytes) !== digest) return false
   if (ownKind === 'file') return isApp(bytes)
   const manifest = decodeManifest(bytes)
+  const root = manifest.type === 'closure' ? manifest.paths[manifest.root]?.path : undefined
+  if (artifact.root !== undefined && artifact.root !== root) return false
   return manifest.type !== 'tree' && isDeepStrictEqual(partsOf(manifest), parts)
 }
 

@@ -169,7 +169,7 @@ function relativePathOf(part: ArtifactPart, name: string): string {
   if (part.path !== undefined) {
     const [, base] = STORE_PATH_PATTERN.exec(part.path) ?? []
     if (base !== undefined) return join('nix', 'store', base)
-  } else if (NAME_PATTERN.test(name)) return name
+  } else if (typeof name === 'string' && NAME_PATTERN.test(name)) return name
   throw new AgentError('corrupt', `refusing to write an artifact to ${JSON.stringify(part.path ?? name)}`, {
     next: 'Its publisher chose an unsafe file name; nothing was written.',
   })
