@@ -41,6 +41,7 @@ import { checkLabels } from './member-names.ts'
 import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
 import { assignable } from './missing-right.ts'
 import { type NameRefusal, Naming } from './naming.ts'
+import { peerIdOf } from './peer-id.ts'
 import { PolicyHistory } from './policy-history.ts'
 import { Removals } from './removals.ts'
 import { Revoker } from './revoker.ts'
@@ -182,6 +183,8 @@ export class Issuer {
     if (held.length === 0 && last && membership.revocations.faultOf({ key: subject, chain: last }) !== undefined)
       throw new AgentError('not-allowed', 'the member went out with its issuer, and needs a new invitation')
     const claims = held[0] ? { name: held[0].name, labels: this.#copied(membership, subject, held) } : first()
+    if (!held[0] && this.naming.current(membership.id, { key: subject, name: claims.name }) !== claims.name)
+      throw new AgentError('not-allowed', 'the member was renamed, and needs a new invitation')
     const labels = remaining(membership, subject, claims.labels, claims.name)
     return this.#issue(membership, { ...claims, subject, labels }, held)
   }
@@ -417,7 +420,9 @@ export class Issuer {
       ),
     )
     if (revocations.isRevoked(subject) || revocations.endsDelegation(delegation, now))
-      throw new AgentError('not-allowed', 'the key was revoked permanently')
+      throw new AgentError('not-allowed', 'the key was revoked permanently', {
+        next: `If a delegate revoked it, end its remaining rights with \`agent member revoke ${peerIdOf(subject)} --network ${membership.name}\`.`,
+      })
     // Ending all rights must not depend on which delegations this node knows.
     if (may.length === 0 || !others.every((one) => isWithin(one, delegation))) {
       if (!wish.endsPolicy) checkPolicySigner(membership, subject)

@@ -5,12 +5,14 @@ import { fitsAssigned, type Grant, isException, namesIn, rulesOf } from '../../p
 import { fitsName } from '../../protocols/membership/statement.ts'
 import { adviceIn } from '../advice.ts'
 import { AgentError } from '../error.ts'
+import type { FormerName } from '../identity/former-names.ts'
 import type { Membership } from '../identity/membership.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
 
 type Bearer = { readonly name: string; readonly invitedAs?: string | undefined; readonly peerId: string }
 
 /** A name that the member now called `current` can still prove. */
-type Former = { readonly name: string; readonly current: string; readonly untilMs: number }
+type Former = FormerName & { readonly current: string }
 
 /**
  * The grants with the old name replaced by the member's key, which holds whichever certificate it uses; undefined if they do not mention it.
@@ -142,7 +144,7 @@ export function checkFormerNames(before: readonly Grant[], after: readonly Grant
       'usage',
       `the policy cannot use name:${pattern} yet: ${former.current} can still pass as ${former.name}, its old name, until ${day}`,
       {
-        next: `If you mean that member, write name:${former.current}. For another, use \`agent allow\`, which does not depend on names.`,
+        next: `If you mean that member, write name:${former.current}. For another, use \`agent allow\`, which does not depend on names. To free the name now, revoke that member here with \`agent member revoke ${peerIdOf(former.key)}\`, even if a delegate has done so.`,
       },
     )
   }

@@ -279,11 +279,13 @@ export class MembershipViews {
       }
     })
     const taken = new Set(staying.map(({ contestedName }) => contestedName))
-    const returning = returners.map(({ peerId, name, labels }) => ({
+    const formerNames = this.#parts.issuer.formerNames.list(membership.id)
+    const returning = returners.map(({ key, peerId, name, labels }) => ({
       peerId,
       name: name === null || taken.has(name) ? peerId : name,
       contestedName: name ?? peerId,
       labels,
+      variants: formerNames.filter((one) => sameBytes(one.key, key)).map((one) => ({ name: one.name, labels })),
       before: [],
     }))
     return [...staying, ...returning]

@@ -111,12 +111,14 @@ export class PolicyRequests {
     return { network: membership.name, ...decision }
   }
 
-  #formerNames(membership: Membership) {
+  /** Those that can still count. A delegate's revocation does not end one, since the root key can undo it. */
+  #formerNames({ id, revocations }: Membership) {
     const { issuer } = this.#parts
     return issuer.formerNames
-      .list(membership.id)
-      .filter(({ key }) => !membership.revocations.isRevoked(key))
-      .map((one) => ({ ...one, current: issuer.names.assignedTo(membership.id, one.key) ?? peerIdOf(one.key) }))
+      .list(id)
+      .filter(({ key }) => revocations.asMember(key).every(({ delegation }) => delegation !== undefined))
+      .filter(({ key, name }) => !issuer.names.orphansOf(id, name, revocations).has(hexOf(key)))
+      .map((one) => ({ ...one, current: issuer.names.assignedTo(id, one.key) ?? peerIdOf(one.key) }))
   }
 }
 

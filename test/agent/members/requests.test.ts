@@ -1086,6 +1086,32 @@ it('a delegate’s policy neither makes a former name acceptable, nor an earlier
   expect(() => requests.policy.setPolicy({ text: grantTo('hr-*') })).toThrow('kiosk can still pass as hr-1')
 })
 
+it('a former name stays refused until the root key ends its certificate', async () => {
+  const { founder, gate, gateNet, clock, requests, invite, admit } = makeNetwork()
+  const grantTo = (name: string) => () =>
+    requests.policy.setPolicy({ text: `[[grants]]\nfrom = "name:${name}"\nto = "*"\nallow = ["api:admin"]\n` })
+  invite('ops-1').redeem()
+  const [key = new Uint8Array()] = founder.issuer.subjects(founder.net, 'ops-1')
+  admit('db')
+  await requests.members.rename('ops-1', { name: 'kiosk' })
+  await requests.members.rename('db', { name: 'spare' })
+  clock.at += 1_000
+  founder.net.takeRevocation(gate.issuer.revoke(gateNet, { key, scope: 'member' }).bytes)
+  for (const name of ['ops-*', 'db']) expect(grantTo(name)).toThrow('can still pass as')
+  for (const one of [key, gateNet.self.key]) founder.issuer.revoke(founder.net, { key: one, scope: 'member' })
+  for (const name of ['ops-*', 'db']) expect(grantTo(name)).not.toThrow()
+})
+
+it('a renamed member does not get its first name back from its token', async () => {
+  const { founder, clock, requests, invite } = makeNetwork()
+  invite('ops-1').redeem()
+  const [key = new Uint8Array()] = founder.issuer.subjects(founder.net, 'ops-1')
+  await requests.members.rename('ops-1', { name: 'kiosk' })
+  founder.issuer.owed(founder.net, founder.issuer.certified(founder.net, key)?.chain ?? founder.net.chain)
+  clock.at += 100 * DAY
+  expect(() => founder.issuer.reissue(founder.net, key, () => ({ name: 'ops-1', labels: {} }))).toThrow('was renamed')
+})
+
 it('the plan of a revocation tells what it leaves open, as its result does', async () => {
   const { founder, gateNet, requestsOf, gate, requests, admit, invite, clock } = makeNetwork()
   const [box, reusable] = [admit('box'), invite('ci-*', 5)]
