@@ -12,7 +12,8 @@ const BYTES_PER_FIELD_MIN = 16
 
 const TOPIC = { bytesMax: 256 }
 const SUBSCRIPTION: Shape = { 1: VARINT, 2: TOPIC }
-const MESSAGE: Shape = { 1: ID, 2: BYTES, 3: BYTES, 4: TOPIC, 5: BYTES, 6: PUBLIC_KEY }
+/** Author, data, sequence number, topic, Ed25519 signature, key. */
+const MESSAGE: Shape = { 1: ID, 2: BYTES, 3: { bytesMax: 8 }, 4: TOPIC, 5: { bytesMax: 64 }, 6: PUBLIC_KEY }
 /** IHAVE, IWANT, GRAFT, PRUNE, IDONTWANT. */
 const CONTROL: Shape = {
   1: { shape: { 1: TOPIC, 2: ID } },

@@ -13,6 +13,8 @@ const QUEUED_MESSAGE_BYTES_MAX = 6 * 1024 * 1024
 /** A message's author, signature, topic and framing. */
 const ENVELOPE_BYTES = 256
 const ID_BYTES = 34
+/** One id with its framing. */
+const IDONTWANT_BYTES = 120
 /** The first attempt is made at the next heartbeat. The wait then doubles, until a stream has lasted for the longest wait. */
 const REOPEN_MS_MIN = 1_000
 const REOPEN_MS_MAX = 60_000
@@ -27,6 +29,9 @@ type Internals = {
   createOutboundStream(peer: PeerId, connection: Connection): Promise<void>
   /** Advertises message ids with the next RPC. */
   pushGossip(peerId: string, ihave: { messageIDs: Uint8Array[] }): void
+  /** Tells the topic's mesh that a large message has arrived. It bypasses `sendRpc`. */
+  sendIDontWants(messageId: Uint8Array, topic: string, fromPeerId: string): void
+  mesh: Map<string, Set<string>>
   removePeer(peer: PeerId): void
 }
 type Rpc = { messages: { data?: Uint8Array }[]; control?: unknown }
@@ -53,6 +58,10 @@ export function limitRelayed(pubsub: GossipSub, mayRelay: (bytes: number) => boo
   const advertise = insides.pushGossip.bind(pubsub)
   insides.pushGossip = (peerId, ihave) => {
     if (mayRelay(ihave.messageIDs.length * ID_BYTES + ENVELOPE_BYTES)) advertise(peerId, ihave)
+  }
+  const decline = insides.sendIDontWants.bind(pubsub)
+  insides.sendIDontWants = (messageId, topic, fromPeerId) => {
+    if (mayRelay((insides.mesh.get(topic)?.size ?? 0) * IDONTWANT_BYTES)) decline(messageId, topic, fromPeerId)
   }
   select(pubsub, (messages) =>
     messages.filter(({ data }) => data && (ownMessages.has(data) || mayRelay(data.byteLength + ENVELOPE_BYTES))),
