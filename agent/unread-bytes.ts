@@ -12,6 +12,10 @@ export class UnreadBytes {
     return this.#bytes
   }
 
+  get allocatedBytes(): number {
+    return this.#bytes.buffer.byteLength
+  }
+
   /** The chunk must not be changed afterwards. */
   append(chunk: Uint8Array): void {
     const { length } = this.#bytes

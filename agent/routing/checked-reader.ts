@@ -11,6 +11,7 @@ import { takeTurn } from '../http/user-turns.ts'
 import { UnreadBytes } from '../unread-bytes.ts'
 import { readClientHello } from './client-hello.ts'
 import { serviceName } from './internal-names.ts'
+import { countParserBytes } from './parser-bytes.ts'
 import { RequestHeads } from './request-heads.ts'
 import { endWith } from './splice.ts'
 import {
@@ -56,6 +57,8 @@ export function readChecked(socket: Socket, site: Site) {
     let start: UnreadBytes | undefined = new UnreadBytes()
     let hasTurn = false
     let callerFault: string | undefined
+    // An unfinished head is kept as bytes and as text.
+    countParserBytes(tunnel, () => 2 * heldBytes + heads.lineBytes + (start?.allocatedBytes ?? 0))
     const early = holdEarlyResponse(tunnel, socket, site)
     const end = () => {
       // Some servers act on a head that ends early, and a page can abort a long request. It has not been checked.

@@ -14,6 +14,8 @@ import { stunFault } from './web-pages.ts'
 const IDLE_MS = 60_000
 /** Datagrams queued while the tunnel opens: about what a socket's buffer holds, since statsd and syslog send in bursts. */
 const WAITING_MAX = { count: 256, bytes: 256 * 1024 }
+/** For all flows together. Each can queue `ownBytes` regardless, so that a flood costs others only the rest of a burst. */
+const ALL_WAITING = { bytesMax: 32 * 1024 * 1024, ownBytes: 8 * 1024, overheadBytes: 256 }
 /** Per listener. Above this, the least recently used flow that awaits no reply is evicted, or else the new one is dropped. */
 const FLOWS_MAX = 256
 /** How long an open flow awaits its first reply. Without this, a burst of DNS queries would evict each one before its answer. */
@@ -30,6 +32,8 @@ type Flow = {
   timer: NodeJS.Timeout
   end: AbortController
 }
+
+let allWaitingBytes = 0
 
 export class DatagramFlows implements Disposable {
   readonly #flows = new Map<string, Flow>()
@@ -52,10 +56,7 @@ export class DatagramFlows implements Disposable {
     const flow = this.#flows.get(key) ?? this.#begin(key, open, reply)
     this.#touch(key, flow)
     if (flow.tunnel !== undefined) this.#pass(key, flow.tunnel, bytes)
-    else if (flow.waiting.length < WAITING_MAX.count && flow.waitingBytes < WAITING_MAX.bytes) {
-      flow.waiting.push(bytes)
-      flow.waitingBytes += bytes.byteLength
-    }
+    else if (!flow.end.signal.aborted) enqueue(flow, bytes)
   }
 
   [Symbol.dispose](): void {
@@ -98,7 +99,7 @@ export class DatagramFlows implements Disposable {
         reply(bytes)
       })
       tunnel.onClose(() => this.#close(key, flow))
-      for (const bytes of flow.waiting.splice(0)) this.#pass(key, flow.tunnel, bytes)
+      for (const bytes of takeWaiting(flow)) this.#pass(key, flow.tunnel, bytes)
     } catch (error) {
       if (signal.aborted) return
       this.#onRefused(error instanceof Error ? error : new Error(reasonOf(error)), key)
@@ -124,8 +125,24 @@ export class DatagramFlows implements Disposable {
     const flow = this.#flows.get(key)
     if (flow === undefined || (only !== undefined && only !== flow)) return
     this.#flows.delete(key)
+    takeWaiting(flow)
     clearTimeout(flow.timer)
     flow.end.abort()
     flow.tunnel?.close()
   }
+}
+
+function enqueue(flow: Flow, bytes: Uint8Array): void {
+  const costBytes = bytes.byteLength + ALL_WAITING.overheadBytes
+  if (flow.waiting.length >= WAITING_MAX.count || flow.waitingBytes >= WAITING_MAX.bytes) return
+  if (allWaitingBytes >= ALL_WAITING.bytesMax && flow.waitingBytes + costBytes > ALL_WAITING.ownBytes) return
+  flow.waiting.push(bytes)
+  flow.waitingBytes += costBytes
+  allWaitingBytes += costBytes
+}
+
+function takeWaiting(flow: Flow): Uint8Array[] {
+  allWaitingBytes -= flow.waitingBytes
+  flow.waitingBytes = 0
+  return flow.waiting.splice(0)
 }

@@ -10,6 +10,7 @@ import { encodeFrame } from '../../protocols/frame.ts'
 import { DATAGRAM_BYTES_MAX } from '../../protocols/tunnel/tunnel.ts'
 import { UnreadBytes } from '../unread-bytes.ts'
 import type { DatagramTunnel } from './dialer.ts'
+import { countParserBytes } from './parser-bytes.ts'
 import type { TunnelStream } from './tunnel-stream.ts'
 
 /** The send queue in each direction: about 40 ms on a fast link. Dropping a datagram is better than delaying it further. */
@@ -31,6 +32,7 @@ export class Datagrams {
   /** Takes over the stream after its response frame. */
   constructor(stream: TunnelStream) {
     this.#stream = stream
+    countParserBytes(stream, () => this.#unread.allocatedBytes)
     stream.on('data', (chunk: Uint8Array) => this.#arrived(chunk))
     // Datagram flows have no half-close.
     stream.once('end', () => stream.destroy())

@@ -2,6 +2,7 @@
 import type { Socket } from 'node:net'
 import type { DatagramTunnel } from './dialer.ts'
 import type { Flow } from './flows.ts'
+import { parserBytesOf } from './parser-bytes.ts'
 import type { Instance } from './services.ts'
 
 /** Adapts a socket to the counters that Flows reads. */
@@ -24,7 +25,7 @@ export function localStream(socket: Socket): Flow['stream'] {
       return socket.bytesRead
     },
     get heldBytes() {
-      return socket.readableLength + socket.writableLength
+      return socket.readableLength + socket.writableLength + parserBytesOf(socket)
     },
     get activeMs() {
       return activeMs

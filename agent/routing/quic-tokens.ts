@@ -16,8 +16,8 @@ const PROBE = Buffer.concat([Buffer.from('c01a1a1a1a', 'hex'), PROBE_IDS], INITI
 const IDS_AT = 5
 /** A client makes up its first destination id. These limits keep other protocols, such as RTP, from looking like QUIC. */
 const ID_BYTES = { firstMin: 8, max: 20 }
-/** A hello takes two packets. The client repeats any that are dropped. */
-const HELD_MAX = 4
+/** A hello takes two packets. The client repeats any that are dropped, and does not know yet whether the path takes larger ones. */
+const HELD_MAX = { count: 4, bytesEach: 1_500 }
 const SERVERS_MAX = 1_024
 
 /** The instances that have answered in QUIC. Not all servers answer the probe, but a client got its token from an earlier connection. */
@@ -43,7 +43,7 @@ export function holdQuicTokens(tunnel: DatagramTunnel, onReply: (bytes: Uint8Arr
   })
   const send = (bytes: Uint8Array) => {
     if (speaksQuic || !hasToken(bytes)) return tunnel.send(bytes)
-    if (held.length < HELD_MAX) held.push(bytes)
+    if (held.length < HELD_MAX.count && bytes.byteLength <= HELD_MAX.bytesEach) held.push(bytes)
     tunnel.send(PROBE)
   }
   return { instance: tunnel.instance, send, close: () => tunnel.close() }

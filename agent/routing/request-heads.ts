@@ -43,6 +43,8 @@ export type Head = {
 export class RequestHeads {
   /** No more heads can follow: this is another protocol, or a request that browsers do not send on a connection that they reuse. */
   isOver = false
+  /** The memory that an unfinished line takes: a truncated string keeps its whole source. */
+  lineBytes = 0
   #line = ''
   /** The line's last characters, even if it was truncated. */
   #tail = ''
@@ -69,8 +71,11 @@ export class RequestHeads {
       )
       if (newline < 0) {
         this.isOver = this.#head === undefined && this.#line !== '' && !LONG_REQUEST_LINE.test(this.#line)
+        if (this.isOver) this.#line = ''
+        this.lineBytes = this.isOver ? 0 : line.length
         return
       }
+      this.lineBytes = 0
       at = newline + 1
       const head = this.#take(this.#line)
       this.#line = ''

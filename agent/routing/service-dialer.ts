@@ -78,7 +78,8 @@ export type DialerOptions = {
 }
 
 /** Opens a tunnel to one instance. */
-type Open<T> = (network: RoutedNetwork, instance: Instance, signal: AbortSignal) => Promise<T>
+/** `onTurn` is called when the attempt has stopped waiting behind its user's others. */
+type Open<T> = (network: RoutedNetwork, instance: Instance, signal: AbortSignal, onTurn?: () => void) => Promise<T>
 type Opened<T> = { tunnel: T; stream: Flow['stream'] }
 type Accepted = { stream: TunnelStream; hasCredit: boolean }
 /** A failed attempt. `isRefused` means that a grant is missing, and `isMissing` that the node did not respond or no longer has the offer. */
@@ -163,12 +164,17 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     const over = new AbortController()
     const tries = new Set<Promise<T | undefined>>()
     const outer = AbortSignal.any([signal, over.signal])
-    let latest: Instance | undefined
+    const { patienceMs = PATIENCE_MS } = this.#options
+    let latest: { instance: Instance; askedMs: number } | undefined
     const start = () => {
       const instance = waiting.shift()
       if (instance === undefined) return
-      latest = instance
-      const trying: Promise<T | undefined> = open(network, instance, outer)
+      const attempt = { instance, askedMs: Number.POSITIVE_INFINITY }
+      latest = attempt
+      const onTurn = () => {
+        attempt.askedMs = performance.now()
+      }
+      const trying: Promise<T | undefined> = open(network, instance, outer, onTurn)
         .then(
           (opened) => this.#opened(instance, opened, over.signal),
           (error: unknown) => {
@@ -181,17 +187,14 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     }
     start()
     while (tries.size > 0 && !signal.aborted) {
-      const opened = await soonest(
-        tries,
-        waiting.length > 0 ? (this.#options.patienceMs ?? PATIENCE_MS) : undefined,
-        signal,
-      )
+      const opened = await soonest(tries, waiting.length > 0 ? patienceMs : undefined, signal)
       if (opened !== undefined && opened !== 'late') {
         over.abort(new AgentError('cancelled', 'another instance responded first'))
         return opened
       }
-      // Keep concurrent dials from waiting for the slow instance too.
-      if (opened === 'late' && latest !== undefined) this.#avoid(latest)
+      // Keep concurrent dials from waiting for the slow instance too. One user's backlog says nothing about it.
+      if (opened === 'late' && latest && performance.now() - latest.askedMs > patienceMs / 2)
+        this.#avoid(latest.instance)
       if (opened === 'late' || tries.size === 0) start()
     }
     over.abort(new AgentError('cancelled', 'the dial was abandoned'))
@@ -272,13 +275,13 @@ export class ServiceDialer implements TunnelDialer, Disposable {
 
   /** Every tunnel opens through this: it takes one of the client's shares, and is tracked as a flow. */
   #counted<T extends { path: string }>(carrier: Carrier, client: Socket | undefined, open: Open<Opened<T>>): Open<T> {
-    return async (routed, instance, signal) => {
+    return async (routed, instance, signal, onTurn) => {
       const { network, service, peerId, node } = instance
       const share = this.#shareOf(instance, client)
-      const { tunnel, stream, account } = await this.shares.open(share, signal, async (limited, account) => ({
-        ...(await open(routed, instance, withTimeout(OPEN_MS_MAX, limited))),
-        account,
-      }))
+      const { tunnel, stream, account } = await this.shares.open(share, signal, async (limited, account) => {
+        onTurn?.()
+        return { ...(await open(routed, instance, withTimeout(OPEN_MS_MAX, limited))), account }
+      })
       const [{ path }, mayServe] = [tunnel, () => routed.mayOffer(instance)]
       this.#options.flows.add({
         direction: 'out',

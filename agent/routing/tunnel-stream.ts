@@ -18,6 +18,7 @@ import { countBuffer, leaveToFlows } from '../mesh/limits/buffer-totals.ts'
 import { QuicStream } from '../mesh/transports/quic-stream.ts'
 import { limitWindow, WINDOW_BYTES_MAX, WINDOW_BYTES_MIN } from '../mesh/transports/quick-channel.ts'
 import { UnreadBytes } from '../unread-bytes.ts'
+import { parserBytesOf } from './parser-bytes.ts'
 
 /** Buffered for the reader before backpressure reaches the peer. */
 const READ_AHEAD_BYTES = 256 * 1024
@@ -93,7 +94,13 @@ export class TunnelStream extends Duplex {
 
   /** Application bytes buffered in either direction. */
   get heldBytes(): number {
-    return this.readableLength + this.writableLength + this.#stream.readBufferLength + this.#stream.writeBufferLength
+    return (
+      this.readableLength +
+      this.writableLength +
+      this.#stream.readBufferLength +
+      this.#stream.writeBufferLength +
+      parserBytesOf(this)
+    )
   }
 
   /** Keeps the receive window within `share`, which is called once per WINDOW_BYTES_MIN received. */

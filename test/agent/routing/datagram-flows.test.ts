@@ -53,3 +53,22 @@ it.each([
   for (let nth = 0; nth < 60; nth++) flows.send('statsd', new Uint8Array(sizeBytes), open, () => undefined)
   await expect.poll(() => send.mock.calls.length).toBe(count)
 })
+
+it('limits what waits in all listeners together, and still queues a query', async () => {
+  const sent = async () => {
+    using flows = new DatagramFlows(() => undefined)
+    const { near, far } = localDatagrams(instance())
+    const sizes: number[] = []
+    far.onDatagram(({ byteLength }) => sizes.push(byteLength))
+    for (const size of [60_000, 100]) flows.send('honest', new Uint8Array(size), async () => near, vi.fn())
+    await expect.poll(() => sizes).toContain(100)
+    return sizes
+  }
+  {
+    using flood = new DatagramFlows(() => undefined)
+    const large = new Uint8Array(60_000)
+    for (let nth = 0; nth < 800; nth++) flood.send(String(nth % 200), large, () => new Promise(() => {}), vi.fn())
+    expect(await sent()).toEqual([100])
+  }
+  expect(await sent()).toEqual([60_000, 100])
+})

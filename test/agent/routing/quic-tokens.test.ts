@@ -76,3 +76,12 @@ it('passes short datagrams of any protocol in both directions', () => {
     }),
   )
 })
+
+it('holds no packet that is larger than a client would send', async () => {
+  using flows = new DatagramFlows(() => undefined)
+  const { far, arrived, send } = flowTo(flows)
+  for (const size of [65_000, 1_250]) send(Buffer.concat([initial(TOKEN)], size))
+  await expect.poll(() => arrived).toHaveLength(2)
+  far.send(initial(''))
+  expect(arrived.slice(2)).toEqual([initial(TOKEN)])
+})
