@@ -7,6 +7,7 @@ import pino from 'pino'
 import { expect, it, vi } from 'vitest'
 import { readChecked } from '../../../agent/routing/checked-reader.ts'
 import { ForwardedPorts } from '../../../agent/routing/forwarded-ports.ts'
+import { localStream } from '../../../agent/routing/local.ts'
 import { hostRefusal, pageRefusal } from '../../../agent/routing/web-pages.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 
@@ -329,4 +330,14 @@ it('checks the request after a refused upgrade, and passes the frames after an a
   expect(await sent(upgrade, foreign)).toEqual({ passed: upgrade, told: expect.stringContaining('403') })
   for (const frame of ['\x81\xfe', 'A\xfe'])
     expect(await sent(upgrade, ...frame.split(''), foreign)).toEqual({ passed: upgrade + frame + foreign, told: '' })
+})
+
+it('counts an unfinished head among its tunnel’s buffers', async () => {
+  const [socket, tunnel] = [new PassThrough(), Object.assign(new PassThrough(), { write: () => true })]
+  const flow = localStream(tunnel as unknown as Socket)
+  readChecked(socket as unknown as Socket, { ...site, onRefused: vi.fn() })(tunnel)
+  socket.push(`GET / HTTP/1.1\r\nx: ${'a'.repeat(60_000)}`)
+  await expect.poll(() => flow.heldBytes).toBeGreaterThan(120_000)
+  socket.push('\r\n\r\n')
+  await expect.poll(() => flow.heldBytes).toBe(0)
 })
