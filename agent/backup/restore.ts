@@ -286,7 +286,7 @@ function unchangedError(directory: string, cause: unknown): AgentError {
 /** Only directories, since a file may be a hard link to someone else's, and only at a path that no user can redirect. */
 function reclaimAdvice(directory: string): string {
   if (directory !== SERVICE_STATE) return ''
-  return ` If other users own directories there, take them all back: sudo find ${directory}/ -type d ! -user undernet ! -path ${directory}/lost+found -execdir chown -h undernet {} +`
+  return ` If other users own directories there, take them all back: sudo find ${directory}/ -type d ! -user undernet ! \\( -path ${directory}/lost+found -user root \\) -execdir chown -h undernet {} +`
 }
 
 /** A restore would move them aside and make the directory private. @throws {AgentError} `taken` unless it is empty or an agent's */
