@@ -1,7 +1,7 @@
 /** What a member's next certificate takes from those that it holds, and which delegates it then depends on. */
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, excessIn, type Member, type Renewed } from '../../protocols/membership/certificate.ts'
-import type { Labels } from '../../protocols/membership/labels.ts'
+import { type Labels, mergeLabels } from '../../protocols/membership/labels.ts'
 import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import type { Dated } from './issued-certificates.ts'
@@ -72,4 +72,10 @@ export function vouchersFor(
   ]
   const all = sources.flatMap((one) => (one ? revocations.renewedBy(one.chain) : []))
   return [...new Map(all.map((one) => [`${hexOf(one.issuer)} ${one.issued} ${one.delegated}`, one])).values()]
+}
+
+/** What the root key's statements give, even if a delegate's hide it for now. */
+export function statedByRoot({ revocations }: Membership, key: Uint8Array): Labels {
+  const own = revocations.statedFor(key).filter(({ delegation }) => delegation === undefined)
+  return mergeLabels(own.map(({ statement: { labels = {}, ends } }) => ({ labels, ends, isGranting: true })))({})
 }

@@ -30,7 +30,7 @@ import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
 import type { Database } from '../state/database.ts'
 import { cannotChangeLabels, checkNotRevoked, rootFor, valid, way } from './authority.ts'
-import { copied, type Held, originOf, remaining, vouchersFor } from './copied-claims.ts'
+import { copied, type Held, originOf, remaining, statedByRoot, vouchersFor } from './copied-claims.ts'
 import { boundTo, checkPolicySigner, keepingDate, keptByDelegate } from './exemptions.ts'
 import { FormerLabels } from './former-labels.ts'
 import { FormerNames } from './former-names.ts'
@@ -158,7 +158,12 @@ export class Issuer {
     if (held.length === 0 && membership.revocations.labelsOf(subject) === undefined)
       return this.#issue(membership, wanted, held)
     const had = [...held.map((one) => one.labels), membership.labelsOf({ key: subject, name, labels: {} })]
-    const changes = { ...Object.fromEntries(had.flatMap(Object.keys).map((label) => [label, null])), ...labels }
+    const ended = [
+      ...had,
+      statedByRoot(membership, subject),
+      this.fallback(membership, subject)?.statement.labels ?? {},
+    ]
+    const changes = { ...Object.fromEntries(ended.flatMap(Object.keys).map((label) => [label, null])), ...labels }
     const by = membership.labeller(labels)
     // Whoever has a token decides how often this happens, and must leave room for the user's revocations.
     if (by?.delegation && membership.revocations.isHalfFull(by.signer.publicKey))

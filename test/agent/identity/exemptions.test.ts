@@ -236,3 +236,15 @@ it.each(['before', 'after'])(
     expect(net.policy?.statement.version).toBe(3)
   },
 )
+
+it('a new token also ends a label that a delegate hides at that moment', () => {
+  const { issuer, net, clock, join, gate } = makeNetwork()
+  const key = join('web')
+  issuer.relabel(net, { key, name: 'web' }, ADMIN)
+  clock.at += 1_000
+  gate.say({ key, scope: 'labels', labels: {}, ends: { role: null }, issued: clock.at })
+  issuer.relabel(net, { key, name: 'web' }, { zone: 'a' })
+  issuer.issue(net, { subject: key, name: 'web', labels: {} })
+  issuer.revoke(net, { key: gate.key, scope: 'member', endsSigned: true })
+  expect(net.labelsOf({ key, name: 'web', labels: ADMIN })).toEqual({})
+})
