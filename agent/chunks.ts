@@ -2,7 +2,7 @@
  * Keeps the cost of buffered data proportional to its length, however a peer splits it. Buffer limits count only bytes, but each chunk also costs an
  * object, slows every operation on its list, and keeps alive the whole message that it is a view of.
  */
-import type { Readable } from 'node:stream'
+import type { Readable, Writable } from 'node:stream'
 
 /** Neighbouring chunks below this size are merged. */
 const SMALL_BYTES = 4 * 1024
@@ -10,6 +10,9 @@ const SMALL_BYTES = 4 * 1024
 export const LOOSE_CHUNKS_MAX = 8
 /** Parsing this many chunks takes about a millisecond. */
 const CHUNKS_PER_TURN = 256
+/** An entry in a write queue takes about 200 bytes. */
+const QUEUED_WRITES_MAX = 64
+const NOTHING = new Uint8Array(0)
 
 /** Call this after each push. A chunk waits until its successor is half as long, so each byte is copied only a few times. */
 export function mergeTail(chunks: unknown[]): void {
@@ -42,6 +45,24 @@ export function mergeIn(readable: Readable): void {
     mergeTail((readable as Readable & { readableBuffer: unknown[] }).readableBuffer)
     return hasRoom
   }
+}
+
+/** Makes `write` also ask for a pause when many small chunks are queued. Their source must merge what then waits there. */
+export function limitWrites<Sink extends Writable>(writable: Sink): Sink {
+  const write = writable.write.bind(writable) as (...args: unknown[]) => boolean
+  let queued = 0
+  writable.on('drain', () => {
+    queued = 0
+  })
+  writable.write = (...args: unknown[]) => {
+    if (writable.writableLength === 0 && queued < QUEUED_WRITES_MAX) queued = 0
+    const hasRoom = write(...args)
+    // Node emits `drain` only if the bytes were too many.
+    if (++queued === QUEUED_WRITES_MAX && hasRoom)
+      write(NOTHING, () => writable.writableNeedDrain || writable.emit('drain'))
+    return hasRoom && queued < QUEUED_WRITES_MAX
+  }
+  return writable
 }
 
 /**

@@ -9,7 +9,7 @@ import type { ClientRequest, IncomingMessage, OutgoingMessage, Server, ServerRes
 import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 import { onAbort, withTimeout } from '../abort.ts'
-import { gatherIn } from '../chunks.ts'
+import { gatherIn, limitWrites } from '../chunks.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { hasWaitingRequests, serializeRequests } from '../http/pipelining.ts'
 import { takeTurn } from '../http/user-turns.ts'
@@ -190,7 +190,7 @@ function pipeWithTrailers(from: IncomingMessage, to: OutgoingMessage): void {
       to.destroy(error as Error)
     }
   })
-  from.pipe(to)
+  from.pipe(limitWrites(to))
 }
 
 /** The announcement of trailers. Node refuses to send it with a body that is not chunked. */
@@ -240,7 +240,7 @@ async function upgrade(
     }
     reply.on('error', () => reset(socket))
     if (reply.destroyed) reset(socket)
-    reply.pipe(socket.resume()).once('finish', () => socket.destroy())
+    reply.pipe(limitWrites(socket.resume())).once('finish', () => socket.destroy())
   } catch (error) {
     refuseOn(socket, incoming.url ?? '', error, deps.log)
   }

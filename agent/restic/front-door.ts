@@ -8,6 +8,7 @@ import { pipeline } from 'node:stream/promises'
 import type { FastifyInstance } from 'fastify'
 import { parseTarget, RESTIC_PROTOCOL } from '../../protocols/restic/restic.ts'
 import { withTimeout } from '../abort.ts'
+import { limitWrites, mergeIn } from '../chunks.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
 import { refuseNavigation } from '../http/server.ts'
@@ -89,7 +90,7 @@ async function pass({ network, peerId, name }: Keeper, { url, request, response 
       headers: { ...picked(request.headers, ['content-length', 'range']), connection: 'keep-alive' },
       createConnection: () => connection as unknown as Socket,
     })
-    request.pipe(outgoing)
+    request.pipe(limitWrites(outgoing))
     const answer = await new Promise<IncomingMessage>((resolve, reject) => {
       const cut = () =>
         reject(
@@ -97,13 +98,13 @@ async function pass({ network, peerId, name }: Keeper, { url, request, response 
             next: 'Its agent may have stopped, or be too old to keep backups.',
           }),
         )
-      outgoing.once('response', resolve).on('error', cut).once('close', cut)
+      outgoing.once('response', mergeIn).once('response', resolve).on('error', cut).once('close', cut)
     }).finally(() => request.unpipe(outgoing).resume())
     const { statusCode = 502, statusMessage = '', headers } = answer
     // Without Location, restic cannot be redirected.
     const passed = picked(headers, ['content-length', 'content-range', 'content-type'])
     response.writeHead(statusCode, reasonPhrase(statusMessage), passed)
-    await pipeline(answer, response)
+    await pipeline(answer, limitWrites(response))
   } finally {
     connection.destroy()
   }

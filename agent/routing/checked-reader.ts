@@ -5,7 +5,7 @@
  */
 import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
-import { mergeIn, mergeTail } from '../chunks.ts'
+import { mergeTail } from '../chunks.ts'
 import { containerFault } from '../http/caller.ts'
 import { takeTurn } from '../http/user-turns.ts'
 import { UnreadBytes } from '../unread-bytes.ts'
@@ -49,7 +49,6 @@ const EARLY_MS_MAX = 1_000
 /** A reader for `splice` that checks HTTP/1 requests while piping a socket to a service. */
 export function readChecked(socket: Socket, site: Site) {
   return (tunnel: Duplex): void => {
-    mergeIn(socket)
     const heads = new RequestHeads()
     let held: Buffer[] = []
     let heldBytes = 0

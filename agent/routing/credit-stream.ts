@@ -36,6 +36,8 @@ export class CreditStream extends Duplex {
   /** A write that waits for credit. */
   #unsent: { bytes: Uint8Array; done: Done } | undefined
   #hasSentEnd = false
+  /** The next part waits for this one, or a peer that grants single bytes would have each queued by itself. */
+  #isSendingPart = false
 
   /** Takes over a tunnel whose handshake is complete. */
   constructor(inner: TunnelStream) {
@@ -103,14 +105,20 @@ export class CreditStream extends Duplex {
   }
 
   #send(): void {
-    if (this.#unsent === undefined) return
+    if (this.#unsent === undefined || this.#isSendingPart) return
     const { bytes, done } = this.#unsent
     const part = bytes.subarray(0, this.#sentBytesMax - this.sentBytes)
     const isLast = part.byteLength === bytes.byteLength
     this.sentBytes += part.byteLength
     this.#unsent = isLast ? undefined : { bytes: bytes.subarray(part.byteLength), done }
-    if (part.byteLength > 0) this.#inner.write(encodeData(part), isLast ? done : undefined)
+    this.#isSendingPart = !isLast && part.byteLength > 0
+    if (part.byteLength > 0) this.#inner.write(encodeData(part), isLast ? done : this.#onPartSent)
     else if (isLast) done()
+  }
+
+  readonly #onPartSent = (): void => {
+    this.#isSendingPart = false
+    this.#send()
   }
 
   #arrived(chunk: Buffer): void {

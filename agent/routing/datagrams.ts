@@ -15,6 +15,8 @@ import type { TunnelStream } from './tunnel-stream.ts'
 
 /** The send queue in each direction: about 40 ms on a fast link. Dropping a datagram is better than delaying it further. */
 const QUEUE_BYTES_MAX = 512 * 1024
+/** What a queued datagram takes besides its bytes. */
+const OVERHEAD_BYTES = 256
 /** A varint of a length up to 65,507. */
 const PREFIX_BYTES_MAX = 3
 /** An empty datagram costs its sender one byte, and us a system call. After this many, a flow queues behind all others. */
@@ -28,19 +30,27 @@ export class Datagrams {
   #listener: ((bytes: Uint8Array) => void) | undefined
   readonly #unread = new UnreadBytes()
   #count = 0
+  #overheadBytes = 0
 
   /** Takes over the stream after its response frame. */
   constructor(stream: TunnelStream) {
     this.#stream = stream
-    countParserBytes(stream, () => this.#unread.allocatedBytes)
+    countParserBytes(stream, () => this.#unread.allocatedBytes + this.#overheadBytes)
     stream.on('data', (chunk: Uint8Array) => this.#arrived(chunk))
     // Datagram flows have no half-close.
     stream.once('end', () => stream.destroy())
   }
 
   send(bytes: Uint8Array): void {
-    const isTooMuch = this.#stream.writableLength > QUEUE_BYTES_MAX || bytes.byteLength > DATAGRAM_BYTES_MAX
-    if (!isTooMuch && this.#stream.writable) this.#stream.write(encodeFrame(bytes))
+    const { writableLength, writable } = this.#stream
+    const isFull = writableLength > 0 && writableLength + this.#overheadBytes > QUEUE_BYTES_MAX
+    if (isFull || bytes.byteLength > DATAGRAM_BYTES_MAX || !writable) return
+    this.#overheadBytes += OVERHEAD_BYTES
+    this.#stream.write(encodeFrame(bytes), this.#onSent)
+  }
+
+  readonly #onSent = (): void => {
+    this.#overheadBytes -= OVERHEAD_BYTES
   }
 
   onDatagram(listener: (bytes: Uint8Array) => void): void {

@@ -1,6 +1,7 @@
 /** Splices an application's connection and a tunnel until both close, preserving backpressure, half-closes and resets. */
 import { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
+import { limitWrites, mergeIn } from '../chunks.ts'
 
 /** Time for a refused client to finish sending, or it might not read the response. */
 const PARTING_MS_MAX = 5_000
@@ -25,8 +26,11 @@ export function splice(
   resetTunnel: (error: Error) => void = (error) => void tunnel.destroy(error),
 ): Promise<void> {
   socket.setNoDelay(true)
-  keepAlive(socket)
-  if (tunnel instanceof Socket) keepAlive(tunnel)
+  for (const end of [socket, tunnel]) limitWrites(end)
+  for (const end of tunnel instanceof Socket ? [socket, tunnel] : [socket]) {
+    keepAlive(end)
+    mergeIn(end)
+  }
   const { promise, resolve } = Promise.withResolvers<void>()
   let open = 2
   const closed = () => {
