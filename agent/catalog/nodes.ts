@@ -28,7 +28,7 @@ export type Names = {
 export type NodeView = Omit<PresenceBody, 'addresses' | 'relays'> & {
   peerId: string
   expires: number
-  /** Advertised multiaddrs; empty in the open network. */
+  /** Advertised multiaddrs. In the open network, honest nodes list none and none is dialled. */
   addresses: readonly string[]
   /** Peer ids of its advertised relays. */
   relays: readonly string[]

@@ -28,6 +28,7 @@ import { Chore, gradually } from '../../catalog/chore.ts'
 import type { Nodes } from '../../catalog/nodes.ts'
 import type { Change, Records } from '../../catalog/records.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
+import { CpuBudget } from '../../mesh/limits/cpu-budget.ts'
 
 /** Per network: enough for 100 stores of 300,000 paths. */
 const MEMORY_BYTES_MAX = 64 * 1024 * 1024
@@ -38,6 +39,8 @@ const SLOTS_BYTES = 12 * 1024
 const FULL_AFTER_UNLOADING = 15 / 16
 /** Beyond this many holders of a path, only favoured ones are listed: made-up keys can claim any path. */
 const HOLDERS_MAX = 128
+/** Searching more stores than this in the open network gets a share of the CPU time. Beyond it, only favoured ones are searched. */
+const SEARCH = { freeStores: 256, share: 0.05 }
 const RANKS = 2 ** 32
 const NO_PREFIXES = new Prefixes(new Uint8Array())
 
@@ -81,6 +84,9 @@ export class Filters implements Disposable {
   readonly #options: FiltersOptions
   /** By peer id, excluding this node. */
   readonly #stores = new Map<string, StoreOf>()
+  /** Those that were favoured when they last changed or connected. */
+  readonly #favoured = new Set<StoreOf>()
+  readonly #searches = new CpuBudget(SEARCH.share)
   readonly #stopLoading: () => void
   readonly #unlisten: () => void
   readonly #unlistenPeers: () => void
@@ -105,7 +111,9 @@ export class Filters implements Disposable {
     this.#reloads = new Chore(records.isClosed)
     this.#unlistenPeers = peers.onPeer((peerId) => {
       const store = this.#stores.get(peerId)
-      if (store === undefined || store.unloaded.size === 0) return
+      if (store === undefined) return
+      this.#favoured.add(store)
+      if (store.unloaded.size === 0) return
       this.#reloading.add(store)
       this.#reloadLater()
     })
@@ -130,10 +138,19 @@ export class Filters implements Disposable {
 
   /** Live peers that may have the path with this hash part. */
   holders(hashPart: string): Holder[] {
+    const { records } = this.#options
+    const searchAll = () => this.#search(this.#stores.values(), hashPart)
+    if (records.isClosed || this.#stores.size <= SEARCH.freeStores) return searchAll()
+    if (this.#searches.waitMs === 0) return this.#searches.spend(searchAll)
+    for (const store of this.#favoured) if (!records.isFavoured(store.publisher)) this.#favoured.delete(store)
+    return this.#search(this.#favoured, hashPart)
+  }
+
+  #search(stores: Iterable<StoreOf>, hashPart: string): Holder[] {
     const { records, nodes, mayPublish } = this.#options
     const key = filterKey(hashPart)
     const found: Holder[] = []
-    for (const store of this.#stores.values()) {
+    for (const store of stores) {
       if (!mayHave(store, key) || (found.length >= HOLDERS_MAX && !records.isFavoured(store.publisher))) continue
       if (nodes.get(store.peerId) === undefined || mayPublish?.(store.publisher) === false) continue
       found.push({ peerId: store.peerId, signer: store.changes?.signer ?? '', network: this.network })
@@ -174,6 +191,8 @@ export class Filters implements Disposable {
     this.#memoryBytes += memoryOf(store)
     if (store.parts.size === 0 && store.changes === undefined && store.unloaded.size === 0) this.#stores.delete(peerId)
     else this.#stores.set(peerId, store)
+    if (this.#stores.has(peerId) && this.#options.records.isFavoured(publisher)) this.#favoured.add(store)
+    else this.#favoured.delete(store)
     if (this.#memoryBytes > this.#memoryBytesMax) this.#makeRoom()
   }
 

@@ -11,6 +11,7 @@ import type { Stream } from '@libp2p/interface'
 import { SIGNATURES_MAX } from '../../../protocols/artifact/artifact.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { fromHex, hexOf } from '../../../protocols/hex.ts'
+import { setLatest } from '../../../protocols/latest.ts'
 import {
   ASKED_MAX,
   answerPaths,
@@ -135,6 +136,12 @@ export class StorePaths implements AsyncDisposable {
     return (this.#backoffs.of(network).get(isPatient ? patientKey(key) : key)?.untilMs ?? 0) > performance.now()
   }
 
+  /** Whether an earlier query is waiting for a stream to the peer. */
+  isOpening(peerId: string, network: string): boolean {
+    const line = this.#lines.get(`${network} ${peerId}`)
+    return line !== undefined && line.frames === undefined
+  }
+
   /** Queries a peer; undefined if it does not share the path. Rejects if the peer is unreachable or times out. */
   async ask(
     peerId: string,
@@ -145,8 +152,10 @@ export class StorePaths implements AsyncDisposable {
   ): Promise<StorePath | undefined> {
     const key = `${network} ${peerId}`
     const limited = withTimeout(isPatient ? PATIENT_MS_MAX : this.#answerMs, signal)
+    // A lack of room here is not the peer's failure.
+    const answer = this.#queue(key, peerId, network, { hashPart, isPatient }, limited)
     try {
-      const facts = await this.#queue(key, peerId, network, { hashPart, isPatient }, limited)
+      const facts = await answer
       for (const one of [key, patientKey(key)]) this.#backoffs.of(network).delete(one)
       return facts === null ? undefined : storePathOf(facts)
     } catch (error) {
@@ -178,7 +187,7 @@ export class StorePaths implements AsyncDisposable {
       frames: undefined,
       idle: undefined,
     }
-    const isFull = line.waiting.length >= WAITING_MAX || (!this.#lines.has(key) && this.#linesIn(network) >= LINES_MAX)
+    const isFull = line.waiting.length >= WAITING_MAX || (!this.#lines.has(key) && !this.#makeRoom(network))
     if (isFull || this.#stopping.signal.aborted) throw new AgentError('limit', 'too many pending path queries')
     this.#lines.set(key, line)
     return new Promise((resolve, reject) => {
@@ -192,8 +201,13 @@ export class StorePaths implements AsyncDisposable {
     })
   }
 
-  #linesIn(network: string): number {
-    return [...this.#lines.keys()].filter((key) => key.startsWith(`${network} `)).length
+  /** Closes an idle line if the network has too many. False if all are busy. */
+  #makeRoom(network: string): boolean {
+    const lines = [...this.#lines].filter(([key]) => key.startsWith(`${network} `))
+    if (lines.length < LINES_MAX) return true
+    const idle = lines.find(([, { running }]) => running === undefined)
+    if (idle) this.#close(...idle)
+    return idle !== undefined
   }
 
   /** Sends queued queries in batches until the queue is empty. */
@@ -231,7 +245,8 @@ export class StorePaths implements AsyncDisposable {
       }
     }
     line.running = undefined
-    line.idle = setTimeout(() => this.#close(key, line), IDLE_MS).unref()
+    if (line.frames === undefined) this.#close(key, line)
+    else line.idle = setTimeout(() => this.#close(key, line), IDLE_MS).unref()
   }
 
   async #open({ peerId, network }: { peerId: string; network: string }, signal: AbortSignal): Promise<Stream> {
@@ -249,13 +264,17 @@ export class StorePaths implements AsyncDisposable {
 
   #backOff(key: string, network: string): void {
     const backoffs = this.#backoffs.of(network)
-    if (backoffs.size >= BACKOFFS_MAX) backoffs.clear()
     const now = performance.now()
     const before = backoffs.get(key)
     // Several queries may fail together.
     if (before !== undefined && before.untilMs > now) return
     const times = before?.times ?? 0
-    backoffs.set(key, { untilMs: now + Math.min(BACKOFF_MS_MAX, BACKOFF_MS * 2 ** times), times: times + 1 })
+    setLatest(
+      backoffs,
+      key,
+      { untilMs: now + Math.min(BACKOFF_MS_MAX, BACKOFF_MS * 2 ** times), times: times + 1 },
+      BACKOFFS_MAX,
+    )
   }
 
   async #answer(stream: Stream, peerId: string, network: string, cached?: CachedPaths): Promise<void> {

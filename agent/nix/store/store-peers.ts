@@ -6,6 +6,7 @@
 import { OPEN_NETWORK_ID } from '../../content/publication-key.ts'
 import type { Side } from '../../content/sides.ts'
 import { AgentError } from '../../error.ts'
+import { CpuBudget } from '../../mesh/limits/cpu-budget.ts'
 import type { Provider } from '../path-faults.ts'
 import type { Holder } from './filters.ts'
 import type { StorePath, StorePaths } from './store-paths.ts'
@@ -14,13 +15,15 @@ import type { StorePath, StorePaths } from './store-paths.ts'
 const ASKED_AT_ONCE = 2
 /** Only the best-ranked holders are tried. */
 const HOLDERS_MAX = 64
+/** Made-up filters can match every path, so asking strangers gets this share of the CPU time. The search for one that does not exist was measured. */
+const STRANGERS = { share: 0.05, dialMs: 25, queryMs: 1 }
 
 type Init = {
   /** An in-memory lookup across the networks of one side. */
   holders: (hashPart: string, side: Side) => readonly Holder[]
   /** As in peer-offers.ts. */
   mayAsk: (holder: Holder) => boolean
-  paths: Pick<StorePaths, 'ask' | 'isShunned'>
+  paths: Pick<StorePaths, 'ask' | 'isShunned' | 'isOpening'>
   isConnected: (peerId: string) => boolean
   /** Whether it shares a closed network with this node, or was of use. */
   isKnown: (peerId: string) => boolean
@@ -32,12 +35,13 @@ type Judge<T> = (provider: Provider, info: StorePath) => T | undefined
 
 export class StorePeers {
   readonly #init: Init
+  readonly #budget = new CpuBudget(STRANGERS.share)
 
   constructor(init: Init) {
     this.#init = init
   }
 
-  /** Peers that may have the path: members first, then by being connected, being known and claiming a trusted key. Omits peers that failed recently, but not members that were only late. */
+  /** Peers that may have the path: members first, then by being known, being connected and claiming a trusted key. Omits peers that failed recently, but not members that were only late. */
   holders(hashPart: string, side: Side): Holder[] {
     const { holders, mayAsk, paths, isConnected, isKnown, isTrusted } = this.#init
     const found = holders(hashPart, side).filter(
@@ -46,8 +50,8 @@ export class StorePeers {
     if (found.length < 2) return [...found]
     const rank = ({ peerId, network, signer }: Holder) =>
       (network === OPEN_NETWORK_ID ? 8 : 0) +
-      (isConnected(peerId) ? 0 : 4) +
-      (isKnown(peerId) ? 0 : 2) +
+      (isKnown(peerId) ? 0 : 4) +
+      (isConnected(peerId) ? 0 : 2) +
       (isTrusted(signer) ? 0 : 1)
     const ranked = found.map((holder) => ({ holder, rank: rank(holder) })).sort((one, other) => one.rank - other.rank)
     return ranked.map(({ holder }) => holder).slice(0, HOLDERS_MAX)
@@ -82,8 +86,19 @@ export class StorePeers {
     onAnswer?: (holder: Holder) => void,
   ): Promise<T> {
     const waiting = holders.filter(({ peerId, network }) => !this.#init.paths.isShunned(peerId, network))
+    let freeQueries = ASKED_AT_ONCE
+    const isAffordable = ({ peerId, network }: Holder) => {
+      const { isKnown, isConnected, paths } = this.#init
+      if (network !== OPEN_NETWORK_ID || isKnown(peerId)) return true
+      const needsDial = !isConnected(peerId) && !paths.isOpening(peerId, network)
+      if (!needsDial && freeQueries-- > 0) return true
+      if (this.#budget.waitMs > 0) return false
+      this.#budget.charge(needsDial ? STRANGERS.dialMs : STRANGERS.queryMs)
+      return true
+    }
     const askOn = async (): Promise<T> => {
       for (let next = waiting.shift(); next !== undefined && !signal.aborted; next = waiting.shift()) {
+        if (!isAffordable(next)) continue
         const { peerId, network, signer } = next
         const info = await this.#init.paths.ask(peerId, network, hashPart, signal).catch(() => null)
         if (info === null) continue

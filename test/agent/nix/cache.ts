@@ -101,7 +101,7 @@ export class Receiver implements AsyncDisposable {
   readonly #stores = new StorePeers({
     holders: (hashPart, side) => this.storesOf(hashPart).filter(({ network }) => sideOf(network) === side),
     mayAsk: () => true,
-    paths: { ask: (...all) => this.askStore(...all), isShunned: () => false },
+    paths: { ask: (...all) => this.askStore(...all), isShunned: () => false, isOpening: () => false },
     isConnected: (peerId) => !this.offline.has(peerId),
     isKnown: () => false,
     isTrusted: () => false,

@@ -1,8 +1,9 @@
 /** Whose store may have a path, by records that come, change and go, and by what nobody should have said. */
 import { createHash } from 'node:crypto'
-import { afterEach, beforeEach, expect, it } from 'vitest'
+import { afterEach, beforeEach, expect, it, vi } from 'vitest'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
+import { CpuBudget } from '../../../agent/mesh/limits/cpu-budget.ts'
 import { Filters } from '../../../agent/nix/store/filters.ts'
 import {
   CHANGES_NAME,
@@ -187,4 +188,16 @@ it('keeps changes within the limit too, and still knows their signers', () => {
   expect(small.memoryBytes).toBeLessThanOrEqual(200)
   expect(holders(one, small)).toEqual([a.peerId])
   expect(small.signers()).toHaveLength(2)
+})
+
+it('searches only the stores of connected peers once a crowd of strangers has used up its time', () => {
+  const [early, late, gone] = [node(), node(), node()]
+  for (const { peerId } of [early, gone]) connect(peerId)
+  for (const { key } of [early, late, gone, ...Array.from({ length: 300 }, node)])
+    says(key, partName(0), part(0, 1, [one]))
+  connect(late.peerId)
+  connected.delete(gone.peerId)
+  expect(holders(one)).toHaveLength(128)
+  using _spent = vi.spyOn(CpuBudget.prototype, 'waitMs', 'get').mockReturnValue(1)
+  expect(holders(one)).toEqual([early.peerId, late.peerId])
 })

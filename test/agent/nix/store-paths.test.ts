@@ -242,6 +242,7 @@ describe('found among peers', () => {
       mayAsk: ({ signer }) => signer !== 'x',
       isKnown: (peerId) => peerId === 'near-known',
       paths: {
+        isOpening: () => false,
         isShunned: (peerId) => peerId === 'shunned',
         ask: async (peerId) => {
           asked.push(peerId)
@@ -277,6 +278,15 @@ describe('found among peers', () => {
     }))
     const all = [...strangers, holder('member')]
     expect(peersOf(all, {}).peers.holders(hashPart(1), 'open')[0]?.peerId).toBe('member')
+  })
+
+  it('costs few dials, however many strangers are made up, and connected peers are still asked', async () => {
+    const stranger = (peerId: string) => ({ ...holder(peerId), network: OPEN_NETWORK_ID })
+    const { peers, asked } = peersOf([], { near: info(1), 'near-known': info(2) })
+    const find = (...ids: string[]) => peers.find(ids.map(stranger), hashPart(1), ({ peerId }) => peerId, signal)
+    await Promise.allSettled(Array.from({ length: 500 }, (_, nth) => find(`made-up-${nth}`)))
+    expect(asked.length).toBeLessThan(30)
+    expect([await find('far', 'near'), await find('near-1', 'near-2', 'near-known')]).toEqual(['near', 'near-known'])
   })
 
   it('is taken of the first whose word is believed, whoever else has nothing, is silent or is not', async () => {
