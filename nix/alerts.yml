@@ -14,7 +14,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The agent on {{ $labels.instance }} is not responding"
-          description: "Run `systemctl status undernet` and `agent doctor` on that machine."
+          description: "Run `agent doctor` and `journalctl -eu undernet` on that machine."
       - alert: UndernetNoPeers
         expr: sum by (instance) (undernet_peers) == 0
         for: 10m

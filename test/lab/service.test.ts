@@ -68,6 +68,11 @@ describe('the installed service', needs('namespaces', 'systemd', 'curl'), () => 
     await prints('kill $(cat /tmp/ann) && ! grep -rs :8000 /etc/nix /etc/containers')
   })
 
+  it('fails if it has to skip a part that was named', async () => {
+    box.file('/etc/undernet/agent.toml', 'http = "127.0.0.1:0"\n')
+    expect(await prints('agent install --nix', 1)).toContain('skipped --nix')
+  })
+
   it('refuses to reload a broken configuration, and warns until it is corrected', async () => {
     box.file('/etc/undernet/agent.toml', 'quota = "lots"\n')
     expect(await prints('agent status --json')).toContain('config.invalid')

@@ -253,7 +253,7 @@ async function placeParts(
 
 /** The caller may be root, so the agent does not get to choose what is created: either store paths, or one entry with the requested name. */
 function checkResult(ref: string, isCid: boolean, { artifact, parts }: FetchResult): void {
-  const areStorePaths = parts.every(({ kind, path }) => kind === 'nar' && path !== undefined)
+  const areStorePaths = parts.length > 0 && parts.every(({ kind, path }) => kind === 'nar' && path !== undefined)
   const isNamed = isCid || artifact.name === nameIn(ref)
   const isEntry = isNamed && parts.length === 1 && parts[0]?.path === undefined
   const areKnown = parts.every(({ kind }) => ['file', 'nar', 'tree'].includes(kind))

@@ -146,6 +146,8 @@ type Work = {
   client: Client
   steps: Step[]
   commands: Command[]
+  /** A part that the user named was skipped. */
+  isIncomplete: boolean
 }
 
 async function install(line: CommandLine, session: Session, options: Options): Promise<void> {
@@ -168,7 +170,7 @@ async function install(line: CommandLine, session: Session, options: Options): P
   using _lock = isDryRun ? undefined : await lockInstallation(root)
   const manifest = Manifest.load(root)
   const client = new Client(async () => [serviceSocket()])
-  const work: Work = { session, options, root, manifest, client, steps: [], commands: [] }
+  const work: Work = { session, options, root, manifest, client, steps: [], commands: [], isIncomplete: false }
   // Names are the default, but an upgrade must not give the agent more rights than it had.
   const wantsNames = isPlain(options) && manifest.get(UNIT_FILE) === undefined && options.dns !== false
   if (options.refresh && !isPackaged(root) && !manifest.has('agent'))
@@ -179,6 +181,7 @@ async function install(line: CommandLine, session: Session, options: Options): P
   const isDone = !root.isMachine || (await installParts(wantsNames, images || undefined, work))
   if (!isDone) return line.endWith(1)
   await conclude(work)
+  if (work.isIncomplete) line.endWith(1)
 }
 
 /** Whether the command names no part, and may therefore offer them. */
@@ -316,6 +319,7 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
     if (!(error instanceof AgentError) || (unheld && options[part])) throw error
     // Skip the part silently if it was only going to be offered.
     if (question !== undefined) return
+    if (options[part] && !options.dryRun) work.isIncomplete = true
     files = { wanted: isUpdate ? await refreshedFiles(part, root).catch(() => []) : [], notes: [] }
     const outcome = files.wanted.length === 0 ? `skipped --${part}` : `only the existing --${part} settings are updated`
     terminal.note(`agent: ${outcome}: ${error.message}`, `       ${error.next ?? ''} Then: ${MORE[part]}`)
