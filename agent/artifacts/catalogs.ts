@@ -104,7 +104,12 @@ export class Catalogs {
     const counts = (one: Pick<Meaning, 'network' | 'isOwn'>) =>
       isExact || (cid !== undefined && one.isOwn) || (!isFromStranger(one) && (!isBare || places.includes(one.network)))
     const near = cid === undefined ? [] : this.#nearMeanings(cid, network)
-    const all = near.length > 0 ? near : this.#of(network).flatMap(({ artifacts }) => artifacts.meanings(ref))
+    // What strangers make ambiguous must not keep a closed network's artifact from being found.
+    const meaningsIn = ({ artifacts }: Entry) =>
+      isExact || artifacts.network !== OPEN_NETWORK_ID
+        ? artifacts.meanings(ref)
+        : (unlessAmbiguous(artifacts, ref) ?? [])
+    const all = near.length > 0 ? near : this.#of(network).flatMap(meaningsIn)
     const closed = this.#joined.closed()
     const isByMember = (one: Meaning) => closed.some(({ members }) => members.isMember(one.publisher))
     const meanings = all.filter(counts).filter(isByPublisher)
@@ -138,7 +143,7 @@ export class Catalogs {
   }
 
   has(ref: string, network: string): boolean {
-    return this.#of(network).some(({ artifacts }) => artifacts.meanings(ref).length > 0)
+    return this.#of(network).some(({ artifacts }) => unlessAmbiguous(artifacts, ref)?.length !== 0)
   }
 
   /** See `Artifacts.isCredited`. */
@@ -245,4 +250,13 @@ function openOnly(ref: string, isByMember: boolean): AgentError {
   return new AgentError('not-found', message, {
     next: `\`agent show ${ref} --network open\` shows who, and \`agent get ${ref} --network open\` fetches it.`,
   })
+}
+
+function unlessAmbiguous(artifacts: NetworkArtifacts, ref: string): Meaning[] | undefined {
+  try {
+    return artifacts.meanings(ref)
+  } catch (error) {
+    if (error instanceof AgentError && error.code === 'usage') return undefined
+    throw error
+  }
 }

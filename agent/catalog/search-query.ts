@@ -75,15 +75,19 @@ export function withFewRepeats(text: string): string {
   const counts = new Map<string, number>()
   // To FTS5, marks that are newer than its Unicode are letters. Each may make another word.
   let marks = 0
-  const isFew = (token: string) => {
+  // FTS5 folds less than we do.
+  const spellings = new Set<string>()
+  const isFew = (spelling: string) => {
+    const token = folded(spelling)
+    spellings.add(spelling)
     const count = (counts.get(token) ?? 0) + 1
     counts.set(token, count)
-    return (token === '' || count <= REPEATS_MAX) && counts.size + marks <= STRANGERS_WORDS_MAX
+    return (token === '' || count <= REPEATS_MAX) && spellings.size + marks <= STRANGERS_WORDS_MAX
   }
   const isKept = (word: string) => {
     if (word.length > ALTERNATIVE_LENGTH_MAX) return false
     marks += word.match(/\p{M}/gu)?.length ?? 0
-    return word.split(SEPARATORS).map(folded).every(isFew)
+    return word.split(SEPARATORS).every(isFew)
   }
   // FTS5 ignores some accents and splits a word at others.
   return (text.replace(/[\u0300-\u036f]/g, '').match(/[\p{L}\p{M}\p{N}]+/gu) ?? []).filter(isKept).join(' ')

@@ -16,7 +16,7 @@ import type { RunningNetworks } from '../networks/networks.ts'
 
 export type NetworkContentDeps = {
   content: Pick<Content, 'blobs' | 'holdings' | 'fetcher' | 'isFileIn'>
-  catalog: Pick<Catalog, 'artifacts' | 'sources' | 'publications'>
+  catalog: Pick<Catalog, 'artifacts' | 'catalogs' | 'sources' | 'publications'>
   networks: RunningNetworks
 }
 type Wanted = { digest: Digest } & Pick<FetchOptions, 'sizeBytes' | 'sizeBytesMax' | 'onProgress' | 'purpose'>

@@ -70,7 +70,7 @@ export class PublishedApps {
   }
 
   has(ref: string, network: Network): boolean {
-    return this.#deps.catalog.artifacts.of(network).meanings(ref.replace(/@\d+$/, '')).length > 0
+    return this.#deps.catalog.catalogs.has(ref.replace(/@\d+$/, ''), network.id)
   }
 
   /** For a reference that the network does not have. */

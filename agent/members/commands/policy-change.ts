@@ -71,7 +71,8 @@ export async function changePolicy(
   }
   const { may, member, delegation } = await networkNamed(client, name)
   if (!may.includes('policy')) throw missingRight('policy', name, member.name, { ...delegation, may })
-  const { services } = await client.get<ServiceList>('services', { network: name })
+  // Only for warnings, so members' offers must not be able to hold up a denial.
+  const { services } = await client.get<ServiceList>('services', { network: name }).catch(() => ({ services: [] }))
   const effects = effectsOf(old, grants, members)
   const serviceNames = services.map((one) => one.name)
   const doubts = (guests: Subject[]) => doubtsAbout(old, grants, [...members, ...guests], serviceNames)

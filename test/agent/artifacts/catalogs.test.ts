@@ -3,6 +3,7 @@ import { describe, expect, it, vi } from 'vitest'
 import { ARTIFACT_KIND, Artifacts } from '../../../agent/artifacts/artifacts.ts'
 import { Catalogs } from '../../../agent/artifacts/catalogs.ts'
 import { Nodes } from '../../../agent/catalog/nodes.ts'
+import { AgentError } from '../../../agent/error.ts'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
 import { type ArtifactBody, fileCid, manifestCid, pathPrefix } from '../../../protocols/artifact/artifact.ts'
 import { OPEN_NETWORK } from '../../../protocols/records/record.ts'
@@ -61,6 +62,17 @@ function makeCatalogs(isMember = true, isJoining = false) {
 }
 
 describe('several networks', () => {
+  it('resolve a member’s artifact although strangers make its name ambiguous', () => {
+    using all = makeCatalogs()
+    all.home.hear('tool', body('1'))
+    vi.spyOn(all.open.artifacts, 'meanings').mockImplementation(() => {
+      throw new AgentError('usage', 'ambiguous')
+    })
+    const ref = `${alice.peerId}/tool`
+    expect(all.catalogs.resolve(ref).network).toBe(all.home.network)
+    expect(() => all.catalogs.resolve(ref, all.open.network)).toThrow('ambiguous')
+  })
+
   it('list what members share before a stranger’s exact match', () => {
     using all = makeCatalogs()
     for (const name of ['backup-2025', 'backup-2026']) all.home.hear(name, body('1'))
