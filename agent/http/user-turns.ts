@@ -56,6 +56,7 @@ export async function takeTurn(socket: Socket): Promise<void> {
 export function readInTurns(socket: Socket, unansweredMs = 0): void {
   // Internal to Node. Without it, the HTTP parser reads from the kernel directly.
   Object.assign((socket as { _handle?: object | null })._handle ?? {}, { _consumed: true })
+  stayPaused(socket)
   mergeIn(socket)
   const push = socket.push.bind(socket)
   const held: (Buffer | null)[] = []
@@ -77,6 +78,12 @@ export function readInTurns(socket: Socket, unansweredMs = 0): void {
     // Node stops reading until the chunk has been pushed.
     return false
   }
+}
+
+/** Node's HTTP server pauses a socket whose responses are not read. If it gets input all the same, an assertion ends the process. Both fields are internal. */
+function stayPaused(socket: Socket & { _paused?: boolean; parser?: object | null }): void {
+  const resume = socket.resume.bind(socket)
+  socket.resume = () => (socket._paused && socket.parser ? socket : resume())
 }
 
 /** Call for each datagram, since those cannot wait. Whether to drop it, because the account's input has taken too much of this turn. */

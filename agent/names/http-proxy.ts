@@ -86,7 +86,9 @@ export function httpProxy(deps: HttpProxyDeps, stopping: AbortSignal): Server {
   server.on('upgrade', (incoming, socket, head) => void upgrade(incoming, socket as Socket, head, deps, stopping))
   server.on('clientError', (error: NodeJS.ErrnoException, socket) => {
     const status = CLIENT_ERRORS[error.code ?? ''] ?? '400 Bad Request'
-    if (socket.writable) endWith(socket, `HTTP/1.1 ${status}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n`)
+    // Internal to Node. The refusal would become part of this response's body.
+    if ((socket as { _httpMessage?: ServerResponse | null })._httpMessage?.headersSent) reset(socket)
+    else if (socket.writable) endWith(socket, `HTTP/1.1 ${status}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n`)
     else socket.destroy()
   })
   return server
