@@ -29,6 +29,11 @@ const AUDIT = { linesMax: 10_000, msMax: 10_000, nameLengthMax: 63 }
 const UNIT = 'undernet'
 
 type Part = { name: string; text: string }
+type Gathered = Record<'machine' | 'status' | 'doctor' | 'config', object> & {
+  metrics: string
+  log: string
+  named: Named[]
+}
 
 export function addBugreport(line: CommandLine): void {
   const command = line
@@ -71,13 +76,24 @@ async function gather(client: Client, withNames: boolean): Promise<Part[]> {
     .get<{ text: string }>('metrics')
     .then(({ text }) => text.trimEnd())
     .catch(reasonOf)
-  const names = [...named, ...hostsIn(config)]
-  const [machine, log, doctor] = [
-    await aboutMachine(),
-    await logText(thisMachine),
-    await allChecks({ client }).catch(saying),
-  ]
-  const redaction = new Redaction({ names, withNames, home: homedir() })
+  const own = {
+    machine: await aboutMachine(),
+    log: await logText(thisMachine),
+    doctor: await allChecks({ client }).catch(saying),
+  }
+  try {
+    return redacted({ ...own, status, config, metrics, named }, withNames)
+  } catch (error) {
+    // A compromised agent must not keep this command's own findings from being written.
+    return redacted(
+      { ...own, ...(await described(saying(error))), config: await localConfig(), metrics: '' },
+      withNames,
+    )
+  }
+}
+
+function redacted({ machine, status, doctor, config, metrics, log, named }: Gathered, withNames: boolean): Part[] {
+  const redaction = new Redaction({ names: [...named, ...hostsIn(config)], withNames, home: homedir() })
   const json = (name: string, value: unknown): Part => ({
     name,
     text: `${printableJson(redaction.json(value), 2)}\n`,

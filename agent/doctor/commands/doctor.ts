@@ -18,6 +18,8 @@ import { checkAddresses, checkClock, checkDns, checkEngines, checkGlobalDns, che
 
 /** Hundreds of findings. */
 const REPLY_LENGTH_MAX = 256 * 1024
+/** The agent chooses names and texts, also those of its errors. */
+const SHOWN = { nameWidthMax: 32, roomMin: 20, textLengthMax: 8 * 1024 }
 const MARKS = { ok: ['green', '✓'], optional: ['dim', '-'], warning: ['yellow', '!'], failed: ['red', '✗'] } as const
 
 export function addDoctor(line: CommandLine): void {
@@ -35,7 +37,7 @@ export function addDoctor(line: CommandLine): void {
     const { client, terminal, isJson } = session
     const checks = client.isRemote ? await reportedChecks(client) : await allChecks(session)
     if (isJson) terminal.json({ checks })
-    else terminal.print(...doctorScreen(checks, terminal))
+    else for (const text of doctorScreen(checks, terminal)) terminal.print(text)
     if (checks.some(({ state }) => state === 'failed')) line.endWith(1)
   })
 }
@@ -89,17 +91,20 @@ export function doctorScreen(
   checks: readonly Check[],
   terminal: Pick<Terminal, 'style'> & { columns?: number | undefined },
 ): string[] {
-  const width = columnWidth(checks.map(({ name }) => name))
+  const width = Math.min(SHOWN.nameWidthMax, columnWidth(checks.map(({ name }) => name)))
   const lines = checks.flatMap(({ name, state, message, next }) => {
     const [style, mark] = MARKS[state]
     const said = state === 'ok' || !next ? [message] : [message, next]
     const room = (terminal.columns ?? Number.POSITIVE_INFINITY) - width - 4
     return said
-      .flatMap((text) => wrap(printable(text), room))
+      .flatMap((text) => wrap(printable(text.slice(0, SHOWN.textLengthMax)), Math.max(room, SHOWN.roomMin)))
       .map((text, at) =>
         at === 0 ? `${terminal.style(style, mark)} ${name.padEnd(width)}  ${text}` : `${' '.repeat(width + 4)}${text}`,
       )
   })
   const bad = checks.filter(({ state }) => state === 'warning' || state === 'failed').length
-  return [...lines, '', bad === 0 ? 'No problems found.' : `${count(bad, 'thing')} to look at.`]
+  const legend = checks.some(({ state }) => state === 'optional')
+    ? ['A dash marks something optional that is not set up.']
+    : []
+  return [...lines, '', ...legend, bad === 0 ? 'No problems found.' : `${count(bad, 'thing')} to look at.`]
 }

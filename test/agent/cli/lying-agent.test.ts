@@ -11,6 +11,7 @@ import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
 import type { Client } from '../../../agent/api/client.ts'
 import type { FetchResult } from '../../../agent/artifacts/api.ts'
 import { matchesCid } from '../../../agent/artifacts/commands/cid-check.ts'
+import { doctorScreen } from '../../../agent/doctor/commands/doctor.ts'
 import { blobOf, encodeManifest, manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { needs } from '../../needs.ts'
 import { artifact } from '../api/fake-agent.ts'
@@ -203,6 +204,18 @@ describe('diagnostics', () => {
       expect(out).toMatch(/config.*invalid response to doctor/s)
     },
   )
+
+  it('get into a bug report although the agent’s part cannot be redacted', async () => {
+    const file = join(directory, 'partial.tar.gz')
+    const status = { name: { length: '9' }, networks: [], peers: [], instances: [], services: [] }
+    expect(await ask(['bugreport', file], status)).toMatchObject({ status: 0 })
+    expect(gunzipSync(readFileSync(file)).toString()).toContain('invalid response to doctor')
+  })
+
+  it('take few lines on a terminal, however long their names and texts', () => {
+    const check = { id: '', name: 'n'.repeat(200), state: 'ok', message: 'x '.repeat(130_000) } as const
+    expect(doctorScreen([check], { style: (_, text) => text, columns: 80 }).length).toBeLessThan(300)
+  })
 
   it('get into a bug report without terminal escapes', async () => {
     const file = join(directory, 'report.tar.gz')
