@@ -27,6 +27,8 @@ export const NUMERIC_MAP_VALUES = 320
 const LINK_BYTES_MAX = 128
 /** In one map, and links in one message. Only the few larger messages could have more, and both cost several times as much as other values. */
 const [KEYS_MAX, LINKS_MAX] = [VALUES_MAX / 2, 32_768]
+/** Keys in one message, where each map counts as two more. The largest closure has about 70,000. Otherwise its allowance for integers could go to these. */
+const ALL_KEYS_MAX = 72_000
 /** The highest array index. An object that has had it keeps its indices in a hash table. */
 const INDEX_MAX = 2 ** 32 - 2
 const [ZERO, NINE] = [0x30, 0x39]
@@ -49,7 +51,7 @@ export function encodeCbor(value: unknown): Uint8Array {
  *   canonical, or don't fit the schema.
  */
 export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax = VALUES_MAX, keysMax = KEYS_MAX): T {
-  const { count, depth, hasNumericKey, linkBytes, keyBytes, keys, links } = measure(bytes, valuesMax)
+  const { count, depth, hasNumericKey, linkBytes, keyBytes, keys, allKeys, links } = measure(bytes, valuesMax)
   if (linkBytes > LINK_BYTES_MAX) throw new CostlyValueError('too-large', `a link of more than ${LINK_BYTES_MAX} bytes`)
   if (keyBytes > KEY_BYTES_MAX) throw new CostlyValueError('too-large', `a key of more than ${KEY_BYTES_MAX} bytes`)
   if (count > valuesMax && hasNumericKey)
@@ -59,6 +61,7 @@ export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax =
     )
   if (count > valuesMax) throw new WireError('too-large', `more than ${valuesMax} values`)
   if (keys > keysMax) throw new WireError('too-large', `a map of more than ${keysMax} keys`)
+  if (allKeys > ALL_KEYS_MAX) throw new WireError('too-large', 'too many maps and keys')
   if (links > LINKS_MAX) throw new WireError('too-large', `more than ${LINKS_MAX} links`)
   // Encoding takes time for each value at each level.
   if (depth > DEPTH_MAX) throw new WireError('malformed', `nested deeper than ${DEPTH_MAX} levels`)
@@ -93,6 +96,7 @@ type Measures = {
   linkBytes: number
   keyBytes: number
   keys: number
+  allKeys: number
   links: number
 }
 
@@ -104,7 +108,7 @@ function measure(bytes: Uint8Array, max: number): Measures {
   /** Each open map or list, with how many values it still lacks. */
   const open: { isMap: boolean; lacking: number; keys: number; numericKeys: number }[] = []
   let [at, count, depth, hasNumericKey] = [0, 0, 0, false]
-  let [linkBytes, isLink, links, keys, keyBytes] = [0, false, 0, 0, 0]
+  let [linkBytes, isLink, links, keys, allKeys, keyBytes] = [0, false, 0, 0, 0, 0]
   for (; at < bytes.byteLength && count <= max; count++) {
     const head = bytes[at++] ?? 0
     const [major, info] = [head >> 5, head & 0x1f]
@@ -131,10 +135,11 @@ function measure(bytes: Uint8Array, max: number): Measures {
     if (parent?.isMap && parent.lacking % 2 === 0) keys = Math.max(keys, ++parent.keys)
     if (parent !== undefined) parent.lacking--
     const isMap = major === MAP
+    allKeys += isMap ? 2 : Number(isKey === true)
     if (isMap || major === LIST)
       depth = Math.max(depth, open.push({ isMap, lacking: isMap ? 2 * number : number, keys: 0, numericKeys: 0 }))
   }
-  return { count, depth, hasNumericKey, linkBytes, keyBytes, keys, links }
+  return { count, depth, hasNumericKey, linkBytes, keyBytes, keys, allKeys, links }
 }
 
 /** Frees the arrays behind maps with numeric keys, since callers may keep them. */

@@ -321,3 +321,8 @@ function prefixOf(length: number): Uint8Array {
     bytes.push((rest & 0x7f) | 0x80)
   }
 }
+
+it('refuses a large message that spends its values on maps', () => {
+  const maps = encodeCbor(Array.from({ length: 25_000 }, (_, nth) => ({ [`k${nth}`]: 0 })))
+  expect(() => decodeCbor(maps, z.unknown(), 300_000)).toThrow('too many maps and keys')
+})
