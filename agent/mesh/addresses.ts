@@ -161,13 +161,17 @@ export function hostIn(address: Multiaddr): string | undefined {
 
 /** The address range that one customer typically gets (an IPv4 /24 or an IPv6 /56), as a key for quotas. More ranges cost an attacker money. */
 export function rangeOf(host: string): string {
-  const address = host.replace(/%.*$/, '').replace(/^::ffff:(?=\d+\.)/i, '')
+  const address = host.replace(/%.*$/, '').replace(/^(?:::ffff:|64:ff9b::)(?=\d+\.)/i, '')
   if (isIP(address) !== 6) return address.slice(0, address.lastIndexOf('.'))
   const [before = [], after = []] = address.split('::').map((part) => (part === '' ? [] : part.split(':')))
   const zeros = Array.from({ length: 8 - before.length - after.length }, () => '0')
-  const [a = 0, b = 0, c = 0, d = 0] = [...before, ...zeros, ...after].map((word) => Number.parseInt(word, 16))
+  const [a = 0, b = 0, c = 0, d = 0, , , g = 0, h = 0] = [...before, ...zeros, ...after].map((word) =>
+    Number.parseInt(word, 16),
+  )
   // 6to4 gives each IPv4 address a /48.
   if (a === 0x2002) return [b >> 8, b & 0xff, c >> 8].join('.')
+  // Behind NAT64, all of IPv4 is in one /96.
+  if (a === 0x64 && b === 0xff9b && c === 0) return [g >> 8, g & 0xff, h >> 8].join('.')
   return [a, b, c, d & 0xff00].map((word) => word.toString(16)).join(':')
 }
 
