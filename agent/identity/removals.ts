@@ -99,7 +99,10 @@ export class Removals {
     const count = membership.revocations.since(0).length
     const known = this.#lost.get(membership)
     if (known?.count === count && Math.abs(this.#now() - known.atMs) < REMEMBERED_MS_MAX) return known.lost
-    const lost = lostAmong(membership.revocations, this.#noted(membership, 'all'))
+    // A node cannot revoke itself.
+    const lost = lostAmong(membership.revocations, this.#noted(membership, 'all')).filter(
+      ({ key, labels }) => labels.length > 0 || !sameBytes(key, membership.self.key),
+    )
     this.#lost.set(membership, { count, atMs: this.#now(), lost })
     return lost
   }
