@@ -13,7 +13,7 @@ import { stunFault } from './web-pages.ts'
 /** NATs keep a UDP flow for 30 to 180 s. */
 const IDLE_MS = 60_000
 /** Datagrams queued while the tunnel opens: about what a socket's buffer holds, since statsd and syslog send in bursts. */
-const WAITING_MAX = { count: 256, bytes: 256 * 1024 }
+const WAITING_MAX = { count: 256, bytes: 320 * 1024 }
 /** For all flows together. Each can queue `ownBytes` regardless, so that a flood costs others only the rest of a burst. */
 const ALL_WAITING = { bytesMax: 32 * 1024 * 1024, ownBytes: 8 * 1024, overheadBytes: 256 }
 /** Per listener. Above this, the least recently used flow that awaits no reply is evicted, or else the new one is dropped. */

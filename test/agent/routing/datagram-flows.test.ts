@@ -44,7 +44,7 @@ it.each([
 
 it.each([
   [100, 60],
-  [60_000, 5],
+  [60_000, 6],
 ])('of 60 datagrams of %i bytes that wait for the tunnel, sends %i', async (sizeBytes, count) => {
   using flows = new DatagramFlows(() => undefined)
   const { near } = localDatagrams(instance())
