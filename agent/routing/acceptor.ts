@@ -235,6 +235,8 @@ export class Acceptor implements AsyncDisposable {
     caller: Parameters<typeof proxyHeader>[0],
     signal: AbortSignal,
   ): Promise<void> {
+    // Like any tunnel, it can be evicted or reset while nobody uses it.
+    socket.on('error', () => undefined)
     await connected(socket, withTimeout(CONNECT_MS_MAX, signal))
     // The agent's own offers lead to its ports on purpose.
     if (offer.endedBy === undefined)
