@@ -174,8 +174,9 @@ export class Driver {
     this.#db.prepare('DELETE FROM volume_driver_mounts WHERE name = ? AND uid = ?').run(name, uid)
   }
 
+  /** Only those that Podman has asked for: see disk/driver-relay.ts. */
   #namesIn(site: Volumes): string[] {
-    return site.names().filter((name) => this.#sites.size === 1 || this.#networkOf(name) === site.network.id)
+    return site.names().filter((name) => this.#networkOf(name) === site.network.id)
   }
 
   #networkOf(name: string): string | undefined {

@@ -23,7 +23,7 @@ const { createServer, request } = process.getBuiltinModule('node:http')
 
 /** A request holds a name and a few options. */
 const REQUEST_BYTES_MAX = 16 * 1024
-/** Fits the names of all volumes. */
+/** Ample for a volume's status. */
 const REPLY_BYTES_MAX = 256 * 1024
 const TEXT_CHARACTERS_MAX = 1_000
 /** Each Podman command opens one. */
@@ -87,12 +87,9 @@ class Relay {
         return { Capabilities: { Scope: 'global' } }
       case '/VolumeDriver.Path':
         return {}
-      case '/VolumeDriver.List': {
-        const { Volumes } = await ask().catch((): Fields => ({}))
-        const names = Array.isArray(Volumes) ? Volumes.map((one) => named(one).Name) : []
-        await this.#known.add(uid, names)
-        return { Volumes: [...new Set([...names, ...this.#known.of(uid)])].map((Name) => ({ Name })) }
-      }
+      // Only what this user has asked the driver for. `podman volume reload` adopts the list, so a name from the agent or a member would capture `-v NAME:/data`.
+      case '/VolumeDriver.List':
+        return { Volumes: this.#known.of(uid).map((Name) => ({ Name })) }
       case '/VolumeDriver.Get':
         return { Volume: await this.#get(use(), ask) }
       case '/VolumeDriver.Create':
