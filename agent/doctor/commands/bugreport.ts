@@ -53,9 +53,8 @@ export function addBugreport(line: CommandLine): void {
     async ({ client, terminal, isJson }, { withNames = false }, named) => {
       const now = new Date()
       const file = named ?? `undernet-report-${now.toISOString().slice(0, 10)}.tar.gz`
-      const out = await create(file)
       const parts = await gather(client, withNames)
-      await write(out, parts, now.getTime())
+      await write(await create(file), parts, now.getTime())
       const names = parts.map(({ name }) => name)
       if (isJson) return terminal.json({ file, parts: names })
       terminal.print(`${file} contains ${names.join(', ')}.`)

@@ -76,7 +76,13 @@ async function reportedChecks(client: Session['client']): Promise<Check[]> {
     const isValid = ({ id, name, state, message, next = '' }: Check) =>
       [id, name, state, message, next].every((one) => typeof one === 'string') && Object.hasOwn(MARKS, state)
     if (!reply.checks.every(isValid)) throw new Error('a check is malformed')
-    return reply.checks
+    return reply.checks.map(({ id, name, state, message, next }) => ({
+      id,
+      name,
+      state,
+      message,
+      ...(next && { next }),
+    }))
   })
 }
 

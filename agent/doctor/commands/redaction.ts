@@ -124,7 +124,7 @@ export class Redaction {
     if (Array.isArray(value)) return value.map((item) => this.json(item, field))
     if (typeof value !== 'object' || value === null) return value
     // An entry of the configuration names its field in `key`.
-    const setting = 'key' in value ? String(value.key) : 'value'
+    const setting = 'key' in value && typeof value.key === 'string' ? value.key : 'value'
     return Object.fromEntries(
       Object.entries(value).map(([key, item]) => [key, this.json(item, key === 'value' ? setting : key)]),
     )

@@ -212,6 +212,11 @@ describe('diagnostics', () => {
     expect(gunzipSync(readFileSync(file)).toString()).toContain('invalid response to doctor')
   })
 
+  it('get into a bug report without fields of the agent’s choice', async () => {
+    const checks = [{ id: 'a', name: 'a', state: 'ok', message: '', key: { toString: 0 } }]
+    expect(await ask(['bugreport', join(directory, 'fields.tar.gz')], { checks })).toMatchObject({ status: 0 })
+  })
+
   it('take few lines on a terminal, however long their names and texts', () => {
     const check = { id: '', name: 'n'.repeat(200), state: 'ok', message: 'x '.repeat(130_000) } as const
     expect(doctorScreen([check], { style: (_, text) => text, columns: 80 }).length).toBeLessThan(300)
