@@ -43,7 +43,9 @@ export function addSearch(line: CommandLine): void {
     const [first] = artifacts
     if (terminal.isInteractive && first !== undefined) {
       const isBare = first.network !== OPEN && first.network === (await defaultNetwork(client))
-      const ref = shellWord(printable(first.name)) + (isBare ? '' : ` --network ${shellWord(printable(first.network))}`)
+      // Its publisher chose the name, which must not pass for an option.
+      const word = first.name.startsWith('-') ? first.cid : first.name
+      const ref = shellWord(printable(word)) + (isBare ? '' : ` --network ${shellWord(printable(first.network))}`)
       terminal.note('', `Details: agent show ${ref}    Fetch: agent get ${ref} --to DIR`)
     }
   })
