@@ -106,6 +106,7 @@ type ArrivalInit = {
   sizeBytes: number
   audience: string
   registry: string
+  hasRights: boolean
   stopping: AbortSignal
   unattended: UnattendedDownloads
 }
@@ -158,6 +159,8 @@ export class Arrivals implements AsyncDisposable {
       if (arrival.registry !== registryOf(wanted.repository))
         throw new AgentError('limit', `the blob ${digest} is being downloaded from another registry`)
       if (arrival.audience !== wanted.audience || arrival.sizeBytes !== wanted.sizeBytes || arrival.isAbandoned) {
+        if (!arrival.hasRights && !arrival.isAbandoned && !isWithoutRights(signal))
+          throw new AgentError('limit', `the blob ${digest} is being downloaded for a user without rights`)
         await untilAborted(arrival.ended, signal)
         continue
       }
@@ -190,6 +193,7 @@ export class Arrivals implements AsyncDisposable {
       sizeBytes,
       audience,
       registry: registryOf(wanted.repository),
+      hasRights: !sparesReaders,
       stopping: this.#stopping.signal,
       unattended: this.#unattended,
     })
@@ -419,6 +423,8 @@ class Arrival {
   readonly sizeBytes: number
   readonly audience: string
   readonly registry: string
+  /** Whether a caller with rights started it. Such a caller waits for no other kind. */
+  readonly hasRights: boolean
   /** Fires when the download is abandoned or the agent stops. */
   readonly signal: AbortSignal
   /** Resolves on success or failure. */
@@ -443,11 +449,12 @@ class Arrival {
   #failure: Error | undefined
   #readers = 0
 
-  constructor({ blobs, digest, sizeBytes, audience, registry, stopping, unattended }: ArrivalInit) {
+  constructor({ blobs, digest, sizeBytes, audience, registry, hasRights, stopping, unattended }: ArrivalInit) {
     this.#blobs = blobs
     this.digest = digest
     this.sizeBytes = sizeBytes
     this.registry = registry
+    this.hasRights = hasRights
     this.audience = audience
     this.#unattended = unattended
     this.signal = AbortSignal.any([stopping, this.#stop.signal])

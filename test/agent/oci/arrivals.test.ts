@@ -272,6 +272,16 @@ describe('a blob from outside', () => {
     await evil.close?.()
   })
 
+  it('does not make a caller with rights wait for one without', async () => {
+    crowd = await Crowd.of(1)
+    crowd.outside.limitBytes = CHUNK
+    const { signal } = new AbortController()
+    markWithoutRights(signal, () => undefined)
+    const other = await crowd.want(0, { audience: 'anyone' }, signal)
+    await expect(crowd.want(0)).rejects.toMatchObject({ code: 'limit' })
+    await other.close?.()
+  })
+
   it('is not read from a download that claims another size', async () => {
     crowd = await Crowd.of(1)
     const junk = new Outside()
