@@ -8,12 +8,12 @@ import { makeLog } from '../log.ts'
 import { FreedMemory, IdleCollector } from '../memory.ts'
 import { AgentMetrics } from '../metrics/start.ts'
 import { startNode } from '../node.ts'
+import { addCallFilter } from '../systemd/call-filter.ts'
 import type { HeldSockets } from '../systemd/held-sockets.ts'
 import { openJournal } from '../systemd/journal.ts'
 import { Notifier } from '../systemd/notify.ts'
 import { askOwnSocket, Supervision } from '../systemd/supervision.ts'
 import { SERVICE_NAME } from '../systemd/unit.ts'
-import { forbidUnnamedFiles } from '../systemd/unnamed-files.ts'
 import { surviveStreamErrors } from './stream-errors.ts'
 
 /** systemd and people wait this long for a stop; whatever has not ended by then ends with the process. */
@@ -36,7 +36,7 @@ export async function runAgent(config: LoadedConfig<Config>, sockets: HeldSocket
   const stack = new AsyncDisposableStack()
   try {
     if (sockets.isService)
-      await forbidUnnamedFiles().catch((error) => log.warn({ reason: reasonOf(error) }, 'sandbox.filter_failed'))
+      await addCallFilter().catch((error) => log.warn({ reason: reasonOf(error) }, 'sandbox.filter_failed'))
     using notifier = await Notifier.fromEnvironment()
     const { reload, summary } = await startNode({ loaded: config, sockets, metrics, log, stack })
     stack.use(new IdleCollector())

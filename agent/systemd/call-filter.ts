@@ -1,23 +1,28 @@
 /**
- * Closes a gap in the service's sandbox. systemd's RestrictSUIDSGID checks the mode only with O_CREAT, so an intruder could still create a setuid file
- * with O_TMPFILE, and have another account run it outside the sandbox. The agent needs no such files, and a seccomp filter cannot be removed.
+ * Closes two gaps in the service's sandbox. systemd's RestrictSUIDSGID checks the mode only with O_CREAT, so an intruder could still create a setuid file
+ * with O_TMPFILE, and have another account run it outside the sandbox. It could also encrypt the state directory with a key of its own,
+ * which no restore can undo. The agent needs neither, and a seccomp filter cannot be removed.
  */
 import { constants } from 'node:os'
 import { getSystemErrorName } from 'node:util'
 import { assemble, type Instruction, JUMP, OP, SOCK_FPROG } from '../mesh/limits/socket-filter.ts'
 
 /** System call numbers. The unit allows no other ABI, and no openat2. `opens` has the index of each call's flags. */
-const CALLS: Partial<Record<NodeJS.Architecture, { seccomp: number; opens: [call: number, flags: number][] }>> = {
+const CALLS: Partial<
+  Record<NodeJS.Architecture, { seccomp: number; ioctl: number; opens: [call: number, flags: number][] }>
+> = {
   x64: {
     seccomp: 317,
+    ioctl: 16,
     opens: [
       [2, 1],
       [257, 2],
     ],
   },
-  arm64: { seccomp: 277, opens: [[56, 2]] },
+  arm64: { seccomp: 277, ioctl: 29, opens: [[56, 2]] },
 }
 const O_TMPFILE_BIT = 0o20000000
+const FS_IOC_SET_ENCRYPTION_POLICY = 0x800c_6613
 const SET_MODE_FILTER = 1
 const ALL_THREADS = 1
 /** Offsets in seccomp_data. Arguments take eight bytes, the low ones first. */
@@ -27,7 +32,7 @@ const ALLOW: Instruction = [OP.return, 0, 0, 0x7fff_0000]
 const REFUSE: Instruction = [OP.return, 0, 0, 0x0005_0000 | constants.errno.EOPNOTSUPP]
 
 /** Applies to all threads and later children. Does nothing outside a sandbox. @throws if the kernel refuses the filter */
-export async function forbidUnnamedFiles(): Promise<void> {
+export async function addCallFilter(): Promise<void> {
   const calls = CALLS[process.arch]
   if (calls === undefined) throw new Error(`no filter for ${process.arch}`)
   const checks = calls.opens.flatMap(([call, flags]): Instruction[] => [
@@ -37,6 +42,13 @@ export async function forbidUnnamedFiles(): Promise<void> {
     [JUMP.ifAnyBit, 0, 1, O_TMPFILE_BIT],
     REFUSE,
   ])
+  checks.push(
+    [OP.loadWord, 0, 0, DATA.call],
+    [JUMP.ifEqual, 0, 3, calls.ioctl],
+    [OP.loadWord, 0, 0, DATA.arguments + 8],
+    [JUMP.ifEqual, 0, 1, FS_IOC_SET_ENCRYPTION_POLICY],
+    REFUSE,
+  )
   const { default: koffi } = await import('koffi')
   const program = koffi.pointer(koffi.struct(SOCK_FPROG))
   const syscall = koffi.load(null).func('syscall', 'long', ['long', 'long', 'long', program])
