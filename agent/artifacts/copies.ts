@@ -88,12 +88,14 @@ async function sampleOf(
     })
   }
   const obtainPage = async (page: SizedBlob) => {
+    if (network === OPEN_NETWORK_ID) return
     await obtain(page)
     if (content.isFileIn(page.digest, network)) content.blobs.index.notes.name(page.digest, name + FOLDER_MARK)
   }
   try {
     await obtain({ digest })
     const manifest = await readManifest(files, digest, signal)
+    if ((manifest.type === 'closure') !== (type === 'nix')) return []
     const parts =
       manifest.type === 'tree'
         ? spreadOf(await readEntries(files, manifest, signal, (pages) => eachBySize(pages, obtainPage)))

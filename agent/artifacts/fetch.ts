@@ -43,7 +43,7 @@ import { FOLDER_MARK } from '../content/store/blob-notes.ts'
 import type { PinnedArtifact } from '../content/store/pins.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
-import { eachInSlices } from '../slices.ts'
+import { eachInSlices, TimeSlice } from '../slices.ts'
 import type { Artifact } from './artifacts.ts'
 import { askPublisher } from './ask-publisher.ts'
 import { networkForCid } from './by-cid.ts'
@@ -545,8 +545,13 @@ export async function eachAtOnce<T>(
   work: (item: T) => Promise<void>,
 ): Promise<void> {
   const queue = items.values()
+  // Work that finds everything here never waits by itself.
+  const slice = new TimeSlice()
   const worker = async () => {
-    for (const item of queue) await work(item)
+    for (const item of queue) {
+      await slice.turn()
+      await work(item)
+    }
   }
   await Promise.all(Array.from({ length: atOnce }, worker))
 }

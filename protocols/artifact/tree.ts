@@ -74,13 +74,13 @@ export function encodeTree(entries: readonly Entry[]): { manifest: Uint8Array; p
   }
   const listed = pages.map((one): [Uint8Array<ArrayBuffer>, number] => [hash('sha256', one, 'buffer'), one.byteLength])
   const manifest = { v: 1, type: 'tree', pages: listed } as const
-  checkListSize(manifest)
+  checkPages(manifest)
   return { manifest: encodeManifest(manifest), pages }
 }
 
 /** @throws {WireError} `too-large`, so that nothing is fetched for a list that would be rejected. */
 export function pagesOf(manifest: TreeManifest): SizedBlob[] {
-  checkListSize(manifest)
+  checkPages(manifest)
   return manifest.pages.map(([digest, sizeBytes]) => ({ digest: hexOf(digest), sizeBytes }))
 }
 
@@ -183,9 +183,12 @@ function isPath(path: string): boolean {
   return path.length <= PATH_BYTES_MAX && names.length <= DEPTH_MAX && names.every(isName)
 }
 
-function checkListSize({ pages }: TreeManifest): void {
+function checkPages({ pages }: TreeManifest): void {
   if (pages.length > PAGES_MAX || pages.reduce((sum, [, sizeBytes]) => sum + sizeBytes, 0) > LIST_BYTES_MAX)
     throw new WireError('too-large', 'the list of files is too long')
+  // Its entries would repeat too, but that shows only after each page has been fetched.
+  if (new Set(pages.map(([digest]) => hexOf(digest))).size < pages.length)
+    throw new WireError('malformed', 'the list of files repeats a page')
 }
 
 /** The bytes in an entry's byte strings. */

@@ -45,7 +45,7 @@ describe('trees', () => {
     const huge = { ...manifestOf([]), pages: Array(17).fill([new Uint8Array(32), 4 * 2 ** 20]) }
     await expect(decodeTree(huge, () => expect.unreachable())).rejects.toThrow('too long')
     const { pages } = encodeTree([directory('')])
-    await expect(decode(...pages, ...pages)).rejects.toThrow('out of order')
+    await expect(decode(...pages, ...pages)).rejects.toThrow('repeats a page')
     await expect(decodeTree(manifestOf([new Uint8Array(1)]), () => pages)).rejects.toThrow('wrong size')
     await expect(decode(encodeCbor(Array(100_000).fill([])))).rejects.toMatchObject({ code: 'too-large' })
   })
