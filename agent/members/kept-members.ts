@@ -3,6 +3,7 @@ import { hexOf } from '../../protocols/hex.ts'
 import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import { fitsAssigned, namesIn } from '../../protocols/membership/policy.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
+import { looksLikeId } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
 import { keptBefore, possibleLabels } from '../identity/exemptions.ts'
 import type { Membership } from '../identity/membership.ts'
@@ -37,7 +38,7 @@ export function keptView(after: Membership, kept: readonly Known[]): RevocationP
     const hidden = Object.entries(possible).filter(([label, value]) => effective[label] !== value)
     return {
       peerId: peerIdOf(key),
-      name,
+      name: looksLikeId(name) ? peerIdOf(key) : name,
       labels: { ...effective },
       ...(hidden.length > 0 && { hiddenLabels: Object.fromEntries(hidden) }),
       ...(grantedNames.length > 0 && { grantedNames }),

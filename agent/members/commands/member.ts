@@ -1,6 +1,6 @@
 /** `agent member`: lists, renames, labels and revokes members. */
 import type { Command } from 'commander'
-import { reasonFault } from '../../../protocols/membership/words.ts'
+import { looksLikeId, reasonFault } from '../../../protocols/membership/words.ts'
 import { agreed } from '../../cli/agreement.ts'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { count } from '../../cli/measures.ts'
@@ -436,8 +436,10 @@ export function nameText({ name, peerId }: { name?: string | null | undefined; p
 
 /** For screens that show the peer id as well. */
 function listedName({ name, contestedName, alsoCalled }: MemberView): string {
-  const also = alsoCalled === undefined ? '' : ` (also ${alsoCalled})`
-  return (contestedName === undefined ? name : `${contestedName} (contested)`) + also
+  // A delegate can sign any name by hand.
+  const shown = (text: string) => (looksLikeId(text) ? 'an invalid name' : text)
+  const also = alsoCalled === undefined ? '' : ` (also ${shown(alsoCalled)})`
+  return (contestedName === undefined ? name : `${shown(contestedName)} (contested)`) + also
 }
 
 /** Includes the values that only its other certificates have. */
