@@ -8,6 +8,11 @@ export function isLoopbackName(name: string): boolean {
   return /(^|\.)localhost$/.test(name) || FIXED_NAMES.has(name)
 }
 
+/** The host to listen on or connect to. `localhost` has two addresses, and another user could take the one that a server leaves free. */
+export function pinnedHost(host: string): string {
+  return /(^|\.)localhost(\.localdomain)?\.?$/i.test(host) ? '127.0.0.1' : host
+}
+
 /** The address of the interface in systemd/dns-unit.ts, which no other machine can reach: the IPv4 dummy address of RFC 7600. */
 export const DNS_LINK_ADDRESS = '192.0.0.8'
 

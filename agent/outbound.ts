@@ -6,13 +6,14 @@
  */
 
 import { randomUUID } from 'node:crypto'
+import { lookup } from 'node:dns'
 import type { IncomingHttpHeaders, IncomingMessage } from 'node:http'
 import type { Socket } from 'node:net'
 import { onAbort } from './abort.ts'
 import { isMetadata } from './cloud-metadata.ts'
 import { decompressed } from './compression.ts'
 import { reasonOf } from './error.ts'
-import { isLoopbackName } from './loopback-names.ts'
+import { isLoopbackName, pinnedHost } from './loopback-names.ts'
 import { parseUrl } from './parse-url.ts'
 import { trustSystemAuthorities } from './system-authorities.ts'
 
@@ -203,6 +204,7 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
     const outgoing = client.request(url, {
       method,
       headers,
+      lookup: (host, options, done) => lookup(pinnedHost(host), options, done),
       ...NO_RESUMPTION,
       ...(method === 'POST' && { agent: false }),
     })

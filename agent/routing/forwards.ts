@@ -14,6 +14,7 @@ import { containerFault } from '../http/caller.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import { hasIpv6Loopback, isOnIpv6Too, listenOnIpv6Too } from '../ipv6-loopback.ts'
 import type { Log } from '../log.ts'
+import { pinnedHost } from '../loopback-names.ts'
 import { sendTo } from '../udp.ts'
 import type { ForwardEvent } from './api.ts'
 import { readChecked } from './checked-reader.ts'
@@ -165,7 +166,7 @@ export class Forward implements AsyncDisposable {
   async #bind(): Promise<Server> {
     const { host, port } = this.#options
     const server = createServer({ allowHalfOpen: true, pauseOnConnect: true, noDelay: true }, this.#onConnection)
-    await once(server.listen({ host, port }), 'listening')
+    await once(server.listen({ host: pinnedHost(host), port }), 'listening')
     return server.on('error', (error) => this.#refused(error))
   }
 

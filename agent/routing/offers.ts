@@ -15,6 +15,7 @@ import {
 import type { Records } from '../catalog/records.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
+import { pinnedHost } from '../loopback-names.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 import { type Check, checkIn, checkText, HealthCheck } from './health.ts'
 import { HttpDetection } from './http-detection.ts'
@@ -255,9 +256,7 @@ export class Offers implements Disposable {
   }
 
   #watch(entry: Settings): Entry {
-    // The name has two addresses, and another user could listen on the one that the application leaves free.
-    const offering =
-      entry.offering.host.toLowerCase() === 'localhost' ? { ...entry.offering, host: '127.0.0.1' } : entry.offering
+    const offering = { ...entry.offering, host: pinnedHost(entry.offering.host) }
     const { name, check, detectsHttp, proxyProtocol } = offering
     const { host, port } = placeOf(offering)
     const onChange = (state: string, why: string | undefined) => {

@@ -11,7 +11,7 @@ import { type BoundSocket, inodeOf, isBoundTo, type Protocol, socketsOf } from '
 import type { HttpAddress } from '../config/values.ts'
 import { needsGuard } from '../exclusive-ports.ts'
 import type { Config } from '../keys.ts'
-import { RESOLVER_PLACE } from '../loopback-names.ts'
+import { pinnedHost, RESOLVER_PLACE } from '../loopback-names.ts'
 
 /** Passed descriptors are numbered consecutively from here. */
 const FIRST_DESCRIPTOR = 3
@@ -154,8 +154,7 @@ export class HeldSockets implements Disposable {
     }
     const isHeld = protocols.every((protocol) => fds[protocol] !== undefined)
     if (!isHeld && this.isService) this.#unreserved.push(`${place.host}:${place.port}`)
-    // A name may stand for several addresses.
-    const host = fds.tcp !== undefined && place.host === 'localhost' ? '127.0.0.1' : place.host
+    const host = pinnedHost(place.host)
     const taken = { ...place, host, fds }
     const hasGuard = this.#boundTo({ host: '0.0.0.0', port: place.port }, 'tcp').length > 0
     if (fds.tcp !== undefined && needsGuard(taken) && !hasGuard) this.#unguarded.push(`${host}:${place.port}`)

@@ -199,3 +199,8 @@ it('lets no server point it at a cloud’s metadata', async () => {
   peer.mockReturnValue({ address: '168.63.129.17' })
   expect(await get(server.url, { namedBy })).toBe('ok')
 })
+
+it.each(['localhost', 'cache.localhost'])('takes %s for 127.0.0.1, whatever the resolver says', async (name) => {
+  using server = await rawServer((socket) => socket.end(OK))
+  expect(await get(new URL(`http://${name}:${server.url.port}`))).toBe('ok')
+})
