@@ -56,11 +56,10 @@ export function expectSource({ network, catalog }: Deps, asker: Judged, key: str
   // This node may be the writer only because the asker has made it that.
   const verb = lackedAt(network, present, { key, peerId, writer: writer === self ? undefined : writer })
   if (verb === undefined) return
-  const who = network.nameOf(peerIdOf(asker.key))
   throw new AgentError(
     'not-allowed',
-    `its copy of ${name} was made for ${who}, which lacks the grant ${verb} on ${network.nameOf(peerId)}`,
-    { next: allowHint(who, `'${verb}'`, network.name) },
+    `its copy of ${name} was made for ${asker.name}, which lacks the grant ${verb} on ${network.nameOf(peerId)}`,
+    { next: allowHint(network.nameOf(peerIdOf(asker.key)), `'${verb}'`, network.name) },
   )
 }
 
