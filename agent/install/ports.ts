@@ -14,7 +14,7 @@ import { HOLD_FIRST_PORT, HOLD_PORTS } from '../config/paths.ts'
 import { type HttpAddress, showHttp } from '../config/values.ts'
 import { AgentError } from '../error.ts'
 import { isOnIpv6Too } from '../ipv6-loopback.ts'
-import { RESOLVER_PLACE } from '../loopback-names.ts'
+import { pinnedHost, RESOLVER_PLACE } from '../loopback-names.ts'
 import { parseForward } from '../routing/service-values.ts'
 import { listsAddress, SOCKET_UNITS } from '../systemd/socket-unit.ts'
 import { SERVICE_NAME } from '../systemd/unit.ts'
@@ -88,7 +88,7 @@ function refusal(place: HttpAddress, uid: number | undefined, hold = HOLD_PORTS)
 }
 
 function numeric(place: HttpAddress): HttpAddress {
-  return place.host === 'localhost' ? { ...place, host: '127.0.0.1' } : place
+  return { ...place, host: pinnedHost(place.host) }
 }
 
 function withLocalhost(place: HttpAddress): HttpAddress[] {

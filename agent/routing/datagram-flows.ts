@@ -6,6 +6,7 @@
  */
 import { withTimeout } from '../abort.ts'
 import { type AgentError, reasonOf } from '../error.ts'
+import { OVERHEAD_BYTES } from './datagrams.ts'
 import type { DatagramTunnel } from './dialer.ts'
 import { type Datagrams, holdQuicTokens } from './quic-tokens.ts'
 import { stunFault } from './web-pages.ts'
@@ -15,7 +16,7 @@ const IDLE_MS = 60_000
 /** Datagrams queued while the tunnel opens: about what a socket's buffer holds, since statsd and syslog send in bursts. */
 const WAITING_MAX = { count: 256, bytes: 320 * 1024 }
 /** For all flows together. Each can queue `ownBytes` regardless, so that a flood costs others only the rest of a burst. */
-const ALL_WAITING = { bytesMax: 32 * 1024 * 1024, ownBytes: 8 * 1024, overheadBytes: 256 }
+const ALL_WAITING = { bytesMax: 32 * 1024 * 1024, ownBytes: 8 * 1024 }
 /** Per listener. Above this, the least recently used flow that awaits no reply is evicted, or else the new one is dropped. */
 const FLOWS_MAX = 256
 /** How long an open flow awaits its first reply. Without this, a burst of DNS queries would evict each one before its answer. */
@@ -133,7 +134,7 @@ export class DatagramFlows implements Disposable {
 }
 
 function enqueue(flow: Flow, bytes: Uint8Array): void {
-  const costBytes = bytes.byteLength + ALL_WAITING.overheadBytes
+  const costBytes = bytes.byteLength + OVERHEAD_BYTES
   if (flow.waiting.length >= WAITING_MAX.count || flow.waitingBytes >= WAITING_MAX.bytes) return
   if (allWaitingBytes >= ALL_WAITING.bytesMax && flow.waitingBytes + costBytes > ALL_WAITING.ownBytes) return
   flow.waiting.push(bytes)

@@ -16,7 +16,7 @@ import type { TunnelStream } from './tunnel-stream.ts'
 /** The send queue in each direction: about 40 ms on a fast link. Dropping a datagram is better than delaying it further. */
 const QUEUE_BYTES_MAX = 512 * 1024
 /** What a queued datagram takes besides its bytes. */
-const OVERHEAD_BYTES = 256
+export const OVERHEAD_BYTES = 256
 /** A varint of a length up to 65,507. */
 const PREFIX_BYTES_MAX = 3
 /** An empty datagram costs its sender one byte, and us a system call. After this many, a flow queues behind all others. */

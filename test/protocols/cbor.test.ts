@@ -8,6 +8,7 @@ import fc from 'fast-check'
 import { CID } from 'multiformats/cid'
 import { describe, expect, it } from 'vitest'
 import { z } from 'zod'
+import { PATHS_MAX } from '../../protocols/artifact/artifact.ts'
 import { decodeCbor, encodeCbor, NUMERIC_MAP_VALUES, VALUES_MAX } from '../../protocols/cbor.ts'
 import { WireError } from '../../protocols/error.ts'
 import { encodeFrame, FRAME_BYTES_MAX, Frames } from '../../protocols/frame.ts'
@@ -325,4 +326,9 @@ function prefixOf(length: number): Uint8Array {
 it('refuses a large message that spends its values on maps', () => {
   const maps = encodeCbor(Array.from({ length: 25_000 }, (_, nth) => ({ [`k${nth}`]: 0 })))
   expect(() => decodeCbor(maps, z.unknown(), 300_000)).toThrow('too many maps and keys')
+})
+
+it('takes as many maps and keys as the largest closure has', () => {
+  const paths = Array(PATHS_MAX).fill({ path: 0, nar: 0, sizeBytes: 0, references: [], ca: 0 })
+  expect(() => decodeCbor(encodeCbor({ v: 1, type: 'closure', root: 0, paths }), z.unknown(), 300_000)).not.toThrow()
 })

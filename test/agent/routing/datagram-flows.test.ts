@@ -1,7 +1,10 @@
 /** More UDP clients than a listener has room for. */
+import { Duplex } from 'node:stream'
 import { expect, it, vi } from 'vitest'
 import { DatagramFlows } from '../../../agent/routing/datagram-flows.ts'
+import { Datagrams } from '../../../agent/routing/datagrams.ts'
 import { localDatagrams } from '../../../agent/routing/local.ts'
+import type { TunnelStream } from '../../../agent/routing/tunnel-stream.ts'
 import { until } from '../../agents.ts'
 import { instance } from './fake-services.ts'
 
@@ -71,4 +74,12 @@ it('limits what waits in all listeners together, and still queues a query', asyn
     expect(await sent()).toEqual([100])
   }
   expect(await sent()).toEqual([60_000, 100])
+})
+
+it('queues few empty datagrams for a tunnel that has stalled', () => {
+  const stalled = new Duplex({ read() {}, write() {} })
+  const datagrams = new Datagrams(stalled as TunnelStream)
+  for (let nth = 0; nth < 10_000; nth++) datagrams.send(new Uint8Array(0))
+  expect(stalled.writableLength).toBeGreaterThan(1_000)
+  expect(stalled.writableLength).toBeLessThan(3_000)
 })
