@@ -31,11 +31,11 @@ export async function unheldPort(part: OtherPart, root: Root, run: Run): Promise
   const { http, dns } = await serviceConfig(root)
   const configured = part === 'dns' ? dns : http
   if (configured === undefined || configured.port === 0) return undefined
-  const isOnBoth = configured.host === 'localhost' && part !== 'dns' && existsSync('/proc/self/net/if_inet6')
-  const places = [numeric(configured), ...(isOnBoth ? [{ ...configured, host: '::1' }] : [])]
+  const places = part === 'dns' ? [numeric(configured)] : placesOf(configured)
+  const units = await show(SOCKET_UNITS, run)
   for (const place of places)
-    if (!(await isHeld(place, run))) {
-      const hold = (await isListed(place, SOCKET_UNIT, run)) ? HOLD_FIRST_PORT : HOLD_PORTS
+    if (!isHeld(place, units)) {
+      const hold = listsAddress(await show(SOCKET_UNIT, run), showHttp(place)) ? HOLD_FIRST_PORT : HOLD_PORTS
       return refusal(place, socketsOn('tcp', place)[0]?.uid, hold)
     }
   const listeners = places.flatMap((place) => socketsOn('tcp', place))
@@ -65,17 +65,26 @@ export async function takenPorts(root: Root): Promise<string[]> {
   return [...new Set(errors.map(({ message, next }) => `agent: ${message}\n       ${next}`))]
 }
 
-/** After a reload, a unit lists addresses that it has not bound yet, so the kernel must agree. */
-async function isHeld(place: HttpAddress, run: Run): Promise<boolean> {
+/**
+ * `units` is the output of `systemctl show`. The kernel must agree: a unit also lists addresses that it has not bound since a reload, and those
+ * whose sockets the agent has shut down.
+ */
+export function isHeld(address: HttpAddress, units: string): boolean {
+  const place = numeric(address)
   return (
-    (await isListed(place, SOCKET_UNITS, run)) &&
+    listsAddress(units, showHttp(place)) &&
     socketsOn('tcp', place).some((socket) => socket.uid === 0 && isBoundTo(socket, place))
   )
 }
 
-async function isListed(place: HttpAddress, units: string, run: Run): Promise<boolean> {
-  const { output } = await run(['systemctl', 'show', '--property=ActiveState,Listen', units])
-  return listsAddress(output, showHttp(place))
+/** Where a client may connect if it is given this address. */
+export function placesOf(address: HttpAddress): HttpAddress[] {
+  const isOnBoth = address.host === 'localhost' && existsSync('/proc/self/net/if_inet6')
+  return [numeric(address), ...(isOnBoth ? [{ ...address, host: '::1' }] : [])]
+}
+
+async function show(units: string, run: Run): Promise<string> {
+  return (await run(['systemctl', 'show', '--property=ActiveState,Listen', units])).output
 }
 
 function refusal(place: HttpAddress, uid: number | undefined, hold = HOLD_PORTS): AgentError {

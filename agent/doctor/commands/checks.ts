@@ -7,10 +7,11 @@ import type { LoadedConfig } from '../../config/config.ts'
 import { filesEnvironment, SERVICE_CONFIG } from '../../config/paths.ts'
 import { seemsToHaveToken } from '../../config/url-token.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { isHeld } from '../../install/ports.ts'
 import type { Config } from '../../keys.ts'
 import { loadConfig } from '../../keys.ts'
 import { workOnState } from '../../state-work.ts'
-import { listsAddress, SOCKET_UNITS } from '../../systemd/socket-unit.ts'
+import { SOCKET_UNITS } from '../../systemd/socket-unit.ts'
 import { thisMachine } from './machine.ts'
 
 export function checkConfig(): { checks: Check[]; config?: LoadedConfig<Config> } {
@@ -67,7 +68,7 @@ export async function checkPorts({ listen, http, proxy, dns }: Config, machine =
   for (const [what, place] of Object.entries({ http, proxy, dns })) {
     if (place === undefined) continue
     const address = `${place.host}:${place.port}`
-    if (listsAddress(units, address))
+    if (isHeld(place, units))
       checks.push({
         id: 'port',
         name: 'port',

@@ -5,12 +5,13 @@
 import type { Client } from '../../api/client.ts'
 import type { Check } from '../../api/schemas.ts'
 import { hasService } from '../../config/paths.ts'
+import { isHeld, placesOf } from '../../install/ports.ts'
 import type { Root } from '../../install/root.ts'
 import { dnsConfOf, nixConfOf, ociConfOf, serviceConfig } from '../../install/said.ts'
 import type { DnsConfView } from '../../names/api.ts'
 import { marksIn, staleWarning } from '../../systemd/client-marks.ts'
 import { DNS_UNIT, GLOBAL_DNS, RESOLVED_CONF, RESOLVED_DIRECTORY, WITHOUT_RESOLVED } from '../../systemd/dns-unit.ts'
-import { listsAddress, SOCKET_UNITS } from '../../systemd/socket-unit.ts'
+import { SOCKET_UNITS } from '../../systemd/socket-unit.ts'
 import type { Machine } from './machine.ts'
 
 type Asked = Pick<Client, 'get' | 'isOwn'>
@@ -150,7 +151,8 @@ export async function checkAddresses(root: Root, machine: Machine): Promise<Chec
     const failed = { name: part, state: 'failed' } as const
     const stale = config && staleWarning(mark, config.http)
     if (stale !== undefined) return [{ ...failed, id: stale.code, message: stale.message, next: stale.next }]
-    if (listsAddress(units, address.replace('localhost', '127.0.0.1'))) return []
+    const [, host = '', port = '0'] = /^\[?(.+?)\]?:(\d+)$/.exec(address) ?? []
+    if (placesOf({ host, port: Number(port) }).every((place) => isHeld(place, units))) return []
     const message = `${where}, but systemd does not hold it, so any user could answer there`
     const next = `Run \`sudo systemctl daemon-reload && sudo systemctl enable undernet.socket && sudo systemctl restart undernet\`, or \`sudo agent uninstall --${part}\` to do without the agent.`
     return [{ ...failed, id: 'address.not-held', message, next }]

@@ -41,6 +41,11 @@ function checkDirectory(path: string): Check {
     const next = 'Run the agent as that user, or choose another directory with --state.'
     return { id: 'state.other-user', name, state: 'failed', message: `${path} belongs to another user`, next }
   }
+  if (!mayRead(path)) {
+    const message = `the owner of ${path} cannot read it, so its contents were not checked`
+    const next = 'The agent resets the permissions when it starts. Find out who changed them.'
+    return { id: 'state.check-failed', name, state: 'failed', message, next }
+  }
   if ((stats.mode & 0o077) !== 0) {
     const next = 'The agent restricts the permissions when it starts, so that only its user can read the key.'
     return { id: 'state.open', name, state: 'warning', message: `${path} is accessible to other users`, next }

@@ -227,31 +227,48 @@ describe('without an agent', () => {
     },
   )
 
-  it('finds a program that points at a former address, or at one that systemd does not hold', async () => {
-    const put = (path: string, text: string) => {
-      mkdirSync(dirname(join(directory, path)), { recursive: true })
-      writeFileSync(join(directory, path), text)
-    }
-    const checked = (http: string, state = 'active') => {
-      put('etc/undernet/agent.toml', `http = "${http}"`)
-      const run = async () => `Listen=127.0.0.1:7478 (Stream)\nActiveState=${state}\n`
-      return checkAddresses(new Root(directory), machine({ read: (path) => thisMachine.read(path), run }))
-    }
-    expect(await checked('off', 'inactive')).toEqual([])
-    put('etc/containerd/certs.d/docker.io/hosts.toml', `${MARK}127.0.0.1:7478\n`)
-    expect(await checked('127.0.0.1:7478')).toEqual([])
-    const moved = /7478 is set in .*hosts.toml.*moved to 127.0.0.1:7500/
-    expectFinding(
-      await checked('127.0.0.1:7500'),
-      'address.stale',
-      'failed',
-      moved,
-      /&& sudo agent install --containers/,
-    )
-    const warningsAt = (port: number) => staleWarnings({ host: '127.0.0.1', port }, directory)
-    expect([warningsAt(7478), warningsAt(7500)]).toMatchObject([[], [{ message: expect.stringMatching(moved) }]])
-    expectFinding(await checked('off'), 'address.stale', 'failed', /no fixed/, /`sudo agent uninstall --containers`/)
-    expectFinding(await checked('127.0.0.1:7478', 'inactive'), 'address.not-held', 'failed', /any user/, /enable/)
+  it(
+    'finds a program that points at a former address, or at one that systemd does not hold',
+    needs('root'),
+    async () => {
+      const port = await freePort()
+      const held = `127.0.0.1:${port}`
+      const listener = createServer().listen(port, '127.0.0.1').unref()
+      await once(listener, 'listening')
+      const put = (path: string, text: string) => {
+        mkdirSync(dirname(join(directory, path)), { recursive: true })
+        writeFileSync(join(directory, path), text)
+      }
+      const checked = (http: string, state = 'active') => {
+        put('etc/undernet/agent.toml', `http = "${http}"`)
+        const run = async () => `Listen=${held} (Stream)\nActiveState=${state}\n`
+        return checkAddresses(new Root(directory), machine({ read: (path) => thisMachine.read(path), run }))
+      }
+      expect(await checked('off', 'inactive')).toEqual([])
+      put('etc/containerd/certs.d/docker.io/hosts.toml', `${MARK}${held}\n`)
+      expect(await checked(held)).toEqual([])
+      const moved = /\d is set in .*hosts.toml.*moved to 127.0.0.1:7500/
+      expectFinding(
+        await checked('127.0.0.1:7500'),
+        'address.stale',
+        'failed',
+        moved,
+        /&& sudo agent install --containers/,
+      )
+      const warningsAt = (at: number) => staleWarnings({ host: '127.0.0.1', port: at }, directory)
+      expect([warningsAt(port), warningsAt(7500)]).toMatchObject([[], [{ message: expect.stringMatching(moved) }]])
+      expectFinding(await checked('off'), 'address.stale', 'failed', /no fixed/, /`sudo agent uninstall --containers`/)
+      expectFinding(await checked(held, 'inactive'), 'address.not-held', 'failed', /any user/, /enable/)
+      // The unit still lists a socket that the agent has shut down.
+      await once(listener.close(), 'close')
+      expectFinding(await checked(held), 'address.not-held', 'failed', /any user/, /restart/)
+    },
+  )
+
+  it('does not pass a state directory that its owner cannot read', needs('root'), async () => {
+    chownSync(directory, 41_990, 41_990)
+    chmodSync(directory, 0)
+    expectFinding(await checkState(directory), 'state.check-failed', 'failed', /not checked/, /permissions/)
   })
 
   it('finds a state directory that is open to others, or of another user', async () => {
@@ -334,7 +351,7 @@ describe('without an agent', () => {
     expectFinding(await checkState(directory), 'restore.unfinished', 'failed', /did not finish/, /agent restore/)
   })
 
-  it('finds ports that are taken, not allowed, or of an address that is not here', async () => {
+  it('finds ports that are taken, not allowed, or of an address that is not here', needs('root'), async () => {
     const other = createServer()
     await new Promise<void>((resolve) => other.listen(0, '127.0.0.1', resolve))
     const { port } = other.address() as { port: number }
