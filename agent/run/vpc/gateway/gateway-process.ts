@@ -7,6 +7,7 @@
 import { once } from 'node:events'
 import { connect, createServer, type Socket } from 'node:net'
 import { createInterface } from 'node:readline'
+import { setDefaultHighWaterMark } from 'node:stream'
 import { greeting } from './greeting.ts'
 import { capture, destinationOf, setUpLink } from './kernel.ts'
 
@@ -16,6 +17,9 @@ const CONNECTIONS_PER_CONTAINER_MAX = 512
 const CONNECT_MS_MAX = 2_000
 /** Detects a container that was removed while its connection was idle. */
 const KEEP_ALIVE_MS = 15_000
+
+// Leaves buffering to the kernel. Node counts only bytes, so a container that sends them one by one could queue 130,000 chunks per connection.
+setDefaultHighWaterMark(false, 1)
 
 const [path = '', range] = process.argv.slice(2)
 const counts = new Map<string | undefined, number>()
