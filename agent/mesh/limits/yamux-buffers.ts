@@ -34,6 +34,7 @@ type Internals = {
     /** Returns undefined while the next frame is incomplete. */
     readFrame(): { data?: ChunkList } | undefined
   }
+  remoteGoAway?: number
   send(frame: { byteLength: number }): boolean
   _newStream(...args: unknown[]): {
     maxMessageSize: number
@@ -117,6 +118,8 @@ function limitOutput(muxer: Internals, channel: MessageStream, bytesMax: number)
   }
   const makeStream = muxer._newStream.bind(muxer)
   muxer._newStream = (...args) => {
+    // Yamux considers itself closed by then, and would no longer abort the stream.
+    if (muxer.remoteGoAway !== undefined) throw new Error('a yamux stream after go-away')
     const stream = makeStream(...args)
     const sendData = stream.sendData.bind(stream)
     /** Where its last frame ends in the connection's output. */

@@ -133,6 +133,8 @@ test('ids, keys and addresses in gossip are limited', () => {
     [3, 4, 2, 2, 3, 3, 1],
   ])
     expect(() => checkRpc(field(path, 3_000))).toThrow('too long')
+  expect(() => checkRpc(field([3, 5, 1], 64))).not.toThrow()
+  expect(() => checkRpc(field([3, 5, 1], 65))).toThrow('too long')
 })
 
 test('a flooded ping stream is reset, and later pings work', async () => {
@@ -145,14 +147,16 @@ test('a flooded ping stream is reset, and later pings work', async () => {
 })
 
 test.each([
-  ['00000400', 0],
-  ['00000401', 1],
-  ['f0000000', 1],
-])('a yamux data header of length 0x%s causes %i aborts', (length, aborts) => {
+  ['data that fits the window', '000000000000000100000400', 0],
+  ['data beyond the window', '000000000000000100000401', 1],
+  ['gigabytes of data', '0000000000000001f0000000', 1],
+  ['a new stream', '000100010000000100000000', 0],
+  ['a new stream after go-away', '000300000000000000000000000100010000000100000000', 1],
+])('yamux headers for %s (%s) cause %i aborts', (_what, headers, aborts) => {
   const log = Object.assign(vi.fn(), { trace: vi.fn(), error: vi.fn(), newScope: (): unknown => log })
   const channel = Object.assign(new EventTarget(), { log, send: vi.fn(), abort: vi.fn() })
   withBufferLimits(0x400, yamux({ enableKeepAlive: false }))().createStreamMuxer(channel as never)
-  channel.dispatchEvent(new StreamMessageEvent(Buffer.from(`0000000000000001${length}`, 'hex')))
+  channel.dispatchEvent(new StreamMessageEvent(Buffer.from(headers, 'hex')))
   expect(channel.abort).toHaveBeenCalledTimes(aborts)
 })
 
