@@ -3,6 +3,7 @@ import { existsSync, readdirSync, readFileSync, readlinkSync } from 'node:fs'
 import { isIPv4, isIPv6 } from 'node:net'
 import { AgentError, reasonOf } from './error.ts'
 import { type BoundSocket, describeSockets, type Filter, listSockets, type Protocol } from './kernel-sockets.ts'
+import { pinnedHost } from './loopback-names.ts'
 
 /** Below /proc/self they can be read even where the rest of /proc is hidden. */
 const TABLES = { tcp: ['tcp', 'tcp6'], udp: ['udp', 'udp6'] } as const
@@ -156,8 +157,9 @@ export function readTable(name: string): string {
 /** The tables print an address as 32-bit words in host byte order. Empty for a host name. */
 export function addressInTable(host: string): string {
   if (isIPv6(host)) return ipv6Bytes(host).swap32().toString('hex').toUpperCase()
-  if (host !== 'localhost' && !isIPv4(host)) return ''
-  const bytes = (host === 'localhost' ? '127.0.0.1' : host).split('.').map(Number)
+  const address = pinnedHost(host)
+  if (!isIPv4(address)) return ''
+  const bytes = address.split('.').map(Number)
   return Buffer.from(bytes.reverse()).toString('hex').toUpperCase()
 }
 

@@ -10,6 +10,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { Audit } from '../identity/audit.ts'
 import { writeKeyFile } from '../identity/key-file.ts'
 import type { Log } from '../log.ts'
+import { pinnedHost } from '../loopback-names.ts'
 import { rangeOf } from '../mesh/addresses.ts'
 import type { Host } from '../mesh/host.ts'
 import { pinOf, selfSigned } from './certificate.ts'
@@ -60,7 +61,7 @@ export class Endpoint implements Disposable {
   static async start(address: Address, certificate: Certificate, deps: Deps): Promise<Endpoint> {
     const endpoint = new Endpoint(certificate, deps)
     try {
-      await once(endpoint.#listener.listen(address), 'listening')
+      await once(endpoint.#listener.listen({ ...address, host: pinnedHost(address.host) }), 'listening')
     } catch (cause) {
       throw listenError({ what: 'the HTTPS endpoint', flag: '--endpoint', ...address }, cause)
     }

@@ -6,6 +6,7 @@ import { BlockList, isIP, SocketAddress } from 'node:net'
 import { networkInterfaces } from 'node:os'
 import { readTable } from '../bound-sockets.ts'
 import { isMetadata } from '../cloud-metadata.ts'
+import { pinnedHost } from '../loopback-names.ts'
 
 /** In fib_trie: an IPv4 address, and below it a line for each of its routes. */
 const LEAF_PATTERN = /\|-- (\S+)\n((?: +\/.*\n)+)/g
@@ -32,7 +33,7 @@ export function reaches(place: Place, bound: Place): boolean {
 export function addressOf(host: string): string {
   const plain = plainOf(host)
   if (plain === '::') return '::1'
-  return plain === 'localhost' || plain === '0.0.0.0' ? '127.0.0.1' : plain
+  return plain === '0.0.0.0' ? '127.0.0.1' : pinnedHost(plain)
 }
 
 function plainOf(host: string): string {
