@@ -19,7 +19,7 @@ type Facts = { path: string; narHash: Digest; references: readonly string[] }
 
 /** Whether `ca` (`text:sha256:...`, `fixed:r:sha256:...`, `fixed:sha1:...`) is the content address that makes this path. */
 export function contentAddressFits({ path, narHash, references }: Facts, ca: string): boolean {
-  const parsed = /^(text|fixed):(r:)?([a-z0-9]+):([0-9a-df-np-sv-z]+)$/.exec(ca)
+  const parsed = /^(text|fixed):(r:)?(md5|sha\d+):([0-9a-df-np-sv-z]+)$/.exec(ca)
   const algorithm = parsed?.[3] ?? ''
   const hash = decodeNix32(parsed?.[4] ?? '', HASH_BYTES[algorithm] ?? 0)
   if (!parsed || !hash || hash.byteLength === 0) return false

@@ -9,7 +9,7 @@
  * record or filter lists the path gets longer: see awaitMembers.
  */
 
-import { setImmediate as nextTurn } from 'node:timers/promises'
+import { setTimeout as delay, setImmediate as nextTurn } from 'node:timers/promises'
 import type { NixArtifactBody } from '../../protocols/artifact/artifact.ts'
 import { WireError } from '../../protocols/error.ts'
 import { setLatest } from '../../protocols/latest.ts'
@@ -19,6 +19,8 @@ import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { type Side, sideOf } from '../content/sides.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
+import { CpuBudget } from '../mesh/limits/cpu-budget.ts'
+import { cpuMs } from '../slices.ts'
 import { type Closures, hashPartOf, type PublishedClosure, type PublishedPath } from './closures.ts'
 import { JudgingLimit, TOO_LARGE } from './judging-limit.ts'
 import {
@@ -50,6 +52,8 @@ const CANDIDATES_MAX = 16
 const ANSWERED_MAX = 10_000
 /** How long signatures are verified before yielding to the event loop. */
 const JUDGING_MS_MAX = 5
+/** Of the CPU time, for whole closures from strangers. A user is waiting for the result. */
+const VOUCHING_SHARE = 0.25
 const OTHER_ROOT = 'its record names this store path, but its closure is that of another'
 
 export type PeerOffersDeps = {
@@ -114,6 +118,7 @@ export class PeerOffers {
   readonly #faults: PathFaults
   readonly #pool: SignaturePool
   readonly #searches = new SearchLimit()
+  readonly #vouching = new CpuBudget(VOUCHING_SHARE)
   /** The stranger's offer that was accepted for each hash part. The search for its NAR may be too narrow to find it again. */
   readonly #answeredBy = new Map<string, Candidate>()
 
@@ -144,6 +149,7 @@ export class PeerOffers {
     const refusals: string[] = []
     const faults: Fault[] = []
     const signatures: NixArtifactBody['signatures'][] = []
+    const proven = new Set<string>()
     for (const candidate of all) {
       const closure = await this.#load(candidate, all, signal, refusals)
       signal.throwIfAborted()
@@ -152,7 +158,7 @@ export class PeerOffers {
         throw new AgentError('corrupt', `${body.root} is refused: ${OTHER_ROOT}`, {
           next: '`agent search` shows who publishes it. Name the publisher, as in `PUBLISHER/NAME`.',
         })
-      const fault = closure && (await this.#faultIn(candidate, closure))
+      const fault = closure && (await this.#faultIn(candidate, closure, proven, signal))
       const root = fault && closure?.byHashPart(hashPartOf(body.root))
       const verdict = root && this.#verdictOn(root, network)
       // Too few signatures still count towards the next publisher's.
@@ -164,7 +170,7 @@ export class PeerOffers {
     }
     const [first] = faults
     const code = first === undefined ? 'not-found' : first.code === 'untrusted' ? 'not-allowed' : 'corrupt'
-    throw new AgentError(code, `${body.root} is refused: ${refusals.join('; ')}`, {
+    throw new AgentError(code, `${body.root} is refused: ${[...new Set(refusals)].join('; ')}`, {
       ...(first?.next && { next: first.next }),
     })
   }
@@ -413,12 +419,28 @@ export class PeerOffers {
     return { ...facts, ca, signatures }
   }
 
-  /** The first reason to distrust a closure. */
-  async #faultIn(candidate: Candidate, closure: PublishedClosure): Promise<Fault | undefined> {
-    let sinceMs = performance.now()
+  /** The first reason to distrust a closure. `proven` collects the paths that need no signature, for other records of the same manifest. */
+  async #faultIn(
+    candidate: Candidate,
+    closure: PublishedClosure,
+    proven: Set<string>,
+    signal: AbortSignal,
+  ): Promise<Fault | undefined> {
+    let [sinceMs, sinceCpuMs] = [performance.now(), cpuMs()]
     let fault: Fault | undefined
     for (const entry of closure.paths()) {
-      if (performance.now() - sinceMs > JUDGING_MS_MAX) sinceMs = await nextTurn().then(() => performance.now())
+      if (performance.now() - sinceMs > JUDGING_MS_MAX) {
+        const budget = candidate.network === OPEN_NETWORK_ID ? this.#vouching : undefined
+        budget?.charge(cpuMs() - sinceCpuMs)
+        await untilAborted(budget?.waitMs ? delay(budget.waitMs) : nextTurn(), signal)
+        sinceMs = performance.now()
+        sinceCpuMs = cpuMs()
+      }
+      // False signatures would not end the walk here, so they are not checked.
+      if (proven.has(entry.path) || (entry.ca !== undefined && this.#deps.trust.judge(entry, []).ok)) {
+        proven.add(entry.path)
+        continue
+      }
       const verdict = this.#verdictOn(entry, candidate.network)
       if (verdict.ok) continue
       fault ??= this.#faultOf(providerOf(candidate), entry, verdict)

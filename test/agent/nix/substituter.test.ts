@@ -372,6 +372,27 @@ it('vouches for a whole closure, or says of each publisher why not', async () =>
   expect(other.faults).toMatchObject([{ peerId: 'peer-liar', code: 'forged' }])
 })
 
+it('checks no signature of a path that its content proves, and stops vouching when cancelled', async () => {
+  using nix = new FakeNix()
+  const { root } = await closureOn(nix)
+  await using here = new Receiver(nix.store)
+  const stranger = await publisher('stranger', nix.store, root)
+  await restate(stranger, (manifest) => ({
+    ...manifest,
+    paths: manifest.paths.map((one) => ({ ...one, ca: `fixed:r:sha256:${encodeNix32(one.nar)}` })),
+  }))
+  here.meet(stranger)
+  const cancel = new AbortController()
+  const judge = vi.spyOn(here.trust, 'judge').mockImplementation(() => {
+    // Longer than one slice.
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 10)
+    cancel.abort(new Error('cancelled'))
+    return { ok: true, by: 'content', ca: '' }
+  })
+  await expect(here.substituter.offers.vouch(stranger.candidate, cancel.signal)).rejects.toThrow('cancelled')
+  expect(judge.mock.calls.map(([, signatures]) => signatures)).toEqual([[]])
+})
+
 describe('in several networks', () => {
   const CLOSED = 'c1'.repeat(32)
 
