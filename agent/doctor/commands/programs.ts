@@ -4,14 +4,15 @@
  */
 import type { Client } from '../../api/client.ts'
 import type { Check } from '../../api/schemas.ts'
-import { hasService } from '../../config/paths.ts'
+import { HOLD_FIRST_PORT, hasService } from '../../config/paths.ts'
+import { showHttp } from '../../config/values.ts'
 import { isHeld, placesOf } from '../../install/ports.ts'
 import type { Root } from '../../install/root.ts'
 import { dnsConfOf, nixConfOf, ociConfOf, serviceConfig } from '../../install/said.ts'
 import type { DnsConfView } from '../../names/api.ts'
 import { marksIn, staleWarning } from '../../systemd/client-marks.ts'
 import { DNS_UNIT, GLOBAL_DNS, RESOLVED_CONF, RESOLVED_DIRECTORY, WITHOUT_RESOLVED } from '../../systemd/dns-unit.ts'
-import { SOCKET_UNITS } from '../../systemd/socket-unit.ts'
+import { listsAddress, SOCKET_UNITS } from '../../systemd/socket-unit.ts'
 import type { Machine } from './machine.ts'
 
 type Asked = Pick<Client, 'get' | 'isOwn'>
@@ -152,9 +153,13 @@ export async function checkAddresses(root: Root, machine: Machine): Promise<Chec
     const stale = config && staleWarning(mark, config.http)
     if (stale !== undefined) return [{ ...failed, id: stale.code, message: stale.message, next: stale.next }]
     const [, host = '', port = '0'] = /^\[?(.+?)\]?:(\d+)$/.exec(address) ?? []
-    if (placesOf({ host, port: Number(port) }).every((place) => isHeld(place, units))) return []
+    const places = placesOf({ host, port: Number(port) })
+    if (places.every((place) => isHeld(place, units))) return []
     const message = `${where}, but systemd does not hold it, so any user could answer there`
-    const next = `Run \`sudo systemctl daemon-reload && sudo systemctl enable undernet.socket && sudo systemctl restart undernet\`, or \`sudo agent uninstall --${part}\` to do without the agent.`
+    const restart = places.some((place) => listsAddress(units, showHttp(place)))
+      ? HOLD_FIRST_PORT
+      : 'sudo systemctl restart undernet'
+    const next = `Run \`sudo systemctl daemon-reload && sudo systemctl enable undernet.socket && ${restart}\`, or \`sudo agent uninstall --${part}\` to do without the agent.`
     return [{ ...failed, id: 'address.not-held', message, next }]
   })
 }

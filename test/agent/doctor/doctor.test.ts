@@ -261,7 +261,7 @@ describe('without an agent', () => {
       expectFinding(await checked(held, 'inactive'), 'address.not-held', 'failed', /any user/, /enable/)
       // The unit still lists a socket that the agent has shut down.
       await once(listener.close(), 'close')
-      expectFinding(await checked(held), 'address.not-held', 'failed', /any user/, /restart/)
+      expectFinding(await checked(held), 'address.not-held', 'failed', /any user/, /restart .* undernet\.socket/)
     },
   )
 
