@@ -1,7 +1,7 @@
 /**
  * Closes two gaps in the service's sandbox. systemd's RestrictSUIDSGID checks the mode only with O_CREAT, so an intruder could still create a setuid file
- * with O_TMPFILE, and have another account run it outside the sandbox. It could also encrypt the state directory with a key of its own,
- * which no restore can undo. The agent needs neither, and a seccomp filter cannot be removed.
+ * with O_TMPFILE, and have another account run it outside the sandbox. With a file system's ioctls, it could also encrypt or seal its state
+ * in ways that no restore can undo. The agent needs neither, and a seccomp filter cannot be removed.
  */
 import { constants } from 'node:os'
 import { getSystemErrorName } from 'node:util'
@@ -22,7 +22,8 @@ const CALLS: Partial<
   arm64: { seccomp: 277, ioctl: 29, opens: [[56, 2]] },
 }
 const O_TMPFILE_BIT = 0o20000000
-const FS_IOC_SET_ENCRYPTION_POLICY = 0x800c_6613
+/** The second byte of a request names its subsystem. Terminals' requests include those for any descriptor, such as FIONBIO. */
+const IOCTL_TYPE = { mask: 0xff00, terminal: 0x5400, socket: 0x8900 }
 const SET_MODE_FILTER = 1
 const ALL_THREADS = 1
 /** Offsets in seccomp_data. Arguments take eight bytes, the low ones first. */
@@ -44,9 +45,11 @@ export async function addCallFilter(): Promise<void> {
   ])
   checks.push(
     [OP.loadWord, 0, 0, DATA.call],
-    [JUMP.ifEqual, 0, 3, calls.ioctl],
+    [JUMP.ifEqual, 0, 5, calls.ioctl],
     [OP.loadWord, 0, 0, DATA.arguments + 8],
-    [JUMP.ifEqual, 0, 1, FS_IOC_SET_ENCRYPTION_POLICY],
+    [OP.and, 0, 0, IOCTL_TYPE.mask],
+    [JUMP.ifEqual, 2, 0, IOCTL_TYPE.terminal],
+    [JUMP.ifEqual, 1, 0, IOCTL_TYPE.socket],
     REFUSE,
   )
   const { default: koffi } = await import('koffi')

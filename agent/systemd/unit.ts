@@ -194,9 +194,9 @@ export function confinement(): Setting[] {
     { key: 'ProtectHome', value: 'yes' },
     {
       key: 'InaccessiblePaths',
-      value: '-/run/dbus -/dev/shm',
+      value: '-/run/dbus -/dev/shm -/dev/pts -/dev/ptmx',
       comment:
-        'logind would start processes for it outside the sandbox. RemoveIPC is off, since a deep tree in /dev/shm crashes systemd.',
+        'logind would start processes for it outside the sandbox. RemoveIPC is off, since a deep tree in /dev/shm crashes systemd. sudo needs a free terminal.',
     },
     { key: 'ProtectProc', value: 'invisible' },
     { key: 'ProcSubset', value: 'pid' },

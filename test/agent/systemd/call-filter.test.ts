@@ -19,15 +19,16 @@ it('keeps every thread from creating a file with O_TMPFILE, whose mode systemd d
   expect(stdout, stderr).toBe('ok ENOTSUP ok\n')
 })
 
-it('refuses to set an encryption policy, and no other ioctl', () => {
+it('refuses the ioctls of file systems, but not those of terminals and sockets', () => {
   const script = `
     import koffi from 'koffi'
     import { addCallFilter } from './agent/systemd/call-filter.ts'
     const ioctl = koffi.load(null).func('int ioctl(int fd, unsigned long request, void *value)')
     const errorOf = (request) => ioctl(-1, request, null) && util.getSystemErrorName(-koffi.errno())
     await addCallFilter()
-    console.log(errorOf(0x800c6613), errorOf(0x80086601))`
+    const requests = { encrypt: 0x800c6613, verity: 0x40806685, xfsHint: 0x401c5820, subvolume: 0x5000940e, FIONBIO: 0x5421, SIOCGIFINDEX: 0x8933 }
+    console.log(...Object.values(requests).map(errorOf))`
   const command = ['--no-new-privs', process.execPath, '--input-type=module', '--eval', script]
   const { stdout, stderr } = spawnSync('setpriv', command, { encoding: 'utf8' })
-  expect(stdout, stderr).toBe('ENOTSUP EBADF\n')
+  expect(stdout, stderr).toBe('ENOTSUP ENOTSUP ENOTSUP ENOTSUP EBADF EBADF\n')
 })
