@@ -1,6 +1,6 @@
 /** What to say about a missing right or grant. It is separate so that commands can refuse before they show a preview. */
 import { type Delegation, excessIn, type Right } from '../../protocols/membership/certificate.ts'
-import { looksLikeId } from '../../protocols/membership/words.ts'
+import { isMisleading } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
 import { shellWord } from '../printable.ts'
 
@@ -44,7 +44,7 @@ function pairsOf(labels: NonNullable<Rights['labels']>): string[] {
 /** The limit of the delegation that the wanted name or labels exceed. */
 export function assignable(name: string, delegation: Delegation): string {
   const { names = [], labels = {} } = delegation
-  if (looksLikeId(name)) return 'names that do not look like ids'
+  if (isMisleading(name)) return 'names that cannot pass for an id or for all members'
   if (excessIn({ name, labels: {} }, delegation) !== undefined) return `the names ${names.join(', ')}`
   return pairsOf(labels).join(', ') || 'names, not labels'
 }

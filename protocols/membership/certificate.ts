@@ -26,7 +26,7 @@ import {
   statementBytes,
   timeMs,
 } from './statement.ts'
-import { looksLikeId, NAME_GLOB_PATTERN } from './words.ts'
+import { isMisleading, NAME_GLOB_PATTERN } from './words.ts'
 
 /** A statement and its delegation, plus encoding overhead. */
 export const CHAIN_BYTES_MAX = 2 * STATEMENT_BYTES_MAX + 16
@@ -300,7 +300,7 @@ export function excessIn(
   { name, labels }: { readonly name?: string; readonly labels: Readonly<Record<string, string>> },
   { names, labels: allowed }: Pick<DelegationFields, 'names' | 'labels'>,
 ): string | undefined {
-  if (name !== undefined && looksLikeId(name)) return 'a name that looks like an id'
+  if (name !== undefined && isMisleading(name)) return 'a name that passes for an id or for all members'
   if (name !== undefined && names !== undefined && !names.some((pattern) => fitsName(pattern, name)))
     return `the name "${name}"`
   for (const [key, value] of Object.entries(labels)) {

@@ -33,6 +33,11 @@ export function looksLikeId(text: string): boolean {
   return ID_BEGINNING.test(text) || ID_LENGTH.test(text)
 }
 
+/** Whether a name could pass for something other than one member's name: an id, or the word for all members in `agent allow`. */
+export function isMisleading(name: string): boolean {
+  return name === 'everyone' || looksLikeId(name)
+}
+
 /** Whether this is a valid new name for a member, network or service. Older certificates may contain others. */
 export function isGoodName(text: string): boolean {
   return NAME_PATTERN.test(text) && !looksLikeId(text)
