@@ -30,7 +30,7 @@ type Told = {
 export function makeLog(level: LogLevel, { journal, terminal = process.stderr.isTTY, onEntry }: Told = {}): Logger {
   const options: LoggerOptions = {
     level,
-    hooks: { logMethod: counting(onEntry), streamWrite: withShortFields },
+    hooks: { logMethod: counting(onEntry), streamWrite: (line) => withShortFields(withoutPasses(line)) },
     base: null,
     timestamp: pino.stdTimeFunctions.isoTime,
     formatters: { level: (label: string) => ({ level: label }) },
@@ -56,8 +56,12 @@ function shownUrl(url: string): string {
   // With a slash in a password, what looks like the host is the login.
   if (host !== undefined && url.slice(url.indexOf(host) + host.length).includes('@') && host.includes(':')) return '…'
   const shown = host ?? (path.startsWith('/') ? path : path.slice(path.lastIndexOf('@') + 1))
-  // The secret repository name of a job: see oci/passes.ts.
-  return shown.slice(0, URL_LENGTH_MAX).replace(/\/pass-[0-9a-f]+/, '/pass-…')
+  return shown.slice(0, URL_LENGTH_MAX)
+}
+
+/** Hides the secret repository names of jobs (oci/passes.ts), which errors quote. */
+function withoutPasses(text: string): string {
+  return text.replace(/pass-[0-9a-f]{32}/g, 'pass-…')
 }
 
 /** The event name is the second argument of a log call. */

@@ -38,6 +38,8 @@ it('shows no more of a URL than cannot be a secret', () => {
   for (const url of [...urls, 'ann:hunter2@web.home.internal:81']) log.info({ url }, 'test.asked')
   log.info({ url: `/v2/pass-${'5e'.repeat(16)}/manifests/1` }, 'test.asked')
   expect(lines.pop()).toContain('"/v2/pass-…/manifests/1"')
+  log.info({ reason: `pass-${'5e'.repeat(16)} is full` }, 'test.failed')
+  expect(lines.pop()).toContain('"pass-… is full"')
   expect(lines.map((one) => (JSON.parse(one) as { url: string }).url)).toEqual([
     'web.home.internal:81',
     'hooks.example',
