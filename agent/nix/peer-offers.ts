@@ -22,7 +22,7 @@ import type { Log } from '../log.ts'
 import { CpuBudget } from '../mesh/limits/cpu-budget.ts'
 import { cpuMs } from '../slices.ts'
 import { type Closures, hashPartOf, type PublishedClosure, type PublishedPath } from './closures.ts'
-import { JudgingLimit, TOO_LARGE } from './judging-limit.ts'
+import { isTooLarge, JudgingLimit, TOO_LARGE } from './judging-limit.ts'
 import {
   type Candidate,
   type Fault,
@@ -44,6 +44,8 @@ import type { TrustedKeys } from './trust.ts'
 const ANSWER_MS_MAX = 1_500
 /** The further wait for a connected member's answer: as long as a load may take, and a tenth of Nix's stall timeout. */
 const MEMBER_MS_MAX = 30_000
+/** For the signatures of all other strangers together, if those of the chosen publisher do not suffice. */
+const COPIES_MS_MAX = 10_000
 /** How long a user who inspects an artifact waits for its publisher. */
 const SHOWN_MS_MAX = 1_000
 /** Publishers tried per path and network. With many publishers, one of the first is likely to work. */
@@ -133,46 +135,60 @@ export class PeerOffers {
   /**
    * Resolves if some publisher in the network offers this closure with every path trusted. Needed when an artifact is
    * requested by name, since only a CID authenticates its content. Returns the blobs of the signatures that it relied on, which the CID does not cover.
-   * @throws {AgentError} `not-allowed` (untrusted), `corrupt` (forged) or `not-found`; the message names the
-   * publishers.
+   * Other publishers can only add signatures. Anyone can copy a record, so errors and advice concern the chosen one alone.
+   * @throws {AgentError} `not-allowed` (untrusted), `corrupt` (forged) or `not-found`
    */
   async vouch(
     { peerId, name, body, network }: Candidate,
     signal: AbortSignal,
   ): Promise<NixArtifactBody['signatures'][]> {
-    const cid = body.cid.toString()
-    const isMeant = (claim: Claim) => claim.network === network && claim.cid === cid
-    // The chosen record goes first: a copy of it may name signatures that never arrive.
     const chosen = { peerId, name, body, network, ...(network === OPEN_NETWORK_ID && { tier: 1 }) }
-    const others = this.#ranked(hashPartOf(body.root), sideOf(network), { isMeant })
-    const all = [chosen, ...others.filter((one) => one.peerId !== peerId || one.name !== name)]
     const refusals: string[] = []
-    const faults: Fault[] = []
     const signatures: NixArtifactBody['signatures'][] = []
     const proven = new Set<string>()
-    for (const candidate of all) {
-      const closure = await this.#load(candidate, all, signal, refusals)
-      signal.throwIfAborted()
+    let refused: Fault | undefined
+    for await (const [candidate, closure] of this.#copiesOf(chosen, refusals, signal)) {
       // The record that the user chose may be a copy of an honest one, with another root.
-      if (closure && closure.root !== body.root)
+      if (closure.root !== body.root)
         throw new AgentError('corrupt', `${body.root} is refused: ${OTHER_ROOT}`, {
           next: '`agent search` shows who publishes it. Name the publisher, as in `PUBLISHER/NAME`.',
         })
-      const fault = closure && (await this.#faultIn(candidate, closure, proven, signal))
-      const root = fault && closure?.byHashPart(hashPartOf(body.root))
+      const fault = await this.#faultIn(candidate, closure, proven, signal)
+      const root = fault && closure.byHashPart(hashPartOf(body.root))
       const verdict = root && this.#verdictOn(root, network)
       // Too few signatures still count towards the next publisher's.
-      if (closure && (!verdict || verdict.ok || verdict.counted)) signatures.push(candidate.body.signatures)
-      if (closure && !fault) return signatures
-      if (!fault) continue
-      this.#faults.report(providerOf(candidate), fault, refusals)
-      faults.push(fault)
+      if (!verdict || verdict.ok || verdict.counted) signatures.push(candidate.body.signatures)
+      if (!fault) return signatures
+      if (candidate !== chosen) continue
+      this.#faults.report(providerOf(chosen), fault, refusals)
+      refused = fault
     }
-    const [first] = faults
-    const code = first === undefined ? 'not-found' : first.code === 'untrusted' ? 'not-allowed' : 'corrupt'
-    throw new AgentError(code, `${body.root} is refused: ${[...new Set(refusals)].join('; ')}`, {
-      ...(first?.next && { next: first.next }),
+    const code = refused === undefined ? 'not-found' : refused.code === 'untrusted' ? 'not-allowed' : 'corrupt'
+    throw new AgentError(code, `${body.root} is refused: ${refusals.join('; ')}`, {
+      ...(refused?.next && { next: refused.next }),
     })
+  }
+
+  /** The chosen record's closure, and then those of other records of its CID as they arrive: some may name signatures that never do. */
+  async *#copiesOf(chosen: Candidate, refusals: string[], signal: AbortSignal) {
+    const { peerId, name, body, network } = chosen
+    const cid = body.cid.toString()
+    const isMeant = (claim: Claim) => claim.network === network && claim.cid === cid
+    const others = this.#ranked(hashPartOf(body.root), sideOf(network), { isMeant }).filter(
+      (one) => one.peerId !== peerId || one.name !== name,
+    )
+    const first = await this.#load(chosen, others, signal, refusals)
+    signal.throwIfAborted()
+    if (first) yield [chosen, first] as const
+    const deadline = withTimeout(network === OPEN_NETWORK_ID ? COPIES_MS_MAX : MEMBER_MS_MAX, signal)
+    const load = async (one: Candidate) => [one, await this.#load(one, [chosen, ...others], deadline, [])] as const
+    const loading = new Map(others.map((one) => [one, load(one)]))
+    while (loading.size > 0) {
+      const [candidate, closure] = await Promise.race(loading.values())
+      signal.throwIfAborted()
+      loading.delete(candidate)
+      if (closure) yield [candidate, closure] as const
+    }
   }
 
   /** The trusted key that has signed the artifact's root, or why that would be withheld from the local Nix. Neither on timeout, or if it needs no signature. */
@@ -437,7 +453,10 @@ export class PeerOffers {
         sinceCpuMs = cpuMs()
       }
       // False signatures would not end the walk here, so they are not checked.
-      if (proven.has(entry.path) || (entry.ca !== undefined && this.#deps.trust.judge(entry, []).ok)) {
+      if (
+        proven.has(entry.path) ||
+        (entry.ca !== undefined && !isTooLarge(entry) && this.#deps.trust.judge(entry, []).ok)
+      ) {
         proven.add(entry.path)
         continue
       }

@@ -141,6 +141,9 @@ function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: num
     ...(signer !== undefined && !signerTrusted && signedBy === undefined && !own
       ? [
           '',
+          ...(network === OPEN
+            ? ['Anyone can publish a copy under any key name, so check the publisher’s peer id.']
+            : []),
           'To install it with Nix, first add its signer’s key, provided you trust it:',
           `  agent trust add ${shellWord(printable(signer))}`,
         ]

@@ -331,7 +331,7 @@ it('vouches by the chosen record, without waiting for a copy whose signatures ne
   expect(here.peers.asked.map(({ peerId }) => peerId)).not.toContain('copier')
 })
 
-it('vouches for a whole closure, or says of each publisher why not', async () => {
+it('vouches for a whole closure, or says why not', async () => {
   using nix = new FakeNix()
   const { root } = await closureOn(nix)
   await using here = new Receiver(nix.store)
@@ -370,6 +370,28 @@ it('vouches for a whole closure, or says of each publisher why not', async () =>
   const forged = { code: 'corrupt', message: expect.stringMatching(/peer-liar: .*leaf: its signature/) }
   await expect(other.substituter.offers.vouch(liar.candidate, signal)).rejects.toMatchObject(forged)
   expect(other.faults).toMatchObject([{ peerId: 'peer-liar', code: 'forged' }])
+})
+
+it('neither advises the key of a publisher that was not chosen, nor waits for one while another has signatures', async () => {
+  using nix = new FakeNix()
+  const { root } = await closureOn(nix)
+  await using here = new Receiver(nix.store)
+  const publish = (peerId: string) => publisher(peerId, nix.store, root)
+  const [offline, copier, silent, friend] = await Promise.all([
+    publish('offline'),
+    publish('copier'),
+    publish('silent'),
+    publish('friend'),
+  ])
+  here.meet(copier)
+  const vouch = ({ candidate }: typeof friend) => here.substituter.offers.vouch(candidate, soon())
+  await expect(vouch(offline)).rejects.toMatchObject({ code: 'not-found', next: undefined })
+  expect(here.faults).toEqual([])
+  silent.candidate.body.signer = friend.candidate.body.signer
+  here.meet(silent, { hangs: true })
+  here.meet(friend)
+  here.trust.add(friend.key.publicKey.text)
+  expect(await vouch(copier)).toEqual([friend.candidate.body.signatures])
 })
 
 it('checks no signature of a path that its content proves, and stops vouching when cancelled', async () => {
