@@ -1,7 +1,7 @@
 /** The helper for the VPN, alone in a network namespace, with rules that nft refuses or never finishes. */
 import { execFileSync, spawn } from 'node:child_process'
 import { once } from 'node:events'
-import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { connect } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -56,9 +56,9 @@ async function start(saved?: Wanted) {
   })
   const net = connectNet(path('socket'), soon())
   await expect.poll(() => (saved ? read('nft.pid') : net.status())).toBeTruthy()
-  const routes = () =>
-    String(execFileSync('nsenter', ['-n', '-t', `${child.pid}`, 'ip', 'route', 'show', 'table', 'all']))
-  return { child, net, path, read, routes }
+  const inside = (...command: string[]) => String(execFileSync('nsenter', ['-n', '-t', `${child.pid}`, ...command]))
+  const routes = () => inside('ip', 'route', 'show', 'table', 'all')
+  return { child, net, path, read, routes, inside }
 }
 
 /** Sends a call without its last byte, a space. */
@@ -120,6 +120,33 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
       timeout: 20_000,
     })
     expect(new Set(String(arrived).trim().split(' '))).toEqual(new Set(['data@61101', 'probe@61101']))
+  })
+
+  test('forwards only on devices that the next helper will switch off again', async () => {
+    const { child, net, path, inside } = await start()
+    inside(
+      'sh',
+      '-ec',
+      'echo 0 >/proc/sys/net/ipv4/ip_forward; ip link add lan up type bridge; ip address add 192.168.7.1/24 dev lan',
+    )
+    const forwards = () => inside('cat', '/proc/sys/net/ipv4/conf/lan/forwarding').trim() === '1'
+    writeFileSync(path('allow'), 'offer 192.168.7.0/24\n')
+    const offering = { ...granting('240.1.1.1'), uses: [], offers: [{ to: '192.168.7.0/24' }] }
+    // As on a full disk.
+    for (const name of ['forwarding.new', 'wanted.json.new']) mkdirSync(path(name))
+    await net.want(offering)
+    expect(forwards()).toBe(false)
+    rmSync(path('forwarding.new'), { recursive: true })
+    await net.want(offering)
+    expect(forwards()).toBe(true)
+    child.kill('SIGSTOP')
+    try {
+      inside(process.execPath, MAIN, 'serve-vpn', path(''))
+      expect(forwards()).toBe(false)
+    } finally {
+      child.kill('SIGCONT')
+      await net.clear()
+    }
   })
 
   test('leaves no nft behind when it is stopped', async () => {

@@ -12,14 +12,15 @@ import { containerUids } from '../../run-user.ts'
 import { permitted, readAllowed } from './allowed.ts'
 import { ContainerLinks, workingAmong } from './container-links.ts'
 import { firewallsAmong, isFilterStrict, listChains } from './firewalls.ts'
+import { Forwarding } from './forwarding.ts'
 import { TABLE } from './names.ts'
 import { run } from './programs.ts'
-import { devicesFor, routingFaults, setAddresses, setRoutes, waysTo } from './routing.ts'
+import { routingFaults, setAddresses, setRoutes, waysTo } from './routing.ts'
 import { NO_RULES, rulesetOf } from './ruleset.ts'
 import { type Attachment, type Endpoints, type NetStatus, type Wanted, wanted as wantedSchema } from './wanted.ts'
 import * as wireguard from './wireguard.ts'
 
-const IPV4 = '/proc/sys/net/ipv4'
+const WANTED_FILE = 'wanted.json'
 /** Without our rules, every member reaches every port. */
 const FIREWALL_CHAIN = 'incoming'
 
@@ -34,23 +35,24 @@ export class Machine {
   #wanted: Wanted | undefined
   /** When the agent last said so. On disk, it is the time of the file. */
   #toldMs = 0
-  /** Devices whose forwarding we have switched on. */
-  #forwarding: string[] = []
+  readonly #forwarding: Forwarding
   #applied = { ruleset: '', configuration: '', routing: '', keys: new Set<string>() }
   #seen = nothingSeen()
 
-  private constructor(places: Places, uid: number) {
+  private constructor(places: Places, uid: number, forwarding: Forwarding) {
+    this.#forwarding = forwarding
     this.#places = places
     this.#uid = uid
   }
 
   static async open(places: Places, uid: number): Promise<Machine> {
-    const machine = new Machine(places, uid)
+    const saved = await readFile(join(places.state, WANTED_FILE), 'utf8')
+      .then((text) => JSON.parse(text) as { wanted: unknown; forwarding?: string[] })
+      .catch(() => undefined)
+    const machine = new Machine(places, uid, await Forwarding.open(join(places.state, 'forwarding'), saved?.forwarding))
     try {
-      const saved = JSON.parse(await readFile(machine.#file, 'utf8')) as { wanted: unknown; forwarding: string[] }
-      machine.#forwarding = saved.forwarding
       machine.#toldMs = (await stat(machine.#file)).mtimeMs
-      machine.#wanted = parseAs(wantedSchema, saved.wanted)
+      machine.#wanted = parseAs(wantedSchema, saved?.wanted)
     } catch {
       // Nothing was wanted, or the agent will say it again.
     }
@@ -79,13 +81,12 @@ export class Machine {
   /** Leaves the machine as it was. The device goes before its firewall. */
   async clear(): Promise<void> {
     this.#wanted = undefined
+    await this.#forwarding.stopExcept([])
     await wireguard.deleteDevice()
     await this.#links.keep([])
     await setRoutes(undefined, this.#uid)
-    await this.#stopForwarding(this.#forwarding)
     await run('nft', ['-f', '-'], NO_RULES)
     await rm(this.#file, { force: true })
-    this.#forwarding = []
     this.#applied = { ruleset: '', configuration: '', routing: '', keys: new Set() }
     this.#seen = nothingSeen()
   }
@@ -112,19 +113,18 @@ export class Machine {
 
   /** The firewall comes before the peers that it holds back. Addresses and routes take most of the time, and rarely change. */
   async #apply({ isChecking }: { isChecking: boolean }): Promise<void> {
-    if (this.#wanted === undefined) return
+    if (this.#wanted === undefined) return await this.#forwarding.stopExcept([])
     const wanted = await this.#permitted(this.#wanted)
     await this.blockLeaks()
-    const forwarding = await this.#forwardingFor(wanted)
-    await this.#stopForwarding(this.#forwarding.filter((device) => !forwarding.includes(device)))
+    const forwarding = await this.#forwarding.neededFor(wanted)
+    await this.#forwarding.stopExcept(forwarding)
     await this.#setRules(wanted, forwarding, isChecking)
-    this.#forwarding = forwarding
     const routing = JSON.stringify([wanted.node, wanted.networks, wanted.uses])
     if (isChecking || routing !== this.#applied.routing) this.#applied.routing = ''
     await this.#setDevice(wanted)
     if (this.#applied.routing === '') await setRoutes(wanted, this.#uid)
     this.#applied.routing = routing
-    for (const device of forwarding) await writeFile(forwardingFile(device), '1')
+    await this.#forwarding.start(forwarding)
     Object.assign(this.#seen, await routingFaults(wanted))
     await this.#keepLinks(wanted.containers ?? [])
   }
@@ -165,7 +165,7 @@ export class Machine {
   }
 
   get #file(): string {
-    return join(this.#places.state, 'wanted.json')
+    return join(this.#places.state, WANTED_FILE)
   }
 
   async #setRules(wanted: Wanted, forwarding: readonly string[], isChecking: boolean): Promise<void> {
@@ -181,7 +181,8 @@ export class Machine {
     if (isPresent && ruleset === this.#applied.ruleset) return
     this.#applied.ruleset = ''
     await run('nft', ['-f', '-'], ruleset).catch(async (error: unknown) => {
-      // The earlier rules may allow what has been revoked.
+      // The earlier rules may allow what has been revoked, or be gone.
+      await this.#forwarding.stopExcept([])
       await wireguard.deleteDevice()
       throw error
     })
@@ -220,24 +221,10 @@ export class Machine {
     }
   }
 
-  /** Forwarding is switched on per device, so that a machine that was no router does not become one for its LAN. */
-  async #forwardingFor({ offers, guests }: Wanted): Promise<string[]> {
-    if (offers.length + guests.length === 0 || (await isOn(`${IPV4}/ip_forward`))) return []
-    const devices = [VPN_DEVICE]
-    for (const device of await devicesFor(offers.map(({ to }) => to)))
-      if (this.#forwarding.includes(device) || !(await isOn(forwardingFile(device)))) devices.push(device)
-    return devices
-  }
-
-  /** Unless another program has made this machine a router meanwhile. */
-  async #stopForwarding(devices: readonly string[]): Promise<void> {
-    if (devices.length === 0 || (await isOn(`${IPV4}/ip_forward`))) return
-    for (const device of devices) await writeFile(forwardingFile(device), '0').catch(() => undefined)
-  }
-
   /** On a full disk the state is removed, since an outdated one could bring back a revoked grant. */
   async #save(): Promise<void> {
-    const saved = JSON.stringify({ wanted: this.#wanted, forwarding: this.#forwarding })
+    // After a downgrade, the helper looks for the devices here.
+    const saved = JSON.stringify({ wanted: this.#wanted, forwarding: this.#forwarding.devices })
     try {
       await writeFile(`${this.#file}.new`, saved, { mode: 0o600, flush: true })
       await rename(`${this.#file}.new`, this.#file)
@@ -254,12 +241,4 @@ function closed(wanted: Wanted): Wanted {
 
 function nothingSeen(): Pick<NetStatus, 'engine' | 'firewalls' | 'diversions' | 'isExitCutOff'> {
   return { engine: undefined, firewalls: [], diversions: [], isExitCutOff: false }
-}
-
-function forwardingFile(device: string): string {
-  return `${IPV4}/conf/${device}/forwarding`
-}
-
-async function isOn(path: string): Promise<boolean> {
-  return (await readFile(path, 'utf8').catch(() => '')).trim() === '1'
 }
