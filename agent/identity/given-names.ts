@@ -57,7 +57,7 @@ type Origin = {
   by_root: number
   /** Each of a key's certificates with a name depends on one of these hexadecimal words. If there are none, one may not. */
   delegates: string
-  /** The pattern within which the member chose the name, in the first such certificate from the root key. */
+  /** The pattern within which the member chose the name, when it joined here, or else in the first such certificate from the root key. */
   invited_as: string | null
 }
 
@@ -108,13 +108,13 @@ export class GivenNames {
   }
 
   /** Records that this node chose the name for the key, rather than copying it from a certificate. The name's earlier bearers are forgotten. */
-  assign(network: string, { key, name }: Named, { isRename = false } = {}): void {
+  assign(network: string, { key, name, chain }: Seen, { isRename = false } = {}): void {
     durably(this.#db, () => {
       this.#db.prepare('DELETE FROM given_names WHERE network = ? AND name = ?').run(network, name)
       this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
       this.#db
-        .prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '', ?, NULL)")
-        .run(network, name, hexOf(key), Number(isRename))
+        .prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '', ?, ?)")
+        .run(network, name, hexOf(key), Number(isRename), (chain && invitedAs(chain.statement)) ?? null)
     })
     for (const listener of this.#listeners) listener()
   }
@@ -154,10 +154,12 @@ export class GivenNames {
     return Math.max(Number(row?.by_root ?? 0), rankIn({ name, chain }))
   }
 
-  /** Whether the `claimed` pattern calls more of the name assigned than the root key has. Undefined claims all of it. */
+  /** Whether the `claimed` pattern calls more of the name assigned than the root key has, or this node as a delegate. Undefined claims all of it. */
   isOverstated(network: string, { key, name }: Named, claimed: string | undefined): boolean {
     const row = this.#db
-      .prepare('SELECT invited_as FROM given_names WHERE network = ? AND name = ? AND key = ? AND by_root = 1')
+      .prepare(
+        'SELECT invited_as FROM given_names WHERE network = ? AND name = ? AND key = ? AND (by_root = 1 OR (by_root = 0 AND invited_as IS NOT NULL))',
+      )
       .get(network, name, hexOf(key)) as Pick<Origin, 'invited_as'> | undefined
     if (row === undefined) return false
     // Earlier versions did not record the pattern.

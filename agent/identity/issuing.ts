@@ -536,7 +536,7 @@ export class Issuer {
       )
     this.#certificates.put(membership.id, chain, { lifetimeMs, isOwed })
     const isNewName = !held.some((one) => one.name === name)
-    if (isNewName) this.names.assign(membership.id, { key, name })
+    if (isNewName) this.names.assign(membership.id, { key, name, chain })
     this.names.note(membership.id, [{ key, name, ...(isNewName && { chain }) }])
     return chain
   }

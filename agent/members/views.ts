@@ -159,6 +159,9 @@ export class MembershipViews {
     if (issuer.naming.current(membership.id, { key, name }) !== name) return true
     const given = own.statement.name
     if (isNamedByRoot(given, own) && issuer.naming.current(membership.id, { key, name: given }) !== name) return true
+    // A delegate cannot know whether the root key has confirmed the name since.
+    const hasRootKey = membership.ways('issue').some(({ delegation }) => delegation === undefined)
+    if (hasRootKey && issuer.names.isOverstated(membership.id, { key, name }, invitedAs(chain.statement))) return true
     return isNamedByRoot(name, own) && ![undefined, invitedAs(chain.statement)].includes(invitedAs(own.statement))
   }
 

@@ -109,6 +109,8 @@ it('a delegate that calls a chosen name assigned does not persuade the root key,
   const forged = issueCertificate({ ...fields, ...times }, other.key, other.delegation)
   expect(selectorsOf(renew(founder, forged), 'db')).toEqual([])
   expect(renew(gate, forged).statement.renews).toMatchObject([{ issuer: other.key.publicKey }])
+  // So the root key would not confirm the claim either, if it were imported there.
+  expect(gate.issuer.names.isOverstated(gate.net.id, { key, name: 'db' }, undefined)).toBe(true)
 })
 
 it.each([
