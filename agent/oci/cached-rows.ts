@@ -14,6 +14,8 @@ const ROW_BYTES = 400
 const REFERENCE_BYTES = 320
 /** The limit is enforced whenever rows of this part of it have been added. */
 const SLACK = 1 / 8
+/** A repository's rows beyond this part of the limit go before those of others. */
+const REPOSITORY_SHARE = 1 / 8
 
 /** Those beyond the limit, when the favoured and then the recently used come first and the evicted last. What the repository pins does not count: see publication-key.ts. */
 const EXCESS = `
@@ -31,8 +33,10 @@ const EXCESS = `
     SELECT *, coalesce(
       (SELECT used_ms FROM content_blobs WHERE digest = blob), (SELECT used_ms FROM content_partials WHERE digest = blob)
     ) AS usedMs FROM cached
+  ), shared AS (
+    SELECT *, sum(bytes) OVER (PARTITION BY id ORDER BY usedMs DESC ROWS UNBOUNDED PRECEDING) > :bytesMax * ${REPOSITORY_SHARE} AS isOver FROM used
   )
-  SELECT * FROM (SELECT *, sum(bytes) OVER (ORDER BY usedMs IS NULL, favoured DESC, usedMs DESC ROWS UNBOUNDED PRECEDING) AS total FROM used)
+  SELECT * FROM (SELECT *, sum(bytes) OVER (ORDER BY usedMs IS NULL, favoured DESC, isOver, usedMs DESC ROWS UNBOUNDED PRECEDING) AS total FROM shared)
     WHERE total > :bytesMax`
 
 type Excess = Pick<Place, 'path'> & { id: number; blob: Digest; isManifest: number; usedMs: number | null }
@@ -61,8 +65,8 @@ export class CachedRows {
   }
 
   /** Favours the repository if a user with rights has pulled, so that neither other users nor members' apps can push its rows out. */
-  notePull({ space, path, isForAnyone, isForApp }: RepositoryName): void {
-    if (isForAnyone || isForApp) return
+  notePull({ space, path, isForAnyone, isForApp, isUnasked }: RepositoryName): void {
+    if (isForAnyone || isForApp || isUnasked) return
     try {
       this.#favour.run(space, path)
     } catch {

@@ -6,10 +6,15 @@
  */
 
 import { createHash } from 'node:crypto'
+import { setTimeout as delay } from 'node:timers/promises'
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { hexOf } from '../../protocols/hex.ts'
+import { setLatest } from '../../protocols/latest.ts'
+import { untilAborted } from '../abort.ts'
 import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../content/content.ts'
+import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
+import { CpuBudget } from '../mesh/limits/cpu-budget.ts'
 import { factsOf, type ImageFacts } from './image-facts.ts'
 import type { LocalRepositories } from './local-repositories.ts'
 import { MANIFEST_BYTES_MAX, type Manifest, readManifest } from './manifests.ts'
@@ -20,6 +25,11 @@ import type { HeldManifest, RepositoryName } from './repositories.ts'
 
 /** Skip a member that is silent for this long: the client is waiting for just a few kilobytes. */
 const HASTE_MS = 1_000
+/** Of the CPU time, for recording the manifests of each user without rights, and for those of strangers. Each descriptor costs several rows. */
+const SHARE = 0.2
+const BUDGETS_MAX = 256
+/** Recorded for a stranger's manifest that no client has named: a config, and the layers that signatures.ts reads. */
+const UNASKED_PARTS_MAX = 17
 
 export type FetchedManifestsInit = {
   local: Pick<LocalRepositories, 'resolve' | 'blob' | 'adoptManifest'>
@@ -46,6 +56,8 @@ type NotedManifest = Pick<WantedManifest, 'digest' | 'aliases' | 'isMirrored'>
 
 export class FetchedManifests {
   readonly #init: FetchedManifestsInit
+  /** By account. Users with rights share one. */
+  readonly #budgets = new Map<number | undefined, CpuBudget>()
 
   constructor(init: FetchedManifestsInit) {
     this.#init = init
@@ -57,7 +69,7 @@ export class FetchedManifests {
     const held = await local.resolve(name, { digest: wanted.digest })
     if (held === undefined || parts.isNoted(name, wanted.digest)) return held
     const bytes = await wholeOf(await held.open(signal), held.sizeBytes, signal)
-    this.#note(name, wanted, readManifest(bytes, held.mediaType))
+    await this.#charged(name, signal, () => this.#note(name, wanted, readManifest(bytes, held.mediaType)))
     return held
   }
 
@@ -108,7 +120,17 @@ export class FetchedManifests {
     })
   }
 
-  #note(name: RepositoryName, { digest, aliases = [], isMirrored }: NotedManifest, manifest: Manifest): void {
+  /** Runs work on a manifest within the caller's share. Only its synchronous part is charged. */
+  async #charged<T>(name: RepositoryName, signal: AbortSignal, work: () => T | Promise<T>): Promise<T> {
+    if (name.space !== OPEN_NETWORK_ID && !name.isForAnyone) return await work()
+    const budget = this.#budgets.get(name.account) ?? new CpuBudget(SHARE)
+    setLatest(this.#budgets, name.account, budget, BUDGETS_MAX)
+    while (budget.waitMs > 0) await untilAborted(delay(budget.waitMs, undefined, { ref: false }), signal)
+    return await budget.spend(work)
+  }
+
+  /** Returns whether all parts were recorded. */
+  #note(name: RepositoryName, { digest, aliases = [], isMirrored }: NotedManifest, manifest: Manifest): boolean {
     const named = new Map(aliases.map((one) => [one.digest, hexOf(one.blob)]))
     const partOf = ({ digest: part, size }: { digest: OciDigest; size: number }): Part => ({
       digest: part,
@@ -116,7 +138,11 @@ export class FetchedManifests {
       sizeBytes: size,
     })
     const layers = manifest.blobs.filter(({ isForeign }) => !(isForeign && isMirrored))
-    this.#init.parts.note(name, digest, [...layers, ...manifest.manifests].map(partOf))
+    const all = [...layers, ...manifest.manifests]
+    const noted = name.isUnasked && name.space === OPEN_NETWORK_ID ? all.slice(0, UNASKED_PARTS_MAX) : all
+    const isWhole = noted.length === all.length
+    this.#init.parts.note(name, isWhole ? digest : undefined, noted.map(partOf))
+    return isWhole
   }
 
   async #take(name: RepositoryName, wanted: WantedManifest, signal: AbortSignal): Promise<HeldManifest> {
@@ -131,10 +157,12 @@ export class FetchedManifests {
     }
     const bytes = await wholeOf(source, source.sizeBytes, signal)
     checkDigest(bytes, digest)
-    const manifest = readManifest(bytes, mediaType === '' ? undefined : mediaType)
-    this.#note(name, wanted, manifest)
-    if (!wanted.isUnlisted)
-      await local.adoptManifest(name, { digest, tags: [], bytes, mediaType: manifest.mediaType }, signal)
+    const manifest = await this.#charged(name, signal, async () => {
+      const read = readManifest(bytes, mediaType === '' ? undefined : mediaType)
+      if (this.#note(name, wanted, read) && !wanted.isUnlisted)
+        await local.adoptManifest(name, { digest, tags: [], bytes, mediaType: read.mediaType }, signal)
+      return read
+    })
     return {
       digest,
       sizeBytes: bytes.byteLength,

@@ -235,7 +235,7 @@ export class NetworkRepositories implements Repositories {
     const network = this.#networkOf(name)
     const referrers = await network.tags.referrers(calledIn(network, name), digest, signal)
     const announced = matching(referrers.map(descriptorOf), query)
-    if (query.withAllAnnotations) await this.#fetchReferrers(name, announced, signal)
+    if (query.withAllAnnotations) await this.#fetchReferrers({ ...name, isUnasked: true }, announced, signal)
     // The copies here only add annotations. One whose pusher has been revoked must not stay listed.
     const among = new Set(referrers.map(({ body }) => body.digest))
     const page = await this.#init.local.referrers(name, digest, { ...query, among })

@@ -8,8 +8,8 @@ import { type Database, migrate, transaction } from '../state/database.ts'
 import { algorithmOf, type OciDigest, type RepositoryPath } from './names.ts'
 import type { RepositoryName } from './repositories.ts'
 
-/** Per network or upstream registry. The oldest parts are dropped, and restored when their manifest is read again. */
-const PARTS_MAX = 200_000
+/** Per network or upstream registry: as many images as in cached-rows.ts, and at most 32 MiB. The oldest parts are dropped, and restored when their manifest is read again. */
+const PARTS_MAX = 40_000
 /** Manifests per space that are remembered as noted, which saves parsing them at every request. */
 const NOTED_MAX = 10_000
 /** Any row of `oci_private` makes its repository private. Earlier versions wrote other values where this goes. */
@@ -87,7 +87,8 @@ export class Parts {
     }
   }
 
-  note(place: Place, manifest: OciDigest, parts: readonly Part[]): void {
+  /** Name the manifest only if these are all of its parts. */
+  note(place: Place, manifest: OciDigest | undefined, parts: readonly Part[]): void {
     const { space, path } = place
     const replacesAlias = parts.some(
       ({ digest, blob }) =>
@@ -99,7 +100,7 @@ export class Parts {
     })
     const noted = this.#noted.get(space) ?? new Set()
     if (replacesAlias || trimmed > 0 || noted.size >= NOTED_MAX) noted.clear()
-    if (trimmed === 0) this.#noted.set(space, noted.add(`${path}@${manifest}`))
+    if (trimmed === 0 && manifest !== undefined) this.#noted.set(space, noted.add(`${path}@${manifest}`))
   }
 
   isNoted({ space, path }: Place, manifest: OciDigest): boolean {

@@ -17,8 +17,12 @@ export type RepositoryName = {
   readonly text: string
   /** The client's user is unprivileged and gets only public content: the owner's credentials are never used for it. */
   readonly isForAnyone?: true
+  /** Which such user is charged for the work: see http/accounts.ts. */
+  readonly account?: number
   /** The content goes to a member's app, so a copy that is on disk for something else does not count. */
   readonly isForApp?: true
+  /** No client has named the content: it is fetched only to describe or verify an image. */
+  readonly isUnasked?: true
 }
 
 /** A handle to content. It holds no file descriptor until opened. */

@@ -90,9 +90,10 @@ async function answer(
       throw new OciError('UNSUPPORTED', `${request.method} is not supported on this endpoint`)
     if (!isRead && passed === undefined) await requireRights(request, deps)
     const located = passed ?? locate(endpoint.path, query, reply, deps)
-    const name = isRead && passed === undefined ? await readable(located, request, deps) : located
+    let name = isRead && passed === undefined ? await readable(located, request, deps) : located
     if (name.isForAnyone) {
       const account = await accountBehind(request.raw.socket)
+      name = { ...name, account }
       markWithoutRights(hangUp, () => reply.raw.destroy(), account)
       if (endpoint.kind !== 'blob') onAbort(hangUp, await documents.take(`${account} ${name.space}`, hangUp))
     }

@@ -10,6 +10,8 @@ import { readFileSync } from 'node:fs'
 import { basename } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { z } from 'zod'
+import { setLatest } from '../../protocols/latest.ts'
+import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { jsonIn, textMap } from '../json.ts'
 import type { Log } from '../log.ts'
@@ -21,6 +23,8 @@ import type { Descriptor, Repositories, RepositoryName } from './repositories.ts
 export const SIGNATURES_MAX = 16
 /** Signatures examined in search of a valid one. */
 const CANDIDATES_MAX = 1_024
+/** Manifests and layers that one search reads for a stranger's image. Nobody but its publisher can add any. */
+const STRANGERS_READS_MAX = 64
 const LAYERS_MAX = 16
 const PAYLOAD_BYTES_MAX = 64 * 1024
 const MANIFEST_BYTES_MAX = 256 * 1024
@@ -72,6 +76,7 @@ const statementShape = z.object({
 
 /** A message that endorses an image, and its unverified signature in base64. */
 type Claim = { message: Uint8Array; signature: string }
+type Search = { name: RepositoryName; image: OciDigest; readsLeft: number }
 type Candidate = { digest: OciDigest; artifactType: string }
 
 export type SignatureKey = { name: string; key: KeyObject }
@@ -118,7 +123,13 @@ export class Signatures {
   }
 
   /** Finds an image's signatures and verifies them in batches, until one is valid or the signal fires. */
-  async of(name: RepositoryName, image: OciDigest, signal: AbortSignal): Promise<FoundSignature[]> {
+  async of(asked: RepositoryName, image: OciDigest, signal: AbortSignal): Promise<FoundSignature[]> {
+    const name = { ...asked, isUnasked: true } as const
+    const search = {
+      name,
+      image,
+      readsLeft: name.space === OPEN_NETWORK_ID ? STRANGERS_READS_MAX : Number.POSITIVE_INFINITY,
+    }
     const query = { artifactType: undefined, last: undefined }
     const { descriptors } = await this.#repositories.referrers(name, image, query, signal)
     const tag = signatureTag(image)
@@ -127,35 +138,31 @@ export class Signatures {
     let first: FoundSignature[] | undefined
     for (let at = 0; at < found.length; at += SIGNATURES_MAX) {
       const batch = found.slice(at, at + SIGNATURES_MAX)
-      const judged = await Promise.all(batch.map((one) => this.#judge(name, image, one, signal)))
+      const judged = await Promise.all(batch.map((one) => this.#judge(search, one, signal)))
       if (judged.some(({ verified }) => verified)) return judged
       first ??= judged
-      if (signal.aborted) break
+      if (signal.aborted || search.readsLeft <= 0) break
       // Each candidate is a record to read, and a batch may fail without waiting for anything.
       await nextTurn()
     }
     return first ?? []
   }
 
-  async #judge(name: RepositoryName, image: OciDigest, found: Candidate, signal: AbortSignal): Promise<FoundSignature> {
+  async #judge(search: Search, found: Candidate, signal: AbortSignal): Promise<FoundSignature> {
     if (this.#keys.length === 0) return { ...found, verified: undefined, key: undefined }
-    const known = `${found.digest} ${image}`
+    const known = `${found.digest} ${search.image}`
     let verdict = this.#verdicts.get(known)
     if (verdict === undefined) {
-      verdict = await this.#quietly(() => this.#check(name, image, found.digest, signal))
-      if (this.#verdicts.size >= VERDICTS_MAX) this.#verdicts.clear()
-      if (verdict !== undefined) this.#verdicts.set(known, verdict)
+      verdict = await this.#quietly(() => this.#check(search, found.digest, signal))
+      if (verdict !== undefined) setLatest(this.#verdicts, known, verdict, VERDICTS_MAX)
     }
     return { ...found, verified: verdict === undefined ? undefined : verdict !== false, key: verdict || undefined }
   }
 
   /** The name of the signing key; false if no key matches, or the signature is malformed or for another image. */
-  async #check(
-    name: RepositoryName,
-    image: OciDigest,
-    digest: OciDigest,
-    signal: AbortSignal,
-  ): Promise<string | false> {
+  async #check(search: Search, digest: OciDigest, signal: AbortSignal): Promise<string | false> {
+    const { name, image } = search
+    search.readsLeft--
     const manifest = await this.#repositories.resolve(name, { digest }, signal)
     if (manifest === undefined) throw new AgentError('not-found', 'the signature is not available')
     if (manifest.sizeBytes > MANIFEST_BYTES_MAX) return false
@@ -165,6 +172,7 @@ export class Signatures {
       const part = parseDigest(named)
       const isBundle = mediaType.startsWith(BUNDLE_TYPE)
       if ((!isBundle && mediaType !== PAYLOAD_TYPE) || part === undefined || size > PAYLOAD_BYTES_MAX) continue
+      if (search.readsLeft-- <= 0) throw new AgentError('limit', 'the image has too many signatures')
       const held = await this.#repositories.blob(name, part, signal)
       // The verdict is cached for all repositories, so it must not depend on a size that another manifest claims.
       if (held?.sizeBytes !== size) throw new AgentError('not-found', 'the signed payload is not available')

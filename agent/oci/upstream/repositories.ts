@@ -375,7 +375,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
 
   async #tagged(target: Target, tag: Tag, signal: AbortSignal): Promise<HeldManifest | undefined> {
     const { registry, path, name } = target
-    const key = `${name.space}/${path}:${tag}${name.isForAnyone ? ' for anyone' : ''}`
+    const key = `${name.space}/${path}:${tag}${name.isForAnyone ? ` for ${name.account}` : ''}`
     const known = this.#answers(target, tag)
     for (const one of known.filter((answer) => this.#isFresh(answer))) {
       const held = await this.#held(target, one, signal)
@@ -579,7 +579,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       sizeBytes,
       network: shared,
       ...use,
-      audience: `${isPrivate ? called : registry.prefix}${name.isForAnyone ? ' for anyone' : ''}`,
+      audience: `${isPrivate ? called : registry.prefix}${name.isForAnyone ? ` for ${name.account}` : ''}`,
       mayUseCopy: () => this.#mayUseCopy(name, blob),
       onStored: () => local.addBlob(name, blob, false),
       fromOutside: (from, until) => registry.blob(path, digest, from, until),

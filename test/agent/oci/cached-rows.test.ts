@@ -76,3 +76,16 @@ it.each(['first', 'second'])(
     expect(await pull()).toBeDefined()
   },
 )
+
+it('does not let one repository push out the rows of another', async () => {
+  const usual = { ...CACHED_ROWS }
+  onTestFinished(() => void Object.assign(CACHED_ROWS, usual))
+  CACHED_ROWS.bytesMax = 10_000
+  await using registry = await Registry.start()
+  const digest = await adopt(registry, 'home/app', {}, {})
+  for (let nth = 0; nth < 50; nth++) {
+    registry.now += 1_000
+    await adopt(registry, 'home/flood', { manifests: [absent(nth)] }, {})
+  }
+  expect(await registry.repositories.resolve(named('home/app'), { digest })).toBeDefined()
+})

@@ -1,7 +1,9 @@
 /** Anybody can publish an image that names any digest. What that names is given through the image's repository only if somebody who has the image gives it. */
 import { createHash } from 'node:crypto'
-import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { PassThrough } from '../../../agent/content/fetch/pass-through.ts'
+import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
+import { CpuBudget } from '../../../agent/mesh/limits/cpu-budget.ts'
 import { FetchedManifests } from '../../../agent/oci/fetched-manifests.ts'
 import type { ImageTag, ImageTags } from '../../../agent/oci/image-tags.ts'
 import { LocalRepositories } from '../../../agent/oci/local-repositories.ts'
@@ -11,6 +13,7 @@ import type { OciDigest, RepositoryPath, Tag } from '../../../agent/oci/names.ts
 import { NetworkRepositories } from '../../../agent/oci/network-repositories.ts'
 import { Parts } from '../../../agent/oci/parts.ts'
 import type { Held, RepositoryName } from '../../../agent/oci/repositories.ts'
+import { SOON_MS_MAX } from '../../waiting.ts'
 import { ContentNode, never } from '../content/peers.ts'
 
 const [HOME, OTHER] = ['a', 'b'].map((digit) => digit.repeat(64)) as [string, string]
@@ -186,6 +189,38 @@ it('keeps the parts of a manifest when another network has many, and restores dr
   parts.drop(name, [digest])
   await repositories.resolve(name, { tag: TAG }, never)
   expect(parts.find(name, digest)).toBeDefined()
+})
+
+describe('a manifest with many entries', () => {
+  const name = { space: HOME, path: 'wide' as RepositoryPath, text: 'wide' }
+  const entryOf = (nth: number) => ({ mediaType: OCI_MANIFEST, size: 1, digest: digestOf(Buffer.from(`${nth}`)) })
+  const put = (to: RepositoryName, length: number, signal = never) => {
+    const manifests = Array.from({ length }, (_, nth) => entryOf(nth))
+    const bytes = Buffer.from(JSON.stringify({ schemaVersion: 2, mediaType: OCI_INDEX, manifests }))
+    const fetched = new FetchedManifests({ local, parts, blobs: here.store.blobs, fetcher: here.fetcher })
+    return fetched.put(to, { bytes, digest: digestOf(bytes) }, undefined, signal)
+  }
+
+  it('is recorded for a stranger only once a client names it', async () => {
+    const open = { ...name, space: OPEN_NETWORK_ID }
+    const { digest } = await put({ ...open, isUnasked: true }, 500)
+    const recorded = async () =>
+      [parts.find(open, entryOf(499).digest), await local.resolve(open, { digest })].map(Boolean)
+    expect(await recorded()).toEqual([false, false])
+    await put(open, 500)
+    expect(await recorded()).toEqual([true, true])
+  })
+
+  it('waits for a share of the CPU if a user without rights pulls it', async () => {
+    const hangUp = new AbortController()
+    const wait = vi.spyOn(CpuBudget.prototype, 'waitMs', 'get').mockReturnValue(60_000)
+    onTestFinished(() => wait.mockRestore())
+    const waiting = put(anyone(name), 501, hangUp.signal)
+    await vi.waitUntil(() => wait.mock.calls.length > 0, SOON_MS_MAX)
+    await put(name, 502)
+    hangUp.abort(new Error('gone'))
+    await expect(waiting).rejects.toThrow('gone')
+  })
 })
 
 it('does not fetch more manifests for a search than its budget allows', async () => {

@@ -2,6 +2,7 @@
 import { createPublicKey } from 'node:crypto'
 import { pino } from 'pino'
 import { expect, it, vi } from 'vitest'
+import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import type { OciDigest } from '../../../agent/oci/names.ts'
 import { Signatures } from '../../../agent/oci/signatures.ts'
 import { BUNDLE_TYPE, signer } from '../../images.ts'
@@ -46,7 +47,7 @@ it('does not remember a verdict that rests on a false payload size', async () =>
     ])
 })
 
-it('finds a valid signature behind many others', async () => {
+it('finds a valid signature behind many others, but not for a stranger', async () => {
   await using registry = await Registry.start()
   const { repositories } = registry
   const { digest } = await registry.pushImage(APP, '1')
@@ -63,4 +64,7 @@ it('finds a valid signature behind many others', async () => {
   const signatures = new Signatures(keys, repositories, pino({ level: 'silent' }))
   const found = await signatures.of(named(APP), digest as OciDigest, new AbortController().signal)
   expect(found.filter(({ verified }) => verified)).toMatchObject([{ digest: valid.digest }])
+  const resolve = vi.spyOn(repositories, 'resolve')
+  await signatures.of({ ...named(APP), space: OPEN_NETWORK_ID }, digest as OciDigest, new AbortController().signal)
+  expect(resolve.mock.calls.length).toBeLessThan(junk.length)
 })
