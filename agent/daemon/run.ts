@@ -12,6 +12,7 @@ import { addCallFilter } from '../systemd/call-filter.ts'
 import type { HeldSockets } from '../systemd/held-sockets.ts'
 import { openJournal } from '../systemd/journal.ts'
 import { Notifier } from '../systemd/notify.ts'
+import { refuseIfHeld } from '../systemd/service-hold.ts'
 import { askOwnSocket, Supervision } from '../systemd/supervision.ts'
 import { SERVICE_NAME } from '../systemd/unit.ts'
 import { surviveStreamErrors } from './stream-errors.ts'
@@ -35,8 +36,10 @@ export async function runAgent(config: LoadedConfig<Config>, sockets: HeldSocket
 
   const stack = new AsyncDisposableStack()
   try {
-    if (sockets.isService)
+    if (sockets.isService) {
+      await refuseIfHeld()
       await addCallFilter().catch((error) => log.warn({ reason: reasonOf(error) }, 'sandbox.filter_failed'))
+    }
     using notifier = await Notifier.fromEnvironment()
     const { reload, summary } = await startNode({ loaded: config, sockets, metrics, log, stack })
     stack.use(new IdleCollector())

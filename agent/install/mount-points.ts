@@ -2,7 +2,7 @@
  * Finds the administrator's mount points in directories that one of our accounts owns. An intruder can replace one with a link, and the next boot
  * then mounts the intruder's files wherever that leads. The commands check this themselves, since the agent would not tell.
  */
-import { createReadStream } from 'node:fs'
+import { createReadStream, existsSync, realpathSync } from 'node:fs'
 import { normalize } from 'node:path'
 import { text } from 'node:stream/consumers'
 import type { Check } from '../api/schemas.ts'
@@ -23,13 +23,17 @@ export async function checkMountPoints(tables = TABLES): Promise<(Check & { next
     .map((line) => line.trim().split(/[ \t]+/))
     .filter(([source = '', , , options = '']) => !source.startsWith('#') && !USERS_PATTERN.test(options))
     .map(([, point = '']) => normalize(`${point}/.`))
-  return [SERVICE_STATE, RUN_HOME]
-    .filter((top) => points.some((point) => point.startsWith(`${top}/`)))
-    .map((top) => ({
-      id: 'install.mount-point',
-      name: 'install',
-      state: 'failed',
-      message: `a disk has its mount point inside ${top}, which lets a compromised agent become root`,
-      next: `Find it with \`grep ${top}/ ${TABLES.join(' ')} | cat -v\`. Run \`${STOP_SERVICE}\`, move all of ${top} to that disk, and mount the disk at ${top} itself. Then run \`${RESUME_SERVICE}\`.`,
-    }))
+  return (
+    [SERVICE_STATE, RUN_HOME]
+      // The administrator may have made it a link to another disk.
+      .flatMap((top) => [...new Set([top, existsSync(top) ? realpathSync(top) : top])])
+      .filter((top) => points.some((point) => point.startsWith(`${top}/`)))
+      .map((top) => ({
+        id: 'install.mount-point',
+        name: 'install',
+        state: 'failed',
+        message: `a disk has its mount point inside ${top}, which lets a compromised agent become root`,
+        next: `Find it with \`grep ${top}/ ${TABLES.join(' ')} | cat -v\`. Run \`${STOP_SERVICE}\`, move all of ${top} to that disk, and mount the disk at ${top} itself. Then run \`${RESUME_SERVICE}\`.`,
+      }))
+  )
 }

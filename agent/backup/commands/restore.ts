@@ -1,6 +1,5 @@
 /** `agent restore`: restores a node from a backup, on any machine, or rolls back an upgrade. */
 
-import { spawnSync } from 'node:child_process'
 import { existsSync, realpathSync } from 'node:fs'
 import { resolve } from 'node:path'
 import type { CommandLine } from '../../cli/command-line.ts'
@@ -20,6 +19,7 @@ import { loadConfig } from '../../keys.ts'
 import { printable, shellWord } from '../../printable.ts'
 import { prepareServiceState, trustedOwners } from '../../state/owner.ts'
 import { workOnState } from '../../state-work.ts'
+import { holdService } from '../../systemd/service-hold.ts'
 import { SERVICE_NAME } from '../../systemd/unit.ts'
 import type { EndedTokens } from '../tokens.ts'
 
@@ -61,7 +61,8 @@ export function addRestore(line: CommandLine): void {
         next: `Run \`${STOP_SERVICE} && sudo agent restore ${what}\`. For a second node, use --state.`,
       })
     }
-    if (isRoot && isServiceState(directory)) refuseRunningService()
+    const mayRun = isRoot && isServiceState(directory) && existsSync('/run/systemd/system')
+    using _hold = mayRun ? await holdService() : undefined
     if (file === undefined) return await undo(directory, terminal, isJson)
     if (isRoot && directory === SERVICE_STATE) prepareServiceState(SERVICE_NAME)
     const configPlace = isService || directory === SERVICE_STATE ? SERVICE_CONFIG : configFile(process.env)
@@ -120,15 +121,6 @@ export function addRestore(line: CommandLine): void {
 function isServiceState(directory: string): boolean {
   if (directory === SERVICE_STATE) return true
   return existsSync(directory) && existsSync(SERVICE_STATE) && realpathSync(directory) === realpathSync(SERVICE_STATE)
-}
-
-/** An intruder can delete the lock, and then use links to make the restore read and write outside the service's sandbox. */
-function refuseRunningService(): void {
-  const { stdout } = spawnSync('systemctl', ['is-active', `${SERVICE_NAME}.service`], { encoding: 'utf8' })
-  if (/^(active|activating|deactivating|reloading|refreshing)$/m.test(stdout))
-    throw new AgentError('taken', `the service is running, and uses the state in ${SERVICE_STATE}`, {
-      next: `Stop it first: ${STOP_SERVICE}`,
-    })
 }
 
 function endedLines({ invitations, accessTokens }: EndedTokens = { invitations: 0, accessTokens: 0 }): string[] {
