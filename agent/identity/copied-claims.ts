@@ -41,9 +41,10 @@ function mayLabel({ statement, delegation }: Chain, name: string): boolean {
 export function originOf(
   wanted: { name: string; invitedAs?: string | undefined },
   held: readonly Held[],
+  originIn: (chain: Chain) => string | undefined,
 ): string | undefined {
   const naming = namingOf(wanted.name, held)
-  if (naming !== undefined) return invitedAs(naming.chain.statement)
+  if (naming !== undefined) return originIn(naming.chain)
   return wanted.invitedAs ?? (held.length > 0 ? '*' : undefined)
 }
 

@@ -154,16 +154,17 @@ export class GivenNames {
     return Math.max(Number(row?.by_root ?? 0), rankIn({ name, chain }))
   }
 
-  /** Whether the `claimed` pattern calls more of the name assigned than the root key has, or this node as a delegate. Undefined claims all of it. */
-  isOverstated(network: string, { key, name }: Named, claimed: string | undefined): boolean {
+  /** The `claimed` pattern, or the known one if that calls less of the name assigned. It is known from the root key, or from a join here. Undefined claims all of it. */
+  credibleOrigin(network: string, { key, name }: Named, claimed: string | undefined): string | undefined {
     const row = this.#db
       .prepare(
         'SELECT invited_as FROM given_names WHERE network = ? AND name = ? AND key = ? AND (by_root = 1 OR (by_root = 0 AND invited_as IS NOT NULL))',
       )
       .get(network, name, hexOf(key)) as Pick<Origin, 'invited_as'> | undefined
-    if (row === undefined) return false
+    if (row === undefined) return claimed
     // Earlier versions did not record the pattern.
-    return claimed === undefined || !fitsName(claimed, row.invited_as ?? claimed)
+    const known = row.invited_as ?? claimed ?? '*'
+    return claimed !== undefined && fitsName(claimed, known) ? claimed : known
   }
 
   /** The highest rank that any key has had with the name, since this node last assigned it. */

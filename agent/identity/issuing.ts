@@ -558,12 +558,10 @@ export class Issuer {
   #certify(membership: Membership, wanted: Claims, held: readonly Held[] = []): Chain | Refusal | NameRefusal {
     const { subject, name, labels, lifetimeMs = LIFETIME_MS, isRename = false } = wanted
     const isAssigned = isRename || this.names.isRenamedTo(membership.id, { key: subject, name })
-    const invited = isAssigned ? undefined : originOf(wanted, held)
+    const invited = isAssigned ? undefined : originOf(wanted, held, (one) => this.naming.originOf(membership, one))
     const isGiven = this.gave(membership, subject, isRename ? { labels } : { name, invitedAs: invited, labels })
     const vouchers = isGiven ? [] : vouchersFor(membership, wanted, held)
-    // Once the root key's certificate has expired, a delegate's may call the member's own choice assigned.
-    const isOverstated = this.names.isOverstated(membership.id, { key: subject, name }, invited)
-    const isChosen = isAssigned || (!isOverstated && this.names.assignedTo(membership.id, subject) === name)
+    const isChosen = isAssigned || this.names.assignedTo(membership.id, subject) === name
     checkLabels(labels)
     if (membership.revocations.isRevoked(subject)) return { fault: 'revoked', why: `the key of "${name}" was revoked` }
     const taken = this.naming.refusal(membership, wanted, held, (key) => this.#sources(membership, key).length > 0)

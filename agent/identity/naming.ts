@@ -1,6 +1,6 @@
 /** The rules by which this node, as an issuer, decides which key may have which name. See protocols/membership/spec.md, "Certificate". */
 import { type Chain, isLetInBy, type Member } from '../../protocols/membership/certificate.ts'
-import { invitedAs } from '../../protocols/membership/name-origin.ts'
+import { invitedAs, isNamedByRoot } from '../../protocols/membership/name-origin.ts'
 import { type Grant, namesIn, rulesOf } from '../../protocols/membership/policy.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
@@ -130,7 +130,18 @@ export class Naming {
     const rank = names.rankOf(network, { key, name })
     if (this.current(network, { key, name }) !== name) return true
     if (rank === 0) return (names.firstNameOf(network, key) ?? name) !== name
-    return names.isOverstated(network, { key, name }, invitedAs(statement))
+    return names.credibleOrigin(network, { key, name }, invitedAs(statement)) !== invitedAs(statement)
+  }
+
+  /**
+   * The pattern within which the member chose the certificate's name; undefined if it was assigned. With the root key, what this node has recorded
+   * overrules a delegate. Without it, this node cannot know whether the root key has confirmed the name since.
+   */
+  originOf(membership: Membership, chain: Chain): string | undefined {
+    const { subject: key, name } = chain.statement
+    const claimed = invitedAs(chain.statement)
+    if (membership.rootKey === 'absent' || isNamedByRoot(name, chain)) return claimed
+    return this.#deps.names.credibleOrigin(membership.id, { key, name }, claimed)
   }
 
   /** Whether the certificate has a name that this node took from the key, and that the root key has not given back on another machine. */

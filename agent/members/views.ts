@@ -149,19 +149,17 @@ export class MembershipViews {
 
   /**
    * Whether a delegate says that more of the name was assigned than the root key has said here, or gives another one than the root key has. Only the root key confirms a name, so such a
-   * certificate is never kept, and the member returns to this node's.
+   * certificate is never kept, and the member returns to an earlier one.
    */
   overstatesName(membership: Membership, { key, chain }: Known): boolean {
     const { issuer } = this.#parts
     const own = issuer.fallback(membership, key)
     const { name } = chain.statement
+    if (issuer.naming.originOf(membership, chain) !== invitedAs(chain.statement)) return true
     if (own === undefined || isNamedByRoot(name, chain)) return false
     if (issuer.naming.current(membership.id, { key, name }) !== name) return true
     const given = own.statement.name
     if (isNamedByRoot(given, own) && issuer.naming.current(membership.id, { key, name: given }) !== name) return true
-    // A delegate cannot know whether the root key has confirmed the name since.
-    const hasRootKey = membership.ways('issue').some(({ delegation }) => delegation === undefined)
-    if (hasRootKey && issuer.names.isOverstated(membership.id, { key, name }, invitedAs(chain.statement))) return true
     return isNamedByRoot(name, own) && ![undefined, invitedAs(chain.statement)].includes(invitedAs(own.statement))
   }
 

@@ -2,7 +2,6 @@
 
 import { hexOf } from '../../../protocols/hex.ts'
 import { excessIn } from '../../../protocols/membership/certificate.ts'
-import { invitedAs } from '../../../protocols/membership/name-origin.ts'
 import { isPolicyVoid } from '../../../protocols/membership/policy.ts'
 import { isSelfRevocation } from '../../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
@@ -137,7 +136,7 @@ export class RevocationRequests {
         isMeant(one) ? one.name : peerIdOf(one.key),
       ),
       alsoOut: alsoOut.map(({ member, named, labels }) => {
-        const invited = invitedAs(member.chain.statement)
+        const invited = issuer.naming.originOf(membership, member.chain)
         return { ...named, labels, ...(invited !== undefined && { invitedAs: invited }) }
       }),
       stillOut: this.#revokedBy(membership, key),

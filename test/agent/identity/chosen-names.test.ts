@@ -110,7 +110,7 @@ it('a delegate that calls a chosen name assigned does not persuade the root key,
   expect(selectorsOf(renew(founder, forged), 'db')).toEqual([])
   expect(renew(gate, forged).statement.renews).toMatchObject([{ issuer: other.key.publicKey }])
   // So the root key would not confirm the claim either, if it were imported there.
-  expect(gate.issuer.names.isOverstated(gate.net.id, { key, name: 'db' }, undefined)).toBe(true)
+  expect(gate.issuer.names.credibleOrigin(gate.net.id, { key, name: 'db' }, undefined)).toBe('*')
 })
 
 it.each([
@@ -128,7 +128,7 @@ it.each([
   const times = { issued, notBefore: issued + delayFor(name, { isByRoot: false, invitedAs }), notAfter: issued + DAY }
   const forged = issueCertificate({ network, subject: key, name, labels: {}, ...times }, gate.key, gate.delegation)
   other.issuer.names.note(id, [memberOf(forged)])
-  expect(other.restart().issuer.names.isOverstated(id, { key, name }, invitedAs)).toBe(expected)
+  expect(other.restart().issuer.names.credibleOrigin(id, { key, name }, invitedAs)).toBe(expected ? 'ci-*' : invitedAs)
 })
 
 it.each([

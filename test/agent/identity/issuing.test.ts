@@ -9,7 +9,7 @@ import type { Membership } from '../../../agent/identity/membership.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import { type Chain, issueCertificate } from '../../../protocols/membership/certificate.ts'
 import { kindOf } from '../../../protocols/membership/exchange.ts'
-import { isNamedByRoot } from '../../../protocols/membership/name-origin.ts'
+import { isNamedByRoot, invitedAs as originIn } from '../../../protocols/membership/name-origin.ts'
 import { DEFAULT_GRANTS, issuePolicy } from '../../../protocols/membership/policy.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { NAME_PATTERN } from '../../../protocols/membership/words.ts'
@@ -601,17 +601,17 @@ describe('a delegate', () => {
   })
 
   it.each([
-    ['*', false],
-    ['db', true],
+    ['*', '*'],
+    ['db', undefined],
   ])(
     'cannot have the root key vouch for more of a name than it invited as %s, even after an expiry',
-    (invitedAs, isVouched) => {
+    (invitedAs, origin) => {
       const { founder, net, issuer, clock } = makeDelegate({ may: ['issue'] })
       const claims = { subject: makeKey().publicKey, name: 'db', labels: {} }
       founder.issuer.issue(founder.net, { ...claims, invitedAs, lifetimeMs: DAY })
       clock.at += 2 * DAY
       const renewed = founder.issuer.renew(founder.net, claims.subject, issuer.issue(net, claims)) as Chain
-      expect(isNamedByRoot('db', renewed)).toBe(isVouched)
+      expect([isNamedByRoot('db', renewed), originIn(renewed.statement)]).toEqual([true, origin])
     },
   )
 

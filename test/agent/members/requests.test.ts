@@ -11,7 +11,7 @@ import {
   issueCertificate,
   type Member,
 } from '../../../protocols/membership/certificate.ts'
-import { invitedAs, isNamedByRoot } from '../../../protocols/membership/name-origin.ts'
+import { delayFor, invitedAs, isNamedByRoot } from '../../../protocols/membership/name-origin.ts'
 import { grantsOf } from '../../../protocols/membership/policy.ts'
 import { heedMark, issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
@@ -248,6 +248,26 @@ describe('a name that its bearer chose, which a delegate then calls assigned', (
       undefined,
     ])
     expect(invitedAs((founder.issuer.fallback(founder.net, subject) as Chain).statement)).toBe('*')
+  })
+
+  it('is neither renewed nor kept as assigned by a root key that signed the first certificate elsewhere', () => {
+    const { founder, clock, requests, admit } = makeNetwork()
+    const { issuer, net } = founder
+    const { publicKey: key } = makeKey()
+    const times = {
+      issued: clock.at,
+      notBefore: clock.at + delayFor('db', { isByRoot: false, invitedAs: '*' }),
+      notAfter: clock.at + DAY,
+    }
+    const { signer } = net.can('issue') ?? expect.unreachable()
+    const chain = issueCertificate({ network: net.network, subject: key, name: 'db', labels: {}, ...times }, signer)
+    issuer.names.note(net.id, [{ key, name: 'db', chain }])
+    clock.at += 1_000
+    const overstated = admit('db', {}, key)
+    clock.at += DAY
+    expect(invitedAs((issuer.renew(net, key, overstated.chain) as Chain).statement)).toBe('*')
+    requests.revocations.delegate('lab', { member: 'gate', may: [], days: 1 })
+    expect(net.revocations.faultOf(overstated)).toBe('issuer-revoked')
   })
 
   it('is explained as it is enforced after a rename, and ends when the delegate is narrowed', async () => {
