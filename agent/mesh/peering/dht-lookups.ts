@@ -12,8 +12,10 @@ import { EventTypes, type QueryEvent } from '@libp2p/kad-dht'
 import { untilAborted, withTimeout } from '../../abort.ts'
 import { type DhtTable, positionOf } from './dht-table.ts'
 
-/** A lookup ends at twenty providers, real or not, so bootstraps and members get this long to answer first. */
+/** Bootstraps and members get this long to answer first. */
 const HEAD_START_MS_MAX = 1_000
+/** A lookup ends at twenty providers, real or not. Strangers' responses beyond this many wait until bootstraps and members have answered or failed. */
+const EARLY_PROVIDERS_MAX = 5
 /** Strangers can name new peers for ever. After this, an announcement goes to those that have answered, well within its own limit (providers.ts). */
 const LOOKUP_MS_MAX = 15_000
 
@@ -83,6 +85,7 @@ async function* lookUp(
   const awaited = new Set(trusted.map(String))
   const headStart = Promise.withResolvers<void>()
   const asked = new Map<string, Promise<QueryEvent[]>>()
+  let strangersProviders = 0
 
   const ask = async (request: Request) => {
     const { id } = request.peer
@@ -90,6 +93,12 @@ async function* lookUp(
     if (signal.aborted) return []
     if (outcome.some(({ name }) => name === 'PEER_RESPONSE')) table.admit(id)
     else table.failed(id)
+    if (awaited.size > 0 && !awaited.has(id.toString())) {
+      const { length } = outcome.flatMap((event) => (event.name === 'PEER_RESPONSE' ? event.providers : []))
+      if (strangersProviders + length <= EARLY_PROVIDERS_MAX) strangersProviders += length
+      else await untilAborted(headStart.promise, signal).catch(() => undefined)
+      if (signal.aborted) return []
+    }
     for (const event of outcome) events.push(event)
     if (awaited.delete(id.toString()) && awaited.size === 0) headStart.resolve()
     return outcome
@@ -108,7 +117,7 @@ async function* lookUp(
   }
 
   // A walk fails only if it is aborted, or the DHT has stopped.
-  void Promise.allSettled([walk(trusted, shared, signal), walkOthers()]).then(() => {
+  void Promise.allSettled([walk(trusted, shared, signal).finally(headStart.resolve), walkOthers()]).then(() => {
     over.abort()
     events.push(null)
   })

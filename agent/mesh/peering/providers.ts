@@ -90,7 +90,8 @@ export class Providers implements AsyncDisposable {
     const seen = new Set([this.#host.peerId])
     try {
       for await (const event of this.#dht?.findProviders(parse(cid), { signal }) ?? []) {
-        if (event.name !== 'PROVIDER') continue
+        // The library's PROVIDER events omit a provider that is stored here without addresses, even if a peer knows them.
+        if (event.name !== 'PEER_RESPONSE') continue
         for (const { id } of event.providers) {
           const peerId = id.toString()
           if (seen.has(peerId)) continue
