@@ -579,7 +579,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       sizeBytes,
       network: shared,
       ...use,
-      audience: `${isPrivate ? called : registry.prefix}${name.isForAnyone ? ` for ${name.account}` : ''}`,
+      audience: `${isPrivate ? called : registry.prefix}${name.isForAnyone ? ' for anyone' : ''}`,
       mayUseCopy: () => this.#mayUseCopy(name, blob),
       onStored: () => local.addBlob(name, blob, false),
       fromOutside: (from, until) => registry.blob(path, digest, from, until),
