@@ -10,17 +10,24 @@ import { Readable } from 'node:stream'
 import type { PeerId } from '@libp2p/interface'
 import { EventTypes, type QueryEvent } from '@libp2p/kad-dht'
 import { untilAborted, withTimeout } from '../../abort.ts'
+import { inTurns } from '../limits/yielding.ts'
 import { type DhtTable, positionOf } from './dht-table.ts'
 
 /** Bootstraps and members get this long to answer first. */
 const HEAD_START_MS_MAX = 1_000
-/** A lookup ends at twenty providers, real or not. Strangers' responses beyond this many wait until bootstraps and members have answered or failed. */
-const EARLY_PROVIDERS_MAX = 5
+/**
+ * The library ends a lookup at twenty providers, real or not, and ten can come from this node's store (stack.ts). Strangers can fill any peer's
+ * response, so only a few providers pass until all bootstraps and members have answered or failed.
+ */
+const EARLY = { eachMax: 2, allMax: 9 }
+/** Of the providers that had to wait: two full responses. */
+const LATE_MAX = 80
 /** Strangers can name new peers for ever. After this, an announcement goes to those that have answered, well within its own limit (providers.ts). */
 const LOOKUP_MS_MAX = 15_000
 
 type Options = { signal?: AbortSignal }
 type Request = { peer: { id: PeerId } }
+type Response = Extract<QueryEvent, { name: 'PEER_RESPONSE' }>
 type Query = (request: Request) => AsyncIterable<QueryEvent>
 type Walk = (from: PeerId[], query: Query, signal: AbortSignal) => Promise<void>
 
@@ -85,7 +92,11 @@ async function* lookUp(
   const awaited = new Set(trusted.map(String))
   const headStart = Promise.withResolvers<void>()
   const asked = new Map<string, Promise<QueryEvent[]>>()
-  let strangersProviders = 0
+  const held = new HeldProviders()
+  const release = () => {
+    for (const event of held.release()) events.push(event)
+    headStart.resolve()
+  }
 
   const ask = async (request: Request) => {
     const { id } = request.peer
@@ -93,14 +104,11 @@ async function* lookUp(
     if (signal.aborted) return []
     if (outcome.some(({ name }) => name === 'PEER_RESPONSE')) table.admit(id)
     else table.failed(id)
-    if (awaited.size > 0 && !awaited.has(id.toString())) {
-      const { length } = outcome.flatMap((event) => (event.name === 'PEER_RESPONSE' ? event.providers : []))
-      if (strangersProviders + length <= EARLY_PROVIDERS_MAX) strangersProviders += length
-      else await untilAborted(headStart.promise, signal).catch(() => undefined)
-      if (signal.aborted) return []
-    }
-    for (const event of outcome) events.push(event)
-    if (awaited.delete(id.toString()) && awaited.size === 0) headStart.resolve()
+    for (const event of outcome)
+      events.push(
+        event.name === 'PEER_RESPONSE' && awaited.size > 0 ? held.limit(event, awaited.has(id.toString())) : event,
+      )
+    if (awaited.delete(id.toString()) && awaited.size === 0) release()
     return outcome
   }
   const shared: Query = async function* (request) {
@@ -117,8 +125,9 @@ async function* lookUp(
   }
 
   // A walk fails only if it is aborted, or the DHT has stopped.
-  void Promise.allSettled([walk(trusted, shared, signal).finally(headStart.resolve), walkOthers()]).then(() => {
+  void Promise.allSettled([walk(trusted, shared, signal), walkOthers()]).then(() => {
     over.abort()
+    release()
     events.push(null)
   })
   try {
@@ -126,5 +135,29 @@ async function* lookUp(
     outer.throwIfAborted()
   } finally {
     over.abort()
+  }
+}
+
+class HeldProviders {
+  readonly #waiting: { response: Response; provider: Response['providers'][number]; group: string }[] = []
+  #earlyLeft = EARLY.allMax
+
+  /** The response with only the providers that may pass now. */
+  limit(response: Response, isTrusted: boolean): Response {
+    const providers = response.providers.slice(0, Math.min(EARLY.eachMax, this.#earlyLeft))
+    this.#earlyLeft -= providers.length
+    const group = isTrusted ? response.from.toString() : 'strangers'
+    if (isTrusted || this.#waiting.length < LATE_MAX)
+      for (const provider of response.providers.slice(providers.length))
+        this.#waiting.push({ response, provider, group })
+    return { ...response, providers }
+  }
+
+  /** The rest as one response, which the library takes whole. Each bootstrap and member has a turn, and all strangers share one. */
+  release(): Response[] {
+    const ranked = inTurns(this.#waiting.splice(0), ({ group }) => group)
+    const distinct = new Map(ranked.map(({ one: { provider } }) => [provider.id.toString(), provider]))
+    const providers = [...distinct.values()].slice(0, LATE_MAX)
+    return ranked[0] ? [{ ...ranked[0].one.response, closer: [], providers }] : []
   }
 }

@@ -1,18 +1,21 @@
 /** The library ends a lookup at twenty providers, so the order of responses matters. */
-import { setImmediate as nextTurn } from 'node:timers/promises'
 import { expect, test, vi } from 'vitest'
 import { type LookupParts, steerLookups } from '../../../agent/mesh/peering/dht-lookups.ts'
 
-test('a slow bootstrap is heard before a stranger with many providers, but does not delay one with few', async () => {
+test('the providers of a slow bootstrap come before most that a stranger or a flooded member lists', async () => {
   const table = {
-    trusted: () => ['bootstrap'],
+    trusted: () => ['bootstrap', 'flooded'],
     closest: () => ({ fair: ['liar', 'modest'], spare: [] }),
     admit: vi.fn(),
   }
   const slow = Promise.withResolvers<void>()
   async function* query({ peer: { id } }: { peer: { id: string } }) {
     if (id === 'bootstrap') await slow.promise
-    yield { name: 'PEER_RESPONSE', from: id, providers: Array(id === 'liar' ? 20 : 1).fill({}) }
+    yield {
+      name: 'PEER_RESPONSE',
+      from: id,
+      providers: Array.from({ length: id === 'modest' ? 1 : 20 }, (_, nth) => ({ id: `${id} ${nth}` })),
+    }
   }
   async function* run(this: { routingTable: { closestPeers(): string[] } }, _key: unknown, ask: typeof query) {
     yield await Promise.all(this.routingTable.closestPeers().map((id) => Array.fromAsync(ask({ peer: { id } }))))
@@ -25,9 +28,10 @@ test('a slow bootstrap is heard before a stranger with many providers, but does 
   steerLookups(parts, table as never, 'self' as never)
   const order: unknown[] = []
   for await (const event of parts.queryManager.run(new Uint8Array(1), query as never)) {
-    order.push('from' in event && event.from)
-    await nextTurn()
-    slow.resolve()
+    if (event.name === 'PEER_RESPONSE') order.push(...event.providers.map(({ id }) => id))
+    if (order.includes('modest 0')) slow.resolve()
+    if (order.length >= 20) break
   }
-  expect(order).toEqual(['modest', 'bootstrap', 'liar'])
+  expect(order.slice(0, 20)).toEqual(expect.arrayContaining(['modest 0', 'bootstrap 4']))
+  expect(order).toContain('bootstrap 19')
 })
