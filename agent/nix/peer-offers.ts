@@ -145,7 +145,8 @@ export class PeerOffers {
     const chosen = { peerId, name, body, network, ...(network === OPEN_NETWORK_ID && { tier: 1 }) }
     const refusals: string[] = []
     const signatures: NixArtifactBody['signatures'][] = []
-    const proven = new Set<string>()
+    // Signatures from earlier requests would be missing from the result, and so from a pin.
+    const evidence = { proven: new Set<string>(), pool: new SignaturePool(this.#deps.trust, this.#pool) }
     let refused: Fault | undefined
     for await (const [candidate, closure] of this.#copiesOf(chosen, refusals, signal)) {
       // The record that the user chose may be a copy of an honest one, with another root.
@@ -153,7 +154,7 @@ export class PeerOffers {
         throw new AgentError('corrupt', `${body.root} is refused: ${OTHER_ROOT}`, {
           next: '`agent search` shows who publishes it. Name the publisher, as in `PUBLISHER/NAME`.',
         })
-      const fault = await this.#faultIn(candidate, closure, proven, signal)
+      const fault = await this.#faultIn(candidate, closure, evidence, signal)
       const root = fault && closure.byHashPart(hashPartOf(body.root))
       const verdict = root && this.#verdictOn(root, network)
       // Too few signatures still count towards the next publisher's.
@@ -439,7 +440,7 @@ export class PeerOffers {
   async #faultIn(
     candidate: Candidate,
     closure: PublishedClosure,
-    proven: Set<string>,
+    { proven, pool }: { proven: Set<string>; pool: SignaturePool },
     signal: AbortSignal,
   ): Promise<Fault | undefined> {
     let [sinceMs, sinceCpuMs] = [performance.now(), cpuMs()]
@@ -460,7 +461,7 @@ export class PeerOffers {
         proven.add(entry.path)
         continue
       }
-      const verdict = this.#verdictOn(entry, candidate.network)
+      const verdict = this.#verdictOn(entry, candidate.network, pool)
       if (verdict.ok) continue
       fault ??= this.#faultOf(providerOf(candidate), entry, verdict)
       // Otherwise keep collecting signatures, which the next publisher may complete.
@@ -471,11 +472,13 @@ export class PeerOffers {
 
   #faultOf(...[provider, entry, verdict]: Parameters<typeof faultOf>): Fault {
     const isResolved = this.#pool.watch(entry, provider.network, () => this.#deps.signersIn(provider.network))
-    return { ...faultOf(provider, entry, verdict), isResolved }
+    const needsAnother = verdict.counted !== undefined && this.#deps.trust.has(provider.signer)
+    const next = 'Another builder that you trust has to publish it too: see `agent search nix` and `agent trust ls`.'
+    return { ...faultOf(provider, entry, verdict), ...(needsAnother && { next }), isResolved }
   }
 
-  #verdictOn(entry: PublishedPath, network: string) {
-    return this.#pool.judge(entry, network, this.#deps.signersIn(network))
+  #verdictOn(entry: PublishedPath, network: string, pool = this.#pool) {
+    return pool.judge(entry, network, this.#deps.signersIn(network))
   }
 
   #search(hashPart: string, side: Side): Candidate[] {

@@ -20,8 +20,11 @@ export class SignaturePool {
   readonly #trust: Trust
   /** By the hash of network and fingerprint, oldest first. */
   readonly #pooled = new Map<string, readonly string[]>()
+  readonly #parent: SignaturePool | undefined
 
-  constructor(trust: Trust) {
+  /** A `parent` learns this pool's signatures, but lends it none. */
+  constructor(trust: Trust, parent?: SignaturePool) {
+    this.#parent = parent
     this.#trust = trust
   }
 
@@ -34,6 +37,7 @@ export class SignaturePool {
     if (isTooLarge(entry)) return { ok: false, fault: 'forged', reason: TOO_LARGE, signatures: [] }
     const alone = this.#trust.judge(entry, entry.signatures, members)
     if (alone.ok || alone.counted === undefined) return { ...alone, signatures: entry.signatures }
+    this.#parent?.judge(entry, network, members)
     const key = keyOf(entry, network)
     const earlier = this.#pooled.get(key) ?? []
     const signatures = [...new Set([...earlier, ...entry.signatures])]

@@ -653,6 +653,10 @@ describe('with two signatures required', () => {
     here.meet(second)
     expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(status)
     expect(here.faults).toHaveLength(status === 200 ? 0 : 2)
+    // A pin needs both blobs, although their signatures are known by now.
+    expect(await here.substituter.offers.vouch(first.candidate, soon()).catch(() => [])).toHaveLength(
+      status === 200 ? 2 : 0,
+    )
   })
 })
 
