@@ -28,8 +28,8 @@ const HASTE_MS = 1_000
 /** Of the CPU time, for recording the manifests of each user without rights, and for those of strangers. Each descriptor costs several rows. */
 const SHARE = 0.2
 const BUDGETS_MAX = 256
-/** Recorded for a stranger's manifest that no client has named: a config, and the layers that signatures.ts reads. */
-const UNASKED_PARTS_MAX = 17
+/** Recorded for a stranger's manifest that no client has named. A larger one is not kept, so a listing shows only the annotations in its record. */
+const UNASKED_PARTS_MAX = 64
 
 export type FetchedManifestsInit = {
   local: Pick<LocalRepositories, 'resolve' | 'blob' | 'adoptManifest'>

@@ -12,6 +12,7 @@ import { fromHex, hexOf } from '../../protocols/hex.ts'
 import { withTimeout } from '../abort.ts'
 import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../content/content.ts'
 import type { PassThrough } from '../content/fetch/pass-through.ts'
+import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
 import { OciError } from './errors.ts'
 import { type FetchedManifests, opened, type WantedManifest } from './fetched-manifests.ts'
@@ -51,7 +52,7 @@ export type ImageNetwork = {
   /** Peers that may have a blob, best first. `near` claim to have it; `chosen` publish the repository that the user named. */
   sources(near: Iterable<string>, blob: Digest, signal: AbortSignal, chosen?: readonly string[]): AsyncIterable<string>
   /** Whether one of `near`, or a connected peer, offers the blob to this node right now. */
-  isHeld(near: Iterable<string>, blob: Digest, signal: AbortSignal): Promise<boolean>
+  isHeld(near: readonly string[], blob: Digest, signal: AbortSignal): Promise<boolean>
   /** Makes the blob discoverable by peers that are not connected to this node. */
   provide?(blob: Digest): void
   /** Whether the peer is a member that may push to the repository. */
@@ -327,7 +328,8 @@ export class NetworkRepositories implements Repositories {
     const images = network.tags.newest(calledIn(network, name), SEARCHED_TAGS_MAX).filter(({ isOwn }) => !isOwn)
     if (images.length === 0) return undefined
     // Most unknown blobs are the new layers of a push, which no peer has.
-    if (algorithmOf(digest) === 'sha256' && !(await network.isHeld([], digestHex(digest), signal))) return undefined
+    const named = name.space === OPEN_NETWORK_ID ? network.tags.publishers(calledIn(network, name)) : []
+    if (algorithmOf(digest) === 'sha256' && !(await network.isHeld(named, digestHex(digest), signal))) return undefined
     const resolve = (one: OciDigest, until: AbortSignal) => this.resolve(name, { digest: one }, until)
     return await searchImages(images, resolve, () => this.#init.parts.find(name, digest), signal)
   }

@@ -256,9 +256,10 @@ export class Registry {
       sources: (near, blob, signal, chosen = []) =>
         network.sources(cidText(blob), { chosen, claimed: () => [...near, ...network.connected()] }, signal),
       isHeld: async (near, blob, signal) => {
-        const peers = network
-          .ranked(new Set([...near, ...network.connected()]))
-          .filter((peerId) => peerId !== network.self)
+        // An open repository has one publisher, which the user has named.
+        const named = network instanceof ClosedNetwork ? [] : near
+        const ranked = network.ranked([...near, ...network.connected()])
+        const peers = [...new Set([...named, ...ranked])].filter((peerId) => peerId !== network.self)
         return (await this.#deps.holders.of([blob], { network: id, peers }, signal)).has(blob)
       },
       provide: (blob) => network.providers?.provide(cidText(blob)),

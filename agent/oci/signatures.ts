@@ -37,6 +37,8 @@ const COSIGN_TYPE = 'application/vnd.dev.cosign.artifact.sig.v1+json'
 const PAYLOAD_TYPE = 'application/vnd.dev.cosign.simplesigning.v1+json'
 const SIGNATURE_ANNOTATION = 'dev.cosignproject.cosign/signature'
 const BUNDLE_TYPE = 'application/vnd.dev.sigstore.bundle'
+/** In a registry without the referrers API, cosign 3 lists a bundle under the type of its config. */
+const EMPTY_TYPE = 'application/vnd.oci.empty.v1+json'
 const STATEMENT_TYPE = 'application/vnd.in-toto+json'
 /** Bundles also carry attestations, such as vulnerability reports, which do not endorse the image. */
 const SIGN_PREDICATE = 'https://sigstore.dev/cosign/sign/v1'
@@ -134,11 +136,16 @@ export class Signatures {
     const { descriptors } = await this.#repositories.referrers(name, image, query, signal)
     const tag = signatureTag(image)
     const tagged = tag && (await this.#quietly(() => this.#repositories.resolve(name, { tag }, signal)))
-    const found = candidatesOf(tagged?.digest, descriptors)
+    const untyped = descriptors.filter((one) => one.artifactType === EMPTY_TYPE && one.size <= MANIFEST_BYTES_MAX)
+    const found = [
+      ...candidatesOf(tagged?.digest, descriptors),
+      ...untyped.slice(0, SIGNATURES_MAX).map(({ digest }) => ({ digest, artifactType: EMPTY_TYPE })),
+    ]
     let first: FoundSignature[] | undefined
     for (let at = 0; at < found.length; at += SIGNATURES_MAX) {
       const batch = found.slice(at, at + SIGNATURES_MAX)
-      const judged = await Promise.all(batch.map((one) => this.#judge(search, one, signal)))
+      const all = await Promise.all(batch.map((one) => this.#judge(search, one, signal)))
+      const judged = all.filter(({ verified, artifactType }) => verified || artifactType !== EMPTY_TYPE)
       if (judged.some(({ verified }) => verified)) return judged
       first ??= judged
       if (signal.aborted || search.readsLeft <= 0) break

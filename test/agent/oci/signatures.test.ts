@@ -68,3 +68,21 @@ it('finds a valid signature behind many others, but not for a stranger', async (
   await signatures.of({ ...named(APP), space: OPEN_NETWORK_ID }, digest as OciDigest, new AbortController().signal)
   expect(resolve.mock.calls.length).toBeLessThan(junk.length)
 })
+
+it('finds a bundle that is listed without its type, and takes no other such referrer for a signature', async () => {
+  await using registry = await Registry.start()
+  const { digest, descriptor } = await registry.pushImage(APP, '1')
+  for (const bytes of [ci.bundle(digest), Buffer.from('{}')]) {
+    const layers = [await registry.push(APP, bytes, 'sha256', BUNDLE_TYPE)]
+    await registry.pushImage(APP, undefined, {
+      artifactType: 'application/vnd.oci.empty.v1+json',
+      subject: descriptor,
+      layers,
+    })
+  }
+  const keys = [{ name: 'ci.pub', key: createPublicKey(ci.publicPem) }]
+  const signatures = new Signatures(keys, registry.repositories, pino({ level: 'silent' }))
+  expect(await signatures.of(named(APP), digest as OciDigest, new AbortController().signal)).toMatchObject([
+    { verified: true },
+  ])
+})
