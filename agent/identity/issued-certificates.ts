@@ -64,9 +64,10 @@ export class IssuedCertificates {
     return { chain, isOwed: row.is_owed === 1, lifetimeMs: row.lifetime_ms ?? undefined }
   }
 
-  /** Whether this node assigned the name and labels itself, without relying on another issuer, in a certificate that has not expired. */
-  gave(id: string, key: Uint8Array, what: Given): boolean {
-    const given = this.get(id, key)?.chain.statement
+  /** Whether this node assigned the name and labels itself, without relying on another issuer, in a certificate that is still valid. */
+  gave(id: string, key: Uint8Array, what: Given, hasEnded: (chain: Chain) => boolean): boolean {
+    const chain = this.get(id, key)?.chain
+    const given = chain && !hasEnded(chain) ? chain.statement : undefined
     if (given === undefined || given.notAfter <= this.#now() || given.renews !== undefined) return false
     const isNamed = what.name === undefined || (what.name === given.name && what.invitedAs === invitedAs(given))
     return isNamed && hasLabels(given.labels, what.labels)

@@ -388,8 +388,8 @@ export class Issuer {
   }
 
   /** Whether this node assigned the name and labels itself, so that they depend on no other issuer. */
-  gave({ id }: Membership, key: Uint8Array, what: Given): boolean {
-    return this.#certificates.gave(id, key, what)
+  gave({ id, revocations }: Membership, key: Uint8Array, what: Given): boolean {
+    return this.#certificates.gave(id, key, what, (chain) => revocations.hasEnded({ key, chain }))
   }
 
   /**

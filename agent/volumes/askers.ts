@@ -51,7 +51,9 @@ export function expectSource({ network, catalog }: Deps, asker: Judged, key: str
   const mayRead = [known.restored(asker), known.restored(present)].some((one) =>
     ['use', 'hold'].some((verb) => membership.couldAllow(one, here, `volume:${verb} ${name}`)),
   )
-  if (!mayRead || membership.revocations.isRevoked(asker.key) || peerId === peerIdOf(asker.key)) return
+  // A delegate's revocation can be undone.
+  const isGone = membership.revocations.asMember(asker.key).some(({ delegation }) => delegation === undefined)
+  if (!mayRead || isGone || peerId === peerIdOf(asker.key)) return
   const writer = writerIn(new Map(catalog.told(key)).get(peerId))
   // This node may be the writer only because the asker has made it that.
   const verb = lackedAt(network, present, { key, peerId, writer: writer === self ? undefined : writer })

@@ -340,7 +340,7 @@ describe('a member with volume:use only on this node, which asks early', () => {
       decide,
       allows: (from: Judged) => decide(from, network.membership.self).allowed,
       couldAllow: (from: Judged, to: Judged) => decide(from, to).allowed,
-      revocations: { isRevoked: () => liarIs.revoked },
+      revocations: { asMember: () => [{ delegation: liarIs.revoked ? undefined : {} }] },
     })
     const directory = mkdtempSync(join(tmpdir(), 'volume-'))
     onTestFinished(() => rmSync(directory, { recursive: true }))
