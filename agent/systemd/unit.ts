@@ -218,7 +218,7 @@ export function confinement(): Setting[] {
     { key: 'RestrictSUIDSGID', value: 'yes' },
     { key: 'SystemCallArchitectures', value: 'native' },
     { key: 'SystemCallFilter', value: '@system-service' },
-    { key: 'SystemCallFilter', value: '~@privileged @resources @keyring @memlock' },
+    { key: 'SystemCallFilter', value: '~@privileged @resources @keyring @memlock userfaultfd' },
     {
       key: 'SystemCallFilter',
       value: '~@aio',

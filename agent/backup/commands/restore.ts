@@ -106,7 +106,7 @@ export function addRestore(line: CommandLine): void {
     if (config !== undefined) terminal.print(`Its configuration is in ${config}.`)
     if (config !== undefined && config !== configPlace)
       terminal.print(
-        `The agent reads ${configPlace} instead. To see what differs: ${isRoot ? 'sudo ' : ''}diff -N ${configPlace} ${config} | cat -v`,
+        `The agent reads ${configPlace} instead. To see what differs: ${isRoot ? 'sudo ' : ''}diff -N --no-dereference ${configPlace} ${config} | cat -v`,
       )
     terminal.note(
       ...FORGOTTEN,
