@@ -20,6 +20,8 @@ const HEAD_START_MS_MAX = 1_000
  * response, so only a few providers pass until all bootstraps and members have answered or failed.
  */
 const EARLY = { eachMax: 2, allMax: 9 }
+/** One of them may be asleep, and a fetch waits only five seconds for providers. */
+const HOLD_MS_MAX = 3_500
 /** Of the providers that had to wait: two full responses. */
 const LATE_MAX = 80
 /** Strangers can name new peers for ever. After this, an announcement goes to those that have answered, well within its own limit (providers.ts). */
@@ -94,9 +96,11 @@ async function* lookUp(
   const asked = new Map<string, Promise<QueryEvent[]>>()
   const held = new HeldProviders()
   const release = () => {
+    awaited.clear()
     for (const event of held.release()) events.push(event)
     headStart.resolve()
   }
+  const late = setTimeout(release, HOLD_MS_MAX)
 
   const ask = async (request: Request) => {
     const { id } = request.peer
@@ -134,6 +138,7 @@ async function* lookUp(
     yield* events
     outer.throwIfAborted()
   } finally {
+    clearTimeout(late)
     over.abort()
   }
 }

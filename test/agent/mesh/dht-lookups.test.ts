@@ -2,7 +2,8 @@
 import { expect, test, vi } from 'vitest'
 import { type LookupParts, steerLookups } from '../../../agent/mesh/peering/dht-lookups.ts'
 
-test('the providers of a slow bootstrap come before most that a stranger or a flooded member lists', async () => {
+/** The providers that the library would take. */
+async function find(bootstrap: 'slow' | 'silent'): Promise<unknown[]> {
   const table = {
     trusted: () => ['bootstrap', 'flooded'],
     closest: () => ({ fair: ['liar', 'modest'], spare: [] }),
@@ -29,9 +30,18 @@ test('the providers of a slow bootstrap come before most that a stranger or a fl
   const order: unknown[] = []
   for await (const event of parts.queryManager.run(new Uint8Array(1), query as never)) {
     if (event.name === 'PEER_RESPONSE') order.push(...event.providers.map(({ id }) => id))
-    if (order.includes('modest 0')) slow.resolve()
+    if (bootstrap === 'slow' && order.includes('modest 0')) slow.resolve()
     if (order.length >= 20) break
   }
+  return order
+}
+
+test('a silent bootstrap only delays the providers that others list', async () => {
+  expect(await find('silent')).toContain('flooded 19')
+})
+
+test('the providers of a slow bootstrap come before most that a stranger or a flooded member lists', async () => {
+  const order = await find('slow')
   expect(order.slice(0, 20)).toEqual(expect.arrayContaining(['modest 0', 'bootstrap 4']))
   expect(order).toContain('bootstrap 19')
 })
