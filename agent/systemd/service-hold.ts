@@ -5,17 +5,19 @@
 import { spawnSync } from 'node:child_process'
 import { once } from 'node:events'
 import { rmSync } from 'node:fs'
+import { readFile } from 'node:fs/promises'
 import { connect, createServer } from 'node:net'
 import { SERVICE_STATE, STOP_SERVICE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import { SERVICE_NAME } from './unit.ts'
 
 const HOLD_SOCKET = '/run/undernet-restore.sock'
+const CGROUP = `/sys/fs/cgroup/system.slice/${SERVICE_NAME}.service`
 /** An intruder can make systemd hang. */
 const ANSWER_MS_MAX = 30_000
 
 /** The hold comes before the check, since any client can start the service. @throws {AgentError} `taken`, `failed` */
-export async function holdService(path = HOLD_SOCKET): Promise<Disposable> {
+export async function holdService(path = HOLD_SOCKET, cgroup = CGROUP): Promise<Disposable> {
   await refuseIfHeld(path)
   rmSync(path, { force: true })
   using stack = new DisposableStack()
@@ -25,6 +27,14 @@ export async function holdService(path = HOLD_SOCKET): Promise<Disposable> {
   )
   await once(server.listen({ path, writableAll: true }).unref(), 'listening')
   refuseIfRunning()
+  if ((await readFile(`${cgroup}/cgroup.events`, 'utf8').catch(() => '')).includes('populated 1'))
+    throw new AgentError(
+      'taken',
+      'the service has stopped, but one of its processes still runs, which suggests a break-in',
+      {
+        next: `End it with \`echo 1 | sudo tee ${cgroup}/cgroup.kill\`, and see "After a break-in" in SECURITY.md.`,
+      },
+    )
   return stack.move()
 }
 

@@ -18,6 +18,17 @@ export const JOB_SECONDS_MAX = 360
 
 /** The first systemd version that supports restart backoff. */
 const BACKS_OFF_SINCE = 254
+/** Unless this shell is alone in its cgroup, kills them all at once and fails, so that systemd tries again. It must not fork, and needs cgroup v2. */
+const END_SURVIVORS = [
+  'while IFS=: read -r id _ path; do [ $id = 0 ] && group=/sys/fs/cgroup$path; done </proc/self/cgroup',
+  `case $group in */${SERVICE_NAME}.service) [ -e $group/cgroup.procs ] || exit 0;; *) exit 0;; esac`,
+  'count=0',
+  'while read -r _; do count=$((count + 1)); done <$group/cgroup.procs',
+  '[ $count = 1 ] && exit 0',
+  'echo Killing the processes that the last agent has left. >&2',
+  'echo 1 >$group/cgroup.kill',
+  'exit 1',
+].join('; ')
 /** The version in Debian 12. */
 const SYSTEMD_VERSION = 252
 /** The exit status for a configuration error, which a restart would not fix. */
@@ -122,6 +133,11 @@ function running(program: readonly string[], flags: readonly string[], systemdVe
       key: 'Sockets',
       value: `${SERVICE_NAME}.socket ${IPV6_SOCKET_UNIT}`,
       comment: 'These hold the loopback ports while the agent is down.',
+    },
+    {
+      key: 'ExecStartPre',
+      value: `+${['/bin/sh', '-c', END_SURVIVORS].map(quoted).join(' ')}`,
+      comment: 'An intruder can dodge the last SIGKILL, and would take over the next agent before that has its filter.',
     },
     { key: 'ExecStart', value: [...program, 'start', ...flags].map(quoted).join(' ') },
     {

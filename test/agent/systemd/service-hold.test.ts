@@ -2,7 +2,7 @@
 import { spawnSync } from 'node:child_process'
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
-import { join } from 'node:path'
+import { dirname, join } from 'node:path'
 import { expect, it, onTestFinished, vi } from 'vitest'
 import { holdService, refuseIfHeld } from '../../../agent/systemd/service-hold.ts'
 
@@ -35,8 +35,14 @@ it('holds off the service and other restores, but not after it has ended or was 
     path,
   ])
   {
-    using _hold = await holdService(path)
+    using _hold = await holdService(path, dirname(path))
     for (const other of [holdService, refuseIfHeld]) await expect(other(path)).rejects.toThrow('is working on')
   }
   await refuseIfHeld(path)
+})
+
+it('refuses while a process of the stopped service is left', async () => {
+  const path = withSystemctl('echo ActiveState=failed')
+  writeFileSync(join(dirname(path), 'cgroup.events'), 'populated 1\nfrozen 0\n')
+  await expect(holdService(path, dirname(path))).rejects.toThrow('still runs')
 })

@@ -83,5 +83,9 @@ it('denies io_uring, which would bypass the other filters', () => {
 
 it('starts no second process of its user, which would lack the filter that the agent adds', () => {
   const commands = serviceUnit({ program: ['/x'] }).match(/^Exec.*/gm)
-  expect(commands).toEqual(['ExecStart=/x start', 'ExecReload=+/x config reload'])
+  expect(commands).toEqual([
+    expect.stringMatching(/^ExecStartPre=\+/),
+    'ExecStart=/x start',
+    'ExecReload=+/x config reload',
+  ])
 })
