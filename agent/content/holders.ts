@@ -23,10 +23,10 @@ export class Holders implements AsyncDisposable {
     this.#log = log
   }
 
-  /** The peers with a complete copy of each blob. Omits peers that time out. */
+  /** The peers with a complete copy of each blob. Omits peers that time out. With `isOneEnough`, it stops waiting once each blob has a holder. */
   async of(
     blobs: readonly Digest[],
-    { network, peers }: { network: string; peers: readonly string[] },
+    { network, peers, isOneEnough }: { network: string; peers: readonly string[]; isOneEnough?: boolean },
     signal: AbortSignal,
   ): Promise<Map<Digest, string[]>> {
     const held = new Map<Digest, string[]>()
@@ -34,6 +34,7 @@ export class Holders implements AsyncDisposable {
     if (asked.length === 0) return held
     const limited = withTimeout(ASK_MS_MAX, signal)
     const digests = asked.map(fromHex)
+    const enough = Promise.withResolvers<void>()
     const ask = (peerId: string) =>
       this.#sessions.use({ peerId, network }, { openMs: ASK_MS_MAX, signal: limited }, async ({ requester }) => {
         const answers = await requester.have(digests, limited)
@@ -41,9 +42,10 @@ export class Holders implements AsyncDisposable {
           const digest = asked[nth]
           if (digest !== undefined && answer?.pieces === 'all') held.set(digest, [...(held.get(digest) ?? []), peerId])
         }
+        if (isOneEnough && held.size === asked.length) enough.resolve()
         return { isOrderly: true }
       })
-    await Promise.all(
+    const all = Promise.all(
       peers
         .slice(0, PEERS_MAX)
         .map((peerId) =>
@@ -52,6 +54,7 @@ export class Holders implements AsyncDisposable {
           ),
         ),
     )
+    await Promise.race([all, enough.promise])
     signal.throwIfAborted()
     return held
   }

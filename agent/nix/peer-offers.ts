@@ -142,7 +142,7 @@ export class PeerOffers {
     { peerId, name, body, network }: Candidate,
     signal: AbortSignal,
   ): Promise<NixArtifactBody['signatures'][]> {
-    const chosen = { peerId, name, body, network, ...(network === OPEN_NETWORK_ID && { tier: 1 }) }
+    const chosen = asChosen({ peerId, name, body, network })
     const refusals: string[] = []
     const signatures: NixArtifactBody['signatures'][] = []
     // Signatures from earlier requests would be missing from the result, and so from a pin.
@@ -195,7 +195,7 @@ export class PeerOffers {
   /** The trusted key that has signed the artifact's root, or why that would be withheld from the local Nix. Neither on timeout, or if it needs no signature. */
   async inspect(candidate: Candidate): Promise<{ signedBy?: string; member?: string; refused?: string }> {
     const { root } = candidate.body
-    const closure = await this.#load(candidate, [candidate], AbortSignal.timeout(SHOWN_MS_MAX), [])
+    const closure = await this.#load(asChosen(candidate), [], AbortSignal.timeout(SHOWN_MS_MAX), [])
     if (closure === undefined) return {}
     const entry = closure.byHashPart(hashPartOf(root))
     if (closure.root !== root || entry?.path !== root) return { refused: OTHER_ROOT }
@@ -220,15 +220,15 @@ export class PeerOffers {
     }))
   }
 
-  /** Peers to try within one network, each once: publishers and peers whose stores have the path, by rank, then other holders of the artifacts. */
-  async *peersAt({ network, candidates, holders }: Place, signal: AbortSignal): AsyncGenerator<string> {
+  /** Peers to try within one network, each once: the `first`, publishers and peers whose stores have the path, by rank, then other holders of the artifacts. */
+  async *peersAt(
+    { network, candidates, holders }: Place,
+    signal: AbortSignal,
+    first: readonly string[] = [],
+  ): AsyncGenerator<string> {
     const { sources, ranked } = this.#deps
-    const seen = new Set(
-      ranked(
-        network,
-        [...candidates, ...holders].map(({ peerId }) => peerId),
-      ),
-    )
+    const claimed = [...candidates, ...holders].map(({ peerId }) => peerId)
+    const seen = new Set([...first, ...ranked(network, claimed)])
     yield* seen
     const distinct = new Map(candidates.map(({ body }) => [body.cid.toString(), body.cid]))
     for (const cid of distinct.values()) {
@@ -366,7 +366,10 @@ export class PeerOffers {
     const same = others.filter((other) => other.network === network && other.body.cid.equals(body.cid))
     const isTrusted = (source: string) => source === peerId && candidate.tier !== undefined
     const sources = (loading: AbortSignal) =>
-      Object.assign(this.peersAt({ network, candidates: [candidate, ...same], holders: [] }, loading), { isTrusted })
+      Object.assign(
+        this.peersAt({ network, candidates: [candidate, ...same], holders: [] }, loading, [peerId].filter(isTrusted)),
+        { isTrusted },
+      )
     try {
       return await this.#deps.closures.load({ ...candidate, sources }, signal)
     } catch (error) {
@@ -532,4 +535,9 @@ export class PeerOffers {
 
 function hasMemberOffer({ unsigned }: Lookup): boolean {
   return unsigned !== undefined && unsigned.network !== OPEN_NETWORK_ID
+}
+
+/** A stranger that the user has named ranks like one that was of use. */
+function asChosen(candidate: Candidate): Candidate {
+  return candidate.network === OPEN_NETWORK_ID ? { ...candidate, tier: 1 } : candidate
 }

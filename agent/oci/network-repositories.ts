@@ -128,7 +128,7 @@ export class NetworkRepositories implements Repositories {
     if (wanted === undefined) return undefined
     const near = network.tags.holders(calledIn(network, name), digest)
     const mayReuse = wanted.isUnlisted || this.#isInEquallyOpen(name, wanted.blob)
-    const chosen = announced ? [announced.peerId] : []
+    const chosen = announced ? [announced.peerId] : ownerOf(network, name)
     try {
       const got = await this.#withPrivacy(name, (terms) => {
         const from = {
@@ -328,8 +328,8 @@ export class NetworkRepositories implements Repositories {
     const images = network.tags.newest(calledIn(network, name), SEARCHED_TAGS_MAX).filter(({ isOwn }) => !isOwn)
     if (images.length === 0) return undefined
     // Most unknown blobs are the new layers of a push, which no peer has.
-    const named = name.space === OPEN_NETWORK_ID ? network.tags.publishers(calledIn(network, name)) : []
-    if (algorithmOf(digest) === 'sha256' && !(await network.isHeld(named, digestHex(digest), signal))) return undefined
+    if (algorithmOf(digest) === 'sha256' && !(await network.isHeld(ownerOf(network, name), digestHex(digest), signal)))
+      return undefined
     const resolve = (one: OciDigest, until: AbortSignal) => this.resolve(name, { digest: one }, until)
     return await searchImages(images, resolve, () => this.#init.parts.find(name, digest), signal)
   }
@@ -516,6 +516,11 @@ export function announcementOf(
 /** In the open network a repository without a publisher is this node's own. */
 function calledIn({ tags }: ImageNetwork, { path }: RepositoryName): string {
   return tags.callOf(path)
+}
+
+/** The publisher whose peer id is part of the repository's name. Only the open network has those. */
+function ownerOf(network: ImageNetwork, name: RepositoryName): string[] {
+  return name.space === OPEN_NETWORK_ID ? network.tags.publishers(calledIn(network, name)) : []
 }
 
 /** Tells other nodes which repository has the manifest. The record is renewed only if they cannot find the manifest by hash alone. */

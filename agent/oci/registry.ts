@@ -260,7 +260,7 @@ export class Registry {
         const named = network instanceof ClosedNetwork ? [] : near
         const ranked = network.ranked([...near, ...network.connected()])
         const peers = [...new Set([...named, ...ranked])].filter((peerId) => peerId !== network.self)
-        return (await this.#deps.holders.of([blob], { network: id, peers }, signal)).has(blob)
+        return (await this.#deps.holders.of([blob], { network: id, peers, isOneEnough: true }, signal)).has(blob)
       },
       provide: (blob) => network.providers?.provide(cidText(blob)),
       mayPush: (peerId, repository) => {
