@@ -173,7 +173,8 @@ export class Receiver implements AsyncDisposable {
       upstreams: this.upstreams,
       signersIn: (network) => this.signers.get(network) ?? [],
       sources: (_cid, network) => this.holders.get(network) ?? [],
-      ranked: (_network, claimed) => [...claimed],
+      ranked: (_network, claimed) =>
+        claimed.toSorted((a, b) => Number(this.offline.has(a)) - Number(this.offline.has(b))),
       onFault: (fault) => this.faults.push(fault),
       onFetched: (path, _side, failure) => void this.fetched.push({ path, failure }),
       log: this.log,

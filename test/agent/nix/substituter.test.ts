@@ -327,6 +327,8 @@ it('vouches by the chosen record, without waiting for a copy whose signatures ne
   here.trust.add(friend.key.publicKey.text)
   // Decoys have crowded it out of the search.
   here.candidates.pop()
+  // And it ranks last, since it is not connected yet.
+  here.offline.add('friend')
   await here.substituter.offers.vouch(friend.candidate, soon())
   expect(here.peers.asked.map(({ peerId }) => peerId)).not.toContain('copier')
 })

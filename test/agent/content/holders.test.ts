@@ -1,0 +1,18 @@
+/** One holder answers a registry's HEAD, whoever else stays silent. */
+import { expect, it, onTestFinished, vi } from 'vitest'
+import { PieceSessions } from '../../../agent/content/fetch/piece-sessions.ts'
+import { Holders } from '../../../agent/content/holders.ts'
+import { soon } from '../../waiting.ts'
+import { quiet } from '../mesh/nodes.ts'
+
+it('does not wait for other peers if one holder is enough', async () => {
+  const session = { requester: { have: async () => [{ pieces: 'all' }] } }
+  const use = vi.spyOn(PieceSessions.prototype, 'use').mockImplementation(async ({ peerId }, _terms, work) => {
+    await (peerId === 'silent' ? Promise.withResolvers().promise : work(session as never))
+  })
+  onTestFinished(() => use.mockRestore())
+  await using holders = new Holders({} as never, quiet)
+  const blob = 'a'.repeat(64)
+  const held = await holders.of([blob], { network: '', peers: ['silent', 'holder'], isOneEnough: true }, soon())
+  expect(held.get(blob)).toEqual(['holder'])
+})
