@@ -1,4 +1,5 @@
 /** The helper for the VPN, alone in a network namespace, with rules that nft refuses or never finishes. */
+
 import { execFileSync, spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
@@ -6,6 +7,7 @@ import { connect } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { describe, expect, onTestFinished, test } from 'vitest'
+import { VPN_DEVICE } from '../../agent/loopback-names.ts'
 import { permitted } from '../../agent/vpn/net/allowed.ts'
 import { connectNet } from '../../agent/vpn/net/client.ts'
 import { rulesetOf } from '../../agent/vpn/net/ruleset.ts'
@@ -120,6 +122,40 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
       timeout: 20_000,
     })
     expect(new Set(String(arrived).trim().split(' '))).toEqual(new Set(['data@61101', 'probe@61101']))
+  })
+
+  test('takes replies from an exit, but none that claim to come from the LAN', () => {
+    const [own, lan, far] = ['192.168.1.2', '192.168.1.1', '203.0.113.1']
+    const asker = `let count = 0
+      const socket = dgram.createSocket('udp4').bind(999, '${own}').on('message', (_, { address }) => {
+        fs.writeSync(1, address + ' ')
+        if (++count === 20) process.exit()
+      })
+      for (const host of ['${lan}', '${far}']) socket.send('?', 53, host)`
+    const exit = `for (const host of ['${lan}', '${far}']) {
+        const socket = dgram.createSocket('udp4').bind(53, host)
+        setInterval(() => socket.send('!', 999, '${own}'), 10)
+      }`
+    const script = `mount -t tmpfs none /run; ip netns add exit; cat | nft -f -
+      ip link add lan up type bridge; ip address add ${own}/24 dev lan
+      ip link add ${VPN_DEVICE} up type veth peer e netns exit; ip -n exit link set e up
+      echo 2 >/proc/sys/net/ipv4/conf/all/rp_filter; ip address add 240.0.0.1 dev ${VPN_DEVICE}
+      for address in ${lan} ${far}; do ip -n exit address add $address dev e; done
+      ip route add default dev ${VPN_DEVICE}; ip -n exit route add default dev e
+      nsenter --net=/run/netns/exit "$0" -e "$2" & exec "$0" -e "$1"`
+    const words = ['--net', '--mount', '--pid', '--kill-child', 'sh', '-ec', script, process.execPath, asker, exit]
+    const arrived = execFileSync('unshare', words, {
+      input: rulesetOf(granting(REFUSED), { ways: new Map(), forwarding: [], containerUids: [] }),
+      env: { PATH: process.env.PATH },
+      timeout: 20_000,
+      killSignal: 'SIGKILL',
+    })
+    expect(new Set(String(arrived).trim().split(' '))).toEqual(new Set([far]))
+  })
+
+  test('takes no host of the LAN for a guest', () => {
+    const guests = [{ from: '192.168.1.1', to: ['240.0.0.9'], ports: { ping: true, tcp: [], udp: [] } }]
+    expect(permitted({ ...granting(REFUSED), guests }, [], 1, 1).guests).toEqual([])
   })
 
   test('forwards only on devices that the next helper will switch off again', async () => {

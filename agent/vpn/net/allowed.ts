@@ -55,6 +55,8 @@ export function permitted(wanted: Wanted, allowed: readonly string[], nowMs: num
     ...(wanted.containers && { containers: wanted.containers.filter(isInside) }),
     circuits: toldMs + CIRCUIT_LEASE_MS > nowMs ? circuits : [],
     forward: wanted.forward.filter(({ to }) => offered.has(to)),
-    guests: wanted.guests.map((guest) => ({ ...guest, to: guest.to.filter(isInside) })),
+    guests: wanted.guests
+      .filter(({ from }) => isInside(from))
+      .map((guest) => ({ ...guest, to: guest.to.filter(isInside) })),
   }
 }

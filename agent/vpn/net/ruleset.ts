@@ -100,9 +100,15 @@ function firewall(wanted: Wanted): string[] {
       `ip saddr ${set([ipv4, ...peers])} ${elsewhere} drop`,
       // An exit may send from any address. ICMP passes, since some routers report errors from a link-local one.
       `iifname ${TUNNEL} ip saddr ${set(METADATA.ipv4)} meta l4proto != icmp drop`,
+      `iifname ${TUNNEL} ip saddr != ${IPV4_RANGE} jump routed`,
       // Packets of VPCs pass from device to device (container-links.ts), so none that comes here is for this machine.
       `iifname "${CONTAINER_DEVICES}*" drop`,
       `ip6 saddr ${vpcs} drop`,
+    ]),
+    // A route or an exit may cover the LAN, whose hosts it must not impersonate. Errors pass, since the routers beyond it can have the same addresses.
+    block('chain routed', [
+      'icmp type { destination-unreachable, time-exceeded } return',
+      wanted.uses.length > 0 ? 'fib saddr . iif oif missing drop' : 'drop',
     ]),
     // A peer can make the kernel forget a connection. If the next packet of our server began a new one, the peer's would pass as replies.
     chain('outgoing', 'filter hook postrouting priority 0', [
