@@ -10,6 +10,9 @@ import type { NameList } from './api.ts'
 
 const SHARED_PORT =
   'Note: other users of this machine can forge answers on a port above 1023. If you do not trust them, first set dns = "127.0.0.1:753" for the service.'
+/** The line is not among the settings, because dnsmasq refuses to start if it is repeated, or with DNSSEC. */
+const SHARED_CACHE =
+  'Warning: dnsmasq caches whatever this address answers, so a compromised agent could forge any name for all its clients. To prevent that, set cache-size=0 in /etc/dnsmasq.conf, or use systemd-resolved.'
 
 export function addDnsConf(line: CommandLine): void {
   const command = line.command({
@@ -35,6 +38,7 @@ export function addDnsConf(line: CommandLine): void {
     }
     if (isJson) return terminal.json({ ...view, resolvers: wanted })
     if (Number(view.address.split(':').at(-1)) >= FIRST_UNPRIVILEGED_PORT) terminal.note(SHARED_PORT)
+    if (wanted.some((one) => one.resolver === 'dnsmasq')) terminal.note(SHARED_CACHE)
     for (const { file, lines, restart } of wanted) {
       if (resolver === undefined) terminal.print(`# ${file}; then: ${restart}`)
       terminal.print(...lines.map(printable))

@@ -36,6 +36,7 @@ describe('dns-conf', () => {
     expect((await ask(['dns-conf', 'dnsmasq'])).out).toBe(
       'server=/home.internal/127.0.0.1#7453\nserver=/77.127.in-addr.arpa/127.0.0.1#7453\nrebind-domain-ok=/home.internal/\n',
     )
+    expect((await ask(['dns-conf', 'dnsmasq'])).err).toContain('cache-size=0')
     const both = (await ask(['dns-conf'])).out
     expect(both).toContain('# /etc/systemd/system/undernet-names.service; then:')
     expect(both).toContain('# /etc/dnsmasq.d/undernet.conf; then:')
