@@ -45,11 +45,9 @@ export async function copiesOf(
   const publishers = new Set(catalog.catalogs.holders(cid, network))
   const nodes = [...new Set([self, ...publishers, ...connected])]
   const blobs = await sampleOf(artifact, deps, signal)
-  const held = await content.holders.of(
-    blobs,
-    { network, peers: running.ranked(nodes.filter((peerId) => connected.has(peerId))) },
-    signal,
-  )
+  const isConnected = (peerId: string) => connected.has(peerId)
+  const peers = running.ranked(nodes.filter(isConnected), [artifact.peerId].filter(isConnected))
+  const held = await content.holders.of(blobs, { network, peers }, signal)
   const here = await Promise.all(blobs.map((digest) => isHere(content.holdings, digest)))
   return nodes.flatMap((peerId) => {
     const [own, publishes] = [peerId === self, publishers.has(peerId)]

@@ -121,14 +121,17 @@ export class Meeting implements AsyncDisposable {
     const { providers, hear, log } = this.#options
     const signal = withTimeout(LOOKUP_MS_MAX, this.#stopping.signal)
     const heard = new Set<string>()
-    for (const cid of keys) {
+    // Side by side and in equal shares, so that a flooded key does not hide the members under the other.
+    const lookUp = async (cid: string) => {
+      let count = 0
       for await (const peerId of providers.find(cid, signal)) {
         if (heard.has(peerId)) continue
         heard.add(peerId)
         hear(peerId)
-        if (heard.size >= FOUND_MAX) return
+        if (++count >= FOUND_MAX / keys.length) return
       }
     }
+    await Promise.all(keys.map(lookUp))
     if (heard.size > 0) log.debug({ count: heard.size }, 'rendezvous.peers_found')
   }
 

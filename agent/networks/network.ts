@@ -161,9 +161,10 @@ export class Network {
     return Renewer.start({ records: this.records, leases: { [kind]: leaseMs }, log: this.log })
   }
 
-  /** Orders peers that claim to hold some content, best first, and leaves out those that are not worth asking. */
-  ranked(claimed: Iterable<string>): string[] {
-    return this.#standings ? rankSources(claimed, this.#standings) : [...claimed]
+  /** The publishers that the user chose, and then the peers that claim to hold some content, best first. Leaves out those that are not worth asking. */
+  ranked(claimed: Iterable<string>, chosen: readonly string[] = []): string[] {
+    const others = this.#standings ? rankSources(claimed, this.#standings) : claimed
+    return [...new Set([...chosen, ...others])].filter((peerId) => peerId !== this.self)
   }
 
   /** Peers that may hold some content, each once: the chosen ones, those that claim it, then the providers in the DHT or else the connected members. */

@@ -120,7 +120,7 @@ export class Closures implements AsyncDisposable {
   readonly #stopping = new AbortController()
   readonly #loaded = new Sides(() => new LoadedClosures())
   readonly #budgets = { open: new CpuBudget(SHARE.open), closed: new CpuBudget(SHARE.closed) }
-  /** By network and both CIDs. */
+  /** By `pendingKeyOf`. */
   readonly #pending = new Sides(() => new Map<string, Pending>())
   readonly #pendingOfKnown = new Map<string, Pending>()
 
@@ -139,7 +139,7 @@ export class Closures implements AsyncDisposable {
    * How long this closure has been loading: Infinity after a recent failure, 0 if loading has not started. Callers with
    * a deadline use this to skip overdue loads.
    */
-  delayMs(wanted: Pick<Wanted, 'body' | 'network' | 'tier'>): number {
+  delayMs(wanted: Omit<Wanted, 'sources'>): number {
     const pending = this.#pendingFor(wanted).get(pendingKeyOf(wanted))
     if (!pending) return 0
     if (pending.failedAt === undefined) return this.#now() - pending.since
@@ -212,7 +212,7 @@ export class Closures implements AsyncDisposable {
     ])
     const budget = this.#budgets[sideOf(wanted.network)]
     while (budget.waitMs > 0) await delay(budget.waitMs, undefined, { signal })
-    return budget.spend(() => closureOf(manifestBytes, signatureBytes))
+    return this.peek(body) ?? budget.spend(() => closureOf(manifestBytes, signatureBytes))
   }
 
   async #blob(digest: Digest, { network, sources }: Wanted, signal: AbortSignal): Promise<Uint8Array> {
@@ -309,8 +309,9 @@ function keyOf({ cid, signatures }: Wanted['body']): string {
   return `${cid.toString()} ${signatures.toString()}`
 }
 
-function pendingKeyOf({ body, network }: Pick<Wanted, 'body' | 'network'>): string {
-  return `${network} ${keyOf(body)}`
+/** A known publisher in the open network has a load of its own, since another record's load may never ask it. */
+function pendingKeyOf({ body, network, peerId, tier }: Omit<Wanted, 'sources'>): string {
+  return `${network} ${keyOf(body)} ${network === OPEN_NETWORK_ID && tier !== undefined ? peerId : ''}`
 }
 
 /** The 32 characters before a store path's name. */

@@ -51,8 +51,8 @@ export type ImageNetwork = {
   readonly tags: ImageTags
   /** Peers that may have a blob, best first. `near` claim to have it; `chosen` publish the repository that the user named. */
   sources(near: Iterable<string>, blob: Digest, signal: AbortSignal, chosen?: readonly string[]): AsyncIterable<string>
-  /** Whether one of `near`, or a connected peer, offers the blob to this node right now. */
-  isHeld(near: readonly string[], blob: Digest, signal: AbortSignal): Promise<boolean>
+  /** Whether one of the repository's `publishers`, or a connected peer, offers the blob to this node right now. */
+  isHeld(publishers: readonly string[], blob: Digest, signal: AbortSignal): Promise<boolean>
   /** Makes the blob discoverable by peers that are not connected to this node. */
   provide?(blob: Digest): void
   /** Whether the peer is a member that may push to the repository. */

@@ -255,11 +255,8 @@ export class Registry {
       tags: this.tags.of(network),
       sources: (near, blob, signal, chosen = []) =>
         network.sources(cidText(blob), { chosen, claimed: () => [...near, ...network.connected()] }, signal),
-      isHeld: async (near, blob, signal) => {
-        // An open repository has one publisher, which the user has named.
-        const named = network instanceof ClosedNetwork ? [] : near
-        const ranked = network.ranked([...near, ...network.connected()])
-        const peers = [...new Set([...named, ...ranked])].filter((peerId) => peerId !== network.self)
+      isHeld: async (publishers, blob, signal) => {
+        const peers = network.ranked(network.connected(), publishers)
         return (await this.#deps.holders.of([blob], { network: id, peers, isOneEnough: true }, signal)).has(blob)
       },
       provide: (blob) => network.providers?.provide(cidText(blob)),

@@ -156,6 +156,20 @@ describe('looking', () => {
     expect(met.heard.length).toBe(32)
   })
 
+  it('finds a member under one key while the other is flooded', async () => {
+    await using met = startMeeting()
+    await vi.advanceTimersByTimeAsync(11.5 * HOUR_MS)
+    const [flooded = '', other = ''] = met.provided
+    met.holders
+      .set(
+        flooded,
+        Array.from({ length: 1_000 }, (_, nth) => `fake${nth}`),
+      )
+      .set(other, ['member'])
+    await vi.advanceTimersByTimeAsync(11 * MINUTE_MS)
+    expect(met.heard).toContain('member')
+  })
+
   it('goes on after one that failed, is not begun while one runs, and is ended with the meeting', async () => {
     let mode: 'fail' | 'hang' = 'fail'
     let asked = 0

@@ -54,7 +54,7 @@ it('are fetched once for all who ask, and answered from memory after', async () 
   expect([...(all[0]?.paths() ?? [])]).toHaveLength(3)
   expect(peers.asked).toHaveLength(2)
   expect(closures.peek(body)).toBe(all[0])
-  expect(closures.delayMs({ body, network: OPEN_NETWORK_ID })).toBe(0)
+  expect(closures.delayMs(from(body))).toBe(0)
 })
 
 it('are not taken from a local copy that their network has not supplied', async () => {
@@ -73,13 +73,22 @@ it('that failed are not asked for again at once, but later', async () => {
   theirs.blobs.clear()
   await expect(closures.load(from(body, 'peer'), never)).rejects.toMatchObject({ code: 'not-found' })
   const asked = peers.asked.length
-  expect(closures.delayMs({ body, network: OPEN_NETWORK_ID })).toBe(Number.POSITIVE_INFINITY)
+  expect(closures.delayMs(from(body))).toBe(Number.POSITIVE_INFINITY)
   await expect(closures.load(from(body, 'peer'), never)).rejects.toMatchObject({ code: 'not-found' })
   expect(peers.asked).toHaveLength(asked)
   for (const [digest, bytes] of held) theirs.blobs.set(digest, bytes)
   now = 60_000
-  expect(closures.delayMs({ body, network: OPEN_NETWORK_ID })).toBe(0)
+  expect(closures.delayMs(from(body))).toBe(0)
   expect((await closures.load(from(body, 'peer'), never)).root).toBeDefined()
+})
+
+it('are asked of a known publisher, even if they have just failed for a copy of its record', async () => {
+  const { closures, peers, publish } = network()
+  const body = await publish(1)
+  peers.peers.set('copycat', { holds: new MemoryBlobs() })
+  const load = (peerId: string) => closures.load({ ...from(body, peerId), peerId, tier: 1 }, never)
+  await expect(load('copycat')).rejects.toMatchObject({ code: 'not-found' })
+  expect((await load('peer')).root).toBeDefined()
 })
 
 it('that are malformed are remembered without the first error, whose stack holds their bytes', async () => {
@@ -120,7 +129,7 @@ it('go on loading when who asked has no more time, for whoever asks next', async
   deadline.abort()
   await expect(waiting).rejects.toThrow(/abort/)
   now = 5_000
-  expect(closures.delayMs({ body, network: OPEN_NETWORK_ID })).toBe(5_000)
+  expect(closures.delayMs(from(body))).toBe(5_000)
   release()
   await vi.waitFor(() => expect(closures.peek(body)).toBeDefined(), SOON_MS_MAX)
 })
