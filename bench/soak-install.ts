@@ -94,6 +94,7 @@ const STEPS: readonly Step[] = [
   ['the journal has its log, with priorities and fields', journal],
   ['it reloads; a mistake in the configuration ends it for good, and says why', configuration],
   ['killed, hanging, without its socket: systemd starts it again', failures],
+  ['a process that systemd fails to kill does not outlast a stop', survivor],
   ['Nix and the resolver are told; a path of a shared store, a large file and a name come through', programs],
   [
     'names have low ports though the agent has no capability, and the resolver asks a port that no user can share',
@@ -380,6 +381,22 @@ async function failures({ first }: Machines): Promise<string> {
   return took.join(', ')
 }
 
+async function survivor({ second }: Machines): Promise<undefined> {
+  const dropIns = `/run/systemd/system/${UNIT}.d`
+  writeShared('spare.conf', '[Service]\nKillMode=process\nExecStartPost=setsid --fork sleep 1234\n')
+  await second.does('install', '-Dm644', '/mnt/spare.conf', `${dropIns}/spare.conf`)
+  await second.does('systemctl', 'daemon-reload')
+  await second.does('systemctl', 'restart', UNIT)
+  const isAlive = async () => (await second.run('pidof', 'sleep')).code === 0
+  await until(isAlive, { what: 'it runs', ms: SOON_MS_MAX, everyMs: POLL_MS })
+  await second.does('systemctl', 'stop', UNIT)
+  await until(async () => !(await isAlive()), { what: 'it has ended', ms: SOON_MS_MAX, everyMs: POLL_MS })
+  same(await property(second, 'Result'), 'success')
+  await second.does('rm', '-r', dropIns)
+  await second.does('systemctl', 'daemon-reload')
+  await second.does('systemctl', 'start', UNIT)
+}
+
 async function programs({ first, second }: Machines): Promise<string> {
   await first.asks('network', 'create', 'home', '--as', 'first')
   writeShared('policy.toml', POLICY)
@@ -564,7 +581,9 @@ try {
   chmodSync(shared, 0o755)
   const root = await machineRoot(print)
   const hosts = stack.use(makeHosts(2))
-  const start = (name: string, nth: number) => Machine.start({ name, root, namespace: hosts.namespace(nth), shared })
+  // A machine that can run containers has cgroup v2.
+  const start = (name: string, nth: number) =>
+    Machine.start({ name, root, namespace: hosts.namespace(nth), shared, runsContainers: nth === 1 })
   const first = stack.use(await start('first', 0))
   const second = stack.use(await start('second', 1))
   const known: Known = { paths: [], accounts: '', peerId: '' }

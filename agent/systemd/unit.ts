@@ -18,10 +18,16 @@ export const JOB_SECONDS_MAX = 360
 
 /** The first systemd version that supports restart backoff. */
 const BACKS_OFF_SINCE = 254
-/** Unless this shell is alone in its cgroup, kills them all at once and fails, so that systemd tries again. It must not fork, and needs cgroup v2. */
-const END_SURVIVORS = [
+/** Sets `group` to the service's cgroup, or exits. It needs cgroup v2. */
+const FIND_GROUP = [
   'while IFS=: read -r id _ path; do [ $id = 0 ] && group=/sys/fs/cgroup$path; done </proc/self/cgroup',
   `case $group in */${SERVICE_NAME}.service) [ -e $group/cgroup.procs ] || exit 0;; *) exit 0;; esac`,
+]
+/** Kills the whole cgroup at once, including this shell, so that changing pids does not help. It needs Linux 5.14. */
+const KILL_GROUP = [...FIND_GROUP, '[ ! -e $group/cgroup.kill ] || echo 1 >$group/cgroup.kill'].join('; ')
+/** Unless this shell is alone in its cgroup, kills them all at once and fails, so that systemd tries again. It must not fork. */
+const END_SURVIVORS = [
+  ...FIND_GROUP,
   'count=0',
   'while read -r _; do count=$((count + 1)); done <$group/cgroup.procs',
   '[ $count = 1 ] && exit 0',
@@ -146,6 +152,7 @@ function running(program: readonly string[], flags: readonly string[], systemdVe
       comment:
         'As root, because an intruder could take over a process of its own user, which would lack the filter below.',
     },
+    { key: 'ExecStopPost', value: `-+${['/bin/sh', '-c', KILL_GROUP].map(quoted).join(' ')}` },
     {
       key: 'Environment',
       value: 'BOOT_ID=%b HOME=/',

@@ -87,5 +87,6 @@ it('starts no second process of its user, which would lack the filter that the a
     expect.stringMatching(/^ExecStartPre=\+/),
     'ExecStart=/x start',
     'ExecReload=+/x config reload',
+    expect.stringMatching(/^ExecStopPost=-\+/),
   ])
 })
