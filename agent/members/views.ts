@@ -235,7 +235,9 @@ export class MembershipViews {
       const returned = gained.get(peerIdOf(key)) ?? {}
       // One statement at a time, since an object of all their labels could take quadratic time.
       const undone = (signed.get(peerIdOf(key)) ?? []).flatMap(({ statement }) => {
-        const changed = Object.keys({ ...statement.ends, ...statement.labels })
+        // A statement without `ends` removes every label that it omits.
+        const omitted = statement.scope === 'labels' && statement.ends === undefined ? selected : []
+        const changed = [...omitted, ...Object.keys({ ...statement.ends, ...statement.labels })]
         const probe = Object.fromEntries(changed.map((label) => [label, ANY_VALUE]))
         // Without the usual limit, which a thief's made-up labels would fill.
         const left = ({ revocations }: Membership) =>

@@ -86,7 +86,8 @@ export class PolicyRequests {
     const membership = networks.meant(network)
     const { grants } = policyOf(membership)
     const lost = history.lost(membership.id, grants)
-    if (lost !== undefined) history.push(membership.id, redone(grants, lost), grants, { isAccepted: true })
+    const signer = foreignSigner(membership)
+    if (lost !== undefined) history.push(membership.id, redone(grants, lost), grants, { isAccepted: true, signer })
     return this.policy(membership.id)
   }
 

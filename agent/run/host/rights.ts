@@ -77,7 +77,7 @@ export function verbsFor(name: string, app: App): string[] {
 export function isPrivileged(app: App): boolean {
   const { devices = [], unconfined = [], binds = [], addCapabilities = [], sysctls = {} } = app
   return (
-    (app.privileged ?? app.hostNetwork ?? app.hostProcesses ?? false) ||
+    [app.privileged, app.hostNetwork, app.hostProcesses].includes(true) ||
     devices.length > 0 ||
     unconfined.length > 0 ||
     binds.some(({ source }) => !isPublicFile(source)) ||

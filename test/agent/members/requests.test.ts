@@ -394,6 +394,17 @@ describe('a member that is kept', () => {
     ])
   })
 
+  it('is listed with an undone removal by omission, as older agents make it', () => {
+    const { founder, requests, state } = makeNetwork()
+    const { publicKey: subject } = makeKey()
+    founder.issuer.issue(founder.net, { subject, name: 'db', labels: {} })
+    founder.issuer.setPolicy(founder.net, [{ from: 'label:role=admin', to: '*', allow: ['api:admin'] }])
+    state(subject, {})
+    expect(requests.revocations.revocationPlan('gate', { issuer: true }).undoneRemovals).toMatchObject([
+      { name: 'db', labels: ['role'] },
+    ])
+  })
+
   it('is listed with an undone removal of a label that the policy selects, however many others a thief has removed', () => {
     const { founder, requests, state } = makeNetwork()
     const { publicKey: subject } = makeKey()
