@@ -179,6 +179,8 @@ export function answerOf(status: number, phrase: string, text: string, more: Ans
     'content-type': 'text/plain',
     'content-length': String(body.length),
     connection: 'close',
+    // A browser shows this under the service's origin, and would ask the service for an icon.
+    'content-security-policy': "default-src 'none'",
     // Otherwise a foreign page could tell a refusal from a name that does not exist.
     ...(status >= 400 && { 'cross-origin-resource-policy': 'same-origin' }),
     ...more,
