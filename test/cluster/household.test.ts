@@ -1,4 +1,5 @@
 /** Three machines on the default policy, managed without a policy file. */
+import { execFileSync } from 'node:child_process'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import type { InviteResult } from '../../agent/members/api.ts'
 import { run } from '../agent/cli/capture.ts'
@@ -182,6 +183,7 @@ describe('a household', () => {
     expect(await type(nas, 'policy undo --yes', 2)).toContain('changes that kids made')
     await type(nas, 'member rename garage everyone')
     expect(await type(nas, 'allow everyone web', 2)).toContain('ambiguous')
+    await type(nas, 'member rename everyone workshop')
   })
 
   test('notices a change that another machine’s policy undoes, and makes it again or gives it up', async () => {
@@ -232,18 +234,18 @@ describe('a household', () => {
   test('is told who loses which labels and rights before a delegate is narrowed or revoked', async () => {
     await type(nas, 'network delegate home kids --may issue,revoke')
     await soon(() => type(laptop, 'network show')).toMatch(/Rights +issue, revoke/)
-    await type(laptop, 'member label everyone room=attic role=ci')
+    await type(laptop, 'member label workshop room=attic role=ci')
     const labelled = /Labels +role=ci, room=attic.*Issued by +kids/s
-    await soon(() => type(nas, 'member show everyone')).toMatch(labelled)
-    const lost = /^everyone loses role=ci, room=attic$/m
+    await soon(() => type(nas, 'member show workshop')).toMatch(labelled)
+    const lost = /^workshop loses role=ci, room=attic$/m
     expect(await declined('member revoke kids')).toMatch(lost)
     // The root had given room another value, which rules out the one in the certificate that is kept.
-    expect(await declined('member revoke kids --keep everyone')).toMatch(/^everyone loses room=attic$/m)
+    expect(await declined('member revoke kids --keep workshop')).toMatch(/^workshop loses room=attic$/m)
     expect(await declined('network delegate home kids')).toMatch(/^kids \S+ loses the right to revoke members of home/)
     expect(await type(nas, 'member show kids')).toMatch(/Delegation +issue, revoke/)
-    expect(await type(nas, 'member show everyone')).toMatch(labelled)
+    expect(await type(nas, 'member show workshop')).toMatch(labelled)
     expect(await type(nas, 'network delegate home kids')).toMatch(lost)
-    expect(await type(nas, 'member show everyone')).toMatch(/Labels +none/)
+    expect(await type(nas, 'member show workshop')).toMatch(/Labels +none/)
   })
 
   test('tells a former delegate that its tokens are refused, and advises only what it may do', async () => {
@@ -321,6 +323,8 @@ describe('a household', () => {
   })
 
   test('is asked on a terminal whether to share the Nix store', needs('nix'), async () => {
+    // A new installation has no store until its first use.
+    execFileSync('nix-store', ['--init'])
     const { out } = await run(['network', 'create', 'shared'], { socket: pi.socket, answers: ['y'] })
     expect(out).toContain('can fetch the Nix store')
     const { err } = await run(['network', 'create', 'private'], { socket: pi.socket, answers: [''] })
