@@ -24,6 +24,8 @@ const WIDENED_LENGTH = { min: 3, max: 32 }
 const WIDENED_MAX = 3
 const ALTERNATIVES_MAX = 24
 const ALTERNATIVE_LENGTH_MAX = 128
+/** In all alternatives of a query that are phrases. FTS5 compares positions in every entry that has their words, and no LIMIT counts those that fail. */
+const PHRASE_WORDS_MAX = 18
 /** FTS5 merges all that a prefix matches before any limit applies. Beyond this many occurrences, only some completions are searched for. */
 const PREFIXED_MAX = 50_000
 /** The lengths for which the tables have an index of prefixes. */
@@ -142,6 +144,7 @@ export class Vocabulary {
   /** Like queryOf, but also matches parts of words and forgives one typo in a word. */
   query(typed: string): string {
     let scans = 0
+    let phraseWords = 0
     const widen = (word: string) => {
       if (word.length < WIDENED_LENGTH.min || word.length > WIDENED_LENGTH.max || scans === WIDENED_MAX) return []
       const count = (term: string) => (this.#count.get(term) as { count: number }).count
@@ -151,9 +154,12 @@ export class Vocabulary {
       scans++
       // Publishers choose the alternatives, and each word of a phrase costs as much as a query of its own.
       const wordsMax = word.split(SEPARATORS).length
-      return this.#alternatives(word.toLowerCase(), prefixed > 0).filter(
-        (one) => one.split(SEPARATORS).length <= wordsMax,
-      )
+      return this.#alternatives(word.toLowerCase(), prefixed > 0).filter((one) => {
+        const { length } = one.split(SEPARATORS)
+        if (length === 1 || length > wordsMax) return length === 1
+        phraseWords += length
+        return phraseWords <= PHRASE_WORDS_MAX
+      })
     }
     return queryOf(typed, widen, (word) => this.#asPrefix(word))
   }
@@ -171,7 +177,9 @@ export class Vocabulary {
       if (next === undefined) break
       terms.push(next)
     }
-    return terms.map((term) => quoted([...tokens, term].join(' '))).join(' OR ')
+    const completions = terms.map(quoted).join(' OR ')
+    // A phrase for each completion would repeat the work for the words before it.
+    return tokens.length === 0 ? completions : `(${quoted(tokens.join(' '))} AND (${completions}))`
   }
 
   /** Stops as soon as it has enough, since a thousand entries can have ten times as much. */
