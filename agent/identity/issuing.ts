@@ -133,7 +133,9 @@ export class Issuer {
     const holderOf = (id: string, name: string) => roll(id)?.holderOf(name)
     const certifiedAs = (membership: Membership, name: string) =>
       this.subjects(membership, name).filter((key) => this.certified(membership, key))
-    this.naming = new Naming({ names, formerNames, history, certificates: this.#certificates, certifiedAs, holderOf })
+    const certifiedName = (membership: Membership, key: Uint8Array) => this.certified(membership, key)?.name
+    const certificates = this.#certificates
+    this.naming = new Naming({ names, formerNames, history, certificates, certifiedAs, certifiedName, holderOf })
     this.#now = now
     this.#roll = roll
     this.#revoker = new Revoker({
@@ -266,7 +268,7 @@ export class Issuer {
     const lifetimeMs = this.#certificates.get(membership.id, key)?.lifetimeMs
     const held = this.#sources(membership, key, member.chain)
     const source = held.find(({ chain }) => chain.statement.name === member.name)
-    const name = source?.name ?? this.naming.current(membership.id, member) ?? member.name
+    const name = source?.name ?? this.naming.next(membership, member)
     const certified = this.#copied(membership, key, held, name)
     checkLabels(assignedBy({ ...membership.labelsOf({ key, name, labels: certified }), ...changes }))
     const labels = assignedBy({ ...certified, ...changes })
@@ -557,7 +559,7 @@ export class Issuer {
    */
   #certify(membership: Membership, wanted: Claims, held: readonly Held[] = []): Chain | Refusal | NameRefusal {
     const { subject, name, labels, lifetimeMs = LIFETIME_MS, isRename = false } = wanted
-    const isAssigned = isRename || this.names.isRenamedTo(membership.id, { key: subject, name })
+    const isAssigned = isRename || this.naming.isStillRenamed(membership, { key: subject, name })
     const invited = isAssigned ? undefined : originOf(wanted, held, (one) => this.naming.originOf(membership, one))
     const isGiven = this.gave(membership, subject, isRename ? { labels } : { name, invitedAs: invited, labels })
     const vouchers = isGiven ? [] : vouchersFor(membership, wanted, held)
@@ -647,31 +649,17 @@ export class Issuer {
     const latest = isEnded ? this.fallback(membership, key) : issued?.chain
     const [own, presented] = [latest, shown].map((chain) => chain && { ...chain.statement, chain })
     const owed = issued?.isOwed ? issued.chain : undefined
-    const withGiven = this.#keeperOfGiven(membership, key)
     return [own, this.#roll(id)?.memberOf(key), presented]
       .filter((one) => one !== undefined)
       .filter(({ chain }) => !revocations.hasEnded({ key, chain }))
       .sort((a, b) => b.issued - a.issued)
       .map(({ name, labels, issued, chain }) => ({
-        name: withGiven(this.naming.current(id, { key, name }) ?? name, chain),
+        name: this.naming.next(membership, { key, name }, chain),
         labels,
         issued,
         chain,
         isOwed: chain === owed,
       }))
-  }
-
-  /** A delegate that does not know a member can give it a second name. Copying that would make the root key forget the first, which stays valid. */
-  #keeperOfGiven(membership: Membership, key: Uint8Array): (name: string, chain: Chain) => string {
-    const { id, rootKey } = membership
-    const given = rootKey === 'absent' ? undefined : this.names.assignedTo(id, key)
-    return (name, chain) =>
-      given === undefined ||
-      given === name ||
-      this.names.rankOf(id, { key, name, chain }) > 0 ||
-      this.certified(membership, key)?.name !== given
-        ? name
-        : given
   }
 
   /** The labels for a member's next certificate. The root key keeps those that it gave, since only a statement ends them. */
@@ -687,10 +675,10 @@ export class Issuer {
     return Object.fromEntries(all.slice(0, LABELS_MAX))
   }
 
-  /** The held certificates that a new one may copy from. An expired one counts only if the caller accepted it, or it is still to be delivered. */
+  /** The held certificates that a new one may copy from. An expired one counts only if the caller accepted it. */
   #sources(membership: Membership, key: Uint8Array, shown?: Chain): Held[] {
     return this.#held(membership, key, shown).filter(
-      ({ chain, isOwed }) => chain.statement.notAfter > this.#now() || chain === shown || isOwed,
+      ({ chain }) => chain.statement.notAfter > this.#now() || chain === shown,
     )
   }
 }

@@ -22,7 +22,7 @@ export type NameUse = (name: string, key: Uint8Array, isSelfChosen: boolean) => 
 
 export type NameRefusal = { readonly fault: 'name-taken'; readonly why: string }
 
-type Claim = { readonly subject: Uint8Array; readonly name: string }
+type Claim = { readonly subject: Uint8Array; readonly name: string; readonly isRename?: boolean }
 /** A certificate that the name may be copied from. */
 type Source = Pick<Member, 'name' | 'chain'>
 
@@ -33,6 +33,8 @@ type NamingDeps = {
   readonly certificates: Pick<IssuedCertificates, 'get'>
   /** The keys that have the name in a certificate from this node, and have not gone out, by themselves or with an issuer. */
   readonly certifiedAs: (membership: Membership, name: string) => Uint8Array[]
+  /** The key's name by this node's certificates; undefined if none is valid. */
+  readonly certifiedName: (membership: Membership, key: Uint8Array) => string | undefined
   /** The key of the member that announces the name in the network with this id. */
   readonly holderOf: (id: string, name: string) => Uint8Array | undefined
 }
@@ -105,13 +107,14 @@ export class Naming {
     held: readonly Source[],
     isCertified: (key: Uint8Array) => boolean,
   ): NameRefusal | undefined {
-    const { subject, name } = wanted
+    const { subject, name, isRename } = wanted
     if (this.#isDecoy(membership, wanted, held, isCertified))
       return { fault: 'name-taken', why: `this node gave the name ${name} to another member` }
-    if (held.some((one) => one.name === name) && this.current(membership.id, { key: subject, name }) === undefined)
+    const isFormer = !isRename && this.current(membership.id, { key: subject, name }) !== name
+    if (isFormer && held.some((one) => one.name === name))
       return {
         fault: 'name-taken',
-        why: `this node renamed ${name}, and has since given its new name to another member`,
+        why: `this node renamed ${name}, which has since lost its new name: give it one with \`agent member rename\``,
       }
     return undefined
   }
@@ -119,6 +122,27 @@ export class Naming {
   /** The name itself, unless this node took it from the key: then the one that it gave instead, if that is still the key's. */
   current(network: string, named: Named): string | undefined {
     return this.#deps.formerNames.has(network, named) ? this.#deps.names.assignedTo(network, named.key) : named.name
+  }
+
+  /**
+   * The name to copy from a certificate. The one that this node gave replaces one that it took away, and a second one from a delegate that did not
+   * know the member. That ends with this node's certificate: a key that went out and came back must not regain a name by choosing its old one.
+   */
+  next(membership: Membership, { key, name }: Named, chain?: Chain): string {
+    const { id, rootKey } = membership
+    const { names, formerNames, certifiedName } = this.#deps
+    const given = names.assignedTo(id, key)
+    if (given === undefined || given === name) return name
+    const isSecond = chain !== undefined && rootKey !== 'absent' && names.rankOf(id, { key, name, chain }) === 0
+    return (isSecond || formerNames.has(id, { key, name })) && certifiedName(membership, key) === given ? given : name
+  }
+
+  /** Whether the key has the name by a rename here, and has not gone out and chosen it again. */
+  isStillRenamed(membership: Membership, named: Named): boolean {
+    const { names, certificates, certifiedName } = this.#deps
+    if (!names.isRenamedTo(membership.id, named) || certifiedName(membership, named.key) !== named.name) return false
+    const latest = certificates.get(membership.id, named.key)?.chain.statement
+    return latest?.name === named.name && invitedAs(latest) === undefined
   }
 
   /** Whether a delegate has signed itself another name than it came with or got from the root key, or calls one assigned that it chose. */

@@ -1,5 +1,5 @@
 /** A name that a member chose brings no grants, whichever issuers it renews at, until the root key confirms it. */
-import { expect, it } from 'vitest'
+import { describe, expect, it } from 'vitest'
 import type { Membership } from '../../../agent/identity/membership.ts'
 import { lapseOf } from '../../../agent/members/standing.ts'
 import { type Chain, issueCertificate } from '../../../protocols/membership/certificate.ts'
@@ -71,6 +71,35 @@ it('a rename to the same name confirms it, also at the delegate that admitted th
     expect(selectorsOf(chain, 'db')).toEqual(['db'])
 })
 
+describe.each(['expired', 'went out with its issuer'])('a member that %s, and rejoins at a delegate,', (how) => {
+  function rejoin(wished: string) {
+    const network = makeNetwork()
+    const { founder, gate, other, join, memberOf } = network
+    const { issuer, net, clock } = founder
+    const first = gate.issuer.issue(gate.net, { subject: network.key, name: 'ci-1', labels: { role: 'admin' } })
+    issuer.rename(net, memberOf(first), 'ops')
+    clock.at += 60 * DAY
+    other.net.takeChain(other.issuer.renew(other.net, other.key.publicKey) as Chain)
+    if (how === 'expired') clock.at += 60 * DAY
+    else issuer.revoke(net, { key: gate.key.publicKey, scope: 'member' })
+    return { ...network, back: join(other, undefined, wished) }
+  }
+
+  it('does not get its new name back by choosing its old one', () => {
+    const { founder, key, back, memberOf } = rejoin('ci-1')
+    expect(founder.issuer.owed(founder.net, back)).toBeUndefined()
+    expect(founder.issuer.renew(founder.net, key, back)).toMatchObject({ fault: 'name-taken' })
+    for (const name of ['ci-1', 'ops'])
+      expect(founder.issuer.rename(founder.net, memberOf(back), name).statement.name).toBe(name)
+  })
+
+  it('gets neither grants nor undelivered labels by choosing its new one', () => {
+    const { founder, back, renew, selectorsOf } = rejoin('ops')
+    const chain = renew(founder, renew(founder, back))
+    expect([chain.statement.name, chain.statement.labels, selectorsOf(chain, 'ops')]).toEqual(['ops', {}, []])
+  })
+})
+
 it.each(['web', 'db'])('a rename from %s to db outlasts a delegate that had labelled the member', (old) => {
   const { founder, gate, join, renew, memberOf, selectorsOf } = makeNetwork()
   const first = join(founder, undefined, old)
@@ -82,7 +111,7 @@ it.each(['web', 'db'])('a rename from %s to db outlasts a delegate that had labe
 })
 
 it('a name that replaces a former one does not become assigned once its certificate has expired', () => {
-  const { founder, gate, join, renew, memberOf, selectorsOf } = makeNetwork()
+  const { founder, gate, join, renew, memberOf } = makeNetwork()
   let old = join(founder, undefined, 'old')
   founder.issuer.rename(founder.net, memberOf(old), 'printer')
   const hide = () => {
@@ -95,8 +124,7 @@ it('a name that replaces a former one does not become assigned once its certific
   hide()
   expect(join(founder, undefined, 'db').statement.name).toBe('db')
   hide()
-  const later = renew(founder, old)
-  expect([later.statement.name, selectorsOf(later, 'db')]).toEqual(['db', []])
+  expect(founder.issuer.renew(founder.net, old.statement.subject, old)).toMatchObject({ fault: 'name-taken' })
 })
 
 it('a delegate that calls a chosen name assigned does not persuade the root key, and other delegates only while it lasts', () => {

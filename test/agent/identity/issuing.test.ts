@@ -214,11 +214,14 @@ describe('names', () => {
     const chain = gate.issuer.renew(gate.net, key, old) as Chain
     expect(chainOf(chain).name).toBe('db')
     // Also once the certificates from before the rename have expired.
-    for (const days of [0, 10]) {
+    for (const days of [0, 3, 3]) {
       clock.at += days * DAY
       expect(chainOf(issuer.renew(net, key, chain)).name).toBe('retired')
       expect(issuer.relabel(net, { key, name: 'db', chain }, { zone: 'a' }).statement.name).toBe('retired')
     }
+    clock.at += 10 * DAY
+    expect(issuer.renew(net, key, chain)).toMatchObject({ fault: 'name-taken' })
+    expect(() => issuer.relabel(net, { key, name: 'db', chain }, { zone: 'a' })).toThrow('agent member rename')
     expect(issuer.rename(net, { key, chain }, 'db').statement.name).toBe('db')
     expect(chainOf(issuer.renew(net, key, chain)).name).toBe('db')
     issuer.rename(net, { key, chain }, 'retired')
