@@ -252,6 +252,16 @@ export class Artifacts implements Disposable {
     return this.#rowsOf(ref).map((row) => this.#meaningOf(row))
   }
 
+  /** Those of this node, without reading any others. */
+  ownMeanings(ref: string): Meaning[] {
+    const own = this.#records.publisher
+    const [cid, slash] = [cidOf(ref), ref.lastIndexOf('/')]
+    if (slash >= 0 && !this.isPublisher(ref.slice(0, slash), peerIdOf(own))) return []
+    return (cid ? this.#index.namesOf(own, cid) : [ref.slice(slash + 1)])
+      .flatMap((name) => this.#index.namedBy(own, name, this.#records.now()))
+      .map((row) => this.#meaningOf(row))
+  }
+
   /** Loads the full artifact; undefined if it has since been removed. */
   open(meaning: Meaning): Artifact | undefined {
     return this.#entry(meaning)[0]

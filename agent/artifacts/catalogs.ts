@@ -34,6 +34,7 @@ export type NetworkArtifacts = Pick<
   | 'network'
   | 'search'
   | 'meanings'
+  | 'ownMeanings'
   | 'open'
   | 'holders'
   | 'isPublisher'
@@ -103,12 +104,10 @@ export class Catalogs {
     const places = [OPEN_NETWORK_ID, byDefault?.id]
     const counts = (one: Pick<Meaning, 'network' | 'isOwn'>) =>
       isExact || (cid !== undefined && one.isOwn) || (!isFromStranger(one) && (!isBare || places.includes(one.network)))
-    const near = cid === undefined ? [] : this.#nearMeanings(cid, network)
-    // What strangers make ambiguous must not keep a closed network's artifact from being found.
+    // Unless the open network is meant, strangers' records do not count, and there can be thousands of them.
     const meaningsIn = ({ artifacts }: Entry) =>
-      isExact || artifacts.network !== OPEN_NETWORK_ID
-        ? artifacts.meanings(ref)
-        : (unlessAmbiguous(artifacts, ref) ?? [])
+      isExact || artifacts.network !== OPEN_NETWORK_ID ? artifacts.meanings(ref) : artifacts.ownMeanings(ref)
+    const near = cid === undefined ? [] : this.#near(cid, network).flatMap(meaningsIn)
     const all = near.length > 0 ? near : this.#of(network).flatMap(meaningsIn)
     const closed = this.#joined.closed()
     const isByMember = (one: Meaning) => closed.some(({ members }) => members.isMember(one.publisher))
@@ -120,7 +119,8 @@ export class Catalogs {
       const names = [...new Set(similar.map((one) => one.name))]
       const has = ({ id }: { id: string }) => all.some((one) => one.network === id)
       const missing = isBare ? this.#joined.missingByDefault(`artifact ${ref}`, has) : undefined
-      const inOpen = all.filter(isFromStranger)
+      const open = isExact ? undefined : this.#networks.get(OPEN_NETWORK_ID)?.artifacts
+      const inOpen = (open && unlessAmbiguous(open, ref))?.filter(isFromStranger) ?? []
       throw missing ?? (inOpen.length > 0 ? openOnly(ref, inOpen.some(isByMember)) : this.#unknown(ref, names))
     }
     const rankOf = (one: Meaning) => (one.network !== OPEN_NETWORK_ID ? 0 : isByMember(one) ? 1 : 2)
@@ -202,12 +202,10 @@ export class Catalogs {
     })
   }
 
-  /** In the default network, and in those where this node shares the CID. Strangers can list it so often that reading their records takes long. */
-  #nearMeanings(cid: string, network: string | undefined): Meaning[] {
+  /** The default network, and those where this node shares the CID. */
+  #near(cid: string, network: string | undefined): Entry[] {
     const byDefault = this.#joined.byDefault()?.id
-    return this.#of(network)
-      .filter(({ artifacts }) => artifacts.network === byDefault || artifacts.shares(cid))
-      .flatMap(({ artifacts }) => artifacts.meanings(cid))
+    return this.#of(network).filter(({ artifacts }) => artifacts.network === byDefault || artifacts.shares(cid))
   }
 
   #of(network: string | undefined): Entry[] {

@@ -84,7 +84,7 @@ export function withFewRepeats(text: string): string {
     spellings.add(spelling)
     const count = (counts.get(token) ?? 0) + 1
     counts.set(token, count)
-    return (token === '' || count <= REPEATS_MAX) && spellings.size + marks <= STRANGERS_WORDS_MAX
+    return (spelling === '' || count <= REPEATS_MAX) && spellings.size + marks <= STRANGERS_WORDS_MAX
   }
   const isKept = (word: string) => {
     if (word.length > ALTERNATIVE_LENGTH_MAX) return false

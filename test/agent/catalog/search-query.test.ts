@@ -1,3 +1,4 @@
+/** How much work publishers can add to a search. */
 import { DatabaseSync } from 'node:sqlite'
 import { expect, it } from 'vitest'
 import { Vocabulary } from '../../../agent/catalog/search-query.ts'
