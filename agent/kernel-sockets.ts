@@ -27,7 +27,10 @@ export const REQUEST_BYTES = 72
 export const REPLY = { type: 4, error: 16, family: 16, state: 17, port: 20, address: 24, to: 40, uid: 80, inode: 84 }
 /** The kernel sends at most half of this at once. */
 const REPLIES_BYTES = 64 * 1024
-const [SOL_SOCKET, SO_ACCEPTCONN, SO_PROTOCOL] = [1, 30, 38]
+const [SOL_SOCKET, SO_LINGER, SO_ACCEPTCONN, SO_PROTOCOL, SO_MEMINFO] = [1, 13, 30, 38, 55]
+const TCP_NOTSENT_LOWAT = 25
+/** Indices in the value of SO_MEMINFO. */
+const MEMINFO = { received: 0, unacknowledged: 5, count: 6 }
 const SOCKADDR_BYTES = 28
 
 export type Protocol = keyof typeof IPPROTO
@@ -107,6 +110,23 @@ export function describeSockets(fds: readonly number[]): (BoundSocket & { fd: nu
   })
 }
 
+/** The kernel's memory for a TCP socket's data, in both directions; 0 if it cannot be asked. */
+export function queuedBytes(fd: number): number {
+  const values = new Uint32Array(MEMINFO.count)
+  libc?.getsockopt(fd, SOL_SOCKET, SO_MEMINFO, values, Uint32Array.of(values.byteLength))
+  return (values[MEMINFO.received] ?? 0) + (values[MEMINFO.unacknowledged] ?? 0)
+}
+
+/** Makes writes wait while this much is queued for the other end's window to open. */
+export function limitUnsent(fd: number, bytes: number): void {
+  libc?.setsockopt(fd, IPPROTO.tcp, TCP_NOTSENT_LOWAT, Int32Array.of(bytes), 4)
+}
+
+/** Makes closing the socket a reset. Otherwise the kernel keeps its unsent data for minutes. */
+export function discardOnClose(fd: number): void {
+  libc?.setsockopt(fd, SOL_SOCKET, SO_LINGER, Int32Array.of(1, 0), 8)
+}
+
 /** Each is valid until the next is taken. The kernel produces them during the reads, so those never wait. */
 function* repliesOn(fd: number): Generator<Buffer> {
   const buffer = Buffer.alloc(REPLIES_BYTES)
@@ -135,6 +155,7 @@ async function loadLibc() {
   return {
     socket: library.func('int socket(int domain, int type, int protocol)'),
     getsockopt: library.func('int getsockopt(int fd, int level, int name, void *value, void *length)'),
+    setsockopt: library.func('int setsockopt(int fd, int level, int name, const void *value, uint32_t length)'),
     getsockname: library.func('int getsockname(int fd, void *address, void *length)'),
     getpeername: library.func('int getpeername(int fd, void *address, void *length)'),
   }

@@ -5,6 +5,7 @@
  * A caller without a grant for a name gets the same response whether or not the service exists. When the policy, certificates or offers change,
  * tunnels that are no longer allowed are reset.
  */
+
 import type { Socket as DatagramSocket } from 'node:dgram'
 import { lookup } from 'node:dns/promises'
 import { once } from 'node:events'
@@ -26,6 +27,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { AuditFields } from '../identity/audit-events.ts'
 import type { Log } from '../log.ts'
 import type { Streams } from '../mesh/streams.ts'
+import { chargeBuffers } from '../socket-buffers.ts'
 import { connectUdp } from '../udp.ts'
 import { CreditStream } from './credit-stream.ts'
 import { Datagrams, joinDatagrams } from './datagrams.ts'
@@ -172,6 +174,7 @@ export class Acceptor implements AsyncDisposable {
       } else {
         const caller = { name: flow.node, peerId, network: membership.name, address: link.address }
         const { socket, readInto } = steadySocket(placeOf(offer))
+        chargeBuffers(socket, peerId)
         await this.#connected(socket, offer, caller, AbortSignal.any([signal, gone.signal]))
         // A tunnel that opens while the agent stops would get no grace period.
         if (isWithdrawn()) {

@@ -2,8 +2,10 @@
  * Tracks this node's open tunnels, inbound and outbound, with their peer, service, path and byte counts. Enforces limits on them and writes them to
  * the audit log when they close.
  */
+
 import type { AuditFields } from '../identity/audit-events.ts'
 import type { Log } from '../log.ts'
+import { overflowOf } from '../socket-buffers.ts'
 
 /** In each direction, so that local users cannot keep members out. An idle flow uses about 20 KB. */
 export const FLOWS_MAX = 4_096
@@ -157,22 +159,12 @@ export class Flows implements Disposable {
     this.#freeBuffers()
   }
 
-  /** Resets the fullest tunnel of the user or member that holds the most, since many small buffers would otherwise displace another's large one. */
+  /** Resets the fullest tunnels of the users or members that hold the most. */
   #freeBuffers(): void {
-    const heldBy = (flows: Flow[]) => flows.reduce((sum, { stream }) => sum + stream.heldBytes, 0)
-    let excessBytes = heldBy(this.list()) - HELD_BYTES_MAX
-    if (excessBytes <= 0) return
-    const fullestLast = this.list().sort((a, b) => a.stream.heldBytes - b.stream.heldBytes)
-    const byOpener = Map.groupBy(fullestLast, (flow) => (flow.direction === 'in' ? flow.peerId : flow.account))
-    const openers = Array.from(byOpener.values(), (flows) => ({ flows, bytes: heldBy(flows) }))
-    while (excessBytes > 0) {
-      const most = openers.reduce((one, other) => (other.bytes > one.bytes ? other : one))
-      const flow = most.flows.pop()
-      if (flow === undefined) return
-      const { stream, service, node } = flow
+    const byOpener = Map.groupBy(this.#flows, (flow) => (flow.direction === 'in' ? flow.peerId : flow.account))
+    const evicted = overflowOf(byOpener.values(), (flow) => flow.stream.heldBytes, HELD_BYTES_MAX)
+    for (const { stream, service, node } of evicted) {
       this.#log.warn({ service, node, heldBytes: stream.heldBytes }, 'tunnel.buffers_full')
-      excessBytes -= stream.heldBytes
-      most.bytes -= stream.heldBytes
       stream.destroy(new Error('the application is not reading its data, and the tunnel buffers are full'))
     }
   }

@@ -2,6 +2,7 @@
  * Connections to ports of containers that are not offered as services, on this node or another: from containers of the same VPC, and from
  * `agent forward`. Wire format: protocols/vpc/spec.md. A connection is reset once it is no longer allowed.
  */
+
 import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 import type { Stream } from '@libp2p/interface'
@@ -24,6 +25,7 @@ import type { Flow } from '../../routing/flows.ts'
 import type { Router } from '../../routing/router.ts'
 import { splice } from '../../routing/splice.ts'
 import { TunnelStream } from '../../routing/tunnel-stream.ts'
+import { chargeBuffers } from '../../socket-buffers.ts'
 import type { Grants } from '../host/grants.ts'
 import type { Instance } from '../host/instance.ts'
 import { isServing } from '../host/supervisor.ts'
@@ -131,6 +133,7 @@ export class Ports implements AsyncDisposable {
     const { credit = false } = request
     tunnel.writeFrame(encodeTunnelAnswer({ credit }))
     const opened = this.#begin(tunnel, credit, { direction: 'in', peerId, rule: decision.rule.text }, request)
+    chargeBuffers(socket, peerId)
     void splice(socket, opened)
     permits.add(opened, isAllowed)
   }

@@ -1,0 +1,119 @@
+/**
+ * Limits the kernel's buffers for the TCP connections of this thread. They count against the service's memory limit, and Linux lets each grow to megabytes,
+ * so a few hundred clients that stop reading would stall the agent. Only a backlog counts: what a connection holds beyond what it has just moved.
+ */
+import { subscribe, unsubscribe } from 'node:diagnostics_channel'
+import type { Socket } from 'node:net'
+import { accountBehind } from './http/user-turns.ts'
+import { discardOnClose, limitUnsent, queuedBytes } from './kernel-sockets.ts'
+import type { Log } from './log.ts'
+import { rangeOf } from './mesh/addresses.ts'
+
+/** A quarter of the unit's MemoryHigh. */
+const BACKLOG_BYTES_MAX = 256 * 1024 * 1024
+/** Data in flight does not count. A remote link needs enough to stay busy while the event loop is: 4 ms at a gigabit. */
+const UNSENT_BYTES_MAX = { loopback: 64 * 1024, remote: 512 * 1024 }
+const CHECK_MS = 2_000
+const LOOPBACK = /^(?:::1$|(?:::ffff:)?127\.)/
+
+/** Internal to Node. Unlike the socket's own counts, these include what TLS reads and writes. */
+type Handle = { fd: number; bytesRead: number; bytesWritten: number }
+type Watched = { ownerOf: () => string | Promise<number>; movedBytes: number }
+
+const payers = new WeakMap<Socket, string>()
+
+/** Counts a connection to an application against the member that it serves. */
+export function chargeBuffers(socket: Socket, peerId: string): void {
+  payers.set(socket, peerId)
+}
+
+export class SocketBuffers implements Disposable {
+  readonly #log: Pick<Log, 'warn'>
+  readonly #bytesMax: number
+  readonly #sockets = new Map<Socket, Watched>()
+  readonly #timer = setInterval(() => void this.#check(), CHECK_MS).unref()
+
+  constructor(log: Pick<Log, 'warn'>, bytesMax = BACKLOG_BYTES_MAX) {
+    this.#log = log
+    this.#bytesMax = bytesMax
+    subscribe('net.server.socket', this.#onAccepted)
+    subscribe('net.client.socket', this.#onDialled)
+  }
+
+  [Symbol.dispose](): void {
+    clearInterval(this.#timer)
+    unsubscribe('net.server.socket', this.#onAccepted)
+    unsubscribe('net.client.socket', this.#onDialled)
+  }
+
+  readonly #onAccepted = (message: unknown) => {
+    const { socket } = message as { socket: Socket }
+    this.#watch(socket, () => accountBehind(socket))
+  }
+
+  readonly #onDialled = (message: unknown) => {
+    const { socket } = message as { socket: Socket }
+    socket.once('connect', () => this.#watch(socket, () => `port ${socket.remotePort}`))
+  }
+
+  #watch(socket: Socket, ownerOnLoopback: Watched['ownerOf']): void {
+    const [handle, address] = [handleOf(socket), socket.remoteAddress]
+    if (!handle || address === undefined) return
+    const isLoopback = LOOPBACK.test(address)
+    limitUnsent(handle.fd, UNSENT_BYTES_MAX[isLoopback ? 'loopback' : 'remote'])
+    this.#sockets.set(socket, { ownerOf: isLoopback ? ownerOnLoopback : () => rangeOf(address), movedBytes: 0 })
+    socket.once('close', () => this.#sockets.delete(socket))
+  }
+
+  /** Above the limit, the user, member or address range with the largest backlog loses its fullest connection. */
+  async #check(): Promise<void> {
+    const backlogs = [...this.#sockets].flatMap(([socket, watched]) => {
+      const handle = handleOf(socket)
+      if (!handle) return []
+      const before = watched.movedBytes
+      watched.movedBytes = handle.bytesRead + handle.bytesWritten
+      const bytes = queuedBytes(handle.fd) - (watched.movedBytes - before)
+      return bytes > 0 ? { socket, bytes, watched } : []
+    })
+    if (sumOf(backlogs) <= this.#bytesMax) return
+    const owners = await Promise.all(
+      backlogs.map(async ({ socket, watched }) => payers.get(socket) ?? watched.ownerOf()),
+    )
+    const groups = Map.groupBy(backlogs, (_, nth) => owners[nth]).values()
+    const evicted = [...overflowOf(groups, ({ bytes }) => bytes, this.#bytesMax)]
+    for (const { socket } of evicted) {
+      const handle = handleOf(socket)
+      if (handle) discardOnClose(handle.fd)
+      socket.destroy()
+    }
+    this.#log.warn({ connections: evicted.length, bytes: sumOf(evicted) }, 'socket.buffers_full')
+  }
+}
+
+/** What to drop so that the rest fits: each time the fullest item of the fullest group, since many small ones would otherwise displace another's large one. */
+export function* overflowOf<One>(
+  groups: Iterable<One[]>,
+  bytesOf: (one: One) => number,
+  bytesMax: number,
+): Generator<One> {
+  const all = Array.from(groups, (group) => {
+    const items = group.map((one) => ({ one, bytes: bytesOf(one) })).sort((a, b) => a.bytes - b.bytes)
+    return { items, bytes: sumOf(items) }
+  })
+  for (let bytes = sumOf(all); bytes > bytesMax; ) {
+    const most = all.reduce((one, other) => (other.bytes > one.bytes ? other : one))
+    const item = most.items.pop()
+    if (item === undefined) return
+    most.bytes -= item.bytes
+    bytes -= item.bytes
+    yield item.one
+  }
+}
+
+function sumOf(all: readonly { bytes: number }[]): number {
+  return all.reduce((sum, { bytes }) => sum + bytes, 0)
+}
+
+function handleOf(socket: Socket): Handle | null {
+  return (socket as unknown as { _handle: Handle | null })._handle
+}

@@ -1,0 +1,44 @@
+/** The kernel’s buffers for connections whose other end does not read. */
+import { once } from 'node:events'
+import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
+import { expect, it, onTestFinished } from 'vitest'
+import { queuedBytes } from '../../agent/kernel-sockets.ts'
+import { chargeBuffers, SocketBuffers } from '../../agent/socket-buffers.ts'
+
+const MIB = 1024 * 1024
+const RESPONSE = Buffer.alloc(8 * MIB)
+const log = { warn: () => undefined }
+
+/** The server's end of a connection whose client never reads. Both ends are charged to `member`. */
+async function stall(member: string): Promise<Socket> {
+  const server = createServer().listen(0, '127.0.0.1')
+  await once(server, 'listening')
+  const client = connect((server.address() as AddressInfo).port, '127.0.0.1')
+  const [served] = (await once(server, 'connection')) as [Socket]
+  server.close()
+  for (const end of [client, served]) {
+    chargeBuffers(
+      end.on('error', () => undefined),
+      member,
+    )
+    onTestFinished(() => void end.destroy())
+  }
+  served.write(RESPONSE)
+  await once(client, 'readable')
+  return served
+}
+
+it('leaves little in the kernel for a client that does not read', async () => {
+  using _buffers = new SocketBuffers(log)
+  const { fd } = ((await stall('a')) as unknown as { _handle: { fd: number } })._handle
+  await expect.poll(() => queuedBytes(fd)).toBeGreaterThan(0)
+  expect(queuedBytes(fd)).toBeLessThan(MIB / 2)
+})
+
+it('closes the connections of the member with the largest backlog, and no others', async () => {
+  using _buffers = new SocketBuffers(log, 2 * MIB)
+  const honest = await stall('honest')
+  const flood = await Promise.all(Array.from({ length: 100 }, () => stall('flood')))
+  await expect.poll(() => flood.filter(({ destroyed }) => destroyed).length).toBeGreaterThan(50)
+  expect(honest.destroyed).toBe(false)
+})
