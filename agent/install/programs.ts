@@ -83,7 +83,11 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
     [DNS_UNIT_FILE, DNS_UNIT_LINK, RESOLVED_CONF],
     ['systemctl', 'try-restart', RESOLVED_UNIT],
   ],
-  [LOW_PORTS_FILES, ['systemctl', 'try-restart', UNIT]],
+  // The sandbox hides nix-daemon only if that was installed when the agent started.
+  [
+    [...LOW_PORTS_FILES, NIX_CONF],
+    ['systemctl', 'try-restart', UNIT],
+  ],
 ]
 
 /** `notes` lists manual steps. `newKey` is a key that the agent has named, and that our block in nix.conf lacks. */

@@ -217,9 +217,9 @@ export function confinement(): Setting[] {
     { key: 'ProtectHome', value: 'yes' },
     {
       key: 'InaccessiblePaths',
-      value: '-/run/dbus -/dev/shm -/dev/pts -/dev/ptmx',
+      value: '-/run/dbus -/nix/var/nix/daemon-socket -/dev/shm -/dev/pts -/dev/ptmx',
       comment:
-        'logind would start processes for it outside the sandbox. RemoveIPC is off, since a deep tree in /dev/shm crashes systemd. sudo needs a free terminal.',
+        'logind would start processes for it outside the sandbox, and nix-daemon would let its key overwrite root’s programs. RemoveIPC is off, since a deep tree in /dev/shm crashes systemd. sudo needs a free terminal.',
     },
     { key: 'ProtectProc', value: 'invisible' },
     { key: 'ProcSubset', value: 'pid' },

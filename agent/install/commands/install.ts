@@ -91,7 +91,7 @@ type Options = {
 }
 
 const QUESTIONS: Record<OtherPart, string> = {
-  nix: 'This makes Nix use the agent as a binary cache and trust its key. Continue?',
+  nix: 'This makes Nix use the agent as a binary cache and trust its key. Like any trusted key, it can replace programs in /nix/store, including root’s. Continue?',
   containers: 'This makes container engines pull images through the agent. Continue?',
   dns: 'This lets programs resolve service names. Continue?',
 }

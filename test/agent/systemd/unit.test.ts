@@ -81,6 +81,10 @@ it('denies io_uring, which would bypass the other filters', () => {
   expect(serviceUnit({ program: ['/x'] })).toMatch(/^SystemCallFilter=~.*@aio/m)
 })
 
+it.each(['/nix/var/nix/daemon-socket', '/run/dbus', '/dev/pts', '/dev/ptmx'])('hides %s from an intruder', (path) => {
+  expect(serviceUnit({ program: ['/x'] })).toMatch(new RegExp(`^InaccessiblePaths=.*-${path}\\b`, 'm'))
+})
+
 it('starts no second process of its user, which would lack the filter that the agent adds', () => {
   const commands = serviceUnit({ program: ['/x'] }).match(/^Exec.*/gm)
   expect(commands).toEqual([
