@@ -78,7 +78,7 @@ export async function runOnService(run: Run, command: Command): Promise<void> {
   const logged = new Set(log?.output.split('\n').filter((line) => line !== '' && !line.startsWith('Failed to start')))
   throw new AgentError('failed', `${command.join(' ')} failed:\n${[...logged].join('\n') || output}`, {
     next: isStart
-      ? `All files are installed. Fix the problem and run the command again. For details, see sudo journalctl -u ${UNIT}.`
+      ? `The agent’s files are installed. Fix the problem and run the command again. For details, see sudo journalctl -u ${UNIT}.`
       : 'Fix the problem and run the command again.',
   })
 }

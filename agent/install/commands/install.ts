@@ -224,7 +224,7 @@ async function installAgent(
   const shown = options.verbose ? shownSteps(steps) : summarized(shownSteps(steps))
   if (options.dryRun) return say(...planLines(shown, commands))
   if (changedBy(steps).length > 0 || commands.length > 0) manifest.begin('agent')
-  // The agent can make its start fail, and the next run must still restart the helpers.
+  // If this run is interrupted, the next must still restart the helpers.
   for (const part of ['volumes', 'vpn'] as const) if (isNewProgram(work) && manifest.has(part)) manifest.begin(part)
   // If this run fails, the next one is no longer the first.
   if (wantsNames && root.isMachine && isHere('dns', root)) manifest.begin('dns')
@@ -233,7 +233,12 @@ async function installAgent(
   if (!userExists) manifest.record({ kind: 'user', path: SERVICE_NAME, part: 'agent' })
   for (const command of commands) {
     say(...planLines([], [command]))
-    await runOnService(runCommand, command)
+    await runOnService(runCommand, command).catch(async (error: unknown) => {
+      // An intruder can make the start fail, and must not keep the root helpers on their old code that way.
+      const refresh = { refresh: true, ...(options.dns === false && { dns: false }) }
+      if (root.isMachine && userExists) await installParts(false, undefined, { ...work, options: refresh })
+      throw error
+    })
   }
   for (const path of oldTrees(manifest, steps)) removeTree(path, work)
   manifest.finish('agent')
@@ -258,8 +263,8 @@ function checkFlags(options: Options, root: Root): void {
 }
 
 /**
- * Installs the requested and previously installed parts; on a terminal, offers the clients. With --refresh, a part that fails does not hold up the
- * others, and the result is false.
+ * Installs the requested and previously installed parts; on a terminal, offers the clients. A part that fails does not hold up the others, since
+ * an intruder can make it fail. The first error is thrown at the end; with --refresh, the result is false instead.
  */
 async function installParts(wantsNames: boolean, images: string | undefined, work: Work): Promise<boolean> {
   const { session, options, root, manifest } = work
@@ -268,7 +273,7 @@ async function installParts(wantsNames: boolean, images: string | undefined, wor
   const isChosen = (part: OtherPart) =>
     options[part] ||
     manifest.has(part) ||
-    (part === 'dns' && (wantsNames || manifest.isUnfinished(part)) && isHere(part, root))
+    (part === 'dns' && !options.refresh && (wantsNames || manifest.isUnfinished(part)) && isHere(part, root))
   const hasHelper = (part: Part, marker: string) => manifest.has(part) && manifest.file(marker) !== undefined
   const jobs: (() => Promise<void>)[] = []
   const add = (part: Part, job: () => Promise<void>) =>
@@ -285,16 +290,13 @@ async function installParts(wantsNames: boolean, images: string | undefined, wor
     add('volumes', () => installVolumes(images ?? imageDirectory(root), work))
   if (options.vpn || hasHelper('vpn', VPN_SERVICE_FILE)) add('vpn', () => installVpn(work))
   if (options.refresh) jobs.push(async () => terminal.note(...(await takenPorts(root))))
-  let isDone = true
-  for (const job of jobs)
-    await job().catch((error: unknown) => {
-      if (!options.refresh) throw error
-      terminal.note(`agent: ${reasonOf(error)}`)
-      isDone = false
-    })
+  const errors: unknown[] = []
+  for (const job of jobs) await job().catch((error: unknown) => errors.push(error))
+  for (const error of options.refresh ? errors : errors.slice(1)) terminal.note(`agent: ${reasonOf(error)}`)
+  if (errors.length > 0 && !options.refresh) throw errors[0]
   // Last, so that the questions do not bury it.
   if (wantsNames && !isChosen('dns')) terminal.note(WITHOUT_RESOLVED)
-  return isDone
+  return errors.length === 0
 }
 
 /** Shows and applies the settings for another program. With a `question`, applies them only if the user agrees. */
