@@ -121,6 +121,11 @@ let
     in
     if found == null then [ ] else lib.filter (port: builtins.fromJSON port > 1023) found;
   guarded = lib.unique (builtins.concatMap guardedPort (numeric httpAddress ++ numeric (valueOf "proxy") ++ heldDns));
+  # To a firewall, a held socket is root's, and the agent could send datagrams from it to any address.
+  onlyLoopback = {
+    IPAddressDeny = "any";
+    IPAddressAllow = "localhost";
+  };
   # A unit that cannot bind one address releases all, so each has its own.
   portUnit = protocol: setting: address: {
     name =
@@ -140,7 +145,10 @@ let
         FreeBind = true;
         ReusePort = protocol == "tcp" && builtins.elem address (map (port: "127.0.0.1:${port}") guarded);
         TriggerLimitIntervalSec = 0;
-      };
+      }
+      // (
+        if protocol == "udp" && builtins.match "(127[.]|[[]::1[]]).*" address != null then onlyLoopback else { }
+      );
     };
   };
   guardUnits = map (
@@ -503,7 +511,7 @@ in
       description = "undernet agent: its DNS port for systemd-resolved";
       partOf = [ "undernet.socket" ];
       unitConfig.StartLimitIntervalSec = 0;
-      socketConfig = {
+      socketConfig = onlyLoopback // {
         ListenStream = resolverAddress;
         ListenDatagram = resolverAddress;
         Service = "undernet.service";

@@ -36,6 +36,9 @@ export function resolverSocketUnit(): string[] {
     '[Socket]',
     `ListenStream=${RESOLVER_ADDRESS}`,
     `ListenDatagram=${RESOLVER_ADDRESS}`,
+    // To a firewall, this socket is root's, and the agent could send from it to any address.
+    'IPAddressDeny=any',
+    'IPAddressAllow=localhost',
     `Service=${SERVICE_NAME}.service`,
     'TriggerLimitIntervalSec=0',
   ]

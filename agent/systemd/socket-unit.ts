@@ -162,6 +162,10 @@ for one in $streams; do
   [ "$one" = "$first" ] || [ "$one" = "$second" ] || hold tcp "$one"
 done
 [ -z "$dns" ] || hold udp "$dns"
+# To a firewall, that socket is root's, and the agent could send from it to any address.
+case $dns in 127.* | '[::1]':*)
+  printf 'IPAddressDeny=any\nIPAddressAllow=localhost\n' >>"$units/${SERVICE_NAME}-udp@.socket"
+esac
 for one in $own_guards; do
   [ "$one" != "$first_guard" ] || continue
   hold guard "$one"
