@@ -34,6 +34,8 @@ import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership
 
 /** Fewer than a reader accepts, so that the revocation fits in a hello beside the certificates (`undoings`). */
 export const EXEMPTED_MAX = 768
+/** A delegate's first revocations count as those of members: this node may never have seen the key, or has given its name to a replacement. */
+const PRESUMED_MEMBERS = 128
 /** Members that a delegate's revocation keeps. Each takes two ids, and the salt one. */
 const KEPT_BY_DELEGATE_MAX = DELEGATE_KEEPS_MAX / 2 - 1
 
@@ -87,8 +89,8 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
   const groupsOf = (scope: 'member' | 'labels') => {
     const inScope = signed.filter(({ statement }) => statement.scope === scope)
     const groups = [...Map.groupBy(inScope, ({ statement }) => hexOf(statement.key)).values()] as Group[]
-    const { members = [], unknown = [] } = Object.groupBy(groups, ([{ statement }]) =>
-      known.isMember(statement.key) ? 'members' : 'unknown',
+    const { members = [], unknown = [] } = Object.groupBy(groups, ([{ statement }], nth) =>
+      (scope === 'member' && nth < PRESUMED_MEMBERS) || known.isMember(statement.key) ? 'members' : 'unknown',
     )
     return { members, unknown }
   }

@@ -115,6 +115,14 @@ describe.each(['revoked', 'narrowed'] as const)('a delegate that is %s', (how) =
     issuer.revoke(net, { key: gate.key, scope: 'member', endsSigned: true })
     expect(areOut()).toEqual([true, false, false])
   })
+
+  it('cannot crowd out its earlier revocation of a key that this node has forgotten', () => {
+    const { net, gate, ends } = makeNetwork()
+    const { publicKey: key } = makeKey()
+    gate.say({ key, scope: 'member', issued: NOW })
+    ends[how](Array.from({ length: EXEMPTED_MAX }, () => ({ ...net.chain })))
+    expect(net.revocations.isRevoked(key)).toBe(true)
+  })
 })
 
 describe('a label that a delegate stated', () => {
