@@ -2,7 +2,7 @@
 import { randomBytes } from 'node:crypto'
 import fc from 'fast-check'
 import { describe, expect, it, vi } from 'vitest'
-import { EXEMPTED_MAX } from '../../../agent/identity/exemptions.ts'
+import { EXEMPTED_MAX, PRESUMED_MEMBERS } from '../../../agent/identity/exemptions.ts'
 import type { Roll } from '../../../agent/identity/issuing.ts'
 import { memberNameFor, toMemberName, withoutSuffix } from '../../../agent/identity/member-names.ts'
 import type { Membership } from '../../../agent/identity/membership.ts'
@@ -559,7 +559,7 @@ describe('a delegate', () => {
       founder.issuer.issue(home, { subject, name: `web${nth}`, labels: {} })
       return subject
     }
-    const strangers = [randomBytes(32), randomBytes(32)]
+    const strangers = Array.from({ length: PRESUMED_MEMBERS + 2 }, () => randomBytes(32))
     for (const one of strangers) revoke(one)
     const members = [join(1), join(2)]
     for (const one of members) revoke(one)
@@ -567,7 +567,7 @@ describe('a delegate', () => {
     const keeps = Array.from({ length: EXEMPTED_MAX - 1 }, () => ({ ...home.chain }))
     founder.issuer.revoke(home, { key: key.publicKey, scope: 'member', keeps })
     expect([key.publicKey, ...members].map((one) => home.revocations.isRevoked(one))).toEqual([true, true, true])
-    expect(strangers.some((one) => home.revocations.isRevoked(one))).toBe(false)
+    expect(strangers.filter((one) => home.revocations.isRevoked(one))).toEqual(strangers.slice(0, PRESUMED_MEMBERS))
   })
 
   it('that gets narrower limits loses the labels that it set beyond them', () => {
