@@ -39,6 +39,10 @@ const CONNECTED_MS = [0, 2_000, 6_000]
 const GOSSIPED_MAX = 64
 /** Larger records cannot use a peer's gossip reserve, since finding their publisher would cost too much. */
 const RESERVED_BYTES_MAX = 8 * 1024
+/** A peer's gossip is behind when this much of it waits here. */
+const BACKLOG_BYTES = 256 * 1024
+/** A sync follows this long after a peer's gossip was behind or dropped. */
+const CATCH_UP_MS = 10_000
 /** Jittered delay before a round of syncs, so that triggers coalesce. */
 const ROUND_MS = 500
 /** Time between rounds in the open network, where a few small records can make every peer send megabytes of positions. */
@@ -66,7 +70,7 @@ export type Gossip = {
   publish(bytes: Uint8Array, options?: { isRelayed: boolean }): Promise<number>
   subscribe(
     validate: (bytes: Uint8Array, fromPeerId: string) => Verdict,
-    maySend: (peerId: string, bytes: Uint8Array) => boolean,
+    maySend: (peerId: string, bytes: Uint8Array, backlogBytes: number) => boolean,
   ): void
 }
 /** Forward it; drop it without penalty; drop it and penalise the sender. */
@@ -113,6 +117,8 @@ export class Replicator implements AsyncDisposable {
   readonly #queue = new Set<string>()
   /** Followed publishers that were asked within the last interval. */
   readonly #followed = new Set<string>()
+  /** Peers whose gossip was behind or dropped within CATCH_UP_MS. */
+  readonly #behind = new Set<string>()
   readonly #driving = new Map<string, Promise<void>>()
   readonly #timers = new Set<NodeJS.Timeout>()
   readonly #publishing = new Set<Promise<unknown>>()
@@ -156,7 +162,7 @@ export class Replicator implements AsyncDisposable {
     })
     gossip.subscribe(
       (bytes, from) => replicator.#validate(bytes, from),
-      (from, bytes) => replicator.#limits.mayGossip(from, () => replicator.#comesFirst(bytes, from)),
+      (...message) => replicator.#mayGossip(...message),
     )
     replicator.#compareNowAndThen()
     return replicator
@@ -190,6 +196,19 @@ export class Replicator implements AsyncDisposable {
   async syncNow(peerId: string): Promise<void> {
     if (this.#stopping.signal.aborted || this.#limits.isPaused(peerId)) return
     await (this.#driving.get(peerId) ?? this.#begin(peerId))
+  }
+
+  /** What a peer relays for strangers can delay or crowd out its own records. In a sync, those come first. */
+  #mayGossip(from: string, bytes: Uint8Array, backlogBytes: number): boolean {
+    const isAllowed = this.#limits.mayGossip(from, () => this.#comesFirst(bytes, from))
+    if ((!isAllowed || backlogBytes > BACKLOG_BYTES) && !this.#records.isClosed && !this.#behind.has(from)) {
+      this.#behind.add(from)
+      this.#after(CATCH_UP_MS, () => {
+        this.#behind.delete(from)
+        this.#enqueue(from)
+      })
+    }
+    return isAllowed
   }
 
   /** Whether the record claims to be the forwarder's own or a member's. An honest forwarder has checked that, and another spends its own reserve. */
@@ -340,7 +359,7 @@ export class Replicator implements AsyncDisposable {
         peer: publisherOf(peerId),
         refused: this.#refused,
         isOffering: !this.#limits.isDeaf(peerId),
-        onReceived: (records) => this.#spread(records, () => this.#turn(peerId, signal)),
+        onReceived: (records, turn) => this.#spread(records, turn),
         onCutShort: () => this.#planRound(),
         turn: () => this.#turn(peerId, signal),
         signal,

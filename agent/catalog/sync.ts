@@ -55,6 +55,8 @@ const SAMPLED_BUCKETS = 16
 const UNWANTED_BYTES_MAX = 256 * 1024
 /** About what it takes to list a record. */
 const POSITION_BYTES = 64
+/** Strangers' records can make a sync last minutes, and hold up gossip for as long. So it returns to the two nodes' own records this often. */
+const REFRESH_MS = 5_000
 
 const MEMBER_TAG = keyTag(MEMBER_KIND, MEMBER_NAME)
 
@@ -101,7 +103,7 @@ export type SyncOptions = {
   /** If false, only this node's own and favoured records are offered, and in a closed network none. */
   isOffering: boolean
   /** Called with each page of new records. */
-  onReceived: (records: Uint8Array[]) => Promise<void> | void
+  onReceived: (records: Uint8Array[], turn: () => Promise<void>) => Promise<void> | void
   /** Resolves when the peer's input may be processed further. */
   turn: () => Promise<void>
   signal: AbortSignal
@@ -115,6 +117,8 @@ type Session = SyncOptions & {
   offeredBytes: number
   /** What it may still spend on refused records. */
   spareBytes: number
+  /** When `refresh` is next due, by `performance.now()`. */
+  refreshMs: number
 }
 
 /** A stranger becomes favoured by connecting, so it comes after the other favoured keys. */
@@ -174,6 +178,7 @@ export async function syncWith(requester: RecordsAsker, store: SyncStore, option
     fetchedBytes: 0,
     offeredBytes: 0,
     spareBytes: Number.POSITIVE_INFINITY,
+    refreshMs: store.isClosed ? Number.POSITIVE_INFINITY : performance.now() + REFRESH_MS,
   }
   const reported = await requester.publishers(buckets, signal)
   const { own, peer, known, neighbours, others } = await byPriority(
@@ -217,6 +222,7 @@ async function syncPublishers(session: Session, publishers: Uint8Array[], isOffe
   const { requester, store, turn, signal } = session
   const offers: Uint8Array[] = []
   for (let at = 0; at < publishers.length && mayFetch(session); ) {
+    await refresh(session)
     const batch = publishers.slice(at, at + PUBLISHERS_ASKED_MAX)
     const lists = await requester.positions(batch, signal)
     const wanted: Uint8Array[] = []
@@ -231,6 +237,15 @@ async function syncPublishers(session: Session, publishers: Uint8Array[], isOffe
     await fetchAll(session, wanted)
   }
   await offerAll(session, offers)
+}
+
+/** Compares this node's and the peer's own records again, if that is due. */
+async function refresh(session: Session): Promise<void> {
+  if (performance.now() < session.refreshMs) return
+  session.refreshMs = Number.POSITIVE_INFINITY
+  const publishers = [session.store.publisher, session.peer].filter((key) => key !== undefined)
+  await syncPublishers(session, publishers, true)
+  session.refreshMs = performance.now() + REFRESH_MS
 }
 
 async function syncSlices(session: Session, { publisher, digest }: PublisherDigest): Promise<void> {
@@ -318,7 +333,8 @@ export function isFault(acceptance: Acceptance): boolean {
 
 /** Fetches and stores those that are missing, page by page. Returns how many it requested. */
 async function fetchAll(session: Session, newer: Uint8Array[]): Promise<number> {
-  const { requester, store, refused, turn, signal } = session
+  const { requester, store, refused, signal } = session
+  const turn = () => session.turn().then(() => refresh(session))
   const wanted: Uint8Array[] = []
   let skipped = 0
   await eachInTurns(newer, turn, (id) => {
@@ -327,18 +343,19 @@ async function fetchAll(session: Session, newer: Uint8Array[]): Promise<number> 
   })
   let at = 0
   while (at < wanted.length && mayFetch(session)) {
+    await refresh(session)
     const ids = wanted.slice(at, at + ASKED_MAX)
     const answered = await requester.records(ids, signal)
     at += answered.length
     const records = answered.filter((bytes) => bytes !== null)
     const { epoch } = refused
-    const acceptances = await acceptInTurns(store, records, session)
+    const acceptances = await acceptInTurns(store, records, { ...session, turn })
     for (const [nth, bytes] of records.entries())
       if (acceptances[nth]?.startsWith('refused:')) session.spareBytes -= bytes.byteLength
     const received = records.filter((_, nth) => acceptances[nth] === 'new')
     session.fetchedBytes += records.reduce((sum, bytes) => sum + bytes.byteLength, 0)
     session.result.received += received.length
-    await session.onReceived(received)
+    await session.onReceived(received, turn)
     const notTaken = records.filter((_, nth) => acceptances[nth] !== 'new')
     await eachInTurns(notTaken, turn, (bytes) => {
       // Records refused before a membership change may be acceptable now.
@@ -358,6 +375,7 @@ async function offerAll(session: Session, ids: Uint8Array[]): Promise<number> {
   const records = ids.values().flatMap((id) => [store.fetch(id)].filter((bytes) => bytes !== undefined))
   for (const page of offerPages(records)) {
     if (session.offeredBytes >= SESSION_BYTES_MAX) break
+    await refresh(session)
     const { accepted, refused } = await requester.offer(page, signal)
     result.accepted += accepted
     result.refused += refused

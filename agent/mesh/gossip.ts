@@ -175,7 +175,7 @@ export class Topic implements Disposable {
     if (pubsub.getTopics().includes(name)) throw new Error(`topic ${name} was joined already`)
     const topic = new Topic(pubsub, name, log, turn)
     ;(pubsub as unknown as Internals).opts.scoreParams.topics[name] = TOPIC_SCORE
-    const check: SenderCheck = { maySend: (peerId, bytes) => topic.#maySend(peerId, bytes) }
+    const check: SenderCheck = { maySend: (...message) => topic.#maySend(...message) }
     pubsub.topicValidators.set(name, Object.assign(topic.#judge, check))
     pubsub.subscribe(name)
     return topic

@@ -43,7 +43,7 @@ type Message = { topic: string; data?: Uint8Array }
 /** Private in libp2p's types, but present in 3.x. */
 type Buffered = { readBuffer: { sublist(): StreamMessageEvent['data']; consume(bytes: number): void } }
 /** On a topic's validator. The library marks a message as seen before it validates, so refusing a sender only then would suppress honest copies. */
-export type SenderCheck = { maySend: (peerId: string, bytes: Uint8Array) => boolean }
+export type SenderCheck = { maySend: (peerId: string, bytes: Uint8Array, backlogBytes: number) => boolean }
 /** Resolves when a peer's input may be processed. */
 export type PeerTurn = (peer: PeerId, signal: AbortSignal) => Promise<void>
 
@@ -80,7 +80,7 @@ export function guardIntake(pubsub: GossipSub, rpcBytesMax: number, turn?: PeerT
           // One RPC may hold thousands of forged signatures.
           if (!insides.acceptFrom(peerId)) break
           const { topic, data = new Uint8Array(0) } = message
-          if (insides.topicValidators.get(topic)?.maySend?.(peerId, data) === false) continue
+          if (insides.topicValidators.get(topic)?.maySend?.(peerId, data, input.sizeBytes) === false) continue
           const receiving = insides.handleReceivedMessage(peer, copyOf(message)).catch(() => undefined)
           await untilAborted(receiving, signal)
         }

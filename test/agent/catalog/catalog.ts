@@ -91,6 +91,7 @@ export class FakeMesh {
   readonly #listeners = new Map<string, Parameters<Peers['onPeer']>[0]>()
   /** Whether gossip gets through. */
   isGossiping = true
+  backlogBytes = 0
   /** Peers that every node takes for members of a closed network. */
   readonly members = new Set<string>()
   /** Bytes sent over streams. */
@@ -171,7 +172,9 @@ export class FakeMesh {
     return {
       publish: async (bytes) => (this.isGossiping ? this.#flood(peerId, bytes, new Set()) : 0),
       subscribe: (validate, maySend) =>
-        void this.#validators.set(peerId, (bytes, from) => (maySend(from, bytes) ? validate(bytes, from) : 'ignore')),
+        void this.#validators.set(peerId, (bytes, from) =>
+          maySend(from, bytes, this.backlogBytes) ? validate(bytes, from) : 'ignore',
+        ),
     }
   }
 

@@ -69,6 +69,15 @@ describe('replication', () => {
     await until(() => agree([a, b]), 2_000)
   })
 
+  it('compares with a peer whose gossip is behind', async () => {
+    await using mesh = new FakeMesh()
+    const [node, peer] = [await mesh.node({ intervalMs: DAY_MS }), await mesh.node()]
+    mesh.connect(peer, node)
+    mesh.backlogBytes = 1024 * 1024
+    say(peer, 'x')
+    await until(() => mesh.opened.some(({ from }) => from === node.peerId), 30_000)
+  })
+
   it('compares with a followed publisher that was of use, once per interval', async () => {
     await using mesh = new FakeMesh()
     mesh.isGossiping = false

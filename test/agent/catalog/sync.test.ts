@@ -1,7 +1,7 @@
 /** One comparison between two stores over a stream, and what holds of any stores that compare with each other. */
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import fc from 'fast-check'
-import { describe, expect, it, vi } from 'vitest'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import type { Records } from '../../../agent/catalog/records.ts'
 import { acceptInTurns, isDeaf, RefusedIds, type SyncResult, syncWith } from '../../../agent/catalog/sync.ts'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
@@ -671,4 +671,25 @@ it('reports an offer that fails after new records were stored, so that they are 
   for (const _ of [1, 2])
     await expect(acceptInTurns(store.records, offer, { turn: nextTurn, onCutShort })).rejects.toThrow('malformed')
   expect(onCutShort).toHaveBeenCalledOnce()
+})
+
+it('exchanges what the two nodes publish during a long sync before the rest of strangers’ records', async () => {
+  vi.useFakeTimers({ toFake: ['performance'] })
+  onTestFinished(() => void vi.useRealTimers())
+  using ours = makeStore()
+  using theirs = makeStore()
+  const flood = Array.from({ length: 200 }, (_, nth) => recordBy(alice, { name: `n${nth}` }))
+  for (const { bytes } of flood) theirs.records.accept(bytes)
+  const arrived: string[] = []
+  ours.records.onChange((changes) => arrived.push(...changes.map(({ name }) => name)))
+  const turn = async () => {
+    await nextTurn()
+    if (arrived.length === 0 || arrived.includes('ours')) return
+    ours.records.put({ kind: 'note', name: 'ours', body: {}, leaseMs: DAY_MS })
+    theirs.records.put({ kind: 'note', name: 'theirs', body: {}, leaseMs: DAY_MS })
+    vi.advanceTimersByTime(5_000)
+  }
+  await sync(ours, theirs, { turn })
+  expect(arrived.slice(0, 100)).toContain('theirs')
+  expect(stateOf(ours)).toEqual(stateOf(theirs))
 })
