@@ -34,7 +34,7 @@ import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership
 
 /** Fewer than a reader accepts, so that the revocation fits in a hello beside the certificates (`undoings`). */
 export const EXEMPTED_MAX = 768
-/** A delegate's first revocations count as those of members: this node may never have seen the key, or has given its name to a replacement. */
+/** A delegate's first revocations count as those of members: this node may never have seen the key. */
 export const PRESUMED_MEMBERS = 128
 /** Members that a delegate's revocation keeps. Each takes two ids, and the salt one. */
 const KEPT_BY_DELEGATE_MAX = DELEGATE_KEEPS_MAX / 2 - 1

@@ -16,6 +16,8 @@ import { peerIdOf } from './peer-id.ts'
 const NAMES_MAX = 100_000
 /** For each key and name. */
 const DELEGATES_MAX = 8
+/** Earlier bearers that are remembered each time a name is assigned. A delegate can invent thousands. */
+const REPLACED_MAX = 16
 
 /** Runs after the Networks and Issuer migrations, and imports the names of members already certified here. */
 const SCHEMA = [
@@ -49,6 +51,12 @@ const SCHEMA = [
   `ALTER TABLE given_names ADD COLUMN by_rename INTEGER NOT NULL DEFAULT 0;
    UPDATE given_names SET by_root = 2 WHERE by_root;`,
   'ALTER TABLE given_names ADD COLUMN invited_as TEXT;',
+  `CREATE TABLE replaced_members (
+     network TEXT NOT NULL REFERENCES networks (id) ON DELETE CASCADE,
+     key TEXT NOT NULL,
+     name TEXT NOT NULL,
+     UNIQUE (network, key)
+   ) STRICT;`,
 ]
 
 export type Named = { readonly key: Uint8Array; readonly name: string }
@@ -107,9 +115,10 @@ export class GivenNames {
     for (const listener of this.#listeners) listener()
   }
 
-  /** Records that this node chose the name for the key, rather than copying it from a certificate. The name's earlier bearers are forgotten. */
+  /** Records that this node chose the name for the key, rather than copying it from a certificate. Only `byKey` remembers the name's earlier bearers. */
   assign(network: string, { key, name, chain }: Seen, { isRename = false } = {}): void {
     durably(this.#db, () => {
+      this.#noteReplaced(network, name)
       this.#db.prepare('DELETE FROM given_names WHERE network = ? AND name = ?').run(network, name)
       this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
       this.#db
@@ -117,6 +126,15 @@ export class GivenNames {
         .run(network, name, hexOf(key), Number(isRename), (chain && invitedAs(chain.statement)) ?? null)
     })
     for (const listener of this.#listeners) listener()
+  }
+
+  #noteReplaced(network: string, name: string): void {
+    const copy = `INSERT OR REPLACE INTO replaced_members SELECT network, key, name FROM given_names WHERE network = ? AND name = ?
+      ORDER BY is_assigned OR by_root DESC, rowid LIMIT ${REPLACED_MAX}`
+    if (this.#db.prepare(copy).run(network, name).changes === 0) return
+    const trim = `DELETE FROM replaced_members WHERE network = $network AND rowid <=
+      (SELECT rowid FROM replaced_members WHERE network = $network ORDER BY rowid DESC LIMIT 1 OFFSET ${NAMES_MAX})`
+    this.#db.prepare(trim).run({ network })
   }
 
   /** The key that this node gave the name to, unless it has renamed that key since. */
@@ -227,9 +245,11 @@ export class GivenNames {
     return other.get(network, first, hexOf(key)) === undefined ? first : undefined
   }
 
-  /** Maps each key, in hexadecimal, to its most recent name. */
+  /** Maps each key, in hexadecimal, to its most recent name, which may be another key's by now. */
   byKey(network: string): ReadonlyMap<string, string> {
-    const rows = this.#db.prepare('SELECT key, name FROM given_names WHERE network = ? ORDER BY rowid').all(network)
+    const rows = ['replaced_members', 'given_names'].flatMap((table) =>
+      this.#db.prepare(`SELECT key, name FROM ${table} WHERE network = ? ORDER BY rowid`).all(network),
+    )
     return new Map((rows as { key: string; name: string }[]).map(({ key, name }) => [key, name]))
   }
 

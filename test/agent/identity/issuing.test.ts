@@ -561,8 +561,11 @@ describe('a delegate', () => {
     }
     const strangers = Array.from({ length: PRESUMED_MEMBERS + 2 }, () => randomBytes(32))
     for (const one of strangers) revoke(one)
-    const members = [join(1), join(2)]
+    const replaced = makeKey().publicKey
+    founder.issuer.names.note(home.id, [{ key: replaced, name: 'web2' }])
+    const members = [join(1), replaced]
     for (const one of members) revoke(one)
+    join(2)
     // They leave room for one more.
     const keeps = Array.from({ length: EXEMPTED_MAX - 1 }, () => ({ ...home.chain }))
     founder.issuer.revoke(home, { key: key.publicKey, scope: 'member', keeps })
@@ -781,6 +784,7 @@ it('still knows which names it assigned after an upgrade', () => {
   issuer.issue(net, { subject, name: 'web', labels: {} })
   db.exec(`DROP INDEX given_names_by_key;
     DROP INDEX given_names_assigned;
+    DROP TABLE replaced_members;
     ALTER TABLE given_names DROP COLUMN is_assigned;
     UPDATE schema_versions SET version = 1 WHERE part = 'given-names'`)
   expect(founder.restart().issuer.names.assigneeOf(net.id, 'web')).toEqual(Buffer.from(subject))
