@@ -18,8 +18,8 @@ import { FIRST_OCTET } from './low-ports.ts'
 
 /** From 127.64.0.0/16 to 127.191.0.0/16. */
 const RANGES = 128
-/** Only bound, never connected to. It is the agent's own DNS port number. */
-const CLAIM_PORT = 7453
+/** Only bound, never connected to. Not one of the agent's other ports, which systemd guards on all loopback addresses. */
+const CLAIM_PORT = 7431
 
 const STEPS = ['CREATE TABLE address_range (id INTEGER PRIMARY KEY CHECK (id = 1), base INTEGER NOT NULL) STRICT']
 
