@@ -99,10 +99,11 @@ function workerFormRefusal({ method, headers }: Head, site: Site): Answer | unde
  * Browsers send Sec-Fetch-Site only to HTTPS and `localhost` addresses. Elsewhere, a page's frame looks like a link, and a page that sends no
  * referrer looks the same whether it is the app's own or not. A redirect with a SameSite cookie tells those apart.
  */
-function cookieRefusal({ url, headers }: Head, page: URL | null, site: Site): Answer | undefined {
+function cookieRefusal(head: Head, page: URL | null, site: Site): Answer | undefined {
+  const { url, headers } = head
   const { host = '', cookie = '', 'upgrade-insecure-requests': navigates } = headers
   const refusal = forbidden(page, host, site)
-  if (headers['sec-purpose'] !== undefined) return refusal
+  if (headers['sec-purpose'] !== undefined || mayBeBounced(head)) return refusal
   const asked = url.replace(new RegExp(`[?&]${REDIRECTED}$`), '')
   // Relative to the last segment, because a reverse proxy may have replaced the Host and the start of the path.
   const repeat = (path: string, more?: Answer['headers']) =>
@@ -112,6 +113,15 @@ function cookieRefusal({ url, headers }: Head, page: URL | null, site: Site): An
   return repeat(`${url}${url.includes('?') ? '&' : '?'}${REDIRECTED}`, {
     'set-cookie': `${SAME_SITE_COOKIE}; SameSite=Lax; HttpOnly; Path=/; Max-Age=${SAME_SITE_SECONDS}`,
   })
+}
+
+/**
+ * Whether another site could have redirected the app's own request back to it. That hides the origin, and only Firefox drops SameSite cookies for it.
+ * An app that sends no referrer hides the origin of its own forms too, so those pass.
+ */
+function mayBeBounced({ headers }: Head): boolean {
+  const { origin, referer, 'upgrade-insecure-requests': navigates, 'user-agent': browser = '' } = headers
+  return origin === 'null' && !browser.includes(' Gecko/') && (navigates === undefined || referer !== undefined)
 }
 
 export function hostRefusal(head: Head, site: Site): Answer | undefined {

@@ -24,7 +24,16 @@ const PUBLISHED = '<p>published</p><script>fetch("/post", { method: "POST" })</s
 const LOGIN = '<form method="POST" action="/session"></form><script>document.forms[0].submit()</script>'
 /** Browsers fetch an app's manifest like this. */
 const WITHOUT_COOKIES = '<script>fetch("/manifest", { credentials: "omit" })</script>'
-const PAGES: Record<string, string> = { '/login': LOGIN, '/app': WITHOUT_COOKIES }
+/** Reports to the site in the fragment, then saves. */
+const ANALYTICS = `<script type="module">
+  await fetch(location.hash.slice(1), { method: 'POST', body: 'view', mode: 'no-cors', credentials: 'include' }).catch(() => {})
+  await fetch('/fetched', { method: 'POST', body: 'x' })
+  await fetch('/json', { method: 'POST', body: '1', mode: 'same-origin', headers: { 'content-type': 'application/json' } })
+  const request = new XMLHttpRequest()
+  request.open('POST', '/xhr')
+  request.send(new FormData())
+</script>`
+const PAGES: Record<string, string> = { '/login': LOGIN, '/app': WITHOUT_COOKIES, '/tracked': ANALYTICS }
 
 let stack: AsyncDisposableStack
 let agent: HttpServer
@@ -122,6 +131,14 @@ async function visitHostilePage(target: string): Promise<void> {
   await Promise.race([done.promise, ended.then(() => Promise.reject(new Error('the browser ended')))])
 }
 
+/** The URL of another site, which redirects every request. */
+async function redirectingTo(location: string): Promise<string> {
+  const site = createServer((_request, response) => response.writeHead(307, { location }).end()).listen(0, '127.0.0.9')
+  await once(site, 'listening')
+  stack.defer(() => void site.close())
+  return `http://127.0.0.9:${(site.address() as AddressInfo).port}/`
+}
+
 /** A forward to an app that trusts whoever connects. Resolves to its port. */
 async function forwardToApp(service = 'web', isIsolated = false): Promise<number> {
   const app = createServer(({ method, url = '', headers }, response) => {
@@ -195,6 +212,18 @@ it("passes an app's own form, though it hides its origin", needs('chromium'), as
   expect(came.filter((line) => !line.includes('favicon'))).toEqual(['GET /login', 'POST /session'])
 })
 
+it.each(['web.home.internal', 'web.home.localhost', '127.0.0.1'])(
+  "lets no other site redirect an app's POST back to it at %s",
+  needs('chromium'),
+  async (host) => {
+    const app = `http://${host}:${await forwardToApp()}`
+    const url = `${app}/tracked#${await redirectingTo(`${app}/delete`)}`
+    await promisify(execFile)('chromium', ['--dump-dom', '--virtual-time-budget=10000', ...browserArguments(url)])
+    expect(came.filter((line) => line.startsWith('POST'))).toEqual(['POST /fetched', 'POST /json', 'POST /xhr'])
+    expect(refused).toHaveLength(1)
+  },
+)
+
 it('says how to serve a request with neither cookies nor a referrer', needs('chromium'), async () => {
   const visit = (url: string) =>
     promisify(execFile)('chromium', ['--dump-dom', '--virtual-time-budget=10000', ...browserArguments(url)])
@@ -224,12 +253,7 @@ it('refuses every request of a web page', needs('chromium'), async () => {
 })
 
 it('downloads nothing for a link that was redirected to the registry', needs('chromium'), async () => {
-  const site = createServer((_request, response) => {
-    response.writeHead(302, { location: `${agent.url}/v2/mirror/x/blobs/1` }).end()
-  }).listen(0, '127.0.0.9')
-  await once(site, 'listening')
-  stack.defer(() => void site.close())
-  const link = `http://127.0.0.9:${(site.address() as AddressInfo).port}/`
+  const link = await redirectingTo(`${agent.url}/v2/mirror/x/blobs/1`)
   await promisify(execFile)('chromium', ['--dump-dom', ...browserArguments(link)])
   expect(came.filter((line) => !line.includes('favicon'))).toEqual(['GET /v2/mirror/x/blobs/1 403'])
 })

@@ -126,8 +126,14 @@ it.each([
 it("refuses a form without an origin at the machine's full name, where a sibling's page has the cookie too", () => {
   const alone = { ...site, forwarded: { hasLedBeyond: () => false }, onRefused: () => undefined }
   const statusAt = (host: string) =>
-    pageRefusal({ method: 'POST', url: '/', headers: { host, origin: 'null', cookie: 'undernet-same-site=1' } }, alone)
-      ?.status
+    pageRefusal(
+      {
+        method: 'POST',
+        url: '/',
+        headers: { host, origin: 'null', 'upgrade-insecure-requests': '1', cookie: 'undernet-same-site=1' },
+      },
+      alone,
+    )?.status
   expect(['laptop:8000', 'laptop.corp.example:8000'].map(statusAt)).toEqual([undefined, 403])
 })
 
