@@ -156,7 +156,7 @@ services:
   good: { image: team/app:1 }
   bad:
     image: team/app:1
-    command: sh -c "echo no database; sleep 0.15; exit 3"
+    command: sh -c "echo no database; exit 3"
     depends_on: [good]`
     const { code, stderr } = await net.laptop.run('up', write('broken', { 'compose.yaml': text }))
     expect(code).toBe(1)

@@ -1,9 +1,12 @@
 /** The store of records under floods that take long to sign. */
 import { describe, expect, it, vi } from 'vitest'
+import { PUBLISHERS_MAX } from '../../../agent/catalog/bounds.ts'
 import { RecordTables } from '../../../agent/catalog/record-tables.ts'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
-import { PUBLISHER_RECORDS_MAX } from '../../../protocols/records/record.ts'
-import { makeStore, recordBy, shuffled, stateOf, until } from './catalog.ts'
+import { PUBLISHER_RECORDS_MAX, type SignedRecord } from '../../../protocols/records/record.ts'
+import { makeKey, TestNetwork } from '../../protocols/membership/people.ts'
+import { makeStore, recordBy, START_MS, shuffled, stateOf, until } from './catalog.ts'
+import { type ClosedStore, makeClosedStore, memberRecord } from './closed.ts'
 
 const [alice, bob] = [ephemeralNodeKey(), ephemeralNodeKey()]
 
@@ -69,5 +72,48 @@ describe('the bounds of the whole store', () => {
     await until(() => records.counts().publishers === 1)
     publish('after')
     expect(records.counts().records).toBe(20)
+  })
+})
+
+describe('records in a closed network', () => {
+  const network = new TestNetwork(START_MS)
+  const take = ({ records }: ClosedStore, ...list: SignedRecord[]) => records.acceptAll(list.map(({ bytes }) => bytes))
+
+  it('leave room for the members of the root key and of other delegates, however many a delegate invents', () => {
+    using store = makeClosedStore(network)
+    const inviter =
+      (issuer = makeKey(), delegation = network.delegate(issuer.publicKey)) =>
+      (key = ephemeralNodeKey()) =>
+        memberRecord(network, key, network.certify(key.publicKey, {}, issuer, delegation))
+    const thief = makeKey()
+    const invent = inviter(thief)
+    const outcomes = take(store, ...Array.from({ length: PUBLISHERS_MAX / 2 + 1 }, () => invent()))
+    expect(outcomes.slice(-2)).toEqual(['new', 'refused:stranger'])
+    const late = ephemeralNodeKey()
+    const renews = [{ issuer: Uint8Array.from(thief.publicKey), issued: START_MS, delegated: START_MS }]
+    expect(take(store, memberRecord(network, late, network.certify(late.publicKey, { renews })))).toEqual([
+      'refused:stranger',
+    ])
+    expect(take(store, memberRecord(network, alice), inviter()(bob))).toEqual(['new', 'new'])
+  })
+
+  it('leave room for a delegate that another names as an earlier issuer, which gains none by renewals', () => {
+    using store = makeClosedStore(network)
+    const [gate, thief] = [makeKey(), makeKey()]
+    const certifier =
+      (issuer: typeof gate, named?: typeof gate, delegation = network.delegate(issuer.publicKey)) =>
+      (key = ephemeralNodeKey(), seq = 1) => {
+        const renews = named && [{ issuer: Uint8Array.from(named.publicKey), issued: START_MS, delegated: START_MS }]
+        const chain = network.certify(key.publicKey, renews ? { renews } : {}, issuer, delegation)
+        return memberRecord(network, key, chain, { seq })
+      }
+    const forge = certifier(thief, gate)
+    take(store, ...Array.from({ length: PUBLISHERS_MAX / 2 }, () => forge()))
+    expect(take(store, forge(), certifier(gate)(alice), certifier(thief)(bob))).toEqual([
+      'refused:stranger',
+      'new',
+      'new',
+    ])
+    expect(take(store, certifier(gate, thief)(bob, 2), certifier(gate)(alice, 2))).toEqual(['refused:stranger', 'new'])
   })
 })

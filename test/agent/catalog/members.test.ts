@@ -5,7 +5,6 @@ import { join } from 'node:path'
 import fc from 'fast-check'
 import { afterEach, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { Artifacts } from '../../../agent/artifacts/artifacts.ts'
-import { PUBLISHERS_MAX } from '../../../agent/catalog/bounds.ts'
 import { Nodes } from '../../../agent/catalog/nodes.ts'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
 import { ownerName } from '../../../agent/oci/image-tags.ts'
@@ -54,44 +53,6 @@ describe('records in a closed network', () => {
       'refused:stranger',
     ])
     expect(store.records.counts().publishers).toBe(2)
-  })
-
-  it('leave room for the members of the root key and of other delegates, however many a delegate invents', () => {
-    using store = makeClosedStore(network)
-    const inviter =
-      (issuer = makeKey(), delegation = network.delegate(issuer.publicKey)) =>
-      (key = ephemeralNodeKey()) =>
-        memberRecord(network, key, network.certify(key.publicKey, {}, issuer, delegation))
-    const thief = makeKey()
-    const invent = inviter(thief)
-    const outcomes = take(store, ...Array.from({ length: PUBLISHERS_MAX / 2 + 1 }, () => invent()))
-    expect(outcomes.slice(-2)).toEqual(['new', 'refused:stranger'])
-    const late = ephemeralNodeKey()
-    const renews = [{ issuer: Uint8Array.from(thief.publicKey), issued: START_MS, delegated: START_MS }]
-    expect(take(store, memberRecord(network, late, network.certify(late.publicKey, { renews })))).toEqual([
-      'refused:stranger',
-    ])
-    expect(take(store, memberRecord(network, alice), inviter()(bob))).toEqual(['new', 'new'])
-  })
-
-  it('leave room for a delegate that another names as an earlier issuer, which gains none by renewals', () => {
-    using store = makeClosedStore(network)
-    const [gate, thief] = [makeKey(), makeKey()]
-    const certifier =
-      (issuer: typeof gate, named?: typeof gate, delegation = network.delegate(issuer.publicKey)) =>
-      (key = ephemeralNodeKey(), seq = 1) => {
-        const renews = named && [{ issuer: Uint8Array.from(named.publicKey), issued: START_MS, delegated: START_MS }]
-        const chain = network.certify(key.publicKey, renews ? { renews } : {}, issuer, delegation)
-        return memberRecord(network, key, chain, { seq })
-      }
-    const forge = certifier(thief, gate)
-    take(store, ...Array.from({ length: PUBLISHERS_MAX / 2 }, () => forge()))
-    expect(take(store, forge(), certifier(gate)(alice), certifier(thief)(bob))).toEqual([
-      'refused:stranger',
-      'new',
-      'new',
-    ])
-    expect(take(store, certifier(gate, thief)(bob, 2), certifier(gate)(alice, 2))).toEqual(['refused:stranger', 'new'])
   })
 
   it('are kept of nobody whose certificate is not good', () => {

@@ -228,14 +228,13 @@ test('a source that times out makes the registry answer 503, and one without the
   const { open } = await passing()
   expect(await open('0'.repeat(64), [honest.peerId]).catch(answerOf)).toMatchObject({ status: 404 })
   await using mute = await Peer.start(known)
-  const asked = Promise.withResolvers<void>()
-  const get = () => new Promise<never>(() => asked.resolve())
-  await serve(mute, { ...liar(SMALL), get })
   using timers = vi.spyOn(globalThis, 'setTimeout')
-  const answer = open(ID.small, [mute.peerId]).catch(answerOf)
-  await asked.promise
-  for (const [expire, ms] of timers.mock.calls) if (ms === 20_000) expire()
-  expect(await answer).toMatchObject({ status: 503 })
+  const get = () =>
+    new Promise<never>(() => {
+      for (const [expire, ms] of timers.mock.calls.splice(0)) if (ms === 20_000) expire()
+    })
+  await serve(mute, { ...liar(SMALL), get })
+  expect(await open(ID.small, [mute.peerId]).catch(answerOf)).toMatchObject({ status: 503 })
 })
 
 describe('a stranger that is asked first', () => {
