@@ -2,10 +2,12 @@
  * Configures local clients of the agent: Nix, container engines and systemd-resolved. Addresses and registries come from the root-owned service
  * configuration. The agent supplies only what it alone knows: its key.
  */
+
 import { existsSync } from 'node:fs'
 import { delimiter, join } from 'node:path'
 import { parse } from 'smol-toml'
 import { LOW_PORTS_CONF, PACKAGE_LAUNCHER, PODMAN_CONF } from '../config/paths.ts'
+import { AgentError } from '../error.ts'
 import { nixConf } from '../nix/client-conf.ts'
 import { mirroredRegistry, ociConf } from '../oci/client-conf.ts'
 import { markedAddresses, withMark } from '../systemd/client-marks.ts'
@@ -56,6 +58,8 @@ const CRI_PLUGINS = ['io.containerd.grpc.v1.cri', 'io.containerd.cri.v1.images']
 export type OtherPart = Exclude<Part, 'agent' | 'run' | 'volumes' | 'vpn'>
 export const OTHER_PARTS: readonly OtherPart[] = ['nix', 'containers', 'dns']
 
+export const RESTART_AGENT: Command = ['systemctl', 'try-restart', UNIT]
+
 /** The commands that each file needs to take effect, in order. */
 const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])[] = [
   [[NIX_CONF], ['systemctl', 'try-restart', 'nix-daemon.service']],
@@ -83,11 +87,7 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
     [DNS_UNIT_FILE, DNS_UNIT_LINK, RESOLVED_CONF],
     ['systemctl', 'try-restart', RESOLVED_UNIT],
   ],
-  // The sandbox hides nix-daemon only if that was installed when the agent started.
-  [
-    [...LOW_PORTS_FILES, NIX_CONF],
-    ['systemctl', 'try-restart', UNIT],
-  ],
+  [LOW_PORTS_FILES, RESTART_AGENT],
 ]
 
 /** `notes` lists manual steps. `newKey` is a key that the agent has named, and that our block in nix.conf lacks. */
@@ -107,6 +107,15 @@ export async function restartPrograms(commands: readonly Command[]): Promise<str
       failures.push(`agent: ${output}`, `       Fix that, then run: sudo ${command.join(' ')}`)
   }
   return failures
+}
+
+/** Call before Nix trusts the agent's key. The sandbox hides nix-daemon only if that was there when the agent started. @throws {AgentError} */
+export async function hideNixDaemon(): Promise<void> {
+  const { status, output } = await runCommand(RESTART_AGENT)
+  if (status !== 0)
+    throw new AgentError('failed', `Nix was not set up, because the agent did not restart: ${output}`, {
+      next: 'Fix that, then run `sudo agent install --nix`.',
+    })
 }
 
 /** Whether the software that the part configures is installed. */

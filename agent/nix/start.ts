@@ -8,6 +8,7 @@ import type { PublishRequest } from '../artifacts/api.ts'
 import type { Artifact } from '../artifacts/artifacts.ts'
 import type { Catalog } from '../artifacts/catalog.ts'
 import { networkToPush } from '../artifacts/destination.ts'
+import { isService } from '../config/paths.ts'
 import { networkOfPin, OPEN_NETWORK_ID, PUBLICATION_PIN } from '../content/publication-key.ts'
 import { sideOf } from '../content/sides.ts'
 import type { Content } from '../content/start.ts'
@@ -24,6 +25,7 @@ import type { Network } from '../networks/network.ts'
 import { PerNetwork } from '../networks/network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
+import { NIX_DAEMON_DIRECTORY } from '../systemd/unit.ts'
 import type { ShareView } from './api.ts'
 import { nixRoutes } from './api.ts'
 import { nixConf } from './client-conf.ts'
@@ -48,7 +50,14 @@ import { StorePeers } from './store/store-peers.ts'
 import { Substituter } from './substituter.ts'
 import { TrustedKeys } from './trust.ts'
 import { Upstreams } from './upstreams.ts'
-import { FetchWarnings, missingPathWarnings, pushWarnings, storeCheck, upstreamWarnings } from './warnings.ts'
+import {
+  daemonWarnings,
+  FetchWarnings,
+  missingPathWarnings,
+  pushWarnings,
+  storeCheck,
+  upstreamWarnings,
+} from './warnings.ts'
 
 /** Where Nix keeps its build logs. */
 const LOG_DIRECTORY = '/nix/var/log/nix'
@@ -95,6 +104,7 @@ export function startNix(context: Context<NixConfig>, deps: NixDeps) {
       ...pushWarnings(pushes.failures()),
       ...upstreamWarnings(upstreams),
       ...nixStore.warnings(),
+      ...(isService(process.env) ? daemonWarnings(NIX_DAEMON_DIRECTORY) : []),
     ],
     checks: () => [storeCheck(nixStore.store.isInstalled)],
     index(network, stack) {

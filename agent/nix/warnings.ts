@@ -1,4 +1,6 @@
 /** Warnings and checks about the Nix store, the binary cache and its upstreams. */
+import { existsSync } from 'node:fs'
+import { join } from 'node:path'
 import type { Check, Warning } from '../api/schemas.ts'
 import { count } from '../cli/measures.ts'
 import { type Side, Sides } from '../content/sides.ts'
@@ -94,4 +96,11 @@ export function storeCheck(isInstalled: boolean): Check {
     ? { id: 'nix', message: 'the Nix store is readable' }
     : { id: 'nix.none', message: 'no Nix store on this machine; files and folders work' }
   return { name: 'nix', state: 'ok', ...found }
+}
+
+/** For the service, whose sandbox cannot hide a directory that appears later. */
+export function daemonWarnings(directory: string): Warning[] {
+  if (!existsSync(join(directory, 'socket'))) return []
+  const message = 'nix-daemon was set up after the service started, so the service’s sandbox does not hide it'
+  return [{ code: 'nix.daemon-visible', message, next: 'Run `sudo systemctl restart undernet`.' }]
 }

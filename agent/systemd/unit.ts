@@ -13,6 +13,8 @@ export const SERVICE_NAME = 'undernet'
 /** See socket-unit.ts. */
 export const IPV6_SOCKET_UNIT = `${SERVICE_NAME}-ipv6.socket`
 
+export const NIX_DAEMON_DIRECTORY = '/nix/var/nix/daemon-socket'
+
 /** How long anyone waits for a start or a stop: a minute more than TimeoutStartSec. */
 export const JOB_SECONDS_MAX = 360
 
@@ -75,7 +77,11 @@ export function unitSections({ program, flags = [], systemdVersion = SYSTEMD_VER
       section: 'Unit',
       settings: [
         { key: 'Description', value: 'undernet agent: shares Nix paths, images and services among nodes' },
-        { key: 'After', value: 'network.target nss-lookup.target' },
+        {
+          key: 'After',
+          value: 'network.target nss-lookup.target nix.mount nix-var.mount nix-daemon.socket',
+          comment: 'InaccessiblePaths hides only what exists at the start.',
+        },
         {
           key: 'PartOf',
           value: `${SERVICE_NAME}.socket`,
@@ -217,7 +223,7 @@ export function confinement(): Setting[] {
     { key: 'ProtectHome', value: 'yes' },
     {
       key: 'InaccessiblePaths',
-      value: '-/run/dbus -/nix/var/nix/daemon-socket -/dev/shm -/dev/pts -/dev/ptmx',
+      value: `-/run/dbus -${NIX_DAEMON_DIRECTORY} -/dev/shm -/dev/pts -/dev/ptmx`,
       comment:
         'logind would start processes for it outside the sandbox, and nix-daemon would let its key overwrite root’s programs. RemoveIPC is off, since a deep tree in /dev/shm crashes systemd. sudo needs a free terminal.',
     },

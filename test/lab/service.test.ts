@@ -43,6 +43,13 @@ describe('the installed service', needs('namespaces', 'systemd', 'curl'), () => 
     expect(await prints('curl -fsS http://127.0.0.1:7478/')).toContain('agent dashboard')
   })
 
+  it('makes Nix trust no agent that has not restarted, since its sandbox may not hide nix-daemon', async () => {
+    const systemctl = String.raw`printf '#!/bin/sh\n[ $1 != try-restart ] && exec %s "$@"' $(command -v systemctl)`
+    const stuck = `mkdir -p /tmp/stuck && ${systemctl} >/tmp/stuck/systemctl && chmod +x /tmp/stuck/* && PATH=/tmp/stuck:$PATH`
+    expect(await prints(`${stuck} agent install --nix`, 1)).toContain('the agent did not restart')
+    await prints('! grep -s trusted-public-keys /etc/nix/nix.conf')
+  })
+
   it('undoes what Nix trusts even if a helper cannot be stopped, and a refresh does not bring it back', async () => {
     const manifest = '/var/lib/undernet-install/manifest.json'
     const run = `{ "kind": "file", "path": "/etc/x", "part": "run", "how": "whole", "before": null, "ours": [] },`

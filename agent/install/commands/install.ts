@@ -43,9 +43,11 @@ import { runningProgram } from '../program.ts'
 import {
   commandsFor,
   filesOf,
+  hideNixDaemon,
   isHere,
   OTHER_PARTS,
   type OtherPart,
+  RESTART_AGENT,
   refreshedFiles,
   restartPrograms,
 } from '../programs.ts'
@@ -331,15 +333,18 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
   const changed = changedBy(steps)
   const commands = commandsFor(manifest.isUnfinished(part) ? files.wanted.map(({ path }) => path) : changed)
   if (question !== undefined && changed.length === 0) return
+  const addsKey = files.newKey !== undefined && changed.length > 0
+  const shown = addsKey ? [RESTART_AGENT, ...commands] : commands
   const isBrief = part === 'dns' && !options.verbose && changed.length === steps.length
-  if (!isJson) terminal.print(...(isBrief ? [DNS_SUMMARY] : planLines(shownSteps(steps), commands)))
+  if (!isJson) terminal.print(...(isBrief ? [DNS_SUMMARY] : planLines(shownSteps(steps), shown)))
   noteKept(steps, work)
   for (const note of files.notes) terminal.note(note)
   if (question !== undefined && !(await terminal.confirm(question))) return
   work.steps.push(...steps)
-  work.commands.push(...commands)
+  work.commands.push(...shown)
   if (options.dryRun) return
   checkWritable(root, changed)
+  if (addsKey) await hideNixDaemon()
   if (changed.length > 0) manifest.begin(part)
   for (const step of steps) applyChange(step, root, manifest)
   terminal.note(...(await restartPrograms(commands)))

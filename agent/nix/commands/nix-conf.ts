@@ -8,7 +8,8 @@ export function addNixConf(line: CommandLine): void {
   const command = line.command({
     usage: 'nix-conf',
     summary: 'print the nix.conf settings for using this agent as a binary cache',
-    details: 'For the service, `sudo agent install --nix` adds them for you.',
+    details:
+      'For the service, `sudo agent install --nix` adds them for you. To add them by hand, restart the service first, so that its sandbox hides nix-daemon.',
     examples: [
       ['nix-conf', 'print the settings'],
       ["nix-conf | sudo sh -c 'mkdir -p /etc/nix && cat >> /etc/nix/nix.conf'", 'add them by hand'],

@@ -214,9 +214,6 @@ describe("containerd's own file", () => {
 
 describe('commandsFor', () => {
   it('tells only those whose files were changed', () => {
-    expect(commandsFor(['/etc/nix/nix.conf', '/etc/x'])).toEqual([
-      ['systemctl', 'try-restart', 'nix-daemon.service'],
-      ['systemctl', 'try-restart', 'undernet.service'],
-    ])
+    expect(commandsFor(['/etc/nix/nix.conf', '/etc/x'])).toEqual([['systemctl', 'try-restart', 'nix-daemon.service']])
   })
 })
