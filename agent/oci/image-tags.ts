@@ -29,6 +29,7 @@ import { peerIdOf } from '../identity/peer-id.ts'
 import { type Database, transaction } from '../state/database.ts'
 import { ImageIndex, type ImageKey, type ImageRow } from './image-index.ts'
 import { KnownNames } from './known-names.ts'
+import { parsePath } from './names.ts'
 
 /** Renewer renews a tag's record halfway through its lease. */
 export const OCI_TAG_LEASE_MS = 30 * 24 * 3_600_000
@@ -527,13 +528,14 @@ export class ImageTags implements Disposable {
   #apply({ publisher, kind, name, record }: Omit<Change, 'cause'>): void {
     if (kind !== OCI_TAG_KIND) return
     const body = record && bodyOf(record)
-    if (!record || !body) {
+    // With its owner in front, a name can be too long to pull, and would only fill the pages of searches.
+    const repository = body && parsePath(this.#placeOf(publisher, body))
+    if (!record || !body || !repository) {
       this.#index.delete({ publisher, name })
       return
     }
     const peerId = peerIdOf(publisher)
     const words = `${peerId} ${this.#nodes.nameOf(peerId) ?? ''}`
-    const repository = this.#placeOf(publisher, body)
     this.#index.set({ publisher, name, repository, expires: record.expires }, body, words)
     if (body.gone !== true && !body.upstream && this.#isAuthorized(publisher, repository))
       this.#names?.add(repository, publisher)

@@ -34,7 +34,7 @@ export function addSearch(line: CommandLine): void {
     const result = await client.get<SearchResult>('search', { q, limit, network })
     if (isJson) return terminal.json(result)
     const { artifacts, images = [] } = result
-    if (artifacts.length + images.length === 0) return terminal.print(...nothingFound(q))
+    if (artifacts.length + images.length === 0) terminal.print(...nothingFound(q))
     if (artifacts.length > 0) terminal.print(...artifactTable(artifacts, terminal, Date.now()))
     if (artifacts.length > 0 && images.length > 0) terminal.print('')
     if (images.length > 0) terminal.print(...imageTable(images, terminal, Date.now()))

@@ -433,6 +433,14 @@ it('a stranger’s record makes no repository private', () => {
 })
 
 describe('a flood of records', () => {
+  it('whose names are too long to pull takes no place in a search', () => {
+    using party = new Party(2, { isOpen: true })
+    party.at(1).move('nginx', '1', manifest('one'))
+    party.at(1).move(`nginx/${'a'.repeat(200)}`, '1', manifest('two'))
+    party.meet()
+    expect(party.at(0).search('nginx', 10).images).toHaveLength(1)
+  })
+
   it('by a stranger is read a few at a time, and a listing reads 16 referrers of each image', async () => {
     using party = new Party(2, { isOpen: true })
     const [store, tags] = [party.stores[0] as Store, party.at(0)]
