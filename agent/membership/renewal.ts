@@ -61,12 +61,11 @@ type RenewedMembership = {
   readonly network: Uint8Array
   /** This node's certificate. */
   readonly chain: Chain
-  readonly revocations: Pick<Revocations, 'faultOf'>
+  readonly revocations: Pick<Revocations, 'faultOf' | 'labelsNow'>
   readonly rootKey: 'here' | 'exported' | 'absent'
   chainsHeld(): Chain[]
   can(right: 'issue'): unknown
   fault(): Refusal | undefined
-  labelsOf(member: Pick<Member, 'key' | 'labels'>): Member['labels']
   /** Verifies and stores it; false if it is already current. @throws if it is invalid */
   takeChain(chain: Chain): boolean
   onChange(listener: (what: 'revocations' | 'policy' | 'certificate' | 'rights') => void): () => void
@@ -345,8 +344,11 @@ export class Renewal implements AsyncDisposable {
     if (!isLastResort && addsIssuer(chain, membership.chainsHeld(), this.#now())) return 'dependent'
     // Such a delegate may remove labels, and its statement can arrive after the certificate.
     if (chain.delegation.may.includes('revoke')) return undefined
-    const labelsOf = ({ statement }: Chain) => membership.labelsOf({ ...statement, key: own.statement.subject })
-    return hasLabels(labelsOf(chain), labelsOf(own)) ? undefined : 'labels-dropped'
+    const labelsAt = ({ statement: { subject, labels, name } }: Chain, at: number) =>
+      membership.revocations.labelsNow(subject, labels, at, { name })
+    // A label that another delegate's statement gives too would otherwise end with that delegation.
+    const times = [this.#now(), Number.POSITIVE_INFINITY]
+    return times.every((at) => hasLabels(labelsAt(chain, at), labelsAt(own, at))) ? undefined : 'labels-dropped'
   }
 
   #isAnswered(peerId: string): boolean {

@@ -237,6 +237,17 @@ describe("a delegate's certificate", () => {
     expect(await hand({ labels: { role: 'admin', zone: 'a' } })).toBe(true)
   })
 
+  it('may not drop a label that another delegate gives too, since that ends with its delegation', async () => {
+    const { founder, b, hand } = await startDelegate(30)
+    const [other, issued] = [makeKey(), founder.home.clock.now() + 500]
+    const terms = { may: ['issue', 'revoke'], notAfter: issued + DAY } as const
+    const delegation = founder.home.issuer.delegate(founder.net, other.publicKey, terms)
+    const fields = { network: b.net.network, key: b.key.publicKey, labels: { role: 'admin' }, issued }
+    b.net.takeRevocation(issueRevocation({ ...fields, scope: 'labels' }, other, delegation).bytes)
+    await startRenewal(b)
+    await expect(hand({ labels: {} })).rejects.toThrow('labels-dropped')
+  })
+
   it('may not begin so late that members with slower clocks would refuse it', async () => {
     const { b, hand } = await startDelegate(30)
     await startRenewal(b)
