@@ -320,7 +320,7 @@ const delegation = delegatedRights.extend({
   peerId,
   name: z.string().nullable(),
   /** Members it admitted earlier but could not admit under this delegation. They remain members. */
-  beyond: z.array(named),
+  beyond: z.array(named.extend({ labels })),
 })
 export type DelegationView = z.infer<typeof delegation>
 

@@ -18,7 +18,7 @@ import { EXPORT_LENGTH_MAX, openRoot, sealRoot } from '../../identity/sealed-roo
 import { printable } from '../../printable.ts'
 import type { DelegationPlan, DelegationView, ExportedRoot, NetworkDetail, Right } from '../api.ts'
 import { limitsText, previewLines, rightsText } from './delegation.ts'
-import { collect, readLabelLists, readNamePattern, withCommas } from './labels.ts'
+import { collect, labelsText, readLabelLists, readNamePattern, withCommas } from './labels.ts'
 import { endingOf } from './lifetime.ts'
 import { nameText } from './member.ts'
 import { furtherNetworkNotice, networkNamed, networkPath } from './network-named.ts'
@@ -252,7 +252,9 @@ function addDelegate(line: CommandLine, parent: Command): void {
       )
     const [first] = made.beyond
     if (first === undefined) return
-    const names = made.beyond.map(({ name }) => printable(name)).join(', ')
+    const names = made.beyond
+      .map(({ name, labels }) => `${printable(name)} (${labelsText(labels, 'no labels')})`)
+      .join(', ')
     if (!made.may.includes('issue'))
       return terminal.print(
         `  These keep the labels in their certificates from it: ${names}.`,

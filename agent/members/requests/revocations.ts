@@ -78,7 +78,7 @@ export class RevocationRequests {
       peerId,
       name,
       ...rightsView(delegation),
-      beyond: beyond.map((one) => this.#views.named(membership, one)),
+      beyond: beyond.map((one) => ({ ...this.#views.named(membership, one), labels: membership.labelsOf(one) })),
     }
   }
 
