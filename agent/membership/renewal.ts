@@ -11,7 +11,7 @@ import { peerIdFromString } from '@libp2p/peer-id'
 import { WireError } from '../../protocols/error.ts'
 import { Frames } from '../../protocols/frame.ts'
 import { setLatest } from '../../protocols/latest.ts'
-import { type Chain, isOutOfTime, type Member, type Refusal } from '../../protocols/membership/certificate.ts'
+import { type Chain, isOutOfTime, type Refusal } from '../../protocols/membership/certificate.ts'
 import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import {
   addsIssuer,
