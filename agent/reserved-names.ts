@@ -21,6 +21,7 @@ const METADATA_HOSTS = [
   'metadata.platformequinix.com',
   'api.metadata.cloud.ibm.com',
 ]
+const METADATA_NAMES = [...METADATA_HOSTS, 'metadata.google.internal', 'instance-data.ec2.internal']
 const RESERVED_DOMAINS = [...METADATA_HOSTS, ...[...RESERVED_NETWORK_NAMES].map((one) => `${one}.internal`)]
 
 /**
@@ -30,4 +31,8 @@ const RESERVED_DOMAINS = [...METADATA_HOSTS, ...[...RESERVED_NETWORK_NAMES].map(
 export function isReservedHost(host: string, network: string): boolean {
   const name = `.${host.toLowerCase()}.`
   return name.includes(`.${network}.internal.`) || RESERVED_DOMAINS.some((one) => name.includes(`.${one}.`))
+}
+
+export function isMetadataName(host: string): boolean {
+  return METADATA_NAMES.includes(host.toLowerCase().replace(/\.$/, ''))
 }

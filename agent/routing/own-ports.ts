@@ -2,11 +2,13 @@
  * The agent's own ports, including forwards and the addresses of names, must never back a service. Tunnelled connections come from the agent's own
  * user, so a member with a grant for such a service could push images or use other services with this node's identity.
  */
+
 import { BlockList, isIP, SocketAddress } from 'node:net'
 import { networkInterfaces } from 'node:os'
 import { readTable } from '../bound-sockets.ts'
 import { isMetadata } from '../cloud-metadata.ts'
 import { pinnedHost } from '../loopback-names.ts'
+import { isMetadataName } from '../reserved-names.ts'
 
 /** In fib_trie: an IPv4 address, and below it a line for each of its routes. */
 const LEAF_PATTERN = /\|-- (\S+)\n((?: +\/.*\n)+)/g
@@ -49,7 +51,7 @@ export function ownPortReason({ host, port }: Place): string {
 /** A cloud's metadata must not back a service either: it hands out this machine's credentials. */
 export function metadataReason({ host }: Place): string | undefined {
   const address = addressOf(host)
-  return isIP(address) !== 0 && isMetadata(address)
+  return (isIP(address) === 0 ? isMetadataName(address) : isMetadata(address))
     ? `${address} is reserved for a cloud's metadata service`
     : undefined
 }

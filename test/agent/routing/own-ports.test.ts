@@ -2,7 +2,7 @@
 import { execFileSync } from 'node:child_process'
 import { networkInterfaces } from 'node:os'
 import { expect, it } from 'vitest'
-import { isOwnPort, reaches } from '../../../agent/routing/own-ports.ts'
+import { isOwnPort, metadataReason, reaches } from '../../../agent/routing/own-ports.ts'
 import { needs } from '../../needs.ts'
 
 const OWN = [7478, undefined]
@@ -48,4 +48,9 @@ it('of a forward are own only at its address', () => {
   const reaching = (bound: string) => hosts.filter((host) => reaches({ host, port: 80 }, { host: bound, port: 80 }))
   expect(reaching('127.0.0.1')).toEqual(hosts.slice(0, 4))
   for (const any of ['::', '0::0', '::ffff:0.0.0.0']) expect(reaching(any)).toEqual(hosts.slice(0, 5))
+})
+
+it('knows a metadata service by its name, which may not resolve yet', () => {
+  expect(metadataReason({ host: 'Metadata.google.internal.', port: 80 })).toContain('metadata service')
+  expect(metadataReason({ host: 'host.docker.internal', port: 80 })).toBeUndefined()
 })
