@@ -45,9 +45,13 @@ uncover() {
   for top; do fuse_mounts "$top" ''; done | detach
 }
 
-# A purge frees the uid that owns the files on such a disk.
+# A purge frees the uid that owns the files on such a disk, or behind a link.
 refuse_disks() {
   for top; do
+    if [ -L "$top" ]; then
+      echo "$top is a link to $(readlink "$top"). Delete the agent's files there, or the next new account may own them. Then delete the link." >&2
+      return 1
+    fi
     disks=$(awk -v top="$(realpath -m "$(dirname "$top")")/$(basename "$top")" '
       index($5 "/", top "/") == 1 && !(/ - fuse[. ]/ && $NF ~ /,user_id=[1-9]/) { printf " %s", $5 }' /proc/self/mountinfo 2>/dev/null)
     [ -n "$disks" ] || continue
@@ -103,7 +107,7 @@ export async function uncover(run: Run, paths: readonly string[]): Promise<void>
   await run(['/bin/sh', '-c', `${PAST_FUSE}\nuncover "$@"`, 'sh', ...paths])
 }
 
-/** @throws {AgentError} `taken` if root has mounted something on or below one of these directories */
+/** @throws {AgentError} `taken` if root has mounted something on or below one of these directories, or replaced one with a link */
 export async function refuseDisks(run: Run, paths: readonly string[]): Promise<void> {
   const { status, output } = await run(['/bin/sh', '-c', `${PAST_FUSE}\nrefuse_disks "$@"`, 'sh', ...paths])
   if (status !== 0)

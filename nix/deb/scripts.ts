@@ -176,6 +176,7 @@ elif [ "$1" = purge ]; then
   record="\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}-install"
   if grep -qs '"${RUN_USER}"' "$record/manifest.json"; then
     [ -n "\${DPKG_ROOT:-}" ] || end_account ${RUN_USER}
+    refuse_disks "\${DPKG_ROOT:-}${RUN_HOME}"
     remove_trees "\${DPKG_ROOT:-}${RUN_HOME}"
     # Until the home was gone, mail could start a program through its .forward.
     [ -n "\${DPKG_ROOT:-}" ] || end_account ${RUN_USER}

@@ -117,10 +117,11 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
       root,
       undoing.map(({ entry }) => entry.path),
     )
+    const homes = podman ? [...state, RUN_HOME] : state
     if (isPurge)
       await refuseDisks(
         runCommand,
-        state.map((path) => root.at(path)),
+        homes.map((path) => root.at(path)),
       )
     const lost = [
       ...(state.length > 0 ? [`this node’s identity, networks, root keys and content (${state.join(', ')})`] : []),

@@ -51,6 +51,12 @@ refuse_disks /var/home && echo accepted; refuse_disks /var/home /var/big 2>&1 | 
     expect(left.slice(0, 3)).toEqual(['accepted', 'at', '/var/big/blobs'])
   })
 
+  it('nor does a link inside, as one in the place of the directory does', () => {
+    const left = after(`mkdir -p home big; ln -s /var/big home/link; ln -s /var/big moved
+refuse_disks /var/home && echo accepted; refuse_disks /var/moved 2>&1 | grep -o 'to /[^.]*'`)
+    expect(left.slice(0, 3)).toEqual(['accepted', 'to', '/var/big'])
+  })
+
   it('cannot lead root to another mount through a link that is swapped in', () => {
     const left = after(`mkdir -p lib; mount -t tmpfs tmpfs lib; mkdir -p lib/home/d/lib
 fuse 3 /var/lib/home/d/lib
