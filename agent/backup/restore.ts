@@ -136,7 +136,7 @@ export function undoUpgrade(
   now = () => new Date(),
 ): { databases: string[]; replaced: string; ended?: EndedTokens } {
   using state = StateDirectory.open(directory)
-  const copies = databaseFiles(directory, COPY_SUFFIX)
+  const copies = databaseFiles(directory, `.db${COPY_SUFFIX}`)
   if (copies.length === 0)
     throw new AgentError('not-found', `there is no copy from before an upgrade in ${directory}`, {
       next: 'Copies are kept for a month. Install the newer agent again, or restore a backup.',

@@ -52,7 +52,7 @@ export function addConfig(line: CommandLine): void {
       `${key.padEnd(KEY_WIDTH)}  ${value.padEnd(VALUE_WIDTH)}  ${from}`
     if (terminal.columns !== undefined) terminal.print(...table(columns, rows, terminal.columns))
     else terminal.print(...[columns.map(({ title }) => title), ...rows].map((row) => piped(row.map(printable))))
-    terminal.note('', view.file === null ? 'No configuration file was read.' : `Read from ${view.file}.`)
+    terminal.note('', view.file === null ? 'No configuration file was read.' : `Read from ${printable(view.file)}.`)
   })
   addReload(line, parent)
 }
