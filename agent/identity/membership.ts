@@ -86,6 +86,8 @@ export type MembershipOptions = {
   /** This node's key. */
   readonly key: StatementSigner
   readonly root: { signer(): StatementSigner | undefined; isExported(): boolean }
+  /** Whether the key is that of an inviter that has yet to send its statements. */
+  readonly isAwaited: (key: Uint8Array) => boolean
   readonly rows: Pick<NetworkRows, 'setChain' | 'statements' | 'putStatement' | 'dropStatement' | 'together'>
   readonly now: () => number
   readonly log: Log
@@ -288,6 +290,9 @@ export class Membership {
 
   /** Evaluates the policy with both members' current labels. All of the agent's policy checks go through here. */
   decide(from: Judged, to: Judged, verb: string): Decision {
+    // It may be revoked, and can keep this node from hearing that for as long as it likes.
+    if (this.#options.isAwaited(from.key))
+      return { allowed: false, missing: 'the inviting node has not sent the network’s revocations yet' }
     return decide(this.policy?.statement, this.subjectOf(from), this.subjectOf(to), verb)
   }
 
@@ -499,8 +504,8 @@ export class Membership {
     this.checkExpiry()
   }
 
-  /** Call after importing, exporting or removing the root key. */
-  rootChanged(): void {
+  /** Call after importing, exporting or removing the root key, and when `isAwaited` changes. */
+  rightsChanged(): void {
     this.#notify('rights')
   }
 

@@ -232,7 +232,8 @@ export class Networks {
   }
 
   /**
-   * The peer id of the inviter, until it has sent its statements. A new machine knows no revocation, so no other peer counts as a member meanwhile.
+   * The peer id of the inviter, until it has sent its statements. A new machine knows no revocation, so no other peer counts as a member meanwhile,
+   * and the inviter has no grants.
    */
   awaited(id: string): string | undefined {
     return this.#awaited.get(id)
@@ -251,6 +252,7 @@ export class Networks {
     } catch (error) {
       this.#log.warn({ network: id, reason: reasonOf(error) }, 'join.save_failed')
     }
+    this.#all.get(id)?.rightsChanged()
   }
 
   /**
@@ -316,7 +318,7 @@ export class Networks {
     const text = formatRoot({ id: membership.id, name, secret, rootKey })
     this.#rows.setRootExported(membership.id, this.now())
     this.#exported.add(membership.id)
-    membership.rootChanged()
+    membership.rightsChanged()
     return text
   }
 
@@ -363,7 +365,7 @@ export class Networks {
     this.#roots.remove(membership.id)
     this.#exported.delete(membership.id)
     this.#rows.setRootExported(membership.id, undefined)
-    membership.rootChanged()
+    membership.rightsChanged()
   }
 
   toJSON(): Membership[] {
@@ -379,10 +381,11 @@ export class Networks {
   /** Anyone who knows the secret can send one in a hello, so what a revoked key signed must come through a member. */
   #hear(id: string, revocation: Uint8Array, peer: Uint8Array): boolean {
     const membership = this.#all.get(id)
-    if (membership === undefined || this.isHeldBack(membership.network, peerIdOf(peer))) return false
+    if (membership === undefined) return false
     try {
       const { revocations, network } = membership
       const heard = decodeRevocation(revocation, network)
+      if (heard.delegation !== undefined && this.isHeldBack(network, peerIdOf(peer))) return false
       const isFromOutside = heard.delegation !== undefined && revocations.isRevoked(heard.statement.issuer)
       if (!revocations.noteIfVoid(heard, peer) && !isFromOutside) membership.takeRevocation(revocation)
       return true
@@ -412,9 +415,11 @@ export class Networks {
           next: `One of the two nodes was given a false secret. Leave the network and rejoin with a token from someone you trust.`,
         },
       )
+    const { network, revocations } = present
+    const verdict = judgeChain(chain, { network, subject: this.key.publicKey, now: this.now(), revocations })
     // A machine that was no longer a member may have missed any number of revocations.
     const isBehind = this.#awaited.has(present.id) || present.fault() !== undefined
-    if (isBehind && inviter !== undefined) {
+    if (isBehind && inviter !== undefined && 'member' in verdict) {
       this.#rows.setAwaited(present.id, inviter)
       this.#awaited.set(present.id, inviter)
     }
@@ -430,7 +435,7 @@ export class Networks {
     this.#roots.put(id, rootKey)
     this.#rows.setRootExported(id, this.now())
     this.#exported.add(id)
-    membership.rootChanged()
+    membership.rightsChanged()
   }
 
   #enter(row: Kept): Membership {
@@ -450,6 +455,7 @@ export class Networks {
       chain,
       key: this.key,
       root: { signer: () => this.#roots.signer(id), isExported: () => this.#exported.has(id) },
+      isAwaited: (key) => this.#awaited.has(id) && this.#awaited.get(id) === peerIdOf(key),
       rows: this.#rows,
       now: this.now,
       log: this.#log,

@@ -99,7 +99,11 @@ export class AdmissionControl implements Disposable {
     for (const { revocations } of this.networks.list()) this.#noteNew(revocations)
     this.networks.onChange(({ id, what }) => {
       const membership = this.networks.get(id)
-      if (membership !== undefined) this.#auditChange(membership, what)
+      if (membership === undefined) return
+      this.#auditChange(membership, what)
+      const inviter = publisherOf(this.networks.awaited(id) ?? '')
+      // It can send nothing now, so the wait would never end.
+      if (inviter && membership.revocations.isRevoked(inviter)) this.noteCompared(id, peerIdOf(inviter))
     })
   }
 

@@ -1,12 +1,15 @@
 /** Networks of a node: made, joined, left, kept across restarts; and what is never shown. */
+
 import { readdirSync, readFileSync, renameSync, statSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { inspect } from 'node:util'
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import type { NetworkChange } from '../../../agent/identity/networks.ts'
+import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { issueCertificate } from '../../../protocols/membership/certificate.ts'
+import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { OPEN_NETWORK } from '../../../protocols/records/record.ts'
 import { converse } from '../../protocols/hello/conversation.ts'
 import { makeKey, TestNetwork } from '../../protocols/membership/people.ts'
@@ -214,9 +217,17 @@ describe('joining', () => {
     join('first')
     guest = guest.restart()
     expect(heldBack()).toEqual(['second'])
-    const { bytes } = issuer.revoke(net, { key: makeKey().publicKey, scope: 'member' })
-    const hears = () => guest.networks.party(() => false).hear(net.network, bytes, makeKey().publicKey)
-    expect(hears()).toBe(false)
+    const delegate = makeKey()
+    const delegation = issuer.delegate(net, delegate.publicKey, { may: ['revoke'], notAfter: NOW + DAY })
+    const revoked = { key: makeKey().publicKey, scope: 'member' } as const
+    const byDelegate = issueRevocation(
+      { ...revoked, network: net.network, issued: delegation.issued },
+      delegate,
+      delegation,
+    )
+    const hears = ({ bytes } = byDelegate) =>
+      guest.networks.party(() => false).hear(net.network, bytes, makeKey().publicKey)
+    expect([hears(), hears(issuer.revoke(net, revoked))]).toEqual([false, true])
     join('second')
     expect(heldBack()).toEqual(['first'])
 
@@ -224,6 +235,23 @@ describe('joining', () => {
     guest = guest.restart()
     join('first')
     expect([heldBack(), hears()]).toEqual([[], true])
+  })
+
+  it('grants its inviter nothing while it waits, and does not wait for one whose certificate it refused', () => {
+    const [{ net, issuer, key }, guest] = [makeFounder(), makeHome()]
+    const chain = issuer.issue(net, { subject: guest.key.publicKey, name: 'web', labels: {} })
+    const join = () =>
+      guest.networks.join({ network: net.network, name: 'lab', secret: net.secret, chain }, peerIdOf(key.publicKey))
+    const joined = join()
+    for (const { bytes } of net.policies()) joined.takePolicy(bytes)
+    const inviter = net.self
+    expect(joined.allows(inviter, 'content:fetch')).toBe(false)
+    guest.networks.stopAwaiting(net.id)
+    expect(joined.allows(inviter, 'content:fetch')).toBe(true)
+
+    joined.takeRevocation(issuer.revoke(net, { key: guest.key.publicKey, scope: 'member' }).bytes)
+    expect(join).toThrow('cannot be joined')
+    expect(guest.restart().networks.awaited(net.id)).toBeUndefined()
   })
 
   it.each(['expired', 'ended with its issuer'])(
