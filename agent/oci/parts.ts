@@ -108,6 +108,7 @@ export class Parts {
   }
 
   drop({ space, path }: Place, digests: readonly OciDigest[]): void {
+    if (digests.length === 0) return
     this.#noted.delete(space)
     transaction(this.#db, () => {
       for (const digest of digests) this.#sql.drop.run(space, path, digest)
