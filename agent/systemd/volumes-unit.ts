@@ -31,7 +31,7 @@ export const DRIVER_CONF = {
  */
 export const UDEV_RULE = {
   path: 'udev/rules.d/59-undernet-volumes.rules',
-  text: `SUBSYSTEM=="block", KERNEL=="loop*", ATTR{loop/backing_file}=="*/${'?'.repeat(32)}.img", ENV{UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG}="1", ENV{UDISKS_IGNORE}="1"\n`,
+  text: `SUBSYSTEM=="block", KERNEL=="loop*", ATTR{loop/backing_file}=="*/${'?'.repeat(32)}.img*", ENV{UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG}="1", ENV{UDISKS_IGNORE}="1"\n`,
 }
 
 export function volumesSocketUnit(): string[] {

@@ -2,7 +2,7 @@
  * The directory of image files, and the room on its disk. Images are fully allocated, because btrfs turns read-only when a write to its device
  * fails. An image gets its name only when it is complete.
  */
-import { chmod, open, readdir, rename, rm, stat, statfs, truncate } from 'node:fs/promises'
+import { chmod, open, readdir, readFile, rename, rm, stat, statfs, truncate } from 'node:fs/promises'
 import { join } from 'node:path'
 import { AgentError } from '../../error.ts'
 import { Turns } from '../../turns.ts'
@@ -56,7 +56,8 @@ export class ImageFiles {
     }
     const { bavail, blocks, bsize } = await statfs(this.#directory)
     const spareBytes = Math.min(Math.max(blocks * bsize * SPARE.share, SPARE.bytesMin), SPARE.bytesMax) + TAIL_BYTES
-    return { freeBytes: images.length < IMAGES_MAX ? Math.max(0, Math.floor(bavail * bsize - spareBytes)) : 0, images }
+    const count = images.length + (await countDeleted())
+    return { freeBytes: count < IMAGES_MAX ? Math.max(0, Math.floor(bavail * bsize - spareBytes)) : 0, images }
   }
 
   create(id: string, sizeBytes: number): Promise<void> {
@@ -112,4 +113,12 @@ export class ImageFiles {
     await using directory = await open(this.#directory)
     await directory.sync()
   }
+}
+
+/** Removed images that still have their loop device, because a process keeps the volume mounted in a namespace of its own. */
+async function countDeleted(): Promise<number> {
+  const devices = (await readdir('/sys/block').catch(ignoring('ENOENT'))) ?? []
+  const fileOf = (device: string) => readFile(`/sys/block/${device}/loop/backing_file`, 'utf8').catch(() => '')
+  const files = await Promise.all(devices.map(fileOf))
+  return files.filter((file) => /\/[0-9a-f]{32}\.img \(deleted\)\n$/.test(file)).length
 }
