@@ -27,7 +27,8 @@ export const DRIVER_CONF = {
 
 /**
  * Keeps udev from probing the loop devices of images. Files in a volume decide most of their bytes, and could pass for a RAID member or another
- * disk's UUID. The number puts it before the rules that probe. The path is below /etc.
+ * disk's UUID. The number puts it before the rules that probe. A device can outlive its file, whose name then ends in ` (deleted)`.
+ * The path is below /etc.
  */
 export const UDEV_RULE = {
   path: 'udev/rules.d/59-undernet-volumes.rules',
