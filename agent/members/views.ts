@@ -295,9 +295,9 @@ export class MembershipViews {
   }
 
   /** The labels of each certificate that `judge` accepts. A member whose certificate ends returns to the one from this node. */
-  #labelsIn(judge: Membership, { key, chain: used }: Known): Known['labels'][] {
+  #labelsIn(judge: Membership, { key, chain: used, others = [] }: Known): Known['labels'][] {
     const { issuer } = this.#parts
-    return [used, issuer.certified(judge, key)?.chain ?? []]
+    return [used, issuer.certified(judge, key)?.chain ?? [], others.map(({ chain }) => chain)]
       .flat()
       .filter((chain) => judge.revocations.faultOf({ key, chain }) === undefined)
       .map(({ statement }) =>

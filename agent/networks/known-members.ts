@@ -30,7 +30,7 @@ export type Known = Member & {
   readonly hasRootKey?: boolean
   /** The name in an older certificate that it is using too. Its issuer chose that one's date. */
   readonly alsoCalled?: string | undefined
-  /** Its other known certificates, any of which it may present. */
+  /** Its known certificates, any of which it may present. The newest is omitted if it has this name and these labels. */
   readonly others?: readonly Member[]
 }
 
@@ -88,12 +88,14 @@ export class KnownMembers {
     const isRenamed = certified !== undefined && certified.name !== newest.name && isFormer(newest.name)
     const name = isRenamed ? certified.name : newest.name
     const alsoCalled = used.find((one) => one.name !== name && !isFormer(one.name))?.name
+    // Only so many labels count, so those of older certificates could hide the newest one's.
+    const isAltered = isRenamed || Object.keys(labels).length > Object.keys(newest.labels).length
     return {
       ...newest,
       name,
       alsoCalled,
       // Under their own names, by which the policy judges them.
-      others: all.filter(({ chain }) => isRenamed || !sameBytes(chain.statement.id, newest.chain.statement.id)),
+      others: all.filter(({ chain }) => isAltered || !sameBytes(chain.statement.id, newest.chain.statement.id)),
       labels,
       issues: announced?.issues ?? false,
       hasRootKey: announced?.hasRootKey ?? false,

@@ -63,7 +63,7 @@ export class RevocationRequests {
     const { delegation, stay } = this.#delegate(membership, member, request)
     const limits = request.may.includes('issue') ? delegation : { labels: {} }
     const beyond = [
-      ...stay.map(asCertified),
+      ...stay.map((one) => ({ ...asCertified(one), labels: one.chain.statement.labels })),
       ...(ownIfLetIn(membership, member.key).length > 0 ? [membership.self] : []),
     ].filter((one) => excessIn({ name: one.name, labels: membership.labelsOf(one) }, limits))
     audit.append({

@@ -716,6 +716,19 @@ it.each([false, true])(
   },
 )
 
+it('the many labels of an older certificate hide none of the one in use', async () => {
+  const { founder, clock, requests, admit } = makeNetwork()
+  const subject = makeKey().publicKey
+  const labels = Object.fromEntries(Array.from({ length: 15 }, (_, nth) => [`t${nth}`, 'x']))
+  founder.issuer.issue(founder.net, { subject, name: 'mallory', labels })
+  await requests.members.label('mallory', { labels: { zone: 'a' } })
+  clock.at += 1_000
+  admit('mallory', { role: 'admin' }, subject)
+  expect(requests.members.member('mallory').variants).toMatchObject([{ labels: { role: 'admin' } }])
+  const { beyond } = requests.revocations.delegate('lab', { member: 'gate', may: [], days: 9 })
+  expect(beyond.map((one) => one.labels)).toEqual([{ role: 'admin', zone: 'a' }])
+})
+
 it('a narrower delegation ends the delegate’s own labels that it could no longer assign, also where it was not admitted', async () => {
   const { founder, gate, clock, requests, admit } = makeNetwork()
   const key = gate.key.publicKey
