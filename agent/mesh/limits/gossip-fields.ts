@@ -10,6 +10,9 @@ const FIELDS_MAX = 40_000
 const FIELDS_FREE = 64
 const BYTES_PER_FIELD_MIN = 16
 
+/** Subscriptions, grafts and prunes in one RPC, each. The library handles a list without yielding. */
+const TOPICS_MAX = 256
+
 const TOPIC = { bytesMax: 256 }
 const SUBSCRIPTION: Shape = { 1: VARINT, 2: TOPIC }
 /** Author, data, sequence number, topic, Ed25519 signature, key. */
@@ -18,12 +21,12 @@ const MESSAGE: Shape = { 1: ID, 2: BYTES, 3: { bytesMax: 8 }, 4: TOPIC, 5: { byt
 const CONTROL: Shape = {
   1: { shape: { 1: TOPIC, 2: ID } },
   2: { shape: { 1: ID } },
-  3: { shape: { 1: TOPIC } },
-  4: { shape: { 1: TOPIC, 2: { shape: { 1: ID, 2: SIGNED_PEER_RECORD } }, 3: VARINT } },
+  3: { shape: { 1: TOPIC }, countMax: TOPICS_MAX },
+  4: { shape: { 1: TOPIC, 2: { shape: { 1: ID, 2: SIGNED_PEER_RECORD } }, 3: VARINT }, countMax: TOPICS_MAX },
   // The library keeps thousands of these ids for each peer.
   5: { shape: { 1: { bytesMax: 64 } } },
 }
-const RPC: Shape = { 1: { shape: SUBSCRIPTION }, 2: { shape: MESSAGE }, 3: { shape: CONTROL } }
+const RPC: Shape = { 1: { shape: SUBSCRIPTION, countMax: TOPICS_MAX }, 2: { shape: MESSAGE }, 3: { shape: CONTROL } }
 
 /** @throws {RangeError} when the RPC is malformed or exceeds a limit */
 export function checkRpc(bytes: Uint8Array): void {

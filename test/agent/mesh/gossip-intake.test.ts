@@ -65,6 +65,7 @@ test('an RPC may hold a full list of ids, but not many lists, nor hide them behi
 
 test.each([
   ['claims a message of a gigabyte', [0x80, 0x80, 0x80, 0x80, 0x04, ...times(1_000, [0])]],
+  ['sends a thousand grafts', sized(field(3, times(1_000, field(3, field(1, times(64, [97]))))))],
   ['sends thousands of empty ids', sized(field(3, times(4, ihave(4_000, 0))))],
 ])('a stream that %s is reset, and the rest of the connection stays', async (_what, bytes) => {
   const [a, b] = [await startHost(), await startHost()]
@@ -95,7 +96,7 @@ test('an unfinished RPC is not kept once its stream is reset', async () => {
 test('the numbers of unknown fields do not change what checking them costs', () => {
   const costMs = (numbers: number[]) => {
     const unknown = numbers.flatMap((number) => [...varint(number * 8), 0])
-    const rpc = Uint8Array.from([...times(8_000, field(1, unknown)), ...field(15, times(600_000, [0]))])
+    const rpc = Uint8Array.from([...times(8_000, field(2, unknown)), ...field(15, times(600_000, [0]))])
     const once = () => {
       const elapsedMs = stopwatch()
       checkRpc(rpc)
@@ -103,7 +104,7 @@ test('the numbers of unknown fields do not change what checking them costs', () 
     }
     return Math.min(once(), once(), once(), once(), once())
   }
-  expect(costMs([1_023, 2_570, 4_890])).toBeLessThan(5 * costMs([4, 5, 6]) + 5)
+  expect(costMs([1_023, 2_570, 4_890])).toBeLessThan(5 * costMs([7, 8, 9]) + 5)
 })
 
 test("even a stranger's first RPC waits for its turn, since a reset delivers it outside any", async () => {
