@@ -242,5 +242,5 @@ function quoted(word: string): string {
 
 /** Text without case or accents, for comparing. Marks are removed first, since normalising sorts them in quadratic time. */
 function folded(text: string): string {
-  return text.replace(/\p{M}/gu, '').normalize('NFKD').replace(/\p{M}/gu, '').toUpperCase()
+  return text.replace(/\p{M}/gu, '').normalize('NFKD').replace(/\p{M}/gu, '').toLowerCase().toUpperCase()
 }
