@@ -151,6 +151,8 @@ describe('services by their names', () => {
       using held = new DisposableStack()
       let [arrived, refused] = [0, 0]
       web.on('connection', () => arrived++)
+      // On a slow machine, it would close the first connections before the last have arrived.
+      Object.assign(web, { headersTimeout: 0, requestTimeout: 0 })
       // More than the member accepts, and fewer than the name's own limit.
       for (let batch = 0; batch < TUNNELS_PER_PEER_MAX / 128; batch++) {
         for (const socket of await Promise.all(Array.from({ length: 128 }, () => connectAs(NOBODY, place)))) {
