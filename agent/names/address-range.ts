@@ -4,7 +4,7 @@
  * Agents on one machine must not share a range, so each claims its own by listening on the first address while it runs. Unless configured, the range
  * is derived from the peer id. If that one is taken, the agent picks the next free one and remembers it.
  *
- * Any user can listen there, so another user's claim is only a hint: with no range free, the agent uses such a range unclaimed. Its listeners are
+ * Any user can listen there, so another user's claim is only a hint: the agent uses such a range unclaimed if it had it before, or if none is free. Its listeners are
  * exclusive, and a name whose port is taken gets no address.
  */
 import { createHash } from 'node:crypto'
@@ -43,26 +43,27 @@ export class ClaimedRange implements AsyncDisposable {
    */
   static async claim(db: Database, peerId: string, given: AddressRange | undefined): Promise<ClaimedRange> {
     migrate(db, 'address-range', STEPS)
-    const ranges = given === undefined ? candidates(db, peerId) : [given]
+    const row = db.prepare('SELECT base FROM address_range').get() as { base: number } | undefined
+    const previous: AddressRange[] = row === undefined ? [] : [{ base: row.base, bits: 16 }]
+    const ranges = given === undefined ? [...previous, ...candidates(peerId)] : [given]
     const use = (range: AddressRange, claim?: Server) => {
       if (given === undefined)
         db.prepare('INSERT OR REPLACE INTO address_range (id, base) VALUES (1, ?)').run(range.base)
       return new ClaimedRange(range, claim)
     }
-    const taken: AddressRange[] = []
+    let shared: AddressRange | undefined
     let reason = ''
     for (const range of ranges) {
       try {
         return use(range, await listen(textOf(range.base + 1)))
       } catch (error) {
-        if ((error as NodeJS.ErrnoException).code === 'EADDRINUSE') taken.push(range)
         reason = reasonOf(error)
+        if ((error as NodeJS.ErrnoException).code !== 'EADDRINUSE' || isClaimedByThisUser(range)) continue
+        // Programs have cached its addresses.
+        if (previous.includes(range)) return use(range)
+        shared ??= range
       }
     }
-    const own = boundSockets('tcp', CLAIM_PORT).filter(({ uid }) => uid === process.geteuid?.())
-    const shared = taken.find(
-      ({ base }) => !own.some((socket) => isBoundTo(socket, { host: textOf(base + 1), port: CLAIM_PORT })),
-    )
     if (shared !== undefined) return use(shared)
     const what = given === undefined ? 'no range of loopback addresses is free' : `${showRange(given)} is not free`
     throw new AgentError('taken', `${what} for service names: ${reason}`, {
@@ -81,12 +82,17 @@ export function isClaimed(db: Database): boolean {
   return db.prepare('SELECT 1 FROM address_range').get() !== undefined
 }
 
-/** The previous range first, then all ranges, starting with the one derived from the peer id. */
-function candidates(db: Database, peerId: string): AddressRange[] {
-  const row = db.prepare('SELECT base FROM address_range').get() as { base: number } | undefined
+/** All ranges, starting with the one derived from the peer id. */
+function candidates(peerId: string): AddressRange[] {
   const first = createHash('sha256').update(peerId).digest().readUInt16BE(0)
-  const derived = Array.from({ length: RANGES }, (_, nth) => rangeOf(FIRST_OCTET + ((first + nth) % RANGES)))
-  return row === undefined ? derived : [{ base: row.base, bits: 16 }, ...derived]
+  return Array.from({ length: RANGES }, (_, nth) => rangeOf(FIRST_OCTET + ((first + nth) % RANGES)))
+}
+
+function isClaimedByThisUser({ base }: AddressRange): boolean {
+  const place = { host: textOf(base + 1), port: CLAIM_PORT }
+  return boundSockets('tcp', CLAIM_PORT).some(
+    (socket) => socket.uid === process.geteuid?.() && isBoundTo(socket, place),
+  )
 }
 
 function rangeOf(octet: number): AddressRange {

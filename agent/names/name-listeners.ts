@@ -5,7 +5,8 @@
  * binds to 0.0.0.0 on its port fail, so members must not be able to occupy local ports merely by offering a service, or many ports by moving one
  * around. If this node offers the service itself on the same port, the name resolves to the application's own address, because a listener would keep
  * the application from starting. A local web app gets a second address for port 80; clients try it when the first refuses them. While
- * the app listens on 127.0.0.1 alone, the agent holds the app's port at the second address too, since any user could take it there.
+ * the app listens on 127.0.0.1 alone, the agent holds the app's port at the second address too, since any user could take it there. If other members
+ * offer the name on other ports, it resolves to that second address only: at the app's own, any user could take those ports.
  *
  * Programs cache addresses, so a listener whose offer is withdrawn or moves stays and refuses connections: any user could take its place otherwise.
  * It gives way only to an application on this machine that offers the name on that port.
@@ -149,7 +150,7 @@ export class NameListeners implements AsyncDisposable {
     if (resolved === undefined) return undefined
     const own = this.#ownPlace(resolved)
     const name = serviceName(resolved)
-    if (own === undefined) return await this.#hold(name, resolved)
+    if (own === undefined || this.#hasOtherPorts(resolved)) return await this.#hold(name, resolved)
     const web = this.#needsListeners(name, resolved) ? await this.#hold(name, resolved) : undefined
     const isListening = web !== undefined && 'address' in web && this.#entries.get(name)?.listeners.has(HTTP_KEY)
     return { address: own.address, ...(isListening && { webAddress: web.address }) }
@@ -182,7 +183,8 @@ export class NameListeners implements AsyncDisposable {
       await entry.retry
     }
     // If another program holds the port, the address would lead to that program.
-    const fault = entry.faults.find(({ code }) => code === 'used' || entry.listeners.size === entry.refusing.size)
+    const isDeaf = entry.app === undefined && entry.listeners.size === entry.refusing.size
+    const fault = entry.faults.find(({ code }) => code === 'used' || isDeaf)
     return fault === undefined ? { address: entry.address } : { fault: fault.reason }
   }
 
@@ -198,7 +200,7 @@ export class NameListeners implements AsyncDisposable {
   /** Clients try a local web app's own address first, where another server may have port 80. */
   #shadowed(name: string): Fault[] {
     const resolved = this.#resolve(name)
-    const host = resolved && this.#ownPlace(resolved)?.address
+    const host = resolved && !this.#hasOtherPorts(resolved) ? this.#ownPlace(resolved)?.address : undefined
     if (host === undefined || !hasListener({ host, port: HTTP_PORT })) return []
     const reason = `http://${name}/ leads to another program, which listens on ${host}:${HTTP_PORT}`
     return [{ port: HTTP_PORT, code: 'failed', reason }]
@@ -249,9 +251,16 @@ export class NameListeners implements AsyncDisposable {
     return undefined
   }
 
+  /** Whether a local TCP app shares its name with instances on other ports. A UDP app on all addresses would reply from the wrong one. */
+  #hasOtherPorts({ instances }: Resolved): boolean {
+    const own = instances.find(({ peerId, proto }) => peerId === this.#init.self && proto !== 'udp')
+    return own !== undefined && instances.some(({ port }) => port !== own.port)
+  }
+
   #needsListeners(name: string, resolved: Resolved): boolean {
     const own = this.#ownPlace(resolved)
-    return own === undefined || (isWeb(resolved) && own.port !== HTTP_PORT && !isListed(name))
+    if (own === undefined) return true
+    return !isListed(name) && (this.#hasOtherPorts(resolved) || (isWeb(resolved) && own.port !== HTTP_PORT))
   }
 
   async #add(name: string, resolved: Resolved, usedMs: number, cause: Cause): Promise<Entry | undefined> {
@@ -360,9 +369,10 @@ export class NameListeners implements AsyncDisposable {
       return resolved ? wanted.set(`tcp ${LISTED_PORT}`, { port: LISTED_PORT, isUdp: false, isExtra: false }) : wanted
     // An application that is no longer offered may still move to all addresses.
     const own = resolved ? this.#ownPlace(resolved) : entry.app
-    entry.wasRemote ||= own === undefined
+    const isRemote = own === undefined || (resolved !== undefined && this.#hasOtherPorts(resolved))
+    entry.wasRemote ||= isRemote
     entry.app = own && { ...own, isListening: hasListener({ host: own.address, port: own.port }) }
-    const instances = own === undefined && resolved ? resolved.instances : []
+    const instances = isRemote && resolved ? resolved.instances.filter(({ port }) => port !== own?.port) : []
     for (const { port, proto, peerId, node } of instances) {
       const isUdp = proto === 'udp'
       const key = `${isUdp ? 'udp' : 'tcp'} ${port}`

@@ -15,8 +15,8 @@ import { bindLowPort, type LowPort } from './low-ports.ts'
 import { NameAddresses } from './name-addresses.ts'
 import { type Held, type Listed, NameListeners } from './name-listeners.ts'
 
-/** Hosts that mean that the application is reachable at 127.0.0.1. One on ::1 is not, and another user could listen there. */
-const OWN_HOSTS = ['127.0.0.1', '0.0.0.0', '::']
+/** Hosts that mean that the application is reachable at 127.0.0.1. One on ::1 or :: may not be, and another user could listen there. */
+const OWN_HOSTS = ['127.0.0.1', '0.0.0.0']
 
 type Init = {
   db: Database

@@ -4,6 +4,7 @@ import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { readCount, showMs, showShortDuration } from '../../cli/measures.ts'
 import { fields, table } from '../../cli/table.ts'
 import type { Style, Terminal } from '../../cli/terminal.ts'
+import { showHttp } from '../../config/values.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { allowHint } from '../../identity/missing-right.ts'
 import { printable } from '../../printable.ts'
@@ -143,7 +144,7 @@ function addList(line: CommandLine, parent: Parent): void {
       address,
       proto,
       `${healthyCount} of ${instanceCount}`,
-      offer === null ? '-' : `${offer.host}:${offer.port}, ${showState(offer.state)}`,
+      offer === null ? '-' : `${showHttp(offer)}, ${showState(offer.state)}`,
     ])
     if (rows.length > 0) terminal.print(...table(columns, rows, terminal.columns))
     for (const { address, refusal } of services)
@@ -246,7 +247,7 @@ export function serviceScreen(
       : [
           [
             'Here',
-            `${offer.host}:${offer.port}, ${showState(offer.state)}${offer.why === undefined ? '' : `: ${printable(offer.why)}`}`,
+            `${showHttp(offer)}, ${showState(offer.state)}${offer.why === undefined ? '' : `: ${printable(offer.why)}`}`,
           ],
           ['Health check', offer.check],
           ['Available to', showNames(access?.allowed ?? []) || 'no other member'],

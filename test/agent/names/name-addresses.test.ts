@@ -122,6 +122,18 @@ describe('a range', () => {
     expect(again.range).toEqual(other.range)
   })
 
+  it('stays the same if another user claims it during a restart', needs('root'), async () => {
+    const [db, peerId] = [openDatabase(':memory:'), `restarted ${process.pid}`]
+    const first = await ClaimedRange.claim(db, peerId, undefined)
+    await first[Symbol.asyncDispose]()
+    process.seteuid?.(NOBODY)
+    await using _squatter = await ClaimedRange.claim(openDatabase(':memory:'), 'eve', first.range).finally(() =>
+      process.seteuid?.(0),
+    )
+    await using again = await ClaimedRange.claim(db, peerId, undefined)
+    expect(again.range).toEqual(first.range)
+  })
+
   it('is used even if another user has claimed it', needs('root'), async () => {
     process.seteuid?.(NOBODY)
     await using squatter = await ClaimedRange.claim(

@@ -48,7 +48,7 @@ function start(host?: string): NameListeners {
     services,
     dialer,
     self: instance().peerId,
-    ownHost: () => ownHost,
+    ownHost: (_network: string, _service: string, at: number) => (at === port ? ownHost : undefined),
     forwarded: { hasLedBeyond: () => false },
     webHosts: () => [],
     bindLowPort: async () => undefined,
@@ -321,6 +321,18 @@ describe('the second address of a web app on this machine', needs('root'), () =>
     expect(await listeners.hold(NAME)).toEqual({ address: '127.0.0.1' })
     expect(listeners.faults()).toMatchObject([{ port, code: 'used' }])
   })
+})
+
+it.each([
+  ['127.0.0.1', 'echo'],
+  ['0.0.0.0', 'app'],
+])('holds another member’s port for a name that an app on %s offers on another', async (host, answer) => {
+  const remote = await freePort()
+  services.set(instance({ port }), instance({ port: remote, peerId: 'pi', node: 'pi' }))
+  stack.use(await application(host))
+  stack.use(await TcpServer.start((socket) => socket.end('eve'), '127.0.0.1', remote))
+  const address = await addressOf(start('127.0.0.1'))
+  expect([await knock(address, remote), await knock(address)]).toEqual(['echo', answer])
 })
 
 describe('a connection to a name', () => {
