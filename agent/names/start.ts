@@ -30,7 +30,12 @@ export function startNames(
   const names = new LoopbackNames({ db, router, config, webHosts, self: key.peerId, log })
   let proxy: ServiceProxy | undefined
   let dns: DnsServer | undefined
+  let settledMs = 0
+  const expectOffers = () => {
+    settledMs = performance.now() + STARTING_MS
+  }
   const part: Part = {
+    join: expectOffers,
     configure(next) {
       current = next
     },
@@ -60,7 +65,7 @@ export function startNames(
             ServiceProxy.start(config.proxy, { destinations, dialer, log }),
           ),
         )
-      const settledMs = performance.now() + STARTING_MS
+      expectOffers()
       const zones = {
         networks,
         services,
