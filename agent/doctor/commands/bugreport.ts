@@ -26,6 +26,8 @@ import { hostsIn, type Named, Redaction } from './redaction.ts'
 /** A few hours' worth on a quiet node. */
 const LOG_LINES_MAX = 1_000
 const AUDIT = { linesMax: 10_000, msMax: 10_000, nameLengthMax: 63 }
+/** What the agent says, as JSON. Ten thousand members take about half a megabyte. */
+const SAID_LENGTH_MAX = 8 * 1024 * 1024
 const UNIT = 'undernet'
 
 type Part = { name: string; text: string }
@@ -81,7 +83,9 @@ async function gather(client: Client, withNames: boolean): Promise<Part[]> {
     doctor: await allChecks({ client }).catch(saying),
   }
   try {
-    return redacted({ ...own, status, config, metrics, named }, withNames)
+    const said = { status, config, metrics, named }
+    if (JSON.stringify(said).length > SAID_LENGTH_MAX) throw new RangeError('the agent’s replies are too large')
+    return redacted({ ...own, ...said }, withNames)
   } catch (error) {
     // A compromised agent must not keep this command's own findings from being written.
     return redacted(

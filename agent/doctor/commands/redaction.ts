@@ -5,6 +5,7 @@
  * Attackers can write to the log that is read here, so every pattern must run in linear time on any input.
  */
 import { isIP, isIPv6 } from 'node:net'
+import { NameFinder } from './name-finder.ts'
 
 /** Starts a placeholder that protects a pseudonym from later replacements. `text` removes it from the input. */
 const MARK = '\u0000'
@@ -75,7 +76,7 @@ export class Redaction {
   readonly #pseudonyms = new Map<string, string>()
   readonly #counts = new Map<string, number>()
   readonly #names = new Map<string, string>()
-  readonly #namesPattern: RegExp | undefined
+  readonly #finder = new NameFinder()
 
   /** `home` is the user's home directory. */
   constructor({ names, withNames, home }: { names: readonly Named[]; withNames: boolean; home?: string }) {
@@ -83,10 +84,7 @@ export class Redaction {
     if (home !== undefined && home.length > 1) this.#names.set(home, '~')
     if (!withNames)
       for (const { kind, name } of names) if (!this.#names.has(name)) this.#names.set(name, this.#next(kind))
-    const long = [...this.#names.keys()].filter((name) => name.length >= NAME_LENGTH_MIN)
-    const alternatives = long.sort((a, b) => b.length - a.length).map((name) => RegExp.escape(name))
-    if (alternatives.length > 0)
-      this.#namesPattern = new RegExp(`(?<![A-Za-z0-9])(?:${alternatives.join('|')})(?![A-Za-z0-9])`, 'g')
+    for (const name of this.#names.keys()) if (name.length >= NAME_LENGTH_MIN) this.#finder.add(name)
   }
 
   text(text: string): string {
@@ -112,8 +110,7 @@ export class Redaction {
         return keep(isPublic && this.#withNames ? id : this.#pseudonym(kind, id))
       })
     rest = shortAddresses(rest)
-    if (this.#namesPattern !== undefined)
-      rest = rest.replace(this.#namesPattern, (name) => keep(this.#names.get(name) ?? ''))
+    rest = this.#finder.replace(rest, (name) => keep(this.#names.get(name) ?? ''))
     return rest.replace(new RegExp(`${MARK}(\\d+)${MARK}`, 'g'), (_, at: string) => kept[Number(at)] ?? '')
   }
 
