@@ -48,7 +48,10 @@ export async function writeBackup(options: WriteOptions): Promise<Written> {
     }
     // The directory's owner may have replaced it with a link or a pipe.
     const written = await open(partial, constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK)
-    const { peerId, files } = await readBackup(file, passphrase, undefined, undefined, written)
+    const verify = async (_name: string, bytes: AsyncIterable<Uint8Array>) => {
+      for await (const _ of bytes) options.signal.throwIfAborted()
+    }
+    const { peerId, files } = await readBackup(file, passphrase, verify, undefined, written)
     // Never overwrite: the existing file may be an older backup.
     await link(partial, held.alias).catch((cause: NodeJS.ErrnoException) => {
       throw cause.code === 'EEXIST' ? existsError(file) : cause
