@@ -1,7 +1,16 @@
 /** Warnings that parts have of themselves: each appears when it should, says what to do, and is silent when all is well. */
+import { mkdtempDisposableSync, writeFileSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
 import { describe, expect, it } from 'vitest'
 import { rangeWarnings } from '../../../agent/names/names.ts'
-import { FetchWarnings, missingPathWarnings, pushWarnings, shareWarnings } from '../../../agent/nix/warnings.ts'
+import {
+  daemonWarnings,
+  FetchWarnings,
+  missingPathWarnings,
+  pushWarnings,
+  shareWarnings,
+} from '../../../agent/nix/warnings.ts'
 import { registryWarnings } from '../../../agent/oci/warnings.ts'
 import { forwardWarnings, noNetworkWarnings } from '../../../agent/routing/warnings.ts'
 
@@ -54,4 +63,11 @@ describe('warnings of parts', () => {
       ...missingPathWarnings(new Set()),
     ]).toEqual([])
   })
+})
+
+it('warns once the socket of nix-daemon can be seen', () => {
+  using directory = mkdtempDisposableSync(join(tmpdir(), 'undernet-daemon-'))
+  expect(daemonWarnings(directory.path)).toEqual([])
+  writeFileSync(join(directory.path, 'socket'), '')
+  expect(daemonWarnings(directory.path)).toMatchObject([{ code: 'nix.daemon-visible' }])
 })
