@@ -291,7 +291,9 @@ export class ImageTags implements Disposable {
     const rows = this.#index.withSubject(repository, subject, this.#records.now(), limit)
     const meant = await readInTurns(rows, (row) => (this.#isMeant(row) ? row : undefined), signal)
     const each = new Map(meant.map((row) => [row.digest, row]))
-    return await readInTurns([...each.values()], (row) => this.open(row), signal)
+    const opened = await readInTurns([...each.values()], (row) => this.open(row), signal)
+    // A record may have been replaced between the turns.
+    return opened.filter(({ body }) => body.subject === subject)
   }
 
   /** Peer ids of the repository's publishers, newest first. */
@@ -321,11 +323,12 @@ export class ImageTags implements Disposable {
     return { images, truncated: false }
   }
 
-  /** Reads a record; undefined if it has since been removed. */
-  open({ publisher, name }: ImageKey): ImageTag | undefined {
+  /** Reads a record; undefined if it has since been removed, or replaced by one that does not count yet. */
+  open({ publisher, name, moved }: ImageKey & { moved?: number }): ImageTag | undefined {
     const record = this.#records.get(publisher, OCI_TAG_KIND, name)
     const body = record && bodyOf(record)
     if (!record || !body || body.gone === true) return undefined
+    if (moved !== undefined && body.moved !== moved && !countsBy(body, this.#records.now())) return undefined
     const peerId = peerIdOf(publisher)
     return {
       repository: this.#placeOf(publisher, body),

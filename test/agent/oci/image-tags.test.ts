@@ -432,6 +432,17 @@ it('a stranger’s record makes no repository private', () => {
   expect([0, 1].map((nth) => party.at(nth).isPrivate(`${ownerName(party.key(1))}/app`))).toEqual([false, true])
 })
 
+it('skips a listed tag that has since been dated far ahead', () => {
+  using party = new Party(2, { isOpen: true })
+  party.at(1).move('app', '1', manifest('one'))
+  party.meet()
+  const listed = party.at(0).search('app', 1).images[0] ?? expect.unreachable()
+  const body = { ...party.at(0).open(listed)?.body, moved: Number.MAX_SAFE_INTEGER }
+  party.stores[1]?.records.put({ kind: 'oci-tag', name: listed.name, body, leaseMs: DAY_MS })
+  party.meet()
+  expect(party.at(0).open(listed)).toBeUndefined()
+})
+
 describe('a flood of records', () => {
   it('whose names are too long to pull takes no place in a search', () => {
     using party = new Party(2, { isOpen: true })
