@@ -10,7 +10,7 @@
 import { createHash } from 'node:crypto'
 import { once } from 'node:events'
 import { createServer, type Server } from 'node:net'
-import { boundSockets, isBoundTo } from '../bound-sockets.ts'
+import { type BoundSocket, boundSockets, isBoundTo } from '../bound-sockets.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { type Database, migrate } from '../state/database.ts'
 import type { AddressRange } from './keys.ts'
@@ -52,13 +52,17 @@ export class ClaimedRange implements AsyncDisposable {
       return new ClaimedRange(range, claim)
     }
     let shared: AddressRange | undefined
+    let own: BoundSocket[] | undefined
     let reason = ''
     for (const range of ranges) {
       try {
         return use(range, await listen(textOf(range.base + 1)))
       } catch (error) {
         reason = reasonOf(error)
-        if ((error as NodeJS.ErrnoException).code !== 'EADDRINUSE' || isClaimedByThisUser(range)) continue
+        if ((error as NodeJS.ErrnoException).code !== 'EADDRINUSE') continue
+        // Once, since another user can make the list long.
+        own ??= boundSockets('tcp', CLAIM_PORT).filter(({ uid }) => uid === process.geteuid?.())
+        if (own.some((socket) => isBoundTo(socket, { host: textOf(range.base + 1), port: CLAIM_PORT }))) continue
         // Programs have cached its addresses.
         if (previous.includes(range)) return use(range)
         shared ??= range
@@ -86,13 +90,6 @@ export function isClaimed(db: Database): boolean {
 function candidates(peerId: string): AddressRange[] {
   const first = createHash('sha256').update(peerId).digest().readUInt16BE(0)
   return Array.from({ length: RANGES }, (_, nth) => rangeOf(FIRST_OCTET + ((first + nth) % RANGES)))
-}
-
-function isClaimedByThisUser({ base }: AddressRange): boolean {
-  const place = { host: textOf(base + 1), port: CLAIM_PORT }
-  return boundSockets('tcp', CLAIM_PORT).some(
-    (socket) => socket.uid === process.geteuid?.() && isBoundTo(socket, place),
-  )
 }
 
 function rangeOf(octet: number): AddressRange {

@@ -1,4 +1,5 @@
 /** Who comes in, and what is told of it, with real connections on loopback. */
+
 import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -16,6 +17,8 @@ import { AdmissionControl } from '../../../agent/networks/admission-control.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import { SOON_MS_MAX, soon } from '../../waiting.ts'
+import { clockAt } from '../catalog/catalog.ts'
+import { makeFounder } from '../identity/homes.ts'
 import { memoryDatabase, quiet, startHost } from '../mesh/nodes.ts'
 
 async function start({ open = false } = {}) {
@@ -56,6 +59,19 @@ function dialled(host: Host, { host: other }: Node): Promise<unknown> {
 }
 
 describe('admission control', () => {
+  it('stops waiting for an inviter that the root key has revoked', async () => {
+    const { net, issuer } = makeFounder({ clock: clockAt(Date.now()) })
+    const [{ admission, key }, inviter] = [await start(), ephemeralNodeKey()]
+    const chain = issuer.issue(net, { subject: key.publicKey, name: 'web', labels: {} })
+    const joined = admission.networks.join(
+      { network: net.network, name: 'lab', secret: net.secret, chain },
+      inviter.peerId,
+    )
+    expect(admission.networks.awaited(net.id)).toBe(inviter.peerId)
+    joined.takeRevocation(issuer.revoke(net, { key: inviter.publicKey, scope: 'member' }).bytes)
+    expect(admission.networks.awaited(net.id)).toBeUndefined()
+  })
+
   it('lets no stranger have a peer asked under another spelling of its id', async () => {
     const { admission } = await start({ open: true })
     const { peerId } = ephemeralNodeKey()
