@@ -3,6 +3,7 @@
  * proxy: any other destination is refused with an explanation.
  */
 
+import { setTimeout as sleep } from 'node:timers/promises'
 import { AgentError, type AgentErrorCode } from '../error.ts'
 import type { Log } from '../log.ts'
 import { printable } from '../printable.ts'
@@ -13,6 +14,8 @@ import type { Site } from '../routing/web-pages.ts'
 
 /** URLs without a port imply these, so they match any TCP service. */
 const DEFAULT_PORTS = [80, 443]
+/** How often to look again for a name that may yet be announced. */
+export const RECHECK_MS = 100
 
 export type Destinations = {
   services: Pick<ServiceNames, 'resolve'>
@@ -23,6 +26,8 @@ export type Destinations = {
   nameAt: (address: string) => string | undefined
   /** The configuration's `web_hosts`. */
   webHosts: () => readonly string[]
+  /** Whether the agent has only just started or joined, and may not have heard of the members' services yet. */
+  isStarting?: () => boolean
 }
 
 /** The rules for web requests to a service by its name. */
@@ -33,6 +38,14 @@ export function siteOf(
 ): Site {
   const onRefused = (reason: string) => log.info({ name: serviceName(target), reason }, 'web_request.refused')
   return { target, services, forwarded, allowed: webHosts(), onRefused }
+}
+
+/** Waits for an unknown service while the agent is starting. systemd queues clients during a restart, so they arrive before any offer. */
+export async function awaitOffer(host: string, { services, nameAt, isStarting }: Destinations): Promise<void> {
+  if (!isStarting?.()) return
+  const name = normalName(nameAt(host) ?? host)
+  if (name === undefined || networkOf(name) === undefined) return
+  while (isStarting() && services.resolve(name) === undefined) await sleep(RECHECK_MS, undefined, { ref: false })
 }
 
 /** @throws {AgentError} `not-allowed` for a name outside this node's networks, `not-found` if no member offers it, `usage` for a wrong port. */

@@ -6,10 +6,12 @@
  *
  * Unhealthy and draining instances are never listed. All other names are refused: this is not a resolver.
  */
+
 import { setTimeout as sleep } from 'node:timers/promises'
 import type { Answer, SrvAnswer } from 'dns-packet'
 import { domainOf, networkOf, normalName, serviceName } from '../routing/internal-names.ts'
 import { isUsable, type Resolved, type ServiceNames } from '../routing/services.ts'
+import { type Destinations, RECHECK_MS } from './destination.ts'
 import { type Query, type QuestionType, RCODE, type Rcode, type Reply } from './dns-message.ts'
 import type { Held } from './name-listeners.ts'
 
@@ -17,8 +19,6 @@ import type { Held } from './name-listeners.ts'
 const TTL_SECONDS = 5
 /** Short, so that a newly started service resolves soon. */
 const NEGATIVE_SECONDS = 2
-/** How often to look again for a name that may yet be announced. */
-const RECHECK_MS = 100
 /** Zone records do not change while the agent runs. */
 const ZONE_SECONDS = 300
 /** RFC 1035, section 3.3.14. */
@@ -29,7 +29,7 @@ const TEXTS_MAX = 64
 /** SRV weights have 16 bits. */
 const WEIGHT_MAX = 0xffff
 
-export type Zones = {
+export type Zones = Pick<Destinations, 'isStarting'> & {
   networks: () => readonly string[]
   services: Pick<ServiceNames, 'resolve' | 'list'>
   /** The addresses of a member in the VPN. */
@@ -39,8 +39,6 @@ export type Zones = {
   nameAt: (address: string) => string | undefined
   /** Undefined while no address range is claimed. */
   reverseZone: string | undefined
-  /** Whether the agent has only just started, and may not have heard of the members' services yet. */
-  isStarting?: () => boolean
 }
 
 /** Waits for an unknown name while the agent is starting: a resolver would cache the NXDOMAIN, and clients would fail. */

@@ -20,7 +20,7 @@ import { serviceName } from '../routing/internal-names.ts'
 import { isUsable } from '../routing/services.ts'
 import { endWith, keepAlive, reset, splice } from '../routing/splice.ts'
 import { type Answer, mayBeBrowser, pageRefusal } from '../routing/web-pages.ts'
-import { type Destinations, destinationOf, type Refusal, refusalOf, siteOf } from './destination.ts'
+import { awaitOffer, type Destinations, destinationOf, type Refusal, refusalOf, siteOf } from './destination.ts'
 import { KeptTunnels } from './kept-tunnels.ts'
 import { DIAL_MS_MAX } from './socks-session.ts'
 
@@ -140,7 +140,7 @@ async function forward(
   const gone = goneOf(answer, stopping)
   try {
     const { socket } = incoming
-    const place = placeOf(incoming, deps)
+    const place = await placeOf(incoming, deps)
     // If a browser saw a response end earlier than we do, it would take the rest for the next service's answer, and run its scripts there.
     if (mayBeBrowser({ method: '', url: '', headers: incoming.headers })) answer.shouldKeepAlive = false
     const reused = kept.take(socket, hostOf(place), (tunnel) => isStillUsable(tunnel, deps.destinations))
@@ -228,7 +228,7 @@ async function upgrade(
   if (head.byteLength > 0) socket.unshift(head)
   const gone = goneOf(socket, stopping)
   try {
-    const place = placeOf(incoming, deps)
+    const place = await placeOf(incoming, deps)
     const tunnel = await dial(place, socket, deps, gone)
     const abandoning = onAbort(gone, () => tunnel.destroy())
     const reply = await replyTo(requestOn(tunnel, incoming, place, upgradeOf(incoming)).end())
@@ -311,9 +311,13 @@ function isStillUsable({ instance }: Tunnel, { services }: Destinations): boolea
 }
 
 /** @throws {NotAProxyRequest | FromWebPage | AgentError} */
-function placeOf({ url = '', method = '', headers }: IncomingMessage, { destinations, log }: HttpProxyDeps): Place {
+async function placeOf(
+  { url = '', method = '', headers }: IncomingMessage,
+  { destinations, log }: HttpProxyDeps,
+): Promise<Place> {
   const place = absoluteOf(url)
   if (place === undefined) throw new NotAProxyRequest()
+  await awaitOffer(place.host, destinations)
   const target = destinationOf(place, 'stream', destinations)
   const head = { method, url: place.path, headers: { ...headers, host: hostOf(place) } }
   const refusal = pageRefusal(head, siteOf(target, destinations, log))
@@ -327,6 +331,7 @@ async function dial(
   deps: HttpProxyDeps,
   gone: AbortSignal,
 ): Promise<Tunnel> {
+  await awaitOffer(place.host, deps.destinations)
   const target = destinationOf(place, 'stream', deps.destinations)
   return await deps.dialer.open(target, withTimeout(DIAL_MS_MAX, gone), client)
 }

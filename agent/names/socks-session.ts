@@ -18,7 +18,7 @@ import type { TunnelDialer } from '../routing/dialer.ts'
 import { endWith, splice } from '../routing/splice.ts'
 import { stunFault } from '../routing/web-pages.ts'
 import { sendTo } from '../udp.ts'
-import { type Destinations, destinationOf, refusalOf, siteOf } from './destination.ts'
+import { awaitOffer, type Destinations, destinationOf, refusalOf, siteOf } from './destination.ts'
 import {
   NO_AUTHENTICATION,
   NO_METHOD,
@@ -67,6 +67,7 @@ export async function serveSocks(socket: Socket, deps: SocksDeps, gone: AbortSig
     const request = await read(socket, readRequest, limit)
     requested = request
     if (request.command === 'udp-associate') return await associate(socket, request, deps, gone)
+    await awaitOffer(request.host, deps.destinations)
     const target = destinationOf(request, 'stream', deps.destinations)
     const tunnel = await deps.dialer.open(target, withTimeout(DIAL_MS_MAX, gone), socket)
     socket.write(writeReply(SUCCEEDED))

@@ -55,7 +55,9 @@ export function startNames(
       const { dialable: services, dialer, forwarded } = router
       const networks = () => router.networks().map(({ name }) => name)
       const nameAt = (address: string) => names.nameAt(address)
-      const destinations = { services, forwarded, networks, nameAt, webHosts }
+      const isStarting = () => performance.now() < settledMs
+      const destinations = { services, forwarded, networks, nameAt, webHosts, isStarting }
+      expectOffers()
       proxy =
         config.proxy &&
         stack.use(
@@ -65,14 +67,13 @@ export function startNames(
             ServiceProxy.start(config.proxy, { destinations, dialer, log }),
           ),
         )
-      expectOffers()
       const zones = {
         networks,
         services,
         machine,
         hold: (name: string) => names.hold(name),
         nameAt,
-        isStarting: () => performance.now() < settledMs,
+        isStarting,
         get reverseZone() {
           return names.reverseZone
         },

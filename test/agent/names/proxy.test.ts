@@ -11,7 +11,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import fc from 'fast-check'
 import { pino } from 'pino'
-import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, beforeEach, describe, expect, it, vi } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import { absoluteOf, authorityOf } from '../../../agent/names/http-proxy.ts'
 import { ServiceProxy } from '../../../agent/names/proxy.ts'
@@ -75,6 +75,8 @@ async function webServer(): Promise<number> {
   return (server.address() as { port: number }).port
 }
 
+let isStarting = false
+
 beforeAll(async () => {
   const echo = stack.use(await TcpServer.echo())
   const udp = createSocket('udp4')
@@ -87,6 +89,7 @@ beforeAll(async () => {
     services,
     networks: () => ['home'],
     nameAt: (address: string) => (address === '127.77.0.9' ? 'web.home.internal' : undefined),
+    isStarting: () => isStarting,
     forwarded: { hasLedBeyond: () => false },
     webHosts: () => [],
   }
@@ -95,6 +98,7 @@ beforeAll(async () => {
 })
 afterAll(() => stack.disposeAsync())
 beforeEach(() => {
+  isStarting = false
   dialer.targets.length = 0
   dialer.refusals.clear()
   services.set(
@@ -131,6 +135,13 @@ it('logs no more of a refused target than a valid host and port', async () => {
 })
 
 describe.each(ways)('%s', needs('curl'), (_, way) => {
+  it('waits for an offer that has not arrived while the agent is starting', async () => {
+    isStarting = true
+    using _resolve = vi.spyOn(services, 'resolve').mockReturnValueOnce(undefined).mockReturnValueOnce(undefined)
+    await curl(...way(), 'http://web.home.internal/')
+    expect(dialer.targets).toContainEqual({ network: 'home', service: 'web' })
+  })
+
   it('leads curl to a service by its name, at its port and without one', async () => {
     for (const url of ['http://web.home.internal/a?b=c', 'http://WEB.home.internal.:8080/a?b=c']) {
       const { code, stdout, stderr } = await curl(...way(), url)
