@@ -463,8 +463,12 @@ function nextQueryOf({ headers }: OutboundResponse, base: string): string | unde
 }
 
 function tagsIn(bytes: Uint8Array): Tag[] {
-  const { tags } = jsonOf(bytes) as { tags?: unknown }
-  return (Array.isArray(tags) ? tags : []).flatMap((tag) => (typeof tag === 'string' ? (parseTag(tag) ?? []) : []))
+  try {
+    const { tags } = jsonOf(bytes) as { tags?: unknown }
+    return (Array.isArray(tags) ? tags : []).flatMap((tag) => (typeof tag === 'string' ? (parseTag(tag) ?? []) : []))
+  } catch (cause) {
+    throw badGateway(`the registry's list of tags is invalid: ${reasonOf(cause)}`, cause)
+  }
 }
 
 /** Retry-After is a number of seconds or a date. */

@@ -184,6 +184,11 @@ describe('what it says', () => {
     expect(await registry.tags(path, { n: 1, last: '1' }, never)).toEqual({ tags: ['b'], hasMore: false })
   })
 
+  it('is blamed on the registry if a list of tags is not JSON', async () => {
+    answer = (_request, response) => void response.end('<html>Sign in to the Wi-Fi')
+    await expect(registry.tags(path, { n: 1, last: undefined }, never)).rejects.toMatchObject({ status: 502 })
+  })
+
   it('is read page by page, up to a limit and never from another host', async () => {
     let pages = 3
     answer = (request, response) => {
