@@ -65,7 +65,9 @@ describe('a web app', needs('namespaces', 'python3', 'curl', 'chromium'), () => 
   })
 
   it('is reported while its application is down, and is recognised when it starts', async () => {
-    expect(await agent(nas, 'service add late localhost:8081')).toContain('nothing is listening on 127.0.0.1:8081')
+    expect(await agent(nas, 'service add late localhost:8081')).toMatch(
+      /nothing is listening on 127.0.0.1:8081.*'\[::1]:8081'/s,
+    )
     await expect.poll(() => agent(nas, 'status --json')).toContain('service.unhealthy')
     await nas.goOn('python3 -u -m http.server 8081 --bind 127.0.0.1', /Serving/)
     await expect.poll(() => agent(laptop, 'service list')).toMatch(/late.home.internal +http +1 of 1/)

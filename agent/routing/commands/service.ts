@@ -112,6 +112,9 @@ function reportAdded({ name, network, address, proto, offer, access }: ServiceDe
   }
   if (offer?.why !== undefined)
     warn(`${name} is not responding: ${offer.why}.`, 'It becomes available as soon as the application responds.')
+  // Node resolves `localhost` to ::1, so development servers such as Vite listen only there.
+  if (offer?.why?.startsWith('nothing is listening on 127.0.0.1:'))
+    terminal.note(printable(`  If it is running on IPv6 only, add it again with the endpoint '[::1]:${offer.port}'.`))
 }
 
 function showNames(names: readonly string[]): string {
