@@ -212,6 +212,13 @@ describe('diagnostics', () => {
     expect(gunzipSync(readFileSync(file)).toString()).toContain('invalid response to doctor')
   })
 
+  it('get into a bug report although the agent’s part is too large to redact', async () => {
+    const file = join(directory, 'large.tar.gz')
+    const status = { name: 'a', networks: [], peers: [], instances: [], services: [], text: 'x '.repeat(3_000_000) }
+    expect(await ask(['bugreport', file], status)).toMatchObject({ status: 0 })
+    expect(gunzipSync(readFileSync(file)).includes('replies are too large')).toBe(true)
+  })
+
   it('get into a bug report without fields of the agent’s choice', async () => {
     const checks = [{ id: 'a', name: 'a', state: 'ok', message: '', key: { toString: 0 } }]
     expect(await ask(['bugreport', join(directory, 'fields.tar.gz')], { checks })).toMatchObject({ status: 0 })

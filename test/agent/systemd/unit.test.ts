@@ -85,6 +85,10 @@ it.each(['/nix/var/nix/daemon-socket', '/run/dbus', '/dev/pts', '/dev/ptmx'])('h
   expect(serviceUnit({ program: ['/x'] })).toMatch(new RegExp(`^InaccessiblePaths=.*-${path}\\b`, 'm'))
 })
 
+it('starts after /nix is mounted, since only what exists can be hidden', () => {
+  expect(serviceUnit({ program: ['/x'] })).toMatch(/^After=.* nix.mount .*nix-daemon.socket/m)
+})
+
 it('starts no second process of its user, which would lack the filter that the agent adds', () => {
   const commands = serviceUnit({ program: ['/x'] }).match(/^Exec.*/gm)
   expect(commands).toEqual([
