@@ -253,13 +253,14 @@ async function placeParts(
 
 /** The caller may be root, so the agent does not get to choose what is created: either store paths, or one entry with the requested name. */
 function checkResult(ref: string, isCid: boolean, { artifact, parts }: FetchResult): void {
-  const areStorePaths = parts.length > 0 && parts.every(({ kind, path }) => kind === 'nar' && path !== undefined)
+  const areStorePaths = parts.length > 0 && parts.every(({ kind, path }) => kind === 'nar' && typeof path === 'string')
   const isNamed = isCid || artifact.name === nameIn(ref)
   const isEntry = isNamed && parts.length === 1 && parts[0]?.path === undefined
   const areKnown = parts.every(({ kind }) => ['file', 'nar', 'tree'].includes(kind))
   // Digests become part of a request's path, and sizes limit what is written.
   const areValid = parts.every(
-    ({ digest, sizeBytes }) => /^[0-9a-f]{64}$/.test(digest) && Number.isInteger(sizeBytes) && sizeBytes >= 0,
+    ({ digest, sizeBytes }) =>
+      typeof digest === 'string' && /^[0-9a-f]{64}$/.test(digest) && Number.isInteger(sizeBytes) && sizeBytes >= 0,
   )
   const isPublishers = !PEER_ID.test(dirname(ref)) || artifact.publisher?.peerId === dirname(ref)
   if (!((areStorePaths || isEntry) && isPublishers && areKnown && areValid)) throw wrongAnswer(ref)

@@ -138,6 +138,12 @@ it('a peer id does not lead to another publisher', async () => {
   expect(err).toContain('answered with something other than')
 })
 
+it('a list does not pass for a store path', async () => {
+  const parts = [{ kind: 'nar', path: [`/nix/store/${'a'.repeat(32)}-x.lock`], digest: 'a'.repeat(64), sizeBytes: 1 }]
+  const { err } = await ask(['get', artifact.name, '--to', directory], { type: 'done', result: { artifact, parts } })
+  expect(err).toContain('answered with something other than')
+})
+
 it('a file is not written beyond the size that the agent gave', async () => {
   const reply = (sizeBytes: number) => ({
     type: 'done',
