@@ -14,6 +14,8 @@ export const SERVICE_CONFIG = '/etc/undernet/agent.toml'
 /** Tells Podman and CRI-O about the agent's registry. */
 export const PODMAN_CONF = '/etc/containers/registries.conf.d/undernet.conf'
 export const SERVICE_SOCKET = '/run/undernet/agent.sock'
+/** systemd removes it when the service stops, unless an intruder has nested more directories in it than systemd may open. */
+export const SERVICE_RUNTIME = dirname(SERVICE_SOCKET)
 export const SERVICE_STATE = '/var/lib/undernet'
 export const SOCKET_NAME = 'agent.sock'
 /** In the service's runtime directory: the list of its DNS zones. */
@@ -87,7 +89,7 @@ export function socketPath(env: Environment, state: string): string {
 export function filesEnvironment(env: Environment): Environment {
   const isNamed = env.UNDERNET_STATE || env.UNDERNET_CONFIG || isService(env)
   if (isNamed || !existsSync(SERVICE_STATE) || existsSync(stateDirectory(env))) return env
-  return { ...env, STATE_DIRECTORY: SERVICE_STATE, RUNTIME_DIRECTORY: dirname(SERVICE_SOCKET) }
+  return { ...env, STATE_DIRECTORY: SERVICE_STATE, RUNTIME_DIRECTORY: SERVICE_RUNTIME }
 }
 
 function home(env: Environment): string {

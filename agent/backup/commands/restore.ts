@@ -10,11 +10,14 @@ import {
   configFile,
   hasService,
   SERVICE_CONFIG,
+  SERVICE_RUNTIME,
   SERVICE_STATE,
   STOP_SERVICE,
   startService,
 } from '../../config/paths.ts'
 import { AgentError } from '../../error.ts'
+import { runCommand } from '../../install/machine.ts'
+import { removeTrees } from '../../install/mounts.ts'
 import { loadConfig } from '../../keys.ts'
 import { printable, shellWord } from '../../printable.ts'
 import { prepareServiceState, trustedOwners } from '../../state/owner.ts'
@@ -63,6 +66,8 @@ export function addRestore(line: CommandLine): void {
     }
     const mayRun = isRoot && isServiceState(directory) && existsSync('/run/systemd/system')
     using _hold = mayRun ? await holdService() : undefined
+    // A failure must not prevent the restore, and the next start reports what is in its way.
+    if (mayRun) await removeTrees(runCommand, [SERVICE_RUNTIME]).catch(() => undefined)
     if (file === undefined) return await undo(directory, terminal, isJson)
     if (isRoot && directory === SERVICE_STATE) prepareServiceState(SERVICE_NAME)
     const configPlace = isService || directory === SERVICE_STATE ? SERVICE_CONFIG : configFile(process.env)

@@ -3,6 +3,7 @@
 import { join, relative } from 'node:path'
 import { agreed } from '../../cli/agreement.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
+import { SERVICE_RUNTIME } from '../../config/paths.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { marksIn } from '../../systemd/client-marks.ts'
 import { RUN_HOME, RUN_USER } from '../../systemd/podman-units.ts'
@@ -226,11 +227,11 @@ async function takeAway(work: Work): Promise<void> {
   if (isWhole) {
     await forgetService(root, runCommand)
     if (isPurge) await endAccount(root, runCommand, manifest, SERVICE_NAME)
-    if (isPurge)
-      await removeTrees(
-        runCommand,
-        state.map((path) => root.at(path)),
-      )
+    const trees = isPurge ? [...state, SERVICE_RUNTIME] : [SERVICE_RUNTIME]
+    await removeTrees(
+      runCommand,
+      trees.map((path) => root.at(path)),
+    )
     // Keep the user as long as it owns any state.
     if (stateDirectories(root).length === 0) await removeUser(root, runCommand, manifest, SERVICE_NAME)
   }

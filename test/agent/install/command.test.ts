@@ -124,6 +124,7 @@ describe('agent install --root', needs('root', 'systemd'), () => {
   it('keeps the state, and the user to whom it belongs, until it is purged', async () => {
     using tree = machine()
     const to = ['--root', tree.directory]
+    tree.put('run/other', '')
     const before = tree.snapshot(OF_THEIR_OWN)
     await run(['install', ...to])
     tree.put('var/lib/undernet/node.key', 'key')
@@ -137,6 +138,7 @@ describe('agent install --root', needs('root', 'systemd'), () => {
     using elsewhere = new Tree()
     elsewhere.put('kept', 'of somebody else')
     symlinkSync(elsewhere.directory, join(tree.directory, 'var/lib/undernet/link'))
+    tree.put('run/undernet/agent.sock/deep', 'what systemd could not remove')
     const purged = await run(['uninstall', '--purge', ...to])
     expect(purged.status, purged.err).toBe(0)
     expect(elsewhere.read('kept')).toBe('of somebody else')
