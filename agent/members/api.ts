@@ -372,6 +372,8 @@ const memberFields = {
   issued: time,
   expires: time,
   issuer: signer,
+  /** The peer ids of the delegates whose certificates this one renews, according to its issuer. */
+  renews: z.array(z.string()).exactOptional(),
 }
 const memberView = z.object(memberFields)
 export type MemberView = z.infer<typeof memberView>

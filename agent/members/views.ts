@@ -376,6 +376,7 @@ export class MembershipViews {
 
   memberView(membership: Membership, member: Known): MemberView {
     const { key, issued, notAfter, issuer } = member
+    const { renews } = member.chain.statement
     const name = this.nameOf(membership, member)
     const peerId = peerIdOf(key)
     const isOwn = sameBytes(key, membership.self.key)
@@ -402,6 +403,7 @@ export class MembershipViews {
       issued: iso(issued),
       expires: iso(notAfter),
       issuer: this.signer(membership, issuer),
+      ...(renews && { renews: [...new Set(renews.map((one) => peerIdOf(one.issuer)))] }),
     }
   }
 

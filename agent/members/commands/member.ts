@@ -378,12 +378,14 @@ export function membersScreen(
     { title: 'ISSUED BY', cut: 'middle' as const },
     { title: 'PEER ID', cut: 'middle' as const },
   ]
+  const names = new Map(members.map(({ peerId, name }) => [peerId, name]))
   const rows = members.map((member) => [
     listedName(member),
     stateText(member),
     listedLabels(member, '-'),
     member.state === 'left' ? '-' : renewalText(endingOf(member, nowMs)),
-    signerText(member.issuer),
+    signerText(member.issuer) +
+      (member.renews ? ` for ${printable(member.renews.map((one) => names.get(one) ?? one).join(', '))}` : ''),
     member.peerId,
   ])
   const [only] = members
@@ -413,6 +415,7 @@ function memberScreen(member: MemberView, where: string, terminal: Terminal, now
     ],
     ['Renewal', ending.isOver ? '' : 'automatic, when it is online together with a machine that can invite'],
     ['Issued by', signerText(member.issuer)],
+    ['Vouched for by', printable(member.renews?.join(', ') ?? '')],
     ['Can invite', member.issues ? 'yes, and it renews certificates' : 'no'],
     ...delegationFields(member.delegation, nowMs),
   ]

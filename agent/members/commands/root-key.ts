@@ -189,7 +189,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
       usage: 'delegate <network> <member>',
       summary: 'allow a member to invite, revoke or set the policy for a limited time',
       details:
-        'Needs the root key. A new delegation replaces the previous one; --may none ends it. Members already let in stay. If rights, labels or limits would be lost, the command lists them, and on a terminal asks first. Labels that it could no longer change may end: set those again. --names and --labels limit only what the delegate assigns: with the right to revoke, it can revoke any member.',
+        'Needs the root key. A new delegation replaces the previous one; --may none ends it. The members that it let in stay, with the certificates that this node knows. If rights, labels or limits would be lost, the command lists them, and on a terminal asks first. Labels that it could no longer change may end: set those again. --names and --labels limit only what the delegate assigns: with the right to revoke, it can revoke any member.',
       examples: [
         ['network delegate home gate', 'gate may invite, for 90 days'],
         [

@@ -935,6 +935,7 @@ describe('a name that the root key gives by a rename', () => {
     const { net, issuer, requests, key, chain } = renamed({}, { isInvited: false })
     const chains = [chain, issuer.renew(net, key, chain) as Chain]
     expect(chains.map((one) => isNamedByRoot('db', one))).toEqual([true, true])
+    expect(requests.members.member('db').renews).toEqual([requests.members.member('gate').peerId])
     expect((await requests.revocations.revoke('gate', {})).alsoOut).toMatchObject([{ name: 'db' }])
     for (const one of chains) expect(net.revocations.faultOf({ key, chain: one })).toBe('issuer-revoked')
   })
