@@ -154,7 +154,7 @@ describe('apps', needs('rootless podman', 'curl'), () => {
       const name = (await running('nas', 'web'))[0]?.Names[0] ?? ''
       return { name, bound: (await inspect(engine.api, name))?.NetworkSettings.Ports?.['8080/tcp'] }
     }
-    const secret = [{ HostIp: expect.stringMatching(/^127\.[1-9]/) }]
+    const secret = [{ HostIp: expect.stringMatching(/^127\.[1-9]/), HostPort: expect.stringMatching(/^6[1-5]\d{3}$/) }]
     const { name, bound } = await published()
     expect(bound).toMatchObject(secret)
 

@@ -1,4 +1,5 @@
 /** One instance on this node: an assignment, its container, and the supervisor while it is meant to run. */
+
 import { manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { type App, decodeApp, ITEMS_MAX, servicesOf, sourceText } from '../../../protocols/run/app.ts'
 import type { InstanceBody } from '../../../protocols/run/instance.ts'
@@ -10,6 +11,7 @@ import type { Assignment } from './assignments.ts'
 import { containerSpec, healthConfig, NS_PER_MS, STOP_SECONDS } from './container-spec.ts'
 import type { Asked, Grants } from './grants.ts'
 import { hostsOf } from './host-gateway.ts'
+import { chooseSecretPorts } from './offered-ports.ts'
 import { lastOutput } from './output.ts'
 import { PROGRESS_MS } from './progress.ts'
 import { isServing, type Status, Supervisor } from './supervisor.ts'
@@ -115,6 +117,7 @@ export class Instance implements AsyncDisposable {
     const lists = { imageVerbs: [], imageVolumes: [], newVolumes: [] }
     const preparation: Preparation = { ...this.supplied, ...progress, ...lists, expect }
     const spec = containerSpec(preparation, owner)
+    await chooseSecretPorts(spec.portmappings)
     spec.hostadd = (await hostsOf(this.app, podman)).map(({ name, address }) => `${name}:${address}`)
     for (const supply of supplies) await supply.prepare?.(preparation, spec, signal)
     for (const verb of preparation.imageVerbs) expect(verb)
