@@ -19,6 +19,8 @@ import { type Database, migrate, transaction } from '../state/database.ts'
 
 /** Records examined per publisher and subject, or per digest. */
 const ROWS_MAX = 1_000
+/** Records examined to tell whether a publisher still has a manifest. */
+const HOLDER_ROWS_MAX = 8
 /** Records examined when there may be as many as a publisher has. */
 const MANY_ROWS_MAX = 150_000
 /** History entries across all tags. Publishers can create any number, so the one with the most loses its oldest, strangers first. Half is safe for this node's own. */
@@ -246,9 +248,18 @@ export class ImageIndex {
     return (this.#statement(sql).all(repository, now) as ImageKey[]).map(({ publisher }) => publisher)
   }
 
-  /** Publishers that announce the manifest anywhere, whether or not their records count. */
-  holders(digest: string, now: number, limit = ROWS_MAX): Uint8Array[] {
-    return [...this.#publishers('digest', 'digest = $digest AND expires > $now', { digest, now }).take(limit)]
+  /** Publishers that announce the manifest anywhere, whether or not their records count or have expired. */
+  announcers(digest: string): IteratorObject<Uint8Array> {
+    return this.#publishers('digest', 'digest = $digest', { digest })
+  }
+
+  /** Some of them whose records have not expired. */
+  holders(digest: string, now: number, limit: number): Uint8Array[] {
+    // The limits come first, since any number of expired records may be waiting to be swept.
+    const live = this.#statement(`SELECT 1 FROM (SELECT expires FROM image_tags INDEXED BY image_tags_by_digest
+      WHERE digest = ? AND publisher = ? LIMIT ${HOLDER_ROWS_MAX}) WHERE expires > ?`)
+    const publishers = this.announcers(digest).take(limit)
+    return [...publishers.filter((publisher) => live.get(digest, publisher, now) !== undefined)]
   }
 
   /** Some of a publisher's records of the manifest, in any repository, whether or not they count. */
@@ -308,7 +319,7 @@ export class ImageIndex {
     return this.#rows('publisher = $publisher', { publisher, now }, MANY_ROWS_MAX)
   }
 
-  /** Full-text search of current tags, best match first. An empty query lists everything, newest first, starting with the publisher `first`. Rows are read on demand. */
+  /** Full-text search of current tags, best match first. An empty query lists everything, newest first, starting with the publisher `first`, which only the open network gives. Rows are read on demand. */
   search(
     typed: string,
     { wanted, after, now, first }: { wanted: number; after: number; now: number; first: Uint8Array | undefined },
@@ -318,10 +329,18 @@ export class ImageIndex {
     if (!isEmpty && query === '') return [].values()
     const counts = (row: string) => `${row}.expires > $now AND +${row}.moved <= $now + ${ISSUED_AHEAD_MS_MAX}`
     // Decided before any limit applies, so that records that do not count cannot take the place of those that do.
-    const isFound = `${counts('image_tags')} AND tag IS NOT NULL AND +digest IS NOT NULL AND may_push(publisher, repository)
+    const wins = `may_push(publisher, repository)
       AND NOT EXISTS (SELECT 1 FROM image_tags later INDEXED BY image_tags_by_tag
         WHERE later.repository = image_tags.repository AND later.tag = image_tags.tag AND ${counts('later')}
           AND (later.moved, later.publisher) > (image_tags.moved, image_tags.publisher) AND may_push(later.publisher, later.repository))`
+    // In the open network, each repository has one publisher.
+    const isFound = `${counts('image_tags')} AND tag IS NOT NULL AND +digest IS NOT NULL AND ${first ? 'TRUE' : wins}`
+    if (first && !isEmpty && wanted > RANKED_MAX) {
+      // Strangers choose the text, and pages cover too many rows to rank or sort them.
+      const unranked = `SELECT ${COLUMNS} FROM (SELECT rowid AS word FROM image_words WHERE image_words MATCH $query)
+        CROSS JOIN image_tags ON image = word WHERE ${isFound} ORDER BY word DESC LIMIT -1 OFFSET $after`
+      return this.#statement(unranked).iterate({ query, now, after }) as IteratorObject<ImageRow>
+    }
     const visited = first ? `ORDER BY rowid DESC LIMIT $wanted + ${VISITED_MAX}` : ''
     const matches = (match: string, score: string) => `SELECT * FROM (
       SELECT image AS hit, score
@@ -334,10 +353,8 @@ export class ImageIndex {
         `SELECT * FROM (SELECT ${COLUMNS} FROM image_tags WHERE moved <= $now + ${ISSUED_AHEAD_MS_MAX} AND ${isFound} ${whose}
           ORDER BY moved DESC, repository, tag LIMIT -1)`,
     )
-    // Strangers choose the text, and pages cover too many rows to rank it.
-    const isRanked = first === undefined || wanted <= RANKED_MAX
-    const byRepository = matches("'repository : (' || $query || ')'", isRanked ? `bm25(image_words, ${WEIGHTS})` : '-1')
-    const byAny = matches('$query', isRanked ? scoreIn('image_words', WEIGHTS, 'labels') : '0')
+    const byRepository = matches("'repository : (' || $query || ')'", `bm25(image_words, ${WEIGHTS})`)
+    const byAny = matches('$query', scoreIn('image_words', WEIGHTS, 'labels'))
     // Repositories are searched separately, so that a word that is common in labels does not hide them.
     const sql = isEmpty
       ? `${newest.join(' UNION ALL ')} LIMIT -1 OFFSET $after`

@@ -263,7 +263,7 @@ export class ImageTags implements Disposable {
   /** Whether a valid record announces the manifest in another repository. In the open network, it must have the same owner. */
   isElsewhere(repository: string, digest: string): boolean {
     const now = this.#records.now()
-    const holders = this.#mayPush ? this.#index.holders(digest, now, Number.POSITIVE_INFINITY) : ownersOf(repository)
+    const holders = this.#mayPush ? [...this.#index.announcers(digest)] : ownersOf(repository)
     return holders.some((publisher) =>
       this.#index.heldBy(publisher, digest, now).some((row) => row.repository !== repository && this.#counts(row)),
     )

@@ -497,6 +497,24 @@ describe('a flood of records', () => {
       expect(party.at(0).search(words, 1).images).toMatchObject([{ repository: 'prod/web', position: 1 }])
   })
 
+  it('in the open network is paged newest first, without sorting all matches', () => {
+    using party = new Party(1, { isOpen: true })
+    const { db } = party.stores[0] as Store
+    const index = new ImageIndex(db, OWN, () => true)
+    const body = { ...manifest('one'), repository: 'app', moved: START_MS }
+    const key = { publisher: ephemeralNodeKey().publicKey, repository: 'x/app', expires: START_MS + 1 }
+    const tags = Array.from({ length: 1_500 }, (_, nth) => `t${nth}`)
+    transaction(db, () => {
+      for (const tag of tags) index.set({ ...key, name: tag }, { ...body, tag }, '')
+    })
+    using prepare = vi.spyOn(db, 'prepare')
+    const pages = [0, 1_000].flatMap((after) => party.at(0).search('app', 1_000, after).images)
+    expect(pages.map(({ tag }) => tag)).toEqual(tags.toReversed())
+    const sql = prepare.mock.calls.find(([text]) => text.includes('OFFSET'))?.[0]
+    expect(JSON.stringify(db.prepare(`EXPLAIN QUERY PLAN ${sql}`).all())).not.toContain('B-TREE')
+    expect([START_MS, START_MS + 1].map((now) => index.holders(body.digest, now, 32).length)).toEqual([1, 0])
+  })
+
   it('of one manifest adds few holders to an image', () => {
     using party = new Party(1, { isOpen: true })
     const index = new ImageIndex((party.stores[0] as Store).db, OWN, () => true)
