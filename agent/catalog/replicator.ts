@@ -458,7 +458,8 @@ export class Replicator implements AsyncDisposable {
   #failed(peerId: string, error: unknown): void {
     if (this.#stopping.signal.aborted) return
     this.#log.debug({ peerId, reason: reasonOf(error) }, 'records.compare_failed')
-    if (error instanceof WireError && error.code !== 'closed' && error.code !== 'refused') this.#limits.pause(peerId)
+    // A timeout is no violation: a third party can cause it, by filling the link.
+    if (error instanceof WireError && !['closed', 'refused', 'timeout'].includes(error.code)) this.#limits.pause(peerId)
   }
 
   #after(waitMs: number, act: () => void): void {
