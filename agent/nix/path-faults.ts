@@ -92,7 +92,7 @@ function adviceOn({ signer, network }: Provider, entry: PublishedPath): string |
     const key = parsePublicKey(signer)
     const signed = entry.signatures.some((signature) => isSignedBy(key, entry, signature))
     // A name that needs quoting could also fake the end of the command.
-    if (!signed || shellWord(key.text) !== key.text) return undefined
+    if (!signed || shellWord(key.text) !== key.text || key.text.startsWith('-')) return undefined
     const caution = network === OPEN_NETWORK_ID ? 'Anyone can publish in the open network, under any key name. ' : ''
     return `${caution}If you trust the builder: \`agent trust add ${key.text}\``
   } catch {

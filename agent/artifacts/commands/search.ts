@@ -145,7 +145,7 @@ function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: num
             ? ['Anyone can publish a copy under any key name, so check the publisher’s peer id.']
             : []),
           'To install it with Nix, first add its signer’s key, provided you trust it:',
-          `  agent trust add ${shellWord(printable(signer))}`,
+          `  agent trust add ${signer.startsWith('-') ? '-- ' : ''}${shellWord(printable(signer))}`,
         ]
       : []),
   ]
