@@ -48,10 +48,7 @@ export type ViewsDeps = {
   invitations: Pick<Invitations, 'list' | 'isPromisedAway'>
   host: Pick<Host, 'isConnected'>
   gate: Pick<Gate, 'memberOf' | 'membersOf'>
-  issuer: Pick<
-    Issuer,
-    'names' | 'naming' | 'formerNames' | 'formerLabels' | 'subjects' | 'certified' | 'fallback' | 'gave'
-  >
+  issuer: Pick<Issuer, 'names' | 'naming' | 'formerNames' | 'formerLabels' | 'subjects' | 'certified' | 'fallback'>
   /** What this node shares in a network. */
   shareOf?: (id: string) => ShareMode
 }
@@ -144,7 +141,7 @@ export class MembershipViews {
 
   /** Whether the key has a valid certificate from this node that depends on no other issuer. */
   isOwn(membership: Membership, key: Uint8Array): boolean {
-    return this.#parts.issuer.gave(membership, key, { labels: {} })
+    return this.#parts.issuer.fallback(membership, key) !== undefined
   }
 
   /**

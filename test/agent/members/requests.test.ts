@@ -436,6 +436,18 @@ describe('a member that is kept', () => {
     expect(requests.members.member(peerId).labels).toEqual({})
   })
 
+  it('is not among * if this node admitted it, even after renewing a delegate’s label here', () => {
+    const { requests, founder, admit, clock, connected, connect } = makeNetwork()
+    const key = makeKey().publicKey
+    founder.issuer.issue(founder.net, { subject: key, name: 'pi', labels: {} })
+    clock.at += DAY
+    const { chain } = admit('pi', { role: 'admin' }, key)
+    clock.at++
+    connected.pop()
+    connect(founder.issuer.renew(founder.net, key, chain) as Chain)
+    expect(requests.revocations.revocationPlan('gate', { keep: ['*'] })).toMatchObject({ kept: [], outWith: [] })
+  })
+
   it('is removed instead if it has switched certificates since the plan', async () => {
     const { requests, connected, admit } = makeNetwork()
     const [pear, plum] = [admit('pear'), admit('plum', { zone: 'a' })]
