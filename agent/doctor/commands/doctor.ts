@@ -105,7 +105,9 @@ export function doctorScreen(
     return said
       .flatMap((text) => wrap(printable(text.slice(0, SHOWN.textLengthMax)), Math.max(room, SHOWN.roomMin)))
       .map((text, at) =>
-        at === 0 ? `${terminal.style(style, mark)} ${name.padEnd(width)}  ${text}` : `${' '.repeat(width + 4)}${text}`,
+        at === 0
+          ? `${terminal.style(style, mark)} ${printable(name).padEnd(width)}  ${text}`
+          : `${' '.repeat(width + 4)}${text}`,
       )
   })
   const bad = checks.filter(({ state }) => state === 'warning' || state === 'failed').length
