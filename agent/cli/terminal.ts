@@ -2,6 +2,7 @@
  * A command's input and output. Results go to standard output; everything else, including prompts, goes to standard error. Prompts and colours
  * need a terminal, and colours respect NO_COLOR and FORCE_COLOR. Output stops when the reader exits (`agent search | head -1`).
  */
+import { constants, fstatSync } from 'node:fs'
 import { type Readable, Writable } from 'node:stream'
 import { styleText } from 'node:util'
 import { AgentError } from '../error.ts'
@@ -15,7 +16,7 @@ const CONTROLS = /([\n\t]|\x1b\[(?:[12]|22|3[1-69])m)|\p{Cc}/gu // oxlint-disabl
 const UNREAD_BYTES_MAX = 64 * 1024 * 1024
 
 export type Style = Parameters<typeof styleText>[0]
-export type Output = Writable & { isTTY?: boolean; columns?: number; rows?: number }
+export type Output = Writable & { isTTY?: boolean; columns?: number; rows?: number; fd?: number }
 export type Input = Readable & { isTTY?: boolean; setRawMode?(isRaw: boolean): unknown }
 
 export class Terminal {
@@ -51,6 +52,12 @@ export class Terminal {
   /** Whether standard output is a terminal. */
   get isInteractive(): boolean {
     return this.#out.isTTY === true
+  }
+
+  /** Whether standard output is a file whose mode lets all users read it. */
+  get isPublicFile(): boolean {
+    const stats = this.#out.fd === undefined ? undefined : fstatSync(this.#out.fd)
+    return stats?.isFile() === true && (stats.mode & constants.S_IROTH) !== 0
   }
 
   /** Standard input; opened only when it is used. */

@@ -101,6 +101,8 @@ async function invite({ client, terminal, isJson }: Session, options: Options): 
   const result = await client.post<InviteResult>('invitations', requestOf(options))
   // Scripts put it into commands, also through ssh.
   const token = validated('invitations', () => matching(result.token, /^un1[a-z2-7]+$/))
+  if (terminal.isPublicFile)
+    terminal.note('Warning: other users may be able to read that file, and join with the token. Run `chmod o-r` on it.')
   if (isJson) return terminal.json(result)
   terminal.print(token)
   if (result.warning !== undefined) terminal.note(`${terminal.styleNote('yellow', '!')} ${printable(result.warning)}`)
