@@ -132,6 +132,12 @@ function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: num
     terminal.style('bold', printable(artifact.name)),
     '',
     ...fields(entries.filter(([, value]) => value.length > 0)),
+    ...(signer !== undefined && network === OPEN && !own
+      ? [
+          '',
+          'To check its signature, the agent asks the open network for its list of store paths. A stranger may send that.',
+        ]
+      : []),
     ...(artifact.type === 'app'
       ? [
           '',

@@ -96,7 +96,8 @@ export function addRestore(line: CommandLine): void {
         ended,
       })
     terminal.print(`Restored ${printable(name)} (${peerId}) as of ${made} to ${directory}.`)
-    if (replaced !== undefined) terminal.print(`The previous state was moved to ${replaced}.`)
+    if (replaced !== undefined)
+      terminal.print(`The previous state was moved to ${replaced}, along with any that earlier restores had set aside.`)
     terminal.print(...endedLines(ended))
     if (damagedBlobs > 0)
       terminal.print(`Deleted ${count(damagedBlobs, 'stored item')} that had been damaged or changed.`)
@@ -116,9 +117,10 @@ export function addRestore(line: CommandLine): void {
     terminal.note(
       ...FORGOTTEN,
       'A backup has no content, and no settings for Nix, containers or names. Once the agent runs, `agent doctor` lists what is missing.',
+      'Never start the old node again: two nodes with one key conflict.',
       isService || directory === SERVICE_STATE
-        ? `Start it: ${startService()}. Never start the old one again: two nodes with one key conflict.`
-        : `Start it: agent start${options.state === undefined ? '' : ` --state ${shellWord(directory)}`}. Never start the old one again: two nodes with one key conflict.`,
+        ? `Start this one: ${startService()}`
+        : `Start this one: agent start${options.state === undefined ? '' : ` --state ${shellWord(directory)}`}`,
     )
   })
 }

@@ -385,7 +385,7 @@ export function membersScreen(
     listedLabels(member, '-'),
     member.state === 'left' ? '-' : renewalText(endingOf(member, nowMs)),
     signerText(member.issuer) +
-      (member.renews ? ` for ${printable(member.renews.map((one) => names.get(one) ?? one).join(', '))}` : ''),
+      (member.renews ? `, first ${printable(member.renews.map((one) => names.get(one) ?? one).join(', '))}` : ''),
     member.peerId,
   ])
   const [only] = members
@@ -415,7 +415,7 @@ function memberScreen(member: MemberView, where: string, terminal: Terminal, now
     ],
     ['Renewal', ending.isOver ? '' : 'automatic, when it is online together with a machine that can invite'],
     ['Issued by', signerText(member.issuer)],
-    ['Vouched for by', printable(member.renews?.join(', ') ?? '')],
+    ['First issued by', printable(member.renews?.join(', ') ?? '')],
     ['Can invite', member.issues ? 'yes, and it renews certificates' : 'no'],
     ...delegationFields(member.delegation, nowMs),
   ]

@@ -148,11 +148,12 @@ function addLeave(line: CommandLine, parent: Command): void {
       session,
       // With the only copy of the root key, the agent refuses and says why.
       yes || force || before.rootKey === 'here',
-      `Remove this machine (${printable(before.member.name)}) from the network ${printable(before.name)}?`,
+      `Remove this machine (${printable(before.member.name)}) from the network ${printable(before.name)}${before.rootKey === 'absent' ? '' : ', and delete its copy of the root key'}?`,
     )
     const left = await client.delete<NetworkDetail>(networkPath(before.id), { force: String(force) })
     if (isJson) return terminal.json(left)
     terminal.print(`This machine is no longer in ${printable(left.name)}.`)
+    if (before.rootKey !== 'absent') terminal.print('Its copy of the root key was deleted.')
     const next = left.isDefault && (await defaultNetwork(client))
     if (next) terminal.note(`From now on, names without a network mean ${printable(next)}.`)
   })
@@ -209,7 +210,7 @@ function networkScreen(network: NetworkDetail, terminal: Terminal, nowMs: number
     ['Members', `${presentText(network)} online: agent member ls --network ${shown}`],
     ['Rights', network.may.join(', ') || 'cannot invite, revoke or set the policy'],
     ...delegationFields(network.delegation, nowMs),
-    ['Shares', network.share === 'store' ? 'the Nix store of this machine' : 'what it published there'],
+    ['Shares', network.share === 'store' ? 'the Nix store of this machine' : 'published content only'],
     ['Root key', rootKeyText(network)],
     [
       'Policy',

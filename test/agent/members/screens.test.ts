@@ -40,7 +40,7 @@ To renew a certificate, have its machine online at the same time as apple.
 
   it('still shows the delegate behind a certificate that the root key has renewed', () => {
     const renewed = { ...list, members: [pear, { ...quince, renews: [pear.peerId] }] }
-    expect(membersScreen(renewed, pipe, NOW)[2]).toContain('root key for pear')
+    expect(membersScreen(renewed, pipe, NOW)[2]).toContain('root key, first pear')
   })
 
   it('colours states, and certificates that nobody has renewed', () => {
