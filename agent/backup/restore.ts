@@ -28,7 +28,7 @@ import { pipeline } from 'node:stream/promises'
 import { SERVICE_STATE } from '../config/paths.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { loadNodeKey } from '../identity/node-key.ts'
-import { databaseFiles, LOCK_FILES, RESTORING, StateDirectory } from '../state/directory.ts'
+import { databaseFiles, LOCK_FILES, RESTORED_SUFFIX, RESTORING, StateDirectory } from '../state/directory.ts'
 import { entriesOf, inside, type Path, remove } from '../state/entries.ts'
 import { SCHEMA_VERSIONS } from '../state/schema.ts'
 import { COPY_SUFFIX } from '../state/upgrade.ts'
@@ -99,6 +99,7 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
     for (const { name } of manifest.files) if (JOURNAL.test(name)) remove(join(arriving, name))
     checkFiles(arriving, manifest)
     const ended = endTokens(join(arriving, 'state.db'))
+    markRestored(arriving)
     // The backup of a restored node has one from that time.
     remove(join(arriving, RESTORED_CONFIG))
     const { strays, ...found } = await surveyKept(directory, join(arriving, 'state.db')).catch((cause: unknown) => {
@@ -157,6 +158,14 @@ export function undoUpgrade(
   })
   sync(directory)
   return { databases, replaced: state.file(replaced), ...(ended && { ended }) }
+}
+
+function markRestored(directory: string): void {
+  for (const name of databaseFiles(directory).filter((one) => dirname(one) === KEY_DIRECTORY)) {
+    const mark = join(directory, name + RESTORED_SUFFIX)
+    remove(mark)
+    writeFileSync(mark, '', { flag: 'wx', mode: 0o600, flush: true })
+  }
 }
 
 function endTokensInCopy(path: string): EndedTokens {

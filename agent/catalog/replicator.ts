@@ -125,6 +125,7 @@ export class Replicator implements AsyncDisposable {
   /** Address ranges take turns at one slot, since strangers can earn any rank. This peer has it. */
   #unranked: string | undefined
   #isRoundDue = false
+  #hasSynced = false
   /** No round starts before this time, by `performance.now()`. */
   #nextRoundMs = 0
 
@@ -174,6 +175,11 @@ export class Replicator implements AsyncDisposable {
     for (const timer of this.#timers) clearTimeout(timer)
     await this.#peers.unhandle(RECORDS_PROTOCOL)
     await Promise.all([...this.#driving.values(), ...this.#publishing])
+  }
+
+  /** Whether any sync has finished, whichever side began it. */
+  get hasSynced(): boolean {
+    return this.#hasSynced
   }
 
   /** Median of the peers' clocks minus ours; undefined if none is known. */
@@ -366,6 +372,7 @@ export class Replicator implements AsyncDisposable {
       })
       if (isDeaf(result)) this.#limits.noteDeaf(peerId)
       await frames.close(signal)
+      this.#hasSynced = true
       this.#limits.noteSync(peerId, true)
       const { received, accepted, refused, clockOffsetMs } = result
       if (clockOffsetMs !== undefined) this.#noteClock(peerId, clockOffsetMs)
@@ -393,6 +400,7 @@ export class Replicator implements AsyncDisposable {
       const answerBytesMax = this.#peers.isOutputLimited?.(peerId) ? LIMITED_ANSWER_BYTES : undefined
       const limits = { requestsMax: REQUESTS_MAX, answerBytesMax, turn, signal }
       await answerRecords(frames, this.#holdingsFor(peerId, turn), limits)
+      this.#hasSynced = true
       await frames.close(signal())
     } catch (error) {
       frames.abort(error as Error)

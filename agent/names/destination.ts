@@ -3,9 +3,9 @@
  * proxy: any other destination is refused with an explanation.
  */
 
-import { setTimeout as sleep } from 'node:timers/promises'
 import { AgentError, type AgentErrorCode } from '../error.ts'
 import type { Log } from '../log.ts'
+import { waitWhile } from '../networks/catching-up.ts'
 import { printable } from '../printable.ts'
 import type { Target } from '../routing/dialer.ts'
 import { domainOf, networkOf, normalName, serviceName } from '../routing/internal-names.ts'
@@ -14,8 +14,6 @@ import type { Site } from '../routing/web-pages.ts'
 
 /** URLs without a port imply these, so they match any TCP service. */
 const DEFAULT_PORTS = [80, 443]
-/** How often to look again for a name that may yet be announced. */
-export const RECHECK_MS = 100
 
 export type Destinations = {
   services: Pick<ServiceNames, 'resolve'>
@@ -40,12 +38,12 @@ export function siteOf(
   return { target, services, forwarded, allowed: webHosts(), onRefused }
 }
 
-/** Waits for an unknown service while the agent is starting. systemd queues clients during a restart, so they arrive before any offer. */
+/** Waits for an unknown service while the agent is starting. */
 export async function awaitOffer(host: string, { services, nameAt, isStarting }: Destinations): Promise<void> {
   if (!isStarting?.()) return
   const name = normalName(nameAt(host) ?? host)
   if (name === undefined || networkOf(name) === undefined) return
-  while (isStarting() && services.resolve(name) === undefined) await sleep(RECHECK_MS, undefined, { ref: false })
+  await waitWhile(() => isStarting() && services.resolve(name) === undefined)
 }
 
 /** @throws {AgentError} `not-allowed` for a name outside this node's networks, `not-found` if no member offers it, `usage` for a wrong port. */

@@ -9,9 +9,10 @@
 
 import { setTimeout as sleep } from 'node:timers/promises'
 import type { Answer, SrvAnswer } from 'dns-packet'
+import { RECHECK_MS } from '../networks/catching-up.ts'
 import { domainOf, networkOf, normalName, serviceName } from '../routing/internal-names.ts'
 import { isUsable, type Resolved, type ServiceNames } from '../routing/services.ts'
-import { type Destinations, RECHECK_MS } from './destination.ts'
+import type { Destinations } from './destination.ts'
 import { type Query, type QuestionType, RCODE, type Rcode, type Reply } from './dns-message.ts'
 import type { Held } from './name-listeners.ts'
 

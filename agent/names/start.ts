@@ -16,9 +16,6 @@ import type { NamesConfig } from './keys.ts'
 import { LoopbackNames } from './names.ts'
 import { ServiceProxy } from './proxy.ts'
 
-/** Members announce their services within this time. Resolvers give up after five seconds. */
-const STARTING_MS = 3_000
-
 /** `resolver` is a second address for the DNS server. */
 export function startNames(
   { config, db, key, log }: Context<NamesConfig>,
@@ -30,12 +27,7 @@ export function startNames(
   const names = new LoopbackNames({ db, router, config, webHosts, self: key.peerId, log })
   let proxy: ServiceProxy | undefined
   let dns: DnsServer | undefined
-  let settledMs = 0
-  const expectOffers = () => {
-    settledMs = performance.now() + STARTING_MS
-  }
   const part: Part = {
-    join: expectOffers,
     configure(next) {
       current = next
     },
@@ -55,9 +47,8 @@ export function startNames(
       const { dialable: services, dialer, forwarded } = router
       const networks = () => router.networks().map(({ name }) => name)
       const nameAt = (address: string) => names.nameAt(address)
-      const isStarting = () => performance.now() < settledMs
+      const isStarting = () => router.expectsOffers
       const destinations = { services, forwarded, networks, nameAt, webHosts, isStarting }
-      expectOffers()
       proxy =
         config.proxy &&
         stack.use(

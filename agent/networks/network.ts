@@ -188,6 +188,10 @@ export class Network {
     }
   }
 
+  protected get hasSynced(): boolean {
+    return this.#replicator?.hasSynced === true
+  }
+
   protected async run(
     parts: readonly NetworkHooks[],
     stack: AsyncDisposableStack,

@@ -19,6 +19,7 @@ import type { Database } from '../state/database.ts'
 import { dropCopies, dropHistory } from '../state/database.ts'
 import { VERSION } from '../version.ts'
 import { OPEN_NETWORK_NAME } from './admission-control.ts'
+import { waitWhile } from './catching-up.ts'
 import type { ClosedNetworkDeps } from './closed-network.ts'
 import { ClosedNetwork, removeNetwork } from './closed-network.ts'
 import { lapseOf } from './lapse.ts'
@@ -89,6 +90,11 @@ export class RunningNetworks {
 
   closed(): ClosedNetwork[] {
     return this.list().filter((network) => network instanceof ClosedNetwork)
+  }
+
+  /** Resolves when no closed network is catching up after a start or a join. */
+  caughtUp(): Promise<void> {
+    return waitWhile(() => this.closed().some(({ catchingUp }) => catchingUp.isUnderWay))
   }
 
   get(id: string): Network | undefined {

@@ -47,6 +47,8 @@ export type OciDeps = PushDeps & {
   /** Why the client's user has no rights on this agent. */
   refusal: (socket: Socket) => Promise<string | undefined>
   passes?: Pick<Passes, 'redeem'>
+  /** Resolves once the members' images are known after a start or a join. */
+  caughtUp?: () => Promise<void>
   log: Log
 }
 
@@ -80,6 +82,8 @@ async function answer(
     const query = new URLSearchParams(search)
     const isRead = request.method === 'GET' || request.method === 'HEAD'
     if (endpoint.kind === 'version' && isRead) return await sendJson(reply, 'application/json', {})
+    // Before any check, since what arrives meanwhile can make an image private.
+    if (isRead) await deps.caughtUp?.()
     const passed = 'path' in endpoint ? deps.passes?.redeem(endpoint.path, request.raw.socket, isRead) : undefined
     const barred = passed === undefined ? await containerFault(request.raw.socket) : undefined
     if (barred !== undefined) throw new OciError('DENIED', barred)

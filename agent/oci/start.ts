@@ -57,7 +57,16 @@ export function startOci(
   const part: Part = {
     routes: imageRoutes(images),
     http: (app) =>
-      registerOciRoutes(app, { repositories, uploads, places, catalog, passes, refusal: loopback.refusal, log }),
+      registerOciRoutes(app, {
+        repositories,
+        uploads,
+        places,
+        catalog,
+        passes,
+        caughtUp: () => networks.caughtUp(),
+        refusal: loopback.refusal,
+        log,
+      }),
     metrics: meter(METRICS, registry),
     warnings: () => registryWarnings(registry.registries()),
     index(network, stack) {

@@ -2,6 +2,7 @@
  * Forwards a local port to a service, from start() until disposed. It binds to loopback by default, because anyone who can connect to the port uses
  * the service with this node's identity.
  */
+
 import { createSocket, type Socket as DatagramSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { type AddressInfo, createServer, isIPv6, type Server, type Socket } from 'node:net'
@@ -15,6 +16,7 @@ import { ConnectionLimit } from '../http/connection-limit.ts'
 import { hasIpv6Loopback, isOnIpv6Too, listenOnIpv6Too } from '../ipv6-loopback.ts'
 import type { Log } from '../log.ts'
 import { pinnedHost } from '../loopback-names.ts'
+import { waitWhile } from '../networks/catching-up.ts'
 import { sendTo } from '../udp.ts'
 import type { ForwardEvent } from './api.ts'
 import { readChecked } from './checked-reader.ts'
@@ -57,6 +59,8 @@ export type ForwardOptions = {
   /** Asked for `name` at each connection. It must never answer with another network than before. */
   services: Pick<ServiceNames, 'resolve'>
   dialer: Pick<TunnelDialer, 'openDatagrams'> & { open(...args: Parameters<TunnelDialer['open']>): Promise<Duplex> }
+  /** While this holds, connections wait for a service that is not known yet. */
+  isStarting?: () => boolean
   /** The server for an address that systemd holds, if any: see systemd/held-sockets.ts. */
   borrow?: (place: Place) => Server | undefined
   /** Receives the error when a connection cannot be forwarded. */
@@ -208,6 +212,7 @@ export class Forward implements AsyncDisposable {
       // A page at such an address would pass for one of this forward's own site.
       if (['0.0.0.0', '::'].includes(this.address.host) && OTHERS_LOOPBACK.test(socket.localAddress ?? ''))
         throw new AgentError('not-allowed', `${socket.localAddress} is for service names and apps: use 127.0.0.1`)
+      await waitWhile(() => !signal.aborted && this.#options.isStarting?.() && services.resolve(name) === undefined)
       const target = this.#target()
       const tunnel = await this.#options.dialer.open(target, signal, socket)
       const onRefused = (reason: string) => {

@@ -48,7 +48,7 @@ export type RoutingDeps = {
   host: Pick<Host, 'peerId' | 'links'>
   gate: Pick<Gate, 'memberOf' | 'onProven'>
   audit: Pick<Audit, 'append'>
-  networks: Pick<RunningNetworks, 'byDefault'>
+  networks: Pick<RunningNetworks, 'byDefault' | 'closed'>
   places: Pick<DefaultPlaces, 'keep' | 'of'>
   forwarded: ForwardedPorts
   sockets: Pick<HeldSockets, 'borrow' | 'hasIdle' | 'isService'>
@@ -221,11 +221,16 @@ export class Router implements AsyncDisposable {
       ...options,
       self: host.peerId,
       services: { resolve },
+      isStarting: () => this.expectsOffers,
       dialer: this.dialer,
       forwarded: this.forwarded,
       defaultNetwork,
       log,
     })
+  }
+
+  get expectsOffers(): boolean {
+    return this.#deps.networks.closed().some(({ catchingUp }) => catchingUp.expectsOffers)
   }
 
   /**

@@ -149,6 +149,8 @@ function addAccept(line: CommandLine, parent: Command): void {
       parent,
       usage: 'accept',
       summary: 'give up changes that another machine’s policy has undone',
+      details:
+        'After `agent restore`, it also lets you change the backup’s policy without waiting for a member that may have a newer one.',
       examples: [['policy accept', 'ends the warning, and leaves the policy as it is']],
     })
     .option(...IN_NETWORK)
@@ -200,7 +202,8 @@ function addExplain(line: CommandLine, parent: Command): void {
     const { client, terminal, isJson } = session
     const { network, names } = await membersToRead(client, options.network, one, other)
     const [from, to] = names
-    const verb = words.join(' ')
+    const typed = words.join(' ')
+    const verb = /^[a-z0-9-]+$/.test(typed) ? `service:connect ${typed}` : typed
     const said = await client.post<Explanation>('policy/explain', { from, to, verb, network })
     if (!said.allowed) line.endWith(EXIT_DENIED)
     if (isJson) return terminal.json(said)

@@ -12,7 +12,7 @@ import type { Known } from '../../networks/known-members.ts'
 import type { LabelRequest, LabelResult, MemberDetail, MemberList, RenameRequest, RenameResult } from '../api.ts'
 import { checkExceptions, checkOtherCertificates, checkWaitingPolicies, renamedGrants } from '../renaming.ts'
 import { MembershipViews } from '../views.ts'
-import { type MembershipParts, networkWith, policyOf } from './parts.ts'
+import { checkPolicyIsCurrent, type MembershipParts, networkWith, policyOf } from './parts.ts'
 
 /** Time to deliver a certificate to a connected member. */
 const HAND_OVER_MS_MAX = 5_000
@@ -110,7 +110,10 @@ export class MemberRequests {
           ),
         },
       )
-    if (grants !== undefined) checkExceptions(before, grants, old)
+    if (grants !== undefined) {
+      checkPolicyIsCurrent(this.#parts, membership)
+      checkExceptions(before, grants, old)
+    }
     checkWaitingPolicies(membership, bearer, name)
     checkOtherCertificates(membership, signed, { ...bearer, isByRoot }, name)
     checkLabelsStay(membership, member, name)

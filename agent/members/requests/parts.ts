@@ -57,3 +57,15 @@ export function policyOf({ name, policy }: Membership) {
     next: 'It arrives as soon as this machine connects to a member: see `agent status`.',
   })
 }
+
+/** The newest policy replaces all others, and a restored node has also forgotten the changes that it would undo. @throws {AgentError} `taken` */
+export function checkPolicyIsCurrent({ running }: MembershipParts, { id, name }: Membership): void {
+  if (!running.getClosed(id)?.isFromBackup) return
+  throw new AgentError(
+    'taken',
+    `this machine has the policy of "${name}" from its backup, so changing it now would undo all later changes on every member`,
+    {
+      next: `Wait until \`agent member ls\` shows another member online. To continue from the backup’s policy anyway, first run \`agent policy accept --network ${name}\`.`,
+    },
+  )
+}

@@ -15,7 +15,7 @@ import { type ChangedRules, changedRules } from '../policy-preview.ts'
 import { checkFormerNames } from '../renaming.ts'
 import { iso } from '../times.ts'
 import { MembershipViews } from '../views.ts'
-import { type MembershipParts, networkWith, policyOf } from './parts.ts'
+import { checkPolicyIsCurrent, type MembershipParts, networkWith, policyOf } from './parts.ts'
 
 export class PolicyRequests {
   readonly #parts: MembershipParts
@@ -64,6 +64,7 @@ export class PolicyRequests {
     const membership = this.#parts.networks.meant(network)
     const { grants, mistakes } = this.checkPolicy(text)
     if (mistakes.length > 0) throw new AgentError('usage', `the policy has mistakes:\n${mistakes.join('\n')}`)
+    checkPolicyIsCurrent(this.#parts, membership)
     const present = membership.policy && hexOf(membership.policy.statement.id)
     if (replaces !== undefined && replaces !== present)
       throw new AgentError('taken', `the policy of "${membership.name}" has changed in the meantime`, {
@@ -79,11 +80,12 @@ export class PolicyRequests {
     return this.policy(membership.id)
   }
 
-  /** Stops reporting the changes of this node that the present policy has undone. */
+  /** Stops reporting the changes of this node that the present policy has undone, and takes a backup's policy as current. */
   acceptPolicy(network?: string): PolicyView {
     const { networks, issuer } = this.#parts
     const { history } = issuer
     const membership = networks.meant(network)
+    this.#parts.running.getClosed(membership.id)?.markCurrent()
     const { grants } = policyOf(membership)
     const lost = history.lost(membership.id, grants)
     const signer = foreignSigner(membership)

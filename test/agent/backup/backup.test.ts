@@ -372,7 +372,7 @@ describe('restoring', () => {
     expect(await into(directory, file, { replace: true })).toMatchObject({ damagedBlobs: 4, unknown: 1 })
     for (const path of padded) expect(statSync(path).blocks).toBeLessThan(100)
     expect(filesIn(directory, 'blobs')).toEqual([blobOf('good'), 'blobs/other'])
-    expect(filesIn(directory, 'networks')).toHaveLength(2)
+    expect(filesIn(directory, 'networks').filter((name) => !name.endsWith('.restored'))).toHaveLength(2)
   })
 
   it('leaves other users nothing through hard links', needs('root'), async () => {
@@ -424,7 +424,7 @@ describe('restoring', () => {
     linkSync(join(directory, 'lock'), join(directory, REPOSITORY, 'keys', 'lock'))
     expect(await into(directory, file, { replace: true })).toMatchObject({ links: 3 })
     expect(filesIn(directory, 'restic')).toEqual([`${REPOSITORY}/keys/key`])
-    expect(filesIn(directory, 'networks')).toHaveLength(2)
+    expect(filesIn(directory, 'networks').filter((name) => !name.endsWith('.restored'))).toHaveLength(2)
   })
 
   it('refuses where there is a node, and with replace puts that aside', async () => {

@@ -1,0 +1,18 @@
+/** How long clients wait after a start. */
+import { afterEach, expect, it, vi } from 'vitest'
+import { CatchingUp } from '../../../agent/networks/catching-up.ts'
+
+afterEach(() => void vi.useRealTimers())
+
+it.each([
+  { hasSynced: true, isConnected: true, seconds: 0 },
+  { hasSynced: false, isConnected: false, seconds: 4 },
+  { hasSynced: false, isConnected: true, seconds: 10 },
+])('ends in time: %j', ({ hasSynced, isConnected, seconds }) => {
+  vi.useFakeTimers({ toFake: ['performance'] })
+  const catchingUp = new CatchingUp({ hasSynced: () => hasSynced, isConnected: () => isConnected })
+  for (let second = 0; second < 12; second++) {
+    expect([catchingUp.isUnderWay, catchingUp.expectsOffers]).toEqual([second < seconds, second < Math.max(seconds, 3)])
+    vi.advanceTimersByTime(1_000)
+  }
+})
