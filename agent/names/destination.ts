@@ -39,11 +39,15 @@ export function siteOf(
 }
 
 /** Waits for an unknown service while the agent is starting. */
-export async function awaitOffer(host: string, { services, nameAt, isStarting }: Destinations): Promise<void> {
+export async function awaitOffer(
+  host: string,
+  { services, nameAt, isStarting }: Destinations,
+  gone: AbortSignal,
+): Promise<void> {
   if (!isStarting?.()) return
   const name = normalName(nameAt(host) ?? host)
   if (name === undefined || networkOf(name) === undefined) return
-  await waitWhile(() => isStarting() && services.resolve(name) === undefined)
+  await waitWhile(() => isStarting() && services.resolve(name) === undefined, gone)
 }
 
 /** @throws {AgentError} `not-allowed` for a name outside this node's networks, `not-found` if no member offers it, `usage` for a wrong port. */

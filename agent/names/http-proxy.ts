@@ -140,7 +140,7 @@ async function forward(
   const gone = goneOf(answer, stopping)
   try {
     const { socket } = incoming
-    const place = await placeOf(incoming, deps)
+    const place = await placeOf(incoming, deps, gone)
     // If a browser saw a response end earlier than we do, it would take the rest for the next service's answer, and run its scripts there.
     if (mayBeBrowser({ method: '', url: '', headers: incoming.headers })) answer.shouldKeepAlive = false
     const reused = kept.take(socket, hostOf(place), (tunnel) => isStillUsable(tunnel, deps.destinations))
@@ -228,7 +228,7 @@ async function upgrade(
   if (head.byteLength > 0) socket.unshift(head)
   const gone = goneOf(socket, stopping)
   try {
-    const place = await placeOf(incoming, deps)
+    const place = await placeOf(incoming, deps, gone)
     const tunnel = await dial(place, socket, deps, gone)
     const abandoning = onAbort(gone, () => tunnel.destroy())
     const reply = await replyTo(requestOn(tunnel, incoming, place, upgradeOf(incoming)).end())
@@ -314,10 +314,11 @@ function isStillUsable({ instance }: Tunnel, { services }: Destinations): boolea
 async function placeOf(
   { url = '', method = '', headers }: IncomingMessage,
   { destinations, log }: HttpProxyDeps,
+  gone: AbortSignal,
 ): Promise<Place> {
   const place = absoluteOf(url)
   if (place === undefined) throw new NotAProxyRequest()
-  await awaitOffer(place.host, destinations)
+  await awaitOffer(place.host, destinations, gone)
   const target = destinationOf(place, 'stream', destinations)
   const head = { method, url: place.path, headers: { ...headers, host: hostOf(place) } }
   const refusal = pageRefusal(head, siteOf(target, destinations, log))
@@ -331,7 +332,7 @@ async function dial(
   deps: HttpProxyDeps,
   gone: AbortSignal,
 ): Promise<Tunnel> {
-  await awaitOffer(place.host, deps.destinations)
+  await awaitOffer(place.host, deps.destinations, gone)
   const target = destinationOf(place, 'stream', deps.destinations)
   return await deps.dialer.open(target, withTimeout(DIAL_MS_MAX, gone), client)
 }

@@ -67,7 +67,7 @@ export async function serveSocks(socket: Socket, deps: SocksDeps, gone: AbortSig
     const request = await read(socket, readRequest, limit)
     requested = request
     if (request.command === 'udp-associate') return await associate(socket, request, deps, gone)
-    await awaitOffer(request.host, deps.destinations)
+    await awaitOffer(request.host, deps.destinations, gone)
     const target = destinationOf(request, 'stream', deps.destinations)
     const tunnel = await deps.dialer.open(target, withTimeout(DIAL_MS_MAX, gone), socket)
     socket.write(writeReply(SUCCEEDED))

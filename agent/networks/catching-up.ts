@@ -34,7 +34,10 @@ export class CatchingUp {
   }
 }
 
-/** The condition must end by itself, as those above do. */
-export async function waitWhile(holds: () => boolean | undefined): Promise<void> {
-  while (holds()) await sleep(RECHECK_MS, undefined, { ref: false })
+/** The condition must end by itself, as those above do. Rejects when the signal fires, so that clients that have left hold nothing. */
+export async function waitWhile(holds: () => boolean | undefined, signal: AbortSignal): Promise<void> {
+  while (holds()) {
+    await sleep(RECHECK_MS, undefined, { ref: false })
+    signal.throwIfAborted()
+  }
 }

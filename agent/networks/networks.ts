@@ -93,8 +93,8 @@ export class RunningNetworks {
   }
 
   /** Resolves when no closed network is catching up after a start or a join. */
-  caughtUp(): Promise<void> {
-    return waitWhile(() => this.closed().some(({ catchingUp }) => catchingUp.isUnderWay))
+  caughtUp(signal: AbortSignal): Promise<void> {
+    return waitWhile(() => this.closed().some(({ catchingUp }) => catchingUp.isUnderWay), signal)
   }
 
   get(id: string): Network | undefined {

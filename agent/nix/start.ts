@@ -185,7 +185,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
   const mayAsk = askingRule(deps, trust)
   const substituter = stack.use(
     new Substituter({
-      caughtUp: () => networks.caughtUp(),
+      caughtUp: (signal) => networks.caughtUp(signal),
       store,
       published,
       closures: stack.use(new Closures({ blobs, fetcher, passThrough, isFileIn: content.isFileIn })),

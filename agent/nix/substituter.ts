@@ -46,7 +46,7 @@ type Deps = PeerOffersDeps & {
   /** Used when there is no space to store a NAR. */
   passThrough?: Pick<PassThrough, 'open' | 'openFrom'>
   /** Resolves once the members' paths are known after a start or a join. */
-  caughtUp?(): Promise<void>
+  caughtUp?(signal: AbortSignal): Promise<void>
   /** Labels a blob that is about to be fetched. */
   named?(digest: Digest, path: string): void
   /** Reports the outcome of fetching a requested NAR from peers. `failure` names the peers, and `side` is where the path was offered. */
@@ -257,7 +257,7 @@ export class Substituter implements AsyncDisposable {
   async #find(hashPart: string, caller: Caller, msMax?: number): Promise<Answer> {
     const local = this.local(hashPart, caller.mayPush)
     if (local) return { narinfo: local }
-    await this.#deps.caughtUp?.()
+    await this.#deps.caughtUp?.(caller.signal)
     const { offers } = this
     const { mayPush, signal } = caller
     const lookup = offers.begin(msMax)

@@ -259,7 +259,7 @@ export class ImageIndex {
     const live = this.#statement(`SELECT 1 FROM (SELECT expires FROM image_tags INDEXED BY image_tags_by_digest
       WHERE digest = ? AND publisher = ? LIMIT ${HOLDER_ROWS_MAX}) WHERE expires > ?`)
     const publishers = this.announcers(digest).take(limit)
-    return [...publishers.filter((publisher) => live.get(digest, publisher, now) !== undefined)]
+    return publishers.filter((publisher) => live.get(digest, publisher, now) !== undefined).toArray()
   }
 
   /** Some of a publisher's records of the manifest, in any repository, whether or not they count. */

@@ -48,7 +48,7 @@ export type OciDeps = PushDeps & {
   refusal: (socket: Socket) => Promise<string | undefined>
   passes?: Pick<Passes, 'redeem'>
   /** Resolves once the members' images are known after a start or a join. */
-  caughtUp?: () => Promise<void>
+  caughtUp?: (signal: AbortSignal) => Promise<void>
   log: Log
 }
 
@@ -83,7 +83,7 @@ async function answer(
     const isRead = request.method === 'GET' || request.method === 'HEAD'
     if (endpoint.kind === 'version' && isRead) return await sendJson(reply, 'application/json', {})
     // Before any check, since what arrives meanwhile can make an image private.
-    if (isRead) await deps.caughtUp?.()
+    if (isRead) await deps.caughtUp?.(hangUp)
     const passed = 'path' in endpoint ? deps.passes?.redeem(endpoint.path, request.raw.socket, isRead) : undefined
     const barred = passed === undefined ? await containerFault(request.raw.socket) : undefined
     if (barred !== undefined) throw new OciError('DENIED', barred)

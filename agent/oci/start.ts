@@ -63,7 +63,7 @@ export function startOci(
         places,
         catalog,
         passes,
-        caughtUp: () => networks.caughtUp(),
+        caughtUp: (signal) => networks.caughtUp(signal),
         refusal: loopback.refusal,
         log,
       }),

@@ -212,7 +212,7 @@ export class Forward implements AsyncDisposable {
       // A page at such an address would pass for one of this forward's own site.
       if (['0.0.0.0', '::'].includes(this.address.host) && OTHERS_LOOPBACK.test(socket.localAddress ?? ''))
         throw new AgentError('not-allowed', `${socket.localAddress} is for service names and apps: use 127.0.0.1`)
-      await waitWhile(() => !signal.aborted && this.#options.isStarting?.() && services.resolve(name) === undefined)
+      await waitWhile(() => this.#options.isStarting?.() && services.resolve(name) === undefined, signal)
       const target = this.#target()
       const tunnel = await this.#options.dialer.open(target, signal, socket)
       const onRefused = (reason: string) => {

@@ -1,6 +1,6 @@
 /** How long clients wait after a start. */
 import { afterEach, expect, it, vi } from 'vitest'
-import { CatchingUp } from '../../../agent/networks/catching-up.ts'
+import { CatchingUp, waitWhile } from '../../../agent/networks/catching-up.ts'
 
 afterEach(() => void vi.useRealTimers())
 
@@ -15,4 +15,8 @@ it.each([
     expect([catchingUp.isUnderWay, catchingUp.expectsOffers]).toEqual([second < seconds, second < Math.max(seconds, 3)])
     vi.advanceTimersByTime(1_000)
   }
+})
+
+it('ends for a client that has left', async () => {
+  await expect(waitWhile(() => true, AbortSignal.abort(new Error('gone')))).rejects.toThrow('gone')
 })
