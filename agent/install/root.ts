@@ -78,7 +78,8 @@ export class Root {
     const file = this.#target(path)
     const stats = statSync(file, { throwIfNoEntry: false })
     if (stats === undefined) return undefined
-    if (!stats.isFile()) throw new AgentError('taken', `${file} is not a regular file`, { next: 'Move it away.' })
+    if (!stats.isFile())
+      throw new AgentError('taken', `${this.at(path)} is not a regular file`, { next: 'Move it away.' })
     if (stats.size > FILE_BYTES_MAX) throw new AgentError('limit', `${file} is too large to be a configuration file`)
     try {
       return readFileSync(file)

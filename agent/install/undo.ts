@@ -36,6 +36,7 @@ export function planUndo(root: Root, manifest: Manifest, parts: readonly Part[],
 }
 
 function planFile(entry: FileEntry, root: Root, manifest: Manifest, isPurge: boolean): Undoing {
+  if (root.linkTarget(entry.path) === '/dev/null') return { entry, action: 'keep', note: 'it is masked' }
   const there = root.read(entry.path)
   if (there === undefined) return { entry, action: 'gone' }
   const hash = hashOf(there)

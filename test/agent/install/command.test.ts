@@ -145,6 +145,16 @@ describe('agent install --root', needs('root', 'systemd'), () => {
     expect(tree.snapshot(OF_THEIR_OWN)).toEqual(before)
   })
 
+  it('is removed while masked, and leaves the mask', async () => {
+    using tree = machine()
+    const to = ['--root', tree.directory]
+    await run(['install', ...to])
+    const unit = join(tree.directory, 'etc/systemd/system/undernet.service')
+    rmSync(unit)
+    symlinkSync('/dev/null', unit)
+    expect(await run(['uninstall', ...to])).toMatchObject({ status: 0, out: expect.stringContaining('it is masked') })
+  })
+
   it('is not removed while a setting that it does not know still points at its port', async () => {
     using tree = machine()
     const to = ['--root', tree.directory]
