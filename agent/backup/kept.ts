@@ -3,7 +3,16 @@
  * the agent uses them on trust, so nothing stays just because of its name.
  */
 import { createHash, randomUUID } from 'node:crypto'
-import { createReadStream, existsSync, lstatSync, renameSync, statSync, writeFileSync } from 'node:fs'
+import {
+  chmodSync,
+  createReadStream,
+  existsSync,
+  lstatSync,
+  renameSync,
+  type Stats,
+  statSync,
+  writeFileSync,
+} from 'node:fs'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { isDiskFull } from '../state/disk.ts'
@@ -29,6 +38,8 @@ export type Survey = {
   links: number
   /** Entries of `blobs` and `restic` that the agent does not use. They stay, since they may be a person's. */
   unknown: number
+  /** The size of the kept directories themselves, which never shrinks on ext4. */
+  directoryBytes: number
 }
 
 /** Whether an entry of the state directory stays. These are directories, which may be mount points. */
@@ -39,10 +50,16 @@ export function isKept(name: string, path: Path): boolean {
 /** Deletes nothing, so the restore can still fail. `database` is the backup's `state.db`. */
 export async function surveyKept(directory: string, database: string): Promise<Survey> {
   const [blobs, restic] = [join(directory, BLOBS), join(directory, RESTIC)]
-  const survey: Survey = { strays: [], damagedBlobs: 0, unknown: 0, links: [blobs, restic].filter(isLink).length }
+  const survey: Survey = {
+    strays: [],
+    damagedBlobs: 0,
+    unknown: 0,
+    directoryBytes: statSync(directory).size,
+    links: [blobs, restic].filter(isLink).length,
+  }
   if (isDirectory(blobs)) await surveyBlobs(blobs, blobSizes(database), survey)
   if (isDirectory(restic))
-    for (const { name, path } of keptEntries(restic, restic)) {
+    for (const { name, path } of keptEntries(restic, restic, survey)) {
       if (name === 'arriving') survey.strays.push(path)
       else if (NETWORK_ID.test(name)) surveyRepositories(path, restic, 1, survey)
       else survey.unknown++
@@ -52,13 +69,13 @@ export async function surveyKept(directory: string, database: string): Promise<S
 
 /** Unfinished transfers go too, since the agent trusts their saved progress. */
 async function surveyBlobs(directory: string, sizes: Map<string, number>, survey: Survey): Promise<void> {
-  for (const prefix of keptEntries(directory, directory)) {
+  for (const prefix of keptEntries(directory, directory, survey)) {
     if (!PREFIX.test(prefix.name) || !isDirectory(prefix.path)) {
       if (PREFIX.test(prefix.name) || UNFINISHED.includes(prefix.name)) survey.strays.push(prefix.path)
       else survey.unknown++
       continue
     }
-    for (const { name, path } of keptEntries(prefix.path, directory)) {
+    for (const { name, path } of keptEntries(prefix.path, directory, survey)) {
       const sizeBytes = name.startsWith(prefix.name) ? sizes.get(name) : undefined
       if (sizeBytes !== undefined && (await isIntact(path, name, sizeBytes))) continue
       survey.strays.push(path)
@@ -74,18 +91,24 @@ async function surveyBlobs(directory: string, sizes: Map<string, number>, survey
 function surveyRepositories(path: Buffer, top: string, depth: number, survey: Survey): void {
   const stats = lstatSync(path)
   if (stats.isDirectory() && depth <= RESTIC_DEPTH_MAX)
-    for (const entry of keptEntries(path, top)) surveyRepositories(entry.path, top, depth + 1, survey)
+    for (const entry of keptEntries(path, top, survey)) surveyRepositories(entry.path, top, depth + 1, survey)
   else if (depth === 1 || !stats.isFile() || stats.size === 0 || (stats.nlink > 1 && !makePrivate(path)))
     survey.strays.push(path)
-  else trimAllocation(path, stats)
+  else repair(path, stats)
   if (stats.isSymbolicLink()) survey.links++
 }
 
-function keptEntries(directory: Path, top: string): ReturnType<typeof entriesOf> {
+function repair(file: Path, stats: Stats): void {
+  if (stats.uid === process.getuid?.() && (stats.mode & 0o400) === 0) chmodSync(file, 0o600)
+  trimAllocation(file, stats)
+}
+
+function keptEntries(directory: Path, top: string, survey: Survey): ReturnType<typeof entriesOf> {
   if (isForeign(directory)) throw new Error(`${directory.toString()} belongs to another user`)
   const entries = entriesOf(directory)
   clearInherited(directory)
   checkMove(top, directory)
+  survey.directoryBytes += lstatSync(directory).size
   return entries
 }
 
@@ -123,7 +146,7 @@ function blobSizes(database: string): Map<string, number> {
 async function isIntact(path: Buffer, digest: string, sizeBytes: number): Promise<boolean> {
   const stats = lstatSync(path)
   if (!stats.isFile() || stats.nlink !== 1 || stats.size !== sizeBytes) return false
-  trimAllocation(path, stats)
+  repair(path, stats)
   return (await hashOf(path).catch(() => undefined)) === digest
 }
 

@@ -73,6 +73,8 @@ export type Restored = {
   links: number
   /** Entries of `blobs` and `restic` that the agent does not use, and that were left. */
   unknown: number
+  /** The size of the kept directories themselves. */
+  directoryBytes: number
   ended: EndedTokens
 }
 

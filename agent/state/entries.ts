@@ -48,22 +48,24 @@ export function remove(path: Path): void {
   else unlinkSync(path)
 }
 
-function removeDirectory(path: Path): void {
-  for (let entries = entriesOf(path); entries.length > 0; entries = entriesOf(path)) {
-    for (const entry of entries) {
-      if (!isDirectory(entry.path)) {
-        unlinkSync(entry.path)
-        continue
-      }
-      // Its contents move up, since a tree can be deeper than a path can be long.
-      for (const below of entriesOf(entry.path)) {
-        unlock(below.path)
-        renameSync(below.path, inside(path, randomUUID()))
-      }
-      rmdirSync(entry.path)
+/** Lists each directory once: on ext4 that takes as long as it did when the directory was at its fullest. */
+function removeDirectory(top: Path): void {
+  const left = entriesOf(top).map(({ path }) => path)
+  for (let path = left.pop(); path !== undefined; path = left.pop()) {
+    if (!isDirectory(path)) {
+      unlinkSync(path)
+      continue
     }
+    // Its contents move up, since a tree can be deeper than a path can be long.
+    for (const below of entriesOf(path)) {
+      const moved = inside(top, randomUUID())
+      unlock(below.path)
+      renameSync(below.path, moved)
+      left.push(moved)
+    }
+    rmdirSync(path)
   }
-  rmdirSync(path)
+  rmdirSync(top)
 }
 
 function unlock(path: Path): void {

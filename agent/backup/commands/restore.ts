@@ -3,7 +3,7 @@
 import { existsSync, realpathSync } from 'node:fs'
 import { resolve } from 'node:path'
 import type { CommandLine } from '../../cli/command-line.ts'
-import { count } from '../../cli/measures.ts'
+import { count, showSize } from '../../cli/measures.ts'
 import { knownPassphrase, PASSPHRASE_FILE } from '../../cli/passphrase.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import {
@@ -25,6 +25,9 @@ import { workOnState } from '../../state-work.ts'
 import { holdService } from '../../systemd/service-hold.ts'
 import { SERVICE_NAME } from '../../systemd/unit.ts'
 import type { EndedTokens } from '../tokens.ts'
+
+/** Enough to list 300,000 blobs. */
+const DIRECTORY_BYTES_USUAL = 32 * 1024 * 1024
 
 const FORGOTTEN = [
   'This node has forgotten later revocations and policy changes, until it meets a member that has them.',
@@ -71,16 +74,19 @@ export function addRestore(line: CommandLine): void {
     if (file === undefined) return await undo(directory, terminal, isJson)
     if (isRoot && directory === SERVICE_STATE) prepareServiceState(SERVICE_NAME)
     const configPlace = isService || directory === SERVICE_STATE ? SERVICE_CONFIG : configFile(process.env)
-    const { manifest, replaced, config, damagedBlobs, links, unknown, ended } = await workOnState('restore', {
-      file,
-      directory,
-      passphrase: await knownPassphrase(terminal, options.passphraseFile),
-      // The agent wrote the backup, and root trusts its own configuration and the service's: a person has to look at it first.
-      configFile: isRoot || configPlace === SERVICE_CONFIG ? undefined : configPlace,
-      replace: options.replace === true,
-      trustedOwners: trustedOwners(),
-      pid: process.pid,
-    })
+    const { manifest, replaced, config, damagedBlobs, links, unknown, directoryBytes, ended } = await workOnState(
+      'restore',
+      {
+        file,
+        directory,
+        passphrase: await knownPassphrase(terminal, options.passphraseFile),
+        // The agent wrote the backup, and root trusts its own configuration and the service's: a person has to look at it first.
+        configFile: isRoot || configPlace === SERVICE_CONFIG ? undefined : configPlace,
+        replace: options.replace === true,
+        trustedOwners: trustedOwners(),
+        pid: process.pid,
+      },
+    )
     const { peerId, name, made } = manifest
     if (isJson)
       return terminal.json({
@@ -93,6 +99,7 @@ export function addRestore(line: CommandLine): void {
         damagedBlobs,
         links,
         unknown,
+        directoryBytes,
         ended,
       })
     terminal.print(`Restored ${printable(name)} (${peerId}) as of ${made} to ${directory}.`)
@@ -104,6 +111,10 @@ export function addRestore(line: CommandLine): void {
     if (unknown > 0)
       terminal.print(
         `Kept ${count(unknown, 'unknown item')} in ${directory}/blobs or ${directory}/restic. The agent neither uses nor counts such items: delete any that are not yours.`,
+      )
+    if (directoryBytes > DIRECTORY_BYTES_USUAL)
+      terminal.print(
+        `The kept directories take ${showSize(directoryBytes)} besides their files, and no quota counts that. On ext4, \`e2fsck -fD\` on the unmounted disk shrinks them.`,
       )
     if (links > 0)
       terminal.print(

@@ -393,6 +393,16 @@ describe('restoring', () => {
     expect(existsSync(foreign)).toBe(false)
   })
 
+  it('makes kept files readable again, and counts the size of their directories', async () => {
+    const { file, directory } = await backedUp('good')
+    put(join(directory, REPOSITORY, 'config'), 'theirs')
+    const paths = [blobOf('good'), `${REPOSITORY}/config`].map((name) => join(directory, name))
+    for (const path of paths) chmodSync(path, 0)
+    const { directoryBytes } = await into(directory, file, { replace: true })
+    expect(paths.map((path) => statSync(path).mode & 0o777)).toEqual([0o600, 0o600])
+    expect(directoryBytes).toBeGreaterThan(statSync(join(directory, REPOSITORY)).size)
+  })
+
   it('keeps nothing because of its name', async () => {
     const { file, directory } = await backedUp('good')
     renameSync(join(directory, 'blobs'), join(directory, 'lock-b'))
