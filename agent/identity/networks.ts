@@ -5,6 +5,7 @@
  */
 
 import { randomBytes } from 'node:crypto'
+import { existsSync, rmSync } from 'node:fs'
 import { inspect } from 'node:util'
 import { WireError } from '../../protocols/error.ts'
 import type { Joined, Party } from '../../protocols/hello/hello.ts'
@@ -26,6 +27,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import { RESERVED_NETWORK_NAMES } from '../reserved-names.ts'
 import type { Database } from '../state/database.ts'
+import { RESTORED_SUFFIX } from '../state/directory.ts'
 import { LIFETIME_MS } from './issuing.ts'
 import { signerOf } from './key-file.ts'
 import { checkLabels, toMemberName } from './member-names.ts'
@@ -72,6 +74,7 @@ export class Networks {
   readonly #log: Log
   readonly #rows: NetworkRows
   readonly #roots: RootKeys
+  readonly #directory: string
   readonly #all = new Map<string, Membership>()
   /** Names by id, in the order of joining. Includes networks whose certificate is damaged, so that the next one does not take their place. */
   readonly #joined = new Map<string, string>()
@@ -88,6 +91,7 @@ export class Networks {
     this.now = now
     this.#log = log
     this.#rows = new NetworkRows(db)
+    this.#directory = directory
     this.#roots = new RootKeys(directory, log)
     this.orphans = this.#roots.recover((id) => this.#rows.has(id))
     for (const row of this.#rows.all()) {
@@ -366,6 +370,19 @@ export class Networks {
     this.#exported.delete(membership.id)
     this.#rows.setRootExported(membership.id, undefined)
     membership.rightsChanged()
+  }
+
+  /** Whether this node was restored, and the user has yet to confirm its policy. No member can do that: it may have been revoked since the backup. */
+  isFromBackup(id: string): boolean {
+    return existsSync(this.#restoreMark(id))
+  }
+
+  confirmPolicy(id: string): void {
+    rmSync(this.#restoreMark(id), { force: true })
+  }
+
+  #restoreMark(id: string): string {
+    return `${this.#directory}/${id}.db${RESTORED_SUFFIX}`
   }
 
   toJSON(): Membership[] {

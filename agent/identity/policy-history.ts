@@ -70,6 +70,11 @@ export class PolicyHistory {
     }))
   }
 
+  /** For the changes in a backup, which this node may have undone itself since. */
+  disown(network: string): void {
+    this.#db.prepare('UPDATE policy_changes SET is_accepted = 1 WHERE network = ? AND NOT is_accepted').run(network)
+  }
+
   pop(network: string): void {
     durably(this.#db, () => this.#db.prepare(`DELETE FROM policy_changes WHERE id = (${LATEST})`).run({ network }))
   }

@@ -83,9 +83,10 @@ function listedIn(
     if (member !== undefined) return member
     throw new AgentError('not-found', `${issuer} did not admit anyone called "${reference.slice(0, 80)}"`)
   }
-  const kept = references.includes('*')
+  const all = references.includes('*')
     ? certified.filter((one) => !sameBytes(one.key, key) && !views.isOwn(membership, one.key))
-    : references.map(select)
+    : []
+  const kept = [...new Set([...references.filter((one) => one !== '*').map(select), ...all])]
   const isMeant = views.soleNames(membership)
   const implied = kept.filter((one) => !references.includes(peerIdOf(one.key)))
   const renamed = implied.find((one) => one.name !== asCertified(one).name)

@@ -30,7 +30,7 @@ import { otherOwner } from './owner.ts'
 
 /** A marker file that exists during a restore, while the state is inconsistent. */
 export const RESTORING = 'restoring'
-/** An empty file beside a closed network's database, from a restore until the node meets a member. */
+/** An empty file beside a closed network's database, from a restore until `agent policy accept`. */
 export const RESTORED_SUFFIX = '.restored'
 
 const LOCK = 'lock'

@@ -33,26 +33,21 @@ test('its first clients get the tags and services that appeared while it was dow
   expect(await Promise.all(texts)).toEqual([body, 'hello'])
 })
 
-test('it changes a backup’s policy only after meeting a member, or when told to', async () => {
+test('it changes a backup’s policy only once the user has confirmed it, whomever it has met', async () => {
   const backup = [lab.path('node.age'), '--passphrase-file', lab.file('passphrase', 'correct-horse-battery\n')]
-  const restoreAlone = async () => {
-    await Promise.all([lab.end(nas), lab.end(pi)])
-    expect(await lab.run(nas, 'restore', ...backup, '--replace')).toMatchObject({ code: 0 })
-    nas = await lab.restart(nas)
-  }
   const change = ['deny', 'everyone', 'content:sign', '--yes']
+  await says(nas, 'allow', 'pi', 'api:admin', '--yes')
   await says(nas, 'backup', ...backup)
+  await says(nas, 'policy', 'undo', '--yes')
   await says(nas, 'deny', 'pi', 'payroll', '--yes')
   await expect.poll(() => says(pi, 'policy', 'show')).toContain('payroll')
 
-  await restoreAlone()
-  expect(await refuses(nas, ...change)).toContain('agent policy accept --network home')
-  pi = await lab.restart(pi)
-  await expect.poll(() => nas.run(...change)).toMatchObject({ code: 0 })
-  expect(await says(nas, 'policy', 'show')).toContain('payroll')
-
-  await restoreAlone()
-  await says(nas, 'policy', 'accept', '--network', 'home')
+  await lab.end(nas)
+  expect(await lab.run(nas, 'restore', ...backup, '--replace')).toMatchObject({ code: 0 })
   nas = await lab.restart(nas)
+  await expect.poll(() => says(nas, 'policy', 'show')).toContain('payroll')
+  expect((await nas.status()).warnings.map(({ code }) => code)).not.toContain('policy.changes-lost')
+  expect(await refuses(nas, ...change)).toContain('agent policy accept --network home')
+  await says(nas, 'policy', 'accept', '--network', 'home')
   await says(nas, ...change)
 })

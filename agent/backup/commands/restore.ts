@@ -127,6 +127,7 @@ export function addRestore(line: CommandLine): void {
       )
     terminal.note(
       ...FORGOTTEN,
+      'Before you change a policy here, check that it is up to date and run `agent policy accept`.',
       'A backup has no content, and no settings for Nix, containers or names. Once the agent runs, `agent doctor` lists what is missing.',
       'Never start the old node again: two nodes with one key conflict.',
       isService || directory === SERVICE_STATE

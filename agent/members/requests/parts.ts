@@ -59,13 +59,13 @@ export function policyOf({ name, policy }: Membership) {
 }
 
 /** The newest policy replaces all others, and a restored node has also forgotten the changes that it would undo. @throws {AgentError} `taken` */
-export function checkPolicyIsCurrent({ running }: MembershipParts, { id, name }: Membership): void {
-  if (!running.getClosed(id)?.isFromBackup) return
+export function checkPolicyIsCurrent({ networks }: MembershipParts, { id, name }: Membership): void {
+  if (!networks.isFromBackup(id)) return
   throw new AgentError(
     'taken',
-    `this machine has the policy of "${name}" from its backup, so changing it now would undo all later changes on every member`,
+    `this machine was restored from a backup, and changing an outdated policy of "${name}" would undo later changes on every member`,
     {
-      next: `Wait until \`agent member ls\` shows another member online. To continue from the backup’s policy anyway, first run \`agent policy accept --network ${name}\`.`,
+      next: `Once a member that you trust is online, check \`agent policy show --network ${name}\`. Then run \`agent policy accept --network ${name}\`, and try again.`,
     },
   )
 }

@@ -85,7 +85,7 @@ export class PolicyRequests {
     const { networks, issuer } = this.#parts
     const { history } = issuer
     const membership = networks.meant(network)
-    this.#parts.running.getClosed(membership.id)?.markCurrent()
+    networks.confirmPolicy(membership.id)
     const { grants } = policyOf(membership)
     const lost = history.lost(membership.id, grants)
     const signer = foreignSigner(membership)

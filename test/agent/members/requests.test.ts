@@ -446,6 +446,7 @@ describe('a member that is kept', () => {
     connected.pop()
     connect(founder.issuer.renew(founder.net, key, chain) as Chain)
     expect(requests.revocations.revocationPlan('gate', { keep: ['*'] })).toMatchObject({ kept: [], outWith: [] })
+    expect(requests.revocations.revocationPlan('gate', { keep: ['*', 'pi'] }).kept).toHaveLength(1)
   })
 
   it('is removed instead if it has switched certificates since the plan', async () => {
