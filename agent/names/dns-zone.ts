@@ -7,9 +7,8 @@
  * Unhealthy and draining instances are never listed. All other names are refused: this is not a resolver.
  */
 
-import { setTimeout as sleep } from 'node:timers/promises'
 import type { Answer, SrvAnswer } from 'dns-packet'
-import { RECHECK_MS } from '../networks/catching-up.ts'
+import { waitWhile } from '../networks/catching-up.ts'
 import { domainOf, networkOf, normalName, serviceName } from '../routing/internal-names.ts'
 import { isUsable, type Resolved, type ServiceNames } from '../routing/services.ts'
 import type { Destinations } from './destination.ts'
@@ -29,10 +28,14 @@ const INSTANCES_MAX = 256
 const TEXTS_MAX = 64
 /** SRV weights have 16 bits. */
 const WEIGHT_MAX = 0xffff
+const SRV_NAME = /^_([0-9a-z-]+)\._(tcp|udp)\.(.+)$/
+
+/** Kept until the services change, since every unknown name would otherwise list all instances. */
+const nonTerminals = new WeakMap<Zones['services'], Set<string>>()
 
 export type Zones = Pick<Destinations, 'isStarting'> & {
   networks: () => readonly string[]
-  services: Pick<ServiceNames, 'resolve' | 'list'>
+  services: Pick<ServiceNames, 'resolve' | 'list' | 'onChange'>
   /** The addresses of a member in the VPN. */
   machine?: ((name: string, network: string) => { ipv6: string; ipv4: string | undefined } | undefined) | undefined
   /** Returns a name's address and starts listening on it. */
@@ -44,11 +47,11 @@ export type Zones = Pick<Destinations, 'isStarting'> & {
 
 /** Waits for an unknown name while the agent is starting: a resolver would cache the NXDOMAIN, and clients would fail. */
 export async function answer(query: Pick<Query, 'name' | 'type'>, zones: Zones): Promise<Reply> {
-  for (;;) {
-    const reply = await answerNow(query, zones)
-    if (reply.rcode !== RCODE.noName || !zones.isStarting?.()) return reply
-    await sleep(RECHECK_MS, undefined, { ref: false })
-  }
+  const reply = await answerNow(query, zones)
+  if (reply.rcode !== RCODE.noName || !zones.isStarting?.()) return reply
+  const name = (normalName(query.name) ?? '').replace(SRV_NAME, '$1.$3')
+  await waitWhile(() => zones.isStarting?.() && zones.services.resolve(name) === undefined)
+  return await answerNow(query, zones)
 }
 
 async function answerNow({ name, type }: Pick<Query, 'name' | 'type'>, zones: Zones): Promise<Reply> {
@@ -68,7 +71,7 @@ async function answerNow({ name, type }: Pick<Query, 'name' | 'type'>, zones: Zo
     if (data === undefined || !['A', 'AAAA', 'ANY'].includes(type)) return negative(RCODE.ok, zone)
     return positive([{ name, type: type === 'A' ? 'A' : 'AAAA', class: 'IN', ttl: TTL_SECONDS, data }])
   }
-  const [, service, proto, rest] = /^_([0-9a-z-]+)\._(tcp|udp)\.(.+)$/.exec(qname) ?? []
+  const [, service, proto, rest] = SRV_NAME.exec(qname) ?? []
   if (service !== undefined && rest !== undefined) {
     const resolved = zones.services.resolve(`${service}.${rest}`)
     const fitting = resolved?.instances.filter((one) => (one.proto === 'udp') === (proto === 'udp')) ?? []
@@ -80,7 +83,7 @@ async function answerNow({ name, type }: Pick<Query, 'name' | 'type'>, zones: Zo
   const resolved = zones.services.resolve(qname)
   if (resolved !== undefined) return await answerService(name, type, resolved, zone, zones)
   // An empty non-terminal exists, although it has no records (RFC 8020).
-  return negative(isEmptyNonTerminal(qname, network, zones) ? RCODE.ok : RCODE.noName, zone)
+  return negative(nonTerminalsOf(zones).has(qname) ? RCODE.ok : RCODE.noName, zone)
 }
 
 async function answerService(
@@ -132,12 +135,20 @@ function textsOf({ node, instances }: Resolved): string[] {
   return texts.filter((text) => Buffer.byteLength(text) <= TEXT_BYTES_MAX).slice(0, TEXTS_MAX)
 }
 
-/** True for `_tcp`, `_udp` and members that have an instance. */
-function isEmptyNonTerminal(qname: string, network: string, { services }: Zones): boolean {
-  const zone = domainOf(network)
-  const own = services.list().filter((one) => one.network === network)
-  if (qname === `_tcp.${zone}` || qname === `_udp.${zone}`) return own.length > 0
-  return own.some(({ instances }) => instances.some(({ node }) => qname === `${node.toLowerCase()}.${zone}`))
+/** The full names of `_tcp`, `_udp` and the members that have an instance. */
+function nonTerminalsOf({ services }: Zones): Set<string> {
+  const known = nonTerminals.get(services)
+  if (known !== undefined) return known
+  const names = new Set<string>()
+  for (const { network, instances } of services.list())
+    for (const label of ['_tcp', '_udp', ...instances.map(({ node }) => node.toLowerCase())])
+      names.add(`${label}.${domainOf(network)}`)
+  nonTerminals.set(services, names)
+  const unlisten = services.onChange(() => {
+    nonTerminals.delete(services)
+    unlisten()
+  })
+  return names
 }
 
 function answerReverse(name: string, qname: string, type: QuestionType, zone: string, zones: Zones): Reply {

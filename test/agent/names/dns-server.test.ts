@@ -231,3 +231,10 @@ it('waits for a name that is announced just after the start', async () => {
   })
   expect(await answers('late.home.internal')).toContain('IN A 127.')
 })
+
+it('does not list all services for each unknown name', async () => {
+  using list = vi.spyOn(services, 'list')
+  services.set(instance({ port }))
+  for (const label of 'abc') await answers(`${label}.home.internal`)
+  expect(list).toHaveBeenCalledOnce()
+})

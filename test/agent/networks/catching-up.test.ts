@@ -20,3 +20,19 @@ it.each([
 it('ends for a client that has left', async () => {
   await expect(waitWhile(() => true, AbortSignal.abort(new Error('gone')))).rejects.toThrow('gone')
 })
+
+it('gives any number of waiters a twentieth of the time, in turns', async () => {
+  let [nowMs, isOver] = [0, false]
+  using _now = vi.spyOn(performance, 'now').mockImplementation(() => nowMs)
+  const asked: number[] = []
+  const waits = Array.from({ length: 100 }, (_, nth) =>
+    waitWhile(() => {
+      if (isOver) return false
+      nowMs++
+      if (asked.push(nth) === 106) queueMicrotask(() => (isOver = true))
+      return true
+    }),
+  )
+  await Promise.all(waits)
+  expect(asked.slice(100)).toEqual([0, 1, 2, 3, 4, 5, 6, 7, 8, 9])
+})
