@@ -9,7 +9,7 @@ import { ownAddresses, type Way } from './ruleset.ts'
 import type { NetStatus, Wanted } from './wanted.ts'
 
 /** After Tailscale's (5210 to 5270), before the main table. */
-const PRIORITY = { local: 5_300, own: 5_301, tunnel: 5_302, end: 5_303 }
+const PRIORITY = { subnet: 5_299, local: 5_300, own: 5_301, tunnel: 5_302, end: 5_303 }
 /** `kernel`, the only kind of rule that systemd-networkd does not delete. Other programs' rules at our priorities have another, and are left alone. */
 const PROTOCOL = '2'
 /** A route of last resort, which stays when the device goes. Without it, an exit would leak. */
@@ -27,6 +27,7 @@ const DEVICE_NAME = /^[\w.@-]{1,15}$/
 
 type Family = '-4' | '-6'
 type Route = { dst: string; type?: string; dev?: string; gateway?: string; prefsrc?: string; table?: string }
+type Rule = { priority: number; protocol?: string; dst?: string; dstlen?: number; table?: string }
 
 export async function setAddresses(wanted: Wanted): Promise<void> {
   type Link = { mtu: number; flags: string[]; addr_info: { local: string; prefixlen: number; scope: string }[] }
@@ -69,8 +70,8 @@ export async function setRoutes(wanted: Wanted | undefined, uid: number, { hasDe
       const from = verb === 'add' && way.startsWith('dev') ? ` src ${source}` : ''
       return `route ${verb} ${route} ${way}${from} table ${ROUTE_TABLE}`
     }
-    const rules = await ruleChanges(family, routes.length > 0, uid)
-    await batch([...rules, ...differences(texts, routes, command)], family)
+    const { added, deleted } = await ruleChanges(family, routes.length > 0 ? rulesFor(uses, uid) : new Map())
+    await batch([...added, ...differences(texts, routes, command), ...deleted], family)
   }
 }
 
@@ -119,21 +120,39 @@ async function lookUp(queries: readonly string[], ...flags: string[]): Promise<R
   return output.split('\n').flatMap((line) => (line === '' ? [] : (JSON.parse(line) as Route[])))
 }
 
-async function ruleChanges(family: Family, isWanted: boolean, uid: number): Promise<string[]> {
-  const rules = new Map([
-    [PRIORITY.local, `lookup main suppress_prefixlength ${WIDE_PREFIX}`],
-    [PRIORITY.tunnel, `not fwmark ${MARK} lookup ${ROUTE_TABLE}`],
-  ])
+/**
+ * Maps what identifies each rule to the rest of it. A lookup in the main table skips the machine's later rules too, so it is limited to the
+ * destinations that root has let us divert.
+ */
+function rulesFor(uses: readonly string[], uid: number): Map<string, string> {
+  const lans = uses.includes('exit')
+    ? [`${PRIORITY.local}`]
+    : [IPV4_RANGE, ...uses].map((to) => `${PRIORITY.subnet} to ${to}`)
+  const rules = new Map(lans.map((key) => [key, `lookup main suppress_prefixlength ${WIDE_PREFIX}`]))
   // Packets that the kernel itself sends count as root's.
-  if (uid !== 0) rules.set(PRIORITY.own, `iif lo uidrange ${uid}-${uid} lookup main`)
-  const all = await listed<{ priority: number; protocol?: string }>(family, '-details', '-Numeric', 'rule', 'show')
-  const present = all.flatMap(({ priority, protocol }) => (protocol === PROTOCOL ? [priority] : []))
-  return differences(
-    present.filter((priority) => priority >= PRIORITY.local && priority < PRIORITY.end),
-    isWanted ? [...rules.keys()] : [],
-    (verb, priority) =>
-      `rule ${verb} priority ${priority} protocol ${PROTOCOL} ${verb === 'add' ? rules.get(priority) : ''}`,
+  if (uid !== 0)
+    rules.set(`${PRIORITY.end}`, 'nop').set(`${PRIORITY.own}`, `iif lo uidrange ${uid}-${uid} goto ${PRIORITY.end}`)
+  return rules.set(`${PRIORITY.tunnel}`, `not fwmark ${MARK} lookup ${ROUTE_TABLE}`)
+}
+
+function keyOf({ priority, dst, dstlen = 32, table }: Rule): string {
+  if (dst !== undefined) return `${priority} to ${dst}/${dstlen}`
+  // As an older helper made it.
+  return priority === PRIORITY.own && table === MAIN ? `${priority} lookup main` : `${priority}`
+}
+
+async function ruleChanges(family: Family, wanted: ReadonlyMap<string, string>) {
+  const all = await listed<Rule>(family, '-details', '-Numeric', 'rule', 'show')
+  const ours = all.filter(
+    ({ priority, protocol }) => protocol === PROTOCOL && Object.values(PRIORITY).includes(priority),
   )
+  const present = new Set(ours.map(keyOf))
+  return {
+    added: [...wanted].flatMap(([key, rest]) =>
+      present.has(key) ? [] : `rule add priority ${key} protocol ${PROTOCOL} ${rest}`,
+    ),
+    deleted: [...present.difference(wanted)].map((key) => `rule del priority ${key} protocol ${PROTOCOL}`),
+  }
 }
 
 export async function tunnelMtu(): Promise<number> {
