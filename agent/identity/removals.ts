@@ -76,7 +76,7 @@ export class Removals {
   }
 
   /** Notices voided removals, and signs this node's own again, until disposed. */
-  follow(membership: Membership, log: Log): Disposable {
+  follow(membership: Membership, log: Log, isFromBackup = () => false): Disposable {
     const { revocations } = membership
     let seen = revocations.since(0).length
     const look = (areRightsNew: boolean) => {
@@ -85,6 +85,7 @@ export class Removals {
       try {
         // What was here before the root key voided it was either exempted or undone on purpose.
         if (membership.rootKey !== 'absent') this.#noteVoided(membership, arrived)
+        if (arrived.some(isEnding) && isFromBackup()) this.#noteVoided(membership, endedBy(arrived, membership))
         if (areRightsNew || arrived.some(isEnding)) this.#signAgain(membership, log)
       } catch (error) {
         // Probably a full disk.
@@ -163,6 +164,13 @@ export class Removals {
     const ids = new Set(rows.map((row) => row.id))
     return ids.size === 0 ? [] : revocations.list().filter(({ statement }) => ids.has(hexOf(statement.id)))
   }
+}
+
+/** For a restored node, which has forgotten what it meant to undo, and which statements under its key it made itself. */
+function endedBy(arrived: readonly Revocation[], { revocations, rootKey, self }: Membership): Revocation[] {
+  const keys = arrived.filter(isEnding).map(({ statement }) => statement.key)
+  const watched = new Set(keys.filter((key) => rootKey !== 'absent' || sameBytes(key, self.key)).map(hexOf))
+  return revocations.list().filter(({ statement }) => watched.has(hexOf(statement.issuer)))
 }
 
 function lostAmong(revocations: Revocations, noted: readonly Revocation[]): LostRemoval[] {

@@ -20,6 +20,7 @@ import { membershipApi } from './requests/handlers.ts'
 import type { MembershipParts } from './requests/parts.ts'
 import {
   contestedWarnings,
+  delegationWarnings,
   earlyPolicyWarning,
   invitationWarnings,
   inviterWarning,
@@ -116,6 +117,7 @@ export function startMembers({ config, log }: Context<MembersConfig & DaemonConf
       ...networks.list().flatMap((membership) => lostWarning(membership, issuer.history, names) ?? []),
       ...networks.list().flatMap((membership) => removalWarnings(membership, issuer.removals, names)),
       ...networks.list().flatMap((membership) => invitationWarnings(membership, invitations, names)),
+      ...networks.list().flatMap((membership) => delegationWarnings(membership, names, Date.now())),
       ...running.closed().flatMap(contestedWarnings),
       ...running.closed().flatMap((network) => earlyPolicyWarning(network, names) ?? []),
       ...syncWarnings(running.closed()),

@@ -1,7 +1,7 @@
 /** Warnings about closed networks: expiring certificates and policies, orphaned root keys, failed networks and incompatible members. */
 
 import { hexOf } from '../../protocols/hex.ts'
-import type { Fault, Member } from '../../protocols/membership/certificate.ts'
+import { type Fault, isWithin, type Member } from '../../protocols/membership/certificate.ts'
 import { isPolicyVoid, namesIn, rulesOf, ruleText, selects } from '../../protocols/membership/policy.ts'
 import type { Revocation } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
@@ -157,6 +157,22 @@ export function lostWarning(
     message: `the policy of "${name}" that ${author} signed undoes changes made on this machine: ${listed}${more}`,
     next: `${again}: \`agent policy accept --network ${name}\`.`,
   }
+}
+
+/** Narrowing ends only the delegations that its node knew, and lists show only the latest. */
+export function delegationWarnings(membership: Membership, names: Pick<GivenNames, 'nameOf'>, now: number): Warning[] {
+  if (membership.rootKey === 'absent') return []
+  const inForce = membership.delegations().filter((one) => !membership.revocations.endsDelegation(one, now))
+  return [...Map.groupBy(inForce, ({ subject }) => peerIdOf(subject))].flatMap(([peerId, all]) => {
+    const [latest, ...older] = all.sort((a, b) => b.issued - a.issued)
+    const wider = latest && older.find((one) => one.notAfter > now && !isWithin(one, latest))
+    if (wider === undefined) return []
+    return {
+      code: 'member.delegation-wider',
+      message: `${names.nameOf(membership.id, wider.subject) ?? peerId} still has an earlier, wider delegation in "${membership.name}" (${wider.may.join(', ')})`,
+      next: `Repeat your last \`agent network delegate\` for it, or end all its rights: \`agent network delegate ${membership.name} ${peerId} --may none\`.`,
+    }
+  })
 }
 
 /** Removals that the root key voided without knowing them. The commands only take away, since a thief may have signed these. */

@@ -1,4 +1,5 @@
 /** Admission control: this node's memberships, its issuer and invitations, the gate that checks every connection against them, and the audit log. */
+
 import { join } from 'node:path'
 import type { Admission } from '../../protocols/hello/hello.ts'
 import { hexOf } from '../../protocols/hex.ts'
@@ -10,6 +11,7 @@ import type { Members } from '../catalog/members.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { reasonOf } from '../error.ts'
 import { Audit } from '../identity/audit.ts'
+import { learnRenames } from '../identity/forgotten-renames.ts'
 import type { Named, Seen } from '../identity/given-names.ts'
 import { Invitations } from '../identity/invitations.ts'
 import type { Roll } from '../identity/issuing.ts'
@@ -201,6 +203,9 @@ export class AdmissionControl implements Disposable {
 
   #noteNames(id: string, members: readonly Seen[], log: Log): void {
     try {
+      const membership = this.networks.get(id)
+      if (membership && membership.rootKey !== 'absent' && this.networks.isFromBackup(id))
+        learnRenames(this.issuer, membership, members)
       this.issuer.names.note(id, members)
       this.issuer.formerLabels.note(id, members)
     } catch (error) {

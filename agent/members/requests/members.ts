@@ -95,6 +95,7 @@ export class MemberRequests {
     const isByRoot = issuer.names.rankOf(membership.id, member) === 2
     const naming = signed.find((one) => isNamedByRoot(old, one)) ?? (isByRoot ? undefined : member.chain)
     const bearer = { name: old, invitedAs: naming && invitedAs(naming.statement), peerId: peerIdOf(key) }
+    checkPolicyIsCurrent(this.#parts, membership)
     const before = policyOf(membership).grants
     const isShared = this.#views.roll(membership).some((one) => one.name === old && !sameBytes(one.key, key))
     const isItsOwn = !isShared && !issuer.naming.isDoubtful(membership, member, member.chain) && isByRoot
@@ -110,10 +111,7 @@ export class MemberRequests {
           ),
         },
       )
-    if (grants !== undefined) {
-      checkPolicyIsCurrent(this.#parts, membership)
-      checkExceptions(before, grants, old)
-    }
+    if (grants !== undefined) checkExceptions(before, grants, old)
     checkWaitingPolicies(membership, bearer, name)
     checkOtherCertificates(membership, signed, { ...bearer, isByRoot }, name)
     checkLabelsStay(membership, member, name)

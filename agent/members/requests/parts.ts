@@ -58,12 +58,12 @@ export function policyOf({ name, policy }: Membership) {
   })
 }
 
-/** The newest policy replaces all others, and a restored node has also forgotten the changes that it would undo. @throws {AgentError} `taken` */
+/** For changes that would silently undo or miss what happened after the backup. @throws {AgentError} `taken` */
 export function checkPolicyIsCurrent({ networks }: MembershipParts, { id, name }: Membership): void {
   if (!networks.isFromBackup(id)) return
   throw new AgentError(
     'taken',
-    `this machine was restored from a backup, and changing an outdated policy of "${name}" would undo later changes on every member`,
+    `this machine was restored from a backup, so it may not know the current policy, names and delegations of "${name}"`,
     {
       next: `Once a member that you trust is online, check \`agent policy show --network ${name}\`. Then run \`agent policy accept --network ${name}\`, and try again.`,
     },

@@ -22,7 +22,7 @@ import type {
 import { asCertified, keptMembers, keptView } from '../kept-members.ts'
 import { returnersOf, returningView } from '../returning.ts'
 import { MembershipViews, rightsView } from '../views.ts'
-import { type MembershipParts, networkWith } from './parts.ts'
+import { checkPolicyIsCurrent, type MembershipParts, networkWith } from './parts.ts'
 
 /** How long a revocation waits for members to acknowledge it. */
 const CONFIRM_MS_MAX = 2_000
@@ -163,6 +163,8 @@ export class RevocationRequests {
   #delegate(membership: Membership, member: Pick<Known, 'key'>, request: DelegateRequest) {
     const { issuer } = this.#parts
     const { may, names, labels, days, endsPolicy = false } = request
+    // Ending all rights works whatever this node knows.
+    if (may.length > 0) checkPolicyIsCurrent(this.#parts, membership)
     const letIn = this.#views.certifiedBy(membership, member.key)
     // What it has signed may show delegations that this node never received, and that the new one must replace too.
     const signed = [...letIn.map(({ chain }) => chain), ...membership.revocations.by(member.key), membership.policy]

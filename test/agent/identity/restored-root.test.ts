@@ -1,0 +1,58 @@
+/** A node with the root key meets statements that this key has signed without its knowledge, as after a restore. */
+import { expect, it } from 'vitest'
+import { learnRenames } from '../../../agent/identity/forgotten-renames.ts'
+import { peerIdOf } from '../../../agent/identity/peer-id.ts'
+import { delegationWarnings, removalWarnings } from '../../../agent/members/warnings.ts'
+import { makeKey } from '../../protocols/membership/people.ts'
+import { DAY, letIn, makeFounder, makeHome, NOW } from './homes.ts'
+
+/** `later` stands for the same node after the backup. */
+function makeRoots() {
+  const restored = makeFounder()
+  const home = makeHome({ clock: restored.clock })
+  const net = home.networks.restore(restored.networks.exportRoot(restored.net.id), { memberName: 'later' })
+  return { restored, later: { ...home, net }, clock: restored.clock }
+}
+
+it('warns of a wider delegation that its narrowing missed, until that is repeated', () => {
+  const { restored, later, clock } = makeRoots()
+  const [key, notAfter] = [makeKey().publicKey, NOW + 60 * DAY]
+  const narrow = () => restored.issuer.delegate(restored.net, key, { may: ['issue'], notAfter })
+  const warnings = () => delegationWarnings(restored.net, restored.issuer.names, clock.at)
+  const wide = later.issuer.delegate(later.net, key, { may: ['issue', 'policy'], notAfter })
+  clock.at += DAY
+  narrow()
+  restored.net.takeDelegation(wide.bytes)
+  expect(warnings()).toMatchObject([{ code: 'member.delegation-wider' }])
+  narrow()
+  expect(warnings()).toEqual([])
+})
+
+it.each([[[0, 1]], [[1, 0]], [[1]]])('learns that a name has moved, from the certificates %j', (order) => {
+  const { restored, later, clock } = makeRoots()
+  const { issuer, net } = restored
+  const [old, successor] = [makeKey().publicKey, makeKey().publicKey]
+  const certify = (by: typeof later, key: Uint8Array, name: string) => {
+    clock.at += DAY
+    return { key, name, chain: by.issuer.issue(by.net, { subject: key, name, labels: {} }) }
+  }
+  const first = certify(restored, old, 'db')
+  issuer.names.assign(net.id, first)
+  const seen = [certify(later, old, 'retired'), certify(later, successor, 'db')]
+  learnRenames(issuer, net, [...order.flatMap((nth) => seen[nth] ?? []), first])
+  expect(peerIdOf(issuer.names.assigneeOf(net.id, 'db') ?? old)).toBe(peerIdOf(successor))
+  expect(issuer.formerNames.has(net.id, first)).toBe(true)
+})
+
+it('reports a delegate’s removal that arrives before the statement that voids it', () => {
+  const { restored, later, clock } = makeRoots()
+  const { issuer, net, log } = restored
+  using _following = issuer.removals.follow(net, log, () => true)
+  const gate = makeHome({ clock })
+  const gateNet = letIn(restored, gate, { name: 'gate' })
+  gateNet.takeDelegation(issuer.delegate(net, gate.key.publicKey, { may: ['revoke'], notAfter: NOW + DAY }).bytes)
+  gate.issuer.revoke(gateNet, { key: makeKey().publicKey, scope: 'member' })
+  later.issuer.revoke(later.net, { key: gate.key.publicKey, scope: 'member' })
+  for (const { bytes } of [gateNet, later.net].flatMap((one) => one.revocations.list())) net.takeRevocation(bytes)
+  expect(removalWarnings(net, issuer.removals, issuer.names)).toMatchObject([{ code: 'member.removal-lost' }])
+})
