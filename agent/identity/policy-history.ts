@@ -1,6 +1,8 @@
 /** The policy changes made on this node, so that `agent policy undo` can take them back, newest first, and so that their loss is noticed. */
+
 import type { Grant } from '../../protocols/membership/policy.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
+import { isDiskFull } from '../state/disk.ts'
 import { type Lost, lostIn, type PolicyChange } from './lost-changes.ts'
 
 /** Per network; each change holds two policies of at most 48 KiB. */
@@ -72,7 +74,12 @@ export class PolicyHistory {
 
   /** For the changes in a backup, which this node may have undone itself since. */
   disown(network: string): void {
-    this.#db.prepare('UPDATE policy_changes SET is_accepted = 1 WHERE network = ? AND NOT is_accepted').run(network)
+    try {
+      this.#db.prepare('UPDATE policy_changes SET is_accepted = 1 WHERE network = ? AND NOT is_accepted').run(network)
+    } catch (error) {
+      // The network must start on a full disk too. The next start tries again.
+      if (!isDiskFull(error)) throw error
+    }
   }
 
   pop(network: string): void {

@@ -3,10 +3,9 @@
  * service's addresses and registries come from root's configuration. Only the key and the networks are taken from the agent, after validation; files,
  * lines and commands are generated here. An agent that the calling user started is as trusted as that user, and supplies its own addresses.
  */
-import { dirname } from 'node:path'
 import { NETWORKS_MAX } from '../../protocols/hello/limits.ts'
 import { matching, validated } from '../cli/reply-form.ts'
-import { SERVICE_CONFIG, SERVICE_SOCKET, SERVICE_STATE } from '../config/paths.ts'
+import { SERVICE_CONFIG, SERVICE_RUNTIME, SERVICE_STATE } from '../config/paths.ts'
 import type { HttpAddress } from '../config/values.ts'
 import { http } from '../daemon/keys.ts'
 import { AgentError } from '../error.ts'
@@ -36,8 +35,7 @@ const REVERSE_PATTERN = /^(\d{1,3}\.){1,2}127\.in-addr\.arpa$/
 export async function serviceConfig(root: Root): Promise<Config> {
   const { loadConfig } = await import('../keys.ts')
   const file = root.stat(SERVICE_CONFIG) === undefined ? '/dev/null' : root.at(SERVICE_CONFIG)
-  return loadConfig({ file, env: { STATE_DIRECTORY: SERVICE_STATE, RUNTIME_DIRECTORY: dirname(SERVICE_SOCKET) } })
-    .values
+  return loadConfig({ file, env: { STATE_DIRECTORY: SERVICE_STATE, RUNTIME_DIRECTORY: SERVICE_RUNTIME } }).values
 }
 
 /**

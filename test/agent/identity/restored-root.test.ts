@@ -1,8 +1,10 @@
 /** A node with the root key meets statements that this key has signed without its knowledge, as after a restore. */
+
 import { expect, it } from 'vitest'
 import { learnRenames } from '../../../agent/identity/forgotten-renames.ts'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { delegationWarnings, removalWarnings } from '../../../agent/members/warnings.ts'
+import type { Chain } from '../../../protocols/membership/certificate.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
 import { DAY, letIn, makeFounder, makeHome, NOW } from './homes.ts'
 
@@ -42,6 +44,23 @@ it.each([[[0, 1]], [[1, 0]], [[1]]])('learns that a name has moved, from the cer
   learnRenames(issuer, net, [...order.flatMap((nth) => seen[nth] ?? []), first])
   expect(peerIdOf(issuer.names.assigneeOf(net.id, 'db') ?? old)).toBe(peerIdOf(successor))
   expect(issuer.formerNames.has(net.id, first)).toBe(true)
+})
+
+it('learns no name from a delegate, even through a renewal by the root key', () => {
+  const { restored, later, clock } = makeRoots()
+  const { issuer, net } = restored
+  const [db, key] = [makeKey().publicKey, makeKey().publicKey]
+  issuer.issue(net, { subject: db, name: 'db', labels: {} })
+  issuer.names.assign(net.id, { key: db, name: 'db' })
+  const gate = makeHome({ clock })
+  const gateNet = letIn(restored, gate, { name: 'gate' })
+  gateNet.takeDelegation(issuer.delegate(net, gate.key.publicKey, { may: ['issue'], notAfter: NOW + 9 * DAY }).bytes)
+  clock.at += DAY
+  const forged = gate.issuer.issue(gateNet, { subject: key, name: 'db', labels: {} })
+  clock.at += DAY
+  for (const chain of [forged, later.issuer.renew(later.net, key, forged) as Chain])
+    learnRenames(issuer, net, [{ key, name: 'db', chain }])
+  expect(peerIdOf(issuer.names.assigneeOf(net.id, 'db') ?? key)).toBe(peerIdOf(db))
 })
 
 it('reports a delegate’s removal that arrives before the statement that voids it', () => {

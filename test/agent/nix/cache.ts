@@ -149,8 +149,11 @@ export class Receiver implements AsyncDisposable {
     registerNixRoutes(this.server, { substituter, sideFiles, refusal, storeDirectory: store.directory, log })
   }
 
+  async caughtUp(): Promise<void> {}
+
   #substituter({ wholeBytesMax, answerMs }: ReceiverOptions): Substituter {
     return new Substituter({
+      caughtUp: () => this.caughtUp(),
       store: this.store,
       published: this.published,
       closures: this.closures,

@@ -447,6 +447,16 @@ describe('in several networks', () => {
     expect(here.fetched.map(({ failure }) => failure)).toEqual([undefined])
   })
 
+  it('finds a member’s path that arrives while the node catches up after a start', async () => {
+    using nix = new FakeNix()
+    const { root } = await closureOn(nix)
+    await using here = new Receiver(nix.store)
+    const key = CacheKey.ephemeral('builder')
+    here.trust.add(key.publicKey.text)
+    here.caughtUp = async () => here.meet(await publisher('peer-member', nix.store, root, key, CLOSED))
+    expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(200)
+  })
+
   it('asks nobody of one in another, where both publish the same', async () => {
     using nix = new FakeNix()
     const { root } = await closureOn(nix)
