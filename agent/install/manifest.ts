@@ -31,7 +31,7 @@ export type FileEntry = {
   before: Before | null
   /** Hashes of the versions written, newest last. Any other hash means that the file was edited. */
   ours: string[]
-  /** `agent uninstall` left it, because it was edited. */
+  /** `agent uninstall` left it, because it was edited, or has yet to restart its program. */
   isLeft?: true
 }
 export type Entry =

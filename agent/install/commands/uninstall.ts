@@ -20,7 +20,7 @@ import {
   must,
   runCommand,
 } from '../machine.ts'
-import { Manifest, PARTS, type Part } from '../manifest.ts'
+import { type Entry, type FileEntry, Manifest, PARTS, type Part } from '../manifest.ts'
 import { refuseDisks, removeTrees } from '../mounts.ts'
 import { podmanRemoval } from '../podman.ts'
 import { commandsFor, OTHER_PARTS, restartPrograms } from '../programs.ts'
@@ -182,11 +182,22 @@ type Work = {
 
 /** Undoes the changes, and makes the programs that they concern notice. */
 async function undo(undoing: readonly Undoing[], { session, root, manifest }: Work): Promise<void> {
+  const awaitingRestart: string[] = []
   for (const one of undoing) {
     applyUndo(one, root, manifest)
+    // If this is interrupted, the next run must still restart the program, which trusts the agent's port until then.
+    if (isClientFile(one.entry) && one.action !== 'keep') {
+      manifest.record({ ...one.entry, isLeft: true })
+      awaitingRestart.push(one.entry.path)
+    }
     if (!session.isJson) for (const shown of shownUndoing([one])) session.terminal.print(doneLine(shown))
   }
   session.terminal.note(...(await restartPrograms(commandsAfter(undoing))))
+  for (const path of awaitingRestart) manifest.forget(path)
+}
+
+function isClientFile(entry: Entry): entry is FileEntry {
+  return entry.kind === 'file' && (entry.part === 'nix' || entry.part === 'containers')
 }
 
 /**
@@ -246,9 +257,12 @@ async function takeAway(work: Work): Promise<void> {
   removeLastDirectories(root, left)
 }
 
+/** A client may still have settings in memory that an interrupted run, or the user, has removed. */
 function commandsAfter(undoing: readonly Undoing[]): Command[] {
   return commandsFor(
-    undoing.filter(({ action }) => action !== 'keep' && action !== 'gone').map(({ entry }) => entry.path),
+    undoing
+      .filter(({ entry, action }) => isClientFile(entry) || (action !== 'keep' && action !== 'gone'))
+      .map(({ entry }) => entry.path),
   )
 }
 

@@ -13,7 +13,7 @@ import { applyChange, planChanges } from '../../../agent/install/change.ts'
 import { lockInstallation } from '../../../agent/install/machine.ts'
 import { Manifest } from '../../../agent/install/manifest.ts'
 import { podmanFiles } from '../../../agent/install/podman.ts'
-import { Root } from '../../../agent/install/root.ts'
+import { hashOf, Root } from '../../../agent/install/root.ts'
 import { loadConfig } from '../../../agent/keys.ts'
 import { withMark } from '../../../agent/systemd/client-marks.ts'
 import { LINGER_FILE } from '../../../agent/systemd/podman-units.ts'
@@ -216,6 +216,36 @@ describe('agent install --root', needs('root', 'systemd'), () => {
     expect(programs()).toEqual([])
   })
 })
+
+it(
+  'restarts nix-daemon when an uninstall that was killed before that is repeated',
+  needs('root', 'systemd'),
+  async () => {
+    using tree = machine()
+    using tools = new Tree()
+    const root = new Root(tree.directory)
+    const manifest = Manifest.load(root)
+    tree.put('etc/nix/nix.conf', 'ours')
+    manifest.record({
+      kind: 'file',
+      path: '/etc/nix/nix.conf',
+      part: 'nix',
+      how: 'whole',
+      before: null,
+      ours: [hashOf(Buffer.from('ours'))],
+    })
+    writeFileSync(join(tools.directory, 'systemctl'), `#!/bin/sh\nkill -9 "$AGENT_PID"\n`, { mode: 0o755 })
+    const uninstall = ['uninstall', '--nix', '--root', tree.directory]
+    const main = fileURLToPath(new URL('../../../agent/main.ts', import.meta.url))
+    const env = { ...process.env, PATH: `${tools.directory}:${process.env.PATH}` }
+    const killed = spawnSync('sh', ['-c', 'AGENT_PID=$$ exec "$@"', 'sh', process.execPath, main, ...uninstall], {
+      env,
+    })
+    expect(killed.signal).toBe('SIGKILL')
+    expect(Manifest.load(root).has('nix')).toBe(false)
+    expect((await run([...uninstall, '--dry-run'])).out).toContain('try-restart nix-daemon')
+  },
+)
 
 describe('agent install, where it cannot be', needs('systemd'), () => {
   it('leaves a machine to its package, and NixOS to its configuration', async () => {
