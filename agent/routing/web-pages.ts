@@ -236,7 +236,9 @@ function isLocalPage(page: URL, hostHeader: string, site: Site): boolean {
   if (isAllowed(name, site) || page.host === hostHeader.toLowerCase()) return true
   const isOwnPort = !site.forwarded.hasLedBeyond(network, Number(page.port || (page.protocol === 'https:' ? 443 : 80)))
   if (forwarded !== undefined) return forwarded.network === network && isOwnPort
-  if (isInternal(name) && isInternal(host) && networkOf(name) === network) return true
+  // A resolver tries an unknown name again in the LAN's search domain.
+  const isService = isInternal(name) && networkOf(name) === network && site.services.resolve(name)?.network === network
+  if (isService && isInternal(host)) return true
   const isBareToo = host === site.target.service && !/[.:]/.test(name)
   if (isBareToo && site.services.resolve(inNetwork(name, network))) return true
   const isHere = name === host || /(^|\.)localhost$/.test(name) || isOwnAddress(name)

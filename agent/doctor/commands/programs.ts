@@ -17,6 +17,7 @@ import type { Machine } from './machine.ts'
 
 type Asked = Pick<Client, 'get' | 'isOwn'>
 
+const STUB_WITHOUT_SEARCH = '/usr/lib/systemd/resolv.conf'
 const NIX_DATABASE = '/nix/var/nix/db/db.sqlite'
 const NIX_BY_HAND =
   'Run `sudo mkdir -p /etc/nix && agent nix-conf | sudo tee -a /etc/nix/nix.conf`, then restart nix-daemon if you use it.'
@@ -178,7 +179,10 @@ export async function checkDns(client: Asked, machine: Machine): Promise<Check[]
   const lost = conf.domains.filter((_, at) => found[at] !== true)
   const name = 'dns'
   if (lost.length === 0)
-    return [{ id: name, name, state: 'ok', message: `names under ${conf.domains.join(', ')} resolve on this machine` }]
+    return [
+      { id: name, name, state: 'ok', message: `names under ${conf.domains.join(', ')} resolve on this machine` },
+      ...checkSearchDomains(conf, machine),
+    ]
   const isBroken = machine.exists(RESOLVED_DIRECTORY) && machine.exists(`/etc/systemd/system/${DNS_UNIT}`)
   return [
     {
@@ -191,6 +195,20 @@ export async function checkDns(client: Asked, machine: Machine): Promise<Check[]
         : dnsAdvice(conf, machine),
     },
   ]
+}
+
+/** Resolvers retry an unknown name in each search domain, which usually comes from the LAN. No answer of the agent's can prevent that, except a false address. */
+function checkSearchDomains({ domains }: DnsConfView, machine: Machine): Check[] {
+  const lines = (machine.read('/etc/resolv.conf') ?? '').split('\n').map((line) => line.trim().split(/\s+/))
+  const [, ...searched] = lines.findLast(([key]) => key === 'search' || key === 'domain') ?? []
+  if (searched.every((domain) => ['', ...domains].includes(domain.replace(/\.$/, '')))) return []
+  const remedy = [RESOLVED_DIRECTORY, STUB_WITHOUT_SEARCH].every((path) => machine.exists(path))
+    ? `run \`sudo ln -sf ${STUB_WITHOUT_SEARCH} /etc/resolv.conf\``
+    : 'remove it in your network settings'
+  const message =
+    '/etc/resolv.conf has a search domain, whose DNS server can answer for services that are offline or do not exist'
+  const next = `If this machine uses networks that you do not trust, ${remedy}. Hosts on the LAN may then need their full names.`
+  return [{ id: 'dns.search-domain', name: 'dns', state: 'optional', message, next }]
 }
 
 function dnsAdvice({ resolvers }: DnsConfView, machine: Machine): string {

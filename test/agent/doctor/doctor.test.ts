@@ -518,6 +518,15 @@ describe('beside the agent', () => {
     const broken = await checkDns(dns, { ...lost, exists: () => true })
     expectFinding(broken, 'dns.not-routed', 'warning', /./, /status undernet-dns/)
     expect(ids(await checkDns(dns, machine()))).toEqual(['dns'])
+    const searching = (list: string) => checkDns(dns, machine({ read: () => `search ${list}\n`, exists: () => true }))
+    expect(ids(await searching('home.internal .'))).toEqual(['dns'])
+    expectFinding(
+      (await searching('home.internal cafe.example')).slice(1),
+      'dns.search-domain',
+      'optional',
+      /offline/,
+      /sudo ln/,
+    )
     expect(await checkDns(agent({}), lost)).toEqual([])
   })
 

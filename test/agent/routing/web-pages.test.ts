@@ -15,7 +15,10 @@ vi.mock('node:os', async (original) => ({ ...(await original<object>()), hostnam
 
 const site = {
   target: { network: 'home', service: 'web' },
-  services: { resolve: () => ({ network: 'home', service: 'web', instances: [] }) },
+  services: {
+    resolve: (name: string) =>
+      name.startsWith('unknown.') ? undefined : { network: 'home', service: 'web', instances: [] },
+  },
   forwarded: new ForwardedPorts(openDatabase(':memory:'), pino({ level: 'silent' })),
   allowed: ['wiki.example.org'],
   forward: { port: 8000, isIsolated: false },
@@ -101,6 +104,7 @@ it.each([
   ['GET', FORWARD, 'Sec-Fetch-Site: none', 'Sec-Fetch-Mode: no-cors'],
   ['GET', NAME, 'Origin: http://evil.example', 'Upgrade: websocket'],
   ['POST', NAME, 'Origin: http://web.work.internal'],
+  ['POST', NAME, 'Origin: http://unknown.home.internal', 'Cookie: undernet-same-site=1'],
   ['POST', NAME, 'Origin: http://web.home.internal.evil.example'],
   ['POST', NAME, 'Origin: http://203.0.113.7'],
   ['POST', NAME, 'Origin: http://127.0.0.1:8001'],
