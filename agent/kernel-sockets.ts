@@ -83,10 +83,9 @@ export function listSockets(
 /** Those of this process's descriptors that listen, or for UDP are bound and not connected. Undefined if libc is out of reach. */
 export function describeSockets(fds: readonly number[]): (BoundSocket & { fd: number })[] | undefined {
   if (libc === undefined) return undefined
-  const [name, value] = [Buffer.alloc(SOCKADDR_BYTES), new Int32Array(1)]
+  const name = Buffer.alloc(SOCKADDR_BYTES)
   return fds.flatMap((fd) => {
-    const option = (which: number) =>
-      libc.getsockopt(fd, SOL_SOCKET, which, value, Uint32Array.of(4)) === 0 ? value[0] : undefined
+    const option = (which: number) => optionOf(fd, SOL_SOCKET, which)
     const protocol = (['tcp', 'udp'] as const).find((one) => IPPROTO[one] === option(SO_PROTOCOL))
     if (protocol === undefined || (protocol === 'tcp' && option(SO_ACCEPTCONN) !== 1)) return []
     if (libc.getpeername(fd, name, Uint32Array.of(SOCKADDR_BYTES)) === 0) return []
@@ -119,7 +118,18 @@ export function queuedBytes(fd: number): number {
 
 /** Makes writes wait while this much is queued for the other end's window to open. */
 export function limitUnsent(fd: number, bytes: number): void {
-  libc?.setsockopt(fd, IPPROTO.tcp, TCP_NOTSENT_LOWAT, Int32Array.of(bytes), 4)
+  setOption(fd, IPPROTO.tcp, TCP_NOTSENT_LOWAT, bytes)
+}
+
+/** An integer option. Undefined if the descriptor has none by that name. */
+export function optionOf(fd: number, level: number, name: number): number | undefined {
+  const value = new Int32Array(1)
+  return libc?.getsockopt(fd, level, name, value, Uint32Array.of(value.byteLength)) === 0 ? value[0] : undefined
+}
+
+/** Does nothing if the kernel lacks the option. */
+export function setOption(fd: number, level: number, name: number, value: number): void {
+  libc?.setsockopt(fd, level, name, Int32Array.of(value), 4)
 }
 
 /** Makes closing the socket a reset. Otherwise the kernel keeps its unsent data for minutes. */

@@ -9,7 +9,6 @@ export const OP = {
   loadWord: 0x20,
   loadHalf: 0x28,
   loadByte: 0x30,
-  loadLength: 0x80,
   and: 0x54,
   multiply: 0x24,
   addX: 0x0c,

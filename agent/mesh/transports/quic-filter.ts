@@ -7,7 +7,6 @@
  * - All input is paused while the QUIC thread is stuck (quic-thread.ts).
  */
 
-import { readdirSync } from 'node:fs'
 import { setLatest } from '../../../protocols/latest.ts'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
@@ -22,9 +21,9 @@ import {
   JUMP,
   loadSetFilter,
   OP,
-  SOL_SOCKET,
   UDP,
 } from '../limits/socket-filter.ts'
+import { quicSockets } from './quic-sockets.ts'
 
 /** What reassembling a tiny frame can cost. */
 const FRAME_CPU_MS = 0.007
@@ -39,19 +38,8 @@ export const LEFTOVERS = { reserved: 256, closed: 768 }
 /** How often reserved ports learn of members' new sites. */
 const RESERVED_LOOK_MS = 5_000
 
-const SO_TYPE = 3
-const SOCK_DGRAM = 2
-/** Level and name of IP_MTU_DISCOVER and IPV6_MTU_DISCOVER. */
-const MTU_OPTIONS = [
-  [0, 10],
-  [41, 23],
-] as const
-const PMTUDISC_PROBE = 3
-
 /** The bits of the first byte that mark an Initial packet (RFC 9000, 17.2.2). */
 const INITIAL = { mask: 0xb0, value: 0x80 }
-/** From this size on, the kernel may have joined an Initial packet to another datagram. */
-const JOINED_BYTES_MIN = 2_400
 /** Spreads the last 16 bits of an IPv6 site over a word, so that one comparison suffices. */
 const SPREAD = 0x9e37_79b1
 
@@ -85,7 +73,7 @@ export class QuicFilter implements Disposable {
   #state: 'open' | keyof typeof LEFTOVERS = 'open'
   #refreshing: NodeJS.Timeout | undefined
   #pauses = 0
-  #attach: Promise<(program: Instruction[]) => void> | undefined
+  #attach: ReturnType<typeof loadSetFilter> | undefined
 
   /** `familiar` lists the address ranges of members, the latest last. */
   constructor(log: Log, familiar: () => string[]) {
@@ -152,9 +140,9 @@ export class QuicFilter implements Disposable {
   }
 
   #apply(): void {
-    this.#attach ??= loadAttach()
+    this.#attach ??= loadSetFilter()
     this.#attach
-      .then((attach) => attach(this.#program()))
+      .then((attach) => attach(quicSockets(), this.#program()))
       .catch((error: unknown) => this.#log.warn({ reason: reasonOf(error) }, 'quic.filter_failed'))
   }
 
@@ -178,9 +166,7 @@ function ifInitial(then: Instruction[]): Instruction[] {
   return [
     [OP.loadByte, 0, 0, UDP.payload],
     [OP.and, 0, 0, INITIAL.mask],
-    [JUMP.ifEqual, 2, 0, INITIAL.value],
-    [OP.loadLength, 0, 0, 0],
-    [JUMP.ifAtLeast, 0, then.length, JOINED_BYTES_MIN],
+    [JUMP.ifEqual, 0, then.length, INITIAL.value],
     ...then,
   ]
 }
@@ -189,21 +175,4 @@ function keyOf(site: string): number {
   const isIpv6 = site.includes(':')
   const [a = 0, b = 0, c = 0] = site.split(/[.:]/).map((part) => Number.parseInt(part, isIpv6 ? 16 : 10))
   return isIpv6 ? ((a << 16) | b) + Math.imul(c, SPREAD) : (a << 24) | (b << 16) | (c << 8)
-}
-
-/** Returns a function that sets the filter of all QUIC sockets. */
-async function loadAttach(): Promise<(program: Instruction[]) => void> {
-  const { default: koffi } = await import('koffi')
-  const libc = koffi.load(null)
-  const get = libc.func('int getsockopt(int fd, int level, int name, void *value, void *length)')
-  const option = (fd: number, level: number, name: number) => {
-    const value = new Int32Array(1)
-    return get(fd, level, name, value, Uint32Array.of(value.byteLength)) === 0 ? value[0] : undefined
-  }
-  // The native code does not reveal its sockets, but nothing else here probes the path's MTU.
-  const isQuicSocket = (fd: number) =>
-    option(fd, SOL_SOCKET, SO_TYPE) === SOCK_DGRAM &&
-    MTU_OPTIONS.some(([level, name]) => option(fd, level, name) === PMTUDISC_PROBE)
-  const setFilter = await loadSetFilter()
-  return (program) => setFilter(readdirSync('/proc/self/fd').map(Number).filter(isQuicSocket), program)
 }

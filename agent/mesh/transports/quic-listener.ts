@@ -1,9 +1,11 @@
 /** A QUIC port. */
+
 import { networkInterfaces } from 'node:os'
 import { type Listener, type ListenerEvents, TypedEventEmitter } from '@libp2p/interface'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import type { Place } from '../../../protocols/reflect/reflect.ts'
 import type { QuicFilter } from './quic-filter.ts'
+import { disableReceiveOffload } from './quic-sockets.ts'
 import type { QuicThread } from './quic-thread.ts'
 
 export type QuicListenerInit = {
@@ -28,6 +30,7 @@ export class QuicListener extends TypedEventEmitter<ListenerEvents> implements L
     const { address: host, port } = endpointOf(address)
     this.#bound = { host, ...(await this.#init.thread.call('listen', host, port)) }
     if (this.#closing.signal.aborted) return await this.close()
+    disableReceiveOffload()
     this.#guard = this.#init.filter.guard(this.#bound.port)
     void this.#accept(this.#bound.server)
     this.safeDispatchEvent('listening')

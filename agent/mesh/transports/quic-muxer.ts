@@ -41,6 +41,15 @@ const FAREWELL_MS_MAX = 500
 
 const NOTHING = new Uint8Array()
 
+type StrangerLimits = {
+  /** Counts tiny frames, and returns false if there were too many. */
+  charge(packedFrames: number): boolean
+  /** Counts the input that the native code keeps after the connection's end (quic-leftovers.ts). */
+  leave(unreadBytes: number): void
+  /** Whether it keeps too much of that. */
+  isFull(): boolean
+}
+
 export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements StreamMuxer<QuicStream> {
   readonly protocol = '/quic-v1'
   streams: QuicStream[] = []
@@ -56,7 +65,7 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
   readonly #over = new AbortController()
   readonly #isMember: () => boolean
   readonly #input = new QuicInput()
-  readonly #charge: (packedFrames: number) => boolean
+  readonly #limits: StrangerLimits
   #nextLook: NodeJS.Timeout
   /** Whether libp2p listens for streams. */
   #isAccepting = false
@@ -65,18 +74,20 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
   /** Streams that have been taken, and for which the native code may hold input. */
   #holding = 0
   #unwrittenBytes = 0
+  /** As of the last check. The gate forgets a member whose connection has closed. */
+  #isTrusted = false
+  /** The most of `#heldBytesMax` that is still unread. The streams end with the connection, but that frees nothing. */
+  #leftBytes = 0
 
-  /** `charge` counts a stranger's tiny frames, and returns false if there were too many. */
-  constructor(raw: QuicConnection, isMember: () => boolean, charge: (packedFrames: number) => boolean) {
+  constructor(raw: QuicConnection, isMember: () => boolean, limits: StrangerLimits) {
     super()
     this.#raw = raw
     this.#isMember = isMember
-    this.#charge = charge
+    this.#limits = limits
     raw.addEventListener('close', () => this.abort(new ConnectionClosedError('the connection was closed')), {
       once: true,
     })
-    // A connection can end before its first check.
-    void raw.ended.then(() => isMember() || charge(this.#input.update(raw.stats) ?? 0))
+    void raw.ended.then(() => this.#isTrusted || isMember() || this.#settle())
     this.#nextLook = setTimeout(() => void this.#look(), UNPROVEN_LOOK_MS).unref()
     countBuffer(raw, () =>
       isMember() ? 0 : this.#unreadBytesMax + this.#unwrittenBytes + this.#holding * STREAM_BYTES,
@@ -230,30 +241,45 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
     return !this.#isAccepting || this.#waiting > 0
   }
 
-  /** The most that the native code can hold, beyond what the streams count themselves. */
-  get #unreadBytesMax(): number {
+  /** The most input that the native code can hold. */
+  get #heldBytesMax(): number {
     const windowsBytes = this.#mayHaveUntaken ? CONNECTION_WINDOW_BYTES : this.#holding * STREAM_WINDOW_BYTES
+    return Math.min(this.#input.unreadBytes, windowsBytes, CONNECTION_WINDOW_BYTES)
+  }
+
+  /** Beyond what the streams count themselves. */
+  get #unreadBytesMax(): number {
     const countedBytes = this.streams.reduce((sum, stream) => sum + stream.assumedBytes, 0)
-    return Math.max(0, Math.min(this.#input.unreadBytes, windowsBytes, CONNECTION_WINDOW_BYTES) - countedBytes)
+    return Math.max(0, this.#heldBytesMax - countedBytes)
+  }
+
+  /** Counts what has arrived since the last check, which may have been none. */
+  #settle(): void {
+    const before = this.#input.unreadBytes
+    this.#limits.charge(this.#input.update(this.#raw.stats) ?? 0)
+    this.#limits.leave(Math.min(this.#leftBytes + this.#input.unreadBytes - before, CONNECTION_WINDOW_BYTES))
   }
 
   async #look(): Promise<void> {
-    const isTrusted = this.#isAccepting && this.#isMember()
-    if (!isTrusted) {
+    this.#isTrusted = this.#isAccepting && this.#isMember()
+    if (!this.#isTrusted) {
       await this.#raw.refreshStats()
-      this.#checkInput()
+      if (this.status !== 'closed') this.#checkInput()
     }
     if (this.status === 'closed') return
-    const provenMs = isTrusted ? MEMBER_LOOK_MS : STRANGER_LOOK_MS
+    const provenMs = this.#isTrusted ? MEMBER_LOOK_MS : STRANGER_LOOK_MS
     this.#nextLook = setTimeout(() => void this.#look(), this.#isAccepting ? provenMs : UNPROVEN_LOOK_MS).unref()
   }
 
   #checkInput(): void {
     const { stats } = this.#raw
     const packedFrames = this.#input.update(stats)
-    if (!this.#charge(packedFrames ?? 0)) this.#raw.abort(new Error('too many tiny frames'))
+    this.#leftBytes = Math.max(this.#heldBytesMax, Math.min(this.#leftBytes, this.#input.unreadBytes))
+    if (!this.#limits.charge(packedFrames ?? 0)) this.#raw.abort(new Error('too many tiny frames'))
     else if (!this.#isAccepting && stats.udpRxBytes > UNPROVEN_BYTES_MAX)
       this.#raw.abort(new Error('too much was sent before the hello'))
+    else if (this.#isAccepting && !this.#isMember() && this.#limits.isFull())
+      this.#raw.abort(new Error('strangers have left too much unread input'))
     // Buffers are measured on input, and no stream reports input that is behind a gap.
     else if (this.#isAccepting && packedFrames !== undefined) this.#heard()
   }

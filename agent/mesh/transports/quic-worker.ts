@@ -93,12 +93,15 @@ const operations = {
     await native?.abort()
   },
 
-  async dial(host: string, port: number): Promise<number> {
-    const family = host.includes(':') ? 1 : 0
-    const client: Client = clients.get(family) ?? new napi.Client(config, family)
-    clients.set(family, client)
-    return add(await client.outboundConnection(host, port))
+  /** Returns whether this has opened a socket. */
+  prepareDial(host: string): boolean {
+    const before = clients.size
+    clientFor(host)
+    return clients.size > before
   },
+
+  dial: async (host: string, port: number): Promise<number> =>
+    add(await clientFor(host).outboundConnection(host, port)),
 
   stopDialling(): void {
     for (const client of clients.values()) client.abort()
@@ -161,6 +164,13 @@ async function respond([call, operation, ...args]: QuicRequest): Promise<void> {
   parentPort?.postMessage(response)
   // The native code has finished with what was written, and what was read has been copied.
   for (const bytes of [...args, response.value]) if (bytes instanceof Uint8Array) giveBack(bytes)
+}
+
+function clientFor(host: string): Client {
+  const family = host.includes(':') ? 1 : 0
+  const client: Client = clients.get(family) ?? new napi.Client(config, family)
+  clients.set(family, client)
+  return client
 }
 
 function add(native: Connection): number {

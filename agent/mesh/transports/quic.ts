@@ -30,10 +30,11 @@ import { peerIdIn, rangeOf } from '../addresses.ts'
 import type { Gate } from '../admission/gate.ts'
 import { STREAMS_MAX } from '../limits/stream-room.ts'
 import { QuicConnection } from './quic-connection.ts'
-import { QuicFilter } from './quic-filter.ts'
+import { LEFTOVERS, QuicFilter } from './quic-filter.ts'
 import { Leftovers } from './quic-leftovers.ts'
 import { endpointOf, QuicListener } from './quic-listener.ts'
 import { CONNECTION_WINDOW_BYTES, QuicMuxer } from './quic-muxer.ts'
+import { disableReceiveOffload } from './quic-sockets.ts'
 import { STREAM_WINDOW_BYTES } from './quic-stream.ts'
 import { QuicThread } from './quic-thread.ts'
 
@@ -49,6 +50,10 @@ const KEEP_ALIVE_MS = 1_000
 const SOCKET_BYTES = 2 * 1024 * 1024
 /** With more leftovers of dials than this, only members' address ranges are dialled. */
 const DIALLED_MAX = 256
+/** With this much left in closed connections, strangers must use TCP. */
+const UNREAD_BYTES_MAX = 128 * 1024 * 1024
+/** Less than this is covered by the number of leftovers. */
+const UNREAD_BYTES_FREE = 32 * 1024
 /** How long a closing port waits for its connections to end. */
 const SHUTDOWN_MS_MAX = 3_000
 
@@ -83,7 +88,9 @@ export class Quic implements AsyncDisposable {
   /** Where members' QUIC connections came from, including those that were refused as duplicates. */
   readonly #from = new Map<string, { place: Place; ms: number }>()
   readonly #dialled = new Leftovers()
-  readonly #accepted = new Leftovers((count) => this.#filter.restrict(count))
+  readonly #accepted = new Leftovers(() => this.#restrict())
+  /** The input, in bytes, that strangers' closed connections may still hold. */
+  readonly #unread = new Leftovers(() => this.#restrict())
   #counting: Promise<void> | undefined
   #components: Components | undefined
 
@@ -174,7 +181,8 @@ export class Quic implements AsyncDisposable {
   async #dial(address: Multiaddr, upgrader: Upgrader, signal: AbortSignal, isPunched = false): Promise<Connection> {
     signal.throwIfAborted()
     const { address: host, port } = endpointOf(address)
-    if (!isPunched && this.#dialled.count >= DIALLED_MAX && !this.#init.familiar().includes(rangeOf(host)))
+    const isFull = this.#dialled.count >= DIALLED_MAX || this.#unread.count >= UNREAD_BYTES_MAX
+    if (!isPunched && isFull && !this.#init.familiar().includes(rangeOf(host)))
       throw new Error('too many strangers were dialled over QUIC lately')
     const upgrade = async (raw: QuicConnection) => {
       signal.throwIfAborted()
@@ -183,6 +191,8 @@ export class Quic implements AsyncDisposable {
       if (isPunched) this.#punched.add(raw)
       return await upgrader.upgradeOutbound(raw, this.#upgradeOptions(raw, signal))
     }
+    const prepared = this.#thread.call('prepareDial', host).then((isNew) => isNew && disableReceiveOffload())
+    await untilAborted(prepared, signal)
     // The native dial cannot be cancelled, so a late connection is closed.
     const dialling = this.#thread.call('dial', host, port).then(async (number) => {
       this.#dialled.add(1)
@@ -231,6 +241,12 @@ export class Quic implements AsyncDisposable {
     }
   }
 
+  #restrict(): void {
+    this.#filter.restrict(
+      Math.max(this.#accepted.count, Math.floor((this.#unread.count / UNREAD_BYTES_MAX) * LEFTOVERS.reserved)),
+    )
+  }
+
   #isMember({ remotePeer }: Pick<Connection, 'remotePeer'>): boolean {
     return this.#init.gate.isMember(remotePeer.toString())
   }
@@ -264,8 +280,11 @@ export class Quic implements AsyncDisposable {
     const { gate } = this.#init
     const { remotePeer } = raw
     const { address } = endpointOf(raw.remoteAddr)
-    const charge = (packedFrames: number) => this.#filter.charge(address, packedFrames)
-    const muxer = new QuicMuxer(raw, () => this.#isMember(raw), charge)
+    const muxer = new QuicMuxer(raw, () => this.#isMember(raw), {
+      charge: (packedFrames) => this.#filter.charge(address, packedFrames),
+      leave: (unreadBytes) => unreadBytes > UNREAD_BYTES_FREE && this.#unread.add(unreadBytes),
+      isFull: () => this.#unread.count >= UNREAD_BYTES_MAX,
+    })
     gate.streamed(raw, (within) => muxer.first(within))
     const muxerFactory = { protocol: muxer.protocol, createStreamMuxer: () => muxer }
     return { skipEncryption: true as const, skipProtection: true, remotePeer, muxerFactory, signal }

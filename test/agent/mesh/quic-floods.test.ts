@@ -1,13 +1,16 @@
 /** Floods of QUIC connections and packets. The filter applies to every QUIC socket of the process, so it is tested from outside the hosts. */
+
 import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, it, onTestFinished, vi } from 'vitest'
+import { IPPROTO, optionOf } from '../../../agent/kernel-sockets.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
 import { StrangersTime } from '../../../agent/mesh/limits/strangers-time.ts'
 import { BLOCK_MS, LEFTOVERS, QuicFilter } from '../../../agent/mesh/transports/quic-filter.ts'
 import { LEFTOVER_MS, Leftovers } from '../../../agent/mesh/transports/quic-leftovers.ts'
 import { endpointOf } from '../../../agent/mesh/transports/quic-listener.ts'
+import { quicSockets, UDP_GRO } from '../../../agent/mesh/transports/quic-sockets.ts'
 import { QuicThread } from '../../../agent/mesh/transports/quic-thread.ts'
 import { soon } from '../../waiting.ts'
 import { makeNetwork } from './member-hosts.ts'
@@ -139,4 +142,10 @@ it('pauses input while the thread is stuck on a connection, and only then', asyn
   expect([pause.mock.calls.length, resume.mock.calls.length]).toEqual([1, 0])
   await expect(stuck).rejects.toThrow()
   expect(resume).toHaveBeenCalledTimes(1)
+})
+
+it('has the kernel join no datagrams, on listening and dialling sockets', async () => {
+  await join(await startHost(), await startHost({ listen: [QUIC] }))
+  expect(quicSockets().length).toBeGreaterThanOrEqual(2)
+  expect(quicSockets().filter((fd) => optionOf(fd, IPPROTO.udp, UDP_GRO))).toEqual([])
 })

@@ -42,9 +42,11 @@ function connection(roomBytes: number, isMember = false) {
     packedFrames += frames
     return packedFrames <= PACKED_FRAMES_MAX
   }
-  const muxer = new QuicMuxer(raw as unknown as QuicConnection, () => isMember, charge)
+  const limits = { charge, leave: vi.fn<(bytes: number) => void>(), isFull: vi.fn(() => false) }
+  const muxer = new QuicMuxer(raw as unknown as QuicConnection, () => isMember, limits)
   return {
     aborted,
+    limits,
     charged: () => packedFrames,
     admit: () => muxer.addEventListener('stream', done),
     async close() {
@@ -158,3 +160,28 @@ it('charges for the frames of a connection that ends before it is checked', asyn
   await one.close()
   expect(one.charged()).toBe(99)
 })
+
+it.each([
+  [false, [5 * MIB]],
+  [true, []],
+])('counts what a closed connection leaves unread (member: %s)', async (isMember, left) => {
+  const one = connection(64 * MIB, isMember)
+  one.admit()
+  await one.open()
+  one.arrive(3 * MIB)
+  await one.second()
+  one.arrive(2 * MIB)
+  await one.close()
+  expect(one.limits.leave.mock.calls.flat()).toEqual(left)
+})
+
+it.each([false, true])(
+  'ends only strangers’ connections once closed ones hold too much (member: %s)',
+  async (isMember) => {
+    const one = connection(64 * MIB, isMember)
+    one.admit()
+    one.limits.isFull.mockReturnValue(true)
+    await one.second()
+    expect(one.aborted.length === 0).toBe(isMember)
+  },
+)
