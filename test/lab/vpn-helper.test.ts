@@ -10,7 +10,7 @@ import { describe, expect, onTestFinished, test } from 'vitest'
 import { VPN_DEVICE } from '../../agent/loopback-names.ts'
 import { permitted } from '../../agent/vpn/net/allowed.ts'
 import { connectNet } from '../../agent/vpn/net/client.ts'
-import { rulesetOf } from '../../agent/vpn/net/ruleset.ts'
+import { ownAddresses, rulesetOf } from '../../agent/vpn/net/ruleset.ts'
 import { WANTED_VALUES_MAX, type Wanted } from '../../agent/vpn/net/wanted.ts'
 import { needs } from '../needs.ts'
 import { soon } from '../waiting.ts'
@@ -151,6 +151,46 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
       killSignal: 'SIGKILL',
     })
     expect(new Set(String(arrived).trim().split(' '))).toEqual(new Set([far]))
+  })
+
+  test('takes nothing for a reply to a flow that was planted under swapped addresses', () => {
+    const [honest, swapped] = ['1', '3'].map((digit) => ({ ...granting(REFUSED), node: digit.repeat(64) })) as [
+      Wanted,
+      Wanted,
+    ]
+    const [own = '', member = ''] = [honest, swapped].map((one) => ownAddresses(one)[0])
+    const opening = (wanted: Wanted, from: string, port: number) =>
+      rulesetOf(
+        { ...wanted, input: [{ from: [from], ports: { ping: false, tcp: [], udp: [[port, port]] } }] },
+        { ways: new Map(), forwarding: [], containerUids: [] },
+      )
+    const sender = `const [from, to, ...ports] = process.argv.slice(1)
+      const socket = dgram.createSocket('udp4').bind(+from)
+      setInterval(() => ports.forEach((port) => socket.send('!', +port, to)), 10)`
+    const server = `let count = 0
+      for (const port of process.argv.slice(1)) dgram.createSocket('udp4').bind(+port).on('message', () => {
+        fs.writeSync(1, port + ' ')
+        if (++count === 10) process.exit()
+      })`
+    const script = `mount -t tmpfs none /run; ip netns add peer
+      ip link add ${VPN_DEVICE} up type veth peer e netns peer; ip -n peer link set e up
+      phase() {
+        echo "$1" | nft -f -; ip address flush ${VPN_DEVICE}; ip -n peer address flush e
+        ip address add $2 peer $3 dev ${VPN_DEVICE}; ip -n peer address add $3 peer $2 dev e
+        nsenter --net=/run/netns/peer "$0" -e "$SENDER" $4 $2 $5 & "$0" -e "$SERVER" $5; kill $!
+      }
+      phase "$1" ${member} ${own} 53 4000; phase "$2" ${own} ${member} 4000 '53 54'`
+    const rules = [opening(swapped, own, 4_000), opening(honest, member, 54)]
+    const arrived = execFileSync(
+      'unshare',
+      ['--net', '--mount', '--pid', '--kill-child', 'sh', '-ec', script, process.execPath, ...rules],
+      {
+        env: { PATH: process.env.PATH, SENDER: sender, SERVER: server },
+        timeout: 20_000,
+        killSignal: 'SIGKILL',
+      },
+    )
+    expect(new Set(String(arrived).trim().split(' '))).toEqual(new Set(['4000', '54']))
   })
 
   test('takes no host of the LAN for a guest', () => {

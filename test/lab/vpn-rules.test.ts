@@ -1,13 +1,15 @@
 /** The VPN's routing rules leave the machine's own in force, except for what it may divert. */
+
 import { execFileSync } from 'node:child_process'
 import { expect, test } from 'vitest'
 import { VPN_DEVICE } from '../../agent/loopback-names.ts'
+import { ROUTE_TABLE } from '../../agent/vpn/net/names.ts'
 import { ipv4Of } from '../../protocols/vpn/addresses.ts'
 import { needs } from '../needs.ts'
 
 const NODE = 'a'.repeat(64)
 const UID = 54_321
-/** `corp` stands for another tunnel, with wg-quick's rules. The last two rules are an older helper's. */
+/** `corp` stands for another tunnel, with wg-quick's rules. The last two rules are an older helper's, and the last route an intruder's. */
 const MACHINE = `link add lan up type veth peer name corp
 link set corp up
 link add ${VPN_DEVICE} up type veth
@@ -21,6 +23,8 @@ rule add table main suppress_prefixlength 0
 rule add to 10.20.0.0/16 table 7
 rule add priority 5300 protocol 2 table main suppress_prefixlength 7
 rule add priority 5301 protocol 2 iif lo uidrange ${UID}-${UID} table main
+address add 240.1.1.1/32 dev ${VPN_DEVICE}
+route add 240.0.0.0/4 dev ${VPN_DEVICE} src 240.1.1.1 table ${ROUTE_TABLE}
 `
 const LOOKUPS = ['10.20.0.5', `203.0.113.5 uid ${UID}`, '203.0.113.5', '172.16.1.1', '172.16.2.1', '240.0.0.9']
 const SUBNETS = ['172.16.0.0/16', '192.0.2.7/32']
@@ -41,6 +45,8 @@ test('other destinations and the agent’s own traffic go as before', needs('roo
     ip(${JSON.stringify(MACHINE)})
     for (const [uses] of ${JSON.stringify(STEPS)}) {
       await setRoutes(uses ? { node: '${NODE}', uses } : undefined, ${UID})
+      if (ip('route get 240.0.0.9').includes('${VPN_DEVICE} table ${ROUTE_TABLE} src 240.1.1.1')) console.log('outdated source')
+      if (ip('route get 255.255.255.255\\nroute get 224.0.0.251').includes('${VPN_DEVICE}')) console.log('broadcasts diverted')
       console.log(${JSON.stringify(LOOKUPS)}.map((to) => /dev (\\S+)/.exec(ip('route get ' + to))[1]).join(' '))
     }
     console.log(ip('rule show').match(/^5.*/gm) ?? 'no rules left')`

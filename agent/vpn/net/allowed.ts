@@ -54,7 +54,9 @@ export function permitted(wanted: Wanted, allowed: readonly string[], nowMs: num
       })),
     ...(wanted.containers && { containers: wanted.containers.filter(isInside) }),
     circuits: toldMs + CIRCUIT_LEASE_MS > nowMs ? circuits : [],
-    forward: wanted.forward.filter(({ to }) => offered.has(to)),
+    forward: wanted.forward
+      .filter(({ to }) => offered.has(to))
+      .map((grant) => ({ ...grant, from: grant.from.filter(isInside) })),
     guests: wanted.guests
       .filter(({ from }) => isInside(from))
       .map((guest) => ({ ...guest, to: guest.to.filter(isInside) })),

@@ -1,6 +1,6 @@
 /** The tunnel's addresses, our route table, and the rules that lead to it. Each function compares with the kernel, and changes only what differs. */
 import { isIPv4 } from 'node:net'
-import { IPV4_RANGE, ipv4Of } from '../../../protocols/vpn/addresses.ts'
+import { contains, IPV4_RANGE, ipv4Of } from '../../../protocols/vpn/addresses.ts'
 import { isMetadata, METADATA } from '../../cloud-metadata.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
 import { MARK, ROUTE_TABLE } from './names.ts'
@@ -18,6 +18,8 @@ const UNREACHABLE_METRIC = 9_999
 const WIDE_PREFIX = 7
 /** The kernel's own tables. They are compared by number, since any program can name a table. */
 const [MAIN, LOCAL] = ['254', '255']
+/** Broadcast and multicast, which the VPN's range or an exit would cover. */
+const LAN_ONLY = ['255.255.255.255', '224.0.0.0/4']
 export const MTU = { min: 1_280, max: 1_420, overhead: 80 }
 /** Stands for the internet in a lookup. It is reserved for documentation, so only a default route leads there. */
 const ANYWHERE = '198.51.100.1'
@@ -58,17 +60,24 @@ export async function setRoutes(wanted: Wanted | undefined, uid: number, { hasDe
   const spared = (all: readonly string[]) => all.map((to) => `throw ${to}`)
   const diverted = hasDevice ? targets.filter((to) => !isMetadata(to)) : []
   for (const [family, routes] of [
-    ['-4', [...(uses.length > 0 ? spared(METADATA.ipv4) : []), ...blocked, ...diverted]],
+    [
+      '-4',
+      [...(wanted ? spared(LAN_ONLY) : []), ...(uses.length > 0 ? spared(METADATA.ipv4) : []), ...blocked, ...diverted],
+    ],
     ['-6', blocked.length > 0 ? [...spared(METADATA.ipv6), ...blocked] : []],
   ] as const) {
     const present = await listed<Route>(family, 'route', 'show', 'table', String(ROUTE_TABLE))
-    const texts = present.map(({ type, dst }) => (type === 'unreachable' || type === 'throw' ? `${type} ${dst}` : dst))
+    const texts = present.flatMap(({ type, dst, prefsrc }) => {
+      if (type === 'unreachable' || type === 'throw') return `${type} ${dst}`
+      // The kernel keeps a route whose source address is gone.
+      return prefsrc !== source && diverted.includes(dst) ? [] : dst
+    })
     const command = (verb: string, route: string) => {
       const way = /^(?:unreachable|throw) /.test(route)
         ? `metric ${UNREACHABLE_METRIC} protocol ${PROTOCOL}`
         : `dev ${VPN_DEVICE}`
       const from = verb === 'add' && way.startsWith('dev') ? ` src ${source}` : ''
-      return `route ${verb} ${route} ${way}${from} table ${ROUTE_TABLE}`
+      return `route ${verb === 'add' ? 'replace' : verb} ${route} ${way}${from} table ${ROUTE_TABLE}`
     }
     const { added, deleted } = await ruleChanges(family, routes.length > 0 ? rulesFor(uses, uid) : new Map())
     await batch([...added, ...differences(texts, routes, command), ...deleted], family)
@@ -103,12 +112,12 @@ export async function routingFaults({ uses, offers }: Wanted): Promise<Pick<NetS
 
 /** The devices on which replies from these subnets, or from the internet, can arrive. */
 export async function devicesFor(targets: readonly string[]): Promise<string[]> {
-  const show = (...selector: string[]) => listed<Route>('-4', 'route', 'show', ...selector)
-  const routes: Route[] = []
-  for (const to of targets)
-    routes.push(
-      ...(to === 'exit' ? await show('default') : [...(await show('match', to)), ...(await show('root', to))]),
-    )
+  const subnetOf = (dst: string) => (dst.includes('/') ? dst : `${dst}/32`)
+  const leadsTo = (dst: string, to: string) =>
+    dst === 'default' || (to !== 'exit' && (contains(subnetOf(dst), to) || contains(to, subnetOf(dst))))
+  const routes = (await listed<Route>('-4', 'route', 'show')).filter(({ dst }) =>
+    targets.some((to) => leadsTo(dst, to)),
+  )
   return [...new Set(routes.flatMap(({ dev = '' }) => (DEVICE_NAME.test(dev) ? [dev] : [])))]
 }
 

@@ -24,6 +24,8 @@ const PROBE = `0x${PROBE_MAGIC.toString('hex')}`
 const TUNNEL = `"${VPN_DEVICE}"`
 /** Only replies pass by state, so that a revoked grant also cuts the connections that are open. */
 const REPLIES = 'ct direction reply ct state established,related accept'
+/** The conntrack label of flows that began in the tunnel. An intruder can swap addresses to plant one that seems to be ours, and it outlasts these rules. */
+const INBOUND = 113
 /** Errors about a connection, such as a packet that was too large. */
 const ERRORS = 'meta l4proto { icmp, ipv6-icmp } ct state related accept'
 const REFUSE = 'reject with icmpx type admin-prohibited'
@@ -117,9 +119,12 @@ function firewall(wanted: Wanted): string[] {
       `oifname "${CONTAINER_DEVICES}*" drop`,
       `ip6 saddr ${vpcs} drop`,
     ]),
+    chain('labelled', 'filter hook prerouting priority -190', [
+      `iifname ${TUNNEL} ct state new ct label set ${INBOUND}`,
+    ]),
     chain('incoming', 'filter hook input priority 0', [
       `iifname != ${TUNNEL} accept`,
-      REPLIES,
+      `ct label & ${INBOUND} != ${INBOUND} ${REPLIES}`,
       ERRORS,
       `ip6 daddr ${set(ipv6)} jump granted`,
       ...[ipv4, ...subnets].map((to) => `ip daddr ${to} jump granted`),
