@@ -157,6 +157,7 @@ export function undoUpgrade(
       }
       moves.rename(state.file(`${database}${COPY_SUFFIX}`), state.file(database))
     }
+    if (ended) markRestored(directory)
   })
   sync(directory)
   return { databases, replaced: state.file(replaced), ...(ended && { ended }) }

@@ -3,7 +3,7 @@ import { fromHex, hexOf } from '../../protocols/hex.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 import type { Named } from './given-names.ts'
 
-/** Runs after the Networks migrations. Only local commands add rows. */
+/** Runs after the Networks migrations. Only local commands and the root key's certificates add rows. */
 const SCHEMA = [
   `CREATE TABLE former_names (
      network TEXT NOT NULL REFERENCES networks (id) ON DELETE CASCADE,

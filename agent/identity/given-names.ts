@@ -128,6 +128,23 @@ export class GivenNames {
     for (const listener of this.#listeners) listener()
   }
 
+  /** As `assign`, on the evidence of a certificate. A later one may exist, so the other bearers are not forgotten, and commands ask for the peer id. */
+  infer(network: string, { key, name }: Named, { isRename }: { isRename: boolean }): void {
+    const row = { network, name, key: hexOf(key) }
+    durably(this.#db, () => {
+      this.#db
+        .prepare('UPDATE given_names SET is_assigned = 0 WHERE network = $network AND (name = $name OR key = $key)')
+        .run(row)
+      this.#db
+        .prepare(
+          `INSERT INTO given_names VALUES ($network, $name, $key, 1, 2, '', $by_rename, NULL)
+           ON CONFLICT DO UPDATE SET is_assigned = 1, by_rename = by_rename OR $by_rename`,
+        )
+        .run({ ...row, by_rename: Number(isRename) })
+    })
+    for (const listener of this.#listeners) listener()
+  }
+
   #noteReplaced(network: string, name: string): void {
     const copy = `INSERT OR REPLACE INTO replaced_members SELECT network, key, name FROM given_names WHERE network = ? AND name = ?
       ORDER BY is_assigned OR by_root DESC, rowid LIMIT ${REPLACED_MAX}`

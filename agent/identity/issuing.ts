@@ -4,6 +4,7 @@
  * The latest certificate issued to each member is stored. This keeps names unique as far as this node knows, delivers new labels to members
  * that were offline, and stops an older certificate from reverting them.
  */
+
 import {
   type Chain,
   type Delegation,
@@ -32,6 +33,7 @@ import type { Database } from '../state/database.ts'
 import { cannotChangeLabels, checkNotRevoked, rootFor, valid, way } from './authority.ts'
 import { copied, type Held, originOf, remaining, statedByRoot, vouchersFor } from './copied-claims.ts'
 import { boundTo, checkPolicySigner, keepingDate, keptByDelegate } from './exemptions.ts'
+import { learnRename } from './forgotten-renames.ts'
 import { FormerLabels } from './former-labels.ts'
 import { FormerNames } from './former-names.ts'
 import { GivenNames, type Named } from './given-names.ts'
@@ -348,6 +350,12 @@ export class Issuer {
       !(incumbent && sameBytes(holder.key, incumbent)) &&
       this.#held(membership, holder.key).some(({ chain }) => this.naming.isDoubtful(membership, holder, chain))
     return present?.name ?? this.naming.pick(membership, key, wished, pattern, { promised, yields })
+  }
+
+  /** For a restored node that has the root key: see forgotten-renames.ts. */
+  learnRenames({ id }: Membership, members: readonly { readonly chain?: Chain }[]): void {
+    const stores = { names: this.names, formerNames: this.formerNames, certificates: this.#certificates }
+    for (const { chain } of members) if (chain) learnRename(stores, id, chain)
   }
 
   /** A member's current or pending name and labels; undefined for an unknown key. */

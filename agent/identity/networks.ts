@@ -5,7 +5,7 @@
  */
 
 import { randomBytes } from 'node:crypto'
-import { existsSync, rmSync } from 'node:fs'
+import { existsSync, rmSync, writeFileSync } from 'node:fs'
 import { inspect } from 'node:util'
 import { WireError } from '../../protocols/error.ts'
 import type { Joined, Party } from '../../protocols/hello/hello.ts'
@@ -354,6 +354,7 @@ export class Networks {
     const network = Uint8Array.from(fromHex(id))
     const chain = this.#certify(network, own, signerOf(root.rootKey))
     const membership = this.join({ network, name, secret, chain })
+    writeFileSync(this.#restoreMark(id), '', { mode: 0o600, flush: true })
     this.#takeRoot(membership, root)
     return membership
   }

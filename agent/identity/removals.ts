@@ -1,7 +1,7 @@
 /**
  * Keeps a delegate's removals of members and labels from ending unnoticed. When the root narrows or revokes a delegate, it can exempt only the
  * statements that it has received, and voids the rest. The delegate signs those again if it still may. Until then they are reported as lost,
- * both there and on the node with the root key.
+ * there, on nodes with the root key, and on the one that ended the delegate.
  *
  * A delegate signs again only what was made on this node, since a thief may have signed with a copy of its key, and never gives a label that way.
  */
@@ -68,7 +68,7 @@ export class Removals {
     this.#now = now
   }
 
-  /** Call before applying a revocation that this node has signed as a delegate. */
+  /** Call before applying a revocation that this node has signed as a delegate, or that ends a delegate. */
   noteOwn({ id }: Membership, { statement }: Revocation): void {
     durably(this.#db, () =>
       this.#db.prepare('INSERT OR REPLACE INTO removals VALUES (?, ?, 1, NULL)').run(id, hexOf(statement.id)),
@@ -83,10 +83,24 @@ export class Removals {
       const arrived = revocations.since(seen)
       seen += arrived.length
       try {
-        // What was here before the root key voided it was either exempted or undone on purpose.
-        if (membership.rootKey !== 'absent') this.#noteVoided(membership, arrived)
-        if (arrived.some(isEnding) && isFromBackup()) this.#noteVoided(membership, endedBy(arrived, membership))
-        if (areRightsNew || arrived.some(isEnding)) this.#signAgain(membership, log)
+        const endings = arrived.filter(isEnding)
+        const voided = arrived.filter((one) => revocations.isVoid(one))
+        const isWatched = (key: Uint8Array) =>
+          membership.rootKey !== 'absent' || revocations.endingsOf(key).some((one) => this.#isOwn(membership, one))
+        this.#noteVoided(
+          membership,
+          voided.filter(({ statement }) => isWatched(statement.issuer)),
+        )
+        // What this node voided itself was undone on purpose. A restored delegate has forgotten which statements it made.
+        for (const {
+          statement: { key },
+        } of endings.filter((one) => !this.#isOwn(membership, one)))
+          if (isWatched(key) || (sameBytes(key, membership.self.key) && isFromBackup()))
+            this.#noteVoided(
+              membership,
+              revocations.list().filter(({ statement }) => sameBytes(statement.issuer, key)),
+            )
+        if (areRightsNew || endings.length > 0) this.#signAgain(membership, log)
       } catch (error) {
         // Probably a full disk.
         log.warn({ reason: reasonOf(error) }, 'removal.repeat_failed')
@@ -157,6 +171,11 @@ export class Removals {
         .run(id, hexOf(statement.id), this.#now())
   }
 
+  #isOwn({ id }: Membership, { statement }: Revocation): boolean {
+    const row = this.#db.prepare('SELECT 1 FROM removals WHERE network = ? AND id = ? AND is_own')
+    return row.get(id, hexOf(statement.id)) !== undefined
+  }
+
   #noted({ id, revocations }: Membership, which: 'own' | 'all'): Revocation[] {
     const rows = this.#db
       .prepare('SELECT id FROM removals WHERE network = ? AND is_own >= ? AND (voided_ms IS NULL OR voided_ms > ?)')
@@ -164,13 +183,6 @@ export class Removals {
     const ids = new Set(rows.map((row) => row.id))
     return ids.size === 0 ? [] : revocations.list().filter(({ statement }) => ids.has(hexOf(statement.id)))
   }
-}
-
-/** For a restored node, which has forgotten what it meant to undo, and which statements under its key it made itself. */
-function endedBy(arrived: readonly Revocation[], { revocations, rootKey, self }: Membership): Revocation[] {
-  const keys = arrived.filter(isEnding).map(({ statement }) => statement.key)
-  const watched = new Set(keys.filter((key) => rootKey !== 'absent' || sameBytes(key, self.key)).map(hexOf))
-  return revocations.list().filter(({ statement }) => watched.has(hexOf(statement.issuer)))
 }
 
 function lostAmong(revocations: Revocations, noted: readonly Revocation[]): LostRemoval[] {

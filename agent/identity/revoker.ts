@@ -2,7 +2,12 @@
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, type Delegation, excessIn, isLetInBy } from '../../protocols/membership/certificate.ts'
 import { DELEGATE_ENDS_MAX, type LabelChanges, type Labels } from '../../protocols/membership/labels.ts'
-import { issueRevocation, type Revocation, type RevocationFields } from '../../protocols/membership/revocation.ts'
+import {
+  isEnding,
+  issueRevocation,
+  type Revocation,
+  type RevocationFields,
+} from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
 import { rootFor, valid } from './authority.ts'
@@ -167,7 +172,8 @@ export class Revoker {
       })
     const fields = { network: membership.network, issued: Math.max(issued, earliest), ...revoked }
     const revocation = valid('revocation', () => issueRevocation(fields, signer, delegation))
-    if (delegation !== undefined && !membership.isDraft) this.#deps.removals.noteOwn(membership, revocation)
+    if ((delegation !== undefined || isEnding(revocation)) && !membership.isDraft)
+      this.#deps.removals.noteOwn(membership, revocation)
     membership.takeRevocation(revocation.bytes, { isOwn: true })
     return revocation
   }

@@ -307,7 +307,11 @@ const preview = z.object({
 })
 export type Preview = z.infer<typeof preview>
 
+/** Members it admitted earlier but could not admit under this delegation. They remain members. */
+const beyond = z.array(named.extend({ labels }))
+
 const delegationPlan = named.extend({
+  beyond: beyond.optional(),
   lostRights: z.array(right),
   /** Limits on what it assigns now, which would be lifted. */
   liftedLimits: delegatedRights.pick({ names: true, labels: true }).optional(),
@@ -319,8 +323,7 @@ const delegation = delegatedRights.extend({
   network: z.string(),
   peerId,
   name: z.string().nullable(),
-  /** Members it admitted earlier but could not admit under this delegation. They remain members. */
-  beyond: z.array(named.extend({ labels })),
+  beyond,
 })
 export type DelegationView = z.infer<typeof delegation>
 

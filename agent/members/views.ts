@@ -113,7 +113,11 @@ export class MembershipViews {
   /** As `member`, but a delegate cannot keep its rights by hiding: without a known certificate, it goes by its peer id. */
   delegate(membership: Membership, reference: string): Pick<Known, 'key' | 'name'> {
     const { key, name } = this.keyOf(membership, reference)
-    const isHidden = name === null && membership.delegationsOf(key).length > 0
+    const isHidden =
+      name === null &&
+      (membership.delegationsOf(key).length > 0 ||
+        this.certifiedBy(membership, key).length > 0 ||
+        membership.revocations.by(key).length > 0)
     return isHidden ? { key, name: reference } : this.member(membership, reference)
   }
 

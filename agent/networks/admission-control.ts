@@ -11,7 +11,6 @@ import type { Members } from '../catalog/members.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { reasonOf } from '../error.ts'
 import { Audit } from '../identity/audit.ts'
-import { learnRenames } from '../identity/forgotten-renames.ts'
 import type { Named, Seen } from '../identity/given-names.ts'
 import { Invitations } from '../identity/invitations.ts'
 import type { Roll } from '../identity/issuing.ts'
@@ -205,7 +204,7 @@ export class AdmissionControl implements Disposable {
     try {
       const membership = this.networks.get(id)
       if (membership && membership.rootKey !== 'absent' && this.networks.isFromBackup(id))
-        learnRenames(this.issuer, membership, members)
+        this.issuer.learnRenames(membership, members)
       this.issuer.names.note(id, members)
       this.issuer.formerLabels.note(id, members)
     } catch (error) {

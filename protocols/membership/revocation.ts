@@ -384,6 +384,11 @@ export class Revocations {
     return this.#voidedBy(signed) !== undefined
   }
 
+  /** The root's revocations that void the key's statements. */
+  endingsOf(key: Uint8Array): Revocation[] {
+    return (this.#ofSigned.get(hexOf(key)) ?? []).map(({ by }) => by)
+  }
+
   /** When the root last narrowed the key's delegation, or 0. Its policies and revocations must not be dated earlier. */
   narrowedAt(key: Uint8Array): number {
     const endings = (this.#ofSigned.get(hexOf(key)) ?? []).filter(

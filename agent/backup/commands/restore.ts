@@ -32,6 +32,7 @@ const DIRECTORY_BYTES_USUAL = 32 * 1024 * 1024
 const FORGOTTEN = [
   'This node has forgotten later revocations and policy changes, until it meets a member that has them.',
   'Services, shared content, trusted Nix keys and VPN guests that you removed later are back: remove them again.',
+  'Before you change a policy here, check that it is up to date and run `agent policy accept`.',
 ]
 
 type Options = { state?: string; replace?: boolean; beforeUpgrade?: boolean; passphraseFile?: string }
@@ -127,7 +128,6 @@ export function addRestore(line: CommandLine): void {
       )
     terminal.note(
       ...FORGOTTEN,
-      'Before you change a policy here, check that it is up to date and run `agent policy accept`.',
       'A backup has no content, and no settings for Nix, containers or names. Once the agent runs, `agent doctor` lists what is missing.',
       'Never start the old node again: two nodes with one key conflict.',
       isService || directory === SERVICE_STATE

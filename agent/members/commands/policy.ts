@@ -150,7 +150,7 @@ function addAccept(line: CommandLine, parent: Command): void {
       usage: 'accept',
       summary: 'give up changes that another machine’s policy has undone',
       details:
-        'After `agent restore`, it also confirms that the policy here is up to date, so that you can change it, rename and delegate again.',
+        'After a restore, it also confirms that the policy here is up to date, so that you can change it, rename and delegate again.',
       examples: [['policy accept', 'ends the warning, and leaves the policy as it is']],
     })
     .option(...IN_NETWORK)

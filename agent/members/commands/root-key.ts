@@ -120,7 +120,10 @@ function addRestore(line: CommandLine, parent: Command): void {
     const network = await client.post<NetworkDetail>('networks/restore', { ...exported, ...(as && { as }) })
     if (isJson) return terminal.json(network)
     terminal.print(`This machine is ${printable(network.member.name)} in network ${printable(network.name)}.`)
-    terminal.note(...(await furtherNetworkNotice(client, network)))
+    terminal.note(
+      `Once it has met a member that you trust, check the policy and run \`agent policy accept --network ${printable(network.name)}\`.`,
+      ...(await furtherNetworkNotice(client, network)),
+    )
   })
 }
 
@@ -230,6 +233,8 @@ function addDelegate(line: CommandLine, parent: Command): void {
       losses.unshift(
         `So far, ${nameText(plan)} may only assign ${limitsText(plan.liftedLimits)}. This lifts that limit: repeat it with --names or --labels to keep it.`,
       )
+    const staying = stayingLines(plan.beyond ?? [], request.may, name)
+    losses.push(...staying)
     if (!isJson) terminal.print(...losses)
     await agreed(session, options.yes === true || losses.length === 0, 'Apply this change?')
     const made = await client.postAndWait<DelegationView>(path, { ...request, member: plan.peerId })
@@ -250,21 +255,25 @@ function addDelegate(line: CommandLine, parent: Command): void {
       terminal.print(
         `It can add any label to ${made.names ? 'members with those names' : 'any member, including itself'}, and labels carry grants. Limit that with --labels.`,
       )
-    const [first] = made.beyond
-    if (first === undefined) return
-    const names = made.beyond
-      .map(({ name, labels }) => `${printable(name)} (${labelsText(labels, 'no labels')})`)
-      .join(', ')
-    if (!made.may.includes('issue'))
-      return terminal.print(
-        `  These keep the labels in their certificates from it: ${names}.`,
-        `  To review them: agent member ls --network ${printable(made.network)}`,
-      )
-    terminal.print(
-      `  Members that already have a certificate from it stay: ${names}.`,
-      `  To remove one: agent member revoke ${printable(first.name)} --network ${printable(made.network)}`,
-    )
+    // The delegate can go on signing during the preview.
+    const stayed = stayingLines(made.beyond, made.may, name)
+    if (stayed.join() !== staying.join()) terminal.print(...stayed)
   })
+}
+
+function stayingLines(members: DelegationView['beyond'], may: readonly Right[], network: string): string[] {
+  const [first] = members
+  if (first === undefined) return []
+  const names = members.map(({ name, labels }) => `${printable(name)} (${labelsText(labels, 'no labels')})`).join(', ')
+  return may.includes('issue')
+    ? [
+        `Members that already have a certificate from it stay: ${names}.`,
+        `  To remove one: agent member revoke ${printable(first.name)} --network ${printable(network)}`,
+      ]
+    : [
+        `These keep the labels in their certificates from it: ${names}.`,
+        `  To review them: agent member ls --network ${printable(network)}`,
+      ]
 }
 
 function readRights(text: string): Right[] {

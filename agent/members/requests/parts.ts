@@ -63,7 +63,7 @@ export function checkPolicyIsCurrent({ networks }: MembershipParts, { id, name }
   if (!networks.isFromBackup(id)) return
   throw new AgentError(
     'taken',
-    `this machine was restored from a backup, so it may not know the current policy, names and delegations of "${name}"`,
+    `this machine was restored, so it may not know the current policy, names and delegations of "${name}"`,
     {
       next: `Once a member that you trust is online, check \`agent policy show --network ${name}\`. Then run \`agent policy accept --network ${name}\`, and try again.`,
     },

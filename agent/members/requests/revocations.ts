@@ -41,7 +41,7 @@ export class RevocationRequests {
     const membership = this.#parts.networks.find(reference)
     const member = this.#views.delegate(membership, request.member)
     const draft = membership.draft()
-    this.#delegate(draft, member, request)
+    const { beyond } = this.#delegate(draft, member, request)
     const current = membership.delegationsOf(member.key).filter(({ notAfter }) => notAfter > Date.now())
     const rights = new Set(current.flatMap((one) => rightsView(one).may))
     const issuing = request.may.includes('issue') ? current.filter(({ may }) => may.includes('issue')) : []
@@ -50,6 +50,7 @@ export class RevocationRequests {
     return {
       ...this.#views.named(membership, member),
       ...(Object.keys(liftedLimits).length > 0 && { liftedLimits }),
+      beyond,
       lostRights: [...rights.difference(new Set(request.may))],
       ...this.#views.preview(membership, draft, member.key),
     }
@@ -60,12 +61,7 @@ export class RevocationRequests {
     const membership = networks.find(reference)
     const member = this.#views.delegate(membership, request.member)
     const { peerId, name } = this.#views.named(membership, member)
-    const { delegation, stay } = this.#delegate(membership, member, request)
-    const limits = request.may.includes('issue') ? delegation : { labels: {} }
-    const beyond = [
-      ...stay.map((one) => ({ ...asCertified(one), labels: one.chain.statement.labels })),
-      ...(ownIfLetIn(membership, member.key).length > 0 ? [membership.self] : []),
-    ].filter((one) => excessIn({ name: one.name, labels: membership.labelsOf(one) }, limits))
+    const { delegation, beyond } = this.#delegate(membership, member, request)
     audit.append({
       event: 'issuer.delegated',
       network: membership.name,
@@ -78,7 +74,7 @@ export class RevocationRequests {
       peerId,
       name,
       ...rightsView(delegation),
-      beyond: beyond.map((one) => ({ ...this.#views.named(membership, one), labels: membership.labelsOf(one) })),
+      beyond,
     }
   }
 
@@ -159,13 +155,13 @@ export class RevocationRequests {
     return { key, name: name && this.#views.nameOf(membership, { key, name }) }
   }
 
-  /** Signs a delegation. `stay` are the members whose certificates from the delegate remain valid. */
+  /** Signs a delegation. `beyond` are the members that keep a certificate which the delegate could no longer issue. */
   #delegate(membership: Membership, member: Pick<Known, 'key'>, request: DelegateRequest) {
     const { issuer } = this.#parts
     const { may, names, labels, days, endsPolicy = false } = request
-    // Ending all rights works whatever this node knows.
-    if (may.length > 0) checkPolicyIsCurrent(this.#parts, membership)
     const letIn = this.#views.certifiedBy(membership, member.key)
+    // A forgotten narrowing may have ended their certificates, which this one would keep.
+    if (may.length > 0 || letIn.length > 0) checkPolicyIsCurrent(this.#parts, membership)
     // What it has signed may show delegations that this node never received, and that the new one must replace too.
     const signed = [...letIn.map(({ chain }) => chain), ...membership.revocations.by(member.key), membership.policy]
     const shown = new Map(signed.flatMap((one) => one?.delegation ?? []).map(({ id, bytes }) => [hexOf(id), bytes]))
@@ -185,7 +181,16 @@ export class RevocationRequests {
       keeps: stay.map(({ chain }) => chain),
       endsPolicy,
     })
-    return { delegation, stay: stay.filter((one) => membership.revocations.faultOf(one) === undefined) }
+    const assignable = may.includes('issue') ? delegation : { labels: {} }
+    const beyond = [
+      ...stay
+        .filter((one) => membership.revocations.faultOf(one) === undefined)
+        .map((one) => ({ ...asCertified(one), labels: one.chain.statement.labels })),
+      ...(ownIfLetIn(membership, member.key).length > 0 ? [membership.self] : []),
+    ]
+      .filter((one) => excessIn({ name: one.name, labels: membership.labelsOf(one) }, assignable))
+      .map((one) => ({ ...this.#views.named(membership, one), labels: membership.labelsOf(one) }))
+    return { delegation, beyond }
   }
 
   /** Signs a revocation, and returns the members that were asked to stay and do: it has room for only so many. */

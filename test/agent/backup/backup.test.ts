@@ -764,6 +764,7 @@ describe('going back to before an upgrade', () => {
     const { databases, replaced } = undoUpgrade(directory)
     expect(existsSync(join(directory, 'state.db-journal'))).toBe(false)
     expect(databases).toEqual(['state.db'])
+    expect(readdirSync(join(directory, 'networks'))).toContainEqual(expect.stringMatching(/\.restored$/))
     const version = (path: string) =>
       new DatabaseSync(path).prepare("SELECT version FROM schema_versions WHERE part = 'content'").get()
     expect(version(join(directory, 'state.db'))).toEqual({ version: 1 })

@@ -1,7 +1,6 @@
 /** A node with the root key meets statements that this key has signed without its knowledge, as after a restore. */
 
 import { expect, it } from 'vitest'
-import { learnRenames } from '../../../agent/identity/forgotten-renames.ts'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { delegationWarnings, removalWarnings } from '../../../agent/members/warnings.ts'
 import type { Chain } from '../../../protocols/membership/certificate.ts'
@@ -41,9 +40,51 @@ it.each([[[0, 1]], [[1, 0]], [[1]]])('learns that a name has moved, from the cer
   const first = certify(restored, old, 'db')
   issuer.names.assign(net.id, first)
   const seen = [certify(later, old, 'retired'), certify(later, successor, 'db')]
-  learnRenames(issuer, net, [...order.flatMap((nth) => seen[nth] ?? []), first])
+  issuer.learnRenames(net, [...order.flatMap((nth) => seen[nth] ?? []), first])
   expect(peerIdOf(issuer.names.assigneeOf(net.id, 'db') ?? old)).toBe(peerIdOf(successor))
   expect(issuer.formerNames.has(net.id, first)).toBe(true)
+})
+
+it.each(['012', '021', '102', '120', '201', '210', '02', '20'])(
+  'does not give a name back for a replayed certificate, in the order %s',
+  (order) => {
+    const { restored, later, clock } = makeRoots()
+    const { issuer, net } = restored
+    const [mallory, db] = [makeKey().publicKey, makeKey().publicKey]
+    issuer.issue(net, { subject: db, name: 'spare', labels: {} })
+    issuer.names.assign(net.id, { key: db, name: 'spare' })
+    const seen = (
+      [
+        [mallory, 'db'],
+        [mallory, 'retired'],
+        [db, 'db'],
+      ] as const
+    ).map(([key, name]) => {
+      clock.at += DAY
+      const member = later.issuer.certified(later.net, key)
+      return {
+        key,
+        name,
+        chain: member
+          ? later.issuer.rename(later.net, member, name)
+          : later.issuer.issue(later.net, { subject: key, name, labels: {} }),
+      }
+    })
+    for (const one of [...order.repeat(2)].flatMap((nth) => seen[Number(nth)] ?? [])) {
+      issuer.learnRenames(net, [one])
+      issuer.names.note(net.id, [one])
+    }
+    expect(peerIdOf(issuer.names.assigneeOf(net.id, 'db') ?? mallory)).toBe(peerIdOf(db))
+    expect(issuer.names.bearersOf(net.id, 'db')).toHaveLength(2)
+    clock.at += 60 * DAY
+    expect(issuer.renew(net, mallory, seen[0]?.chain)).not.toMatchObject({ statement: { name: 'db' } })
+    expect(issuer.renew(net, db, seen[2]?.chain)).toMatchObject({ statement: { name: 'db' } })
+  },
+)
+
+it('counts as restored if it has only the root key', () => {
+  const { later } = makeRoots()
+  expect(later.networks.isFromBackup(later.net.id)).toBe(true)
 })
 
 it('learns no name from a delegate, even through a renewal by the root key', () => {
@@ -59,14 +100,15 @@ it('learns no name from a delegate, even through a renewal by the root key', () 
   const forged = gate.issuer.issue(gateNet, { subject: key, name: 'db', labels: {} })
   clock.at += DAY
   for (const chain of [forged, later.issuer.renew(later.net, key, forged) as Chain])
-    learnRenames(issuer, net, [{ key, name: 'db', chain }])
+    issuer.learnRenames(net, [{ chain }])
   expect(peerIdOf(issuer.names.assigneeOf(net.id, 'db') ?? key)).toBe(peerIdOf(db))
 })
 
-it('reports a delegate’s removal that arrives before the statement that voids it', () => {
+it('reports a delegate’s removal on both nodes, even if one has removed the root key since', () => {
   const { restored, later, clock } = makeRoots()
   const { issuer, net, log } = restored
-  using _following = issuer.removals.follow(net, log, () => true)
+  using _following = issuer.removals.follow(net, log)
+  using _later = later.issuer.removals.follow(later.net, log)
   const gate = makeHome({ clock })
   const gateNet = letIn(restored, gate, { name: 'gate' })
   gateNet.takeDelegation(issuer.delegate(net, gate.key.publicKey, { may: ['revoke'], notAfter: NOW + DAY }).bytes)
@@ -74,4 +116,8 @@ it('reports a delegate’s removal that arrives before the statement that voids 
   later.issuer.revoke(later.net, { key: gate.key.publicKey, scope: 'member' })
   for (const { bytes } of [gateNet, later.net].flatMap((one) => one.revocations.list())) net.takeRevocation(bytes)
   expect(removalWarnings(net, issuer.removals, issuer.names)).toMatchObject([{ code: 'member.removal-lost' }])
+
+  later.networks.removeRoot(net.id)
+  for (const { bytes } of gateNet.revocations.list()) later.net.takeRevocation(bytes)
+  expect(removalWarnings(later.net, later.issuer.removals, issuer.names)).toHaveLength(1)
 })
