@@ -72,6 +72,14 @@ async function park(path: string, call: string, body: unknown) {
   return socket
 }
 
+/** The output of a shell script in namespaces of its own. `$0` is Node. */
+function isolated(script: string, args: string[]): string {
+  const words = ['--net', '--mount', '--pid', '--kill-child', 'sh', '-ec', script, process.execPath, ...args]
+  return String(
+    execFileSync('unshare', words, { env: { PATH: process.env.PATH }, timeout: 20_000, killSignal: 'SIGKILL' }),
+  ).trim()
+}
+
 describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
   test('clears a saved state that it cannot finish, and blocks the internet until then', async () => {
     const { net, path, routes } = await start(granting(ENDLESS))
@@ -172,7 +180,7 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
         fs.writeSync(1, port + ' ')
         if (++count === 10) process.exit()
       })`
-    const script = `mount -t tmpfs none /run; ip netns add peer
+    const script = `mount -t tmpfs none /run; ip netns add peer; SENDER=$3 SERVER=$4
       ip link add ${VPN_DEVICE} up type veth peer e netns peer; ip -n peer link set e up
       phase() {
         echo "$1" | nft -f -; ip address flush ${VPN_DEVICE}; ip -n peer address flush e
@@ -180,17 +188,42 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
         nsenter --net=/run/netns/peer "$0" -e "$SENDER" $4 $2 $5 & "$0" -e "$SERVER" $5; kill $!
       }
       phase "$1" ${member} ${own} 53 4000; phase "$2" ${own} ${member} 4000 '53 54'`
-    const rules = [opening(swapped, own, 4_000), opening(honest, member, 54)]
-    const arrived = execFileSync(
-      'unshare',
-      ['--net', '--mount', '--pid', '--kill-child', 'sh', '-ec', script, process.execPath, ...rules],
-      {
-        env: { PATH: process.env.PATH, SENDER: sender, SERVER: server },
-        timeout: 20_000,
-        killSignal: 'SIGKILL',
-      },
-    )
-    expect(new Set(String(arrived).trim().split(' '))).toEqual(new Set(['4000', '54']))
+    const arrived = isolated(script, [opening(swapped, own, 4_000), opening(honest, member, 54), sender, server])
+    expect(new Set(arrived.split(' '))).toEqual(new Set(['4000', '54']))
+  })
+
+  test('forwards from a port that no server has, and replies only while their grant lasts', () => {
+    const [peer, host, to] = ['240.0.0.2', '192.168.1.2', '192.168.1.0/24']
+    const upTo = (last: number) =>
+      rulesetOf(
+        {
+          ...granting(REFUSED),
+          offers: [{ to }],
+          forward: [{ from: [peer], to, ports: { ping: false, tcp: [], udp: [[1, last]] } }],
+        },
+        { ways: new Map(), forwarding: [], containerUids: [] },
+      )
+    const server = `for (const own of [1, 2]) {
+        const socket = dgram.createSocket('udp4').bind(own).once('message', (_, { port, address }) =>
+          setInterval(() => socket.send(own + (port > 60999 ? '' : '-shadowed'), port, address), 10))
+      }`
+    const client = `const seen = []
+      const socket = dgram.createSocket('udp4').bind(53).on('message', (text) => {
+        if (seen.push(String(text)) < 20 || new Set(seen).size < process.argv[1]) return
+        fs.writeSync(1, [...new Set(seen)].sort() + ' ')
+        process.exit()
+      })
+      setInterval(() => [1, 2].forEach((port) => socket.send('?', port, '${host}')), 10)`
+    const script = `mount -t tmpfs none /run; echo 1 >/proc/sys/net/ipv4/ip_forward
+      attach() {
+        ip netns add $1; ip link add $1 up type veth peer e netns $1; ip address add $2/24 dev $1
+        ip -n $1 link set e up; ip -n $1 address add $3/24 dev e; ip -n $1 route add default via $2
+      }
+      attach ${VPN_DEVICE} 240.0.0.1 ${peer}; attach lan 192.168.1.1 ${host}
+      nsenter --net=/run/netns/lan "$0" -e "$1" &
+      echo "$3" | nft -f -; nsenter --net=/run/netns/${VPN_DEVICE} "$0" -e "$2" 2
+      echo "$4" | nft -f -; nsenter --net=/run/netns/${VPN_DEVICE} "$0" -e "$2" 1`
+    expect(isolated(script, [server, client, upTo(2), upTo(1)])).toBe('1,2 1')
   })
 
   test('takes no host of the LAN for a guest', () => {

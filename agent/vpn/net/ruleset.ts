@@ -29,6 +29,27 @@ const INBOUND = 113
 /** Errors about a connection, such as a packet that was too large. */
 const ERRORS = 'meta l4proto { icmp, ipv6-icmp } ct state related accept'
 const REFUSE = 'reject with icmpx type admin-prohibited'
+/** No server uses these. A peer that kept its source port 53 would get a client's queries to this machine as replies (CVE-2021-3773). */
+const NAT_PORTS = '61000-65535'
+
+/** How rules name the ends of a flow in each of its directions. */
+const REQUEST = {
+  client: 'ip saddr',
+  server: 'ip daddr',
+  serverDevice: 'oifname',
+  port: 'dport',
+  echo: 'echo-request',
+  refuse: REFUSE,
+}
+const REPLY = {
+  client: 'ip daddr',
+  server: 'ip saddr',
+  serverDevice: 'iifname',
+  port: 'sport',
+  echo: 'echo-reply',
+  refuse: 'drop',
+}
+type Direction = typeof REQUEST
 
 /** How the kernel reaches an address. */
 export type Way = { device: string; source: string; nextHop: string }
@@ -115,6 +136,8 @@ function firewall(wanted: Wanted): string[] {
     // A peer can make the kernel forget a connection. If the next packet of our server began a new one, the peer's would pass as replies.
     chain('outgoing', 'filter hook postrouting priority 0', [
       `oifname ${TUNNEL} ct state new tcp flags & (syn | ack) != syn drop`,
+      // Once a peer's address is this machine's, a local reply to its flow would get the mapped address as its source.
+      `oifname != ${TUNNEL} ip daddr ${IPV4_RANGE} ct direction reply ct label ${INBOUND} drop`,
       // Any local user can choose the device of a packet, and its IPv6 source.
       `oifname "${CONTAINER_DEVICES}*" drop`,
       `ip6 saddr ${vpcs} drop`,
@@ -159,25 +182,35 @@ function contained({ uses }: Wanted, uids: readonly string[]): string[] {
   ]
 }
 
-function router({ offers, forward, denied = [], guests }: Wanted, forwarding: readonly string[]): string[] {
+/** What may be forwarded in one direction of a flow. Replies are checked too, since a stream of them needs no requests to stay open. */
+function forwardable({ offers, forward, denied = [], guests }: Wanted, direction: Direction): string[] {
+  const { client, server, serverDevice, refuse } = direction
   const real = new Map(offers.map(({ to, as = to }) => [as, to]))
   const granted = forward.flatMap(({ from, to, ports }) => {
     const source = from.filter((one) => isIPv4(one))
     const target =
       to === 'exit'
-        ? `ip daddr != ${set(NOT_INTERNET)}`
-        : `ct original ip daddr ${to} ip daddr ${real.get(to) as string}`
-    const match = `ip saddr ${set(source)} ${target} oifname != ${TUNNEL}`
-    return source.length === 0 ? [] : ports ? accepting(match, ports) : [`${match} accept`]
+        ? `${server} != ${set(NOT_INTERNET)}`
+        : `ct original ip daddr ${to} ${server} ${real.get(to) as string}`
+    const match = `${client} ${set(source)} ${target} ${serverDevice} != ${TUNNEL}`
+    return source.length === 0 ? [] : ports ? accepting(match, ports, direction) : [`${match} accept`]
   })
   const refused = denied.flatMap(({ from, to, ports }) => {
-    const match = `ip saddr ${set(from)} ct original ip daddr ${to}`
-    const kinds = ports ? [...kindsOf(ports, 'icmp'), 'meta l4proto != { tcp, udp, icmp }'] : ['']
-    return kinds.map((kind) => `${match} ${kind} ${REFUSE}`)
+    const match = `${client} ${set(from)} ct original ip daddr ${to}`
+    const kinds = ports ? [...kindsOf(ports, 'icmp', direction), 'meta l4proto != { tcp, udp, icmp }'] : ['']
+    return kinds.map((kind) => `${match} ${kind} ${refuse}`)
   })
   const visiting = guests.flatMap(({ from, to, ports }) =>
-    to.length === 0 ? [] : accepting(`ip saddr ${from} ip daddr ${set(to)} oifname ${TUNNEL}`, ports),
+    to.length === 0
+      ? []
+      : accepting(`${client} ${from} ${server} ${set(to)} ${serverDevice} ${TUNNEL}`, ports, direction),
   )
+  return [`${server} ${set(METADATA.ipv4)} ${refuse}`, ...refused, ...granted, ...visiting, refuse]
+}
+
+function router(wanted: Wanted, forwarding: readonly string[]): string[] {
+  const { offers, guests } = wanted
+  const fromMembers = `iifname ${TUNNEL} ip saddr ${IPV4_RANGE}`
   const mapped = offers.flatMap(({ to, as }) =>
     as === undefined ? [] : [`iifname ${TUNNEL} dnat ip prefix to ip daddr map { ${as} : ${to} }`],
   )
@@ -185,15 +218,12 @@ function router({ offers, forward, denied = [], guests }: Wanted, forwarding: re
     chain('forwarded', 'filter hook forward priority 0', [
       `iifname != ${TUNNEL} oifname != ${TUNNEL} goto unrelated`,
       'tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu',
-      REPLIES,
       ERRORS,
+      'ct direction reply goto answered',
       `iifname != ${TUNNEL} drop`,
-      `ip daddr ${set(METADATA.ipv4)} ${REFUSE}`,
-      ...refused,
-      ...granted,
-      ...visiting,
-      REFUSE,
+      ...forwardable(wanted, REQUEST),
     ]),
+    block('chain answered', [`oifname != ${TUNNEL} drop`, ...forwardable(wanted, REPLY)]),
     block(
       'chain unrelated',
       forwarding.map((device) => `iifname "${device}" meta nfproto ipv4 drop`),
@@ -203,7 +233,8 @@ function router({ offers, forward, denied = [], guests }: Wanted, forwarding: re
       ? []
       : [
           chain('masqueraded', 'nat hook postrouting priority 90', [
-            `iifname ${TUNNEL} ip saddr ${IPV4_RANGE} masquerade`,
+            `${fromMembers} meta l4proto { tcp, udp, sctp } masquerade to :${NAT_PORTS}`,
+            `${fromMembers} masquerade`,
           ]),
         ]),
   ]
@@ -245,16 +276,16 @@ function sources(addresses: readonly string[]): string[] {
   return [...families].map(([family, all]) => `${family} saddr ${set(all)}`)
 }
 
-function accepting(match: string, ports: Ports): string[] {
-  return kindsOf(ports, match.startsWith('ip6') ? 'icmpv6' : 'icmp').map((kind) => `${match} ${kind} accept`)
+function accepting(match: string, ports: Ports, direction = REQUEST): string[] {
+  return kindsOf(ports, match.startsWith('ip6') ? 'icmpv6' : 'icmp', direction).map((kind) => `${match} ${kind} accept`)
 }
 
-function kindsOf({ ping, tcp, udp }: Ports, icmp: 'icmp' | 'icmpv6'): string[] {
+function kindsOf({ ping, tcp, udp }: Ports, icmp: 'icmp' | 'icmpv6', { port, echo }: Direction): string[] {
   const ports = Object.entries({ tcp, udp }).flatMap(([protocol, ranges]) => {
     const texts = ranges.map(([first, last]) => (first === last ? String(first) : `${first}-${last}`))
-    return texts.length === 0 ? [] : [`${protocol} dport ${set(texts)}`]
+    return texts.length === 0 ? [] : [`${protocol} ${port} ${set(texts)}`]
   })
-  return [...(ping ? [`${icmp} type echo-request`] : []), ...ports]
+  return [...(ping ? [`${icmp} type ${echo}`] : []), ...ports]
 }
 
 function set(items: readonly string[]): string {
