@@ -128,20 +128,22 @@ export class GivenNames {
     for (const listener of this.#listeners) listener()
   }
 
-  /** As `assign`, on the evidence of a certificate. A later one may exist, so the other bearers are not forgotten, and commands ask for the peer id. */
-  infer(network: string, { key, name }: Named, { isRename }: { isRename: boolean }): void {
-    const row = { network, name, key: hexOf(key) }
+  /** Records a rename on the evidence of a certificate. A later one may exist, so the name's other bearers are not forgotten. */
+  infer(network: string, { key, name }: Named): void {
     durably(this.#db, () => {
+      this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
       this.#db
-        .prepare('UPDATE given_names SET is_assigned = 0 WHERE network = $network AND (name = $name OR key = $key)')
-        .run(row)
-      this.#db
-        .prepare(
-          `INSERT INTO given_names VALUES ($network, $name, $key, 1, 2, '', $by_rename, NULL)
-           ON CONFLICT DO UPDATE SET is_assigned = 1, by_rename = by_rename OR $by_rename`,
-        )
-        .run({ ...row, by_rename: Number(isRename) })
+        .prepare("INSERT OR REPLACE INTO given_names VALUES (?, ?, ?, 1, 2, '', 1, NULL)")
+        .run(network, name, hexOf(key))
     })
+    for (const listener of this.#listeners) listener()
+  }
+
+  /** Stops preferring the key that this node gave the name to. */
+  unassign(network: string, name: string): void {
+    durably(this.#db, () =>
+      this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND name = ?').run(network, name),
+    )
     for (const listener of this.#listeners) listener()
   }
 

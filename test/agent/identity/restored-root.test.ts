@@ -29,20 +29,28 @@ it('warns of a wider delegation that its narrowing missed, until that is repeate
   expect(warnings()).toEqual([])
 })
 
-it.each([[[0, 1]], [[1, 0]], [[1]]])('learns that a name has moved, from the certificates %j', (order) => {
+it('stops defending a name that another key can show, even if its bearer has renewed first', () => {
   const { restored, later, clock } = makeRoots()
   const { issuer, net } = restored
   const [old, successor] = [makeKey().publicKey, makeKey().publicKey]
-  const certify = (by: typeof later, key: Uint8Array, name: string) => {
-    clock.at += DAY
-    return { key, name, chain: by.issuer.issue(by.net, { subject: key, name, labels: {} }) }
-  }
-  const first = certify(restored, old, 'db')
-  issuer.names.assign(net.id, first)
-  const seen = [certify(later, old, 'retired'), certify(later, successor, 'db')]
-  issuer.learnRenames(net, [...order.flatMap((nth) => seen[nth] ?? []), first])
-  expect(peerIdOf(issuer.names.assigneeOf(net.id, 'db') ?? old)).toBe(peerIdOf(successor))
-  expect(issuer.formerNames.has(net.id, first)).toBe(true)
+  issuer.issue(net, { subject: old, name: 'db', labels: {} })
+  const chain = later.issuer.issue(later.net, { subject: successor, name: 'db', labels: {} })
+  clock.at += 60 * DAY
+  issuer.learnRenames(net, [{ chain: issuer.renew(net, old) as Chain }, { chain }])
+  expect(issuer.names.assigneeOf(net.id, 'db')).toBeUndefined()
+  expect(issuer.renew(net, successor, chain)).toMatchObject({ statement: { name: 'db' } })
+})
+
+it('does not undo its own rename for a renewal by another node', () => {
+  const { restored, later, clock } = makeRoots()
+  const { issuer, net } = restored
+  const [key, db] = [makeKey().publicKey, makeKey().publicKey]
+  const chain = issuer.issue(net, { subject: key, name: 'db', labels: {} })
+  issuer.rename(net, { key, chain }, 'retired')
+  issuer.issue(net, { subject: db, name: 'db', labels: {} })
+  clock.at += 60 * DAY
+  issuer.learnRenames(net, [{ chain: later.issuer.renew(later.net, key, chain) as Chain }])
+  expect([key, db].map((one) => issuer.names.assignedTo(net.id, one))).toEqual(['retired', 'db'])
 })
 
 it.each(['012', '021', '102', '120', '201', '210', '02', '20'])(
@@ -74,10 +82,12 @@ it.each(['012', '021', '102', '120', '201', '210', '02', '20'])(
       issuer.learnRenames(net, [one])
       issuer.names.note(net.id, [one])
     }
-    expect(peerIdOf(issuer.names.assigneeOf(net.id, 'db') ?? mallory)).toBe(peerIdOf(db))
+    expect(issuer.names.assignedTo(net.id, mallory)).not.toBe('db')
     expect(issuer.names.bearersOf(net.id, 'db')).toHaveLength(2)
     clock.at += 60 * DAY
-    expect(issuer.renew(net, mallory, seen[0]?.chain)).not.toMatchObject({ statement: { name: 'db' } })
+    expect(issuer.renew(net, mallory, seen[0]?.chain)).toMatchObject({
+      statement: { name: order.includes('1') ? 'retired' : 'db' },
+    })
     expect(issuer.renew(net, db, seen[2]?.chain)).toMatchObject({ statement: { name: 'db' } })
   },
 )
