@@ -35,6 +35,7 @@ type Internals = {
     readFrame(): { data?: ChunkList } | undefined
   }
   remoteGoAway?: number
+  streams: readonly unknown[]
   send(frame: { byteLength: number }): boolean
   _newStream(...args: unknown[]): {
     maxMessageSize: number
@@ -104,6 +105,7 @@ function splitFrame(buffer: Internals['decoder']['buffer']): void {
  * stream. Replies cannot, so too many abort the connection; pausing our input instead could deadlock two honest peers.
  *
  * Each stream gets one frame into a congested connection's queue at a time. On a slow link, one download's window would otherwise delay all else by many seconds.
+ * Those frames are small enough for all streams to fit, since the oldest always wake first.
  */
 function limitOutput(muxer: Internals, channel: MessageStream, bytesMax: number): void {
   const send = muxer.send.bind(muxer)
@@ -127,12 +129,9 @@ function limitOutput(muxer: Internals, channel: MessageStream, bytesMax: number)
     stream.sendData = (data) => {
       const isQueued = channel.writableNeedsDrain && endBytes > totalBytes - channel.writeBufferLength
       if (isQueued || channel.writeBufferLength > bytesMax) return { sentBytes: 0, canSendMore: false }
-      const result = sendData(
-        data.sublist(
-          0,
-          Math.min(data.byteLength, channel.writableNeedsDrain ? CONGESTED_FRAME_BYTES_MAX : FRAME_BYTES_MAX),
-        ),
-      )
+      const shareBytes = Math.min(CONGESTED_FRAME_BYTES_MAX, Math.ceil(bytesMax / 2 / muxer.streams.length))
+      const frameBytes = channel.writableNeedsDrain ? shareBytes : FRAME_BYTES_MAX
+      const result = sendData(data.sublist(0, Math.min(data.byteLength, frameBytes)))
       if (result.sentBytes > 0) endBytes = totalBytes
       return result
     }

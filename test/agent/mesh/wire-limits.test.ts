@@ -121,6 +121,18 @@ test('on a congested connection data waits in its stream, and too many replies e
   expect(near.status).toBe('aborted')
 })
 
+test('hundreds of busy streams leave room for the newest on a congested connection', async () => {
+  const { near } = await connected()
+  near.muxer.maConn.writableNeedsDrain = true
+  const busy = await Promise.all(Array.from({ length: 600 }, () => near.muxer.createStream()))
+  const newest = await near.muxer.createStream()
+  const piece = new Uint8Array(64 * 1024)
+  for (const stream of busy) stream.send(piece)
+  newest.send(Buffer.from('answer'))
+  expect(newest.writeBufferLength).toBe(0)
+  near.abort(new Error('the test is over'))
+})
+
 test('a flood of empty Noise messages ends the connection', async () => {
   const { near, far } = await connected()
   for (let nth = 0; nth < 100; nth++)
