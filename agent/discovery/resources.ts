@@ -90,6 +90,8 @@ async function resourceOf(
       eds_cluster_config: { eds_config: configSource(way) },
       connect_timeout: CONNECT_TIMEOUT,
       lb_policy: 'ROUND_ROBIN',
+      // A connection that a program has used is no longer checked for web pages (routing/checked-reader.ts).
+      connection_pool_per_downstream_connection: true,
     }
   }
   if (kind === 'listeners') return { ...type, name, api_listener: { api_listener: connectionManager(name, way) } }

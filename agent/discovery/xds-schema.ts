@@ -56,6 +56,7 @@ const cluster = message({
   },
   connect_timeout: { number: 4, type: 'duration' },
   lb_policy: { number: 6, type: enumeration('ROUND_ROBIN', 'LEAST_REQUEST', 'RING_HASH', 'RANDOM') },
+  connection_pool_per_downstream_connection: { number: 51, type: 'bool' },
 })
 
 const lbEndpoint = message({

@@ -64,7 +64,7 @@ describe('xDS over REST', () => {
     }
     expect((await ask('clusters', {})).body.resources).toMatchObject([
       { name: 'db.home.internal' },
-      { name: 'web.home.internal' },
+      { name: 'web.home.internal', connection_pool_per_downstream_connection: true },
     ])
   })
 
