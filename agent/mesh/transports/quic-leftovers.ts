@@ -5,6 +5,10 @@
 
 /** Three times the longest acknowledgement delay (16 s) plus three round trips, each as long as a handshake and a hello may take. */
 export const LEFTOVER_MS = 120_000
+/** Three probe timeouts, in round trips. Each is one plus four times their variance, which a late acknowledgement can raise to almost three. */
+const LEFTOVER_ROUND_TRIPS = 40
+/** The longest that a timer can run. */
+const TIMER_MS_MAX = 2 ** 31 - 1
 
 export class Leftovers {
   /** Oldest first. */
@@ -20,14 +24,18 @@ export class Leftovers {
     return this.#count
   }
 
-  add(count: number): void {
+  /** `rttMs` is the connection's last round-trip time, which its peer can inflate after the hello. */
+  add(count: number, rttMs = 0): void {
     const batch = { count: 0 }
     this.#batches.push(batch)
     this.#change(batch, count)
-    setTimeout(() => {
-      this.#batches.shift()
-      this.#change(batch, -batch.count)
-    }, LEFTOVER_MS).unref()
+    setTimeout(
+      () => {
+        this.#batches.splice(this.#batches.indexOf(batch), 1)
+        this.#change(batch, -batch.count)
+      },
+      Math.min(LEFTOVER_MS + LEFTOVER_ROUND_TRIPS * rttMs, TIMER_MS_MAX),
+    ).unref()
   }
 
   /** For a peer that has turned out to be a member. */

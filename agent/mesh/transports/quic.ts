@@ -54,6 +54,8 @@ const DIALLED_MAX = 256
 const UNREAD_BYTES_MAX = 128 * 1024 * 1024
 /** Less than this is covered by the number of leftovers. */
 const UNREAD_BYTES_FREE = 32 * 1024
+/** A connection this slow may outlast the count of its handshake, so it counts with all the output that it can hold. */
+const LINGERING = { rttMs: 1_500, bytes: 10 * 1024 * 1024 }
 /** How long a closing port waits for its connections to end. */
 const SHUTDOWN_MS_MAX = 3_000
 
@@ -241,6 +243,11 @@ export class Quic implements AsyncDisposable {
     }
   }
 
+  #leave(unreadBytes: number, rttMs: number): void {
+    const bytes = unreadBytes + (rttMs > LINGERING.rttMs ? LINGERING.bytes : 0)
+    if (bytes > UNREAD_BYTES_FREE) this.#unread.add(bytes, rttMs)
+  }
+
   #restrict(): void {
     this.#filter.restrict(
       Math.max(this.#accepted.count, Math.floor((this.#unread.count / UNREAD_BYTES_MAX) * LEFTOVERS.reserved)),
@@ -282,7 +289,7 @@ export class Quic implements AsyncDisposable {
     const { address } = endpointOf(raw.remoteAddr)
     const muxer = new QuicMuxer(raw, () => this.#isMember(raw), {
       charge: (packedFrames) => this.#filter.charge(address, packedFrames),
-      leave: (unreadBytes) => unreadBytes > UNREAD_BYTES_FREE && this.#unread.add(unreadBytes),
+      leave: (unreadBytes) => this.#leave(unreadBytes, raw.stats.rttMs),
       isFull: () => this.#unread.count >= UNREAD_BYTES_MAX,
     })
     gate.streamed(raw, (within) => muxer.first(within))

@@ -58,6 +58,10 @@ describe('the listener', () => {
     leftovers.takeBack()
     vi.advanceTimersByTime(LEFTOVER_MS)
     expect(counts).toEqual([5, 7, 6, 1, 0])
+    leftovers.add(9, 30_000)
+    leftovers.add(1)
+    vi.advanceTimersByTime(5 * LEFTOVER_MS)
+    expect(leftovers.count).toBe(9)
   })
 
   it('takes every connection in a turn that is charged to strangers', async () => {
