@@ -226,6 +226,25 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
     expect(isolated(script, [server, client, upTo(2), upTo(1)])).toBe('1,2 1')
   })
 
+  test('checks sources before fragments are joined', () => {
+    const rules = rulesetOf(granting(REFUSED), { ways: new Map(), forwarding: [], containerUids: [] })
+    const sender = `const socket = dgram.createSocket('udp4').bind(0, '192.168.1.1')
+      socket.send(Buffer.alloc(4000), 9, '240.0.0.1', () => socket.close())`
+    const script = `mount -t tmpfs none /run; ip netns add peer; echo "$1" | nft -f -
+      ip link add ${VPN_DEVICE} up address 2:0:0:0:0:1 type veth peer e netns peer; ip -n peer link set e up
+      ip -n peer address add 192.168.1.1 peer 240.0.0.1 dev e; ip -n peer neighbour add 240.0.0.1 lladdr 2:0:0:0:0:1 dev e
+      nsenter --net=/run/netns/peer "$0" -e "$2"; nstat -asz IpInReceives IpReasmReqds`
+    expect(isolated(script, [rules, sender])).toMatch(/IpInReceives +3 .*IpReasmReqds +0 /s)
+  })
+
+  test('ends an exit that root no longer allows, even if the rest fails', async () => {
+    const { net, path, routes } = await start()
+    await net.want(granting('240.1.1.1'))
+    writeFileSync(path('allow'), '')
+    await expect(net.want(granting(REFUSED))).rejects.toThrow()
+    expect(routes()).not.toContain('unreachable default')
+  })
+
   test('takes no host of the LAN for a guest', () => {
     const guests = [{ from: '192.168.1.1', to: ['240.0.0.9'], ports: { ping: true, tcp: [], udp: [] } }]
     expect(permitted({ ...granting(REFUSED), guests }, [], 1, 1).guests).toEqual([])

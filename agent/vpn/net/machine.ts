@@ -118,10 +118,19 @@ export class Machine {
     await this.blockLeaks()
     const forwarding = await this.#forwarding.neededFor(wanted)
     await this.#forwarding.stopExcept(forwarding)
-    await this.#setRules(wanted, forwarding, isChecking)
     const routing = JSON.stringify([wanted.node, wanted.networks, wanted.uses])
     if (isChecking || routing !== this.#applied.routing) this.#applied.routing = ''
-    await this.#setDevice(wanted)
+    try {
+      await this.#setRules(wanted, forwarding, isChecking)
+      await this.#setDevice(wanted)
+    } catch (error) {
+      // The agent can cause this, which must not keep routes that root no longer allows.
+      this.#applied.routing = ''
+      await setRoutes(wanted, this.#uid)
+        .catch(() => setRoutes(wanted, this.#uid, { hasDevice: false }))
+        .catch(() => undefined)
+      throw error
+    }
     if (this.#applied.routing === '') await setRoutes(wanted, this.#uid)
     this.#applied.routing = routing
     await this.#forwarding.start(forwarding)
@@ -200,6 +209,7 @@ export class Machine {
       if (this.#applied.routing === '') await setAddresses(wanted)
       const configuration = wireguard.configurationOf(wanted)
       if (configuration === this.#applied.configuration) return
+      this.#applied.configuration = ''
       const known = new Set((await wireguard.peerStatus())?.map(({ key }) => key))
       await wireguard.configure(
         wireguard.configurationOf(wanted, (key) => !known.has(key)),

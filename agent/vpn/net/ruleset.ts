@@ -26,7 +26,7 @@ const TUNNEL = `"${VPN_DEVICE}"`
 const REPLIES = 'ct direction reply ct state established,related accept'
 /** The conntrack label of flows that began in the tunnel. An intruder can swap addresses to plant one that seems to be ours, and it outlasts these rules. */
 const INBOUND = 113
-/** Errors about a connection, such as a packet that was too large. */
+/** Errors about a connection, such as a packet that was too large. It must be one of the tunnel's. */
 const ERRORS = 'meta l4proto { icmp, ipv6-icmp } ct state related accept'
 const REFUSE = 'reject with icmpx type admin-prohibited'
 /** No server uses these. A peer that kept its source port 53 would get a client's queries to this machine as replies (CVE-2021-3773). */
@@ -115,8 +115,8 @@ function firewall(wanted: Wanted): string[] {
   const peers = wanted.peers.flatMap(({ addresses }) => addresses.filter((address) => isIPv4(address)))
   const subnets = wanted.offers.flatMap(({ to }) => (to === 'exit' ? [] : [to]))
   return [
-    // Linux accepts a packet for any of its addresses on any device.
-    chain('spoofed', 'filter hook prerouting priority -310', [
+    // Linux accepts a packet for any of its addresses on any device, and at priority -400 it joins fragments from different devices.
+    chain('spoofed', 'filter hook prerouting priority -450', [
       `ip6 daddr ${prefixes} ${elsewhere} drop`,
       `ip6 saddr ${prefixes} ${elsewhere} drop`,
       `ip daddr ${ipv4} ${elsewhere} drop`,
@@ -148,7 +148,7 @@ function firewall(wanted: Wanted): string[] {
     chain('incoming', 'filter hook input priority 0', [
       `iifname != ${TUNNEL} accept`,
       `ct label & ${INBOUND} != ${INBOUND} ${REPLIES}`,
-      ERRORS,
+      ...[`ip daddr ${ipv4}`, `ip6 daddr ${set(ipv6)}`, `ct label ${INBOUND}`].map((ours) => `${ours} ${ERRORS}`),
       `ip6 daddr ${set(ipv6)} jump granted`,
       ...[ipv4, ...subnets].map((to) => `ip daddr ${to} jump granted`),
       REFUSE,
@@ -218,7 +218,7 @@ function router(wanted: Wanted, forwarding: readonly string[]): string[] {
     chain('forwarded', 'filter hook forward priority 0', [
       `iifname != ${TUNNEL} oifname != ${TUNNEL} goto unrelated`,
       'tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu',
-      ERRORS,
+      `ct label ${INBOUND} ${ERRORS}`,
       'ct direction reply goto answered',
       `iifname != ${TUNNEL} drop`,
       ...forwardable(wanted, REQUEST),

@@ -78,7 +78,10 @@ it.each(['012', '021', '102', '120', '201', '210', '02', '20'])(
           : later.issuer.issue(later.net, { subject: key, name, labels: {} }),
       }
     })
-    for (const one of [...order.repeat(2)].flatMap((nth) => seen[Number(nth)] ?? [])) {
+    for (const one of order
+      .repeat(2)
+      .split('')
+      .flatMap((nth) => seen[Number(nth)] ?? [])) {
       issuer.learnRenames(net, [one])
       issuer.names.note(net.id, [one])
     }
