@@ -62,6 +62,8 @@ type Link = {
   rttMs: number | undefined
   measuredMs: number
   asking: boolean
+  /** Yamux would chain each further ping to one that the peer never answers, without limit. */
+  isPinging: boolean
   /** Called on the next bytes that arrive. */
   readonly waiting: Set<() => void>
 }
@@ -88,6 +90,7 @@ export class Liveness implements Disposable {
       rttMs: undefined,
       measuredMs: Number.NEGATIVE_INFINITY,
       asking: false,
+      isPinging: false,
       waiting: new Set(),
     }
     this.#links.set(connection.id, link)
@@ -194,7 +197,9 @@ export class Liveness implements Disposable {
   #ping(link: Link): void {
     const startMs = performance.now()
     link.measuredMs = startMs
-    insidesOf(link.connection)
+    if (link.isPinging) return
+    link.isPinging = true
+    void insidesOf(link.connection)
       .muxer?.ping?.()
       .then(
         () => {
@@ -202,6 +207,9 @@ export class Liveness implements Disposable {
         },
         () => undefined,
       )
+      .finally(() => {
+        link.isPinging = false
+      })
   }
 
   #forget(id: string): void {

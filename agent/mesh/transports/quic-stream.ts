@@ -101,7 +101,7 @@ export class QuicStream extends AbstractStream {
   }
 
   override sendResume(): void {
-    this.#hasRoom?.()
+    if (this.readBuffer.byteLength < HELD_BYTES_MAX) this.#hasRoom?.()
   }
 
   protected override dispatchReadBuffer(): void {

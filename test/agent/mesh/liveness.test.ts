@@ -89,6 +89,16 @@ describe('a link', () => {
     return (link.abortedMs ?? Number.POSITIVE_INFINITY) - startMs
   }
 
+  it('is not pinged again while its peer sends data but no answer', async () => {
+    const link = Object.assign(new Link(), { isAlive: false })
+    liveness.watch(link.connection as unknown as Connection)
+    for (let nth = 0; nth < 100; nth++) {
+      await vi.advanceTimersByTimeAsync(1_500)
+      link.hear(DATA_BYTES)
+    }
+    expect(link).toMatchObject({ pings: 1, abortedMs: undefined })
+  })
+
   it('that was idle is given up after some twelve seconds', async () => {
     expect(await noticed(await watched(new Link()))).toBeLessThan(12_000)
   })
