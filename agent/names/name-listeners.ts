@@ -16,6 +16,7 @@
  *
  * Any local program but Podman may connect, as with the agent's other entry points: grants apply to nodes, not users.
  */
+
 import { createSocket, type Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { createServer, type Socket } from 'node:net'
@@ -37,6 +38,7 @@ import { sendTo } from '../udp.ts'
 import { type Destinations, siteOf } from './destination.ts'
 import type { LowPort } from './low-ports.ts'
 import type { NameAddresses } from './name-addresses.ts'
+import { ServerPorts } from './server-ports.ts'
 
 /** Counted from the last lookup or connection. Programs cache addresses beyond their TTL. */
 const HOLD_MS = 60 * 60_000
@@ -118,6 +120,7 @@ export class NameListeners implements AsyncDisposable {
   readonly #recentPorts = new Map<string, Map<string, number>>()
   /** By name and port, those that another program had. For an hour only a lookup tries them again, or a member could keep announcing until that program restarts. */
   readonly #taken = new Map<string, { error: unknown; atMs: number }>()
+  readonly #servers = new ServerPorts(() => this.#now())
   readonly #stopping = new AbortController()
   readonly #connections = new ConnectionLimit(CONNECTIONS_MAX)
   readonly #unsubscribe: () => void
@@ -350,6 +353,7 @@ export class NameListeners implements AsyncDisposable {
   }
 
   async #sweep(): Promise<void> {
+    this.#servers.sweep()
     for (const [key, { atMs }] of this.#taken) if (atMs < this.#now() - HOLD_MS) this.#taken.delete(key)
     for (const [key, ports] of this.#recentPorts)
       if ([...ports.values()].every((wantedMs) => wantedMs < this.#now() - HOLD_MS)) this.#recentPorts.delete(key)
@@ -423,14 +427,22 @@ export class NameListeners implements AsyncDisposable {
   }
 
   async #open(entry: Entry, { port, isUdp }: Pick<Listener, 'port' | 'isUdp'>, cause: Cause): Promise<Listener> {
-    const key = `${entry.name} ${isUdp ? 'udp' : 'tcp'} ${port}`
+    const protocol = isUdp ? 'udp' : 'tcp'
+    const key = `${entry.name} ${protocol} ${port}`
     const taken = this.#taken.get(key)
     if (taken !== undefined && cause === 'change' && port !== entry.app?.port) throw taken.error
+    const served = port === entry.app?.port ? undefined : this.#servers.errorAt(protocol, port)
+    if (served !== undefined) {
+      this.#taken.set(key, { error: served, atMs: this.#now() })
+      throw served
+    }
     this.#taken.delete(key)
     try {
       return isUdp ? await this.#listenUdp(entry, port) : await this.#listenTcp(entry, port)
     } catch (error) {
-      if ((error as NodeJS.ErrnoException).code === 'EADDRINUSE') this.#taken.set(key, { error, atMs: this.#now() })
+      if ((error as NodeJS.ErrnoException).code !== 'EADDRINUSE') throw error
+      this.#taken.set(key, { error, atMs: this.#now() })
+      this.#servers.note(protocol, port, error)
       throw error
     }
   }

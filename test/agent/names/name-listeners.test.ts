@@ -1,4 +1,5 @@
 /** Names that are listened on: only those that somebody wants, for as long as he does, at the ports that there are, and again after a restart. */
+
 import { randomBytes } from 'node:crypto'
 import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
@@ -9,6 +10,7 @@ import * as exclusivePort from '../../../agent/exclusive-ports.ts'
 import { ClaimedRange } from '../../../agent/names/address-range.ts'
 import { NameAddresses } from '../../../agent/names/name-addresses.ts'
 import { NameListeners } from '../../../agent/names/name-listeners.ts'
+import { RESTART_MS_MAX } from '../../../agent/names/server-ports.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 import { freePort, until } from '../../agents.ts'
 import { needs } from '../../needs.ts'
@@ -88,18 +90,20 @@ describe('a name', () => {
     expect(await listeners.hold('web.home.internal')).toEqual({ fault: expect.stringContaining(`port ${port} of web`) })
     expect(listeners.faults()).toMatchObject([{ name: 'web.home.internal', port, code: 'used' }])
     await stranger[Symbol.asyncDispose]()
-    expect(await knock(await addressOf(listeners)), 'as soon as he is gone').toBe('echo')
+    expect(await listeners.hold('web.home.internal'), 'it may be restarting').toHaveProperty('fault')
+    nowMs += RESTART_MS_MAX
+    expect(await knock(await addressOf(listeners))).toBe('echo')
     expect(listeners.faults()).toEqual([])
   })
 
-  it('whose port is taken is tried once for a whole burst of lookups', async () => {
+  it('whose port is taken is not bound again for a burst of lookups', async () => {
     const listeners = start()
     await using _squatter = await TcpServer.start((socket) => socket.end(), '0.0.0.0', port)
     await listeners.hold('web.home.internal')
     using listen = vi.spyOn(exclusivePort, 'listenExclusively')
     const held = await Promise.all(Array.from({ length: 100 }, () => listeners.hold('web.home.internal')))
     expect(held.filter((one) => one && 'fault' in one)).toHaveLength(100)
-    expect(listen).toHaveBeenCalledTimes(1)
+    expect(listen).not.toHaveBeenCalled()
   })
 
   it('whose port is taken is not given out while that port is being tried again', async () => {
@@ -211,7 +215,7 @@ describe('a name', () => {
     expect(await knock(await addressOf(listeners, 'web.club.internal'))).toBe('echo')
   })
 
-  it('does not take the port of a restarting server just because a member announces it again', async () => {
+  it('does not take the port of a restarting server just because a member announces it again, or a page looks it up', async () => {
     const listeners = start()
     const server = await application('0.0.0.0')
     expect(await listeners.hold('web.home.internal')).toHaveProperty('fault')
@@ -220,6 +224,8 @@ describe('a name', () => {
     services.set(instance({ port }), instance({ port: other, node: 'board' }))
     await until(() => listeners.list()[0]?.ports.includes(other), { what: 'the change is applied' })
     expect(listeners.list()[0]?.ports).toEqual([other])
+    expect(await listeners.hold('web.home.internal'), 'it may be restarting').toHaveProperty('fault')
+    nowMs += RESTART_MS_MAX
     expect(await knock(await addressOf(listeners))).toBe('echo')
   })
 
