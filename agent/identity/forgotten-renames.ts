@@ -16,22 +16,23 @@ type Stores = { names: GivenNames; formerNames: FormerNames; certificates: Issue
 /** `id` is the network's id. */
 export function learnRename({ names, formerNames, certificates }: Stores, id: string, shown: Chain): void {
   const key = shown.statement.subject
-  if (!isAssigned(shown) || formerNames.has(id, { key, name: shown.statement.name })) return
   const stored = certificates.get(id, key)
   const isNew = stored === undefined || stored.chain.statement.issued < shown.statement.issued
+  const isProof = isAssigned(shown) && !formerNames.has(id, { key, name: shown.statement.name })
   const [latest, earlier] = isNew ? [shown, stored?.chain] : [stored.chain, shown]
   const { name, notAfter: untilMs } = latest.statement
   const oldName = earlier?.statement.name ?? name
   const isAnother = (one: Uint8Array) => !sameBytes(one, key)
-  const isContested = [...certificates.holdersOf(id, name), names.assigneeOf(id, name) ?? key].some(isAnother)
-  if (isNew && isContested) names.unassign(id, name)
-  if (oldName !== name && isAssigned(latest)) {
-    if (!isContested) names.infer(id, { key, name })
+  const isAnothers = isAnother(names.assigneeOf(id, name) ?? key)
+  if (isNew && isProof && isAnothers) names.unassign(id, name)
+  // A delegate's renewal can hide a rename. It proves no new name, but the member has given up the old one.
+  if (oldName !== name && (isNew || (isProof && isAssigned(latest)))) {
+    if (isProof && !isAnothers && !certificates.holdersOf(id, name).some(isAnother)) names.infer(id, { key, name })
     else if (names.assignedTo(id, key) === oldName) names.unassign(id, oldName)
-    formerNames.add(id, { key, name: oldName, untilMs })
+    if (!formerNames.has(id, { key, name: oldName })) formerNames.add(id, { key, name: oldName, untilMs })
   }
   // Last, so that a failure above is tried again.
-  if (isNew) certificates.put(id, shown, { lifetimeMs: stored?.lifetimeMs, isOwed: false })
+  if (isNew && isProof) certificates.put(id, shown, { lifetimeMs: stored?.lifetimeMs, isOwed: false })
 }
 
 function isAssigned(chain: Chain): boolean {

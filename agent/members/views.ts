@@ -43,7 +43,7 @@ const ANY_VALUE = '\0'
 const RIGHTS: readonly Right[] = ['issue', 'revoke', 'policy']
 
 export type ViewsDeps = {
-  networks: Pick<Networks, 'get' | 'first'>
+  networks: Pick<Networks, 'isFromBackup' | 'get' | 'first'>
   running: Pick<RunningNetworks, 'getClosed'>
   invitations: Pick<Invitations, 'list' | 'isPromisedAway'>
   host: Pick<Host, 'isConnected'>
@@ -324,7 +324,13 @@ export class MembershipViews {
    */
   keyOf(membership: Membership, reference: string): { key: Uint8Array; name: string | null } {
     const key = publisherOf(reference)
-    if (key === undefined) return this.member(membership, reference)
+    if (key === undefined) {
+      const member = this.member(membership, reference)
+      if (!this.#parts.networks.isFromBackup(membership.id)) return member
+      throw new AgentError('usage', `this machine was restored, so ${reference} may be another member's name by now`, {
+        next: `Give the peer id instead: here, that name means ${peerIdOf(member.key)}. Or check that this machine is up to date, and run \`agent policy accept --network ${membership.name}\`.`,
+      })
+    }
     const name = this.#known(membership).of(key)?.name
     return { key, name: name ?? null }
   }

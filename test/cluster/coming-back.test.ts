@@ -49,7 +49,11 @@ test('it changes a backup’s policy only once the user has confirmed it, whomev
   expect((await nas.status()).warnings.map(({ code }) => code)).not.toContain('policy.changes-lost')
   for (const words of [change, ['member', 'rename', 'pi', 'ops'], ['network', 'delegate', 'home', 'pi']])
     expect(await refuses(nas, ...words)).toContain('agent policy accept --network home')
-  expect(await refuses(nas, 'member', 'revoke', 'pi', '--yes')).toContain('Give the peer id')
+  for (const words of [
+    ['revoke', 'pi', '--yes'],
+    ['label', 'pi', 'role=db'],
+  ])
+    expect(await refuses(nas, 'member', ...words)).toContain('Give the peer id')
   await says(nas, 'policy', 'accept', '--network', 'home')
   await says(nas, ...change)
 })

@@ -147,6 +147,9 @@ describe('the root key', () => {
     await says(last, 'network', 'restore', exported(), '--passphrase-file', passphrase(), '--as', 'last')
     const home = await last.client.get<NetworkDetail>('networks/home')
     expect(home).toMatchObject({ id, rootKey: 'exported', member: { name: 'last', state: 'member' } })
+    expect(await refuses(last, 'policy', 'accept')).toContain('--force')
+    expect(await refuses(last, 'member', 'label', 'last', 'a=b')).toContain('was restored')
+    expect(await says(last, 'policy', 'accept', '--force')).toContain('There is no policy')
     // It knows no address of the others; they let it know where they are.
     await admit(last, founder)
     await allSee([founder, last], ['founder', 'gate', 'last', 'web'])

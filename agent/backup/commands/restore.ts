@@ -32,7 +32,7 @@ const DIRECTORY_BYTES_USUAL = 32 * 1024 * 1024
 const FORGOTTEN = [
   'This node has forgotten later revocations and policy changes, until it meets a member that has them.',
   'Services, shared content, trusted Nix keys and VPN guests that you removed later are back: remove them again.',
-  'Before you change a policy here, check that it is up to date and run `agent policy accept`.',
+  'Before you change a policy here, check that it is up to date and run `agent policy accept`. Then repeat any later renames.',
 ]
 
 type Options = { state?: string; replace?: boolean; beforeUpgrade?: boolean; passphraseFile?: string }

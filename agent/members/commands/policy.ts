@@ -154,9 +154,12 @@ function addAccept(line: CommandLine, parent: Command): void {
       examples: [['policy accept', 'ends the warning, and leaves the policy as it is']],
     })
     .option(...IN_NETWORK)
-  line.asks<[], InNetwork>(command, async ({ client, terminal, isJson }, { network }) => {
-    const policy = await client.post<PolicyView>('policy/accept', { network })
+    .option('--force', 'after a restore, go on without a policy, because all other members are lost')
+  line.asks<[], InNetwork & { force?: boolean }>(command, async ({ client, terminal, isJson }, { network, force }) => {
+    const policy = await client.post<PolicyView | null>('policy/accept', { network, force })
     if (isJson) return terminal.json(policy)
+    if (policy === null)
+      return terminal.print('There is no policy, so nothing is allowed. Set one with `agent policy set`.')
     terminal.print(`Version ${policy.version} stays in force in ${printable(policy.network)}.`)
   })
 }

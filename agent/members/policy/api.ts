@@ -93,9 +93,9 @@ export function policyRoutes(api: MembershipApi['policy']): Route[] {
       method: 'POST',
       path: 'policy/accept',
       summary: 'Accept that the policy undoes changes that were made on this node',
-      input: ofNetworkRequest,
-      reply: policyView,
-      handle: ({ input }) => api.acceptPolicy(input.network),
+      input: ofNetworkRequest.extend({ force: z.boolean().optional() }),
+      reply: policyView.nullable(),
+      handle: ({ input }) => api.acceptPolicy(input.network, input.force),
     }),
     route({
       method: 'POST',

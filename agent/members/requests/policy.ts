@@ -81,12 +81,17 @@ export class PolicyRequests {
   }
 
   /** Stops reporting the changes of this node that the present policy has undone, and takes a backup's policy as current. */
-  acceptPolicy(network?: string): PolicyView {
+  acceptPolicy(network?: string, force = false): PolicyView | null {
     const { networks, issuer } = this.#parts
     const { history } = issuer
     const membership = networks.meant(network)
+    const grants = membership.policy?.statement.grants
+    if (grants === undefined && !force)
+      throw new AgentError('not-found', `this machine has not received the policy of "${membership.name}" yet`, {
+        next: 'It arrives when this machine connects to a member. If all members are lost, add --force.',
+      })
     networks.confirmPolicy(membership.id)
-    const { grants } = policyOf(membership)
+    if (grants === undefined) return null
     const lost = history.lost(membership.id, grants)
     const signer = foreignSigner(membership)
     if (lost !== undefined) history.push(membership.id, redone(grants, lost), grants, { isAccepted: true, signer })

@@ -5,11 +5,10 @@ import { excessIn } from '../../../protocols/membership/certificate.ts'
 import { isPolicyVoid } from '../../../protocols/membership/policy.ts'
 import { isSelfRevocation } from '../../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
-import { AgentError } from '../../error.ts'
 import { EXEMPTED_MAX, ownIfLetIn } from '../../identity/exemptions.ts'
 import { claimsOf, hasLabels } from '../../identity/issued-certificates.ts'
 import type { Membership } from '../../identity/membership.ts'
-import { peerIdOf, publisherOf } from '../../identity/peer-id.ts'
+import { peerIdOf } from '../../identity/peer-id.ts'
 import type { Known } from '../../networks/known-members.ts'
 import type {
   DelegateRequest,
@@ -153,10 +152,6 @@ export class RevocationRequests {
   /** A member that presents another's name is shown by its peer id. */
   #keyOf(membership: Membership, reference: string): { key: Uint8Array; name: string | null } {
     const { key, name } = this.#views.keyOf(membership, reference)
-    if (publisherOf(reference) === undefined && this.#parts.networks.isFromBackup(membership.id))
-      throw new AgentError('usage', `this machine was restored, so ${reference} may be another member's name by now`, {
-        next: `Give the peer id instead. Here, that name means ${peerIdOf(key)}.`,
-      })
     return { key, name: name && this.#views.nameOf(membership, { key, name }) }
   }
 

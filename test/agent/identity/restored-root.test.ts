@@ -50,7 +50,7 @@ it('does not undo its own rename for a renewal by another node', () => {
   issuer.issue(net, { subject: db, name: 'db', labels: {} })
   clock.at += 60 * DAY
   issuer.learnRenames(net, [{ chain: later.issuer.renew(later.net, key, chain) as Chain }])
-  expect([key, db].map((one) => issuer.names.assignedTo(net.id, one))).toEqual(['retired', 'db'])
+  expect([key, db].map((one) => issuer.names.assignedTo(net.id, one))).toEqual([undefined, 'db'])
 })
 
 it.each(['012', '021', '102', '120', '201', '210', '02', '20'])(
@@ -94,6 +94,20 @@ it.each(['012', '021', '102', '120', '201', '210', '02', '20'])(
     expect(issuer.renew(net, db, seen[2]?.chain)).toMatchObject({ statement: { name: 'db' } })
   },
 )
+
+it.each(['old', 'web'])('does not put the backup’s name back on a member that a delegate calls %s', (name) => {
+  const { restored, clock } = makeRoots()
+  const { issuer, net } = restored
+  const key = makeKey().publicKey
+  issuer.rename(net, { key, chain: issuer.issue(net, { subject: key, name: 'web', labels: {} }) }, 'db')
+  const gate = makeHome({ clock })
+  const gateNet = letIn(restored, gate, { name: 'gate' })
+  gateNet.takeDelegation(issuer.delegate(net, gate.key.publicKey, { may: ['issue'], notAfter: NOW + 9 * DAY }).bytes)
+  clock.at += DAY
+  const chain = gate.issuer.issue(gateNet, { subject: key, name, labels: {} })
+  issuer.learnRenames(net, [{ chain }])
+  expect(issuer.renew(net, key, chain)).not.toMatchObject({ statement: { name: 'db' } })
+})
 
 it('counts as restored if it has only the root key', () => {
   const { later } = makeRoots()

@@ -918,7 +918,7 @@ describe('a delegate’s policy that has replaced the root key’s', () => {
   it('does not become this node’s change by being accepted', async () => {
     const { requests } = replaced()
     expect(requests.policy.policy().redone).toContain('api:admin')
-    expect(requests.policy.acceptPolicy().redone).toBeUndefined()
+    expect(requests.policy.acceptPolicy()?.redone).toBeUndefined()
     await requests.revocations.revoke('gate', {})
     expect(requests.policy.policy().text).toContain('api:admin')
     expect(requests.policy.policy().redone).toBeUndefined()

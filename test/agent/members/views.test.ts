@@ -50,7 +50,7 @@ function makeViews(named: Record<string, Uint8Array>, connected: Member[] = []) 
   }
   const running = { getClosed: () => ({ members, stateOf: () => 'away' }) } as unknown as ViewsDeps['running']
   const deps = {
-    networks: { first: () => undefined, get: () => net },
+    networks: { isFromBackup: () => false, first: () => undefined, get: () => net },
     running,
     invitations: { list: () => [], isPromisedAway: () => false },
     host: { isConnected: () => false },
