@@ -3,6 +3,7 @@
  * intercept its clients by a simultaneous open, whoever shares a UDP port receives its datagrams, and whoever has it at another address can forge its replies.
  */
 
+import { randomInt } from 'node:crypto'
 import type { Socket as UdpSocket } from 'node:dgram'
 import { closeSync } from 'node:fs'
 import { type AddressInfo, createServer, isIPv4, type Server } from 'node:net'
@@ -16,7 +17,8 @@ import { FIRST_UNPRIVILEGED_PORT } from './loopback-names.ts'
 const AF_INET = 2
 const SOCK = { stream: 1, datagram: 2, nonBlocking: 0o4000, closeOnExec: 0o2000000 }
 const SOL_SOCKET = 1
-const SO = { reuseAddress: 2, reusePort: 15 }
+const SO = { reuseAddress: 2, reusePort: 15, device: 62 }
+const DEVICE = { any: 0, loopback: 1, missing: 2 ** 31 - 1 }
 /** As in Node. */
 const BACKLOG = 511
 
@@ -80,6 +82,21 @@ export async function guardPort(server: Server, fds: HttpAddress['fds'], log: Lo
   return stack
 }
 
+/** Whether the kernel skips its check for conflicts after a harmless bind with SO_REUSEPORT, which defeats every guard. Debian's 6.1.0-50 does, 6.1.0-59 does not. */
+export async function skipsBindChecks(): Promise<boolean> {
+  const libc = await reachLibc()
+  if (libc === undefined) return false
+  using stack = new DisposableStack()
+  const place = { host: '127.0.0.1', port: randomInt(FIRST_UNPRIVILEGED_PORT, 2 ** 16) }
+  return [DEVICE.loopback, DEVICE.missing, DEVICE.any].every((device) => {
+    const fd = libc.socket()
+    if (fd >= 0) stack.defer(() => closeSync(fd))
+    return (
+      libc.set(fd, SO.reusePort, device !== DEVICE.loopback) && libc.set(fd, SO.device, device) && libc.bind(fd, place)
+    )
+  })
+}
+
 /** systemd and libuv set SO_REUSEADDR on inherited sockets. With UDP, that lets any user bind the same port and receive the datagrams. */
 export async function stopSharing(fd: number): Promise<void> {
   const libc = await loadLibc()
@@ -128,7 +145,8 @@ async function loadLibc() {
   return {
     error: () => getSystemErrorName(-koffi.errno()),
     socket: (type = SOCK.stream): number => socket(AF_INET, type | SOCK.nonBlocking | SOCK.closeOnExec, 0),
-    set: (fd: number, name: number, isOn: boolean) => setsockopt(fd, SOL_SOCKET, name, Int32Array.of(+isOn), 4) === 0,
+    set: (fd: number, name: number, value: boolean | number) =>
+      setsockopt(fd, SOL_SOCKET, name, Int32Array.of(+value), 4) === 0,
     listen: (fd: number) => listen(fd, BACKLOG) === 0,
     bind(fd: number, { host, port }: Place) {
       const address = Buffer.alloc(16)

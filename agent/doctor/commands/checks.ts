@@ -1,4 +1,5 @@
 /** The checks that need no running agent: configuration, state directory, ports, and why the agent does not respond. */
+
 import { statSync } from 'node:fs'
 import { createServer } from 'node:net'
 import type { Check } from '../../api/schemas.ts'
@@ -7,6 +8,7 @@ import type { LoadedConfig } from '../../config/config.ts'
 import { filesEnvironment, SERVICE_CONFIG } from '../../config/paths.ts'
 import { seemsToHaveToken } from '../../config/url-token.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { skipsBindChecks } from '../../exclusive-ports.ts'
 import { isHeld } from '../../install/ports.ts'
 import type { Config } from '../../keys.ts'
 import { loadConfig } from '../../keys.ts'
@@ -37,6 +39,13 @@ function checkTokens({ file, values: { upstreams, registries } }: LoadedConfig<C
       ? `Logins belong in /etc/credstore/undernet.netrc (Nix caches) or undernet.registry-auth. If the token must be in the URL, run \`sudo chgrp undernet ${file} && sudo chmod 640 ${file}\`.`
       : `Logins belong in the files that netrc_file and registry_auth name. If the token must be in the URL, run \`chmod 600 ${file}\`.`
   return [{ id: 'config.token', name: 'configuration', state: 'warning', message, next }]
+}
+
+export async function checkKernel(isFlawed = skipsBindChecks): Promise<Check[]> {
+  if (!(await isFlawed())) return []
+  const message = 'this kernel lets any local user bind a port that is in use, and so intercept the agent’s clients'
+  const next = 'If this machine has users that you do not trust, update the kernel and reboot.'
+  return [{ id: 'kernel.ports-shared', name: 'kernel', state: 'optional', message, next }]
 }
 
 /** Why an agent did not answer. */

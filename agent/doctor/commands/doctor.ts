@@ -12,7 +12,7 @@ import { checkInstallation } from '../../install/outdated.ts'
 import { Root } from '../../install/root.ts'
 import { printable } from '../../printable.ts'
 import type { DoctorResult } from '../api.ts'
-import { checkConfig, checkPorts, checkSilence, checkState } from './checks.ts'
+import { checkConfig, checkKernel, checkPorts, checkSilence, checkState } from './checks.ts'
 import { type Machine, thisMachine } from './machine.ts'
 import { checkAddresses, checkClock, checkDns, checkEngines, checkGlobalDns, checkNix } from './programs.ts'
 
@@ -54,7 +54,7 @@ async function ordinaryChecks(client: Session['client'], machine: Machine): Prom
   })
   const { checks, config } = checkConfig()
   checks.push(...checkInstallation(new Root(), (path) => machine.read(path)))
-  checks.push(...(await checkAddresses(new Root(), machine)), ...checkGlobalDns(machine))
+  checks.push(...(await checkAddresses(new Root(), machine)), ...checkGlobalDns(machine), ...(await checkKernel()))
   if (running instanceof AgentError) {
     checks.push(checkSilence(running))
     if (config !== undefined && running.code === 'not-running')

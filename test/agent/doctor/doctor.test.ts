@@ -20,7 +20,13 @@ import { afterAll, beforeEach, describe, expect, it, onTestFinished } from 'vite
 import type { Check } from '../../../agent/api/schemas.ts'
 import { BlobIndex } from '../../../agent/content/store/blob-index.ts'
 import { interceptionChecks, staleWarnings } from '../../../agent/daemon/warnings.ts'
-import { checkConfig, checkPorts, checkSilence, checkState } from '../../../agent/doctor/commands/checks.ts'
+import {
+  checkConfig,
+  checkKernel,
+  checkPorts,
+  checkSilence,
+  checkState,
+} from '../../../agent/doctor/commands/checks.ts'
 import { type Machine, thisMachine } from '../../../agent/doctor/commands/machine.ts'
 import {
   checkAddresses,
@@ -528,6 +534,11 @@ describe('beside the agent', () => {
       /sudo ln/,
     )
     expect(await checkDns(agent({}), lost)).toEqual([])
+  })
+
+  it('finds a kernel on which the guards of ports do not hold', async () => {
+    expectFinding(await checkKernel(async () => true), 'kernel.ports-shared', 'optional', /any local user/, /update/)
+    expect(await checkKernel(async () => false)).toEqual([])
   })
 
   it('finds a clock that nothing keeps', async () => {
