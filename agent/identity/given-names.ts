@@ -57,6 +57,7 @@ const SCHEMA = [
      name TEXT NOT NULL,
      UNIQUE (network, key)
    ) STRICT;`,
+  'ALTER TABLE given_names ADD COLUMN signed_ms INTEGER NOT NULL DEFAULT 0;',
 ]
 
 export type Named = { readonly key: Uint8Array; readonly name: string }
@@ -67,6 +68,8 @@ type Origin = {
   delegates: string
   /** The pattern within which the member chose the name, when it joined here, or else in the first such certificate from the root key. */
   invited_as: string | null
+  /** The date of the latest certificate in which the root key gave or accepted the name, or 0. */
+  signed_ms: number
 }
 
 export class GivenNames {
@@ -87,7 +90,7 @@ export class GivenNames {
   /** Records the names of certified or known members, writing only changes. */
   note(network: string, members: readonly Seen[]): void {
     const find = this.#db.prepare(
-      'SELECT by_root, delegates, invited_as FROM given_names WHERE network = ? AND name = ? AND key = ?',
+      'SELECT by_root, delegates, invited_as, signed_ms FROM given_names WHERE network = ? AND name = ? AND key = ?',
     )
     const changeOf = (one: Seen) => {
       const known = find.get(network, one.name, hexOf(one.key)) as Origin | undefined
@@ -98,8 +101,8 @@ export class GivenNames {
     if (fresh.length === 0) return
     durably(this.#db, () => {
       const put = this.#db.prepare(
-        `INSERT INTO given_names VALUES ($network, $name, $key, 0, $by_root, $delegates, 0, $invited_as)
-         ON CONFLICT DO UPDATE SET by_root = $by_root, delegates = $delegates, invited_as = $invited_as`,
+        `INSERT INTO given_names VALUES ($network, $name, $key, 0, $by_root, $delegates, 0, $invited_as, $signed_ms)
+         ON CONFLICT DO UPDATE SET by_root = $by_root, delegates = $delegates, invited_as = $invited_as, signed_ms = $signed_ms`,
       )
       for (const one of fresh) {
         const origin = changeOf(one)
@@ -122,7 +125,7 @@ export class GivenNames {
       this.#db.prepare('DELETE FROM given_names WHERE network = ? AND name = ?').run(network, name)
       this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
       this.#db
-        .prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '', ?, ?)")
+        .prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '', ?, ?, 0)")
         .run(network, name, hexOf(key), Number(isRename), (chain && invitedAs(chain.statement)) ?? null)
     })
     for (const listener of this.#listeners) listener()
@@ -133,7 +136,7 @@ export class GivenNames {
     durably(this.#db, () => {
       this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
       this.#db
-        .prepare("INSERT OR REPLACE INTO given_names VALUES (?, ?, ?, 1, 2, '', 1, NULL)")
+        .prepare("INSERT OR REPLACE INTO given_names VALUES (?, ?, ?, 1, 2, '', 1, NULL, 0)")
         .run(network, name, hexOf(key))
     })
     for (const listener of this.#listeners) listener()
@@ -210,6 +213,17 @@ export class GivenNames {
       .prepare('SELECT max(by_root) AS best FROM given_names WHERE network = ? AND name = ? AND by_root')
       .get(network, name)
     return Number(row?.best ?? 0)
+  }
+
+  /** The keys that the root key has assigned the name to since it last did so for this key. None if that date is unknown. */
+  successorsOf(network: string, { key, name }: Named): Uint8Array[] {
+    const rows = this.#db
+      .prepare(
+        `SELECT key FROM given_names WHERE network = $network AND name = $name AND by_root AND by_root = 2 AND signed_ms >
+           (SELECT signed_ms FROM given_names WHERE network = $network AND name = $name AND key = $key AND by_root AND signed_ms)`,
+      )
+      .all({ network, name, key: hexOf(key) })
+    return rows.map((row) => fromHex(row.key as string))
   }
 
   /** Every key seen under the name since this node last assigned it, earliest first. */
@@ -299,7 +313,11 @@ function rankIn({ name, chain }: { name: string; chain: Chain | undefined }): nu
 function originOf({ name, chain }: Seen, known: Origin | undefined): Origin {
   const rank = rankIn({ name, chain })
   const signed = chain && rank > 0 ? invitedAs(chain.statement) : undefined
-  const roots = { by_root: Math.max(known?.by_root ?? 0, rank), invited_as: known?.invited_as ?? signed ?? null }
+  const roots = {
+    by_root: Math.max(known?.by_root ?? 0, rank),
+    invited_as: known?.invited_as ?? signed ?? null,
+    signed_ms: Math.max(known?.signed_ms ?? 0, chain && rank > 0 ? chain.statement.issued : 0),
+  }
   if (chain === undefined || known?.delegates === '') return { ...roots, delegates: '' }
   const { statement, delegation } = chain
   const seen = wordsOf(known?.delegates ?? '')

@@ -121,7 +121,7 @@ export class KnownMembers {
       throw new AgentError('usage', `"${reference.slice(0, 80)}" could be a name or part of a peer id`, {
         next: 'Give the whole peer id, which begins with 12D3KooW: `agent member ls --json` shows them.',
       })
-    const found = this.#all(reference).filter(({ name }) => name === reference)
+    const found = this.#all(reference).filter((one) => one.name === reference && !this.#isReplaced(one))
     const claimants = distinct([...this.#assignedAs(reference), ...found].map((one) => one.key))
     if (claimants.length > 1) throw this.#ambiguity(reference, claimants)
     const [member] = found
@@ -167,9 +167,13 @@ export class KnownMembers {
     return looksLikeId(name) || this.isTaken(name, key) || this.#isUninvited({ key, name }) ? peerId : name
   }
 
-  /** Whether the member's name is this node's own, or one that it promised to another machine or gave to another key that is still a member. */
+  /** Whether the member's name is this node's own, or one that it promised to another machine or gave to another key that is still a member, or one that has passed on. */
   isDecoy({ key, name }: Pick<Member, 'key' | 'name'>): boolean {
-    return this.#assignedAs(name).some((one) => !sameBytes(one.key, key)) || this.#isUninvited({ key, name })
+    return (
+      this.#assignedAs(name).some((one) => !sameBytes(one.key, key)) ||
+      this.#isUninvited({ key, name }) ||
+      this.#isReplaced({ key, name })
+    )
   }
 
   /** Whether the name has meant another key, and neither this node nor the root key passed it on to the member. */
@@ -215,6 +219,7 @@ export class KnownMembers {
         rival !== undefined ||
         this.#isUninvited({ key: one.key, name }) ||
         this.#isStandIn({ ...one, name }) ||
+        this.#isReplaced({ key: one.key, name }) ||
         (this.#isGuest?.(name) === true && !this.#isNamedHere({ key: one.key, name })),
     }))
   }
@@ -270,6 +275,13 @@ export class KnownMembers {
       rank < names.bestRank(id, name) ||
       (rank === 0 && rootKey !== 'absent' && names.assigneeOf(id, name) !== undefined)
     )
+  }
+
+  /** Whether the name went on to a member that has since been revoked. That ends their contest, but must not give it back to an old certificate. */
+  #isReplaced(named: Pick<Member, 'key' | 'name'>): boolean {
+    const { id, revocations } = this.#membership
+    const successors = this.#witnesses.issuer.names.successorsOf(id, named)
+    return successors.some((key) => revocations.isRevoked(key)) && !this.#isNamedHere(named)
   }
 
   #unconfirmed({ key, name }: Known): AgentError {

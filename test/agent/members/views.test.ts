@@ -94,6 +94,21 @@ describe('a member', () => {
     expect(() => views.member(net, peerId.slice(0, 12))).toThrow(usage)
   })
 
+  it('does not get its old name back when its successor is revoked, until the root key says so', () => {
+    const { net, views, issuer } = makeViews({ db: publicKey })
+    const successor = makeKey().publicKey
+    const seen = (key: Uint8Array, issued: number) => {
+      const statement = { ...net.chain.statement, name: 'db', issued, notBefore: issued }
+      issuer.names.note(net.id, [{ key, name: 'db', chain: { ...net.chain, statement } }])
+    }
+    seen(successor, NOW + 1)
+    seen(publicKey, NOW)
+    issuer.revoke(net, { key: successor, scope: 'member' })
+    expect(() => views.member(net, 'db')).toThrow(notFound)
+    seen(publicKey, NOW + 2)
+    expect(views.member(net, 'db').key).toEqual(publicKey)
+  })
+
   it('that was revoked is reported as such', () => {
     const { net, views, issuer } = makeViews({})
     issuer.revoke(net, { key: publicKey, scope: 'member' })
