@@ -34,7 +34,7 @@ import {
 import { linesInBlock, withBlock, withoutBlock } from './block.ts'
 import type { Wanted } from './change.ts'
 import { LAUNCHER, UNIT } from './layout.ts'
-import { type Command, isPackaged, NO_SUCH_UNIT, runCommand } from './machine.ts'
+import { type Command, isPackaged, must, NO_SUCH_UNIT, runCommand } from './machine.ts'
 import type { Part } from './manifest.ts'
 import { GATEWAY_ACCESS_FILE } from './podman.ts'
 import type { Root } from './root.ts'
@@ -110,12 +110,21 @@ export async function restartPrograms(commands: readonly Command[]): Promise<str
 }
 
 /** Call before Nix trusts the agent's key. The sandbox hides nix-daemon only if that was there when the agent started. @throws {AgentError} */
-export async function hideNixDaemon(): Promise<void> {
-  const { status, output } = await runCommand(RESTART_AGENT)
-  if (status !== 0)
-    throw new AgentError('failed', `Nix was not set up, because the agent did not restart: ${output}`, {
-      next: 'Fix that, then run `sudo agent install --nix`.',
-    })
+export async function hideNixDaemon(run = runCommand): Promise<void> {
+  const shown = (property: string) => must(run, ['systemctl', 'show', '--value', `--property=${property}`, UNIT])
+  const before = await shown('InvocationID')
+  const { status, output } = await run(RESTART_AGENT)
+  // That succeeds without doing anything if the agent says that it is stopping.
+  const hasEnded = async () =>
+    /^(?:dead|failed|auto-restart)/.test(await shown('SubState')) || (await shown('InvocationID')) !== before
+  if (status !== 0 || !(await hasEnded()))
+    throw new AgentError(
+      'failed',
+      `Nix was not set up, because the agent did not restart: ${output || 'it is still running'}`,
+      {
+        next: 'Fix that, then run `sudo agent install --nix`.',
+      },
+    )
 }
 
 /** Whether the software that the part configures is installed. */

@@ -9,6 +9,8 @@ import { JOB_SECONDS_MAX, SERVICE_NAME } from './unit.ts'
 const AGENT_STOP_SECONDS_MAX = 20
 /** A user's service manager has two minutes for its containers, and two for itself. */
 const STOP_SECONDS_MAX = 240
+/** Less than systemctl's own timeout. A service can make systemd hang, so no answer does not mean that it has stopped. */
+const QUERY_SECONDS_MAX = 10
 const CHECKS_PER_SECOND = 2
 /** The exit status of timeout(1). */
 export const TIMED_OUT = 124
@@ -25,10 +27,13 @@ with_deadline() {
   timeout ${JOB_SECONDS_MAX} "$@" &
   job=$!
   checks=0
-  for _ in $(seq ${JOB_SECONDS_MAX * CHECKS_PER_SECOND}); do
-    if [ "$(systemctl is-active "$service" 2>/dev/null)" = deactivating ]; then
+  end=$(($(cut -d. -f1 /proc/uptime) + ${JOB_SECONDS_MAX}))
+  while :; do
+    [ "$(cut -d. -f1 /proc/uptime)" -le $end ] || return ${TIMED_OUT}
+    activity=$(timeout ${QUERY_SECONDS_MAX} systemctl is-active "$service" 2>/dev/null) || [ $? != ${TIMED_OUT} ] || activity=deactivating
+    if [ "$activity" = deactivating ]; then
       checks=$((checks + 1))
-      [ $checks -le $checks_max ] || systemctl kill --signal=KILL "$service" 2>/dev/null || true
+      [ $checks -le $checks_max ] || timeout ${QUERY_SECONDS_MAX} systemctl kill --signal=KILL "$service" 2>/dev/null || true
     else
       checks=0
       kill -0 $job 2>/dev/null || break

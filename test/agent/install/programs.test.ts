@@ -5,7 +5,7 @@ import { describe, expect, it } from 'vitest'
 import { withBlock } from '../../../agent/install/block.ts'
 import { planChanges } from '../../../agent/install/change.ts'
 import { Manifest } from '../../../agent/install/manifest.ts'
-import { commandsFor, containerdConf, filesOf, refreshedFiles } from '../../../agent/install/programs.ts'
+import { commandsFor, containerdConf, filesOf, hideNixDaemon, refreshedFiles } from '../../../agent/install/programs.ts'
 import { Root } from '../../../agent/install/root.ts'
 import { type Asking, dnsConfOf, nixConfOf, ociConfOf } from '../../../agent/install/said.ts'
 import { dnsConf } from '../../../agent/names/client-conf.ts'
@@ -216,4 +216,11 @@ describe('commandsFor', () => {
   it('tells only those whose files were changed', () => {
     expect(commandsFor(['/etc/nix/nix.conf', '/etc/x'])).toEqual([['systemctl', 'try-restart', 'nix-daemon.service']])
   })
+})
+
+it('lets Nix trust the key only once the old agent has really ended', async () => {
+  const restarted = (...answers: string[]) => hideNixDaemon(async () => ({ status: 0, output: answers.shift() ?? '' }))
+  await expect(restarted('old', '', 'stop-sigterm', 'old')).rejects.toThrow('did not restart')
+  await restarted('old', '', 'running', 'new')
+  await restarted('old', '', 'auto-restart')
 })
