@@ -56,7 +56,7 @@ async function namedOf(
     if (name === ENVOY_LISTENER.name && kind === 'listeners') found.push(envoyListener(way))
     else if (name === ENVOY_LISTENER.name && kind === 'routes') found.push(envoyRoutes(directory.list()))
     else {
-      const service = await directory.find(name)
+      const service = await directory.find(name.replace(/:\d{1,5}$/, ''))
       if (service !== undefined) {
         const count = spellings.get(service.name) ?? 0
         spellings.set(service.name, count + 1)

@@ -152,6 +152,11 @@ describe('resources', () => {
     expect(held.size).toBe(1)
   })
 
+  it('are found under a name with a port, as gRPC clients write it', async () => {
+    const name = 'web.home.internal:9001'
+    expect((await snapshotOf('listeners', [name], 'ads', directory)).resources).toMatchObject([{ name }])
+  })
+
   it('take addresses only for endpoints', async () => {
     held.clear()
     for (const kind of ['clusters', 'listeners', 'routes'] as const) await snapshotOf(kind, 'all', 'ads', directory)
