@@ -1,5 +1,7 @@
 /** `agent route` and `agent exit`: reach subnets and the internet through a member. */
+
 import { adviceIn } from '../../advice.ts'
+import { agreed } from '../../cli/agreement.ts'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { table } from '../../cli/table.ts'
 import { printable } from '../../printable.ts'
@@ -113,11 +115,17 @@ export function addExit(line: CommandLine): void {
       parent,
       usage: 'use <member>',
       summary: 'send this machine’s internet traffic through a member',
-      details: 'While that member cannot be reached, the internet is blocked.',
+      details:
+        'While that member cannot be reached, the internet is blocked. Replies take the exit too, so clients on the internet can no longer reach this machine’s servers.',
       examples: [['exit use nas', 'websites see the address of nas']],
     })
     .option(...IN_NETWORK)
   line.asks<[string], InNetwork>(use, async ({ client, terminal, isJson }, { network }, member) => {
+    await agreed(
+      { terminal },
+      process.env.SSH_CONNECTION === undefined,
+      'If you are logged in over the internet, and not the LAN or the VPN, this locks you out. Continue?',
+    )
     const changed = await client.post<Changed>('vpn/exit', { network, member })
     if (isJson) return terminal.json(changed)
     terminal.print(printable(`Internet traffic now goes through ${member}. \`agent exit off\` ends that.`))
