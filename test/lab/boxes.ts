@@ -35,10 +35,12 @@ stop() { if running; then kill "$(cat $pid)"; while running; do sleep 0.05; done
 case "$*" in
   --version) echo 'systemd 252 (a box)' ;;
   show*.socket) running && echo ActiveState=active && printf 'Listen=%s (Stream)\\n' 127.0.0.1:{7478,7479,7453} '[::1]':{7478,7479} ;;
+  show*=InvocationID*) cat $pid ;;
   show*) echo "ActiveState=$(running && echo active || echo inactive)"; echo NeedDaemonReload=no ;;
   *undernet-dns* | 'stop undernet-'* | 'start undernet-'* | 'restart undernet-'*) ;;
   'start undernet'*) running || start ;;
   'restart undernet'*) stop; start ;;
+  'try-restart undernet.service') if running; then stop; start; fi ;;
   'reload undernet'*) kill -HUP "$(cat $pid)" ;;
   'stop undernet'* | 'mask --runtime --now undernet') stop ;;
   'is-active undernet'*) running ;;
