@@ -9,6 +9,12 @@ export const LEFTOVER_MS = 120_000
 const LEFTOVER_ROUND_TRIPS = 40
 /** The longest that a timer can run. */
 const TIMER_MS_MAX = 2 ** 31 - 1
+/** With this much left in closed connections, strangers must use TCP. */
+const UNREAD_BYTES_MAX = 128 * 1024 * 1024
+/** Less than this is covered by the number of leftovers. */
+const UNREAD_BYTES_FREE = 32 * 1024
+/** A connection this slow may outlast the count of its handshake, so it counts with all the output that it can hold. */
+const LINGERING = { rttMs: 1_500, bytes: 10 * 1024 * 1024 }
 
 export class Leftovers {
   /** Oldest first. */
@@ -48,5 +54,19 @@ export class Leftovers {
     batch.count += by
     this.#count += by
     this.#onChange(this.#count)
+  }
+}
+
+/** Counts the bytes that strangers' closed connections may still hold. */
+export class UnreadLeftovers extends Leftovers {
+  /** From 1, strangers must use TCP. */
+  get fullness(): number {
+    return this.count / UNREAD_BYTES_MAX
+  }
+
+  leave(unreadBytes: number, rttMs: number): void {
+    // Being slow costs a stranger nothing, so that alone must not close the ports to members as well.
+    const bytes = unreadBytes + (rttMs > LINGERING.rttMs && this.fullness < 1 ? LINGERING.bytes : 0)
+    if (bytes > UNREAD_BYTES_FREE) this.add(bytes, rttMs)
   }
 }

@@ -31,7 +31,7 @@ import type { Gate } from '../admission/gate.ts'
 import { STREAMS_MAX } from '../limits/stream-room.ts'
 import { QuicConnection } from './quic-connection.ts'
 import { LEFTOVERS, QuicFilter } from './quic-filter.ts'
-import { Leftovers } from './quic-leftovers.ts'
+import { Leftovers, UnreadLeftovers } from './quic-leftovers.ts'
 import { endpointOf, QuicListener } from './quic-listener.ts'
 import { CONNECTION_WINDOW_BYTES, QuicMuxer } from './quic-muxer.ts'
 import { disableReceiveOffload } from './quic-sockets.ts'
@@ -50,12 +50,6 @@ const KEEP_ALIVE_MS = 1_000
 const SOCKET_BYTES = 2 * 1024 * 1024
 /** With more leftovers of dials than this, only members' address ranges are dialled. */
 const DIALLED_MAX = 256
-/** With this much left in closed connections, strangers must use TCP. */
-const UNREAD_BYTES_MAX = 128 * 1024 * 1024
-/** Less than this is covered by the number of leftovers. */
-const UNREAD_BYTES_FREE = 32 * 1024
-/** A connection this slow may outlast the count of its handshake, so it counts with all the output that it can hold. */
-const LINGERING = { rttMs: 1_500, bytes: 10 * 1024 * 1024 }
 /** How long a closing port waits for its connections to end. */
 const SHUTDOWN_MS_MAX = 3_000
 
@@ -91,8 +85,7 @@ export class Quic implements AsyncDisposable {
   readonly #from = new Map<string, { place: Place; ms: number }>()
   readonly #dialled = new Leftovers()
   readonly #accepted = new Leftovers(() => this.#restrict())
-  /** The input, in bytes, that strangers' closed connections may still hold. */
-  readonly #unread = new Leftovers(() => this.#restrict())
+  readonly #unread = new UnreadLeftovers(() => this.#restrict())
   #counting: Promise<void> | undefined
   #components: Components | undefined
 
@@ -183,7 +176,7 @@ export class Quic implements AsyncDisposable {
   async #dial(address: Multiaddr, upgrader: Upgrader, signal: AbortSignal, isPunched = false): Promise<Connection> {
     signal.throwIfAborted()
     const { address: host, port } = endpointOf(address)
-    const isFull = this.#dialled.count >= DIALLED_MAX || this.#unread.count >= UNREAD_BYTES_MAX
+    const isFull = this.#dialled.count >= DIALLED_MAX || this.#unread.fullness >= 1
     if (!isPunched && isFull && !this.#init.familiar().includes(rangeOf(host)))
       throw new Error('too many strangers were dialled over QUIC lately')
     const upgrade = async (raw: QuicConnection) => {
@@ -243,15 +236,8 @@ export class Quic implements AsyncDisposable {
     }
   }
 
-  #leave(unreadBytes: number, rttMs: number): void {
-    const bytes = unreadBytes + (rttMs > LINGERING.rttMs ? LINGERING.bytes : 0)
-    if (bytes > UNREAD_BYTES_FREE) this.#unread.add(bytes, rttMs)
-  }
-
   #restrict(): void {
-    this.#filter.restrict(
-      Math.max(this.#accepted.count, Math.floor((this.#unread.count / UNREAD_BYTES_MAX) * LEFTOVERS.reserved)),
-    )
+    this.#filter.restrict(Math.max(this.#accepted.count, Math.floor(this.#unread.fullness * LEFTOVERS.reserved)))
   }
 
   #isMember({ remotePeer }: Pick<Connection, 'remotePeer'>): boolean {
@@ -289,8 +275,8 @@ export class Quic implements AsyncDisposable {
     const { address } = endpointOf(raw.remoteAddr)
     const muxer = new QuicMuxer(raw, () => this.#isMember(raw), {
       charge: (packedFrames) => this.#filter.charge(address, packedFrames),
-      leave: (unreadBytes) => this.#leave(unreadBytes, raw.stats.rttMs),
-      isFull: () => this.#unread.count >= UNREAD_BYTES_MAX,
+      leave: (unreadBytes) => this.#unread.leave(unreadBytes, raw.stats.rttMs),
+      isFull: () => this.#unread.fullness >= 1,
     })
     gate.streamed(raw, (within) => muxer.first(within))
     const muxerFactory = { protocol: muxer.protocol, createStreamMuxer: () => muxer }

@@ -8,7 +8,7 @@ import { IPPROTO, optionOf } from '../../../agent/kernel-sockets.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
 import { StrangersTime } from '../../../agent/mesh/limits/strangers-time.ts'
 import { BLOCK_MS, LEFTOVERS, QuicFilter } from '../../../agent/mesh/transports/quic-filter.ts'
-import { LEFTOVER_MS, Leftovers } from '../../../agent/mesh/transports/quic-leftovers.ts'
+import { LEFTOVER_MS, Leftovers, UnreadLeftovers } from '../../../agent/mesh/transports/quic-leftovers.ts'
 import { endpointOf } from '../../../agent/mesh/transports/quic-listener.ts'
 import { quicSockets, UDP_GRO } from '../../../agent/mesh/transports/quic-sockets.ts'
 import { QuicThread } from '../../../agent/mesh/transports/quic-thread.ts'
@@ -152,4 +152,11 @@ it('has the kernel join no datagrams, on listening and dialling sockets', async 
   await join(await startHost(), await startHost({ listen: [QUIC] }))
   expect(quicSockets().length).toBeGreaterThanOrEqual(2)
   expect(quicSockets().filter((fd) => optionOf(fd, IPPROTO.udp, UDP_GRO))).toEqual([])
+})
+
+it('lets slow strangers reserve the ports, but not close them to members', () => {
+  const unread = new UnreadLeftovers()
+  for (let nth = 0; nth < 200; nth++) unread.leave(0, 30_000)
+  expect(unread.fullness).toBeGreaterThanOrEqual(1)
+  expect(unread.fullness).toBeLessThan(LEFTOVERS.closed / LEFTOVERS.reserved)
 })

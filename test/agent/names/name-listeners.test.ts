@@ -10,7 +10,7 @@ import * as exclusivePort from '../../../agent/exclusive-ports.ts'
 import { ClaimedRange } from '../../../agent/names/address-range.ts'
 import { NameAddresses } from '../../../agent/names/name-addresses.ts'
 import { NameListeners } from '../../../agent/names/name-listeners.ts'
-import { RESTART_MS_MAX } from '../../../agent/names/server-ports.ts'
+import { RESTART_MS_MAX, ServerPorts } from '../../../agent/names/server-ports.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 import { freePort, until } from '../../agents.ts'
 import { needs } from '../../needs.ts'
@@ -96,13 +96,15 @@ describe('a name', () => {
     expect(listeners.faults()).toEqual([])
   })
 
-  it('whose port is taken is not bound again for a burst of lookups', async () => {
+  it('whose port is taken is checked once, and not bound, for a burst of lookups', async () => {
     const listeners = start()
     await using _squatter = await TcpServer.start((socket) => socket.end(), '0.0.0.0', port)
     await listeners.hold('web.home.internal')
     using listen = vi.spyOn(exclusivePort, 'listenExclusively')
+    using check = vi.spyOn(ServerPorts.prototype, 'errorAt')
     const held = await Promise.all(Array.from({ length: 100 }, () => listeners.hold('web.home.internal')))
     expect(held.filter((one) => one && 'fault' in one)).toHaveLength(100)
+    expect(check).toHaveBeenCalledTimes(1)
     expect(listen).not.toHaveBeenCalled()
   })
 
