@@ -46,12 +46,14 @@ const SWEEP_MS_MIN = 250
 /** Between the slices in which former members' records are dropped. */
 const EXPEL_PAUSE_MS = 10
 
-/** A member, as described by its certificate. */
+/** A member, as described by its certificate, but under its new name if it has been renamed. */
 export type MemberView = Member & {
   readonly peerId: string
   /** Whether it offers to renew the certificates of others, and has the root key or a delegation for that. */
   readonly issues: boolean
   readonly hasRootKey: boolean
+  /** False if the root key has taken `name` from it, and no valid certificate with a new one is known. */
+  readonly hasName: boolean
   /** By its own account; its certificate is still valid. */
   readonly hasLeft: boolean
 }
@@ -65,6 +67,7 @@ export type OwnMembership = {
   /** Why this node is not currently a member. */
   fault(now?: number): unknown
   can(right: 'issue'): Issuing | undefined
+  nameNow(named: Pick<Member, 'key' | 'name'>): string | undefined
   isDelegatedIssuer(key: Uint8Array): boolean
   onChange(listener: (what: 'revocations' | 'policy' | 'certificate' | 'rights') => void): () => void
 }
@@ -187,8 +190,8 @@ export class Members implements Names, Disposable {
   nameOf(peerId: string): string | undefined {
     const member = this.get(peerId)
     if (member === undefined) return undefined
-    if (this.#isOutdated(member)) return peerId
-    this.#named ??= { counts: countOf(this.list().map(({ name }) => name)), decoys: new Map() }
+    if (this.#isOutdated(member) || !member.hasName) return peerId
+    this.#named ??= { counts: countOf(this.list().flatMap((one) => (one.hasName ? one.name : []))), decoys: new Map() }
     const { counts, decoys } = this.#named
     if ((counts.get(member.name) ?? 0) > 1) return peerId
     if (!decoys.has(peerId)) decoys.set(peerId, this.#isDecoy(member))
@@ -209,7 +212,7 @@ export class Members implements Names, Disposable {
   /** Members with this name, newest certificate first. Normally there is only one. For a name that a user typed, see networks/member-named.ts. */
   byName(name: string): MemberView[] {
     return this.list()
-      .filter((member) => member.name === name)
+      .filter((member) => member.name === name && member.hasName)
       .sort(compareCertificates)
   }
 
@@ -224,7 +227,8 @@ export class Members implements Names, Disposable {
     clearTimeout(this.#timer)
     const now = this.#records.now()
     const out = this.#removeMembers((member) => member.notAfter <= now)
-    if (out.length > 0) this.#post(out)
+    const changed = [...out, ...this.#applyRenames()]
+    if (changed.length > 0) this.#post(changed)
     this.#publishOwn()
     const nextEnd = this.#members
       .values()
@@ -248,7 +252,28 @@ export class Members implements Names, Disposable {
 
   #revoked(): void {
     const { revocations } = this.#membership
-    this.#post(this.#removeMembers((member) => revocations.faultOf(member) !== undefined))
+    const out = this.#removeMembers((member) => revocations.faultOf(member) !== undefined)
+    this.#post([...out, ...this.#applyRenames()])
+  }
+
+  /** Returns the peer ids of the members whose name has changed, and of those that shared it or do now. */
+  #applyRenames(): string[] {
+    const names = new Set<string>()
+    for (const [hex, member] of this.#members) {
+      const naming = this.#namingOf(member)
+      if (naming.name === member.name && naming.hasName === member.hasName) continue
+      names.add(member.name).add(naming.name)
+      const record = this.#records.get(member.key, MEMBER_KIND, MEMBER_NAME)
+      this.#members.set(hex, (record && this.#judge(record)) ?? { ...member, ...naming })
+      this.#named = undefined
+    }
+    return names.size === 0 ? [] : this.list().flatMap(({ name, peerId }) => (names.has(name) ? peerId : []))
+  }
+
+  #namingOf({ key, chain }: Member): Pick<MemberView, 'name' | 'hasName'> {
+    const { name } = chain.statement
+    const present = this.#membership.nameNow({ key, name })
+    return { name: present ?? name, hasName: present !== undefined }
   }
 
   /** Removes members from the view, drops their records and returns their peer ids. */
@@ -314,9 +339,10 @@ export class Members implements Names, Disposable {
     for (const listener of this.#listeners) listener(peerIds)
   }
 
-  #isOutdated({ peerId, name, issued }: MemberView): boolean {
+  #isOutdated({ key, peerId, name, issued }: MemberView): boolean {
     const presented = this.#presented(peerId)
-    return presented !== undefined && presented.name !== name && presented.issued > issued
+    if (presented === undefined || presented.issued <= issued) return false
+    return (this.#membership.nameNow({ key, name: presented.name }) ?? name) !== name
   }
 
   /** Returns whether that has changed. */
@@ -341,6 +367,7 @@ export class Members implements Names, Disposable {
     const membership = this.#membership
     return {
       ...member,
+      ...this.#namingOf(member),
       peerId: peerIdOf(record.publisher),
       hasRootKey,
       hasLeft,

@@ -58,6 +58,7 @@ const SCHEMA = [
      UNIQUE (network, key)
    ) STRICT;`,
   'ALTER TABLE given_names ADD COLUMN signed_ms INTEGER NOT NULL DEFAULT 0;',
+  'ALTER TABLE given_names DROP COLUMN signed_ms;',
 ]
 
 export type Named = { readonly key: Uint8Array; readonly name: string }
@@ -68,8 +69,6 @@ type Origin = {
   delegates: string
   /** The pattern within which the member chose the name, when it joined here, or else in the first such certificate from the root key. */
   invited_as: string | null
-  /** The date of the latest certificate in which the root key gave or accepted the name, or 0. */
-  signed_ms: number
 }
 
 export class GivenNames {
@@ -90,7 +89,7 @@ export class GivenNames {
   /** Records the names of certified or known members, writing only changes. */
   note(network: string, members: readonly Seen[]): void {
     const find = this.#db.prepare(
-      'SELECT by_root, delegates, invited_as, signed_ms FROM given_names WHERE network = ? AND name = ? AND key = ?',
+      'SELECT by_root, delegates, invited_as FROM given_names WHERE network = ? AND name = ? AND key = ?',
     )
     const changeOf = (one: Seen) => {
       const known = find.get(network, one.name, hexOf(one.key)) as Origin | undefined
@@ -101,8 +100,8 @@ export class GivenNames {
     if (fresh.length === 0) return
     durably(this.#db, () => {
       const put = this.#db.prepare(
-        `INSERT INTO given_names VALUES ($network, $name, $key, 0, $by_root, $delegates, 0, $invited_as, $signed_ms)
-         ON CONFLICT DO UPDATE SET by_root = $by_root, delegates = $delegates, invited_as = $invited_as, signed_ms = $signed_ms`,
+        `INSERT INTO given_names VALUES ($network, $name, $key, 0, $by_root, $delegates, 0, $invited_as)
+         ON CONFLICT DO UPDATE SET by_root = $by_root, delegates = $delegates, invited_as = $invited_as`,
       )
       for (const one of fresh) {
         const origin = changeOf(one)
@@ -125,27 +124,27 @@ export class GivenNames {
       this.#db.prepare('DELETE FROM given_names WHERE network = ? AND name = ?').run(network, name)
       this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
       this.#db
-        .prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '', ?, ?, 0)")
+        .prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '', ?, ?)")
         .run(network, name, hexOf(key), Number(isRename), (chain && invitedAs(chain.statement)) ?? null)
     })
     for (const listener of this.#listeners) listener()
   }
 
-  /** Records a rename on the evidence of a certificate. A later one may exist, so the name's other bearers are not forgotten. */
-  infer(network: string, { key, name }: Named): void {
+  /** Records a rename that was signed elsewhere. A later one may exist, so the name's other bearers are not forgotten. */
+  adoptRename(network: string, { key, name }: Named): void {
     durably(this.#db, () => {
       this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
       this.#db
-        .prepare("INSERT OR REPLACE INTO given_names VALUES (?, ?, ?, 1, 2, '', 1, NULL, 0)")
+        .prepare("INSERT OR REPLACE INTO given_names VALUES (?, ?, ?, 1, 2, '', 1, NULL)")
         .run(network, name, hexOf(key))
     })
     for (const listener of this.#listeners) listener()
   }
 
-  /** Stops preferring the key that this node gave the name to. */
-  unassign(network: string, name: string): void {
+  /** Stops preferring the key under the name that this node gave it. */
+  unassign(network: string, key: Uint8Array): void {
     durably(this.#db, () =>
-      this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND name = ?').run(network, name),
+      this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key)),
     )
     for (const listener of this.#listeners) listener()
   }
@@ -215,15 +214,19 @@ export class GivenNames {
     return Number(row?.best ?? 0)
   }
 
-  /** The keys that the root key has assigned the name to since it last did so for this key. None if that date is unknown. */
-  successorsOf(network: string, { key, name }: Named): Uint8Array[] {
-    const rows = this.#db
-      .prepare(
-        `SELECT key FROM given_names WHERE network = $network AND name = $name AND by_root AND by_root = 2 AND signed_ms >
-           (SELECT signed_ms FROM given_names WHERE network = $network AND name = $name AND key = $key AND by_root AND signed_ms)`,
-      )
-      .all({ network, name, key: hexOf(key) })
-    return rows.map((row) => fromHex(row.key as string))
+  /** Those of `bearersOf` that had the name from this node or the root key, so that no other delegate can have invented them. */
+  trustedBearersOf(network: string, name: string): Uint8Array[] {
+    const sql = 'SELECT key FROM given_names WHERE network = ? AND name = ? AND (is_assigned OR by_root)'
+    const rows = this.#db.prepare(sql).all(network, name)
+    return rows.map(({ key }) => Uint8Array.from(fromHex(key as string)))
+  }
+
+  /** The names that the key has had from this node or the root key, latest first. */
+  trustedNamesOf(network: string, key: Uint8Array): string[] {
+    const sql =
+      'SELECT name FROM given_names WHERE network = ? AND key = ? AND (is_assigned OR by_root) ORDER BY rowid DESC'
+    const rows = this.#db.prepare(sql).all(network, hexOf(key))
+    return rows.map(({ name }) => name as string)
   }
 
   /** Every key seen under the name since this node last assigned it, earliest first. */
@@ -316,7 +319,6 @@ function originOf({ name, chain }: Seen, known: Origin | undefined): Origin {
   const roots = {
     by_root: Math.max(known?.by_root ?? 0, rank),
     invited_as: known?.invited_as ?? signed ?? null,
-    signed_ms: Math.max(known?.signed_ms ?? 0, chain && rank > 0 ? chain.statement.issued : 0),
   }
   if (chain === undefined || known?.delegates === '') return { ...roots, delegates: '' }
   const { statement, delegation } = chain

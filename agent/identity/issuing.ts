@@ -22,7 +22,7 @@ import {
   type Right,
 } from '../../protocols/membership/certificate.ts'
 import { assignedBy, type LabelChanges, type Labels, namedIn } from '../../protocols/membership/labels.ts'
-import { delayFor } from '../../protocols/membership/name-origin.ts'
+import { delayFor, invitedAs } from '../../protocols/membership/name-origin.ts'
 import { type Grant, issuePolicy, type Policy } from '../../protocols/membership/policy.ts'
 import { isCutShort } from '../../protocols/membership/renewal.ts'
 import type { Revocation } from '../../protocols/membership/revocation.ts'
@@ -33,12 +33,10 @@ import type { Database } from '../state/database.ts'
 import { cannotChangeLabels, checkNotRevoked, rootFor, valid, way } from './authority.ts'
 import { copied, type Held, originOf, remaining, statedByRoot, vouchersFor } from './copied-claims.ts'
 import { boundTo, checkPolicySigner, keepingDate, keptByDelegate } from './exemptions.ts'
-import { learnRename } from './forgotten-renames.ts'
 import { FormerLabels } from './former-labels.ts'
-import { FormerNames } from './former-names.ts'
 import { GivenNames, type Named } from './given-names.ts'
 import { HeardNames } from './heard-names.ts'
-import { type Dated, type Given, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
+import { type Given, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
 import { checkLabels } from './member-names.ts'
 import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
 import { assignable } from './missing-right.ts'
@@ -46,6 +44,7 @@ import { type NameRefusal, Naming } from './naming.ts'
 import { peerIdOf } from './peer-id.ts'
 import { PolicyHistory } from './policy-history.ts'
 import { Removals } from './removals.ts'
+import { Renames } from './renames.ts'
 import { Revoker } from './revoker.ts'
 
 /** Certificates renew at half their lifetime, so a machine can be off for six weeks and still rejoin unattended. */
@@ -59,7 +58,7 @@ const NAMING_MS_MAX = 10_000
 export type Roll = {
   /** The key of the member with this name. */
   holderOf(name: string): Uint8Array | undefined
-  memberOf(key: Uint8Array): (Dated & Pick<Member, 'chain'>) | undefined
+  memberOf(key: Uint8Array): Pick<Member, 'chain'> | undefined
 }
 
 export type Wanted = {
@@ -112,7 +111,7 @@ export type IssuerOptions = {
 
 export class Issuer {
   readonly names: GivenNames
-  readonly formerNames: FormerNames
+  readonly renames: Renames
   readonly formerLabels: FormerLabels
   readonly heardNames: HeardNames
   readonly removals: Removals
@@ -126,18 +125,17 @@ export class Issuer {
   constructor({ db, now = Date.now, roll = () => undefined }: IssuerOptions) {
     this.#certificates = new IssuedCertificates(db, now)
     this.names = new GivenNames(db)
-    this.formerNames = new FormerNames(db, now)
     this.formerLabels = new FormerLabels(db)
     this.heardNames = new HeardNames(db)
     this.removals = new Removals(db, now)
     this.history = new PolicyHistory(db)
-    const { names, formerNames, history } = this
+    const { names, history } = this
     const holderOf = (id: string, name: string) => roll(id)?.holderOf(name)
     const certifiedAs = (membership: Membership, name: string) =>
       this.subjects(membership, name).filter((key) => this.certified(membership, key))
     const certifiedName = (membership: Membership, key: Uint8Array) => this.certified(membership, key)?.name
     const certificates = this.#certificates
-    this.naming = new Naming({ names, formerNames, history, certificates, certifiedAs, certifiedName, holderOf })
+    this.naming = new Naming({ names, history, certificates, certifiedAs, certifiedName, holderOf })
     this.#now = now
     this.#roll = roll
     this.#revoker = new Revoker({
@@ -148,6 +146,7 @@ export class Issuer {
       gave: (membership, key, what) => this.gave(membership, key, what),
       now,
     })
+    this.renames = new Renames({ db, names, certificates, revoker: this.#revoker, now })
   }
 
   /**
@@ -192,7 +191,7 @@ export class Issuer {
     if (held.length === 0 && last && membership.revocations.faultOf({ key: subject, chain: last }) !== undefined)
       throw new AgentError('not-allowed', 'the member went out with its issuer, and needs a new invitation')
     const claims = held[0] ? { name: held[0].name, labels: this.#copied(membership, subject, held) } : first()
-    if (!held[0] && this.naming.current(membership.id, { key: subject, name: claims.name }) !== claims.name)
+    if (!held[0] && membership.revocations.names.isFormer({ key: subject, name: claims.name }))
       throw new AgentError('not-allowed', 'the member was renamed, and needs a new invitation')
     const labels = remaining(membership, subject, claims.labels, claims.name)
     return this.#issue(membership, { ...claims, subject, labels }, held)
@@ -249,7 +248,7 @@ export class Issuer {
 
   /** The certificate to push to a connected member whose labels changed while it was offline, or whose rename was undone. */
   owed(membership: Membership, shown: Chain): Chain | undefined {
-    const isOwed = this.#certificates.seen(membership.id, shown)?.isOwed || this.naming.isReverted(membership.id, shown)
+    const isOwed = this.#certificates.seen(membership.id, shown)?.isOwed || this.naming.isReverted(membership, shown)
     if (!isOwed || membership.can('issue') === undefined) return undefined
     const chain = this.renew(membership, shown.statement.subject, shown)
     return 'fault' in chain ? undefined : chain
@@ -308,7 +307,7 @@ export class Issuer {
   }
 
   /**
-   * Issues a certificate under another name, which is owed until the member is seen using it. Members accept that only from the root key.
+   * Issues a certificate under another name, in a statement that ends the old one everywhere. It is owed until the member is seen using it.
    *
    * @throws {AgentError} `not-allowed`, `taken`, `usage`
    */
@@ -321,9 +320,8 @@ export class Issuer {
     const labels = this.#copied(membership, key, held)
     const chain = this.#certify(membership, { subject: key, name, labels, lifetimeMs, isRename: true }, held)
     if ('fault' in chain) throw new AgentError('not-allowed', chain.why)
-    const untilMs = Math.max(...held.map((one) => one.chain.statement.notAfter))
-    for (const former of new Set(held.map((one) => one.chain.statement.name)))
-      if (former !== name) this.formerNames.add(id, { key, name: former, untilMs })
+    const former = held.map((one) => one.chain.statement.name)
+    this.renames.announce(membership, chain, former)
     this.#certificates.put(id, chain, { lifetimeMs, isOwed: !sameBytes(key, membership.self.key) })
     this.names.assign(id, { key, name }, { isRename: true })
     return chain
@@ -352,12 +350,6 @@ export class Issuer {
     return present?.name ?? this.naming.pick(membership, key, wished, pattern, { promised, yields })
   }
 
-  /** For a restored node that has the root key: see forgotten-renames.ts. */
-  learnRenames({ id }: Membership, members: readonly { readonly chain?: Chain }[]): void {
-    const stores = { names: this.names, formerNames: this.formerNames, certificates: this.#certificates }
-    for (const { chain } of members) if (chain) learnRename(stores, id, chain)
-  }
-
   /** A member's current or pending name and labels; undefined for an unknown key. */
   known(membership: Membership, key: Uint8Array): Pick<Member, 'name' | 'labels'> | undefined {
     const held = this.#held(membership, key)
@@ -375,8 +367,9 @@ export class Issuer {
   }
 
   /** The keys that this node has certified, or only those on record under `name`. */
-  subjects({ id }: Membership, name?: string): Uint8Array[] {
-    return name === undefined ? this.#certificates.subjects(id) : this.#certificates.holdersOf(id, name)
+  subjects({ id, revocations }: Membership, name?: string): Uint8Array[] {
+    if (name === undefined) return this.#certificates.subjects(id)
+    return this.#certificates.holdersOf(id, name).filter((key) => !revocations.names.isFormer({ key, name }))
   }
 
   /** The member that this node's latest valid certificate for the key describes. If that predates a rename, it has the new name all the same. */
@@ -387,7 +380,7 @@ export class Issuer {
     const isValid = latest.statement.notAfter > this.#now() && revocations.faultOf({ key, chain: latest }) === undefined
     if (isValid) return { ...latest.statement, key, chain: latest }
     const chain = this.fallback(membership, key)
-    const name = chain && this.naming.current(id, { key, name: chain.statement.name })
+    const name = chain && this.naming.current(membership, { key, name: chain.statement.name })
     return chain && { ...chain.statement, name: name ?? chain.statement.name, key, chain }
   }
 
@@ -544,8 +537,9 @@ export class Issuer {
           next: 'Do this on a node that has the root key, or extend the delegation from there: `agent network delegate`.',
         },
       )
-    this.#certificates.put(membership.id, chain, { lifetimeMs, isOwed })
     const isNewName = !held.some((one) => one.name === name)
+    if (isNewName && !chain.delegation && !invitedAs(chain.statement)) this.renames.handOn(membership, chain)
+    this.#certificates.put(membership.id, chain, { lifetimeMs, isOwed })
     if (isNewName) this.names.assign(membership.id, { key, name, chain })
     this.names.note(membership.id, [{ key, name, ...(isNewName && { chain }) }])
     return chain
@@ -649,25 +643,26 @@ export class Issuer {
   /**
    * A member's certificates that were issued here, announced or presented, newest first. Those voided with their
    * issuer are left out, so that nothing is copied from them, and a name that this node took away is replaced with the one that it gave.
+   * Other former names come last, after the rename's certificate.
    */
   #held(membership: Membership, key: Uint8Array, shown?: Chain): Held[] {
     const { id, revocations } = membership
     const issued = this.#certificates.get(id, key)
     const isEnded = issued !== undefined && revocations.hasEnded({ key, chain: issued.chain })
     const latest = isEnded ? this.fallback(membership, key) : issued?.chain
-    const [own, presented] = [latest, shown].map((chain) => chain && { ...chain.statement, chain })
     const owed = issued?.isOwed ? issued.chain : undefined
-    return [own, this.#roll(id)?.memberOf(key), presented]
-      .filter((one) => one !== undefined)
-      .filter(({ chain }) => !revocations.hasEnded({ key, chain }))
-      .sort((a, b) => b.issued - a.issued)
-      .map(({ name, labels, issued, chain }) => ({
-        name: this.naming.next(membership, { key, name }, chain),
-        labels,
-        issued,
-        chain,
-        isOwed: chain === owed,
-      }))
+    const isFormer = ({ name }: { name: string }) => revocations.names.isFormer({ key, name })
+    const chains = [latest, this.#roll(id)?.memberOf(key)?.chain, shown].filter((one) => one !== undefined)
+    const renamed = chains.some(({ statement }) => isFormer(statement)) ? membership.renamedChain(key) : undefined
+    return chains
+      .concat(renamed && !(latest && sameBytes(latest.bytes, renamed.bytes)) ? renamed : [])
+      .filter((chain) => !revocations.hasEnded({ key, chain }))
+      .map((chain) => {
+        const { name, labels, issued } = chain.statement
+        const next = this.naming.next(membership, { key, name }, chain)
+        return { name: next, labels, issued, chain, isOwed: chain === owed }
+      })
+      .sort((a, b) => Number(isFormer(a)) - Number(isFormer(b)) || b.issued - a.issued)
   }
 
   /** The labels for a member's next certificate. The root key keeps those that it gave, since only a statement ends them. */

@@ -164,7 +164,7 @@ export class Membership {
       if (other === undefined || comparePolicies(policy, other) > 0) this.#policies.set(slot, policy)
     })
     this.#policy = this.succession()[0]
-    this.#fallBack()
+    this.#settleChain()
   }
 
   /** A copy on which to try a change. Nothing that it takes is stored or sent. */
@@ -204,6 +204,19 @@ export class Membership {
     labels,
   }: Pick<Member, 'key' | 'labels'> & { readonly name: string | undefined }): Member['labels'] {
     return this.revocations.labelsNow(key, labels, this.#options.now(), { name })
+  }
+
+  /** The certificate that came with the key's latest rename, while it is valid. */
+  renamedChain(subject: Uint8Array): Chain | undefined {
+    const { network, revocations } = this
+    const chain = revocations.names.of(subject)?.chain
+    const verdict = chain && judgeChain(chain, { network, subject, now: this.#options.now(), revocations })
+    return verdict && 'member' in verdict ? chain : undefined
+  }
+
+  /** What a name in one of the key's certificates stands for now: itself, the key's new name, or nothing. */
+  nameNow(named: Pick<Member, 'key' | 'name'>): string | undefined {
+    return this.revocations.names.isFormer(named) ? this.renamedChain(named.key)?.statement.name : named.name
   }
 
   /** The policy in force; undefined until one is received. */
@@ -335,8 +348,9 @@ export class Membership {
   }
 
   /** A member as the policy sees it. The peer id is computed on demand, since few rules need it. */
-  subjectOf(member: Judged): Subject {
+  subjectOf(shown: Judged): Subject {
     let peerId: string | undefined
+    const member = this.#asRenamed(shown)
     return {
       name: member.name,
       invitedAs: 'chain' in member ? invitedAs(member.chain.statement) : member.invitedAs,
@@ -371,7 +385,7 @@ export class Membership {
       this.#save({ kind: 'revocation', key, bytes }, isOwn)
       this.#stored.set(key, delegatedAt(revocation))
     } finally {
-      this.#fallBack()
+      this.#settleChain()
       this.#notify('revocations')
       this.#settlePolicy()
     }
@@ -440,7 +454,7 @@ export class Membership {
 
   /**
    * Adopts a new certificate for this node, or returns false. An older certificate never replaces a valid one, so a replay cannot restore
-   * removed privileges.
+   * removed privileges. One with a former name counts as the oldest.
    *
    * @throws {WireError} `bad-signature`, `refused`
    */
@@ -451,9 +465,11 @@ export class Membership {
     if ('fault' in verdict)
       throw new WireError(verdict.fault === 'bad-signature' ? 'bad-signature' : 'refused', verdict.why)
     if (sameBytes(chain.bytes, this.#chain.bytes)) return false
-    if (chain.statement.issued <= this.#chain.statement.issued && this.fault() === undefined) return false
+    const rankOf = ({ statement }: Chain) =>
+      revocations.names.isFormer({ key: key.publicKey, name: statement.name }) ? 0 : statement.issued
+    if (rankOf(chain) <= rankOf(this.#chain) && this.fault() === undefined) return false
     const { issuer, renews } = this.#chain.statement
-    // Only the first kind is for #fallBack. One of each per issuer, so the root's delegations limit their number.
+    // Only the first kind is for #settleChain. One of each per issuer, so the root's delegations limit their number.
     const kind = renews === undefined && this.fault() === undefined ? 'certificate' : 'former-certificate'
     rows.putStatement(this.id, { kind, key: hexOf(issuer), bytes: this.#chain.bytes }, true)
     if (this.fault() === undefined && now() - this.#certifiedMs >= SETTLED_MS)
@@ -517,18 +533,31 @@ export class Membership {
     return `Membership(${this.name} ${this.id.slice(0, 8)})`
   }
 
-  /** Returns to the newest valid certificate if the current one has ended with a delegate, which may only have labelled or renewed this node. */
-  #fallBack(): void {
+  /** A certificate with a former name gets the grants for the new one, or else for none, as if the member had chosen it. */
+  #asRenamed(member: Judged): Judged {
+    const { key, name, labels, hadLabel } = member
+    const isFormer = (one: string) => this.revocations.names.isFormer({ key, name: one })
+    if (!isFormer(name) && !('chain' in member && isFormer(member.chain.statement.name))) return member
+    const chain = this.renamedChain(key)
+    if (chain !== undefined) return { key, name: chain.statement.name, labels, hadLabel, chain }
+    return isFormer(name) ? { key, name, labels, hadLabel, invitedAs: '*' } : member
+  }
+
+  /**
+   * Returns to the newest valid certificate if the current one has ended with a delegate, which may only have labelled or renewed this node.
+   * Also adopts the one that came with a rename.
+   */
+  #settleChain(): void {
     const { network, revocations } = this
     const subject = this.#options.key.publicKey
-    if (revocations.faultOf({ key: subject, chain: this.#chain }) !== 'issuer-revoked') return
     const earlier: Chain[] = []
-    this.#load('certificate', (bytes) => earlier.push(decodeChain(bytes)))
+    if (revocations.faultOf({ key: subject, chain: this.#chain }) === 'issuer-revoked')
+      this.#load('certificate', (bytes) => earlier.push(decodeChain(bytes)))
     const chain = earlier
       .sort((a, b) => b.statement.issued - a.statement.issued)
       .find((one) => 'member' in judgeChain(one, { network, subject, now: this.#options.now(), revocations }))
     try {
-      if (chain !== undefined) this.takeChain(chain)
+      for (const one of [chain, this.renamedChain(subject)]) if (one !== undefined) this.takeChain(one)
     } catch (error) {
       // The revocation must apply on a full disk too.
       this.#noteFailure(error, 'certificate.fallback_failed')
@@ -575,7 +604,7 @@ export class Membership {
     for (const [name, row] of this.#unsaved) {
       this.#save(row, false)
       if (this.#unsaved.has(name)) return
-      if (this.#unsaved.size === 0) this.#fallBack()
+      if (this.#unsaved.size === 0) this.#settleChain()
     }
   }
 

@@ -4,7 +4,6 @@ import { invitedAs, isNamedByRoot } from '../../protocols/membership/name-origin
 import { type Grant, namesIn, rulesOf } from '../../protocols/membership/policy.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
-import type { FormerNames } from './former-names.ts'
 import type { GivenNames, Named } from './given-names.ts'
 import type { IssuedCertificates } from './issued-certificates.ts'
 import { memberNameFor } from './member-names.ts'
@@ -28,7 +27,6 @@ type Source = Pick<Member, 'name' | 'chain'>
 
 type NamingDeps = {
   readonly names: GivenNames
-  readonly formerNames: Pick<FormerNames, 'has'>
   readonly history: Pick<PolicyHistory, 'changes'>
   readonly certificates: Pick<IssuedCertificates, 'get'>
   /** The keys that have the name in a certificate from this node, and have not gone out, by themselves or with an issuer. */
@@ -71,7 +69,7 @@ export class Naming {
     const isKept = (name: string) =>
       promised.includes(name) ||
       this.#deps.names.isKept(id, { key, name }, selected, pattern) ||
-      this.#deps.formerNames.has(id, { key, name }) ||
+      membership.revocations.names.isFormer({ key, name }) ||
       this.#isReserved(id, key, name, true)
     const allowed = membership.can('issue')?.delegation?.names
     return memberNameFor({ key, wished, pattern, allowed, isTaken, isKept, wasSelected })
@@ -88,7 +86,7 @@ export class Naming {
   checkFree(membership: Membership, key: Uint8Array, name: string): void {
     if (this.#isTaken(membership, key, name))
       throw new AgentError('taken', `the name ${name} is taken in "${membership.name}"`, {
-        next: 'Choose another name, or first rename or revoke the member that has it. A renamed member keeps its name until it is online.',
+        next: 'Choose another name, or first rename or revoke the member that has it.',
       })
     if (this.#isReserved(membership.id, key, name, false))
       throw new AgentError(
@@ -110,18 +108,18 @@ export class Naming {
     const { subject, name, isRename } = wanted
     if (this.#isDecoy(membership, wanted, held, isCertified))
       return { fault: 'name-taken', why: `this node gave the name ${name} to another member` }
-    const isFormer = !isRename && this.current(membership.id, { key: subject, name }) !== name
-    if (isFormer && held.some((one) => one.name === name))
+    const isFormer = !isRename && membership.revocations.names.isFormer({ key: subject, name })
+    if (isFormer && (membership.rootKey === 'absent' || held.some((one) => one.name === name)))
       return {
         fault: 'name-taken',
-        why: `this node renamed ${name}, which has since lost its new name: give it one with \`agent member rename\``,
+        why: `the root key took the name ${name} from this member: give it one with \`agent member rename\``,
       }
     return undefined
   }
 
-  /** The name itself, unless this node took it from the key: then the one that it gave instead, if that is still the key's. */
-  current(network: string, named: Named): string | undefined {
-    return this.#deps.formerNames.has(network, named) ? this.#deps.names.assignedTo(network, named.key) : named.name
+  /** The name itself, unless the root key took it from the key: then the one that this node gave instead, if that is still the key's. */
+  current({ id, revocations }: Membership, named: Named): string | undefined {
+    return revocations.names.isFormer(named) ? this.#deps.names.assignedTo(id, named.key) : named.name
   }
 
   /**
@@ -129,12 +127,14 @@ export class Naming {
    * know the member. That ends with this node's certificate: a key that went out and came back must not regain a name by choosing its old one.
    */
   next(membership: Membership, { key, name }: Named, chain?: Chain): string {
-    const { id, rootKey } = membership
-    const { names, formerNames, certifiedName } = this.#deps
+    const { id, rootKey, revocations } = membership
+    const { names, certifiedName } = this.#deps
     const given = names.assignedTo(id, key)
     if (given === undefined || given === name) return name
     const isSecond = chain !== undefined && rootKey !== 'absent' && names.rankOf(id, { key, name, chain }) === 0
-    return (isSecond || formerNames.has(id, { key, name })) && certifiedName(membership, key) === given ? given : name
+    return (isSecond || revocations.names.isFormer({ key, name })) && certifiedName(membership, key) === given
+      ? given
+      : name
   }
 
   /** Whether the key has the name by a rename here, and has not gone out and chosen it again. */
@@ -146,13 +146,13 @@ export class Naming {
   }
 
   /** Whether a delegate has signed itself another name than it came with or got from the root key, or calls one assigned that it chose. */
-  isSelfGiven(network: string, chain: Chain): boolean {
+  isSelfGiven({ id: network, revocations }: Membership, chain: Chain): boolean {
     const { statement } = chain
     const { subject: key, name } = statement
     const { names } = this.#deps
     if (!isLetInBy(chain, key) || names.isRenamedTo(network, { key, name })) return false
     const rank = names.rankOf(network, { key, name })
-    if (this.current(network, { key, name }) !== name) return true
+    if (revocations.names.isFormer({ key, name })) return true
     if (rank === 0) return (names.firstNameOf(network, key) ?? name) !== name
     return names.credibleOrigin(network, { key, name }, invitedAs(statement)) !== invitedAs(statement)
   }
@@ -168,10 +168,9 @@ export class Naming {
     return this.#deps.names.credibleOrigin(membership.id, { key, name }, claimed)
   }
 
-  /** Whether the certificate has a name that this node took from the key, and that the root key has not given back on another machine. */
-  isReverted(network: string, { statement: { subject: key, name, issued }, delegation }: Chain): boolean {
-    if (this.current(network, { key, name }) === name) return false
-    return delegation !== undefined || issued < (this.#deps.certificates.get(network, key)?.chain.statement.issued ?? 0)
+  /** Whether the certificate has a former name, which this node can replace. */
+  isReverted(membership: Membership, { statement: { subject: key, name } }: Chain): boolean {
+    return membership.rootKey !== 'absent' && membership.revocations.names.isFormer({ key, name })
   }
 
   /** Whether the key is this node's, or this node gave it the name. */

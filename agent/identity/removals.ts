@@ -14,9 +14,9 @@ import {
   isKept,
   issueRevocation,
   type Revocation,
-  type RevocationFields,
   type Revocations,
 } from '../../protocols/membership/revocation.ts'
+import type { RevocationFields } from '../../protocols/membership/revocation-fields.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { reasonOf } from '../error.ts'

@@ -2,12 +2,8 @@
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, type Delegation, excessIn, isLetInBy } from '../../protocols/membership/certificate.ts'
 import { DELEGATE_ENDS_MAX, type LabelChanges, type Labels } from '../../protocols/membership/labels.ts'
-import {
-  isEnding,
-  issueRevocation,
-  type Revocation,
-  type RevocationFields,
-} from '../../protocols/membership/revocation.ts'
+import { isEnding, issueRevocation, type Revocation } from '../../protocols/membership/revocation.ts'
+import type { RevocationFields } from '../../protocols/membership/revocation-fields.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
 import { rootFor, valid } from './authority.ts'

@@ -5,14 +5,9 @@ import { fitsAssigned, type Grant, isException, namesIn, rulesOf } from '../../p
 import { fitsName } from '../../protocols/membership/statement.ts'
 import { adviceIn } from '../advice.ts'
 import { AgentError } from '../error.ts'
-import type { FormerName } from '../identity/former-names.ts'
 import type { Membership } from '../identity/membership.ts'
-import { peerIdOf } from '../identity/peer-id.ts'
 
 type Bearer = { readonly name: string; readonly invitedAs?: string | undefined; readonly peerId: string }
-
-/** A name that the member now called `current` can still prove. */
-type Former = FormerName & { readonly current: string }
 
 /**
  * The grants with the old name replaced by the member's key, which holds whichever certificate it uses; undefined if they do not mention it.
@@ -132,20 +127,4 @@ function exceptionsIn(grants: readonly Grant[]): number {
     rulesOf(grants).flatMap(({ from, to, ...verbs }) => verbs[kind].map((verb) => ({ from, to, verb })))
   const granted = all('allow')
   return all('deny').reduce((sum, denial) => sum + granted.filter((one) => isException(one, denial)).length, 0)
-}
-
-/** @throws {AgentError} `usage` if a newly used name would also select a renamed member, through its old certificate */
-export function checkFormerNames(before: readonly Grant[], after: readonly Grant[], formers: readonly Former[]): void {
-  for (const pattern of new Set(namesIn(after)).difference(new Set(namesIn(before)))) {
-    const former = formers.find(({ name, current }) => fitsName(pattern, name) && !fitsName(pattern, current))
-    if (former === undefined) continue
-    const day = new Date(former.untilMs).toISOString().slice(0, 10)
-    throw new AgentError(
-      'usage',
-      `the policy cannot use name:${pattern} yet: ${former.current} can still pass as ${former.name}, its old name, until ${day}`,
-      {
-        next: `If you mean that member, write name:${former.current}. For another, use \`agent allow\`, which does not depend on names. To free the name now, revoke that member here with \`agent member revoke ${peerIdOf(former.key)}\`, even if a delegate has done so.`,
-      },
-    )
-  }
 }

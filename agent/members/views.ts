@@ -48,7 +48,7 @@ export type ViewsDeps = {
   invitations: Pick<Invitations, 'list' | 'isPromisedAway'>
   host: Pick<Host, 'isConnected'>
   gate: Pick<Gate, 'memberOf' | 'membersOf'>
-  issuer: Pick<Issuer, 'names' | 'naming' | 'formerNames' | 'formerLabels' | 'subjects' | 'certified' | 'fallback'>
+  issuer: Pick<Issuer, 'names' | 'naming' | 'formerLabels' | 'subjects' | 'certified' | 'fallback'>
   /** What this node shares in a network. */
   shareOf?: (id: string) => ShareMode
 }
@@ -158,9 +158,9 @@ export class MembershipViews {
     const { name } = chain.statement
     if (issuer.naming.originOf(membership, chain) !== invitedAs(chain.statement)) return true
     if (own === undefined || isNamedByRoot(name, chain)) return false
-    if (issuer.naming.current(membership.id, { key, name }) !== name) return true
+    if (membership.revocations.names.isFormer({ key, name })) return true
     const given = own.statement.name
-    if (isNamedByRoot(given, own) && issuer.naming.current(membership.id, { key, name: given }) !== name) return true
+    if (isNamedByRoot(given, own) && issuer.naming.current(membership, { key, name: given }) !== name) return true
     return isNamedByRoot(name, own) && ![undefined, invitedAs(chain.statement)].includes(invitedAs(own.statement))
   }
 
@@ -283,13 +283,12 @@ export class MembershipViews {
       }
     })
     const taken = new Set(staying.map(({ contestedName }) => contestedName))
-    const formerNames = this.#parts.issuer.formerNames.list(membership.id)
-    const returning = returners.map(({ key, peerId, name, labels }) => ({
+    const returning = returners.map(({ peerId, name, labels }) => ({
       peerId,
       name: name === null || taken.has(name) ? peerId : name,
       contestedName: name ?? peerId,
       labels,
-      variants: formerNames.filter((one) => sameBytes(one.key, key)).map((one) => ({ name: one.name, labels })),
+      variants: [],
       before: [],
     }))
     return [...staying, ...returning]

@@ -225,7 +225,7 @@ export function invitationWarnings(
     }))
 }
 
-/** Members that another issuer gave a name which this node has, gave or promised, other names that several members have, and grants that skip a replacement. */
+/** Members that another issuer gave a name which this node has, gave or promised, other names that several members have, grants that skip a replacement, and members without a name. */
 export function contestedWarnings({ name: network, known, membership }: ClosedNetwork): Warning[] {
   const decoys = known.decoys()
   const taken = new Set(decoys.map(({ name }) => name))
@@ -247,6 +247,14 @@ export function contestedWarnings({ name: network, known, membership }: ClosedNe
       message: `grants for name:${name} in "${network}" skip ${peerIdOf(key)}: it has that name from a delegate, but the root key gave it to another machine`,
       next: `If you do not know that member, revoke it. If it is the replacement, run \`agent policy show --network ${network} > policy.toml\` on the machine that manages the network, change name:${name} to peer:${peerIdOf(key)}, and run \`agent policy set policy.toml --network ${network}\`.`,
     }))
+  const nameless = known
+    .nameless()
+    .slice(0, NAMED_MAX)
+    .map(({ key, name }) => ({
+      code: 'member.name-ended',
+      message: `${peerIdOf(key)} has no name in "${network}": it still calls itself ${name}, but the root key took that name from it`,
+      next: `If you do not know that member, revoke it. Otherwise run \`agent member rename ${peerIdOf(key)} NAME --network ${network}\` on the machine with the root key.`,
+    }))
   return decoys
     .slice(0, NAMED_MAX)
     .map(({ key, name }) => ({
@@ -254,7 +262,7 @@ export function contestedWarnings({ name: network, known, membership }: ClosedNe
       message: `another issuer gave the name ${name} in "${network}" to ${peerIdOf(key)}, but this machine has it, gave it to another, or made an invitation for it`,
       next: `\`agent member show ${peerIdOf(key)} --network ${network}\` names the issuer. If you do not know that member, revoke it. Otherwise rename it, or cancel the invitation with \`agent invite rm ID\`.`,
     }))
-    .concat(shared, skipped)
+    .concat(shared, skipped, nameless)
 }
 
 /** Changes made here lose to such a policy wherever it applies. */

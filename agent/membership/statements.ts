@@ -18,6 +18,7 @@ import {
   answerStatements,
   isRevocation,
   kindOf,
+  NAME_CHANGE,
   type Offer,
   type PolicyPosition,
   STATEMENTS_PROTOCOL,
@@ -436,14 +437,14 @@ export class Statements implements AsyncDisposable {
   async #take(peerId: string, { statements, policy }: Offer): Promise<{ taken: number; refused: number[] }> {
     const refused: number[] = []
     let taken = 0
-    for (const [nth, { kind, bytes: given }] of statements.entries()) {
+    const take = async ([nth, { kind, bytes: given }]: [number, Stated]) => {
       await this.#turns.take()
       this.#stopping.signal.throwIfAborted()
-      if (this.#index.holds(given)) continue
+      if (this.#index.holds(given)) return
       // Copy it: the received bytes are a view of the frame.
       const bytes = Uint8Array.from(given)
       try {
-        if (!this.#takeOne({ kind, bytes })) continue
+        if (!this.#takeOne({ kind, bytes })) return
         taken++
         this.#sources.set(bytes, peerId)
       } catch (error) {
@@ -453,7 +454,13 @@ export class Statements implements AsyncDisposable {
         this.#hasRefused = true
       }
     }
+    // A rename comes with the policy that moves the name's grants to the key. Without that, it would cut the member's tunnels.
+    const { first = [], last = [] } = Object.groupBy(statements.entries(), ([, { kind }]) =>
+      kind === NAME_CHANGE ? 'last' : 'first',
+    )
+    for (const entry of first) await take(entry)
     if (policy !== undefined && this.#takePolicy(peerId, Uint8Array.from(policy))) taken++
+    for (const entry of last) await take(entry)
     // Disconnect revoked peers and forward the statements before replying to the sender.
     // Another stream may have stored one of these meanwhile, which the caller must find in the index.
     if (policy !== undefined || this.#membership.revocations.since(this.#indexed).length > 0 || taken > 0)

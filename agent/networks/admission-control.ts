@@ -5,7 +5,7 @@ import type { Admission } from '../../protocols/hello/hello.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import type { LabelChanges, Labels } from '../../protocols/membership/labels.ts'
 import { networkOf } from '../../protocols/membership/network.ts'
-import type { RevocationFields } from '../../protocols/membership/revocation.ts'
+import type { RevocationFields } from '../../protocols/membership/revocation-fields.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import type { Members } from '../catalog/members.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
@@ -202,9 +202,6 @@ export class AdmissionControl implements Disposable {
 
   #noteNames(id: string, members: readonly Seen[], log: Log): void {
     try {
-      const membership = this.networks.get(id)
-      if (membership && membership.rootKey !== 'absent' && this.networks.isFromBackup(id))
-        this.issuer.learnRenames(membership, members)
       this.issuer.names.note(id, members)
       this.issuer.formerLabels.note(id, members)
     } catch (error) {
@@ -240,7 +237,7 @@ export class AdmissionControl implements Disposable {
           ...signed,
           labels: labelsText(labels, ends),
         })
-      else if (scope !== 'certificates') {
+      else if (scope === 'member' || scope === 'issuer') {
         const event = scope === 'issuer' ? 'issuer.revoked' : 'member.revoked'
         this.audit.append({ event, network, peerId, name, ...signed, why: reason })
       }

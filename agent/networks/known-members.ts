@@ -39,7 +39,7 @@ type Announced = Pick<Members, 'list' | 'of' | 'nameOf'>
 export type Witnesses = {
   gate: Pick<Gate, 'memberOf' | 'membersOf'>
   invitations: Pick<Invitations, 'isPromisedAway'>
-  issuer: Pick<Issuer, 'names' | 'naming' | 'formerNames' | 'formerLabels' | 'subjects' | 'certified'>
+  issuer: Pick<Issuer, 'names' | 'naming' | 'formerLabels' | 'subjects' | 'certified'>
 }
 
 export class KnownMembers {
@@ -76,15 +76,17 @@ export class KnownMembers {
     const { gate, issuer } = this.#witnesses
     const announced = this.#announced?.of(key)
     if (sameBytes(key, membership.self.key)) return announced ?? membership.self
-    const used = [announced, gate.memberOf(membership.network, peerIdOf(key))].filter((one) => one !== undefined)
-    const certified = issuer.certified(membership, key)
-    const all = used.sort((a, b) => b.issued - a.issued).concat(certified ?? [])
+    const isFormer = (name: string) => this.#isFormer({ key, name })
+    const used = [announced, gate.memberOf(membership.network, peerIdOf(key))]
+      .flatMap((one) => (one ? this.#renamed(one) : []))
+      .sort((a, b) => Number(isFormer(a.name)) - Number(isFormer(b.name)) || b.issued - a.issued)
+    const issued = issuer.certified(membership, key)
+    const certified = issued && this.#renamed(issued)
+    const all = used.concat(certified ?? [])
     const labels = Object.fromEntries(all.toReversed().flatMap((one) => Object.entries(one.labels)))
     const [newest] = all
     if (newest === undefined) return undefined
-    // A member that was renamed here goes by its new name even before it uses the certificate.
-    const isFormer = (name: string) =>
-      issuer.formerNames.list(membership.id).some((one) => one.name === name && sameBytes(one.key, key))
+    // The rename's certificate has ended, but this node will issue another.
     const isRenamed = certified !== undefined && certified.name !== newest.name && isFormer(newest.name)
     const name = isRenamed ? certified.name : newest.name
     const alsoCalled = used.find((one) => one.name !== name && !isFormer(one.name))?.name
@@ -121,7 +123,7 @@ export class KnownMembers {
       throw new AgentError('usage', `"${reference.slice(0, 80)}" could be a name or part of a peer id`, {
         next: 'Give the whole peer id, which begins with 12D3KooW: `agent member ls --json` shows them.',
       })
-    const found = this.#all(reference).filter((one) => one.name === reference && !this.#isReplaced(one))
+    const found = this.#all(reference).filter((one) => one.name === reference)
     const claimants = distinct([...this.#assignedAs(reference), ...found].map((one) => one.key))
     if (claimants.length > 1) throw this.#ambiguity(reference, claimants)
     const [member] = found
@@ -161,19 +163,17 @@ export class KnownMembers {
   }
 
   /** What to call a key that has this name in a certificate: the name if no other member has it, and otherwise its peer id. */
-  nameOf({ key, name }: Pick<Member, 'key' | 'name'>): string {
+  nameOf(named: Pick<Member, 'key' | 'name'>): string {
+    const [{ key }, name] = [named, this.#membership.nameNow(named)]
     const peerId = peerIdOf(key)
+    if (name === undefined) return peerId
     if (this.#announced?.of(key)?.name === name) return this.#announced.nameOf(peerId) ?? peerId
     return looksLikeId(name) || this.isTaken(name, key) || this.#isUninvited({ key, name }) ? peerId : name
   }
 
-  /** Whether the member's name is this node's own, or one that it promised to another machine or gave to another key that is still a member, or one that has passed on. */
+  /** Whether the member's name is this node's own, or one that it promised to another machine or gave to another key that is still a member. */
   isDecoy({ key, name }: Pick<Member, 'key' | 'name'>): boolean {
-    return (
-      this.#assignedAs(name).some((one) => !sameBytes(one.key, key)) ||
-      this.#isUninvited({ key, name }) ||
-      this.#isReplaced({ key, name })
-    )
+    return this.#assignedAs(name).some((one) => !sameBytes(one.key, key)) || this.#isUninvited({ key, name })
   }
 
   /** Whether the name has meant another key, and neither this node nor the root key passed it on to the member. */
@@ -190,8 +190,9 @@ export class KnownMembers {
     const announced = this.#announced
     // Announced names that are shown as they are need no second look.
     const isShown = ({ key, name }: Member) => announced?.nameOf(peerIdOf(key)) === name
-    const connected = this.#witnesses.gate.membersOf(this.#membership.network).map(({ member }) => member)
-    const decoys = [...(announced?.list() ?? []), ...connected].filter((one) => !isShown(one) && this.isDecoy(one))
+    const decoys = this.#shown()
+      .filter((one) => !this.#isFormer(one))
+      .filter((one) => !isShown(one) && this.isDecoy(one))
     return [...new Map(decoys.map((one) => [hexOf(one.key), one])).values()]
   }
 
@@ -219,7 +220,6 @@ export class KnownMembers {
         rival !== undefined ||
         this.#isUninvited({ key: one.key, name }) ||
         this.#isStandIn({ ...one, name }) ||
-        this.#isReplaced({ key: one.key, name }) ||
         (this.#isGuest?.(name) === true && !this.#isNamedHere({ key: one.key, name })),
     }))
   }
@@ -234,17 +234,23 @@ export class KnownMembers {
     )
   }
 
+  /** The members that have only a name which the root key has taken from them. */
+  nameless(): Known[] {
+    const members = this.#membership.revocations.names.list().flatMap(({ key }) => this.of(key) ?? [])
+    return members.filter((one) => this.#isFormer(one))
+  }
+
   /** The names that several members announce or present. */
   sharedNames(): string[] {
-    const connected = this.#witnesses.gate.membersOf(this.#membership.network).map(({ member }) => member)
-    const byName = Map.groupBy([...(this.#announced?.list() ?? []), ...connected], ({ name }) => name)
+    const named = this.#shown().filter((one) => !this.#isFormer(one))
+    const byName = Map.groupBy(named, ({ name }) => name)
     return [...byName].flatMap(([name, all]) => (distinct(all.map(({ key }) => key)).length > 1 ? name : []))
   }
 
   /** Whether a member, other than `except`, announces the name, was given it by this node, or is this node. */
   isTaken(name: string, except?: Uint8Array): boolean {
     const bearers = [...(this.#announced?.list().filter((one) => one.name === name) ?? []), ...this.#assignedAs(name)]
-    return bearers.some(({ key }) => except === undefined || !sameBytes(key, except))
+    return bearers.some(({ key }) => !this.#isFormer({ key, name }) && !(except && sameBytes(key, except)))
   }
 
   /**
@@ -254,11 +260,11 @@ export class KnownMembers {
   #assignedAs(name: string): Known[] {
     const membership = this.#membership
     const { issuer } = this.#witnesses
-    const own = membership.chain.statement.name === name ? [membership.self] : []
+    const own = membership.chain.statement.name === name && !this.#isFormer(membership.self) ? [membership.self] : []
     const key = issuer.names.assigneeOf(membership.id, name)
     if (key === undefined || (membership.rootKey === 'absent' && !issuer.certified(membership, key))) return own
     const member = this.of(key)
-    return member === undefined ? own : [...own, member]
+    return member === undefined || this.#isFormer({ key, name }) ? own : [...own, member]
   }
 
   #isNamedHere(named: Pick<Member, 'key' | 'name'>): boolean {
@@ -277,11 +283,19 @@ export class KnownMembers {
     )
   }
 
-  /** Whether the name went on to a member that has since been revoked. That ends their contest, but must not give it back to an old certificate. */
-  #isReplaced(named: Pick<Member, 'key' | 'name'>): boolean {
-    const { id, revocations } = this.#membership
-    const successors = this.#witnesses.issuer.names.successorsOf(id, named)
-    return successors.some((key) => revocations.isRevoked(key)) && !this.#isNamedHere(named)
+  #isFormer(named: Pick<Member, 'key' | 'name'>): boolean {
+    return this.#membership.revocations.names.isFormer(named)
+  }
+
+  #renamed(member: Member): Member {
+    const name = this.#membership.nameNow(member) ?? member.name
+    return name === member.name ? member : { ...member, name }
+  }
+
+  /** The members by the certificates in their records and in their hellos, so most are listed twice. */
+  #shown(): Member[] {
+    const connected = this.#witnesses.gate.membersOf(this.#membership.network)
+    return [...(this.#announced?.list() ?? []), ...connected.map(({ member }) => this.#renamed(member))]
   }
 
   #unconfirmed({ key, name }: Known): AgentError {
@@ -321,8 +335,9 @@ export class KnownMembers {
    * revoked delegate, since their renewals omit it. Then the name passes only from members that have been renamed.
    */
   #isSuccessor({ key, name, chain }: Member, bearers: readonly Uint8Array[]): boolean {
-    const earlier = bearers.slice(0, -1)
-    if (earlier.some((one) => sameBytes(one, key)) || !isNamedByRoot(name, chain)) return false
+    const earlier = bearers.filter((one) => !this.#isFormer({ key: one, name })).slice(0, -1)
+    const isByRoot = [chain, this.#membership.renamedChain(key)].some((one) => one && isNamedByRoot(name, one))
+    if (earlier.some((one) => sameBytes(one, key)) || !isByRoot) return false
     const isRenamed = (member: Known | undefined) => member !== undefined && member.name !== name
     const keepsMembers = ({ statement, delegation }: Revocation) =>
       delegation === undefined &&
@@ -370,14 +385,12 @@ export class KnownMembers {
     )
   }
 
-  /** With `name`, only those that have it in some certificate. */
+  /** With `name`, only those that have it in some certificate, and from which the root key has not taken it. */
   #all(name?: string): Known[] {
     const membership = this.#membership
-    const { gate, issuer } = this.#witnesses
-    const connected = gate.membersOf(membership.network).map(({ member }) => member)
-    const keys = [...(this.#announced?.list() ?? []), ...connected, membership.self]
-      .flatMap((one) => (name === undefined || one.name === name ? [one.key] : []))
-      .concat(issuer.subjects(membership, name))
+    const keys = [...this.#shown(), membership.self]
+      .flatMap((one) => (name === undefined || (one.name === name && !this.#isFormer(one)) ? [one.key] : []))
+      .concat(this.#witnesses.issuer.subjects(membership, name))
     return distinct(keys).flatMap((key) => this.of(key) ?? [])
   }
 }

@@ -10,7 +10,8 @@ import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { WireError } from '../error.ts'
 import type { Frames } from '../frame.ts'
 import { POLICY_BYTES_MAX } from './policy.ts'
-import { REVOCATION_BYTES_MAX, type RevocationFields } from './revocation.ts'
+import { REVOCATION_BYTES_MAX } from './revocation.ts'
+import type { RevocationFields } from './revocation-fields.ts'
 import { bytes32, STATEMENT_BYTES_MAX, timeMs } from './statement.ts'
 
 export const STATEMENTS_PROTOCOL = '/undernet/statements/1'
@@ -36,6 +37,7 @@ const EXTENDED_REVOCATION = 'extended-revocation'
 const CERTIFICATES_REVOCATION = 'certificates-revocation'
 const LABEL_CHANGE = 'label-change'
 const BOUND_LABEL_CHANGE = 'bound-label-change'
+export const NAME_CHANGE = 'name-change'
 
 /** Identifies a node's current policy. Early versions order by `version` and omit `issued`. */
 export type PolicyPosition = { version: number; issued?: number | undefined; id: Uint8Array }
@@ -221,6 +223,7 @@ function found(holdings: StatementHoldings, id: Uint8Array): Stated {
 export function kindOf({ scope, issuedAfter, delegatedBefore, keeps, ends, delegated }: RevocationFields): string {
   if (ends !== undefined) return delegated === undefined ? LABEL_CHANGE : BOUND_LABEL_CHANGE
   if (scope === 'certificates') return CERTIFICATES_REVOCATION
+  if (scope === 'names') return NAME_CHANGE
   const isPlain =
     scope !== 'labels' &&
     delegatedBefore === undefined &&
@@ -230,7 +233,14 @@ export function kindOf({ scope, issuedAfter, delegatedBefore, keeps, ends, deleg
 }
 
 export function isRevocation(kind: string): boolean {
-  return [REVOCATION, EXTENDED_REVOCATION, CERTIFICATES_REVOCATION, LABEL_CHANGE, BOUND_LABEL_CHANGE].includes(kind)
+  return [
+    REVOCATION,
+    EXTENDED_REVOCATION,
+    CERTIFICATES_REVOCATION,
+    LABEL_CHANGE,
+    BOUND_LABEL_CHANGE,
+    NAME_CHANGE,
+  ].includes(kind)
 }
 
 /** Cuts a list of statements into offers that fit a frame. */

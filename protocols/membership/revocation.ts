@@ -6,7 +6,6 @@
  */
 
 import { hash } from 'node:crypto'
-import { z } from 'zod'
 import { WireError } from '../error.ts'
 import { fromHex, hexOf } from '../hex.ts'
 import { setLatest } from '../latest.ts'
@@ -21,87 +20,34 @@ import {
   type Renewed,
   type Signed,
 } from './certificate.ts'
-import { ENDS_MAX, type Labels, mergeLabels } from './labels.ts'
+import { type Labels, mergeLabels } from './labels.ts'
+import { checkNameChange, NameChanges } from './name-changes.ts'
 import {
-  bytes32,
+  type Exemptions,
+  hasExemptions,
+  ID_BYTES,
+  KEPT_MAX,
+  type RevocationFields,
+  revocationFields,
+} from './revocation-fields.ts'
+import {
   encodeStatement,
   type Form,
   fitsName,
-  isLabelValue,
-  labelMap,
   STATEMENT_BYTES_MAX,
   type StatementSigner,
   sameBytes,
-  timeMs,
 } from './statement.ts'
-import { reasonFault } from './words.ts'
 
 /** Limits a delegate to about 10 MB of each member's memory: see `weightOf`. The root is fully trusted and unlimited. */
 export const REVOCATIONS_PER_DELEGATE_MAX = 16_384
 /** Of one key by one delegate, for each scope but `labels`. Every certificate that names the key is compared with them all. */
 export const REPEATS_MAX = 16
-/** Statements that one revocation exempts. With them it is no larger than a policy. */
-export const KEPT_MAX = 1_024
-const ID_BYTES = 32
 /** For a delegate, so that both of its revocations fit in a hello. Otherwise it could shut out members without their learning why. */
 export const DELEGATE_KEEPS_MAX = 896
 /** With its delegation. */
 export const REVOCATION_BYTES_MAX = KEPT_MAX * ID_BYTES + 2 * STATEMENT_BYTES_MAX + 16
 
-/** The key's statements that survive its revocation. */
-type Exemptions = {
-  readonly issuedAfter?: number | undefined
-  readonly delegatedBefore?: number | undefined
-  readonly keeps?: Uint8Array | undefined
-}
-
-const revocationFields = z
-  .strictObject({
-    v: z.literal(1),
-    network: bytes32,
-    /** The revoked key. */
-    key: bytes32,
-    /**
-     * `member`: its membership and, for the root, its signatures; `issuer`: only its signatures; `labels`: its certified labels;
-     * `certificates`: what it gave others, which a delegate adds to `member`.
-     */
-    scope: z.enum(['member', 'issuer', 'labels', 'certificates']),
-    /** Statements signed up to this time remain valid. */
-    issuedAfter: timeMs.optional(),
-    /** Statements under a delegation issued at or after this time remain valid. */
-    delegatedBefore: timeMs.optional(),
-    /** Concatenated ids of statements that remain valid; for `certificates`, also the keys whose renewals do. */
-    keeps: z
-      .custom<Uint8Array>(
-        (ids) => ids instanceof Uint8Array && ids.byteLength % ID_BYTES === 0 && ids.byteLength <= KEPT_MAX * ID_BYTES,
-        'not ids',
-      )
-      .optional(),
-    /** The labels that it is given, in place of their other values. */
-    labels: labelMap(isLabelValue).optional(),
-    /** The other labels that end, each with the value that is spared, if any. If absent, all others end. */
-    ends: labelMap((value) => value === null || isLabelValue(value), ENDS_MAX).optional(),
-    /** With the scope `labels`: the `issued` of the only delegation that may be attached. */
-    delegated: timeMs.optional(),
-    /** For people; printable. */
-    reason: z
-      .string()
-      .refine((text) => reasonFault(text) === undefined, { error: ({ input }) => reasonFault(input as string) ?? '' })
-      .optional(),
-    issued: timeMs,
-    issuer: bytes32,
-  })
-  .refine(({ scope, labels }) => (scope === 'labels') === (labels !== undefined), 'labels go with the scope labels')
-  .refine(({ scope, ends }) => scope === 'labels' || ends === undefined, 'ends go with the scope labels')
-  .refine(({ ends, delegated }) => ends !== undefined || delegated === undefined, 'delegated goes with ends')
-  .refine((fields) => fields.scope !== 'labels' || !hasExemptions(fields), 'exemptions are for what a key signed')
-  .refine(
-    ({ scope, issuedAfter, delegatedBefore }) =>
-      scope !== 'certificates' || (issuedAfter ?? delegatedBefore) === undefined,
-    'certificates are kept by id, not by date',
-  )
-
-export type RevocationFields = z.infer<typeof revocationFields>
 export type Revocation = Endorsed<RevocationFields>
 
 const REVOCATION: Form<RevocationFields> = {
@@ -132,6 +78,7 @@ export function decodeRevocation(bytes: Uint8Array, network: Uint8Array): Revoca
   const fault = endorsementFault(REVOCATION, revocation, 'revoke')
   if (fault !== undefined)
     throw new WireError(fault.fault === 'bad-signature' ? 'bad-signature' : 'refused', `a revocation: ${fault.why}`)
+  if (statement.scope === 'names') checkNameChange(revocation)
   if (delegation !== undefined && statement.scope !== 'certificates') checkDelegate(statement, delegation)
   if (delegation !== undefined && (statement.keeps?.byteLength ?? 0) > DELEGATE_KEEPS_MAX * ID_BYTES)
     throw new WireError('refused', 'the revocation exceeds the size limit for delegates')
@@ -150,10 +97,6 @@ function checkDelegate({ scope, labels = {}, ...statement }: Revocation['stateme
   if (!delegation.may.includes('issue')) throw new WireError('refused', 'its issuer may not assign labels')
   const excess = excessIn({ labels }, delegation)
   if (excess !== undefined) throw new WireError('refused', `its issuer may not give ${excess}`)
-}
-
-function hasExemptions({ issuedAfter, delegatedBefore, keeps }: Exemptions): boolean {
-  return issuedAfter !== undefined || delegatedBefore !== undefined || keeps !== undefined
 }
 
 /** Peers whose citations are remembered. Displacing one takes as many handshakes between two of its hellos. */
@@ -186,6 +129,7 @@ type Renewal = { readonly key: Uint8Array; readonly heeds: readonly Uint8Array[]
 /** All revocations of one network that this node knows. */
 export class Revocations {
   readonly network: Uint8Array
+  readonly names = new NameChanges()
   readonly #all = new Map<string, Revocation>()
   /** By the key that is revoked; with the scope `member` or `certificates`. */
   readonly #ofMembers = new Map<string, Revocation[]>()
@@ -251,6 +195,7 @@ export class Revocations {
     }
     if (scope === 'member' || scope === 'certificates') listOf(this.#ofMembers, key).push(revocation)
     if (scope === 'labels') insert(listOf(this.#ofLabels, key), revocation)
+    else if (scope === 'names') this.names.add(statement)
     else if (delegation === undefined && scope !== 'certificates') {
       const endings = listOf(this.#ofSigned, key)
       endings.push(endingOf(revocation))
@@ -261,7 +206,7 @@ export class Revocations {
     // A former delegate can still sign void ones, which must not cost a new merge each.
     if (known !== undefined || this.#isEffective(revocation)) this.#forgetEffects(statement)
     this.#arrived.push(revocation)
-    if (delegation === undefined && scope !== 'labels' && this.#perDelegate.has(hexOf(key))) this.#reprieves++
+    if (isEnding(revocation) && this.#perDelegate.has(hexOf(key))) this.#reprieves++
     return true
   }
 
@@ -591,7 +536,7 @@ const NONE: Standing = { asMember: [], ofCertificates: [] }
 
 /** Whether it can void a delegate's statements. */
 export function isEnding({ statement, delegation }: Revocation): boolean {
-  return delegation === undefined && statement.scope !== 'labels'
+  return delegation === undefined && statement.scope !== 'labels' && statement.scope !== 'names'
 }
 
 /** Whether the revocation lists this id or key in `keeps`. */

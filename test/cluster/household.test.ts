@@ -115,7 +115,6 @@ describe('a household', () => {
     await allSee([nas, laptop, pi], ['attic', 'kids', 'pi'])
     await type(nas, 'policy explain kids attic image:private app')
     await reach(false, true)
-    expect(await type(nas, await withGrants('laptop'), 2)).toContain('kids can still pass as laptop')
     await type(nas, 'allow kids web')
     await reach(true, true)
   })
@@ -123,7 +122,8 @@ describe('a household', () => {
   test('shows a machine as offline before its lease ends, and renames it when it is back', async () => {
     await pi.end('SIGKILL')
     await expect.poll(() => type(nas, 'member ls'), { timeout: LEASE_LEFT_MS_MIN }).toMatch(/^pi +offline/m)
-    expect(await type(nas, 'member rename pi garage')).toContain('when it next connects')
+    expect(await type(nas, 'member rename pi garage')).toContain('when it is next online')
+    await soon(() => type(laptop, 'member ls')).toMatch(/^garage /m)
     await type(nas, 'member label garage room=garage')
     pi = await lab.restart(pi)
     await allSee([nas, pi], ['attic', 'kids', 'garage'])
@@ -159,6 +159,7 @@ describe('a household', () => {
     await soon(() => warningsOf(laptop)).toContain('network.no-issuer')
     await type(nas, `network restore ${lab.path('home.age')} ${pass}`)
     await allSee([nas, laptop], ['nas', 'kids', 'garage'])
+    await type(nas, 'policy accept')
     await soon(() => warningsOf(laptop)).not.toContain('network.no-issuer')
   })
 

@@ -136,7 +136,7 @@ function addRename(line: CommandLine, parent: Command): void {
       ref === name ? `The name ${name} is confirmed${where}.` : `${printable(ref)} is now called ${name}${where}.`,
     )
     if (result.policyChanged) terminal.print('  The policy now uses its peer id instead of the old name.')
-    if (!result.delivered) terminal.print('  It will take the name when it next connects to this machine.')
+    if (!result.delivered) terminal.print('  It will take the name when it is next online.')
   })
 }
 

@@ -90,14 +90,20 @@ export class MemberRequests {
     const member = this.#views.member(membership, reference)
     const { key, name: old } = member
     // The member chooses which certificate it shows, and a delegate can sign its name as assigned, so the root key's latest word counts.
-    const signed = [issuer.certified(membership, key)?.chain ?? [], issuer.fallback(membership, key) ?? []].flat()
+    const { names } = membership.revocations
+    const signed = [issuer.certified(membership, key)?.chain ?? [], issuer.fallback(membership, key) ?? []]
+      .flat()
+      .filter(({ statement }) => !names.isFormer({ key, name: statement.name }))
     // The root key may have signed on another machine.
-    const isByRoot = issuer.names.rankOf(membership.id, member) === 2
+    const isByRoot = !names.isFormer(member) && issuer.names.rankOf(membership.id, member) === 2
     const naming = signed.find((one) => isNamedByRoot(old, one)) ?? (isByRoot ? undefined : member.chain)
-    const bearer = { name: old, invitedAs: naming && invitedAs(naming.statement), peerId: peerIdOf(key) }
+    const origin = names.isFormer(member) ? '*' : naming && invitedAs(naming.statement)
+    const bearer = { name: old, invitedAs: origin, peerId: peerIdOf(key) }
     checkPolicyIsCurrent(this.#parts, membership)
     const before = policyOf(membership).grants
-    const isShared = this.#views.roll(membership).some((one) => one.name === old && !sameBytes(one.key, key))
+    const isShared = this.#views
+      .roll(membership)
+      .some((one) => one.name === old && !sameBytes(one.key, key) && !names.isFormer(one))
     const isItsOwn = !isShared && !issuer.naming.isDoubtful(membership, member, member.chain) && isByRoot
     const grants = renamedGrants(before, bearer, name, isItsOwn)
     if (grants !== undefined && membership.policy?.delegation !== undefined)
@@ -116,11 +122,15 @@ export class MemberRequests {
     checkOtherCertificates(membership, signed, { ...bearer, isByRoot }, name)
     checkLabelsStay(membership, member, name)
     const why = `was ${this.#views.nameOf(membership, member)}`
-    const chain = issuer.rename(membership, member, name)
-    if (grants !== undefined) {
-      issuer.setPolicy(membership, grants)
-      issuer.history.push(membership.id, before, grants)
-    }
+    // Together, so that no tunnel is judged by the new name and the old policy.
+    const chain = membership.together(() => {
+      const renamed = issuer.rename(membership, member, name)
+      if (grants !== undefined) {
+        issuer.setPolicy(membership, grants)
+        issuer.history.push(membership.id, before, grants)
+      }
+      return renamed
+    })
     audit.append({ event: 'member.renamed', network: membership.name, peerId: peerIdOf(key), name, why })
     const delivered = await this.#handOver(membership, chain)
     return {
@@ -132,7 +142,8 @@ export class MemberRequests {
 
   /** Returns whether the certificate was delivered. An offline member receives it when it reconnects. */
   async #handOver(membership: Membership, chain: Chain): Promise<boolean> {
-    if (sameBytes(chain.statement.subject, membership.self.key)) return membership.takeChain(chain)
+    if (sameBytes(chain.statement.subject, membership.self.key))
+      return membership.takeChain(chain) || sameBytes(chain.bytes, membership.chain.bytes)
     const peerId = peerIdOf(chain.statement.subject)
     const running = this.#parts.running.getClosed(membership.id)
     if (running === undefined || !running.connected().includes(peerId)) return false

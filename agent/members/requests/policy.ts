@@ -8,11 +8,10 @@ import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { AgentError } from '../../error.ts'
 import { redone } from '../../identity/lost-changes.ts'
 import type { Membership } from '../../identity/membership.ts'
-import { peerIdOf, publisherOf } from '../../identity/peer-id.ts'
+import { publisherOf } from '../../identity/peer-id.ts'
 import type { Known } from '../../networks/known-members.ts'
 import type { ExplainRequest, Explanation, PolicyCheck, PolicyView, SetPolicyRequest } from '../policy/api.ts'
 import { type ChangedRules, changedRules } from '../policy-preview.ts'
-import { checkFormerNames } from '../renaming.ts'
 import { iso } from '../times.ts'
 import { MembershipViews } from '../views.ts'
 import { checkPolicyIsCurrent, type MembershipParts, networkWith, policyOf } from './parts.ts'
@@ -73,7 +72,6 @@ export class PolicyRequests {
     const before = membership.policy?.statement.grants
     const signer = foreignSigner(membership)
     // Another delegate could mention a name just to make it seem accepted.
-    checkFormerNames(signer ? rootsGrants(membership) : (before ?? []), grants, this.#formerNames(membership))
     issuer.setPolicy(membership, grants)
     if (undo) history.pop(membership.id)
     else if (before !== undefined) history.push(membership.id, before, grants, { signer })
@@ -117,16 +115,6 @@ export class PolicyRequests {
     )
     const decision = decisions.find(({ allowed }) => allowed) ?? membership.decide(one, other, verb)
     return { network: membership.name, ...decision }
-  }
-
-  /** Those that can still count. A delegate's revocation does not end one, since the root key can undo it. */
-  #formerNames({ id, revocations }: Membership) {
-    const { issuer } = this.#parts
-    return issuer.formerNames
-      .list(id)
-      .filter(({ key }) => revocations.asMember(key).every(({ delegation }) => delegation !== undefined))
-      .filter(({ key, name }) => !issuer.names.orphansOf(id, name, revocations).has(hexOf(key)))
-      .map((one) => ({ ...one, current: issuer.names.assignedTo(id, one.key) ?? peerIdOf(one.key) }))
   }
 }
 

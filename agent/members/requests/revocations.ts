@@ -170,7 +170,7 @@ export class RevocationRequests {
     // What it gave itself beyond the new limits ends, if it has a certificate from this node to return to. A name of its own choice ends anyway.
     const isUndone = ({ key, chain }: Known) =>
       sameBytes(key, member.key) &&
-      (issuer.fallback(membership, key) !== undefined || issuer.naming.isSelfGiven(membership.id, chain)) &&
+      (issuer.fallback(membership, key) !== undefined || issuer.naming.isSelfGiven(membership, chain)) &&
       !issuer.gave(membership, key, claimsOf(chain)) &&
       (!may.includes('issue') || excessIn(chain.statement, limits) !== undefined)
     const stay = letIn.filter((one) => !isUndone(one) && !this.#views.overstatesName(membership, one))

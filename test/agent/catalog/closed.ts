@@ -43,6 +43,10 @@ class FakeMembership implements OwnMembership {
     return this.#issuing
   }
 
+  nameNow({ name }: { name: string }): string {
+    return name
+  }
+
   isDelegatedIssuer(key: Uint8Array): boolean {
     return this.delegates.some((one) => sameBytes(one, key))
   }

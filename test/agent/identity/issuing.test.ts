@@ -13,7 +13,7 @@ import { isNamedByRoot, invitedAs as originIn } from '../../../protocols/members
 import { DEFAULT_GRANTS, issuePolicy } from '../../../protocols/membership/policy.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { NAME_PATTERN } from '../../../protocols/membership/words.ts'
-import { makeKey } from '../../protocols/membership/people.ts'
+import { makeKey, TestNetwork } from '../../protocols/membership/people.ts'
 import { DAY, type Home, letIn, makeFounder, makeHome, NOW } from './homes.ts'
 
 const notAllowed = expect.objectContaining({ code: 'not-allowed' })
@@ -135,8 +135,8 @@ describe('names', () => {
 
   it('that the policy selects by are given only on purpose, whatever comes close to them', () => {
     const said = makeKey().publicKey
-    const { self } = makeFounder().net
-    const memberOf = (key: Uint8Array) => (key === said ? { ...self, name: 'boss' } : undefined)
+    const chain = new TestNetwork().certify(said, { name: 'boss' })
+    const memberOf = (key: Uint8Array) => (key === said ? { chain } : undefined)
     const { net, issuer } = makeFounder({ roll: { holderOf: () => undefined, memberOf } })
     const key = makeKey().publicKey
     const grant = (from: string, to = '*') => ({ from, to, allow: ['service:connect payroll'] })
@@ -436,7 +436,13 @@ describe('labels', () => {
     const { net, issuer, clock } = makeFounder({ roll: { holderOf: () => undefined, memberOf: () => said } })
     const subject = makeKey().publicKey
     const first = issuer.issue(net, { subject, name: 'web', labels: { zone: 'a' } })
-    said = { ...makeFounder().net.self, name: 'web', labels: { zone: 'c' }, issued: NOW + DAY }
+    said = {
+      chain: new TestNetwork(NOW + DAY).certify(subject, {
+        name: 'web',
+        labels: { zone: 'c' },
+        notAfter: NOW + 9 * DAY,
+      }),
+    }
     clock.at += 2 * DAY
     expect(chainOf(issuer.renew(net, subject, first)).labels).toEqual({ zone: 'c' })
   })

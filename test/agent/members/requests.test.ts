@@ -270,7 +270,7 @@ describe('a name that its bearer chose, which a delegate then calls assigned', (
     expect(net.revocations.faultOf(overstated)).toBe('issuer-revoked')
   })
 
-  it('is explained as it is enforced after a rename, and ends when the delegate is narrowed', async () => {
+  it('brings no grants after a rename, and ends when the delegate is narrowed', async () => {
     const { founder, clock, requests, admit } = makeNetwork()
     const { publicKey: subject } = makeKey()
     founder.issuer.issue(founder.net, { subject, ...chosen })
@@ -278,7 +278,7 @@ describe('a name that its bearer chose, which a delegate then calls assigned', (
     await requests.members.rename('db', { name: 'guest' })
     clock.at += 1_000
     const former = admit('db', {}, subject)
-    expect(requests.policy.explain({ from: 'guest', to: 'gate', verb: 'api:admin' }).allowed).toBe(true)
+    expect(requests.policy.explain({ from: 'guest', to: 'gate', verb: 'api:admin' }).allowed).toBe(false)
     clock.at += 1_000
     requests.revocations.delegate('lab', { member: 'gate', may: ['issue'], days: 1 })
     expect(founder.net.revocations.faultOf(former)).toBe('issuer-revoked')
@@ -1132,32 +1132,13 @@ it.each(['its first', 'a delegate’s'])(
   },
 )
 
-it('a delegate’s policy neither makes a former name acceptable, nor an earlier one new', async () => {
-  const { founder, gate, gateNet, clock, requests, invite } = makeNetwork()
+it('a delegate’s policy does not make an earlier name new', () => {
+  const { founder, gate, gateNet, clock, requests } = makeNetwork()
   const grantTo = (name: string) => `[[grants]]\nfrom = "name:${name}"\nto = "*"\nallow = ["api:admin"]\n`
-  invite('hr-1').redeem()
-  await requests.members.rename('hr-1', { name: 'kiosk' })
   requests.policy.setPolicy({ text: grantTo('db') })
   clock.at += 1_000
   founder.net.takePolicy(gate.issuer.setPolicy(gateNet, [{ from: 'name:hr-*', to: '*', allow: ['net:ping'] }]).bytes)
   expect(requests.policy.policy()).toMatchObject({ issuer: { root: false }, earlierNames: ['db'] })
-  expect(() => requests.policy.setPolicy({ text: grantTo('hr-*') })).toThrow('kiosk can still pass as hr-1')
-})
-
-it('a former name stays refused until the root key ends its certificate', async () => {
-  const { founder, gate, gateNet, clock, requests, invite, admit } = makeNetwork()
-  const grantTo = (name: string) => () =>
-    requests.policy.setPolicy({ text: `[[grants]]\nfrom = "name:${name}"\nto = "*"\nallow = ["api:admin"]\n` })
-  invite('ops-1').redeem()
-  const [key = new Uint8Array()] = founder.issuer.subjects(founder.net, 'ops-1')
-  admit('db')
-  await requests.members.rename('ops-1', { name: 'kiosk' })
-  await requests.members.rename('db', { name: 'spare' })
-  clock.at += 1_000
-  founder.net.takeRevocation(gate.issuer.revoke(gateNet, { key, scope: 'member' }).bytes)
-  for (const name of ['ops-*', 'db']) expect(grantTo(name)).toThrow('can still pass as')
-  for (const one of [key, gateNet.self.key]) founder.issuer.revoke(founder.net, { key: one, scope: 'member' })
-  for (const name of ['ops-*', 'db']) expect(grantTo(name)).not.toThrow()
 })
 
 it('a renamed member does not get its first name back from its token', async () => {

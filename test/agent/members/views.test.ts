@@ -95,17 +95,15 @@ describe('a member', () => {
   })
 
   it('does not get its old name back when its successor is revoked, until the root key says so', () => {
-    const { net, views, issuer } = makeViews({ db: publicKey })
+    const { net, views, issuer, network } = makeViews({ db: publicKey })
     const successor = makeKey().publicKey
-    const seen = (key: Uint8Array, issued: number) => {
-      const statement = { ...net.chain.statement, name: 'db', issued, notBefore: issued }
-      issuer.names.note(net.id, [{ key, name: 'db', chain: { ...net.chain, statement } }])
-    }
-    seen(successor, NOW + 1)
-    seen(publicKey, NOW)
+    const chain = issuer.issue(net, { subject: publicKey, name: 'db', labels: {} })
+    issuer.issue(net, { subject: successor, name: 'db', labels: {} })
     issuer.revoke(net, { key: successor, scope: 'member' })
     expect(() => views.member(net, 'db')).toThrow(notFound)
-    seen(publicKey, NOW + 2)
+    expect(contestedWarnings(network)).toMatchObject([{ code: 'member.name-ended' }])
+    issuer.rename(net, { key: publicKey, chain }, 'db')
+    expect(contestedWarnings(network)).toEqual([])
     expect(views.member(net, 'db').key).toEqual(publicKey)
   })
 

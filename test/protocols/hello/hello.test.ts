@@ -1,6 +1,7 @@
 /** Who gets in, and what anybody learns: members, strangers, and those who once were or pretend to be members. */
 import { describe, expect, it } from 'vitest'
-import { DELEGATE_KEEPS_MAX, issueRevocation, KEPT_MAX, Revocations } from '../../../protocols/membership/revocation.ts'
+import { DELEGATE_KEEPS_MAX, issueRevocation, Revocations } from '../../../protocols/membership/revocation.ts'
+import { KEPT_MAX } from '../../../protocols/membership/revocation-fields.ts'
 import { HOUR, hex, makeKey, NOW, TestNetwork, TestParty } from '../membership/people.ts'
 import { converse, view } from './conversation.ts'
 

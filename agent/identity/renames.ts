@@ -1,0 +1,139 @@
+/**
+ * Signs the statements by which the root key takes a name from a key, and brings this node's records in line with those that were signed
+ * elsewhere, or here after the backup from which this node was restored. See protocols/membership/name-changes.ts.
+ */
+import { fromHex } from '../../protocols/hex.ts'
+import type { Chain } from '../../protocols/membership/certificate.ts'
+import { ENDED_NAMES_MAX } from '../../protocols/membership/revocation-fields.ts'
+import { sameBytes } from '../../protocols/membership/statement.ts'
+import { reasonOf } from '../error.ts'
+import type { Log } from '../log.ts'
+import { type Database, durably, migrate } from '../state/database.ts'
+import { rootFor } from './authority.ts'
+import type { GivenNames } from './given-names.ts'
+import type { IssuedCertificates } from './issued-certificates.ts'
+import type { Membership, MembershipChange } from './membership.ts'
+import type { Revoker } from './revoker.ts'
+
+/** The renames of earlier versions, until the root key has signed them. Runs after the Networks migrations. */
+const SCHEMA = [
+  `CREATE TABLE former_names (
+     network TEXT NOT NULL REFERENCES networks (id) ON DELETE CASCADE,
+     key TEXT NOT NULL,
+     name TEXT NOT NULL,
+     until_ms INTEGER NOT NULL
+   ) STRICT;`,
+]
+
+type RenamesDeps = {
+  readonly db: Database
+  readonly names: GivenNames
+  readonly certificates: IssuedCertificates
+  readonly revoker: Pick<Revoker, 'sign'>
+  readonly now: () => number
+}
+
+type Change = { key: Uint8Array; names: string[]; chain?: Uint8Array; issued?: number }
+
+export class Renames {
+  readonly #deps: RenamesDeps
+
+  constructor(deps: RenamesDeps) {
+    migrate(deps.db, 'former-names', SCHEMA)
+    this.#deps = deps
+  }
+
+  /** Tells all members that the certificate's name replaces the key's `shown` ones, and those that the root key gave it. @throws {AgentError} `not-allowed` */
+  announce(membership: Membership, chain: Chain, shown: readonly string[]): void {
+    const { subject: key, name } = chain.statement
+    const isEnding = (one: string) => one !== name && !membership.revocations.names.isFormer({ key, name: one })
+    const names = [...new Set([...shown, ...this.#deps.names.trustedNamesOf(membership.id, key)])].filter(isEnding)
+    this.#sign(membership, { key, names: names.slice(0, ENDED_NAMES_MAX), chain: chain.bytes })
+    this.handOn(membership, chain)
+  }
+
+  /** Call before recording a name that the root key has assigned. Takes it from its earlier bearers, whose certificates a delegate could renew. */
+  handOn(membership: Membership, chain: Chain): void {
+    const { id, revocations } = membership
+    const { subject, name } = chain.statement
+    for (const key of this.#deps.names.trustedBearersOf(id, name))
+      if (!sameBytes(key, subject) && !isOutForGood(membership, key) && !revocations.names.isFormer({ key, name }))
+        this.#sign(membership, { key, names: [name] })
+    if (revocations.names.isFormer({ key: subject, name }))
+      this.#sign(membership, { key: subject, names: [], chain: chain.bytes })
+  }
+
+  /** Keeps this node's records up to date, until disposed. */
+  follow(membership: Membership, log: Log): Disposable {
+    let seen = -1
+    const update = (what?: MembershipChange) => {
+      const { count } = membership.revocations.names
+      if (count === seen && what !== 'rights') return
+      try {
+        this.#catchUp(membership)
+        seen = count
+      } catch (error) {
+        // The disk is full. The statements apply regardless, and the next change tries again.
+        log.warn({ reason: reasonOf(error) }, 'member_names.save_failed')
+      }
+    }
+    update()
+    return { [Symbol.dispose]: membership.onChange(update) }
+  }
+
+  #catchUp(membership: Membership): void {
+    const { id, revocations, rootKey } = membership
+    const { names } = this.#deps
+    if (rootKey !== 'absent') this.#signEarlier(membership)
+    const changed = revocations.names.list()
+    for (const { key, former } of changed) {
+      const name = names.assignedTo(id, key)
+      if (name !== undefined && former.has(name)) names.unassign(id, key)
+    }
+    for (const chain of changed.flatMap(({ key }) => membership.renamedChain(key) ?? [])) {
+      if (rootKey !== 'absent') this.#adopt(membership, chain)
+      names.note(id, [{ key: chain.statement.subject, name: chain.statement.name, chain }])
+    }
+  }
+
+  /** Treats a rename as this node's own, unless it has since given the name to another member, or the key another name. */
+  #adopt(membership: Membership, chain: Chain): void {
+    const { id, revocations } = membership
+    const { names, certificates } = this.#deps
+    const { subject: key, name, issued } = chain.statement
+    const stored = certificates.get(id, key)
+    const last = stored?.chain.statement
+    if (last === undefined || last.issued < issued || revocations.names.isFormer({ key, name: last.name }))
+      certificates.put(id, chain, { lifetimeMs: stored?.lifetimeMs, isOwed: false })
+    else if (last.name !== name) return
+    const assignee = names.assigneeOf(id, name) ?? key
+    const isFree = sameBytes(assignee, key) || isOutForGood(membership, assignee)
+    if (isFree && !names.isRenamedTo(id, { key, name })) names.adoptRename(id, { key, name })
+  }
+
+  #signEarlier(membership: Membership): void {
+    const { db, names } = this.#deps
+    const { id } = membership
+    const take = db.prepare('DELETE FROM former_names WHERE network = ? RETURNING key, name')
+    if (db.prepare('SELECT 1 FROM former_names WHERE network = ?').get(id) === undefined) return
+    membership.together(() => {
+      for (const row of durably(db, () => take.all(id)) as { key: string; name: string }[]) {
+        const key = Uint8Array.from(fromHex(row.key))
+        // Their dates are unknown, and they must not undo a later rename.
+        if (names.assignedTo(id, key) !== row.name) this.#sign(membership, { key, names: [row.name], issued: 0 })
+      }
+    })
+  }
+
+  #sign(membership: Membership, change: Change): void {
+    const previous = membership.revocations.names.of(change.key)?.changes.at(-1)?.issued ?? 0
+    const issued = Math.max(this.#deps.now(), previous + 1)
+    const root = rootFor(membership, 'can rename a member')
+    this.#deps.revoker.sign(membership, { scope: 'names', issued, ...change }, root)
+  }
+}
+
+/** The root key can undo a delegate's revocation. */
+function isOutForGood({ revocations }: Membership, key: Uint8Array): boolean {
+  return revocations.asMember(key).some(({ delegation }) => delegation === undefined)
+}

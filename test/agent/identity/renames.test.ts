@@ -1,0 +1,91 @@
+/** A rename is a statement, so it holds on nodes that did not make it, whichever certificate the member shows. */
+import { expect, it } from 'vitest'
+import type { Membership } from '../../../agent/identity/membership.ts'
+import { hexOf } from '../../../protocols/hex.ts'
+import type { Chain } from '../../../protocols/membership/certificate.ts'
+import { selects } from '../../../protocols/membership/policy.ts'
+import { DAY, letIn, makeFounder, makeHome, NOW } from './homes.ts'
+
+/** `gate` is a delegate, and `member` is called ops-1. */
+function makeNetwork() {
+  const root = makeFounder()
+  const { clock, issuer, net } = root
+  const [gate, home] = [makeHome({ clock }), makeHome({ clock })]
+  const [gateNet, member] = [letIn(root, gate, { name: 'gate' }), letIn(root, home, { name: 'ops-1' })]
+  gateNet.takeDelegation(issuer.delegate(net, gate.key.publicKey, { may: ['issue'], notAfter: NOW + 300 * DAY }).bytes)
+  const old = member.self
+  const rename = (name: string) => issuer.rename(net, old, name)
+  const tell = (other: Membership) => {
+    for (const { bytes } of net.revocations.list().reverse()) other.takeRevocation(bytes)
+  }
+  const patterns = () => ['ops-*', 'kiosk*'].filter((one) => selects(`name:${one}`, gateNet.subjectOf(old)))
+  return { root, clock, gate, gateNet, home, member, old, rename, tell, patterns }
+}
+
+it('gives an old certificate the grants for the new name, and none once that has expired', () => {
+  const { clock, gateNet, rename, tell, patterns } = makeNetwork()
+  rename('kiosk')
+  expect(patterns()).toEqual(['ops-*'])
+  tell(gateNet)
+  expect(patterns()).toEqual(['kiosk*'])
+  clock.at += 91 * DAY
+  expect(patterns()).toEqual([])
+})
+
+it('gives a name back, even if the clock was set back', () => {
+  const { clock, gateNet, rename, tell, patterns } = makeNetwork()
+  rename('kiosk')
+  clock.at -= 1_000
+  rename('ops-1')
+  tell(gateNet)
+  expect(patterns()).toEqual(['ops-*'])
+})
+
+it('reaches a member that a delegate has since renewed under the old name', () => {
+  const { clock, gate, gateNet, home, member, old, rename, tell } = makeNetwork()
+  rename('kiosk')
+  clock.at += 50 * DAY
+  const renewed = gate.issuer.renew(gateNet, old.key, old.chain) as Chain
+  expect(member.takeChain(renewed)).toBe(true)
+  tell(member)
+  expect(member.takeChain(renewed)).toBe(false)
+  expect(home.restart().networks.get(member.id)?.self.name).toBe('kiosk')
+})
+
+it('keeps a delegate from renewing the old name', () => {
+  const { clock, gate, gateNet, old, rename, tell } = makeNetwork()
+  rename('kiosk')
+  clock.at += 50 * DAY
+  const renewed = gate.issuer.renew(gateNet, old.key, old.chain) as Chain
+  tell(gateNet)
+  clock.at += 50 * DAY
+  expect(gate.issuer.renew(gateNet, old.key, renewed)).toMatchObject({ fault: 'name-taken' })
+  clock.at -= 20 * DAY
+  expect(gate.issuer.renew(gateNet, old.key, renewed)).toMatchObject({ statement: { name: 'kiosk' } })
+})
+
+it('takes a name from its expired bearer when an invitation passes it on', () => {
+  const { root, clock, gateNet, old, tell, patterns } = makeNetwork()
+  clock.at += 91 * DAY
+  root.net.takeChain(root.issuer.renew(root.net, root.key.publicKey) as Chain)
+  expect(letIn(root, makeHome({ clock }), { name: old.name }).self.name).toBe(old.name)
+  tell(gateNet)
+  expect(patterns()).toEqual([])
+})
+
+it('leaves a renamed delegate its rights', () => {
+  const { root, gateNet, tell } = makeNetwork()
+  root.issuer.rename(root.net, gateNet.self, 'door')
+  tell(gateNet)
+  expect([gateNet.self.name, gateNet.ways('issue').length]).toEqual(['door', 1])
+})
+
+it('signs the renames of an earlier version once, except those that it had undone', () => {
+  const { root, old } = makeNetwork()
+  const { db, net, issuer, log } = root
+  for (const name of ['db', old.name])
+    db.prepare('INSERT INTO former_names VALUES (?, ?, ?, 0)').run(net.id, hexOf(old.key), name)
+  using _following = issuer.renames.follow(net, log)
+  net.rightsChanged()
+  expect(net.revocations.list().map(({ statement }) => statement.names)).toEqual([['db']])
+})

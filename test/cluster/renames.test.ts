@@ -1,0 +1,26 @@
+/** A machine is renamed while it is off, its name goes to another, and it returns while the root key is away. */
+import { expect, it } from 'vitest'
+import { until } from '../agents.ts'
+import { allSee, invite, joinWith, Lab, says } from './members.ts'
+
+it('passes on a name and its grants at once, and any member delivers the new one', async () => {
+  await using lab = await Lab.open()
+  const start = (name: string) => lab.start({ name, flags: ['--no-open'] })
+  const [root, nas, old, fresh] = await Promise.all([start('root'), start('nas'), start('old'), start('fresh')])
+  await says(root, 'network', 'create', 'home', '--strict')
+  await joinWith(nas, await invite(root))
+  await joinWith(old, await invite(root, '--name', 'db'))
+  await allSee([root, nas, old], ['db', 'nas', 'root'])
+  await old.end('SIGTERM')
+
+  await says(root, 'member', 'rename', 'db', 'spare')
+  await joinWith(fresh, await invite(root, '--name', 'db'))
+  await root.client.put('policy', { text: '[[grants]]\nfrom = "name:db"\nto = "*"\nallow = ["api:read"]\n' })
+  const reads = async (who: typeof nas) => (await who.run('--on', 'nas', 'status')).code === 0
+  await until(() => reads(fresh), { what: 'the successor has the grant' })
+  await lab.end(root)
+
+  const back = await lab.restart(old)
+  await until(async () => (await says(back, 'status')).includes('this node is spare'), { what: 'it has its new name' })
+  expect([await reads(back), await reads(fresh)]).toEqual([false, true])
+})
