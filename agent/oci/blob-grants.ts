@@ -4,6 +4,7 @@
  * A blob is exposed in a network by a pin or by having been fetched there. Image pins name their origin, and fetches are
  * recorded here unless they fail. Such a blob is served only under the grants of a repository that has it: without one
  * (it was deleted, its mirror left the network, it proved not to be a manifest) it is served to nobody.
+ * A blob that was here as a file first stays one, since anyone can make it a layer of an image and then delete that.
  */
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import type { BlobUse } from '../../protocols/pieces/exchange.ts'
@@ -72,7 +73,9 @@ export class BlobGrants {
     const isStored = () => this.#init.index.fetchedIn(blob).includes(network)
     // Otherwise a repository could take over the pieces that arrive for another.
     const isContested = this.#running.has(key) && this.#sql.find.get(blob, network)?.repository !== (repository ?? null)
-    if (!isStored()) this.#sql.add.run(blob, network, isContested || this.#files.has(key) ? '' : (repository ?? null))
+    if (!isStored() && this.#isPublished(blob, network)) this.#dropStale(blob, network)
+    else if (!isStored())
+      this.#sql.add.run(blob, network, isContested || this.#files.has(key) ? '' : (repository ?? null))
     this.#running.set(key, (this.#running.get(key) ?? 0) + 1)
     return {
       [Symbol.dispose]: () => {
@@ -91,8 +94,10 @@ export class BlobGrants {
   /** Hold this while fetching anything else. An image whose download stalls meanwhile would otherwise acquire those bytes. */
   guardFile(blob: Digest, network: string): Disposable {
     const key = `${blob} ${network}`
-    if (this.#running.has(key) && !this.#init.index.fetchedIn(blob).includes(network))
-      this.#sql.add.run(blob, network, '')
+    if (!this.#init.index.fetchedIn(blob).includes(network)) {
+      if (this.#running.has(key)) this.#sql.add.run(blob, network, '')
+      else this.#dropStale(blob, network)
+    }
     this.#files.set(key, (this.#files.get(key) ?? 0) + 1)
     return {
       [Symbol.dispose]: () => {
@@ -101,6 +106,11 @@ export class BlobGrants {
         else this.#files.delete(key)
       },
     }
+  }
+
+  /** Whether the blob is kept in the network as a file, a NAR or an earlier version, whichever images also have it. */
+  isFetchedFile(blob: Digest, network: string): boolean {
+    return this.#init.index.fetchedIn(blob).includes(network) && this.#sql.find.get(blob, network) === undefined
   }
 
   /** Wraps the two ways to store content for a network, so that their users cannot forget `guard`. */
@@ -150,9 +160,9 @@ export class BlobGrants {
       fetched !== undefined
     if (!isImage) return isForImage ? [] : undefined
     const isStorePath = !index.networksOf(blob).has(network) && [...holdings.networksOf(blob)].includes(network)
-    const isPublished = isStorePath || pins.some((pin) => pin.startsWith(PUBLICATION_PIN))
+    const isFile = isStorePath || this.#isPublished(blob, network) || this.isFetchedFile(blob, network)
     // Anyone can reference any digest, so a repository that merely expects the blob counts only if the bytes were fetched for it.
-    const isOnlyFetched = holding.length === 0 && !isPublished && fetched !== undefined
+    const isOnlyFetched = holding.length === 0 && !isFile && fetched !== undefined
     const isPrivateAnywhere = isOnlyFetched && parts.placesOf(blob).some(isPrivate)
     const entitling = !isOnlyFetched
       ? holding
@@ -166,7 +176,16 @@ export class BlobGrants {
       .filter((one) => !one.isPrivate || (use.private && network !== OPEN_NETWORK_ID))
       .filter((one) => repository === undefined || one.name === repository || isPublicMirror(one))
       .map((one) => `image:${one.isPrivate ? 'private' : 'pull'} ${one.name}`)
-    return isPublished && !isForImage ? ['content:fetch', ...verbs] : verbs
+    return isFile && !isForImage ? ['content:fetch', ...verbs] : verbs
+  }
+
+  #isPublished(blob: Digest, network: string): boolean {
+    return this.#init.index.pins(blob).some((pin) => pin.startsWith(PUBLICATION_PIN) && networkOfPin(pin) === network)
+  }
+
+  /** Forgets an image's copy that is gone. Most blobs never had one, and cost no write. */
+  #dropStale(blob: Digest, network: string): void {
+    if (this.#sql.find.get(blob, network) !== undefined) this.#sql.drop.run(blob, network)
   }
 
   /** The row of an absent blob guards nothing, unless its fetch is running. */

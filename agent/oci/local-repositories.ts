@@ -62,6 +62,8 @@ type Peers = {
   haveTagged(place: Place, digest: OciDigest): boolean
   /** Serves the blob without a pin, under the grants of its repositories. */
   keepServing(blob: Digest, network: string): void
+  /** Whether the blob is kept as a file there, which no image's deletion ends. */
+  isFile(blob: Digest, network: string): boolean
 }
 
 type Init = {
@@ -227,8 +229,7 @@ export class LocalRepositories implements Repositories, Disposable {
       this.#blobs.unpin(row.blob, freshPin(space, path))
       const layers = this.#layersOf(repository, row.blob)
       this.#rows.dropManifest(repository, row.blob)
-      for (const layer of layers)
-        if (!this.#rows.isUsedInSpace(space, layer)) this.#blobs.index.dropFetched(layer, space)
+      for (const layer of layers) if (!this.#rows.isUsedInSpace(space, layer)) this.#dropFetched(space, layer)
       this.#stopServing(space, row.blob)
       this.#unpinUntagged(repository, { space, path }, 'deleted')
     })
@@ -462,15 +463,20 @@ export class LocalRepositories implements Repositories, Disposable {
 
   /** Deleted content may have to stay on disk, where its repository's grants would no longer guard it. */
   #stopServing(space: string, blob: Digest): void {
-    if (!this.#rows.isInSpace(space, blob)) this.#blobs.index.dropFetched(blob, space)
+    if (!this.#rows.isInSpace(space, blob)) this.#dropFetched(space, blob)
   }
 
-  /** Evicts deleted content immediately, unless another network has it. Otherwise it could still be fetched by hash. */
+  #dropFetched(space: string, blob: Digest): void {
+    if (!this.#peers?.isFile(blob, space)) this.#blobs.index.dropFetched(blob, space)
+  }
+
+  /** Evicts deleted content immediately, unless it is a file too or another network has it. Otherwise it could still be fetched by hash. */
   #dropUnneeded(space: string, blob: Digest): void {
     const sizeBytes = this.#blobs.sizeOf(blob)
     if (sizeBytes === undefined || this.#rows.isAnywhere(blob)) return
     const isMirrored = prefixOf(space) !== undefined
-    if (!isMirrored && [...this.#blobs.networksOf(blob)].some((network) => network !== space)) return
+    const isNeededIn = (network: string) => (!isMirrored && network !== space) || this.#peers?.isFile(blob, network)
+    if ([...this.#blobs.networksOf(blob)].some(isNeededIn)) return
     this.#blobs.evict({ digest: blob, sizeBytes, partialOf: undefined })
   }
 

@@ -108,6 +108,24 @@ it.each(['before', 'after'])('gives a stalled image nothing of a file that is re
   expect(grants.verbsFor(blob, HOME, { repository: 'junk' })).toEqual([])
 })
 
+it('serves a file as one after an image has pulled the same bytes', async () => {
+  const grants = start()
+  await registry.blobs.write(blob, [bytes], never, { network: HOME })
+  await fetchAsImage(HOME)
+  registry.repositories.addBlob(app, blob, false)
+  expect(grants.verbsFor(blob, HOME, { repository: '' })).toEqual(['content:fetch'])
+  expect(grants.verbsFor(blob, HOME, { repository: 'app' })).toEqual(['image:pull app'])
+})
+
+it('serves a file as one after an image’s copy is gone', async () => {
+  await fetchAsImage(HOME)
+  const grants = start()
+  registry.blobs.index.dropFetched(blob, HOME)
+  using _file = grants.guardFile(blob, HOME)
+  await registry.blobs.write(blob, [bytes], never, { network: HOME })
+  expect(grants.verbsFor(blob, HOME)).toBeUndefined()
+})
+
 it('serves nothing private in the open network', async () => {
   const name = { ...app, space: OPEN_NETWORK_ID }
   await fetchAsImage(OPEN_NETWORK_ID)
