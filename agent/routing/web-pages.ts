@@ -66,6 +66,8 @@ export function pageRefusal(head: Head, site: Site): Answer | undefined {
   const isUnmarked = (relation ?? origin) === undefined
   if (isUnmarked && !couldBeFromPage(head)) return undefined
   const page = parseUrl((origin === 'null' ? undefined : origin) ?? referer ?? '')
+  // A browser may accept a host that this parser does not.
+  if (page === null && /^https?:/.test(origin ?? '')) return forbidden(null, host, site)
   // Browser extensions and desktop apps have other schemes.
   const seemsLocal = page !== null && (!/^https?:$/.test(page.protocol) || isLocalPage(page, host, site))
   // A page can forge the Referer of what it loads, though not that of a frame. It counts elsewhere only if the browser says no more.

@@ -141,6 +141,12 @@ it("refuses a form without an origin at the machine's full name, where a sibling
   expect(['laptop:8000', 'laptop.corp.example:8000'].map(statusAt)).toEqual([undefined, 403])
 })
 
+it('refuses an origin that it cannot parse, even with the cookie', () => {
+  const headers = { host: 'web.home.internal', origin: 'http://a^b.home.internal', cookie: 'undernet-same-site=1' }
+  const quiet = { ...site, onRefused: () => undefined }
+  expect(pageRefusal({ method: 'POST', url: '/', headers }, quiet)?.status).toBe(403)
+})
+
 it.each(['SET key ', 'error in /', ''])("passes another protocol's long line that starts with %j", async (start) => {
   const line = `${start}${'a'.repeat(17_000)}\r\n`
   expect(await sent(line.slice(0, -5), line.slice(-5))).toEqual({ passed: line, told: '' })
