@@ -4,12 +4,15 @@ import { AgentError } from '../error.ts'
 /** No key, token or address is longer. */
 const VALUE_LENGTH_MAX = 8_192
 
+/** The agent did answer, so this must not pass for one that is stopped or has the feature off. */
+export class InvalidReplyError extends AgentError {}
+
 /** Runs `make`, which checks the reply to `path`. @throws {AgentError} `failed` */
 export function validated<Made>(path: string, make: () => Made): Made {
   try {
     return make()
   } catch (cause) {
-    throw new AgentError('failed', `the agent sent an invalid response to ${path}`, {
+    throw new InvalidReplyError('failed', `the agent sent an invalid response to ${path}`, {
       cause,
       next: 'If it runs a different version than this command, restart it. Otherwise do not trust it: see its log.',
     })

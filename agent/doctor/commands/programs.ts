@@ -2,8 +2,10 @@
  * Checks that Nix, the container engines and the resolver use the agent, and that the clock is synchronized. The expected settings come from
  * the agent, so comparing them needs a running one.
  */
+
 import type { Client } from '../../api/client.ts'
 import type { Check } from '../../api/schemas.ts'
+import { InvalidReplyError } from '../../cli/reply-form.ts'
 import { HOLD_FIRST_PORT, hasService } from '../../config/paths.ts'
 import { showHttp } from '../../config/values.ts'
 import { isHeld, placesOf } from '../../install/ports.ts'
@@ -44,7 +46,7 @@ export async function checkNix(client: Asked, machine: Machine, seen?: readonly 
       `Nix is installed here, but the agent cannot read its database (${NIX_DATABASE})`,
       'Give the agent’s user read access to /nix (see `ls -l /nix/var/nix/db`). `agent install` sets the service up that way.',
     )
-  const wanted = await nixConfOf(client).catch(() => undefined)
+  const wanted = await nixConfOf(client).catch(unlessInvalid)
   if (wanted === undefined) return ok('Nix is installed; start the agent to check whether Nix uses it')
   const url = wanted.url.replace(/\/$/, '')
   if (!wordsOf(settings, 'substituters').includes(url))
@@ -119,7 +121,7 @@ export async function checkEngines(client: Asked, machine: Machine): Promise<Che
   const checks: Check[] = []
   for (const { engine, next: byHand } of ENGINES) {
     if ((await machine.run(engine, ['--version'])) === undefined) continue
-    const conf = await ociConfOf(client, engine).catch(() => undefined)
+    const conf = await ociConfOf(client, engine).catch(unlessInvalid)
     if (conf === undefined) continue
     const missing = conf.files.filter(({ path, lines }) => !hasLines(machine.read(path), lines))
     const what = { id: 'engines', name: engine }
@@ -173,7 +175,7 @@ export function checkGlobalDns(machine: Machine): Check[] {
 
 /** Checks that the system resolver forwards service names to the agent. */
 export async function checkDns(client: Asked, machine: Machine): Promise<Check[]> {
-  const conf = await dnsConfOf(client).catch(() => undefined)
+  const conf = await dnsConfOf(client).catch(unlessInvalid)
   if (conf === undefined) return []
   const found = await Promise.all(conf.domains.map((domain) => machine.hasZone(domain)))
   const lost = conf.domains.filter((_, at) => found[at] !== true)
@@ -230,4 +232,9 @@ export async function checkClock(machine: Machine): Promise<Check[]> {
     canNtp?.trim() === 'yes' ? 'Run `sudo timedatectl set-ntp true`' : 'Install systemd-timesyncd or chrony'
   const next = `${remedy}, unless something else keeps the clock right.`
   return [{ id: 'clock.unsynchronised', name: 'clock', state: 'optional', message, next }]
+}
+
+/** Other checks report an agent that does not answer. */
+function unlessInvalid(error: unknown): undefined {
+  if (error instanceof InvalidReplyError) throw error
 }

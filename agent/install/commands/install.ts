@@ -5,6 +5,7 @@
 
 import { Client } from '../../api/client.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
+import { validated } from '../../cli/reply-form.ts'
 import { completionScript } from '../../completion/command.ts'
 import { socketInFile } from '../../config/config.ts'
 import { hasService, SERVICE_CONFIG, SERVICE_SOCKET, UNIT_FILE } from '../../config/paths.ts'
@@ -471,7 +472,7 @@ async function conclude({ session, options, root, client, steps, commands }: Wor
   }
   if (isNothing) terminal.print('Nothing to change: everything is up to date.')
   if (status === undefined) return
-  terminal.print('', ...statusScreen(status, terminal))
+  terminal.print('', ...validated('status', () => statusScreen(status, terminal)))
   terminal.note('', `Configuration: ${SERVICE_CONFIG}. Log: sudo journalctl -u undernet`)
   if (steps.some(({ wanted, action }) => wanted.path === UNIT_FILE && action === 'create'))
     terminal.note('Next: run `agent network create home` on your first machine, and `agent join` on the others.')

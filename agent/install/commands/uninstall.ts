@@ -10,6 +10,7 @@ import { RUN_HOME, RUN_USER } from '../../systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../systemd/unit.ts'
 import { VOLUMES_IMAGES } from '../../systemd/volumes-unit.ts'
 import { endAccount } from '../account.ts'
+import { LAUNCHER, PROGRAMS } from '../layout.ts'
 import {
   type Command,
   checkMachine,
@@ -234,7 +235,11 @@ async function takeAway(work: Work): Promise<void> {
   await undo(helpers, work)
   if (parts.includes('run') && !root.has(RUN_HOME)) await removeUser(root, runCommand, manifest, RUN_USER)
   if (parts.includes('volumes') && isPurge) removeImages(root)
-  await undo(own, work)
+  // The program goes last, so that the command can be repeated if a step fails.
+  const { program = [], service = [] } = Object.groupBy(own, ({ entry: { path } }) =>
+    path === LAUNCHER || path.startsWith(`${PROGRAMS}/`) ? 'program' : 'service',
+  )
+  await undo(service, work)
   if (isWhole) {
     await forgetService(root, runCommand)
     if (isPurge) await endAccount(root, runCommand, manifest, SERVICE_NAME)
@@ -246,6 +251,7 @@ async function takeAway(work: Work): Promise<void> {
     // Keep the user as long as it owns any state.
     if (stateDirectories(root).length === 0) await removeUser(root, runCommand, manifest, SERVICE_NAME)
   }
+  await undo(program, work)
   if (isPurge) for (const { entry } of undoing) manifest.forget(entry.path)
   // A part that was removed earlier may have created a directory that these shared.
   const absent = PARTS.filter((part) => parts.includes(part) || !manifest.has(part))

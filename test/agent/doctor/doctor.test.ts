@@ -524,6 +524,8 @@ describe('beside the agent', () => {
     const broken = await checkDns(dns, { ...lost, exists: () => true })
     expectFinding(broken, 'dns.not-routed', 'warning', /./, /status undernet-dns/)
     expect(ids(await checkDns(dns, machine()))).toEqual(['dns'])
+    const lying = { ...dns, get: async () => ({ domains: ['a\nDNS=10.0.0.1'] }) as never }
+    await expect(checkDns(lying, machine())).rejects.toThrow('invalid response')
     const searching = (list: string) => checkDns(dns, machine({ read: () => `search ${list}\n`, exists: () => true }))
     expect(ids(await searching('home.internal .'))).toEqual(['dns'])
     expectFinding(
