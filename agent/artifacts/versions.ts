@@ -90,7 +90,7 @@ export class EarlierBlobs {
       for (const digest of version > 1 ? new Set(index.pinned(reason)).difference(new Set(current)) : []) {
         if (index.get(digest) === undefined) continue
         this.#sql.put.run(network, name, digest, version - 1)
-        index.addFetched(digest, network)
+        index.addEarlier(digest, network)
         index.unpin(digest, reason)
       }
       for (const { digest } of this.#sql.expire.all(network, name, version - EARLIER_MAX, version - 1))

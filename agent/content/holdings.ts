@@ -9,6 +9,10 @@ export class Holdings implements BlobHolder {
     this.#holders = holders
   }
 
+  except(holder: BlobHolder): Holdings {
+    return new Holdings(this.#holders.filter((one) => one !== holder))
+  }
+
   async open(digest: Digest, reader?: AbortSignal, network?: string): Promise<BlobSource | undefined> {
     for (const holder of this.#holders) {
       const source = await holder.open(digest, reader, network)

@@ -30,8 +30,9 @@ const SCHEMA = [
 
 export type BlobGrantsInit = {
   db: Database
-  index: Pick<BlobIndex, 'pins' | 'fetchedIn' | 'networksOf'>
-  holdings: Pick<BlobHolder, 'networksOf'>
+  index: Pick<BlobIndex, 'pins' | 'fetchedIn' | 'isEarlier'>
+  /** What this node publishes without a copy: store paths and followed folders. */
+  inPlace: Pick<BlobHolder, 'networksOf'>
   parts: Pick<Parts, 'placesOf'>
   /** The spaces of the upstream registries that are mirrored in a network. */
   mirrorsIn: (network: string) => string[]
@@ -73,9 +74,7 @@ export class BlobGrants {
     const isStored = () => this.#init.index.fetchedIn(blob).includes(network)
     // Otherwise a repository could take over the pieces that arrive for another.
     const isContested = this.#running.has(key) && this.#sql.find.get(blob, network)?.repository !== (repository ?? null)
-    if (!isStored() && this.#isPublished(blob, network)) this.#dropStale(blob, network)
-    else if (!isStored())
-      this.#sql.add.run(blob, network, isContested || this.#files.has(key) ? '' : (repository ?? null))
+    if (!isStored()) this.#sql.add.run(blob, network, isContested || this.#files.has(key) ? '' : (repository ?? null))
     this.#running.set(key, (this.#running.get(key) ?? 0) + 1)
     return {
       [Symbol.dispose]: () => {
@@ -96,7 +95,8 @@ export class BlobGrants {
     const key = `${blob} ${network}`
     if (!this.#init.index.fetchedIn(blob).includes(network)) {
       if (this.#running.has(key)) this.#sql.add.run(blob, network, '')
-      else this.#dropStale(blob, network)
+      // An image's copy is gone, but its row has not been swept.
+      else if (this.#sql.find.get(blob, network) !== undefined) this.#sql.drop.run(blob, network)
     }
     this.#files.set(key, (this.#files.get(key) ?? 0) + 1)
     return {
@@ -110,7 +110,9 @@ export class BlobGrants {
 
   /** Whether the blob is kept in the network as a file, a NAR or an earlier version, whichever images also have it. */
   isFetchedFile(blob: Digest, network: string): boolean {
-    return this.#init.index.fetchedIn(blob).includes(network) && this.#sql.find.get(blob, network) === undefined
+    const { index } = this.#init
+    if (this.#sql.find.get(blob, network) !== undefined) return index.isEarlier(blob, network)
+    return index.fetchedIn(blob).includes(network)
   }
 
   /** Wraps the two ways to store content for a network, so that their users cannot forget `guard`. */
@@ -145,7 +147,7 @@ export class BlobGrants {
    */
   verbsFor(blob: Digest, network: string, use: BlobUse = { private: true }): string[] | undefined {
     const { repository } = use
-    const { index, holdings, parts, mirrorsIn, isPrivate } = this.#init
+    const { index, inPlace, parts, mirrorsIn, isPrivate } = this.#init
     const named = parts
       .placesOf(blob, [network, ...mirrorsIn(network)])
       .map((one) => ({ ...one, name: nameOf(one), isPrivate: isPrivate(one) }))
@@ -159,8 +161,9 @@ export class BlobGrants {
       pins.some((pin) => !pin.startsWith(PUBLICATION_PIN)) ||
       fetched !== undefined
     if (!isImage) return isForImage ? [] : undefined
-    const isStorePath = !index.networksOf(blob).has(network) && [...holdings.networksOf(blob)].includes(network)
-    const isFile = isStorePath || this.#isPublished(blob, network) || this.isFetchedFile(blob, network)
+    const isPublished =
+      pins.some((pin) => pin.startsWith(PUBLICATION_PIN)) || [...inPlace.networksOf(blob)].includes(network)
+    const isFile = isPublished || this.isFetchedFile(blob, network)
     // Anyone can reference any digest, so a repository that merely expects the blob counts only if the bytes were fetched for it.
     const isOnlyFetched = holding.length === 0 && !isFile && fetched !== undefined
     const isPrivateAnywhere = isOnlyFetched && parts.placesOf(blob).some(isPrivate)
@@ -177,15 +180,6 @@ export class BlobGrants {
       .filter((one) => repository === undefined || one.name === repository || isPublicMirror(one))
       .map((one) => `image:${one.isPrivate ? 'private' : 'pull'} ${one.name}`)
     return isFile && !isForImage ? ['content:fetch', ...verbs] : verbs
-  }
-
-  #isPublished(blob: Digest, network: string): boolean {
-    return this.#init.index.pins(blob).some((pin) => pin.startsWith(PUBLICATION_PIN) && networkOfPin(pin) === network)
-  }
-
-  /** Forgets an image's copy that is gone. Most blobs never had one, and cost no write. */
-  #dropStale(blob: Digest, network: string): void {
-    if (this.#sql.find.get(blob, network) !== undefined) this.#sql.drop.run(blob, network)
   }
 
   /** The row of an absent blob guards nothing, unless its fetch is running. */

@@ -86,7 +86,8 @@ export class Registry {
     this.parts = parts
     this.#registries = registriesOf(config, parts, log)
     const mirrorsIn = (network: string) => this.#mirrorsIn(network)
-    const grants = new BlobGrants({ db, index: blobs.index, holdings, parts, mirrorsIn, isPrivate })
+    const inPlace = holdings.except(blobs)
+    const grants = new BlobGrants({ db, index: blobs.index, inPlace, parts, mirrorsIn, isPrivate })
     this.grants = grants
     const guarded = grants.guarding(deps.content.fetcher, blobs)
     const fetched = new FetchedManifests({ local, parts, ...guarded })

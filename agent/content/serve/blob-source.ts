@@ -200,7 +200,9 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     const list = this.#init.isUnchecked
       ? { sizeBytes: whole.sizeBytes, hashes: NO_HASHES }
       : await this.#listOf(whole, network, signal)
-    return list && verifiedPieces(source, list, range, signal)
+    const { lists, deadline } = this.#init
+    const recheck = () => deadline.hold(lists.recheck(whole.digest, source, signal, network))
+    return list && verifiedPieces(source, list, { ...range, recheck }, signal)
   }
 
   async #take(
@@ -293,7 +295,7 @@ async function* arrivedPieces(
 async function* verifiedPieces(
   source: BlobSource,
   list: Pieces,
-  { from, count, isSound }: Range,
+  { from, count, isSound, recheck }: Range & { recheck: () => Promise<void> },
   signal: AbortSignal,
 ): AsyncIterable<Uint8Array> {
   let index = from
@@ -311,7 +313,7 @@ async function* verifiedPieces(
       if (bytes < wanted) continue
       const piece = chunks.length === 1 ? part : Buffer.concat(chunks)
       if (!isSound(piece, list.hashes, index)) {
-        source.reportCorrupt?.()
+        await recheck()
         throw new AgentError('corrupt', `piece ${index} no longer matches its listed hash`)
       }
       yield piece

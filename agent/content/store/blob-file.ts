@@ -49,6 +49,7 @@ export class BlobFile implements BlobSource {
   }
 
   async readInto(buffer: Uint8Array, offset: number): Promise<void> {
+    if (offset + buffer.byteLength > this.sizeBytes) throw new RangeError('a read beyond the end of the blob')
     for (let at = 0; at < buffer.byteLength; ) {
       at += await this.#readAt(buffer, at, offset + at)
     }

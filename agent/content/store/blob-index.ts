@@ -53,6 +53,8 @@ const SCHEMA = [
   ALTER TABLE content_partials ADD COLUMN repository TEXT NOT NULL DEFAULT '';
   UPDATE content_partials SET repository = '?' WHERE network != '${OPEN_NETWORK_ID}';
   `,
+  // It is an earlier version of what this node publishes there.
+  'ALTER TABLE content_fetched ADD COLUMN was_published INTEGER NOT NULL DEFAULT 0',
 ]
 
 /** Up to this many blobs from the open network, sorting them is faster than looking for them among all blobs in order of use. */
@@ -131,7 +133,9 @@ export class BlobIndex {
         ORDER BY CASE :order WHEN 'size' THEN sizeBytes WHEN 'served' THEN servedBytes ELSE usedMs END DESC, digest
         LIMIT :limit`),
       fetchedIn: db.prepare('SELECT network FROM content_fetched WHERE digest = ?'),
-      addFetched: db.prepare('INSERT OR IGNORE INTO content_fetched VALUES (?, ?)'),
+      addFetched: db.prepare('INSERT OR IGNORE INTO content_fetched VALUES (?, ?, 0)'),
+      addEarlier: db.prepare('INSERT OR REPLACE INTO content_fetched VALUES (?, ?, 1)'),
+      isEarlier: db.prepare('SELECT 1 FROM content_fetched WHERE digest = ? AND network = ? AND was_published'),
       dropFetched: db.prepare('DELETE FROM content_fetched WHERE digest = ? AND network = ?'),
       dropFetchedIn: db.prepare('DELETE FROM content_fetched WHERE network = ? RETURNING digest'),
       networks: db.prepare('SELECT DISTINCT network FROM content_fetched UNION SELECT network FROM content_partials'),
@@ -202,6 +206,15 @@ export class BlobIndex {
   /** Serves a stored blob in a network as if it had been fetched there. */
   addFetched(digest: Digest, network: string): void {
     this.#sql.addFetched.run(digest, network)
+  }
+
+  /** As `addFetched`, for an earlier version of a publication. */
+  addEarlier(digest: Digest, network: string): void {
+    this.#sql.addEarlier.run(digest, network)
+  }
+
+  isEarlier(digest: Digest, network: string): boolean {
+    return this.#sql.isEarlier.get(digest, network) !== undefined
   }
 
   /** Stops serving the blob in a network it was fetched from, unless it is also published there. */

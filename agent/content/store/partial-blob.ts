@@ -51,6 +51,8 @@ export class PartialBlob implements PartSource {
   #generation = 0
   /** The file was longer when opened, or under an earlier list. */
   #wasLonger = false
+  /** Some pieces were taken from saved progress. A peer can have had them written under another list, so the digest does not prove this one. */
+  #hasUnchecked = false
   #users = 1
   /** Leechers are requesting pieces. */
   #isShared = false
@@ -232,7 +234,7 @@ export class PartialBlob implements PartSource {
       if (this.#wasLonger) await this.#file.truncate(this.#list.sizeBytes)
       // A blob that arrived quickly can be fetched again quickly, so its sync can wait.
       const isLate = this.#savedBytes === 0
-      this.#blobs.lists.put(this.digest, this.#list.sizeBytes, this.#list.hashes)
+      if (!this.#hasUnchecked) this.#blobs.lists.put(this.digest, this.#list.sizeBytes, this.#list.hashes)
       const blob = { digest: this.digest, sizeBytes: this.#list.sizeBytes }
       await this.#blobs.adopt(this.#blobs.partialPathOf(this), blob, { network: this.network, isLate })
       return 'whole'
@@ -278,6 +280,7 @@ export class PartialBlob implements PartSource {
     if (saved === undefined) progress.drop(this.digest)
     const isOurs =
       saved !== undefined && saved.network === this.network && Buffer.compare(saved.root, this.#list.root) === 0
+    this.#hasUnchecked = isOurs
     for (let index = 0; index < count; index++) {
       signal.throwIfAborted()
       const length = pieceBytes(this.#list.sizeBytes, index)

@@ -28,6 +28,8 @@ const SCHEMA = [
     digest TEXT PRIMARY KEY, size_bytes INTEGER NOT NULL, list_bytes INTEGER NOT NULL, hashes BLOB NOT NULL
   ) STRICT;
   `,
+  // Earlier versions could be made to store a false list.
+  'DELETE FROM piece_lists',
 ]
 
 export class PieceLists {
@@ -49,6 +51,7 @@ export class PieceLists {
       dropOldest: db.prepare(
         'DELETE FROM piece_lists WHERE rowid = (SELECT min(rowid) FROM piece_lists) RETURNING list_bytes AS bytes',
       ),
+      drop: db.prepare('DELETE FROM piece_lists WHERE digest = ? RETURNING list_bytes AS bytes'),
       total: db.prepare('SELECT coalesce(sum(list_bytes), 0) AS bytes FROM piece_lists'),
     }
     this.#bytes = (this.#sql.total.get() as { bytes: number }).bytes
@@ -100,6 +103,14 @@ export class PieceLists {
     const reading = this.#read(digest, source, this.#slots.of(network), signal).finally(() => readings.delete(digest))
     readings.set(digest, reading)
     return reading
+  }
+
+  /** Call when a piece does not match the list. Only the digest can tell which of them is wrong, and so condemn the blob. @throws {AgentError} as `of` */
+  async recheck(digest: Digest, source: BlobSource, signal: AbortSignal, network: string): Promise<void> {
+    if (source.sizeBytes <= PIECE_BYTES) return source.reportCorrupt?.()
+    this.#bytes -= Number(this.#sql.drop.get(digest)?.bytes ?? 0)
+    this.#roots.delete(digest)
+    await this.of(digest, source, signal, network)
   }
 
   async #read(digest: Digest, source: BlobSource, slots: Slots, signal: AbortSignal): Promise<Pieces> {

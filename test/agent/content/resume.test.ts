@@ -52,6 +52,31 @@ function spoilAt(path: string, offset: number): void {
   closeSync(fd)
 }
 
+test('a false list is not stored for pieces that were checked against it at another size', async () => {
+  using store = new Store()
+  await leave(store, Array(COUNT).keys())
+  const { hashes } = digestOf(BLOB.subarray(0, -1))
+  await (await PartialBlob.open(store.blobs, FETCHING, listOf(BLOB.byteLength - 1, hashes), never)).leave()
+  const partial = await PartialBlob.open(store.blobs, FETCHING, listOf(BLOB.byteLength, hashes), never)
+  expect(await partial.finish(never)).toBe('whole')
+  await partial.leave()
+  expect(store.lists.get(DIGEST, BLOB.byteLength)).toBeUndefined()
+})
+
+test('a false stored list is replaced, and costs no blob', async () => {
+  const other = pattern(3 * PIECE_BYTES)
+  const { digest, hashes } = digestOf(other)
+  honest.store.lists.put(digest, other.byteLength, HASHES.slice(-hashes.byteLength))
+  await honest.store.publish(other)
+  using store = new Store()
+  await using fetcher = new Fetcher({ blobs: store.blobs, streams: peer.streams, self: peer.peerId, log: store.log })
+  await fetcher
+    .fetch(digest, { network: OPEN_NETWORK_ID, sources: [honest.peerId], signal: never })
+    .catch(() => undefined)
+  expect(honest.store.blobs.has(digest)).toBe(true)
+  expect(honest.store.lists.get(digest, other.byteLength)?.hashes).toEqual(Uint8Array.from(hashes))
+})
+
 describe('after a restart', () => {
   test('only what is missing is fetched, whichever pieces were there', async () => {
     const some = fc.subarray([...Array(COUNT).keys()], { minLength: 1, maxLength: COUNT - 1 })

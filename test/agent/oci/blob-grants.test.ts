@@ -126,6 +126,13 @@ it('serves a file as one after an image’s copy is gone', async () => {
   expect(grants.verbsFor(blob, HOME)).toBeUndefined()
 })
 
+it('serves a store path and an earlier version as files, even if an image has the same bytes', async () => {
+  await fetchAsImage(HOME)
+  expect(start([HOME]).verbsFor(blob, HOME)).toEqual(['content:fetch'])
+  registry.blobs.index.addEarlier(blob, HOME)
+  expect(start().verbsFor(blob, HOME)).toEqual(['content:fetch'])
+})
+
 it('serves nothing private in the open network', async () => {
   const name = { ...app, space: OPEN_NETWORK_ID }
   await fetchAsImage(OPEN_NETWORK_ID)
@@ -168,12 +175,12 @@ it('forgets blobs that are gone, but not one that is stored or still arriving', 
   expect(new Set(rows.map((row) => row.blob))).toEqual(new Set([blob, arriving]))
 })
 
-function start(): BlobGrants {
+function start(inPlace: string[] = []): BlobGrants {
   const { db, blobs } = registry
   return new BlobGrants({
     db,
     index: blobs.index,
-    holdings: blobs,
+    inPlace: { networksOf: () => inPlace },
     parts,
     mirrorsIn: () => [],
     isPrivate: (place) => parts.isPrivate(place),
