@@ -28,7 +28,7 @@ type Change = {
   /** The id of a delegate's policy whose changes the user has reviewed. */
   adopt?: string | undefined
   /** An `edit` shows no grants, and asks only if something looks like a typo. */
-  kind: 'set' | 'undo' | 'edit'
+  kind: 'set' | 'undo' | 'redo' | 'edit'
 }
 
 /** A loss that also hides the member's earlier images or artifacts. */

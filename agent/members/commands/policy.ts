@@ -130,12 +130,12 @@ function addRedo(line: CommandLine, parent: Command): void {
       examples: [['policy redo', 'shows who gains and loses what']],
     })
     .option(...IN_NETWORK)
-    .option('-y, --yes', 'do not ask, even if a name looks like a typo')
+    .option('-y, --yes', 'do not ask')
     .option(...ADOPT)
   line.asks<[], EditOptions>(command, async (session, { network, yes = false, adopt }) => {
     const before = await session.client.get<PolicyView>('policy', { network })
     const { changePolicy } = await import('./policy-change.ts')
-    await changePolicy(session, { network, before, text: before.redone ?? before.text, yes, adopt, kind: 'edit' })
+    await changePolicy(session, { network, before, text: before.redone ?? before.text, yes, adopt, kind: 'redo' })
     if (before.redone === undefined && !session.isJson)
       session.terminal.note(
         'No other machine has undone a change from here. This command does not reverse `agent policy undo`.',

@@ -71,7 +71,6 @@ export class PolicyRequests {
       })
     const before = membership.policy?.statement.grants
     const signer = foreignSigner(membership)
-    // Another delegate could mention a name just to make it seem accepted.
     issuer.setPolicy(membership, grants)
     if (undo) history.pop(membership.id)
     else if (before !== undefined) history.push(membership.id, before, grants, { signer })

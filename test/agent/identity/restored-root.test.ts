@@ -42,7 +42,7 @@ it.each(['012', '021', '102', '120', '201', '210'])('learns later renames, in th
   rename(old, 'retired')
   rename(spare, 'db')
   const statements = later.net.revocations.list()
-  for (const { bytes } of [...order].flatMap((nth) => statements[Number(nth)] ?? [])) net.takeRevocation(bytes)
+  for (const { bytes } of order.split('').flatMap((nth) => statements[Number(nth)] ?? [])) net.takeRevocation(bytes)
   expect([mallory, db].map((key) => issuer.names.assignedTo(net.id, key))).toEqual(['retired', 'db'])
   clock.at += 60 * DAY
   expect(issuer.renew(net, mallory, old)).toMatchObject({ statement: { name: 'retired' } })
