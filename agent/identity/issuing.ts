@@ -22,7 +22,7 @@ import {
   type Right,
 } from '../../protocols/membership/certificate.ts'
 import { assignedBy, type LabelChanges, type Labels, namedIn } from '../../protocols/membership/labels.ts'
-import { delayFor, invitedAs } from '../../protocols/membership/name-origin.ts'
+import { delayFor } from '../../protocols/membership/name-origin.ts'
 import { type Grant, issuePolicy, type Policy } from '../../protocols/membership/policy.ts'
 import { isCutShort } from '../../protocols/membership/renewal.ts'
 import type { Revocation } from '../../protocols/membership/revocation.ts'
@@ -320,8 +320,7 @@ export class Issuer {
     const labels = this.#copied(membership, key, held)
     const chain = this.#certify(membership, { subject: key, name, labels, lifetimeMs, isRename: true }, held)
     if ('fault' in chain) throw new AgentError('not-allowed', chain.why)
-    const former = held.map((one) => one.chain.statement.name)
-    this.renames.announce(membership, chain, former)
+    this.renames.announce(membership, chain, shown.statement.name)
     this.#certificates.put(id, chain, { lifetimeMs, isOwed: !sameBytes(key, membership.self.key) })
     this.names.assign(id, { key, name }, { isRename: true })
     return chain
@@ -538,7 +537,7 @@ export class Issuer {
         },
       )
     const isNewName = !held.some((one) => one.name === name)
-    if (isNewName && !chain.delegation && !invitedAs(chain.statement)) this.renames.handOn(membership, chain)
+    if (isNewName && chain.delegation === undefined) this.renames.handOn(membership, chain)
     this.#certificates.put(membership.id, chain, { lifetimeMs, isOwed })
     if (isNewName) this.names.assign(membership.id, { key, name, chain })
     this.names.note(membership.id, [{ key, name, ...(isNewName && { chain }) }])
@@ -653,7 +652,8 @@ export class Issuer {
     const owed = issued?.isOwed ? issued.chain : undefined
     const isFormer = ({ name }: { name: string }) => revocations.names.isFormer({ key, name })
     const chains = [latest, this.#roll(id)?.memberOf(key)?.chain, shown].filter((one) => one !== undefined)
-    const renamed = chains.some(({ statement }) => isFormer(statement)) ? membership.renamedChain(key) : undefined
+    const isBehind = chains.length === 0 || chains.some(({ statement }) => isFormer(statement))
+    const renamed = isBehind ? membership.renamedChain(key) : undefined
     return chains
       .concat(renamed && !(latest && sameBytes(latest.bytes, renamed.bytes)) ? renamed : [])
       .filter((chain) => !revocations.hasEnded({ key, chain }))

@@ -210,8 +210,10 @@ export class Membership {
   renamedChain(subject: Uint8Array): Chain | undefined {
     const { network, revocations } = this
     const chain = revocations.names.of(subject)?.chain
-    const verdict = chain && judgeChain(chain, { network, subject, now: this.#options.now(), revocations })
-    return verdict && 'member' in verdict ? chain : undefined
+    if (chain === undefined || revocations.names.isFormer({ key: subject, name: chain.statement.name }))
+      return undefined
+    const verdict = judgeChain(chain, { network, subject, now: this.#options.now(), revocations })
+    return 'member' in verdict ? chain : undefined
   }
 
   /** What a name in one of the key's certificates stands for now: itself, the key's new name, or nothing. */

@@ -69,10 +69,20 @@ export class Naming {
     const isKept = (name: string) =>
       promised.includes(name) ||
       this.#deps.names.isKept(id, { key, name }, selected, pattern) ||
-      membership.revocations.names.isFormer({ key, name }) ||
+      membership.revocations.names.wasEnded(name) ||
       this.#isReserved(id, key, name, true)
     const allowed = membership.can('issue')?.delegation?.names
-    return memberNameFor({ key, wished, pattern, allowed, isTaken, isKept, wasSelected })
+    // Only the root key can give a renamed key another name.
+    const renamed = membership.rootKey === 'absent' ? membership.revocations.names.of(key)?.chain : undefined
+    return memberNameFor({
+      key,
+      wished: renamed?.statement.name ?? wished,
+      pattern,
+      allowed,
+      isTaken,
+      isKept,
+      wasSelected,
+    })
   }
 
   /** Until disposed, names that something other than a member uses are given only to invitations that specify them, and never by a rename. */
@@ -112,7 +122,7 @@ export class Naming {
     if (isFormer && (membership.rootKey === 'absent' || held.some((one) => one.name === name)))
       return {
         fault: 'name-taken',
-        why: `the root key took the name ${name} from this member: give it one with \`agent member rename\``,
+        why: `the root key has renamed this machine, so it cannot be called ${name}: invite it or run \`agent member rename\` on the machine with the root key`,
       }
     return undefined
   }

@@ -2,8 +2,10 @@
  * Signs the statements by which the root key takes a name from a key, and brings this node's records in line with those that were signed
  * elsewhere, or here after the backup from which this node was restored. See protocols/membership/name-changes.ts.
  */
+
 import { fromHex } from '../../protocols/hex.ts'
 import type { Chain } from '../../protocols/membership/certificate.ts'
+import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import { ENDED_NAMES_MAX } from '../../protocols/membership/revocation-fields.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { reasonOf } from '../error.ts'
@@ -43,20 +45,20 @@ export class Renames {
     this.#deps = deps
   }
 
-  /** Tells all members that the certificate's name replaces the key's `shown` ones, and those that the root key gave it. @throws {AgentError} `not-allowed` */
-  announce(membership: Membership, chain: Chain, shown: readonly string[]): void {
+  /** Tells all members that the certificate's name is the key's only one, and that `old` was in use. @throws {AgentError} `not-allowed` */
+  announce(membership: Membership, chain: Chain, old: string): void {
     const { subject: key, name } = chain.statement
     const isEnding = (one: string) => one !== name && !membership.revocations.names.isFormer({ key, name: one })
-    const names = [...new Set([...shown, ...this.#deps.names.trustedNamesOf(membership.id, key)])].filter(isEnding)
+    const names = [...new Set([old, ...this.#deps.names.trustedNamesOf(membership.id, key)])].filter(isEnding)
     this.#sign(membership, { key, names: names.slice(0, ENDED_NAMES_MAX), chain: chain.bytes })
     this.handOn(membership, chain)
   }
 
-  /** Call before recording a name that the root key has assigned. Takes it from its earlier bearers, whose certificates a delegate could renew. */
+  /** Call before recording a new name from the root key. An assigned one is taken from its earlier bearers, whose certificates a delegate could renew. */
   handOn(membership: Membership, chain: Chain): void {
     const { id, revocations } = membership
     const { subject, name } = chain.statement
-    for (const key of this.#deps.names.trustedBearersOf(id, name))
+    for (const key of invitedAs(chain.statement) ? [] : this.#deps.names.trustedBearersOf(id, name))
       if (!sameBytes(key, subject) && !isOutForGood(membership, key) && !revocations.names.isFormer({ key, name }))
         this.#sign(membership, { key, names: [name] })
     if (revocations.names.isFormer({ key: subject, name }))
@@ -86,9 +88,9 @@ export class Renames {
     const { names } = this.#deps
     if (rootKey !== 'absent') this.#signEarlier(membership)
     const changed = revocations.names.list()
-    for (const { key, former } of changed) {
+    for (const { key } of changed) {
       const name = names.assignedTo(id, key)
-      if (name !== undefined && former.has(name)) names.unassign(id, key)
+      if (name !== undefined && revocations.names.isFormer({ key, name })) names.unassign(id, key)
     }
     for (const chain of changed.flatMap(({ key }) => membership.renamedChain(key) ?? [])) {
       if (rootKey !== 'absent') this.#adopt(membership, chain)
@@ -108,7 +110,8 @@ export class Renames {
     else if (last.name !== name) return
     const assignee = names.assigneeOf(id, name) ?? key
     const isFree = sameBytes(assignee, key) || isOutForGood(membership, assignee)
-    if (isFree && !names.isRenamedTo(id, { key, name })) names.adoptRename(id, { key, name })
+    if (isFree && !invitedAs(chain.statement) && !names.isRenamedTo(id, { key, name }))
+      names.adoptRename(id, { key, name })
   }
 
   #signEarlier(membership: Membership): void {

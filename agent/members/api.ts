@@ -473,6 +473,7 @@ export type LabelResult = z.infer<typeof labelResult>
 const renameResult = changedMember.extend({
   /** The policy mentioned the old name, and now has the member's peer id instead. */
   policyChanged: z.boolean(),
+  openInvitations: labelResult.shape.openInvitations,
 })
 export type RenameResult = z.infer<typeof renameResult>
 

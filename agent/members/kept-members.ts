@@ -1,11 +1,12 @@
 /** Chooses the members whose certificates from a delegate stay valid when it is revoked. A delegate can invent thousands, so the work is linear. */
 import { hexOf } from '../../protocols/hex.ts'
-import { invitedAs } from '../../protocols/membership/name-origin.ts'
+import type { Chain } from '../../protocols/membership/certificate.ts'
 import { fitsAssigned, namesIn } from '../../protocols/membership/policy.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { looksLikeId } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
 import { keptBefore, possibleLabels } from '../identity/exemptions.ts'
+import { hasLabels } from '../identity/issued-certificates.ts'
 import type { Membership } from '../identity/membership.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import type { Known } from '../networks/known-members.ts'
@@ -28,11 +29,11 @@ export function keptMembers(views: Views, membership: Membership, revoked: Revok
 /** What the kept certificates still bring in `after`, which has the revocation, under any policy that can come into force. */
 export function keptView(after: Membership, kept: readonly Known[]): RevocationPlan['kept'] {
   const patterns = [...new Set(namesIn(after.contenders().flatMap(({ statement }) => statement.grants)))]
-  return kept.map(({ key, chain: { statement } }) => {
-    const { name, labels, id } = statement
-    const bearer = { name, invitedAs: invitedAs(statement) }
+  return kept.map(({ key, chain }) => {
+    const { statement } = chain
+    const bearer = after.subjectOf({ ...statement, key, chain })
+    const { name, labels: effective } = bearer
     const grantedNames = patterns.filter((pattern) => fitsAssigned(pattern, bearer))
-    const effective = after.labelsOf({ key, name, labels })
     // A node that can end hidden labels has done so.
     const possible = after.labeller({}) ? {} : possibleLabels(after, statement)
     const hidden = Object.entries(possible).filter(([label, value]) => effective[label] !== value)
@@ -42,7 +43,7 @@ export function keptView(after: Membership, kept: readonly Known[]): RevocationP
       labels: { ...effective },
       ...(hidden.length > 0 && { hiddenLabels: Object.fromEntries(hidden) }),
       ...(grantedNames.length > 0 && { grantedNames }),
-      certificate: hexOf(id),
+      certificate: hexOf(statement.id),
     }
   })
 }
@@ -63,12 +64,26 @@ function askedFor(views: Views, membership: Membership, revoked: Revoked, reques
       ({ issuer, issued }) => !sameBytes(issuer, key) || issued <= Date.parse(issuedAfter),
     )
   // The delegate chose the date, so that alone must not confirm a disputed name.
-  return [...new Set([...listed, ...certified.filter((one) => isEarly(one) && isMeant(asCertified(one)))])]
+  return [...new Set([...listed, ...certified.filter((one) => isEarly(one) && isMeant(asCertified(membership, one)))])]
 }
 
-/** A member under the name in its certificate. After a rename, it is displayed under another. */
-export function asCertified(member: Known): Known {
-  return { ...member, name: member.chain.statement.name }
+/** A member under the name that its certificate stands for. It is displayed under another while this node owes it that. */
+export function asCertified(membership: Membership, member: Known): Known {
+  const { name } = member.chain.statement
+  return { ...member, name: membership.nameNow({ key: member.key, name }) ?? name }
+}
+
+/** The certificates to keep for these members. One that has yet to hear of its rename needs the new one too, unless that would bring labels which were not shown. */
+export function chainsOf(membership: Membership, members: readonly Known[]): Chain[] {
+  const renamed = members.flatMap(({ key, chain: { statement } }) => {
+    const chain = membership.renamedChain(key)
+    return chain?.statement.renews &&
+      chain.statement.name !== statement.name &&
+      hasLabels(statement.labels, chain.statement.labels)
+      ? chain
+      : []
+  })
+  return [...members.map(({ chain }) => chain), ...renamed]
 }
 
 function listedIn(
@@ -89,7 +104,7 @@ function listedIn(
   const kept = [...new Set([...references.filter((one) => one !== '*').map(select), ...all])]
   const isMeant = views.soleNames(membership)
   const implied = kept.filter((one) => !references.includes(peerIdOf(one.key)))
-  const renamed = implied.find((one) => one.name !== asCertified(one).name)
+  const renamed = implied.find((one) => one.name !== asCertified(membership, one).name)
   if (renamed === undefined) {
     // Its next certificate would no longer show that the name came from a delegate.
     const namesake = implied.find((one) => !isMeant(one))
@@ -104,7 +119,7 @@ function listedIn(
   }
   throw new AgentError(
     'usage',
-    `${renamed.name} uses a certificate from ${issuer} with the name ${asCertified(renamed).name}, which would stay valid`,
+    `${renamed.name} uses a certificate from ${issuer} with the name ${asCertified(membership, renamed).name}, which would stay valid`,
     { next: `Leave it out of --keep, or keep that certificate by adding the peer id: ${peerIdOf(renamed.key)}.` },
   )
 }

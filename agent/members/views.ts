@@ -206,7 +206,7 @@ export class MembershipViews {
     return {
       outWith: this.certifiedBy(membership, delegate)
         .filter((one) => this.isOutWithIssuer(draft, one))
-        .map(asCertified)
+        .map((one) => asCertified(membership, one))
         .map((one) => ({ peerId: peerIdOf(one.key), name: one.name, sharesName: !isMeant(one) })),
       ...returningView(returners, draft, this.#parts.issuer),
       lostLabels: this.#labelsOnlyIn(membership, membership, draft),

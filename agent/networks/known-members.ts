@@ -9,7 +9,6 @@
  */
 import { hexOf } from '../../protocols/hex.ts'
 import type { Member } from '../../protocols/membership/certificate.ts'
-import { isNamedByRoot } from '../../protocols/membership/name-origin.ts'
 import type { Revocation } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { looksLikeId } from '../../protocols/membership/words.ts'
@@ -141,7 +140,8 @@ export class KnownMembers {
   soleBearer(reference: string): Known | undefined {
     const found = this.meantBy(reference)
     if (found?.name !== reference) return found
-    const claimants = distinct([...this.#bearers(reference), found.key])
+    const isSettled = (key: Uint8Array) => this.#isFormer({ key, name: reference }) && this.#isAssignedByRoot(found)
+    const claimants = distinct([...this.#bearers(reference).filter((key) => !isSettled(key)), found.key])
     if (claimants.length > 1) throw this.#ambiguity(reference, claimants)
     if (this.#isStandIn(found)) throw this.#unconfirmed(found)
     return found
@@ -247,6 +247,12 @@ export class KnownMembers {
     return [...byName].flatMap(([name, all]) => (distinct(all.map(({ key }) => key)).length > 1 ? name : []))
   }
 
+  /** Whether the root key took the name from a member, and it is not this key's now. */
+  isRetired(name: string, key: Uint8Array): boolean {
+    if (!this.#membership.revocations.names.wasEnded(name)) return false
+    return this.#isFormer({ key, name }) || this.of(key)?.name !== name
+  }
+
   /** Whether a member, other than `except`, announces the name, was given it by this node, or is this node. */
   isTaken(name: string, except?: Uint8Array): boolean {
     const bearers = [...(this.#announced?.list().filter((one) => one.name === name) ?? []), ...this.#assignedAs(name)]
@@ -281,6 +287,10 @@ export class KnownMembers {
       rank < names.bestRank(id, name) ||
       (rank === 0 && rootKey !== 'absent' && names.assigneeOf(id, name) !== undefined)
     )
+  }
+
+  #isAssignedByRoot(member: Pick<Member, 'key' | 'name' | 'chain'>): boolean {
+    return this.#witnesses.issuer.names.rankOf(this.#membership.id, member) === 2
   }
 
   #isFormer(named: Pick<Member, 'key' | 'name'>): boolean {
@@ -336,8 +346,7 @@ export class KnownMembers {
    */
   #isSuccessor({ key, name, chain }: Member, bearers: readonly Uint8Array[]): boolean {
     const earlier = bearers.filter((one) => !this.#isFormer({ key: one, name })).slice(0, -1)
-    const isByRoot = [chain, this.#membership.renamedChain(key)].some((one) => one && isNamedByRoot(name, one))
-    if (earlier.some((one) => sameBytes(one, key)) || !isByRoot) return false
+    if (earlier.some((one) => sameBytes(one, key)) || !this.#isAssignedByRoot({ key, name, chain })) return false
     const isRenamed = (member: Known | undefined) => member !== undefined && member.name !== name
     const keepsMembers = ({ statement, delegation }: Revocation) =>
       delegation === undefined &&

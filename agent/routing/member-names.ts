@@ -8,13 +8,14 @@ import type { KnownMembers } from '../networks/known-members.ts'
 const PROXY_DISCOVERY = 'wpad'
 
 type Network = {
-  known: Pick<KnownMembers, 'isTaken'>
+  known: Pick<KnownMembers, 'isTaken' | 'isRetired'>
   membership: Pick<Membership, 'policy' | 'subjectOf'>
 }
 
-/** Whether the service is named after another member, or would set others' proxy. A grant that spells out the name makes an exception; `service:offer *` does not. */
+/** Whether the service is named after another member or a renamed one, or would set others' proxy. A grant that spells out the name makes an exception; `service:offer *` does not. */
 export function takesName({ known, membership }: Network, offering: Member, service: string): boolean {
-  if (service !== PROXY_DISCOVERY && !known.isTaken(service, offering.key)) return false
+  if (service !== PROXY_DISCOVERY && !known.isTaken(service, offering.key) && !known.isRetired(service, offering.key))
+    return false
   const subject = membership.subjectOf(offering)
   const rules = rulesOf(membership.policy?.statement.grants ?? [])
   return !rules.some(({ from, allow }) => allow.includes(`service:offer ${service}`) && selects(from, subject))
@@ -30,9 +31,12 @@ export function mayOfferSomewhere({ membership }: Network, member: Member, servi
 
 /** The other side of the exception in `takesName`: the name then means the service, and a member that may not offer it must not get its clients. */
 export function isServiceName(membership: Pick<Membership, 'policy' | 'decide' | 'self'>, bearer: Member): boolean {
-  const verb = `service:offer ${bearer.name}`
-  const isSpelledOut = rulesOf(membership.policy?.statement.grants ?? []).some(({ allow }) => allow.includes(verb))
-  return isSpelledOut && !membership.decide(bearer, membership.self, verb).allowed
+  const { name } = bearer
+  return isSpelledOut(membership, name) && !membership.decide(bearer, membership.self, `service:offer ${name}`).allowed
+}
+
+export function isSpelledOut({ policy }: Pick<Membership, 'policy'>, service: string): boolean {
+  return rulesOf(policy?.statement.grants ?? []).some(({ allow }) => allow.includes(`service:offer ${service}`))
 }
 
 export function takenNameRefusal(network: string, service: string): { why: string; next: string } {
@@ -40,7 +44,7 @@ export function takenNameRefusal(network: string, service: string): { why: strin
     why:
       service === PROXY_DISCOVERY
         ? `${service} is reserved, because browsers take their proxy settings from it`
-        : `${service} is the name of another member of ${network}`,
+        : `${service} is or was the name of a member of ${network}`,
     next: `Choose another name for the service, or grant this machine "service:offer ${service}" with \`agent policy set\`.`,
   }
 }

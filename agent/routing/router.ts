@@ -26,7 +26,7 @@ import { checkIn } from './health.ts'
 import { Instances } from './instances.ts'
 import { inNetwork, isBare } from './internal-names.ts'
 import type { RoutingConfig } from './keys.ts'
-import { mayOfferSomewhere, takesName } from './member-names.ts'
+import { isSpelledOut, mayOfferSomewhere, takesName } from './member-names.ts'
 import { OfferedNames } from './offered-names.ts'
 import { type Offering, Offers } from './offers.ts'
 import { metadataReason, ownPortReason, type Place } from './own-ports.ts'
@@ -108,6 +108,8 @@ export class Router implements AsyncDisposable {
     const instances = stack.use(new Instances({ records, members, membership, takesName: takes, rttMs, isConnected }))
     const offeredNames = stack.use(new OfferedNames({ db, records, log }))
     const isOffered: NameUse = (service, except, isSelfChosen) => {
+      // Such offers are ignored, so they must not keep the name from passing on.
+      if (membership.revocations.names.wasEnded(service) && !isSpelledOut(membership, service)) return false
       const mayOffer = (one: Member) => instances.mayOffer(one, service) || mayOfferSomewhere(closed, one, service)
       const mayReturn = (key: Uint8Array) => {
         const member = members.of(key)

@@ -15,8 +15,9 @@ export type NameHistory = {
   readonly key: Uint8Array
   /** Oldest first. */
   readonly changes: readonly Change[]
-  readonly former: ReadonlySet<string>
-  /** The certificate with its new name, if it has one. It may have expired or ended. */
+  /** The names that a statement has taken from it. */
+  readonly ended: ReadonlySet<string>
+  /** The certificate of its latest rename. That certificate may have expired, and its name may have ended. */
   readonly chain: Chain | undefined
 }
 
@@ -32,6 +33,7 @@ export function checkNameChange({ statement, delegation }: Endorsed<RevocationFi
 /** Only the root key adds to these. The order of arrival makes no difference. */
 export class NameChanges {
   readonly #byKey = new Map<string, NameHistory>()
+  readonly #ended = new Set<string>()
   #count = 0
 
   /** Grows with every change. */
@@ -43,18 +45,16 @@ export class NameChanges {
     const { key } = change
     const changes = [...(this.of(key)?.changes ?? []), change]
     changes.sort((a, b) => a.issued - b.issued || Buffer.compare(a.id, b.id))
-    const former = new Set<string>()
+    const ended = new Set<string>()
     let chain: Chain | undefined
     for (const { names = [], chain: bytes } of changes) {
-      for (const name of names) former.add(name)
+      for (const name of names) ended.add(name)
       if (bytes === undefined) continue
-      // The signer may not have known the previous rename.
-      if (chain !== undefined) former.add(chain.statement.name)
       chain = decodeChain(bytes)
-      former.delete(chain.statement.name)
+      ended.delete(chain.statement.name)
     }
-    if (chain !== undefined && former.has(chain.statement.name)) chain = undefined
-    this.#byKey.set(hexOf(key), { key, changes, former, chain })
+    this.#byKey.set(hexOf(key), { key, changes, ended, chain })
+    for (const name of change.names ?? []) this.#ended.add(name)
     this.#count++
   }
 
@@ -66,8 +66,14 @@ export class NameChanges {
     return [...this.#byKey.values()]
   }
 
-  /** Whether the root key has taken the name from the key, and not given it back. */
+  /** Whether the name was ever taken from any key. People and programs may still mean that machine by it. */
+  wasEnded(name: string): boolean {
+    return this.#ended.has(name)
+  }
+
+  /** Whether the root key has taken the name from the key. A rename takes all others, since the member can hide a certificate. */
   isFormer({ key, name }: Pick<Member, 'key' | 'name'>): boolean {
-    return this.of(key)?.former.has(name) ?? false
+    const history = this.of(key)
+    return history !== undefined && (history.ended.has(name) || (history.chain?.statement.name ?? name) !== name)
   }
 }

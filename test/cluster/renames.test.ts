@@ -1,7 +1,7 @@
 /** A machine is renamed while it is off, its name goes to another, and it returns while the root key is away. */
 import { expect, it } from 'vitest'
 import { until } from '../agents.ts'
-import { allSee, invite, joinWith, Lab, says } from './members.ts'
+import { allSee, invite, joinWith, Lab, refuses, says } from './members.ts'
 
 it('passes on a name and its grants at once, and any member delivers the new one', async () => {
   await using lab = await Lab.open()
@@ -14,6 +14,7 @@ it('passes on a name and its grants at once, and any member delivers the new one
   await old.end('SIGTERM')
 
   await says(root, 'member', 'rename', 'db', 'spare')
+  expect(await refuses(nas, 'service', 'add', 'db', '5432')).toContain('db is or was the name of a member')
   await joinWith(fresh, await invite(root, '--name', 'db'))
   await root.client.put('policy', { text: '[[grants]]\nfrom = "name:db"\nto = "*"\nallow = ["api:read"]\n' })
   const reads = async (who: typeof nas) => (await who.run('--on', 'nas', 'status')).code === 0

@@ -132,7 +132,7 @@ describe('a service of a network', needs('curl'), () => {
   })
 
   test('never takes the name of another member, unless a grant spells it out', async () => {
-    expect(await refuses(guest, 'service', 'add', 'first', '9')).toContain('first is the name of another member')
+    expect(await refuses(guest, 'service', 'add', 'first', '9')).toContain('first is or was the name of a member')
     expect(await refuses(guest, 'service', 'add', 'wpad', '9')).toContain('wpad is reserved')
     for (const agent of [first, guest]) await offer(agent, 'vault', one)
     await sees(client, 'vault', ['first healthy', 'guest healthy'])

@@ -130,7 +130,7 @@ function addRedo(line: CommandLine, parent: Command): void {
       examples: [['policy redo', 'shows who gains and loses what']],
     })
     .option(...IN_NETWORK)
-    .option('-y, --yes', 'do not ask')
+    .option('-y, --yes', 'do not ask for confirmation')
     .option(...ADOPT)
   line.asks<[], EditOptions>(command, async (session, { network, yes = false, adopt }) => {
     const before = await session.client.get<PolicyView>('policy', { network })

@@ -85,7 +85,7 @@ export class MemberRequests {
   }
 
   async rename(reference: string, { network, name }: RenameRequest): Promise<RenameResult> {
-    const { issuer, audit } = this.#parts
+    const { issuer, invitations, audit } = this.#parts
     const membership = this.#parts.networks.meant(network)
     const member = this.#views.member(membership, reference)
     const { key, name: old } = member
@@ -132,11 +132,15 @@ export class MemberRequests {
       return renamed
     })
     audit.append({ event: 'member.renamed', network: membership.name, peerId: peerIdOf(key), name, why })
+    // The certificate must not overtake the policy.
+    await this.#parts.running.getClosed(membership.id)?.unconfirmed(HAND_OVER_MS_MAX)
+    const open = invitations.stillOpenAfter(membership.id, key).filter((one) => one.name === old && old !== name)
     const delivered = await this.#handOver(membership, chain)
     return {
       member: this.#views.memberView(membership, { ...member, name, chain }),
       delivered,
       policyChanged: grants !== undefined,
+      ...(open.length > 0 && { openInvitations: open.map(({ id }) => id) }),
     }
   }
 

@@ -19,7 +19,7 @@ import type {
   RevokeResult,
   WaysBack,
 } from '../api.ts'
-import { asCertified, keptMembers, keptView } from '../kept-members.ts'
+import { asCertified, chainsOf, keptMembers, keptView } from '../kept-members.ts'
 import { returnersOf, returningView } from '../returning.ts'
 import { MembershipViews, rightsView } from '../views.ts'
 import { checkPolicyIsCurrent, type MembershipParts, networkWith } from './parts.ts'
@@ -178,14 +178,14 @@ export class RevocationRequests {
       may,
       ...limits,
       notAfter: Date.now() + days * DAY_MS,
-      keeps: stay.map(({ chain }) => chain),
+      keeps: chainsOf(membership, stay),
       endsPolicy,
     })
     const assignable = may.includes('issue') ? delegation : { labels: {} }
     const beyond = [
       ...stay
         .filter((one) => membership.revocations.faultOf(one) === undefined)
-        .map((one) => ({ ...asCertified(one), labels: one.chain.statement.labels })),
+        .map((one) => ({ ...asCertified(membership, one), labels: one.chain.statement.labels })),
       ...(ownIfLetIn(membership, member.key).length > 0 ? [membership.self] : []),
     ]
       .filter((one) => excessIn({ name: one.name, labels: membership.labelsOf(one) }, assignable))
@@ -219,7 +219,7 @@ export class RevocationRequests {
       scope: 'member',
       endsSigned: request.issuer === true,
       issuedAfter,
-      keeps: [...staying].map(({ chain }) => chain),
+      keeps: chainsOf(membership, [...staying]),
       shown,
       reason: request.reason,
     })

@@ -73,6 +73,26 @@ it('takes a name from its expired bearer when an invitation passes it on', () =>
   expect(patterns()).toEqual([])
 })
 
+it('ends a name that the root key never saw, and keeps the old one from newcomers', () => {
+  const { gate, gateNet, old, rename, tell } = makeNetwork()
+  const chain = gate.issuer.issue(gateNet, { subject: old.key, name: 'hidden', labels: {} })
+  rename('kiosk')
+  tell(gateNet)
+  expect(gateNet.subjectOf({ ...old, name: 'hidden', chain }).name).toBe('kiosk')
+  expect(gate.issuer.nameFor(gateNet, makeHome().key.publicKey, 'ops-1')).toMatch(/^ops-1-/)
+})
+
+it('lets a renamed machine rejoin after it expired: at a delegate under that name, and at the root key under any', () => {
+  const { root, clock, gate, gateNet, old, rename, tell, patterns } = makeNetwork()
+  rename('kiosk')
+  tell(gateNet)
+  clock.at += 91 * DAY
+  expect(gate.issuer.nameFor(gateNet, old.key, 'thinkpad')).toBe('kiosk')
+  root.issuer.issue(root.net, { subject: old.key, name: 'ops-2', invitedAs: '*', labels: {} })
+  tell(gateNet)
+  expect([gateNet.nameNow(old), patterns()]).toEqual(['ops-2', []])
+})
+
 it('leaves a renamed delegate its rights', () => {
   const { root, gateNet, tell } = makeNetwork()
   root.issuer.rename(root.net, gateNet.self, 'door')

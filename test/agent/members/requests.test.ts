@@ -1141,6 +1141,14 @@ it('a delegate’s policy does not make an earlier name new', () => {
   expect(requests.policy.policy()).toMatchObject({ issuer: { root: false }, earlierNames: ['db'] })
 })
 
+it('a member that has not heard of its rename is kept under its new name', async () => {
+  const { founder, requests, admit } = makeNetwork()
+  const pi = admit('pi')
+  await requests.members.rename('pi', { name: 'shed' })
+  await requests.revocations.revoke('gate', { keep: ['shed'] })
+  expect([founder.net.revocations.faultOf(pi), founder.net.nameNow(pi)]).toEqual([undefined, 'shed'])
+})
+
 it('a renamed member does not get its first name back from its token', async () => {
   const { founder, clock, requests, invite } = makeNetwork()
   invite('ops-1').redeem()
