@@ -62,8 +62,8 @@ type Peers = {
   haveTagged(place: Place, digest: OciDigest): boolean
   /** Serves the blob without a pin, under the grants of its repositories. */
   keepServing(blob: Digest, network: string): void
-  /** Whether the blob is kept as a file there, which no image's deletion ends. */
-  isFile(blob: Digest, network: string): boolean
+  /** Whether the blob is kept there as a file or for a mirror, which no image's deletion ends. */
+  isKept(blob: Digest, network: string): boolean
 }
 
 type Init = {
@@ -467,7 +467,7 @@ export class LocalRepositories implements Repositories, Disposable {
   }
 
   #dropFetched(space: string, blob: Digest): void {
-    if (!this.#peers?.isFile(blob, space)) this.#blobs.index.dropFetched(blob, space)
+    if (!this.#peers?.isKept(blob, space)) this.#blobs.index.dropFetched(blob, space)
   }
 
   /** Evicts deleted content immediately, unless it is a file too or another network has it. Otherwise it could still be fetched by hash. */
@@ -475,7 +475,7 @@ export class LocalRepositories implements Repositories, Disposable {
     const sizeBytes = this.#blobs.sizeOf(blob)
     if (sizeBytes === undefined || this.#rows.isAnywhere(blob)) return
     const isMirrored = prefixOf(space) !== undefined
-    const isNeededIn = (network: string) => (!isMirrored && network !== space) || this.#peers?.isFile(blob, network)
+    const isNeededIn = (network: string) => (!isMirrored && network !== space) || this.#peers?.isKept(blob, network)
     if ([...this.#blobs.networksOf(blob)].some(isNeededIn)) return
     this.#blobs.evict({ digest: blob, sizeBytes, partialOf: undefined })
   }

@@ -70,7 +70,9 @@ export class Registry {
     const peers = {
       haveTagged: ({ space, path }: Place, digest: OciDigest) =>
         this.network(space)?.tags.isTaggedByPeer(path, digest) ?? false,
-      isFile: (blob: Digest, network: string) => this.grants.isFetchedFile(blob, network),
+      isKept: (blob: Digest, network: string) =>
+        this.grants.isFetchedFile(blob, network) ||
+        this.parts.placesOf(blob, this.#mirrorsIn(network)).some(({ isExpected }) => !isExpected),
       keepServing: (blob: Digest, network: string) => {
         using _guard = this.grants.guard(blob, network)
         blobs.index.addFetched(blob, network)

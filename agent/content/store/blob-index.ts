@@ -159,7 +159,7 @@ export class BlobIndex {
   }
 
   /**
-   * Records a complete blob, fetched for `network` if given, and drops its partial row. `unsyncedBoot` is the current
+   * Records a complete blob, fetched for `network` if given, and drops its partial row unless it `keepsPartial`. `unsyncedBoot` is the current
    * boot id if the blob has not been synced.
    */
   put(
@@ -168,13 +168,14 @@ export class BlobIndex {
       pin,
       network,
       unsyncedBoot,
-    }: { pin?: string | undefined; network?: string; unsyncedBoot?: string | undefined } = {},
+      keepsPartial = false,
+    }: { pin?: string | undefined; network?: string; unsyncedBoot?: string | undefined; keepsPartial?: boolean } = {},
   ): void {
     transaction(this.#db, () => {
       this.#sql.put.run(row.digest, row.sizeBytes, row.usedMs)
       if (unsyncedBoot === undefined) this.#sql.synced.run(row.digest)
       else this.#sql.unsynced.run(row.digest, unsyncedBoot)
-      this.#sql.dropPartial.run(row.digest)
+      if (!keepsPartial) this.#sql.dropPartial.run(row.digest)
       if (network !== undefined) this.#sql.addFetched.run(row.digest, network)
       if (pin !== undefined) this.#sql.pin.run(row.digest, pin)
     })

@@ -305,13 +305,22 @@ export class Blobs implements BlobStore, AsyncDisposable {
     // Sync the directory entries of the file and of its parent, which may be new.
     if (!isLate) for (const directory of [dirname(place), this.#directory]) await syncPath(directory)
     const isNew = !this.has(digest)
-    this.index.put({ digest, sizeBytes, usedMs: this.#now() }, { ...why, unsyncedBoot: isLate ? BOOT : undefined })
+    // Another download's partial file counts against the quota for as long as it exists.
+    const partial = this.index.partial(digest)
+    const keepsPartial = partial !== undefined && this.partialPathOf(partial) !== path
+    const unsyncedBoot = isLate ? BOOT : undefined
+    this.index.put({ digest, sizeBytes, usedMs: this.#now() }, { ...why, unsyncedBoot, keepsPartial })
     if (isLate) this.#late.add(digest)
-    this.#forgetPartial(digest)
+    if (!keepsPartial) this.#forgetPartial(digest)
     this.#expected.delete(digest)
-    if (!isNew) return
-    this.#blobs++
-    this.#bytes += sizeBytes
+    if (isNew) {
+      this.#blobs++
+      this.#bytes += sizeBytes
+    }
+    if (keepsPartial && !this.#fetching.has(digest)) {
+      this.#removePartial(partial)
+      this.#holds.noteDeleted(digest)
+    }
   }
 
   /** A fetch works on the partial file: it is not evictable until `endPartial`, unless only users without rights want it. */
@@ -364,9 +373,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
 
   dropPartial({ digest, network }: Fetching): void {
     const { heldBytes = 0 } = this.#partials.get(digest) ?? {}
-    this.#forgetPartial(digest)
-    this.index.dropPartial(digest)
-    rmSync(this.partialPathOf({ digest, network }), { force: true })
+    this.#removePartial({ digest, network })
     // Readers that got nothing yet are about to be told why.
     if (heldBytes > 0) this.#holds.cutDeleted(digest)
   }
@@ -501,6 +508,12 @@ export class Blobs implements BlobStore, AsyncDisposable {
   /** Evicting a partial blob frees what it holds, not its stated size. */
   #asHeld(one: Evictable): Evictable {
     return one.partialOf === undefined ? one : { ...one, sizeBytes: this.#partials.get(one.digest)?.heldBytes ?? 0 }
+  }
+
+  #removePartial(partial: Fetching): void {
+    this.#forgetPartial(partial.digest)
+    this.index.dropPartial(partial.digest)
+    rmSync(this.partialPathOf(partial), { force: true })
   }
 
   #forgetPartial(digest: Digest): void {

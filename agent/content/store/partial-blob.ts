@@ -4,14 +4,14 @@
  * It survives kill -9 and power cuts. Progress is saved after the pieces are synced, and later pieces are verified on
  * resuming. Saved progress is trusted unless the blob digest mismatches, in which case every piece is verified. The
  * list itself is only a peer's claim: the file becomes a blob once the digest matches. Otherwise the pieces shared with
- * the next list are kept.
+ * the next list are kept. Nothing is kept for a list of another size: by choosing where the last piece ends, a peer could guess the file byte by byte.
  *
  * The digest is computed while pieces arrive, and a slow source may write a piece again after that. So every write must have been verified against the
  * current list, and writes under one list must end before those under the next begin (fetch/filling.ts).
  */
 
 import { hash } from 'node:crypto'
-import { constants, fstatSync } from 'node:fs'
+import { constants, fstatSync, ftruncateSync } from 'node:fs'
 import { type FileHandle, open } from 'node:fs/promises'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { isPiece, PIECE_BYTES, pieceBytes, pieceCount, pieceHash } from '../../../protocols/pieces/tree.ts'
@@ -49,7 +49,7 @@ export class PartialBlob implements PartSource {
   #doneBytes = 0
   readonly #whole: WholeHash
   #generation = 0
-  /** The file was longer when opened, or under an earlier list. */
+  /** The file was longer when opened. */
   #wasLonger = false
   /** Some pieces were taken from saved progress. A peer can have had them written under another list, so the digest does not prove this one. */
   #hasUnchecked = false
@@ -66,8 +66,13 @@ export class PartialBlob implements PartSource {
     blobs.beginPartial(fetching.digest, fetching.stop)
     let file: FileHandle | undefined
     try {
+      const isResized = blobs.index.partial(fetching.digest)?.sizeBytes !== list.sizeBytes
       blobs.keepPartial(fetching, list.sizeBytes)
-      file = await open(blobs.partialPathOf(fetching), constants.O_RDWR | constants.O_CREAT, 0o600)
+      file = await open(
+        blobs.partialPathOf(fetching),
+        constants.O_RDWR | constants.O_CREAT | (isResized ? constants.O_TRUNC : 0),
+        0o600,
+      )
       const partial = new PartialBlob(blobs, fetching, list, file)
       await partial.#resume(signal)
       return partial
@@ -204,8 +209,10 @@ export class PartialBlob implements PartSource {
     this.#blobs.keepPartial(this, list.sizeBytes)
     const before = this.#list
     const had = this.#have
-    if (list.sizeBytes !== before.sizeBytes) this.#generation++
-    this.#wasLonger ||= before.sizeBytes > list.sizeBytes
+    if (list.sizeBytes !== before.sizeBytes) {
+      this.#generation++
+      ftruncateSync(this.#file.fd)
+    }
     this.#blobs.fresh.drop(this.#name)
     this.signed = undefined
     this.#list = list
@@ -375,8 +382,5 @@ export class PartialBlob implements PartSource {
 
 /** Whether both lists agree on piece `index`. */
 function isSame(index: number, a: Omit<PieceList, 'root'>, b: Omit<PieceList, 'root'>): boolean {
-  return (
-    pieceBytes(a.sizeBytes, index) === pieceBytes(b.sizeBytes, index) &&
-    Buffer.compare(pieceHash(a.hashes, index), pieceHash(b.hashes, index)) === 0
-  )
+  return a.sizeBytes === b.sizeBytes && Buffer.compare(pieceHash(a.hashes, index), pieceHash(b.hashes, index)) === 0
 }

@@ -1,5 +1,5 @@
 /** What an interrupted fetch left is used again, and never trusted: pieces are held against the list, each one. */
-import { closeSync, openSync, readFileSync, rmSync, truncateSync, writeSync } from 'node:fs'
+import { closeSync, existsSync, openSync, readFileSync, rmSync, truncateSync, writeSync } from 'node:fs'
 import fc from 'fast-check'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { Fetcher } from '../../../agent/content/fetch/fetcher.ts'
@@ -52,16 +52,42 @@ function spoilAt(path: string, offset: number): void {
   closeSync(fd)
 }
 
-test('a false list is not stored for pieces that were checked against it at another size', async () => {
+test('a list is not stored if saved progress stood in for checking it', async () => {
   using store = new Store()
   await leave(store, Array(COUNT).keys())
-  const { hashes } = digestOf(BLOB.subarray(0, -1))
-  await (await PartialBlob.open(store.blobs, FETCHING, listOf(BLOB.byteLength - 1, hashes), never)).leave()
-  const partial = await PartialBlob.open(store.blobs, FETCHING, listOf(BLOB.byteLength, hashes), never)
+  const partial = await PartialBlob.open(store.blobs, FETCHING, LIST, never)
   expect(await partial.finish(never)).toBe('whole')
   await partial.leave()
   expect(store.lists.get(DIGEST, BLOB.byteLength)).toBeUndefined()
 })
+
+test.each([false, true])('a shorter list cannot test a guess of saved bytes (after a switch: %s)', async (switches) => {
+  using store = new Store()
+  await leave(store, [0, 1])
+  const guess = listOf(PIECE_BYTES + 1, digestOf(BLOB.subarray(0, PIECE_BYTES + 1)).hashes)
+  if (switches) {
+    const first = await PartialBlob.open(store.blobs, FETCHING, LIST, never)
+    first.useList(guess)
+    await first.write(0, piece(BLOB, 0))
+    await first.leave()
+  }
+  const partial = await PartialBlob.open(store.blobs, FETCHING, guess, never)
+  expect(partial.has(1)).toBe(false)
+  await partial.leave()
+})
+
+test.each([false, true])(
+  'no partial file goes uncounted when the blob arrives another way (in use: %s)',
+  async (isInUse) => {
+    using store = new Store()
+    await leave(store, [0])
+    const partial = isInUse ? await PartialBlob.open(store.blobs, FETCHING, LIST, never) : undefined
+    await store.publish(BLOB)
+    await partial?.leave()
+    expect(existsSync(store.blobs.partialPathOf(FETCHING))).toBe(isInUse)
+    expect([...store.blobs.evictable()].some(({ partialOf }) => partialOf !== undefined)).toBe(isInUse)
+  },
+)
 
 test('a false stored list is replaced, and costs no blob', async () => {
   const other = pattern(3 * PIECE_BYTES)
