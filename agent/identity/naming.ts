@@ -57,7 +57,10 @@ export class Naming {
     pattern: string | undefined,
     { promised, yields }: { promised: readonly string[]; yields: (holder: Named) => boolean },
   ): string {
-    const isTaken = (name: string) => this.#isTaken(membership, key, name, yields)
+    const isAnothers = (name: string) => !sameBytes(membership.revocations.names.bearerOf(name) ?? key, key)
+    const isTaken = (name: string) =>
+      this.#isTaken(membership, key, name, isAnothers(name) ? undefined : yields) ||
+      (membership.rootKey === 'absent' && isAnothers(name))
     const { id } = membership
     // Not only the policy in force: a delegate could hide a selector for a moment, and `undo` and `redo` bring old ones back.
     const policies = membership.contenders().map(({ statement }) => statement.grants)
@@ -68,6 +71,7 @@ export class Naming {
     const wasSelected = (name: string) => this.#deps.names.isKept(id, { key, name }, former, pattern)
     const isKept = (name: string) =>
       promised.includes(name) ||
+      isAnothers(name) ||
       this.#deps.names.isKept(id, { key, name }, selected, pattern) ||
       membership.revocations.names.wasEnded(name) ||
       this.#isReserved(id, key, name, true)
@@ -122,7 +126,7 @@ export class Naming {
     if (isFormer && (membership.rootKey === 'absent' || held.some((one) => one.name === name)))
       return {
         fault: 'name-taken',
-        why: `the root key has renamed this machine, so it cannot be called ${name}: invite it or run \`agent member rename\` on the machine with the root key`,
+        why: `after a rename by the root key, this machine cannot be called ${name}: invite it or run \`agent member rename\` on the machine with the root key`,
       }
     return undefined
   }

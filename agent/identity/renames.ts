@@ -50,19 +50,16 @@ export class Renames {
     const { subject: key, name } = chain.statement
     const isEnding = (one: string) => one !== name && !membership.revocations.names.isFormer({ key, name: one })
     const names = [...new Set([old, ...this.#deps.names.trustedNamesOf(membership.id, key)])].filter(isEnding)
+    this.#takeFromOthers(membership, chain)
     this.#sign(membership, { key, names: names.slice(0, ENDED_NAMES_MAX), chain: chain.bytes })
-    this.handOn(membership, chain)
   }
 
-  /** Call before recording a new name from the root key. An assigned one is taken from its earlier bearers, whose certificates a delegate could renew. */
+  /** Call before recording a new name from the root key. It needs statements only if the name or the key has a past. */
   handOn(membership: Membership, chain: Chain): void {
-    const { id, revocations } = membership
-    const { subject, name } = chain.statement
-    for (const key of invitedAs(chain.statement) ? [] : this.#deps.names.trustedBearersOf(id, name))
-      if (!sameBytes(key, subject) && !isOutForGood(membership, key) && !revocations.names.isFormer({ key, name }))
-        this.#sign(membership, { key, names: [name] })
-    if (revocations.names.isFormer({ key: subject, name }))
-      this.#sign(membership, { key: subject, names: [], chain: chain.bytes })
+    const { subject: key, name } = chain.statement
+    if (invitedAs(chain.statement) === undefined) this.#takeFromOthers(membership, chain)
+    if (membership.revocations.names.isFormer({ key, name }))
+      this.#sign(membership, { key, names: [], chain: chain.bytes })
   }
 
   /** Keeps this node's records up to date, until disposed. */
@@ -83,12 +80,22 @@ export class Renames {
     return { [Symbol.dispose]: membership.onChange(update) }
   }
 
+  /** A delegate could renew their certificates, and the name must not return to them when its next bearer goes. */
+  #takeFromOthers(membership: Membership, { statement: { subject, name } }: Chain): void {
+    const { names } = membership.revocations
+    const renamed = names.list().flatMap(({ key, chain }) => (chain?.statement.name === name ? [key] : []))
+    for (const key of [...renamed, ...this.#deps.names.trustedBearersOf(membership.id, name)])
+      if (!sameBytes(key, subject) && !isOutForGood(membership, key) && !names.of(key)?.ended.has(name))
+        this.#sign(membership, { key, names: [name] })
+  }
+
   #catchUp(membership: Membership): void {
     const { id, revocations, rootKey } = membership
     const { names } = this.#deps
     if (rootKey !== 'absent') this.#signEarlier(membership)
     const changed = revocations.names.list()
-    for (const { key } of changed) {
+    const rivals = changed.map(({ chain }) => chain && names.assigneeOf(id, chain.statement.name))
+    for (const key of [...changed.map((one) => one.key), ...rivals.filter((one) => one !== undefined)]) {
       const name = names.assignedTo(id, key)
       if (name !== undefined && revocations.names.isFormer({ key, name })) names.unassign(id, key)
     }
@@ -98,7 +105,7 @@ export class Renames {
     }
   }
 
-  /** Treats a rename as this node's own, unless it has since given the name to another member, or the key another name. */
+  /** Treats a rename as this node's own, unless it has since given the key another name. */
   #adopt(membership: Membership, chain: Chain): void {
     const { id, revocations } = membership
     const { names, certificates } = this.#deps
@@ -108,10 +115,7 @@ export class Renames {
     if (last === undefined || last.issued < issued || revocations.names.isFormer({ key, name: last.name }))
       certificates.put(id, chain, { lifetimeMs: stored?.lifetimeMs, isOwed: false })
     else if (last.name !== name) return
-    const assignee = names.assigneeOf(id, name) ?? key
-    const isFree = sameBytes(assignee, key) || isOutForGood(membership, assignee)
-    if (isFree && !invitedAs(chain.statement) && !names.isRenamedTo(id, { key, name }))
-      names.adoptRename(id, { key, name })
+    if (!invitedAs(chain.statement) && !names.isRenamedTo(id, { key, name })) names.adoptRename(id, { key, name })
   }
 
   #signEarlier(membership: Membership): void {

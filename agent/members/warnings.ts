@@ -252,7 +252,7 @@ export function contestedWarnings({ name: network, known, membership }: ClosedNe
     .slice(0, NAMED_MAX)
     .map(({ key, name }) => ({
       code: 'member.name-ended',
-      message: `${peerIdOf(key)} has no name in "${network}": it still calls itself ${name}, but the root key took that name from it`,
+      message: `${peerIdOf(key)} has no name in "${network}": it calls itself ${name}, but the root key has renamed it or given that name to another machine`,
       next: `If you do not know that member, revoke it. Otherwise run \`agent member rename ${peerIdOf(key)} NAME --network ${network}\` on the machine with the root key.`,
     }))
   return decoys

@@ -311,8 +311,10 @@ export class Renewal implements AsyncDisposable {
 
   /** Accepts only a newer certificate for this node; an older one would revert later changes. */
   #taken(peerId: string, chain: Chain): boolean | string {
-    if (!this.#isAnswered(peerId)) return 'too-often'
     const { membership } = this.#options
+    // A rename's certificate comes with its statement, and again for older agents.
+    if (sameBytes(chain.bytes, membership.chain.bytes)) return false
+    if (!this.#isAnswered(peerId)) return 'too-often'
     const own = membership.chain.statement
     if (!sameBytes(chain.statement.network, membership.network)) return 'foreign'
     if (!sameBytes(chain.statement.subject, own.subject)) return 'not-yours'

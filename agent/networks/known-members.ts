@@ -236,7 +236,8 @@ export class KnownMembers {
 
   /** The members that have only a name which the root key has taken from them. */
   nameless(): Known[] {
-    const members = this.#membership.revocations.names.list().flatMap(({ key }) => this.of(key) ?? [])
+    const keys = this.#shown().flatMap((one) => (this.#isFormer(one) ? [one.key] : []))
+    const members = distinct(keys).flatMap((key) => this.of(key) ?? [])
     return members.filter((one) => this.#isFormer(one))
   }
 

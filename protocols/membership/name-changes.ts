@@ -2,9 +2,11 @@
  * The names that the root key has taken from members, and the certificates that it gave them instead. An old certificate goes on proving membership,
  * so a member that was offline can return, but it no longer proves the name. See spec.md, "Names".
  */
+
 import { WireError } from '../error.ts'
 import { hexOf } from '../hex.ts'
 import { type Chain, decodeChain, type Endorsed, type Member } from './certificate.ts'
+import { invitedAs } from './name-origin.ts'
 import type { RevocationFields } from './revocation-fields.ts'
 import { type Statement, sameBytes } from './statement.ts'
 
@@ -34,7 +36,14 @@ export function checkNameChange({ statement, delegation }: Endorsed<RevocationFi
 export class NameChanges {
   readonly #byKey = new Map<string, NameHistory>()
   readonly #ended = new Set<string>()
+  /** For each name, the certificates of the renames that give it and still stand, latest first. */
+  readonly #byName = new Map<string, Chain[]>()
+  readonly #isRevoked: (chain: Chain) => boolean
   #count = 0
+
+  constructor(isRevoked: (chain: Chain) => boolean) {
+    this.#isRevoked = isRevoked
+  }
 
   /** Grows with every change. */
   get count(): number {
@@ -44,7 +53,7 @@ export class NameChanges {
   add(change: Change): void {
     const { key } = change
     const changes = [...(this.of(key)?.changes ?? []), change]
-    changes.sort((a, b) => a.issued - b.issued || Buffer.compare(a.id, b.id))
+    changes.sort(compareDates)
     const ended = new Set<string>()
     let chain: Chain | undefined
     for (const { names = [], chain: bytes } of changes) {
@@ -53,6 +62,7 @@ export class NameChanges {
       chain = decodeChain(bytes)
       ended.delete(chain.statement.name)
     }
+    this.#index(this.of(key)?.chain, chain && !ended.has(chain.statement.name) ? chain : undefined)
     this.#byKey.set(hexOf(key), { key, changes, ended, chain })
     for (const name of change.names ?? []) this.#ended.add(name)
     this.#count++
@@ -71,9 +81,29 @@ export class NameChanges {
     return this.#ended.has(name)
   }
 
-  /** Whether the root key has taken the name from the key. A rename takes all others, since the member can hide a certificate. */
+  /** The key that a rename gave the name to, until it is revoked. The signer may not have known the name's earlier bearers. */
+  bearerOf(name: string): Uint8Array | undefined {
+    const [chain] = this.#byName.get(name) ?? []
+    return chain && !this.#isRevoked(chain) ? chain.statement.subject : undefined
+  }
+
+  /** Whether the root key has taken the name from the key, or given it to another. A rename takes all other names, since the member can hide a certificate. */
   isFormer({ key, name }: Pick<Member, 'key' | 'name'>): boolean {
-    const history = this.of(key)
+    const [history, bearer] = [this.of(key), this.bearerOf(name)]
+    if (bearer !== undefined) return !sameBytes(bearer, key)
     return history !== undefined && (history.ended.has(name) || (history.chain?.statement.name ?? name) !== name)
   }
+
+  #index(before: Chain | undefined, after: Chain | undefined): void {
+    const rivalsOf = ({ statement: { name, subject } }: Chain) =>
+      this.#byName.get(name)?.filter(({ statement }) => !sameBytes(statement.subject, subject)) ?? []
+    if (before !== undefined) this.#byName.set(before.statement.name, rivalsOf(before))
+    if (after === undefined || invitedAs(after.statement) !== undefined) return
+    const all = [...rivalsOf(after), after].sort((a, b) => compareDates(b.statement, a.statement))
+    this.#byName.set(after.statement.name, all)
+  }
+}
+
+function compareDates(a: Pick<Change, 'issued' | 'id'>, b: Pick<Change, 'issued' | 'id'>): number {
+  return a.issued - b.issued || Buffer.compare(a.id, b.id)
 }

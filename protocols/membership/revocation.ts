@@ -129,7 +129,7 @@ type Renewal = { readonly key: Uint8Array; readonly heeds: readonly Uint8Array[]
 /** All revocations of one network that this node knows. */
 export class Revocations {
   readonly network: Uint8Array
-  readonly names = new NameChanges()
+  readonly names = new NameChanges((chain) => this.faultOf({ key: chain.statement.subject, chain }) !== undefined)
   readonly #all = new Map<string, Revocation>()
   /** By the key that is revoked; with the scope `member` or `certificates`. */
   readonly #ofMembers = new Map<string, Revocation[]>()

@@ -158,8 +158,9 @@ describe('a household', () => {
     await type(nas, 'network leave home')
     await soon(() => warningsOf(laptop)).toContain('network.no-issuer')
     await type(nas, `network restore ${lab.path('home.age')} ${pass}`)
-    await allSee([nas, laptop], ['nas', 'kids', 'garage'])
+    await allSee([nas, laptop], ['attic', 'kids', 'garage'])
     await type(nas, 'policy accept')
+    await type(nas, 'member rename attic nas')
     await soon(() => warningsOf(laptop)).not.toContain('network.no-issuer')
   })
 

@@ -25,3 +25,14 @@ it('passes on a name and its grants at once, and any member delivers the new one
   await until(async () => (await says(back, 'status')).includes('this node is spare'), { what: 'it has its new name' })
   expect([await reads(back), await reads(fresh)]).toEqual([false, true])
 })
+
+it('gives a member the policy before its new name, so that it never lacks its grants', async () => {
+  await using lab = await Lab.open()
+  const [root, db] = await Promise.all([lab.start({ name: 'root' }), lab.start({ name: 'db' })])
+  await says(root, 'network', 'create', 'home', '--strict')
+  await joinWith(db, await invite(root, '--name', 'db'))
+  await root.client.put('policy', { text: '[[grants]]\nfrom = "*"\nto = "name:db"\nallow = ["api:read"]\n' })
+  await allSee([root, db], ['db', 'root'])
+  await says(root, 'member', 'rename', 'db', 'spare')
+  await expect.poll(() => says(db, 'audit')).toMatch(/version 3.*certificate\.renewed +spare/s)
+})

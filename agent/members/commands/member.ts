@@ -119,7 +119,7 @@ function addRename(line: CommandLine, parent: Command): void {
       usage: 'rename <member> <name>',
       summary: 'change the name of a member',
       details:
-        'Run this on the machine that has the root key. Addresses with the old name stop working. The member keeps its labels and permissions; a name that would change its permissions is refused. So is any rename if a delegate chose the old name and the policy uses it. Give the present name to confirm one that the member chose: name: in a policy selects it from then on.',
+        'Run this on the machine that has the root key. Addresses with the old name stop working, and a service can take that name only with a grant that spells it out. The member keeps its labels and permissions; a name that would change its permissions is refused. So is any rename if a delegate chose the old name and the policy uses it. Give the present name to confirm one that the member chose: name: in a policy selects it from then on.',
       examples: [
         ['member rename db1 postgres', 'db1 is called postgres from now on'],
         ['member rename db1 db1', 'confirm the name that db1 chose'],

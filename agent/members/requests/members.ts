@@ -94,10 +94,10 @@ export class MemberRequests {
     const signed = [issuer.certified(membership, key)?.chain ?? [], issuer.fallback(membership, key) ?? []]
       .flat()
       .filter(({ statement }) => !names.isFormer({ key, name: statement.name }))
-    // The root key may have signed on another machine.
-    const isByRoot = !names.isFormer(member) && issuer.names.rankOf(membership.id, member) === 2
-    const naming = signed.find((one) => isNamedByRoot(old, one)) ?? (isByRoot ? undefined : member.chain)
-    const origin = names.isFormer(member) ? '*' : naming && invitedAs(naming.statement)
+    const naming = signed.find((one) => isNamedByRoot(old, one)) ?? member.chain
+    const origin = names.isFormer(member) ? '*' : invitedAs(naming.statement)
+    // The root key may have signed on another machine. That no longer counts if the member has since rejoined and chosen the name.
+    const isByRoot = origin === undefined && issuer.names.rankOf(membership.id, member) === 2
     const bearer = { name: old, invitedAs: origin, peerId: peerIdOf(key) }
     checkPolicyIsCurrent(this.#parts, membership)
     const before = policyOf(membership).grants
@@ -155,7 +155,8 @@ export class MemberRequests {
       await running.renewal.push(peerId, chain, AbortSignal.timeout(HAND_OVER_MS_MAX))
       return true
     } catch {
-      return false
+      // It may have got the certificate with the statement.
+      return sameBytes(running.memberOf(peerId)?.chain.bytes ?? new Uint8Array(), chain.bytes)
     }
   }
 }

@@ -93,6 +93,18 @@ it('lets a renamed machine rejoin after it expired: at a delegate under that nam
   expect([gateNet.nameNow(old), patterns()]).toEqual(['ops-2', []])
 })
 
+it('gives the new name to no other key, until its bearer is revoked', () => {
+  const { root, gate, gateNet, old, rename, tell } = makeNetwork()
+  const rival = { key: makeHome().key.publicKey, name: 'kiosk' }
+  const claims = () => [gateNet.nameNow(rival), gate.issuer.nameFor(gateNet, rival.key, undefined, 'kiosk')]
+  rename('kiosk')
+  tell(gateNet)
+  expect(claims()).toEqual([undefined, expect.stringMatching(/^kiosk-/)])
+  root.issuer.revoke(root.net, { key: old.key, scope: 'member' })
+  tell(gateNet)
+  expect(claims()).toEqual(['kiosk', 'kiosk'])
+})
+
 it('leaves a renamed delegate its rights', () => {
   const { root, gateNet, tell } = makeNetwork()
   root.issuer.rename(root.net, gateNet.self, 'door')
