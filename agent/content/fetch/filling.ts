@@ -162,6 +162,7 @@ export class Filling {
     if ((this.#wasted.get(peerId) ?? 0) >= WASTED_MAX)
       throw new WireError('closed', 'too many of its pieces had to be discarded')
     const last = before && this.isOverdue ? this.#turn.peerId : undefined
+    const isResized = this.#partial !== undefined && this.#partial.list.sizeBytes !== list.sizeBytes
     if (this.#partial) this.#switch(this.#partial, list)
     else this.#partial = await PartialBlob.open(blobs, fetching, list, signal)
     // Only now, so that a list that does not fit leaves the current one running.
@@ -177,6 +178,8 @@ export class Filling {
     onSupply(this.#supply)
     // A late piece of the old list would overwrite one that has already been hashed.
     await (before ?? this.#refuted)?.drained()
+    // Pieces of the old list may have landed since the switch.
+    if (isResized && !signal.aborted) this.#partial.wipe()
     this.#refuted = undefined
     return this.#supply
   }

@@ -297,10 +297,14 @@ export class Blobs implements BlobStore, AsyncDisposable {
     using _held = { [Symbol.dispose]: this.hold(digest) }
     // A pinned blob may be irreplaceable.
     const isLate = canWait && why.pin === undefined && this.index.pins(digest).length === 0
-    if (!isLate) await syncPath(path)
     const place = this.pathOf(digest)
+    const isIntact = () => this.has(digest) && statSync(place, { throwIfNoEntry: false })?.size === sizeBytes
+    // A download of a pinned blob only proves that the network has it. No flaw in that download may reach the stored copy.
+    const isSpare =
+      why.network !== undefined && why.pin === undefined && this.index.pins(digest).length > 0 && isIntact()
+    if (!isLate) await syncPath(isSpare ? place : path)
     mkdirSync(dirname(place), { recursive: true, mode: 0o700 })
-    await rename(path, place)
+    await (isSpare ? rm(path) : rename(path, place))
     this.#holds.noteDeleted(digest)
     // Sync the directory entries of the file and of its parent, which may be new.
     if (!isLate) for (const directory of [dirname(place), this.#directory]) await syncPath(directory)

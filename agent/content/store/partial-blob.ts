@@ -49,8 +49,6 @@ export class PartialBlob implements PartSource {
   #doneBytes = 0
   readonly #whole: WholeHash
   #generation = 0
-  /** The file was longer when opened. */
-  #wasLonger = false
   /** Some pieces were taken from saved progress. A peer can have had them written under another list, so the digest does not prove this one. */
   #hasUnchecked = false
   #users = 1
@@ -211,7 +209,7 @@ export class PartialBlob implements PartSource {
     const had = this.#have
     if (list.sizeBytes !== before.sizeBytes) {
       this.#generation++
-      ftruncateSync(this.#file.fd)
+      this.wipe()
     }
     this.#blobs.fresh.drop(this.#name)
     this.signed = undefined
@@ -228,6 +226,11 @@ export class PartialBlob implements PartSource {
     this.#whole.restart()
   }
 
+  /** Empties the file. Only for a change of size, before any piece of the new list is written. */
+  wipe(): void {
+    ftruncateSync(this.#file.fd)
+  }
+
   /**
    * Verifies the digest and completes the blob. Returns `wrong` if all pieces match the list but the digest does not,
    * which proves the list false, and `hole` if the disk lost a piece.
@@ -238,7 +241,7 @@ export class PartialBlob implements PartSource {
       const digest = await this.#whole.digest(signal)
       if (digest === undefined) return 'hole'
       if (digest !== this.digest) return (await this.#findHoles(signal)) ? 'hole' : 'wrong'
-      if (this.#wasLonger) await this.#file.truncate(this.#list.sizeBytes)
+      if (fstatSync(this.#file.fd).size > this.#list.sizeBytes) await this.#file.truncate(this.#list.sizeBytes)
       // A blob that arrived quickly can be fetched again quickly, so its sync can wait.
       const isLate = this.#savedBytes === 0
       if (!this.#hasUnchecked) this.#blobs.lists.put(this.digest, this.#list.sizeBytes, this.#list.hashes)
@@ -281,7 +284,6 @@ export class PartialBlob implements PartSource {
   async #resume(signal: AbortSignal): Promise<void> {
     const { progress } = this.#blobs.index
     const { size } = fstatSync(this.#file.fd)
-    this.#wasLonger = size > this.#list.sizeBytes
     const count = Math.min(pieceCount(size), this.pieceCount)
     const saved = count === 0 ? undefined : progress.get(this.digest)
     if (saved === undefined) progress.drop(this.digest)

@@ -89,6 +89,18 @@ test.each([false, true])(
   },
 )
 
+test.each([false, true])('a late write beyond the end spoils no blob (pinned before: %s)', async (isPinned) => {
+  using store = new Store()
+  if (isPinned) await store.publish(BLOB)
+  const partial = await PartialBlob.open(store.blobs, FETCHING, LIST, never)
+  for (let index = 0; index < COUNT; index++) await partial.write(index, piece(BLOB, index))
+  writeSync(partial.fd, 'late', 2 * BLOB.byteLength)
+  expect(await partial.finish(never)).toBe('whole')
+  if (isPinned) writeSync(partial.fd, 'later', 0)
+  await partial.leave()
+  expect(readFileSync(store.blobs.pathOf(DIGEST)).equals(BLOB)).toBe(true)
+})
+
 test('a false stored list is replaced, and costs no blob', async () => {
   const other = pattern(3 * PIECE_BYTES)
   const { digest, hashes } = digestOf(other)
