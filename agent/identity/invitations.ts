@@ -145,8 +145,9 @@ export class Invitations implements TokenDesk {
     const now = this.#now()
     checkWish({ name, labels, uses, lifetimeMs: expires - now })
     const { key } = this.#options.networks
-    const example = this.#options.issuer.nameFor(membership, randomBytes(32), undefined, name, { incumbent })
-    this.#options.issuer.check(membership, { subject: key.publicKey, name: example, labels })
+    const subject = Uint8Array.from(randomBytes(32))
+    const example = this.#options.issuer.nameFor(membership, subject, undefined, name, { incumbent })
+    this.#options.issuer.check(membership, { subject, name: example, labels })
     this.#forgetEnded()
     if (this.list().length >= INVITATIONS_MAX)
       throw new AgentError('limit', `there are ${INVITATIONS_MAX} invitations already`, {

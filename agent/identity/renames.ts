@@ -99,9 +99,11 @@ export class Renames {
       const name = names.assignedTo(id, key)
       if (name !== undefined && revocations.names.isFormer({ key, name })) names.unassign(id, key)
     }
-    for (const chain of changed.flatMap(({ key }) => membership.renamedChain(key) ?? [])) {
-      if (rootKey !== 'absent') this.#adopt(membership, chain)
-      names.note(id, [{ key: chain.statement.subject, name: chain.statement.name, chain }])
+    for (const { key, chain } of changed) {
+      if (chain === undefined || revocations.names.isFormer({ key, name: chain.statement.name })) continue
+      if (rootKey !== 'absent' && membership.renamedChain(key)) this.#adopt(membership, chain)
+      // Even one that has ended shows that the root key gave the name, which no delegate may then pass on.
+      names.note(id, [{ key, name: chain.statement.name, chain }])
     }
   }
 

@@ -1,10 +1,12 @@
 /** Chooses the members whose certificates from a delegate stay valid when it is revoked. A delegate can invent thousands, so the work is linear. */
+
 import { hexOf } from '../../protocols/hex.ts'
 import type { Chain } from '../../protocols/membership/certificate.ts'
 import { fitsAssigned, namesIn } from '../../protocols/membership/policy.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { looksLikeId } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
+import { statedByRoot } from '../identity/copied-claims.ts'
 import { keptBefore, possibleLabels } from '../identity/exemptions.ts'
 import { hasLabels } from '../identity/issued-certificates.ts'
 import type { Membership } from '../identity/membership.ts'
@@ -39,7 +41,7 @@ export function keptView(after: Membership, kept: readonly Known[]): RevocationP
     const hidden = Object.entries(possible).filter(([label, value]) => effective[label] !== value)
     return {
       peerId: peerIdOf(key),
-      name: looksLikeId(name) ? peerIdOf(key) : name,
+      name: looksLikeId(name) || after.revocations.names.isFormer({ key, name }) ? peerIdOf(key) : name,
       labels: { ...effective },
       ...(hidden.length > 0 && { hiddenLabels: Object.fromEntries(hidden) }),
       ...(grantedNames.length > 0 && { grantedNames }),
@@ -79,7 +81,7 @@ export function chainsOf(membership: Membership, members: readonly Known[]): Cha
     const chain = membership.renamedChain(key)
     return chain?.statement.renews &&
       chain.statement.name !== statement.name &&
-      hasLabels(statement.labels, chain.statement.labels)
+      hasLabels({ ...statement.labels, ...statedByRoot(membership, key) }, chain.statement.labels)
       ? chain
       : []
   })

@@ -306,7 +306,7 @@ describe('in a network of five', () => {
     accomplice.credentials[0] = { ...first, chain }
     await accomplice.sayAgain(await root.address())
     await root.json('member', 'rename', accomplice.peerId, 'kiosk')
-    expect((await root.run('member', 'revoke', member, '--keep', 'kiosk', '--yes')).stderr).toContain('the name boss')
+    expect((await root.run('member', 'show', 'boss')).stderr).toContain('no member "boss"')
 
     const { alsoOut } = await root.json<RevokeResult>('member', 'revoke', member, '--yes')
     expect(alsoOut.map((one) => one.peerId)).not.toContain(peerId)

@@ -102,7 +102,9 @@ export class InvitationRequests {
     const isAlias = (key: Uint8Array) =>
       issuer.names.rankOf(membership.id, { key, name }) === 0 &&
       (issuer.names.assignedTo(membership.id, key) ?? issuer.names.firstNameOf(membership.id, key) ?? name) !== name
-    const member = this.#views.roll(membership).find((one) => one.name === name)
+    const { names } = membership.revocations
+    const bearers = this.#views.roll(membership).filter((one) => one.name === name && !names.isFormer(one))
+    const member = bearers.find((one) => issuer.naming.isNamedHere(membership, one)) ?? bearers[0]
     if (member !== undefined) {
       // A delegate can take the name as soon as it sees the revocation, before the replacement is invited.
       const isContested =

@@ -105,11 +105,21 @@ it('gives the new name to no other key, until its bearer is revoked', () => {
   expect(claims()).toEqual(['kiosk', 'kiosk'])
 })
 
+it('shows a later node that the root key gave the name, even if its bearer is revoked', () => {
+  const { root, gate, gateNet, old, rename, tell } = makeNetwork()
+  rename('kiosk')
+  root.issuer.revoke(root.net, { key: old.key, scope: 'member' })
+  tell(gateNet)
+  using _following = gate.issuer.renames.follow(gateNet, gate.log)
+  expect(gate.issuer.names.bestRank(gateNet.id, 'kiosk')).toBe(2)
+})
+
 it('leaves a renamed delegate its rights', () => {
-  const { root, gateNet, tell } = makeNetwork()
+  const { root, clock, gate, gateNet, tell } = makeNetwork()
   root.issuer.rename(root.net, gateNet.self, 'door')
   tell(gateNet)
-  expect([gateNet.self.name, gateNet.ways('issue').length]).toEqual(['door', 1])
+  const invited = letIn({ ...gate, net: gateNet }, makeHome({ clock }), { name: 'tv' })
+  expect([gateNet.self.name, invited.self.name]).toEqual(['door', 'tv'])
 })
 
 it('signs the renames of an earlier version once, except those that it had undone', () => {

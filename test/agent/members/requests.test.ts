@@ -1144,6 +1144,7 @@ it('a delegate’s policy does not make an earlier name new', () => {
 it('a member that has not heard of its rename is kept under its new name', async () => {
   const { founder, requests, admit } = makeNetwork()
   const pi = admit('pi')
+  await requests.members.label('pi', { labels: { room: 'garden' } })
   await requests.members.rename('pi', { name: 'shed' })
   await requests.revocations.revoke('gate', { keep: ['shed'] })
   expect([founder.net.revocations.faultOf(pi), founder.net.nameNow(pi)]).toEqual([undefined, 'shed'])
