@@ -126,7 +126,7 @@ export class Naming {
     if (isFormer && (membership.rootKey === 'absent' || held.some((one) => one.name === name)))
       return {
         fault: 'name-taken',
-        why: `after a rename by the root key, this machine cannot be called ${name}: invite it or run \`agent member rename\` on the machine with the root key`,
+        why: `after a rename by the root key, that member cannot be called ${name}: invite it or run \`agent member rename\` on the machine with the root key`,
       }
     return undefined
   }

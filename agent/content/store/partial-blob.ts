@@ -202,7 +202,7 @@ export class PartialBlob implements PartSource {
     return bytes
   }
 
-  /** Switches to another list, keeping the pieces common to both. @throws {AgentError} `limit`, and changes nothing, if it cannot fit. */
+  /** Switches to another list. If it has the same size, the pieces common to both are kept. @throws {AgentError} `limit`, and changes nothing, if it cannot fit. */
   useList(list: PieceList): void {
     this.#blobs.keepPartial(this, list.sizeBytes)
     const before = this.#list
