@@ -17,6 +17,7 @@ const SCHEMA = [
      network TEXT NOT NULL, name TEXT NOT NULL, digest TEXT NOT NULL, version INTEGER NOT NULL,
      PRIMARY KEY (network, name, digest)
    ) STRICT, WITHOUT ROWID`,
+  'CREATE INDEX earlier_blobs_digest ON earlier_blobs (network, digest)',
 ]
 
 export function versionOf(body: ArtifactBody): number {
@@ -75,6 +76,7 @@ export class EarlierBlobs {
       expire: db.prepare(
         'DELETE FROM earlier_blobs WHERE network = ? AND name = ? AND version NOT BETWEEN ? AND ? RETURNING digest',
       ),
+      isListed: db.prepare('SELECT 1 FROM earlier_blobs WHERE network = ? AND digest = ?'),
       forget: db.prepare('DELETE FROM earlier_blobs WHERE network = ?'),
     }
   }
@@ -87,14 +89,18 @@ export class EarlierBlobs {
     const index = this.#index
     const reason = `${PUBLICATION_PIN}${publicationKey(network, name)}`
     transaction(this.#db, () => {
-      for (const digest of version > 1 ? new Set(index.pinned(reason)).difference(new Set(current)) : []) {
-        if (index.get(digest) === undefined) continue
-        this.#sql.put.run(network, name, digest, version - 1)
-        index.addEarlier(digest, network)
-        index.unpin(digest, reason)
+      const staying = new Set(current)
+      const replaced = new Set(index.pinned(reason)).difference(staying)
+      for (const digest of version > 1 ? replaced : [])
+        if (index.get(digest) !== undefined) this.#sql.put.run(network, name, digest, version - 1)
+      const expired = this.#sql.expire.all(network, name, version - EARLIER_MAX, version - 1)
+      for (const digest of replaced.union(new Set(expired.map((row) => row.digest as Digest))).difference(staying)) {
+        // An earlier version of another name may have the same bytes.
+        if (index.get(digest) !== undefined && this.#sql.isListed.get(network, digest) !== undefined) {
+          index.addEarlier(digest, network)
+          index.unpin(digest, reason)
+        } else index.pin(digest, reason)
       }
-      for (const { digest } of this.#sql.expire.all(network, name, version - EARLIER_MAX, version - 1))
-        index.pin(digest as Digest, reason)
     })
   }
 

@@ -18,7 +18,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'content-totals': 1,
   dashboard: 1,
   'default-places': 1,
-  'earlier-blobs': 1,
+  'earlier-blobs': 2,
   failover: 1,
   folders: 1,
   'former-labels': 1,

@@ -126,6 +126,17 @@ describe('a folder', () => {
     expect((await nas.status()).content.blobs).toBe(0)
   })
 
+  it('keeps its earlier versions when another name with the same bytes is unpublished', async () => {
+    await publish(write(lab.path('thesis'), { text: 'draft' }))
+    await publish(write(lab.path('thesis'), { text: 'the final text' }))
+    await publish(write(lab.path('copy'), { text: 'draft' }))
+    await nas.client.post('unpublish', { ref: 'copy' })
+    await says(laptop, 'get', 'thesis@1', '--to', to)
+    expect(textOf('thesis/text')).toBe('draft')
+    await nas.client.post('unpublish', { ref: 'thesis' })
+    expect((await nas.status()).content.blobs).toBe(0)
+  })
+
   it('larger than both quotas is served in place and followed, through crashes', async () => {
     const folder = write(lab.path('media'), { movie: randomBytes(12 * MIB), note: 'one' })
     for (const path of [folder, join(folder, 'movie')])
