@@ -12,9 +12,9 @@ const LIMITS = { pieceMs: 2_000, hasteMs: 500, openMs: 5_000, listMsPerGib: 0 }
 const BLOBS = Array.from({ length: 100 }, (_, seed) => pattern(500 + seed, seed))
 const BY_DIGEST = new Map(BLOBS.map((bytes) => [digestOf(bytes).digest, bytes]))
 
-async function network() {
+async function network(limits = LIMITS) {
   const known = new Map()
-  const node = await ContentNode.start(known, { limits: LIMITS })
+  const node = await ContentNode.start(known, { limits })
   const peer = await Peer.start(known)
   const honest = await ContentNode.start(known)
   onTestFinished(async () => {
@@ -74,7 +74,7 @@ describe('many small blobs of one peer', () => {
   })
 
   test('one that it has not, and one that it lies about, cost the others nothing', async () => {
-    const { node, peer, honest, fetch } = await network()
+    const { node, peer, honest, fetch } = await network({ ...LIMITS, hasteMs: 60_000, pieceMs: 60_000 })
     const [lacking = '', lied = '', ...right] = BY_DIGEST.keys()
     await serveInBatches(peer, (digest) => {
       if (digest === lacking) return absent

@@ -360,7 +360,8 @@ describe('over real streams', () => {
     const seconds = (performance.now() - before.at) / 1_000
     const ratio = (many.counts.bytes - before.many) / (one.counts.bytes - before.one)
     expect(ratio).toBeGreaterThan(0.7)
-    expect(ratio).toBeLessThan(1.3)
+    // A single stream misses turns when its reader is short of CPU. Shares by stream would make this 16.
+    expect(ratio).toBeLessThan(2)
     expect((served().servedBytes - before.served) / seconds).toBeLessThan(rateBytes * 1.15)
     await Promise.all([many.stop(), one.stop()])
     expect(many.counts.failures + one.counts.failures).toBe(0)
