@@ -22,6 +22,7 @@ export type Fetching = {
   digest: Digest
   network: string
   repository?: string
+  isPrivate?: boolean | undefined
   isUnrequested?: boolean
   isSizeKnown?: boolean
   /** Ends the fetch, because its room is needed. */

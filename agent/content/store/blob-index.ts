@@ -63,7 +63,7 @@ const SORTED_MAX = 1_000
 const PINS_AT_ONCE = 256
 
 export type BlobRow = { digest: Digest; sizeBytes: number; usedMs: number }
-/** A half-fetched blob, and the network and image repository that it is fetched for. */
+/** A half-fetched blob, and the network and image repository that it is fetched for. A suffix on the repository marks private content. */
 type PartialRow = { digest: Digest; sizeBytes: number; network: string; repository?: string }
 /** `partialOf` is the network of a half-fetched blob; undefined when it is whole. */
 export type Evictable = BlobRow & { partialOf: string | undefined }

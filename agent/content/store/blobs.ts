@@ -118,12 +118,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
     const { blobs, bytes } = index.totals()
     this.#blobs = blobs
     this.#bytes = bytes
-    for (const one of index.partials()) {
-      const { size, blocks } = statSync(this.partialPathOf(one))
-      const heldBytes = Math.min(size, blocks * STAT_BLOCK_BYTES)
-      this.#partials.set(one.digest, { heldBytes, bytesMax: size })
-      this.#partialBytes += heldBytes
-    }
+    for (const one of index.partials()) this.#measurePartial(one)
   }
 
   /** Resolves when recent blobs are synced. */
@@ -295,13 +290,12 @@ export class Blobs implements BlobStore, AsyncDisposable {
   ): Promise<void> {
     // Until the row is written, evicting an earlier copy would delete this file.
     using _held = { [Symbol.dispose]: this.hold(digest) }
-    // A pinned blob may be irreplaceable.
-    const isLate = canWait && why.pin === undefined && this.index.pins(digest).length === 0
     const place = this.pathOf(digest)
-    const isIntact = () => this.has(digest) && statSync(place, { throwIfNoEntry: false })?.size === sizeBytes
-    // A download of a pinned blob only proves that the network has it. No flaw in that download may reach the stored copy.
-    const isSpare =
-      why.network !== undefined && why.pin === undefined && this.index.pins(digest).length > 0 && isIntact()
+    const isIntact = this.has(digest) && statSync(place, { throwIfNoEntry: false })?.size === sizeBytes
+    // A download of a stored blob only proves that the network has it. No flaw in that download may reach the stored copy.
+    const isSpare = isIntact && why.network !== undefined && why.pin === undefined
+    // A blob that is pinned or was here before may be irreplaceable.
+    const isLate = canWait && !isIntact && why.pin === undefined && this.index.pins(digest).length === 0
     if (!isLate) await syncPath(isSpare ? place : path)
     mkdirSync(dirname(place), { recursive: true, mode: 0o700 })
     await (isSpare ? rm(path) : rename(path, place))
@@ -336,13 +330,14 @@ export class Blobs implements BlobStore, AsyncDisposable {
    * Records a partial blob whose size would fit, until it is adopted, dropped or evicted. Pieces fetched for another network are
    * discarded: a peer can advertise a list without having the pieces, so a blob mixed from two networks could be served
    * in neither. The file name includes the network too, because after a power cut the row may be older than the file.
-   * Pieces fetched for another image repository are discarded too, since different grants cover them. A closed network's go for the open
+   * Pieces fetched for another image repository, or as private content, are discarded too, since different grants cover them. A closed network's go for the open
    * one only if a user with rights wants a blob of the same size there.
    *
    * @throws {AgentError} as checkRoom
    */
   keepPartial(fetching: Fetching, sizeBytes: number): void {
-    const { digest, network, repository = '' } = fetching
+    const { digest, network } = fetching
+    const repository = `${fetching.repository ?? ''}${fetching.isPrivate ? ' (private)' : ''}`
     this.checkRoom(sizeBytes, fetching)
     const before = this.index.partial(digest)
     const isSaved = before?.network !== OPEN_NETWORK_ID && (this.#partials.get(digest)?.heldBytes ?? 0) > 0
@@ -373,6 +368,9 @@ export class Blobs implements BlobStore, AsyncDisposable {
   endPartial(digest: Digest): void {
     this.#fetching.delete(digest)
     this.#promised.delete(digest)
+    // A bulk connection that is closed midway has written pieces that it never reports.
+    const partial = this.index.partial(digest)
+    if (partial) this.#measurePartial(partial)
   }
 
   dropPartial({ digest, network }: Fetching): void {
@@ -512,6 +510,15 @@ export class Blobs implements BlobStore, AsyncDisposable {
   /** Evicting a partial blob frees what it holds, not its stated size. */
   #asHeld(one: Evictable): Evictable {
     return one.partialOf === undefined ? one : { ...one, sizeBytes: this.#partials.get(one.digest)?.heldBytes ?? 0 }
+  }
+
+  #measurePartial(partial: Fetching): void {
+    const { size = 0, blocks = 0 } = statSync(this.partialPathOf(partial), { throwIfNoEntry: false }) ?? {}
+    // A file system may compress, or count blocks late.
+    const { heldBytes: countedBytes = 0 } = this.#partials.get(partial.digest) ?? {}
+    const heldBytes = Math.min(size, Math.max(countedBytes, blocks * STAT_BLOCK_BYTES))
+    this.#partials.set(partial.digest, { heldBytes, bytesMax: size })
+    this.#partialBytes += heldBytes - countedBytes
   }
 
   #removePartial(partial: Fetching): void {

@@ -10,7 +10,6 @@
  * current list, and writes under one list must end before those under the next begin (fetch/filling.ts).
  */
 
-import { hash } from 'node:crypto'
 import { constants, fstatSync, ftruncateSync } from 'node:fs'
 import { type FileHandle, open } from 'node:fs/promises'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
@@ -30,12 +29,12 @@ const SAVE_BYTES = 64 * 1024 * 1024
 /** The most disk space cleared for pieces that are still being written. Never more than has arrived. */
 const DISK_AHEAD_BYTES_MAX = 16 * 1024 * 1024
 const ZEROS = Buffer.alloc(PIECE_BYTES)
-const ZEROS_HASH = hash('sha256', ZEROS, 'buffer')
 
 export class PartialBlob implements PartSource {
   readonly digest: Digest
   readonly network: string
   readonly repository: string
+  readonly isPrivate: boolean
   readonly isUnrequested: boolean
   readonly isSizeKnown: boolean
   /** The signed form of the current list, relayed with it. */
@@ -82,10 +81,11 @@ export class PartialBlob implements PartSource {
   }
 
   private constructor(blobs: Blobs, fetching: Fetching, list: PieceList, file: FileHandle) {
-    const { digest, network, repository = '', isUnrequested = false, isSizeKnown = false } = fetching
+    const { digest, network, repository = '', isPrivate = false, isUnrequested = false, isSizeKnown = false } = fetching
     this.digest = digest
     this.network = network
     this.repository = repository
+    this.isPrivate = isPrivate
     this.isUnrequested = isUnrequested
     this.isSizeKnown = isSizeKnown
     this.#blobs = blobs
@@ -294,19 +294,17 @@ export class PartialBlob implements PartSource {
       signal.throwIfAborted()
       const length = pieceBytes(this.#list.sizeBytes, index)
       const isThere = index * PIECE_BYTES + length <= size
-      if (isThere && ((isOurs && offers(saved.pieces, index)) || (await this.#isSound(index))))
+      if (isThere && ((isOurs && offers(saved.pieces, index)) || (await this.#isSound(index, { mayBeHole: true }))))
         this.#mark(index, length)
     }
     this.#whole.catchUp()
   }
 
-  /** Whether a stored piece matches the list. Holes read as zeros, which need no hashing. */
-  async #isSound(index: number): Promise<boolean> {
+  /** Whether a stored piece matches the list. A hole must not count as zeros, or one piece would buy the room of a whole blob. */
+  async #isSound(index: number, { mayBeHole = false } = {}): Promise<boolean> {
     const length = pieceBytes(this.#list.sizeBytes, index)
     const bytes = await this.read(index * PIECE_BYTES, length).catch(() => undefined)
-    if (bytes === undefined) return false
-    if (length === PIECE_BYTES && ZEROS.equals(bytes))
-      return Buffer.compare(ZEROS_HASH, pieceHash(this.#list.hashes, index)) === 0
+    if (bytes === undefined || (mayBeHole && ZEROS.equals(bytes))) return false
     return isPiece(bytes, this.#list.hashes, index)
   }
 

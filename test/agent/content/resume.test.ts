@@ -89,14 +89,50 @@ test.each([false, true])(
   },
 )
 
-test.each([false, true])('a late write beyond the end spoils no blob (pinned before: %s)', async (isPinned) => {
+test('pieces that a closed bulk connection wrote but never reported count against the quota', async () => {
   using store = new Store()
-  if (isPinned) await store.publish(BLOB)
+  const before = store.blobs.excessBytes
+  const partial = await PartialBlob.open(store.blobs, FETCHING, LIST, never)
+  await partial.write(0, piece(BLOB, 0))
+  writeSync(partial.fd, BLOB, 0, 5 * PIECE_BYTES, 0)
+  await partial.leave()
+  expect(store.blobs.excessBytes - before).toBe(5 * PIECE_BYTES)
+})
+
+test('holes do not pass for pieces of zeros, which would take room that no peer has paid for', async () => {
+  using store = new Store()
+  const zeros = new Uint8Array(8 * PIECE_BYTES)
+  const { digest, hashes } = digestOf(zeros)
+  const open = () => PartialBlob.open(store.blobs, { ...FETCHING, digest }, listOf(zeros.byteLength, hashes), never)
+  const first = await open()
+  await first.write(7, piece(zeros, 7))
+  await first.leave()
+  const second = await open()
+  expect(second.missing).toBe(7)
+  await second.leave()
+})
+
+test.each([true, false])('private pieces are resumed only by a private download (private: %s)', async (isPrivate) => {
+  using store = new Store()
+  const fetching = { digest: DIGEST, network: 'ab'.repeat(32) }
+  const first = await PartialBlob.open(store.blobs, { ...fetching, isPrivate: true }, LIST, never)
+  first.useList(LIST)
+  await first.write(0, piece(BLOB, 0))
+  await first.leave()
+  const second = await PartialBlob.open(store.blobs, { ...fetching, isPrivate }, LIST, never)
+  expect(second.has(0)).toBe(isPrivate)
+  await second.leave()
+})
+
+test.each(['absent', 'pinned', 'unpinned'])('a late write spoils no blob that was %s before', async (before) => {
+  using store = new Store()
+  if (before === 'pinned') await store.publish(BLOB)
+  if (before === 'unpinned') await store.blobs.write(DIGEST, [BLOB], never)
   const partial = await PartialBlob.open(store.blobs, FETCHING, LIST, never)
   for (let index = 0; index < COUNT; index++) await partial.write(index, piece(BLOB, index))
   writeSync(partial.fd, 'late', 2 * BLOB.byteLength)
   expect(await partial.finish(never)).toBe('whole')
-  if (isPinned) writeSync(partial.fd, 'later', 0)
+  if (before !== 'absent') writeSync(partial.fd, 'later', 0)
   await partial.leave()
   expect(readFileSync(store.blobs.pathOf(DIGEST)).equals(BLOB)).toBe(true)
 })
