@@ -417,8 +417,8 @@ export class FetchJob {
     return this.network === OPEN_NETWORK_ID && !this.#isTrusted(peerId)
   }
 
-  #noteSilence(peerId: string): void {
-    this.#init.laggards.noteSilence(peerId, this.network, this.#isLarge)
+  #noteSilence(peerId: string, staysFurtherSource = false): void {
+    this.#init.laggards.noteSilence(peerId, this.network, this.#isLarge && !staysFurtherSource)
   }
 
   /** Small, of unknown size, and without a reader, so a change of list loses little and fails nobody. */
@@ -671,10 +671,10 @@ export class FetchJob {
     const isNo = (code === 'absent' || code === 'refused') && this.#isLarge
     if (code === 'busy' && !Number.isFinite(this.#busyMs)) this.#busyMs = performance.now()
     const isOpen = this.network === OPEN_NETWORK_ID
-    const isGone = isOpen && code === 'closed' && isUnreachable
+    const isGone = code === 'closed' && isUnreachable
     // A stranger can be slow to say no, for each of a folder's files.
     const isUseless = isOpen && !this.#isLarge && code !== 'busy' && !this.#isTrusted(peerId)
-    if (code === 'timeout' || isGone || isUseless) this.#noteSilence(peerId)
+    if (code === 'timeout' || isGone || isUseless) this.#noteSilence(peerId, isGone && !isOpen)
     if (gaveBytes > 0) this.#candidates.failedOnTheWay(peerId)
     else if (code === 'timeout') this.#candidates.keptSilent(source)
     else if ((isUnreachable && hasGiven) || isNo || code === 'busy') this.#candidates.rests(peerId, pauses)

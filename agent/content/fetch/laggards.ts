@@ -2,7 +2,7 @@
 import { setLatest } from '../../../protocols/latest.ts'
 import { Sides } from '../sides.ts'
 
-/** A peer that timed out, or was unreachable or of no use in the open network, is asked last for this long, unless it responds in the meantime. */
+/** A peer that timed out, was unreachable, or was of no use in the open network, is asked last for this long, unless it responds in the meantime. */
 const SILENT_MS = 60_000
 /** A stranger that was slow or lied goes after the others for this long, whatever it does meanwhile. */
 const SLOW_MS = 10 * 60_000

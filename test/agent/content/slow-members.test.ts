@@ -48,6 +48,24 @@ test.each([
   },
 )
 
+test('a member that is off is not dialled again for each blob', async () => {
+  const known = new Map()
+  await using node = await ContentNode.start(known)
+  await using holder = await Peer.start(known)
+  const off = await Peer.start(known)
+  await off[Symbol.asyncDispose]()
+  const opening = vi.spyOn(node.peer.streams, 'openStream')
+  const served = liar(pattern(1))
+  await serve(holder, served)
+  for (const seed of [1, 2, 3]) {
+    const bytes = pattern(1_000, seed)
+    Object.assign(served, liar(bytes))
+    const sources = [off.peerId, holder.peerId]
+    await node.fetcher.fetch(digestOf(bytes).digest, { network: HOME, sources, sizeBytes: 1_000, signal: never })
+  }
+  expect(opening.mock.calls.filter(([peerId]) => peerId === off.peerId)).toHaveLength(1)
+})
+
 const MANIFEST = pattern(3 * PIECE_BYTES)
 
 test.each([
