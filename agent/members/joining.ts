@@ -219,7 +219,10 @@ export class Joining implements AsyncDisposable {
 function reasonIn(refused: AgentError): AgentError {
   const { cause } = refused
   if (cause instanceof AgentError) return cause
-  return cause instanceof WireError ? new AgentError('not-allowed', cause.message, { cause }) : refused
+  if (!(cause instanceof WireError)) return refused
+  const next =
+    'A new token comes from `agent invite` on the inviting machine. If this machine was revoked, see `agent status`.'
+  return new AgentError('not-allowed', cause.message, { cause, next })
 }
 
 function restFor(ms: number, signal: AbortSignal): Promise<unknown> {

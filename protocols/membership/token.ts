@@ -94,7 +94,8 @@ function payloadOf(letters: string): Uint8Array {
   try {
     bytes = base32.baseDecode(letters)
   } catch (cause) {
-    throw new WireError('malformed', 'the token contains an invalid character', { cause })
+    const fault = /^[a-z2-7]*$/.test(letters) ? 'is incomplete' : 'contains an invalid character'
+    throw new WireError('malformed', `the token ${fault}`, { cause })
   }
   const payload = bytes.subarray(0, -CHECKSUM_BYTES)
   const isWhole = bytes.byteLength > CHECKSUM_BYTES && base32.baseEncode(bytes) === letters

@@ -97,7 +97,7 @@ function addImport(line: CommandLine, parent: Command): void {
       const { id } = await networkNamed(client, named)
       const network = await client.post<NetworkDetail>(`${networkPath(id)}/root/import`, exported)
       if (isJson) terminal.json(network)
-      else terminal.print(`The root key of ${printable(network.name)} is on this machine again.`)
+      else terminal.print(`The root key of ${printable(network.name)} is now on this machine.`)
     },
   )
 }
