@@ -193,6 +193,19 @@ describe('a deleted manifest', () => {
     }
   })
 
+  it('leaves the earlier version of a file that it had as a layer', async () => {
+    for (const text of ['draft', 'final']) await says(first, 'publish', lab.file('thesis', text))
+    const draft = contentOf(Buffer.from('draft'), 'application/octet-stream')
+    await upload(`${b}/eraser`, draft)
+    const { digest } = await pushImage(`${b}/eraser`, '1', { layers: [draft.descriptor] })
+    await answers(`${a}/eraser/manifests/1`, 200)
+    expect(await ask('GET', `${a}/eraser/blobs/${draft.digest}`)).toBe(200)
+    expect(await ask('DELETE', `${b}/eraser/manifests/${digest}`)).toBe(202)
+    await answers(`${a}/eraser/manifests/${digest}`, 404)
+    await says(first, 'gc')
+    await says(first, 'get', 'thesis@1', '--to', lab.path('restored'))
+  })
+
   it('is no longer listed as a referrer, whichever node deleted it', async () => {
     const image = await pushImage(`${a}/attached`, '1')
     for (const deleting of [a, b]) {
