@@ -234,7 +234,7 @@ export class GivenNames {
     const rows = this.#db
       .prepare('SELECT key FROM given_names WHERE network = ? AND name = ? ORDER BY rowid')
       .all(network, name)
-    return rows.map(({ key }) => fromHex(key as string))
+    return rows.map(({ key }) => Uint8Array.from(fromHex(key as string)))
   }
 
   /** The keys, in hexadecimal, that have had the name only by certificates that ended with their delegates. */

@@ -345,7 +345,8 @@ export class Issuer {
     const yields = (holder: Named) =>
       holder.name === pattern &&
       !(incumbent && sameBytes(holder.key, incumbent)) &&
-      this.#held(membership, holder.key).some(({ chain }) => this.naming.isDoubtful(membership, holder, chain))
+      (this.naming.isMerelyKept(membership, holder) ||
+        this.#held(membership, holder.key).some(({ chain }) => this.naming.isDoubtful(membership, holder, chain)))
     return present?.name ?? this.naming.pick(membership, key, wished, pattern, { promised, yields })
   }
 

@@ -201,6 +201,12 @@ export class Naming {
     return revocations.renewedBy(chain).some(({ issuer }) => !sameBytes(issuer, self.key))
   }
 
+  /** Whether the key has the name only because the root key, which is here, kept it. Its renewals no longer show that. */
+  isMerelyKept(membership: Membership, named: Named): boolean {
+    const { rootKey, revocations } = membership
+    return rootKey !== 'absent' && !this.isNamedHere(membership, named) && revocations.isKeptByRoot(named.key)
+  }
+
   #isTaken(membership: Membership, key: Uint8Array, name: string, yields?: (holder: Named) => boolean): boolean {
     const { id, self } = membership
     if (self.name === name && !sameBytes(self.key, key)) return true
@@ -225,12 +231,17 @@ export class Naming {
   ): boolean {
     const { id, self, revocations } = membership
     const source = held.find((one) => one.name === name)
-    const isCopied = source && revocations.renewedBy(source.chain).some(({ issuer }) => !sameBytes(issuer, self.key))
+    // Revoked delegates count too: keeping a member must not give a name twice.
+    const isCopied = source && delegatesOf(source.chain).some(({ issuer }) => !sameBytes(issuer, self.key))
     if (!isCopied || sameBytes(key, self.key)) return false
     const owner = name === self.name ? self.key : this.#deps.names.assigneeOf(id, name)
     if (owner === undefined || sameBytes(owner, key) || revocations.isRevoked(owner)) return false
     return owner === self.key || isCertified(owner)
   }
+}
+
+function delegatesOf({ statement, delegation }: Chain): { issuer: Uint8Array }[] {
+  return [...(statement.renews ?? []), ...(delegation ? [statement] : [])]
 }
 
 /** The services that grants spell out. A member with such a name would get their clients, even if they do not run yet. */

@@ -84,7 +84,10 @@ export class Renames {
   #takeFromOthers(membership: Membership, { statement: { subject, name } }: Chain): void {
     const { names } = membership.revocations
     const renamed = names.list().flatMap(({ key, chain }) => (chain?.statement.name === name ? [key] : []))
-    for (const key of [...renamed, ...this.#deps.names.trustedBearersOf(membership.id, name)])
+    const kept = this.#deps.names
+      .bearersOf(membership.id, name)
+      .filter((key) => membership.revocations.isKeptByRoot(key))
+    for (const key of [...renamed, ...kept, ...this.#deps.names.trustedBearersOf(membership.id, name)])
       if (!sameBytes(key, subject) && !isOutForGood(membership, key) && !names.of(key)?.ended.has(name))
         this.#sign(membership, { key, names: [name] })
   }

@@ -25,7 +25,22 @@ type Revoked = { key: Uint8Array; called: string; certified: readonly Known[] }
 
 /** Those of `certified` that the request asks to keep, and that may be kept. @throws {AgentError} `not-found`, `usage` */
 export function keptMembers(views: Views, membership: Membership, revoked: Revoked, request: RevokeRequest): Known[] {
-  return askedFor(views, membership, revoked, request).filter((one) => !views.overstatesName(membership, one))
+  return askedFor(views, membership, revoked, request).filter(
+    (one) => !views.overstatesName(membership, one) && !hasMaskedName(membership, one),
+  )
+}
+
+/** Whether its name is void only while another member has it by a rename. The name would return later, with grants that no preview has shown. */
+function hasMaskedName(
+  { revocations: { names } }: Membership,
+  {
+    key,
+    chain: {
+      statement: { name },
+    },
+  }: Known,
+): boolean {
+  return names.isFormer({ key, name }) && !names.isTakenFrom({ key, name })
 }
 
 /** What the kept certificates still bring in `after`, which has the revocation, under any policy that can come into force. */
@@ -97,6 +112,14 @@ function listedIn(
   const byKey = new Map(certified.map((one) => [hexOf(one.key), one]))
   const select = (reference: string) => {
     const member = byKey.get(hexOf(views.member(membership, reference).key))
+    if (member !== undefined && hasMaskedName(membership, member))
+      throw new AgentError(
+        'usage',
+        `${issuer} gave ${peerIdOf(member.key)} the name ${member.chain.statement.name}, which belongs to another machine`,
+        {
+          next: `To keep it, first rename it on the machine with the root key: \`agent member rename ${peerIdOf(member.key)} NAME --network ${membership.name}\`.`,
+        },
+      )
     if (member !== undefined) return member
     throw new AgentError('not-found', `${issuer} did not admit anyone called "${reference.slice(0, 80)}"`)
   }

@@ -87,10 +87,15 @@ export class NameChanges {
     return chain && !this.#isRevoked(chain) ? chain.statement.subject : undefined
   }
 
-  /** Whether the root key has taken the name from the key, or given it to another. A rename takes all other names, since the member can hide a certificate. */
+  /** Whether the root key has taken the name from the key, or given it to another. */
   isFormer({ key, name }: Pick<Member, 'key' | 'name'>): boolean {
-    const [history, bearer] = [this.of(key), this.bearerOf(name)]
-    if (bearer !== undefined) return !sameBytes(bearer, key)
+    const bearer = this.bearerOf(name)
+    return bearer === undefined ? this.isTakenFrom({ key, name }) : !sameBytes(bearer, key)
+  }
+
+  /** Whether a statement about this key has ended the name. A rename takes all other names, since the member can hide a certificate. */
+  isTakenFrom({ key, name }: Pick<Member, 'key' | 'name'>): boolean {
+    const history = this.of(key)
     return history !== undefined && (history.ended.has(name) || (history.chain?.statement.name ?? name) !== name)
   }
 

@@ -270,6 +270,13 @@ export class Revocations {
     return this.#ofSigned.get(delegate)?.some(keepsNone) ?? false
   }
 
+  /** Whether the root kept this member when it revoked a delegate. A revocation that keeps hundreds has no room to say so. */
+  isKeptByRoot(key: Uint8Array): boolean {
+    const mark = hexOf(keptMark(key))
+    const keeps = ({ delegatedBefore, kept }: Ending) => delegatedBefore === undefined && kept.has(mark)
+    return this.#ofSigned.values().some((endings) => endings.some(keeps))
+  }
+
   /** The revocations that bar the key. */
   asMember(key: Uint8Array): readonly Revocation[] {
     return this.#inForce(key).asMember

@@ -131,3 +131,19 @@ it('signs the renames of an earlier version once, except those that it had undon
   net.rightsChanged()
   expect(net.revocations.list().map(({ statement }) => statement.names)).toEqual([['db']])
 })
+
+it.each([true, false])('takes an invited name from a kept member that hid (it renews first: %s)', (renewsFirst) => {
+  const { root, clock, gate, gateNet } = makeNetwork()
+  const { issuer, net } = root
+  const hidden = { key: makeHome().key.publicKey, name: 'db' }
+  const chain = gate.issuer.issue(gateNet, { subject: hidden.key, name: 'db', labels: {} })
+  issuer.names.note(net.id, [{ ...hidden, chain }])
+  issuer.revoke(net, { key: gate.key.publicKey, scope: 'member', keeps: [chain] })
+  if (renewsFirst) expect(issuer.renew(net, hidden.key, chain)).not.toHaveProperty('fault')
+  const { self } = letIn(root, makeHome({ clock }), { name: 'db' })
+  expect(self.name).toBe('db')
+  issuer.revoke(net, { key: self.key, scope: 'member' })
+  expect(net.nameNow(hidden)).toBeUndefined()
+  clock.at += DAY
+  expect(issuer.renew(net, hidden.key, chain)).toMatchObject({ fault: 'name-taken' })
+})

@@ -177,6 +177,17 @@ describe('the name in an invitation', () => {
     },
   )
 
+  it('is not kept for a namesake while a rename masks it', async () => {
+    const { requests, admit, invite } = makeNetwork()
+    invite('nas').redeem()
+    await requests.members.rename('nas', { name: 'nas' })
+    const { peerId } = admit('nas')
+    const keep = () => requests.revocations.revoke('gate', { keep: [peerId] })
+    await expect(keep()).rejects.toThrow('belongs to another machine')
+    await requests.members.rename(peerId, { name: 'spare' })
+    expect(await keep()).toMatchObject({ kept: ['spare'] })
+  })
+
   it('stays contested for a week after the invitation expires, and a second invitation still gets it', () => {
     const { clock, admit, invite, meant } = makeNetwork()
     invite('nas')
