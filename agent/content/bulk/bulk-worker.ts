@@ -65,6 +65,8 @@ export type FromBulkWorker =
 const READ_BYTES = 64 * 1024
 /** Large enough for the bitmap of the largest blob. */
 const ANSWER_BYTES_MAX = 1024 * 1024
+/** The response before a run is a length or a refusal. The main thread decodes it without a turn. */
+const RUN_ANSWER_BYTES_MAX = 1024
 /** A varint of a length below 2^28. */
 const PREFIX_BYTES_MAX = 4
 /** Far longer than writing a piece takes, so the thread that held the lock must be gone. */
@@ -368,7 +370,8 @@ class Connection {
     const prefix = this.#prefix
     prefix.value |= (byte & 0x7f) << (7 * prefix.bytes++)
     if (byte < 0x80) {
-      if (prefix.value > ANSWER_BYTES_MAX || prefix.value === 0) throw new Error('invalid response length')
+      const bytesMax = this.#asked[0] === undefined ? ANSWER_BYTES_MAX : RUN_ANSWER_BYTES_MAX
+      if (prefix.value > bytesMax || prefix.value === 0) throw new Error('invalid response length')
       this.#payload = { bytes: new Uint8Array(prefix.value), filled: 0 }
       this.#prefix = { value: 0, bytes: 0 }
     } else if (prefix.bytes === PREFIX_BYTES_MAX) throw new Error('a frame length over four bytes')

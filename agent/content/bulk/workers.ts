@@ -137,7 +137,8 @@ export class BulkConnection {
   get(user: BulkUser, request: Uint8Array, { run, list, fd }: BulkGet): void {
     const { from, count } = run
     const { sizeBytes, hashes } = list
-    const place = { fd, hashes: hashes.slice(from * HASH_BYTES, (from + count) * HASH_BYTES) }
+    // A copy: posting a view, which is what a Buffer's slice is, would clone the whole list.
+    const place = { fd, hashes: new Uint8Array(hashes.subarray(from * HASH_BYTES, (from + count) * HASH_BYTES)) }
     this.#get(request, { ...run, next: from, sizeBytes, user }, place)
   }
 
