@@ -46,6 +46,8 @@ export type CandidatesInit = {
   /** When a stranger was last slow, if that was recently. */
   slowMs: (peerId: string) => number | undefined
   isTrusted: (peerId: string) => boolean
+  /** Whether nothing has arrived for a while. Backoffs then wait, or two peers with nothing could take turns for ever. */
+  isStalled: () => boolean
   /** A candidate may have become available. */
   onChange: () => void
   signal: AbortSignal
@@ -65,6 +67,7 @@ export class Candidates implements Disposable {
   readonly #named = new Set<string>()
   readonly #again = new Map<string, number>()
   readonly #backoffs = new Map<string, Backoff>()
+  readonly #away = new Set<string>()
   readonly #dissenters = new Set<string>()
   /** How often each dissenter was given a turn. */
   readonly #turns = new Map<string, number>()
@@ -106,6 +109,11 @@ export class Candidates implements Disposable {
   /** The peer delivered data before failing, so it is worth a retry. */
   failedOnTheWay(peerId: string): void {
     this.#again.set(peerId, performance.now() + AGAIN_MS)
+  }
+
+  /** A trusted peer could not be reached. It is not worth waiting for, but `relief` tries it again. */
+  wentAway(peerId: string): void {
+    this.#away.add(peerId)
   }
 
   /** The peer was stopped through no fault of its own. */
@@ -183,11 +191,17 @@ export class Candidates implements Disposable {
   /** Peers to ask besides strangers that are too slow, however many of those run: the trusted ones that wait, a dissenter and an unresponsive one. */
   relief(): (Source & { pauses: number })[] {
     const { isTrusted, isShunned } = this.#init
-    const waiting = new Set([...this.#found, ...this.#again.keys(), ...this.#backoffs.keys(), ...this.#silent])
+    const waiting = new Set([
+      ...this.#found,
+      ...this.#again.keys(),
+      ...this.#backoffs.keys(),
+      ...this.#away,
+      ...this.#silent,
+    ])
     const trusted = [...waiting].filter(isTrusted).map((peerId) => {
       const pauses = this.#backoffs.get(peerId)?.pauses ?? 0
       for (const queue of [this.#found, this.#silent]) remove(queue, peerId)
-      for (const retries of [this.#again, this.#backoffs]) retries.delete(peerId)
+      for (const retries of [this.#again, this.#backoffs, this.#away]) retries.delete(peerId)
       return { ...this.#patient, peerId, pauses }
     })
     const [dissenter, silent] = [this.#nextDissenter(), this.#silent.shift()]
@@ -274,12 +288,13 @@ export class Candidates implements Disposable {
       this.#again.delete(peerId)
       return { peerId, pauses: 0 }
     }
-    for (const [peerId, { dueMs, pauses }] of this.#backoffs) {
+    const backoffs = this.#init.isStalled() ? [] : [...this.#backoffs]
+    for (const [peerId, { dueMs, pauses }] of backoffs) {
       if (dueMs > now) continue
       this.#backoffs.delete(peerId)
       return { peerId, pauses: pauses + 1 }
     }
-    const next = Math.min(...this.#again.values(), ...[...this.#backoffs.values()].map(({ dueMs }) => dueMs))
+    const next = Math.min(...this.#again.values(), ...backoffs.map(([, { dueMs }]) => dueMs))
     if (Number.isFinite(next)) this.#wake(next - now)
     return undefined
   }

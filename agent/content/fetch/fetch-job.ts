@@ -14,25 +14,22 @@ import { fromHex } from '../../../protocols/hex.ts'
 import { BLOB_BYTES_MAX } from '../../../protocols/pieces/tree.ts'
 import { untilAborted, withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
-import type { Log } from '../../log.ts'
-import type { SlotsByPeer } from '../../slots.ts'
 import { BULK_BYTES_MIN } from '../bulk/runs.ts'
 import type { FetchOptions } from '../content.ts'
 import type { BlobDownload } from '../downloads.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import type { Fetching } from '../store/blob-directory.ts'
-import type { Blobs } from '../store/blobs.ts'
 import type { PartialBlob } from '../store/partial-blob.ts'
 import { Candidates, type Source } from './candidates.ts'
 import { Deadline } from './deadline.ts'
-import type { Deliveries } from './deliveries.ts'
 import { Feed } from './feed.ts'
 import { Filling } from './filling.ts'
-import type { Laggards } from './laggards.ts'
+import type { FetchJobInit } from './job-init.ts'
+import { isSlow } from './laggards.ts'
 import { cancelled, Outcomes } from './outcomes.ts'
-import type { Done, PieceSession, PieceSessions } from './piece-sessions.ts'
+import type { Done, PieceSession } from './piece-sessions.ts'
 import type { RangeSlots } from './range-slots.ts'
-import { type SignedList, type Stated, stateList } from './statements.ts'
+import { type Stated, stateList } from './statements.ts'
 import type { Supply } from './supply.ts'
 import { Waiters } from './waiters.ts'
 import { WholeBlobs } from './whole-blobs.ts'
@@ -56,52 +53,6 @@ const LONG_LIST_BYTES_MIN = 2 ** 33
 /** Stops a source that will be asked again. */
 const PAUSED = new WireError('closed', 'the download was paused')
 
-/** The timeouts of a fetch. */
-export type JobLimits = {
-  /** To open a stream, dialling included. */
-  openMs: number
-  /** Between two pieces. */
-  pieceMs: number
-  /** Until the first response. A slower source yields to the others, and gets `pieceMs` once none is left. */
-  hasteMs: number
-  /** Extra time for the list per GiB, since the peer may have to read the whole blob. */
-  listMsPerGib: number
-  /** For a source that is busy, or became unreachable after delivering data. */
-  comebackMs?: number
-}
-
-export type FetchJobInit = {
-  digest: Digest
-  terms: Pick<
-    FetchOptions,
-    'network' | 'repository' | 'isPrivate' | 'sizeBytes' | 'sizeBytesMax' | 'moreBytes' | 'hasteMs' | 'isUnrequested'
-  >
-  /** This node's peer id, which identifies it to all other leechers. */
-  self: string
-  /** The fetch began before a recent restart, so its peers may become reachable shortly. */
-  isResumed: boolean
-  blobs: Blobs
-  sessions: PieceSessions
-  deliveries: Deliveries
-  whole: WholeBlobs
-  slots: SlotsByPeer
-  /** Instead of `slots`. One of `longLists` is held while a long piece list is read and judged. */
-  strangers: { byPeer: SlotsByPeer; streams: RangeSlots; longLists: RangeSlots }
-  /** Connects to a stranger if necessary, and resolves with its address range. */
-  reach: (peerId: string, signal: AbortSignal) => Promise<string>
-  limits: JobLimits
-  /** Why the peer is banned for this blob, if it is. */
-  shunned: (peerId: string) => string | undefined
-  /** Whether a suggested peer may be asked in this network. */
-  mayAsk: (peerId: string) => boolean
-  laggards: Laggards
-  onFault: (peerId: string, reason: string) => void
-  /** Called with each signed list that proved false. */
-  onLie: (proof: SignedList) => void
-  onBytes: (bytes: number, isBulk: boolean) => void
-  log: Log
-}
-
 type Offered = Omit<Stated, 'list'>
 /** An active source. */
 type Run = {
@@ -112,6 +63,8 @@ type Run = {
   /** What it is, once its list is in use. */
   role?: 'seeder' | 'leecher'
   gaveBytes: number
+  /** When it got its slots. */
+  askedMs?: number
   /** A stranger's address range, once it is connected. */
   range?: string
   /** Stops it in favour of a better source or another range, or for a pause. */
@@ -153,6 +106,7 @@ export class FetchJob {
   #extraSources = 0
   /** Callers that cannot join, and wait for the job to end. */
   #queued = 0
+  readonly #startedMs = performance.now()
   #gaveMs = Number.NEGATIVE_INFINITY
   /** When a source first said that it was busy. */
   #busyMs = Number.NEGATIVE_INFINITY
@@ -195,6 +149,7 @@ export class FetchJob {
       isSilent: (peerId) => init.laggards.isSilent(peerId, this.network, this.#isShared ? 'large' : 'any'),
       slowMs: (peerId) => (this.#isStranger(peerId) ? init.laggards.slowMs(peerId) : undefined),
       isTrusted: (peerId) => this.#isTrusted(peerId),
+      isStalled: () => !this.#isRecent(Math.max(this.#startedMs, this.#gaveMs, this.#busyMs)),
       onChange: () => this.#notifyChanged(),
       signal: this.#stopping.signal,
     })
@@ -417,8 +372,8 @@ export class FetchJob {
     return this.network === OPEN_NETWORK_ID && !this.#isTrusted(peerId)
   }
 
-  #noteSilence(peerId: string, staysFurtherSource = false): void {
-    this.#init.laggards.noteSilence(peerId, this.network, this.#isLarge && !staysFurtherSource)
+  #noteSilence(peerId: string): void {
+    this.#init.laggards.noteSilence(peerId, this.network, this.#isLarge)
   }
 
   /** Small, of unknown size, and without a reader, so a change of list loses little and fails nobody. */
@@ -438,8 +393,11 @@ export class FetchJob {
 
   /** Whether an unreachable or busy source is still worth waiting for. */
   get #mayComeBack(): boolean {
-    const { comebackMs = COMEBACK_MS_MAX } = this.#init.limits
-    return this.#candidates.hasBackoffs && performance.now() - Math.max(this.#gaveMs, this.#busyMs) < comebackMs
+    return this.#candidates.hasBackoffs && this.#isRecent(Math.max(this.#gaveMs, this.#busyMs))
+  }
+
+  #isRecent(atMs: number): boolean {
+    return performance.now() - atMs < (this.#init.limits.comebackMs ?? COMEBACK_MS_MAX)
   }
 
   get #fetching(): Fetching & { isPrivate: boolean } {
@@ -471,8 +429,9 @@ export class FetchJob {
       run.signal.throwIfAborted()
       const { peerId } = run.source
       const { laggards, limits } = this.#init
+      run.askedMs = performance.now()
       if (this.#isStranger(peerId))
-        held.adopt(performance.now(), (sinceMs) => laggards.judge(peerId, sinceMs, run.gaveBytes, limits.hasteMs))
+        held.adopt(run.askedMs, (sinceMs) => laggards.judge(peerId, sinceMs, run.gaveBytes, limits.hasteMs))
       if (isSmall) await this.#fetchSmall(run)
       else if (!(await this.#fetchOverBulk(run))) await this.#fetchFrom(run)
     } catch (error) {
@@ -656,7 +615,7 @@ export class FetchJob {
     for (const peerId of peerIds) if (this.#init.mayAsk(peerId)) this.heard(peerId)
   }
 
-  #note({ source, isUnreachable, gaveBytes }: Run, error: WireError, pauses: number): void {
+  #note({ source, isUnreachable, gaveBytes, askedMs }: Run, error: WireError, pauses: number): void {
     const { peerId } = source
     const { code, message: reason } = error
     this.#init.log.debug({ digest: this.digest, peerId, code, reason, gaveBytes }, 'blob.source_failed')
@@ -674,10 +633,14 @@ export class FetchJob {
     const isGone = code === 'closed' && isUnreachable
     // A stranger can be slow to say no, for each of a folder's files.
     const isUseless = isOpen && !this.#isLarge && code !== 'busy' && !this.#isTrusted(peerId)
-    if (code === 'timeout' || isGone || isUseless) this.#noteSilence(peerId, isGone && !isOpen)
+    const isSlowNo = gaveBytes === 0 && askedMs !== undefined && isSlow(askedMs, 0, this.#init.limits.hasteMs)
+    if (code === 'timeout' || (isOpen && isGone) || isUseless) this.#noteSilence(peerId)
+    // Such a member can still be a further source of a large blob.
+    else if (!isOpen && (isGone || isSlowNo)) this.#init.laggards.noteSilence(peerId, this.network, false)
     if (gaveBytes > 0) this.#candidates.failedOnTheWay(peerId)
     else if (code === 'timeout') this.#candidates.keptSilent(source)
     else if ((isUnreachable && hasGiven) || isNo || code === 'busy') this.#candidates.rests(peerId, pauses)
+    else if (code === 'closed' && this.#isTrusted(peerId)) this.#candidates.wentAway(peerId)
   }
 
   #received(peerId: string, bytes: number, isBulk: boolean): void {

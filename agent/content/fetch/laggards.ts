@@ -2,11 +2,11 @@
 import { setLatest } from '../../../protocols/latest.ts'
 import { Sides } from '../sides.ts'
 
-/** A peer that timed out, was unreachable, or was of no use in the open network, is asked last for this long, unless it responds in the meantime. */
+/** A peer that timed out, was unreachable or slow to fail, or was of no use in the open network, is asked last for this long, unless it responds in the meantime. */
 const SILENT_MS = 60_000
 /** A stranger that was slow or lied goes after the others for this long, whatever it does meanwhile. */
 const SLOW_MS = 10 * 60_000
-/** A stranger is slow if it takes longer than this share of `hasteMs`, plus a second for each mebibyte that it delivers. */
+/** A peer is slow if it takes longer than this share of `hasteMs`, plus a second for each mebibyte that it delivers. */
 const SLOW_SHARE = 0.25
 const SLOW_MS_PER_BYTE = 1_000 / 2 ** 20
 const PEERS_MAX = 10_000
@@ -43,10 +43,15 @@ export class Laggards {
 
   /** Call when a request that began at `sinceMs`, from performance.now(), has ended in any way: a stranger can choose how it fails. */
   judge(peerId: string, sinceMs: number, gaveBytes: number, hasteMs: number): void {
-    if (performance.now() - sinceMs > hasteMs * SLOW_SHARE + gaveBytes * SLOW_MS_PER_BYTE) this.noteSlow(peerId)
+    if (isSlow(sinceMs, gaveBytes, hasteMs)) this.noteSlow(peerId)
   }
 
   noteSlow(peerId: string): void {
     setLatest(this.#slowMs, peerId, this.#now(), PEERS_MAX)
   }
+}
+
+/** Judges a request that began at `sinceMs`, from performance.now(), and has just ended. */
+export function isSlow(sinceMs: number, gaveBytes: number, hasteMs: number): boolean {
+  return performance.now() - sinceMs > hasteMs * SLOW_SHARE + gaveBytes * SLOW_MS_PER_BYTE
 }

@@ -232,6 +232,7 @@ class Peers {
     this.#init = init
     const { sources, signal } = options
     this.#candidates = new Candidates({
+      isStalled: () => false,
       hasteMs: init.hasteMs ?? HASTE_MS,
       patienceMs: LIST_MS_MAX,
       isShunned: (peerId) => this.#isBanned(peerId),

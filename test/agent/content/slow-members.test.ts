@@ -1,4 +1,5 @@
 /** Members behind a slow link, where one request waits while others receive. */
+import { once } from 'node:events'
 import { expect, onTestFinished, test, vi } from 'vitest'
 import { Deadline } from '../../../agent/content/fetch/deadline.ts'
 import { Deliveries } from '../../../agent/content/fetch/deliveries.ts'
@@ -64,6 +65,46 @@ test('a member that is off is not dialled again for each blob', async () => {
     await node.fetcher.fetch(digestOf(bytes).digest, { network: HOME, sources, sizeBytes: 1_000, signal: never })
   }
   expect(opening.mock.calls.filter(([peerId]) => peerId === off.peerId)).toHaveLength(1)
+})
+
+test('members with a false list and no pieces cannot take turns at keeping a whole copy waiting', async () => {
+  const known = new Map()
+  await using node = await ContentNode.start(known, { limits: { comebackMs: 1_000, hasteMs: 60_000 } })
+  await using one = await Peer.start(known)
+  await using other = await Peer.start(known)
+  await using honest = await Peer.start(known)
+  const bytes = pattern(16 * PIECE_BYTES)
+  // Each gives up only once the other is asked, or after the longest backoff.
+  let turn = Promise.withResolvers<void>()
+  const get = async () => {
+    turn.resolve()
+    turn = Promise.withResolvers()
+    await Promise.race([turn.promise, once(AbortSignal.timeout(9_000), 'abort')])
+    return { error: 'absent' as const }
+  }
+  for (const peer of [one, other]) await serve(peer, { ...liar(pattern(bytes.byteLength, 9)), get })
+  await serve(honest, liar(bytes))
+  const sources = [one.peerId, other.peerId, honest.peerId]
+  await node.fetcher.fetch(digestOf(bytes).digest, {
+    network: HOME,
+    sources,
+    sizeBytes: bytes.byteLength,
+    signal: never,
+  })
+})
+
+test('a publisher that was unreachable at first is tried again while a stranger stalls', async () => {
+  const known = new Map()
+  await using node = await ContentNode.start(known, { limits: { hasteMs: 1_000, pieceMs: 600_000 } })
+  await using publisher = await Peer.start(known)
+  await using stranger = await Peer.start(known)
+  const bytes = pattern(16 * PIECE_BYTES)
+  await serve(publisher, liar(bytes))
+  await serve(stranger, until(1, liar(bytes), trickling(liar(bytes)).get))
+  vi.spyOn(node.peer.streams, 'openStream').mockRejectedValueOnce(new Error('it is off'))
+  const isTrusted = (peerId: string) => peerId === publisher.peerId
+  const sources = Object.assign([publisher.peerId, stranger.peerId], { isTrusted })
+  await node.fetcher.fetch(digestOf(bytes).digest, { network: OPEN_NETWORK_ID, sources, signal: soon() })
 })
 
 const MANIFEST = pattern(3 * PIECE_BYTES)

@@ -223,7 +223,7 @@ test('a peer that could not be reached is not tried first for the next blob', as
 
 test('a peer cannot end its backoff by asking again', () => {
   const no = () => false
-  const rules = { slowMs: () => undefined, isShunned: no, isSilent: no, isTrusted: no, onChange: no }
+  const rules = { slowMs: () => undefined, isShunned: no, isSilent: no, isTrusted: no, isStalled: no, onChange: no }
   using candidates = new Candidates({ ...rules, hasteMs: 1, patienceMs: 1, signal: never })
   candidates.heard('leecher')
   expect(candidates.next(false, true)).toMatchObject({ peerId: 'leecher' })
