@@ -12,11 +12,12 @@
  * It gives way only to an application on this machine that offers the name on that port.
  *
  * Discovery lists services that no local program has asked for by name. Its clients accept any port, so each listed instance gets a separate address,
- * where the agent listens on LISTED_PORT only.
+ * where the agent listens on LISTED_PORT only, or on a random port if another program has that.
  *
  * Any local program but Podman may connect, as with the agent's other entry points: grants apply to nodes, not users.
  */
 
+import { randomInt } from 'node:crypto'
 import { createSocket, type Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { createServer, type Socket } from 'node:net'
@@ -64,6 +65,9 @@ const HTTP_PORT = 80
 const HTTP_KEY = `tcp ${HTTP_PORT}`
 /** Fixed, because Prometheus identifies a target by its address and port. */
 const LISTED_PORT = 7481
+const SPARE_PORTS = { from: 32_768, below: 65_536, triesMax: 16 }
+/** How long the helper for low ports is left alone after it timed out, since all names wait for it. */
+const HELPER_REST_MS = 60_000
 /** Sets a listed instance apart from its ordinary name in the table of addresses. No service has such a name. */
 const LISTED_PREFIX = '_listed.'
 
@@ -126,6 +130,8 @@ export class NameListeners implements AsyncDisposable {
   readonly #unsubscribe: () => void
   readonly #timers: NodeJS.Timeout[]
   #isFollowing = false
+  #listedPort = LISTED_PORT
+  #helperTimeout: { error: unknown; atMs: number } | undefined
   /** The latest name for which there was no room. */
   #crowded: { fault: Fault & { name: string }; atMs: number } | undefined
   /** Serializes changes to the listeners. */
@@ -165,8 +171,10 @@ export class NameListeners implements AsyncDisposable {
     if (resolved === undefined) return undefined
     const own = this.#ownPlace(resolved)
     if (own !== undefined) return own
-    const held = await this.#hold(LISTED_PREFIX + serviceName(resolved), resolved)
-    return 'address' in held ? { address: held.address, port: LISTED_PORT } : undefined
+    const name = LISTED_PREFIX + serviceName(resolved)
+    const held = await this.#hold(name, resolved)
+    const [listener] = this.#entries.get(name)?.listeners.values() ?? []
+    return 'address' in held && listener ? { address: held.address, port: listener.port } : undefined
   }
 
   async #hold(name: string, resolved: Resolved): Promise<Held> {
@@ -185,9 +193,9 @@ export class NameListeners implements AsyncDisposable {
       })
       await entry.retry
     }
-    // If another program holds the port, the address would lead to that program.
+    // If another program holds the port or can take it, the address would lead to that program.
     const isDeaf = entry.app === undefined && entry.listeners.size === entry.refusing.size
-    const fault = entry.faults.find(({ code }) => code === 'used' || isDeaf)
+    const fault = entry.faults.find(({ code }) => code === 'used' || code === 'moved' || isDeaf)
     return fault === undefined ? { address: entry.address } : { fault: fault.reason }
   }
 
@@ -369,8 +377,10 @@ export class NameListeners implements AsyncDisposable {
   /** The listeners that a name needs. Adds a fault for each port that is refused. */
   #wanted(entry: Entry, resolved: Resolved | undefined, faults: Fault[]) {
     const wanted = new Map<string, { port: number; isUdp: boolean; isExtra: boolean }>()
-    if (isListed(entry.name))
-      return resolved ? wanted.set(`tcp ${LISTED_PORT}`, { port: LISTED_PORT, isUdp: false, isExtra: false }) : wanted
+    if (isListed(entry.name)) {
+      const port = entry.listeners.values().next().value?.port ?? this.#listedPort
+      return resolved ? wanted.set(`tcp ${port}`, { port, isUdp: false, isExtra: false }) : wanted
+    }
     // An application that is no longer offered may still move to all addresses.
     const own = resolved ? this.#ownPlace(resolved) : entry.app
     const isRemote = own === undefined || (resolved !== undefined && this.#hasOtherPorts(resolved))
@@ -400,7 +410,7 @@ export class NameListeners implements AsyncDisposable {
   }
 
   /** `resolved` is undefined if no member offers the name any longer. */
-  async #listen(entry: Entry, resolved: Resolved | undefined, cause: Cause): Promise<void> {
+  async #listen(entry: Entry, resolved: Resolved | undefined, cause: Cause, tries = 1): Promise<void> {
     // The old faults stay until the end, or a lookup meanwhile would get an address at which another program listens.
     const faults: Fault[] = []
     const wanted = this.#wanted(entry, resolved, faults)
@@ -415,13 +425,20 @@ export class NameListeners implements AsyncDisposable {
       try {
         entry.listeners.set(key, await this.#open(entry, { port, isUdp }, cause))
       } catch (error) {
-        if (!isExtra) faults.push(faultOf(entry.name, port, isUdp, error))
+        const fault = faultOf(entry.name, port, isUdp, error)
+        if (!isExtra || fault.code === 'failed') faults.push(fault)
         // Many machines run a web server, so the name keeps its address; but port 80 leads to that server, and the owner should know.
-        else if ((error as NodeJS.ErrnoException).code === 'EADDRINUSE') {
+        else if (fault.code === 'used') {
           const reason = `http://${entry.name}/ leads to another program, which listens on port ${port} of all addresses`
           faults.push({ port, code: 'failed', reason })
         }
       }
+    }
+    if (isListed(entry.name) && faults[0]?.code === 'used' && tries < SPARE_PORTS.triesMax) {
+      if (this.#listedPort === LISTED_PORT) this.#init.log.warn({ port: LISTED_PORT }, 'names.discovery_port_in_use')
+      this.#listedPort = randomInt(SPARE_PORTS.from, SPARE_PORTS.below)
+      // Later attempts get one try each, or a user with every port could multiply the work.
+      if (entry.faults.length === 0) return await this.#listen(entry, resolved, cause, tries + 1)
     }
     entry.faults = faults
   }
@@ -441,6 +458,7 @@ export class NameListeners implements AsyncDisposable {
       return isUdp ? await this.#listenUdp(entry, port) : await this.#listenTcp(entry, port)
     } catch (error) {
       if ((error as NodeJS.ErrnoException).code !== 'EADDRINUSE') throw error
+      if (isListed(entry.name) && port !== LISTED_PORT) throw error
       this.#taken.set(key, { error, atMs: this.#now() })
       this.#servers.note(protocol, port, error)
       throw error
@@ -474,9 +492,20 @@ export class NameListeners implements AsyncDisposable {
       return await bind()
     } catch (error) {
       const isLow = (error as NodeJS.ErrnoException).code === 'EACCES'
-      const fd = isLow ? await this.#init.bindLowPort(wanted) : undefined
+      const fd = isLow ? await this.#askHelper(wanted) : undefined
       if (fd === undefined) throw error
       return await bind(fd)
+    }
+  }
+
+  async #askHelper(wanted: LowPort): Promise<number | undefined> {
+    const last = this.#helperTimeout
+    if (last && Math.abs(this.#now() - last.atMs) < HELPER_REST_MS) throw last.error
+    try {
+      return await this.#init.bindLowPort(wanted)
+    } catch (error) {
+      if ((error as NodeJS.ErrnoException).code === 'ETIMEDOUT') this.#helperTimeout = { error, atMs: this.#now() }
+      throw error
     }
   }
 

@@ -42,7 +42,7 @@ afterEach(async () => {
   await stack.disposeAsync()
 })
 
-function start(host?: string): NameListeners {
+function start(host?: string, bindLowPort = async (): Promise<number | undefined> => undefined): NameListeners {
   ownHost = host
   const log = pino({ level: 'silent' })
   const init = {
@@ -53,7 +53,7 @@ function start(host?: string): NameListeners {
     ownHost: (_network: string, _service: string, at: number) => (at === port ? ownHost : undefined),
     forwarded: { hasLedBeyond: () => false },
     webHosts: () => [],
-    bindLowPort: async () => undefined,
+    bindLowPort,
     now: () => nowMs,
     log,
   }
@@ -130,6 +130,30 @@ describe('a name', () => {
     await until(() => second.list().length === 1, { what: 'it listens again' })
     expect(await knock(address, listed)).toBe('echo')
     expect(await knock(address, port)).toBe('ECONNREFUSED')
+  })
+
+  it('is listed at another port if a user has taken the usual one', async () => {
+    const address = addresses.use('_listed.web.nas.home.internal', 0, { network: 'home', payer: 'pear' })
+    await using _squatter = await TcpServer.start((socket) => socket.end(), address, 7_481)
+    const listed = await start().holdListed('web.nas.home.internal')
+    expect(await knock(address, listed?.port)).toBe('echo')
+  })
+
+  it('warns if the helper for port 80 times out, and asks it again later', async () => {
+    services.set(instance({ port, proto: 'http' }))
+    const failure = (code: string) => Object.assign(new Error(code), { code })
+    const listen = exclusivePort.listenExclusively
+    using _unprivileged = vi
+      .spyOn(exclusivePort, 'listenExclusively')
+      .mockImplementation((at) => (at.port === 80 ? Promise.reject(failure('EACCES')) : listen(at)))
+    const helper = vi.fn(async () => undefined).mockRejectedValueOnce(failure('ETIMEDOUT'))
+    const listeners = start(undefined, helper)
+    for (const _ of [1, 2]) expect(await knock(await addressOf(listeners))).toBe('echo')
+    expect(listeners.faults()).toMatchObject([{ port: 80, code: 'failed' }])
+    expect(helper).toHaveBeenCalledTimes(1)
+    nowMs += 60_000
+    await addressOf(listeners)
+    expect(helper).toHaveBeenCalledTimes(2)
   })
 
   it('follows the ports of the service, and is given back when nobody has used it for an hour', async () => {
