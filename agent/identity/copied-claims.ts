@@ -1,7 +1,9 @@
 /** What a member's next certificate takes from those that it holds, and which delegates it then depends on. */
+
 import { hexOf } from '../../protocols/hex.ts'
-import { type Chain, excessIn, type Member, type Renewed } from '../../protocols/membership/certificate.ts'
+import type { Chain, Member, Renewed } from '../../protocols/membership/certificate.ts'
 import { type Labels, mergeLabels } from '../../protocols/membership/labels.ts'
+import { mayLabel } from '../../protocols/membership/name-changes.ts'
 import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import type { Dated } from './issued-certificates.ts'
@@ -29,12 +31,6 @@ export function copied(membership: Membership, key: Uint8Array, held: readonly H
     for (const [label, value] of Object.entries(remaining(membership, key, one.labels, one.chain.statement.name)))
       if (!labels.has(label) && labels.size < LABELS_MAX && isAllowed(label, value)) labels.set(label, value)
   return Object.fromEntries(labels)
-}
-
-/** Whether all who are behind the certificate may label a member of this name. The limits of those in `renews` are unknown. */
-function mayLabel({ statement, delegation }: Chain, name: string): boolean {
-  if (statement.name === name) return true
-  return statement.renews === undefined && (delegation && excessIn({ name, labels: {} }, delegation)) === undefined
 }
 
 /** The pattern within which the member chose the name; undefined if it was assigned. A name that nothing vouches for counts as chosen. */

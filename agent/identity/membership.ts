@@ -22,6 +22,7 @@ import {
   type Signed,
   verifyDelegation,
 } from '../../protocols/membership/certificate.ts'
+import { carriedOver } from '../../protocols/membership/name-changes.ts'
 import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import {
   comparePolicies,
@@ -535,13 +536,16 @@ export class Membership {
     return `Membership(${this.name} ${this.id.slice(0, 8)})`
   }
 
-  /** A certificate with a former name gets the grants for the new one, or else for none, as if the member had chosen it. */
+  /** A rename's certificate gives its name to all others of the key. Without it, a former name counts as if the member had chosen it. */
   #asRenamed(member: Judged): Judged {
     const { key, name, labels, hadLabel } = member
     const isFormer = (one: string) => this.revocations.names.isFormer({ key, name: one })
-    if (!isFormer(name) && !('chain' in member && isFormer(member.chain.statement.name))) return member
     const chain = this.renamedChain(key)
-    if (chain !== undefined) return { key, name: chain.statement.name, labels, hadLabel, chain }
+    const hasOldName = isFormer(name) || ('chain' in member && isFormer(member.chain.statement.name))
+    if (chain !== undefined && (hasOldName || invitedAs(chain.statement) === undefined)) {
+      const carried = 'chain' in member ? carriedOver(member, chain) : labels
+      return { key, name: chain.statement.name, labels: carried, hadLabel, chain }
+    }
     return isFormer(name) ? { key, name, labels, hadLabel, invitedAs: '*' } : member
   }
 

@@ -49,7 +49,9 @@ export function keptView(after: Membership, kept: readonly Known[]): RevocationP
   return kept.map(({ key, chain }) => {
     const { statement } = chain
     const bearer = after.subjectOf({ ...statement, key, chain })
-    const { name, labels: effective } = bearer
+    const { name } = bearer
+    // Even those that do not count under a new name, since that can end.
+    const effective = after.labelsOf({ key, name, labels: statement.labels })
     const grantedNames = patterns.filter((pattern) => fitsAssigned(pattern, bearer))
     // A node that can end hidden labels has done so.
     const possible = after.labeller({}) ? {} : possibleLabels(after, statement)

@@ -271,7 +271,7 @@ export class MembershipViews {
       return {
         ...this.named(membership, member),
         contestedName: member.name,
-        invitedAs: invitedAs(member.chain.statement),
+        invitedAs: draft.subjectOf(member).invitedAs,
         labels,
         variants: (member.others ?? [])
           .filter((one) => draft.revocations.faultOf(one) === undefined)
@@ -387,7 +387,7 @@ export class MembershipViews {
     const peerId = peerIdOf(key)
     const isOwn = sameBytes(key, membership.self.key)
     const state = this.#parts.running.getClosed(membership.id)?.stateOf(peerId) ?? 'away'
-    const invited = invitedAs(member.chain.statement)
+    const invited = membership.subjectOf(member).invitedAs
     const labels = membership.labelsOf(member)
     const variants = (member.others ?? [])
       .map((one) => variantOf(membership, one))
@@ -433,7 +433,7 @@ export class MembershipViews {
 }
 
 function variantOf(judge: Membership, member: Member): Variant {
-  const invited = invitedAs(member.chain.statement)
+  const invited = judge.subjectOf(member).invitedAs
   return {
     name: member.name,
     ...(invited !== undefined && { invitedAs: invited }),

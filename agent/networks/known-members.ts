@@ -82,6 +82,9 @@ export class KnownMembers {
     const issued = issuer.certified(membership, key)
     const certified = issued && this.#renamed(issued)
     const all = used.concat(certified ?? [])
+    const renamed = all.length > 0 ? membership.renamedChain(key) : undefined
+    if (renamed && !all.some(({ chain }) => sameBytes(chain.statement.id, renamed.statement.id)))
+      all.push({ ...renamed.statement, key, chain: renamed })
     const labels = Object.fromEntries(all.toReversed().flatMap((one) => Object.entries(one.labels)))
     const [newest] = all
     if (newest === undefined) return undefined

@@ -285,7 +285,8 @@ export class RunningNetworks {
 
   #lastBearer(id: string, name: string): Uint8Array | undefined {
     const key = this.#options.admission.issuer.names.holderOf(id, name)
-    return key === undefined ? undefined : fromHex(key)
+    // This node may have joined after a rename.
+    return key === undefined ? this.#memberships.get(id)?.revocations.names.formerBearerOf(name) : fromHex(key)
   }
 
   #enqueue(work: () => Promise<void>): void {

@@ -5,7 +5,7 @@
 
 import { WireError } from '../error.ts'
 import { hexOf } from '../hex.ts'
-import { type Chain, decodeChain, type Endorsed, type Member } from './certificate.ts'
+import { type Chain, decodeChain, type Endorsed, excessIn, type Member } from './certificate.ts'
 import { invitedAs } from './name-origin.ts'
 import type { RevocationFields } from './revocation-fields.ts'
 import { type Statement, sameBytes } from './statement.ts'
@@ -35,7 +35,7 @@ export function checkNameChange({ statement, delegation }: Endorsed<RevocationFi
 /** Only the root key adds to these. The order of arrival makes no difference. */
 export class NameChanges {
   readonly #byKey = new Map<string, NameHistory>()
-  readonly #ended = new Set<string>()
+  readonly #ended = new Map<string, Uint8Array>()
   /** For each name, the certificates of the renames that give it and still stand, latest first. */
   readonly #byName = new Map<string, Chain[]>()
   readonly #isRevoked: (chain: Chain) => boolean
@@ -64,7 +64,7 @@ export class NameChanges {
     }
     this.#index(this.of(key)?.chain, chain && !ended.has(chain.statement.name) ? chain : undefined)
     this.#byKey.set(hexOf(key), { key, changes, ended, chain })
-    for (const name of change.names ?? []) this.#ended.add(name)
+    for (const name of change.names ?? []) this.#ended.set(name, key)
     this.#count++
   }
 
@@ -79,6 +79,11 @@ export class NameChanges {
   /** Whether the name was ever taken from any key. People and programs may still mean that machine by it. */
   wasEnded(name: string): boolean {
     return this.#ended.has(name)
+  }
+
+  /** One of the keys that the name was taken from. */
+  formerBearerOf(name: string): Uint8Array | undefined {
+    return this.#ended.get(name)
   }
 
   /** The key that a rename gave the name to, until it is revoked. The signer may not have known the name's earlier bearers. */
@@ -111,4 +116,19 @@ export class NameChanges {
 
 function compareDates(a: Pick<Change, 'issued' | 'id'>, b: Pick<Change, 'issued' | 'id'>): number {
   return a.issued - b.issued || Buffer.compare(a.id, b.id)
+}
+
+/** Whether all who are behind the certificate may label a member of this name. The limits of those in `renews` are unknown. */
+export function mayLabel({ statement, delegation }: Chain, name: string): boolean {
+  if (statement.name === name) return true
+  return statement.renews === undefined && (delegation && excessIn({ name, labels: {} }, delegation)) === undefined
+}
+
+/** The labels that a certificate keeps under the name of a rename. A delegate's do not move to a name that it may not assign. */
+export function carriedOver(
+  { chain, labels }: Pick<Member, 'chain' | 'labels'>,
+  { statement }: Chain,
+): Member['labels'] {
+  if (mayLabel(chain, statement.name)) return labels
+  return Object.fromEntries(Object.entries(labels).filter(([label, value]) => statement.labels[label] === value))
 }

@@ -1,5 +1,7 @@
 /** A machine is renamed while it is off, its name goes to another, and it returns while the root key is away. */
+
 import { expect, it } from 'vitest'
+import type { MemberList } from '../../agent/members/api.ts'
 import { until } from '../agents.ts'
 import { allSee, invite, joinWith, Lab, refuses, says } from './members.ts'
 
@@ -35,4 +37,23 @@ it('gives a member the policy before its new name, so that it never lacks its gr
   await allSee([root, db], ['db', 'root'])
   await says(root, 'member', 'rename', 'db', 'spare')
   await expect.poll(() => says(db, 'audit')).toMatch(/version 3.*certificate\.renewed +spare/s)
+})
+
+it('shows a node that joins later the new name as assigned, and the old one as taken', async () => {
+  await using lab = await Lab.open()
+  const [root, db, late] = await Promise.all([
+    lab.start({ name: 'root' }),
+    lab.start({ name: 'db' }),
+    lab.start({ name: 'late' }),
+  ])
+  await says(root, 'network', 'create', 'home')
+  await joinWith(db, await invite(root))
+  await allSee([root, db], ['db', 'root'])
+  await lab.end(db)
+  await says(root, 'member', 'rename', 'db', 'spare')
+  await joinWith(late, await invite(root))
+  const listed = async () => (await late.json<MemberList>('member', 'ls')).members.find(({ name }) => name === 'spare')
+  await until(listed, { what: 'it knows of the rename' })
+  expect(await listed()).not.toHaveProperty('invitedAs')
+  expect(await refuses(late, 'get', 'db/app', '--network', 'open')).toContain('no member is called db now')
 })

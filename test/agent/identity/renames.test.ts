@@ -147,3 +147,15 @@ it.each([true, false])('takes an invited name from a kept member that hid (it re
   clock.at += DAY
   expect(issuer.renew(net, hidden.key, chain)).toMatchObject({ fault: 'name-taken' })
 })
+
+it('does not let a limited delegate label a confirmed name through a certificate with another', () => {
+  const { root, clock, old, rename } = makeNetwork()
+  const ci = makeHome({ clock })
+  const ciNet = letIn(root, ci)
+  const limits = { may: ['issue'], names: ['ci-*'], labels: { role: ['ci'] }, notAfter: NOW + DAY } as const
+  ciNet.takeDelegation(root.issuer.delegate(root.net, ci.key.publicKey, limits).bytes)
+  const chain = ci.issuer.issue(ciNet, { subject: old.key, name: 'ci-x', labels: { role: 'ci' } })
+  rename('ops-1')
+  const { name, labels } = root.net.subjectOf({ ...chain.statement, key: old.key, chain })
+  expect([name, labels]).toEqual(['ops-1', {}])
+})
