@@ -83,6 +83,8 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
     ],
     ['systemctl', 'daemon-reload'],
   ],
+  // Until the reload, a restart of the agent would bring a removed helper back.
+  [LOW_PORTS_FILES, ['systemctl', 'stop', `${LOW_PORTS_UNIT}.socket`, `${LOW_PORTS_UNIT}.service`]],
   [
     [DNS_UNIT_FILE, DNS_UNIT_LINK, RESOLVED_CONF],
     ['systemctl', 'try-restart', RESOLVED_UNIT],

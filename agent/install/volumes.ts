@@ -51,9 +51,14 @@ const REMOVE_MOUNTS: Command = ['rm', '-df', VOLUMES_MOUNTS]
 /** Plans show no `umount` between these: someone might type it, and it is not as safe as `unmountVolumes`. */
 export const STOP_VOLUMES = [STOP_HELPER, REMOVE_MOUNTS]
 
-/** Stops the helper and unmounts the volumes. @throws {AgentError} `failed` if one is in use */
+/** Stops the helper and unmounts the volumes. @throws {AgentError} `failed` if one is in use, or the helper still runs */
 export async function stopVolumes(run: Run): Promise<void> {
   await stopUnits(run, STOP_HELPER)
+  // With units from an earlier version, a call at the right moment starts it again.
+  if (/^activ/m.test((await run(['systemctl', 'is-active', SOCKET, DRIVER, SERVICE])).output))
+    throw new AgentError('failed', 'the helper for volumes was started again while it was being stopped', {
+      next: 'Run the command again.',
+    })
   await unmountVolumes(run, VOLUMES_MOUNTS)
   await must(run, REMOVE_MOUNTS)
 }

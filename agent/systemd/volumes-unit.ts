@@ -45,17 +45,18 @@ export function volumesSocketUnit(): string[] {
 
 export function driverSocketUnit(): string[] {
   const access = ['SocketGroup=undernet', 'SocketMode=0660']
-  return socketUnit('volume driver for Podman', [
-    `ListenStream=${DRIVER_SOCKET}`,
-    ...access,
-    `Service=${VOLUMES_UNIT}.service`,
-  ])
+  return socketUnit(
+    'volume driver for Podman',
+    [`ListenStream=${DRIVER_SOCKET}`, ...access, `Service=${VOLUMES_UNIT}.service`],
+    ['# They stop together, or a call to this socket could start the other again.', `PartOf=${VOLUMES_UNIT}.socket`],
+  )
 }
 
-function socketUnit(description: string, settings: readonly string[]): string[] {
+function socketUnit(description: string, settings: readonly string[], dependencies: readonly string[] = []): string[] {
   return [
     '[Unit]',
     `Description=undernet agent: ${description}`,
+    ...dependencies,
     '',
     '[Socket]',
     ...settings,

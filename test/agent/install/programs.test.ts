@@ -64,6 +64,7 @@ describe('filesOf', () => {
     ])
     expect(commandsFor(wanted.map(({ path }) => path)).slice(2)).toEqual([
       ['systemctl', 'daemon-reload'],
+      ['systemctl', 'stop', 'undernet-low-ports.socket', 'undernet-low-ports.service'],
       ['systemctl', 'try-restart', 'systemd-resolved.service'],
       ['systemctl', 'try-restart', 'undernet.service'],
     ])
