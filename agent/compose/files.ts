@@ -122,6 +122,7 @@ export class ComposeFiles {
     const file = this.#count < FILES_MAX ? readLocalFile(path, FILE_BYTES_MAX) : { fault: 'is one file too many' }
     if (!('bytes' in file)) return refused(from, `${shown(path)} ${file.fault}`)
     this.#count++
+    this.#findings.paths.add(path)
     return file.bytes.toString()
   }
 }

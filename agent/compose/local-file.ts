@@ -1,5 +1,5 @@
 /** Reads the files that a compose project names. They may be anything, such as /dev/zero or a pipe. */
-import { closeSync, constants, fstatSync, openSync, readSync } from 'node:fs'
+import { closeSync, constants, existsSync, fstatSync, openSync, readSync, realpathSync } from 'node:fs'
 import { relative, resolve } from 'node:path'
 import { showSize } from '../cli/measures.ts'
 import { reasonOf } from '../error.ts'
@@ -30,4 +30,11 @@ export function readLocalFile(path: string, bytesMax: number): LocalFile {
 export function shown(path: string): string {
   const below = relative('', path)
   return below.startsWith('..') ? resolve(path) : below
+}
+
+/** Those of the paths that exist and lead out of the directory, with links resolved. */
+export function outsideOf(directory: string, paths: Iterable<string>): string[] {
+  const home = realpathSync(directory)
+  const real = [...paths].flatMap((path) => (existsSync(path) ? realpathSync(path) : []))
+  return real.filter((path) => relative(home, path).split('/')[0] === '..')
 }

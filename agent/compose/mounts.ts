@@ -139,6 +139,7 @@ function addLocal(mount: Mount, mounting: Mounting): void {
   const { from, source, path, isReadOnly } = mount
   const { draft, project } = mounting
   const local = resolve(from.tree.directory, source.replace(/^~(?=\/|$)/, homedir()))
+  project.findings.paths.add(local)
   let copies: Copy[] | string
   let isDirectory = true
   try {
@@ -238,11 +239,9 @@ function addDeclaredFile(kind: 'secrets' | 'configs', item: Field, { draft, proj
   const [file, variable, content] = ['file', 'environment', 'content'].map((key) => declared.get(key))
   const text = variable ? variable.tree.lookup(variable.text) : content?.text
   if (file !== undefined) {
-    const copies = copyOfFile(
-      resolve(file.tree.directory, file.text.replace(/^~(?=\/)/, homedir())),
-      path,
-      roomIn(draft),
-    )
+    const local = resolve(file.tree.directory, file.text.replace(/^~(?=\/)/, homedir()))
+    project.findings.paths.add(local)
+    const copies = copyOfFile(local, path, roomIn(draft))
     if (typeof copies === 'string') file.refuse(`${file.text} ${copies}`)
     else
       addCopies(

@@ -1,6 +1,7 @@
 /** Translates a compose project into apps, without asking the agent anything. Whatever cannot be translated is refused, all of it at once. */
+
 import { existsSync } from 'node:fs'
-import { resolve } from 'node:path'
+import { dirname, resolve } from 'node:path'
 import { WireError } from '../../protocols/error.ts'
 import { encodeApp } from '../../protocols/run/app.ts'
 import { AgentError } from '../error.ts'
@@ -11,6 +12,7 @@ import { Draft } from './draft.ts'
 import { EXTENSION, type Field } from './field.ts'
 import { SECTIONS } from './files.ts'
 import { type Finding, Findings } from './findings.ts'
+import { outsideOf } from './local-file.ts'
 import { translateMounts } from './mounts.ts'
 import { appName } from './names.ts'
 import { translateNetwork } from './network.ts'
@@ -49,6 +51,8 @@ export type Plan = {
   /** Apps of services that no chosen profile enables. They are left as they are. */
   disabled: string[]
   notes: Finding[]
+  /** What the project has read from outside its directory. */
+  outside: string[]
 }
 
 /** The project's name is given if it is certain. */
@@ -89,7 +93,8 @@ export function planProject(choices: ProjectChoices & { node?: string | undefine
   if (refusals.length > 0)
     return { project: refusals.some(({ key }) => key === 'name') ? undefined : project.name, refusals }
   const disabled = project.disabled.map((one) => appName(project.name, one))
-  return { project: project.name, services, groups, disabled, notes: findings.notes }
+  const outside = outsideOf(dirname(choices.files[0] ?? ''), findings.paths)
+  return { project: project.name, services, groups, disabled, notes: findings.notes, outside }
 }
 
 function sourceOf(service: Field, project: Project): { image?: string; build?: Build } {

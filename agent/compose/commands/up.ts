@@ -46,6 +46,8 @@ export function addUp(line: CommandLine): void {
       throw new AgentError('usage', 'there is no compose.yaml in this directory', { next: FIRST_STEPS })
     const plan = await planOf(files, options)
     if ('refusals' in plan) throw refusal(plan)
+    if (options.dryRun && !session.isJson && files.length > 1)
+      session.terminal.note(printable(`Merged ${files.join(', ')}.`))
     await up(session, plan, options)
   })
 }
@@ -56,6 +58,7 @@ async function up(session: Session, plan: Plan, options: Options): Promise<void>
   const say = (text: string) => !isJson && terminal.note(printable(text))
   if (dryRun && !isJson) for (const service of plan.services) terminal.print(...describe(service, terminal), '')
   for (const note of plan.notes) say(`Note: ${showFinding(note)}`)
+  for (const path of plan.outside) say(`Note: the project reads ${path}, which is outside its directory.`)
 
   const { Rollout } = await import('../rollout.ts')
   const rollout = new Rollout(session, plan, { network, isDetached: detach, removesOrphans: removeOrphans })
@@ -80,7 +83,9 @@ async function up(session: Session, plan: Plan, options: Options): Promise<void>
     app.image = image
   }
   try {
-    await rollout.place(dryRun, signal)
+    // A preview is how a user vets a stranger's file, so it must not hand over what that file has picked.
+    if (dryRun && plan.outside.length > 0) say('No machine was asked, since that would give those files to the agent.')
+    else await rollout.place(dryRun, signal)
   } catch (error) {
     if (!(dryRun && error instanceof AgentError && error.code === 'not-running')) throw error
     say('The file can be run. No agent is running here, so no machine was asked.')
@@ -94,7 +99,8 @@ async function up(session: Session, plan: Plan, options: Options): Promise<void>
     )
   const instances = dryRun ? [] : await rollout.start(signal)
   const services = plan.services.map(({ service, name }) => ({ service, name }))
-  if (isJson) terminal.json({ project: plan.project, services, notes: plan.notes, orphans, instances })
+  if (isJson)
+    terminal.json({ project: plan.project, services, notes: plan.notes, outside: plan.outside, orphans, instances })
   else report(plan, instances, terminal)
 }
 

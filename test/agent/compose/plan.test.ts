@@ -407,3 +407,14 @@ describe('hostile files', () => {
     )
   })
 })
+
+it.each([
+  web('configs: [c]', 'configs: { c: { file: ../secret } }'),
+  web('env_file: ../secret'),
+  web('volumes: ["../secret:/s:ro"]'),
+  web('user: a', 'include: [{ path: more.yaml, env_file: ../secret }]'),
+])('a dry run names a file from outside the project, and does not send it: %s', async (text) => {
+  const directory = write(text, { '../secret': 'KEY=x', 'more.yaml': 'services: { db: { image: "${KEY}" } }' })
+  const { err } = await run(['up', directory, '--dry-run'])
+  expect(err).toMatch(/reads \S+secret, which is outside.*would give those files/s)
+})
