@@ -137,6 +137,14 @@ describe('a folder', () => {
     expect((await nas.status()).content.blobs).toBe(0)
   })
 
+  it('is not up to date while it has further files from another publisher', async () => {
+    await publish(write(lab.path('shop'), { page: 'a', planted: 'b' }))
+    await says(laptop, 'get', 'shop', '--to', to)
+    const { artifact } = await laptop.json<FolderResult>('publish', write(lab.path('clean/shop'), { page: 'a' }))
+    expect(await refuses(laptop, 'get', artifact.cid, '--to', to)).toContain('different content')
+    for (const node of [nas, laptop]) await node.client.post('unpublish', { ref: 'shop' })
+  })
+
   it('larger than both quotas is served in place and followed, through crashes', async () => {
     const folder = write(lab.path('media'), { movie: randomBytes(12 * MIB), note: 'one' })
     for (const path of [folder, join(folder, 'movie')])

@@ -95,7 +95,7 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
   })
   if (first === undefined || first.type === 'nix') throw cannotFollow()
   const { publisher, network } = first
-  const wanted = { ...asked, network, ref: publishedBy(publisher, asked.ref) }
+  const wanted = { ...asked, network, ref: asked.namesKey ? asked.ref : publishedBy(publisher, asked.ref) }
   terminal.note(
     printable(
       `Following ${(network !== 'open' && publisher.name) || publisher.peerId}/${first.name}. Keep this running; Ctrl-C stops it.`,

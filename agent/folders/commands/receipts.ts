@@ -28,10 +28,10 @@ export class Receipts {
     this.#origin = origin
   }
 
-  /** Returns the publisher that the folder came from, if that is another one. */
-  load(): string | undefined {
+  /** Returns the publisher that the folder came from, if that is another one. `isReadOnly` loads that one's receipts too. */
+  load({ isReadOnly = false } = {}): string | undefined {
     const saved = this.#notes.read()
-    if (saved?.origin === this.#origin) this.#receipts = new Map(saved.receipts)
+    if (saved && (isReadOnly || saved.origin === this.#origin)) this.#receipts = new Map(saved.receipts)
     // Another disk, or a restored copy: its files may be out of date rather than edited.
     if (saved?.identity !== undefined && saved.identity !== this.#identity())
       for (const receipt of this.#receipts.values()) receipt.pending ??= []

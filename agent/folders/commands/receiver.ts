@@ -72,7 +72,7 @@ export async function receiveFolder(
   if (existing) refusePlanted(folder, existing)
   const receipts = new Receipts(folder, artifact.publisher?.peerId ?? '')
   if (!existing) receipts.begin(entries.slice(0, 1))
-  else if (receipts.load() && update && !namesKey) {
+  else if (receipts.load({ isReadOnly: !update }) && update && !namesKey) {
     const { name, peerId } = artifact.publisher ?? {}
     // Strangers choose their own names.
     const publisher = `${(artifact.network !== 'open' && name) || peerId} in ${artifact.network}`

@@ -1,5 +1,5 @@
 /** Reads the files of a snapshot. No path leads out of it: its components are checked on arrival, and the image is mounted `nosymfollow`. */
-import { lstat, open, opendir, readlink } from 'node:fs/promises'
+import { constants, lstat, open, opendir, readlink } from 'node:fs/promises'
 import { AgentError } from '../../error.ts'
 import type { Entry } from './disks.ts'
 
@@ -32,9 +32,9 @@ export async function readBytes(
   offset: number,
   length: number,
 ): Promise<Buffer> {
-  // Opening a FIFO would wait for ever. A snapshot cannot change between the two calls.
+  // Opening a FIFO would wait for ever, and another snapshot can take this one's name between the two calls.
   if (!(await lstat(pathOf(root, path))).isFile()) throw new AgentError('not-found', 'that is not a regular file')
-  await using file = await open(pathOf(root, path))
+  await using file = await open(pathOf(root, path), constants.O_RDONLY | constants.O_NONBLOCK)
   const { buffer, bytesRead } = await file.read(Buffer.alloc(length), 0, length, offset)
   return buffer.subarray(0, bytesRead)
 }
