@@ -24,8 +24,7 @@ export class Positions {
   readonly #buckets: Map<string, Entry>[] = Array.from({ length: BUCKETS }, () => new Map())
   readonly #changed = new Set<Entry>()
   readonly #digests: (Uint8Array | undefined)[] = Array.from({ length: BUCKETS })
-  /** Sorted. Anyone can ask for all of them with a few bytes. */
-  readonly #lists: (PublisherDigest[] | undefined)[] = Array.from({ length: BUCKETS })
+  readonly #lists = Array.from({ length: BUCKETS }, () => new SortedDigests())
 
   constructor(liveIds: LiveIds) {
     this.#liveIds = liveIds
@@ -83,7 +82,7 @@ export class Positions {
 
   /** The publishers of these buckets that have live records, sorted. */
   publishers(buckets: Iterable<number>): PublisherDigest[] {
-    const lists = [...new Set(buckets)].sort((a, b) => a - b).map((bucket) => this.#bucket(bucket))
+    const lists = [...new Set(buckets)].sort((a, b) => a - b).map((bucket) => this.#lists[bucket]?.list ?? [])
     // Many times faster than flatMap.
     return ([] as PublisherDigest[]).concat(...lists)
   }
@@ -91,18 +90,10 @@ export class Positions {
   #bucketDigest(bucket: number): Uint8Array {
     const known = this.#digests[bucket]
     if (known) return known
-    const list = this.#bucket(bucket)
-    const digest =
-      list.length === 0 ? Buffer.alloc(DIGEST_BYTES) : digestOf(list.flatMap((one) => [one.publisher, one.digest]))
+    const packed = this.#lists[bucket]?.packed
+    const digest = packed?.byteLength ? digestOf([packed]) : Buffer.alloc(DIGEST_BYTES)
     this.#digests[bucket] = digest
     return digest
-  }
-
-  #bucket(bucket: number): PublisherDigest[] {
-    this.#lists[bucket] ??= [...(this.#buckets[bucket]?.values() ?? [])]
-      .flatMap(({ publisher, summary }) => (summary?.count ? { publisher, ...summary } : []))
-      .sort((a, b) => Buffer.compare(a.publisher, b.publisher))
-    return this.#lists[bucket]
   }
 
   #entryOf(publisher: Uint8Array): Entry | undefined {
@@ -113,7 +104,7 @@ export class Positions {
     const bucket = entry.publisher[0] ?? 0
     Object.assign(entry, { counted, summary })
     this.#digests[bucket] = undefined
-    this.#lists[bucket] = undefined
+    this.#lists[bucket]?.set({ publisher: entry.publisher, ...summary })
     if (counted < entry.changes) return
     this.#changed.delete(entry)
     if (summary.count === 0) this.#buckets[bucket]?.delete(mapKeyOf(entry.publisher))
@@ -141,6 +132,33 @@ export class Positions {
     const slice = known.get(nth) ?? summaryOf(this.#liveIds(publisher, nth))
     known.set(nth, slice)
     return slice
+  }
+}
+
+/** The publishers of a bucket. It is patched and never rebuilt, since a stranger can choose keys that all fall into one. */
+class SortedDigests {
+  readonly list: PublisherDigest[] = []
+  /** Each key, followed by its digest. */
+  packed: Uint8Array = new Uint8Array()
+
+  /** A count of 0 removes the publisher. */
+  set(one: PublisherDigest): void {
+    const { list, packed } = this
+    const compare = (at: number) => (list[at] ? Buffer.compare(list[at].publisher, one.publisher) : 1)
+    let at = 0
+    for (let end = list.length; at < end; ) {
+      const middle = (at + end) >> 1
+      if (compare(middle) < 0) at = middle + 1
+      else end = middle
+    }
+    const [removed, added] = [Number(compare(at) === 0), one.count > 0 ? [one] : []]
+    const rowBytes = one.publisher.byteLength + DIGEST_BYTES
+    list.splice(at, removed, ...added)
+    this.packed = Buffer.concat([
+      packed.subarray(0, at * rowBytes),
+      ...added.flatMap(({ publisher, digest }) => [publisher, digest]),
+      packed.subarray((at + removed) * rowBytes),
+    ])
   }
 }
 
