@@ -369,11 +369,27 @@ export class Artifacts implements Disposable {
       throw new AgentError('usage', `${ref} is ambiguous: ${announcing.length} nodes call themselves ${publisher}`, {
         next: `Use \`PEER-ID/${name}\`; \`agent search ${name} --network open\` shows the ids.`,
       })
+    if (announcing[0] && announcing.length === 1) this.#expectNoNamesake(announcing[0], publisher)
     // A publisher has no name while it is offline, and anyone can take the one that the user knows it by.
     const isAway = (peerId: string) => this.#records.wasOfUse(peerId) && this.#nodes.nameOf(peerId) === undefined
     return announcing.length === 0
       ? []
       : rows.filter((row) => announcing.includes(row) || isAway(peerIdOf(row.publisher)))
+  }
+
+  /** The node that the user means may not list this artifact. A namesake cannot block a publisher that alone was of use. @throws {AgentError} `usage` */
+  #expectNoNamesake({ publisher, name }: ArtifactRow, nodeName: string): void {
+    const peerId = peerIdOf(publisher)
+    const isKnown = this.#isOwn(publisher) || this.#records.wasOfUse(peerId)
+    const others = this.#nodes.called?.(nodeName).filter((one) => one !== peerId) ?? []
+    if (!others.some((one) => !isKnown || this.#records.wasOfUse(one))) return
+    throw new AgentError(
+      'usage',
+      `${nodeName}/${name} is ambiguous: ${others.length + 1} nodes call themselves ${nodeName}`,
+      {
+        next: `Only ${peerId} publishes ${name}. If that is the one you mean, use its peer id instead of ${nodeName}.`,
+      },
+    )
   }
 
   /** A new member may have chosen the name by which the user knows a publisher in the open network. @throws {AgentError} `usage` */

@@ -20,6 +20,8 @@ import type { Change, Records } from './records.ts'
 /** Publisher names: self-chosen in the open network, taken from certificates in a closed one. */
 export type Names = {
   nameOf(peerId: string): string | undefined
+  /** The peer ids of all that have chosen this name. Absent where names are certified. */
+  called?(name: string): string[]
   /** Fires when a publisher's name is set, changed or removed. */
   onRename(listener: (publisher: Uint8Array) => void): () => void
 }
@@ -75,6 +77,10 @@ export class Nodes implements Names, Disposable {
 
   nameOf(peerId: string): string | undefined {
     return this.get(peerId)?.name
+  }
+
+  called(name: string): string[] {
+    return this.list().flatMap((node) => (node.name === name ? node.peerId : []))
   }
 
   onRename(listener: (publisher: Uint8Array) => void): () => void {

@@ -143,7 +143,7 @@ describe('this node’s artifacts', () => {
     expect(() => resolve('tool@1')).toThrow('is ambiguous')
     expect(resolve(`${alice.peerId}/tool@1`).peerId).toBe(alice.peerId)
     view.call(bob, 'apple')
-    expect(() => resolve('apple/tool')).toThrow('2 nodes call themselves apple')
+    for (const ref of ['apple/tool', 'apple/only']) expect(() => resolve(ref)).toThrow('2 nodes call themselves apple')
   })
 
   it('is not hidden by a thousand newer records', () => {
