@@ -100,7 +100,10 @@ test('a publisher that was unreachable at first is tried again while a stranger 
   await using stranger = await Peer.start(known)
   const bytes = pattern(16 * PIECE_BYTES)
   await serve(publisher, liar(bytes))
-  await serve(stranger, until(1, liar(bytes), trickling(liar(bytes)).get))
+  await serve(
+    stranger,
+    until(1, liar(bytes), (...request) => trickling(liar(bytes)).get(...request)),
+  )
   vi.spyOn(node.peer.streams, 'openStream').mockRejectedValueOnce(new Error('it is off'))
   const isTrusted = (peerId: string) => peerId === publisher.peerId
   const sources = Object.assign([publisher.peerId, stranger.peerId], { isTrusted })
