@@ -472,6 +472,7 @@ export type LabelResult = z.infer<typeof labelResult>
 
 const renameResult = changedMember.extend({
   /** The policy mentioned the old name, and now has the member's peer id instead. */
+  confirmed: z.literal(true).optional(),
   policyChanged: z.boolean(),
   openInvitations: labelResult.shape.openInvitations,
 })

@@ -75,7 +75,17 @@ export function checkOtherCertificates(
   const patterns = namesIn(membership.contenders().flatMap(({ statement }) => statement.grants))
   const given = chains.find((one) => isNamedByRoot(one.statement.name, one))?.statement
   const isVouched = (one: string) => (given ? selects(one, given) : bearer.isByRoot || one === '*')
-  const adopted = name !== bearer.name && patterns.find((one) => fitsName(one, name) && !isVouched(one))
+  // A delegate can give the member its new name beforehand, so that the rename looks like a confirmation.
+  const isConfirmation = name === bearer.name && name === (given?.name ?? name)
+  const adopted = !isConfirmation && patterns.find((one) => fitsName(one, name) && !isVouched(one))
+  if (adopted && given && given.name !== bearer.name)
+    throw new AgentError(
+      'usage',
+      `as ${name}, the member that the root key named ${given.name} would gain the grants for name:${adopted}`,
+      {
+        next: `A delegate has called it ${bearer.name}. Choose another name, or take name:${adopted} out of the policy first: see \`agent policy show\`.`,
+      },
+    )
   if (adopted)
     throw new AgentError(
       'usage',

@@ -133,7 +133,7 @@ function addRename(line: CommandLine, parent: Command): void {
     if (isJson) return terminal.json(result)
     const where = await inNetworkText(client, network)
     terminal.print(
-      ref === name ? `The name ${name} is confirmed${where}.` : `${printable(ref)} is now called ${name}${where}.`,
+      result.confirmed ? `The name ${name} is confirmed${where}.` : `${printable(ref)} is now called ${name}${where}.`,
     )
     if (result.policyChanged) terminal.print('  The policy now uses its peer id instead of the old name.')
     for (const id of result.openInvitations ?? [])

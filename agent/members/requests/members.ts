@@ -104,7 +104,10 @@ export class MemberRequests {
     const isShared = this.#views
       .roll(membership)
       .some((one) => one.name === old && !sameBytes(one.key, key) && !names.isFormer(one))
-    const isItsOwn = !isShared && !issuer.naming.isDoubtful(membership, member, member.chain) && isByRoot
+    const isContested =
+      invitations.isPromisedAway(membership.id, member) && !issuer.naming.isNamedHere(membership, member)
+    const isItsOwn =
+      !isShared && !isContested && !issuer.naming.isDoubtful(membership, member, member.chain) && isByRoot
     const grants = renamedGrants(before, bearer, name, isItsOwn)
     if (grants !== undefined && membership.policy?.delegation !== undefined)
       throw new AgentError(
@@ -139,6 +142,7 @@ export class MemberRequests {
     return {
       member: this.#views.memberView(membership, { ...member, name, chain }),
       delivered,
+      ...(name === old && { confirmed: true }),
       policyChanged: grants !== undefined,
       ...(open.length > 0 && { openInvitations: open.map(({ id }) => id) }),
     }

@@ -188,6 +188,18 @@ describe('the name in an invitation', () => {
     expect(await keep()).toMatchObject({ kept: ['spare'] })
   })
 
+  it('keeps its grants when a kept namesake is renamed', async () => {
+    const { founder, requests, admit, invite } = makeNetwork()
+    invite('nas')
+    const { key, chain, peerId } = admit('nas')
+    await requests.revocations.revoke('gate', { keep: [peerId] })
+    founder.issuer.setPolicy(founder.net, [{ from: 'name:nas', to: '*', allow: ['api:read'] }])
+    founder.issuer.names.note(founder.net.id, [
+      { key, name: 'nas', chain: founder.issuer.renew(founder.net, key, chain) as typeof chain },
+    ])
+    await expect(requests.members.rename(peerId, { name: 'spare' })).rejects.toThrow('name:nas')
+  })
+
   it('stays contested for a week after the invitation expires, and a second invitation still gets it', () => {
     const { clock, admit, invite, meant } = makeNetwork()
     invite('nas')
