@@ -425,13 +425,13 @@ export class NameListeners implements AsyncDisposable {
       try {
         entry.listeners.set(key, await this.#open(entry, { port, isUdp }, cause))
       } catch (error) {
-        const fault = faultOf(entry.name, port, isUdp, error)
-        if (!isExtra || fault.code === 'failed') faults.push(fault)
+        const { code } = error as NodeJS.ErrnoException
+        if (!isExtra) faults.push(faultOf(entry.name, port, isUdp, error))
         // Many machines run a web server, so the name keeps its address; but port 80 leads to that server, and the owner should know.
-        else if (fault.code === 'used') {
+        else if (code === 'EADDRINUSE') {
           const reason = `http://${entry.name}/ leads to another program, which listens on port ${port} of all addresses`
           faults.push({ port, code: 'failed', reason })
-        }
+        } else if (code !== 'EACCES') faults.push(bindFault(entry.name, port, error))
       }
     }
     if (isListed(entry.name) && faults[0]?.code === 'used' && tries < SPARE_PORTS.triesMax) {
@@ -635,5 +635,9 @@ function faultOf(name: string, port: number, isUdp: boolean, error: unknown): Fa
     return { port, code: 'privileged', reason }
   }
   if (error instanceof AgentError || code === undefined) throw error
+  return bindFault(name, port, error)
+}
+
+function bindFault(name: string, port: number, error: unknown): Fault {
   return { port, code: 'failed', reason: `port ${port} of ${name} cannot be bound: ${reasonOf(error)}` }
 }
