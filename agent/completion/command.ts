@@ -40,6 +40,7 @@ const TAKES = {
     'member rm',
     'member label',
     'member rename',
+    'member confirm',
     'allow',
     'deny',
     'policy explain',

@@ -152,7 +152,8 @@ const labelRequest = z.strictObject({
 })
 export type LabelRequest = Omit<z.infer<typeof labelRequest>, 'member'>
 
-const renameRequest = memberRequest.extend({ name: memberName.refine(isGoodName, 'must not look like a peer id') })
+const assignedName = memberName.refine(isGoodName, 'must not look like a peer id')
+const renameRequest = memberRequest.extend({ name: assignedName, confirm: z.boolean().optional() })
 export type RenameRequest = Omit<z.infer<typeof renameRequest>, 'member'>
 
 // Replies. Their contents were validated on the way in.
@@ -472,7 +473,6 @@ export type LabelResult = z.infer<typeof labelResult>
 
 const renameResult = changedMember.extend({
   /** The policy mentioned the old name, and now has the member's peer id instead. */
-  confirmed: z.literal(true).optional(),
   policyChanged: z.boolean(),
   openInvitations: labelResult.shape.openInvitations,
 })
@@ -651,7 +651,7 @@ function certificateRoutes(api: MembershipApi['members']): Route[] {
     route({
       method: 'POST',
       path: 'members/:member/name',
-      summary: 'Rename a member without changing its permissions; requires the root key',
+      summary: 'Rename a member without changing its permissions, or `confirm` its name; requires the root key',
       input: renameRequest,
       reply: renameResult,
       handle: ({ input: { member, ...request } }) => api.rename(member, request),

@@ -141,7 +141,7 @@ export function skippedBy(before: Grant[], after: Grant[], members: readonly Lis
     )
     const [first] = skipped
     if (first === undefined) return []
-    const confirm = `agent member rename ${first.peerId} ${judged(first).name} --network ${network}`
+    const confirm = `agent member confirm ${first.peerId} ${judged(first).name} --network ${network}`
     return `name:${pattern} skips ${namesText(skipped)}: a name that a machine chose for itself brings no grants. To confirm one, run this on the machine with the root key: ${confirm}`
   })
 }

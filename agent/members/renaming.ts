@@ -10,6 +10,22 @@ import type { Membership } from '../identity/membership.ts'
 type Bearer = { readonly name: string; readonly invitedAs?: string | undefined; readonly peerId: string }
 
 /**
+ * A confirmation brings grants and a rename does not. A delegate can change the name that a member presents, so that must not decide between them.
+ *
+ * @throws {AgentError} `usage`
+ */
+export function checkIntent(membership: Membership, bearer: Bearer, name: string, isConfirmation: boolean): void {
+  if (isConfirmation === (name === bearer.name)) return
+  const [what, next] = isConfirmation
+    ? [`is called ${bearer.name}, not ${name}`, `To rename it: \`agent member rename ${bearer.peerId} ${name}\`.`]
+    : [
+        `is already called ${name}`,
+        `To give it whatever the policy grants to that name: \`agent member confirm ${bearer.peerId} ${name}\`.`,
+      ]
+  throw new AgentError('usage', `that member ${what}`, { next: adviceIn(membership.name, next) })
+}
+
+/**
  * The grants with the old name replaced by the member's key, which holds whichever certificate it uses; undefined if they do not mention it.
  * They follow the member only if the old name `isItsOwn`: no other member has it, and no delegate chose it.
  *
@@ -31,7 +47,7 @@ export function renamedGrants(
       {
         next:
           obstacle === old
-            ? `A delegate chose that name, or another member has it too, so its grants cannot follow. If this is the wrong ${old}, revoke it. Otherwise take name:${old} out of the policy first, and use \`agent allow\`: see \`agent policy show\`.`
+            ? `A delegate chose that name, or another member or a VPN guest has it too, so its grants cannot follow. If this is the wrong ${old}, revoke it. Otherwise take name:${old} out of the policy first, and use \`agent allow\`: see \`agent policy show\`.`
             : `Choose another name, or take name:${obstacle} out of the policy first: see \`agent policy show\`.`,
       },
     )
@@ -75,7 +91,7 @@ export function checkOtherCertificates(
   const patterns = namesIn(membership.contenders().flatMap(({ statement }) => statement.grants))
   const given = chains.find((one) => isNamedByRoot(one.statement.name, one))?.statement
   const isVouched = (one: string) => (given ? selects(one, given) : bearer.isByRoot || one === '*')
-  // A delegate can give the member its new name beforehand, so that the rename looks like a confirmation.
+  // Confirming a delegate's name would replace the one that the root key gave, and so counts as a rename.
   const isConfirmation = name === bearer.name && name === (given?.name ?? name)
   const adopted = !isConfirmation && patterns.find((one) => fitsName(one, name) && !isVouched(one))
   if (adopted && given && given.name !== bearer.name)
@@ -93,7 +109,7 @@ export function checkOtherCertificates(
       {
         next: adviceIn(
           membership.name,
-          `If it should have them, confirm its name first: \`agent member rename ${bearer.peerId} ${bearer.name}\`.`,
+          `If it should have them, confirm its name first: \`agent member confirm ${bearer.peerId} ${bearer.name}\`.`,
         ),
       },
     )

@@ -54,6 +54,10 @@ export class KnownMembers {
     this.#witnesses = witnesses
   }
 
+  hasGuest(name: string): boolean {
+    return this.#isGuest?.(name) === true
+  }
+
   /** Until disposed, a member's claim to the name of one of this node's VPN guests is contested, unless this node gave it that name. */
   heedGuests(isGuest: (name: string) => boolean): Disposable {
     this.#isGuest = isGuest
@@ -223,7 +227,7 @@ export class KnownMembers {
         rival !== undefined ||
         this.#isUninvited({ key: one.key, name }) ||
         this.#isStandIn({ ...one, name }) ||
-        (this.#isGuest?.(name) === true && !this.#isNamedHere({ key: one.key, name })),
+        (this.hasGuest(name) && !this.#isNamedHere({ key: one.key, name })),
     }))
   }
 
@@ -318,7 +322,7 @@ export class KnownMembers {
     const confirm =
       rootKey === 'absent'
         ? ''
-        : `, or confirm the name for this machine: \`agent member rename ${peerId} ${name} --network ${network}\``
+        : `, or confirm the name for this machine: \`agent member confirm ${peerId} ${name} --network ${network}\``
     return new AgentError(
       'usage',
       `a delegate gave the name ${name} to ${peerId}, but the root key gave it to another machine`,

@@ -9,7 +9,7 @@ export function guestsIn({ choices }: Vpn, id: string): string[] {
   return (choices.networks[id] ?? choices.earlier?.[id])?.guests.map(({ name }) => name) ?? []
 }
 
-/** Does not suggest `agent member rename`, which would move the guest's grants to the member's new name. */
+/** Does not suggest `agent member rename`, which refuses while the policy uses the name. */
 export function guestWarnings(vpn: Vpn, { network }: Site): Warning[] {
   return guestsIn(vpn, network.id).flatMap((name) =>
     network.known

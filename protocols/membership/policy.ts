@@ -519,7 +519,7 @@ function missingText(
     const { name, isContested } = subject
     const skipping = relevant.find((one) => skipsChosen(one[side], subject))
     if (skipping !== undefined)
-      return `${wanted}; ${skipping[side]} does not count, because ${name} chose its own name: confirm it with \`agent member rename ${subject.peerId ?? name} ${name}\``
+      return `${wanted}; ${skipping[side]} does not count, because ${name} chose its own name: confirm it with \`agent member confirm ${subject.peerId ?? name} ${name}\``
     if (relevant.some((one) => one[side] === `name:${name}`) && isContested?.())
       return `${wanted}; name:${name} does not count, because that name was also given or promised to another machine: see \`agent status\``
   }

@@ -3,7 +3,7 @@ import { writeFileSync } from 'node:fs'
 import { expect, it } from 'vitest'
 import type { NetworkDetail } from '../../agent/members/api.ts'
 import { until } from '../agents.ts'
-import { invite, joinWith, Lab, says } from './members.ts'
+import { invite, joinWith, Lab, refuses, says } from './members.ts'
 
 it('grants nothing to a name that its bearer chose, until the root key confirms it', async () => {
   await using lab = await Lab.open()
@@ -28,6 +28,11 @@ it('grants nothing to a name that its bearer chose, until the root key confirms 
   expect(await reads(guest)).toBe(false)
   expect((await nas.run('policy', 'explain', 'db', 'nas', 'api:read')).stdout).toContain('db chose its own name')
 
-  expect(await says(nas, 'member', 'rename', 'db', 'db')).toContain('The name db is confirmed')
+  // A delegate can present a member under the name that it is about to get.
+  const { peerId } = await guest.status()
+  expect(await refuses(nas, 'member', 'rename', peerId, 'db')).toContain('is already called db')
+  expect(await refuses(nas, 'member', 'confirm', peerId, 'web')).toContain('is called db, not web')
+  expect(await refuses(nas, 'member', 'confirm', peerId)).toContain('the name to confirm is missing')
+  expect(await says(nas, 'member', 'confirm', 'db')).toContain('The name db is confirmed')
   await until(() => reads(guest), { what: 'the confirmed name has its grant' })
 })

@@ -36,7 +36,7 @@ test('a delegate’s replacement gets the grants for a name from the root key on
   expect(await type(nas, explain, 4)).toMatch(/name:pi does not count.*agent status/s)
   expect(await type(nas, 'member ls')).toContain('pi (contested)')
   await type(nas, `invite rm ${invitation.id}`)
-  const confirm = `member rename ${peerId} pi --network home`
+  const confirm = `member confirm ${peerId} pi --network home`
   expect((await nas.run('allow', 'pi', 'api:admin', '--yes')).stderr).toContain(confirm)
   await type(nas, confirm)
   expect(await type(nas, 'member ls')).not.toContain('contested')

@@ -100,7 +100,7 @@ describe('a household', () => {
     const grant = (name: string) => `[[grants]]\nfrom = "name:${name}"\nto = "*"\nallow = ["image:private *"]\n`
     const withGrants = async (...names: string[]) =>
       `policy set ${lab.file('named.toml', (await type(nas, 'policy show')) + names.map(grant).join(''))}`
-    await type(nas, 'member rename laptop laptop')
+    await type(nas, 'member confirm laptop')
     await soon(() => type(nas, 'member show laptop --json')).not.toContain('invitedAs')
     await type(nas, await withGrants('laptop', 'admin-*'))
     await type(nas, 'deny laptop web')

@@ -283,6 +283,11 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     const named = await net.lab.start({ name: 'named', namespace: phone, flags: ['--no-open'] })
     await joinWith(named, await invite(net.agents.gate, '--name', 'phone'))
     await expect.poll(() => on('gate', 'status')).toContain('has the name of the guest phone')
+    const { client } = net.agents.gate
+    const policy = await on('gate', 'policy show')
+    await client.put('policy', { text: `${policy}\n[[grants]]\nfrom = "name:phone"\nto = "*"\nallow = ["api:read"]\n` })
+    await expect(client.post('members/phone/name', { name: 'spare' })).rejects.toThrow('name:phone')
+    await client.put('policy', { text: policy })
     for (const agent of [namesake, named]) {
       await net.agents.gate.client.post(`members/${(await agent.status()).peerId}/revoke`, {})
       await agent.end()

@@ -1,4 +1,5 @@
 /** `agent member`: lists, renames, labels and revokes members. */
+
 import type { Command } from 'commander'
 import { looksLikeId, reasonFault } from '../../../protocols/membership/words.ts'
 import { agreed } from '../../cli/agreement.ts'
@@ -58,6 +59,7 @@ export function addMember(line: CommandLine): void {
   addList(line, parent)
   addShowMember(line, parent)
   addRename(line, parent)
+  addConfirm(line, parent)
   addRevoke(line, parent)
   addLabel(line, parent)
 }
@@ -119,11 +121,8 @@ function addRename(line: CommandLine, parent: Command): void {
       usage: 'rename <member> <name>',
       summary: 'change the name of a member',
       details:
-        'Run this on the machine that has the root key. Addresses with the old name stop working, and a service can take that name only with a grant that spells it out. The member keeps its labels and permissions; a name that would change its permissions is refused. So is any rename if a delegate chose the old name and the policy uses it. Give the present name to confirm one that the member chose: name: in a policy selects it from then on.',
-      examples: [
-        ['member rename db1 postgres', 'db1 is called postgres from now on'],
-        ['member rename db1 db1', 'confirm the name that db1 chose'],
-      ],
+        'Run this on the machine that has the root key. Addresses with the old name stop working, and a service can take that name only with a grant that spells it out. The member keeps its labels and permissions; a name that would change its permissions is refused. So is any rename if a delegate chose the old name and the policy uses it.',
+      examples: [['member rename db1 postgres', 'db1 is called postgres from now on']],
     })
     .option(...IN_NETWORK)
   line.asks<[string, string], InNetwork>(command, async ({ client, terminal, isJson }, { network }, ref, word) => {
@@ -132,15 +131,40 @@ function addRename(line: CommandLine, parent: Command): void {
     const result = await client.post<RenameResult>(`${memberPath(ref)}/name`, { name, network })
     if (isJson) return terminal.json(result)
     const where = await inNetworkText(client, network)
-    terminal.print(
-      result.confirmed ? `The name ${name} is confirmed${where}.` : `${printable(ref)} is now called ${name}${where}.`,
-    )
+    terminal.print(`${printable(ref)} is now called ${name}${where}.`)
     if (result.policyChanged) terminal.print('  The policy now uses its peer id instead of the old name.')
     for (const id of result.openInvitations ?? [])
       terminal.print(
         `  Its token can still give the old name to another key. To prevent that: agent invite rm ${printable(shellWord(id))}`,
       )
     if (!result.delivered) terminal.print('  It will take the name when it is next online.')
+  })
+}
+
+function addConfirm(line: CommandLine, parent: Command): void {
+  const command = line
+    .command({
+      parent,
+      usage: 'confirm <member> [name]',
+      summary: 'give a member the grants for its name',
+      details:
+        'A policy’s name: selectors skip a name that the member chose, or that a delegate passed on from another machine. Once you confirm the name, they apply. Run this on the machine that has the root key. After a peer id, also give the name that you mean.',
+      examples: [['member confirm db1', 'name:db1 and name:db* select db1 from now on']],
+    })
+    .option(...IN_NETWORK)
+  line.asks<[string, string | undefined], InNetwork>(command, async (context, { network }, ref, word) => {
+    const { client, terminal, isJson } = context
+    if (word === undefined && looksLikeId(ref))
+      throw new AgentError('usage', 'the name to confirm is missing', {
+        next: `Add it after the peer id: \`agent member confirm ${printable(shellWord(ref))} NAME\`.`,
+      })
+    const name = readName(word ?? ref, 'a member’s name')
+    network ??= await networkOfMember(client, ref)
+    const result = await client.post<RenameResult>(`${memberPath(ref)}/name`, { name, network, confirm: true })
+    if (isJson) return terminal.json(result)
+    const where = await inNetworkText(client, network)
+    terminal.print(`The name ${name} is confirmed for ${printable(result.member.peerId)}${where}.`)
+    if (!result.delivered) terminal.print('  It will get its new certificate when it is next online.')
   })
 }
 

@@ -10,7 +10,13 @@ import { peerIdOf } from '../../identity/peer-id.ts'
 import { labelsText } from '../../networks/admission-control.ts'
 import type { Known } from '../../networks/known-members.ts'
 import type { LabelRequest, LabelResult, MemberDetail, MemberList, RenameRequest, RenameResult } from '../api.ts'
-import { checkExceptions, checkOtherCertificates, checkWaitingPolicies, renamedGrants } from '../renaming.ts'
+import {
+  checkExceptions,
+  checkIntent,
+  checkOtherCertificates,
+  checkWaitingPolicies,
+  renamedGrants,
+} from '../renaming.ts'
 import { MembershipViews } from '../views.ts'
 import { checkPolicyIsCurrent, type MembershipParts, networkWith, policyOf } from './parts.ts'
 
@@ -84,7 +90,7 @@ export class MemberRequests {
     }
   }
 
-  async rename(reference: string, { network, name }: RenameRequest): Promise<RenameResult> {
+  async rename(reference: string, { network, name, confirm = false }: RenameRequest): Promise<RenameResult> {
     const { issuer, invitations, audit } = this.#parts
     const membership = this.#parts.networks.meant(network)
     const member = this.#views.member(membership, reference)
@@ -99,11 +105,12 @@ export class MemberRequests {
     // The root key may have signed on another machine. That no longer counts if the member has since rejoined and chosen the name.
     const isByRoot = origin === undefined && issuer.names.rankOf(membership.id, member) === 2
     const bearer = { name: old, invitedAs: origin, peerId: peerIdOf(key) }
+    checkIntent(membership, bearer, name, confirm)
     checkPolicyIsCurrent(this.#parts, membership)
     const before = policyOf(membership).grants
-    const isShared = this.#views
-      .roll(membership)
-      .some((one) => one.name === old && !sameBytes(one.key, key) && !names.isFormer(one))
+    const isShared =
+      this.#parts.running.getClosed(membership.id)?.known.hasGuest(old) ||
+      this.#views.roll(membership).some((one) => one.name === old && !sameBytes(one.key, key) && !names.isFormer(one))
     const isContested =
       invitations.isPromisedAway(membership.id, member) && !issuer.naming.isNamedHere(membership, member)
     const isItsOwn =
@@ -142,7 +149,6 @@ export class MemberRequests {
     return {
       member: this.#views.memberView(membership, { ...member, name, chain }),
       delivered,
-      ...(name === old && { confirmed: true }),
       policyChanged: grants !== undefined,
       ...(open.length > 0 && { openInvitations: open.map(({ id }) => id) }),
     }

@@ -101,7 +101,7 @@ describe('agent policy', () => {
     it('says that a pattern skips it, and how to confirm the name', async () => {
       const { out } = await set('name:p*')
       expect(out).toContain('! name:p* skips pear')
-      expect(out).toContain(`agent member rename ${chosen.peerId} pear --network home`)
+      expect(out).toContain(`agent member confirm ${chosen.peerId} pear --network home`)
       expect(out).not.toMatch(/gains api:read|matches nobody/)
     })
 

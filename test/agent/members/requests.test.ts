@@ -180,7 +180,7 @@ describe('the name in an invitation', () => {
   it('is not kept for a namesake while a rename masks it', async () => {
     const { requests, admit, invite } = makeNetwork()
     invite('nas').redeem()
-    await requests.members.rename('nas', { name: 'nas' })
+    await requests.members.rename('nas', { name: 'nas', confirm: true })
     const { peerId } = admit('nas')
     const keep = () => requests.revocations.revoke('gate', { keep: [peerId] })
     await expect(keep()).rejects.toThrow('belongs to another machine')
@@ -1336,7 +1336,7 @@ it('a rename within a pattern needs the root key to confirm a delegate’s name 
   const { peerId } = admit('ops-1')
   await expect(requests.members.rename(peerId, { name: 'ops-9' })).rejects.toThrow('has not confirmed')
   clock.at += 1_000
-  await requests.members.rename(peerId, { name: 'ops-1' })
+  await requests.members.rename(peerId, { name: 'ops-1', confirm: true })
   expect((await requests.members.rename(peerId, { name: 'ops-9' })).member.name).toBe('ops-9')
 })
 

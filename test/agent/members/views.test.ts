@@ -438,7 +438,7 @@ describe('a name that has meant two keys', () => {
     expect(() => findTarget(networks, 'laptop')).toThrow(listing('(revoked by a delegate)'))
     expect(memberNamed(network, peerId).key).toEqual(publicKey)
     issuer.revoke(net, { key: laptop, scope: 'member' })
-    expect(() => memberNamed(network, 'laptop')).toThrow(listing(`agent member rename ${peerId} laptop`))
+    expect(() => memberNamed(network, 'laptop')).toThrow(listing(`agent member confirm ${peerId} laptop`))
     issuer.names.assign(net.id, { key: publicKey, name: 'laptop' })
     expect(memberNamed(network, 'laptop').key).toEqual(publicKey)
   })
