@@ -18,7 +18,7 @@ const OVERRUN_MS = 30
 const REST_MS_MAX = 1_000
 /** Far more than a slice, so that a pause of the process costs an honest user no datagrams. */
 const FLOOD_MS = 50
-/** How long users' work waits while new connections keep arriving: enough to accept a few hundred. */
+/** How long users' work waits while new connections keep arriving. In CPU time, so that a busy machine also accepts a few hundred. */
 const ACCEPTING_MS_MAX = 100
 
 const accounts = new WeakMap<Socket, Promise<number>>()
@@ -138,8 +138,8 @@ async function serve(account: number, line: (() => void)[]): Promise<void> {
 async function acceptWaiting(): Promise<void> {
   // Work that was due in this turn must not use up the time.
   await nextTurn()
-  const untilMs = performance.now() + ACCEPTING_MS_MAX
-  for (let seen = -1; seen !== acceptedCount && performance.now() < untilMs; await nextTurn()) seen = acceptedCount
+  const untilMs = cpuMs() + ACCEPTING_MS_MAX
+  for (let seen = -1; seen !== acceptedCount && cpuMs() < untilMs; await nextTurn()) seen = acceptedCount
   accepting = undefined
 }
 
