@@ -320,7 +320,11 @@ export class Issuer {
     const labels = this.#copied(membership, key, held)
     const chain = this.#certify(membership, { subject: key, name, labels, lifetimeMs, isRename: true }, held)
     if ('fault' in chain) throw new AgentError('not-allowed', chain.why)
-    this.renames.announce(membership, chain, shown.statement.name)
+    this.renames.announce(
+      membership,
+      chain,
+      [shown.statement.name, this.naming.firstNameOf(membership, key) ?? []].flat(),
+    )
     this.#certificates.put(id, chain, { lifetimeMs, isOwed: !sameBytes(key, membership.self.key) })
     this.names.assign(id, { key, name }, { isRename: true })
     return chain

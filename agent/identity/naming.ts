@@ -112,6 +112,13 @@ export class Naming {
       )
   }
 
+  /** The name under which this node first saw the key, unless something else uses it. A delegate can sign itself another before a rename. */
+  firstNameOf(membership: Membership, key: Uint8Array): string | undefined {
+    const name = this.#deps.names.firstNameOf(membership.id, key)
+    if (name === undefined || this.#isTaken(membership, key, name)) return undefined
+    return this.#isReserved(membership.id, key, name, false) ? undefined : name
+  }
+
   /** Why a certificate may not have this name, if it may not. `isCertified` tells whether a key still has a usable certificate. */
   refusal(
     membership: Membership,

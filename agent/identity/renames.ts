@@ -45,11 +45,11 @@ export class Renames {
     this.#deps = deps
   }
 
-  /** Tells all members that the certificate's name is the key's only one, and that `old` was in use. @throws {AgentError} `not-allowed` */
-  announce(membership: Membership, chain: Chain, old: string): void {
+  /** Tells all members that the certificate's name is the key's only one, and that the `old` ones were in use. @throws {AgentError} `not-allowed` */
+  announce(membership: Membership, chain: Chain, old: readonly string[]): void {
     const { subject: key, name } = chain.statement
     const isEnding = (one: string) => one !== name && !membership.revocations.names.isFormer({ key, name: one })
-    const names = [...new Set([old, ...this.#deps.names.trustedNamesOf(membership.id, key)])].filter(isEnding)
+    const names = [...new Set([...old, ...this.#deps.names.trustedNamesOf(membership.id, key)])].filter(isEnding)
     this.#takeFromOthers(membership, chain)
     this.#sign(membership, { key, names: names.slice(0, ENDED_NAMES_MAX), chain: chain.bytes })
   }

@@ -11,6 +11,7 @@ import {
   type Subject,
   selects,
   skipsChosen,
+  spellsOut,
 } from '../../protocols/membership/policy.ts'
 import { portVerbOf, samplesOf } from '../../protocols/vpn/ports.ts'
 import { intended } from '../config/nearest.ts'
@@ -85,25 +86,32 @@ function listEffects(
   const samples = samplesByVerb(verbs, inTime)
   const subjects = (when: When, [member]: Listed[]) =>
     member ? (when === 'before' && member.before) || subjectsOf(member) : []
-  const may = (when: When, from: Listed[], to: Listed[], sample: string) => {
+  const may = (when: When, from: Listed[], to: Listed[], sample: string, judge = isAllowed) => {
     // A member that returns is no news to those who may use it.
     const targets = subjects(to[0]?.before?.length === 0 ? 'after' : when, to)
     return subjects(when, from).some((one) =>
-      targets.some((other) => decide({ grants: { before, after }[when] }, one, other, sample).allowed),
+      targets.some((other) => judge({ before, after }[when], one, other, sample)),
     )
   }
   const sentences = (word: string, allowing: When, refusing: When) => {
     const affected = new Map<string, Subject[]>()
     for (const from of groups) {
       const changes = [...samples].flatMap(([verb, all]) => {
-        const { whole = [], part = [] } = Object.groupBy(groups, (to) => {
-          const { length } = all.filter((one) => inTime(may(allowing, from, to, one) && !may(refusing, from, to, one)))
-          if (length === 0) return 'none'
+        const {
+          whole = [],
+          part = [],
+          reserved = [],
+        } = Object.groupBy(groups, (to) => {
+          const differs = (one: string, judge = isAllowed) =>
+            inTime(may(allowing, from, to, one, judge) && !may(refusing, from, to, one, judge))
+          const { length } = all.filter((one) => differs(one))
+          if (length === 0) return /^service:offer [^*]/.test(verb) && differs(verb, spellsOut) ? 'reserved' : 'none'
           return length === all.length ? 'whole' : 'part'
         })
         return [
           { verb, to: whole.flat() },
           { verb: `part of ${verb}`, to: part.flat() },
+          { verb: `${verb} (if that name is reserved)`, to: reserved.flat() },
         ].filter(({ to }) => to.length > 0)
       })
       for (const [where, same] of Map.groupBy(changes, ({ to }) =>
@@ -116,6 +124,10 @@ function listEffects(
     return [...affected].map(([what, who]) => `${namesText(who)} ${word}${who.length === 1 ? 's' : ''} ${what}`)
   }
   return [...sentences('lose', 'before', 'after'), ...sentences('gain', 'after', 'before')]
+}
+
+function isAllowed(grants: Grant[], from: Subject, to: Subject, verb: string): boolean {
+  return decide({ grants }, from, to, verb).allowed
 }
 
 /** The name patterns that only `after` uses. */

@@ -1,6 +1,6 @@
 /** Members and services share the names below `NETWORK.internal`. A member's name is its own, so no other member may offer a service under it. */
 import type { Member } from '../../protocols/membership/certificate.ts'
-import { covers, rulesOf, selects } from '../../protocols/membership/policy.ts'
+import { grantsFor, rulesOf, spellsOut } from '../../protocols/membership/policy.ts'
 import type { Membership } from '../identity/membership.ts'
 import type { KnownMembers } from '../networks/known-members.ts'
 
@@ -12,21 +12,23 @@ type Network = {
   membership: Pick<Membership, 'policy' | 'subjectOf'>
 }
 
-/** Whether the service is named after another member or a renamed one, or would set others' proxy. A grant that spells out the name makes an exception; `service:offer *` does not. */
-export function takesName({ known, membership }: Network, offering: Member, service: string): boolean {
+/**
+ * Whether the service is named after another member or a renamed one, or would set others' proxy. A grant that spells out the name makes an
+ * exception, if it applies towards `to`, or without that towards anyone; `service:offer *` does not.
+ */
+export function takesName({ known, membership }: Network, offering: Member, service: string, to?: Member): boolean {
   if (service !== PROXY_DISCOVERY && !known.isTaken(service, offering.key) && !known.isRetired(service, offering.key))
     return false
-  const subject = membership.subjectOf(offering)
-  const rules = rulesOf(membership.policy?.statement.grants ?? [])
-  return !rules.some(({ from, allow }) => allow.includes(`service:offer ${service}`) && selects(from, subject))
+  const grants = membership.policy?.statement.grants ?? []
+  return !spellsOut(grants, membership.subjectOf(offering), to && membership.subjectOf(to), `service:offer ${service}`)
 }
 
-/** Whether the policy lets the member offer the service to anyone at all, which need not be this node. */
-export function mayOfferSomewhere({ membership }: Network, member: Member, service: string): boolean {
-  const subject = membership.subjectOf(member)
-  return rulesOf(membership.policy?.statement.grants ?? []).some(
-    ({ from, allow }) => selects(from, subject) && allow.some((verb) => covers(verb, `service:offer ${service}`)),
-  )
+/** Whether the member may offer the service to anyone at all, which need not be this node. */
+export function mayOfferSomewhere(network: Network, member: Member, service: string): boolean {
+  const { membership } = network
+  const grants = membership.policy?.statement.grants ?? []
+  const found = grantsFor(grants, membership.subjectOf(member), undefined, `service:offer ${service}`)
+  return found.length > 0 && !takesName(network, member, service)
 }
 
 /** The other side of the exception in `takesName`: the name then means the service, and a member that may not offer it must not get its clients. */

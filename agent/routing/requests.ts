@@ -387,11 +387,13 @@ function refusalOf(
   }
 }
 
-function accessTo({ membership, members }: Routed, service: string, self: string) {
+function accessTo(routed: Routed, service: string, self: string) {
+  const { membership, members } = routed
   const access = { allowed: [] as string[], denied: [] as string[] }
   for (const member of members.list()) {
     if (member.peerId === self) continue
     const isAllowed =
+      !takesName(routed, membership.self, service, member) &&
       membership.decide(membership.self, member, `service:offer ${service}`).allowed &&
       membership.decide(member, membership.self, `service:connect ${service}`).allowed
     access[isAllowed ? 'allowed' : 'denied'].push(members.nameOf(member.peerId) ?? member.peerId)

@@ -104,7 +104,8 @@ export class Router implements AsyncDisposable {
     const { name, network } = membership
     const rttMs = (peerId: string) => this.#knownLinks().get(peerId)?.rttMs
     const isConnected = (peerId: string) => this.#knownLinks().has(peerId)
-    const takes = (member: Member, service: string) => takesName(closed, member, service)
+    const takes = (member: Member, service: string) =>
+      takesName(closed, member, service, sameBytes(member.key, membership.self.key) ? undefined : membership.self)
     const instances = stack.use(new Instances({ records, members, membership, takesName: takes, rttMs, isConnected }))
     const offeredNames = stack.use(new OfferedNames({ db, records, log }))
     const isOffered: NameUse = (service, except, isSelfChosen) => {

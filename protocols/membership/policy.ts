@@ -243,12 +243,30 @@ export function denialsOf(grants: readonly Grant[], from: Subject, to: Subject, 
   return deny.filter((one) => covers(one.verb, verb) && !isSpared(one.from, from) && !isSpared(one.to, to))
 }
 
+/** Every grant by which `from` may do the verb at `to`, or at some member if that is undefined. Not for ranges of ports. */
+export function grantsFor(grants: readonly Grant[], from: Subject, to: Subject | undefined, verb: string): Access[] {
+  const denials = denialsOf(grants, from, to ?? { name: '', labels: {}, peerId: '' }, verb)
+  return entriesFor(grants, verb).allow.filter((one) => covers(one.verb, verb) && applies(one, from, to, denials))
+}
+
+/** Whether one of `grantsFor` has this very verb, and no pattern. Offering a service under a reserved name takes that. */
+export function spellsOut(grants: readonly Grant[], from: Subject, to: Subject | undefined, verb: string): boolean {
+  return verbsOf(grants).has(verb) && grantsFor(grants, from, to, verb).some((one) => one.verb === verb)
+}
+
+function applies(granted: Access, from: Subject, to: Subject | undefined, denials: readonly Access[]): boolean {
+  return (
+    denials.length <= YIELDING_DENIALS_MAX &&
+    selects(granted.from, from) &&
+    (to === undefined || selects(granted.to, to)) &&
+    denials.every((denial) => isException(granted, denial))
+  )
+}
+
 function decideOne(grants: readonly Grant[], from: Subject, to: Subject, verb: string): Decision {
   const denials = denialsOf(grants, from, to, verb)
   const relevant = entriesFor(grants, verb).allow.filter((one) => covers(one.verb, verb))
-  const applies = (one: Access) =>
-    selects(one.from, from) && selects(one.to, to) && denials.every((denial) => isException(one, denial))
-  const found = denials.length > YIELDING_DENIALS_MAX ? undefined : relevant.find(applies)
+  const found = relevant.find((one) => applies(one, from, to, denials))
   if (found !== undefined) return { allowed: true, rule: { index: found.index, text: ruleText(found.rule) } }
   return {
     allowed: false,

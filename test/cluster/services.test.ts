@@ -147,8 +147,11 @@ describe('a service of a network', needs('curl'), () => {
     await sees(guest, 'vault', [])
     expect((await guest.status()).warnings.map(({ code }) => code)).toContain('service.member-name')
     const grant = '[[grants]]\nfrom = "name:first"\nto = "*"\nallow = ["service:offer vault"]'
-    await first.client.put('policy', { text: POLICY + grant })
+    const preview = await says(first, 'policy', 'set', lab.file('vault.toml', POLICY + grant), '--yes')
+    expect(preview).toContain('first gains service:offer vault (if that name is reserved)')
     await sees(client, 'vault', ['first healthy'])
+    await first.client.put('policy', { text: POLICY + grant.replace('"*"', '"label:zone=lab"') })
+    await sees(client, 'vault', [])
     await first.client.put('policy', { text: POLICY })
     for (const agent of [first, guest]) await agent.client.delete('services/vault')
     await Promise.all([newcomer.end(), named.end()])

@@ -1330,6 +1330,15 @@ it('a rename does not adopt the grants of a second name from a delegate', async 
   )
 })
 
+it('a rename also ends the name that a member has just swapped for another', async () => {
+  const { founder, requests, admit, clock } = makeNetwork()
+  const { publicKey: key } = makeKey()
+  founder.issuer.names.note(founder.net.id, [{ key, name: 'wiki' }])
+  clock.at += 1_000
+  await requests.members.rename(admit('ci-x', {}, key).peerId, { name: 'old' })
+  expect(founder.net.revocations.names.of(key)?.ended).toEqual(new Set(['ci-x', 'wiki']))
+})
+
 it('a rename within a pattern needs the root key to confirm a delegate’s name first', async () => {
   const { founder, requests, admit, clock } = makeNetwork()
   founder.issuer.setPolicy(founder.net, [{ from: 'name:ops-*', to: '*', allow: ['api:admin'] }])

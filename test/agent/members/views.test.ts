@@ -354,6 +354,21 @@ describe('a member that hides', () => {
     },
   )
 
+  it('loses its name to a service only where the grant for that applies', () => {
+    const { net, issuer, network } = makeViews({ gate: publicKey })
+    const other = { ...net.self, key: makeKey().publicKey, name: 'other' }
+    const under = (to: string, allow: string[], deny: string[] = []) => {
+      const all = { from: '*', to: '*', allow: ['service:offer *'], deny: [] }
+      issuer.setPolicy(net, grantsOf([all, { from: '*', to, allow, deny }]))
+      const somewhere = ['gate', 'web'].filter((service) => mayOfferSomewhere(network, other, service))
+      return { here: !takesName(network, other, 'gate', net.self), somewhere }
+    }
+    expect(under('*', ['service:offer gate'])).toEqual({ here: true, somewhere: ['gate', 'web'] })
+    expect(under('label:zone=lab', ['service:offer gate'])).toEqual({ here: false, somewhere: ['gate', 'web'] })
+    expect(under('*', ['api:read'])).toEqual({ here: false, somewhere: ['web'] })
+    expect(under('*', [], ['service:offer *'])).toEqual({ here: false, somewhere: [] })
+  })
+
   it('does not get the clients of a service that the policy gives to another', () => {
     const { net, issuer, network } = makeViews({ gate: publicKey })
     const gate = { ...net.self, key: publicKey, name: 'gate' }
