@@ -1,29 +1,37 @@
 /**
- * Closes two gaps in the service's sandbox. systemd's RestrictSUIDSGID checks the mode only with O_CREAT, so an intruder could still create a setuid file
+ * Closes three gaps in the service's sandbox. systemd's RestrictSUIDSGID checks the mode only with O_CREAT, so an intruder could still create a setuid file
  * with O_TMPFILE, and have another account run it outside the sandbox. With a file system's ioctls, it could also encrypt or seal its state
- * in ways that no restore can undo. The agent needs neither, and a seccomp filter cannot be removed.
+ * in ways that no restore can undo. With a protocol such as SCTP, it could make systemd wait for a socket that root cannot reset. The agent needs
+ * none of these, and a seccomp filter cannot be removed.
  */
 import { constants } from 'node:os'
 import { getSystemErrorName } from 'node:util'
+import { AF, IPPROTO } from '../kernel-sockets.ts'
 import { assemble, type Instruction, JUMP, OP, SOCK_FPROG } from '../mesh/limits/socket-filter.ts'
 
 /** System call numbers. The unit allows no other ABI, and no openat2. `opens` has the index of each call's flags. */
 const CALLS: Partial<
-  Record<NodeJS.Architecture, { seccomp: number; ioctl: number; opens: [call: number, flags: number][] }>
+  Record<
+    NodeJS.Architecture,
+    { seccomp: number; ioctl: number; socket: number; opens: [call: number, flags: number][] }
+  >
 > = {
   x64: {
     seccomp: 317,
     ioctl: 16,
+    socket: 41,
     opens: [
       [2, 1],
       [257, 2],
     ],
   },
-  arm64: { seccomp: 277, ioctl: 29, opens: [[56, 2]] },
+  arm64: { seccomp: 277, ioctl: 29, socket: 198, opens: [[56, 2]] },
 }
 const O_TMPFILE_BIT = 0o20000000
 /** The second byte of a request names its subsystem. Terminals' requests include those for any descriptor, such as FIONBIO. */
 const IOCTL_TYPE = { mask: 0xff00, terminal: 0x5400, socket: 0x8900 }
+/** The rest of a socket's type are flags. */
+const SOCK_TYPE = { mask: 0xf, stream: 1, datagram: 2 }
 const SET_MODE_FILTER = 1
 const ALL_THREADS = 1
 /** Offsets in seccomp_data. Arguments take eight bytes, the low ones first. */
@@ -51,6 +59,7 @@ export async function addCallFilter(): Promise<void> {
     [JUMP.ifEqual, 2, 0, IOCTL_TYPE.terminal],
     [JUMP.ifEqual, 1, 0, IOCTL_TYPE.socket],
     REFUSE,
+    ...onlyTcpAndUdp(calls.socket),
   )
   const { default: koffi } = await import('koffi')
   const program = koffi.pointer(koffi.struct(SOCK_FPROG))
@@ -58,4 +67,26 @@ export async function addCallFilter(): Promise<void> {
   if (syscall(calls.seccomp, SET_MODE_FILTER, ALL_THREADS, assemble([...checks, ALLOW])) === 0) return
   // Without NoNewPrivileges, there is no sandbox to complete.
   if (koffi.errno() !== constants.errno.EACCES) throw new Error(`seccomp: ${getSystemErrorName(-koffi.errno())}`)
+}
+
+function onlyTcpAndUdp(socketCall: number): Instruction[] {
+  const refuseUnless = (...values: number[]): Instruction[] => [
+    ...values.map((value, nth): Instruction => [JUMP.ifEqual, values.length - nth, 0, value]),
+    REFUSE,
+  ]
+  const ofInternet: Instruction[] = [
+    [OP.loadWord, 0, 0, DATA.arguments + 8],
+    [OP.and, 0, 0, SOCK_TYPE.mask],
+    ...refuseUnless(SOCK_TYPE.stream, SOCK_TYPE.datagram),
+    [OP.loadWord, 0, 0, DATA.arguments + 16],
+    ...refuseUnless(0, IPPROTO.tcp, IPPROTO.udp),
+  ]
+  return [
+    [OP.loadWord, 0, 0, DATA.call],
+    [JUMP.ifEqual, 0, 3 + ofInternet.length, socketCall],
+    [OP.loadWord, 0, 0, DATA.arguments],
+    [JUMP.ifEqual, 1, 0, AF.inet],
+    [JUMP.ifEqual, 0, ofInternet.length, AF.inet6],
+    ...ofInternet,
+  ]
 }

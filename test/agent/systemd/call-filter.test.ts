@@ -32,3 +32,16 @@ it('refuses the ioctls of file systems, but not those of terminals and sockets',
   const { stdout, stderr } = spawnSync('setpriv', command, { encoding: 'utf8' })
   expect(stdout, stderr).toBe('ENOTSUP ENOTSUP ENOTSUP ENOTSUP EBADF EBADF\n')
 })
+
+it('refuses internet protocols other than TCP and UDP', () => {
+  const script = `
+    import koffi from 'koffi'
+    import { addCallFilter } from './agent/systemd/call-filter.ts'
+    const socket = koffi.load(null).func('int socket(int family, int type, int protocol)')
+    await addCallFilter()
+    const kinds = { tcp: [2, 0o4001, 0], udp: [2, 2, 17], unix: [1, 5, 0], netlink: [16, 3, 4], sctp: [2, 1, 132], sctp6: [10, 5, 0], mptcp: [2, 1, 262] }
+    console.log(...Object.keys(kinds).filter((kind) => socket(...kinds[kind]) < 0 && koffi.errno() === os.constants.errno.ENOTSUP))`
+  const command = ['--no-new-privs', process.execPath, '--input-type=module', '--eval', script]
+  const { stdout, stderr } = spawnSync('setpriv', command, { encoding: 'utf8' })
+  expect(stdout, stderr).toBe('sctp sctp6 mptcp\n')
+})
