@@ -255,7 +255,7 @@ export class RunningNetworks {
     // Other characters can look like a member's name.
     if (chosen === null || !/^[^\W_][\w.-]*$/.test(chosen) || bareName(chosen) === 'open') return null
     const isTaken = (one: { id: string; name: string }) =>
-      one.name === bareName(chosen) || this.#lastBearer(one.id, bareName(chosen)) !== undefined
+      chosen.toLowerCase().split('.').includes(one.name) || this.#lastBearer(one.id, bareName(chosen)) !== undefined
     return this.#memberships.list().some(isTaken) ? null : chosen
   }
 

@@ -27,6 +27,8 @@ const pingResult = z.object({
   /** `direct`, `relay` or `hops`. */
   path: z.string(),
   rttMs: z.number().min(0),
+  /** It shares no closed network with this node, and so chose its own name. */
+  isStranger: z.literal(true).optional(),
 })
 export type PingResult = z.infer<typeof pingResult>
 

@@ -70,6 +70,8 @@ export function addPing(line: CommandLine): void {
     const results: PingResult[] = []
     for (let nth = 0; nth < pings; nth++) {
       const result = await client.post<PingResult>('ping', { peer })
+      if (!isJson && result.isStranger && result.name !== null && result.peerId !== results.at(-1)?.peerId)
+        terminal.print(`${printable(result.name)} is a stranger that chose this name: ${printable(result.peerId)}`)
       results.push(result)
       if (!isJson)
         terminal.print(

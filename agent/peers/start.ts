@@ -190,7 +190,9 @@ async function ping(peer: string, { host, networks, router }: PeersDeps, signal:
   const target = peer.startsWith('/') ? peer : findPeer(peer, { networks, services, dialer, self: host.peerId })
   try {
     const { peerId, rttMs, address } = await host.ping(target, withTimeout(PING_MS_MAX, signal))
-    return { peerId, name: networks.nameOf(peerId), address, path: router.linkOf(peerId).path, rttMs }
+    const isStranger = !networks.closed().some((one) => one.memberOf(peerId) ?? one.members.get(peerId))
+    const { path } = router.linkOf(peerId)
+    return { peerId, name: networks.nameOf(peerId), address, path, rttMs, ...(isStranger && { isStranger }) }
   } catch (cause) {
     signal.throwIfAborted()
     if (cause instanceof AgentError) throw cause

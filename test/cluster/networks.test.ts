@@ -80,6 +80,18 @@ describe('two networks on one agent', () => {
   })
   afterAll(() => lab?.[Symbol.asyncDispose]())
 
+  test('a stranger does not pass for a member of either', async () => {
+    expect(await says(hub, 'ping', 'cello', '-c', '1')).not.toContain('stranger')
+    const ping = async (target: string) => (await red.run('ping', target, '-c', '1')).stdout
+    await expect.poll(() => ping('second')).toContain('second is a stranger that chose this name')
+    const posing = await lab.start({ name: 'flute.crimson', bootstrap: [await red.address()] })
+    await publish(lab, posing, 'bait', 'from a stranger', '--network', 'open')
+    const shown = async (by: typeof red) => (await by.run('show', 'bait', '--network', 'open')).stdout
+    await expect.poll(() => shown(blue)).toContain('flute.crimson')
+    expect(await shown(red)).toMatch(/^(?!.*flute).*bait/s)
+    await posing.end()
+  })
+
   test('their members get what is published in theirs', async () => {
     await says(red, 'get', 'crimson-notes', '--to', lab.path('got'))
     expect(readFileSync(join(lab.path('got'), 'crimson-notes'), 'utf8')).toBe('for the winds')
