@@ -80,18 +80,6 @@ describe('two networks on one agent', () => {
   })
   afterAll(() => lab?.[Symbol.asyncDispose]())
 
-  test('a stranger does not pass for a member of either', async () => {
-    expect(await says(hub, 'ping', 'cello', '-c', '1')).not.toContain('stranger')
-    const ping = async (target: string) => (await red.run('ping', target, '-c', '1')).stdout
-    await expect.poll(() => ping('second')).toContain('second is a stranger that chose this name')
-    const posing = await lab.start({ name: 'flute.crimson', bootstrap: [await red.address()] })
-    await publish(lab, posing, 'bait', 'from a stranger', '--network', 'open')
-    const shown = async (by: typeof red) => (await by.run('show', 'bait', '--network', 'open')).stdout
-    await expect.poll(() => shown(blue)).toContain('flute.crimson')
-    expect(await shown(red)).toMatch(/^(?!.*flute).*bait/s)
-    await posing.end()
-  })
-
   test('their members get what is published in theirs', async () => {
     await says(red, 'get', 'crimson-notes', '--to', lab.path('got'))
     expect(readFileSync(join(lab.path('got'), 'crimson-notes'), 'utf8')).toBe('for the winds')
@@ -348,4 +336,15 @@ test('an agent whose open network is off publishes in the only network that it i
   const said = await refuses(alone, 'publish', lab.file('unseen', 'unseen'))
   expect(said).toContain('nobody in "crimson" would see it')
   expect(existsSync(join(alone.state, 'networks'))).toBe(true)
+})
+
+test('a stranger does not pass for a member', async () => {
+  await using lab = await Lab.open()
+  const nas = await lab.start({ name: 'nas' })
+  await lab.start({ name: 'pi.home', bootstrap: [await nas.address()] })
+  const ping = async () => (await nas.run('ping', 'pi.home', '-c', '1')).stdout
+  await expect.poll(ping).toContain('pi.home is a stranger that chose this name')
+  expect(await says(nas, 'peers')).toContain('pi.home')
+  await says(nas, 'network', 'create', 'home')
+  expect(await says(nas, 'peers')).not.toContain('pi.home')
 })
