@@ -477,6 +477,9 @@ in
     networking.networkmanager.unmanaged = mkIf cfg.vpn.enable (map (name: "interface-name:${name}") vpn.devices);
 
     # Explained in agent/systemd/dns-unit.ts.
+    systemd.services.systemd-resolved = mkIf cfg.dns.enable {
+      serviceConfig.LimitNOFILE = lib.mkDefault 524288;
+    };
     systemd.services.undernet-dns = mkIf cfg.dns.enable {
       description = "undernet agent: service names for systemd-resolved";
       after = [ "systemd-resolved.service" ];

@@ -18,6 +18,7 @@ import {
   RESOLVED_CONF,
   RESOLVED_DIRECTORY,
   RESOLVED_UNIT,
+  resolvedDropIn,
   WITHOUT_RESOLVED,
   ZONES_UNIT,
   zonesSocketUnit,
@@ -46,6 +47,7 @@ const NIX_CONF = '/etc/nix/nix.conf'
 const CONTAINERD_CONF = '/etc/containerd/config.toml'
 export const DNS_UNIT_FILE = `/etc/systemd/system/${DNS_UNIT}`
 const DNS_UNIT_LINK = `/etc/systemd/system/${RESOLVED_UNIT}.wants/${DNS_UNIT}`
+const RESOLVED_DROP_IN = `/etc/systemd/system/${RESOLVED_UNIT}.d/undernet.conf`
 const ZONES_SOCKET_FILE = `/etc/systemd/system/${ZONES_UNIT}.socket`
 const ZONES_UNIT_FILE = `/etc/systemd/system/${ZONES_UNIT}.service`
 const LOW_PORTS_SOCKET_FILE = `/etc/systemd/system/${LOW_PORTS_UNIT}.socket`
@@ -74,6 +76,7 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
     [
       DNS_UNIT_FILE,
       DNS_UNIT_LINK,
+      RESOLVED_DROP_IN,
       ZONES_SOCKET_FILE,
       ZONES_UNIT_FILE,
       ...LOW_PORTS_FILES,
@@ -86,7 +89,7 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
   // Until the reload, a restart of the agent would bring a removed helper back.
   [LOW_PORTS_FILES, ['systemctl', 'stop', `${LOW_PORTS_UNIT}.socket`, `${LOW_PORTS_UNIT}.service`]],
   [
-    [DNS_UNIT_FILE, DNS_UNIT_LINK, RESOLVED_CONF],
+    [DNS_UNIT_FILE, DNS_UNIT_LINK, RESOLVED_CONF, RESOLVED_DROP_IN],
     ['systemctl', 'try-restart', RESOLVED_UNIT],
   ],
   [LOW_PORTS_FILES, RESTART_AGENT],
@@ -209,6 +212,7 @@ export function dnsFiles(root: Root): Wanted[] {
     wholeFile(part, LOW_PORTS_SOCKET_FILE, lowPortsSocketUnit()),
     wholeFile(part, LOW_PORTS_UNIT_FILE, lowPortsServiceUnit(isPackaged(root) ? PACKAGE_LAUNCHER : LAUNCHER)),
     wholeFile(part, LOW_PORTS_CONF, lowPortsDropIn()),
+    wholeFile(part, RESOLVED_DROP_IN, resolvedDropIn()),
   ]
 }
 

@@ -79,6 +79,12 @@ export function readQuery(bytes: Uint8Array): { query: Query } | { malformed: Ma
   return { query: { id, isRecursive, name: named.name, type, udpBytes: extra.udpBytes, question } }
 }
 
+/** Whether the bytes have the form of a query, even if it is refused. */
+export function isWellFormed(bytes: Uint8Array): boolean {
+  const read = readQuery(bytes)
+  return 'query' in read || (read.malformed !== 'drop' && read.malformed.question.byteLength > 0)
+}
+
 /** Compression pointers are invalid: a question has nothing to point back to. `name` is undefined unless it uses only host name characters. */
 function readName(view: Buffer, start: number): { name: string | undefined; end: number } | undefined {
   const labels: string[] = []
@@ -143,10 +149,10 @@ export function writeFault(malformed: Malformed): Uint8Array | undefined {
   return Buffer.concat([header, question, opt])
 }
 
-/** Encodes an empty, truncated response, which makes the client retry over TCP. Undefined if the query is invalid. */
+/** Encodes an empty, truncated response, which makes the client retry over TCP. An invalid query gets its usual error, or a resolver would wait. */
 export function writeUseTcp(bytes: Uint8Array): Uint8Array | undefined {
   const read = readQuery(bytes)
-  if ('malformed' in read) return undefined
+  if ('malformed' in read) return writeFault(read.malformed)
   const { id, isRecursive } = read.query
   return encoded(read.query, { id, flags: TRUNCATED_RESPONSE | (isRecursive ? 0x0100 : 0) })
 }

@@ -16,7 +16,7 @@ import { takeTurn } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
 import { sendTo } from '../udp.ts'
 import { UnreadBytes } from '../unread-bytes.ts'
-import { RCODE, readQuery, writeFault, writeReply, writeUseTcp } from './dns-message.ts'
+import { isWellFormed, RCODE, readQuery, writeFault, writeReply, writeUseTcp } from './dns-message.ts'
 import { answer, type Zones } from './dns-zone.ts'
 
 /** A resolver keeps one or two. */
@@ -146,7 +146,7 @@ export class DnsServer implements AsyncDisposable {
           // A client that does not read blocks only itself: the idle timeout covers writes too.
           if (!socket.write(Buffer.concat([prefix, reply]))) await drained(socket)
           // Stop at the first invalid message: a web page could smuggle a query in the body of an HTTP request.
-          if ('malformed' in readQuery(message)) return void socket.end()
+          if (!isWellFormed(message)) return void socket.end()
           // One chunk can hold thousands of queries.
           await takeTurn(socket)
           if (socket.destroyed) return

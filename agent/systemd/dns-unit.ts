@@ -135,3 +135,11 @@ function applyZones(): string[] {
     `ExecStart=sh -c 'set -- $$(${read} | ${ZONES_FILTER} | sed s/^/~/); resolvectl domain ${LINK} "$\${@:-}"'`,
   ]
 }
+
+export function resolvedDropIn(): string[] {
+  return [
+    '[Service]',
+    '# Each query takes a socket while the agent is down or flooded. With none left, resolved stops answering until it is restarted.',
+    'LimitNOFILE=524288',
+  ]
+}

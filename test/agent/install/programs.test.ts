@@ -61,6 +61,10 @@ describe('filesOf', () => {
         text: expect.stringContaining('=/usr/local/bin/agent bind-low-ports\n'),
       },
       { path: '/etc/systemd/system/undernet.service.d/low-ports.conf', text: expect.not.stringContaining('Capabilit') },
+      {
+        path: '/etc/systemd/system/systemd-resolved.service.d/undernet.conf',
+        text: expect.stringContaining('LimitNOFILE'),
+      },
     ])
     expect(commandsFor(wanted.map(({ path }) => path)).slice(2)).toEqual([
       ['systemctl', 'daemon-reload'],

@@ -155,8 +155,9 @@ describe('dig', needs('dig'), () => {
   })
 })
 
-it('answers all queries of a TCP client that has closed its side', async () => {
-  const question = Buffer.from('00160001010000010000000000000468 6f6d650000010001'.replaceAll(' ', ''), 'hex')
+// A resolver sends all users' queries over one connection, so an odd name must not end it.
+it.each(['home', 'h!me'])('answers all queries for %s of a TCP client that has closed its side', async (name) => {
+  const question = Buffer.from(`001600010100000100000000000004${Buffer.from(name).toString('hex')}0000010001`, 'hex')
   const socket = connect(server.address.port, '127.0.0.1').end(Buffer.alloc(500 * question.byteLength, question))
   const answers = Buffer.concat(await socket.toArray())
   expect(answers.byteLength).toBe(500 * (2 + answers.readUInt16BE()))
@@ -205,6 +206,7 @@ describe('noise', () => {
     expect(await query()).toMatch(/A 127.0.0.1.*\(UDP\)/s)
     await Promise.all([flood(), flood(), flood()])
     expect(await query()).toMatch(/A 127.0.0.1.*\(TCP\)/s)
+    expect(await dig('+comments', 'a!b.home.internal')).toContain('REFUSED')
     expect(heard).not.toHaveBeenCalled()
   })
 
