@@ -1,8 +1,9 @@
 /**
- * Closes three gaps in the service's sandbox. systemd's RestrictSUIDSGID checks the mode only with O_CREAT, so an intruder could still create a setuid file
- * with O_TMPFILE, and have another account run it outside the sandbox. With a file system's ioctls, it could also encrypt or seal its state
- * in ways that no restore can undo. With a protocol such as SCTP, it could make systemd wait for a socket that root cannot reset. The agent needs
- * none of these, and a seccomp filter cannot be removed.
+ * Closes gaps in the service's sandbox with a seccomp filter, which cannot be removed. The agent needs none of these, but an intruder could use them:
+ *
+ * - O_TMPFILE, to create a setuid file for another account to run outside the sandbox. systemd's RestrictSUIDSGID checks the mode only with O_CREAT.
+ * - A file system's ioctls and extended attributes, to encrypt, seal or fill its state in ways that no restore can undo.
+ * - Protocols such as SCTP, to make systemd wait for a socket that root cannot reset.
  */
 import { constants } from 'node:os'
 import { getSystemErrorName } from 'node:util'
@@ -13,19 +14,20 @@ import { assemble, type Instruction, JUMP, OP, SOCK_FPROG } from '../mesh/limits
 const CALLS: Partial<
   Record<
     NodeJS.Architecture,
-    { seccomp: number; ioctl: number; socket: number; opens: [call: number, flags: number][] }
+    { seccomp: number; ioctl: number; socket: number; setxattrs: number[]; opens: [call: number, flags: number][] }
   >
 > = {
   x64: {
     seccomp: 317,
     ioctl: 16,
     socket: 41,
+    setxattrs: [188, 189, 190, 463],
     opens: [
       [2, 1],
       [257, 2],
     ],
   },
-  arm64: { seccomp: 277, ioctl: 29, socket: 198, opens: [[56, 2]] },
+  arm64: { seccomp: 277, ioctl: 29, socket: 198, setxattrs: [5, 6, 7, 463], opens: [[56, 2]] },
 }
 const O_TMPFILE_BIT = 0o20000000
 /** The second byte of a request names its subsystem. Terminals' requests include those for any descriptor, such as FIONBIO. */
@@ -53,6 +55,7 @@ export async function addCallFilter(): Promise<void> {
   ])
   checks.push(
     [OP.loadWord, 0, 0, DATA.call],
+    ...calls.setxattrs.flatMap((call): Instruction[] => [[JUMP.ifEqual, 0, 1, call], REFUSE]),
     [JUMP.ifEqual, 0, 5, calls.ioctl],
     [OP.loadWord, 0, 0, DATA.arguments + 8],
     [OP.and, 0, 0, IOCTL_TYPE.mask],

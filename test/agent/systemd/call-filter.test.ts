@@ -1,5 +1,5 @@
 /** The filter that the service adds to its sandbox, in a process of its own. */
-import { spawnSync } from 'node:child_process'
+import { execFileSync } from 'node:child_process'
 import { tmpdir } from 'node:os'
 import { expect, it } from 'vitest'
 
@@ -13,10 +13,13 @@ await addCallFilter()
 console.log(before, await open(O_TMPFILE), await open('r'))
 `
 
+function outputOf(script: string): string {
+  const command = ['--no-new-privs', process.execPath, '--input-type=module', '--eval', script]
+  return execFileSync('setpriv', command, { encoding: 'utf8' })
+}
+
 it('keeps every thread from creating a file with O_TMPFILE, whose mode systemd does not check', () => {
-  const command = ['--no-new-privs', process.execPath, '--input-type=module', '--eval', SCRIPT]
-  const { stdout, stderr } = spawnSync('setpriv', command, { encoding: 'utf8' })
-  expect(stdout, stderr).toBe('ok ENOTSUP ok\n')
+  expect(outputOf(SCRIPT)).toBe('ok ENOTSUP ok\n')
 })
 
 it('refuses the ioctls of file systems, but not those of terminals and sockets', () => {
@@ -28,9 +31,7 @@ it('refuses the ioctls of file systems, but not those of terminals and sockets',
     await addCallFilter()
     const requests = { encrypt: 0x800c6613, verity: 0x40806685, xfsHint: 0x401c5820, subvolume: 0x5000940e, FIONBIO: 0x5421, SIOCGIFINDEX: 0x8933 }
     console.log(...Object.values(requests).map(errorOf))`
-  const command = ['--no-new-privs', process.execPath, '--input-type=module', '--eval', script]
-  const { stdout, stderr } = spawnSync('setpriv', command, { encoding: 'utf8' })
-  expect(stdout, stderr).toBe('ENOTSUP ENOTSUP ENOTSUP ENOTSUP EBADF EBADF\n')
+  expect(outputOf(script)).toBe('ENOTSUP ENOTSUP ENOTSUP ENOTSUP EBADF EBADF\n')
 })
 
 it('refuses internet protocols other than TCP and UDP', () => {
@@ -41,7 +42,15 @@ it('refuses internet protocols other than TCP and UDP', () => {
     await addCallFilter()
     const kinds = { tcp: [2, 0o4001, 0], udp: [2, 2, 17], unix: [1, 5, 0], netlink: [16, 3, 4], sctp: [2, 1, 132], sctp6: [10, 5, 0], mptcp: [2, 1, 262] }
     console.log(...Object.keys(kinds).filter((kind) => socket(...kinds[kind]) < 0 && koffi.errno() === os.constants.errno.ENOTSUP))`
-  const command = ['--no-new-privs', process.execPath, '--input-type=module', '--eval', script]
-  const { stdout, stderr } = spawnSync('setpriv', command, { encoding: 'utf8' })
-  expect(stdout, stderr).toBe('sctp sctp6 mptcp\n')
+  expect(outputOf(script)).toBe('sctp sctp6 mptcp\n')
+})
+
+it('refuses to set extended attributes', () => {
+  const script = `
+    import koffi from 'koffi'
+    import { addCallFilter } from './agent/systemd/call-filter.ts'
+    await addCallFilter()
+    const errorOf = (call) => koffi.load(null).func(call, 'int', Array(5).fill('long'))(-1, 0, 0, 0, 0) && util.getSystemErrorName(-koffi.errno())
+    console.log(...['setxattr', 'lsetxattr', 'fsetxattr', 'getxattr'].map(errorOf))`
+  expect(outputOf(script)).toBe('ENOTSUP ENOTSUP ENOTSUP EFAULT\n')
 })
