@@ -50,6 +50,12 @@ describe('a bulk connection', () => {
     await connection.close()
   })
 
+  test('posts only the hashes of a run to the thread, not the buffer that they are in', () => {
+    const { told, get } = made()
+    get({ from: 7, count: 1 }, { ...list, hashes: Buffer.alloc(10 * 32) })
+    expect(told).toHaveProperty('0.place.hashes.buffer.byteLength', 32)
+  })
+
   test('goes on after an answer that says more, and ends at a no and at a lie', () => {
     const answers = [
       [{ lengthBytes: 2 * PIECE_BYTES, more: 1 }, 'go-on'],
