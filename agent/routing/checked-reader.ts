@@ -154,7 +154,7 @@ function holdEarlyResponse(tunnel: Duplex, socket: Socket, site: Site) {
     sent += chunk.toString('latin1')
     const isLoose = LOOSE_START.test(sent)
     const isResponse =
-      site.forward?.port === HTTP_PORT ||
+      (site.forward?.port ?? socket.localPort) === HTTP_PORT ||
       RESPONSE_START.test(sent.slice(0, RESPONSE_START_BYTES)) ||
       (isLoose && (sent.length > GREETING_BYTES_MAX || AFTER_GREETING.test(sent)))
     if (!isResponse && (isLoose || sent.length < RESPONSE_START_BYTES)) return void socket.write(chunk)
