@@ -57,8 +57,11 @@ export class Renames {
   /** Call before recording a new name from the root key. It needs statements only if the name or the key has a past. */
   handOn(membership: Membership, chain: Chain): void {
     const { subject: key, name } = chain.statement
-    if (invitedAs(chain.statement) === undefined) this.#takeFromOthers(membership, chain)
-    if (membership.revocations.names.isFormer({ key, name }))
+    const { names } = membership.revocations
+    const isAssigned = invitedAs(chain.statement) === undefined
+    if (isAssigned) this.#takeFromOthers(membership, chain)
+    // A node may see the successor only with a delegate's renewal, which an earlier bearer's certificate would outrank.
+    if (names.isFormer({ key, name }) || (isAssigned && names.wasEnded(name)))
       this.#sign(membership, { key, names: [], chain: chain.bytes })
   }
 

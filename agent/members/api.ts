@@ -459,23 +459,23 @@ const revokeResult = z.object({
 export type RevokeResult = z.infer<typeof revokeResult>
 
 /** Unless `delivered`, the member receives its new certificate when it next comes online. */
-const changedMember = z.object({ member: memberView, delivered: z.boolean() })
+const changedMember = z.object({
+  member: memberView,
+  delivered: z.boolean(),
+  /** This node's invitations that it joined with, and whose tokens still give a label or name that it has lost. */
+  openInvitations: z.array(z.string()).optional(),
+})
 
 const labelResult = changedMember.extend({
   /** Null if labels were removed from a key whose certificate is not known here. */
   member: memberView.nullable(),
   /** Whether it has a new certificate. A removal applies even without one. */
   certified: z.boolean(),
-  /** This node's invitations that it joined with, and whose tokens still give a label that it has lost. */
-  openInvitations: z.array(z.string()).optional(),
 })
 export type LabelResult = z.infer<typeof labelResult>
 
-const renameResult = changedMember.extend({
-  /** The policy mentioned the old name, and now has the member's peer id instead. */
-  policyChanged: z.boolean(),
-  openInvitations: labelResult.shape.openInvitations,
-})
+/** `policyChanged`: the policy mentioned the old name, and now has the member's peer id instead. */
+const renameResult = changedMember.extend({ oldName: z.string().optional(), policyChanged: z.boolean() })
 export type RenameResult = z.infer<typeof renameResult>
 
 type Public<T> = Pick<T, keyof T>

@@ -31,7 +31,7 @@ export function keptMembers(views: Views, membership: Membership, revoked: Revok
 }
 
 /** Whether its name is void only while another member has it by a rename. The name would return later, with grants that no preview has shown. */
-function hasMaskedName({ revocations: { names } }: Membership, { key, chain }: Known): boolean {
+export function hasMaskedName({ revocations: { names } }: Membership, { key, chain }: Known): boolean {
   const { name } = chain.statement
   return names.isFormer({ key, name }) && !names.isTakenFrom({ key, name })
 }

@@ -245,7 +245,7 @@ export function contestedWarnings({ name: network, known, membership }: ClosedNe
     .map(({ key, name }) => ({
       code: 'member.name-contested',
       message: `grants for name:${name} in "${network}" skip ${peerIdOf(key)}: it has that name from a delegate, but the root key gave it to another machine`,
-      next: `If you do not know that member, revoke it. If it is the replacement, run \`agent policy show --network ${network} > policy.toml\` on the machine that manages the network, change name:${name} to peer:${peerIdOf(key)}, and run \`agent policy set policy.toml --network ${network}\`.`,
+      next: `If you do not know that member, revoke it. If it is the replacement, run \`agent member confirm ${peerIdOf(key)} ${name} --network ${network}\` on the machine with the root key.`,
     }))
   const nameless = known
     .nameless()

@@ -147,7 +147,8 @@ export class KnownMembers {
   soleBearer(reference: string): Known | undefined {
     const found = this.meantBy(reference)
     if (found?.name !== reference) return found
-    const isSettled = (key: Uint8Array) => this.#isFormer({ key, name: reference }) && this.#isAssignedByRoot(found)
+    const isSettled = (key: Uint8Array) =>
+      this.#isFormer({ key, name: reference }) && (this.#isAssignedByRoot(found) || this.#isNamedHere(found))
     const claimants = distinct([...this.#bearers(reference).filter((key) => !isSettled(key)), found.key])
     if (claimants.length > 1) throw this.#ambiguity(reference, claimants)
     if (this.#isStandIn(found)) throw this.#unconfirmed(found)

@@ -30,7 +30,7 @@ test('a delegate’s replacement gets the grants for a name from the root key on
   const explain = `policy explain ${peerId} nas api:read`
   await soon(() => type(nas, 'member ls')).toMatch(/pi \(contested\) +online/)
   await type(nas, explain, 4)
-  expect(await type(nas, 'status')).toContain(`peer:${peerId}`)
+  expect(await type(nas, 'status')).toContain(`agent member confirm ${peerId} pi`)
 
   const { invitation } = await invite(nas, 'pi')
   expect(await type(nas, explain, 4)).toMatch(/name:pi does not count.*agent status/s)

@@ -35,7 +35,7 @@ it('gives a member the policy before its new name, so that it never lacks its gr
   await joinWith(db, await invite(root, '--name', 'db'))
   await root.client.put('policy', { text: '[[grants]]\nfrom = "*"\nto = "name:db"\nallow = ["api:read"]\n' })
   await allSee([root, db], ['db', 'root'])
-  await says(root, 'member', 'rename', 'db', 'spare')
+  expect(await says(root, 'member', 'rename', (await db.status()).peerId, 'spare')).toContain('It was called db.')
   await expect.poll(() => says(db, 'audit')).toMatch(/version 3.*certificate\.renewed +spare/s)
 })
 

@@ -132,6 +132,10 @@ function addRename(line: CommandLine, parent: Command): void {
     if (isJson) return terminal.json(result)
     const where = await inNetworkText(client, network)
     terminal.print(`${printable(ref)} is now called ${name}${where}.`)
+    if (result.oldName !== undefined && result.oldName !== ref)
+      terminal.print(
+        `  It was called ${printable(result.oldName)}. A service now needs a grant that spells out that name.`,
+      )
     if (result.policyChanged) terminal.print('  The policy now uses its peer id instead of the old name.')
     for (const id of result.openInvitations ?? [])
       terminal.print(

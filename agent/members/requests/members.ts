@@ -149,6 +149,7 @@ export class MemberRequests {
     return {
       member: this.#views.memberView(membership, { ...member, name, chain }),
       delivered,
+      oldName: old,
       policyChanged: grants !== undefined,
       ...(open.length > 0 && { openInvitations: open.map(({ id }) => id) }),
     }

@@ -19,7 +19,7 @@ import type {
   RevokeResult,
   WaysBack,
 } from '../api.ts'
-import { asCertified, chainsOf, keptMembers, keptView } from '../kept-members.ts'
+import { asCertified, chainsOf, hasMaskedName, keptMembers, keptView } from '../kept-members.ts'
 import { returnersOf, returningView } from '../returning.ts'
 import { MembershipViews, rightsView } from '../views.ts'
 import { checkPolicyIsCurrent, type MembershipParts, networkWith } from './parts.ts'
@@ -173,7 +173,9 @@ export class RevocationRequests {
       (issuer.fallback(membership, key) !== undefined || issuer.naming.isSelfGiven(membership, chain)) &&
       !issuer.gave(membership, key, claimsOf(chain)) &&
       (!may.includes('issue') || excessIn(chain.statement, limits) !== undefined)
-    const stay = letIn.filter((one) => !isUndone(one) && !this.#views.overstatesName(membership, one))
+    const stay = letIn.filter(
+      (one) => !isUndone(one) && !this.#views.overstatesName(membership, one) && !hasMaskedName(membership, one),
+    )
     const delegation = issuer.delegate(membership, member.key, {
       may,
       ...limits,

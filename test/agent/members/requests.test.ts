@@ -1339,6 +1339,24 @@ it('a rename also ends the name that a member has just swapped for another', asy
   expect(founder.net.revocations.names.of(key)?.ended).toEqual(new Set(['ci-x', 'wiki']))
 })
 
+it('tells all members who has a name that was taken from another, so that the old certificate cannot outrank it', async () => {
+  const { founder, requests, invite, clock } = makeNetwork()
+  invite('db').redeem()
+  clock.at += 1_000
+  await requests.members.rename('db', { name: 'spare' })
+  const { peerId } = invite('db').redeem()
+  expect(founder.net.revocations.names.bearerOf('db')).toEqual(publisherOf(peerId))
+})
+
+it('a narrowing does not keep a member whose name would return when another is revoked', async () => {
+  const { founder, requests, admit, invite } = makeNetwork()
+  invite('nas').redeem()
+  await requests.members.rename('nas', { name: 'nas', confirm: true })
+  const all = [admit('nas'), admit('pi')]
+  await requests.revocations.delegate(founder.net.name, { member: 'gate', may: ['issue'], days: 30 })
+  expect(all.map((one) => founder.net.revocations.faultOf(one))).toEqual(['issuer-revoked', undefined])
+})
+
 it('a rename within a pattern needs the root key to confirm a delegate’s name first', async () => {
   const { founder, requests, admit, clock } = makeNetwork()
   founder.issuer.setPolicy(founder.net, [{ from: 'name:ops-*', to: '*', allow: ['api:admin'] }])

@@ -171,7 +171,7 @@ it.each([true, false])('revoking a member leaves nothing to a delegate’s names
   if (!hasRoot) Object.defineProperty(net, 'rootKey', { value: 'absent' })
   expect(net.allows(decoy, 'api:admin')).toBe(false)
   expect(() => views.keyOf(net, 'db')).toThrow(usage)
-  expect(contestedWarnings(network)).toEqual([listing(`name:db to peer:${peerId}`)])
+  expect(contestedWarnings(network)).toEqual([listing(`agent member confirm ${peerId} db`)])
   if (hasRoot) expect(views.memberView(net, decoy)).toMatchObject({ name: peerId, contestedName: 'db' })
   else expect(network.known.meantBy('db')?.key).toEqual(publicKey)
 
