@@ -433,7 +433,7 @@ export class ArtifactIndex {
 }
 
 function wordsOf(publisher: Uint8Array, nodeName = ''): string {
-  return `${peerIdOf(publisher)} ${nodeName}`
+  return `${peerIdOf(publisher)} ${withFewRepeats(nodeName)}`
 }
 
 /** A folder's file names are searched like its description. Ranking visits every occurrence of a word, so repetitions are dropped. */

@@ -25,6 +25,7 @@ import { parseAs, safeParseAs } from '../../protocols/schema.ts'
 import { gradually, readInTurns } from '../catalog/chore.ts'
 import type { Names } from '../catalog/nodes.ts'
 import type { Change, Records } from '../catalog/records.ts'
+import { withFewRepeats } from '../catalog/search-query.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import { type Database, transaction } from '../state/database.ts'
 import { ImageIndex, type ImageKey, type ImageRow } from './image-index.ts'
@@ -538,7 +539,7 @@ export class ImageTags implements Disposable {
       return
     }
     const peerId = peerIdOf(publisher)
-    const words = `${peerId} ${this.#nodes.nameOf(peerId) ?? ''}`
+    const words = `${peerId} ${withFewRepeats(this.#nodes.nameOf(peerId) ?? '')}`
     this.#index.set({ publisher, name, repository, expires: record.expires }, body, words)
     if (body.gone !== true && !body.upstream && this.#isAuthorized(publisher, repository))
       this.#names?.add(repository, publisher)
