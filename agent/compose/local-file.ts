@@ -34,7 +34,12 @@ export function shown(path: string): string {
 
 /** Those of the paths that exist and lead out of the directory, with links resolved. */
 export function outsideOf(directory: string, paths: Iterable<string>): string[] {
-  const home = realpathSync(directory)
-  const real = [...paths].flatMap((path) => (existsSync(path) ? realpathSync(path) : []))
-  return real.filter((path) => relative(home, path).split('/')[0] === '..')
+  const home = realpathSync.native(directory)
+  const real = [...paths].flatMap((path) => (existsSync(path) ? realpathSync.native(path) : []))
+  return [...new Set(real)].filter((path) => !isBelow(home, path))
+}
+
+/** By their spelling alone. */
+export function isBelow(directory: string, path: string): boolean {
+  return relative(directory, path).split('/')[0] !== '..'
 }

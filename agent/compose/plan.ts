@@ -4,6 +4,8 @@ import { existsSync } from 'node:fs'
 import { dirname, resolve } from 'node:path'
 import { WireError } from '../../protocols/error.ts'
 import { encodeApp } from '../../protocols/run/app.ts'
+import { containerfileIn } from '../build/commands/image.ts'
+import { IGNORE_FILES } from '../build/context.ts'
 import { AgentError } from '../error.ts'
 import type { AppDraft } from '../run/api.ts'
 import { parseImage } from '../run/images.ts'
@@ -53,6 +55,8 @@ export type Plan = {
   notes: Finding[]
   /** What the project has read from outside its directory. */
   outside: string[]
+  /** The same for builds, which a dry run does not read. */
+  builtOutside: string[]
 }
 
 /** The project's name is given if it is certain. */
@@ -93,8 +97,19 @@ export function planProject(choices: ProjectChoices & { node?: string | undefine
   if (refusals.length > 0)
     return { project: refusals.some(({ key }) => key === 'name') ? undefined : project.name, refusals }
   const disabled = project.disabled.map((one) => appName(project.name, one))
-  const outside = outsideOf(dirname(choices.files[0] ?? ''), findings.paths)
-  return { project: project.name, services, groups, disabled, notes: findings.notes, outside }
+  const directory = dirname(resolve(choices.files[0] ?? ''))
+  const outside = outsideOf(directory, findings.paths)
+  const builtOutside = outsideOf(
+    directory,
+    services.flatMap(({ build }) => (build ? inputsOf(build) : [])),
+  )
+  return { project: project.name, services, groups, disabled, notes: findings.notes, outside, builtOutside }
+}
+
+/** The local paths at which a build follows links. A repository is checked when it is fetched. */
+function inputsOf({ context, file }: Build): string[] {
+  if (typeof context !== 'string') return []
+  return ['.', file ?? containerfileIn(context) ?? '.', ...IGNORE_FILES].map((name) => resolve(context, name))
 }
 
 function sourceOf(service: Field, project: Project): { image?: string; build?: Build } {

@@ -5,7 +5,7 @@ import { FILE_BYTES_MAX, merged, parseTree, type Tree } from './document.ts'
 import { Field } from './field.ts'
 import { ComposeFiles, envFileIn } from './files.ts'
 import { Findings } from './findings.ts'
-import { readLocalFile, shown } from './local-file.ts'
+import { isBelow, readLocalFile, shown } from './local-file.ts'
 import { projectName } from './names.ts'
 import { type Lookup, parseEnvFile } from './variables.ts'
 
@@ -44,7 +44,7 @@ export function loadProject(choices: ProjectChoices, findings: Findings): Projec
   const files = new ComposeFiles(findings)
   let whole: Tree | undefined
   for (const path of choices.files) {
-    const text = textOf(path)
+    const text = textOf(path, directory, findings)
     // The file may use its own name as a variable.
     if (choices.name === undefined && !given('COMPOSE_PROJECT_NAME')) name = declaredName(text, given) ?? name
     const tree = files.load(path, text, { directory, lookup })
@@ -77,11 +77,13 @@ function variablesOf({ envFile, environment }: ProjectChoices, directory: string
   const outer: Lookup = (name) => (Object.hasOwn(environment, name) ? environment[name] : undefined)
   const path = envFile ?? envFileIn(directory)
   if (path === undefined) return outer
-  const values = parseEnvFile(shown(path), textOf(path), outer, findings)
+  const values = parseEnvFile(shown(path), textOf(path, directory, findings), outer, findings)
   return (name) => outer(name) ?? values.get(name)
 }
 
-function textOf(path: string): string {
+function textOf(path: string, directory: string, findings: Findings): string {
+  // Any other was typed by the user, but the project's own may be links.
+  if (isBelow(directory, path)) findings.paths.add(path)
   const file = readLocalFile(path, FILE_BYTES_MAX)
   if (file.fault === undefined) return file.bytes.toString()
   throw new AgentError(file.isMissing ? 'not-found' : 'usage', `${shown(path)} ${file.fault}`)

@@ -49,7 +49,7 @@ export async function checkOut(
 ): Promise<string> {
   const { ref, directory } = repository
   const { url, variables } = withoutLogin(repository)
-  const root = realpathSync(mkdtempSync(join(tmpdir(), 'undernet-context-')))
+  const root = realpathSync.native(mkdtempSync(join(tmpdir(), 'undernet-context-')))
   stack.defer(() => rmSync(root, { recursive: true, force: true }))
   // In a Git hook, these would point to the user's own repository.
   const inherited = Object.entries(process.env).filter(([name]) => !/^GIT_(\w*DIR\w*|WORK_TREE|INDEX_FILE)$/.test(name))
@@ -73,7 +73,7 @@ export async function checkOut(
 
   // A link in the repository could lead to any of the user's files.
   const inside = (path: string, name: string) => {
-    if (existsSync(path) && `${realpathSync(path)}/`.startsWith(`${root}/`)) return path
+    if (existsSync(path) && `${realpathSync.native(path)}/`.startsWith(`${root}/`)) return path
     throw new AgentError('usage', `${showRepository(repository)} does not contain ${name}`)
   }
   const context = inside(`${join(root, directory)}/`, `the directory ${directory}`)

@@ -26,7 +26,7 @@ export async function checkMountPoints(tables = TABLES): Promise<(Check & { next
   return (
     [SERVICE_STATE, RUN_HOME]
       // The administrator may have made it a link to another disk.
-      .flatMap((top) => [...new Set([top, existsSync(top) ? realpathSync(top) : top])])
+      .flatMap((top) => [...new Set([top, existsSync(top) ? realpathSync.native(top) : top])])
       .filter((top) => points.some((point) => point.startsWith(`${top}/`)))
       .map((top) => ({
         id: 'install.mount-point',

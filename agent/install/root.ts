@@ -41,7 +41,7 @@ export class Root {
   /** @throws {AgentError} `not-found` */
   constructor(directory = '/') {
     try {
-      this.directory = realpathSync(resolve(directory))
+      this.directory = realpathSync.native(resolve(directory))
     } catch (cause) {
       throw new AgentError('not-found', `there is no directory ${directory}`, { cause, next: 'Create it first.' })
     }
@@ -55,7 +55,7 @@ export class Root {
     if (this.isMachine) return here
     let parent = dirname(here)
     while (lstatSync(parent, { throwIfNoEntry: false }) === undefined) parent = dirname(parent)
-    const real = realpathSync(parent)
+    const real = realpathSync.native(parent)
     if (real === this.directory || real.startsWith(`${this.directory}/`)) return here
     throw new AgentError('not-allowed', `${parent} leads out of ${this.directory}, to ${real}`, {
       next: 'Make the link relative, or replace it with a directory.',
@@ -152,7 +152,7 @@ export class Root {
     const here = this.at(path)
     if (!lstatSync(here, { throwIfNoEntry: false })?.isSymbolicLink()) return here
     try {
-      if (this.isMachine) return realpathSync(here)
+      if (this.isMachine) return realpathSync.native(here)
     } catch {
       // A dangling symlink.
     }

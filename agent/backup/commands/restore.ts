@@ -139,7 +139,11 @@ export function addRestore(line: CommandLine): void {
 
 function isServiceState(directory: string): boolean {
   if (directory === SERVICE_STATE) return true
-  return existsSync(directory) && existsSync(SERVICE_STATE) && realpathSync(directory) === realpathSync(SERVICE_STATE)
+  return (
+    existsSync(directory) &&
+    existsSync(SERVICE_STATE) &&
+    realpathSync.native(directory) === realpathSync.native(SERVICE_STATE)
+  )
 }
 
 function endedLines({ invitations, accessTokens }: EndedTokens = { invitations: 0, accessTokens: 0 }): string[] {

@@ -58,7 +58,8 @@ async function up(session: Session, plan: Plan, options: Options): Promise<void>
   const say = (text: string) => !isJson && terminal.note(printable(text))
   if (dryRun && !isJson) for (const service of plan.services) terminal.print(...describe(service, terminal), '')
   for (const note of plan.notes) say(`Note: ${showFinding(note)}`)
-  for (const path of plan.outside) say(`Note: the project reads ${path}, which is outside its directory.`)
+  const outside = [...new Set([...plan.outside, ...plan.builtOutside])]
+  for (const path of outside) say(`Note: the project reads ${path}, which is outside its directory.`)
 
   const { Rollout } = await import('../rollout.ts')
   const rollout = new Rollout(session, plan, { network, isDetached: detach, removesOrphans: removeOrphans })
@@ -99,8 +100,7 @@ async function up(session: Session, plan: Plan, options: Options): Promise<void>
     )
   const instances = dryRun ? [] : await rollout.start(signal)
   const services = plan.services.map(({ service, name }) => ({ service, name }))
-  if (isJson)
-    terminal.json({ project: plan.project, services, notes: plan.notes, outside: plan.outside, orphans, instances })
+  if (isJson) terminal.json({ project: plan.project, services, notes: plan.notes, outside, orphans, instances })
   else report(plan, instances, terminal)
 }
 

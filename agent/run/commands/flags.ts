@@ -93,7 +93,7 @@ function environmentIn(text: string): string {
   if (!/^[./]/.test(text) || STORE_PATH.test(text)) return text
   let real: string
   try {
-    real = realpathSync(text)
+    real = realpathSync.native(text)
   } catch (cause) {
     throw new AgentError('usage', `cannot read --env-path: ${reasonOf(cause)}`, { cause })
   }

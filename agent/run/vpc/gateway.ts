@@ -192,7 +192,7 @@ function gatewaySpec({ owner, files }: GatewayDeps, init: GatewayInit, socket: s
   const rootfs = join(files.directory, 'empty')
   mkdirSync(rootfs, { recursive: true })
   chmodSync(rootfs, 0o755)
-  const koffi = realpathSync(fileURLToPath(import.meta.resolve('koffi'))).replace(/(.*\/koffi)\/.*/, '$1')
+  const koffi = realpathSync.native(fileURLToPath(import.meta.resolve('koffi'))).replace(/(.*\/koffi)\/.*/, '$1')
   const mounts = [
     ...LIBRARIES.map((path) => [path, path]),
     [process.execPath, '/gateway/node'],

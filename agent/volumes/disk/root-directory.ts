@@ -17,12 +17,12 @@ export function requireRootOnly(directory: string): void {
 /** The first path, from this one upwards, that a user other than root can change. It also works for a file. */
 export function changeableByOthers(directory: string): string | undefined {
   const existing = ancestry(resolve(directory)).filter((path) => existsSync(path))
-  const own = existsSync(directory) ? realpathSync(directory) : undefined
-  for (const path of existing.flatMap((each) => [each, ...ancestry(realpathSync(each))])) {
+  const own = existsSync(directory) ? realpathSync.native(directory) : undefined
+  for (const path of existing.flatMap((each) => [each, ...ancestry(realpathSync.native(each))])) {
     // The owner of a link counts, but not its mode.
     const [{ uid }, { mode }] = [lstatSync(path), statSync(path)]
     // The sticky bit protects what root has made in a directory, but anybody could still plant an image there.
-    const isProtected = (mode & STICKY) !== 0 && realpathSync(path) !== own
+    const isProtected = (mode & STICKY) !== 0 && realpathSync.native(path) !== own
     if (uid !== 0 || ((mode & WRITABLE_BY_OTHERS) !== 0 && !isProtected)) return path
   }
   return undefined

@@ -102,8 +102,8 @@ function readable(volume: VolumeView): VolumeView {
 function pathOf(given: string, open: readonly string[]): string {
   let path = resolve(given)
   try {
-    path = join(realpathSync(dirname(path)), basename(path))
-    return open.includes(path) ? path : realpathSync(path)
+    path = join(realpathSync.native(dirname(path)), basename(path))
+    return open.includes(path) ? path : realpathSync.native(path)
   } catch {
     return path
   }

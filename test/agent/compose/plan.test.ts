@@ -418,3 +418,20 @@ it.each([
   const { err } = await run(['up', directory, '--dry-run'])
   expect(err).toMatch(/reads \S+secret, which is outside.*would give those files/s)
 })
+
+it.each([
+  ['outside', 'conf', 'secret', web('env_file: conf')],
+  ['outside', '.env', 'secret', web('environment: [KEY]')],
+  ['outside', 'compose.override.yaml', 'other.yaml', web('user: a')],
+  ['builtOutside', 'app', 'sub', web('build: { context: app, dockerfile: ../secret }')],
+  ['builtOutside', 'Dockerfile', 'secret', web('build: .')],
+] as const)('a plan lists as %s where the link %s leads, also behind a decoy', (list, link, target, text) => {
+  const files = Object.entries({ secret: 'KEY=x', 'other.yaml': web('user: b'), 'sub/file': '' })
+  const directory = write(
+    text,
+    Object.fromEntries([...files, ...files.map(([name, content]) => [`../private/${name}`, content])]),
+  )
+  symlinkSync('../private/sub', join(directory, 'd'))
+  symlinkSync(`d/../${target}`, join(directory, link))
+  expect(attempt(directory)).toHaveProperty(list, [join(directory, '../private', target)])
+})
