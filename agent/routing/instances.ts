@@ -36,7 +36,7 @@ export type InstancesOptions = {
     readonly name: string
     readonly self: Subject
     decide(from: Subject, to: Subject, verb: string): Decision
-    labelsOf(member: Member): Member['labels']
+    subjectOf(member: Member): Pick<Member, 'labels'>
     onChange(listener: () => void): () => void
   }
   /** See member-names.ts. */
@@ -264,7 +264,7 @@ export class Instances implements Disposable {
   }
 
   #view({ peerId, body, id }: Known, member: Member): Instance {
-    const { zone } = this.#options.membership.labelsOf(member)
+    const { zone } = this.#options.membership.subjectOf(member).labels
     const { service, proto, port, labels, weight } = body.offer
     const rttMs = this.#options.rttMs(peerId)
     return {

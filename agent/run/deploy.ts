@@ -202,7 +202,11 @@ async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: S
   const { name, nodes = [], labels = {}, everywhere, origin } = wanted
   const named = nodes.length > 0 ? [...new Set(nodes.map((one) => memberNamed(network, one)))] : network.members.list()
   const matching = named
-    .map((member) => ({ ...member, name: hosts.nameOf(member.peerId), labels: network.membership.labelsOf(member) }))
+    .map((member) => ({
+      ...member,
+      name: hosts.nameOf(member.peerId),
+      labels: network.membership.subjectOf(member).labels,
+    }))
     .filter((member) => Object.entries(labels).every(([key, value]) => member.labels[key] === value))
   if (matching.length === 0) {
     const text = Object.entries(labels).map(([key, value]) => `${key}=${value}`)

@@ -184,7 +184,7 @@ export class Copies {
     const { members, membership } = this.#deps.network
     const zoneOf = (peerId: string) => {
       const member = members.get(peerId)
-      return member && membership.labelsOf(member)[ZONE_LABEL]
+      return member && membership.subjectOf(member).labels[ZONE_LABEL]
     }
     const turns = new Map<string | undefined, number>()
     const turnOf = (peerId: string) => {

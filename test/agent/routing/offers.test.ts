@@ -52,7 +52,7 @@ function makeNode() {
       name: 'home',
       self: { name: 'me', labels: {} },
       decide: (...asked) => decide({ grants: state.grants }, ...asked),
-      labelsOf: ({ labels }) => state.stated ?? labels,
+      subjectOf: ({ labels }) => ({ labels: state.stated ?? labels }),
       onChange: on(listeners.policy),
     },
     takesName: () => false,
