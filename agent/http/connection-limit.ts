@@ -16,6 +16,8 @@ import { accountBehind, noteAccepted } from './user-turns.ts'
 export const READ_EVERY_MS = 100
 /** The factor by which the limit may be exceeded until the table is read. Above it, each new connection evicts one that arrived since, of any user. */
 const SURGE = 2
+/** A connection can have a dozen without a leak. Above its default of 10, Node prints a warning for each, past the log's rate limit. */
+const LISTENERS_MAX = 32
 
 /** A connection, or a stream on one. */
 type Member = EventEmitter & { destroy: () => unknown }
@@ -37,6 +39,7 @@ export class ConnectionLimit<T extends Member = Socket> implements Iterable<T> {
   /** Counts a connection until it closes. `socket` identifies its owner. */
   add(member: T, socket: Socket): void {
     noteAccepted()
+    member.setMaxListeners(LISTENERS_MAX)
     if (this.#slots.size >= this.#max * SURGE) this.#closeOne([...this.#surplus])
     const slot: Slot = { ends: endsOf(socket), work: 0 }
     void accountBehind(socket).then((account) => Object.assign(slot, { account }))
