@@ -13,6 +13,7 @@ import { hexOf } from '../../protocols/hex.ts'
 import { setLatest } from '../../protocols/latest.ts'
 import {
   ASKED_MAX,
+  BUCKETS,
   DIGEST_BYTES,
   offerPages,
   POSITIONS_MAX,
@@ -51,6 +52,8 @@ const REFUSED_MAX = 20_000
 const REFUSED_MS = 10 * 60_000
 /** Crowded stores never agree, and listing all their publishers takes half a megabyte. So each sync compares only this many random buckets. */
 const SAMPLED_BUCKETS = 16
+/** Twice the average in a full store. A stranger can choose keys that all fall into one bucket. */
+const USUAL_BUCKET_MAX = 80
 /** Once a sync has spent this much on strangers' records that the store refuses, it asks for no more of theirs. */
 const UNWANTED_BYTES_MAX = 256 * 1024
 /** About what it takes to list a record. */
@@ -167,8 +170,8 @@ export async function syncWith(requester: RecordsAsker, store: SyncStore, option
   const result: SyncResult = { received: 0, accepted: 0, refused: 0, clockOffsetMs }
   await recountInTurns(store, options.turn)
   const differing = differingDigests(store.bucketDigests(), summary.buckets)
-  const buckets = Uint8Array.from(store.isCrowded ? sampleOf(differing, [store.publisher, options.peer]) : differing)
-  if (buckets.byteLength === 0) return result
+  const ends = [store.publisher, options.peer].filter((key) => key !== undefined)
+  const buckets = Uint8Array.from(store.isCrowded ? sampleOf(store, differing, ends) : differing)
 
   const session = {
     ...options,
@@ -180,6 +183,10 @@ export async function syncWith(requester: RecordsAsker, store: SyncStore, option
     spareBytes: Number.POSITIVE_INFINITY,
     refreshMs: store.isClosed ? Number.POSITIVE_INFINITY : performance.now() + REFRESH_MS,
   }
+  const unsampled = ends.filter(([bucket = 0]) => differing.includes(bucket) && !buckets.includes(bucket))
+  await syncPublishers(session, unsampled, true)
+  if (buckets.byteLength === 0) return result
+
   const reported = await requester.publishers(buckets, signal)
   const { own, peer, known, neighbours, others } = await byPriority(
     session,
@@ -197,11 +204,12 @@ export async function syncWith(requester: RecordsAsker, store: SyncStore, option
   return result
 }
 
-/** Always includes the buckets of these publishers. */
-function sampleOf(buckets: readonly number[], publishers: readonly (Uint8Array | undefined)[]): number[] {
-  return buckets.filter(
-    (bucket) => publishers.some((key) => key?.[0] === bucket) || randomInt(buckets.length) < SAMPLED_BUCKETS,
-  )
+/** Includes the buckets of these publishers, unless they are oversized. Such a bucket is picked as rarely as if all differed. */
+function sampleOf(store: SyncStore, buckets: readonly number[], publishers: readonly Uint8Array[]): number[] {
+  return buckets.filter((bucket) => {
+    if (store.publishers(Uint8Array.of(bucket)).length > USUAL_BUCKET_MAX) return randomInt(BUCKETS) < SAMPLED_BUCKETS
+    return publishers.some((key) => key[0] === bucket) || randomInt(buckets.length) < SAMPLED_BUCKETS
+  })
 }
 
 /** Whether the peer refuses most offers, because its store is full or its clock is wrong. It can still fetch what it wants. */

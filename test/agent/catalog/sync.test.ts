@@ -646,6 +646,20 @@ it('a crowded store compares a sample of the publishers, and always the two node
   expect([a.records.has(theirs.id), b.records.has(ours.id)]).toEqual([true, true])
 })
 
+it('a crowded store rarely lists a bucket that is full of chosen keys, even its peer’s', async () => {
+  using a = makeStore({ key: alice })
+  using b = makeStore({ key: bob })
+  vi.spyOn(a.records, 'isCrowded', 'get').mockReturnValue(true)
+  const crowd = Array(1_000).fill({ publisher: bob.publicKey, count: 1, digest: new Uint8Array(1) })
+  vi.spyOn(a.records, 'publishers').mockReturnValue(crowd)
+  const listed = vi.spyOn(b.records, 'publishers')
+  for (let nth = 0; nth < 40; nth++) {
+    b.records.accept(recordBy(bob, { name: `new-${nth}` }).bytes)
+    expect(await sync(a, b)).toMatchObject({ received: 1 })
+  }
+  expect(listed.mock.calls.length).toBeLessThan(20)
+})
+
 it('stops fetching strangers’ records that it refuses, and reaches the others in later syncs', async () => {
   using a = makeStore({ key: alice })
   using b = makeStore({ key: bob })
