@@ -277,6 +277,22 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
     }
   })
 
+  test('removes what an earlier helper could not save, but blocks the internet while root allows the exit', async () => {
+    const { child, net, path, routes, inside } = await start()
+    mkdirSync(path('wanted.json.new'))
+    await net.want(granting('240.1.1.1'))
+    child.kill('SIGSTOP')
+    onTestFinished(() => void child.kill('SIGKILL'))
+    const places = JSON.stringify({ state: path(''), scratch: path(''), allowFile: path('allow') })
+    const script = `import { Machine } from './agent/vpn/net/machine.ts'; await (await Machine.open(${places}, 0)).check()`
+    inside(process.execPath, '--eval', script)
+    expect(inside('sh', '-c', 'ip link; nft list ruleset')).not.toContain('undernet')
+    expect(routes()).toContain('unreachable default')
+    writeFileSync(path('allow'), '')
+    inside(process.execPath, '--eval', script)
+    expect(routes()).toBe('')
+  })
+
   test('leaves no nft behind when it is stopped', async () => {
     const { child, read } = await start(granting(ENDLESS))
     child.kill()

@@ -2,20 +2,20 @@
  * Brings this machine's network in line with what the agent wants, as far as root allows. The wanted state is kept on disk and checked
  * regularly, so it holds without the agent: after a reboot, after another program has flushed the rules, and when a certificate ends.
  */
-import { readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
+import { readFile, rename, rm, stat, utimes, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { parseAs } from '../../../protocols/schema.ts'
 import { VPN_PORT } from '../../../protocols/vpn/addresses.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
 import { containerUids } from '../../run-user.ts'
-import { permitted, readAllowed } from './allowed.ts'
+import { allows, permitted, readAllowed } from './allowed.ts'
 import { ContainerLinks, workingAmong } from './container-links.ts'
 import { firewallsAmong, isFilterStrict, listChains } from './firewalls.ts'
 import { Forwarding } from './forwarding.ts'
 import { TABLE } from './names.ts'
 import { run } from './programs.ts'
-import { routingFaults, setAddresses, setRoutes, waysTo } from './routing.ts'
+import { isInternetBlocked, routingFaults, setAddresses, setRoutes, waysTo } from './routing.ts'
 import { NO_RULES, rulesetOf } from './ruleset.ts'
 import { type Attachment, type Endpoints, type NetStatus, type Wanted, wanted as wantedSchema } from './wanted.ts'
 import * as wireguard from './wireguard.ts'
@@ -35,6 +35,12 @@ export class Machine {
   #wanted: Wanted | undefined
   /** When the agent last said so. On disk, it is the time of the file. */
   #toldMs = 0
+  #isUnsaved = false
+  /**
+   * What may be in the kernel while nothing is wanted: whatever an earlier helper set up and could not save, only the route by which its exit blocks
+   * the internet, or what `clear` has failed to remove.
+   */
+  #leftovers: 'unknown' | 'block' | 'uncleared' | undefined = 'unknown'
   readonly #forwarding: Forwarding
   #applied = { ruleset: '', configuration: '', routing: '', keys: new Set<string>() }
   #seen = nothingSeen()
@@ -78,22 +84,35 @@ export class Machine {
     if (this.#wanted !== undefined) await this.want(closed(this.#wanted))
   }
 
-  /** Leaves the machine as it was. The device goes before its firewall. */
+  /** Leaves the machine as it was. */
   async clear(): Promise<void> {
     this.#wanted = undefined
+    this.#leftovers = 'uncleared'
+    await this.#removeLeftovers()
+  }
+
+  /** The device goes before its firewall. An exit keeps blocking until the agent says what it wants, or root stops allowing it. */
+  async #removeLeftovers(): Promise<void> {
     await this.#forwarding.stopExcept([])
-    await wireguard.deleteDevice()
-    await this.#links.keep([])
+    if (this.#leftovers === undefined) return
+    if (this.#leftovers !== 'block') {
+      this.#applied = { ruleset: '', configuration: '', routing: '', keys: new Set() }
+      this.#seen = nothingSeen()
+      await wireguard.deleteDevice()
+      await this.#links.keep([])
+      await run('nft', ['-f', '-'], NO_RULES)
+    }
+    if (this.#leftovers === 'unknown') this.#leftovers = 'block'
+    const mayBlock = this.#leftovers === 'block' && allows(await readAllowed(this.#places.allowFile), 'use', 'exit')
+    if (mayBlock && (await isInternetBlocked())) return
     await setRoutes(undefined, this.#uid)
-    await run('nft', ['-f', '-'], NO_RULES)
     await rm(this.#file, { force: true })
-    this.#applied = { ruleset: '', configuration: '', routing: '', keys: new Set() }
-    this.#seen = nothingSeen()
+    this.#leftovers = undefined
   }
 
   /** Puts the rules back, if they are gone. */
-  restoreRules(): Promise<void> {
-    return this.#apply({ isChecking: false })
+  async restoreRules(): Promise<void> {
+    if (this.#wanted !== undefined) await this.#apply({ isChecking: false })
   }
 
   /** An exit blocks the internet even if the rest fails, or takes long. */
@@ -107,13 +126,14 @@ export class Machine {
   }
 
   /** Repairs whatever differs. */
-  check(): Promise<void> {
-    return this.#apply({ isChecking: true })
+  async check(): Promise<void> {
+    if (this.#isUnsaved && this.#wanted !== undefined) await this.#save()
+    await this.#apply({ isChecking: true })
   }
 
   /** The firewall comes before the peers that it holds back. Addresses and routes take most of the time, and rarely change. */
   async #apply({ isChecking }: { isChecking: boolean }): Promise<void> {
-    if (this.#wanted === undefined) return await this.#forwarding.stopExcept([])
+    if (this.#wanted === undefined) return await this.#removeLeftovers()
     const wanted = await this.#permitted(this.#wanted)
     await this.blockLeaks()
     const forwarding = await this.#forwarding.neededFor(wanted)
@@ -193,6 +213,8 @@ export class Machine {
       // The earlier rules may allow what has been revoked, or be gone.
       await this.#forwarding.stopExcept([])
       await wireguard.deleteDevice()
+      // Circuits work without the device.
+      await run('nft', ['delete', 'table', 'netdev', TABLE]).catch(() => undefined)
       throw error
     })
     this.#applied.ruleset = ruleset
@@ -237,9 +259,12 @@ export class Machine {
     const saved = JSON.stringify({ wanted: this.#wanted, forwarding: this.#forwarding.devices })
     try {
       await writeFile(`${this.#file}.new`, saved, { mode: 0o600, flush: true })
+      await utimes(`${this.#file}.new`, new Date(), new Date(this.#toldMs))
       await rename(`${this.#file}.new`, this.#file)
+      this.#isUnsaved = false
     } catch (error) {
-      process.stderr.write(`The state of the VPN cannot be saved: ${reasonOf(error)}\n`)
+      if (!this.#isUnsaved) process.stderr.write(`The state of the VPN cannot be saved: ${reasonOf(error)}\n`)
+      this.#isUnsaved = true
       await rm(this.#file, { force: true })
     }
   }

@@ -84,6 +84,12 @@ export async function setRoutes(wanted: Wanted | undefined, uid: number, { hasDe
   }
 }
 
+/** Whether the routes for an exit are in place. */
+export async function isInternetBlocked(): Promise<boolean> {
+  const routes = await listed<Route>('-4', 'route', 'show', 'table', String(ROUTE_TABLE))
+  return routes.some(({ type }) => type === 'unreachable')
+}
+
 /** How the kernel reaches each address outside the tunnel. Those of this machine, and those without a route, are left out. */
 export async function waysTo(addresses: readonly string[]): Promise<Map<string, Way>> {
   const routes = await lookUp([...new Set(addresses)].map((address) => `${address} mark ${MARK}`))
