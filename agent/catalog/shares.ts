@@ -11,6 +11,8 @@ const SHARE_MAX = 128 * 1024 * 1024
 const PARTS = { member: 1 / 4, used: 1 / 8, connected: 1 / 8 }
 /** Shares shrink until the store is this far below its limit, because choosing them takes a full scan. */
 const SHRUNK = 15 / 16
+/** Shrinking can nearly empty the store, if each publisher has one large record. Peers must not refill it at once. */
+const SHRUNK_MS_MIN = 60 * 60_000
 
 export type Standings = {
   isMember: (publisher: Uint8Array) => boolean
@@ -29,6 +31,7 @@ export class Shares {
   #favoured = { member: SHARE_MAX, used: SHARE_MAX, range: SHARE_MAX }
   /** The share of each publisher, in the ranges that had any at the last shrinking. */
   #inRange = new Map<string, number>()
+  #shrunkMs = 0
 
   constructor(standings: Standings) {
     this.#standings = standings
@@ -39,7 +42,7 @@ export class Shares {
   }
 
   reset(): void {
-    this.least = SHARE_MAX
+    if (performance.now() - this.#shrunkMs >= SHRUNK_MS_MIN) this.least = SHARE_MAX
   }
 
   of(publisher: Uint8Array): number {
@@ -49,6 +52,7 @@ export class Shares {
   /** Makes the holdings fit in `room`. Returns the publishers that now have too much. */
   shrink(holdings: readonly Holding[], room: number): Uint8Array[] {
     const { isMember, wasOfUse, rangeOf } = this.#standings
+    this.#shrunkMs = performance.now()
     const connected = new Set(this.#standings.connected().map(hexOf))
     const tierOf = ({ publisher }: Holding) => {
       if (isMember(publisher)) return 'member'

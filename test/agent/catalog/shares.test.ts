@@ -1,8 +1,24 @@
 /** Who keeps how much in a full store. */
-import { expect, it } from 'vitest'
+import { expect, it, vi } from 'vitest'
 import { Shares } from '../../../agent/catalog/shares.ts'
 
 const MIB = 2 ** 20
+
+it('keeps shares small for an hour, even if shrinking them has emptied the store', () => {
+  const shares = new Shares({
+    isMember: () => false,
+    wasOfUse: () => false,
+    rangeOf: () => undefined,
+    connected: () => [],
+  })
+  shares.shrink([{ publisher: new Uint8Array(32), cost: 2e6 }], 1e6)
+  shares.reset()
+  expect(shares.areUnlimited).toBe(false)
+  const laterMs = performance.now() + 3_600_000
+  using _clock = vi.spyOn(performance, 'now').mockReturnValue(laterMs)
+  shares.reset()
+  expect(shares.areUnlimited).toBe(true)
+})
 
 it('lets neither strangers nor one address range shrink the shares of the others', () => {
   const holdings = (who: string, count: number, cost: number) =>
