@@ -546,7 +546,9 @@ export class Membership {
       const carried = 'chain' in member ? carriedOver(member, chain) : labels
       return { key, name: chain.statement.name, labels: carried, hadLabel, chain }
     }
-    return isFormer(name) ? { key, name, labels, hadLabel, invitedAs: '*' } : member
+    // Choosing a name must not revive a delegate's certificate that calls it assigned.
+    const chosen = isFormer(name) ? '*' : this.revocations.names.chosenWithin(key)
+    return chosen === undefined ? member : { key, name, labels, hadLabel, invitedAs: chosen }
   }
 
   /**

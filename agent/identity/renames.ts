@@ -61,7 +61,7 @@ export class Renames {
     const isAssigned = invitedAs(chain.statement) === undefined
     if (isAssigned) this.#takeFromOthers(membership, chain)
     // A node may see the successor only with a delegate's renewal, which an earlier bearer's certificate would outrank.
-    if (names.isFormer({ key, name }) || (isAssigned && names.wasEnded(name)))
+    if (names.isFormer({ key, name }) || (isAssigned && (names.wasEnded(name) || names.chosenWithin(key))))
       this.#sign(membership, { key, names: [], chain: chain.bytes })
   }
 

@@ -76,6 +76,12 @@ export class NameChanges {
     return [...this.#byKey.values()]
   }
 
+  /** The pattern within which the key chose its latest name; undefined if that was assigned, or no statement gives it one. */
+  chosenWithin(key: Uint8Array): string | undefined {
+    const chain = this.of(key)?.chain
+    return chain && invitedAs(chain.statement)
+  }
+
   /** Whether the name was ever taken from any key. People and programs may still mean that machine by it. */
   wasEnded(name: string): boolean {
     return this.#ended.has(name)

@@ -1357,6 +1357,18 @@ it('a narrowing does not keep a member whose name would return when another is r
   expect(all.map((one) => founder.net.revocations.faultOf(one))).toEqual(['issuer-revoked', undefined])
 })
 
+it('a renamed member that rejoins does not revive a delegate’s name by choosing it', async () => {
+  const { founder, requests, admit, clock } = makeNetwork()
+  const { net, issuer } = founder
+  const { key } = admit('kiosk')
+  await requests.members.rename('kiosk', { name: 'lobby' })
+  const hidden = admit('db-1', {}, key)
+  issuer.setPolicy(net, [{ from: 'name:db-*', to: '*', allow: ['api:read'] }])
+  clock.at += 1_000
+  issuer.issue(net, { subject: key, name: 'db-1', invitedAs: '*', labels: {} })
+  expect([net.nameNow(hidden), net.decide(hidden, net.self, 'api:read').allowed]).toEqual(['db-1', false])
+})
+
 it('a rename within a pattern needs the root key to confirm a delegate’s name first', async () => {
   const { founder, requests, admit, clock } = makeNetwork()
   founder.issuer.setPolicy(founder.net, [{ from: 'name:ops-*', to: '*', allow: ['api:admin'] }])
