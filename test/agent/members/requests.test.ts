@@ -1353,7 +1353,7 @@ it('a narrowing does not keep a member whose name would return when another is r
   invite('nas').redeem()
   await requests.members.rename('nas', { name: 'nas', confirm: true })
   const all = [admit('nas'), admit('pi')]
-  await requests.revocations.delegate(founder.net.name, { member: 'gate', may: ['issue'], days: 30 })
+  requests.revocations.delegate(founder.net.name, { member: 'gate', may: ['issue'], days: 30 })
   expect(all.map((one) => founder.net.revocations.faultOf(one))).toEqual(['issuer-revoked', undefined])
 })
 
