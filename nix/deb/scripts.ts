@@ -186,7 +186,7 @@ elif [ "$1" = purge ]; then
   # And those that 'agent uninstall --volumes' kept. The directory may be a link to another disk.
   images="\${DPKG_ROOT:-}${VOLUMES_IMAGES}"
   if [ -d "$images" ]; then
-    rm -f "$images"/*.img
+    find "$images/" -maxdepth 1 -regextype posix-extended -regex '.*/[0-9a-f]{32}[.](img|new)' -delete
     rm -rf --one-file-system "$images"
   fi
   # And the edited file that 'agent uninstall --vpn' kept.
