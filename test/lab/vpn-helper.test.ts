@@ -226,6 +226,27 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
     expect(isolated(script, [server, client, upTo(2), upTo(1)])).toBe('1,2 1')
   })
 
+  test('takes ICMP errors only about connections from its address in the VPN', () => {
+    const wanted = granting(REFUSED)
+    const [own = '', lan, peer] = [ownAddresses(wanted)[0], '192.168.7.2', '240.0.0.9']
+    const client = `let count = 0
+      for (const from of ['${lan}', '${own}']) {
+        const socket = dgram.createSocket('udp4').bind(0, from).on('error', () => {
+          fs.writeSync(1, from + ' ')
+          if (++count === 6) process.exit()
+        })
+        socket.connect(9, '${peer}', () => setInterval(() => socket.send('?'), 10))
+      }`
+    const script = `mount -t tmpfs none /run; ip netns add peer; echo "$1" | nft -f -
+      ip link add ${VPN_DEVICE} up type veth peer e netns peer; ip -n peer link set e up
+      for own in ${lan} ${own}; do
+        ip address add $own peer ${peer} dev ${VPN_DEVICE}; ip -n peer address add ${peer} peer $own dev e
+      done
+      "$0" -e "$2"`
+    const rules = rulesetOf(wanted, { ways: new Map(), forwarding: [], containerUids: [] })
+    expect(new Set(isolated(script, [rules, client]).split(' '))).toEqual(new Set([own]))
+  })
+
   test('checks sources before fragments are joined', () => {
     const rules = rulesetOf(granting(REFUSED), { ways: new Map(), forwarding: [], containerUids: [] })
     const sender = `const socket = dgram.createSocket('udp4').bind(0, '192.168.1.1')

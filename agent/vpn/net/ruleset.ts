@@ -23,7 +23,7 @@ const WIREGUARD = ['0x01000000', '0x02000000', '0x03000000', '0x04000000']
 const PROBE = `0x${PROBE_MAGIC.toString('hex')}`
 const TUNNEL = `"${VPN_DEVICE}"`
 /** Only replies pass by state, so that a revoked grant also cuts the connections that are open. */
-const REPLIES = 'ct direction reply ct state established,related accept'
+const REPLIES = 'ct direction reply ct state established accept'
 /** The conntrack label of flows that began in the tunnel. An intruder can swap addresses to plant one that seems to be ours, and it outlasts these rules. */
 const INBOUND = 113
 /** Errors about a connection, such as a packet that was too large. It must be one of the tunnel's. */
