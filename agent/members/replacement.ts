@@ -93,7 +93,7 @@ export function replacementNotice(
       'Check the labels before you reapply them: a delegate may have added them.',
     labels === undefined && 'Not all of those labels may be known here.',
     typable.length < entries.length &&
-      `Some rules for ${old} can only be moved by editing the policy: see \`agent policy show ${network}\`.`,
+      `Some rules for ${old}, such as those towards particular machines, can only be moved by editing the policy: see \`agent policy show ${network}\`.`,
   ]
   return { text: text.filter(Boolean).join(' '), carryOver }
 }

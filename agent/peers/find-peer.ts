@@ -18,7 +18,7 @@ export type FindPeerDeps = Pick<Router, 'services' | 'dialer'> & {
 }
 
 /**
- * Tries, in this order: a peer id, `MEMBER` or `MEMBER.NETWORK`, a service (its nearest instance on another node), a node of the open network whose
+ * Tries, in this order: a peer id, `MEMBER` or `MEMBER.NETWORK`, a service (its nearest instance on another node), `MEMBER.NETWORK.internal`, a node of the open network whose
  * name no member has had.
  *
  * @throws {AgentError} `not-found`; `usage` when several nodes have the name, or only this node offers the service
@@ -36,6 +36,9 @@ export function findPeer(reference: string, { networks, services, dialer, self }
     if (nearest !== undefined) return nearest.peerId
     throw new AgentError('usage', `${reference} is on this node only`)
   }
+  const short = /^([^.]+\.[^.]+)\.internal$/.exec(reference)?.[1]
+  const [machine] = short === undefined ? [] : findInNetworks(networks, short, () => short)
+  if (machine !== undefined) return machine.peerId
   if (networks.memberCalled(reference) !== undefined) throw unknown(reference)
   const named =
     networks

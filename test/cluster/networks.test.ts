@@ -237,6 +237,7 @@ describe('two networks on one agent', () => {
       expect(await refuses(hub, ...words), words[0]).toContain('several machines are called bassoon')
     await says(hub, 'get', 'bassoon/score', '--network', 'crimson', ...to)
     await says(hub, 'ping', 'bassoon.crimson')
+    expect(await says(hub, 'ping', 'bassoon.crimson.internal', '-c', '1')).not.toContain('stranger')
     expect(await says(hub, 'member', 'label', 'cello', '--remove', 'role')).toMatch(/^cello .* in indigo\.$/m)
     await says(red, 'unpublish', 'score')
   })

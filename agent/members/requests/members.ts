@@ -131,7 +131,7 @@ export class MemberRequests {
     checkWaitingPolicies(membership, bearer, name)
     checkOtherCertificates(membership, signed, { ...bearer, isByRoot }, name)
     checkLabelsStay(membership, member, name)
-    const why = `was ${this.#views.nameOf(membership, member)}`
+    const why = confirm ? 'name confirmed' : `was ${this.#views.nameOf(membership, member)}`
     // Together, so that no tunnel is judged by the new name and the old policy.
     const chain = membership.together(() => {
       const renamed = issuer.rename(membership, member, name)
