@@ -61,6 +61,8 @@ export function vouchersFor(
     held[0],
     held.find((one) => one.name === name),
     namingOf(name, held),
+    // In a rename, the grants come from the name that is replaced.
+    held[0] && namingOf(held[0].name, held),
     ...Object.entries(labels).flatMap(([label, value]) => {
       const having = held.filter((one) => one.labels[label] === value)
       // The second is why `copied` lets the label go to this name.

@@ -90,9 +90,10 @@ export class Renames {
     const kept = this.#deps.names
       .bearersOf(membership.id, name)
       .filter((key) => membership.revocations.isKeptByRoot(key))
-    for (const key of [...renamed, ...kept, ...this.#deps.names.trustedBearersOf(membership.id, name)])
-      if (!sameBytes(key, subject) && !isOutForGood(membership, key) && !names.of(key)?.ended.has(name))
-        this.#sign(membership, { key, names: [name] })
+    const others = [...kept, ...this.#deps.names.trustedBearersOf(membership.id, name)]
+    // Even a revoked key's rename would hide the next one, if a delegate has had it dated ahead.
+    for (const key of [...renamed, ...others.filter((one) => !isOutForGood(membership, one))])
+      if (!sameBytes(key, subject) && !names.of(key)?.ended.has(name)) this.#sign(membership, { key, names: [name] })
   }
 
   #catchUp(membership: Membership): void {

@@ -1369,6 +1369,32 @@ it('a renamed member that rejoins does not revive a delegate’s name by choosin
   expect([net.nameNow(hidden), net.decide(hidden, net.self, 'api:read').allowed]).toEqual(['db-1', false])
 })
 
+it('a rename reserves the name although a revoked bearer’s certificate is dated ahead', async () => {
+  const { founder, requests, admit, clock } = makeNetwork()
+  const issued = clock.at + 590_000
+  const box = admit('box', {}, undefined, { issued, notBefore: issued })
+  await requests.members.rename(box.peerId, { name: 'db' })
+  await requests.revocations.revoke(box.peerId, {})
+  const fresh = admit('fresh')
+  await requests.members.rename(fresh.peerId, { name: 'db' })
+  expect(founder.net.revocations.names.bearerOf('db')).toEqual(fresh.key)
+})
+
+it('a renamed member goes out with the delegate that admitted it, whichever other certificate it shows', async () => {
+  const { founder, requests, admit, clock } = makeNetwork()
+  const { net, issuer } = founder
+  const { key, chain: first } = admit('prod-1')
+  await requests.members.rename('prod-1', { name: 'prod-1', confirm: true })
+  const other = makeKey()
+  clock.at += 1_000
+  const [issued, notAfter] = [clock.at, clock.at + DAY]
+  const delegation = issuer.delegate(net, other.publicKey, { may: ['issue'], names: ['ci-*'], notAfter })
+  const fields = { network: net.network, subject: key, name: 'ci-1', labels: {}, issued, notBefore: issued, notAfter }
+  const renamed = issuer.rename(net, { key, chain: issueCertificate(fields, other, delegation) }, 'prod-2')
+  issuer.revoke(net, { key: first.statement.issuer, scope: 'member' })
+  expect(net.revocations.faultOf({ key, chain: renamed })).toBe('issuer-revoked')
+})
+
 it('a rename within a pattern needs the root key to confirm a delegate’s name first', async () => {
   const { founder, requests, admit, clock } = makeNetwork()
   founder.issuer.setPolicy(founder.net, [{ from: 'name:ops-*', to: '*', allow: ['api:admin'] }])
