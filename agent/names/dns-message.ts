@@ -154,7 +154,8 @@ export function writeUseTcp(bytes: Uint8Array): Uint8Array | undefined {
   const read = readQuery(bytes)
   if ('malformed' in read) return writeFault(read.malformed)
   const { id, isRecursive } = read.query
-  return encoded(read.query, { id, flags: TRUNCATED_RESPONSE | (isRecursive ? 0x0100 : 0) })
+  // glibc discards an empty response that is not authoritative, before it looks for truncation.
+  return encoded(read.query, { id, flags: AUTHORITATIVE_ANSWER | TRUNCATED_RESPONSE | (isRecursive ? 0x0100 : 0) })
 }
 
 /** Echoes the question byte for byte, preserving its case. dns-packet encodes the rest. */

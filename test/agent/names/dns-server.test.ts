@@ -206,6 +206,7 @@ describe('noise', () => {
     expect(await query()).toMatch(/A 127.0.0.1.*\(UDP\)/s)
     await Promise.all([flood(), flood(), flood()])
     expect(await query()).toMatch(/A 127.0.0.1.*\(TCP\)/s)
+    expect(await dig('+comments', '+ignore', 'own.home.internal')).toContain('flags: qr aa tc')
     expect(await dig('+comments', 'a!b.home.internal')).toContain('REFUSED')
     expect(heard).not.toHaveBeenCalled()
   })
