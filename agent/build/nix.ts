@@ -31,7 +31,7 @@ export async function buildWithNix(
     const words = [resolve(place), ...(attribute ? ['--attr', attribute] : []), ...options]
     return (await outputOf('nix-build', words, signal)).split('\n')[0] ?? ''
   }
-  if (isLocal) checkRepository(realpathSync.native(place))
+  if (isLocal) checkRepository(realpathSync.native(resolve(place)))
   const flake = isLocal ? resolve(place) + source.slice(place.length) : source
   const words = ['--extra-experimental-features', 'nix-command flakes', 'build', '--json', ...options, '--', flake]
   const [built] = JSON.parse(await outputOf('nix', words, signal)) as {

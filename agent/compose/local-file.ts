@@ -35,8 +35,16 @@ export function shown(path: string): string {
 /** Those of the paths that exist and lead out of the directory, with links resolved. */
 export function outsideOf(directory: string, paths: Iterable<string>): string[] {
   const home = realpathSync.native(directory)
-  const real = [...paths].flatMap((path) => (existsSync(path) ? realpathSync.native(path) : []))
-  return [...new Set(real)].filter((path) => !isBelow(home, path))
+  const outside = [...paths].filter(existsSync).flatMap((path) => {
+    try {
+      const real = realpathSync.native(path)
+      return isBelow(home, real) ? [] : real
+    } catch {
+      // Its real path is too long, or it is an open file that has been deleted.
+      return path
+    }
+  })
+  return [...new Set(outside)]
 }
 
 /** By their spelling alone. */
