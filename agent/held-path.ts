@@ -16,6 +16,7 @@ import {
   type Stats,
   statSync,
   symlinkSync,
+  unlinkSync,
 } from 'node:fs'
 import { type FileHandle, open } from 'node:fs/promises'
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
@@ -31,6 +32,8 @@ const LINKS_MAX = 40
 const NIX_STORE = '/nix/store/'
 /** Owns the links that root must not trust. Reserved, so no account has it. */
 export const NO_UID = 65_535
+/** How chown fails in file systems and user namespaces that have only one owner. */
+const ONE_OWNER_ERRORS = ['EPERM', 'EACCES', 'EINVAL', 'ENOTSUP', 'ENOSYS', 'EOVERFLOW']
 /** What the shell has opened, as for `<(command)`. */
 const DESCRIPTOR_PATTERN = /^\/(?:dev\/stdin|(?:dev|proc\/self)\/fd\/\d+)$/
 
@@ -101,8 +104,11 @@ export function createReceivedLink(target: Buffer, entry: Buffer): void {
     using stack = new DisposableStack()
     const fd = stack.adopt(openSync(entry, O_PATH | constants.O_NOFOLLOW), closeSync)
     if (fstatSync(fd).isSymbolicLink()) chownSync(aliasOf(fd), NO_UID, -1)
-  } catch {
-    // Some file systems and user namespaces have only one owner.
+  } catch (error) {
+    if (ONE_OWNER_ERRORS.includes((error as NodeJS.ErrnoException).code ?? '')) return
+    // A publisher can use up descriptors or disk space.
+    unlinkSync(entry)
+    throw error
   }
 }
 
