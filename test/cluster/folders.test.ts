@@ -142,6 +142,11 @@ describe('a folder', () => {
     await says(laptop, 'get', 'shop', '--to', to)
     const { artifact } = await laptop.json<FolderResult>('publish', write(lab.path('clean/shop'), { page: 'a' }))
     expect(await refuses(laptop, 'get', artifact.cid, '--to', to)).toContain('different content')
+    const unrecorded = write(lab.path('unrecorded/shop'), { page: 'a' })
+    const get = ['get', artifact.cid, '--to', lab.path('unrecorded')]
+    expect(await says(laptop, ...get)).toContain('up to date')
+    write(unrecorded, { planted: 'b' })
+    expect(await refuses(laptop, ...get)).toContain('different content')
     for (const node of [nas, laptop]) await node.client.post('unpublish', { ref: 'shop' })
   })
 

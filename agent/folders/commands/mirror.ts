@@ -82,6 +82,13 @@ export class Mirror {
     return steps.length + this.#edited.size === 0 && !this.#obsolete().some((path) => this.#root.stat(path))
   }
 
+  /** Whether the directory has anything that the tree does not list. Call this only if it is current. */
+  hasUnlisted(): boolean {
+    const { entries } = this.#init
+    const directories = entries.filter(({ type }) => type === 'directory')
+    return directories.reduce((count, { path }) => count + this.#root.names(path).length, 1) > entries.length
+  }
+
   /** The entries that need to be written. */
   async #plan({ hashesAll = false } = {}): Promise<Step[]> {
     const { entries, receipts } = this.#init

@@ -41,6 +41,8 @@ type Receiving = {
   update: boolean
   /** Whether the user gave the publisher's peer id. A name can pass to another machine. */
   namesKey: boolean
+  /** Set if the user asked for exactly this content. Further files may be from an earlier fetch that left no receipts. */
+  cid?: CID | undefined
   onKept: (kept: Kept) => void
   signal: AbortSignal
 }
@@ -50,7 +52,7 @@ export async function receiveFolder(
   session: Session,
   artifact: FetchedArtifact,
   manifest: ArtifactPart,
-  { statedBytes, to, update, namesKey, onKept, signal }: Receiving,
+  { statedBytes, to, update, namesKey, cid, onKept, signal }: Receiving,
 ): Promise<Placed & { sizeBytes: number; changes?: Changes }> {
   const path = pathOf(manifest, { name: artifact.name, directory: to })
   const read: ReadBlobs = (blobs) => readBlobs(session, artifact, blobs, signal, randomUUID())
@@ -100,8 +102,8 @@ export async function receiveFolder(
     using root = new Directory(join(parent.path, target))
     const mirror = new Mirror({ root, entries, receipts, onKept, signal })
     if (existing && !update) {
-      if (await mirror.isCurrent()) return { path, sizeBytes, isNew: false }
-      throw taken(path, { canUpdate: true })
+      if ((await mirror.isCurrent()) && !(cid && mirror.hasUnlisted())) return { path, sizeBytes, isNew: false }
+      throw taken(path, { canUpdate: cid === undefined })
     }
     const changes = await mirror.update(read)
     if (target !== artifact.name) parent.rename(target, artifact.name)
