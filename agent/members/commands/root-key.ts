@@ -271,7 +271,7 @@ function stayingLines(members: DelegationView['beyond'], may: readonly Right[], 
         `  To remove one: agent member revoke ${printable(first.name)} --network ${printable(network)}`,
       ]
     : [
-        `These keep the labels in their certificates from it: ${names}.`,
+        `These keep the names and labels in their certificates from it: ${names}.`,
         `  To review them: agent member ls --network ${printable(network)}`,
       ]
 }

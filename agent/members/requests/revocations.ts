@@ -2,9 +2,9 @@
 
 import { hexOf } from '../../../protocols/hex.ts'
 import { excessIn } from '../../../protocols/membership/certificate.ts'
-import { isPolicyVoid } from '../../../protocols/membership/policy.ts'
+import { isPolicyVoid, namesIn } from '../../../protocols/membership/policy.ts'
 import { isSelfRevocation } from '../../../protocols/membership/revocation.ts'
-import { sameBytes } from '../../../protocols/membership/statement.ts'
+import { fitsName, sameBytes } from '../../../protocols/membership/statement.ts'
 import { EXEMPTED_MAX, ownIfLetIn } from '../../identity/exemptions.ts'
 import { claimsOf, hasLabels } from '../../identity/issued-certificates.ts'
 import type { Membership } from '../../identity/membership.ts'
@@ -184,13 +184,20 @@ export class RevocationRequests {
       endsPolicy,
     })
     const assignable = may.includes('issue') ? delegation : { labels: {} }
+    const selected = may.includes('issue')
+      ? []
+      : namesIn(membership.contenders().flatMap(({ statement }) => statement.grants))
     const beyond = [
       ...stay
         .filter((one) => membership.revocations.faultOf(one) === undefined)
         .map((one) => ({ ...asCertified(membership, one), labels: one.chain.statement.labels })),
       ...(ownIfLetIn(membership, member.key).length > 0 ? [membership.self] : []),
     ]
-      .filter((one) => excessIn({ name: one.name, labels: membership.labelsOf(one) }, assignable))
+      .filter(
+        (one) =>
+          excessIn({ name: one.name, labels: membership.labelsOf(one) }, assignable) ||
+          selected.some((pattern) => fitsName(pattern, one.name)),
+      )
       .map((one) => ({ ...this.#views.named(membership, one), labels: membership.labelsOf(one) }))
     return { delegation, beyond }
   }

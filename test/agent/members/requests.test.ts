@@ -1395,6 +1395,14 @@ it('a renamed member goes out with the delegate that admitted it, whichever othe
   expect(net.revocations.faultOf({ key, chain: renamed })).toBe('issuer-revoked')
 })
 
+it('taking all rights from a delegate lists the members that keep grants by their names', () => {
+  const { founder, requests, admit } = makeNetwork()
+  founder.issuer.setPolicy(founder.net, [{ from: 'name:prod-*', to: '*', allow: ['api:read'] }])
+  for (const name of ['prod-1', 'pi']) admit(name)
+  const result = requests.revocations.delegate(founder.net.name, { member: 'gate', may: [], days: 30 })
+  expect(result).toMatchObject({ beyond: [{ name: 'prod-1' }] })
+})
+
 it('a rename within a pattern needs the root key to confirm a delegate’s name first', async () => {
   const { founder, requests, admit, clock } = makeNetwork()
   founder.issuer.setPolicy(founder.net, [{ from: 'name:ops-*', to: '*', allow: ['api:admin'] }])
