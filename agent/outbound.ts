@@ -8,7 +8,7 @@
 import { randomUUID } from 'node:crypto'
 import { lookup } from 'node:dns'
 import type { IncomingHttpHeaders, IncomingMessage } from 'node:http'
-import type { Socket } from 'node:net'
+import { type LookupFunction, type Socket, SocketAddress } from 'node:net'
 import { onAbort } from './abort.ts'
 import { isMetadata } from './cloud-metadata.ts'
 import { decompressed } from './compression.ts'
@@ -24,6 +24,9 @@ const REDIRECT_STATUSES = new Set([301, 302, 303, 307, 308])
 const REDIRECT_PORT_MIN = 1_024
 /** Loopback and link-local addresses, as sockets and URLs write them. */
 const LOCAL_ADDRESS = /^\[?(?:(?:::ffff:)?(?:127|169\.254)\.[\d.]+|::1|fe80:.*)\]?$/
+/** Connecting to one of these reaches loopback. */
+const UNSPECIFIED = ['0.0.0.0', '::', '::ffff:0.0.0.0']
+const POINTS_HERE = 'it points to a local address of this machine, which is not allowed'
 /** How long a server may stay silent while the agent waits for it. Time spent in the reader does not count. */
 const QUIET_MS_MAX = 20_000
 /**
@@ -197,6 +200,10 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
   return new Promise((resolve, reject) => {
     signal.throwIfAborted()
     if (url.username !== '' || url.password !== '') throw new Error('it points to a URL that contains credentials')
+    const isAllowed = (address: string) => mayReach(address, url, request.namedBy ?? url)
+    // Even an empty connection can start a service, or open a tunnel.
+    const literal = SocketAddress.parse(url.hostname)?.address
+    if (literal !== undefined && !isAllowed(literal)) throw new Error(POINTS_HERE)
     if (url.protocol === 'https:') trustSystemAuthorities()
     // Importing node:http as an ES module loads all of undici. It rejects every other protocol.
     const client = process.getBuiltinModule(url.protocol === 'https:' ? 'node:https' : 'node:http')
@@ -204,7 +211,7 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
     const outgoing = client.request(url, {
       method,
       headers,
-      lookup: (host, options, done) => lookup(pinnedHost(host), options, done),
+      lookup: lookupAmong(isAllowed),
       ...NO_RESUMPTION,
       ...(method === 'POST' && { agent: false }),
     })
@@ -221,10 +228,9 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
     // Node removes its own listener for a moment while a connection returns to the pool.
     outgoing.on('socket', (socket) => socket.off('error', ignore).on('error', ignore))
     outgoing.on('socket', (socket) => {
-      // The connected address counts, since any name can resolve to this machine. Nothing has been sent yet.
+      // A pooled connection needs no lookup. Nothing has been sent yet.
       const check = () => {
-        if (!mayReach(socket.remoteAddress ?? '', url, request.namedBy ?? url))
-          fail(new Error('it points to a local address of this machine, which is not allowed'))
+        if (!isAllowed(socket.remoteAddress ?? '')) fail(new Error(POINTS_HERE))
       }
       if (socket.connecting) socket.prependOnceListener('connect', check)
       else check()
@@ -256,6 +262,16 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
     })
     outgoing.end(body)
   })
+}
+
+function lookupAmong(isAllowed: (address: string) => boolean): LookupFunction {
+  return (host, options, done) =>
+    lookup(pinnedHost(host), { ...options, all: true }, (error, found) => {
+      const allowed = error ? [] : found.filter(({ address }) => isAllowed(address))
+      const [first] = allowed
+      if (first === undefined) done(error ?? new Error(POINTS_HERE), [])
+      else done(null, options.all ? allowed : first.address, first.family)
+    })
 }
 
 /** Call for each request. Node limits its pool only per server. */
@@ -307,7 +323,7 @@ function mayReach(address: string, url: URL, { hostname, origin }: URL): boolean
   // Without a certificate to check, the server could point its own name here and then redirect to any port.
   const isSameServer =
     (url.protocol === 'https:' ? url.hostname === hostname : url.origin === origin) && !isMetadata(address)
-  const isLocal = LOCAL_ADDRESS.test(address) || isMetadata(address)
+  const isLocal = LOCAL_ADDRESS.test(address) || UNSPECIFIED.includes(address) || isMetadata(address)
   return isSameServer || isLoopbackName(hostname) || LOCAL_ADDRESS.test(hostname) || !isLocal
 }
 

@@ -179,6 +179,15 @@ it('sends nothing to this machine for a remote server, on a new connection or a 
   expect(requests).toBe(2)
 })
 
+it.each(['127.0.0.1', 'localhost', '0.0.0.0', '[::]', '[::ffff:7f00:1]'])(
+  'does not even connect to %s for a remote server',
+  async (host) => {
+    // Nothing listens there, so an attempt would end with another error.
+    const namedBy = new URL('https://registry.example:9')
+    await expect(get(new URL(`http://${host}:9`), { namedBy })).rejects.toThrow('local address')
+  },
+)
+
 it('lets no server name another protocol’s port', async () => {
   const namedBy = new URL('https://registry.example')
   await expect(get(new URL('https://registry.example:25'), { namedBy })).rejects.toThrow('port that is not allowed')
@@ -191,13 +200,14 @@ it('lets no server point it at a cloud’s metadata', async () => {
   const namedBy = new URL('https://registry.example')
   for (const one of ['fd00:ec2::254', '100.100.100.200', '168.63.129.16', '::ffff:168.63.129.16']) {
     peer.mockReturnValue({ address: one })
-    await expect(get(server.url, { namedBy })).rejects.toThrow('local address')
+    const literal = new URL(`http://${one.includes(':') ? `[${one}]` : one}`)
+    await expect(get(literal, { namedBy })).rejects.toThrow('local address')
     // Stands for the configured name, which now resolves there.
     for (const scheme of ['http', 'https'])
       await expect(get(new URL(`${scheme}://0.0.0.0:${server.url.port}`))).rejects.toThrow('local address')
   }
   peer.mockReturnValue({ address: '168.63.129.17' })
-  expect(await get(server.url, { namedBy })).toBe('ok')
+  expect(await get(new URL(`http://0.0.0.0:${server.url.port}`))).toBe('ok')
 })
 
 it.each(['localhost', 'cache.localhost'])('takes %s for 127.0.0.1, whatever the resolver says', async (name) => {
