@@ -127,7 +127,8 @@ export function readChecked(socket: Socket, site: Site) {
         tunnel.once('drain', () => socket.resume())
       }
     }
-    socket.on('data', look).once('end', end).resume()
+    if (socket.readableEnded) end()
+    else socket.on('data', look).once('end', end).resume()
   }
 }
 

@@ -16,6 +16,7 @@ import { AgentError } from '../../../agent/error.ts'
 import { absoluteOf, authorityOf } from '../../../agent/names/http-proxy.ts'
 import { ServiceProxy } from '../../../agent/names/proxy.ts'
 import { writeDatagram } from '../../../agent/names/socks-messages.ts'
+import type { TunnelDialer } from '../../../agent/routing/dialer.ts'
 import { run } from '../../agents.ts'
 import { needs } from '../../needs.ts'
 import { FakeDialer, FakeServices, instance, TcpServer } from '../routing/fake-services.ts'
@@ -369,6 +370,16 @@ it('goes on with bytes that came along with a CONNECT, and half-closes', async (
 it('answers a CONNECT whose client sent everything and closed its side at once', async () => {
   const socket = connect(port, '127.0.0.1').end('CONNECT echo.home.internal:7 HTTP/1.1\r\nHost: echo\r\n\r\nhello')
   expect(Buffer.concat(await socket.toArray()).toString()).toMatch(/\r\n\r\nhello$/)
+})
+
+it('passes on the end of a client that sent nothing after its CONNECT', async () => {
+  const open = dialer.open.bind(dialer)
+  using _slow = vi.spyOn(dialer as TunnelDialer, 'open').mockImplementation(async (...asked) => {
+    await expect.poll(() => asked[2]?.readableEnded).toBe(true)
+    return await open(asked[0])
+  })
+  const socket = connect(port, '127.0.0.1').end('CONNECT echo.home.internal:7 HTTP/1.1\r\nHost: echo\r\n\r\n')
+  expect(Buffer.concat(await socket.toArray()).toString()).toMatch(/^HTTP\/1.1 200/)
 })
 
 it('lets a plain request upgrade, as WebSockets do', async () => {
