@@ -253,7 +253,9 @@ export class Images {
     const all = new Map<string, Set<string>>()
     for (const [network, ones] of Map.groupBy(found, ({ image }) => image.network)) {
       const tags = registry.network(network)?.tags
-      const blobs = [...new Set(ones.map(({ image }) => hexOf(image.body.blob)))]
+      // Asking about a search's matches would tell strangers its words.
+      const askable = ones.filter(({ isNamed }) => isNamed || network !== OPEN_NETWORK_ID)
+      const blobs = [...new Set(askable.map(({ image }) => hexOf(image.body.blob)))]
       const running = networks.get(network)
       const asked = await holders.of(blobs, { network, peers: running?.ranked(running.connected()) ?? [] }, signal)
       const holdersOf = async (one: Found) => {

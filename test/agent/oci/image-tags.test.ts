@@ -461,16 +461,23 @@ describe('a flood of records', () => {
       party.at(1).addManifest('app', manifest(`signature ${nth}`, { subject: manifest('0').digest, artifactType }))
     }
     party.meet()
+    const asked: string[] = []
     const images = new Images({
       registry: { network: () => ({ tags }), local: { resolve: () => undefined }, hereOf: () => 'none' },
       networks: { list: () => [{ id: tags.network }], get: () => undefined, localName: () => 'open' },
-      holders: { of: () => new Map() },
+      holders: {
+        of(blobs: string[]) {
+          asked.push(...blobs)
+          return new Map()
+        },
+      },
       nameOf: () => null,
     } as unknown as ImagesDeps)
     const listed = await reading(store, () => images.list('', 1_000, undefined, soon()))
     expect(listed.result.images).toHaveLength(100)
     expect(listed.result.images.flatMap(({ signatures }) => signatures)).toHaveLength(16)
     expect(listed.all).toBe(116)
+    expect(asked, 'strangers must not learn what matched').toEqual([])
     const repository = `${ownerName(party.key(1))}/app`
     const referring = await reading(store, () => tags.referrers(repository, manifest('0').digest, soon()))
     expect(referring.result).toHaveLength(100)
