@@ -478,7 +478,7 @@ in
 
     # Explained in agent/systemd/dns-unit.ts.
     systemd.services.systemd-resolved = mkIf cfg.dns.enable {
-      serviceConfig.LimitNOFILE = lib.mkDefault 524288;
+      serviceConfig.LimitNOFILE = 524288;
     };
     systemd.services.undernet-dns = mkIf cfg.dns.enable {
       description = "undernet agent: service names for systemd-resolved";
