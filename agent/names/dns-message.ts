@@ -13,6 +13,8 @@ const LABEL_BYTES_MAX = 63
 const NAME_BYTES_MAX = 255
 const OPT = 41
 const CLASS_IN = 1
+/** The opcode and RD (RFC 1035, section 4.1.1). */
+const ECHOED_FLAGS = 0x7900
 
 export const RCODE = { ok: 0, format: 1, failed: 2, noName: 3, notImplemented: 4, refused: 5, version: 16 } as const
 export type Rcode = (typeof RCODE)[keyof typeof RCODE]
@@ -44,7 +46,7 @@ export type Query = {
 }
 
 /** The error response for an invalid message, or `drop` for responses and noise, which must not be answered. */
-export type Malformed = { rcode: Rcode; id: number; question: Uint8Array; isRecursive: boolean } | 'drop'
+export type Malformed = { rcode: Rcode; id: number; question: Uint8Array; flags: number; hasEdns: boolean } | 'drop'
 
 export type Reply = {
   rcode: Rcode
@@ -63,7 +65,9 @@ export function readQuery(bytes: Uint8Array): { query: Query } | { malformed: Ma
   ) as [number, number, number, number, number, number]
   if ((flags & 0x8000) !== 0) return { malformed: 'drop' }
   const isRecursive = (flags & 0x0100) !== 0
-  const fault = (rcode: Rcode, question = view.subarray(0, 0)) => ({ malformed: { rcode, id, question, isRecursive } })
+  const fault = (rcode: Rcode, question = view.subarray(0, 0), hasEdns = false) => ({
+    malformed: { rcode, id, question, flags, hasEdns },
+  })
   if ((flags & 0x7800) !== 0) return fault(RCODE.notImplemented)
   if (questions !== 1 || answers !== 0 || authorities !== 0) return fault(RCODE.format)
   const named = readName(view, HEADER_BYTES)
@@ -72,9 +76,11 @@ export function readQuery(bytes: Uint8Array): { query: Query } | { malformed: Ma
   const question = view.subarray(HEADER_BYTES, end)
   const extra = readAdditionals(view, end, additionals)
   if (extra === undefined) return fault(RCODE.format)
-  if (extra.version !== undefined && extra.version !== 0) return fault(RCODE.version, question)
+  const hasEdns = extra.version !== undefined
+  if (hasEdns && extra.version !== 0) return fault(RCODE.version, question, hasEdns)
   // Names with other bytes cannot be ours, and their text form would be ambiguous.
-  if (view.readUInt16BE(named.end + 2) !== CLASS_IN || named.name === undefined) return fault(RCODE.refused, question)
+  if (view.readUInt16BE(named.end + 2) !== CLASS_IN || named.name === undefined)
+    return fault(RCODE.refused, question, hasEdns)
   const type = TYPES.get(view.readUInt16BE(named.end) as 1) ?? 'other'
   return { query: { id, isRecursive, name: named.name, type, udpBytes: extra.udpBytes, question } }
 }
@@ -137,12 +143,12 @@ export function writeReply(query: Query, reply: Reply, isUdp: boolean): Uint8Arr
 /** Encodes the error response to an invalid query. Undefined if the query is to be dropped. */
 export function writeFault(malformed: Malformed): Uint8Array | undefined {
   if (malformed === 'drop') return undefined
-  const { id, question, rcode, isRecursive } = malformed
+  const { id, question, rcode, flags, hasEdns } = malformed
   const header = Buffer.alloc(HEADER_BYTES)
   header.writeUInt16BE(id, 0)
-  header.writeUInt16BE(0x8000 | (isRecursive ? 0x0100 : 0) | (rcode & 0x0f), 2)
+  header.writeUInt16BE(0x8000 | (flags & ECHOED_FLAGS) | (rcode & 0x0f), 2)
   header.writeUInt16BE(question.byteLength > 0 ? 1 : 0, 4)
-  if (rcode <= 0x0f) return Buffer.concat([header, question])
+  if (!hasEdns) return Buffer.concat([header, question])
   // The upper bits of the code go into an EDNS record.
   header.writeUInt16BE(1, 10)
   const opt = Buffer.from([0, 0, OPT, UDP_BYTES_MAX >> 8, UDP_BYTES_MAX & 0xff, rcode >> 4, 0, 0, 0, 0, 0])

@@ -166,8 +166,7 @@ export class DnsServer implements AsyncDisposable {
       return writeReply(read.query, await answer(read.query, this.#zones), isUdp)
     } catch (error) {
       this.#log.error({ err: error, name: read.query.name }, 'dns.failed')
-      const { id, question, isRecursive } = read.query
-      return writeFault({ rcode: RCODE.failed, id, question, isRecursive })
+      return writeReply(read.query, { rcode: RCODE.failed, answers: [], authorities: [], additionals: [] }, isUdp)
     } finally {
       this.#inFlight -= 1
     }

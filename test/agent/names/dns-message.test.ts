@@ -85,6 +85,15 @@ describe('a DNS question', () => {
     expect(record?.extendedRcode).toBe(1)
   })
 
+  it('gets its opcode and EDNS back in a refusal', () => {
+    const refusal = (bytes: Buffer) => decode(Buffer.from(writeFault(malformed(bytes) as never) ?? []))
+    expect(refusal(question({ flags: 0x2800 }))).toMatchObject({ opcode: 'UPDATE', rcode: 'NOTIMP' })
+    expect(refusal(question({ additionals: opt(1_232) }, '*.home.internal')).additionals).toMatchObject([
+      { type: 'OPT' },
+    ])
+    expect(refusal(question({}, '*.home.internal')).additionals).toEqual([])
+  })
+
   it('is answered within what its way carries, and by TCP with all', () => {
     const answers = Array.from(
       { length: 60 },
