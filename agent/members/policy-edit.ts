@@ -50,9 +50,12 @@ export function edited(
   const rivals = entries(opposite).filter(
     (one) => (from === '*' || ['*', from].includes(one.from)) && overlaps(one.verb, verb),
   )
-  // A wider entry says it already, unless an opposite one gets in between.
+  // A wider entry says it already, unless an opposite one gets in between. A pattern does not cover the reserved names of services.
+  const isCoveredBy = (one: Access) => one.verb === verb || !/^service:offer [^*]+$/.test(verb)
   const isSaid = entries(effect).some(
-    (one) => isPartOf(wanted, one) && (isPartOf(one, wanted) || (effect === 'allow' && rivals.length === 0)),
+    (one) =>
+      isPartOf(wanted, one) &&
+      (isPartOf(one, wanted) || (effect === 'allow' && rivals.length === 0 && isCoveredBy(one))),
   )
   if (!isSaid) rules.push({ from, to: '*', allow: [], deny: [], [effect]: [verb] })
   const remaining = effect === 'allow' ? rivals.filter((one) => !isPartOf(wanted, one)) : []

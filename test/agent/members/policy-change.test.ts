@@ -3,7 +3,7 @@ import { expect, it } from 'vitest'
 import { lostIn, redone } from '../../../agent/identity/lost-changes.ts'
 import { edited } from '../../../agent/members/policy-edit.ts'
 import { effectsOf } from '../../../agent/members/policy-preview.ts'
-import { DEFAULT_GRANTS, decide, type Grant } from '../../../protocols/membership/policy.ts'
+import { DEFAULT_GRANTS, decide, type Grant, spellsOut } from '../../../protocols/membership/policy.ts'
 import { formatPolicy, parsePolicy } from '../../../protocols/membership/policy-text.ts'
 
 const web = { name: 'web', labels: {} }
@@ -42,4 +42,10 @@ it('judges each policy by the labels that a member has under it', () => {
   const grantTo = (from: string) => [{ from, to: '*', allow: ['api:admin'] }]
   const member = { ...web, labels: { zone: 'a' }, before: [web] }
   expect(effectsOf(grantTo('label:zone=a'), grantTo('name:web'), [member])).toEqual(['web gains api:admin'])
+})
+
+it('spells out an offer that a pattern covers, since a reserved name needs that', () => {
+  const grants = edit(DEFAULT_GRANTS, 'allow', 'service:offer nas')
+  expect(spellsOut(grants, web, web, 'service:offer nas')).toBe(true)
+  expect(edit(grants, 'allow', 'service:offer nas')).toEqual(grants)
 })
