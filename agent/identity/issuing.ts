@@ -56,8 +56,8 @@ const NAMING_MS_MAX = 10_000
 
 /** What members announce about themselves, as opposed to what this node issued. */
 export type Roll = {
-  /** The key of the member with this name. */
-  holderOf(name: string): Uint8Array | undefined
+  /** The keys of the members with this name. */
+  holdersOf(name: string): Uint8Array[]
   memberOf(key: Uint8Array): Pick<Member, 'chain'> | undefined
 }
 
@@ -130,12 +130,12 @@ export class Issuer {
     this.removals = new Removals(db, now)
     this.history = new PolicyHistory(db)
     const { names, history } = this
-    const holderOf = (id: string, name: string) => roll(id)?.holderOf(name)
+    const holdersOf = (id: string, name: string) => roll(id)?.holdersOf(name) ?? []
     const certifiedAs = (membership: Membership, name: string) =>
       this.subjects(membership, name).filter((key) => this.certified(membership, key))
     const certifiedName = (membership: Membership, key: Uint8Array) => this.certified(membership, key)?.name
     const certificates = this.#certificates
-    this.naming = new Naming({ names, history, certificates, certifiedAs, certifiedName, holderOf })
+    this.naming = new Naming({ names, history, certificates, certifiedAs, certifiedName, holdersOf })
     this.#now = now
     this.#roll = roll
     this.#revoker = new Revoker({

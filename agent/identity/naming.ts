@@ -33,8 +33,8 @@ type NamingDeps = {
   readonly certifiedAs: (membership: Membership, name: string) => Uint8Array[]
   /** The key's name by this node's certificates; undefined if none is valid. */
   readonly certifiedName: (membership: Membership, key: Uint8Array) => string | undefined
-  /** The key of the member that announces the name in the network with this id. */
-  readonly holderOf: (id: string, name: string) => Uint8Array | undefined
+  /** The keys of the members that announce the name in the network with this id. */
+  readonly holdersOf: (id: string, name: string) => Uint8Array[]
 }
 
 export class Naming {
@@ -217,8 +217,8 @@ export class Naming {
   #isTaken(membership: Membership, key: Uint8Array, name: string, yields?: (holder: Named) => boolean): boolean {
     const { id, self } = membership
     if (self.name === name && !sameBytes(self.key, key)) return true
-    return [this.#deps.holderOf(id, name), ...this.#deps.certifiedAs(membership, name)].some(
-      (one) => one !== undefined && !sameBytes(one, key) && !yields?.({ key: one, name }),
+    return [...this.#deps.holdersOf(id, name), ...this.#deps.certifiedAs(membership, name)].some(
+      (one) => !sameBytes(one, key) && !yields?.({ key: one, name }),
     )
   }
 

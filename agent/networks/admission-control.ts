@@ -118,7 +118,7 @@ export class AdmissionControl implements Disposable {
       )
     noteNames(members.list().map(({ peerId }) => peerId))
     this.#rolls.set(id, {
-      holderOf: (name) => members.byName(name)[0]?.key,
+      holdersOf: (name) => members.byName(name).map(({ key }) => key),
       memberOf: (key) => members.get(peerIdOf(key)),
     })
     this.#announced.set(id, members)

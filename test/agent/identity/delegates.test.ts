@@ -51,7 +51,7 @@ function makeNetwork() {
     const chain = people.find((one) => sameBytes(one.key, key))?.announced
     return chain && isValid(chain) ? { ...chain.statement, chain } : undefined
   }
-  const roll = { holderOf: () => undefined, memberOf }
+  const roll = { holdersOf: () => [], memberOf }
   const root = makeFounder({ roll })
   const { clock } = root
   const { network, revocations } = root.net

@@ -107,7 +107,7 @@ describe('names', () => {
 
   it("are one key's in a network: not the issuer's own, not one that was given and holds, not one that a member says", () => {
     const other = makeKey().publicKey
-    const roll: Roll = { holderOf: (name) => (name === 'said' ? other : undefined), memberOf: () => undefined }
+    const roll: Roll = { holdersOf: (name) => (name === 'said' ? [other] : []), memberOf: () => undefined }
     const { net, issuer } = makeFounder({ roll })
     const [first, second] = [makeKey().publicKey, makeKey().publicKey]
     issuer.issue(net, { subject: first, name: 'web', labels: {}, lifetimeMs: DAY })
@@ -116,6 +116,14 @@ describe('names', () => {
       expect(issuer.nameFor(net, second, name)).toMatch(new RegExp(`^${name}-[a-z2-7]{5}$`))
     expect(issuer.nameFor(net, other, 'said')).toBe('said')
     expect(issuer.nameFor(net, second, undefined, 'web')).toMatch(/^web-/)
+  })
+
+  it('are not free for either of two members that announce them', () => {
+    const keys = [makeKey().publicKey, makeKey().publicKey]
+    const { net, issuer } = makeFounder({
+      roll: { holdersOf: (name) => (name === 'db' ? keys : []), memberOf: () => undefined },
+    })
+    for (const key of keys) expect(() => issuer.naming.checkFree(net, key, 'db')).toThrow('is taken')
   })
 
   it('of somebody who is gone are given only on purpose, also by an issuer that was told of him', () => {
@@ -137,7 +145,7 @@ describe('names', () => {
     const said = makeKey().publicKey
     const chain = new TestNetwork().certify(said, { name: 'boss' })
     const memberOf = (key: Uint8Array) => (key === said ? { chain } : undefined)
-    const { net, issuer } = makeFounder({ roll: { holderOf: () => undefined, memberOf } })
+    const { net, issuer } = makeFounder({ roll: { holdersOf: () => [], memberOf } })
     const key = makeKey().publicKey
     const grant = (from: string, to = '*') => ({ from, to, allow: ['service:connect payroll'] })
     issuer.setPolicy(net, [grant('name:boss'), grant('name:db*'), grant('*', 'name:vault'), grant('name:*')])
@@ -418,7 +426,7 @@ describe('labels', () => {
     const [gate, subject] = [makeKey(), makeKey().publicKey]
     let shown: Chain | undefined
     const memberOf = (key: Uint8Array) => (key === subject && shown ? { ...shown.statement, chain: shown } : undefined)
-    const { net, issuer, clock } = makeFounder({ roll: { holderOf: () => undefined, memberOf } })
+    const { net, issuer, clock } = makeFounder({ roll: { holdersOf: () => [], memberOf } })
     const delegation = issuer.delegate(net, gate.publicKey, { may: ['issue'], notAfter: NOW + 30 * DAY })
     const times = { issued: clock.now(), notBefore: clock.now(), notAfter: clock.now() + DAY }
     const fields = { network: net.network, subject, name: 'db1', labels: { role: 'admin' }, ...times }
@@ -433,7 +441,7 @@ describe('labels', () => {
 
   it('that another issuer gave since are kept', () => {
     let said: ReturnType<Roll['memberOf']>
-    const { net, issuer, clock } = makeFounder({ roll: { holderOf: () => undefined, memberOf: () => said } })
+    const { net, issuer, clock } = makeFounder({ roll: { holdersOf: () => [], memberOf: () => said } })
     const subject = makeKey().publicKey
     const first = issuer.issue(net, { subject, name: 'web', labels: { zone: 'a' } })
     said = {

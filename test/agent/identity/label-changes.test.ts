@@ -37,7 +37,7 @@ function makeNetwork() {
     const seen: { chain?: Chain } = {}
     const memberOf = (one: Uint8Array) =>
       one === key && seen.chain ? { ...seen.chain.statement, chain: seen.chain } : undefined
-    const home = makeHome({ clock, roll: { holderOf: () => undefined, memberOf } })
+    const home = makeHome({ clock, roll: { holdersOf: () => [], memberOf } })
     const net = letIn(root, home)
     const wish = { may: ['issue', 'revoke'] as const, notAfter: NOW + days * DAY }
     net.takeDelegation(root.issuer.delegate(root.net, home.key.publicKey, wish).bytes)

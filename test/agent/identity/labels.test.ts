@@ -12,7 +12,7 @@ function makeNetwork(may: Right[], labels = {}, limits: { names?: string[] } = {
   const record: { chain?: Chain } = {}
   const memberOf = (one: Uint8Array) =>
     one === key && record.chain ? { ...record.chain.statement, chain: record.chain } : undefined
-  const roll = { holderOf: () => undefined, memberOf }
+  const roll = { holdersOf: () => [], memberOf }
   const root = makeFounder({ roll })
   const { net, issuer, invitations, clock } = root
   const home = makeHome({ clock, roll })

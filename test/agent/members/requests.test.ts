@@ -26,7 +26,10 @@ function makeNetwork() {
   const clock = clockAt(Date.now())
   const connected: Member[] = []
   const memberOf = (key: Uint8Array) => connected.find((one) => sameBytes(one.key, key))
-  const roll = { memberOf, holderOf: (name: string) => connected.findLast((one) => one.name === name)?.key }
+  const roll = {
+    memberOf,
+    holdersOf: (name: string) => connected.filter((one) => one.name === name).map(({ key }) => key),
+  }
   const founder = makeFounder({ clock, roll })
   const { net, issuer, invitations } = founder
   const gate = makeHome({ clock, roll })

@@ -563,7 +563,7 @@ describe('a name that has meant two keys', () => {
     const chain = issueCertificate({ ...fields, subject: publicKey }, gate, delegation)
     const decoy = { ...chain.statement, key: publicKey, chain }
     const memberOf = (key: Uint8Array) => (peerIdOf(key) === peerId ? decoy : undefined)
-    const issuer = new Issuer({ db: made.db, now: () => NOW, roll: () => ({ holderOf: () => undefined, memberOf }) })
+    const issuer = new Issuer({ db: made.db, now: () => NOW, roll: () => ({ holdersOf: () => [], memberOf }) })
     issuer.issue(net, { subject: real, name: 'db1', labels: {} })
     const refusal = 'this node gave the name db1 to another member'
     const invited = () => ({ name: issuer.nameFor(net, publicKey), labels: {} })
