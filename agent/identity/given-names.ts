@@ -59,6 +59,7 @@ const SCHEMA = [
    ) STRICT;`,
   'ALTER TABLE given_names ADD COLUMN signed_ms INTEGER NOT NULL DEFAULT 0;',
   'ALTER TABLE given_names DROP COLUMN signed_ms;',
+  'ALTER TABLE given_names ADD COLUMN until_ms INTEGER NOT NULL DEFAULT 0;',
 ]
 
 export type Named = { readonly key: Uint8Array; readonly name: string }
@@ -69,15 +70,19 @@ type Origin = {
   delegates: string
   /** The pattern within which the member chose the name, when it joined here, or else in the first such certificate from the root key. */
   invited_as: string | null
+  /** When the last certificate expires in which the root key gave it the name; 0 if none is known. */
+  until_ms: number
 }
 
 export class GivenNames {
   readonly #db: Database
+  readonly #now: () => number
   readonly #listeners = new Set<() => void>()
 
-  constructor(db: Database) {
+  constructor(db: Database, now: () => number) {
     migrate(db, 'given-names', SCHEMA)
     this.#db = db
+    this.#now = now
   }
 
   /** Calls the listener when a name is recorded, possibly inside a transaction. Returns a function that unsubscribes. */
@@ -89,7 +94,7 @@ export class GivenNames {
   /** Records the names of certified or known members, writing only changes. */
   note(network: string, members: readonly Seen[]): void {
     const find = this.#db.prepare(
-      'SELECT by_root, delegates, invited_as FROM given_names WHERE network = ? AND name = ? AND key = ?',
+      'SELECT by_root, delegates, invited_as, until_ms FROM given_names WHERE network = ? AND name = ? AND key = ?',
     )
     const changeOf = (one: Seen) => {
       const known = find.get(network, one.name, hexOf(one.key)) as Origin | undefined
@@ -100,8 +105,8 @@ export class GivenNames {
     if (fresh.length === 0) return
     durably(this.#db, () => {
       const put = this.#db.prepare(
-        `INSERT INTO given_names VALUES ($network, $name, $key, 0, $by_root, $delegates, 0, $invited_as)
-         ON CONFLICT DO UPDATE SET by_root = $by_root, delegates = $delegates, invited_as = $invited_as`,
+        `INSERT INTO given_names VALUES ($network, $name, $key, 0, $by_root, $delegates, 0, $invited_as, $until_ms)
+         ON CONFLICT DO UPDATE SET by_root = $by_root, delegates = $delegates, invited_as = $invited_as, until_ms = $until_ms`,
       )
       for (const one of fresh) {
         const origin = changeOf(one)
@@ -124,7 +129,7 @@ export class GivenNames {
       this.#db.prepare('DELETE FROM given_names WHERE network = ? AND name = ?').run(network, name)
       this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
       this.#db
-        .prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '', ?, ?)")
+        .prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '', ?, ?, 0)")
         .run(network, name, hexOf(key), Number(isRename), (chain && invitedAs(chain.statement)) ?? null)
     })
     for (const listener of this.#listeners) listener()
@@ -135,7 +140,7 @@ export class GivenNames {
     durably(this.#db, () => {
       this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
       this.#db
-        .prepare("INSERT OR REPLACE INTO given_names VALUES (?, ?, ?, 1, 2, '', 1, NULL)")
+        .prepare("INSERT OR REPLACE INTO given_names VALUES (?, ?, ?, 1, 2, '', 1, NULL, 0)")
         .run(network, name, hexOf(key))
     })
     for (const listener of this.#listeners) listener()
@@ -218,6 +223,13 @@ export class GivenNames {
   trustedBearersOf(network: string, name: string): Uint8Array[] {
     const sql = 'SELECT key FROM given_names WHERE network = ? AND name = ? AND (is_assigned OR by_root)'
     const rows = this.#db.prepare(sql).all(network, name)
+    return rows.map(({ key }) => Uint8Array.from(fromHex(key as string)))
+  }
+
+  /** The keys that have the name in a certificate from the root key that has not expired, whichever one they use. */
+  unexpiredBearersOf(network: string, name: string): Uint8Array[] {
+    const sql = 'SELECT key FROM given_names WHERE network = ? AND name = ? AND by_root AND until_ms > ?'
+    const rows = this.#db.prepare(sql).all(network, name, this.#now())
     return rows.map(({ key }) => Uint8Array.from(fromHex(key as string)))
   }
 
@@ -319,6 +331,7 @@ function originOf({ name, chain }: Seen, known: Origin | undefined): Origin {
   const roots = {
     by_root: Math.max(known?.by_root ?? 0, rank),
     invited_as: known?.invited_as ?? signed ?? null,
+    until_ms: Math.max(known?.until_ms ?? 0, chain && rank > 0 ? chain.statement.notAfter : 0),
   }
   if (chain === undefined || known?.delegates === '') return { ...roots, delegates: '' }
   const { statement, delegation } = chain

@@ -124,7 +124,7 @@ export class Issuer {
 
   constructor({ db, now = Date.now, roll = () => undefined }: IssuerOptions) {
     this.#certificates = new IssuedCertificates(db, now)
-    this.names = new GivenNames(db)
+    this.names = new GivenNames(db, now)
     this.formerLabels = new FormerLabels(db)
     this.heardNames = new HeardNames(db)
     this.removals = new Removals(db, now)

@@ -262,10 +262,20 @@ export class KnownMembers {
     return this.#isFormer({ key, name }) || this.of(key)?.name !== name
   }
 
-  /** Whether a member, other than `except`, announces the name, was given it by this node, or is this node. */
+  /** Whether a member, other than `except`, announces the name, was given it by this node or the root key, or is this node. */
   isTaken(name: string, except?: Uint8Array): boolean {
+    if (this.#isHeldByRoot(name, except)) return true
     const bearers = [...(this.#announced?.list().filter((one) => one.name === name) ?? []), ...this.#assignedAs(name)]
     return bearers.some(({ key }) => !this.#isFormer({ key, name }) && !(except && sameBytes(key, except)))
+  }
+
+  /** A member's record ends with the delegate that last certified it, but it can return with the root key's certificate. */
+  #isHeldByRoot(name: string, except: Uint8Array | undefined): boolean {
+    const { id, revocations } = this.#membership
+    const keys = this.#witnesses.issuer.names
+      .unexpiredBearersOf(id, name)
+      .filter((key) => !revocations.isRevoked(key) && !this.#isFormer({ key, name }))
+    return keys.length > 0 && !keys.some((key) => except && sameBytes(key, except))
   }
 
   /**

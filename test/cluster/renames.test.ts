@@ -57,3 +57,22 @@ it('shows a node that joins later the new name as assigned, and the old one as t
   expect(await listed()).not.toHaveProperty('invitedAs')
   expect(await refuses(late, 'get', 'db/app', '--network', 'open')).toContain('no member is called db now')
 })
+
+it('keeps the name of an offline member from services when the delegate that labelled it is revoked', async () => {
+  await using lab = await Lab.open()
+  const start = (name: string) => lab.start({ name, flags: ['--no-open'] })
+  const [root, nas, gate, wiki] = await Promise.all([start('root'), start('nas'), start('gate'), start('wiki')])
+  await says(root, 'network', 'create', 'home')
+  for (const one of [nas, gate, wiki]) await joinWith(one, await invite(root))
+  await allSee([root, nas, gate], ['gate', 'nas', 'root', 'wiki'])
+  await says(root, 'network', 'delegate', 'home', 'gate', '--may', 'issue')
+  await until(async () => (await gate.run('member', 'label', 'wiki', 'zone=a')).code === 0, { what: 'gate may label' })
+  await expect.poll(() => says(nas, 'member', 'ls')).toContain('zone=a')
+  await wiki.end('SIGTERM')
+  await says(root, 'member', 'revoke', 'gate', '--yes')
+  await expect.poll(() => says(nas, 'member', 'ls')).not.toContain('wiki')
+  expect(await refuses(nas, 'service', 'add', 'wiki', '8080')).toContain('wiki is or was the name of a member')
+
+  await says(root, 'member', 'revoke', 'wiki', '--yes')
+  await until(async () => (await nas.run('service', 'add', 'wiki', '8080')).code === 0, { what: 'the name is free' })
+})
