@@ -30,7 +30,7 @@ export type Names = {
 export type NodeView = Omit<PresenceBody, 'addresses' | 'relays'> & {
   peerId: string
   expires: number
-  /** Advertised multiaddrs. In the open network, honest nodes list none and none is dialled. */
+  /** Advertised multiaddrs. None in the open network, and no relays either: they are slow to parse and never dialled. */
   addresses: readonly string[]
   /** Peer ids of its advertised relays. */
   relays: readonly string[]
@@ -38,13 +38,15 @@ export type NodeView = Omit<PresenceBody, 'addresses' | 'relays'> & {
 
 export class Nodes implements Names, Disposable {
   readonly #now: () => number
+  readonly #isOpen: boolean
   readonly #nodes = new Map<string, NodeView>()
   readonly #renamed = new Set<(publisher: Uint8Array) => void>()
   readonly #moved = new Set<(peerId: string, addresses: readonly string[]) => void>()
   readonly #stopLoading: () => void
   readonly #unlisten: () => void
 
-  constructor(records: Pick<Records, 'list' | 'guard' | 'onChange' | 'now'>) {
+  constructor(records: Pick<Records, 'list' | 'guard' | 'onChange' | 'now'>, { isOpen = false } = {}) {
+    this.#isOpen = isOpen
     this.#now = records.now
     this.#stopLoading = gradually(
       records.list(PRESENCE_KIND, PRESENCE_NAME),
@@ -101,8 +103,8 @@ export class Nodes implements Names, Disposable {
     const before = this.#nodes.get(peerId)
     const body = record && !record.deleted ? safeParseAs(presenceBody, record.body) : undefined
     if (record && body?.success) {
-      const addresses = dialable(addressesIn(body.data), peerId).map(String)
-      const relays = relaysIn(body.data).map(peerIdOf)
+      const addresses = this.#isOpen ? [] : dialable(addressesIn(body.data), peerId).map(String)
+      const relays = this.#isOpen ? [] : relaysIn(body.data).map(peerIdOf)
       const { name: said, ...rest } = body.data
       const called = said !== undefined && !looksLikeId(said) && { name: said }
       this.#nodes.set(peerId, { ...rest, ...called, addresses, relays, peerId, expires: record.expires })

@@ -108,7 +108,7 @@ export class Network {
     const records = stack.use(
       new Records(db, { network: OPEN_NETWORK, signer: key, groupOf, connected, isMember, log }),
     )
-    const nodes = stack.use(new Nodes(records))
+    const nodes = stack.use(new Nodes(records, { isOpen: true }))
     const providers = stack.use(Providers.start({ dht, host, log }))
     const [id, name] = [OPEN_NETWORK_ID, OPEN_NETWORK_NAME]
     const standings: PeerStandings = {

@@ -208,6 +208,13 @@ describe('relays', () => {
 describe('addresses', () => {
   const [here, there] = ['/ip4/192.0.2.7/tcp/7477', '/dns4/attic.example/tcp/7477']
 
+  it('are not read in the open network', () => {
+    using store = makeStore()
+    using _presence = Presence.start({ ...store, body, nodeCount: () => 1, addresses: () => [here] })
+    const read = (isOpen: boolean) => new Nodes(store.records, { isOpen }).get(store.key.peerId)?.addresses
+    expect([read(false), read(true)]).toEqual([[here], []])
+  })
+
   it('are said anew with each renewal, at most eight, and not at all in the open network', () => {
     vi.useFakeTimers()
     using store = makeStore()
