@@ -4,6 +4,7 @@
  * - O_TMPFILE, to create a setuid file for another account to run outside the sandbox. systemd's RestrictSUIDSGID checks the mode only with O_CREAT.
  * - A file system's ioctls and extended attributes, to encrypt, seal or fill its state in ways that no restore can undo.
  * - Protocols such as SCTP, to make systemd wait for a socket that root cannot reset.
+ * - Locks and leases that belong to a descriptor. Sent to another program, they outlive the intruder and block a restore.
  */
 import { constants } from 'node:os'
 import { getSystemErrorName } from 'node:util'
@@ -14,12 +15,20 @@ import { assemble, type Instruction, JUMP, OP, SOCK_FPROG } from '../mesh/limits
 const CALLS: Partial<
   Record<
     NodeJS.Architecture,
-    { seccomp: number; ioctl: number; socket: number; setxattrs: number[]; opens: [call: number, flags: number][] }
+    {
+      seccomp: number
+      ioctl: number
+      fcntl: number
+      socket: number
+      setxattrs: number[]
+      opens: [call: number, flags: number][]
+    }
   >
 > = {
   x64: {
     seccomp: 317,
     ioctl: 16,
+    fcntl: 72,
     socket: 41,
     setxattrs: [188, 189, 190, 463],
     opens: [
@@ -27,13 +36,14 @@ const CALLS: Partial<
       [257, 2],
     ],
   },
-  arm64: { seccomp: 277, ioctl: 29, socket: 198, setxattrs: [5, 6, 7, 463], opens: [[56, 2]] },
+  arm64: { seccomp: 277, ioctl: 29, fcntl: 25, socket: 198, setxattrs: [5, 6, 7, 463], opens: [[56, 2]] },
 }
 const O_TMPFILE_BIT = 0o20000000
 /** The second byte of a request names its subsystem. Terminals' requests include those for any descriptor, such as FIONBIO. */
 const IOCTL_TYPE = { mask: 0xff00, terminal: 0x5400, socket: 0x8900 }
 /** The rest of a socket's type are flags. */
 const SOCK_TYPE = { mask: 0xf, stream: 1, datagram: 2 }
+const LASTING_LOCKS = { F_OFD_SETLK: 37, F_OFD_SETLKW: 38, F_SETLEASE: 1024, F_SETDELEG: 1040 }
 const SET_MODE_FILTER = 1
 const ALL_THREADS = 1
 /** Offsets in seccomp_data. Arguments take eight bytes, the low ones first. */
@@ -55,7 +65,7 @@ export async function addCallFilter(): Promise<void> {
   ])
   checks.push(
     [OP.loadWord, 0, 0, DATA.call],
-    ...calls.setxattrs.flatMap((call): Instruction[] => [[JUMP.ifEqual, 0, 1, call], REFUSE]),
+    ...refuseIf(calls.setxattrs),
     [JUMP.ifEqual, 0, 5, calls.ioctl],
     [OP.loadWord, 0, 0, DATA.arguments + 8],
     [OP.and, 0, 0, IOCTL_TYPE.mask],
@@ -63,6 +73,7 @@ export async function addCallFilter(): Promise<void> {
     [JUMP.ifEqual, 1, 0, IOCTL_TYPE.socket],
     REFUSE,
     ...onlyTcpAndUdp(calls.socket),
+    ...noLastingLocks(calls.fcntl),
   )
   const { default: koffi } = await import('koffi')
   const program = koffi.pointer(koffi.struct(SOCK_FPROG))
@@ -70,6 +81,15 @@ export async function addCallFilter(): Promise<void> {
   if (syscall(calls.seccomp, SET_MODE_FILTER, ALL_THREADS, assemble([...checks, ALLOW])) === 0) return
   // Without NoNewPrivileges, there is no sandbox to complete.
   if (koffi.errno() !== constants.errno.EACCES) throw new Error(`seccomp: ${getSystemErrorName(-koffi.errno())}`)
+}
+
+function refuseIf(values: number[]): Instruction[] {
+  return values.flatMap((value): Instruction[] => [[JUMP.ifEqual, 0, 1, value], REFUSE])
+}
+
+function noLastingLocks(fcntlCall: number): Instruction[] {
+  const commands: Instruction[] = [[OP.loadWord, 0, 0, DATA.arguments + 8], ...refuseIf(Object.values(LASTING_LOCKS))]
+  return [[OP.loadWord, 0, 0, DATA.call], [JUMP.ifEqual, 0, commands.length, fcntlCall], ...commands]
 }
 
 function onlyTcpAndUdp(socketCall: number): Instruction[] {

@@ -54,3 +54,14 @@ it('refuses to set extended attributes', () => {
     console.log(...['setxattr', 'lsetxattr', 'fsetxattr', 'getxattr'].map(errorOf))`
   expect(outputOf(script)).toBe('ENOTSUP ENOTSUP ENOTSUP EFAULT\n')
 })
+
+it('refuses the locks and leases that can outlive a process, but not those of SQLite', () => {
+  const script = `
+    import koffi from 'koffi'
+    import { addCallFilter } from './agent/systemd/call-filter.ts'
+    const fcntl = koffi.load(null).func('int fcntl(int fd, int command, long value)')
+    await addCallFilter()
+    const commands = { F_OFD_SETLK: 37, F_OFD_SETLKW: 38, F_SETLEASE: 1024, F_SETLK: 6 }
+    console.log(...Object.values(commands).map((one) => fcntl(-1, one, 0) && util.getSystemErrorName(-koffi.errno())))`
+  expect(outputOf(script)).toBe('ENOTSUP ENOTSUP ENOTSUP EBADF\n')
+})
