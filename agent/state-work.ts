@@ -125,7 +125,7 @@ async function askProcess(request: string, msMax: number | undefined, next: stri
 
 function excessOf(pid: number | undefined, elapsedMs: number): string | undefined {
   const read = (file: string, field: string) =>
-    Number(new RegExp(`^${field}:\\s*(\\d+)`, 'm').exec(readFileSync(`/proc/${pid}/${file}`, 'latin1'))?.[1])
+    Number(new RegExp(`(?:^|\n)${field}:\\s*(\\d+)`).exec(readFileSync(`/proc/${pid}/${file}`, 'latin1'))?.[1])
   try {
     if (read('status', 'VmRSS') + read('status', 'VmSwap') > MEMORY_KIB_MAX) return 'too much memory'
     return elapsedMs > STALL_MS_MAX + (1_000 * read('io', 'rchar')) / 2 ** 20 ? 'too long' : undefined

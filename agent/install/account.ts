@@ -8,12 +8,15 @@ import { readdirSync, readFileSync } from 'node:fs'
 import { AgentError } from '../error.ts'
 import type { Run } from './machine.ts'
 import type { Manifest } from './manifest.ts'
+import { type IdRange, rangesIn } from './podman-needs.ts'
 import type { Root } from './root.ts'
 
 /** A killed process is gone within a round or two, unless it waits for a disk. */
 const ROUNDS_MAX = 100
 /** Where the common implementations of cron and at keep their jobs. */
 const SPOOLS = '/var/spool/cron /var/spool/at /var/spool/atjobs /var/spool/atd'
+/** The ids of the accounts that were ended since boot, as in /etc/subuid. A process that survived may still have them, and no listing need show it. */
+const ENDED_IDS = '/run/undernet-ended-ids'
 /** Where engines that run as root put containers. No ordinary account can enter these cgroups. */
 const CONTAINER_CGROUPS = 'machine.slice/|system.slice/(docker|nerdctl|cri-containerd|crio)-|docker/|kubepods|lxc[./]'
 
@@ -57,6 +60,8 @@ end_account() {
   uid=$(id -u "$1" 2>/dev/null) || return 0
   # From here on, cron, at, ssh and systemd start nothing for it.
   usermod --expiredate 1 "$1" >/dev/null || return
+  # An intruder can fill /run, which must not keep it alive.
+  (umask 022 && { printf 'ended:%s:1\n' "$uid" "$(id -g "$1")"; sed -nE "s/^($1|$uid):/ended:/p" /etc/subuid /etc/subgid; } >>${ENDED_IDS}) 2>/dev/null || true
   rounds=0
   until kill_all_of "$1" "$uid" && missed= || missed=unlisted; pids=$(processes_of "$1" "$uid" own); [ -z "$pids$missed" ]; do
     rounds=$((rounds + 1))
@@ -74,13 +79,21 @@ end_account() {
   done
 }`
 
-/** The uids that processes have now, with or without an account. */
-export function liveIds(): number[] {
+/** The ids that processes have or may have, with or without an account. */
+export function usedIds(root: Root): IdRange[] {
+  return [
+    ...rangesIn(root.read(ENDED_IDS)?.toString('latin1') ?? ''),
+    ...liveIds().map((first) => ({ first, count: 1 })),
+  ]
+}
+
+function liveIds(): number[] {
   const pids = readdirSync('/proc').filter((name) => /^\d+$/.test(name))
   return pids.flatMap((pid) => {
     try {
+      // Not ^, which also matches after a carriage return in the process's name.
       return (
-        /^Uid:\t(.*)/m
+        /\nUid:\t(.*)/
           .exec(readFileSync(`/proc/${pid}/status`, 'latin1'))?.[1]
           ?.split('\t')
           .map(Number) ?? []

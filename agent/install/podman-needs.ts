@@ -43,20 +43,27 @@ export function packageAdvice(missing: readonly string[], exists: (path: string)
     : 'Install them with your package manager (these are their names in Debian).'
 }
 
-/** Given the text of /etc/passwd and /etc/group, the highest system id that is neither there nor `live`. */
-export function freeSystemId(text: string, live: readonly number[]): number | undefined {
-  const taken = new Set([...live, ...text.split('\n').map((line) => Number(line.split(':')[2]))])
-  for (let id = SYSTEM_IDS.last; id >= SYSTEM_IDS.first; id--) if (!taken.has(id)) return id
+export type IdRange = { first: number; count: number }
+
+/** Parses the text of one of the ID_FILES. */
+export function rangesIn(text: string): (IdRange & { user: string })[] {
+  const lines = [...text.matchAll(/^([^:\n]+):(\d+):(\d+)$/gm)]
+  return lines.map(([, user = '', first, count]) => ({ user, first: Number(first), count: Number(count) }))
+}
+
+/** Given the text of /etc/passwd and /etc/group, the highest system id that is neither there nor `used`. */
+export function freeSystemId(text: string, used: readonly IdRange[]): number | undefined {
+  const taken = new Set(text.split('\n').map((line) => Number(line.split(':')[2])))
+  const isUsed = (id: number) => used.some(({ first, count }) => id >= first && id < first + count)
+  for (let id = SYSTEM_IDS.last; id >= SYSTEM_IDS.first; id--) if (!taken.has(id) && !isUsed(id)) return id
   return undefined
 }
 
-/** Given the text of one of the ID_FILES, the lowest free range as `first-last`, without any of the `live` ids. Undefined if the user has enough ids. */
-export function missingIds(text: string, live: readonly number[] = []): string | undefined {
-  const ranges = [...text.matchAll(/^([^:\n]+):(\d+):(\d+)$/gm)]
-    .map(([, user, first, count]) => ({ user, first: Number(first), count: Number(count) }))
-    .concat(live.map((first) => ({ user: '', first, count: 1 })))
-    .sort((one, other) => one.first - other.first)
-  if (ranges.some(({ user, count }) => user === RUN_USER && count >= IDS)) return undefined
+/** Given the text of one of the ID_FILES, the lowest free range as `first-last`, without any of the `used` ids. Undefined if the user has enough ids. */
+export function missingIds(text: string, used: readonly IdRange[] = []): string | undefined {
+  const listed = rangesIn(text)
+  if (listed.some(({ user, count }) => user === RUN_USER && count >= IDS)) return undefined
+  const ranges = [...listed, ...used].sort((one, other) => one.first - other.first)
   let free = FIRST_ID
   for (const { first, count } of ranges) if (first < free + IDS) free = Math.max(free, first + count)
   return `${free}-${free + IDS - 1}`

@@ -25,7 +25,7 @@ import {
   RUN_USER,
   STORAGE_CONF,
 } from '../systemd/podman-units.ts'
-import { liveIds } from './account.ts'
+import { usedIds } from './account.ts'
 import type { Step, Wanted } from './change.ts'
 import { UNIT } from './layout.ts'
 import type { Command, Run } from './machine.ts'
@@ -84,7 +84,7 @@ export function podmanFiles(root: Root): Wanted[] {
 
 /** Left to itself, systemd-sysusers would choose a uid that a process without an account still has. */
 export function createUserCommand(root: Root): Command {
-  const id = freeSystemId([root.read('/etc/passwd'), root.read('/etc/group')].join('\n'), liveIds())
+  const id = freeSystemId([root.read('/etc/passwd'), root.read('/etc/group')].join('\n'), usedIds(root))
   return ['systemd-sysusers', '--inline', ...RUN_SYSUSERS.map((line) => line.replace(' - ', ` ${id ?? '-'} `))]
 }
 
@@ -101,7 +101,7 @@ export function podmanCommands(steps: readonly Step[], root: Root, state: Podman
     state.isUnfinished ||
     steps.some(({ wanted, action }) => wanted.path.startsWith(prefix) && action !== 'same' && action !== 'keep')
   const commands = ID_FILES.flatMap((file): Command[] => {
-    const range = missingIds(root.read(file)?.toString('latin1') ?? '', liveIds())
+    const range = missingIds(root.read(file)?.toString('latin1') ?? '', usedIds(root))
     return range === undefined ? [] : [['usermod', `--add-${file.slice('/etc/'.length)}s`, range, RUN_USER]]
   })
   // The manager gets its controllers, and Podman its ids, only when they start.

@@ -280,7 +280,7 @@ function direntOf(id: bigint, next: number, { name, mode }: Entry): Buffer {
 /** The kernel turns every fatal signal into a pending SIGKILL. */
 function isDying(thread: number | undefined): boolean {
   try {
-    const [, mask = ''] = /^SigPnd:\s*\w*(\w{3})$/m.exec(readFileSync(`/proc/${thread}/status`, 'latin1')) ?? []
+    const [, mask = ''] = /\nSigPnd:\s*\w*(\w{3})\n/.exec(readFileSync(`/proc/${thread}/status`, 'latin1')) ?? []
     return (Number.parseInt(mask, 16) & SIGKILL_BIT) !== 0
   } catch {
     return false

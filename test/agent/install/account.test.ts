@@ -24,7 +24,7 @@ cgroup() { echo "0::$2" >/run/$1; mount --bind /run/$1 /proc/$(pgrep -f ^$1)/cgr
 cgroup job-container /system.slice/docker-1.scope; cgroup job-pretender /user.slice/user@41001.service/system.slice/docker-1.scope
 ${END_ACCOUNT}
 end_account intruder; end_account missing
-{ find . ! -type d; pgrep -af ^job- | cut -d' ' -f2; grep -E '^(intruder|bystander):' /etc/shadow | cut -d: -f1,8; } | LC_ALL=C sort`
+{ find . ! -type d; uniq /run/undernet-ended-ids; pgrep -af ^job- | cut -d' ' -f2; grep -E '^(intruder|bystander):' /etc/shadow | cut -d: -f1,8; } | LC_ALL=C sort`
 
 describe('ending an account', () => {
   it('ends a process that keeps changing its pid', needs('mounts', 'systemd'), () => {
@@ -47,6 +47,8 @@ describe('ending an account', () => {
       './spool/cron/atjobs/a41002',
       './spool/cron/crontabs/bystander',
       'bystander:',
+      'ended:41001:1',
+      'ended:500000:65536',
       'intruder:1',
       'job-beyond',
       'job-bystander',

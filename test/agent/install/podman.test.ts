@@ -1,8 +1,11 @@
 /** What `agent install --run` decides. On machines that boot: `npm run soak -- run`. */
+
+import { spawn } from 'node:child_process'
+import { once } from 'node:events'
 import { chmodSync, chownSync, mkdirSync } from 'node:fs'
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
-import { liveIds } from '../../../agent/install/account.ts'
+import { usedIds } from '../../../agent/install/account.ts'
 import { applyChange, planChanges } from '../../../agent/install/change.ts'
 import { Manifest } from '../../../agent/install/manifest.ts'
 import { type PodmanState, podmanCommands, podmanFiles } from '../../../agent/install/podman.ts'
@@ -34,9 +37,19 @@ it('chooses subordinate ids that nobody else has', () => {
 })
 
 it('gives out no id that a process still has', () => {
-  expect(liveIds()).toContain(process.getuid?.())
-  expect(missingIds('', [0, 999, 100_033])).toBe('100034-165569')
-  expect(freeSystemId('a:x:999:999::/:\nb:x:997:\n', [0, 998])).toBe(996)
+  const ids = (...all: number[]) => all.map((first) => ({ first, count: 1 }))
+  expect(missingIds('', ids(0, 999, 100_033))).toBe('100034-165569')
+  expect(freeSystemId('a:x:999:999::/:\nb:x:997:\n', ids(0, 998))).toBe(996)
+})
+
+it('knows the ids of ended accounts, and of a process whose name forges its uid', needs('root'), async () => {
+  using tree = new Tree()
+  tree.put('run/undernet-ended-ids', 'ended:100000:65536\n')
+  using child = spawn('sh', ['-c', "printf '\\rUid:\\t0' >/proc/$$/comm; echo; read -r _"], { uid: 41_003 })
+  await once(child.stdout, 'data')
+  const used = usedIds(new Root(tree.directory))
+  expect(used).toContainEqual({ first: 41_003, count: 1 })
+  expect(used).toContainEqual(expect.objectContaining({ first: 100_000, count: 65_536 }))
 })
 
 describe('installing again', needs('root'), () => {
