@@ -295,7 +295,8 @@ function stayingLines({ kept }: RevocationPlan): string[] {
   return kept.map(({ labels, hiddenLabels, grantedNames = [], ...one }) => {
     const grants = grantedNames.map((pattern) => printable(`name:${pattern}`)).join(', ')
     const hidden = hiddenLabels ? `; it can also get back ${labelsText(hiddenLabels)}` : ''
-    return `${nameText(one)} stays, with ${labelsText(labels, 'no labels')}${grants && ` and the grants for ${grants}`}${hidden}`
+    const nameless = one.name === one.peerId ? '; it needs a new name from `agent member rename`' : ''
+    return `${nameText(one)} stays, with ${labelsText(labels, 'no labels')}${grants && ` and the grants for ${grants}`}${hidden}${nameless}`
   })
 }
 
