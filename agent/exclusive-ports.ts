@@ -97,10 +97,14 @@ export async function skipsBindChecks(): Promise<boolean> {
   })
 }
 
-/** systemd and libuv set SO_REUSEADDR on inherited sockets. With UDP, that lets any user bind the same port and receive the datagrams. */
-export async function stopSharing(fd: number): Promise<void> {
-  const libc = await loadLibc()
-  if (!libc.set(fd, SO.reuseAddress, false)) throw new Error(`setsockopt: ${libc.error()}`)
+/**
+ * Binds a socket to an inherited descriptor. systemd and libuv set SO_REUSEADDR on that, which lets any user bind the same port and receive
+ * the datagrams. Returns whether the flag is cleared.
+ */
+export async function adoptUdp(socket: UdpSocket, fd: number): Promise<boolean> {
+  const libc = await reachLibc()
+  socket.bind({ fd, exclusive: true })
+  return libc?.set(fd, SO.reuseAddress, false) === true
 }
 
 /**

@@ -9,8 +9,7 @@ import { createServer, type Server, type Socket } from 'node:net'
 import type { Warning } from '../api/schemas.ts'
 import { listenError } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
-import { reasonOf } from '../error.ts'
-import { guardPort, guardUdpPort, stopSharing } from '../exclusive-ports.ts'
+import { adoptUdp, guardPort, guardUdpPort } from '../exclusive-ports.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import { takeTurn } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
@@ -82,10 +81,9 @@ export class DnsServer implements AsyncDisposable {
       const bound = tcp.address() as { address: string; port: number }
       // Subscribe first: with an inherited descriptor, bind() emits the event synchronously.
       const listening = once(udp, 'listening')
-      udp.bind({ address: bound.address, port: bound.port, fd: fds?.udp, exclusive: true })
+      if (fds?.udp === undefined) udp.bind({ address: bound.address, port: bound.port, exclusive: true })
+      else if (!(await adoptUdp(udp, fds.udp))) log.warn({ port: bound.port }, 'dns.reserve_port_failed')
       await listening
-      if (fds?.udp !== undefined)
-        await stopSharing(fds.udp).catch((error) => log.warn({ reason: reasonOf(error) }, 'dns.reserve_port_failed'))
       const guard = new DisposableStack()
       guard.use(await guardPort(tcp, fds, log))
       const { isShared } = guard.use(await guardUdpPort(udp, fds?.udp))

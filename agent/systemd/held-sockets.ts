@@ -9,7 +9,7 @@ import { createServer, type Server } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import { type BoundSocket, inodeOf, isBoundTo, type Protocol, socketsOf } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
-import { needsGuard } from '../exclusive-ports.ts'
+import { adoptUdp, needsGuard } from '../exclusive-ports.ts'
 import type { Config } from '../keys.ts'
 import { pinnedHost, RESOLVER_PLACE } from '../loopback-names.ts'
 
@@ -95,11 +95,7 @@ export class HeldSockets implements Disposable {
     const unused = this.#held.filter((held) => !this.#taken.has(held) && inodeOf(held.fd) === held.inode)
     for (const held of unused) {
       if (held.protocol === 'tcp') this.#serverOf(held)
-      else
-        createSocket('udp4')
-          .bind({ fd: held.fd })
-          .on('error', () => undefined)
-          .unref()
+      else await discardDatagrams(held.fd)
     }
     if (unused.length > 0) await delay(REFUSE_MS)
   }
@@ -164,4 +160,9 @@ export class HeldSockets implements Disposable {
   #boundTo(place: { host: string; port: number }, protocol: Protocol): Held[] {
     return this.#held.filter((socket) => socket.protocol === protocol && isBoundTo(socket, place))
   }
+}
+
+async function discardDatagrams(fd: number): Promise<void> {
+  const socket = createSocket('udp4').on('error', () => undefined)
+  await adoptUdp(socket.unref(), fd)
 }

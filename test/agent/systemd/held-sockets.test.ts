@@ -136,10 +136,12 @@ describe('an agent whose ports are held', needs('python3'), () => {
     expect(await bindFault(spare)).toBe('EADDRINUSE')
   })
 
-  it('turns clients away when it cannot start', async () => {
+  it('turns clients away when it cannot start, and shares no port then', async () => {
     const waiting = Promise.all([http, spare, dns].map(closed))
     await start('--max-peers', 'many')
     await waiting
     expect(await said()).toBe('2')
+    await using rival = createSocket({ type: 'udp4', reuseAddr: true })
+    await expect(once(rival.bind(dns, '127.0.0.1'), 'listening')).rejects.toThrow('EADDRINUSE')
   })
 })
