@@ -13,7 +13,8 @@ const BYTES_PER_FIELD_MIN = 16
 /** Subscriptions, grafts and prunes in one RPC, each. The library handles a list without yielding. */
 const TOPICS_MAX = 256
 
-const TOPIC = { bytesMax: 256 }
+/** The library would decode every repetition as text, and keep only the last. */
+const TOPIC = { bytesMax: 256, countMax: 1 }
 const SUBSCRIPTION: Shape = { 1: VARINT, 2: TOPIC }
 /** Author, data, sequence number, topic, Ed25519 signature, key. */
 const MESSAGE: Shape = { 1: ID, 2: BYTES, 3: { bytesMax: 8 }, 4: TOPIC, 5: { bytesMax: 64 }, 6: PUBLIC_KEY }

@@ -213,3 +213,9 @@ test('the peers of a DHT response are read whatever other fields lie between the
     }),
   )
 })
+
+test('refuses a message that repeats its topic', () => {
+  const topic = [0x22, 1, 0x61]
+  expect(() => checkRpc(Uint8Array.of(0x12, 3, ...topic))).not.toThrow()
+  expect(() => checkRpc(Uint8Array.of(0x12, 6, ...topic, ...topic))).toThrow('too many fields')
+})
