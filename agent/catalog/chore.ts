@@ -18,12 +18,19 @@ const OPEN_SHARE = 0.2
 const AT_ONCE_MAX = 128
 /** About 30 MB. */
 const BACKLOG_MAX = 50_000
+/** A chore counts as busy for this long after it last used up its share. */
+const BUSY_MS = 1_000
+
+/** The open network's busy chores, and until when. They split one share, each in its own budget so that none starves another. */
+const busy = new Map<Chore, number>()
 
 export class Chore {
   readonly #budget: CpuBudget
+  readonly #isClosed: boolean
 
-  constructor(isClosed: boolean) {
-    this.#budget = new CpuBudget(isClosed ? 1 : OPEN_SHARE)
+  constructor(isClosed: boolean, share = isClosed ? 1 : OPEN_SHARE) {
+    this.#budget = new CpuBudget(share)
+    this.#isClosed = isClosed
   }
 
   /** How long to wait before the next slice. */
@@ -34,11 +41,20 @@ export class Chore {
   /** Runs one slice, if the share allows it. `step` returns whether work may be left, and so does this. */
   run(step: () => boolean): boolean {
     if (this.waitMs > 0) return true
-    return this.#budget.spend(() => {
-      const endMs = cpuMs() + SLICE_MS
-      while (step()) if (cpuMs() >= endMs) return true
+    const startedMs = cpuMs()
+    try {
+      while (step()) if (cpuMs() >= startedMs + SLICE_MS) return true
       return false
-    })
+    } finally {
+      this.#charge(cpuMs() - startedMs)
+    }
+  }
+
+  #charge(ms: number): void {
+    const now = performance.now()
+    for (const [chore, untilMs] of busy) if (untilMs <= now || chore === this) busy.delete(chore)
+    this.#budget.charge(this.#isClosed ? ms : ms * (busy.size + 1))
+    if (!this.#isClosed && this.waitMs > 0) busy.set(this, now + this.waitMs + BUSY_MS)
   }
 }
 
@@ -101,7 +117,8 @@ export async function readInTurns<T, R>(
 
 /** Applies the first items at once, and the rest in the background, so that no store can delay the start. Returns a function that stops it. */
 export function gradually<T>(items: Iterator<T>, apply: (item: T) => void): () => void {
-  const chore = new Chore(false)
+  // It runs once, and may be a closed network's, so it does not share with strangers' work.
+  const chore = new Chore(true, OPEN_SHARE)
   let timer: NodeJS.Timeout | undefined
   const step = () => {
     const next = items.next()

@@ -403,11 +403,16 @@ export class ImageTags implements Disposable {
     return rows.some((row) => row.digest === null && row.moved === rows[0]?.moved)
   }
 
+  /** Whether this node has a record of the manifest, in any repository. */
+  announces(digest: string): boolean {
+    return this.#index.heldBy(this.#records.publisher, digest, this.#records.now()).length > 0
+  }
+
   /** If the manifest is deleted, withdraws this node's announcements of it and returns true. */
   settleManifest(repository: string, digest: string): boolean {
     if (!this.isDeleted(repository, digest)) return false
     // A stranger's deletion need not be read twice.
-    if (this.#index.heldBy(this.#records.publisher, digest, this.#records.now()).length === 0) return true
+    if (!this.announces(digest)) return true
     for (const row of this.#about(repository, digest)) {
       if (row.digest === null || !this.#isOwn(row.publisher)) continue
       // Merely withdrawing a current tag could bring back another member's older one.

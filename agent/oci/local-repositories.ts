@@ -94,7 +94,11 @@ export class LocalRepositories implements Repositories, Disposable {
     this.#sweeping = setInterval(() => this.sweep(), SWEEP_MS).unref()
   }
 
-  async exists({ space, path }: RepositoryName): Promise<boolean> {
+  async exists(name: RepositoryName): Promise<boolean> {
+    return this.has(name)
+  }
+
+  has({ space, path }: RepositoryName): boolean {
     return this.#rows.find(space, path) !== undefined
   }
 

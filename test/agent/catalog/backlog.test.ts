@@ -1,6 +1,7 @@
 /** Work that records call for is merged and paced. */
-import { expect, it } from 'vitest'
-import { Backlog } from '../../../agent/catalog/chore.ts'
+import { expect, it, vi } from 'vitest'
+import { Backlog, Chore } from '../../../agent/catalog/chore.ts'
+import { cpuMs } from '../../../agent/slices.ts'
 
 it('runs repeated work once, later, and again if it is asked for while it runs', async () => {
   using backlog = new Backlog(false)
@@ -9,4 +10,16 @@ it('runs repeated work once, later, and again if it is asked for while it runs',
   backlog.add('b', () => backlog.add('b', () => done.push('b')))
   expect(done).toEqual([])
   await expect.poll(() => done).toEqual(['a', 'b'])
+})
+
+it('splits one share among the busy chores of the open network', () => {
+  using _clock = vi.spyOn(performance, 'now').mockReturnValue(performance.now())
+  const burstMs = (chore: Chore) => {
+    const startedMs = cpuMs()
+    while (chore.waitMs === 0) chore.run(() => true)
+    return cpuMs() - startedMs
+  }
+  const [first = 0, , third = 0, closed = 0] = [false, false, false, true].map((one) => burstMs(new Chore(one)))
+  expect(third).toBeLessThan(first / 2)
+  expect(closed).toBeGreaterThan(first * 0.7)
 })
