@@ -37,7 +37,7 @@ export function edited(
   // A denial must restrict every grant that it overlaps, which takes understanding them all.
   if (mistakes.length > 0)
     throw new AgentError('usage', `the current policy has a rule that this agent does not know: ${mistakes[0]}`, {
-      next: 'Upgrade this machine, or run `agent policy show > policy.toml`, remove the rule, and run `agent policy set policy.toml`.',
+      next: 'If a newer agent wrote it, upgrade this machine. Otherwise run `agent policy show > policy.toml`, remove the rule, and run `agent policy set policy.toml`.',
     })
   const wanted = { from, to: '*', verb }
   const opposite = effect === 'allow' ? 'deny' : 'allow'
