@@ -56,6 +56,20 @@ export function isOutOfOthersReach(directory: string): boolean {
   )
 }
 
+/** Whether only root can make the path lead elsewhere, whoever owns its target. Undefined if that cannot be seen. */
+export function isFixedByRoot(path: string): boolean | undefined {
+  try {
+    let isFixed = true
+    for (const [, entry] of wayTo(path)) {
+      if (!isFixed) return false
+      isFixed = entry.isSymbolicLink() || (entry.uid === 0 && !isShared(entry) && !isCommon(entry))
+    }
+    return true
+  } catch {
+    return undefined
+  }
+}
+
 /** Every entry that resolving a path passes, through links too. From the top, so that nobody can change a part that was checked. */
 function* wayTo(given: string): Generator<[path: string, entry: Stats]> {
   // A slash at the end would make lstat follow a link.

@@ -1,6 +1,6 @@
 /** `agent restore`: restores a node from a backup, on any machine, or rolls back an upgrade. */
 
-import { existsSync, realpathSync } from 'node:fs'
+import { existsSync, statSync } from 'node:fs'
 import { resolve } from 'node:path'
 import type { CommandLine } from '../../cli/command-line.ts'
 import { count, showSize } from '../../cli/measures.ts'
@@ -137,13 +137,12 @@ export function addRestore(line: CommandLine): void {
   })
 }
 
+/** Under any path, since it may be a link or a bind mount. */
 function isServiceState(directory: string): boolean {
   if (directory === SERVICE_STATE) return true
-  return (
-    existsSync(directory) &&
-    existsSync(SERVICE_STATE) &&
-    realpathSync.native(directory) === realpathSync.native(SERVICE_STATE)
-  )
+  if (!existsSync(directory) || !existsSync(SERVICE_STATE)) return false
+  const [given, own] = [statSync(directory, { bigint: true }), statSync(SERVICE_STATE, { bigint: true })]
+  return given.dev === own.dev && given.ino === own.ino
 }
 
 function endedLines({ invitations, accessTokens }: EndedTokens = { invitations: 0, accessTokens: 0 }): string[] {

@@ -9,6 +9,7 @@ import { hasService, isService, SERVICE_CONFIG, SERVICE_STATE } from '../../conf
 import type { Key } from '../../config/values.ts'
 import { AgentError } from '../../error.ts'
 import { KEYS, loadConfig } from '../../keys.ts'
+import { isFixedByRoot } from '../../shared-directory.ts'
 
 type Flags = Record<string, string | boolean | string[] | undefined>
 
@@ -58,8 +59,13 @@ function refuseSecondNode({ entries }: LoadedConfig): void {
 /** `agent restore` and a purge act on the usual directory, and would leave an intruder's changes or the keys in any other. */
 function refuseMovedState(state: string): void {
   if (process.env.STATE_DIRECTORY !== SERVICE_STATE || state === SERVICE_STATE) return
+  // mount follows links, and systemd then gives the target to the service's user.
+  const instead =
+    isFixedByRoot(state) && /^[\w./-]+$/.test(state)
+      ? `To use that directory, add "${state} ${SERVICE_STATE} none bind" to /etc/fstab, and run \`sudo mount ${SERVICE_STATE}\`.`
+      : `To use another disk, mount it at ${SERVICE_STATE}.`
   throw new AgentError('usage', `the service keeps its state in ${SERVICE_STATE}, but \`state\` is set to ${state}`, {
-    next: `Remove \`state\` from ${SERVICE_CONFIG}. To use that directory, add "${state} ${SERVICE_STATE} none bind" to /etc/fstab, and run \`sudo mount ${SERVICE_STATE}\`.`,
+    next: `Remove \`state\` from ${SERVICE_CONFIG}. ${instead}`,
   })
 }
 

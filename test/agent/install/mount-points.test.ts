@@ -1,6 +1,5 @@
 /** Which mount points an intruder could redirect. */
 import { mkdtempDisposable, writeFile } from 'node:fs/promises'
-import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { expect, it } from 'vitest'
 import { checkMountPoints } from '../../../agent/install/mount-points.ts'
@@ -10,9 +9,14 @@ it.each([
   [1, 'tank/apps /var/lib/undernet-run/.local zfs rw 0 0'],
   [0, 'UUID=1 /var/lib/undernet/ ext4 defaults\n#UUID=2 /var/lib/undernet/blobs ext4 defaults\n'],
   [0, 'x /var/lib/undernet-run/x fuse rw,user_id=995,group_id=995 0 0'],
+  [0, '/usr/share /var/lib/undernet none bind'],
+  [1, '/srv/st /var/lib/undernet none bind\n/dev/sdz /srv/st/restic ext4 nofail'],
+  [1, '/srv/var /var none rbind,nofail\n/dev/sdz /srv/var/lib/undernet/restic ext4 nofail'],
+  [1, '/var/lib/undernet/node /var/lib/undernet none bind'],
+  [1, 'SCRATCH /var/lib/undernet none bind'],
 ])('finds %i in %j', async (count, text) => {
-  await using directory = await mkdtempDisposable(join(tmpdir(), 'mount-points-'))
+  await using directory = await mkdtempDisposable('/tmp/mount-points-')
   const table = join(directory.path, 'fstab')
-  await writeFile(table, text)
+  await writeFile(table, text.replace('SCRATCH', directory.path))
   expect(await checkMountPoints([table, `${table}.missing`])).toHaveLength(count)
 })
