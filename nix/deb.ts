@@ -30,7 +30,7 @@ import { PACKAGE_LAUNCHER, SERVICE_CONFIG } from '../agent/config/paths.ts'
 import { commentedConfig } from '../agent/install/commented-config.ts'
 import { YOUNG_HEAP_FLAG } from '../agent/memory.ts'
 import { ipv6SocketUnit, portsGenerator, socketUnit } from '../agent/systemd/socket-unit.ts'
-import { IPV6_SOCKET_UNIT, SERVICE_NAME, serviceUnit, sysusersConf } from '../agent/systemd/unit.ts'
+import { IPV6_SOCKET_UNIT, NO_DEBUGGER_FLAG, SERVICE_NAME, serviceUnit, sysusersConf } from '../agent/systemd/unit.ts'
 import manifest from '../package.json' with { type: 'json' }
 import { bundle } from './build.ts'
 import { manPage } from './deb/man-page.ts'
@@ -104,8 +104,8 @@ function writeService(stage: string): void {
     stage,
     PACKAGE_LAUNCHER,
     `#!/bin/sh
-if [ "$1" = start ]; then exec ${node} ${YOUNG_HEAP_FLAG} ${LIBRARY}/main.js "$@"; fi
-exec ${node} ${LIBRARY}/main.js "$@"
+if [ "$1" = start ]; then exec ${node} ${NO_DEBUGGER_FLAG} ${YOUNG_HEAP_FLAG} ${LIBRARY}/main.js "$@"; fi
+exec ${node} ${NO_DEBUGGER_FLAG} ${LIBRARY}/main.js "$@"
 `,
     0o755,
   )

@@ -6,7 +6,7 @@
 import { SERVICE_CONFIG, UNIT_FILE } from '../config/paths.ts'
 import { YOUNG_HEAP_FLAG } from '../memory.ts'
 import { ipv6SocketUnit, portsGenerator, socketUnit } from '../systemd/socket-unit.ts'
-import { IPV6_SOCKET_UNIT, SERVICE_NAME, serviceUnit, sysusersConf } from '../systemd/unit.ts'
+import { IPV6_SOCKET_UNIT, NO_DEBUGGER_FLAG, SERVICE_NAME, serviceUnit, sysusersConf } from '../systemd/unit.ts'
 import type { Wanted } from './change.ts'
 import { commentedConfig } from './commented-config.ts'
 import { MAIN, NODE, type Program } from './program.ts'
@@ -38,7 +38,7 @@ type Given = { program: Program; systemdVersion: number; completion: (shell: She
 export function agentFiles({ program, systemdVersion, completion }: Given): Wanted[] {
   const node = `${CURRENT}/${NODE}`
   const bundle = `${CURRENT}/${MAIN}`
-  const unit = serviceUnit({ program: [node, YOUNG_HEAP_FLAG, bundle], systemdVersion })
+  const unit = serviceUnit({ program: [node, NO_DEBUGGER_FLAG, YOUNG_HEAP_FLAG, bundle], systemdVersion })
   const part = 'agent'
   return [
     { kind: 'tree', part, path: `${PROGRAMS}/${program.id}`, program },
@@ -61,6 +61,6 @@ export function agentFiles({ program, systemdVersion, completion }: Given): Want
 
 function launcher(node: string, bundle: string): string {
   return `#!/bin/sh
-exec ${node} ${bundle} "$@"
+exec ${node} ${NO_DEBUGGER_FLAG} ${bundle} "$@"
 `
 }

@@ -18,6 +18,9 @@ export const NIX_DAEMON_DIRECTORY = '/nix/var/nix/daemon-socket'
 /** How long anyone waits for a start or a stop: a minute more than TimeoutStartSec. */
 export const JOB_SECONDS_MAX = 360
 
+/** For launchers. On SIGUSR1, Node would open its debugger to every local user. */
+export const NO_DEBUGGER_FLAG = '--disable-sigusr1'
+
 /** The first systemd version that supports restart backoff. */
 const BACKS_OFF_SINCE = 254
 /** Sets `group` to the service's cgroup, or exits. It needs cgroup v2. */
@@ -102,7 +105,13 @@ export function unitSections({ program, flags = [], systemdVersion = SYSTEMD_VER
         ...directories(),
         ...limits(),
         ...NO_CAPABILITIES,
-        ...confinement(),
+        ...confinement().filter(({ key }) => key !== 'KeyringMode'),
+        {
+          key: 'KeyringMode',
+          value: 'inherit',
+          comment:
+            'To set up a keyring, systemd gives root’s commands the agent’s uid for a moment, and an intruder could kill them.',
+        },
         {
           key: 'SystemCallFilter',
           value: 'seccomp',

@@ -23,6 +23,10 @@ describe('serviceUnit', () => {
     expect(serviceUnit({ program: ['/x'] })).toMatch(new RegExp(`^SystemCallFilter=~.*\\b${call}\\b`, 'm'))
   })
 
+  it('sets up no keyring, during which the agent could signal root’s commands', () => {
+    expect(serviceUnit({ program: ['/x'] }).match(/^KeyringMode=.*/gm)).toEqual(['KeyringMode=inherit'])
+  })
+
   it('leaves settings that this systemd does not know out', () => {
     expect(serviceUnit({ program: ['/x'] })).not.toContain('RestartSteps')
     expect(serviceUnit({ program: ['/x'], systemdVersion: 254 })).toContain('RestartSteps')
