@@ -10,6 +10,8 @@ import { printable, shellWord } from '../../printable.ts'
 import type { ArtifactDetail, ArtifactView, FetchedArtifact, SearchResult } from '../api.ts'
 
 const LIMIT_DEFAULT = 50
+/** Strangers can list any number, which would push the publisher off the screen. */
+const HOLDERS_MAX = 20
 /** The name of the open network. */
 const OPEN = 'open'
 
@@ -126,7 +128,13 @@ function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: num
     ['Closure', artifact.pathCount === undefined ? '' : count(artifact.pathCount, 'path')],
     ['Signed by', signerText(artifact, terminal)],
     ['Refused', printable(refused ?? '')],
-    ['Held by', holders.map((holder) => holderText(holder, network))],
+    [
+      'Held by',
+      [
+        ...holders.slice(0, HOLDERS_MAX).map((holder) => holderText(holder, network)),
+        ...(holders.length > HOLDERS_MAX ? [`and ${holders.length - HOLDERS_MAX} more: see --json`] : []),
+      ],
+    ],
   ]
   return [
     terminal.style('bold', printable(artifact.name)),
