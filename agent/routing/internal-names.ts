@@ -26,8 +26,8 @@ export function parseServiceName(name: string): NameParts | undefined {
   const labels = name.replace(/\.internal\.?$/, '').split('.')
   if (labels.length > 3 || labels.some((label) => !NAME_PATTERN.test(label))) return undefined
   const [service = '', ...rest] = labels
-  // Google Cloud's machines try `metadata.c.PROJECT.internal` for the name `metadata`.
-  if (service === 'metadata' && rest.at(-2) === 'c') return undefined
+  // Google Cloud's machines try `metadata.c.PROJECT.internal` for the name `metadata`, and a search domain can follow `metadata.goog`.
+  if (service === 'metadata' && ['c', 'goog'].includes(rest.at(-2) ?? '')) return undefined
   return { service, node: rest.at(-2), network: rest.at(-1) }
 }
 
