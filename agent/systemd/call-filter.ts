@@ -20,6 +20,7 @@ const CALLS: Partial<
       ioctl: number
       fcntl: number
       socket: number
+      socketpair: number
       setxattrs: number[]
       opens: [call: number, flags: number][]
     }
@@ -30,13 +31,22 @@ const CALLS: Partial<
     ioctl: 16,
     fcntl: 72,
     socket: 41,
+    socketpair: 53,
     setxattrs: [188, 189, 190, 463],
     opens: [
       [2, 1],
       [257, 2],
     ],
   },
-  arm64: { seccomp: 277, ioctl: 29, fcntl: 25, socket: 198, setxattrs: [5, 6, 7, 463], opens: [[56, 2]] },
+  arm64: {
+    seccomp: 277,
+    ioctl: 29,
+    fcntl: 25,
+    socket: 198,
+    socketpair: 199,
+    setxattrs: [5, 6, 7, 463],
+    opens: [[56, 2]],
+  },
 }
 const O_TMPFILE_BIT = 0o20000000
 /** The second byte of a request names its subsystem. Terminals' requests include those for any descriptor, such as FIONBIO. */
@@ -44,6 +54,7 @@ const IOCTL_TYPE = { mask: 0xff00, terminal: 0x5400, socket: 0x8900 }
 /** The rest of a socket's type are flags. */
 const SOCK_TYPE = { mask: 0xf, stream: 1, datagram: 2 }
 const LASTING_LOCKS = { F_OFD_SETLK: 37, F_OFD_SETLKW: 38, F_SETLEASE: 1024, F_SETDELEG: 1040 }
+const AF_UNIX = 1
 const SET_MODE_FILTER = 1
 const ALL_THREADS = 1
 /** Offsets in seccomp_data. Arguments take eight bytes, the low ones first. */
@@ -73,6 +84,7 @@ export async function addCallFilter(): Promise<void> {
     [JUMP.ifEqual, 1, 0, IOCTL_TYPE.socket],
     REFUSE,
     ...onlyTcpAndUdp(calls.socket),
+    ...onlyLocalPairs(calls.socketpair),
     ...noLastingLocks(calls.fcntl),
   )
   const { default: koffi } = await import('koffi')
@@ -85,6 +97,17 @@ export async function addCallFilter(): Promise<void> {
 
 function refuseIf(values: number[]): Instruction[] {
   return values.flatMap((value): Instruction[] => [[JUMP.ifEqual, 0, 1, value], REFUSE])
+}
+
+/** systemd's RestrictAddressFamilies checks only `socket`. */
+function onlyLocalPairs(pairCall: number): Instruction[] {
+  return [
+    [OP.loadWord, 0, 0, DATA.call],
+    [JUMP.ifEqual, 0, 3, pairCall],
+    [OP.loadWord, 0, 0, DATA.arguments],
+    [JUMP.ifEqual, 1, 0, AF_UNIX],
+    REFUSE,
+  ]
 }
 
 function noLastingLocks(fcntlCall: number): Instruction[] {

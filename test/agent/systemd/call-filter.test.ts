@@ -65,3 +65,14 @@ it('refuses the locks and leases that can outlive a process, but not those of SQ
     console.log(...Object.values(commands).map((one) => fcntl(-1, one, 0) && util.getSystemErrorName(-koffi.errno())))`
   expect(outputOf(script)).toBe('ENOTSUP ENOTSUP ENOTSUP EBADF\n')
 })
+
+it('refuses socket pairs of other families than AF_UNIX', () => {
+  const script = `
+    import koffi from 'koffi'
+    import { addCallFilter } from './agent/systemd/call-filter.ts'
+    const socketpair = koffi.load(null).func('int socketpair(int family, int type, int protocol, void *fds)')
+    await addCallFilter()
+    const families = { unix: 1, tipc: 30 }
+    console.log(...Object.values(families).map((one) => socketpair(one, 1, 0, Buffer.alloc(8)) ? util.getSystemErrorName(-koffi.errno()) : 'ok'))`
+  expect(outputOf(script)).toBe('ok ENOTSUP\n')
+})
