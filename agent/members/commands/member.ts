@@ -131,7 +131,7 @@ function addRename(line: CommandLine, parent: Command): void {
     const result = await client.post<RenameResult>(`${memberPath(ref)}/name`, { name, network })
     if (isJson) return terminal.json(result)
     const where = await inNetworkText(client, network)
-    terminal.print(`${printable(ref)} is now called ${name}${where}.`)
+    terminal.print(`${nameText({ name: ref, peerId: result.member.peerId })} is now called ${name}${where}.`)
     if (result.oldName !== undefined && result.oldName !== ref)
       terminal.print(
         `  It was called ${printable(result.oldName)}. A service now needs a grant that spells out that name.`,
