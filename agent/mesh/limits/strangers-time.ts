@@ -31,6 +31,8 @@ const BURST_MS = 1_000
 const RESTS_MAX = 8
 /** Such work may add this much rest at most, so that it does not outlast a flood for long. */
 const DEBT_MS_MAX = 2_000
+/** In one piece. After a few seconds of silence, honest peers take the connection for dead. */
+const REST_MS_MAX = 1_000
 /** Charged for a TLS handshake, which native code performs later, where it cannot be measured. */
 const HANDSHAKE_MS = 2
 /** Charged for each turn: going round the event loop takes longer than tiny work, and is not measured with it. */
@@ -219,7 +221,7 @@ export class StrangersTime {
     if (waiting.size > 0) this.#waiting.set(range, waiting)
     this.#run(work, (costMs) => {
       this.#noteUse(range, costMs)
-      const restMs = Math.min(this.#restMs, RESTS_MAX * costMs)
+      const restMs = Math.min(this.#restMs, RESTS_MAX * costMs, REST_MS_MAX)
       if (restMs > 0) setTimeout(() => this.#next(), restMs)
       else this.#next()
     })
