@@ -36,7 +36,7 @@ const RPC_BYTES_MAX = 4 * 1024 * 1024
 const TOPIC_BYTES_PER_PEER_MAX = 64 * 1024
 /** Ids of recent messages, 34 bytes each, offered to a peer that joins. */
 const OFFERED_MAX = 1_000
-/** How long a disconnected peer's score is kept, so that reconnecting does not reset it. */
+/** How long a disconnected peer's score is kept. The library resets it if the peer reconnects. */
 const SCORE_KEPT_MS = 10 * 60_000
 
 /**

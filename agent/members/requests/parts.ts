@@ -65,7 +65,7 @@ export function checkPolicyIsCurrent({ networks }: MembershipParts, { id, name }
     'taken',
     `this machine was restored, so it may not know the current policy, names and delegations of "${name}"`,
     {
-      next: `Once a member that you trust is online, check \`agent policy show --network ${name}\`. Then run \`agent policy accept --network ${name}\`, and try again.`,
+      next: `Nothing was changed. Once a member that you trust is online, check \`agent policy show --network ${name}\`. Then run \`agent policy accept --network ${name}\`, and try again.`,
     },
   )
 }
