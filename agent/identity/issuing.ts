@@ -21,7 +21,7 @@ import {
   type Refusal,
   type Right,
 } from '../../protocols/membership/certificate.ts'
-import { assignedBy, type LabelChanges, type Labels, namedIn } from '../../protocols/membership/labels.ts'
+import { assignedBy, type LabelChanges, type Labels } from '../../protocols/membership/labels.ts'
 import { delayFor } from '../../protocols/membership/name-origin.ts'
 import { type Grant, issuePolicy, type Policy } from '../../protocols/membership/policy.ts'
 import { isCutShort } from '../../protocols/membership/renewal.ts'
@@ -37,6 +37,7 @@ import { FormerLabels } from './former-labels.ts'
 import { GivenNames, type Named } from './given-names.ts'
 import { HeardNames } from './heard-names.ts'
 import { type Given, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
+import { dateToFollow } from './label-date.ts'
 import { checkLabels } from './member-names.ts'
 import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
 import { assignable } from './missing-right.ts'
@@ -550,10 +551,8 @@ export class Issuer {
   }
 
   #state(membership: Membership, key: Uint8Array, { changes, by }: Stated): void {
-    const replaced = membership.revocations
-      .effectiveFor(key)
-      .find(({ statement }) => namedIn(statement)?.some((label) => Object.hasOwn(changes, label)) ?? true)
-    const issued = this.#dateAfter(replaced?.statement.issued ?? 0, by.delegation?.notAfter)
+    const previous = dateToFollow(membership, key, changes, { isByRoot: !by.delegation, now: this.#now() })
+    const issued = this.#dateAfter(previous, by.delegation?.notAfter)
     const ends = Object.fromEntries(Object.entries(changes).filter(([, value]) => value === null))
     const delegated = boundTo(by.delegation, issued, this.#now())
     this.#revoker.sign(membership, { key, scope: 'labels', labels: assignedBy(changes), ends, issued, delegated }, by)

@@ -205,6 +205,8 @@ it('a removal of a label that is dated far ahead is repeated at that date, under
   })
   const ahead = { key, scope: 'labels' as const, labels: {}, ends: { role: null }, issued: NOW + 50 * DAY }
   root.net.takeRevocation(issueRevocation({ network: root.net.network, ...ahead }, rogue, delegation).bytes)
+  expect(() => label(root, { role: 'admin' })).toThrow('over a day ahead')
+  label(root, { role: null })
   label(root, { role: 'admin' })
   meet()
   label(gate, { role: null })

@@ -1,0 +1,33 @@
+/** Of two statements about a label, the later wins, so a change inherits the date of one that is dated ahead. */
+import { assignedBy, type LabelChanges, namedIn } from '../../protocols/membership/labels.ts'
+import { AgentError } from '../error.ts'
+import type { Membership } from './membership.ts'
+import { peerIdOf } from './peer-id.ts'
+
+/** More than honest clocks differ. */
+const AHEAD_MS_MAX = 24 * 3_600_000
+
+/**
+ * The date that a change to the key's labels must follow; 0 if there is none.
+ *
+ * @throws {AgentError} `not-allowed` if the root key would give a label at a distant date that a delegate chose. That would outlast the delegate,
+ * and keep other delegates from removing the label.
+ */
+export function dateToFollow(
+  { revocations, name }: Membership,
+  key: Uint8Array,
+  changes: LabelChanges,
+  { isByRoot, now }: { isByRoot: boolean; now: number },
+): number {
+  const replaced = revocations
+    .effectiveFor(key)
+    .find(({ statement }) => namedIn(statement)?.some((label) => Object.hasOwn(changes, label)) ?? true)
+  if (replaced === undefined) return 0
+  const { issued, issuer } = replaced.statement
+  const isGiving = isByRoot && Object.keys(assignedBy(changes)).length > 0
+  if (!isGiving || replaced.delegation === undefined || issued <= now + AHEAD_MS_MAX) return issued
+  const delegate = peerIdOf(issuer)
+  throw new AgentError('not-allowed', `the delegate ${delegate} dated a change to that label over a day ahead`, {
+    next: `Check the clocks of both machines. Then narrow its delegation with \`agent network delegate\`, or revoke it: \`agent member revoke ${delegate} --network ${name}\`. To override the change instead, remove the label first; delegates that expire before its date then cannot change that label.`,
+  })
+}
