@@ -146,23 +146,23 @@ export class Libp2pMetrics {
   #track(connection: MultiaddrConnection): void {
     if (connection.remoteAddr.toString().includes('/p2p-circuit')) return
     const raw = connection as unknown as Partial<RawConnection>
-    const { onData, sendData } = raw
-    if (onData === undefined || sendData === undefined) return
+    const { onData, send } = raw
+    if (onData === undefined || send === undefined) return
     raw.onData = (data) => {
       this.#received.value += data.byteLength
       onData.call(raw, data)
     }
-    raw.sendData = (data) => {
-      const outcome = sendData.call(raw, data)
-      this.#sent.value += outcome.sentBytes
-      return outcome
+    // Not `sendData`, which quick-channel.ts replaces after the handshake.
+    raw.send = (data) => {
+      this.#sent.value += data.byteLength
+      return send.call(raw, data)
     }
   }
 }
 
 type RawConnection = {
   onData: (data: { byteLength: number }) => void
-  sendData: (data: { byteLength: number }) => { sentBytes: number }
+  send: (data: { byteLength: number }) => boolean
 }
 
 function placeOf({ name, labels, words }: Naming, key: string): Place {

@@ -77,7 +77,8 @@ describe('a node that is looked after', () => {
     expect(sum('undernet_certificate_expiry_timestamp_seconds')).toBeGreaterThan(Date.now() / 1_000)
     expect(sum('undernet_content_fetched_bytes_total', { from: 'streams' })).toBe('this is acorn\n'.length)
     expect(sum('undernet_records_received_total', { network: 'grove', outcome: 'new' })).toBeGreaterThan(0)
-    expect(sum('libp2p_data_transfer_bytes_total', { direction: 'received' })).toBeGreaterThan(1_000)
+    for (const direction of ['received', 'sent'])
+      expect(sum('libp2p_data_transfer_bytes_total', { direction })).toBeGreaterThan(1_000)
     expect(sum('libp2p_connections', { state: 'inbound' }) + sum('libp2p_connections', { state: 'outbound' })).toBe(1)
     expect(sum('undernet_log_entries_total', { event: 'agent.started' })).toBe(1)
     const named = [...families.values()].flatMap(({ samples }) =>

@@ -48,7 +48,7 @@ describe("libp2p's metrics", () => {
     expect((await told(all)).filter((line) => !line.startsWith('libp2p_data_transfer'))).toEqual([])
   })
 
-  it('count the bytes of a connection, not again those that go through a relay, nor those that the socket did not take', async () => {
+  it('count the bytes of a connection, not again those that go through a relay', async () => {
     const all = new Libp2pMetrics()
     const connection = (address: string) => ({
       remoteAddr: address,
@@ -56,13 +56,13 @@ describe("libp2p's metrics", () => {
       onData(data: Uint8Array) {
         this.got += data.byteLength
       },
-      sendData: (data: Uint8Array) => ({ sentBytes: data.byteLength - 1, canSendMore: false }),
+      send: (data: Uint8Array) => data.byteLength < 4,
     })
     const [direct, relayed] = [connection('/ip4/10.0.0.1/tcp/7477'), connection('/ip4/10.0.0.1/tcp/7477/p2p-circuit')]
     for (const one of [direct, relayed]) {
       all.factory().trackMultiaddrConnection(one as unknown as MultiaddrConnection)
       one.onData(new Uint8Array(10))
-      expect(one.sendData(new Uint8Array(5))).toEqual({ sentBytes: 4, canSendMore: false })
+      expect(one.send(new Uint8Array(4))).toBe(false)
       expect(one.got).toBe(10)
     }
     expect(await told(all)).toEqual([
