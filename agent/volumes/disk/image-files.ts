@@ -20,6 +20,7 @@ const SPARE = { share: 0.05, bytesMin: 32 * MIB, bytesMax: 2048 * MIB }
  * in the volume must not put one there.
  */
 const TAIL_BYTES = 2 * MIB
+const STAT_BLOCK_BYTES = 512
 const BTRFS_MAGIC = 0x9123683e
 
 export class ImageFiles {
@@ -49,15 +50,22 @@ export class ImageFiles {
 
   async room(): ReturnType<Disks['room']> {
     const images = []
+    // `fstrim` gives an image's unused room back to the disk, but the volume still counts on it.
+    let holeBytes = 0
     for (const name of await readdir(this.#directory)) {
       const id = /^([0-9a-f]{32})\.img$/.exec(name)?.[1]
-      const sizeBytes = id === undefined ? undefined : await this.sizeOf(id)
-      if (id !== undefined && sizeBytes !== undefined) images.push({ id, sizeBytes })
+      const stats = id === undefined ? undefined : await stat(this.pathOf(id)).catch(ignoring('ENOENT'))
+      if (id === undefined || stats === undefined) continue
+      images.push({ id, sizeBytes: stats.size - TAIL_BYTES })
+      holeBytes += Math.max(0, stats.size - stats.blocks * STAT_BLOCK_BYTES)
     }
     const { bavail, blocks, bsize } = await statfs(this.#directory)
     const spareBytes = Math.min(Math.max(blocks * bsize * SPARE.share, SPARE.bytesMin), SPARE.bytesMax) + TAIL_BYTES
     const count = images.length + (await countDeleted())
-    return { freeBytes: count < IMAGES_MAX ? Math.max(0, Math.floor(bavail * bsize - spareBytes)) : 0, images }
+    return {
+      freeBytes: count < IMAGES_MAX ? Math.max(0, Math.floor(bavail * bsize - spareBytes - holeBytes)) : 0,
+      images,
+    }
   }
 
   create(id: string, sizeBytes: number): Promise<void> {
