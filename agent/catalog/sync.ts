@@ -436,14 +436,21 @@ async function byPriority({ store, turn, peer }: Session, publishers: Uint8Array
 }
 
 /** Compares one publisher's records key by key: `newer` ids are ahead at the peer, `older` ones are ahead here. */
-function compare(ours: Position[], theirs: Position[]): { newer: Uint8Array[]; older: Uint8Array[] } {
-  return { newer: ahead(theirs, ours), older: ahead(ours, theirs) }
+export function compare(ours: Position[], theirs: Position[]): { newer: Uint8Array[]; older: Uint8Array[] } {
+  const shared = new Set([...repeatedTags(ours), ...repeatedTags(theirs)])
+  // A publisher can make two keys share a tag. Their ranks then say nothing, so each side gets the records that it lacks.
+  const keyOf = ({ tag, id }: Position) => hexOf(shared.size > 0 && shared.has(hexOf(tag)) ? id : tag)
+  return { newer: ahead(theirs, ours, keyOf), older: ahead(ours, theirs, keyOf) }
 }
 
-function ahead(these: Position[], those: Position[]): Uint8Array[] {
-  const known = new Map(those.map((position) => [hexOf(position.tag), position]))
+function repeatedTags(positions: Position[]): string[] {
+  return [...Map.groupBy(positions, ({ tag }) => hexOf(tag))].flatMap(([tag, all]) => (all.length > 1 ? tag : []))
+}
+
+function ahead(these: Position[], those: Position[], keyOf: (position: Position) => string): Uint8Array[] {
+  const known = new Map(those.map((position) => [keyOf(position), position]))
   const found = these.filter((position) => {
-    const other = known.get(hexOf(position.tag))
+    const other = known.get(keyOf(position))
     return !other || compareRank(position, other) > 0
   })
   const isMember = ({ tag }: Position) => Buffer.compare(tag, MEMBER_TAG) === 0

@@ -160,7 +160,7 @@ export function compareRank(a: Rank, b: Rank): number {
   return a.seq - b.seq || Buffer.compare(a.id, b.id)
 }
 
-/** Length of a key's tag. Two keys of one publisher with one tag take 2^32 work, and hide only one of them from the other. */
+/** Length of a key's tag. Two keys with one tag take only 2^32 work, so a sync must expect them. */
 export const TAG_BYTES = 8
 
 /** A short name of a record's key, by which two nodes see that one record replaces another without sending either. */
