@@ -98,9 +98,11 @@ describe('the installed service', needs('namespaces', 'systemd', 'curl'), () => 
   })
 
   it('does not start on a state directory that root’s commands would miss', async () => {
-    box.file('/etc/undernet/agent.toml', 'state = "/srv/undernet"\n')
-    expect(await prints('STATE_DIRECTORY=/var/lib/undernet agent start', 2)).toContain(
-      '/srv/undernet /var/lib/undernet none bind',
-    )
+    const adviceFor = (state: string) => {
+      box.file('/etc/undernet/agent.toml', `state = "${state}"\n`)
+      return prints('STATE_DIRECTORY=/var/lib/undernet agent start', 2)
+    }
+    expect(await adviceFor('/usr/share')).toContain('/usr/share /var/lib/undernet none bind')
+    expect(await adviceFor('/var/lib/undernet/node')).toContain('mount it at /var/lib/undernet')
   })
 })
