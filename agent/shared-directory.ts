@@ -58,15 +58,16 @@ export function isOutOfOthersReach(directory: string): boolean {
 
 /** Whether only root can make the path lead elsewhere, whoever owns its target. Undefined if that cannot be seen. */
 export function isFixedByRoot(path: string): boolean | undefined {
+  let isFixed = true
   try {
-    let isFixed = true
     for (const [, entry] of wayTo(path)) {
       if (!isFixed) return false
       isFixed = entry.isSymbolicLink() || (entry.uid === 0 && !isShared(entry) && !isCommon(entry))
     }
     return true
   } catch {
-    return undefined
+    // Whoever can replace an entry can also hide it.
+    return isFixed ? undefined : false
   }
 }
 

@@ -1,8 +1,10 @@
 /** The agent for any Linux with glibc: a directory `undernet` with the package's files and a launcher. `undernet/agent install` installs it. */
+
 import { execFileSync } from 'node:child_process'
 import { copyFileSync, mkdirSync, mkdtempDisposableSync, renameSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { NO_DEBUGGER_FLAG } from '../agent/systemd/unit.ts'
 
 /** tar keeps the files that were in the directory before, and Node would load them. */
 export const LAUNCHER = `#!/bin/sh
@@ -12,7 +14,7 @@ if [ -n "$foreign" ]; then
   echo "agent: $here has files of another user. Unpack the tarball again, in a directory that only you can write to." >&2
   exit 1
 fi
-exec "$here/lib/node" "$here/lib/main.js" "$@"
+exec "$here/lib/node" ${NO_DEBUGGER_FLAG} "$here/lib/main.js" "$@"
 `
 
 /** Repacks a Debian package reproducibly, and returns the new file, which is next to it. */

@@ -73,6 +73,9 @@ it('keeps the name of an offline member from services when the delegate that lab
   await expect.poll(() => says(nas, 'member', 'ls')).not.toContain('wiki')
   expect(await refuses(nas, 'service', 'add', 'wiki', '8080')).toContain('wiki is or was the name of a member')
 
+  expect((await root.run('allow', 'root', 'service:offer nas', '--yes')).stderr).toContain(
+    'lets the service take that name',
+  )
   await says(root, 'member', 'revoke', 'wiki', '--yes')
   await until(async () => (await nas.run('service', 'add', 'wiki', '8080')).code === 0, { what: 'the name is free' })
 })

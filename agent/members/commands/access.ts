@@ -81,6 +81,9 @@ function addEdit(line: CommandLine, command: Command, effect: Effect): void {
       adopt: options.adopt,
       kind: 'edit',
     })
+    const [, offered] = /^service:offer ([^*]+)$/.exec(what) ?? []
+    if (effect === 'allow' && offered !== undefined)
+      terminal.note(`If a member is or was called ${printable(offered)}, this lets the service take that name.`)
     const verbs = [...new Set(remaining.map(({ verb }) => verb))].join(', ')
     if (verbs !== '') terminal.note(`A denial of ${printable(verbs)} still applies: see \`agent policy show\`.`)
   })

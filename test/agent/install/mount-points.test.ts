@@ -14,6 +14,7 @@ it.each([
   [1, '/srv/var /var none rbind,nofail\n/dev/sdz /srv/var/lib/undernet/restic ext4 nofail'],
   [1, '/var/lib/undernet/node /var/lib/undernet none bind'],
   [1, 'SCRATCH /var/lib/undernet none bind'],
+  [1, 'SCRATCH-missing /var/lib/undernet none bind'],
 ])('finds %i in %j', async (count, text) => {
   await using directory = await mkdtempDisposable('/tmp/mount-points-')
   const table = join(directory.path, 'fstab')
