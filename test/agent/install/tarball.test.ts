@@ -16,7 +16,7 @@ describe('the tarball', needs('root'), () => {
     symlinkSync('/bin/echo', at('lib/node'))
     writeFileSync(at('agent'), LAUNCHER)
     const run = () => spawnSync('sh', [at('agent'), 'install'], { encoding: 'utf8' })
-    expect(run()).toMatchObject({ status: 0, stdout: `${at('lib/main.js')} install\n` })
+    expect(run()).toMatchObject({ status: 0, stdout: `--disable-sigusr1 ${at('lib/main.js')} install\n` })
 
     chownSync(at('lib/node_modules/node'), NOBODY, NOBODY)
     expect(run()).toMatchObject({ status: 1, stdout: '', stderr: expect.stringContaining('files of another user') })
