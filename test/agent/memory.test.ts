@@ -73,8 +73,13 @@ it('keeps the young generation small without a launcher', () => {
     const youngBytes = () => getHeapSpaceStatistics().find((space) => space.space_name === 'new_space').space_size
     tuneHeap()
     const alive = []
-    for (let nth = 0; nth < 2e6; nth++) alive[nth % 3e5] = { nth }
-    process.stdout.write(String(youngBytes()))`
+    const sizes = []
+    for (let nth = 0; nth < 2e6; nth++) {
+      alive[nth % 3e5] = { nth }
+      if (nth % 2e4 === 0) sizes.push(youngBytes())
+    }
+    process.stdout.write(String(sizes.sort((a, b) => a - b)[sizes.length / 2]))`
+  // The median, because V8 exceeds the size for moments on a busy machine. It is 4 MiB, and 64 without tuning.
   expect(Number(execFileSync(process.execPath, ['--input-type=module', '-e', script]))).toBeLessThanOrEqual(8 * MIB)
 })
 
