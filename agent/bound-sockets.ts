@@ -1,6 +1,8 @@
 /** Lists this machine's listening sockets and their owners. It reads the tables in /proc only if it cannot ask the kernel. Without Linux, the list is empty. */
+
 import { existsSync, readdirSync, readFileSync, readlinkSync } from 'node:fs'
 import { isIPv4, isIPv6 } from 'node:net'
+import { userName } from './account-files.ts'
 import { AgentError, reasonOf } from './error.ts'
 import { type BoundSocket, describeSockets, type Filter, listSockets, type Protocol } from './kernel-sockets.ts'
 import { pinnedHost } from './loopback-names.ts'
@@ -170,15 +172,4 @@ function ipv6Bytes(host: string): Buffer {
     half.replace(/(\w+):?/g, (_, group: string) => group.padStart(4, '0')),
   )
   return Buffer.from(head + tail.padStart(32 - head.length, '0'), 'hex')
-}
-
-export function userName(uid: number): string {
-  try {
-    const lines = readFileSync('/etc/passwd', 'utf8').split('\n')
-    const name = lines.map((line) => line.split(':')).find(([, , id]) => id === String(uid))?.[0]
-    if (name) return name
-  } catch {
-    // Fall back to the numeric id.
-  }
-  return String(uid)
 }

@@ -5,10 +5,12 @@
  * A caller that cannot be identified with certainty has no rights. The kernel reports uid 0 for a socket that its process has closed, and the port of
  * a closed connection may already belong to another user.
  */
+
 import { readFileSync } from 'node:fs'
 import { readFile } from 'node:fs/promises'
 import type { Socket } from 'node:net'
-import { addressInTable, userName } from '../bound-sockets.ts'
+import { findGroup, findUser, userName } from '../account-files.ts'
+import { addressInTable } from '../bound-sockets.ts'
 import { reasonOf } from '../error.ts'
 import { listSockets } from '../kernel-sockets.ts'
 import { containerUids } from '../run-user.ts'
@@ -57,8 +59,8 @@ export async function callerFault(socket: Socket, { uid, gid }: CallerRules): Pr
   if (caller === uid || caller === 0 || (gid !== undefined && isMember(caller, gid))) return undefined
   const user = userName(caller)
   const owner = uid === 0 ? '' : ` or as ${userName(uid)}`
-  const group = gid === undefined ? undefined : entryOf('/etc/group', gid)?.name
-  const isListed = entryOf('/etc/passwd', caller) !== undefined
+  const group = gid === undefined ? undefined : findGroup(gid)?.name
+  const isListed = findUser(caller) !== undefined
   const how = isListed ? `: sudo usermod -aG ${group} ${user}` : ', which counts only for users in /etc/passwd'
   const joining = group ? `, or add the user to the agent's group${how}` : ''
   return `user ${user} has no rights on this agent: run this as root${owner}${joining}`
@@ -180,16 +182,6 @@ function readOr(path: string, otherwise: string): string {
 
 /** Reads local files only, so users from a directory service are refused. */
 function isMember(uid: number, gid: number): boolean {
-  const user = entryOf('/etc/passwd', uid)
-  if (user === undefined) return false
-  return Number(user.rest[0]) === gid || (entryOf('/etc/group', gid)?.rest[0]?.split(',').includes(user.name) ?? false)
-}
-
-/** Looks up an id in /etc/passwd or /etc/group. Lines of both start with name, password and id. */
-function entryOf(path: string, id: number): { name: string; rest: string[] } | undefined {
-  for (const line of readOr(path, '').split('\n')) {
-    const [name = '', , own, ...rest] = line.split(':')
-    if (name !== '' && own !== '' && Number(own) === id) return { name, rest }
-  }
-  return undefined
+  const user = findUser(uid)
+  return user !== undefined && (user.gid === gid || findGroup(gid)?.members.includes(user.name) === true)
 }

@@ -5,10 +5,10 @@
  * Keys for ssh, mail forwarding and user units are in the home, which only a purge deletes. The agent's own home is `/`, where it cannot write.
  */
 import { readdirSync, readFileSync } from 'node:fs'
+import { type IdRange, rangesIn } from '../account-files.ts'
 import { AgentError } from '../error.ts'
 import type { Run } from './machine.ts'
 import type { Manifest } from './manifest.ts'
-import { type IdRange, rangesIn } from './podman-needs.ts'
 import type { Root } from './root.ts'
 
 /** A killed process is gone within a round or two, unless it waits for a disk. */

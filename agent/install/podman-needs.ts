@@ -1,4 +1,5 @@
 /** What rootless Podman needs from a machine: programs, most of which its package only recommends, and subordinate ids for its user. */
+import { type IdRange, rangesIn } from '../account-files.ts'
 import { RUN_USER } from '../systemd/podman-units.ts'
 
 /** Enough for every user and group that an image normally has. */
@@ -41,14 +42,6 @@ export function packageAdvice(missing: readonly string[], exists: (path: string)
   return exists('/usr/bin/apt')
     ? `Run \`sudo apt install ${missing.join(' ')}\`.`
     : 'Install them with your package manager (these are their names in Debian).'
-}
-
-export type IdRange = { first: number; count: number }
-
-/** Parses the text of one of the ID_FILES. */
-export function rangesIn(text: string): (IdRange & { user: string })[] {
-  const lines = [...text.matchAll(/^([^:\n]+):(\d+):(\d+)$/gm)]
-  return lines.map(([, user = '', first, count]) => ({ user, first: Number(first), count: Number(count) }))
 }
 
 /** Given the text of /etc/passwd and /etc/group, the highest system id that is neither there nor `used`. */

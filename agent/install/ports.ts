@@ -1,15 +1,8 @@
 /** Checks who has the service's loopback ports. Root's programs trust whatever answers there, so only systemd may. */
 
 import { existsSync } from 'node:fs'
-import {
-  connectingToLoopback,
-  interception,
-  isBoundTo,
-  listensAt,
-  type Protocol,
-  socketsOn,
-  userName,
-} from '../bound-sockets.ts'
+import { userName } from '../account-files.ts'
+import { connectingToLoopback, interception, isBoundTo, listensAt, type Protocol, socketsOn } from '../bound-sockets.ts'
 import { HOLD_FIRST_PORT, HOLD_PORTS } from '../config/paths.ts'
 import { type HttpAddress, showHttp } from '../config/values.ts'
 import { AgentError } from '../error.ts'

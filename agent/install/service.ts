@@ -1,6 +1,7 @@
 /** Manages the system service: its user, and the commands that make systemd apply the installed files. */
 
 import { existsSync } from 'node:fs'
+import { findGroup, findUser, type User } from '../account-files.ts'
 import { RESUME_SERVICE, UNIT_FILE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import { SOCKET_UNITS } from '../systemd/socket-unit.ts'
@@ -57,7 +58,7 @@ export function startCommands(
   const isOther = [UNIT_FILE, SOCKET_FILE, IPV6_SOCKET_FILE, GENERATOR].some(isChanged) || isUnfinished
   const reload: Command[] = isOther || state.needsReload ? [['systemctl', 'daemon-reload']] : []
   // A person's account of that name stays as it is.
-  const isOwn = !hasUser || lineOf(root, '/etc/passwd', SERVICE_NAME)?.endsWith('/nologin')
+  const isOwn = !hasUser || accountOf(root, SERVICE_NAME)?.shell.endsWith('/nologin')
   const before = [...user, ...(isNew && isOwn ? [EXPIRE_USER] : []), ...label, ...reload]
   if (!state.isActive) return [...before, ['systemctl', 'start', UNIT]]
   return [...before, ...(isOther || isNew ? [['systemctl', 'restart', UNIT] as const] : [])]
@@ -97,9 +98,8 @@ export function hasUser(root: Root): boolean {
 }
 
 /** A user's entry in /etc/passwd. */
-export function accountOf(root: Root, name: string): { uid: number; gid: number; home: string } | undefined {
-  const [, , uid, gid, , home = ''] = lineOf(root, '/etc/passwd', name)?.split(':') ?? []
-  return uid === undefined ? undefined : { uid: Number(uid), gid: Number(gid), home }
+export function accountOf(root: Root, name: string): User | undefined {
+  return findUser(name, String(root.read('/etc/passwd') ?? ''))
 }
 
 /** The agent's existing data directories, one of which holds its identity. */
@@ -128,7 +128,7 @@ export async function removeUser(root: Root, run: Run, manifest: Manifest, name:
   const next = 'Fix that, and run the command again before you install: a purge leaves the user locked.'
   if (accountOf(root, name)) await must(run, ['userdel', ...where, name], next)
   // userdel keeps a group that still has members.
-  if (lineOf(root, '/etc/group', name)) await must(run, ['groupdel', ...where, name])
+  if (findGroup(name, String(root.read('/etc/group') ?? ''))) await must(run, ['groupdel', ...where, name])
   manifest.forget(name)
 }
 
@@ -136,9 +136,4 @@ export async function removeUser(root: Root, run: Run, manifest: Manifest, name:
 export function oldTrees(manifest: Manifest, steps: readonly Step[]): string[] {
   const used = new Set(steps.map(({ wanted }) => wanted.path))
   return manifest.entries.filter(({ kind, path }) => kind === 'tree' && !used.has(path)).map(({ path }) => path)
-}
-
-function lineOf(root: Root, file: string, name: string): string | undefined {
-  const lines = root.read(file)?.toString('latin1').split('\n')
-  return lines?.find((line) => line.startsWith(`${name}:`))
 }

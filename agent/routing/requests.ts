@@ -1,8 +1,10 @@
 /** Handles the local API's requests about services: offers, forwards, traces and open tunnels. */
+
 import { lookup } from 'node:dns/promises'
 import { isGoodName } from '../../protocols/membership/words.ts'
 import { withTimeout } from '../abort.ts'
-import { acceptingOnLoopback, userName } from '../bound-sockets.ts'
+import { userName } from '../account-files.ts'
+import { acceptingOnLoopback } from '../bound-sockets.ts'
 import { intended } from '../config/nearest.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { allowHint } from '../identity/missing-right.ts'

@@ -2,8 +2,10 @@
  * What `agent doctor` says about running containers. The agent does the checks, because only its user can reach Podman. Each repair is the first
  * command in backticks; `npm run soak -- run` types them on a machine that boots.
  */
+
 import { accessSync, constants, existsSync, readFileSync } from 'node:fs'
 import { withTimeout } from '../abort.ts'
+import { findUser } from '../account-files.ts'
 import type { Check } from '../api/schemas.ts'
 import { isService } from '../config/paths.ts'
 import { ID_FILES, missingIds, missingPackages, packageAdvice } from '../install/podman-needs.ts'
@@ -57,7 +59,7 @@ export async function checkRunning(podman: Engine, signal: AbortSignal, machine 
       const next = machine.isService ? repair : OWN_PODMAN
       return [finding('optional', 'not-configured', 'this agent is not set up to run containers', next)]
     }
-    const [, uid = ''] = new RegExp(`^${RUN_USER}:[^:]*:(\\d+):`, 'm').exec(machine.read('/etc/passwd')) ?? []
+    const uid = String(findUser(RUN_USER, machine.read('/etc/passwd'))?.uid ?? '')
     setup = { uid, repair }
   }
   const info = await podman

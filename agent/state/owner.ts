@@ -3,9 +3,11 @@
  * damaged databases at any time, even right after a check. After the switch, the process can do only what the owner
  * could do anyway. See state-work.ts for its further restrictions.
  */
+
 import { chownSync, lstatSync, mkdirSync, readdirSync, readFileSync, readlinkSync, statSync } from 'node:fs'
 import { userInfo } from 'node:os'
 import { dirname, join, resolve } from 'node:path'
+import { findUser } from '../account-files.ts'
 import { SERVICE_STATE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import { shellWord } from '../printable.ts'
@@ -28,11 +30,11 @@ export function otherOwner(directory: string, { mustExist = false } = {}): Owner
 
 /** Gives the service's directory to its user if it is missing or empty, as systemd would. Otherwise root itself would open a backup's databases there. */
 export function prepareServiceState(user: string): void {
-  const account = new RegExp(`^${user}:[^:]*:(\\d+):(\\d+):`, 'm').exec(readFileSync('/etc/passwd', 'utf8'))
-  if (account === null || ownerOf(SERVICE_STATE) !== undefined) return
+  const account = findUser(user, readFileSync('/etc/passwd', 'utf8'))
+  if (account === undefined || ownerOf(SERVICE_STATE) !== undefined) return
   mkdirSync(SERVICE_STATE, { recursive: true, mode: 0o700 })
   if (readdirSync(SERVICE_STATE).every((name) => name === 'lost+found'))
-    chownSync(SERVICE_STATE, Number(account[1]), Number(account[2]))
+    chownSync(SERVICE_STATE, account.uid, account.gid)
 }
 
 /** The users to whom root hands a node's keys: the service's, and whoever ran sudo. Anyone else may just have created the directory first. */

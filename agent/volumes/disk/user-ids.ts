@@ -1,6 +1,8 @@
 /** A user namespace with the same ids as a user's rootless Podman, for id-mapped mounts: 0 is the user, and 1 and up are its subordinate ids. */
+
 import { once } from 'node:events'
 import { type FileHandle, open, readFile, writeFile } from 'node:fs/promises'
+import { rangesIn } from '../../account-files.ts'
 import { AgentError } from '../../error.ts'
 import { ignoring } from './kernel.ts'
 import { launch, run } from './programs.ts'
@@ -29,9 +31,8 @@ export async function openUserNamespace(uid: number): Promise<FileHandle> {
 /** Podman joins all of a user's ranges, lowest first. */
 async function idMap(own: number, owners: readonly string[], file: string): Promise<string> {
   const text = (await readFile(file, 'utf8').catch(ignoring('ENOENT'))) ?? ''
-  const ranges = [...text.matchAll(/^([^:\n]+):(\d+):([1-9]\d*)\s*$/gm)]
-    .filter(([, owner = '']) => owners.includes(owner))
-    .map(([, , first, count]) => ({ first: Number(first), count: Number(count) }))
+  const ranges = rangesIn(text)
+    .filter(({ user }) => owners.includes(user))
     .sort((one, other) => one.first - other.first)
   let [map, inside] = [`0 ${own} 1\n`, 1]
   for (const { first, count } of ranges) {
