@@ -27,6 +27,8 @@ const SCHEMA = [
    CREATE INDEX issued_certificates_by_name ON issued_certificates (network, name);`,
   // The last certificate without `renews`, if `chain` has that field.
   'ALTER TABLE issued_certificates ADD COLUMN independent BLOB;',
+  // The certificate that the member has while `chain` is owed, if that depends on a delegate.
+  'ALTER TABLE issued_certificates ADD COLUMN replaced BLOB;',
 ]
 
 /** A node whose clock is far ahead renews its own certificate at once, so the time must also fit another member's certificate. */
@@ -43,6 +45,9 @@ export type Issued = {
   readonly isOwed: boolean
   readonly lifetimeMs: number | undefined
 }
+
+/** `replaces` is the certificate that the member was last seen with. */
+type Stored = Pick<Issued, 'lifetimeMs' | 'isOwed'> & { readonly replaces?: Chain | undefined }
 
 export class IssuedCertificates {
   readonly #db: Database
@@ -84,13 +89,23 @@ export class IssuedCertificates {
     return chain && chain.statement.renews === undefined && chain.statement.notAfter > this.#now() ? chain : undefined
   }
 
-  put(id: string, chain: Chain, { lifetimeMs, isOwed }: Pick<Issued, 'lifetimeMs' | 'isOwed'>): void {
+  /** The unexpired certificate that the member had when it came to be owed another, if that depends on a delegate. */
+  replaced(id: string, key: Uint8Array): Chain | undefined {
+    const row = this.#db
+      .prepare('SELECT replaced FROM issued_certificates WHERE network = ? AND subject = ? AND is_owed')
+      .get(id, hexOf(key))
+    const chain = row?.replaced instanceof Uint8Array ? readable(row.replaced) : undefined
+    return chain && chain.statement.notAfter > this.#now() ? chain : undefined
+  }
+
+  put(id: string, chain: Chain, { lifetimeMs, isOwed, replaces }: Stored): void {
     const { subject, name, notAfter, renews } = chain.statement
     const independent = renews && this.independent(id, subject)
+    const replaced = isOwed && (replaces?.delegation || replaces?.statement.renews) ? replaces : undefined
     durably(this.#db, () => {
       this.#db.prepare(FORGET).run({ now: this.#now(), subject: hexOf(subject) })
       this.#db
-        .prepare('INSERT OR REPLACE INTO issued_certificates VALUES (?, ?, ?, ?, ?, ?, ?, ?)')
+        .prepare('INSERT OR REPLACE INTO issued_certificates VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)')
         .run(
           id,
           hexOf(subject),
@@ -100,6 +115,7 @@ export class IssuedCertificates {
           isOwed ? 1 : 0,
           chain.bytes,
           independent?.bytes ?? null,
+          replaced?.bytes ?? null,
         )
     })
   }

@@ -243,7 +243,7 @@ export class Issuer {
       if ('fault' in later && isOwn) later = this.#certify(membership, bare)
     }
     if (!('fault' in later))
-      this.#certificates.put(membership.id, later, { lifetimeMs, isOwed: issued?.isOwed ?? false })
+      this.#certificates.put(membership.id, later, { lifetimeMs, isOwed: issued?.isOwed ?? false, replaces: shown })
     return later
   }
 
@@ -326,7 +326,7 @@ export class Issuer {
       chain,
       [shown.statement.name, this.naming.firstNameOf(membership, key) ?? []].flat(),
     )
-    this.#certificates.put(id, chain, { lifetimeMs, isOwed: !sameBytes(key, membership.self.key) })
+    this.#certificates.put(id, chain, { lifetimeMs, isOwed: !sameBytes(key, membership.self.key), replaces: shown })
     this.names.assign(id, { key, name }, { isRename: true })
     return chain
   }
@@ -387,6 +387,12 @@ export class Issuer {
     const chain = this.fallback(membership, key)
     const name = chain && this.naming.current(membership, { key, name: chain.statement.name })
     return chain && { ...chain.statement, name: name ?? chain.statement.name, key, chain }
+  }
+
+  /** A member that is owed a certificate, by the valid one that it last had. Keeping the member means keeping that one. */
+  lastSeen({ id, revocations }: Membership, key: Uint8Array): Member | undefined {
+    const chain = this.#certificates.replaced(id, key)
+    return chain && revocations.faultOf({ key, chain }) === undefined ? { ...chain.statement, key, chain } : undefined
   }
 
   /** The valid certificate from this node alone that a member returns to when a delegate ends. Later ones may depend on that delegate. */
@@ -544,7 +550,7 @@ export class Issuer {
       )
     const isNewName = !held.some((one) => one.name === name)
     if (isNewName && chain.delegation === undefined) this.renames.handOn(membership, chain)
-    this.#certificates.put(membership.id, chain, { lifetimeMs, isOwed })
+    this.#certificates.put(membership.id, chain, { lifetimeMs, isOwed, replaces })
     if (isNewName) this.names.assign(membership.id, { key, name, chain })
     this.names.note(membership.id, [{ key, name, ...(isNewName && { chain }) }])
     return chain

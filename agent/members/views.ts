@@ -48,7 +48,7 @@ export type ViewsDeps = {
   invitations: Pick<Invitations, 'list' | 'isPromisedAway'>
   host: Pick<Host, 'isConnected'>
   gate: Pick<Gate, 'memberOf' | 'membersOf'>
-  issuer: Pick<Issuer, 'names' | 'naming' | 'formerLabels' | 'subjects' | 'certified' | 'fallback'>
+  issuer: Pick<Issuer, 'names' | 'naming' | 'formerLabels' | 'subjects' | 'certified' | 'lastSeen' | 'fallback'>
   /** What this node shares in a network. */
   shareOf?: (id: string) => ShareMode
 }

@@ -38,7 +38,7 @@ type Announced = Pick<Members, 'list' | 'of' | 'nameOf'>
 export type Witnesses = {
   gate: Pick<Gate, 'memberOf' | 'membersOf'>
   invitations: Pick<Invitations, 'isPromisedAway'>
-  issuer: Pick<Issuer, 'names' | 'naming' | 'formerLabels' | 'subjects' | 'certified'>
+  issuer: Pick<Issuer, 'names' | 'naming' | 'formerLabels' | 'subjects' | 'certified' | 'lastSeen'>
 }
 
 export class KnownMembers {
@@ -80,7 +80,8 @@ export class KnownMembers {
     const announced = this.#announced?.of(key)
     if (sameBytes(key, membership.self.key)) return announced ?? membership.self
     const isFormer = (name: string) => this.#isFormer({ key, name })
-    const used = [announced, gate.memberOf(membership.network, peerIdOf(key))]
+    const connected = gate.memberOf(membership.network, peerIdOf(key))
+    const used = (announced || connected ? [announced, connected] : [issuer.lastSeen(membership, key)])
       .flatMap((one) => (one ? this.#renamed(one) : []))
       .sort((a, b) => Number(isFormer(a.name)) - Number(isFormer(b.name)) || b.issued - a.issued)
     const issued = issuer.certified(membership, key)

@@ -29,7 +29,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'image-names': 1,
   images: 5,
   invitations: 2,
-  issuing: 2,
+  issuing: 3,
   'name-addresses': 2,
   networks: 2,
   nix: 2,

@@ -1528,3 +1528,41 @@ it('refuses a certificate whose holder would go out by revoking its issuer', () 
   const renews = [{ issuer: gate.key.publicKey, issued: clock.at + DAY, delegated: clock.at++ }]
   expect(() => ops.takeChain(admit('ops', {}, ops.self.key, { renews }).chain)).toThrow('dated after it')
 })
+
+describe.each(['renamed', 'labelled'])(
+  'a delegate’s member without a record that was %s as it went offline',
+  (change) => {
+    async function changed() {
+      const network = makeNetwork()
+      const { clock, requests, connected, admit } = network
+      const member = admit('old')
+      for (const name of ['new', 'newer']) {
+        clock.at += 1_000
+        if (change === 'renamed') await requests.members.rename(member.peerId, { name })
+        else await requests.members.label(member.peerId, { labels: { zone: name } })
+        connected.length = 0
+      }
+      return { ...network, member, fault: () => network.founder.net.revocations.faultOf(member) }
+    }
+
+    it('can return after a narrowing', async () => {
+      const { requests, fault } = await changed()
+      requests.revocations.delegate('lab', { member: 'gate', may: ['issue'], days: 9 })
+      expect(fault()).toBeUndefined()
+    })
+
+    it.each([true, false])('can return after a revocation only if it is kept: %s', async (isKept) => {
+      const { requests, member, fault } = await changed()
+      await requests.revocations.revoke('gate', { keep: isKept ? [member.peerId] : [] })
+      expect(fault()).toBe(isKept ? undefined : 'issuer-revoked')
+    })
+
+    it('loses its old certificate in a narrowing once it has used the new one', async () => {
+      const { founder, requests, member, fault } = await changed()
+      const { issuer, net } = founder
+      issuer.owed(net, issuer.certified(net, member.key)?.chain ?? expect.unreachable())
+      requests.revocations.delegate('lab', { member: 'gate', may: ['issue'], days: 9 })
+      expect(fault()).toBe('issuer-revoked')
+    })
+  },
+)
