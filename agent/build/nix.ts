@@ -5,7 +5,7 @@
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { existsSync, lstatSync, realpathSync } from 'node:fs'
-import { dirname, join, resolve } from 'node:path'
+import { basename, dirname, join, resolve } from 'node:path'
 import { text } from 'node:stream/consumers'
 import { AgentError } from '../error.ts'
 import { refuseCommonDirectory, refusePlanted } from '../shared-directory.ts'
@@ -21,7 +21,8 @@ export async function buildWithNix(
   settings: readonly [name: string, value: string][],
   signal: AbortSignal,
 ): Promise<string> {
-  const [place = '', attribute] = source.split(/#(.*)/s)
+  const [given = '', attribute] = source.split(/#(.*)/s)
+  const place = basename(given) === 'flake.nix' ? dirname(given) : given
   const options = settings.flatMap(([name, value]) => ['--option', name, value])
   const isLocal = !isFlakeReference(source) && existsSync(place)
   const local = isLocal ? place : /^(?:path|git\+file):(?:\/\/)?([^?]+)/.exec(place)?.[1]
@@ -32,7 +33,7 @@ export async function buildWithNix(
     return (await outputOf('nix-build', words, signal)).split('\n')[0] ?? ''
   }
   if (isLocal) checkRepository(realpathSync.native(resolve(place)))
-  const flake = isLocal ? resolve(place) + source.slice(place.length) : source
+  const flake = isLocal ? resolve(place) + source.slice(given.length) : source
   const words = ['--extra-experimental-features', 'nix-command flakes', 'build', '--json', ...options, '--', flake]
   const [built] = JSON.parse(await outputOf('nix', words, signal)) as {
     outputs?: Record<string, string>

@@ -63,7 +63,7 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     mkdirSync(`${directory}/tools`, { recursive: true })
     copyFileSync('/bin/busybox', `${directory}/tools/busybox`)
     writeFileSync(`${directory}/default.nix`, expression(salt))
-    const command = [...net.lab.command, 'build', '--json', '--socket', net.laptop.socket]
+    const command = [...net.lab.command, 'build', 'default.nix', '--json', '--socket', net.laptop.socket]
     const env = { NIX_CONFIG: 'sandbox = false\nsubstituters =' }
     const built = await run('env', ['-C', directory, ...command], env)
     expect(built).toMatchObject({ code: 0 })

@@ -7,7 +7,7 @@ import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-li
 import { AgentError } from '../../error.ts'
 import { nixConfOf } from '../../install/said.ts'
 import { nixSettings } from '../../nix/client-conf.ts'
-import { printable } from '../../printable.ts'
+import { printable, shellWord } from '../../printable.ts'
 import { variableIn } from '../../run/commands/flags.ts'
 import { buildWithNix, isFlakeReference } from '../nix.ts'
 import { buildImage, containerfileIn } from './image.ts'
@@ -22,7 +22,7 @@ export function addBuild(line: CommandLine): void {
       usage: 'build [source]',
       summary: 'build an image or a Nix derivation, unless a member has, and publish it',
       details:
-        'The source is a directory with a Containerfile or Dockerfile (default: the current one), a Nix file, a flake or a derivation. As in Nix, site#hello means the flake registry: write ./site#hello for a directory. A source with # is an image only with --file. Podman builds an image, which needs `sudo agent install --run`; Nix builds the others, and leaves the link ./result. If a member with the grant content:sign has built the same, nothing is built. For Nix, that needs `sudo agent install --nix`, unless you started the agent yourself.',
+        'The source is a directory with a Containerfile or Dockerfile (default: the current one), a Nix file, a flake (./flake.nix, .#hello) or a derivation. As in Nix, site#hello means the flake registry: write ./site#hello for a directory. A source with # is an image only with --file. Podman builds an image, which needs `sudo agent install --run`; Nix builds the others with your rights, and leaves the link ./result. If a member with the grant content:sign has built the same, nothing is built. For Nix, that needs `sudo agent install --nix`, unless you started the agent yourself.',
       examples: [
         ['build . --name team/site:1', 'an image, for `agent run --image team/site:1`'],
         ['build ./hello.nix --name hello', 'an environment, for `agent run --env-path hello`'],
@@ -46,12 +46,7 @@ export function addBuild(line: CommandLine): void {
     const mayBeImage = !isReference && !source.includes('#')
     if (options.file !== undefined || (mayBeImage && containerfileIn(source) !== undefined))
       return await image(session, source, options)
-    const [place = ''] = source.split('#')
-    const isNix = ['flake.nix', 'default.nix'].some((one) => existsSync(join(place, one)))
-    if (!isNix && !isReference && !(existsSync(place) && /\.(?:nix|drv)$/.test(place)))
-      throw new AgentError('usage', `there is nothing to build in ${source}`, {
-        next: 'Give a directory with a Containerfile, flake.nix or default.nix, a Nix file, or a flake such as nixpkgs#hello.',
-      })
+    if (!isReference) checkNixSource(source)
     if (Object.keys(forImages).length > 0)
       throw new AgentError('usage', '--target, --build-arg and --rebuild are for images, and this is a Nix build')
     if (session.client.isRemote)
@@ -66,6 +61,21 @@ export function addBuild(line: CommandLine): void {
       network === undefined ? {} : { network },
     )
   })
+}
+
+/** Nix runs with the caller's rights, and Podman does not. So the user's words choose Nix, never the files of a directory, which may be fetched. */
+function checkNixSource(source: string): void {
+  const [place = '', attribute] = source.split('#')
+  if (/\.(?:nix|drv)$/.test(place) && existsSync(place)) return
+  const file = ['flake.nix', 'default.nix'].find((one) => existsSync(join(place, one)))
+  if (file === undefined)
+    throw new AgentError('usage', `there is nothing to build in ${source}`, {
+      next: 'Give a directory with a Containerfile, a Nix file, or a flake such as ./flake.nix or nixpkgs#hello.',
+    })
+  if (attribute === undefined)
+    throw new AgentError('usage', `${resolve(place)} has a ${file}, but no Containerfile`, {
+      next: `A Nix build runs with your rights. If you trust that directory, name the file: agent build ${shellWord(resolve(place, file))}`,
+    })
 }
 
 /** Nix runs what a trusted key has signed. So another user's agent gets that trust only from nix.conf, as `agent install --nix` writes it. */

@@ -71,6 +71,24 @@ describe('a Nix build', () => {
     expect(existsSync(join(directory, 'given'))).toBe(false)
   })
 
+  it.each(['default.nix', 'flake.nix'])('does not start unless the user names the folder’s %s', async (file) => {
+    writeFileSync(join(directory, file), '')
+    const advice = expect.stringContaining(`agent build ${join(directory, file)}`)
+    expect(await ask(['build', directory], honest)).toMatchObject({ status: 2, err: advice })
+    expect(existsSync(join(directory, 'given'))).toBe(false)
+  })
+
+  it.each([
+    ['/flake.nix', ''],
+    ['/flake.nix#a', '#a'],
+    ['#a', '#a'],
+  ])('takes DIRECTORY%s for a flake', async (typed, passed) => {
+    writeFileSync(join(directory, 'flake.nix'), '')
+    writeFileSync(join(directory, 'nix'), `#!/bin/sh\nnix-build "$@"; echo '[]'`, { mode: 0o755 })
+    expect(await ask(['build', directory + typed], honest)).toMatchObject({ status: 0 })
+    expect(given().at(-1)).toBe(directory + passed)
+  })
+
   it('does not start with --on', async () => {
     const refused = await ask(['--on', 'nas', ...build], { peerId: 'x', name: 'nas', network: 'x', own: false })
     expect(refused).toMatchObject({ status: 2, err: expect.stringContaining('without --on') })
