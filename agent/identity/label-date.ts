@@ -10,8 +10,8 @@ const AHEAD_MS_MAX = 24 * 3_600_000
 /**
  * The date that a change to the key's labels must follow; 0 if there is none.
  *
- * @throws {AgentError} `not-allowed` if the root key would give a label at a distant date that a delegate chose. That would outlast the delegate,
- * and keep other delegates from removing the label.
+ * @throws {AgentError} `not-allowed` if this would give a label at a distant date, unless the root key follows its own change. The date would
+ * outlast the delegate that chose it, and prevail over later removals.
  */
 export function dateToFollow(
   { revocations, name }: Membership,
@@ -24,8 +24,13 @@ export function dateToFollow(
     .find(({ statement }) => namedIn(statement)?.some((label) => Object.hasOwn(changes, label)) ?? true)
   if (replaced === undefined) return 0
   const { issued, issuer } = replaced.statement
-  const isGiving = isByRoot && Object.keys(assignedBy(changes)).length > 0
-  if (!isGiving || replaced.delegation === undefined || issued <= now + AHEAD_MS_MAX) return issued
+  const isGiving = Object.keys(assignedBy(changes)).length > 0
+  if (!isGiving || issued <= now + AHEAD_MS_MAX) return issued
+  if (!isByRoot)
+    throw new AgentError('not-allowed', 'the last change to that label is dated over a day ahead', {
+      next: "Check this machine's clock, or make the change on a node that has the root key.",
+    })
+  if (replaced.delegation === undefined) return issued
   const delegate = peerIdOf(issuer)
   throw new AgentError('not-allowed', `the delegate ${delegate} dated a change to that label over a day ahead`, {
     next: `Check the clocks of both machines. Then narrow its delegation with \`agent network delegate\`, or revoke it: \`agent member revoke ${delegate} --network ${name}\`. To override the change instead, remove the label first; delegates that expire before its date then cannot change that label.`,

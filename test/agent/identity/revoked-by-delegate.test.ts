@@ -173,21 +173,23 @@ it('a key that went out with its issuer no longer has the name that was renewed 
   expect(claim).not.toThrow()
 })
 
-it('a label change that inherited a date far ahead does not return under a narrower delegation', () => {
+it('only a label’s removal inherits a date far ahead, and it does not return under a narrower delegation', () => {
   const { root, guard, thief } = makeNetwork()
   const { network } = root.net
   const key = makeKey().publicKey
-  const chain = root.issuer.issue(root.net, { subject: key, name: 'pi', labels: {} })
+  const chain = root.issuer.issue(root.net, { subject: key, name: 'pi', labels: { role: 'user' } })
   const ahead = { network, key, scope: 'labels' as const, labels: {}, ends: { role: null }, issued: NOW + 20 * DAY }
   guard.net.takeRevocation(issueRevocation(ahead, thief.key, thief.delegation).bytes)
-  guard.issuer.relabel(guard.net, { key, name: 'pi', chain }, { role: 'admin' })
+  const label = (role: string | null) => guard.issuer.relabel(guard.net, { key, name: 'pi', chain }, { role })
+  expect(() => label('admin')).toThrow('over a day ahead')
+  label(null)
+  expect(() => label('admin')).toThrow('over a day ahead')
   const [{ statement, bytes } = expect.unreachable()] = guard.net.revocations.statedFor(key)
   root.net.takeRevocation(bytes)
-  expect(root.net.labelsOf({ key, name: undefined, labels: {} })).toEqual({ role: 'admin' })
+  expect(root.net.labelsOf({ key, name: undefined, labels: { role: 'user' } })).toEqual({})
   const narrower = root.issuer.delegate(root.net, guard.key.publicKey, {
     may: ['issue', 'revoke'],
     notAfter: NOW + 25 * DAY,
   })
   expect(() => root.net.takeRevocation(endorse(statement, narrower).bytes)).toThrow('another delegation')
-  expect(root.net.labelsOf({ key, name: undefined, labels: {} })).toEqual({})
 })
