@@ -34,6 +34,8 @@ const INDEXED_PREFIXES = [2, 3]
 const REPEATS_MAX = 8
 /** Of a stranger's entry. FTS5 takes quadratic time for words that are made to collide in its hash table. */
 const STRANGERS_WORDS_MAX = 1_000
+/** What is examined of it, repetitions included. Folding can make a word 18 times as long. */
+const EXAMINED = { wordsMax: 3_000, foldedLengthMax: 32_768 }
 /** A scan reads this many names, and all the text of this many of the newest entries. */
 const SCANNED_NAMES_MAX = 200_000
 const SCANNED_ENTRIES_MAX = 1_000
@@ -79,20 +81,29 @@ export function withFewRepeats(text: string): string {
   let marks = 0
   // FTS5 folds less than we do.
   const spellings = new Set<string>()
+  let [examined, foldedLength] = [0, 0]
+  const isFull = () => spellings.size + marks > STRANGERS_WORDS_MAX
   const isFew = (spelling: string) => {
     const token = folded(spelling)
+    examined++
+    foldedLength += token.length
     spellings.add(spelling)
     const count = (counts.get(token) ?? 0) + 1
     counts.set(token, count)
-    return (spelling === '' || count <= REPEATS_MAX) && spellings.size + marks <= STRANGERS_WORDS_MAX
+    return (spelling === '' || count <= REPEATS_MAX) && !isFull()
   }
   const isKept = (word: string) => {
     if (word.length > ALTERNATIVE_LENGTH_MAX) return false
     marks += word.match(/\p{M}/gu)?.length ?? 0
     return word.split(SEPARATORS).every(isFew)
   }
+  const kept: string[] = []
   // FTS5 ignores some accents and splits a word at others.
-  return (text.replace(/[\u0300-\u036f]/g, '').match(/[\p{L}\p{M}\p{N}]+/gu) ?? []).filter(isKept).join(' ')
+  for (const [word] of text.replace(/[\u0300-\u036f]/g, '').matchAll(/[\p{L}\p{M}\p{N}]+/gu)) {
+    if (isKept(word)) kept.push(word)
+    if (isFull() || examined > EXAMINED.wordsMax || foldedLength > EXAMINED.foldedLengthMax) break
+  }
+  return kept.join(' ')
 }
 
 /** SQL for a match's score, lowest first. `column` is the one with free text. */

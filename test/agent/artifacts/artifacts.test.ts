@@ -414,6 +414,8 @@ describe('searching', () => {
   it('limits a stranger’s words that consist of marks', () => {
     const marks = Array.from({ length: 5_000 }, () => '\u1ab0').join(' ')
     expect(withFewRepeats(`a ${'b'.repeat(32_000)} c`)).toBe('a c')
+    for (const costly of ['a '.repeat(4_000), `${'\ufdfa'.repeat(100)} `.repeat(30)])
+      expect(withFewRepeats(`${costly}unread`)).not.toContain('unread')
     expect(withFewRepeats(marks).split(' ').length).toBeLessThanOrEqual(1_000)
     expect(withFewRepeats(`a${marks.replaceAll(' ', '\u0903')}`)).toBe('')
   })
