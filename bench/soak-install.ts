@@ -162,6 +162,11 @@ async function closed({ first }: Machines): Promise<string> {
   const status = await first.does('cat', `/proc/${pid}/status`)
   for (const line of [/^Seccomp:\t2$/m, /^NoNewPrivs:\t1$/m, /^CapEff:\t0+$/m, /^CapBnd:\t0+$/m])
     if (!line.test(status)) throw new Error(`${line} is not so:\n${status}`)
+  same((await first.does('cat', `/proc/${pid}/cmdline`)).includes('--disable-sigusr1'), true)
+  for (const path of ['/tmp', '/var/tmp']) {
+    const inside = ['nsenter', '-m', '-t', pid, 'setpriv', '--reuid=undernet', 'sh', '-c'] as const
+    same(await first.does(...inside, `: >${path}/a && stat -f -c '%T %c' ${path}`), 'tmpfs 1024')
+  }
   const { warnings } = await statusOf(first)
   const said = await first.does('systemctl', 'status', '--no-pager', UNIT)
   const [, line = ''] = /Status: "(.*)"/.exec(said) ?? []
@@ -365,6 +370,8 @@ async function failures({ first }: Machines): Promise<string> {
     ['hanging', 'systemctl', 'kill', '-s', 'STOP', UNIT],
     ['without its socket', 'rm', '/run/undernet/agent.sock'],
   ] as const) {
+    // The socket answers a moment before the start is over, and only then does the watchdog run.
+    await first.does('systemctl', 'start', UNIT)
     const before = await property(first, 'MainPID')
     const startedMs = performance.now()
     await first.does(...command)

@@ -105,7 +105,13 @@ export function unitSections({ program, flags = [], systemdVersion = SYSTEMD_VER
         ...directories(),
         ...limits(),
         ...NO_CAPABILITIES,
-        ...confinement().filter(({ key }) => key !== 'KeyringMode'),
+        ...confinement().filter(({ key }) => key !== 'KeyringMode' && key !== 'PrivateTmp'),
+        {
+          key: 'TemporaryFileSystem',
+          value: '/tmp:mode=1777,nosuid,nr_inodes=1k /var/tmp:mode=1777,nosuid,nr_inodes=1k',
+          comment:
+            'For SQLite. Not PrivateTmp, since systemd cannot delete a deep tree that an intruder has left there.',
+        },
         {
           key: 'KeyringMode',
           value: 'inherit',
