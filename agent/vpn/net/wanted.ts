@@ -21,7 +21,9 @@ const hex32 = z.string().regex(/^[0-9a-f]{64}$/)
 /** An intruder can search for an id that derives a chosen prefix. */
 const networkId = hex32.refine((id) => !coversMetadata(prefixOf(Buffer.from(id, 'hex'))))
 const key = z.string().regex(/^[A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=$/)
-const address = z.union([z.ipv4(), z.ipv6()])
+/** These go into nft's input, and zod leaves much of the check to the lenient parser of URLs. */
+const ipv6 = z.ipv6().regex(/^[\da-fA-F:.]+$/)
+const address = z.union([z.ipv4(), ipv6])
 const addresses = list(address).max(4 * PEERS_MAX)
 const place = z.strictObject({ address, port })
 const place4 = z.strictObject({ address: z.ipv4(), port })
@@ -45,7 +47,7 @@ export const wanted = z.strictObject({
       addresses,
       routes: list(destination).max(ITEMS_MAX),
       /** The first address of its /112 in each VPC that it shares with this machine. */
-      vpcs: list(z.ipv6()).max(ITEMS_MAX).exactOptional(),
+      vpcs: list(ipv6).max(ITEMS_MAX).exactOptional(),
       /** On loopback. Its first endpoint, since a handshake without one is repeated only after five seconds. */
       meshPort: port.optional(),
       /** The end of its certificate, in milliseconds since 1970. */
@@ -70,11 +72,11 @@ export const wanted = z.strictObject({
   /** What arrives from one side at its port goes to the other side. */
   circuits: list(z.tuple([side, side])).max(CIRCUITS_MAX),
   /** The addresses of this machine's containers in VPCs. */
-  containers: list(z.ipv6()).max(ITEMS_MAX).exactOptional(),
+  containers: list(ipv6).max(ITEMS_MAX).exactOptional(),
 })
 
 /** One of `containers`, and a process in that container's network namespace. */
-export const attachment = z.strictObject({ address: z.ipv6(), pid: z.int32().min(1) })
+export const attachment = z.strictObject({ address: ipv6, pid: z.int32().min(1) })
 
 export const endpoints = list(z.strictObject({ key, place })).max(PEERS_MAX)
 
