@@ -399,7 +399,10 @@ function answerFor(error: unknown): Answer {
       'content-type': 'text/plain; charset=utf-8',
       'content-length': String(Buffer.byteLength(body)),
       connection: 'close',
-      'proxy-status': `${PROXY_NAME}; error=${proxyError}; details="${details}"`,
+      // A page that rebinds its name could read which program this is.
+      ...(!(error instanceof NotAProxyRequest) && {
+        'proxy-status': `${PROXY_NAME}; error=${proxyError}; details="${details}"`,
+      }),
     },
     body,
   }
