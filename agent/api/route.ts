@@ -11,7 +11,8 @@ import type { Access, Caller } from './caller.ts'
 import { API_PREFIX, type Method } from './client.ts'
 
 export type Awaitable<T> = T | Promise<T>
-export type OnProgress = (doneBytes: number, totalBytes: number) => void
+/** `stranger` is as in a ProgressLine. Give it with 0 of 0 bytes, which is never throttled. */
+export type OnProgress = (doneBytes: number, totalBytes: number, stranger?: string) => void
 
 /** A parsed request. */
 export type Call<Input> = {

@@ -31,7 +31,14 @@ export type ErrorBody = z.infer<typeof errorBody>
 export const errorLine = z.object({ type: z.literal('error'), ...errorBody.shape })
 export type ErrorLine = z.infer<typeof errorLine>
 
-const progressLine = z.object({ type: z.literal('progress'), doneBytes: count, totalBytes: count })
+const progressLine = z.object({
+  type: z.literal('progress'),
+  doneBytes: count,
+  totalBytes: count,
+  /** The publisher's peer id, in a line before the download, if it shares no closed network with this node. */
+  stranger: z.string().exactOptional(),
+})
+export type ProgressLine = z.infer<typeof progressLine>
 
 /** The lines of a reply that reports progress. The last is `done` or `error`; a stream without either was cut off. */
 export function progressEvents<Result extends z.ZodType>(result: Result) {

@@ -28,6 +28,7 @@ import { WireError } from '../../protocols/error.ts'
 import { PIECE_BYTES } from '../../protocols/pieces/tree.ts'
 import { APP_BYTES_MAX } from '../../protocols/run/app.ts'
 import { adviceIn } from '../advice.ts'
+import type { OnProgress } from '../api/route.ts'
 import {
   type BlobFetcher,
   type BlobHolder,
@@ -82,7 +83,7 @@ export type FetchArtifactDeps = {
   network: string
   /** Peers of a network that may have an artifact and its parts, best first. */
   sources: (cid: CID, network: string, signal: AbortSignal) => Sources
-  onProgress: (doneBytes: number, totalBytes: number) => void
+  onProgress: OnProgress
   /** A pin reason that stays until the caller removes it. By default, blobs are pinned only during the fetch. */
   pin?: string
   /** Whether a local copy will do. By default, any does. */
@@ -165,6 +166,9 @@ export async function fetchByRef(
   }
   const isKnown = ({ isOwn, network, peerId }: Artifact) =>
     isOwn || network !== OPEN_NETWORK_ID || networks.closed().some(({ members }) => members.get(peerId))
+  const announce = (entry: Artifact | undefined) => {
+    if (entry && !isKnown(entry)) onProgress(0, 0, entry.peerId)
+  }
   const failIn =
     (entry: Artifact) =>
     (error: unknown): never => {
@@ -177,6 +181,7 @@ export async function fetchByRef(
     const terms = { ...deps, network, isReusable: reusableIn(content, network, cid) }
     const records = catalogs.byMembers(text, network).flatMap((one) => catalogs.open(one) ?? [])
     const [first] = records
+    announce(first)
     // Content requested by hash verifies itself, so it needs no record, and one that contradicts it does not count.
     const facts = first && !first.isOwn ? await factsOf(cid, terms, signal).catch(failIn(first)) : undefined
     listed = facts
@@ -204,6 +209,7 @@ export async function fetchByRef(
   }
   const entry = listed ?? resolve()
   const { network, body, name } = entry
+  announce(entry)
   const fail = failIn(entry)
   // A copycat can stretch the download until the record that it copied has changed.
   const isCredited = catalogs.isCredited(ref, entry)

@@ -15,7 +15,7 @@ const RATE_MS_MIN = 500
 
 export class Progress implements Disposable {
   readonly #output: Output | undefined
-  readonly #label: string
+  #label: string
   /** The starting point, so that bytes from an earlier run do not inflate the rate. */
   #begun: { atMs: number; bytes: number } | undefined
   readonly #now: () => number
@@ -25,6 +25,10 @@ export class Progress implements Disposable {
     this.#output = output
     this.#label = printable(label)
     this.#now = now
+  }
+
+  relabel(label: string): void {
+    this.#label = printable(label)
   }
 
   /** `totalBytes` is undefined or 0 if unknown. */

@@ -1,8 +1,10 @@
 /** Handles the local API's requests about storage: pins, listing stored content and why it is kept, and garbage collection. */
+
 import { randomUUID } from 'node:crypto'
 import type { CID } from 'multiformats/cid'
 import { blobOf, type Digest } from '../../protocols/artifact/artifact.ts'
 import { totalBytesOf } from '../../protocols/artifact/tree.ts'
+import type { OnProgress } from '../api/route.ts'
 import { cidIn, type FetchByRefDeps, fetchByRef, listedBy } from '../artifacts/fetch.ts'
 import { versionOf } from '../artifacts/versions.ts'
 import { TEMPORARY_PIN } from '../content/content.ts'
@@ -56,12 +58,7 @@ export class Storage {
     return { pins: this.#deps.content.pins.list().map((one) => this.#pinView(one)) }
   }
 
-  async pin(
-    ref: string,
-    onProgress: (doneBytes: number, totalBytes: number) => void,
-    signal: AbortSignal,
-    network?: string,
-  ): Promise<PinView> {
+  async pin(ref: string, onProgress: OnProgress, signal: AbortSignal, network?: string): Promise<PinView> {
     const { content, networks, log } = this.#deps
     const hold = `${TEMPORARY_PIN}${randomUUID()}`
     try {

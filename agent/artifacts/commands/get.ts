@@ -17,6 +17,7 @@ import type { Changes } from '../../folders/commands/mirror.ts'
 import { Retries, waitForAgent } from '../../folders/commands/retries.ts'
 import { printable, shellWord } from '../../printable.ts'
 import type { FetchEvent, FetchedArtifact, FetchResult, History } from '../api.ts'
+import { awaitFetch } from './fetching.ts'
 import { checkRoomForAll, type Destination, type Kept, type Placed, place } from './place.ts'
 import { artifactText, strangerLines } from './search.ts'
 
@@ -90,7 +91,7 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
   const first = await latest(asked).catch(async (error: unknown) => {
     if (!asked.namesKey || !(error instanceof AgentError) || error.code !== 'not-found') throw error
     // This makes the agent ask the publisher.
-    await fetchArtifact(session, { ref: asked.ref, network: asked.network }, signal)
+    await fetchArtifact(session, { ...asked, follow: false }, signal)
     return await latest(asked)
   })
   if (first === undefined || first.type === 'nix') throw cannotFollow()
@@ -126,9 +127,9 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
 
 async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promise<FetchedArtifact> {
   const { terminal, isJson } = session
-  const { ref, cid, network, to } = wanted
+  const { ref, cid, to } = wanted
   const startedAt = performance.now()
-  const result = await fetchArtifact(session, { ref, network }, signal)
+  const result = await fetchArtifact(session, wanted, signal)
   checkResult(ref, cid !== undefined, result)
   if (wanted.follow && result.parts[0]?.path !== undefined) throw cannotFollow()
   if (cid && !(await (await import('./cid-check.ts')).matchesCid(cid, result, session.client, signal)))
@@ -213,15 +214,11 @@ function report({ terminal }: Session, { artifact, files, changes }: Got, to: st
 
 async function fetchArtifact(
   { client, terminal }: Session,
-  asked: { ref: string; network: string | undefined },
+  { ref, network, follow }: Wanted,
   signal: AbortSignal,
 ): Promise<FetchResult> {
-  using progress = new Progress(terminal.progressOutput, `Fetching ${nameIn(asked.ref)}`)
-  for await (const event of client.events<FetchEvent>('fetch', { ...asked, lazy: true }, signal)) {
-    if (event.type === 'progress') progress.show(event.doneBytes, event.totalBytes)
-    else if (event.type === 'done') return event.result
-  }
-  throw new Error('unreachable: the client throws on a truncated response')
+  const events = client.events<FetchEvent>('fetch', { ref, network, lazy: true }, signal)
+  return await awaitFetch(events, terminal, { name: nameIn(ref), isAnnounced: follow === true })
 }
 
 async function placeParts(

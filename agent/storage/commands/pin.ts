@@ -1,11 +1,11 @@
 /** `agent pin`: keeps artifacts regardless of the quota. */
 
 import type { Command } from 'commander'
+import { awaitFetch } from '../../artifacts/commands/fetching.ts'
 import { strangerLines } from '../../artifacts/commands/search.ts'
-import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
+import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { Interrupted } from '../../cli/interruption.ts'
 import { count, showShortDuration, showSize } from '../../cli/measures.ts'
-import { Progress } from '../../cli/progress.ts'
 import { fields, table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { printable } from '../../printable.ts'
@@ -32,7 +32,9 @@ export function addPin(line: CommandLine): void {
     const { terminal, isJson } = session
     const signal = session.interrupted()
     try {
-      const pin = await pinned(session, { ref, network }, signal)
+      const pin = await awaitFetch(session.client.events<PinEvent>('pins', { ref, network }, signal), terminal, {
+        name: ref,
+      })
       if (isJson) return terminal.json(pin)
       terminal.print(`Pinned ${pinText(pin)}`, `  ${pin.cid}`, ...strangerLines(pin))
       if (pin.inStore > 0)
@@ -108,19 +110,6 @@ function addList(line: CommandLine, parent: Command): void {
     if (list.pins.length === 0) return terminal.print('Nothing is pinned. Keep something: agent pin <ref>')
     terminal.print(...pinTable(list.pins, terminal, Date.now()))
   })
-}
-
-async function pinned(
-  { client, terminal }: Session,
-  asked: { ref: string; network: string | undefined },
-  signal: AbortSignal,
-): Promise<PinView> {
-  using progress = new Progress(terminal.progressOutput, `Fetching ${asked.ref}`)
-  for await (const event of client.events<PinEvent>('pins', asked, signal)) {
-    if (event.type === 'progress') progress.show(event.doneBytes, event.totalBytes)
-    else if (event.type === 'done') return event.result
-  }
-  throw new Error('unreachable: the client throws on a truncated response')
 }
 
 export function pinTable(
