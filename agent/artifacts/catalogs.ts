@@ -122,7 +122,12 @@ export class Catalogs {
       const missing = isBare ? this.#joined.missingByDefault(`artifact ${ref}`, has) : undefined
       const open = isExact ? undefined : this.#networks.get(OPEN_NETWORK_ID)?.artifacts
       const inOpen = (open && unlessAmbiguous(open, ref))?.filter(isFromStranger) ?? []
-      throw missing ?? (inOpen.length > 0 ? openOnly(ref, inOpen.some(isByMember)) : this.#unknown(ref, names))
+      // A stranger can publish under any likely mistake, which must not hide what the user probably meant.
+      const hint = this.#dotted(ref) ?? (names.length > 0 ? unknownArtifact(ref, names) : undefined)
+      throw (
+        missing ??
+        (inOpen.length > 0 ? openOnly(ref, inOpen.some(isByMember), hint?.next) : (hint ?? unknownArtifact(ref)))
+      )
     }
     const rankOf = (one: Meaning) => (one.network !== OPEN_NETWORK_ID ? 0 : isByMember(one) ? 1 : 2)
     meanings.sort((a, b) => rankOf(a) - rankOf(b) || b.issued - a.issued)
@@ -194,10 +199,10 @@ export class Catalogs {
   }
 
   /** Services have their network in the name, so people try that with artifacts too. */
-  #unknown(ref: string, similar: readonly string[]): AgentError {
-    const unknown = unknownArtifact(ref, similar)
+  #dotted(ref: string): AgentError | undefined {
+    const unknown = unknownArtifact(ref)
     const [, name, network] = /^(.+)\.([^.]+)$/.exec(ref) ?? []
-    if (!this.#joined.joined().some((one) => one.name === network)) return unknown
+    if (!this.#joined.joined().some((one) => one.name === network)) return undefined
     return new AgentError(unknown.code, unknown.message, {
       next: `To name the network, write \`${name} --network ${network}\`.`,
     })
@@ -242,12 +247,12 @@ function isFromStranger({ network, isOwn }: Pick<Meaning, 'network' | 'isOwn'>):
   return network === OPEN_NETWORK_ID && !isOwn
 }
 
-function openOnly(ref: string, isByMember: boolean): AgentError {
+function openOnly(ref: string, isByMember: boolean, hint: string | undefined): AgentError {
   const message = isByMember
     ? `${ref} is shared only in the open network`
     : `no member shares ${ref}; strangers do, in the open network`
   return new AgentError('not-found', message, {
-    next: `\`agent show ${ref} --network open\` shows who, and \`agent get ${ref} --network open\` fetches it.`,
+    next: `${hint ? `${hint} Otherwise, ` : ''}\`agent show ${ref} --network open\` shows who, and \`agent get ${ref} --network open\` fetches it.`,
   })
 }
 

@@ -225,3 +225,13 @@ it('takes no bare name from a stranger while the first network is being joined',
   view.open.hear('setup', body('1'), ephemeralNodeKey())
   expect(() => view.catalogs.resolve('setup')).toThrow('strangers do')
 })
+
+it.each([
+  ['holidys', /^Did you mean holidays/],
+  ['holidays.home', /^To name the network/],
+])('suggests a member’s artifact first when a stranger has published %s', (typed, hint) => {
+  using view = makeCatalogs()
+  view.home.hear('holidays', body('1'))
+  view.open.hear(typed, body('2'), ephemeralNodeKey())
+  expect(() => view.catalogs.resolve(typed)).toThrow(expect.objectContaining({ next: expect.stringMatching(hint) }))
+})
