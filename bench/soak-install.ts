@@ -475,6 +475,8 @@ async function lowPorts({ second }: Machines): Promise<string> {
     (await second.run('runuser', '-u', 'nobody', '--', ...BROUGHT.slice(0, 1), '-e', SHARES)).stderr.includes('EACCES'),
     true,
   )
+  await second.does('sh', '-c', 'seq -f a%g.internal 500 >/run/undernet/dns-zones && systemctl restart undernet-dns')
+  same((await second.does('resolvectl', 'domain', 'undernet-dns')).includes('~a1.internal'), true)
   await second.does('systemctl', 'stop', 'undernet.socket')
   same((await second.run('systemctl', 'is-active', 'undernet-resolver.socket')).stdout.trim(), 'inactive')
   await second.powerOff()

@@ -6,6 +6,7 @@
  * (names/zones-file.ts), and two more units apply each new list.
  */
 
+import { NETWORKS_MAX } from '../../protocols/hello/limits.ts'
 import { ZONES_FIFO, ZONES_NAME } from '../config/paths.ts'
 import { DNS_LINK_ADDRESS } from '../loopback-names.ts'
 import { RESERVED_NETWORK_NAMES } from '../reserved-names.ts'
@@ -34,10 +35,11 @@ const ZONES = `/run/${SERVICE_NAME}/${ZONES_NAME}`
 /** Room for over a hundred networks with the longest names. */
 const ZONES_BYTES_MAX = 8_192
 
-/** A shell pipeline that passes only the domains of networks and reverse zones within 127.0.0.0/8. */
+/** A shell pipeline that passes only the domains of networks and reverse zones within 127.0.0.0/8, and no more than a node can have. */
 export const ZONES_FILTER = [
   'grep -axE "[a-z0-9][a-z0-9-]{0,62}[.]internal|([0-9]{1,3}[.]){1,2}127[.]in-addr[.]arpa"',
   `grep -vxE "(${[...RESERVED_NETWORK_NAMES].join('|')})[.]internal"`,
+  `head -n ${NETWORKS_MAX + 1}`,
 ].join(' | ')
 
 export function dnsUnit(): string[] {
@@ -126,13 +128,13 @@ function linkSettings(link: string, address: string, zones: readonly string[]): 
 
 /**
  * The agent may be compromised, so its file is read without following a link or waiting on a pipe, and the content is filtered. This does not run as
- * the agent's user, since the agent could leave its sandbox through such a process.
+ * the agent's user, since the agent could leave its sandbox through such a process. A failure is ignored, or it would remove the interface for later agents too.
  */
 function applyZones(): string[] {
   const read = `dd iflag=nofollow,nonblock bs=${ZONES_BYTES_MAX} count=1 if=${ZONES} 2>/dev/null`
   return [
     'Environment=LC_ALL=C',
-    `ExecStart=sh -c 'set -- $$(${read} | ${ZONES_FILTER} | sed s/^/~/); resolvectl domain ${LINK} "$\${@:-}"'`,
+    `ExecStart=-sh -c 'set -- $$(${read} | ${ZONES_FILTER} | sed s/^/~/); resolvectl domain ${LINK} "$\${@:-}"'`,
   ]
 }
 

@@ -158,6 +158,7 @@ describe('what an agent says for the configuration of others', () => {
     expect(execFileSync('sh', ['-c', ZONES_FILTER], { input: valid + hostile.join('\n'), encoding: 'utf8' })).toBe(
       valid,
     )
+    expect(String(execFileSync('sh', ['-c', `seq -f a%g.internal 500 | ${ZONES_FILTER} | wc -l`]))).toBe('17\n')
   })
 
   it('is refused where a value has another form', async () => {
