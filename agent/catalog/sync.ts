@@ -355,6 +355,8 @@ async function fetchAll(session: Session, newer: Uint8Array[]): Promise<number> 
     const ids = wanted.slice(at, at + ASKED_MAX)
     const answered = await requester.records(ids, signal)
     at += answered.length
+    // The rest is asked for again, which a peer could make costly by answering one at a time.
+    session.fetchedBytes += ids.slice(answered.length).reduce((sum, id) => sum + id.byteLength, 0)
     const records = answered.filter((bytes) => bytes !== null)
     const { epoch } = refused
     const acceptances = await acceptInTurns(store, records, { ...session, turn })
