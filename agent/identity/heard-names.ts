@@ -1,10 +1,12 @@
-/** The names of former members, as other issuers have listed them. That is hearsay, so it only keeps a newcomer from choosing one. */
+/** The names of former members, as other issuers have listed them. That is hearsay, so it gives nobody a name: it keeps a newcomer from choosing one, and tells the root key whom to take one from. */
 import { fromHex, hexOf } from '../../protocols/hex.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 import type { Named } from './given-names.ts'
 
 /** From each issuer. One that invents names evicts only its own, oldest first. */
 const NAMES_MAX = 4_096
+/** The root key signs a statement for each. */
+const BEARERS_MAX = 8
 
 /** Runs after the Networks migrations. */
 const SCHEMA = [
@@ -47,6 +49,16 @@ export class HeardNames {
   has(network: string, { key, name }: Named): boolean {
     const found = this.#db.prepare('SELECT 1 FROM heard_names WHERE network = ? AND name = ? AND key != ?')
     return found.get(network, name, hexOf(key)) !== undefined
+  }
+
+  /** The latest keys that are said to have had the name, with issuers taking turns. */
+  bearersOf(network: string, name: string): Uint8Array[] {
+    const sql = `SELECT key FROM heard_names WHERE network = ? AND name = ?
+      ORDER BY row_number() OVER (PARTITION BY issuer ORDER BY rowid DESC), rowid DESC LIMIT ${BEARERS_MAX}`
+    return this.#db
+      .prepare(sql)
+      .all(network, name)
+      .map(({ key }) => Uint8Array.from(fromHex(key as string)))
   }
 
   /** Latest first, with issuers taking turns, so that none can crowd out the others. */

@@ -13,6 +13,7 @@ import type { Log } from '../log.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 import { rootFor } from './authority.ts'
 import type { GivenNames } from './given-names.ts'
+import type { HeardNames } from './heard-names.ts'
 import type { IssuedCertificates } from './issued-certificates.ts'
 import type { Membership, MembershipChange } from './membership.ts'
 import type { Revoker } from './revoker.ts'
@@ -30,6 +31,7 @@ const SCHEMA = [
 type RenamesDeps = {
   readonly db: Database
   readonly names: GivenNames
+  readonly heard: HeardNames
   readonly certificates: IssuedCertificates
   readonly revoker: Pick<Revoker, 'sign'>
   readonly now: () => number
@@ -90,7 +92,9 @@ export class Renames {
     const kept = this.#deps.names
       .bearersOf(membership.id, name)
       .filter((key) => membership.revocations.isKeptByRoot(key))
-    const others = [...kept, ...this.#deps.names.trustedBearersOf(membership.id, name)]
+    // A member can join at a delegate and hide from everyone else.
+    const heard = this.#deps.heard.bearersOf(membership.id, name)
+    const others = [...kept, ...heard, ...this.#deps.names.trustedBearersOf(membership.id, name)]
     // Even a revoked key's rename would hide the next one, if a delegate has had it dated ahead.
     for (const key of [...renamed, ...others.filter((one) => !isOutForGood(membership, one))])
       if (!sameBytes(key, subject) && !names.of(key)?.ended.has(name)) this.#sign(membership, { key, names: [name] })

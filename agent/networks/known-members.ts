@@ -9,6 +9,7 @@
  */
 import { hexOf } from '../../protocols/hex.ts'
 import type { Member } from '../../protocols/membership/certificate.ts'
+import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import type { Revocation } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { looksLikeId } from '../../protocols/membership/words.ts'
@@ -139,8 +140,9 @@ export class KnownMembers {
     if (member === undefined || this.#assignedAs(reference).length > 0) return member
     const bearers = distinct([...this.#bearers(reference), member.key])
     if (bearers.length > 1 && !this.#isSuccessor(member, bearers)) throw this.#ambiguity(reference, bearers)
-    // Other nodes cannot confirm an honest replacement, so they would lose the name for good.
-    if (this.#membership.rootKey !== 'absent' && this.#isStandIn(member)) throw this.#unconfirmed(member)
+    // Other nodes cannot confirm an honest replacement, so they would lose the name for good. That has an assigned name, though.
+    const canTell = this.#membership.rootKey !== 'absent' || invitedAs(member.chain.statement) !== undefined
+    if (canTell && this.#isStandIn(member)) throw this.#unconfirmed(member)
     return member
   }
 

@@ -5,6 +5,7 @@ import { peerIdOf, publisherOf } from '../../../agent/identity/peer-id.ts'
 import { membershipApi } from '../../../agent/members/requests/handlers.ts'
 import type { MembershipParts } from '../../../agent/members/requests/parts.ts'
 import { invitationWarnings, networkWarnings } from '../../../agent/members/warnings.ts'
+import { KnownMembers } from '../../../agent/networks/known-members.ts'
 import {
   type CertificateFields,
   type Chain,
@@ -1566,3 +1567,32 @@ describe.each(['renamed', 'labelled'])(
     })
   },
 )
+
+it('a hidden member that a delegate has reported loses its name for good when the root key assigns that', async () => {
+  const { founder, gate, requests, invite } = makeNetwork()
+  const hidden = { key: makeKey().publicKey, name: 'db' }
+  founder.issuer.heardNames.note(founder.net.id, gate.key.publicKey, [hidden])
+  const { name, peerId } = invite('db').redeem()
+  await requests.revocations.revoke(peerId, {})
+  expect([name, founder.net.nameNow(hidden)]).toEqual(['db', undefined])
+})
+
+it.each(['*', undefined])('without the root key, a name from it passes on only if it is assigned (%s)', (invited) => {
+  const { founder, gate, gateNet, clock, admit } = makeNetwork()
+  const key = makeKey().publicKey
+  const chain = founder.issuer.issue(founder.net, { subject: key, name: 'db', labels: {} })
+  gate.issuer.names.note(gateNet.id, [{ key, name: 'db', chain }])
+  gateNet.takeRevocation(founder.issuer.revoke(founder.net, { key, scope: 'member' }).bytes)
+  const heir = admit('db', {}, undefined, {
+    notBefore: clock.at + delayFor('db', { isByRoot: false, invitedAs: invited }),
+  })
+  const known = new KnownMembers(gateNet, undefined, {
+    ...gate,
+    gate: {
+      membersOf: () => [{ peerId: heir.peerId, member: heir }],
+      memberOf: (_, id) => (id === heir.peerId ? heir : undefined),
+    },
+  })
+  if (invited) expect(() => known.meantBy('db')).toThrow('the root key gave it to another')
+  else expect(known.meantBy('db')?.key).toEqual(heir.key)
+})
