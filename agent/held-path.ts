@@ -21,6 +21,7 @@ import {
 import { type FileHandle, open } from 'node:fs/promises'
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
 import { AgentError } from './error.ts'
+import { isInVolume } from './in-volume.ts'
 import { isShared, refusePlanted } from './shared-directory.ts'
 import { VOLUMES_MOUNTS } from './systemd/volumes-unit.ts'
 
@@ -131,7 +132,7 @@ function walk(given: string, onMissing?: (entry: string) => void): Held & { isEx
     if (stats.isSymbolicLink()) throw untrustedLink(given)
     if (onMissing) refusePlanted(readlinkSync(aliasOf(fd)), stats, parent)
     // A user's private group has the same number as the user.
-    isExposed ||= isForeign(stats) || (isRoot() && (isShared(stats, stats.uid) || isInVolume(fd)))
+    isExposed ||= isForeign(stats) || (isRoot() && (isShared(stats, stats.uid) || hasChosenOwners(fd)))
   }
   try {
     for (let name = names.shift(); name !== undefined; name = names.shift()) {
@@ -187,9 +188,9 @@ function isForeign({ uid }: Stats): boolean {
   return isRoot() && uid !== 0 && uid !== Number(process.env.SUDO_UID)
 }
 
-/** Its writers choose the owners of files there, root included. */
-function isInVolume(fd: number): boolean {
-  return readlinkSync(aliasOf(fd)).startsWith(`${VOLUMES_MOUNTS}/`)
+/** The usual place counts even where /sys is hidden. */
+function hasChosenOwners(fd: number): boolean {
+  return readlinkSync(aliasOf(fd)).startsWith(`${VOLUMES_MOUNTS}/`) || isInVolume(fd)
 }
 
 /** Whether any user can move a link of root's into this directory. Kubernetes gives its secrets the same mode, but mounts them read-only. */

@@ -5,6 +5,7 @@
 import { constants, lstatSync, readlinkSync, type Stats, statSync } from 'node:fs'
 import { dirname, isAbsolute, resolve } from 'node:path'
 import { AgentError } from './error.ts'
+import { isInVolume } from './in-volume.ts'
 
 /** In a sticky directory such as /tmp, users cannot replace each other's entries. */
 const STICKY = 0o1000
@@ -51,8 +52,10 @@ export function refusePlantedAbove(path: string): void {
 /** Whether only this user and root can replace entries in an existing directory, and on the way to it. */
 export function isOutOfOthersReach(directory: string): boolean {
   return wayTo(directory).every(
-    ([, entry]) =>
-      [0, process.getuid?.()].includes(entry.uid) && !(entry.isDirectory() && isShared(entry, process.getgid?.())),
+    ([at, entry]) =>
+      [0, process.getuid?.()].includes(entry.uid) &&
+      !(entry.isDirectory() && isShared(entry, process.getgid?.())) &&
+      !isInVolume(at),
   )
 }
 
@@ -60,9 +63,9 @@ export function isOutOfOthersReach(directory: string): boolean {
 export function isFixedByRoot(path: string): boolean | undefined {
   let isFixed = true
   try {
-    for (const [, entry] of wayTo(path)) {
+    for (const [at, entry] of wayTo(path)) {
       if (!isFixed) return false
-      isFixed = entry.isSymbolicLink() || (entry.uid === 0 && !isShared(entry) && !isCommon(entry))
+      isFixed = entry.isSymbolicLink() || (entry.uid === 0 && !isShared(entry) && !isCommon(entry) && !isInVolume(at))
     }
     return true
   } catch {

@@ -4,14 +4,16 @@
  * could do anyway. See state-work.ts for its further restrictions.
  */
 
-import { chownSync, lstatSync, mkdirSync, readdirSync, readFileSync, readlinkSync, statSync } from 'node:fs'
+import { chownSync, existsSync, lstatSync, mkdirSync, readdirSync, readFileSync, readlinkSync, statSync } from 'node:fs'
 import { userInfo } from 'node:os'
 import { dirname, join, resolve } from 'node:path'
 import { findUser } from '../account-files.ts'
 import { SERVICE_STATE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
+import { isInVolume } from '../in-volume.ts'
 import { shellWord } from '../printable.ts'
 import { isShared } from '../shared-directory.ts'
+import { VOLUMES_MOUNTS } from '../systemd/volumes-unit.ts'
 
 /** As many as Linux follows. */
 const LINKS_MAX = 40
@@ -83,7 +85,7 @@ function groupOf({ uid, gid }: Owner): number {
 /**
  * The user who controls a path: the owner of its first component not owned by root, if any.
  *
- * @throws {AgentError} `not-allowed` if a root-owned directory on the path is writable by others
+ * @throws {AgentError} `not-allowed` if a root-owned directory on the path is writable by others, or is a volume
  */
 export function ownerOf(path: string, { mustExist = false } = {}): Owner | undefined {
   const names = resolve(path).split('/')
@@ -95,6 +97,11 @@ export function ownerOf(path: string, { mustExist = false } = {}): Owner | undef
     const next = join(at, name)
     const stats = lstatSync(next, { throwIfNoEntry: mustExist })
     if (stats === undefined) return undefined
+    // An agent in a container may keep its state in a volume, since no link leads out of the container.
+    if (next === VOLUMES_MOUNTS || (existsSync(VOLUMES_MOUNTS) && isInVolume(next)))
+      throw new AgentError('not-allowed', `${path} is in a volume, so root cannot trust what is in it`, {
+        next: 'Choose another directory, or run the command in the container that uses the volume.',
+      })
     if (stats.uid !== 0 && isUserHere(stats.uid)) return { uid: stats.uid, gid: stats.gid }
     if (stats.isSymbolicLink()) {
       if (++links > LINKS_MAX) throw new AgentError('usage', `${path} has too many levels of symbolic links`)

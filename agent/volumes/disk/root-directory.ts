@@ -2,6 +2,7 @@
 import { existsSync, lstatSync, realpathSync, statSync } from 'node:fs'
 import { dirname, resolve } from 'node:path'
 import { AgentError } from '../../error.ts'
+import { isInVolume } from '../../in-volume.ts'
 
 const [WRITABLE_BY_OTHERS, STICKY] = [0o022, 0o1000]
 
@@ -23,7 +24,7 @@ export function changeableByOthers(directory: string): string | undefined {
     const [{ uid }, { mode }] = [lstatSync(path), statSync(path)]
     // The sticky bit protects what root has made in a directory, but anybody could still plant an image there.
     const isProtected = (mode & STICKY) !== 0 && realpathSync.native(path) !== own
-    if (uid !== 0 || ((mode & WRITABLE_BY_OTHERS) !== 0 && !isProtected)) return path
+    if (uid !== 0 || ((mode & WRITABLE_BY_OTHERS) !== 0 && !isProtected) || isInVolume(path)) return path
   }
   return undefined
 }
