@@ -2,6 +2,7 @@
  * Resolves the paths that commands are given. Root follows no symbolic link that another user or a publisher could have placed: it would
  * share or overwrite files of their choice. Root trusts whoever ran sudo. Other users follow all links, except a planted one in a destination.
  */
+
 import {
   accessSync,
   chownSync,
@@ -20,10 +21,10 @@ import {
 } from 'node:fs'
 import { type FileHandle, open } from 'node:fs/promises'
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
+import { VOLUMES_MOUNTS } from './config/paths.ts'
 import { AgentError } from './error.ts'
 import { isInVolume } from './in-volume.ts'
 import { isShared, refusePlanted } from './shared-directory.ts'
-import { VOLUMES_MOUNTS } from './systemd/volumes-unit.ts'
 
 /** See open(2). Node does not define it. */
 export const O_PATH = 0o10000000

@@ -2,10 +2,11 @@
  * The part `volumes` of an installation: the root helper's units, Podman's driver, and the directory of its images. That directory is data, so it is not in the
  * manifest and only a purge removes it. If it is on another disk, a link in the default place remembers where.
  */
+
 import { existsSync, mkdirSync, readdirSync, readFileSync, rmdirSync, rmSync, symlinkSync } from 'node:fs'
 import { release } from 'node:os'
 import { join, resolve } from 'node:path'
-import { PACKAGE_LAUNCHER } from '../config/paths.ts'
+import { PACKAGE_LAUNCHER, VOLUMES_MOUNTS } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import {
   DRIVER_CONF,
@@ -15,7 +16,6 @@ import {
   UDEV_RULE,
   VOLUMES_IMAGES,
   VOLUMES_MOUNT_UNIT,
-  VOLUMES_MOUNTS,
   VOLUMES_UNIT,
   volumesMountUnit,
   volumesServiceUnit,

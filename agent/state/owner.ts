@@ -8,12 +8,11 @@ import { chownSync, existsSync, lstatSync, mkdirSync, readdirSync, readFileSync,
 import { userInfo } from 'node:os'
 import { dirname, join, resolve } from 'node:path'
 import { findUser } from '../account-files.ts'
-import { SERVICE_STATE } from '../config/paths.ts'
+import { SERVICE_STATE, VOLUMES_MOUNTS } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import { isInVolume } from '../in-volume.ts'
 import { shellWord } from '../printable.ts'
 import { isShared } from '../shared-directory.ts'
-import { VOLUMES_MOUNTS } from '../systemd/volumes-unit.ts'
 
 /** As many as Linux follows. */
 const LINKS_MAX = 40

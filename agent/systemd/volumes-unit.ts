@@ -4,7 +4,7 @@
  * The helper's mounts must reach the host, which rules out every setting that gives a service its own mount namespace, such as ProtectSystem.
  * Imports nothing heavy.
  */
-import { VOLUMES_COMMAND } from '../config/paths.ts'
+import { VOLUMES_COMMAND, VOLUMES_MOUNTS } from '../config/paths.ts'
 
 /** The name of a socket unit and its service. */
 export const VOLUMES_UNIT = 'undernet-volumes'
@@ -14,7 +14,6 @@ export const DRIVER_UNIT = `${VOLUMES_UNIT}-driver`
 const DRIVER_SOCKET = `/run/${DRIVER_UNIT}.sock`
 /** The directory of the images, or a link to it. */
 export const VOLUMES_IMAGES = `/var/lib/${VOLUMES_UNIT}`
-export const VOLUMES_MOUNTS = `/run/${VOLUMES_UNIT}`
 export const VOLUMES_MOUNT_UNIT = 'run-undernet\\x2dvolumes.mount'
 /** Paths that a unit and a shell take without quotes. */
 export const PLAIN_PATH = /^(\/[\w@+][\w@+.-]*)+$/

@@ -1,4 +1,5 @@
 /** Root follows only those links that nobody else could have placed. */
+
 import { execFileSync, spawn } from 'node:child_process'
 import { hash } from 'node:crypto'
 import { once } from 'node:events'
@@ -24,9 +25,9 @@ import { packContext } from '../../agent/build/context.ts'
 import { buildWithNix } from '../../agent/build/nix.ts'
 import { readText } from '../../agent/cli/text-input.ts'
 import { readLocalFile } from '../../agent/compose/local-file.ts'
+import { VOLUMES_MOUNTS } from '../../agent/config/paths.ts'
 import { Directory } from '../../agent/folders/commands/directory.ts'
 import { createDestination, createReceivedLink, holdNewPath, readHeld } from '../../agent/held-path.ts'
-import { VOLUMES_MOUNTS } from '../../agent/systemd/volumes-unit.ts'
 import { needs } from '../needs.ts'
 import { soon } from '../waiting.ts'
 

@@ -1,10 +1,11 @@
 /** Root's checks of paths in a volume that is mounted at a path of the administrator's choice. */
+
 import { execFileSync } from 'node:child_process'
 import { mkdtempDisposableSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { expect, it } from 'vitest'
-import { VOLUMES_MOUNTS } from '../../agent/systemd/volumes-unit.ts'
+import { VOLUMES_MOUNTS } from '../../agent/config/paths.ts'
 import { needs } from '../needs.ts'
 
 const AGENT = new URL('../../agent/', import.meta.url).href
