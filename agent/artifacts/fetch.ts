@@ -166,9 +166,6 @@ export async function fetchByRef(
   }
   const isKnown = ({ isOwn, network, peerId }: Artifact) =>
     isOwn || network !== OPEN_NETWORK_ID || networks.closed().some(({ members }) => members.get(peerId))
-  const announce = (entry: Artifact | undefined) => {
-    if (entry && !isKnown(entry)) onProgress(0, 0, entry.peerId)
-  }
   const failIn =
     (entry: Artifact) =>
     (error: unknown): never => {
@@ -181,7 +178,6 @@ export async function fetchByRef(
     const terms = { ...deps, network, isReusable: reusableIn(content, network, cid) }
     const records = catalogs.byMembers(text, network).flatMap((one) => catalogs.open(one) ?? [])
     const [first] = records
-    announce(first)
     // Content requested by hash verifies itself, so it needs no record, and one that contradicts it does not count.
     const facts = first && !first.isOwn ? await factsOf(cid, terms, signal).catch(failIn(first)) : undefined
     listed = facts
@@ -209,7 +205,7 @@ export async function fetchByRef(
   }
   const entry = listed ?? resolve()
   const { network, body, name } = entry
-  announce(entry)
+  if (!isKnown(entry)) onProgress(0, 0, entry.peerId)
   const fail = failIn(entry)
   // A copycat can stretch the download until the record that it copied has changed.
   const isCredited = catalogs.isCredited(ref, entry)

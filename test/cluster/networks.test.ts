@@ -293,6 +293,8 @@ describe('two networks on one agent', () => {
     await lab.end(stranger)
     for (const command of [['get', ...to], ['pin']])
       expect(await refuses(hub, ...command, 'lost', ...open)).toContain(`Published by a stranger: ${peerId}`)
+    const { stderr } = await hub.run('pin', 'lost', ...open, '--json')
+    expect(JSON.parse(stderr)).toMatchObject({ error: { message: expect.stringContaining('by a stranger') } })
   })
   test('a machine that was revoked is told so, and its names stay in that network', async () => {
     await publish(lab, hub, 'encore', 'never fetched')

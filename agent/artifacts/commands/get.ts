@@ -17,7 +17,7 @@ import type { Changes } from '../../folders/commands/mirror.ts'
 import { Retries, waitForAgent } from '../../folders/commands/retries.ts'
 import { printable, shellWord } from '../../printable.ts'
 import type { FetchEvent, FetchedArtifact, FetchResult, History } from '../api.ts'
-import { awaitFetch } from './fetching.ts'
+import { awaitFetch, namingStranger } from './fetching.ts'
 import { checkRoomForAll, type Destination, type Kept, type Placed, place } from './place.ts'
 import { artifactText, strangerLines } from './search.ts'
 
@@ -142,8 +142,7 @@ async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promi
   }
   const got = await write(session, result, { ...wanted, onKept, signal }).catch((error: Error) => {
     // Some of its files may have been written. A follower has shown the peer id, and keeps trying.
-    if (!wanted.follow) for (const line of strangerLines(result.artifact)) terminal.note(line)
-    return explainDenial(error)
+    return explainDenial(wanted.follow ? error : namingStranger(error, result.artifact, session))
   })
   if (isJson) terminal.json({ ...got, ...(wanted.update && { kept }) })
   else report(session, got, to, performance.now() - startedAt)
@@ -213,12 +212,12 @@ function report({ terminal }: Session, { artifact, files, changes }: Got, to: st
 }
 
 async function fetchArtifact(
-  { client, terminal }: Session,
+  session: Session,
   { ref, network, follow }: Wanted,
   signal: AbortSignal,
 ): Promise<FetchResult> {
-  const events = client.events<FetchEvent>('fetch', { ref, network, lazy: true }, signal)
-  return await awaitFetch(events, terminal, { name: nameIn(ref), isAnnounced: follow === true })
+  const events = session.client.events<FetchEvent>('fetch', { ref, network, lazy: true }, signal)
+  return await awaitFetch(events, session, { name: nameIn(ref), isAnnounced: follow === true })
 }
 
 async function placeParts(

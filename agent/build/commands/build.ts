@@ -1,5 +1,5 @@
 /** `agent build`: builds an image or a Nix derivation, and publishes it. */
-import { existsSync } from 'node:fs'
+import { existsSync, statSync } from 'node:fs'
 import { basename, join, resolve } from 'node:path'
 import type { PublishResult } from '../../artifacts/api.ts'
 import { report } from '../../artifacts/commands/publish.ts'
@@ -66,7 +66,7 @@ export function addBuild(line: CommandLine): void {
 /** Nix runs with the caller's rights, and Podman does not. So the user's words choose Nix, never the files of a directory, which may be fetched. */
 function checkNixSource(source: string): void {
   const [place = '', attribute] = source.split('#')
-  if (/\.(?:nix|drv)$/.test(place) && existsSync(place)) return
+  if (/\.(?:nix|drv)$/.test(place) && existsSync(place) && statSync(place).isFile()) return
   const file = ['flake.nix', 'default.nix'].find((one) => existsSync(join(place, one)))
   if (file === undefined)
     throw new AgentError('usage', `there is nothing to build in ${source}`, {

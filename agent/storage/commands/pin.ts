@@ -32,7 +32,7 @@ export function addPin(line: CommandLine): void {
     const { terminal, isJson } = session
     const signal = session.interrupted()
     try {
-      const pin = await awaitFetch(session.client.events<PinEvent>('pins', { ref, network }, signal), terminal, {
+      const pin = await awaitFetch(session.client.events<PinEvent>('pins', { ref, network }, signal), session, {
         name: ref,
       })
       if (isJson) return terminal.json(pin)

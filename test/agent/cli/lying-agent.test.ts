@@ -1,6 +1,6 @@
 /** Commands against an agent that has been taken over: nothing that it says becomes an option, or a line that a program runs. */
 import { once } from 'node:events'
-import { chownSync, existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { chownSync, existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { createServer } from 'node:http'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -87,6 +87,13 @@ describe('a Nix build', () => {
     writeFileSync(join(directory, 'nix'), `#!/bin/sh\nnix-build "$@"; echo '[]'`, { mode: 0o755 })
     expect(await ask(['build', directory + typed], honest)).toMatchObject({ status: 0 })
     expect(given().at(-1)).toBe(directory + passed)
+  })
+
+  it('does not start for a folder that is named like a Nix file', async () => {
+    const folder = join(directory, 'site.nix')
+    mkdirSync(folder)
+    writeFileSync(join(folder, 'default.nix'), '')
+    expect(await ask(['build', folder], honest)).toMatchObject({ status: 2 })
   })
 
   it('does not start with --on', async () => {

@@ -1596,3 +1596,17 @@ it.each(['*', undefined])('without the root key, a name from it passes on only i
   if (invited) expect(() => known.meantBy('db')).toThrow('the root key gave it to another')
   else expect(known.meantBy('db')?.key).toEqual(heir.key)
 })
+
+it('a delegate cannot obstruct a name, or take another from a member, by reporting false bearers', () => {
+  const { founder, gate, invite, admit, meant } = makeNetwork()
+  const { net, issuer } = founder
+  const pi = admit('pi')
+  const keys = [new Uint8Array(32), new Uint8Array(32).fill(255), net.chain.statement.issuer, net.self.key, pi.key]
+  issuer.heardNames.note(
+    net.id,
+    gate.key.publicKey,
+    keys.map((key) => ({ key, name: 'db' })),
+  )
+  const { peerId } = invite('db').redeem()
+  expect([meant('db'), meant('pi'), net.nameNow(net.self)]).toEqual([peerId, pi.peerId, net.self.name])
+})

@@ -313,6 +313,7 @@ describe('hostile clients', () => {
   it('get an answer or a closed connection for whatever they say', needs('curl'), async () => {
     const refused = async (text: string) => (await talk(text)).toString('latin1').split('\r\n')[0]
     expect(await refused('GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n')).toBe('HTTP/1.1 400 Bad Request')
+    expect(String(await talk('GET / HTTP/1.1\r\nHost: evil.test\r\n\r\n'))).not.toContain('undernet')
     expect(await refused('CONNECT / HTTP/1.1\r\nHost: x\r\n\r\n')).toMatch(/^HTTP\/1.1 (400|502)/)
     expect(await refused('CONNECT web.home.internal:99999 HTTP/1.1\r\nHost: x\r\n\r\n')).toMatch(/^HTTP\/1.1 502/)
     expect(await refused('GET https://web.home.internal/ HTTP/1.1\r\nHost: x\r\n\r\n')).toMatch(/^HTTP\/1.1 400/)
