@@ -89,7 +89,7 @@ export function socketsOf(pid: number | 'self', protocol: Protocol): (BoundSocke
 /** The inode of a descriptor's socket. Empty if it is none, or has been closed. */
 export function inodeOf(fd: number, pid: number | 'self' = 'self'): string {
   try {
-    return /^socket:\[(\d+)\]$/.exec(readlinkSync(`/proc/${pid}/fd/${fd}`))?.[1] ?? ''
+    return /^socket:\[(\d+)\]$/.exec(readlinkSync(`/proc/${pid}/fd/${fd}`, 'latin1'))?.[1] ?? ''
   } catch {
     return ''
   }

@@ -13,7 +13,6 @@ import {
   mkdirSync,
   openSync,
   readFileSync,
-  readlinkSync,
   type Stats,
   statSync,
   symlinkSync,
@@ -23,11 +22,10 @@ import { type FileHandle, open } from 'node:fs/promises'
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
 import { VOLUMES_MOUNTS } from './config/paths.ts'
 import { AgentError } from './error.ts'
+import { linkTarget, O_PATH, refuseReplacedBytes } from './exact-path.ts'
 import { isInVolume } from './in-volume.ts'
 import { isShared, refusePlanted } from './shared-directory.ts'
 
-/** See open(2). Node does not define it. */
-export const O_PATH = 0o10000000
 /** As many as Linux follows. */
 const LINKS_MAX = 40
 /** Any user can add links there, and root owns them. */
@@ -72,7 +70,7 @@ export function realPathOf(given: string): string {
   using held = holdPath(given)
   const fd = openSync(held.alias, O_PATH)
   try {
-    return readlinkSync(aliasOf(fd))
+    return linkTarget(aliasOf(fd))
   } finally {
     closeSync(fd)
   }
@@ -81,11 +79,9 @@ export function realPathOf(given: string): string {
 /** Creates a directory and its parents, if they are missing. @throws {AgentError} `not-found` at a dangling link, `not-allowed` at a planted directory */
 export function createDestination(given: string): Resolved {
   const path = resolve(given)
-  // Node has replaced those bytes, so this would create a directory that only looks the same.
-  if (path.includes('\uFFFD'))
-    throw new AgentError('usage', `the path ${path} is not valid UTF-8`, { next: 'Choose another directory.' })
+  refuseReplacedBytes(path)
   using held = walk(path, ensureDirectory)
-  return { path: readlinkSync(held.alias), isExposed: held.isExposed }
+  return { path: linkTarget(held.alias), isExposed: held.isExposed }
 }
 
 /** Leaves any existing entry alone: another command may just have created it. */
@@ -121,7 +117,7 @@ function walk(given: string, onMissing?: (entry: string) => void): Held & { isEx
   let links = 0
   let storeLink: string | undefined
   const expectInStore = () => {
-    if (storeLink !== undefined && !readlinkSync(aliasOf(fd)).startsWith(NIX_STORE)) throw untrustedLink(storeLink)
+    if (storeLink !== undefined && !linkTarget(aliasOf(fd)).startsWith(NIX_STORE)) throw untrustedLink(storeLink)
   }
   const enter = (entry: string, isDirectory: boolean) => {
     const parent = fstatSync(fd)
@@ -131,7 +127,7 @@ function walk(given: string, onMissing?: (entry: string) => void): Held & { isEx
     fd = inner
     const stats = fstatSync(fd)
     if (stats.isSymbolicLink()) throw untrustedLink(given)
-    if (onMissing) refusePlanted(readlinkSync(aliasOf(fd)), stats, parent)
+    if (onMissing) refusePlanted(linkTarget(aliasOf(fd)), stats, parent)
     // A user's private group has the same number as the user.
     isExposed ||= isForeign(stats) || (isRoot() && (isShared(stats, stats.uid) || hasChosenOwners(fd)))
   }
@@ -147,14 +143,15 @@ function walk(given: string, onMissing?: (entry: string) => void): Held & { isEx
         enter(entry, onMissing !== undefined || stats?.isDirectory() === true)
         continue
       }
-      const parent = readlinkSync(aliasOf(fd))
+      const parent = linkTarget(aliasOf(fd))
       // A process's links in /proc do not lead where their text says.
       if (isExposed || isForeign(stats) || isLikeTmp(fd) || parent.startsWith('/proc/'))
         throw untrustedLink(join(parent, name))
+      refuseReplacedBytes(join(parent, name))
       if (onMissing) refusePlanted(join(parent, name), stats, fstatSync(fd))
       if (isRoot() && `${parent}/`.startsWith(NIX_STORE)) storeLink = join(parent, name)
       if (++links > LINKS_MAX) throw new AgentError('usage', `${given} has too many levels of symbolic links`)
-      const target = readlinkSync(entry)
+      const target = linkTarget(entry)
       if (onMissing && statSync(entry, { throwIfNoEntry: false }) === undefined)
         throw new AgentError('not-found', `${join(parent, name)} leads to ${target}, which does not exist`, {
           next: 'Check that its disk is mounted.',
@@ -191,7 +188,7 @@ function isForeign({ uid }: Stats): boolean {
 
 /** The usual place counts even where /sys is hidden. */
 function hasChosenOwners(fd: number): boolean {
-  return readlinkSync(aliasOf(fd)).startsWith(`${VOLUMES_MOUNTS}/`) || isInVolume(fd)
+  return linkTarget(aliasOf(fd)).startsWith(`${VOLUMES_MOUNTS}/`) || isInVolume(fd)
 }
 
 /** Whether any user can move a link of root's into this directory. Kubernetes gives its secrets the same mode, but mounts them read-only. */

@@ -1,8 +1,7 @@
 /** Recognises a mounted volume under any path. Its writers choose the owners of its files, root included, so ownership proves nothing there. */
 import { closeSync, constants, openSync, readFileSync, statfsSync } from 'node:fs'
+import { O_PATH } from './exact-path.ts'
 
-/** As in held-path.ts, which every command would otherwise load. */
-const O_PATH = 0o10000000
 /** See statfs(2). */
 const BTRFS_MAGIC = 0x9123683e
 /** As volumes/disk/image-files.ts names them. */

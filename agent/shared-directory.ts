@@ -2,9 +2,10 @@
  * Whether users other than a directory's owner can replace its entries. Which owners to trust is up to the caller: held-path.ts trusts
  * whoever ran sudo, `isOutOfOthersReach` the current user, and state/owner.ts only root.
  */
-import { constants, lstatSync, readlinkSync, type Stats, statSync } from 'node:fs'
+import { constants, lstatSync, type Stats, statSync } from 'node:fs'
 import { dirname, isAbsolute, resolve } from 'node:path'
 import { AgentError } from './error.ts'
+import { linkTarget } from './exact-path.ts'
 import { isInVolume } from './in-volume.ts'
 
 /** In a sticky directory such as /tmp, users cannot replace each other's entries. */
@@ -83,7 +84,7 @@ function* wayTo(given: string): Generator<[path: string, entry: Stats]> {
   const entry = lstatSync(path)
   yield [path, entry]
   if (!entry.isSymbolicLink()) return
-  const target = readlinkSync(path)
+  const target = linkTarget(path)
   yield* wayTo(isAbsolute(target) ? target : `${parent}/${target}`)
 }
 

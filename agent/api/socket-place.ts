@@ -19,7 +19,7 @@ import {
 import { connect } from 'node:net'
 import { dirname } from 'node:path'
 import { AgentError, reasonOf } from '../error.ts'
-import { O_PATH } from '../held-path.ts'
+import { O_PATH } from '../exact-path.ts'
 import { refusePlantedAbove } from '../shared-directory.ts'
 
 const TEMPORARY_SUFFIX = '.new'

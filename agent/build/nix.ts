@@ -4,10 +4,11 @@
  */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
-import { existsSync, lstatSync, realpathSync } from 'node:fs'
+import { existsSync, lstatSync } from 'node:fs'
 import { basename, dirname, join, resolve } from 'node:path'
 import { text } from 'node:stream/consumers'
 import { AgentError } from '../error.ts'
+import { resolveLinks } from '../exact-path.ts'
 import { refuseCommonDirectory, refusePlanted } from '../shared-directory.ts'
 
 /** As in Nix, `nixpkgs#hello` and `github:a/b` never mean a local directory, which another user could have made. */
@@ -32,7 +33,7 @@ export async function buildWithNix(
     const words = [resolve(place), ...(attribute ? ['--attr', attribute] : []), ...options]
     return (await outputOf('nix-build', words, signal)).split('\n')[0] ?? ''
   }
-  if (isLocal) checkRepository(realpathSync.native(resolve(place)))
+  if (isLocal) checkRepository(resolveLinks(resolve(place)))
   const flake = isLocal ? resolve(place) + source.slice(given.length) : source
   const words = ['--extra-experimental-features', 'nix-command flakes', 'build', '--json', ...options, '--', flake]
   const [built] = JSON.parse(await outputOf('nix', words, signal)) as {

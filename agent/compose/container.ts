@@ -145,8 +145,7 @@ function envFiles(field: Field, draft: Draft, { findings }: Project): void {
     const named = (item.get('path') ?? item).text
     const isRequired = item.get('required')?.flag() ?? true
     const path = resolve(item.tree.directory, named)
-    findings.paths.add(path)
-    const file = readLocalFile(path, FILE_BYTES_MAX)
+    const file = readLocalFile(path, FILE_BYTES_MAX, findings.paths)
     if (file.fault !== undefined) {
       if (isRequired || !file.isMissing) item.refuse(`${named} ${file.fault}`)
       continue

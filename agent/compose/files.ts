@@ -119,10 +119,12 @@ export class ComposeFiles {
   }
 
   #read(from: Field, path: string): string | undefined {
-    const file = this.#count < FILES_MAX ? readLocalFile(path, FILE_BYTES_MAX) : { fault: 'is one file too many' }
+    const file =
+      this.#count < FILES_MAX
+        ? readLocalFile(path, FILE_BYTES_MAX, this.#findings.paths)
+        : { fault: 'is one file too many' }
     if (!('bytes' in file)) return refused(from, `${shown(path)} ${file.fault}`)
     this.#count++
-    this.#findings.paths.add(path)
     return file.bytes.toString()
   }
 }

@@ -10,7 +10,7 @@ const FINDINGS_MAX = 500
 const TEXT_LENGTH_MAX = 400
 
 export class Findings {
-  /** The local files and directories that were read because the project names them. */
+  /** The real paths of the local files and directories that were read because the project names them. */
   readonly paths = new Set<string>()
   readonly #refusals = new Map<string, Finding>()
   readonly #notes = new Map<string, Finding>()

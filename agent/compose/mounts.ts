@@ -9,6 +9,7 @@ import { homedir } from 'node:os'
 import { join, posix, relative, resolve } from 'node:path'
 import { showSize } from '../cli/measures.ts'
 import { reasonOf } from '../error.ts'
+import { resolveLinks } from '../exact-path.ts'
 import { holdPath } from '../held-path.ts'
 import type { Draft, Fields } from './draft.ts'
 import type { Field } from './field.ts'
@@ -139,14 +140,13 @@ function addLocal(mount: Mount, mounting: Mounting): void {
   const { from, source, path, isReadOnly } = mount
   const { draft, project } = mounting
   const local = resolve(from.tree.directory, source.replace(/^~(?=\/|$)/, homedir()))
-  project.findings.paths.add(local)
   let copies: Copy[] | string
   let isDirectory = true
   try {
     const stats = statSync(local, { throwIfNoEntry: false })
     isDirectory = stats?.isDirectory() ?? true
     if (stats === undefined) copies = standInFor(mount)
-    else copies = (isDirectory ? copyOfDirectory : copyOfFile)(local, path, roomIn(draft))
+    else copies = (isDirectory ? copyOfDirectory : copyOfFile)(local, path, roomIn(draft), project.findings.paths)
   } catch (error) {
     copies = `cannot be read (${reasonOf(error)})`
   }
@@ -198,8 +198,8 @@ function roomIn({ fields }: Draft): number {
 }
 
 /** Returns the rest of a sentence if it cannot be copied. */
-function copyOfFile(local: string, path: string, roomBytes: number): Copy[] | string {
-  const file = readLocalFile(local, COPY_BYTES_MAX)
+function copyOfFile(local: string, path: string, roomBytes: number, sources: Set<string>): Copy[] | string {
+  const file = readLocalFile(local, COPY_BYTES_MAX, sources)
   if (file.fault === undefined && file.bytes.byteLength <= roomBytes)
     return [{ path, mode: file.mode, content: file.bytes.toString('base64') }]
   if (file.fault !== undefined && !file.fault.startsWith('is larger')) return file.fault
@@ -207,17 +207,18 @@ function copyOfFile(local: string, path: string, roomBytes: number): Copy[] | st
 }
 
 /** Links are refused: they could lead to any of the user's files. */
-function copyOfDirectory(local: string, path: string, roomBytes: number): Copy[] | string {
+function copyOfDirectory(local: string, path: string, roomBytes: number, sources: Set<string>): Copy[] | string {
   const copies: Copy[] = []
   let [entries, leftBytes] = [0, roomBytes]
   using held = holdPath(local)
+  sources.add(resolveLinks(held.alias))
   using directory = opendirSync(held.alias, { recursive: true })
   for (let entry = directory.readSync(); entry !== null; entry = directory.readSync()) {
     if (++entries > COPY_ENTRIES_MAX) return `has more than ${COPY_ENTRIES_MAX} files. ${TOO_MUCH}`
     if (entry.isDirectory()) continue
     const below = relative(held.alias, join(entry.parentPath, entry.name))
     if (!entry.isFile()) return `contains ${below}, which is not a regular file`
-    const copy = copyOfFile(join(local, below), posix.join(path, below), leftBytes)
+    const copy = copyOfFile(join(local, below), posix.join(path, below), leftBytes, sources)
     if (typeof copy === 'string') return `contains ${below}, which ${copy}`
     copies.push(...copy)
     leftBytes -= Buffer.byteLength(copy[0]?.content ?? '', 'base64')
@@ -240,8 +241,7 @@ function addDeclaredFile(kind: 'secrets' | 'configs', item: Field, { draft, proj
   const text = variable ? variable.tree.lookup(variable.text) : content?.text
   if (file !== undefined) {
     const local = resolve(file.tree.directory, file.text.replace(/^~(?=\/)/, homedir()))
-    project.findings.paths.add(local)
-    const copies = copyOfFile(local, path, roomIn(draft))
+    const copies = copyOfFile(local, path, roomIn(draft), project.findings.paths)
     if (typeof copies === 'string') file.refuse(`${file.text} ${copies}`)
     else
       addCopies(

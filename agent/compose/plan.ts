@@ -14,7 +14,7 @@ import { Draft } from './draft.ts'
 import { EXTENSION, type Field } from './field.ts'
 import { SECTIONS } from './files.ts'
 import { type Finding, Findings } from './findings.ts'
-import { outsideOf } from './local-file.ts'
+import { locate, outsideOf } from './local-file.ts'
 import { translateMounts } from './mounts.ts'
 import { appName } from './names.ts'
 import { translateNetwork } from './network.ts'
@@ -106,10 +106,12 @@ export function planProject(choices: ProjectChoices & { node?: string | undefine
   return { project: project.name, services, groups, disabled, notes: findings.notes, outside, builtOutside }
 }
 
-/** The local paths at which a build follows links. A repository is checked when it is fetched. */
+/** Where the local paths lead at which a build follows links. A repository is checked when it is fetched. */
 function inputsOf({ context, file }: Build): string[] {
   if (typeof context !== 'string') return []
-  return ['.', file ?? containerfileIn(context) ?? '.', ...IGNORE_FILES].map((name) => resolve(context, name))
+  return ['.', file ?? containerfileIn(context) ?? '.', ...IGNORE_FILES].flatMap(
+    (name) => locate(resolve(context, name)) ?? [],
+  )
 }
 
 function sourceOf(service: Field, project: Project): { image?: string; build?: Build } {

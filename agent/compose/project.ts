@@ -83,8 +83,7 @@ function variablesOf({ envFile, environment }: ProjectChoices, directory: string
 
 function textOf(path: string, directory: string, findings: Findings): string {
   // Any other was typed by the user, but the project's own may be links.
-  if (isBelow(directory, path)) findings.paths.add(path)
-  const file = readLocalFile(path, FILE_BYTES_MAX)
+  const file = readLocalFile(path, FILE_BYTES_MAX, isBelow(directory, path) ? findings.paths : undefined)
   if (file.fault === undefined) return file.bytes.toString()
   throw new AgentError(file.isMissing ? 'not-found' : 'usage', `${shown(path)} ${file.fault}`)
 }

@@ -1,6 +1,6 @@
 /** A build context in a Git repository, written as for Docker: `URL#REF:DIRECTORY`. The user's own Git fetches it, with the user's credentials. */
 import { execFile } from 'node:child_process'
-import { existsSync, mkdtempSync, realpathSync, rmSync } from 'node:fs'
+import { existsSync, mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join, resolve } from 'node:path'
 import { unescape as decoded } from 'node:querystring'
@@ -8,6 +8,7 @@ import { promisify } from 'node:util'
 import { containerfileIn } from '../build/commands/image.ts'
 import { IGNORE_FILES } from '../build/context.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { resolveLinks } from '../exact-path.ts'
 
 /** An `@` in a path, or a port that is no number, may be part of a password, which would then reach messages and argument lists. */
 const URLS = [
@@ -49,7 +50,7 @@ export async function checkOut(
 ): Promise<string> {
   const { ref, directory } = repository
   const { url, variables } = withoutLogin(repository)
-  const root = realpathSync.native(mkdtempSync(join(tmpdir(), 'undernet-context-')))
+  const root = resolveLinks(mkdtempSync(join(tmpdir(), 'undernet-context-')))
   stack.defer(() => rmSync(root, { recursive: true, force: true }))
   // In a Git hook, these would point to the user's own repository.
   const inherited = Object.entries(process.env).filter(([name]) => !/^GIT_(\w*DIR\w*|WORK_TREE|INDEX_FILE)$/.test(name))
@@ -73,7 +74,7 @@ export async function checkOut(
 
   // A link in the repository could lead to any of the user's files.
   const inside = (path: string, name: string) => {
-    if (existsSync(path) && `${realpathSync.native(path)}/`.startsWith(`${root}/`)) return path
+    if (existsSync(path) && `${resolveLinks(path)}/`.startsWith(`${root}/`)) return path
     throw new AgentError('usage', `${showRepository(repository)} does not contain ${name}`)
   }
   const context = inside(`${join(root, directory)}/`, `the directory ${directory}`)

@@ -12,7 +12,6 @@ import {
   readdirSync,
   readFileSync,
   readSync,
-  realpathSync,
   renameSync,
   rmSync,
   statSync,
@@ -20,6 +19,7 @@ import {
 } from 'node:fs'
 import { basename, dirname, join } from 'node:path'
 import { AgentError } from '../error.ts'
+import { resolveLinks } from '../exact-path.ts'
 import type { Root } from './root.ts'
 
 /** Relative to the program's directory. SELinux lets services execute files in a `bin` directory. */
@@ -41,7 +41,7 @@ export type Program = { id: string; files: readonly ProgramFile[]; sizeBytes: nu
  * @throws {AgentError} `usage` if there is no Node binary that can be copied
  */
 export function runningProgram(entry = process.argv[1] ?? ''): Program {
-  const bundle = dirname(realpathSync.native(entry))
+  const bundle = dirname(resolveLinks(entry))
   const node = nodeFor(bundle)
   const bundled = readdirSync(bundle, { withFileTypes: true })
     .filter((one) => one.isFile() && LOADED.test(one.name))
@@ -62,8 +62,8 @@ export function programOf(files: readonly ProgramFile[]): Program {
 /** Prefers the self-contained Node shipped with the agent. Falls back to the running one, unless that depends on the Nix store. */
 function nodeFor(bundle: string): string {
   const own = shippedWith(bundle, 'node/bin/node')
-  if (own !== undefined) return realpathSync.native(own)
-  const node = realpathSync.native(process.execPath)
+  if (own !== undefined) return resolveLinks(own)
+  const node = resolveLinks(process.execPath)
   if (!node.startsWith('/nix/store/')) return node
   throw new AgentError('usage', `${node} needs libraries from the Nix store, which may be garbage-collected`, {
     next: 'Run this with another Node, such as the one that npm ci installs: node_modules/.bin/node dist/main.js install',

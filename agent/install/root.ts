@@ -16,8 +16,6 @@ import {
   openSync,
   readdirSync,
   readFileSync,
-  readlinkSync,
-  realpathSync,
   renameSync,
   rmSync,
   type Stats,
@@ -27,6 +25,7 @@ import {
 } from 'node:fs'
 import { basename, dirname, join, resolve } from 'node:path'
 import { AgentError, reasonOf } from '../error.ts'
+import { linkTarget, resolveLinks } from '../exact-path.ts'
 
 /** Larger than any configuration file. */
 const FILE_BYTES_MAX = 16 * 1024 * 1024
@@ -41,7 +40,7 @@ export class Root {
   /** @throws {AgentError} `not-found` */
   constructor(directory = '/') {
     try {
-      this.directory = realpathSync.native(resolve(directory))
+      this.directory = resolveLinks(resolve(directory))
     } catch (cause) {
       throw new AgentError('not-found', `there is no directory ${directory}`, { cause, next: 'Create it first.' })
     }
@@ -55,7 +54,7 @@ export class Root {
     if (this.isMachine) return here
     let parent = dirname(here)
     while (lstatSync(parent, { throwIfNoEntry: false }) === undefined) parent = dirname(parent)
-    const real = realpathSync.native(parent)
+    const real = resolveLinks(parent)
     if (real === this.directory || real.startsWith(`${this.directory}/`)) return here
     throw new AgentError('not-allowed', `${parent} leads out of ${this.directory}, to ${real}`, {
       next: 'Make the link relative, or replace it with a directory.',
@@ -130,7 +129,7 @@ export class Root {
   }
 
   linkTarget(path: string): string | undefined {
-    return this.stat(path)?.isSymbolicLink() ? readlinkSync(this.at(path)) : undefined
+    return this.stat(path)?.isSymbolicLink() ? linkTarget(this.at(path)) : undefined
   }
 
   /** Why a path is not writable. Undefined if it is. */
@@ -152,7 +151,7 @@ export class Root {
     const here = this.at(path)
     if (!lstatSync(here, { throwIfNoEntry: false })?.isSymbolicLink()) return here
     try {
-      if (this.isMachine) return realpathSync.native(here)
+      if (this.isMachine) return resolveLinks(here)
     } catch {
       // A dangling symlink.
     }

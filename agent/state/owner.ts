@@ -4,12 +4,13 @@
  * could do anyway. See state-work.ts for its further restrictions.
  */
 
-import { chownSync, existsSync, lstatSync, mkdirSync, readdirSync, readFileSync, readlinkSync, statSync } from 'node:fs'
+import { chownSync, existsSync, lstatSync, mkdirSync, readdirSync, readFileSync, statSync } from 'node:fs'
 import { userInfo } from 'node:os'
 import { dirname, join, resolve } from 'node:path'
 import { findUser } from '../account-files.ts'
 import { SERVICE_STATE, VOLUMES_MOUNTS } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
+import { linkTarget } from '../exact-path.ts'
 import { isInVolume } from '../in-volume.ts'
 import { shellWord } from '../printable.ts'
 import { isShared } from '../shared-directory.ts'
@@ -104,7 +105,7 @@ export function ownerOf(path: string, { mustExist = false } = {}): Owner | undef
     if (stats.uid !== 0 && isUserHere(stats.uid)) return { uid: stats.uid, gid: stats.gid }
     if (stats.isSymbolicLink()) {
       if (++links > LINKS_MAX) throw new AgentError('usage', `${path} has too many levels of symbolic links`)
-      const target = readlinkSync(next)
+      const target = linkTarget(next)
       if (target.startsWith('/')) at = '/'
       names.unshift(...target.split('/'))
       continue

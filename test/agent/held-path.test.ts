@@ -181,6 +181,13 @@ describe('a path that root names', needs('root'), () => {
     expect(output).toBe('followed\nnot-allowed\n')
   })
 
+  test('does not lead to the entry that a name becomes when it is read as UTF-8', () => {
+    writeFileSync(at('real/key'), 'secret')
+    symlinkSync(Buffer.of(0xff), at('link'))
+    symlinkSync('real', at('\uFFFD'))
+    for (const path of ['link/key', '\uFFFD/key']) expect(() => readHeld(at(path))).toThrow('not valid UTF-8')
+  })
+
   test('is refused at a loop of links', () => {
     symlinkSync(at('loop'), at('loop'))
     expect(() => readHeld(at('loop'))).toThrow('too many levels')

@@ -24,7 +24,8 @@ import { join } from 'node:path'
 import { promisify } from 'node:util'
 import { type Block, blockBytesOf, pathText } from '../../../protocols/artifact/tree.ts'
 import { AgentError } from '../../error.ts'
-import { errorAt, O_PATH } from '../../held-path.ts'
+import { O_PATH } from '../../exact-path.ts'
+import { errorAt } from '../../held-path.ts'
 
 /** Without O_NONBLOCK, opening a named pipe would hang. */
 const READING = constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK | constants.O_NOCTTY

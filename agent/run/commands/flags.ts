@@ -1,7 +1,7 @@
 /** Turns the flags of `agent run` into an app. */
-import { realpathSync } from 'node:fs'
 import { readCount } from '../../cli/measures.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { resolveLinks } from '../../exact-path.ts'
 import { readHeld } from '../../held-path.ts'
 import type { AppDraft } from '../api.ts'
 
@@ -93,7 +93,7 @@ function environmentIn(text: string): string {
   if (!/^[./]/.test(text) || STORE_PATH.test(text)) return text
   let real: string
   try {
-    real = realpathSync.native(text)
+    real = resolveLinks(text)
   } catch (cause) {
     throw new AgentError('usage', `cannot read --env-path: ${reasonOf(cause)}`, { cause })
   }

@@ -5,13 +5,14 @@
  * reach the agent only through a socket of its own. It ends with the agent, so the two are always of the same version.
  */
 import { once } from 'node:events'
-import { chmodSync, existsSync, mkdirSync, realpathSync, rmSync } from 'node:fs'
+import { chmodSync, existsSync, mkdirSync, rmSync } from 'node:fs'
 import { createServer, type Socket } from 'node:net'
 import { basename, dirname, join } from 'node:path'
 import { text } from 'node:stream/consumers'
 import { fileURLToPath } from 'node:url'
 import { untilAborted, withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { resolveLinks } from '../../exact-path.ts'
 import { removeContainer } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
 import { printable } from '../../printable.ts'
@@ -192,7 +193,7 @@ function gatewaySpec({ owner, files }: GatewayDeps, init: GatewayInit, socket: s
   const rootfs = join(files.directory, 'empty')
   mkdirSync(rootfs, { recursive: true })
   chmodSync(rootfs, 0o755)
-  const koffi = realpathSync.native(fileURLToPath(import.meta.resolve('koffi'))).replace(/(.*\/koffi)\/.*/, '$1')
+  const koffi = resolveLinks(fileURLToPath(import.meta.resolve('koffi'))).replace(/(.*\/koffi)\/.*/, '$1')
   const mounts = [
     ...LIBRARIES.map((path) => [path, path]),
     [process.execPath, '/gateway/node'],

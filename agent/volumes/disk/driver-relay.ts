@@ -13,6 +13,7 @@ import type { Socket } from 'node:net'
 import { basename, dirname, join } from 'node:path'
 import { withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { O_PATH } from '../../exact-path.ts'
 import { accountOf } from '../../http/accounts.ts'
 import { peerOf, USER_HEADER } from '../../socket-peer.ts'
 import { Turns } from '../../turns.ts'
@@ -33,7 +34,6 @@ const ANSWER_MS_MAX = 300_000
 /** An `Unmount` that the agent has missed is repeated until it arrives. The limit is for each user. */
 const MISSED = { everyMs: 1_000, answerMsMax: 3_000, max: 1_024 }
 const CONTENT_TYPE = 'application/vnd.docker.plugins.v1.2+json'
-const O_PATH = 0o10000000
 
 type Fields = Record<string, unknown>
 /** A user's Podman, and the name of a volume. */

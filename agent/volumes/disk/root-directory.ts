@@ -1,7 +1,8 @@
 /** Whoever can replace the helper's directories can make root mount any image anywhere, so only root may be able to. */
-import { existsSync, lstatSync, realpathSync, statSync } from 'node:fs'
+import { existsSync, lstatSync, statSync } from 'node:fs'
 import { dirname, resolve } from 'node:path'
 import { AgentError } from '../../error.ts'
+import { resolveLinks } from '../../exact-path.ts'
 import { isInVolume } from '../../in-volume.ts'
 
 const [WRITABLE_BY_OTHERS, STICKY] = [0o022, 0o1000]
@@ -18,12 +19,12 @@ export function requireRootOnly(directory: string): void {
 /** The first path, from this one upwards, that a user other than root can change. It also works for a file. */
 export function changeableByOthers(directory: string): string | undefined {
   const existing = ancestry(resolve(directory)).filter((path) => existsSync(path))
-  const own = existsSync(directory) ? realpathSync.native(directory) : undefined
-  for (const path of existing.flatMap((each) => [each, ...ancestry(realpathSync.native(each))])) {
+  const own = existsSync(directory) ? resolveLinks(directory) : undefined
+  for (const path of existing.flatMap((each) => [each, ...ancestry(resolveLinks(each))])) {
     // The owner of a link counts, but not its mode.
     const [{ uid }, { mode }] = [lstatSync(path), statSync(path)]
     // The sticky bit protects what root has made in a directory, but anybody could still plant an image there.
-    const isProtected = (mode & STICKY) !== 0 && realpathSync.native(path) !== own
+    const isProtected = (mode & STICKY) !== 0 && resolveLinks(path) !== own
     if (uid !== 0 || ((mode & WRITABLE_BY_OTHERS) !== 0 && !isProtected) || isInVolume(path)) return path
   }
   return undefined

@@ -1,12 +1,13 @@
 /** `agent volume open` and `close`: a snapshot as a read-only directory on this machine. mount-process.ts serves it. */
 import { spawn } from 'node:child_process'
-import { readdirSync, realpathSync } from 'node:fs'
+import { readdirSync } from 'node:fs'
 import { basename, dirname, join, resolve } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { Command } from 'commander'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { socketCandidates } from '../../cli/find-socket.ts'
 import { AgentError } from '../../error.ts'
+import { resolveLinks } from '../../exact-path.ts'
 import { createDestination } from '../../held-path.ts'
 import { printable, shellWord } from '../../printable.ts'
 import type { VolumeView } from '../api.ts'
@@ -102,8 +103,8 @@ function readable(volume: VolumeView): VolumeView {
 function pathOf(given: string, open: readonly string[]): string {
   let path = resolve(given)
   try {
-    path = join(realpathSync.native(dirname(path)), basename(path))
-    return open.includes(path) ? path : realpathSync.native(path)
+    path = join(resolveLinks(dirname(path)), basename(path))
+    return open.includes(path) ? path : resolveLinks(path)
   } catch {
     return path
   }

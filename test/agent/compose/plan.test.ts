@@ -435,3 +435,14 @@ it.each([
   symlinkSync(`d/../${target}`, join(directory, link))
   expect(attempt(directory)).toHaveProperty(list, [join(directory, '../private', target)])
 })
+
+it.each(['env_file: PATH', 'build: { context: ., dockerfile: PATH }'])(
+  'a path that is too long to look up does not hide where it leads: %s',
+  async (key) => {
+    const step = 'a'.repeat(250)
+    const directory = write(web(key.replace('PATH', `${`${step}/`.repeat(17)}link`)), { '../secret': 'KEY=x' })
+    symlinkSync('.', join(directory, step))
+    symlinkSync('../secret', join(directory, 'link'))
+    expect((await run(['up', directory, '--dry-run'])).err).toMatch(/which is outside|cannot tell where/)
+  },
+)
