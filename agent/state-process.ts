@@ -1,14 +1,18 @@
 /** The helper process of state-work.ts. Reads one request from standard input and writes one response to standard output. */
 import { once } from 'node:events'
-import { closeSync, existsSync, readdirSync, readFileSync } from 'node:fs'
+import { closeSync, existsSync, readdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { createInterface } from 'node:readline'
 import { explained } from './cli/explained.ts'
 import { type Answer, workHere } from './state-work.ts'
 
 /** A flag in /proc/PID/fdinfo. Node sets it on every descriptor that it opens. */
 const O_CLOEXEC = 0o2000000
+/** See core(5). */
+const DUMP_FILTER = '/proc/self/coredump_filter'
 
 closeInherited()
+// The directory's owner can make this process dump core, and its memory may hold a passphrase.
+if (existsSync(DUMP_FILTER)) writeFileSync(DUMP_FILTER, '0')
 const input = createInterface({ input: process.stdin })
 // The parent command has exited.
 input.once('close', () => process.exit())

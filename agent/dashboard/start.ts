@@ -27,7 +27,7 @@ const SIGN_IN = { next: 'Run `agent dashboard` in a terminal on this machine.' }
 type Deps = {
   admission: Pick<AdmissionControl, 'audit' | 'networks'>
   loopback: Pick<Loopback, 'url' | 'refusal'>
-  router: Pick<Router, 'get'>
+  router: Pick<Router, 'get' | 'services' | 'forwarded'>
   forward: ServiceRequests['forward']
   names: () => NameList
   parts: readonly Part[]

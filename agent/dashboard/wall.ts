@@ -1,6 +1,6 @@
 /**
  * The read-only dashboard, for the tablet on the wall: a second listener on loopback, offered to the members of one network as a service. It
- * serves only `read` endpoints, confined to that network, and only with the key from the link, so it can ignore who connects and under which host name.
+ * serves only `read` endpoints, confined to that network, and only with the key from the link, so it can ignore who connects.
  */
 
 import { once } from 'node:events'
@@ -15,6 +15,7 @@ import { readInTurns, takeTurn } from '../http/user-turns.ts'
 import type { AdmissionControl } from '../networks/admission-control.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import type { Router } from '../routing/router.ts'
+import { hostRefusal, pageRefusal } from '../routing/web-pages.ts'
 import { Turns } from '../turns.ts'
 import type { Ended, Share } from './api.ts'
 import { isLocalRead } from './changes.ts'
@@ -29,7 +30,7 @@ const TIMEOUTS_MS = { headersTimeout: 10_000, requestTimeout: 10_000, connection
 
 type Deps = Pick<SiteOptions, 'routes' | 'log' | 'explain'> & {
   sessions: Sessions
-  router: Pick<Router, 'get'>
+  router: Pick<Router, 'get' | 'services' | 'forwarded'>
   admission: Pick<AdmissionControl, 'audit' | 'networks'>
 }
 
@@ -94,8 +95,8 @@ export class Wall {
   async #start(shared: { id: string; name: string }): Promise<AsyncDisposable> {
     const network = shared.name
     const { sessions, router, routes, log, explain } = this.#deps
-    const offers = router.get(network)?.offers
-    if (offers === undefined)
+    const routed = router.get(network)
+    if (routed === undefined)
       throw new AgentError('failed', `the network ${network} is not running`, { next: '`agent status` shows why.' })
     await using stack = new AsyncDisposableStack()
     const next = 'Run `agent dashboard --share` on that machine to get its current link.'
@@ -107,12 +108,25 @@ export class Wall {
       refusal: (_request, key) =>
         sessions.isSharedKey(key) ? undefined : new AgentError('not-allowed', 'this link is not valid', { next }),
     })
-    const server = serverOf(stack.use(site), (request) => sessions.isSharedKey(bearerOf(request)))
+    const { services, forwarded } = router
+    const rules = { target: { network, service: SHARED_SERVICE }, services, forwarded, allowed: [], onRefused() {} }
+    const serve: Site['serve'] = async (request, response) => {
+      const { socket, method = '', url = '', headers } = request
+      const head = { method, url, headers }
+      // A tunnel's requests were checked where it began, by an agent that knows which names lead there.
+      const refusal = routed.acceptor.isTunnel(socket)
+        ? undefined
+        : (hostRefusal(head, rules) ?? pageRefusal(head, rules))
+      if (refusal === undefined) await site.serve(request, response)
+      else response.writeHead(refusal.status, refusal.headers).end(refusal.body)
+    }
+    stack.use(site)
+    const server = serverOf({ serve }, (request) => sessions.isSharedKey(bearerOf(request)))
     await once(server.listen(0, '127.0.0.1'), 'listening')
     stack.defer(() => server.close().closeAllConnections())
     stack.use(await guardPort(server, undefined, log))
     const { port } = server.address() as AddressInfo
-    stack.use(offers.offerBuiltIn(SHARED_SERVICE, port, 'agent dashboard --unshare'))
+    stack.use(routed.offers.offerBuiltIn(SHARED_SERVICE, port, 'agent dashboard --unshare'))
     this.port = port
     return stack.move()
   }

@@ -83,6 +83,8 @@ export class Acceptor implements AsyncDisposable {
   readonly #options: AcceptorOptions
   readonly #stopping = new AbortController()
   readonly #stop: (() => void)[]
+  /** The open connections to the agent's own offers. */
+  readonly #builtIn = new Set<Socket>()
 
   private constructor(options: AcceptorOptions) {
     this.#options = options
@@ -118,6 +120,19 @@ export class Acceptor implements AsyncDisposable {
     }
     this.#stopping.abort(new AgentError('cancelled', 'the agent is stopping'))
     this.#cut(() => true, 'the agent is stopping')
+  }
+
+  /** Whether a connection that one of the agent's own offers has accepted carries a tunnel. */
+  isTunnel({ remoteAddress, remotePort, localPort }: Socket): boolean {
+    return this.#builtIn
+      .values()
+      .some(
+        (own) =>
+          !own.destroyed &&
+          own.localAddress === remoteAddress &&
+          own.localPort === remotePort &&
+          own.remotePort === localPort,
+      )
   }
 
   /** Connects a local client to the application. @throws {AgentError} `not-found`, `failed` */
@@ -244,6 +259,7 @@ export class Acceptor implements AsyncDisposable {
     // The agent's own offers lead to its ports on purpose.
     if (offer.endedBy === undefined)
       this.#expectApplication({ host: socket.remoteAddress ?? '', port: socket.remotePort ?? offer.port }, socket)
+    else this.#builtIn.add(socket.once('close', () => this.#builtIn.delete(socket)))
     readBeforeFailing(socket)
     if (offer.proxyProtocol) socket.write(proxyHeader(caller, offer))
   }

@@ -535,7 +535,11 @@ describe('the dashboard', needs('chromium', 'btrfs', 'rootless podman'), () => {
     await until(async () => (await says(pi, 'service', 'ls')).includes('undernet-dashboard'), { what: 'pi knows it' })
     const stop = new AbortController()
     stack.defer(() => stop.abort())
-    const forward = pi.client.events<ForwardEvent>('forward', { name: address, port: 0 }, stop.signal)
+    const forward = pi.client.events<ForwardEvent>(
+      'forward',
+      { name: address, port: 0, webHosts: ['wall.example'] },
+      stop.signal,
+    )
     const { port } = (await forward.next()).value as { port: number }
     const wall = `http://127.0.0.1:${port}`
     await using tablet = await Dashboard.open(browser, `${wall}/#view=${key}`, {
@@ -577,6 +581,15 @@ describe('the dashboard', needs('chromium', 'btrfs', 'rootless podman'), () => {
     const { port: own = 0 } =
       (await laptop.status()).instances.find((one) => one.service === 'undernet-dashboard') ?? {}
     expect(await refuses(laptop, 'service', 'add', 'leak', String(own), '--network', 'work')).toContain('of the agent')
+    for (const [at, headers, status] of [
+      [own, { host: address }, 200],
+      [own, { host: 'wall.example' }, 421],
+      [own, { 'sec-fetch-site': 'cross-site', origin: 'https://evil.example' }, 403],
+      [port, { host: 'wall.example' }, 200],
+    ] as const) {
+      const [answer] = await once(get({ host: '127.0.0.1', port: at, headers, agent: false }), 'response')
+      expect(answer.resume().statusCode, JSON.stringify(headers)).toBe(status)
+    }
     expect(await (await api('v1/networks/home', key, {}, wall)).json()).toMatchObject({ invitations: [] })
     for (const path of ['status', 'networks', 'services', 'uptime', 'members?network=work', 'metrics'])
       expect(await (await api(`v1/${path}`, key, {}, wall)).text(), path).not.toMatch(/"work"|salaries/)

@@ -260,6 +260,14 @@ function checkResult(ref: string, isCid: boolean, { artifact, parts }: FetchResu
   )
   const isPublishers = !PEER_ID.test(dirname(ref)) || artifact.publisher?.peerId === dirname(ref)
   if (!((areStorePaths || isEntry) && isPublishers && areKnown && areValid)) throw wrongAnswer(ref)
+  if (isCid && isEntry && /^-/.test(artifact.name))
+    throw new AgentError(
+      'not-allowed',
+      `${ref} is named ${artifact.name}, which other commands would take for an option`,
+      {
+        next: 'Nothing was written. If you want a file of that name, ask for it as PUBLISHER/NAME.',
+      },
+    )
 }
 
 function cannotFollow(): AgentError {

@@ -268,3 +268,9 @@ describe('diagnostics', () => {
     for (const one of '\x1b\x07\x9b') expect(text).not.toContain(one)
   })
 })
+
+it('a CID brings no file that `tar c *` would take for an option', async () => {
+  const parts = [{ kind: 'file', digest: blobOf(CID.parse(artifact.cid)).digest, sizeBytes: 1 }]
+  const result = { artifact: { ...artifact, name: '--checkpoint=1' }, parts }
+  expect((await ask(['get', artifact.cid, '--to', directory], { type: 'done', result })).err).toContain('an option')
+})
