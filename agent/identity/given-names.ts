@@ -60,6 +60,12 @@ const SCHEMA = [
   'ALTER TABLE given_names ADD COLUMN signed_ms INTEGER NOT NULL DEFAULT 0;',
   'ALTER TABLE given_names DROP COLUMN signed_ms;',
   'ALTER TABLE given_names ADD COLUMN until_ms INTEGER NOT NULL DEFAULT 0;',
+  `CREATE TABLE first_names (
+     network TEXT NOT NULL REFERENCES networks (id) ON DELETE CASCADE,
+     key TEXT NOT NULL,
+     name TEXT NOT NULL,
+     UNIQUE (network, key)
+   ) STRICT;`,
 ]
 
 export type Named = { readonly key: Uint8Array; readonly name: string }
@@ -112,6 +118,9 @@ export class GivenNames {
         const origin = changeOf(one)
         if (origin !== undefined) put.run({ network, name: one.name, key: hexOf(one.key), ...origin })
       }
+      // A delegate must not evict its own.
+      const delegates = fresh.flatMap(({ chain }) => (chain?.delegation ? hexOf(chain.statement.issuer) : []))
+      this.#keepFirstNames(network, new Set(delegates))
       this.#db
         .prepare(
           `DELETE FROM given_names WHERE network = $network AND NOT is_assigned AND NOT by_root AND rowid <=
@@ -154,10 +163,23 @@ export class GivenNames {
     for (const listener of this.#listeners) listener()
   }
 
+  /** Call before deleting rows of these keys, or a later name would pass for their first. */
+  #keepFirstNames(network: string, keys: Iterable<string>): void {
+    const keep = this.#db.prepare(
+      'INSERT OR IGNORE INTO first_names SELECT network, key, name FROM given_names WHERE network = ? AND key = ? ORDER BY rowid LIMIT 1',
+    )
+    for (const key of keys) keep.run(network, key)
+  }
+
   #noteReplaced(network: string, name: string): void {
     const copy = `INSERT OR REPLACE INTO replaced_members SELECT network, key, name FROM given_names WHERE network = ? AND name = ?
-      ORDER BY is_assigned OR by_root DESC, rowid LIMIT ${REPLACED_MAX}`
-    if (this.#db.prepare(copy).run(network, name).changes === 0) return
+      ORDER BY is_assigned OR by_root DESC, rowid LIMIT ${REPLACED_MAX} RETURNING key`
+    const keys = this.#db
+      .prepare(copy)
+      .all(network, name)
+      .map(({ key }) => key as string)
+    if (keys.length === 0) return
+    this.#keepFirstNames(network, keys)
     const trim = `DELETE FROM replaced_members WHERE network = $network AND rowid <=
       (SELECT rowid FROM replaced_members WHERE network = $network ORDER BY rowid DESC LIMIT 1 OFFSET ${NAMES_MAX})`
     this.#db.prepare(trim).run({ network })
@@ -280,8 +302,11 @@ export class GivenNames {
 
   /** The earliest name of a key, which no later theft of a delegate's key can change. */
   firstNameOf(network: string, key: Uint8Array): string | undefined {
-    const sql = 'SELECT name FROM given_names WHERE network = ? AND key = ? ORDER BY rowid'
-    return this.#db.prepare(sql).get(network, hexOf(key))?.name as string | undefined
+    const firstIn = (table: string) =>
+      this.#db
+        .prepare(`SELECT name FROM ${table} WHERE network = ? AND key = ? ORDER BY rowid`)
+        .get(network, hexOf(key))
+    return (firstIn('first_names') ?? firstIn('given_names'))?.name as string | undefined
   }
 
   /** What to call a key without a valid certificate: the name that it got here, or else its first, unless that has meant another key too. */

@@ -24,7 +24,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'former-labels': 1,
   'former-names': 1,
   'forwarded-ports': 1,
-  'given-names': 12,
+  'given-names': 13,
   'heard-names': 1,
   'image-names': 1,
   images: 5,

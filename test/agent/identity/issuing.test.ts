@@ -798,7 +798,7 @@ it('still knows which names it assigned after an upgrade', () => {
   issuer.issue(net, { subject, name: 'web', labels: {} })
   db.exec(`DROP INDEX given_names_by_key;
     DROP INDEX given_names_assigned;
-    DROP TABLE replaced_members;
+    DROP TABLE first_names; DROP TABLE replaced_members;
     ALTER TABLE given_names DROP COLUMN is_assigned;
     UPDATE schema_versions SET version = 1 WHERE part = 'given-names'`)
   expect(founder.restart().issuer.names.assigneeOf(net.id, 'web')).toEqual(Buffer.from(subject))

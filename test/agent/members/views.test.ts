@@ -458,6 +458,14 @@ describe('a name that has meant two keys', () => {
     expect(memberNamed(network, 'laptop').key).toEqual(publicKey)
   })
 
+  it('stays the first name of its earlier bearer, whatever that has called itself since', () => {
+    const { net, issuer } = makeViews({})
+    const key = makeKey().publicKey
+    for (const name of ['laptop', 'boss']) issuer.names.note(net.id, [{ key, name }])
+    issuer.names.assign(net.id, { key: publicKey, name: 'laptop' })
+    expect(issuer.names.firstNameOf(net.id, key)).toBe('laptop')
+  })
+
   it('reaches the machine that the root key gave it to last, but not an earlier one', () => {
     const earlier = makeKey().publicKey
     const reached = (order: Uint8Array[]) => {
