@@ -37,20 +37,39 @@ export function addSearch(line: CommandLine): void {
     if (isJson) return terminal.json(result)
     const { artifacts, images = [] } = result
     if (artifacts.length + images.length === 0) terminal.print(...nothingFound(q))
-    if (artifacts.length > 0) terminal.print(...artifactTable(artifacts, terminal, Date.now()))
-    if (artifacts.length > 0 && images.length > 0) terminal.print('')
-    if (images.length > 0) terminal.print(...imageTable(images, terminal, Date.now()))
+    terminal.print(...resultTables(result, terminal))
     if (result.truncated || result.imagesTruncated === true)
       terminal.note(`There are more results: try --limit ${Number(limit) * 2}.`)
     const [first] = artifacts
     if (terminal.isInteractive && first !== undefined) {
-      const isBare = first.network !== OPEN && first.network === (await defaultNetwork(client))
+      const usual = await defaultNetwork(client)
+      // A member gets no command for a stranger's artifact without having asked for the open network.
+      if (isStrangers(first) && (network ?? usual ?? OPEN) !== OPEN) return
+      const isBare = first.network !== OPEN && first.network === usual
       // Its publisher chose the name, which must not pass for an option.
       const word = first.name.startsWith('-') ? first.cid : first.name
       const ref = shellWord(printable(word)) + (isBare ? '' : ` --network ${shellWord(printable(first.network))}`)
       terminal.note('', `Details: agent show ${ref}    Fetch: agent get ${ref} --to DIR`)
     }
   })
+}
+
+/** Artifacts and images have different columns, but neither kind from strangers comes before the other from members. */
+function resultTables({ artifacts, images = [] }: SearchResult, terminal: Terminal): string[] {
+  const isLate = images.every(isStrangers) ? () => false : isStrangers
+  const tables = [false, true].flatMap((late) => {
+    const files = artifacts.filter((one) => isLate(one) === late)
+    const tags = images.filter((one) => isLate(one) === late)
+    return [
+      ...(files.length > 0 ? ['', ...artifactTable(files, terminal, Date.now())] : []),
+      ...(tags.length > 0 ? ['', ...imageTable(tags, terminal, Date.now())] : []),
+    ]
+  })
+  return tables.slice(1)
+}
+
+function isStrangers({ network, own }: { network?: string | null; own: boolean }): boolean {
+  return network === OPEN && !own
 }
 
 export function addShow(line: CommandLine): void {

@@ -274,3 +274,20 @@ it('a CID brings no file that `tar c *` would take for an option', async () => {
   const result = { artifact: { ...artifact, name: '--checkpoint=1' }, parts }
   expect((await ask(['get', artifact.cid, '--to', directory], { type: 'done', result })).err).toContain('an option')
 })
+
+it('a stranger’s artifact comes after a member’s image, and without a command to fetch it', async () => {
+  const stranger = { ...artifact, name: 'bait', network: 'open', own: false }
+  const image = {
+    ...stranger,
+    name: 'home/payroll:1',
+    network: 'home',
+    platforms: ['linux/amd64'],
+    signatures: [],
+    here: 'all',
+  }
+  const reply = { artifacts: [stranger], images: [image], networks: [{ name: 'home', isDefault: true }] }
+  const { out, err } = await ask(['search'], reply, { columns: 200 })
+  expect(out).toMatch(/payroll.*bait/s)
+  expect(err).toBe('')
+  expect((await ask(['search', '--network', 'open'], reply, { columns: 200 })).err).toContain('agent get bait')
+})
