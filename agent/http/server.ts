@@ -220,8 +220,8 @@ function loopFault({ 'cdn-loop': loop }: IncomingHttpHeaders) {
 /**
  * Refuses requests from web pages. The Host header reveals a page that has pointed its own name at 127.0.0.1. Other requests from pages carry
  * Sec-Fetch-Site or, in browsers older than 2023, at least Origin for anything but a GET. The site `none` means that the user typed the address or
- * opened a link that redirected here, unless Sec-Purpose marks the request as a prefetch, which any page can ask for, or its mode is `no-cors`, as when
- * Chromium fetches an address that it found in a site's certificate.
+ * opened a link that redirected here, unless Sec-Purpose marks the request as a prefetch, which any page can ask for. In the mode `no-cors`, the site
+ * proves nothing: Chromium says `none` for an address in a site's certificate, and Firefox `same-origin` for what a forged stylesheet loads.
  */
 function webPageFault(headers: IncomingHttpHeaders) {
   // Only HTTP/1.0 may omit the host, as health checks do. Browsers never do.
@@ -229,8 +229,8 @@ function webPageFault(headers: IncomingHttpHeaders) {
   const site = headers['sec-fetch-site'] ?? (isBrowser(headers) ? 'unknown' : 'none')
   if (!isLoopback(host))
     return { status: 421, reason: 'This is an agent on loopback: use http://127.0.0.1 or http://localhost.' }
-  const isTyped = site === 'none' && headers['sec-fetch-mode'] !== 'no-cors'
-  const isOwn = (isTyped || site === 'same-origin') && (origin === undefined || origin === `http://${host}`)
+  const isDirect = (site === 'none' || site === 'same-origin') && headers['sec-fetch-mode'] !== 'no-cors'
+  const isOwn = isDirect && (origin === undefined || origin === `http://${host}`)
   if (isOwn && headers['sec-purpose'] === undefined) return undefined
   return {
     status: 403,
@@ -244,10 +244,13 @@ function isBrowser({ 'user-agent': agent = '' }: IncomingHttpHeaders): boolean {
   return agent.startsWith('Mozilla/') && agent.includes('Gecko')
 }
 
-/** Keeps browsers from navigating to the routes under `prefix`. Use it where a GET can trigger a download from elsewhere. */
-export function refuseNavigation(app: FastifyInstance, prefix: string): void {
+/** Keeps browsers away from the routes under `prefix`. Use it where a GET can trigger a download from elsewhere. */
+export function refuseBrowsers(app: FastifyInstance, prefix: string): void {
   app.addHook('onRequest', async ({ headers, routeOptions }, reply) => {
-    if (headers['sec-fetch-mode'] === 'navigate' && routeOptions.url?.startsWith(prefix))
+    if (
+      (headers['sec-fetch-site'] !== undefined || headers['sec-fetch-mode'] === 'navigate') &&
+      routeOptions.url?.startsWith(prefix)
+    )
       await reply.code(403).type('text/plain').send('This is for programs, not for browsers: use curl.\n')
   })
 }

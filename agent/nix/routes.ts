@@ -14,7 +14,7 @@ import type { BlobSource } from '../content/content.ts'
 import { markWithoutRights } from '../content/store/holds.ts'
 import { reasonOf } from '../error.ts'
 import { rangeOf } from '../http/ranges.ts'
-import { hangUpOf, refuseNavigation } from '../http/server.ts'
+import { hangUpOf, refuseBrowsers } from '../http/server.ts'
 import { accountBehind, queueLongTask, takeTurn } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
 import { giveBack } from '../memory.ts'
@@ -43,7 +43,7 @@ export function registerNixRoutes(
   server: FastifyInstance,
   { substituter, sideFiles, refusal, storeDirectory, log }: Deps,
 ): void {
-  refuseNavigation(server, '/nix/')
+  refuseBrowsers(server, '/nix/')
   server.route({
     method: METHODS,
     url: '/nix/nix-cache-info',

@@ -11,7 +11,7 @@ import { onAbort } from '../abort.ts'
 import { markWithoutRights } from '../content/store/holds.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { containerFault } from '../http/caller.ts'
-import { hangUpOf, refuseNavigation } from '../http/server.ts'
+import { hangUpOf, refuseBrowsers } from '../http/server.ts'
 import { accountBehind } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
 import { SlotsByPeer } from '../slots.ts'
@@ -58,7 +58,7 @@ type Answers = Partial<Record<string, Answer>>
 export function registerOciRoutes(server: FastifyInstance, deps: OciDeps): void {
   const documents = new SlotsByPeer(DOCUMENTS_MAX, Number.POSITIVE_INFINITY)
   const handler = (request: FastifyRequest, reply: FastifyReply) => answer(request, reply, deps, documents)
-  refuseNavigation(server, '/v2/')
+  refuseBrowsers(server, '/v2/')
   void server.register(async (scope) => {
     // Treat every body as a stream, regardless of its content type.
     scope.removeAllContentTypeParsers()

@@ -11,7 +11,7 @@ import { withTimeout } from '../abort.ts'
 import { limitWrites, mergeIn } from '../chunks.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
-import { refuseNavigation } from '../http/server.ts'
+import { refuseBrowsers } from '../http/server.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import { lapseOf } from '../networks/lapse.ts'
 import { findInNetworks } from '../networks/member-named.ts'
@@ -34,7 +34,7 @@ export function registerFrontDoor(app: FastifyInstance, { networks, loopback, se
   void app.register(async (scope) => {
     scope.removeAllContentTypeParsers()
     scope.addContentTypeParser('*', (_request, _payload, done) => done(null))
-    refuseNavigation(scope, '/restic/')
+    refuseBrowsers(scope, '/restic/')
     scope.all('/restic/*', async ({ raw: request }, reply) => {
       const [, member = '', url = ''] = /^\/restic\/([^/]*)(.*)$/.exec(request.url ?? '') ?? []
       const exchange = { url, request, response: reply.raw }

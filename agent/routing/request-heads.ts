@@ -24,6 +24,7 @@ const FIELDS = [
   'sec-fetch-site',
   'sec-fetch-dest',
   'sec-fetch-mode',
+  'sec-fetch-storage-access',
   'accept-language',
   'accept-encoding',
   'connection',

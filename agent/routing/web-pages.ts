@@ -62,6 +62,7 @@ let own = { addresses: [] as string[], sinceMs: Number.NEGATIVE_INFINITY }
 export function pageRefusal(head: Head, site: Site): Answer | undefined {
   const { origin, referer, host = '', 'sec-fetch-site': relation } = head.headers
   if (isAllowed(host, site) || isNavigation(head)) return undefined
+  if (mayBeFromForgedSheet(head)) return forbidden(null, host, site)
   if (relation === 'same-origin') return workerFormRefusal(head, site)
   const isUnmarked = (relation ?? origin) === undefined
   if (isUnmarked && !couldBeFromPage(head)) return undefined
@@ -87,6 +88,18 @@ export function pageRefusal(head: Head, site: Site): Answer | undefined {
     return cookieRefusal(head, foreign, site)
   if (foreign === null && relation === 'same-site' && isOneNetwork) return undefined
   return forbidden(isBelieved ? page : null, host, site)
+}
+
+/**
+ * A page's service worker can supply a stylesheet under any address, and Firefox derives Sec-Fetch-Site and Referer from that for what the sheet loads.
+ * Two headers stay true: Sec-Fetch-Storage-Access, which is sent only within another site's page, and the Origin, which an app's own GETs lack.
+ */
+function mayBeFromForgedSheet({ headers }: Head): boolean {
+  const { origin, 'sec-fetch-dest': dest, 'user-agent': browser = '' } = headers
+  if (!browser.includes(' Gecko/') || (dest !== 'style' && dest !== 'image')) return false
+  return origin === undefined
+    ? headers['sec-fetch-storage-access'] !== undefined
+    : headers['sec-fetch-site'] === 'same-origin'
 }
 
 /** When the app's service worker passes on a form, Firefox gives it the app's origin, wherever it came from. Only the Referer stays true. */

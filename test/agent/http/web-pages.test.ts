@@ -1,4 +1,4 @@
-/** What a web page can do to the loopback server and to a forward in a real browser (Chromium): nothing, in any way that pages have of sending requests. */
+/** What a web page can do to the loopback server and to a forward in real browsers: nothing, in any way that pages have of sending requests. */
 import { execFile, spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { mkdtempSync, rmSync } from 'node:fs'
@@ -9,10 +9,11 @@ import { join } from 'node:path'
 import { promisify } from 'node:util'
 import { pino } from 'pino'
 import { beforeEach, expect, it } from 'vitest'
-import { HttpServer, refuseNavigation } from '../../../agent/http/server.ts'
+import { HttpServer, refuseBrowsers } from '../../../agent/http/server.ts'
 import { ForwardedPorts } from '../../../agent/routing/forwarded-ports.ts'
 import { Forward } from '../../../agent/routing/forwards.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
+import { openInFirefox } from '../../firefox.ts'
 import { needs } from '../../needs.ts'
 
 const QUIET = ['gpu', 'quic', 'background-networking', 'component-update', 'sync'].map((what) => `--disable-${what}`)
@@ -33,7 +34,12 @@ const ANALYTICS = `<script type="module">
   request.open('POST', '/xhr')
   request.send(new FormData())
 </script>`
-const PAGES: Record<string, string> = { '/login': LOGIN, '/app': WITHOUT_COOKIES, '/tracked': ANALYTICS }
+const PAGES: Record<string, string> = {
+  '/login': LOGIN,
+  '/app': WITHOUT_COOKIES,
+  '/tracked': ANALYTICS,
+  '/styled': '<link rel=stylesheet href=/own.css><p style="mask: url(/own.png)">a',
+}
 
 let stack: AsyncDisposableStack
 let agent: HttpServer
@@ -50,7 +56,7 @@ beforeEach(async () => {
       'onResponse',
       async ({ method, url }, { statusCode }) => void came.push(`${method} ${url} ${statusCode}`),
     )
-    refuseNavigation(app, '/v2/')
+    refuseBrowsers(app, '/v2/')
     app.get('/v2/*', () => 'downloaded')
     app.get('/published', (_request, reply) => reply.type('text/html').send(PUBLISHED))
     app.route({ method: ['GET', 'POST', 'PUT'], url: '/*', handler: () => 'served' })
@@ -265,4 +271,35 @@ it('serves a person who types the address, and runs nothing that it serves', nee
   ])
   expect(stdout).toContain('<p>published</p>')
   expect(came.filter((line) => !line.includes('favicon'))).toEqual(['GET /published 200'])
+})
+
+it('serves nothing to a stylesheet that a page has forged, but serves the app’s own', needs('firefox'), async () => {
+  const app = `http://127.0.0.1:${await forwardToApp()}`
+  const sheets = {
+    [`${agent.url}/fake`]: '@import "/import";',
+    [`${app}/fake`]: '@import "/import"; p { mask: url(/mask) }',
+    'http://127.0.0.1:2000/fake': `@import "${app}/sibling";`,
+  }
+  const worker = `onactivate = (event) => event.waitUntil(clients.claim())
+    onfetch = (event) => {
+      const sheet = ${JSON.stringify(sheets)}[event.request.url]
+      if (sheet) event.respondWith(new Response(sheet, { headers: { 'content-type': 'text/css' } }))
+    }`
+  const pages: Record<string, string> = {
+    '/worker': worker,
+    '/': `<script>navigator.serviceWorker.oncontrollerchange = () => { location = '/attack' }; navigator.serviceWorker.register('/worker')</script>`,
+    '/attack': `${Object.keys(sheets)
+      .map((url) => `<link rel=stylesheet href=${url}>`)
+      .join('')}<p>a</p>
+      <script>document.body.offsetWidth; onload = () => { location = '${app}/styled' }</script>`,
+  }
+  const site = createServer(({ url = '' }, response) => {
+    response.setHeader('content-type', url === '/worker' ? 'text/javascript' : 'text/html').end(pages[url])
+  }).listen(0, '127.0.0.9')
+  await once(site, 'listening')
+  stack.defer(() => site.close().closeAllConnections())
+  openInFirefox(`http://127.0.0.9:${(site.address() as AddressInfo).port}/`)
+  await expect
+    .poll(() => new Set(came.filter((line) => !line.includes('favicon'))))
+    .toEqual(new Set(['GET /import 403', 'GET /styled', 'GET /own.css', 'GET /own.png']))
 })

@@ -1,14 +1,11 @@
 /** Real clients' hellos: the protection of services ends if a browser is no longer recognised. */
-import { spawn } from 'node:child_process'
 import { once } from 'node:events'
-import { mkdtempSync, rmSync } from 'node:fs'
 import { type AddressInfo, createServer, type Socket } from 'node:net'
-import { tmpdir } from 'node:os'
-import { join } from 'node:path'
 import { connect } from 'node:tls'
-import { expect, it, onTestFinished } from 'vitest'
+import { expect, it } from 'vitest'
 import { readClientHello } from '../../../agent/routing/client-hello.ts'
 import { launchBrowser } from '../../browser.ts'
+import { openInFirefox } from '../../firefox.ts'
 import { needs } from '../../needs.ts'
 
 async function helloFrom(start: (port: number) => void) {
@@ -30,20 +27,7 @@ it('recognises Chromium', needs('chromium'), async () => {
 })
 
 it('recognises Firefox, which sends no name to an IP address', needs('firefox'), async () => {
-  const hello = await helloFrom((port) => {
-    const home = mkdtempSync(join(tmpdir(), 'undernet-firefox-'))
-    const firefox = spawn('/usr/bin/firefox-esr', ['--headless', '--profile', home, `https://127.0.0.1:${port}`], {
-      env: { PATH: process.env.PATH, HOME: home },
-      stdio: 'ignore',
-      detached: true,
-    })
-    const ended = once(firefox, 'exit')
-    onTestFinished(async () => {
-      if (firefox.pid !== undefined) process.kill(-firefox.pid, 'SIGKILL')
-      await ended
-      rmSync(home, { recursive: true, maxRetries: 5 })
-    })
-  })
+  const hello = await helloFrom((port) => openInFirefox(`https://127.0.0.1:${port}`))
   expect(hello).toEqual({ serverName: '', browser: 'firefox' })
 })
 
