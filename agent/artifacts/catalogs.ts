@@ -116,8 +116,10 @@ export class Catalogs {
       const name = ref.slice(at)
       const isName = name !== '' && cid === undefined
       const similar = isName ? this.search(name, SIMILAR_MAX, network).artifacts.filter(counts) : []
-      // Whoever names a publisher does not mean a stranger's bare name.
-      const names = [...new Set(similar.filter((one) => at === 0 || !isFromStranger(one)).map((one) => one.name))]
+      // Whoever names a publisher does not mean another's artifact.
+      const refOf = (one: Meaning) => ref.slice(0, at) + one.name
+      const fitting = similar.filter((one) => at === 0 || (one.name !== name && this.has(refOf(one), one.network)))
+      const names = [...new Set(fitting.map(refOf))]
       const has = ({ id }: { id: string }) => all.some((one) => one.network === id)
       const missing = isBare ? this.#joined.missingByDefault(`artifact ${ref}`, has) : undefined
       const open = isExact ? undefined : this.#networks.get(OPEN_NETWORK_ID)?.artifacts

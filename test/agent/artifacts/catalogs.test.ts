@@ -235,3 +235,16 @@ it.each([
   view.open.hear(typed, body('2'), ephemeralNodeKey())
   expect(() => view.catalogs.resolve(typed)).toThrow(expect.objectContaining({ next: expect.stringMatching(hint) }))
 })
+
+it('suggests only the artifacts of the publisher that was named', () => {
+  using view = makeCatalogs()
+  const [gate, nas] = [ephemeralNodeKey(), ephemeralNodeKey()]
+  view.home.hear('holidays', body('1'), gate)
+  const hinting = (next: unknown) => expect.objectContaining({ next })
+  expect(() => view.catalogs.resolve(`${gate.peerId}/holidys`)).toThrow(
+    hinting(expect.stringContaining(`${gate.peerId}/holidays`)),
+  )
+  expect(() => view.catalogs.resolve(`${nas.peerId}/holidays`)).toThrow(
+    hinting(expect.not.stringContaining('Did you mean')),
+  )
+})
