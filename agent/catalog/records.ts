@@ -464,6 +464,16 @@ export class Records implements Disposable {
   }
 
   #accept(bytes: Uint8Array, changes: Change[]): Acceptance {
+    const verdict = this.#judge(bytes)
+    if (typeof verdict === 'string') return verdict
+    const { record, held } = verdict
+    if (isSame(record.publisher, this.publisher)) this.#saveCounter(Math.max(record.seq, this.#lastSeq))
+    this.#keep(record, held, { mine: false, cause: 'accepted' }, changes)
+    return 'new'
+  }
+
+  /** The record to keep and the one that it replaces, or why it is not kept. */
+  #judge(bytes: Uint8Array): Acceptance | { record: SignedRecord; held: Row | undefined } {
     try {
       const record = parseRecord(bytes)
       if (!isSame(record.network, this.network)) return 'refused:network'
@@ -484,9 +494,7 @@ export class Records implements Disposable {
       verifyRecord(record)
       if (needsDisk) this.#writes.involve(record.publisher)
       this.#noteRival(record)
-      if (isSame(record.publisher, this.publisher)) this.#saveCounter(Math.max(record.seq, this.#lastSeq))
-      this.#keep(record, held, { mine: false, cause: 'accepted' }, changes)
-      return 'new'
+      return { record, held }
     } catch (error) {
       if (!(error instanceof WireError)) throw error
       if (error instanceof CostlyValueError) return 'refused:costly'
