@@ -58,7 +58,8 @@ export function showMs(ms: number): string {
 
 /** `1 peer`, `2 peers`; pass `plural` if it is irregular. */
 export function count(number: number, noun: string, plural = `${noun}s`): string {
-  return `${number} ${number === 1 ? noun : plural}`
+  // Commands do not check the types in the agent's replies.
+  return `${Number(number)} ${number === 1 ? noun : plural}`
 }
 
 function pair(large: number, largeUnit: string, small: number, smallUnit: string): string {

@@ -45,11 +45,13 @@ export function columnWidth(texts: readonly string[], widthMax = PADDED_WIDTH_MA
   return texts.map(textWidth).reduce((widest, one) => (one > widthMax ? widest : Math.max(widest, one)), 0)
 }
 
-/** `Label  value` lines, with all values and their continuation lines aligned. */
+/** `Label  value` lines, with all values and their continuation lines aligned. No value can start a line of its own. */
 export function fields(entries: readonly (readonly [string, string | readonly string[]])[]): string[] {
   const width = columnWidth(entries.map(([label]) => label))
   return entries.flatMap(([label, value]) =>
-    [value].flat().map((text, at) => `${(at === 0 ? label : '').padEnd(width)}${GAP}${text}`.trimEnd()),
+    [value]
+      .flat()
+      .map((text, at) => `${(at === 0 ? label : '').padEnd(width)}${GAP}${text}`.replaceAll('\n', ' ').trimEnd()),
   )
 }
 

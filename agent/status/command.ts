@@ -1,5 +1,6 @@
 /** `agent status`: this node's health at a glance, with advice for any problems. */
 
+import { NETWORKS_MAX } from '../../protocols/hello/limits.ts'
 import type { Warning } from '../api/schemas.ts'
 import type { CommandLine } from '../cli/command-line.ts'
 import { count, showDuration, showMs, showSize } from '../cli/measures.ts'
@@ -59,7 +60,10 @@ export function statusScreen(
   ]
   // Truncate everything to the terminal's width except the peer id, which users copy.
   const shown = fields(entries.filter(([, value]) => value.length > 0))
-  const endings = status.networks.flatMap(({ member }) => (member === undefined ? [] : [endingOf(member, nowMs)]))
+  // Each is compared with every line, and the agent may be lying.
+  const endings = networks
+    .slice(0, NETWORKS_MAX + 1)
+    .flatMap(({ member }) => (member === undefined ? [] : [endingOf(member, nowMs)]))
   return [
     `${terminal.style('bold', printable(status.name))}  ${health}`,
     '',
@@ -106,8 +110,9 @@ function closedText({ name, nodes, member, members = 0 }: Status['networks'][num
 function coloured(text: string, endings: readonly Ending[], terminal: Pick<Terminal, 'style'>): string {
   for (const ending of endings) {
     const { style } = ending
+    if (style === undefined) continue
     const shown = `certificate ${endingText(ending)}`
-    if (style === undefined || !text.includes(shown)) continue
+    if (!text.includes(shown)) continue
     return text.replace(shown, () => `certificate ${terminal.style(style, endingText(ending))}`)
   }
   return text

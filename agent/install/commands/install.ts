@@ -170,7 +170,8 @@ async function install(line: CommandLine, session: Session, options: Options): P
   if (options.vpn) await checkVpn(runCommand)
   if (options.vpn) checkAllowFile(root)
   const images = options.volumes && chooseDirectory(root, options.volumes === true ? undefined : options.volumes)
-  using _lock = isDryRun ? undefined : await lockInstallation(root)
+  using lock = new DisposableStack()
+  if (!isDryRun) lock.use(await lockInstallation(root))
   const manifest = Manifest.load(root)
   const client = new Client(async () => [serviceSocket()])
   const work: Work = { session, options, root, manifest, client, steps: [], commands: [], isIncomplete: false }
@@ -183,6 +184,8 @@ async function install(line: CommandLine, session: Session, options: Options): P
     session.terminal.note('The agent is already installed by a package, so this only sets up other programs.')
   const isDone = !root.isMachine || (await installParts(wantsNames, images || undefined, work))
   if (!isDone) return line.endWith(1)
+  // The agent decides how long its status takes.
+  lock.dispose()
   await conclude(work)
   if (work.isIncomplete) line.endWith(1)
 }

@@ -82,6 +82,13 @@ Nix cache  off
     expect(shown({ artifacts: { own: 0, known: 0 } })).toBe('Shares     the Nix store in home (51 store paths)')
   })
 
+  it('takes linear time for a lying agent’s lists, and gives its values no lines of their own', () => {
+    const network = { kind: 'other', member: { issued: '2020-01-01', expires: '2020-02-01' } }
+    const [networks, listen] = [new Array(100_000).fill(network), new Array(100_000).fill('a')]
+    const lines = statusScreen({ ...status, peerId: 'x\nRun this', networks, listen }, pipe)
+    expect(lines).toContain('Peer id    x Run this')
+  })
+
   it('names the nearest of many peers, and those without a name by their id', () => {
     const peers = Array.from({ length: 9 }, (_, at) => ({ ...peer, name: `n${at}`, rttMs: 9 - at }))
     const text = statusScreen({ ...status, peers: [...peers, { ...peer, name: null, rttMs: null }] }, pipe).join('\n')
