@@ -13,6 +13,7 @@ import type { PinList } from '../storage/api.ts'
 import { Turns } from '../turns.ts'
 import type { ArtifactDetail, ArtifactView, History, SearchResult } from './api.ts'
 import { defaultNameOf } from './default-name.ts'
+import { isStrangers } from './strangers.ts'
 
 const KINDS = ['All', 'Files', 'Nix', 'Images'] as const
 const PAGE = 6
@@ -23,6 +24,8 @@ const TYPING_MS = 200
 const REFRESH_MS = { changed: 5_000, always: 60_000 }
 /** A browser opens six connections to the agent, and each download holds one. */
 const PINNING_MAX = 2
+
+type Listed = ArtifactView | ImageView
 
 /** Rows ask for their holders one after another. */
 const asking = new Turns()
@@ -56,12 +59,14 @@ export function Shared({ status, network = 'open' }: BlockProps) {
   const images = kind === 'All' || kind === 'Images' ? (value?.images ?? []) : []
   const rows = [
     ...artifacts.map((one) => ({
+      one,
       time: one.issued,
       row: <Artifact key={one.cid + one.publisher.peerId + one.name} artifact={one} revision={revision} />,
     })),
-    ...images.map((one) => ({ time: one.updated, row: <Image key={one.name} image={one} revision={revision} /> })),
+    ...images.map((one) => ({ one, time: one.updated, row: <Image key={one.name} image={one} revision={revision} /> })),
   ]
   if (q === '') rows.sort((a, b) => b.time.localeCompare(a.time))
+  rows.sort((a, b) => Number(isStrangers(a.one)) - Number(isStrangers(b.one)))
   const publish = (
     <Button onClick={() => showDialog('Publish a file', <Publish network={network} />)}>Publish a file</Button>
   )
@@ -103,14 +108,19 @@ export function Shared({ status, network = 'open' }: BlockProps) {
   )
 }
 
-function useDetail<Detail>(path: string, network: string | undefined, revision: string): Detail | undefined {
-  return useLoaded((signal) => asking.take(() => call<Detail>('GET', path, { query: { network }, signal })), [revision])
-    .value
+/** Not in the open network: the agent would download from strangers, and so tell them what the user looks for. */
+function useDetail<Detail>(path: string, { network }: Listed, revision: string): Detail | undefined {
+  const ask = (signal: AbortSignal) => asking.take(() => call<Detail>('GET', path, { signal }))
+  return useLoaded(async (signal) => (network === 'open' ? undefined : await ask(signal)), [revision]).value
+}
+
+function publisherOf(listed: Listed): string {
+  return isStrangers(listed) ? `a stranger (${listed.publisher.peerId})` : nameOf(listed.publisher)
 }
 
 function Artifact({ artifact, revision }: { artifact: ArtifactView; revision: string }) {
   const { cid, name, type, sizeBytes, network } = artifact
-  const detail = useDetail<ArtifactDetail>(at`artifacts/${cid}`, network, revision)
+  const detail = useDetail<ArtifactDetail>(at`artifacts/${cid}?network=${network}`, artifact, revision)
   const pins = useLive<PinList>('pins')?.pins.filter((one) => one.cid === cid) ?? []
   const isPinned = pins.length > 0
   // The same content may be pinned under other names or versions too.
@@ -135,11 +145,18 @@ function Artifact({ artifact, revision }: { artifact: ArtifactView; revision: st
       {isPinned ? 'Unpin' : 'Pin'}
     </Button>
   )
-  return <Row name={title} note={dotted(type, showSize(sizeBytes), detail && holdersOf(detail))} tools={tools} />
+  return (
+    <Row
+      name={title}
+      note={dotted(type, showSize(sizeBytes), detail && holdersOf(detail), isStrangers(artifact) && 'from a stranger')}
+      tools={tools}
+    />
+  )
 }
 
 /** Like `agent pin`, the download ends if its caller goes away. */
-async function pin({ cid, name, network }: ArtifactView): Promise<void> {
+async function pin(artifact: ArtifactView): Promise<void> {
+  const { cid, name, network } = artifact
   if (pinning >= PINNING_MAX)
     return notify({
       text: 'This page is already downloading two things. Wait for one, or run:',
@@ -149,7 +166,7 @@ async function pin({ cid, name, network }: ArtifactView): Promise<void> {
   await perform({
     command: command`pin ${cid}`,
     run: () => finish('pins', { ref: cid, network }),
-    done: `This machine now keeps a copy of ${name}.`,
+    done: `This machine now keeps a copy of ${name}${isStrangers(artifact) ? `, from ${publisherOf(artifact)}` : ''}.`,
   })
   pinning--
 }
@@ -164,7 +181,7 @@ function holdersOf({ holders }: ArtifactDetail): string {
 
 function Details({ artifact }: { artifact: ArtifactView }) {
   const { cid, name, type, network, publisher, description, sizeBytes, issued, own } = artifact
-  const detail = useDetail<ArtifactDetail>(at`artifacts/${cid}`, network, '')
+  const detail = useDetail<ArtifactDetail>(at`artifacts/${cid}?network=${network}`, artifact, '')
   const versions =
     useLoaded(() => call<History>('GET', 'history', { query: { ref: `${publisher.peerId}/${name}`, network } }), [])
       .value?.versions ?? []
@@ -192,7 +209,7 @@ function Details({ artifact }: { artifact: ArtifactView }) {
               artifact.pathCount !== undefined && count(artifact.pathCount, 'store path'),
             ),
           ],
-          ['Published', `by ${nameOf(publisher)}, ${ago(issued)}`],
+          ['Published', `by ${publisherOf(artifact)}, ${ago(issued)}`],
           ['Copies', detail && holdersOf(detail)],
           ['Store path', artifact.root],
           ['Not trusted', detail?.refused],
@@ -211,14 +228,14 @@ function Details({ artifact }: { artifact: ArtifactView }) {
 }
 
 function Image({ image, revision }: { image: ImageView; revision: string }) {
-  const { name, repository, tag, sizeBytes, platforms, publisher, updated } = image
-  const holders = useDetail<ImageDetail>(at`images/${name}`, undefined, revision)?.heldBy.map(nameOf).join(', ')
+  const { name, repository, tag, sizeBytes, platforms, updated } = image
+  const holders = useDetail<ImageDetail>(at`images/${name}`, image, revision)?.heldBy.map(nameOf).join(', ')
   const details = (
     <>
       <Facts>
         {[
           ['Content', dotted('image', showSize(sizeBytes), platforms.join(', '))],
-          ['Pushed', `by ${nameOf(publisher)}, ${ago(updated)}`],
+          ['Pushed', `by ${publisherOf(image)}, ${ago(updated)}`],
           ['Copies', holders && `on ${holders}`],
           ['Digest', <code key="digest">{image.digest}</code>],
         ]}
@@ -228,7 +245,12 @@ function Image({ image, revision }: { image: ImageView; revision: string }) {
     </>
   )
   const title = <Button kind="link" onClick={() => showDialog(name, details)}>{`${repository}:${tag}`}</Button>
-  return <Row name={title} note={dotted('image', showSize(sizeBytes), holders && `on ${holders}`)} />
+  return (
+    <Row
+      name={title}
+      note={dotted('image', showSize(sizeBytes), holders && `on ${holders}`, isStrangers(image) && 'from a stranger')}
+    />
+  )
 }
 
 function Publish({ network }: { network: string }) {

@@ -8,6 +8,7 @@ import { defaultNetwork } from '../../members/commands/network-named.ts'
 import { imageTable } from '../../oci/commands/image.ts'
 import { printable, shellWord } from '../../printable.ts'
 import type { ArtifactDetail, ArtifactView, FetchedArtifact, SearchResult } from '../api.ts'
+import { isStrangers } from '../strangers.ts'
 
 const LIMIT_DEFAULT = 50
 /** Strangers can list any number, which would push the publisher off the screen. */
@@ -66,10 +67,6 @@ function resultTables({ artifacts, images = [] }: SearchResult, terminal: Termin
     ]
   })
   return tables.slice(1)
-}
-
-function isStrangers({ network, own }: { network?: string | null; own: boolean }): boolean {
-  return network === OPEN && !own
 }
 
 export function addShow(line: CommandLine): void {

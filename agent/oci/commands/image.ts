@@ -100,6 +100,8 @@ function addShow(line: CommandLine, parent: Command): void {
     const image = await client.get<ImageDetail>(`images/${encodeURIComponent(ref)}`)
     if (isJson) return terminal.json(image)
     terminal.print(...imageScreen(image, terminal, Date.now()))
+    if (image.network === 'open' && !image.own)
+      terminal.print('', 'It is in the open network. To check signatures, the agent may fetch them from strangers.')
   })
 }
 
