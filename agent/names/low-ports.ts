@@ -7,6 +7,7 @@
  * descriptor. Node cannot pass descriptors to an unrelated process, so both sides call libc through koffi. The structures are those of 64-bit Linux.
  */
 
+import { randomUUID } from 'node:crypto'
 import { closeSync } from 'node:fs'
 import { constants } from 'node:os'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -52,9 +53,11 @@ export async function bindLowPort(path: string, { address, port }: LowPort): Pro
   try {
     const helper = Buffer.concat([family(AF_UNIX), Buffer.from(`${path}\0`)])
     const request = Buffer.from([SOCK_STREAM, port >> 8, port & 0xff, ...address.split('.').map(Number)])
+    // Not one that the kernel picks: any user can take those, and it searches them one by one.
+    const own = Buffer.concat([family(AF_UNIX), Buffer.from(`\0${randomUUID()}`)])
     // Connect before taking an address for the reply, so that nobody else can send one.
     if (libc.connect(channel, helper, helper.byteLength) < 0) return undefined
-    if (libc.bind(channel, family(AF_UNIX), 2) < 0 || libc.send(channel, request, REQUEST_BYTES, MSG_DONTWAIT) < 0)
+    if (libc.bind(channel, own, own.byteLength) < 0 || libc.send(channel, request, REQUEST_BYTES, MSG_DONTWAIT) < 0)
       throw systemError(libc.errno())
     const [status, control] = [Buffer.alloc(1), Buffer.alloc(CONTROL_BYTES)]
     const deadlineMs = performance.now() + REPLY_MS_MAX

@@ -38,6 +38,13 @@ channel.send(bytes([socket.SOCK_DGRAM, 0, 53, 127, 250, 0, 9]))
 status, fds, *_ = socket.recv_fds(channel, 1, 1)
 print(status[0], fds)
 `
+/** Replies with the errno EPERM if the kernel has picked the sender's address, and otherwise with EACCES. */
+const JUDGES_SENDER = `
+import socket
+channel = socket.socket(fileno=0)
+sender = channel.recvfrom(7)[1]
+channel.sendto(bytes([1 if len(sender) == 6 else 13]), sender)
+`
 const PORT = 631
 
 describe('the helper for low ports', needs('root', 'python3'), () => {
@@ -62,6 +69,12 @@ describe('the helper for low ports', needs('root', 'python3'), () => {
       await expect(bindLowPort(path, { ...good, ...change })).rejects.toMatchObject({ code: 'EACCES' })
     closeSync((await bindLowPort(path, good)) ?? -1)
     expect(await bindLowPort(`${path}.missing`, good)).toBeUndefined()
+  })
+
+  it('is asked from an address that other users cannot use up', async () => {
+    using judge = spawn('python3', ['-c', ACTIVATES, `${path}.judge`, '/usr/bin/env', 'python3', '-c', JUDGES_SENDER])
+    await once(judge.stdout, 'data')
+    await expect(bindLowPort(`${path}.judge`, { address: '127.250.0.9', port: PORT })).rejects.toThrow('EACCES')
   })
 
   it('binds no broadcast address, from which a socket could move to any other', async () => {
