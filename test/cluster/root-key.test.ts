@@ -162,7 +162,7 @@ describe('the root key', () => {
     const issuerOfWeb = async () => (await membersOf(founder)).find(({ name }) => name === 'web')?.issuer.name
     await until(async () => (await issuerOfWeb()) === 'gate', { what: 'the founder knows that', ms: SOON_MS_MAX })
     const narrowed = await says(founder, 'network', 'delegate', 'home', 'gate', '--names', 'ci-*')
-    expect(narrowed).toContain('Members that already have a certificate from it stay: web (')
+    expect(narrowed).toContain('Members that it has admitted stay, including these beyond its new limits: web (')
     const refused = async () => (await gate.run('invite', '--name', 'boss')).code !== 0
     await until(refused, { what: 'the delegate invites nobody but ci-*', ms: SOON_MS_MAX })
     const stateOf = async (name: string) => (await membersOf(founder)).find((member) => member.name === name)?.state

@@ -267,7 +267,7 @@ function stayingLines(members: DelegationView['beyond'], may: readonly Right[], 
   const names = members.map(({ name, labels }) => `${printable(name)} (${labelsText(labels, 'no labels')})`).join(', ')
   return may.includes('issue')
     ? [
-        `Members that already have a certificate from it stay: ${names}.`,
+        `Members that it has admitted stay, including these beyond its new limits: ${names}.`,
         `  To remove one: agent member revoke ${printable(first.name)} --network ${printable(network)}`,
       ]
     : [
