@@ -12,7 +12,7 @@ const SHARED_PORT =
   'Note: other users of this machine can forge answers on a port above 1023. If you do not trust them, first set dns = "127.0.0.1:753" for the service.'
 /** The line is not among the settings, because dnsmasq refuses to start if it is repeated, or with DNSSEC. */
 const SHARED_CACHE =
-  'Warning: dnsmasq caches whatever this address answers, so a compromised agent could forge any name for all its clients. To prevent that, set cache-size=0 in /etc/dnsmasq.conf, or use systemd-resolved.'
+  'Warning: dnsmasq caches whatever this address answers, so a compromised agent could forge any name for all its clients. To prevent that, set cache-size=0 in /etc/dnsmasq.conf, or use systemd-resolved instead of dnsmasq.'
 
 export function addDnsConf(line: CommandLine): void {
   const command = line.command({

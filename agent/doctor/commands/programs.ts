@@ -184,6 +184,7 @@ export async function checkDns(client: Asked, machine: Machine): Promise<Check[]
     return [
       { id: name, name, state: 'ok', message: `names under ${conf.domains.join(', ')} resolve on this machine` },
       ...checkSearchDomains(conf, machine),
+      ...(await checkDnsmasq(machine)),
     ]
   const isBroken = machine.exists(RESOLVED_DIRECTORY) && machine.exists(`/etc/systemd/system/${DNS_UNIT}`)
   return [
@@ -197,6 +198,15 @@ export async function checkDns(client: Asked, machine: Machine): Promise<Check[]
         : dnsAdvice(conf, machine),
     },
   ]
+}
+
+/** dnsmasq caches every record of an answer, and resolved passes them on. libvirt, LXC and hotspots start one, each with settings of its own. */
+async function checkDnsmasq(machine: Machine): Promise<Check[]> {
+  if (!/^\d/.test((await machine.run('pidof', ['dnsmasq'])) ?? '')) return []
+  const message =
+    'dnsmasq is running: if it uses this machine’s resolver, a compromised agent could forge any name for its clients'
+  const next = 'Set cache-size=0 in its configuration, or no-resolv with server= lines for other DNS servers.'
+  return [{ id: 'dns.dnsmasq', name: 'dns', state: 'optional', message, next }]
 }
 
 /** Resolvers retry an unknown name in each search domain, which usually comes from the LAN. No answer of the agent's can prevent that, except a false address. */
