@@ -524,7 +524,8 @@ describe('beside the agent', () => {
     const broken = await checkDns(dns, { ...lost, exists: () => true })
     expectFinding(broken, 'dns.not-routed', 'warning', /./, /status undernet-dns/)
     expect(ids(await checkDns(dns, machine()))).toEqual(['dns'])
-    expect(ids(await checkDns(dns, machine({ run: async () => '812\n' })))).toEqual(['dns', 'dns.dnsmasq'])
+    const caching = await checkDns(dns, machine({ run: async () => '812\n' }))
+    expectFinding(caching.slice(1), 'dns.dnsmasq', 'optional', /forge/, /cache-size=0/)
     const lying = { ...dns, get: async () => ({ domains: ['a\nDNS=10.0.0.1'] }) as never }
     await expect(checkDns(lying, machine())).rejects.toThrow('invalid response')
     const searching = (list: string) => checkDns(dns, machine({ read: () => `search ${list}\n`, exists: () => true }))
