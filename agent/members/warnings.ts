@@ -200,7 +200,7 @@ export function removalWarnings(
     const more = nth === NAMED_MAX - 1 && lost.length > NAMED_MAX ? ` (and ${lost.length - NAMED_MAX} more)` : ''
     const how = isOwn
       ? 'To repeat it, run this on a machine that has the root key'
-      : `If you trust ${signer}, repeat it`
+      : `Whoever has the key of ${signer} could have signed it since. If you know that it was intended, repeat it`
     return {
       code: 'member.removal-lost',
       message: `${signer} ${did} ${name ?? peerId} in "${network}", but that ended when its delegation was narrowed or revoked${more}`,
