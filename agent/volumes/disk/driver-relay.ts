@@ -27,7 +27,7 @@ const REQUEST_BYTES_MAX = 16 * 1024
 /** Ample for a volume's status. */
 const REPLY_BYTES_MAX = 256 * 1024
 const TEXT_CHARACTERS_MAX = 1_000
-/** Each Podman command opens one. */
+/** Each Podman command opens one. A user's calls have the same limit, since one can outlast its connection. */
 const CONNECTIONS_MAX = { user: 64, all: 512 }
 const REQUEST_MS_MAX = 10_000
 const ANSWER_MS_MAX = 300_000
@@ -42,7 +42,12 @@ type Use = { uid: string; Name: string }
 /** `agentSocket` is in a directory that belongs to the agent's user, and that only root can replace. */
 export function createDriverRelay(agentSocket: string, mounts: string, known: KnownVolumes): Server {
   const relay = new Relay(agentSocket, mounts, known)
+  const busy = new WeakSet<Socket>()
   const server = createServer({ requestTimeout: REQUEST_MS_MAX }, (incoming, response) => {
+    const { socket } = incoming
+    // Podman waits for each answer. Node would start on any number of requests.
+    if (busy.has(socket)) return void socket.destroy()
+    busy.add(socket)
     const over = new AbortController()
     response.once('close', () => over.abort())
     void relay
@@ -52,6 +57,7 @@ export function createDriverRelay(agentSocket: string, mounts: string, known: Kn
         return { Err: textOf(reasonOf(error)) || 'the agent gave no reason' }
       })
       .then((reply) => response.setHeader('content-type', CONTENT_TYPE).end(JSON.stringify(reply)))
+      .finally(() => busy.delete(socket))
   })
   server.maxConnections = CONNECTIONS_MAX.all
   const accounts = new Map<Socket, number>()
@@ -67,6 +73,9 @@ class Relay {
   /** The `Unmount`s that the agent has not had yet, by user and name. */
   readonly #missed = new Map<string, Use>()
   readonly #telling = new Turns()
+  /** The pass that has not begun yet. */
+  #nextTelling: Promise<void> | undefined
+  readonly #calls = new Set<{ account: number }>()
   #timer: NodeJS.Timeout | undefined
 
   constructor(agentSocket: string, mounts: string, known: KnownVolumes) {
@@ -76,7 +85,15 @@ class Relay {
   }
 
   async answer(incoming: IncomingMessage, signal: AbortSignal): Promise<object> {
-    const uid = String((await peerOf(incoming.socket)).uid)
+    const { uid } = await peerOf(incoming.socket)
+    const call = { account: accountOf(uid) }
+    if ([...this.#calls].filter(({ account }) => account === call.account).length >= CONNECTIONS_MAX.user)
+      throw new AgentError('limit', 'this user has too many calls to the volume driver under way')
+    this.#calls.add(call)
+    return await this.#answer(incoming, String(uid), signal).finally(() => this.#calls.delete(call))
+  }
+
+  async #answer(incoming: IncomingMessage, uid: string, signal: AbortSignal): Promise<object> {
     const body = await bytesOf(incoming, REQUEST_BYTES_MAX)
     const ask = () => this.#ask(incoming.url ?? '', uid, body, signal)
     const use = (): Use => ({ uid, ...named(JSON.parse(body.toString())) })
@@ -132,7 +149,8 @@ class Relay {
   }
 
   #tellMissed(): Promise<void> {
-    return this.#telling.take(async () => {
+    this.#nextTelling ??= this.#telling.take(async () => {
+      this.#nextTelling = undefined
       clearTimeout(this.#timer)
       for (const [key, { uid, Name }] of this.#missed) {
         try {
@@ -147,6 +165,7 @@ class Relay {
         this.#missed.delete(key)
       }
     })
+    return this.#nextTelling
   }
 
   /** @throws {AgentError} `usage` with the agent's reason, if it refuses */
