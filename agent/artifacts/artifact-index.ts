@@ -115,6 +115,7 @@ export class ArtifactIndex {
       db,
       'artifact_words',
       'SELECT name AS text FROM artifacts INDEXED BY artifacts_by_name',
+      { isOpen: mayPublish === undefined },
     )
     this.#isFound = mayPublish ? 'expires > $now AND mayPublish(publisher)' : 'expires > $now'
     db.function('isFavoured', (publisher) => Number(isFavoured(publisher as Uint8Array)))

@@ -28,6 +28,11 @@ const ALTERNATIVE_LENGTH_MAX = 128
 const PHRASE_WORDS_MAX = 18
 /** FTS5 merges all that a prefix matches before any limit applies. Beyond this many occurrences, only some completions are searched for. */
 const PREFIXED_MAX = 50_000
+/**
+ * Deleted words stay in the index until FTS5 merges it, and a search for a prefix steps over them without any limit. So where strangers
+ * publish, an index with more pages (of 4 KB) is asked only for whole words and indexed prefixes, and widening completes the others.
+ */
+const STRANGERS_PAGES_MAX = 500
 /** The lengths for which the tables have an index of prefixes. */
 const INDEXED_PREFIXES = [2, 3]
 /** Occurrences of one word in an entry that are indexed. Matching a phrase visits each. */
@@ -123,11 +128,12 @@ export class Vocabulary {
   readonly #newest: StatementSync
   readonly #names: StatementSync
   readonly #occurrence: StatementSync
+  readonly #excessPage: StatementSync | undefined
   /** What is scanned; read when it is first needed after a change. */
   #text: string | undefined
 
   /** `names` is a SELECT of every entry's name, as `text`, that an index covers. */
-  constructor(db: Database, table: string, names: string) {
+  constructor(db: Database, table: string, names: string, { isOpen = false } = {}) {
     const columns = db
       .prepare(`SELECT * FROM ${table}`)
       .columns()
@@ -145,6 +151,7 @@ export class Vocabulary {
     )
     db.exec(`CREATE VIRTUAL TABLE IF NOT EXISTS temp.${table}_terms USING fts5vocab (main, ${table}, instance)`)
     this.#occurrence = db.prepare(`SELECT term FROM ${table}_terms WHERE term >= ? AND term <= ? LIMIT 1 OFFSET ?`)
+    if (isOpen) this.#excessPage = db.prepare(`SELECT 1 FROM ${table}_data LIMIT 1 OFFSET ${STRANGERS_PAGES_MAX}`)
   }
 
   /** Call whenever the table changes. */
@@ -180,8 +187,9 @@ export class Vocabulary {
     const prefix = tokens.pop() ?? ''
     const termAt = (from: string, nth: number) =>
       this.#occurrence.get(from, `${prefix}\u{10ffff}`, nth)?.term as string | undefined
-    if (INDEXED_PREFIXES.includes(Array.from(prefix).length) || termAt(prefix, PREFIXED_MAX) === undefined)
-      return `${quoted(word)}*`
+    if (INDEXED_PREFIXES.includes(Array.from(prefix).length)) return `${quoted(word)}*`
+    if (this.#excessPage?.get() !== undefined) return quoted(word)
+    if (termAt(prefix, PREFIXED_MAX) === undefined) return `${quoted(word)}*`
     const terms = [prefix]
     while (terms.length < ALTERNATIVES_MAX) {
       const next = termAt(`${terms.at(-1)}\x01`, 0)

@@ -125,14 +125,22 @@ export class ImageIndex {
   readonly #prepared = new Map<string, StatementSync>()
   #prunedRound = 0
 
-  constructor(db: Database, own: Uint8Array, mayPush: MayPush, tierOf: Records['tierOf'] = () => 0) {
+  constructor(
+    db: Database,
+    own: Uint8Array,
+    mayPush: MayPush,
+    tierOf: Records['tierOf'] = () => 0,
+    { isOpen = false } = {},
+  ) {
     this.#db = db
     this.#own = own
     this.#mayPush = mayPush
     db.function('may_push', (publisher, repository) => Number(mayPush(publisher as Uint8Array, repository as string)))
     db.function('tier_of', (publisher) => tierOf(publisher as Uint8Array))
     migrate(db, 'images', STEPS)
-    this.#vocabulary = new Vocabulary(db, 'image_words', 'SELECT DISTINCT repository AS text FROM image_tags')
+    this.#vocabulary = new Vocabulary(db, 'image_words', 'SELECT DISTINCT repository AS text FROM image_tags', {
+      isOpen,
+    })
   }
 
   /** Rows without a record: those with a short lease do not survive a restart. */

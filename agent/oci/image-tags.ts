@@ -125,6 +125,7 @@ export class ImageTags implements Disposable {
       records.publisher,
       (publisher, repository) => this.#isAuthorized(publisher, repository),
       (publisher) => records.tierOf(publisher),
+      { isOpen: mayPush === undefined },
     )
     this.#names = mayPush && new KnownNames(db)
     this.#index.fillPrivacy((key) => this.open(key)?.body.private === true)

@@ -29,3 +29,14 @@ it('does not repeat a phrase for each completion of a common prefix', () => {
   const names = LETTERS.map((letter) => `linux-musl${letter} `.repeat(1_000))
   expect(readsOfLinux([...names, ...names, ...names], 'linux-musl')).toBe(1)
 })
+
+it('completes a word without stepping over what strangers have deleted', () => {
+  using db = new DatabaseSync(':memory:')
+  db.exec("CREATE VIRTUAL TABLE words USING fts5 (name); INSERT INTO words VALUES ('holidays')")
+  const vocabulary = new Vocabulary(db, 'words', 'SELECT name AS text FROM words', { isOpen: true })
+  expect(vocabulary.query('holid')).toContain('*')
+  db.prepare('INSERT INTO words VALUES (?)').run(Array.from({ length: 300_000 }, (_, nth) => `holid${nth}`).join(' '))
+  db.exec('DELETE FROM words WHERE rowid = 2')
+  vocabulary.changed()
+  expect(vocabulary.query('holid')).toBe('("holid" OR "holidays")')
+})
