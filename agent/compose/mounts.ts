@@ -13,7 +13,7 @@ import { resolveLinks } from '../exact-path.ts'
 import { holdPath } from '../held-path.ts'
 import type { Draft, Fields } from './draft.ts'
 import type { Field } from './field.ts'
-import { readLocalFile } from './local-file.ts'
+import { isBelow, locate, readLocalFile } from './local-file.ts'
 import { ownedName, sharedName } from './names.ts'
 import type { Project } from './project.ts'
 
@@ -206,18 +206,23 @@ function copyOfFile(local: string, path: string, roomBytes: number, sources: Set
   return `does not fit into the ${showSize(COPY_BYTES_MAX)} of files that a service can carry. ${TOO_MUCH}`
 }
 
-/** Links are refused: they could lead to any of the user's files. */
+/** A link to one of its files becomes a copy. Others are refused: they could lead to any of the user's files. */
 function copyOfDirectory(local: string, path: string, roomBytes: number, sources: Set<string>): Copy[] | string {
   const copies: Copy[] = []
   let [entries, leftBytes] = [0, roomBytes]
   using held = holdPath(local)
-  sources.add(resolveLinks(held.alias))
+  const top = resolveLinks(held.alias)
+  sources.add(top)
   using directory = opendirSync(held.alias, { recursive: true })
   for (let entry = directory.readSync(); entry !== null; entry = directory.readSync()) {
     if (++entries > COPY_ENTRIES_MAX) return `has more than ${COPY_ENTRIES_MAX} files. ${TOO_MUCH}`
     if (entry.isDirectory()) continue
     const below = relative(held.alias, join(entry.parentPath, entry.name))
-    if (!entry.isFile()) return `contains ${below}, which is not a regular file`
+    const isLink = entry.isSymbolicLink()
+    if (!entry.isFile() && !isLink) return `contains ${below}, which is not a regular file`
+    const target = isLink ? locate(join(local, below)) : undefined
+    if (isLink && !(target !== undefined && isBelow(top, target) && statSync(target).isFile()))
+      return `contains ${below}, a symbolic link that leads to no file in that directory. Mount its target instead`
     const copy = copyOfFile(join(local, below), posix.join(path, below), leftBytes, sources)
     if (typeof copy === 'string') return `contains ${below}, which ${copy}`
     copies.push(...copy)

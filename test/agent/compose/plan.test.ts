@@ -349,7 +349,7 @@ describe('hostile files', () => {
     execFileSync('mkfifo', [join(directory, 'pipe')])
     symlinkSync('/etc', join(directory, 'links/etc'))
     expect(refusalsIn(directory).join('\n')).toMatch(
-      /pipe is not a regular file\n.*contains etc, which is not a regular file\n.*does not fit/,
+      /pipe is not a regular file\n.*contains etc, a symbolic link.*\n.*does not fit/,
     )
   })
 
@@ -446,3 +446,11 @@ it.each(['env_file: PATH', 'build: { context: ., dockerfile: PATH }'])(
     expect((await run(['up', directory, '--dry-run'])).err).toMatch(/which is outside|cannot tell where/)
   },
 )
+
+it('a mounted directory may have links to its own files, as in nginx’s sites-enabled', async () => {
+  const directory = write(web('volumes: ["./conf:/c:ro"]'), { 'conf/available/a': 'x', secret: 'y' })
+  symlinkSync('available/a', join(directory, 'conf/enabled'))
+  expect((await run(['up', directory, '--dry-run'])).out).toContain('2 files')
+  symlinkSync('../secret', join(directory, 'conf/other'))
+  expect((await run(['up', directory, '--dry-run'])).err).toContain('other, a symbolic link')
+})
