@@ -1,15 +1,23 @@
 /** Signs revocations: of a member, of labels, and of what a delegate has signed. exemptions.ts decides what remains of the last. */
 import { hexOf } from '../../protocols/hex.ts'
-import { type Chain, type Delegation, excessIn, isLetInBy } from '../../protocols/membership/certificate.ts'
+import {
+  type Chain,
+  type Delegation,
+  excessIn,
+  isLetInBy,
+  issueCertificate,
+  judgeChain,
+} from '../../protocols/membership/certificate.ts'
 import { DELEGATE_ENDS_MAX, type LabelChanges, type Labels } from '../../protocols/membership/labels.ts'
 import { isEnding, issueRevocation, type Revocation } from '../../protocols/membership/revocation.ts'
 import type { RevocationFields } from '../../protocols/membership/revocation-fields.ts'
-import { sameBytes } from '../../protocols/membership/statement.ts'
+import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
 import { rootFor, valid } from './authority.ts'
 import { remaining } from './copied-claims.ts'
 import { type Ended, exemptionsFor, narrowingDate, ownIfLetIn, possibleLabels } from './exemptions.ts'
 import type { GivenNames } from './given-names.ts'
+import { hasLabels } from './issued-certificates.ts'
 import type { Issuing, Membership } from './membership.ts'
 import type { Removals } from './removals.ts'
 
@@ -46,6 +54,30 @@ export class Revoker {
     for (const one of removals) this.sign(membership, { ...one, scope: 'labels' }, by)
     const issued = ended.limits === undefined ? known.now : narrowingDate(membership, ending.key, known.now)
     return this.sign(membership, { ...ending, keeps, issued }, by)
+  }
+
+  /**
+   * Other members return to the root key's certificate if a revoked delegate's lacks its labels. This node's own must stay valid, or its peers would
+   * hang up in the middle of the revocation. So it signs the earlier one again.
+   */
+  #restoreOwn(membership: Membership, { signer }: Issuing): void {
+    const { network, revocations, chain: own } = membership
+    const { subject, name } = own.statement
+    const now = this.#deps.now()
+    const [given] = membership
+      .chainsHeld()
+      .filter(({ statement, delegation }) => (delegation ?? statement.renews) === undefined && statement.name === name)
+      .filter((chain) => 'member' in judgeChain(chain, { network, subject, now, revocations }))
+      .map(({ statement }) => statement)
+      .sort((a, b) => b.issued - a.issued)
+    if (given === undefined || hasLabels(own.statement.labels, remaining(membership, subject, given.labels, name)))
+      return
+    const issued = Math.max(now, own.statement.issued + 1)
+    // The difference says who chose the name.
+    const notBefore = issued + given.notBefore - given.issued
+    const { labels, notAfter } = given
+    if (notBefore >= Math.min(notAfter, now + SKEW_MS_MAX)) return
+    membership.takeChain(issueCertificate({ network, subject, name, labels, issued, notBefore, notAfter }, signer))
   }
 
   /**
@@ -135,6 +167,7 @@ export class Revoker {
     this.#endCopies(membership, key, copied, by)
     const ends = Object.fromEntries(ended.map((label) => [label, stated.get(label) ?? null]))
     this.#endLabels(membership, { key, ends, issued: this.#deps.now() }, by)
+    if (by.delegation === undefined && !membership.isDraft) this.#restoreOwn(membership, by)
   }
 
   /** Ends these labels in the key's certificates. It is dated as early as possible, so that statements can still give them. */

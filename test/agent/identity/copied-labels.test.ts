@@ -1,5 +1,6 @@
 /** A certificate that survives its delegate keeps no label by way of a second delegate. */
 import { expect, it } from 'vitest'
+import { rootFor } from '../../../agent/identity/authority.ts'
 import { issueCertificate } from '../../../protocols/membership/certificate.ts'
 import type { LabelChanges, Labels } from '../../../protocols/membership/labels.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
@@ -74,4 +75,26 @@ it('narrowing ends a label that the delegate has crowded out of this node’s ow
   first.state(key, Object.fromEntries(Array.from({ length: 16 }, (_, nth) => [`a${nth}`, 'x'])), {})
   issuer.delegate(net, first.key, { may: [], notAfter })
   expect({ ...net.self.labels }).toEqual({})
+})
+
+it('the machine with the root key regains a label that the revoked delegate left out of its certificate', () => {
+  const { net, first } = makeNetwork()
+  const { network, subject, name, issued, notAfter } = net.chain.statement
+  const fields = {
+    network,
+    subject,
+    name,
+    labels: { site: 'attic' },
+    issued: issued + 1,
+    notBefore: issued + 1,
+    notAfter,
+  }
+  net.takeChain(issueCertificate(fields, rootFor(net, 'signs').signer))
+  // Each is dated a millisecond later.
+  for (let nth = 0; nth < 3; nth++) net.takeChain(first.certify(subject, name))
+  const { chain } = net
+  expect({ ...net.self.labels }).toEqual(ADMIN)
+  first.revoke()
+  expect({ ...net.self.labels }).toEqual({ site: 'attic' })
+  expect(net.revocations.faultOf({ key: subject, chain })).toBeUndefined()
 })
