@@ -52,7 +52,7 @@ function peersWarning({ uptimeSeconds, peerCount, mdns, open, bootstraps }: Cond
     return {
       code: 'peers.none',
       message: 'no peers: this node is not connected to any other',
-      next: `Start an agent on another machine of this LAN, and allow TCP 7477 through its firewall. ${ways} with --bootstrap and an address that \`agent status\` shows there.`,
+      next: `If you have other machines, check that they are on, and run \`agent doctor\` there. Otherwise start an agent on another machine of this LAN, and allow TCP 7477 through its firewall. ${ways} with --bootstrap and an address that \`agent status\` shows there.`,
     }
   }
   const [first] = lost

@@ -100,7 +100,7 @@ export function endpointIn(text: string): { host: string; port: number } {
   const [, bracketed, plain, digits] = /^(?:\[([^\]]+)\]:|([^:[\]]+):)?(\d{1,5})$/.exec(text) ?? []
   const port = Number(digits)
   if (digits === undefined || port > PORT_MAX)
-    throw new Error(`has ${quoted(text)}, which is neither a port nor host:port`)
+    throw new Error(`has ${quoted(text)}, which is neither a port nor host:port, such as 8080 or localhost:8080`)
   return { host: bracketed ?? plain ?? '127.0.0.1', port }
 }
 

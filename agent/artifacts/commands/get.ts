@@ -260,7 +260,7 @@ function checkResult(ref: string, isCid: boolean, { artifact, parts }: FetchResu
   )
   const isPublishers = !PEER_ID.test(dirname(ref)) || artifact.publisher?.peerId === dirname(ref)
   if (!((areStorePaths || isEntry) && isPublishers && areKnown && areValid)) throw wrongAnswer(ref)
-  if (isCid && isEntry && /^-/.test(artifact.name))
+  if (isCid && isEntry && artifact.name.startsWith('-'))
     throw new AgentError(
       'not-allowed',
       `${ref} is named ${artifact.name}, which other commands would take for an option`,

@@ -84,7 +84,8 @@ Nix cache  off
 
   it('takes linear time for a lying agent’s lists, and gives its values no lines of their own', () => {
     const network = { kind: 'other', member: { issued: '2020-01-01', expires: '2020-02-01' } }
-    const [networks, listen] = [new Array(100_000).fill(network), new Array(100_000).fill('a')]
+    const many = <T>(one: T) => Array.from({ length: 100_000 }, () => one)
+    const [networks, listen] = [many(network as never), many('a')]
     const lines = statusScreen({ ...status, peerId: 'x\nRun this', networks, listen }, pipe)
     expect(lines).toContain('Peer id    x Run this')
   })
