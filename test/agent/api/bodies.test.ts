@@ -51,12 +51,12 @@ test('parameters in the wrong place are refused, not ignored', async () => {
   expect(await send('DELETE', '/v1/x', '{"dryRun":true}')).toContain('not as a body')
 })
 
-test('only the first thousand keys of a query are read', async () => {
+test('only the first 128 keys of a query are read', async () => {
   const input = z.looseObject({})
   const handle = ({ input: query }: { input: object }) => ({ keys: Object.keys(query).length })
   await using served = await serveRoutes([
     route({ method: 'GET', path: 'x', summary: 'x', input, reply: z.object({ keys: z.int() }), handle }),
   ])
   const query = Object.fromEntries(Array.from({ length: 1_500 }, (_, at) => [at, 0]))
-  expect(await new Client(async () => [served.socket]).get('x', query)).toEqual({ keys: 1_000 })
+  expect(await new Client(async () => [served.socket]).get('x', query)).toEqual({ keys: 128 })
 })
