@@ -269,7 +269,7 @@ describe('an interrupted get', () => {
       UNDERNET_SOCKET: b.socket,
       COLUMNS: '120',
     })
-    expect(stdout).toMatch(/Fetching large {2}█*░* {2}[\d.]+ MiB of 256 MiB/)
+    expect(stdout).toMatch(/Fetching a stranger’s large {2}█*░* {2}[\d.]+ MiB of 256 MiB/)
     expect(stdout).toMatch(/Got large \(file, 256 MiB\) in/)
   })
 })
