@@ -15,7 +15,7 @@ import { readInTurns, takeTurn } from '../http/user-turns.ts'
 import type { AdmissionControl } from '../networks/admission-control.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import type { Router } from '../routing/router.ts'
-import { hostRefusal, pageRefusal } from '../routing/web-pages.ts'
+import { answerOf, hostRefusal, pageRefusal } from '../routing/web-pages.ts'
 import { Turns } from '../turns.ts'
 import type { Ended, Share } from './api.ts'
 import { isLocalRead } from './changes.ts'
@@ -27,6 +27,7 @@ import { bearerOf, Site, type SiteOptions } from './site.ts'
 export const CONNECTIONS_MAX = 64
 /** No request here has a body. The last value is how often Node enforces the others. */
 const TIMEOUTS_MS = { headersTimeout: 10_000, requestTimeout: 10_000, connectionsCheckingInterval: 2_000 }
+const OTHER_NAME = 'This port refuses web pages and other host names. To allow one, use `agent forward` with --host.'
 
 type Deps = Pick<SiteOptions, 'routes' | 'log' | 'explain'> & {
   sessions: Sessions
@@ -117,8 +118,10 @@ export class Wall {
       const refusal = routed.acceptor.isTunnel(socket)
         ? undefined
         : (hostRefusal(head, rules) ?? pageRefusal(head, rules))
-      if (refusal === undefined) await site.serve(request, response)
-      else response.writeHead(refusal.status, refusal.headers).end(refusal.body)
+      if (refusal === undefined) return await site.serve(request, response)
+      // The usual advice names settings that do not apply to this port.
+      const answer = refusal.status < 400 ? refusal : answerOf(refusal.status, refusal.phrase, OTHER_NAME)
+      response.writeHead(answer.status, answer.headers).end(answer.body)
     }
     stack.use(site)
     const server = serverOf({ serve }, (request) => sessions.isSharedKey(bearerOf(request)))
@@ -135,9 +138,11 @@ export class Wall {
 export function serverOf(site: Pick<Site, 'serve'>, hasKey: (request: IncomingMessage) => boolean): Server {
   const { createServer } = process.getBuiltinModule('node:http')
   const server = createServer(TIMEOUTS_MS, (request, response) => {
-    void containerFault(request.socket).then((fault) =>
-      fault === undefined ? site.serve(request, response) : void response.writeHead(403).end(`${fault}\n`),
-    )
+    void containerFault(request.socket)
+      .then((fault) =>
+        fault === undefined ? site.serve(request, response) : void response.writeHead(403).end(`${fault}\n`),
+      )
+      .catch(() => response.destroy())
   })
   const connections = new ConnectionLimit(CONNECTIONS_MAX)
   server.prependListener('connection', (socket: Socket) => readInTurns(socket))

@@ -48,7 +48,7 @@ export function addSearch(line: CommandLine): void {
       if (isStrangers(first) && (network ?? usual ?? OPEN) !== OPEN) return
       const isBare = first.network !== OPEN && first.network === usual
       // Its publisher chose the name, which must not pass for an option.
-      const word = first.name.startsWith('-') ? first.cid : first.name
+      const word = first.name.startsWith('-') ? `${first.publisher.peerId}/${first.name}` : first.name
       const ref = shellWord(printable(word)) + (isBare ? '' : ` --network ${shellWord(printable(first.network))}`)
       terminal.note('', `Details: agent show ${ref}    Fetch: agent get ${ref} --to DIR`)
     }

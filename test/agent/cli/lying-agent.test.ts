@@ -291,3 +291,8 @@ it('a stranger’s artifact comes after a member’s image, and without a comman
   expect(err).toBe('')
   expect((await ask(['search', '--network', 'open'], reply, { columns: 200 })).err).toContain('agent get bait')
 })
+
+it('a name like an option is suggested with its publisher, since its CID would be refused', async () => {
+  const { err } = await ask(['search'], { artifacts: [{ ...artifact, name: '-x' }], networks: [] }, { columns: 200 })
+  expect(err).toContain(`agent get ${artifact.publisher.peerId}/-x`)
+})

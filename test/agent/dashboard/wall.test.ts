@@ -22,3 +22,10 @@ it('cuts a stalled request without the key to make room for a viewer', async () 
   await expect.poll(() => closed).toHaveLength(1)
   expect(closed).toEqual(['/'])
 })
+
+it('ends only the request whose check throws', async () => {
+  const server = serverOf({ serve: () => Promise.reject(new Error('odd request')) }, () => false)
+  await once(server.listen(0, '127.0.0.1'), 'listening')
+  onTestFinished(() => server.close().closeAllConnections())
+  await expect(fetch(`http://127.0.0.1:${(server.address() as AddressInfo).port}`)).rejects.toThrow('fetch failed')
+})
