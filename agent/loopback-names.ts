@@ -19,8 +19,10 @@ export const DNS_LINK_ADDRESS = '192.0.0.8'
 /** Linux's default: only root binds lower ports. */
 export const FIRST_UNPRIVILEGED_PORT = 1_024
 
-/** Where systemd-resolved asks the service: see systemd/low-ports-unit.ts. Below 512, where RPC programs pick no ports. */
+/** Where the DNS filter asks the service: see systemd/low-ports-unit.ts. Below 512, where RPC programs pick no ports. */
 export const RESOLVER_PLACE = { host: '127.0.0.1', port: 453 }
+/** Where systemd-resolved asks that filter: see names/dns-filter.ts. */
+export const DNS_FILTER_PLACE = { host: '127.0.0.1', port: 454 }
 
 /** The VPN's device. The mesh ignores its addresses, since the VPN depends on the mesh. */
 export const VPN_DEVICE = 'undernet0'

@@ -470,7 +470,11 @@ async function lowPorts({ second }: Machines): Promise<string> {
   const asks = (user: string) => second.run('runuser', '-u', user, '--', 'python3', '-c', ASKS_HELPER)
   same((await asks('undernet')).stdout.trim(), '13 13 13 0')
   same((await asks('nobody')).stderr.includes('PermissionError'), true)
-  same((await second.does('resolvectl', 'dns', 'undernet-dns')).endsWith(' 127.0.0.1:453'), true)
+  same((await second.does('resolvectl', 'dns', 'undernet-dns')).endsWith(' 127.0.0.1:454'), true)
+  same(
+    (await second.does('dig', '+short', '+tcp', '-p454', '@127.0.0.1', 'web.home.internal')).startsWith('127.'),
+    true,
+  )
   same(
     (await second.run('runuser', '-u', 'nobody', '--', ...BROUGHT.slice(0, 1), '-e', SHARES)).stderr.includes('EACCES'),
     true,

@@ -183,6 +183,7 @@ let
   inSystem = command: "/run/current-system/sw/bin/${command}";
   agent = "${cfg.package}/bin/agent";
   resolverAddress = "127.0.0.1:453";
+  dnsFilterAddress = "127.0.0.1:454";
 
   # The image name prefix of a mirrored registry. Must match the agent's parsing of `registries`.
   prefixOf =
@@ -501,13 +502,32 @@ in
         "resolvectl dnssec undernet-dns no"
         "resolvectl dnsovertls undernet-dns no"
         "resolvectl domain undernet-dns ${lib.concatMapStringsSep " " (domain: "'~${domain}'") cfg.dns.domains}"
-        "resolvectl dns undernet-dns ${resolverAddress}"
+        "resolvectl dns undernet-dns ${dnsFilterAddress}"
       ];
       postStop = "ip link delete undernet-dns || true";
     };
     networking.dhcpcd.denyInterfaces = mkIf (cfg.dns.enable || cfg.vpn.enable) (
       lib.optional cfg.dns.enable "undernet-dns" ++ lib.optionals cfg.vpn.enable vpn.devices
     );
+
+    # Explained in agent/names/dns-filter.ts.
+    systemd.sockets.undernet-dns-filter = mkIf cfg.dns.enable {
+      description = "undernet agent: the DNS port for resolvers";
+      wantedBy = [ "sockets.target" ];
+      unitConfig.StartLimitIntervalSec = 0;
+      socketConfig = {
+        ListenDatagram = dnsFilterAddress;
+        ListenStream = dnsFilterAddress;
+        TriggerLimitIntervalSec = 0;
+      };
+    };
+    systemd.services.undernet-dns-filter = mkIf cfg.dns.enable {
+      description = "undernet agent: check its DNS answers";
+      unitConfig.StartLimitIntervalSec = 0;
+      serviceConfig = unit.DnsFilter // {
+        ExecStart = builtins.replaceStrings [ "@agent@" ] [ agent ] unit.DnsFilter.ExecStart;
+      };
+    };
 
     # Explained in agent/systemd/low-ports-unit.ts.
     systemd.sockets.undernet-resolver = mkIf cfg.dns.enable {

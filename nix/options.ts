@@ -8,6 +8,7 @@ import type { Form } from '../agent/config/values.ts'
 import { netServiceUnit, netSocketUnit } from '../agent/install/vpn-units.ts'
 import { KEYS } from '../agent/keys.ts'
 import { VPN_DEVICE } from '../agent/loopback-names.ts'
+import { dnsFilterSettings } from '../agent/systemd/dns-filter-unit.ts'
 import { lowPortsSettings } from '../agent/systemd/low-ports-unit.ts'
 import * as podman from '../agent/systemd/podman-units.ts'
 import { unitSections } from '../agent/systemd/unit.ts'
@@ -38,11 +39,12 @@ export function optionsJson(): string {
   return json(Object.fromEntries(options))
 }
 
-/** By section and setting; a repeated setting is a list. `LowPorts` is the helper's [Service] section. */
+/** By section and setting; a repeated setting is a list. `LowPorts` and `DnsFilter` are the helpers' [Service] sections. */
 export function unitJson(): string {
   const sections = [
     ...unitSections({ program: [PROGRAM], systemdVersion: SYSTEMD_VERSION }),
     { section: 'LowPorts', settings: lowPortsSettings(PROGRAM) },
+    { section: 'DnsFilter', settings: dnsFilterSettings(PROGRAM) },
   ]
   return json(
     Object.fromEntries(

@@ -27,6 +27,8 @@ export const ZONES_FIFO = '/run/undernet-dns-zones.fifo'
 /** Where the helper for ports below 1024 takes requests, and the word that starts it: see names/low-ports.ts. */
 export const LOW_PORTS_SOCKET = '/run/undernet-low-ports.sock'
 export const LOW_PORTS_COMMAND = 'bind-low-ports'
+/** The word that starts names/dns-filter.ts. */
+export const DNS_FILTER_COMMAND = 'filter-dns'
 /** The word that starts the root helper for volumes: see volumes/disk/helper.ts. */
 export const VOLUMES_COMMAND = 'serve-volumes'
 /** The word that starts the helper for the VPN: see vpn/net/helper.ts. */

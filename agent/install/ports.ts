@@ -7,7 +7,7 @@ import { HOLD_FIRST_PORT, HOLD_PORTS } from '../config/paths.ts'
 import { type HttpAddress, showHttp } from '../config/values.ts'
 import { AgentError } from '../error.ts'
 import { isOnIpv6Too } from '../ipv6-loopback.ts'
-import { pinnedHost, RESOLVER_PLACE } from '../loopback-names.ts'
+import { DNS_FILTER_PLACE, pinnedHost, RESOLVER_PLACE } from '../loopback-names.ts'
 import { parseForward } from '../routing/service-values.ts'
 import { listsAddress, SOCKET_UNITS } from '../systemd/socket-unit.ts'
 import { SERVICE_NAME } from '../systemd/unit.ts'
@@ -37,9 +37,12 @@ export async function unheldPort(part: OtherPart, root: Root, run: Run): Promise
   )
   if (rival !== undefined) return new AgentError('taken', interception(rival).message, interception(rival))
   if (part !== 'dns') return undefined
-  // The unit that holds this one comes with the part. Some machines let users bind low ports.
-  const other = PROTOCOLS.flatMap((protocol) => socketsOn(protocol, RESOLVER_PLACE)).find(({ uid }) => uid !== 0)
-  return other && refusal(RESOLVER_PLACE, other.uid)
+  // The units that hold these come with the part. Some machines let users bind low ports.
+  for (const place of [RESOLVER_PLACE, DNS_FILTER_PLACE]) {
+    const other = PROTOCOLS.flatMap((protocol) => socketsOn(protocol, place)).find(({ uid }) => uid !== 0)
+    if (other !== undefined) return refusal(place, other.uid)
+  }
+  return undefined
 }
 
 /** Warns of each port of the service that a user other than root and the agent's own has. */

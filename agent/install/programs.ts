@@ -11,6 +11,7 @@ import { AgentError } from '../error.ts'
 import { nixConf } from '../nix/client-conf.ts'
 import { mirroredRegistry, ociConf } from '../oci/client-conf.ts'
 import { markedAddresses, withMark } from '../systemd/client-marks.ts'
+import { DNS_FILTER_UNIT, dnsFilterServiceUnit, dnsFilterSocketUnit } from '../systemd/dns-filter-unit.ts'
 import {
   DNS_UNIT,
   dnsUnit,
@@ -53,7 +54,17 @@ const ZONES_UNIT_FILE = `/etc/systemd/system/${ZONES_UNIT}.service`
 const LOW_PORTS_SOCKET_FILE = `/etc/systemd/system/${LOW_PORTS_UNIT}.socket`
 const LOW_PORTS_UNIT_FILE = `/etc/systemd/system/${LOW_PORTS_UNIT}.service`
 const RESOLVER_FILE = `/etc/systemd/system/${RESOLVER_UNIT}`
-const LOW_PORTS_FILES = [LOW_PORTS_CONF, LOW_PORTS_SOCKET_FILE, LOW_PORTS_UNIT_FILE, RESOLVER_FILE]
+const FILTER_SOCKET_FILE = `/etc/systemd/system/${DNS_FILTER_UNIT}.socket`
+const FILTER_UNIT_FILE = `/etc/systemd/system/${DNS_FILTER_UNIT}.service`
+const HELPER_UNITS = [LOW_PORTS_UNIT, DNS_FILTER_UNIT].flatMap((name) => [`${name}.socket`, `${name}.service`])
+const LOW_PORTS_FILES = [
+  LOW_PORTS_CONF,
+  LOW_PORTS_SOCKET_FILE,
+  LOW_PORTS_UNIT_FILE,
+  RESOLVER_FILE,
+  FILTER_SOCKET_FILE,
+  FILTER_UNIT_FILE,
+]
 /** The plugins that hold the registry settings in containerd 1 and 2. */
 const CRI_PLUGINS = ['io.containerd.grpc.v1.cri', 'io.containerd.cri.v1.images']
 
@@ -71,7 +82,7 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
   [[PODMAN_CONF], ['systemctl', 'try-reload-or-restart', 'crio.service']],
   // Before systemd forgets how to stop a removed unit.
   [[DNS_UNIT_FILE], ['systemctl', 'stop', DNS_UNIT]],
-  [LOW_PORTS_FILES, ['systemctl', 'stop', RESOLVER_UNIT, `${LOW_PORTS_UNIT}.socket`, `${LOW_PORTS_UNIT}.service`]],
+  [LOW_PORTS_FILES, ['systemctl', 'stop', RESOLVER_UNIT, ...HELPER_UNITS]],
   [
     [
       DNS_UNIT_FILE,
@@ -87,7 +98,7 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
     ['systemctl', 'daemon-reload'],
   ],
   // Until the reload, a restart of the agent would bring a removed helper back.
-  [LOW_PORTS_FILES, ['systemctl', 'stop', `${LOW_PORTS_UNIT}.socket`, `${LOW_PORTS_UNIT}.service`]],
+  [LOW_PORTS_FILES, ['systemctl', 'stop', ...HELPER_UNITS]],
   [
     [DNS_UNIT_FILE, DNS_UNIT_LINK, RESOLVED_CONF, RESOLVED_DROP_IN],
     ['systemctl', 'try-restart', RESOLVED_UNIT],
@@ -203,6 +214,7 @@ function nixBlock(url: string, lines: readonly string[]): Wanted {
 
 export function dnsFiles(root: Root): Wanted[] {
   const part = 'dns'
+  const launcher = isPackaged(root) ? PACKAGE_LAUNCHER : LAUNCHER
   return [
     wholeFile(part, DNS_UNIT_FILE, dnsUnit()),
     wholeFile(part, ZONES_SOCKET_FILE, zonesSocketUnit()),
@@ -210,7 +222,9 @@ export function dnsFiles(root: Root): Wanted[] {
     { kind: 'link', part, path: DNS_UNIT_LINK, target: DNS_UNIT_FILE },
     wholeFile(part, RESOLVER_FILE, resolverSocketUnit()),
     wholeFile(part, LOW_PORTS_SOCKET_FILE, lowPortsSocketUnit()),
-    wholeFile(part, LOW_PORTS_UNIT_FILE, lowPortsServiceUnit(isPackaged(root) ? PACKAGE_LAUNCHER : LAUNCHER)),
+    wholeFile(part, LOW_PORTS_UNIT_FILE, lowPortsServiceUnit(launcher)),
+    wholeFile(part, FILTER_SOCKET_FILE, dnsFilterSocketUnit()),
+    wholeFile(part, FILTER_UNIT_FILE, dnsFilterServiceUnit(launcher)),
     wholeFile(part, LOW_PORTS_CONF, lowPortsDropIn()),
     wholeFile(part, RESOLVED_DROP_IN, resolvedDropIn()),
   ]

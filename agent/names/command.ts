@@ -4,15 +4,14 @@ import type { CommandLine } from '../cli/command-line.ts'
 import { table } from '../cli/table.ts'
 import { AgentError } from '../error.ts'
 import { dnsConfOf } from '../install/said.ts'
-import { FIRST_UNPRIVILEGED_PORT } from '../loopback-names.ts'
+import { DNS_FILTER_PLACE, FIRST_UNPRIVILEGED_PORT } from '../loopback-names.ts'
 import { printable } from '../printable.ts'
 import type { NameList } from './api.ts'
 
 const SHARED_PORT =
   'Note: other users of this machine can forge answers on a port above 1023. If you do not trust them, first set dns = "127.0.0.1:753" for the service.'
 /** The line is not among the settings, because dnsmasq refuses to start if it is repeated, or with DNSSEC. */
-const SHARED_CACHE =
-  'Warning: dnsmasq caches whatever this address answers, so a compromised agent could forge any name for all its clients. To prevent that, set cache-size=0 in /etc/dnsmasq.conf, or use systemd-resolved instead of dnsmasq.'
+const SHARED_CACHE = `Warning: dnsmasq caches whatever this address answers, so a compromised agent could forge any name for all its clients. To prevent that, run \`sudo agent install --dns\` and change the port to ${DNS_FILTER_PLACE.port}, where a helper checks the answers. Without the service, set cache-size=0 in /etc/dnsmasq.conf.`
 
 export function addDnsConf(line: CommandLine): void {
   const command = line.command({

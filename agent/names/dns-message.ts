@@ -3,7 +3,10 @@
  * arbitrary bytes in names, and records that do not belong in a query. Responses are encoded by dns-packet and truncated to fit the transport.
  */
 import { type Answer, AUTHORITATIVE_ANSWER, encode, type Packet, TRUNCATED_RESPONSE } from 'dns-packet'
+import type { UnreadBytes } from '../unread-bytes.ts'
 
+/** No record of ours lives longer. */
+export const TTL_SECONDS_MAX = 300
 /** RFC 6891, section 6.2.3. */
 const UDP_BYTES_PLAIN = 512
 /** The advertised payload size. It fits any network, though loopback could carry more. */
@@ -15,6 +18,10 @@ const OPT = 41
 const CLASS_IN = 1
 /** The opcode and RD (RFC 1035, section 4.1.1). */
 const ECHOED_FLAGS = 0x7900
+/** AA, TC, RD and the response code. Of the others, our responses set only QR. */
+const VARYING_FLAGS = 0x070f
+/** Where a record's data holds the name that it points to. */
+const TARGET_OFFSETS: Partial<Record<QuestionType, number>> = { NS: 0, SOA: 0, PTR: 0, SRV: 6 }
 
 export const RCODE = { ok: 0, format: 1, failed: 2, noName: 3, notImplemented: 4, refused: 5, version: 16 } as const
 export type Rcode = (typeof RCODE)[keyof typeof RCODE]
@@ -43,6 +50,8 @@ export type Query = {
   udpBytes: number | undefined
   /** The raw question section, echoed in the response. */
   question: Uint8Array
+  /** The whole message. */
+  bytes: Uint8Array
 }
 
 /** The error response for an invalid message, or `drop` for responses and noise, which must not be answered. */
@@ -55,6 +64,23 @@ export type Reply = {
   additionals: Answer[]
   /** An extended error text (RFC 8914), which dig displays. */
   explanation?: string
+}
+
+export type RecordSummary = { name: string; type: QuestionType; ttlSeconds: number; target?: string }
+
+export function emptyReply(rcode: Rcode): Reply {
+  return { rcode, answers: [], authorities: [], additionals: [] }
+}
+
+/** Frames a message for TCP. */
+export function withLength(message: Uint8Array): Buffer {
+  return Buffer.concat([Uint8Array.of(message.byteLength >> 8, message.byteLength & 0xff), message])
+}
+
+/** The next message of a TCP stream, once it is complete. */
+export function takeMessage(unread: UnreadBytes): Buffer | undefined {
+  const length = 2 + (unread.bytes.length < 2 ? 0 : unread.bytes.readUInt16BE(0))
+  return unread.bytes.length < length ? undefined : unread.take(length).subarray(2)
 }
 
 export function readQuery(bytes: Uint8Array): { query: Query } | { malformed: Malformed } {
@@ -82,13 +108,38 @@ export function readQuery(bytes: Uint8Array): { query: Query } | { malformed: Ma
   if (view.readUInt16BE(named.end + 2) !== CLASS_IN || named.name === undefined)
     return fault(RCODE.refused, question, hasEdns)
   const type = TYPES.get(view.readUInt16BE(named.end) as 1) ?? 'other'
-  return { query: { id, isRecursive, name: named.name, type, udpBytes: extra.udpBytes, question } }
+  return { query: { id, isRecursive, name: named.name, type, udpBytes: extra.udpBytes, question, bytes } }
 }
 
 /** Whether the bytes have the form of a query, even if it is refused. */
 export function isWellFormed(bytes: Uint8Array): boolean {
   const read = readQuery(bytes)
   return 'query' in read || (read.malformed !== 'drop' && read.malformed.question.byteLength > 0)
+}
+
+/** The records of all sections except EDNS. Undefined unless this is a response to the query, with only our record types and uncompressed names. */
+export function readRecords({ id, question }: Query, response: Buffer): RecordSummary[] | undefined {
+  let at = HEADER_BYTES + question.byteLength
+  if (!response.subarray(HEADER_BYTES, at).equals(question)) return undefined
+  const word = (offset: number) => response.readUInt16BE(offset)
+  if (word(0) !== id || (word(2) & ~VARYING_FLAGS) !== 0x8000 || word(4) !== 1) return undefined
+  const records: RecordSummary[] = []
+  for (let left = word(6) + word(8) + word(10); left > 0; left -= 1) {
+    const { name, end = 0 } = readName(response, at) ?? {}
+    if (name === undefined || response.byteLength < end + 10) return undefined
+    at = end + 10 + word(end + 8)
+    if (word(end) === OPT && name === '' && left === 1) break
+    const type = TYPES.get(word(end) as 1)
+    if (type === undefined || type === 'ANY' || word(end + 2) !== CLASS_IN) return undefined
+    const record: RecordSummary = { name, type, ttlSeconds: response.readUInt32BE(end + 4) }
+    records.push(record)
+    const offset = TARGET_OFFSETS[type]
+    if (offset === undefined) continue
+    const target = readName(response.subarray(0, at), end + 10 + offset)?.name
+    if (target === undefined) return undefined
+    record.target = target
+  }
+  return at === response.byteLength ? records : undefined
 }
 
 /** Compression pointers are invalid: a question has nothing to point back to. `name` is undefined unless it uses only host name characters. */

@@ -15,8 +15,18 @@ import { takeTurn } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
 import { sendTo } from '../udp.ts'
 import { UnreadBytes } from '../unread-bytes.ts'
-import { isWellFormed, RCODE, readQuery, writeFault, writeReply, writeUseTcp } from './dns-message.ts'
-import { answer, type Zones } from './dns-zone.ts'
+import {
+  emptyReply,
+  isWellFormed,
+  type Query,
+  RCODE,
+  readQuery,
+  takeMessage,
+  withLength,
+  writeFault,
+  writeReply,
+  writeUseTcp,
+} from './dns-message.ts'
 
 /** A resolver keeps one or two. */
 const CONNECTIONS_MAX = 64
@@ -33,11 +43,14 @@ const SENDER_PER_SECOND_MAX = 500
 /** UDP queries from all sockets. Further ones are told to use TCP, which is shared by user: a datagram does not tell its user. */
 const ALL_PER_SECOND_MAX = 2_000
 
+/** Returns the encoded response, or undefined to send none. */
+export type Responder = (query: Query, isUdp: boolean) => Promise<Uint8Array | undefined>
+
 export class DnsServer implements AsyncDisposable {
   /** `127.0.0.1:7453`. */
   readonly address: { host: string; port: number }
   readonly warnings: Warning[] = []
-  readonly #zones: Zones
+  readonly #respond: Responder
   readonly #log: Log
   readonly #udp: UdpSocket
   readonly #tcp: Server
@@ -47,8 +60,15 @@ export class DnsServer implements AsyncDisposable {
   /** The UDP queries that were taken in the current second. */
   #taken = { untilMs: 0, count: 0, bySender: new Map<string, number>() }
 
-  private constructor(zones: Zones, address: HttpAddress, udp: UdpSocket, tcp: Server, guard: Disposable, log: Log) {
-    this.#zones = zones
+  private constructor(
+    respond: Responder,
+    address: HttpAddress,
+    udp: UdpSocket,
+    tcp: Server,
+    guard: Disposable,
+    log: Log,
+  ) {
+    this.#respond = respond
     this.address = address
     this.#udp = udp
     this.#tcp = tcp
@@ -61,10 +81,10 @@ export class DnsServer implements AsyncDisposable {
    *
    * @throws {AgentError} `taken` when the port is in use.
    */
-  static async start(place: HttpAddress, zones: Zones, log: Log): Promise<DnsServer> {
+  static async start(place: HttpAddress, respond: Responder, log: Log): Promise<DnsServer> {
     for (let tries = 1; ; tries += 1) {
       try {
-        return await DnsServer.#bind(place, zones, log)
+        return await DnsServer.#bind(place, respond, log)
       } catch (cause) {
         // A port that is free for TCP may be taken for UDP.
         const isChosen = place.port === 0 && tries < PORT_TRIES_MAX
@@ -73,7 +93,7 @@ export class DnsServer implements AsyncDisposable {
     }
   }
 
-  static async #bind({ host, port, fds }: HttpAddress, zones: Zones, log: Log): Promise<DnsServer> {
+  static async #bind({ host, port, fds }: HttpAddress, respond: Responder, log: Log): Promise<DnsServer> {
     const tcp = createServer({ noDelay: true, allowHalfOpen: true })
     const udp = createSocket(host.includes(':') ? 'udp6' : 'udp4')
     try {
@@ -87,7 +107,7 @@ export class DnsServer implements AsyncDisposable {
       const guard = new DisposableStack()
       guard.use(await guardPort(tcp, fds, log))
       const { isShared } = guard.use(await guardUdpPort(udp, fds?.udp))
-      const server = new DnsServer(zones, { host: bound.address, port: bound.port }, udp, tcp, guard, log)
+      const server = new DnsServer(respond, { host: bound.address, port: bound.port }, udp, tcp, guard, log)
       if (isShared) server.warnings.push(sharedWarning(bound.port))
       server.#listen()
       return server
@@ -96,6 +116,10 @@ export class DnsServer implements AsyncDisposable {
       udp.close()
       throw cause
     }
+  }
+
+  get isBusy(): boolean {
+    return this.#inFlight > 0
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -136,13 +160,11 @@ export class DnsServer implements AsyncDisposable {
     try {
       for await (const chunk of socket as AsyncIterable<Buffer>) {
         unread.append(chunk)
-        while (unread.bytes.length >= 2 && unread.bytes.length >= 2 + unread.bytes.readUInt16BE(0)) {
-          const message = unread.take(2 + unread.bytes.readUInt16BE(0)).subarray(2)
+        for (let message = takeMessage(unread); message !== undefined; message = takeMessage(unread)) {
           const reply = await this.#answer(message, false)
           if (reply === undefined || reply.byteLength > MESSAGE_BYTES_MAX) return void socket.destroy()
-          const prefix = Uint8Array.of(reply.byteLength >> 8, reply.byteLength & 0xff)
           // A client that does not read blocks only itself: the idle timeout covers writes too.
-          if (!socket.write(Buffer.concat([prefix, reply]))) await drained(socket)
+          if (!socket.write(withLength(reply))) await drained(socket)
           // Stop at the first invalid message: a web page could smuggle a query in the body of an HTTP request.
           if (!isWellFormed(message)) return void socket.end()
           // One chunk can hold thousands of queries.
@@ -161,10 +183,10 @@ export class DnsServer implements AsyncDisposable {
     if ('malformed' in read) return writeFault(read.malformed)
     this.#inFlight += 1
     try {
-      return writeReply(read.query, await answer(read.query, this.#zones), isUdp)
+      return await this.#respond(read.query, isUdp)
     } catch (error) {
       this.#log.error({ err: error, name: read.query.name }, 'dns.failed')
-      return writeReply(read.query, { rcode: RCODE.failed, answers: [], authorities: [], additionals: [] }, isUdp)
+      return writeReply(read.query, emptyReply(RCODE.failed), isUdp)
     } finally {
       this.#inFlight -= 1
     }

@@ -12,15 +12,23 @@ import { waitWhile } from '../networks/catching-up.ts'
 import { domainOf, networkOf, normalName, serviceName } from '../routing/internal-names.ts'
 import { isUsable, type Resolved, type ServiceNames } from '../routing/services.ts'
 import type { Destinations } from './destination.ts'
-import { type Query, type QuestionType, RCODE, type Rcode, type Reply } from './dns-message.ts'
+import {
+  emptyReply,
+  type Query,
+  type QuestionType,
+  RCODE,
+  type Rcode,
+  type Reply,
+  TTL_SECONDS_MAX,
+  writeReply,
+} from './dns-message.ts'
+import type { Responder } from './dns-server.ts'
 import type { Held } from './name-listeners.ts'
 
 /** Instances come and go. */
 const TTL_SECONDS = 5
 /** Short, so that a newly started service resolves soon. */
 const NEGATIVE_SECONDS = 2
-/** Zone records do not change while the agent runs. */
-const ZONE_SECONDS = 300
 /** RFC 1035, section 3.3.14. */
 const TEXT_BYTES_MAX = 255
 /** Keeps a response within one TCP message. HAProxy uses as many as it has server slots. */
@@ -45,6 +53,10 @@ export type Zones = Pick<Destinations, 'isStarting'> & {
   reverseZone: string | undefined
 }
 
+export function fromZones(zones: Zones): Responder {
+  return async (query, isUdp) => writeReply(query, await answer(query, zones), isUdp)
+}
+
 /** Waits for an unknown name while the agent is starting: a resolver would cache the NXDOMAIN, and clients would fail. */
 export async function answer(query: Pick<Query, 'name' | 'type'>, zones: Zones): Promise<Reply> {
   const reply = await answerNow(query, zones)
@@ -56,12 +68,12 @@ export async function answer(query: Pick<Query, 'name' | 'type'>, zones: Zones):
 
 async function answerNow({ name, type }: Pick<Query, 'name' | 'type'>, zones: Zones): Promise<Reply> {
   const qname = normalName(name)
-  if (qname === undefined) return empty(RCODE.refused)
+  if (qname === undefined) return emptyReply(RCODE.refused)
   const reverse = zones.reverseZone
   if (reverse !== undefined && (qname === reverse || qname.endsWith(`.${reverse}`)))
     return answerReverse(name, qname, type, reverse, zones)
   const network = networkOf(qname)
-  if (network === undefined || !zones.networks().includes(network)) return empty(RCODE.refused)
+  if (network === undefined || !zones.networks().includes(network)) return emptyReply(RCODE.refused)
   const zone = domainOf(network)
   if (qname === zone) return apex(name, zone, type)
   // Before services, since any member could offer one under the name of another.
@@ -96,7 +108,7 @@ async function answerService(
   if (type === 'A' || type === 'ANY') {
     const held = await zones.hold(serviceName(resolved))
     if (held === undefined) return negative(RCODE.noName, zone)
-    if ('fault' in held) return { ...empty(RCODE.failed), explanation: held.fault }
+    if ('fault' in held) return { ...emptyReply(RCODE.failed), explanation: held.fault }
     const addresses = held.webAddress === undefined ? [held.address] : [held.address, held.webAddress]
     return positive(addresses.map((data) => ({ name, type: 'A', class: 'IN', ttl: TTL_SECONDS, data })))
   }
@@ -161,8 +173,8 @@ function answerReverse(name: string, qname: string, type: QuestionType, zone: st
 }
 
 function apex(name: string, zone: string, type: QuestionType): Reply {
-  if (type === 'SOA' || type === 'ANY') return positive([soaOf(name, zone, ZONE_SECONDS)])
-  if (type === 'NS') return positive([{ name, type: 'NS', class: 'IN', ttl: ZONE_SECONDS, data: zone }])
+  if (type === 'SOA' || type === 'ANY') return positive([soaOf(name, zone, TTL_SECONDS_MAX)])
+  if (type === 'NS') return positive([{ name, type: 'NS', class: 'IN', ttl: TTL_SECONDS_MAX, data: zone }])
   return negative(RCODE.ok, zone)
 }
 
@@ -178,8 +190,4 @@ function positive(answers: Answer[]): Reply {
 
 function negative(rcode: Rcode, zone: string): Reply {
   return { rcode, answers: [], authorities: [soaOf(zone, zone, NEGATIVE_SECONDS)], additionals: [] }
-}
-
-function empty(rcode: Rcode): Reply {
-  return { rcode, answers: [], authorities: [], additionals: [] }
 }

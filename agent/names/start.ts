@@ -3,6 +3,7 @@
 import type { HttpAddress } from '../config/values.ts'
 import type { Context } from '../context.ts'
 import { AgentError } from '../error.ts'
+import { DNS_FILTER_PLACE } from '../loopback-names.ts'
 import type { Part } from '../part.ts'
 import { domainOf } from '../routing/internal-names.ts'
 import type { Router } from '../routing/router.ts'
@@ -11,7 +12,7 @@ import type { DnsConfView } from './api.ts'
 import { nameRoutes } from './api.ts'
 import { dnsConf } from './client-conf.ts'
 import { DnsServer } from './dns-server.ts'
-import type { Zones } from './dns-zone.ts'
+import { fromZones, type Zones } from './dns-zone.ts'
 import type { NamesConfig } from './keys.ts'
 import { LoopbackNames } from './names.ts'
 import { ServiceProxy } from './proxy.ts'
@@ -40,6 +41,7 @@ export function startNames(
       Number(proxy?.address.split(':').at(-1)),
       dns?.address.port,
       resolver?.port,
+      resolver && DNS_FILTER_PLACE.port,
     ],
     udpPlaces: () => proxy?.udpPlaces ?? [],
     async open(stack) {
@@ -71,7 +73,7 @@ export function startNames(
       }
       for (const place of [config.dns, resolver]) {
         const server =
-          place && stack.use(await taken.unlessTaken('dns', place.port, DnsServer.start(place, zones, log)))
+          place && stack.use(await taken.unlessTaken('dns', place.port, DnsServer.start(place, fromZones(zones), log)))
         dns ??= server
       }
       await names.resume()

@@ -10,7 +10,7 @@ import { NETWORKS_MAX } from '../../protocols/hello/limits.ts'
 import { ZONES_FIFO, ZONES_NAME } from '../config/paths.ts'
 import { DNS_LINK_ADDRESS } from '../loopback-names.ts'
 import { RESERVED_NETWORK_NAMES } from '../reserved-names.ts'
-import { RESOLVER_ADDRESS } from './low-ports-unit.ts'
+import { DNS_FILTER_ADDRESS, DNS_FILTER_UNIT } from './dns-filter-unit.ts'
 import { SERVICE_NAME } from './unit.ts'
 
 export const DNS_UNIT = `${SERVICE_NAME}-dns.service`
@@ -46,12 +46,12 @@ export function dnsUnit(): string[] {
   return [
     '[Unit]',
     'Description=undernet agent: service names for systemd-resolved',
-    `After=${RESOLVED_UNIT} ${ZONES_UNIT}.socket`,
+    `After=${RESOLVED_UNIT} ${ZONES_UNIT}.socket ${DNS_FILTER_UNIT}.socket`,
     `PartOf=${RESOLVED_UNIT}`,
-    `Wants=${ZONES_UNIT}.socket`,
+    `Wants=${ZONES_UNIT}.socket ${DNS_FILTER_UNIT}.socket`,
     '',
     '[Service]',
-    ...linkSettings(LINK, RESOLVER_ADDRESS, applyZones()),
+    ...linkSettings(LINK, DNS_FILTER_ADDRESS, applyZones()),
   ]
 }
 

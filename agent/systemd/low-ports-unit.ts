@@ -1,24 +1,25 @@
 /**
  * The units that give the agent ports below 1024 without a capability. They are installed with service names, and nix/module.nix has the same.
  *
- * A helper binds such ports on the addresses of names (names/low-ports.ts). And systemd holds one more port for DNS, which the system's resolver asks:
+ * A helper binds such ports on the addresses of names (names/low-ports.ts). And systemd holds one more port for DNS, which the DNS filter asks:
  * systemd marks UDP sockets as shareable, so any user could bind the ordinary DNS port too, until the agent has started.
  */
 import { LOW_PORTS_COMMAND, LOW_PORTS_SOCKET } from '../config/paths.ts'
 import { RESOLVER_PLACE } from '../loopback-names.ts'
+import { DNS_FILTER_UNIT } from './dns-filter-unit.ts'
 import { confinement, quoted, SERVICE_NAME } from './unit.ts'
 
 /** The name of a socket unit and its service. */
 export const LOW_PORTS_UNIT = `${SERVICE_NAME}-low-ports`
 export const RESOLVER_UNIT = `${SERVICE_NAME}-resolver.socket`
-export const RESOLVER_ADDRESS = `${RESOLVER_PLACE.host}:${RESOLVER_PLACE.port}`
+const RESOLVER_ADDRESS = `${RESOLVER_PLACE.host}:${RESOLVER_PLACE.port}`
 
 /** A drop-in for the agent's unit. */
 export function lowPortsDropIn(): string[] {
   return [
     '# Lets service names answer on ports below 1024, such as 22, 80 and 443.',
     '[Unit]',
-    `Wants=${LOW_PORTS_UNIT}.socket`,
+    `Wants=${LOW_PORTS_UNIT}.socket ${DNS_FILTER_UNIT}.socket`,
     "# This machine's own SSH server must get its port first.",
     `After=${LOW_PORTS_UNIT}.socket ssh.service sshd.service`,
     '[Service]',

@@ -11,6 +11,7 @@ import { stringify } from 'smol-toml'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { Form } from '../../agent/config/values.ts'
 import { KEYS, loadConfig } from '../../agent/keys.ts'
+import { dnsFilterSocketUnit } from '../../agent/systemd/dns-filter-unit.ts'
 import { dnsUnit } from '../../agent/systemd/dns-unit.ts'
 import { lowPortsSocketUnit, resolverSocketUnit } from '../../agent/systemd/low-ports-unit.ts'
 import { GATEWAY_SOCKETS, PODMAN_SOCKET, RUN_HOME, RUN_TMPFILES } from '../../agent/systemd/podman-units.ts'
@@ -298,6 +299,7 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     for (const [name, lines] of [
       ['undernet-resolver', resolverSocketUnit()],
       ['undernet-low-ports', lowPortsSocketUnit()],
+      ['undernet-dns-filter', dnsFilterSocketUnit()],
     ] as const) {
       const settings = Object.entries(systemd.sockets?.[name]?.socketConfig ?? {}).map((pair) => pair.join('='))
       expect(settings.sort()).toEqual(lines.slice(lines.indexOf('[Socket]') + 1).sort())

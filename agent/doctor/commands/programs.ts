@@ -13,6 +13,7 @@ import type { Root } from '../../install/root.ts'
 import { dnsConfOf, nixConfOf, ociConfOf, serviceConfig } from '../../install/said.ts'
 import type { DnsConfView } from '../../names/api.ts'
 import { marksIn, staleWarning } from '../../systemd/client-marks.ts'
+import { DNS_FILTER_ADDRESS } from '../../systemd/dns-filter-unit.ts'
 import { DNS_UNIT, GLOBAL_DNS, RESOLVED_CONF, RESOLVED_DIRECTORY, WITHOUT_RESOLVED } from '../../systemd/dns-unit.ts'
 import { listsAddress, SOCKET_UNITS } from '../../systemd/socket-unit.ts'
 import type { Machine } from './machine.ts'
@@ -200,12 +201,13 @@ export async function checkDns(client: Asked, machine: Machine): Promise<Check[]
   ]
 }
 
-/** dnsmasq caches every record of an answer, and resolved passes them on. libvirt, LXC and hotspots start one, each with settings of its own. */
+/** dnsmasq caches every record of an answer, so it needs the filter. libvirt, LXC and hotspots start one, each with settings of its own. */
 async function checkDnsmasq(machine: Machine): Promise<Check[]> {
+  if ((await machine.run('resolvectl', ['dns']))?.includes(DNS_FILTER_ADDRESS)) return []
   if (!/^\d/.test((await machine.run('pidof', ['dnsmasq'])) ?? '')) return []
   const message =
-    'dnsmasq is running: if it uses this machine’s resolver, a compromised agent could forge any name for its clients'
-  const next = 'Set cache-size=0 in its configuration, or no-resolv with server= lines for other DNS servers.'
+    'dnsmasq is running: if it reaches the agent without the DNS filter, a compromised agent could forge any name for its clients'
+  const next = `Set cache-size=0 in its configuration, or use the filter at ${DNS_FILTER_ADDRESS}, which \`sudo agent install --dns\` sets up.`
   return [{ id: 'dns.dnsmasq', name: 'dns', state: 'optional', message, next }]
 }
 

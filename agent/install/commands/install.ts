@@ -312,7 +312,7 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
   const isUpdate = question === undefined && !options[part]
   const plan = (wanted: readonly Wanted[]) => planPart(part, wanted, work)
   let files: Awaited<ReturnType<typeof filesOf>>
-  // An update of the resolver's files names no new address, and a preview may come before the service exists.
+  // An update of the resolver's files names only root's ports, and a preview may come before the service exists.
   const needsPort = !(part === 'dns' && manifest.has(part) && !options.dns) && (!options.dryRun || hasService())
   let unheld: AgentError | undefined
   try {

@@ -46,7 +46,7 @@ describe('filesOf', () => {
     expect(wanted).toMatchObject([
       {
         path: '/etc/systemd/system/undernet-dns.service',
-        text: expect.stringMatching(/dns undernet-dns 127\.0\.0\.1:453\n/),
+        text: expect.stringMatching(/dns undernet-dns 127\.0\.0\.1:454\n/),
       },
       { path: '/etc/systemd/system/undernet-dns-zones.socket' },
       { path: '/etc/systemd/system/undernet-dns-zones.service' },
@@ -60,6 +60,8 @@ describe('filesOf', () => {
         path: '/etc/systemd/system/undernet-low-ports.service',
         text: expect.stringContaining('=/usr/local/bin/agent bind-low-ports\n'),
       },
+      { path: '/etc/systemd/system/undernet-dns-filter.socket' },
+      { path: '/etc/systemd/system/undernet-dns-filter.service', text: expect.stringContaining('agent filter-dns\n') },
       { path: '/etc/systemd/system/undernet.service.d/low-ports.conf', text: expect.not.stringContaining('Capabilit') },
       {
         path: '/etc/systemd/system/systemd-resolved.service.d/undernet.conf',
@@ -68,7 +70,14 @@ describe('filesOf', () => {
     ])
     expect(commandsFor(wanted.map(({ path }) => path)).slice(2)).toEqual([
       ['systemctl', 'daemon-reload'],
-      ['systemctl', 'stop', 'undernet-low-ports.socket', 'undernet-low-ports.service'],
+      [
+        'systemctl',
+        'stop',
+        'undernet-low-ports.socket',
+        'undernet-low-ports.service',
+        'undernet-dns-filter.socket',
+        'undernet-dns-filter.service',
+      ],
       ['systemctl', 'try-restart', 'systemd-resolved.service'],
       ['systemctl', 'try-restart', 'undernet.service'],
     ])

@@ -6,7 +6,9 @@ import { DatabaseSync } from 'node:sqlite'
 import { pino } from 'pino'
 import { afterAll, beforeAll, beforeEach, describe, expect, it, vi } from 'vitest'
 import { ClaimedRange, reverseZone } from '../../../agent/names/address-range.ts'
+import { filtered } from '../../../agent/names/dns-filter.ts'
 import { DnsServer } from '../../../agent/names/dns-server.ts'
+import { fromZones } from '../../../agent/names/dns-zone.ts'
 import { NameAddresses } from '../../../agent/names/name-addresses.ts'
 import { NameListeners } from '../../../agent/names/name-listeners.ts'
 import { freePort, run } from '../../agents.ts'
@@ -18,6 +20,7 @@ const migrations = 'CREATE TABLE schema_versions (part TEXT PRIMARY KEY, version
 const services = new FakeServices()
 const stack = new AsyncDisposableStack()
 let server: DnsServer
+let filter: DnsServer
 let addresses: NameAddresses
 let port: number
 const isStarting = vi.fn(() => false)
@@ -51,7 +54,8 @@ beforeAll(async () => {
     reverseZone: reverseZone(range),
     isStarting,
   }
-  server = stack.use(await DnsServer.start({ host: '127.0.0.1', port: 0 }, zones, log))
+  server = stack.use(await DnsServer.start({ host: '127.0.0.1', port: 0 }, fromZones(zones), log))
+  filter = stack.use(await DnsServer.start({ host: '127.0.0.1', port: 0 }, filtered(server.address, log), log))
   port = await freePort()
 })
 afterAll(() => stack.disposeAsync())
@@ -105,6 +109,25 @@ describe('dig', needs('dig'), () => {
     }
     expect(await answers('TXT', 'web.nas.home.internal')).toMatch(/"label.tier=gold"/)
     expect(await answers('TXT', 'web.home.internal')).toMatch(/"instances=3"\n.*"usable=2"/)
+  })
+
+  it.each(['+notcp', '+tcp'])('gets the same answers through the filter, with %s', async (transport) => {
+    const address = await dig('+short', '+answer', 'web.home.internal')
+    const questions = ['home', 'WEB.home', '_web._tcp.home', 'web.nas.home', 'nothing.home'].flatMap((name) =>
+      ['A', 'AAAA', 'SRV', 'TXT', 'NS', 'SOA', 'ANY', 'MX'].flatMap((type) => [`${name}.internal`, type]),
+    )
+    const words = [
+      transport,
+      '+qid=1',
+      '+comments',
+      '+answer',
+      '+authority',
+      '+additional',
+      ...questions,
+      '-x',
+      address,
+    ]
+    expect(await dig('-p', String(filter.address.port), ...words)).toBe(await dig(...words))
   })
 
   it('is told the difference between no name, no such record, and not ours', async () => {

@@ -1,0 +1,47 @@
+/** The units of the helper that checks the agent's DNS answers (names/dns-filter.ts). They are installed with service names, and nix/module.nix has the same. */
+import { DNS_FILTER_COMMAND } from '../config/paths.ts'
+import { DNS_FILTER_PLACE } from '../loopback-names.ts'
+import { confinement, quoted, SERVICE_NAME } from './unit.ts'
+
+/** The name of a socket unit and its service. */
+export const DNS_FILTER_UNIT = `${SERVICE_NAME}-dns-filter`
+export const DNS_FILTER_ADDRESS = `${DNS_FILTER_PLACE.host}:${DNS_FILTER_PLACE.port}`
+
+export function dnsFilterSocketUnit(): string[] {
+  return [
+    '[Unit]',
+    'Description=undernet agent: the DNS port for resolvers',
+    'StartLimitIntervalSec=0',
+    '',
+    '[Socket]',
+    `ListenDatagram=${DNS_FILTER_ADDRESS}`,
+    `ListenStream=${DNS_FILTER_ADDRESS}`,
+    'TriggerLimitIntervalSec=0',
+  ]
+}
+
+/** `agent` is the absolute path of the command. */
+export function dnsFilterServiceUnit(agent: string): string[] {
+  return [
+    '[Unit]',
+    'Description=undernet agent: check its DNS answers',
+    'StartLimitIntervalSec=0',
+    '',
+    '[Service]',
+    ...dnsFilterSettings(agent).map(({ key, value }) => `${key}=${value}`),
+  ]
+}
+
+/** The helper's settings as data. It runs as a user of its own, so that the agent cannot control it. */
+export function dnsFilterSettings(agent: string): { key: string; value: string }[] {
+  const own = {
+    ExecStart: `${quoted(agent)} ${DNS_FILTER_COMMAND}`,
+    Restart: 'on-failure',
+    RestartSec: '1s',
+    DynamicUser: 'yes',
+    CapabilityBoundingSet: '',
+    IPAddressDeny: 'any',
+    IPAddressAllow: 'localhost',
+  }
+  return [...Object.entries(own).map(([key, value]) => ({ key, value })), ...confinement()]
+}
