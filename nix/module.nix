@@ -549,10 +549,12 @@ in
         SocketUser = "undernet";
         SocketMode = "0600";
         RemoveOnStop = "yes";
+        TriggerLimitIntervalSec = 0;
       };
     };
     systemd.services.undernet-low-ports = mkIf cfg.dns.enable {
       description = "undernet agent: bind ports below 1024 for service names";
+      unitConfig.StartLimitIntervalSec = 0;
       serviceConfig = unit.LowPorts // {
         ExecStart = builtins.replaceStrings [ "@agent@" ] [ agent ] unit.LowPorts.ExecStart;
       };

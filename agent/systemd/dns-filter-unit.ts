@@ -1,7 +1,7 @@
 /** The units of the helper that checks the agent's DNS answers (names/dns-filter.ts). They are installed with service names, and nix/module.nix has the same. */
 import { DNS_FILTER_COMMAND } from '../config/paths.ts'
 import { DNS_FILTER_PLACE } from '../loopback-names.ts'
-import { confinement, quoted, SERVICE_NAME } from './unit.ts'
+import { onDemandSettings, quoted, SERVICE_NAME } from './unit.ts'
 
 /** The name of a socket unit and its service. */
 export const DNS_FILTER_UNIT = `${SERVICE_NAME}-dns-filter`
@@ -32,16 +32,20 @@ export function dnsFilterServiceUnit(agent: string): string[] {
   ]
 }
 
-/** The helper's settings as data. It runs as a user of its own, so that the agent cannot control it. */
+/**
+ * The helper's settings as data. It runs as root without capabilities, and without Unix sockets, by which it could reach systemd.
+ * Not DynamicUser: any user could then stop all names with a deep tree in /dev/shm.
+ */
 export function dnsFilterSettings(agent: string): { key: string; value: string }[] {
   const own = {
     ExecStart: `${quoted(agent)} ${DNS_FILTER_COMMAND}`,
-    Restart: 'on-failure',
-    RestartSec: '1s',
-    DynamicUser: 'yes',
     CapabilityBoundingSet: '',
     IPAddressDeny: 'any',
     IPAddressAllow: 'localhost',
   }
-  return [...Object.entries(own).map(([key, value]) => ({ key, value })), ...confinement()]
+  return [
+    ...Object.entries(own).map(([key, value]) => ({ key, value })),
+    ...onDemandSettings(),
+    { key: 'RestrictAddressFamilies', value: '~AF_UNIX' },
+  ]
 }

@@ -7,7 +7,7 @@
 import { LOW_PORTS_COMMAND, LOW_PORTS_SOCKET } from '../config/paths.ts'
 import { RESOLVER_PLACE } from '../loopback-names.ts'
 import { DNS_FILTER_UNIT } from './dns-filter-unit.ts'
-import { confinement, quoted, SERVICE_NAME } from './unit.ts'
+import { onDemandSettings, quoted, SERVICE_NAME } from './unit.ts'
 
 /** The name of a socket unit and its service. */
 export const LOW_PORTS_UNIT = `${SERVICE_NAME}-low-ports`
@@ -55,6 +55,7 @@ export function lowPortsSocketUnit(): string[] {
     `SocketUser=${SERVICE_NAME}`,
     'SocketMode=0600',
     'RemoveOnStop=yes',
+    'TriggerLimitIntervalSec=0',
   ]
 }
 
@@ -63,6 +64,7 @@ export function lowPortsServiceUnit(agent: string): string[] {
   return [
     '[Unit]',
     'Description=undernet agent: bind ports below 1024 for service names',
+    'StartLimitIntervalSec=0',
     '',
     '[Service]',
     ...lowPortsSettings(agent).map(({ key, value }) => `${key}=${value}`),
@@ -79,5 +81,5 @@ export function lowPortsSettings(agent: string): { key: string; value: string }[
     CapabilityBoundingSet: 'CAP_NET_BIND_SERVICE',
     AmbientCapabilities: 'CAP_NET_BIND_SERVICE',
   }
-  return [...Object.entries(own).map(([key, value]) => ({ key, value })), ...confinement()]
+  return [...Object.entries(own).map(([key, value]) => ({ key, value })), ...onDemandSettings()]
 }

@@ -277,6 +277,18 @@ export function confinement(): Setting[] {
   ]
 }
 
+/**
+ * For a helper that a socket starts whenever it is needed. It keeps trying, so its units also need StartLimitIntervalSec=0 and TriggerLimitIntervalSec=0.
+ * Older versions of systemd assemble a private /dev in /tmp, which any user can fill. DevicePolicy denies the devices without that.
+ */
+export function onDemandSettings(): Setting[] {
+  return [
+    { key: 'Restart', value: 'on-failure' },
+    { key: 'RestartSec', value: '1s' },
+    ...confinement().filter(({ key }) => key !== 'PrivateDevices' && key !== 'PrivateTmp'),
+  ]
+}
+
 /** Quotes an argument for systemd, which would otherwise expand $ and %. */
 export function quoted(word: string): string {
   const plain = word.replaceAll('%', '%%').replaceAll('$', '$$$$')
