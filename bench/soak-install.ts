@@ -497,6 +497,12 @@ async function lowPorts({ second }: Machines): Promise<string> {
     ms: SOON_MS_MAX,
     everyMs: 1_000,
   })
+  // Both helpers start while /tmp is full.
+  await second.does('systemctl', 'stop', 'undernet-dns-filter.service')
+  await second.does('mount', '-t', 'tmpfs', '-o', 'nr_inodes=1', 'full', '/tmp')
+  same((await asks('undernet')).stdout.trim(), '13 13 13 0')
+  same((await second.does('dig', '+short', '-p454', '@127.0.0.1', 'web.home.internal')).startsWith('127.'), true)
+  await second.does('umount', '/tmp')
   const judged = await second.does('systemd-analyze', 'security', '--no-pager', 'undernet-low-ports.service')
   return /Overall exposure.*: [\d.]+/.exec(judged)?.[0] ?? ''
 }
