@@ -7,6 +7,8 @@ import type { UnreadBytes } from '../unread-bytes.ts'
 
 /** No record of ours lives longer. */
 export const TTL_SECONDS_MAX = 300
+/** In a response for the system's resolver, besides EDNS. The work of systemd-resolved grows with the square: a thousand take it a second. */
+export const RESOLVER_RECORDS_MAX = 64
 /** RFC 6891, section 6.2.3. */
 const UDP_BYTES_PLAIN = 512
 /** The advertised payload size. It fits any network, though loopback could carry more. */
@@ -20,8 +22,15 @@ const CLASS_IN = 1
 const ECHOED_FLAGS = 0x7900
 /** AA, TC, RD and the response code. Of the others, our responses set only QR. */
 const VARYING_FLAGS = 0x070f
-/** Where a record's data holds the name that it points to. */
-const TARGET_OFFSETS: Partial<Record<QuestionType, number>> = { NS: 0, SOA: 0, PTR: 0, SRV: 6 }
+/** The data of each type: so many bytes, then names, then bytes again. TXT has any length. */
+const LAYOUTS = {
+  A: [4, 0, 0],
+  AAAA: [16, 0, 0],
+  NS: [0, 1, 0],
+  PTR: [0, 1, 0],
+  SRV: [6, 1, 0],
+  SOA: [0, 2, 20],
+} as const
 
 export const RCODE = { ok: 0, format: 1, failed: 2, noName: 3, notImplemented: 4, refused: 5, version: 16 } as const
 export type Rcode = (typeof RCODE)[keyof typeof RCODE]
@@ -66,7 +75,7 @@ export type Reply = {
   explanation?: string
 }
 
-export type RecordSummary = { name: string; type: QuestionType; ttlSeconds: number; target?: string }
+export type RecordSummary = { name: string; type: QuestionType; ttlSeconds: number; target: string | undefined }
 
 export function emptyReply(rcode: Rcode): Reply {
   return { rcode, answers: [], authorities: [], additionals: [] }
@@ -117,7 +126,7 @@ export function isWellFormed(bytes: Uint8Array): boolean {
   return 'query' in read || (read.malformed !== 'drop' && read.malformed.question.byteLength > 0)
 }
 
-/** The records of all sections except EDNS. Undefined unless this is a response to the query, with only our record types and uncompressed names. */
+/** The records of all sections except EDNS. Undefined unless this is a response to the query, with few enough records, only our types, and uncompressed names. */
 export function readRecords({ id, question }: Query, response: Buffer): RecordSummary[] | undefined {
   let at = HEADER_BYTES + question.byteLength
   if (!response.subarray(HEADER_BYTES, at).equals(question)) return undefined
@@ -129,17 +138,29 @@ export function readRecords({ id, question }: Query, response: Buffer): RecordSu
     if (name === undefined || response.byteLength < end + 10) return undefined
     at = end + 10 + word(end + 8)
     if (word(end) === OPT && name === '' && left === 1) break
+    if (at > response.byteLength || records.length === RESOLVER_RECORDS_MAX) return undefined
     const type = TYPES.get(word(end) as 1)
     if (type === undefined || type === 'ANY' || word(end + 2) !== CLASS_IN) return undefined
-    const record: RecordSummary = { name, type, ttlSeconds: response.readUInt32BE(end + 4) }
-    records.push(record)
-    const offset = TARGET_OFFSETS[type]
-    if (offset === undefined) continue
-    const target = readName(response.subarray(0, at), end + 10 + offset)?.name
-    if (target === undefined) return undefined
-    record.target = target
+    const names = type === 'TXT' ? [] : namesIn(response.subarray(end + 10, at), LAYOUTS[type])
+    if (names === undefined) return undefined
+    // An SOA record ends with the lifetime of negative answers.
+    const ttlSeconds = Math.max(response.readUInt32BE(end + 4), type === 'SOA' ? response.readUInt32BE(at - 4) : 0)
+    records.push({ name, type, ttlSeconds, target: names[0] })
   }
   return at === response.byteLength ? records : undefined
+}
+
+/** Undefined unless the data has exactly this layout. */
+function namesIn(data: Buffer, [before, count, after]: readonly [number, number, number]): string[] | undefined {
+  const names: string[] = []
+  let at = before
+  while (names.length < count) {
+    const named = readName(data, at)
+    if (named?.name === undefined) return undefined
+    names.push(named.name)
+    at = named.end
+  }
+  return at + after === data.byteLength ? names : undefined
 }
 
 /** Compression pointers are invalid: a question has nothing to point back to. `name` is undefined unless it uses only host name characters. */

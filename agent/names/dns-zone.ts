@@ -53,8 +53,13 @@ export type Zones = Pick<Destinations, 'isStarting'> & {
   reverseZone: string | undefined
 }
 
-export function fromZones(zones: Zones): Responder {
-  return async (query, isUdp) => writeReply(query, await answer(query, zones), isUdp)
+/** A response with more than `recordsMax` records loses its additional ones, and then answers. */
+export function fromZones(zones: Zones, recordsMax = Number.POSITIVE_INFINITY): Responder {
+  return async (query, isUdp) => {
+    const reply = await answer(query, zones)
+    const additionals = reply.answers.length + reply.additionals.length > recordsMax ? [] : reply.additionals
+    return writeReply(query, { ...reply, answers: reply.answers.slice(0, recordsMax), additionals }, isUdp)
+  }
 }
 
 /** Waits for an unknown name while the agent is starting: a resolver would cache the NXDOMAIN, and clients would fail. */

@@ -11,6 +11,7 @@ import type { TakenPorts } from '../taken-ports.ts'
 import type { DnsConfView } from './api.ts'
 import { nameRoutes } from './api.ts'
 import { dnsConf } from './client-conf.ts'
+import { RESOLVER_RECORDS_MAX } from './dns-message.ts'
 import { DnsServer } from './dns-server.ts'
 import { fromZones, type Zones } from './dns-zone.ts'
 import type { NamesConfig } from './keys.ts'
@@ -72,8 +73,9 @@ export function startNames(
         },
       }
       for (const place of [config.dns, resolver]) {
+        const respond = fromZones(zones, place === resolver ? RESOLVER_RECORDS_MAX : undefined)
         const server =
-          place && stack.use(await taken.unlessTaken('dns', place.port, DnsServer.start(place, fromZones(zones), log)))
+          place && stack.use(await taken.unlessTaken('dns', place.port, DnsServer.start(place, respond, log)))
         dns ??= server
       }
       await names.resume()

@@ -41,10 +41,19 @@ describe.each(['UDP', 'TCP'])('the DNS filter over %s', (transport) => {
     ['a public server', { name, type: 'SRV', data: { port: 1, target: 'bank.example' } }],
     ['a delegation', { name, type: 'NS', data: 'ns.example' }],
     ['a pointer to the cloud’s metadata', { name, type: 'PTR', data: 'metadata.google.internal' }],
+    ['a long denial', { name, type: 'SOA', data: { mname: name, rname: name, minimum: 86_400 } }],
+    ['an address with a tail', { name, type: 'UNKNOWN_1', data: Buffer.alloc(8) } as never],
     ['a record that would outlast the intruder', { ...address, ttl: 86_400 }],
   ])('blocks %s in any section', async (_, record) => {
     for (const section of ['answers', 'authorities', 'additionals'])
       expect(await ask(replyWith(record, section))).toMatchObject(REFUSED)
+  })
+
+  it('blocks so many records that they would stall the resolver', async () => {
+    const repeated = (count: number) =>
+      writeReply(query, { ...emptyReply(RCODE.ok), answers: Array(count).fill(address) }, false)
+    expect((await ask(repeated(64))).answers).toHaveLength(64)
+    expect(await ask(repeated(65))).toMatchObject(REFUSED)
   })
 
   it('blocks a reply to another query, and one with hidden or missing bytes', async () => {

@@ -7,6 +7,7 @@ import { pino } from 'pino'
 import { afterAll, beforeAll, beforeEach, describe, expect, it, vi } from 'vitest'
 import { ClaimedRange, reverseZone } from '../../../agent/names/address-range.ts'
 import { filtered } from '../../../agent/names/dns-filter.ts'
+import { RESOLVER_RECORDS_MAX } from '../../../agent/names/dns-message.ts'
 import { DnsServer } from '../../../agent/names/dns-server.ts'
 import { fromZones } from '../../../agent/names/dns-zone.ts'
 import { NameAddresses } from '../../../agent/names/name-addresses.ts'
@@ -55,7 +56,10 @@ beforeAll(async () => {
     isStarting,
   }
   server = stack.use(await DnsServer.start({ host: '127.0.0.1', port: 0 }, fromZones(zones), log))
-  filter = stack.use(await DnsServer.start({ host: '127.0.0.1', port: 0 }, filtered(server.address, log), log))
+  const behind = stack.use(
+    await DnsServer.start({ host: '127.0.0.1', port: 0 }, fromZones(zones, RESOLVER_RECORDS_MAX), log),
+  )
+  filter = stack.use(await DnsServer.start({ host: '127.0.0.1', port: 0 }, filtered(behind.address, log), log))
   port = await freePort()
 })
 afterAll(() => stack.disposeAsync())
@@ -128,6 +132,14 @@ describe('dig', needs('dig'), () => {
       address,
     ]
     expect(await dig('-p', String(filter.address.port), ...words)).toBe(await dig(...words))
+  })
+
+  it('gets as many instances of a large service as the filter allows', async () => {
+    services.set(
+      ...Array.from({ length: 70 }, (_, nth) => instance({ port, node: `n${nth}`, peerId: `12D3KooW${nth}` })),
+    )
+    const text = await answers('-p', String(filter.address.port), 'SRV', 'web.home.internal')
+    expect(text.match(/ SRV /g)).toHaveLength(RESOLVER_RECORDS_MAX)
   })
 
   it('is told the difference between no name, no such record, and not ours', async () => {
