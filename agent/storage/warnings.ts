@@ -64,10 +64,7 @@ function pinsWarning({ pins }: StorageCondition): Warning | undefined {
   return {
     code: 'pins.incomplete',
     message: `parts of pinned artifacts are missing: ${names.join(', ')}${broken.length > names.length ? ', …' : ''}`,
-    next: adviceIn(
-      first.network,
-      `\`agent pin ${first.name.startsWith('-') ? first.cid : first.name}\` fetches them again.`,
-    ),
+    next: adviceIn(first.network, `\`agent pin ${first.cid}\` fetches them again.`),
   }
 }
 

@@ -46,7 +46,7 @@ it('tell of pins of which a part is gone', () => {
     {
       code: 'pins.incomplete',
       message: expect.stringContaining('site (2 of 3)') as string,
-      next: `\`agent pin site --network ${pin.network}\` fetches them again.`,
+      next: `\`agent pin ${pin.cid} --network ${pin.network}\` fetches them again.`,
     },
   ])
 })
