@@ -1,13 +1,15 @@
 /**
- * Limits the kernel's buffers for the TCP connections of this thread. They count against the service's memory limit, and Linux lets each grow to megabytes,
+ * Limits the buffers of this thread's TCP connections, in the kernel and in Node. They count against the service's memory limit, and Linux lets each grow to megabytes,
  * so a few hundred clients that stop reading would stall the agent. Only a backlog counts: what a connection holds beyond what it has just moved.
  */
 import { subscribe, unsubscribe } from 'node:diagnostics_channel'
 import type { Socket } from 'node:net'
+import { waitingBytesOf } from './http/pipelining.ts'
 import { accountBehind } from './http/user-turns.ts'
 import { discardOnClose, limitUnsent, queuedBytes } from './kernel-sockets.ts'
 import type { Log } from './log.ts'
 import { rangeOf } from './mesh/addresses.ts'
+import { parserBytesOf } from './parser-bytes.ts'
 
 /** A quarter of the unit's MemoryHigh. */
 const BACKLOG_BYTES_MAX = 256 * 1024 * 1024
@@ -72,7 +74,8 @@ export class SocketBuffers implements Disposable {
       if (!handle) return []
       const before = watched.movedBytes
       watched.movedBytes = handle.bytesRead + handle.bytesWritten
-      const bytes = queuedBytes(handle.fd) - (watched.movedBytes - before)
+      const ownBytes = socket.readableLength + socket.writableLength + waitingBytesOf(socket) + parserBytesOf(socket)
+      const bytes = ownBytes + queuedBytes(handle.fd) - (watched.movedBytes - before)
       return bytes > 0 ? { socket, bytes, watched } : []
     })
     if (sumOf(backlogs) <= this.#bytesMax) return

@@ -26,6 +26,16 @@ export function hasWaitingRequests(socket: Socket): boolean {
   return (waiting.get(socket) ?? 0) > 0
 }
 
+/** The most memory that those can take. */
+export function waitingBytesOf(socket: Socket): number {
+  return (waiting.get(socket) ?? 0) * REQUEST_BYTES
+}
+
+/** The memory that a message's head takes. */
+export function headBytesOf({ url = '', rawHeaders }: IncomingMessage): number {
+  return rawHeaders.reduce((sum, text) => sum + text.length + STRING_BYTES, url.length)
+}
+
 /** Call after the server's request listeners are attached. Each request waits for `turn`, if given. */
 export function serializeRequests(
   server: Server,
@@ -96,8 +106,8 @@ function cut(socket: Socket & { parser?: object | null }): void {
   socket.destroy()
 }
 
-function weightOf({ url = '', rawHeaders, headers }: IncomingMessage): number {
-  const headBytes = rawHeaders.reduce((sum, text) => sum + text.length + STRING_BYTES, url.length)
+function weightOf(request: IncomingMessage): number {
+  const { headers } = request
   const bodyBytes = headers['transfer-encoding'] === undefined ? Number(headers['content-length'] ?? 0) : BODY_BYTES_MAX
-  return Math.ceil((headBytes + Math.min(bodyBytes, BODY_BYTES_MAX)) / REQUEST_BYTES)
+  return Math.ceil((headBytesOf(request) + Math.min(bodyBytes, BODY_BYTES_MAX)) / REQUEST_BYTES)
 }

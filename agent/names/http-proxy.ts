@@ -11,9 +11,10 @@ import type { Duplex } from 'node:stream'
 import { onAbort, withTimeout } from '../abort.ts'
 import { gatherIn, limitWrites } from '../chunks.ts'
 import { AgentError, reasonOf } from '../error.ts'
-import { hasWaitingRequests, serializeRequests } from '../http/pipelining.ts'
+import { hasWaitingRequests, headBytesOf, serializeRequests } from '../http/pipelining.ts'
 import { takeTurn } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
+import { countParserBytes } from '../parser-bytes.ts'
 import { readChecked } from '../routing/checked-reader.ts'
 import type { Tunnel, TunnelDialer } from '../routing/dialer.ts'
 import { serviceName } from '../routing/internal-names.ts'
@@ -278,6 +279,10 @@ function requestOn(tunnel: Tunnel, incoming: IncomingMessage, place: Place, hop:
     maxHeaderSize: HEADER_BYTES_MAX,
   })
   const { socket } = incoming
+  const messages = [incoming]
+  // Each head is kept as it was read and as it was sent.
+  countParserBytes(socket, () => messages.reduce((sum, one) => sum + 2 * headBytesOf(one) + one.readableLength, 0))
+  forwarded.once('response', (reply) => messages.push(reply))
   // The service chooses the size of its chunks, and each would cost a write.
   return forwarded.once('response', (reply) => gatherIn(reply, () => takeTurn(socket)))
 }

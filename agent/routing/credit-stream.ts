@@ -9,7 +9,7 @@ import { WireError } from '../../protocols/error.ts'
 import { CreditDecoder, encodeData, encodeGrant, FIRST_CREDIT_BYTES } from '../../protocols/tunnel/credit.ts'
 import { pushMerged, unpinned } from '../chunks.ts'
 import { WINDOW_BYTES_MAX } from '../mesh/transports/quick-channel.ts'
-import { parserBytesOf } from './parser-bytes.ts'
+import { parserBytesOf } from '../parser-bytes.ts'
 import { resetError, type TunnelStream } from './tunnel-stream.ts'
 
 /** Buffered in each direction before backpressure applies. */

@@ -8,9 +8,9 @@ import { setImmediate as nextTurn } from 'node:timers/promises'
 import { varint } from 'multiformats'
 import { encodeFrame } from '../../protocols/frame.ts'
 import { DATAGRAM_BYTES_MAX } from '../../protocols/tunnel/tunnel.ts'
+import { countParserBytes } from '../parser-bytes.ts'
 import { UnreadBytes } from '../unread-bytes.ts'
 import type { DatagramTunnel } from './dialer.ts'
-import { countParserBytes } from './parser-bytes.ts'
 import type { TunnelStream } from './tunnel-stream.ts'
 
 /** The send queue in each direction: about 40 ms on a fast link. Dropping a datagram is better than delaying it further. */

@@ -16,8 +16,8 @@ export const DATAGRAM_IDLE_MS_MAX = 2 * 60_000
  * granted window cannot be taken back, so tunnels that stall one after another get 1/2, 1/3, 1/4 ... of this, under 100 MiB for a hundred of them.
  */
 const WINDOWS_BYTES = 16 * 1024 * 1024
-/** The last resort, well below the unit's MemoryHigh. It takes several hundred stalled tunnels to buffer this much. */
-const HELD_BYTES_MAX = 384 * 1024 * 1024
+/** The last resort, a quarter of the unit's MemoryHigh. It takes several hundred stalled tunnels to buffer this much. */
+const HELD_BYTES_MAX = 256 * 1024 * 1024
 const CHECK_MS = 2_000
 
 export type Flow = {

@@ -1,8 +1,8 @@
 /** Tunnels from local clients to this node's own services: a socket presented as a flow, and an in-memory datagram pair. */
 import type { Socket } from 'node:net'
+import { parserBytesOf } from '../parser-bytes.ts'
 import type { DatagramTunnel } from './dialer.ts'
 import type { Flow } from './flows.ts'
-import { parserBytesOf } from './parser-bytes.ts'
 import type { Instance } from './services.ts'
 
 /** Adapts a socket to the counters that Flows reads. */

@@ -17,8 +17,8 @@ import { pushMerged } from '../chunks.ts'
 import { countBuffer, leaveToFlows } from '../mesh/limits/buffer-totals.ts'
 import { QuicStream } from '../mesh/transports/quic-stream.ts'
 import { limitWindow, WINDOW_BYTES_MAX, WINDOW_BYTES_MIN } from '../mesh/transports/quick-channel.ts'
+import { parserBytesOf } from '../parser-bytes.ts'
 import { UnreadBytes } from '../unread-bytes.ts'
-import { parserBytesOf } from './parser-bytes.ts'
 
 /** Buffered for the reader before backpressure reaches the peer. */
 const READ_AHEAD_BYTES = 256 * 1024

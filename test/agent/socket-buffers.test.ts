@@ -1,4 +1,4 @@
-/** The kernel’s buffers for connections whose other end does not read. */
+/** The buffers for connections whose other end does not read. */
 import { once } from 'node:events'
 import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
 import { expect, it, onTestFinished } from 'vitest'
@@ -36,7 +36,7 @@ it('leaves little in the kernel for a client that does not read', async () => {
 })
 
 it('closes the connections of the member with the largest backlog, and no others', async () => {
-  using _buffers = new SocketBuffers(log, 2 * MIB)
+  using _buffers = new SocketBuffers(log, 64 * MIB)
   const honest = await stall('honest')
   const flood = await Promise.all(Array.from({ length: 100 }, () => stall('flood')))
   await expect.poll(() => flood.filter(({ destroyed }) => destroyed).length).toBeGreaterThan(50)

@@ -17,6 +17,7 @@ import { absoluteOf, authorityOf } from '../../../agent/names/http-proxy.ts'
 import { ServiceProxy } from '../../../agent/names/proxy.ts'
 import { writeDatagram } from '../../../agent/names/socks-messages.ts'
 import type { TunnelDialer } from '../../../agent/routing/dialer.ts'
+import { SocketBuffers } from '../../../agent/socket-buffers.ts'
 import { run } from '../../agents.ts'
 import { needs } from '../../needs.ts'
 import { FakeDialer, FakeServices, instance, TcpServer } from '../routing/fake-services.ts'
@@ -584,4 +585,20 @@ it.each([
   const head = String(await once(client, 'data'))
   client.destroy()
   expect(head.match(/connection: .*/gi)).toEqual([`Connection: ${connection}`])
+})
+
+it.each([
+  ['is being served', (large: string) => `GET http://web.home.internal/raw HTTP/1.1\r\nHost: web\r\n${large}`],
+  [
+    'waits',
+    (large: string) => `GET http://web.home.internal/raw HTTP/1.1\r\nHost: web\r\n\r\nGET / HTTP/1.1\r\n${large}`,
+  ],
+])('counts a request that %s against the limit on buffers', async (_, textOf) => {
+  const warn = vi.fn()
+  using _buffers = new SocketBuffers({ warn }, 8_000)
+  onRaw = () => undefined
+  const client = connect(port, '127.0.0.1').on('error', () => undefined)
+  client.resume().write(textOf(`X: ${'x'.repeat(12_000)}\r\n\r\n`))
+  await new Promise((resolve) => client.once('close', resolve))
+  expect(warn).toHaveBeenCalledWith(expect.objectContaining({ connections: 1 }), 'socket.buffers_full')
 })

@@ -112,7 +112,7 @@ describe('open tunnels', () => {
       flows.add(flow(honest, other))
       for (let nth = 0; nth < 400; nth++) flows.add(flow(holding(1), { ...other, account: 2, peerId: 'id' }))
       vi.advanceTimersToNextTimer()
-      expect([honest.destroyed, flows.list().length]).toEqual([false, 377])
+      expect([honest.destroyed, flows.list().length]).toEqual([false, 249])
     },
   )
 
