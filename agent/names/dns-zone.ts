@@ -63,7 +63,7 @@ export function fromZones(zones: Zones, recordsMax = Number.POSITIVE_INFINITY): 
 }
 
 /** Waits for an unknown name while the agent is starting: a resolver would cache the NXDOMAIN, and clients would fail. */
-export async function answer(query: Pick<Query, 'name' | 'type'>, zones: Zones): Promise<Reply> {
+async function answer(query: Pick<Query, 'name' | 'type'>, zones: Zones): Promise<Reply> {
   const reply = await answerNow(query, zones)
   if (reply.rcode !== RCODE.noName || !zones.isStarting?.()) return reply
   const name = (normalName(query.name) ?? '').replace(SRV_NAME, '$1.$3')
