@@ -6,7 +6,7 @@
  * networks go before strangers and have their own slots. Strangers share by address range first, so sixty keys gain
  * nothing either. Under contention a peer has one piece in flight; otherwise one per stream.
  *
- * The rate limit is exceeded by at most one piece. A new peer that would wait too long is told that this node is busy,
+ * The rate limit is exceeded by at most one piece each for members and strangers. A new peer that would wait too long is told that this node is busy,
  * so that it tries another. Slow readers lose their slot quickly and do not hold up the others.
  */
 
@@ -32,6 +32,7 @@ const OWED_BYTES_MAX = 4 * PIECE_BYTES
 const REMEMBERED_MS = 10_000
 /** The most idle time that can be made up in a burst. */
 const BURST_MS = 250
+const BUCKETS = ['members', 'all'] as const
 
 type Turn = { bytes: number; begin: (end: () => void) => void }
 /** Virtual time: `givenBytes` of the last one served, at the start of its turn. */
@@ -67,8 +68,11 @@ export class Uploads implements Disposable {
   readonly #after: NonNullable<UploadsInit['after']>
   readonly #peers = new Map<string, PeerQueue>()
   #rateBytes: number | undefined
-  /** The token bucket's level at #filledMs; negative while over the rate. */
-  #budgetBytes = 0
+  /**
+   * The token buckets' levels at #filledMs; negative while over the rate. Members wait only for their own bytes, or each small file would wait
+   * for the piece that a stranger got in the gap before it. Strangers wait for everyone's.
+   */
+  readonly #budgetBytes = { members: 0, all: 0 }
   #filledMs: number
   readonly #clocks = { members: { clockBytes: 0 }, strangers: { clockBytes: 0 } }
   #waitingCount = 0
@@ -90,7 +94,7 @@ export class Uploads implements Disposable {
   setRate(rateBytes: number | undefined): void {
     this.#fill()
     this.#rateBytes = rateBytes
-    this.#budgetBytes = Math.min(this.#budgetBytes, 0)
+    for (const name of BUCKETS) this.#budgetBytes[name] = Math.min(this.#budgetBytes[name], 0)
     this.#begin()
   }
 
@@ -226,11 +230,11 @@ export class Uploads implements Disposable {
     this.#stopTimer = undefined
     while (this.#waitingCount > 0) {
       this.#fill()
-      const waitMs = this.#delayMs()
+      const waitMs = this.#delayMs('members')
       const next = waitMs > 0 ? undefined : this.#next()
       if (next === undefined) {
-        // No peer is eligible until a turn ends or a slot is reclaimed.
-        const laterMs = waitMs > 0 ? waitMs : SLOT_MS_MAX / 10
+        // No peer is eligible until a turn ends, a slot is reclaimed or the rate allows it.
+        const laterMs = waitMs || Math.min(this.#delayMs('all') || SLOT_MS_MAX, SLOT_MS_MAX / 10)
         this.#stopTimer = this.#after(laterMs, () => this.#begin())
         return
       }
@@ -252,7 +256,10 @@ export class Uploads implements Disposable {
     this.#remove(peer, turn)
     advance(peer.group, peer, turn.bytes)
     advance(this.#clockOf(peer.group), peer.group, turn.bytes)
-    if (this.#rateBytes !== undefined) this.#budgetBytes -= turn.bytes
+    if (this.#rateBytes !== undefined) {
+      this.#budgetBytes.all -= turn.bytes
+      if (peer.group.isMember) this.#budgetBytes.members -= turn.bytes
+    }
     const sending = { bytes: turn.bytes, sinceMs: this.#now() }
     peer.sending.add(sending)
     turn.begin(() => {
@@ -270,25 +277,27 @@ export class Uploads implements Disposable {
     // Strangers are no contention for a member.
     const member = nextOf(members, members.length === 1, now)
     if (member !== undefined) return { peer: member, isAlone: members.length === 1 }
+    if (this.#delayMs('all') > 0) return undefined
     const strangers = present.filter(({ group }) => !group.isMember)
     const stranger = nextOf(strangers, present.length === 1, now)
     return stranger && { peer: stranger, isAlone: present.length === 1 }
   }
 
   /** Until the rate allows another turn. */
-  #delayMs(): number {
-    if (this.#rateBytes === undefined || this.#budgetBytes >= 0) return 0
-    return Math.max(1, Math.ceil((-this.#budgetBytes * 1_000) / this.#rateBytes))
+  #delayMs(bucket: (typeof BUCKETS)[number]): number {
+    if (this.#rateBytes === undefined || this.#budgetBytes[bucket] >= 0) return 0
+    return Math.max(1, Math.ceil((-this.#budgetBytes[bucket] * 1_000) / this.#rateBytes))
   }
 
   #fill(): void {
     const now = this.#now()
     const rate = this.#rateBytes
     if (rate !== undefined)
-      this.#budgetBytes = Math.min(
-        this.#budgetBytes + ((now - this.#filledMs) * rate) / 1_000,
-        (BURST_MS * rate) / 1_000,
-      )
+      for (const name of BUCKETS)
+        this.#budgetBytes[name] = Math.min(
+          this.#budgetBytes[name] + ((now - this.#filledMs) * rate) / 1_000,
+          (BURST_MS * rate) / 1_000,
+        )
     this.#filledMs = now
   }
 }

@@ -75,6 +75,24 @@ function uploadsAt(rateBytes: number | undefined, isMember = (_peerId: string) =
 }
 
 describe('with a rate', () => {
+  test('a member’s small files do not wait for the pieces that a stranger gets between them', async () => {
+    const { clock, uploads } = uploadsAt(PIECE_BYTES, (peerId) => peerId === 'member')
+    const stranger = peerOf(uploads, clock)
+    const waitedMs: number[] = []
+    for (let nth = 0; nth < 50; nth++) {
+      const askedMs = clock.nowMs
+      void uploads.turn('member', 10_000, never).then((end) => {
+        waitedMs.push(clock.nowMs - askedMs)
+        end()
+      })
+      await clock.pass(200)
+    }
+    expect(waitedMs).toEqual(Array(50).fill(0))
+    // Ten seconds' worth, less the member's two pieces, plus the one that exceeds the rate.
+    expect(stranger.bytes).toBe(9 * PIECE_BYTES)
+    stranger.leave()
+  })
+
   test('all together are sent as much as it says, and no more', async () => {
     const { clock, uploads } = uploadsAt(10 * MIB)
     const peers = [peerOf(uploads, clock), peerOf(uploads, clock, { streams: 4 })]
