@@ -128,6 +128,8 @@ export class MemberRequests {
         },
       )
     if (grants !== undefined) checkExceptions(before, grants, old)
+    // A key is longer than a name, so the policy may no longer fit. The rename would spread without it.
+    if (grants !== undefined) issuer.setPolicy(membership.draft(), grants)
     checkWaitingPolicies(membership, bearer, name)
     checkOtherCertificates(membership, signed, { ...bearer, isByRoot }, name)
     checkLabelsStay(membership, member, name)
