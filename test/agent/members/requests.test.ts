@@ -326,6 +326,21 @@ describe('a name that its bearer chose, which a delegate then calls assigned', (
   })
 })
 
+it('renames nobody if the moved grants would not fit in a policy', async () => {
+  const { founder, requests } = makeNetwork()
+  const { net, issuer } = founder
+  const { publicKey: key } = makeKey()
+  issuer.issue(net, { subject: key, name: 'db', labels: {} })
+  const grants = Array.from({ length: 500 }, (_, nth) => ({
+    from: 'name:db',
+    to: `name:host-${nth}`,
+    allow: ['api:read', 'api:admin', 'content:sign'],
+  }))
+  issuer.setPolicy(net, grants)
+  await expect(requests.members.rename('db', { name: 'spare' })).rejects.toThrow('policy')
+  expect(net.revocations.names.isFormer({ key, name: 'db' })).toBe(false)
+})
+
 describe('a name that a delegate chose', () => {
   it('does not take its grants along in a rename', async () => {
     const { founder, requests, admit } = makeNetwork()
