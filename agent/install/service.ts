@@ -60,8 +60,9 @@ export function startCommands(
   // A person's account of that name stays as it is.
   const isOwn = !hasUser || accountOf(root, SERVICE_NAME)?.shell.endsWith('/nologin')
   const before = [...user, ...(isNew && isOwn ? [EXPIRE_USER] : []), ...label, ...reload]
-  if (!state.isActive) return [...before, ['systemctl', 'start', UNIT]]
-  return [...before, ...(isOther || isNew ? [['systemctl', 'restart', UNIT] as const] : [])]
+  // Even if it seems stopped: any connection may start the old version before the new one is in place.
+  if ((hasUser || state.isActive) && (isOther || isNew)) return [...before, ['systemctl', 'restart', UNIT]]
+  return state.isActive ? before : [...before, ['systemctl', 'start', UNIT]]
 }
 
 /** Runs one of the start commands. If the agent fails to start, the error quotes its log. @throws {AgentError} `failed` */

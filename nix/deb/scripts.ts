@@ -96,6 +96,10 @@ case "$1" in
       done
       if [ -n "$2" ]; then action=restart; else action=start; fi
       with_deadline deb-systemd-invoke "$action" ${UNIT} >/dev/null || true
+      # That skips a disabled unit unless it is active, and an intruder can claim to be stopping.
+      if [ "$(systemctl is-active ${UNIT})" = deactivating ]; then
+        with_deadline systemctl restart ${UNIT} >/dev/null || true
+      fi
       # What 'agent install' wrote for an earlier version may have holes that this one closes.
       if [ "$1" = configure ]; then
         agent install --refresh >/dev/null || echo "Warning: fix that, then run: sudo agent install --refresh" >&2
