@@ -83,7 +83,9 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
   const status = rerunAsRoot(root, isDryRun, session.terminal)
   if (status !== undefined) return line.endWith(status)
   if (hasPackage && named.length === 0)
-    session.terminal.note('The agent itself was installed by a package. To remove it: sudo apt remove undernet')
+    session.terminal.note(
+      'This removes only what `agent install` set up. To remove the package too: sudo apt remove undernet',
+    )
   const parts = named.length > 0 ? named : hasPackage ? PARTS.filter((part) => part !== 'agent') : PARTS
   checkMachine(root, isDryRun)
   // The state may belong to NixOS.
