@@ -95,8 +95,12 @@ case "$1" in
         with_deadline systemctl try-restart $helper.service >/dev/null 2>&1 || true
       done
       if [ -n "$2" ]; then action=restart; else action=start; fi
+      old=$(systemctl show -P InvocationID ${UNIT}) || true
       with_deadline deb-systemd-invoke "$action" ${UNIT} >/dev/null || true
-      # That skips a disabled unit unless it is active, and an intruder can claim to be stopping.
+      # That skips a disabled unit unless it is active, and an intruder can claim to be starting or stopping.
+      if [ -n "$old" ] && [ "$(systemctl show -P InvocationID ${UNIT})" = "$old" ]; then
+        with_deadline deb-systemd-invoke try-restart ${UNIT} >/dev/null || true
+      fi
       if [ "$(systemctl is-active ${UNIT})" = deactivating ]; then
         with_deadline systemctl restart ${UNIT} >/dev/null || true
       fi
