@@ -3,7 +3,6 @@
  * A compromised agent could otherwise add an alias and an address for any name: systemd-resolved forwards those, and dnsmasq caches them.
  */
 
-import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { connect } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -11,6 +10,7 @@ import type { HttpAddress } from '../config/values.ts'
 import { type Log, makeLog } from '../log.ts'
 import { DNS_FILTER_PLACE, RESOLVER_PLACE } from '../loopback-names.ts'
 import { RESERVED_NETWORK_NAMES } from '../reserved-names.ts'
+import { connectUdp } from '../udp.ts'
 import { UnreadBytes } from '../unread-bytes.ts'
 import { emptyReply, RCODE, readRecords, TTL_SECONDS_MAX, takeMessage, withLength, writeReply } from './dns-message.ts'
 import { DnsServer, type Responder } from './dns-server.ts'
@@ -60,8 +60,8 @@ function zoneOf(name: string): string | undefined {
 }
 
 async function askByUdp({ host, port }: HttpAddress, query: Uint8Array, signal: AbortSignal): Promise<Buffer> {
-  await using socket = createSocket('udp4')
-  socket.once('connect', () => socket.send(query)).connect(port, host)
+  await using socket = await connectUdp(host, port)
+  socket.send(query)
   const [reply] = await once(socket, 'message', { signal })
   return reply
 }

@@ -1,8 +1,10 @@
 /** Replies to forged sources. */
-import { createSocket } from 'node:dgram'
+import { execFileSync } from 'node:child_process'
+import { createSocket, Socket } from 'node:dgram'
+import { once } from 'node:events'
 import { globSync, readFileSync } from 'node:fs'
 import { expect, it, vi } from 'vitest'
-import { sendTo } from '../../agent/udp.ts'
+import { connectUdp, sendTo } from '../../agent/udp.ts'
 
 it('drops a reply to port 0', async () => {
   await using socket = createSocket('udp4')
@@ -16,4 +18,20 @@ it('is the only code that sends to a variable port', () => {
     /\.send\([\w.]+, [\w.]*port, /.test(readFileSync(path, 'utf8')),
   )
   expect(senders).toEqual(['agent/udp.ts'])
+})
+
+it.each([
+  ['udp4', '127.0.0.1'],
+  ['udp6', '::1'],
+] as const)('ignores what others send to a %s socket before it is connected', async (type, host) => {
+  await using peer = createSocket(type)
+  await once(peer.bind(0, host), 'listening')
+  const forge = (socket: Socket) =>
+    execFileSync('bash', ['-c', `echo forged >/dev/udp/${host}/${socket.address().port}`])
+  using _early = vi.spyOn(Socket.prototype, 'connect').mockImplementationOnce(function (this: Socket, port) {
+    this.once('listening', () => forge(this)).connect(port, host)
+  })
+  await using socket = await connectUdp(host, peer.address().port)
+  peer.send('true', socket.address().port, host)
+  expect(String((await once(socket, 'message'))[0])).toBe('true')
 })
