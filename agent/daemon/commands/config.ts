@@ -11,6 +11,8 @@ import type { ConfigView, ReloadResult } from '../api.ts'
 /** In a pipe nothing is cut off, and a longer value widens only its own line. */
 const KEY_WIDTH = 20
 const VALUE_WIDTH = 40
+/** Of the cells that each item of a list repeats, or a small reply could fill the memory. */
+const REPEATED_LENGTH_MAX = 256
 
 export function addConfig(line: CommandLine): void {
   const parent = line.command({
@@ -35,13 +37,12 @@ export function addConfig(line: CommandLine): void {
     const view = await configView(session)
     if (isJson) return terminal.json(view)
     const rows = view.entries.flatMap(({ key, value, origin, source }) => {
+      const [shownKey = '', from = ''] = [key, origin === 'default' ? 'default' : source].map((text) =>
+        String(text).slice(0, REPEATED_LENGTH_MAX),
+      )
       // One row per item, so that a long list is not cut off.
       const items = [value].flat().map(String)
-      return (items.length > 0 ? items : ['(none)']).map((item) => [
-        key,
-        item,
-        origin === 'default' ? 'default' : source,
-      ])
+      return (items.length > 0 ? items : ['(none)']).map((item) => [shownKey, item, from])
     })
     const columns = [
       { title: 'KEY', style: (text: string) => terminal.style('bold', text) },
