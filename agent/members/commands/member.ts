@@ -259,7 +259,10 @@ function addRevoke(line: CommandLine, parent: Command): void {
       terminal.print(
         `  No answer yet from ${result.unconfirmed.map(({ name }) => printable(name)).join(', ')}. The agent keeps trying.`,
       )
-    terminal.print(...consequences(result))
+    // A delegate can go on revoking while the question is open.
+    const shown = new Set(plan.stillOut?.map(({ peerId }) => peerId))
+    const later = (result.stillOut ?? []).filter(({ peerId }) => !shown.has(peerId))
+    terminal.print(...consequences(result), ...stillOutLines(who, later))
   })
 }
 
@@ -282,12 +285,15 @@ function lossLines({
     ...(hasRootKey || sharesRootKey
       ? [`Revoking ${who} does not disable its copy of the root key. If that was stolen, create a new network.`]
       : []),
-    ...(stillOut.length === 0
-      ? []
-      : [
-          `Members that ${who} has revoked stay revoked: ${stillOut.map(nameText).join(', ')}.`,
-          'To undo those revocations, now or later, run this command with --issuer on a machine that has the root key.',
-        ]),
+    ...stillOutLines(who, stillOut),
+  ]
+}
+
+function stillOutLines(who: string, stillOut: NonNullable<RevocationPlan['stillOut']>): string[] {
+  if (stillOut.length === 0) return []
+  return [
+    `Members that ${who} has revoked stay revoked: ${stillOut.map(nameText).join(', ')}.`,
+    'To undo those revocations, now or later, run this command with --issuer on a machine that has the root key.',
   ]
 }
 

@@ -342,3 +342,11 @@ Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
     )
   })
 })
+
+it('names the members that a delegate revoked after the preview', async () => {
+  const revoke: FakeMembership['revoke'] = async (...asked) => ({
+    ...(await fakeMembership().revoke(...asked)),
+    stillOut: [{ name: 'alice', peerId: '12D3KooWalice' }],
+  })
+  expect((await ask(['member', 'revoke', 'pear'], { revoke })).out).toContain('stay revoked: alice')
+})
