@@ -256,7 +256,8 @@ function isLocalPage(page: URL, hostHeader: string, site: Site): boolean {
   if (isService && isInternal(host)) return true
   const isBareToo = host === site.target.service && !/[.:]/.test(name)
   if (isBareToo && site.services.resolve(inNetwork(name, network))) return true
-  const isHere = name === host || /(^|\.)localhost$/.test(name) || isOwnAddress(name)
+  // Not the machine's other addresses: the LAN can hand it one from which a neighbour has just served a page.
+  const isHere = name === host || /(^|\.)localhost$/.test(name) || LOOPBACK_HOSTS.includes(name)
   return isHere && isOwnPort
 }
 
@@ -300,12 +301,7 @@ function hasSiblings(host: string): boolean {
 }
 
 function isLanAddress(host: string): boolean {
-  return !LOOPBACK_HOSTS.includes(host) && !host.startsWith('127.') && isOwnAddress(host)
-}
-
-function isOwnAddress(host: string): boolean {
-  if (LOOPBACK_HOSTS.includes(host)) return true
-  if (isIP(host) === 0) return false
+  if (isIP(host) === 0 || LOOPBACK_HOSTS.includes(host) || host.startsWith('127.')) return false
   if (performance.now() - own.sinceMs > ADDRESSES_MS_MAX) {
     const addresses = Object.values(networkInterfaces()).flatMap((all = []) => all.map(({ address }) => address))
     own = { addresses, sinceMs: performance.now() }

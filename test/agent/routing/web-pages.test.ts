@@ -11,7 +11,11 @@ import { localStream } from '../../../agent/routing/local.ts'
 import { hostRefusal, pageRefusal } from '../../../agent/routing/web-pages.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 
-vi.mock('node:os', async (original) => ({ ...(await original<object>()), hostname: () => 'laptop.corp.example' }))
+vi.mock('node:os', async (original) => ({
+  ...(await original<object>()),
+  hostname: () => 'laptop.corp.example',
+  networkInterfaces: () => ({ wlan0: [{ address: '2001:db8::7' }] }),
+}))
 
 const site = {
   target: { network: 'home', service: 'web' },
@@ -356,4 +360,14 @@ it('counts an unfinished head among its tunnel’s buffers', async () => {
   await expect.poll(() => flow.heldBytes).toBeGreaterThan(120_000)
   socket.push('\r\n\r\n')
   await expect.poll(() => flow.heldBytes).toBe(0)
+})
+
+it.each([FORWARD, NAME])('refuses a page at an address that the LAN has since given to this machine (%s)', (field) => {
+  const from = (origin: string) =>
+    pageRefusal(
+      { method: 'POST', url: '/', headers: { host: field.slice('Host: '.length), origin } },
+      { ...site, onRefused: () => undefined },
+    )
+  expect(from('http://[2001:db8::7]:8002')).toMatchObject({ status: 403 })
+  expect(from('http://[::1]:8002')).toBeUndefined()
 })
