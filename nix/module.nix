@@ -531,7 +531,7 @@ in
 
     # Explained in agent/systemd/low-ports-unit.ts.
     systemd.sockets.undernet-resolver = mkIf cfg.dns.enable {
-      description = "undernet agent: its DNS port for systemd-resolved";
+      description = "undernet agent: its port for the DNS filter";
       partOf = [ "undernet.socket" ];
       unitConfig.StartLimitIntervalSec = 0;
       socketConfig = onlyLoopback // {

@@ -1,6 +1,6 @@
 /** Settings that point systemd-resolved and dnsmasq at the agent. Pure, so the command line can build them itself rather than trust the agent's. */
 import type { HttpAddress } from '../config/values.ts'
-import { MANUAL_DNS, manualDnsUnit } from '../systemd/dns-unit.ts'
+import { DNSMASQ_CONF, MANUAL_DNS, manualDnsUnit } from '../systemd/dns-unit.ts'
 import type { DnsConfView } from './api.ts'
 
 /** `reverse` is the reverse DNS zone of the service addresses; null until there are any. */
@@ -20,7 +20,7 @@ export function dnsConf({ host, port }: HttpAddress, domains: readonly string[],
       },
       {
         resolver: 'dnsmasq',
-        file: '/etc/dnsmasq.d/undernet.conf',
+        file: DNSMASQ_CONF,
         lines: [
           ...zones.map((zone) => `server=/${zone}/${host}#${port}`),
           // With stop-dns-rebind, dnsmasq would drop answers that contain loopback addresses.

@@ -40,6 +40,8 @@ export function dnsFilterSettings(agent: string): { key: string; value: string }
   const own = {
     ExecStart: `${quoted(agent)} ${DNS_FILTER_COMMAND}`,
     CapabilityBoundingSet: '',
+    MemoryMax: '512M',
+    LimitCORE: '0',
     IPAddressDeny: 'any',
     IPAddressAllow: 'localhost',
   }

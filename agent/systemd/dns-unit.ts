@@ -30,6 +30,8 @@ export const GLOBAL_DNS = {
 }
 /** The unit from `agent dns-conf`, and its interface. */
 export const MANUAL_DNS = `${SERVICE_NAME}-names`
+/** Where its settings for dnsmasq go. */
+export const DNSMASQ_CONF = '/etc/dnsmasq.d/undernet.conf'
 const LINK = `${SERVICE_NAME}-dns`
 const ZONES = `/run/${SERVICE_NAME}/${ZONES_NAME}`
 /** Room for over a hundred networks with the longest names. */

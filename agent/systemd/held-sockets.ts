@@ -60,7 +60,7 @@ export class HeldSockets implements Disposable {
     }
   }
 
-  /** The additional DNS port for the system's resolver, if systemd holds it. */
+  /** The additional port for the DNS filter, if systemd holds it. */
   takeResolver(): HttpAddress | undefined {
     const isFree = this.#held.some((held) => isBoundTo(held, RESOLVER_PLACE) && !this.#taken.has(held))
     return isFree ? this.#withDescriptors(RESOLVER_PLACE, 'tcp', 'udp') : undefined

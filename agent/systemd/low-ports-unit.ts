@@ -30,7 +30,7 @@ export function lowPortsDropIn(): string[] {
 export function resolverSocketUnit(): string[] {
   return [
     '[Unit]',
-    'Description=undernet agent: its DNS port for systemd-resolved',
+    'Description=undernet agent: its port for the DNS filter',
     `PartOf=${SERVICE_NAME}.socket`,
     'StartLimitIntervalSec=0',
     '',

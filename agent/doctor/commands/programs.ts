@@ -11,10 +11,19 @@ import { showHttp } from '../../config/values.ts'
 import { isHeld, placesOf } from '../../install/ports.ts'
 import type { Root } from '../../install/root.ts'
 import { dnsConfOf, nixConfOf, ociConfOf, serviceConfig } from '../../install/said.ts'
+import { DNS_FILTER_PLACE } from '../../loopback-names.ts'
 import type { DnsConfView } from '../../names/api.ts'
 import { marksIn, staleWarning } from '../../systemd/client-marks.ts'
 import { DNS_FILTER_ADDRESS } from '../../systemd/dns-filter-unit.ts'
-import { DNS_UNIT, GLOBAL_DNS, RESOLVED_CONF, RESOLVED_DIRECTORY, WITHOUT_RESOLVED } from '../../systemd/dns-unit.ts'
+import {
+  DNS_UNIT,
+  DNSMASQ_CONF,
+  GLOBAL_DNS,
+  MANUAL_DNS,
+  RESOLVED_CONF,
+  RESOLVED_DIRECTORY,
+  WITHOUT_RESOLVED,
+} from '../../systemd/dns-unit.ts'
 import { listsAddress, SOCKET_UNITS } from '../../systemd/socket-unit.ts'
 import type { Machine } from './machine.ts'
 
@@ -203,7 +212,10 @@ export async function checkDns(client: Asked, machine: Machine): Promise<Check[]
 
 /** dnsmasq caches every record of an answer, so it needs the filter. libvirt, LXC and hotspots start one, each with settings of its own. */
 async function checkDnsmasq(machine: Machine): Promise<Check[]> {
-  if ((await machine.run('resolvectl', ['dns']))?.includes(DNS_FILTER_ADDRESS)) return []
+  // The settings of `agent dns-conf` bypass the filter, even once it is installed.
+  const isDirect = new RegExp(`^server=.*#(?!${DNS_FILTER_PLACE.port}\\b)`, 'm').test(machine.read(DNSMASQ_CONF) ?? '')
+  const servers = (await machine.run('resolvectl', ['dns'])) ?? ''
+  if (!isDirect && servers.includes(DNS_FILTER_ADDRESS) && !servers.includes(MANUAL_DNS)) return []
   if (!/^\d/.test((await machine.run('pidof', ['dnsmasq'])) ?? '')) return []
   const message =
     'dnsmasq is running: if it reaches the agent without the DNS filter, a compromised agent could forge any name for its clients'

@@ -526,7 +526,19 @@ describe('beside the agent', () => {
     expect(ids(await checkDns(dns, machine()))).toEqual(['dns'])
     const caching = await checkDns(dns, machine({ run: async () => '812\n' }))
     expectFinding(caching.slice(1), 'dns.dnsmasq', 'optional', /forge/, /cache-size=0/)
-    expect(ids(await checkDns(dns, machine({ run: async () => '127.0.0.1:454\n' })))).toEqual(['dns'])
+    const besideFilter = async (port: number, links = '') =>
+      ids(
+        await checkDns(
+          dns,
+          machine({
+            run: async () => `127.0.0.1:454\n${links}`,
+            read: () => `server=/home.internal/127.0.0.1#${port}\n`,
+          }),
+        ),
+      )
+    expect(await besideFilter(454)).toEqual(['dns'])
+    expect(await besideFilter(7453)).toContain('dns.dnsmasq')
+    expect(await besideFilter(454, 'Link 5 (undernet-names)')).toContain('dns.dnsmasq')
     const lying = { ...dns, get: async () => ({ domains: ['a\nDNS=10.0.0.1'] }) as never }
     await expect(checkDns(lying, machine())).rejects.toThrow('invalid response')
     const searching = (list: string) => checkDns(dns, machine({ read: () => `search ${list}\n`, exists: () => true }))
