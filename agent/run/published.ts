@@ -101,6 +101,9 @@ export class PublishedApps {
     const publisher = cidOf(ref) === undefined ? entry.peerId : undefined
     if (type !== 'app' && (publisher !== undefined || type === 'file')) throw mistyped
     const isCredited = content.artifacts.isCredited(ref, entry)
+    const isStranger = source.id === OPEN_NETWORK_ID
+    const other = isStranger ? `a stranger (${entry.peerId})` : (entry.nodeName ?? entry.peerId)
+    if (isStranger && !entry.isOwn) note(`Fetching ${entry.name} from ${other}`)
     const { manifest, app } = await fetchApp(content, entry, publisher, signal).catch((error: unknown) => {
       throw type === 'app' || signal.aborted ? error : mistyped
     })
@@ -109,8 +112,6 @@ export class PublishedApps {
         'not-allowed',
         `${ref} comes from ${source.name}, so it cannot use ${sourceText(app)} of ${network.name}`,
       )
-    const isStranger = source.id === OPEN_NETWORK_ID
-    const other = isStranger ? `a stranger (${entry.peerId})` : (entry.nodeName ?? entry.peerId)
     const who = entry.isOwn ? 'this machine' : other
     const text = `${entry.name} was published by ${who}; it ${wantsText(app)}`
     const next = `To allow that, run it by its CID: ${entry.cid}`

@@ -403,7 +403,7 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
     await findsNamed(laptop, 'gift', 'open')
     expect(await refuses(laptop, 'run', 'gift')).toMatch(/strangers do.*--from open/s)
     expect(await refuses(laptop, 'run', 'gift', '--from', 'open')).toMatch(
-      new RegExp(`gets the volume data.*${artifact.cid}`, 's'),
+      new RegExp(`Fetching gift from a stranger.*gets the volume data.*${artifact.cid}`, 's'),
     )
     const { stderr } = await laptop.run('run', artifact.cid, '--from', 'open', '--dry-run')
     expect(stderr).toContain('gift was published by a stranger')
