@@ -203,6 +203,14 @@ function Revoke({ network, member: { peerId, name } }: Props) {
           {value.returning.members.map((one) => one.name ?? one.peerId).join(', ')}.
         </p>
       )}
+      {value.regained?.[0] && <p class="caution">{value.regained.join('; ')}</p>}
+      {value.undoneRemovals?.[0] && (
+        <Remedy command={action.command}>
+          With an older certificate, these members can use removed labels again:{' '}
+          {value.undoneRemovals.map((one) => `${one.name} (${one.labels.join(', ')})`).join(', ')}. To see how to
+          prevent that, revoke it in a terminal:
+        </Remedy>
+      )}
       {labelChanges('loses', value.lostLabels)}
       {labelChanges('gets back', value.gainedLabels)}
       {value.policyEffects && <p class="caution">The current policy ends too: {value.policyEffects.join('; ')}</p>}
