@@ -471,6 +471,7 @@ async function lowPorts({ second }: Machines): Promise<string> {
   same((await asks('undernet')).stdout.trim(), '13 13 13 0')
   same((await asks('nobody')).stderr.includes('PermissionError'), true)
   same((await second.does('resolvectl', 'dns', 'undernet-dns')).endsWith(' 127.0.0.1:454'), true)
+  same((await second.does('agent', 'dns-conf', 'dnsmasq')).includes('server=/home.internal/127.0.0.1#454'), true)
   same(
     (await second.does('dig', '+short', '+tcp', '-p454', '@127.0.0.1', 'web.home.internal')).startsWith('127.'),
     true,

@@ -11,7 +11,12 @@ import { AgentError } from '../error.ts'
 import { nixConf } from '../nix/client-conf.ts'
 import { mirroredRegistry, ociConf } from '../oci/client-conf.ts'
 import { markedAddresses, withMark } from '../systemd/client-marks.ts'
-import { DNS_FILTER_UNIT, dnsFilterServiceUnit, dnsFilterSocketUnit } from '../systemd/dns-filter-unit.ts'
+import {
+  DNS_FILTER_UNIT,
+  dnsFilterServiceUnit,
+  dnsFilterSocketUnit,
+  FILTER_SOCKET_FILE,
+} from '../systemd/dns-filter-unit.ts'
 import {
   DNS_UNIT,
   dnsUnit,
@@ -54,7 +59,6 @@ const ZONES_UNIT_FILE = `/etc/systemd/system/${ZONES_UNIT}.service`
 const LOW_PORTS_SOCKET_FILE = `/etc/systemd/system/${LOW_PORTS_UNIT}.socket`
 const LOW_PORTS_UNIT_FILE = `/etc/systemd/system/${LOW_PORTS_UNIT}.service`
 const RESOLVER_FILE = `/etc/systemd/system/${RESOLVER_UNIT}`
-const FILTER_SOCKET_FILE = `/etc/systemd/system/${DNS_FILTER_UNIT}.socket`
 const FILTER_UNIT_FILE = `/etc/systemd/system/${DNS_FILTER_UNIT}.service`
 const HELPER_UNITS = [LOW_PORTS_UNIT, DNS_FILTER_UNIT].flatMap((name) => [`${name}.socket`, `${name}.service`])
 const LOW_PORTS_FILES = [

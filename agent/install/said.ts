@@ -3,6 +3,7 @@
  * service's addresses and registries come from root's configuration. Only the key and the networks are taken from the agent, after validation; files,
  * lines and commands are generated here. An agent that the calling user started is as trusted as that user, and supplies its own addresses.
  */
+import { existsSync } from 'node:fs'
 import { NETWORKS_MAX } from '../../protocols/hello/limits.ts'
 import { matching, validated } from '../cli/reply-form.ts'
 import { SERVICE_CONFIG, SERVICE_RUNTIME, SERVICE_STATE } from '../config/paths.ts'
@@ -10,6 +11,7 @@ import type { HttpAddress } from '../config/values.ts'
 import { http } from '../daemon/keys.ts'
 import { AgentError } from '../error.ts'
 import type { Config } from '../keys.ts'
+import { DNS_FILTER_PLACE } from '../loopback-names.ts'
 import type { DnsConfView } from '../names/api.ts'
 import { dnsConf } from '../names/client-conf.ts'
 import { dns } from '../names/keys.ts'
@@ -20,6 +22,7 @@ import type { OciConf } from '../oci/api.ts'
 import { mirroredRegistry, ociConf } from '../oci/client-conf.ts'
 import { registry } from '../oci/keys.ts'
 import { RESERVED_NETWORK_NAMES } from '../reserved-names.ts'
+import { FILTER_SOCKET_FILE } from '../systemd/dns-filter-unit.ts'
 import { Root } from './root.ts'
 
 export type Asking = { get<Reply>(path: string): Promise<Reply>; isOwn(): Promise<boolean> }
@@ -65,11 +68,11 @@ export async function ociConfOf(agent: Asking, program: OciConf['program'], conf
   })
 }
 
-/** Like nixConfOf. */
+/** Like nixConfOf. The service's answers go through the DNS filter, if that is installed. */
 export async function dnsConfOf(agent: Asking): Promise<DnsConfView> {
   const trusted = await configOf(agent)
   const reply = await agent.get<DnsConfView>('dns-conf')
-  const configured = trusted && fixed('dns', trusted.dns)
+  const configured = trusted && (existsSync(FILTER_SOCKET_FILE) ? DNS_FILTER_PLACE : fixed('dns', trusted.dns))
   return validated('dns-conf', () => {
     const address = configured ?? dns.read(reply.address, '')
     if (address === undefined) throw new Error('it has no address')

@@ -11,7 +11,7 @@ import type { NameList } from './api.ts'
 const SHARED_PORT =
   'Note: other users of this machine can forge answers on a port above 1023. If you do not trust them, first set dns = "127.0.0.1:753" for the service.'
 /** The line is not among the settings, because dnsmasq refuses to start if it is repeated, or with DNSSEC. */
-const SHARED_CACHE = `Warning: dnsmasq caches whatever this address answers, so a compromised agent could forge any name for all its clients. To prevent that, run \`sudo agent install --dns\` and change the port to ${DNS_FILTER_PLACE.port}, where a helper checks the answers. Without the service, set cache-size=0 in /etc/dnsmasq.conf.`
+const SHARED_CACHE = `Warning: dnsmasq caches whatever this address answers, so a compromised agent could forge any name for all its clients. To prevent that, run \`sudo agent install --dns\`, which adds a filter, and then this command again. Without the service or systemd-resolved, set cache-size=0 in /etc/dnsmasq.conf.`
 
 export function addDnsConf(line: CommandLine): void {
   const command = line.command({
@@ -36,8 +36,9 @@ export function addDnsConf(line: CommandLine): void {
       throw new AgentError('usage', `unsupported resolver ${resolver}`, { next: `Supported resolvers: ${known}.` })
     }
     if (isJson) return terminal.json({ ...view, resolvers: wanted })
-    if (Number(view.address.split(':').at(-1)) >= FIRST_UNPRIVILEGED_PORT) terminal.note(SHARED_PORT)
-    if (wanted.some((one) => one.resolver === 'dnsmasq')) terminal.note(SHARED_CACHE)
+    const port = Number(view.address.split(':').at(-1))
+    if (port >= FIRST_UNPRIVILEGED_PORT) terminal.note(SHARED_PORT)
+    if (port !== DNS_FILTER_PLACE.port && wanted.some((one) => one.resolver === 'dnsmasq')) terminal.note(SHARED_CACHE)
     for (const { file, lines, restart } of wanted) {
       if (resolver === undefined) terminal.print(`# ${file}; then: ${restart}`)
       terminal.print(...lines.map(printable))

@@ -5,6 +5,7 @@ import { onDemandSettings, quoted, SERVICE_NAME } from './unit.ts'
 
 /** The name of a socket unit and its service. */
 export const DNS_FILTER_UNIT = `${SERVICE_NAME}-dns-filter`
+export const FILTER_SOCKET_FILE = `/etc/systemd/system/${DNS_FILTER_UNIT}.socket`
 export const DNS_FILTER_ADDRESS = `${DNS_FILTER_PLACE.host}:${DNS_FILTER_PLACE.port}`
 
 export function dnsFilterSocketUnit(): string[] {

@@ -212,7 +212,7 @@ export async function checkDns(client: Asked, machine: Machine): Promise<Check[]
 
 /** dnsmasq caches every record of an answer, so it needs the filter. libvirt, LXC and hotspots start one, each with settings of its own. */
 async function checkDnsmasq(machine: Machine): Promise<Check[]> {
-  // The settings of `agent dns-conf` bypass the filter, even once it is installed.
+  // Settings that `agent dns-conf` printed before the filter was installed bypass it.
   const isDirect = new RegExp(`^server=.*#(?!${DNS_FILTER_PLACE.port}\\b)`, 'm').test(machine.read(DNSMASQ_CONF) ?? '')
   const servers = (await machine.run('resolvectl', ['dns'])) ?? ''
   if (!isDirect && servers.includes(DNS_FILTER_ADDRESS) && !servers.includes(MANUAL_DNS)) return []
