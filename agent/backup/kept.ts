@@ -40,6 +40,8 @@ export type Survey = {
   unknown: number
   /** The size of the kept directories themselves, which never shrinks on ext4. */
   directoryBytes: number
+  /** Restic repositories, whose contents only their owners can check. */
+  repositories: number
 }
 
 /** Whether an entry of the state directory stays. These are directories, which may be mount points. */
@@ -54,6 +56,7 @@ export async function surveyKept(directory: string, database: string): Promise<S
     strays: [],
     damagedBlobs: 0,
     unknown: 0,
+    repositories: 0,
     directoryBytes: statSync(directory).size,
     links: [blobs, restic].filter(isLink).length,
   }
@@ -96,6 +99,7 @@ function surveyRepositories(path: Buffer, top: string, depth: number, survey: Su
     survey.strays.push(path)
   else repair(path, stats)
   if (stats.isSymbolicLink()) survey.links++
+  if (depth === 2 && stats.isDirectory()) survey.repositories++
 }
 
 function repair(file: Path, stats: Stats): void {

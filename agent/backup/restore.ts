@@ -75,6 +75,8 @@ export type Restored = {
   unknown: number
   /** The size of the kept directories themselves. */
   directoryBytes: number
+  /** Restic repositories that were kept. */
+  repositories: number
   ended: EndedTokens
 }
 

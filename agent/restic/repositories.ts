@@ -5,7 +5,8 @@
 import { createHash, randomUUID } from 'node:crypto'
 import { existsSync } from 'node:fs'
 import { type FileHandle, lstat, mkdir, open, opendir, readdir, rename, rm } from 'node:fs/promises'
-import { basename, dirname, join } from 'node:path'
+import { dirname, join } from 'node:path'
+import { NAME_PATTERN } from '../../protocols/membership/words.ts'
 import {
   DIGEST_PATTERN,
   type Listing,
@@ -15,6 +16,7 @@ import {
 } from '../../protocols/restic/restic.ts'
 import { AgentError } from '../error.ts'
 import { freeBytesOf, sizeText, syncPath } from '../state/disk.ts'
+import { inside, type Path } from '../state/entries.ts'
 import { Turns } from '../turns.ts'
 
 /** Per network. Their directories are not counted against the quota. */
@@ -74,8 +76,8 @@ export class Repositories {
   }
 
   async *list(network: string, { repository, type }: Listing): AsyncGenerator<{ name: string; size: number }> {
-    for await (const { path, size } of filesIn(join(this.#root, network, repository, type)))
-      if (DIGEST_PATTERN.test(basename(path))) yield { name: basename(path), size }
+    for await (const file of filesIn(join(this.#root, network, repository, type)))
+      if (DIGEST_PATTERN.test(file.name)) yield file
   }
 
   /** @throws {AgentError} `limit`, `corrupt`, `not-allowed`; errors of the disk and of the body */
@@ -121,7 +123,9 @@ export class Repositories {
     await this.#prepare()
     const type = object.is === 'object' ? object.type : undefined
     const path = this.#pathOf(network, object)
-    const others = (await namesIn(join(this.#root, network))).filter((name) => name !== object.repository)
+    const others = (await namesIn(join(this.#root, network))).filter(
+      (name) => NAME_PATTERN.test(name) && name !== object.repository,
+    )
     if (others.length >= REPOSITORIES_MAX) throw full(`it keeps at most ${REPOSITORIES_MAX} repositories per network`)
     if (sizeBytes > (type === 'locks' ? LOCK_BYTES_MAX : OBJECT_BYTES_MAX)) throw full('the object is too large')
     if (type === 'locks' && !existsSync(this.#pathOf(network, { is: 'config', repository: object.repository })))
@@ -199,12 +203,13 @@ async function digestOf(path: string): Promise<string> {
   return hash.digest('hex')
 }
 
-async function* filesIn(directory: string): AsyncGenerator<{ path: string; size: number }> {
-  for await (const { name } of (await opendir(directory).catch(unlessMissing)) ?? []) {
-    const path = join(directory, name)
+/** Names are in Latin-1, so that those that are not UTF-8 are found too. */
+async function* filesIn(directory: Path): AsyncGenerator<{ name: string; size: number }> {
+  for await (const { name } of (await opendir(directory, { encoding: 'latin1' }).catch(unlessMissing)) ?? []) {
+    const path = inside(directory, Buffer.from(name, 'latin1'))
     const stats = await lstat(path).catch(unlessMissing)
     if (stats?.isDirectory()) yield* filesIn(path)
-    else if (stats !== undefined) yield { path, size: stats.size }
+    else if (stats !== undefined) yield { name, size: stats.size }
   }
 }
 

@@ -75,9 +75,8 @@ export function addRestore(line: CommandLine): void {
     if (file === undefined) return await undo(directory, terminal, isJson)
     if (isRoot && directory === SERVICE_STATE) prepareServiceState(SERVICE_NAME)
     const configPlace = isService || directory === SERVICE_STATE ? SERVICE_CONFIG : configFile(process.env)
-    const { manifest, replaced, config, damagedBlobs, links, unknown, directoryBytes, ended } = await workOnState(
-      'restore',
-      {
+    const { manifest, replaced, config, damagedBlobs, links, unknown, directoryBytes, repositories, ended } =
+      await workOnState('restore', {
         file,
         directory,
         passphrase: await knownPassphrase(terminal, options.passphraseFile),
@@ -86,8 +85,7 @@ export function addRestore(line: CommandLine): void {
         replace: options.replace === true,
         trustedOwners: trustedOwners(),
         pid: process.pid,
-      },
-    )
+      })
     const { peerId, name, made } = manifest
     if (isJson)
       return terminal.json({
@@ -101,6 +99,7 @@ export function addRestore(line: CommandLine): void {
         links,
         unknown,
         directoryBytes,
+        repositories,
         ended,
       })
     terminal.print(`Restored ${printable(name)} (${peerId}) as of ${made} to ${directory}.`)
@@ -112,6 +111,10 @@ export function addRestore(line: CommandLine): void {
     if (unknown > 0)
       terminal.print(
         `Kept ${count(unknown, 'unknown item')} in ${directory}/blobs or ${directory}/restic. The agent neither uses nor counts such items: delete any that are not yours.`,
+      )
+    if (repositories > 0)
+      terminal.print(
+        `Kept ${count(repositories, 'restic repository', 'restic repositories')} in ${directory}/restic, unchecked. After a break-in, delete any that you do not know, and have the owners of the others run \`restic check --read-data\`.`,
       )
     if (directoryBytes > DIRECTORY_BYTES_USUAL)
       terminal.print(

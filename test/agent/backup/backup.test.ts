@@ -432,7 +432,7 @@ describe('restoring', () => {
     execFileSync('mkfifo', [join(directory, REPOSITORY, 'keys', 'pipe')])
     writeFileSync(join(directory, 'lock'), '')
     linkSync(join(directory, 'lock'), join(directory, REPOSITORY, 'keys', 'lock'))
-    expect(await into(directory, file, { replace: true })).toMatchObject({ links: 3 })
+    expect(await into(directory, file, { replace: true })).toMatchObject({ links: 3, repositories: 1 })
     expect(filesIn(directory, 'restic')).toEqual([`${REPOSITORY}/keys/key`])
     expect(filesIn(directory, 'networks').filter((name) => !name.endsWith('.restored'))).toHaveLength(2)
   })

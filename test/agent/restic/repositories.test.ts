@@ -55,6 +55,15 @@ it('keeps nothing of an upload that is wrong, cut off or left by a crash', async
   expect(repositories.usedBytes).toBe(0)
 })
 
+it('counts planted files of any name, and is not filled by directories that cannot be repositories', async () => {
+  for (let nth = 0; nth < 256; nth++) mkdirSync(join(root, NETWORK, `.${nth}`), { recursive: true })
+  const odd = join(root, NETWORK, '\xff')
+  mkdirSync(Buffer.from(odd, 'latin1'))
+  writeFileSync(Buffer.from(join(odd, '\xff'), 'latin1'), Buffer.alloc(100 * KIB))
+  await putRandom('data', 100 * KIB)
+  expect(await repositories.recount()).toBe(200 * KIB)
+})
+
 it('takes the same config twice, but never another', async () => {
   const config = { is: 'config', repository: 'laptop' } as const
   await put(config, Buffer.from('one'))
