@@ -24,6 +24,7 @@ import type { RunningNetworks } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
 import type { Router } from '../routing/router.ts'
 import { VERSION } from '../version.ts'
+import { Anchors } from './anchors.ts'
 import type { PeerView, PingResult } from './api.ts'
 import { peerRoutes } from './api.ts'
 import { findPeer } from './find-peer.ts'
@@ -66,6 +67,7 @@ export function startPeers({ config, log }: Context<MeshConfig>, deps: PeersDeps
   const { bootstrap, maxPeers, mdns } = config
   /** Dials nobody until the networks run. */
   let connections: ConnectionManager | undefined
+  const anchors = new WeakMap<ClosedNetwork, Anchors>()
   const hear = (peerId: string, addresses: readonly string[] = []) =>
     connections?.hear(peerId, addresses.map(multiaddr))
   const bootstraps = () => connections?.bootstraps() ?? []
@@ -106,12 +108,14 @@ export function startPeers({ config, log }: Context<MeshConfig>, deps: PeersDeps
       // Peers that refused this node as a stranger may be members of this network.
       connections?.retry()
       stack.defer(nodes.onAddresses(hear))
+      anchors.set(network, stack.use(new Anchors(network, host)))
       const providers = networks.get(OPEN_NETWORK_ID)?.providers
       const connectedCount = () => network.connected().length
       if (providers !== undefined) stack.use(Meeting.start({ membership, providers, hear, connectedCount, log }))
     },
     open(stack) {
-      const wants = (peerId: string) => networks.closed().some((network) => network.wants(peerId))
+      const wants = (peerId: string) =>
+        networks.closed().some((network) => network.wants(peerId) || anchors.get(network)?.keeps(peerId))
       const isMember = (peerId: string) =>
         admission.gate.isMember(peerId) || networks.closed().some(({ members }) => members.get(peerId) !== undefined)
       connections = stack.use(ConnectionManager.start({ host, book, bootstrap, maxPeers, wants, isMember, log }))

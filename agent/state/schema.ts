@@ -8,6 +8,7 @@
 export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'access-tokens': 1,
   'address-range': 1,
+  anchors: 1,
   'artifact-pins': 3,
   artifacts: 6,
   catalog: 3,

@@ -1,0 +1,101 @@
+/** Which members a node keeps dialling, whoever else has connected to it. */
+import { afterEach, beforeEach, expect, it, vi } from 'vitest'
+import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
+import { peerIdOf } from '../../../agent/identity/peer-id.ts'
+import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
+import { type AnchorHost, Anchors } from '../../../agent/peers/anchors.ts'
+import { openDatabase } from '../../../agent/state/database.ts'
+
+const MINUTE_MS = 60_000
+
+beforeEach(() => void vi.useFakeTimers())
+afterEach(() => void vi.useRealTimers())
+
+function world() {
+  const db = openDatabase(':memory:')
+  const members = new Map<string, object>()
+  const revocations = new Map<string, { delegation?: object }[]>()
+  const [online, connected] = [new Set<string>(), new Set<string>()]
+  const dialled: string[] = []
+  const network = {
+    db,
+    log: { debug() {} },
+    members: { list: () => [...members.values()], of: (key: Uint8Array) => members.get(peerIdOf(key)) },
+    nodes: { get: (peerId: string) => (online.has(peerId) ? { addresses: ['/ip4/192.0.2.1/tcp/1'] } : undefined) },
+    membership: { revocations: { asMember: (key: Uint8Array) => revocations.get(peerIdOf(key)) ?? [] } },
+    memberOf: (peerId: string) => (connected.has(peerId) ? members.get(peerId) : undefined),
+  } as unknown as ClosedNetwork
+  const host: AnchorHost = {
+    recall() {},
+    isConnected: (peerId) => connected.has(peerId),
+    reach: async (peerId) => void dialled.push(peerId),
+  }
+  return {
+    members,
+    revocations,
+    online,
+    connected,
+    start: () => new Anchors(network, host),
+    add({ hasRootKey = false, isByDelegate = false } = {}) {
+      const { peerId } = ephemeralNodeKey()
+      members.set(peerId, { peerId, hasRootKey, chain: { statement: {}, delegation: isByDelegate ? {} : undefined } })
+      online.add(peerId)
+      return peerId
+    },
+    async dialledIn(ms: number) {
+      await vi.advanceTimersByTimeAsync(ms)
+      return new Set(dialled.splice(0))
+    },
+    [Symbol.dispose]: () => db.close(),
+  }
+}
+
+it('dials the members that it knew before a thousand others connected, also after a restart', async () => {
+  using lab = world()
+  const honest = lab.add()
+  {
+    using _anchors = lab.start()
+    await lab.dialledIn(MINUTE_MS)
+    lab.online.clear()
+    for (let nth = 0; nth < 1_000; nth++) lab.connected.add(lab.add())
+    await lab.dialledIn(MINUTE_MS)
+  }
+  using anchors = lab.start()
+  expect(await lab.dialledIn(5_000)).toEqual(new Set([honest]))
+  expect([...lab.connected].filter((one) => anchors.keeps(one))).toHaveLength(3)
+})
+
+it('prefers the members of the root key to earlier ones of a delegate', async () => {
+  using lab = world()
+  using _anchors = lab.start()
+  for (let nth = 0; nth < 20; nth++) lab.connected.add(lab.add({ isByDelegate: true }))
+  expect(await lab.dialledIn(MINUTE_MS)).toEqual(new Set())
+  const honest = new Set([lab.add(), lab.add({ hasRootKey: true, isByDelegate: true })])
+  expect(await lab.dialledIn(5_000)).toEqual(honest)
+})
+
+it('forgets at once whom the root key has revoked, and after a month whom a delegate has', async () => {
+  using lab = world()
+  using _anchors = lab.start()
+  const [byRoot, byDelegate] = [lab.add(), lab.add()]
+  await lab.dialledIn(5_000)
+  lab.members.clear()
+  lab.revocations.set(byRoot, [{}]).set(byDelegate, [{ delegation: {} }])
+  expect(await lab.dialledIn(MINUTE_MS)).toEqual(new Set([byDelegate]))
+  vi.setSystemTime(Date.now() + 31 * 24 * 60 * MINUTE_MS)
+  expect(await lab.dialledIn(10 * MINUTE_MS)).toEqual(new Set())
+})
+
+it('spares an issuer that keeps closing the connection', async () => {
+  using lab = world()
+  using _anchors = lab.start()
+  const root = lab.add({ hasRootKey: true })
+  for (let nth = 0; nth < 11; nth++) {
+    lab.connected.add(root)
+    await lab.dialledIn(30_000)
+    lab.connected.delete(root)
+    await lab.dialledIn(2_000)
+  }
+  expect(await lab.dialledIn(4 * MINUTE_MS)).toEqual(new Set())
+  expect(await lab.dialledIn(7 * MINUTE_MS)).toEqual(new Set([root]))
+})
