@@ -6,6 +6,7 @@
 import { randomBytes } from 'node:crypto'
 import { writeFileSync } from 'node:fs'
 import { join as path } from 'node:path'
+import { DatabaseSync } from 'node:sqlite'
 import { setTimeout as delay } from 'node:timers/promises'
 import { CID } from 'multiformats/cid'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -26,7 +27,7 @@ import { blobOf } from '../../protocols/artifact/artifact.ts'
 import { encodeCbor } from '../../protocols/cbor.ts'
 import { type Chain, decodeChain, issueCertificate, issueDelegation } from '../../protocols/membership/certificate.ts'
 import { decodeToken } from '../../protocols/membership/token.ts'
-import { type RealAgent, until } from '../agents.ts'
+import { freePort, type RealAgent, until } from '../agents.ts'
 import { Lab } from '../cluster/members.ts'
 import { needs } from '../needs.ts'
 import { SOON_MS_MAX } from '../waiting.ts'
@@ -502,3 +503,25 @@ describe('of two sides that do not reach each other', needs('namespaces'), () =>
 function never(): never {
   throw new Error('not there')
 }
+
+it('a revocation reaches a node that is surrounded by the keys of one member', async () => {
+  await using stack = new AsyncDisposableStack()
+  let root = await start('root')
+  const { id } = await root.client.post<NetworkDetail>('networks', { name: 'home' })
+  let victim = await join(root, 'victim')
+  const thief = await newcomer(root, stack)
+  const keys = [thief]
+  while (keys.length < 8) keys.push(await newcomer(root, stack))
+  const hasAnchor = () => {
+    using db = new DatabaseSync(path(victim.state, 'networks', `${id}.db`), { readOnly: true })
+    return db.prepare('SELECT 1 FROM anchors').get() !== undefined
+  }
+  await until(hasAnchor, { what: 'the victim remembers the root', ms: SOON_MS_MAX })
+  await lab.end(root)
+  // As behind a NAT, the root cannot dial it.
+  victim = await lab.restart(victim, { bootstrap: [], listen: `/ip4/127.0.0.1/tcp/${await freePort()}` })
+  for (const one of keys) await one.enter(await victim.address())
+  root = await lab.restart(root)
+  await revoke(root, thief.key.peerId)
+  await cutOff(victim, thief.key.peerId)
+})
