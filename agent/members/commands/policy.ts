@@ -66,7 +66,7 @@ function addShowPolicy(line: CommandLine, parent: Command): void {
     if (isJson) return terminal.json(policy)
     // The file that it goes to does not say whose policy it is.
     if (terminal.isInteractive || assumed !== undefined)
-      terminal.note(`Version ${policy.version} in ${printable(policy.network)}, ${signedText(policy)}.`, '')
+      terminal.note(`Version ${Number(policy.version)} in ${printable(policy.network)}, ${signedText(policy)}.`, '')
     terminal.print(...policy.text.trimEnd().split('\n').map(printable))
   })
 }
