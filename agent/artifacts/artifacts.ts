@@ -481,10 +481,10 @@ export class Artifacts implements Disposable {
     }
   }
 
-  /** Returns false if nothing is left. */
+  /** One transaction for one publisher. Returns false if nothing is left. */
   #renameSome(): boolean {
     const left = { count: RENAMED_MAX, bytes: STEP_BYTES }
-    for (const [peerId, progress] of this.#renamed) {
+    for (const [peerId, progress] of this.#renamed.entries().take(1)) {
       const { publisher, after } = progress
       const name = this.#nodes.nameOf(peerId)
       // A rename costs a stranger one small record, so each of its artifacts keeps the first name until it is renewed.
@@ -495,7 +495,6 @@ export class Artifacts implements Disposable {
       const last = this.#records.writeFor(publisher, () => transaction(this.#db, rename))
       if (last === undefined) this.#renamed.delete(peerId)
       else progress.after = last
-      if (last !== undefined || --left.count === 0) break
     }
     return this.#renamed.size > 0
   }
