@@ -435,6 +435,11 @@ export class Host implements Streams, AsyncDisposable {
     return this.#dialler.dial(addresses, signal)
   }
 
+  /** See `Dialler.dialUnqueued`. */
+  dialUnqueued(addresses: readonly Multiaddr[], signal: AbortSignal): Promise<string> {
+    return this.#dialler.dialUnqueued(addresses, signal)
+  }
+
   /** Dials a peer of which others gave these addresses. Falls back to a relay, if one may reach the peer, when dialling is slow or fails. */
   async reach(peerId: string, heard: readonly Multiaddr[], signal: AbortSignal): Promise<void> {
     const dial = (limited: AbortSignal) => this.#dialler.dialHeard(peerIdFromString(peerId), heard, limited)

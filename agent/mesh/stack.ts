@@ -71,7 +71,7 @@ const UPGRADE_MS_MAX = 5_000
 export const DIAL_ADDRESS_MS_MAX = 4_000
 const DIAL_MS_MAX = 10_000
 /** A handshake costs 10 ms of CPU: sixteen at once leave the event loop usable. Hearsay never enters this queue (transports/dialler.ts). */
-const DIALS_MAX = 16
+export const DIALS_MAX = 16
 const DIALS_WAITING_MAX = 200
 /** A peer on several networks has a handful of addresses; one that claims hundreds is not worth the time. */
 export const ADDRESSES_PER_PEER_MAX = 16

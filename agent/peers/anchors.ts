@@ -1,5 +1,5 @@
 /**
- * Keeps this node connected to a few members that nobody can have invented lately: its anchors. Whoever has a delegation or a token can fill
+ * Keeps this node connected to a few members that are hard to invent: its anchors. Whoever has a delegation or a token can fill
  * all other connections, dials and the peer book with keys of its own, and so withhold its revocation.
  *
  * The root key's nodes come first, then delegates, then the members that depend on no delegate, then the rest. Among equals, those known longest
@@ -9,7 +9,8 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { delegatesOf } from '../../protocols/membership/certificate.ts'
 import type { MemberView } from '../catalog/members.ts'
 import { reasonOf } from '../error.ts'
-import { publisherOf } from '../identity/peer-id.ts'
+import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
+import { withPeer } from '../mesh/addresses.ts'
 import type { Host } from '../mesh/host.ts'
 import { backoffMs } from '../mesh/peering/candidates.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
@@ -42,7 +43,7 @@ type Anchor = { peer_id: string; addresses: string; tier: number; seen_day: numb
 /** Times are from performance.now(). `dueMs` is infinite during a dial. */
 type Attempts = { failures: number; losses: number; dueMs: number; connectedMs: number | undefined }
 
-export type AnchorHost = Pick<Host, 'reach' | 'recall' | 'isConnected'>
+export type AnchorHost = Pick<Host, 'dialUnqueued' | 'reach' | 'isConnected'>
 
 export class Anchors implements Disposable {
   readonly #network: ClosedNetwork
@@ -80,11 +81,16 @@ export class Anchors implements Disposable {
     for (const peerId of this.#attempts.keys())
       if (!best.some(({ peer_id }) => peer_id === peerId)) this.#attempts.delete(peerId)
     this.#kept = []
+    const due: { anchor: Anchor; attempts: Attempts }[] = []
     for (const anchor of best) {
       if (this.#kept.length === CONNECTED) break
       if (this.#network.memberOf(anchor.peer_id) !== undefined) this.#kept.push(anchor.peer_id)
-      this.#tend(anchor)
+      const attempts = this.#attemptsOf(anchor)
+      if (attempts.connectedMs === undefined && attempts.dueMs <= performance.now()) due.push({ anchor, attempts })
     }
+    // The others may be invented, and replaced at any rate.
+    const [other] = due.filter(({ anchor }) => !isIssuer(anchor)).sort((a, b) => a.attempts.dueMs - b.attempts.dueMs)
+    for (const one of due) if (isIssuer(one.anchor) || one === other) void this.#dial(one.anchor, one.attempts)
   }
 
   /** Updates the list from the members that are online, and returns it best first. */
@@ -93,6 +99,7 @@ export class Anchors implements Disposable {
     const today = Math.floor(Date.now() / DAY_MS)
     const isAbsent = ({ seen_day }: Anchor) => today - seen_day > ABSENT_DAYS_MAX
     const all = new Map(this.#known.filter((one) => !this.#isOut(one, isAbsent(one))).map((one) => [one.peer_id, one]))
+    const delegates = this.#delegates()
     const listed = members.list()
     // Start anywhere, so that new nodes do not all choose the same.
     listed.push(...listed.splice(0, Math.random() * listed.length))
@@ -100,7 +107,8 @@ export class Anchors implements Disposable {
       const node = nodes.get(member.peerId)
       if (node === undefined || member.peerId === self || member.hasLeft) continue
       const addresses = JSON.stringify(node.addresses)
-      all.set(member.peerId, { peer_id: member.peerId, addresses, tier: tierOf(member), seen_day: today })
+      const tier = tierOf(member, delegates.has(member.peerId), all.get(member.peerId))
+      all.set(member.peerId, { peer_id: member.peerId, addresses, tier, seen_day: today })
     }
     const best = [...all.values()]
       .sort((a, b) => a.tier - b.tier || Number(isAbsent(a)) - Number(isAbsent(b)))
@@ -109,14 +117,27 @@ export class Anchors implements Disposable {
     return best
   }
 
-  /** One that only a delegate has revoked stays for a while, since that may be a thief's way of isolating this node. */
-  #isOut({ peer_id }: Anchor, isAbsent: boolean): boolean {
+  /** Peer ids. */
+  #delegates(): Set<string> {
+    const { membership } = this.#network
+    const now = Date.now()
+    const valid = membership
+      .delegations()
+      .filter(
+        (one) => one.notAfter > now && !one.may.includes('none') && !membership.revocations.endsDelegation(one, now),
+      )
+    return new Set(valid.map(({ subject }) => peerIdOf(subject)))
+  }
+
+  /** A thief may revoke members to isolate this node. So they stay for a while, unless the root key agrees or a delegate may have invented them. */
+  #isOut({ peer_id, tier }: Anchor, isAbsent: boolean): boolean {
     const { members, membership } = this.#network
     const key = publisherOf(peer_id)
     if (key === undefined) return true
     const member = members.of(key)
     if (member !== undefined) return member.hasLeft
-    return isAbsent || membership.revocations.asMember(key).some(({ delegation }) => delegation === undefined)
+    if (isAbsent || tier === TIER.dependent) return true
+    return membership.revocations.asMember(key).some(({ delegation }) => delegation === undefined)
   }
 
   #save(): void {
@@ -136,7 +157,8 @@ export class Anchors implements Disposable {
     }
   }
 
-  #tend(anchor: Anchor): void {
+  /** Brought up to date with the state of the connection. */
+  #attemptsOf(anchor: Anchor): Attempts {
     const now = performance.now()
     // The connection manager goes first, so that both do not dial at once.
     const fresh = { failures: 0, losses: 0, dueMs: now + TICK_MS, connectedMs: undefined }
@@ -149,26 +171,35 @@ export class Anchors implements Disposable {
       attempts.losses = now - attempts.connectedMs > REST_MS_MAX ? 1 : attempts.losses + 1
       attempts.connectedMs = undefined
       attempts.dueMs = now + backoffMs(attempts.losses, REST_MS_MAX, Math.random)
-    } else if (attempts.dueMs <= now) void this.#dial(anchor, attempts)
+    }
+    return attempts
   }
 
   /** Never rejects. It counts as a failure until a tick finds the connection open. */
-  async #dial({ peer_id: peerId, addresses, tier }: Anchor, attempts: Attempts): Promise<void> {
+  async #dial(anchor: Anchor, attempts: Attempts): Promise<void> {
+    const { peer_id: peerId, addresses } = anchor
+    const { signal } = this.#stopping
     attempts.dueMs = Number.POSITIVE_INFINITY
     try {
-      const parsed = (JSON.parse(addresses) as string[]).map((one) => multiaddr(one))
-      this.#host.recall(peerId, parsed)
-      await this.#host.reach(peerId, parsed, this.#stopping.signal)
+      const parsed = (JSON.parse(addresses) as string[]).map((one) => withPeer(multiaddr(one), peerId))
+      const direct = this.#host.dialUnqueued(parsed, signal)
+      // Relays are dialled in the shared queue, which invented members must not fill.
+      await (isIssuer(anchor) ? direct.catch(() => this.#host.reach(peerId, [], signal)) : direct)
     } catch (error) {
       this.#network.log.debug({ peerId, reason: reasonOf(error) }, 'dial.failed')
     }
-    const maxMs = RETRY_MS_MAX[tier <= TIER.delegate ? 'issuer' : 'other']
+    const maxMs = RETRY_MS_MAX[isIssuer(anchor) ? 'issuer' : 'other']
     attempts.dueMs = performance.now() + backoffMs(++attempts.failures, maxMs, Math.random)
   }
 }
 
-function tierOf({ hasRootKey, issues, chain }: MemberView): number {
+function isIssuer({ tier }: Anchor): boolean {
+  return tier <= TIER.delegate
+}
+
+function tierOf({ hasRootKey, chain }: MemberView, isDelegate: boolean, before: Anchor | undefined): number {
   if (hasRootKey) return TIER.root
-  if (issues) return TIER.delegate
-  return delegatesOf(chain).length === 0 ? TIER.independent : TIER.dependent
+  if (isDelegate) return TIER.delegate
+  // A delegate must not demote a member by replacing its certificate.
+  return delegatesOf(chain).length === 0 || before?.tier === TIER.independent ? TIER.independent : TIER.dependent
 }

@@ -20,7 +20,7 @@ import { refusalIn } from '../admission/refusals.ts'
 import { DialTurns } from '../peering/dial-turns.ts'
 import type { Hearsay } from '../peering/hearsay.ts'
 import { isRelayed } from '../relay/relay-transport.ts'
-import { ADDRESSES_PER_PEER_MAX, DIAL_ADDRESS_MS_MAX, dialBeside, type Services } from '../stack.ts'
+import { ADDRESSES_PER_PEER_MAX, DIAL_ADDRESS_MS_MAX, DIALS_MAX, dialBeside, type Services } from '../stack.ts'
 import { isQuic } from './quic.ts'
 
 /** For a dial whose caller set no narrower limit: several addresses, at DIAL_ADDRESS_MS each. */
@@ -81,7 +81,15 @@ export class Dialler {
 
   /** Dials one peer by addresses that are not hearsay, and resolves with its peer id, also when it was connected before. */
   dial(addresses: readonly Multiaddr[], signal: AbortSignal): Promise<string> {
+    // Invented members can fill the queue with silent addresses.
+    if (this.#options.node.getDialQueue().length >= DIALS_MAX) return this.dialUnqueued(addresses, signal)
     return this.#dial(addresses, this.#queued, withTimeout(DIAL_MS_MAX, signal))
+  }
+
+  /** Like `dial`, but neither waits for other dials nor delays them. The caller limits how many run. */
+  dialUnqueued(addresses: readonly Multiaddr[], signal: AbortSignal): Promise<string> {
+    const one: Way['one'] = (address, limited) => this.#dialBeside(address, withTimeout(DIAL_ADDRESS_MS_MAX, limited))
+    return this.#dial(addresses, { one, series: inSeries(one) }, withTimeout(DIAL_MS_MAX, signal))
   }
 
   /** Dials a member's own addresses first, then `heard` and whatever else was said of the peer. `isNeeded`: the user named it. */

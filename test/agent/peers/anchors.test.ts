@@ -22,13 +22,20 @@ function world() {
     log: { debug() {} },
     members: { list: () => [...members.values()], of: (key: Uint8Array) => members.get(peerIdOf(key)) },
     nodes: { get: (peerId: string) => (online.has(peerId) ? { addresses: ['/ip4/192.0.2.1/tcp/1'] } : undefined) },
-    membership: { revocations: { asMember: (key: Uint8Array) => revocations.get(peerIdOf(key)) ?? [] } },
+    membership: {
+      delegations: () => [],
+      revocations: { asMember: (key: Uint8Array) => revocations.get(peerIdOf(key)) ?? [] },
+    },
     memberOf: (peerId: string) => (connected.has(peerId) ? members.get(peerId) : undefined),
   } as unknown as ClosedNetwork
   const host: AnchorHost = {
-    recall() {},
     isConnected: (peerId) => connected.has(peerId),
-    reach: async (peerId) => void dialled.push(peerId),
+    reach: async () => {},
+    async dialUnqueued([address]) {
+      const peerId = String(address).replace(/.*\//, '')
+      dialled.push(peerId)
+      return peerId
+    },
   }
   return {
     members,
@@ -74,10 +81,10 @@ it('prefers the members of the root key to earlier ones of a delegate', async ()
   expect(await lab.dialledIn(5_000)).toEqual(honest)
 })
 
-it('forgets at once whom the root key has revoked, and after a month whom a delegate has', async () => {
+it('forgets at once a delegate’s former members and whom the root key has revoked, and after a month whom a delegate has', async () => {
   using lab = world()
   using _anchors = lab.start()
-  const [byRoot, byDelegate] = [lab.add(), lab.add()]
+  const [byRoot, byDelegate] = [lab.add(), lab.add(), lab.add({ isByDelegate: true })]
   await lab.dialledIn(5_000)
   lab.members.clear()
   lab.revocations.set(byRoot, [{}]).set(byDelegate, [{ delegation: {} }])
@@ -98,4 +105,18 @@ it('spares an issuer that keeps closing the connection', async () => {
   }
   expect(await lab.dialledIn(4 * MINUTE_MS)).toEqual(new Set())
   expect(await lab.dialledIn(7 * MINUTE_MS)).toEqual(new Set([root]))
+})
+
+it('dials one in two seconds however fast members are invented, and the honest one in its turn', async () => {
+  using lab = world()
+  using _anchors = lab.start()
+  const honest = lab.add({ isByDelegate: true })
+  const dialled: string[] = []
+  for (let round = 0; round < 5; round++) {
+    const invented = Array.from({ length: 15 }, () => lab.add())
+    dialled.push(...(await lab.dialledIn(4_000)))
+    for (const peerId of invented) lab.members.set(peerId, { peerId, hasLeft: true })
+  }
+  expect(dialled.length).toBeLessThanOrEqual(10)
+  expect(dialled).toContain(honest)
 })
