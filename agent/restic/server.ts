@@ -15,6 +15,7 @@ import { rangeOf } from '../http/ranges.ts'
 import type { Audit } from '../identity/audit.ts'
 import { allowHint } from '../identity/missing-right.ts'
 import type { Log } from '../log.ts'
+import { waitWhile } from '../networks/catching-up.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import { connectionOn, PacedSocket } from '../remote/member-connection.ts'
 import type { CreditStream } from '../routing/credit-stream.ts'
@@ -63,6 +64,13 @@ export class ResticServer {
     try {
       const target = parseTarget(exchange.url)
       if (target === undefined) throw new AgentError('usage', 'not a request of restic')
+      // A newer policy may be on its way, and restic takes a refusal as final.
+      await waitWhile(
+        () =>
+          network.catchingUp.isUnderWay &&
+          !exchange.request.destroyed &&
+          this.#refusal(client, target.repository) !== undefined,
+      )
       const refusal = this.#refusal(client, target.repository)
       if (refusal !== undefined) {
         const name = network.nameOf(peerId)
