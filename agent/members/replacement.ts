@@ -62,7 +62,7 @@ export function replacementNotice(
   const revoke = `\`agent member revoke ${peerId} ${network}\``
   const intro = [
     {
-      incumbent: `${name} is already a member (${peerId}), so another machine gets that name with a suffix. To replace it, run this before the token is used: ${revoke}.`,
+      incumbent: `${name} is already a member (${peerId}), so another machine gets that name with a suffix. The same machine can rejoin as it is. To replace it with another, run this before the token is used: ${revoke}.`,
       contested: `A delegate gave the name ${name} to ${peerId}, although another machine had it or was invited under it. The new machine gets it too, and commands refuse that name until you run ${revoke}.`,
       gone: `${name} was the name of ${peerId}.`,
       unclear: `${name} was the name of ${peerId}, and later of another key.`,

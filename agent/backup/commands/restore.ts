@@ -132,6 +132,11 @@ export function addRestore(line: CommandLine): void {
     terminal.note(
       ...FORGOTTEN,
       'A backup has no content, and no settings for Nix, containers or names. Once the agent runs, `agent doctor` lists what is missing.',
+      ...(repositories === 0
+        ? [
+            'If the old machine kept restic repositories for members, copy the restic directory of its state before you wipe it.',
+          ]
+        : []),
       'Never start the old node again: two nodes with one key conflict.',
       isService || directory === SERVICE_STATE
         ? `Start this one: ${startService()}`
