@@ -537,7 +537,8 @@ async function upgrade({ first }: Machines, known: Known): Promise<string> {
 
 async function uninstall({ first, second }: Machines, known: Known): Promise<string> {
   await second.does('sh', '-c', 'echo "cores = 1" >>/etc/nix/nix.conf')
-  await second.does('agent', 'uninstall')
+  await second.does('sh', '-c', 'agent dns-conf dnsmasq | install -Dm644 /dev/stdin /etc/dnsmasq.d/undernet.conf')
+  same((await second.does('sh', '-c', 'agent uninstall 2>&1')).includes('undernet.conf may still point'), true)
   same(await second.does('cat', '/etc/nix/nix.conf'), 'max-jobs = 2\ncores = 1')
   const said = await first.does('agent', 'uninstall')
   // It has a line more since.

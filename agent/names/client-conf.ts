@@ -1,6 +1,6 @@
 /** Settings that point systemd-resolved and dnsmasq at the agent. Pure, so the command line can build them itself rather than trust the agent's. */
 import type { HttpAddress } from '../config/values.ts'
-import { DNSMASQ_CONF, MANUAL_DNS, manualDnsUnit } from '../systemd/dns-unit.ts'
+import { DNSMASQ_CONF, MANUAL_DNS, MANUAL_DNS_FILE, manualDnsUnit } from '../systemd/dns-unit.ts'
 import type { DnsConfView } from './api.ts'
 
 /** `reverse` is the reverse DNS zone of the service addresses; null until there are any. */
@@ -14,7 +14,7 @@ export function dnsConf({ host, port }: HttpAddress, domains: readonly string[],
     resolvers: [
       {
         resolver: 'systemd-resolved',
-        file: `/etc/systemd/system/${MANUAL_DNS}.service`,
+        file: MANUAL_DNS_FILE,
         lines: manualDnsUnit(address, zones),
         restart: `sh -c 'systemctl enable ${MANUAL_DNS} && systemctl restart ${MANUAL_DNS}'`,
       },

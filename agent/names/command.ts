@@ -18,7 +18,7 @@ export function addDnsConf(line: CommandLine): void {
     usage: 'dns-conf [resolver]',
     summary: 'print the DNS settings for systemd-resolved or dnsmasq',
     details:
-      'Run it again after joining or leaving a network. For systemd-resolved, prefer `sudo agent install --dns`, which follows your networks.',
+      'Run it again after joining or leaving a network, and after `agent install --dns` or `agent uninstall --dns`. For systemd-resolved, prefer `sudo agent install --dns`, which follows your networks and lets names use ports below 1024.',
     examples: [
       ['dns-conf', 'print the settings for both'],
       [

@@ -30,6 +30,7 @@ export const GLOBAL_DNS = {
 }
 /** The unit from `agent dns-conf`, and its interface. */
 export const MANUAL_DNS = `${SERVICE_NAME}-names`
+export const MANUAL_DNS_FILE = `/etc/systemd/system/${MANUAL_DNS}.service`
 /** Where its settings for dnsmasq go. */
 export const DNSMASQ_CONF = '/etc/dnsmasq.d/undernet.conf'
 const LINK = `${SERVICE_NAME}-dns`

@@ -207,6 +207,8 @@ export async function checkDns(client: Asked, machine: Machine): Promise<Check[]
         ? 'See `systemctl status undernet-dns`, and check that /etc/resolv.conf points to systemd-resolved.'
         : dnsAdvice(conf, machine),
     },
+    // It may serve only the LAN.
+    ...(machine.read(DNSMASQ_CONF) ? await checkDnsmasq(machine) : []),
   ]
 }
 
@@ -215,11 +217,12 @@ async function checkDnsmasq(machine: Machine): Promise<Check[]> {
   // Settings that `agent dns-conf` printed before the filter was installed bypass it.
   const isDirect = new RegExp(`^server=.*#(?!${DNS_FILTER_PLACE.port}\\b)`, 'm').test(machine.read(DNSMASQ_CONF) ?? '')
   const servers = (await machine.run('resolvectl', ['dns'])) ?? ''
-  if (!isDirect && servers.includes(DNS_FILTER_ADDRESS) && !servers.includes(MANUAL_DNS)) return []
+  const isManual = servers.split('\n').some((line) => line.includes(MANUAL_DNS) && !line.endsWith(DNS_FILTER_ADDRESS))
+  if (!isDirect && !isManual && servers.includes(DNS_FILTER_ADDRESS)) return []
   if (!/^\d/.test((await machine.run('pidof', ['dnsmasq'])) ?? '')) return []
   const message =
     'dnsmasq is running: if it reaches the agent without the DNS filter, a compromised agent could forge any name for its clients'
-  const next = `Set cache-size=0 in its configuration, or use the filter at ${DNS_FILTER_ADDRESS}, which \`sudo agent install --dns\` sets up.`
+  const next = `Set cache-size=0 in its configuration, or use the filter at ${DNS_FILTER_ADDRESS}, which \`sudo agent install --dns\` sets up. Then replace any settings from \`agent dns-conf\`.`
   return [{ id: 'dns.dnsmasq', name: 'dns', state: 'optional', message, next }]
 }
 

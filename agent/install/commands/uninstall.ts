@@ -1,11 +1,13 @@
 /** `agent uninstall`: removes exactly what `agent install` added. That includes this program, so no code may be imported once `takeAway` has begun. */
 
+import { existsSync } from 'node:fs'
 import { join, relative } from 'node:path'
 import { agreed } from '../../cli/agreement.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { SERVICE_RUNTIME } from '../../config/paths.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { marksIn } from '../../systemd/client-marks.ts'
+import { DNSMASQ_CONF, MANUAL_DNS_FILE } from '../../systemd/dns-unit.ts'
 import { RUN_HOME, RUN_USER } from '../../systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../systemd/unit.ts'
 import { VOLUMES_IMAGES } from '../../systemd/volumes-unit.ts'
@@ -157,6 +159,11 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
     hasVolumes,
     images,
   })
+  if (parts.includes('dns'))
+    for (const file of [DNSMASQ_CONF, MANUAL_DNS_FILE].filter((one) => existsSync(join(root.directory, one))))
+      session.terminal.note(
+        `${file} may still point at a port that this closes. Delete it${isWhole ? '' : ', or replace it with the new output of `agent dns-conf`'}.`,
+      )
 }
 
 /** @throws {AgentError} `failed` if settings of these parts still point at the agent, which the manifest does not list or which were rewritten */
