@@ -206,7 +206,8 @@ export class Revocations {
     // A former delegate can still sign void ones, which must not cost a new merge each.
     if (known !== undefined || this.#isEffective(revocation)) this.#forgetEffects(statement)
     this.#arrived.push(revocation)
-    if (isEnding(revocation) && this.#perDelegate.has(hexOf(key))) this.#reprieves++
+    // Even if none of the key's revocations is stored: a peer may have cited one that was not accepted.
+    if (isEnding(revocation)) this.#reprieves++
     return true
   }
 

@@ -310,3 +310,10 @@ describe('those who pretend', () => {
     expect(await (dialler as { afterwards: Promise<unknown> }).afterwards).toMatchObject([{ fault: 'not-yours' }])
   })
 })
+
+it('hellos are due again when the root ends a delegate, although none of its revocations is stored', () => {
+  const revocations = new Revocations(home.id)
+  const fields = { network: home.id, key: makeKey().publicKey, scope: 'issuer', issued: NOW } as const
+  revocations.add(issueRevocation(fields, home.root).bytes)
+  expect(revocations.reprieves).toBe(1)
+})
