@@ -358,12 +358,12 @@ export class Artifacts implements Disposable {
     // A member's record can show a name that it does not go by.
     if (this.network !== OPEN_NETWORK_ID) return []
     const rows = this.#index.named(name, now)
-    const announcing = rows.filter((row) => this.#announces(peerIdOf(row.publisher), publisher))
     // Another publisher with that node name may be among those that were left out.
     if (rows.length >= ROWS_MAX)
       throw new AgentError('usage', `${ref} is ambiguous: too many nodes publish ${name}`, {
         next: `Say which one you mean, for example \`PEER-ID/${name}\`.`,
       })
+    const announcing = rows.filter((row) => this.#announces(peerIdOf(row.publisher), publisher))
     // Neither would be remembered, so a copycat could later have the name for itself. Different content is refused by the caller.
     if (announcing.length > 1 && announcing.every(({ cid }) => cid === announcing[0]?.cid))
       throw new AgentError('usage', `${ref} is ambiguous: ${announcing.length} nodes call themselves ${publisher}`, {

@@ -10,7 +10,7 @@
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { type Side, sideOf } from '../content/sides.ts'
 import { AgentError } from '../error.ts'
-import { peerIdOf } from '../identity/peer-id.ts'
+import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import {
   type Artifact,
@@ -26,6 +26,8 @@ import { cidOf } from './cid-text.ts'
 
 /** Search results examined when no artifact has exactly the requested name. */
 const SIMILAR_MAX = 50
+/** Suggestions that are looked up by a node's name in the open network. Strangers can make each take 0.1 s. */
+const OPEN_CHECKS_MAX = 3
 
 /** The artifacts of one network. */
 export type NetworkArtifacts = Pick<
@@ -118,7 +120,13 @@ export class Catalogs {
       const similar = isName ? this.search(name, SIMILAR_MAX, network).artifacts.filter(counts) : []
       // Whoever names a publisher does not mean another's artifact.
       const refOf = (one: Meaning) => ref.slice(0, at) + one.name
-      const fitting = similar.filter((one) => at === 0 || (one.name !== name && this.has(refOf(one), one.network)))
+      const fitting =
+        at === 0
+          ? similar
+          : this.#publishedBy(
+              ref.slice(0, at),
+              similar.filter((one) => one.name !== name),
+            )
       const names = [...new Set(fitting.map(refOf))]
       const has = ({ id }: { id: string }) => all.some((one) => one.network === id)
       const missing = isBare ? this.#joined.missingByDefault(`artifact ${ref}`, has) : undefined
@@ -138,6 +146,15 @@ export class Catalogs {
     const artifact = meant && this.open(meant)
     if (artifact) return artifact
     throw unknownArtifact(ref)
+  }
+
+  /** Those whose names also exist after `prefix`, which is `publisher/`. */
+  #publishedBy(prefix: string, similar: Meaning[]): Meaning[] {
+    const isByKey = publisherOf(prefix.slice(0, -1)) !== undefined
+    let left = OPEN_CHECKS_MAX
+    return similar.filter(
+      ({ name, network }) => (isByKey || network !== OPEN_NETWORK_ID || left-- > 0) && this.has(prefix + name, network),
+    )
   }
 
   /** Reads a match's record; undefined if it has since been removed. */
