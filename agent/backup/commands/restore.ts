@@ -81,7 +81,8 @@ export function addRestore(line: CommandLine): void {
         directory,
         passphrase: await knownPassphrase(terminal, options.passphraseFile),
         // The agent wrote the backup, and root trusts its own configuration and the service's: a person has to look at it first.
-        configFile: isRoot || configPlace === SERVICE_CONFIG ? undefined : configPlace,
+        // With --state, the user's other nodes would read it too.
+        configFile: isRoot || options.state !== undefined || configPlace === SERVICE_CONFIG ? undefined : configPlace,
         replace: options.replace === true,
         trustedOwners: trustedOwners(),
         pid: process.pid,
