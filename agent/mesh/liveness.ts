@@ -26,6 +26,8 @@ const ANSWER_MS = 4_000
 const QUICK_ANSWER_MS = 2_500
 /** On slow or congested links, wait at least this many round trips. */
 const ROUND_TRIPS_MIN = 4
+/** Anyone on the path, such as a relay, can send bytes, but only the peer can answer a ping. */
+const PING_MS_MAX = 10_000
 const TICK_MS = 500
 const HEARTBEAT_MS = 1_000
 /** A yamux window update of zero bytes for a stream that does not exist, which peers ignore. Yamux allows only one unanswered ping. */
@@ -62,8 +64,8 @@ type Link = {
   rttMs: number | undefined
   measuredMs: number
   asking: boolean
-  /** Yamux would chain each further ping to one that the peer never answers, without limit. */
-  isPinging: boolean
+  /** When the unanswered ping was sent. Yamux would chain each further one to it, without limit. */
+  pingedMs: number | undefined
   /** Called on the next bytes that arrive. */
   readonly waiting: Set<() => void>
 }
@@ -90,7 +92,7 @@ export class Liveness implements Disposable {
       rttMs: undefined,
       measuredMs: Number.NEGATIVE_INFINITY,
       asking: false,
-      isPinging: false,
+      pingedMs: undefined,
       waiting: new Set(),
     }
     this.#links.set(connection.id, link)
@@ -130,11 +132,13 @@ export class Liveness implements Disposable {
     return this.#links.get(connection.id)?.activeMs ?? Number.NEGATIVE_INFINITY
   }
 
-  /** Whether the peer gives a sign of life on this connection within `waitMs`. Never rejects, never closes anything. */
+  /** Whether the peer gives a sign of life on this connection within `waitMs`, and has left no ping unanswered for long. Never rejects, never closes anything. */
   async isAlive(connection: Connection, waitMs: number): Promise<boolean> {
     const link = this.#links.get(connection.id)
     if (link === undefined || connection.status !== 'open') return false
-    return this.#hears(link, waitMs)
+    const isHeard = await this.#hears(link, waitMs)
+    const isOverdue = link.pingedMs !== undefined && performance.now() - link.pingedMs > PING_MS_MAX
+    return isHeard && (!isOverdue || insidesOf(connection).maConn.readStatus === 'paused')
   }
 
   [Symbol.dispose](): void {
@@ -197,8 +201,8 @@ export class Liveness implements Disposable {
   #ping(link: Link): void {
     const startMs = performance.now()
     link.measuredMs = startMs
-    if (link.isPinging) return
-    link.isPinging = true
+    if (link.pingedMs !== undefined) return
+    link.pingedMs = startMs
     void insidesOf(link.connection)
       .muxer?.ping?.()
       .then(
@@ -208,7 +212,7 @@ export class Liveness implements Disposable {
         () => undefined,
       )
       .finally(() => {
-        link.isPinging = false
+        link.pingedMs = undefined
       })
   }
 

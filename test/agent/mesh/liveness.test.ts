@@ -89,6 +89,18 @@ describe('a link', () => {
     return (link.abortedMs ?? Number.POSITIVE_INFINITY) - startMs
   }
 
+  it('does not keep a new one out with stray bytes while a ping stays unanswered', async () => {
+    const link = await watched(new Link())
+    link.isAlive = false
+    const verdicts: Promise<boolean>[] = []
+    for (let nth = 0; nth < 24; nth++) {
+      verdicts.push(liveness.isAlive(link.connection as unknown as Connection, 1_000))
+      link.hear(1)
+      await vi.advanceTimersByTimeAsync(500)
+    }
+    expect([await verdicts[0], await verdicts.at(-1)]).toEqual([true, false])
+  })
+
   it('is not pinged again while its peer sends data but no answer', async () => {
     const link = Object.assign(new Link(), { isAlive: false })
     liveness.watch(link.connection as unknown as Connection)
