@@ -15,7 +15,12 @@ const QUIC = multiaddr(`/ip4/192.0.2.1/udp/7477/quic-v1/p2p/${remotePeer.toStrin
 
 it('prefers QUIC after two new TCP connections have stalled, and still falls back to TCP', async () => {
   const dial = vi.fn(async (_to: Multiaddr | Multiaddr[]) => ({ remotePeer }))
-  const node = { dial, components: { transportManager: { dial } }, peerStore: { merge: async () => undefined } }
+  const node = {
+    dial,
+    getDialQueue: () => [],
+    components: { transportManager: { dial } },
+    peerStore: { merge: async () => undefined },
+  }
   const dialler = new Dialler({
     node: node as never,
     hasQuic: true,
