@@ -248,3 +248,11 @@ it('suggests only the artifacts of the publisher that was named', () => {
     hinting(expect.not.stringContaining('Did you mean')),
   )
 })
+
+it('looks up few of a stranger’s similar names to make a suggestion', () => {
+  using view = makeCatalogs(false)
+  for (let nth = 0; nth < 50; nth++) view.open.hear(`tool-${nth}`, body('1'), ephemeralNodeKey())
+  const meanings = vi.spyOn(view.open.artifacts, 'meanings')
+  expect(() => view.catalogs.resolve('somebody/tool')).toThrow()
+  expect(meanings).toHaveBeenCalledTimes(4)
+})
