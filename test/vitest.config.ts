@@ -43,6 +43,7 @@ const LONG = [
   'test/lab/{punch,paths,mesh-netns,agents-netns,vpn}.test.ts',
   // Membership across many agents, and timing measurements.
   'test/lab/revocation.test.ts',
+  'test/agent/membership/stalled.test.ts',
   'test/cluster/{networks,guessed-hashes}.test.ts',
   // Containers and volumes.
   'test/cluster/{run,run-content,compose,failover,vpc,volume-open}.test.ts',

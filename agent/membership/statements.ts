@@ -3,6 +3,7 @@
  *
  * Members compare when they connect, before any other protocol of the network runs (`onCompared`), and again after a failure. New
  * statements are offered to all connected members as soon as the peers they revoke have been disconnected.
+ * A connection on which two exchanges in a row time out is cut: a relay could hold it open with stray bytes, and so withhold its own revocation.
  *
  * Wire format and limits: protocols/membership/spec.md, "Statements". A protocol violation closes the stream, is logged at debug level, and
  * suspends comparisons with that member for a while. It is still answered, so that no mistaken blame can hold up a revocation.
@@ -28,7 +29,7 @@ import {
 } from '../../protocols/membership/exchange.ts'
 import type { Policy } from '../../protocols/membership/policy.ts'
 import { isEnding, type Revocation } from '../../protocols/membership/revocation.ts'
-import { stepTimeouts, withTimeout } from '../abort.ts'
+import { isTimeout, stepTimeouts, withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
 import { EarlyPolicyError } from '../identity/membership.ts'
 import type { Log } from '../log.ts'
@@ -83,6 +84,8 @@ export type StatementsOptions = {
   scope: Pick<NetworkScope, 'onPeer' | 'onPeerGone' | 'connected' | 'openStream' | 'handle' | 'unhandle'>
   /** Disconnects revoked members (Gate.recheck). Called before a new revocation is forwarded. */
   recheck: () => unknown
+  /** Gate.cut. */
+  cut: (peerId: string, why: string) => void
   log: Log
   /** A monotonic clock in milliseconds, for OutOfSyncMembers. */
   now?: () => number
@@ -103,6 +106,8 @@ type Peer = {
   /** By id. */
   policies: Set<string>
   failures: number
+  /** Whether this node's last comparison, or an offer since, has timed out. */
+  isStalled: boolean
   /** How many statements it has lacked in comparisons. */
   lacked: number
   timer: NodeJS.Timeout | undefined
@@ -119,6 +124,7 @@ export class Statements implements AsyncDisposable {
   readonly #membership: StatementStore
   readonly #scope: StatementsOptions['scope']
   readonly #recheck: () => unknown
+  readonly #cut: StatementsOptions['cut']
   readonly #log: Log
   readonly #index = new StatementIndex()
   readonly #turns = new Turns()
@@ -143,10 +149,11 @@ export class Statements implements AsyncDisposable {
   /** How many of the store's revocations are in the index. */
   #indexed = 0
 
-  private constructor({ membership, scope, recheck, log, now }: StatementsOptions) {
+  private constructor({ membership, scope, recheck, cut, log, now }: StatementsOptions) {
     this.#membership = membership
     this.#scope = scope
     this.#recheck = recheck
+    this.#cut = cut
     this.#log = log
     this.outOfSync = new OutOfSyncMembers(log, now)
     this.#indexNew()
@@ -186,6 +193,12 @@ export class Statements implements AsyncDisposable {
     return this.#peers.get(peerId)?.isCompared ?? false
   }
 
+  /** Sends an empty offer, to find out whether statements still cross the connection. */
+  probe(peerId: string): void {
+    const peer = this.#peers.get(peerId)
+    if (peer !== undefined) this.#begin(this.#send(peerId, peer, { statements: [] }))
+  }
+
   /** Forwards new statements now. Resolves to the connected members that have not acknowledged them within the time. */
   async unconfirmed(msMax: number): Promise<string[]> {
     this.#spread()
@@ -220,6 +233,7 @@ export class Statements implements AsyncDisposable {
       news: [],
       policies: new Set(),
       failures: 0,
+      isStalled: false,
       lacked: 0,
       timer: undefined,
     }
@@ -325,6 +339,7 @@ export class Statements implements AsyncDisposable {
   }
 
   async #compare(peerId: string, peer: Peer): Promise<void> {
+    const wasStalled = peer.isStalled
     const session = withTimeout(SESSION_MS_MAX, this.#stopping.signal)
     using signal = stepTimeouts(WAIT_MS_MAX, session)
     let frames: Frames | undefined
@@ -333,10 +348,14 @@ export class Statements implements AsyncDisposable {
       const result = await compareWith(new StatementsAsker(frames), this.#comparedBy(peerId), peer.refused, signal)
       await frames.close(signal())
       if (result.received + result.given > 0) this.#log.debug({ peerId, ...result }, 'statements.compared')
+      peer.isStalled = false
       this.#compared(peerId, peer)
     } catch (error) {
+      peer.isStalled = isTimeout(error)
       frames?.abort(error as Error)
       this.#failed(peerId, peer, error)
+      if (wasStalled && peer.isStalled && this.#peers.get(peerId) === peer)
+        this.#cut(peerId, 'the connection has stalled: two exchanges of revocations timed out')
     }
   }
 
@@ -387,6 +406,7 @@ export class Statements implements AsyncDisposable {
       await frames.close(signal)
       return true
     } catch (error) {
+      peer.isStalled ||= isTimeout(error)
       frames?.abort(error as Error)
       this.#failed(peerId, peer, error)
       return false

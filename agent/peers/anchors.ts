@@ -25,6 +25,8 @@ const CONNECTED = 3
 const RETRY_MS_MAX = { issuer: 30_000, other: 5 * 60_000 }
 /** All members want the same issuers, which close surplus connections. Each short connection doubles the wait, up to this. */
 const REST_MS_MAX = 10 * 60_000
+/** Between checks of a connection. Whoever is on its path can keep it open while nothing crosses it. */
+const PROBE_MS = 30_000
 /** A member that was not online for this long gives way to its equals, and a former member is forgotten. */
 const ABSENT_DAYS_MAX = 30
 const TIER = { root: 0, delegate: 1, independent: 2, dependent: 3 }
@@ -40,7 +42,7 @@ const SCHEMA = [
 
 /** `addresses` is a JSON array. */
 type Anchor = { peer_id: string; addresses: string; tier: number; seen_day: number }
-/** Times are from performance.now(). `dueMs` is infinite during a dial. */
+/** Times are from performance.now(). `dueMs` is for the next dial or probe, and infinite during a dial. */
 type Attempts = { failures: number; losses: number; dueMs: number; connectedMs: number | undefined }
 
 export type AnchorHost = Pick<Host, 'dialUnqueued' | 'reach' | 'isConnected'>
@@ -86,7 +88,12 @@ export class Anchors implements Disposable {
       if (this.#kept.length === CONNECTED) break
       if (this.#network.memberOf(anchor.peer_id) !== undefined) this.#kept.push(anchor.peer_id)
       const attempts = this.#attemptsOf(anchor)
-      if (attempts.connectedMs === undefined && attempts.dueMs <= performance.now()) due.push({ anchor, attempts })
+      if (attempts.dueMs > performance.now()) continue
+      if (attempts.connectedMs === undefined) due.push({ anchor, attempts })
+      else {
+        attempts.dueMs = performance.now() + PROBE_MS
+        void this.#network.probe(anchor.peer_id)
+      }
     }
     // The others may be invented, and replaced at any rate.
     const [other] = due.filter(({ anchor }) => !isIssuer(anchor)).sort((a, b) => a.attempts.dueMs - b.attempts.dueMs)
@@ -165,6 +172,7 @@ export class Anchors implements Disposable {
     const attempts: Attempts = this.#attempts.get(anchor.peer_id) ?? fresh
     this.#attempts.set(anchor.peer_id, attempts)
     if (this.#host.isConnected(anchor.peer_id)) {
+      if (attempts.connectedMs === undefined) attempts.dueMs = now + PROBE_MS
       attempts.connectedMs ??= now
       attempts.failures = 0
     } else if (attempts.connectedMs !== undefined) {

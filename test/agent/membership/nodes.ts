@@ -68,7 +68,8 @@ export function enter(founder: MemberNode, node: NetworkNode, name: string): Mem
 
 export async function startStatements(node: MemberNode): Promise<{ statements: Statements; compared: string[] }> {
   const { net: membership, scope, gate } = node
-  const statements = await Statements.start({ membership, scope, recheck: () => gate.recheck(), log: quiet })
+  const [recheck, cut] = [gate.recheck.bind(gate), gate.cut.bind(gate)]
+  const statements = await Statements.start({ membership, scope, recheck, cut, log: quiet })
   onTestFinished(() => statements[Symbol.asyncDispose]())
   const compared: string[] = []
   statements.onCompared((peerId) => compared.push(peerId))

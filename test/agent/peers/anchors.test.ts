@@ -17,9 +17,11 @@ function world() {
   const revocations = new Map<string, { delegation?: object }[]>()
   const [online, connected] = [new Set<string>(), new Set<string>()]
   const dialled: string[] = []
+  const probe = vi.fn()
   const network = {
     db,
     log: { debug() {} },
+    probe,
     members: { list: () => [...members.values()], of: (key: Uint8Array) => members.get(peerIdOf(key)) },
     nodes: { get: (peerId: string) => (online.has(peerId) ? { addresses: ['/ip4/192.0.2.1/tcp/1'] } : undefined) },
     membership: {
@@ -42,6 +44,7 @@ function world() {
     revocations,
     online,
     connected,
+    probe,
     start: () => new Anchors(network, host),
     add({ hasRootKey = false, isByDelegate = false } = {}) {
       const { peerId } = ephemeralNodeKey()
@@ -119,4 +122,15 @@ it('dials one in two seconds however fast members are invented, and the honest o
   }
   expect(dialled.length).toBeLessThanOrEqual(10)
   expect(dialled).toContain(honest)
+})
+
+it('probes a connected anchor twice a minute, also when it no longer counts as a member', async () => {
+  using lab = world()
+  using _anchors = lab.start()
+  const root = lab.add({ hasRootKey: true })
+  lab.connected.add(root)
+  await lab.dialledIn(40_000)
+  lab.members.clear()
+  await lab.dialledIn(30_000)
+  expect(lab.probe.mock.calls).toEqual([[root], [root]])
 })

@@ -1,0 +1,40 @@
+/** A connection that somebody on its path holds open while nothing crosses it. */
+import { once } from 'node:events'
+import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
+import { multiaddr } from '@multiformats/multiaddr'
+import { expect, it, onTestFinished } from 'vitest'
+import { soon } from '../../waiting.ts'
+import { until } from '../mesh/nodes.ts'
+import { startNetwork, startStatements } from './nodes.ts'
+
+/** Two exchanges, and a margin. */
+const CUT_MS_MAX = 50_000
+
+it('is cut after a probe, although stray bytes keep arriving', { timeout: 2 * CUT_MS_MAX }, async () => {
+  const [root, victim] = await startNetwork('victim')
+  if (victim === undefined) throw new Error('two')
+  const [{ statements }] = await Promise.all([startStatements(victim), startStatements(root)])
+  const ends: Socket[] = []
+  const middle = createServer((near) => {
+    const far = connect(root.host.ports()[0] ?? 0, '127.0.0.1')
+    ends.push(...[near, far].map((end) => end.on('error', () => undefined)))
+    near.pipe(far).pipe(near)
+  })
+  await once(middle.listen(0, '127.0.0.1'), 'listening')
+  onTestFinished(() => {
+    middle.close()
+    for (const end of ends) end.destroy()
+  })
+  await victim.host.dial([multiaddr(`/ip4/127.0.0.1/tcp/${(middle.address() as AddressInfo).port}`)], soon())
+  await until('they compared', () => statements.isCompared(root.peerId))
+
+  for (const end of ends) {
+    end.unpipe()
+    // The start of a long frame.
+    const trickle = setInterval(() => end.write(Buffer.of(255)), 200)
+    onTestFinished(() => clearInterval(trickle))
+  }
+  statements.probe(root.peerId)
+  await until('it was cut', () => !victim.host.isConnected(root.peerId), CUT_MS_MAX)
+  expect(victim.cuts).toMatchObject([{ why: expect.stringContaining('stalled') }])
+})
