@@ -10,6 +10,7 @@ import { completionScript } from '../../completion/command.ts'
 import { socketInFile } from '../../config/config.ts'
 import { hasService, SERVICE_CONFIG, SERVICE_SOCKET, UNIT_FILE } from '../../config/paths.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { printable } from '../../printable.ts'
 import type { Status } from '../../status/api.ts'
 import { statusScreen } from '../../status/command.ts'
 import { WITHOUT_RESOLVED } from '../../systemd/dns-unit.ts'
@@ -330,7 +331,10 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
     if (options[part] && !options.dryRun) work.isIncomplete = true
     files = { wanted: isUpdate ? await refreshedFiles(part, root).catch(() => []) : [], notes: [] }
     const outcome = files.wanted.length === 0 ? `skipped --${part}` : `only the existing --${part} settings are updated`
-    terminal.note(`agent: ${outcome}: ${error.message}`, `       ${error.next ?? ''} Then: ${MORE[part]}`)
+    terminal.note(
+      `agent: ${outcome}: ${printable(error.message)}`,
+      `       ${printable(error.next ?? '')} Then: ${MORE[part]}`,
+    )
     if (files.wanted.length === 0) return
   }
   const steps = plan(files.wanted)
