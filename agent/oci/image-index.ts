@@ -10,7 +10,7 @@
 
 import type { StatementSync } from 'node:sqlite'
 import { hexOf } from '../../protocols/hex.ts'
-import { deletedBy, type OciTagBody } from '../../protocols/oci-tag/oci-tag.ts'
+import { deletedBy, type OciManifestBody, type OciTagBody } from '../../protocols/oci-tag/oci-tag.ts'
 import { ISSUED_AHEAD_MS_MAX } from '../../protocols/records/record.ts'
 import type { Key } from '../catalog/record-tables.ts'
 import type { Records } from '../catalog/records.ts'
@@ -30,7 +30,7 @@ const HISTORY_SLACK = 1_000
 /** Search weights of repository, tag, labels, platforms and publisher. */
 const WEIGHTS = '10, 6, 3, 1, 2'
 
-const COLUMNS = 'publisher, name, repository, tag, digest, blob, subject, moved, expires'
+const COLUMNS = 'publisher, name, repository, tag, digest, blob, subject, moved, expires, upstream'
 
 /** As in `linux/arm64/v8.2`. One with more is not searched for. */
 const PLATFORM_WORDS_MAX = 4
@@ -88,6 +88,9 @@ const STEPS = [
    CREATE INDEX image_tags_by_move ON image_tags (moved DESC, repository, tag);`,
   // Any number of publishers can announce one digest in other repositories.
   'CREATE INDEX image_tags_by_manifest ON image_tags (digest, repository, publisher, moved);',
+  // Clearing `private` has ImageTags read the records again.
+  `ALTER TABLE image_tags ADD COLUMN upstream INTEGER NOT NULL DEFAULT 0;
+   UPDATE image_tags SET private = NULL;`,
 ]
 
 /** Selections of a repository's records, by the index that orders each by publisher. */
@@ -113,6 +116,7 @@ export type ImageRow = ImageKey & {
   subject: string | null
   moved: number
   expires: number
+  upstream: 0 | 1
 }
 /** An observed tag update; `digest` is null for a deletion. */
 export type HistoryRow = { publisher: Uint8Array; moved: number; digest: string | null }
@@ -160,7 +164,7 @@ export class ImageIndex {
     const blob = isGone ? null : hexOf(body.blob)
     const subject = (isGone ? deletedBy(body) : body.subject) ?? null
     const { lastInsertRowid } = this.#statement(
-      'INSERT INTO image_tags (publisher, name, repository, tag, digest, blob, subject, moved, expires, private) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)',
+      'INSERT INTO image_tags (publisher, name, repository, tag, digest, blob, subject, moved, expires, private, upstream) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)',
     ).run(
       publisher,
       name,
@@ -172,6 +176,7 @@ export class ImageIndex {
       moved,
       expires,
       Number(!isGone && body.private === true),
+      Number(body.upstream === true),
     )
     if (tag !== null) this.#remember({ repository, tag, publisher, moved, digest })
     if (isGone) return
@@ -211,13 +216,15 @@ export class ImageIndex {
   }
 
   /** Completes the rows that an earlier version wrote. */
-  fillPrivacy(isPrivate: (key: ImageKey) => boolean): void {
+  fillFlags(bodyOf: (key: ImageKey) => OciManifestBody | undefined): void {
     const sql =
       'SELECT publisher, name FROM image_tags INDEXED BY image_tags_by_privacy WHERE private IS NOT 0 AND private IS NULL'
-    const update = this.#statement('UPDATE image_tags SET private = ? WHERE publisher = ? AND name = ?')
+    const update = this.#statement('UPDATE image_tags SET private = ?, upstream = ? WHERE publisher = ? AND name = ?')
     transaction(this.#db, () => {
-      for (const key of this.#statement(sql).all() as ImageKey[])
-        update.run(Number(isPrivate(key)), key.publisher, key.name)
+      for (const key of this.#statement(sql).all() as ImageKey[]) {
+        const body = bodyOf(key)
+        update.run(Number(body?.private === true), Number(body?.upstream === true), key.publisher, key.name)
+      }
     })
   }
 
@@ -340,7 +347,8 @@ export class ImageIndex {
     const wins = `may_push(publisher, repository)
       AND NOT EXISTS (SELECT 1 FROM image_tags later INDEXED BY image_tags_by_tag
         WHERE later.repository = image_tags.repository AND later.tag = image_tags.tag AND ${counts('later')}
-          AND (later.moved, later.publisher) > (image_tags.moved, image_tags.publisher) AND may_push(later.publisher, later.repository))`
+          AND (-later.upstream, later.moved, later.publisher) > (-image_tags.upstream, image_tags.moved, image_tags.publisher)
+          AND may_push(later.publisher, later.repository))`
     // In the open network, each repository has one publisher.
     const isFound = `${counts('image_tags')} AND tag IS NOT NULL AND +digest IS NOT NULL AND ${first ? 'TRUE' : wins}`
     if (first && !isEmpty && wanted > RANKED_MAX) {

@@ -4,6 +4,8 @@
  *
  * In a closed network, repositories belong to the network: any member that may push can move a tag, and the latest move wins.
  * The open network has no authority, so a repository belongs to its publisher and is named `<publisher>/<repository>`.
+ *
+ * Any local user can cause an upstream lookup, so its result never replaces or deletes what was pushed under the same name.
  */
 
 import { base36 } from 'multiformats/bases/base36'
@@ -41,6 +43,7 @@ const OTHER_HOLDERS_MAX = 32
 /** Full pages and their successors all rank the same matches, so that they fit together. */
 const FULL_PAGE = 1_000
 const PAGED_MATCHES_MAX = 150_000
+const UPSTREAM = { upstream: true } as const
 const LIBP2P_KEY = 0x72
 /** See ownerName. */
 const OWNER_PATTERN = /^k51[0-9a-z]{59}\//
@@ -128,7 +131,7 @@ export class ImageTags implements Disposable {
       { isOpen: mayPush === undefined },
     )
     this.#names = mayPush && new KnownNames(db)
-    this.#index.fillPrivacy((key) => this.open(key)?.body.private === true)
+    this.#index.fillFlags((key) => this.open(key)?.body)
     this.#stopFilling = gradually(this.#index.missing(), (key) => {
       const record = records.get(key.publisher, OCI_TAG_KIND, key.name)
       try {
@@ -369,12 +372,14 @@ export class ImageTags implements Disposable {
    */
   move(repository: string, tag: string, manifest: AnnouncedManifest, moved?: number): void {
     const { said, named } = this.placeOfOwn(repository)
+    if (manifest.upstream && this.#first(this.#index.tagged(named, tag, this.#records.now()))?.upstream === 0) return
     this.#publish({ ...manifest, repository: said, tag, moved: moved ?? this.#nextMove(named, tag) })
   }
 
   /** Announces an untagged manifest. @throws {AgentError} `limit` */
   addManifest(repository: string, manifest: AnnouncedManifest): void {
     const { said, named } = this.placeOfOwn(repository)
+    if (manifest.upstream && this.#about(named, manifest.digest).some(isByPusher)) return
     this.#publish({ ...manifest, repository: said, moved: this.#nextStatement(named, manifest.digest) })
   }
 
@@ -385,22 +390,24 @@ export class ImageTags implements Disposable {
     this.#publish({ ...manifest, repository: said, moved: this.#records.now() }, { isOptional: true })
   }
 
-  /** Deletes a manifest and its tags, whoever pushed them. @throws {AgentError} `limit` */
+  /** Deletes a manifest and its tags, whoever pushed them; with `isMirrored`, only if nobody did. @throws {AgentError} `limit` */
   removeManifest(repository: string, digest: string, { isMirrored = false } = {}): void {
     const { said, named } = this.placeOfOwn(repository)
+    if (isMirrored && this.#about(named, digest).some(isByPusher)) return
     const moved = this.#nextStatement(named, digest)
     for (const { tag } of this.#about(named, digest))
       if (tag !== null && this.get(named, tag)?.body.digest === digest) this.remove(repository, tag)
     for (const old of this.#index.ownManifestDeletions(this.#records.now() - DELETION_MS_MIN))
       this.#records.remove(OCI_TAG_KIND, old)
-    this.#publish({ repository: said, digest, moved, gone: true }, { isOwed: isMirrored })
+    this.#publish({ repository: said, digest, moved, gone: true, ...(isMirrored && UPSTREAM) }, { isOwed: isMirrored })
   }
 
   /** Whether the manifest was deleted from the repository, and not pushed again since. */
   isDeleted(repository: string, digest: string): boolean {
     // Usually there is no deletion, and the manifest's tags need not be read.
     if (this.#index.deletionsOf(repository, digest, this.#records.now()).length === 0) return false
-    const rows = this.#about(repository, digest)
+    const all = this.#about(repository, digest)
+    const rows = all.some(isByPusher) ? all.filter(isByPusher) : all
     return rows.some((row) => row.digest === null && row.moved === rows[0]?.moved)
   }
 
@@ -434,9 +441,10 @@ export class ImageTags implements Disposable {
     const { said, named } = this.placeOfOwn(repository)
     const rows = this.#index.tagged(named, tag, this.#records.now()).filter((row) => this.#counts(row))
     if (!this.#first(rows)?.digest) return false
+    const marks = rows.some(isByPusher) ? {} : UPSTREAM
     if (rows.every(({ publisher }) => this.#isOwn(publisher)))
       this.#records.remove(OCI_TAG_KIND, ociTagName({ repository: said, tag }))
-    else this.#publish({ repository: said, tag, moved: this.#nextMove(named, tag), gone: true })
+    else this.#publish({ repository: said, tag, moved: this.#nextMove(named, tag), gone: true, ...marks })
     return true
   }
 
@@ -570,6 +578,10 @@ function bodyOf(record: SignedRecord): OciTagBody | undefined {
   const body = record.deleted ? undefined : safeParseAs(ociTagBody, record.body).data
   if (body === undefined) return undefined
   return record.name === ociTagName(body) ? body : undefined
+}
+
+function isByPusher({ upstream }: ImageRow): boolean {
+  return upstream === 0
 }
 
 function later(best: ImageRow | undefined, row: ImageRow): ImageRow {

@@ -28,7 +28,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'given-names': 13,
   'heard-names': 1,
   'image-names': 1,
-  images: 5,
+  images: 6,
   invitations: 2,
   issuing: 3,
   'name-addresses': 2,

@@ -52,6 +52,8 @@ const place = {
   tag: z.string().regex(TAG_PATTERN, 'not a tag').optional(),
   /** When the tag moved, in milliseconds since 1970. The latest wins; renewing the record does not change it. */
   moved: count,
+  /** About an upstream registry's content at `moved`, rather than about what members have pushed. */
+  upstream: z.literal(true).optional(),
 }
 
 const present = z.object({
@@ -77,8 +79,6 @@ const present = z.object({
     .array(z.object({ digest: ociDigest, blob: sha256 }))
     .max(ALIASES_MAX)
     .optional(),
-  /** Resolved from an upstream registry at `moved`, rather than pushed by a member. */
-  upstream: z.literal(true).optional(),
   /** Fetched with credentials, or built on such an image, so pulling it requires `image:private`. */
   private: z.literal(true).optional(),
 })
@@ -112,11 +112,11 @@ export function deletedBy(body: OciTagBody): string | undefined {
 }
 
 /** The fields that decide which record for a tag wins. */
-export type Move = { moved: number; publisher: Uint8Array }
+export type Move = { moved: number; publisher: Uint8Array; upstream?: boolean | 0 | 1 }
 
-/** Positive if `a` wins: it is later, or has the greater key in a tie. */
+/** Positive if `a` wins: only the other is from upstream, or else it is later, or has the greater key in a tie. */
 export function compareMoves(a: Move, b: Move): number {
-  return a.moved - b.moved || Buffer.compare(a.publisher, b.publisher)
+  return Number(!a.upstream) - Number(!b.upstream) || a.moved - b.moved || Buffer.compare(a.publisher, b.publisher)
 }
 
 /** Records dated too far ahead are ignored until then; otherwise their publisher could hold the tag forever. */

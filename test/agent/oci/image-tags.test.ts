@@ -567,3 +567,42 @@ describe('a flood of records', () => {
     expect(index.history('b', '1').length).toBeLessThanOrEqual(20_000)
   })
 })
+
+describe.each([
+  ['on the node that pushed', 0, true],
+  ['on another node', 1, true],
+  ['on a node that has not heard of the push', 1, false],
+])('an upstream lookup %s', (_where, mirror, hasHeard) => {
+  it('does not move a pushed tag', () => {
+    using party = new Party(2)
+    const pushed = manifest('vetted')
+    party.at(0).move('hub/app', '1', pushed)
+    if (hasHeard) party.meet()
+    party.at(mirror).move('hub/app', '1', manifest('other', { upstream: true }), START_MS + 1_000)
+    party.meet()
+    expect(party.means('hub/app', '1')).toEqual([pushed.digest, pushed.digest])
+    expect(party.at(1).search('app', 10).images).toMatchObject([{ digest: pushed.digest }])
+  })
+
+  it('does not delete a pushed signature', () => {
+    using party = new Party(2)
+    const signature = manifest('signature', { subject: manifest('image').digest })
+    party.at(0).addManifest('hub/app', signature)
+    if (hasHeard) party.meet()
+    party.at(mirror).addManifest('hub/app', { ...signature, upstream: true })
+    party.at(mirror).removeManifest('hub/app', signature.digest, { isMirrored: true })
+    party.meet()
+    expect(party.tags.map((one) => one.isDeleted('hub/app', signature.digest))).toEqual([false, false])
+  })
+})
+
+it('a tag that vanished upstream does not take with it a push that its node had not heard of', () => {
+  using party = new Party(3)
+  party.at(2).move('hub/app', '1', manifest('other', { upstream: true }))
+  party.meet()
+  party.at(0).move('hub/app', '1', manifest('vetted'))
+  party.at(1).move('hub/app', '1', manifest('other', { upstream: true }), START_MS + 1_000)
+  party.at(1).remove('hub/app', '1')
+  party.meet()
+  expect(new Set(party.means('hub/app', '1'))).toEqual(new Set([manifest('vetted').digest]))
+})

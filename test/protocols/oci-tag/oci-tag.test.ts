@@ -92,7 +92,7 @@ describe('bodies', () => {
 
 describe('moves of a tag', () => {
   it.each(vectors.moves)('$why', ({ now, moves, counts }) => {
-    const all = moves.map(({ moved, publisher }) => ({ moved, publisher: hex(publisher) }))
+    const all = moves.map((move) => ({ ...move, publisher: hex(move.publisher) }))
     const [first] = all.filter((one) => countsBy(one, now)).sort((a, b) => compareMoves(b, a))
     expect(first).toBe(counts === null ? undefined : all[counts])
   })
