@@ -360,6 +360,7 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
   }
   try {
     if (!isManifest || deps.type === 'app') {
+      if (isManifest && (deps.sizeBytes ?? 0) > APP_BYTES_MAX) throw disguise()
       // Named first, so that an unfinished download is listed by name too.
       note(digest, name)
       const size = deps.sizeBytes !== undefined && { sizeBytes: deps.sizeBytes }
