@@ -49,11 +49,6 @@ export async function untilAborted<T>(
   return await Promise.race([aborted.promise, promise])
 }
 
-/** Whether the error is the reason of a signal that timed out. */
-export function isTimeout(error: unknown): boolean {
-  return error instanceof DOMException && error.name === 'TimeoutError'
-}
-
 function timeoutError(): DOMException {
   return new DOMException('The operation was aborted due to timeout', 'TimeoutError')
 }

@@ -12,7 +12,7 @@ import { WireError } from '../../protocols/error.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { decodeToken, type Token } from '../../protocols/membership/token.ts'
-import { isTimeout, withTimeout } from '../abort.ts'
+import { withTimeout } from '../abort.ts'
 import type { Warning } from '../api/schemas.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { toMemberName } from '../identity/member-names.ts'
@@ -241,7 +241,7 @@ function isLate(error: unknown): boolean {
   const cause = refusalIn(error)?.cause
   if ([error, cause].some((one) => one instanceof Error && LOST.has(one.name))) return true
   if (cause instanceof WireError) return cause.code === 'timeout' || cause.code === 'closed'
-  return isTimeout(cause)
+  return cause instanceof DOMException && cause.name === 'TimeoutError'
 }
 
 function readToken(text: string): Token {

@@ -3,7 +3,6 @@
  *
  * Members compare when they connect, before any other protocol of the network runs (`onCompared`), and again after a failure. New
  * statements are offered to all connected members as soon as the peers they revoke have been disconnected.
- * A connection on which two exchanges in a row time out is cut: a relay could hold it open with stray bytes, and so withhold its own revocation.
  *
  * Wire format and limits: protocols/membership/spec.md, "Statements". A protocol violation closes the stream, is logged at debug level, and
  * suspends comparisons with that member for a while. It is still answered, so that no mistaken blame can hold up a revocation.
@@ -29,7 +28,7 @@ import {
 } from '../../protocols/membership/exchange.ts'
 import type { Policy } from '../../protocols/membership/policy.ts'
 import { isEnding, type Revocation } from '../../protocols/membership/revocation.ts'
-import { isTimeout, stepTimeouts, withTimeout } from '../abort.ts'
+import { stepTimeouts, withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
 import { EarlyPolicyError } from '../identity/membership.ts'
 import type { Log } from '../log.ts'
@@ -39,6 +38,7 @@ import type { NetworkScope } from '../mesh/network-streams.ts'
 import { type Compared, compareWith, RefusedStatements } from './comparison.ts'
 import { EarlyPolicies } from './early-policies.ts'
 import { OutOfSyncMembers } from './out-of-sync.ts'
+import { Stalls } from './stalls.ts'
 import { type Held, StatementIndex } from './statement-index.ts'
 
 /** Delays before retrying a comparison; the last repeats. The first is short for peers that are still joining. */
@@ -106,8 +106,6 @@ type Peer = {
   /** By id. */
   policies: Set<string>
   failures: number
-  /** Whether this node's last comparison, or an offer since, has timed out. */
-  isStalled: boolean
   /** How many statements it has lacked in comparisons. */
   lacked: number
   timer: NodeJS.Timeout | undefined
@@ -124,7 +122,7 @@ export class Statements implements AsyncDisposable {
   readonly #membership: StatementStore
   readonly #scope: StatementsOptions['scope']
   readonly #recheck: () => unknown
-  readonly #cut: StatementsOptions['cut']
+  readonly #stalls: Stalls
   readonly #log: Log
   readonly #index = new StatementIndex()
   readonly #turns = new Turns()
@@ -153,7 +151,7 @@ export class Statements implements AsyncDisposable {
     this.#membership = membership
     this.#scope = scope
     this.#recheck = recheck
-    this.#cut = cut
+    this.#stalls = new Stalls(cut)
     this.#log = log
     this.outOfSync = new OutOfSyncMembers(log, now)
     this.#indexNew()
@@ -196,7 +194,8 @@ export class Statements implements AsyncDisposable {
   /** Sends an empty offer, to find out whether statements still cross the connection. */
   probe(peerId: string): void {
     const peer = this.#peers.get(peerId)
-    if (peer !== undefined) this.#begin(this.#send(peerId, peer, { statements: [] }))
+    // After a failure, another would only postpone the retry.
+    if (peer !== undefined && !this.#stalls.has(peerId)) this.#begin(this.#send(peerId, peer, { statements: [] }))
   }
 
   /** Forwards new statements now. Resolves to the connected members that have not acknowledged them within the time. */
@@ -215,8 +214,7 @@ export class Statements implements AsyncDisposable {
   async [Symbol.asyncDispose](): Promise<void> {
     this.#stopping.abort(new Error('the agent is stopping'))
     for (const unlisten of this.#unlisten) unlisten()
-    for (const { timer } of this.#peers.values()) clearTimeout(timer)
-    this.#peers.clear()
+    for (const peerId of this.#peers.keys()) this.#gone(peerId)
     this.earlyPolicies[Symbol.dispose]()
     await this.#scope.unhandle(STATEMENTS_PROTOCOL)
     await Promise.all(this.#work)
@@ -233,7 +231,6 @@ export class Statements implements AsyncDisposable {
       news: [],
       policies: new Set(),
       failures: 0,
-      isStalled: false,
       lacked: 0,
       timer: undefined,
     }
@@ -246,6 +243,7 @@ export class Statements implements AsyncDisposable {
     clearTimeout(this.#peers.get(peerId)?.timer)
     this.#peers.delete(peerId)
     this.outOfSync.forget(peerId)
+    this.#stalls.forget(peerId)
     this.earlyPolicies.forget(peerId)
     this.#queue.delete(peerId)
   }
@@ -339,7 +337,7 @@ export class Statements implements AsyncDisposable {
   }
 
   async #compare(peerId: string, peer: Peer): Promise<void> {
-    const wasStalled = peer.isStalled
+    const succeeded = this.#stalls.comparing(peerId)
     const session = withTimeout(SESSION_MS_MAX, this.#stopping.signal)
     using signal = stepTimeouts(WAIT_MS_MAX, session)
     let frames: Frames | undefined
@@ -348,14 +346,11 @@ export class Statements implements AsyncDisposable {
       const result = await compareWith(new StatementsAsker(frames), this.#comparedBy(peerId), peer.refused, signal)
       await frames.close(signal())
       if (result.received + result.given > 0) this.#log.debug({ peerId, ...result }, 'statements.compared')
-      peer.isStalled = false
+      succeeded()
       this.#compared(peerId, peer)
     } catch (error) {
-      peer.isStalled = isTimeout(error)
       frames?.abort(error as Error)
       this.#failed(peerId, peer, error)
-      if (wasStalled && peer.isStalled && this.#peers.get(peerId) === peer)
-        this.#cut(peerId, 'the connection has stalled: two exchanges of revocations timed out')
     }
   }
 
@@ -406,7 +401,6 @@ export class Statements implements AsyncDisposable {
       await frames.close(signal)
       return true
     } catch (error) {
-      peer.isStalled ||= isTimeout(error)
       frames?.abort(error as Error)
       this.#failed(peerId, peer, error)
       return false
@@ -528,6 +522,7 @@ export class Statements implements AsyncDisposable {
     if (isFault) this.#pause(peerId)
     if (peer === undefined || this.#peers.get(peerId) !== peer) return
     this.outOfSync.failed(peerId, error)
+    if (!isFault) this.#stalls.failed(peerId)
     const waitMs = isFault ? PAUSE_MS : (RETRY_MS[Math.min(peer.failures++, RETRY_MS.length - 1)] ?? PAUSE_MS)
     this.#later(peerId, peer, waitMs)
   }

@@ -7,7 +7,7 @@ import { soon } from '../../waiting.ts'
 import { until } from '../mesh/nodes.ts'
 import { startNetwork, startStatements } from './nodes.ts'
 
-/** Two exchanges, and a margin. */
+/** One exchange, the time for retries, and a margin. */
 const CUT_MS_MAX = 50_000
 
 it('is cut after a probe, although stray bytes keep arriving', { timeout: 2 * CUT_MS_MAX }, async () => {
