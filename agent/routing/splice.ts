@@ -13,6 +13,9 @@ const PROBE_EVERY_MS = 5_000
 const PROBES_MAX = 6
 /** An end that has stopped sending has usually closed altogether, which only a probe reveals once its kernel forgets it after a minute. */
 const HALF_CLOSED_MS = 2_000
+/** What was read may still be on its way, and a reset would discard it. So a failed probe waits as long as a slow tunnel would take. */
+const SLOW_BYTES_PER_MS = 2
+const DELIVERY_MS_MAX = 20 * 60_000
 const NOTHING = new Uint8Array(0)
 
 /**
@@ -61,7 +64,12 @@ export function keepAlive(socket: Socket): void {
   socket.setKeepAlive(true, KEEP_ALIVE_MS, PROBE_EVERY_MS, PROBES_MAX)
   socket.once('end', () => socket.setKeepAlive(true, HALF_CLOSED_MS, PROBE_EVERY_MS, PROBES_MAX))
   // Node does not watch a socket that it is not reading. An empty write sends nothing, but reports a failed probe.
+  let [readBytes, deliveryMs] = [0, 0]
   const timer = setInterval(() => {
+    const addedMs = (socket.bytesRead - readBytes) / SLOW_BYTES_PER_MS
+    deliveryMs = Math.min(Math.max(0, deliveryMs + addedMs - PROBE_EVERY_MS), DELIVERY_MS_MAX)
+    readBytes = socket.bytesRead
+    if (deliveryMs > 0) return
     const isUnwatched = socket.readableEnded || socket.isPaused()
     if (isUnwatched && socket.writable && socket.writableLength === 0) socket.write(NOTHING)
   }, PROBE_EVERY_MS).unref()

@@ -43,3 +43,20 @@ it.each([0, 1, 2, 3])('closes a socket that is reset %i ticks after its end', as
   reset(socket)
   await once(socket, 'close')
 })
+
+it('gives a slow tunnel time to deliver what an application sent before it went', async () => {
+  vi.useFakeTimers({ toFake: ['setInterval', 'clearInterval'] })
+  onTestFinished(() => void vi.useRealTimers())
+  const accepted = Promise.withResolvers<Socket>()
+  await using server = await TcpServer.start(accepted.resolve)
+  const client = connect(server.port, '127.0.0.1')
+  const socket = await accepted.promise
+  const tunnel = new Duplex({ read: () => undefined, write: (_chunk, _encoding, done) => done() })
+  void splice(socket, tunnel)
+  await Promise.all([once(client.end(Buffer.alloc(1_000_000)), 'finish'), once(tunnel, 'finish')])
+  await once(client.resetAndDestroy(), 'close')
+  vi.advanceTimersByTime(5 * 60_000)
+  expect(socket.errored).toBeNull()
+  vi.advanceTimersByTime(5 * 60_000)
+  expect(socket.errored).not.toBeNull()
+})
