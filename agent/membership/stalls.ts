@@ -10,13 +10,16 @@ const GRACE_MS_MAX = 10 * 60_000
 /** Members whose cuts are remembered. */
 const CUT_MAX = 1_024
 
+/** Returns false if it spares the connection for now. */
+export type Cut = (peerId: string) => boolean
+
 export class Stalls {
-  readonly #cut: (peerId: string, why: string) => void
+  readonly #cut: Cut
   /** By peer id. Each failure makes a new entry. */
   readonly #failing = new Map<string, { timer: NodeJS.Timeout }>()
   readonly #graceMs = new Map<string, number>()
 
-  constructor(cut: (peerId: string, why: string) => void) {
+  constructor(cut: Cut) {
     this.#cut = cut
   }
 
@@ -27,10 +30,10 @@ export class Stalls {
   failed(peerId: string): void {
     const graceMs = this.#graceMs.get(peerId) ?? GRACE_MS_MIN
     const cut = () => {
+      if (!this.#cut(peerId)) return void this.#failing.get(peerId)?.timer.refresh()
       if (this.#graceMs.size >= CUT_MAX) this.#graceMs.clear()
       this.#graceMs.set(peerId, Math.min(2 * graceMs, GRACE_MS_MAX))
       this.forget(peerId)
-      this.#cut(peerId, 'the connection has stalled: revocations cannot be exchanged')
     }
     this.#failing.set(peerId, { timer: this.#failing.get(peerId)?.timer ?? setTimeout(cut, graceMs).unref() })
   }

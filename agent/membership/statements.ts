@@ -34,15 +34,16 @@ import { EarlyPolicyError } from '../identity/membership.ts'
 import type { Log } from '../log.ts'
 import type { Direction } from '../mesh/host.ts'
 import { Turns } from '../mesh/limits/gossip-intake.ts'
+import { BACKLOG_MS_MAX } from '../mesh/liveness.ts'
 import type { NetworkScope } from '../mesh/network-streams.ts'
 import { type Compared, compareWith, RefusedStatements } from './comparison.ts'
 import { EarlyPolicies } from './early-policies.ts'
 import { OutOfSyncMembers } from './out-of-sync.ts'
-import { Stalls } from './stalls.ts'
+import { type Cut, Stalls } from './stalls.ts'
 import { type Held, StatementIndex } from './statement-index.ts'
 
 /** Delays before retrying a comparison; the last repeats. The first is short for peers that are still joining. */
-const RETRY_MS = [250, 1_000, 4_000, 15_000, 60_000]
+const RETRY_MS = [250, 1_000, 4_000, 15_000]
 /** How long the dialled side waits for the dialler to compare before doing so itself. */
 const PATIENCE_MS = 3_000
 /** How long this node starts no comparison with a member after a protocol violation. */
@@ -84,8 +85,7 @@ export type StatementsOptions = {
   scope: Pick<NetworkScope, 'onPeer' | 'onPeerGone' | 'connected' | 'openStream' | 'handle' | 'unhandle'>
   /** Disconnects revoked members (Gate.recheck). Called before a new revocation is forwarded. */
   recheck: () => unknown
-  /** Gate.cut. */
-  cut: (peerId: string, why: string) => void
+  cut: Cut
   log: Log
   /** A monotonic clock in milliseconds, for OutOfSyncMembers. */
   now?: () => number
@@ -393,7 +393,10 @@ export class Statements implements AsyncDisposable {
 
   /** Resolves to whether the member has acknowledged the offer. */
   async #send(peerId: string, peer: Peer, offer: Offer): Promise<boolean> {
-    const signal = withTimeout(WAIT_MS_MAX, this.#stopping.signal)
+    // A slow offer counts as a failure but goes on, since a retry would start at the back of the same queue.
+    const slow = setTimeout(() => this.#failed(peerId, peer, new Error('no reply to an offer')), WAIT_MS_MAX).unref()
+    using timeouts = stepTimeouts(BACKLOG_MS_MAX, this.#stopping.signal)
+    const signal = timeouts()
     let frames: Frames | undefined
     try {
       frames = new Frames(await this.#scope.openStream(peerId, STATEMENTS_PROTOCOL, signal))
@@ -404,6 +407,8 @@ export class Statements implements AsyncDisposable {
       frames?.abort(error as Error)
       this.#failed(peerId, peer, error)
       return false
+    } finally {
+      clearTimeout(slow)
     }
   }
 

@@ -26,6 +26,7 @@ import { Identifying } from './identifying.ts'
 import { BufferTotals } from './limits/buffer-totals.ts'
 import { limitRelayed } from './limits/gossip-output.ts'
 import { holdOutput, type OutputLimit } from './limits/held-output.ts'
+import { extendNegotiation } from './limits/negotiation.ts'
 import { type HandleOptions, ServedStreams } from './limits/served-streams.ts'
 import { StrangersTime } from './limits/strangers-time.ts'
 import { closedGracefully, Liveness } from './liveness.ts'
@@ -244,6 +245,12 @@ export class Host implements Streams, AsyncDisposable {
 
   isConnected(peerId: string): boolean {
     return this.#open(peerIdFromString(peerId)) !== undefined
+  }
+
+  /** See `Liveness.mayBeCongested`. */
+  mayBeCongested(peerId: string): boolean {
+    const connection = this.#open(peerIdFromString(peerId))
+    return connection !== undefined && this.#liveness.mayBeCongested(connection)
   }
 
   /** Whose share a connected peer uses: its own if it is a member, and otherwise that of its address range (/24, /48) or relay. */
@@ -503,6 +510,10 @@ export class Host implements Streams, AsyncDisposable {
     const ofMembers = new WeakSet<Connection>()
     node.addEventListener('connection:open', ({ detail }) => {
       if (this.isMember(detail.remotePeer.toString())) ofMembers.add(detail)
+      extendNegotiation(
+        detail,
+        () => this.#liveness.mayBeCongested(detail) && this.isMember(detail.remotePeer.toString()),
+      )
       this.#liveness.watch(detail)
       this.#identifying.watch(detail)
       this.#latest.set(detail.remotePeer.toString(), detail)

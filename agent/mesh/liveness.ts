@@ -28,6 +28,11 @@ const QUICK_ANSWER_MS = 2_500
 const ROUND_TRIPS_MIN = 4
 /** Anyone on the path, such as a relay, can send bytes, but only the peer can answer a ping. */
 const PING_MS_MAX = 10_000
+/** The slowest link on which data counts as still queued, 64 kbit/s, and the longest that a queue is taken to last. */
+const SLOW_BYTES_PER_MS = 8
+export const BACKLOG_MS_MAX = 120_000
+/** Background traffic, or the one Noise message that anybody on the path can fill with stray bytes, stays below this. */
+const BACKLOG_MS_MIN = 10_000
 const TICK_MS = 500
 const HEARTBEAT_MS = 1_000
 /** A yamux window update of zero bytes for a stream that does not exist, which peers ignore. Yamux allows only one unanswered ping. */
@@ -61,6 +66,8 @@ type Link = {
   activeMs: number
   /** When the first data arrived since this node last sent anything. */
   unansweredMs: number | undefined
+  /** When a slow link would have delivered the data so far, in both directions. */
+  drainedMs: number
   rttMs: number | undefined
   measuredMs: number
   asking: boolean
@@ -89,6 +96,7 @@ export class Liveness implements Disposable {
       heardMs: performance.now(),
       activeMs: Number.NEGATIVE_INFINITY,
       unansweredMs: undefined,
+      drainedMs: 0,
       rttMs: undefined,
       measuredMs: Number.NEGATIVE_INFINITY,
       asking: false,
@@ -98,7 +106,10 @@ export class Liveness implements Disposable {
     this.#links.set(connection.id, link)
     const { maConn } = insidesOf(connection)
     const note = (data: { byteLength: number }) => {
-      if (data.byteLength > CONTROL_BYTES_MAX) link.activeMs = performance.now()
+      if (data.byteLength <= CONTROL_BYTES_MAX) return
+      link.activeMs = performance.now()
+      const drainedMs = Math.max(link.drainedMs, link.activeMs) + data.byteLength / SLOW_BYTES_PER_MS
+      link.drainedMs = Math.min(drainedMs, link.activeMs + BACKLOG_MS_MAX)
     }
     maConn.addEventListener('message', ({ data }) => {
       link.heardMs = performance.now()
@@ -132,13 +143,20 @@ export class Liveness implements Disposable {
     return this.#links.get(connection.id)?.activeMs ?? Number.NEGATIVE_INFINITY
   }
 
+  /** Whether so much data has passed lately that a reply may be waiting behind it. */
+  mayBeCongested(connection: Connection): boolean {
+    return (this.#links.get(connection.id)?.drainedMs ?? 0) - performance.now() > BACKLOG_MS_MIN
+  }
+
   /** Whether the peer gives a sign of life on this connection within `waitMs`, and has left no ping unanswered for long. Never rejects, never closes anything. */
   async isAlive(connection: Connection, waitMs: number): Promise<boolean> {
     const link = this.#links.get(connection.id)
     if (link === undefined || connection.status !== 'open') return false
     const isHeard = await this.#hears(link, waitMs)
     const isOverdue = link.pingedMs !== undefined && performance.now() - link.pingedMs > PING_MS_MAX
-    return isHeard && (!isOverdue || insidesOf(connection).maConn.readStatus === 'paused')
+    return (
+      isHeard && (!isOverdue || this.mayBeCongested(connection) || insidesOf(connection).maConn.readStatus === 'paused')
+    )
   }
 
   [Symbol.dispose](): void {

@@ -20,17 +20,18 @@ import type { Gate } from './admission/gate.ts'
 import type { Direction, Host } from './host.ts'
 import { Openings } from './limits/openings.ts'
 import { type HandleOptions, ServedStreams } from './limits/served-streams.ts'
+import { BACKLOG_MS_MAX } from './liveness.ts'
 import type { StreamHandler, Streams } from './streams.ts'
 import { Prelude } from './transports/prelude.ts'
 
-/** The header comes with the first bytes of the stream. */
+/** For a stranger's header. It takes a round trip, so a member's may wait behind transfers for BACKLOG_MS_MAX. */
 const HEADER_MS_MAX = 5_000
 /** Per connection, streams whose header has not come yet: three of each of sixteen networks, when two members meet, and some room. */
 const HEADERS_MAX = 64
 
 export type ScopedHost = Pick<
   Host,
-  'onPeer' | 'onPeerGone' | 'links' | 'isConnected' | 'openStream' | 'handle' | 'unhandle'
+  'onPeer' | 'onPeerGone' | 'links' | 'isConnected' | 'isMember' | 'openStream' | 'handle' | 'unhandle'
 >
 export type Members = Pick<Gate, 'memberOf' | 'onProven'>
 
@@ -105,7 +106,10 @@ export class NetworkStreams implements AsyncDisposable {
 
   async #accept(stream: Stream, peerId: string): Promise<void> {
     const prelude = new Prelude(stream)
-    const { network, protocol } = decodeHeader(await prelude.read(AbortSignal.timeout(HEADER_MS_MAX), HEADER_BYTES_MAX))
+    const late = new AbortController()
+    const timer = setTimeout(() => late.abort(), this.#host.isMember(peerId) ? BACKLOG_MS_MAX : HEADER_MS_MAX).unref()
+    const header = await prelude.read(late.signal, HEADER_BYTES_MAX).finally(() => clearTimeout(timer))
+    const { network, protocol } = decodeHeader(header)
     const handler = this.#scopes.get(hexOf(network))?.take(stream, peerId, protocol)
     // A stranger must not be able to distinguish an unknown network, a missing membership and an unknown protocol.
     if (handler === undefined) throw new WireError('refused', `no stream of ${protocol} for this peer`)

@@ -4,6 +4,7 @@
  */
 import type { Connection, Stream, StreamMuxer } from '@libp2p/interface'
 import { WireError } from '../../../protocols/error.ts'
+import { BACKLOG_MS_MAX } from '../liveness.ts'
 import { countBuffer } from './buffer-totals.ts'
 import { readVarint } from './protobuf.ts'
 import { checkInput } from './stream-input.ts'
@@ -36,6 +37,13 @@ export function limitNegotiation({ upgrader, events, registrar }: Negotiators): 
     }
     return dispatch(event)
   }
+}
+
+/** Gives inbound streams more time while `isSlow`: each reply then waits behind the transfers, and a revocation must still get through. */
+export function extendNegotiation(connection: Connection, isSlow: () => boolean): void {
+  const field = 'inboundStreamProtocolNegotiationTimeout'
+  const usualMs: unknown = Reflect.get(connection, field)
+  Object.defineProperty(connection, field, { get: () => (isSlow() ? BACKLOG_MS_MAX : usualMs) })
 }
 
 /** libp2p passes these options on to its reader, which takes a RangeError to mean that it needs another byte. */

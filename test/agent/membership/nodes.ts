@@ -68,7 +68,11 @@ export function enter(founder: MemberNode, node: NetworkNode, name: string): Mem
 
 export async function startStatements(node: MemberNode): Promise<{ statements: Statements; compared: string[] }> {
   const { net: membership, scope, gate } = node
-  const [recheck, cut] = [gate.recheck.bind(gate), gate.cut.bind(gate)]
+  const recheck = () => gate.recheck()
+  const cut = (peerId: string) => {
+    gate.cut(peerId, 'stalled')
+    return true
+  }
   const statements = await Statements.start({ membership, scope, recheck, cut, log: quiet })
   onTestFinished(() => statements[Symbol.asyncDispose]())
   const compared: string[] = []

@@ -8,7 +8,7 @@ afterEach(() => void vi.useRealTimers())
 it('cuts however often exchanges fail meanwhile, and ever more rarely', () => {
   const seconds: number[] = []
   const startMs = Date.now()
-  const stalls = new Stalls(() => seconds.push((Date.now() - startMs) / 1_000))
+  const stalls = new Stalls(() => seconds.push((Date.now() - startMs) / 1_000) > 0)
   for (let second = 0; second < 2_000; second++) {
     stalls.failed('pear')
     vi.advanceTimersByTime(1_000)
@@ -18,7 +18,7 @@ it('cuts however often exchanges fail meanwhile, and ever more rarely', () => {
 
 it('spares only a member whose comparison began after its last failure', () => {
   const cut: string[] = []
-  const stalls = new Stalls((peerId) => cut.push(peerId))
+  const stalls = new Stalls((peerId) => cut.push(peerId) > 0)
   stalls.failed('apple')
   stalls.comparing('apple')()
   const succeed = stalls.comparing('pear')
@@ -26,4 +26,11 @@ it('spares only a member whose comparison began after its last failure', () => {
   succeed()
   vi.runAllTimers()
   expect(cut).toEqual(['pear'])
+})
+
+it('comes back to a connection that was spared', () => {
+  const cut = vi.fn(() => true).mockReturnValueOnce(false)
+  new Stalls(cut).failed('pear')
+  vi.advanceTimersByTime(100_000)
+  expect(cut).toHaveBeenCalledTimes(2)
 })

@@ -262,7 +262,14 @@ describe('a member that does not compare', () => {
     const note = (_fields: unknown, event?: string) => void said.push(event ?? '')
     const { net: membership, scope } = a
     const log = { debug: note, info: note, warn: note, error: note }
-    const statements = await Statements.start({ membership, scope, recheck() {}, cut() {}, log, now: () => clock.ms })
+    const statements = await Statements.start({
+      membership,
+      scope,
+      recheck() {},
+      cut: () => false,
+      log,
+      now: () => clock.ms,
+    })
     onTestFinished(() => statements[Symbol.asyncDispose]())
     await meet(a, b)
     await until('it was tried', () => said.length > 0)

@@ -111,6 +111,18 @@ describe('a link', () => {
     expect(link).toMatchObject({ pings: 1, abortedMs: undefined })
   })
 
+  it('may be congested for two minutes after a transfer, but not after one message of stray bytes', async () => {
+    const link = await watched(new Link())
+    const mayBeCongested = () => liveness.mayBeCongested(link.connection as unknown as Connection)
+    link.hear(65_537)
+    expect(mayBeCongested()).toBe(false)
+    link.send(10_000_000)
+    await vi.advanceTimersByTimeAsync(100_000)
+    expect(mayBeCongested()).toBe(true)
+    await vi.advanceTimersByTimeAsync(20_000)
+    expect(mayBeCongested()).toBe(false)
+  })
+
   it('that was idle is given up after some twelve seconds', async () => {
     expect(await noticed(await watched(new Link()))).toBeLessThan(12_000)
   })
