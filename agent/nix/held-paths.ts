@@ -4,12 +4,14 @@
  * whenever a path is served, because trusted keys change.
  *
  * A path is private if it was fetched with a login. Pushing it, or fetching it without one, ends that.
+ *
+ * Any local user can have a path cached, so a cached one never displaces a pushed one.
  */
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
 import type { PathInfo } from './store/nix-store.ts'
 
-/** A row takes about a kilobyte. The oldest are deleted first, as their NARs have most likely been evicted. */
+/** A row takes about a kilobyte. The oldest cached ones are deleted first, as their NARs have most likely been evicted. */
 const ROWS_MAX = 200_000
 /** Inserts between checks of the row count. */
 const COUNTED_EVERY = 1_000
@@ -27,6 +29,11 @@ const SCHEMA = [
   `ALTER TABLE nix_held ADD COLUMN shared_in TEXT;`,
   `ALTER TABLE nix_held ADD COLUMN private INTEGER;
    CREATE INDEX nix_held_private ON nix_held (private, digest);`,
+  // An older row that was cached without a login and is not shared looks the same as a pushed one.
+  `ALTER TABLE nix_held ADD COLUMN pushed INTEGER NOT NULL DEFAULT 0;
+   UPDATE nix_held SET pushed = 1 WHERE shared_in IS NULL AND private IS NOT 1;
+   DROP INDEX nix_held_since;
+   CREATE INDEX nix_held_since ON nix_held (pushed, since_ms);`,
 ]
 
 type Row = {
@@ -59,6 +66,11 @@ export class HeldPaths {
     return infoOf(this.#db.prepare('SELECT * FROM nix_held WHERE path = ?').get(path) as Row | undefined)
   }
 
+  /** Like `info`, but not for a path that is only cached. */
+  pushed(path: string): PathInfo | undefined {
+    return infoOf(this.#db.prepare('SELECT * FROM nix_held WHERE path = ? AND pushed').get(path) as Row | undefined)
+  }
+
   byHashPart(hashPart: string, evenIfPrivate = false): PathInfo | undefined {
     const row = this.#rowOf(hashPart)
     return evenIfPrivate || row?.private === 0 ? infoOf(row) : undefined
@@ -79,7 +91,7 @@ export class HeldPaths {
 
   /** Inserts or replaces a path from an upstream cache. `network` is where that cache is shared. */
   putCached(info: PathInfo, network: string | undefined, isPrivate: boolean): void {
-    transaction(this.#db, () => this.#insert(info, network, isPrivate))
+    transaction(this.#db, () => this.#insert(info, { network, isPrivate }))
   }
 
   /** Decides once which paths are private, among those that older agents stored without their origin. */
@@ -102,15 +114,15 @@ export class HeldPaths {
   /** Inserts or replaces a path. If `network` is given, also queues it for publication there. */
   put(info: PathInfo, network?: string): void {
     transaction(this.#db, () => {
-      this.#insert(info, undefined, false)
+      this.#insert(info)
       if (network !== undefined)
         this.#db.prepare('INSERT OR IGNORE INTO nix_pushed VALUES (?, ?)').run(network, info.path)
     })
   }
 
-  #insert(info: PathInfo, sharedIn: string | undefined, isPrivate: boolean): void {
+  #insert(info: PathInfo, cached?: { network: string | undefined; isPrivate: boolean }): void {
     this.#db
-      .prepare('INSERT OR REPLACE INTO nix_held VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)')
+      .prepare('INSERT OR REPLACE INTO nix_held VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)')
       .run(
         info.path,
         info.narHash,
@@ -121,14 +133,15 @@ export class HeldPaths {
         info.deriver ?? null,
         Date.now(),
         Number(info.ultimate),
-        sharedIn ?? null,
-        Number(isPrivate),
+        cached?.network ?? null,
+        Number(cached?.isPrivate === true),
+        Number(cached === undefined),
       )
     if (++this.#puts % COUNTED_EVERY !== 0) return
     const { rows } = this.#db.prepare('SELECT count(*) AS rows FROM nix_held').get() as { rows: number }
     if (rows <= ROWS_MAX) return
     this.#db
-      .prepare('DELETE FROM nix_held WHERE path IN (SELECT path FROM nix_held ORDER BY since_ms LIMIT ?)')
+      .prepare('DELETE FROM nix_held WHERE path IN (SELECT path FROM nix_held ORDER BY pushed, since_ms LIMIT ?)')
       .run(rows - ROWS_MAX)
   }
 

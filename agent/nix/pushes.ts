@@ -238,11 +238,12 @@ export class Pushes implements AsyncDisposable {
     }
   }
 
-  /** Metadata of a path whose NAR is available locally. */
+  /** Metadata of a path whose NAR is available locally. A cached copy comes last, since any local user can cause one. */
   #info(path: string): PathInfo | undefined {
     const { held, store } = this.#init
     const info = held.info(path)
-    return info && this.#isHere(info) ? info : store.info(path)
+    if (info === undefined || !this.#isHere(info)) return store.info(path)
+    return held.pushed(path) || this.#isInStore(info) ? info : (store.info(path) ?? info)
   }
 
   #isHere(info: PathInfo): boolean {

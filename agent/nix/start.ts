@@ -342,7 +342,7 @@ function registerHttp(
   { db, log }: Context,
   { content, nixStore, loopback, substituter, pushes }: NixDeps & { substituter: Substituter; pushes: Pushes },
 ): void {
-  const { blobs, holdings } = content
+  const { blobs } = content
   const { held } = nixStore
   const storeDirectory = nixStore.store.directory
   const sideFiles = new SideFiles({ db, blobs, logDirectory: process.env.NIX_LOG_DIR ?? LOG_DIRECTORY })
@@ -353,8 +353,10 @@ function registerHttp(
     local: (hashPart, network) => {
       const known = substituter.local(hashPart)
       // Nix uploads only what is missing here, and a path that is served from the store would not survive its garbage collector.
-      if (known === undefined || held.byHashPart(hashPart)?.narHash !== known.narHash) return undefined
-      return blobs.has(known.narHash) && new Set(holdings.networksOf(known.narHash)).has(network) ? known : undefined
+      if (known === undefined || held.pushed(known.path)?.narHash !== known.narHash) return undefined
+      // A cached copy does not count: any local user can bring one here, and evict it again.
+      const isPublished = blobs.index.pins(known.narHash).some((pin) => networkOfPin(pin) === network)
+      return isPublished && blobs.has(known.narHash) ? known : undefined
     },
     sizeHere: async (file) => {
       const digest = digestOfNarFile(file)

@@ -56,7 +56,7 @@ export type UpstreamsInit = {
   blobs: Pick<BlobStore, 'write' | 'has'>
   /** Held while a NAR is downloaded for a network. */
   guardFile?: (digest: Digest, network: string) => Disposable
-  held: Pick<HeldPaths, 'putCached' | 'accessTo'>
+  held: Pick<HeldPaths, 'putCached' | 'pushed' | 'accessTo'>
   trust: Pick<TrustedKeys, 'judge'>
   storeDirectory: string
   /** Id of the network in which a cache's content is shared: the named one, or the only one. Undefined if it is not shared. */
@@ -335,7 +335,8 @@ export class Upstreams implements AsyncDisposable {
       // A copy that is here already may be private, and a member's claim to have one too must not end that.
       if (network === undefined || isUnsigned || blobs.has(narHash)) await fetch()
       else await shared.once(narHash, { network, sizeBytes, isPrivate, signal }, fetch)
-      held.putCached(info, network, isPrivate)
+      const pushed = held.pushed(info.path)
+      if (pushed === undefined || !blobs.has(pushed.narHash)) held.putCached(info, network, isPrivate)
     } finally {
       if (isPrivate) this.#arrivingPrivately.delete(narHash)
     }

@@ -34,7 +34,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'name-addresses': 2,
   networks: 2,
   nix: 2,
-  'nix-held': 4,
+  'nix-held': 5,
   'nix-side-files': 1,
   oci: 5,
   'oci-answers': 1,

@@ -490,3 +490,14 @@ it('lets a user’s next download replace one that the user has left', async () 
   }
   expect(jobs.filter(({ aborted }) => aborted)).toHaveLength(1)
 })
+
+it('a download that ends after a push of the same path does not replace it', async () => {
+  const root = await path('root')
+  const theirs = await upstream.add(nix.store, root)
+  const here = receiver({ limits: patient })
+  const { signal } = new AbortController()
+  const { digest } = await here.blobs.write(undefined, ReadableStream.from([Buffer.from('our build')]), signal)
+  here.held.put({ ...theirs, narHash: digest })
+  await here.upstreams.fetch(theirs.narHash, hashPartOf(root), signal, false, false)
+  expect(here.held.info(root)?.narHash).toBe(digest)
+})
