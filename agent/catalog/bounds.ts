@@ -201,6 +201,11 @@ export class Bounds {
     return share < OPTIONAL_SHARE && this.ownFullness(shelf).share < NEARLY_FULL
   }
 
+  /** Whether an optional record may be updated. Many small ones could otherwise grow to fill the room. */
+  mayOptionalGrow(shelf: Shelf): boolean {
+    return this.#tables.total(this.#own, shelf).unrenewed.bytes < 2 * OPTIONAL_SHARE * LIMITS[shelf].bytes
+  }
+
   /** The limit that this node's own records are closest to. */
   ownFullness(shelf: Shelf): Fullness {
     const { count, bytes, deletions } = this.#tables.total(this.#own, shelf)

@@ -208,12 +208,14 @@ export class Records implements Disposable {
 
   /**
    * Like `put`, for a record that the network can do without. It is never renewed, and is skipped if room is short,
-   * unless it `isOwed` because of an earlier one. It then takes the room of later ones.
+   * unless it `isOwed` because of an earlier one. It then takes the room of later ones. A skipped update deletes the outdated record.
    */
   putOptional({ kind, name, body, leaseMs }: Put, { isOwed = false } = {}): void {
-    const isWanted =
-      isOwed || this.get(this.publisher, kind, name) || this.#bounds.hasSpareRoom(this.#tables.shelfOf(kind))
-    if (isWanted) this.#publish({ kind, name, body }, leaseMs, { mine: false, isSynced: false })
+    const shelf = this.#tables.shelfOf(kind)
+    const isUpdate = this.get(this.publisher, kind, name) !== undefined
+    if (isOwed || (isUpdate ? this.#bounds.mayOptionalGrow(shelf) : this.#bounds.hasSpareRoom(shelf)))
+      this.#publish({ kind, name, body }, leaseMs, { mine: false, isSynced: false })
+    else if (isUpdate) this.remove(kind, name)
   }
 
   /** Reissues one of this node's records. Does not wait for the disk, since a lost renewal is simply repeated. */
@@ -226,7 +228,9 @@ export class Records implements Disposable {
     const held = this.#tables.at({ publisher: this.publisher, kind, name })
     if (!held || held.deleted) return undefined
     const leaseMs = Math.max(0, held.expires - this.now()) + DELETION_MARGIN_MS
-    return this.#publish({ kind, name, deleted: true }, Math.min(leaseMs, LEASE_MS_MAX))
+    // The deletion of an optional record stays in their share.
+    const how = { mine: held.mine, isSynced: true }
+    return this.#publish({ kind, name, deleted: true }, Math.min(leaseMs, LEASE_MS_MAX), how)
   }
 
   /** The live record of a key, if it is not a deletion. */

@@ -23,7 +23,7 @@ const ROWS_MAX = 1_000
 const HOLDER_ROWS_MAX = 8
 /** Records examined when there may be as many as a publisher has. */
 const MANY_ROWS_MAX = 150_000
-/** History entries across all tags. Publishers can create any number, so the one with the most loses its oldest, strangers first. Half is safe for this node's own. */
+/** History entries across all tags. Publishers can create any number, so lookups upstream go first. Then the one with the most loses its oldest, strangers first. Half is safe for this node's own. */
 const HISTORY_MAX = 20_000
 /** Inserts between prunings, which scan the whole table. */
 const HISTORY_SLACK = 1_000
@@ -90,6 +90,7 @@ const STEPS = [
   'CREATE INDEX image_tags_by_manifest ON image_tags (digest, repository, publisher, moved);',
   // Clearing `private` has ImageTags read the records again.
   `ALTER TABLE image_tags ADD COLUMN upstream INTEGER NOT NULL DEFAULT 0;
+   ALTER TABLE image_history ADD COLUMN upstream INTEGER NOT NULL DEFAULT 0;
    UPDATE image_tags SET private = NULL;`,
 ]
 
@@ -178,7 +179,7 @@ export class ImageIndex {
       Number(!isGone && body.private === true),
       Number(body.upstream === true),
     )
-    if (tag !== null) this.#remember({ repository, tag, publisher, moved, digest })
+    if (tag !== null) this.#remember({ repository, tag, publisher, moved, digest }, body.upstream === true)
     if (isGone) return
     const texts = [repository, tag ?? '', Object.entries(body.labels).flat().join(' ')].map(withFewRepeats)
     // Real ones all repeat `linux`, and must match as phrases.
@@ -392,18 +393,21 @@ export class ImageIndex {
     return this.#statement(sql).get(repository, digest) !== undefined
   }
 
-  #remember({ repository, tag, publisher, moved, digest }: HistoryRow & { repository: string; tag: string }): void {
+  #remember(
+    { repository, tag, publisher, moved, digest }: HistoryRow & { repository: string; tag: string },
+    isUpstream: boolean,
+  ): void {
     const { changes, lastInsertRowid } = this.#statement(
-      'INSERT OR IGNORE INTO image_history (repository, tag, publisher, moved, digest) VALUES (?, ?, ?, ?, ?)',
-    ).run(repository, tag, publisher, moved, digest)
+      'INSERT OR IGNORE INTO image_history (repository, tag, publisher, moved, digest, upstream) VALUES (?, ?, ?, ?, ?, ?)',
+    ).run(repository, tag, publisher, moved, digest, Number(isUpstream))
     // An ignored insert uses up an id too, so a publisher can have any given id skipped.
     const round = Math.floor(Number(lastInsertRowid) / HISTORY_SLACK)
     if (changes === 0 || round === this.#prunedRound) return
     this.#prunedRound = round
     this.#statement(
       `DELETE FROM image_history WHERE nth IN (
-         SELECT nth FROM (SELECT nth, publisher, row_number() OVER (PARTITION BY publisher ORDER BY nth DESC) AS age FROM image_history)
-         WHERE publisher != $own OR age > $max / 2 ORDER BY iif(publisher = $own, 0, tier_of(publisher)), age DESC, nth
+         SELECT nth FROM (SELECT nth, publisher, upstream, row_number() OVER (PARTITION BY publisher, upstream ORDER BY nth DESC) AS age FROM image_history)
+         WHERE upstream OR publisher != $own OR age > $max / 2 ORDER BY upstream DESC, iif(publisher = $own, 0, tier_of(publisher)), age DESC, nth
          LIMIT max(0, (SELECT count(*) FROM image_history) - $max))`,
     ).run({ own: this.#own, max: HISTORY_MAX })
   }

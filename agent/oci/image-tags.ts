@@ -399,7 +399,7 @@ export class ImageTags implements Disposable {
       if (tag !== null && this.get(named, tag)?.body.digest === digest) this.remove(repository, tag)
     for (const old of this.#index.ownManifestDeletions(this.#records.now() - DELETION_MS_MIN))
       this.#records.remove(OCI_TAG_KIND, old)
-    this.#publish({ repository: said, digest, moved, gone: true, ...(isMirrored && UPSTREAM) }, { isOwed: isMirrored })
+    this.#publish({ repository: said, digest, moved, gone: true, ...(isMirrored && UPSTREAM) })
   }
 
   /** Whether the manifest was deleted from the repository, and not pushed again since. */
@@ -488,11 +488,11 @@ export class ImageTags implements Disposable {
     return () => this.#listeners.delete(listener)
   }
 
-  #publish(body: OciTagBody, { isOptional = false, isOwed = false } = {}): void {
+  #publish(body: OciTagBody, { isOptional = false } = {}): void {
     const name = ociTagName(body)
     const put = { kind: OCI_TAG_KIND, name, body: parseAs(ociTagBody, body), leaseMs: OCI_TAG_LEASE_MS }
     // Any local user can have a tag mirrored, and other members can look it up for themselves.
-    if (isOptional || isOwed || (body.gone !== true && body.upstream)) this.#records.putOptional(put, { isOwed })
+    if (isOptional || body.upstream) this.#records.putOptional(put, { isOwed: body.gone === true })
     else this.#records.put(put)
   }
 

@@ -72,3 +72,12 @@ it('too many listings displace only older listings, in any order', () => {
     expect(store.records.list('note').toArray()).toHaveLength(1)
   }
 })
+
+it('deletions of optional records stay within their share', () => {
+  using store = makeClosedStore(network)
+  const deletions = Array.from({ length: 100 }, (_, nth) => {
+    store.records.putOptional(tag(nth))
+    return store.records.remove('oci-tag', String(nth))
+  })
+  expect(deletions.filter(Boolean)).toHaveLength(10)
+})

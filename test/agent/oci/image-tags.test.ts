@@ -606,3 +606,17 @@ it('a tag that vanished upstream does not take with it a push that its node had 
   party.meet()
   expect(new Set(party.means('hub/app', '1'))).toEqual(new Set([manifest('vetted').digest]))
 })
+
+it('lookups upstream do not displace the history of pushed tags', () => {
+  using store = makeStore({ network })
+  const index = new ImageIndex(store.db, OWN, () => true)
+  const move = (repository: string, moved: number, more = {}) => {
+    const key = { publisher: OWN, name: repository, repository, expires: START_MS }
+    index.set(key, { repository, tag: '1', moved, gone: true, ...more }, '')
+  }
+  transaction(store.db, () => {
+    move('app', 0)
+    for (let moved = 0; moved < 21_000; moved++) move('hub/app', moved, { upstream: true })
+  })
+  expect(index.history('app', '1')).toHaveLength(1)
+})
