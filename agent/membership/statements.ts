@@ -48,6 +48,8 @@ const RETRY_MS = [250, 1_000, 4_000, 15_000]
 const PATIENCE_MS = 3_000
 /** How long this node starts no comparison with a member after a protocol violation. */
 const PAUSE_MS = 60_000
+/** One probe in this many is a comparison, which repairs any loss but takes 4 KB. */
+const COMPARING_PROBE = 10
 /** Statements queued for one member. Beyond this, a comparison is cheaper for those of the busiest issuers. */
 const NEWS_MAX = 256
 /** A member that lacks this many is offered the root's latest revocations at once: comparisons go by id, so a delegate could bury its own. */
@@ -106,6 +108,7 @@ type Peer = {
   /** By id. */
   policies: Set<string>
   failures: number
+  probes: number
   /** How many statements it has lacked in comparisons. */
   lacked: number
   timer: NodeJS.Timeout | undefined
@@ -191,11 +194,13 @@ export class Statements implements AsyncDisposable {
     return this.#peers.get(peerId)?.isCompared ?? false
   }
 
-  /** Sends an empty offer, to find out whether statements still cross the connection. */
+  /** Finds out whether statements still cross the connection, usually with an empty offer. */
   probe(peerId: string): void {
     const peer = this.#peers.get(peerId)
     // After a failure, another would only postpone the retry.
-    if (peer !== undefined && !this.#stalls.has(peerId)) this.#begin(this.#send(peerId, peer, { statements: [] }))
+    if (peer === undefined || this.#stalls.has(peerId)) return
+    if (++peer.probes % COMPARING_PROBE === 0) this.#enqueue(peerId)
+    else this.#begin(this.#send(peerId, peer, { statements: [] }))
   }
 
   /** Forwards new statements now. Resolves to the connected members that have not acknowledged them within the time. */
@@ -231,6 +236,7 @@ export class Statements implements AsyncDisposable {
       news: [],
       policies: new Set(),
       failures: 0,
+      probes: 0,
       lacked: 0,
       timer: undefined,
     }
@@ -419,6 +425,7 @@ export class Statements implements AsyncDisposable {
       return
     }
     this.#answering.set(stream, peerId)
+    const before = this.#peers.get(peerId)
     const frames = new Frames(stream)
     const ours = this.#comparedBy(peerId)
     const take = async (offer: Offer) => (await ours.takeAll(offer)).taken
@@ -427,7 +434,10 @@ export class Statements implements AsyncDisposable {
       const { isCompared } = await answerStatements(frames, { ...ours, take }, { requestsMax: REQUESTS_MAX, signal })
       await frames.close(signal())
       const peer = this.#peers.get(peerId)
-      if (isCompared && peer !== undefined) this.#compared(peerId, peer)
+      if (!isCompared || peer === undefined) return
+      // What came between the summary and `#met` has been neither compared nor offered.
+      if (peer === before) this.#compared(peerId, peer)
+      else this.#enqueue(peerId)
     } catch (error) {
       frames.abort(error as Error)
       this.#failed(peerId, this.#peers.get(peerId), error)

@@ -209,5 +209,5 @@ function tierOf({ hasRootKey, chain }: MemberView, isDelegate: boolean, before: 
   if (hasRootKey) return TIER.root
   if (isDelegate) return TIER.delegate
   // A delegate must not demote a member by replacing its certificate.
-  return delegatesOf(chain).length === 0 || before?.tier === TIER.independent ? TIER.independent : TIER.dependent
+  return delegatesOf(chain).length === 0 || (before && before.tier < TIER.dependent) ? TIER.independent : TIER.dependent
 }

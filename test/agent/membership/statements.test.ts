@@ -538,3 +538,23 @@ describe('a member that lies', () => {
     await expect(frames.read(soon())).rejects.toMatchObject({ code: 'closed' })
   })
 })
+
+it('a comparison that began before the member was identified does not hide what came in between', async () => {
+  const [root, victim] = await startNetwork('victim')
+  if (victim === undefined) throw new Error('two')
+  let identify = () => {}
+  root.scope.onPeer = (listener) => {
+    identify = () => listener(victim.peerId, 'inbound')
+    return () => {}
+  }
+  victim.scope.onPeer = () => () => {}
+  const [{ statements }] = await Promise.all([startStatements(root), startStatements(victim)])
+  await meet(victim, root)
+  const frames = new Frames(await victim.scope.openStream(root.peerId, STATEMENTS_PROTOCOL, soon()))
+  await new StatementsAsker(frames).summary(soon())
+  root.net.takeRevocation(revocationOf(root, makeKey().publicKey))
+  await statements.unconfirmed(0)
+  identify()
+  await frames.close(soon())
+  await until('the victim has it', () => revoked(victim).length === 1)
+})
