@@ -13,6 +13,8 @@ import type { Wanted } from './wanted.ts'
 const LINE = /^(use|offer) (exit|[\d.]{7,15}\/\d{1,2})$/
 /** The longest that a certificate from an agent lasts. A running agent repeats what it wants, so a longer one works too. */
 const PEER_MS_MAX = 90 * 24 * 3_600_000 + SKEW_MS_MAX
+const SYSTEM_PORT_MAX = 1_023
+const PRIVATE = ['10.0.0.0/8', '100.64.0.0/10', '169.254.0.0/16', '172.16.0.0/12', '192.168.0.0/16']
 
 /** A missing file allows nothing. */
 export async function readAllowed(path: string): Promise<string[]> {
@@ -39,7 +41,7 @@ export function permitted(wanted: Wanted, allowed: readonly string[], nowMs: num
     ({ to, as = to }) => allows(allowed, 'offer', to) && as.split('/')[1] === to.split('/')[1],
   )
   const offered = new Set(offers.map(({ to, as = to }) => as))
-  const circuits = wanted.circuits.filter((sides) => !sides.some(({ address }) => isMetadata(address)))
+  const circuits = wanted.circuits.filter((sides) => !sides.some(isProtected))
   return {
     ...wanted,
     uses: [...uses],
@@ -61,4 +63,9 @@ export function permitted(wanted: Wanted, allowed: readonly string[], nowMs: num
       .filter(({ from }) => isInside(from))
       .map((guest) => ({ ...guest, to: guest.to.filter(isInside) })),
   }
+}
+
+/** A circuit's check of the payload misses merged datagrams, so it must not lead to a LAN's DNS, SNMP or syslog. */
+function isProtected({ address, port }: { address: string; port: number }): boolean {
+  return isMetadata(address) || (port <= SYSTEM_PORT_MAX && PRIVATE.some((range) => contains(range, `${address}/32`)))
 }
