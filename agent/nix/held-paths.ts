@@ -105,10 +105,10 @@ export class HeldPaths {
   }
 
   #rowOf(hashPart: string): Row | undefined {
-    const least = `${this.#directory}/${hashPart}-`
-    const statement = 'SELECT * FROM nix_held WHERE path >= ? ORDER BY path LIMIT 1'
-    const row = this.#db.prepare(statement).get(least) as Row | undefined
-    return row?.path.startsWith(least) ? row : undefined
+    // A cache may give the same hash part another name. In ASCII, the dot follows the hyphen.
+    const statement =
+      "SELECT * FROM nix_held WHERE path >= $start || '-' AND path < $start || '.' ORDER BY +pushed DESC, since_ms DESC"
+    return this.#db.prepare(statement).get({ start: `${this.#directory}/${hashPart}` }) as Row | undefined
   }
 
   /** Inserts or replaces a path. If `network` is given, also queues it for publication there. */

@@ -289,9 +289,11 @@ export class ImageIndex {
     return newestFirst(this.#counting('manifest', { repository, digest }, now, 1))
   }
 
-  /** The newest `limit` records of each publisher that have this subject, newest first. */
+  /** The newest `limit` records of each publisher that have this subject, newest first: those pushed, then as many from upstream. */
   withSubject(repository: string, digest: string, now: number, limit = ROWS_MAX): ImageRow[] {
-    return newestFirst(this.#counting('subject', { repository, digest }, now, limit))
+    return ['NOT upstream', 'upstream'].flatMap((filter) =>
+      newestFirst(this.#counting('subject', { repository, digest }, now, limit, filter)),
+    )
   }
 
   /** A repository's records that announce or delete a manifest, newest first. */

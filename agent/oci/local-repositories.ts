@@ -396,7 +396,7 @@ export class LocalRepositories implements Repositories, Disposable {
     })
     for (const tag of push.tags) this.#rows.putTag(repository, tag, digest, blob)
     const subjectBlob = subject && this.#rows.blobNamed(subject)
-    const isSubjectKept = subjectBlob !== undefined && this.#rows.manifest(repository, subjectBlob)?.isKept
+    const isSubjectKept = isPushed && subjectBlob !== undefined && this.#rows.manifest(repository, subjectBlob)?.isKept
     const isKept = this.#rows.manifest(repository, blob)?.isKept
     const isStandalone = isPushed && !isSubjectKept && this.#rows.setStandalone(repository, blob)
     if (push.tags.length > 0 || isSubjectKept || isKept || isStandalone) this.#keep(repository, { space, path }, blob)

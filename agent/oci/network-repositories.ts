@@ -381,6 +381,10 @@ export class NetworkRepositories implements Repositories {
         throw new OciError('MANIFEST_INVALID', 'the index includes too many manifests, or too large ones')
       if (await this.#fetchParts(name, read.manifest, walk, signal))
         await local.putManifest(name, { digest, tags: [], bytes: read.bytes, mediaType: child.mediaType }, signal)
+      // Without a record of this push, a mirror would delete it when the registry no longer lists it.
+      const { tags } = this.#networkOf(name)
+      if (read.manifest.subject !== undefined && tags.announcement(tags.callOf(name.path), digest)?.body.upstream)
+        tags.addManifest(name.path, await this.#describe(name, child, signal))
     }
     return wasIncomplete
   }

@@ -47,6 +47,9 @@ const SCHEMA = [
   // Marks repositories that a user with rights has pulled from: see cached-rows.ts.
   'ALTER TABLE oci_repositories ADD COLUMN favoured INTEGER NOT NULL DEFAULT 0',
   'CREATE INDEX oci_references_child ON oci_references (child, repository, is_manifest)',
+  // Any local user can have a referrer fetched, so only pushed ones are kept with their subject.
+  `ALTER TABLE oci_manifests ADD COLUMN pushed INTEGER NOT NULL DEFAULT 0;
+   UPDATE oci_manifests SET pushed = 1 WHERE kept OR fresh_ms IS NOT NULL;`,
 ]
 
 export type ManifestRow = {
@@ -65,7 +68,7 @@ export type NewManifest = Omit<ManifestRow, 'isKept'> & {
   /** Costly to parse, so only `referrers` reads them. */
   annotations: Readonly<Record<string, string>> | undefined
   references: readonly { blob: Digest; isManifest: boolean }[]
-  /** Start of the grace period for untagged content. */
+  /** Start of the grace period for untagged content. Undefined unless it was pushed. */
   freshMs: number | undefined
 }
 /** Content in its grace period. */
@@ -80,7 +83,7 @@ type RawManifest = Omit<ManifestRow, 'isKept' | 'artifactType' | 'subject'> & {
 const MANIFEST = `m.blob, m.digest, m.size_bytes AS sizeBytes, m.media_type AS mediaType, m.artifact_type AS artifactType,
   m.subject, m.depth, m.kept`
 
-/** Manifests reachable from `start`, through index entries and referrers. CROSS JOIN stops SQLite from scanning the repository at each step. */
+/** Manifests reachable from `start`, through index entries and pushed referrers. CROSS JOIN stops SQLite from scanning the repository at each step. */
 const reached = (start: string) => `
   WITH RECURSIVE reached (blob) AS (
     ${start}
@@ -90,7 +93,7 @@ const reached = (start: string) => `
     UNION
     SELECT m.blob FROM reached
       JOIN oci_manifests AS s ON s.repository = :repository AND s.blob = reached.blob
-      JOIN oci_manifests AS m ON m.repository = :repository AND m.subject IN ('sha256:' || s.blob, s.digest)
+      JOIN oci_manifests AS m ON m.repository = :repository AND m.subject IN ('sha256:' || s.blob, s.digest) AND m.pushed
   ) SELECT m.blob, m.kept FROM reached CROSS JOIN oci_manifests AS m ON m.repository = :repository AND m.blob = reached.blob`
 
 export class RepositoryRows {
@@ -133,11 +136,11 @@ export class RepositoryRows {
         JOIN oci_repositories AS r ON r.id = f.repository WHERE f.fresh_ms < ?`),
       manifest: db.prepare(`SELECT ${MANIFEST} FROM oci_manifests AS m WHERE m.repository = ? AND m.blob = ?`),
       putManifest: db.prepare(`INSERT INTO oci_manifests
-        (repository, blob, digest, size_bytes, media_type, artifact_type, annotations, subject, depth, fresh_ms)
-        VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+        (repository, blob, digest, size_bytes, media_type, artifact_type, annotations, subject, depth, fresh_ms, pushed)
+        VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
         ON CONFLICT DO UPDATE SET digest = excluded.digest, media_type = excluded.media_type,
           artifact_type = excluded.artifact_type, annotations = excluded.annotations, subject = excluded.subject,
-          depth = excluded.depth, fresh_ms = excluded.fresh_ms`),
+          depth = excluded.depth, fresh_ms = excluded.fresh_ms, pushed = pushed OR excluded.pushed`),
       dropManifest: db.prepare('DELETE FROM oci_manifests WHERE repository = ? AND blob = ?'),
       settleManifest: db.prepare('UPDATE oci_manifests SET fresh_ms = NULL WHERE repository = ? AND blob = ?'),
       setKept: db.prepare('UPDATE oci_manifests SET kept = ? WHERE repository = ? AND blob = ?'),
@@ -270,7 +273,7 @@ export class RepositoryRows {
     const { blob, digest, sizeBytes, mediaType, artifactType = null, annotations, subject = null, depth, freshMs } = row
     const noted = annotations === undefined ? null : JSON.stringify(annotations)
     const values = [blob, digest, sizeBytes, mediaType, artifactType, noted, subject, depth, freshMs ?? null] as const
-    this.#sql.putManifest.run(repository, ...values)
+    this.#sql.putManifest.run(repository, ...values, Number(freshMs !== undefined))
     for (const one of row.references) this.#sql.putReference.run(repository, blob, one.blob, Number(one.isManifest))
   }
 

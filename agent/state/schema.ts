@@ -36,7 +36,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   nix: 2,
   'nix-held': 5,
   'nix-side-files': 1,
-  oci: 5,
+  oci: 6,
   'oci-answers': 1,
   'oci-fetched': 2,
   'oci-parts': 3,

@@ -499,5 +499,6 @@ it('a download that ends after a push of the same path does not replace it', asy
   const { digest } = await here.blobs.write(undefined, ReadableStream.from([Buffer.from('our build')]), signal)
   here.held.put({ ...theirs, narHash: digest })
   await here.upstreams.fetch(theirs.narHash, hashPartOf(root), signal, false, false)
-  expect(here.held.info(root)?.narHash).toBe(digest)
+  here.held.putCached({ ...theirs, path: root.replace(/root$/, 'alias') }, undefined, false)
+  expect(here.held.byHashPart(hashPartOf(root))?.narHash).toBe(digest)
 })

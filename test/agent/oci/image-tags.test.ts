@@ -620,3 +620,13 @@ it('lookups upstream do not displace the history of pushed tags', () => {
   })
   expect(index.history('app', '1')).toHaveLength(1)
 })
+
+it('referrers from upstream do not take a pushed one’s place in a list', async () => {
+  using party = new Party(1)
+  const subject = manifest('image').digest
+  party.at(0).addManifest('hub/app', manifest('pushed', { subject }))
+  party.clock.at++
+  party.at(0).addManifest('hub/app', manifest('mirrored', { subject, upstream: true }))
+  const [first] = await party.at(0).referrers('hub/app', subject, soon(), 1)
+  expect(first?.body.digest).toBe(manifest('pushed').digest)
+})

@@ -146,3 +146,18 @@ it('takes what was fetched as it comes, and keeps it only for as long as there i
   expect((await registry.ask('GET', `${APP}/manifests/${adopted.digest}`)).body.equals(bytes)).toBe(true)
   expect(registry.blobs.index.pins(adopted.digest.slice(7)).filter((pin) => pin.includes(`${HOME}/`))).toEqual([])
 })
+
+it('does not pin a referrer that was only fetched, even when its subject is tagged again', async () => {
+  await using registry = await Registry.start()
+  const image = await registry.pushImage(APP, 'v1')
+  const manifest = JSON.parse(image.bytes.toString())
+  const bytes = Buffer.from(JSON.stringify({ ...manifest, subject: image.descriptor }))
+  const { signal } = new AbortController()
+  const { digest } = await registry.repositories.adoptManifest(
+    named(APP),
+    { bytes, mediaType: undefined, tags: [] },
+    signal,
+  )
+  await registry.putManifest(APP, 'v2', manifest)
+  expect(registry.isPinned(digest)).toBe(false)
+})
