@@ -404,8 +404,8 @@ export class Networks {
       const { revocations, network } = membership
       const heard = decodeRevocation(revocation, network)
       if (heard.delegation !== undefined && this.isHeldBack(network, peerIdOf(peer))) return false
-      const isFromOutside = heard.delegation !== undefined && revocations.isRevoked(heard.statement.issuer)
-      if (!revocations.noteIfVoid(heard, peer) && !isFromOutside) membership.takeRevocation(revocation)
+      if (!revocations.noteIfVoid(heard, peer) && !revocations.noteIfMisled(heard, peer))
+        membership.takeRevocation(revocation)
       return true
     } catch (error) {
       this.#log.warn({ network: id, reason: reasonOf(error) }, 'revocation.refused')

@@ -281,6 +281,23 @@ export function earlyPolicyWarning(
   }
 }
 
+/** Such a member only looks offline. It cannot tell which of two delegates to believe, so only the root key can settle it. */
+export function misledWarning(
+  network: Pick<ClosedNetwork, 'membership' | 'members' | 'memberOf' | 'nameOf'>,
+): Warning | undefined {
+  const { name, revocations } = network.membership
+  for (const { key, peerId } of network.members.list()) {
+    const delegate = revocations.misleaderOf(key)
+    if (delegate === undefined || network.memberOf(peerId) !== undefined) continue
+    return {
+      code: 'member.misled',
+      message: `${network.nameOf(peerId)} refuses this machine in "${name}" because a revoked delegate told it to. It misses changes, and may still trust that delegate`,
+      next: `On the machine with the root key, run \`agent member revoke ${peerIdOf(delegate)} --network ${name} --issuer\`.`,
+    }
+  }
+  return undefined
+}
+
 export function syncWarnings(
   networks: readonly { readonly membership: Pick<Membership, 'name'>; outOfSync(): readonly Pick<Member, 'name'>[] }[],
 ): Warning[] {
@@ -290,7 +307,7 @@ export function syncWarnings(
     const others = names.length > NAMED_MAX ? ` and ${names.length - NAMED_MAX} others` : ''
     return {
       code: 'network.sync-failed',
-      message: `this machine cannot exchange records of "${network.membership.name}" with ${names.slice(0, NAMED_MAX).join(', ')}${others}: they may run different versions`,
+      message: `this machine cannot exchange records of "${network.membership.name}" with ${names.slice(0, NAMED_MAX).join(', ')}${others}: they may run different versions, or the link is congested`,
       next: 'Upgrade the older machine; `agent version` shows what each one runs.',
     }
   })

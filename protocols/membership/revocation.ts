@@ -126,6 +126,9 @@ type Standing = {
 /** A certificate that renews one of another issuer. */
 type Renewal = { readonly key: Uint8Array; readonly heeds: readonly Uint8Array[] }
 
+/** They fit in a hello beside the one that undoes a refusal. */
+const LATEST_ENDINGS_MAX = 7
+
 /** All revocations of one network that this node knows. */
 export class Revocations {
   readonly network: Uint8Array
@@ -147,6 +150,10 @@ export class Revocations {
   readonly #arrived: Revocation[] = []
   /** By peer, the root's revocation that voids the last void one that it cited. The latest peer is last. */
   readonly #needed = new Map<string, Undoing>()
+  /** By peer, the last revocation that it cited although its signer has been revoked by another delegate. The latest peer is last. */
+  readonly #misled = new Map<string, { cited: Signed; citedMs: number }>()
+  /** The root's latest, newest first. */
+  #latestEndings: Revocation[] = []
   #reprieves = 0
 
   constructor(network: Uint8Array) {
@@ -206,8 +213,12 @@ export class Revocations {
     // A former delegate can still sign void ones, which must not cost a new merge each.
     if (known !== undefined || this.#isEffective(revocation)) this.#forgetEffects(statement)
     this.#arrived.push(revocation)
+    if (!isEnding(revocation)) return true
     // Even if none of the key's revocations is stored: a peer may have cited one that was not accepted.
-    if (isEnding(revocation)) this.#reprieves++
+    this.#reprieves++
+    this.#latestEndings = [revocation, ...this.#latestEndings]
+      .sort((a, b) => b.statement.issued - a.statement.issued)
+      .slice(0, LATEST_ENDINGS_MAX)
     return true
   }
 
@@ -238,10 +249,34 @@ export class Revocations {
     return true
   }
 
-  /** The root's revocation that this peer lacks, if any. It refuses members, so a hello must carry that. What other peers cite cannot crowd it out. */
+  /** Call with a revocation that a peer has cited. Returns whether its signer is a revoked delegate, which may have cut that peer off from honest members. */
+  noteIfMisled(cited: Revocation, peer: Uint8Array): boolean {
+    if (cited.delegation === undefined || !this.isRevoked(cited.statement.issuer)) return false
+    if (!this.#misled.has(hexOf(peer))) this.#reprieves++
+    // Copies, so as not to keep the peer's message.
+    const { issuer, issued, id } = cited.statement
+    const signer = { issuer: Uint8Array.from(issuer), issued, delegated: cited.delegation.issued }
+    setLatest(
+      this.#misled,
+      hexOf(peer),
+      { cited: signedOf(signer, Uint8Array.from(id)), citedMs: performance.now() },
+      CITERS_MAX,
+    )
+    return true
+  }
+
+  /** The revoked delegate that this peer has cited, until the root voids what it signed. */
+  misleaderOf(peer: Uint8Array): Uint8Array | undefined {
+    const { cited } = this.#misled.get(hexOf(peer)) ?? {}
+    return cited && !this.isVoid(cited) && this.isRevoked(cited.statement.issuer) ? cited.statement.issuer : undefined
+  }
+
+  /** The root's revocations that this peer may lack. It refuses members, so a hello must carry them. What other peers cite cannot crowd it out. */
   undoings(peer: Uint8Array): Undoing[] {
     const needed = this.#needed.get(hexOf(peer))
-    return needed === undefined ? [] : [needed]
+    const citedMs = needed?.citedMs ?? this.#misled.get(hexOf(peer))?.citedMs ?? 0
+    const latest = this.misleaderOf(peer) ? this.#latestEndings.map(({ bytes }) => ({ bytes, citedMs })) : []
+    return needed === undefined ? latest : [needed, ...latest]
   }
 
   /** Grows whenever a hello that was refused might succeed now. */

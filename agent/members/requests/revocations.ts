@@ -143,7 +143,7 @@ export class RevocationRequests {
         alsoOut.map(({ named }) => named),
       ),
       policyEnded: policy !== undefined && isPolicyVoid(policy, revocations),
-      announcedTo: Math.max(0, (running?.connected().length ?? 0) - unconfirmed.length),
+      announcedTo: running?.connected().filter((one) => !unconfirmed.some((other) => other.peerId === one)).length ?? 0,
       unconfirmed,
       cut,
     }

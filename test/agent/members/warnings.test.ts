@@ -127,7 +127,8 @@ describe('warnings of closed networks', () => {
     expect(syncWarnings(networks)).toMatchObject([
       {
         code: 'network.sync-failed',
-        message: 'this machine cannot exchange records of "lab1" with tv0: they may run different versions',
+        message:
+          'this machine cannot exchange records of "lab1" with tv0: they may run different versions, or the link is congested',
         next: expect.stringContaining('`agent version`'),
       },
       { message: expect.stringContaining('with tv0, tv1, tv2, tv3, tv4 and 2 others: ') },

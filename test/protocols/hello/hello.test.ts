@@ -1,5 +1,6 @@
 /** Who gets in, and what anybody learns: members, strangers, and those who once were or pretend to be members. */
 import { describe, expect, it } from 'vitest'
+import { issueDelegation } from '../../../protocols/membership/certificate.ts'
 import { DELEGATE_KEEPS_MAX, issueRevocation, Revocations } from '../../../protocols/membership/revocation.ts'
 import { KEPT_MAX } from '../../../protocols/membership/revocation-fields.ts'
 import { HOUR, hex, makeKey, NOW, TestNetwork, TestParty } from '../membership/people.ts'
@@ -316,4 +317,22 @@ it('hellos are due again when the root ends a delegate, although none of its rev
   const fields = { network: home.id, key: makeKey().publicKey, scope: 'issuer', issued: NOW } as const
   revocations.add(issueRevocation(fields, home.root).bytes)
   expect(revocations.reprieves).toBe(1)
+})
+
+it('a peer that a revoked delegate has turned against this node is sent the root’s latest revocations', () => {
+  const revocations = new Revocations(home.id)
+  const [admin, thief, guest, peer] = [makeKey(), makeKey(), makeKey(), makeKey().publicKey]
+  const common = { network: home.id, issued: NOW }
+  const revoke = (key: Uint8Array, by: typeof admin) => {
+    const fields = { ...common, subject: by.publicKey, notBefore: NOW, notAfter: NOW + HOUR, lifetimeMsMax: HOUR }
+    const delegation = by === home.root ? undefined : issueDelegation({ ...fields, may: ['revoke'] }, home.root)
+    return issueRevocation({ ...common, key, scope: 'member' }, by, delegation)
+  }
+  const ofGuest = revoke(guest.publicKey, home.root)
+  for (const { bytes } of [revoke(thief.publicKey, admin), ofGuest]) revocations.add(bytes)
+  expect(revocations.undoings(peer)).toEqual([])
+  expect(revocations.noteIfMisled(revoke(admin.publicKey, thief), peer)).toBe(true)
+  expect(revocations.undoings(peer).map(({ bytes }) => hex(bytes))).toEqual([hex(ofGuest.bytes)])
+  revocations.add(revoke(thief.publicKey, home.root).bytes)
+  expect(revocations.misleaderOf(peer)).toBeUndefined()
 })
