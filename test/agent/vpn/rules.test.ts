@@ -125,6 +125,16 @@ describe('the helper', () => {
     circuits: [],
   }
 
+  it.each([
+    ['192.168.7.2', 514, 0],
+    ['192.168.7.2', 51_820, 1],
+    ['203.0.113.9', 443, 1],
+  ])('keeps circuits from a LAN’s system ports: %s:%d', (address, port, count) => {
+    const far = { address: '198.51.100.1', port: 40_000, localPort: 61_000 }
+    const circuits: Wanted['circuits'] = [[far, { address, port, localPort: 61_001 }]]
+    expect(permitted({ ...greedy, circuits }, [], 1, 1).circuits).toHaveLength(count)
+  })
+
   it('leaves out what root has not allowed, foreign addresses, and expired peers', () => {
     expect(permitted(wanted.parse(greedy), ['use 10.0.0.0/8', 'offer 192.168.0.0/16'], 1, 1)).toEqual({
       ...greedy,
