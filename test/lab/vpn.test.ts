@@ -394,7 +394,7 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     const key = Buffer.alloc(32, 6).toString('base64')
     const [PEER, CIRCUIT] = ['240.6.6.6', '192.168.1.66']
     const plant = async (name: Name) => {
-      const side = (address: string, at: number) => ({ address, port: 53, localPort: CIRCUIT_PORTS.first + at })
+      const side = (address: string, at: number) => ({ address, port: 5_353, localPort: CIRCUIT_PORTS.first + at })
       net.allow(name, 'use 10.66.0.0/16\noffer 192.168.1.0/24')
       await connectNet(net.socketOf(name), soon()).want({
         privateKey: Buffer.alloc(32, 7).toString('base64'),
