@@ -31,6 +31,8 @@ const HISTORY_SLACK = 1_000
 const WEIGHTS = '10, 6, 3, 1, 2'
 
 const COLUMNS = 'publisher, name, repository, tag, digest, blob, subject, moved, expires, upstream'
+/** Filters, in the order in which their rows take up a limit. Any local user can cause lookups upstream. */
+const PUSHED_FIRST = ['NOT upstream', 'upstream']
 
 /** As in `linux/arm64/v8.2`. One with more is not searched for. */
 const PLATFORM_WORDS_MAX = 4
@@ -238,6 +240,10 @@ export class ImageIndex {
     return this.#counting('publisher', { repository }, now, 1).some(() => true)
   }
 
+  isPushed(repository: string, digest: string, now: number): boolean {
+    return this.#counting('manifest', { repository, digest }, now, 1, 'NOT upstream').some(() => true)
+  }
+
   hasPrivate(repository: string, now: number): boolean {
     return this.#counting('privacy', { repository }, now, 1).some(() => true)
   }
@@ -248,8 +254,12 @@ export class ImageIndex {
   }
 
   newestTagged(repository: string, limit: number, now: number): ImageRow[] {
-    const rows = this.#counting('publisher', { repository }, now, limit, 'tag IS NOT NULL AND digest IS NOT NULL')
-    return newestFirst(rows).slice(0, limit)
+    const rowsOf = (origin: string) =>
+      this.#counting('publisher', { repository }, now, limit, `tag IS NOT NULL AND digest IS NOT NULL AND ${origin}`)
+    return PUSHED_FIRST.values()
+      .flatMap((origin) => newestFirst(rowsOf(origin)))
+      .take(limit)
+      .toArray()
   }
 
   /** The records of the tags that follow `after`, in order of tag, read on demand. */
@@ -291,7 +301,7 @@ export class ImageIndex {
 
   /** The newest `limit` records of each publisher that have this subject, newest first: those pushed, then as many from upstream. */
   withSubject(repository: string, digest: string, now: number, limit = ROWS_MAX): ImageRow[] {
-    return ['NOT upstream', 'upstream'].flatMap((filter) =>
+    return PUSHED_FIRST.flatMap((filter) =>
       newestFirst(this.#counting('subject', { repository, digest }, now, limit, filter)),
     )
   }

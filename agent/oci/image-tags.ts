@@ -411,6 +411,16 @@ export class ImageTags implements Disposable {
     return rows.some((row) => row.digest === null && row.moved === rows[0]?.moved)
   }
 
+  /** Like `isDeleted`, but not if it has only vanished upstream: a pushed index may include it. */
+  isDeletedByPusher(repository: string, digest: string): boolean {
+    return this.isDeleted(repository, digest) && this.#about(repository, digest).some(isByPusher)
+  }
+
+  /** Whether a record says that a member has pushed the manifest. */
+  isPushed(repository: string, digest: string): boolean {
+    return this.#index.isPushed(repository, digest, this.#records.now())
+  }
+
   /** Whether this node has a record of the manifest, in any repository. */
   announces(digest: string): boolean {
     return this.#index.heldBy(this.#records.publisher, digest, this.#records.now()).length > 0

@@ -106,7 +106,7 @@ export class NetworkRepositories implements Repositories {
     const announced = this.#findRecord(network, name, reference)
     if (reference.tag !== undefined && announced === undefined) return undefined
     const digest = reference.digest ?? parseDigest(announced?.body.digest ?? '')
-    if (digest === undefined || network.tags.isDeleted(calledIn(network, name), digest)) return undefined
+    if (digest === undefined || network.tags.isDeletedByPusher(calledIn(network, name), digest)) return undefined
     // What was pushed here has all its parts.
     const held = announced?.isOwn
       ? await this.#init.local.resolve(name, { digest })
@@ -234,7 +234,12 @@ export class NetworkRepositories implements Repositories {
     signal: AbortSignal,
   ): Promise<ReferrerPage> {
     const network = this.#networkOf(name)
-    const referrers = await network.tags.referrers(calledIn(network, name), digest, signal)
+    const all = await network.tags.referrers(calledIn(network, name), digest, signal)
+    // Any local user can have upstream's referrers announced, so they join nothing that was pushed.
+    const pushed = all.filter(
+      ({ body }) => !body.upstream || network.tags.isPushed(calledIn(network, name), body.digest),
+    )
+    const referrers = pushed.length > 0 || network.tags.isPushed(calledIn(network, name), digest) ? pushed : all
     const announced = matching(referrers.map(descriptorOf), query)
     if (query.withAllAnnotations) await this.#fetchReferrers({ ...name, isUnasked: true }, announced, signal)
     // The copies here only add annotations. One whose pusher has been revoked must not stay listed.
@@ -268,7 +273,7 @@ export class NetworkRepositories implements Repositories {
   async deleteManifest(name: RepositoryName, digest: OciDigest, signal: AbortSignal): Promise<boolean> {
     const network = this.#networkOf(name)
     const called = calledIn(network, name)
-    if (network.tags.isDeleted(called, digest)) return false
+    if (network.tags.isDeletedByPusher(called, digest)) return false
     const isAnnounced = this.#findRecord(network, name, { digest }) !== undefined
     if (!isAnnounced && (await this.resolve(name, { digest }, signal)) === undefined) return false
     try {
@@ -289,7 +294,7 @@ export class NetworkRepositories implements Repositories {
     if (tag !== undefined && network.tags.settle(called, tag)) await local.deleteTag(name, tag)
     // Judging a deletion reads all tags of the manifest, and a stranger can have a thousand.
     if (digest === undefined || !(local.has(name) || network.tags.announces(digest))) return
-    if (!network.tags.settleManifest(called, digest)) return
+    if (!network.tags.settleManifest(called, digest) || !network.tags.isDeletedByPusher(called, digest)) return
     local.deleteBlobs(name, await this.#dropManifest(name, digest))
   }
 
@@ -381,10 +386,6 @@ export class NetworkRepositories implements Repositories {
         throw new OciError('MANIFEST_INVALID', 'the index includes too many manifests, or too large ones')
       if (await this.#fetchParts(name, read.manifest, walk, signal))
         await local.putManifest(name, { digest, tags: [], bytes: read.bytes, mediaType: child.mediaType }, signal)
-      // Without a record of this push, a mirror would delete it when the registry no longer lists it.
-      const { tags } = this.#networkOf(name)
-      if (read.manifest.subject !== undefined && tags.announcement(tags.callOf(name.path), digest)?.body.upstream)
-        tags.addManifest(name.path, await this.#describe(name, child, signal))
     }
     return wasIncomplete
   }
@@ -434,10 +435,12 @@ export class NetworkRepositories implements Repositories {
     terms: ImageTerms,
     signal: AbortSignal,
   ): Promise<BlobSource> {
-    const { local, fetcher, passThrough } = this.#init
+    const { local, parts, fetcher, passThrough } = this.#init
     const { blob, digest } = part
     const options = () => this.#fetchOptions(name, part, terms, signal)
-    const given = (source: BlobSource) => onLastByte(source, () => local.addBlob(name, blob, false))
+    // Its image may have been deleted during the read.
+    const given = (source: BlobSource) =>
+      onLastByte(source, () => parts.find(name, digest) && local.addBlob(name, blob, false))
     local.expectBlob(name, blob)
     if (algorithmOf(digest) === 'sha512') return given(await this.#openLong(part, options()))
     try {

@@ -55,7 +55,7 @@ beforeAll(async () => {
       said.get(repository) === digest ? recordOf(repository, digest) : undefined,
     isElsewhere: () => false,
     wasTagged: () => false,
-    isDeleted: () => false,
+    isDeletedByPusher: () => false,
     isPrivate: () => false,
     holders: () => [stranger.peerId],
     publishers: () => [stranger.peerId],
@@ -87,6 +87,16 @@ beforeAll(async () => {
 afterAll(async () => {
   local[Symbol.dispose]()
   for (const node of [here, stranger]) await node[Symbol.asyncDispose]()
+})
+
+it('does not take back a layer whose image was deleted while it was being read', async () => {
+  const layer = Buffer.from('read slowly')
+  await stranger.store.publish(layer, HOME)
+  const name = await publish('deleted', layer)
+  const held = await repositories.blob(anyone(name), digestOf(layer), never)
+  parts.drop(name, [digestOf(layer)])
+  await read(Promise.resolve(held))
+  expect(await local.blob(name, digestOf(layer))).toBeUndefined()
 })
 
 it('gives any user of the machine what was pushed to the repository', async () => {
