@@ -15,6 +15,7 @@ function openParty(key: Key): Party {
     against: () => undefined,
     asMember: () => [],
     isRevoked: () => false,
+    noteRefusal: () => undefined,
     undoings: () => [],
     reprieves: 0,
   }

@@ -67,7 +67,7 @@ export type Party = {
   isOpen(): boolean
   revocations(
     network: Uint8Array,
-  ): Pick<Revocations, 'faultOf' | 'against' | 'asMember' | 'isRevoked' | 'undoings' | 'reprieves'>
+  ): Pick<Revocations, 'faultOf' | 'against' | 'asMember' | 'isRevoked' | 'noteRefusal' | 'undoings' | 'reprieves'>
   /** Applies a revocation that the peer cited, and returns whether it is valid. Never throws, which would reveal to strangers which networks exist. */
   hear(network: Uint8Array, revocation: Uint8Array, peer: Uint8Array): boolean
   now(): number
@@ -182,14 +182,18 @@ export async function greet(
   const silence = token === undefined ? 'the peer shares no network with this node' : tokenFaultText('unknown-token')
   const reply = transcript.readReply(await readOr(options, silence))
   const open = opening.open && reply.open
-  hear(options, reply, certifiedNetworks(reply.chains, credentials, options))
+  const certified = certifiedNetworks(reply.chains, credentials, options)
+  hear(options, reply, certified)
   const judged = judgeAll(reply.chains, credentials, options)
   const shown = credentials.filter(({ network }) => judged.members.some((one) => sameBytes(one.network, network)))
   const chains = shown.map(({ chain }) => chain.bytes)
   const refused = refusedOf(judged.faults, chains)
   const proof = {
     chains,
-    undoings: undoingsOf(options, shown, [...chains, ...refused.flatMap((one) => [one.revocation, one.certificates])]),
+    undoings: undoingsOf(options, certified, [
+      ...chains,
+      ...refused.flatMap((one) => [one.revocation, one.certificates]),
+    ]),
     ...(refused.length > 0 && { refused }),
     ...(token && { token: transcript.tokenProof(token), ...(wished !== undefined && { name: wished }) }),
   }
@@ -462,6 +466,7 @@ function judgeAll(
       const isUntimely = verdict.fault === 'not-yet-valid' || verdict.fault === 'expired'
       // The issuer chose the dates, so they must not keep its revocation from the holder.
       const end = isRevoked || isUntimely ? revocations.against({ key: peer, chain }) : undefined
+      if (end) revocations.noteRefusal(end, peer)
       faults.push({ network, ...verdict, ...(end && cite(end, revocations)), ...(isUntimely && { untimely: chain }) })
     } else if (ownEnd === undefined) members.push(verdict.member)
     else

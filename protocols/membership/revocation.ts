@@ -152,6 +152,8 @@ export class Revocations {
   readonly #needed = new Map<string, Undoing>()
   /** By peer, the last revocation that it cited although its signer has been revoked by another delegate. The latest peer is last. */
   readonly #misled = new Map<string, { cited: Signed; citedMs: number }>()
+  /** By peer, the delegate whose statement it was last refused for. */
+  readonly #refusedBy = new Map<string, Uint8Array>()
   /** The root's latest, newest first. */
   #latestEndings: Revocation[] = []
   #reprieves = 0
@@ -251,32 +253,37 @@ export class Revocations {
 
   /** Call with a revocation that a peer has cited. Returns whether its signer is a revoked delegate, which may have cut that peer off from honest members. */
   noteIfMisled(cited: Revocation, peer: Uint8Array): boolean {
-    if (cited.delegation === undefined || !this.isRevoked(cited.statement.issuer)) return false
+    if (cited.delegation === undefined || !this.isRevoked(cited.statement.issuer) || this.#isKept(cited)) return false
     if (!this.#misled.has(hexOf(peer))) this.#reprieves++
     // Copies, so as not to keep the peer's message.
     const { issuer, issued, id } = cited.statement
     const signer = { issuer: Uint8Array.from(issuer), issued, delegated: cited.delegation.issued }
-    setLatest(
-      this.#misled,
-      hexOf(peer),
-      { cited: signedOf(signer, Uint8Array.from(id)), citedMs: performance.now() },
-      CITERS_MAX,
-    )
+    const copy = signedOf(signer, Uint8Array.from(id))
+    setLatest(this.#misled, hexOf(peer), { cited: copy, citedMs: performance.now() }, CITERS_MAX)
     return true
   }
 
-  /** The revoked delegate that this peer has cited, until the root voids what it signed. */
+  /** The revoked delegate whose statement this peer has cited, unless that is void, or applies here too. */
   misleaderOf(peer: Uint8Array): Uint8Array | undefined {
     const { cited } = this.#misled.get(hexOf(peer)) ?? {}
-    return cited && !this.isVoid(cited) && this.isRevoked(cited.statement.issuer) ? cited.statement.issuer : undefined
+    if (cited === undefined || this.isVoid(cited) || this.#all.has(hexOf(cited.statement.id))) return undefined
+    return this.isRevoked(cited.statement.issuer) ? cited.statement.issuer : undefined
+  }
+
+  /** Call when refusing a peer. It may have no room for a delegate's statement until it has the root's that keeps it. */
+  noteRefusal(end: Revocation, peer: Uint8Array): void {
+    if (end.delegation === undefined) return
+    if (!this.#refusedBy.has(hexOf(peer)) && this.#isKept(end)) this.#reprieves++
+    setLatest(this.#refusedBy, hexOf(peer), end.statement.issuer, CITERS_MAX)
   }
 
   /** The root's revocations that this peer may lack. It refuses members, so a hello must carry them. What other peers cite cannot crowd it out. */
   undoings(peer: Uint8Array): Undoing[] {
     const needed = this.#needed.get(hexOf(peer))
     const citedMs = needed?.citedMs ?? this.#misled.get(hexOf(peer))?.citedMs ?? 0
-    const latest = this.misleaderOf(peer) ? this.#latestEndings.map(({ bytes }) => ({ bytes, citedMs })) : []
-    return needed === undefined ? latest : [needed, ...latest]
+    const signer = this.#refusedBy.get(hexOf(peer))
+    const endings = [...(signer ? this.endingsOf(signer) : []), ...(this.misleaderOf(peer) ? this.#latestEndings : [])]
+    return [...(needed ? [needed] : []), ...endings.map(({ bytes }) => ({ bytes, citedMs }))]
   }
 
   /** Grows whenever a hello that was refused might succeed now. */
@@ -326,7 +333,8 @@ export class Revocations {
 
   /** The revocation that excludes a member. For the same verdict from one of certificates, another node also needs its signer's from `asMember`. */
   against(member: Holder): Revocation | undefined {
-    return this.#inForce(member.key).asMember[0] ?? this.#againstChain(member)
+    const all = this.asMember(member.key)
+    return all.find(isEnding) ?? all[0] ?? this.#againstChain(member)
   }
 
   /** Whether the certificate has ended with an issuer. `faultOf` hides that while the key is revoked, which the root can undo. */
@@ -476,15 +484,20 @@ export class Revocations {
       for (const cache of [this.#labels, this.#standing]) cache.clear()
   }
 
+  /** Whether the root named this statement when it ended its signer. */
+  #isKept({ statement: { id, issuer } }: Signed): boolean {
+    return this.#ofSigned.get(hexOf(issuer))?.some(({ kept }) => kept.has(hexOf(id))) ?? false
+  }
+
   #isEffective(one: Revocation): boolean {
     return this.#endingsOf(one).every((ending) => !voids(ending, one) || marks(ending, one))
   }
 
   /** Void revocations take no room from those that count, or a thief could keep out what the delegate signed before. @throws {WireError} `too-large` */
   #checkRoom(revocation: Revocation): void {
-    const { id, issuer, key, scope } = revocation.statement
+    const { issuer, key, scope } = revocation.statement
     const isVoid = this.isVoid(revocation)
-    if (!isVoid && this.#ofSigned.get(hexOf(issuer))?.some(({ kept }) => kept.has(hexOf(id)))) return
+    if (!isVoid && this.#isKept(revocation)) return
     const { all = 0, live = 0 } = this.#perDelegate.get(hexOf(issuer)) ?? {}
     if ((isVoid ? all : live) + weightOf(revocation.statement) > REVOCATIONS_PER_DELEGATE_MAX)
       throw new WireError('too-large', `more than ${REVOCATIONS_PER_DELEGATE_MAX} revocations by one issuer`)

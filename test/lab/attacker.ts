@@ -76,6 +76,7 @@ export class Attacker implements AsyncDisposable {
         against: () => undefined,
         asMember: () => [],
         isRevoked: () => false,
+        noteRefusal: () => undefined,
         undoings: () => [],
         reprieves: 0,
       }),

@@ -336,3 +336,20 @@ it('a peer that a revoked delegate has turned against this node is sent the root
   revocations.add(revoke(thief.publicKey, home.root).bytes)
   expect(revocations.misleaderOf(peer)).toBeUndefined()
 })
+
+it('a retired delegate’s revocation that the root has kept is believed, and goes to its target with the root’s', () => {
+  const revocations = new Revocations(home.id)
+  const [gate, peer] = [makeKey(), makeKey().publicKey]
+  const common = { network: home.id, issued: NOW }
+  const times = { notBefore: NOW, notAfter: NOW + HOUR, lifetimeMsMax: HOUR }
+  const delegation = issueDelegation({ ...common, ...times, subject: gate.publicKey, may: ['revoke'] }, home.root)
+  const kept = issueRevocation({ ...common, key: peer, scope: 'member' }, gate, delegation)
+  const ending = issueRevocation(
+    { ...common, key: gate.publicKey, scope: 'member', keeps: kept.statement.id },
+    home.root,
+  )
+  revocations.add(ending.bytes)
+  expect(revocations.noteIfMisled(kept, peer)).toBe(false)
+  revocations.noteRefusal(kept, peer)
+  expect(revocations.undoings(peer).map(({ bytes }) => hex(bytes))).toEqual([hex(ending.bytes)])
+})
