@@ -107,14 +107,14 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
   test('relays only WireGuard and probes, and nothing to a cloud’s metadata', () => {
     const [relay, sender, ...targets] = ['10.0.0.1', '10.0.0.2', '169.254.169.254', '10.0.0.3'] as const
     const circuits: Wanted['circuits'] = targets.map((address, nth) => [
-      { address: sender, port: 53, localPort: 61_000 + nth },
-      { address, port: 53, localPort: 61_100 + nth },
+      { address: sender, port: 5_353, localPort: 61_000 + nth },
+      { address, port: 5_353, localPort: 61_100 + nth },
     ])
     const ways = new Map([sender, ...targets].map((to) => [to, { device: 'lan', source: relay, nextHop: sender }]))
     const wanted = permitted({ ...granting(REFUSED), circuits }, [], 1, 1)
     // One socket plays every host. It sends many rounds, so that whatever can pass does.
     const hosts = `let count = 0
-      const socket = dgram.createSocket('udp4').bind(53).on('message', (bytes, { port }) => {
+      const socket = dgram.createSocket('udp4').bind(5353).on('message', (bytes, { port }) => {
         fs.writeSync(1, String(bytes).slice(4) + '@' + port + ' ')
         if (++count === 20) process.exit()
       })
