@@ -260,7 +260,7 @@ export function contestedWarnings({ name: network, known, membership }: ClosedNe
     .map(({ key, name }) => ({
       code: 'member.name-contested',
       message: `another issuer gave the name ${name} in "${network}" to ${peerIdOf(key)}, but this machine has it, gave it to another, or made an invitation for it`,
-      next: `\`agent member show ${peerIdOf(key)} --network ${network}\` names the issuer. If you do not know that member, revoke it. Otherwise rename it, or cancel the invitation with \`agent invite rm ID\`.`,
+      next: `\`agent member show ${peerIdOf(key)} --network ${network}\` names the issuer. If that machine is lost or unknown to you, revoke it. Otherwise rename it, or cancel the invitation with \`agent invite rm ID\`.`,
     }))
     .concat(shared, skipped, nameless)
 }
@@ -278,6 +278,15 @@ export function earlyPolicyWarning(
     code: 'policy.dated-ahead',
     message: `${names.nameOf(id, statement.issuer) ?? peerId} set a policy of "${name}" that is dated ${iso(statement.issued)}, over a day ahead of this machine's clock: it does not apply here yet, but may on other members`,
     next: `Check the clock here and on that machine. If both are right, run \`agent member revoke ${peerId} --network ${name}\`.`,
+  }
+}
+
+/** For a restored node until the user confirms its policy. Revoked machines may look like members meanwhile. */
+export function restoredWarning({ name }: Pick<Membership, 'name'>): Warning {
+  return {
+    code: 'network.restored',
+    message: `this machine was restored, so it may be missing revocations and policy changes in "${name}"`,
+    next: `Once a member that you trust is online, check \`agent member ls --network ${name}\` and \`agent policy show --network ${name}\`. Revoke any machine that should not be listed, then run \`agent policy accept --network ${name}\`.`,
   }
 }
 

@@ -46,7 +46,9 @@ test('it changes a backup’s policy only once the user has confirmed it, whomev
   expect(await lab.run(nas, 'restore', ...backup, '--replace')).toMatchObject({ code: 0 })
   nas = await lab.restart(nas)
   await expect.poll(() => says(nas, 'policy', 'show')).toContain('payroll')
-  expect((await nas.status()).warnings.map(({ code }) => code)).not.toContain('policy.changes-lost')
+  const warnings = async () => (await nas.status()).warnings.map(({ code }) => code)
+  expect(await warnings()).not.toContain('policy.changes-lost')
+  expect(await warnings()).toContain('network.restored')
   for (const words of [change, ['member', 'rename', 'pi', 'ops'], ['network', 'delegate', 'home', 'pi']])
     expect(await refuses(nas, ...words)).toContain('agent policy accept --network home')
   for (const words of [
@@ -55,5 +57,6 @@ test('it changes a backup’s policy only once the user has confirmed it, whomev
   ])
     expect(await refuses(nas, 'member', ...words)).toContain('Give the peer id')
   await says(nas, 'policy', 'accept', '--network', 'home')
+  expect(await warnings()).not.toContain('network.restored')
   await says(nas, ...change)
 })

@@ -276,7 +276,7 @@ function lossLines({
 }: RevocationPlan): string[] {
   const who = printable(name ?? peerId)
   return [
-    `Images and artifacts that only ${who} published are no longer listed once it is revoked, even where they are cached.`,
+    `Images and artifacts that only ${who} published are no longer listed once it is revoked, even where they are cached. To keep one, fetch it first and publish it again.`,
     ...(revokedItself
       ? [
           `${who} has revoked itself, which removed the members that it admitted. They are not listed here and cannot be kept: invite them again.`,
@@ -323,7 +323,7 @@ function consequences(result: RevokeResult): string[] {
           `  Also removed, because ${who} had invited, labelled or renewed them: ${alsoOut.map(({ name }) => printable(name)).join(', ')}.`,
           '  One that still has a valid certificate from another issuer returns with it. To prevent that, revoke it too.',
           '  Until you do, the grants and labels that others gave to its key can apply again if it returns.',
-          `  ${who} may have chosen the names and labels below, and the policy can give rights by them. Check them first.`,
+          `  ${who} may have chosen any names and labels below, and the policy can give rights by them. Check them first.`,
           '  To bring one back, run its command here, then `agent join TOKEN` on that machine:',
           ...alsoOut.map(
             (one) =>
@@ -554,7 +554,7 @@ function revokeQuestion(ref: string, plan: RevocationPlan, options: RevokeOption
           `  agent member revoke ${printable(ref)}${flags} --keep ${keepWord(plan, options)}`,
         ]),
     ...namesakeNotes(plan),
-    `Permanently revoke ${who} and ${names.join(', ')}${inNetwork}?`,
+    `Permanently revoke ${who}${inNetwork}, and remove ${names.join(', ')}?`,
   ].join('\n')
 }
 

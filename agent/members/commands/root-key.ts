@@ -122,6 +122,7 @@ function addRestore(line: CommandLine, parent: Command): void {
     terminal.print(`This machine is ${printable(network.member.name)} in network ${printable(network.name)}.`)
     terminal.note(
       `Once it has met a member that you trust, check the policy and run \`agent policy accept --network ${printable(network.name)}\`.`,
+      'Revoke the lost machine by its peer id, which `agent member ls` shows.',
       ...(await furtherNetworkNotice(client, network)),
     )
   })

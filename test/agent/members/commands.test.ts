@@ -203,7 +203,7 @@ describe('agent member', () => {
       ),
     )
     expect(out).toBe(
-      `Images and artifacts that only pear published are no longer listed once it is revoked, even where they are cached.
+      `Images and artifacts that only pear published are no longer listed once it is revoked, even where they are cached. To keep one, fetch it first and publish it again.
 Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
   1 member notified; 1 connection closed here.
   Any apps that it deployed keep running, but cannot resume or fail over: \`agent status\` on their machines shows what to do.
@@ -277,7 +277,7 @@ Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
     expect(plain(err)).toMatch(
       /To keep them, answer n and run:\s+agent member revoke pear --keep cam,pi,tv\s+Permanently revoke pear/,
     )
-    expect(plain(err)).toContain(`Permanently revoke pear (${pear.peerId}) and pi, tv? [y/N]`)
+    expect(plain(err)).toContain(`Permanently revoke pear (${pear.peerId}), and remove pi, tv? [y/N]`)
     expect(out).toMatch(/tv .* is a delegate itself.*\n {2}To end that: agent member revoke 12D3/)
     expect(out).toContain(
       '    agent invite --network home --name pi --label role=media --label zone=a\n    agent invite --network home --name tv\n',
