@@ -1,6 +1,6 @@
 /**
  * A minimal streaming reader and writer for POSIX ustar archives of regular files. Input is untrusted: entries are read one at a time, nothing is
- * written to disk here, and anything but a regular file with a plain name is rejected.
+ * written to disk here, and only what `writeTar` produces is accepted. So another tar finds the same files, and no other mode, owner or path.
  *
  * Archives for Podman also need directories, links and long names. They are put together from `tarHeader`, `tarPadding` and `tarEnd`.
  */
@@ -12,6 +12,7 @@ const NAME_LENGTH_MAX = 100
 const FILE_BYTES_MAX = 8 ** 11 - 1
 /** More than any backup or report has; bounds the work on a hostile archive. */
 const ENTRIES_MAX = 10_000
+const FILE_MODE = 0o600
 const FLAGS = { file: '0', symlink: '2', directory: '5' }
 const LONG_NAME = Buffer.from('././@LongLink')
 
@@ -32,7 +33,7 @@ export async function* writeTar(
   for await (const { name, sizeBytes, bytes } of files) {
     if (!/^[\x21-\x7e]+$/.test(name) || name.length > NAME_LENGTH_MAX)
       throw new RangeError(`invalid name for a tar entry: ${name}`)
-    yield tarHeader({ type: 'file', name, mode: 0o600, sizeBytes }, madeMs)
+    yield tarHeader({ type: 'file', name, mode: FILE_MODE, sizeBytes }, madeMs)
     let left = sizeBytes
     for await (const chunk of bytes) {
       left -= chunk.byteLength
@@ -126,7 +127,10 @@ function readHeader(block: Buffer): { name: string; sizeBytes: number } {
   const [name, size, type] = [text(0, NAME_LENGTH_MAX), text(124, 12), block.toString('latin1', 156, 157)]
   if (!/^[0-7]{1,11}$/.test(size) || !/^[\x21-\x7e]+$/.test(name)) throw new Error('a tar header is malformed')
   if (type !== '0' && type !== '\0') throw new Error(`${name} is not a regular file`)
-  return { name, sizeBytes: Number.parseInt(size, 8) }
+  const [sizeBytes, madeMs] = [Number.parseInt(size, 8), 1_000 * Number.parseInt(text(136, 12), 8)]
+  if (!block.equals(tarHeader({ type: 'file', name, mode: FILE_MODE, sizeBytes }, madeMs)))
+    throw new Error(`${name} has an unexpected mode, owner or path`)
+  return { name, sizeBytes }
 }
 
 /** A header's checksum, with the checksum field counted as spaces. */
@@ -157,11 +161,11 @@ class Source {
     return Buffer.concat(parts)
   }
 
-  /** Drains the input, since an error at its end invalidates the whole archive. */
+  /** Drains the input, since an error at its end invalidates the whole archive. Only zeros may follow: some programs read on. */
   async end(): Promise<void> {
-    while ((await this.#chunks.next()).done !== true) {
-      // An archive ends with any amount of zero padding.
-    }
+    for (let next: IteratorResult<Uint8Array> = { value: this.#left }; !next.done; next = await this.#chunks.next())
+      if (Buffer.compare(next.value, new Uint8Array(next.value.byteLength)) !== 0)
+        throw new Error('it has data after its end')
   }
 
   /** Between one and `most` bytes. */

@@ -23,6 +23,15 @@ async function read(archive: AsyncIterable<Uint8Array>): Promise<Files> {
   return files
 }
 
+/** Changes the first header, and corrects its checksum. */
+function withField(archive: Buffer, at: number, text: string): Buffer {
+  const changed = Buffer.from(archive).fill(' ', 148, 156)
+  changed.write(text, at)
+  const sum = changed.subarray(0, 512).reduce((all, byte) => all + byte)
+  changed.write(`${sum.toString(8).padStart(6, '0')}\0`, 148)
+  return changed
+}
+
 describe('tar', () => {
   it('gives back what went in, however it arrives', async () => {
     const name = fc.stringMatching(/^[A-Za-z0-9._/-]{1,40}$/)
@@ -78,17 +87,23 @@ describe('tar', () => {
     const changed = Buffer.from(archive)
     changed[3] = 0x61
     await expect(read(inChunks(changed, 512))).rejects.toThrow(/damaged/)
-    const link = Buffer.from(archive)
-    link[156] = 0x32
-    link.write(
-      `${link
-        .subarray(0, 512)
-        .reduce((sum, byte, at) => sum + (at >= 148 && at < 156 ? 32 : byte), 0)
-        .toString(8)
-        .padStart(6, '0')}\0 `,
-      148,
-    )
-    await expect(read(inChunks(link, 512))).rejects.toThrow(/not a regular file/)
+    await expect(read(inChunks(withField(archive, 156, '2'), 512))).rejects.toThrow(/not a regular file/)
+  })
+
+  it.each([
+    ['a setuid mode', 100, '0004755'],
+    ['another owner', 108, '0001750'],
+    ['an owner’s name', 265, 'undernet'],
+    ['a directory before the name', 345, '.ssh'],
+    ['more of the name after a space', 1, ' /../b'],
+  ])('refuses %s, which tar itself would apply', async (_what, at, text) => {
+    const archive = withField(await written([['a', Buffer.from('x')]]), at, text)
+    await expect(read(inChunks(archive, 512))).rejects.toThrow(/unexpected mode, owner or path/)
+  })
+
+  it.each([100, 10_000])('refuses a second archive after the end, in chunks of %i', async (length) => {
+    const archive = await written([['a', Buffer.from('x')]])
+    await expect(read(inChunks(Buffer.concat([archive, archive]), length))).rejects.toThrow(/after its end/)
   })
 
   it('ends with any bytes', async () => {
