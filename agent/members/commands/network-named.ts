@@ -1,11 +1,20 @@
 /** Selects the network for a command: the named one, or else the only one. A command that only reads takes the default one. */
+import { NAME_PATTERN } from '../../../protocols/membership/words.ts'
 import type { Client } from '../../api/client.ts'
+import { matching, validated } from '../../cli/reply-form.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { MemberDetail, NetworkDetail, NetworkList } from '../api.ts'
 
 /** @throws {AgentError} `usage` if there are no networks or several; the agent's error for a bad name */
 export async function networkNamed(client: Client, name: string | undefined): Promise<NetworkDetail> {
+  const network = await lookUp(client, name)
+  // The name goes into suggested commands.
+  validated('networks', () => matching(network.name, NAME_PATTERN))
+  return network
+}
+
+async function lookUp(client: Client, name: string | undefined): Promise<NetworkDetail> {
   if (name !== undefined) return await client.get<NetworkDetail>(networkPath(name))
   const { networks } = await client.get<NetworkList>('networks')
   const [only, ...others] = networks

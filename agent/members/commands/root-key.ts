@@ -23,8 +23,8 @@ import { endingOf } from './lifetime.ts'
 import { nameText } from './member.ts'
 import { furtherNetworkNotice, networkNamed, networkPath } from './network-named.ts'
 
-/** One line of JSON, of a few hundred characters. */
-const ROOT_PATTERN = /^\{.{0,4096}\}$/
+/** One line of JSON, of a few hundred characters. Printable, since `age --decrypt` shows it on a terminal. */
+const ROOT_PATTERN = /^\{[ -~]{0,4096}\}$/
 const RIGHTS: readonly Right[] = ['issue', 'revoke', 'policy']
 /** A delegation that starts later than this gets a warning. */
 const LATE_START_MS = 60_000

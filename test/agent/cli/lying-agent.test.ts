@@ -146,11 +146,15 @@ it('an invitation is printed only if it looks like one', async () => {
   expect(await ask(['invite'], { token: 'un1a;id' })).toMatchObject(REFUSED)
 })
 
-it('a root key is written only if it looks like one', async () => {
+it.each([
+  { name: 'home', root: '#!/bin/sh\nid' },
+  { name: 'home', root: '{\x1b[2J}' },
+  { name: 'home$(id)', root: '{}' },
+])('a root key is written only if it and its network’s name look right: %j', async ({ name, root }) => {
   const [file, passphrase] = [join(directory, 'root.age'), join(directory, 'passphrase')]
   writeFileSync(passphrase, 'correct horse battery staple', { mode: 0o600 })
-  const home = { id: 'a'.repeat(64), name: 'home' }
-  const reply = { ...home, networks: [home], open: null, root: '#!/bin/sh\nid' }
+  const home = { id: 'a'.repeat(64), name }
+  const reply = { ...home, networks: [home], open: null, root }
   const words = ['network', 'export-root', 'home', '--to', file, '--passphrase-file', passphrase]
   expect(await ask(words, reply)).toMatchObject(REFUSED)
   expect(existsSync(file)).toBe(false)

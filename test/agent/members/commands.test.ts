@@ -119,7 +119,7 @@ describe('every command', () => {
         networks: [{ ...home, name: hostile, member: { ...home.member, name: hostile } }],
         open: null,
       }),
-      network: () => ({ ...home, name: hostile, member: { ...home.member, state: 'revoked', why: hostile } }),
+      network: () => ({ ...home, member: { ...home.member, state: 'revoked', why: hostile } }),
       policy: () => ({ ...policy, text: hostile }),
       explain: () => ({ network: 'home', allowed: false, missing: hostile }),
       audit: async function* () {
@@ -312,7 +312,7 @@ Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
     }
     const { err, status } = await ask(['member', 'revoke', pear.peerId], unknown, { answers: ['y'] })
     expect(status).toBe(0)
-    expect(plain(err)).toMatch(/the machine \w+ and cam\?/)
+    expect(plain(err)).toMatch(/the machine \w+, and remove cam\?/)
     const revocationPlan = () => {
       throw notFound
     }
