@@ -33,7 +33,7 @@ export type BlobGrantsInit = {
   index: Pick<BlobIndex, 'pins' | 'fetchedIn' | 'isEarlier'>
   /** What this node publishes without a copy: store paths and followed folders. */
   inPlace: Pick<BlobHolder, 'networksOf'>
-  parts: Pick<Parts, 'placesOf'>
+  parts: Pick<Parts, 'placesOf' | 'isFavoured'>
   /** The spaces of the upstream registries that are mirrored in a network. */
   mirrorsIn: (network: string) => string[]
   isPrivate: (place: Place) => boolean
@@ -177,6 +177,8 @@ export class BlobGrants {
     const verbs = entitling
       // The open network grants every verb to everybody.
       .filter((one) => !one.isPrivate || (use.private && network !== OPEN_NETWORK_ID))
+      // Otherwise any local user could have this node host content for the public.
+      .filter((one) => one.space !== OPEN_NETWORK_ID || pins.length > 0 || parts.isFavoured(one))
       .filter((one) => repository === undefined || one.name === repository || isPublicMirror(one))
       .map((one) => `image:${one.isPrivate ? 'private' : 'pull'} ${one.name}`)
     return isFile && !isForImage ? ['content:fetch', ...verbs] : verbs

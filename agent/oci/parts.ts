@@ -77,6 +77,7 @@ export class Parts {
       hide: db.prepare('INSERT OR IGNORE INTO oci_private VALUES (?, ?, ?)'),
       unhide: db.prepare('DELETE FROM oci_private WHERE space = ? AND path = ?'),
       isPrivate: db.prepare('SELECT 1 FROM oci_private WHERE space = ? AND path = ? LIMIT 1'),
+      isFavoured: db.prepare('SELECT 1 FROM oci_repositories WHERE space = ? AND path = ? AND favoured'),
       forget: db.prepare('DELETE FROM oci_parts WHERE space = ?'),
       places: db.prepare(`
         SELECT r.space, r.path, b.expected AS isExpected FROM (
@@ -131,6 +132,11 @@ export class Parts {
 
   isPrivate({ space, path }: Place): boolean {
     return this.#sql.isPrivate.get(space, path) !== undefined
+  }
+
+  /** Whether a user with rights has pulled from the repository: see cached-rows.ts. */
+  isFavoured({ space, path }: Place): boolean {
+    return this.#sql.isFavoured.get(space, path) !== undefined
   }
 
   /** The local repositories that contain or expect a blob: all of them, or those in `spaces`. */

@@ -2,6 +2,7 @@
 import { afterEach, beforeEach, expect, it } from 'vitest'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { BlobGrants, SWEEP_GUARDS } from '../../../agent/oci/blob-grants.ts'
+import { CachedRows } from '../../../agent/oci/cached-rows.ts'
 import type { OciDigest } from '../../../agent/oci/names.ts'
 import { Parts } from '../../../agent/oci/parts.ts'
 import { never } from '../content/peers.ts'
@@ -42,6 +43,17 @@ it('serves a deleted blob to nobody, although a tag still pins it', async () => 
   const { layer } = await registry.pushImage('home/app', '1')
   await registry.repositories.deleteBlob(app, layer.digest as OciDigest)
   expect(start().verbsFor(layer.digest.slice(7), HOME)).toEqual([])
+})
+
+it('passes a stranger’s image on only once a user with rights has pulled from its repository', async () => {
+  const name = { ...app, space: OPEN_NETWORK_ID }
+  await fetchAsImage(OPEN_NETWORK_ID)
+  registry.repositories.addBlob(name, blob, false)
+  const rows = new CachedRows(registry.db, () => false)
+  rows.notePull({ ...name, isForAnyone: true })
+  expect(start().verbsFor(blob, OPEN_NETWORK_ID)).toEqual([])
+  rows.notePull(name)
+  expect(start().verbsFor(blob, OPEN_NETWORK_ID)).toEqual(['image:pull app'])
 })
 
 it('guards what an earlier version fetched', async () => {
