@@ -159,6 +159,7 @@ export class Connections {
     return {
       connection,
       group: groupOf(connection),
+      host: hostIn(connection.remoteAddr),
       activeMs,
       wasOfUse: this.#wasOfUse(connection.remotePeer.toString()),
     }
@@ -184,7 +185,8 @@ export class Connections {
 export function standingOf(connection: Connection, gate: Pick<Gate, 'isMember'>): Standing {
   const peerId = connection.remotePeer.toString()
   const isMember = gate.isMember(peerId)
-  return { isMember, group: isMember ? peerId : groupOf(connection) }
+  if (isMember) return { isMember, group: peerId }
+  return { isMember, group: groupOf(connection), host: hostIn(connection.remoteAddr) }
 }
 
 /** The key for sharing slots and time: the remote address range, or the relay. */

@@ -1,6 +1,6 @@
 /**
  * Limits the inbound streams of one protocol across all peers. Members and strangers are counted separately, so strangers can never block a member. At
- * the limit, an idle stream is evicted (yielding.ts). If none is idle, the new stream is refused, unless another address range holds far more
+ * the limit, an idle stream is evicted (yielding.ts). If none is idle, the new stream is refused, unless another address range or a neighbour holds far more,
  * or a stranger's range holds none. Peers that were of use have a reserve among the strangers (reserve.ts).
  *
  * A handler may outlive its stream. Such handlers are limited too, or a peer could start any number by resetting its streams.
@@ -27,7 +27,7 @@ export type HandleOptions = {
 }
 
 /** How a peer is counted for quotas. */
-export type Standing = Claimant & { readonly isMember: boolean }
+export type Standing = Claimant & Pick<Holder, 'host'> & { readonly isMember: boolean }
 type Served = Holder & Standing & { readonly stream: Stream; activeMs: number; isReported: boolean }
 
 const servedOf = new WeakMap<Stream, Served>()
@@ -107,7 +107,7 @@ export function leavingFor<One extends Holder>(
   holders: readonly One[],
   reserved: ReadonlySet<Claimant>,
 ): One | undefined {
-  const { isMember, group } = newcomer
+  const { isMember, group, host } = newcomer
   const alike = holders.filter((one) => !reserved.has(one))
   const now = performance.now()
   const quiet = yielding(
@@ -121,5 +121,10 @@ export function leavingFor<One extends Holder>(
   if (busy === undefined) return undefined
   const siteCountOf = (one: string) => alike.filter((other) => siteOf(other.group) === siteOf(one)).length
   const heldBy = siteOf(busy.group) === siteOf(group) ? countOf : siteCountOf
-  return heldBy(busy.group) > UNFAIR_FACTOR * (heldBy(group) + 1) ? busy : undefined
+  if (heldBy(busy.group) > UNFAIR_FACTOR * (heldBy(group) + 1)) return busy
+  // The newcomer's range has its share, but another address there may hold all of that.
+  const ofRange = alike.filter((one) => one.group === group)
+  const neighbour = yielding(ofRange, group)
+  const hostCountOf = (one: string | undefined) => ofRange.filter((other) => other.host === one).length
+  return hostCountOf(neighbour?.host) > UNFAIR_FACTOR * (hostCountOf(host) + 1) ? neighbour : undefined
 }

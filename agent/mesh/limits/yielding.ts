@@ -1,11 +1,13 @@
 /**
  * Fair eviction. Slots are shared by group (an address range or a peer), so a greedy group evicts only itself: the victim is the longest idle holder in
- * the largest group. IPv6 ranges are compared by site first.
+ * the largest group. IPv6 ranges are compared by site first. Within a range, the address that holds the most goes first, so that a neighbour cannot evict others.
  */
 import { siteOf } from '../addresses.ts'
 
 export type Holder = {
   readonly group: string
+  /** Its address within the group, where that is known. */
+  readonly host?: string | undefined
   /** Time of its last activity; all holders must use the same clock. */
   readonly activeMs: number
 }
@@ -18,9 +20,13 @@ export function yielding<One extends Holder>(holders: Iterable<One>, newcomersGr
   const sites = [...Map.groupBy(counts, ([group]) => siteOf(group)).values()]
   const fullest = largest(sites, (groups) => groups.reduce((sum, [, count]) => sum + count, 0)).flat()
   const groups = new Set(largest(fullest, ([, count]) => count).map(([group]) => group))
+  const hosts = Map.groupBy(
+    all.filter(({ group }) => groups.has(group)),
+    ({ host }) => host,
+  )
   let idlest: One | undefined
-  for (const one of all)
-    if (groups.has(one.group) && (idlest === undefined || one.activeMs < idlest.activeMs)) idlest = one
+  for (const one of largest([...hosts.values()], ({ length }) => length).flat())
+    if (idlest === undefined || one.activeMs < idlest.activeMs) idlest = one
   return idlest
 }
 

@@ -41,6 +41,19 @@ describe('streams of one protocol', () => {
     expect([many.open(), few.open()]).toEqual([6, 2])
   })
 
+  test.each([MAX, MAX / 2])('of one address that holds %i give way to its neighbour, and not the reverse', (count) => {
+    const served = new ServedStreams({ maxStreams: MAX, maxInboundStreams: MAX })
+    const from = (host: string) => {
+      const [stream] = streamPair()
+      return served.admits(stream, { isMember: false, group: '10.0.0', host }) ? stream : undefined
+    }
+    for (let nth = 0; nth < count; nth++) from('10.0.0.66')
+    ask(served, 'elsewhere', MAX - count)
+    const newcomer = from('10.0.0.1')
+    for (let nth = 0; nth < MAX; nth++) from('10.0.0.66')
+    expect(newcomer?.status).toBe('open')
+  })
+
   test('of one IPv6 site give way like those of one range', () => {
     const served = new ServedStreams({ maxStreams: MAX, maxInboundStreams: MAX })
     for (let nth = 0; nth < MAX; nth++) ask(served, `2001:db8:1:${nth}00`)
