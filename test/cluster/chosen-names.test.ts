@@ -2,6 +2,7 @@
 import { writeFileSync } from 'node:fs'
 import { expect, it } from 'vitest'
 import type { NetworkDetail } from '../../agent/members/api.ts'
+import { run } from '../agent/cli/capture.ts'
 import { until } from '../agents.ts'
 import { invite, joinWith, Lab, refuses, says } from './members.ts'
 
@@ -20,7 +21,8 @@ it('grants nothing to a name that its bearer chose, until the root key confirms 
   const grantTo = (name: string) => `[[grants]]\nfrom = "name:${name}"\nto = "name:nas"\nallow = ["api:read"]\n`
   await nas.client.put('policy', { text: grantTo('db') })
   writeFileSync(`${nas.state}/policy.toml`, grantTo('db') + grantTo('laptop'))
-  const set = () => says(nas, 'policy', 'set', `${nas.state}/policy.toml`, '--yes')
+  const words = ['policy', 'set', `${nas.state}/policy.toml`]
+  const set = async () => (await run(words, { socket: nas.socket, answers: ['y'] })).out
   expect(await set()).toContain('name:laptop is saved as peer:12D3KooW')
   expect(await set()).toContain('No changes')
   const reads = async (who: typeof guest) => (await who.run('--on', 'nas', 'status')).code === 0

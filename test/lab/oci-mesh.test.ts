@@ -77,7 +77,7 @@ describe('images', needs('skopeo', 'docker-registry'), () => {
       lab.start({ name: 'b', flags, bootstrap }),
       lab.start({ name: 'c', flags, bootstrap }),
     ])
-    for (const agent of [b, c]) await joinWith(agent, await invite(a))
+    for (const agent of [b, c]) await joinWith(agent, await invite(a, '--name', agent.name))
     for (const agent of [a, b, c]) {
       await until(async () => (await agent.status()).peers.length === 2, { ...SOON, what: 'all members are connected' })
       urls.set(agent, (await agent.status()).http ?? '')

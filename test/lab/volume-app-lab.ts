@@ -51,8 +51,8 @@ export async function openVolumeAppLab(env: Record<string, string> = {}) {
   }
   const [nas, pi] = await Promise.all([start('nas', nasParts), start('pi', piParts)])
   await laptop.json('network', 'create', 'home', '--as', 'laptop')
-  const token = await invite(laptop, '--uses', '2')
-  await Promise.all([joinWith(nas.agent, token, '--as', 'nas'), joinWith(pi.agent, token, '--as', 'pi')])
+  await joinWith(nas.agent, await invite(laptop, '--name', 'nas'))
+  await joinWith(pi.agent, await invite(laptop, '--name', 'pi'))
   await allSee([laptop, nas.agent, pi.agent], ['laptop', 'nas', 'pi'])
   const owned = stack.move()
   return { lab, laptop, nas, pi, [Symbol.asyncDispose]: () => owned.disposeAsync() }

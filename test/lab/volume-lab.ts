@@ -31,8 +31,9 @@ export async function openVolumeLab<Name extends string>(machines: Record<Name, 
   const [first, ...others] = started.map(([, agent]) => agent)
   if (first === undefined) throw new Error('no machines')
   await first.json('network', 'create', 'home', '--as', first.name)
-  const token = await invite(first, '--uses', String(others.length))
-  const [home] = await Promise.all(others.map((one): Promise<NetworkDetail> => joinWith(one, token, '--as', one.name)))
+  const [home] = await Promise.all(
+    others.map(async (one): Promise<NetworkDetail> => await joinWith(one, await invite(first, '--name', one.name))),
+  )
   await allSee([first, ...others], Object.keys(machines))
   const owned = stack.move()
 

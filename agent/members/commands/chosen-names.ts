@@ -1,6 +1,6 @@
 /**
  * A `name:` selector skips a member that chose that name itself. Whoever writes `name:laptop` while such a member is listed probably means it, so
- * `agent policy set` shows that member and sends its key. A machine that is hidden, or that takes the name later, gets nothing.
+ * `agent policy set` shows that member, asks, and sends its key. A script cannot be asked, so there the name stays. A machine that is hidden, or that takes the name later, gets nothing.
  */
 import type { Grant } from '../../../protocols/membership/policy.ts'
 import type { Client } from '../../api/client.ts'

@@ -42,7 +42,7 @@ export async function changePolicy(
   const [old, asked] = [parseFormatted(before?.text ?? ''), validGrants(written, 'the new policy')]
   const { members, network: name } = await client.get<MemberList>('members', { network })
   const { grants, notes } =
-    kind === 'set'
+    kind === 'set' && terminal.canAsk && !yes
       ? await withChosenNamesResolved(client, {
           old,
           earlierNames: before?.earlierNames ?? [],

@@ -77,7 +77,7 @@ describe('agent policy', () => {
   describe('with a member that chose its name', () => {
     const chosen = { ...fakeMembership().member('pear'), invitedAs: '*' }
     const grantTo = (selector: string) => `[[grants]]\nfrom = "${selector}"\nto = "*"\nallow = ["api:read"]\n`
-    async function set(selector: string, more: Partial<FakeMembership> = {}) {
+    async function set(selector: string, more: Partial<FakeMembership> = {}, flags: string[] = [], isScript = false) {
       let sent = ''
       const agent: Partial<FakeMembership> = {
         members: () => ({ network: 'home', members: [chosen] }),
@@ -87,7 +87,11 @@ describe('agent policy', () => {
         },
         ...more,
       }
-      const { out } = await ask(['policy', 'set', '-', '--yes'], agent, { input: grantTo(selector) })
+      const { out } = await ask(
+        ['policy', 'set', fileOf('chosen.toml', grantTo(selector)), ...flags],
+        agent,
+        isScript ? {} : { answers: ['y'] },
+      )
       return { out, sent }
     }
 
@@ -96,6 +100,13 @@ describe('agent policy', () => {
       expect(out).toContain(`! name:pear is saved as peer:${chosen.peerId}`)
       expect(out).toContain('pear gains api:read')
       expect(sent).toContain(`peer:${chosen.peerId}`)
+    })
+
+    it('gives it nothing unless the user is asked', async () => {
+      for (const { out, sent } of [await set('name:pear', {}, ['--yes']), await set('name:pear', {}, [], true)]) {
+        expect(out).toContain('! name:pear skips pear')
+        expect(sent).toBe(grantTo('name:pear'))
+      }
     })
 
     it('says that a pattern skips it, and how to confirm the name', async () => {
