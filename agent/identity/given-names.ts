@@ -8,7 +8,7 @@ import { fromHex, hexOf } from '../../protocols/hex.ts'
 import type { Chain } from '../../protocols/membership/certificate.ts'
 import { invitedAs, isNamedByRoot } from '../../protocols/membership/name-origin.ts'
 import type { Revocations } from '../../protocols/membership/revocation.ts'
-import { fitsName, sameBytes } from '../../protocols/membership/statement.ts'
+import { fitsName } from '../../protocols/membership/statement.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 import { peerIdOf } from './peer-id.ts'
 
@@ -263,6 +263,12 @@ export class GivenNames {
     return rows.map(({ name }) => name as string)
   }
 
+  /** Whether `bearersOf` has another key. */
+  isShared(network: string, { key, name }: Named): boolean {
+    const other = this.#db.prepare('SELECT 1 FROM given_names WHERE network = ? AND name = ? AND key != ?')
+    return other.get(network, name, hexOf(key)) !== undefined
+  }
+
   /** Every key seen under the name since this node last assigned it, earliest first. */
   bearersOf(network: string, name: string): Uint8Array[] {
     const rows = this.#db
@@ -287,7 +293,7 @@ export class GivenNames {
    * every name of the `invited` pattern do not count: the inviter has granted those.
    */
   isKept(network: string, { key, name }: Named, selected: readonly string[], invited?: string): boolean {
-    if (this.bearersOf(network, name).some((one) => !sameBytes(one, key))) return true
+    if (this.isShared(network, { key, name })) return true
     return selected.some((pattern) => fitsName(pattern, name) && !(invited !== undefined && fitsName(pattern, invited)))
   }
 
@@ -314,8 +320,7 @@ export class GivenNames {
     const assigned = this.assignedTo(network, key)
     const first = this.firstNameOf(network, key)
     if (assigned !== undefined || first === undefined) return assigned
-    const other = this.#db.prepare('SELECT 1 FROM given_names WHERE network = ? AND name = ? AND key != ?')
-    return other.get(network, first, hexOf(key)) === undefined ? first : undefined
+    return this.isShared(network, { key, name: first }) ? undefined : first
   }
 
   /** Maps each key, in hexadecimal, to its most recent name, which may be another key's by now. */

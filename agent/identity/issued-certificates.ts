@@ -29,6 +29,9 @@ const SCHEMA = [
   'ALTER TABLE issued_certificates ADD COLUMN independent BLOB;',
   // The certificate that the member has while `chain` is owed, if that depends on a delegate.
   'ALTER TABLE issued_certificates ADD COLUMN replaced BLOB;',
+  // The delegate on whose certificate this node first renewed the member.
+  `ALTER TABLE issued_certificates ADD COLUMN introducer TEXT;
+   CREATE INDEX issued_certificates_by_introducer ON issued_certificates (network, introducer);`,
 ]
 
 /** A node whose clock is far ahead renews its own certificate at once, so the time must also fit another member's certificate. */
@@ -46,8 +49,12 @@ export type Issued = {
   readonly lifetimeMs: number | undefined
 }
 
-/** `replaces` is the certificate that the member was last seen with. */
-type Stored = Pick<Issued, 'lifetimeMs' | 'isOwed'> & { readonly replaces?: Chain | undefined }
+type Stored = Pick<Issued, 'lifetimeMs' | 'isOwed'> & {
+  /** The certificate that the member was last seen with. */
+  readonly replaces?: Chain | undefined
+  /** The delegate that certified a member which is new here. */
+  readonly introducer?: Uint8Array | undefined
+}
 
 export class IssuedCertificates {
   readonly #db: Database
@@ -98,14 +105,17 @@ export class IssuedCertificates {
     return chain && chain.statement.notAfter > this.#now() ? chain : undefined
   }
 
-  put(id: string, chain: Chain, { lifetimeMs, isOwed, replaces }: Stored): void {
+  put(id: string, chain: Chain, { lifetimeMs, isOwed, replaces, introducer }: Stored): void {
     const { subject, name, notAfter, renews } = chain.statement
     const independent = renews && this.independent(id, subject)
     const replaced = isOwed && (replaces?.delegation || replaces?.statement.renews) ? replaces : undefined
     durably(this.#db, () => {
       this.#db.prepare(FORGET).run({ now: this.#now(), subject: hexOf(subject) })
       this.#db
-        .prepare('INSERT OR REPLACE INTO issued_certificates VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)')
+        .prepare(
+          `INSERT OR REPLACE INTO issued_certificates VALUES (?1, ?2, ?, ?, ?, ?, ?, ?, ?,
+             coalesce(?, (SELECT introducer FROM issued_certificates WHERE network = ?1 AND subject = ?2)))`,
+        )
         .run(
           id,
           hexOf(subject),
@@ -116,6 +126,7 @@ export class IssuedCertificates {
           chain.bytes,
           independent?.bytes ?? null,
           replaced?.bytes ?? null,
+          introducer ? hexOf(introducer) : null,
         )
     })
   }
@@ -134,6 +145,12 @@ export class IssuedCertificates {
         .run(id, hexOf(statement.subject)),
     )
     return { ...issued, isOwed: false }
+  }
+
+  /** How many of `subjects` first came here with a certificate from this delegate. */
+  introducedBy(id: string, delegate: Uint8Array): number {
+    const sql = 'SELECT count(*) AS count FROM issued_certificates WHERE network = ? AND introducer = ?'
+    return Number(this.#db.prepare(sql).get(id, hexOf(delegate))?.count)
   }
 
   /** The keys that have a certificate from this node, expired or not. */

@@ -54,6 +54,12 @@ export const LIFETIME_MS = 90 * 24 * 3_600_000
 const SAME_AGAIN_MS = 10 * 60_000
 /** A certificate must last this long to keep its name. If it expired before `issue`, a delegate's name would count as this node's choice. */
 const NAMING_MS_MAX = 10_000
+/** Members of one delegate that this node renews. It can invent them, and each adds to the time that its revocation takes. */
+export const INTRODUCED_MAX = 2_000
+const TOO_MANY = {
+  fault: 'too-many',
+  why: `this node renews at most ${INTRODUCED_MAX} members of one delegate`,
+} as const
 
 /** What members announce about themselves, as opposed to what this node issued. */
 export type Roll = {
@@ -210,7 +216,7 @@ export class Issuer {
    * Renews a current member's certificate, or returns why it cannot. `shown` proves membership and defaults to the latest certificate
    * issued here. This node may renew its own even if it has expired or is dated ahead, or with the root key after its issuer's revocation, since it may certify anyone else.
    */
-  renew(membership: Membership, subject: Uint8Array, shown?: Chain): Chain | Refusal | NameRefusal {
+  renew(membership: Membership, subject: Uint8Array, shown?: Chain): Chain | Refusal | NameRefusal | typeof TOO_MANY {
     const isOwn = sameBytes(subject, membership.self.key)
     const chain = shown ?? (isOwn ? membership.chain : this.#certificates.get(membership.id, subject)?.chain)
     if (chain === undefined) return { fault: 'foreign', why: 'no certificate of this key is known here' }
@@ -220,6 +226,8 @@ export class Issuer {
     if (fault !== undefined && !isExcused) return fault
     const present = isEnded ? { ...chain.statement, labels: {} } : chain.statement
     const issued = this.#certificates.seen(membership.id, chain)
+    const introducer = issued === undefined && !isOwn && chain.delegation ? chain.statement.issuer : undefined
+    if (introducer && this.#certificates.introducedBy(membership.id, introducer) >= INTRODUCED_MAX) return TOO_MANY
     const held = this.#sources(membership, subject, chain)
     const { name } = held[0] ?? present
     const labels = held[0]
@@ -243,7 +251,12 @@ export class Issuer {
       if ('fault' in later && isOwn) later = this.#certify(membership, bare)
     }
     if (!('fault' in later))
-      this.#certificates.put(membership.id, later, { lifetimeMs, isOwed: issued?.isOwed ?? false, replaces: shown })
+      this.#certificates.put(membership.id, later, {
+        lifetimeMs,
+        isOwed: issued?.isOwed ?? false,
+        replaces: shown,
+        introducer,
+      })
     return later
   }
 

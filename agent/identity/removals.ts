@@ -78,7 +78,7 @@ export class Removals {
   /** Notices voided removals, and signs this node's own again, until disposed. */
   follow(membership: Membership, log: Log, isFromBackup = () => false): Disposable {
     const { revocations } = membership
-    let seen = revocations.since(0).length
+    let seen = revocations.count
     const look = (areRightsNew: boolean) => {
       const arrived = revocations.since(seen)
       seen += arrived.length
@@ -111,7 +111,7 @@ export class Removals {
   }
 
   lost(membership: Membership): readonly LostRemoval[] {
-    const count = membership.revocations.since(0).length
+    const count = membership.revocations.count
     const known = this.#lost.get(membership)
     if (known?.count === count && Math.abs(this.#now() - known.atMs) < REMEMBERED_MS_MAX) return known.lost
     // A node cannot revoke itself.

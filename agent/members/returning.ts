@@ -65,7 +65,7 @@ export function returningView(
   const members = all.slice(0, LISTED_MAX).map(({ key, ...returner }) => {
     const name = names.assignedTo(id, key) ?? names.firstNameOf(id, key) ?? returner.name
     if (name === null) return returner
-    const isShared = names.assignedTo(id, key) !== name && names.bearersOf(id, name).some((one) => !sameBytes(one, key))
+    const isShared = names.assignedTo(id, key) !== name && names.isShared(id, { key, name })
     const needsInvitation = !issuer.certified(after, key) && names.orphansOf(id, name, revocations).has(hexOf(key))
     return { ...returner, name: isShared ? returner.peerId : name, ...(needsInvitation && { needsInvitation }) }
   })

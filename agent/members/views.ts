@@ -55,6 +55,8 @@ export type ViewsDeps = {
 
 export class MembershipViews {
   readonly #parts: ViewsDeps
+  /** For `isInherited`, while a request runs and the `count` of revocations stays the same. */
+  readonly #bearers = new Map<Membership, { count: number; byName: Map<string, Uint8Array[]> }>()
 
   constructor(deps: ViewsDeps) {
     this.#parts = deps
@@ -126,7 +128,18 @@ export class MembershipViews {
     const known = this.#known(membership)
     const name = known.nameOf(member)
     // What is reviewed here gets signed, so a name must not pass for an earlier bearer's.
-    return name === member.name && known.isInherited(member) && membership.can('policy') ? peerIdOf(member.key) : name
+    if (name !== member.name || !membership.can('policy')) return name
+    return known.isInherited(member, this.#bearersIn(membership)) ? peerIdOf(member.key) : name
+  }
+
+  #bearersIn(membership: Membership): Map<string, Uint8Array[]> {
+    const { count } = membership.revocations
+    const known = this.#bearers.get(membership)
+    if (known?.count === count) return known.byName
+    const byName = new Map<string, Uint8Array[]>()
+    this.#bearers.set(membership, { count, byName })
+    queueMicrotask(() => this.#bearers.delete(membership))
+    return byName
   }
 
   named(membership: Membership, member: Pick<Known, 'key' | 'name'>): { peerId: string; name: string } {

@@ -187,13 +187,20 @@ export class KnownMembers {
     return this.#assignedAs(name).some((one) => !sameBytes(one.key, key)) || this.#isUninvited({ key, name })
   }
 
-  /** Whether the name has meant another key, and neither this node nor the root key passed it on to the member. */
-  isInherited({ key, name }: Pick<Member, 'key' | 'name'>): boolean {
-    const seen = this.#witnesses.issuer.names.bearersOf(this.#membership.id, name)
-    const found = seen.some((one) => !sameBytes(one, key)) ? this.of(key) : undefined
-    if (found === undefined || this.#assignedAs(name).some((one) => sameBytes(one.key, key))) return false
-    const [member, bearers] = [{ ...found, name }, distinct([...this.#bearers(name), key])]
-    return this.#isStandIn(member) || (bearers.length > 1 && !this.#isSuccessor(member, bearers))
+  /**
+   * Whether the name has meant another key, and neither this node nor the root key passed it on to the member. A delegate can give one name to
+   * thousands, so calls for a list of members share `bearersByName`, and only those that the root key named read all of a name's bearers.
+   */
+  isInherited({ key, name }: Pick<Member, 'key' | 'name'>, bearersByName: Map<string, Uint8Array[]>): boolean {
+    const found = this.#witnesses.issuer.names.isShared(this.#membership.id, { key, name }) && this.of(key)
+    if (!found || this.#assignedAs(name).some((one) => sameBytes(one.key, key))) return false
+    const member = { ...found, name }
+    if (this.#isStandIn(member)) return true
+    const bearers = bearersByName.get(name) ?? this.#bearers(name)
+    bearersByName.set(name, bearers)
+    if (bearers.every((one) => sameBytes(one, key))) return false
+    if (!this.#isAssignedByRoot(member)) return true
+    return !this.#isSuccessor(member, bearers.some((one) => sameBytes(one, key)) ? bearers : [...bearers, key])
   }
 
   /** The decoys, by the certificate in their records or in their hellos, which may differ. */
@@ -367,8 +374,11 @@ export class KnownMembers {
    * revoked delegate, since their renewals omit it. Then the name passes only from members that have been renamed.
    */
   #isSuccessor({ key, name, chain }: Member, bearers: readonly Uint8Array[]): boolean {
-    const earlier = bearers.filter((one) => !this.#isFormer({ key: one, name })).slice(0, -1)
-    if (earlier.some((one) => sameBytes(one, key)) || !this.#isAssignedByRoot({ key, name, chain })) return false
+    const isCurrent = (one: Uint8Array) => !this.#isFormer({ key: one, name })
+    const before = bearers.slice(0, Math.max(0, bearers.findLastIndex(isCurrent)))
+    if (isCurrent(key) && before.some((one) => sameBytes(one, key))) return false
+    if (!this.#isAssignedByRoot({ key, name, chain })) return false
+    const earlier = before.filter(isCurrent)
     const isRenamed = (member: Known | undefined) => member !== undefined && member.name !== name
     const keepsMembers = ({ statement, delegation }: Revocation) =>
       delegation === undefined &&

@@ -30,7 +30,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'image-names': 1,
   images: 6,
   invitations: 2,
-  issuing: 3,
+  issuing: 4,
   'name-addresses': 2,
   networks: 2,
   nix: 2,

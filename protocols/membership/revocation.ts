@@ -236,6 +236,11 @@ export class Revocations {
     )
   }
 
+  /** How many have arrived, including new copies of known ones. */
+  get count(): number {
+    return this.#arrived.length
+  }
+
   /** Those that arrived after the first `count`, including new copies of known ones. */
   since(count: number): Revocation[] {
     return this.#arrived.slice(count)

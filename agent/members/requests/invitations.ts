@@ -1,7 +1,6 @@
 /** Creates and withdraws invitations, and joins with one. */
 
 import { multiaddr } from '@multiformats/multiaddr'
-import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { encodeToken } from '../../../protocols/membership/token.ts'
 import { count } from '../../cli/measures.ts'
 import { toMemberName, withoutSuffix } from '../../identity/member-names.ts'
@@ -110,7 +109,7 @@ export class InvitationRequests {
       const isContested =
         issuer.naming.isDoubtful(membership, member, member.chain) &&
         (invitations.isPromisedAway(membership.id, member) ||
-          issuer.names.bearersOf(membership.id, name).some((one) => !sameBytes(one, member.key)))
+          issuer.names.isShared(membership.id, { key: member.key, name }))
       return {
         ...member,
         labels: membership.labelsOf(member),

@@ -1,6 +1,7 @@
 /** Requests about members on a node with real state, in a network where a delegate has admitted keys. */
 import { describe, expect, it, vi } from 'vitest'
 import { EXEMPTED_MAX, possibleLabels } from '../../../agent/identity/exemptions.ts'
+import { INTRODUCED_MAX } from '../../../agent/identity/issuing.ts'
 import { peerIdOf, publisherOf } from '../../../agent/identity/peer-id.ts'
 import { membershipApi } from '../../../agent/members/requests/handlers.ts'
 import type { MembershipParts } from '../../../agent/members/requests/parts.ts'
@@ -21,6 +22,8 @@ import { clockAt } from '../catalog/catalog.ts'
 import { DAY, type Home, letIn, makeFounder, makeHome } from '../identity/homes.ts'
 
 const usage = expect.objectContaining({ code: 'usage' })
+
+const admitted = ({ key, chain }: Member) => [key, chain] as const
 
 /** A founder and its delegate, which see the same connected members. */
 function makeNetwork() {
@@ -1264,6 +1267,29 @@ it('does not call a key by a name that it has taken from another', () => {
   const [thief, invented] = [admit('nas', {}, gate.key.publicKey), admit('nas')]
   expect([thief, invented].map(({ key }) => issuer.names.nameOf(net.id, key))).toEqual(['gate', invented.peerId])
   expect(requests.revocations.revocationPlan(invented.peerId, {}).name).toBe(invented.peerId)
+})
+
+it('reads the bearers of a name once to revoke all those that a delegate gave it to', async () => {
+  const { founder, gate, requests, admit } = makeNetwork()
+  const { net, issuer } = founder
+  for (let nth = 0; nth < 50; nth++) issuer.renew(net, ...admitted(admit('x')))
+  const bearersOf = vi.spyOn(issuer.names, 'bearersOf')
+  const { alsoOut } = await requests.revocations.revoke(peerIdOf(gate.key.publicKey), { issuer: true })
+  expect(alsoOut.filter(({ name, peerId }) => name === peerId)).toHaveLength(50)
+  expect(bearersOf.mock.calls.length).toBeLessThan(10)
+})
+
+it('renews only so many members of one delegate, and goes on renewing those', () => {
+  const { founder, admit, clock } = makeNetwork()
+  const { net, issuer, db } = founder
+  const first = admitted(admit('first'))
+  expect(issuer.renew(net, ...first)).not.toHaveProperty('fault')
+  db.exec(`WITH RECURSIVE copy (nth) AS (SELECT 2 UNION SELECT nth + 1 FROM copy WHERE nth < ${INTRODUCED_MAX})
+    INSERT INTO issued_certificates (network, subject, name, not_after_ms, is_owed, chain, introducer)
+    SELECT network, nth, nth, not_after_ms, 0, chain, introducer FROM issued_certificates, copy WHERE name = 'first'`)
+  clock.at += DAY
+  expect(issuer.renew(net, ...first)).not.toHaveProperty('fault')
+  expect(issuer.renew(net, ...admitted(admit('last')))).toMatchObject({ fault: 'too-many' })
 })
 
 it('refuses a rename that would change a label', async () => {
