@@ -120,7 +120,8 @@ export class Wall {
         : (hostRefusal(head, rules) ?? pageRefusal(head, rules))
       if (refusal === undefined) return await site.serve(request, response)
       // The usual advice names settings that do not apply to this port.
-      const answer = refusal.status < 400 ? refusal : answerOf(refusal.status, refusal.phrase, OTHER_NAME)
+      const isAdvice = refusal.status >= 400 && refusal.text === undefined
+      const answer = isAdvice ? answerOf(refusal.status, refusal.phrase, OTHER_NAME) : refusal
       response.writeHead(answer.status, answer.headers).end(answer.body)
     }
     stack.use(site)

@@ -374,7 +374,7 @@ class FromWebPage extends Error {
   readonly answer: Answer
 
   constructor(answer: Answer) {
-    super(answer.body.trim())
+    super(answer.text ?? answer.body.trim())
     this.answer = answer
   }
 }

@@ -306,16 +306,15 @@ function Offer({ network }: { network: string }) {
   )
 }
 
-/** The notice has the link too, in case the browser blocks the new tab. */
+/** The notice has the link too, in case the browser blocks the new tab. The referrer tells the agent that a page of this machine has opened it. */
 async function open(address: string): Promise<void> {
   try {
     const { url, isForward } = await call<Opened>('POST', 'dashboard/open', { body: { address } })
-    window.open(url, '_blank', 'noopener')
+    const link = { href: url, target: '_blank', rel: 'noopener', referrerPolicy: 'origin' } as const
+    Object.assign(document.createElement('a'), link).click()
     const text = (
       <>
-        <a href={url} target="_blank" rel="noreferrer">
-          {url}
-        </a>
+        <a {...link}>{url}</a>
         {isForward && ' works for 12 hours, or until the agent restarts.'}
       </>
     )

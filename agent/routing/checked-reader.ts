@@ -66,8 +66,8 @@ export function readChecked(socket: Socket, site: Site) {
       for (const chunk of held) tunnel.write(chunk)
       tunnel.end()
     }
-    const refuse = ({ status, phrase, headers, body }: Answer) => {
-      if (status >= 400) site.onRefused(body.trim())
+    const refuse = ({ status, phrase, headers, body, text = body.trim() }: Answer) => {
+      if (status >= 400) site.onRefused(text)
       socket.off('data', look).off('end', end)
       early.drop()
       tunnel.unpipe(socket)

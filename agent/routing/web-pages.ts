@@ -2,8 +2,8 @@
  * Protects services on local addresses from the pages that a browser on this machine has open. Many apps trust whoever can connect.
  *
  * - A page can point its own name at such an address (DNS rebinding), so the Host must name the service or be impossible to rebind.
- * - A page can send requests to the service's real name, so it must be local: on this machine, or a service of the same network. Links from
- *   anywhere work.
+ * - A page can send requests to the service's real name, so it must be local: on this machine, or a service of the same network. A link from
+ *   anywhere else leads to a page that asks first (link-page.ts).
  * - Through WebRTC, a page can send text of its choice to any port, as the user name in a TURN request or a connectivity check.
  * - Its server can put such text into a TLS session, which the browser offers to whatever has that name next. So the name in a browser's hello counts as a Host.
  *
@@ -27,14 +27,16 @@ import {
   parseForwardedName,
   serviceName,
 } from './internal-names.ts'
+import { LINK_PAGE_HEADERS, linkPage } from './link-page.ts'
 import type { Head } from './request-heads.ts'
 import type { ServiceNames } from './services.ts'
 
-/** Browsers send this cookie only with links, and with requests that the same site has made. */
-const SAME_SITE_COOKIE = 'undernet-same-site=1'
+/** Browsers send this cookie only with requests that the user or the same site has made. The value 1 was sent with links too. */
+const SAME_SITE_COOKIE = 'undernet-same-site=2'
 const SAME_SITE_SECONDS = 400 * 24 * 3_600
-/** Ends the query of a request that was given that cookie. Another cookie would not show this: some requests carry none. */
+/** Ends the query of a request that was given that cookie, or that a user has confirmed. Another cookie would not show this: some requests carry none. */
 const REDIRECTED = 'undernet-redirected'
+const MARK = new RegExp(`[?&]${REDIRECTED}$`)
 const LOOPBACK_HOSTS = ['127.0.0.1', '::1', '0.0.0.0']
 /** How long this machine's addresses are remembered. Listing them costs far more than a request costs its sender. */
 const ADDRESSES_MS_MAX = 1_000
@@ -42,7 +44,8 @@ const ADDRESSES_MS_MAX = 1_000
 /** RFC 8489. On a stream, a connectivity check comes after two bytes of length (RFC 6544). */
 const STUN = { cookie: 0x2112_a442, cookieAt: { datagram: [4], stream: [4, 6] }, headerBytes: 20 }
 
-export type Answer = { status: number; phrase: string; headers: Record<string, string>; body: string }
+/** `text` is what to log if the body is a page. */
+export type Answer = { status: number; phrase: string; headers: Record<string, string>; body: string; text?: string }
 
 export type Site = {
   readonly target: Pick<Target, 'network' | 'service' | 'node'>
@@ -60,8 +63,16 @@ let own = { addresses: [] as string[], sinceMs: Number.NEGATIVE_INFINITY }
 
 /** The response that refuses a request from a foreign page; undefined for any other request. */
 export function pageRefusal(head: Head, site: Site): Answer | undefined {
+  const { url, headers } = head
+  const refusal = foreignRefusal(head, site)
+  if (refusal === undefined)
+    return MARK.test(url) ? repeat(url.replace(MARK, ''), forbidden(null, headers.host ?? '', site)) : undefined
+  return refusal.status === 403 && mayBeLink(head) && isPlainPath(url) ? confirmation(head, site) : refusal
+}
+
+function foreignRefusal(head: Head, site: Site): Answer | undefined {
   const { origin, referer, host = '', 'sec-fetch-site': relation } = head.headers
-  if (isAllowed(host, site) || isNavigation(head)) return undefined
+  if (isAllowed(host, site) || isTyped(head)) return undefined
   if (mayBeFromForgedSheet(head)) return forbidden(null, host, site)
   if (relation === 'same-origin') return workerFormRefusal(head, site)
   const isUnmarked = (relation ?? origin) === undefined
@@ -81,11 +92,12 @@ export function pageRefusal(head: Head, site: Site): Answer | undefined {
   const isOneNetwork =
     parseForwardedName(withoutPort(host)) !== undefined ||
     !site.forwarded.hasLedBeyond(site.target.network, isLanAddress(withoutPort(host)) ? 'lan' : undefined)
-  const mayBeLink = head.method === 'GET' && head.headers['upgrade-insecure-requests'] !== undefined
   const cookieDecides =
-    isOneNetwork || mayBeLink || site.forward === undefined || networkOf(withoutPort(host)) === site.target.network
-  if (relation === undefined && (foreign === null || isUnmarked) && cookieDecides)
-    return cookieRefusal(head, foreign, site)
+    isOneNetwork ||
+    mayBeLink(head) ||
+    site.forward === undefined ||
+    networkOf(withoutPort(host)) === site.target.network
+  if (relation === undefined && foreign === null && cookieDecides) return cookieRefusal(head, site)
   if (foreign === null && relation === 'same-site' && isOneNetwork) return undefined
   return forbidden(isBelieved ? page : null, host, site)
 }
@@ -111,23 +123,31 @@ function workerFormRefusal({ method, headers }: Head, site: Site): Answer | unde
 }
 
 /**
- * Browsers send Sec-Fetch-Site only to HTTPS and `localhost` addresses. Elsewhere, a page's frame looks like a link, and a page that sends no
- * referrer looks the same whether it is the app's own or not. A redirect with a SameSite cookie tells those apart.
+ * Browsers send Sec-Fetch-Site only to HTTPS and `localhost` addresses. Elsewhere, a request without a referrer looks the same whether it was typed, is the
+ * app's own, or comes from another site. A redirect with a SameSite cookie tells those apart.
  */
-function cookieRefusal(head: Head, page: URL | null, site: Site): Answer | undefined {
+function cookieRefusal(head: Head, site: Site): Answer | undefined {
   const { url, headers } = head
-  const { host = '', cookie = '', 'upgrade-insecure-requests': navigates } = headers
-  const refusal = forbidden(page, host, site)
+  const refusal = forbidden(null, headers.host ?? '', site)
   if (headers['sec-purpose'] !== undefined || mayBeBounced(head)) return refusal
-  const asked = url.replace(new RegExp(`[?&]${REDIRECTED}$`), '')
-  // Relative to the last segment, because a reverse proxy may have replaced the Host and the start of the path.
-  const repeat = (path: string, more?: Answer['headers']) =>
-    redirect('.', path.replace(/^\/(?:[^?]*\/)?/, '/'), refusal, more)
-  if (cookie.split('; ').includes(SAME_SITE_COOKIE)) return asked === url ? undefined : repeat(asked)
-  if (asked !== url || (page !== null && navigates === undefined)) return refusal
-  return repeat(`${url}${url.includes('?') ? '&' : '?'}${REDIRECTED}`, {
-    'set-cookie': `${SAME_SITE_COOKIE}; SameSite=Lax; HttpOnly; Path=/; Max-Age=${SAME_SITE_SECONDS}`,
+  if (headers.cookie?.split('; ').includes(SAME_SITE_COOKIE)) return undefined
+  if (MARK.test(url)) return refusal
+  return repeat(marked(url), refusal, {
+    'set-cookie': `${SAME_SITE_COOKIE}; SameSite=Strict; HttpOnly; Path=/; Max-Age=${SAME_SITE_SECONDS}`,
   })
+}
+
+/** Asks the user whether to follow a link from another site. */
+function confirmation({ url, headers: { referer = '', host = '' } }: Head, site: Site): Answer {
+  const name = normalName(parseUrl(referer)?.hostname ?? '')
+  const own = normalName(withoutPort(host)) ?? 'localhost'
+  const advice = `To allow ${name === undefined ? 'all sites' : `pages on ${name}`} from now on, ${howToAllow(name ?? own, site)}`
+  const service = serviceName(site.target)
+  const path = url.replace(MARK, '')
+  // A link that differs only in its fragment would load nothing.
+  const href = `.${lastSegment(path === url ? marked(url) : path)}`
+  const page = answerOf(403, 'Forbidden', linkPage({ service, path, href, advice }), LINK_PAGE_HEADERS)
+  return { ...page, text: `${service} held back a link or frame from another site. ${advice}` }
 }
 
 /**
@@ -213,14 +233,17 @@ export function answerOf(status: number, phrase: string, text: string, more: Ans
   return { status, phrase, headers, body }
 }
 
-/** Whether the browser says that the user followed a link or typed the address. */
-function isNavigation({ method, headers }: Head): boolean {
-  const { origin, 'sec-fetch-site': relation, 'sec-fetch-mode': mode, 'sec-fetch-dest': dest } = headers
-  if (headers['sec-purpose'] !== undefined) return false
-  // In Chromium, a link loses its destination when the app's service worker passes it on.
-  if (method === 'GET' && (dest === 'document' || (dest === 'empty' && mode === 'navigate'))) return true
+/** Whether the browser says that the user typed the address, or opened it from a bookmark or another program. */
+function isTyped({ headers }: Head): boolean {
+  const { origin, 'sec-fetch-site': relation, 'sec-fetch-mode': mode, 'sec-purpose': purpose } = headers
   // Chromium also says `none` when it retries a page's background fetch, and when it fetches an address that it found in a certificate.
-  return relation === 'none' && origin === undefined && mode !== 'no-cors'
+  return relation === 'none' && origin === undefined && mode !== 'no-cors' && purpose === undefined
+}
+
+/** Without Sec-Fetch headers, a frame looks the same. */
+function mayBeLink({ method, headers }: Head): boolean {
+  const { 'sec-fetch-mode': mode, 'upgrade-insecure-requests': navigates, 'sec-purpose': purpose } = headers
+  return method === 'GET' && purpose === undefined && (mode === 'navigate' || navigates !== undefined)
 }
 
 /** Many programs call themselves Mozilla, and need not keep cookies. Few name an engine and a language as well. Node does, but sends a Sec-Fetch-Mode without a site. */
@@ -279,8 +302,25 @@ function howToAllow(name: string, { forward }: Site): string {
 
 /** Repeats a request at `start`. A path that was truncated or cannot go into a header gets the refusal. */
 function redirect(start: string, path: string, refusal: Answer, headers: Answer['headers'] = {}): Answer {
-  if (!/^\/[!-~]*$/.test(path)) return refusal
+  if (!isPlainPath(path)) return refusal
   return answerOf(307, 'Temporary Redirect', refusal.body.trim(), { location: start + path, ...headers })
+}
+
+function repeat(url: string, refusal: Answer, headers?: Answer['headers']): Answer {
+  return redirect('.', lastSegment(url), refusal, headers)
+}
+
+/** For a relative link, because a reverse proxy may have replaced the Host and the start of the path. */
+function lastSegment(url: string): string {
+  return url.replace(/^\/(?:[^?]*\/)?/, '/')
+}
+
+function marked(url: string): string {
+  return `${url}${url.includes('?') ? '&' : '?'}${REDIRECTED}`
+}
+
+function isPlainPath(path: string): boolean {
+  return /^\/[!-~]*$/.test(path)
 }
 
 function withoutPort(host: string): string {

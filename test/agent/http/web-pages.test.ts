@@ -8,6 +8,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { promisify } from 'node:util'
 import { pino } from 'pino'
+import { chromium } from 'playwright-core'
 import { beforeEach, expect, it } from 'vitest'
 import { HttpServer, refuseBrowsers } from '../../../agent/http/server.ts'
 import { ForwardedPorts } from '../../../agent/routing/forwarded-ports.ts'
@@ -193,16 +194,34 @@ it.each(['web.home.internal', '0.0.0.0'])(
   },
 )
 
-it("lets a link from another site reach a service's name", needs('chromium'), async () => {
-  const link = `http://web.home.internal:${await forwardToApp()}/linked`
-  const site = createServer((_request, response) => {
-    response.setHeader('content-type', 'text/html').end(`<script>location = '${link}'</script>`)
+/** The URL of another site, which sends its visitors to the address in its query. */
+async function linkingSite(referrer: string): Promise<string> {
+  const site = createServer(({ url = '' }, response) => {
+    const link = JSON.stringify(decodeURIComponent(url.slice(2)))
+    response.writeHead(200, { 'content-type': 'text/html', 'referrer-policy': referrer })
+    response.end(`<script>location = ${link}</script>`)
   }).listen(0, '127.0.0.9')
   await once(site, 'listening')
-  stack.defer(() => void site.close())
-  const url = `http://127.0.0.9:${(site.address() as AddressInfo).port}/`
-  await promisify(execFile)('chromium', ['--dump-dom', '--virtual-time-budget=10000', ...browserArguments(url)])
-  expect(came.filter((line) => !line.includes('favicon'))).toEqual(['GET /linked'])
+  stack.defer(() => site.close().closeAllConnections())
+  return `http://127.0.0.9:${(site.address() as AddressInfo).port}/?`
+}
+
+it('follows a link from another site only once the user has confirmed it', needs('chromium'), async () => {
+  const args = [...QUIET, '--host-resolver-rules=MAP *.internal 127.0.0.1']
+  const page = await stack.use(await chromium.launch({ executablePath: '/usr/bin/chromium', args })).newPage()
+  const port = await forwardToApp()
+  for (const host of ['web.home.internal', 'web.home.localhost', '127.0.0.1'])
+    for (const referrer of ['origin', 'no-referrer']) {
+      const link = `http://${host}:${port}/a/linked?b#key`
+      await page.goto(`http://${host}:${port}/typed`)
+      await page.goto((await linkingSite(referrer)) + encodeURIComponent(link), { waitUntil: 'commit' })
+      await page.getByText('Another site has sent you').waitFor()
+      expect(came.splice(0).filter((line) => !line.includes('favicon'))).toEqual(['GET /typed'])
+      await page.getByRole('link', { name: 'Continue' }).click()
+      await expect.poll(() => came).toContain('GET /a/linked?b')
+      await page.waitForURL(link)
+      came = []
+    }
 })
 
 it('gives an app that the agent opened no cookies of other apps on 127.0.0.1', needs('chromium'), async () => {
@@ -275,6 +294,7 @@ it('serves a person who types the address, and runs nothing that it serves', nee
 
 it('serves nothing to a stylesheet that a page has forged, but serves the app’s own', needs('firefox'), async () => {
   const app = `http://127.0.0.1:${await forwardToApp()}`
+  const done = Promise.withResolvers<void>()
   const sheets = {
     [`${agent.url}/fake`]: '@import "/import";',
     [`${app}/fake`]: '@import "/import"; p { mask: url(/mask) }',
@@ -291,14 +311,17 @@ it('serves nothing to a stylesheet that a page has forged, but serves the app’
     '/attack': `${Object.keys(sheets)
       .map((url) => `<link rel=stylesheet href=${url}>`)
       .join('')}<p>a</p>
-      <script>document.body.offsetWidth; onload = () => { location = '${app}/styled' }</script>`,
+      <script>document.body.offsetWidth; onload = () => fetch('/done')</script>`,
   }
   const site = createServer(({ url = '' }, response) => {
+    if (url === '/done') done.resolve()
     response.setHeader('content-type', url === '/worker' ? 'text/javascript' : 'text/html').end(pages[url])
   }).listen(0, '127.0.0.9')
   await once(site, 'listening')
   stack.defer(() => site.close().closeAllConnections())
   openInFirefox(`http://127.0.0.9:${(site.address() as AddressInfo).port}/`)
+  await done.promise
+  openInFirefox(`${app}/styled`)
   await expect
     .poll(() => new Set(came.filter((line) => !line.includes('favicon'))))
     .toEqual(new Set(['GET /import 403', 'GET /styled', 'GET /own.css', 'GET /own.png']))

@@ -33,7 +33,7 @@ site.forwarded.note(8001, 'work', '192.168.1.5')
 site.forwarded.note(8001, 'home', '127.0.0.1')
 const BROWSER = ['User-Agent: Mozilla/5.0 (X11) Gecko/20100101', 'Accept-Language: en']
 const [FORWARD, NAME] = ['Host: 127.0.0.1:8000', 'Host: web.home.internal']
-const LAN = ['Host: 192.168.1.5:8000', 'Cookie: undernet-same-site=1']
+const LAN = ['Host: 192.168.1.5:8000', 'Cookie: undernet-same-site=2']
 /** As Firefox 153 sends any site's form, once the app's service worker has passed it on. */
 const WORKER_FORM = [
   FORWARD,
@@ -63,16 +63,14 @@ async function sent(...chunks: string[]) {
 }
 
 it.each([
-  ['GET', FORWARD, 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Dest: document', 'Referer: https://news.example/'],
+  ['GET', FORWARD, 'Sec-Fetch-Site: none', 'Sec-Fetch-Mode: navigate'],
   ['POST', FORWARD, 'Sec-Fetch-Site: same-origin', 'Origin: null'],
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: http://localhost:3000'],
   ['GET', FORWARD, 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Mode: navigate', 'Referer: https://wiki.example.org/'],
   ['GET', 'Host: web.home.localhost', 'Sec-Fetch-Site: same-site', 'Referer: http://start.home.localhost:8002/'],
-  ['GET', FORWARD, 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Mode: navigate', 'Sec-Fetch-Dest: empty'],
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: http://0.0.0.0:3000'],
   ['POST', 'Host: web', 'Origin: http://api'],
   ['GET', NAME, 'Referer: http://web.home.internal/'],
-  ['GET', NAME, 'Referer: https://news.example/', 'Cookie: undernet-same-site=1'],
   ['GET', NAME, 'User-Agent: Mozilla/5.0 (Linux) mirall/3.13'],
   ['GET', NAME, 'Sec-Fetch-Mode: cors'],
   ['CONNECT', 'Host: example.org:443'],
@@ -85,7 +83,7 @@ it.each([
   ['POST', 'Host: 192.168.1.5:8000', 'Origin: http://192.168.1.5:8000'],
   ['POST', NAME, 'Origin: http://web.home.internal'],
   ['POST', NAME, 'Origin: http://login.home.internal'],
-  ['POST', NAME, 'Origin: null', `Cookie: session=${'a'.repeat(4_000)}; undernet-same-site=1`],
+  ['POST', NAME, 'Origin: null', `Cookie: session=${'a'.repeat(4_000)}; undernet-same-site=2`],
   ['GET', 'Host: wiki.example.org', 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Dest: image'],
   ['POST', NAME, 'User-Agent: curl/8'],
   ['POST', NAME, 'Origin: http://localhost'],
@@ -108,7 +106,7 @@ it.each([
   ['GET', FORWARD, 'Sec-Fetch-Site: none', 'Sec-Fetch-Mode: no-cors'],
   ['GET', NAME, 'Origin: http://evil.example', 'Upgrade: websocket'],
   ['POST', NAME, 'Origin: http://web.work.internal'],
-  ['POST', NAME, 'Origin: http://unknown.home.internal', 'Cookie: undernet-same-site=1'],
+  ['POST', NAME, 'Origin: http://unknown.home.internal', 'Cookie: undernet-same-site=2'],
   ['POST', NAME, 'Origin: http://web.home.internal.evil.example'],
   ['POST', NAME, 'Origin: http://203.0.113.7'],
   ['POST', NAME, 'Origin: http://127.0.0.1:8001'],
@@ -131,6 +129,18 @@ it.each([
   expect(await sent(requestOf(method, fields))).toEqual({ passed: '', told })
 })
 
+it.each([
+  [FORWARD, 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Mode: navigate', 'Referer: https://news.example/'],
+  [FORWARD, 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Mode: navigate', 'Sec-Fetch-Dest: empty'],
+  [NAME, 'Upgrade-Insecure-Requests: 1', 'Referer: https://news.example/', 'Cookie: undernet-same-site=2'],
+])('asks before it follows a link, whose path cannot change that page: %s %s %s %s', async (...fields) => {
+  const { passed, told } = await sent(requestOf('GET', fields).replace('/', '//evil.example/"><img>'))
+  expect(passed).toBe('')
+  expect(told).toMatch(/^HTTP\/1.1 403 .*frame-ancestors 'none'/s)
+  expect(told).toContain('<a href="./&#34;&#62;&#60;img&#62;?undernet-redirected">Continue</a>')
+  expect(told).not.toContain('<img>')
+})
+
 it("refuses a form without an origin at the machine's full name, where a sibling's page has the cookie too", () => {
   const alone = { ...site, forwarded: { hasLedBeyond: () => false }, onRefused: () => undefined }
   const statusAt = (host: string) =>
@@ -138,7 +148,7 @@ it("refuses a form without an origin at the machine's full name, where a sibling
       {
         method: 'POST',
         url: '/',
-        headers: { host, origin: 'null', 'upgrade-insecure-requests': '1', cookie: 'undernet-same-site=1' },
+        headers: { host, origin: 'null', 'upgrade-insecure-requests': '1', cookie: 'undernet-same-site=2' },
       },
       alone,
     )?.status
@@ -146,7 +156,7 @@ it("refuses a form without an origin at the machine's full name, where a sibling
 })
 
 it('refuses an origin that it cannot parse, even with the cookie', () => {
-  const headers = { host: 'web.home.internal', origin: 'http://a^b.home.internal', cookie: 'undernet-same-site=1' }
+  const headers = { host: 'web.home.internal', origin: 'http://a^b.home.internal', cookie: 'undernet-same-site=2' }
   const quiet = { ...site, onRefused: () => undefined }
   expect(pageRefusal({ method: 'POST', url: '/', headers }, quiet)?.status).toBe(403)
 })
@@ -225,7 +235,7 @@ it.each(['/', '/a?', '/a?b=c'])('redirects %s once for its cookie, then back or 
     passed: '',
     told: expect.stringMatching(/^HTTP\/1.1 403 .*agent open web.home/s),
   })
-  expect(locationIn(await ask(second, 'Cookie: undernet-same-site=1'))).toBe(path)
+  expect(locationIn(await ask(second, 'Cookie: undernet-same-site=2'))).toBe(path)
 })
 
 it('refuses a form that follows other requests on their connection, and takes no body for a request', async () => {
