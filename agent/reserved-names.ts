@@ -14,6 +14,13 @@ export const RESERVED_NETWORK_NAMES: ReadonlySet<string> = new Set(
   `open ipv6 ${CLOUDS} ${ENGINES} ${IMAGES}`.split(' '),
 )
 
+/** Hosts that programs look up by a bare name and trust, with the reason. A search domain would lead them into a network. */
+export const SEARCHED_HOSTS: ReadonlyMap<string, string> = new Map([
+  ['wpad', 'browsers take their proxy settings from it'],
+  ['metadata', 'programs on Google Cloud take their credentials from it'],
+  ['instance-data', 'programs on Amazon EC2 take their settings from it'],
+])
+
 /** Metadata services outside `.internal`. A bare `metadata` is an ordinary name for an app. */
 const METADATA_HOSTS = [
   'metadata.goog',

@@ -3,9 +3,7 @@ import type { Member } from '../../protocols/membership/certificate.ts'
 import { grantsFor, rulesOf, spellsOut } from '../../protocols/membership/policy.ts'
 import type { Membership } from '../identity/membership.ts'
 import type { KnownMembers } from '../networks/known-members.ts'
-
-/** With a search domain, browsers take their proxy from this host. */
-const PROXY_DISCOVERY = 'wpad'
+import { SEARCHED_HOSTS } from '../reserved-names.ts'
 
 type Network = {
   known: Pick<KnownMembers, 'isTaken' | 'isRetired'>
@@ -13,11 +11,11 @@ type Network = {
 }
 
 /**
- * Whether the service is named after another member or a renamed one, or would set others' proxy. A grant that spells out the name makes an
+ * Whether the service is named after another member or a renamed one, or a host that programs trust. A grant that spells out the name makes an
  * exception, if it applies towards `to`, or without that towards anyone; `service:offer *` does not.
  */
 export function takesName({ known, membership }: Network, offering: Member, service: string, to?: Member): boolean {
-  if (service !== PROXY_DISCOVERY && !known.isTaken(service, offering.key) && !known.isRetired(service, offering.key))
+  if (!SEARCHED_HOSTS.has(service) && !known.isTaken(service, offering.key) && !known.isRetired(service, offering.key))
     return false
   const grants = membership.policy?.statement.grants ?? []
   return !spellsOut(grants, membership.subjectOf(offering), to && membership.subjectOf(to), `service:offer ${service}`)
@@ -42,11 +40,11 @@ export function isSpelledOut({ policy }: Pick<Membership, 'policy'>, service: st
 }
 
 export function takenNameRefusal(network: string, service: string): { why: string; next: string } {
+  const reason = SEARCHED_HOSTS.get(service)
   return {
-    why:
-      service === PROXY_DISCOVERY
-        ? `${service} is reserved, because browsers take their proxy settings from it`
-        : `${service} is or was the name of a member of ${network}`,
+    why: reason
+      ? `${service} is reserved, because ${reason}`
+      : `${service} is or was the name of a member of ${network}`,
     next: `Choose another name for the service, or grant this machine "service:offer ${service}" with \`agent policy set\`.`,
   }
 }

@@ -133,7 +133,8 @@ describe('a service of a network', needs('curl'), () => {
 
   test('never takes the name of another member, unless a grant spells it out', async () => {
     expect(await refuses(guest, 'service', 'add', 'first', '9')).toContain('first is or was the name of a member')
-    expect(await refuses(guest, 'service', 'add', 'wpad', '9')).toContain('wpad is reserved')
+    for (const name of ['wpad', 'metadata'])
+      expect(await refuses(guest, 'service', 'add', name, '9')).toContain(`${name} is reserved`)
     for (const agent of [first, guest]) await offer(agent, 'vault', one)
     await sees(client, 'vault', ['first healthy', 'guest healthy'])
     const newcomer = await lab.start({ name: 'vault', flags: ['--no-open'] })
