@@ -4,10 +4,19 @@
  */
 import { createHash } from 'node:crypto'
 
-/** Browsers do not send the fragment, and some apps keep a key there. */
-const SCRIPT = 'document.links[0].hash = location.hash'
-const STYLE =
-  ':root { color-scheme: light dark; font: 1rem/1.5 system-ui; max-width: 40em; margin: 15vh auto; padding: 1em; overflow-wrap: anywhere }'
+/** The link works once the page has been in front, without a click, for this long. Otherwise a click that was meant for the other site would confirm. */
+export const QUIET_MS = 1_000
+/** Also passes on the fragment, which browsers do not send, and where some apps keep a key. */
+const SCRIPT = `document.links[0].hash = location.hash
+let since = performance.now()
+onfocus = onpageshow = document.onvisibilitychange = () => { since = performance.now() }
+onclick = (event) => {
+  if (performance.now() - since < ${QUIET_MS}) event.preventDefault()
+  since = performance.now()
+}`
+const STYLE = `:root { color-scheme: light dark; font: 1rem/1.5 system-ui; max-width: 40em; margin: 15vh auto; padding: 1em; overflow-wrap: anywhere }
+a { animation: ${QUIET_MS}ms step-end wait }
+@keyframes wait { from { opacity: 0.3 } }`
 
 export const LINK_PAGE_HEADERS = {
   'content-type': 'text/html',

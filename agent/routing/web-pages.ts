@@ -74,7 +74,7 @@ function foreignRefusal(head: Head, site: Site): Answer | undefined {
   const { origin, referer, host = '', 'sec-fetch-site': relation } = head.headers
   if (isAllowed(host, site) || isTyped(head)) return undefined
   if (mayBeFromForgedSheet(head)) return forbidden(null, host, site)
-  if (relation === 'same-origin') return workerFormRefusal(head, site)
+  if (relation === 'same-origin') return workerRefusal(head, site)
   const isUnmarked = (relation ?? origin) === undefined
   if (isUnmarked && !couldBeFromPage(head)) return undefined
   const page = parseUrl((origin === 'null' ? undefined : origin) ?? referer ?? '')
@@ -85,7 +85,7 @@ function foreignRefusal(head: Head, site: Site): Answer | undefined {
   // A page can forge the Referer of what it loads, though not that of a frame. It counts elsewhere only if the browser says no more.
   const isBelieved =
     origin === undefined ? isUnmarked || head.headers['sec-fetch-mode'] === 'navigate' : origin !== 'null'
-  if (seemsLocal && isBelieved) return undefined
+  if (seemsLocal && isBelieved) return wasRedirected(head, page) ? forbidden(null, host, site) : undefined
   const foreign = seemsLocal ? null : page
   if (origin !== undefined && hasSiblings(withoutPort(host))) return forbidden(isBelieved ? page : null, host, site)
   // The ports of one host are one site, whichever networks they lead to.
@@ -114,12 +114,22 @@ function mayBeFromForgedSheet({ headers }: Head): boolean {
     : headers['sec-fetch-site'] === 'same-origin'
 }
 
-/** When the app's service worker passes on a form, Firefox gives it the app's origin, wherever it came from. Only the Referer stays true. */
-function workerFormRefusal({ method, headers }: Head, site: Site): Answer | undefined {
-  const { host = '', referer = '', 'sec-fetch-mode': mode, 'upgrade-insecure-requests': navigates } = headers
-  if (method !== 'POST' || mode !== 'same-origin' || navigates === undefined) return undefined
+/**
+ * When the app's service worker passes on a form or a link, Firefox gives it the app's origin, wherever it came from. Only the Referer stays true.
+ * A link without one looks like a typed address.
+ */
+function workerRefusal(head: Head, site: Site): Answer | undefined {
+  const { host = '', referer = '', 'sec-fetch-mode': mode, 'upgrade-insecure-requests': navigates } = head.headers
+  const isForm = head.method === 'POST' && mode === 'same-origin' && navigates !== undefined
+  if (!isForm && !(mayBeLink(head) && referer !== '')) return undefined
   const page = parseUrl(referer)
   return page !== null && isLocalPage(page, host, site) ? undefined : forbidden(page, host, site)
+}
+
+/** Whether a page of the service's own site made the request, although the browser says that another site took part. That one has redirected it. */
+function wasRedirected({ headers: { host = '', 'sec-fetch-site': relation } }: Head, page: URL): boolean {
+  const siteOf = (one: string) => parseForwardedName(withoutPort(one))?.network ?? withoutPort(one).toLowerCase()
+  return relation === 'cross-site' && page.protocol === 'http:' && siteOf(page.host) === siteOf(host)
 }
 
 /**
@@ -139,15 +149,17 @@ function cookieRefusal(head: Head, site: Site): Answer | undefined {
 
 /** Asks the user whether to follow a link from another site. */
 function confirmation({ url, headers: { referer = '', host = '' } }: Head, site: Site): Answer {
-  const name = normalName(parseUrl(referer)?.hostname ?? '')
+  const page = parseUrl(referer)
+  // After a redirect, the Referer is not the site that has sent the user here.
+  const name = page === null || isLocalPage(page, host, site) ? undefined : normalName(page.hostname)
   const own = normalName(withoutPort(host)) ?? 'localhost'
   const advice = `To allow ${name === undefined ? 'all sites' : `pages on ${name}`} from now on, ${howToAllow(name ?? own, site)}`
   const service = serviceName(site.target)
   const path = url.replace(MARK, '')
   // A link that differs only in its fragment would load nothing.
   const href = `.${lastSegment(path === url ? marked(url) : path)}`
-  const page = answerOf(403, 'Forbidden', linkPage({ service, path, href, advice }), LINK_PAGE_HEADERS)
-  return { ...page, text: `${service} held back a link or frame from another site. ${advice}` }
+  const answer = answerOf(403, 'Forbidden', linkPage({ service, path, href, advice }), LINK_PAGE_HEADERS)
+  return { ...answer, text: `${service} held back a link or frame from another site. ${advice}` }
 }
 
 /**

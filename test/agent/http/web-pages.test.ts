@@ -13,6 +13,7 @@ import { beforeEach, expect, it } from 'vitest'
 import { HttpServer, refuseBrowsers } from '../../../agent/http/server.ts'
 import { ForwardedPorts } from '../../../agent/routing/forwarded-ports.ts'
 import { Forward } from '../../../agent/routing/forwards.ts'
+import { QUIET_MS } from '../../../agent/routing/link-page.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 import { openInFirefox } from '../../firefox.ts'
 import { needs } from '../../needs.ts'
@@ -217,6 +218,11 @@ it('follows a link from another site only once the user has confirmed it', needs
       await page.goto((await linkingSite(referrer)) + encodeURIComponent(link), { waitUntil: 'commit' })
       await page.getByText('Another site has sent you').waitFor()
       expect(came.splice(0).filter((line) => !line.includes('favicon'))).toEqual(['GET /typed'])
+      await page.waitForLoadState()
+      const hasty =
+        "dispatchEvent(new Event('focus')); document.links[0].dispatchEvent(new MouseEvent('click', { bubbles: true, cancelable: true }))"
+      expect(await page.evaluate(hasty)).toBe(false)
+      await expect.poll(() => page.evaluate('performance.now() - since')).toBeGreaterThan(QUIET_MS)
       await page.getByRole('link', { name: 'Continue' }).click()
       await expect.poll(() => came).toContain('GET /a/linked?b')
       await page.waitForURL(link)

@@ -75,6 +75,14 @@ it.each([
   ['GET', NAME, 'Sec-Fetch-Mode: cors'],
   ['CONNECT', 'Host: example.org:443'],
   ['POST', ...WORKER_FORM, 'Referer: http://127.0.0.1:8000/'],
+  ['GET', ...WORKER_FORM],
+  [
+    'GET',
+    'Host: web.home.localhost',
+    'Sec-Fetch-Site: cross-site',
+    'Sec-Fetch-Mode: navigate',
+    'Referer: http://127.0.0.1:7478/',
+  ],
   ['POST', FORWARD, 'Sec-Fetch-Site: same-origin', 'Sec-Fetch-Mode: same-origin', 'Origin: null'],
   ['GET', ...LAN, 'Upgrade-Insecure-Requests: 1'],
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: https://wiki.example.org'],
@@ -132,6 +140,15 @@ it.each([
 it.each([
   [FORWARD, 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Mode: navigate', 'Referer: https://news.example/'],
   [FORWARD, 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Mode: navigate', 'Sec-Fetch-Dest: empty'],
+  [...WORKER_FORM, 'Referer: https://news.example/'],
+  [FORWARD, 'Sec-Fetch-Site: same-origin', 'Sec-Fetch-Mode: navigate', 'Referer: https://news.example/'],
+  [FORWARD, 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Mode: navigate', 'Referer: http://127.0.0.1:8000/'],
+  [
+    'Host: web.home.localhost',
+    'Sec-Fetch-Site: cross-site',
+    'Sec-Fetch-Mode: navigate',
+    'Referer: http://wiki.home.localhost:8002/',
+  ],
   [NAME, 'Upgrade-Insecure-Requests: 1', 'Referer: https://news.example/', 'Cookie: undernet-same-site=2'],
 ])('asks before it follows a link, whose path cannot change that page: %s %s %s %s', async (...fields) => {
   const { passed, told } = await sent(requestOf('GET', fields).replace('/', '//evil.example/"><img>'))
