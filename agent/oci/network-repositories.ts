@@ -24,7 +24,7 @@ import { algorithmOf, digestHex, type OciDigest, parseDigest, parseTag, type Ref
 import { imagePurpose, type Part, type Parts, type Place } from './parts.ts'
 import { type ImageTerms, notePrivacy, withPrivacy } from './privacy.ts'
 import { onLastByte } from './read-hooks.ts'
-import { descriptorOf, matching, mergeReferrers } from './referrers.ts'
+import { descriptorOf, matching, mergeReferrers, withMirrored } from './referrers.ts'
 import type {
   Descriptor,
   Held,
@@ -234,18 +234,30 @@ export class NetworkRepositories implements Repositories {
     signal: AbortSignal,
   ): Promise<ReferrerPage> {
     const network = this.#networkOf(name)
-    const all = await network.tags.referrers(calledIn(network, name), digest, signal)
-    // Any local user can have upstream's referrers announced, so they join nothing that was pushed.
-    const pushed = all.filter(
-      ({ body }) => !body.upstream || network.tags.isPushed(calledIn(network, name), body.digest),
+    const called = calledIn(network, name)
+    const all = await network.tags.referrers(called, digest, signal)
+    // Any local user can have upstream's referrers announced, so they come last. Hiding them would lose those that a pushing client has skipped.
+    const { pushed = [], mirrored = [] } = Object.groupBy(all, ({ body }) =>
+      !body.upstream || network.tags.isPushed(called, body.digest) ? 'pushed' : 'mirrored',
     )
-    const referrers = pushed.length > 0 || network.tags.isPushed(calledIn(network, name), digest) ? pushed : all
-    const announced = matching(referrers.map(descriptorOf), query)
-    if (query.withAllAnnotations) await this.#fetchReferrers({ ...name, isUnasked: true }, announced, signal)
-    // The copies here only add annotations. One whose pusher has been revoked must not stay listed.
-    const among = new Set(referrers.map(({ body }) => body.digest))
-    const page = await this.#init.local.referrers(name, digest, { ...query, among })
-    return mergeReferrers(page, announced, (one) => network.tags.isDeleted(calledIn(network, name), one))
+    const pageOf = async (referrers: readonly ImageTag[], last: string | undefined) => {
+      // The copies here only add annotations. One whose pusher has been revoked must not stay listed.
+      const among = new Set(referrers.map(({ body }) => body.digest))
+      const page = await this.#init.local.referrers(name, digest, { ...query, last, among })
+      const announced = matching(referrers.map(descriptorOf), { ...query, last })
+      return mergeReferrers(page, announced, (one) => network.tags.isDeleted(called, one))
+    }
+    const isPastPushed = mirrored.some(({ body }) => body.digest === query.last)
+    const [first, rest] = isPastPushed ? [mirrored, []] : [pushed, mirrored]
+    if (query.withAllAnnotations) {
+      const announced = [
+        ...matching(first.map(descriptorOf), query),
+        ...matching(rest.map(descriptorOf), { ...query, last: undefined }),
+      ]
+      await this.#fetchReferrers({ ...name, isUnasked: true }, announced, signal)
+    }
+    const page = await pageOf(first, query.last)
+    return page.hasMore || rest.length === 0 ? page : withMirrored(page, await pageOf(rest, undefined))
   }
 
   async putManifest(name: RepositoryName, push: ManifestPush, signal: AbortSignal): Promise<PushedManifest> {

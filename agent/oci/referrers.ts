@@ -3,6 +3,9 @@ import type { ImageTag } from './image-tags.ts'
 import type { OciDigest } from './names.ts'
 import type { Descriptor, ReferrerPage, ReferrerQuery } from './repositories.ts'
 
+/** Mirrored referrers fill a page only up to this size. Clients refuse one of more than 4 MiB, with the pushed referrers on it. */
+const FILLED_BYTES_MAX = 3 * 1024 * 1024
+
 export function matching(all: readonly Descriptor[], { artifactType, last = '' }: ReferrerQuery): Descriptor[] {
   return all.filter((one) => (artifactType === undefined || one.artifactType === artifactType) && one.digest > last)
 }
@@ -19,6 +22,19 @@ export function mergeReferrers(
     .filter((one) => (end === undefined || one.digest <= end) && !isDeleted(one.digest))
     .sort((a, b) => (a.digest < b.digest ? -1 : 1))
   return { descriptors, hasMore: page.hasMore }
+}
+
+/** Fills the last page of pushed referrers with the first of those from upstream. */
+export function withMirrored({ descriptors: pushed }: ReferrerPage, mirrored: ReferrerPage): ReferrerPage {
+  const descriptors = [...pushed]
+  const pushedCount = pushed.length
+  let bytes = Buffer.byteLength(JSON.stringify(pushed))
+  for (const one of mirrored.descriptors) {
+    bytes += Buffer.byteLength(JSON.stringify(one))
+    if (descriptors.length > 0 && bytes > FILLED_BYTES_MAX) return { descriptors, hasMore: true, pushedCount }
+    descriptors.push(one)
+  }
+  return { descriptors, hasMore: mirrored.hasMore, pushedCount }
 }
 
 export function descriptorOf({ body }: ImageTag): Descriptor {

@@ -58,6 +58,8 @@ export type Descriptor = {
 export type ReferrerPage = {
   readonly descriptors: readonly Descriptor[]
   readonly hasMore: boolean
+  /** Present if the descriptors after this many were only mirrored from an upstream registry. */
+  readonly pushedCount?: number
   /** Why the list may be incomplete (the upstream is down). Sent as a Warning header. */
   readonly warning?: string
 }
@@ -93,7 +95,7 @@ export type Repositories = {
     page: { n: number; last: string | undefined },
     signal: AbortSignal,
   ): Promise<TagPage | undefined>
-  /** Manifests with this subject, ordered by digest and starting after `last`. An empty page is not an error. */
+  /** Manifests with this subject, starting after `last`: pushed ones by digest, then mirrored ones by digest. An empty page is not an error. */
   referrers(name: RepositoryName, digest: OciDigest, query: ReferrerQuery, signal: AbortSignal): Promise<ReferrerPage>
   /** Resolves once the manifest is durable and, if tagged, pinned. */
   putManifest(name: RepositoryName, push: ManifestPush, signal: AbortSignal): Promise<PushedManifest>

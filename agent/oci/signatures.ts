@@ -133,26 +133,30 @@ export class Signatures {
       readsLeft: name.space === OPEN_NETWORK_ID ? STRANGERS_READS_MAX : Number.POSITIVE_INFINITY,
     }
     const query = { artifactType: undefined, last: undefined }
-    const { descriptors } = await this.#repositories.referrers(name, image, query, signal)
+    const { descriptors, pushedCount = descriptors.length } = await this.#repositories.referrers(
+      name,
+      image,
+      query,
+      signal,
+    )
     const tag = signatureTag(image)
     const tagged = tag && (await this.#quietly(() => this.#repositories.resolve(name, { tag }, signal)))
-    const untyped = descriptors.filter((one) => one.artifactType === EMPTY_TYPE && one.size <= MANIFEST_BYTES_MAX)
-    const found = [
-      ...candidatesOf(tagged?.digest, descriptors),
-      ...untyped.slice(0, SIGNATURES_MAX).map(({ digest }) => ({ digest, artifactType: EMPTY_TYPE })),
+    // In batches of their own, mirrored referrers cannot use up the time or the reads that pushed ones need.
+    const batches = [
+      ...batchesOf(tagged?.digest, descriptors.slice(0, pushedCount)),
+      ...batchesOf(undefined, descriptors.slice(pushedCount)),
     ]
-    let first: FoundSignature[] | undefined
-    for (let at = 0; at < found.length; at += SIGNATURES_MAX) {
-      const batch = found.slice(at, at + SIGNATURES_MAX)
+    let first: FoundSignature[] = []
+    for (const batch of batches) {
       const all = await Promise.all(batch.map((one) => this.#judge(search, one, signal)))
       const judged = all.filter(({ verified, artifactType }) => verified || artifactType !== EMPTY_TYPE)
       if (judged.some(({ verified }) => verified)) return judged
-      first ??= judged
+      if (first.length === 0) first = judged
       if (signal.aborted || search.readsLeft <= 0) break
       // Each candidate is a record to read, and a batch may fail without waiting for anything.
       await nextTurn()
     }
-    return first ?? []
+    return first
   }
 
   async #judge(search: Search, found: Candidate, signal: AbortSignal): Promise<FoundSignature> {
@@ -213,6 +217,16 @@ export function signatureTag(image: OciDigest): Tag | undefined {
 export function uncheckedSignatures(tagged: OciDigest | undefined, referrers: readonly Descriptor[]): FoundSignature[] {
   const found = candidatesOf(tagged, referrers)
   return found.slice(0, SIGNATURES_MAX).map((one) => ({ ...one, verified: undefined, key: undefined }))
+}
+
+/** The candidates to verify together, followed by some referrers that may be bundles. */
+function batchesOf(tagged: OciDigest | undefined, referrers: readonly Descriptor[]): Candidate[][] {
+  const untyped = referrers.filter((one) => one.artifactType === EMPTY_TYPE && one.size <= MANIFEST_BYTES_MAX)
+  const found = [
+    ...candidatesOf(tagged, referrers),
+    ...untyped.slice(0, SIGNATURES_MAX).map(({ digest }) => ({ digest, artifactType: EMPTY_TYPE })),
+  ]
+  return [...Map.groupBy(found, (_, nth) => Math.floor(nth / SIGNATURES_MAX)).values()]
 }
 
 function candidatesOf(tagged: OciDigest | undefined, referrers: readonly Descriptor[]): Candidate[] {

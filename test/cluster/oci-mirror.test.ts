@@ -158,6 +158,39 @@ it('accepts a signature that a member fetched during an outage, unless the regis
   for (const node of [a, b]) await answers(`${node}/${tag}`, 503)
 })
 
+it('keeps upstream’s signature of an image that is then pushed, and lists it after the pushed referrers', async () => {
+  const serve = (kind: string, mediaType: string, body: string) => {
+    const digest = digestOf(Buffer.from(body))
+    bodies.set(`/v2/acme/copied/${kind}/${digest}`, body)
+    return { mediaType, digest, size: body.length, artifactType: BUNDLE_TYPE }
+  }
+  const layers = [serve('blobs', BUNDLE_TYPE, ci.bundle(DIGEST).toString())]
+  const subject = { mediaType: OCI_INDEX, digest: DIGEST, size: IMAGE.length }
+  const signature = { ...JSON.parse(LAYERED), artifactType: BUNDLE_TYPE, layers, subject }
+  const mirrored = serve('manifests', OCI_MANIFEST, JSON.stringify(signature))
+  bodies.set(`/v2/acme/copied/referrers/${DIGEST}`, JSON.stringify({ ...JSON.parse(IMAGE), manifests: [mirrored] }))
+  await answers(`${a}/acme/copied/manifests/1`, 200)
+  const copy = `${b}/home/docker.io/acme/copied`
+  await fetch(`${copy}/manifests/vetted`, { method: 'PUT', body: IMAGE })
+  await answers(`${copy}/manifests/vetted`, 200)
+
+  // The first leaves no room on its page for mirrored ones.
+  const pushed: string[] = []
+  for (const length of [3_500_000, 1]) {
+    const body = Buffer.from(JSON.stringify({ ...JSON.parse(IMAGE), subject, annotations: { a: 'a'.repeat(length) } }))
+    pushed.push(digestOf(body))
+    await fetch(`${copy}/manifests/${digestOf(body)}`, { method: 'PUT', body })
+  }
+  const page = async (last = '') => {
+    const answer = await fetch(`${copy}/referrers/${DIGEST}?last=${last}`)
+    const { manifests } = (await answer.json()) as { manifests: { digest: string }[] }
+    return { digests: manifests.map(({ digest }) => digest), hasMore: answer.headers.has('link') }
+  }
+  expect(await page()).toEqual({ digests: pushed.sort(), hasMore: true })
+  expect(await page(pushed.at(-1))).toEqual({ digests: [mirrored.digest], hasMore: false })
+  expect(await page(mirrored.digest)).toEqual({ digests: [], hasMore: false })
+})
+
 async function readAsNobody(url: string): Promise<string> {
   const { hostname, port } = new URL(url)
   const socket = await connectAs(NOBODY, { hostname, port: Number(port) })

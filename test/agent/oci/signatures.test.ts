@@ -86,3 +86,22 @@ it('finds a bundle that is listed without its type, and takes no other such refe
     { verified: true },
   ])
 })
+
+it('reads no mirrored referrer if a pushed signature is valid', async () => {
+  await using registry = await Registry.start()
+  const { repositories } = registry
+  const { digest } = await registry.pushImage(APP, '1')
+  const layers = [await registry.push(APP, ci.bundle(digest), 'sha256', BUNDLE_TYPE)]
+  const valid = await registry.pushImage(APP, undefined, { layers })
+  const descriptors = [valid.digest, `sha256:${'0'.repeat(64)}`].map((one) => ({
+    ...valid.descriptor,
+    digest: one as OciDigest,
+    artifactType: BUNDLE_TYPE,
+  }))
+  repositories.referrers = async () => ({ descriptors, hasMore: false, pushedCount: 1 })
+  const keys = [{ name: 'ci.pub', key: createPublicKey(ci.publicPem) }]
+  const signatures = new Signatures(keys, repositories, pino({ level: 'silent' }))
+  expect(await signatures.of(named(APP), digest as OciDigest, new AbortController().signal)).toMatchObject([
+    { digest: valid.digest, verified: true },
+  ])
+})
