@@ -9,7 +9,7 @@ import type { Artifact } from '../artifacts/artifacts.ts'
 import type { Catalog } from '../artifacts/catalog.ts'
 import { networkToPush } from '../artifacts/destination.ts'
 import { isService } from '../config/paths.ts'
-import { networkOfPin, OPEN_NETWORK_ID, PUBLICATION_PIN } from '../content/publication-key.ts'
+import { networkOfPin, OPEN_NETWORK_ID, PUBLICATION_PIN, publicationKey } from '../content/publication-key.ts'
 import { sideOf } from '../content/sides.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
@@ -29,7 +29,7 @@ import { NIX_DAEMON_DIRECTORY } from '../systemd/unit.ts'
 import type { ShareView } from './api.ts'
 import { nixRoutes } from './api.ts'
 import { nixConf } from './client-conf.ts'
-import { Closures } from './closures.ts'
+import { Closures, hashPartOf } from './closures.ts'
 import type { NixConfig } from './keys.ts'
 import { MemberSigners } from './member-signers.ts'
 import { openNarBlob } from './nar-blobs.ts'
@@ -340,8 +340,9 @@ function routesOf({ log }: Context, { networks, loopback, nixStore }: NixDeps, t
 function registerHttp(
   app: FastifyInstance,
   { db, log }: Context,
-  { content, nixStore, loopback, substituter, pushes }: NixDeps & { substituter: Substituter; pushes: Pushes },
+  deps: NixDeps & { substituter: Substituter; pushes: Pushes },
 ): void {
+  const { content, nixStore, loopback, substituter, pushes } = deps
   const { blobs } = content
   const { held } = nixStore
   const storeDirectory = nixStore.store.directory
@@ -355,8 +356,7 @@ function registerHttp(
       // Nix uploads only what is missing here, and a path that is served from the store would not survive its garbage collector.
       if (known === undefined || held.pushed(known.path)?.narHash !== known.narHash) return undefined
       // A cached copy does not count: any local user can bring one here, and evict it again.
-      const isPublished = blobs.index.pins(known.narHash).some((pin) => networkOfPin(pin) === network)
-      return isPublished && blobs.has(known.narHash) ? known : undefined
+      return isPublished(known, network, deps) && blobs.has(known.narHash) ? known : undefined
     },
     sizeHere: async (file) => {
       const digest = digestOfNarFile(file)
@@ -368,6 +368,14 @@ function registerHttp(
     storeDirectory,
     log,
   })
+}
+
+/** Whether one of this node's artifacts in the network lists the path and pins its NAR. A pin alone may be for another path with the same contents. */
+function isPublished({ path, narHash }: Narinfo, network: string, { host, content, catalog }: NixDeps): boolean {
+  const pins = new Set(content.blobs.index.pins(narHash))
+  return catalog.catalogs
+    .candidates(hashPartOf(path), sideOf(network), (claim) => claim.network === network)
+    .some(({ peerId, name }) => peerId === host.peerId && pins.has(PUBLICATION_PIN + publicationKey(network, name)))
 }
 
 function pathInfoOf({ path, narHash, narSize, references, signatures, ca }: Narinfo): PathInfo {
