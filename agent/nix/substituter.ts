@@ -62,6 +62,8 @@ export type Caller = { mayPush: boolean; signal: AbortSignal }
 export type Answer = { narinfo: Narinfo; refusals?: undefined } | { narinfo?: undefined; refusals: readonly string[] }
 
 type Accepted = { entry: PublishedPath; network: string | undefined; isUnsigned?: boolean; isPrivate?: boolean }
+/** `isSuperseded`: it is an upstream cache's build, and lookups of the path now find another. */
+type Requested = Answered & { isSuperseded?: true }
 /** `moreBytes` is the total size queued behind this NAR. */
 type Wanted = Answered & { moreBytes?: number }
 
@@ -121,10 +123,12 @@ export class Substituter implements AsyncDisposable {
     }
     const answered = await this.#answeredFor(digest, hashPart, caller)
     if (!answered) return undefined
-    const { path, sizeBytes } = answered
+    const { path, sizeBytes, isSuperseded } = answered
     const side = sideOf(answered.network)
     this.#deps.named?.(digest, path)
     try {
+      // A stored copy would be served in place of the build that members have published.
+      if (isSuperseded) return await this.#streamUpstream(digest, answered, caller)
       const kept = await this.#openKept(digest, answered, caller).catch((error: unknown) =>
         this.#openPassThrough(digest, answered, error, caller),
       )
@@ -206,18 +210,25 @@ export class Substituter implements AsyncDisposable {
     digest: Digest,
     wanted: Answered,
     error: unknown,
-    { mayPush, signal }: Caller,
-  ): Promise<BlobSource> {
-    const { passThrough, upstreams } = this.#deps
+    caller: Caller,
+  ): Promise<BlobSource | undefined> {
+    const { passThrough } = this.#deps
     const isFull = error instanceof AgentError && error.code === 'limit'
     if (passThrough === undefined || !isFull) throw error
-    return await this.#fromAnywhere(wanted, signal, {
+    return await this.#fromAnywhere(wanted, caller.signal, {
       peers: (options) => passThrough.open(digest, options).then(onlyNar),
-      upstreams: async () => {
-        const stream = await upstreams.streamOf(digest, wanted.hashPart, signal, mayPush)
-        return await passThrough.openFrom({ digest, sizeBytes: wanted.sizeBytes }, (_, until) => stream(until), signal)
-      },
+      upstreams: () => this.#streamUpstream(digest, wanted, caller),
     })
+  }
+
+  async #streamUpstream(
+    digest: Digest,
+    { hashPart, sizeBytes }: Answered,
+    { mayPush, signal }: Caller,
+  ): Promise<BlobSource | undefined> {
+    const { passThrough, upstreams } = this.#deps
+    const stream = await upstreams.streamOf(digest, hashPart, signal, mayPush)
+    return await passThrough?.openFrom({ digest, sizeBytes }, (_, until) => stream(until), signal)
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -301,11 +312,21 @@ export class Substituter implements AsyncDisposable {
   }
 
   /** The narinfo served for this NAR. Looked up again if Nix cached it before the agent restarted, or before a signer lost our trust. */
-  async #answeredFor(digest: Digest, hashPart: string | undefined, caller: Caller): Promise<Answered | undefined> {
+  async #answeredFor(digest: Digest, hashPart: string | undefined, caller: Caller): Promise<Requested | undefined> {
     const known = this.#answered.get(digest, hashPart, caller.mayPush)
     if (known || hashPart === undefined) return known
-    await this.#find(hashPart, caller, FOUND_MS_MAX)
-    return this.#answered.get(digest, hashPart, caller.mayPush)
+    const { narinfo } = await this.#find(hashPart, caller, FOUND_MS_MAX)
+    if (narinfo === undefined || narinfo.narHash === digest) return this.#answered.get(digest, hashPart, caller.mayPush)
+    // Nix may have cached an upstream's narinfo before another build was pushed.
+    const {
+      info,
+      isUnsigned = false,
+      isPrivate = false,
+    } = await this.#deps.upstreams.find(hashPart, caller.signal, caller.mayPush)
+    if (info?.narHash !== digest) return undefined
+    const { path, narSize: sizeBytes } = info
+    const isCurrent = this.#trustCheck(undefined)
+    return { path, sizeBytes, hashPart, network: undefined, isUnsigned, isPrivate, isCurrent, isSuperseded: true }
   }
 
   async #fetchAhead(digest: Digest, moreBytes: number, signal: AbortSignal): Promise<void> {

@@ -5,6 +5,7 @@ import { untilAborted } from '../../../agent/abort.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { markWithoutRights } from '../../../agent/content/store/holds.ts'
 import { AgentError } from '../../../agent/error.ts'
+import { formatNarinfo } from '../../../agent/nix/narinfo.ts'
 import { Netrc, parseNetrc } from '../../../agent/nix/netrc.ts'
 import { isSignedBy } from '../../../agent/nix/signing.ts'
 import { SOON_MS_MAX, stopwatch } from '../../waiting.ts'
@@ -502,3 +503,21 @@ it('a download that ends after a push of the same path does not replace it', asy
   here.held.putCached({ ...theirs, path: root.replace(/root$/, 'alias') }, undefined, false)
   expect(here.held.byHashPart(hashPartOf(root))?.narHash).toBe(digest)
 })
+
+it.each([true, false])(
+  'a client that cached upstream’s narinfo gets that NAR after a push of another build, which stays (may push: %s)',
+  async (mayPush) => {
+    const root = await path('root')
+    const theirs = await upstream.add(nix.store, root)
+    const here = receiver({ limits: patient })
+    here.mayPush = mayPush
+    const { signal } = new AbortController()
+    const { digest } = await here.blobs.write(undefined, ReadableStream.from([Buffer.from('our build')]), signal)
+    const ours = { ...theirs, narHash: digest }
+    here.held.put({ ...ours, signatures: [here.key.sign(ours)] })
+    expect(sha256((await narOf(here, formatNarinfo(theirs))).rawPayload)).toBe(theirs.narHash)
+    expect((await narOf(here, formatNarinfo({ ...theirs, narHash: '0'.repeat(64) }))).statusCode).toBe(404)
+    expect(here.substituter.local(hashPartOf(root))?.narHash).toBe(digest)
+    expect(here.blobs.has(theirs.narHash)).toBe(false)
+  },
+)
