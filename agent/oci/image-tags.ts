@@ -184,9 +184,10 @@ export class ImageTags implements Disposable {
     this.#records.noteUse(peerId)
   }
 
-  /** Whether the tag's winning record is a deletion. */
-  isTagDeleted(repository: string, tag: string): boolean {
-    return this.#first(this.#index.tagged(repository, tag, this.#records.now()))?.digest === null
+  /** Whether the tag's winning record deletes what was mirrored. Deleting a pushed tag says nothing about the upstream's. */
+  isGoneUpstream(repository: string, tag: string): boolean {
+    const first = this.#first(this.#index.tagged(repository, tag, this.#records.now()))
+    return first?.digest === null && !isByPusher(first)
   }
 
   /** A repository's current tags that follow `after`, in ASCII order. */

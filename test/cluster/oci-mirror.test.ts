@@ -89,6 +89,18 @@ it('does not bring back a deleted tag during an outage, whichever member had loo
   await answers(`${b}/${theirs}`, 200)
 })
 
+it('serves a mirrored tag during an outage after a pushed tag of the same name was deleted', async () => {
+  const [mirrored, pushed] = ['both/app/manifests/1', 'home/docker.io/both/app/manifests/1']
+  await answers(`${b}/${mirrored}`, 200)
+  await answers(`${a}/${pushed}`, 200)
+  const body = JSON.stringify({ ...JSON.parse(IMAGE), annotations: { pushed: 'yes' } })
+  await fetch(`${a}/${pushed}`, { method: 'PUT', body })
+  await fetch(`${a}/${pushed}`, { method: 'DELETE' })
+  await answers(`${b}/${pushed}`, 404)
+  refusals.set('both/app', 429)
+  await answers(`${b}/${mirrored}`, 200)
+})
+
 it('lists a member’s tags during an outage, and says that signatures may be missing', async () => {
   await answers(`${a}/acme/down/manifests/1`, 403)
   refusals.set('acme/down', 429)

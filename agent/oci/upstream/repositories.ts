@@ -115,10 +115,10 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     return { ...answer, isFresh: this.#isFresh(answer), reason: this.#stale.get(`${name.space}/${path}:${tag}`) }
   }
 
-  /** Called when a record changes. Drops the cached lookup if a member has reported the tag as deleted. */
+  /** Called when a record changes. Drops the cached lookup if a member has reported the mirrored tag as deleted. */
   settle({ prefix, path }: { prefix: string; path: RepositoryPath }, tag: Tag): void {
     const { upstreamOf, answers } = this.#init
-    if (upstreamOf(prefix)?.network?.tags.isTagDeleted(`${prefix}/${path}`, tag)) answers.drop(prefix, path, tag)
+    if (upstreamOf(prefix)?.network?.tags.isGoneUpstream(`${prefix}/${path}`, tag)) answers.drop(prefix, path, tag)
   }
 
   async exists(name: RepositoryName, signal: AbortSignal): Promise<boolean> {
