@@ -43,6 +43,8 @@ const FETCHED_REFERRERS_MAX = 16
 const REFERRERS_MS_MAX = 2_000
 /** Of a referrer or index that is fetched although no client has named it. Ordinary ones have a few kilobytes. */
 const UNASKED_BYTES_MAX = 128 * 1024
+/** Layers looked for before a manifest is confirmed. Each may cost a query to peers, and Docker allows no more in an image. */
+const CHECKED_LAYERS_MAX = 128
 
 /** What repositories need from a network. */
 export type ImageNetwork = {
@@ -92,7 +94,21 @@ export class NetworkRepositories implements Repositories {
   }
 
   async resolve(name: RepositoryName, reference: Reference, signal: AbortSignal): Promise<HeldManifest | undefined> {
-    return await this.#resolve(name, reference, { evenIfHere: false }, signal)
+    const held = await this.#resolve(name, reference, { evenIfHere: false }, signal)
+    if (held === undefined || reference.tag !== undefined) return held
+    return { ...held, isAvailable: (until) => this.#hasLayers(name, held, until) }
+  }
+
+  /** Whether an image's layers are here or on a peer. A mirror may have only its manifest. An index counts regardless, since pulls need only a part. */
+  async #hasLayers(name: RepositoryName, held: HeldManifest, signal: AbortSignal): Promise<boolean> {
+    const network = this.#networkOf(name)
+    if (isIndex(held.mediaType) || network.tags.isPushed(calledIn(network, name), held.digest)) return true
+    const layers = (await new ManifestWalk().read(held, signal))?.manifest.blobs ?? []
+    for (const { digest } of layers.filter(({ isForeign }) => !isForeign).slice(0, CHECKED_LAYERS_MAX)) {
+      const layer = await this.blob(name, digest, signal)
+      if (layer === undefined || (await layer.isAvailable?.(signal)) === false) return false
+    }
+    return true
   }
 
   /** With `evenIfHere`, a copy stored for another repository does not count, so the result is part of this one. */
@@ -176,15 +192,14 @@ export class NetworkRepositories implements Repositories {
   }
 
   async blob(name: RepositoryName, digest: OciDigest, signal: AbortSignal): Promise<Held | undefined> {
-    const { local, parts, blobs } = this.#init
+    const { local, parts } = this.#init
     const held = await local.blob(name, digest)
     if (held) return held
     const part = parts.find(name, digest) ?? (await this.#searchBlob(name, digest, signal))
     signal.throwIfAborted()
     if (part?.blob === undefined) return undefined
     const { blob, sizeBytes } = part
-    // The pusher chose the digest, and its code may get to read the blob. So whoever asks, peers must supply one that is here for other readers.
-    if (algorithmOf(digest) === 'sha256' && blobs.has(blob) && this.#isInEquallyOpen(name, blob)) {
+    if (this.#mayUseCopy(name, digest, blob)) {
       local.addBlob(name, blob, false)
       return await local.blob(name, digest)
     }
@@ -206,6 +221,11 @@ export class NetworkRepositories implements Repositories {
     const { local } = this.#init
     const blob = local.blobNamed(digest)
     return blob !== undefined && ((await local.blob(name, digest)) !== undefined || this.#isInEquallyOpen(name, blob))
+  }
+
+  /** The pusher chose the digest, and its code may get to read the blob. So whoever asks, peers must supply one that is here for other readers. */
+  #mayUseCopy(name: RepositoryName, digest: OciDigest, blob: Digest): boolean {
+    return algorithmOf(digest) === 'sha256' && this.#init.blobs.has(blob) && this.#isInEquallyOpen(name, blob)
   }
 
   /** Whether a repository with no fewer readers has the blob, as with a shared base layer. Then a false reference to it exposes nothing. */
@@ -372,7 +392,7 @@ export class NetworkRepositories implements Repositories {
 
   /**
    * Fetches the parts of a pushed manifest that the repository has only on other nodes, and returns whether any were
-   * missing. Peers must supply even those that are on disk, or naming a digest would be a way to publish a private blob.
+   * missing. Peers must supply even those that are on disk for other readers, or naming a digest would be a way to publish a private blob.
    * Whatever stays missing is left for LocalRepositories to report.
    */
   async #fetchParts(
@@ -413,6 +433,7 @@ export class NetworkRepositories implements Repositories {
     const found = parts.find(name, digest)
     if (found?.blob === undefined) return
     const part = { ...found, blob: found.blob }
+    if (this.#mayUseCopy(name, digest, part.blob)) return local.addBlob(name, part.blob, isPushed)
     await this.#withPrivacy(name, async (terms) => {
       local.expectBlob(name, part.blob)
       const options = this.#fetchOptions(name, part, terms, signal)

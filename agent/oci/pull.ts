@@ -28,7 +28,9 @@ export async function answerManifest(
   repositories: Repositories,
 ): Promise<FastifyReply> {
   const found = reference && (await repositories.resolve(name, reference, hangUp))
-  if (!found) throw await unknownManifest(name, repositories, hangUp)
+  // A pushing client skips the layers of a manifest that HEAD confirms.
+  const isMissing = request.method === 'HEAD' && (await found?.isAvailable?.(hangUp)) === false
+  if (!found || isMissing) throw await unknownManifest(name, repositories, hangUp)
   const { digest, mediaType, sizeBytes, warning } = found
   if (warning !== undefined) warn(reply, warning)
   if (isKnown(request.headers['if-none-match'], digest)) return await named(reply, digest).code(304).send()

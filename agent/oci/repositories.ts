@@ -31,7 +31,7 @@ export type Held = {
   readonly sizeBytes: number
   /** The caller closes it. @throws {AgentError} `not-found` if it has since been removed */
   readonly open: (signal: AbortSignal) => Promise<BlobSource>
-  /** Present if the content would have to come from a peer: asks whether any has it. */
+  /** Present if the content, or a manifest's layers, may have to come from a peer: asks whether any has it. */
   readonly isAvailable?: (signal: AbortSignal) => Promise<boolean>
   /** Only a manifest or a registry's HEAD says that the repository has it. */
   readonly isClaimed?: true

@@ -124,6 +124,30 @@ it('serves a layer during an outage before its manifest was read on that node', 
   await answers(`${b}/layered/unread/blobs/${CONFIG.digest}`, 200)
 })
 
+it('does not tell a pushing client to skip a mirrored manifest until a member has its layers', async () => {
+  const config = { digest: digestOf(Buffer.from('unread')), size: 6 }
+  const body = JSON.stringify({ ...JSON.parse(LAYERED), config })
+  const [manifest, layer] = [`manifests/${digestOf(Buffer.from(body))}`, `blobs/${config.digest}`]
+  for (const path of ['manifests/1', manifest]) bodies.set(`/v2/half/read/${path}`, body)
+  bodies.set(`/v2/half/read/${layer}`, 'unread')
+  await answers(`${a}/half/read/manifests/1`, 200)
+  const url = `${b}/home/docker.io/half/read/${manifest}`
+  await answers(url, 200)
+  expect((await fetch(url, { method: 'HEAD' })).status).toBe(404)
+  await answers(`${a}/half/read/${layer}`, 200)
+  await until(async () => (await fetch(url, { method: 'HEAD' })).ok, { what: 'the manifest is confirmed' })
+})
+
+it('completes a push with layers that only this node’s mirror has', async () => {
+  const config = { digest: digestOf(Buffer.from('only here')), size: 9 }
+  const body = JSON.stringify({ ...JSON.parse(LAYERED), config })
+  for (const path of ['1', digestOf(Buffer.from(body))]) bodies.set(`/v2/only/here/manifests/${path}`, body)
+  bodies.set(`/v2/only/here/blobs/${config.digest}`, 'only here')
+  for (const path of ['manifests/1', `blobs/${config.digest}`]) await answers(`${a}/only/here/${path}`, 200)
+  await answers(`${a}/home/docker.io/only/here/manifests/1`, 200)
+  expect((await fetch(`${a}/home/docker.io/only/here/manifests/mine`, { method: 'PUT', body })).status).toBe(201)
+})
+
 it('serves a layer whose size another manifest misstates, also during an outage', async () => {
   const digest = digestOf(Buffer.from('disputed'))
   const layer = `two/sizes/blobs/${digest}`
