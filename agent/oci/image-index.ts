@@ -10,7 +10,7 @@
 
 import type { StatementSync } from 'node:sqlite'
 import { hexOf } from '../../protocols/hex.ts'
-import { deletedBy, type OciManifestBody, type OciTagBody } from '../../protocols/oci-tag/oci-tag.ts'
+import { deletedBy, type OciTagBody } from '../../protocols/oci-tag/oci-tag.ts'
 import { ISSUED_AHEAD_MS_MAX } from '../../protocols/records/record.ts'
 import type { Key } from '../catalog/record-tables.ts'
 import type { Records } from '../catalog/records.ts'
@@ -219,14 +219,15 @@ export class ImageIndex {
   }
 
   /** Completes the rows that an earlier version wrote. */
-  fillFlags(bodyOf: (key: ImageKey) => OciManifestBody | undefined): void {
+  fillFlags(bodyOf: (key: ImageKey) => OciTagBody | undefined): void {
     const sql =
       'SELECT publisher, name FROM image_tags INDEXED BY image_tags_by_privacy WHERE private IS NOT 0 AND private IS NULL'
     const update = this.#statement('UPDATE image_tags SET private = ?, upstream = ? WHERE publisher = ? AND name = ?')
     transaction(this.#db, () => {
       for (const key of this.#statement(sql).all() as ImageKey[]) {
         const body = bodyOf(key)
-        update.run(Number(body?.private === true), Number(body?.upstream === true), key.publisher, key.name)
+        const isPrivate = body?.gone !== true && body?.private === true
+        update.run(Number(isPrivate), Number(body?.upstream === true), key.publisher, key.name)
       }
     })
   }

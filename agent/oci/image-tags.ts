@@ -131,7 +131,10 @@ export class ImageTags implements Disposable {
       { isOpen: mayPush === undefined },
     )
     this.#names = mayPush && new KnownNames(db)
-    this.#index.fillFlags((key) => this.open(key)?.body)
+    this.#index.fillFlags(({ publisher, name }) => {
+      const record = records.get(publisher, OCI_TAG_KIND, name)
+      return record && bodyOf(record)
+    })
     this.#stopFilling = gradually(this.#index.missing(), (key) => {
       const record = records.get(key.publisher, OCI_TAG_KIND, key.name)
       try {

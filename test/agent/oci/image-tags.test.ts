@@ -630,3 +630,15 @@ it('referrers from upstream do not take a pushed one’s place in a list', async
   const [first] = await party.at(0).referrers('hub/app', subject, soon(), 1)
   expect(first?.body.digest).toBe(manifest('pushed').digest)
 })
+
+it('a signature that upstream withdrew before an upgrade can be listed again', () => {
+  using party = new Party(2)
+  const signature = manifest('signature', { subject: manifest('image').digest, upstream: true })
+  party.at(0).removeManifest('hub/app', signature.digest, { isMirrored: true })
+  party.meet()
+  const { db, records } = party.stores[1] as Store
+  db.exec('UPDATE image_tags SET private = NULL, upstream = 0')
+  using upgraded = new ImageTags({ db, records, nodes: new Nodes(records), mayPush: () => true })
+  upgraded.addManifest('hub/app', signature)
+  expect(upgraded.isDeleted('hub/app', signature.digest)).toBe(false)
+})
