@@ -400,7 +400,8 @@ export class ImageTags implements Disposable {
     if (isMirrored && this.#about(named, digest).some(isByPusher)) return
     const moved = this.#nextStatement(named, digest)
     for (const { tag } of this.#about(named, digest))
-      if (tag !== null && this.get(named, tag)?.body.digest === digest) this.remove(repository, tag)
+      if (tag !== null && this.get(named, tag)?.body.digest === digest)
+        this.remove(repository, tag, { keepsLookups: !isMirrored })
     for (const old of this.#index.ownManifestDeletions(this.#records.now() - DELETION_MS_MIN))
       this.#records.remove(OCI_TAG_KIND, old)
     this.#publish({ repository: said, digest, moved, gone: true, ...(isMirrored && UPSTREAM) })
@@ -450,12 +451,12 @@ export class ImageTags implements Disposable {
     return rows.flatMap(({ repository, subject }) => (subject === null ? [] : [{ repository, digest: subject }]))
   }
 
-  /** Deletes a tag, whoever set it. False if it does not exist. */
-  remove(repository: string, tag: string): boolean {
+  /** Deletes a tag, whoever set it. False if it does not exist. With `keepsLookups`, mirrors do not take it for gone upstream even if nobody pushed it. */
+  remove(repository: string, tag: string, { keepsLookups = false } = {}): boolean {
     const { said, named } = this.placeOfOwn(repository)
     const rows = this.#index.tagged(named, tag, this.#records.now()).filter((row) => this.#counts(row))
     if (!this.#first(rows)?.digest) return false
-    const marks = rows.some(isByPusher) ? {} : UPSTREAM
+    const marks = keepsLookups || rows.some(isByPusher) ? {} : UPSTREAM
     if (rows.every(({ publisher }) => this.#isOwn(publisher)))
       this.#records.remove(OCI_TAG_KIND, ociTagName({ repository: said, tag }))
     else this.#publish({ repository: said, tag, moved: this.#nextMove(named, tag), gone: true, ...marks })

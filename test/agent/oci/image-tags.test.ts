@@ -642,3 +642,14 @@ it('a signature that upstream withdrew before an upgrade can be listed again', (
   upgraded.addManifest('hub/app', signature)
   expect(upgraded.isDeleted('hub/app', signature.digest)).toBe(false)
 })
+
+it('deleting a pushed copy by its digest does not report the mirrored tag as gone upstream', () => {
+  using party = new Party(2)
+  party.at(0).move('hub/app', '1', manifest('same', { upstream: true }))
+  party.at(1).move('hub/app', 'mine', manifest('same'))
+  party.meet()
+  party.at(1).removeManifest('hub/app', manifest('same').digest)
+  party.meet()
+  expect(party.means('hub/app', '1')).toEqual([undefined, undefined])
+  expect(party.at(0).isGoneUpstream('hub/app', '1')).toBe(false)
+})
