@@ -82,6 +82,12 @@ export type MembersOptions = {
   log: Log
 }
 
+type Named = {
+  all: ReadonlyMap<string, readonly MemberView[]>
+  counts: ReadonlyMap<string, number>
+  decoys: Map<string, boolean>
+}
+
 export class Members implements Names, Disposable {
   readonly #records: MembersOptions['records']
   readonly #membership: OwnMembership
@@ -90,8 +96,8 @@ export class Members implements Names, Disposable {
   readonly #log: Log
   /** By the publisher's key in hexadecimal. */
   readonly #members = new Map<string, MemberView>()
-  /** Member count by name, and the answers of `isDecoy` so far; recomputed after a change, and at each sweep. */
-  #named: { counts: ReadonlyMap<string, number>; decoys: Map<string, boolean> } | undefined
+  /** Members by name, how many still have each, and the answers of `isDecoy` so far; recomputed after a change, and at each sweep. */
+  #named: Named | undefined
   /** Members whose hello had a newer name than their record, when listeners were last told. */
   readonly #outdated = new Set<string>()
   readonly #listeners = new Set<(peerIds: readonly string[]) => void>()
@@ -191,8 +197,7 @@ export class Members implements Names, Disposable {
     const member = this.get(peerId)
     if (member === undefined) return undefined
     if (this.#isOutdated(member) || !member.hasName) return peerId
-    this.#named ??= { counts: countOf(this.list().flatMap((one) => (one.hasName ? one.name : []))), decoys: new Map() }
-    const { counts, decoys } = this.#named
+    const { counts, decoys } = this.#names()
     if ((counts.get(member.name) ?? 0) > 1) return peerId
     if (!decoys.has(peerId)) decoys.set(peerId, this.#isDecoy(member))
     return !decoys.get(peerId) && !looksLikeId(member.name) ? member.name : peerId
@@ -211,9 +216,21 @@ export class Members implements Names, Disposable {
 
   /** Members with this name, newest certificate first. Normally there is only one. For a name that a user typed, see networks/member-named.ts. */
   byName(name: string): MemberView[] {
-    return this.list()
-      .filter((member) => member.name === name && member.hasName)
-      .sort(compareCertificates)
+    return [...this.announcing(name).filter(({ hasName }) => hasName)].sort(compareCertificates)
+  }
+
+  /** Members that announce this name, even if the root key has taken it from them. A delegate can give it to thousands, so read only as many as needed. */
+  announcing(name: string): IteratorObject<MemberView> {
+    return (this.#names().all.get(name) ?? []).values().filter((member) => this.#isLive(member))
+  }
+
+  #names(): Named {
+    this.#named ??= {
+      all: Map.groupBy(this.#members.values(), ({ name }) => name),
+      counts: countOf(this.list().flatMap((one) => (one.hasName ? one.name : []))),
+      decoys: new Map(),
+    }
+    return this.#named
   }
 
   /** Reports peers that joined, left or changed. Also fires with an empty list when revocations change, which may readmit a peer. */

@@ -187,16 +187,10 @@ export class MembershipViews {
 
   /** Tests whether a member's name means it and nobody else. Each name is resolved once, among its own bearers, so testing all members is linear. */
   soleNames(membership: Membership): (member: Pick<Known, 'key' | 'name'>) => boolean {
-    const announced = this.#parts.running.getClosed(membership.id)?.members
-    const byName = Map.groupBy(announced?.list() ?? [], ({ name }) => name)
+    const known = this.#known(membership)
     const resolve = (name: string) => {
-      const bearers = announced && {
-        list: () => byName.get(name) ?? [],
-        of: (key: Uint8Array) => announced.of(key),
-        nameOf: (peerId: string) => announced.nameOf(peerId),
-      }
       try {
-        return new KnownMembers(membership, bearers, this.#parts).soleBearer(name)?.key
+        return known.soleBearer(name)?.key
       } catch (error) {
         if (error instanceof AgentError) return undefined
         throw error

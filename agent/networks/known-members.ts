@@ -34,7 +34,7 @@ export type Known = Member & {
   readonly others?: readonly Member[]
 }
 
-type Announced = Pick<Members, 'list' | 'of' | 'nameOf'>
+type Announced = Pick<Members, 'list' | 'announcing' | 'of' | 'nameOf'>
 
 export type Witnesses = {
   gate: Pick<Gate, 'memberOf' | 'membersOf'>
@@ -275,8 +275,8 @@ export class KnownMembers {
   /** Whether a member, other than `except`, announces the name, was given it by this node or the root key, or is this node. */
   isTaken(name: string, except?: Uint8Array): boolean {
     if (this.#isHeldByRoot(name, except)) return true
-    const bearers = [...(this.#announced?.list().filter((one) => one.name === name) ?? []), ...this.#assignedAs(name)]
-    return bearers.some(({ key }) => !this.#isFormer({ key, name }) && !(except && sameBytes(key, except)))
+    const bears = ({ key }: Member) => !this.#isFormer({ key, name }) && !(except && sameBytes(key, except))
+    return this.#announced?.announcing(name).some(bears) || this.#assignedAs(name).some(bears)
   }
 
   /** A member's record ends with the delegate that last certified it, but it can return with the root key's certificate. */
@@ -331,10 +331,11 @@ export class KnownMembers {
     return name === member.name ? member : { ...member, name }
   }
 
-  /** The members by the certificates in their records and in their hellos, so most are listed twice. */
-  #shown(): Member[] {
+  /** The members by the certificates in their records and in their hellos, so most are listed twice. With `name`, records with another are left out. */
+  #shown(name?: string): Member[] {
     const connected = this.#witnesses.gate.membersOf(this.#membership.network)
-    return [...(this.#announced?.list() ?? []), ...connected.map(({ member }) => this.#renamed(member))]
+    const announced = name === undefined ? this.#announced?.list() : this.#announced?.announcing(name)
+    return [...(announced ?? []), ...connected.map(({ member }) => this.#renamed(member))]
   }
 
   #unconfirmed({ key, name }: Known): AgentError {
@@ -429,7 +430,7 @@ export class KnownMembers {
   /** With `name`, only those that have it in some certificate, and from which the root key has not taken it. */
   #all(name?: string): Known[] {
     const membership = this.#membership
-    const keys = [...this.#shown(), membership.self]
+    const keys = [...this.#shown(name), membership.self]
       .flatMap((one) => (name === undefined || (one.name === name && !this.#isFormer(one)) ? [one.key] : []))
       .concat(this.#witnesses.issuer.subjects(membership, name))
     return distinct(keys).flatMap((key) => this.of(key) ?? [])

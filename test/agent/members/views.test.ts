@@ -42,6 +42,7 @@ function makeViews(named: Record<string, Uint8Array>, connected: Member[] = []) 
   })
   const members = {
     list: () => others,
+    announcing: (name: string) => others.filter((one) => one.name === name).values(),
     of: (key: Uint8Array) => others.find((one) => peerIdOf(one.key) === peerIdOf(key)),
     nameOf(id: string): string | undefined {
       const member = others.find((one) => peerIdOf(one.key) === id)
