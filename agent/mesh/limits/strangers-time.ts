@@ -1,5 +1,6 @@
 /**
- * Limits strangers to half of the event loop's time, in short slices, of which address ranges get equal time. Expensive input therefore slows only its sender: the
+ * Limits strangers to half of the event loop's time, in short slices, of which address ranges get equal time. Within a range, addresses take turns.
+ * Expensive input therefore slows only its sender: the
  * rest stays unread, and flow control stops the peer.
  *
  * This covers every protocol, because it hooks in below them, where connections, muxer frames and inbound streams are read.
@@ -16,7 +17,7 @@ import { WireError } from '../../../protocols/error.ts'
 import { paceFrames } from '../../../protocols/frame.ts'
 import { setLatest } from '../../../protocols/latest.ts'
 import { cpuMs, TimeSlice } from '../../slices.ts'
-import { siteOf } from '../addresses.ts'
+import { hostIn, siteOf } from '../addresses.ts'
 import type { Gate } from '../admission/gate.ts'
 import { groupOf } from '../connections.ts'
 import { QuicMuxer } from '../transports/quic-muxer.ts'
@@ -43,18 +44,22 @@ const LONG_TURN = { freeMs: 10, surcharge: 3 }
 const GONE = 'gone'
 /** Members take their charged turns as one range, so that none waits behind a stranger in its own. */
 const MEMBERS = 'members'
-/** Further turns of a range are refused. Honest peers wait for one per stream at most. */
+/** Further turns of an address are refused. Honest peers wait for one per stream at most. */
 export const WAITING_MAX = 1_024
 /** Ranges whose use of time is remembered; the one served longest ago is forgotten. More than can be connected. */
 const RANGES_KEPT_MAX = 4_096
 
 type Work = () => void
+/** Whose turn it is. `host` is unknown for work without a connection. */
+type Sender = { readonly range: string; readonly host?: string | undefined }
+/** A range's work by address. The first address is next. */
+type Queues = Map<string | undefined, Set<Work>>
 
 export class StrangersTime {
   wasOfUse: (peerId: string) => boolean = () => false
   readonly #gate: Pick<Gate, 'isMember'>
   /** Queued work by address range. Among those that have had equal time, the first is next. */
-  readonly #waiting = new Map<string, Set<Work>>()
+  readonly #waiting = new Map<string, Queues>()
   /** Start-time fair queuing: the time that each range has had, and that the range served last had before its turn. One that has had less saves up nothing. */
   readonly #usedMs = new Map<string, number>()
   #levelMs = 0
@@ -80,19 +85,19 @@ export class StrangersTime {
   async turn(connection: Connection | undefined, laterMs = 0, signal?: AbortSignal): Promise<void> {
     if (connection !== undefined && this.#isMember(connection))
       return await new Promise((resolve) => this.#sliceOf(connection).later(resolve))
-    await this.#wait(connection === undefined ? GONE : this.#rangeOf(connection), signal)
+    await this.#wait(connection === undefined ? { range: GONE } : this.#senderOf(connection), signal)
     this.#spend(laterMs, 0)
   }
 
   /** Like `turn`, but members wait and are charged too. For work that strangers can cause through them. */
   chargedTurn(connection: Connection | undefined, signal?: AbortSignal): Promise<void> {
     if (connection === undefined || !this.#isMember(connection)) return this.turn(connection, 0, signal)
-    return this.#wait(MEMBERS, signal)
+    return this.#wait({ range: MEMBERS }, signal)
   }
 
   /** Like `turn`, for input from an address range that has no connection to the mesh. */
   rangeTurn(range: string, signal: AbortSignal): Promise<void> {
-    return this.#wait(siteOf(range), signal)
+    return this.#wait({ range: siteOf(range) }, signal)
   }
 
   /** Starts a TLS handshake on the address range's turn. Returns a function that cancels it. */
@@ -101,8 +106,9 @@ export class StrangersTime {
       this.#spend(HANDSHAKE_MS, 0)
       begin()
     }
-    this.#add(siteOf(range), work)
-    return () => this.#cancel(siteOf(range), work)
+    const sender = { range: siteOf(range) }
+    this.#add(sender, work)
+    return () => this.#cancel(sender, work)
   }
 
   /** Charges for work that was not delayed. Callers must limit their own rate. */
@@ -128,30 +134,30 @@ export class StrangersTime {
 
   /** Holds all of a stranger's input on the stream until its turn. */
   hold(stream: Stream, connection: Connection): void {
-    const range = this.#rangeOf(connection)
+    const sender = this.#senderOf(connection)
     holdStream(
       stream as unknown as Held,
       () => this.#isMember(connection),
-      (work) => this.#add(range, work),
-      (work) => this.#cancel(range, work),
+      (work) => this.#add(sender, work),
+      (work) => this.#cancel(sender, work),
     )
   }
 
   /** Throttles the connection's input. */
   watch(connection: Connection): void {
     const { muxer, maConn } = connection as unknown as Internals
-    let range = this.#rangeOf(connection)
+    let sender = this.#senderOf(connection)
     muxer?.addEventListener('stream', ({ detail }) => this.hold(detail, connection))
     const account: Account = {
       isMember: () => this.#isMember(connection),
       own: this.#sliceOf(connection),
       inTurn: (work) => {
-        range = this.#rangeOf(connection)
-        this.#add(range, work)
+        sender = this.#senderOf(connection)
+        this.#add(sender, work)
       },
       isSpent: () => this.#restMs > 0 || (this.#unqueuedMs ?? 0) >= SLICE_MS_MAX,
       spend: (costMs, workedMs) => {
-        if (this.#extraMs === undefined) this.#noteUse(range, costMs)
+        if (this.#extraMs === undefined) this.#noteUse(sender.range, costMs)
         this.#spend(costMs, workedMs)
       },
     }
@@ -160,9 +166,10 @@ export class StrangersTime {
   }
 
   /** The peers of a range that were of use count as a second range, so that they wait behind none of its strangers. */
-  #rangeOf(connection: Connection): string {
+  #senderOf(connection: Connection): Sender {
     const site = siteOf(groupOf(connection))
-    return this.wasOfUse(connection.remotePeer.toString()) ? `used ${site}` : site
+    const range = this.wasOfUse(connection.remotePeer.toString()) ? `used ${site}` : site
+    return { range, host: hostIn(connection.remoteAddr) }
   }
 
   #sliceOf(connection: Connection): TimeSlice {
@@ -175,35 +182,34 @@ export class StrangersTime {
     return this.#gate.isMember(remotePeer.toString())
   }
 
-  #wait(range: string, signal: AbortSignal | undefined): Promise<void> {
+  #wait(sender: Sender, signal: AbortSignal | undefined): Promise<void> {
     return new Promise((resolve, reject) => {
       signal?.throwIfAborted()
-      if ((this.#waiting.get(range)?.size ?? 0) >= WAITING_MAX)
+      if ((this.#waiting.get(sender.range)?.get(sender.host)?.size ?? 0) >= WAITING_MAX)
         throw new WireError('refused', 'too much work is waiting for its turn')
       const work = () => {
         signal?.removeEventListener('abort', cancel)
         resolve()
       }
       const cancel = () => {
-        this.#cancel(range, work)
+        this.#cancel(sender, work)
         reject(signal?.reason as Error)
       }
       signal?.addEventListener('abort', cancel, { once: true })
-      this.#add(range, work)
+      this.#add(sender, work)
     })
   }
 
-  #add(range: string, work: Work): void {
-    const waiting = this.#waiting.get(range)
-    if (waiting === undefined) this.#waiting.set(range, new Set([work]))
-    else waiting.add(work)
+  #add({ range, host }: Sender, work: Work): void {
+    const queues: Queues = this.#waiting.get(range) ?? new Map()
+    this.#waiting.set(range, queues.set(host, (queues.get(host) ?? new Set()).add(work)))
     if (this.#isRunning) return
     this.#isRunning = true
     this.#next()
   }
 
-  #cancel(range: string, work: Work): void {
-    this.#waiting.get(range)?.delete(work)
+  #cancel({ range, host }: Sender, work: Work): void {
+    this.#waiting.get(range)?.get(host)?.delete(work)
   }
 
   #next(): void {
@@ -215,8 +221,7 @@ export class StrangersTime {
     }
     const { range, waiting, usedMs } = next
     this.#levelMs = usedMs
-    const [work] = waiting
-    if (work !== undefined) waiting.delete(work)
+    const work = takeNext(waiting)
     this.#waiting.delete(range)
     if (waiting.size > 0) this.#waiting.set(range, waiting)
     this.#run(work, (costMs) => {
@@ -232,8 +237,8 @@ export class StrangersTime {
     setLatest(this.#usedMs, range, usedMs, RANGES_KEPT_MAX)
   }
 
-  #leastServed(): { range: string; waiting: Set<Work>; usedMs: number } | undefined {
-    let least: { range: string; waiting: Set<Work>; usedMs: number } | undefined
+  #leastServed(): { range: string; waiting: Queues; usedMs: number } | undefined {
+    let least: { range: string; waiting: Queues; usedMs: number } | undefined
     for (const [range, waiting] of this.#waiting) {
       const usedMs = Math.max(this.#levelMs, this.#usedMs.get(range) ?? 0)
       if (least === undefined || usedMs < least.usedMs) least = { range, waiting, usedMs }
@@ -281,6 +286,16 @@ export class StrangersTime {
   get #restMs(): number {
     return this.#restedMs - performance.now() - BURST_MS
   }
+}
+
+/** The oldest work of the first address, which then goes last. */
+function takeNext(queues: Queues): Work | undefined {
+  const [[host, queue] = [undefined, new Set<Work>()]] = queues
+  const [work] = queue
+  if (work !== undefined) queue.delete(work)
+  queues.delete(host)
+  if (queue.size > 0) queues.set(host, queue)
+  return work
 }
 
 /** Private in libp2p's types, but present in 3.x. */

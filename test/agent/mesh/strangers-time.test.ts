@@ -112,6 +112,15 @@ describe('strangers', () => {
     await Promise.all(many)
   })
 
+  it('do not hold up a neighbour at another address, even with a full queue', async () => {
+    const time = new StrangersTime({ isMember: () => false })
+    let served = 0
+    const flood = Array.from({ length: WAITING_MAX }, () => time.turn(from('192.0.2.1')).then(() => served++))
+    await time.turn(from('192.0.2.2'))
+    expect(served).toBeLessThan(4)
+    await Promise.all(flood)
+  })
+
   it('with expensive requests get fewer turns, so that each address range has the same time', async () => {
     const time = new StrangersTime({ isMember: () => false })
     let expensive = 0
