@@ -8,6 +8,9 @@ import { isSocketAddress, openDatagrams, type Send } from './datagrams.ts'
 
 type Environment = Readonly<Record<string, string | undefined>>
 
+/** With the usual two, work that blocks for half of the period could be fatal, such as revoking a delegate with thousands of members. */
+const PINGS_PER_PERIOD = 10
+
 export class Notifier implements Disposable {
   readonly #send: Send
   readonly #watchdogMs: number | undefined
@@ -49,12 +52,12 @@ export class Notifier implements Disposable {
     this.#notify('STOPPING=1', statusLine(status))
   }
 
-  /** Pings the watchdog twice per period until disposed, as long as `isAlive` returns true. The timer itself proves that the event loop is running. */
+  /** Pings the watchdog until disposed, as long as `isAlive` returns true. The timer itself proves that the event loop is running. */
   watch(isAlive: () => boolean = () => true): void {
     if (this.#watchdogMs === undefined || this.#watchdog) return
     this.#watchdog = setInterval(() => {
       if (isAlive()) this.#notify('WATCHDOG=1')
-    }, this.#watchdogMs / 2)
+    }, this.#watchdogMs / PINGS_PER_PERIOD)
     this.#watchdog.unref()
   }
 

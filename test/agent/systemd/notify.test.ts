@@ -74,7 +74,7 @@ describe('messages', needs('python3'), () => {
     expect(messages[4]).toBe("'STOPPING=1\\nSTATUS=bye\\n'")
   })
 
-  it('of the watchdog come twice a period while the agent is alive, and end when it is not', async () => {
+  it('of the watchdog come while the agent is alive, and end when it is not', async () => {
     const address = join(directory, 's')
     const messages = await receive(address)
     using notifier = await Notifier.fromEnvironment({
