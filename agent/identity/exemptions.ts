@@ -130,10 +130,12 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
       ? 'staying'
       : 'doubtful',
   )
+  const bySubject = Map.groupBy(ended.certificates, ({ statement }) => hexOf(statement.subject))
   for (const all of [...staying, ...[doubtful, labelled.unknown].flatMap((some) => some.slice(0, EXEMPTED_MAX))]) {
     const { key } = all[0].statement
     const chains = [chain, ...known.chainsOf(key)]
-    const lasting = lastingLabels(membership, ended, key, chains, known.now)
+    const certificates = bySubject.get(hexOf(key)) ?? []
+    const lasting = lastingLabels(membership, { ...ended, certificates }, key, chains, known.now)
     // Each statement must be harmless by itself, so it does not matter which of them a reader applies.
     const isHarmless = all.every(
       (one) => hasLabels(lasting, one.statement.labels ?? {}) || isStillAllowed(membership, one, ended.limits),

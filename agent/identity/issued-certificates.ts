@@ -59,18 +59,19 @@ type Stored = Pick<Issued, 'lifetimeMs' | 'isOwed'> & {
 export class IssuedCertificates {
   readonly #db: Database
   readonly #now: () => number
+  /** Prepared once: ending a delegate runs it for every label of every member. */
+  readonly #find
 
   constructor(db: Database, now: () => number) {
     migrate(db, 'issuing', SCHEMA)
     this.#db = db
     this.#now = now
+    this.#find = db.prepare('SELECT * FROM issued_certificates WHERE network = ? AND subject = ?')
   }
 
   /** `id` is the network's id. */
   get(id: string, key: Uint8Array): Issued | undefined {
-    const row = this.#db
-      .prepare('SELECT * FROM issued_certificates WHERE network = ? AND subject = ?')
-      .get(id, hexOf(key)) as Row | undefined
+    const row = this.#find.get(id, hexOf(key)) as Row | undefined
     const chain = row && readable(row.chain)
     if (row === undefined || chain === undefined) return undefined
     return { chain, isOwed: row.is_owed === 1, lifetimeMs: row.lifetime_ms ?? undefined }

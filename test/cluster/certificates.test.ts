@@ -220,7 +220,7 @@ describe('labels', () => {
     ])
     await says(founder, 'network', 'create', 'home')
     await joinWith(web, await invite(founder, '--label', 'role=web', '--label', 'zone=a'))
-    await joinWith(db, await invite(founder))
+    await joinWith(db, await invite(founder, '--name', 'db'))
     await allSee([founder, web, db], ['founder', 'web', 'db'])
   })
   afterAll(() => lab?.[Symbol.asyncDispose]())
