@@ -216,7 +216,7 @@ export class Members implements Names, Disposable {
 
   /** Members with this name, newest certificate first. Normally there is only one. For a name that a user typed, see networks/member-named.ts. */
   byName(name: string): MemberView[] {
-    return [...this.announcing(name).filter(({ hasName }) => hasName)].sort(compareCertificates)
+    return [...this.announcing(name)].filter(({ hasName }) => hasName).sort(compareCertificates)
   }
 
   /** Members that announce this name, even if the root key has taken it from them. A delegate can give it to thousands, so read only as many as needed. */
