@@ -52,11 +52,12 @@ class Crowd {
 }
 
 describe('when there are too many connections', () => {
-  test('a newcomer takes the place of the stranger that was idle longest, in the address range that holds most', () => {
+  test('a newcomer takes the place of the stranger that was idle longest, at the fullest address of the fullest range', () => {
     const crowd = new Crowd()
     crowd.connect('192.0.2.1')
-    crowd.connect('198.51.100.1', { isBusy: true })
-    const idle = crowd.connect('198.51.100.2')
+    crowd.connect('198.51.100.2')
+    crowd.connect('198.51.100.3', { isBusy: true })
+    const idle = crowd.connect('198.51.100.3')
     while (crowd.connections.length < ROOM) crowd.connect('198.51.100.3')
     expect(crowd.closed).toEqual([])
     crowd.connect('203.0.113.1')
