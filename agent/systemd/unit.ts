@@ -189,7 +189,7 @@ function running(program: readonly string[], flags: readonly string[], systemdVe
       value: String(EXIT_USAGE),
       comment: 'A configuration error, which a restart would not fix.',
     },
-    { key: 'WatchdogSec', value: '60s', comment: 'The agent pings the watchdog twice per period.' },
+    { key: 'WatchdogSec', value: '60s', comment: 'The agent pings the watchdog ten times per period.' },
     { key: 'TimeoutStartSec', value: '5min', comment: 'A newer agent may have to migrate its database first.' },
     { key: 'TimeoutStopSec', value: '15s' },
     { key: 'KillMode', value: 'mixed' },
