@@ -6,7 +6,6 @@ import type { BlobUse } from '../../protocols/pieces/exchange.ts'
 import { signList } from '../../protocols/pieces/list-statement.ts'
 import { PIECE_BYTES } from '../../protocols/pieces/tree.ts'
 import type { Context } from '../context.ts'
-import { rangeOf, siteOf } from '../mesh/addresses.ts'
 import type { Gate } from '../mesh/admission/gate.ts'
 import type { Host } from '../mesh/host.ts'
 import { RecentWarnings } from '../recent-warnings.ts'
@@ -85,8 +84,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const pins = new Pins({ db, index, blobs })
   stack.use(index.notes)
   const hostOf = (peerId: string) => host.hostOf(peerId)
-  const rangeOfPeer = (peerId: string) => siteOf(rangeOf(hostOf(peerId) ?? ''))
-  const sharing = { rateBytes: config.uploadRateBytes, isMember, rangeOf: rangeOfPeer }
+  const sharing = { rateBytes: config.uploadRateBytes, isMember, hostOf }
   const uploads = stack.use(new Uploads(sharing))
   const sideTraffic = stack.use(new SideTraffic(sharing))
   host.useOutputLimit(sideTraffic)

@@ -28,7 +28,7 @@ export class Strangers {
   /** The address that each token was last used from. It has a limit of its own, and its range is exempt from the total of handshakes. */
   readonly #known = new Map<string, string>()
   readonly #now: () => number
-  readonly #isInBudget: (range: string) => boolean
+  readonly #isInBudget: (host: string) => boolean
   #second = 0
 
   constructor(now = () => performance.now()) {
@@ -88,7 +88,7 @@ export class Strangers {
     const hasShare = known.includes(host)
       ? ofHost < HANDSHAKES_SHARED_MAX
       : ofRange < (ofHost === 0 ? HANDSHAKES_PER_RANGE_MAX : HANDSHAKES_SHARED_MAX)
-    if (!hasShare || !(known.some((one) => rangeOf(one) === group) || this.#isInBudget(group))) return false
+    if (!hasShare || !(known.some((one) => rangeOf(one) === group) || this.#isInBudget(host))) return false
     this.#count(group, host, 1)
     return true
   }

@@ -32,7 +32,7 @@ import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { rangeOf } from '../../mesh/addresses.ts'
 import { type Claimant, reservedAmong } from '../../mesh/limits/reserve.ts'
-import { leavingFor } from '../../mesh/limits/served-streams.ts'
+import { leavingFor, type Standing } from '../../mesh/limits/served-streams.ts'
 import { type Holder, yielding } from '../../mesh/limits/yielding.ts'
 import { Deadline } from '../fetch/deadline.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
@@ -235,8 +235,8 @@ export class BulkServer implements AsyncDisposable {
 
   /** Returns how many of the `wanted` offers the peer may have. */
   #makeRoom(peerId: string, wanted: number): number {
-    const [isMember, group] = [this.#init.isMember(peerId), this.#groupOf(peerId)]
-    const newcomer = { isMember, group, wasOfUse: this.#wasOfUse(peerId) }
+    const newcomer = this.#claimantOf(peerId)
+    const { isMember, group } = newcomer
     const alike = this.#slots().filter((one) => this.#init.isMember(one.peerId) === isMember)
     const most = Math.min(wanted, CONNECTIONS_PER_PEER_MAX - alike.filter((one) => one.peerId === peerId).length)
     for (let room = 0; room < most; room++) {
@@ -259,7 +259,7 @@ export class BulkServer implements AsyncDisposable {
   #slots(): Slot[] {
     const slots: Slot[] = []
     const add = (peerId: string, activeMs: number, evict: () => void) =>
-      slots.push({ peerId, group: this.#groupOf(peerId), wasOfUse: this.#wasOfUse(peerId), activeMs, evict })
+      slots.push({ ...this.#claimantOf(peerId), peerId, activeMs, evict })
     for (const { peerId, sockets } of this.#controlStreams)
       for (const [socket, activeMs] of sockets)
         add(peerId, activeMs, () => {
@@ -280,12 +280,10 @@ export class BulkServer implements AsyncDisposable {
     return this.#init.isMember(peerId) && !this.#wasteful.has(peerId) && this.#wasteful.size < WASTEFUL_MAX
   }
 
-  #wasOfUse(peerId: string): boolean {
-    return this.#init.wasOfUse?.(peerId) === true
-  }
-
-  #groupOf(peerId: string): string {
-    return this.#init.isMember(peerId) ? peerId : rangeOf(this.#init.hostOf?.(peerId) ?? '')
+  #claimantOf(peerId: string): Standing & Claimant {
+    const [isMember, host] = [this.#init.isMember(peerId), this.#init.hostOf?.(peerId)]
+    const group = isMember ? peerId : rangeOf(host ?? '')
+    return { isMember, group, host, wasOfUse: this.#init.wasOfUse?.(peerId) === true }
   }
 
   #cut(control: ControlStream): void {
@@ -308,7 +306,7 @@ export class BulkServer implements AsyncDisposable {
     const isExpected = offer !== undefined
     const alike = [...this.#handshakes.values()].filter((one) => one.isExpected === isExpected && !one.socket.destroyed)
     if (alike.length >= HANDSHAKES_MAX) yielding(alike, group)?.socket.destroy()
-    this.#handshakes.set(socket, { socket, group, isExpected, activeMs: performance.now() })
+    this.#handshakes.set(socket, { socket, group, host: socket.remoteAddress, isExpected, activeMs: performance.now() })
     socket.once('close', () => {
       const hasFailed = this.#handshakes.delete(socket)
       // It has proven no key, so it may be the member's neighbour.

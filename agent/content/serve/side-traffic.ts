@@ -21,7 +21,7 @@ export class SideTraffic implements OutputLimit, Disposable {
   /** Up to when the allowance for relayed gossip is spent, by `performance.now()`. */
   #relayedUntilMs = Number.NEGATIVE_INFINITY
 
-  constructor(init: Required<Pick<UploadsInit, 'rateBytes' | 'isMember' | 'rangeOf'>>) {
+  constructor(init: Required<Pick<UploadsInit, 'rateBytes' | 'isMember' | 'hostOf'>>) {
     this.#uploads = new Uploads(init)
     this.#isMember = init.isMember
     this.setRate(init.rateBytes)

@@ -3,7 +3,7 @@
  *
  * Each piece is sent in a turn. The waiting peer that has received the fewest bytes goes next (start-time fair
  * queueing, Goyal et al. 1996), so sixteen streams gain nothing over one. Idle peers earn no credit. Members of closed
- * networks go before strangers and have their own slots. Strangers share by address range first, so sixty keys gain
+ * networks go before strangers and have their own slots. Strangers share by address range first and then by address, so sixty keys gain
  * nothing either. Under contention a peer has one piece in flight; otherwise one per stream.
  *
  * The rate limit is exceeded by at most one piece each for members and strangers. A new peer that would wait too long is told that this node is busy,
@@ -12,6 +12,7 @@
 
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { onAbort } from '../../abort.ts'
+import { rangeOf, siteOf } from '../../mesh/addresses.ts'
 
 /**
  * Concurrent turns, for members and strangers separately; each costs a piece of memory and a share of the link. An address range that has none gets
@@ -37,10 +38,13 @@ const BUCKETS = ['members', 'all'] as const
 type Turn = { bytes: number; begin: (end: () => void) => void }
 /** Virtual time: `givenBytes` of the last one served, at the start of its turn. */
 type Clock = { clockBytes: number }
-/** A member, or the strangers of one address range. Its clock is for its peers. */
+/** A member, or the strangers of one address range. Its clock is for its hosts. */
 type Group = Clock & { readonly isMember: boolean; readonly name: string; givenBytes: number }
+/** The peers of a group that have the same address. Its clock is for them. */
+type Host = Clock & { readonly address: string | undefined; givenBytes: number }
 type PeerQueue = {
   group: Group
+  host: Host
   waiting: Set<Turn>
   /** Turns that have begun and not ended. */
   sending: Set<{ bytes: number; sinceMs: number }>
@@ -54,8 +58,8 @@ export type UploadsInit = {
   rateBytes?: number | undefined
   /** Whether the peer shares a closed network with this node. */
   isMember?: (peerId: string) => boolean
-  /** A stranger's address range. By default, each has its own. */
-  rangeOf?: (peerId: string) => string
+  /** A stranger's IP address. Those without one share a range. If this is left out, each stranger has its own. */
+  hostOf?: (peerId: string) => string | undefined
   now?: () => number
   /** Sets a timer and returns a function that cancels it. */
   after?: (ms: number, work: () => void) => () => void
@@ -64,7 +68,7 @@ export type UploadsInit = {
 export class Uploads implements Disposable {
   readonly #now: () => number
   readonly #isMember: NonNullable<UploadsInit['isMember']>
-  readonly #rangeOf: NonNullable<UploadsInit['rangeOf']>
+  readonly #hostOf: UploadsInit['hostOf']
   readonly #after: NonNullable<UploadsInit['after']>
   readonly #peers = new Map<string, PeerQueue>()
   #rateBytes: number | undefined
@@ -82,7 +86,7 @@ export class Uploads implements Disposable {
 
   constructor(init: UploadsInit = {}) {
     const { rateBytes, isMember = () => false, now = () => performance.now(), after = timer } = init
-    this.#rangeOf = init.rangeOf ?? ((peerId) => peerId)
+    this.#hostOf = init.hostOf
     this.#now = now
     this.#isMember = isMember
     this.#after = after
@@ -102,13 +106,16 @@ export class Uploads implements Disposable {
   isBusy(peerId: string): boolean {
     const now = this.#now()
     // Members never wait for strangers.
-    const group = this.#groupOf(peerId)
+    const { group, host } = this.#placeOf(peerId)
     const ahead = this.#present().filter((peer) => (peer.group.isMember || !group.isMember) && !isStalled(peer, now))
     const own = ahead.filter((peer) => peer.group === group)
+    const ofHost = own.filter((peer) => peer.host === host)
     const groups = new Set([group, ...ahead.map((peer) => peer.group)]).size
-    if (waitingOf(ahead) >= WAITING_MAX && waitingOf(own) * groups >= WAITING_MAX) return true
+    // Its address gets one piece in this many.
+    const shares = groups * new Set([host, ...own.map((peer) => peer.host)]).size
+    if (waitingOf(ahead) >= WAITING_MAX && waitingOf(ofHost) * shares >= WAITING_MAX) return true
     if (this.#rateBytes === undefined || this.#isPresent(this.#peers.get(peerId), now)) return false
-    const wantedBytes = groups * (own.length + 1) * PIECE_BYTES
+    const wantedBytes = shares * (ofHost.length + 1) * PIECE_BYTES
     return (wantedBytes * 1_000) / this.#rateBytes > WAIT_MS_MAX
   }
 
@@ -128,10 +135,11 @@ export class Uploads implements Disposable {
           resolve(end)
         },
       }
-      const { group } = peer
+      const { group, host } = peer
       const missedBytes = ((this.#rateBytes ?? Number.POSITIVE_INFINITY) * PRESENT_MS) / 1_000
       const owedBytesMax = this.#isPresent(peer, this.#now()) ? Math.min(OWED_BYTES_MAX, missedBytes) : 0
-      peer.givenBytes = Math.max(peer.givenBytes, group.clockBytes - owedBytesMax)
+      peer.givenBytes = Math.max(peer.givenBytes, host.clockBytes - owedBytesMax)
+      host.givenBytes = Math.max(host.givenBytes, group.clockBytes - owedBytesMax)
       group.givenBytes = Math.max(group.givenBytes, this.#clockOf(group).clockBytes - owedBytesMax)
       peer.waiting.add(turn)
       this.#waitingCount++
@@ -171,29 +179,37 @@ export class Uploads implements Disposable {
   }
 
   #peerOf(peerId: string): PeerQueue {
-    const group = this.#groupOf(peerId)
+    const { group, host } = this.#placeOf(peerId)
     const known = this.#peers.get(peerId)
-    if (known?.group === group) return known
+    if (known?.host === host) return known
     // It has joined, left or moved.
-    if (known) return Object.assign(known, { group, givenBytes: group.clockBytes })
+    if (known) return Object.assign(known, { group, host, givenBytes: host.clockBytes })
     this.#forgetOthers()
     const peer: PeerQueue = {
       group,
+      host,
       waiting: new Set(),
       sending: new Set(),
-      givenBytes: group.clockBytes,
+      givenBytes: host.clockBytes,
       endedMs: Number.NEGATIVE_INFINITY,
     }
     this.#peers.set(peerId, peer)
     return peer
   }
 
-  /** A group lasts as long as one of its peers is remembered. */
-  #groupOf(peerId: string): Group {
+  /** A group or host lasts as long as one of its peers is remembered. */
+  #placeOf(peerId: string): Pick<PeerQueue, 'group' | 'host'> {
     const isMember = this.#isMember(peerId)
-    const name = isMember ? peerId : this.#rangeOf(peerId)
-    for (const { group } of this.#peers.values()) if (group.isMember === isMember && group.name === name) return group
-    return { isMember, name, givenBytes: 0, clockBytes: 0 }
+    const address = isMember ? undefined : this.#hostOf?.(peerId)
+    const name = isMember || this.#hostOf === undefined ? peerId : siteOf(rangeOf(address ?? ''))
+    let known: Group | undefined
+    for (const { group, host } of this.#peers.values()) {
+      if (group.isMember !== isMember || group.name !== name) continue
+      if (host.address === address) return { group, host }
+      known = group
+    }
+    const group = known ?? { isMember, name, givenBytes: 0, clockBytes: 0 }
+    return { group, host: { address, givenBytes: 0, clockBytes: 0 } }
   }
 
   #clockOf({ isMember }: Group): Clock {
@@ -254,7 +270,8 @@ export class Uploads implements Disposable {
     const [turn] = peer.waiting
     if (turn === undefined) return
     this.#remove(peer, turn)
-    advance(peer.group, peer, turn.bytes)
+    advance(peer.host, peer, turn.bytes)
+    advance(peer.group, peer.host, turn.bytes)
     advance(this.#clockOf(peer.group), peer.group, turn.bytes)
     if (this.#rateBytes !== undefined) {
       this.#budgetBytes.all -= turn.bytes
@@ -333,7 +350,8 @@ function isStalled({ waiting, sending }: PeerQueue, now: number): boolean {
 }
 
 function isBefore(one: PeerQueue, other: PeerQueue): boolean {
-  return one.group === other.group ? one.givenBytes < other.givenBytes : one.group.givenBytes < other.group.givenBytes
+  if (one.group !== other.group) return one.group.givenBytes < other.group.givenBytes
+  return one.host === other.host ? one.givenBytes < other.givenBytes : one.host.givenBytes < other.host.givenBytes
 }
 
 function advance(clock: Clock, served: { givenBytes: number }, bytes: number): void {

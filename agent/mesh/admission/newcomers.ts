@@ -5,7 +5,7 @@
  * - Handshakes cost CPU and are rate-limited, the more so the more they cost. Their measured time, with the hello, is charged to the strangers' time, in
  *   both directions; those that prove membership are not counted. A connection queues for one only when its first Noise message is complete.
  * - Next in line is the site (addresses.ts) with the fewest under way, then a range that members have used, then one of a peer that was of use (within
- *   their reserve), then other machines before local users, then the site and range that have asked least of late, then the newest connection: an honest peer asks once and speaks at once,
+ *   their reserve), then other machines before local users, then the site, range and address that have asked least of late, then the newest connection: an honest peer asks once and speaks at once,
  *   and must not queue behind a flood.
  *
  * libp2p's own limits are off (stack.ts), because they use one global count and refuse the latest arrival.
@@ -47,7 +47,7 @@ const UNMEASURED_MS = 2
 const RANGE = { burst: 128, everyMs: 100 }
 /** A dialler sends about 100 bytes and then waits for the reply. */
 const WAITING_BYTES_MAX = 64 * 1024
-/** Requests for a handshake are remembered for one or two periods. A period ends early when it has seen this many sites and ranges: about 1 MB. */
+/** Requests for a handshake are remembered for one or two periods. A period ends early when it has seen this many keys: about 1 MB. */
 const ASKED = { periodMs: 60_000, max: 16_384 }
 /** Peers that were of use whose address range is remembered. */
 const USEFUL_MAX = 1_000
@@ -91,8 +91,8 @@ export class Newcomers {
   readonly #charge: (cpuMs: number) => void
   /** When each site's handshakes will have been paid for. Sites that owe nothing are dropped. */
   readonly #paidMs = new Map<string, number>()
-  /** Requests for a handshake by site and by range, in this period and the last. */
-  #asked = { now: new Map<string, number>(), before: new Map<string, number>(), sinceMs: performance.now() }
+  /** Requests for a handshake. Addresses are counted apart, or one IPv6 range could make all ranges' counts start over. */
+  readonly #asked = { ranges: new RecentCounts(), hosts: new RecentCounts() }
   #isReleasing = false
   #retry: NodeJS.Timeout | undefined
 
@@ -183,6 +183,7 @@ export class Newcomers {
     const newcomer: Newcomer = {
       raw,
       group,
+      host,
       site,
       isFamiliar,
       isUseful: this.#useful.values().some((range) => range === group),
@@ -257,12 +258,9 @@ export class Newcomers {
 
   #enqueue(newcomer: Newcomer): void {
     if (!this.#all.has(newcomer.raw)) return
-    const nowMs = performance.now()
-    newcomer.activeMs = nowMs
-    if (nowMs - this.#asked.sinceMs > ASKED.periodMs || this.#asked.now.size >= ASKED.max)
-      this.#asked = { now: new Map(), before: this.#asked.now, sinceMs: nowMs }
-    for (const key of new Set([newcomer.site, newcomer.group]))
-      this.#asked.now.set(key, (this.#asked.now.get(key) ?? 0) + 1)
+    newcomer.activeMs = performance.now()
+    for (const key of new Set([newcomer.site, newcomer.group])) this.#asked.ranges.add(key)
+    if (newcomer.host !== undefined) this.#asked.hosts.add(newcomer.host)
     this.#waiting.add(newcomer)
     this.#beginNext()
   }
@@ -287,15 +285,16 @@ export class Newcomers {
   #next(): Newcomer | undefined {
     const underWay = new Map<string, number>()
     for (const { site } of this.#handshakes) underWay.set(site, (underWay.get(site) ?? 0) + 1)
-    const asked = (key: string) => (this.#asked.now.get(key) ?? 0) + (this.#asked.before.get(key) ?? 0)
+    const { ranges, hosts } = this.#asked
     const hasReserve = [...this.#handshakes].filter(({ isUseful }) => isUseful).length < HANDSHAKES_MAX * RESERVED_SHARE
     const compare = (a: Newcomer, b: Newcomer) =>
       (underWay.get(a.site) ?? 0) - (underWay.get(b.site) ?? 0) ||
       Number(b.isFamiliar) - Number(a.isFamiliar) ||
       (hasReserve ? Number(b.isUseful) - Number(a.isUseful) : 0) ||
       Number(isLocalRange(a.group)) - Number(isLocalRange(b.group)) ||
-      asked(a.site) - asked(b.site) ||
-      asked(a.group) - asked(b.group)
+      ranges.of(a.site) - ranges.of(b.site) ||
+      ranges.of(a.group) - ranges.of(b.group) ||
+      hosts.of(a.host ?? '') - hosts.of(b.host ?? '')
     let next: Newcomer | undefined
     const dueMs = performance.now() + RANGE.burst * RANGE.everyMs
     for (const one of this.#waiting) {
@@ -335,6 +334,26 @@ export class Newcomers {
   #end(newcomer: Newcomer): void {
     this.#expired.delete(newcomer)
     if (this.#handshakes.delete(newcomer)) this.#beginNext()
+  }
+}
+
+/** How often each key was added, in this period and the last. */
+class RecentCounts {
+  #now = new Map<string, number>()
+  #before = new Map<string, number>()
+  #sinceMs = performance.now()
+
+  add(key: string): void {
+    if (performance.now() - this.#sinceMs > ASKED.periodMs || this.#now.size >= ASKED.max) {
+      this.#before = this.#now
+      this.#now = new Map()
+      this.#sinceMs = performance.now()
+    }
+    this.#now.set(key, (this.#now.get(key) ?? 0) + 1)
+  }
+
+  of(key: string): number {
+    return (this.#now.get(key) ?? 0) + (this.#before.get(key) ?? 0)
   }
 }
 

@@ -15,7 +15,7 @@ import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { withTimeout } from '../../abort.ts'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
-import { siteOf } from '../addresses.ts'
+import { hostIn, siteOf } from '../addresses.ts'
 import type { Link } from '../connections.ts'
 import type { Direction, Found, Host } from '../host.ts'
 import { reservedAmong } from '../limits/reserve.ts'
@@ -398,7 +398,7 @@ export class ConnectionManager implements AsyncDisposable {
     }
   }
 
-  /** The links to close, from the fullest ranges. A busy or young one is spared within its range's share, and no other range pays for that. */
+  /** The links to close, from the fullest ranges and their fullest addresses. A busy or young one is spared within its range's share, and no other range pays for that. */
   #surplus(now: number, links: readonly Link[], limits: { room: number; share: number; chosen: Link[] }): Link[] {
     const { room, share, chosen } = limits
     if (links.length <= room) return []
@@ -413,7 +413,8 @@ export class ConnectionManager implements AsyncDisposable {
       }))
       .sort((a, b) => b.worth - a.worth)
       .map(({ link }) => link)
-    return inTurns(byWorth, ({ group }) => siteOf(group))
+    const byHost = inTurns(byWorth, ({ address }) => hostIn(multiaddr(address)) ?? '').map(({ one }) => one)
+    return inTurns(byHost, ({ group }) => siteOf(group))
       .filter(({ one }) => !isKept(one))
       .reverse()
       .slice(0, links.length - room)

@@ -42,11 +42,12 @@ export function withAcceptLimit<Components>(
       }
       const silent = { familiar: new Silent(), other: new Silent() }
       server.removeAllListeners('connection').on('connection', (socket) => {
-        if (socket.remoteAddress === undefined) return void socket.destroy()
-        const range = rangeOf(socket.remoteAddress)
+        const host = socket.remoteAddress
+        if (host === undefined) return void socket.destroy()
+        const range = rangeOf(host)
         const kind = isFamiliar(range) ? 'familiar' : 'other'
         silent[kind].whenSpoken(socket, siteOf(range), () => {
-          if (budgets[kind](range, kind === 'other' && isSaturated() ? SATURATED.weight : 1)) pass(socket)
+          if (budgets[kind](host, kind === 'other' && isSaturated() ? SATURATED.weight : 1)) pass(socket)
           else socket.destroy()
         })
       })

@@ -249,7 +249,7 @@ describe('at the limit', () => {
         },
       },
       isMember: (peerId) => peerId === 'member',
-      hostOf: (peerId) => peerId,
+      hostOf: (peerId) => peerId.split('/')[0],
       hosts: ['127.0.0.1'],
       port: 0,
       log: recordingLog().log,
@@ -270,12 +270,19 @@ describe('at the limit', () => {
     const { bulk, askAs } = await started()
     for (const range of [1, 2, 3, 4]) {
       for (const nth of [1, 2, 3, 4]) expect(await askAs(`10.0.${range}.${nth}`)).toBe(4)
-      await expect(askAs(`10.0.${range}.5`)).rejects.toThrow()
+      await expect(askAs(`10.0.${range}.4/second`)).rejects.toThrow()
     }
     expect(await askAs('10.0.5.1')).toBe(4)
-    await expect(askAs('10.0.1.5')).rejects.toThrow()
+    await expect(askAs('10.0.1.4/second')).rejects.toThrow()
     expect(await askAs('member')).toBe(4)
     expect(bulk?.pendingCount).toBe(64 + 4)
+  })
+
+  test('an address that holds all bulk connections of its range gives some to a neighbour', async () => {
+    const { askAs } = await started()
+    for (const key of [1, 2, 3, 4]) expect(await askAs(`10.0.0.1/${key}`)).toBe(4)
+    expect(await askAs('10.0.0.2')).toBe(4)
+    await expect(askAs('10.0.0.1/5')).rejects.toThrow()
   })
 
   test('the ranges of one IPv6 /48 evict only each other', async () => {

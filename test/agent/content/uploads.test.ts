@@ -65,12 +65,15 @@ function peerOf(
   return counts
 }
 
-/** Peers are named `RANGE/NTH` where that matters. */
-const rangeOf = (peerId: string) => peerId.split('/')[0] ?? ''
+/** Peers are named `RANGE/NTH` or `RANGE/NTH/HOST` where that matters. */
+function hostOf(peerId: string): string {
+  const [range, , host = '1'] = peerId.split('/')
+  return `${range}.${host}`
+}
 
 function uploadsAt(rateBytes: number | undefined, isMember = (_peerId: string) => false) {
   const clock = new Clock()
-  const uploads = new Uploads({ rateBytes, isMember, rangeOf, now: clock.now, after: clock.after })
+  const uploads = new Uploads({ rateBytes, isMember, hostOf, now: clock.now, after: clock.after })
   return { clock, uploads }
 }
 
@@ -279,6 +282,17 @@ test('strangers share the rate by address range, and evenly within one', async (
   const sent = many.map(({ bytes }) => bytes)
   expect(Math.max(...sent) - Math.min(...sent)).toBeLessThanOrEqual(PIECE_BYTES)
   for (const { leave } of [one, ...many]) leave()
+})
+
+test('an address with many keys gets no more of the rate than its neighbour', async () => {
+  const { clock, uploads } = uploadsAt(MIB)
+  const many = Array.from({ length: 70 }, (_, nth) => peerOf(uploads, clock, { streams: 2 }, `range/${nth}/1`))
+  await clock.pass(1_000)
+  expect([uploads.isBusy('range/new/1'), uploads.isBusy('range/new/2')]).toEqual([true, false])
+  const neighbour = peerOf(uploads, clock, {}, 'range/new/2')
+  await clock.pass(60_000)
+  expect(neighbour.bytes / MIB).toBeCloseTo(30, -0.5)
+  for (const { leave } of [neighbour, ...many]) leave()
 })
 
 test('as many wait as there may be streams, and no more are taken in', () => {

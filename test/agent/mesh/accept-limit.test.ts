@@ -24,12 +24,12 @@ it.each([1, 4, 100, 5_000].flatMap((ranges) => [1, 16].map((weight) => [ranges, 
     const second = () =>
       Array.from({ length: 1_000 }, () => {
         const nth = nowMs++ % ranges
-        return mayAccept(`10.${nth >> 8}.${nth & 255}`, weight)
+        return mayAccept(`10.${nth >> 8}.${nth & 255}.1`, weight)
       }).filter(Boolean).length
     for (let seconds = 0; seconds < 20; seconds++) second()
     for (let newcomer = 0; newcomer < 10; newcomer++) {
       expect(second()).toBeLessThanOrEqual(1_000 / ACCEPTS.everyMs / weight + 1)
-      expect(mayAccept(`192.0.${newcomer}`, weight)).toBe(true)
+      expect(mayAccept(`192.0.${newcomer}.1`, weight)).toBe(true)
     }
   },
 )
@@ -91,8 +91,17 @@ it.each([1, 3])(
   },
 )
 
+it.each([1, 16])('serves the neighbours of an address that floods, at weight %i', (weight) => {
+  let nowMs = 0
+  const isServed = siteBudget(ACCEPTS, () => nowMs)
+  for (let neighbour = 2; neighbour < 10; neighbour++) {
+    for (let nth = 0; nth < 15_000; nth++, nowMs++) isServed('192.0.2.1', weight)
+    expect([isServed(`192.0.2.${neighbour}`, weight), isServed(`192.0.2.${neighbour}`, weight)]).toEqual([true, true])
+  }
+})
+
 it('leaves the budget to other machines while a local user floods from all of loopback', () => {
   const isServed = siteBudget(ACCEPTS, () => 0)
-  const served = Array.from({ length: 10_000 }, (_, nth) => isServed(`127.${nth >> 8}.${nth & 255}`))
-  expect([served.at(-1), isServed('192.0.2')]).toEqual([false, true])
+  const served = Array.from({ length: 10_000 }, (_, nth) => isServed(`127.${nth >> 8}.${nth & 255}.1`))
+  expect([served.at(-1), isServed('192.0.2.1')]).toEqual([false, true])
 })

@@ -151,6 +151,15 @@ describe('however many strangers dial a node', () => {
     expect(many.map(({ peerId }) => peerId)).toEqual(expect.arrayContaining(closed))
   })
 
+  test('within a range, the surplus comes from the address that has most', () => {
+    const from = (host: number, count: number) =>
+      arrived(count, '45.9.0').map((link) => ({ ...link, address: `/ip4/45.9.0.${host}/tcp/1` }))
+    const busy = from(1, 25).map((link) => ({ ...link, busy: true }))
+    const { closed } = keep([...from(2, 1), ...busy, ...arrived(1, '45.8.0')], {})
+    expect(closed.length).toBeGreaterThan(0)
+    expect(idsOf(busy)).toEqual(expect.arrayContaining(closed))
+  })
+
   test('idle peers that were of use outlast busy strangers, but only within their reserve', () => {
     const closedOf = (useful: Link[]) => {
       const others = Array.from({ length: 25 - useful.length }, (_, nth) => arrived(1, `45.9.${nth}`)).flat()

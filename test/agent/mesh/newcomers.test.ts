@@ -239,6 +239,22 @@ describe('newcomers', () => {
     expect(await begunIn(['/ip4/192.0.2.9/tcp/7477'])).toBeGreaterThan(50)
   })
 
+  test('a neighbour of an address that floods gets the next handshake of their range', async () => {
+    const newcomers = new Newcomers(GATE, charge)
+    const speak = (host: string, count: number) => {
+      const { sockets, begun } = arrive(newcomers, host, count)
+      for (const socket of sockets) socket.say()
+      return begun
+    }
+    speak('192.0.2.1', 300)
+    await vi.advanceTimersByTimeAsync(5_000)
+    const neighbour = speak('192.0.2.2', 1)
+    await settled()
+    speak('192.0.2.1', 300)
+    await vi.advanceTimersByTimeAsync(250)
+    expect(neighbour).toHaveLength(1)
+  })
+
   test('strangers are charged what their handshakes took, and members are not', async () => {
     const newcomers = new Newcomers(GATE, charge.mockClear())
     const { sockets } = arrive(newcomers, '192.0.2.1', 3)
