@@ -80,7 +80,8 @@ export class Instances implements Disposable {
     this.#options = options
     this.#steadyMs = options.steadyMs ?? (() => performance.now())
     const { records, members, membership } = options
-    records.list(SERVICE_KIND).forEach(records.guard((record) => this.#apply({ ...record, record, cause: 'accepted' })))
+    const stored = records.list(SERVICE_KIND).filter(({ name }) => isGoodName(name))
+    stored.forEach(records.guard((record) => this.#store({ ...record, record, cause: 'accepted' })))
     const timer = setInterval(() => this.#sweep(), SWEEP_MS).unref()
     this.#stop = [
       records.onChange((changes) => {

@@ -4,21 +4,27 @@
  */
 import { fromHex, hexOf } from '../../protocols/hex.ts'
 import { SERVICE_KIND } from '../../protocols/service/service.ts'
-import type { Records } from '../catalog/records.ts'
+import type { Change, Records } from '../catalog/records.ts'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
-import { type Database, migrate } from '../state/database.ts'
+import { type Database, migrate, transaction } from '../state/database.ts'
 
 const DAY_MS = 24 * 3_600_000
 const KEPT_DAYS_MAX = 90
 /** Per network. The member that has offered the most names loses its oldest. */
 export const OFFERED_NAMES_MAX = 4_096
+/** Making room reads the whole table, so it makes more than is needed. */
+const TRIMMED_AT_ONCE = 256
 
 const STEPS = [
   `CREATE TABLE offered_names (name TEXT NOT NULL, key TEXT NOT NULL, day INTEGER NOT NULL, UNIQUE (name, key)) STRICT;
    CREATE INDEX offered_names_by_key ON offered_names (key);`,
 ]
 
+const TRIM = `DELETE FROM offered_names WHERE rowid IN (
+  SELECT rowid FROM offered_names ORDER BY row_number() OVER (PARTITION BY key ORDER BY rowid DESC) DESC, rowid LIMIT ?)`
+
+type Offer = { name: string; key: string }
 type Options = { db: Database; records: Pick<Records, 'list' | 'onChange' | 'now'>; log: Log }
 
 export class OfferedNames implements Disposable {
@@ -28,11 +34,10 @@ export class OfferedNames implements Disposable {
   constructor(options: Options) {
     this.#options = options
     migrate(options.db, 'offered-names', STEPS)
-    for (const { name, publisher, deleted } of options.records.list(SERVICE_KIND))
-      if (!deleted) this.#note(name, publisher)
+    const offerOf = ({ name, publisher }: Pick<Change, 'name' | 'publisher'>) => ({ name, key: hexOf(publisher) })
+    this.#note(options.records.list(SERVICE_KIND).map(offerOf).toArray())
     this[Symbol.dispose] = options.records.onChange((changes) => {
-      for (const { kind, name, publisher, record } of changes)
-        if (kind === SERVICE_KIND && record !== undefined && !record.deleted) this.#note(name, publisher)
+      this.#note(changes.filter(({ kind, record }) => kind === SERVICE_KIND && record?.deleted === false).map(offerOf))
     })
   }
 
@@ -44,17 +49,20 @@ export class OfferedNames implements Disposable {
       .map(({ key }) => fromHex(key as string))
   }
 
-  #note(name: string, publisher: Uint8Array): void {
+  #note(offers: readonly Offer[]): void {
+    if (offers.length === 0) return
     const { db, log } = this.#options
-    const [key, day] = [hexOf(publisher), this.#today()]
+    const day = this.#today()
     try {
-      if (db.prepare('SELECT day FROM offered_names WHERE name = ? AND key = ?').get(name, key)?.day === day) return
-      db.prepare('REPLACE INTO offered_names VALUES (?, ?, ?)').run(name, key, day)
-      if (Number(db.prepare('SELECT count(*) AS rows FROM offered_names').get()?.rows) <= OFFERED_NAMES_MAX) return
-      db.prepare(
-        `DELETE FROM offered_names WHERE rowid =
-           (SELECT min(rowid) FROM offered_names GROUP BY key ORDER BY count(*) DESC, min(rowid) LIMIT 1)`,
-      ).run()
+      const noted = db.prepare('SELECT 1 FROM offered_names WHERE name = ? AND key = ? AND day = ?')
+      const news = offers.filter(({ name, key }) => noted.get(name, key, day) === undefined)
+      if (news.length === 0) return
+      transaction(db, () => {
+        const note = db.prepare('REPLACE INTO offered_names VALUES (?, ?, ?)')
+        for (const { name, key } of news) note.run(name, key, day)
+        const rows = Number(db.prepare('SELECT count(*) AS rows FROM offered_names').get()?.rows)
+        if (rows > OFFERED_NAMES_MAX) db.prepare(TRIM).run(rows - OFFERED_NAMES_MAX + TRIMMED_AT_ONCE)
+      })
     } catch (error) {
       // A full disk must not stop a service.
       log.warn({ reason: reasonOf(error) }, 'service.name_not_saved')

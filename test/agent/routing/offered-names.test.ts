@@ -24,7 +24,7 @@ it('keeps a name through another member’s flood and a restart, but not for eve
   for (let nth = 0; nth < OFFERED_NAMES_MAX; nth++) offer(`s${nth}`, flooder)
 
   using names = start()
-  expect(['db', 's0', 's1'].map((name) => names.offerersOf(name).length)).toEqual([1, 0, 1])
+  expect(['db', 's0', 's1000'].map((name) => names.offerersOf(name).length)).toEqual([1, 0, 1])
   now += 91 * 24 * 3_600_000
   expect(names.offerersOf('db')).toEqual([])
 })
