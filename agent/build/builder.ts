@@ -72,9 +72,9 @@ export class Builder {
     const found = request.rebuild ? undefined : this.#find(name, filed, job)
     const made = found === undefined ? await this.#make(bases, name, job) : undefined
     this.#inheritPrivacy(made?.withLogin ?? [...bases.values()].find((one) => site.images.isPrivate(one)), name, job)
-    if (made !== undefined) await this.#push(made.id, name, filed, job)
+    const digest = made === undefined ? found?.digest : await this.#push(made.id, name, filed, job)
     // By digest, since another member may have moved the tag meanwhile.
-    const held = await repositories.resolve(name, found ? { digest: found.digest } : { tag: filed }, signal)
+    const held = digest && (await repositories.resolve(name, { digest }, signal))
     if (held === undefined)
       throw new AgentError('not-found', `no member that is online has ${name.text}:${filed}`, {
         next: 'Add --rebuild to build it here.',
@@ -165,13 +165,16 @@ export class Builder {
     )
   }
 
-  async #push(id: string, name: RepositoryName, tag: Tag, { site, say, signal }: Job): Promise<void> {
+  async #push(id: string, name: RepositoryName, tag: Tag, { site, say, signal }: Job): Promise<OciDigest> {
     const { podman, passes } = this.#deps
     say(`pushing to ${name.text}`)
     using pass = passes.issue(name, { mayWrite: true })
     const query = { destination: `${site.images.address()}/${pass.path}:${tag}`, tlsVerify: false, quiet: false }
     for await (const { error } of podman.lines<{ error?: string }>('POST', `/images/${id}/push`, { query, signal }))
       if (error) throw podmanError(error.replaceAll(pass.path, name.text))
+    const digest = pass.pushed()
+    if (digest === undefined) throw new AgentError('failed', 'Podman ended the push without a manifest')
+    return digest
   }
 
   #expectWritable(name: RepositoryName): void {

@@ -5,14 +5,17 @@
  */
 import { randomBytes } from 'node:crypto'
 import type { Socket } from 'node:net'
+import type { OciDigest } from './names.ts'
 import type { RepositoryName } from './repositories.ts'
 
 export type Pass = Disposable & {
   /** What the client calls the repository. */
   path: string
   sentBytes(): number
+  /** The manifest that was last pushed with it. */
+  pushed(): OciDigest | undefined
 }
-type Issued = { name: RepositoryName; mayWrite: boolean; sockets: Set<Socket> }
+type Issued = { name: RepositoryName; mayWrite: boolean; sockets: Set<Socket>; pushed?: OciDigest }
 
 export class Passes {
   readonly #issued = new Map<string, Issued>()
@@ -21,10 +24,12 @@ export class Passes {
   issue(name: RepositoryName, { mayWrite = false } = {}): Pass {
     const path = `pass-${randomBytes(16).toString('hex')}`
     const sockets = new Set<Socket>()
-    this.#issued.set(path, { name: { ...name, text: path }, mayWrite, sockets })
+    const issued: Issued = { name: { ...name, text: path }, mayWrite, sockets }
+    this.#issued.set(path, issued)
     return {
       path,
       sentBytes: () => sockets.values().reduce((sum, { bytesWritten }) => sum + bytesWritten, 0),
+      pushed: () => issued.pushed,
       [Symbol.dispose]: () => void this.#issued.delete(path),
     }
   }
@@ -35,5 +40,11 @@ export class Passes {
     if (issued === undefined || !(isRead || issued.mayWrite)) return undefined
     issued.sockets.add(socket)
     return issued.name
+  }
+
+  /** Call for each manifest that a client has pushed, with or without a pass. */
+  notePushed(name: RepositoryName, digest: OciDigest): void {
+    const issued = this.#issued.get(name.text)
+    if (issued?.name === name) issued.pushed = digest
   }
 }

@@ -7,6 +7,7 @@ import { Slots } from '../slots.ts'
 import { OciError } from './errors.ts'
 import { MANIFEST_BYTES_MAX, tooLarge } from './manifests.ts'
 import { type Algorithm, algorithmOf, type OciDigest, parsePath, parseTag, type Reference, type Tag } from './names.ts'
+import type { Passes } from './passes.ts'
 import { unknownBlob, unknownManifest } from './pull.ts'
 import type { Places, Repositories, RepositoryName } from './repositories.ts'
 import {
@@ -28,7 +29,12 @@ const TAGS_MAX = 100
 /** A client that stalls this long within a body is considered gone. */
 const BODY_IDLE_MS_MAX = 5 * 60_000
 
-export type PushDeps = { repositories: Repositories; uploads: Uploads; places: Places }
+export type PushDeps = {
+  repositories: Repositories
+  uploads: Uploads
+  places: Places
+  passes?: Pick<Passes, 'redeem' | 'notePushed'>
+}
 
 const manifestSlots = new Slots(MANIFESTS_MAX)
 
@@ -99,7 +105,7 @@ export async function cancelUpload(
 export async function putManifest(
   { request, reply, name, query, hangUp }: OciRequest,
   reference: Reference | undefined,
-  { repositories }: PushDeps,
+  { repositories, passes }: PushDeps,
 ): Promise<FastifyReply> {
   if (reference === undefined) throw new OciError('MANIFEST_INVALID', 'invalid tag')
   const tags = reference.tag === undefined ? tagsIn(query) : [reference.tag]
@@ -109,6 +115,7 @@ export async function putManifest(
     const mediaType = mediaTypeOf(request.headers['content-type'])
     const expected = reference.digest === undefined ? {} : { digest: reference.digest }
     const { digest, subject } = await repositories.putManifest(name, { ...expected, tags, bytes, mediaType }, hangUp)
+    passes?.notePushed(name, digest)
     if (subject !== undefined) reply.header('oci-subject', subject)
     if (reference.digest !== undefined && tags.length > 0) reply.header('oci-tag', tags.join(', '))
     const location = locationOf(name, 'manifests', reference.tag ?? digest)

@@ -17,7 +17,6 @@ import type { Log } from '../log.ts'
 import { SlotsByPeer } from '../slots.ts'
 import { answerOf, OciError } from './errors.ts'
 import type { RepositoryPath } from './names.ts'
-import type { Passes } from './passes.ts'
 import { answerBlob, answerCatalog, answerManifest, answerReferrers, answerTags, warn } from './pull.ts'
 import {
   answerUpload,
@@ -46,7 +45,6 @@ export type OciDeps = PushDeps & {
   catalog: (last: string) => IteratorObject<RepositoryName>
   /** Why the client's user has no rights on this agent. */
   refusal: (socket: Socket) => Promise<string | undefined>
-  passes?: Pick<Passes, 'redeem'>
   /** Resolves once the members' images are known after a start or a join. */
   caughtUp?: (signal: AbortSignal) => Promise<void>
   log: Log
