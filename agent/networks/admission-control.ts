@@ -157,9 +157,11 @@ export class AdmissionControl implements Disposable {
     if (membership === undefined || member === undefined) return false
     let why = ''
     for (const verb of verbs) {
-      const decision = membership.decide(member, membership.self, verb)
-      if (decision.allowed) return true
-      why ||= decision.missing
+      // Private images are a further right, or denying `image:pull` would leave just those open.
+      const needed = verb.startsWith('image:private ') ? [verb, verb.replace('private', 'pull')] : [verb]
+      const refusal = needed.map((one) => membership.decide(member, membership.self, one)).find((one) => !one.allowed)
+      if (refusal === undefined) return true
+      why ||= refusal.missing
     }
     const name = this.nameOf(membership, member)
     this.audit.append({ event: 'access.refused', network: membership.name, peerId, name, why })

@@ -78,6 +78,15 @@ it('keeps an image private that a member supplied without a valid record', async
   expect(await Promise.all([obtains(manifestOf('app')), obtains('app')])).toEqual([false, false])
 })
 
+it('gives no private image to a member that is denied image:pull', async () => {
+  const manifest = `lent/denied/manifests/${descriptorOf(manifestOf('denied')).digest}`
+  await pull(owner, 'lent/denied/manifests/1')
+  await says(owner, 'deny', 'trusted', 'image:pull', 'hub/lent/denied', '--yes')
+  expect((await fetch(`${(await trusted.status()).http}/v2/hub/${manifest}`)).ok).toBe(false)
+  await says(owner, 'policy', 'undo', '--yes')
+  await pull(trusted, manifest)
+})
+
 it.each(['erased', 'pinned'])('keeps an image private that no record calls so: %s', async (image) => {
   const config = image.repeat(1_000_000)
   configs.set(image, config)
