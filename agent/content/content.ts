@@ -148,6 +148,8 @@ export type FetchOptions = {
   isUnrequested?: boolean
   /** How long a source may be silent before another is tried. Keep it short when a client is waiting for a small blob. */
   hasteMs?: number
+  /** Called if the peers are too slow (fetch/minimum-rate.ts). If it resolves with true, the fetch or its reads fail with `not-found`. */
+  hasUpstream?: (signal: AbortSignal) => Promise<boolean>
 }
 
 export type BlobFetcher = {

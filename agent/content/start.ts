@@ -16,6 +16,7 @@ import { Downloads } from './downloads.ts'
 import { Fetcher } from './fetch/fetcher.ts'
 import type { Lie } from './fetch/lies.ts'
 import { Lies } from './fetch/lies.ts'
+import { MinimumRate } from './fetch/minimum-rate.ts'
 import { PassThrough } from './fetch/pass-through.ts'
 import { SharedFetches } from './fetch/shared-fetches.ts'
 import { Holders } from './holders.ts'
@@ -93,9 +94,10 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const mayAsk = access.mayAsk.bind(access)
   const downloads = new Downloads()
   const fetching = { streams, downloads, log, onFault }
+  const minimumRate = new MinimumRate()
   const reach = host.reachGroup.bind(host)
   const fetcher = stack.use(
-    new Fetcher({ ...fetching, blobs, self, ...(bulk && { bulk }), mayAsk, reach, onLie, guardFile }),
+    new Fetcher({ ...fetching, blobs, self, ...(bulk && { bulk }), mayAsk, reach, onLie, guardFile, minimumRate }),
   )
 
   const sign: PieceServerInit['sign'] = (digest, network, { sizeBytes, root }) => {
@@ -147,6 +149,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
     holders: stack.use(new Holders(host, log)),
     pins,
     fetcher,
+    minimumRate,
     passThrough,
     shared,
     downloads,

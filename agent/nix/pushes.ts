@@ -24,7 +24,7 @@ import { PendingNars, type UploadBlobs } from './pending-nars.ts'
 import { publishPaths, type StorePathArtifact } from './publish.ts'
 import { type CacheKey, fingerprint, type PublicKey } from './signing.ts'
 import type { NixStore, PathInfo } from './store/nix-store.ts'
-import type { TrustedKeys } from './trust.ts'
+import type { TrustedKeys, Verdict } from './trust.ts'
 
 /** Gaps within one copy are shorter, unless a large NAR is being compressed; artifacts published too early are then replaced. */
 const QUIET_MS = 1_000
@@ -60,6 +60,8 @@ export type PushesInit = {
   trust: Pick<TrustedKeys, 'judge'>
   /** Keys of members who may sign, by the network's id. */
   signersIn: (network: string) => readonly PublicKey[]
+  /** As for the substituter. */
+  judgeHeld: (path: PathInfo) => Verdict
   key: Pick<CacheKey, 'sign' | 'publicKey'>
   /** Looks up a path on peers and upstream caches. */
   find: (hashPart: string, signal: AbortSignal) => Promise<PathInfo | undefined>
@@ -159,7 +161,7 @@ export class Pushes implements AsyncDisposable {
         )
       }
       await this.#checkReferences(narinfo, signal)
-      info = this.#accepted(narinfo, place)
+      info = this.#withoutVouching(this.#accepted(narinfo, place))
       blobs.pin(info.narHash, `${PUSHED_PIN}${place.id}`)
       held.put(info, place.id)
     } finally {
@@ -211,11 +213,8 @@ export class Pushes implements AsyncDisposable {
       const signatures = [...new Set([key.sign(facts), ...valid.signatures, ...narinfo.signatures])]
       return { ...facts, signatures, ca: valid.ca, deriver, ultimate }
     }
-    const verdict = trust.judge(narinfo, narinfo.signatures)
+    const verdict = trust.judge(narinfo, narinfo.signatures, signersIn(place.id))
     if (verdict.ok) return { ...facts, signatures: [...narinfo.signatures], ca: verdict.ca, deriver, ultimate }
-    // Sign it here, because later reads do not know which network it was pushed for.
-    const { ok, ca } = { ca: undefined, ...trust.judge(narinfo, narinfo.signatures, signersIn(place.id)) }
-    if (ok) return { ...facts, signatures: [key.sign(facts), ...narinfo.signatures], ca, deriver, ultimate }
     // Nix does not sign derivations or sources. A user who may push may also trust any key, and so can vouch for them.
     if (narinfo.ca !== undefined && contentAddressFits(facts, narinfo.ca))
       return { ...facts, signatures: [key.sign(facts)], ca: narinfo.ca, deriver, ultimate }
@@ -226,6 +225,15 @@ export class Pushes implements AsyncDisposable {
         next: 'Sign it with a key that this agent trusts (`nix store sign`, or secret-key=FILE in the URL; `agent trust ls`), or add it to the local Nix store.',
       },
     )
+  }
+
+  /** Drops this agent's signature from a path that it has on others' say, so that the path is trusted only as long as they are. */
+  #withoutVouching(info: PathInfo): PathInfo {
+    if (info.ultimate) return info
+    const own = this.#init.key.sign(info)
+    const theirs = { ...info, signatures: info.signatures.filter((signature) => signature !== own) }
+    const verdict = this.#init.judgeHeld(theirs)
+    return verdict.ok && verdict.by === 'signature' ? theirs : info
   }
 
   async #checkReferences({ path, references }: ForeignNarinfo, signal: AbortSignal): Promise<void> {
@@ -397,7 +405,7 @@ export class Pushes implements AsyncDisposable {
     const info = await this.#init.find(hashPartOf(path), signal)
     if (!info) throw new AgentError('not-found', `its dependency ${path} is no longer available`)
     await this.#init.fetch(info, signal)
-    this.#init.held.put(info)
+    this.#init.held.put(this.#withoutVouching(info))
     return info
   }
 }

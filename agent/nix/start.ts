@@ -155,6 +155,11 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
     ...filters.of(network).signers(),
   ])
   const signersIn = (network: string) => signers.in(network)
+  const judgeHeld = (path: PathInfo) =>
+    trust.judgeInAny(
+      path,
+      networks.closed().map(({ id }) => signersIn(id)),
+    )
   const networkOf = (name: string | undefined) => sharedIn(name, networks, log)
   const [urls, storeDirectory] = [config.upstreams, store.directory]
   const netrc = config.netrcFile === undefined ? undefined : new Netrc(config.netrcFile, log)
@@ -198,6 +203,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       named: (digest, path) => blobs.index.notes.name(digest, path),
       upstreams,
       signersIn,
+      judgeHeld,
       mayAsk,
       candidates: (...wanted) => catalog.catalogs.candidates(...wanted).filter(({ peerId }) => peerId !== host.peerId),
       isConnected: (peerId) => host.isConnected(peerId),
@@ -225,7 +231,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       log,
     }),
   )
-  return { trust, filters, misses, signersIn, upstreams, substituter }
+  return { trust, filters, misses, signersIn, judgeHeld, upstreams, substituter }
 }
 
 /** A member of a closed network asks a stranger only if the user trusts the stranger's key, or shares the store with strangers anyway. */
@@ -255,7 +261,7 @@ function isHere(path: string, { content: { blobs }, nixStore: { store } }: NixDe
   }
 }
 
-function startPushes({ log }: Context, deps: NixDeps, { trust, substituter, signersIn }: Cache): Pushes {
+function startPushes({ log }: Context, deps: NixDeps, { trust, substituter, signersIn, judgeHeld }: Cache): Pushes {
   const { networks, content, catalog, nixStore } = deps
   return new Pushes({
     blobs: content.blobs,
@@ -264,6 +270,7 @@ function startPushes({ log }: Context, deps: NixDeps, { trust, substituter, sign
     key: nixStore.cacheKey,
     trust,
     signersIn,
+    judgeHeld,
     find: async (hashPart, signal) => {
       const { narinfo } = await substituter.narinfo(hashPart, { mayPush: true, signal })
       return narinfo && pathInfoOf(narinfo)

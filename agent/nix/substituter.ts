@@ -11,6 +11,7 @@
  */
 
 import type { Digest } from '../../protocols/artifact/artifact.ts'
+import { setLatest } from '../../protocols/latest.ts'
 import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../content/content.ts'
 import { isCancelledByUser } from '../content/downloads.ts'
 import type { PassThrough } from '../content/fetch/pass-through.ts'
@@ -27,18 +28,23 @@ import { PeerOffers, type PeerOffersDeps, type Place } from './peer-offers.ts'
 import { Prefetch } from './prefetch.ts'
 import type { CacheKey } from './signing.ts'
 import type { NarSource } from './store/nar-source.ts'
-import type { TrustedKeys } from './trust.ts'
+import type { PathInfo } from './store/nix-store.ts'
+import type { TrustedKeys, Verdict } from './trust.ts'
 import type { Upstreams } from './upstreams.ts'
 
 /** NAR lookups get longer: Nix already has the narinfo, and a missing NAR fails the whole command. */
 const FOUND_MS_MAX = 10_000
 /** A NAR up to this size is verified as a whole before its first byte is handed out; a larger one as it arrives, all but the last piece. */
 const WHOLE_BYTES_MAX = 256 * 1024 * 1024
+/** Paths that are remembered because members were too slow with them. */
+const SLOW_MAX = 1_000
 
 type Deps = PeerOffersDeps & {
   published: Pick<NarSource, 'byHashPart' | 'open'>
   key: Pick<CacheKey, 'sign'>
   trust: Pick<TrustedKeys, 'changes'>
+  /** Judges a pushed or cached path by the keys that are trusted now, including members'. */
+  judgeHeld: (path: PathInfo) => Verdict
   blobs: Pick<BlobStore, 'open' | 'has' | 'networksOf'> & Pick<Blobs, 'expect' | 'hold'>
   held: Pick<HeldPaths, 'byHashPart' | 'accessTo'>
   fetcher: BlobFetcher
@@ -73,6 +79,8 @@ export class Substituter implements AsyncDisposable {
   readonly #wholeBytesMax: number
   readonly #prefetch: Sides<Prefetch>
   readonly #answered: AnsweredNars
+  /** The hash parts of paths that upstream caches are asked for first. */
+  readonly #slow = new Map<string, true>()
   #hits = 0
   #misses = 0
 
@@ -166,10 +174,10 @@ export class Substituter implements AsyncDisposable {
   /** Whether this is the NAR of a path that was published here, or pushed or cached and is still trusted. */
   #isOwn(digest: Digest, hashPart: string | undefined, { mayPush }: Caller): boolean {
     if (hashPart === undefined) return false
-    const { published, held, trust } = this.#deps
+    const { published, held, judgeHeld } = this.#deps
     if (published.byHashPart(hashPart)?.narHash === digest) return true
     const path = held.byHashPart(hashPart, mayPush)
-    return path?.narHash === digest && trust.judge(path, path.signatures).ok
+    return path?.narHash === digest && judgeHeld(path).ok
   }
 
   /** An offer gives access only to bytes that its own network has supplied, if it is unsigned or the copy here may be private. */
@@ -195,7 +203,7 @@ export class Substituter implements AsyncDisposable {
     held.defer(this.#deps.blobs.hold(digest, signal))
     const stored = () => this.#openStored(digest, wanted.hashPart, caller)
     if (wanted.sizeBytes > this.#wholeBytesMax && wanted.network !== undefined) {
-      return await this.#fromAnywhere(wanted, signal, {
+      return await this.#fromAnywhere(digest, wanted, caller, {
         peers: (options) => fetcher.open(digest, { ...options, evenIfHere: true }).then(onlyNar),
         upstreams: () => upstreams.fetch(digest, wanted.hashPart, signal, mayPush, wanted.isUnsigned).then(stored),
       })
@@ -215,7 +223,7 @@ export class Substituter implements AsyncDisposable {
     const { passThrough } = this.#deps
     const isFull = error instanceof AgentError && error.code === 'limit'
     if (passThrough === undefined || !isFull) throw error
-    return await this.#fromAnywhere(wanted, caller.signal, {
+    return await this.#fromAnywhere(digest, wanted, caller, {
       peers: (options) => passThrough.open(digest, options).then(onlyNar),
       upstreams: () => this.#streamUpstream(digest, wanted, caller),
     })
@@ -244,7 +252,7 @@ export class Substituter implements AsyncDisposable {
       return { ...own, signatures: this.#signaturesOf(own, [...own.signatures, ...pushed]) }
     }
     if (!held || !this.#deps.blobs.has(held.narHash)) return undefined
-    const verdict = this.#deps.trust.judge(held, held.signatures)
+    const verdict = this.#deps.judgeHeld(held)
     if (!verdict.ok) return undefined
     const signatures = verdict.by === 'signature' ? this.#signaturesOf(held, held.signatures) : held.signatures
     return { ...held, signatures, ca: verdict.ca }
@@ -343,7 +351,7 @@ export class Substituter implements AsyncDisposable {
     // Neither a prefetch nor a user without rights should cut off a reader. Others just try, since nothing is sent before the NAR is whole.
     const arrival = { digest, network: wanted.network, sparesReaders: true }
     using _room = mayPush ? undefined : this.#deps.blobs.expect(wanted.sizeBytes, arrival)
-    await this.#fromAnywhere(wanted, signal, {
+    await this.#fromAnywhere(digest, wanted, caller, {
       peers: (options) =>
         fetcher.fetch(digest, {
           ...options,
@@ -359,23 +367,39 @@ export class Substituter implements AsyncDisposable {
    * @throws {AgentError} the last failure of peers, if any were tried.
    */
   async #fromAnywhere<T>(
+    digest: Digest,
     wanted: Wanted,
-    signal: AbortSignal,
+    { mayPush, signal }: Caller,
     from: { peers: (options: FetchOptions) => Promise<T>; upstreams: () => Promise<T> },
   ): Promise<T> {
     const { path, hashPart, sizeBytes, moreBytes } = wanted
     // Nix does not say which requests belong together. It asks about the top of a closure first, which gives the download its name.
     const purpose = { key: 'nix', name: `${path.slice(path.indexOf(hashPart) + hashPart.length + 1)} (Nix)` }
     const terms = { signal, sizeBytes, purpose, ...(moreBytes !== undefined && { moreBytes }) }
+    const hasUpstream = async (until: AbortSignal) => {
+      const { info } = await this.#deps.upstreams.find(hashPart, until, mayPush)
+      if (info?.narHash !== digest) return false
+      setLatest(this.#slow, hashPart, true, SLOW_MAX)
+      this.#deps.log.info({ path }, 'nix.members_too_slow')
+      return true
+    }
     let failure: unknown
+    let isUpstreamTried = false
     for (const place of this.#placesOf(wanted)) {
       try {
         if (place !== 'upstreams') {
           const { network } = place
           const sources = this.offers.peersAt(place, signal)
           const isUnrequested = network === OPEN_NETWORK_ID
-          return await from.peers({ ...terms, network, sources, isUnrequested })
+          return await from.peers({
+            ...terms,
+            network,
+            sources,
+            isUnrequested,
+            ...(!isUpstreamTried && { hasUpstream }),
+          })
         }
+        isUpstreamTried = true
         return await from.upstreams()
       } catch (error) {
         if (place !== 'upstreams' || failure === undefined) failure = error
@@ -387,13 +411,15 @@ export class Substituter implements AsyncDisposable {
 
   /**
    * Closed networks, starting with the one that supplied the narinfo, then upstream caches, then the open network. An unsigned offer is
-   * fetched only in its own network.
+   * fetched only in its own network. Members that were too slow come after the upstream caches.
    */
   *#placesOf({ hashPart, network: first, isUnsigned }: Answered): Generator<Place | 'upstreams'> {
     const placesOn = (side: Side) =>
       this.offers.places(hashPart, side, first).filter(({ network }) => !isUnsigned || network === first)
-    if (first !== undefined) yield* placesOn(isUnsigned ? sideOf(first) : 'closed')
+    const preferred = first === undefined ? [] : placesOn(isUnsigned ? sideOf(first) : 'closed')
+    for (const place of preferred) if (!this.#slow.has(hashPart)) yield place
     yield 'upstreams'
+    if (this.#slow.has(hashPart)) yield* preferred
     if (first !== undefined && !isUnsigned) yield* placesOn('open')
   }
 }

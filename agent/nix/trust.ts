@@ -173,6 +173,15 @@ export class TrustedKeys {
     }
   }
 
+  /** As `judge`, with the members of any one network. Those of two networks do not add up. */
+  judgeInAny(
+    path: SignedFacts & { signatures: readonly string[] },
+    networks: readonly (readonly MemberKey[])[],
+  ): Verdict {
+    const verdicts = networks.values().map((members) => this.judge(path, path.signatures, members))
+    return verdicts.find(({ ok }) => ok) ?? this.judge(path, path.signatures)
+  }
+
   /** Explains which keys signed, how many are required, and which are trusted. */
   #lack(good: readonly string[], others: readonly string[], keys: readonly PublicKey[]): string {
     const signed = [

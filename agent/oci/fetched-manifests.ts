@@ -77,7 +77,7 @@ export class FetchedManifests {
   async fetch(
     name: RepositoryName,
     wanted: WantedManifest,
-    from: ImageTerms & Pick<FetchOptions, 'sources' | 'evenIfHere'>,
+    from: ImageTerms & Pick<FetchOptions, 'sources' | 'evenIfHere' | 'hasUpstream'>,
     signal: AbortSignal,
   ): Promise<HeldManifest> {
     const { local, blobs, fetcher } = this.#init

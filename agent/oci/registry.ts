@@ -64,7 +64,7 @@ export class Registry {
   #registries: readonly RegistryOf[]
 
   constructor({ config, db, state, key: { peerId: self }, log, stack }: Context<OciConfig>, deps: RegistryDeps) {
-    const { blobs, holdings, passThrough, uploads, shared, mayFetch } = deps.content
+    const { blobs, holdings, passThrough, uploads, shared, minimumRate, mayFetch } = deps.content
     this.#deps = { ...deps, log }
     this.#config = config
     const peers = {
@@ -93,7 +93,7 @@ export class Registry {
     this.grants = grants
     const guarded = grants.guarding(deps.content.fetcher, blobs)
     const fetched = new FetchedManifests({ local, parts, ...guarded })
-    this.arrivals = stack.use(new Arrivals({ self, blobs, holdings, shared, mayFetch, uploads, log }))
+    this.arrivals = stack.use(new Arrivals({ self, blobs, holdings, shared, minimumRate, mayFetch, uploads, log }))
     const networkOf = (space: string) => this.network(space)
     const networks = new NetworkRepositories({ local, parts, fetched, ...guarded, passThrough, networkOf })
     this.upstreams = new UpstreamRepositories({

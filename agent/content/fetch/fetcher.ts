@@ -34,6 +34,7 @@ import { FetchJob } from './fetch-job.ts'
 import type { JobLimits } from './job-init.ts'
 import { Laggards } from './laggards.ts'
 import type { Lie } from './lies.ts'
+import { MinimumRate } from './minimum-rate.ts'
 import { cancelled } from './outcomes.ts'
 import { type OpenStreams, PieceSessions } from './piece-sessions.ts'
 import { RangeSlots } from './range-slots.ts'
@@ -76,6 +77,7 @@ export type FetcherInit = {
   /** Called with each signed list that proved false. */
   onLie?: (lie: Lie) => void
   limits?: Partial<JobLimits>
+  minimumRate?: MinimumRate
   now?: () => number
 }
 
@@ -90,6 +92,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     longLists: new RangeSlots(LONG_LISTS_MAX),
   }
   readonly #bans: Bans
+  readonly #minimumRate: MinimumRate
   readonly #laggards: Laggards
   readonly #startedMs = performance.now()
   readonly #deliveries: Deliveries
@@ -110,6 +113,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     }
     this.#laggards = new Laggards(init.now)
     this.#bans = new Bans(init.now)
+    this.#minimumRate = init.minimumRate ?? new MinimumRate()
     this.#deliveries = new Deliveries(this.#limits.pieceMs)
     this.#sessions = new PieceSessions(init.streams, init.bulk, this.#deliveries)
     const { blobs, bulk } = init
@@ -129,7 +133,8 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   async fetch(digest: Digest, asked: FetchOptions): Promise<void> {
     const { blobs, downloads } = this.#init
     using blob = downloads?.enter(digest, asked)
-    const options = blob?.options ?? asked
+    using watched = this.#watched(blob?.options ?? asked, blob)
+    const { options } = watched
     if (options.pin !== undefined) blobs.pin(digest, options.pin)
     // A blob from the open network is the first to be evicted, even before its caller has opened it.
     const release = blobs.hold(digest, asked.signal)
@@ -167,23 +172,27 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     using _room = this.#jobs.has(digest) ? undefined : blobs.expect(options.sizeBytes ?? 0, arrival)
     // Only now do the caller's rights count, since pass-through is also better than stopping another user's fetch.
     using _held = { [Symbol.dispose]: blobs.hold(digest, options.signal) }
-    const blob = this.#init.downloads?.enter(digest, options)
+    using kept = new DisposableStack()
+    const blob = kept.use(this.#init.downloads?.enter(digest, options))
     try {
-      const source = await this.#open(digest, options, blob)
-      if (source instanceof ArrivingBlob) return source
-      blob?.end('done')
-      blob?.[Symbol.dispose]()
+      const source = await this.#open(digest, options, blob, kept)
+      if (!(source instanceof ArrivingBlob)) blob?.end('done')
       return source
     } catch (error) {
       blob?.fail(error)
-      blob?.[Symbol.dispose]()
       throw error
     }
   }
 
-  async #open(digest: Digest, asked: FetchOptions, blob: BlobDownload | undefined): Promise<BlobSource> {
+  /** An ArrivingBlob takes over `kept`. */
+  async #open(
+    digest: Digest,
+    asked: FetchOptions,
+    blob: BlobDownload | undefined,
+    kept: DisposableStack,
+  ): Promise<BlobSource> {
     const { blobs } = this.#init
-    const options = blob?.options ?? asked
+    const { options } = kept.use(this.#watched(blob?.options ?? asked, blob))
     const wanted = { ...options }
     for (;;) {
       const whole = wanted.evenIfHere ? undefined : await blobs.open(digest, asked.signal)
@@ -205,8 +214,9 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
             (error: unknown) => blob.fail(error),
           )
         }
+        const taken = kept.move()
         return new ArrivingBlob(joined.job, partial, options.signal, () => {
-          blob?.[Symbol.dispose]()
+          taken.dispose()
           release()
           joined.leave()
         })
@@ -216,6 +226,22 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
         await nextTurn()
       }
     }
+  }
+
+  /** The options with a signal that also fires if the peers are too slow and the caller has an upstream. */
+  #watched(options: FetchOptions, blob: BlobDownload | undefined): { options: FetchOptions } & Disposable {
+    const { hasUpstream, sizeBytes = 0 } = options
+    if (hasUpstream === undefined) return { options, [Symbol.dispose]: () => undefined }
+    let [lastBytes, isWhole] = [0, false]
+    const watch = this.#minimumRate.watch(sizeBytes, hasUpstream, () => isWhole || blob?.isPaused === true)
+    const onProgress = (doneBytes: number, totalBytes: number) => {
+      watch.received(Math.max(0, doneBytes - lastBytes))
+      lastBytes = doneBytes
+      isWhole = doneBytes === totalBytes
+      options.onProgress?.(doneBytes, totalBytes)
+    }
+    const signal = AbortSignal.any([options.signal, watch.signal])
+    return { options: { ...options, signal, onProgress }, [Symbol.dispose]: watch[Symbol.dispose] }
   }
 
   /** The part of a blob fetched so far, which may be served in the same network. */

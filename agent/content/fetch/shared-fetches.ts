@@ -34,13 +34,16 @@ const CLAIM_MS_MAX = 5_000
 /** After this many consecutive timeouts, or one broken promise, a member is skipped for a while. */
 const SILENT_MAX = 3
 const SHUNNED_MS = 30_000
+/** One that has wasted time is skipped for this many times as long, up to a limit. */
+const SHUNNED_FACTOR = 20
+const SHUNNED_MS_MAX = 3_600_000
 const SHUNNED_MAX = 1_000
 /** How long a claim answered with `free` is remembered. */
 const CLAIMED_MS = 1_000
 const CLAIMED_MAX = 10_000
 /** A peer waiting for this node gets a response within this time, and may ask again. */
 const AWAIT_MS_MAX = 20_000
-/** How long to wait for another member's fetch, plus an allowance for size. */
+/** How long to wait for other members' fetches of a blob, plus an allowance for size. */
 const PATIENCE_MS = 10_000
 const PATIENCE_BYTES_PER_MS = 500
 /** The size may be false, and a member can answer `coming` for ever. */
@@ -109,7 +112,10 @@ export class SharedFetches implements AsyncDisposable {
     const scope = this.#scopes.get(network)
     if (scope === undefined) return await fetch()
     const key = `${network} ${digest}`
-    for (let round = 0; round < ROUNDS_MAX; round++) {
+    const patience = withTimeout(
+      Math.min(PATIENCE_MS_MAX, PATIENCE_MS + Math.ceil(terms.sizeBytes / PATIENCE_BYTES_PER_MS)),
+    )
+    for (let round = 0; round < ROUNDS_MAX && !patience.aborted; round++) {
       const own = ownFetch()
       // Upstreams already merges fetches of the same blob and network.
       this.#own.set(key, own)
@@ -120,7 +126,7 @@ export class SharedFetches implements AsyncDisposable {
           return await fetch()
         }
         this.#own.delete(key)
-        if (await this.#take(digest, terms, scope, other.peerId)) return
+        if (await this.#take(digest, { ...terms, patience }, scope, other.peerId)) return
       } finally {
         this.#own.delete(key)
         own.end()
@@ -155,9 +161,9 @@ export class SharedFetches implements AsyncDisposable {
     }
   }
 
-  /** Skips a member that broke its promise. */
-  distrust(peerId: string): void {
-    this.#shun(peerId)
+  /** Skips a member that broke its promise after this node had waited for `wastedMs`. */
+  distrust(peerId: string, wastedMs = 0): void {
+    this.#shun(peerId, Math.max(SHUNNED_MS, wastedMs * SHUNNED_FACTOR))
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -197,24 +203,30 @@ export class SharedFetches implements AsyncDisposable {
   }
 
   /** Waits until the member has the blob, then fetches it from there. False on failure. */
-  async #take(digest: Digest, terms: Terms, scope: Streams, peerId: string): Promise<boolean> {
-    const { sizeBytes, signal } = terms
-    const patience = AbortSignal.timeout(
-      Math.min(PATIENCE_MS_MAX, PATIENCE_MS + Math.ceil(sizeBytes / PATIENCE_BYTES_PER_MS)),
-    )
+  async #take(
+    digest: Digest,
+    { patience, ...terms }: Terms & { patience: AbortSignal },
+    scope: Streams,
+    peerId: string,
+  ): Promise<boolean> {
+    const { signal } = terms
+    const sinceMs = performance.now()
     const limited = AbortSignal.any([signal, patience])
     try {
       let state: UpstreamState = 'coming'
       while (state === 'coming')
         state = await this.#ask(peerId, scope, { ask: 'await', digest: fromHex(digest) }, limited)
       // The member gave up, so the next claim wins.
-      if (state === 'free') return false
+      if (state === 'free') {
+        this.#shun(peerId, (performance.now() - sinceMs) * SHUNNED_FACTOR)
+        return false
+      }
       // A private copy may have arrived meanwhile.
       await this.#init.fetcher.fetch(digest, { ...terms, sources: [peerId], signal: limited, evenIfHere: true })
       return true
     } catch (error) {
       signal.throwIfAborted()
-      this.#shun(peerId)
+      this.distrust(peerId, performance.now() - sinceMs)
       this.#init.log.debug({ peerId, digest, reason: reasonOf(error) }, 'upstream.shared_fetch_failed')
       return false
     }
@@ -275,13 +287,14 @@ export class SharedFetches implements AsyncDisposable {
     const count = (this.#silent.get(peerId) ?? 0) + 1
     if (this.#silent.size >= SHUNNED_MAX) this.#silent.clear()
     this.#silent.set(peerId, count)
-    if (count >= SILENT_MAX) this.#shun(peerId)
+    if (count >= SILENT_MAX) this.distrust(peerId)
   }
 
-  #shun(peerId: string): void {
+  #shun(peerId: string, ms: number): void {
     this.#silent.delete(peerId)
     if (this.#shunned.size >= SHUNNED_MAX) this.#shunned.clear()
-    this.#shunned.set(peerId, performance.now() + SHUNNED_MS)
+    const untilMs = performance.now() + Math.min(ms, SHUNNED_MS_MAX)
+    this.#shunned.set(peerId, Math.max(untilMs, this.#shunned.get(peerId) ?? 0))
   }
 
   #isShunned(peerId: string): boolean {

@@ -4,7 +4,7 @@
  * two. Wire format: protocols/arriving/spec.md; choice of the downloader: protocols/upstream/spec.md.
  *
  * The last byte is withheld until the hash is verified. A mismatch cannot be attributed to a source, so the blob is
- * then fetched only from upstream for a while.
+ * then fetched only from upstream for a while. So is a blob for which members were too slow (content/fetch/minimum-rate.ts).
  */
 
 import { closeSync, openSync, read } from 'node:fs'
@@ -22,7 +22,8 @@ import { Frames } from '../../../protocols/frame.ts'
 import { fromHex, hexOf } from '../../../protocols/hex.ts'
 import type { BlobUse } from '../../../protocols/pieces/exchange.ts'
 import { onAbort, untilAborted } from '../../abort.ts'
-import type { BlobHolder, BlobSource, BlobStore } from '../../content/content.ts'
+import type { BlobHolder, BlobSource, BlobStore, FetchOptions } from '../../content/content.ts'
+import type { MinimumRate } from '../../content/fetch/minimum-rate.ts'
 import { useOf } from '../../content/fetch/piece-sessions.ts'
 import type { Uploads } from '../../content/serve/uploads.ts'
 import type { Blobs } from '../../content/store/blobs.ts'
@@ -45,7 +46,7 @@ const QUIET_MS_MAX = 20_000
 const FAILURES_MAX = 4
 /** Each stream has up to 256 KiB in flight. */
 const STREAMS_MAX = 32
-/** How long to use only the upstream after a hash mismatch. */
+/** How long to use only the upstream after a hash mismatch or a slow member. */
 const SPOILT_MS = 10 * 60_000
 const SPOILT_MAX = 1_000
 const CHUNK_BYTES = 256 * 1024
@@ -69,8 +70,9 @@ export type ArrivalsInit = {
   holdings: Pick<BlobHolder, 'open' | 'networksOf'>
   shared: {
     claim(digest: Digest, sizeBytes: number, network: string, signal: AbortSignal): Promise<Claim>
-    distrust(peerId: string): void
+    distrust(peerId: string, wastedMs?: number): void
   }
+  minimumRate: Pick<MinimumRate, 'watch'>
   /** Whether the peer may fetch this blob from this node. */
   mayFetch: (peerId: string, network: string, digest: Digest, use: BlobUse) => boolean
   uploads: Pick<Uploads, 'paced'>
@@ -97,7 +99,7 @@ export type WantedBlob = {
   /** Streams the blob from upstream, starting at an offset. */
   fromOutside: (from: number, signal: AbortSignal) => AsyncIterable<Uint8Array>
   /** Opens the blob from a peer with a complete copy. */
-  fromHolder: (peerId: string, signal: AbortSignal) => Promise<BlobSource>
+  fromHolder: (peerId: string, terms: Required<Pick<FetchOptions, 'signal' | 'hasUpstream'>>) => Promise<BlobSource>
 }
 
 type ArrivalInit = {
@@ -169,7 +171,7 @@ export class Arrivals implements AsyncDisposable {
         const holder = await arrival.begun(signal)
         if (holder === undefined) return reader
         await reader.close()
-        return await wanted.fromHolder(holder, signal)
+        return await wanted.fromHolder(holder, { signal, hasUpstream: this.#leaving(holder, wanted) })
       } catch (error) {
         await reader.close()
         signal.throwIfAborted()
@@ -219,6 +221,7 @@ export class Arrivals implements AsyncDisposable {
     if (claim?.isHere) return claim.peerId
     // Check for space before reading anything, so that callers can still fall back to streaming without storing.
     using _room = blobs.expect(wanted.sizeBytes, { digest, sparesReaders })
+    const sinceMs = performance.now()
     try {
       const options = {
         ...(network !== undefined && { network }),
@@ -229,10 +232,25 @@ export class Arrivals implements AsyncDisposable {
       wanted.onStored()
       log.info({ digest, sizeBytes: wanted.sizeBytes, following: arrival.isFollowing }, 'image.blob_fetched')
     } catch (error) {
-      if (error instanceof AgentError && error.code === 'corrupt') this.#noteSpoilt(digest)
+      if (error instanceof AgentError && error.code === 'corrupt') {
+        this.#noteSpoilt(digest)
+        for (const peerId of arrival.followed) shared.distrust(peerId, performance.now() - sinceMs)
+      }
       throw error
     }
     return undefined
+  }
+
+  /** Returns the function to call when the member is too slow. If the upstream responds, that is used from then on. */
+  #leaving(peerId: string, { digest, fromOutside }: WantedBlob): (signal: AbortSignal) => Promise<boolean> {
+    const sinceMs = performance.now()
+    return async (signal) => {
+      for await (const _ of fromOutside(0, signal)) break
+      this.#noteSpoilt(digest)
+      this.#init.shared.distrust(peerId, performance.now() - sinceMs)
+      this.#init.log.info({ peerId, digest }, 'image.member_too_slow')
+      return true
+    }
   }
 
   /** Streams the whole blob. Each source resumes where the previous one failed. */
@@ -242,7 +260,7 @@ export class Arrivals implements AsyncDisposable {
     for (let failures = 0; at < sizeBytes; ) {
       const before = at
       try {
-        const isAlone = failures > 1 || (before === 0 && first === undefined)
+        const isAlone = failures > 1 || (before === 0 && first === undefined) || this.#isSpoilt(digest)
         for await (const chunk of this.#source(arrival, wanted, {
           at,
           first: before === 0 ? first : undefined,
@@ -290,10 +308,13 @@ export class Arrivals implements AsyncDisposable {
   /** Streams from a member that is receiving the blob, or from one of its followers. */
   async *#follow(
     arrival: Arrival,
-    { digest, sizeBytes, network, repository, isPrivate }: WantedBlob & { network: string },
+    wanted: WantedBlob & { network: string },
     peerId: string,
     at: number,
   ): AsyncGenerator<Uint8Array> {
+    const { digest, sizeBytes, network, repository, isPrivate } = wanted
+    using watch = this.#init.minimumRate.watch(sizeBytes, this.#leaving(peerId, wanted))
+    arrival.followed.add(peerId)
     const scope = this.#scopes.get(network)
     const asked = new Set([this.#init.self])
     const waiting = [peerId]
@@ -301,7 +322,7 @@ export class Arrivals implements AsyncDisposable {
       // Following one of this node's own followers would form a cycle.
       if (asked.has(next) || arrival.followers.has(next)) continue
       asked.add(next)
-      using quiet = new IdleTimeout(arrival.signal)
+      using quiet = new IdleTimeout(arrival.signal, watch.signal)
       let frames: Frames | undefined
       try {
         frames = new Frames(await scope.openStream(next, ARRIVING_PROTOCOL, quiet.signal))
@@ -314,11 +335,15 @@ export class Arrivals implements AsyncDisposable {
         arrival.isFollowing = true
         for await (const chunk of answer.bytes) {
           quiet.refresh()
+          watch.received(chunk.byteLength)
           yield chunk
           // Time spent writing locally is not the member's fault.
           quiet.refresh()
         }
         return
+      } catch (error) {
+        // `not-found` would end the whole download.
+        throw watch.signal.aborted ? new AgentError('failed', reasonOf(watch.signal.reason)) : error
       } finally {
         frames?.abort(new Error('done'))
       }
@@ -398,11 +423,11 @@ class IdleTimeout implements Disposable {
   readonly signal: AbortSignal
   readonly #timer: NodeJS.Timeout
 
-  constructor(signal: AbortSignal) {
+  constructor(...signals: AbortSignal[]) {
     const controller = new AbortController()
     const reason = new AgentError('failed', `no data received for ${QUIET_MS_MAX} ms`)
     this.#timer = setTimeout(() => controller.abort(reason), QUIET_MS_MAX)
-    this.signal = AbortSignal.any([signal, controller.signal])
+    this.signal = AbortSignal.any([...signals, controller.signal])
   }
 
   refresh(): void {
@@ -431,6 +456,8 @@ class Arrival {
   readonly ended: Promise<void>
   /** Members that this node forwards the blob to. */
   readonly followers = new Set<string>()
+  /** Members whose claim this node has followed. */
+  readonly followed = new Set<string>()
   /** Whether the source is a member rather than the upstream. */
   isFollowing = false
   readonly #blobs: ArrivalInit['blobs']

@@ -537,9 +537,10 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     const held = await fetched.held(name, { digest, isMirrored: true }, signal)
     if (held) return held
     if (network !== undefined && blob !== undefined) {
+      const hasUpstream = async (until: AbortSignal) => (await registry.head(path, { digest }, until)) !== undefined
       try {
         return await withPrivacy(parts, { name, repository, network, needsLogin }, (terms) => {
-          const from = { ...terms, sources: network.sources(near, blob, signal), evenIfHere: true }
+          const from = { ...terms, sources: network.sources(near, blob, signal), evenIfHere: true, hasUpstream }
           return fetched.fetch(name, { digest, blob, sizeBytes, isUnlisted, isMirrored: true }, from, signal)
         })
       } catch (error) {
@@ -583,15 +584,15 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       mayUseCopy: () => this.#mayUseCopy(name, blob),
       onStored: () => local.addBlob(name, blob, false),
       fromOutside: (from, until) => registry.blob(path, digest, from, until),
-      fromHolder: (peerId, until) =>
+      fromHolder: (peerId, terms) =>
         this.#fromHolder(name, blob, () => {
-          const sources = network?.sources([peerId], blob, until) ?? []
+          const sources = network?.sources([peerId], blob, terms.signal) ?? []
           return {
             network: shared ?? '',
             ...use,
             purpose: imagePurpose(called),
             sources,
-            signal: until,
+            ...terms,
             sizeBytes,
             evenIfHere: true,
           }

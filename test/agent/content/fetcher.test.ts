@@ -3,6 +3,7 @@ import { readdirSync } from 'node:fs'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
 import type { FetchOptions } from '../../../agent/content/content.ts'
+import { MinimumRate } from '../../../agent/content/fetch/minimum-rate.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { encodeFrame, Frames } from '../../../protocols/frame.ts'
@@ -10,8 +11,8 @@ import { answerPieces } from '../../../protocols/pieces/exchange.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
 import { SOON_MS_MAX } from '../../waiting.ts'
-import { altered, until as honestUntil, liar, serve, serveGetRaw, serveRaw } from './hostile.ts'
-import { ContentNode, digestOf, never, Peer, type StoreOptions, until } from './peers.ts'
+import { altered, until as honestUntil, liar, serve, serveGetRaw, serveRaw, trickling } from './hostile.ts'
+import { ContentNode, digestOf, type NodeOptions, never, Peer, type StoreOptions, until } from './peers.ts'
 
 const BLOB = pattern(9 * PIECE_BYTES + 1234)
 const { digest: DIGEST, hashes: HASHES } = digestOf(BLOB)
@@ -29,7 +30,7 @@ afterAll(async () => {
   await honest[Symbol.asyncDispose]()
 })
 
-async function fetching(options: StoreOptions = {}): Promise<ContentNode> {
+async function fetching(options: NodeOptions = {}): Promise<ContentNode> {
   const node = await ContentNode.start(known, { limits: SLOW, ...options })
   onTestFinished(() => node[Symbol.asyncDispose]())
   return node
@@ -225,6 +226,19 @@ describe('a peer that lies', () => {
 })
 
 describe('a peer that fails', () => {
+  test('by sending a trickle is left for an upstream, whether the blob is fetched or read', async () => {
+    const peer = await stranger()
+    await serve(peer, trickling(liar(BLOB)))
+    const node = await fetching({ limits: { pieceMs: SOON_MS_MAX }, minimumRate: new MinimumRate(500) })
+    const options = { ...from(peer.peerId), hasUpstream: async () => true }
+    await expect(node.fetcher.fetch(DIGEST, options)).rejects.toThrow('too slow')
+    const read = async () => {
+      const source = await node.fetcher.open(DIGEST, options)
+      await Array.fromAsync(source.read(0, 1, never)).finally(() => source.close?.())
+    }
+    await expect(read()).rejects.toThrow('too slow')
+  })
+
   const failures: [string, RegExp, (peer: Peer) => Promise<void>][] = [
     [
       'does not have it',

@@ -172,6 +172,7 @@ export type NodeOptions = StoreOptions & {
   uploads?: Uploads
   /** The address range of a stranger. */
   reach?: FetcherInit['reach']
+  minimumRate?: FetcherInit['minimumRate']
 }
 
 /** A node that serves and fetches. */
@@ -186,7 +187,7 @@ export class ContentNode implements AsyncDisposable {
   readonly faults: Fault[] = []
   readonly lies: Lie[] = []
 
-  private constructor(peer: Peer, store: Store, { limits = {}, bulk, reach }: NodeOptions) {
+  private constructor(peer: Peer, store: Store, { limits = {}, bulk, reach, minimumRate }: NodeOptions) {
     this.peer = peer
     this.store = store
     const hostOf = bulk?.hostOf ?? (() => '127.0.0.1')
@@ -204,6 +205,7 @@ export class ContentNode implements AsyncDisposable {
       self: peer.peerId,
       ...(this.bulk && { bulk: this.bulk }),
       ...(reach && { reach }),
+      ...(minimumRate && { minimumRate }),
       downloads: this.downloads,
       mayAsk: () => true,
       log: store.log,

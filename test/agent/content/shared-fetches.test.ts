@@ -161,6 +161,27 @@ describe('a blob from upstream', () => {
     expect(a.fetched).toHaveLength(1)
   })
 
+  it('does not wait again for a member that took long to give up', async () => {
+    const [a, b] = (await town.join(2)) as [Member, Member]
+    const giveUp = Promise.withResolvers<void>()
+    const claimed = Promise.withResolvers<void>()
+    const terms = { sizeBytes: 1_000, network: HOME, signal }
+    const stalling = b.shared.once(digestOf(1), terms, () => {
+      claimed.resolve()
+      return giveUp.promise
+    })
+    await claimed.promise
+    const wanting = a.want(digestOf(1))
+    await expect.poll(() => b.asked).toBeGreaterThan(0)
+    // The time that it wastes.
+    await delay(300)
+    giveUp.resolve()
+    await Promise.all([stalling, wanting])
+    const { asked } = b
+    await a.want(digestOf(2))
+    expect([b.asked, a.fetched.length]).toEqual([asked, 2])
+  })
+
   it('is not told of to who may not fetch', async () => {
     const [a, b] = (await town.join(2)) as [Member, Member]
     b.isBarred = true

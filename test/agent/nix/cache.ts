@@ -175,6 +175,7 @@ export class Receiver implements AsyncDisposable {
       stores: this.#stores,
       upstreams: this.upstreams,
       signersIn: (network) => this.signers.get(network) ?? [],
+      judgeHeld: (path) => this.trust.judgeInAny(path, [...this.signers.values()]),
       sources: (_cid, network) => this.holders.get(network) ?? [],
       ranked: (_network, claimed) =>
         claimed.toSorted((a, b) => Number(this.offline.has(a)) - Number(this.offline.has(b))),

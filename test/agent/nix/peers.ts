@@ -75,6 +75,8 @@ export type Peer = {
   lies?: (digest: Digest) => boolean
   /** Never answers. */
   hangs?: boolean
+  /** Falls below the minimum rate. */
+  isSlow?: boolean
 }
 
 export class MemoryPeers implements BlobFetcher {
@@ -91,12 +93,13 @@ export class MemoryPeers implements BlobFetcher {
     this.peers = peers
   }
 
-  async fetch(digest: Digest, { network, sources, signal, evenIfHere }: FetchOptions): Promise<void> {
+  async fetch(digest: Digest, { network, sources, signal, evenIfHere, hasUpstream }: FetchOptions): Promise<void> {
     if (!evenIfHere && this.#blobs.has(digest)) return
     const lies: string[] = []
     for await (const peerId of sources) {
       const peer = this.peers.get(peerId)
       this.asked.push({ peerId, digest, network })
+      if (peer?.isSlow && (await hasUpstream?.(signal))) throw new AgentError('not-found', 'too slow')
       if (peer?.hangs) await this.#hang(signal)
       const source = await peer?.holds.open(digest)
       if (!source) continue

@@ -16,7 +16,7 @@ import { encodeNix32 } from '../../../agent/nix/nix32.ts'
 import { registerPushRoutes } from '../../../agent/nix/push-routes.ts'
 import { Pushes, type PushPlace } from '../../../agent/nix/pushes.ts'
 import { SideFiles } from '../../../agent/nix/side-files.ts'
-import { CacheKey } from '../../../agent/nix/signing.ts'
+import { CacheKey, type PublicKey } from '../../../agent/nix/signing.ts'
 import type { NixStore, PathInfo } from '../../../agent/nix/store/nix-store.ts'
 import { TrustedKeys } from '../../../agent/nix/trust.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
@@ -39,6 +39,8 @@ export class PushedTo implements AsyncDisposable {
   readonly published = new Map<string, Published>()
   /** Paths that can be had elsewhere. */
   readonly elsewhere = new Map<string, PathInfo>()
+  /** Keys of the members that may sign. */
+  signers: PublicKey[] = []
   refusal: string | undefined
   pushes: Pushes
   readonly #store: NixStore
@@ -76,7 +78,8 @@ export class PushedTo implements AsyncDisposable {
       held,
       store: this.#store,
       trust,
-      signersIn: () => [],
+      signersIn: () => this.signers,
+      judgeHeld: (path) => trust.judgeInAny(path, [this.signers]),
       key,
       find: async (hashPart) => this.elsewhere.get(hashPart),
       fetch: async () => undefined,

@@ -203,6 +203,19 @@ describe('a push', () => {
     expect((await here.push(info, nar)).statusCode).toBe(200)
   })
 
+  it('of a path that a member has signed is trusted only as long as that member', async () => {
+    here.signers = [builder.publicKey]
+    const { info, nar } = await elsewhere('x', 'x')
+    // Nix keeps the signature that the agent added when it served the path.
+    const installed = { ...info, signatures: [here.key.sign(info), ...info.signatures] }
+    expect((await here.push(installed, nar)).statusCode).toBe(200)
+    const held = here.held.info(info.path) as PathInfo
+    expect([here.trust.judgeInAny(held, [here.signers]).ok, here.trust.judgeInAny(held, [[]]).ok]).toEqual([
+      true,
+      false,
+    ])
+  })
+
   it('is accepted unsigned when this machine has the path, and kept out of reach of the garbage collector', async () => {
     const path = await nix.add('built', 'here')
     const info = { ...(nix.store.info(path) as PathInfo), signatures: [] }

@@ -122,6 +122,19 @@ describe('a cache upstream', () => {
     expect(askStore).not.toHaveBeenCalled()
   })
 
+  it.each([true, false])('replaces a slow member, unless it fails itself: %s', async (isUp) => {
+    const root = await path('root')
+    const { narHash } = await upstream.add(nix.store, root)
+    const here = receiver({ wholeBytesMax: 1 })
+    here.meet(await publisher('member', nix.store, root, upstream.key, 'home'))
+    Object.assign(here.peers.peers.get('member') ?? {}, { isSlow: true })
+    const { body } = await here.server.inject(narinfoUrl(root))
+    await here.upstreams.find(hashPartOf(root), new AbortController().signal)
+    if (!isUp) await upstream.down()
+    expect(sha256((await narOf(here, body)).rawPayload)).toBe(narHash)
+    expect(upstream.nars).toHaveLength(isUp ? 1 : 0)
+  })
+
   it('helps out before strangers with a NAR that is streamed, when the member does not deliver it', async () => {
     const root = await path('root')
     const { narHash } = await upstream.add(nix.store, root)

@@ -4,6 +4,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import type { Stream } from '@libp2p/interface'
 import { afterEach, describe, expect, it } from 'vitest'
 import type { BlobSource } from '../../../agent/content/content.ts'
+import { MinimumRate } from '../../../agent/content/fetch/minimum-rate.ts'
 import { Uploads } from '../../../agent/content/serve/uploads.ts'
 import { markWithoutRights } from '../../../agent/content/store/holds.ts'
 import { AgentError } from '../../../agent/error.ts'
@@ -18,6 +19,7 @@ import {
 import { ARRIVING_PROTOCOL, encodeArrivingRequest } from '../../../protocols/arriving/exchange.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { streamPair } from '../../stream-pair.ts'
+import { SOON_MS_MAX } from '../../waiting.ts'
 import { never, recordingLog, Store } from '../content/peers.ts'
 
 const NETWORK = 'a'.repeat(64)
@@ -64,8 +66,12 @@ class Crowd implements AsyncDisposable {
   claim: (member: string) => { peerId: string; isHere: boolean } | undefined = () => undefined
   mayFetch: ArrivalsInit['mayFetch'] = () => true
 
-  static async of(count: number): Promise<Crowd> {
+  graceMs: number | undefined
+  readonly distrusted: string[] = []
+
+  static async of(count: number, graceMs?: number): Promise<Crowd> {
     const crowd = new Crowd()
+    crowd.graceMs = graceMs
     for (let nth = 0; nth < count; nth++) await crowd.#add()
     return crowd
   }
@@ -80,13 +86,16 @@ class Crowd implements AsyncDisposable {
         const other = this.claim(id)
         return { peerId: other?.peerId, isHere: other?.isHere ?? false, [Symbol.dispose]: () => undefined }
       },
-      distrust: () => undefined,
+      distrust: (peerId) => void this.distrusted.push(peerId),
     }
     const { blobs } = store
     const mayFetch: ArrivalsInit['mayFetch'] = (...asked) => this.mayFetch(...asked)
     const uploads = this.#stack.use(new Uploads())
     const { log } = recordingLog()
-    const arrivals = this.#stack.use(new Arrivals({ self: id, blobs, holdings: blobs, shared, mayFetch, uploads, log }))
+    const minimumRate = new MinimumRate(this.graceMs)
+    const arrivals = this.#stack.use(
+      new Arrivals({ self: id, blobs, holdings: blobs, shared, minimumRate, mayFetch, uploads, log }),
+    )
     this.members.push({ id, arrivals, store, claims })
     this.#stack.use(await arrivals.serve(NETWORK, this.#scopeOf(id)))
   }
@@ -355,6 +364,21 @@ describe('members who want the same', () => {
     await crowd.at(0).arrivals[Symbol.asyncDispose]()
     expect((await all(second)).equals(bytes)).toBe(true)
     expect(crowd.outside.askedFrom.at(-1)).toBeGreaterThan(0)
+  })
+
+  it.each([true, false])('leave one that is too slow only if the outside responds: %s', async (responds) => {
+    crowd = await Crowd.of(2, 200)
+    const root = crowd.at(0).id
+    crowd.claim = (member) => (member === root ? undefined : { peerId: root, isHere: false })
+    crowd.outside.limitBytes = 3 * CHUNK
+    const direct = Object.assign(new Outside(), { isBroken: !responds })
+    const first = await crowd.want(0)
+    const reading = all(await crowd.want(1, { fromOutside: (from, signal) => direct.from(from, signal) }))
+    await expect.poll(() => direct.askedFrom.length, { timeout: SOON_MS_MAX }).toBeGreaterThan(0)
+    if (!responds) crowd.outside.limitBytes = Number.POSITIVE_INFINITY
+    expect((await reading).equals(bytes)).toBe(true)
+    expect(crowd.distrusted).toEqual(responds ? [root] : [])
+    await first.close?.()
   })
 
   it('are given nothing that they may not have, and nothing of what is not here', async () => {

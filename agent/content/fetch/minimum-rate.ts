@@ -1,0 +1,59 @@
+/**
+ * Ends transfers from members that are too slow, if an upstream can deliver the same content. Any member could otherwise hold up a download for
+ * hours, by claiming to have it and then sending a trickle.
+ *
+ * The rate is that of all watched transfers together, since they share this node's link.
+ */
+import { AgentError } from '../../error.ts'
+
+/** 2 Mbit/s. On a slower link, members may each download the same content from upstream. */
+const RATE_BYTES_MIN = 256 * 1024
+/** The most credit that a transfer starts with or can earn. */
+const GRACE_MS = 10_000
+/** A holder may have to read the whole blob before it can send any. */
+const GRACE_MS_PER_GIB = 10_000
+const CHECKS_PER_GRACE = 10
+
+type Watch = Disposable & {
+  /** Fires with `not-found` when the transfer is to end. */
+  readonly signal: AbortSignal
+  received(bytes: number): void
+}
+
+export class MinimumRate {
+  readonly #graceMs: number
+  /** Until when the bytes so far suffice, by `performance.now()`. */
+  #paidMs = 0
+
+  constructor(graceMs = GRACE_MS) {
+    this.#graceMs = graceMs
+  }
+
+  /** Calls `hasUpstream` at most once, and ends the transfer if that resolves with true. While `isResting`, nothing is expected of the members. */
+  watch(sizeBytes: number, hasUpstream: (signal: AbortSignal) => Promise<boolean>, isResting = () => false): Watch {
+    const [slow, over] = [new AbortController(), new AbortController()]
+    const graceMs = this.#graceMs + (sizeBytes / 2 ** 30) * GRACE_MS_PER_GIB
+    let sinceMs = performance.now()
+    const check = async () => {
+      const nowMs = performance.now()
+      if (isResting()) sinceMs = nowMs
+      if (nowMs < Math.max(this.#paidMs, sinceMs + graceMs)) return
+      clearInterval(timer)
+      if (await hasUpstream(over.signal).catch(() => false))
+        slow.abort(new AgentError('not-found', 'the members that have it are too slow'))
+    }
+    const timer = setInterval(() => void check(), this.#graceMs / CHECKS_PER_GRACE).unref()
+    return {
+      signal: slow.signal,
+      received: (bytes) => {
+        const nowMs = performance.now()
+        const paidMs = Math.max(this.#paidMs, nowMs) + (bytes * 1_000) / RATE_BYTES_MIN
+        this.#paidMs = Math.min(paidMs, nowMs + this.#graceMs)
+      },
+      [Symbol.dispose]: () => {
+        clearInterval(timer)
+        over.abort()
+      },
+    }
+  }
+}
