@@ -29,8 +29,8 @@ import type { Metafile } from 'esbuild'
 import { PACKAGE_LAUNCHER, SERVICE_CONFIG } from '../agent/config/paths.ts'
 import { commentedConfig } from '../agent/install/commented-config.ts'
 import { YOUNG_HEAP_FLAG } from '../agent/memory.ts'
-import { ipv6SocketUnit, portsGenerator, socketUnit } from '../agent/systemd/socket-unit.ts'
-import { IPV6_SOCKET_UNIT, NO_DEBUGGER_FLAG, SERVICE_NAME, serviceUnit, sysusersConf } from '../agent/systemd/unit.ts'
+import { portsGenerator, socketUnits } from '../agent/systemd/socket-unit.ts'
+import { NO_DEBUGGER_FLAG, SERVICE_NAME, serviceUnit, sysusersConf } from '../agent/systemd/unit.ts'
 import manifest from '../package.json' with { type: 'json' }
 import { bundle } from './build.ts'
 import { manPage } from './deb/man-page.ts'
@@ -110,8 +110,7 @@ exec ${node} ${NO_DEBUGGER_FLAG} ${LIBRARY}/main.js "$@"
     0o755,
   )
   write(stage, `/usr/lib/systemd/system/${SERVICE_NAME}.service`, serviceUnit({ program: [PACKAGE_LAUNCHER] }))
-  write(stage, `/usr/lib/systemd/system/${SERVICE_NAME}.socket`, socketUnit())
-  write(stage, `/usr/lib/systemd/system/${IPV6_SOCKET_UNIT}`, ipv6SocketUnit())
+  for (const [name, text] of Object.entries(socketUnits())) write(stage, `/usr/lib/systemd/system/${name}`, text)
   write(stage, `/usr/lib/systemd/system-generators/${SERVICE_NAME}`, portsGenerator(), 0o755)
   write(stage, `/usr/lib/sysusers.d/${SERVICE_NAME}.conf`, sysusersConf())
   write(stage, SERVICE_CONFIG, commentedConfig())

@@ -5,8 +5,8 @@
 
 import { SERVICE_CONFIG, UNIT_FILE } from '../config/paths.ts'
 import { YOUNG_HEAP_FLAG } from '../memory.ts'
-import { ipv6SocketUnit, portsGenerator, socketUnit } from '../systemd/socket-unit.ts'
-import { IPV6_SOCKET_UNIT, NO_DEBUGGER_FLAG, SERVICE_NAME, serviceUnit, sysusersConf } from '../systemd/unit.ts'
+import { portsGenerator, socketUnits } from '../systemd/socket-unit.ts'
+import { NO_DEBUGGER_FLAG, SERVICE_NAME, serviceUnit, sysusersConf } from '../systemd/unit.ts'
 import type { Wanted } from './change.ts'
 import { commentedConfig } from './commented-config.ts'
 import { MAIN, NODE, type Program } from './program.ts'
@@ -20,8 +20,9 @@ export const PROGRAMS = `/usr/local/lib/${SERVICE_NAME}`
 /** A symlink to the active version. */
 const CURRENT = `${PROGRAMS}/current`
 export const LAUNCHER = '/usr/local/bin/agent'
-export const SOCKET_FILE = `/etc/systemd/system/${SOCKET_UNIT}`
-export const IPV6_SOCKET_FILE = `/etc/systemd/system/${IPV6_SOCKET_UNIT}`
+const UNITS = '/etc/systemd/system'
+const SOCKET_FILE = `${UNITS}/${SOCKET_UNIT}`
+export const SOCKET_FILES = Object.keys(socketUnits()).map((name) => `${UNITS}/${name}`)
 export const GENERATOR = `/etc/systemd/system-generators/${SERVICE_NAME}`
 const COMPLETIONS = {
   bash: '/usr/local/share/bash-completion/completions/agent',
@@ -50,8 +51,9 @@ export function agentFiles({ program, systemdVersion, completion }: Given): Want
     { kind: 'file', part, path: SERVICE_CONFIG, text: commentedConfig(), mode: 0o644, isYours: true },
     { kind: 'file', part, path: `/etc/sysusers.d/${SYSUSERS}`, text: sysusersConf(), mode: 0o644 },
     { kind: 'file', part, path: GENERATOR, text: portsGenerator(), mode: 0o755 },
-    { kind: 'file', part, path: IPV6_SOCKET_FILE, text: ipv6SocketUnit(), mode: 0o644 },
-    { kind: 'file', part, path: SOCKET_FILE, text: socketUnit(), mode: 0o644 },
+    ...Object.entries(socketUnits()).map(([name, text]): Wanted => {
+      return { kind: 'file', part, path: `${UNITS}/${name}`, text, mode: 0o644 }
+    }),
     { kind: 'file', part, path: UNIT_FILE, text: unit, mode: 0o644 },
     // The links that `systemctl enable` creates. This also works without a running systemd.
     { kind: 'link', part, path: `/etc/systemd/system/sockets.target.wants/${SOCKET_UNIT}`, target: SOCKET_FILE },

@@ -9,10 +9,9 @@ import { IPV6_SOCKET_UNIT, SERVICE_NAME } from '../systemd/unit.ts'
 import type { Step } from './change.ts'
 import {
   GENERATOR,
-  IPV6_SOCKET_FILE,
   LAUNCHER,
   PROGRAMS,
-  SOCKET_FILE,
+  SOCKET_FILES,
   SOCKET_UNIT,
   STATE_DIRECTORIES,
   SYSUSERS,
@@ -52,10 +51,8 @@ export function startCommands(
   if (!root.isMachine) return user
   // New files inherit their directory's SELinux label until they are relabelled.
   const label: Command[] =
-    isNew && hasSelinux()
-      ? [['restorecon', '-R', PROGRAMS, LAUNCHER, GENERATOR, SOCKET_FILE, IPV6_SOCKET_FILE, UNIT_FILE]]
-      : []
-  const isOther = [UNIT_FILE, SOCKET_FILE, IPV6_SOCKET_FILE, GENERATOR].some(isChanged) || isUnfinished
+    isNew && hasSelinux() ? [['restorecon', '-R', PROGRAMS, LAUNCHER, GENERATOR, ...SOCKET_FILES, UNIT_FILE]] : []
+  const isOther = [UNIT_FILE, ...SOCKET_FILES, GENERATOR].some(isChanged) || isUnfinished
   const reload: Command[] = isOther || state.needsReload ? [['systemctl', 'daemon-reload']] : []
   // A person's account of that name stays as it is.
   const isOwn = !hasUser || accountOf(root, SERVICE_NAME)?.shell.endsWith('/nologin')

@@ -13,6 +13,9 @@
  * undernet-guard@0.0.0.0:7479.socket for the others. The agent refuses connections there. Forwards have none, because it would keep names and other
  * programs from their port at every address.
  *
+ * The units are ordinary files, and the generator only adjusts them. systemd deletes its output at every reload, and a user who has filled /run
+ * keeps it from writing that again: a unit that was generated would then lose its port.
+ *
  * An address that has left the configuration stays held while another program's settings name it (client-marks.ts). The agent refuses connections there.
  */
 
@@ -47,8 +50,19 @@ const GUARD_SETTINGS = 'BindToDevice=lo\nReusePort=yes\n'
 /** Where `localhost` leads first: see ipv6-loopback.ts. */
 const onIpv6 = (address = '') => address.replace('127.0.0.1', '[::1]')
 
-/** Has the default address. The generator overrides it with the configured one. */
-export function socketUnit(): string {
+/** The unit files by name, in installation order. They have the default addresses, which the generator overrides with the configured ones. */
+export function socketUnits(): Record<string, string> {
+  return {
+    [`${SERVICE_NAME}-tcp@.socket`]: templateUnit('ListenStream'),
+    [`${SERVICE_NAME}-udp@.socket`]: templateUnit('ListenDatagram'),
+    [`${SERVICE_NAME}-guard@.socket`]: templateUnit('ListenStream') + GUARD_SETTINGS,
+    [GUARD_UNIT]: guardUnit(),
+    [IPV6_SOCKET_UNIT]: ipv6SocketUnit(),
+    [`${SERVICE_NAME}.socket`]: socketUnit(),
+  }
+}
+
+function socketUnit(): string {
   return `# Holds the loopback ports of the undernet agent, so that no other user can answer there.
 # The ports are configured in ${SERVICE_CONFIG}. To stop the agent and keep them held: ${STOP_SERVICE}
 [Unit]
@@ -68,7 +82,7 @@ WantedBy=sockets.target
 `
 }
 
-export function ipv6SocketUnit(): string {
+function ipv6SocketUnit(): string {
   return `[Unit]
 Description=undernet agent: its HTTP port on ::1
 PartOf=${SERVICE_NAME}.socket
@@ -138,17 +152,8 @@ override() {
 }
 override ${SERVICE_NAME}.socket "$first"
 override ${IPV6_SOCKET_UNIT} "$second"
-cat >"$units/${GUARD_UNIT}" <<END
-${guardUnit()}END
 first_guard=$(guards $first | grep -xF "$own_guards")
 override ${GUARD_UNIT} "$first_guard"
-
-cat >"$units/${SERVICE_NAME}-tcp@.socket" <<END
-${templateUnit('ListenStream')}END
-cat >"$units/${SERVICE_NAME}-udp@.socket" <<END
-${templateUnit('ListenDatagram')}END
-cat >"$units/${SERVICE_NAME}-guard@.socket" <<END
-${templateUnit('ListenStream')}${GUARD_SETTINGS}END
 
 # hold PROTOCOL ADDRESS
 hold() {
@@ -164,7 +169,8 @@ done
 [ -z "$dns" ] || hold udp "$dns"
 # To a firewall, that socket is root's, and the agent could send from it to any address.
 case $dns in 127.* | '[::1]':*)
-  printf 'IPAddressDeny=any\nIPAddressAllow=localhost\n' >>"$units/${SERVICE_NAME}-udp@.socket"
+  mkdir -p "$units/${SERVICE_NAME}-udp@.socket.d"
+  printf '[Socket]\nIPAddressDeny=any\nIPAddressAllow=localhost\n' >"$units/${SERVICE_NAME}-udp@.socket.d/loopback.conf"
 esac
 for one in $own_guards; do
   [ "$one" != "$first_guard" ] || continue
@@ -200,7 +206,6 @@ export function listsAddress(shown: string, address: string): boolean {
   return units.some((lines) => lines.includes('ActiveState=active') && lines.includes(`Listen=${address} (Stream)`))
 }
 
-/** For the generator, which gives it an address. */
 function guardUnit(): string {
   return `[Unit]
 Description=undernet agent: its HTTP port at other loopback addresses
@@ -209,12 +214,12 @@ After=${SERVICE_NAME}.socket
 StartLimitIntervalSec=0
 
 [Socket]
+ListenStream=${HTTP?.replace('127.0.0.1', '0.0.0.0')}
 ${GUARD_SETTINGS}Service=${SERVICE_NAME}.service
 TriggerLimitIntervalSec=0
 `
 }
 
-/** For the generator, which fills in `$units`. */
 function templateUnit(setting: 'ListenStream' | 'ListenDatagram'): string {
   return `[Unit]
 Description=undernet agent: its port %I
@@ -222,7 +227,7 @@ PartOf=${SERVICE_NAME}.socket
 # In a restart, an address can move between the two.
 After=${SERVICE_NAME}.socket ${IPV6_SOCKET_UNIT} ${GUARD_UNIT}
 # A restart releases an address that is no longer configured.
-ConditionPathIsSymbolicLink=$units/${SERVICE_NAME}.socket.wants/%n
+ConditionPathIsSymbolicLink=/run/systemd/generator/${SERVICE_NAME}.socket.wants/%n
 StartLimitIntervalSec=0
 
 [Socket]

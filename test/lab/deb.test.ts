@@ -20,7 +20,7 @@ import { fileURLToPath } from 'node:url'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { commentedConfig } from '../../agent/install/commented-config.ts'
 import { LAUNCHER } from '../../agent/install/layout.ts'
-import { ipv6SocketUnit, socketUnit } from '../../agent/systemd/socket-unit.ts'
+import { socketUnits } from '../../agent/systemd/socket-unit.ts'
 import { serviceUnit } from '../../agent/systemd/unit.ts'
 import { VERSION } from '../../agent/version.ts'
 import type { Outcome } from '../agents.ts'
@@ -81,8 +81,7 @@ describe('the Debian package', needs('root', 'systemd', 'deb tools'), () => {
   it('has the unit, the configuration and sums that are true of its files', () => {
     const text = (path: string) => readFileSync(at('unpacked', path), 'utf8')
     expect(text('usr/lib/systemd/system/undernet.service')).toBe(serviceUnit({ program: ['/usr/bin/agent'] }))
-    expect(text('usr/lib/systemd/system/undernet.socket')).toBe(socketUnit())
-    expect(text('usr/lib/systemd/system/undernet-ipv6.socket')).toBe(ipv6SocketUnit())
+    for (const [name, unit] of Object.entries(socketUnits())) expect(text(`usr/lib/systemd/system/${name}`)).toBe(unit)
     expect(text('etc/undernet/agent.toml')).toBe(commentedConfig())
     const sums = spawnSync('md5sum', ['--check', '--quiet', 'DEBIAN/md5sums'], { cwd: at('unpacked') })
     expect([sums.status, String(sums.stderr)]).toEqual([0, ''])

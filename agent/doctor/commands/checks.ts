@@ -1,6 +1,6 @@
 /** The checks that need no running agent: configuration, state directory, ports, and why the agent does not respond. */
 
-import { statSync } from 'node:fs'
+import { existsSync, lstatSync, readdirSync, statSync } from 'node:fs'
 import { createServer } from 'node:net'
 import type { Check } from '../../api/schemas.ts'
 import { holderOf } from '../../bound-sockets.ts'
@@ -46,6 +46,21 @@ export async function checkKernel(isFlawed = skipsBindChecks): Promise<Check[]> 
   const message = 'this kernel lets any local user bind a port that is in use, and so intercept the agent’s clients'
   const next = 'If this machine has users that you do not trust, update the kernel and reboot.'
   return [{ id: 'kernel.ports-shared', name: 'kernel', state: 'optional', message, next }]
+}
+
+/** systemd keeps the settings of the service's ports in /run, and writes them again at each reload: see socket-unit.ts. */
+export function checkRunDirectory(run = '/run'): Check[] {
+  if (!existsSync(`${run}/systemd/generator/undernet.socket.d`)) return []
+  const { dev } = statSync(run)
+  const open = readdirSync(run, { withFileTypes: true }).flatMap((entry) => {
+    const path = `${run}/${entry.name}`
+    const stats = entry.isDirectory() ? lstatSync(path, { throwIfNoEntry: false }) : undefined
+    return stats?.dev === dev && (stats.mode & 0o002) !== 0 ? path : []
+  })
+  if (open.length === 0) return []
+  const message = `any local user can fill ${run} through ${open.join(' and ')}, and systemd may then release the agent’s ports`
+  const next = `If this machine has users that you do not trust, add this to /etc/fstab and reboot: ${open.map((path) => `\`tmpfs ${path} tmpfs mode=1777,size=5m,nosuid,nodev,X-mount.mkdir 0 0\``).join(', ')}.`
+  return [{ id: 'run.fillable', name: 'ports', state: 'optional', message, next }]
 }
 
 /** Why an agent did not answer. */

@@ -12,7 +12,7 @@ import { checkInstallation } from '../../install/outdated.ts'
 import { Root } from '../../install/root.ts'
 import { printable } from '../../printable.ts'
 import type { DoctorResult } from '../api.ts'
-import { checkConfig, checkKernel, checkPorts, checkSilence, checkState } from './checks.ts'
+import { checkConfig, checkKernel, checkPorts, checkRunDirectory, checkSilence, checkState } from './checks.ts'
 import { type Machine, thisMachine } from './machine.ts'
 import { checkAddresses, checkClock, checkDns, checkEngines, checkGlobalDns, checkNix } from './programs.ts'
 
@@ -53,7 +53,7 @@ async function ordinaryChecks(client: Session['client'], machine: Machine): Prom
     throw error
   })
   const { checks, config } = checkConfig()
-  checks.push(...checkInstallation(new Root(), (path) => machine.read(path)))
+  checks.push(...checkInstallation(new Root(), (path) => machine.read(path)), ...checkRunDirectory())
   checks.push(...(await checkAddresses(new Root(), machine)), ...checkGlobalDns(machine), ...(await checkKernel()))
   if (running instanceof AgentError) {
     checks.push(checkSilence(running))

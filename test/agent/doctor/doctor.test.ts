@@ -24,6 +24,7 @@ import {
   checkConfig,
   checkKernel,
   checkPorts,
+  checkRunDirectory,
   checkSilence,
   checkState,
 } from '../../../agent/doctor/commands/checks.ts'
@@ -559,6 +560,18 @@ describe('beside the agent', () => {
   it('finds a kernel on which the guards of ports do not hold', async () => {
     expectFinding(await checkKernel(async () => true), 'kernel.ports-shared', 'optional', /any local user/, /update/)
     expect(await checkKernel(async () => false)).toEqual([])
+  })
+
+  it('names the directories through which any user can fill /run, where the service is installed', () => {
+    const run = mkdtempSync(join(tmpdir(), 'undernet-run-'))
+    onTestFinished(() => rmSync(run, { recursive: true }))
+    mkdirSync(`${run}/screen`)
+    chmodSync(`${run}/screen`, 0o1777)
+    expect(checkRunDirectory(run)).toEqual([])
+    mkdirSync(`${run}/systemd/generator/undernet.socket.d`, { recursive: true })
+    expectFinding(checkRunDirectory(run), 'run.fillable', 'optional', /through \S+screen, /, /fstab/)
+    chmodSync(`${run}/screen`, 0o775)
+    expect(checkRunDirectory(run)).toEqual([])
   })
 
   it('finds a clock that nothing keeps', async () => {

@@ -16,11 +16,11 @@ import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { SERVICE_CONFIG } from '../../../agent/config/paths.ts'
 import { MARK, withMark } from '../../../agent/systemd/client-marks.ts'
-import { ipv6SocketUnit, listsAddress, portsGenerator, socketUnit } from '../../../agent/systemd/socket-unit.ts'
+import { listsAddress, portsGenerator, socketUnits } from '../../../agent/systemd/socket-unit.ts'
 import { serviceUnit } from '../../../agent/systemd/unit.ts'
 import { needs } from '../../needs.ts'
 
-const UNITS = { 'undernet.socket': socketUnit(), 'undernet-ipv6.socket': ipv6SocketUnit() }
+const UNITS = socketUnits()
 
 let directory: string
 beforeAll(() => {
@@ -48,7 +48,9 @@ function generate(config: string, files: Record<string, string> = {}): string {
 /** The addresses of the two fixed units, then the instances. */
 function heldWith(config: string, files?: Record<string, string>): string[] {
   const output = generate(config, files)
-  const fixed = Object.keys(UNITS).map((name) => readFileSync(join(output, `${name}.d/ports.conf`), 'utf8'))
+  const fixed = ['undernet.socket', 'undernet-ipv6.socket'].map((name) =>
+    readFileSync(join(output, `${name}.d/ports.conf`), 'utf8'),
+  )
   const instances = readdirSync(join(output, 'undernet.socket.wants')).sort()
   expect(readdirSync(join(output, 'undernet.service.wants')).sort()).toEqual(instances)
   return [
@@ -70,9 +72,14 @@ describe('the socket units', () => {
     expect(heldWith('http = false\nproxy = "127.0.0.2:1"\n').slice(0, 2)).toEqual(['127.0.0.2:1', ''])
   })
 
+  it('are not generated, since a user who fills /run would make them disappear at a reload', () => {
+    expect(readdirSync(generate('')).filter((name) => name.endsWith('.socket'))).toEqual([])
+    expect(UNITS['undernet-guard.socket']).toContain('ListenStream=0.0.0.0:7478\n')
+  })
+
   it('reserve the first port at the other loopback addresses, and on no other device', () => {
     const guard = (config: string, file: string) => readFileSync(join(generate(config), file), 'utf8')
-    expect(guard('', 'undernet-guard.socket')).toContain('BindToDevice=lo\n')
+    expect(UNITS['undernet-guard.socket']).toContain('BindToDevice=lo\n')
     expect(guard('http = "localhost:8000"', 'undernet-guard.socket.d/ports.conf')).toMatch(/=0.0.0.0:8000\n$/)
     expect(guard('http = "[::1]:8000"', 'undernet-guard.socket.d/ports.conf')).not.toContain('8000')
     expect(guard('http = "127.0.0.1:1023"', 'undernet-guard.socket.d/ports.conf')).not.toContain('1023')
@@ -138,7 +145,7 @@ forwards = [ # "no=1"
   it('get another service while the agent is masked, and only then', () => {
     const isReplaced = (files: Record<string, string>) => {
       const output = generate('', files)
-      const units = [...Object.keys(UNITS), 'undernet-tcp@.socket', 'undernet-udp@.socket', 'undernet-resolver.socket']
+      const units = [...Object.keys(UNITS), 'undernet-resolver.socket']
       return units.every((name) => existsSync(join(output, `${name}.d/masked.conf`)))
     }
     expect(isReplaced({ [`/etc${SERVICE}`]: MASKED })).toBe(true)
@@ -182,7 +189,11 @@ forwards = [ # "no=1"
       const output = generate('', there)
       const files = { ...UNITS, 'undernet.service': serviceUnit({ program: ['/bin/true'] }) }
       for (const [name, text] of Object.entries(files)) writeFileSync(join(output, name), text)
-      const words = ['verify', '--man=no', ...Object.keys(files).map((name) => join(output, name))]
+      const words = [
+        'verify',
+        '--man=no',
+        ...Object.keys(files).flatMap((name) => (name.includes('@') ? [] : join(output, name))),
+      ]
       const { status, stdout, stderr } = spawnSync('systemd-analyze', words, { encoding: 'utf8' })
       expect({ status, stdout, stderr }).toEqual({ status: 0, stdout: '', stderr: '' })
     },
