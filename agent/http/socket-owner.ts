@@ -66,13 +66,16 @@ export async function sendersAt(receiver: End): Promise<((sender: End) => number
   return ownerOfSender(receiver) === undefined ? undefined : ownerOfSender
 }
 
-/** Whether a program listens on exactly this IPv4 address and port. It reads the whole table, which any user can inflate, only if it cannot ask. */
+/** Whether a program listens on exactly this IPv4 address and port; `::` counts as 0.0.0.0. It reads the whole table, which any user can inflate, only if it cannot ask. */
 export function hasListener(place: { host: string; port: number }, protocol: Protocol = 'tcp'): boolean {
   void connection()
   const fd = opened.get(protocol)
   const end = { address: place.host, port: place.port }
   const request = protocol === 'tcp' ? requestFor(IPPROTO.tcp, end, NOWHERE) : requestFor(IPPROTO.udp, NOWHERE, end)
-  if (fd === undefined || !ask(fd, request)) return isListenedOn(place, boundSockets(protocol, place.port))
+  if (fd === undefined || !ask(fd, request)) {
+    const sockets = boundSockets(protocol, place.port)
+    return place.host === '0.0.0.0' ? sockets.some(({ address }) => /^0+$/.test(address)) : isListenedOn(place, sockets)
+  }
   // An IPv6 socket has an IPv4 address in its last four bytes.
   const at = REPLY.address + (reply[REPLY.family] === AF.inet6 ? 12 : 0)
   return reply.readUInt16LE(REPLY.type) === NETLINK.byFamily && reply.subarray(at, at + 4).join('.') === place.host

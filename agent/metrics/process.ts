@@ -3,7 +3,7 @@ import { readdirSync, readFileSync } from 'node:fs'
 import { performance } from 'node:perf_hooks'
 import type { Sample } from '../metric.ts'
 
-export async function processSamples(): Promise<Sample[]> {
+export function processSamples(lagSeconds: number): Sample[] {
   const { user, system } = process.cpuUsage()
   const { rss, heapUsed, heapTotal, external } = process.memoryUsage()
   const { active, idle } = performance.eventLoopUtilization()
@@ -16,14 +16,14 @@ export async function processSamples(): Promise<Sample[]> {
     nodejs_heap_size_used_bytes: heapUsed,
     nodejs_heap_size_total_bytes: heapTotal,
     nodejs_external_memory_bytes: external,
-    nodejs_eventloop_lag_seconds: await lagSeconds(),
+    nodejs_eventloop_lag_seconds: lagSeconds,
     nodejs_eventloop_active_seconds_total: active / 1_000,
     nodejs_eventloop_idle_seconds_total: idle / 1_000,
   }
   return Object.entries(values).flatMap(([name, value]) => (value === undefined ? [] : [{ name, value }]))
 }
 
-async function lagSeconds(): Promise<number> {
+export async function measureLagSeconds(): Promise<number> {
   const startMs = performance.now()
   const { promise, resolve } = Promise.withResolvers<void>()
   setImmediate(resolve)

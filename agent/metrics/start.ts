@@ -3,6 +3,7 @@
  * they mean elsewhere, so that existing dashboards fit.
  */
 
+import { takeTurn } from '../http/user-turns.ts'
 import type { MetricTable } from '../metric.ts'
 import { counter, gauge } from '../metric.ts'
 import type { Part } from '../part.ts'
@@ -12,7 +13,7 @@ import { Counts } from './counts.ts'
 import { EXPOSITION_TYPE, exposition } from './exposition.ts'
 import { HttpTimes } from './http-times.ts'
 import { Libp2pMetrics } from './libp2p.ts'
-import { processSamples } from './process.ts'
+import { measureLagSeconds, processSamples } from './process.ts'
 
 export const METRICS: MetricTable = {
   undernet_build_info: gauge('Always 1; labelled with the agent and Node versions.', ['version', 'node_version']),
@@ -62,21 +63,26 @@ export class AgentMetrics {
 
   part(parts: readonly Part[]): Part {
     return {
-      routes: metricsRoutes(async () => ({ text: await this.#text(parts) })),
+      routes: metricsRoutes(async () => ({ text: await this.#text(parts, await measureLagSeconds()) })),
       http: (app) => {
         this.#http.watch(app)
-        app.get('/metrics', async (_request, reply) => reply.type(EXPOSITION_TYPE).send(await this.#text(parts)))
+        app.get('/metrics', async (request, reply) => {
+          const lagSeconds = await measureLagSeconds()
+          // Measuring has ended the user's turn.
+          await takeTurn(request.raw.socket)
+          return await reply.type(EXPOSITION_TYPE).send(await this.#text(parts, lagSeconds))
+        })
       },
     }
   }
 
-  async #text(parts: readonly Part[]): Promise<string> {
+  async #text(parts: readonly Part[], lagSeconds: number): Promise<string> {
     const own = exposition(METRICS, [
       { name: 'undernet_build_info', value: 1, labels: { version: VERSION, node_version: process.versions.node } },
       ...this.#logged.samples(),
       ...this.#http.samples(),
       ...(await this.libp2p.samples()),
-      ...(await processSamples()),
+      ...processSamples(lagSeconds),
     ])
     return own + parts.map(({ metrics }) => (metrics ? exposition(metrics.table, metrics.samples()) : '')).join('')
   }

@@ -11,7 +11,7 @@ import { listenError } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
 import { adoptUdp, guardPort, guardUdpPort } from '../exclusive-ports.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
-import { takeTurn } from '../http/user-turns.ts'
+import { isFlooding, takeTurn } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
 import { sendTo } from '../udp.ts'
 import { UnreadBytes } from '../unread-bytes.ts'
@@ -42,6 +42,8 @@ const QUESTIONS_MAX = 512
 const SENDER_PER_SECOND_MAX = 500
 /** UDP queries from all sockets. Further ones are told to use TCP, which is shared by user: a datagram does not tell its user. */
 const ALL_PER_SECOND_MAX = 2_000
+/** The account that UDP queries count towards. Those beyond its part of a turn are told to use TCP too. */
+const ALL_SENDERS = -2
 
 /** Returns the encoded response, or undefined to send none. */
 export type Responder = (query: Query, isUdp: boolean) => Promise<Uint8Array | undefined>
@@ -150,7 +152,8 @@ export class DnsServer implements AsyncDisposable {
     if (own >= SENDER_PER_SECOND_MAX) return
     if (own > 0 || bySender.size < ALL_PER_SECOND_MAX) bySender.set(sender, own + 1)
     const send = (reply: Uint8Array | undefined) => reply && sendTo(this.#udp, reply, from)
-    if (++this.#taken.count > ALL_PER_SECOND_MAX || this.#inFlight >= QUESTIONS_MAX) send(writeUseTcp(bytes))
+    const isBusy = this.#inFlight >= QUESTIONS_MAX || isFlooding(ALL_SENDERS)
+    if (++this.#taken.count > ALL_PER_SECOND_MAX || isBusy) send(writeUseTcp(bytes))
     else void this.#answer(bytes, true).then(send)
   }
 

@@ -2,7 +2,7 @@
  * Leaves a port to the server that had it on all addresses while that restarts. A name's listener would keep it from coming back, and any web page
  * can look a name up many times a second.
  */
-import { boundSockets } from '../bound-sockets.ts'
+import { hasListener } from '../http/socket-owner.ts'
 import type { Protocol } from '../kernel-sockets.ts'
 
 export const RESTART_MS_MAX = 30_000
@@ -40,6 +40,7 @@ export class ServerPorts {
   }
 }
 
+/** Does not list the port's sockets: any user can put thousands there, and then look the name up. */
 function isServed(protocol: Protocol, port: number): boolean {
-  return boundSockets(protocol, port).some(({ address }) => /^0+$/.test(address))
+  return hasListener({ host: '0.0.0.0', port }, protocol)
 }

@@ -18,8 +18,11 @@ it.each([
   await using server = createServer().listen(0, bound)
   await once(server, 'listening')
   expect(hasListener({ host, port: (server.address() as AddressInfo).port })).toBe(isExact)
+  const isOnAll = ['0.0.0.0', '::'].includes(bound)
+  expect(hasListener({ host: '0.0.0.0', port: (server.address() as AddressInfo).port })).toBe(isOnAll)
 
   await using socket = createSocket(bound.includes(':') ? 'udp6' : 'udp4').bind(0, bound)
   await once(socket, 'listening')
   expect(hasListener({ host, port: socket.address().port }, 'udp')).toBe(isExact)
+  expect(hasListener({ host: '0.0.0.0', port: socket.address().port }, 'udp')).toBe(isOnAll)
 })

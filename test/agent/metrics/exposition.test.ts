@@ -6,7 +6,7 @@ import { gauge, meter } from '../../../agent/metric.ts'
 import { Counts } from '../../../agent/metrics/counts.ts'
 import { exposition } from '../../../agent/metrics/exposition.ts'
 import { HttpTimes } from '../../../agent/metrics/http-times.ts'
-import { processSamples } from '../../../agent/metrics/process.ts'
+import { measureLagSeconds, processSamples } from '../../../agent/metrics/process.ts'
 import { METRICS } from '../../../agent/metrics/start.ts'
 import { readExposition } from '../../exposition.ts'
 
@@ -124,7 +124,7 @@ describe('the times of requests', () => {
 
 describe('the process', () => {
   it('tells what it takes', async () => {
-    const values = Object.fromEntries((await processSamples()).map(({ name, value }) => [name, value]))
+    const values = Object.fromEntries(processSamples(await measureLagSeconds()).map(({ name, value }) => [name, value]))
     expect(values.process_resident_memory_bytes).toBeGreaterThan(10_000_000)
     expect(values.process_cpu_seconds_total).toBeGreaterThan(0)
     expect(values.process_open_fds).toBeGreaterThan(2)
