@@ -28,17 +28,21 @@ type Offer = { name: string; key: string }
 type Options = { db: Database; records: Pick<Records, 'list' | 'onChange' | 'now'>; log: Log }
 
 export class OfferedNames implements Disposable {
-  readonly [Symbol.dispose]: () => void
   readonly #options: Options
+  readonly #stop: () => void
 
   constructor(options: Options) {
     this.#options = options
     migrate(options.db, 'offered-names', STEPS)
     const offerOf = ({ name, publisher }: Pick<Change, 'name' | 'publisher'>) => ({ name, key: hexOf(publisher) })
     this.#note(options.records.list(SERVICE_KIND).map(offerOf).toArray())
-    this[Symbol.dispose] = options.records.onChange((changes) => {
+    this.#stop = options.records.onChange((changes) => {
       this.#note(changes.filter(({ kind, record }) => kind === SERVICE_KIND && record?.deleted === false).map(offerOf))
     })
+  }
+
+  [Symbol.dispose](): void {
+    this.#stop()
   }
 
   /** The keys that have offered the service, whatever the policy says. */

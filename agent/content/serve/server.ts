@@ -12,8 +12,10 @@ import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { answerPieces, type BlobUse, PIECES_PROTOCOL } from '../../../protocols/pieces/exchange.ts'
+import { onAbort } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
+import { closedSignal } from '../../mesh/limits/closed-streams.ts'
 import type { OutputLimit } from '../../mesh/limits/held-output.ts'
 import { reportedActivity } from '../../mesh/limits/served-streams.ts'
 import type { Streams } from '../../mesh/streams.ts'
@@ -109,17 +111,27 @@ export class PieceServer implements AsyncDisposable {
   async #accept(stream: Stream, peerId: string): Promise<void> {
     // Questions are cheap, so only pieces keep a stream from being evicted.
     const onActive = reportedActivity(stream)
-    await this.#admit(new Frames(stream), peerId, (bytes) => {
-      if (bytes > 0) onActive()
-    })
+    await this.#admit(
+      new Frames(stream),
+      peerId,
+      (bytes) => {
+        if (bytes > 0) onActive()
+      },
+      closedSignal(stream),
+    )
   }
 
-  async #admit(frames: Frames | BulkFrames, peerId: string, onSent: (bytes: number) => void): Promise<void> {
+  async #admit(
+    frames: Frames | BulkFrames,
+    peerId: string,
+    onSent: (bytes: number) => void,
+    closed?: AbortSignal,
+  ): Promise<void> {
     if (this.#stopping.signal.aborted) {
       frames.abort(new WireError('closed', 'this node is stopping'))
       return
     }
-    const serving = this.#serve(frames, peerId, onSent).finally(() => this.#serving.delete(serving))
+    const serving = this.#serve(frames, peerId, onSent, closed).finally(() => this.#serving.delete(serving))
     this.#serving.add(serving)
     await serving
   }
@@ -169,9 +181,16 @@ export class PieceServer implements AsyncDisposable {
     }
   }
 
-  async #serve(frames: Frames | BulkFrames, peerId: string, onSent: (bytes: number) => void): Promise<void> {
+  async #serve(
+    frames: Frames | BulkFrames,
+    peerId: string,
+    onSent: (bytes: number) => void,
+    closed?: AbortSignal,
+  ): Promise<void> {
     const { holdings, lists, arriving = () => undefined, sign, log, quietMsMax = QUIET_MS_MAX } = this.#init
     using deadline = new Deadline(quietMsMax, this.#stopping.signal)
+    // Otherwise a request would go on waiting for its turn to upload.
+    using _listening = onAbort(closed, () => deadline.abort(new WireError('closed', 'the stream was closed')))
     if (!this.#init.isMember?.(peerId))
       markWithoutRights(deadline.signal, () => deadline.abort(new WireError('closed', 'the blob was evicted')))
     const mayGet: StreamBlobSourceInit['mayGet'] = (...asked) => this.#mayGet(peerId, ...asked)

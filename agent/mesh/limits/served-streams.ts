@@ -16,7 +16,7 @@ import { type Holder, yielding } from './yielding.ts'
 const QUIET_MS = 10_000
 /** A range with more than this multiple of another's streams may lose active ones too. */
 const UNFAIR_FACTOR = 2
-/** A range or member may leave as many handlers behind as it may have streams, but at least this many: honest ones take a moment to end. */
+/** An address or member may leave as many handlers behind as it may have streams, but at least this many: honest ones take a moment to end. */
 export const LEFT_HANDLERS_MIN = 16
 
 export type HandleOptions = {
@@ -83,11 +83,16 @@ export class ServedStreams {
     }
   }
 
-  /** Once the total is reached, only groups that have left nothing behind are served. */
-  #hasLeftTooMany({ isMember, group }: Standing): boolean {
+  /** Once the total is reached, only those that have left nothing behind are served. It takes two addresses to use up their site's allowance. */
+  #hasLeftTooMany({ isMember, group, host }: Standing): boolean {
     const alike = [...this.#left.values()].filter((one) => one.isMember === isMember)
-    const own = alike.filter((one) => siteOf(one.group) === siteOf(group)).length
-    return own >= this.#leftMax || (own > 0 && this.#max !== undefined && alike.length >= this.#max)
+    const allowed = this.#max !== undefined && alike.length >= this.#max ? 1 : this.#leftMax
+    const byHost = Map.groupBy(
+      alike.filter((one) => siteOf(one.group) === siteOf(group)),
+      (one) => one.host,
+    )
+    const ofSite = byHost.values().reduce((sum, { length }) => sum + Math.min(length, allowed), 0)
+    return (byHost.get(host)?.length ?? 0) >= allowed || ofSite >= 2 * allowed
   }
 }
 

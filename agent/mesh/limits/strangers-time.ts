@@ -1,7 +1,6 @@
 /**
- * Limits strangers to half of the event loop's time, in short slices, of which address ranges get equal time. Within a range, addresses take turns.
- * Expensive input therefore slows only its sender: the
- * rest stays unread, and flow control stops the peer.
+ * Limits strangers to half of the event loop's time, in short slices, of which address ranges get equal time, and so do the addresses within each.
+ * Expensive input therefore slows only its sender: the rest stays unread, and flow control stops the peer.
  *
  * This covers every protocol, because it hooks in below them, where connections, muxer frames and inbound streams are read.
  * Each request and response is processed in a charged turn, which ends when its handler first waits: a handler that goes on must take another. Only the
@@ -48,11 +47,13 @@ const MEMBERS = 'members'
 export const WAITING_MAX = 1_024
 /** Ranges whose use of time is remembered; the one served longest ago is forgotten. More than can be connected. */
 const RANGES_KEPT_MAX = 4_096
+/** The same for the addresses of each. */
+const HOSTS_KEPT_MAX = 16
 
 type Work = () => void
 /** Whose turn it is. `host` is unknown for work without a connection. */
 type Sender = { readonly range: string; readonly host?: string | undefined }
-/** A range's work by address. The first address is next. */
+/** A range's work by address. Among those that have had equal time, the first is next. */
 type Queues = Map<string | undefined, Set<Work>>
 
 export class StrangersTime {
@@ -60,9 +61,9 @@ export class StrangersTime {
   readonly #gate: Pick<Gate, 'isMember'>
   /** Queued work by address range. Among those that have had equal time, the first is next. */
   readonly #waiting = new Map<string, Queues>()
-  /** Start-time fair queuing: the time that each range has had, and that the range served last had before its turn. One that has had less saves up nothing. */
-  readonly #usedMs = new Map<string, number>()
-  #levelMs = 0
+  #ranges = new UsedTime<string>(RANGES_KEPT_MAX)
+  /** By range. */
+  readonly #hosts = new Map<string, UsedTime<string | undefined>>()
   readonly #slices = new WeakMap<Connection, TimeSlice>()
   #isRunning = false
   /** When strangers will have rested for as long as they worked. */
@@ -157,7 +158,7 @@ export class StrangersTime {
       },
       isSpent: () => this.#restMs > 0 || (this.#unqueuedMs ?? 0) >= SLICE_MS_MAX,
       spend: (costMs, workedMs) => {
-        if (this.#extraMs === undefined) this.#noteUse(sender.range, costMs)
+        if (this.#extraMs === undefined) this.#noteUse(sender, costMs)
         this.#spend(costMs, workedMs)
       },
     }
@@ -213,38 +214,36 @@ export class StrangersTime {
   }
 
   #next(): void {
-    const next = this.#leastServed()
+    const next = this.#ranges.takeLeastServed(this.#waiting)
     if (next === undefined) {
       this.#isRunning = false
-      this.#usedMs.clear()
+      this.#ranges = new UsedTime(RANGES_KEPT_MAX)
+      this.#hosts.clear()
       return
     }
-    const { range, waiting, usedMs } = next
-    this.#levelMs = usedMs
-    const work = takeNext(waiting)
-    this.#waiting.delete(range)
+    const [range, waiting] = next
+    const [host, queue] = this.#hostsOf(range).takeLeastServed(waiting) ?? [undefined, new Set<Work>()]
+    const [work] = queue
+    if (work !== undefined) queue.delete(work)
+    if (queue.size > 0) waiting.set(host, queue)
     if (waiting.size > 0) this.#waiting.set(range, waiting)
     this.#run(work, (costMs) => {
-      this.#noteUse(range, costMs)
+      this.#noteUse({ range, host }, costMs)
       const restMs = Math.min(this.#restMs, RESTS_MAX * costMs, REST_MS_MAX)
       if (restMs > 0) setTimeout(() => this.#next(), restMs)
       else this.#next()
     })
   }
 
-  #noteUse(range: string, costMs: number): void {
-    const usedMs = Math.max(this.#levelMs, this.#usedMs.get(range) ?? 0) + costMs
-    setLatest(this.#usedMs, range, usedMs, RANGES_KEPT_MAX)
+  #noteUse({ range, host }: Sender, costMs: number): void {
+    this.#ranges.add(range, costMs)
+    this.#hostsOf(range).add(host, costMs)
   }
 
-  #leastServed(): { range: string; waiting: Queues; usedMs: number } | undefined {
-    let least: { range: string; waiting: Queues; usedMs: number } | undefined
-    for (const [range, waiting] of this.#waiting) {
-      const usedMs = Math.max(this.#levelMs, this.#usedMs.get(range) ?? 0)
-      if (least === undefined || usedMs < least.usedMs) least = { range, waiting, usedMs }
-      if (usedMs === this.#levelMs) break
-    }
-    return least
+  #hostsOf(range: string): UsedTime<string | undefined> {
+    const hosts = this.#hosts.get(range) ?? new UsedTime(HOSTS_KEPT_MAX)
+    setLatest(this.#hosts, range, hosts, RANGES_KEPT_MAX)
+    return hosts
   }
 
   #run(work: Work | undefined, done: (costMs: number) => void): void {
@@ -288,14 +287,37 @@ export class StrangersTime {
   }
 }
 
-/** The oldest work of the first address, which then goes last. */
-function takeNext(queues: Queues): Work | undefined {
-  const [[host, queue] = [undefined, new Set<Work>()]] = queues
-  const [work] = queue
-  if (work !== undefined) queue.delete(work)
-  queues.delete(host)
-  if (queue.size > 0) queues.set(host, queue)
-  return work
+/** Start-time fair queuing: the time that each party has had. One that has had less than the party served last saves up nothing. */
+class UsedTime<Key> {
+  readonly #usedMs = new Map<Key, number>()
+  readonly #keptMax: number
+  /** What the party served last had before its turn. */
+  #levelMs = 0
+
+  constructor(keptMax: number) {
+    this.#keptMax = keptMax
+  }
+
+  add(key: Key, costMs: number): void {
+    setLatest(this.#usedMs, key, this.#of(key) + costMs, this.#keptMax)
+  }
+
+  /** Removes and returns the first entry among those that have had the least. */
+  takeLeastServed<Value>(waiting: Map<Key, Value>): [Key, Value] | undefined {
+    let least: [Key, Value] | undefined
+    for (const entry of waiting) {
+      if (least === undefined || this.#of(entry[0]) < this.#of(least[0])) least = entry
+      if (this.#of(least[0]) === this.#levelMs) break
+    }
+    if (least === undefined) return undefined
+    this.#levelMs = this.#of(least[0])
+    waiting.delete(least[0])
+    return least
+  }
+
+  #of(key: Key): number {
+    return Math.max(this.#levelMs, this.#usedMs.get(key) ?? 0)
+  }
 }
 
 /** Private in libp2p's types, but present in 3.x. */

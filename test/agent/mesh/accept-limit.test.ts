@@ -95,7 +95,8 @@ it.each([1, 16])('serves the neighbours of an address that floods, at weight %i'
   let nowMs = 0
   const isServed = siteBudget(ACCEPTS, () => nowMs)
   for (let neighbour = 2; neighbour < 10; neighbour++) {
-    for (let nth = 0; nth < 15_000; nth++, nowMs++) isServed('192.0.2.1', weight)
+    // Other ranges keep the budget low.
+    for (let nth = 0; nth < 15_000; nth++, nowMs++) isServed(nth % 2 ? '192.0.2.1' : `10.0.${nth % 24}.1`, weight)
     expect([isServed(`192.0.2.${neighbour}`, weight), isServed(`192.0.2.${neighbour}`, weight)]).toEqual([true, true])
   }
 })

@@ -1,7 +1,7 @@
 /** Who may have a stream answered when many want one. */
 import type { Stream } from '@libp2p/interface'
 import { afterEach, beforeEach, describe, expect, test, vi } from 'vitest'
-import { reportedActivity, ServedStreams } from '../../../agent/mesh/limits/served-streams.ts'
+import { LEFT_HANDLERS_MIN, reportedActivity, ServedStreams } from '../../../agent/mesh/limits/served-streams.ts'
 import { streamPair } from '../../stream-pair.ts'
 
 const MAX = 8
@@ -23,6 +23,23 @@ describe('streams of one protocol', () => {
     const served = new ServedStreams({ maxStreams: MAX, maxInboundStreams: MAX })
     expect(ask(served, 'a', MAX + 1).admitted).toHaveLength(MAX)
     expect(ask(served, 'm', MAX + 1, true).admitted).toHaveLength(MAX)
+  })
+
+  test('whose handlers outlive them shut out their own address, and their range only from two', () => {
+    const served = new ServedStreams({ maxInboundStreams: MAX })
+    const from = (host: string) => ({ isMember: false, group: 'a', host })
+    const leave = (host: string) => {
+      for (let nth = 0; nth < 3 * LEFT_HANDLERS_MIN; nth++) {
+        const [stream] = streamPair()
+        void served.run(stream, from(host), () => new Promise(() => undefined))
+        stream.abort(new Error('reset'))
+      }
+    }
+    const admitted = () => ['1', '3'].map((host) => served.admits(streamPair()[0], from(host)))
+    leave('1')
+    expect(admitted()).toEqual([false, true])
+    leave('2')
+    expect(admitted()).toEqual([false, false])
   })
 
   test('that were quiet for long give way to new ones, the quietest first; those in use do not', () => {

@@ -121,6 +121,23 @@ describe('strangers', () => {
     await Promise.all(flood)
   })
 
+  it('with expensive requests get fewer turns than a neighbour in their range', async () => {
+    const time = new StrangersTime({ isMember: () => false })
+    let cheap = 0
+    let isOver = false
+    const asking = async () => {
+      for (; !isOver; cheap++) await time.turn(from('192.0.2.2'))
+    }
+    const neighbour = asking()
+    for (let nth = 0; nth < 10; nth++) {
+      await time.turn(from('192.0.2.1'))
+      work()
+    }
+    isOver = true
+    await neighbour
+    expect(cheap).toBeGreaterThan(30)
+  })
+
   it('with expensive requests get fewer turns, so that each address range has the same time', async () => {
     const time = new StrangersTime({ isMember: () => false })
     let expensive = 0
