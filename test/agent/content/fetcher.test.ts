@@ -234,7 +234,8 @@ describe('a peer that fails', () => {
     await expect(node.fetcher.fetch(DIGEST, options)).rejects.toThrow('too slow')
     const read = async () => {
       const source = await node.fetcher.open(DIGEST, options)
-      await Array.fromAsync(source.read(0, 1, never)).finally(() => source.close?.())
+      await using _open = { [Symbol.asyncDispose]: async () => await source.close?.() }
+      await Array.fromAsync(source.read(0, 1, never))
     }
     await expect(read()).rejects.toThrow('too slow')
   })
