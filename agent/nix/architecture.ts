@@ -1,4 +1,5 @@
 /** Tells which machines can run a closure. Nix does not record that for a store path, so this reads it from the first program that it finds. */
+import { constants } from 'node:fs'
 import { open, readdir, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 
@@ -28,8 +29,8 @@ export async function architectureOf(paths: readonly string[]): Promise<string |
 }
 
 async function startOf(path: string): Promise<Buffer | undefined> {
-  // A link may lead to a pipe, and opening that would block.
+  // A link may lead to a pipe or a device.
   if (!(await stat(path)).isFile()) return undefined
-  await using file = await open(path)
+  await using file = await open(path, constants.O_RDONLY | constants.O_NONBLOCK)
   return (await file.read({ buffer: Buffer.alloc(MACHINE_AT + 2), position: 0 })).buffer
 }

@@ -5,8 +5,10 @@
  *
  * They are served to the local Nix only, never announced or sent to peers. Nothing is signed here: Nix verifies realisations by their own signatures.
  */
-import { open } from 'node:fs/promises'
+import { constants } from 'node:fs'
+import { type FileHandle, open, realpath } from 'node:fs/promises'
 import type { Digest } from '../../protocols/artifact/artifact.ts'
+import { isOpenedAt } from '../../protocols/nar/write.ts'
 import type { BlobStore } from '../content/content.ts'
 import { AgentError } from '../error.ts'
 import { type Database, migrate } from '../state/database.ts'
@@ -102,8 +104,7 @@ export class SideFiles {
     const [, first, rest] = LOG_PATTERN.exec(name) ?? []
     if (first === undefined || rest === undefined) return undefined
     for (const { ending, encoding } of LOG_ENDINGS) {
-      const path = `${this.#deps.logDirectory}/drvs/${first}/${rest}${ending}`
-      const file = await open(path).catch(() => undefined)
+      const file = await openLog(this.#deps.logDirectory, `drvs/${first}/${rest}${ending}`).catch(() => undefined)
       if (file === undefined) continue
       // Nobody reads it if the client has gone, and an unhandled error would end the agent.
       const bytes = file.createReadStream().on('error', () => undefined)
@@ -111,6 +112,16 @@ export class SideFiles {
     }
     return undefined
   }
+}
+
+/** An ordinary user may own the directory, and put a pipe there, or a link to the agent's keys. */
+async function openLog(directory: string, name: string): Promise<FileHandle | undefined> {
+  const path = `${await realpath(directory)}/${name}`
+  await using unused = new AsyncDisposableStack()
+  const file = unused.use(await open(path, constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK))
+  if (!(await file.stat()).isFile() || !isOpenedAt(file.fd, Buffer.from(path))) return undefined
+  unused.move()
+  return file
 }
 
 async function* bounded(chunks: AsyncIterable<Uint8Array>): AsyncGenerator<Uint8Array> {

@@ -5,11 +5,14 @@
  * only that range. Building it reads only metadata. If a file changes afterwards, a different size is an error, and any other change is
  * caught by the receiver's hash check.
  *
+ * The agent reads a Nix store with its own rights, and an ordinary user may own that store. So `isForeign` keeps every read inside the path, whatever
+ * links are swapped in.
+ *
  * Format: spec.md. Uses only Node's builtins, because the command line loads this file too.
  */
-import { closeSync, constants, fstatSync, open, read, type Stats } from 'node:fs'
-import { lstat, readdir, readlink } from 'node:fs/promises'
-import { resolve } from 'node:path'
+import { closeSync, constants, fstatSync, open, read, readlinkSync, type Stats } from 'node:fs'
+import { lstat, readdir, readlink, realpath } from 'node:fs/promises'
+import { basename, dirname, join, resolve } from 'node:path'
 import { WireError } from '../error.ts'
 import { NAR_MAGIC } from './read.ts'
 
@@ -21,6 +24,8 @@ const READS_AT_ONCE = 8
 const STATS_AT_ONCE = 32
 /** A link or pipe that takes a file's place after the layout was made is not followed, and does not block. */
 const OPEN_FLAGS = constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK
+/** Elsewhere there is no /proc to tell where a descriptor leads. */
+const IS_LINUX = process.platform === 'linux'
 
 type FilePart = {
   /** Offset of the contents in the NAR. */
@@ -38,9 +43,11 @@ export class NarLayout {
   readonly memoryBytes: number
   readonly #files: readonly FilePart[]
   readonly #literals: Buffer
+  readonly #isForeign: boolean
 
   /** Use `layoutNar`. */
-  constructor(files: readonly FilePart[], literals: Buffer) {
+  constructor(files: readonly FilePart[], literals: Buffer, isForeign: boolean) {
+    this.#isForeign = isForeign
     const last = files.at(-1)
     this.sizeBytes = literals.byteLength + (last ? last.contentsBefore + last.sizeBytes : 0)
     this.memoryBytes = literals.byteLength + files.reduce((sum, { path }) => sum + path.length + 64, 0)
@@ -57,7 +64,7 @@ export class NarLayout {
     if (offset < 0 || length < 0 || offset + length > this.sizeBytes) {
       throw new RangeError(`bytes ${offset}+${length} of a NAR of ${this.sizeBytes}`)
     }
-    using files = new OpenFiles()
+    using files = new OpenFiles(this.#isForeign)
     const end = offset + length
     let next: Promise<Buffer> | undefined
     const start = (at: number) => {
@@ -134,36 +141,44 @@ export class NarLayout {
  * @throws {WireError} `malformed` when something below is neither file, directory nor symbolic link; the errors of lstat, readdir and
  * readlink as they are.
  */
-export async function layoutNar(path: string, signal?: AbortSignal): Promise<NarLayout> {
-  const drawing = new Drawing(signal)
+export async function layoutNar(path: string, signal?: AbortSignal, { isForeign = false } = {}): Promise<NarLayout> {
+  const drawing = new Drawing(signal, isForeign && IS_LINUX)
   drawing.strings(NAR_MAGIC)
-  const root = Buffer.from(resolve(path))
-  await drawing.node(root, await lstat(root))
+  const root = Buffer.from(isForeign ? join(await realpath(dirname(path)), basename(path)) : resolve(path))
+  await drawing.node(root, root, await lstat(root))
   return drawing.finish()
+}
+
+/** Whether the descriptor was opened at exactly this absolute path, through no link. */
+export function isOpenedAt(fd: number, path: Buffer): boolean {
+  return !IS_LINUX || readlinkSync(`/proc/self/fd/${fd}`, { encoding: 'buffer' }).equals(path)
 }
 
 /** Builds a layout. */
 class Drawing {
   readonly #signal: AbortSignal | undefined
+  readonly #isForeign: boolean
   readonly #files: FilePart[] = []
   #literals = Buffer.allocUnsafe(4096)
   #used = 0
   #contents = 0
 
-  constructor(signal: AbortSignal | undefined) {
+  constructor(signal: AbortSignal | undefined, isForeign: boolean) {
     this.#signal = signal
+    this.#isForeign = isForeign
   }
 
   finish(): NarLayout {
-    return new NarLayout(this.#files, Buffer.from(this.#literals.subarray(0, this.#used)))
+    return new NarLayout(this.#files, Buffer.from(this.#literals.subarray(0, this.#used)), this.#isForeign)
   }
 
-  async node(path: Buffer, stats: Stats): Promise<void> {
+  /** `alias` leads to the same entry, through its open directory if there is one. */
+  async node(path: Buffer, alias: Buffer, stats: Stats): Promise<void> {
     this.#signal?.throwIfAborted()
     this.strings('(', 'type')
     if (stats.isFile()) this.#file(path, stats)
     else if (stats.isSymbolicLink()) {
-      this.strings('symlink', 'target', await readlink(path, { encoding: 'buffer' }))
+      this.strings('symlink', 'target', await readlink(alias, { encoding: 'buffer' }))
     } else if (stats.isDirectory()) await this.#directory(path)
     else throw new WireError('malformed', `${path.toString()} is neither a file, a directory nor a symbolic link`)
     this.strings(')')
@@ -188,16 +203,27 @@ class Drawing {
   }
 
   async #directory(path: Buffer): Promise<void> {
+    if (!this.#isForeign) return await this.#entries(path, path)
+    const fd = await openFile(path.toString('latin1'))
+    try {
+      if (!isOpenedAt(fd, path)) throw new WireError('mismatch', `${path.toString()} moved while it was read`)
+      await this.#entries(path, Buffer.from(`/proc/self/fd/${fd}`))
+    } finally {
+      closeSync(fd)
+    }
+  }
+
+  async #entries(path: Buffer, alias: Buffer): Promise<void> {
     this.strings('directory')
-    const names = await readdir(path, { encoding: 'buffer' })
+    const names = await readdir(alias, { encoding: 'buffer' })
     names.sort((one, other) => Buffer.compare(one, other))
     for (let at = 0; at < names.length; at += STATS_AT_ONCE) {
       const batch = names.slice(at, at + STATS_AT_ONCE)
-      const paths = batch.map((name) => Buffer.concat([path, SLASH, name]))
-      const stats = await Promise.all(paths.map((each) => lstat(each)))
+      const aliases = batch.map((name) => Buffer.concat([alias, SLASH, name]))
+      const stats = await Promise.all(aliases.map((each) => lstat(each)))
       for (const [nth, name] of batch.entries()) {
         this.strings('entry', '(', 'name', name, 'node')
-        await this.node(paths[nth] as Buffer, stats[nth] as Stats)
+        await this.node(Buffer.concat([path, SLASH, name]), aliases[nth] as Buffer, stats[nth] as Stats)
         this.strings(')')
       }
     }
@@ -240,7 +266,12 @@ const SLASH = Buffer.from('/')
  * are asynchronous: fstat and close cost less than a trip through libuv's thread pool.
  */
 class OpenFiles implements Disposable {
+  readonly #isForeign: boolean
   #kept: { path: string; fd: number } | undefined
+
+  constructor(isForeign: boolean) {
+    this.#isForeign = isForeign
+  }
 
   /** Fills `into` from `offset` of the file. Parts of one file come in order, one chunk after the other. */
   async read(file: FilePart, offset: number, into: Uint8Array): Promise<void> {
@@ -272,6 +303,7 @@ class OpenFiles implements Disposable {
     try {
       const stats = fstatSync(fd)
       if (!stats.isFile() || stats.size !== file.sizeBytes) throw changed(file)
+      if (this.#isForeign && !isOpenedAt(fd, Buffer.from(file.path, 'latin1'))) throw changed(file)
       return fd
     } catch (error) {
       closeSync(fd)

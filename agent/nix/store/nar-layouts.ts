@@ -74,7 +74,7 @@ export class NarLayouts {
   }
 
   async #walk(digest: Digest, path: string): Promise<NarLayout> {
-    const layout = await layoutNar(path)
+    const layout = await layoutNar(path, undefined, { isForeign: true })
     if (layout.memoryBytes >= LARGE.bytesMin) setLatest(this.#large, digest, new WeakRef(layout), LARGE.max)
     return layout
   }

@@ -4,6 +4,8 @@
  *
  * The WAL files exist only while some process has the database open, and a reader that cannot create them cannot open
  * it normally. It is then opened as immutable. That is only valid until the next write, so it is reopened for each use.
+ *
+ * An ordinary user may own the database, so a row counts only if it names an entry of the store.
  */
 
 import { existsSync, statSync } from 'node:fs'
@@ -80,19 +82,19 @@ export class NixStore implements Disposable {
 
   /** Undefined if the path is not valid. @throws {AgentError} `failed` */
   info(path: string): PathInfo | undefined {
-    return this.#query((db) => infoOf(db, 'path = ?', path))
+    return this.#query((db) => this.#infoOf(db, 'path = ?', path))
   }
 
   /** The path with this hash part. @throws {AgentError} `failed` */
   byHashPart(hashPart: string): PathInfo | undefined {
     const least = `${this.directory}/${hashPart}`
-    const found = this.#query((db) => infoOf(db, 'path >= ? ORDER BY path LIMIT 1', least))
+    const found = this.#query((db) => this.#infoOf(db, 'path >= ? ORDER BY path LIMIT 1', least))
     return found?.path.startsWith(`${least}-`) ? found : undefined
   }
 
   /** By its id. @throws {AgentError} `failed` */
   byId(id: number): PathInfo | undefined {
-    return this.#query((db) => infoOf(db, 'id = ?', id))
+    return this.#query((db) => this.#infoOf(db, 'id = ?', id))
   }
 
   /**
@@ -135,7 +137,7 @@ export class NixStore implements Disposable {
       const waiting = [root]
       for (let path = waiting.pop(); path !== undefined; path = waiting.pop()) {
         if (found.has(path)) continue
-        const info = infoOf(db, 'path = ?', path)
+        const info = this.#infoOf(db, 'path = ?', path)
         if (!info) {
           if (path === root) return undefined
           throw new AgentError('failed', `${path} is referenced but not valid`, { next: 'Run `nix-store --verify`.' })
@@ -154,13 +156,21 @@ export class NixStore implements Disposable {
     this.#close()
   }
 
+  #infoOf(db: DatabaseSync, condition: string, value: string | number): PathInfo | undefined {
+    const info = infoOf(db, condition, value)
+    return info && this.storePathOf(info.path) === info.path ? info : undefined
+  }
+
   #query<T>(work: (db: DatabaseSync) => T | undefined): T | undefined {
-    const inode = statSync(this.#databasePath, { bigint: true, throwIfNoEntry: false })?.ino
+    const stats = statSync(this.#databasePath, { bigint: true, throwIfNoEntry: false })
+    const inode = stats?.ino
     if (inode === undefined) {
       this.#close()
       return undefined
     }
     try {
+      // Opening a pipe would block.
+      if (!stats?.isFile()) throw new Error('it is not a regular file')
       if (this.#opened?.inode !== inode || this.#opened.immutable) {
         this.#close()
         this.#opened = { ...open(this.#databasePath), inode }

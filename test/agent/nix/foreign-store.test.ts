@@ -1,0 +1,65 @@
+/** With a single-user Nix, an ordinary user owns the store. Its links and pipes must not lead the agent to its own files, or block it. */
+import { execFileSync } from 'node:child_process'
+import { mkdirSync, mkdtempSync, renameSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { DatabaseSync } from 'node:sqlite'
+import { text } from 'node:stream/consumers'
+import { afterEach, beforeEach, expect, it } from 'vitest'
+import { SideFiles } from '../../../agent/nix/side-files.ts'
+import { NarLayouts } from '../../../agent/nix/store/nar-layouts.ts'
+import { NixStore } from '../../../agent/nix/store/nix-store.ts'
+import { openDatabase } from '../../../agent/state/database.ts'
+import { MemoryBlobs } from './peers.ts'
+
+const never = new AbortController().signal
+const LOG = `${'a'.repeat(30)}-x.drv`
+let top: string
+const at = (path: string) => join(top, path)
+
+beforeEach(() => {
+  top = mkdtempSync(join(tmpdir(), 'undernet-foreign-'))
+  for (const directory of ['state', 'store/path/sub', 'log/drvs/aa']) mkdirSync(at(directory), { recursive: true })
+  for (const name of ['node.key', LOG]) writeFileSync(at(`state/${name}`), 'secret')
+  writeFileSync(at('store/path/sub/node.key'), 'public')
+})
+afterEach(() => rmSync(top, { recursive: true }))
+
+it('serves a build log only if it is a plain file that no link leads to', async () => {
+  using db = openDatabase(':memory:')
+  symlinkSync(at('log'), at('moved-log'))
+  const files = new SideFiles({ db, blobs: new MemoryBlobs(), logDirectory: at('moved-log') })
+  const read = async (first: string) => {
+    const file = await files.open(`log/${first}${LOG}`, never)
+    return file && (await text(file.bytes))
+  }
+  for (const first of ['bb', 'cc']) mkdirSync(at(`log/drvs/${first}`))
+  writeFileSync(at(`log/drvs/aa/${LOG}`), 'built')
+  symlinkSync(at('state/node.key'), at(`log/drvs/bb/${LOG}`))
+  execFileSync('mkfifo', [at(`log/drvs/cc/${LOG}`)])
+  symlinkSync(at('state'), at('log/drvs/dd'))
+  expect(await Promise.all(['aa', 'bb', 'cc', 'dd'].map(read))).toEqual(['built', undefined, undefined, undefined])
+})
+
+it('reads no file of a NAR through a directory that has become a link', async () => {
+  const layout = await new NarLayouts().of('ab'.repeat(32), at('store/path'))
+  const read = () => text(layout.read(1, layout.sizeBytes - 1, never))
+  expect(await read()).toContain('public')
+  renameSync(at('store/path/sub'), at('store/aside'))
+  symlinkSync(at('state'), at('store/path/sub'))
+  await expect(read()).rejects.toThrow('changed while it was read')
+})
+
+it('ignores rows of the database that lead out of the store, and refuses a pipe in its place', () => {
+  using db = new DatabaseSync(at('db.sqlite'))
+  db.exec(`CREATE TABLE ValidPaths (id INTEGER PRIMARY KEY, path, hash, narSize, sigs, ca, deriver, ultimate);
+    CREATE TABLE Refs (referrer, reference)`)
+  const good = at(`store/${'a'.repeat(32)}-x`)
+  for (const path of [good, at('state'), `${good}/../../state`])
+    db.prepare('INSERT INTO ValidPaths (path, hash, narSize) VALUES (?, ?, 1)').run(path, `sha256:${'ab'.repeat(32)}`)
+  using store = new NixStore(at('store'), at('db.sqlite'))
+  expect([1, 2, 3].map((id) => store.byId(id)?.path)).toEqual([good, undefined, undefined])
+  execFileSync('mkfifo', [at('pipe')])
+  using piped = new NixStore(at('store'), at('pipe'))
+  expect(() => piped.byId(1)).toThrow('not a regular file')
+})
