@@ -19,12 +19,13 @@ import type { Log } from '../log.ts'
 import { hashPartOf } from './closures.ts'
 import { contentAddressFits } from './content-address.ts'
 import type { HeldPaths } from './held-paths.ts'
+import type { HeldSigners } from './held-signers.ts'
 import { type ForeignNarinfo, parseNarinfo } from './narinfo.ts'
 import { PendingNars, type UploadBlobs } from './pending-nars.ts'
 import { publishPaths, type StorePathArtifact } from './publish.ts'
 import { type CacheKey, fingerprint, type PublicKey } from './signing.ts'
 import type { NixStore, PathInfo } from './store/nix-store.ts'
-import type { TrustedKeys, Verdict } from './trust.ts'
+import type { TrustedKeys } from './trust.ts'
 
 /** Gaps within one copy are shorter, unless a large NAR is being compressed; artifacts published too early are then replaced. */
 const QUIET_MS = 1_000
@@ -60,8 +61,7 @@ export type PushesInit = {
   trust: Pick<TrustedKeys, 'judge'>
   /** Keys of members who may sign, by the network's id. */
   signersIn: (network: string) => readonly PublicKey[]
-  /** As for the substituter. */
-  judgeHeld: (path: PathInfo) => Verdict
+  heldSigners: Pick<HeldSigners, 'judge' | 'save'>
   key: Pick<CacheKey, 'sign' | 'publicKey'>
   /** Looks up a path on peers and upstream caches. */
   find: (hashPart: string, signal: AbortSignal) => Promise<PathInfo | undefined>
@@ -163,6 +163,7 @@ export class Pushes implements AsyncDisposable {
       await this.#checkReferences(narinfo, signal)
       info = this.#withoutVouching(this.#accepted(narinfo, place))
       blobs.pin(info.narHash, `${PUSHED_PIN}${place.id}`)
+      this.#init.heldSigners.save(info)
       held.put(info, place.id)
     } finally {
       // By now the NAR has been accepted or rejected.
@@ -201,7 +202,7 @@ export class Pushes implements AsyncDisposable {
 
   /** Checks that the path is trusted. Adds this agent's signature if the local Nix store vouches for it. */
   #accepted(narinfo: ForeignNarinfo, place: PushPlace): PathInfo {
-    const { store, held, trust, key, signersIn } = this.#init
+    const { store, held, trust, key, signersIn, heldSigners } = this.#init
     const { path, narHash, narSize, references, deriver } = narinfo
     const facts = { path, narHash, narSize, references: [...references] }
     const valid = store.info(path)
@@ -209,15 +210,25 @@ export class Pushes implements AsyncDisposable {
     const ultimate = [valid, held.info(path)].some(
       (known) => known?.ultimate && fingerprint(known) === fingerprint(facts),
     )
-    if (valid?.narHash === narHash && valid.references.join() === references.join()) {
-      const signatures = [...new Set([key.sign(facts), ...valid.signatures, ...narinfo.signatures])]
-      return { ...facts, signatures, ca: valid.ca, deriver, ultimate }
-    }
-    const verdict = trust.judge(narinfo, narinfo.signatures, signersIn(place.id))
-    if (verdict.ok) return { ...facts, signatures: [...narinfo.signatures], ca: verdict.ca, deriver, ultimate }
+    const isInStore = valid?.narHash === narHash && valid.references.join() === references.join()
+    const own = key.sign(facts)
+    const given = new Set([...(isInStore ? valid.signatures : []), ...narinfo.signatures])
+    // Nix keeps the signature that this agent added when it served the path on others' say. It must not outlast theirs.
+    const wasServed = !ultimate && given.size > 1 && given.delete(own)
+    if (isInStore)
+      return {
+        ...facts,
+        signatures: [...(wasServed ? given : new Set([own, ...given]))],
+        ca: valid.ca,
+        deriver,
+        ultimate,
+      }
+    const info = { ...facts, signatures: [...given], ca: narinfo.ca, deriver, ultimate }
+    const verdict = wasServed ? heldSigners.judge(info) : trust.judge(info, info.signatures, signersIn(place.id))
+    if (verdict.ok) return { ...info, ca: verdict.ca }
     // Nix does not sign derivations or sources. A user who may push may also trust any key, and so can vouch for them.
     if (narinfo.ca !== undefined && contentAddressFits(facts, narinfo.ca))
-      return { ...facts, signatures: [key.sign(facts)], ca: narinfo.ca, deriver, ultimate }
+      return { ...facts, signatures: [own], ca: narinfo.ca, deriver, ultimate }
     throw new AgentError(
       'not-allowed',
       `${path} is refused: ${verdict.reason}, and it is not in the store of this machine`,
@@ -232,7 +243,7 @@ export class Pushes implements AsyncDisposable {
     if (info.ultimate) return info
     const own = this.#init.key.sign(info)
     const theirs = { ...info, signatures: info.signatures.filter((signature) => signature !== own) }
-    const verdict = this.#init.judgeHeld(theirs)
+    const verdict = this.#init.heldSigners.judge(theirs)
     return verdict.ok && verdict.by === 'signature' ? theirs : info
   }
 
@@ -405,6 +416,7 @@ export class Pushes implements AsyncDisposable {
     const info = await this.#init.find(hashPartOf(path), signal)
     if (!info) throw new AgentError('not-found', `its dependency ${path} is no longer available`)
     await this.#init.fetch(info, signal)
+    this.#init.heldSigners.save(info)
     this.#init.held.put(this.#withoutVouching(info))
     return info
   }

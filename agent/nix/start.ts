@@ -30,6 +30,7 @@ import type { ShareView } from './api.ts'
 import { nixRoutes } from './api.ts'
 import { nixConf } from './client-conf.ts'
 import { Closures, hashPartOf } from './closures.ts'
+import { HeldSigners } from './held-signers.ts'
 import type { NixConfig } from './keys.ts'
 import { MemberSigners } from './member-signers.ts'
 import { openNarBlob } from './nar-blobs.ts'
@@ -155,11 +156,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
     ...filters.of(network).signers(),
   ])
   const signersIn = (network: string) => signers.in(network)
-  const judgeHeld = (path: PathInfo) =>
-    trust.judgeInAny(
-      path,
-      networks.closed().map(({ id }) => signersIn(id)),
-    )
+  const heldSigners = new HeldSigners({ db, networks, trust, signersIn })
   const networkOf = (name: string | undefined) => sharedIn(name, networks, log)
   const [urls, storeDirectory] = [config.upstreams, store.directory]
   const netrc = config.netrcFile === undefined ? undefined : new Netrc(config.netrcFile, log)
@@ -203,7 +200,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       named: (digest, path) => blobs.index.notes.name(digest, path),
       upstreams,
       signersIn,
-      judgeHeld,
+      judgeHeld: (path) => heldSigners.judge(path),
       mayAsk,
       candidates: (...wanted) => catalog.catalogs.candidates(...wanted).filter(({ peerId }) => peerId !== host.peerId),
       isConnected: (peerId) => host.isConnected(peerId),
@@ -231,7 +228,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       log,
     }),
   )
-  return { trust, filters, misses, signersIn, judgeHeld, upstreams, substituter }
+  return { trust, filters, misses, signersIn, heldSigners, upstreams, substituter }
 }
 
 /** A member of a closed network asks a stranger only if the user trusts the stranger's key, or shares the store with strangers anyway. */
@@ -261,7 +258,7 @@ function isHere(path: string, { content: { blobs }, nixStore: { store } }: NixDe
   }
 }
 
-function startPushes({ log }: Context, deps: NixDeps, { trust, substituter, signersIn, judgeHeld }: Cache): Pushes {
+function startPushes({ log }: Context, deps: NixDeps, { trust, substituter, signersIn, heldSigners }: Cache): Pushes {
   const { networks, content, catalog, nixStore } = deps
   return new Pushes({
     blobs: content.blobs,
@@ -270,7 +267,7 @@ function startPushes({ log }: Context, deps: NixDeps, { trust, substituter, sign
     key: nixStore.cacheKey,
     trust,
     signersIn,
-    judgeHeld,
+    heldSigners,
     find: async (hashPart, signal) => {
       const { narinfo } = await substituter.narinfo(hashPart, { mayPush: true, signal })
       return narinfo && pathInfoOf(narinfo)

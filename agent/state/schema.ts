@@ -36,6 +36,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   nix: 2,
   'nix-held': 5,
   'nix-side-files': 1,
+  'nix-signers': 1,
   oci: 6,
   'oci-answers': 1,
   'oci-fetched': 2,

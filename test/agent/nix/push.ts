@@ -79,7 +79,7 @@ export class PushedTo implements AsyncDisposable {
       store: this.#store,
       trust,
       signersIn: () => this.signers,
-      judgeHeld: (path) => trust.judgeInAny(path, [this.signers]),
+      heldSigners: { judge: (path) => trust.judgeInAny(path, [this.signers]), save: () => undefined },
       key,
       find: async (hashPart) => this.elsewhere.get(hashPart),
       fetch: async () => undefined,

@@ -214,6 +214,8 @@ describe('a push', () => {
       true,
       false,
     ])
+    here.signers = []
+    expect((await here.push(installed, nar)).statusCode).toBe(403)
   })
 
   it('is accepted unsigned when this machine has the path, and kept out of reach of the garbage collector', async () => {

@@ -1,0 +1,55 @@
+/**
+ * Judges pushed and cached paths by the keys that are trusted now. A member names its key only while it publishes something, so the keys that
+ * pushed paths rely on are saved. They count for those paths alone, and only while their member may sign.
+ */
+import { fromHex } from '../../protocols/hex.ts'
+import type { RunningNetworks } from '../networks/networks.ts'
+import { type Database, migrate } from '../state/database.ts'
+import { MemberSigners } from './member-signers.ts'
+import { signerOf } from './signing.ts'
+import type { PathInfo } from './store/nix-store.ts'
+import type { MemberKey, TrustedKeys, Verdict } from './trust.ts'
+
+const SCHEMA = [
+  `CREATE TABLE nix_signers (
+     network TEXT NOT NULL, member TEXT NOT NULL, key TEXT NOT NULL, PRIMARY KEY (network, member, key)
+   ) STRICT, WITHOUT ROWID`,
+]
+
+type Deps = {
+  db: Database
+  networks: Pick<RunningNetworks, 'closed' | 'getClosed'>
+  trust: Pick<TrustedKeys, 'judgeInAny'>
+  /** The keys that members who may sign name now. */
+  signersIn: (network: string) => readonly MemberKey[]
+}
+
+export class HeldSigners {
+  readonly #deps: Deps
+  readonly #saved: MemberSigners
+
+  constructor(deps: Deps, now?: () => number) {
+    migrate(deps.db, 'nix-signers', SCHEMA)
+    this.#deps = deps
+    const rows = deps.db.prepare('SELECT member, key FROM nix_signers WHERE network = ?')
+    const savedIn = ({ id }: { id: string }) =>
+      rows.all(id).map(({ member, key }) => ({ publisher: fromHex(member as string), signers: [key as string] }))
+    this.#saved = new MemberSigners(deps.networks, savedIn, now)
+  }
+
+  judge(path: PathInfo): Verdict {
+    const { networks, trust, signersIn } = this.#deps
+    const keys = networks.closed().map(({ id }) => [...signersIn(id), ...this.#saved.in(id)])
+    return trust.judgeInAny(path, keys)
+  }
+
+  /** Call for each path that is pushed. */
+  save({ signatures }: Pick<PathInfo, 'signatures'>): void {
+    const { db, networks, signersIn } = this.#deps
+    const names = new Set(signatures.map(signerOf))
+    for (const { id } of networks.closed())
+      for (const { name, member, text } of signersIn(id))
+        if (member !== undefined && names.has(name))
+          db.prepare('INSERT OR IGNORE INTO nix_signers VALUES (?, ?, ?)').run(id, member, text)
+  }
+}

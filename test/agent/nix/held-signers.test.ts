@@ -1,0 +1,24 @@
+/** A pushed path depends on the member that signed it, and not on what that member publishes. */
+import { expect, it } from 'vitest'
+import { HeldSigners } from '../../../agent/nix/held-signers.ts'
+import { CacheKey } from '../../../agent/nix/signing.ts'
+import { TrustedKeys } from '../../../agent/nix/trust.ts'
+import { openDatabase } from '../../../agent/state/database.ts'
+
+it('stays trusted after its signer has unpublished and this agent has restarted, until the grant ends', () => {
+  using db = openDatabase(':memory:')
+  const key = CacheKey.ephemeral('ci')
+  const facts = { path: `/nix/store/${'a'.repeat(32)}-x`, narHash: 'ab'.repeat(32), narSize: 1, references: [] }
+  const path = { ...facts, signatures: [key.sign(facts)], ca: undefined, deriver: undefined, ultimate: false }
+  let named = [{ ...key.publicKey, member: '01'.repeat(32) }]
+  let maySign = true
+  const home = { id: 'home', allows: () => maySign }
+  const networks = { closed: () => [home], getClosed: () => home } as never
+  const trust = new TrustedKeys(db, CacheKey.ephemeral('own').publicKey, [])
+  const start = () => new HeldSigners({ db, networks, trust, signersIn: () => named })
+  start().save(path)
+  named = []
+  expect(start().judge(path).ok).toBe(true)
+  maySign = false
+  expect(start().judge(path).ok).toBe(false)
+})
