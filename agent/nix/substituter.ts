@@ -14,6 +14,7 @@ import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { setLatest } from '../../protocols/latest.ts'
 import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../content/content.ts'
 import { isCancelledByUser } from '../content/downloads.ts'
+import { leavingOnFailure } from '../content/fetch/minimum-rate.ts'
 import type { PassThrough } from '../content/fetch/pass-through.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { type Side, Sides, sideOf } from '../content/sides.ts'
@@ -36,7 +37,7 @@ import type { Upstreams } from './upstreams.ts'
 const FOUND_MS_MAX = 10_000
 /** A NAR up to this size is verified as a whole before its first byte is handed out; a larger one as it arrives, all but the last piece. */
 const WHOLE_BYTES_MAX = 256 * 1024 * 1024
-/** Paths that are remembered because members were too slow with them. */
+/** Paths that are remembered because members were too slow with them, or broke off. */
 const SLOW_MAX = 1_000
 
 type Deps = PeerOffersDeps & {
@@ -204,7 +205,8 @@ export class Substituter implements AsyncDisposable {
     const stored = () => this.#openStored(digest, wanted.hashPart, caller)
     if (wanted.sizeBytes > this.#wholeBytesMax && wanted.network !== undefined) {
       return await this.#fromAnywhere(digest, wanted, caller, {
-        peers: (options) => fetcher.open(digest, { ...options, evenIfHere: true }).then(onlyNar),
+        peers: (options) =>
+          fetcher.open(digest, { ...options, evenIfHere: true }).then((source) => narOf(source, options)),
         upstreams: () => upstreams.fetch(digest, wanted.hashPart, signal, mayPush, wanted.isUnsigned).then(stored),
       })
     }
@@ -224,7 +226,7 @@ export class Substituter implements AsyncDisposable {
     const isFull = error instanceof AgentError && error.code === 'limit'
     if (passThrough === undefined || !isFull) throw error
     return await this.#fromAnywhere(digest, wanted, caller, {
-      peers: (options) => passThrough.open(digest, options).then(onlyNar),
+      peers: (options) => passThrough.open(digest, options).then((source) => narOf(source, options)),
       upstreams: () => this.#streamUpstream(digest, wanted, caller),
     })
   }
@@ -380,7 +382,7 @@ export class Substituter implements AsyncDisposable {
       const { info } = await this.#deps.upstreams.find(hashPart, until, mayPush)
       if (info?.narHash !== digest) return false
       setLatest(this.#slow, hashPart, true, SLOW_MAX)
-      this.#deps.log.info({ path }, 'nix.members_too_slow')
+      this.#deps.log.info({ path }, 'nix.members_skipped')
       return true
     }
     let failure: unknown
@@ -422,4 +424,8 @@ export class Substituter implements AsyncDisposable {
     if (this.#slow.has(hashPart)) yield* preferred
     if (first !== undefined && !isUnsigned) yield* placesOn('open')
   }
+}
+
+function narOf(source: BlobSource, { hasUpstream }: FetchOptions): BlobSource {
+  return hasUpstream === undefined ? onlyNar(source) : leavingOnFailure(onlyNar(source), hasUpstream)
 }

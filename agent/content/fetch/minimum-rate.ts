@@ -5,6 +5,8 @@
  * The rate is that of all watched transfers together, since they share this node's link.
  */
 import { AgentError } from '../../error.ts'
+import type { BlobSource } from '../content.ts'
+import { isCancelledByUser } from '../downloads.ts'
 
 /** 2 Mbit/s. On a slower link, members may each download the same content from upstream. */
 const RATE_BYTES_MIN = 256 * 1024
@@ -14,7 +16,7 @@ const GRACE_MS = 10_000
 const GRACE_MS_PER_GIB = 10_000
 const CHECKS_PER_GRACE = 10
 
-type Watch = Disposable & {
+export type Watch = Disposable & {
   /** Fires with `not-found` when the transfer is to end. */
   readonly signal: AbortSignal
   received(bytes: number): void
@@ -55,5 +57,24 @@ export class MinimumRate {
         over.abort()
       },
     }
+  }
+}
+
+/** Calls `hasUpstream` when a read from members fails, too. The client's retry would otherwise go to the same ones. */
+export function leavingOnFailure(
+  source: BlobSource,
+  hasUpstream: (signal: AbortSignal) => Promise<boolean>,
+): BlobSource {
+  return {
+    sizeBytes: source.sizeBytes,
+    close: async () => await source.close?.(),
+    async *read(offset, length, signal) {
+      try {
+        yield* source.read(offset, length, signal)
+      } catch (error) {
+        if (!signal.aborted && !isCancelledByUser(error)) await hasUpstream(signal).catch(() => false)
+        throw error
+      }
+    },
   }
 }

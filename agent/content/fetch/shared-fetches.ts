@@ -103,14 +103,25 @@ export class SharedFetches implements AsyncDisposable {
   }
 
   /**
-   * Resolves when the blob is here: from a member that had or fetched it, or by `fetch`.
+   * Resolves when the blob is here: from a member that had or fetched it, or by `fetch`. If that fails, any member will do, however slow.
    *
    * @throws what `fetch` throws
    */
   async once(digest: Digest, terms: Terms, fetch: () => Promise<void>): Promise<void> {
-    const { network, signal } = terms
-    const scope = this.#scopes.get(network)
+    const scope = this.#scopes.get(terms.network)
     if (scope === undefined) return await fetch()
+    try {
+      await this.#once(digest, terms, scope, fetch)
+    } catch (error) {
+      if (terms.signal.aborted || (error instanceof AgentError && error.code !== 'failed')) throw error
+      await this.#init.fetcher.fetch(digest, { ...terms, sources: scope.connected(), evenIfHere: true }).catch(() => {
+        throw error
+      })
+    }
+  }
+
+  async #once(digest: Digest, terms: Terms, scope: Streams, fetch: () => Promise<void>): Promise<void> {
+    const { network, signal } = terms
     const key = `${network} ${digest}`
     const patience = withTimeout(
       Math.min(PATIENCE_MS_MAX, PATIENCE_MS + Math.ceil(terms.sizeBytes / PATIENCE_BYTES_PER_MS)),

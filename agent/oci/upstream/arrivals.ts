@@ -23,7 +23,7 @@ import { fromHex, hexOf } from '../../../protocols/hex.ts'
 import type { BlobUse } from '../../../protocols/pieces/exchange.ts'
 import { onAbort, untilAborted } from '../../abort.ts'
 import type { BlobHolder, BlobSource, BlobStore, FetchOptions } from '../../content/content.ts'
-import type { MinimumRate } from '../../content/fetch/minimum-rate.ts'
+import { leavingOnFailure, type MinimumRate, type Watch } from '../../content/fetch/minimum-rate.ts'
 import { useOf } from '../../content/fetch/piece-sessions.ts'
 import type { Uploads } from '../../content/serve/uploads.ts'
 import type { Blobs } from '../../content/store/blobs.ts'
@@ -171,7 +171,8 @@ export class Arrivals implements AsyncDisposable {
         const holder = await arrival.begun(signal)
         if (holder === undefined) return reader
         await reader.close()
-        return await wanted.fromHolder(holder, { signal, hasUpstream: this.#leaving(holder, wanted) })
+        const source = await this.#fromHolder(holder, wanted, signal)
+        if (source !== undefined) return source
       } catch (error) {
         await reader.close()
         signal.throwIfAborted()
@@ -241,14 +242,28 @@ export class Arrivals implements AsyncDisposable {
     return undefined
   }
 
-  /** Returns the function to call when the member is too slow. If the upstream responds, that is used from then on. */
-  #leaving(peerId: string, { digest, fromOutside }: WantedBlob): (signal: AbortSignal) => Promise<boolean> {
+  /** Undefined if the holder has failed and the upstream is to be used. */
+  async #fromHolder(peerId: string, wanted: WantedBlob, signal: AbortSignal): Promise<BlobSource | undefined> {
+    const hasUpstream = this.#leaving([peerId], wanted)
+    try {
+      return leavingOnFailure(await wanted.fromHolder(peerId, { signal, hasUpstream }), hasUpstream)
+    } catch (error) {
+      const isHolders = error instanceof AgentError && (error.code === 'corrupt' || error.code === 'failed')
+      if (isHolders && (await hasUpstream(signal).catch(() => false))) return undefined
+      throw error
+    }
+  }
+
+  /** Returns the function to call when the members are too slow or fail. If the upstream responds, that is used from then on. */
+  #leaving(members: Iterable<string>, { digest, fromOutside }: WantedBlob): (signal: AbortSignal) => Promise<boolean> {
     const sinceMs = performance.now()
     return async (signal) => {
       for await (const _ of fromOutside(0, signal)) break
       this.#noteSpoilt(digest)
-      this.#init.shared.distrust(peerId, performance.now() - sinceMs)
-      this.#init.log.info({ peerId, digest }, 'image.member_too_slow')
+      for (const peerId of members) {
+        this.#init.shared.distrust(peerId, performance.now() - sinceMs)
+        this.#init.log.info({ peerId, digest }, 'image.member_skipped')
+      }
       return true
     }
   }
@@ -256,6 +271,12 @@ export class Arrivals implements AsyncDisposable {
   /** Streams the whole blob. Each source resumes where the previous one failed. */
   async *#bytes(arrival: Arrival, wanted: WantedBlob, first: Claim | undefined): AsyncGenerator<Uint8Array> {
     const { sizeBytes, digest } = wanted
+    // For all sources, or a member could get a new grace period by hanging up.
+    using watch = this.#init.minimumRate.watch(
+      sizeBytes,
+      this.#leaving(arrival.followed, wanted),
+      () => !arrival.isFollowing,
+    )
     let at = 0
     for (let failures = 0; at < sizeBytes; ) {
       const before = at
@@ -265,6 +286,7 @@ export class Arrivals implements AsyncDisposable {
           at,
           first: before === 0 ? first : undefined,
           isAlone,
+          watch,
         })) {
           at += chunk.byteLength
           if (at > sizeBytes) throw new AgentError('corrupt', `the blob exceeds the declared ${sizeBytes} bytes`)
@@ -287,7 +309,7 @@ export class Arrivals implements AsyncDisposable {
   async *#source(
     arrival: Arrival,
     wanted: WantedBlob,
-    { at, first, isAlone }: { at: number; first: Claim | undefined; isAlone: boolean },
+    { at, first, isAlone, watch }: { at: number; first: Claim | undefined; isAlone: boolean; watch: Watch },
   ): AsyncGenerator<Uint8Array> {
     const { digest, network, fromOutside } = wanted
     const { signal } = arrival
@@ -297,7 +319,8 @@ export class Arrivals implements AsyncDisposable {
         ? await this.#init.shared.claim(digest, wanted.sizeBytes, network, signal)
         : undefined
     const { peerId } = first ?? again ?? {}
-    if (isShared && peerId !== undefined) return yield* this.#follow(arrival, { ...wanted, network }, peerId, at)
+    if (isShared && peerId !== undefined)
+      return yield* this.#follow(arrival, { ...wanted, network }, { peerId, at, watch })
     arrival.isFollowing = false
     for await (const chunk of fromOutside(at, signal)) {
       this.#fetchedBytes += chunk.byteLength
@@ -309,12 +332,11 @@ export class Arrivals implements AsyncDisposable {
   async *#follow(
     arrival: Arrival,
     wanted: WantedBlob & { network: string },
-    peerId: string,
-    at: number,
+    { peerId, at, watch }: { peerId: string; at: number; watch: Watch },
   ): AsyncGenerator<Uint8Array> {
     const { digest, sizeBytes, network, repository, isPrivate } = wanted
-    using watch = this.#init.minimumRate.watch(sizeBytes, this.#leaving(peerId, wanted))
     arrival.followed.add(peerId)
+    arrival.isFollowing = true
     const scope = this.#scopes.get(network)
     const asked = new Set([this.#init.self])
     const waiting = [peerId]
@@ -332,7 +354,6 @@ export class Arrivals implements AsyncDisposable {
           waiting.push(...answer.followers.map(peerIdOf))
           continue
         }
-        arrival.isFollowing = true
         for await (const chunk of answer.bytes) {
           quiet.refresh()
           watch.received(chunk.byteLength)

@@ -182,6 +182,15 @@ describe('a blob from upstream', () => {
     expect([b.asked, a.fetched.length]).toEqual([asked, 2])
   })
 
+  it('is taken from a member that was skipped, when upstream is down', async () => {
+    const [a, b] = (await town.join(2)) as [Member, Member]
+    b.has.add(digestOf(1))
+    a.shared.distrust(b.peerId)
+    a.fails = true
+    await a.want(digestOf(1))
+    expect(a.has.has(digestOf(1))).toBe(true)
+  })
+
   it('is not told of to who may not fetch', async () => {
     const [a, b] = (await town.join(2)) as [Member, Member]
     b.isBarred = true

@@ -426,6 +426,18 @@ describe('members who want the same', () => {
     await all(source)
   })
 
+  it.each(['open', 'read'])('go to the outside once a holder has failed to %s', async (step) => {
+    crowd = await Crowd.of(2)
+    crowd.claim = () => ({ peerId: crowd.at(0).id, isHere: true })
+    const lie = () => {
+      throw new AgentError('corrupt', 'it lied')
+    }
+    const fromHolder = async () => (step === 'open' ? lie() : { sizeBytes: bytes.byteLength, read: lie })
+    if (step === 'read') await expect(all(await crowd.want(1, { fromHolder }))).rejects.toThrow('it lied')
+    expect((await all(await crowd.want(1, { fromHolder }))).equals(bytes)).toBe(true)
+    expect(crowd.distrusted).toEqual([crowd.at(0).id])
+  })
+
   it('take it from who has all of it, and from outside when he does not give it', async () => {
     crowd = await Crowd.of(2)
     const [one] = crowd.members.map(({ id }) => id)
