@@ -165,13 +165,16 @@ export function rangeOf(host: string): string {
   if (isIP(address) !== 6) return address.slice(0, address.lastIndexOf('.'))
   const [before = [], after = []] = address.split('::').map((part) => (part === '' ? [] : part.split(':')))
   const zeros = Array.from({ length: 8 - before.length - after.length }, () => '0')
-  const [a = 0, b = 0, c = 0, d = 0, , , g = 0, h = 0] = [...before, ...zeros, ...after].map((word) =>
+  const [a = 0, b = 0, c = 0, d = 0, e = 0, f = 0, g = 0, h = 0] = [...before, ...zeros, ...after].map((word) =>
     Number.parseInt(word, 16),
   )
   // 6to4 gives each IPv4 address a /48.
   if (a === 0x2002) return [b >> 8, b & 0xff, c >> 8].join('.')
-  // Behind NAT64, all of IPv4 is in one /96.
-  if (a === 0x64 && b === 0xff9b && c === 0) return [g >> 8, g & 0xff, h >> 8].join('.')
+  // A Teredo client chooses the bits after these.
+  if (a === 0x2001 && b === 0) return '2001:0:0:0'
+  // Behind NAT64, all of IPv4 is in one /96, and so it is as mapped addresses.
+  const isMapped = a + b + c + d + e === 0 && f === 0xffff
+  if (isMapped || (a === 0x64 && b === 0xff9b && c === 0)) return [g >> 8, g & 0xff, h >> 8].join('.')
   return [a, b, c, d & 0xff00].map((word) => word.toString(16)).join(':')
 }
 

@@ -49,18 +49,24 @@ const LOAD_KEY: Instruction[] = [
   [JUMP.ifAtLeast, 3, 0, 0x60],
   [OP.loadWord, 0, 0, IP_HEADER + 12],
   [OP.and, 0, 0, 0xffff_ff00],
-  [JUMP.always, 0, 0, 10],
+  [JUMP.always, 0, 0, 14],
   // A 6to4 address counts as the IPv4 address in it.
   [OP.loadHalf, 0, 0, IP_HEADER + 8],
   [JUMP.ifEqual, 0, 3, 0x2002],
   [OP.loadWord, 0, 0, IP_HEADER + 10],
   [OP.and, 0, 0, 0xffff_ff00],
-  [JUMP.always, 0, 0, 5],
+  [JUMP.always, 0, 0, 9],
   [OP.loadWord, 0, 0, IP_HEADER + 8],
+  // All of Teredo is one site.
+  [JUMP.ifEqual, 7, 0, 0x2001_0000],
   [OP.toX, 0, 0, 0],
   [OP.loadHalf, 0, 0, IP_HEADER + 12],
   [OP.multiply, 0, 0, SPREAD],
   [OP.addX, 0, 0, 0],
+  // A NAT64 address counts as the IPv4 address in it.
+  [JUMP.ifEqual, 0, 2, 0x0064_ff9b],
+  [OP.loadWord, 0, 0, IP_HEADER + 20],
+  [OP.and, 0, 0, 0xffff_ff00],
 ]
 
 export class QuicFilter implements Disposable {

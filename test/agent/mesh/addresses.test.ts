@@ -75,6 +75,8 @@ describe('addresses', () => {
     expect(rangeOf('fe80::1%eth0')).toBe(rangeOf('fe80::2'))
     for (const nat64 of ['64:ff9b::c000:2fe', '64:ff9b::192.0.2.9']) expect(rangeOf(nat64)).toBe(rangeOf('192.0.2.1'))
     expect(rangeOf('2002:c000:2fe::1'), '6to4').toBe(rangeOf('192.0.2.1'))
+    expect(rangeOf('::ffff:c000:2fe'), 'mapped').toBe(rangeOf('192.0.2.1'))
+    expect(rangeOf('2001:0:1:2::1'), 'Teredo').toBe(rangeOf('2001:0:ffff:ff00::1'))
     expect(rangeOf('::1')).toBe('0:0:0:0')
   })
 
