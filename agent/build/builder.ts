@@ -89,7 +89,8 @@ export class Builder {
 
   #find({ path }: RepositoryName, filed: Tag, { site: { network }, say }: Job) {
     const known = this.#deps.registry.tags.of(network).get(path, filed)
-    if (known === undefined) return undefined
+    // A mirrored registry can make up any tag.
+    if (known === undefined || known.body.upstream) return undefined
     if (!known.isOwn && known.body.private && network.refusal(`image:private ${path}`)) return undefined
     const node = known.nodeName ?? known.peerId
     if (known.isOwn || network.allows(known.publisher, 'content:sign'))
