@@ -71,7 +71,8 @@ async function sampleOf(
   const limited = withTimeout(MANIFEST_MS_MAX, signal)
   // Otherwise a record could name another network's manifest, and have its hashes sent to this network's peers.
   const files = {
-    open: async (one: Digest) => (content.isFileIn(one, network) ? await content.holdings.open(one) : undefined),
+    open: async (one: Digest) =>
+      content.isFileIn(one, network) ? await content.holdings.open(one, undefined, network) : undefined,
   }
   const obtain = async ({ digest: wanted, ...size }: { digest: Digest; sizeBytes?: number }) => {
     if (network === OPEN_NETWORK_ID || (await isHere(files, wanted))) return

@@ -31,9 +31,9 @@ export type BlobHolder = {
    */
   open(digest: Digest, reader?: AbortSignal, network?: string): Promise<BlobSource | undefined>
   /** For holders that have an index: the blob's size, without any waiting. `open` may still find it gone. */
-  sizeOf?(digest: Digest): number | undefined
+  sizeOf?(digest: Digest, network?: string): number | undefined
   /** For holders that must read a lot to open a blob: its size, without reading. Undefined when it is not here. `open` may still find it changed. */
-  peek?(digest: Digest): Promise<number | undefined>
+  peek?(digest: Digest, network?: string): Promise<number | undefined>
   /**
    * Hex ids of the networks in which the blob may be served: those it was published in or fetched from. Empty for
    * absent or private blobs.

@@ -165,7 +165,9 @@ export class Substituter implements AsyncDisposable {
   async #openStored(digest: Digest, hashPart: string | undefined, caller: Caller): Promise<BlobSource | undefined> {
     const { blobs } = this.#deps
     if (!blobs.has(digest)) return undefined
-    if (!this.#isOwn(digest, hashPart, caller)) {
+    // The owner of a single-user Nix chooses the hash of a published path.
+    const isPrivate = !caller.mayPush && this.#deps.held.accessTo(digest) === 'private'
+    if (isPrivate || !this.#isOwn(digest, hashPart, caller)) {
       const answered = await this.#answeredFor(digest, hashPart, caller)
       if (answered === undefined || this.#needsProof(digest, answered, caller)) return undefined
     }

@@ -226,9 +226,9 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
 
 async function wholeIn(digest: Digest, network: string, reader: Reader): Promise<Whole | undefined> {
   const { holdings, pay } = reader
-  const indexedBytes = holdings.sizeOf?.(digest)
+  const indexedBytes = holdings.sizeOf?.(digest, network)
   if (indexedBytes !== undefined) return { digest, sizeBytes: indexedBytes }
-  const sizeBytes = await holdings.peek?.(digest)
+  const sizeBytes = await holdings.peek?.(digest, network)
   await pay(DISK_MS)
   if (sizeBytes !== undefined)
     return { digest, sizeBytes, openingMs: Math.min(OPENING.msMax, sizeBytes / OPENING.bytesPerMs) }

@@ -400,7 +400,7 @@ export class Arrivals implements AsyncDisposable {
       return { error: 'busy', followers: followers.slice(0, FOLLOWERS_MAX) }
     }
     const isWhole = arrival === undefined && new Set(holdings.networksOf(digest)).has(network)
-    const source = isWhole ? await holdings.open(digest) : arrival?.reader(signal)
+    const source = isWhole ? await holdings.open(digest, undefined, network) : arrival?.reader(signal)
     if (source === undefined) return { error: 'absent' }
     kept.defer(async () => source.close?.())
     if (arrival) {
