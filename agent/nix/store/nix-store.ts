@@ -5,7 +5,9 @@
  * The WAL files exist only while some process has the database open, and a reader that cannot create them cannot open
  * it normally. It is then opened as immutable. That is only valid until the next write, so it is reopened for each use.
  *
- * An ordinary user may own the database, so a row counts only if it names an entry of the store.
+ * Another user may own the database, so a row counts only if it names an entry of the store. Such a database is always opened as immutable, because
+ * SQLite finds the WAL files by path: through a link, it would read or delete those of the agent's own databases. What Nix writes then shows once its
+ * last command has ended.
  */
 
 import { existsSync, statSync } from 'node:fs'
@@ -14,6 +16,7 @@ import { pathToFileURL } from 'node:url'
 import { type Digest, PATHS_MAX } from '../../../protocols/artifact/artifact.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { isOutOfOthersReach } from '../../shared-directory.ts'
 import { decodeNix32 } from '../nix32.ts'
 
 /** In WAL mode only crash recovery blocks readers. Kept short, because waiting blocks the whole agent. */
@@ -193,14 +196,16 @@ export class NixStore implements Disposable {
 }
 
 function open(path: string): { db: DatabaseSync; immutable: boolean } {
-  const db = new DatabaseSync(path, { readOnly: true, timeout: BUSY_MS })
-  try {
-    db.prepare('SELECT 1 FROM ValidPaths LIMIT 1').get()
-    return { db, immutable: false }
-  } catch (error) {
-    db.close()
-    // With a WAL file there may be changes that only it holds.
-    if (existsSync(`${path}-wal`)) throw error
+  if (isOutOfOthersReach(path)) {
+    const db = new DatabaseSync(path, { readOnly: true, timeout: BUSY_MS })
+    try {
+      db.prepare('SELECT 1 FROM ValidPaths LIMIT 1').get()
+      return { db, immutable: false }
+    } catch (error) {
+      db.close()
+      // With a WAL file there may be changes that only it holds.
+      if (existsSync(`${path}-wal`)) throw error
+    }
   }
   const url = pathToFileURL(path)
   url.searchParams.set('immutable', '1')

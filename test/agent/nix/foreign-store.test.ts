@@ -1,11 +1,12 @@
 /** With a single-user Nix, an ordinary user owns the store. Its links and pipes must not lead the agent to its own files, or block it. */
 import { execFileSync } from 'node:child_process'
-import { mkdirSync, mkdtempSync, renameSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
+import { chmodSync, existsSync, mkdirSync, mkdtempSync, renameSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { text } from 'node:stream/consumers'
 import { afterEach, beforeEach, expect, it } from 'vitest'
+import { Holdings } from '../../../agent/content/holdings.ts'
 import { SideFiles } from '../../../agent/nix/side-files.ts'
 import { NarLayouts } from '../../../agent/nix/store/nar-layouts.ts'
 import { NixStore } from '../../../agent/nix/store/nix-store.ts'
@@ -62,4 +63,31 @@ it('ignores rows of the database that lead out of the store, and refuses a pipe 
   execFileSync('mkfifo', [at('pipe')])
   using piped = new NixStore(at('store'), at('pipe'))
   expect(() => piped.byId(1)).toThrow('not a regular file')
+})
+
+it('touches no WAL file of a database that another user can redirect', () => {
+  using db = new DatabaseSync(at('db.sqlite'))
+  db.exec(`CREATE TABLE ValidPaths (id INTEGER PRIMARY KEY, path, hash, narSize); PRAGMA journal_mode = WAL;
+    INSERT INTO ValidPaths VALUES (1, 'only in the WAL', '', 1)`)
+  const rowsIn = (name: string) => {
+    using store = new NixStore(at('store'), at(name))
+    return store.rowsAfter(0, 1).length
+  }
+  expect(rowsIn('db.sqlite')).toBe(1)
+  chmodSync(top, 0o777)
+  expect(rowsIn('db.sqlite')).toBe(0)
+  // SQLite deletes the WAL file of an empty database.
+  writeFileSync(at('empty'), '')
+  writeFileSync(at('empty-wal'), 'changes')
+  expect(() => rowsIn('empty')).toThrow('cannot be read')
+  expect(existsSync(at('empty-wal'))).toBe(true)
+})
+
+it('releases no blob of another network by claiming its hash', async () => {
+  const blobs = new MemoryBlobs()
+  const { digest } = await blobs.write(undefined, [Buffer.from('secret')], never)
+  blobs.networks.set(digest, ['home'])
+  const holdings = new Holdings([blobs, { networksOf: () => ['open'], open: async () => undefined }])
+  expect([holdings.sizeOf(digest, 'open'), await holdings.open(digest, never, 'open')]).toEqual([undefined, undefined])
+  expect((await holdings.open(digest, never, 'home'))?.sizeBytes).toBe(6)
 })
