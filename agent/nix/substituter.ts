@@ -11,7 +11,6 @@
  */
 
 import type { Digest } from '../../protocols/artifact/artifact.ts'
-import { setLatest } from '../../protocols/latest.ts'
 import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../content/content.ts'
 import { isCancelledByUser } from '../content/downloads.ts'
 import { leavingOnFailure } from '../content/fetch/minimum-rate.ts'
@@ -37,8 +36,6 @@ import type { Upstreams } from './upstreams.ts'
 const FOUND_MS_MAX = 10_000
 /** A NAR up to this size is verified as a whole before its first byte is handed out; a larger one as it arrives, all but the last piece. */
 const WHOLE_BYTES_MAX = 256 * 1024 * 1024
-/** Paths that are remembered because members were too slow with them, or broke off. */
-const SLOW_MAX = 1_000
 
 type Deps = PeerOffersDeps & {
   published: Pick<NarSource, 'byHashPart' | 'open'>
@@ -49,7 +46,7 @@ type Deps = PeerOffersDeps & {
   blobs: Pick<BlobStore, 'open' | 'has' | 'networksOf'> & Pick<Blobs, 'expect' | 'hold'>
   held: Pick<HeldPaths, 'byHashPart' | 'accessTo'>
   fetcher: BlobFetcher
-  upstreams: Pick<Upstreams, 'find' | 'fetch' | 'streamOf'>
+  upstreams: Pick<Upstreams, 'find' | 'fetch' | 'streamOf' | 'prefer' | 'isPreferred'>
   /** Used when there is no space to store a NAR. */
   passThrough?: Pick<PassThrough, 'open' | 'openFrom'>
   /** Resolves once the members' paths are known after a start or a join. */
@@ -80,8 +77,6 @@ export class Substituter implements AsyncDisposable {
   readonly #wholeBytesMax: number
   readonly #prefetch: Sides<Prefetch>
   readonly #answered: AnsweredNars
-  /** The hash parts of paths that upstream caches are asked for first. */
-  readonly #slow = new Map<string, true>()
   #hits = 0
   #misses = 0
 
@@ -383,13 +378,13 @@ export class Substituter implements AsyncDisposable {
     const hasUpstream = async (until: AbortSignal) => {
       const { info } = await this.#deps.upstreams.find(hashPart, until, mayPush)
       if (info?.narHash !== digest) return false
-      setLatest(this.#slow, hashPart, true, SLOW_MAX)
+      this.#deps.upstreams.prefer(digest)
       this.#deps.log.info({ path }, 'nix.members_skipped')
       return true
     }
     let failure: unknown
     let isUpstreamTried = false
-    for (const place of this.#placesOf(wanted)) {
+    for (const place of this.#placesOf(digest, wanted)) {
       try {
         if (place !== 'upstreams') {
           const { network } = place
@@ -417,13 +412,13 @@ export class Substituter implements AsyncDisposable {
    * Closed networks, starting with the one that supplied the narinfo, then upstream caches, then the open network. An unsigned offer is
    * fetched only in its own network. Members that were too slow come after the upstream caches.
    */
-  *#placesOf({ hashPart, network: first, isUnsigned }: Answered): Generator<Place | 'upstreams'> {
+  *#placesOf(digest: Digest, { hashPart, network: first, isUnsigned }: Answered): Generator<Place | 'upstreams'> {
     const placesOn = (side: Side) =>
       this.offers.places(hashPart, side, first).filter(({ network }) => !isUnsigned || network === first)
     const preferred = first === undefined ? [] : placesOn(isUnsigned ? sideOf(first) : 'closed')
-    for (const place of preferred) if (!this.#slow.has(hashPart)) yield place
+    for (const place of preferred) if (!this.#deps.upstreams.isPreferred(digest)) yield place
     yield 'upstreams'
-    if (this.#slow.has(hashPart)) yield* preferred
+    if (this.#deps.upstreams.isPreferred(digest)) yield* preferred
     if (first !== undefined && !isUnsigned) yield* placesOn('open')
   }
 }

@@ -13,6 +13,7 @@
  */
 
 import type { Digest } from '../../protocols/artifact/artifact.ts'
+import { setLatest } from '../../protocols/latest.ts'
 import { untilAborted } from '../abort.ts'
 import { decompressed, hasXzProgram } from '../compression.ts'
 import { seemsToHaveToken } from '../config/url-token.ts'
@@ -44,6 +45,8 @@ const FAILED_MS = 10_000
 const SPOILT_MAX = 1_000
 /** Members asked for a path while its cache is down. Every miss costs that many queries. */
 const MEMBERS_ASKED_MAX = 16
+/** NARs that are remembered because members were too slow with them. */
+const PREFERRED_MAX = 1_000
 /** Downloads for each user without rights, and for all of them. Each may run `xz`, and the service has 256 tasks. Prefetches count as one user. */
 const DOWNLOADS_MAX = { each: 16, all: 64 }
 /** The same for large NARs whose decoders take up to 128 MiB. That of gzip takes little. */
@@ -96,6 +99,7 @@ export class Upstreams implements AsyncDisposable {
   readonly #spoilt = new Map<string, { reason: string; untilMs: number }>()
   readonly #jobs = new Map<Digest, Job>()
   /** NARs that are being fetched with a login. They are served while they arrive, before `held` knows them. */
+  readonly #preferred = new Map<Digest, true>()
   readonly #arrivingPrivately = new Set<Digest>()
   readonly #unattended = new UnattendedDownloads()
   readonly #slots = {
@@ -144,6 +148,15 @@ export class Upstreams implements AsyncDisposable {
   }
 
   /** Without any login, all callers share their misses and downloads. */
+  /** Members were too slow with this NAR or broke off, so the caches come first for it. */
+  prefer(digest: Digest): void {
+    setLatest(this.#preferred, digest, true, PREFERRED_MAX)
+  }
+
+  isPreferred(digest: Digest): boolean {
+    return this.#preferred.has(digest)
+  }
+
   #usesLogins(mayPush: boolean): boolean {
     return mayPush && (this.#init.netrc !== undefined || this.#all.some(({ url }) => seemsToHaveToken(url)))
   }
@@ -333,7 +346,7 @@ export class Upstreams implements AsyncDisposable {
     if (isPrivate) this.#arrivingPrivately.add(narHash)
     try {
       // A copy that is here already may be private, and a member's claim to have one too must not end that.
-      if (network === undefined || isUnsigned || blobs.has(narHash)) await fetch()
+      if (network === undefined || isUnsigned || blobs.has(narHash) || this.isPreferred(narHash)) await fetch()
       else await shared.once(narHash, { network, sizeBytes, isPrivate, signal }, fetch)
       const pushed = held.pushed(info.path)
       if (pushed === undefined || !blobs.has(pushed.narHash)) held.putCached(info, network, isPrivate)

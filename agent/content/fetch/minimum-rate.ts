@@ -4,6 +4,7 @@
  *
  * The rate is that of all watched transfers together, since they share this node's link.
  */
+import { createHash } from 'node:crypto'
 import { AgentError } from '../../error.ts'
 import type { BlobSource } from '../content.ts'
 import { isCancelledByUser } from '../downloads.ts'
@@ -15,6 +16,8 @@ const GRACE_MS = 10_000
 /** A holder may have to read the whole blob before it can send any. */
 const GRACE_MS_PER_GIB = 10_000
 const CHECKS_PER_GRACE = 10
+/** Of a read, this much is hashed in case it has to go on elsewhere. A slow member shows long before. */
+const CONTINUED_BYTES_MAX = 16 * 1024 * 1024
 
 export type Watch = Disposable & {
   /** Fires with `not-found` when the transfer is to end. */
@@ -60,20 +63,40 @@ export class MinimumRate {
   }
 }
 
-/** Calls `hasUpstream` when a read from members fails, too. The client's retry would otherwise go to the same ones. */
+/**
+ * Calls `hasUpstream` when a read from members fails, too: the client's retry would otherwise go to the same ones. With `openUpstream`, an early
+ * failure does not end the read, provided that the bytes so far were right.
+ */
 export function leavingOnFailure(
   source: BlobSource,
   hasUpstream: (signal: AbortSignal) => Promise<boolean>,
+  openUpstream?: () => Promise<BlobSource>,
 ): BlobSource {
   return {
     sizeBytes: source.sizeBytes,
     close: async () => await source.close?.(),
     async *read(offset, length, signal) {
+      const given = createHash('sha256')
+      let givenBytes = 0
       try {
-        yield* source.read(offset, length, signal)
+        for await (const chunk of source.read(offset, length, signal)) {
+          givenBytes += chunk.byteLength
+          if (openUpstream && givenBytes <= CONTINUED_BYTES_MAX) given.update(chunk)
+          yield chunk
+        }
       } catch (error) {
-        if (!signal.aborted && !isCancelledByUser(error)) await hasUpstream(signal).catch(() => false)
-        throw error
+        if (signal.aborted || isCancelledByUser(error) || !(await hasUpstream(signal).catch(() => false))) throw error
+        if (openUpstream === undefined || givenBytes > CONTINUED_BYTES_MAX) throw error
+        await source.close?.()
+        const upstream = await openUpstream()
+        try {
+          const right = createHash('sha256')
+          for await (const chunk of upstream.read(offset, givenBytes, signal)) right.update(chunk)
+          if (!right.digest().equals(given.digest())) throw error
+          yield* upstream.read(offset + givenBytes, length - givenBytes, signal)
+        } finally {
+          await upstream.close?.()
+        }
       }
     },
   }

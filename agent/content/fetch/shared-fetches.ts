@@ -172,6 +172,18 @@ export class SharedFetches implements AsyncDisposable {
     }
   }
 
+  /** A member that has the whole blob, even one that is skipped otherwise. For when the upstream has failed. */
+  async anyHolder(digest: Digest, network: string, signal: AbortSignal): Promise<string | undefined> {
+    const scope = this.#scopes.get(network)
+    if (scope === undefined) return undefined
+    const limited = withTimeout(this.#init.claimMs ?? CLAIM_MS, signal)
+    const ask = async (peerId: string) => {
+      if ((await this.#ask(peerId, scope, { ask: 'claim', digest: fromHex(digest) }, limited)) === 'here') return peerId
+      throw new AgentError('not-found', 'the member does not have the blob')
+    }
+    return await Promise.any(scope.connected().slice(0, ASKED_MAX).map(ask)).catch(() => undefined)
+  }
+
   /** Skips a member that broke its promise after this node had waited for `wastedMs`. */
   distrust(peerId: string, wastedMs = 0): void {
     this.#shun(peerId, Math.max(SHUNNED_MS, wastedMs * SHUNNED_FACTOR))

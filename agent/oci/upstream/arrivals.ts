@@ -70,6 +70,7 @@ export type ArrivalsInit = {
   holdings: Pick<BlobHolder, 'open' | 'networksOf'>
   shared: {
     claim(digest: Digest, sizeBytes: number, network: string, signal: AbortSignal): Promise<Claim>
+    anyHolder(digest: Digest, network: string, signal: AbortSignal): Promise<string | undefined>
     distrust(peerId: string, wastedMs?: number): void
   }
   minimumRate: Pick<MinimumRate, 'watch'>
@@ -246,7 +247,9 @@ export class Arrivals implements AsyncDisposable {
   async #fromHolder(peerId: string, wanted: WantedBlob, signal: AbortSignal): Promise<BlobSource | undefined> {
     const hasUpstream = this.#leaving([peerId], wanted)
     try {
-      return leavingOnFailure(await wanted.fromHolder(peerId, { signal, hasUpstream }), hasUpstream)
+      return leavingOnFailure(await wanted.fromHolder(peerId, { signal, hasUpstream }), hasUpstream, () =>
+        this.open(wanted, signal),
+      )
     } catch (error) {
       const isHolders = error instanceof AgentError && (error.code === 'corrupt' || error.code === 'failed')
       if (isHolders && (await hasUpstream(signal).catch(() => false))) return undefined
@@ -258,7 +261,7 @@ export class Arrivals implements AsyncDisposable {
   #leaving(members: Iterable<string>, { digest, fromOutside }: WantedBlob): (signal: AbortSignal) => Promise<boolean> {
     const sinceMs = performance.now()
     return async (signal) => {
-      for await (const _ of fromOutside(0, signal)) break
+      if (!this.#isSpoilt(digest)) for await (const _ of fromOutside(0, signal)) break
       this.#noteSpoilt(digest)
       for (const peerId of members) {
         this.#init.shared.distrust(peerId, performance.now() - sinceMs)
@@ -268,8 +271,34 @@ export class Arrivals implements AsyncDisposable {
     }
   }
 
-  /** Streams the whole blob. Each source resumes where the previous one failed. */
+  /** Streams the whole blob. If the upstream fails, any member that has it will do, however slow. */
   async *#bytes(arrival: Arrival, wanted: WantedBlob, first: Claim | undefined): AsyncGenerator<Uint8Array> {
+    const { digest, network } = wanted
+    const running = this.#arrivals
+    let at = 0
+    const counted = async function* (chunks: AsyncIterable<Uint8Array>) {
+      for await (const chunk of chunks) {
+        at += chunk.byteLength
+        yield chunk
+        arrival.wrote(chunk, at, Math.min(RECENT_BYTES_MAX, ALL_RECENT_BYTES_MAX / running.size))
+      }
+    }
+    try {
+      yield* counted(this.#fromBest(arrival, wanted, first))
+    } catch (error) {
+      if (network === undefined || arrival.signal.aborted) throw error
+      const peerId = await this.#init.shared.anyHolder(digest, network, arrival.signal)
+      if (peerId === undefined) throw error
+      try {
+        yield* counted(this.#follow(arrival, { ...wanted, network }, { peerId, at }))
+      } catch {
+        throw error
+      }
+    }
+  }
+
+  /** Each source resumes where the previous one failed. */
+  async *#fromBest(arrival: Arrival, wanted: WantedBlob, first: Claim | undefined): AsyncGenerator<Uint8Array> {
     const { sizeBytes, digest } = wanted
     // For all sources, or a member could get a new grace period by hanging up.
     using watch = this.#init.minimumRate.watch(
@@ -291,7 +320,6 @@ export class Arrivals implements AsyncDisposable {
           at += chunk.byteLength
           if (at > sizeBytes) throw new AgentError('corrupt', `the blob exceeds the declared ${sizeBytes} bytes`)
           yield chunk
-          arrival.wrote(chunk, at, Math.min(RECENT_BYTES_MAX, ALL_RECENT_BYTES_MAX / this.#arrivals.size))
         }
         if (at < sizeBytes) throw new AgentError('failed', 'it ended early')
       } catch (error) {
@@ -332,7 +360,7 @@ export class Arrivals implements AsyncDisposable {
   async *#follow(
     arrival: Arrival,
     wanted: WantedBlob & { network: string },
-    { peerId, at, watch }: { peerId: string; at: number; watch: Watch },
+    { peerId, at, watch }: { peerId: string; at: number; watch?: Watch },
   ): AsyncGenerator<Uint8Array> {
     const { digest, sizeBytes, network, repository, isPrivate } = wanted
     arrival.followed.add(peerId)
@@ -344,7 +372,7 @@ export class Arrivals implements AsyncDisposable {
       // Following one of this node's own followers would form a cycle.
       if (asked.has(next) || arrival.followers.has(next)) continue
       asked.add(next)
-      using quiet = new IdleTimeout(arrival.signal, watch.signal)
+      using quiet = new IdleTimeout(arrival.signal, ...(watch ? [watch.signal] : []))
       let frames: Frames | undefined
       try {
         frames = new Frames(await scope.openStream(next, ARRIVING_PROTOCOL, quiet.signal))
@@ -356,7 +384,7 @@ export class Arrivals implements AsyncDisposable {
         }
         for await (const chunk of answer.bytes) {
           quiet.refresh()
-          watch.received(chunk.byteLength)
+          watch?.received(chunk.byteLength)
           yield chunk
           // Time spent writing locally is not the member's fault.
           quiet.refresh()
@@ -364,7 +392,7 @@ export class Arrivals implements AsyncDisposable {
         return
       } catch (error) {
         // `not-found` would end the whole download.
-        throw watch.signal.aborted ? new AgentError('failed', reasonOf(watch.signal.reason)) : error
+        throw watch?.signal.aborted ? new AgentError('failed', reasonOf(watch.signal.reason)) : error
       } finally {
         frames?.abort(new Error('done'))
       }

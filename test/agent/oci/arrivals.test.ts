@@ -67,6 +67,8 @@ class Crowd implements AsyncDisposable {
   mayFetch: ArrivalsInit['mayFetch'] = () => true
 
   graceMs: number | undefined
+  /** Who has the blob when the outside has failed. */
+  holder: string | undefined
   readonly distrusted: string[] = []
 
   static async of(count: number, graceMs?: number): Promise<Crowd> {
@@ -86,6 +88,7 @@ class Crowd implements AsyncDisposable {
         const other = this.claim(id)
         return { peerId: other?.peerId, isHere: other?.isHere ?? false, [Symbol.dispose]: () => undefined }
       },
+      anyHolder: async () => this.holder,
       distrust: (peerId) => void this.distrusted.push(peerId),
     }
     const { blobs } = store
@@ -433,9 +436,31 @@ describe('members who want the same', () => {
       throw new AgentError('corrupt', 'it lied')
     }
     const fromHolder = async () => (step === 'open' ? lie() : { sizeBytes: bytes.byteLength, read: lie })
-    if (step === 'read') await expect(all(await crowd.want(1, { fromHolder }))).rejects.toThrow('it lied')
     expect((await all(await crowd.want(1, { fromHolder }))).equals(bytes)).toBe(true)
     expect(crowd.distrusted).toEqual([crowd.at(0).id])
+  })
+
+  it.each([true, false])(
+    'go on with a read that a holder broke off only if its bytes were right: %s',
+    async (isRight) => {
+      crowd = await Crowd.of(2)
+      crowd.claim = () => ({ peerId: crowd.at(0).id, isHere: true })
+      async function* read() {
+        yield isRight ? bytes.subarray(0, CHUNK) : Buffer.alloc(CHUNK)
+        throw new AgentError('not-found', 'too slow')
+      }
+      const reading = all(await crowd.want(1, { fromHolder: async () => ({ sizeBytes: bytes.byteLength, read }) }))
+      if (isRight) expect((await reading).equals(bytes)).toBe(true)
+      else await expect(reading).rejects.toThrow('too slow')
+    },
+  )
+
+  it('take it from a member that was skipped, when the outside is down', async () => {
+    crowd = await Crowd.of(2)
+    await all(await crowd.want(0))
+    crowd.outside.isBroken = true
+    crowd.holder = crowd.at(0).id
+    expect((await all(await crowd.want(1))).equals(bytes)).toBe(true)
   })
 
   it('take it from who has all of it, and from outside when he does not give it', async () => {
