@@ -261,7 +261,8 @@ export class Arrivals implements AsyncDisposable {
   #leaving(members: Iterable<string>, { digest, fromOutside }: WantedBlob): (signal: AbortSignal) => Promise<boolean> {
     const sinceMs = performance.now()
     return async (signal) => {
-      if (!this.#isSpoilt(digest)) for await (const _ of fromOutside(0, signal)) break
+      if (this.#isSpoilt(digest)) return true
+      for await (const _ of fromOutside(0, signal)) break
       this.#noteSpoilt(digest)
       for (const peerId of members) {
         this.#init.shared.distrust(peerId, performance.now() - sinceMs)
