@@ -126,6 +126,7 @@ export class SharedFetches implements AsyncDisposable {
     const patience = withTimeout(
       Math.min(PATIENCE_MS_MAX, PATIENCE_MS + Math.ceil(terms.sizeBytes / PATIENCE_BYTES_PER_MS)),
     )
+    const sinceMs = performance.now()
     for (let round = 0; round < ROUNDS_MAX && !patience.aborted; round++) {
       const own = ownFetch()
       // Upstreams already merges fetches of the same blob and network.
@@ -138,6 +139,9 @@ export class SharedFetches implements AsyncDisposable {
         }
         this.#own.delete(key)
         if (await this.#take(digest, { ...terms, patience }, scope, other.peerId)) return
+        // An honest member gives up too, when its own claim loses, but it does so soon.
+        const wastedMs = performance.now() - sinceMs
+        if (wastedMs > 2 * (this.#init.claimMs ?? CLAIM_MS)) this.distrust(other.peerId, wastedMs)
       } finally {
         this.#own.delete(key)
         own.end()
@@ -186,7 +190,10 @@ export class SharedFetches implements AsyncDisposable {
 
   /** Skips a member that broke its promise after this node had waited for `wastedMs`. */
   distrust(peerId: string, wastedMs = 0): void {
-    this.#shun(peerId, Math.max(SHUNNED_MS, wastedMs * SHUNNED_FACTOR))
+    this.#silent.delete(peerId)
+    if (this.#shunned.size >= SHUNNED_MAX) this.#shunned.clear()
+    const untilMs = performance.now() + Math.min(Math.max(SHUNNED_MS, wastedMs * SHUNNED_FACTOR), SHUNNED_MS_MAX)
+    this.#shunned.set(peerId, Math.max(untilMs, this.#shunned.get(peerId) ?? 0))
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -233,23 +240,19 @@ export class SharedFetches implements AsyncDisposable {
     peerId: string,
   ): Promise<boolean> {
     const { signal } = terms
-    const sinceMs = performance.now()
     const limited = AbortSignal.any([signal, patience])
     try {
       let state: UpstreamState = 'coming'
       while (state === 'coming')
         state = await this.#ask(peerId, scope, { ask: 'await', digest: fromHex(digest) }, limited)
       // The member gave up, so the next claim wins.
-      if (state === 'free') {
-        this.#shun(peerId, (performance.now() - sinceMs) * SHUNNED_FACTOR)
-        return false
-      }
+      if (state === 'free') return false
       // A private copy may have arrived meanwhile.
       await this.#init.fetcher.fetch(digest, { ...terms, sources: [peerId], signal: limited, evenIfHere: true })
       return true
     } catch (error) {
       signal.throwIfAborted()
-      this.distrust(peerId, performance.now() - sinceMs)
+      this.distrust(peerId)
       this.#init.log.debug({ peerId, digest, reason: reasonOf(error) }, 'upstream.shared_fetch_failed')
       return false
     }
@@ -311,13 +314,6 @@ export class SharedFetches implements AsyncDisposable {
     if (this.#silent.size >= SHUNNED_MAX) this.#silent.clear()
     this.#silent.set(peerId, count)
     if (count >= SILENT_MAX) this.distrust(peerId)
-  }
-
-  #shun(peerId: string, ms: number): void {
-    this.#silent.delete(peerId)
-    if (this.#shunned.size >= SHUNNED_MAX) this.#shunned.clear()
-    const untilMs = performance.now() + Math.min(ms, SHUNNED_MS_MAX)
-    this.#shunned.set(peerId, Math.max(untilMs, this.#shunned.get(peerId) ?? 0))
   }
 
   #isShunned(peerId: string): boolean {

@@ -174,7 +174,7 @@ describe('a blob from upstream', () => {
     const wanting = a.want(digestOf(1))
     await expect.poll(() => b.asked).toBeGreaterThan(0)
     // The time that it wastes.
-    await delay(300)
+    await delay(400)
     giveUp.resolve()
     await Promise.all([stalling, wanting])
     const { asked } = b
