@@ -1,5 +1,5 @@
 /**
- * Judges pushed and cached paths by the keys that are trusted now. A member names its key only while it publishes something, so the keys that
+ * Judges pushed and cached paths by the keys that are trusted now. A member's key is forgotten once its records have gone, so the keys that
  * pushed paths rely on are saved. They count for those paths alone, and only while their member may sign.
  */
 import { fromHex } from '../../protocols/hex.ts'

@@ -1,5 +1,5 @@
 /**
- * Members' Nix signing keys that the policy lets this node trust: those that a member lists in its publications or shared store, as long as it has
+ * Members' Nix signing keys that the policy lets this node trust: those that a member announces, or lists in its publications or shared store, as long as it has
  * the grant `content:sign` towards this node. Trust ends when the member is revoked or loses the grant.
  */
 

@@ -16,16 +16,18 @@ import { type ClosureManifest, type Digest, NAME_LENGTH_MAX, PATHS_MAX } from '.
 import { type BlobStore, TEMPORARY_PIN } from '../content/content.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
+import { RecentWarnings } from '../recent-warnings.ts'
 import { hashPartOf } from './closures.ts'
 import { contentAddressFits } from './content-address.ts'
 import type { HeldPaths } from './held-paths.ts'
 import type { HeldSigners } from './held-signers.ts'
 import { type ForeignNarinfo, parseNarinfo } from './narinfo.ts'
 import { PendingNars, type UploadBlobs } from './pending-nars.ts'
-import { publishPaths, type StorePathArtifact } from './publish.ts'
+import { publishPaths, type StorePathArtifact, signaturesOf } from './publish.ts'
 import { type CacheKey, fingerprint, type PublicKey } from './signing.ts'
 import type { NixStore, PathInfo } from './store/nix-store.ts'
 import type { TrustedKeys } from './trust.ts'
+import { untrustedPushWarning } from './warnings.ts'
 
 /** Gaps within one copy are shorter, unless a large NAR is being compressed; artifacts published too early are then replaced. */
 const QUIET_MS = 1_000
@@ -89,6 +91,8 @@ type Copy = {
 }
 
 export class Pushes implements AsyncDisposable {
+  /** Pushed paths that other machines will probably refuse. Nix cannot show a warning from a cache. */
+  readonly untrusted = new RecentWarnings()
   readonly #init: PushesInit
   readonly #pending: PendingNars
   /** By network. */
@@ -169,6 +173,7 @@ export class Pushes implements AsyncDisposable {
       // By now the NAR has been accepted or rejected.
       this.#pending.done(place.id, file)
     }
+    this.#warnIfUntrusted(info, place)
     const copy = this.#copyTo(place)
     if (copy.busyTimer === undefined) this.#scheduleWhileBusy(copy)
     log.info({ path: info.path, network: place.name, sizeBytes: info.narSize }, 'push.accepted')
@@ -245,6 +250,15 @@ export class Pushes implements AsyncDisposable {
     const theirs = { ...info, signatures: info.signatures.filter((signature) => signature !== own) }
     const verdict = this.#init.heldSigners.judge(theirs)
     return verdict.ok && verdict.by === 'signature' ? theirs : info
+  }
+
+  /** Being in the local store is enough for a push, but peers get only the signatures of those who built it. */
+  #warnIfUntrusted(info: PathInfo, { id, name }: PushPlace): void {
+    const { trust, key, signersIn } = this.#init
+    const judge = () => trust.judge(info, signaturesOf(info, key), signersIn(id))
+    const verdict = judge()
+    const warning = verdict.ok ? undefined : untrustedPushWarning(info.path, name, verdict.reason)
+    this.untrusted.set(`${id} ${info.path}`, warning, () => judge().ok)
   }
 
   async #checkReferences({ path, references }: ForeignNarinfo, signal: AbortSignal): Promise<void> {

@@ -2,6 +2,7 @@
 
 import type { FastifyInstance } from 'fastify'
 import type { Digest, NixArtifactBody } from '../../protocols/artifact/artifact.ts'
+import { sameBytes } from '../../protocols/membership/statement.ts'
 import { FILTER_KIND } from '../../protocols/records/filter.ts'
 import type { Route } from '../api/route.ts'
 import type { PublishRequest } from '../artifacts/api.ts'
@@ -13,6 +14,7 @@ import { networkOfPin, OPEN_NETWORK_ID, PUBLICATION_PIN, publicationKey } from '
 import { sideOf } from '../content/sides.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
+import { sharingChecks } from '../doctor/upstream-sharing.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
@@ -26,6 +28,7 @@ import { PerNetwork } from '../networks/network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
 import { NIX_DAEMON_DIRECTORY } from '../systemd/unit.ts'
+import { AnnouncedKeys } from './announced-keys.ts'
 import type { ShareView } from './api.ts'
 import { nixRoutes } from './api.ts'
 import { nixConf } from './client-conf.ts'
@@ -86,7 +89,7 @@ export const METRICS: MetricTable<{ nixStore: SharedStore; substituter: Substitu
 export function startNix(context: Context<NixConfig>, deps: NixDeps) {
   const { content, nixStore } = deps
   const cache = startCache(context, deps)
-  const { trust, filters, misses, upstreams, substituter } = cache
+  const { trust, filters, announced, misses, upstreams, substituter } = cache
   const pushes = startPushes(context, deps, cache)
   let upstreamUrls = context.config.upstreams
   content.register({
@@ -103,20 +106,26 @@ export function startNix(context: Context<NixConfig>, deps: NixDeps) {
       ...missingPathWarnings(nixStore.published.missingPaths()),
       ...misses.list(),
       ...pushWarnings(pushes.failures()),
+      ...pushes.untrusted.list(),
       ...upstreamWarnings(upstreams),
       ...nixStore.warnings(),
       ...(isService(process.env) ? daemonWarnings(NIX_DAEMON_DIRECTORY) : []),
     ],
     checks: () => [storeCheck(nixStore.store.isInstalled)],
+    probes: async () => sharingChecks('upstreams', await upstreams.sharing(), deps.networks),
     index(network, stack) {
       const { records, nodes } = network
       filters.set(network, stack.use(new Filters({ records, nodes, peers: deps.host, ...publishersOf(network) })))
     },
-    join: (network, stack) => nixStore.join(network, stack, content.blobs),
-    withdraw({ records }) {
+    join(network, stack) {
+      if (network.records.isClosed) announced.set(network, stack.use(announceKeys(network, deps)))
+      return nixStore.join(network, stack, content.blobs)
+    },
+    withdraw(network) {
+      const { records } = network
       const own = records.own(FILTER_KIND)
       for (const { kind, name } of own) records.remove(kind, name)
-      return own.length
+      return own.length + (announced.get(network)?.withdraw() ?? 0)
     },
     storedFor: () => nixStore.shares.networks(),
     forget: (id) => nixStore.shares.set(id, 'published'),
@@ -150,8 +159,10 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
   const { store, cacheKey, published, held, paths } = nixStore
   const trust = new TrustedKeys(db, cacheKey.publicKey, config.trustedKeys, config.requireSignatures)
   const filters = new PerNetwork<Filters>()
+  const announced = new PerNetwork<AnnouncedKeys>()
   const misses = new FetchWarnings()
   const signers = new MemberSigners(networks, (network) => [
+    ...announced.of(network).signers(),
     ...catalog.artifacts.of(network).signers(),
     ...filters.of(network).signers(),
   ])
@@ -228,7 +239,14 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       log,
     }),
   )
-  return { trust, filters, misses, signersIn, heldSigners, upstreams, substituter }
+  return { trust, filters, announced, misses, signersIn, heldSigners, upstreams, substituter }
+}
+
+function announceKeys(network: Network, { catalog, nixStore }: NixDeps): AnnouncedKeys {
+  const { records, log } = network
+  const publishers = catalog.artifacts.of(network).signers()
+  const hasArtifacts = publishers.some(({ publisher }) => sameBytes(publisher, records.publisher))
+  return new AnnouncedKeys({ records, signer: nixStore.cacheKey.publicKey.text, hasArtifacts, log })
 }
 
 /** A member of a closed network asks a stranger only if the user trusts the stranger's key, or shares the store with strangers anyway. */

@@ -97,9 +97,9 @@ export class Upstreams implements AsyncDisposable {
   readonly #found = new Map<string, Found>()
   /** `url digest` -> why the NAR is avoided, and until when. */
   readonly #spoilt = new Map<string, { reason: string; untilMs: number }>()
+  readonly #preferred = new Map<Digest, true>()
   readonly #jobs = new Map<Digest, Job>()
   /** NARs that are being fetched with a login. They are served while they arrive, before `held` knows them. */
-  readonly #preferred = new Map<Digest, true>()
   readonly #arrivingPrivately = new Set<Digest>()
   readonly #unattended = new UnattendedDownloads()
   readonly #slots = {
@@ -132,6 +132,15 @@ export class Upstreams implements AsyncDisposable {
     return this.#all.flatMap(({ host, reason }) => (reason === undefined ? [] : [{ host, reason }]))
   }
 
+  /** The caches whose paths are meant to be shared, and the network that each names. */
+  async sharing(): Promise<{ name: string; network: string | undefined }[]> {
+    const all = this.#all
+    const logins = await Promise.all(all.map((upstream) => upstream.hasLogin()))
+    return all.flatMap(({ host, network }, nth) =>
+      logins[nth] && network === undefined ? [] : { name: host, network },
+    )
+  }
+
   /** Trusted metadata for a path, or the reasons why there is none. Rejects only when the signal fires. */
   async find(hashPart: string, signal: AbortSignal, mayPush = false): Promise<UpstreamAnswer> {
     const refusals: string[] = []
@@ -147,7 +156,6 @@ export class Upstreams implements AsyncDisposable {
     return access === 'private' || (access === 'unknown' && this.#arrivingPrivately.has(digest))
   }
 
-  /** Without any login, all callers share their misses and downloads. */
   /** Members were too slow with this NAR or broke off, so the caches come first for it. */
   prefer(digest: Digest): void {
     setLatest(this.#preferred, digest, true, PREFERRED_MAX)
@@ -157,6 +165,7 @@ export class Upstreams implements AsyncDisposable {
     return this.#preferred.has(digest)
   }
 
+  /** Without any login, all callers share their misses and downloads. */
   #usesLogins(mayPush: boolean): boolean {
     return mayPush && (this.#init.netrc !== undefined || this.#all.some(({ url }) => seemsToHaveToken(url)))
   }

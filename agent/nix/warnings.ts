@@ -19,6 +19,14 @@ export function pushWarnings(failures: readonly { network: string; paths: number
   }))
 }
 
+export function untrustedPushWarning(path: string, network: string, reason: string): Warning {
+  return {
+    code: 'push.untrusted',
+    message: `other machines in "${network}" may refuse ${path}: ${reason}`,
+    next: 'Build it on this machine and push it again with `--refresh`, or run `agent trust add KEY` with its signer’s key on every machine.',
+  }
+}
+
 type ShareCondition = { isOpen: boolean; isSharing: boolean; hasStore: boolean; failure: string | undefined }
 
 /** Warnings about sharing the whole Nix store. */

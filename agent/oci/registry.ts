@@ -158,10 +158,11 @@ export class Registry {
   }
 
   /** Upstream registries, in configuration order. */
-  registries(): { prefix: string; url: string; outage: string | undefined }[] {
-    return this.#registries.map(({ registry: { prefix, url, outage }, anonymous }) => ({
+  registries(): { prefix: string; url: string; network: string | undefined; outage: string | undefined }[] {
+    return this.#registries.map(({ registry: { prefix, url, outage }, anonymous, network }) => ({
       prefix,
       url,
+      network,
       outage: outage ?? anonymous.outage,
     }))
   }

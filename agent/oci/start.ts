@@ -2,6 +2,7 @@
 
 import type { Context } from '../context.ts'
 import type { DaemonConfig } from '../daemon/keys.ts'
+import { sharingChecks } from '../doctor/upstream-sharing.ts'
 import type { Loopback } from '../http/loopback.ts'
 import type { Host } from '../mesh/host.ts'
 import type { MetricTable } from '../metric.ts'
@@ -69,6 +70,10 @@ export function startOci(
       }),
     metrics: meter(METRICS, registry),
     warnings: () => registryWarnings(registry.registries()),
+    checks() {
+      const mirrors = registry.registries().map(({ prefix, network }) => ({ name: prefix, network }))
+      return sharingChecks('registries', mirrors, networks)
+    },
     index(network, stack) {
       const { db, records, names } = network
       const policy = network instanceof ClosedNetwork && {

@@ -81,6 +81,35 @@ describe('signatures in a network', needs('nix'), () => {
     expect(await store.realise(closure.root, await takeFrom(laptop))).toMatchObject({ ok: false })
   })
 
+  it('are believed after their signer has unpublished everything', async () => {
+    await says(ci, 'policy', 'set', lab.file('lasting.toml', SIGNING))
+    await until(async () => (await shown()).refused === undefined, { what: 'the policy is known' })
+    await using built = await NixClosure.make({ paths: 1 })
+    await ci.json('publish', built.root, '--name', 'tool')
+    await using store = await SecondStore.make()
+    await until(async () => (await laptop.json<SearchResult>('search', 'tool')).artifacts.length > 0, {
+      what: 'it is known',
+    })
+    expect(await store.realise(built.root, await takeFrom(laptop))).toMatchObject({ ok: true })
+    for (const name of ['app', 'tool']) await says(ci, 'unpublish', name)
+    await until(async () => (await laptop.json<SearchResult>('search')).artifacts.length === 0, {
+      what: 'nothing is published',
+    })
+    laptop = await lab.restart(laptop, { flags: ['--no-open'] })
+    // Only the signature of ci can get this push accepted.
+    execFileSync('nix-store', ['--delete', built.root], { stdio: 'ignore' })
+    const copy = [
+      'copy',
+      '--from',
+      store.directory,
+      '--to',
+      `${(await takeFrom(laptop)).substituters[0]}/in/home`,
+      built.root,
+    ]
+    execFileSync('nix', ['--extra-experimental-features', 'nix-command', ...copy], { stdio: 'pipe' })
+    await ci.json('publish', closure.root, '--name', 'app')
+  })
+
   it('are as many as the configuration requires', async () => {
     await says(ci, 'policy', 'set', lab.file('again.toml', SIGNING))
     laptop = await lab.restart(laptop, { flags: ['--no-open', '--require-signatures', '2'] })

@@ -73,6 +73,17 @@ describe('a push', () => {
     expect(here.blobs.pinReasons('pushed:')).toEqual([])
   })
 
+  it('causes a warning if only an untrusted key has signed it, until that key is trusted', async () => {
+    for (const isForeign of [false, true]) {
+      const path = await nix.add('app', `${isForeign}`, { ultimate: !isForeign })
+      const info = nix.store.info(path) as PathInfo
+      expect((await here.push({ ...info, signatures: [builder.sign(info)] }, await narOf(path))).statusCode).toBe(200)
+      expect(here.pushes.untrusted.list()).toMatchObject(isForeign ? [{ message: expect.stringContaining(path) }] : [])
+    }
+    trusted()
+    expect(here.pushes.untrusted.list()).toEqual([])
+  })
+
   it('replaces what it published before a slow path came, and leaves what is of another copy', async () => {
     trusted()
     const leaf = await elsewhere('leaf', 'l')
