@@ -59,6 +59,7 @@ async function soak(machine: Machine): Promise<void> {
   assert.equal(await shell(`awk '/^Cap/ { print $2 }' /proc/${await helperPid()}/status | uniq`), CAP_NET_ADMIN)
   print(await shell('systemd-analyze security --no-pager undernet-net.service | tail -1'))
   await useFromAgentSandbox(machine)
+  await hideOnlyNixDaemon(shell)
 
   // This script now speaks for the agent, which would clear the helper at each start.
   await shell(`sed -i '1i vpn_helper = "off"' ${CONFIG}; systemctl restart undernet`)
@@ -134,6 +135,19 @@ async function soak(machine: Machine): Promise<void> {
   const left =
     'find /var/lib /run /etc -maxdepth 4 -name "*undernet-net*" -o -name "*undernet.net*" -o -name vpn.allow -o -name wireguard'
   assert.equal(await shell(left), '')
+}
+
+/** The sandboxes hide root's nix-daemon, but not the target of a link by the owner of a single-user Nix. */
+async function hideOnlyNixDaemon(shell: (script: string) => Promise<string>): Promise<void> {
+  const daemon = '/nix/var/nix/daemon-socket'
+  const unitsThatSee = (path: string) =>
+    shell(`for unit in undernet-net undernet; do
+      systemctl restart $unit; [ ! -s /proc/$(systemctl show -P MainPID $unit)/root${path} ] || echo $unit; done`)
+  await shell(`mkdir -p ${daemon}; echo x >${daemon}/socket`)
+  assert.equal(await unitsThatSee(`${daemon}/socket`), '')
+  await shell(`rm -r ${daemon}; chown -R nobody /nix; runuser -u nobody -- ln -s ${ALLOW_FILE} ${daemon}`)
+  assert.equal(await unitsThatSee(ALLOW_FILE), 'undernet-net\nundernet')
+  await shell(`rm ${daemon}; chown -R root /nix`)
 }
 
 /** Runs a probe as part of the agent's own unit. */

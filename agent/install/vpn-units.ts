@@ -5,7 +5,7 @@
  * would form a cycle with cloud-init.
  */
 import { VPN_COMMAND } from '../config/paths.ts'
-import { confinement, SERVICE_NAME } from '../systemd/unit.ts'
+import { confinement, SANDBOX_LINKS, SERVICE_NAME } from '../systemd/unit.ts'
 import { ALLOW_FILE, NET_SOCKET, NET_UNIT } from '../vpn/net/names.ts'
 
 export const CLEAR_UNIT = `${NET_UNIT}-clear`
@@ -60,7 +60,7 @@ export function netServiceUnit(agent: string): string[] {
     '# It sees nothing else in /run, such as the sockets of other WireGuard devices.',
     'TemporaryFileSystem=/run:ro',
     `BindPaths=/run/private/${NET_UNIT}:${SCRATCH} -/dev/net/tun`,
-    `BindReadOnlyPaths=${NET_SOCKET} /run/systemd/notify`,
+    `BindReadOnlyPaths=${NET_SOCKET} /run/systemd/notify -${SANDBOX_LINKS}`,
     'DeviceAllow=/dev/net/tun rw',
     ...sandbox(),
   ]

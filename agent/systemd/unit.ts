@@ -14,6 +14,9 @@ export const SERVICE_NAME = 'undernet'
 export const IPV6_SOCKET_UNIT = `${SERVICE_NAME}-ipv6.socket`
 
 export const NIX_DAEMON_DIRECTORY = '/nix/var/nix/daemon-socket'
+/** Root's links to what the sandbox hides. */
+export const SANDBOX_LINKS = `/run/${SERVICE_NAME}-sandbox`
+const NIX_DAEMON_LINK = `${SANDBOX_LINKS}/nix-daemon`
 
 /** How long anyone waits for a start or a stop: a minute more than TimeoutStartSec. */
 export const JOB_SECONDS_MAX = 360
@@ -39,6 +42,16 @@ const END_SURVIVORS = [
   'echo Killing the processes that the last agent has left. >&2',
   'echo 1 >$group/cgroup.kill',
   'exit 1',
+].join('; ')
+/**
+ * Makes the link exist exactly while the way to nix-daemon's directory is root's. Several units may run this at once. It writes through
+ * /proc/1/root, because a unit's private /run applies to root's commands too.
+ */
+const LINK_NIX_DAEMON = [
+  `link=/proc/1/root${NIX_DAEMON_LINK}`,
+  'for way in /nix /nix/var /nix/var/nix; do [ -O $way ] || exec rm -f $link; done',
+  `mkdir -p /proc/1/root${SANDBOX_LINKS}`,
+  `[ -L $link ] || ln -sT ${NIX_DAEMON_DIRECTORY} $link || [ -L $link ]`,
 ].join('; ')
 /** The version in Debian 12. */
 const SYSTEMD_VERSION = 252
@@ -237,8 +250,14 @@ export function confinement(): Setting[] {
     { key: 'ReadOnlyPaths', value: '/run', comment: 'Some versions of systemd leave it writable despite that.' },
     { key: 'ProtectHome', value: 'yes' },
     {
+      key: 'ExecStartPre',
+      value: `+${['/bin/sh', '-c', LINK_NIX_DAEMON].map(quoted).join(' ')}`,
+      comment:
+        'systemd follows links in the paths below, so the owner of a single-user Nix could hide any file from this unit.',
+    },
+    {
       key: 'InaccessiblePaths',
-      value: `-/run/dbus -${NIX_DAEMON_DIRECTORY} -/dev/shm -/dev/pts -/dev/ptmx`,
+      value: `-/run/dbus -${NIX_DAEMON_LINK} -/dev/shm -/dev/pts -/dev/ptmx`,
       comment:
         'logind would start processes for it outside the sandbox, and nix-daemon would let its key overwrite root’s programs. RemoveIPC is off, since a deep tree in /dev/shm crashes systemd. sudo needs a free terminal.',
     },

@@ -35,7 +35,7 @@ describe('serviceUnit', () => {
   it('has each setting once, but for lists', () => {
     const keys = unitSections({ program: ['/x'] }).flatMap(({ settings }) => settings.map(({ key }) => key))
     expect([...serviceUnit({ program: ['/x'] }).matchAll(/^(\w+)=/gm)].map(([, key]) => key)).toEqual(keys)
-    const lists = ['LoadCredential', 'SystemCallFilter']
+    const lists = ['ExecStartPre', 'LoadCredential', 'SystemCallFilter']
     expect(keys.filter((key, at) => keys.indexOf(key) !== at && !lists.includes(key))).toEqual([])
   })
 })
@@ -85,9 +85,12 @@ it('denies io_uring, which would bypass the other filters', () => {
   expect(serviceUnit({ program: ['/x'] })).toMatch(/^SystemCallFilter=~.*@aio/m)
 })
 
-it.each(['/nix/var/nix/daemon-socket', '/run/dbus', '/dev/pts', '/dev/ptmx'])('hides %s from an intruder', (path) => {
-  expect(serviceUnit({ program: ['/x'] })).toMatch(new RegExp(`^InaccessiblePaths=.*-${path}\\b`, 'm'))
-})
+it.each(['/run/undernet-sandbox/nix-daemon', '/run/dbus', '/dev/pts', '/dev/ptmx'])(
+  'hides %s from an intruder',
+  (path) => {
+    expect(serviceUnit({ program: ['/x'] })).toMatch(new RegExp(`^InaccessiblePaths=.*-${path}\\b`, 'm'))
+  },
+)
 
 it('starts after /nix is mounted, since only what exists can be hidden', () => {
   expect(serviceUnit({ program: ['/x'] })).toMatch(/^After=.* nix.mount .*nix-daemon.socket/m)
@@ -100,5 +103,6 @@ it('starts no second process of its user, which would lack the filter that the a
     'ExecStart=/x start',
     'ExecReload=+/x config reload',
     expect.stringMatching(/^ExecStopPost=-\+/),
+    expect.stringMatching(/^ExecStartPre=\+/),
   ])
 })
