@@ -269,6 +269,13 @@ export class GivenNames {
     return other.get(network, name, hexOf(key)) !== undefined
   }
 
+  /** Every key seen under a name that continues this one with a hyphen. In ASCII, the dot follows the hyphen. */
+  extending(network: string, name: string): Named[] {
+    const sql = 'SELECT name, key FROM given_names WHERE network = ? AND name > ? AND name < ?'
+    const rows = this.#db.prepare(sql).all(network, `${name}-`, `${name}.`)
+    return rows.map((row) => ({ name: row.name as string, key: Uint8Array.from(fromHex(row.key as string)) }))
+  }
+
   /** Every key seen under the name since this node last assigned it, earliest first. */
   bearersOf(network: string, name: string): Uint8Array[] {
     const rows = this.#db

@@ -17,6 +17,7 @@ import type { Members } from '../catalog/members.ts'
 import { AgentError } from '../error.ts'
 import type { Invitations } from '../identity/invitations.ts'
 import type { Issuer } from '../identity/issuing.ts'
+import { withoutSuffix } from '../identity/member-names.ts'
 import type { Judged, Membership } from '../identity/membership.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { Gate } from '../mesh/admission/gate.ts'
@@ -146,7 +147,7 @@ export class KnownMembers {
     return member
   }
 
-  /** As `meantBy`, for commands that grant or revoke. @throws {AgentError} `usage` also if the name has meant another key before */
+  /** As `meantBy`, for commands that grant or revoke. @throws {AgentError} `usage` also if the name has meant another key before, or two machines chose it */
   soleBearer(reference: string): Known | undefined {
     const found = this.meantBy(reference)
     if (found?.name !== reference) return found
@@ -155,6 +156,8 @@ export class KnownMembers {
     const claimants = distinct([...this.#bearers(reference).filter((key) => !isSettled(key)), found.key])
     if (claimants.length > 1) throw this.#ambiguity(reference, claimants)
     if (this.#isStandIn(found)) throw this.#unconfirmed(found)
+    const rival = this.#rivalOf(found)
+    if (rival !== undefined) throw this.#wantedTwice(found, rival)
     return found
   }
 
@@ -336,6 +339,27 @@ export class KnownMembers {
     const connected = this.#witnesses.gate.membersOf(this.#membership.network)
     const announced = name === undefined ? this.#announced?.list() : this.#announced?.announcing(name)
     return [...(announced ?? []), ...connected.map(({ member }) => this.#renamed(member))]
+  }
+
+  /** A member that got a suffix because this one had chosen its name first. Either may be the machine that the user knows by it. */
+  #rivalOf(member: Known): Known | undefined {
+    if (invitedAs(member.chain.statement) === undefined || this.#isAssignedByRoot(member)) return undefined
+    for (const { key, name } of this.#witnesses.issuer.names.extending(this.#membership.id, member.name)) {
+      const rival = withoutSuffix(name, key) === member.name ? this.of(key) : undefined
+      if (rival?.name === name) return rival
+    }
+    return undefined
+  }
+
+  #wantedTwice({ key, name }: Known, rival: Known): AgentError {
+    const peerId = peerIdOf(key)
+    return new AgentError(
+      'usage',
+      `two machines asked for the name ${name}: ${peerId} got it, and ${peerIdOf(rival.key)} became ${rival.name}`,
+      {
+        next: `Give the peer id that \`agent status\` shows on the machine that you mean. If the first should keep the name, run \`agent member confirm ${peerId} ${name} --network ${this.#membership.name}\` on the machine with the root key.`,
+      },
+    )
   }
 
   #unconfirmed({ key, name }: Known): AgentError {

@@ -38,3 +38,23 @@ it('grants nothing to a name that its bearer chose, until the root key confirms 
   expect(await says(nas, 'member', 'confirm', 'db')).toContain('The name db is confirmed')
   await until(() => reads(guest), { what: 'the confirmed name has its grant' })
 })
+
+it('asks for the peer id if two machines chose the same name', async () => {
+  await using lab = await Lab.open()
+  const start = (name: string) => lab.start({ name, flags: ['--no-open'] })
+  const [nas, guest, laptop] = await Promise.all([start('nas'), start('laptop'), start('laptop')])
+  await says(nas, 'network', 'create', 'home', '--strict')
+  await joinWith(guest, await invite(nas))
+  const { peerId } = await guest.status()
+  expect((await nas.run('allow', 'laptop', 'content:fetch')).stderr).toContain(`laptop is ${peerId}`)
+  await joinWith(laptop, await invite(nas))
+  for (const command of [
+    'allow laptop api:admin',
+    'member label laptop a=b',
+    'member revoke laptop --yes',
+    'network delegate home laptop --yes',
+  ])
+    expect(await refuses(nas, ...command.split(' '))).toContain('two machines asked for the name laptop')
+  await says(nas, 'member', 'confirm', peerId, 'laptop')
+  await says(nas, 'allow', 'laptop', 'api:admin')
+})

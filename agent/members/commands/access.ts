@@ -1,7 +1,7 @@
 /** `agent allow` and `agent deny`: change one permission without editing the policy file. */
 import type { Command } from 'commander'
 import { PEER_ID_PATTERN } from '../../../protocols/membership/words.ts'
-import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
+import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import { parseServiceName } from '../../routing/internal-names.ts'
@@ -63,7 +63,7 @@ function addEdit(line: CommandLine, command: Command, effect: Effect): void {
       })
     // A member must not escape a denial by hiding from this machine.
     const isKey = effect === 'deny' && PEER_ID_PATTERN.test(who)
-    const from = group ?? `peer:${isKey ? who : (await client.get<MemberView>(memberPath(who), { network })).peerId}`
+    const from = group ?? `peer:${isKey ? who : await peerIdMeant(session, who, network)}`
     const { changePolicy } = await import('./policy-change.ts')
     const { edited } = await import('../policy-edit.ts')
     const before = await client.get<PolicyView>('policy', { network })
@@ -87,6 +87,18 @@ function addEdit(line: CommandLine, command: Command, effect: Effect): void {
     const verbs = [...new Set(remaining.map(({ verb }) => verb))].join(', ')
     if (verbs !== '') terminal.note(`A denial of ${printable(verbs)} still applies: see \`agent policy show\`.`)
   })
+}
+
+/** Resolves a member. Shows the key behind a name that its bearer chose, since anyone with a token can ask for any free name. */
+async function peerIdMeant(
+  { client, terminal, isJson }: Session,
+  who: string,
+  network: string | undefined,
+): Promise<string> {
+  const { peerId, invitedAs } = await client.get<MemberView>(memberPath(who), { network })
+  if (invitedAs !== undefined && who !== peerId && !isJson)
+    terminal.note(printable(`${who} is ${peerId}, which named itself.`))
+  return peerId
 }
 
 /** Accepts a service as `agent service ls` shows it: `web.home.internal`, or `web.home`. @throws {AgentError} `usage` */
