@@ -76,7 +76,7 @@ export function isFixedByRoot(path: string): boolean | undefined {
 }
 
 /** Every entry that resolving a path passes, through links too. From the top, so that nobody can change a part that was checked. */
-function* wayTo(given: string): Generator<[path: string, entry: Stats]> {
+export function* wayTo(given: string): Generator<[path: string, entry: Stats]> {
   // A slash at the end would make lstat follow a link.
   const path = (isAbsolute(given) ? given : `${process.cwd()}/${given}`).replace(/(?<=[^/])\/+$/, '')
   const parent = dirname(path)

@@ -50,13 +50,18 @@ export function ownRules(isShared: boolean): CallerRules {
   return { uid: process.getuid?.() ?? -1, gid: isShared ? process.getgid?.() : undefined }
 }
 
+/** Whether the user may control the agent. */
+export function hasRights(user: number, { uid, gid }: CallerRules): boolean {
+  return user === uid || user === 0 || (gid !== undefined && isMember(user, gid))
+}
+
 /** Why the calling user may not make changes, and how to fix that. Undefined if the user is authorized. */
 export async function callerFault(socket: Socket, { uid, gid }: CallerRules): Promise<string | undefined> {
   const caller = await userOf(socket)
   if (caller === undefined || (caller === 0 && !isEphemeral(socket.remotePort))) return UNKNOWN_USER
   if (standsForOthers(caller))
     return `in the agent's user namespace, uid ${caller} stands for every user outside it: run the agent and its clients as a user with another uid there`
-  if (caller === uid || caller === 0 || (gid !== undefined && isMember(caller, gid))) return undefined
+  if (hasRights(caller, { uid, gid })) return undefined
   const user = userName(caller)
   const owner = uid === 0 ? '' : ` or as ${userName(uid)}`
   const group = gid === undefined ? undefined : findGroup(gid)?.name

@@ -1,6 +1,6 @@
 /** Tells which machines can run a closure. Nix does not record that for a store path, so this reads it from the first program that it finds. */
 import { constants } from 'node:fs'
-import { open, readdir, stat } from 'node:fs/promises'
+import { open, readdir, realpath, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 
 /** ELF's `e_machine`, and the name that images use. 32-bit programs are left out, since 64-bit machines often run them. */
@@ -20,7 +20,7 @@ export async function architectureOf(paths: readonly string[]): Promise<string |
   for (const path of paths.slice(0, PATHS_MAX)) {
     const names = await readdir(join(path, 'bin')).catch((): string[] => [])
     for (const name of names.sort().slice(0, PROGRAMS_PER_PATH_MAX)) {
-      const start = await startOf(join(path, 'bin', name)).catch(() => undefined)
+      const start = await startOf(join(path, 'bin', name), paths).catch(() => undefined)
       if (start?.subarray(0, ELF_START.byteLength).equals(ELF_START))
         return MACHINES.get(start.readUInt16LE(MACHINE_AT))
     }
@@ -28,9 +28,10 @@ export async function architectureOf(paths: readonly string[]): Promise<string |
   return undefined
 }
 
-async function startOf(path: string): Promise<Buffer | undefined> {
-  // A link may lead to a pipe or a device.
-  if (!(await stat(path)).isFile()) return undefined
+async function startOf(link: string, closure: readonly string[]): Promise<Buffer | undefined> {
+  const path = await realpath(link)
+  // A build can link to anything. Merely opening and closing the agent's own files would release its locks on them.
+  if (!closure.some((one) => `${path}/`.startsWith(`${one}/`)) || !(await stat(path)).isFile()) return undefined
   await using file = await open(path, constants.O_RDONLY | constants.O_NONBLOCK)
   return (await file.read({ buffer: Buffer.alloc(MACHINE_AT + 2), position: 0 })).buffer
 }

@@ -39,7 +39,7 @@ export type StorePathArtifact = {
 }
 
 type Deps = {
-  store: Pick<NixStore, 'storePathOf' | 'closure' | 'isInstalled'>
+  store: Pick<NixStore, 'storePathOf' | 'closure' | 'isInstalled' | 'refusal'>
   key: Pick<CacheKey, 'publicKey' | 'sign'>
   blobs: Pick<BlobStore, 'write'>
 }
@@ -120,6 +120,8 @@ function checkTexts(storePath: string, options: Options): { name: string; descri
 }
 
 function closureOf(storePath: string, store: Deps['store']): PathInfo[] {
+  const { refusal } = store
+  if (refusal) throw new AgentError('not-allowed', refusal.message, { next: refusal.next })
   if (!store.isInstalled) {
     throw new AgentError('not-found', 'there is no Nix store on this machine', {
       next: 'Install Nix, or publish a folder instead.',

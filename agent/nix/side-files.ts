@@ -47,8 +47,8 @@ export type SideFile = {
 type Deps = {
   db: Database
   blobs: Pick<BlobStore, 'open' | 'write'>
-  /** Usually `/nix/var/log/nix`. */
-  logDirectory: string
+  /** Usually `/nix/var/log/nix`. Undefined while there is no store that the agent may read. */
+  logDirectory: () => string | undefined
 }
 
 export class SideFiles {
@@ -102,9 +102,10 @@ export class SideFiles {
 
   async #localLog(name: string): Promise<SideFile | undefined> {
     const [, first, rest] = LOG_PATTERN.exec(name) ?? []
-    if (first === undefined || rest === undefined) return undefined
+    const directory = this.#deps.logDirectory()
+    if (first === undefined || rest === undefined || directory === undefined) return undefined
     for (const { ending, encoding } of LOG_ENDINGS) {
-      const file = await openLog(this.#deps.logDirectory, `drvs/${first}/${rest}${ending}`).catch(() => undefined)
+      const file = await openLog(directory, `drvs/${first}/${rest}${ending}`).catch(() => undefined)
       if (file === undefined) continue
       // Nobody reads it if the client has gone, and an unhandled error would end the agent.
       const bytes = file.createReadStream().on('error', () => undefined)

@@ -54,14 +54,7 @@ import { StorePeers } from './store/store-peers.ts'
 import { Substituter } from './substituter.ts'
 import { TrustedKeys } from './trust.ts'
 import { Upstreams } from './upstreams.ts'
-import {
-  daemonWarnings,
-  FetchWarnings,
-  missingPathWarnings,
-  pushWarnings,
-  storeCheck,
-  upstreamWarnings,
-} from './warnings.ts'
+import { daemonWarnings, FetchWarnings, missingPathWarnings, pushWarnings, upstreamWarnings } from './warnings.ts'
 
 /** Where Nix keeps its build logs. */
 const LOG_DIRECTORY = '/nix/var/log/nix'
@@ -103,15 +96,15 @@ export function startNix(context: Context<NixConfig>, deps: NixDeps) {
     http: (app) => registerHttp(app, context, { ...deps, substituter, pushes }),
     metrics: meter(METRICS, { nixStore, substituter }),
     warnings: () => [
-      ...missingPathWarnings(nixStore.published.missingPaths()),
+      ...(nixStore.store.refusal ? [] : missingPathWarnings(nixStore.published.missingPaths())),
       ...misses.list(),
       ...pushWarnings(pushes.failures()),
       ...pushes.untrusted.list(),
       ...upstreamWarnings(upstreams),
       ...nixStore.warnings(),
-      ...(isService(process.env) ? daemonWarnings(NIX_DAEMON_DIRECTORY) : []),
+      ...(isService(process.env) && !nixStore.store.refusal ? daemonWarnings(NIX_DAEMON_DIRECTORY) : []),
     ],
-    checks: () => [storeCheck(nixStore.store.isInstalled)],
+    checks: () => nixStore.checks(),
     probes: async () => sharingChecks('upstreams', await upstreams.sharing(), deps.networks),
     index(network, stack) {
       const { records, nodes } = network
@@ -336,7 +329,8 @@ function routesOf({ log }: Context, { networks, loopback, nixStore }: NixDeps, t
       hasStore: nixStore.store.isInstalled,
     }
     if (view.share !== 'store') return view
-    const unseen = network.refusal('content:publish')
+    const { refusal } = nixStore.store
+    const unseen = refusal ? { why: refusal.message, next: refusal.next } : network.refusal('content:publish')
     return { ...view, paths: nixStore.pathCount ?? null, ...(unseen && { unseen }) }
   }
   return nixRoutes({
@@ -368,7 +362,8 @@ function registerHttp(
   const { blobs } = content
   const { held } = nixStore
   const storeDirectory = nixStore.store.directory
-  const sideFiles = new SideFiles({ db, blobs, logDirectory: process.env.NIX_LOG_DIR ?? LOG_DIRECTORY })
+  const logDirectory = () => (nixStore.store.isInstalled ? (process.env.NIX_LOG_DIR ?? LOG_DIRECTORY) : undefined)
+  const sideFiles = new SideFiles({ db, blobs, logDirectory })
   registerNixRoutes(app, { substituter, sideFiles, refusal: loopback.refusal, storeDirectory, log })
   registerPushRoutes(app, {
     pushes,

@@ -5,6 +5,7 @@ import type { Check, Warning } from '../api/schemas.ts'
 import { count } from '../cli/measures.ts'
 import { type Side, Sides } from '../content/sides.ts'
 import { RecentWarnings } from '../recent-warnings.ts'
+import type { StoreRefusal } from './store/store-owner.ts'
 import type { Upstreams } from './upstreams.ts'
 
 /** Paths listed in one warning. */
@@ -99,7 +100,8 @@ function fetchWarning(path: string, reason: string): Warning {
   }
 }
 
-export function storeCheck(isInstalled: boolean): Check {
+export function storeCheck(isInstalled: boolean, refusal?: StoreRefusal): Check {
+  if (refusal) return { id: 'nix.store-ignored', name: 'nix', state: 'optional', ...refusal }
   const found = isInstalled
     ? { id: 'nix', message: 'the Nix store is readable' }
     : { id: 'nix.none', message: 'no Nix store on this machine; files and folders work' }

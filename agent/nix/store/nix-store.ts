@@ -5,9 +5,7 @@
  * The WAL files exist only while some process has the database open, and a reader that cannot create them cannot open
  * it normally. It is then opened as immutable. That is only valid until the next write, so it is reopened for each use.
  *
- * Another user may own the database, so a row counts only if it names an entry of the store. Such a database is always opened as immutable, because
- * SQLite finds the WAL files by path: through a link, it would read or delete those of the agent's own databases. What Nix writes then shows once its
- * last command has ended.
+ * A store that a user without rights can change counts as missing: see store-owner.ts.
  */
 
 import { existsSync, statSync } from 'node:fs'
@@ -16,11 +14,14 @@ import { pathToFileURL } from 'node:url'
 import { type Digest, PATHS_MAX } from '../../../protocols/artifact/artifact.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import { AgentError, reasonOf } from '../../error.ts'
-import { isOutOfOthersReach } from '../../shared-directory.ts'
+import { type CallerRules, ownRules } from '../../http/caller.ts'
 import { decodeNix32 } from '../nix32.ts'
+import { type StoreRefusal, storeRefusal } from './store-owner.ts'
 
 /** In WAL mode only crash recovery blocks readers. Kept short, because waiting blocks the whole agent. */
 const BUSY_MS = 250
+/** How long a check of the store's owners lasts. Only users with rights can change its outcome. */
+const OWNERS_FRESH_MS = 1_000
 
 /** Nix's metadata for a valid path. */
 export type PathInfo = {
@@ -59,21 +60,29 @@ export class NixStore implements Disposable {
   /** `/nix/store`, without a slash at the end. */
   readonly directory: string
   readonly #databasePath: string
+  readonly #rules: CallerRules
   #opened: Opened | undefined
+  #owners: { refusal: StoreRefusal | undefined; untilMs: number } | undefined
 
-  constructor(directory: string, databasePath: string) {
+  constructor(directory: string, databasePath: string, rules = ownRules(false)) {
+    this.#rules = rules
     this.directory = directory
     this.#databasePath = databasePath
   }
 
   /** The store that Nix itself would use in this environment, whether it exists yet or not. */
-  static ofMachine(env: Readonly<Record<string, string | undefined>> = process.env): NixStore {
+  static ofMachine(env: Readonly<Record<string, string | undefined>> = process.env, rules?: CallerRules): NixStore {
     const state = env.NIX_STATE_DIR ?? '/nix/var/nix'
-    return new NixStore(env.NIX_STORE_DIR ?? '/nix/store', `${state}/db/db.sqlite`)
+    return new NixStore(env.NIX_STORE_DIR ?? '/nix/store', `${state}/db/db.sqlite`, rules)
   }
 
   get isInstalled(): boolean {
-    return existsSync(this.#databasePath)
+    return this.#isTrusted() && existsSync(this.#databasePath)
+  }
+
+  /** Why the store counts as missing, although it may exist. */
+  get refusal(): StoreRefusal | undefined {
+    return this.#isTrusted() ? undefined : this.#owners?.refusal
   }
 
   /** The store path that `path` is or lies in: `/nix/store/<hash>-<name>`; undefined when it is elsewhere. */
@@ -105,6 +114,7 @@ export class NixStore implements Disposable {
    * three system calls.
    */
   stamp(): { inode: bigint; text: string } | undefined {
+    if (!this.#isTrusted()) return undefined
     const [file, log] = ['', '-wal'].map((suffix) =>
       statSync(`${this.#databasePath}${suffix}`, { bigint: true, throwIfNoEntry: false }),
     )
@@ -159,13 +169,28 @@ export class NixStore implements Disposable {
     this.#close()
   }
 
+  #isTrusted(): boolean {
+    const nowMs = performance.now()
+    if (this.#owners === undefined || this.#owners.untilMs < nowMs) {
+      try {
+        const refusal = storeRefusal([this.#databasePath, this.directory], this.#rules)
+        this.#owners = { refusal, untilMs: nowMs + OWNERS_FRESH_MS }
+      } catch {
+        // Missing, or hidden from the agent.
+        this.#owners = undefined
+        return false
+      }
+    }
+    return this.#owners.refusal === undefined
+  }
+
   #infoOf(db: DatabaseSync, condition: string, value: string | number): PathInfo | undefined {
     const info = infoOf(db, condition, value)
     return info && this.storePathOf(info.path) === info.path ? info : undefined
   }
 
   #query<T>(work: (db: DatabaseSync) => T | undefined): T | undefined {
-    const stats = statSync(this.#databasePath, { bigint: true, throwIfNoEntry: false })
+    const stats = this.#isTrusted() ? statSync(this.#databasePath, { bigint: true, throwIfNoEntry: false }) : undefined
     const inode = stats?.ino
     if (inode === undefined) {
       this.#close()
@@ -196,16 +221,14 @@ export class NixStore implements Disposable {
 }
 
 function open(path: string): { db: DatabaseSync; immutable: boolean } {
-  if (isOutOfOthersReach(path)) {
-    const db = new DatabaseSync(path, { readOnly: true, timeout: BUSY_MS })
-    try {
-      db.prepare('SELECT 1 FROM ValidPaths LIMIT 1').get()
-      return { db, immutable: false }
-    } catch (error) {
-      db.close()
-      // With a WAL file there may be changes that only it holds.
-      if (existsSync(`${path}-wal`)) throw error
-    }
+  const db = new DatabaseSync(path, { readOnly: true, timeout: BUSY_MS })
+  try {
+    db.prepare('SELECT 1 FROM ValidPaths LIMIT 1').get()
+    return { db, immutable: false }
+  } catch (error) {
+    db.close()
+    // With a WAL file there may be changes that only it holds.
+    if (existsSync(`${path}-wal`)) throw error
   }
   const url = pathToFileURL(path)
   url.searchParams.set('immutable', '1')

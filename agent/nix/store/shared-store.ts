@@ -2,17 +2,18 @@
 
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { FILTER_KIND } from '../../../protocols/records/filter.ts'
-import type { Warning } from '../../api/schemas.ts'
+import type { Check, Warning } from '../../api/schemas.ts'
 import { OPEN_NETWORK_ID } from '../../content/publication-key.ts'
 import type { Blobs } from '../../content/store/blobs.ts'
 import type { Context } from '../../context.ts'
 import type { DaemonConfig } from '../../daemon/keys.ts'
+import type { CallerRules } from '../../http/caller.ts'
 import type { AdmissionControl } from '../../networks/admission-control.ts'
 import type { Network } from '../../networks/network.ts'
 import { HeldPaths } from '../held-paths.ts'
 import type { NixConfig } from '../keys.ts'
 import { CacheKey } from '../signing.ts'
-import { shareWarnings } from '../warnings.ts'
+import { shareWarnings, storeCheck } from '../warnings.ts'
 import { NarSource } from './nar-source.ts'
 import { NixStore } from './nix-store.ts'
 import { FILTER_LEASE_MS, StoreFilter } from './store-filter.ts'
@@ -40,11 +41,12 @@ export class SharedStore {
   constructor(
     { config, state, db, log, stack }: Context<NixConfig & DaemonConfig>,
     access: Pick<AdmissionControl, 'mayFetch'>,
+    users: CallerRules,
   ) {
     const cacheKey = CacheKey.loadOrMake(state.file('cache.key'), config.name)
     this.cacheKey = cacheKey
     this.#rules = new StoreRules(config.privatePaths)
-    this.store = NixStore.ofMachine()
+    this.store = NixStore.ofMachine(process.env, users)
     this.published = new NarSource({ db, store: this.store, log })
     this.held = new HeldPaths(db, this.store.directory)
     this.shares = new StoreShares(db)
@@ -108,12 +110,24 @@ export class SharedStore {
 
   warnings(): Warning[] {
     const { shares, store } = this
+    const { refusal } = store
+    if (refusal && this.#isWanted) return [{ code: 'nix.store-ignored', ...refusal }]
     return shareWarnings({
       isOpen: shares.modeOf(OPEN_NETWORK_ID) === 'store',
       isSharing: shares.networks().size > 0,
       hasStore: store.isInstalled,
       failure: this.#filter.failure,
     })
+  }
+
+  checks(): Check[] {
+    const { isInstalled, refusal } = this.store
+    return refusal && this.#isWanted ? [] : [storeCheck(isInstalled, refusal)]
+  }
+
+  /** Otherwise an ignored store is no reason for a warning. */
+  get #isWanted(): boolean {
+    return this.shares.networks().size > 0 || this.published.pathCount > 0
   }
 
   /** Watches the store only while it is shared. Changes are applied one at a time. */

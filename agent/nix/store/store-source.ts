@@ -5,12 +5,16 @@
  */
 import { lstat } from 'node:fs/promises'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
+import { setLatest } from '../../../protocols/latest.ts'
 import type { BlobHolder, BlobSource } from '../../content/content.ts'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { NarLayouts } from './nar-layouts.ts'
 import type { StoreIndex } from './store-index.ts'
 import type { StoreShares } from './store-shares.ts'
+
+/** NARs whose whole hash need not be looked up again for each request. */
+const CONFIRMED_MAX = 10_000
 
 type Deps = {
   index: Pick<StoreIndex, 'hasNar' | 'byNar' | 'reject'>
@@ -21,6 +25,7 @@ type Deps = {
 export class StoreSource implements BlobHolder {
   readonly #deps: Deps
   readonly #layouts = new NarLayouts()
+  readonly #confirmed = new Map<Digest, true>()
 
   constructor(deps: Deps) {
     this.#deps = deps
@@ -28,7 +33,10 @@ export class StoreSource implements BlobHolder {
 
   networksOf(digest: Digest): Iterable<string> {
     const { index, shares } = this.#deps
-    return index.hasNar(digest) ? shares.networks() : []
+    // The index compares only a prefix, and any user of nix-daemon can add paths until one matches another blob's.
+    if (!index.hasNar(digest) || !(this.#confirmed.has(digest) || index.byNar(digest))) return []
+    setLatest(this.#confirmed, digest, true, CONFIRMED_MAX)
+    return shares.networks()
   }
 
   async peek(digest: Digest): Promise<number | undefined> {

@@ -96,7 +96,8 @@ await unmountVolumes(${run}, "/var/top")' 2>/dev/null || echo failed; ls victim`
   })
 
   it('add no arguments to the search for setuid files that SECURITY.md gives', () => {
-    const [, places] = /^sudo find (\$\(findmnt .*?\))/m.exec(readFileSync('.github/security/break-in.md', 'utf8')) ?? []
+    const [, places] =
+      /^sudo find (\$\(findmnt .*?\))/m.exec(readFileSync('.github/security/break-in.md', 'utf8')) ?? []
     const words = after(`mkdir 'x -quit'; fuse 3 '/var/x -quit'; printf '%s\\n' ${places}`)
     expect(words).toContain('/')
     expect(words.filter((word) => !word.startsWith('/'))).toEqual([])

@@ -144,7 +144,11 @@ export class Receiver implements AsyncDisposable {
     })
     this.substituter = this.#substituter(options)
     const { substituter, log } = this
-    const sideFiles = new SideFiles({ db, blobs: this.blobs, logDirectory: options.logDirectory ?? '/nonexistent' })
+    const sideFiles = new SideFiles({
+      db,
+      blobs: this.blobs,
+      logDirectory: () => options.logDirectory ?? '/nonexistent',
+    })
     const refusal = async () => (this.mayPush ? undefined : 'no rights')
     registerNixRoutes(this.server, { substituter, sideFiles, refusal, storeDirectory: store.directory, log })
   }

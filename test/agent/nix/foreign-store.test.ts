@@ -1,20 +1,34 @@
 /** With a single-user Nix, an ordinary user owns the store. Its links and pipes must not lead the agent to its own files, or block it. */
 import { execFileSync } from 'node:child_process'
-import { chmodSync, existsSync, mkdirSync, mkdtempSync, renameSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
+import {
+  chmodSync,
+  chownSync,
+  existsSync,
+  mkdirSync,
+  mkdtempSync,
+  renameSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { text } from 'node:stream/consumers'
 import { afterEach, beforeEach, expect, it } from 'vitest'
 import { Holdings } from '../../../agent/content/holdings.ts'
+import { architectureOf } from '../../../agent/nix/architecture.ts'
 import { SideFiles } from '../../../agent/nix/side-files.ts'
 import { NarLayouts } from '../../../agent/nix/store/nar-layouts.ts'
 import { NixStore } from '../../../agent/nix/store/nix-store.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
+import { needs } from '../../needs.ts'
+import { FakeNix } from './nix-database.ts'
 import { MemoryBlobs } from './peers.ts'
 
 const never = new AbortController().signal
 const LOG = `${'a'.repeat(30)}-x.drv`
+const NOBODY = 65_534
 let top: string
 const at = (path: string) => join(top, path)
 
@@ -29,7 +43,7 @@ afterEach(() => rmSync(top, { recursive: true }))
 it('serves a build log only if it is a plain file that no link leads to', async () => {
   using db = openDatabase(':memory:')
   symlinkSync(at('log'), at('moved-log'))
-  const files = new SideFiles({ db, blobs: new MemoryBlobs(), logDirectory: at('moved-log') })
+  const files = new SideFiles({ db, blobs: new MemoryBlobs(), logDirectory: () => at('moved-log') })
   const read = async (first: string) => {
     const file = await files.open(`log/${first}${LOG}`, never)
     return file && (await text(file.bytes))
@@ -79,8 +93,31 @@ it('touches no WAL file of a database that another user can redirect', () => {
   // SQLite deletes the WAL file of an empty database.
   writeFileSync(at('empty'), '')
   writeFileSync(at('empty-wal'), 'changes')
-  expect(() => rowsIn('empty')).toThrow('cannot be read')
+  expect(rowsIn('empty')).toBe(0)
   expect(existsSync(at('empty-wal'))).toBe(true)
+})
+
+it.for(['root', 'directory', 'databasePath'] as const)(
+  'ignores a store whose %s belongs to a user without rights',
+  needs('root'),
+  async (part) => {
+    using nix = new FakeNix()
+    const path = await nix.add('app', 'x')
+    chownSync(nix[part], NOBODY, NOBODY)
+    using ignored = new NixStore(nix.directory, nix.databasePath, { uid: 1, gid: 1 })
+    expect([ignored.isInstalled, ignored.stamp(), ignored.info(path)]).toEqual([false, undefined, undefined])
+    expect(ignored.refusal?.next).toMatch(/usermod -aG \w+ nobody/)
+    using ofGroup = new NixStore(nix.directory, nix.databasePath, { uid: 1, gid: NOBODY })
+    expect([ofGroup.refusal, ofGroup.info(path)?.path]).toEqual([undefined, path])
+  },
+)
+
+it('opens no program that a build links to outside its closure', async () => {
+  writeFileSync(at('state/lock'), `${'\x7fELF\x02\x01'.padEnd(18, '\0')}\x3e\0`)
+  mkdirSync(at('store/path/bin'))
+  symlinkSync(at('state/lock'), at('store/path/bin/app'))
+  expect(await architectureOf([at('store/path')])).toBeUndefined()
+  expect(await architectureOf([at('store/path'), at('state')])).toBe('amd64')
 })
 
 it('releases no blob of another network by claiming its hash', async () => {

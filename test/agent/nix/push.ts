@@ -52,7 +52,7 @@ export class PushedTo implements AsyncDisposable {
     this.blobs = Blobs.open({ directory: this.directory, index, lists: new PieceLists(this.db), quotaBytes, log })
     this.held = new HeldPaths(this.db, store.directory)
     this.trust = new TrustedKeys(this.db, this.key.publicKey, [])
-    this.sideFiles = new SideFiles({ db: this.db, blobs: this.blobs, logDirectory: '/nonexistent' })
+    this.sideFiles = new SideFiles({ db: this.db, blobs: this.blobs, logDirectory: () => '/nonexistent' })
     this.pushes = this.make()
     registerPushRoutes(this.server, {
       pushes: {

@@ -67,6 +67,12 @@ it('is given out where somebody said so, and nowhere else, also after a restart'
   expect(new StoreShares(db).modeOf(HOME)).toBe('published')
 })
 
+it('claims no blob whose hash only begins like that of a path', async () => {
+  const { digest } = await added('hello', 'h')
+  shares.set(HOME, 'store')
+  expect([...source.networksOf(digest.slice(0, 32).padEnd(64, '0'))]).toEqual([])
+})
+
 it('is as if it had no private path', async () => {
   shares.set(HOME, 'store')
   const { digest } = await added('my-secret', 's')
