@@ -26,6 +26,7 @@ const FIELDS = [
   'sec-fetch-mode',
   'sec-fetch-storage-access',
   'accept-language',
+  'accept',
   'accept-encoding',
   'connection',
   'upgrade-insecure-requests',

@@ -38,6 +38,8 @@ const SAME_SITE_SECONDS = 400 * 24 * 3_600
 const REDIRECTED = 'undernet-redirected'
 const MARK = new RegExp(`[?&]${REDIRECTED}$`)
 const LOOPBACK_HOSTS = ['127.0.0.1', '::1', '0.0.0.0']
+/** Addresses that reach loopback, as browsers spell them, but get no Sec-Fetch-Site. */
+const UNMARKED_ALIAS = /^(0\.0\.0\.0$|::$|::ffff:)/
 /** How long this machine's addresses are remembered. Listing them costs far more than a request costs its sender. */
 const ADDRESSES_MS_MAX = 1_000
 
@@ -85,6 +87,7 @@ function foreignRefusal(head: Head, site: Site): Answer | undefined {
   // A page can forge the Referer of what it loads, though not that of a frame. It counts elsewhere only if the browser says no more.
   const isBelieved =
     origin === undefined ? isUnmarked || head.headers['sec-fetch-mode'] === 'navigate' : origin !== 'null'
+  if (seemsLocal && isUnmarked && isStyleOrImage(head)) return cookieRefusal(head, site)
   if (seemsLocal && isBelieved) return wasRedirected(head, page) ? forbidden(null, host, site) : undefined
   const foreign = seemsLocal ? null : page
   if (origin !== undefined && hasSiblings(withoutPort(host))) return forbidden(isBelieved ? page : null, host, site)
@@ -112,6 +115,11 @@ function mayBeFromForgedSheet({ headers }: Head): boolean {
   return origin === undefined
     ? headers['sec-fetch-storage-access'] !== undefined
     : headers['sec-fetch-site'] === 'same-origin'
+}
+
+/** What such a stylesheet can load without an Origin. All browsers take the Referer from the sheet, so it proves nothing. */
+function isStyleOrImage({ headers: { accept = '' } }: Head): boolean {
+  return /^(text\/css|image\/)/.test(accept)
 }
 
 /**
@@ -184,6 +192,12 @@ export function hostRefusal(head: Head, site: Site): Answer | undefined {
     const address = `http://${forwardedName(target)}${port}`
     return redirect(address, head.url, answerOf(421, 'Misdirected Request', `${service} is at ${address}.`))
   }
+  if (isBrowser && UNMARKED_ALIAS.test(host))
+    return answerOf(
+      421,
+      'Misdirected Request',
+      'Use localhost or another address of this machine: at this one, browsers do not say which page sent a request.',
+    )
   if (leadsTo(host, site)) return undefined
   const name = normalName(host) ?? 'NAME'
   if (parseForwardedName(name) !== undefined && forward !== undefined)

@@ -131,7 +131,7 @@ it.each([
   ['GET', FORWARD, 'Sec-Fetch-Site: same-site', 'Referer: http://127.0.0.1:8000/'],
   ['GET', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: null', 'Referer: https://wiki.example.org/'],
   ['GET', NAME, 'Referer: http://evil.example/'],
-  ['GET', 'Host: 0.0.0.0:8000', 'Referer: http://evil.example/'],
+  ['GET', ...LAN, 'Referer: http://evil.example/'],
 ])('refuses %s %s %s %s', async (method, ...fields) => {
   const told = expect.stringMatching(/^HTTP\/1.1 403 .*web.home.internal/s)
   expect(await sent(requestOf(method, fields))).toEqual({ passed: '', told })
@@ -398,3 +398,18 @@ it.each([FORWARD, NAME])('refuses a page at an address that the LAN has since gi
   expect(from('http://[2001:db8::7]:8002')).toMatchObject({ status: 403 })
   expect(from('http://[::1]:8002')).toBeUndefined()
 })
+
+it.each(['0.0.0.0', '[::]', '[::ffff:7f00:1]'])('serves programs at %s, but no browser', async (host) => {
+  const fields = [`Host: ${host}:8000`, `Referer: http://${host}:8000/`]
+  expect(await sent(requestOf('GET', fields))).toEqual({ passed: '', told: expect.stringContaining(' 421 ') })
+  expect((await sent(requestOf('GET', [...fields, 'User-Agent: curl/8']))).told).toBe('')
+})
+
+it.each(['text/css,*/*;q=0.1', 'image/avif,image/*'])(
+  'takes no Referer as proof for %s, which a forged stylesheet can load',
+  async (accept) => {
+    const fields = [NAME, 'Referer: http://web.home.internal/s.css', `Accept: ${accept}`]
+    expect((await sent(requestOf('GET', fields))).passed).toBe('')
+    expect((await sent(requestOf('GET', [...fields, 'Cookie: undernet-same-site=2']))).told).toBe('')
+  },
+)
