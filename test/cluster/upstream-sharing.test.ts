@@ -10,7 +10,9 @@ it('names the upstreams that no network shares', async () => {
   const nas = await lab.start({ name: 'nas', flags })
   const unshared = async () => {
     const { checks } = await nas.client.get<DoctorResult>('doctor')
-    return checks.flatMap(({ id, message }) => (id.endsWith('.not-shared') ? message.split(' ')[2] : [])).sort()
+    return checks
+      .flatMap(({ id, message }) => (id.endsWith('.not-shared') ? message.split(' ').slice(2, 3) : []))
+      .sort()
   }
   await says(nas, 'network', 'create', 'home')
   expect(await unshared()).toEqual(['127.0.0.1:2'])

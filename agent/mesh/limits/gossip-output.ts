@@ -18,6 +18,8 @@ const IDONTWANT_BYTES = 120
 /** The first attempt is made at the next heartbeat. The wait then doubles, until a stream has lasted for the longest wait. */
 const REOPEN_MS_MIN = 1_000
 const REOPEN_MS_MAX = 60_000
+/** The library also tries whenever the peer opens a stream. A connection gets this many such attempts at once, and then one per period. */
+const PROMPTED = { burst: 4, periodMs: 10_000 }
 
 /** Public in the class, though not in its interface (17.x). */
 type Internals = {
@@ -96,8 +98,15 @@ export function keepStreams(pubsub: GossipSub, connectionsOf: (peer: PeerId) => 
     }
     opening.delete(peerId)
   }
-  // The library opens one stream at a time, so a peer that stalls would hold up all others.
-  insides.createOutboundStream = async (peer, connection) => void open(peer, connection)
+  const paidMs = new WeakMap<Connection, number>()
+  insides.createOutboundStream = async (peer, connection) => {
+    const now = performance.now()
+    const untilMs = Math.max(paidMs.get(connection) ?? 0, now) + PROMPTED.periodMs
+    if (untilMs > now + PROMPTED.burst * PROMPTED.periodMs) return
+    paidMs.set(connection, untilMs)
+    // The library opens one stream at a time, so a peer that stalls would hold up all others.
+    void open(peer, connection)
+  }
   pubsub.addEventListener('gossipsub:heartbeat', () => {
     const now = performance.now()
     for (const [peerId, { dueMs }] of backoffs)

@@ -11,6 +11,8 @@ import { PIECE_BYTES } from './yamux-buffers.ts'
 export const SLICE_MS_MAX = 5
 /** Charged for each new stream, for what cannot be measured when it opens: its timers, its end and its garbage. */
 const STREAM_MS = 0.5
+/** Charged for each read of a socket: the system call and the buffer come before any measuring. Requested content pays for it. */
+const READ_MS = 0.03
 /** Charged for each read of a QUIC stream, however small: a round trip through a native thread. */
 const QUIC_READ_MS = 0.1
 /** This much downloaded content makes a millisecond free. It takes a tenth to half of that. */
@@ -145,6 +147,7 @@ export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
     const mustWait = account.isSpent()
     if (mustWait && data.byteLength > SMALL_READ_BYTES) hold()
     metered(() => {
+      if (slice !== undefined) slice.freeMs -= READ_MS
       let rest = data
       while (!isHeld && rest.byteLength > STEP_BYTES) {
         read(rest.subarray(0, STEP_BYTES))

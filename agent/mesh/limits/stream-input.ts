@@ -3,6 +3,7 @@ import { type Stream, StreamMessageEvent, type StreamMiddleware } from '@libp2p/
 import { hexOf } from '../../../protocols/hex.ts'
 import { mergeTail } from '../../chunks.ts'
 import { decodable } from '../addresses.ts'
+import { closedSignal } from './closed-streams.ts'
 import {
   ADDRESS,
   BYTES,
@@ -20,6 +21,7 @@ import {
 import type { StrangersTime } from './strangers-time.ts'
 
 export const KAD_PROTOCOL = '/undernet/kad/1'
+const IDENTIFY_PROTOCOL = '/ipfs/id/1.0.0'
 
 /** The library accepts 4 MiB, which may hold two million peers. A typical response takes 3 KB. */
 const KAD_BYTES_MAX = 128 * 1024
@@ -73,7 +75,7 @@ type Limits = { bytesMax: number; inbound?: Shape; outbound?: Shape }
 
 const LIMITS = new Map<string, Limits>([
   [KAD_PROTOCOL, { bytesMax: KAD_BYTES_MAX, inbound: KAD_REQUEST, outbound: KAD_RESPONSE }],
-  ['/ipfs/id/1.0.0', { bytesMax: IDENTIFY_BYTES_MAX, outbound: IDENTIFY }],
+  [IDENTIFY_PROTOCOL, { bytesMax: IDENTIFY_BYTES_MAX, outbound: IDENTIFY }],
   ['/ipfs/id/push/1.0.0', { bytesMax: IDENTIFY_BYTES_MAX, inbound: IDENTIFY }],
   ['/ipfs/ping/1.0.0', { bytesMax: PING_BYTES_MAX }],
 ])
@@ -121,7 +123,12 @@ export function inputGuards(protocol: string, strangers: Strangers): StreamMiddl
     if (limits[stream.direction] === IDENTIFY) processInTurn(stream, () => strangers.turn(connection))
     next(guarded(stream, limits), connection)
   }
-  return [guard]
+  // Other handlers wait for input, and so for a turn. On QUIC, the negotiation's turn has ended by now.
+  const answerInTurn: StreamMiddleware = async (stream, connection, next) => {
+    if (stream.direction === 'inbound') await strangers.turn(connection, 0, closedSignal(stream))
+    next(stream, connection)
+  }
+  return protocol === IDENTIFY_PROTOCOL ? [guard, answerInTurn] : [guard]
 }
 
 /** Identify closes the stream before it processes the messages, however the peer ended them. If that fails, it aborts the stream and goes on, unless that throws too. */

@@ -45,8 +45,15 @@ async function opened() {
     await nextTurn()
     return { workedMs: ms.worked - before.worked, chargedMs: ms.charged - before.charged }
   }
-  return { raw, muxer, stream, work, receive }
+  return { raw, muxer, stream, work, receive, ms }
 }
+
+it('a read is charged even if its measured time is nothing', async () => {
+  const { raw, ms } = await opened()
+  const before = ms.charged
+  raw.onData(Uint8Array.of(0))
+  expect(ms.charged).toBeGreaterThan(before)
+})
 
 it('a tiny window update releases one frame, and is charged for it', async () => {
   const { stream, receive } = await opened()

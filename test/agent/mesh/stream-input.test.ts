@@ -7,6 +7,7 @@ import fc from 'fast-check'
 import { expect, onTestFinished, test, vi } from 'vitest'
 import { Topic } from '../../../agent/mesh/gossip.ts'
 import { checkRpc } from '../../../agent/mesh/limits/gossip-fields.ts'
+import { keepStreams } from '../../../agent/mesh/limits/gossip-output.ts'
 import { StrangersTime } from '../../../agent/mesh/limits/strangers-time.ts'
 import { inputGuards, KAD_PROTOCOL as KAD, peersIn } from '../../../agent/mesh/limits/stream-input.ts'
 import { withBufferLimits } from '../../../agent/mesh/limits/yamux-buffers.ts'
@@ -38,6 +39,31 @@ function readFrom(protocol: string, direction: string, input: Uint8Array): Buffe
   expect(Buffer.concat(delivered).byteLength).toBeLessThan(input.byteLength)
   return undefined
 }
+
+test('identify is answered only in the turn of the peer that asks', async () => {
+  const stream = Object.assign(new EventTarget(), { direction: 'inbound', status: 'open' }) as unknown as Stream
+  const [turn, answer] = [Promise.withResolvers<void>(), vi.fn()]
+  const passed = inputGuards(IDENTIFY, { hold: vi.fn(), turn: () => turn.promise }).at(-1)?.(
+    stream,
+    {} as never,
+    answer,
+  )
+  expect(answer).not.toHaveBeenCalled()
+  turn.resolve()
+  await passed
+  expect(answer).toHaveBeenCalled()
+})
+
+test('a peer that refuses gossip streams cannot prompt more than a few', async () => {
+  const create = vi.fn(async (_peer: string, _connection: object) => undefined)
+  const pubsub = Object.assign(new EventTarget(), { createOutboundStream: create, streamsOutbound: new Map() })
+  keepStreams(pubsub as never, () => [])
+  const connection = {}
+  for (let nth = 0; nth < 100; nth++) await pubsub.createOutboundStream('peer', connection)
+  expect(create).toHaveBeenCalledTimes(4)
+  await pubsub.createOutboundStream('peer', {})
+  expect(create).toHaveBeenCalledTimes(5)
+})
 
 const passes = (...input: Parameters<typeof readFrom>) => Boolean(readFrom(...input)?.byteLength)
 
