@@ -97,6 +97,8 @@ const artifactDetail = z.object({
   signedBy: z.string().exactOptional(),
   /** Why it is withheld from the local Nix: which keys signed it, and which are required. */
   refused: z.string().exactOptional(),
+  /** How to let the local Nix install this member's builds, if it does not. */
+  nixAdvice: z.string().exactOptional(),
 })
 export type ArtifactDetail = z.infer<typeof artifactDetail>
 

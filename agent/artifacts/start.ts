@@ -39,7 +39,7 @@ type ArtifactsDeps = {
     pack(request: PublishRequest, pin: string, signal: AbortSignal): Promise<Publication>
     trustIn(
       artifact: Artifact & { body: NixArtifactBody },
-    ): Promise<Pick<ArtifactDetail, 'signer' | 'signerTrusted' | 'signedBy' | 'refused'>>
+    ): Promise<Pick<ArtifactDetail, 'signer' | 'signerTrusted' | 'signedBy' | 'refused' | 'nixAdvice'>>
   }
   images: Pick<Images, 'list'>
 }

@@ -67,7 +67,7 @@ export async function callerFault(socket: Socket, { uid, gid }: CallerRules): Pr
   const group = gid === undefined ? undefined : findGroup(gid)?.name
   const isListed = findUser(caller) !== undefined
   const how = isListed ? `: sudo usermod -aG ${group} ${user}` : ', which counts only for users in /etc/passwd'
-  const joining = group ? `, or add the user to the agent's group${how}` : ''
+  const joining = group ? `, or give the user full control through the agent's group${how}` : ''
   return `user ${user} has no rights on this agent: run this as root${owner}${joining}`
 }
 

@@ -11,7 +11,9 @@ const trustedKey = z.object({
   /** `name:base64`, as in trusted-public-keys in nix.conf. */
   key: z.string(),
   /** `own` is this agent's cache key. */
-  origin: z.enum(['own', 'config', 'added']),
+  origin: z.enum(['own', 'config', 'added', 'member']),
+  /** For the origin `member`: `NAME.NETWORK`. */
+  member: z.string().exactOptional(),
 })
 export type TrustedKeyView = z.infer<typeof trustedKey>
 

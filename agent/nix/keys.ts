@@ -1,4 +1,5 @@
 /** Configuration keys for the Nix binary cache. */
+import { NAME_PATTERN } from '../../protocols/membership/words.ts'
 import {
   httpUrl,
   integer,
@@ -8,6 +9,7 @@ import {
   optionalPath,
   quoted,
   quotedOption,
+  text,
   URL_PATTERN,
   type ValuesOf,
 } from '../config/values.ts'
@@ -87,6 +89,14 @@ export const NIX_KEYS = {
     byDefault: () => [CACHE_NIXOS_ORG],
     reloads: true,
     help: 'Nix public key whose signatures are trusted',
+  },
+  trusted_networks: {
+    field: 'trustedNetworks',
+    kind: list(text(NAME_PATTERN, 'the name of a network')),
+    byDefault: () => [],
+    reloads: true,
+    help: 'network besides the default one whose members may choose what Nix installs',
+    details: 'They also need `content:sign` there.',
   },
   require_signatures: {
     field: 'requireSignatures',

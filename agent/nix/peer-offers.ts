@@ -39,6 +39,7 @@ import type { Holder } from './store/filters.ts'
 import type { NixStore } from './store/nix-store.ts'
 import type { StorePeers } from './store/store-peers.ts'
 import type { TrustedKeys } from './trust.ts'
+import type { TrustedNetworks } from './trusted-networks.ts'
 
 /** The peers' share of the 2 s that the local Nix may have to wait. */
 const ANSWER_MS_MAX = 1_500
@@ -74,6 +75,8 @@ export type PeerOffersDeps = {
   ranked: (network: string, claimed: readonly string[]) => string[]
   /** Keys of the members that a network's policy allows to sign. */
   signersIn: (network: string) => readonly PublicKey[]
+  /** Those among them that count in lookups by the local Nix. */
+  forNix: Pick<TrustedNetworks, 'signersIn' | 'adviceOn'>
   onFault: (fault: PathFault) => void
   log: Log
   now?: () => number
@@ -410,9 +413,10 @@ export class PeerOffers {
       this.#faults.report(provider, fault, lookup.refusals)
       return undefined
     }
-    const verdict = this.#verdictOn(entry, provider.network)
+    const { forNix } = this.#deps
+    const verdict = this.#pool.judge(entry, provider.network, forNix.signersIn(provider.network))
     if (!verdict.ok) {
-      const fault = this.#faultOf(provider, entry, verdict)
+      const fault = this.#faultOf(forNix, provider, entry, verdict)
       if (verdict.counted) lookup.undersigned.push([provider, fault])
       else this.#faults.report(provider, fault, lookup.refusals)
       return undefined
@@ -466,18 +470,20 @@ export class PeerOffers {
       }
       const verdict = this.#verdictOn(entry, candidate.network, pool)
       if (verdict.ok) continue
-      fault ??= this.#faultOf(providerOf(candidate), entry, verdict)
+      fault ??= this.#faultOf(this.#deps, providerOf(candidate), entry, verdict)
       // Otherwise keep collecting signatures, which the next publisher may complete.
       if (!verdict.counted) break
     }
     return fault
   }
 
-  #faultOf(...[provider, entry, verdict]: Parameters<typeof faultOf>): Fault {
-    const isResolved = this.#pool.watch(entry, provider.network, () => this.#deps.signersIn(provider.network))
+  #faultOf(judge: Pick<PeerOffersDeps, 'signersIn'>, ...[provider, entry, verdict]: Parameters<typeof faultOf>): Fault {
+    const isResolved = this.#pool.watch(entry, provider.network, () => judge.signersIn(provider.network))
     const needsAnother = verdict.counted !== undefined && this.#deps.trust.has(provider.signer)
     const next = 'Another builder that you trust has to publish it too: see `agent search nix` and `agent trust ls`.'
-    return { ...faultOf(provider, entry, verdict), ...(needsAnother && { next }), isResolved }
+    const fault = faultOf(provider, entry, verdict)
+    const advice = fault.next && (this.#deps.forNix.adviceOn(provider) ?? fault.next)
+    return { ...fault, next: needsAnother ? next : advice, isResolved }
   }
 
   #verdictOn(entry: PublishedPath, network: string, pool = this.#pool) {

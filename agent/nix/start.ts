@@ -53,6 +53,7 @@ import type { SharedStore } from './store/shared-store.ts'
 import { StorePeers } from './store/store-peers.ts'
 import { Substituter } from './substituter.ts'
 import { TrustedKeys } from './trust.ts'
+import { TrustedNetworks } from './trusted-networks.ts'
 import { Upstreams } from './upstreams.ts'
 import { daemonWarnings, FetchWarnings, missingPathWarnings, pushWarnings, upstreamWarnings } from './warnings.ts'
 
@@ -92,7 +93,7 @@ export function startNix(context: Context<NixConfig>, deps: NixDeps) {
       use && !use.private && upstreams.isPrivate(digest) && !isSharedOnPurpose(digest, network, deps) ? [] : undefined,
   })
   const part: Part = {
-    routes: routesOf(context, deps, trust),
+    routes: routesOf(context, deps, cache),
     http: (app) => registerHttp(app, context, { ...deps, substituter, pushes }),
     metrics: meter(METRICS, { nixStore, substituter }),
     warnings: () => [
@@ -138,6 +139,7 @@ export function startNix(context: Context<NixConfig>, deps: NixDeps) {
     },
     configure(next, before) {
       trust.configure(next.trustedKeys, next.requireSignatures)
+      cache.forNix.names = next.trustedNetworks
       upstreamUrls = next.upstreams
       if (String(next.upstreams) !== String(before.upstreams)) upstreams.configure(next.upstreams)
       if (String(next.privatePaths) !== String(before.privatePaths)) nixStore.configure(next.privatePaths)
@@ -160,6 +162,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
     ...filters.of(network).signers(),
   ])
   const signersIn = (network: string) => signers.in(network)
+  const forNix = new TrustedNetworks(networks, signersIn, config.trustedNetworks)
   const heldSigners = new HeldSigners({ db, networks, trust, signersIn })
   const networkOf = (name: string | undefined) => sharedIn(name, networks, log)
   const [urls, storeDirectory] = [config.upstreams, store.directory]
@@ -204,6 +207,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       named: (digest, path) => blobs.index.notes.name(digest, path),
       upstreams,
       signersIn,
+      forNix,
       judgeHeld: (path) => heldSigners.judge(path),
       mayAsk,
       candidates: (...wanted) => catalog.catalogs.candidates(...wanted).filter(({ peerId }) => peerId !== host.peerId),
@@ -232,7 +236,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       log,
     }),
   )
-  return { trust, filters, announced, misses, signersIn, heldSigners, upstreams, substituter }
+  return { trust, filters, announced, misses, signersIn, forNix, heldSigners, upstreams, substituter }
 }
 
 function announceKeys(network: Network, { catalog, nixStore }: NixDeps): AnnouncedKeys {
@@ -296,7 +300,7 @@ function startPushes({ log }: Context, deps: NixDeps, { trust, substituter, sign
 /** What `agent publish`, `show` and `get` need for Nix closures. */
 function closureArtifacts(
   { content: { blobs }, networks, nixStore }: NixDeps,
-  { trust, signersIn, substituter }: Cache,
+  { trust, signersIn, forNix, substituter }: Cache,
 ) {
   const { store, cacheKey: key } = nixStore
   return {
@@ -314,12 +318,19 @@ function closureArtifacts(
       const byMember = peerId && {
         signedBy: `a key that the member ${networks.nameOf(peerId, entry.network) ?? peerId} vouches for`,
       }
-      return { signer, signerTrusted, ...found, ...byMember }
+      const nixAdvice =
+        (member !== undefined || found.refused !== undefined) &&
+        forNix.adviceOn({ network: entry.network, peerId: peerId || entry.peerId })
+      return { signer, signerTrusted, ...found, ...byMember, ...(nixAdvice && { nixAdvice }) }
     },
   }
 }
 
-function routesOf({ log }: Context, { networks, loopback, nixStore }: NixDeps, trust: TrustedKeys): readonly Route[] {
+function routesOf(
+  { log }: Context,
+  { networks, loopback, nixStore }: NixDeps,
+  { trust, forNix }: Cache,
+): readonly Route[] {
   const shareIn = (network: Network): ShareView => {
     const view = {
       network: network.name,
@@ -334,7 +345,7 @@ function routesOf({ log }: Context, { networks, loopback, nixStore }: NixDeps, t
     return { ...view, paths: nixStore.pathCount ?? null, ...(unseen && { unseen }) }
   }
   return nixRoutes({
-    trustedKeys: () => trust.list(),
+    trustedKeys: () => [...trust.list(), ...forNix.list()],
     trust: (key) => trust.add(key),
     distrust: (key) => trust.remove(key),
     nixConf() {

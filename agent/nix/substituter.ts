@@ -308,8 +308,8 @@ export class Substituter implements AsyncDisposable {
 
   /** Returns a function that tells whether all keys that are trusted now still are. */
   #trustCheck(network: string | undefined): () => boolean {
-    const { trust, signersIn } = this.#deps
-    const signersNow = () => (network === undefined ? [] : signersIn(network))
+    const { trust, forNix } = this.#deps
+    const signersNow = () => (network === undefined ? [] : forNix.signersIn(network))
     const { changes } = trust
     const signers = signersNow()
     return () => {

@@ -106,8 +106,8 @@ export class TrustedKeys {
     const found = this.list().filter(({ name, key }) => key === wanted || name === wanted)
     const [one] = found
     if (!one) {
-      throw new AgentError('not-found', `${JSON.stringify(wanted)} is not a trusted key`, {
-        next: 'See `agent trust ls`.',
+      throw new AgentError('not-found', `${JSON.stringify(wanted)} is not a key that you have added`, {
+        next: 'See `agent trust ls`. To stop trusting a member, run `agent deny NAME content:sign`.',
       })
     }
     if (found.length > 1) {

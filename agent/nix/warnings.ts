@@ -24,7 +24,7 @@ export function untrustedPushWarning(path: string, network: string, reason: stri
   return {
     code: 'push.untrusted',
     message: `other machines in "${network}" may refuse ${path}: ${reason}`,
-    next: 'Build it on this machine and push it again with `--refresh`, or run `agent trust add KEY` with its signer’s key on every machine.',
+    next: 'Build it on this machine and push it again with `--refresh`. If it comes from a binary cache that you trust, add that cache’s key to `trusted_keys` on every machine instead.',
   }
 }
 

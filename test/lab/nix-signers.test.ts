@@ -54,6 +54,7 @@ describe('signatures in a network', needs('nix'), () => {
     expect(await installs()).toBe(false)
     const before = await shown()
     expect(before.signerTrusted).toBe(false)
+    expect(before.nixAdvice).toMatch(/agent allow \w+ content:sign/)
     expect(before.refused).toContain(`signed by ${before.signer?.split(':')[0]}, which this agent does not trust`)
     expect(before.refused).toContain('it needs a signature that this agent trusts')
     const { warnings } = await laptop.status()
@@ -108,6 +109,26 @@ describe('signatures in a network', needs('nix'), () => {
     ]
     execFileSync('nix', ['--extra-experimental-features', 'nix-command', ...copy], { stdio: 'pipe' })
     await ci.json('publish', closure.root, '--name', 'app')
+  })
+
+  it('of a second network count for commands that name it, but for Nix only in trusted_networks', async () => {
+    const office = await lab.start({ name: 'office', flags: ['--no-open'] })
+    await says(office, 'network', 'create', 'work')
+    await joinWith(laptop, await invite(office))
+    await using built = await NixClosure.make({ paths: 1 })
+    await office.json('publish', built.root, '--name', 'report')
+    const advice = async () => (await laptop.run('show', 'report', '--network', 'work')).stdout
+    await expect.poll(advice).toContain('add "work" to trusted_networks')
+    await says(laptop, 'pin', 'report', '--network', 'work')
+    const outcome = async () => {
+      await using store = await SecondStore.make()
+      const { ok } = await store.realise(built.root, await takeFrom(laptop))
+      return { ok, isListed: (await says(laptop, 'trust', 'ls')).includes('member office.work') }
+    }
+    expect(await outcome()).toEqual({ ok: false, isListed: false })
+    laptop = await lab.restart(laptop, { flags: ['--no-open', '--trusted-networks', 'work'] })
+    expect(await outcome()).toEqual({ ok: true, isListed: true })
+    await says(laptop, 'network', 'leave', 'work', '--force')
   })
 
   it('are as many as the configuration requires', async () => {

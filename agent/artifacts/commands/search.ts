@@ -168,7 +168,8 @@ function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: num
           `To see what it would get: agent run ${shellWord(printable(artifact.cid))}${network === OPEN ? ' --from open' : ''} --dry-run`,
         ]
       : []),
-    ...(signer !== undefined && !signerTrusted && signedBy === undefined && !own
+    ...(artifact.nixAdvice === undefined ? [] : ['', printable(artifact.nixAdvice)]),
+    ...(signer !== undefined && !signerTrusted && (signedBy ?? artifact.nixAdvice) === undefined && !own
       ? [
           '',
           ...(network === OPEN

@@ -73,7 +73,7 @@ export async function offerStore<Network extends NetworkDetail>(
   if (share === 'store') terminal.print(...shareScreen(view, terminal))
   if (answer === undefined && share !== 'store')
     terminal.note(`To share it later: agent network share ${printable(network.name)} store`)
-  if (answer !== false && terminal.isInteractive)
+  if (answer !== false && terminal.isInteractive && network.isDefault)
     terminal.note('To let Nix here use what the others build: sudo agent install --nix')
   return { ...network, share }
 }
@@ -105,5 +105,5 @@ function shareScreen({ network, share, paths, unseen }: ShareView, terminal: Pic
         `  ${printable(unseen.next)}`,
       ]
     : []
-  return [`${who} can fetch ${what}.`, ...note]
+  return [`${unseen ? `Set to share` : `${who} can fetch`} ${what}.`, ...note]
 }

@@ -9,14 +9,18 @@ const ORIGINS: Record<TrustedKeyView['origin'], string> = {
   own: 'this agent',
   config: 'configuration',
   added: 'agent trust add',
+  member: 'member',
 }
+
+const SCOPE =
+  'Nix accepts whatever this key signs, from any network, even if its machine is revoked. Only `agent trust rm` ends that.'
 
 export function addTrust(line: CommandLine): void {
   const parent = line.command({
     usage: 'trust',
     summary: 'manage the keys trusted to sign Nix store paths',
     details:
-      'A store path from a peer is passed to Nix only if it is signed by one of these keys, or by a member that has the permission content:sign. The agent then adds its own signature.',
+      'A store path from a peer is passed to Nix only if it is signed by one of these keys. The agent then adds its own signature. Members’ keys are trusted while they have the permission content:sign in the default network or one in trusted_networks.',
     examples: [
       ['trust ls', 'the keys'],
       ['trust add apple-1:c2VjcmV0...=', 'trust paths signed by the node apple'],
@@ -36,23 +40,24 @@ export function addTrust(line: CommandLine): void {
         'No key is trusted, so store paths from peers are rejected.',
         'Add one: agent trust add NAME:BASE64',
       )
-    const rows = reply.keys.map(({ name, key, origin }) => [name, ORIGINS[origin], key])
+    const rows = reply.keys.map(({ name, key, origin, member = '' }) =>
+      [name, `${ORIGINS[origin]} ${member}`.trim(), key].map(printable),
+    )
     terminal.print(...table([{ title: 'NAME' }, { title: 'FROM' }, { title: 'KEY' }], rows, terminal.columns))
-    if (terminal.isInteractive)
-      terminal.note('', 'Members that have the permission content:sign are trusted too: agent policy show')
   })
 
   const add = line.command({
     parent,
     usage: 'add <key>',
     summary: 'trust paths signed by a key',
-    details: 'To see a node’s key, run `agent nix-conf` on it.',
+    details: `${SCOPE} To see a node’s key, run \`agent nix-conf\` on it.`,
     examples: [['trust add apple-1:c2VjcmV0...=', 'as in trusted-public-keys of nix.conf']],
   })
   line.asks<[string]>(add, async ({ client, terminal, isJson }, _options, key) => {
     const added = await client.post<TrustedKeyView>('trust', { key })
-    if (isJson) terminal.json(added)
-    else terminal.print(`Trusted from now on: ${printable(added.name)}`)
+    if (isJson) return terminal.json(added)
+    terminal.print(`Trusted from now on: ${printable(added.name)}`)
+    terminal.note(SCOPE)
   })
 
   const remove = line.command({

@@ -41,9 +41,10 @@ export class SharedStore {
   constructor(
     { config, state, db, log, stack }: Context<NixConfig & DaemonConfig>,
     access: Pick<AdmissionControl, 'mayFetch'>,
-    users: CallerRules,
+    { users, isNamePublic }: { users: CallerRules; isNamePublic: boolean },
   ) {
-    const cacheKey = CacheKey.loadOrMake(state.file('cache.key'), config.name)
+    // Strangers see the key's name in what is published in the open network.
+    const cacheKey = CacheKey.loadOrMake(state.file('cache.key'), isNamePublic ? config.name : 'node')
     this.cacheKey = cacheKey
     this.#rules = new StoreRules(config.privatePaths)
     this.store = NixStore.ofMachine(process.env, users)

@@ -179,6 +179,7 @@ export class Receiver implements AsyncDisposable {
       stores: this.#stores,
       upstreams: this.upstreams,
       signersIn: (network) => this.signers.get(network) ?? [],
+      forNix: { signersIn: (network) => this.signers.get(network) ?? [], adviceOn: () => undefined },
       judgeHeld: (path) => this.trust.judgeInAny(path, [...this.signers.values()]),
       sources: (_cid, network) => this.holders.get(network) ?? [],
       ranked: (_network, claimed) =>

@@ -38,7 +38,7 @@ describe('the list', () => {
     keys.add(other.publicKey.text)
     expect(keys.remove(other.publicKey.name)).toMatchObject({ key: other.publicKey.text })
     expect(make(db).list()).toHaveLength(2)
-    expect(() => keys.remove(other.publicKey.name)).toThrow(/is not a trusted key/)
+    expect(() => keys.remove(other.publicKey.name)).toThrow(/is not a key that you have added/)
     expect(() => keys.remove(own.publicKey.text)).toThrow(/own key/)
     expect(() => keys.remove(configured.publicKey.name)).toThrow(/configuration/)
   })
