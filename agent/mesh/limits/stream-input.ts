@@ -25,6 +25,8 @@ const IDENTIFY_PROTOCOL = '/ipfs/id/1.0.0'
 
 /** The library accepts 4 MiB, which may hold two million peers. A typical response takes 3 KB. */
 const KAD_BYTES_MAX = 128 * 1024
+/** A key, and the sender's own addresses. The library keeps each request for ten seconds. */
+const KAD_REQUEST_BYTES_MAX = 16 * 1024
 /** Agents store no values, but other implementations may answer with a public key. */
 const KAD_RECORD_BYTES_MAX = 4_096
 /** A response lists about twenty. */
@@ -58,7 +60,7 @@ const KAD_RESPONSE: Shape = {
   10: VARINT,
 }
 /** A peer may announce only itself as a provider, and each repetition would rewrite its entry in the peer store. */
-const KAD_REQUEST: Shape = { ...KAD_RESPONSE, 9: { shape: KAD_PEER, countMax: 1 } }
+const KAD_REQUEST: Shape = { ...KAD_RESPONSE, 8: { countMax: 0 }, 9: { shape: KAD_PEER, countMax: 1 } }
 /** https://github.com/libp2p/specs/tree/master/identify */
 const IDENTIFY: Shape = {
   1: PUBLIC_KEY,
@@ -185,10 +187,11 @@ function filterInput(stream: Stream, filter: (data: Data) => Data): void {
 function guarded(stream: Stream, limits: Limits): Stream {
   const shape = limits[stream.direction]
   const check = shape && messageChecker(shape)
-  let leftBytes = limits.bytesMax
+  const bytesMax = shape === KAD_REQUEST ? KAD_REQUEST_BYTES_MAX : limits.bytesMax
+  let leftBytes = bytesMax
   filterInput(stream, (data) => {
     leftBytes -= data.byteLength
-    if (leftBytes < 0) throw new RangeError(`more than ${limits.bytesMax} bytes`)
+    if (leftBytes < 0) throw new RangeError(`more than ${bytesMax} bytes`)
     const messages = check?.(data.subarray()) ?? []
     return shape === IDENTIFY ? Buffer.concat(messages.map(usedPartOf)) : data
   })

@@ -1,6 +1,6 @@
 /**
  * Makes a muxer safe to abort after its channel has closed. Yamux notifies the peer first and throws if it cannot write, so aborting a dead connection
- * would crash the agent.
+ * would crash the agent. The channel also ends with its muxer.
  */
 import type { yamux } from '@chainsafe/libp2p-yamux'
 
@@ -18,6 +18,8 @@ export function endable(make: ReturnType<typeof yamux>): ReturnType<typeof yamux
           // Its streams are aborted by now.
           if ((cause as Error).name !== 'StreamStateError') throw cause
         }
+        // After a peer's GoAway, nothing else would end the connection.
+        setImmediate(() => channel.status === 'open' && channel.abort(error))
       }
       return muxer
     }

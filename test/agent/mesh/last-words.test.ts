@@ -32,3 +32,14 @@ it('is ended without a word', async () => {
   // What this is for: when the library no longer throws, it can go.
   expect(await closed(yamux())).toThrow('Cannot write')
 })
+
+it('ends with its muxer', async () => {
+  const [one, other] = await Promise.all([host(yamux()), host()])
+  const connection = (await one.dial(other.getMultiaddrs())) as Connection & { muxer: { maConn: MessageStream } }
+  await expect.poll(() => other.getConnections().length).toBe(1)
+  const [accepted] = other.getConnections()
+  const closing = new Promise((resolve) => accepted?.addEventListener('close', ({ error }) => resolve(error?.message)))
+  // A GoAway for a protocol error.
+  connection.muxer.maConn.send(Buffer.from('000300000000000000000001', 'hex'))
+  expect(await closing).toMatch(/GoAway/i)
+})

@@ -144,6 +144,8 @@ test('providers, addresses, protocols, unknown fields and messages are counted',
   const provider = field([9, 1], 38)
   expect(passes(KAD, 'outbound', encodeFrame(times(500, provider)))).toBe(true)
   expect(passes(KAD, 'inbound', encodeFrame(times(2, provider)))).toBe(false)
+  expect(passes(KAD, 'inbound', encodeFrame(field([8, 1], 38)))).toBe(false)
+  expect(passes(KAD, 'inbound', encodeFrame(field([15], 20_000)))).toBe(false)
   expect(passes(KAD, 'inbound', times(20, encodeFrame(provider)))).toBe(false)
   expect(passes(PUSH, 'inbound', encodeFrame(times(300, field([2], 8))))).toBe(false)
   expect(passes(PUSH, 'inbound', encodeFrame(times(100, field([3], 20))))).toBe(true)
