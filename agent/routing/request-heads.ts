@@ -26,7 +26,7 @@ const FIELDS = [
   'sec-fetch-mode',
   'sec-fetch-storage-access',
   'accept-language',
-  'accept',
+  'authorization',
   'accept-encoding',
   'connection',
   'upgrade-insecure-requests',

@@ -87,7 +87,9 @@ function foreignRefusal(head: Head, site: Site): Answer | undefined {
   // A page can forge the Referer of what it loads, though not that of a frame. It counts elsewhere only if the browser says no more.
   const isBelieved =
     origin === undefined ? isUnmarked || head.headers['sec-fetch-mode'] === 'navigate' : origin !== 'null'
-  if (seemsLocal && isUnmarked && isStyleOrImage(head)) return cookieRefusal(head, site)
+  // An allowed page may show the app in a frame, which gets no cookie.
+  if (seemsLocal && isUnmarked && mayHaveForgedReferer(head) && site.allowed.length === 0)
+    return cookieRefusal(head, site)
   if (seemsLocal && isBelieved) return wasRedirected(head, page) ? forbidden(null, host, site) : undefined
   const foreign = seemsLocal ? null : page
   if (origin !== undefined && hasSiblings(withoutPort(host))) return forbidden(isBelieved ? page : null, host, site)
@@ -117,9 +119,9 @@ function mayBeFromForgedSheet({ headers }: Head): boolean {
     : headers['sec-fetch-site'] === 'same-origin'
 }
 
-/** What such a stylesheet can load without an Origin. All browsers take the Referer from the sheet, so it proves nothing. */
-function isStyleOrImage({ headers: { accept = '' } }: Head): boolean {
-  return /^(text\/css|image\/)/.test(accept)
+/** The worker can also copy such a request, Referer included, in any browser. Without revealing its Origin, it cannot add the headers of a link, or a token. */
+function mayHaveForgedReferer(head: Head): boolean {
+  return !mayBeLink(head) && !head.headers.authorization?.startsWith('Bearer ')
 }
 
 /**

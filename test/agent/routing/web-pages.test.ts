@@ -405,11 +405,19 @@ it.each(['0.0.0.0', '[::]', '[::ffff:7f00:1]'])('serves programs at %s, but no b
   expect((await sent(requestOf('GET', [...fields, 'User-Agent: curl/8']))).told).toBe('')
 })
 
-it.each(['text/css,*/*;q=0.1', 'image/avif,image/*'])(
-  'takes no Referer as proof for %s, which a forged stylesheet can load',
-  async (accept) => {
-    const fields = [NAME, 'Referer: http://web.home.internal/s.css', `Accept: ${accept}`]
-    expect((await sent(requestOf('GET', fields))).passed).toBe('')
-    expect((await sent(requestOf('GET', [...fields, 'Cookie: undernet-same-site=2']))).told).toBe('')
-  },
-)
+it('takes no Referer as proof, unless an allowed page may have put the app in a frame', () => {
+  const browser = { 'user-agent': 'Mozilla/5.0 Gecko/1', 'accept-language': 'en' }
+  const statusOf = (more: object, allowed: string[] = []) => {
+    const headers = { ...browser, host: 'web.home.internal', referer: 'http://web.home.internal/s.css', ...more }
+    return pageRefusal({ method: 'GET', url: '/', headers }, { ...site, allowed, onRefused() {} })?.status
+  }
+  // A browser adds a saved password by itself.
+  for (const more of [{}, { authorization: 'Basic eDp5' }]) expect(statusOf(more)).toBe(307)
+  for (const proof of [
+    { cookie: 'undernet-same-site=2' },
+    { authorization: 'Bearer x' },
+    { 'upgrade-insecure-requests': '1' },
+  ])
+    expect(statusOf(proof)).toBeUndefined()
+  expect(statusOf({}, ['start.lan'])).toBeUndefined()
+})
