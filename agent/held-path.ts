@@ -25,13 +25,12 @@ import { AgentError } from './error.ts'
 import { linkTarget, O_PATH, refuseReplacedBytes } from './exact-path.ts'
 import { isInVolume } from './in-volume.ts'
 import { isShared, refusePlanted } from './shared-directory.ts'
+import { mounterOf, NO_UID } from './true-owner.ts'
 
 /** As many as Linux follows. */
 const LINKS_MAX = 40
 /** Any user can add links there, and root owns them. */
 const NIX_STORE = '/nix/store/'
-/** Owns the links that root must not trust. Reserved, so no account has it. */
-export const NO_UID = 65_535
 /** How chown fails in file systems and user namespaces that have only one owner. */
 const ONE_OWNER_ERRORS = ['EPERM', 'EACCES', 'EINVAL', 'ENOTSUP', 'ENOSYS', 'EOVERFLOW']
 /** What the shell has opened, as for `<(command)`. */
@@ -127,6 +126,7 @@ function walk(given: string, onMissing?: (entry: string) => void): Held & { isEx
     fd = inner
     const stats = fstatSync(fd)
     if (stats.isSymbolicLink()) throw untrustedLink(given)
+    if (stats.dev !== parent.dev) Object.assign(stats, mounterOf(fd))
     if (onMissing) refusePlanted(linkTarget(aliasOf(fd)), stats, parent)
     // A user's private group has the same number as the user.
     isExposed ||= isForeign(stats) || (isRoot() && (isShared(stats, stats.uid) || hasChosenOwners(fd)))

@@ -1,6 +1,7 @@
 /** Recognises a mounted volume under any path. Its writers choose the owners of its files, root included, so ownership proves nothing there. */
 import { closeSync, constants, openSync, readFileSync, statfsSync } from 'node:fs'
 import { O_PATH } from './exact-path.ts'
+import { mountLineOf } from './true-owner.ts'
 
 /** See statfs(2). */
 const BTRFS_MAGIC = 0x9123683e
@@ -13,9 +14,7 @@ export function isInVolume(entry: number | string): boolean {
   const fd = typeof entry === 'number' ? entry : stack.adopt(openSync(entry, O_PATH | constants.O_NOFOLLOW), closeSync)
   try {
     if (statfsSync(`/proc/self/fd/${fd}`).type >>> 0 !== BTRFS_MAGIC) return false
-    const id = /^mnt_id:\s*(\d+)/m.exec(readFileSync(`/proc/self/fdinfo/${fd}`, 'latin1'))?.[1]
-    const mounts = readFileSync('/proc/self/mountinfo', 'latin1').split('\n')
-    const device = / - btrfs \/dev\/(loop\d+) /.exec(mounts.find((line) => line.startsWith(`${id} `)) ?? '')?.[1]
+    const device = / - btrfs \/dev\/(loop\d+) /.exec(mountLineOf(fd) ?? '')?.[1]
     return device !== undefined && IMAGE_PATTERN.test(readFileSync(`/sys/block/${device}/loop/backing_file`, 'latin1'))
   } catch (error) {
     // A container may hide /proc or /sys, and some file systems have no statistics.

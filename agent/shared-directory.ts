@@ -2,11 +2,12 @@
  * Whether users other than a directory's owner can replace its entries. Which owners to trust is up to the caller: held-path.ts trusts
  * whoever ran sudo, `isOutOfOthersReach` the current user, and state/owner.ts only root.
  */
-import { constants, lstatSync, type Stats, statSync } from 'node:fs'
+import { constants, type Stats, statSync } from 'node:fs'
 import { dirname, isAbsolute, resolve } from 'node:path'
 import { AgentError } from './error.ts'
 import { linkTarget } from './exact-path.ts'
 import { isInVolume } from './in-volume.ts'
+import { trueStats } from './true-owner.ts'
 
 /** In a sticky directory such as /tmp, users cannot replace each other's entries. */
 const STICKY = 0o1000
@@ -76,16 +77,19 @@ export function isFixedByRoot(path: string): boolean | undefined {
 }
 
 /** Every entry that resolving a path passes, through links too. From the top, so that nobody can change a part that was checked. */
-export function* wayTo(given: string): Generator<[path: string, entry: Stats]> {
+export function* wayTo(
+  given: string,
+  statsOf: (path: string) => Stats = trueStats,
+): Generator<[path: string, entry: Stats]> {
   // A slash at the end would make lstat follow a link.
   const path = (isAbsolute(given) ? given : `${process.cwd()}/${given}`).replace(/(?<=[^/])\/+$/, '')
   const parent = dirname(path)
-  if (parent !== path) yield* wayTo(parent)
-  const entry = lstatSync(path)
+  if (parent !== path) yield* wayTo(parent, statsOf)
+  const entry = statsOf(path)
   yield [path, entry]
   if (!entry.isSymbolicLink()) return
   const target = linkTarget(path)
-  yield* wayTo(isAbsolute(target) ? target : `${parent}/${target}`)
+  yield* wayTo(isAbsolute(target) ? target : `${parent}/${target}`, statsOf)
 }
 
 function isCommon({ mode }: Stats): boolean {

@@ -14,6 +14,7 @@ import { linkTarget } from '../exact-path.ts'
 import { isInVolume } from '../in-volume.ts'
 import { shellWord } from '../printable.ts'
 import { isShared } from '../shared-directory.ts'
+import { trueStats } from '../true-owner.ts'
 
 /** As many as Linux follows. */
 const LINKS_MAX = 40
@@ -95,7 +96,7 @@ export function ownerOf(path: string, { mustExist = false } = {}): Owner | undef
     if (name === '..') at = dirname(at)
     if (name === '' || name === '.' || name === '..') continue
     const next = join(at, name)
-    const stats = lstatSync(next, { throwIfNoEntry: mustExist })
+    const stats = lstatSync(next, { throwIfNoEntry: mustExist }) && trueStats(next)
     if (stats === undefined) return undefined
     // An agent in a container may keep its state in a volume, since no link leads out of the container.
     if (next === VOLUMES_MOUNTS || (existsSync(VOLUMES_MOUNTS) && isInVolume(next)))

@@ -22,6 +22,8 @@ const CHUNK_BYTES = 256 * 1024
 const READS_AT_ONCE = 8
 /** Concurrent `lstat` calls per directory. */
 const STATS_AT_ONCE = 32
+/** Of a foreign path's layout: over half a million ordinary files. Any user of nix-daemon can add a path of any size. */
+const FOREIGN_BYTES_MAX = 256 * 1024 * 1024
 /** A link or pipe that takes a file's place after the layout was made is not followed, and does not block. */
 const OPEN_FLAGS = constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK
 /** Elsewhere there is no /proc to tell where a descriptor leads. */
@@ -161,6 +163,7 @@ class Drawing {
   readonly #files: FilePart[] = []
   #literals = Buffer.allocUnsafe(4096)
   #used = 0
+  #pathBytes = 0
   #contents = 0
 
   constructor(signal: AbortSignal | undefined, isForeign: boolean) {
@@ -175,6 +178,9 @@ class Drawing {
   /** `alias` leads to the same entry, through its open directory if there is one. */
   async node(path: Buffer, alias: Buffer, stats: Stats): Promise<void> {
     this.#signal?.throwIfAborted()
+    this.#pathBytes += path.byteLength
+    if (this.#isForeign && this.#pathBytes + this.#used > FOREIGN_BYTES_MAX)
+      throw new WireError('too-large', 'it has too many files, or their paths are too long')
     this.strings('(', 'type')
     if (stats.isFile()) this.#file(path, stats)
     else if (stats.isSymbolicLink()) {

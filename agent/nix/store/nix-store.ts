@@ -16,6 +16,7 @@ import { hexOf } from '../../../protocols/hex.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { type CallerRules, ownRules } from '../../http/caller.ts'
 import { decodeNix32 } from '../nix32.ts'
+import { isSignature } from '../signing.ts'
 import { type StoreRefusal, storeRefusal } from './store-owner.ts'
 
 /** In WAL mode only crash recovery blocks readers. Kept short, because waiting blocks the whole agent. */
@@ -250,7 +251,8 @@ function infoOf(db: DatabaseSync, condition: string, value: string | number): Pa
     narHash,
     narSize: row.narSize,
     references: references.map(({ path }) => path),
-    signatures: row.sigs?.split(' ').filter((signature) => signature !== '') ?? [],
+    // Any user of nix-daemon can add some, with line breaks too.
+    signatures: row.sigs?.split(' ').filter(isSignature) ?? [],
     ca: row.ca ?? undefined,
     deriver: row.deriver ?? undefined,
     ultimate: row.ultimate === 1,

@@ -204,7 +204,9 @@ export class StoreIndex implements AsyncDisposable {
       if (this.#withheld.has(id) || this.#byKey.size >= PATHS_MAX) continue
       const key = rows.keys[at] ?? 0
       this.#byKey.set(key, id)
-      this.#byDigest.set(rows.digests[at] ?? 0, id)
+      // The oldest path with these contents stays: any user can add a copy, and delete it again.
+      const digest = rows.digests[at] ?? 0
+      if (this.#info(this.#byDigest.get(digest)) === undefined) this.#byDigest.set(digest, id)
       added.push(key)
     }
     this.#notify({ added, gone: [] })
@@ -221,7 +223,8 @@ export class StoreIndex implements AsyncDisposable {
       else if (!this.#bad.has(id) && byKey.size < PATHS_MAX) {
         const key = rows.keys[at] ?? 0
         byKey.set(key, id)
-        byDigest.set(rows.digests[at] ?? 0, id)
+        const digest = rows.digests[at] ?? 0
+        if (!byDigest.has(digest)) byDigest.set(digest, id)
         if (!this.#byKey.has(key)) change.added.push(key)
       }
     }

@@ -4,22 +4,32 @@
  */
 import { constants, type Stats } from 'node:fs'
 import { findGroup, userName } from '../../account-files.ts'
+import { AgentError } from '../../error.ts'
 import { type CallerRules, hasRights } from '../../http/caller.ts'
 import { isShared, wayTo } from '../../shared-directory.ts'
+import { trueStats } from '../../true-owner.ts'
 
 export type StoreRefusal = { message: string; next: string }
 
 /** Undefined if only users with rights can change or replace these paths. Follows no link of any other user. @throws if one is missing */
 export function storeRefusal(paths: readonly string[], rules: CallerRules): StoreRefusal | undefined {
-  for (const [path, entry] of paths.values().flatMap(wayTo)) {
-    if (!hasRights(entry.uid, rules)) return foreign(path, userName(entry.uid), rules)
-    if (isWritableByOthers(entry))
-      return {
-        message: `the agent ignores the Nix store, because other users can write to ${path}`,
-        next: `Run \`sudo chmod go-w ${path}\`.`,
-      }
+  try {
+    for (const path of paths) Array.from(wayTo(path, (at) => checkedStats(at, rules)))
+    return undefined
+  } catch (error) {
+    if (!(error instanceof AgentError)) throw error
+    return { message: `the agent ignores the Nix store, because ${error.message}`, next: error.next ?? '' }
   }
-  return undefined
+}
+
+function checkedStats(path: string, rules: CallerRules): Stats {
+  const check = (uid: number) => {
+    if (!hasRights(uid, rules)) throw foreign(path, userName(uid), rules)
+  }
+  const entry = trueStats(path, check)
+  check(entry.uid)
+  if (!isWritableByOthers(entry)) return entry
+  throw new AgentError('not-allowed', `other users can write to ${path}`, { next: `Run \`sudo chmod go-w ${path}\`.` })
 }
 
 function isWritableByOthers(entry: Stats): boolean {
@@ -28,11 +38,10 @@ function isWritableByOthers(entry: Stats): boolean {
   return isShared(entry, isPrivateGroup ? entry.gid : undefined)
 }
 
-function foreign(path: string, user: string, { gid }: CallerRules): StoreRefusal {
+function foreign(path: string, user: string, { gid }: CallerRules): AgentError {
   const group = gid === undefined ? undefined : findGroup(gid)?.name
   const how = group === undefined ? `run the agent as ${user}` : `run \`sudo usermod -aG ${group} ${user}\``
-  return {
-    message: `the agent ignores the Nix store, because ${path} belongs to user ${user}, who has no rights on the agent`,
+  return new AgentError('not-allowed', `${path} belongs to user ${user}, who has no rights on the agent`, {
     next: `If you trust ${user} with full control of the agent, ${how}. Otherwise, use a multi-user Nix.`,
-  }
+  })
 }

@@ -30,8 +30,14 @@ const GREETING_MS_MAX = 10_000
 const PROCESS = fileURLToPath(
   new URL(import.meta.url.endsWith('.ts') ? './gateway/gateway-process.ts' : './gateway-process.js', import.meta.url),
 )
-/** Where Node's libraries may be. */
-const LIBRARIES = ['/usr', '/lib', '/lib64', '/etc/ld.so.cache', '/nix/store']
+/** Where Node's libraries may be. Otherwise /nix is left alone, since any user may own it. */
+const LIBRARIES = [
+  '/usr',
+  '/lib',
+  '/lib64',
+  '/etc/ld.so.cache',
+  ...(process.execPath.startsWith('/nix/store/') ? ['/nix/store'] : []),
+]
 
 export type GatewayDeps = { podman: Podman; owner: string; files: SharedFiles }
 

@@ -1,9 +1,10 @@
 /** Whoever can replace the helper's directories can make root mount any image anywhere, so only root may be able to. */
-import { existsSync, lstatSync, statSync } from 'node:fs'
+import { existsSync, statSync } from 'node:fs'
 import { dirname, resolve } from 'node:path'
 import { AgentError } from '../../error.ts'
 import { resolveLinks } from '../../exact-path.ts'
 import { isInVolume } from '../../in-volume.ts'
+import { trueStats } from '../../true-owner.ts'
 
 const [WRITABLE_BY_OTHERS, STICKY] = [0o022, 0o1000]
 
@@ -22,7 +23,7 @@ export function changeableByOthers(directory: string): string | undefined {
   const own = existsSync(directory) ? resolveLinks(directory) : undefined
   for (const path of existing.flatMap((each) => [each, ...ancestry(resolveLinks(each))])) {
     // The owner of a link counts, but not its mode.
-    const [{ uid }, { mode }] = [lstatSync(path), statSync(path)]
+    const [{ uid }, { mode }] = [trueStats(path), statSync(path)]
     // The sticky bit protects what root has made in a directory, but anybody could still plant an image there.
     const isProtected = (mode & STICKY) !== 0 && resolveLinks(path) !== own
     if (uid !== 0 || ((mode & WRITABLE_BY_OTHERS) !== 0 && !isProtected) || isInVolume(path)) return path

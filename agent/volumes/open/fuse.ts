@@ -8,7 +8,7 @@ import { closeSync, constants as fs, read, readFileSync, writevSync } from 'node
 import { constants } from 'node:os'
 import { promisify } from 'node:util'
 import { AgentError } from '../../error.ts'
-import { NO_UID } from '../../held-path.ts'
+import { NO_UID } from '../../true-owner.ts'
 import type { Entry } from '../disk/disks.ts'
 import { type OpenFile, ReadAhead } from './read-ahead.ts'
 import { childOf, idOf, SteadyTree, type Tree } from './steady-tree.ts'

@@ -125,6 +125,8 @@ describe('the running agent', () => {
       ),
     ).toEqual(['ok', 'ok'])
     expect(ids([storeCheck(false)])).toContain('nix.none')
+    const ignored = storeCheck(false, { message: 'it is ignored', next: 'Run usermod.' })
+    expectFinding([ignored], 'nix.store-ignored', 'optional', /ignored/, /usermod/)
   })
 
   it('says that it reaches everybody through relays only, once it had time to find other ways', () => {

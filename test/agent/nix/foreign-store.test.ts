@@ -23,6 +23,7 @@ import { NarLayouts } from '../../../agent/nix/store/nar-layouts.ts'
 import { NixStore } from '../../../agent/nix/store/nix-store.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 import { needs } from '../../needs.ts'
+import { SOON_MS_MAX } from '../../waiting.ts'
 import { FakeNix } from './nix-database.ts'
 import { MemoryBlobs } from './peers.ts'
 
@@ -111,6 +112,22 @@ it.for(['root', 'directory', 'databasePath'] as const)(
     expect([ofGroup.refusal, ofGroup.info(path)?.path]).toEqual([undefined, path])
   },
 )
+
+it('drops a signature that would add lines to a narinfo', async () => {
+  using nix = new FakeNix()
+  const path = await nix.add('app', 'x', { sigs: 'x:y\nURL:elsewhere' })
+  expect(nix.store.info(path)?.signatures).toEqual([])
+})
+
+it('refuses a store on a user’s FUSE mount without waiting for its answer', needs('root', 'fuse'), () => {
+  const refusal = `import('./agent/nix/store/store-owner.ts').then((it) => console.log(it.storeRefusal(['$0/db'], { uid: 0 }).message))`
+  const script = `exec 3<>/dev/fuse; mount -ic -t fuse -o fd=3,rootmode=40000,user_id=${NOBODY},group_id=0,allow_other silent $0 && exec $1 -e "${refusal}"`
+  const printed = execFileSync('unshare', ['-m', 'sh', '-c', script, top, process.execPath], {
+    timeout: SOON_MS_MAX,
+    killSignal: 'SIGKILL',
+  })
+  expect(String(printed)).toContain('belongs to user nobody')
+})
 
 it('opens no program that a build links to outside its closure', async () => {
   writeFileSync(at('state/lock'), `${'\x7fELF\x02\x01'.padEnd(18, '\0')}\x3e\0`)

@@ -6,12 +6,13 @@ import { FakeNix, hashPartOf } from './nix-database.ts'
 
 it('tells what Nix knows of a path, and finds it by its hash part', async () => {
   using nix = new FakeNix()
-  const leaf = await nix.add('leaf', 'l', { sigs: 'a-1:AAAA b-1:BBBB', ultimate: false })
+  const signatures = ['a-1', 'b-1'].map((name) => `${name}:${Buffer.alloc(64).toString('base64')}`)
+  const leaf = await nix.add('leaf', 'l', { sigs: signatures.join(' '), ultimate: false })
   const root = await nix.add('root', 'r', { references: [leaf, 'self'], ca: 'text:sha256:x' })
   const info = nix.store.info(root)
   expect(info).toMatchObject({ path: root, references: [leaf, root].sort(), ca: 'text:sha256:x', ultimate: true })
   expect(info?.signatures).toEqual([])
-  expect(nix.store.info(leaf)).toMatchObject({ signatures: ['a-1:AAAA', 'b-1:BBBB'], ultimate: false, ca: undefined })
+  expect(nix.store.info(leaf)).toMatchObject({ signatures, ultimate: false, ca: undefined })
   expect(nix.store.byHashPart(hashPartOf(root))).toEqual(info)
   expect(nix.store.byHashPart('0'.repeat(32))).toBeUndefined()
   expect(nix.store.info(`${root}x`)).toBeUndefined()

@@ -67,6 +67,12 @@ it('is given out where somebody said so, and nowhere else, also after a restart'
   expect(new StoreShares(db).modeOf(HOME)).toBe('published')
 })
 
+it('goes on serving the first path when a user adds another with the same contents', async () => {
+  const { path, digest } = await added('hello', 'h')
+  await added('copy', 'h')
+  expect(index.byNar(digest)?.path).toBe(path)
+})
+
 it('claims no blob whose hash only begins like that of a path', async () => {
   const { digest } = await added('hello', 'h')
   shares.set(HOME, 'store')

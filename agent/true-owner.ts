@@ -1,0 +1,44 @@
+/** A FUSE file system reports any owners that it likes, root included. So all its entries count as belonging to the user who mounted it. */
+import { closeSync, constants, fstatSync, lstatSync, openSync, readFileSync, type Stats, statfsSync } from 'node:fs'
+import { O_PATH } from './exact-path.ts'
+
+/** See statfs(2). */
+const FUSE_MAGIC = 0x65735546
+/** Reserved, so no account has it. */
+export const NO_UID = 65_535
+
+/** Like `lstat`. `checkMounter` can throw to refuse a user's file system before it is asked anything, since it may never answer. */
+export function trueStats(path: string, checkMounter?: (uid: number) => void): Stats {
+  if (process.platform !== 'linux') return lstatSync(path)
+  using stack = new DisposableStack()
+  const fd = stack.adopt(openSync(path, O_PATH | constants.O_NOFOLLOW), closeSync)
+  const mounter = mounterOf(fd)
+  if (mounter === undefined) return fstatSync(fd)
+  checkMounter?.(mounter.uid)
+  return Object.assign(fstatSync(fd), mounter)
+}
+
+/** The user who mounted the FUSE file system that a descriptor is on; undefined for root, for any other file system, or if /proc is hidden. */
+export function mounterOf(fd: number): { uid: number; gid: number } | undefined {
+  let line: string | undefined
+  try {
+    line = mountLineOf(fd)
+  } catch (error) {
+    if (['ENOENT', 'EACCES'].includes((error as NodeJS.ErrnoException).code ?? '')) return undefined
+    throw error
+  }
+  // It may have been detached meanwhile.
+  if (line === undefined)
+    return statfsSync(`/proc/self/fd/${fd}`).type === FUSE_MAGIC ? { uid: NO_UID, gid: NO_UID } : undefined
+  // The user chooses the other fields, but spaces in them are escaped.
+  const [, uid, gid] = /,user_id=([1-9]\d*),group_id=(\d+)/.exec(line.slice(line.lastIndexOf(' '))) ?? []
+  return uid === undefined ? undefined : { uid: Number(uid), gid: Number(gid) }
+}
+
+/** The line of /proc/self/mountinfo for the mount that a descriptor is on. */
+export function mountLineOf(fd: number): string | undefined {
+  const id = /^mnt_id:\s*(\d+)/m.exec(readFileSync(`/proc/self/fdinfo/${fd}`, 'latin1'))?.[1]
+  return readFileSync('/proc/self/mountinfo', 'latin1')
+    .split('\n')
+    .find((line) => line.startsWith(`${id} `))
+}
