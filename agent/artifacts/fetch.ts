@@ -210,7 +210,7 @@ export async function fetchByRef(
   // A copycat can stretch the download until the record that it copied has changed.
   const isCredited = catalogs.isCredited(ref, entry)
   let signatures = body.type === 'nix' ? [body.signatures] : []
-  if (body.type === 'nix' && !entry.isOwn && (cid === undefined || pin !== undefined))
+  if (body.type === 'nix' && (cid === undefined || pin !== undefined))
     signatures = await nix.vouch({ ...entry, body }, signal).catch((cause: unknown) => {
       if (!(cause instanceof AgentError)) throw cause
       if (cid !== undefined) return signatures

@@ -43,14 +43,9 @@ export class AnnouncedKeys implements Disposable {
     this.#stack.use(Renewer.start({ records, leases: { [CACHE_KEY.kind]: LEASE_MS_MAX }, log }))
   }
 
-  signers(): Iterable<Announced> {
-    return this.#keys.values()
-  }
-
-  /** For a node that leaves the network. Returns how many records it withdrew. */
-  withdraw(): number {
-    this.#stack.dispose()
-    return this.#options.records.remove(CACHE_KEY.kind, CACHE_KEY.name) ? 1 : 0
+  /** The announced keys, and the `listed` ones of members that announce none. Old artifacts must not keep a replaced key trusted. */
+  signers(listed: readonly Announced[]): Announced[] {
+    return [...this.#keys.values(), ...listed.filter(({ publisher }) => !this.#keys.has(hexOf(publisher)))]
   }
 
   [Symbol.dispose](): void {

@@ -4,6 +4,7 @@
  */
 import { fromHex } from '../../protocols/hex.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
+import { eachInSlices } from '../slices.ts'
 import { type Database, migrate } from '../state/database.ts'
 import { MemberSigners } from './member-signers.ts'
 import { signerOf } from './signing.ts'
@@ -39,8 +40,26 @@ export class HeldSigners {
 
   judge(path: PathInfo): Verdict {
     const { networks, trust, signersIn } = this.#deps
-    const keys = networks.closed().map(({ id }) => [...signersIn(id), ...this.#saved.in(id)])
+    const keys = networks.closed().map(({ id }) => {
+      const named = signersIn(id)
+      // A member that names another key now has replaced the saved one.
+      return [...named, ...this.#saved.in(id).filter(({ member }) => !named.some((one) => one.member === member))]
+    })
     return trust.judgeInAny(path, keys)
+  }
+
+  /** Why a pushed closure is no longer trusted. `pushed` returns undefined for a path that needs no check. */
+  async refusalIn(root: string, pushed: (path: string) => PathInfo | undefined): Promise<string | undefined> {
+    const paths = new Set([root])
+    let refusal: string | undefined
+    await eachInSlices(paths, (path) => {
+      const info = refusal === undefined ? pushed(path) : undefined
+      if (info === undefined) return
+      const verdict = this.judge(info)
+      if (!verdict.ok) refusal = `${path}: ${verdict.reason}`
+      for (const reference of info.references) paths.add(reference)
+    })
+    return refusal
   }
 
   /** Call for each path that is pushed. */

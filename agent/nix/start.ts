@@ -41,6 +41,7 @@ import type { Narinfo } from './narinfo.ts'
 import { digestOfNarFile } from './narinfo.ts'
 import { Netrc } from './netrc.ts'
 import { keepOldPushes } from './old-pushes.ts'
+import type { Candidate } from './path-faults.ts'
 import { publishStorePath } from './publish.ts'
 import { registerPushRoutes } from './push-routes.ts'
 import { Pushes } from './pushes.ts'
@@ -115,11 +116,10 @@ export function startNix(context: Context<NixConfig>, deps: NixDeps) {
       if (network.records.isClosed) announced.set(network, stack.use(announceKeys(network, deps)))
       return nixStore.join(network, stack, content.blobs)
     },
-    withdraw(network) {
-      const { records } = network
+    withdraw({ records }) {
       const own = records.own(FILTER_KIND)
       for (const { kind, name } of own) records.remove(kind, name)
-      return own.length + (announced.get(network)?.withdraw() ?? 0)
+      return own.length
     },
     storedFor: () => nixStore.shares.networks(),
     forget: (id) => nixStore.shares.set(id, 'published'),
@@ -156,11 +156,9 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
   const filters = new PerNetwork<Filters>()
   const announced = new PerNetwork<AnnouncedKeys>()
   const misses = new FetchWarnings()
-  const signers = new MemberSigners(networks, (network) => [
-    ...announced.of(network).signers(),
-    ...catalog.artifacts.of(network).signers(),
-    ...filters.of(network).signers(),
-  ])
+  const signers = new MemberSigners(networks, (network) =>
+    announced.of(network).signers([...catalog.artifacts.of(network).signers(), ...filters.of(network).signers()]),
+  )
   const signersIn = (network: string) => signers.in(network)
   const forNix = new TrustedNetworks(networks, signersIn, config.trustedNetworks)
   const heldSigners = new HeldSigners({ db, networks, trust, signersIn })
@@ -299,12 +297,22 @@ function startPushes({ log }: Context, deps: NixDeps, { trust, substituter, sign
 
 /** What `agent publish`, `show` and `get` need for Nix closures. */
 function closureArtifacts(
-  { content: { blobs }, networks, nixStore }: NixDeps,
-  { trust, signersIn, forNix, substituter }: Cache,
+  { host, content: { blobs }, networks, nixStore }: NixDeps,
+  { trust, signersIn, forNix, heldSigners, substituter }: Cache,
 ) {
-  const { store, cacheKey: key } = nixStore
+  const { store, published, held, cacheKey: key } = nixStore
+  const ownRefusal = (root: string) =>
+    heldSigners.refusalIn(root, (path) => (published.byHashPart(hashPartOf(path)) ? undefined : held.pushed(path)))
   return {
-    vouch: substituter.offers.vouch.bind(substituter.offers),
+    /** See `PeerOffers.vouch`. This node's own closures need no signatures, except for paths that were pushed on others' say. */
+    async vouch(candidate: Candidate, signal: AbortSignal) {
+      if (candidate.peerId !== host.peerId) return await substituter.offers.vouch(candidate, signal)
+      const refused = await ownRefusal(candidate.body.root)
+      if (refused === undefined) return [candidate.body.signatures]
+      throw new AgentError('not-allowed', `${candidate.body.root} is refused: ${refused}`, {
+        next: 'Build that path again, and push it with `--refresh`.',
+      })
+    },
     async pack({ storePath, name, description }: PublishRequest, pin: string, signal: AbortSignal) {
       const made = await publishStorePath(storePath, { name, description, pin, signal }, { store, key, blobs })
       return { ...made, blobs: [made.blobs.manifest, made.blobs.signatures] }
@@ -312,7 +320,10 @@ function closureArtifacts(
     async trustIn(entry: Artifact & { body: NixArtifactBody }) {
       const { signer } = entry.body
       const signerTrusted = trust.has(signer) || signersIn(entry.network).some(({ text }) => text === signer)
-      if (entry.isOwn) return { signer, signerTrusted }
+      if (entry.isOwn) {
+        const refused = await ownRefusal(entry.body.root)
+        return { signer, signerTrusted, ...(refused && { refused }) }
+      }
       const { member, ...found } = await substituter.offers.inspect(entry)
       const peerId = member && peerIdOf(Buffer.from(member, 'hex'))
       const byMember = peerId && {

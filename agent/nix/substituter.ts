@@ -313,8 +313,8 @@ export class Substituter implements AsyncDisposable {
     const { changes } = trust
     const signers = signersNow()
     return () => {
-      const left = new Set(signersNow().map(({ text }) => text))
-      return trust.changes === changes && signers.every(({ text }) => left.has(text))
+      const left = new Set(signersNow().map(({ member, text }) => `${member} ${text}`))
+      return trust.changes === changes && signers.every(({ member, text }) => left.has(`${member} ${text}`))
     }
   }
 

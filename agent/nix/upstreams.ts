@@ -170,11 +170,17 @@ export class Upstreams implements AsyncDisposable {
     return mayPush && (this.#init.netrc !== undefined || this.#all.some(({ url }) => seemsToHaveToken(url)))
   }
 
+  /** A key may have been removed since the cache answered. */
+  #isStillTrusted({ info, isUnsigned }: Found): boolean {
+    const verdict = this.#init.trust.judge(info, info.signatures)
+    return verdict.ok && (isUnsigned || verdict.by === 'signature')
+  }
+
   async #find(query: Query, refusals: string[]): Promise<Found | undefined> {
     const { hashPart, withLogins, signal } = query
     if (this.#all.length === 0) return undefined
     const known = this.#found.get(hashPart)
-    const isUsable = known?.narinfo && (withLogins || !known.isPrivate)
+    const isUsable = known?.narinfo && (withLogins || !known.isPrivate) && this.#isStillTrusted(known)
     if (isUsable && this.#whySpoilt(known.upstream, known.info.narHash) === undefined) return known
     const key = `${withLogins} ${hashPart}`
     if ((this.#absent.get(key) ?? 0) > this.#now()) return undefined

@@ -32,7 +32,7 @@ export class AppClosures {
   async pin(text: string, signal: AbortSignal): Promise<Environment> {
     if (text.startsWith('/')) return await this.#pinPath(text, signal)
     const { network, artifacts } = this.#content
-    const { peerId, name, body, isOwn } = this.#named(text)
+    const { peerId, name, body } = this.#named(text)
     const cid = cidIn(text)
     // Any member can list a CID with another type or root, so the manifest decides.
     const manifest = cid && blobOf(cid).isManifest ? await this.#manifestOf(cid, text, signal) : undefined
@@ -42,7 +42,7 @@ export class AppClosures {
       throw new AgentError('usage', `${text} is published as "${body.type}", not as a Nix build`, {
         next: '`agent search nix` lists the builds.',
       })
-    if (!isOwn && cid === undefined && body.type === 'nix')
+    if (cid === undefined && body.type === 'nix')
       await this.#nix.vouch({ peerId, name, body, network: artifacts.network }, signal)
     if (STORE_PATH.test(path)) return { path, closure: body.cid.toString() }
     throw new AgentError('usage', `${text} in ${network.name} was built for a store other than ${STORE}`)
@@ -99,9 +99,9 @@ export class AppClosures {
         return own.map((one, turn) => ({ ...one, turn, isTrusted }))
       })
       .sort((a, b) => a.turn - b.turn || Number(b.isTrusted) - Number(a.isTrusted))
-    for (const { isOwn, closure, ...candidate } of candidates.slice(0, CANDIDATES_MAX)) {
+    for (const { closure, ...candidate } of candidates.slice(0, CANDIDATES_MAX)) {
       try {
-        if (!isOwn) await this.#nix.vouch(candidate, signal)
+        await this.#nix.vouch(candidate, signal)
         await this.pathsOf({ path, closure }, signal)
         return { path, closure }
       } catch (error) {

@@ -3,10 +3,11 @@
  * refusal says. Real agents, real Nix.
  */
 import { execFileSync } from 'node:child_process'
+import { basename } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { ArtifactDetail, SearchResult } from '../../agent/artifacts/api.ts'
 import { type RealAgent, until } from '../agents.ts'
-import { invite, joinWith, Lab, says } from '../cluster/members.ts'
+import { invite, joinWith, Lab, refuses, says } from '../cluster/members.ts'
 import { needs } from '../needs.ts'
 import { takeFrom } from '../network.ts'
 import { NixClosure, SecondStore } from '../nix-paths.ts'
@@ -108,6 +109,14 @@ describe('signatures in a network', needs('nix'), () => {
       built.root,
     ]
     execFileSync('nix', ['--extra-experimental-features', 'nix-command', ...copy], { stdio: 'pipe' })
+    const pushed = basename(built.root)
+    await until(async () => (await laptop.run('pin', pushed)).code === 0, { what: 'the push is published' })
+    await says(ci, 'policy', 'set', lab.file('ending.toml', GRANTS))
+    await until(async () => (await laptop.json<ArtifactDetail>('show', pushed)).refused, {
+      what: 'the push depends on ci',
+    })
+    expect(await refuses(laptop, 'pin', pushed)).toContain('which this agent does not trust')
+    await says(ci, 'policy', 'set', lab.file('back.toml', SIGNING))
     await ci.json('publish', closure.root, '--name', 'app')
   })
 

@@ -182,8 +182,8 @@ function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: num
   ]
 }
 
-function signerText({ signer, signerTrusted, signedBy, own }: ArtifactDetail, terminal: Terminal): string {
-  if (signer === undefined) return ''
+function signerText({ signer, signerTrusted, signedBy, own, refused }: ArtifactDetail, terminal: Terminal): string {
+  if (signer === undefined || (own && refused !== undefined)) return ''
   if (signedBy !== undefined || own) return `${printable(signedBy ?? signer)}, ${terminal.style('green', 'trusted')}`
   const doubt = signerTrusted ? 'according to the publisher; not verified' : 'not trusted here'
   return `${printable(signer)}, ${terminal.style('yellow', doubt)}`

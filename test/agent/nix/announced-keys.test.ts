@@ -20,7 +20,7 @@ afterEach(() => stack.dispose())
 
 const start = (store: Store, signer: string, hasArtifacts = false) =>
   stack.use(new AnnouncedKeys({ ...store, signer, hasArtifacts }))
-const known = (keys = heard) => [...keys.signers()].flatMap(({ signers }) => signers)
+const known = (keys = heard) => keys.signers([]).flatMap(({ signers }) => signers)
 const put = (kind: string, type = '') => builder.records.put({ kind, name: 'a', body: { type }, leaseMs: DAY_MS })
 
 it.each(['artifact', 'filter'])('is announced with the first %s of store paths, and outlasts it', (kind) => {
@@ -49,8 +49,9 @@ it('is replaced if it comes back from the network after a restore', () => {
   expect(known()).toEqual(['new'])
 })
 
-it('ends when its member leaves', () => {
-  start(builder, 'ci', true).withdraw()
-  put('presence')
-  expect(known()).toEqual([])
+it('supersedes the key in its member’s artifacts', () => {
+  const listed = [{ publisher: builder.records.publisher, signers: ['old'] }]
+  expect(heard.signers(listed)).toEqual(listed)
+  start(builder, 'new', true)
+  expect(heard.signers(listed)).toMatchObject([{ signers: ['new'] }])
 })

@@ -5,7 +5,7 @@ import { CacheKey } from '../../../agent/nix/signing.ts'
 import { TrustedKeys } from '../../../agent/nix/trust.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 
-it('stays trusted after its signer has unpublished and this agent has restarted, until the grant ends', () => {
+it('stays trusted after its signer has unpublished and this agent has restarted, until the grant ends or the key is replaced', () => {
   using db = openDatabase(':memory:')
   const key = CacheKey.ephemeral('ci')
   const facts = { path: `/nix/store/${'a'.repeat(32)}-x`, narHash: 'ab'.repeat(32), narSize: 1, references: [] }
@@ -17,6 +17,8 @@ it('stays trusted after its signer has unpublished and this agent has restarted,
   const trust = new TrustedKeys(db, CacheKey.ephemeral('own').publicKey, [])
   const start = () => new HeldSigners({ db, networks, trust, signersIn: () => named })
   start().save(path)
+  named = [{ ...CacheKey.ephemeral('new').publicKey, member: '01'.repeat(32) }]
+  expect(start().judge(path).ok).toBe(false)
   named = []
   expect(start().judge(path).ok).toBe(true)
   maySign = false

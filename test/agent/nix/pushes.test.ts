@@ -78,7 +78,9 @@ describe('a push', () => {
       const path = await nix.add('app', `${isForeign}`, { ultimate: !isForeign })
       const info = nix.store.info(path) as PathInfo
       expect((await here.push({ ...info, signatures: [builder.sign(info)] }, await narOf(path))).statusCode).toBe(200)
-      expect(here.pushes.untrusted.list()).toMatchObject(isForeign ? [{ message: expect.stringContaining(path) }] : [])
+      expect(here.pushes.untrusted.list()).toMatchObject(
+        isForeign ? [{ code: 'push.untrusted', message: expect.stringContaining(path) }] : [],
+      )
     }
     trusted()
     expect(here.pushes.untrusted.list()).toEqual([])

@@ -65,6 +65,16 @@ describe('a cache upstream', () => {
     },
   )
 
+  it('is not believed after its key was removed, although it has answered before', async () => {
+    const root = await path('root')
+    await upstream.add(nix.store, root, 'none')
+    const here = receiver({ limits: patient })
+    const find = async () => (await here.upstreams.find(hashPartOf(root), AbortSignal.timeout(SOON_MS_MAX))).info?.path
+    expect(await find()).toBe(root)
+    here.trust.remove(upstream.key.publicKey.text)
+    expect(await find()).toBeUndefined()
+  })
+
   it('is passed through when there is no room, except for a push', async () => {
     const root = await path('root')
     const { narHash } = await upstream.add(nix.store, root, 'zstd')
