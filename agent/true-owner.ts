@@ -12,7 +12,8 @@ export function trueStats(path: string, checkMounter?: (uid: number) => void): S
   if (process.platform !== 'linux') return lstatSync(path)
   using stack = new DisposableStack()
   const fd = stack.adopt(openSync(path, O_PATH | constants.O_NOFOLLOW), closeSync)
-  const mounter = mounterOf(fd)
+  // Every command gets here, and the list of mounts can be long.
+  const mounter = checkMounter !== undefined || mayBeFuse(fd) ? mounterOf(fd) : undefined
   if (mounter === undefined) return fstatSync(fd)
   checkMounter?.(mounter.uid)
   return Object.assign(fstatSync(fd), mounter)
@@ -28,8 +29,7 @@ export function mounterOf(fd: number): { uid: number; gid: number } | undefined 
     throw error
   }
   // It may have been detached meanwhile.
-  if (line === undefined)
-    return statfsSync(`/proc/self/fd/${fd}`).type === FUSE_MAGIC ? { uid: NO_UID, gid: NO_UID } : undefined
+  if (line === undefined) return mayBeFuse(fd) ? { uid: NO_UID, gid: NO_UID } : undefined
   // The user chooses the other fields, but spaces in them are escaped.
   const [, uid, gid] = /,user_id=([1-9]\d*),group_id=(\d+)/.exec(line.slice(line.lastIndexOf(' '))) ?? []
   return uid === undefined ? undefined : { uid: Number(uid), gid: Number(gid) }
@@ -41,4 +41,12 @@ export function mountLineOf(fd: number): string | undefined {
   return readFileSync('/proc/self/mountinfo', 'latin1')
     .split('\n')
     .find((line) => line.startsWith(`${id} `))
+}
+
+function mayBeFuse(fd: number): boolean {
+  try {
+    return statfsSync(`/proc/self/fd/${fd}`).type === FUSE_MAGIC
+  } catch {
+    return true
+  }
 }

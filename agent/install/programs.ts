@@ -150,7 +150,7 @@ export async function hideNixDaemon(run = runCommand): Promise<void> {
 /** Whether the software that the part configures is installed. */
 export function isHere(part: OtherPart, root: Root): boolean {
   const has = (path: string) => root.stat(path) !== undefined
-  if (part === 'nix') return has('/etc/nix') || has('/nix') || hasCommand('nix')
+  if (part === 'nix') return has('/etc/nix') || root.has('/nix') || hasCommand('nix')
   if (part === 'dns') return has(RESOLVED_DIRECTORY)
   return hasPodman(root) || hasContainerd(root)
 }

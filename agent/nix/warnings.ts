@@ -1,10 +1,10 @@
 /** Warnings and checks about the Nix store, the binary cache and its upstreams. */
-import { existsSync } from 'node:fs'
-import { join } from 'node:path'
+
 import type { Check, Warning } from '../api/schemas.ts'
 import { count } from '../cli/measures.ts'
 import { type Side, Sides } from '../content/sides.ts'
 import { RecentWarnings } from '../recent-warnings.ts'
+import { visibleDaemonDirectories } from './daemon-sockets.ts'
 import type { StoreRefusal } from './store/store-owner.ts'
 import type { Upstreams } from './upstreams.ts'
 
@@ -108,9 +108,11 @@ export function storeCheck(isInstalled: boolean, refusal?: StoreRefusal): Check 
   return { name: 'nix', state: 'ok', ...found }
 }
 
-/** For the service, whose sandbox cannot hide a directory that appears later. */
-export function daemonWarnings(directory: string): Warning[] {
-  if (!existsSync(join(directory, 'socket'))) return []
-  const message = 'nix-daemon was set up after the service started, so the service’s sandbox does not hide it'
-  return [{ code: 'nix.daemon-visible', message, next: 'Run `sudo systemctl restart undernet`.' }]
+/** For the service, whose sandbox hides only the usual directory, and only if that exists at the start. */
+export function daemonWarnings(usual: string): Warning[] {
+  return visibleDaemonDirectories(usual).map((directory) => ({
+    code: 'nix.daemon-visible',
+    message: `the service’s sandbox does not hide nix-daemon at ${directory}, so a break-in could lead to root`,
+    next: `${directory === usual ? 'Run `sudo systemctl restart undernet`. If that does not help, run' : 'Run'} \`sudo systemctl edit undernet\`, add \`InaccessiblePaths=-${directory}\` under [Service], and restart the service.`,
+  }))
 }

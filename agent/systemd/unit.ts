@@ -44,13 +44,13 @@ const END_SURVIVORS = [
   'exit 1',
 ].join('; ')
 /**
- * Makes the link exist exactly while the way to nix-daemon's directory is root's, and not FUSE (65735546), which can
+ * Makes the link exist exactly while the way to nix-daemon's directory is root's, without links or FUSE (65735546), which can
  * fake that. Several units may run this at once. It writes through
  * /proc/1/root, because a unit's private /run applies to root's commands too.
  */
 const LINK_NIX_DAEMON = [
   `link=/proc/1/root${NIX_DAEMON_LINK}`,
-  'for way in /nix /nix/var /nix/var/nix; do cd $way 2>/dev/null && [ -O . ] && [ $(stat -fc %t .) != 65735546 ] || exec rm -f $link; done',
+  'for way in /nix /nix/var /nix/var/nix; do [ ! -L $way ] && cd $way 2>/dev/null && [ -O . ] && [ $(stat -fc %t .) != 65735546 ] || exec rm -f $link; done',
   `mkdir -p /proc/1/root${SANDBOX_LINKS}`,
   `[ -L $link ] || ln -sT ${NIX_DAEMON_DIRECTORY} $link || [ -L $link ]`,
 ].join('; ')

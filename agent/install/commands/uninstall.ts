@@ -111,6 +111,8 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
   const images = parts.includes('volumes') && hasImages(root) ? imageDirectory(root) : undefined
   if (undoing.length === 0 && !(isPurge && (hasUser || state.length > 0 || images))) {
     checkUnmarked(root, parts)
+    // An installation that was killed before its first change leaves an empty one.
+    if (isWhole && !isDryRun && manifest.entries.length === 0) manifest.remove()
     if (session.isJson) return session.terminal.json({ changes: [], commands: [], kept: state })
     const what = named.map((part) => ` --${part}`).join('')
     session.terminal.print(`Nothing to remove: \`agent install${what}\` was not run here, or has already been undone.`)

@@ -1,4 +1,6 @@
 /** Warnings that parts have of themselves: each appears when it should, says what to do, and is silent when all is well. */
+
+import { execFileSync } from 'node:child_process'
 import { mkdtempDisposableSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -13,6 +15,7 @@ import {
 } from '../../../agent/nix/warnings.ts'
 import { registryWarnings } from '../../../agent/oci/warnings.ts'
 import { forwardWarnings, noNetworkWarnings } from '../../../agent/routing/warnings.ts'
+import { needs } from '../../needs.ts'
 
 const well = { isOpen: false, isSharing: false, hasStore: true, failure: undefined }
 
@@ -63,6 +66,15 @@ describe('warnings of parts', () => {
       ...missingPathWarnings(new Set()),
     ]).toEqual([])
   })
+})
+
+it('finds that socket below the source of a bind mount', needs('mounts'), () => {
+  using directory = mkdtempDisposableSync(join(tmpdir(), 'undernet-daemon-'))
+  const find = `import('./agent/nix/daemon-sockets.ts').then((it) => console.log(...it.visibleDaemonDirectories('$0/nix/daemon')))`
+  const script = `mkdir -p "$0/my disk/daemon" $0/nix; touch "$0/my disk/daemon/socket"
+    mount --bind "$0/my disk" $0/nix; mount -t tmpfs hidden $0/nix/daemon; $1 -e "${find}"`
+  const printed = execFileSync('unshare', ['-m', 'sh', '-ec', script, directory.path, process.execPath])
+  expect(String(printed)).toBe(`${directory.path}/my disk/daemon\n`)
 })
 
 it('warns once the socket of nix-daemon can be seen', () => {
