@@ -189,11 +189,25 @@ export class RunningNetworks {
    */
   machineCalled(name: string, spelled?: Spelled): string | undefined {
     const bearers = this.#memberships.list().flatMap(({ id, name: network }) => {
-      const key = this.getClosed(id)?.known.meantBy(name)?.key ?? this.#lastBearer(id, name)
-      return key === undefined ? [] : [{ network, peerId: peerIdOf(key) }]
+      const known = this.getClosed(id)?.known
+      const current = known?.meantBy(name)?.key
+      const key = current ?? this.#lastBearer(id, name)
+      return key === undefined
+        ? []
+        : [{ network, peerId: peerIdOf(key), isOut: known !== undefined && current === undefined }]
     })
     const peerId = bearers[0]?.peerId
-    if (bearers.every((one) => one.peerId === peerId)) return peerId
+    if (bearers.every((one) => one.peerId === peerId)) {
+      // A revoked machine must not get its name back by joining another network.
+      const [out, remaining] = [
+        bearers.find(({ isOut }) => isOut),
+        bearers.flatMap((one) => (one.isOut ? [] : one.network)),
+      ]
+      if (out === undefined || remaining.length === 0) return peerId
+      throw new AgentError('usage', `${out.network} no longer has a member called ${name}`, {
+        next: choiceOf(remaining, spelled),
+      })
+    }
     const networks = bearers.map(({ network }) => network)
     throw new AgentError('usage', `several machines are called ${name}`, { next: choiceOf(networks, spelled) })
   }

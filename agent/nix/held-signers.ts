@@ -1,5 +1,5 @@
 /**
- * Judges pushed and cached paths by the keys that are trusted now. A member's key is forgotten once its records have gone, so the keys that
+ * Judges pushed paths by the keys that are trusted now. A member's key is forgotten once its records have gone, so the keys that
  * pushed paths rely on are saved. They count for those paths alone, and only while their member may sign.
  */
 import { fromHex } from '../../protocols/hex.ts'
@@ -23,6 +23,8 @@ type Deps = {
   trust: Pick<TrustedKeys, 'judgeInAny'>
   /** The keys that members who may sign name now. */
   signersIn: (network: string) => readonly MemberKey[]
+  /** See trusted-networks.ts. Another network's key counts only once a push to that network has relied on it. */
+  isTrusted: (network: string) => boolean
 }
 
 export class HeldSigners {
@@ -38,12 +40,19 @@ export class HeldSigners {
     this.#saved = new MemberSigners(deps.networks, savedIn, now)
   }
 
-  judge(path: PathInfo): Verdict {
-    const { networks, trust, signersIn } = this.#deps
+  /** `pushedTo` is the id of the network that the path is being pushed to. */
+  judge(path: PathInfo, pushedTo?: string): Verdict {
+    const { networks, trust, signersIn, isTrusted } = this.#deps
     const keys = networks.closed().map(({ id }) => {
       const named = signersIn(id)
-      // A member that names another key now has replaced the saved one.
-      return [...named, ...this.#saved.in(id).filter(({ member }) => !named.some((one) => one.member === member))]
+      const isReplaced = ({ member, text }: MemberKey) => {
+        const own = named.filter((one) => one.member === member)
+        return own.length > 0 && !own.some((one) => one.text === text)
+      }
+      return [
+        ...(id === pushedTo || isTrusted(id) ? named : []),
+        ...this.#saved.in(id).filter((key) => !isReplaced(key)),
+      ]
     })
     return trust.judgeInAny(path, keys)
   }
@@ -63,12 +72,13 @@ export class HeldSigners {
   }
 
   /** Call for each path that is pushed. */
-  save({ signatures }: Pick<PathInfo, 'signatures'>): void {
-    const { db, networks, signersIn } = this.#deps
+  save({ signatures }: Pick<PathInfo, 'signatures'>, pushedTo?: string): void {
+    const { db, networks, signersIn, isTrusted } = this.#deps
     const names = new Set(signatures.map(signerOf))
-    for (const { id } of networks.closed())
+    for (const { id } of networks.closed().filter((one) => one.id === pushedTo || isTrusted(one.id)))
       for (const { name, member, text } of signersIn(id))
         if (member !== undefined && names.has(name))
           db.prepare('INSERT OR IGNORE INTO nix_signers VALUES (?, ?, ?)').run(id, member, text)
+    this.#saved.refresh()
   }
 }

@@ -1,5 +1,4 @@
 /** Configuration keys for the Nix binary cache. */
-import { NAME_PATTERN } from '../../protocols/membership/words.ts'
 import {
   httpUrl,
   integer,
@@ -92,11 +91,11 @@ export const NIX_KEYS = {
   },
   trusted_networks: {
     field: 'trustedNetworks',
-    kind: list(text(NAME_PATTERN, 'the name of a network')),
+    kind: list(text(/^[0-9a-f]{64}$/, 'a network’s whole id, as `agent network show NAME --json` prints it')),
     byDefault: () => [],
     reloads: true,
-    help: 'network besides the default one whose members may choose what Nix installs',
-    details: 'They also need `content:sign` there.',
+    help: 'id of a network besides the default one whose members may choose what Nix installs',
+    details: 'They also need `content:sign` there. A name would not do, since the inviter chooses it.',
   },
   require_signatures: {
     field: 'requireSignatures',

@@ -46,6 +46,11 @@ export class MemberSigners {
     return keys
   }
 
+  /** Call after a change that must apply at once. */
+  refresh(): void {
+    this.#fresh.clear()
+  }
+
   #keysIn(network: string): MemberKey[] {
     const running = this.#networks.getClosed(network)
     if (running === undefined) return []

@@ -165,9 +165,9 @@ export class Pushes implements AsyncDisposable {
         )
       }
       await this.#checkReferences(narinfo, signal)
-      info = this.#withoutVouching(this.#accepted(narinfo, place))
+      info = this.#withoutVouching(this.#accepted(narinfo, place), place.id)
       blobs.pin(info.narHash, `${PUSHED_PIN}${place.id}`)
-      this.#init.heldSigners.save(info)
+      this.#init.heldSigners.save(info, place.id)
       held.put(info, place.id)
     } finally {
       // By now the NAR has been accepted or rejected.
@@ -229,7 +229,9 @@ export class Pushes implements AsyncDisposable {
         ultimate,
       }
     const info = { ...facts, signatures: [...given], ca: narinfo.ca, deriver, ultimate }
-    const verdict = wasServed ? heldSigners.judge(info) : trust.judge(info, info.signatures, signersIn(place.id))
+    const verdict = wasServed
+      ? heldSigners.judge(info, place.id)
+      : trust.judge(info, info.signatures, signersIn(place.id))
     if (verdict.ok) return { ...info, ca: verdict.ca }
     // Nix does not sign derivations or sources. A user who may push may also trust any key, and so can vouch for them.
     if (narinfo.ca !== undefined && contentAddressFits(facts, narinfo.ca))
@@ -244,11 +246,11 @@ export class Pushes implements AsyncDisposable {
   }
 
   /** Drops this agent's signature from a path that it has on others' say, so that the path is trusted only as long as they are. */
-  #withoutVouching(info: PathInfo): PathInfo {
+  #withoutVouching(info: PathInfo, pushedTo?: string): PathInfo {
     if (info.ultimate) return info
     const own = this.#init.key.sign(info)
     const theirs = { ...info, signatures: info.signatures.filter((signature) => signature !== own) }
-    const verdict = this.#init.heldSigners.judge(theirs)
+    const verdict = this.#init.heldSigners.judge(theirs, pushedTo)
     return verdict.ok && verdict.by === 'signature' ? theirs : info
   }
 

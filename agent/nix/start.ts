@@ -139,7 +139,7 @@ export function startNix(context: Context<NixConfig>, deps: NixDeps) {
     },
     configure(next, before) {
       trust.configure(next.trustedKeys, next.requireSignatures)
-      cache.forNix.names = next.trustedNetworks
+      cache.forNix.ids = next.trustedNetworks
       upstreamUrls = next.upstreams
       if (String(next.upstreams) !== String(before.upstreams)) upstreams.configure(next.upstreams)
       if (String(next.privatePaths) !== String(before.privatePaths)) nixStore.configure(next.privatePaths)
@@ -161,7 +161,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
   )
   const signersIn = (network: string) => signers.in(network)
   const forNix = new TrustedNetworks(networks, signersIn, config.trustedNetworks)
-  const heldSigners = new HeldSigners({ db, networks, trust, signersIn })
+  const heldSigners = new HeldSigners({ db, networks, trust, signersIn, isTrusted: (id) => forNix.has(id) })
   const networkOf = (name: string | undefined) => sharedIn(name, networks, log)
   const [urls, storeDirectory] = [config.upstreams, store.directory]
   const netrc = config.netrcFile === undefined ? undefined : new Netrc(config.netrcFile, log)
@@ -206,7 +206,8 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       upstreams,
       signersIn,
       forNix,
-      judgeHeld: (path) => heldSigners.judge(path),
+      // No member's key got a path cached, so none keeps it trusted.
+      judgeHeld: (info) => (held.pushed(info.path) ? heldSigners.judge(info) : trust.judge(info, info.signatures)),
       mayAsk,
       candidates: (...wanted) => catalog.catalogs.candidates(...wanted).filter(({ peerId }) => peerId !== host.peerId),
       isConnected: (peerId) => host.isConnected(peerId),

@@ -14,20 +14,20 @@ type Networks = Pick<RunningNetworks, 'byDefault' | 'getClosed' | 'closed'>
 type SignersIn = (network: string) => readonly MemberKey[]
 
 export class TrustedNetworks {
-  /** The local names in `trusted_networks`. */
-  names: readonly string[]
+  /** Those in `trusted_networks`. */
+  ids: readonly string[]
   readonly #networks: Networks
   readonly #signersIn: SignersIn
 
-  constructor(networks: Networks, signersIn: SignersIn, names: readonly string[]) {
+  constructor(networks: Networks, signersIn: SignersIn, ids: readonly string[]) {
     this.#networks = networks
     this.#signersIn = signersIn
-    this.names = names
+    this.ids = ids
   }
 
   /** The members' keys that count for the local Nix, by the network's id. */
   signersIn(id: string): readonly MemberKey[] {
-    return this.#isTrusted(id) ? this.#signersIn(id) : []
+    return this.has(id) ? this.#signersIn(id) : []
   }
 
   /** Those of all other members, for `agent trust ls`. */
@@ -47,12 +47,11 @@ export class TrustedNetworks {
     if (network === undefined || key === undefined) return undefined
     if (!network.allows(key, 'content:sign'))
       return `The policy does not let this member provide Nix builds. ${allowHint(peerId, 'content:sign', network.name)}`
-    if (this.#isTrusted(id)) return undefined
-    return `To let ${network.name} choose what Nix installs here, add "${network.name}" to trusted_networks in the configuration, and run \`agent config reload\`.`
+    if (this.has(id)) return undefined
+    return `To let ${network.name} choose what Nix installs here, add "${id}" to trusted_networks in the configuration, and run \`agent config reload\`.`
   }
 
-  #isTrusted(id: string): boolean {
-    const name = this.#networks.getClosed(id)?.name
-    return name !== undefined && (id === this.#networks.byDefault()?.id || this.names.includes(name))
+  has(id: string): boolean {
+    return id === this.#networks.byDefault()?.id || this.ids.includes(id)
   }
 }

@@ -122,12 +122,12 @@ describe('signatures in a network', needs('nix'), () => {
 
   it('of a second network count for commands that name it, but for Nix only in trusted_networks', async () => {
     const office = await lab.start({ name: 'office', flags: ['--no-open'] })
-    await says(office, 'network', 'create', 'work')
+    const { id } = await office.json<{ id: string }>('network', 'create', 'work')
     await joinWith(laptop, await invite(office))
     await using built = await NixClosure.make({ paths: 1 })
     await office.json('publish', built.root, '--name', 'report')
     const advice = async () => (await laptop.run('show', 'report', '--network', 'work')).stdout
-    await expect.poll(advice).toContain('add "work" to trusted_networks')
+    await expect.poll(advice).toContain(`add "${id}" to trusted_networks`)
     await says(laptop, 'pin', 'report', '--network', 'work')
     const outcome = async () => {
       await using store = await SecondStore.make()
@@ -135,7 +135,7 @@ describe('signatures in a network', needs('nix'), () => {
       return { ok, isListed: (await says(laptop, 'trust', 'ls')).includes('member office.work') }
     }
     expect(await outcome()).toEqual({ ok: false, isListed: false })
-    laptop = await lab.restart(laptop, { flags: ['--no-open', '--trusted-networks', 'work'] })
+    laptop = await lab.restart(laptop, { flags: ['--no-open', '--trusted-networks', id] })
     expect(await outcome()).toEqual({ ok: true, isListed: true })
     await says(laptop, 'network', 'leave', 'work', '--force')
   })

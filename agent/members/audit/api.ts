@@ -47,8 +47,14 @@ export function auditRoutes(api: Pick<MembershipApi['networks'], 'networks'>, au
         // The log also covers networks that this node has left, where no member's grant applies.
         const { networks, open } = api.networks()
         const current = new Set([undefined, open?.name, ...networks.map(({ name }) => name)])
+        // A network can have the name of an earlier one.
+        const leftAt = new Map<string | undefined, string>()
+        if (caller.kind === 'member')
+          for await (const { event, network, at } of audit.read({ last: input.limit, signal }))
+            if (event === 'network.left') leftAt.set(network, at)
+        const isCurrent = ({ network, at }: AuditEntry) => current.has(network) && at > (leftAt.get(network) ?? '')
         for await (const entry of audit.read({ follow: input.follow, last: input.limit, signal }))
-          if (caller.kind !== 'member' || (current.has(entry.network) && sees(caller, entry.network))) yield entry
+          if (caller.kind !== 'member' || (isCurrent(entry) && sees(caller, entry.network))) yield entry
       },
     }),
   ]

@@ -4,7 +4,7 @@
  */
 
 import { spawnSync } from 'node:child_process'
-import { mkdirSync, mkdtempSync, rmSync, statSync, symlinkSync, writeFileSync } from 'node:fs'
+import { existsSync, mkdirSync, mkdtempSync, rmSync, statSync, symlinkSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { parse } from 'smol-toml'
@@ -94,7 +94,10 @@ describe('agent install --root', needs('root', 'systemd'), () => {
     expect(gone.status, gone.err).toBe(0)
     expect(gone.out).toContain('The agent has been removed completely.')
     expect(tree.snapshot(OF_THEIR_OWN)).toEqual(before)
+    // As after an installation that was killed at once.
+    mkdirSync(join(tree.directory, '/var/lib/undernet-install'), { recursive: true })
     expect((await run(['uninstall', ...to])).out).toContain('Nothing to remove')
+    expect(existsSync(join(tree.directory, '/var/lib/undernet-install'))).toBe(false)
   })
 
   it('puts a program there that runs, and a configuration that holds', async () => {

@@ -156,6 +156,17 @@ it('lets no network stand in for one that does not run', async () => {
   expect(running.withNames(`${self} is away`)).toBe('nas.club is away')
 })
 
+it('does not give a revoked member its name back through another network', async () => {
+  const { networks, admission, start } = await makeNode()
+  const [home, club] = [networks.create('home', { memberName: 'pc' }), networks.create('club', { memberName: 'pc' })]
+  const ci = ephemeralNodeKey()
+  for (const one of [home, club]) admission.issuer.issue(one, { subject: ci.publicKey, name: 'ci', labels: {} })
+  const running = await start()
+  expect(running.machineCalled('ci')).toBe(ci.peerId)
+  admission.issuer.revoke(home, { key: ci.publicKey, scope: 'member' })
+  expect(() => running.machineCalled('ci')).toThrow('home no longer has a member called ci')
+})
+
 it('names a peer as the given network does, and by a certificate before its own choice', async () => {
   const { networks, start } = await makeNode({ open: true })
   const [, home] = ['fun', 'home'].map((name) => networks.create(name, { memberName: `in-${name}` }))

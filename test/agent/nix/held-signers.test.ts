@@ -15,8 +15,13 @@ it('stays trusted after its signer has unpublished and this agent has restarted,
   const home = { id: 'home', allows: () => maySign }
   const networks = { closed: () => [home], getClosed: () => home } as never
   const trust = new TrustedKeys(db, CacheKey.ephemeral('own').publicKey, [])
-  const start = () => new HeldSigners({ db, networks, trust, signersIn: () => named })
-  start().save(path)
+  const start = () => new HeldSigners({ db, networks, trust, signersIn: () => named, isTrusted: () => false })
+  // A network that Nix does not trust counts only for what is pushed to it.
+  const first = start()
+  first.save(path, 'other')
+  expect(first.judge(path).ok).toBe(false)
+  first.save(path, 'home')
+  expect(first.judge(path).ok).toBe(true)
   named = [{ ...CacheKey.ephemeral('new').publicKey, member: '01'.repeat(32) }]
   expect(start().judge(path).ok).toBe(false)
   named = []
