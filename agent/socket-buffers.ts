@@ -19,7 +19,7 @@ const CHECK_MS = 2_000
 const LOOPBACK = /^(?:::1$|(?:::ffff:)?127\.)/
 
 /** Internal to Node. Unlike the socket's own counts, these include what TLS reads and writes. */
-type Handle = { fd: number; bytesRead: number; bytesWritten: number }
+type Handle = { fd: number; bytesRead: number; bytesWritten: number; close(done?: () => void): void }
 type Watched = { ownerOf: () => string | Promise<number>; movedBytes: number }
 
 const payers = new WeakMap<Socket, string>()
@@ -27,6 +27,20 @@ const payers = new WeakMap<Socket, string>()
 /** Counts a connection to an application against the member that it serves. */
 export function chargeBuffers(socket: Socket, peerId: string): void {
   payers.set(socket, peerId)
+}
+
+/**
+ * Resets the connection if it closes with more than `bytesMax` queued. The kernel would keep that for minutes, where no limit counts it, and a peer can
+ * reconnect at once. Only for protocols that repeat what was lost.
+ */
+export function limitLeftover(socket: Socket, bytesMax: number): void {
+  const handle = handleOf(socket)
+  if (!handle) return
+  const close = handle.close.bind(handle)
+  handle.close = (done) => {
+    if (queuedBytes(handle.fd) > bytesMax) discardOnClose(handle.fd)
+    close(done)
+  }
 }
 
 export class SocketBuffers implements Disposable {

@@ -3,12 +3,14 @@
  * one, and the relayed one closes once it is idle.
  */
 import { once } from 'node:events'
+import type { Socket } from 'node:net'
 import type { Connection, Libp2p, PeerId } from '@libp2p/interface'
 import { withTimeout } from '../abort.ts'
+import { limitLeftover } from '../socket-buffers.ts'
 import { hostIn, isOurs, rangeOf } from './addresses.ts'
 import type { Gate } from './admission/gate.ts'
 import { type Claimant, reservedAmong } from './limits/reserve.ts'
-import type { Standing } from './limits/served-streams.ts'
+import { isDelivering, type Standing } from './limits/served-streams.ts'
 import { type Holder, yielding } from './limits/yielding.ts'
 import type { Liveness } from './liveness.ts'
 import { isRelayed, relayIn } from './relay/relay-transport.ts'
@@ -18,6 +20,8 @@ import { isRelayed, relayIn } from './relay/relay-transport.ts'
  * new node connects to it first and leaves once it knows others.
  */
 const EACH_WAY_FACTOR = 4
+/** Unsent when a stranger's connection closes: enough for this node's last records. */
+const LEFTOVER_BYTES_MAX = 32 * 1024
 const EACH_WAY_MAX_LEAST = 100
 
 /** How long a direct connection must last to count as stable; and a hole-punched one, which a NAT may still close. */
@@ -107,6 +111,8 @@ export class Connections {
     const { direction } = newcomer
     const isMember = this.#gate.isMember(newcomer.remotePeer.toString())
     if (isMember && direction === 'outbound') return
+    const socket = isMember ? undefined : socketOf(newcomer)
+    if (socket !== undefined) limitLeftover(socket, LEFTOVER_BYTES_MAX)
     const others = this.#node
       .getConnections()
       .filter(
@@ -142,7 +148,7 @@ export class Connections {
   /** Aborts connections that do not respond, or whose local address this machine no longer has. */
   dropDead(): void {
     for (const connection of this.#node.getConnections()) {
-      const local = localAddressOf(connection)
+      const local = socketOf(connection)?.localAddress
       if (local !== undefined && !isOurs(local)) {
         connection.abort(new Error(`this machine no longer has the address ${local}`))
         continue
@@ -155,7 +161,8 @@ export class Connections {
 
   #holderOf(connection: Connection): Holder & Claimant & { connection: Connection } {
     const openedMs = connection.timeline.open - performance.timeOrigin
-    const activeMs = isBusy(connection) ? performance.now() : Math.max(openedMs, this.#liveness.activeMs(connection))
+    const isActive = this.#gate.isMember(connection.remotePeer.toString()) ? isBusy(connection) : isInUse(connection)
+    const activeMs = isActive ? performance.now() : Math.max(openedMs, this.#liveness.activeMs(connection))
     return {
       connection,
       group: groupOf(connection),
@@ -195,14 +202,21 @@ export function groupOf({ remoteAddr }: Connection): string {
   return host === undefined ? (relayIn(remoteAddr) ?? '') : rangeOf(host)
 }
 
-/** The TCP socket's local address. Private in libp2p's types, but present in 3.x. */
-function localAddressOf(connection: Connection): string | undefined {
-  return (connection as unknown as { maConn?: { socket?: { localAddress?: string } } }).maConn?.socket?.localAddress
+/** The TCP socket. Private in libp2p's types, but present in 3.x. */
+function socketOf(connection: Connection): Socket | undefined {
+  return (connection as unknown as { maConn?: { socket?: Socket } }).maConn?.socket
 }
 
 /** Whether any stream other than background streams is open. */
 export function isBusy(connection: Connection): boolean {
   return connection.streams.some(({ protocol }) => protocol !== '' && !isBackground(protocol))
+}
+
+/** Like `isBusy`, for a stranger, who can open streams and leave them silent. */
+function isInUse({ streams }: Connection): boolean {
+  return streams.some(
+    (one) => isDelivering(one) || (one.direction === 'outbound' && one.protocol !== '' && !isBackground(one.protocol)),
+  )
 }
 
 /** Housekeeping protocols. Within a network, their names are prefixed with the network protocol. */

@@ -2,8 +2,8 @@
 import { once } from 'node:events'
 import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
 import { expect, it, onTestFinished } from 'vitest'
-import { queuedBytes } from '../../agent/kernel-sockets.ts'
-import { chargeBuffers, SocketBuffers } from '../../agent/socket-buffers.ts'
+import { listSockets, queuedBytes } from '../../agent/kernel-sockets.ts'
+import { chargeBuffers, limitLeftover, SocketBuffers } from '../../agent/socket-buffers.ts'
 
 const MIB = 1024 * 1024
 const RESPONSE = Buffer.alloc(8 * MIB)
@@ -34,6 +34,20 @@ it('leaves little in the kernel for a client that does not read', async () => {
   await expect.poll(() => queuedBytes(fd)).toBeGreaterThan(0)
   expect(queuedBytes(fd)).toBeLessThan(MIB / 2)
 })
+
+it.each([
+  [4_096, 0],
+  [64 * MIB, 1],
+])(
+  'with %i bytes allowed, closing on a client that does not read leaves %i sockets in the kernel',
+  async (bytesMax, left) => {
+    const served = await stall('a')
+    const { localPort, remotePort: toPort = 0 } = served
+    limitLeftover(served, bytesMax)
+    await once(served.destroy(), 'close')
+    expect(listSockets('tcp', { toPort })?.filter(({ port }) => port === localPort)).toHaveLength(left)
+  },
+)
 
 it('closes the connections of the member with the largest backlog, and no others', async () => {
   using _buffers = new SocketBuffers(log, 64 * MIB)

@@ -32,8 +32,9 @@ import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { rangeOf } from '../../mesh/addresses.ts'
 import { type Claimant, reservedAmong } from '../../mesh/limits/reserve.ts'
-import { leavingFor, type Standing } from '../../mesh/limits/served-streams.ts'
+import { leavingFor, reportedActivity, type Standing } from '../../mesh/limits/served-streams.ts'
 import { type Holder, yielding } from '../../mesh/limits/yielding.ts'
+import { limitLeftover } from '../../socket-buffers.ts'
 import { Deadline } from '../fetch/deadline.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import type { PieceServer, PieceServerInit } from '../serve/server.ts'
@@ -49,6 +50,8 @@ const CONNECTIONS_PER_RANGE_MAX = 16
 /** Pending handshakes, for those that are expected from members and the others separately; beyond this, one is evicted (mesh/limits/yielding.ts). */
 const HANDSHAKES_MAX = 32
 const HANDSHAKE_MS_MAX = 5_000
+/** Unsent when a connection closes: enough for a last error. */
+const LEFTOVER_BYTES_MAX = 4 * 1024
 /** Idle timeout for a control stream without connections or offers. */
 const QUIET_MS_MAX = 60_000
 /** A second one is for a peer that opens one while the other is being closed. */
@@ -82,7 +85,13 @@ export type BulkServerInit = {
 }
 
 /** The stream on which a peer's bulk connections were offered. `sockets` has the time at which each was opened or last sent a piece. */
-type ControlStream = { peerId: string; deadline: Deadline; sockets: Map<TLSSocket, number>; isOver: boolean }
+type ControlStream = {
+  peerId: string
+  deadline: Deadline
+  sockets: Map<TLSSocket, number>
+  isOver: boolean
+  onActive(): void
+}
 type Offer = {
   key: Buffer
   control: ControlStream
@@ -195,7 +204,13 @@ export class BulkServer implements AsyncDisposable {
   async #accept(stream: Stream, peerId: string): Promise<void> {
     const frames = new Frames(stream)
     using deadline = new Deadline(QUIET_MS_MAX, this.#stopping.signal)
-    const control: ControlStream = { peerId, deadline, sockets: new Map(), isOver: false }
+    const control: ControlStream = {
+      peerId,
+      deadline,
+      sockets: new Map(),
+      isOver: false,
+      onActive: reportedActivity(stream),
+    }
     this.#controlStreams.add(control)
     // React immediately, not at the next read.
     stream.addEventListener('close', () => this.#cut(control))
@@ -301,11 +316,12 @@ export class BulkServer implements AsyncDisposable {
       socket.destroy()
       return
     }
+    limitLeftover(socket, LEFTOVER_BYTES_MAX)
     const group = rangeOf(socket.remoteAddress ?? '')
     const offer = this.#offers.values().find(({ expected }) => expected === group)
     const isExpected = offer !== undefined
     const alike = [...this.#handshakes.values()].filter((one) => one.isExpected === isExpected && !one.socket.destroyed)
-    if (alike.length >= HANDSHAKES_MAX) yielding(alike, group)?.socket.destroy()
+    if (alike.length >= HANDSHAKES_MAX) this.#yieldingAmong(alike, group)?.socket.destroy()
     this.#handshakes.set(socket, { socket, group, host: socket.remoteAddress, isExpected, activeMs: performance.now() })
     socket.once('close', () => {
       const hasFailed = this.#handshakes.delete(socket)
@@ -322,6 +338,19 @@ export class BulkServer implements AsyncDisposable {
     const { handshake } = this.#init
     if (handshake === undefined) begin()
     else socket.once('close', handshake(group, begin))
+  }
+
+  /** Anyone can connect, so handshakes from addresses without an offer go first, then those of strangers that were of no use. */
+  #yieldingAmong<One extends Holder>(handshakes: readonly One[], newcomersGroup: string): One | undefined {
+    const offered = [...this.#offers.values()].map(({ control }) => this.#claimantOf(control.peerId))
+    const known = offered.filter(({ isMember, wasOfUse }) => isMember || wasOfUse)
+    const without = (spared: readonly Standing[]) =>
+      handshakes.filter(({ host }) => !spared.some((one) => one.host === host))
+    return (
+      yielding(without(offered), newcomersGroup) ??
+      yielding(without(known), newcomersGroup) ??
+      yielding(handshakes, newcomersGroup)
+    )
   }
 
   /** TLS is loaded on the first offer, since many agents never need it. */
@@ -391,6 +420,7 @@ export class BulkServer implements AsyncDisposable {
       this.#sentBytes += bytes
       // Questions are cheap, so only pieces keep a connection from being evicted.
       if (bytes > 0 && control.sockets.has(socket)) control.sockets.set(socket, performance.now())
+      if (bytes > 0) control.onActive()
       if (frames.sentBytes >= LANE_BYTES_MAX) socket.destroy()
     }
     this.#init.log.debug({ peerId }, 'bulk.accepted')

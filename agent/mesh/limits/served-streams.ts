@@ -31,6 +31,8 @@ export type Standing = Claimant & Pick<Holder, 'host'> & { readonly isMember: bo
 type Served = Holder & Standing & { readonly stream: Stream; activeMs: number; isReported: boolean }
 
 const servedOf = new WeakMap<Stream, Served>()
+/** When each stream last delivered content. */
+const deliveredMs = new WeakMap<Stream, number>()
 
 export class ServedStreams {
   readonly #max: number | undefined
@@ -99,11 +101,16 @@ export class ServedStreams {
 /** Returns a function that marks the stream as active. On a stranger's stream, nothing else that is sent does so from now on. */
 export function reportedActivity(stream: Stream): () => void {
   const served = servedOf.get(stream)
-  if (served === undefined) return () => undefined
-  served.isReported = !served.isMember
+  if (served !== undefined) served.isReported = !served.isMember
   return () => {
-    served.activeMs = performance.now()
+    deliveredMs.set(stream, performance.now())
+    if (served !== undefined) served.activeMs = performance.now()
   }
+}
+
+/** Whether activity was reported for the stream lately. */
+export function isDelivering(stream: Stream): boolean {
+  return (deliveredMs.get(stream) ?? Number.NEGATIVE_INFINITY) > performance.now() - QUIET_MS
 }
 
 /** The holder that gives up its slot for a newcomer, if any has to. `reserved` may include the newcomer. `activeMs` is a reading of `performance.now()`. */

@@ -415,22 +415,25 @@ describe("a stranger's input", () => {
     await connection(await offerTo('stranger'))
   })
 
-  test("does not evict a member's handshake, from however many ranges", async () => {
-    const { offerTo } = await started()
-    const taken = await offerTo('member')
-    const silentFrom = async (localAddress: string) => {
-      const socket = connectTcp({ port: taken.port, host: '127.0.0.1', localAddress }).on('error', () => undefined)
-      onTestFinished(() => void socket.destroy())
-      await once(socket, 'connect')
-      return socket
-    }
-    const socket = await silentFrom('127.0.0.1')
-    const evicted = once(await silentFrom('127.0.1.1'), 'close')
-    for (let range = 2; range <= 33; range++) await silentFrom(`127.0.${range}.1`)
-    await evicted
-    expect(socket.destroyed).toBe(false)
-    await connection(taken, { socket })
-  })
+  test.each(['member', 'stranger'] as const)(
+    'does not evict the handshake of a %s with an offer, from however many ranges',
+    async (who) => {
+      const { offerTo } = await started()
+      const taken = await offerTo(who)
+      const silentFrom = async (localAddress: string) => {
+        const socket = connectTcp({ port: taken.port, host: '127.0.0.1', localAddress }).on('error', () => undefined)
+        onTestFinished(() => void socket.destroy())
+        await once(socket, 'connect')
+        return socket
+      }
+      const socket = await silentFrom('127.0.0.1')
+      const evicted = once(await silentFrom('127.0.1.1'), 'close')
+      for (let range = 2; range <= 33; range++) await silentFrom(`127.0.${range}.1`)
+      await evicted
+      expect(socket.destroyed).toBe(false)
+      await connection(taken, { socket })
+    },
+  )
 
   test('is limited before it names an offer', async () => {
     const { offerTo } = await started()

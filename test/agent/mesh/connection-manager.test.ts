@@ -160,6 +160,15 @@ describe('however many strangers dial a node', () => {
     expect(idsOf(busy)).toEqual(expect.arrayContaining(closed))
   })
 
+  test('within a /48, the surplus comes from the /56 that has most, however many addresses it uses', () => {
+    const from = (range: string, count: number) =>
+      arrived(count, range).map((link, nth) => ({ ...link, address: `/ip6/${range}::${nth + 1}/tcp/1` }))
+    const busy = from('2001:db8:1:ff00', 25).map((link) => ({ ...link, busy: true }))
+    const { closed } = keep([...from('2001:db8:1:100', 1), ...busy, ...arrived(1, '45.8.0')], {})
+    expect(closed.length).toBeGreaterThan(0)
+    expect(idsOf(busy)).toEqual(expect.arrayContaining(closed))
+  })
+
   test('idle peers that were of use outlast busy strangers, but only within their reserve', () => {
     const closedOf = (useful: Link[]) => {
       const others = Array.from({ length: 25 - useful.length }, (_, nth) => arrived(1, `45.9.${nth}`)).flat()

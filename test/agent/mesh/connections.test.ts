@@ -5,6 +5,7 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, test } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { Connections } from '../../../agent/mesh/connections.ts'
+import { reportedActivity } from '../../../agent/mesh/limits/served-streams.ts'
 
 const ROOM = 100
 
@@ -56,8 +57,9 @@ describe('when there are too many connections', () => {
     const crowd = new Crowd()
     crowd.connect('192.0.2.1')
     crowd.connect('198.51.100.2')
-    crowd.connect('198.51.100.3', { isBusy: true })
-    const idle = crowd.connect('198.51.100.3')
+    for (const stream of crowd.connect('198.51.100.3', { isBusy: true }).streams) reportedActivity(stream)()
+    // Its stream is silent.
+    const idle = crowd.connect('198.51.100.3', { isBusy: true })
     while (crowd.connections.length < ROOM) crowd.connect('198.51.100.3')
     expect(crowd.closed).toEqual([])
     crowd.connect('203.0.113.1')
