@@ -499,8 +499,6 @@ async function lowPorts({ second }: Machines): Promise<string> {
     everyMs: 1_000,
   })
   // Both helpers start while /tmp is full.
-  const filterRoot = `/proc/${await second.does('systemctl', 'show', '-P', 'MainPID', 'undernet-dns-filter')}/root`
-  same(await second.does('sh', '-c', `cd ${filterRoot} && ! test -w dev && find etc var run -type f`), '')
   await second.does('systemctl', 'stop', 'undernet-dns-filter.service')
   await second.does('mount', '-t', 'tmpfs', '-o', 'nr_inodes=1', 'full', '/tmp')
   same((await asks('undernet')).stdout.trim(), '13 13 13 0')

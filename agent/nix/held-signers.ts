@@ -4,8 +4,8 @@
  */
 import { fromHex } from '../../protocols/hex.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
-import { eachInSlices } from '../slices.ts'
 import { type Database, migrate } from '../state/database.ts'
+import type { PublishedPath } from './closures.ts'
 import { MemberSigners } from './member-signers.ts'
 import { signerOf } from './signing.ts'
 import type { PathInfo } from './store/nix-store.ts'
@@ -23,7 +23,7 @@ type Deps = {
   trust: Pick<TrustedKeys, 'judgeInAny'>
   /** The keys that members who may sign name now. */
   signersIn: (network: string) => readonly MemberKey[]
-  /** See trusted-networks.ts. Another network's key counts only once a push to that network has relied on it. */
+  /** See trusted-networks.ts. */
   isTrusted: (network: string) => boolean
 }
 
@@ -40,45 +40,32 @@ export class HeldSigners {
     this.#saved = new MemberSigners(deps.networks, savedIn, now)
   }
 
-  /** `pushedTo` is the id of the network that the path is being pushed to. */
-  judge(path: PathInfo, pushedTo?: string): Verdict {
-    const { networks, trust, signersIn, isTrusted } = this.#deps
-    const keys = networks.closed().map(({ id }) => {
+  /** `pushedTo` is the id of the network that the path is pushed to, whose signers count too. Without it, the verdict is for the local Nix. */
+  judge(path: PublishedPath, pushedTo?: string): Verdict {
+    const { trust, signersIn } = this.#deps
+    const keys = this.#counted(pushedTo).map(({ id }) => {
       const named = signersIn(id)
       const isReplaced = ({ member, text }: MemberKey) => {
         const own = named.filter((one) => one.member === member)
         return own.length > 0 && !own.some((one) => one.text === text)
       }
-      return [
-        ...(id === pushedTo || isTrusted(id) ? named : []),
-        ...this.#saved.in(id).filter((key) => !isReplaced(key)),
-      ]
+      return [...named, ...this.#saved.in(id).filter((key) => !isReplaced(key))]
     })
     return trust.judgeInAny(path, keys)
   }
 
-  /** Why a pushed closure is no longer trusted. `pushed` returns undefined for a path that needs no check. */
-  async refusalIn(root: string, pushed: (path: string) => PathInfo | undefined): Promise<string | undefined> {
-    const paths = new Set([root])
-    let refusal: string | undefined
-    await eachInSlices(paths, (path) => {
-      const info = refusal === undefined ? pushed(path) : undefined
-      if (info === undefined) return
-      const verdict = this.judge(info)
-      if (!verdict.ok) refusal = `${path}: ${verdict.reason}`
-      for (const reference of info.references) paths.add(reference)
-    })
-    return refusal
-  }
-
   /** Call for each path that is pushed. */
   save({ signatures }: Pick<PathInfo, 'signatures'>, pushedTo?: string): void {
-    const { db, networks, signersIn, isTrusted } = this.#deps
+    const { db, signersIn } = this.#deps
     const names = new Set(signatures.map(signerOf))
-    for (const { id } of networks.closed().filter((one) => one.id === pushedTo || isTrusted(one.id)))
+    for (const { id } of this.#counted(pushedTo))
       for (const { name, member, text } of signersIn(id))
         if (member !== undefined && names.has(name))
           db.prepare('INSERT OR IGNORE INTO nix_signers VALUES (?, ?, ?)').run(id, member, text)
     this.#saved.refresh()
+  }
+
+  #counted(pushedTo: string | undefined) {
+    return this.#deps.networks.closed().filter(({ id }) => id === pushedTo || this.#deps.isTrusted(id))
   }
 }

@@ -107,7 +107,7 @@ export class CacheKey {
       if (rest.byteLength === 0 || key.publicKey.text === `${name}:${rest.toString('base64')}`) return key
     }
     throw new AgentError('corrupt', `${path} is not a secret key of a Nix cache`, {
-      next: 'Restore it from a backup, or move it away: the agent then generates a new key, which nix.conf must trust instead.',
+      next: 'Restore it from a backup, or move it away: the agent then generates a new key, which nix.conf must trust instead, and you must publish and push your builds again.',
     })
   }
 

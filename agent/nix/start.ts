@@ -41,6 +41,7 @@ import type { Narinfo } from './narinfo.ts'
 import { digestOfNarFile } from './narinfo.ts'
 import { Netrc } from './netrc.ts'
 import { keepOldPushes } from './old-pushes.ts'
+import { ownRefusal } from './own-closures.ts'
 import type { Candidate } from './path-faults.ts'
 import { publishStorePath } from './publish.ts'
 import { registerPushRoutes } from './push-routes.ts'
@@ -60,6 +61,8 @@ import { daemonWarnings, FetchWarnings, missingPathWarnings, pushWarnings, upstr
 
 /** Where Nix keeps its build logs. */
 const LOG_DIRECTORY = '/nix/var/log/nix'
+/** For `agent show` to judge one of this node's own closures. */
+const SHOWN_MS_MAX = 10_000
 
 type NixDeps = {
   host: Pick<Host, 'isMember' | 'wasOfUse' | 'peerId' | 'isConnected' | 'onPeer'>
@@ -189,13 +192,14 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       log,
     }),
   )
+  const closures = stack.use(new Closures({ blobs, fetcher, passThrough, isFileIn: content.isFileIn }))
   const mayAsk = askingRule(deps, trust)
   const substituter = stack.use(
     new Substituter({
       caughtUp: (signal) => networks.caughtUp(signal),
       store,
       published,
-      closures: stack.use(new Closures({ blobs, fetcher, passThrough, isFileIn: content.isFileIn })),
+      closures,
       key: cacheKey,
       trust,
       blobs,
@@ -235,7 +239,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       log,
     }),
   )
-  return { trust, filters, announced, misses, signersIn, forNix, heldSigners, upstreams, substituter }
+  return { trust, filters, announced, misses, signersIn, forNix, heldSigners, closures, upstreams, substituter }
 }
 
 function announceKeys(network: Network, { catalog, nixStore }: NixDeps): AnnouncedKeys {
@@ -299,19 +303,18 @@ function startPushes({ log }: Context, deps: NixDeps, { trust, substituter, sign
 /** What `agent publish`, `show` and `get` need for Nix closures. */
 function closureArtifacts(
   { host, content: { blobs }, networks, nixStore }: NixDeps,
-  { trust, signersIn, forNix, heldSigners, substituter }: Cache,
+  { trust, signersIn, forNix, heldSigners, closures, substituter }: Cache,
 ) {
-  const { store, published, held, cacheKey: key } = nixStore
-  const ownRefusal = (root: string) =>
-    heldSigners.refusalIn(root, (path) => (published.byHashPart(hashPartOf(path)) ? undefined : held.pushed(path)))
+  const { store, cacheKey: key } = nixStore
+  const own = { closures, heldSigners, nixStore }
   return {
-    /** See `PeerOffers.vouch`. This node's own closures need no signatures, except for paths that were pushed on others' say. */
+    /** See `PeerOffers.vouch`. For this node's own closures, see own-closures.ts. */
     async vouch(candidate: Candidate, signal: AbortSignal) {
       if (candidate.peerId !== host.peerId) return await substituter.offers.vouch(candidate, signal)
-      const refused = await ownRefusal(candidate.body.root)
+      const refused = await ownRefusal(candidate, own, signal)
       if (refused === undefined) return [candidate.body.signatures]
       throw new AgentError('not-allowed', `${candidate.body.root} is refused: ${refused}`, {
-        next: 'Build that path again, and push it with `--refresh`.',
+        next: `Build that path again. Then run \`agent unpublish ${candidate.name}\`, and push the whole closure with \`--refresh\`.`,
       })
     },
     async pack({ storePath, name, description }: PublishRequest, pin: string, signal: AbortSignal) {
@@ -322,7 +325,7 @@ function closureArtifacts(
       const { signer } = entry.body
       const signerTrusted = trust.has(signer) || signersIn(entry.network).some(({ text }) => text === signer)
       if (entry.isOwn) {
-        const refused = await ownRefusal(entry.body.root)
+        const refused = await ownRefusal(entry, own, AbortSignal.timeout(SHOWN_MS_MAX)).catch(() => undefined)
         return { signer, signerTrusted, ...(refused && { refused }) }
       }
       const { member, ...found } = await substituter.offers.inspect(entry)

@@ -48,10 +48,7 @@ export function dnsFilterSettings(agent: string): { key: string; value: string }
   }
   return [
     ...Object.entries(own).map(([key, value]) => ({ key, value })),
-    ...onDemandSettings().filter(({ key }) => key !== 'ReadOnlyPaths'),
-    // Even without capabilities, root owns the device nodes and most secrets.
-    { key: 'ReadOnlyPaths', value: '/dev' },
-    { key: 'TemporaryFileSystem', value: '/etc:ro /var:ro /run:ro /tmp:ro' },
+    ...onDemandSettings(),
     { key: 'RestrictAddressFamilies', value: '~AF_UNIX' },
   ]
 }

@@ -16,16 +16,13 @@ it('stays trusted after its signer has unpublished and this agent has restarted,
   const networks = { closed: () => [home], getClosed: () => home } as never
   const trust = new TrustedKeys(db, CacheKey.ephemeral('own').publicKey, [])
   const start = () => new HeldSigners({ db, networks, trust, signersIn: () => named, isTrusted: () => false })
-  // A network that Nix does not trust counts only for what is pushed to it.
-  const first = start()
-  first.save(path, 'other')
-  expect(first.judge(path).ok).toBe(false)
-  first.save(path, 'home')
-  expect(first.judge(path).ok).toBe(true)
+  start().save(path, 'home')
+  // Nix does not trust this network.
+  expect(start().judge(path).ok).toBe(false)
   named = [{ ...CacheKey.ephemeral('new').publicKey, member: '01'.repeat(32) }]
-  expect(start().judge(path).ok).toBe(false)
+  expect(start().judge(path, 'home').ok).toBe(false)
   named = []
-  expect(start().judge(path).ok).toBe(true)
+  expect(start().judge(path, 'home').ok).toBe(true)
   maySign = false
-  expect(start().judge(path).ok).toBe(false)
+  expect(start().judge(path, 'home').ok).toBe(false)
 })
