@@ -60,7 +60,9 @@ describe('a household', () => {
 
   test('denies a service to one member, or to all but one, and undoes that step by step', async () => {
     const first = await type(nas, 'policy show')
-    expect(await type(nas, 'deny laptop web')).toMatch(/^laptop loses service:connect web\n.*agent policy undo\n$/)
+    expect(await type(nas, 'deny laptop web')).toMatch(
+      /^laptop loses service:connect web\n.*agent policy undo\nlaptop is \w+, which named itself.\n$/,
+    )
     await reach(false, true)
     await soon(() => type(laptop, 'service ls')).toMatch(/not allowed from this machine.*agent allow laptop web/)
     expect(await type(pi, 'service ls')).not.toContain('not allowed')

@@ -230,7 +230,9 @@ describe('a wrong piece on a bulk connection', () => {
   })
 
   test('is asked for on the stream, and where it is right there nobody is blamed', async () => {
-    const [peer, getter] = [await two(truth, lie), await node()]
+    // Every piece is wrong there, since the stream may get any one of them.
+    const allWrong = liar(Buffer.alloc(BLOB.byteLength), digestOf(BLOB).hashes)
+    const [peer, getter] = [await two(truth, allWrong), await node()]
     await fetchedBy(getter, peer.peerId)
     expect(logged(getter, 'bulk.closed')).toContainEqual(expect.objectContaining({ why: 'wrong' }))
   })
