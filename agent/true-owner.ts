@@ -1,5 +1,15 @@
 /** A FUSE file system reports any owners that it likes, root included. So all its entries count as belonging to the user who mounted it. */
-import { closeSync, constants, fstatSync, lstatSync, openSync, readFileSync, type Stats, statfsSync } from 'node:fs'
+import {
+  closeSync,
+  constants,
+  existsSync,
+  fstatSync,
+  lstatSync,
+  openSync,
+  readFileSync,
+  type Stats,
+  statfsSync,
+} from 'node:fs'
 import { O_PATH } from './exact-path.ts'
 
 /** See statfs(2). */
@@ -32,7 +42,7 @@ export function mounterOf(fd: number): { uid: number; gid: number } | undefined 
   if (line === undefined) return mayBeFuse(fd) ? { uid: NO_UID, gid: NO_UID } : undefined
   // The user chooses the other fields, but spaces in them are escaped.
   const [, uid, gid] = /,user_id=([1-9]\d*),group_id=(\d+)/.exec(line.slice(line.lastIndexOf(' '))) ?? []
-  return uid === undefined ? undefined : { uid: Number(uid), gid: Number(gid) }
+  return uid === undefined || isInUserNamespace() ? undefined : { uid: Number(uid), gid: Number(gid) }
 }
 
 /** The line of /proc/self/mountinfo for the mount that a descriptor is on. */
@@ -41,6 +51,12 @@ export function mountLineOf(fd: number): string | undefined {
   return readFileSync('/proc/self/mountinfo', 'latin1')
     .split('\n')
     .find((line) => line.startsWith(`${id} `))
+}
+
+/** There, an inherited mount has the ids of the host. */
+function isInUserNamespace(): boolean {
+  const map = '/proc/self/uid_map'
+  return existsSync(map) && !readFileSync(map, 'latin1').trim().endsWith(' 4294967295')
 }
 
 function mayBeFuse(fd: number): boolean {

@@ -145,9 +145,14 @@ async function hideOnlyNixDaemon(shell: (script: string) => Promise<string>): Pr
       systemctl restart $unit; [ ! -s /proc/$(systemctl show -P MainPID $unit)/root${path} ] || echo $unit; done`)
   await shell(`mkdir -p ${daemon}; echo x >${daemon}/socket`)
   assert.equal(await unitsThatSee(`${daemon}/socket`), '')
-  await shell(`rm -r ${daemon}; chown -R nobody /nix; runuser -u nobody -- ln -s ${ALLOW_FILE} ${daemon}`)
-  assert.equal(await unitsThatSee(ALLOW_FILE), 'undernet-net\nundernet')
-  await shell(`rm ${daemon}; chown -R root /nix`)
+  await shell('mv /nix/var /srv/nix-var; ln -s /srv/nix-var /nix/var')
+  assert.equal(await unitsThatSee('/srv/nix-var/nix/daemon-socket/socket'), '')
+  await shell(`rm /nix/var; mv /srv/nix-var /nix/var; rm -r ${daemon}`)
+  for (const open of ['chown -R nobody /nix', 'chmod o+w /nix/var/nix']) {
+    await shell(`${open}; runuser -u nobody -- ln -s ${ALLOW_FILE} ${daemon}`)
+    assert.equal(await unitsThatSee(ALLOW_FILE), 'undernet-net\nundernet')
+    await shell(`rm ${daemon}; chown -R root /nix; chmod o-w /nix/var/nix`)
+  }
 }
 
 /** Runs a probe as part of the agent's own unit. */

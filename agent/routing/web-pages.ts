@@ -119,9 +119,9 @@ function mayBeFromForgedSheet({ headers }: Head): boolean {
     : headers['sec-fetch-site'] === 'same-origin'
 }
 
-/** The worker can also copy such a request, Referer included, in any browser. Without revealing its Origin, it cannot add the headers of a link, or a token. */
+/** The worker can also copy such a request, Referer included, in any browser. Without revealing its Origin, it cannot add the headers of a link, or a token. Browsers add the standard logins themselves. */
 function mayHaveForgedReferer(head: Head): boolean {
-  return !mayBeLink(head) && !head.headers.authorization?.startsWith('Bearer ')
+  return !mayBeLink(head) && /^(Basic|Digest|Negotiate|NTLM|$)/i.test(head.headers.authorization ?? '')
 }
 
 /**

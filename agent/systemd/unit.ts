@@ -44,15 +44,17 @@ const END_SURVIVORS = [
   'exit 1',
 ].join('; ')
 /**
- * Makes the link exist exactly while the way to nix-daemon's directory is root's, without links or FUSE (65735546), which can
- * fake that. Several units may run this at once. It writes through
- * /proc/1/root, because a unit's private /run applies to root's commands too.
+ * Makes the link lead to nix-daemon's real directory while only root can change the way there, and removes it otherwise. FUSE (65735546) can fake
+ * owners. Several units may run this at once. It writes through /proc/1/root, because a unit's private /run applies to root's commands too.
  */
 const LINK_NIX_DAEMON = [
   `link=/proc/1/root${NIX_DAEMON_LINK}`,
-  'for way in /nix /nix/var /nix/var/nix; do [ ! -L $way ] && cd $way 2>/dev/null && [ -O . ] && [ $(stat -fc %t .) != 65735546 ] || exec rm -f $link; done',
+  'way=$(realpath -qe /nix/var/nix) || exec rm -f "$link"',
+  'is_safe() { [ -O . ] && [ $((0$(stat -c %a .) & 022)) = 0 ] && [ $(stat -fc %t .) != 65735546 ]; }',
+  'set -f; IFS=/; cd /',
+  'for name in $way; do [ ! -L "./$name" ] && cd "./$name" && is_safe || exec rm -f "$link"; done',
   `mkdir -p /proc/1/root${SANDBOX_LINKS}`,
-  `[ -L $link ] || ln -sT ${NIX_DAEMON_DIRECTORY} $link || [ -L $link ]`,
+  '[ "$(readlink "$link")" = "$way/daemon-socket" ] || ln -sfT "$way/daemon-socket" "$link"',
 ].join('; ')
 /** The version in Debian 12. */
 const SYSTEMD_VERSION = 252
@@ -252,7 +254,7 @@ export function confinement(): Setting[] {
     { key: 'ProtectHome', value: 'yes' },
     {
       key: 'ExecStartPre',
-      value: `+${['/bin/sh', '-c', LINK_NIX_DAEMON].map(quoted).join(' ')}`,
+      value: `-+${['/bin/sh', '-c', LINK_NIX_DAEMON].map(quoted).join(' ')}`,
       comment:
         'systemd follows links in the paths below, so the owner of a single-user Nix could hide any file from this unit.',
     },
