@@ -218,8 +218,8 @@ export class Liveness implements Disposable {
 
   #ping(link: Link): void {
     const startMs = performance.now()
-    link.measuredMs = startMs
     if (link.pingedMs !== undefined) return
+    link.measuredMs = startMs
     link.pingedMs = startMs
     void insidesOf(link.connection)
       .muxer?.ping?.()
