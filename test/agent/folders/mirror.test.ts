@@ -4,7 +4,7 @@ import * as fs from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import fc from 'fast-check'
-import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
+import { afterAll, afterEach, beforeAll, describe, expect, it, vi } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import { Directory, unlessGone } from '../../../agent/folders/commands/directory.ts'
 import { Mirror } from '../../../agent/folders/commands/mirror.ts'
@@ -21,6 +21,7 @@ vi.mock('node:fs', async (original) => {
 
 const top = fs.realpathSync(fs.mkdtempSync(join(tmpdir(), 'undernet-mirror-')))
 const outside = join(top, 'outside')
+afterEach(() => void vi.mocked(fs.statfsSync).mockReset())
 beforeAll(() => {
   vi.stubEnv('XDG_CACHE_HOME', top)
   fs.mkdirSync(outside)
@@ -223,7 +224,7 @@ describe('a mirror', () => {
     await update(root, treeOf(['one']))
     await update(root, treeOf(['none', 'two']), () => expect(root.stat('a')).toBeDefined())
     const full = Object.assign(fs.statfsSync(top), { bavail: 0 })
-    vi.mocked(fs.statfsSync).mockReturnValueOnce(full)
+    vi.mocked(fs.statfsSync).mockReturnValue(full)
     await update(root, treeOf(['six']), () => expect(root.stat('a.local-1')).toBeUndefined())
     expect(await textsIn(root)).toEqual(['six'])
   })
@@ -231,7 +232,7 @@ describe('a mirror', () => {
   it('replaces one file at a time if the disk has no room for more', async () => {
     using root = fresh()
     await update(root, treeOf(['directory', 'one', 'one']))
-    vi.mocked(fs.statfsSync).mockReturnValueOnce(Object.assign(fs.statfsSync(top), { bavail: 5, bsize: 1 }))
+    vi.mocked(fs.statfsSync).mockReturnValue(Object.assign(fs.statfsSync(top), { bavail: 5, bsize: 1 }))
     const counts: number[] = []
     await update(root, treeOf(['directory', 'two', 'six']), () => {
       counts.push(fs.readdirSync(root.path, { recursive: true }).length)
@@ -243,7 +244,7 @@ describe('a mirror', () => {
   it('needs room for both versions of a changed file', async () => {
     using root = fresh()
     await update(root, treeOf(['one']))
-    vi.mocked(fs.statfsSync).mockReturnValueOnce(Object.assign(fs.statfsSync(top), { bavail: 0 }))
+    vi.mocked(fs.statfsSync).mockReturnValue(Object.assign(fs.statfsSync(top), { bavail: 0 }))
     await expect(update(root, treeOf(['two']))).rejects.toThrow('the folder needs 3 B')
   })
 

@@ -9,7 +9,8 @@ const PING_BYTES = 30
 const DATA_BYTES = 1_000
 
 // The clock of node:timers/promises is not vitest's to turn.
-vi.mock('node:timers/promises', () => ({
+vi.mock('node:timers/promises', async (original) => ({
+  ...(await original<object>()),
   setTimeout: (ms: number, _value: unknown, { signal }: { signal?: AbortSignal } = {}) =>
     new Promise<void>((resolve, reject) => {
       if (signal?.aborted) reject(signal.reason as Error)
