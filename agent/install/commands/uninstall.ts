@@ -111,8 +111,8 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
   const images = parts.includes('volumes') && hasImages(root) ? imageDirectory(root) : undefined
   if (undoing.length === 0 && !(isPurge && (hasUser || state.length > 0 || images))) {
     checkUnmarked(root, parts)
-    // An installation that was killed before its first change leaves an empty one.
-    if (isWhole && !isDryRun && manifest.entries.length === 0) manifest.remove()
+    // An installation that was killed early has made only directories.
+    if (isWhole && !isDryRun) removeSpentManifest(root, manifest)
     if (session.isJson) return session.terminal.json({ changes: [], commands: [], kept: state })
     const what = named.map((part) => ` --${part}`).join('')
     session.terminal.print(`Nothing to remove: \`agent install${what}\` was not run here, or has already been undone.`)
@@ -268,6 +268,11 @@ async function takeAway(work: Work): Promise<void> {
   const absent = PARTS.filter((part) => parts.includes(part) || !manifest.has(part))
   removeDirectories(root, manifest, absent)
   for (const part of parts) manifest.finish(part)
+  removeSpentManifest(root, manifest)
+}
+
+/** Once it lists only directories, removes it and those that are empty. */
+function removeSpentManifest(root: Root, manifest: Manifest): void {
   if (manifest.entries.some(({ kind }) => kind !== 'directory')) return
   const left = manifest.entries.map(({ path }) => path).toReversed()
   manifest.remove()

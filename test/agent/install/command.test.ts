@@ -95,7 +95,11 @@ describe('agent install --root', needs('root', 'systemd'), () => {
     expect(gone.out).toContain('The agent has been removed completely.')
     expect(tree.snapshot(OF_THEIR_OWN)).toEqual(before)
     // As after an installation that was killed at once.
-    mkdirSync(join(tree.directory, '/var/lib/undernet-install'), { recursive: true })
+    Manifest.load(new Root(tree.directory)).record({
+      kind: 'directory',
+      path: '/usr/local/lib/undernet',
+      part: 'agent',
+    })
     expect((await run(['uninstall', ...to])).out).toContain('Nothing to remove')
     expect(existsSync(join(tree.directory, '/var/lib/undernet-install'))).toBe(false)
   })
