@@ -137,9 +137,11 @@ test('a stranger’s list does not discard the pieces of a trusted source that h
     ...honest,
     hashes: async (...request) => (isDown && !refused() ? { error: 'busy' } : await honest.hashes(...request)),
     async get(...request) {
-      const [, from] = request
-      isDown ||= from >= 8
-      return from >= 8 && !refused() ? { error: 'busy' } : await honest.get(...request)
+      const [, from, count] = request
+      // On a fast machine, an early request can cover all the rest.
+      const isLate = from >= 8 || from + count === 20
+      isDown ||= isLate
+      return isLate && !refused() ? { error: 'busy' } : await honest.get(...request)
     },
   })
   await fetch(LARGE, trusting(publisher, [publisher, await peer(hostile)]))
