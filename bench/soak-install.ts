@@ -504,6 +504,8 @@ async function lowPorts({ second }: Machines): Promise<string> {
   same((await asks('undernet')).stdout.trim(), '13 13 13 0')
   same((await second.does('dig', '+short', '-p454', '@127.0.0.1', 'web.home.internal')).startsWith('127.'), true)
   await second.does('umount', '/tmp')
+  const filter = await second.does('systemctl', 'show', '-P', 'MainPID', 'undernet-dns-filter.service')
+  same(await second.does('stat', '-c', '%U', `/proc/${filter}`), 'undernet-dns')
   const judged = await second.does('systemd-analyze', 'security', '--no-pager', 'undernet-low-ports.service')
   return /Overall exposure.*: [\d.]+/.exec(judged)?.[0] ?? ''
 }

@@ -147,7 +147,12 @@ async function hideOnlyNixDaemon(shell: (script: string) => Promise<string>): Pr
   assert.equal(await unitsThatSee(`${daemon}/socket`), '')
   await shell('mv /nix/var /srv/nix-var; ln -s /srv/nix-var /nix/var')
   assert.equal(await unitsThatSee('/srv/nix-var/nix/daemon-socket/socket'), '')
-  await shell(`rm /nix/var; mv /srv/nix-var /nix/var; rm -r ${daemon}`)
+  await shell('rm /nix/var; mv /srv/nix-var /nix/var; mkdir "/srv/my disk"; mount --bind /nix "/srv/my disk"')
+  const alias = '"/srv/my disk/var/nix/daemon-socket/socket"'
+  assert.match(await unitsThatSee(alias), /^undernet$/m)
+  await shell('agent install --nix')
+  assert.doesNotMatch(await unitsThatSee(alias), /^undernet$/m)
+  await shell(`agent uninstall --nix; umount "/srv/my disk"; rm -r ${daemon}`)
   for (const open of ['chown -R nobody /nix', 'chmod o+w /nix/var/nix']) {
     await shell(`${open}; runuser -u nobody -- ln -s ${ALLOW_FILE} ${daemon}`)
     assert.equal(await unitsThatSee(ALLOW_FILE), 'undernet-net\nundernet')

@@ -365,12 +365,20 @@ in
         linger = true;
       };
     }
+    // lib.optionalAttrs cfg.dns.enable {
+      undernet-dns = {
+        isSystemUser = true;
+        group = "undernet-dns";
+        description = "undernet DNS filter";
+      };
+    }
     // lib.genAttrs cfg.users (_: {
       extraGroups = [ "undernet" ];
     });
     users.groups = {
       undernet = { };
     }
+    // lib.optionalAttrs cfg.dns.enable { undernet-dns = { }; }
     // lib.optionalAttrs cfg.run.enable { undernet-run = { }; };
 
     # Podman's hook runs nft.

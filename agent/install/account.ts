@@ -1,5 +1,5 @@
 /**
- * Ends what an intruder can leave behind with one of our accounts. `userdel` keeps crontabs and at jobs, and the next
+ * Creates our accounts, and ends what an intruder can leave behind with one. `userdel` keeps crontabs and at jobs, and the next
  * installation would create the same name again, usually with the same uid.
  *
  * Keys for ssh, mail forwarding and user units are in the home, which only a purge deletes. The agent's own home is `/`, where it cannot write.
@@ -7,8 +7,9 @@
 import { readdirSync, readFileSync } from 'node:fs'
 import { type IdRange, rangesIn } from '../account-files.ts'
 import { AgentError } from '../error.ts'
-import type { Run } from './machine.ts'
+import type { Command, Run } from './machine.ts'
 import type { Manifest } from './manifest.ts'
+import { freeSystemId } from './podman-needs.ts'
 import type { Root } from './root.ts'
 
 /** A killed process is gone within a round or two, unless it waits for a disk. */
@@ -78,6 +79,12 @@ end_account() {
     [ ! -d $spool ] || find $spool/ -ignore_readdir_race ! -type d \( -uid "$uid" -o -name "$1" \) -delete || return
   done
 }`
+
+/** Left to itself, systemd-sysusers would choose a uid that a process without an account still has. */
+export function createUserCommand(root: Root, sysusers: readonly string[]): Command {
+  const id = freeSystemId([root.read('/etc/passwd'), root.read('/etc/group')].join('\n'), usedIds(root))
+  return ['systemd-sysusers', '--inline', ...sysusers.map((line) => line.replace(' - ', ` ${id ?? '-'} `))]
+}
 
 /** The ids that processes have or may have, with or without an account. */
 export function usedIds(root: Root): IdRange[] {

@@ -30,7 +30,7 @@ import type { Step, Wanted } from './change.ts'
 import { UNIT } from './layout.ts'
 import type { Command, Run } from './machine.ts'
 import type { Manifest } from './manifest.ts'
-import { freeSystemId, ID_FILES, missingIds, missingPackages, packageAdvice } from './podman-needs.ts'
+import { ID_FILES, missingIds, missingPackages, packageAdvice } from './podman-needs.ts'
 import type { Root } from './root.ts'
 import { accountOf } from './service.ts'
 
@@ -80,12 +80,6 @@ export function podmanFiles(root: Root): Wanted[] {
     file(GATEWAY_ACCESS_FILE, GATEWAY_ACCESS),
     file(LINGER_FILE, []),
   ]
-}
-
-/** Left to itself, systemd-sysusers would choose a uid that a process without an account still has. */
-export function createUserCommand(root: Root): Command {
-  const id = freeSystemId([root.read('/etc/passwd'), root.read('/etc/group')].join('\n'), usedIds(root))
-  return ['systemd-sysusers', '--inline', ...RUN_SYSUSERS.map((line) => line.replace(' - ', ` ${id ?? '-'} `))]
 }
 
 export async function podmanState(root: Root, run: Run): Promise<Pick<PodmanState, 'isManagerActive' | 'isListening'>> {

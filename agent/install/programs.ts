@@ -7,7 +7,6 @@ import { existsSync } from 'node:fs'
 import { delimiter, join } from 'node:path'
 import { parse } from 'smol-toml'
 import { LOW_PORTS_CONF, PACKAGE_LAUNCHER, PODMAN_CONF } from '../config/paths.ts'
-import { AgentError } from '../error.ts'
 import { nixConf } from '../nix/client-conf.ts'
 import { mirroredRegistry, ociConf } from '../oci/client-conf.ts'
 import { markedAddresses, withMark } from '../systemd/client-marks.ts'
@@ -40,16 +39,16 @@ import {
 } from '../systemd/low-ports-unit.ts'
 import { linesInBlock, withBlock, withoutBlock } from './block.ts'
 import type { Wanted } from './change.ts'
-import { LAUNCHER, UNIT } from './layout.ts'
-import { type Command, isPackaged, must, NO_SUCH_UNIT, runCommand } from './machine.ts'
+import { LAUNCHER } from './layout.ts'
+import { type Command, isPackaged, NO_SUCH_UNIT, runCommand } from './machine.ts'
 import type { Part } from './manifest.ts'
+import { HIDDEN_DAEMON_FILE, hiddenDaemonFiles, NIX_CONF, RESTART_AGENT } from './nix-daemon.ts'
 import { GATEWAY_ACCESS_FILE } from './podman.ts'
 import type { Root } from './root.ts'
 import { type Asking, checkDnsIsOn, nixConfOf, ociConfOf, serviceConfig, urlOf } from './said.ts'
 import { VOLUMES_SERVICE_FILE } from './volumes.ts'
 import { VPN_SERVICE_FILE } from './vpn.ts'
 
-const NIX_CONF = '/etc/nix/nix.conf'
 const CONTAINERD_CONF = '/etc/containerd/config.toml'
 export const DNS_UNIT_FILE = `/etc/systemd/system/${DNS_UNIT}`
 const DNS_UNIT_LINK = `/etc/systemd/system/${RESOLVED_UNIT}.wants/${DNS_UNIT}`
@@ -75,8 +74,6 @@ const CRI_PLUGINS = ['io.containerd.grpc.v1.cri', 'io.containerd.cri.v1.images']
 export type OtherPart = Exclude<Part, 'agent' | 'run' | 'volumes' | 'vpn'>
 export const OTHER_PARTS: readonly OtherPart[] = ['nix', 'containers', 'dns']
 
-export const RESTART_AGENT: Command = ['systemctl', 'try-restart', UNIT]
-
 /** The commands that each file needs to take effect, in order. */
 const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])[] = [
   [[NIX_CONF], ['systemctl', 'try-restart', 'nix-daemon.service']],
@@ -95,6 +92,7 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
       ZONES_SOCKET_FILE,
       ZONES_UNIT_FILE,
       ...LOW_PORTS_FILES,
+      HIDDEN_DAEMON_FILE,
       GATEWAY_ACCESS_FILE,
       VOLUMES_SERVICE_FILE,
       VPN_SERVICE_FILE,
@@ -107,7 +105,7 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
     [DNS_UNIT_FILE, DNS_UNIT_LINK, RESOLVED_CONF, RESOLVED_DROP_IN],
     ['systemctl', 'try-restart', RESOLVED_UNIT],
   ],
-  [LOW_PORTS_FILES, RESTART_AGENT],
+  [[...LOW_PORTS_FILES, HIDDEN_DAEMON_FILE], RESTART_AGENT],
 ]
 
 /** `notes` lists manual steps. `newKey` is a key that the agent has named, and that our block in nix.conf lacks. */
@@ -129,24 +127,6 @@ export async function restartPrograms(commands: readonly Command[]): Promise<str
   return failures
 }
 
-/** Call before Nix trusts the agent's key. The sandbox hides nix-daemon only if that was there when the agent started. @throws {AgentError} */
-export async function hideNixDaemon(run = runCommand): Promise<void> {
-  const shown = (property: string) => must(run, ['systemctl', 'show', '--value', `--property=${property}`, UNIT])
-  const before = await shown('InvocationID')
-  const { status, output } = await run(RESTART_AGENT)
-  // That succeeds without doing anything if the agent says that it is stopping.
-  const hasEnded = async () =>
-    /^(?:dead|failed|auto-restart)/.test(await shown('SubState')) || (await shown('InvocationID')) !== before
-  if (status !== 0 || !(await hasEnded()))
-    throw new AgentError(
-      'failed',
-      `Nix was not set up, because the agent did not restart: ${output || 'it is still running'}`,
-      {
-        next: 'Fix that, then run `sudo agent install --nix`.',
-      },
-    )
-}
-
 /** Whether the software that the part configures is installed. */
 export function isHere(part: OtherPart, root: Root): boolean {
   const has = (path: string) => root.stat(path) !== undefined
@@ -160,7 +140,7 @@ export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promi
   const config = await serviceConfig(root)
   if (part === 'nix') {
     const { url, lines, publicKey } = await nixConfOf(agent, config)
-    return { wanted: [nixBlock(url, lines)], notes: [], ...(publicKey !== trustedKey(root) && { newKey: publicKey }) }
+    return { wanted: nixFiles(url, lines), notes: [], ...(publicKey !== trustedKey(root) && { newKey: publicKey }) }
   }
   if (part === 'dns') {
     checkDnsIsOn(config)
@@ -196,7 +176,7 @@ export async function refreshedFiles(part: OtherPart, root: Root): Promise<Wante
   if (part === 'dns') return []
   if (part === 'nix') {
     const [[url], key] = [urlsIn(NIX_CONF), trustedKey(root)]
-    return url && key ? [nixBlock(url, nixConf(`${url}/nix`, key).lines)] : []
+    return url && key ? nixFiles(url, nixConf(`${url}/nix`, key).lines) : []
   }
   const config = await serviceConfig(root)
   const [url, registries] = [urlOf(config), config.registries.map(mirroredRegistry)]
@@ -212,8 +192,8 @@ function trustedKey(root: Root): string | undefined {
   return /^extra-trusted-public-keys = (\S+)/m.exec(ours.join('\n'))?.[1]
 }
 
-function nixBlock(url: string, lines: readonly string[]): Wanted {
-  return { kind: 'block', part: 'nix', path: NIX_CONF, lines: withMark(url, lines) }
+function nixFiles(url: string, lines: readonly string[]): Wanted[] {
+  return [...hiddenDaemonFiles(), { kind: 'block', part: 'nix', path: NIX_CONF, lines: withMark(url, lines) }]
 }
 
 export function dnsFiles(root: Root): Wanted[] {

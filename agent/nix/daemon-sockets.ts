@@ -1,5 +1,5 @@
 /** Finds nix-daemon's socket under every path that leads to it. The service's sandbox hides only the usual one, and /nix may be a bind mount. */
-import { closeSync, existsSync, openSync, readFileSync } from 'node:fs'
+import { closeSync, existsSync, openSync, readFileSync, realpathSync } from 'node:fs'
 import { basename, dirname, join, relative } from 'node:path'
 import { linkTarget, O_PATH } from '../exact-path.ts'
 import { mountLineOf } from '../true-owner.ts'
@@ -8,6 +8,12 @@ import { mountLineOf } from '../true-owner.ts'
 export function visibleDaemonDirectories(usual: string): string[] {
   const all = aliasesOf(dirname(usual)).map((parent) => join(parent, basename(usual)))
   return [...new Set(all)].filter((directory) => existsSync(join(directory, 'socket')))
+}
+
+/** The directory's paths in other mounts, whether or not it exists yet. */
+export function otherDaemonDirectories(usual: string): string[] {
+  const [start, rest] = existsSync(usual) ? [usual, ''] : [dirname(usual), basename(usual)]
+  return [...new Set(aliasesOf(start))].filter((path) => path !== realpathSync(start)).map((path) => join(path, rest))
 }
 
 /** The directory's real path in each mount of its file system. None if it is missing. */

@@ -113,6 +113,6 @@ export function daemonWarnings(usual: string): Warning[] {
   return visibleDaemonDirectories(usual).map((directory) => ({
     code: 'nix.daemon-visible',
     message: `the service’s sandbox does not hide nix-daemon at ${directory}, so a break-in could lead to root`,
-    next: `${directory === usual ? 'Run `sudo systemctl restart undernet`. If that does not help, run' : 'Run'} \`sudo systemctl edit undernet\`, add \`InaccessiblePaths=-${directory}\` under [Service], and restart the service.`,
+    next: `Run \`sudo ${directory === usual ? 'systemctl restart undernet' : 'agent install --refresh'}\`. If that does not help, run \`sudo systemctl edit undernet\`, add \`InaccessiblePaths=-${directory}\` under [Service], and restart the service.`,
   }))
 }

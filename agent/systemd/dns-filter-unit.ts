@@ -5,6 +5,8 @@ import { onDemandSettings, quoted, SERVICE_NAME } from './unit.ts'
 
 /** The name of a socket unit and its service. */
 export const DNS_FILTER_UNIT = `${SERVICE_NAME}-dns-filter`
+export const DNS_FILTER_USER = `${SERVICE_NAME}-dns`
+export const DNS_FILTER_SYSUSERS = [`u ${DNS_FILTER_USER} - "undernet DNS filter" / -`]
 export const FILTER_SOCKET_FILE = `/etc/systemd/system/${DNS_FILTER_UNIT}.socket`
 export const DNS_FILTER_ADDRESS = `${DNS_FILTER_PLACE.host}:${DNS_FILTER_PLACE.port}`
 
@@ -34,12 +36,13 @@ export function dnsFilterServiceUnit(agent: string): string[] {
 }
 
 /**
- * The helper's settings as data. It runs as root without capabilities, and without Unix sockets, by which it could reach systemd.
+ * The helper's settings as data. It parses what the agent sends, so it has an account of its own, and no Unix sockets.
  * Not DynamicUser: any user could then stop all names with a deep tree in /dev/shm.
  */
 export function dnsFilterSettings(agent: string): { key: string; value: string }[] {
   const own = {
     ExecStart: `${quoted(agent)} ${DNS_FILTER_COMMAND}`,
+    User: DNS_FILTER_USER,
     CapabilityBoundingSet: '',
     MemoryMax: '512M',
     LimitCORE: '0',

@@ -8,6 +8,7 @@ import type { Check } from '../../api/schemas.ts'
 import { InvalidReplyError } from '../../cli/reply-form.ts'
 import { HOLD_FIRST_PORT, hasService } from '../../config/paths.ts'
 import { showHttp } from '../../config/values.ts'
+import { checkDaemonUsers } from '../../install/nix-daemon.ts'
 import { isHeld, placesOf } from '../../install/ports.ts'
 import type { Root } from '../../install/root.ts'
 import { dnsConfOf, nixConfOf, ociConfOf, serviceConfig } from '../../install/said.ts'
@@ -82,7 +83,7 @@ export async function checkNix(client: Asked, machine: Machine, seen?: readonly 
       'nix.user-untrusted',
       'the settings for this agent are in your own nix.conf, but nix-daemon ignores them because you are not in trusted-users',
     )
-  return ok('Nix uses this agent and trusts its key')
+  return [...ok('Nix uses this agent and trusts its key'), ...checkDaemonUsers((path) => machine.read(path))]
 }
 
 /** How to connect another program to the service. Undefined for a user's own agent, where `agent install` would add a second node. */

@@ -13,9 +13,11 @@ import { AgentError, reasonOf } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { Status } from '../../status/api.ts'
 import { statusScreen } from '../../status/command.ts'
+import { DNS_FILTER_SYSUSERS, DNS_FILTER_USER } from '../../systemd/dns-filter-unit.ts'
 import { WITHOUT_RESOLVED } from '../../systemd/dns-unit.ts'
-import { RUN_DIRECTORIES, RUN_USER } from '../../systemd/podman-units.ts'
+import { RUN_DIRECTORIES, RUN_SYSUSERS, RUN_USER } from '../../systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../systemd/unit.ts'
+import { createUserCommand } from '../account.ts'
 import { applyChange, planChanges, type Step, type Wanted, withoutTakenOut } from '../change.ts'
 import { agentFiles, type SHELLS } from '../layout.ts'
 import {
@@ -25,31 +27,23 @@ import {
   checkWritable,
   isPackaged,
   lockInstallation,
+  must,
   runCommand,
   systemdVersion,
 } from '../machine.ts'
 import { Manifest, type Part } from '../manifest.ts'
 import { checkMountPoints } from '../mount-points.ts'
 import { uncover } from '../mounts.ts'
-import {
-  checkPodman,
-  createUserCommand,
-  podmanCommands,
-  podmanFiles,
-  podmanState,
-  SYSUSERS_FILE,
-  UNLOCK_USER,
-} from '../podman.ts'
+import { checkDaemonUsers, HIDDEN_DAEMON_FILE, hideNixDaemon, RESTART_AGENT } from '../nix-daemon.ts'
+import { checkPodman, podmanCommands, podmanFiles, podmanState, SYSUSERS_FILE, UNLOCK_USER } from '../podman.ts'
 import { takenPorts, unheldPort } from '../ports.ts'
 import { runningProgram } from '../program.ts'
 import {
   commandsFor,
   filesOf,
-  hideNixDaemon,
   isHere,
   OTHER_PARTS,
   type OtherPart,
-  RESTART_AGENT,
   refreshedFiles,
   restartPrograms,
 } from '../programs.ts'
@@ -184,6 +178,8 @@ async function install(line: CommandLine, session: Session, options: Options): P
   else if (isPlain(options) && !session.isJson)
     session.terminal.note('The agent is already installed by a package, so this only sets up other programs.')
   const isDone = !root.isMachine || (await installParts(wantsNames, images || undefined, work))
+  for (const { message, next } of root.isMachine && manifest.has('nix') ? checkDaemonUsers() : [])
+    session.terminal.note(`Warning: ${message}. ${next}`)
   if (!isDone) return line.endWith(1)
   // The agent decides how long its status takes.
   lock.dispose()
@@ -342,7 +338,9 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
   const commands = commandsFor(manifest.isUnfinished(part) ? files.wanted.map(({ path }) => path) : changed)
   if (question !== undefined && changed.length === 0) return
   const addsKey = files.newKey !== undefined && changed.length > 0
-  const shown = addsKey ? [RESTART_AGENT, ...commands] : commands
+  const addsUser = part === 'dns' && accountOf(root, DNS_FILTER_USER) === undefined
+  const userCommands = addsUser ? [createUserCommand(root, DNS_FILTER_SYSUSERS)] : []
+  const shown = [...userCommands, ...(addsKey ? [RESTART_AGENT] : []), ...commands]
   const isBrief = part === 'dns' && !options.verbose && changed.length === steps.length
   if (!isJson) terminal.print(...(isBrief ? [DNS_SUMMARY] : planLines(shownSteps(steps), shown)))
   noteKept(steps, work)
@@ -352,10 +350,22 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
   work.commands.push(...shown)
   if (options.dryRun) return
   checkWritable(root, changed)
-  if (addsKey) await hideNixDaemon()
+  if (addsUser) manifest.record({ kind: 'user', path: DNS_FILTER_USER, part })
+  for (const command of userCommands) await must(runCommand, command)
   if (changed.length > 0) manifest.begin(part)
-  for (const step of steps) applyChange(step, root, manifest)
+  await applySettings(steps, addsKey, work)
   terminal.note(...(await restartPrograms(commands)))
+}
+
+/** The agent must have lost sight of nix-daemon before Nix trusts its key. */
+async function applySettings(steps: readonly Step[], addsKey: boolean, { root, manifest }: Work): Promise<void> {
+  const hiding = steps.find(({ wanted }) => addsKey && wanted.path === HIDDEN_DAEMON_FILE)
+  if (hiding) {
+    applyChange(hiding, root, manifest)
+    await must(runCommand, ['systemctl', 'daemon-reload'])
+  }
+  if (addsKey) await hideNixDaemon()
+  for (const step of steps) if (step !== hiding) applyChange(step, root, manifest)
 }
 
 /** Unless the command names the part, what the user has removed stays removed. */
@@ -387,7 +397,7 @@ async function installPodman(work: Work): Promise<void> {
   const isNew = accountOf(root, RUN_USER) === undefined
   if (isNew) {
     if (!options.dryRun) manifest.record({ kind: 'user', path: RUN_USER, part: 'run' })
-    await apply(steps.slice(0, 1), [createUserCommand(root)], work)
+    await apply(steps.slice(0, 1), [createUserCommand(root, RUN_SYSUSERS)], work)
     steps = plan().slice(1)
   }
   // The files come before any look at what an intruder controls, which could otherwise keep them out of date.

@@ -7,6 +7,7 @@ import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { SERVICE_RUNTIME } from '../../config/paths.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { marksIn } from '../../systemd/client-marks.ts'
+import { DNS_FILTER_USER } from '../../systemd/dns-filter-unit.ts'
 import { DNSMASQ_CONF, MANUAL_DNS_FILE } from '../../systemd/dns-unit.ts'
 import { RUN_HOME, RUN_USER } from '../../systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../systemd/unit.ts'
@@ -109,7 +110,8 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
   const hasVpn = hasUnit(VPN_SERVICE_FILE)
   const allStops = [...(hasVpn ? STOP_VPN : []), ...stops, ...(hasHelper ? STOP_VOLUMES : [])]
   const images = parts.includes('volumes') && hasImages(root) ? imageDirectory(root) : undefined
-  if (undoing.length === 0 && !(isPurge && (hasUser || state.length > 0 || images))) {
+  const hasFilterUser = parts.includes('dns') && manifest.get(DNS_FILTER_USER) !== undefined
+  if (undoing.length === 0 && !hasFilterUser && !(isPurge && (hasUser || state.length > 0 || images))) {
     checkUnmarked(root, parts)
     // An installation that was killed early has made only directories.
     if (isWhole && !isDryRun) removeSpentManifest(root, manifest)
@@ -244,6 +246,10 @@ async function takeAway(work: Work): Promise<void> {
   const own = undoing.filter(({ entry }) => entry.part === 'agent')
   const helpers = undoing.filter((one) => !own.includes(one))
   await undo(helpers, work)
+  if (parts.includes('dns')) {
+    await endAccount(root, runCommand, manifest, DNS_FILTER_USER)
+    await removeUser(root, runCommand, manifest, DNS_FILTER_USER)
+  }
   if (parts.includes('run') && !root.has(RUN_HOME)) await removeUser(root, runCommand, manifest, RUN_USER)
   if (parts.includes('volumes') && isPurge) removeImages(root)
   // The program goes last, so that the command can be repeated if a step fails.

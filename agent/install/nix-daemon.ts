@@ -1,0 +1,109 @@
+/**
+ * Keeps our accounts away from nix-daemon, which lets any of its users overwrite a store path with a copy that a trusted key has signed. The
+ * service's sandbox hides the usual path to its socket (systemd/unit.ts); this covers the other paths, and the account that has no sandbox.
+ */
+import { constants, readFileSync, statSync } from 'node:fs'
+import { dirname, resolve } from 'node:path'
+import { findUser } from '../account-files.ts'
+import type { Check } from '../api/schemas.ts'
+import { UNIT_FILE } from '../config/paths.ts'
+import { AgentError } from '../error.ts'
+import { otherDaemonDirectories } from '../nix/daemon-sockets.ts'
+import { isFixedByRoot } from '../shared-directory.ts'
+import { RUN_USER } from '../systemd/podman-units.ts'
+import { NIX_DAEMON_DIRECTORY } from '../systemd/unit.ts'
+import type { Wanted } from './change.ts'
+import { UNIT } from './layout.ts'
+import { type Command, must, runCommand } from './machine.ts'
+
+export const NIX_CONF = '/etc/nix/nix.conf'
+export const HIDDEN_DAEMON_FILE = `${UNIT_FILE}.d/nix-daemon.conf`
+export const RESTART_AGENT: Command = ['systemctl', 'try-restart', UNIT]
+
+/** Ends a cycle of includes. */
+const INCLUDE_DEPTH_MAX = 4
+/** What needs no escaping between quotes in a unit. */
+const PLAIN_PATH = /^[^"\\%\p{Cc}]+$/u
+
+/** Returns undefined for a file that is missing or unreadable. */
+type Read = (path: string) => string | undefined
+
+/** The drop-in that hides the other paths, if there are any. systemd follows links in them, so it omits those that a user could redirect. */
+export function hiddenDaemonFiles(usual = NIX_DAEMON_DIRECTORY): Wanted[] {
+  if (isFixedByRoot(usual) === false) return []
+  const paths = otherDaemonDirectories(usual).filter((path) => PLAIN_PATH.test(path) && isFixedByRoot(path) !== false)
+  if (paths.length === 0) return []
+  const settings = paths.map((path) => `InaccessiblePaths="-${path}"\n`).join('')
+  const text = `# Hides the other paths to nix-daemon, through which a break-in could lead to root.\n[Service]\n${settings}`
+  return [{ kind: 'file', part: 'nix', path: HIDDEN_DAEMON_FILE, text, mode: 0o644 }]
+}
+
+/** Call before Nix trusts the agent's key. The sandbox hides nix-daemon only if that was there when the agent started. @throws {AgentError} */
+export async function hideNixDaemon(run = runCommand): Promise<void> {
+  const shown = (property: string) => must(run, ['systemctl', 'show', '--value', `--property=${property}`, UNIT])
+  const before = await shown('InvocationID')
+  const { status, output } = await run(RESTART_AGENT)
+  // That succeeds without doing anything if the agent says that it is stopping.
+  const hasEnded = async () =>
+    /^(?:dead|failed|auto-restart)/.test(await shown('SubState')) || (await shown('InvocationID')) !== before
+  if (status !== 0 || !(await hasEnded()))
+    throw new AgentError(
+      'failed',
+      `Nix was not set up, because the agent did not restart: ${output || 'it is still running'}`,
+      {
+        next: 'Fix that, then run `sudo agent install --nix`.',
+      },
+    )
+}
+
+/** For a machine whose Nix trusts the agent. Only a list of users keeps out that account, since it can switch to any of its subordinate ids. */
+export function checkDaemonUsers(read: Read = textAt, directory = NIX_DAEMON_DIRECTORY): Check[] {
+  if (findUser(RUN_USER, read('/etc/passwd') ?? '') === undefined || !isOpenToAll(directory)) return []
+  if (!allowedUsers(read).includes('*')) return []
+  return [
+    {
+      id: 'nix.daemon-open',
+      name: 'nix',
+      state: 'warning',
+      message: `nix-daemon accepts every user, including ${RUN_USER}, so a break-in at the agent could replace root’s programs in /nix/store`,
+      next: `List who uses Nix in ${NIX_CONF} (NixOS: nix.settings), as in \`allowed-users = root alice @wheel\`, and run \`sudo systemctl restart nix-daemon\`.`,
+    },
+  ]
+}
+
+function textAt(path: string): string | undefined {
+  try {
+    return statSync(path).isFile() ? readFileSync(path, 'utf8') : undefined
+  } catch {
+    return undefined
+  }
+}
+
+/** Debian reserves the directory for the group nix-users. */
+function isOpenToAll(directory: string): boolean {
+  try {
+    return (statSync(directory).mode & constants.S_IXOTH) !== 0
+  } catch {
+    return false
+  }
+}
+
+/** From the files, since sudo's PATH often lacks Nix, and a user's own settings do not bind the daemon. */
+function allowedUsers(read: Read): string[] {
+  let users = ['*']
+  for (const [name, , ...values] of settingsIn(NIX_CONF, read)) {
+    if (name === 'allowed-users') users = values
+    if (name === 'extra-allowed-users') users.push(...values)
+  }
+  return users
+}
+
+/** The words of each line. See nix.conf(5). */
+function settingsIn(path: string, read: Read, depth = 0): string[][] {
+  return (read(path) ?? '').split('\n').flatMap((line) => {
+    const words = line.replace(/#.*/, '').trim().split(/\s+/)
+    const [name = '', included = ''] = words
+    if (!/^!?include$/.test(name)) return [words]
+    return depth < INCLUDE_DEPTH_MAX ? settingsIn(resolve(dirname(path), included), read, depth + 1) : []
+  })
+}
