@@ -25,6 +25,7 @@ const FIELDS = [
   'sec-fetch-dest',
   'sec-fetch-mode',
   'sec-fetch-storage-access',
+  'sec-fetch-user',
   'accept-language',
   'authorization',
   'accept-encoding',

@@ -74,7 +74,8 @@ export function pageRefusal(head: Head, site: Site): Answer | undefined {
 
 function foreignRefusal(head: Head, site: Site): Answer | undefined {
   const { origin, referer, host = '', 'sec-fetch-site': relation } = head.headers
-  if (isAllowed(host, site) || isTyped(head)) return undefined
+  if (isAllowed(host, site)) return undefined
+  if (isTyped(head)) return mayBeScriptReload(head) ? cookieRefusal(head, site) : undefined
   if (mayBeFromForgedSheet(head)) return forbidden(null, host, site)
   if (relation === 'same-origin') return workerRefusal(head, site)
   const isUnmarked = (relation ?? origin) === undefined
@@ -266,6 +267,12 @@ function isTyped({ headers }: Head): boolean {
   const { origin, 'sec-fetch-site': relation, 'sec-fetch-mode': mode, 'sec-purpose': purpose } = headers
   // Chromium also says `none` when it retries a page's background fetch, and when it fetches an address that it found in a certificate.
   return relation === 'none' && origin === undefined && mode !== 'no-cors' && purpose === undefined
+}
+
+/** When a script reloads a typed page, Firefox reports that as typed too, and any site can redirect its own reloads here. */
+function mayBeScriptReload({ headers }: Head): boolean {
+  const { 'sec-fetch-mode': mode, 'sec-fetch-user': byUser, 'user-agent': browser = '' } = headers
+  return browser.includes(' Gecko/') && mode === 'navigate' && byUser === undefined
 }
 
 /** Without Sec-Fetch headers, a frame looks the same. */

@@ -63,7 +63,7 @@ async function sent(...chunks: string[]) {
 }
 
 it.each([
-  ['GET', FORWARD, 'Sec-Fetch-Site: none', 'Sec-Fetch-Mode: navigate'],
+  ['GET', FORWARD, 'Sec-Fetch-Site: none', 'Sec-Fetch-Mode: navigate', 'Sec-Fetch-User: ?1'],
   ['POST', FORWARD, 'Sec-Fetch-Site: same-origin', 'Origin: null'],
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: http://localhost:3000'],
   ['GET', FORWARD, 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Mode: navigate', 'Referer: https://wiki.example.org/'],
@@ -420,4 +420,18 @@ it('takes no Referer as proof, unless an allowed page may have put the app in a 
   ])
     expect(statusOf(proof)).toBeUndefined()
   expect(statusOf({}, ['start.lan'])).toBeUndefined()
+})
+
+it('lets a script in Firefox reload the app, but not redirect another site’s reload to it', () => {
+  const reload = {
+    host: '127.0.0.1:8000',
+    'user-agent': 'x Gecko/1',
+    'sec-fetch-site': 'none',
+    'sec-fetch-mode': 'navigate',
+  }
+  const statusOf = (url: string, more = {}) =>
+    pageRefusal({ method: 'GET', url, headers: { ...reload, ...more } }, { ...site, onRefused() {} })?.status
+  expect([statusOf('/'), statusOf('/?undernet-redirected')]).toEqual([307, 403])
+  expect(statusOf('/', { cookie: 'undernet-same-site=2' })).toBeUndefined()
+  expect(statusOf('/', { 'sec-fetch-user': '?1' })).toBeUndefined()
 })
