@@ -188,6 +188,12 @@ export function siteOf(range: string): string {
   return /^((?:[\da-f]+:){3})[\da-f]+$/.exec(range)?.[1] ?? range
 }
 
+/** Who gets an equal part of a site's share: an address of a /24, or a /56 of a /48, since its owner has any number of addresses. */
+export function tenantOf(host: string): string {
+  const range = rangeOf(host)
+  return siteOf(range) === range ? host : range
+}
+
 /** The transport and port of an IPv4 address; undefined for loopback and for IPv6, which has no NAT. */
 export function portIn(address: Multiaddr): { transport: 'tcp' | 'udp'; port: number } | undefined {
   const [host, transport] = address.getComponents()

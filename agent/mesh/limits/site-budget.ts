@@ -1,10 +1,10 @@
 /**
  * A rate that all sites (/24, /48) share. The more a site has asked of late, the more of the budget it must leave for others, up to half. So a flood
  * leaves room for a newcomer, unless it comes from more sites than are remembered. Local users have that many, so they have a budget of their own.
- * Only the first few requests of an address count against its neighbours in the site.
+ * Only the first few requests of an address (IPv6: a /56) count against its neighbours in the site.
  */
 import { setLatest } from '../../../protocols/latest.ts'
-import { isLocalRange, rangeOf, siteOf } from '../addresses.ts'
+import { isLocalRange, rangeOf, siteOf, tenantOf } from '../addresses.ts'
 
 /** A site's earlier requests count half as much after this long. */
 const HALF_LIFE_MS = 60_000
@@ -25,7 +25,7 @@ export function siteBudget(
   const paidMs = { local: 0, remote: 0 }
   return (host, floodWeight = 1) => {
     const [range, nowMs] = [rangeOf(host), now()]
-    const ofHost = countHost(host, 1, nowMs)
+    const ofHost = countHost(tenantOf(host), 1, nowMs)
     const count = Math.max(ofHost, countSite(siteOf(range), Number(ofHost < FOR_SITE_MAX), nowMs))
     const payer = isLocalRange(range) ? 'local' : 'remote'
     const left = rate.burst - Math.max(0, paidMs[payer] - nowMs) / rate.everyMs

@@ -16,7 +16,7 @@ import { WireError } from '../../../protocols/error.ts'
 import { paceFrames } from '../../../protocols/frame.ts'
 import { setLatest } from '../../../protocols/latest.ts'
 import { cpuMs, TimeSlice } from '../../slices.ts'
-import { hostIn, siteOf } from '../addresses.ts'
+import { hostIn, siteOf, tenantOf } from '../addresses.ts'
 import type { Gate } from '../admission/gate.ts'
 import { groupOf } from '../connections.ts'
 import { QuicMuxer } from '../transports/quic-muxer.ts'
@@ -51,7 +51,7 @@ const RANGES_KEPT_MAX = 4_096
 const HOSTS_KEPT_MAX = 16
 
 type Work = () => void
-/** Whose turn it is. `host` is unknown for work without a connection. */
+/** Whose turn it is. `host` is as `tenantOf` gives it, or the range for work without a connection. */
 type Sender = { readonly range: string; readonly host?: string | undefined }
 /** A range's work by address. Among those that have had equal time, the first is next. */
 type Queues = Map<string | undefined, Set<Work>>
@@ -98,7 +98,7 @@ export class StrangersTime {
 
   /** Like `turn`, for input from an address range that has no connection to the mesh. */
   rangeTurn(range: string, signal: AbortSignal): Promise<void> {
-    return this.#wait({ range: siteOf(range) }, signal)
+    return this.#wait({ range: siteOf(range), host: range }, signal)
   }
 
   /** Starts a TLS handshake on the address range's turn. Returns a function that cancels it. */
@@ -107,7 +107,7 @@ export class StrangersTime {
       this.#spend(HANDSHAKE_MS, 0)
       begin()
     }
-    const sender = { range: siteOf(range) }
+    const sender = { range: siteOf(range), host: range }
     this.#add(sender, work)
     return () => this.#cancel(sender, work)
   }
@@ -170,7 +170,8 @@ export class StrangersTime {
   #senderOf(connection: Connection): Sender {
     const site = siteOf(groupOf(connection))
     const range = this.wasOfUse(connection.remotePeer.toString()) ? `used ${site}` : site
-    return { range, host: hostIn(connection.remoteAddr) }
+    const host = hostIn(connection.remoteAddr)
+    return { range, host: host && tenantOf(host) }
   }
 
   #sliceOf(connection: Connection): TimeSlice {

@@ -121,6 +121,15 @@ describe('strangers', () => {
     await Promise.all(flood)
   })
 
+  it('gain nothing on the next /56 by using many addresses of their own', async () => {
+    const time = new StrangersTime({ isMember: () => false })
+    let served = 0
+    const flood = Array.from({ length: 200 }, (_, nth) => time.turn(from(`2001:db8::${nth}`)).then(() => served++))
+    await time.turn(from('2001:db8:0:100::1'))
+    expect(served).toBeLessThan(4)
+    await Promise.all(flood)
+  })
+
   it('with expensive requests get fewer turns than a neighbour in their range', async () => {
     const time = new StrangersTime({ isMember: () => false })
     let cheap = 0
