@@ -1,7 +1,7 @@
 /** Finds nix-daemon's socket under every path that leads to it. The service's sandbox hides only the usual one, and /nix may be a bind mount. */
-import { closeSync, existsSync, openSync, readFileSync, realpathSync } from 'node:fs'
+import { closeSync, existsSync, openSync, readFileSync } from 'node:fs'
 import { basename, dirname, join, relative } from 'node:path'
-import { linkTarget, O_PATH } from '../exact-path.ts'
+import { linkTarget, O_PATH, resolveLinks } from '../exact-path.ts'
 import { mountLineOf } from '../true-owner.ts'
 
 /** The paths of the socket's directory in which this process sees the socket. */
@@ -13,7 +13,7 @@ export function visibleDaemonDirectories(usual: string): string[] {
 /** The directory's paths in other mounts, whether or not it exists yet. */
 export function otherDaemonDirectories(usual: string): string[] {
   const [start, rest] = existsSync(usual) ? [usual, ''] : [dirname(usual), basename(usual)]
-  return [...new Set(aliasesOf(start))].filter((path) => path !== realpathSync(start)).map((path) => join(path, rest))
+  return [...new Set(aliasesOf(start))].filter((path) => path !== resolveLinks(start)).map((path) => join(path, rest))
 }
 
 /** The directory's real path in each mount of its file system. None if it is missing. */

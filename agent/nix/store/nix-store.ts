@@ -174,7 +174,7 @@ export class NixStore implements Disposable {
     const nowMs = performance.now()
     if (this.#owners === undefined || this.#owners.untilMs < nowMs) {
       try {
-        const refusal = storeRefusal([this.#databasePath, this.directory], this.#rules)
+        const refusal = storeRefusal(this.directory, this.#databasePath, this.#rules)
         this.#owners = { refusal, untilMs: nowMs + OWNERS_FRESH_MS }
       } catch {
         // Missing, or hidden from the agent.

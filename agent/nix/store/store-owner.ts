@@ -2,19 +2,24 @@
  * Whoever can write a Nix store decides what the agent opens, signs and serves from it, and can hand SQLite a crafted database. So the agent
  * reads a store only if all its writers may control the agent anyway. A single-user Nix belongs to an ordinary user.
  */
-import { constants, type Stats } from 'node:fs'
+import { constants, type Stats, statSync } from 'node:fs'
+import { dirname } from 'node:path'
 import { findGroup, userName } from '../../account-files.ts'
 import { AgentError } from '../../error.ts'
+import { resolveLinks } from '../../exact-path.ts'
 import { type CallerRules, hasRights } from '../../http/caller.ts'
 import { isShared, wayTo } from '../../shared-directory.ts'
 import { trueStats } from '../../true-owner.ts'
 
 export type StoreRefusal = { message: string; next: string }
 
-/** Undefined if only users with rights can change or replace these paths. Follows no link of any other user. @throws if one is missing */
-export function storeRefusal(paths: readonly string[], rules: CallerRules): StoreRefusal | undefined {
+/** Undefined if only users with rights can change or replace the store and its database. Follows no link of any other user. @throws if one is missing */
+export function storeRefusal(directory: string, database: string, rules: CallerRules): StoreRefusal | undefined {
   try {
-    for (const path of paths) Array.from(wayTo(path, (at) => checkedStats(at, rules)))
+    for (const path of [database, directory]) Array.from(wayTo(path, (at) => checkedStats(at, rules)))
+    // SQLite also reads a journal that is put beside the database, which the sticky bit does not prevent.
+    const beside = dirname(resolveLinks(database))
+    if (statSync(beside).mode & constants.S_IWOTH) throw writable(beside)
     return undefined
   } catch (error) {
     if (!(error instanceof AgentError)) throw error
@@ -29,7 +34,11 @@ function checkedStats(path: string, rules: CallerRules): Stats {
   const entry = trueStats(path, check)
   check(entry.uid)
   if (!isWritableByOthers(entry)) return entry
-  throw new AgentError('not-allowed', `other users can write to ${path}`, { next: `Run \`sudo chmod go-w ${path}\`.` })
+  throw writable(path)
+}
+
+function writable(path: string): AgentError {
+  return new AgentError('not-allowed', `other users can write to ${path}`, { next: `Run \`sudo chmod go-w ${path}\`.` })
 }
 
 function isWritableByOthers(entry: Stats): boolean {

@@ -1,3 +1,4 @@
+/** Keeping the agent's accounts away from nix-daemon. */
 import { execFileSync } from 'node:child_process'
 import { chmodSync, mkdtempDisposableSync } from 'node:fs'
 import { tmpdir } from 'node:os'

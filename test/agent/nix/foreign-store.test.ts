@@ -113,6 +113,13 @@ it.for(['root', 'directory', 'databasePath'] as const)(
   },
 )
 
+it('ignores a database beside which any user could put a journal', () => {
+  writeFileSync(at('db.sqlite'), '')
+  chmodSync(top, 0o1777)
+  using store = new NixStore(at('store'), at('db.sqlite'))
+  expect([store.isInstalled, store.refusal?.message]).toEqual([false, expect.stringContaining('other users can write')])
+})
+
 it('drops a signature that would add lines to a narinfo', async () => {
   using nix = new FakeNix()
   const path = await nix.add('app', 'x', { sigs: 'x:y\nURL:elsewhere' })
@@ -120,7 +127,7 @@ it('drops a signature that would add lines to a narinfo', async () => {
 })
 
 it('refuses a store on a user’s FUSE mount without waiting for its answer', needs('root', 'fuse'), () => {
-  const refusal = `import('./agent/nix/store/store-owner.ts').then((it) => console.log(it.storeRefusal(['$0/db'], { uid: 0 }).message))`
+  const refusal = `import('./agent/nix/store/store-owner.ts').then((it) => console.log(it.storeRefusal('$0', '$0/db', { uid: 0 }).message))`
   const script = `exec 3<>/dev/fuse; mount -ic -t fuse -o fd=3,rootmode=40000,user_id=${NOBODY},group_id=0,allow_other silent $0 && exec $1 -e "${refusal}"`
   const printed = execFileSync('unshare', ['-m', 'sh', '-c', script, top, process.execPath], {
     timeout: SOON_MS_MAX,
