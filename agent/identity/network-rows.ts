@@ -23,6 +23,9 @@ const SCHEMA = [
      PRIMARY KEY (network, kind, key)
    ) STRICT;`,
   'ALTER TABLE networks ADD COLUMN awaited TEXT;',
+  `CREATE TABLE left_networks (name TEXT PRIMARY KEY, id TEXT NOT NULL) STRICT;
+   ALTER TABLE networks ADD COLUMN was_first INTEGER NOT NULL DEFAULT 0;
+   UPDATE networks SET was_first = 1 WHERE rowid = (SELECT min(rowid) FROM networks);`,
 ]
 
 /** One network. Its id is hexadecimal, as everywhere outside the wire format. */
@@ -35,6 +38,8 @@ export type NetworkRow = {
   readonly rootExportedMs: number | undefined
   /** The peer id of the inviter, until it has sent its statements. */
   readonly awaited: string | undefined
+  /** Whether this node was in no other network when it entered this one. */
+  readonly wasFirst: boolean
 }
 
 /** `certificate` is an earlier one of this node. */
@@ -58,11 +63,13 @@ export class NetworkRows {
       chain: Uint8Array
       root_exported_ms: number | null
       awaited: string | null
+      was_first: number
     }[]
-    return rows.map(({ root_exported_ms, awaited, ...row }) => ({
+    return rows.map(({ root_exported_ms, awaited, was_first, ...row }) => ({
       ...row,
       rootExportedMs: root_exported_ms ?? undefined,
       awaited: awaited ?? undefined,
+      wasFirst: was_first === 1,
     }))
   }
 
@@ -75,15 +82,21 @@ export class NetworkRows {
     return this.#db.prepare('SELECT 1 FROM networks WHERE name = ? AND id != ?').get(name, id) !== undefined
   }
 
+  /** The id of the network that had the name when this node last left one of that name. */
+  leftUnder(name: string): string | undefined {
+    return this.#db.prepare('SELECT id FROM left_networks WHERE name = ?').get(name)?.id as string | undefined
+  }
+
   /** Adds a network and its initial policy. Replaces an unreadable row but keeps its statements and its place. */
-  add({ id, name, secret, chain, awaited }: Omit<NetworkRow, 'rootExportedMs'>, policy?: StatementRow): void {
+  add({ id, name, secret, chain, awaited, wasFirst }: Omit<NetworkRow, 'rootExportedMs'>, policy?: StatementRow): void {
     durably(this.#db, () => {
       this.#db
         .prepare(
-          `INSERT INTO networks (id, name, secret, chain, awaited) VALUES (?, ?, ?, ?, ?)
-           ON CONFLICT (id) DO UPDATE SET name = excluded.name, secret = excluded.secret, chain = excluded.chain, awaited = excluded.awaited`,
+          `INSERT INTO networks (id, name, secret, chain, awaited, was_first) VALUES (?, ?, ?, ?, ?, ?)
+           ON CONFLICT (id) DO UPDATE SET name = excluded.name, secret = excluded.secret, chain = excluded.chain, awaited = excluded.awaited,
+             was_first = excluded.was_first`,
         )
-        .run(id, name, secret, chain, awaited ?? null)
+        .run(id, name, secret, chain, awaited ?? null, Number(wasFirst))
       if (policy !== undefined) this.putStatement(id, policy, true)
     })
   }
@@ -94,8 +107,12 @@ export class NetworkRows {
     )
   }
 
-  remove(id: string): void {
-    durably(this.#db, () => this.#db.prepare('DELETE FROM networks WHERE id = ?').run(id))
+  remove(id: string, reservesName: boolean): void {
+    durably(this.#db, () => {
+      if (reservesName)
+        this.#db.prepare('REPLACE INTO left_networks SELECT name, id FROM networks WHERE id = ?').run(id)
+      this.#db.prepare('DELETE FROM networks WHERE id = ?').run(id)
+    })
   }
 
   rename(id: string, name: string): void {

@@ -85,6 +85,10 @@ export class Networks {
   readonly #listeners = new Set<(change: NetworkChange) => void>()
   /** Those that it is configured to join, and whether it has left them since. */
   readonly #expected = new Map<string, boolean>()
+  /** The names that the user has chosen for networks that are being joined. */
+  readonly #chosen = new Set<{ id: string; name: string }>()
+  /** See `wasFirst`. */
+  readonly #firsts = new Set<string>()
 
   constructor({ db, directory, key, now = Date.now, log }: NetworksOptions) {
     this.key = { publicKey: key.publicKey, sign: (bytes) => key.sign(bytes) }
@@ -96,9 +100,10 @@ export class Networks {
     this.orphans = this.#roots.recover((id) => this.#rows.has(id))
     for (const row of this.#rows.all()) {
       try {
-        const name = this.#freeName(row.name, row.id)
+        const name = this.#freeName(row.name, row.id, true)
         if (name !== row.name) this.#rows.rename(row.id, name)
         this.#joined.set(row.id, name)
+        if (row.wasFirst) this.#firsts.add(row.id)
         const chain = decodeChain(row.chain)
         if (!sameBytes(chain.statement.subject, key.publicKey)) {
           this.#joined.delete(row.id)
@@ -121,6 +126,29 @@ export class Networks {
   first(): { id: string; name: string } | undefined {
     const [first] = this.#joined
     return first && { id: first[0], name: first[1] }
+  }
+
+  /** Whether this is the default network, and did not merely become it when this node left another. */
+  wasFirst(id: string): boolean {
+    return this.first()?.id === id && this.#firsts.has(id)
+  }
+
+  /** Until disposed, joining that network gives it this name instead of the inviter's. @throws {AgentError} `usage`, `taken` */
+  chooseName(id: string, name: string): Disposable {
+    const present = this.#all.get(id)?.name ?? name
+    if (present !== name)
+      throw new AgentError('taken', `this node is already in that network, under the name "${present}"`, {
+        next: `To change the name, run \`agent network leave ${present}\` first.`,
+      })
+    this.#checkName(name, id)
+    const choice = { id, name }
+    this.#chosen.add(choice)
+    return { [Symbol.dispose]: () => void this.#chosen.delete(choice) }
+  }
+
+  /** Whether the name is reserved for a network that this node has left. Settings, scripts and browsers may still use it. */
+  isReserved(name: string): boolean {
+    return this.#rows.leftUnder(name) !== undefined && !this.#rows.isTaken(name)
   }
 
   /** Call for each network that this node is configured to join. */
@@ -149,8 +177,8 @@ export class Networks {
    */
   find(reference: string): Membership {
     const all = this.list()
-    const isPrefix = reference.length >= PREFIX_LENGTH_MIN
     const named = all.filter(({ name }) => name === reference)
+    const isPrefix = named.length === 0 && reference.length >= PREFIX_LENGTH_MIN && !this.isReserved(reference)
     const [found, ...others] =
       named.length > 0 ? named : all.filter(({ id }) => isPrefix && id.startsWith(reference.toLowerCase()))
     if (others.length > 0)
@@ -186,15 +214,7 @@ export class Networks {
    * @throws {AgentError} `usage`, `taken`, `limit`
    */
   create(name: string, own: Own, grants = DEFAULT_GRANTS): Membership {
-    if (!canBeCalled(name))
-      throw new AgentError('usage', `"${name.slice(0, 80)}" is not a valid network name`, {
-        next: 'Use lower-case letters, digits and hyphens, at most 63, and nothing that looks like an id.',
-      })
-    if (RESERVED_NETWORK_NAMES.has(name))
-      throw new AgentError('usage', `a network cannot be called "${name}": that name is reserved`, {
-        next: `Choose another one, like "my-${name}".`,
-      })
-    if (this.#rows.isTaken(name)) throw new AgentError('taken', `there is a network "${name}" here already`)
+    this.#checkName(name)
     this.#checkRoom()
     checkLabels(own.labels ?? {})
     const { id, network, signer } = this.#roots.make()
@@ -203,9 +223,10 @@ export class Networks {
       const chain = this.#certify(network, own, signer)
       const policy = issuePolicy({ network, version: 1, grants: [...grants], issued: this.now() }, signer)
       const row = { kind: 'policy', key: hexOf(signer.publicKey), bytes: policy.bytes } as const
-      this.#rows.add({ id, name, secret, chain: chain.bytes, awaited: undefined }, row)
+      const kept = { id, name, secret, chain, awaited: undefined, wasFirst: this.#joined.size === 0 }
+      this.#rows.add({ ...kept, chain: chain.bytes }, row)
       this.#roots.settle(id)
-      return this.#enter({ id, name, secret, chain, rootExportedMs: undefined, awaited: undefined })
+      return this.#enter({ ...kept, rootExportedMs: undefined })
     } catch (error) {
       if (!this.#rows.has(id)) this.#roots.remove(id)
       throw error
@@ -227,12 +248,14 @@ export class Networks {
     this.#checkRoom()
     // Such a name would hide the other network from those who type its id.
     const isPrefix = name.length >= PREFIX_LENGTH_MIN && this.#all.keys().some((other) => other.startsWith(name))
-    const local = this.#freeName(isPrefix ? `${name}-2` : name, id)
-    const bytes = Uint8Array.from(secret)
-    this.#rows.add({ id, name: local, secret: bytes, chain: chain.bytes, awaited: inviter })
+    const chosen = [...this.#chosen].findLast((one) => one.id === id)?.name
+    const local = this.#freeName(chosen ?? (isPrefix ? `${name}-2` : name), id, chosen !== undefined)
+    const wasFirst = this.#joined.size === 0 || this.wasFirst(id)
+    const kept = { id, name: local, secret: Uint8Array.from(secret), chain, awaited: inviter, wasFirst }
+    this.#rows.add({ ...kept, chain: chain.bytes })
     // The row may date from an earlier key of this node.
     if (!this.#joined.has(id)) this.#rows.moveLast(id)
-    return this.#enter({ id, name: local, secret: bytes, chain, rootExportedMs: undefined, awaited: inviter })
+    return this.#enter({ ...kept, rootExportedMs: undefined })
   }
 
   /**
@@ -260,11 +283,11 @@ export class Networks {
   }
 
   /**
-   * Leaves a network and deletes all its data, including the root key.
+   * Leaves a network and deletes all its data, including the root key. Its name stays reserved, unless it `wasUnused`.
    *
    * @throws {AgentError} `usage` while the only copy of the root key is here, unless forced
    */
-  leave(id: string, { force = false } = {}): void {
+  leave(id: string, { force = false, wasUnused = false } = {}): void {
     const membership = this.find(id)
     if (membership.rootKey === 'here' && !force)
       throw new AgentError(
@@ -276,7 +299,7 @@ export class Networks {
       )
     this.#roots.unsettle(membership.id)
     try {
-      this.#rows.remove(membership.id)
+      this.#rows.remove(membership.id, !wasUnused)
     } catch (error) {
       this.#roots.settle(membership.id)
       throw error
@@ -459,6 +482,8 @@ export class Networks {
   #enter(row: Kept): Membership {
     const membership = this.#keep(row)
     this.#joined.set(row.id, row.name)
+    if (row.wasFirst) this.#firsts.add(row.id)
+    else this.#firsts.delete(row.id)
     this.#notify({ id: row.id, what: 'joined' })
     return membership
   }
@@ -483,6 +508,24 @@ export class Networks {
     return membership
   }
 
+  /** For a name that the user has chosen. @throws {AgentError} `usage`, `taken` */
+  #checkName(name: string, id?: string): void {
+    if (!canBeCalled(name))
+      throw new AgentError('usage', `"${name.slice(0, 80)}" is not a valid network name`, {
+        next: 'Use lower-case letters, digits and hyphens, at most 63, and nothing that looks like an id.',
+      })
+    if (RESERVED_NETWORK_NAMES.has(name))
+      throw new AgentError('usage', `a network cannot be called "${name}": that name is reserved`, {
+        next: `Choose another one, like "my-${name}".`,
+      })
+    if (this.#isTaken(name, id)) throw new AgentError('taken', `there is a network "${name}" here already`)
+  }
+
+  /** Whether another network has the name, or is to get it. */
+  #isTaken(name: string, id: string | undefined): boolean {
+    return this.#rows.isTaken(name, id) || this.#chosen.values().some((one) => one.name === name && one.id !== id)
+  }
+
   /** The limit is the number of networks that fit in a hello. */
   #checkRoom(): void {
     if (this.#all.size >= NETWORKS_MAX)
@@ -491,13 +534,15 @@ export class Networks {
       })
   }
 
-  /** The inviting node's name for the network if valid, with a number appended if it is taken or reserved. */
-  #freeName(given: string, id: string): string {
+  /** The name if valid, with a number appended if it is taken or reserved. Only the user's own choice may be that of a network that was left. */
+  #freeName(given: string, id: string, isOwnChoice: boolean): string {
+    const isInherited = (one: string) => (this.#rows.leftUnder(one) ?? id) !== id && !(isOwnChoice && one === given)
+    const isFree = (one: string) => !this.#isTaken(one, id) && !isInherited(one)
     const name = canBeCalled(given) ? given : DEFAULT_NAME
-    if (!RESERVED_NETWORK_NAMES.has(name) && !this.#rows.isTaken(name, id)) return name
+    if (!RESERVED_NETWORK_NAMES.has(name) && isFree(name)) return name
     for (let number = 2; ; number++) {
       const numbered = `${name.slice(0, 63 - `-${number}`.length)}-${number}`
-      if (!this.#rows.isTaken(numbered, id)) return numbered
+      if (isFree(numbered)) return numbered
     }
   }
 

@@ -117,6 +117,8 @@ const joinRequest = z.strictObject({
   token: z.string().min(1).max(TOKEN_LENGTH_MAX),
   /** The requested member name, by default the node's name. The inviting node decides. */
   name: memberName.exactOptional(),
+  /** What to call the network on this node, by default what the inviting node calls it. */
+  networkName: memberName.exactOptional(),
 })
 export type JoinRequest = z.infer<typeof joinRequest>
 
@@ -256,6 +258,8 @@ export type NetworkDetail = z.infer<typeof networkDetail>
 const joinResult = networkDetail.extend({
   /** Set if this node got another name than it asked for or was invited under. `isTaken`: a known member has that one. */
   asked: z.object({ name: z.string(), isTaken: z.boolean() }).exactOptional(),
+  /** The network's name without its number, if that is reserved for a network that this node has left. */
+  reservedName: z.string().exactOptional(),
 })
 export type JoinResult = z.infer<typeof joinResult>
 

@@ -52,7 +52,7 @@ export type JoiningDeps = {
   gate: Pick<Gate, 'join' | 'refresh'>
   host: Pick<Host, 'peerId' | 'connected'>
   guests: Pick<Guests, 'reach'>
-  networks: Pick<Networks, 'get' | 'first' | 'expect'>
+  networks: Pick<Networks, 'get' | 'first' | 'expect' | 'chooseName'>
   /** The name that this node asks for. */
   name: string
   log: Log
@@ -76,25 +76,34 @@ export class Joining implements AsyncDisposable {
    *
    * @throws {AgentError} `usage` for an invalid token, `not-allowed` with the issuer's reason, `failed` when the issuer is unreachable
    */
-  async join(text: string, wished: string | undefined, signal: AbortSignal): Promise<Membership> {
-    return await this.#join(readToken(text), wished, signal)
+  async join(text: string, wished: string | undefined, signal: AbortSignal, networkName?: string): Promise<Membership> {
+    const token = readToken(text)
+    using _name =
+      networkName === undefined ? undefined : this.#deps.networks.chooseName(hexOf(token.network), networkName)
+    return await this.#join(token, wished, signal)
   }
 
   /**
-   * Reads the tokens in a file, one per line. Returns a function that starts joining with them, skipping networks that this node is already in. On a node that is in none, the other
+   * Reads the tokens in a file, one per line, optionally after `NAME=`. Returns a function that starts joining with them, skipping networks that this node is already in. On a node that is in none, the other
    * networks wait for the first line's, which becomes the default.
    *
    * @throws {AgentError} `usage` when the file is unreadable or a line is not a token
    */
   readFile(path: string): () => void {
+    const { networks } = this.#deps
     const lines = linesOf(path).map(({ place, text }) => {
       try {
-        return { place, token: readToken(text) }
+        const at = text.indexOf('=')
+        const token = readToken(text.slice(at + 1))
+        const id = hexOf(token.network)
+        // For as long as the agent runs, so that a faster inviter cannot take the name.
+        if (at >= 0 && networks.get(id) === undefined) networks.chooseName(id, text.slice(0, at).trim())
+        networks.expect(id)
+        return { place, token }
       } catch (cause) {
         throw new AgentError('usage', `${place}: ${reasonOf(cause)}`, { cause })
       }
     })
-    for (const { token } of lines) this.#deps.networks.expect(hexOf(token.network))
     return () => this.#joinAll(lines)
   }
 

@@ -14,7 +14,8 @@ export const MEMBERS_KEYS = {
     byDefault: () => 'off',
     credential: 'undernet.join',
     help: 'file with invitation tokens of networks to join, one per line, or off',
-    details: '`#` starts a comment. Tokens are secrets, so they are kept out of the configuration itself.',
+    details:
+      '`#` starts a comment. `work=TOKEN` calls that network `work` here; otherwise its inviter chooses the name. Tokens are secrets, so they are kept out of the configuration itself.',
   },
 } as const satisfies KeyTable
 

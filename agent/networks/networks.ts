@@ -117,6 +117,11 @@ export class RunningNetworks {
     return this.#memberships.first()
   }
 
+  /** See `Networks.wasFirst`. */
+  wasFirst(id: string): boolean {
+    return this.#memberships.wasFirst(id)
+  }
+
   /** See `Networks.isJoining`. */
   isJoining(): boolean {
     return this.#memberships.isJoining

@@ -94,7 +94,7 @@ export const NIX_KEYS = {
     kind: list(text(/^[0-9a-f]{64}$/, 'a network’s whole id, as `agent network show NAME --json` prints it')),
     byDefault: () => [],
     reloads: true,
-    help: 'id of a network besides the default one whose members may choose what Nix installs',
+    help: 'id of a network besides this machine’s first whose members may choose what Nix installs',
     details: 'They also need `content:sign` there. A name would not do, since the inviter chooses it.',
   },
   require_signatures: {

@@ -1,5 +1,5 @@
 /**
- * The closed networks whose signers the local Nix relies on: the default one, and those in `trusted_networks`. Nix names no network in its requests,
+ * The closed networks whose signers the local Nix relies on: the first one, and those in `trusted_networks`. Nix names no network in its requests,
  * so otherwise any network that this machine joins could replace the builds of the others and of upstream caches. A command that names a
  * network, such as `agent get`, goes by that network's policy alone.
  */
@@ -10,7 +10,7 @@ import type { RunningNetworks } from '../networks/networks.ts'
 import type { TrustedKeyView } from './api.ts'
 import type { MemberKey } from './trust.ts'
 
-type Networks = Pick<RunningNetworks, 'byDefault' | 'getClosed' | 'closed'>
+type Networks = Pick<RunningNetworks, 'wasFirst' | 'getClosed' | 'closed'>
 type SignersIn = (network: string) => readonly MemberKey[]
 
 export class TrustedNetworks {
@@ -52,6 +52,6 @@ export class TrustedNetworks {
   }
 
   has(id: string): boolean {
-    return id === this.#networks.byDefault()?.id || this.ids.includes(id)
+    return this.#networks.wasFirst(id) || this.ids.includes(id)
   }
 }

@@ -13,7 +13,7 @@ import { furtherNetworkNotice } from './network-named.ts'
 /** Leaves room for comments, or for a token that was sent by mail. */
 const FILE_BYTES_MAX = 64 * 1024
 
-type Options = ShareStoreOptions & { file?: string; as?: string }
+type Options = ShareStoreOptions & { file?: string; as?: string; networkName?: string }
 
 export function addJoin(line: CommandLine): void {
   const command = line
@@ -30,22 +30,27 @@ export function addJoin(line: CommandLine): void {
     })
     .option('--file <file>', 'read the token from this file')
     .option('--as <host>', 'name to request in the network (default: this node’s name)')
+    .option('--network-name <name>', 'what to call the network on this machine (default: what the inviter calls it)')
   addShareStoreOptions(command)
-  line.asks<[string | undefined], Options>(command, async (session, { file, as, shareStore }, typed) => {
+  line.asks<[string | undefined], Options>(command, async (session, { file, as, networkName, shareStore }, typed) => {
     const { client, terminal, isJson } = session
     if (typed !== undefined && file !== undefined)
       throw new AgentError('usage', 'specify either a token or --file, not both')
     const name = as === undefined ? undefined : readName(as, '--as')
+    if (networkName !== undefined) readName(networkName, '--network-name')
     const isAsked = typed === undefined && file === undefined && terminal.canAsk
     const given = isAsked ? undefined : tokenIn(await tokenText(terminal, typed, file))
     // Before the prompt, so that nobody pastes a token only to hear that the agent is out of reach.
     const { networks: before } = await client.get<NetworkList>('networks')
     const token = given ?? tokenIn(await terminal.ask('Paste the token (it is not shown):', { isSecret: true }))
-    const network = await client.post<JoinResult>('join', { token, name }, session.interrupted())
+    const network = await client.post<JoinResult>('join', { token, name, networkName }, session.interrupted())
     if (isJson) return terminal.json(await offerStore(session, network, shareStore))
     terminal.print(`This machine is ${printable(network.member.name)} in network ${printable(network.name)}.`)
     terminal.note(
-      ...[...memberNameNotice(network, name !== undefined), ...networkNameNotice(network, before)].map(printable),
+      ...[
+        ...memberNameNotice(network, name !== undefined),
+        ...(networkName ? [] : networkNameNotice(network, before)),
+      ].map(printable),
       ...(await furtherNetworkNotice(client, network)),
     )
     if (shareStore !== undefined || !before.some(({ id }) => id === network.id))
@@ -68,8 +73,14 @@ function memberNameNotice({ asked, member }: JoinResult, isExplicit: boolean): s
   ]
 }
 
-/** Explains `home-2`, the usual result of running `agent network create home` on every machine. */
-function networkNameNotice({ name }: NetworkDetail, before: readonly NetworkDetail[]): string[] {
+/** Explains `home-2`, the usual result of running `agent network create home` on every machine, or of replacing a network. */
+function networkNameNotice({ name, reservedName }: JoinResult, before: readonly NetworkDetail[]): string[] {
+  if (reservedName !== undefined)
+    return [
+      `This machine was in another network called ${reservedName}, and your settings may still use that name, so this one is called ${name} here.`,
+      'If it replaces that network, join again with the same token:',
+      `  agent network leave ${name} --yes && agent join --network-name ${reservedName}`,
+    ]
   const rival = before.find((one) => one.name === /^(.+)-\d+$/.exec(name)?.[1])
   if (rival === undefined) return []
   const notice = `You already have a network called ${rival.name}, so this one is called ${name} here, also in service names.`

@@ -155,7 +155,11 @@ function addLeave(line: CommandLine, parent: Command): void {
     terminal.print(`This machine is no longer in ${printable(left.name)}.`)
     if (before.rootKey !== 'absent') terminal.print('Its copy of the root key was deleted.')
     const next = left.isDefault && (await defaultNetwork(client))
-    if (next) terminal.note(`From now on, names without a network mean ${printable(next)}.`)
+    if (next)
+      terminal.note(
+        `From now on, names without a network mean ${printable(next)}.`,
+        'Nix trusts its builders only if trusted_networks in the configuration lists it.',
+      )
   })
 }
 

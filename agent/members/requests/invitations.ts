@@ -81,12 +81,13 @@ export class InvitationRequests {
     return view
   }
 
-  async join({ token, name }: JoinRequest, signal: AbortSignal): Promise<JoinResult> {
-    const { joining, running } = this.#parts
-    const membership = await joining.join(token, name ?? this.#parts.name, signal)
+  async join({ token, name, networkName }: JoinRequest, signal: AbortSignal): Promise<JoinResult> {
+    const { joining, running, networks } = this.#parts
+    const membership = await joining.join(token, name ?? this.#parts.name, signal, networkName)
     await running.settled()
     await this.#parts.running.getClosed(membership.id)?.met(MET_MS_MAX)
-    const detail = this.#views.detail(membership)
+    const reservedName = membership.name.replace(/-\d+$/, '')
+    const detail = { ...this.#views.detail(membership), ...(networks.isReserved(reservedName) && { reservedName }) }
     const isTaken = (wanted: string) => this.#views.roll(membership).some((one) => one.name === wanted)
     // A token does not contain the name that it was made for, but a suffix shows it.
     const base = name === undefined ? withoutSuffix(detail.member.name, membership.self.key) : undefined

@@ -40,7 +40,10 @@ export class NetworkRequests {
     const { networks, running, audit } = this.#parts
     const membership = networks.find(reference)
     const before = this.#views.detail(membership)
-    networks.leave(membership.id, { force })
+    networks.leave(membership.id, {
+      force,
+      wasUnused: before.rootKey === 'here' && this.#views.roll(membership).length <= 1,
+    })
     await running.settled()
     this.#parts.joining.present()
     audit.append({ event: 'network.left', network: before.name, name: before.member.name })

@@ -336,7 +336,45 @@ describe('joining again', () => {
   })
 })
 
+describe('a network’s name', () => {
+  it('goes to no other inviter after leaving, even across a restart', () => {
+    const [founder, guest] = [makeFounder(), makeHome()]
+    guest.networks.leave(letIn(founder, guest).id)
+    const again = guest.restart()
+    expect(letIn(makeFounder(), again).name).toBe('lab-2')
+    expect(letIn(founder, again).name).toBe('lab')
+  })
+
+  it('goes to the network that the user chose it for, whoever had it or answers first', () => {
+    const [founder, guest] = [makeFounder(), makeHome()]
+    const former = makeFounder()
+    guest.networks.leave(letIn(former, guest).id)
+    using _choice = guest.networks.chooseName(founder.net.id, 'lab')
+    expect(letIn(former, guest).name).toBe('lab-2')
+    expect(letIn(founder, guest).name).toBe('lab')
+    expect(guest.restart().networks.find('lab').id).toBe(founder.net.id)
+  })
+
+  it('does not turn into the beginning of an id after leaving', () => {
+    const [founder, guest] = [makeFounder(), makeHome()]
+    const name = founder.net.id.slice(0, 6)
+    guest.networks.leave(guest.networks.create(name, { memberName: 'a' }).id, { force: true })
+    letIn(founder, guest)
+    expect(() => guest.networks.find(name)).toThrow(expect.objectContaining({ code: 'not-found' }))
+  })
+})
+
 describe('leaving', () => {
+  it('makes the next network the default, but not the first', () => {
+    const guest = makeHome()
+    const [first, second] = [letIn(makeFounder(), guest).id, letIn(makeFounder(), guest).id]
+    const again = guest.restart()
+    expect(again.networks.wasFirst(first)).toBe(true)
+    again.networks.leave(first)
+    expect([again.networks.first()?.id, again.networks.wasFirst(second)]).toEqual([second, false])
+    expect(again.restart().networks.wasFirst(second)).toBe(false)
+  })
+
   it('takes everything with it, and is refused while the only copy of the root key is here', () => {
     const { net, networks, issuer, invitations, directory, db } = makeFounder()
     invitations.create({ membership: net, addresses: [], expires: NOW + DAY })
