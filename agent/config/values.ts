@@ -2,6 +2,7 @@
  * The type of a configuration key, and parsers for common kinds of value. A parser takes a flag, a variable or a TOML value. On failure it
  * throws a plain Error whose message completes a sentence that starts with the key's name.
  */
+import { existsSync } from 'node:fs'
 import { isIPv6 } from 'node:net'
 import { homedir } from 'node:os'
 import { resolve } from 'node:path'
@@ -179,6 +180,19 @@ export const optionalPath: Kind<string | undefined> = {
   form: { is: 'path', off: true },
   read: (raw, base) => (raw === 'off' || raw === false ? undefined : path.read(raw, base)),
   show: (value) => value ?? 'off',
+}
+
+/** Begins as only a path does, or is a short word or a plain relative path: not a token, a netrc line, JSON, PEM or base64. */
+const PLAIN_PATH = /^(?:(?:~|\.{0,2})\/|[\w./-]{1,48}$)/
+
+/** For a file with secrets. People paste its contents instead, which must not be shown as if they were a path. */
+export const secretPath: Kind<string | undefined> = {
+  ...optionalPath,
+  read(raw, base) {
+    const file = optionalPath.read(raw, base)
+    if (file === undefined || PLAIN_PATH.test(String(raw)) || existsSync(file)) return file
+    throw new Error('must be the path of an existing file, not the secret itself')
+  },
 }
 
 /** Bytes: `20GiB`, `500 MB`, `1073741824`. */

@@ -1,5 +1,5 @@
 /** Configuration keys for the networks that this node belongs to. */
-import { boolean, type KeyTable, optionalPath, type ValuesOf } from '../config/values.ts'
+import { boolean, type KeyTable, secretPath, type ValuesOf } from '../config/values.ts'
 
 export const MEMBERS_KEYS = {
   open: {
@@ -10,7 +10,7 @@ export const MEMBERS_KEYS = {
   },
   join_file: {
     field: 'joinFile',
-    kind: optionalPath,
+    kind: secretPath,
     byDefault: () => 'off',
     credential: 'undernet.join',
     help: 'file with invitation tokens of networks to join, one per line, or off',

@@ -1,6 +1,6 @@
 /** Configuration keys for using this node's API from other machines. */
 import { isIP } from 'node:net'
-import { type KeyTable, type Kind, oneOf, optionalPath, PORT_MAX, quoted, type ValuesOf } from '../config/values.ts'
+import { type KeyTable, type Kind, oneOf, PORT_MAX, quoted, secretPath, type ValuesOf } from '../config/values.ts'
 
 export type Address = { host: string; port: number }
 
@@ -36,7 +36,7 @@ export const REMOTE_KEYS = {
   },
   endpoint_cert: {
     field: 'endpointCert',
-    kind: optionalPath,
+    kind: secretPath,
     byDefault: () => 'off',
     credential: 'undernet.endpoint-cert',
     reloads: true,

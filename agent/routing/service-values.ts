@@ -97,7 +97,7 @@ export function labelsIn(texts: readonly string[]): Record<string, string> {
 
 /** Parses `[HOST:]PORT`. The host defaults to loopback. @throws {Error} */
 export function endpointIn(text: string): { host: string; port: number } {
-  const [, bracketed, plain, digits] = /^(?:\[([^\]]+)\]:|([^:[\]]+):)?(\d{1,5})$/.exec(text) ?? []
+  const [, bracketed, plain, digits] = /^(?:\[([\w.:%-]+)\]:|([\w.-]+):)?(\d{1,5})$/.exec(text) ?? []
   const port = Number(digits)
   if (digits === undefined || port > PORT_MAX)
     throw new Error(`has ${quoted(text)}, which is neither a port nor host:port, such as 8080 or localhost:8080`)

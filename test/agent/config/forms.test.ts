@@ -62,3 +62,20 @@ it('repeats no secret that was put into the wrong key', () => {
     for (const text of secrets.flatMap((one) => [one, `web=${one}`]).filter((one) => !isRead(kind, one)))
       expect(() => kind.read(text, '/'), name).not.toThrow('hunter')
 })
+
+it('takes no secret for the path of its file, and no login for a host', () => {
+  const secrets = [
+    `un1${'hunter2'.repeat(20)}`,
+    'machine a login b password hunter2',
+    '-----BEGIN PRIVATE KEY-----\nhunter2',
+  ]
+  for (const [name, { kind, credential }] of KEYS) {
+    if (credential)
+      expect(
+        [...secrets, '/my secrets/x', 'netrc'].filter((one) => !isRead(kind, one)),
+        name,
+      ).toEqual(secrets)
+    if (name === 'services')
+      expect(['db=db.lan:1', 'db=hunter2@db.lan:1'].map((one) => isRead(kind, one))).toEqual([true, false])
+  }
+})
