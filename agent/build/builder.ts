@@ -18,7 +18,9 @@ import { NO_LOGIN, type Podman, podmanError } from '../podman/podman.ts'
 import { bytesOf, parseImage } from '../run/images.ts'
 import type { RunSite } from '../run/requests.ts'
 import type { BuildRequest, Built, ContextReply } from './api.ts'
+import type { BorrowedBuilds } from './borrowed.ts'
 import { BUILD_ELSEWHERE } from './elsewhere.ts'
+import { reusesForeignStep } from './step-cache.ts'
 import { openStepNetwork } from './step-network.ts'
 
 /** Podman's layer cache is pruned of what is older. */
@@ -32,6 +34,7 @@ export type BuilderDeps = {
   content: Pick<Content, 'blobs'>
   registry: Pick<Registry, 'parts' | 'places' | 'repositories' | 'tags'>
   passes: Pick<Passes, 'issue'>
+  borrowed: Pick<BorrowedBuilds, 'note'>
 }
 type Job = { request: BuildRequest; site: RunSite; say: (text: string) => void; signal: AbortSignal }
 
@@ -81,6 +84,7 @@ export class Builder {
       })
     if (tag !== undefined && tags.of(site.network).get(name.path, tag)?.body.digest !== held.digest) {
       this.#expectWritable(name)
+      if (found?.builder) this.#deps.borrowed.note(name, tag, held.digest, found.builder)
       const push = { tags: [tag], bytes: await bytesOf(held, signal), mediaType: held.mediaType }
       await repositories.putManifest(name, push, signal)
     }
@@ -94,14 +98,14 @@ export class Builder {
     if (!known.isOwn && known.body.private && network.refusal(`image:private ${path}`)) return undefined
     const node = known.nodeName ?? known.peerId
     if (known.isOwn || network.allows(known.publisher, 'content:sign'))
-      return { node, digest: known.body.digest as OciDigest }
+      return { node, digest: known.body.digest as OciDigest, builder: known.isOwn ? undefined : known.publisher }
     say(`Note: ${node} has built this, but the policy does not trust its builds (content:sign).`)
     return undefined
   }
 
   /** Resolves with the image's id, and with a base that needed Podman's login, if any did. */
   async #make(bases: ReadonlyMap<string, Image>, name: RepositoryName, job: Job) {
-    const { podman, content } = this.#deps
+    const { podman } = this.#deps
     const { request, site, say, signal } = job
     this.#expectWritable(name)
     await podman.engine().catch((cause: unknown) => {
@@ -121,9 +125,6 @@ export class Builder {
     }
     await using stack = new AsyncDisposableStack()
     const confinement = await openStepNetwork(this.#deps, stack, signal)
-    const source = await content.blobs.open(request.context)
-    if (source === undefined)
-      throw new AgentError('not-found', 'the context is no longer stored', { next: 'Try again.' })
     const query = {
       dockerfile: [request.file],
       target: request.target,
@@ -131,30 +132,43 @@ export class Builder {
       additionalbuildcontexts: Object.fromEntries(contexts),
       pullpolicy: 'never',
       layers: true,
-      nocache: request.rebuild,
       forcerm: true,
       httpproxy: false,
       ...confinement,
       // The OCI format has no HEALTHCHECK.
       outputformat: 'application/vnd.docker.distribution.manifest.v2+json',
     }
+    let id = await this.#runSteps({ ...query, nocache: request.rebuild === true }, job)
+    while (id === undefined) {
+      say('Note: that image was not built on this machine, so the build starts again without the cache.')
+      // Steps that were built on it could pass for honest ones.
+      await podman.call('POST', '/images/prune')
+      id = await this.#runSteps({ ...query, nocache: true }, job)
+    }
+    return { id, withLogin }
+  }
+
+  /** Resolves with the image's id, or breaks off with none if the cache has supplied another's image. */
+  async #runSteps(query: { nocache: boolean }, { request, say, signal }: Job): Promise<string | undefined> {
+    const { podman, content } = this.#deps
+    const source = await content.blobs.open(request.context)
+    if (source === undefined)
+      throw new AgentError('not-found', 'the context is no longer stored', { next: 'Try again.' })
     let id: string | undefined
     try {
       const call = { query, headers: NO_LOGIN, tar: source.read(0, source.sizeBytes, signal), signal }
-      for await (const { stream = '', error } of podman.lines<{ stream?: string; error?: string }>(
-        'POST',
-        '/build',
-        call,
-      )) {
+      const lines = podman.lines<{ stream?: string; error?: string }>('POST', '/build', call)
+      for await (const { stream = '', error } of lines) {
         if (error) throw podmanError(error)
         if (/^[0-9a-f]{64}\n$/.test(stream)) id = stream.trim()
         else if (stream.trim() !== '') say(stream.trimEnd())
+        if (!query.nocache && (await reusesForeignStep(podman, stream))) return undefined
       }
     } finally {
       await source.close?.()
     }
     if (id === undefined) throw new AgentError('failed', 'Podman ended the build without an image')
-    return { id, withLogin }
+    return id
   }
 
   /** The result holds the files of its private base, perhaps under other digests. */

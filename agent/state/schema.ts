@@ -11,6 +11,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   anchors: 1,
   'artifact-pins': 3,
   artifacts: 6,
+  'borrowed-builds': 1,
   catalog: 3,
   content: 6,
   'content-lies': 1,
