@@ -10,7 +10,11 @@ export function wantsOf(app: App): string[] {
     ...volumes.map(({ name }) => `the volume ${name}`),
     ...vpcs.map(({ name }) => `the VPC ${name}`),
     ...uses.map((name) => `access to ${name}`),
-    ...offers.flatMap(({ service }) => (service === undefined ? [] : [`the service name ${service}`])),
+    ...new Set(
+      offers.map(({ service }) =>
+        service === undefined ? 'its own name as a service name' : `the service name ${service}`,
+      ),
+    ),
     ...publishes.map(({ port }) => `port ${port} of its machine`),
   ]
 }

@@ -58,6 +58,16 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
       await run('sh', ['-c', `nix-store --delete $(nix-store --query --requisites ${root} | grep -v tools)`])
   })
 
+  /** Resolves with what the build says. */
+  async function build(agent: RealAgent, name: string, containerfile: string): Promise<string> {
+    const directory = net.lab.path(name.replace(':', '-'))
+    mkdirSync(directory)
+    writeFileSync(`${directory}/Containerfile`, containerfile)
+    const built = await agent.run('build', directory, '--name', name)
+    expect(built).toMatchObject({ code: 0 })
+    return built.stderr
+  }
+
   test('builds with Nix, and runs the closure alone on a machine that does not have it', async () => {
     const directory = net.lab.path('hello')
     mkdirSync(`${directory}/tools`, { recursive: true })
@@ -76,7 +86,7 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     expect([first, paths.map((one) => one.slice(33)).sort()]).toEqual([salt, ['hello', 'shell']])
   })
 
-  test('adds an environment to an image, by a link, from the volume that is there', async () => {
+  test('adds an environment to an image, by a link, from the copy that is there', async () => {
     const flags = [
       '--image',
       'team/app:1',
@@ -90,6 +100,15 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     const result = await net.laptop.run('run', ...flags, '--', 'sh', '-c', 'echo $PATH; hello | head -1')
     expect(result).toMatchObject({ code: 0, stdout: `${root}/bin:/bin\n${salt}\n` })
     expect(result.stderr).not.toContain('fetching')
+  })
+
+  test('lets no app write to a shared environment, even if links mislead the runtime', async () => {
+    // /nix/store leads to /m until something is mounted there, and to /v afterwards.
+    const links = 'mkdir -p /nix /m /a/b/c /v; ln -s /m/l/../../v /nix/store; ln -s /a/b/c /m/l; ln -s /m /a/v'
+    await build(net.nas, 'misleading:1', `FROM team/app:1\nRUN ${links}`)
+    const flags = ['--image', 'misleading:1', '--env-path', 'hello', '-v', 'decoy:/v', '--node', 'nas']
+    const result = await net.nas.run('run', ...flags, '--', 'sh', '-c', 'touch /m/*-hello/bin/hello')
+    expect(result.stderr).toMatch(/\w-hello\/bin\/hello: Read-only file system/)
   })
 
   test('says what to do about an environment that nobody publishes', async () => {
@@ -413,6 +432,7 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
     expect(await refuses(laptop, 'exec', 'private', '--', 'true')).toContain(
       'image:private closed.example/home/team/app',
     )
+    await says(nas, 'network', 'leave', 'work', '--force')
   })
 
   test('removes images and environments an hour after their last use, but not those of a rollback', async () => {
@@ -424,7 +444,7 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
     }
     for (const { Names } of await net.engines.pi.containers()) await removeContainer(podman, Names[0] ?? '')
     const before = await names()
-    const [, owner = ''] = /(un\w{20})-nix-/.exec(before.join()) ?? []
+    const [, owner = ''] = /(un\w{20})-nix:/.exec(before.join()) ?? []
     let nowMs = 0
     const deps = () => ({ podman, owner, unused: new Unused(() => nowMs) }) as never
     const supplies = [new AppImages(deps()), new Environments(deps())]
@@ -436,5 +456,36 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
     nowMs += 3_600_000
     expect(await sweep(needed)).toEqual([false, false])
     expect(await names()).toEqual([expect.stringContaining(siteDigest), expect.stringContaining('-empty')])
+  })
+
+  test('reuses the steps that were built here, but no image that an app has brought', async () => {
+    const copyTo = (path: string) => `FROM scratch\nCOPY --from=team/app:1 /bin/busybox ${path}`
+    const job = (image: string) => says(net.nas, 'run', '--image', image, '--node', 'nas', '--', '/busybox', 'true')
+    await build(net.pi, 'theirs:1', copyTo('/busybox'))
+    await expect.poll(() => says(net.nas, 'image', 'ls')).toContain('theirs')
+    await job('theirs:1')
+    expect(await build(net.nas, 'ours:1', copyTo('/busybox'))).toContain('starts again without the cache')
+
+    await build(net.nas, 'own:1', copyTo('/'))
+    await job('own:1')
+    const again = await build(net.nas, 'again:1', copyTo('/'))
+    expect([again.includes('Using cache'), again.includes('starts again')]).toEqual([true, false])
+  })
+
+  test('warns of what a revoked member has built or published, and does not start its app again', async () => {
+    const { laptop, nas, pi } = net
+    await says(nas, 'build', net.lab.path('theirs-1'), '--name', 'theirs:2')
+    await says(pi, 'run', '--image', 'team/app:1', '--name', 'draft', '--node', 'nas', '-d')
+    const { artifact } = await pi.json<PublishResult>('publish', '--app', 'draft', '--name', 'shared')
+    await findsNamed(nas, 'shared')
+    await says(nas, 'run', 'shared', '--node', 'nas', '-d')
+    await says(laptop, 'member', 'revoke', 'pi', '--yes')
+    const warnings = async () => (await nas.status()).warnings.map(({ message }) => message).join('\n')
+    await expect.poll(warnings).toMatch(/no longer trusted: home\/theirs:2/)
+    await expect.poll(warnings).toMatch(/shared in home still runs: it came from/)
+    await says(nas, 'stop', 'shared')
+    expect(await refuses(nas, 'resume', 'shared')).toContain('no longer a member')
+    await says(nas, 'run', artifact.cid, '--name', 'shared', '--node', 'nas', '-d')
+    expect(await warnings()).not.toContain('shared in home')
   })
 })

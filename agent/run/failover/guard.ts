@@ -13,7 +13,7 @@ import { containerSpec } from '../host/container-spec.ts'
 import type { Grants } from '../host/grants.ts'
 import type { Replicated } from '../host/replicated.ts'
 import type { Asker } from '../host/rights.ts'
-import type { Preparation, Supply, Work } from '../host/supply.ts'
+import type { Preparation, Supplied, Supply, Work } from '../host/supply.ts'
 import { expectMovable } from './groups.ts'
 import { type Keeper, type KeeperDeps, wishOf } from './keeper.ts'
 import { nowMs, type Seat } from './seats.ts'
@@ -25,7 +25,7 @@ const UNUSED_MAX = 2
 
 export type GuardDeps = Pick<KeeperDeps, 'network' | 'host' | 'seats'> & {
   keeper: Keeper
-  grants: Pick<Grants, 'expectOfAuthors'>
+  grants: Pick<Grants, 'expectOfAuthors' | 'membersAmong'>
   /** Those that download what a container needs. */
   fetchers: readonly Supply[]
   replicated: Pick<Replicated, 'has' | 'copy'>
@@ -47,7 +47,7 @@ export class Guard {
   /** Takes a seat in a new group. A standby fetches now what it would need later, when the holder may be gone. */
   async standBy(request: RequestOf<'standby'>, work: Work): Promise<void> {
     const { name, slot, group, app: manifest, project, authors } = request
-    const { network, seats, keeper, replicated } = this.#deps
+    const { network, seats, keeper, replicated, grants } = this.#deps
     const askedBy = peerIdOf(work.asker.member.key)
     const [first = ''] = group.hosts
     const isStandby = group.hosts.indexOf(network.self) > 0
@@ -55,7 +55,7 @@ export class Guard {
       throw misplaced()
     work.asker.expect(`run:stop ${name}`)
     const manifests: Uint8Array[] = []
-    let earlierBy: string | undefined
+    let before: Supplied | undefined
     if (manifest !== undefined) {
       const app = decodeApp(manifest)
       expectMovable(name, app, replicated)
@@ -66,12 +66,18 @@ export class Guard {
         .flatMap(inUse)
         .find((one) => Buffer.compare(one.manifest, manifest) !== 0)
       manifests.push(manifest, ...(earlier ? [earlier.manifest] : []))
-      earlierBy = earlier?.askedBy
+      before = earlier?.asked
     }
     const unused = seats.at({ name, slot }).filter(({ election }) => election.term === undefined)
     for (const seat of unused.toReversed().slice(UNUSED_MAX - 1)) seats.delete(seat)
     const ballot = { term: undefined, backs: first }
-    seats.add({ name, slot, group, ballot, askedBy, earlierBy, project, hasInstance: false }, manifests)
+    const origins = {
+      askedBy,
+      authors: grants.membersAmong(authors),
+      earlierBy: before?.askedBy,
+      earlierAuthors: before?.authors,
+    }
+    seats.add({ name, slot, group, ballot, ...origins, project, hasInstance: false }, manifests)
     keeper.tick()
   }
 
@@ -146,7 +152,7 @@ export class Guard {
       },
     }
     for (const supply of fetchers) await supply.prepare?.(preparation, containerSpec(preparation, ''), work.signal)
-    // A takeover uses this image, and no longer knows the authors.
+    // A takeover uses this image, and does not check the authors' grants again.
     for (const verb of [...preparation.imageVerbs, ...preparation.imageVolumes.map(({ name }) => `volume:use ${name}`)])
       grants.expectOfAuthors(authors, verb)
     undo.move()
@@ -156,9 +162,20 @@ export class Guard {
   async #open({ name, slot }: Slot, group: Group, { signal }: Work): Promise<void> {
     const { network, host, seats } = this.#deps
     const instance = host.get({ name, slot })
-    const { epoch, manifest, askedBy, earlier, earlierBy, project } = instance.assignment
+    const { epoch, manifest, askedBy, authors, earlier, earlierBy, earlierAuthors, project } = instance.assignment
     const ballot = { term: { revision: 0, epoch, holder: network.self, ...wishOf(instance) }, backs: network.self }
-    const fields = { name, slot, group, ballot, askedBy, earlierBy, project, hasInstance: true }
+    const fields = {
+      name,
+      slot,
+      group,
+      ballot,
+      askedBy,
+      authors,
+      earlierBy,
+      earlierAuthors,
+      project,
+      hasInstance: true,
+    }
     await this.#confirm(seats.add(fields, earlier ? [manifest, earlier] : [manifest]), wishOf(instance), signal)
   }
 
@@ -230,11 +247,11 @@ export class Guard {
 }
 
 /** The seat's manifests with their askers, the current one first. */
-function inUse(seat: Seat): { manifest: Uint8Array; askedBy: string | undefined }[] {
+function inUse(seat: Seat): { manifest: Uint8Array; asked: Supplied | undefined }[] {
   const { term } = seat.election
   return (term === undefined ? [] : [term.app, ...seat.manifests.keys()]).flatMap((cid) => {
     const manifest = seat.manifests.get(cid)
-    return manifest === undefined ? [] : { manifest, askedBy: seat.asked(cid)?.askedBy }
+    return manifest === undefined ? [] : { manifest, asked: seat.asked(cid) }
   })
 }
 

@@ -159,7 +159,8 @@ export class Keeper implements Disposable {
     if (manifest === undefined || askedBy === undefined) return
     const [other = '', earlier] = [...seat.manifests].find(([cid]) => cid !== app) ?? []
     const wanted = { name, slot, epoch, manifest, askedBy, earlier, earlierBy: seat.asked(other)?.askedBy, project }
-    await this.#deps.host.adopt(wanted, () => seat.store({ hasInstance: true }))
+    const origins = { authors: seat.asked(app)?.authors, earlierAuthors: seat.asked(other)?.authors }
+    await this.#deps.host.adopt({ ...wanted, ...origins }, () => seat.store({ hasInstance: true }))
     this.#log(seat, 'failover.took_over', { peerId: from })
   }
 

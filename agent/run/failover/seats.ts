@@ -31,6 +31,9 @@ type Fields = Slot & {
   askedBy: string
   /** The asker of the second manifest. Older agents did not store it. */
   earlierBy?: string | undefined
+  /** See `Assignment`. */
+  authors?: readonly string[] | undefined
+  earlierAuthors?: readonly string[] | undefined
   project: string | undefined
   /** Whether this node's instance in the slot belongs to the group. */
   hasInstance: boolean
@@ -70,6 +73,7 @@ export class Seat {
       ...common,
       app: decodeApp(one),
       askedBy: at === 0 ? askedBy : earlierBy,
+      authors: at === 0 ? fields.authors : fields.earlierAuthors,
     }))
     this.#deps = deps
     this.election = new Election({

@@ -38,6 +38,10 @@ export type Assignment = Slot & {
   askedBy: string
   /** The same for `earlier`. Older agents did not store it. */
   earlierBy?: string | undefined
+  /** The peer ids of the members that its asker took the app from, without naming it by a hash. */
+  authors?: readonly string[] | undefined
+  /** The same for `earlier`. */
+  earlierAuthors?: readonly string[] | undefined
   /** Set once it was stopped by hand or has exited for good. It is then not supervised. */
   ended: Status | undefined
 }

@@ -1,6 +1,8 @@
 /**
  * The Nix environments of an app. Podman's user cannot read the agent's files, and the machine may have no Nix, so the closures are unpacked
- * into a volume. Apps with the same environments share it, and mount it read-only at /nix/store.
+ * into an image. Apps with the same environments share it, and mount it at /nix/store.
+ *
+ * Not a volume: links in a container can make runc apply the read-only flag to another mount. A mounted image has no writable layer at all.
  */
 import { createHash } from 'node:crypto'
 import { PassThrough } from 'node:stream'
@@ -25,8 +27,6 @@ import type { Preparation, Supply } from './supply.ts'
 import type { Unused } from './unused.ts'
 import { localVolumes } from './volumes.ts'
 
-/** Written last. A volume without it is filled again. */
-const COMPLETE = '.complete'
 /** Nix gives every file this time. */
 const NIX_TIME_MS = 1_000
 /** Podman's, for an image that sets none. */
@@ -39,8 +39,8 @@ type Write = (bytes: Uint8Array) => Promise<void>
 /** Must come after the images in the list of supplies. */
 export class Environments implements Supply {
   readonly #deps: Deps
-  /** The last in line to fill each volume. */
-  readonly #filling = new Map<string, Promise<unknown>>()
+  /** The last in line to make each image. */
+  readonly #making = new Map<string, Promise<unknown>>()
 
   constructor(deps: Deps) {
     this.#deps = deps
@@ -60,51 +60,50 @@ export class Environments implements Supply {
     await this.#narsOf(environments, signal)
   }
 
-  prepare: NonNullable<Supply['prepare']> = async ({ app: { environments }, undo }, spec) => {
+  prepare: NonNullable<Supply['prepare']> = async (instance, spec, signal) => {
+    const { environments } = instance.app
     if (environments === undefined) return
     const { podman, unused } = this.#deps
-    const Name = this.#volumeOf(environments)
-    unused.used(Name)
-    // Podman creates it. Without `nocopy`, an image could put its own files into it for other apps.
-    spec.volumes.push({ Name, Dest: STORE, Options: ['ro', 'nocopy'] })
-    if ((await podman.find('GET', `/volumes/${Name}/json`)) === undefined) undo.defer(() => this.#remove(Name))
+    const image = this.#imageOf(environments)
+    unused.used(image)
+    await this.#inTurn(
+      image,
+      signal,
+      async () => (await this.#idOf(image)) ?? this.#make(instance, environments, signal),
+    )
+    spec.image_volumes = [{ Source: image, Destination: STORE }]
     spec.image ??= await this.#emptyImage()
     const { Config } = await podman.call<{ Config: { Env?: string[] } }>('GET', `/images/${spec.image}/json`)
     const others = spec.env.PATH ?? Config.Env?.find((one) => one.startsWith('PATH='))?.slice('PATH='.length)
     spec.env.PATH = [...environments.map(({ path }) => `${path}/bin`), others ?? DEFAULT_PATH].join(':')
   }
 
-  fill: NonNullable<Supply['fill']> = async (instance, signal) => {
-    const { environments } = instance.app
-    if (environments === undefined) return
-    const volume = this.#volumeOf(environments)
-    const before = this.#filling.get(volume) ?? Promise.resolve()
-    const filled = untilAborted(before, signal).then(() => this.#fill(instance, environments, signal))
-    const over: Promise<unknown> = Promise.allSettled([before, filled]).then(
-      () => this.#filling.get(volume) === over && this.#filling.delete(volume),
-    )
-    this.#filling.set(volume, over)
-    await filled
-  }
-
   sweep: NonNullable<Supply['sweep']> = async (instances) => {
     const { podman, owner, unused } = this.#deps
-    const all = await localVolumes(podman)
-    const ours = all.map(({ Name }) => Name).filter((name) => name.startsWith(`${owner}-nix-`))
+    // Older agents used volumes.
+    for (const { Name } of await localVolumes(podman))
+      if (Name.startsWith(`${owner}-nix-`)) await this.#remove(`/volumes/${Name}`)
+    const all = await podman.call<{ RepoTags: string[] | null }[]>('GET', '/images/json')
+    const ours = all
+      .flatMap(({ RepoTags }) => RepoTags ?? [])
+      .filter((tag) => tag.startsWith(`localhost/${owner}-nix:`))
     const apps = () => instances().flatMap(({ app, earlier }) => [app, earlier])
-    const needed = () => apps().flatMap((app) => (app?.environments ? [this.#volumeOf(app.environments)] : []))
-    return await unused.sweep(ours, needed, (name) => this.#remove(name))
+    const needed = () => apps().flatMap((app) => (app?.environments ? [this.#imageOf(app.environments)] : []))
+    return await unused.sweep(ours, needed, (image) => this.#remove(`/images/${encodeURIComponent(image)}`))
   }
 
-  async #fill({ container, step }: Preparation, environments: Environment[], signal: AbortSignal): Promise<void> {
+  async #inTurn(image: string, signal: AbortSignal, work: () => Promise<unknown>): Promise<void> {
+    const before = this.#making.get(image) ?? Promise.resolve()
+    const made = untilAborted(before, signal).then(work)
+    const over: Promise<unknown> = Promise.allSettled([before, made]).then(
+      () => this.#making.get(image) === over && this.#making.delete(image),
+    )
+    this.#making.set(image, over)
+    await made
+  }
+
+  async #make({ container, step }: Preparation, environments: Environment[], signal: AbortSignal): Promise<void> {
     const { podman, content } = this.#deps
-    const archive = `/containers/${container}/archive`
-    try {
-      ;(await podman.stream('GET', archive, { query: { path: `${STORE}/${COMPLETE}` } })).resume()
-      return
-    } catch (error) {
-      if (!(error instanceof AgentError && error.code === 'not-found')) throw error
-    }
     const nars = await this.#narsOf(environments, signal)
     const totalBytes = nars.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0)
     step(`fetching ${count(nars.length, 'store path')} (${showSize(totalBytes)})`)
@@ -129,11 +128,13 @@ export class Environments implements Supply {
     const write: Write = (bytes) =>
       new Promise((resolve, reject) => void tar.write(bytes, (error) => (error ? reject(error) : resolve())))
     const unpacking = progressSteps(step, 'unpacked')
-    const query = { path: STORE, copyUIDGID: false }
-    await Promise.all([
-      podman.call('PUT', archive, { query, tar, signal: limited }),
+    const [{ Id }] = await Promise.all([
+      podman.call<{ Id: string }>('POST', '/images/import', { tar, signal: limited }),
       writeStore(nars, held, write, (bytes) => unpacking(bytes, totalBytes), limited).then(() => tar.end(tarEnd())),
     ])
+    // Only now, when all NARs have matched their hashes.
+    const [repo, tag] = this.#imageOf(environments).split(':')
+    await podman.call('POST', `/images/${Id}/tag`, { query: { repo, tag } })
   }
 
   /** @throws {AgentError} `usage` if two environments disagree about a path */
@@ -155,29 +156,32 @@ export class Environments implements Supply {
   async #emptyImage(): Promise<string> {
     const { podman, owner } = this.#deps
     const reference = `localhost/${owner}-empty:latest`
-    const find = () => podman.find<{ Id: string }>('GET', `/images/${encodeURIComponent(reference)}/json`)
-    const found = await find()
-    if (found !== undefined) return found.Id
+    const found = await this.#idOf(reference)
+    if (found !== undefined) return found
     const directories = Object.entries({ etc: 0o755, tmp: 0o1777 })
     const headers = directories.map(([name, mode]) => tarHeader({ type: 'directory', name, mode }, NIX_TIME_MS))
     const call = { query: { reference }, tar: [...headers, tarEnd()] }
     return (await podman.call<{ Id: string }>('POST', '/images/import', call)).Id
   }
 
-  #volumeOf(environments: readonly Environment[]): string {
-    const all = environments.map(({ path, closure }) => `${closure} ${path}`).sort()
-    return `${this.#deps.owner}-nix-${createHash('sha256').update(all.join('\n')).digest('hex')}`
+  async #idOf(reference: string): Promise<string | undefined> {
+    return (await this.#deps.podman.find<{ Id: string }>('GET', `/images/${encodeURIComponent(reference)}/json`))?.Id
   }
 
-  /** Leaves a volume that a container uses. */
-  async #remove(volume: string): Promise<void> {
-    await this.#deps.podman.find('DELETE', `/volumes/${volume}`).catch((error: unknown) => {
+  #imageOf(environments: readonly Environment[]): string {
+    const all = environments.map(({ path, closure }) => `${closure} ${path}`).sort()
+    return `localhost/${this.#deps.owner}-nix:${createHash('sha256').update(all.join('\n')).digest('hex')}`
+  }
+
+  /** Leaves a volume or image that a container uses. */
+  async #remove(path: string): Promise<void> {
+    await this.#deps.podman.find('DELETE', path).catch((error: unknown) => {
       if (!(error instanceof AgentError && error.code === 'taken')) throw error
     })
   }
 }
 
-/** Writes NARs as the entries of a tar archive, and the mark only after all have matched their hashes. */
+/** Writes NARs as the entries of a tar archive. @throws {AgentError} if one does not match its hash */
 async function writeStore(
   nars: readonly Nar[],
   holder: Pick<BlobHolder, 'open'>,
@@ -215,5 +219,4 @@ async function writeStore(
       await source.close?.()
     }
   }
-  await add({ type: 'file', name: COMPLETE, mode: 0o444, sizeBytes: 0 })
 }

@@ -14,7 +14,7 @@ import type { Assignment } from './assignments.ts'
 import { verbsFor } from './rights.ts'
 
 /** An app under a name, and the peer id of the member that deployed it. `imageVolumes` hold the `VOLUME`s of its image, once that is known. */
-export type Asked = Pick<Assignment, 'name' | 'askedBy' | 'imageVerbs'> & {
+export type Asked = Pick<Assignment, 'name' | 'askedBy' | 'authors' | 'imageVerbs'> & {
   app: App
   imageVolumes?: readonly string[] | undefined
 }
@@ -76,6 +76,8 @@ export class Grants {
   /** Why the app's asker could not deploy it here today; undefined if it could. */
   lapseOf(asked: Asked): string | undefined {
     const { network } = this.#deps
+    const gone = asked.authors?.find((author) => this.memberOf(author) === undefined)
+    if (gone !== undefined) return `it came from ${gone}, which is no longer a member`
     if (asked.askedBy === network.self) return undefined
     const member = this.memberOf(asked.askedBy)
     if (member === undefined) return `it was deployed by ${asked.askedBy}, which is no longer a member`
@@ -84,6 +86,11 @@ export class Grants {
     )
     if (lost === undefined) return undefined
     return `it was deployed by ${network.nameOf(asked.askedBy)}, which no longer has ${lost}`.slice(0, WHY_LENGTH_MAX)
+  }
+
+  /** Those of an app's authors that it depends on from now on. A publisher in another network has no membership to lose. */
+  membersAmong(authors: readonly string[] = []): string[] {
+    return authors.filter((author) => this.memberOf(author) !== undefined)
   }
 
   /**

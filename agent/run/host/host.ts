@@ -231,6 +231,7 @@ export class Host implements AsyncDisposable {
       const old = this.#instances.get(slotName(request))
       const isSame = old?.cid === manifestCid(request.app).toString()
       const askedBy = peerIdOf(work.asker.member.key)
+      const authors = this.#deps.grants.membersAmong(request.authors)
       if (
         isSame &&
         !old.supervisor?.isExposed &&
@@ -238,14 +239,14 @@ export class Host implements AsyncDisposable {
         this.#deps.grants.mayPassTo(askedBy, old.asked())
       ) {
         for (const verb of this.#deps.grants.verbsFor(old.asked(), askedBy)) work.asker.expect(verb)
-        if (old.assignment.askedBy !== askedBy) this.#store(old, { askedBy })
+        if (old.assignment.askedBy !== askedBy || String(old.assignment.authors ?? []) !== String(authors))
+          this.#store(old, { askedBy, authors })
         return await this.#resume(old, request.until, work)
       }
       const { name, slot, epoch, app: manifest, project, unnamed, until } = request
-      const earlier = isSame ? old.assignment.earlier : old?.assignment.manifest
-      const earlierBy = isSame ? old.assignment.earlierBy : old?.assignment.askedBy
-      const earlierVerbs = isSame ? old.assignment.earlierVerbs : old?.assignment.imageVerbs
-      const wanted = { name, slot, epoch, manifest, askedBy, earlier, earlierBy, earlierVerbs, project, unnamed }
+      const { earlier, earlierBy, earlierAuthors, earlierVerbs } = isSame ? old.assignment : asEarlier(old?.assignment)
+      const before = { earlier, earlierBy, earlierAuthors, earlierVerbs }
+      const wanted = { name, slot, epoch, manifest, askedBy, authors, ...before, project, unnamed }
       return await this.#replace(old, wanted, until, work, request.authors)
     })
   }
@@ -279,13 +280,12 @@ export class Host implements AsyncDisposable {
   rollback(slot: Slot, work: Work): Promise<InstanceBody> {
     return this.#inTurn(slot, async () => {
       const old = this.get(slot)
-      const { manifest, earlier, askedBy, earlierBy = askedBy, imageVerbs, earlierVerbs } = old.assignment
+      const { earlier, askedBy, earlierBy = askedBy, earlierAuthors, earlierVerbs } = old.assignment
       if (earlier === undefined) throw new AgentError('not-found', `${slot.name} has no earlier version there`)
       this.#expectAsker(old, manifestCid(earlier).toString())
-      const swapped = { manifest: earlier, askedBy: earlierBy, earlier: manifest, earlierBy: askedBy }
+      const swapped = { manifest: earlier, askedBy: earlierBy, authors: earlierAuthors, imageVerbs: earlierVerbs }
       for (const verb of earlierVerbs ?? []) work.asker.expect(verb)
-      const verbs = { imageVerbs: earlierVerbs, earlierVerbs: imageVerbs }
-      return await this.#replace(old, { ...old.assignment, ...swapped, ...verbs }, 'healthy', work)
+      return await this.#replace(old, { ...old.assignment, ...swapped, ...asEarlier(old.assignment) }, 'healthy', work)
     })
   }
 
@@ -578,6 +578,11 @@ export class Host implements AsyncDisposable {
 /** Begins the names of all that a node creates in Podman for a network, so that networks and agents that share an engine stay apart. */
 export function ownerOf(peerId: string, network: string): string {
   return `un${createHash('sha256').update(`${peerId} ${network}`).digest('hex').slice(0, 20)}`
+}
+
+/** What an assignment leaves to the next one, for a rollback. */
+function asEarlier({ manifest, askedBy, authors, imageVerbs }: Partial<Assignment> = {}) {
+  return { earlier: manifest, earlierBy: askedBy, earlierAuthors: authors, earlierVerbs: imageVerbs }
 }
 
 function expectRoom(what: string, wantedBytes: number | undefined, freeBytes: number): void {

@@ -68,9 +68,17 @@ export class Instance implements AsyncDisposable {
   /** Its app, or its earlier one if that has the given CID. */
   asked(cid = this.cid): Asked {
     const { name, askedBy, earlier, earlierBy = askedBy, imageVolumes, imageVerbs, earlierVerbs } = this.assignment
+    const { authors, earlierAuthors } = this.assignment
     if (cid === this.cid || !earlier || manifestCid(earlier).toString() !== cid)
-      return { name, app: this.app, askedBy, imageVolumes, imageVerbs }
-    return { name, app: decodeApp(earlier), askedBy: earlierBy, imageVolumes, imageVerbs: earlierVerbs }
+      return { name, app: this.app, askedBy, authors, imageVolumes, imageVerbs }
+    return {
+      name,
+      app: decodeApp(earlier),
+      askedBy: earlierBy,
+      authors: earlierAuthors,
+      imageVolumes,
+      imageVerbs: earlierVerbs,
+    }
   }
 
   /** The names of its volumes, with those of its image. */

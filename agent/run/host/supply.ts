@@ -9,6 +9,8 @@ export type Supplied = Slot & {
   app: App
   earlier: App | undefined
   askedBy: string
+  /** See `Assignment`. */
+  authors?: readonly string[] | undefined
   container: string
   project?: string | undefined
   unnamed?: true | undefined
