@@ -5,6 +5,8 @@ import type { Gate } from './gate.ts'
 const RANGES_MAX = 1_024
 /** Per range, the latest. One is enough to keep it familiar. */
 const MEMBERS_MAX = 16
+/** The latest. A member, or anyone who forwards its connections, could otherwise favour any number of ranges, and displace those of the others. */
+const RANGES_PER_MEMBER_MAX = 8
 
 export class Familiar {
   readonly #gate: Pick<Gate, 'revocationTest'>
@@ -18,6 +20,11 @@ export class Familiar {
   note(range: string, peerId: string): void {
     const members = this.#ranges.get(range) ?? new Map<string, () => boolean>()
     setLatest(members, peerId, this.#gate.revocationTest(peerId), MEMBERS_MAX)
+    const own = this.#ranges.entries().filter(([one, users]) => one !== range && users.has(peerId))
+    for (const [one, users] of own.toArray().slice(0, 1 - RANGES_PER_MEMBER_MAX)) {
+      users.delete(peerId)
+      if (users.size === 0) this.#ranges.delete(one)
+    }
     setLatest(this.#ranges, range, members, RANGES_MAX)
   }
 

@@ -49,6 +49,8 @@ const RANGE = { burst: 128, everyMs: 100 }
 const WAITING_BYTES_MAX = 64 * 1024
 /** Requests for a handshake are remembered for one or two periods. A period ends early when it has seen this many keys: about 1 MB. */
 const ASKED = { periodMs: 60_000, max: 16_384 }
+/** Once members' ranges hold this many handshakes that prove nothing, only those with at most `askedMax` recent requests still go first. */
+const FAMILIAR = { handshakesMax: HANDSHAKES_MAX / 2, askedMax: 4 }
 /** Peers that were of use whose address range is remembered. */
 const USEFUL_MAX = 1_000
 /** `/multistream/1.0.0` as a frame. A dialler may wait for our answer before it sends more. */
@@ -287,9 +289,11 @@ export class Newcomers {
     for (const { site } of this.#handshakes) underWay.set(site, (underWay.get(site) ?? 0) + 1)
     const { ranges, hosts } = this.#asked
     const hasReserve = [...this.#handshakes].filter(({ isUseful }) => isUseful).length < HANDSHAKES_MAX * RESERVED_SHARE
+    const isFlooded = [...this.#handshakes].filter(({ isFamiliar }) => isFamiliar).length >= FAMILIAR.handshakesMax
+    const goesFirst = (one: Newcomer) => one.isFamiliar && (!isFlooded || ranges.of(one.group) <= FAMILIAR.askedMax)
     const compare = (a: Newcomer, b: Newcomer) =>
       (underWay.get(a.site) ?? 0) - (underWay.get(b.site) ?? 0) ||
-      Number(b.isFamiliar) - Number(a.isFamiliar) ||
+      Number(goesFirst(b)) - Number(goesFirst(a)) ||
       (hasReserve ? Number(b.isUseful) - Number(a.isUseful) : 0) ||
       Number(isLocalRange(a.group)) - Number(isLocalRange(b.group)) ||
       ranges.of(a.site) - ranges.of(b.site) ||

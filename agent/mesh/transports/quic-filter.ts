@@ -155,7 +155,7 @@ export class QuicFilter implements Disposable {
   #program(): Instruction[] {
     if (this.#pauses > 0) return [DROP]
     if (this.#blocked.size === 0 && this.#state === 'open') return [ACCEPT]
-    const familiar = this.#familiar().slice(-LISTED_MAX).map(siteOf)
+    const familiar = [...new Set(this.#familiar().map(siteOf).reverse())].slice(0, LISTED_MAX)
     const dropAtPorts: Instruction[] = [[OP.loadHalf, 0, 0, UDP.destinationPort], ...ifAmong(this.#ports, DROP)]
     return [
       ...(this.#state === 'closed' ? ifInitial(dropAtPorts) : []),

@@ -329,6 +329,26 @@ describe('newcomers', () => {
     expect(member.begun).toHaveLength(1)
   })
 
+  test('a member that comes from ever new ranges displaces only its own', () => {
+    const newcomers = new Newcomers(GATE, charge, seenAt('/ip4/192.0.2.1/tcp/1'))
+    for (let nth = 0; nth < 1_100; nth++)
+      for (const socket of arrive(newcomers, `45.${nth >> 8}.${nth % 256}.1`, 1).sockets)
+        newcomers.proven(socket, 'roamer')
+    expect([newcomers.familiar().length, newcomers.isFamiliar('192.0.2')]).toEqual([9, true])
+  })
+
+  test('a flood from many members’ ranges leaves a turn for a new address', async () => {
+    const hosts = Array.from({ length: 2 * HANDSHAKES_MAX }, (_, nth) => `45.0.${nth}.1`)
+    const seen = hosts.map((host) => ({ peerId: host, addresses: [`/ip4/${host}/tcp/1`] }))
+    const newcomers = new Newcomers(GATE, charge, seen)
+    for (const host of hosts) for (const socket of arrive(newcomers, host, 6).sockets) socket.say()
+    const honest = arrive(newcomers, '192.0.2.1', 1)
+    honest.sockets[0]?.say()
+    await settled()
+    await vi.advanceTimersByTimeAsync(1_100)
+    expect(honest.begun).toHaveLength(1)
+  })
+
   test('a range stays familiar until every member that has used it is revoked', () => {
     const network = new TestNetwork()
     const keys = [ephemeralNodeKey(), ephemeralNodeKey()]
