@@ -1,10 +1,10 @@
 /**
  * `npm run soak -- install`: `agent install` on machines that boot a real systemd, and what the unit is there for: that it goes on under its hardening,
  * who may use it, what happens when it is killed, hangs or cannot start, what Nix, container engines and the resolver are told, and that nothing is
- * left in the end. Needs root, debootstrap and systemd-nspawn (apt-get install debootstrap systemd-container); builds dist/ if it is not there.
+ * left in the end. Needs root, debootstrap and systemd-nspawn (apt-get install debootstrap systemd-container); builds dist/.
  */
 
-import { chmodSync, existsSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
+import { chmodSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -597,7 +597,7 @@ const tooLong = setTimeout(() => {
 try {
   await using stack = new AsyncDisposableStack()
   stack.defer(() => rmSync(shared, { recursive: true, force: true }))
-  if (!existsSync(BUNDLE)) await bundle(dirname(BUNDLE))
+  await bundle(dirname(BUNDLE))
   const program = runningProgram(BUNDLE)
   copyProgram(program, new Root(shared), '/program')
   // For users who are nobody, too.
