@@ -30,7 +30,7 @@ const CONTAINER_CGROUPS = 'machine.slice/|system.slice/(docker|nerdctl|cri-conta
 export const END_ACCOUNT = String.raw`# The live processes of the user $1 with the uid $2, and of its subordinate ids: those that are $3, which is own or spared.
 processes_of() {
   ranges=$(grep -sE "^($1|$2):" /etc/subuid | cut -d: -f2,3 | tr ':\n' '  ')
-  # A job can wait inside a setuid program such as sudo, where only its login uid gives it away.
+  # A job can wait inside a setuid program such as sudo, where only its login uid gives it away. Any service can claim one, so it counts only with uid 0.
   {
     printf '%s\n' /proc/[0-9]*/loginuid | xargs grep -lsFx "$2" || true
     printf '%s\n' /proc/[0-9]*/status | xargs grep -asHE '^(State|Uid|Threads):'
@@ -41,7 +41,7 @@ processes_of() {
     /Uid:/ { uid = $2 + 0 }
     /Threads:/ && (state != "Z" || $2 > 1) {
       split($1, path, "/")
-      if (path[3] in logins) uid = range[1] + 0
+      if (uid == 0 && path[3] in logins) uid = range[1] + 0
       for (i = 1; i < count; i += 2) if (uid > 0 && uid >= range[i] && uid < range[i] + range[i + 1]) print path[3]
     }' | while read -r pid; do
     grep -qsE '^(0:|[0-9]+:name=systemd):/(${CONTAINER_CGROUPS})' "/proc/$pid/cgroup" && kind=spared || kind=own

@@ -117,7 +117,11 @@ function planFile(
   if (known?.ours.includes(hash) || known?.before?.hash === hash) return { wanted, action: 'replace', before, after }
   if (wanted.isYours) return { wanted, action: 'keep', note: 'your version is kept' }
   if (known !== undefined)
-    return { wanted, action: 'keep', note: 'modified since installation; remove it to have it recreated' }
+    return {
+      wanted,
+      action: 'keep',
+      note: `modified since installation; to have it recreated, remove it and run: sudo agent install${wanted.part === 'agent' ? '' : ` --${wanted.part}`}`,
+    }
   return force ? { wanted, action: 'replace', before, after, note: 'a copy is kept' } : undefined
 }
 

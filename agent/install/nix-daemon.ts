@@ -2,13 +2,14 @@
  * Keeps our accounts away from nix-daemon, which lets any of its users overwrite a store path with a copy that a trusted key has signed. The
  * service's sandbox hides the usual path to its socket (systemd/unit.ts); this covers the other paths, and the account that has no sandbox.
  */
-import { constants, readFileSync, statSync } from 'node:fs'
+import { constants, existsSync, readFileSync, statSync } from 'node:fs'
 import { dirname, resolve } from 'node:path'
 import { findUser } from '../account-files.ts'
 import type { Check } from '../api/schemas.ts'
 import { UNIT_FILE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import { otherDaemonDirectories } from '../nix/daemon-sockets.ts'
+import { printable } from '../printable.ts'
 import { isFixedByRoot } from '../shared-directory.ts'
 import { RUN_USER } from '../systemd/podman-units.ts'
 import { NIX_DAEMON_DIRECTORY } from '../systemd/unit.ts'
@@ -23,19 +24,37 @@ export const RESTART_AGENT: Command = ['systemctl', 'try-restart', UNIT]
 /** Ends a cycle of includes. */
 const INCLUDE_DEPTH_MAX = 4
 /** What needs no escaping between quotes in a unit. */
-const PLAIN_PATH = /^[^"\\%\p{Cc}]+$/u
+const PLAIN_PATH = /^[^"\\\p{Cc}]+$/u
 
 /** Returns undefined for a file that is missing or unreadable. */
 type Read = (path: string) => string | undefined
 
-/** The drop-in that hides the other paths, if there are any. systemd follows links in them, so it omits those that a user could redirect. */
+/** The drop-in that hides the other paths, if there are or were any. */
 export function hiddenDaemonFiles(usual = NIX_DAEMON_DIRECTORY): Wanted[] {
-  if (isFixedByRoot(usual) === false) return []
-  const paths = otherDaemonDirectories(usual).filter((path) => PLAIN_PATH.test(path) && isFixedByRoot(path) !== false)
-  if (paths.length === 0) return []
-  const settings = paths.map((path) => `InaccessiblePaths="-${path}"\n`).join('')
+  const paths = otherPaths(usual).filter(canHide)
+  if (paths.length === 0 && !existsSync(HIDDEN_DAEMON_FILE)) return []
+  const settings = paths.map((path) => `InaccessiblePaths="-${path.replaceAll('%', '%%')}"\n`).join('')
   const text = `# Hides the other paths to nix-daemon, through which a break-in could lead to root.\n[Service]\n${settings}`
   return [{ kind: 'file', part: 'nix', path: HIDDEN_DAEMON_FILE, text, mode: 0o644 }]
+}
+
+/** Warnings about the paths that the drop-in omits. */
+export function unhiddenDaemonNotes(): string[] {
+  return otherPaths(NIX_DAEMON_DIRECTORY)
+    .filter((path) => !canHide(path) && isOpenToAll(path))
+    .map(
+      (path) =>
+        `Warning: nix-daemon cannot be hidden from the agent at ${printable(path)}, so a break-in could lead to root. Mount it where only root can change the path, or limit allowed-users in ${NIX_CONF}.`,
+    )
+}
+
+function otherPaths(usual: string): string[] {
+  return isFixedByRoot(usual) === false ? [] : otherDaemonDirectories(usual)
+}
+
+/** systemd follows links in the path, so a user who can redirect it could hide any file from the service. */
+function canHide(path: string): boolean {
+  return PLAIN_PATH.test(path) && isFixedByRoot(path) !== false
 }
 
 /** Call before Nix trusts the agent's key. The sandbox hides nix-daemon only if that was there when the agent started. @throws {AgentError} */

@@ -42,7 +42,7 @@ import type { Wanted } from './change.ts'
 import { LAUNCHER } from './layout.ts'
 import { type Command, isPackaged, NO_SUCH_UNIT, runCommand } from './machine.ts'
 import type { Part } from './manifest.ts'
-import { HIDDEN_DAEMON_FILE, hiddenDaemonFiles, NIX_CONF, RESTART_AGENT } from './nix-daemon.ts'
+import { HIDDEN_DAEMON_FILE, hiddenDaemonFiles, NIX_CONF, RESTART_AGENT, unhiddenDaemonNotes } from './nix-daemon.ts'
 import { GATEWAY_ACCESS_FILE } from './podman.ts'
 import type { Root } from './root.ts'
 import { type Asking, checkDnsIsOn, nixConfOf, ociConfOf, serviceConfig, urlOf } from './said.ts'
@@ -140,7 +140,11 @@ export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promi
   const config = await serviceConfig(root)
   if (part === 'nix') {
     const { url, lines, publicKey } = await nixConfOf(agent, config)
-    return { wanted: nixFiles(url, lines), notes: [], ...(publicKey !== trustedKey(root) && { newKey: publicKey }) }
+    return {
+      wanted: nixFiles(url, lines),
+      notes: unhiddenDaemonNotes(),
+      ...(publicKey !== trustedKey(root) && { newKey: publicKey }),
+    }
   }
   if (part === 'dns') {
     checkDnsIsOn(config)
@@ -173,7 +177,7 @@ export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promi
 export async function refreshedFiles(part: OtherPart, root: Root): Promise<Wanted[]> {
   const textAt = (path: string) => root.read(path)?.toString('utf8') ?? ''
   const urlsIn = (path: string) => markedAddresses(textAt(path)).map((address) => `http://${address}`)
-  if (part === 'dns') return []
+  if (part === 'dns') return root.has(DNS_UNIT_FILE) ? dnsFiles(root) : []
   if (part === 'nix') {
     const [[url], key] = [urlsIn(NIX_CONF), trustedKey(root)]
     return url && key ? nixFiles(url, nixConf(`${url}/nix`, key).lines) : []

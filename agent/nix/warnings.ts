@@ -113,6 +113,6 @@ export function daemonWarnings(usual: string): Warning[] {
   return visibleDaemonDirectories(usual).map((directory) => ({
     code: 'nix.daemon-visible',
     message: `the service’s sandbox does not hide nix-daemon at ${directory}, so a break-in could lead to root`,
-    next: `Run \`sudo ${directory === usual ? 'systemctl restart undernet' : 'agent install --refresh'}\`. If that does not help, run \`sudo systemctl edit undernet\`, add \`InaccessiblePaths=-${directory}\` under [Service], and restart the service.`,
+    next: `Run \`sudo ${directory === usual ? 'systemctl restart undernet' : 'agent install --refresh'}\`. If that does not help, make sure that only root can change the directories above it. Then run \`sudo systemctl edit undernet\`, add \`InaccessiblePaths=-${directory}\` under [Service], and restart the service.`,
   }))
 }

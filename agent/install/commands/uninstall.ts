@@ -246,10 +246,14 @@ async function takeAway(work: Work): Promise<void> {
   const own = undoing.filter(({ entry }) => entry.part === 'agent')
   const helpers = undoing.filter((one) => !own.includes(one))
   await undo(helpers, work)
-  if (parts.includes('dns')) {
-    await endAccount(root, runCommand, manifest, DNS_FILTER_USER)
-    await removeUser(root, runCommand, manifest, DNS_FILTER_USER)
-  }
+  // It owns nothing, so a failure must not keep the package from being removed.
+  if (parts.includes('dns'))
+    await removeUser(root, runCommand, manifest, DNS_FILTER_USER).catch((error: unknown) =>
+      work.session.terminal.note(
+        `Warning: ${reasonOf(error)}`,
+        `To remove that user later: sudo userdel ${DNS_FILTER_USER}`,
+      ),
+    )
   if (parts.includes('run') && !root.has(RUN_HOME)) await removeUser(root, runCommand, manifest, RUN_USER)
   if (parts.includes('volumes') && isPurge) removeImages(root)
   // The program goes last, so that the command can be repeated if a step fails.
