@@ -5,6 +5,7 @@
  * Data that cannot be recovered automatically survives a power failure. Statements from members only need to survive kill -9: they arrive
  * by the thousand and can be fetched again.
  */
+import { hash } from 'node:crypto'
 import { type Database, durably, migrate } from '../state/database.ts'
 
 const SCHEMA = [
@@ -23,7 +24,7 @@ const SCHEMA = [
      PRIMARY KEY (network, kind, key)
    ) STRICT;`,
   'ALTER TABLE networks ADD COLUMN awaited TEXT;',
-  `CREATE TABLE left_networks (name TEXT PRIMARY KEY, id TEXT NOT NULL) STRICT;
+  `CREATE TABLE left_networks (name TEXT PRIMARY KEY, id_hash TEXT NOT NULL) STRICT;
    ALTER TABLE networks ADD COLUMN was_first INTEGER NOT NULL DEFAULT 0;
    UPDATE networks SET was_first = 1 WHERE rowid = (SELECT min(rowid) FROM networks);`,
 ]
@@ -82,9 +83,10 @@ export class NetworkRows {
     return this.#db.prepare('SELECT 1 FROM networks WHERE name = ? AND id != ?').get(name, id) !== undefined
   }
 
-  /** The id of the network that had the name when this node last left one of that name. */
-  leftUnder(name: string): string | undefined {
-    return this.#db.prepare('SELECT id FROM left_networks WHERE name = ?').get(name)?.id as string | undefined
+  /** Whether a different network had the name until this node left it. Only a hash of its id is kept. */
+  wasAnothers(name: string, id = ''): boolean {
+    const other = this.#db.prepare('SELECT 1 FROM left_networks WHERE name = ? AND id_hash != ?')
+    return other.get(name, hash('sha256', id)) !== undefined
   }
 
   /** Adds a network and its initial policy. Replaces an unreadable row but keeps its statements and its place. */
@@ -110,7 +112,9 @@ export class NetworkRows {
   remove(id: string, reservesName: boolean): void {
     durably(this.#db, () => {
       if (reservesName)
-        this.#db.prepare('REPLACE INTO left_networks SELECT name, id FROM networks WHERE id = ?').run(id)
+        this.#db
+          .prepare('REPLACE INTO left_networks SELECT name, ? FROM networks WHERE id = ?')
+          .run(hash('sha256', id), id)
       this.#db.prepare('DELETE FROM networks WHERE id = ?').run(id)
     })
   }

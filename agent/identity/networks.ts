@@ -138,7 +138,7 @@ export class Networks {
     const present = this.#all.get(id)?.name ?? name
     if (present !== name)
       throw new AgentError('taken', `this node is already in that network, under the name "${present}"`, {
-        next: `To change the name, run \`agent network leave ${present}\` first.`,
+        next: `To change the name, run \`agent network leave ${present}\` first. Nix trusts a network that you join while you are in no other.`,
       })
     this.#checkName(name, id)
     const choice = { id, name }
@@ -148,7 +148,7 @@ export class Networks {
 
   /** Whether the name is reserved for a network that this node has left. Settings, scripts and browsers may still use it. */
   isReserved(name: string): boolean {
-    return this.#rows.leftUnder(name) !== undefined && !this.#rows.isTaken(name)
+    return this.#rows.wasAnothers(name) && !this.#rows.isTaken(name)
   }
 
   /** Call for each network that this node is configured to join. */
@@ -536,7 +536,7 @@ export class Networks {
 
   /** The name if valid, with a number appended if it is taken or reserved. Only the user's own choice may be that of a network that was left. */
   #freeName(given: string, id: string, isOwnChoice: boolean): string {
-    const isInherited = (one: string) => (this.#rows.leftUnder(one) ?? id) !== id && !(isOwnChoice && one === given)
+    const isInherited = (one: string) => this.#rows.wasAnothers(one, id) && !(isOwnChoice && one === given)
     const isFree = (one: string) => !this.#isTaken(one, id) && !isInherited(one)
     const name = canBeCalled(given) ? given : DEFAULT_NAME
     if (!RESERVED_NETWORK_NAMES.has(name) && isFree(name)) return name

@@ -6,6 +6,7 @@
  */
 import { readFileSync } from 'node:fs'
 import { setTimeout as delay } from 'node:timers/promises'
+import { aborted } from 'node:util'
 import { publicKeyFromRaw } from '@libp2p/crypto/keys'
 import { peerIdFromPublicKey } from '@libp2p/peer-id'
 import { WireError } from '../../protocols/error.ts'
@@ -60,12 +61,16 @@ export type JoiningDeps = {
   rest?: (ms: number, signal: AbortSignal) => Promise<unknown>
 }
 
+type Line = { place: string; token: Token; networkName?: string }
+
 export class Joining implements AsyncDisposable {
   readonly #deps: JoiningDeps
   readonly #stopping = new AbortController()
   readonly #work = new Set<Promise<void>>()
   /** Why tokens from the file failed, by their position in it. */
-  readonly #troubles = new Map<string, { token: Token; reason: string }>()
+  readonly #troubles = new Map<string, { token: Token; reason: string; next?: string }>()
+  /** The file's first line, while its network is still to become the default. */
+  #awaitedDefault: Line | undefined
 
   constructor(deps: JoiningDeps) {
     this.#deps = deps
@@ -78,6 +83,11 @@ export class Joining implements AsyncDisposable {
    */
   async join(text: string, wished: string | undefined, signal: AbortSignal, networkName?: string): Promise<Membership> {
     const token = readToken(text)
+    const awaited = this.#deps.networks.first() === undefined ? this.#awaitedDefault : undefined
+    if (awaited !== undefined && !sameBytes(awaited.token.network, token.network))
+      throw new AgentError('failed', `this machine must first join its default network, from ${awaited.place}`, {
+        next: '`agent status` shows why it has not. If you no longer want that network, remove the line and restart the agent.',
+      })
     using _name =
       networkName === undefined ? undefined : this.#deps.networks.chooseName(hexOf(token.network), networkName)
     return await this.#join(token, wished, signal)
@@ -94,20 +104,21 @@ export class Joining implements AsyncDisposable {
     const lines = linesOf(path).map(({ place, text }) => {
       try {
         const at = text.indexOf('=')
-        const token = readToken(text.slice(at + 1))
-        const id = hexOf(token.network)
-        // For as long as the agent runs, so that a faster inviter cannot take the name.
-        if (at >= 0 && networks.get(id) === undefined) networks.chooseName(id, text.slice(0, at).trim())
-        networks.expect(id)
-        return { place, token }
+        return {
+          place,
+          token: readToken(text.slice(at + 1)),
+          ...(at >= 0 && { networkName: text.slice(0, at).trim() }),
+        }
       } catch (cause) {
         throw new AgentError('usage', `${place}: ${reasonOf(cause)}`, { cause })
       }
     })
+    for (const { token } of lines) networks.expect(hexOf(token.network))
+    if (networks.first() === undefined) this.#awaitedDefault = lines[0]
     return () => this.#joinAll(lines)
   }
 
-  #joinAll(lines: readonly { place: string; token: Token }[]): void {
+  #joinAll(lines: readonly Line[]): void {
     const [first] = lines
     if (first === undefined) return
     const { networks } = this.#deps
@@ -115,10 +126,12 @@ export class Joining implements AsyncDisposable {
     const { now = [], later = [] } = Object.groupBy(lines, ({ token }) =>
       hasDefault || sameBytes(token.network, first.token.network) ? 'now' : 'later',
     )
-    const started = now.map(({ place, token }) => this.#joinSomeTime(place, token))
-    const joined = Promise.race(started)
+    const started = now.map((line) => this.#joinSomeTime(line))
+    const joined = Promise.race(started).then(() => {
+      this.#awaitedDefault = undefined
+    })
     for (const work of started) this.#begin(work)
-    for (const { place, token } of later) this.#begin(joined.then(() => this.#joinSomeTime(place, token)))
+    for (const line of later) this.#begin(this.#joinSomeTime(line, joined))
   }
 
   /** Repeats the hello with all connected peers, after this node has entered or left a network without a token. */
@@ -129,10 +142,12 @@ export class Joining implements AsyncDisposable {
   warnings(): Warning[] {
     return [...this.#troubles]
       .filter(([, { token }]) => !this.#isMember(token))
-      .map(([place, { reason }]) => ({
+      .map(([place, { reason, next }]) => ({
         code: 'join.failed',
         message: `could not join with the token in ${place}: ${reason}`,
-        next: 'Check that the inviting node is running and reachable, or create a new token there with `agent invite`.',
+        next:
+          next ??
+          'Check that the inviting node is running and reachable, or create a new token there with `agent invite`.',
       }))
   }
 
@@ -146,7 +161,26 @@ export class Joining implements AsyncDisposable {
     return membership !== undefined && membership.fault() === undefined
   }
 
-  async #joinSomeTime(place: string, token: Token): Promise<void> {
+  async #joinSomeTime({ place, token, networkName }: Line, after?: Promise<void>): Promise<void> {
+    const { networks, log } = this.#deps
+    const id = hexOf(token.network)
+    using choice = new DisposableStack()
+    try {
+      // At once, so that a faster inviter cannot take the name.
+      if (networkName !== undefined && networks.get(id) === undefined) choice.use(networks.chooseName(id, networkName))
+    } catch (error) {
+      const next = 'Change that line, or leave the network that has its name. Then restart the agent.'
+      this.#troubles.set(place, { token, reason: reasonOf(error), next })
+      log.warn({ place, reason: reasonOf(error) }, 'join.failed')
+      // Later lines must not take the place of the default network.
+      await aborted(this.#stopping.signal, this)
+      return
+    }
+    await after
+    await this.#keepTrying(place, token)
+  }
+
+  async #keepTrying(place: string, token: Token): Promise<void> {
     const { name, log, rest = restFor } = this.#deps
     const { signal } = this.#stopping
     let [waitMs, refusedMs] = [RETRY_FIRST_MS, REFUSED_FIRST_MS]

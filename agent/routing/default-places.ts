@@ -48,3 +48,8 @@ export class DefaultPlaces {
     return new Map((rows as { service: string; network: string | null }[]).map((row) => [row.service, row.network]))
   }
 }
+
+/** A configured forward stays in its network in the same way, under a name that no service can have. */
+export function forwardPlace(name: string): string {
+  return `forward ${name}`
+}

@@ -18,7 +18,7 @@ import { lapseOf } from '../networks/lapse.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { HeldSockets } from '../systemd/held-sockets.ts'
 import { Acceptor } from './acceptor.ts'
-import type { DefaultPlaces } from './default-places.ts'
+import { type DefaultPlaces, forwardPlace } from './default-places.ts'
 import { Flows } from './flows.ts'
 import type { ForwardedPorts } from './forwarded-ports.ts'
 import { Forward, type ForwardOptions } from './forwards.ts'
@@ -75,6 +75,8 @@ export class Router implements AsyncDisposable {
   readonly forwarded: ForwardedPorts
   readonly #deps: RoutingDeps
   readonly #networks = new Map<string, Routed>()
+  /** The names of the configured forwards that name no network. */
+  #bareForwards: readonly string[] = []
   /** Configured forwards by their text, or why they failed to start. */
   readonly #forwards = new Map<string, Forward | Error>()
   #declared: readonly string[] | undefined
@@ -190,6 +192,7 @@ export class Router implements AsyncDisposable {
 
   async #configure({ services, forwards }: RoutingConfig): Promise<void> {
     this.#declared = services
+    this.#bareForwards = forwards.map((text) => parseForward(text).name).filter(isBare)
     this.#declare()
     for (const [text, forward] of this.#forwards) {
       if (forwards.includes(text)) continue
@@ -200,7 +203,8 @@ export class Router implements AsyncDisposable {
     for (const text of forwards) {
       if (this.#forwards.get(text) instanceof Forward) continue
       try {
-        this.#forwards.set(text, await this.forward({ ...parseForward(text), borrow, onRefused: () => undefined }))
+        const options = { ...parseForward(text), borrow, onRefused: () => undefined }
+        this.#forwards.set(text, await this.forward(options, () => this.#deps.places.of(forwardPlace(options.name))))
       } catch (error) {
         this.#forwards.set(text, error as Error)
         this.#deps.log.error({ forward: text, reason: reasonOf(error) }, 'forward.failed')
@@ -211,11 +215,12 @@ export class Router implements AsyncDisposable {
   /** Forwards a local port to a service until disposed. A bare name means the default network, and stays in it even if this node leaves it. */
   forward(
     options: Omit<ForwardOptions, 'self' | 'services' | 'dialer' | 'forwarded' | 'defaultNetwork' | 'log'>,
+    networkOf?: () => string | undefined,
   ): Promise<Forward> {
     const { host, log } = this.#deps
     let pinned: string | undefined
     const resolve = (name: string) => {
-      pinned ??= this.lastingName(options.name)
+      pinned ??= this.lastingName(options.name, networkOf)
       const full = name === options.name ? pinned : name
       return full === undefined ? undefined : this.dialable.resolve(full)
     }
@@ -240,9 +245,9 @@ export class Router implements AsyncDisposable {
    * The name to use for something that resolves it again and again. A bare one is completed with the default network, which changes if this node
    * leaves it. Undefined if there is no such network.
    */
-  lastingName(name: string): string | undefined {
+  lastingName(name: string, networkOf = () => this.#deps.networks.byDefault()?.name): string | undefined {
     if (!isBare(name)) return name
-    const network = this.#deps.networks.byDefault()?.name
+    const network = networkOf()
     return network && inNetwork(name, network)
   }
 
@@ -289,7 +294,8 @@ export class Router implements AsyncDisposable {
     // Networks start before the configuration is applied.
     if (this.#declared === undefined) return
     const all = this.#declared.map(parseOffer)
-    this.#deps.places.keep(all.flatMap(({ name, network }) => (network === undefined ? name : [])))
+    const bare = all.flatMap(({ name, network }) => (network === undefined ? name : []))
+    this.#deps.places.keep([...bare, ...this.#bareForwards.map(forwardPlace)])
     const offers = all.filter((offer) => !this.isOwnPort(offer))
     for (const { name, offers: own } of this.#networks.values()) {
       own.declare(offers.filter((offer) => this.#placeOf(offer) === name).map(offeringOf))

@@ -84,11 +84,12 @@ function networkNameNotice({ name, reservedName }: JoinResult, before: readonly 
   const rival = before.find((one) => one.name === /^(.+)-\d+$/.exec(name)?.[1])
   if (rival === undefined) return []
   const notice = `You already have a network called ${rival.name}, so this one is called ${name} here, also in service names.`
-  if (rival.members > 1 || rival.rootKey !== 'here') return [notice]
+  if (rival.members > 1 || rival.rootKey !== 'here')
+    return [notice, `If it replaces that network, leave both, and run: agent join --network-name ${rival.name}`]
   return [
     notice,
     `If you created ${rival.name} by mistake, delete it and join again with the same token:`,
-    `  agent network leave ${rival.name} --force && agent network leave ${name} --yes && agent join`,
+    `  agent network leave ${rival.name} --force && agent network leave ${name} --yes && agent join --network-name ${rival.name}`,
   ]
 }
 

@@ -1,5 +1,6 @@
 /** Creates, lists and leaves closed networks, and moves their root keys. */
 
+import { hexOf } from '../../../protocols/hex.ts'
 import { DEFAULT_GRANTS } from '../../../protocols/membership/policy.ts'
 import { OPEN_NETWORK_ID } from '../../content/publication-key.ts'
 import type { CreateNetworkRequest, ImportRootRequest, NetworkDetail, NetworkList, RestoreRequest } from '../api.ts'
@@ -40,9 +41,13 @@ export class NetworkRequests {
     const { networks, running, audit } = this.#parts
     const membership = networks.find(reference)
     const before = this.#views.detail(membership)
+    const hasHadOthers = this.#parts.issuer.names
+      .byKey(membership.id)
+      .keys()
+      .some((key) => key !== hexOf(membership.self.key))
     networks.leave(membership.id, {
       force,
-      wasUnused: before.rootKey === 'here' && this.#views.roll(membership).length <= 1,
+      wasUnused: before.rootKey === 'here' && !hasHadOthers,
     })
     await running.settled()
     this.#parts.joining.present()

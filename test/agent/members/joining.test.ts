@@ -133,6 +133,29 @@ describe('a file of tokens', () => {
     await vi.waitFor(() => expect([...members.keys()]).toEqual([idOf(1), idOf(2)]), SOON_MS_MAX)
   })
 
+  test('holds the first place and its names while it waits', async () => {
+    const { joining, gate, networks, rests } = parts()
+    gate.join.mockRejectedValue(new Error('ECONNREFUSED'))
+    joining.readFile(file(`${token(1)}\nwork = ${token(2)}`))()
+    expect(networks.chooseName.mock.calls).toEqual([[idOf(2), 'work']])
+    await expect(joining.join(token(3), undefined, signal)).rejects.toThrow('must first join its default network')
+    await vi.waitFor(() => expect(rests).toHaveLength(1), SOON_MS_MAX)
+    const stopped = joining[Symbol.asyncDispose]()
+    rests[0]?.resolve()
+    await stopped
+  })
+
+  test('only warns of a name that is taken, since leaving needs a running agent', () => {
+    const { joining, networks } = parts()
+    networks.chooseName.mockImplementation(() => {
+      throw new AgentError('taken', 'it is taken')
+    })
+    joining.readFile(file(`home=${token(1)}`))()
+    expect(joining.warnings()).toMatchObject([
+      { code: 'join.failed', next: expect.stringContaining('Change that line') },
+    ])
+  })
+
   test('is refused at the start when a line is no token, and says which', () => {
     const { joining, gate } = parts()
     const path = file(`# ours\nun1nonsense\n`)
@@ -211,6 +234,7 @@ function parts({ connected = [] as string[] } = {}) {
     get: (id: string) => members.get(id),
     first: () => members.values().next().value,
     expect: vi.fn<() => void>(),
+    chooseName: vi.fn<(id: string, name: string) => Disposable>(() => new DisposableStack()),
   }
   const rests: { ms: number; resolve: () => void }[] = []
   const rest = (ms: number) => new Promise<void>((resolve) => rests.push({ ms, resolve }))
