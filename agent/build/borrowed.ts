@@ -1,9 +1,10 @@
-/** The tags that `agent build` has pointed at another member's result. They are this node's own, so they do not end when that member is revoked. */
+/** The results that `agent build` and `agent up` have taken from other members. This node's tags and apps go on using them after such a member is revoked. */
 import type { Warning } from '../api/schemas.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Tag } from '../oci/names.ts'
 import type { Registry } from '../oci/registry.ts'
 import type { RepositoryName } from '../oci/repositories.ts'
+import type { RunSite } from '../run/requests.ts'
 import { type Database, migrate } from '../state/database.ts'
 
 /** Listed in one warning. */
@@ -15,6 +16,11 @@ const STEPS = [
    ) STRICT`,
 ]
 
+type Users = {
+  networks: Pick<RunningNetworks, 'closed'>
+  registry: Pick<Registry, 'tags'>
+  siteOf: (network: string) => RunSite
+}
 type Row = { path: RepositoryName['path']; tag: Tag; digest: string; builder: Uint8Array }
 
 export class BorrowedBuilds {
@@ -34,18 +40,22 @@ export class BorrowedBuilds {
     this.#db.prepare('DELETE FROM borrowed_builds WHERE network = ?').run(network)
   }
 
-  warnings(networks: Pick<RunningNetworks, 'closed'>, tags: Registry['tags']): Warning[] {
+  warnings({ networks, registry: { tags }, siteOf }: Users): Warning[] {
     return networks.closed().flatMap((network) => {
       const rows = this.#db.prepare('SELECT * FROM borrowed_builds WHERE network = ?').all(network.id) as Row[]
+      const isRun = (digest: string) =>
+        siteOf(network.id)
+          .directory.list()
+          .some(({ source }) => source.endsWith(digest))
       const images = rows
         .filter(({ builder }) => !network.allows(builder, 'content:sign'))
-        .filter(({ path, tag, digest }) => tags.of(network).get(path, tag)?.body.digest === digest)
-        .map(({ path, tag }) => `${network.name}/${path}:${tag}`)
+        .filter(({ path, tag, digest }) => tags.of(network).get(path, tag)?.body.digest === digest || isRun(digest))
+        .map(({ path, tag }) => `${network.name}/${path}${tag.startsWith('build-') ? '' : `:${tag}`}`)
       if (images.length === 0) return []
       return {
         code: 'build.builder_lapsed',
         message: `these images were built by a member whose builds are no longer trusted: ${images.slice(0, NAMED_MAX).join(', ')}${images.length > NAMED_MAX ? ', …' : ''}`,
-        next: 'Build them again with `agent build --rebuild`, and deploy the apps that use them.',
+        next: 'Run `agent build` or `agent up` for them again, and deploy the apps that use them.',
       }
     })
   }

@@ -20,7 +20,7 @@ import type { RunSite } from '../run/requests.ts'
 import type { BuildRequest, Built, ContextReply } from './api.ts'
 import type { BorrowedBuilds } from './borrowed.ts'
 import { BUILD_ELSEWHERE } from './elsewhere.ts'
-import { reusesForeignStep } from './step-cache.ts'
+import type { StepCache } from './step-cache.ts'
 import { openStepNetwork } from './step-network.ts'
 
 /** Podman's layer cache is pruned of what is older. */
@@ -35,6 +35,7 @@ export type BuilderDeps = {
   registry: Pick<Registry, 'parts' | 'places' | 'repositories' | 'tags'>
   passes: Pick<Passes, 'issue'>
   borrowed: Pick<BorrowedBuilds, 'note'>
+  cache: StepCache
 }
 type Job = { request: BuildRequest; site: RunSite; say: (text: string) => void; signal: AbortSignal }
 
@@ -65,6 +66,7 @@ export class Builder {
     const { request, site, say, signal } = job
     const { repositories, tags } = this.#deps.registry
     const { name, tag } = destinationOf(request.name, site)
+    using _building = this.#deps.cache.building()
     const bases = new Map<string, Image>()
     for (const [written, text] of Object.entries(request.bases)) {
       const image = bases.get(text) ?? (await site.images.pin(text, (note) => say(`Note: ${note}.`), signal))
@@ -82,9 +84,9 @@ export class Builder {
       throw new AgentError('not-found', `no member that is online has ${name.text}:${filed}`, {
         next: 'Add --rebuild to build it here.',
       })
+    if (found?.builder) this.#deps.borrowed.note(name, tag ?? filed, held.digest, found.builder)
     if (tag !== undefined && tags.of(site.network).get(name.path, tag)?.body.digest !== held.digest) {
       this.#expectWritable(name)
-      if (found?.builder) this.#deps.borrowed.note(name, tag, held.digest, found.builder)
       const push = { tags: [tag], bytes: await bytesOf(held, signal), mediaType: held.mediaType }
       await repositories.putManifest(name, push, signal)
     }
@@ -138,19 +140,30 @@ export class Builder {
       // The OCI format has no HEALTHCHECK.
       outputformat: 'application/vnd.docker.distribution.manifest.v2+json',
     }
-    let id = await this.#runSteps({ ...query, nocache: request.rebuild === true }, job)
+    return { id: await this.#runTrusted(query, name, job), withLogin }
+  }
+
+  /** Resolves with the image's id. */
+  async #runTrusted(query: object, { path }: RepositoryName, job: Job): Promise<string> {
+    const { cache } = this.#deps
+    const nocache = job.request.rebuild === true
+    if (nocache) cache.retire(path)
+    let id = await this.#runSteps({ ...query, nocache, cachettl: cache.ageMax(path) }, job)
     while (id === undefined) {
-      say('Note: that image was not built on this machine, so the build starts again without the cache.')
-      // Steps that were built on it could pass for honest ones.
-      await podman.call('POST', '/images/prune')
-      id = await this.#runSteps({ ...query, nocache: true }, job)
+      job.say('Note: that image was not built on this machine, so the build starts again without the cache.')
+      // Steps that were built on it could pass for honest ones, and Podman may still be finishing one.
+      cache.retire()
+      id = await this.#runSteps({ ...query, nocache: true }, job).finally(() => cache.retire())
     }
-    return { id, withLogin }
+    return id
   }
 
   /** Resolves with the image's id, or breaks off with none if the cache has supplied another's image. */
-  async #runSteps(query: { nocache: boolean }, { request, say, signal }: Job): Promise<string | undefined> {
-    const { podman, content } = this.#deps
+  async #runSteps(
+    query: { nocache: boolean; cachettl?: string },
+    { request, say, signal }: Job,
+  ): Promise<string | undefined> {
+    const { podman, content, cache } = this.#deps
     const source = await content.blobs.open(request.context)
     if (source === undefined)
       throw new AgentError('not-found', 'the context is no longer stored', { next: 'Try again.' })
@@ -162,7 +175,7 @@ export class Builder {
         if (error) throw podmanError(error)
         if (/^[0-9a-f]{64}\n$/.test(stream)) id = stream.trim()
         else if (stream.trim() !== '') say(stream.trimEnd())
-        if (!query.nocache && (await reusesForeignStep(podman, stream))) return undefined
+        if (!query.nocache && (await cache.isForeignIn(stream))) return undefined
       }
     } finally {
       await source.close?.()

@@ -5,12 +5,16 @@ import type { Part } from '../part.ts'
 import { buildRoutes } from './api.ts'
 import { BorrowedBuilds } from './borrowed.ts'
 import { Builder, type BuilderDeps } from './builder.ts'
+import { StepCache } from './step-cache.ts'
 
-export function startBuild({ db }: Context, deps: Omit<BuilderDeps, 'borrowed'> & { networks: RunningNetworks }): Part {
+export function startBuild(
+  { db }: Context,
+  deps: Omit<BuilderDeps, 'borrowed' | 'cache'> & { networks: RunningNetworks },
+): Part {
   const borrowed = new BorrowedBuilds(db)
   return {
-    routes: buildRoutes(new Builder({ ...deps, borrowed })),
-    warnings: () => borrowed.warnings(deps.networks, deps.registry.tags),
+    routes: buildRoutes(new Builder({ ...deps, borrowed, cache: new StepCache({ ...deps, db }) })),
+    warnings: () => borrowed.warnings(deps),
     forget: (id) => borrowed.forget(id),
   }
 }

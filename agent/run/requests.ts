@@ -3,7 +3,7 @@ import { PassThrough } from 'node:stream'
 import { manifestCid } from '../../protocols/artifact/artifact.ts'
 import { WireError } from '../../protocols/error.ts'
 import { decodeApp, type Environment, encodeApp, ID_PATTERN, type Image, imageText } from '../../protocols/run/app.ts'
-import { CHUNK_BYTES_MAX, type RunInput } from '../../protocols/run/exchange.ts'
+import { AUTHORS_MAX, CHUNK_BYTES_MAX, type RunInput } from '../../protocols/run/exchange.ts'
 import { slotName } from '../../protocols/run/instance.ts'
 import { withTimeout } from '../abort.ts'
 import type { PublishResult } from '../artifacts/api.ts'
@@ -109,7 +109,7 @@ export class RunRequests {
       throw new AgentError('usage', `${name} has ${instances.length} replicas`, {
         next: `Move one at a time, as in \`agent move ${name}.${slot} ${node}\`.`,
       })
-    const { app: manifest, askedBy = peerId } = await manifestOf(site, cid, signal, instances)
+    const { app: manifest, askedBy = peerId, authors: earlier = [] } = await manifestOf(site, cid, signal, instances)
     const app = decodeApp(manifest)
     const { restart, binds = [] } = app
     // Many compose files give their servers no `restart`.
@@ -129,13 +129,15 @@ export class RunRequests {
         },
       )
     const same = { name, slot, manifest, project, failover: failover !== undefined, isUnnamed: false }
-    const authors = [...new Set([peerId, askedBy])].filter((one) => one !== site.network.self)
+    const authors = [...new Set([peerId, askedBy, ...earlier])].filter((one) => one !== site.network.self)
     const isChosen = request.ref === idOf(instance) || this.#deployed.has(site.network.id, name, cid)
     const origin = {
       authors,
       text: `${name} on ${site.hosts.nameOf(peerId)} is not an app that this machine deployed, and would get rights by moving`,
       next: `It ${wantsText(app)}. If you trust it, name it by its id: \`agent move ${idOf(instance)} ${node}\`.`,
     }
+    if (!isChosen && authors.length > AUTHORS_MAX)
+      throw new AgentError('not-allowed', origin.text, { next: origin.next })
     const wanted = { ...same, nodes: [node], force, ...(!isChosen && authors.length > 0 && { origin }) }
     await this.#deployAndReport(site, wanted, emit, signal)
   }

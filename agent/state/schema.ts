@@ -48,6 +48,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'piece-lists': 2,
   'policy-history': 3,
   removals: 1,
+  'retired-steps': 1,
   run: 1,
   'run-deployed': 1,
   'run-volumes': 1,

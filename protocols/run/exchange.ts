@@ -16,7 +16,7 @@ export const MESSAGE_LENGTH_MAX = 4_000
 /** In one reply. */
 export const VOLUMES_MAX = 4_000
 /** The node that a manifest came from, and the member that deployed it there. */
-const AUTHORS_MAX = 2
+export const AUTHORS_MAX = 2
 const VALUES_MAX = 4_096
 
 const bytes = (max: number) =>
@@ -116,7 +116,7 @@ const reply = z.discriminatedUnion('type', [
   z.object({ type: z.literal('seated') }),
   /** Without `vote`, the node has no seat in the group. */
   z.object({ type: z.literal('vote'), vote: vote.exactOptional() }),
-  z.object({ type: z.literal('app'), app: bytes(APP_BYTES_MAX), askedBy: peerId.exactOptional() }),
+  z.object({ type: z.literal('app'), app: bytes(APP_BYTES_MAX), askedBy: peerId.exactOptional(), authors }),
   z.object({ type: z.literal('usage'), usage }),
   z.object({ type: z.literal('ended'), exitCode: z.int().exactOptional() }),
   z.object({

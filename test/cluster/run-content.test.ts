@@ -32,6 +32,7 @@ import { pushBusybox, REGISTRY_HOST } from '../podman.ts'
 import { allSee, findsNamed, refuses, SOON_MS_MAX, says } from './members.ts'
 import { instancesOf, openRunLab, type RunLab, whenInstances } from './run-lab.ts'
 
+const copyTo = (path: string) => `FROM scratch\nCOPY --from=team/app:1 /bin/busybox ${path}`
 const LONG = 'n'.repeat(150)
 /** `hello` is a script that needs a second store path, with busybox and a link whose name and target are too long for plain tar. */
 const expression = (salt: string) => `let
@@ -459,7 +460,6 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
   })
 
   test('reuses the steps that were built here, but no image that an app has brought', async () => {
-    const copyTo = (path: string) => `FROM scratch\nCOPY --from=team/app:1 /bin/busybox ${path}`
     const job = (image: string) => says(net.nas, 'run', '--image', image, '--node', 'nas', '--', '/busybox', 'true')
     await build(net.pi, 'theirs:1', copyTo('/busybox'))
     await expect.poll(() => says(net.nas, 'image', 'ls')).toContain('theirs')
@@ -479,13 +479,17 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
     const { artifact } = await pi.json<PublishResult>('publish', '--app', 'draft', '--name', 'shared')
     await findsNamed(nas, 'shared')
     await says(nas, 'run', 'shared', '--node', 'nas', '-d')
+    await says(nas, 'exec', 'shared', '--', 'touch', '/planted')
     await says(laptop, 'member', 'revoke', 'pi', '--yes')
     const warnings = async () => (await nas.status()).warnings.map(({ message }) => message).join('\n')
     await expect.poll(warnings).toMatch(/no longer trusted: home\/theirs:2/)
     await expect.poll(warnings).toMatch(/shared in home still runs: it came from/)
     await says(nas, 'stop', 'shared')
     expect(await refuses(nas, 'resume', 'shared')).toContain('no longer a member')
+    expect(await refuses(nas, 'move', 'shared', 'nas')).toContain('name it by its id')
     await says(nas, 'run', artifact.cid, '--name', 'shared', '--node', 'nas', '-d')
+    expect(await says(nas, 'exec', 'shared', '--', 'ls', '/')).not.toContain('planted')
+    expect(await build(nas, 'later:1', copyTo('/'))).not.toContain('Using cache')
     expect(await warnings()).not.toContain('shared in home')
   })
 })

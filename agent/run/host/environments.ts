@@ -189,7 +189,11 @@ async function writeStore(
   onProgress: (doneBytes: number) => void,
   signal: AbortSignal,
 ): Promise<void> {
-  const add = (entry: TarEntry) => write(tarHeader(entry, NIX_TIME_MS))
+  const add = (entry: TarEntry) => {
+    // In an image, such a name marks a deleted file.
+    if (String(entry.name).includes('/.wh.')) throw new RangeError('Podman cannot store a name that begins with .wh.')
+    return write(tarHeader(entry, NIX_TIME_MS))
+  }
   let doneBytes = 0
   for (const { path, digest } of nars) {
     const source = await holder.open(digest)

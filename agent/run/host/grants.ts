@@ -97,6 +97,7 @@ export class Grants {
    * Whether a container may run on when `heir` deploys the same app. It holds whatever its asker has left in it, which must gain nothing by that.
    */
   mayPassTo(heir: string, asked: Asked): boolean {
+    if (asked.authors?.some((author) => this.memberOf(author) === undefined)) return false
     if (heir === asked.askedBy) return true
     const asker = this.memberOf(asked.askedBy)
     if (asker === undefined || this.lapseOf(asked) !== undefined) return false

@@ -222,7 +222,8 @@ export class RunServer implements AsyncDisposable {
         const { manifest, earlier } = instance.assignment
         const app = [manifest, earlier].find((one) => one && manifestCid(one).toString() === request.cid)
         if (app === undefined) throw new AgentError('not-found', `${request.name} no longer runs that app`)
-        return { type: 'app', app, askedBy: instance.asked(request.cid).askedBy }
+        const { askedBy, authors = [] } = instance.asked(request.cid)
+        return { type: 'app', app, askedBy, ...(authors.length > 0 && { authors: [...authors] }) }
       }
       case 'logs':
         return await this.#logs(request, exchange)
