@@ -20,6 +20,7 @@ import type { RunSite } from '../run/requests.ts'
 import type { BuildRequest, Built, ContextReply } from './api.ts'
 import type { BorrowedBuilds } from './borrowed.ts'
 import { BUILD_ELSEWHERE } from './elsewhere.ts'
+import { STAMP_ARGS } from './mounts.ts'
 import type { StepCache } from './step-cache.ts'
 import { openStepNetwork } from './step-network.ts'
 
@@ -130,7 +131,11 @@ export class Builder {
     const query = {
       dockerfile: [request.file],
       target: request.target,
-      buildargs: request.args,
+      buildargs: {
+        ...request.args,
+        [STAMP_ARGS.image]: hash('sha256', JSON.stringify(contexts)),
+        [STAMP_ARGS.stage]: hash('sha256', JSON.stringify([hashOf(request, bases), contexts])),
+      },
       additionalbuildcontexts: Object.fromEntries(contexts),
       pullpolicy: 'never',
       layers: true,
@@ -173,8 +178,9 @@ export class Builder {
       const lines = podman.lines<{ stream?: string; error?: string }>('POST', '/build', call)
       for await (const { stream = '', error } of lines) {
         if (error) throw podmanError(error)
+        const shown = withoutStamps(stream)
         if (/^[0-9a-f]{64}\n$/.test(stream)) id = stream.trim()
-        else if (stream.trim() !== '') say(stream.trimEnd())
+        else if (shown.trim() !== '') say(shown.trimEnd())
         if (!query.nocache && (await cache.isForeignIn(stream))) return undefined
       }
     } finally {
@@ -219,6 +225,17 @@ function destinationOf(text: string, { network }: RunSite): { name: RepositoryNa
     throw new AgentError('usage', `${text} is not a name in ${network.name}`, { next: 'Write it like team/app:1.' })
   const tag = text.endsWith(`:${image.tag}`) ? parseTag(image.tag ?? '') : undefined
   return { name: { space: network.id, path, text: `${network.name}/${path}` }, tag }
+}
+
+/** Podman lists the build arguments that a file has not used. */
+function withoutStamps(output: string): string {
+  return output.replace(
+    /^(\[Warning\] one or more build args were not consumed: )\[(.*)\]/,
+    (_, start: string, names: string) => {
+      const own = names.split(' ').filter((name) => !Object.values(STAMP_ARGS).includes(name))
+      return own.length === 0 ? '' : `${start}[${own.join(' ')}]`
+    },
+  )
 }
 
 function hashOf({ context, file, target = '', args = {} }: BuildRequest, bases: ReadonlyMap<string, Image>): string {

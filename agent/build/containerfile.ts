@@ -5,7 +5,7 @@
  */
 import { posix } from 'node:path'
 import { AgentError } from '../error.ts'
-import { confineMount, LOCK_MOUNT, type Mount, stampMount } from './mounts.ts'
+import { confineMount, LOCK_MOUNT, type Mount, STAMP_ARGS, stampMount } from './mounts.ts'
 
 /** Podman 4.3 silently ignores a longer line, and all that follows it. */
 const LINE_BYTES_MAX = 65_000
@@ -60,7 +60,7 @@ export function confine(containerfile: string): Confined {
     const mayWrite =
       stage?.directory === undefined ? isCopy && sourcesOf(flags).length === 0 : isCopy || keyword === 'RUN'
     if (mayWrite) stage?.writes.push(mounts)
-    steps.push({ ...instruction, flags: flags.filter((flag) => !isMount(flag)), mounts })
+    steps.push(...stampsOf(flags, stages), { ...instruction, flags: flags.filter((flag) => !isMount(flag)), mounts })
   }
   const bound = new Set(steps.flatMap(({ mounts }) => mounts.flatMap((one) => one.bound ?? [])))
   // Podman 4.3 lets a step write to the context itself, so it could put a link on another mount's path.
@@ -68,7 +68,13 @@ export function confine(containerfile: string): Confined {
     for (const { bound: path, isWritable } of mounts)
       if (isWritable && path !== undefined && [...bound].some((other) => other !== path && isWithin(other, path)))
         throw refused(line, 'Leave out rw, since another mount binds a part of the same files.')
-  return { bound: [...bound], write: (digestOf) => steps.map((step) => textOf(step, digestOf)).join('') }
+  return {
+    bound: [...bound],
+    write: (digestOf) =>
+      withStageEnds(steps)
+        .map((step) => textOf(step, digestOf))
+        .join(''),
+  }
 }
 
 /** Both are paths in the context. */
@@ -90,6 +96,26 @@ function textOf({ line, keyword, flags, mounts, rest, document }: Step, digestOf
       next: 'Move its text into a file of its own.',
     })
   return `${[text, ...document].join('\n')}\n`
+}
+
+/** Declares the arguments that make a step depend on the stages and images that it mounts. */
+function stampsOf(flags: string[], stages: Stage[]): Step[] {
+  const isStage = (source: string) => /^\d+$/.test(source) || stages.some(({ name }) => name === source)
+  const names = sourcesOf(flags.filter(isMount)).map((source) => STAMP_ARGS[isStage(source) ? 'stage' : 'image'])
+  return [...new Set(names)].map(argumentStep)
+}
+
+/** If the last step of a stage comes from the cache, Podman 4.3 mounts the stage without it. So the last one must change no files. */
+function withStageEnds(steps: Step[]): Step[] {
+  if (!steps.some(({ rest }) => rest === STAMP_ARGS.stage)) return steps
+  const first = steps.find(({ keyword }) => keyword === 'FROM')
+  return steps.flatMap((step) =>
+    step.keyword === 'FROM' && step !== first ? [argumentStep('UNDERNET_END'), step] : step,
+  )
+}
+
+function argumentStep(name: string): Step {
+  return { ...parse(`ARG ${name}`), mounts: [] }
 }
 
 function stageOf({ line, rest }: Instruction, stages: Stage[]): Stage {

@@ -57,3 +57,9 @@ export function confineMount(flag: string, directory: string | undefined, refuse
 export function stampMount(digest: string): string {
   return `--mount=type=secret,id=${digest}`
 }
+
+/**
+ * The same for a mounted image or stage, whose contents only the agent can name. It sets these build arguments to a hash of the base images, and
+ * of all inputs.
+ */
+export const STAMP_ARGS = { image: 'UNDERNET_BASES', stage: 'UNDERNET_INPUTS' }

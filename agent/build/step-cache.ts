@@ -28,7 +28,7 @@ export class StepCache {
     this.#deps = deps
   }
 
-  /** The greatest age of a step that may be reused, as Podman's `cachettl`. */
+  /** The greatest age of a step that may be reused, as Podman's `cachettl`. An age slides, so a slow build may repeat steps from just after a retirement. */
   ageMax(repository: string): string {
     const { db } = this.#deps
     const all = db.prepare('SELECT revocations FROM retired_steps WHERE repository = ?').get(ALL)
