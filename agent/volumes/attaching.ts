@@ -33,6 +33,15 @@ export async function attach(deps: AttachDeps, key: string, how: How, work: Work
   const { history, entries, isOrphan } = catalog.expect(key)
   // Whoever gave only the name did not ask for the word of holders.
   if (isOrphan && !wasOrphan) throw new AgentError('not-found', `there is no volume ${name}`)
+  // An app names its volumes by id too, and asks for a move.
+  if (isOrphan && how === 'move')
+    throw new AgentError(
+      'not-allowed',
+      `no member with volume:use vouches for ${name}, so a revoked machine may have written it`,
+      {
+        next: `To use it anyway, run \`agent volume attach ${key}\`.`,
+      },
+    )
   using _adopting = isOrphan ? catalog.adopt(key) : undefined
   const reachable = entries.filter(({ peerId }) => peerId === network.self || replies.has(peerId))
   const [[head], [newest]] = [history.heads(reachable), history.heads(entries)]
