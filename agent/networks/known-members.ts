@@ -5,7 +5,7 @@
  * A delegate can certify any key under any name, its own included, and can revoke the name's bearer. So a name that has meant two keys grants and
  * revokes nothing (`soleBearer`). It reaches nobody either (`meantBy`), unless the root key itself gave it to its latest bearer.
  * Nor does a name that this node has promised in an invitation, if a delegate gives it to a key first.
- * Revoking a member that the root key named does not pass its grants to a key that a delegate gives the name, before or afterwards (`#isStandIn`).
+ * Revoking a member that the root key named does not pass its grants to a key that a delegate gives the name, before or afterwards (`isStandIn`).
  */
 import { hexOf } from '../../protocols/hex.ts'
 import type { Member } from '../../protocols/membership/certificate.ts'
@@ -143,7 +143,7 @@ export class KnownMembers {
     if (bearers.length > 1 && !this.#isSuccessor(member, bearers)) throw this.#ambiguity(reference, bearers)
     // Other nodes cannot confirm an honest replacement, so they would lose the name for good. That has an assigned name, though.
     const canTell = this.#membership.rootKey !== 'absent' || invitedAs(member.chain.statement) !== undefined
-    if (canTell && this.#isStandIn(member)) throw this.#unconfirmed(member)
+    if (canTell && this.isStandIn(member)) throw this.#unconfirmed(member)
     return member
   }
 
@@ -155,7 +155,7 @@ export class KnownMembers {
       this.#isFormer({ key, name: reference }) && (this.#isAssignedByRoot(found) || this.#isNamedHere(found))
     const claimants = distinct([...this.#bearers(reference).filter((key) => !isSettled(key)), found.key])
     if (claimants.length > 1) throw this.#ambiguity(reference, claimants)
-    if (this.#isStandIn(found)) throw this.#unconfirmed(found)
+    if (this.isStandIn(found)) throw this.#unconfirmed(found)
     const rival = this.#rivalOf(found)
     if (rival !== undefined) throw this.#wantedTwice(found, rival)
     return found
@@ -198,7 +198,7 @@ export class KnownMembers {
     const found = this.#witnesses.issuer.names.isShared(this.#membership.id, { key, name }) && this.of(key)
     if (!found || this.#assignedAs(name).some((one) => sameBytes(one.key, key))) return false
     const member = { ...found, name }
-    if (this.#isStandIn(member)) return true
+    if (this.isStandIn(member)) return true
     const bearers = bearersByName.get(name) ?? this.#bearers(name)
     bearersByName.set(name, bearers)
     if (bearers.every((one) => sameBytes(one, key))) return false
@@ -240,7 +240,7 @@ export class KnownMembers {
         one !== best ||
         rival !== undefined ||
         this.#isUninvited({ key: one.key, name }) ||
-        this.#isStandIn({ ...one, name }) ||
+        this.isStandIn({ ...one, name }) ||
         (this.hasGuest(name) && !this.#isNamedHere({ key: one.key, name })),
     }))
   }
@@ -251,7 +251,7 @@ export class KnownMembers {
       this.#all(name)
         .filter((one) => one.name === name || one.alsoCalled === name)
         .map((one) => ({ ...one, name }))
-        .filter((one) => this.#isStandIn(one)),
+        .filter((one) => this.isStandIn(one)),
     )
   }
 
@@ -310,7 +310,7 @@ export class KnownMembers {
   }
 
   /** Whether the root key gave the member's name to another key, whatever became of that one, and neither it nor this node gave it to the member. Assigning a name outranks accepting it. */
-  #isStandIn(member: Member): boolean {
+  isStandIn(member: Member): boolean {
     const { id, rootKey } = this.#membership
     const { names } = this.#witnesses.issuer
     if (this.#isNamedHere(member)) return false

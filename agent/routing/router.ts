@@ -37,6 +37,7 @@ import {
   forwardWarnings,
   noNetworkWarnings,
   ownPortWarnings,
+  strandedForwardWarnings,
   takenNameWarnings,
   unhealthyWarnings,
 } from './warnings.ts'
@@ -135,7 +136,10 @@ export class Router implements AsyncDisposable {
         scope,
         membership,
         memberOf,
-        nameOf: (peerId, member) => members.nameOf(peerId) ?? known.nameOf(member),
+        nameOf: (peerId, member) => {
+          const name = members.nameOf(peerId) ?? known.nameOf(member)
+          return known.isStandIn({ ...member, name }) ? peerId : name
+        },
         onProven: (listener) => gate.onProven(listener),
         linkOf: (peerId) => this.linkOf(peerId),
         offers,
@@ -275,6 +279,7 @@ export class Router implements AsyncDisposable {
     return [
       ...[...this.#forwards].flatMap(([text, forward]) => forwardWarnings(text, forward, this.#deps.sockets)),
       ...noNetworkWarnings(declared.filter((offer) => this.#placeOf(offer) === undefined)),
+      ...strandedForwardWarnings(this.#bareForwards.filter((name) => !this.#deps.places.of(forwardPlace(name)))),
       ...this.networks().flatMap(takenNameWarnings),
       ...ownPortWarnings([...own]),
       ...this.networks().flatMap(({ name, offers }) => unhealthyWarnings(name, offers.list())),

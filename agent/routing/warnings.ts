@@ -74,6 +74,14 @@ export function noNetworkWarnings(services: readonly { name: string }[]): Warnin
   }))
 }
 
+export function strandedForwardWarnings(names: readonly string[]): Warning[] {
+  return names.map((name) => ({
+    code: 'forward.no-network',
+    message: `the configured forward ${name} has no network: this node is in none, or has left the one that it was for`,
+    next: 'Write it as SERVICE.NETWORK, with a name from `agent network ls`, and run `agent config reload`.',
+  }))
+}
+
 /** Services that would expose the agent's own ports to members. */
 export function ownPortWarnings(services: readonly (readonly [name: string, reason: string])[]): Warning[] {
   return services.map(([name, reason]) => ({

@@ -50,7 +50,7 @@ describe('two networks on one agent', () => {
 
   beforeAll(async () => {
     lab = await Lab.open()
-    hub = await lab.start({ name: 'hub', flags: ['--services', 'stand=9'] })
+    hub = await lab.start({ name: 'hub', flags: ['--services', 'stand=9', '--forwards', 'stand=0'] })
     const bootstrap = [await hub.address()]
     ;[red, blue] = await Promise.all([
       lab.start({ name: 'first', bootstrap }),
@@ -316,6 +316,7 @@ describe('two networks on one agent', () => {
     expect(await says(agent, 'search')).not.toContain('crimson')
     expect(await offeredBy(agent)).toEqual([])
     expect((await agent.status()).warnings).toContainEqual(expect.objectContaining({ code: 'service.no-network' }))
+    expect((await agent.status()).warnings).toContainEqual(expect.objectContaining({ code: 'forward.no-network' }))
     const { blobs } = await agent.client.get<{ content: { blobs: number } }>('status').then(({ content }) => content)
     expect(blobs, 'blobs of indigo only').toBe(2)
     // The audit log says for good that this network was here.

@@ -107,6 +107,10 @@ function tokenIn(text: string): string {
   const tokens = lines.filter((line) => /^un1/i.test(line)).length
   if (tokens === 1) return lines.join('')
   const [word = ''] = lines
+  if (/^[\w-]+\s*=\s*un1/i.test(word))
+    throw new AgentError('usage', 'NAME=TOKEN works only in join_file', {
+      next: 'Give the token alone, and add --network-name NAME.',
+    })
   if (tokens === 0) {
     const isName = NAME_PATTERN.test(word) && lines.length === 1
     throw new AgentError('usage', word === '' ? 'no token was given' : 'this is not a token: tokens begin with un1', {
