@@ -37,6 +37,7 @@ export type Container = {
     /** The path of its network namespace. */
     SandboxKey: string
   }
+  Mounts: { Name?: string }[]
   /** What it has written outside its volumes. Only if asked for. */
   SizeRw?: number
 }

@@ -137,8 +137,17 @@ export class RunRequests {
       next: `It ${wantsText(app)}. If you trust it, name it by its id: \`agent move ${idOf(instance)} ${node}\`.`,
     }
     if (!isChosen && authors.length > AUTHORS_MAX)
-      throw new AgentError('not-allowed', origin.text, { next: origin.next })
+      throw new AgentError('limit', `${name} has passed through too many members to check their grants`, {
+        next: origin.next,
+      })
     const wanted = { ...same, nodes: [node], force, ...(!isChosen && authors.length > 0 && { origin }) }
+    if (wanted.origin) {
+      const names = authors.map((one) => site.hosts.nameOf(one)).join(' and ')
+      emit({
+        type: 'note',
+        text: `${name} goes on needing the grants of ${names}, so deploy it again before you revoke any of them`,
+      })
+    }
     await this.#deployAndReport(site, wanted, emit, signal)
   }
 

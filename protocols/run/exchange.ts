@@ -15,8 +15,8 @@ export const CHUNK_BYTES_MAX = 64 * 1024
 export const MESSAGE_LENGTH_MAX = 4_000
 /** In one reply. */
 export const VOLUMES_MAX = 4_000
-/** The node that a manifest came from, and the member that deployed it there. */
-export const AUTHORS_MAX = 2
+/** The nodes that a manifest has passed through, and the members that deployed it there. */
+export const AUTHORS_MAX = 8
 const VALUES_MAX = 4_096
 
 const bytes = (max: number) =>

@@ -62,10 +62,10 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
   /** Resolves with what the build says. */
   async function build(agent: RealAgent, name: string, containerfile: string): Promise<string> {
     const directory = net.lab.path(name.replace(':', '-'))
-    mkdirSync(directory)
+    mkdirSync(directory, { recursive: true })
     writeFileSync(`${directory}/Containerfile`, containerfile)
     const built = await agent.run('build', directory, '--name', name)
-    expect(built).toMatchObject({ code: 0 })
+    expect(built, built.stderr).toMatchObject({ code: 0 })
     return built.stderr
   }
 
@@ -170,6 +170,19 @@ COPY --from="3rdparty" --chown='1:1' /said /said`
     expect(await buildWith('lock', '1')).toBe('1deep 1deep')
     expect(await buildWith('unbound', '')).toBeUndefined()
     expect(await buildWith('lock', '2')).toBe('1deep2deep 1deep2deep')
+  })
+
+  test('runs a step again when the stage or image that it mounts has changed', async () => {
+    const tools = 'FROM scratch\nCOPY --from=team/app:1 /bin /bin'
+    const readFrom = (source: string) => `${tools}\nRUN --mount=from=${source},target=/m cat /m/word`
+    for (const word of ['first', 'second']) {
+      const writing = `${tools}\nRUN echo ${word} >/word`
+      expect(await build(net.nas, 'word:1', writing)).not.toContain('UNDERNET_')
+      expect(await build(net.nas, 'reader:1', readFrom('word:1'))).toContain(`\n${word}\n`)
+      expect(
+        await build(net.nas, 'reader:2', `${writing.replace('scratch', 'scratch AS a')}\n${readFrom('a')}`),
+      ).toContain(`\n${word}\n`)
+    }
   })
 
   test('follows no link out of a build, whether it is in the context, a stage or a cache', async () => {
@@ -480,8 +493,10 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
     await findsNamed(nas, 'shared')
     await says(nas, 'run', 'shared', '--node', 'nas', '-d')
     await says(nas, 'exec', 'shared', '--', 'touch', '/planted')
-    await says(laptop, 'member', 'revoke', 'pi', '--yes')
     const warnings = async () => (await nas.status()).warnings.map(({ message }) => message).join('\n')
+    await says(laptop, 'deny', 'pi', 'run:start', 'shared', '--yes')
+    await expect.poll(warnings).toContain('it came from pi, which no longer has run:start shared')
+    await says(laptop, 'member', 'revoke', 'pi', '--yes')
     await expect.poll(warnings).toMatch(/no longer trusted: home\/theirs:2/)
     await expect.poll(warnings).toMatch(/shared in home still runs: it came from/)
     await says(nas, 'stop', 'shared')

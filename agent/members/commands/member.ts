@@ -316,7 +316,7 @@ function consequences(result: RevokeResult): string[] {
       (id) =>
         `  The token that ${who} joined with still works, so it can return with a new key. To prevent that: agent invite rm ${printable(shellWord(id))}`,
     ),
-    '  Any apps that it deployed keep running, but cannot resume or fail over: `agent status` on their machines shows what to do.',
+    '  Any apps that it deployed keep running, but cannot resume or fail over: `agent status` on their machines shows what to do. If it had api:admin, check `agent audit` too: what it did with --on stays.',
     ...(alsoOut.length === 0
       ? []
       : [

@@ -71,7 +71,12 @@ export function draftOf(flags: AppFlags, command: readonly string[], isServer: b
       .filter(({ source }) => !source.startsWith('/'))
       .map(({ source, ...rest }) => ({ name: source, ...rest })),
     binds: mounts.filter(({ source }) => source.startsWith('/')),
-    ...(health !== undefined && { health: { ...HEALTH, command: health === 'none' ? [] : ['/bin/sh', '-c', health] } }),
+    ...(health !== undefined && {
+      health: {
+        ...HEALTH,
+        command: health === 'none' ? [] : [flags.image === undefined ? 'sh' : '/bin/sh', '-c', health],
+      },
+    }),
     ...(restart !== 'no' && { restart }),
     ...(stopTimeout !== undefined && { stopSeconds: readCount(stopTimeout, '--stop-timeout', { min: 0, max: 600 }) }),
     ...(flags.gpu && { gpu: true }),

@@ -57,7 +57,8 @@ export class Environments implements Supply {
           next: 'Build it for that architecture, or choose another machine with --node.',
         })
     }
-    await this.#narsOf(environments, signal)
+    // For a rollback, its publisher may no longer have it.
+    if ((await this.#idOf(this.#imageOf(environments))) === undefined) await this.#narsOf(environments, signal)
   }
 
   prepare: NonNullable<Supply['prepare']> = async (instance, spec, signal) => {

@@ -73,19 +73,29 @@ export class Grants {
     return network.memberOf(peerId) ?? [network.members.get(peerId)].find((one) => one?.hasLeft === false)
   }
 
-  /** Why the app's asker could not deploy it here today; undefined if it could. */
+  /** Why the app's asker, or one of its authors, could not deploy it here today; undefined if all could. */
   lapseOf(asked: Asked): string | undefined {
+    const { askedBy } = asked
+    return this.#authorsLapse(asked) ?? this.#lapse(asked, askedBy, this.memberOf(askedBy), 'was deployed by')
+  }
+
+  /** One that has merely left still counts: people move apps off a machine before it leaves. */
+  #authorsLapse(asked: Asked): string | undefined {
+    const { members } = this.#deps.network
+    return asked.authors
+      ?.map((one) => this.#lapse(asked, one, this.memberOf(one) ?? members.get(one), 'came from'))
+      .find(Boolean)
+  }
+
+  #lapse(asked: Asked, peerId: string, member: Member | undefined, relation: string): string | undefined {
     const { network } = this.#deps
-    const gone = asked.authors?.find((author) => this.memberOf(author) === undefined)
-    if (gone !== undefined) return `it came from ${gone}, which is no longer a member`
-    if (asked.askedBy === network.self) return undefined
-    const member = this.memberOf(asked.askedBy)
-    if (member === undefined) return `it was deployed by ${asked.askedBy}, which is no longer a member`
+    if (peerId === network.self) return undefined
+    if (member === undefined) return `it ${relation} ${peerId}, which is no longer a member`
     const lost = [`run:start ${asked.name}`, ...this.verbsFor(asked, asked.askedBy)].find(
       (verb) => !network.membership.allows(member, verb),
     )
     if (lost === undefined) return undefined
-    return `it was deployed by ${network.nameOf(asked.askedBy)}, which no longer has ${lost}`.slice(0, WHY_LENGTH_MAX)
+    return `it ${relation} ${network.nameOf(peerId)}, which no longer has ${lost}`.slice(0, WHY_LENGTH_MAX)
   }
 
   /** Those of an app's authors that it depends on from now on. A publisher in another network has no membership to lose. */
@@ -97,7 +107,7 @@ export class Grants {
    * Whether a container may run on when `heir` deploys the same app. It holds whatever its asker has left in it, which must gain nothing by that.
    */
   mayPassTo(heir: string, asked: Asked): boolean {
-    if (asked.authors?.some((author) => this.memberOf(author) === undefined)) return false
+    if (this.#authorsLapse(asked) !== undefined) return false
     if (heir === asked.askedBy) return true
     const asker = this.memberOf(asked.askedBy)
     if (asker === undefined || this.lapseOf(asked) !== undefined) return false

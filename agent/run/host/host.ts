@@ -171,10 +171,10 @@ export class Host implements AsyncDisposable {
         next: `\`agent logs ${name}\` shows its output.`,
       }))
     ailing.push(...this.list().flatMap((one) => this.#lapseWarning(one) ?? []))
-    for (const { assignment, cid, body } of this.list().filter(({ supervisor }) => supervisor?.isExposed))
+    for (const { assignment, cid, body, supervisor } of this.list().filter(({ supervisor }) => supervisor?.exposure))
       ailing.push({
         code: 'instance.exposed',
-        message: `web pages on this machine can reach ${assignment.name} in ${network}, since an older agent created its container`,
+        message: `${supervisor?.exposure} ${assignment.name} in ${network}, since an older agent created its container`,
         next: `\`agent run ${cid} --name ${assignment.name}${body.failover ? ' --failover' : ''}\` replaces the container, and keeps its volumes.`,
       })
     if (this.#engineFault === undefined || this.#instances.size === 0) return ailing
@@ -220,7 +220,7 @@ export class Host implements AsyncDisposable {
     const has = { volumes: held, replicated: names.filter((one) => replicated.has(one)) }
     const restarts = this.list()
       .filter((one) => one.assignment.name === name)
-      .filter((one) => one.supervisor?.isExposed || !grants.mayPassTo(peerIdOf(asker.member.key), one.asked()))
+      .filter((one) => one.supervisor?.exposure || !grants.mayPassTo(peerIdOf(asker.member.key), one.asked()))
       .map(({ assignment }) => assignment.slot)
     return { freeBytes, instances: this.#instances.size, ...has, hasGpu: gpuDevices().length > 0, restarts }
   }
@@ -234,7 +234,7 @@ export class Host implements AsyncDisposable {
       const authors = this.#deps.grants.membersAmong(request.authors)
       if (
         isSame &&
-        !old.supervisor?.isExposed &&
+        !old.supervisor?.exposure &&
         !['exited', 'failed'].includes(old.status.state) &&
         this.#deps.grants.mayPassTo(askedBy, old.asked())
       ) {

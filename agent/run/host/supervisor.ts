@@ -63,6 +63,8 @@ export class Supervisor implements AsyncDisposable {
   #ended = new AbortController()
   #changed = Promise.withResolvers<void>()
   #restarts = 0
+  /** See environments.ts. */
+  #hasStoreVolume = false
 
   constructor(init: SupervisorInit) {
     this.#init = init
@@ -74,10 +76,12 @@ export class Supervisor implements AsyncDisposable {
     return this.#changed.promise
   }
 
-  /** Whether an older agent has put its offered TCP ports where a web page can find them. */
-  get isExposed(): boolean {
+  /** Who can get at it because an older agent created its container, as in "web pages can reach". */
+  get exposure(): string | undefined {
+    if (this.#hasStoreVolume) return 'other apps may be able to change the Nix environment of'
     const { offers = [] } = this.#init.app
-    return offers.some((one) => one.proto === 'tcp' && this.ports.get(portKey(one))?.host === LOCALHOST)
+    const isOnLocalhost = offers.some((one) => one.proto === 'tcp' && this.ports.get(portKey(one))?.host === LOCALHOST)
+    return isOnLocalhost ? 'web pages on this machine can reach' : undefined
   }
 
   /** Call when Podman reports that the container is not running. */
@@ -139,6 +143,7 @@ export class Supervisor implements AsyncDisposable {
     const until = new AbortController()
     const signal = AbortSignal.any([this.#stopping.signal, this.#ended.signal, until.signal])
     this.ports = placesOf(seen)
+    this.#hasStoreVolume = seen.Mounts.some(({ Name = '' }) => /^\w+-nix-[0-9a-f]{64}$/.test(Name))
     const checking = this.#checkHealth(Date.parse(seen.State.StartedAt), signal).catch(() => undefined)
     const why = await this.#outgrown(signal).catch(() => undefined)
     until.abort()

@@ -59,15 +59,17 @@ export class Outbound implements Supply {
       void this.#carry(socket, name, port, (signal) => this.#openApp(vpc, name, port, signal))
   }
 
-  /** The service's node checks this node's grant. The grant of the member that asked for the app is checked here. */
+  /** The service's node checks this node's grant. Those of the app's asker and authors are checked here. */
   toServices({ container }: Supplied): OnConnection {
     const { network, router, permits, instances } = this.#deps
     const isAllowed = (instance: Instance) => {
       // Another member may have deployed the same app since.
-      const { askedBy = '' } =
+      const { askedBy = '', authors = [] } =
         instances().find(({ assignment }) => assignment.container === container)?.assignment ?? {}
-      const member = askedBy === network.self ? network.membership.self : network.members.get(askedBy)
-      return member !== undefined && this.#missing(member, instance) === undefined
+      return [askedBy, ...authors].every((one) => {
+        const member = one === network.self ? network.membership.self : network.members.get(one)
+        return member !== undefined && this.#missing(member, instance) === undefined
+      })
     }
     return (socket, service, port) => {
       const admits = (one: Instance) =>
