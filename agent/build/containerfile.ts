@@ -115,7 +115,8 @@ function withStageEnds(steps: Step[]): Step[] {
 }
 
 function argumentStep(name: string): Step {
-  return { ...parse(`ARG ${name}`), mounts: [] }
+  const instruction = parse(`ARG ${name}`)
+  return { ...instruction, mounts: [] }
 }
 
 function stageOf({ line, rest }: Instruction, stages: Stage[]): Stage {

@@ -206,7 +206,7 @@ describe('agent member', () => {
       `Images and artifacts that only pear published are no longer listed once it is revoked, even where they are cached. To keep one, fetch it first and publish it again.
 Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
   1 member notified; 1 connection closed here.
-  Any apps that it deployed keep running, but cannot resume or fail over: \`agent status\` on their machines shows what to do.
+  Any apps that it deployed keep running, but cannot resume or fail over: \`agent status\` on their machines shows what to do. If it had api:admin, check \`agent audit\` too: what it did with --on stays.
 `,
     )
   })
