@@ -3,7 +3,7 @@ import type { Check } from '../api/schemas.ts'
 import { AgentError } from '../error.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 
-type Networks = Pick<RunningNetworks, 'byDefault' | 'onlyClosed' | 'idOf'>
+type Networks = Pick<RunningNetworks, 'byDefault' | 'onlyClosed' | 'forUpstreams' | 'idOf'>
 
 /** `key` is the configuration key that lists the upstreams, and `network` the one that an upstream's URL names. */
 export function sharingChecks(
@@ -27,7 +27,9 @@ export function sharingChecks(
 }
 
 function whyNotShared(network: string | undefined, networks: Networks): string | undefined {
-  if (network === undefined) return networks.onlyClosed() ? undefined : 'this machine is in several networks'
+  if (network === undefined && networks.forUpstreams()) return undefined
+  if (network === undefined)
+    return networks.onlyClosed() ? 'this machine has left its first network' : 'this machine is in several networks'
   try {
     networks.idOf(network)
     return undefined

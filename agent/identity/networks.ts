@@ -151,7 +151,7 @@ export class Networks {
     return this.#rows.wasAnothers(name) && !this.#rows.isTaken(name)
   }
 
-  /** Call for each network that this node is configured to join. */
+  /** Call for each network that this node is configured to join, starting with its default one. */
   expect(id: string): void {
     this.#expected.set(id, false)
   }
@@ -250,7 +250,9 @@ export class Networks {
     const isPrefix = name.length >= PREFIX_LENGTH_MIN && this.#all.keys().some((other) => other.startsWith(name))
     const chosen = [...this.#chosen].findLast((one) => one.id === id)?.name
     const local = this.#freeName(chosen ?? (isPrefix ? `${name}-2` : name), id, chosen !== undefined)
-    const wasFirst = this.#joined.size === 0 || this.wasFirst(id)
+    // The inviter of a further configured network could stall until this node has left its first.
+    const isFurther = [...this.#expected.keys()].indexOf(id) > 0
+    const wasFirst = (this.#joined.size === 0 && !isFurther) || this.wasFirst(id)
     const kept = { id, name: local, secret: Uint8Array.from(secret), chain, awaited: inviter, wasFirst }
     this.#rows.add({ ...kept, chain: chain.bytes })
     // The row may date from an earlier key of this node.

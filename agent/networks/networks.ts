@@ -174,6 +174,12 @@ export class RunningNetworks {
     return others.length === 0 ? only : undefined
   }
 
+  /** Where upstream content is shared if the settings name no network. Members then choose what it is, so a network cannot inherit that. */
+  forUpstreams(): { id: string; name: string } | undefined {
+    const only = this.onlyClosed()
+    return only && this.wasFirst(only.id) ? only : undefined
+  }
+
   /**
    * Call before creating, changing or deleting something in a network that was not named. In several networks, a forgotten flag would hit the
    * wrong one. `among` limits which count, by id; `spelled` says how to name one, if not with --network.

@@ -111,7 +111,7 @@ export const NIX_KEYS = {
     reloads: true,
     help: 'binary cache to use when no member has a path; ?network=NAME shares its paths in that network',
     details:
-      'Without `?network=`, they are shared in your closed network if you have exactly one, unless the cache has a login.',
+      'Without `?network=`, they are shared in this machine’s first network while it is in no other, unless the cache has a login.',
   },
   netrc_file: {
     field: 'netrcFile',

@@ -429,7 +429,7 @@ function pathInfoOf({ path, narHash, narSize, references, signatures, ca }: Nari
 /** The network in which content from an upstream cache is shared: the named one, or the only closed one. */
 function sharedIn(name: string | undefined, networks: RunningNetworks, log: Log): string | undefined {
   try {
-    return networks.idOf(name) ?? networks.onlyClosed()?.id
+    return networks.idOf(name) ?? networks.forUpstreams()?.id
   } catch (error) {
     log.warn({ network: name, reason: reasonOf(error) }, 'upstream.share_failed')
     return undefined

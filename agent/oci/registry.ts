@@ -119,7 +119,7 @@ export class Registry {
     this.#inNetworks = networks
     this.repositories = imageRepositories(networks, this.upstreams, isPrivate)
     this.places = new ImagePlaces({
-      networkNamed: (name) => this.#idOf(name),
+      networkNamed: (name) => (this.isHidden(name) ? undefined : this.#idOf(name)),
       isJoining: () => deps.networks.isJoining(),
       upstreamNamed: (name) => this.#registryNamed(name),
       pushFault: (space, repository) => this.#pushFault(space, repository),
@@ -165,6 +165,12 @@ export class Registry {
       network,
       outage: outage ?? anonymous.outage,
     }))
+  }
+
+  /** Whether a mirror's prefix hides the network of that name. An inviter chooses the name, so only this node's first network may keep it. */
+  isHidden(name: string): boolean {
+    const id = this.#registryNamed(name) && this.#idOf(name)
+    return id !== undefined && !this.#deps.networks.wasFirst(id)
   }
 
   /** Whether this agent knows a login for a registry that is not mirrored, and does not get the image without. Podman may know more logins. */
@@ -338,7 +344,7 @@ export class Registry {
   #upstreamOf(prefix: string): Upstream | undefined {
     const found = this.#registries.find(({ registry }) => registry.prefix === prefix)
     if (found === undefined) return undefined
-    const id = found.network === undefined ? this.#deps.networks.onlyClosed()?.id : this.#idOf(found.network)
+    const id = found.network === undefined ? this.#deps.networks.forUpstreams()?.id : this.#idOf(found.network)
     const { registry, anonymous } = found
     return { registry, anonymous, network: id === undefined ? undefined : this.network(id) }
   }

@@ -20,7 +20,7 @@ import { Registry } from './registry.ts'
 import { registerOciRoutes } from './routes.ts'
 import { readKeys, Signatures } from './signatures.ts'
 import { requireSignedTags, SignedImages } from './signed-tags.ts'
-import { registryWarnings } from './warnings.ts'
+import { hiddenNetworkWarning, registryWarnings } from './warnings.ts'
 
 export const METRICS: MetricTable<Registry> = {
   undernet_oci_uploads: gauge('Blob pushes in progress.', [], ({ uploads }) => uploads.stats.open),
@@ -69,7 +69,10 @@ export function startOci(
         log,
       }),
     metrics: meter(METRICS, registry),
-    warnings: () => registryWarnings(registry.registries()),
+    warnings: () => [
+      ...registryWarnings(registry.registries()),
+      ...networks.closed().flatMap(({ name }) => (registry.isHidden(name) ? hiddenNetworkWarning(name) : [])),
+    ],
     checks() {
       const mirrors = registry.registries().map(({ prefix, network }) => ({ name: prefix, network }))
       return sharingChecks('registries', mirrors, networks)

@@ -16,3 +16,11 @@ export function registryWarnings(registries: readonly { prefix: string; outage: 
         ],
   )
 }
+
+export function hiddenNetworkWarning(name: string): Warning {
+  return {
+    code: 'registry.hides-network',
+    message: `the images of the network ${name} cannot be pulled or pushed here, since a mirrored registry has that name too`,
+    next: 'Give the registry another `?prefix=` in `registries`, or leave the network and join it again with --network-name.',
+  }
+}

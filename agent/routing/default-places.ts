@@ -2,11 +2,10 @@
  * The network of each configured service that names none: the default network at the time when the service first had one. It stays there. Once
  * this node has left that network, the service is offered nowhere, since the members of the next default network were never meant to reach it.
  */
-import { hash } from 'node:crypto'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 
-/** `network` is an id. After leaving, it is a hash of that, so that rejoining restores it; older agents stored null. */
+/** `network` is an id, or null after leaving. */
 const STEPS = ['CREATE TABLE default_places (service TEXT PRIMARY KEY, network TEXT) STRICT;']
 
 type Networks = Pick<RunningNetworks, 'byDefault'>
@@ -37,12 +36,11 @@ export class DefaultPlaces {
   /** The name of a service's network, unless this node has left it. Only leaving changes the default network. */
   of(service: string): string | undefined {
     const meant = this.#networks.byDefault()
-    const place = this.#all().get(service)
-    return meant && (place === meant.id || place === hash('sha256', meant.id)) ? meant.name : undefined
+    return this.#all().get(service) === meant?.id ? meant?.name : undefined
   }
 
   forget(id: string): void {
-    this.#db.prepare('UPDATE default_places SET network = ? WHERE network = ?').run(hash('sha256', id), id)
+    this.#db.prepare('UPDATE default_places SET network = NULL WHERE network = ?').run(id)
   }
 
   #all(): Map<string, string | null> {

@@ -297,6 +297,7 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
   const optional = {
     ...(project && { project }),
     ...(wanted.origin && { authors: wanted.origin.authors }),
+    ...(wanted.origin?.isForeign && { foreign: true as const }),
     ...(wanted.isUnnamed && { unnamed: true as const }),
   }
   const request: RunRequest = { op: 'run', name, slot, epoch, app: manifest, until, ...optional }

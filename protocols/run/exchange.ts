@@ -25,6 +25,8 @@ const count = z.int().min(0)
 const text = z.string().max(MESSAGE_LENGTH_MAX)
 export const terminalSize = z.strictObject({ columns: z.int().min(1).max(9_999), rows: z.int().min(1).max(9_999) })
 const authors = z.array(peerId).min(1).max(AUTHORS_MAX).exactOptional()
+/** The author has published the app in another network, and need not be a member. */
+const foreign = z.literal(true).exactOptional()
 const op = <Op extends string, Shape extends z.ZodRawShape>(word: Op, shape: Shape) =>
   z.strictObject({ op: z.literal(word), name: appName, ...shape })
 
@@ -44,11 +46,19 @@ const request = z.discriminatedUnion('op', [
     until: z.enum(['started', 'healthy']),
     /** As for `fit`, which cannot know the image's volumes. */
     authors,
+    foreign,
     /** Its other voters have taken their seats. */
     failover: group.exactOptional(),
   }),
   /** Takes a seat in a failover group. Only its hosts get the app. */
-  op('standby', { slot, group, app: bytes(APP_BYTES_MAX).exactOptional(), project: appName.exactOptional(), authors }),
+  op('standby', {
+    slot,
+    group,
+    app: bytes(APP_BYTES_MAX).exactOptional(),
+    project: appName.exactOptional(),
+    authors,
+    foreign,
+  }),
   op('vote', { slot, group: groupId, call }),
   op('rollback', { slot }),
   /** `from` is the node of a move that failed. If that has the app's volumes and does not answer, they are taken over. */

@@ -158,7 +158,7 @@ function addLeave(line: CommandLine, parent: Command): void {
     if (next)
       terminal.note(
         `From now on, names without a network mean ${printable(next)}.`,
-        'Nix trusts its builders only if trusted_networks in the configuration lists it.',
+        'Nix trusts its builders only if trusted_networks in the configuration lists it. Mirrors share with it only if their URL has `network=`.',
       )
   })
 }

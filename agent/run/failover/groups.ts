@@ -19,7 +19,7 @@ type Job = {
     name: string
     manifest: Uint8Array
     project?: string | undefined
-    origin?: { authors: string[] } | undefined
+    origin?: { authors: string[]; isForeign?: boolean } | undefined
   }
   emit: (event: DeployEvent) => void
   signal: AbortSignal
@@ -87,6 +87,7 @@ export async function formGroup(job: Job, slot: number, holder: string, all: rea
         app: manifest,
         ...(project && { project }),
         ...(origin && { authors: origin.authors }),
+        ...(origin?.isForeign && { foreign: true as const }),
       }
       try {
         await site.hosts.ask(peerId, { op: 'standby', name, slot, group, ...app }, 'seated', {

@@ -73,7 +73,7 @@ export class Guard {
     const ballot = { term: undefined, backs: first }
     const origins = {
       askedBy,
-      authors: grants.membersAmong(authors),
+      authors: grants.membersAmong(request),
       earlierBy: before?.askedBy,
       earlierAuthors: before?.authors,
     }

@@ -79,12 +79,13 @@ export class Grants {
     return this.#authorsLapse(asked) ?? this.#lapse(asked, askedBy, this.memberOf(askedBy), 'was deployed by')
   }
 
-  /** One that has merely left still counts: people move apps off a machine before it leaves. */
   #authorsLapse(asked: Asked): string | undefined {
-    const { members } = this.#deps.network
-    return asked.authors
-      ?.map((one) => this.#lapse(asked, one, this.memberOf(one) ?? members.get(one), 'came from'))
-      .find(Boolean)
+    return asked.authors?.map((one) => this.#lapse(asked, one, this.#authorOf(one), 'came from')).find(Boolean)
+  }
+
+  /** One that has merely left still counts: people move apps off a machine before it leaves. */
+  #authorOf(peerId: string): Member | undefined {
+    return this.memberOf(peerId) ?? this.#deps.network.members.get(peerId)
   }
 
   #lapse(asked: Asked, peerId: string, member: Member | undefined, relation: string): string | undefined {
@@ -98,20 +99,31 @@ export class Grants {
     return `it ${relation} ${network.nameOf(peerId)}, which no longer has ${lost}`.slice(0, WHY_LENGTH_MAX)
   }
 
-  /** Those of an app's authors that it depends on from now on. A publisher in another network has no membership to lose. */
-  membersAmong(authors: readonly string[] = []): string[] {
-    return authors.filter((author) => this.memberOf(author) !== undefined)
+  /**
+   * Those of an app's authors that it depends on from now on. A publisher in another network has no membership to lose. Only the asker can say
+   * that it is one, since a member can seem to be none for a moment.
+   *
+   * @throws {AgentError} `not-allowed` if another author is no longer a member
+   */
+  membersAmong({ authors = [], foreign }: { authors?: readonly string[]; foreign?: true }): string[] {
+    const gone = authors.filter((author) => this.#authorOf(author) === undefined)
+    if (gone.length > 0 && !foreign)
+      throw new AgentError('not-allowed', `the app came from ${gone[0]}, which is no longer a member`, {
+        next: 'If you trust the app, name it by its id or CID.',
+      })
+    return authors.filter((author) => !gone.includes(author))
   }
 
   /**
-   * Whether a container may run on when `heir` deploys the same app. It holds whatever its asker has left in it, which must gain nothing by that.
+   * Whether a container may run on when `heir` deploys the same app. It holds whatever its asker and authors have left in it, which must gain nothing by that.
    */
   mayPassTo(heir: string, asked: Asked): boolean {
     if (this.#authorsLapse(asked) !== undefined) return false
-    if (heir === asked.askedBy) return true
-    const asker = this.memberOf(asked.askedBy)
-    if (asker === undefined || this.lapseOf(asked) !== undefined) return false
-    return this.missingService(asker, { app: asked.app, askedBy: heir }) === undefined
+    if (heir !== asked.askedBy && this.lapseOf(asked) !== undefined) return false
+    const others = [asked.askedBy, ...(asked.authors ?? [])].filter((one) => one !== heir)
+    return others
+      .map((one) => this.#authorOf(one))
+      .every((member) => member && this.missingService(member, { app: asked.app, askedBy: heir }) === undefined)
   }
 
   /**

@@ -231,7 +231,7 @@ export class Host implements AsyncDisposable {
       const old = this.#instances.get(slotName(request))
       const isSame = old?.cid === manifestCid(request.app).toString()
       const askedBy = peerIdOf(work.asker.member.key)
-      const authors = this.#deps.grants.membersAmong(request.authors)
+      const authors = this.#deps.grants.membersAmong(request)
       if (
         isSame &&
         !old.supervisor?.exposure &&

@@ -375,6 +375,14 @@ describe('leaving', () => {
     expect(again.restart().networks.wasFirst(second)).toBe(false)
   })
 
+  it('does not let a further configured network become the first by answering late', () => {
+    const [home, club, guest] = [makeFounder(), makeFounder(), makeHome()]
+    for (const { net } of [home, club]) guest.networks.expect(net.id)
+    expect(guest.networks.wasFirst(letIn(home, guest).id)).toBe(true)
+    guest.networks.leave(home.net.id)
+    expect(guest.networks.wasFirst(letIn(club, guest).id)).toBe(false)
+  })
+
   it('takes everything with it, and is refused while the only copy of the root key is here', () => {
     const { net, networks, issuer, invitations, directory, db } = makeFounder()
     invitations.create({ membership: net, addresses: [], expires: NOW + DAY })

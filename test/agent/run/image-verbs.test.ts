@@ -112,3 +112,28 @@ it.each([
   const request = { op: 'standby' as const, name: 'web', slot: 0, group, app, authors: ['mal'] }
   await expect(guard.standBy(request, work)).rejects.toThrow(outcome)
 })
+
+it('forgets no author that says it has left, and none but a foreign publisher', () => {
+  const network = { self: 'nas', memberOf: () => undefined, members: new Map([['pi', { hasLeft: true }]]) }
+  const here = new Grants({ network: network as never, images })
+  expect(here.membersAmong({ authors: ['pi'] })).toEqual(['pi'])
+  expect(() => here.membersAmong({ authors: ['pi', 'mal'] })).toThrow('mal, which is no longer a member')
+  expect(here.membersAmong({ authors: ['mal'], foreign: true })).toEqual([])
+})
+
+it('does not keep the container of a moved app whose author has lost one of its services', () => {
+  const [nas, pi] = ['nas', 'pi'].map((name) => ({ name, key: Buffer.from(name) }))
+  let isDenied = false
+  const network = {
+    self: 'nas',
+    memberOf: () => pi,
+    members: { list: () => [nas] },
+    known: { restored: (member: unknown) => member },
+    membership: { self: nas, allows: () => true, decide: () => ({ allowed: !isDenied }) },
+  }
+  const here = new Grants({ network: network as never, images })
+  const moved = { name: 'web', app: { uses: ['db'] } as Asked['app'], askedBy: 'nas', authors: ['pi'] }
+  expect(here.mayPassTo('nas', moved)).toBe(true)
+  isDenied = true
+  expect(here.mayPassTo('nas', moved)).toBe(false)
+})
