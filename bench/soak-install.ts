@@ -529,7 +529,12 @@ async function containers({ second }: Machines): Promise<string> {
 async function upgrade({ first }: Machines, known: Known): Promise<string> {
   const before = await property(first, 'MainPID')
   await first.does('sh', '-c', 'cp -r /mnt/program /root/newer && echo "// newer" >>/root/newer/dist/main.js')
+  // An intruder leaves too little room for the reload that a changed unit needs.
+  const fill = 'fallocate -l $(($(df --output=avail /run | tail -1) - 8000))K /run/undernet/junk'
+  await first.does('sh', '-ec', `touch /etc/systemd/system/${UNIT}; mount -o remount,size=200M /run; ${fill}`)
+  same((await first.run('systemctl', 'daemon-reload')).code, 1)
   const said = await first.does('/root/newer/bin/node', '/root/newer/dist/main.js', 'install')
+  same(await property(first, 'NeedDaemonReload'), 'no')
   if (before === (await property(first, 'MainPID'))) throw new Error(`it is not started anew:\n${said}`)
   same((await first.does('ls', '/usr/local/lib/undernet')).split('\n').length, 2)
   same((await statusOf(first)).peerId, known.peerId)

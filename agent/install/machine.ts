@@ -7,7 +7,7 @@ import { promisify } from 'node:util'
 import { PACKAGE_UNITS, stateDirectory, UNIT_FILE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import { lockFile } from '../file-lock.ts'
-import { TIMED_OUT, WITH_DEADLINE } from '../systemd/deadline.ts'
+import { RELOAD_SYSTEMD, TIMED_OUT, WITH_DEADLINE } from '../systemd/deadline.ts'
 import { JOB_SECONDS_MAX, SERVICE_NAME } from '../systemd/unit.ts'
 import { UNIT } from './layout.ts'
 import { AS_ROOT, type Root } from './root.ts'
@@ -26,12 +26,11 @@ export type Command = readonly [string, ...string[]]
 type Outcome = { status: number; output: string }
 export type Run = (command: Command) => Promise<Outcome>
 
+export const RELOAD: Command = ['systemctl', 'daemon-reload']
+
 /** Runs a command to completion. A missing command has status 127, as in a shell. */
 export const runCommand: Run = async (command) => {
-  const isJob = SERVICE_JOB.test(command.join(' '))
-  const [program, ...words] = isJob
-    ? ['/bin/sh', '-c', `${WITH_DEADLINE}\nwith_deadline "$@"`, 'sh', ...command]
-    : command
+  const [program, ...words] = guarded(command)
   const options = { timeout: COMMAND_MS_MAX, maxBuffer: OUTPUT_BYTES_MAX, env: { ...process.env, LC_ALL: 'C' } }
   try {
     const { stdout, stderr } = await promisify(execFile)(program, words, options)
@@ -42,6 +41,13 @@ export const runCommand: Run = async (command) => {
     if (code === 'ENOENT') return { status: 127, output: `${program}: command not found` }
     return { status: typeof code === 'number' ? code : 1, output: `${stdout}${stderr}`.trim() }
   }
+}
+
+/** Wraps the commands that an intruder could otherwise stall or make fail. */
+function guarded(command: Command): Command {
+  if (command === RELOAD) return ['/bin/sh', '-c', `${WITH_DEADLINE}\n${RELOAD_SYSTEMD}\nreload_systemd`]
+  if (!SERVICE_JOB.test(command.join(' '))) return command
+  return ['/bin/sh', '-c', `${WITH_DEADLINE}\nwith_deadline "$@"`, 'sh', ...command]
 }
 
 /** Runs a command that must succeed. @throws {AgentError} `failed` with its output */

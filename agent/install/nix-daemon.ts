@@ -8,7 +8,7 @@ import { findUser } from '../account-files.ts'
 import type { Check } from '../api/schemas.ts'
 import { UNIT_FILE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
-import { otherDaemonDirectories } from '../nix/daemon-sockets.ts'
+import { otherDaemonPlaces } from '../nix/daemon-sockets.ts'
 import { printable } from '../printable.ts'
 import { isFixedByRoot } from '../shared-directory.ts'
 import { RUN_USER } from '../systemd/podman-units.ts'
@@ -49,7 +49,7 @@ export function unhiddenDaemonNotes(): string[] {
 }
 
 function otherPaths(usual: string): string[] {
-  return isFixedByRoot(usual) === false ? [] : otherDaemonDirectories(usual)
+  return isFixedByRoot(usual) === false ? [] : otherDaemonPlaces(usual)
 }
 
 /** systemd follows links in the path, so a user who can redirect it could hide any file from the service. */

@@ -28,7 +28,7 @@ import {
 import { usedIds } from './account.ts'
 import type { Step, Wanted } from './change.ts'
 import { UNIT } from './layout.ts'
-import type { Command, Run } from './machine.ts'
+import { type Command, RELOAD, type Run } from './machine.ts'
 import type { Manifest } from './manifest.ts'
 import { ID_FILES, missingIds, missingPackages, packageAdvice } from './podman-needs.ts'
 import type { Root } from './root.ts'
@@ -103,7 +103,7 @@ export function podmanCommands(steps: readonly Step[], root: Root, state: Podman
     commands.length > 0 || steps.some(({ wanted, action }) => wanted.path === managerFile(root) && action === 'create')
   const needsDirectories = isChanged(TMPFILES_FILE) || !hasDirectories(root)
   if (needsDirectories) commands.push(['systemd-tmpfiles', '--create', TMPFILES_FILE])
-  if (isChanged('/etc/systemd/system/')) commands.push(['systemctl', 'daemon-reload'])
+  if (isChanged('/etc/systemd/system/')) commands.push(RELOAD)
   if (state.isManagerActive && isStale) commands.push(['systemctl', 'stop', managerUnit(root)])
   if (state.isManagerActive ? isStale : state.mayStart) commands.push(['systemctl', 'start', managerUnit(root)])
   else if (state.isManagerActive && (!state.isListening || isChanged(USER_UNITS) || isChanged(PODMAN_CONFIG)))

@@ -7,6 +7,7 @@ import { existsSync } from 'node:fs'
 import { delimiter, join } from 'node:path'
 import { parse } from 'smol-toml'
 import { LOW_PORTS_CONF, PACKAGE_LAUNCHER, PODMAN_CONF } from '../config/paths.ts'
+import { AgentError } from '../error.ts'
 import { nixConf } from '../nix/client-conf.ts'
 import { mirroredRegistry, ociConf } from '../oci/client-conf.ts'
 import { markedAddresses, withMark } from '../systemd/client-marks.ts'
@@ -40,7 +41,7 @@ import {
 import { linesInBlock, withBlock, withoutBlock } from './block.ts'
 import type { Wanted } from './change.ts'
 import { LAUNCHER } from './layout.ts'
-import { type Command, isPackaged, NO_SUCH_UNIT, runCommand } from './machine.ts'
+import { type Command, isPackaged, NO_SUCH_UNIT, RELOAD, runCommand } from './machine.ts'
 import type { Part } from './manifest.ts'
 import { HIDDEN_DAEMON_FILE, hiddenDaemonFiles, NIX_CONF, RESTART_AGENT, unhiddenDaemonNotes } from './nix-daemon.ts'
 import { GATEWAY_ACCESS_FILE } from './podman.ts'
@@ -97,7 +98,7 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
       VOLUMES_SERVICE_FILE,
       VPN_SERVICE_FILE,
     ],
-    ['systemctl', 'daemon-reload'],
+    RELOAD,
   ],
   // Until the reload, a restart of the agent would bring a removed helper back.
   [LOW_PORTS_FILES, ['systemctl', 'stop', ...HELPER_UNITS]],
@@ -116,15 +117,29 @@ export function commandsFor(paths: readonly string[]): Command[] {
   return RESTARTS.filter(([files]) => files.some((file) => paths.includes(file))).map(([, command]) => command)
 }
 
-/** Runs them and describes each failure. A missing unit is not one: Nix, for example, also works without its daemon. */
-export async function restartPrograms(commands: readonly Command[]): Promise<string[]> {
+/**
+ * Runs them and describes each failure. A missing unit is not one: Nix, for example, also works without its daemon.
+ *
+ * @throws {AgentError} `failed`, after the other commands, if systemd has kept its old units
+ */
+export async function restartPrograms(commands: readonly Command[], run = runCommand): Promise<string[]> {
   const failures: string[] = []
+  let refusal: string | undefined
   for (const command of commands) {
-    const { status, output } = await runCommand(command)
+    const { status, output } = await run(command)
+    if (status !== 0 && command === RELOAD) refusal = output
     if (status !== 0 && status !== NO_SUCH_UNIT)
       failures.push(`agent: ${output}`, `       Fix that, then run: sudo ${command.join(' ')}`)
   }
-  return failures
+  if (refusal === undefined) return failures
+  const again = commands.slice(commands.indexOf(RELOAD)).map((command) => `sudo ${command.join(' ')}`)
+  throw new AgentError(
+    'failed',
+    `the change has not taken effect, because systemd did not reload its units:\n${refusal}`,
+    {
+      next: `Fix that, then run: ${again.join('; ')}`,
+    },
+  )
 }
 
 /** Whether the software that the part configures is installed. */

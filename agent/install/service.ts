@@ -17,7 +17,7 @@ import {
   SYSUSERS,
   UNIT,
 } from './layout.ts'
-import { type Command, must, type Run, stopUnits } from './machine.ts'
+import { type Command, must, RELOAD, type Run, stopUnits } from './machine.ts'
 import type { Manifest } from './manifest.ts'
 import type { Root } from './root.ts'
 
@@ -53,7 +53,7 @@ export function startCommands(
   const label: Command[] =
     isNew && hasSelinux() ? [['restorecon', '-R', PROGRAMS, LAUNCHER, GENERATOR, ...SOCKET_FILES, UNIT_FILE]] : []
   const isOther = [UNIT_FILE, ...SOCKET_FILES, GENERATOR].some(isChanged) || isUnfinished
-  const reload: Command[] = isOther || state.needsReload ? [['systemctl', 'daemon-reload']] : []
+  const reload: Command[] = isOther || state.needsReload ? [RELOAD] : []
   // A person's account of that name stays as it is.
   const isOwn = !hasUser || accountOf(root, SERVICE_NAME)?.shell.endsWith('/nologin')
   const before = [...user, ...(isNew && isOwn ? [EXPIRE_USER] : []), ...label, ...reload]
@@ -114,7 +114,7 @@ export async function stopService(root: Root, run: Run): Promise<void> {
 /** Call after removing the unit. */
 export async function forgetService(root: Root, run: Run): Promise<void> {
   if (!root.isMachine) return
-  await must(run, ['systemctl', 'daemon-reload'])
+  await must(run, RELOAD)
   // This fails harmlessly if there is nothing to reset.
   await run(['systemctl', 'reset-failed', SOCKET_UNITS, UNIT])
 }

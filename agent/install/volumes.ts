@@ -24,7 +24,7 @@ import {
 import { requireRootOnly } from '../volumes/disk/root-directory.ts'
 import type { Wanted } from './change.ts'
 import { LAUNCHER } from './layout.ts'
-import { type Command, isPackaged, must, type Run, stopUnits } from './machine.ts'
+import { type Command, isPackaged, must, RELOAD, type Run, stopUnits } from './machine.ts'
 import { unmountVolumes } from './mounts.ts'
 import { packageAdvice } from './podman-needs.ts'
 import type { Root } from './root.ts'
@@ -43,7 +43,7 @@ const WITHOUT_HELPER =
 /** Mounted volumes stay mounted. */
 export const RESTART_HELPER: Command = ['systemctl', 'try-restart', SERVICE]
 /** A helper that root has stopped stays stopped. */
-export const REFRESH_VOLUMES: Command[] = [['systemctl', 'daemon-reload'], RESTART_HELPER]
+export const REFRESH_VOLUMES: Command[] = [RELOAD, RESTART_HELPER]
 export const START_VOLUMES: Command[] = [...REFRESH_VOLUMES, ['systemctl', 'start', SOCKET, DRIVER]]
 export const IS_LISTENING: Command = ['systemctl', 'is-active', SOCKET]
 const STOP_HELPER: Command = ['systemctl', 'stop', SOCKET, DRIVER, SERVICE]

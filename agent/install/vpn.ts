@@ -8,7 +8,7 @@ import { changeableByOthers } from '../volumes/disk/root-directory.ts'
 import { ALLOW_FILE, CONTAINER_DEVICES, NET_UNIT } from '../vpn/net/names.ts'
 import type { Wanted } from './change.ts'
 import { LAUNCHER } from './layout.ts'
-import { type Command, isPackaged, type Run } from './machine.ts'
+import { type Command, isPackaged, RELOAD, type Run } from './machine.ts'
 import { packageAdvice } from './podman-needs.ts'
 import type { Root } from './root.ts'
 import { CLEAR_UNIT, NET_DIRECTORIES, netClearUnit, netServiceUnit, netSocketUnit } from './vpn-units.ts'
@@ -49,7 +49,6 @@ const UNMANAGED = {
 
 /** The tunnel stays up. */
 export const RESTART_VPN: Command = ['systemctl', 'try-restart', SERVICE]
-const RELOAD: Command = ['systemctl', 'daemon-reload']
 export const START_VPN: Command[] = [RELOAD, ['systemctl', 'restart', SERVICE]]
 /** A stopped helper stays stopped. */
 export const REFRESH_VPN = [RELOAD, RESTART_VPN]

@@ -4,31 +4,42 @@ import { basename, dirname, join, relative } from 'node:path'
 import { linkTarget, O_PATH, resolveLinks } from '../exact-path.ts'
 import { mountLineOf } from '../true-owner.ts'
 
-/** The paths of the socket's directory in which this process sees the socket. */
-export function visibleDaemonDirectories(usual: string): string[] {
-  const all = aliasesOf(dirname(usual)).map((parent) => join(parent, basename(usual)))
-  return [...new Set(all)].filter((directory) => existsSync(join(directory, 'socket')))
+const SOCKET = 'socket'
+
+/** `place` is what hides it: its directory, or itself if it is a mount point. */
+type Alias = { socket: string; place: string }
+
+/** The places at which this process sees the socket. The sandbox may cover the usual directory, so this starts above it. */
+export function visibleDaemonPlaces(usual: string): string[] {
+  return placesOf(aliasesOf(dirname(usual), basename(usual)).filter(({ socket }) => existsSync(socket)))
 }
 
-/** The directory's paths in other mounts, whether or not it exists yet. */
-export function otherDaemonDirectories(usual: string): string[] {
+/** The socket's places in other mounts, whether or not its directory exists yet. */
+export function otherDaemonPlaces(usual: string): string[] {
   const [start, rest] = existsSync(usual) ? [usual, ''] : [dirname(usual), basename(usual)]
-  return [...new Set(aliasesOf(start))].filter((path) => path !== resolveLinks(start)).map((path) => join(path, rest))
+  return placesOf(aliasesOf(start, rest)).filter((place) => place !== join(resolveLinks(start), rest))
 }
 
-/** The directory's real path in each mount of its file system. None if it is missing. */
-function aliasesOf(directory: string): string[] {
+function placesOf(aliases: Alias[]): string[] {
+  return [...new Set(aliases.map(({ place }) => place))]
+}
+
+/** The socket in `directory/rest`, in each mount of that directory's file system. None if the directory is missing. */
+function aliasesOf(directory: string, rest: string): Alias[] {
   if (!existsSync(directory)) return []
   using stack = new DisposableStack()
   const fd = stack.adopt(openSync(directory, O_PATH), closeSync)
   const line = mountLineOf(fd)
-  if (line === undefined) return [directory]
+  if (line === undefined) return [{ socket: join(directory, rest, SOCKET), place: join(directory, rest) }]
   const own = mountOf(line)
-  const inside = join(own.root, relative(own.point, linkTarget(`/proc/self/fd/${fd}`)))
+  const inside = join(own.root, relative(own.point, linkTarget(`/proc/self/fd/${fd}`)), rest, SOCKET)
   const mounts = readFileSync('/proc/self/mountinfo', 'latin1').split('\n').map(mountOf)
   return mounts
     .filter(({ device, root }) => device === own.device && !relative(root, inside).startsWith('..'))
-    .map(({ root, point }) => join(point, relative(root, inside)))
+    .map(({ root, point }) => {
+      const socket = join(point, relative(root, inside))
+      return { socket, place: root === inside ? socket : dirname(socket) }
+    })
 }
 
 /** See proc_pid_mountinfo(5). */

@@ -4,7 +4,7 @@ import type { Check, Warning } from '../api/schemas.ts'
 import { count } from '../cli/measures.ts'
 import { type Side, Sides } from '../content/sides.ts'
 import { RecentWarnings } from '../recent-warnings.ts'
-import { visibleDaemonDirectories } from './daemon-sockets.ts'
+import { visibleDaemonPlaces } from './daemon-sockets.ts'
 import type { StoreRefusal } from './store/store-owner.ts'
 import type { Upstreams } from './upstreams.ts'
 
@@ -110,7 +110,7 @@ export function storeCheck(isInstalled: boolean, refusal?: StoreRefusal): Check 
 
 /** For the service, whose sandbox hides only the usual directory, and only if that exists at the start. */
 export function daemonWarnings(usual: string): Warning[] {
-  return visibleDaemonDirectories(usual).map((directory) => ({
+  return visibleDaemonPlaces(usual).map((directory) => ({
     code: 'nix.daemon-visible',
     message: `the service’s sandbox does not hide nix-daemon at ${directory}, so a break-in could lead to root`,
     next: `Run \`sudo ${directory === usual ? 'systemctl restart undernet' : 'agent install --refresh'}\`. If that does not help, make sure that only root can change the directories above it. Then run \`sudo systemctl edit undernet\`, add \`InaccessiblePaths=-${directory}\` under [Service], and restart the service.`,

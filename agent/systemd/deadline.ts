@@ -42,3 +42,11 @@ with_deadline() {
   done
   wait $job
 }`
+
+/** A shell function, which needs `with_deadline`. If a reload fails, the old units stay in force, with their old sandboxes. */
+export const RELOAD_SYSTEMD = `# systemd refuses to reload while /run is nearly full. An intruder's files there go when the agent restarts.
+reload_systemd() {
+  systemctl daemon-reload 2>/dev/null && return
+  with_deadline systemctl try-restart ${SERVICE_NAME}.service >/dev/null 2>&1 || true
+  systemctl daemon-reload
+}`

@@ -9,7 +9,7 @@ import { END_ACCOUNT } from '../../agent/install/account.ts'
 import { LAUNCHER } from '../../agent/install/layout.ts'
 import { PAST_FUSE } from '../../agent/install/mounts.ts'
 import { MARK, MARKED_FILES } from '../../agent/systemd/client-marks.ts'
-import { WITH_DEADLINE } from '../../agent/systemd/deadline.ts'
+import { RELOAD_SYSTEMD, WITH_DEADLINE } from '../../agent/systemd/deadline.ts'
 import { RUN_HOME, RUN_USER } from '../../agent/systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../agent/systemd/unit.ts'
 import { VOLUMES_IMAGES, VOLUMES_UNIT } from '../../agent/systemd/volumes-unit.ts'
@@ -73,6 +73,8 @@ set -e
 
 ${WITH_DEADLINE}
 
+${RELOAD_SYSTEMD}
+
 case "$1" in
   configure | abort-upgrade | abort-deconfigure | abort-remove)
     systemd-sysusers \${DPKG_ROOT:+--root="$DPKG_ROOT"} ${SERVICE_NAME}.conf
@@ -90,7 +92,7 @@ case "$1" in
       fi
     done
     if [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
-      systemctl --system daemon-reload >/dev/null || true
+      reload_systemd && reloaded=yes || reloaded=no
       for helper in ${VOLUMES_UNIT} ${NET_UNIT}; do
         with_deadline systemctl try-restart $helper.service >/dev/null 2>&1 || true
       done
@@ -114,6 +116,11 @@ case "$1" in
         fi
         echo "Next: run 'agent network create home' on your first machine, and 'agent join' on the others."
         echo "To set up service names, Nix and container engines: sudo agent install"
+      fi
+      if [ $reloaded = no ]; then
+        echo "${SERVICE_NAME}: systemd did not reload its units, so the agent does not have this version's sandbox." >&2
+        echo "Check that /run has 16 MB free, then run: sudo dpkg --configure ${SERVICE_NAME}" >&2
+        exit 1
       fi
     fi
     ;;

@@ -28,6 +28,7 @@ import {
   isPackaged,
   lockInstallation,
   must,
+  RELOAD,
   runCommand,
   systemdVersion,
 } from '../machine.ts'
@@ -362,7 +363,7 @@ async function applySettings(steps: readonly Step[], addsKey: boolean, { root, m
   const hiding = steps.find(({ wanted }) => addsKey && wanted.path === HIDDEN_DAEMON_FILE)
   if (hiding) {
     applyChange(hiding, root, manifest)
-    await must(runCommand, ['systemctl', 'daemon-reload'])
+    await must(runCommand, RELOAD)
   }
   if (addsKey) await hideNixDaemon()
   for (const step of steps) if (step !== hiding) applyChange(step, root, manifest)
@@ -468,7 +469,12 @@ async function apply(steps: readonly Step[], commands: readonly Command[], work:
   if (!session.isJson) session.terminal.print(...planLines(shown, commands))
   if (options.dryRun) return
   for (const step of steps) applyChange(step, root, manifest)
-  for (const command of commands) await runOnService(runCommand, command)
+  for (const command of commands)
+    await runOnService(runCommand, command).catch(async (error: unknown) => {
+      // A helper must still leave its old code.
+      if (command === RELOAD) for (const rest of commands.slice(commands.indexOf(RELOAD) + 1)) await runCommand(rest)
+      throw error
+    })
 }
 
 function removeTree(path: string, { root, manifest }: Work): void {

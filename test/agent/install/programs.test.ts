@@ -4,9 +4,16 @@ import { parse } from 'smol-toml'
 import { describe, expect, it } from 'vitest'
 import { withBlock } from '../../../agent/install/block.ts'
 import { planChanges } from '../../../agent/install/change.ts'
+import type { Command } from '../../../agent/install/machine.ts'
 import { Manifest } from '../../../agent/install/manifest.ts'
-import { hideNixDaemon } from '../../../agent/install/nix-daemon.ts'
-import { commandsFor, containerdConf, filesOf, refreshedFiles } from '../../../agent/install/programs.ts'
+import { HIDDEN_DAEMON_FILE, hideNixDaemon } from '../../../agent/install/nix-daemon.ts'
+import {
+  commandsFor,
+  containerdConf,
+  filesOf,
+  refreshedFiles,
+  restartPrograms,
+} from '../../../agent/install/programs.ts'
 import { Root } from '../../../agent/install/root.ts'
 import { type Asking, dnsConfOf, nixConfOf, ociConfOf } from '../../../agent/install/said.ts'
 import { dnsConf } from '../../../agent/names/client-conf.ts'
@@ -239,4 +246,12 @@ it('lets Nix trust the key only once the old agent has really ended', async () =
   await expect(restarted('old', '', 'stop-sigterm', 'old')).rejects.toThrow('did not restart')
   await restarted('old', '', 'running', 'new')
   await restarted('old', '', 'auto-restart')
+})
+
+it('fails if systemd keeps its old units, and names all that is left to do', async () => {
+  const run = async ([, verb]: Command) => ({ status: Number(verb === 'daemon-reload'), output: 'not enough space' })
+  await expect(restartPrograms(commandsFor([HIDDEN_DAEMON_FILE]), run)).rejects.toMatchObject({
+    message: expect.stringContaining('not enough space'),
+    next: 'Fix that, then run: sudo systemctl daemon-reload; sudo systemctl try-restart undernet.service',
+  })
 })
