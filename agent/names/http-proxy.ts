@@ -125,7 +125,7 @@ async function connect(
     const tunnel = await dial(place, incoming.socket, deps, goneOf(socket, stopping))
     socket.write('HTTP/1.1 200 Connection established\r\n\r\n')
     const client = socket as Socket
-    await splice(client, tunnel, readChecked(client, siteOf(tunnel.instance, deps.destinations, deps.log)))
+    await splice(client, tunnel, readChecked(client, siteOf(tunnel.instance, deps.destinations, deps.log), place.port))
   } catch (error) {
     refuseOn(socket, incoming.url ?? '', error, deps.log)
   }

@@ -535,6 +535,7 @@ export class NameListeners implements AsyncDisposable {
     this.#connections.use(socket, socket)
     entry.open += 1
     this.#use(entry)
+    const port = socket.localPort ?? 0
     const gone = new AbortController()
     socket.once('close', () => {
       entry.open -= 1
@@ -548,7 +549,7 @@ export class NameListeners implements AsyncDisposable {
         withTimeout(DIAL_MS_MAX, gone.signal, this.#stopping.signal),
         socket,
       )
-      await splice(socket, tunnel, readChecked(socket, siteOf(entry.target, this.#init, log)))
+      await splice(socket, tunnel, readChecked(socket, siteOf(entry.target, this.#init, log), port))
     } catch (error) {
       if (!gone.signal.aborted) log.info({ name: entry.name, reason: reasonOf(error) }, 'names.refused')
       const resolved = this.#resolve(entry.name)

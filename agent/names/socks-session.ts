@@ -71,7 +71,7 @@ export async function serveSocks(socket: Socket, deps: SocksDeps, gone: AbortSig
     const target = destinationOf(request, 'stream', deps.destinations)
     const tunnel = await deps.dialer.open(target, withTimeout(DIAL_MS_MAX, gone), socket)
     socket.write(writeReply(SUCCEEDED))
-    await splice(socket, tunnel, readChecked(socket, siteOf(target, deps.destinations, deps.log)))
+    await splice(socket, tunnel, readChecked(socket, siteOf(target, deps.destinations, deps.log), request.port))
   } catch (error) {
     if (gone.aborted) return void socket.destroy()
     const { socks, text } = error instanceof SocksFault ? { socks: error.reply, text: error.message } : refusalOf(error)

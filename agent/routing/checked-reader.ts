@@ -46,8 +46,8 @@ const HTTP_PORT = 80
 /** Clients send their request at once. Otherwise the response is a timeout of an idle connection, or the client is waiting for a greeting. */
 const EARLY_MS_MAX = 1_000
 
-/** A reader for `splice` that checks HTTP/1 requests while piping a socket to a service. */
-export function readChecked(socket: Socket, site: Site) {
+/** A reader for `splice` that checks HTTP/1 requests while piping a socket to a service. `port` is the one that the client has asked for. */
+export function readChecked(socket: Socket, site: Site, port: number) {
   return (tunnel: Duplex): void => {
     const heads = new RequestHeads()
     let held: Buffer[] = []
@@ -58,7 +58,7 @@ export function readChecked(socket: Socket, site: Site) {
     let callerFault: string | undefined
     // An unfinished head is kept as bytes and as text.
     countParserBytes(tunnel, () => 2 * heldBytes + heads.lineBytes + (start?.allocatedBytes ?? 0))
-    const early = holdEarlyResponse(tunnel, socket, site)
+    const early = holdEarlyResponse(tunnel, socket, site, port)
     const end = () => {
       // Some servers act on a head that ends early, and a page can abort a long request. It has not been checked.
       if (heldBytes > UNCHECKED_BYTES_MAX) return refuse(answerOf(400, 'Bad Request', 'The request is incomplete.'))
@@ -147,7 +147,7 @@ function startRefusal(bytes: Buffer, site: Site): Answer | 'incomplete' | undefi
 }
 
 /** Takes over the pipe from the service until `release` or `drop`, and stops it at what looks like an HTTP response. */
-function holdEarlyResponse(tunnel: Duplex, socket: Socket, site: Site) {
+function holdEarlyResponse(tunnel: Duplex, socket: Socket, site: Site, port: number) {
   let late: NodeJS.Timeout | undefined
   let sent = ''
   let isOver = false
@@ -155,7 +155,7 @@ function holdEarlyResponse(tunnel: Duplex, socket: Socket, site: Site) {
     sent += chunk.toString('latin1')
     const isLoose = LOOSE_START.test(sent)
     const isResponse =
-      (site.forward?.port ?? socket.localPort) === HTTP_PORT ||
+      port === HTTP_PORT ||
       RESPONSE_START.test(sent.slice(0, RESPONSE_START_BYTES)) ||
       (isLoose && (sent.length > GREETING_BYTES_MAX || AFTER_GREETING.test(sent)))
     if (!isResponse && (isLoose || sent.length < RESPONSE_START_BYTES)) return void socket.write(chunk)

@@ -222,7 +222,7 @@ export class Forward implements AsyncDisposable {
       const forward = { port: this.address.port, isIsolated: this.#isolates(socket, target) }
       forwarded.note(forward.port, target.network, socket.localAddress ?? '')
       const site = { target, services, forwarded, allowed: webHosts, forward, onRefused }
-      await splice(socket, tunnel, readChecked(socket, site))
+      await splice(socket, tunnel, readChecked(socket, site, forward.port))
     } catch (error) {
       if (!gone.signal.aborted) this.#refused(error)
       reset(socket)

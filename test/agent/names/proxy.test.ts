@@ -86,7 +86,9 @@ beforeAll(async () => {
   udp.bind(0, '127.0.0.1')
   await once(udp, 'listening')
   stack.defer(() => void udp.close())
-  dialer = new FakeDialer(services, { web: await webServer(), echo: echo.port, time: udp.address().port })
+  const logs = stack.use(await TcpServer.start((socket) => socket.end('<html>a greeting</html>')))
+  const ports = { web: await webServer(), echo: echo.port, logs: logs.port, time: udp.address().port }
+  dialer = new FakeDialer(services, ports)
   const destinations = {
     services,
     networks: () => ['home'],
@@ -106,6 +108,7 @@ beforeEach(() => {
   services.set(
     instance(),
     instance({ service: 'echo', port: 7 }),
+    instance({ service: 'logs', port: 514 }),
     instance({ service: 'time', proto: 'udp', port: 123 }),
   )
 })
@@ -134,6 +137,16 @@ it('logs no more of a refused target than a valid host and port', async () => {
     await talk(`${line} HTTP/1.1\r\nHost: x.org\r\n\r\n`)
   expect(logged.join()).not.toContain('SECRET')
   expect(JSON.parse(logged.at(-1) ?? '')).toMatchObject({ msg: 'proxy.refused', host: 'x.org', port: 80 })
+})
+
+it('lets no service speak first on port 80, where a browser would take that for a page', async () => {
+  const host = Buffer.from('logs.home.internal')
+  const socks = (to: number) => Uint8Array.of(5, 1, 0, 5, 1, 0, 3, host.length, ...host, to >> 8, to & 255)
+  const tunnel = (to: number) => `CONNECT logs.home.internal:${to} HTTP/1.1\r\nHost: logs.home.internal\r\n\r\n`
+  for (const opening of [socks, tunnel]) {
+    expect(String(await talk(opening(514)))).toContain('a greeting')
+    expect(String(await talk(opening(80)))).not.toContain('a greeting')
+  }
 })
 
 describe.each(ways)('%s', needs('curl'), (_, way) => {

@@ -52,7 +52,7 @@ async function sent(...chunks: string[]) {
   const [passed, told, logged] = [[] as Buffer[], [] as string[], [] as string[]]
   const socket = Object.assign(new PassThrough(), { end: (text: string) => told.push(text) })
   const tunnel = Object.assign(new PassThrough(), { write: (chunk: Buffer) => passed.push(chunk) > 0 })
-  readChecked(socket as unknown as Socket, { ...site, onRefused: (advice) => logged.push(advice) })(tunnel)
+  readChecked(socket as unknown as Socket, { ...site, onRefused: (advice) => logged.push(advice) }, 8000)(tunnel)
   for (const chunk of chunks) {
     socket.push(Buffer.from(chunk, 'latin1'))
     do await nextTurn()
@@ -310,7 +310,7 @@ it.each([
   const passed: Buffer[] = []
   const socket = Object.assign(new PassThrough(), { end: vi.fn() })
   const tunnel = Object.assign(new PassThrough(), { write: (chunk: Buffer) => passed.push(chunk) > 0, end: vi.fn() })
-  readChecked(socket as unknown as Socket, { ...site, onRefused: () => undefined })(tunnel)
+  readChecked(socket as unknown as Socket, { ...site, onRefused: () => undefined }, 8000)(tunnel)
   socket.push(text)
   socket.push(null)
   await vi.waitFor(() => expect(isPassed ? tunnel.end : socket.end).toHaveBeenCalled())
@@ -329,7 +329,7 @@ it('parses the input of many connections in turns, so that other work goes on', 
 it('holds a head that arrives byte by byte in a few large chunks', async () => {
   const [socket, tunnel] = [new PassThrough(), new PassThrough()]
   const write = vi.spyOn(tunnel, 'write').mockReturnValue(true)
-  readChecked(socket as unknown as Socket, { ...site, onRefused: () => undefined })(tunnel)
+  readChecked(socket as unknown as Socket, { ...site, onRefused: () => undefined }, 8000)(tunnel)
   for (const part of ['GET / HTTP/1.1\r\nx: ', ...'a'.repeat(1_000).split(''), '\r\n\r\n']) {
     socket.push(part)
     do await nextTurn()
@@ -382,7 +382,7 @@ it('checks the request after a refused upgrade, and passes the frames after an a
 it('counts an unfinished head among its tunnel’s buffers', async () => {
   const [socket, tunnel] = [new PassThrough(), Object.assign(new PassThrough(), { write: () => true })]
   const flow = localStream(tunnel as unknown as Socket)
-  readChecked(socket as unknown as Socket, { ...site, onRefused: vi.fn() })(tunnel)
+  readChecked(socket as unknown as Socket, { ...site, onRefused: vi.fn() }, 8000)(tunnel)
   socket.push(`GET / HTTP/1.1\r\nx: ${'a'.repeat(60_000)}`)
   await expect.poll(() => flow.heldBytes).toBeGreaterThan(120_000)
   socket.push('\r\n\r\n')
