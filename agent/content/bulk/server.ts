@@ -99,6 +99,9 @@ type Offer = {
   untilMs: number
   /** A member's address range, until a connection comes from there. That one is not metered, and does not wait behind strangers. */
   expected: string | undefined
+  /** Looked up once, since every new connection reads these for all offers, and nobody is charged for that. */
+  host: string | undefined
+  isKnown: boolean
 }
 /** An offer or a connection, as the quotas see it. */
 type Slot = Holder & Claimant & { peerId: string; evict(): void }
@@ -226,7 +229,7 @@ export class BulkServer implements AsyncDisposable {
   }
 
   async #offer(control: ControlStream, { digest, network, count }: LaneRequest): Promise<LaneOffers | LaneRefusal> {
-    const { pieces, hostOf, offerMs = OFFER_MS_MAX } = this.#init
+    const { pieces, offerMs = OFFER_MS_MAX } = this.#init
     const { peerId } = control
     const inNetwork = network === undefined ? OPEN_NETWORK_ID : hexOf(network)
     if (!pieces.mayGive(peerId, hexOf(digest), inNetwork)) return { error: 'absent' }
@@ -234,14 +237,15 @@ export class BulkServer implements AsyncDisposable {
     if (control.isOver) throw new WireError('closed', 'the stream was closed')
     const room = this.#makeRoom(peerId, count)
     if (room <= 0) return { error: 'busy' }
-    const range = rangeOf(hostOf?.(peerId) ?? '')
+    const { host, isMember, wasOfUse } = this.#claimantOf(peerId)
+    const [range, isKnown] = [rangeOf(host ?? ''), isMember || wasOfUse]
     const isNoisy = (this.#noisy.get(range) ?? 0) > performance.now()
     const expected = this.#isUnmetered(peerId) && !isNoisy ? range : undefined
     const lanes = Array.from({ length: room }, () => {
       const [id, key] = [randomBytes(16), randomBytes(32)]
       const identity = identityOf(id)
       const madeMs = performance.now()
-      this.#offers.set(identity, { key, control, madeMs, untilMs: madeMs + offerMs, expected })
+      this.#offers.set(identity, { key, control, madeMs, untilMs: madeMs + offerMs, expected, host, isKnown })
       setTimeout(() => this.#offers.delete(identity), offerMs).unref()
       return { id, key }
     })
@@ -342,10 +346,12 @@ export class BulkServer implements AsyncDisposable {
 
   /** Anyone can connect, so handshakes from addresses without an offer go first, then those of strangers that were of no use. */
   #yieldingAmong<One extends Holder>(handshakes: readonly One[], newcomersGroup: string): One | undefined {
-    const offered = [...this.#offers.values()].map(({ control }) => this.#claimantOf(control.peerId))
-    const known = offered.filter(({ isMember, wasOfUse }) => isMember || wasOfUse)
-    const without = (spared: readonly Standing[]) =>
-      handshakes.filter(({ host }) => !spared.some((one) => one.host === host))
+    const offered = [...this.#offers.values()]
+    const known = offered.filter(({ isKnown }) => isKnown)
+    const without = (spared: readonly Offer[]) => {
+      const hosts = new Set(spared.map(({ host }) => host))
+      return handshakes.filter(({ host }) => !hosts.has(host))
+    }
     return (
       yielding(without(offered), newcomersGroup) ??
       yielding(without(known), newcomersGroup) ??

@@ -418,8 +418,10 @@ describe("a stranger's input", () => {
   test.each(['member', 'stranger'] as const)(
     'does not evict the handshake of a %s with an offer, from however many ranges',
     async (who) => {
-      const { offerTo } = await started()
+      const wasOfUse = vi.fn(() => false)
+      const { offerTo } = await started({ wasOfUse })
       const taken = await offerTo(who)
+      wasOfUse.mockClear()
       const silentFrom = async (localAddress: string) => {
         const socket = connectTcp({ port: taken.port, host: '127.0.0.1', localAddress }).on('error', () => undefined)
         onTestFinished(() => void socket.destroy())
@@ -431,6 +433,7 @@ describe("a stranger's input", () => {
       for (let range = 2; range <= 33; range++) await silentFrom(`127.0.${range}.1`)
       await evicted
       expect(socket.destroyed).toBe(false)
+      expect(wasOfUse, 'work that nobody is charged for').not.toHaveBeenCalled()
       await connection(taken, { socket })
     },
   )
