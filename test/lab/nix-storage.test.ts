@@ -5,7 +5,7 @@
 import { randomBytes } from 'node:crypto'
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
-import { join } from 'node:path'
+import { basename, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { SearchResult } from '../../agent/artifacts/api.ts'
 import type { ContentList, GcResult, PinView } from '../../agent/storage/api.ts'
@@ -50,6 +50,9 @@ describe('an agent without room', needs('nix'), () => {
     const full = join(directory, 'full')
     writeFileSync(full, randomBytes(2 * MIB - 200))
     await b.json('publish', full, '--name', 'full')
+    // A lookup waits only 1.5 s for a stranger's manifest, which a busy machine can exceed.
+    const narinfo = `${(await b.status()).http}/nix/${basename(closure.root).split('-')[0]}.narinfo`
+    await expect.poll(async () => (await fetch(narinfo)).status).toBe(200)
     await using store = await SecondStore.make()
     const { ok, stderr } = await store.realise(closure.root, take)
     expect(ok, stderr).toBe(true)
