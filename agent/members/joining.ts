@@ -69,6 +69,8 @@ export class Joining implements AsyncDisposable {
   readonly #work = new Set<Promise<void>>()
   /** Why tokens from the file failed, by their position in it. */
   readonly #troubles = new Map<string, { token: Token; reason: string; next?: string }>()
+  /** The file's tokens whose networks this node has been in, likewise. */
+  readonly #used = new Map<string, Token>()
   /** The file's first line, while its network is still to become the default. */
   #awaitedDefault: Line | undefined
 
@@ -140,15 +142,23 @@ export class Joining implements AsyncDisposable {
   }
 
   warnings(): Warning[] {
-    return [...this.#troubles]
+    const failed = [...this.#troubles]
       .filter(([, { token }]) => !this.#isMember(token))
       .map(([place, { reason, next }]) => ({
         code: 'join.failed',
         message: `could not join with the token in ${place}: ${reason}`,
         next:
           next ??
-          'Check that the inviting node is running and reachable, or create a new token there with `agent invite`.',
+          'Check that the inviting node is running and reachable, or replace the token with a new one from `agent invite` and restart the agent.',
       }))
+    const left = [...this.#used]
+      .filter(([, token]) => this.#deps.networks.get(hexOf(token.network)) === undefined)
+      .map(([place]) => ({
+        code: 'join.will-rejoin',
+        message: `this machine has left a network, but will try to rejoin it at the next start with the token in ${place}`,
+        next: 'To stay out, remove that line and restart the agent.',
+      }))
+    return [...failed, ...left]
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -185,10 +195,10 @@ export class Joining implements AsyncDisposable {
     const { signal } = this.#stopping
     let [waitMs, refusedMs] = [RETRY_FIRST_MS, REFUSED_FIRST_MS]
     while (!signal.aborted) {
-      if (this.#isMember(token)) return void this.#troubles.delete(place)
       try {
-        await this.#join(token, name, signal)
+        if (!this.#isMember(token)) await this.#join(token, name, signal)
         this.#troubles.delete(place)
+        this.#used.set(place, token)
         return
       } catch (error) {
         if (signal.aborted) return

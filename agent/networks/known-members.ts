@@ -352,12 +352,12 @@ export class KnownMembers {
   }
 
   #wantedTwice({ key, name }: Known, rival: Known): AgentError {
-    const peerId = peerIdOf(key)
+    const [peerId, where] = [peerIdOf(key), `--network ${this.#membership.name}`]
     return new AgentError(
       'usage',
       `two machines asked for the name ${name}: ${peerId} got it, and ${peerIdOf(rival.key)} became ${rival.name}`,
       {
-        next: `Give the peer id that \`agent status\` shows on the machine that you mean. If the first should keep the name, run \`agent member confirm ${peerId} ${name} --network ${this.#membership.name}\` on the machine with the root key.`,
+        next: `Give the peer id that \`agent status\` shows on the machine that you mean. If the first should keep the name, run \`agent member confirm ${peerId} ${name} ${where}\` on the machine with the root key. If the second replaces it, run \`agent member revoke ${peerId} ${where}\` and \`agent member rename ${rival.name} ${name} ${where}\` there.`,
       },
     )
   }

@@ -69,8 +69,8 @@ export function takenNameWarnings(network: { membership: Membership; known: Know
 export function noNetworkWarnings(services: readonly { name: string }[]): Warning[] {
   return services.map(({ name }) => ({
     code: 'service.no-network',
-    message: `the configured service ${name} is not offered: this node is not in its network, or that network is not running`,
-    next: 'Add ?network=NAME to it, with a name from `agent network ls`, and run `agent config reload`.',
+    message: `the configured service ${name} is not offered: this node is not in its network, has left it once, or that network is not running`,
+    next: 'Add ?network=NAME to it (&network=NAME after another option), with a name from `agent network ls`, and run `agent config reload`.',
   }))
 }
 

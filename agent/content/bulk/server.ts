@@ -238,7 +238,7 @@ export class BulkServer implements AsyncDisposable {
     const room = this.#makeRoom(peerId, count)
     if (room <= 0) return { error: 'busy' }
     const { host, isMember, wasOfUse } = this.#claimantOf(peerId)
-    const [range, isKnown] = [rangeOf(host ?? ''), isMember || wasOfUse]
+    const [range, isKnown] = [rangeOf(host ?? ''), isMember || wasOfUse === true]
     const isNoisy = (this.#noisy.get(range) ?? 0) > performance.now()
     const expected = this.#isUnmetered(peerId) && !isNoisy ? range : undefined
     const lanes = Array.from({ length: room }, () => {

@@ -262,11 +262,12 @@ function addRevoke(line: CommandLine, parent: Command): void {
     // A delegate can go on revoking while the question is open.
     const shown = new Set(plan.stillOut?.map(({ peerId }) => peerId))
     const later = (result.stillOut ?? []).filter(({ peerId }) => !shown.has(peerId))
-    terminal.print(...consequences(result), ...stillOutLines(who, later))
+    terminal.print(...consequences(result), ...stillOutLines(who, result, later))
   })
 }
 
 function lossLines({
+  network,
   name,
   peerId,
   hasRootKey,
@@ -285,15 +286,20 @@ function lossLines({
     ...(hasRootKey || sharesRootKey
       ? [`Revoking ${who} does not disable its copy of the root key. If that was stolen, create a new network.`]
       : []),
-    ...stillOutLines(who, stillOut),
+    ...stillOutLines(who, { peerId, network }, stillOut),
   ]
 }
 
-function stillOutLines(who: string, stillOut: NonNullable<RevocationPlan['stillOut']>): string[] {
+/** The command has the peer id, since a revoked member can no longer be found by name. */
+function stillOutLines(
+  who: string,
+  { peerId, network }: Pick<RevocationPlan, 'peerId' | 'network'>,
+  stillOut: NonNullable<RevocationPlan['stillOut']>,
+): string[] {
   if (stillOut.length === 0) return []
   return [
     `Members that ${who} has revoked stay revoked: ${stillOut.map(nameText).join(', ')}.`,
-    'To undo those revocations, now or later, run this command with --issuer on a machine that has the root key.',
+    `To undo those revocations, now or later, run this on a machine that has the root key: agent member revoke ${printable(peerId)} --network ${printable(network)} --issuer`,
   ]
 }
 

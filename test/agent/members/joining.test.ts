@@ -3,6 +3,7 @@
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import { ConnectionClosedError, StreamResetError } from '@libp2p/interface'
 import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, onTestFinished, test, vi } from 'vitest'
@@ -119,6 +120,16 @@ describe('a file of tokens', () => {
     await vi.waitFor(() => expect(members.size).toBe(2), SOON_MS_MAX)
     expect(gate.join.mock.calls.map((call) => call[4])).toEqual(['node', 'node'])
     expect(joining.warnings()).toEqual([])
+  })
+
+  test('warns that a restart would undo leaving', async () => {
+    const { joining, enter, members } = parts()
+    enter(1)
+    joining.readFile(file(token(1)))()
+    await nextTurn()
+    expect(joining.warnings()).toEqual([])
+    members.clear()
+    expect(joining.warnings()).toMatchObject([{ code: 'join.will-rejoin' }])
   })
 
   test('makes the first line’s network the default, whichever issuer answers first', async () => {
