@@ -126,6 +126,8 @@ export async function restartPrograms(commands: readonly Command[], run = runCom
   const failures: string[] = []
   let refusal: string | undefined
   for (const command of commands) {
+    // That would bring back the helpers of the old units.
+    if (refusal !== undefined && command === RESTART_AGENT) continue
     const { status, output } = await run(command)
     if (status !== 0 && command === RELOAD) refusal = output
     if (status !== 0 && status !== NO_SUCH_UNIT)

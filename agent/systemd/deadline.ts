@@ -12,6 +12,8 @@ const STOP_SECONDS_MAX = 240
 /** Less than systemctl's own timeout. A service can make systemd hang, so no answer does not mean that it has stopped. */
 const QUERY_SECONDS_MAX = 10
 const CHECKS_PER_SECOND = 2
+/** Generators write a few dozen files. */
+const RELOAD_INODES_MIN = 500
 /** The exit status of timeout(1). */
 export const TIMED_OUT = 124
 
@@ -46,7 +48,16 @@ with_deadline() {
 /** A shell function, which needs `with_deadline`. If a reload fails, the old units stay in force, with their old sandboxes. */
 export const RELOAD_SYSTEMD = `# systemd refuses to reload while /run is nearly full. An intruder's files there go when the agent restarts.
 reload_systemd() {
-  systemctl daemon-reload 2>/dev/null && return
+  reload_if_room 2>/dev/null && return
   with_deadline systemctl try-restart ${SERVICE_NAME}.service >/dev/null 2>&1 || true
+  reload_if_room
+}
+
+# systemd counts only bytes. Without inodes it reloads, and loses all generated units.
+reload_if_room() {
+  if [ "$(stat -f -c %c /run)" != 0 ] && [ "$(stat -f -c %d /run)" -lt ${RELOAD_INODES_MIN} ]; then
+    echo "/run has too few free inodes for systemd to reload." >&2
+    return 1
+  fi
   systemctl daemon-reload
 }`

@@ -119,7 +119,7 @@ case "$1" in
       fi
       if [ $reloaded = no ]; then
         echo "${SERVICE_NAME}: systemd did not reload its units, so the agent does not have this version's sandbox." >&2
-        echo "Check that /run has 16 MB free, then run: sudo dpkg --configure ${SERVICE_NAME}" >&2
+        echo "Free up space in /run, then run: sudo dpkg --configure ${SERVICE_NAME}" >&2
         exit 1
       fi
     fi
@@ -142,7 +142,8 @@ undo() {
 
 if [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
   # Other programs must stop trusting the agent's ports before those are released.
-  if ! undo --nix --containers --dns; then
+  # An intruder with the containers' user can fill /run, which makes systemd's reload fail.
+  if ! undo --nix --containers --dns && ! { undo --run; undo --nix --containers --dns; }; then
     echo "${SERVICE_NAME}: not removed, because Nix or a container engine may still trust its ports, which any user could then take." >&2
     echo "Fix the error above, and remove the package again." >&2
     exit 1

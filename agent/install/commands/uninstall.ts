@@ -141,10 +141,16 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
     await agreed(session, !isPurge || lost.length === 0, `This deletes ${lost.join(', and ')}. Continue?`)
     const work = { session, root, manifest, undoing: rest, parts, isPurge, isWhole, state }
     // Before anything else can fail: once the agent stops, any user could bind its ports, and the clients would trust that user.
-    await undo(clients, work)
+    undoFiles(clients, work)
+    // An intruder can make systemd's reload fail, until the parts that fill /run are gone.
+    const isReloaded = await restartAfter(clients, work).then(
+      () => true,
+      () => false,
+    )
     checkUnmarked(root, parts)
     if (hasVpn) session.terminal.note(...(await stopVpn(runCommand)))
     await stopParts(podman, hasHelper, work)
+    if (!isReloaded) await restartAfter(clients, work)
     if (isPurge) for (const { entry } of clients) manifest.forget(entry.path)
     await takeAway(work)
   } else if (!session.isJson)
@@ -195,19 +201,28 @@ type Work = {
 }
 
 /** Undoes the changes, and makes the programs that they concern notice. */
-async function undo(undoing: readonly Undoing[], { session, root, manifest }: Work): Promise<void> {
-  const awaitingRestart: string[] = []
+async function undo(undoing: readonly Undoing[], work: Work): Promise<void> {
+  undoFiles(undoing, work)
+  await restartAfter(undoing, work)
+}
+
+function undoFiles(undoing: readonly Undoing[], { session, root, manifest }: Work): void {
   for (const one of undoing) {
     applyUndo(one, root, manifest)
     // If this is interrupted, the next run must still restart the program, which trusts the agent's port until then.
-    if (isClientFile(one.entry) && one.action !== 'keep') {
-      manifest.record({ ...one.entry, isLeft: true })
-      awaitingRestart.push(one.entry.path)
-    }
+    if (awaitsRestart(one)) manifest.record({ ...one.entry, isLeft: true })
     if (!session.isJson) for (const shown of shownUndoing([one])) session.terminal.print(doneLine(shown))
   }
+}
+
+async function restartAfter(undoing: readonly Undoing[], { session, manifest }: Work): Promise<void> {
   session.terminal.note(...(await restartPrograms(commandsAfter(undoing))))
-  for (const path of awaitingRestart) manifest.forget(path)
+  for (const { entry } of undoing.filter(awaitsRestart)) manifest.forget(entry.path)
+}
+
+function awaitsRestart(one: Undoing): one is Undoing & { entry: FileEntry } {
+  const { entry, action } = one
+  return action !== 'keep' && entry.kind === 'file' && ['nix', 'containers', 'dns'].includes(entry.part)
 }
 
 function isClientFile(entry: Entry): entry is FileEntry {
@@ -293,7 +308,9 @@ function removeSpentManifest(root: Root, manifest: Manifest): void {
 function commandsAfter(undoing: readonly Undoing[]): Command[] {
   return commandsFor(
     undoing
-      .filter(({ entry, action }) => isClientFile(entry) || (action !== 'keep' && action !== 'gone'))
+      .filter(
+        (one) => isClientFile(one.entry) || awaitsRestart(one) || (one.action !== 'keep' && one.action !== 'gone'),
+      )
       .map(({ entry }) => entry.path),
   )
 }
