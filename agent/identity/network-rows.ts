@@ -27,6 +27,7 @@ const SCHEMA = [
   `CREATE TABLE left_networks (name TEXT PRIMARY KEY, id_hash TEXT NOT NULL) STRICT;
    ALTER TABLE networks ADD COLUMN was_first INTEGER NOT NULL DEFAULT 0;
    UPDATE networks SET was_first = 1 WHERE rowid = (SELECT min(rowid) FROM networks);`,
+  'CREATE TABLE left_revocations (hash TEXT PRIMARY KEY) STRICT;',
 ]
 
 /** One network. Its id is hexadecimal, as everywhere outside the wire format. */
@@ -89,6 +90,16 @@ export class NetworkRows {
     return other.get(name, hash('sha256', id)) !== undefined
   }
 
+  hasLeftAnother(id: string): boolean {
+    return this.#db.prepare('SELECT 1 FROM left_networks WHERE id_hash != ?').get(hash('sha256', id)) !== undefined
+  }
+
+  /** Whether the peer had been revoked when this node left the network. Only a hash of the two is kept. */
+  wasRevoked(id: string, peerId: string): boolean {
+    const revoked = this.#db.prepare('SELECT 1 FROM left_revocations WHERE hash = ?')
+    return revoked.get(hash('sha256', id + peerId)) !== undefined
+  }
+
   /** Adds a network and its initial policy. Replaces an unreadable row but keeps its statements and its place. */
   add({ id, name, secret, chain, awaited, wasFirst }: Omit<NetworkRow, 'rootExportedMs'>, policy?: StatementRow): void {
     durably(this.#db, () => {
@@ -109,8 +120,11 @@ export class NetworkRows {
     )
   }
 
-  remove(id: string, reservesName: boolean): void {
+  /** `revoked` are peer ids. */
+  remove(id: string, reservesName: boolean, revoked: readonly string[]): void {
     durably(this.#db, () => {
+      const remember = this.#db.prepare('REPLACE INTO left_revocations VALUES (?)')
+      for (const peerId of revoked) remember.run(hash('sha256', id + peerId))
       if (reservesName)
         this.#db
           .prepare('REPLACE INTO left_networks SELECT name, ? FROM networks WHERE id = ?')

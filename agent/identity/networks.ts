@@ -28,6 +28,7 @@ import type { Log } from '../log.ts'
 import { RESERVED_NETWORK_NAMES } from '../reserved-names.ts'
 import type { Database } from '../state/database.ts'
 import { RESTORED_SUFFIX } from '../state/directory.ts'
+import { harmOf } from './certificate-harm.ts'
 import { LIFETIME_MS } from './issuing.ts'
 import { signerOf } from './key-file.ts'
 import { checkLabels, toMemberName } from './member-names.ts'
@@ -245,13 +246,22 @@ export class Networks {
     const by = { network, subject: this.key.publicKey, now: this.now(), revocations: new Revocations(network) }
     const verdict = judgeChain(chain, by)
     if ('fault' in verdict) throw new AgentError('not-allowed', `the network cannot be joined: ${verdict.why}`)
+    if (inviter !== undefined && this.#rows.wasRevoked(id, inviter))
+      throw new AgentError(
+        'not-allowed',
+        'the token is for a network that this machine has left, and its inviter was revoked there',
+        {
+          next: 'Do not use tokens from that machine.',
+        },
+      )
     this.#checkRoom()
     // Such a name would hide the other network from those who type its id.
     const isPrefix = name.length >= PREFIX_LENGTH_MIN && this.#all.keys().some((other) => other.startsWith(name))
     const chosen = [...this.#chosen].findLast((one) => one.id === id)?.name
     const local = this.#freeName(chosen ?? (isPrefix ? `${name}-2` : name), id, chosen !== undefined)
     // The inviter of a further configured network could stall until this node has left its first.
-    const isFurther = [...this.#expected.keys()].indexOf(id) > 0
+    const place = [...this.#expected.keys()].indexOf(id)
+    const isFurther = place > 0 || (place === 0 && this.#rows.hasLeftAnother(id))
     const wasFirst = (this.#joined.size === 0 && !isFurther) || this.wasFirst(id)
     const kept = { id, name: local, secret: Uint8Array.from(secret), chain, awaited: inviter, wasFirst }
     this.#rows.add({ ...kept, chain: chain.bytes })
@@ -285,7 +295,7 @@ export class Networks {
   }
 
   /**
-   * Leaves a network and deletes all its data, including the root key. Its name stays reserved, unless it `wasUnused`.
+   * Leaves a network and deletes all its data, including the root key. Its name stays reserved, unless it `wasUnused`, and those that the root key has revoked cannot invite this node back.
    *
    * @throws {AgentError} `usage` while the only copy of the root key is here, unless forced
    */
@@ -301,7 +311,7 @@ export class Networks {
       )
     this.#roots.unsettle(membership.id)
     try {
-      this.#rows.remove(membership.id, !wasUnused)
+      this.#rows.remove(membership.id, !wasUnused, revokedByRoot(membership))
     } catch (error) {
       this.#roots.settle(membership.id)
       throw error
@@ -466,6 +476,8 @@ export class Networks {
       this.#rows.setAwaited(present.id, inviter)
       this.#awaited.set(present.id, inviter)
     }
+    // Any delegate can make a token, and call it one for another network.
+    if ('member' in verdict && present.fault() === undefined && harmOf(chain, present, this.now())) return present
     try {
       present.takeChain(chain)
     } catch (cause) {
@@ -551,6 +563,14 @@ export class Networks {
   #notify(change: NetworkChange): void {
     for (const listener of this.#listeners) listener(change)
   }
+}
+
+/** The peer ids. A delegate's revocation can be undone. */
+function revokedByRoot({ revocations }: Membership): string[] {
+  return revocations
+    .list()
+    .filter(({ statement, delegation }) => statement.scope === 'member' && delegation === undefined)
+    .map(({ statement }) => peerIdOf(statement.key))
 }
 
 function canBeCalled(name: string): boolean {

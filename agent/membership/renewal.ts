@@ -12,14 +12,10 @@ import { WireError } from '../../protocols/error.ts'
 import { Frames } from '../../protocols/frame.ts'
 import { setLatest } from '../../protocols/latest.ts'
 import { type Chain, isOutOfTime, type Refusal } from '../../protocols/membership/certificate.ts'
-import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import {
-  addsIssuer,
   answerRenewal,
   askRenewal,
   handOver,
-  isCutShort,
-  POSTDATED_MS_MAX,
   RENEWAL_PROTOCOL,
   SHORTENED_MS_MIN,
 } from '../../protocols/membership/renewal.ts'
@@ -27,7 +23,7 @@ import type { Revocations } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
-import { hasLabels } from '../identity/issued-certificates.ts'
+import { type CertifiedNode, harmOf } from '../identity/certificate-harm.ts'
 import type { Log } from '../log.ts'
 import type { NetworkScope } from '../mesh/network-streams.ts'
 
@@ -57,13 +53,9 @@ const STREAMS_MAX = 2
 const REFRESHED_AT_ONCE = 4
 
 /** The part of Membership used here. */
-type RenewedMembership = {
+type RenewedMembership = CertifiedNode & {
   readonly network: Uint8Array
-  /** This node's certificate. */
-  readonly chain: Chain
-  readonly revocations: Pick<Revocations, 'faultOf' | 'labelsNow'>
-  readonly rootKey: 'here' | 'exported' | 'absent'
-  chainsHeld(): Chain[]
+  readonly revocations: Pick<Revocations, 'faultOf'>
   can(right: 'issue'): unknown
   fault(): Refusal | undefined
   /** Verifies and stores it; false if it is already current. @throws if it is invalid */
@@ -202,7 +194,7 @@ export class Renewal implements AsyncDisposable {
         const isLastResort = nth >= firstRound
         try {
           const chain = await this.#with(peerId, this.#stopping.signal, askRenewal)
-          const harm = this.#harmOf(chain, { isLastResort })
+          const harm = harmOf(chain, membership, this.#now(), { isLastResort })
           if ((harm === 'dependent' || harm === 'postdated') && isUrgent && !isLastResort) asked.push(peerId)
           if (harm === undefined && this.#take(chain)) return
           reasons.push(`${peerId} returned an unusable certificate: ${harm ?? 'it does not expire later'}`)
@@ -320,7 +312,7 @@ export class Renewal implements AsyncDisposable {
     if (!sameBytes(chain.statement.subject, own.subject)) return 'not-yours'
     if (chain.statement.issued <= own.issued) return sameBytes(chain.statement.id, own.id) ? false : 'older'
     try {
-      const taken = this.#harmOf(chain) ?? membership.takeChain(chain)
+      const taken = harmOf(chain, membership, this.#now()) ?? membership.takeChain(chain)
       // Nobody else can make a newer one of these, and a user may rename or label a member several times in a row.
       if (taken === true && chain.delegation === undefined) this.#answers.delete(peerId)
       return taken
@@ -329,28 +321,6 @@ export class Renewal implements AsyncDisposable {
       this.#log.debug({ peerId, reason: error.message }, 'certificate.refused')
       return 'not-good'
     }
-  }
-
-  /** A refusal code if a delegate's certificate takes something from this node. Any delegate can sign one for any key. */
-  #harmOf(chain: Chain, { isLastResort = false } = {}): string | undefined {
-    if (chain.delegation === undefined) return undefined
-    const { membership } = this.#options
-    const own = membership.chain
-    // Older issuers do not say who chose a name.
-    const isDemoted = ![undefined, invitedAs(own.statement)].includes(invitedAs(chain.statement))
-    if (chain.statement.name !== own.statement.name || isDemoted) return 'renamed'
-    if (isCutShort(chain, own, this.#now())) return 'shortened'
-    if (!isLastResort && chain.statement.notBefore > this.#now() + POSTDATED_MS_MAX) return 'postdated'
-    // It could list any key there, whose revocation would one day shut the root key out.
-    if (membership.rootKey !== 'absent' && chain.statement.renews !== undefined) return 'dependent'
-    if (!isLastResort && addsIssuer(chain, membership.chainsHeld(), this.#now())) return 'dependent'
-    // Such a delegate may remove labels, and its statement can arrive after the certificate.
-    if (chain.delegation.may.includes('revoke')) return undefined
-    const labelsAt = ({ statement: { subject, labels, name } }: Chain, at: number) =>
-      membership.revocations.labelsNow(subject, labels, at, { name })
-    // A label that another delegate's statement gives too would otherwise end with that delegation.
-    const times = [this.#now(), Number.POSITIVE_INFINITY]
-    return times.every((at) => hasLabels(labelsAt(chain, at), labelsAt(own, at))) ? undefined : 'labels-dropped'
   }
 
   #isAnswered(peerId: string): boolean {

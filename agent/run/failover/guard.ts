@@ -10,7 +10,7 @@ import { withTimeout } from '../../abort.ts'
 import { AgentError } from '../../error.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 import { containerSpec } from '../host/container-spec.ts'
-import type { Grants } from '../host/grants.ts'
+import type { Authors, Grants } from '../host/grants.ts'
 import type { Replicated } from '../host/replicated.ts'
 import type { Asker } from '../host/rights.ts'
 import type { Preparation, Supplied, Supply, Work } from '../host/supply.ts'
@@ -46,7 +46,7 @@ export class Guard {
 
   /** Takes a seat in a new group. A standby fetches now what it would need later, when the holder may be gone. */
   async standBy(request: RequestOf<'standby'>, work: Work): Promise<void> {
-    const { name, slot, group, app: manifest, project, authors } = request
+    const { name, slot, group, app: manifest, project, authors = [] } = request
     const { network, seats, keeper, replicated, grants } = this.#deps
     const askedBy = peerIdOf(work.asker.member.key)
     const [first = ''] = group.hosts
@@ -54,12 +54,13 @@ export class Guard {
     if (first === network.self || !group.voters.includes(network.self) || isStandby !== (manifest !== undefined))
       throw misplaced()
     work.asker.expect(`run:stop ${name}`)
+    const members = grants.membersAmong(request)
     const manifests: Uint8Array[] = []
     let before: Supplied | undefined
     if (manifest !== undefined) {
       const app = decodeApp(manifest)
       expectMovable(name, app, replicated)
-      await this.#fetch({ name, slot }, app, work, authors)
+      await this.#fetch({ name, slot }, app, work, { authors, members })
       // A rollback returns to the app that runs now.
       const earlier = seats
         .at({ name, slot })
@@ -73,7 +74,7 @@ export class Guard {
     const ballot = { term: undefined, backs: first }
     const origins = {
       askedBy,
-      authors: grants.membersAmong(request),
+      authors: members,
       earlierBy: before?.askedBy,
       earlierAuthors: before?.authors,
     }
@@ -134,7 +135,7 @@ export class Guard {
     })
   }
 
-  async #fetch(slot: Slot, app: App, work: Work, authors: readonly string[] = []): Promise<void> {
+  async #fetch(slot: Slot, app: App, work: Work, authors: Authors = { authors: [], members: [] }): Promise<void> {
     const { host, fetchers, replicated, grants } = this.#deps
     await host.fit(slot.name, app, work)
     await using undo = new AsyncDisposableStack()

@@ -19,6 +19,9 @@ export type Asked = Pick<Assignment, 'name' | 'askedBy' | 'authors' | 'imageVerb
   imageVolumes?: readonly string[] | undefined
 }
 
+/** Peer ids. `members` is what `membersAmong` has said of the `authors`. */
+export type Authors = { authors: readonly string[]; members: readonly string[] }
+
 type Lack = { verb: string; missing: string }
 
 export type GrantsDeps = {
@@ -42,25 +45,33 @@ export class Grants {
     return [...verbsFor(name, app), ...volumes, ...image, ...(app.environments ? ['content:fetch'] : [])]
   }
 
-  /** As `expect`, for those whom the asker has the app from. They need not be members, and so need no `image:pull`. @throws {AgentError} `not-allowed` */
-  expectOfAuthors(authors: readonly string[], verb: string): void {
+  /**
+   * As `expect`, for those whom the asker has the app from. They need not be members, and so need no `image:pull`. Only the `members` among them
+   * have grants: the app does not depend on the others later.
+   *
+   * @throws {AgentError} `not-allowed`
+   */
+  expectOfAuthors({ authors, members }: Authors, verb: string): void {
     if (verb.startsWith('image:pull ')) return
     const why = verb.startsWith('volume:') ? 'the image keeps its data in a volume' : 'the image may be private'
     for (const author of authors) {
-      if (author !== this.#deps.network.self && this.memberOf(author) === undefined)
+      if (!members.includes(author))
         throw new AgentError('not-allowed', `${why}, and the app’s author ${author} is not a member`, {
           next: `If you trust the app with ${verb}, run it by its CID.`,
         })
-      this.expect(author, verb, why)
+      this.#expectOf(author, this.authorOf(author), verb, why)
     }
   }
 
   /** For what only the pull of an image shows. `why` says what that is. @throws {AgentError} `not-allowed` */
   expect(askedBy: string, verb: string, why: string): void {
+    this.#expectOf(askedBy, this.memberOf(askedBy), verb, why)
+  }
+
+  #expectOf(peerId: string, member: Member | undefined, verb: string, why: string): void {
     const { network } = this.#deps
-    const member = this.memberOf(askedBy)
-    if (askedBy === network.self || (member && network.membership.allows(member, verb))) return
-    const name = network.nameOf(askedBy)
+    if (peerId === network.self || (member && network.membership.allows(member, verb))) return
+    const name = network.nameOf(peerId)
     throw new AgentError('not-allowed', `${why}, and ${name} does not have ${verb}`, {
       next: allowHint(name, verb, network.name),
     })
@@ -80,11 +91,11 @@ export class Grants {
   }
 
   #authorsLapse(asked: Asked): string | undefined {
-    return asked.authors?.map((one) => this.#lapse(asked, one, this.#authorOf(one), 'came from')).find(Boolean)
+    return asked.authors?.map((one) => this.#lapse(asked, one, this.authorOf(one), 'came from')).find(Boolean)
   }
 
   /** One that has merely left still counts: people move apps off a machine before it leaves. */
-  #authorOf(peerId: string): Member | undefined {
+  authorOf(peerId: string): Member | undefined {
     return this.memberOf(peerId) ?? this.#deps.network.members.get(peerId)
   }
 
@@ -106,7 +117,7 @@ export class Grants {
    * @throws {AgentError} `not-allowed` if another author is no longer a member
    */
   membersAmong({ authors = [], foreign }: { authors?: readonly string[]; foreign?: true }): string[] {
-    const gone = authors.filter((author) => this.#authorOf(author) === undefined)
+    const gone = authors.filter((author) => this.authorOf(author) === undefined)
     if (gone.length > 0 && !foreign)
       throw new AgentError('not-allowed', `the app came from ${gone[0]}, which is no longer a member`, {
         next: 'If you trust the app, name it by its id or CID.',
@@ -122,7 +133,7 @@ export class Grants {
     if (heir !== asked.askedBy && this.lapseOf(asked) !== undefined) return false
     const others = [asked.askedBy, ...(asked.authors ?? [])].filter((one) => one !== heir)
     return others
-      .map((one) => this.#authorOf(one))
+      .map((one) => this.authorOf(one))
       .every((member) => member && this.missingService(member, { app: asked.app, askedBy: heir }) === undefined)
   }
 

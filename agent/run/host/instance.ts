@@ -116,10 +116,10 @@ export class Instance implements AsyncDisposable {
     authors: readonly string[] = [],
   ): Promise<void> {
     const { podman, owner, supplies, grants } = this.#deps
-    const { askedBy, imageVerbs: had } = this.assignment
+    const { askedBy, authors: members = [], imageVerbs: had } = this.assignment
     // An app keeps what it was given. One from an older agent was given its image.
     const expect = (verb: string) => {
-      grants.expectOfAuthors(authors, verb)
+      grants.expectOfAuthors({ authors, members }, verb)
       if (had?.includes(verb) === false) grants.expect(askedBy, verb, 'the image may be private')
     }
     const lists = { imageVerbs: [], imageVolumes: [], newVolumes: [] }
@@ -132,7 +132,7 @@ export class Instance implements AsyncDisposable {
     this.assignment.imageVerbs = [...new Set([...(had ?? []), ...preparation.imageVerbs])]
     for (const { name } of preparation.imageVolumes) {
       // An earlier app of the same name may have left its data there. Those that it has already were checked when it was started or replaced.
-      grants.expectOfAuthors(authors, `volume:use ${name}`)
+      grants.expectOfAuthors({ authors, members }, `volume:use ${name}`)
       if (!this.assignment.imageVolumes?.includes(name))
         grants.expect(askedBy, `volume:use ${name}`, 'the image keeps its data in a volume')
     }

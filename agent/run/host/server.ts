@@ -167,7 +167,7 @@ export class RunServer implements AsyncDisposable {
     const { network, host, grants } = this.#deps
     const app = decodeApp(outline)
     for (const author of authors.filter((one) => one !== network.self)) {
-      const member = grants.memberOf(author)
+      const member = grants.authorOf(author)
       if (member === undefined) throw new AgentError('not-allowed', `${author} is no longer a member`)
       const may = (verb: string) => network.membership.allows(member, verb)
       const expect = (verb: string) => {

@@ -364,6 +364,30 @@ describe('a network’s name', () => {
   })
 })
 
+it.each([
+  ['renames it', { name: 'ci-x', notAfter: NOW + 90 * DAY }],
+  ['ends at once', { name: 'nas', notAfter: NOW + 400 }],
+])('keeps its certificate if a delegate’s token brings one that %s', (_, harm) => {
+  const [founder, guest, delegate] = [makeFounder(), makeHome(), makeKey()]
+  const net = letIn(founder, guest, { name: 'nas' })
+  const { network, secret, chain: before } = net
+  const delegation = founder.issuer.delegate(founder.net, delegate.publicKey, {
+    may: ['issue'],
+    notAfter: NOW + 90 * DAY,
+  })
+  const fields = {
+    network,
+    subject: guest.key.publicKey,
+    labels: {},
+    issued: before.statement.issued + 1,
+    notBefore: before.statement.issued + 1,
+    ...harm,
+  }
+  const chain = issueCertificate(fields, delegate, delegation)
+  guest.networks.join({ network, name: 'club', secret, chain }, peerIdOf(delegate.publicKey))
+  expect(net.chain).toBe(before)
+})
+
 describe('leaving', () => {
   it('makes the next network the default, but not the first', () => {
     const guest = makeHome()
@@ -381,6 +405,26 @@ describe('leaving', () => {
     expect(guest.networks.wasFirst(letIn(home, guest).id)).toBe(true)
     guest.networks.leave(home.net.id)
     expect(guest.networks.wasFirst(letIn(club, guest).id)).toBe(false)
+  })
+
+  it('does not let the only configured network become the first after another was left', () => {
+    const [club, guest] = [makeFounder(), makeHome()]
+    guest.networks.leave(letIn(makeFounder(), guest).id)
+    const again = guest.restart()
+    again.networks.expect(club.net.id)
+    expect(again.networks.wasFirst(letIn(club, again).id)).toBe(false)
+  })
+
+  it('does not let a member that the root key has revoked invite this node back', () => {
+    const [founder, guest, revoked] = [makeFounder(), makeHome(), makeKey().publicKey]
+    const { id, network, secret, chain } = letIn(founder, guest)
+    const fields = { network, key: revoked, scope: 'member' as const, issued: NOW }
+    guest.networks.get(id)?.takeRevocation(issueRevocation(fields, founder.net.can('revoke')?.signer as never).bytes)
+    guest.networks.leave(id)
+    const { networks } = guest.restart()
+    const replayed = { network, name: 'club', secret, chain }
+    expect(() => networks.join(replayed, peerIdOf(revoked))).toThrow('its inviter was revoked there')
+    expect(networks.join(replayed, peerIdOf(founder.key.publicKey)).id).toBe(id)
   })
 
   it('takes everything with it, and is refused while the only copy of the root key is here', () => {

@@ -109,7 +109,7 @@ it.each([
   const app = encodeApp({ ...appOf('other.example'), restart: 'always' })
   const group = { id: '1', voters: ['mal', 'nas'], hosts: ['mal', 'nas'] }
   const work = { asker: { member: { key: new Uint8Array(32) }, expect: () => undefined } } as never
-  const request = { op: 'standby' as const, name: 'web', slot: 0, group, app, authors: ['mal'] }
+  const request = { op: 'standby' as const, name: 'web', slot: 0, group, app, authors: ['mal'], foreign: true as const }
   await expect(guard.standBy(request, work)).rejects.toThrow(outcome)
 })
 
