@@ -70,6 +70,22 @@ export function tarEnd(): Uint8Array {
   return new Uint8Array(2 * BLOCK_BYTES)
 }
 
+/** Gives every entry of an archive from `tarHeader` this Unix time. @throws {Error} that says what is wrong with the archive */
+export async function* redateTar(archive: AsyncIterable<Uint8Array>, madeMs: number): AsyncGenerator<Uint8Array> {
+  const source = new Source(archive)
+  for (;;) {
+    const block = await source.take(BLOCK_BYTES)
+    if (block.every((byte) => byte === 0)) break
+    const size = block.toString('latin1', 124, 135)
+    if (!/^[0-7]{11}$/.test(size)) throw new Error('a tar header is malformed')
+    yield dated(block, madeMs)
+    const sizeBytes = Number.parseInt(size, 8)
+    yield* source.chunks(sizeBytes + padding(sizeBytes))
+  }
+  await source.end()
+  yield tarEnd()
+}
+
 /** Each file's bytes have to be read to their end before the next one. @throws {Error} that says what is wrong with the archive */
 export async function* readTar(archive: AsyncIterable<Uint8Array>): AsyncGenerator<TarFile> {
   const source = new Source(archive)
@@ -80,11 +96,7 @@ export async function* readTar(archive: AsyncIterable<Uint8Array>): AsyncGenerat
     const { name, sizeBytes } = readHeader(block)
     let isRead = false
     async function* bytes() {
-      for (let left = sizeBytes; left > 0; ) {
-        const chunk = await source.some(left)
-        left -= chunk.byteLength
-        yield chunk
-      }
+      yield* source.chunks(sizeBytes)
       await source.take(padding(sizeBytes))
       isRead = true
     }
@@ -111,10 +123,16 @@ function header(
   octal(0, 108, 8)
   octal(0, 116, 8)
   octal(sizeBytes, 124, 12)
-  octal(Math.floor(madeMs / 1_000), 136, 12)
   block.write(flag, 156, 'latin1')
   target.copy(block, 157, 0, NAME_LENGTH_MAX)
   block.write('ustar\x0000', 257, 'latin1')
+  return dated(block, madeMs)
+}
+
+/** Writes the time into a header, and then its checksum. */
+function dated(block: Buffer, madeMs: number): Buffer {
+  const seconds = Math.floor(madeMs / 1_000)
+  block.write(`${seconds.toString(8).padStart(11, '0')}\0`, 136, 'latin1')
   block.write(`${checksum(block).toString(8).padStart(6, '0')}\0 `, 148, 'latin1')
   return block
 }
@@ -152,13 +170,15 @@ class Source {
   }
 
   async take(length: number): Promise<Buffer> {
-    const parts: Buffer[] = []
+    return Buffer.concat(await Array.fromAsync(this.chunks(length)))
+  }
+
+  async *chunks(length: number): AsyncGenerator<Buffer> {
     for (let missing = length; missing > 0; ) {
-      const part = await this.some(missing)
-      parts.push(part)
+      const part = await this.#some(missing)
       missing -= part.byteLength
+      yield part
     }
-    return Buffer.concat(parts)
   }
 
   /** Drains the input, since an error at its end invalidates the whole archive. Only zeros may follow: some programs read on. */
@@ -169,7 +189,7 @@ class Source {
   }
 
   /** Between one and `most` bytes. */
-  async some(most: number): Promise<Buffer> {
+  async #some(most: number): Promise<Buffer> {
     while (this.#left.byteLength === 0) {
       const { value, done } = await this.#chunks.next()
       if (done === true) throw new Error('it ends too early')

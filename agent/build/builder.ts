@@ -17,6 +17,7 @@ import type { RepositoryName } from '../oci/repositories.ts'
 import { NO_LOGIN, type Podman, podmanError } from '../podman/podman.ts'
 import { bytesOf, parseImage } from '../run/images.ts'
 import type { RunSite } from '../run/requests.ts'
+import { redateTar } from '../tar.ts'
 import type { BuildRequest, Built, ContextReply } from './api.ts'
 import type { BorrowedBuilds } from './borrowed.ts'
 import { BUILD_ELSEWHERE } from './elsewhere.ts'
@@ -133,6 +134,7 @@ export class Builder {
       target: request.target,
       buildargs: {
         ...request.args,
+        [STAMP_ARGS.end]: '',
         [STAMP_ARGS.image]: hash('sha256', JSON.stringify(contexts)),
         [STAMP_ARGS.stage]: hash('sha256', JSON.stringify([hashOf(request, bases), contexts])),
       },
@@ -174,7 +176,9 @@ export class Builder {
       throw new AgentError('not-found', 'the context is no longer stored', { next: 'Try again.' })
     let id: string | undefined
     try {
-      const call = { query, headers: NO_LOGIN, tar: source.read(0, source.sizeBytes, signal), signal }
+      // Otherwise make and cargo take changed files for older than the results in a cache mount. Podman's own cache ignores times.
+      const tar = redateTar(source.read(0, source.sizeBytes, signal), Date.now())
+      const call = { query, headers: NO_LOGIN, tar, signal }
       const lines = podman.lines<{ stream?: string; error?: string }>('POST', '/build', call)
       for await (const { stream = '', error } of lines) {
         if (error) throw podmanError(error)

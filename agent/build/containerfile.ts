@@ -110,7 +110,7 @@ function withStageEnds(steps: Step[]): Step[] {
   if (!steps.some(({ rest }) => rest === STAMP_ARGS.stage)) return steps
   const first = steps.find(({ keyword }) => keyword === 'FROM')
   return steps.flatMap((step) =>
-    step.keyword === 'FROM' && step !== first ? [argumentStep('UNDERNET_END'), step] : step,
+    step.keyword === 'FROM' && step !== first ? [argumentStep(STAMP_ARGS.end), step] : step,
   )
 }
 

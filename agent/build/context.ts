@@ -1,11 +1,11 @@
 /**
  * Packs a directory as the context of a build. The command does this, because the agent may be unable to read the user's files.
  *
- * The same files give the same archive on every machine: times, owners and the umask are left out, and names are sorted.
+ * The same files give the same archive on every machine: times, owners and the umask are left out, and names are sorted. The builder dates them.
  */
 import { createHash } from 'node:crypto'
 import { existsSync, lstatSync, type Stats } from 'node:fs'
-import { join } from 'node:path'
+import { join, resolve } from 'node:path'
 import { AgentError } from '../error.ts'
 import { Directory } from '../folders/commands/directory.ts'
 import { readHeld, realPathOf } from '../held-path.ts'
@@ -14,16 +14,24 @@ import { type Confined, isWithin } from './containerfile.ts'
 
 /** The Containerfile may be ignored, or lie outside the directory, so the archive has its own copy. */
 export const PACKED_CONTAINERFILE = '.undernet.Containerfile'
-/** The first that exists applies. */
-export const IGNORE_FILES = ['.containerignore', '.dockerignore'] as const
+const IGNORE_FILES = ['.containerignore', '.dockerignore'] as const
 /** 1980, since ZIP tools in a build reject anything earlier. */
 const TIME_MS = 315_619_200_000
 
+/** The first that exists applies. `file` is the Containerfile; both are absolute or relative to the context. */
+export function ignoreFilesOf(file: string): string[] {
+  return [...IGNORE_FILES.map((name) => file + name), ...IGNORE_FILES]
+}
+
 /** @throws {AgentError} `usage` if a step binds a path that is a link or lies behind one */
-export async function* packContext(directory: string, containerfile: Confined): AsyncGenerator<Uint8Array> {
+export async function* packContext(
+  directory: string,
+  file: string,
+  containerfile: Confined,
+): AsyncGenerator<Uint8Array> {
   const hashes = new Map(containerfile.bound.map((path) => [path, createHash('sha256')]))
   using root = new Directory(realPathOf(directory))
-  for (const name of namesIn(root, '', await rulesOf(directory))) {
+  for (const name of namesIn(root, '', await rulesOf(directory, file))) {
     if (name === PACKED_CONTAINERFILE || name === IGNORE_FILES[0]) continue
     const path = join(directory, name)
     const stats = root.at(bytesOf(name), (entry) => lstatSync(entry))
@@ -71,8 +79,10 @@ async function* entryOf(root: Directory, name: string, stats: Stats): AsyncGener
 
 type Rules = { ignores(name: string): boolean; mayKeepBelow(name: string): boolean }
 
-async function rulesOf(directory: string): Promise<Rules> {
-  const file = IGNORE_FILES.map((name) => join(directory, name)).find((path) => existsSync(path))
+async function rulesOf(directory: string, containerfile: string): Promise<Rules> {
+  const file = ignoreFilesOf(containerfile)
+    .map((name) => resolve(directory, name))
+    .find((path) => existsSync(path))
   const lines = file === undefined ? [] : readHeld(file).split(/\r?\n/)
   const { default: module } = await import('@balena/dockerignore')
   const matcher = module.default({ ignorecase: false }).add(lines)

@@ -60,6 +60,6 @@ export function stampMount(digest: string): string {
 
 /**
  * The same for a mounted image or stage, whose contents only the agent can name. It sets these build arguments to a hash of the base images, and
- * of all inputs.
+ * of all inputs. `end` only gives a stage its last step, and is empty.
  */
-export const STAMP_ARGS = { image: 'UNDERNET_BASES', stage: 'UNDERNET_INPUTS' }
+export const STAMP_ARGS = { image: 'UNDERNET_BASES', stage: 'UNDERNET_INPUTS', end: 'UNDERNET_END' }

@@ -5,7 +5,7 @@ import { dirname, resolve } from 'node:path'
 import { WireError } from '../../protocols/error.ts'
 import { encodeApp } from '../../protocols/run/app.ts'
 import { containerfileIn } from '../build/commands/image.ts'
-import { IGNORE_FILES } from '../build/context.ts'
+import { ignoreFilesOf } from '../build/context.ts'
 import { AgentError } from '../error.ts'
 import type { AppDraft } from '../run/api.ts'
 import { parseImage } from '../run/images.ts'
@@ -109,9 +109,8 @@ export function planProject(choices: ProjectChoices & { node?: string | undefine
 /** Where the local paths lead at which a build follows links. A repository is checked when it is fetched. */
 function inputsOf({ context, file }: Build): string[] {
   if (typeof context !== 'string') return []
-  return ['.', file ?? containerfileIn(context) ?? '.', ...IGNORE_FILES].flatMap(
-    (name) => locate(resolve(context, name)) ?? [],
-  )
+  const containerfile = file ?? containerfileIn(context) ?? 'Containerfile'
+  return ['.', containerfile, ...ignoreFilesOf(containerfile)].flatMap((name) => locate(resolve(context, name)) ?? [])
 }
 
 function sourceOf(service: Field, project: Project): { image?: string; build?: Build } {

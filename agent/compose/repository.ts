@@ -6,7 +6,7 @@ import { join, resolve } from 'node:path'
 import { unescape as decoded } from 'node:querystring'
 import { promisify } from 'node:util'
 import { containerfileIn } from '../build/commands/image.ts'
-import { IGNORE_FILES } from '../build/context.ts'
+import { ignoreFilesOf } from '../build/context.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { resolveLinks } from '../exact-path.ts'
 
@@ -80,7 +80,8 @@ export async function checkOut(
   const context = inside(`${join(root, directory)}/`, `the directory ${directory}`)
   const containerfile = file ?? containerfileIn(context) ?? 'Dockerfile'
   inside(resolve(context, containerfile), containerfile)
-  for (const name of IGNORE_FILES) if (existsSync(join(context, name))) inside(join(context, name), name)
+  for (const name of ignoreFilesOf(containerfile))
+    if (existsSync(resolve(context, name))) inside(resolve(context, name), name)
   return context
 }
 

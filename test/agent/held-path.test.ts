@@ -104,7 +104,7 @@ describe('a path that root names', needs('root'), () => {
     writeFileSync(at('real/key'), 'secret')
     const [link, key] = [at('outer/inner/link'), at('outer/inner/link/key')]
     for (const path of [link, key]) await expect(sourceOf(path, undefined, soon())).rejects.toThrow(UNTRUSTED)
-    await expect(packContext(link, confine('FROM scratch')).next()).rejects.toThrow(UNTRUSTED)
+    await expect(packContext(link, 'Containerfile', confine('FROM scratch')).next()).rejects.toThrow(UNTRUSTED)
     await expect(readText(key, { input: process.stdin }, 100)).rejects.toThrow(UNTRUSTED)
     expect(readLocalFile(key, 100).fault).toContain(UNTRUSTED)
     expect(() => holdNewPath(`${link}/new`)).toThrow(UNTRUSTED)
@@ -121,7 +121,7 @@ describe('a path that root names', needs('root'), () => {
   test('is not left by a build when a link replaces a subdirectory', async () => {
     for (const path of ['real/key', 'outer/inner/a', 'outer/inner/key']) writeFileSync(at(path), `text of ${path}`)
     const pack = async () => {
-      for await (const bytes of packContext(at('outer'), confine('FROM scratch'))) {
+      for await (const bytes of packContext(at('outer'), 'Containerfile', confine('FROM scratch'))) {
         if (!Buffer.from(bytes).includes('text of outer/inner/a')) continue
         renameSync(at('outer/inner'), at('aside'))
         symlinkSync(at('real'), at('outer/inner'))

@@ -172,6 +172,17 @@ COPY --from="3rdparty" --chown='1:1' /said /said`
     expect(await buildWith('lock', '2')).toBe('1deep2deep 1deep2deep')
   })
 
+  test('gives a changed file a newer time than what a cache mount holds, as make needs', async () => {
+    const directory = net.lab.path('made-1')
+    mkdirSync(directory)
+    const make = '[ -e /out/made -a ! /source -nt /out/made ] || { cp /source /out/made; touch -r /source /out/made; }'
+    const file = `FROM scratch\nCOPY --from=team/app:1 /bin /bin\nCOPY source /\nRUN --mount=type=cache,target=/out ${make}; cat /out/made`
+    for (const version of ['first', 'second']) {
+      writeFileSync(`${directory}/source`, `${version}\n`)
+      expect(await build(net.nas, 'made:1', file)).toContain(`\n${version}\n`)
+    }
+  })
+
   test('runs a step again when the stage or image that it mounts has changed', async () => {
     const tools = 'FROM scratch\nCOPY --from=team/app:1 /bin /bin'
     const readFrom = (source: string) => `${tools}\nRUN --mount=from=${source},target=/m cat /m/word`
@@ -179,9 +190,9 @@ COPY --from="3rdparty" --chown='1:1' /said /said`
       const writing = `${tools}\nRUN echo ${word} >/word`
       expect(await build(net.nas, 'word:1', writing)).not.toContain('UNDERNET_')
       expect(await build(net.nas, 'reader:1', readFrom('word:1'))).toContain(`\n${word}\n`)
-      expect(
-        await build(net.nas, 'reader:2', `${writing.replace('scratch', 'scratch AS a')}\n${readFrom('a')}`),
-      ).toContain(`\n${word}\n`)
+      const staged = await build(net.nas, 'reader:2', `${writing.replace('scratch', 'scratch AS a')}\n${readFrom('a')}`)
+      expect(staged).toContain(`\n${word}\n`)
+      expect(staged).not.toContain('missing')
     }
   })
 

@@ -28,7 +28,7 @@ export async function buildImage(session: Session, wanted: ImageBuild, signal: A
   }
   refuseCommonDirectory(directory)
   const bases = basesOf(containerfile, rest.args ?? {})
-  const tar = packContext(directory, confine(containerfile))
+  const tar = packContext(directory, file, confine(containerfile))
   const { context } = await client.upload<ContextReply>('builds/context', {}, tar, signal)
   const request: BuildRequest = { ...rest, context, file: PACKED_CONTAINERFILE, bases }
   let built: Built | undefined

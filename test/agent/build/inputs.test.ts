@@ -3,11 +3,13 @@ import { execFileSync } from 'node:child_process'
 import { chmodSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
+import { Readable } from 'node:stream'
 import fc from 'fast-check'
 import { expect, it, onTestFinished } from 'vitest'
 import { basesOf, confine } from '../../../agent/build/containerfile.ts'
 import { packContext } from '../../../agent/build/context.ts'
 import { LOCK_MOUNT } from '../../../agent/build/mounts.ts'
+import { redateTar } from '../../../agent/tar.ts'
 
 it('finds base images, but not stages or what only looks like an instruction', () => {
   const file = `# FROM comment
@@ -160,7 +162,8 @@ it('packs the same files into the same archive, which tar can read', async () =>
     writeFileSync(join(directory, name), text)
   }
   symlinkSync(long, join(directory, 'link'))
-  const pack = async () => Buffer.concat(await Array.fromAsync(packContext(directory, confine('FROM scratch'))))
+  const pack = async () =>
+    Buffer.concat(await Array.fromAsync(packContext(directory, 'Containerfile', confine('FROM scratch'))))
   const input = await pack()
   const listed = execFileSync('tar', ['--quoting-style=literal', '-tvf', '-'], { input }).toString().trim().split('\n')
   const names = listed.map((line) => line.replace(/^.*\d\d:\d\d /, '')).slice(0, -2)
@@ -171,4 +174,11 @@ it('packs the same files into the same archive, which tar can read', async () =>
   expect((await pack()).equals(input)).toBe(true)
   chmodSync(join(directory, long), 0o755)
   expect((await pack()).equals(input)).toBe(false)
+
+  const redated = Buffer.concat(await Array.fromAsync(redateTar(Readable.from([input]), Date.UTC(2027, 0, 4))))
+  const list = (archive: Buffer) => String(execFileSync('tar', ['--utc', '-tvf', '-'], { input: archive }))
+  expect(list(redated)).toBe(list(input).replaceAll('1980-01-02', '2027-01-04'))
+
+  writeFileSync(join(directory, 'Containerfile.dockerignore'), 'src')
+  expect(list(await pack())).not.toContain(':00 src')
 })
