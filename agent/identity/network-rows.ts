@@ -27,7 +27,7 @@ const SCHEMA = [
   `CREATE TABLE left_networks (name TEXT PRIMARY KEY, id_hash TEXT NOT NULL) STRICT;
    ALTER TABLE networks ADD COLUMN was_first INTEGER NOT NULL DEFAULT 0;
    UPDATE networks SET was_first = 1 WHERE rowid = (SELECT min(rowid) FROM networks);`,
-  'CREATE TABLE left_revocations (hash TEXT PRIMARY KEY) STRICT;',
+  'CREATE TABLE left_revocations (id_hash TEXT NOT NULL, sealed BLOB NOT NULL) STRICT;',
 ]
 
 /** One network. Its id is hexadecimal, as everywhere outside the wire format. */
@@ -94,14 +94,17 @@ export class NetworkRows {
     return this.#db.prepare('SELECT 1 FROM left_networks WHERE id_hash != ?').get(hash('sha256', id)) !== undefined
   }
 
-  /** Whether the peer had been revoked when this node left the network. Only a hash of the two is kept. */
-  wasRevoked(id: string, peerId: string): boolean {
-    const revoked = this.#db.prepare('SELECT 1 FROM left_revocations WHERE hash = ?')
-    return revoked.get(hash('sha256', id + peerId)) !== undefined
+  /** See left-revocations.ts. */
+  sealedRevocations(id: string): Uint8Array[] {
+    const rows = this.#db.prepare('SELECT sealed FROM left_revocations WHERE id_hash = ?').all(hash('sha256', id))
+    return rows.map(({ sealed }) => sealed as Uint8Array)
   }
 
-  /** Adds a network and its initial policy. Replaces an unreadable row but keeps its statements and its place. */
-  add({ id, name, secret, chain, awaited, wasFirst }: Omit<NetworkRow, 'rootExportedMs'>, policy?: StatementRow): void {
+  /** Adds a network and its first statements. Replaces an unreadable row but keeps its statements and its place. */
+  add(
+    { id, name, secret, chain, awaited, wasFirst }: Omit<NetworkRow, 'rootExportedMs'>,
+    statements: readonly StatementRow[],
+  ): void {
     durably(this.#db, () => {
       this.#db
         .prepare(
@@ -110,7 +113,7 @@ export class NetworkRows {
              was_first = excluded.was_first`,
         )
         .run(id, name, secret, chain, awaited ?? null, Number(wasFirst))
-      if (policy !== undefined) this.putStatement(id, policy, true)
+      for (const statement of statements) this.putStatement(id, statement, true)
     })
   }
 
@@ -120,11 +123,11 @@ export class NetworkRows {
     )
   }
 
-  /** `revoked` are peer ids. */
-  remove(id: string, reservesName: boolean, revoked: readonly string[]): void {
+  remove(id: string, reservesName: boolean, sealedRevocations: readonly Uint8Array[]): void {
     durably(this.#db, () => {
-      const remember = this.#db.prepare('REPLACE INTO left_revocations VALUES (?)')
-      for (const peerId of revoked) remember.run(hash('sha256', id + peerId))
+      this.#db.prepare('DELETE FROM left_revocations WHERE id_hash = ?').run(hash('sha256', id))
+      const remember = this.#db.prepare('INSERT INTO left_revocations VALUES (?, ?)')
+      for (const sealed of sealedRevocations) remember.run(hash('sha256', id), sealed)
       if (reservesName)
         this.#db
           .prepare('REPLACE INTO left_networks SELECT name, ? FROM networks WHERE id = ?')

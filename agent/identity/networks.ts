@@ -29,8 +29,10 @@ import { RESERVED_NETWORK_NAMES } from '../reserved-names.ts'
 import type { Database } from '../state/database.ts'
 import { RESTORED_SUFFIX } from '../state/directory.ts'
 import { harmOf } from './certificate-harm.ts'
+import { hasLabels } from './issued-certificates.ts'
 import { LIFETIME_MS } from './issuing.ts'
 import { signerOf } from './key-file.ts'
+import { sealRevocations, unsealRevocation } from './left-revocations.ts'
 import { checkLabels, toMemberName } from './member-names.ts'
 import { Membership, type MembershipChange } from './membership.ts'
 import { type NetworkRow, NetworkRows } from './network-rows.ts'
@@ -225,7 +227,7 @@ export class Networks {
       const policy = issuePolicy({ network, version: 1, grants: [...grants], issued: this.now() }, signer)
       const row = { kind: 'policy', key: hexOf(signer.publicKey), bytes: policy.bytes } as const
       const kept = { id, name, secret, chain, awaited: undefined, wasFirst: this.#joined.size === 0 }
-      this.#rows.add({ ...kept, chain: chain.bytes }, row)
+      this.#rows.add({ ...kept, chain: chain.bytes }, [row])
       this.#roots.settle(id)
       return this.#enter({ ...kept, rootExportedMs: undefined })
     } catch (error) {
@@ -243,17 +245,9 @@ export class Networks {
     const id = hexOf(network)
     const present = this.#all.get(id)
     if (present !== undefined) return this.#rejoin(present, { secret, chain }, inviter)
-    const by = { network, subject: this.key.publicKey, now: this.now(), revocations: new Revocations(network) }
-    const verdict = judgeChain(chain, by)
+    const revocations = this.#revocationsOf(network)
+    const verdict = judgeChain(chain, { network, subject: this.key.publicKey, now: this.now(), revocations })
     if ('fault' in verdict) throw new AgentError('not-allowed', `the network cannot be joined: ${verdict.why}`)
-    if (inviter !== undefined && this.#rows.wasRevoked(id, inviter))
-      throw new AgentError(
-        'not-allowed',
-        'the token is for a network that this machine has left, and its inviter was revoked there',
-        {
-          next: 'Do not use tokens from that machine.',
-        },
-      )
     this.#checkRoom()
     // Such a name would hide the other network from those who type its id.
     const isPrefix = name.length >= PREFIX_LENGTH_MIN && this.#all.keys().some((other) => other.startsWith(name))
@@ -264,7 +258,10 @@ export class Networks {
     const isFurther = place > 0 || (place === 0 && this.#rows.hasLeftAnother(id))
     const wasFirst = (this.#joined.size === 0 && !isFurther) || this.wasFirst(id)
     const kept = { id, name: local, secret: Uint8Array.from(secret), chain, awaited: inviter, wasFirst }
-    this.#rows.add({ ...kept, chain: chain.bytes })
+    const rows = revocations
+      .list()
+      .map(({ statement, bytes }) => ({ kind: 'revocation' as const, key: hexOf(statement.id), bytes }))
+    this.#rows.add({ ...kept, chain: chain.bytes }, rows)
     // The row may date from an earlier key of this node.
     if (!this.#joined.has(id)) this.#rows.moveLast(id)
     return this.#enter({ ...kept, rootExportedMs: undefined })
@@ -311,7 +308,7 @@ export class Networks {
       )
     this.#roots.unsettle(membership.id)
     try {
-      this.#rows.remove(membership.id, !wasUnused, revokedByRoot(membership))
+      this.#rows.remove(membership.id, !wasUnused, sealRevocations(membership.id, membership.revocations.list()))
     } catch (error) {
       this.#roots.settle(membership.id)
       throw error
@@ -331,7 +328,7 @@ export class Networks {
       networks: () => [...this.#all.values()].filter((one) => SPOKEN_OF.has(one.fault()?.fault)),
       chains: () => [...this.#all.values()].map(({ chain }) => chain),
       isOpen: open,
-      revocations: (network) => this.#all.get(hexOf(network))?.revocations ?? new Revocations(network),
+      revocations: (network) => this.#revocationsOf(network),
       hear: (network, revocation, peer) => this.#hear(hexOf(network), revocation, peer),
       now: this.now,
     }
@@ -417,6 +414,16 @@ export class Networks {
     rmSync(this.#restoreMark(id), { force: true })
   }
 
+  /** For a network that this node has left, those that it has kept. */
+  #revocationsOf(network: Uint8Array): Revocations {
+    const id = hexOf(network)
+    const present = this.#all.get(id)
+    if (present !== undefined) return present.revocations
+    const kept = new Revocations(network)
+    for (const sealed of this.#rows.sealedRevocations(id)) kept.add(unsealRevocation(id, sealed))
+    return kept
+  }
+
   #restoreMark(id: string): string {
     return `${this.#directory}/${id}.db${RESTORED_SUFFIX}`
   }
@@ -477,7 +484,17 @@ export class Networks {
       this.#awaited.set(present.id, inviter)
     }
     // Any delegate can make a token, and call it one for another network.
-    if ('member' in verdict && present.fault() === undefined && harmOf(chain, present, this.now())) return present
+    if ('member' in verdict && present.fault() === undefined && harmOf(chain, present, this.now())) {
+      const { name, labels } = present.self
+      if (verdict.member.name === name && hasLabels(labels, verdict.member.labels)) return present
+      throw new AgentError(
+        'not-allowed',
+        `this machine is already ${name} in "${present.name}", and a delegate’s token cannot replace its certificate with a lesser one`,
+        {
+          next: 'To change its name or labels, run `agent member rename` or `agent member label` on the machine with the root key.',
+        },
+      )
+    }
     try {
       present.takeChain(chain)
     } catch (cause) {
@@ -563,14 +580,6 @@ export class Networks {
   #notify(change: NetworkChange): void {
     for (const listener of this.#listeners) listener(change)
   }
-}
-
-/** The peer ids. A delegate's revocation can be undone. */
-function revokedByRoot({ revocations }: Membership): string[] {
-  return revocations
-    .list()
-    .filter(({ statement, delegation }) => statement.scope === 'member' && delegation === undefined)
-    .map(({ statement }) => peerIdOf(statement.key))
 }
 
 function canBeCalled(name: string): boolean {

@@ -307,7 +307,9 @@ async function join(dialled: Dialled, token: Token, before: Admission): Promise<
   const by = { network, now: party.now(), revocations: NOTHING_REVOKED }
   const own = judgeChain(chain, { ...by, subject: party.key.publicKey })
   if (!('member' in own)) throw new WireError('refused', `the issuer sent an invalid certificate: ${own.why}`)
-  const issuer = judgeChain(decodeChain(verdict.grant.issuer), { ...by, subject: peer })
+  // Anyone can make a token, also for a network that this node is in, and replay its certificate.
+  const revocations = party.revocations(network)
+  const issuer = judgeChain(decodeChain(verdict.grant.issuer), { ...by, revocations, subject: peer })
   if (!('member' in issuer)) throw new WireError('refused', `the issuer is not a member itself: ${issuer.why}`)
   const members = withMember(before.members, issuer.member)
   // What was refused there is the certificate that the new one replaces.

@@ -384,7 +384,9 @@ it.each([
     ...harm,
   }
   const chain = issueCertificate(fields, delegate, delegation)
-  guest.networks.join({ network, name: 'club', secret, chain }, peerIdOf(delegate.publicKey))
+  const join = () => guest.networks.join({ network, name: 'club', secret, chain }, peerIdOf(delegate.publicKey))
+  if (harm.name === 'nas') join()
+  else expect(join).toThrow('this machine is already nas')
   expect(net.chain).toBe(before)
 })
 
@@ -415,16 +417,16 @@ describe('leaving', () => {
     expect(again.networks.wasFirst(letIn(club, again).id)).toBe(false)
   })
 
-  it('does not let a member that the root key has revoked invite this node back', () => {
+  it('keeps the root key’s revocations for the hello and for a rejoin', () => {
     const [founder, guest, revoked] = [makeFounder(), makeHome(), makeKey().publicKey]
     const { id, network, secret, chain } = letIn(founder, guest)
     const fields = { network, key: revoked, scope: 'member' as const, issued: NOW }
     guest.networks.get(id)?.takeRevocation(issueRevocation(fields, founder.net.can('revoke')?.signer as never).bytes)
     guest.networks.leave(id)
     const { networks } = guest.restart()
-    const replayed = { network, name: 'club', secret, chain }
-    expect(() => networks.join(replayed, peerIdOf(revoked))).toThrow('its inviter was revoked there')
-    expect(networks.join(replayed, peerIdOf(founder.key.publicKey)).id).toBe(id)
+    const party = networks.party(() => false)
+    expect(party.revocations(network).isRevoked(revoked)).toBe(true)
+    expect(networks.join({ network, name: 'club', secret, chain }).revocations.isRevoked(revoked)).toBe(true)
   })
 
   it('takes everything with it, and is refused while the only copy of the root key is here', () => {

@@ -153,6 +153,17 @@ describe('a token', () => {
     expect(desk.used).toEqual([])
   })
 
+  it('does not readmit an inviter that its holder knows to be revoked', async () => {
+    const network = new TestNetwork()
+    const [member, revoked] = [network.member(), network.member()]
+    revoked.known.set(hex(network.id), new Revocations(network.id))
+    network.revoke(revoked.key.publicKey)
+    const desk = new Desk({ ...tokenOf(undefined, revoked), network: network.id })
+    desk.chain = (key) => network.certify(key)
+    const { dialler } = await converse(member, revoked, { token: desk.token, desk })
+    expect(view(dialler)).toContain('the issuer is not a member itself')
+  })
+
   it('is not honoured by a node that is no member itself', async () => {
     const gate = new TestParty()
     const token = tokenOf(undefined, gate)
