@@ -33,9 +33,7 @@ import type { Log } from '../../log.ts'
 import { rangeOf } from '../../mesh/addresses.ts'
 import { type Claimant, reservedAmong } from '../../mesh/limits/reserve.ts'
 import { leavingFor, reportedActivity, type Standing } from '../../mesh/limits/served-streams.ts'
-import { siteBudget } from '../../mesh/limits/site-budget.ts'
 import { type Holder, yielding } from '../../mesh/limits/yielding.ts'
-import { ACCEPTS } from '../../mesh/transports/accept-limit.ts'
 import { limitLeftover } from '../../socket-buffers.ts'
 import { Deadline } from '../fetch/deadline.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
@@ -116,8 +114,6 @@ export class BulkServer implements AsyncDisposable {
   readonly #used = new WeakMap<TLSSocket, ControlStream>()
   readonly #controlStreams = new Set<ControlStream>()
   readonly #handshakes = new Map<Socket, Holder & { socket: Socket; isExpected: boolean }>()
-  /** As on the mesh port, since all ports share the event loop. */
-  readonly #isInBudget = siteBudget(ACCEPTS)
   readonly #wasteful = new Set<string>()
   /** By address range, until when. */
   readonly #noisy = new Map<string, number>()
@@ -324,14 +320,10 @@ export class BulkServer implements AsyncDisposable {
       socket.destroy()
       return
     }
+    limitLeftover(socket, LEFTOVER_BYTES_MAX)
     const group = rangeOf(socket.remoteAddress ?? '')
     const offer = this.#offers.values().find(({ expected }) => expected === group)
     const isExpected = offer !== undefined
-    if (!isExpected && !this.#isInBudget(socket.remoteAddress ?? '')) {
-      socket.destroy()
-      return
-    }
-    limitLeftover(socket, LEFTOVER_BYTES_MAX)
     const alike = [...this.#handshakes.values()].filter((one) => one.isExpected === isExpected && !one.socket.destroyed)
     if (alike.length >= HANDSHAKES_MAX) this.#yieldingAmong(alike, group)?.socket.destroy()
     this.#handshakes.set(socket, { socket, group, host: socket.remoteAddress, isExpected, activeMs: performance.now() })
