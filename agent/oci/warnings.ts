@@ -20,7 +20,7 @@ export function registryWarnings(registries: readonly { prefix: string; outage: 
 export function hiddenNetworkWarning(name: string): Warning {
   return {
     code: 'registry.hides-network',
-    message: `the images of the network ${name} cannot be pulled or pushed here, since a mirrored registry has that name too`,
-    next: 'Give the registry another `?prefix=` in `registries`, or leave the network and join it again with --network-name.',
+    message: `image names that begin with ${name}/ mean a mirrored registry here, not the network ${name}`,
+    next: 'To use the network’s images, leave it and join again with --network-name, or give the registry another name in `registries`.',
   }
 }
