@@ -118,28 +118,29 @@ export function commandsFor(paths: readonly string[]): Command[] {
 }
 
 /**
- * Runs them and describes each failure. A missing unit is not one: Nix, for example, also works without its daemon.
- *
- * @throws {AgentError} `failed`, after the other commands, if systemd has kept its old units
+ * Runs them and describes each failure. A missing unit is not one: Nix, for example, also works without its daemon. `refusal` is set if systemd
+ * has kept its old units.
  */
-export async function restartPrograms(commands: readonly Command[], run = runCommand): Promise<string[]> {
+export async function restartPrograms(commands: readonly Command[], run = runCommand) {
   const failures: string[] = []
-  let refusal: string | undefined
-  for (const command of commands) {
-    // That would bring back the helpers of the old units.
-    if (refusal !== undefined && command === RESTART_AGENT) continue
+  let refusal: AgentError | undefined
+  for (const [at, command] of commands.entries()) {
+    // The agent would bring back the old units' helpers, and the resolver may not start again while /run is full.
+    if (refusal !== undefined && command[1] !== 'stop') continue
     const { status, output } = await run(command)
-    if (status !== 0 && command === RELOAD) refusal = output
-    if (status !== 0 && status !== NO_SUCH_UNIT)
-      failures.push(`agent: ${output}`, `       Fix that, then run: sudo ${command.join(' ')}`)
+    if (status === 0 || status === NO_SUCH_UNIT) continue
+    if (command === RELOAD) refusal = reloadRefusal(output, commands.slice(at))
+    else failures.push(`agent: ${output}`, `       Fix that, then run: sudo ${command.join(' ')}`)
   }
-  if (refusal === undefined) return failures
-  const again = commands.slice(commands.indexOf(RELOAD)).map((command) => `sudo ${command.join(' ')}`)
-  throw new AgentError(
+  return { failures, refusal }
+}
+
+function reloadRefusal(output: string, left: readonly Command[]): AgentError {
+  return new AgentError(
     'failed',
-    `the change has not taken effect, because systemd did not reload its units:\n${refusal}`,
+    `the change has not taken effect, because systemd did not reload its units:\n${output}`,
     {
-      next: `Fix that, then run: ${again.join('; ')}`,
+      next: `Fix that, then run: ${left.map((command) => `sudo ${command.join(' ')}`).join('; ')}`,
     },
   )
 }

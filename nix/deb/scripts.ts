@@ -142,8 +142,7 @@ undo() {
 
 if [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
   # Other programs must stop trusting the agent's ports before those are released.
-  # An intruder with the containers' user can fill /run, which makes systemd's reload fail.
-  if ! undo --nix --containers --dns && ! { undo --run; undo --nix --containers --dns; }; then
+  if ! undo --nix --containers --dns; then
     echo "${SERVICE_NAME}: not removed, because Nix or a container engine may still trust its ports, which any user could then take." >&2
     echo "Fix the error above, and remove the package again." >&2
     exit 1

@@ -355,7 +355,9 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
   for (const command of userCommands) await must(runCommand, command)
   if (changed.length > 0) manifest.begin(part)
   await applySettings(steps, addsKey, work)
-  terminal.note(...(await restartPrograms(commands)))
+  const { failures, refusal } = await restartPrograms(commands)
+  terminal.note(...failures)
+  if (refusal) throw refusal
 }
 
 /** The agent must have lost sight of nix-daemon before Nix trusts its key. */

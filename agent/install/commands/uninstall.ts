@@ -141,15 +141,11 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
     await agreed(session, !isPurge || lost.length === 0, `This deletes ${lost.join(', and ')}. Continue?`)
     const work = { session, root, manifest, undoing: rest, parts, isPurge, isWhole, state }
     // Before anything else can fail: once the agent stops, any user could bind its ports, and the clients would trust that user.
-    undoFiles(clients, work)
-    // An intruder can make systemd's reload fail, until the parts that fill /run are gone.
-    const isReloaded = await restartAfter(clients, work).then(
-      () => true,
-      () => false,
-    )
+    const isReloaded = await undo(clients, work)
     checkUnmarked(root, parts)
     if (hasVpn) session.terminal.note(...(await stopVpn(runCommand)))
     await stopParts(podman, hasHelper, work)
+    // Whoever had filled /run may be gone now.
     if (!isReloaded) await restartAfter(clients, work)
     if (isPurge) for (const { entry } of clients) manifest.forget(entry.path)
     await takeAway(work)
@@ -200,24 +196,25 @@ type Work = {
   state: readonly string[]
 }
 
-/** Undoes the changes, and makes the programs that they concern notice. */
-async function undo(undoing: readonly Undoing[], work: Work): Promise<void> {
-  undoFiles(undoing, work)
-  await restartAfter(undoing, work)
-}
-
-function undoFiles(undoing: readonly Undoing[], { session, root, manifest }: Work): void {
+/** Undoes the changes, and makes the programs that they concern notice. Resolves as `restartAfter`. */
+async function undo(undoing: readonly Undoing[], work: Work): Promise<boolean> {
+  const { session, root, manifest } = work
   for (const one of undoing) {
     applyUndo(one, root, manifest)
     // If this is interrupted, the next run must still restart the program, which trusts the agent's port until then.
     if (awaitsRestart(one)) manifest.record({ ...one.entry, isLeft: true })
     if (!session.isJson) for (const shown of shownUndoing([one])) session.terminal.print(doneLine(shown))
   }
+  return await restartAfter(undoing, work)
 }
 
-async function restartAfter(undoing: readonly Undoing[], { session, manifest }: Work): Promise<void> {
-  session.terminal.note(...(await restartPrograms(commandsAfter(undoing))))
+/** Resolves with false if systemd has refused to reload. That is only a warning, since an intruder could otherwise block every removal. */
+async function restartAfter(undoing: readonly Undoing[], { session, root, manifest }: Work): Promise<boolean> {
+  const { failures, refusal } = await restartPrograms(root.isMachine ? commandsAfter(undoing) : [])
+  session.terminal.note(...failures, ...(refusal ? [`Warning: ${refusal.message}`, refusal.next ?? ''] : []))
+  if (refusal) return false
   for (const { entry } of undoing.filter(awaitsRestart)) manifest.forget(entry.path)
+  return true
 }
 
 function awaitsRestart(one: Undoing): one is Undoing & { entry: FileEntry } {
@@ -277,13 +274,14 @@ async function takeAway(work: Work): Promise<void> {
   )
   await undo(service, work)
   if (isWhole) {
-    await forgetService(root, runCommand)
     if (isPurge) await endAccount(root, runCommand, manifest, SERVICE_NAME)
     const trees = isPurge ? [...state, SERVICE_RUNTIME] : [SERVICE_RUNTIME]
     await removeTrees(
       runCommand,
       trees.map((path) => root.at(path)),
     )
+    // Only now, since an intruder's files in /run can make the reload fail.
+    await forgetService(root, runCommand)
     // Keep the user as long as it owns any state.
     if (stateDirectories(root).length === 0) await removeUser(root, runCommand, manifest, SERVICE_NAME)
   }

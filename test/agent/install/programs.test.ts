@@ -248,10 +248,15 @@ it('lets Nix trust the key only once the old agent has really ended', async () =
   await restarted('old', '', 'auto-restart')
 })
 
-it('fails if systemd keeps its old units, and names all that is left to do', async () => {
-  const run = async ([, verb]: Command) => ({ status: Number(verb === 'daemon-reload'), output: 'not enough space' })
-  await expect(restartPrograms(commandsFor([HIDDEN_DAEMON_FILE]), run)).rejects.toMatchObject({
+it('restarts nothing more once systemd has kept its old units, and names all that is left to do', async () => {
+  const verbs: unknown[] = []
+  const run = async ([, verb]: Command) => {
+    verbs.push(verb)
+    return { status: 1, output: 'not enough space' }
+  }
+  expect((await restartPrograms(commandsFor([HIDDEN_DAEMON_FILE]), run)).refusal).toMatchObject({
     message: expect.stringContaining('not enough space'),
     next: 'Fix that, then run: sudo systemctl daemon-reload; sudo systemctl try-restart undernet.service',
   })
+  expect(verbs).toEqual(['daemon-reload'])
 })
