@@ -135,9 +135,9 @@ export class Renewal implements AsyncDisposable {
 
   /** After a start, and after each new certificate. */
   #plan(): void {
-    const { notBefore, notAfter } = this.#options.membership.chain.statement
+    const { chain } = this.#options.membership
     this.#failures = 0
-    this.#dueMs = notBefore + (notAfter - notBefore) * (RENEWED_AT + SPREAD * this.#random())
+    this.#dueMs = chain.statement.notAfter - lifetimeMsOf(chain) * (1 - RENEWED_AT - SPREAD * this.#random())
     if (this.#isStranded()) this.#dueMs = 0
     this.#look()
   }
@@ -353,6 +353,14 @@ export class Renewal implements AsyncDisposable {
     const settled = work.finally(() => this.#work.delete(settled))
     this.#work.add(settled)
   }
+}
+
+/** A delegate could postpone the renewal until the end, with ever shorter certificates. So only the root key can make one count as short. */
+function lifetimeMsOf({ statement, delegation }: Chain): number {
+  const statedMs = statement.notAfter - statement.notBefore
+  if (delegation === undefined) return statedMs
+  const allowedMs = Math.min(delegation.lifetimeMsMax, delegation.notAfter - delegation.notBefore)
+  return Math.max(statedMs, Math.min(allowedMs, 2 * SHORTENED_MS_MIN))
 }
 
 /** A member's raw key. The gate admits only Ed25519 keys. */

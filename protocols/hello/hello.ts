@@ -296,6 +296,8 @@ function verdictOf(faults: readonly ChainFault[], used: Used | undefined, guest?
   return { ...refused, grant: { name, secret, chain: chain.bytes, issuer: own.bytes } }
 }
 
+export const INVITER_FAULT = 'the issuer is not a member itself'
+
 /** The dialler's last step with a token. */
 async function join(dialled: Dialled, token: Token, before: Admission): Promise<Greeting> {
   const { party, peer } = dialled.options
@@ -310,7 +312,7 @@ async function join(dialled: Dialled, token: Token, before: Admission): Promise<
   // Anyone can make a token, also for a network that this node is in, and replay its certificate.
   const revocations = party.revocations(network)
   const issuer = judgeChain(decodeChain(verdict.grant.issuer), { ...by, revocations, subject: peer })
-  if (!('member' in issuer)) throw new WireError('refused', `the issuer is not a member itself: ${issuer.why}`)
+  if (!('member' in issuer)) throw new WireError('refused', `${INVITER_FAULT}: ${issuer.why}`)
   const members = withMember(before.members, issuer.member)
   // What was refused there is the certificate that the new one replaces.
   const refused = (verdict.refused ?? []).filter((one) => !sameBytes(one.network, network))

@@ -76,6 +76,21 @@ describe('a certificate', () => {
     expect(home.issuer.fallback(net, member?.net.self.key ?? expect.unreachable())).toBeDefined()
   })
 
+  it('is renewed in its last week, however late a delegate has made it begin', async () => {
+    const [founder, member = expect.unreachable()] = await startNetwork('b')
+    const [delegate, notAfter] = [makeKey(), endOf(member)]
+    const how = { may: ['issue' as const], notAfter: notAfter + 100 * DAY }
+    const delegation = founder.home.issuer.delegate(founder.net, delegate.publicKey, how)
+    laterBy(85 * DAY, founder, member)
+    const { network, self } = member.net
+    const times = { issued: member.home.clock.at, notBefore: member.home.clock.at, notAfter }
+    const fields = { network, subject: self.key, name: self.name, labels: {}, ...times }
+    expect(member.net.takeChain(issueCertificate(fields, delegate, delegation))).toBe(true)
+    using asking = vi.spyOn(member.scope, 'openStream').mockRejectedValue(new Error('no answer'))
+    await startRenewal(member, [founder])
+    await until('it asks', () => asking.mock.calls.some(([, protocol]) => protocol === RENEWAL_PROTOCOL))
+  })
+
   it('that this node fails to renew itself does not end the agent', async () => {
     const [founder] = await startNetwork()
     laterBy(50 * DAY, founder)
