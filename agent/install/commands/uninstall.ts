@@ -151,13 +151,13 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
     await takeAway(work)
   } else if (!session.isJson)
     session.terminal.print(
-      ...planLines(shownUndoing(clients), [...commandsAfter(clients), ...allStops]),
+      ...planLines(shownUndoing(clients), [...commandsAfter(clients, root), ...allStops]),
       ...(hasHelper ? ['Volumes are unmounted once their helper has stopped.'] : []),
-      ...planLines(shownUndoing(rest), commandsAfter(rest)),
+      ...planLines(shownUndoing(rest), commandsAfter(rest, root)),
     )
   tell(session, {
     undoing,
-    commands: [...commandsAfter(clients), ...allStops, ...commandsAfter(rest)],
+    commands: [...commandsAfter(clients, root), ...allStops, ...commandsAfter(rest, root)],
     state,
     isPurge,
     isWhole,
@@ -210,7 +210,7 @@ async function undo(undoing: readonly Undoing[], work: Work): Promise<boolean> {
 
 /** Resolves with false if systemd has refused to reload. That is only a warning, since an intruder could otherwise block every removal. */
 async function restartAfter(undoing: readonly Undoing[], { session, root, manifest }: Work): Promise<boolean> {
-  const { failures, refusal } = await restartPrograms(root.isMachine ? commandsAfter(undoing) : [])
+  const { failures, refusal } = await restartPrograms(commandsAfter(undoing, root))
   session.terminal.note(...failures, ...(refusal ? [`Warning: ${refusal.message}`, refusal.next ?? ''] : []))
   if (refusal) return false
   for (const { entry } of undoing.filter(awaitsRestart)) manifest.forget(entry.path)
@@ -303,7 +303,8 @@ function removeSpentManifest(root: Root, manifest: Manifest): void {
 }
 
 /** A client may still have settings in memory that an interrupted run, or the user, has removed. */
-function commandsAfter(undoing: readonly Undoing[]): Command[] {
+function commandsAfter(undoing: readonly Undoing[], root: Root): Command[] {
+  if (!root.isMachine) return []
   return commandsFor(
     undoing
       .filter(

@@ -225,8 +225,8 @@ describe('agent install --root', needs('root', 'systemd'), () => {
 })
 
 it(
-  'restarts nix-daemon when an uninstall that was killed before that is repeated',
-  needs('root', 'systemd'),
+  'restarts nix-daemon when an uninstall that was killed before that is repeated, but not for an image',
+  needs('mounts', 'systemd'),
   async () => {
     using tree = machine()
     using tools = new Tree()
@@ -242,15 +242,15 @@ it(
       ours: [hashOf(Buffer.from('ours'))],
     })
     writeFileSync(join(tools.directory, 'systemctl'), `#!/bin/sh\nkill -9 "$AGENT_PID"\n`, { mode: 0o755 })
-    const uninstall = ['uninstall', '--nix', '--root', tree.directory]
     const main = fileURLToPath(new URL('../../../agent/main.ts', import.meta.url))
     const env = { ...process.env, PATH: `${tools.directory}:${process.env.PATH}` }
-    const killed = spawnSync('sh', ['-c', 'AGENT_PID=$$ exec "$@"', 'sh', process.execPath, main, ...uninstall], {
-      env,
-    })
-    expect(killed.signal).toBe('SIGKILL')
+    const asMachine = `mount --bind $0/etc /etc; mount --bind $0/var/lib /var/lib
+      mount -t tmpfs run /run; mkdir -p /run/systemd/system; AGENT_PID=$$ exec "$@"`
+    const command = ['-m', 'sh', '-ec', asMachine, tree.directory, process.execPath, main, 'uninstall', '--nix']
+    expect(spawnSync('unshare', command, { env }).signal).toBe('SIGKILL')
     expect(Manifest.load(root).has('nix')).toBe(false)
-    expect((await run([...uninstall, '--dry-run'])).out).toContain('try-restart nix-daemon')
+    expect(String(spawnSync('unshare', [...command, '--dry-run']).stdout)).toContain('try-restart nix-daemon')
+    expect((await run(['uninstall', '--nix', '--root', tree.directory, '--dry-run'])).out).not.toContain('try-restart')
   },
 )
 
