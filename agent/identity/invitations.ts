@@ -11,7 +11,7 @@ import type { Multiaddr } from '@multiformats/multiaddr'
 import type { Grant, TokenDesk, TokenFault } from '../../protocols/hello/hello.ts'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
 import { encodePass } from '../../protocols/membership/pass.ts'
-import { TOKEN_SECRET_BYTES, type Token, tokenId } from '../../protocols/membership/token.ts'
+import { secretCommitment, TOKEN_SECRET_BYTES, type Token, tokenId } from '../../protocols/membership/token.ts'
 import { NAME_GLOB_PATTERN } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
@@ -175,7 +175,8 @@ export class Invitations implements TokenDesk {
     // A pass makes the token longer, so include one only if there are relays.
     const pass = relays.length > 0 ? encodePass({ network, expires }, key).bytes : undefined
     const addresses = [...wish.addresses, ...relays]
-    return { token: { network, issuer: key.publicKey, addresses, secret, expires, pass }, invitation }
+    const commit = secretCommitment(membership, secret)
+    return { token: { network, issuer: key.publicKey, addresses, secret, commit, expires, pass }, invitation }
   }
 
   /** Newest first, optionally filtered by network id. */

@@ -28,6 +28,7 @@ const SCHEMA = [
    ALTER TABLE networks ADD COLUMN was_first INTEGER NOT NULL DEFAULT 0;
    UPDATE networks SET was_first = 1 WHERE rowid = (SELECT min(rowid) FROM networks);`,
   'CREATE TABLE left_revocations (id_hash TEXT NOT NULL, sealed BLOB NOT NULL) STRICT;',
+  'CREATE TABLE left_secrets (id_hash TEXT PRIMARY KEY, secret_hash TEXT NOT NULL, left_ms INTEGER NOT NULL) STRICT;',
 ]
 
 /** One network. Its id is hexadecimal, as everywhere outside the wire format. */
@@ -42,6 +43,15 @@ export type NetworkRow = {
   readonly awaited: string | undefined
   /** Whether this node was in no other network when it entered this one. */
   readonly wasFirst: boolean
+}
+
+/** What stays of a network that this node leaves. */
+export type Leaving = {
+  readonly reservesName: boolean
+  /** See left-revocations.ts. */
+  readonly sealedRevocations: readonly Uint8Array[]
+  readonly secret: Uint8Array
+  readonly leftMs: number
 }
 
 /** `certificate` is an earlier one of this node. */
@@ -100,6 +110,14 @@ export class NetworkRows {
     return rows.map(({ sealed }) => sealed as Uint8Array)
   }
 
+  /** When this node left the network, if it had a different secret for it then. */
+  leftWithOtherSecretMs(id: string, secret: Uint8Array): number | undefined {
+    const row = this.#db
+      .prepare('SELECT left_ms FROM left_secrets WHERE id_hash = ? AND secret_hash != ?')
+      .get(hash('sha256', id), hash('sha256', secret))
+    return row?.left_ms as number | undefined
+  }
+
   /** Adds a network and its first statements. Replaces an unreadable row but keeps its statements and its place. */
   add(
     { id, name, secret, chain, awaited, wasFirst }: Omit<NetworkRow, 'rootExportedMs'>,
@@ -123,11 +141,14 @@ export class NetworkRows {
     )
   }
 
-  remove(id: string, reservesName: boolean, sealedRevocations: readonly Uint8Array[]): void {
+  remove(id: string, { reservesName, sealedRevocations, secret, leftMs }: Leaving): void {
     durably(this.#db, () => {
       this.#db.prepare('DELETE FROM left_revocations WHERE id_hash = ?').run(hash('sha256', id))
       const remember = this.#db.prepare('INSERT INTO left_revocations VALUES (?, ?)')
       for (const sealed of sealedRevocations) remember.run(hash('sha256', id), sealed)
+      this.#db
+        .prepare('REPLACE INTO left_secrets VALUES (?, ?, ?)')
+        .run(hash('sha256', id), hash('sha256', secret), leftMs)
       if (reservesName)
         this.#db
           .prepare('REPLACE INTO left_networks SELECT name, ? FROM networks WHERE id = ?')

@@ -248,6 +248,7 @@ export class Networks {
     const revocations = this.#revocationsOf(network)
     const verdict = judgeChain(chain, { network, subject: this.key.publicKey, now: this.now(), revocations })
     if ('fault' in verdict) throw new AgentError('not-allowed', `the network cannot be joined: ${verdict.why}`)
+    this.#checkSecret(id, secret, chain)
     this.#checkRoom()
     // Such a name would hide the other network from those who type its id.
     const isPrefix = name.length >= PREFIX_LENGTH_MIN && this.#all.keys().some((other) => other.startsWith(name))
@@ -308,7 +309,12 @@ export class Networks {
       )
     this.#roots.unsettle(membership.id)
     try {
-      this.#rows.remove(membership.id, !wasUnused, sealRevocations(membership.id, membership.revocations.list()))
+      this.#rows.remove(membership.id, {
+        reservesName: !wasUnused,
+        sealedRevocations: sealRevocations(membership.id, membership.revocations.list()),
+        secret: membership.secret,
+        leftMs: Math.max(this.now(), membership.chain.statement.issued),
+      })
     } catch (error) {
       this.#roots.settle(membership.id)
       throw error
@@ -422,6 +428,22 @@ export class Networks {
     const kept = new Revocations(network)
     for (const sealed of this.#rows.sealedRevocations(id)) kept.add(unsealRevocation(id, sealed))
     return kept
+  }
+
+  /**
+   * With a false secret, this node would never meet a member, or hear that its inviter was revoked. The earlier one may have been the false one,
+   * so a new certificate from the root key settles it. Anyone can replay an old one.
+   */
+  #checkSecret(id: string, secret: Uint8Array, { statement, delegation }: Chain): void {
+    const leftMs = this.#rows.leftWithOtherSecretMs(id, secret)
+    if (leftMs === undefined || (delegation === undefined && statement.issued > leftMs)) return
+    throw new AgentError(
+      'not-allowed',
+      'the inviting node sent a different network secret than this machine had before it left',
+      {
+        next: 'One of the two inviters has lied. Get a token from the machine with the root key.',
+      },
+    )
   }
 
   #restoreMark(id: string): string {

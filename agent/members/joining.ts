@@ -10,7 +10,7 @@ import { aborted } from 'node:util'
 import { publicKeyFromRaw } from '@libp2p/crypto/keys'
 import { peerIdFromPublicKey } from '@libp2p/peer-id'
 import { WireError } from '../../protocols/error.ts'
-import { INVITER_FAULT } from '../../protocols/hello/hello.ts'
+import { FALSE_SECRET, INVITER_FAULT } from '../../protocols/hello/hello.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { decodeToken, type Token } from '../../protocols/membership/token.ts'
@@ -274,10 +274,14 @@ function reasonIn(refused: AgentError): AgentError {
   const { cause } = refused
   if (cause instanceof AgentError) return cause
   if (!(cause instanceof WireError)) return refused
-  const next = cause.message.startsWith(INVITER_FAULT)
-    ? 'Get a token from another machine. If the root key has undone that revocation, leave the network here first.'
-    : 'A new token comes from `agent invite` on the inviting machine. If this machine was revoked, see `agent status`.'
-  return new AgentError('not-allowed', cause.message, { cause, next })
+  return new AgentError('not-allowed', cause.message, { cause, next: adviceFor(cause.message) })
+}
+
+function adviceFor(refusal: string): string {
+  if (refusal === FALSE_SECRET) return 'Someone may have taken over that node. Get a token from another machine.'
+  if (refusal.startsWith(INVITER_FAULT))
+    return 'Get a token from another machine. If the root key has undone that revocation, leave the network here first.'
+  return 'A new token comes from `agent invite` on the inviting machine. If this machine was revoked, see `agent status`.'
 }
 
 function restFor(ms: number, signal: AbortSignal): Promise<unknown> {

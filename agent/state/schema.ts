@@ -33,7 +33,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   invitations: 2,
   issuing: 4,
   'name-addresses': 2,
-  networks: 4,
+  networks: 5,
   nix: 2,
   'nix-held': 5,
   'nix-side-files': 1,

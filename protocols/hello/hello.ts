@@ -24,7 +24,7 @@ import type { NetworkSecret } from '../membership/network.ts'
 import { decodePass, type Pass } from '../membership/pass.ts'
 import type { Revocation, Revocations } from '../membership/revocation.ts'
 import { SKEW_MS_MAX, type StatementSigner, sameBytes } from '../membership/statement.ts'
-import { type Token, tokenId } from '../membership/token.ts'
+import { secretCommitment, type Token, tokenId } from '../membership/token.ts'
 import { NETWORKS_MAX } from './limits.ts'
 import {
   CHAINS_BYTES_MAX,
@@ -297,6 +297,7 @@ function verdictOf(faults: readonly ChainFault[], used: Used | undefined, guest?
 }
 
 export const INVITER_FAULT = 'the issuer is not a member itself'
+export const FALSE_SECRET = 'the inviting node sent a network secret that does not match its token'
 
 /** The dialler's last step with a token. */
 async function join(dialled: Dialled, token: Token, before: Admission): Promise<Greeting> {
@@ -305,6 +306,8 @@ async function join(dialled: Dialled, token: Token, before: Admission): Promise<
   const { network } = token
   if (verdict.grant === undefined) throw new WireError('refused', tokenFaultText(verdict.token ?? 'unknown-token'))
   const { name, secret } = verdict.grant
+  if (token.commit !== undefined && !sameBytes(token.commit, secretCommitment({ network, secret }, token.secret)))
+    throw new WireError('refused', FALSE_SECRET)
   const chain = decodeChain(verdict.grant.chain)
   const by = { network, now: party.now(), revocations: NOTHING_REVOKED }
   const own = judgeChain(chain, { ...by, subject: party.key.publicKey })

@@ -6,7 +6,7 @@ import { WireError } from '../error.ts'
 import { CHAIN_BYTES_MAX } from '../membership/certificate.ts'
 import { deriveKey, type NetworkSecret, SECRET_BYTES } from '../membership/network.ts'
 import { PASS_BYTES_MAX } from '../membership/pass.ts'
-import { bytes32, memberName, type StatementSigner, verifySignature } from '../membership/statement.ts'
+import { bytes32, bytesOf, memberName, type StatementSigner, verifySignature } from '../membership/statement.ts'
 import { TOKEN_ID_BYTES, type Token, tokenKey } from '../membership/token.ts'
 import { NETWORKS_MAX } from './limits.ts'
 
@@ -27,13 +27,6 @@ export const REFUSAL_BYTES_MAX = 116
 const SIGNATURE_BYTES = 64
 const TAG_DOMAIN = 'undernet/hello/1/tag\0'
 const TOKEN_DOMAIN = 'undernet/hello/1/token\0'
-
-function bytesOf(count: number) {
-  return z.custom<Uint8Array>(
-    (value) => value instanceof Uint8Array && value.byteLength === count,
-    `not ${count} bytes`,
-  )
-}
 
 const chain = z.custom<Uint8Array>(
   (value) => value instanceof Uint8Array && value.byteLength <= CHAIN_BYTES_MAX,

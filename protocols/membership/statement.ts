@@ -23,10 +23,14 @@ const KEYS_KEPT_MAX = 1_024
 /** The 12 bytes that make a raw Ed25519 key a SubjectPublicKeyInfo (RFC 8410). */
 const SPKI_PREFIX = Buffer.from('302a300506032b6570032100', 'hex')
 
-export const bytes32: ZodType<Uint8Array> = z.custom<Uint8Array>(
-  (value) => value instanceof Uint8Array && value.byteLength === 32,
-  'not 32 bytes',
-)
+export function bytesOf(count: number): ZodType<Uint8Array> {
+  return z.custom<Uint8Array>(
+    (value) => value instanceof Uint8Array && value.byteLength === count,
+    `not ${count} bytes`,
+  )
+}
+
+export const bytes32 = bytesOf(32)
 export const timeMs = z.int().min(0).max(Number.MAX_SAFE_INTEGER)
 export const memberName = z.string().regex(NAME_PATTERN, 'not a name')
 

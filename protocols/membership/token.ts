@@ -3,14 +3,15 @@
  *
  * The secret is never transmitted. Anyone with the token can redeem it, but only at its issuer and while the issuer honours it.
  */
-import { createHash, hkdfSync } from 'node:crypto'
+import { createHash, createHmac, hkdfSync } from 'node:crypto'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { base32 } from 'multiformats/bases/base32'
 import { z } from 'zod'
 import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { WireError } from '../error.ts'
+import { deriveKey, type NetworkSecret } from './network.ts'
 import { PASS_BYTES_MAX } from './pass.ts'
-import { bytes32, timeMs } from './statement.ts'
+import { bytes32, bytesOf, timeMs } from './statement.ts'
 
 const TOKEN_PREFIX = 'un1'
 export const TOKEN_ID_BYTES = 8
@@ -22,6 +23,7 @@ export const TOKEN_ADDRESS_BYTES_MAX = 272
 export const TOKEN_LENGTH_MAX = 4_096
 
 const CHECKSUM_BYTES = 4
+const COMMITMENT_BYTES = 16
 
 const tokenFields = z.strictObject({
   v: z.literal(1),
@@ -30,10 +32,8 @@ const tokenFields = z.strictObject({
   addresses: z
     .array(z.instanceof(Uint8Array).refine((one) => one.byteLength <= TOKEN_ADDRESS_BYTES_MAX, 'too long'))
     .max(TOKEN_ADDRESSES_MAX),
-  secret: z.custom<Uint8Array>(
-    (value) => value instanceof Uint8Array && value.byteLength === TOKEN_SECRET_BYTES,
-    `not ${TOKEN_SECRET_BYTES} bytes`,
-  ),
+  secret: bytesOf(TOKEN_SECRET_BYTES),
+  commit: bytesOf(COMMITMENT_BYTES).optional(),
   expires: timeMs,
   pass: z
     .custom<Uint8Array>((value) => value instanceof Uint8Array && value.byteLength <= PASS_BYTES_MAX, 'not a pass')
@@ -47,6 +47,8 @@ export type Token = {
   /** The issuer's addresses without a peer id, or relay addresses with the relay's peer id and `/p2p-circuit`. */
   readonly addresses: readonly Multiaddr[]
   readonly secret: Uint8Array
+  /** See `secretCommitment`. Tokens from before January 4, 2027 have none. */
+  readonly commit?: Uint8Array | undefined
   /** Milliseconds since 1970. */
   readonly expires: number
   /** Admits the holder to relays; see pass.ts. */
@@ -54,9 +56,9 @@ export type Token = {
 }
 
 /** @throws {RangeError} if the result would be invalid, which is a bug in the caller. */
-export function encodeToken({ network, issuer, addresses, secret, expires, pass }: Token): string {
+export function encodeToken({ network, issuer, addresses, secret, commit, expires, pass }: Token): string {
   const fields = { v: 1, network, issuer, addresses: addresses.map(({ bytes }) => bytes), secret, expires }
-  const payload = encodeCbor({ ...fields, ...(pass && { pass }) })
+  const payload = encodeCbor({ ...fields, ...(commit && { commit }), ...(pass && { pass }) })
   const text = TOKEN_PREFIX + base32.baseEncode(Buffer.concat([payload, checksum(payload)]))
   try {
     decodeToken(text)
@@ -87,6 +89,12 @@ export function tokenId(secret: Uint8Array): Uint8Array {
 /** The key that proves knowledge of the secret. */
 export function tokenKey({ network, secret }: Pick<Token, 'network' | 'secret'>): Uint8Array {
   return new Uint8Array(hkdfSync('sha256', secret, network, 'undernet/token/1/proof', 32))
+}
+
+/** Binds a token to the network's secret, so that an issuer that is stolen later cannot isolate the newcomer with a false one. */
+export function secretCommitment(network: NetworkSecret, tokenSecret: Uint8Array): Uint8Array {
+  const mac = createHmac('sha256', deriveKey(network, 'token')).update(tokenSecret).digest()
+  return Uint8Array.from(mac.subarray(0, COMMITMENT_BYTES))
 }
 
 function payloadOf(letters: string): Uint8Array {

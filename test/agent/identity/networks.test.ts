@@ -429,6 +429,21 @@ describe('leaving', () => {
     expect(networks.join({ network, name: 'club', secret, chain }).revocations.isRevoked(revoked)).toBe(true)
   })
 
+  it('lets only a new certificate from the root key bring another secret', () => {
+    const [founder, guest, delegate] = [makeFounder(), makeHome(), makeKey()]
+    const { id, network, chain: old } = letIn(founder, guest)
+    const delegation = founder.issuer.delegate(founder.net, delegate.publicKey, { may: ['issue'], notAfter: NOW + DAY })
+    guest.networks.leave(id)
+    const { networks } = guest.restart()
+    const times = { issued: NOW + 1, notBefore: NOW + 1, notAfter: NOW + DAY }
+    const fields = { network, subject: guest.key.publicKey, name: 'a', labels: {}, ...times }
+    const other = { network, name: 'lab', secret: new TestNetwork().secret }
+    for (const chain of [old, issueCertificate(fields, delegate, delegation)])
+      expect(() => networks.join({ ...other, chain })).toThrow('a different network secret')
+    const chain = issueCertificate(fields, founder.net.can('issue')?.signer as never)
+    expect(networks.join({ ...other, chain }).secret).toEqual(other.secret)
+  })
+
   it('takes everything with it, and is refused while the only copy of the root key is here', () => {
     const { net, networks, issuer, invitations, directory, db } = makeFounder()
     invitations.create({ membership: net, addresses: [], expires: NOW + DAY })

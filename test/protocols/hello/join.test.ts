@@ -4,7 +4,7 @@ import { describe, expect, it } from 'vitest'
 import type { Grant, TokenDesk, TokenFault } from '../../../protocols/hello/hello.ts'
 import type { Chain } from '../../../protocols/membership/certificate.ts'
 import { Revocations } from '../../../protocols/membership/revocation.ts'
-import { type Token, tokenId } from '../../../protocols/membership/token.ts'
+import { secretCommitment, type Token, tokenId } from '../../../protocols/membership/token.ts'
 import { HOUR, hex, makeKey, NOW, TestNetwork, TestParty } from '../membership/people.ts'
 import { converse, view } from './conversation.ts'
 
@@ -50,6 +50,17 @@ describe('a token', () => {
     expect(joined(dialler)).toMatchObject({ name: 'home', network: home.id, secret: home.secret })
     newcomer.join(home, joined(dialler)?.chain)
     expect(view((await converse(newcomer, home.member())).listener)).toBe('new1')
+  })
+
+  it('is refused if its issuer sends another secret than the one that it was made for', async () => {
+    const desk = new Desk()
+    const join = async (secret: Uint8Array) => {
+      const commit = secretCommitment({ network: home.id, secret }, desk.token.secret)
+      return view((await converse(newcomer, issuer, { token: { ...desk.token, commit }, desk })).dialler)
+    }
+    const newcomer = new TestParty()
+    expect(await join(new TestNetwork().secret)).toContain('a network secret that does not match its token')
+    expect(await join(home.secret)).toBe('gate')
   })
 
   it('brings back a member whose issuer was revoked, on the connection on which its old certificate is refused', async () => {

@@ -8,7 +8,7 @@ import { deriveKey, meetingKeys, networkOf, opaqueName } from '../../../protocol
 import { decodePass, encodePass } from '../../../protocols/membership/pass.ts'
 import { decodePolicy } from '../../../protocols/membership/policy.ts'
 import { decodeRevocation, heedMark, keptMark } from '../../../protocols/membership/revocation.ts'
-import { decodeToken, encodeToken, tokenId, tokenKey } from '../../../protocols/membership/token.ts'
+import { decodeToken, encodeToken, secretCommitment, tokenId, tokenKey } from '../../../protocols/membership/token.ts'
 import { hex } from './people.ts'
 
 type Vectors = {
@@ -129,11 +129,14 @@ describe('vectors of membership', () => {
       addresses: token.addresses.map(String),
       secret: hex(token.secret),
       expires: token.expires,
+      ...(token.commit && { commit: hex(token.commit) }),
       ...(token.pass && { pass: hex(token.pass) }),
     }).toEqual(expected)
     expect(encodeToken(token)).toBe(text)
     expect(hex(tokenId(token.secret))).toBe(id)
     expect(hex(tokenKey(token))).toBe(key)
+    if (token.commit)
+      expect(secretCommitment({ network, secret: bytes(vectors.network.secret) }, token.secret)).toEqual(token.commit)
   })
 
   it.each(vectors.passes)('reads a pass $name: $code', ({ pass, code }) => {
