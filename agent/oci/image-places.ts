@@ -10,7 +10,7 @@ import type { UpstreamRepositories } from './upstream/repositories.ts'
 import { prefixOf, upstreamSpace } from './upstream/spaces.ts'
 
 /** The only registry that Docker's `registry-mirrors` applies to. */
-const DOCKER_PREFIX = 'docker.io'
+export const DOCKER_PREFIX = 'docker.io'
 /** Docker Hub's namespace for single-word names. */
 const DOCKER_LIBRARY = 'library'
 

@@ -17,7 +17,7 @@ import { PerNetwork } from '../networks/network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { BlobGrants } from './blob-grants.ts'
 import { FetchedManifests } from './fetched-manifests.ts'
-import { ImagePlaces, imageRepositories } from './image-places.ts'
+import { DOCKER_PREFIX, ImagePlaces, imageRepositories } from './image-places.ts'
 import type { ImageTags } from './image-tags.ts'
 import { OCI_TAG_LEASE_MS } from './image-tags.ts'
 import type { OciConfig } from './keys.ts'
@@ -224,7 +224,7 @@ export class Registry {
     }
   }
 
-  /** Identifies a repository however a client named it. A mirrored one that is read through a network has two such names. */
+  /** Identifies a repository however a client named it. A mirrored one that is read through a network has several such names. */
   canonicalNames({ space, path }: Place): string[] {
     const tags = this.network(space)?.tags
     if (tags === undefined) return [`${space}/${path}`]
@@ -232,7 +232,17 @@ export class Registry {
     return [
       `${space}/${tags.callOf(path)}`,
       ...(mirrored ? [`${upstreamSpace(mirrored.prefix)}/${mirrored.path}`] : []),
+      ...this.#hubNamesOf(space, path),
     ]
+  }
+
+  /** Docker asks for Hub's `NAME/app` and a network's alike, and the inviter of a further network may have chosen its name for that. */
+  #hubNamesOf(space: string, path: string): string[] {
+    const { networks } = this.#deps
+    const hub = this.#registryNamed(DOCKER_PREFIX)
+    const network = networks.closed().find(({ id }) => id === space)
+    if (hub === undefined || network === undefined || networks.wasFirst(space)) return []
+    return [`${upstreamSpace(hub.prefix)}/${network.name}/${path}`]
   }
 
   /** How much of an image is on this node. One that is too large to examine counts as partial. */

@@ -242,3 +242,10 @@ async function answers(url: string, status: number): Promise<void> {
   }
   await until(hasStatus, { ms: SOON_MS_MAX, everyMs: 50, what: `${url} answers ${status}` })
 }
+
+it('applies the rules for a Docker Hub namespace although a further network has its name', async () => {
+  for (const name of ['acme', 'bare']) await says(first, 'network', 'create', name)
+  await fetch(`${a}/acme/app/manifests/1`, { method: 'PUT', body: IMAGE })
+  await answers(`${a}/acme/app/manifests/1`, 403)
+  await answers(`${a}/bare/app/manifests/1?ns=docker.io`, 403)
+})
