@@ -92,13 +92,13 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const volumes = new Volumes(podman, owner, db)
     const grants = new Grants({ network, images })
     const seats = new Seats(db, network, grants)
-    const fetchers = [seats.keeping(images)]
+    const fetchers = [seats.keeping(images), seats.keeping(environments)]
     const instances = (): Instance[] => host.listWithComing()
     const shared = deps.volumes.of(network)
     const directory = stack.use(new Directory(network))
     const users = { seats, instances, directory, swept: (): Promise<void> => host.swept }
     const replicated = stack.use(new Replicated({ volumes: shared, plain: volumes, podman, owner, ...users }))
-    const supplies: Supply[] = [...fetchers, environments, replicated, volumes, new Files(podman)]
+    const supplies: Supply[] = [...fetchers, replicated, volumes, new Files(podman)]
     const services = new InstanceServices({ network: network.name, offers: routed.offers, flows: router.flows })
     // The host needs these supplies until it has stopped.
     const networking = stack.use(new AsyncDisposableStack())

@@ -103,6 +103,16 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     expect(result.stderr).not.toContain('fetching')
   })
 
+  test('gives a standby the environment in advance, since its publisher may be the machine that fails', async () => {
+    const hasEnvironment = async () =>
+      JSON.stringify(await net.engines.nas.api.call('GET', '/images/json')).includes('-nix:')
+    expect(await hasEnvironment()).toBe(false)
+    const flags = ['--image', 'team/app:1', '--env-path', 'hello', '--name', 'kept', '--node', 'pi', '--failover', '-d']
+    await says(net.laptop, 'run', ...flags, '--', 'sleep', '1000')
+    expect(await hasEnvironment()).toBe(true)
+    await says(net.laptop, 'rm', 'kept')
+  })
+
   test('lets no app write to a shared environment, even if links mislead the runtime', async () => {
     // /nix/store leads to /m until something is mounted there, and to /v afterwards.
     const links = 'mkdir -p /nix /m /a/b/c /v; ln -s /m/l/../../v /nix/store; ln -s /a/b/c /m/l; ln -s /m /a/v'

@@ -103,7 +103,7 @@ export class Environments implements Supply {
     await made
   }
 
-  async #make({ container, step }: Preparation, environments: Environment[], signal: AbortSignal): Promise<void> {
+  async #make({ step }: Preparation, environments: Environment[], signal: AbortSignal): Promise<void> {
     const { podman, content } = this.#deps
     const nars = await this.#narsOf(environments, signal)
     const totalBytes = nars.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0)
@@ -113,7 +113,7 @@ export class Environments implements Supply {
     const over = ending.adopt(new AbortController(), (one) => one.abort(new AgentError('cancelled', 'it has ended')))
     const limited = AbortSignal.any([signal, over.signal])
     const report = progressSteps(step, 'fetched')
-    const purpose = { key: container, name: environments.map(({ path }) => path).join(', ') }
+    const purpose = { key: this.#imageOf(environments), name: environments.map(({ path }) => path).join(', ') }
     let doneBytes = 0
     await eachBySize(nars, async ({ digest, sizeBytes, path, closure }) => {
       let ownBytes = 0
