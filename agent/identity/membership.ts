@@ -87,8 +87,8 @@ export type MembershipOptions = {
   /** This node's key. */
   readonly key: StatementSigner
   readonly root: { signer(): StatementSigner | undefined; isExported(): boolean }
-  /** Whether the key is that of an inviter that has yet to send its statements. */
-  readonly isAwaited: (key: Uint8Array) => boolean
+  /** Whether the inviter has yet to send its statements. */
+  readonly isAwaiting: () => boolean
   readonly rows: Pick<NetworkRows, 'setChain' | 'statements' | 'putStatement' | 'dropStatement' | 'together'>
   readonly now: () => number
   readonly log: Log
@@ -306,8 +306,8 @@ export class Membership {
 
   /** Evaluates the policy with both members' current labels. All of the agent's policy checks go through here. */
   decide(from: Judged, to: Judged, verb: string): Decision {
-    // It may be revoked, and can keep this node from hearing that for as long as it likes.
-    if (this.#options.isAwaited(from.key))
+    // The inviter may be revoked, can keep this node from hearing that for as long as it likes, and can invent other members.
+    if (this.#options.isAwaiting() && !sameBytes(from.key, this.#options.key.publicKey))
       return { allowed: false, missing: 'the inviting node has not sent the network’s revocations yet' }
     return decide(this.policy?.statement, this.subjectOf(from), this.subjectOf(to), verb)
   }
@@ -523,7 +523,7 @@ export class Membership {
     this.checkExpiry()
   }
 
-  /** Call after importing, exporting or removing the root key, and when `isAwaited` changes. */
+  /** Call after importing, exporting or removing the root key, and when `isAwaiting` changes. */
   rightsChanged(): void {
     this.#notify('rights')
   }

@@ -270,7 +270,7 @@ export class Networks {
 
   /**
    * The peer id of the inviter, until it has sent its statements. A new machine knows no revocation, so no other peer counts as a member meanwhile,
-   * and the inviter has no grants.
+   * and only this node has grants.
    */
   awaited(id: string): string | undefined {
     return this.#awaited.get(id)
@@ -551,7 +551,7 @@ export class Networks {
       chain,
       key: this.key,
       root: { signer: () => this.#roots.signer(id), isExported: () => this.#exported.has(id) },
-      isAwaited: (key) => this.#awaited.has(id) && this.#awaited.get(id) === peerIdOf(key),
+      isAwaiting: () => this.#awaited.has(id),
       rows: this.#rows,
       now: this.now,
       log: this.#log,

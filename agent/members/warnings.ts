@@ -93,7 +93,7 @@ export function inviterWarning(
   return {
     code: 'join.unfinished',
     message: `this machine ignores the members of "${name}" until the node that invited it (${inviter}) has sent the network's revocations`,
-    next: 'Start that node, or run `agent join` again, with the same token or a new one from any machine that can invite.',
+    next: 'Start that node. If it is running already, or may have been revoked, run `agent join` with a token from another machine.',
   }
 }
 

@@ -69,7 +69,7 @@ function makeRows(): MembershipOptions['rows'] {
 
 function start(rows: MembershipOptions['rows']): Membership {
   return new Membership({
-    isAwaited: () => false,
+    isAwaiting: () => false,
     id: hexOf(network.id),
     name: 'lab',
     secret: network.secret,

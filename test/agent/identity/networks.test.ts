@@ -217,6 +217,10 @@ describe('joining', () => {
     join('first')
     guest = guest.restart()
     expect(heldBack()).toEqual(['second'])
+    const joined = guest.networks.find(net.id)
+    joined.takePolicy(net.policy?.bytes ?? expect.unreachable())
+    const mayPush = () => [net.self, joined.self].map((one) => joined.allows(one, 'image:push app'))
+    expect(mayPush()).toEqual([false, true])
     const delegate = makeKey()
     const delegation = issuer.delegate(net, delegate.publicKey, { may: ['revoke'], notAfter: NOW + DAY })
     const revoked = { key: makeKey().publicKey, scope: 'member' } as const
@@ -232,6 +236,7 @@ describe('joining', () => {
     expect(heldBack()).toEqual(['first'])
 
     guest.networks.stopAwaiting(net.id)
+    expect(mayPush()).toEqual([true, true])
     guest = guest.restart()
     join('first')
     expect([heldBack(), hears()]).toEqual([[], true])
