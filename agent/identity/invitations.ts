@@ -10,6 +10,7 @@ import { randomBytes } from 'node:crypto'
 import type { Multiaddr } from '@multiformats/multiaddr'
 import type { Grant, TokenDesk, TokenFault } from '../../protocols/hello/hello.ts'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
+import { signSecret } from '../../protocols/membership/network.ts'
 import { encodePass } from '../../protocols/membership/pass.ts'
 import { secretCommitment, TOKEN_SECRET_BYTES, type Token, tokenId } from '../../protocols/membership/token.ts'
 import { NAME_GLOB_PATTERN } from '../../protocols/membership/words.ts'
@@ -264,7 +265,9 @@ export class Invitations implements TokenDesk {
         return issuer.issue(membership, { subject: key, ...invited() })
       })
       if (!isAgain) onRedeemed?.({ membership, invitation: row.id, key, name: chain.statement.name })
-      return { name: membership.name, secret: membership.secret, chain }
+      const { name, secret } = membership
+      const root = membership.ways('issue').find(({ delegation }) => delegation === undefined)
+      return { name, secret, signature: root && signSecret(secret, root.signer), chain }
     } catch (error) {
       // The delegation no longer allows this name, or the name makes the certificate too long.
       if (error instanceof AgentError) return 'not-issuing'

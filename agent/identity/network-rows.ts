@@ -28,7 +28,7 @@ const SCHEMA = [
    ALTER TABLE networks ADD COLUMN was_first INTEGER NOT NULL DEFAULT 0;
    UPDATE networks SET was_first = 1 WHERE rowid = (SELECT min(rowid) FROM networks);`,
   'CREATE TABLE left_revocations (id_hash TEXT NOT NULL, sealed BLOB NOT NULL) STRICT;',
-  'CREATE TABLE left_secrets (id_hash TEXT PRIMARY KEY, secret_hash TEXT NOT NULL, left_ms INTEGER NOT NULL) STRICT;',
+  'CREATE TABLE left_secrets (id_hash TEXT PRIMARY KEY, secret_hash TEXT NOT NULL) STRICT;',
 ]
 
 /** One network. Its id is hexadecimal, as everywhere outside the wire format. */
@@ -51,7 +51,6 @@ export type Leaving = {
   /** See left-revocations.ts. */
   readonly sealedRevocations: readonly Uint8Array[]
   readonly secret: Uint8Array
-  readonly leftMs: number
 }
 
 /** `certificate` is an earlier one of this node. */
@@ -110,12 +109,10 @@ export class NetworkRows {
     return rows.map(({ sealed }) => sealed as Uint8Array)
   }
 
-  /** When this node left the network, if it had a different secret for it then. */
-  leftWithOtherSecretMs(id: string, secret: Uint8Array): number | undefined {
-    const row = this.#db
-      .prepare('SELECT left_ms FROM left_secrets WHERE id_hash = ? AND secret_hash != ?')
-      .get(hash('sha256', id), hash('sha256', secret))
-    return row?.left_ms as number | undefined
+  /** Whether this node had a different secret for the network when it left. */
+  hadOtherSecret(id: string, secret: Uint8Array): boolean {
+    const other = this.#db.prepare('SELECT 1 FROM left_secrets WHERE id_hash = ? AND secret_hash != ?')
+    return other.get(hash('sha256', id), hash('sha256', secret)) !== undefined
   }
 
   /** Adds a network and its first statements. Replaces an unreadable row but keeps its statements and its place. */
@@ -141,14 +138,12 @@ export class NetworkRows {
     )
   }
 
-  remove(id: string, { reservesName, sealedRevocations, secret, leftMs }: Leaving): void {
+  remove(id: string, { reservesName, sealedRevocations, secret }: Leaving): void {
     durably(this.#db, () => {
       this.#db.prepare('DELETE FROM left_revocations WHERE id_hash = ?').run(hash('sha256', id))
       const remember = this.#db.prepare('INSERT INTO left_revocations VALUES (?, ?)')
       for (const sealed of sealedRevocations) remember.run(hash('sha256', id), sealed)
-      this.#db
-        .prepare('REPLACE INTO left_secrets VALUES (?, ?, ?)')
-        .run(hash('sha256', id), hash('sha256', secret), leftMs)
+      this.#db.prepare('REPLACE INTO left_secrets VALUES (?, ?)').run(hash('sha256', id), hash('sha256', secret))
       if (reservesName)
         this.#db
           .prepare('REPLACE INTO left_networks SELECT name, ? FROM networks WHERE id = ?')

@@ -8,7 +8,7 @@ import { randomBytes } from 'node:crypto'
 import { existsSync, rmSync, writeFileSync } from 'node:fs'
 import { inspect } from 'node:util'
 import { WireError } from '../../protocols/error.ts'
-import type { Joined, Party } from '../../protocols/hello/hello.ts'
+import type { Grant, Joined, Party } from '../../protocols/hello/hello.ts'
 import { NETWORKS_MAX } from '../../protocols/hello/limits.ts'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
 import {
@@ -18,7 +18,7 @@ import {
   issueCertificate,
   judgeChain,
 } from '../../protocols/membership/certificate.ts'
-import { SECRET_BYTES } from '../../protocols/membership/network.ts'
+import { isSecretSigned, SECRET_BYTES, signSecret } from '../../protocols/membership/network.ts'
 import { DEFAULT_GRANTS, issuePolicy } from '../../protocols/membership/policy.ts'
 import { decodeRevocation, Revocations } from '../../protocols/membership/revocation.ts'
 import { type StatementSigner, sameBytes } from '../../protocols/membership/statement.ts'
@@ -241,14 +241,14 @@ export class Networks {
    *
    * @throws {AgentError} `not-allowed` if the credentials are invalid; `limit`
    */
-  join({ network, name, secret, chain }: Joined, inviter?: string): Membership {
+  join({ network, name, secret, signature, chain }: Joined, inviter?: string): Membership {
     const id = hexOf(network)
     const present = this.#all.get(id)
     if (present !== undefined) return this.#rejoin(present, { secret, chain }, inviter)
     const revocations = this.#revocationsOf(network)
     const verdict = judgeChain(chain, { network, subject: this.key.publicKey, now: this.now(), revocations })
     if ('fault' in verdict) throw new AgentError('not-allowed', `the network cannot be joined: ${verdict.why}`)
-    this.#checkSecret(id, secret, chain)
+    this.#checkSecret(id, { secret, signature, chain })
     this.#checkRoom()
     // Such a name would hide the other network from those who type its id.
     const isPrefix = name.length >= PREFIX_LENGTH_MIN && this.#all.keys().some((other) => other.startsWith(name))
@@ -313,7 +313,6 @@ export class Networks {
         reservesName: !wasUnused,
         sealedRevocations: sealRevocations(membership.id, membership.revocations.list()),
         secret: membership.secret,
-        leftMs: Math.max(this.now(), membership.chain.statement.issued),
       })
     } catch (error) {
       this.#roots.settle(membership.id)
@@ -390,8 +389,9 @@ export class Networks {
       throw new AgentError('taken', `this node is already in that network, under the name "${present.name}"`)
     checkLabels(own.labels ?? {})
     const network = Uint8Array.from(fromHex(id))
-    const chain = this.#certify(network, own, signerOf(root.rootKey))
-    const membership = this.join({ network, name, secret, chain })
+    const signer = signerOf(root.rootKey)
+    const chain = this.#certify(network, own, signer)
+    const membership = this.join({ network, name, secret, signature: signSecret(secret, signer), chain })
     writeFileSync(this.#restoreMark(id), '', { mode: 0o600, flush: true })
     this.#takeRoot(membership, root)
     return membership
@@ -432,11 +432,11 @@ export class Networks {
 
   /**
    * With a false secret, this node would never meet a member, or hear that its inviter was revoked. The earlier one may have been the false one,
-   * so a new certificate from the root key settles it. Anyone can replay an old one.
+   * so the root key's signature settles it. `chain` must have been verified.
    */
-  #checkSecret(id: string, secret: Uint8Array, { statement, delegation }: Chain): void {
-    const leftMs = this.#rows.leftWithOtherSecretMs(id, secret)
-    if (leftMs === undefined || (delegation === undefined && statement.issued > leftMs)) return
+  #checkSecret(id: string, { secret, signature, chain }: Omit<Grant, 'name'>): void {
+    const rootKey = (chain.delegation ?? chain.statement).issuer
+    if (!this.#rows.hadOtherSecret(id, secret) || (signature && isSecretSigned(secret, signature, rootKey))) return
     throw new AgentError(
       'not-allowed',
       'the inviting node sent a different network secret than this machine had before it left',

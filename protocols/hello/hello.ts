@@ -78,6 +78,8 @@ export type Grant = {
   /** The network's display name. */
   readonly name: string
   readonly secret: Uint8Array
+  /** `signSecret`, if the issuer has the root key. The hello does not check it. */
+  readonly signature?: Uint8Array | undefined
   /** The new member's certificate. */
   readonly chain: Chain
 }
@@ -292,8 +294,8 @@ function verdictOf(faults: readonly ChainFault[], used: Used | undefined, guest?
   }
   if (typeof used !== 'object') return { ...refused, ...(used && { token: used }) }
   const { grant, own } = used
-  const { name, secret, chain } = grant
-  return { ...refused, grant: { name, secret, chain: chain.bytes, issuer: own.bytes } }
+  const { name, secret, signature, chain } = grant
+  return { ...refused, grant: { name, secret, chain: chain.bytes, issuer: own.bytes, ...(signature && { signature }) } }
 }
 
 export const INVITER_FAULT = 'the issuer is not a member itself'
@@ -305,7 +307,7 @@ async function join(dialled: Dialled, token: Token, before: Admission): Promise<
   const verdict = await readVerdict(dialled)
   const { network } = token
   if (verdict.grant === undefined) throw new WireError('refused', tokenFaultText(verdict.token ?? 'unknown-token'))
-  const { name, secret } = verdict.grant
+  const { name, secret, signature } = verdict.grant
   if (token.commit !== undefined && !sameBytes(token.commit, secretCommitment({ network, secret }, token.secret)))
     throw new WireError('refused', FALSE_SECRET)
   const chain = decodeChain(verdict.grant.chain)
@@ -319,7 +321,12 @@ async function join(dialled: Dialled, token: Token, before: Admission): Promise<
   const members = withMember(before.members, issuer.member)
   // What was refused there is the certificate that the new one replaces.
   const refused = (verdict.refused ?? []).filter((one) => !sameBytes(one.network, network))
-  return { ...before, members, joined: { network, name, secret, chain }, afterwards: Promise.resolve(refused) }
+  return {
+    ...before,
+    members,
+    joined: { network, name, secret, signature, chain },
+    afterwards: Promise.resolve(refused),
+  }
 }
 
 /** The dialler's last step with a pass. */

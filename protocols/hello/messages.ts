@@ -80,7 +80,15 @@ const proof = z.object({
 const verdict = z.object({
   refused: refused.optional(),
   token: word.optional(),
-  grant: z.object({ name: memberName, secret: bytesOf(SECRET_BYTES), chain, issuer: chain }).optional(),
+  grant: z
+    .object({
+      name: memberName,
+      secret: bytesOf(SECRET_BYTES),
+      chain,
+      issuer: chain,
+      signature: bytesOf(SIGNATURE_BYTES).optional(),
+    })
+    .optional(),
   /** The dialler is let in by its pass. */
   guest: z.literal(true).optional(),
 })

@@ -5,6 +5,7 @@
  */
 import { createHash, createHmac, hkdfSync } from 'node:crypto'
 import { hexOf } from '../hex.ts'
+import { type StatementSigner, verifySignature } from './statement.ts'
 
 export const SECRET_BYTES = 32
 /** How long one meeting key is in use. A DHT's provider record lives about as long. */
@@ -12,6 +13,7 @@ const MEETING_PERIOD_MS = 24 * 3_600_000
 /** Near a change of the period both keys are in use, so that two clocks that differ by this still meet. */
 const MEETING_OVERLAP_MS = 3_600_000
 
+const SECRET_DOMAIN = Buffer.from('undernet/secret/1\0')
 const OPAQUE_BYTES = 20
 /** Derived keys are cached: each hello needs one per network, and deriving it dominates the cost of a tag. */
 const KEYS_KEPT_MAX = 256
@@ -22,6 +24,15 @@ export type NetworkSecret = { readonly network: Uint8Array; readonly secret: Uin
 /** The network whose root key this is. */
 export function networkOf(rootKey: Uint8Array): Uint8Array {
   return createHash('sha256').update(rootKey).digest()
+}
+
+/** The root key's word that this is the network's secret. */
+export function signSecret(secret: Uint8Array, root: StatementSigner): Uint8Array {
+  return root.sign(Buffer.concat([SECRET_DOMAIN, secret]))
+}
+
+export function isSecretSigned(secret: Uint8Array, signature: Uint8Array, rootKey: Uint8Array): boolean {
+  return verifySignature(Buffer.concat([SECRET_DOMAIN, secret]), signature, rootKey)
 }
 
 /** 32 bytes for one purpose (HKDF-SHA256: the secret, salted with the network's id). */

@@ -9,6 +9,7 @@ import type { NetworkChange } from '../../../agent/identity/networks.ts'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { issueCertificate } from '../../../protocols/membership/certificate.ts'
+import { signSecret } from '../../../protocols/membership/network.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { OPEN_NETWORK } from '../../../protocols/records/record.ts'
 import { converse } from '../../protocols/hello/conversation.ts'
@@ -434,19 +435,18 @@ describe('leaving', () => {
     expect(networks.join({ network, name: 'club', secret, chain }).revocations.isRevoked(revoked)).toBe(true)
   })
 
-  it('lets only a new certificate from the root key bring another secret', () => {
-    const [founder, guest, delegate] = [makeFounder(), makeHome(), makeKey()]
-    const { id, network, chain: old } = letIn(founder, guest)
-    const delegation = founder.issuer.delegate(founder.net, delegate.publicKey, { may: ['issue'], notAfter: NOW + DAY })
-    guest.networks.leave(id)
-    const { networks } = guest.restart()
-    const times = { issued: NOW + 1, notBefore: NOW + 1, notAfter: NOW + DAY }
-    const fields = { network, subject: guest.key.publicKey, name: 'a', labels: {}, ...times }
-    const other = { network, name: 'lab', secret: new TestNetwork().secret }
-    for (const chain of [old, issueCertificate(fields, delegate, delegation)])
-      expect(() => networks.join({ ...other, chain })).toThrow('a different network secret')
-    const chain = issueCertificate(fields, founder.net.can('issue')?.signer as never)
-    expect(networks.join({ ...other, chain }).secret).toEqual(other.secret)
+  it('lets only the root key bring another secret', () => {
+    const [founder, guest] = [makeFounder(), makeHome()]
+    const { network, id } = founder.net
+    const chain = founder.issuer.issue(founder.net, { subject: guest.key.publicKey, name: 'a', labels: {} })
+    const forged = { network, name: 'lab', secret: new TestNetwork().secret, chain }
+    guest.networks.leave(guest.networks.join(forged).id)
+    const again = guest.restart()
+    expect(letIn(founder, again).secret).toEqual(founder.net.secret)
+    again.networks.leave(id)
+    const root = founder.net.can('issue')?.signer ?? expect.unreachable()
+    for (const signature of [undefined, signSecret(forged.secret, makeKey()), signSecret(founder.net.secret, root)])
+      expect(() => again.networks.join({ ...forged, signature })).toThrow('a different network secret')
   })
 
   it('takes everything with it, and is refused while the only copy of the root key is here', () => {

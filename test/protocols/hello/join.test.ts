@@ -15,6 +15,8 @@ function tokenOf(secret = new Uint8Array(16).fill(7), by = issuer): Token {
   return { network: home.id, issuer: by.key.publicKey, addresses: [], secret, expires: NOW + HOUR }
 }
 
+const signature = new Uint8Array(64).fill(5)
+
 /** Honours one token once for each key. */
 class Desk implements TokenDesk {
   readonly token: Token
@@ -35,7 +37,9 @@ class Desk implements TokenDesk {
     this.wishes.push(wished)
     if (this.fault !== undefined) return this.fault
     if (!this.used.includes(hex(key))) this.used.push(hex(key))
-    return this.used.indexOf(hex(key)) > 0 ? 'used-up' : { name: 'home', secret: home.secret, chain: this.chain(key) }
+    return this.used.indexOf(hex(key)) > 0
+      ? 'used-up'
+      : { name: 'home', secret: home.secret, signature, chain: this.chain(key) }
   }
 }
 
@@ -47,7 +51,7 @@ describe('a token', () => {
     const desk = new Desk()
     const { dialler, listener } = await converse(newcomer, issuer, { token: desk.token, desk })
     expect([view(dialler), view(listener)]).toEqual(['gate', 'new1'])
-    expect(joined(dialler)).toMatchObject({ name: 'home', network: home.id, secret: home.secret })
+    expect(joined(dialler)).toMatchObject({ name: 'home', network: home.id, secret: home.secret, signature })
     newcomer.join(home, joined(dialler)?.chain)
     expect(view((await converse(newcomer, home.member())).listener)).toBe('new1')
   })

@@ -4,7 +4,7 @@ import { readFileSync } from 'node:fs'
 import { describe, expect, it } from 'vitest'
 import { decodeChain, issueCertificate, judgeChain } from '../../../protocols/membership/certificate.ts'
 import { delayFor, invitedAs, isNamedByRoot } from '../../../protocols/membership/name-origin.ts'
-import { deriveKey, meetingKeys, networkOf, opaqueName } from '../../../protocols/membership/network.ts'
+import { deriveKey, meetingKeys, networkOf, opaqueName, signSecret } from '../../../protocols/membership/network.ts'
 import { decodePass, encodePass } from '../../../protocols/membership/pass.ts'
 import { decodePolicy } from '../../../protocols/membership/policy.ts'
 import { decodeRevocation, heedMark, keptMark } from '../../../protocols/membership/revocation.ts'
@@ -16,6 +16,7 @@ type Vectors = {
   network: {
     id: string
     secret: string
+    signature: string
     hello: string
     gossipName: string
     meetings: { now: number; keys: string[] }[]
@@ -38,6 +39,7 @@ type Vectors = {
       expires: number
       id: string
       key: string
+      commit?: string
       pass?: string
     }[]
     refused: { why: string; text: string }[]
@@ -119,6 +121,10 @@ describe('vectors of membership', () => {
     const read = () => decodePolicy(bytes(policy), network, nothingRevoked)
     if (code !== null) expect(read).toThrow(expect.objectContaining({ name: 'WireError', code }))
     else expect(read().statement.network).toEqual(network)
+  })
+
+  it('signs the secret with the root key', () => {
+    expect(hex(signSecret(bytes(vectors.network.secret), signer(keys.root)))).toBe(vectors.network.signature)
   })
 
   it.each(vectors.tokens.valid)('reads and writes a token', ({ text, id, key, ...expected }) => {
