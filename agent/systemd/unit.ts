@@ -46,13 +46,15 @@ const END_SURVIVORS = [
 /**
  * Makes the link lead to nix-daemon's real directory while only root can change the way there, and removes it otherwise. FUSE (65735546) can fake
  * owners. Several units may run this at once. It writes through /proc/1/root, because a unit's private /run applies to root's commands too.
+ * It fails only if the link is needed and cannot be made.
  */
 const LINK_NIX_DAEMON = [
   `link=/proc/1/root${NIX_DAEMON_LINK}`,
-  'way=$(realpath -qe /nix/var/nix) || exec rm -f "$link"',
+  'no_link() { rm -f "$link"; exit 0; }',
+  'way=$(realpath -qe /nix/var/nix) || no_link',
   'is_safe() { [ -O . ] && [ $((0$(stat -c %a .) & 022)) = 0 ] && [ $(stat -fc %t .) != 65735546 ]; }',
   'set -f; IFS=/; cd /',
-  'for name in $way; do [ ! -L "./$name" ] && cd "./$name" && is_safe || exec rm -f "$link"; done',
+  'for name in $way; do [ ! -L "./$name" ] && cd "./$name" && is_safe || no_link; done',
   `mkdir -p /proc/1/root${SANDBOX_LINKS}`,
   '[ "$(readlink "$link")" = "$way/daemon-socket" ] || ln -sfT "$way/daemon-socket" "$link"',
 ].join('; ')
@@ -121,7 +123,7 @@ export function unitSections({ program, flags = [], systemdVersion = SYSTEMD_VER
         ...directories(),
         ...limits(),
         ...NO_CAPABILITIES,
-        ...confinement().filter(({ key }) => key !== 'KeyringMode' && key !== 'PrivateTmp'),
+        ...confinement({ hasNixKey: true }).filter(({ key }) => key !== 'KeyringMode' && key !== 'PrivateTmp'),
         {
           key: 'TemporaryFileSystem',
           value: '/tmp:mode=1777,nosuid,nr_inodes=1k /var/tmp:mode=1777,nosuid,nr_inodes=1k',
@@ -245,8 +247,8 @@ function limits(): Setting[] {
   ]
 }
 
-/** Every other sandboxing option that the agent can run under. */
-export function confinement(): Setting[] {
+/** Every other sandboxing option that the agent can run under. A unit that `hasNixKey` does not start if it fails to hide nix-daemon. */
+export function confinement({ hasNixKey = false } = {}): Setting[] {
   return [
     { key: 'NoNewPrivileges', value: 'yes' },
     { key: 'ProtectSystem', value: 'strict' },
@@ -254,7 +256,7 @@ export function confinement(): Setting[] {
     { key: 'ProtectHome', value: 'yes' },
     {
       key: 'ExecStartPre',
-      value: `-+${['/bin/sh', '-c', LINK_NIX_DAEMON].map(quoted).join(' ')}`,
+      value: `${hasNixKey ? '' : '-'}+${['/bin/sh', '-c', LINK_NIX_DAEMON].map(quoted).join(' ')}`,
       comment:
         'systemd follows links in the paths below, so the owner of a single-user Nix could hide any file from this unit.',
     },

@@ -103,6 +103,6 @@ it('starts no second process of its user, which would lack the filter that the a
     'ExecStart=/x start',
     'ExecReload=+/x config reload',
     expect.stringMatching(/^ExecStopPost=-\+/),
-    expect.stringMatching(/^ExecStartPre=-\+/),
+    expect.stringMatching(/^ExecStartPre=\+.*nix-daemon/),
   ])
 })
