@@ -20,7 +20,7 @@ import type { Tunnel, TunnelDialer } from '../routing/dialer.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import { isUsable } from '../routing/services.ts'
 import { endWith, keepAlive, reset, splice } from '../routing/splice.ts'
-import { type Answer, mayBeBrowser, pageRefusal } from '../routing/web-pages.ts'
+import { type Answer, answerOf, mayBeBrowser, pageRefusal } from '../routing/web-pages.ts'
 import { awaitOffer, type Destinations, destinationOf, type Refusal, refusalOf, siteOf } from './destination.ts'
 import { KeptTunnels } from './kept-tunnels.ts'
 import { DIAL_MS_MAX } from './socks-session.ts'
@@ -395,22 +395,14 @@ function answerFor(error: unknown): Answer {
   if (error instanceof FromWebPage) return error.answer
   const { status, proxyError, text } = failureOf(error)
   const details = text.replace(/[^\x20-\x7e]/g, '?').replace(/["\\]/g, "'")
-  const body = `${text}\n`
-  return {
-    status,
-    phrase:
-      { 400: 'Bad Request', 403: 'Forbidden', 502: 'Bad Gateway', 504: 'Gateway Timeout' }[status] ?? 'Unavailable',
-    headers: {
-      'content-type': 'text/plain; charset=utf-8',
-      'content-length': String(Buffer.byteLength(body)),
-      connection: 'close',
-      // A page that rebinds its name could read which program this is.
-      ...(!(error instanceof NotAProxyRequest) && {
-        'proxy-status': `${PROXY_NAME}; error=${proxyError}; details="${details}"`,
-      }),
-    },
-    body,
-  }
+  const phrase = { 400: 'Bad Request', 403: 'Forbidden', 502: 'Bad Gateway', 504: 'Gateway Timeout' }[status]
+  return answerOf(status, phrase ?? 'Unavailable', text, {
+    'content-type': 'text/plain; charset=utf-8',
+    // A page that rebinds its name could read which program this is.
+    ...(!(error instanceof NotAProxyRequest) && {
+      'proxy-status': `${PROXY_NAME}; error=${proxyError}; details="${details}"`,
+    }),
+  })
 }
 
 function refuse(answer: ServerResponse, url: string, error: unknown, log: Log): void {

@@ -251,7 +251,7 @@ export function answerOf(status: number, phrase: string, text: string, more: Ans
   const body = `${text}\n`
   const headers = {
     'content-type': 'text/plain',
-    'content-length': String(body.length),
+    'content-length': String(Buffer.byteLength(body)),
     connection: 'close',
     // A browser shows this under the service's origin, and would ask the service for an icon.
     'content-security-policy': "default-src 'none'",

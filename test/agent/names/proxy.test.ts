@@ -238,6 +238,9 @@ describe('refusals', () => {
     const { stdout } = await curl(...via, '-i', 'http://web.home.internal/')
     expect(stdout).toMatch(/proxy-status: undernet; error=destination_unavailable; details="web.home.internal takes/i)
     expect(stdout).toMatch(/ill on nas\n503$/)
+    // As in the refusal of a web page, which could otherwise tell which names exist.
+    const absent = await curl(...via, '-i', 'http://nope.home.internal/')
+    expect(absent.stdout).toContain('cross-origin-resource-policy: same-origin')
   })
 
   it('are numbers in SOCKS', async () => {
