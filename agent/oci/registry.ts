@@ -6,6 +6,7 @@ import { implies } from '../../protocols/membership/policy.ts'
 import { OCI_TAG_KIND } from '../../protocols/oci-tag/oci-tag.ts'
 import { Backlog } from '../catalog/chore.ts'
 import type { Holders } from '../content/holders.ts'
+import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
 import { reasonOf } from '../error.ts'
@@ -227,10 +228,11 @@ export class Registry {
   /** Identifies a repository however a client named it. A mirrored one that is read through a network has several such names. */
   canonicalNames({ space, path }: Place): string[] {
     const tags = this.network(space)?.tags
-    if (tags === undefined) return [`${space}/${path}`]
-    const mirrored = this.#mirroredAs(tags.placeOfOwn(path).said)
+    // A rule must not end while its network does not run.
+    const said = tags?.placeOfOwn(path).said ?? path
+    const mirrored = prefixOf(space) === undefined ? this.#mirroredAs(said) : undefined
     return [
-      `${space}/${tags.callOf(path)}`,
+      `${space}/${tags?.callOf(path) ?? path}`,
       ...(mirrored ? [`${upstreamSpace(mirrored.prefix)}/${mirrored.path}`] : []),
       ...this.#hubNamesOf(space, path),
     ]
@@ -240,7 +242,7 @@ export class Registry {
   #hubNamesOf(space: string, path: string): string[] {
     const { networks } = this.#deps
     const hub = this.#registryNamed(DOCKER_PREFIX)
-    const network = networks.closed().find(({ id }) => id === space)
+    const network = networks.joined().find(({ id }) => id === space && id !== OPEN_NETWORK_ID)
     if (hub === undefined || network === undefined || networks.wasFirst(space)) return []
     return [`${upstreamSpace(hub.prefix)}/${network.name}/${path}`]
   }

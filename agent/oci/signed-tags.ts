@@ -5,6 +5,7 @@
  */
 import { withTimeout } from '../abort.ts'
 import { OciError } from './errors.ts'
+import { DOCKER_PREFIX } from './image-places.ts'
 import { canonicalRegistry, type OciDigest, parsePath } from './names.ts'
 import type { Places, Repositories, RepositoryName } from './repositories.ts'
 import type { Signatures } from './signatures.ts'
@@ -91,7 +92,8 @@ function matches(pattern: string, name: RepositoryName, naming: Naming): boolean
   const prefix = prefixOf(name.space)
   if (covers(sample, prefix === undefined ? name.text : `${prefix}/${name.path}`)) return true
   const path = parsePath(sample)
-  const located = path && naming.places.locate(path, undefined)
+  // While a join is pending, such a name is refused, but Docker Hub's image has others.
+  const located = path && (naming.places.locate(path, undefined) ?? naming.places.locate(path, DOCKER_PREFIX))
   if (located === undefined) return false
   const actual = naming.canonicalNames(name)
   return naming.canonicalNames(located).some((wanted) => actual.some((one) => covers(wanted, one)))

@@ -6,6 +6,7 @@ import { text } from 'node:stream/consumers'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import type { ImageList } from '../../agent/oci/api.ts'
 import { OCI_INDEX, OCI_MANIFEST } from '../../agent/oci/manifests.ts'
+import { decodeToken, encodeToken } from '../../protocols/membership/token.ts'
 import { digestOf } from '../agent/oci/registry.ts'
 import { type RealAgent, until } from '../agents.ts'
 import { BUNDLE_TYPE, signer } from '../images.ts'
@@ -34,6 +35,7 @@ const upstream = createServer(({ url = '' }, response) => {
     .end(body)
 })
 let lab: Lab
+let flags: string[]
 let first: RealAgent
 /** The URL of each member's registry. */
 let a: string
@@ -42,7 +44,7 @@ let b: string
 beforeAll(async () => {
   lab = await Lab.open()
   await once(upstream.listen(0, '127.0.0.1'), 'listening')
-  const flags = ['--registries', `http://127.0.0.1:${(upstream.address() as AddressInfo).port}?prefix=docker.io`]
+  flags = ['--registries', `http://127.0.0.1:${(upstream.address() as AddressInfo).port}?prefix=docker.io`]
   flags.push('--registry-fresh', '1s', '--image-keys', lab.file('ci.pub', ci.publicPem))
   flags.push(...SIGNED.flatMap((pattern) => ['--signed-images', pattern]))
   first = await lab.start({ name: 'a', flags })
@@ -248,4 +250,11 @@ it('applies the rules for a Docker Hub namespace although a further network has 
   await fetch(`${a}/acme/app/manifests/1`, { method: 'PUT', body: IMAGE })
   await answers(`${a}/acme/app/manifests/1`, 403)
   await answers(`${a}/bare/app/manifests/1?ns=docker.io`, 403)
+})
+
+it('applies a short rule while the inviter of a configured network stays silent', async () => {
+  const token = await invite(first, '--network', 'home')
+  const silent = encodeToken({ ...decodeToken(token), addresses: [] })
+  const waiting = await lab.start({ name: 'c', flags: [...flags, '--join-file', lab.file('tokens', silent)] })
+  await answers(`${(await waiting.status()).http}/v2/docker.io/bare/app/manifests/1`, 403)
 })
