@@ -109,8 +109,10 @@ export class NetworkRows {
     return rows.map(({ sealed }) => sealed as Uint8Array)
   }
 
-  /** Whether this node had a different secret for the network when it left. */
+  /** Whether this node had a different secret for the network when it left, or has one in a row that it cannot use. */
   hadOtherSecret(id: string, secret: Uint8Array): boolean {
+    const stored = this.#db.prepare('SELECT secret != ? AS differs FROM networks WHERE id = ?').get(secret, id)
+    if (stored !== undefined) return stored.differs === 1
     const other = this.#db.prepare('SELECT 1 FROM left_secrets WHERE id_hash = ? AND secret_hash != ?')
     return other.get(hash('sha256', id), hash('sha256', secret)) !== undefined
   }

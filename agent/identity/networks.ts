@@ -366,13 +366,22 @@ export class Networks {
   /**
    * Imports a network's root key.
    *
-   * @throws {AgentError} `corrupt`; `usage` if it belongs to another network
+   * @throws {AgentError} `corrupt`; `usage` if it belongs to another network; `not-allowed` if this node has a false secret
    */
   importRoot(id: string, text: string): void {
     const membership = this.find(id)
     const root = parseRoot(text)
     if (root.id !== membership.id)
       throw new AgentError('usage', `this is the root key of another network, called "${root.name}" where it was made`)
+    // The root key would vouch for the false one, and its revocations would reach no honest member.
+    if (!sameBytes(root.secret, membership.secret))
+      throw new AgentError(
+        'not-allowed',
+        `the node that invited this machine gave it a false secret for "${membership.name}"`,
+        {
+          next: `Run \`agent network leave ${membership.name}\`, rejoin with \`agent network restore FILE\`, and revoke that node.`,
+        },
+      )
     this.#takeRoot(membership, root)
   }
 
@@ -439,7 +448,7 @@ export class Networks {
     if (!this.#rows.hadOtherSecret(id, secret) || (signature && isSecretSigned(secret, signature, rootKey))) return
     throw new AgentError(
       'not-allowed',
-      'the inviting node sent a different network secret than this machine had before it left',
+      'the inviting node sent a different network secret than this machine had before',
       {
         next: 'One of the two inviters has lied. Get a token from the machine with the root key.',
       },

@@ -337,6 +337,8 @@ describe('joining again', () => {
     guest.db.exec("UPDATE networks SET chain = x'00'")
     const again = guest.restart()
     expect(again.networks.list()).toEqual([])
+    const forged = { network, name: 'lab', secret: new TestNetwork().secret, chain }
+    expect(() => again.networks.join(forged)).toThrow('a different network secret')
     expect(again.networks.join({ network, name: 'lab', secret, chain }).name).toBe('lab')
     expect(again.restart().networks.find('lab').fault()).toBeUndefined()
   })

@@ -56,6 +56,16 @@ describe('an exported root key', () => {
     expect(() => other.networks.removeRoot('lab')).toThrow(expect.objectContaining({ code: 'usage' }))
   })
 
+  it('is not imported on a node that was given a false secret, but restores that node', async () => {
+    const { net, issuer, root } = await exported()
+    const { networks, key } = makeHome()
+    const chain = issuer.issue(net, { subject: key.publicKey, name: 'a', labels: {} })
+    networks.join({ network: net.network, name: 'lab', secret: new Uint8Array(32), chain })
+    expect(() => networks.importRoot('lab', root)).toThrow('a false secret')
+    networks.leave('lab')
+    expect(networks.restore(root, { memberName: 'a' }).secret).toEqual(net.secret)
+  })
+
   it('brings a new node into the network when all others are lost', async () => {
     const { net, root } = await exported()
     const fresh = makeHome()
