@@ -37,7 +37,13 @@ export async function serviceState(root: Root, run: Run): Promise<ServiceState> 
 }
 
 /** The service still runs, but cron, at and logind start nothing for its user, even if an intruder reaches them from the sandbox. */
-const EXPIRE_USER: Command = ['usermod', '--expiredate=1', SERVICE_NAME]
+function expireCommand(root: Root): Command {
+  return ['usermod', ...prefixOf(root), '--expiredate=1', SERVICE_NAME]
+}
+
+function prefixOf(root: Root): string[] {
+  return root.isMachine ? [] : ['--prefix', root.directory]
+}
 
 /** The commands to run once the files are in place. */
 export function startCommands(
@@ -48,15 +54,17 @@ export function startCommands(
     steps.some(({ wanted, action }) => wanted.path === path && action !== 'same' && action !== 'keep')
   const isNew = steps.some(({ wanted, action }) => wanted.kind === 'tree' && action !== 'same')
   const user: Command[] = hasUser ? [] : [sysusersCommand(root)]
+  // A person's account of that name stays as it is.
+  const isOwn = !hasUser || accountOf(root, SERVICE_NAME)?.shell.endsWith('/nologin')
+  // Even in an image, only root can open /etc/shadow.
+  if (isNew && isOwn && (root.isMachine || process.geteuid?.() === 0)) user.push(expireCommand(root))
   if (!root.isMachine) return user
   // New files inherit their directory's SELinux label until they are relabelled.
   const label: Command[] =
     isNew && hasSelinux() ? [['restorecon', '-R', PROGRAMS, LAUNCHER, GENERATOR, ...SOCKET_FILES, UNIT_FILE]] : []
   const isOther = [UNIT_FILE, ...SOCKET_FILES, GENERATOR].some(isChanged) || isUnfinished
   const reload: Command[] = isOther || state.needsReload ? [RELOAD] : []
-  // A person's account of that name stays as it is.
-  const isOwn = !hasUser || accountOf(root, SERVICE_NAME)?.shell.endsWith('/nologin')
-  const before = [...user, ...(isNew && isOwn ? [EXPIRE_USER] : []), ...label, ...reload]
+  const before = [...user, ...label, ...reload]
   // Even if it seems stopped: any connection may start the old version before the new one is in place.
   if ((hasUser || state.isActive) && (isOther || isNew)) return [...before, ['systemctl', 'restart', UNIT]]
   return state.isActive ? before : [...before, ['systemctl', 'start', UNIT]]
@@ -122,7 +130,7 @@ export async function forgetService(root: Root, run: Run): Promise<void> {
 /** Removes a user with its group and subordinate ids, if the installer created them. */
 export async function removeUser(root: Root, run: Run, manifest: Manifest, name: string): Promise<void> {
   if (manifest.get(name)?.kind !== 'user') return
-  const where = root.isMachine ? [] : ['--prefix', root.directory]
+  const where = prefixOf(root)
   const next = 'Fix that, and run the command again before you install: a purge leaves the user locked.'
   if (accountOf(root, name)) await must(run, ['userdel', ...where, name], next)
   // userdel keeps a group that still has members.

@@ -79,8 +79,8 @@ case "$1" in
   configure | abort-upgrade | abort-deconfigure | abort-remove)
     systemd-sysusers \${DPKG_ROOT:+--root="$DPKG_ROOT"} ${SERVICE_NAME}.conf
     # So that cron, at and logind start nothing for it outside the sandbox. A person's account of that name stays as it is.
-    if [ -z "\${DPKG_ROOT:-}" ] && grep -q '^${SERVICE_NAME}:.*/nologin$' /etc/passwd; then
-      usermod --expiredate=1 ${SERVICE_NAME} >/dev/null
+    if [ "$(id -u)" = 0 ] && grep -qs '^${SERVICE_NAME}:.*/nologin$' "\${DPKG_ROOT:-}/etc/passwd"; then
+      usermod \${DPKG_ROOT:+--prefix "$DPKG_ROOT"} --expiredate=1 ${SERVICE_NAME} >/dev/null
     fi
     # Units that an administrator disabled stay disabled.
     for unit in ${UNITS}; do

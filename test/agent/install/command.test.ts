@@ -60,7 +60,7 @@ describe('agent install --root', needs('root', 'systemd'), () => {
     const before = tree.snapshot(OF_THEIR_OWN)
 
     const summary = await run(['install', '--dry-run', ...to])
-    expect(summary.out.trim().split('\n')).toHaveLength(8)
+    expect(summary.out.trim().split('\n')).toHaveLength(9)
     const plan = await run(['install', '--dry-run', '--verbose', ...to])
     expect(plan.status, plan.err).toBe(0)
     for (const line of [
@@ -76,6 +76,7 @@ describe('agent install --root', needs('root', 'systemd'), () => {
     const first = await run(['install', ...to])
     expect(first.status, first.err).toBe(0)
     expect(tree.read('etc/passwd')).toMatch(/^undernet:x:\d+:\d+:undernet agent:\/:\/usr\/sbin\/nologin$/m)
+    expect(tree.read('etc/shadow')).toMatch(/^undernet:.*:1:$/m)
     const after = tree.snapshot()
     expect(after['etc/systemd/system/multi-user.target.wants/undernet.service']).toBe(
       '-> /etc/systemd/system/undernet.service',
@@ -204,7 +205,10 @@ describe('agent install --root', needs('root', 'systemd'), () => {
     const { out } = await run(['install', '--json', '--root', tree.directory])
     const { changes, commands } = JSON.parse(out) as { changes: { action: string; path: string }[]; commands: string[] }
     expect(changes).toContainEqual({ action: 'create', path: '/usr/local/bin/agent', note: 'executable' })
-    expect(commands).toEqual([`systemd-sysusers --root=${tree.directory} undernet.conf`])
+    expect(commands).toEqual([
+      `systemd-sysusers --root=${tree.directory} undernet.conf`,
+      `usermod --prefix ${tree.directory} --expiredate=1 undernet`,
+    ])
   })
 
   it('replaces an older program, and keeps only the new one', async () => {
@@ -216,7 +220,7 @@ describe('agent install --root', needs('root', 'systemd'), () => {
     const older = programs()
     writeFileSync(join(bundle, 'main.js'), 'console.log("newer")\n')
     const { out } = await run(['install', ...to])
-    expect(out).toMatch(/^created {2}\S+ \(\d+ files, .*\)\nreplaced \S+current -> \S+\n$/)
+    expect(out).toMatch(/^created {2}\S+ \(\d+ files, .*\)\nreplaced \S+current -> \S+\nrun +usermod .*\n$/)
     expect(programs()).toHaveLength(2)
     expect(programs()).not.toEqual(older)
     await run(['uninstall', ...to])
