@@ -93,6 +93,8 @@ function sandbox(): string[] {
     'UMask=0077',
     'ReadWritePaths=/proc/sys/net/ipv4/conf',
     'MemoryMax=1G',
+    '# If nft runs out of memory, the helper must stay to remove the tunnel.',
+    'OOMPolicy=continue',
     'TasksMax=1024',
     'LimitCORE=0',
     ...confinement().flatMap(({ key, value }) =>

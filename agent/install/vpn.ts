@@ -5,7 +5,7 @@ import { PACKAGE_LAUNCHER } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import { VPN_DEVICE } from '../loopback-names.ts'
 import { changeableByOthers } from '../volumes/disk/root-directory.ts'
-import { ALLOW_FILE, CONTAINER_DEVICES, NET_UNIT } from '../vpn/net/names.ts'
+import { ALLOW_FILE, CONTAINER_DEVICES, NET_UNIT, TABLE } from '../vpn/net/names.ts'
 import type { Wanted } from './change.ts'
 import { LAUNCHER } from './layout.ts'
 import { type Command, isPackaged, RELOAD, type Run } from './machine.ts'
@@ -60,6 +60,12 @@ export const STOP_VPN: Command[] = [
   ['rm', '-rf', ...NET_DIRECTORIES],
 ]
 
+/** Ends the tunnel and the circuits without the helper, whose units an intruder can keep from starting. Each fails if there is nothing to delete. */
+const CUT_VPN: Command[] = [
+  ['ip', 'link', 'del', VPN_DEVICE],
+  ['nft', 'delete', 'table', 'netdev', TABLE],
+]
+
 /** Returns a note if something is left. That must not stop the uninstallation: nftables, for example, may have been removed first. */
 export async function stopVpn(run: Run): Promise<string[]> {
   const failures: string[] = []
@@ -67,7 +73,9 @@ export async function stopVpn(run: Run): Promise<string[]> {
     const { status, output } = await run(command)
     if (status !== 0) failures.push(`agent: ${output}`)
   }
-  return failures.length === 0 ? [] : [...failures, '       Parts of the VPN may stay until this machine reboots.']
+  if (failures.length === 0) return []
+  for (const command of CUT_VPN) await run(command)
+  return [...failures, '       Routes and firewall rules of the VPN may stay until this machine reboots.']
 }
 
 /** @throws {AgentError} `not-found` if this machine lacks something that the helper needs */

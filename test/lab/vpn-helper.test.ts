@@ -104,6 +104,19 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
     await expect(net.want({ ...granting(REFUSED), uses })).rejects.toMatchObject({ code: 'limit' })
   })
 
+  test('refuses rules that nft could not load within the helper’s memory', async () => {
+    const { net } = await start()
+    const to = Array.from({ length: 2_048 }, (_, nth) => `240.0.${nth >> 8}.${nth & 255}`)
+    const guest = {
+      from: '240.1.0.1',
+      to,
+      ports: { ping: true, tcp: [[1, 1]], udp: [[1, 1]] },
+    } satisfies Wanted['guests'][0]
+    const guests = Array.from({ length: 100 }, () => guest)
+    await expect(net.want({ ...granting('240.0.0.1'), guests })).rejects.toMatchObject({ code: 'limit' })
+    expect((await net.status()).engine).toBeUndefined()
+  })
+
   test('relays only WireGuard and probes, and nothing to a cloud’s metadata', () => {
     const [relay, sender, ...targets] = ['10.0.0.1', '10.0.0.2', '169.254.169.254', '10.0.0.3'] as const
     const circuits: Wanted['circuits'] = targets.map((address, nth) => [

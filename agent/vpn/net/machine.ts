@@ -23,6 +23,8 @@ import * as wireguard from './wireguard.ts'
 const WANTED_FILE = 'wanted.json'
 /** Without our rules, every member reaches every port. */
 const FIREWALL_CHAIN = 'incoming'
+/** nft needs about fifty times as much memory, and the helper's unit has 1 GiB. */
+const RULESET_BYTES_MAX = 8 * 1024 * 1024
 
 /** `state` lasts, and `scratch` is in memory. Only the helper can read either. */
 export type Places = { state: string; scratch: string; allowFile: string }
@@ -209,7 +211,7 @@ export class Machine {
     const isPresent = chains.some(({ table, name }) => table === TABLE && name === FIREWALL_CHAIN)
     if (isPresent && ruleset === this.#applied.ruleset) return
     this.#applied.ruleset = ''
-    await run('nft', ['-f', '-'], ruleset).catch(async (error: unknown) => {
+    await loadRules(ruleset).catch(async (error: unknown) => {
       // The earlier rules may allow what has been revoked, or be gone.
       await this.#forwarding.stopExcept([])
       await wireguard.deleteDevice()
@@ -268,6 +270,11 @@ export class Machine {
       await rm(this.#file, { force: true })
     }
   }
+}
+
+async function loadRules(ruleset: string): Promise<void> {
+  if (ruleset.length > RULESET_BYTES_MAX) throw new AgentError('limit', 'the VPN has too many members and grants')
+  await run('nft', ['-f', '-'], ruleset)
 }
 
 function closed(wanted: Wanted): Wanted {

@@ -63,6 +63,15 @@ describe('the setup for the VPN', () => {
     expect((await stopVpn(exitsWith(1))).at(-1)).toContain('until this machine reboots')
   })
 
+  it('ends the tunnel and the circuits itself if the helper’s unit cannot start', async () => {
+    const commands: string[] = []
+    await stopVpn(async (command) => {
+      commands.push(command.join(' '))
+      return { status: command.includes('start') ? 1 : 0, output: '' }
+    })
+    expect(commands.slice(-2)).toEqual(['ip link del undernet0', 'nft delete table netdev undernet'])
+  })
+
   it('has units that systemd accepts, and finds exposed by 2.1 at most', needs('systemd'), () => {
     using place = mkdtempDisposableSync(join(tmpdir(), 'undernet-'))
     const units = {
