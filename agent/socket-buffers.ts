@@ -8,7 +8,7 @@ import { waitingBytesOf } from './http/pipelining.ts'
 import { accountBehind } from './http/user-turns.ts'
 import { discardOnClose, limitUnsent, queuedBytes } from './kernel-sockets.ts'
 import type { Log } from './log.ts'
-import { rangeOf } from './mesh/addresses.ts'
+import { rangeOf, siteOf } from './mesh/addresses.ts'
 import { parserBytesOf } from './parser-bytes.ts'
 
 /** A quarter of the unit's MemoryHigh. */
@@ -77,11 +77,11 @@ export class SocketBuffers implements Disposable {
     if (!handle || address === undefined) return
     const isLoopback = LOOPBACK.test(address)
     limitUnsent(handle.fd, UNSENT_BYTES_MAX[isLoopback ? 'loopback' : 'remote'])
-    this.#sockets.set(socket, { ownerOf: isLoopback ? ownerOnLoopback : () => rangeOf(address), movedBytes: 0 })
+    this.#sockets.set(socket, { ownerOf: isLoopback ? ownerOnLoopback : () => siteOf(rangeOf(address)), movedBytes: 0 })
     socket.once('close', () => this.#sockets.delete(socket))
   }
 
-  /** Above the limit, the user, member or address range with the largest backlog loses its fullest connection. */
+  /** Above the limit, the user, member or site (/24, /48) with the largest backlog loses its fullest connection. */
   async #check(): Promise<void> {
     const backlogs = [...this.#sockets].flatMap(([socket, watched]) => {
       const handle = handleOf(socket)
