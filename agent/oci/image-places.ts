@@ -12,7 +12,7 @@ import { prefixOf, upstreamSpace } from './upstream/spaces.ts'
 /** The only registry that Docker's `registry-mirrors` applies to. */
 export const DOCKER_PREFIX = 'docker.io'
 /** Docker Hub's namespace for single-word names. */
-const DOCKER_LIBRARY = 'library'
+export const DOCKER_LIBRARY = 'library'
 
 export type ImagePlacesInit = {
   /** The id of the network with this local name. */

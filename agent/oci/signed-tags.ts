@@ -5,7 +5,7 @@
  */
 import { withTimeout } from '../abort.ts'
 import { OciError } from './errors.ts'
-import { DOCKER_PREFIX } from './image-places.ts'
+import { DOCKER_LIBRARY, DOCKER_PREFIX } from './image-places.ts'
 import { canonicalRegistry, type OciDigest, parsePath } from './names.ts'
 import type { Places, Repositories, RepositoryName } from './repositories.ts'
 import type { Signatures } from './signatures.ts'
@@ -41,10 +41,7 @@ export class SignedImages {
 
   /** Whether a pattern covers a repository that this registry does not serve, such as `ghcr.io/team/app`. */
   covers(repository: string): boolean {
-    const name = canonicalRegistry(repository)
-    return this.#patterns
-      .map(canonicalRegistry)
-      .some((one) => (one.endsWith('*') ? name.startsWith(one.slice(0, -1)) : one === name))
+    return this.#patterns.some((pattern) => coversUpstream(pattern, repository))
   }
 
   /** `what` names the image in errors. @throws {OciError} DENIED; UNAVAILABLE if its signatures cannot be listed */
@@ -91,10 +88,23 @@ function matches(pattern: string, name: RepositoryName, naming: Naming): boolean
     isPrefix ? actual.startsWith(wanted.slice(0, -SAMPLE_PATH.length)) : actual === wanted
   const prefix = prefixOf(name.space)
   if (covers(sample, prefix === undefined ? name.text : `${prefix}/${name.path}`)) return true
-  const path = parsePath(sample)
-  // While a join is pending, such a name is refused, but Docker Hub's image has others.
-  const located = path && (naming.places.locate(path, undefined) ?? naming.places.locate(path, DOCKER_PREFIX))
-  if (located === undefined) return false
   const actual = naming.canonicalNames(name)
+  if (actual.flatMap((one) => prefixOf(one) ?? []).some((one) => coversUpstream(pattern, one))) return true
+  const path = parsePath(sample)
+  const located = path && naming.places.locate(path, undefined)
+  if (located === undefined) return false
   return naming.canonicalNames(located).some((wanted) => actual.some((one) => covers(wanted, one)))
+}
+
+/**
+ * `repository` begins with a registry or a mirror's prefix. Only the text counts, since others can change which networks this node is in, and so what a
+ * name resolves to. The pattern may mean Docker Hub, or begin with a network.
+ */
+function coversUpstream(pattern: string, repository: string): boolean {
+  const name = canonicalRegistry(repository)
+  const afterNetwork = /^[^/]+\/([^/]+\/.+)$/.exec(pattern)?.[1] ?? []
+  return [pattern, `${DOCKER_PREFIX}/${pattern}`, afterNetwork]
+    .flat()
+    .map((one) => canonicalRegistry(one).replace(/^docker\.io\/(?=[^/*]+$)/, `$&${DOCKER_LIBRARY}/`))
+    .some((one) => (one.endsWith('*') ? name.startsWith(one.slice(0, -1)) : one === name))
 }

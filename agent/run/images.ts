@@ -127,7 +127,7 @@ export class AppImages implements Supply {
       if (!asker.may(verb) && (await this.#seemsPrivate(image, signal))) asker.expect(verb)
       if (!this.#repositoriesOf(image).some((one) => signed.covers(one))) return
       throw new AgentError('not-allowed', `signed_images requires a signature for ${imageText(image)}`, {
-        next: `Add ${image.registry} to \`registries\` on that machine, so that its agent can check the signature.`,
+        next: `Its agent can check the signature only if \`registries\` on that machine lists ${image.registry}, with \`?network=${this.#deps.network.name}\` if it is in several networks.`,
       })
     }
     for (const verb of this.verbsFor(image)) asker.expect(verb)

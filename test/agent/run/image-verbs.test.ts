@@ -56,6 +56,20 @@ it.each(['docker.io', 'registry-1.docker.io', 'corp.example:443', 'nas:5000'])(
   },
 )
 
+it.each([
+  ['acme/*', 'docker.io/acme/app', true],
+  ['nginx', 'docker.io/library/nginx', true],
+  ['docker.io/nginx', 'docker.io/library/nginx', true],
+  ['work/docker.io/nginx', 'docker.io/library/nginx', true],
+  ['work/ghcr.io/acme/*', 'ghcr.io/acme/app', true],
+  ['docker.io/*', 'docker.io/acme/app', true],
+  ['home/*', 'docker.io/acme/app', false],
+  ['home/acme/*', 'docker.io/acme/app', false],
+  ['acme/*', 'ghcr.io/acme/app', false],
+])('reads the rule %s without a network or mirror, for %s: %s', (rule, repository, isCovered) => {
+  expect(new SignedImages({} as never, {} as never, [rule], {} as never).covers(repository)).toBe(isCovered)
+})
+
 it('refuses a registry that Podman would take for part of a short name', async () => {
   const app = appOf('team')
   await expect(images.check({ name: 'web', app, asker: {} as never }, never)).rejects.toThrow(
