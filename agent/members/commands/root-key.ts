@@ -3,6 +3,7 @@
  * exported key is an age file, which any age tool can decrypt with the passphrase.
  */
 
+import { existsSync } from 'node:fs'
 import { open, rm } from 'node:fs/promises'
 import type { Command } from 'commander'
 import { agreed } from '../../cli/agreement.ts'
@@ -57,8 +58,10 @@ function addExport(line: CommandLine, parent: Command): void {
   type Options = { to: string; passphraseFile?: string }
   line.asks<[string], Options>(command, async ({ client, terminal, isJson }, { to, passphraseFile }, named) => {
     const { id, name } = await networkNamed(client, named)
+    if (to !== '-' && existsSync(to)) throw existsError(to)
+    // Before the file is created, or a session that ends at the prompt would leave an empty one.
+    const passphrase = await newPassphrase(terminal, passphraseFile)
     const asked = async () => {
-      const passphrase = await newPassphrase(terminal, passphraseFile)
       const { root } = await client.post<ExportedRoot>(`${networkPath(id)}/root/export`, {})
       const text = validated('root/export', () => matching(root, ROOT_PATTERN))
       return await sealRoot(text, passphrase)
@@ -288,12 +291,15 @@ function readRights(text: string): Right[] {
   })
 }
 
+function existsError(path: string): AgentError {
+  return new AgentError('taken', `${path} exists`, { next: 'Nothing is overwritten: choose another file.' })
+}
+
 /** Creates the file first: once the agent has exported the key it allows its removal, so creation must not fail afterwards. */
 async function writeNew(path: string, make: () => Promise<string>): Promise<void> {
   using held = holdNewPath(path)
   const file = await open(held.alias, 'wx', 0o600).catch((error: NodeJS.ErrnoException) => {
-    if (error.code !== 'EEXIST') throw errorAt(path, error)
-    throw new AgentError('taken', `${path} exists`, { next: 'Nothing is overwritten: choose another file.' })
+    throw error.code === 'EEXIST' ? existsError(path) : errorAt(path, error)
   })
   try {
     await file.writeFile(await make())
