@@ -5,6 +5,7 @@
  * retried, with growing backoff, since a node that is shutting down looks like one that does not know the token.
  */
 import { readFileSync } from 'node:fs'
+import { basename } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { aborted } from 'node:util'
 import { publicKeyFromRaw } from '@libp2p/crypto/keys'
@@ -26,6 +27,7 @@ import { refusalIn } from '../mesh/admission/refusals.ts'
 import type { Host } from '../mesh/host.ts'
 import type { Guests } from '../mesh/relay/guests.ts'
 import { isRelayed } from '../mesh/relay/relay-transport.ts'
+import { MEMBERS_KEYS } from './keys.ts'
 
 /** Covers the dial, the hello and the issuer's disk write. */
 const JOIN_MS_MAX = 20_000
@@ -49,6 +51,7 @@ const LOST = new Set([
 const SHOWN_AT_ONCE = 4
 /** A machine is in at most sixteen networks, so a larger file is a mistake. */
 const FILE_BYTES_MAX = 128 * 1024
+const CREDENTIAL_FILE = `/etc/credstore/${MEMBERS_KEYS.join_file.credential}`
 
 export type JoiningDeps = {
   gate: Pick<Gate, 'join' | 'refresh'>
@@ -74,6 +77,7 @@ export class Joining implements AsyncDisposable {
   readonly #used = new Map<string, Token>()
   /** The file's first line, while its network is still to become the default. */
   #awaitedDefault: Line | undefined
+  #fileFault: Warning | undefined
 
   constructor(deps: JoiningDeps) {
     this.#deps = deps
@@ -100,22 +104,19 @@ export class Joining implements AsyncDisposable {
    * Reads the tokens in a file, one per line, optionally after `NAME=`. Returns a function that starts joining with them, skipping networks that this node is already in. On a node that is in none, the other
    * networks wait for the first line's, which becomes the default.
    *
-   * @throws {AgentError} `usage` when the file is unreadable or a line is not a token
+   * @throws {AgentError} `usage` when the file is unreadable or a line is not a token. A node that is in a network only warns.
    */
   readFile(path: string): () => void {
-    const { networks } = this.#deps
-    const lines = linesOf(path).map(({ place, text }) => {
-      try {
-        const at = text.indexOf('=')
-        return {
-          place,
-          token: readToken(text.slice(at + 1)),
-          ...(at >= 0 && { networkName: text.slice(0, at).trim() }),
-        }
-      } catch (cause) {
-        throw new AgentError('usage', `${place}: ${reasonOf(cause)}`, { cause })
-      }
-    })
+    const { networks, log } = this.#deps
+    let lines: Line[] = []
+    try {
+      lines = tokensIn(path)
+    } catch (error) {
+      // People delete a token once it has been used.
+      if (!(error instanceof AgentError) || networks.first() === undefined) throw error
+      this.#fileFault = { code: 'join.failed', message: error.message, next: error.next ?? '' }
+      log.warn({ reason: error.message }, 'join.failed')
+    }
     for (const { token } of lines) networks.expect(hexOf(token.network))
     if (networks.first() === undefined) this.#awaitedDefault = lines[0]
     return () => this.#joinAll(lines)
@@ -159,7 +160,7 @@ export class Joining implements AsyncDisposable {
         message: `this machine has left a network, but will try to rejoin it at the next start with the token in ${place}`,
         next: 'To stay out, remove that line and restart the agent.',
       }))
-    return [...failed, ...left]
+    return [...(this.#fileFault ? [this.#fileFault] : []), ...failed, ...left]
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -315,21 +316,39 @@ function readToken(text: string): Token {
   }
 }
 
+function tokensIn(path: string): Line[] {
+  return linesOf(path).map(({ place, text }) => {
+    try {
+      const at = text.indexOf('=')
+      return { place, token: readToken(text.slice(at + 1)), ...(at >= 0 && { networkName: text.slice(0, at).trim() }) }
+    } catch (cause) {
+      const next = 'Correct or remove that line, and restart the agent.'
+      throw new AgentError('usage', `${place}: ${reasonOf(cause)}`, { cause, next })
+    }
+  })
+}
+
 /** Lines that are neither empty nor comments, with their positions. */
 function linesOf(path: string): { place: string; text: string }[] {
+  // The user can change only the original of systemd's copy.
+  const shown =
+    path.startsWith('/run/credentials/') && basename(path) === basename(CREDENTIAL_FILE) ? CREDENTIAL_FILE : path
   let content: Buffer
   try {
     content = readFileSync(path)
   } catch (cause) {
     throw new AgentError('usage', `the token file ${path} cannot be read: ${reasonOf(cause)}`, {
       cause,
-      next: 'Check join_file in the configuration.',
+      next: `Correct or remove join_file in the configuration, and restart the agent. The service cannot read root’s files or home directories: put its tokens in ${CREDENTIAL_FILE}.`,
     })
   }
-  if (content.byteLength > FILE_BYTES_MAX) throw new AgentError('usage', `${path} is too large for a token file`)
+  if (content.byteLength > FILE_BYTES_MAX)
+    throw new AgentError('usage', `${path} is too large for a token file`, {
+      next: 'Check join_file in the configuration.',
+    })
   return content
     .toString('utf8')
     .split('\n')
-    .map((text, at) => ({ place: `${path}, line ${at + 1}`, text: text.trim() }))
+    .map((text, at) => ({ place: `${shown}, line ${at + 1}`, text: text.trim() }))
     .filter(({ text }) => text !== '' && !text.startsWith('#'))
 }

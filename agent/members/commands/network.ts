@@ -1,5 +1,6 @@
 /** `agent network`: manages this machine's closed networks. The root key subcommands are in root-key.ts. */
 import type { Command } from 'commander'
+import type { Warning } from '../../api/schemas.ts'
 import { agreed } from '../../cli/agreement.ts'
 import type { CommandLine } from '../../cli/command-line.ts'
 import { count } from '../../cli/measures.ts'
@@ -133,7 +134,7 @@ function addLeave(line: CommandLine, parent: Command): void {
       usage: 'leave <network>',
       summary: 'leave a network',
       details:
-        'Deletes the network’s certificate, records and root key from this machine, and ends what it offers and publishes there. Rejoining takes a new invitation, or a restart if a token is still in join_file, and restores only the configured services that name the network. If a member is connected, the others then list this machine as having left. To ban it for good, run `agent member revoke` on the machine that has the root key.',
+        'Deletes the network’s certificate, records and root key from this machine, and ends what it offers and publishes there. Rejoining takes a new invitation, or a restart if a token is still in join_file or /etc/credstore/undernet.join, and restores only the configured services that name the network. If a member is connected, the others then list this machine as having left. To ban it for good, run `agent member revoke` on the machine that has the root key.',
       examples: [
         ['network leave home', 'asks for confirmation on a terminal'],
         ['network leave test --force', 'even if that deletes the only copy of the root key'],
@@ -154,6 +155,9 @@ function addLeave(line: CommandLine, parent: Command): void {
     if (isJson) return terminal.json(left)
     terminal.print(`This machine is no longer in ${printable(left.name)}.`)
     if (before.rootKey !== 'absent') terminal.print('Its copy of the root key was deleted.')
+    const status = await client.get<{ warnings: Warning[] }>('status').catch(() => undefined)
+    for (const { code, message, next } of status?.warnings ?? [])
+      if (code === 'join.will-rejoin') terminal.note(`Warning: ${printable(message)}.`, printable(next))
     const next = left.isDefault && (await defaultNetwork(client))
     if (next)
       terminal.note(
