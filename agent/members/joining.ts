@@ -104,7 +104,7 @@ export class Joining implements AsyncDisposable {
    * Reads the tokens in a file, one per line, optionally after `NAME=`. Returns a function that starts joining with them, skipping networks that this node is already in. On a node that is in none, the other
    * networks wait for the first line's, which becomes the default.
    *
-   * @throws {AgentError} `usage` when the file is unreadable or a line is not a token. A node that is in a network only warns.
+   * @throws {AgentError} `usage` when the file is unreadable or a line is not a token. A node that is in a network only warns of a missing file.
    */
   readFile(path: string): () => void {
     const { networks, log } = this.#deps
@@ -112,8 +112,10 @@ export class Joining implements AsyncDisposable {
     try {
       lines = tokensIn(path)
     } catch (error) {
-      // People delete a token once it has been used.
-      if (!(error instanceof AgentError) || networks.first() === undefined) throw error
+      // People delete a token once it has been used. A file that is still there may name networks that must not be taken for others.
+      const isGone =
+        error instanceof AgentError && (error.cause as NodeJS.ErrnoException | undefined)?.code === 'ENOENT'
+      if (!isGone || networks.first() === undefined) throw error
       this.#fileFault = { code: 'join.failed', message: error.message, next: error.next ?? '' }
       log.warn({ reason: error.message }, 'join.failed')
     }

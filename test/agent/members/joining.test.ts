@@ -175,13 +175,12 @@ describe('a file of tokens', () => {
     expect(gate.join).not.toHaveBeenCalled()
   })
 
-  test('is only a warning for a member if it is gone or damaged', () => {
-    for (const path of ['/nowhere/at/all', file('un1nonsense')]) {
-      const { joining, enter } = parts()
-      enter(1)
-      joining.readFile(path)()
-      expect(joining.warnings()).toMatchObject([{ code: 'join.failed', message: expect.stringContaining(path) }])
-    }
+  test('is only a warning for a member if it is gone, but not if it is damaged', () => {
+    const { joining, enter } = parts()
+    enter(1)
+    joining.readFile('/nowhere/at/all')()
+    expect(joining.warnings()).toMatchObject([{ code: 'join.failed', message: expect.stringContaining('/nowhere') }])
+    expect(() => joining.readFile(file(`work=${token(2)}\nun1nonsense`))).toThrow('line 2')
   })
 
   test('is not needed for networks that this node is in, and needed for those where its certificate ended', async () => {
