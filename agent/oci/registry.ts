@@ -227,13 +227,15 @@ export class Registry {
 
   /** Identifies a repository however a client named it. A mirrored one that is read through a network has several such names. */
   canonicalNames({ space, path }: Place): string[] {
+    const prefix = prefixOf(space)
+    if (prefix !== undefined) return this.#upstreamNamesOf(prefix, path)
     const tags = this.network(space)?.tags
     // A rule must not end while its network does not run.
     const said = tags?.placeOfOwn(path).said ?? path
-    const mirrored = prefixOf(space) === undefined ? this.#mirroredAs(said) : undefined
+    const mirrored = this.#mirroredAs(said)
     return [
       `${space}/${tags?.callOf(path) ?? path}`,
-      ...(mirrored ? [`${upstreamSpace(mirrored.prefix)}/${mirrored.path}`] : []),
+      ...(mirrored ? this.#upstreamNamesOf(mirrored.prefix, mirrored.path) : []),
       ...this.#hubNamesOf(space, path),
     ]
   }
@@ -244,7 +246,16 @@ export class Registry {
     const hub = this.#registryNamed(DOCKER_PREFIX)
     const network = networks.joined().find(({ id }) => id === space && id !== OPEN_NETWORK_ID)
     if (hub === undefined || network === undefined || networks.wasFirst(space)) return []
-    return [`${upstreamSpace(hub.prefix)}/${network.name}/${path}`]
+    return this.#upstreamNamesOf(hub.prefix, `${network.name}/${path}`)
+  }
+
+  /** Under the mirror's prefix and its host, and on Docker Hub with and without `library/`. These depend only on the configuration. */
+  #upstreamNamesOf(prefix: string, path: string): string[] {
+    const host = this.#registryNamed(prefix)?.host ?? prefix
+    const registries = [prefix, host].map((one) => canonicalRegistry(one).replace(':', '-'))
+    const word = /^(?:library\/)?([^/]+)$/.exec(path)?.[1]
+    const paths = word && registries.includes(DOCKER_PREFIX) ? [word, `library/${word}`] : [path]
+    return registries.flatMap((registry) => paths.map((one) => `${upstreamSpace(registry)}/${one}`))
   }
 
   /** How much of an image is on this node. One that is too large to examine counts as partial. */

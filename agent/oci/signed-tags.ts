@@ -44,9 +44,14 @@ export class SignedImages {
     return this.#patterns.some((pattern) => coversUpstream(pattern, repository))
   }
 
+  /** The first pattern that covers a repository of this registry. */
+  ruleFor(name: RepositoryName): string | undefined {
+    return this.#patterns.find((pattern) => matches(pattern, name, this.#naming))
+  }
+
   /** `what` names the image in errors. @throws {OciError} DENIED; UNAVAILABLE if its signatures cannot be listed */
   async expect(name: RepositoryName, digest: OciDigest, what: string, signal: AbortSignal): Promise<void> {
-    const rule = this.#patterns.find((pattern) => matches(pattern, name, this.#naming))
+    const rule = this.ruleFor(name)
     if (rule === undefined) return
     const limited = withTimeout(SIGNATURES_MS_MAX, signal)
     const found = await this.#signatures.of(name, digest, limited)

@@ -43,7 +43,7 @@ export type AppImagesDeps = {
   repositories: Pick<Repositories, 'resolve' | 'blob'>
   loopback: Pick<Loopback, 'url'>
   passes: Pick<Passes, 'issue'>
-  signed: Pick<SignedImages, 'expect' | 'covers'>
+  signed: Pick<SignedImages, 'expect' | 'covers' | 'ruleFor'>
   podman: Podman
   owner: string
   unused: Unused
@@ -125,7 +125,9 @@ export class AppImages implements Supply {
     if (name === undefined) {
       const verb = this.#loginVerbOf(image)
       if (!asker.may(verb) && (await this.#seemsPrivate(image, signal))) asker.expect(verb)
-      if (!this.#repositoriesOf(image).some((one) => signed.covers(one))) return
+      const mirror = this.#mirrorOf(image)
+      const isCovered = this.#repositoriesOf(image).some((one) => signed.covers(one))
+      if (!isCovered && (mirror === undefined || signed.ruleFor(mirror) === undefined)) return
       throw new AgentError('not-allowed', `signed_images requires a signature for ${imageText(image)}`, {
         next: `Its agent can check the signature only if \`registries\` on that machine lists ${image.registry}, with \`?network=${this.#deps.network.name}\` if it is in several networks.`,
       })

@@ -252,9 +252,13 @@ it('applies the rules for a Docker Hub namespace although a further network has 
   await answers(`${a}/bare/app/manifests/1?ns=docker.io`, 403)
 })
 
-it('applies a short rule while the inviter of a configured network stays silent', async () => {
+it('applies every spelling of a rule while the inviter of a configured network stays silent', async () => {
   const token = await invite(first, '--network', 'home')
   const silent = encodeToken({ ...decodeToken(token), addresses: [] })
-  const waiting = await lab.start({ name: 'c', flags: [...flags, '--join-file', lab.file('tokens', silent)] })
-  await answers(`${(await waiting.status()).http}/v2/docker.io/bare/app/manifests/1`, 403)
+  const byHost = `127.0.0.1-${(upstream.address() as AddressInfo).port}/redis`
+  const more = ['--signed-images', byHost, '--join-file', lab.file('tokens', silent)]
+  const { http } = await (await lab.start({ name: 'c', flags: [...flags, ...more] })).status()
+  for (const path of ['bare/app', 'inner/app', 'library/redis'])
+    await answers(`${http}/v2/docker.io/${path}/manifests/1`, 403)
+  await answers(`${http}/v2/docker.io/free/app/manifests/1`, 200)
 })
