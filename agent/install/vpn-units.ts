@@ -6,13 +6,17 @@
  */
 import { VPN_COMMAND } from '../config/paths.ts'
 import { confinement, SANDBOX_LINKS, SERVICE_NAME } from '../systemd/unit.ts'
-import { ALLOW_FILE, NET_SOCKET, NET_UNIT } from '../vpn/net/names.ts'
+import { ALLOW_FILE, NET_SOCKET, NET_UNIT, WANTED_FILE } from '../vpn/net/names.ts'
 
 export const CLEAR_UNIT = `${NET_UNIT}-clear`
 const STATE = `/var/lib/${NET_UNIT}`
 const RUNTIME = `/run/${NET_UNIT}`
 /** What systemd creates for the helper: links, and the directories that they lead to. */
 export const NET_DIRECTORIES = [STATE, `/var/lib/private/${NET_UNIT}`, RUNTIME, `/run/private/${NET_UNIT}`]
+/** The parts of them that hold the key and what the agent has said. */
+export const NET_SECRETS = [WANTED_FILE, `${WANTED_FILE}.new`]
+  .map((name) => `/var/lib/private/${NET_UNIT}/${name}`)
+  .concat(RUNTIME, `/run/private/${NET_UNIT}`)
 /** Where wireguard-go and `wg` meet. */
 const SCRATCH = '/run/wireguard'
 const EARLY = ['DefaultDependencies=no', 'Conflicts=shutdown.target', 'Before=shutdown.target']

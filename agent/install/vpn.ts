@@ -11,7 +11,7 @@ import { LAUNCHER } from './layout.ts'
 import { type Command, isPackaged, RELOAD, type Run } from './machine.ts'
 import { packageAdvice } from './podman-needs.ts'
 import type { Root } from './root.ts'
-import { CLEAR_UNIT, NET_DIRECTORIES, netClearUnit, netServiceUnit, netSocketUnit } from './vpn-units.ts'
+import { CLEAR_UNIT, NET_DIRECTORIES, NET_SECRETS, netClearUnit, netServiceUnit, netSocketUnit } from './vpn-units.ts'
 
 const UNITS = '/etc/systemd/system'
 const [SOCKET, SERVICE, CLEAR] = [`${NET_UNIT}.socket`, `${NET_UNIT}.service`, `${CLEAR_UNIT}.service`]
@@ -53,29 +53,32 @@ export const START_VPN: Command[] = [RELOAD, ['systemctl', 'restart', SERVICE]]
 /** A stopped helper stays stopped. */
 export const REFRESH_VPN = [RELOAD, RESTART_VPN]
 export const IS_VPN_RUNNING: Command = ['systemctl', 'is-active', SERVICE]
-/** Removes the device, the routes, the rules and the helper's state. rm follows no symlinks. */
-export const STOP_VPN: Command[] = [
-  ['systemctl', 'stop', SOCKET, SERVICE],
-  ['systemctl', 'start', CLEAR],
-  ['rm', '-rf', ...NET_DIRECTORIES],
-]
+/** rm follows no symlinks. */
+const REMOVE_STATE: Command = ['rm', '-rf', ...NET_DIRECTORIES]
+/** Removes the device, the routes, the rules and the helper's state. */
+export const STOP_VPN: Command[] = [['systemctl', 'stop', SOCKET, SERVICE], ['systemctl', 'start', CLEAR], REMOVE_STATE]
 
-/** Ends the tunnel and the circuits without the helper, whose units an intruder can keep from starting. Each fails if there is nothing to delete. */
+/**
+ * Ends the tunnel and the circuits without the helper, whose units an intruder can keep from starting. Each fails if there is nothing to delete.
+ * The list of forwarding devices stays, or the next helper would remove their filter and leave them on.
+ */
 const CUT_VPN: Command[] = [
   ['ip', 'link', 'del', VPN_DEVICE],
   ['nft', 'delete', 'table', 'netdev', TABLE],
+  ['rm', '-rf', ...NET_SECRETS],
 ]
 
 /** Returns a note if something is left. That must not stop the uninstallation: nftables, for example, may have been removed first. */
 export async function stopVpn(run: Run): Promise<string[]> {
   const failures: string[] = []
   for (const command of STOP_VPN) {
+    if (command === REMOVE_STATE && failures.length > 0) break
     const { status, output } = await run(command)
     if (status !== 0) failures.push(`agent: ${output}`)
   }
   if (failures.length === 0) return []
   for (const command of CUT_VPN) await run(command)
-  return [...failures, '       Routes and firewall rules of the VPN may stay until this machine reboots.']
+  return [...failures, '       The VPN’s routes, firewall rules and forwarding may stay until this machine reboots.']
 }
 
 /** @throws {AgentError} `not-found` if this machine lacks something that the helper needs */

@@ -24,6 +24,21 @@ rules=$(cat)
 case $rules in *${ENDLESS}*) echo $$ >"$0.pid"; exec sleep 100;; *${REFUSED}*) exit 1;; esac
 echo "$rules" | nft "$@"`
 
+/** The far end of each socket waits unread behind it, so the wait outlasts this process. */
+const PASSES_LINGERING = `
+import socket, struct, sys
+for _ in range(30):
+    server = socket.create_server(('127.0.0.1', 0))
+    near = socket.create_connection(server.getsockname())
+    far = server.accept()[0]
+    near.setblocking(False)
+    try:
+        while True: near.send(bytes(65536))
+    except BlockingIOError: near.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack('ii', 1, 60))
+    helper = socket.socket(socket.AF_UNIX)
+    helper.connect(sys.argv[1])
+    for one in near, far: socket.send_fds(helper, [b'P'], [one.fileno()])`
+
 const granting = (address: string): Wanted => ({
   privateKey: Buffer.alloc(32, 1).toString('base64'),
   probePort: 64_999,
@@ -96,6 +111,15 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
     late.write(' ')
     expect(String(await once(late, 'data'))).toContain('a later call')
     expect(routes()).toBe('')
+  })
+
+  test('answers although a client has passed it sockets whose closing blocks', needs('python3'), async () => {
+    const { net, path, child } = await start()
+    // Stopped, so that the helper holds the last reference to each.
+    child.kill('SIGSTOP')
+    execFileSync('python3', ['-c', PASSES_LINGERING, path('socket')])
+    child.kill('SIGCONT')
+    await net.clear()
   })
 
   test('counts the values of a request before it checks them', async () => {

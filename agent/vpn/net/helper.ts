@@ -16,6 +16,7 @@ import { hasMoreValues } from '../../parse-json.ts'
 import { Notifier } from '../../systemd/notify.ts'
 import { Turns } from '../../turns.ts'
 import { onTableDeleted } from './firewalls.ts'
+import { interruptLingering } from './lingering.ts'
 import { Machine } from './machine.ts'
 import { withSignal } from './programs.ts'
 import { attachment, endpoints, WANTED_BYTES_MAX, WANTED_VALUES_MAX, wanted } from './wanted.ts'
@@ -57,6 +58,7 @@ export async function serveVpn([state, scratch, allowFile, socket]: readonly str
     })
     if (!isPassed) await rm(socket, { force: true })
     const server = await serverFor(machine, changes, socket)
+    await interruptLingering(server)
     await once(server.listen(isPassed ? { fd: SYSTEMD_FIRST_FD } : socket), 'listening')
     const notifier = await Notifier.fromEnvironment()
     onTableDeleted(() => changes.take(() => machine.restoreRules()))

@@ -13,14 +13,13 @@ import { allows, permitted, readAllowed } from './allowed.ts'
 import { ContainerLinks, workingAmong } from './container-links.ts'
 import { firewallsAmong, isFilterStrict, listChains } from './firewalls.ts'
 import { Forwarding } from './forwarding.ts'
-import { TABLE } from './names.ts'
+import { TABLE, WANTED_FILE } from './names.ts'
 import { run } from './programs.ts'
 import { isInternetBlocked, routingFaults, setAddresses, setRoutes, waysTo } from './routing.ts'
 import { NO_RULES, rulesetOf } from './ruleset.ts'
 import { type Attachment, type Endpoints, type NetStatus, type Wanted, wanted as wantedSchema } from './wanted.ts'
 import * as wireguard from './wireguard.ts'
 
-const WANTED_FILE = 'wanted.json'
 /** Without our rules, every member reaches every port. */
 const FIREWALL_CHAIN = 'incoming'
 /** nft needs about fifty times as much memory, and the helper's unit has 1 GiB. */

@@ -4,6 +4,8 @@ export const NET_UNIT = 'undernet-net'
 export const NET_SOCKET = `/run/${NET_UNIT}.sock`
 /** Only root may write it: see allowed.ts. */
 export const ALLOW_FILE = '/etc/undernet/vpn.allow'
+/** In the helper's state directory. */
+export const WANTED_FILE = 'wanted.json'
 /** The name of the nftables tables. */
 export const TABLE = 'undernet'
 /** Begins the names of the devices that lead to containers. */

@@ -69,7 +69,11 @@ describe('the setup for the VPN', () => {
       commands.push(command.join(' '))
       return { status: command.includes('start') ? 1 : 0, output: '' }
     })
-    expect(commands.slice(-2)).toEqual(['ip link del undernet0', 'nft delete table netdev undernet'])
+    expect(commands.slice(2)).toEqual([
+      'ip link del undernet0',
+      'nft delete table netdev undernet',
+      expect.stringMatching(/^rm -rf \S+wanted.json /),
+    ])
   })
 
   it('has units that systemd accepts, and finds exposed by 2.1 at most', needs('systemd'), () => {
