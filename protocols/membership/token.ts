@@ -11,7 +11,7 @@ import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { WireError } from '../error.ts'
 import { deriveKey, type NetworkSecret } from './network.ts'
 import { PASS_BYTES_MAX } from './pass.ts'
-import { bytes32, bytesOf, timeMs } from './statement.ts'
+import { bytes32, bytesOf, sameBytes, timeMs } from './statement.ts'
 
 const TOKEN_PREFIX = 'un1'
 export const TOKEN_ID_BYTES = 8
@@ -24,6 +24,8 @@ export const TOKEN_LENGTH_MAX = 4_096
 
 const CHECKSUM_BYTES = 4
 const COMMITMENT_BYTES = 16
+/** Begins a `/certhash` address with an identity multihash. The commitment travels as one, since older agents reject unknown fields but skip such an address. */
+const COMMITMENT_PREFIX = Uint8Array.of(0xd2, 0x03, 2 + COMMITMENT_BYTES, 0x00, COMMITMENT_BYTES)
 
 const tokenFields = z.strictObject({
   v: z.literal(1),
@@ -33,7 +35,6 @@ const tokenFields = z.strictObject({
     .array(z.instanceof(Uint8Array).refine((one) => one.byteLength <= TOKEN_ADDRESS_BYTES_MAX, 'too long'))
     .max(TOKEN_ADDRESSES_MAX),
   secret: bytesOf(TOKEN_SECRET_BYTES),
-  commit: bytesOf(COMMITMENT_BYTES).optional(),
   expires: timeMs,
   pass: z
     .custom<Uint8Array>((value) => value instanceof Uint8Array && value.byteLength <= PASS_BYTES_MAX, 'not a pass')
@@ -47,7 +48,7 @@ export type Token = {
   /** The issuer's addresses without a peer id, or relay addresses with the relay's peer id and `/p2p-circuit`. */
   readonly addresses: readonly Multiaddr[]
   readonly secret: Uint8Array
-  /** See `secretCommitment`. Tokens from before January 4, 2027 have none. */
+  /** See `secretCommitment`. It takes the place of one of the eight addresses. Tokens from before January 4, 2027 have none. */
   readonly commit?: Uint8Array | undefined
   /** Milliseconds since 1970. */
   readonly expires: number
@@ -57,8 +58,12 @@ export type Token = {
 
 /** @throws {RangeError} if the result would be invalid, which is a bug in the caller. */
 export function encodeToken({ network, issuer, addresses, secret, commit, expires, pass }: Token): string {
-  const fields = { v: 1, network, issuer, addresses: addresses.map(({ bytes }) => bytes), secret, expires }
-  const payload = encodeCbor({ ...fields, ...(commit && { commit }), ...(pass && { pass }) })
+  const listed = [
+    ...addresses.map(({ bytes }) => bytes),
+    ...(commit ? [Buffer.concat([COMMITMENT_PREFIX, commit])] : []),
+  ]
+  const fields = { v: 1, network, issuer, addresses: listed, secret, expires }
+  const payload = encodeCbor({ ...fields, ...(pass && { pass }) })
   const text = TOKEN_PREFIX + base32.baseEncode(Buffer.concat([payload, checksum(payload)]))
   try {
     decodeToken(text)
@@ -78,7 +83,9 @@ export function decodeToken(text: string): Token {
   const letters = text.replaceAll(/\s/g, '').toLowerCase()
   if (!letters.startsWith(TOKEN_PREFIX)) throw new WireError('malformed', `a token begins with ${TOKEN_PREFIX}`)
   const { v: _v, addresses, ...fields } = decodeCbor(payloadOf(letters.slice(TOKEN_PREFIX.length)), tokenFields)
-  return { ...fields, addresses: addresses.map(addressOf) }
+  const commit = commitmentIn(addresses.at(-1))
+  if (commit === undefined) return { ...fields, addresses: addresses.map(addressOf) }
+  return { ...fields, commit, addresses: addresses.slice(0, -1).map(addressOf) }
 }
 
 /** Identifies a token in the hello without revealing its secret. */
@@ -95,6 +102,11 @@ export function tokenKey({ network, secret }: Pick<Token, 'network' | 'secret'>)
 export function secretCommitment(network: NetworkSecret, tokenSecret: Uint8Array): Uint8Array {
   const mac = createHmac('sha256', deriveKey(network, 'token')).update(tokenSecret).digest()
   return Uint8Array.from(mac.subarray(0, COMMITMENT_BYTES))
+}
+
+function commitmentIn(address: Uint8Array | undefined): Uint8Array | undefined {
+  if (address === undefined || !sameBytes(address.subarray(0, -COMMITMENT_BYTES), COMMITMENT_PREFIX)) return undefined
+  return Uint8Array.from(address.subarray(-COMMITMENT_BYTES))
 }
 
 function payloadOf(letters: string): Uint8Array {

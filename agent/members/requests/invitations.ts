@@ -14,8 +14,8 @@ import type { MembershipParts } from './parts.ts'
 
 /** How long a join waits for other members to appear, so that its result can list them. */
 const MET_MS_MAX = 2_000
-/** A token cannot hold more addresses than this. */
-const TOKEN_ADDRESSES_MAX = 8
+/** A token cannot hold more addresses than this beside its commitment. */
+const TOKEN_ADDRESSES_MAX = 7
 
 export class InvitationRequests {
   readonly #parts: MembershipParts
