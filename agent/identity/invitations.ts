@@ -227,6 +227,10 @@ export class Invitations implements TokenDesk {
     return found
   }
 
+  isPromised(network: string, name: string): boolean {
+    return this.#promising(network, name).length > 0
+  }
+
   /** Whether an invitation promises the name to another machine. */
   isPromisedAway(network: string, { key, name }: Named): boolean {
     return this.#promising(network, name).some((row) => row.incumbent !== hexOf(key) && !this.#hasUsed(row.id, key))

@@ -194,7 +194,7 @@ export class RunningNetworks {
 
   /**
    * The peer id of the machine that a name without a network means. A name's last bearer counts even if it has gone or its network does not
-   * run, so that a member of another network cannot stand in for it. That one may be revoked or an impostor: use it only to rule others out.
+   * run, so that a member of another network cannot stand in for it. So does a machine that was invited under it. That one may be revoked or an impostor: use it only to rule others out.
    *
    * @throws {AgentError} `usage` if it could mean more than one
    */
@@ -208,6 +208,16 @@ export class RunningNetworks {
         : [{ network, peerId: peerIdOf(key), isOut: known !== undefined && current === undefined }]
     })
     const peerId = bearers[0]?.peerId
+    const networks = bearers.map(({ network }) => network)
+    const promising =
+      peerId &&
+      this.#memberships
+        .list()
+        .find((one) => !networks.includes(one.name) && this.#options.admission.invitations.isPromised(one.id, name))
+    if (promising)
+      throw new AgentError('usage', `${name} is also the name of a machine that was invited to ${promising.name}`, {
+        next: choiceOf(networks, spelled),
+      })
     if (bearers.every((one) => one.peerId === peerId)) {
       // A revoked machine must not get its name back by joining another network.
       const [out, remaining] = [
@@ -219,7 +229,6 @@ export class RunningNetworks {
         next: choiceOf(remaining, spelled),
       })
     }
-    const networks = bearers.map(({ network }) => network)
     throw new AgentError('usage', `several machines are called ${name}`, { next: choiceOf(networks, spelled) })
   }
 

@@ -8,7 +8,7 @@ import { base32 } from 'multiformats/bases/base32'
 import { CID } from 'multiformats/cid'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import type { SearchResult } from '../../agent/artifacts/api.ts'
-import type { NetworkDetail } from '../../agent/members/api.ts'
+import type { InviteResult, NetworkDetail } from '../../agent/members/api.ts'
 import type { ServiceList } from '../../agent/routing/api.ts'
 import { type RealAgent, until } from '../agents.ts'
 import {
@@ -239,6 +239,9 @@ describe('two networks on one agent', () => {
     await says(hub, 'ping', 'bassoon.crimson')
     expect(await says(hub, 'ping', 'bassoon.crimson.internal', '-c', '1')).not.toContain('stranger')
     expect(await says(hub, 'member', 'label', 'cello', '--remove', 'role')).toMatch(/^cello .* in indigo\.$/m)
+    const { invitation } = await hub.json<InviteResult>('invite', '--name', 'cello', '--network', 'crimson')
+    expect(await refuses(hub, 'ping', 'cello')).toContain('a machine that was invited to crimson')
+    await says(hub, 'invite', 'rm', invitation.id)
     await says(red, 'unpublish', 'score')
   })
 
