@@ -28,15 +28,15 @@ export async function createDevice(): Promise<void> {
   // If this were interrupted, the device could appear after the VPN has been removed.
   for (let starts = 0; starts < STARTS_MAX; starts++) if (await withSignal(undefined, startUserspace)) return
   throw new AgentError('failed', 'this kernel has no WireGuard, and wireguard-go could not start', {
-    next: '`journalctl -u undernet-net` shows why. It needs /dev/net/tun, which a container may lack.',
+    next: '`sudo timeout 3 wireguard-go -f test0` may show why. It needs /dev/net/tun, which a container may lack.',
   })
 }
 
 /** Resolves with whether it answers. */
 async function startUserspace(): Promise<boolean> {
-  // The last one hides a banner which claims that the kernel has WireGuard.
-  const env = { PATH: process.env.PATH, LOG_LEVEL: 'error', WG_PROCESS_FOREGROUND: '1' }
-  const child = spawn('wireguard-go', ['-f', VPN_DEVICE], { env, cwd: '/', stdio: ['ignore', 2, 2], detached: true })
+  const env = { PATH: process.env.PATH, LOG_LEVEL: 'silent' }
+  // Sharing stderr would make the helper's own writes block, and the agent can make wireguard-go fill it.
+  const child = spawn('wireguard-go', ['-f', VPN_DEVICE], { env, cwd: '/', stdio: 'ignore', detached: true })
   child.unref()
   await once(child, 'spawn').catch((cause: unknown) => {
     const next = 'Install the package wireguard-go, or a kernel that has WireGuard.'
