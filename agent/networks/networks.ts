@@ -194,7 +194,8 @@ export class RunningNetworks {
 
   /**
    * The peer id of the machine that a name without a network means. A name's last bearer counts even if it has gone or its network does not
-   * run, so that a member of another network cannot stand in for it. So does a machine that was invited under it. That one may be revoked or an impostor: use it only to rule others out.
+   * run, so that a member of another network cannot stand in for it. That one may be revoked or an impostor: use it only to rule others out.
+   * An open invitation for the name makes it ambiguous too.
    *
    * @throws {AgentError} `usage` if it could mean more than one
    */
