@@ -19,7 +19,7 @@ import { readChecked } from '../routing/checked-reader.ts'
 import type { Tunnel, TunnelDialer } from '../routing/dialer.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import { isUsable } from '../routing/services.ts'
-import { endWith, keepAlive, reset, splice } from '../routing/splice.ts'
+import { endWith, keepAlive, PARTING_MS_MAX, reset, splice } from '../routing/splice.ts'
 import { type Answer, answerOf, mayBeBrowser, pageRefusal } from '../routing/web-pages.ts'
 import { awaitOffer, type Destinations, destinationOf, type Refusal, refusalOf, siteOf } from './destination.ts'
 import { KeptTunnels } from './kept-tunnels.ts'
@@ -410,7 +410,16 @@ function refuse(answer: ServerResponse, url: string, error: unknown, log: Log): 
   const { status, phrase, headers, body } = answerFor(error)
   if (status >= 400) logRefusal(url, error, log)
   if (answer.headersSent) return void answer.destroy()
-  answer.writeHead(status, phrase, headers).end(body)
+  answer.writeHead(status, phrase, headers)
+  if (answer.req.complete) return void answer.end(body)
+  // Ending the response closes the connection, and a client that is still sending would see only a reset.
+  answer.write(body)
+  const late = setTimeout(() => answer.end(), PARTING_MS_MAX).unref()
+  answer.once('close', () => clearTimeout(late))
+  answer.req
+    .once('end', () => answer.end())
+    .unpipe()
+    .resume()
 }
 
 function refuseOn(socket: Duplex, url: string, error: unknown, log: Log): void {

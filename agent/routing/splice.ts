@@ -4,7 +4,7 @@ import type { Duplex } from 'node:stream'
 import { limitWrites, mergeIn } from '../chunks.ts'
 
 /** Time for a refused client to finish sending, or it might not read the response. */
-const PARTING_MS_MAX = 5_000
+export const PARTING_MS_MAX = 5_000
 
 /** The silence before a TCP keepalive probe, as in Go's net package. */
 const KEEP_ALIVE_MS = 15_000

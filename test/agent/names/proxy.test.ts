@@ -9,6 +9,7 @@ import { createServer as createHttpServer } from 'node:http'
 import { connect, type Socket } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { promisify } from 'node:util'
 import fc from 'fast-check'
 import { pino } from 'pino'
 import { afterAll, beforeAll, beforeEach, describe, expect, it, vi } from 'vitest'
@@ -579,6 +580,14 @@ describe('a plain request', () => {
     await receives('part')
     application.resetAndDestroy()
     await expect(once(client, 'end')).rejects.toThrow('ECONNRESET')
+  })
+
+  it('is refused readably to a client that first sends its whole upload', async () => {
+    const sizeBytes = 32_000_000
+    const client = connect(port, '127.0.0.1').on('error', () => undefined)
+    client.write(head('/', sizeBytes).replace('web.', 'nobody.'))
+    await promisify(client.write.bind(client))(Buffer.alloc(sizeBytes))
+    expect((await client.toArray()).join('')).toMatch(/^HTTP\/1.1 502 /)
   })
 
   it('can be followed by another after the application answered before its upload ended', async () => {
