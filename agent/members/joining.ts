@@ -25,6 +25,7 @@ import type { Log } from '../log.ts'
 import type { Gate } from '../mesh/admission/gate.ts'
 import { refusalIn } from '../mesh/admission/refusals.ts'
 import type { Host } from '../mesh/host.ts'
+import { stateAfter } from '../mesh/peering/bootstraps.ts'
 import type { Guests } from '../mesh/relay/guests.ts'
 import { isRelayed } from '../mesh/relay/relay-transport.ts'
 import { MEMBERS_KEYS } from './keys.ts'
@@ -239,6 +240,11 @@ export class Joining implements AsyncDisposable {
       signal.throwIfAborted()
       const refused = refusalIn(cause)
       if (refused !== undefined && !isLate(cause)) throw reasonIn(refused)
+      if (stateAfter(reasonOf(cause)) === 'wrong-peer')
+        throw new AgentError('failed', 'the inviting node cannot be reached: another node answers at its address', {
+          cause,
+          next: `If it has moved or has a new key, get a new token there with \`agent invite\`. ${whereabouts(token)}`,
+        })
       throw new AgentError('failed', `the inviting node cannot be reached: ${reasonOf(cause)}`, {
         cause,
         next: whereabouts(token),

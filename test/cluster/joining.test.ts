@@ -100,7 +100,7 @@ describe('a token', () => {
     expect(await refusalOf(late, elsewhere)).toContain(UNKNOWN)
     // Nobody answers under the founder's name where the deputy is.
     const misled = altered(await invite(founder), { addresses: [multiaddr(address).decapsulate('/p2p')] })
-    expect(await refusalOf(late, misled)).toContain('the inviting node cannot be reached')
+    expect(await refusalOf(late, misled)).toContain('another node answers at its address')
     expect(await joinWith(late, await invite(deputy))).toMatchObject({ id, member: { name: 'late' } })
     members.push('late')
     await allSee([founder, deputy, late], members)

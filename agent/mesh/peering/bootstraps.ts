@@ -155,8 +155,8 @@ export class Bootstraps {
   }
 }
 
-/** libp2p has no error type for these two. */
-function stateAfter(reason: string): BootstrapState {
+/** What a failed dial says about its address. libp2p has no error type for the first two. */
+export function stateAfter(reason: string): BootstrapState {
   if (/dial self/i.test(reason)) return 'self'
   return /identity key|unexpected peer/i.test(reason) ? 'wrong-peer' : 'unreachable'
 }
