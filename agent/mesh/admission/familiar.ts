@@ -1,4 +1,4 @@
-/** The address ranges that members have used. A range stays familiar for as long as one of those members has not been revoked. */
+/** The address ranges, or single addresses, that members have used. A range stays familiar for as long as one of those members has not been revoked. */
 import { setLatest } from '../../../protocols/latest.ts'
 import type { Gate } from './gate.ts'
 

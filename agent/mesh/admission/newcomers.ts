@@ -5,8 +5,8 @@
  * - Handshakes cost CPU and are rate-limited, the more so the more they cost. Their measured time, with the hello, is charged to the strangers' time, in
  *   both directions; those that prove membership are not counted. A connection queues for one only when its first Noise message is complete.
  * - Next in line is the site (addresses.ts) with the fewest under way, then a range that members have used, then one of a peer that was of use (within
- *   their reserve), then other machines before local users, then the site, range and address that have asked least of late, then the newest connection: an honest peer asks once and speaks at once,
- *   and must not queue behind a flood.
+ *   their reserve), then other machines before local users, then the site and range that have asked least of late, then a member's own address, then the
+ *   address with the fewest recent handshakes, then the newest connection: an honest peer asks once and speaks at once, and must not queue behind a flood.
  *
  * libp2p's own limits are off (stack.ts), because they use one global count and refuse the latest arrival.
  */
@@ -51,6 +51,8 @@ const WAITING_BYTES_MAX = 64 * 1024
 const ASKED = { periodMs: 60_000, max: 16_384 }
 /** Once members' ranges hold this many handshakes that prove nothing, only those with at most `askedMax` recent requests still go first. */
 const FAMILIAR = { handshakesMax: HANDSHAKES_MAX / 2, askedMax: 4 }
+/** A member's own address goes before its neighbours until it has had this many recent handshakes, since a flood may come from behind the same NAT. */
+const FAMILIAR_HOST_HANDSHAKES_MAX = 16
 /** Peers that were of use whose address range is remembered. */
 const USEFUL_MAX = 1_000
 /** `/multistream/1.0.0` as a frame. A dialler may wait for our answer before it sends more. */
@@ -63,6 +65,8 @@ type Newcomer = Holder & {
   /** A range that members have used is a site of its own. */
   readonly site: string
   readonly isFamiliar: boolean
+  /** Whether a member has used this very address. */
+  readonly isFamiliarHost: boolean
   /** Whether a peer that was of use last connected from its range. */
   readonly isUseful: boolean
   activeMs: number
@@ -86,6 +90,7 @@ export class Newcomers {
   /** Those of them that are older than HANDSHAKE_MS, oldest first. */
   readonly #expired = new Set<Newcomer>()
   readonly #familiar: Familiar
+  readonly #familiarHosts: Familiar
   /** By peer id. One range each, or a single key could favour any number. */
   readonly #useful = new Map<string, string>()
   readonly #times = new WeakMap<MessageStream, SetupTime>()
@@ -93,8 +98,10 @@ export class Newcomers {
   readonly #charge: (cpuMs: number) => void
   /** When each site's handshakes will have been paid for. Sites that owe nothing are dropped. */
   readonly #paidMs = new Map<string, number>()
-  /** Requests for a handshake. Addresses are counted apart, or one IPv6 range could make all ranges' counts start over. */
-  readonly #asked = { ranges: new RecentCounts(), hosts: new RecentCounts() }
+  /** Requests for a handshake, by site and by range. */
+  readonly #asked = new RecentCounts()
+  /** Handshakes, by address. Counting requests would push a peer further back with each retry. */
+  readonly #begun = new RecentCounts()
   #isReleasing = false
   #retry: NodeJS.Timeout | undefined
 
@@ -107,9 +114,11 @@ export class Newcomers {
     this.#charge = charge
     this.#gate = gate
     this.#familiar = new Familiar(gate)
+    this.#familiarHosts = new Familiar(gate)
     for (const { peerId, addresses, range = [] } of seen.toReversed()) {
-      const announced = addresses.flatMap((address) => hostIn(multiaddr(address)) ?? []).map(rangeOf)
-      for (const one of announced.concat(range)) this.#familiar.note(one, peerId)
+      const announced = addresses.flatMap((address) => hostIn(multiaddr(address)) ?? [])
+      for (const host of announced) this.#familiarHosts.note(host, peerId)
+      for (const one of announced.map(rangeOf).concat(range)) this.#familiar.note(one, peerId)
     }
   }
 
@@ -149,7 +158,7 @@ export class Newcomers {
         const host = hostIn(raw.remoteAddr)
         if (this.#gate.isMember(peer.toString())) {
           this.#times.get(raw)?.waive()
-          if (host !== undefined) this.#familiar.note(rangeOf(host), peer.toString())
+          if (host !== undefined) this.#noteMember({ group: rangeOf(host), host }, peer.toString())
         }
         if (await others.denyOutboundUpgradedConnection?.(peer, raw)) return true
         this.#times.get(raw)?.end()
@@ -188,6 +197,7 @@ export class Newcomers {
       host,
       site,
       isFamiliar,
+      isFamiliarHost: host !== undefined && this.#familiarHosts.has(host),
       isUseful: this.#useful.values().some((range) => range === group),
       activeMs: performance.now(),
       turn: Promise.withResolvers(),
@@ -243,8 +253,13 @@ export class Newcomers {
       return
     }
     this.#times.get(raw)?.waive()
-    this.#familiar.note(newcomer.group, member)
+    this.#noteMember(newcomer, member)
     this.#end(newcomer)
+  }
+
+  #noteMember({ group, host }: Pick<Holder, 'group' | 'host'>, peerId: string): void {
+    this.#familiar.note(group, peerId)
+    if (host !== undefined) this.#familiarHosts.note(host, peerId)
   }
 
   #makeRoom(group: string): void {
@@ -261,8 +276,7 @@ export class Newcomers {
   #enqueue(newcomer: Newcomer): void {
     if (!this.#all.has(newcomer.raw)) return
     newcomer.activeMs = performance.now()
-    for (const key of new Set([newcomer.site, newcomer.group])) this.#asked.ranges.add(key)
-    if (newcomer.host !== undefined) this.#asked.hosts.add(newcomer.host)
+    for (const key of new Set([newcomer.site, newcomer.group])) this.#asked.add(key)
     this.#waiting.add(newcomer)
     this.#beginNext()
   }
@@ -276,6 +290,7 @@ export class Newcomers {
         return
       }
       this.#bill(next)
+      if (next.host !== undefined) this.#begun.add(next.host)
       this.#waiting.delete(next)
       this.#handshakes.add(next)
       setTimeout(() => this.#expire(next), HANDSHAKE_MS).unref()
@@ -287,7 +302,9 @@ export class Newcomers {
   #next(): Newcomer | undefined {
     const underWay = new Map<string, number>()
     for (const { site } of this.#handshakes) underWay.set(site, (underWay.get(site) ?? 0) + 1)
-    const { ranges, hosts } = this.#asked
+    const ranges = this.#asked
+    const begunBy = ({ host = '' }: Newcomer) => this.#begun.of(host)
+    const isMembers = (one: Newcomer) => one.isFamiliarHost && begunBy(one) < FAMILIAR_HOST_HANDSHAKES_MAX
     const hasReserve = [...this.#handshakes].filter(({ isUseful }) => isUseful).length < HANDSHAKES_MAX * RESERVED_SHARE
     const isFlooded = [...this.#handshakes].filter(({ isFamiliar }) => isFamiliar).length >= FAMILIAR.handshakesMax
     const goesFirst = (one: Newcomer) => one.isFamiliar && (!isFlooded || ranges.of(one.group) <= FAMILIAR.askedMax)
@@ -298,7 +315,8 @@ export class Newcomers {
       Number(isLocalRange(a.group)) - Number(isLocalRange(b.group)) ||
       ranges.of(a.site) - ranges.of(b.site) ||
       ranges.of(a.group) - ranges.of(b.group) ||
-      hosts.of(a.host ?? '') - hosts.of(b.host ?? '')
+      Number(isMembers(b)) - Number(isMembers(a)) ||
+      begunBy(a) - begunBy(b)
     let next: Newcomer | undefined
     const dueMs = performance.now() + RANGE.burst * RANGE.everyMs
     for (const one of this.#waiting) {

@@ -255,6 +255,26 @@ describe('newcomers', () => {
     expect(neighbour).toHaveLength(1)
   })
 
+  test.each([
+    ['at its usual address goes before a flood from ever new neighbours', true],
+    ['at a new address is not pushed back by its own retries', false],
+  ])('a member %s', async (_, isUsual) => {
+    const newcomers = new Newcomers(GATE, charge, seenAt(`/ip4/192.0.2.${isUsual ? 250 : 251}/tcp/1`))
+    const speak = async (last: number, count: number) => {
+      const arrived = arrive(newcomers, `192.0.2.${last}`, count)
+      for (const socket of arrived.sockets) socket.say()
+      await settled()
+      return arrived
+    }
+    for (let nth = 0; nth < HANDSHAKES_MAX; nth++) await speak(nth, 1)
+    for (const socket of (await speak(250, 5)).sockets) socket.abort(new Error('timed out'))
+    const member = await speak(250, 1)
+    for (let nth = 0; nth < HANDSHAKES_MAX; nth++) await speak(nth + (isUsual ? HANDSHAKES_MAX : 0), 1)
+    await vi.advanceTimersByTimeAsync(1_000)
+    await settled()
+    expect(member.begun).toHaveLength(1)
+  })
+
   test('strangers are charged what their handshakes took, and members are not', async () => {
     const newcomers = new Newcomers(GATE, charge.mockClear())
     const { sockets } = arrive(newcomers, '192.0.2.1', 3)
