@@ -46,7 +46,7 @@ type ContentDeps = {
   host: Host
   /** Networks are given by their ids. */
   access: {
-    gate: Pick<Gate, 'isMember'>
+    gate: Pick<Gate, 'isMember' | 'networkOf'>
     mayFetch(peerId: string, network: string, verbs?: readonly string[]): boolean
     mayAsk(peerId: string, network: string): boolean
     noteLie(lie: Lie): void
@@ -74,7 +74,7 @@ export type Content = Awaited<ReturnType<typeof startContent>>
 export async function startContent(context: Context<ContentKeys>, { host, access, holders }: ContentDeps) {
   const { config, state, db, key, log, stack } = context
   const { quotaBytes, lanePort: port } = config
-  const [streams, self, { isMember }] = [host, host.peerId, access.gate]
+  const [streams, self, { isMember, networkOf }] = [host, host.peerId, access.gate]
   const { onFault, onLie, verbsOf, ...rules } = contentRules(context, access)
   const { mayFetch, guardFile } = rules
 
@@ -85,7 +85,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const pins = new Pins({ db, index, blobs })
   stack.use(index.notes)
   const hostOf = (peerId: string) => host.hostOf(peerId)
-  const sharing = { rateBytes: config.uploadRateBytes, isMember, hostOf }
+  const sharing = { rateBytes: config.uploadRateBytes, isMember, networkOf, hostOf }
   const uploads = stack.use(new Uploads(sharing))
   const sideTraffic = stack.use(new SideTraffic(sharing))
   host.useOutputLimit(sideTraffic)
@@ -129,7 +129,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   }
   const pieces = stack.use(await PieceServer.start(server))
   const hosts = [...new Set(config.listen.flatMap((address) => /^\/ip[46]\/([^/]+)\/tcp\//.exec(address)?.[1] ?? []))]
-  const peers = { isMember, wasOfUse: host.wasOfUse, hostOf }
+  const peers = { isMember, networkOf, wasOfUse: host.wasOfUse, hostOf }
   const bulkServer =
     port === undefined
       ? undefined

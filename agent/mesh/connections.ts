@@ -11,7 +11,7 @@ import { hostIn, isOurs, rangeOf } from './addresses.ts'
 import type { Gate } from './admission/gate.ts'
 import { type Claimant, reservedAmong } from './limits/reserve.ts'
 import { isDelivering, type Standing } from './limits/served-streams.ts'
-import { type Holder, yielding } from './limits/yielding.ts'
+import { type Holder, overShare, yielding } from './limits/yielding.ts'
 import type { Liveness } from './liveness.ts'
 import { isRelayed, relayIn } from './relay/relay-transport.ts'
 
@@ -57,7 +57,7 @@ export type ConnectionsInit = {
   liveness: Pick<Liveness, 'rttMs' | 'isAlive' | 'activeMs'>
   /** Whether the connection was hole-punched. */
   isPunched: (connection: Connection) => boolean
-  gate: Pick<Gate, 'isMember'>
+  gate: Pick<Gate, 'isMember' | 'networkOf'>
   wasOfUse: (peerId: string) => boolean
   isBootstrap: (peerId: string) => boolean
   maxPeers: number
@@ -104,7 +104,7 @@ export class Connections {
 
   /**
    * Call when a peer connects: evicts another of its direction if there are too many. Members and strangers are counted separately, so strangers can
-   * never lock out a member. Peers that were of use have a reserve among the strangers. Dialled strangers count too, since they can bring a dial about;
+   * never lock out a member, and networks get equal shares. Peers that were of use have a reserve among the strangers. Dialled strangers count too, since they can bring a dial about;
    * dialled members and bootstraps are left to the connection manager.
    */
   makeRoomFor(newcomer: Connection): void {
@@ -123,10 +123,9 @@ export class Connections {
     if (others.length < this.#eachWayMax) return
     const holders = others.map((connection) => this.#holderOf(connection))
     const reserved = reservedAmong(holders, this.#eachWayMax)
-    const leaving = yielding(
-      holders.filter((one) => !reserved.has(one)),
-      groupOf(newcomer),
-    )?.connection
+    const { group, network } = this.#holderOf(newcomer)
+    const alike = holders.filter((one) => !reserved.has(one) && one.network === network)
+    const leaving = (yielding(overShare(holders, network), group) ?? yielding(alike, group))?.connection
     if (leaving === undefined) return
     this.#leaving.add(leaving)
     const signal = AbortSignal.timeout(CLOSING_MS_MAX)
@@ -167,6 +166,7 @@ export class Connections {
       connection,
       group: groupOf(connection),
       host: hostIn(connection.remoteAddr),
+      network: this.#gate.networkOf(connection.remotePeer.toString()),
       activeMs,
       wasOfUse: this.#wasOfUse(connection.remotePeer.toString()),
     }

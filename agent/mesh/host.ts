@@ -72,7 +72,7 @@ export type HostOptions = {
   taken?: StackOptions['taken']
   mdns: boolean
   /** Admits peers. The caller disposes it. */
-  gate: Pick<Gate, 'secure' | 'streamed' | 'gater' | 'service' | 'isMember' | 'revocationTest'>
+  gate: Pick<Gate, 'secure' | 'streamed' | 'gater' | 'service' | 'isMember' | 'networkOf' | 'revocationTest'>
   /** Whether to take part in the open network. Otherwise there is neither a DHT nor gossip here. */
   open: boolean
   /** Earlier addresses of members, which get priority when many peers connect. */
@@ -93,6 +93,8 @@ export class Host implements Streams, AsyncDisposable {
   readonly peerId: string
   /** Whether a connected peer shares a closed network with this node. */
   readonly isMember: (peerId: string) => boolean
+  /** See `Gate.networkOf`. */
+  readonly networkOf: (peerId: string) => string | undefined
   /** Whether a peer is in the tier between members and strangers: see limits/reserve.ts. */
   readonly wasOfUse = (peerId: string): boolean => this.#wasOfUse(peerId) && !this.isMember(peerId)
   readonly #node: Libp2p<Services>
@@ -133,6 +135,7 @@ export class Host implements Streams, AsyncDisposable {
   ) {
     this.peerId = node.peerId.toString()
     this.isMember = gate.isMember
+    this.networkOf = gate.networkOf
     this.#node = node
     this.relayTransport = relayTransport
     this.#liveness = liveness
@@ -410,7 +413,11 @@ export class Host implements Streams, AsyncDisposable {
       async (stream, connection) => {
         const peerId = connection.remotePeer.toString()
         try {
-          const standing = { ...standingOf(connection, this), wasOfUse: this.wasOfUse(peerId) }
+          const standing = {
+            ...standingOf(connection, this),
+            wasOfUse: this.wasOfUse(peerId),
+            network: this.networkOf(peerId),
+          }
           if (!served.admits(stream, standing)) throw new Error('too many streams')
           this.#strangersTime.pace(stream, connection)
           await served.run(stream, standing, () => handler(stream, peerId))

@@ -33,7 +33,7 @@ import type { Log } from '../../log.ts'
 import { rangeOf } from '../../mesh/addresses.ts'
 import { type Claimant, reservedAmong } from '../../mesh/limits/reserve.ts'
 import { leavingFor, reportedActivity, type Standing } from '../../mesh/limits/served-streams.ts'
-import { type Holder, yielding } from '../../mesh/limits/yielding.ts'
+import { type Holder, overShare, yielding } from '../../mesh/limits/yielding.ts'
 import { limitLeftover } from '../../socket-buffers.ts'
 import { Deadline } from '../fetch/deadline.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
@@ -68,6 +68,8 @@ export type BulkServerInit = {
   pieces: Pick<PieceServer, 'mayGive' | 'serveBulk'>
   /** Whether the peer shares a closed network with this node. */
   isMember: (peerId: string) => boolean
+  /** The network whose share a member uses. */
+  networkOf?: (peerId: string) => string | undefined
   /** Whether the peer may use the reserve among the strangers' slots. */
   wasOfUse?: (peerId: string) => boolean
   /** The peer's IP address, unless it is relayed. */
@@ -255,7 +257,7 @@ export class BulkServer implements AsyncDisposable {
   /** Returns how many of the `wanted` offers the peer may have. */
   #makeRoom(peerId: string, wanted: number): number {
     const newcomer = this.#claimantOf(peerId)
-    const { isMember, group } = newcomer
+    const { isMember, group, network } = newcomer
     const alike = this.#slots().filter((one) => this.#init.isMember(one.peerId) === isMember)
     const most = Math.min(wanted, CONNECTIONS_PER_PEER_MAX - alike.filter((one) => one.peerId === peerId).length)
     for (let room = 0; room < most; room++) {
@@ -263,7 +265,9 @@ export class BulkServer implements AsyncDisposable {
       const isRangeFull = ofRange.length >= CONNECTIONS_PER_RANGE_MAX
       if (isRangeFull || alike.length >= CONNECTIONS_MAX) {
         const reserved = reservedAmong([...alike, newcomer], CONNECTIONS_MAX)
-        const leaving = isMember ? undefined : leavingFor(newcomer, isRangeFull ? ofRange : alike, reserved)
+        const leaving = isMember
+          ? yielding(overShare(alike, network), group)
+          : leavingFor(newcomer, isRangeFull ? ofRange : alike, reserved)
         if (leaving === undefined) return room
         alike.splice(alike.indexOf(leaving), 1)
         leaving.evict()
@@ -302,7 +306,8 @@ export class BulkServer implements AsyncDisposable {
   #claimantOf(peerId: string): Standing & Claimant {
     const [isMember, host] = [this.#init.isMember(peerId), this.#init.hostOf?.(peerId)]
     const group = isMember ? peerId : rangeOf(host ?? '')
-    return { isMember, group, host, wasOfUse: this.#init.wasOfUse?.(peerId) === true }
+    const network = this.#init.networkOf?.(peerId)
+    return { isMember, group, host, network, wasOfUse: this.#init.wasOfUse?.(peerId) === true }
   }
 
   #cut(control: ControlStream): void {

@@ -3,7 +3,7 @@
  *
  * Each piece is sent in a turn. The waiting peer that has received the fewest bytes goes next (start-time fair
  * queueing, Goyal et al. 1996), so sixteen streams gain nothing over one. Idle peers earn no credit. Members of closed
- * networks go before strangers and have their own slots. Strangers share by address range first and then by address, so sixty keys gain
+ * networks go before strangers and have their own slots. They share by network first, and strangers by address range and then by address, so sixty keys gain
  * nothing either. Under contention a peer has one piece in flight; otherwise one per stream.
  *
  * The rate limit is exceeded by at most one piece each for members and strangers. A new peer that would wait too long is told that this node is busy,
@@ -15,8 +15,8 @@ import { onAbort } from '../../abort.ts'
 import { rangeOf, siteOf } from '../../mesh/addresses.ts'
 
 /**
- * Concurrent turns, for members and strangers separately; each costs a piece of memory and a share of the link. An address range that has none gets
- * one regardless.
+ * Concurrent turns, for members and strangers separately; each costs a piece of memory and a share of the link. A network or address range that has
+ * none gets one regardless.
  */
 const SLOTS_MAX = 32
 /** A longer turn is stalled by its peer, so its slot is freed. */
@@ -38,9 +38,9 @@ const BUCKETS = ['members', 'all'] as const
 type Turn = { bytes: number; begin: (end: () => void) => void }
 /** Virtual time: `givenBytes` of the last one served, at the start of its turn. */
 type Clock = { clockBytes: number }
-/** A member, or the strangers of one address range. Its clock is for its hosts. */
+/** The members of one network, or the strangers of one address range. Its clock is for its hosts. */
 type Group = Clock & { readonly isMember: boolean; readonly name: string; givenBytes: number }
-/** The peers of a group that have the same address. Its clock is for them. */
+/** A member, or the strangers that have the same address. Its clock is for them. */
 type Host = Clock & { readonly address: string | undefined; givenBytes: number }
 type PeerQueue = {
   group: Group
@@ -58,6 +58,8 @@ export type UploadsInit = {
   rateBytes?: number | undefined
   /** Whether the peer shares a closed network with this node. */
   isMember?: (peerId: string) => boolean
+  /** The network whose share a member uses. */
+  networkOf?: (peerId: string) => string | undefined
   /** A stranger's IP address. Those without one share a range. If this is left out, each stranger has its own. */
   hostOf?: (peerId: string) => string | undefined
   now?: () => number
@@ -68,6 +70,7 @@ export type UploadsInit = {
 export class Uploads implements Disposable {
   readonly #now: () => number
   readonly #isMember: NonNullable<UploadsInit['isMember']>
+  readonly #networkOf: UploadsInit['networkOf']
   readonly #hostOf: UploadsInit['hostOf']
   readonly #after: NonNullable<UploadsInit['after']>
   readonly #peers = new Map<string, PeerQueue>()
@@ -86,6 +89,7 @@ export class Uploads implements Disposable {
 
   constructor(init: UploadsInit = {}) {
     const { rateBytes, isMember = () => false, now = () => performance.now(), after = timer } = init
+    this.#networkOf = init.networkOf
     this.#hostOf = init.hostOf
     this.#now = now
     this.#isMember = isMember
@@ -200,8 +204,9 @@ export class Uploads implements Disposable {
   /** A group or host lasts as long as one of its peers is remembered. */
   #placeOf(peerId: string): Pick<PeerQueue, 'group' | 'host'> {
     const isMember = this.#isMember(peerId)
-    const address = isMember ? undefined : this.#hostOf?.(peerId)
-    const name = isMember || this.#hostOf === undefined ? peerId : siteOf(rangeOf(address ?? ''))
+    const address = isMember ? peerId : this.#hostOf?.(peerId)
+    const site = () => (this.#hostOf === undefined ? peerId : siteOf(rangeOf(address ?? '')))
+    const name = isMember ? (this.#networkOf?.(peerId) ?? '') : site()
     let known: Group | undefined
     for (const { group, host } of this.#peers.values()) {
       if (group.isMember !== isMember || group.name !== name) continue
@@ -338,7 +343,7 @@ function nextOf(peers: readonly PeerQueue[], isAlone: boolean, now: number): Pee
   }
   let best: PeerQueue | undefined
   for (const peer of eligible) {
-    const hasSlot = taken < SLOTS_MAX || !(peer.group.isMember || holding.has(peer.group))
+    const hasSlot = taken < SLOTS_MAX || !holding.has(peer.group)
     if (hasSlot && (best === undefined || isBefore(peer, best))) best = peer
   }
   return best

@@ -1,7 +1,7 @@
 /**
  * Limits the inbound streams of one protocol across all peers. Members and strangers are counted separately, so strangers can never block a member. At
  * the limit, an idle stream is evicted (yielding.ts). If none is idle, the new stream is refused, unless another address range or a neighbour holds far more,
- * or a stranger's range holds none. Peers that were of use have a reserve among the strangers (reserve.ts).
+ * another network holds more, or a stranger's range holds none. Peers that were of use have a reserve among the strangers (reserve.ts).
  *
  * A handler may outlive its stream. Such handlers are limited too, or a peer could start any number by resetting its streams.
  */
@@ -10,7 +10,7 @@ import type { Stream } from '@libp2p/interface'
 import { siteOf } from '../addresses.ts'
 import { onClosed } from './closed-streams.ts'
 import { type Claimant, reservedAmong } from './reserve.ts'
-import { type Holder, yielding } from './yielding.ts'
+import { type Holder, overShare, yielding } from './yielding.ts'
 
 /** A stream is idle after this: longer than a peer waits for its turn when this node uploads to many. */
 const QUIET_MS = 10_000
@@ -27,7 +27,7 @@ export type HandleOptions = {
 }
 
 /** How a peer is counted for quotas. */
-export type Standing = Claimant & Pick<Holder, 'host'> & { readonly isMember: boolean }
+export type Standing = Claimant & Pick<Holder, 'host' | 'network'> & { readonly isMember: boolean }
 type Served = Holder & Standing & { readonly stream: Stream; activeMs: number; isReported: boolean }
 
 const servedOf = new WeakMap<Stream, Served>()
@@ -119,8 +119,11 @@ export function leavingFor<One extends Holder>(
   holders: readonly One[],
   reserved: ReadonlySet<Claimant>,
 ): One | undefined {
-  const { isMember, group, host } = newcomer
-  const alike = holders.filter((one) => !reserved.has(one))
+  const { isMember, group, host, network } = newcomer
+  const unreserved = holders.filter((one) => !reserved.has(one))
+  const crowding = yielding(overShare(unreserved, network), group)
+  if (crowding !== undefined) return crowding
+  const alike = unreserved.filter((one) => one.network === network)
   const now = performance.now()
   const quiet = yielding(
     alike.filter(({ activeMs }) => now - activeMs > QUIET_MS),

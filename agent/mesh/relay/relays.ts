@@ -24,6 +24,7 @@ import { untilAborted, withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { peerIdOf, publisherOf } from '../../identity/peer-id.ts'
 import type { Log } from '../../log.ts'
+import { type Holder, overShare, yielding } from '../limits/yielding.ts'
 import type { Streams } from '../streams.ts'
 import { Prelude } from '../transports/prelude.ts'
 import type { RelayTransport } from './relay-transport.ts'
@@ -33,7 +34,7 @@ import { splice } from './splice.ts'
 const EXCHANGE_MS_MAX = 5_000
 /** Noise, hello and yamux through the relay. */
 const ACCEPT_MS_MAX = 10_000
-/** Connections relayed at once. Each may buffer two yamux windows, on top of the cost of its traffic. */
+/** Connections relayed at once, shared equally among networks. Each may buffer two yamux windows, on top of the cost of its traffic. */
 const CARRIED_MAX = 128
 /** Divided among the windows of relayed connections, in each direction. A window that is already larger shrinks as it is used. */
 const WINDOWS_BYTES = 64 * 1024 * 1024
@@ -59,7 +60,8 @@ export type RelayNetwork = {
 
 /** An authorised relay request. */
 type Joining = {
-  network: RelayNetwork
+  /** Its id. */
+  network: string
   from: string
   /** The member whose grant applies: the requester, or the inviter of a guest. */
   by: string
@@ -88,8 +90,8 @@ export type RelaysOptions = {
 export class Relays implements AsyncDisposable {
   readonly #options: RelaysOptions
   readonly #networks = new Map<string, RelayNetwork>()
-  /** The responsible member and the network of each active or pending relayed stream. */
-  readonly #carried = new Map<Stream, { by: string; network: RelayNetwork }>()
+  /** Active and pending relayed streams. The group is the responsible member, and the time that of the request. */
+  readonly #carried = new Map<Stream, Holder & { stream: Stream }>()
   /** Relays at which this node is a guest, by target peer. */
   readonly #guestAt = new Map<string, string>()
   /** One attempt per peer at a time. */
@@ -108,7 +110,7 @@ export class Relays implements AsyncDisposable {
     this.#networks.set(id, network)
     await network.scope.handle(
       RELAY_PROTOCOL,
-      (stream, peerId) => this.#answer(stream, peerId, () => ({ network, by: peerId })),
+      (stream, peerId) => this.#answer(stream, peerId, () => ({ network: id, by: peerId })),
       {
         maxInboundStreams: PER_MEMBER_MAX,
       },
@@ -124,8 +126,9 @@ export class Relays implements AsyncDisposable {
   /** Call after a policy change: stops relaying for members that lost the grant. */
   recheck(id: string): void {
     const changed = this.#networks.get(id)
-    for (const [stream, { by, network }] of this.#carried)
-      if (network === changed && !network.mayUse(by)) stream.abort(new Error('the grant relay:use was withdrawn'))
+    for (const { stream, group, network } of this.#carried.values())
+      if (network === id && changed?.mayUse(group) === false)
+        stream.abort(new Error('the grant relay:use was withdrawn'))
   }
 
   /** Connections that this node relays for others. */
@@ -154,16 +157,16 @@ export class Relays implements AsyncDisposable {
 
   /** Whether to admit a guest with a pass from this member. */
   admitsGuestOf(id: string, peerId: string): boolean {
-    const network = this.#networks.get(id)
-    return network?.issues(peerId) === true && this.#refusal(network, { by: peerId, to: peerId }) === undefined
+    return (
+      this.#networks.get(id)?.issues(peerId) === true && this.#refusal(id, { by: peerId, to: peerId }) === undefined
+    )
   }
 
   /** As relay: connects a guest to its inviter, and to no other peer. */
   async carryGuest(stream: Stream, guest: string, id: string, peerId: string): Promise<void> {
-    const network = this.#networks.get(id)
-    const isAdmitted = network !== undefined && this.admitsGuestOf(id, peerId)
+    const isAdmitted = this.admitsGuestOf(id, peerId)
     await this.#answer(stream, guest, (request) =>
-      isAdmitted && request.ask === 'to' && peerIdOf(request.peer) === peerId ? { network, by: peerId } : 'refused',
+      isAdmitted && request.ask === 'to' && peerIdOf(request.peer) === peerId ? { network: id, by: peerId } : 'refused',
     )
   }
 
@@ -219,13 +222,17 @@ export class Relays implements AsyncDisposable {
     return [...ways].slice(0, TRIED_MAX)
   }
 
-  /** A stream that ends at the peer, by a network in which both are members. */
+  /** A stream that ends at the peer, by a network in which both are members. Each is tried, so that one's policy or limit does not decide for the others. */
   async #carry(relay: string, peer: string, signal: AbortSignal): Promise<Stream> {
-    for (const { scope, isMember } of this.#networks.values()) {
-      if (!isMember(relay) || !isMember(peer)) continue
-      // One hop only: two relays that tried to reach each other through each other would loop forever.
-      await this.#options.host.connectDirect(relay, signal)
-      return accepted(await ask(scope, relay, { ask: 'to', peer }, signal), relay, peer)
+    const shared = [...this.#networks.values()].filter(({ isMember }) => isMember(relay) && isMember(peer))
+    // One hop only: two relays that tried to reach each other through each other would loop forever.
+    if (shared.length > 0) await this.#options.host.connectDirect(relay, signal)
+    for (const network of shared) {
+      try {
+        return accepted(await ask(network.scope, relay, { ask: 'to', peer }, signal), relay, peer)
+      } catch (error) {
+        if (signal.aborted || network === shared.at(-1)) throw error
+      }
     }
     if (this.#guestAt.get(peer) === relay) {
       const asked = ask(this.#options.host, relay, { ask: 'to', peer }, signal, RELAY_GUEST_PROTOCOL)
@@ -260,22 +267,31 @@ export class Relays implements AsyncDisposable {
   }
 
   /** As relay: the reason to refuse a request, if any. */
-  #refusal(
-    { scope, mayUse }: RelayNetwork,
-    { by, to, from }: { by: string; to: string; from?: string },
-  ): RelayAnswer | undefined {
-    if (!this.#options.carries || !mayUse(by)) return 'refused'
-    if (to === from || !scope.connected().includes(to) || !this.#options.host.isDirect(to)) return 'absent'
-    const own = [...this.#carried.values()].filter((one) => one.by === by).length
-    return this.#carried.size >= CARRIED_MAX || own >= PER_MEMBER_MAX ? 'busy' : undefined
+  #refusal(id: string, { by, to, from }: { by: string; to: string; from?: string }): RelayAnswer | undefined {
+    const network = this.#networks.get(id)
+    if (!this.#options.carries || !network?.mayUse(by)) return 'refused'
+    if (to === from || !network.scope.connected().includes(to) || !this.#options.host.isDirect(to)) return 'absent'
+    const own = [...this.#carried.values()].filter(({ group }) => group === by).length
+    const isFull = this.#carried.size >= CARRIED_MAX && this.#leavingFor(id, by) === undefined
+    return isFull || own >= PER_MEMBER_MAX ? 'busy' : undefined
+  }
+
+  /** The stream to end when there is no room: the oldest of the member with the most, in a network that is over its share. */
+  #leavingFor(network: string, by: string): Stream | undefined {
+    return yielding(overShare([...this.#carried.values()], network), by)?.stream
   }
 
   /** As relay: forwards until both ends close. The slot is reserved before the target is contacted. */
   async #join(stream: Stream, prelude: Prelude, { network, from, by, request, say, signal }: Joining): Promise<void> {
-    this.#carried.set(stream, { by, network })
+    const leaving = this.#carried.size >= CARRIED_MAX && this.#leavingFor(network, by)
+    if (leaving) {
+      this.#carried.delete(leaving)
+      leaving.abort(new Error('relayed connection evicted to make room for another network'))
+    }
+    this.#carried.set(stream, { stream, group: by, network, activeMs: performance.now() })
     let other: Stream | undefined
     try {
-      const to = await this.#open(network.scope, from, peerIdOf(request.peer), signal)
+      const to = await this.#open(network, from, peerIdOf(request.peer), signal)
       if (typeof to === 'string') {
         await say(to)
         prelude.release()
@@ -297,7 +313,9 @@ export class Relays implements AsyncDisposable {
   }
 
   /** As relay: a stream to the target, or the reason for failure. */
-  async #open(scope: Streams, from: string, to: string, signal: AbortSignal): Promise<Stream | RelayAnswer> {
+  async #open(id: string, from: string, to: string, signal: AbortSignal): Promise<Stream | RelayAnswer> {
+    const scope = this.#networks.get(id)?.scope
+    if (scope === undefined) return 'absent'
     try {
       const { stream, answer } = await ask(scope, to, { ask: 'from', peer: from }, signal)
       if (answer === 'ok') return stream

@@ -21,7 +21,10 @@ const log = Object.assign(() => undefined, { trace: done, error: done, newScope:
 function connection(roomBytes: number, isMember = false) {
   vi.useFakeTimers()
   onTestFinished(() => void vi.useRealTimers())
-  const totals = new BufferTotals({ isMember: (peerId) => isMember && peerId === 'peer' }, quiet)
+  const totals = new BufferTotals(
+    { networkOf: () => undefined, isMember: (peerId) => isMember && peerId === 'peer' },
+    quiet,
+  )
   const aborted: string[] = []
   const watch = (remotePeer: string, readBufferLength: number) => {
     const abort = ({ message }: Error) => aborted.push(message)

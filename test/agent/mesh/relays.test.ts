@@ -9,6 +9,7 @@ import { Relays } from '../../../agent/mesh/relay/relays.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import {
   decodeRelayAnswer,
+  encodeRelayAnswer,
   encodeRelayRequest,
   RELAY_PROTOCOL,
   type RelayAnswer,
@@ -131,6 +132,52 @@ describe('a member that cannot be dialled', () => {
     await frames.close(soon())
     expect(await frames.read(soon())).toEqual(Uint8Array.from(createHash('sha256').update(Uint8Array.of(7)).digest()))
     expect(seen).toEqual([])
+  })
+})
+
+describe('a relay in two networks', () => {
+  /** Each station is in both. `club` comes first. */
+  async function inBoth(count: number, mayUseClub: boolean) {
+    const [club, home] = [makeNetwork(), makeNetwork()]
+    const all: (Station & { clubScope: NetworkScope })[] = []
+    for (let nth = 0; nth < count; nth++) {
+      const member = await startMember(`m${nth}`, [club, home], false)
+      const relays = new Relays({ host: member.host, carries: true, log: quiet })
+      const [clubScope, scope] = [member.streams.of(club.id), member.streams.of(home.id)]
+      const rules = { isMember: () => true, issues: () => true, relaysOf: () => [] }
+      await relays.serve('club', { ...rules, scope: clubScope, mayUse: () => mayUseClub })
+      await relays.serve('home', { ...rules, scope, mayUse: () => true })
+      onTestFinished(() => relays[Symbol.asyncDispose]())
+      if (all[0]) await join(member.host, all[0].member.host)
+      all.push({ member, scope, clubScope, relays })
+    }
+    const [relay, a, b, ...others] = all as [Station, Station, Station, ...typeof all]
+    await until('the relay knows all', () => relay.scope.connected().length === count - 1)
+    return { relay, a, b, others }
+  }
+
+  it('carries for one although the other’s policy forbids it', async () => {
+    const { a, b } = await inBoth(3, false)
+    await a.relays.reach(b.member.peerId, soon())
+  })
+
+  it('makes room for one although the other holds all its places', async () => {
+    const { relay, a, b, others } = await inBoth(7, true)
+    for (const { clubScope } of others) {
+      await clubScope.unhandle(RELAY_PROTOCOL)
+      const hold = (stream: Stream) => new Frames(stream).write(encodeRelayAnswer('ok'), soon())
+      await clubScope.handle(RELAY_PROTOCOL, hold, { maxInboundStreams: 32 })
+    }
+    for (const [at, { clubScope }] of others.entries())
+      for (let nth = 0; nth < 32; nth++) {
+        const frames = new Frames(await clubScope.openStream(relay.member.peerId, RELAY_PROTOCOL, soon()))
+        const peer = others.at(at - 1)?.member.key.publicKey as Uint8Array
+        await frames.write(encodeRelayRequest({ ask: 'to', peer }), soon())
+        await frames.read(soon())
+      }
+    expect(relay.relays.carriedCount).toBe(128)
+    await a.relays.reach(b.member.peerId, soon())
+    expect(relay.relays.carriedCount).toBe(128)
   })
 })
 

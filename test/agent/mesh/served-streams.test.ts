@@ -77,6 +77,16 @@ describe('streams of one protocol', () => {
     expect(ask(served, 'b', MAX).open()).toBe(2)
   })
 
+  test('are shared equally among networks, however many members each has', () => {
+    const served = new ServedStreams({ maxStreams: MAX, maxInboundStreams: MAX })
+    const flood = (network: string, groupOf: (nth: number) => string) =>
+      Array.from({ length: 2 * MAX }, () => streamPair()[0]).filter((stream, nth) =>
+        served.admits(stream, { isMember: true, group: groupOf(nth), network }),
+      )
+    const all = [flood('club', String), flood('home', () => 'laptop'), flood('club', (nth) => `later ${nth}`)]
+    expect(all.map((own) => own.filter(({ status }) => status === 'open').length)).toEqual([MAX / 2, MAX / 2, 0])
+  })
+
   test("make room for one stream of a range that has none, though not at a member's expense", () => {
     for (const isMember of [false, true]) {
       const served = new ServedStreams({ maxStreams: MAX, maxInboundStreams: MAX })
