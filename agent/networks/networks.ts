@@ -294,9 +294,10 @@ export class RunningNetworks {
     return this.#memberships.list().some(isTaken) ? null : chosen
   }
 
-  /** Replaces the peer ids of members in a message by their names. Strangers keep their ids, since they can claim any name. */
-  withNames(message: string): string {
-    return message.replace(/(?<!\/)\b12D3KooW\w{44}\b/g, (peerId) => this.#certifiedName(peerId) ?? peerId)
+  /** Replaces the peer ids of members in a message by their names. Strangers keep their ids, since they can claim any name. With `id`, only that network's names are told. */
+  withNames(message: string, id = OPEN_NETWORK_ID): string {
+    const nameOf = (peerId: string) => (id === OPEN_NETWORK_ID ? this.#certifiedName(peerId) : this.nameOf(peerId, id))
+    return message.replace(/(?<!\/)\b12D3KooW\w{44}\b/g, (peerId) => nameOf(peerId) ?? peerId)
   }
 
   /** The peers' clocks minus ours; undefined until one is known. */
@@ -384,7 +385,7 @@ function notHere(message: string, elsewhere: string[], spelled: Spelled = (one) 
   return new AgentError('not-found', message, { next, elsewhere })
 }
 
-function choiceOf(networks: readonly string[], spelled: Spelled | undefined): string {
+export function choiceOf(networks: readonly string[], spelled: Spelled | undefined): string {
   return spelled === undefined
     ? `Choose one with --network: ${networks.join(' or ')}.`
     : `Choose one: ${networks.map(spelled).join(' or ')}.`

@@ -95,7 +95,8 @@ export const NIX_KEYS = {
     byDefault: () => [],
     reloads: true,
     help: 'id of a network besides this machine’s first whose members may choose what Nix installs',
-    details: 'They also need `content:sign` there. A name would not do, since the inviter chooses it.',
+    details:
+      'They also need `content:sign` there. A name would not do, since the inviter chooses it. Once the machine has left its first network, --on needs this too for commands that concern the whole machine.',
   },
   require_signatures: {
     field: 'requireSignatures',

@@ -3,21 +3,36 @@ import { API_PROTOCOL } from '../../protocols/api/api.ts'
 import { onAbort, withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { findInNetworks } from '../networks/member-named.ts'
-import type { RunningNetworks } from '../networks/networks.ts'
+import { choiceOf, type RunningNetworks } from '../networks/networks.ts'
 import type { Carried, Target } from './api.ts'
 import { connectionOn } from './member-connection.ts'
 
 /** Enough to dial through a relay. */
 const OPEN_MS_MAX = 20_000
 
-export type Networks = Pick<RunningNetworks, 'closed' | 'getClosed' | 'machineCalled'>
+export type Networks = Pick<RunningNetworks, 'byDefault' | 'closed' | 'getClosed' | 'machineCalled'>
 
-/** `reference` is a name or a peer id, optionally followed by `.NETWORK`. @throws {AgentError} `not-found`, `usage` */
+/**
+ * `reference` is a name or a peer id, optionally followed by `.NETWORK`. The network can decide what the command is about, so a further one cannot
+ * attract commands by granting more.
+ *
+ * @throws {AgentError} `not-found`, `usage`
+ */
 export function findTarget(networks: Networks, reference: string): Target {
-  const found = findInNetworks(networks, reference, (network) => `--on ${reference}.${network}`)
-  const granting = (verb: string) =>
-    found.find(({ network: { membership }, ...to }) => membership.decide(membership.self, to, verb).allowed)
-  const best = granting('api:admin') ?? granting('api:read') ?? found[0]
+  const spelled = (network: string) => `--on ${reference}.${network}`
+  const found = findInNetworks(networks, reference, spelled)
+  const granting = found.filter(({ network: { membership }, ...to }) =>
+    ['api:read', 'api:admin'].some((verb) => membership.decide(membership.self, to, verb).allowed),
+  )
+  const byDefault = granting.find(({ network }) => network.id === networks.byDefault()?.id)
+  if (byDefault === undefined && granting.length > 1)
+    throw new AgentError('usage', `you have access to ${reference} in several networks`, {
+      next: choiceOf(
+        granting.map(({ network }) => network.name),
+        spelled,
+      ),
+    })
+  const best = byDefault ?? granting[0] ?? found[0]
   if (best === undefined)
     throw new AgentError('not-found', `no member is called ${reference}`, { next: '`agent member ls` lists them.' })
   const { peerId, network } = best

@@ -2,7 +2,7 @@
  * Serves this node's API to the members of its closed networks, as far as the policies allow. Wire format and rules: protocols/api/spec.md.
  *
  * One network's policy must not give away what belongs to another. A member therefore acts on the whole node only if every closed network
- * grants it the right. Otherwise it is confined to the network that it came through, and gets only the routes that can confine it.
+ * grants it the right, and the node trusts one of them: leaving a network must not hand the node to the next. Otherwise it is confined to the network that it came through, and gets only the routes that can confine it.
  */
 import type { Duplex } from 'node:stream'
 import type { Stream } from '@libp2p/interface'
@@ -25,6 +25,8 @@ const VERBS: Record<Right, readonly string[]> = { read: ['api:read', 'api:admin'
 type Deps = {
   admission: Pick<AdmissionControl, 'networks' | 'gate' | 'audit' | 'connectedAs'>
   ceiling: () => RemoteConfig['memberApi']
+  /** Whether the network with this id is the machine's first, or in `trusted_networks`. */
+  isTrusted(id: string): boolean
   serve(connection: Duplex, guard: Guard): void
 }
 type Granted = { caller: Caller; rule: string }
@@ -83,7 +85,7 @@ export class MemberAccess implements Disposable {
   }
 
   #decide(membership: Membership, peerId: string, { right, confines }: Need): Granted | AgentError {
-    const { admission, ceiling } = this.#deps
+    const { admission, ceiling, isTrusted } = this.#deps
     const { id, name, self } = membership
     const refusal = (message: string, next: string) => new AgentError('not-allowed', message, { next })
     if (ceiling() !== 'admin' && ceiling() !== right)
@@ -96,9 +98,15 @@ export class MemberAccess implements Disposable {
       const who = admission.connectedAs(membership, peerId) ?? peerId
       return refusal(`${who} does not have api:${right} on ${self.name}`, allowHint(who, `api:${right}`, name))
     }
-    if (admission.networks.list().every((one) => this.#ruleFor(one, peerId, right) !== undefined))
-      return { rule, caller: { kind: 'member', peerId } }
+    const all = admission.networks.list()
+    const isGranted = all.every((one) => this.#ruleFor(one, peerId, right) !== undefined)
+    if (isGranted && all.some((one) => isTrusted(one.id))) return { rule, caller: { kind: 'member', peerId } }
     if (confines) return { rule, caller: { kind: 'member', peerId, confinedTo: { id, name } } }
+    if (isGranted)
+      return refusal(
+        `this concerns all of ${self.name}, and ${name} is not its first network`,
+        `Run the command on ${self.name} itself, or add "${id}" to trusted_networks in its configuration.`,
+      )
     return refusal(
       `this concerns all of ${self.name}, so it needs api:${right} in every network that ${self.name} is in`,
       `Run the command on ${self.name} itself.`,

@@ -9,6 +9,7 @@ import type { Host } from '../mesh/host.ts'
 import type { AdmissionControl } from '../networks/admission-control.ts'
 import { ClosedNetwork } from '../networks/closed-network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
+import type { NixConfig } from '../nix/keys.ts'
 import type { Part } from '../part.ts'
 import { diskError } from '../state/disk.ts'
 import type { TakenPorts } from '../taken-ports.ts'
@@ -33,13 +34,13 @@ type Deps = {
 type Https = { endpoint: Endpoint; url: string; certificate: Certificate; load(config: RemoteConfig): Certificate }
 
 export function startRemote(
-  context: Context<RemoteConfig & DaemonConfig>,
+  context: Context<RemoteConfig & DaemonConfig & Pick<NixConfig, 'trustedNetworks'>>,
   { host, admission, networks, taken, parts }: Deps,
 ): Part {
   const { config, db, log } = context
   const { audit } = admission
   const tokens = new Tokens(db)
-  let { memberApi } = config
+  let { memberApi, trustedNetworks } = config
   /** Only while the parts are open. */
   let server: Promise<RemoteServer> | undefined
   let openServer: (() => Promise<RemoteServer>) | undefined
@@ -51,7 +52,8 @@ export function startRemote(
     if (server === undefined) connection.destroy()
     else server.then((started) => started.serve(connection, guard)).catch(() => connection.destroy())
   }
-  const members = context.stack.use(new MemberAccess({ admission, ceiling: () => memberApi, serve }))
+  const isTrusted = (id: string) => networks.wasFirst(id) || trustedNetworks.includes(id)
+  const members = context.stack.use(new MemberAccess({ admission, ceiling: () => memberApi, isTrusted, serve }))
   const endpointView = () => (https === undefined ? null : { url: https.url, pin: https.certificate.pin })
 
   return {
@@ -88,6 +90,7 @@ export function startRemote(
     validate: (next) => void https?.load(next),
     configure(next) {
       memberApi = next.memberApi
+      trustedNetworks = next.trustedNetworks
       members.recheck()
       if (https === undefined) return
       https.certificate = https.load(next)

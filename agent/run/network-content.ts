@@ -64,7 +64,7 @@ export class NetworkContent {
       if (!(cause instanceof AgentError) || cause.code === 'cancelled') throw cause
       const show = `agent show ${cid.toString()} --network ${this.network.name}`
       const { code, message, next = `\`${show}\` shows who has it.` } = cause
-      throw new AgentError(code, `cannot fetch ${what}: ${networks.withNames(message)}`, { cause, next })
+      throw new AgentError(code, `cannot fetch ${what}: ${networks.withNames(message, network)}`, { cause, next })
     }
   }
 }

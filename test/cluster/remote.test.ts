@@ -210,10 +210,35 @@ describe('--on', () => {
     await onNas.delete('services/payroll', { network: 'secret' })
   })
 
+  it('stays with the default network although another grants more', async () => {
+    await using tv = await lab.start({ name: 'tv' })
+    await joinWith(tv, await invite(nas, '--network', 'home'))
+    await joinWith(tv, await invite(nas, '--network', 'secret'))
+    await says(nas, 'allow', 'tv', 'api:read', '--network', 'home')
+    await says(nas, 'allow', 'tv', 'api:admin', '--network', 'secret')
+    await expect.poll(() => says(tv, 'policy', 'show', '--network', 'secret')).toContain('# tv')
+    const { id } = await tv.client.get<NetworkDetail>('networks/home')
+    await expect.poll(() => tv.client.get('on', { member: 'nas' })).toMatchObject({ network: id })
+  })
+
   it('cuts a member that is revoked', async () => {
     const { ended } = await following(onNas)
     await nas.client.post('members/laptop/revoke', { network: 'home' })
     expect(await ended).toMatchObject({ code: 'failed' })
+  })
+
+  it('does not hand the machine to a further network when the first is left', async () => {
+    await using pc = await lab.start({ name: 'pc', flags: ['--config', lab.path('nas.toml')] })
+    await pc.client.post('networks', { name: 'own' })
+    await joinWith(pc, await invite(nas, '--network', 'secret'))
+    await says(nas, 'allow', 'nas', 'api:admin', '--network', 'secret')
+    await says(pc, 'network', 'leave', 'own', '--force')
+    const collects = async () => (await memberClient(nas.client, 'pc')).post('gc', {})
+    await expect.poll(async () => (await failure(collects())).message).toContain('secret is not its first network')
+    configure(`trusted_networks = ["${(await pc.client.get<NetworkDetail>('networks/secret')).id}"]`)
+    await pc.client.post('config/reload', {})
+    await collects()
+    configure('')
   })
 })
 

@@ -57,6 +57,9 @@ export async function furtherNetworkNotice(client: Client, { name, isDefault }: 
       `Names without a network still mean ${first}. For ${name}, write web.${name} or add --network ${name}. To publish, offer, run or delete, always name the network.`,
     ),
     printable(
+      `Names under ${name}.internal now lead into ${name}. If you use that domain elsewhere, leave the network.`,
+    ),
+    printable(
       `Nix trusts the builders of ${name} only if trusted_networks lists its id. Upstream caches and registries now need a network too: see \`agent doctor\`.`,
     ),
   ]

@@ -158,11 +158,13 @@ function addLeave(line: CommandLine, parent: Command): void {
     const status = await client.get<{ warnings: Warning[] }>('status').catch(() => undefined)
     for (const { code, message, next } of status?.warnings ?? [])
       if (code === 'join.will-rejoin') terminal.note(`Warning: ${printable(message)}.`, printable(next))
-    const next = left.isDefault && (await defaultNetwork(client))
+    const next = await defaultNetwork(client)
     if (next)
+      terminal.note(`The names of ${printable(left.name)}’s members can now mean machines in your other networks.`)
+    if (next && left.isDefault)
       terminal.note(
         `From now on, names without a network mean ${printable(next)}.`,
-        'Nix trusts its builders only if trusted_networks in the configuration lists it.',
+        'Nix trusts its builders, and --on reaches the whole machine, only if trusted_networks in the configuration lists it.',
         'Upstream registries and caches are shared with it only if their URLs name it.',
       )
   })

@@ -332,7 +332,12 @@ describe('a member that hides', () => {
       const subject = makeKey().publicKey
       const { net, issuer, network } = makeViews({ gate: publicKey, ...(isAnnounced && { other: subject }) })
       issuer.issue(net, { subject, name: 'gate', labels: {} })
-      const networks = { closed: () => [network], getClosed: () => network, machineCalled: () => undefined }
+      const networks = {
+        closed: () => [network],
+        getClosed: () => network,
+        machineCalled: () => undefined,
+        byDefault: () => undefined,
+      }
       expect(() => findTarget(networks, 'gate.home')).toThrow(refusal)
       expect(() => memberNamed(network, 'gate')).toThrow(refusal)
       expect(() => findPeer('gate', { networks } as unknown as FindPeerDeps)).toThrow(refusal)
@@ -449,7 +454,12 @@ describe('a name that has meant two keys', () => {
     const { net, issuer, network, laptop, revoke, certify } = makeStandIn()
     Object.assign(network.members.of(publicKey) ?? {}, { chain: certify(publicKey, 'laptop') })
     revoke(laptop)
-    const networks = { closed: () => [network], getClosed: () => network, machineCalled: () => undefined }
+    const networks = {
+      closed: () => [network],
+      getClosed: () => network,
+      machineCalled: () => undefined,
+      byDefault: () => undefined,
+    }
     expect(() => memberNamed(network, 'laptop')).toThrow(listing('agent member revoke PEER-ID'))
     expect(() => findTarget(networks, 'laptop')).toThrow(listing('(revoked by a delegate)'))
     expect(memberNamed(network, peerId).key).toEqual(publicKey)
