@@ -8,8 +8,8 @@ import { withTimeout } from '../abort.ts'
 import { type AgentError, reasonOf } from '../error.ts'
 import { OVERHEAD_BYTES } from './datagrams.ts'
 import type { DatagramTunnel } from './dialer.ts'
-import { type Datagrams, holdQuicTokens } from './quic-tokens.ts'
-import { stunFault } from './web-pages.ts'
+import { type Datagrams, holdQuicTokens, isQuicHandshake } from './quic-tokens.ts'
+import { isStun, stunFault } from './web-pages.ts'
 
 /** NATs keep a UDP flow for 30 to 180 s. */
 const IDLE_MS = 60_000
@@ -19,6 +19,8 @@ const WAITING_MAX = { count: 256, bytes: 320 * 1024 }
 const ALL_WAITING = { bytesMax: 32 * 1024 * 1024, ownBytes: 8 * 1024 }
 /** Per listener. Above this, the least recently used flow that awaits no reply is evicted, or else the new one is dropped. */
 const FLOWS_MAX = 256
+/** A web page can start any number of flows. Once those that could be a page's have this share, they make room. */
+const PAGES_SHARE = 1 / 4
 /** How long an open flow awaits its first reply. Without this, a burst of DNS queries would evict each one before its answer. */
 const REPLY_MS = 1_000
 const OPEN_MS_MAX = 15_000
@@ -30,6 +32,8 @@ type Flow = {
   waitingBytes: number
   /** The flow cannot be evicted before this performance.now() time. */
   keptUntilMs: number
+  /** Whether a web page could have sent all of its datagrams. */
+  mayBePage: boolean
   timer: NodeJS.Timeout
   end: AbortController
 }
@@ -53,8 +57,10 @@ export class DatagramFlows implements Disposable {
 
   /** Sends a datagram on the flow with this key. `open` and `reply` are used only if the flow is new. */
   send(key: string, bytes: Uint8Array, open: Opens, reply: (bytes: Uint8Array) => void): void {
-    if (!this.#flows.has(key) && !this.#makeRoom()) return
+    const mayBePage = isStun(bytes, 'datagram') || isQuicHandshake(bytes)
+    if (!this.#flows.has(key) && !this.#makeRoom(mayBePage)) return
     const flow = this.#flows.get(key) ?? this.#begin(key, open, reply)
+    flow.mayBePage &&= mayBePage
     this.#touch(key, flow)
     if (flow.tunnel !== undefined) this.#pass(key, flow.tunnel, bytes)
     else if (!flow.end.signal.aborted) enqueue(flow, bytes)
@@ -64,10 +70,13 @@ export class DatagramFlows implements Disposable {
     for (const key of this.#flows.keys()) this.#close(key)
   }
 
-  #makeRoom(): boolean {
+  #makeRoom(mayBePage: boolean): boolean {
     if (this.#flows.size < this.#flowsMax) return true
     const now = performance.now()
-    const [key] = this.#flows.entries().find(([, { keptUntilMs }]) => keptUntilMs <= now) ?? []
+    const pages = [...this.#flows].filter(([, flow]) => flow.mayBePage)
+    const isCrowded = pages.length >= this.#flowsMax * PAGES_SHARE
+    const mayGo = ({ keptUntilMs }: Flow) => keptUntilMs <= now || (isCrowded && !mayBePage)
+    const [key] = (isCrowded ? pages : [...this.#flows]).find(([, flow]) => mayGo(flow)) ?? []
     if (key !== undefined) this.#close(key)
     return key !== undefined
   }
@@ -80,6 +89,7 @@ export class DatagramFlows implements Disposable {
       waiting: [],
       waitingBytes: 0,
       keptUntilMs: Number.POSITIVE_INFINITY,
+      mayBePage: true,
       timer,
       end,
     }

@@ -49,6 +49,11 @@ export function holdQuicTokens(tunnel: DatagramTunnel, onReply: (bytes: Uint8Arr
   return { instance: tunnel.instance, send, close: () => tunnel.close() }
 }
 
+/** Whether the datagram starts with a packet of a handshake that a browser could be making. */
+export function isQuicHandshake(bytes: Uint8Array): boolean {
+  return initialTypeOf(versionOf(bytes)) !== undefined
+}
+
 function hasToken(bytes: Uint8Array): boolean {
   const at = (index: number) => bytes[index] ?? 0
   if (bytes.byteLength < INITIAL_BYTES_MIN || ((at(0) >> 4) & 3) !== initialTypeOf(versionOf(bytes))) return false

@@ -223,13 +223,16 @@ export function helloRefusal(hello: ClientHello | 'too-long', site: Site): Answe
   return hello.browser ? hostRefusal({ method: '', url: '', headers: { host: hello.serverName } }, site) : undefined
 }
 
+export function isStun(bytes: Uint8Array, kind: 'stream' | 'datagram'): boolean {
+  const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength)
+  return STUN.cookieAt[kind].some((at) => bytes.byteLength >= at + 4 && view.getUint32(at) === STUN.cookie)
+}
+
 /** Why the start of a stream, or a datagram, must not reach the service. One that is named as a server for WebRTC gets everything. */
 export function stunFault(bytes: Uint8Array, service: string, kind: 'stream' | 'datagram'): string | undefined {
   // A request for the sender's address, as SIP phones send it, has no room for text.
   if (kind === 'datagram' && bytes.byteLength <= STUN.headerBytes) return undefined
-  const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength)
-  const isStun = STUN.cookieAt[kind].some((at) => bytes.byteLength >= at + 4 && view.getUint32(at) === STUN.cookie)
-  if (!isStun || /(?:^|-)(?:turn|coturn|stun|webrtc)(?:$|-)/.test(service)) return undefined
+  if (!isStun(bytes, kind) || /(?:^|-)(?:turn|coturn|stun|webrtc)(?:$|-)/.test(service)) return undefined
   return `${service} refused a STUN or TURN request, which any web page can send. If it needs those, name the service ${service}-webrtc.`
 }
 

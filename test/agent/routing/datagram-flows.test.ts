@@ -26,6 +26,29 @@ it('evicts flows that have their answer, not those that wait for it', async () =
 })
 
 it.each([
+  ['STUN', `000100002112a442${'00'.repeat(12)}`],
+  ['QUIC', `c000000001${'00'.repeat(20)}`],
+])('lets no page evict or keep out other clients with %s', async (_, hex) => {
+  using flows = new DatagramFlows(() => undefined)
+  const opened: string[] = []
+  const answered: string[] = []
+  const send = (key: string, bytes: Uint8Array) => {
+    const open = async () => {
+      opened.push(key)
+      const { near, far } = localDatagrams(instance())
+      far.onDatagram((one) => one.byteLength === 1 && far.send(one))
+      return near
+    }
+    flows.send(key, bytes, open, () => answered.push(key))
+  }
+  send('game', Uint8Array.of(1))
+  await until(() => answered.length === 1, { what: 'the game is answered' })
+  for (let nth = 0; nth < 300; nth++) send(`page ${nth}`, Buffer.from(hex, 'hex'))
+  for (const key of ['game', 'later']) send(key, Uint8Array.of(1))
+  expect(opened.filter((key) => !key.startsWith('page'))).toEqual(['game', 'later'])
+})
+
+it.each([
   ['statsd', [20, 1]],
   ['return', [20, 1]],
   ['coturn', [28, 28, 20, 1]],
