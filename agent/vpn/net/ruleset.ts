@@ -211,6 +211,7 @@ function forwardable({ offers, forward, denied = [], guests }: Wanted, direction
 function router(wanted: Wanted, forwarding: readonly string[]): string[] {
   const { offers, guests } = wanted
   const fromMembers = `iifname ${TUNNEL} ip saddr ${IPV4_RANGE}`
+  const offered = offers.map(({ to }) => (to === 'exit' ? `ip daddr != ${set(NOT_INTERNET)}` : `ip daddr ${to}`))
   const mapped = offers.flatMap(({ to, as }) =>
     as === undefined ? [] : [`iifname ${TUNNEL} dnat ip prefix to ip daddr map { ${as} : ${to} }`],
   )
@@ -218,7 +219,7 @@ function router(wanted: Wanted, forwarding: readonly string[]): string[] {
     chain('forwarded', 'filter hook forward priority 0', [
       `iifname != ${TUNNEL} oifname != ${TUNNEL} goto unrelated`,
       'tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu',
-      `ct label ${INBOUND} ${ERRORS}`,
+      ...[`oifname ${TUNNEL}`, ...offered].map((to) => `${to} ct label ${INBOUND} ${ERRORS}`),
       'ct direction reply goto answered',
       `iifname != ${TUNNEL} drop`,
       ...forwardable(wanted, REQUEST),
