@@ -72,7 +72,8 @@ export class ContainerLinks {
     await attempt('ip', ['link', 'del', device])
     const split = (await engine()) === 'kernel' ? [] : SPLIT
     const peer = ['peer', 'name', device, ...END, ...split, 'netns', String(pid)]
-    await run('ip', ['link', 'add', device, ...END, 'type', 'veth', ...peer])
+    // Dormant from the start, since a DHCP client brings new devices up by itself.
+    await run('ip', ['link', 'add', device, ...END, 'mode', 'dormant', 'type', 'veth', ...peer])
     if (!(await isPodmans())) {
       await attempt('ip', ['link', 'del', device])
       throw refusal
