@@ -1,10 +1,10 @@
-/** Who is at the other end of a unix socket, such as that of a helper or of Podman's volume driver. */
-import type { Socket } from 'node:net'
+/** Who is at the other end of a unix socket, such as that of a helper or of Podman's volume driver, and what they may send. */
+import type { Server, Socket } from 'node:net'
 import { AgentError } from './error.ts'
 
 /** In this header, the root helper names the user for whom it asks the agent. */
 export const USER_HEADER = 'undernet-uid'
-const [SOL_SOCKET, SO_PEERCRED] = [1, 17]
+const [SOL_SOCKET, SO_PEERCRED, SO_PASSRIGHTS] = [1, 17, 83]
 
 type Peer = { pid: number; uid: number }
 
@@ -18,11 +18,22 @@ export async function loadPeerOf(): Promise<(socket: Socket) => Peer> {
   const { default: koffi } = await import('koffi')
   const get = koffi.load(null).func('int getsockopt(int fd, int level, int name, void *value, void *length)')
   return (socket) => {
-    const { fd = -1 } = (socket as unknown as { _handle: { fd: number } | null })._handle ?? {}
     // struct ucred: pid, uid, gid.
     const credentials = new Uint32Array(3)
-    if (get(fd, SOL_SOCKET, SO_PEERCRED, credentials, Uint32Array.of(credentials.byteLength)) !== 0)
+    if (get(fdOf(socket), SOL_SOCKET, SO_PEERCRED, credentials, Uint32Array.of(credentials.byteLength)) !== 0)
       throw new AgentError('failed', `cannot tell who is asking (errno ${koffi.errno()})`)
     return { pid: credentials[0] as number, uid: credentials[1] as number }
   }
+}
+
+/** Returns a function that keeps a listening server's later clients from passing it descriptors. Before Linux 6.16 it has no effect. */
+export async function loadRefuseDescriptors(): Promise<(server: Server) => void> {
+  const { default: koffi } = await import('koffi')
+  const set = koffi.load(null).func('int setsockopt(int fd, int level, int name, void *value, uint32_t length)')
+  const off = Int32Array.of(0)
+  return (server) => void set(fdOf(server), SOL_SOCKET, SO_PASSRIGHTS, off, off.byteLength)
+}
+
+function fdOf(socket: Socket | Server): number {
+  return (socket as unknown as { _handle: { fd: number } | null })._handle?.fd ?? -1
 }

@@ -24,9 +24,11 @@ rules=$(cat)
 case $rules in *${ENDLESS}*) echo $$ >"$0.pid"; exec sleep 100;; *${REFUSED}*) exit 1;; esac
 echo "$rules" | nft "$@"`
 
-/** The far end of each socket waits unread behind it, so the wait outlasts this process. */
+/** The far end of each socket waits unread behind it, so the wait outlasts the sender. Like systemd, it then passes its listening socket to the helper. */
 const PASSES_LINGERING = `
-import socket, struct, sys
+import os, socket, struct, sys
+listener = socket.create_server(sys.argv[-1], family=socket.AF_UNIX)
+os.set_inheritable(listener.fileno(), True)
 for _ in range(30):
     server = socket.create_server(('127.0.0.1', 0))
     near = socket.create_connection(server.getsockname())
@@ -36,8 +38,20 @@ for _ in range(30):
         while True: near.send(bytes(65536))
     except BlockingIOError: near.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack('ii', 1, 60))
     helper = socket.socket(socket.AF_UNIX)
-    helper.connect(sys.argv[1])
-    for one in near, far: socket.send_fds(helper, [b'P'], [one.fileno()])`
+    helper.connect(sys.argv[-1])
+    for one in near, far: socket.send_fds(helper, [b'P'], [one.fileno()])
+os.execvpe(sys.argv[1], sys.argv[1:], {**os.environ, 'LISTEN_FDS': '1'})`
+
+/** Prints whether a descriptor is taken, and whether this kernel is too old to refuse one. */
+const PASSES_ONE = `
+import socket, sys
+def works(call, *values):
+    try: call(*values)
+    except OSError: return False
+    return True
+helper = socket.socket(socket.AF_UNIX)
+helper.connect(sys.argv[1])
+print(works(socket.send_fds, helper, [b'P'], [0]), not works(helper.getsockopt, socket.SOL_SOCKET, 83))`
 
 const granting = (address: string): Wanted => ({
   privateKey: Buffer.alloc(32, 1).toString('base64'),
@@ -56,7 +70,7 @@ const granting = (address: string): Wanted => ({
 })
 
 /** With a saved state, it resolves when nft hangs. */
-async function start(saved?: Wanted) {
+async function start(saved?: Wanted, [program, ...before]: [string, ...string[]] = ['env']) {
   const directory = mkdtempSync(join(tmpdir(), 'vpn-helper-'))
   const path = (name: string) => join(directory, name)
   const read = (name: string) => readFileSync(path(name), 'utf8').trim()
@@ -64,7 +78,10 @@ async function start(saved?: Wanted) {
   writeFileSync(path('allow'), 'use exit\n')
   if (saved) writeFileSync(path('wanted.json'), JSON.stringify({ wanted: saved, forwarding: [] }))
   const words = ['--net', process.execPath, MAIN, 'serve-vpn', directory, directory, path('allow'), path('socket')]
-  const child = spawn('unshare', words, { env: { PATH: `${directory}:${process.env.PATH}` }, stdio: 'ignore' })
+  const child = spawn(program, [...before, 'unshare', ...words], {
+    env: { PATH: `${directory}:${process.env.PATH}` },
+    stdio: 'ignore',
+  })
   const exited = once(child, 'exit')
   onTestFinished(async () => {
     child.kill()
@@ -114,12 +131,13 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
   })
 
   test('answers although a client has passed it sockets whose closing blocks', needs('python3'), async () => {
-    const { net, path, child } = await start()
-    // Stopped, so that the helper holds the last reference to each.
-    child.kill('SIGSTOP')
-    execFileSync('python3', ['-c', PASSES_LINGERING, path('socket')])
-    child.kill('SIGCONT')
+    const { net } = await start(undefined, ['python3', '-c', PASSES_LINGERING])
     await net.clear()
+  })
+
+  test('takes no descriptors if the kernel can refuse them', needs('python3'), async () => {
+    const { path } = await start()
+    expect(String(execFileSync('python3', ['-c', PASSES_ONE, path('socket')]))).toMatch(/^(True|False) \1$/m)
   })
 
   test('counts the values of a request before it checks them', async () => {
@@ -282,6 +300,34 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
       "$0" -e "$2"`
     const rules = rulesetOf(wanted, { ways: new Map(), forwarding: [], containerUids: [] })
     expect(new Set(isolated(script, [rules, client]).split(' '))).toEqual(new Set([own]))
+  })
+
+  test('forwards ICMP errors from the tunnel only to what it offers', needs('python3'), () => {
+    const [peer, host, lan] = ['240.0.0.9', '192.168.7.2', '192.168.7.0/24']
+    const offering = { ...granting(REFUSED), offers: [{ to: lan }], forward: [{ from: [peer], to: lan }] }
+    const rules = [offering, granting(REFUSED)].map((one) =>
+      rulesetOf(one, { ways: new Map(), forwarding: [], containerUids: [] }),
+    )
+    // Opens a flow, and then reports that its reply could not be delivered.
+    const sender = `
+import socket, struct
+udp = socket.socket(type=socket.SOCK_DGRAM)
+udp.bind(('${peer}', 9))
+udp.sendto(b'?', ('${host}', 9))
+ends = socket.inet_aton('${host}') + socket.inet_aton('${peer}')
+quoted = struct.pack('!BxH4xBBxx8sHHHxx', 0x45, 28, 64, 17, ends, 9, 9, 8)
+checksum = -(0x0303 + int.from_bytes(quoted, 'big')) % 0xffff
+socket.socket(type=socket.SOCK_RAW, proto=1).sendto(struct.pack('!HH4x', 0x0303, checksum) + quoted, ('${host}', 0))`
+    const script = `mount -t tmpfs none /run; ip netns add peer; ip netns add host; echo 1 >/proc/sys/net/ipv4/ip_forward
+      ip link add ${VPN_DEVICE} up type veth peer e netns peer; ip -n peer link set e up
+      ip link add lan up type veth peer e netns host; ip -n host link set e up
+      ip address add 192.168.7.1 peer ${peer} dev ${VPN_DEVICE}; ip -n peer address add ${peer} peer ${lan} dev e
+      ip address add 192.168.7.1/24 dev lan; ip -n host address add ${host}/24 dev e
+      echo 1 >/proc/sys/net/ipv4/conf/${VPN_DEVICE}/proxy_arp; ip ntable change name arp_cache dev ${VPN_DEVICE} proxy_delay 0
+      for rules in "$1" "$2"; do
+        echo "$rules" | nft -f -; ip netns exec peer python3 -c "$3"; ip netns exec host nstat -asz IcmpInDestUnreachs
+      done`
+    expect(isolated(script, [...rules, sender]).match(/(?<=Unreachs +)\d+/g)).toEqual(['1', '1'])
   })
 
   test('checks sources before fragments are joined', () => {

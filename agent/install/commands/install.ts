@@ -286,13 +286,14 @@ async function installParts(wantsNames: boolean, images: string | undefined, wor
       if (!options.dryRun) manifest.finish(part)
     })
   if (options.dns === false && !options.dryRun && !manifest.has('dns')) manifest.finish('dns')
-  for (const part of OTHER_PARTS.filter((one) => options[one] !== false))
-    if (isChosen(part)) add(part, () => installPart(part, work))
-    else if (canAsk && isHere(part, root)) add(part, () => installPart(part, work, QUESTIONS[part]))
-  if (options.run || hasHelper('run', SYSUSERS_FILE)) add('run', () => installPodman(work))
+  // The helpers come first: an intruder can make the other parts hang, since these hear from the agent or from Podman's user.
   if (images || hasHelper('volumes', VOLUMES_SERVICE_FILE))
     add('volumes', () => installVolumes(images ?? imageDirectory(root), work))
   if (options.vpn || hasHelper('vpn', VPN_SERVICE_FILE)) add('vpn', () => installVpn(work))
+  if (options.run || hasHelper('run', SYSUSERS_FILE)) add('run', () => installPodman(work))
+  for (const part of OTHER_PARTS.filter((one) => options[one] !== false))
+    if (isChosen(part)) add(part, () => installPart(part, work))
+    else if (canAsk && isHere(part, root)) add(part, () => installPart(part, work, QUESTIONS[part]))
   if (options.refresh) jobs.push(async () => terminal.note(...(await takenPorts(root))))
   const errors: unknown[] = []
   for (const job of jobs) await job().catch((error: unknown) => errors.push(error))

@@ -2,7 +2,7 @@
  * Keeps a client from freezing the helper, which would leave an intruder's tunnel open.
  *
  * A client can pass descriptors, and the kernel closes them when the helper reads or closes the connection. Closing a TCP socket with SO_LINGER blocks
- * for as long as the client has chosen, or until a signal arrives. Only Linux 6.16 can refuse descriptors, so the helper signals itself while it has clients.
+ * for as long as the client has chosen, or until a signal arrives. The helper can refuse descriptors only from Linux 6.16, and once it runs, so it also signals itself while it has clients.
  */
 import type { Server, Socket } from 'node:net'
 
