@@ -26,7 +26,7 @@ type Deps = {
   admission: Pick<AdmissionControl, 'networks' | 'gate' | 'audit' | 'connectedAs'>
   ceiling: () => RemoteConfig['memberApi']
   /** Whether the network with this id is the machine's first, or in `trusted_networks`. */
-  isTrusted(id: string): boolean
+  isTrusted: (id: string) => boolean
   serve(connection: Duplex, guard: Guard): void
 }
 type Granted = { caller: Caller; rule: string }
