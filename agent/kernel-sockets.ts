@@ -25,6 +25,8 @@ export const REQUEST = {
 export const REQUEST_BYTES = 72
 /** Offsets in nlmsghdr and the inet_diag_msg after it. */
 export const REPLY = { type: 4, error: 16, family: 16, state: 17, port: 20, address: 24, to: 40, uid: 80, inode: 84 }
+/** Without TCP_BOUND_INACTIVE (13), for which newer kernels list the sockets of every port. */
+const ALL_STATES = (1 << 13) - 1
 /** The kernel sends at most half of this at once. */
 const REPLIES_BYTES = 64 * 1024
 const [SOL_SOCKET, SO_LINGER, SO_ACCEPTCONN, SO_PROTOCOL, SO_MEMINFO] = [1, 13, 30, 38, 55]
@@ -55,7 +57,7 @@ export function listSockets(
   request.writeUInt16LE(NETLINK.byFamily, REQUEST.type)
   request.writeUInt16LE(NETLINK.request | NETLINK.dump, REQUEST.flags)
   request[REQUEST.protocol] = IPPROTO[protocol]
-  request.writeInt32LE(state === undefined ? -1 : 1 << state, REQUEST.states)
+  request.writeInt32LE(state === undefined ? ALL_STATES : 1 << state, REQUEST.states)
   request.writeUInt16BE(port, REQUEST.ports)
   request.writeUInt16BE(toPort, REQUEST.ports + 2)
   try {

@@ -1,4 +1,5 @@
 /** What the kernel says about sockets when it is asked directly. */
+import { spawn } from 'node:child_process'
 import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
@@ -6,6 +7,7 @@ import { expect, it } from 'vitest'
 import { addressInTable, boundSockets, socketsOf } from '../../agent/bound-sockets.ts'
 import { clientsOf, endsOf } from '../../agent/http/caller.ts'
 import { describeSockets, listSockets } from '../../agent/kernel-sockets.ts'
+import { needs } from '../needs.ts'
 
 it.each(['127.0.0.1', '::1'])('descriptors and the kernel’s list agree on what listens on %s', async (host) => {
   await using server = createServer().listen(0, host)
@@ -22,6 +24,13 @@ it.each(['127.0.0.1', '::1'])('descriptors and the kernel’s list agree on what
     expect(boundSockets(protocol, ports[protocol]).map(({ inode }) => inode)).toContain(own[0]?.inode)
   }
   expect(new Set(listSockets('tcp', { port: ports.tcp })?.map(({ port }) => port))).toEqual(new Set([ports.tcp]))
+})
+
+it('takes no socket that is only bound for a client', needs('python3'), async () => {
+  const script = "import socket; s = socket.socket(); s.bind(('127.0.0.1', 0)); print(flush=True); input()"
+  using holder = spawn('python3', ['-c', script])
+  await once(holder.stdout, 'data')
+  expect(listSockets('tcp', { toPort: 1 })).toEqual([])
 })
 
 it('ignores descriptors that are closed or no network sockets', () => {
