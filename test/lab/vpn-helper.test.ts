@@ -330,6 +330,21 @@ socket.socket(type=socket.SOCK_RAW, proto=1).sendto(struct.pack('!HH4x', 0x0303,
     expect(isolated(script, [...rules, sender]).match(/(?<=Unreachs +)\d+/g)).toEqual(['1', '1'])
   })
 
+  test('lets no local user send from a member’s address', needs('python3'), () => {
+    const wanted = granting(REFUSED)
+    const [own = '', member = ''] = [wanted, { ...wanted, node: '3'.repeat(64) }].map((one) => ownAddresses(one)[1])
+    const sender = `
+import socket
+for source in '${own}', '${member}':
+    udp = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+    udp.setsockopt(socket.IPPROTO_IPV6, 78, 1) # IPV6_FREEBIND
+    udp.bind((source, 0))
+    try: print(udp.sendto(b'?', ('::1', 9)), end=' ')
+    except PermissionError: print('refused', end=' ')`
+    const rules = rulesetOf(wanted, { ways: new Map(), forwarding: [], containerUids: [] })
+    expect(isolated('ip link set lo up; echo "$1" | nft -f -; python3 -c "$2"', [rules, sender])).toBe('1 refused')
+  })
+
   test('checks sources before fragments are joined', () => {
     const rules = rulesetOf(granting(REFUSED), { ways: new Map(), forwarding: [], containerUids: [] })
     const sender = `const socket = dgram.createSocket('udp4').bind(0, '192.168.1.1')

@@ -128,6 +128,8 @@ function firewall(wanted: Wanted): string[] {
       `iifname "${CONTAINER_DEVICES}*" drop`,
       `ip6 saddr ${vpcs} drop`,
     ]),
+    // Any local user can choose an IPv6 source, and could pose as a member, or plant a flow whose replies need no grant.
+    chain('forged', 'filter hook output priority -450', [`ip6 saddr ${prefixes} ip6 saddr != ${set(ipv6)} drop`]),
     // A route or an exit may cover the LAN, whose hosts it must not impersonate. Errors pass, since the routers beyond it can have the same addresses.
     block('chain routed', [
       'icmp type { destination-unreachable, time-exceeded } return',
