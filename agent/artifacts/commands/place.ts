@@ -5,7 +5,18 @@
  * The caller may be root and the destination another user's, so every change goes through a Directory.
  */
 import { createHash, type Hash, randomBytes } from 'node:crypto'
-import { createWriteStream, existsSync, linkSync, openSync, type Stats, statfsSync, unlinkSync } from 'node:fs'
+import {
+  createWriteStream,
+  existsSync,
+  fchmodSync,
+  fchownSync,
+  fstatSync,
+  linkSync,
+  openSync,
+  type Stats,
+  statfsSync,
+  unlinkSync,
+} from 'node:fs'
 import { basename, dirname, join, parse, resolve } from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import { pipe } from 'it-pipe'
@@ -182,10 +193,30 @@ async function writeFile(
   replaced: Stats | undefined,
   signal: AbortSignal,
 ): Promise<void> {
-  const fd = parent.at(name, (entry) => openSync(entry, 'wx', (replaced?.mode ?? 0o666) & 0o777))
+  const fd = parent.at(name, (entry) => openSync(entry, 'wx', replaced ? 0o600 : 0o666))
+  if (replaced) setPermissions(fd, replaced.mode & 0o777 & ~process.umask(), replaced)
   await pipeline(bytes, createWriteStream('', { fd, highWaterMark: WRITE_BYTES, flush: replaced !== undefined }), {
     signal,
   })
+}
+
+/** A file that replaces another keeps its group. If it cannot, its group and others get only what both had. */
+export function setPermissions(fd: number, mode: number, replaced: Stats | undefined): void {
+  const { uid, gid } = fstatSync(fd)
+  if (replaced?.uid === uid && replaced.gid !== gid) ifSupported(() => fchownSync(fd, -1, replaced.gid))
+  const isSameGroup = replaced === undefined || fstatSync(fd).gid === replaced.gid
+  const common = mode & (mode >> 3) & 0o7
+  ifSupported(() => fchmodSync(fd, isSameGroup ? mode : (mode & 0o700) | (common << 3) | common))
+}
+
+/** Some file systems, such as FAT, have no permissions, and only an entry's owner may set its attributes. */
+export function ifSupported(work: () => void): void {
+  try {
+    work()
+  } catch (error) {
+    // EINVAL: the user namespace has no such group.
+    if (!['EPERM', 'ENOTSUP', 'EINVAL'].includes((error as NodeJS.ErrnoException).code ?? '')) throw error
+  }
 }
 
 /** Never replaces: link and rename fail if something has appeared at the destination since the check. */

@@ -18,7 +18,7 @@ import {
   pathText,
   type SizedBlob,
 } from '../../../protocols/artifact/tree.ts'
-import { type Kept, keptNameOf } from '../../artifacts/commands/place.ts'
+import { ifSupported, type Kept, keptNameOf, setPermissions } from '../../artifacts/commands/place.ts'
 import { showSize } from '../../cli/measures.ts'
 import { AgentError } from '../../error.ts'
 import { createReceivedLink } from '../../held-path.ts'
@@ -314,7 +314,8 @@ export class Mirror {
 
   async #finish(fd: number, entry: FileEntry, found: Found | undefined): Promise<void> {
     try {
-      ifSupported(() => fs.fchmodSync(fd, this.#modeOf(entry, found?.stats.isFile() ? found.stats : undefined)))
+      const replaced = found?.stats.isFile() ? found.stats : undefined
+      setPermissions(fd, this.#modeOf(entry, replaced), replaced)
       ifSupported(() => fs.futimesSync(fd, new Date(), timeOf(entry)))
       await fsync(fd)
       // On some file systems, another entry can take the temporary name under a different spelling.
@@ -435,15 +436,6 @@ function partialOf(path: string): string {
 /** Seconds, as text because Node takes a negative number to mean now. Half a microsecond keeps a fraction from rounding down. */
 function timeOf({ mtimeMs }: Entry): string {
   return String((mtimeMs % 1_000 === 0 ? mtimeMs : mtimeMs + 0.0005) / 1_000)
-}
-
-/** Some file systems, such as FAT, have no permissions, and only an entry's owner may set its attributes. */
-function ifSupported(work: () => void): void {
-  try {
-    work()
-  } catch (error) {
-    if (!['EPERM', 'ENOTSUP'].includes((error as NodeJS.ErrnoException).code ?? '')) throw error
-  }
 }
 
 /** Oldest first: a file that keeps changing may no longer be available, and must not hold up the others. If room is short, those that free some go first. */

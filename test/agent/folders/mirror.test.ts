@@ -13,6 +13,7 @@ import { Notes } from '../../../agent/folders/commands/notes.ts'
 import { Receipts } from '../../../agent/folders/commands/receipts.ts'
 import { Hashes, listFolder } from '../../../agent/folders/commands/scan.ts'
 import { blockBytesOf, type Entry, parentOf } from '../../../protocols/artifact/tree.ts'
+import { needs } from '../../needs.ts'
 
 vi.mock('node:fs', async (original) => {
   const real = await original<typeof fs>()
@@ -264,6 +265,18 @@ describe('a mirror', () => {
     expect(modes).toEqual([0o41740, 0o100700, 0o100755].map((mode) => mode & ~process.umask()))
     await updateTo(0o700)
     expect(root.stat('a')?.mode).toBe(0o41700)
+  })
+
+  it.each([
+    ['keeps the group of a file that it replaces', 0, { gid: 4_242, mode: 0o100640 }],
+    ['gives another group no rights if the file was another user’s', 4_241, { gid: 0, mode: 0o100600 }],
+  ])('%s', needs('root'), async (_, uid, expected) => {
+    using root = fresh()
+    await update(root, treeOf(['one']))
+    fs.chownSync(join(root.path, 'a'), uid, 4_242)
+    fs.chmodSync(join(root.path, 'a'), 0o640)
+    await update(root, treeOf(['two']))
+    expect(root.stat('a')).toMatchObject(expected)
   })
 
   it('neither widens nor moves a file of the user’s whose hash the publisher lists', async () => {
