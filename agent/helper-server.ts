@@ -2,13 +2,13 @@
  * The HTTP server of a privileged helper, whose client may be an intruder. A Unix connection can outlive its process: a descriptor stays open while
  * it lies unread in any socket, even its own. So what an intruder leaves behind must neither keep an honest agent out nor hold further calls for later.
  *
- * From Linux 6.16, clients cannot pass descriptors, whose closing could block the helper. A connection carries one call. When there are too many connections, the oldest one that the helper is not working for is closed.
+ * A connection carries one call. When there are too many connections, the oldest one that the helper is not working for is closed.
  */
 
 import { statSync } from 'node:fs'
 import type { IncomingMessage, Server, ServerOptions, ServerResponse } from 'node:http'
 import type { Socket } from 'node:net'
-import { loadPeerOf, loadRefuseDescriptors } from './socket-peer.ts'
+import { loadPeerOf, refuseDescriptors } from './socket-peer.ts'
 
 const { createServer } = process.getBuiltinModule('node:http')
 
@@ -25,7 +25,7 @@ export async function createHelperServer(
   { path, connectionsMax, ...options }: ServerOptions & { path: string; connectionsMax: number },
   answer: (request: IncomingMessage, response: ServerResponse, caller: Caller) => Promise<void>,
 ): Promise<Server> {
-  const [peerOf, refuseDescriptors] = await Promise.all([loadPeerOf(), loadRefuseDescriptors()])
+  const peerOf = await loadPeerOf()
   const connections = new Map<Socket, Connection>()
   let count = 0
   const onRequest = (request: IncomingMessage, response: ServerResponse) => {
@@ -43,7 +43,7 @@ export async function createHelperServer(
   }
   // Node would itself answer any number of requests that lack a Host or have an unknown Expect.
   const server = createServer({ ...options, requireHostHeader: false }, onRequest).on('checkExpectation', onRequest)
-  server.once('listening', () => refuseDescriptors(server))
+  await refuseDescriptors(server)
   return server.on('connection', (socket: Socket) => {
     if (![0, statSync(path, { throwIfNoEntry: false })?.uid].includes(peerOf(socket).uid)) return void socket.destroy()
     connections.set(socket, { number: ++count, hasCalled: false, isKept: false })

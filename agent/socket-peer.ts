@@ -26,12 +26,12 @@ export async function loadPeerOf(): Promise<(socket: Socket) => Peer> {
   }
 }
 
-/** Returns a function that keeps a listening server's later clients from passing it descriptors. Before Linux 6.16 it has no effect. */
-export async function loadRefuseDescriptors(): Promise<(server: Server) => void> {
+/** Keeps clients from passing descriptors, whose closing could block the server. Call before it listens. It has no effect before Linux 6.16. */
+export async function refuseDescriptors(server: Server): Promise<void> {
   const { default: koffi } = await import('koffi')
   const set = koffi.load(null).func('int setsockopt(int fd, int level, int name, void *value, uint32_t length)')
   const off = Int32Array.of(0)
-  return (server) => void set(fdOf(server), SOL_SOCKET, SO_PASSRIGHTS, off, off.byteLength)
+  server.once('listening', () => void set(fdOf(server), SOL_SOCKET, SO_PASSRIGHTS, off, off.byteLength))
 }
 
 function fdOf(socket: Socket | Server): number {

@@ -11,6 +11,7 @@ import { join } from 'node:path'
 import { driverSocket, SERVICE_SOCKET } from '../../config/paths.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { createHelperServer } from '../../helper-server.ts'
+import { refuseDescriptors } from '../../socket-peer.ts'
 import { DRIVER_UNIT, VOLUMES_SOCKET, VOLUMES_UNIT } from '../../systemd/volumes-unit.ts'
 import { CALL_BYTES_MAX, type Call, type Failure, parseCall } from './calls.ts'
 import { createDriverRelay } from './driver-relay.ts'
@@ -52,6 +53,7 @@ export async function serveVolumes([images, mounts, socket, driver, agent]: read
     server.timeout = STALL_MS_MAX
     const known = new KnownVolumes(await realpath(images))
     const relay = createDriverRelay(agent ?? driverSocket(SERVICE_SOCKET), await realpath(mounts), known)
+    await refuseDescriptors(relay)
     await listen(relay, driver, DRIVER_UNIT)
     await listen(server, socket, VOLUMES_UNIT)
     await once(server, 'close')
