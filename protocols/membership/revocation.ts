@@ -39,8 +39,14 @@ import {
   sameBytes,
 } from './statement.ts'
 
-/** Limits a delegate to about 10 MB of each member's memory: see `weightOf`. The root is fully trusted and unlimited. */
+/** Limits a delegate to about 10 MB of each member's memory: see `weightOf`. */
 export const REVOCATIONS_PER_DELEGATE_MAX = 16_384
+/** For the root, and for all delegates together, or one network's owner could exhaust a node that is in others too. */
+export const REVOCATIONS_PER_NETWORK_MAX = 4 * REVOCATIONS_PER_DELEGATE_MAX
+/** The end of the root's room is for revoking members, so that labels and renames cannot use it up. */
+const MEMBERS_RESERVE = REVOCATIONS_PER_NETWORK_MAX / 4
+/** Of one key by the root, for each scope. Every statement of that key is compared with them all. */
+export const ENDINGS_MAX = 256
 /** Of one key by one delegate, for each scope but `labels`. Every certificate that names the key is compared with them all. */
 export const REPEATS_MAX = 16
 /** For a delegate, so that both of its revocations fit in a hello. Otherwise it could shut out members without their learning why. */
@@ -144,8 +150,10 @@ export class Revocations {
   readonly #labels = new Map<string, { byName: Map<string | undefined, Merged>; from: number; until: number }>()
   /** Smallest first, since a hello has to carry the one that is found. */
   readonly #ofSigned = new Map<string, Ending[]>()
-  /** The weight of each delegate's revocations: of all, and of those that are not void. */
-  readonly #perDelegate = new Map<string, { all: number; live: number }>()
+  /** The weight of each delegate's revocations: of all, and of those that are not void. An ending makes the latter unknown, since adding it up is slow. */
+  readonly #perDelegate = new Map<string, { all: number; live: number | undefined }>()
+  /** The weight of all revocations. */
+  readonly #total = { root: 0, delegates: 0 }
   /** In order of arrival, with each new copy of a known one. */
   readonly #arrived: Revocation[] = []
   /** By peer, the root's revocation that voids the last void one that it cited. The latest peer is last. */
@@ -184,6 +192,7 @@ export class Revocations {
     const known = this.#all.get(hexOf(revocation.statement.id))
     // A newer delegation can make a void one count.
     const takesRoom = known === undefined || (this.isVoid(known) && !this.isVoid(revocation))
+    if (known === undefined) this.#checkTotal(revocation)
     if (revocation.delegation !== undefined && takesRoom) this.#checkRoom(revocation)
     return this.restore(revocation)
   }
@@ -210,7 +219,7 @@ export class Revocations {
       endings.push(endingOf(revocation))
       endings.sort((a, b) => a.kept.size - b.kept.size)
       const weights = this.#perDelegate.get(hexOf(key))
-      if (weights) weights.live = this.by(key).reduce((sum, one) => sum + weightOf(one.statement), 0)
+      if (weights) weights.live = undefined
     }
     // A former delegate can still sign void ones, which must not cost a new merge each.
     if (known !== undefined || this.#isEffective(revocation)) this.#forgetEffects(statement)
@@ -471,7 +480,7 @@ export class Revocations {
 
   /** Whether the delegate has used half of its room for revocations. */
   isHalfFull(issuer: Uint8Array): boolean {
-    return (this.#perDelegate.get(hexOf(issuer))?.live ?? 0) >= REVOCATIONS_PER_DELEGATE_MAX / 2
+    return this.#liveWeight(issuer) >= REVOCATIONS_PER_DELEGATE_MAX / 2
   }
 
   /** This delegate's void statements that go on removing labels. */
@@ -498,13 +507,31 @@ export class Revocations {
     return this.#endingsOf(one).every((ending) => !voids(ending, one) || marks(ending, one))
   }
 
+  /** @throws {WireError} `too-large` */
+  #checkTotal({ statement, delegation }: Revocation): void {
+    const isRoots = delegation === undefined
+    const max = REVOCATIONS_PER_NETWORK_MAX - (isRoots && statement.scope !== 'member' ? MEMBERS_RESERVE : 0)
+    if (this.#total[isRoots ? 'root' : 'delegates'] + weightOf(statement) > max)
+      throw new WireError('too-large', `more than ${max} revocations by ${isRoots ? 'the root key' : 'all delegates'}`)
+    const endings = isRoots ? (this.#ofSigned.get(hexOf(statement.key)) ?? []) : []
+    if (endings.filter(({ by }) => by.statement.scope === statement.scope).length >= ENDINGS_MAX)
+      throw new WireError('too-large', `more than ${ENDINGS_MAX} revocations of one key by the root key`)
+  }
+
+  #liveWeight(issuer: Uint8Array): number {
+    const weights = this.#perDelegate.get(hexOf(issuer))
+    if (weights === undefined) return 0
+    weights.live ??= this.by(issuer).reduce((sum, one) => sum + weightOf(one.statement), 0)
+    return weights.live
+  }
+
   /** Void revocations take no room from those that count, or a thief could keep out what the delegate signed before. @throws {WireError} `too-large` */
   #checkRoom(revocation: Revocation): void {
     const { issuer, key, scope } = revocation.statement
     const isVoid = this.isVoid(revocation)
     if (!isVoid && this.#isKept(revocation)) return
-    const { all = 0, live = 0 } = this.#perDelegate.get(hexOf(issuer)) ?? {}
-    if ((isVoid ? all : live) + weightOf(revocation.statement) > REVOCATIONS_PER_DELEGATE_MAX)
+    const used = isVoid ? (this.#perDelegate.get(hexOf(issuer))?.all ?? 0) : this.#liveWeight(issuer)
+    if (used + weightOf(revocation.statement) > REVOCATIONS_PER_DELEGATE_MAX)
       throw new WireError('too-large', `more than ${REVOCATIONS_PER_DELEGATE_MAX} revocations by one issuer`)
     const isRepeat = (other: Revocation) =>
       other.statement.scope === scope && sameBytes(other.statement.issuer, issuer) && (isVoid || !this.isVoid(other))
@@ -514,9 +541,11 @@ export class Revocations {
 
   #weigh(revocation: Revocation, sign: 1 | -1): void {
     const issuer = hexOf(revocation.statement.issuer)
-    const { all = 0, live = 0 } = this.#perDelegate.get(issuer) ?? {}
+    const { all, live } = this.#perDelegate.get(issuer) ?? { all: 0, live: 0 }
     const weight = sign * weightOf(revocation.statement)
-    this.#perDelegate.set(issuer, { all: all + weight, live: this.isVoid(revocation) ? live : live + weight })
+    const isUncounted = live === undefined || this.isVoid(revocation)
+    this.#perDelegate.set(issuer, { all: all + weight, live: isUncounted ? live : live + weight })
+    this.#total[revocation.delegation === undefined ? 'root' : 'delegates'] += weight
   }
 
   /**

@@ -4,9 +4,11 @@ import { describe, expect, it, vi } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import { type Chain, type Delegation, judgeChain } from '../../../protocols/membership/certificate.ts'
 import {
+  ENDINGS_MAX,
   issueRevocation,
   REPEATS_MAX,
   REVOCATIONS_PER_DELEGATE_MAX,
+  REVOCATIONS_PER_NETWORK_MAX,
   Revocations,
 } from '../../../protocols/membership/revocation.ts'
 import { HOUR, type Key, makeKey, NOW, TestNetwork } from './people.ts'
@@ -251,4 +253,26 @@ it('a void revocation needs room to count with a newer delegation, and a copy ho
     }),
     { numRuns: 20 },
   )
+})
+
+it('bounds what a network’s owner can store, and keeps room to revoke members', () => {
+  const known = knowing()
+  const ends = Object.fromEntries(Array.from({ length: 128 }, (_, nth) => [`l${nth}`, null]))
+  const fill = (weight: number, by?: Key, right?: Delegation) => {
+    for (let nth = 0; nth < weight / 128; nth++)
+      known.add(revocation({ scope: 'labels', labels: {}, ends, key: makeKey().publicKey }, by, right))
+  }
+  const delegate = (key = makeKey()) => [key, network.delegate(key.publicKey)] as const
+  for (let weight = 0; weight < REVOCATIONS_PER_NETWORK_MAX; weight += REVOCATIONS_PER_DELEGATE_MAX)
+    fill(REVOCATIONS_PER_DELEGATE_MAX, ...delegate())
+  expect(() => fill(128, ...delegate())).toThrow('by all delegates')
+  expect(() => fill(REVOCATIONS_PER_NETWORK_MAX)).toThrow('by the root key')
+  expect(known.add(revocation({}))).toBe(true)
+})
+
+it('bounds the root’s endings of one delegate, and can still revoke it', () => {
+  const ending = (nth: number) => revocation({ key: issuer.publicKey, scope: 'issuer', issuedAfter: nth })
+  const known = knowing(...Array.from({ length: ENDINGS_MAX }, (_, nth) => ending(nth)))
+  expect(() => known.add(ending(ENDINGS_MAX))).toThrow('of one key by the root key')
+  expect(known.add(revocation({ key: issuer.publicKey }))).toBe(true)
 })
