@@ -93,7 +93,8 @@ export class AdmissionControl implements Disposable {
       onRefused: ({ peerId, address, wasIn, member, why }) => {
         const membership = member && this.networks.get(hexOf(member.network))
         const name = member && membership && this.nameOf(membership, member)
-        this.audit.append({ event: wasIn ? 'peer.cut' : 'peer.refused', peerId, name, address, why })
+        const network = membership?.name
+        this.audit.append({ event: wasIn ? 'peer.cut' : 'peer.refused', network, peerId, name, address, why })
       },
       log,
     })

@@ -33,27 +33,31 @@ export type Live = {
 
 export type Dialler = { openConnection(peer: PeerId, options: { signal: AbortSignal }): Promise<unknown> }
 
-/** `why` is shown to users. With `isRevoked`, the peer may not know of the revocation yet. */
-type Loss = { readonly why: string; readonly isRevoked: boolean }
+/** `why` is shown to users. With `isRevoked`, the peer may not know of the revocation yet. `member` is the membership that ended. */
+type Loss = { readonly why: string; readonly isRevoked: boolean; readonly member?: Member }
 
 /** Why an admitted connection must be cut; undefined if it may stay. */
 export function lossOf({ admission: { open, members, guest }, proven, sinceMs }: Live, party: Party): Loss | undefined {
   const now = party.now()
   const isOver = members.length === 0 && !open && now - sinceMs >= GUEST_MS_MAX
   if (guest !== undefined && isOver) return ended('the guest did not join a network in time')
-  const networks = party.networks()
   for (const member of new Set([...members, ...proven.values()])) {
-    const own = networks.find(({ network }) => sameBytes(network, member.network))
-    if (own === undefined) return ended('this node left the network')
-    if (member.notAfter <= now) return ended('the certificate expired')
-    const revocations = party.revocations(member.network)
-    const fault = revocations.faultOf(member)
-    if (fault === 'revoked') return revoked('the key was revoked')
-    if (fault !== undefined) return revoked('the issuer of the certificate was revoked')
-    if (revocations.faultOf({ key: party.key.publicKey, chain: own.chain }) !== undefined)
-      return revoked('the membership of this node was revoked')
+    const loss = endOf(member, party, now)
+    if (loss !== undefined) return { ...loss, member }
   }
   return members.length === 0 && open && !party.isOpen() ? ended('the open network was switched off') : undefined
+}
+
+function endOf(member: Member, party: Party, now: number): Loss | undefined {
+  const own = party.networks().find(({ network }) => sameBytes(network, member.network))
+  if (own === undefined) return ended('this node left the network')
+  if (member.notAfter <= now) return ended('the certificate expired')
+  const revocations = party.revocations(member.network)
+  const fault = revocations.faultOf(member)
+  if (fault === 'revoked') return revoked('the key was revoked')
+  if (fault !== undefined) return revoked('the issuer of the certificate was revoked')
+  const isOut = revocations.faultOf({ key: party.key.publicKey, chain: own.chain }) !== undefined
+  return isOut ? revoked('the membership of this node was revoked') : undefined
 }
 
 export function ownChains(party: Party): OwnChains {

@@ -280,7 +280,7 @@ export class Gate implements Disposable {
   recheck(): number {
     const lost = [...this.#live.values()].flat().map((live) => ({ live, loss: lossOf(live, this.#options.party) }))
     const cut = lost.filter(({ loss }) => loss !== undefined)
-    for (const { live, loss } of cut) this.#cut(live, loss?.why ?? '')
+    for (const { live, loss } of cut) this.#cut(live, loss?.why ?? '', loss?.member)
     const uninformed = cut.filter(({ loss }) => loss?.isRevoked).map(({ live }) => live.peerId)
     for (const peerId of new Set(uninformed)) void deliverRevocation(peerId, this.#connections, this.#log)
     return cut.length
@@ -530,11 +530,10 @@ export class Gate implements Disposable {
       for (const member of members) proven.set(hexOf(member.network), member)
   }
 
-  #cut(live: Live, why: string): void {
+  #cut(live: Live, why: string, member = live.proven.values().next().value): void {
     const error = new AgentError('not-allowed', why)
     live.raw.abort(error)
-    const { peerId, direction, raw, proven } = live
-    const [member] = proven.values()
+    const { peerId, direction, raw } = live
     this.#reportRefused({ peerId, address: raw.remoteAddr.toString(), direction, wasIn: true, member, why })
   }
 
