@@ -1,6 +1,7 @@
 /**
  * Shares this node's outgoing tunnels among local users, whichever front-end they use. When there is no room, a user with more tunnels than the caller
- * loses the one that has been idle for longest. If there is no such user, the caller is refused.
+ * loses the one that has been idle for longest. If there is no such user, the caller's most used service loses its newest, since a web page can open any
+ * number as that user. If that is the wanted service, the caller is refused.
  *
  * Clients that the kernel cannot identify count as one user: senders of datagrams, other machines, and programs that have closed their socket.
  */
@@ -137,15 +138,14 @@ export class TunnelShares {
     const rivals = this.#slots.values().filter(({ peerId }) => !isMemberFull || peerId === wanted.peerId)
     const byAccount = Map.groupBy(rivals, (slot) => ownerOf(slot, users))
     const own = byAccount.get(ownerOf(wanted, users)) ?? []
-    const most = byAccount.values().reduce((one, other) => (other.length > one.length ? other : one))
-    if (most.length <= own.length + 1)
+    const most = fullestOf(byAccount)
+    const leaving = most.length > own.length + 1 ? idlestOf(most) : surplusOf(own, wanted)
+    if (leaving === undefined)
       throw new AgentError('limit', `this node has too many tunnels open${isMemberFull ? ' to that member' : ''}`)
-    const activeMs = ({ stream }: Slot) => stream?.activeMs ?? Number.POSITIVE_INFINITY
-    const idlest = most.reduce((one, other) => (activeMs(other) < activeMs(one) ? other : one))
-    const why = new AgentError('limit', 'this user has too many tunnels open, and another user needed one')
-    this.#release(idlest)
-    if (idlest.stream === undefined) idlest.evicted.abort(why)
-    else idlest.stream.destroy(why)
+    const why = new AgentError('limit', 'this user has too many tunnels open, and another user or service needed one')
+    this.#release(leaving)
+    if (leaving.stream === undefined) leaving.evicted.abort(why)
+    else leaving.stream.destroy(why)
   }
 
   #release(slot: Slot): void {
@@ -164,6 +164,22 @@ export class TunnelShares {
     })
     return this.#reading
   }
+}
+
+function fullestOf(groups: Map<unknown, Slot[]>): Slot[] {
+  return groups.values().reduce((one, other) => (other.length > one.length ? other : one), [])
+}
+
+function idlestOf(slots: readonly Slot[]): Slot {
+  const activeMs = ({ stream }: Slot) => stream?.activeMs ?? Number.POSITIVE_INFINITY
+  return slots.reduce((one, other) => (activeMs(other) < activeMs(one) ? other : one))
+}
+
+/** The newest of a user's tunnels to a service that has more than the wanted one. The idlest could be a session that a page's tunnels have joined. */
+function surplusOf(own: readonly Slot[], wanted: Slot): Slot | undefined {
+  const byService = Map.groupBy(own, ({ service }) => service)
+  const most = fullestOf(byService)
+  return most.length > (byService.get(wanted.service)?.length ?? 0) + 1 ? most.at(-1) : undefined
 }
 
 function ownerOf(slot: Slot, users: Users): number {

@@ -50,6 +50,17 @@ describe('tunnels', needs('root'), () => {
     expect(held.map(({ destroyed }) => destroyed)).toEqual([true, false, false])
   })
 
+  it('of one user are shared by service, and the newest goes first', async () => {
+    const shares = new TunnelShares({ perMember: 4, total: 100 })
+    const openTo = async (service: string) => {
+      const stream = Object.assign(new PassThrough(), { activeMs: 0 }).on('error', () => undefined)
+      return (await shares.open({ peerId: 'nas', service, client: undefined }, never, async () => ({ stream }))).stream
+    }
+    const held = await Array.fromAsync(['db', 'db', 'db', 'db', 'ssh', 'ssh'], openTo)
+    expect(held.map(({ destroyed }) => destroyed)).toEqual([false, false, true, true, false, false])
+    for (const service of ['db', 'ssh']) await expect(openTo(service)).rejects.toMatchObject({ code: 'limit' })
+  })
+
   it('open a few at a time for each user, and those that hang hold up only their own service', async () => {
     const [shares, client] = [new TunnelShares(), await clientOf(NOBODY)]
     vi.useFakeTimers({ toFake: ['setTimeout'] })
