@@ -119,7 +119,7 @@ export type StackOptions = {
   userAgent: string
   gater: ConnectionGater
   gate: Pick<Gate, 'secure' | 'service' | 'isMember'>
-  newcomers: Pick<Newcomers, 'paced' | 'isFamiliar'>
+  newcomers: Pick<Newcomers, 'paced' | 'isFamiliar' | 'isFamiliarHost'>
   relays: Pick<RelayTransport, 'factory'>
   /** Undefined on platforms without QUIC. */
   quic: Pick<Quic, 'factory'> | undefined
@@ -170,7 +170,7 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
             inboundSocketInactivityTimeout: SOCKET_IDLE_MS,
             outboundSocketInactivityTimeout: SOCKET_IDLE_MS,
           }),
-          (range) => options.newcomers.isFamiliar(range),
+          options.newcomers,
         ),
         options.taken,
       ),

@@ -131,6 +131,10 @@ export class Newcomers {
     return this.#familiar.has(range)
   }
 
+  isFamiliarHost(host: string): boolean {
+    return this.#familiarHosts.has(host)
+  }
+
   /** Notes the address range of a peer that was of use. */
   noteUseful(peerId: string, range: string): void {
     setLatest(this.#useful, peerId, range, USEFUL_MAX)
@@ -197,7 +201,7 @@ export class Newcomers {
       host,
       site,
       isFamiliar,
-      isFamiliarHost: host !== undefined && this.#familiarHosts.has(host),
+      isFamiliarHost: host !== undefined && this.isFamiliarHost(host),
       isUseful: this.#useful.values().some((range) => range === group),
       activeMs: performance.now(),
       turn: Promise.withResolvers(),

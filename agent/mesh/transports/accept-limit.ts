@@ -12,6 +12,8 @@ import { siteBudget } from '../limits/site-budget.ts'
 export const ACCEPTS = { burst: 2_048, everyMs: 10 }
 /** The same for ranges that members have used. They need a limit too: a stranger can share one, or forward a member's connection from its own. */
 export const FAMILIAR_ACCEPTS = { burst: 2_048, everyMs: 5 }
+/** On top of that, for the very addresses that members have used, so that their neighbours cannot use it up. */
+const FAMILIAR_HOST_ACCEPTS = { burst: 256, everyMs: 50 }
 /**
  * Node accepts one connection in each turn of the event loop, so while the loop is saturated the kernel's queue grows, and members wait in it too.
  * A stranger's connection then counts as several.
@@ -22,12 +24,15 @@ export const SILENT = { max: 2_048, ms: 10_000 }
 /** Connections that the kernel queues. Linux caps it at net.core.somaxconn, which is this by default. */
 export const BACKLOG = 4_096
 
-/** `isFamiliar` tells the ranges that members have used. They have their own room and budget. */
+/** The ranges and addresses that members have used. They have their own room and budgets. */
+type Known = { isFamiliar(range: string): boolean; isFamiliarHost(host: string): boolean }
+
 export function withAcceptLimit<Components>(
   factory: (components: Components) => Transport,
-  isFamiliar: (range: string) => boolean,
+  known: Known,
 ): (components: Components) => Transport {
   const budgets = { familiar: siteBudget(FAMILIAR_ACCEPTS), other: siteBudget(ACCEPTS) }
+  const hostBudget = siteBudget(FAMILIAR_HOST_ACCEPTS)
   const isSaturated = saturation()
   return (components) => {
     const transport = factory(components)
@@ -45,9 +50,10 @@ export function withAcceptLimit<Components>(
         const host = socket.remoteAddress
         if (host === undefined) return void socket.destroy()
         const range = rangeOf(host)
-        const kind = isFamiliar(range) ? 'familiar' : 'other'
+        const kind = known.isFamiliar(range) ? 'familiar' : 'other'
         silent[kind].whenSpoken(socket, siteOf(range), () => {
-          if (budgets[kind](host, kind === 'other' && isSaturated() ? SATURATED.weight : 1)) pass(socket)
+          const weight = kind === 'other' && isSaturated() ? SATURATED.weight : 1
+          if ((known.isFamiliarHost(host) && hostBudget(host)) || budgets[kind](host, weight)) pass(socket)
           else socket.destroy()
         })
       })
