@@ -64,7 +64,7 @@ async function makeNode(key: NodeKey, kind: Kind, listens: boolean, membership: 
     userAgent: 'undernet/bench',
     gater: gate.gater(),
     gate,
-    newcomers: { isFamiliar: () => true, paced: (make) => make },
+    newcomers: { isFamiliar: () => true, isFamiliarHost: () => false, paced: (make) => make },
     relays: new RelayTransport(),
     quic: undefined,
     strangers: { hold: () => undefined, turn: async () => undefined },

@@ -100,7 +100,7 @@ export class Newcomers {
   readonly #paidMs = new Map<string, number>()
   /** Requests for a handshake, by site and by range. */
   readonly #asked = new RecentCounts()
-  /** Handshakes, by address. Counting requests would push a peer further back with each retry. */
+  /** Handshakes that have not proven a membership, by address. Counting requests would push a peer further back with each retry. */
   readonly #begun = new RecentCounts()
   #isReleasing = false
   #retry: NodeJS.Timeout | undefined
@@ -258,6 +258,7 @@ export class Newcomers {
     }
     this.#times.get(raw)?.waive()
     this.#noteMember(newcomer, member)
+    if (newcomer.host !== undefined) this.#begun.subtract(newcomer.host)
     this.#end(newcomer)
   }
 
@@ -376,6 +377,11 @@ class RecentCounts {
       this.#sinceMs = performance.now()
     }
     this.#now.set(key, (this.#now.get(key) ?? 0) + 1)
+  }
+
+  subtract(key: string): void {
+    const count = this.#now.get(key) ?? 0
+    if (count > 0) this.#now.set(key, count - 1)
   }
 
   of(key: string): number {

@@ -266,6 +266,7 @@ describe('newcomers', () => {
       await settled()
       return arrived
     }
+    if (isUsual) for (const socket of (await speak(250, 20)).sockets) newcomers.proven(socket, 'member')
     for (let nth = 0; nth < HANDSHAKES_MAX; nth++) await speak(nth, 1)
     for (const socket of (await speak(250, 5)).sockets) socket.abort(new Error('timed out'))
     const member = await speak(250, 1)
