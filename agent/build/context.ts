@@ -5,11 +5,11 @@
  */
 import { createHash } from 'node:crypto'
 import { existsSync, lstatSync, type Stats } from 'node:fs'
-import { join, resolve } from 'node:path'
+import { dirname, join, resolve } from 'node:path'
 import { AgentError } from '../error.ts'
 import { Directory } from '../folders/commands/directory.ts'
 import { readHeld, realPathOf } from '../held-path.ts'
-import { refusePlantedAbove } from '../shared-directory.ts'
+import { refuseCommonDirectory } from '../shared-directory.ts'
 import { tarEnd, tarHeader, tarPadding } from '../tar.ts'
 import { type Confined, isWithin } from './containerfile.ts'
 
@@ -85,7 +85,7 @@ async function rulesOf(directory: string, containerfile: string): Promise<Rules>
     .map((name) => resolve(directory, name))
     .find((path) => existsSync(path))
   // It may lie beside a Containerfile in /tmp.
-  if (file !== undefined) refusePlantedAbove(file)
+  if (file !== undefined) refuseCommonDirectory(dirname(file))
   const lines = file === undefined ? [] : readHeld(file).split(/\r?\n/)
   const { default: module } = await import('@balena/dockerignore')
   const matcher = module.default({ ignorecase: false }).add(lines)

@@ -1,6 +1,6 @@
 /** What goes into a build: the images that a Containerfile names, and the archive of its context. */
 import { execFileSync } from 'node:child_process'
-import { chmodSync, chownSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
+import { chmodSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { Readable } from 'node:stream'
@@ -10,7 +10,6 @@ import { basesOf, confine } from '../../../agent/build/containerfile.ts'
 import { packContext } from '../../../agent/build/context.ts'
 import { LOCK_MOUNT } from '../../../agent/build/mounts.ts'
 import { redateTar } from '../../../agent/tar.ts'
-import { needs } from '../../needs.ts'
 
 it('finds base images, but not stages or what only looks like an instruction', () => {
   const file = `# FROM comment
@@ -184,13 +183,12 @@ it('packs the same files into the same archive, which tar can read', async () =>
   expect(list(await pack())).not.toContain(':00 src')
 })
 
-it('refuses an ignore file that another user has put beside a Containerfile in /tmp', needs('root'), async () => {
+it('refuses an ignore file that any user could have put beside a Containerfile in /tmp', async () => {
   const common = mkdtempSync(join(tmpdir(), 'undernet-context-'))
   onTestFinished(() => rmSync(common, { recursive: true }))
   chmodSync(common, 0o1777)
   const [project, file] = [join(common, 'project'), join(common, 'Containerfile')]
   mkdirSync(project)
   writeFileSync(`${file}.dockerignore`, '')
-  chownSync(`${file}.dockerignore`, 4_242, 4_242)
-  await expect(packContext(project, file, confine('FROM scratch')).next()).rejects.toThrow('belongs to another user')
+  await expect(packContext(project, file, confine('FROM scratch')).next()).rejects.toThrow('any user can add files')
 })
