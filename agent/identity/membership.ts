@@ -46,6 +46,8 @@ import { peerIdOf } from './peer-id.ts'
  * issuer's oldest are dropped. It is per issuer, or one could push out another's.
  */
 const POLICIES_KEPT_MAX = 16
+/** Of all delegates together, since a network's owner can invent any number. Each takes up to 500 KB of memory. */
+const ALL_POLICIES_KEPT_MAX = 16 * POLICIES_KEPT_MAX
 /** How far ahead a delegate may date a policy. Its successors must be dated later still, which shuts out delegations that end sooner. */
 export const POLICY_AHEAD_MS_MAX = 24 * 3_600_000
 /** Across all subjects. Delegations are created manually. */
@@ -89,6 +91,8 @@ export type MembershipOptions = {
   readonly root: { signer(): StatementSigner | undefined; isExported(): boolean }
   /** Whether the inviter has yet to send its statements. */
   readonly isAwaiting: () => boolean
+  /** Whether this is the machine's first network. The owner of another must not be able to exhaust it. */
+  readonly isFirst: () => boolean
   readonly rows: Pick<NetworkRows, 'setChain' | 'statements' | 'putStatement' | 'dropStatement' | 'together'>
   readonly now: () => number
   readonly log: Log
@@ -132,6 +136,7 @@ export class Membership {
   #certifiedMs = Number.NEGATIVE_INFINITY
   /** See `together`. */
   #deferred: Set<MembershipChange> | undefined
+  #isFull = false
   #chain: Chain
   #policy: Policy | undefined
 
@@ -381,6 +386,7 @@ export class Membership {
     const revocation = decodeRevocation(bytes, this.network)
     const key = hexOf(revocation.statement.id)
     if ((this.#stored.get(key) ?? -1) >= delegatedAt(revocation)) return false
+    if (!isOwn) this.#checkTotal(revocation)
     this.revocations.addVerified(revocation)
     this.#decided = undefined
     this.#noteEnd(revocation)
@@ -504,6 +510,11 @@ export class Membership {
     return this.#unsaved.size > 0
   }
 
+  /** Whether a revocation that counts was refused since the start, because the network has too many. */
+  get isFull(): boolean {
+    return this.#isFull
+  }
+
   /** Call regularly: saves what the disk has refused, and tells the listeners when the clock has passed the start or end of something, or a name's grants have moved. */
   checkExpiry(): void {
     this.#saveAgain()
@@ -569,6 +580,16 @@ export class Membership {
     } catch (error) {
       // The revocation must apply on a full disk too.
       this.#noteFailure(error, 'certificate.fallback_failed')
+    }
+  }
+
+  #checkTotal(revocation: Revocation): void {
+    if (this.#options.isFirst() || this.rootKey !== 'absent') return
+    try {
+      this.revocations.checkTotal(revocation)
+    } catch (error) {
+      this.#isFull ||= !this.revocations.isVoid(revocation)
+      throw error
     }
   }
 
@@ -640,12 +661,24 @@ export class Membership {
 
   #boundPolicies(issuer: Uint8Array): void {
     const signed = [...this.#policies.values()].filter(({ statement }) => sameBytes(statement.issuer, issuer))
-    for (const policy of signed.sort(comparePolicies).slice(0, -POLICIES_KEPT_MAX)) {
-      this.#policies.delete(slotOf(policy))
-      this.#unsaved.delete(`policy ${slotOf(policy)}`)
-      // On a full disk it stays, and goes with the next one after a restart.
-      if (this.#unsaved.size === 0) this.#options.rows.dropStatement(this.id, 'policy', slotOf(policy))
-    }
+    for (const policy of signed.sort(comparePolicies).slice(0, -POLICIES_KEPT_MAX)) this.#dropPolicy(policy)
+    const delegates = [...this.#policies.values()].filter(({ delegation }) => delegation !== undefined)
+    if (delegates.length <= ALL_POLICIES_KEPT_MAX) return
+    // Those that could apply stay, the newest of each issuer first.
+    const live = new Set(this.succession())
+    const ended = (one: Policy) => Number(!live.has(one))
+    delegates.sort((a, b) => ended(a) - ended(b) || comparePolicies(b, a))
+    const ranked = [...Map.groupBy(delegates, ({ statement }) => hexOf(statement.issuer)).values()]
+      .flatMap((own) => own.map((policy, nth) => ({ policy, nth })))
+      .sort((a, b) => ended(a.policy) - ended(b.policy) || a.nth - b.nth)
+    for (const { policy } of ranked.slice(ALL_POLICIES_KEPT_MAX)) this.#dropPolicy(policy)
+  }
+
+  #dropPolicy(policy: Policy): void {
+    this.#policies.delete(slotOf(policy))
+    this.#unsaved.delete(`policy ${slotOf(policy)}`)
+    // On a full disk it stays, and goes with the next one after a restart.
+    if (this.#unsaved.size === 0) this.#options.rows.dropStatement(this.id, 'policy', slotOf(policy))
   }
 
   #dropEndedDelegations(): void {

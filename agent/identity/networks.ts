@@ -561,6 +561,7 @@ export class Networks {
       key: this.key,
       root: { signer: () => this.#roots.signer(id), isExported: () => this.#exported.has(id) },
       isAwaiting: () => this.#awaited.has(id),
+      isFirst: () => this.wasFirst(id),
       rows: this.#rows,
       now: this.now,
       log: this.#log,

@@ -70,6 +70,15 @@ export function networkWarnings(condition: NetworksCondition): Warning[] {
           next: 'Free some space on the disk. The agent keeps trying.',
         }),
       ),
+    ...memberships
+      .filter(({ isFull }) => isFull)
+      .map(
+        ({ name }): Warning => ({
+          code: 'network.too-many-revocations',
+          message: `"${name}" has more revocations and label changes than this machine stores for a further network, so new ones may not apply here`,
+          next: `Tell its owner, and leave it: \`agent network leave ${name}\`.`,
+        }),
+      ),
     ...memberships.flatMap((membership) => policyWarning(membership, condition.now) ?? []),
     ...memberships.flatMap((membership) => revokerWarnings(membership, condition)),
     ...memberships.flatMap((membership) => issuerWarnings(membership, condition)),

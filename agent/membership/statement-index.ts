@@ -28,7 +28,9 @@ export class StatementIndex {
     for (const { id, kind, bytes } of statements) {
       const name = hexOf(id)
       const bucket = id[0] ?? 0
-      if (!this.#all.has(name)) this.#buckets[bucket]?.push(id)
+      const known = this.#all.get(name)
+      if (known === undefined) this.#buckets[bucket]?.push(id)
+      else this.#hashes.delete(hashOf(known.bytes))
       this.#all.set(name, { kind, bytes })
       this.#hashes.add(hashOf(bytes))
       this.#digests[bucket] = undefined

@@ -41,10 +41,9 @@ import {
 
 /** Limits a delegate to about 10 MB of each member's memory: see `weightOf`. */
 export const REVOCATIONS_PER_DELEGATE_MAX = 16_384
-/** For the root, and for all delegates together, or one network's owner could exhaust a node that is in others too. */
+/** For the root, and for all delegates together: see `checkTotal`. */
 export const REVOCATIONS_PER_NETWORK_MAX = 4 * REVOCATIONS_PER_DELEGATE_MAX
-/** The end of the root's room is for revoking members, so that labels and renames cannot use it up. */
-const MEMBERS_RESERVE = REVOCATIONS_PER_NETWORK_MAX / 4
+const RESERVE = REVOCATIONS_PER_NETWORK_MAX / 4
 /** Of one key by the root, for each scope. Every statement of that key is compared with them all. */
 export const ENDINGS_MAX = 256
 /** Of one key by one delegate, for each scope but `labels`. Every certificate that names the key is compared with them all. */
@@ -152,10 +151,10 @@ export class Revocations {
   readonly #ofSigned = new Map<string, Ending[]>()
   /** The weight of each delegate's revocations: of all, and of those that are not void. An ending makes the latter unknown, since adding it up is slow. */
   readonly #perDelegate = new Map<string, { all: number; live: number | undefined }>()
-  /** The weight of all revocations. */
+  /** The size of all revocations: see `sizeOf`. */
   readonly #total = { root: 0, delegates: 0 }
-  /** In order of arrival, with each new copy of a known one. */
-  readonly #arrived: Revocation[] = []
+  /** Ids in order of arrival, again with each new copy. The copies themselves are not kept, since the root can make any number. */
+  readonly #arrived: string[] = []
   /** By peer, the root's revocation that voids the last void one that it cited. The latest peer is last. */
   readonly #needed = new Map<string, Undoing>()
   /** By peer, the last revocation that it cited although its signer has been revoked by another delegate. The latest peer is last. */
@@ -192,9 +191,26 @@ export class Revocations {
     const known = this.#all.get(hexOf(revocation.statement.id))
     // A newer delegation can make a void one count.
     const takesRoom = known === undefined || (this.isVoid(known) && !this.isVoid(revocation))
-    if (known === undefined) this.#checkTotal(revocation)
     if (revocation.delegation !== undefined && takesRoom) this.#checkRoom(revocation)
     return this.restore(revocation)
+  }
+
+  /**
+   * Call before adding, unless the network's owner is trusted not to exhaust this node. It is not always applied, since a delegate can make the root
+   * sign statements, and room is never freed.
+   *
+   * @throws {WireError} `too-large`
+   */
+  checkTotal(revocation: Revocation): void {
+    const { statement, delegation } = revocation
+    if (this.#all.has(hexOf(statement.id))) return
+    const isRoots = delegation === undefined
+    const max = this.#totalMaxFor(revocation)
+    if (this.#total[isRoots ? 'root' : 'delegates'] + sizeOf(statement) > max)
+      throw new WireError('too-large', `more than ${max} revocations by ${isRoots ? 'the root key' : 'all delegates'}`)
+    const endings = isRoots ? (this.#ofSigned.get(hexOf(statement.key)) ?? []) : []
+    if (endings.filter(({ by }) => by.statement.scope === statement.scope).length >= ENDINGS_MAX)
+      throw new WireError('too-large', `more than ${ENDINGS_MAX} revocations of one key by the root key`)
   }
 
   /** Adds one that was accepted before. The limits do not apply again, since what they allow depends on the order. */
@@ -223,7 +239,7 @@ export class Revocations {
     }
     // A former delegate can still sign void ones, which must not cost a new merge each.
     if (known !== undefined || this.#isEffective(revocation)) this.#forgetEffects(statement)
-    this.#arrived.push(revocation)
+    this.#arrived.push(id)
     if (!isEnding(revocation)) return true
     // Even if none of the key's revocations is stored: a peer may have cited one that was not accepted.
     this.#reprieves++
@@ -250,9 +266,9 @@ export class Revocations {
     return this.#arrived.length
   }
 
-  /** Those that arrived after the first `count`, including new copies of known ones. */
+  /** Those that arrived after the first `count`, or had a new copy arrive. Each is the best copy. */
   since(count: number): Revocation[] {
-    return this.#arrived.slice(count)
+    return this.#arrived.slice(count).flatMap((id) => this.#all.get(id) ?? [])
   }
 
   /** Call with a revocation that a peer has cited. Returns whether it is void, in which case that peer lacks the root's revocation. */
@@ -507,15 +523,11 @@ export class Revocations {
     return this.#endingsOf(one).every((ending) => !voids(ending, one) || marks(ending, one))
   }
 
-  /** @throws {WireError} `too-large` */
-  #checkTotal({ statement, delegation }: Revocation): void {
-    const isRoots = delegation === undefined
-    const max = REVOCATIONS_PER_NETWORK_MAX - (isRoots && statement.scope !== 'member' ? MEMBERS_RESERVE : 0)
-    if (this.#total[isRoots ? 'root' : 'delegates'] + weightOf(statement) > max)
-      throw new WireError('too-large', `more than ${max} revocations by ${isRoots ? 'the root key' : 'all delegates'}`)
-    const endings = isRoots ? (this.#ofSigned.get(hexOf(statement.key)) ?? []) : []
-    if (endings.filter(({ by }) => by.statement.scope === statement.scope).length >= ENDINGS_MAX)
-      throw new WireError('too-large', `more than ${ENDINGS_MAX} revocations of one key by the root key`)
+  /** The root's labels and renames leave room to revoke keys. Void statements leave room for those that count, and those for what the root keeps. */
+  #totalMaxFor(one: Revocation): number {
+    if (one.delegation === undefined) return REVOCATIONS_PER_NETWORK_MAX - (isEnding(one) ? 0 : RESERVE)
+    if (!this.#isEffective(one)) return RESERVE
+    return REVOCATIONS_PER_NETWORK_MAX + (this.#isKept(one) || this.isVoid(one) ? RESERVE : 0)
   }
 
   #liveWeight(issuer: Uint8Array): number {
@@ -545,7 +557,7 @@ export class Revocations {
     const weight = sign * weightOf(revocation.statement)
     const isUncounted = live === undefined || this.isVoid(revocation)
     this.#perDelegate.set(issuer, { all: all + weight, live: isUncounted ? live : live + weight })
-    this.#total[revocation.delegation === undefined ? 'root' : 'delegates'] += weight
+    this.#total[revocation.delegation === undefined ? 'root' : 'delegates'] += sign * sizeOf(revocation.statement)
   }
 
   /**
@@ -675,8 +687,13 @@ export function delegatedAt({ delegation }: Revocation): number {
 }
 
 /** One for each KiB or for each label, since all of a key's labels are merged again whenever one changes. */
-function weightOf({ bytes, labels, ends }: Revocation['statement']): number {
-  return Math.max(Math.ceil(bytes.byteLength / STATEMENT_BYTES_MAX), Object.keys({ ...ends, ...labels }).length)
+function weightOf(statement: Revocation['statement']): number {
+  return Math.max(sizeOf(statement), Object.keys({ ...statement.ends, ...statement.labels }).length)
+}
+
+/** In KiB, rounded up. */
+function sizeOf({ bytes }: Revocation['statement']): number {
+  return Math.ceil(bytes.byteLength / STATEMENT_BYTES_MAX)
 }
 
 function signedOf({ issuer, issued, delegated }: Renewed, id: Uint8Array): Signed {

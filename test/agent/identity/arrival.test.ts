@@ -5,7 +5,7 @@ import { Membership, type MembershipOptions } from '../../../agent/identity/memb
 import { hexOf } from '../../../protocols/hex.ts'
 import type { Delegation } from '../../../protocols/membership/certificate.ts'
 import { issuePolicy } from '../../../protocols/membership/policy.ts'
-import { issueRevocation } from '../../../protocols/membership/revocation.ts'
+import { ENDINGS_MAX, issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { HOUR, type Key, makeKey, NOW, TestNetwork } from '../../protocols/membership/people.ts'
 import { keptLog } from '../catalog/catalog.ts'
 
@@ -67,9 +67,10 @@ function makeRows(): MembershipOptions['rows'] {
   }
 }
 
-function start(rows: MembershipOptions['rows']): Membership {
+function start(rows: MembershipOptions['rows'], isFirst = true): Membership {
   return new Membership({
     isAwaiting: () => false,
+    isFirst: () => isFirst,
     id: hexOf(network.id),
     name: 'lab',
     secret: network.secret,
@@ -115,4 +116,15 @@ it('of revocations and policies, by those who were revoked, too', () => {
     ),
     { numRuns: 60 },
   )
+})
+
+it.each([true, false])('limits the root key only in a further network (first: %s)', (isFirst) => {
+  const membership = start(makeRows(), isFirst)
+  const end = (issuedAfter: number) =>
+    membership.takeRevocation(revocation(gate, { scope: 'issuer', issuedAfter }).bytes)
+  for (let nth = 0; nth < ENDINGS_MAX; nth++) end(nth)
+  if (isFirst) end(ENDINGS_MAX)
+  else expect(() => end(ENDINGS_MAX)).toThrow('of one key by the root key')
+  expect(membership.isFull).toBe(!isFirst)
+  expect(membership.takeRevocation(revocation(gate, { scope: 'member' }).bytes)).toBe(true)
 })

@@ -202,6 +202,19 @@ it.each(['before', 'after'])(
   },
 )
 
+it('stores a limited number of delegates’ policies, with the one in force and the newest of each issuer', () => {
+  const { issuer, net } = makeNetwork()
+  const take = (signer: ReturnType<typeof makeKey>, issued: number) => {
+    const delegation = issuer.delegate(net, signer.publicKey, { may: ['policy'], notAfter: NOW + DAY })
+    net.takePolicy(issuePolicy({ network: net.network, version: 2, grants: [], issued }, signer, delegation).bytes)
+  }
+  take(makeKey(), NOW + 1)
+  for (const [at, signer] of Array.from({ length: 30 }, makeKey).entries())
+    for (let nth = 0; nth < 10; nth++) take(signer, NOW + 100 + 10 * at + nth)
+  const issued = net.succession().flatMap(({ statement, delegation }) => (delegation ? statement.issued - NOW : []))
+  expect([issued.length, issued[0], issued.at(-1)]).toEqual([256, 399, 1])
+})
+
 it.each([1, 3_600_000])(
   'narrowing ends a policy or revocation dated %d ms ahead, also with the new delegation attached',
   (aheadMs) => {

@@ -1,10 +1,10 @@
 /** Who is out: by key, for issuers too, in whatever order it was learned. */
+import { randomBytes } from 'node:crypto'
 import fc from 'fast-check'
 import { describe, expect, it, vi } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import { type Chain, type Delegation, judgeChain } from '../../../protocols/membership/certificate.ts'
 import {
-  ENDINGS_MAX,
   issueRevocation,
   REPEATS_MAX,
   REVOCATIONS_PER_DELEGATE_MAX,
@@ -255,24 +255,38 @@ it('a void revocation needs room to count with a newer delegation, and a copy ho
   )
 })
 
-it('bounds what a network’s owner can store, and keeps room to revoke members', () => {
-  const known = knowing()
-  const ends = Object.fromEntries(Array.from({ length: 128 }, (_, nth) => [`l${nth}`, null]))
-  const fill = (weight: number, by?: Key, right?: Delegation) => {
-    for (let nth = 0; nth < weight / 128; nth++)
-      known.add(revocation({ scope: 'labels', labels: {}, ends, key: makeKey().publicKey }, by, right))
+describe('the total of a network', () => {
+  /** Adds statements of 29 KiB until there is no room, and returns why. */
+  function fill(known: Revocations, scope: 'issuer' | 'certificates', by = network.root): string {
+    const right = by === network.root ? undefined : network.delegate(by.publicKey)
+    for (const keeps = new Uint8Array(28 * 1_024); ; ) {
+      const fields = { network: network.id, key: randomBytes(32), scope, keeps, issued: NOW }
+      const one = issueRevocation(fields, by, right)
+      try {
+        known.checkTotal(one)
+        known.addVerified(one)
+      } catch (error) {
+        return String(error)
+      }
+    }
   }
-  const delegate = (key = makeKey()) => [key, network.delegate(key.publicKey)] as const
-  for (let weight = 0; weight < REVOCATIONS_PER_NETWORK_MAX; weight += REVOCATIONS_PER_DELEGATE_MAX)
-    fill(REVOCATIONS_PER_DELEGATE_MAX, ...delegate())
-  expect(() => fill(128, ...delegate())).toThrow('by all delegates')
-  expect(() => fill(REVOCATIONS_PER_NETWORK_MAX)).toThrow('by the root key')
-  expect(known.add(revocation({}))).toBe(true)
+  const delegates = Array.from({ length: REVOCATIONS_PER_NETWORK_MAX / REVOCATIONS_PER_DELEGATE_MAX + 1 }, makeKey)
+
+  it('bounds the root key, and all delegates together', () => {
+    const known = knowing()
+    expect(delegates.map((one) => fill(known, 'certificates', one)).at(-1)).toContain('by all delegates')
+    expect(fill(known, 'issuer')).toContain('by the root key')
+  })
+
+  it('cannot be used up by keys that the root has revoked', () => {
+    const known = knowing(...delegates.map(({ publicKey: key }) => revocation({ key })))
+    for (const thief of delegates) fill(known, 'certificates', thief)
+    expect(fill(known, 'certificates', issuer)).toContain('by one issuer')
+  })
 })
 
-it('bounds the root’s endings of one delegate, and can still revoke it', () => {
-  const ending = (nth: number) => revocation({ key: issuer.publicKey, scope: 'issuer', issuedAfter: nth })
-  const known = knowing(...Array.from({ length: ENDINGS_MAX }, (_, nth) => ending(nth)))
-  expect(() => known.add(ending(ENDINGS_MAX))).toThrow('of one key by the root key')
-  expect(known.add(revocation({ key: issuer.publicKey }))).toBe(true)
+it('keeps only the best copy of a revocation', () => {
+  const copies = [2, 1].map((ms) => network.delegate(issuer.publicKey, { issued: NOW - ms, notBefore: NOW - ms }))
+  const known = knowing(...copies.map((right) => revocation({}, issuer, right)))
+  expect(known.since(0).map((one) => one.delegation?.issued)).toEqual([NOW - 1, NOW - 1])
 })
