@@ -121,6 +121,8 @@ export type InvitationsOptions = {
   readonly isRunning?: (network: string) => boolean
   /** Called once a key's first use of an invitation has been stored. */
   readonly onRedeemed?: (redeemed: Redeemed) => void
+  /** Called when a key has proven a token, but may not join with it. */
+  readonly onRefused?: (refused: Omit<Redeemed, 'name'>, fault: TokenFault) => void
 }
 
 export class Invitations implements TokenDesk {
@@ -245,10 +247,17 @@ export class Invitations implements TokenDesk {
 
   /** Synchronous and in one transaction, so concurrent joins are serialised. */
   redeem(id: Uint8Array, key: Uint8Array, wished?: string): Grant | TokenFault {
-    const { networks, issuer, isRunning, onRedeemed } = this.#options
+    const { networks, onRefused } = this.#options
     const row = this.#row(hexOf(id))
     const membership = row && networks.get(row.network)
     if (row === undefined || membership === undefined || this.#isForgotten(row)) return 'unknown-token'
+    const outcome = this.#redeem(row, membership, key, wished)
+    if (typeof outcome === 'string') onRefused?.({ membership, invitation: row.id, key }, outcome)
+    return outcome
+  }
+
+  #redeem(row: Row, membership: Membership, key: Uint8Array, wished: string | undefined): Grant | TokenFault {
+    const { issuer, isRunning, onRedeemed } = this.#options
     if (membership.revocations.isRevoked(key)) return 'revoked'
     const isAgain = this.#hasUsed(row.id, key)
     if (!isAgain && row.used >= row.uses) return 'used-up'

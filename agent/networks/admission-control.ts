@@ -75,6 +75,15 @@ export class AdmissionControl implements Disposable {
           name,
           invitation,
         }),
+      // The gate reports nothing if the peer may stay as a stranger.
+      onRefused: ({ membership, invitation, key: joiner }, fault) =>
+        this.audit.append({
+          event: 'peer.refused',
+          network: membership.name,
+          peerId: peerIdOf(joiner),
+          invitation,
+          why: `it cannot join with its token (${fault})`,
+        }),
     })
     this.gate = new Gate({
       party: this.networks.party(() => open),
@@ -90,10 +99,10 @@ export class AdmissionControl implements Disposable {
         for (const member of admission.members) this.#noteNames(hexOf(member.network), [member], log)
         this.#auditAdmitted(peerId, admission)
       },
-      onRefused: ({ peerId, address, wasIn, member, why }) => {
+      onRefused: ({ peerId, address, wasIn, member, hasLost, why }) => {
         const membership = member && this.networks.get(hexOf(member.network))
         const name = member && membership && this.nameOf(membership, member)
-        const network = membership?.name
+        const network = hasLost ? membership?.name : undefined
         this.audit.append({ event: wasIn ? 'peer.cut' : 'peer.refused', network, peerId, name, address, why })
       },
       log,

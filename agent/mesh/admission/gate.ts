@@ -530,11 +530,13 @@ export class Gate implements Disposable {
       for (const member of members) proven.set(hexOf(member.network), member)
   }
 
-  #cut(live: Live, why: string, member = live.proven.values().next().value): void {
+  #cut(live: Live, why: string, lost?: Member): void {
     const error = new AgentError('not-allowed', why)
     live.raw.abort(error)
-    const { peerId, direction, raw } = live
-    this.#reportRefused({ peerId, address: raw.remoteAddr.toString(), direction, wasIn: true, member, why })
+    const { peerId, direction, raw, proven } = live
+    const [first] = proven.values()
+    const whose = { member: lost ?? first, hasLost: lost !== undefined }
+    this.#reportRefused({ peerId, address: raw.remoteAddr.toString(), direction, wasIn: true, ...whose, why })
   }
 
   #reportAdmitted({ peerId, direction, admission }: Live): void {

@@ -13,6 +13,8 @@ export type Refusal = {
   readonly wasIn: boolean
   /** One of the memberships that it had. */
   readonly member?: Admission['members'][number] | undefined
+  /** Whether it was cut because that membership ended. */
+  readonly hasLost?: boolean
   /** Shown to users. */
   readonly why: string
 }
