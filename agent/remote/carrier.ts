@@ -78,7 +78,7 @@ export async function connectTo(networks: Networks, input: Carried['input'], sig
     signal.throwIfAborted()
     throw new AgentError('failed', `${name} cannot be reached: ${reasonOf(cause)}`, {
       cause,
-      next: 'Check that its agent is running. `agent member ls` shows who is online.',
+      next: 'Check that its agent is running, and that both machines are still members. `agent member ls` shows who is online.',
     })
   }
 }

@@ -82,10 +82,11 @@ function warningText({ message, next }: Warning, terminal: Pick<Terminal, 'style
 }
 
 /** Lists closed networks before the open one. */
-function networksText({ networks }: ConfinedStatus, nowMs: number): string[] {
+function networksText({ networks, warnings }: ConfinedStatus, nowMs: number): string[] {
   const closed = networks.filter(({ kind }) => kind === 'closed').map((network) => closedText(network, nowMs))
   const open = networks.filter(({ kind }) => kind === 'open').map(openText)
-  if (open.length > 0) return [...closed, ...open]
+  // A confined caller is told neither the warnings nor about the open network.
+  if (open.length > 0 || warnings === undefined) return [...closed, ...open]
   return [...closed, closed.length > 0 ? 'the open network is off' : 'none, and the open network is off: agent join']
 }
 

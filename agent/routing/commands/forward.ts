@@ -62,7 +62,7 @@ export function addForward(line: CommandLine): void {
     await usableService(session, name).catch((error: unknown) => {
       if (local === undefined || !(error instanceof AgentError) || error.code !== 'not-found') throw error
       if (isJson) return
-      warn(`${error.message}; the forward will work once it is available`, terminal)
+      warn(`${error.message}; the forward will work once it is available, unless it uses UDP`, terminal)
       if (error.elsewhere !== undefined) terminal.note(`  ${printable(error.next ?? '')}`)
     })
     await runForward(session, { name, ...listen, ...(sticky === true && { sticky }) }, onListening)
