@@ -79,18 +79,15 @@ describe('admission control', () => {
     expect(spellings.map((one) => admission.mayAsk(one, OPEN_NETWORK_ID))).toEqual([true, false])
   })
 
-  it('audits a token that is used up', async () => {
-    const founder = await start({ open: true })
-    const { networks, invitations } = founder.admission
-    const { invitation } = invitations.create({
-      membership: networks.create('home', { memberName: 'founder' }),
-      expires: Date.now() + 60_000,
-      addresses: [],
-    })
-    const [first, late] = [ephemeralNodeKey(), ephemeralNodeKey()]
-    for (const { publicKey } of [first, late]) invitations.redeem(Buffer.from(invitation.id, 'hex'), publicKey)
-    const refused = { event: 'peer.refused', peerId: late.peerId, why: expect.stringContaining('used-up') }
-    await expect.poll(() => founder.audited()).toMatchObject([{ event: 'member.joined' }, refused])
+  it('audits a token that a revoked key presents', async () => {
+    const [founder, { publicKey: key, peerId }] = [await start({ open: true }), ephemeralNodeKey()]
+    const { networks, invitations, issuer } = founder.admission
+    const membership = networks.create('home', { memberName: 'founder' })
+    const { invitation } = invitations.create({ membership, addresses: [], expires: Date.now() + 60_000 })
+    issuer.revoke(membership, { key, scope: 'member' })
+    invitations.redeem(Buffer.from(invitation.id, 'hex'), key)
+    const refused = { event: 'peer.refused', peerId, why: 'it cannot join with its token (revoked)' }
+    await expect.poll(() => founder.audited()).toContainEqual(expect.objectContaining(refused))
   })
 
   it('lets in by a token who is then a member, and both sides have that in their audit logs', async () => {
