@@ -96,7 +96,8 @@ async function gather(client: Client, withNames: boolean): Promise<Part[]> {
 }
 
 function redacted({ machine, status, doctor, config, metrics, log, named }: Gathered, withNames: boolean): Part[] {
-  const redaction = new Redaction({ names: [...named, ...hostsIn(config)], withNames, home: homedir() })
+  const hosts = hostsIn([config, 'services' in status && status.services])
+  const redaction = new Redaction({ names: [...named, ...hosts], withNames, home: homedir() })
   const json = (name: string, value: unknown): Part => ({
     name,
     text: `${printableJson(redaction.json(value), 2)}\n`,

@@ -57,11 +57,11 @@ const NAME_FIELD_OR_WORD = new RegExp(String.raw`${NAME_FIELD.source}|[\w-]+(?:\
 
 export type Named = { kind: 'node' | 'network' | 'service' | 'host'; name: string }
 
-const CONFIGURED_HOST = /(?:\/\/|@|prefix=|\/dns(?:4|6|addr)?\/)([\w.-]+)/g
+const CONFIGURED_HOST = /(?:\/\/|@|prefix=|\/dns(?:4|6|addr)?\/|"host":"|=(?=[\w.-]+:\d))([\w.-]+)/g
 /** The defaults, and what nearly everybody uses. */
 const PUBLIC_HOSTS = new Set(['cache.nixos.org', 'docker.io', 'registry-1.docker.io', 'ghcr.io', 'quay.io'])
 
-/** The host names in a configuration's URLs and peer addresses. They can name a company, or contain a token. */
+/** The host names in a configuration's URLs, peer addresses and services. They can name a company, or contain a token. */
 export function hostsIn(config: object): Named[] {
   const hosts = Array.from(JSON.stringify(config).matchAll(CONFIGURED_HOST), ([, host = '']) => host)
   return hosts
@@ -120,6 +120,7 @@ export class Redaction {
     if (typeof value === 'string') return this.#names.get(value) ?? this.text(FIELDS.get(field)?.(value) ?? value)
     if (Array.isArray(value)) return value.map((item) => this.json(item, field))
     if (typeof value !== 'object' || value === null) return value
+    if (field === 'labels' && !this.#withNames) return Object.keys(value).map(() => '[label]')
     // An entry of the configuration names its field in `key`.
     const setting = 'key' in value && typeof value.key === 'string' ? value.key : 'value'
     return Object.fromEntries(
@@ -158,12 +159,16 @@ export class Redaction {
 /** Matches fields whose value is always secret. */
 const SECRET_KEY = /pass(word|phrase)|secret|token$|api_?key/i
 
-/** Fields that may hold a token, each with the part that is safe to show. */
+/** Fields that may hold a token or name a company, each with the part that is safe to show. */
 const FIELDS = new Map<string, (value: string) => string>([
   ['check', (check) => (check.startsWith('http:') ? 'http:/[path]' : check)],
   ['services', (offer) => offer.replace(/\?.*/s, '?[query]')],
   ['upstreams', originOf],
   ['registries', originOf],
+  ['trusted_keys', (key) => (key.startsWith('cache.nixos.org-') ? key : '[key]')],
+  ['web_hosts', () => '[host]'],
+  ['private_paths', () => '[pattern]'],
+  ['signed_images', () => '[pattern]'],
 ])
 
 function originOf(url: string): string {

@@ -67,6 +67,16 @@ describe('redaction', () => {
     expect(redaction.text('hunter22.cache.example is unreachable')).toBe('host-1 is unreachable')
   })
 
+  it('hides the hosts of services, labels and other settings that can name a company', () => {
+    const entries = [
+      { key: 'services', value: ['pay=pay.acme.example:8080'] },
+      ...['web_hosts', 'trusted_keys', 'private_paths', 'signed_images'].map((key) => ({ key, value: ['acme'] })),
+    ]
+    const said = { entries, offer: { host: 'db.acme.example', labels: { acme: 'acme' } } }
+    const redaction = new Redaction({ names: hostsIn(said), withNames: false })
+    expect(JSON.stringify(redaction.json(said))).not.toContain('acme')
+  })
+
   it('leaves only the safe part of a field that may hold a token', () => {
     const entries = [
       { key: 'upstreams', value: ["https://cache.example.org/a'hunter22", 'https://cache.nixos.org'] },
