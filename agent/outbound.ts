@@ -15,6 +15,7 @@ import { decompressed } from './compression.ts'
 import { reasonOf } from './error.ts'
 import { isLoopbackName, pinnedHost } from './loopback-names.ts'
 import { parseUrl } from './parse-url.ts'
+import { isMetadataName } from './reserved-names.ts'
 import { trustSystemAuthorities } from './system-authorities.ts'
 
 /** As in the Fetch standard. */
@@ -320,10 +321,10 @@ function wireBytesOf(socket: Socket): number {
 
 /** A remote server must not point the agent at forwarded services, other local programs or a cloud's metadata. */
 function mayReach(address: string, url: URL, { hostname, origin }: URL): boolean {
+  const isClouds = isMetadata(address) || isMetadataName(url.hostname)
   // Without a certificate to check, the server could point its own name here and then redirect to any port.
-  const isSameServer =
-    (url.protocol === 'https:' ? url.hostname === hostname : url.origin === origin) && !isMetadata(address)
-  const isLocal = LOCAL_ADDRESS.test(address) || UNSPECIFIED.includes(address) || isMetadata(address)
+  const isSameServer = (url.protocol === 'https:' ? url.hostname === hostname : url.origin === origin) && !isClouds
+  const isLocal = LOCAL_ADDRESS.test(address) || UNSPECIFIED.includes(address) || isClouds
   return isSameServer || isLoopbackName(hostname) || LOCAL_ADDRESS.test(hostname) || !isLocal
 }
 

@@ -9,7 +9,7 @@ import { once } from 'node:events'
 import { connect, type Socket } from 'node:net'
 import { withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
-import type { Place } from './own-ports.ts'
+import { metadataReason, type Place } from './own-ports.ts'
 import { LOCAL_HEADER } from './proxy-protocol.ts'
 
 const INTERVAL_MS = 5_000
@@ -131,7 +131,7 @@ async function outcomeOf(
   try {
     await once(socket, 'connect')
     const reached = { host: socket.remoteAddress ?? host, port }
-    const why = refusalOf?.(reached)
+    const why = refusalOf?.(reached) ?? metadataReason({ host, port })
     if (why !== undefined) return { why }
     if (check.kind === 'http' && proxyProtocol) socket.write(LOCAL_HEADER)
     if (check.kind === 'http') await probeHttp(socket, { host, port, path: check.path })

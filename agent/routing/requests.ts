@@ -100,7 +100,7 @@ export class ServiceRequests {
       throw new AgentError('usage', 'UDP services support neither health checks nor the PROXY protocol')
     const found = await lookup(host).catch(() => undefined)
     const place = { host: found?.address ?? host, port, proto }
-    const metadata = metadataReason(place)
+    const metadata = metadataReason({ ...place, host }) ?? metadataReason(place)
     if (metadata !== undefined)
       throw new AgentError('usage', metadata, { next: 'Specify the address of the application.' })
     if (this.#deps.router.isOwnPort(place)) {
