@@ -588,7 +588,7 @@ export class Membership {
     try {
       this.revocations.checkTotal(revocation)
     } catch (error) {
-      this.#isFull ||= !this.revocations.isVoid(revocation)
+      this.#isFull ||= this.revocations.isEffective(revocation)
       throw error
     }
   }

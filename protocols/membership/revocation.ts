@@ -151,7 +151,7 @@ export class Revocations {
   readonly #ofSigned = new Map<string, Ending[]>()
   /** The weight of each delegate's revocations: of all, and of those that are not void. An ending makes the latter unknown, since adding it up is slow. */
   readonly #perDelegate = new Map<string, { all: number; live: number | undefined }>()
-  /** The size of all revocations: see `sizeOf`. */
+  /** The weight of all revocations. */
   readonly #total = { root: 0, delegates: 0 }
   /** Ids in order of arrival, again with each new copy. The copies themselves are not kept, since the root can make any number. */
   readonly #arrived: string[] = []
@@ -206,7 +206,7 @@ export class Revocations {
     if (this.#all.has(hexOf(statement.id))) return
     const isRoots = delegation === undefined
     const max = this.#totalMaxFor(revocation)
-    if (this.#total[isRoots ? 'root' : 'delegates'] + sizeOf(statement) > max)
+    if (this.#total[isRoots ? 'root' : 'delegates'] + weightOf(statement) > max)
       throw new WireError('too-large', `more than ${max} revocations by ${isRoots ? 'the root key' : 'all delegates'}`)
     const endings = isRoots ? (this.#ofSigned.get(hexOf(statement.key)) ?? []) : []
     if (endings.filter(({ by }) => by.statement.scope === statement.scope).length >= ENDINGS_MAX)
@@ -238,7 +238,7 @@ export class Revocations {
       if (weights) weights.live = undefined
     }
     // A former delegate can still sign void ones, which must not cost a new merge each.
-    if (known !== undefined || this.#isEffective(revocation)) this.#forgetEffects(statement)
+    if (known !== undefined || this.isEffective(revocation)) this.#forgetEffects(statement)
     this.#arrived.push(id)
     if (!isEnding(revocation)) return true
     // Even if none of the key's revocations is stored: a peer may have cited one that was not accepted.
@@ -491,7 +491,7 @@ export class Revocations {
 
   /** As `statedFor`, but with the void ones that go on removing labels. */
   effectiveFor(key: Uint8Array): readonly Revocation[] {
-    return this.#ofLabels.get(hexOf(key))?.filter((one) => this.#isEffective(one)) ?? []
+    return this.#ofLabels.get(hexOf(key))?.filter((one) => this.isEffective(one)) ?? []
   }
 
   /** Whether the delegate has used half of its room for revocations. */
@@ -502,7 +502,7 @@ export class Revocations {
   /** This delegate's void statements that go on removing labels. */
   markedOf(issuer: Uint8Array): Revocation[] {
     return this.list().filter(
-      (one) => sameBytes(one.statement.issuer, issuer) && this.isVoid(one) && this.#isEffective(one),
+      (one) => sameBytes(one.statement.issuer, issuer) && this.isVoid(one) && this.isEffective(one),
     )
   }
 
@@ -519,14 +519,15 @@ export class Revocations {
     return this.#ofSigned.get(hexOf(issuer))?.some(({ kept }) => kept.has(hexOf(id))) ?? false
   }
 
-  #isEffective(one: Revocation): boolean {
+  /** Whether it is in force, or is void but goes on removing labels. */
+  isEffective(one: Revocation): boolean {
     return this.#endingsOf(one).every((ending) => !voids(ending, one) || marks(ending, one))
   }
 
   /** The root's labels and renames leave room to revoke keys. Void statements leave room for those that count, and those for what the root keeps. */
   #totalMaxFor(one: Revocation): number {
     if (one.delegation === undefined) return REVOCATIONS_PER_NETWORK_MAX - (isEnding(one) ? 0 : RESERVE)
-    if (!this.#isEffective(one)) return RESERVE
+    if (!this.isEffective(one)) return RESERVE
     return REVOCATIONS_PER_NETWORK_MAX + (this.#isKept(one) || this.isVoid(one) ? RESERVE : 0)
   }
 
@@ -557,7 +558,7 @@ export class Revocations {
     const weight = sign * weightOf(revocation.statement)
     const isUncounted = live === undefined || this.isVoid(revocation)
     this.#perDelegate.set(issuer, { all: all + weight, live: isUncounted ? live : live + weight })
-    this.#total[revocation.delegation === undefined ? 'root' : 'delegates'] += sign * sizeOf(revocation.statement)
+    this.#total[revocation.delegation === undefined ? 'root' : 'delegates'] += weight
   }
 
   /**
@@ -687,13 +688,8 @@ export function delegatedAt({ delegation }: Revocation): number {
 }
 
 /** One for each KiB or for each label, since all of a key's labels are merged again whenever one changes. */
-function weightOf(statement: Revocation['statement']): number {
-  return Math.max(sizeOf(statement), Object.keys({ ...statement.ends, ...statement.labels }).length)
-}
-
-/** In KiB, rounded up. */
-function sizeOf({ bytes }: Revocation['statement']): number {
-  return Math.ceil(bytes.byteLength / STATEMENT_BYTES_MAX)
+function weightOf({ bytes, labels, ends }: Revocation['statement']): number {
+  return Math.max(Math.ceil(bytes.byteLength / STATEMENT_BYTES_MAX), Object.keys({ ...ends, ...labels }).length)
 }
 
 function signedOf({ issuer, issued, delegated }: Renewed, id: Uint8Array): Signed {

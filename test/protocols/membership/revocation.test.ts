@@ -5,6 +5,7 @@ import { describe, expect, it, vi } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import { type Chain, type Delegation, judgeChain } from '../../../protocols/membership/certificate.ts'
 import {
+  decodeRevocation,
   issueRevocation,
   REPEATS_MAX,
   REVOCATIONS_PER_DELEGATE_MAX,
@@ -276,6 +277,13 @@ describe('the total of a network', () => {
     const known = knowing()
     expect(delegates.map((one) => fill(known, 'certificates', one)).at(-1)).toContain('by all delegates')
     expect(fill(known, 'issuer')).toContain('by the root key')
+  })
+
+  it('counts labels, since all of a key’s are merged at each change', () => {
+    const ends = Object.fromEntries(Array.from({ length: 128 }, (_, nth) => [`l${nth}`, null]))
+    const wide = (nth: number) => revocation({ scope: 'labels', labels: {}, ends, issued: NOW - nth })
+    const known = knowing(...Array.from({ length: REVOCATIONS_PER_NETWORK_MAX / 128 }, (_, nth) => wide(nth)))
+    expect(() => known.checkTotal(decodeRevocation(wide(-1), network.id))).toThrow('by the root key')
   })
 
   it('cannot be used up by keys that the root has revoked', () => {
