@@ -245,19 +245,18 @@ export class Invitations implements TokenDesk {
     return { network: membership.network, secret: row.secret }
   }
 
+  refused(id: Uint8Array, key: Uint8Array, fault: TokenFault): void {
+    const row = this.#row(hexOf(id))
+    const membership = row && this.#options.networks.get(row.network)
+    if (membership) this.#options.onRefused?.({ membership, invitation: hexOf(id), key }, fault)
+  }
+
   /** Synchronous and in one transaction, so concurrent joins are serialised. */
   redeem(id: Uint8Array, key: Uint8Array, wished?: string): Grant | TokenFault {
-    const { networks, onRefused } = this.#options
+    const { networks, issuer, isRunning, onRedeemed } = this.#options
     const row = this.#row(hexOf(id))
     const membership = row && networks.get(row.network)
     if (row === undefined || membership === undefined || this.#isForgotten(row)) return 'unknown-token'
-    const outcome = this.#redeem(row, membership, key, wished)
-    if (typeof outcome === 'string') onRefused?.({ membership, invitation: row.id, key }, outcome)
-    return outcome
-  }
-
-  #redeem(row: Row, membership: Membership, key: Uint8Array, wished: string | undefined): Grant | TokenFault {
-    const { issuer, isRunning, onRedeemed } = this.#options
     if (membership.revocations.isRevoked(key)) return 'revoked'
     const isAgain = this.#hasUsed(row.id, key)
     if (!isAgain && row.used >= row.uses) return 'used-up'

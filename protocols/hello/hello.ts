@@ -93,6 +93,8 @@ export type TokenDesk = {
    * again, since the reply may have been lost. `wished` is the requested name and is not binding.
    */
   redeem(id: Uint8Array, key: Uint8Array, wished?: string): Promise<Grant | TokenFault> | Grant | TokenFault
+  /** Called when a key has proven possession, but may not join. */
+  refused?(id: Uint8Array, key: Uint8Array, fault: TokenFault): void
 }
 
 /** A relay's admission check for guests. */
@@ -268,7 +270,13 @@ type ShownToken = {
 }
 
 /** Uses the token that the dialler named, if it proved that it holds it. */
-async function useToken(
+async function useToken(options: ListenerOptions, shown: ShownToken): Promise<Used> {
+  const used = await redeemToken(options, shown)
+  if (shown.isProven && typeof used === 'string') options.desk?.refused?.(shown.id, options.peer, used)
+  return used
+}
+
+async function redeemToken(
   { party, peer, desk }: ListenerOptions,
   { id, isProven, network, wished }: ShownToken,
 ): Promise<Used> {

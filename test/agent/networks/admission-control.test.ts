@@ -79,14 +79,12 @@ describe('admission control', () => {
     expect(spellings.map((one) => admission.mayAsk(one, OPEN_NETWORK_ID))).toEqual([true, false])
   })
 
-  it('audits a token that a revoked key presents', async () => {
-    const [founder, { publicKey: key, peerId }] = [await start({ open: true }), ephemeralNodeKey()]
-    const { networks, invitations, issuer } = founder.admission
-    const membership = networks.create('home', { memberName: 'founder' })
-    const { invitation } = invitations.create({ membership, addresses: [], expires: Date.now() + 60_000 })
-    issuer.revoke(membership, { key, scope: 'member' })
-    invitations.redeem(Buffer.from(invitation.id, 'hex'), key)
-    const refused = { event: 'peer.refused', peerId, why: 'it cannot join with its token (revoked)' }
+  it('audits a token that a revoked key presents, although it may stay as a stranger', async () => {
+    const [founder, guest] = [await start({ open: true }), await start({ open: true })]
+    const home = founder.admission.networks.create('home', { memberName: 'founder' })
+    founder.admission.issuer.revoke(home, { key: guest.key.publicKey, scope: 'member' })
+    await expect(admit(founder, home, guest)).rejects.toThrow('revoked')
+    const refused = { event: 'peer.refused', peerId: guest.peerId, why: 'it cannot join with its token (revoked)' }
     await expect.poll(() => founder.audited()).toContainEqual(expect.objectContaining(refused))
   })
 
