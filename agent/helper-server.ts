@@ -43,7 +43,7 @@ export async function createHelperServer(
   }
   // Node would itself answer any number of requests that lack a Host or have an unknown Expect.
   const server = createServer({ ...options, requireHostHeader: false }, onRequest).on('checkExpectation', onRequest)
-  await refuseDescriptors(server)
+  refuseDescriptors(server)
   return server.on('connection', (socket: Socket) => {
     if (![0, statSync(path, { throwIfNoEntry: false })?.uid].includes(peerOf(socket).uid)) return void socket.destroy()
     connections.set(socket, { number: ++count, hasCalled: false, isKept: false })

@@ -1,6 +1,7 @@
 /** Who is at the other end of a unix socket, such as that of a helper or of Podman's volume driver, and what they may send. */
 import type { Server, Socket } from 'node:net'
 import { AgentError } from './error.ts'
+import { setOption } from './kernel-sockets.ts'
 
 /** In this header, the root helper names the user for whom it asks the agent. */
 export const USER_HEADER = 'undernet-uid'
@@ -27,11 +28,8 @@ export async function loadPeerOf(): Promise<(socket: Socket) => Peer> {
 }
 
 /** Keeps clients from passing descriptors, whose closing could block the server. Call before it listens. It has no effect before Linux 6.16. */
-export async function refuseDescriptors(server: Server): Promise<void> {
-  const { default: koffi } = await import('koffi')
-  const set = koffi.load(null).func('int setsockopt(int fd, int level, int name, void *value, uint32_t length)')
-  const off = Int32Array.of(0)
-  server.once('listening', () => void set(fdOf(server), SOL_SOCKET, SO_PASSRIGHTS, off, off.byteLength))
+export function refuseDescriptors(server: Server): void {
+  server.once('listening', () => setOption(fdOf(server), SOL_SOCKET, SO_PASSRIGHTS, 0))
 }
 
 function fdOf(socket: Socket | Server): number {

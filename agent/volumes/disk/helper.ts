@@ -53,7 +53,7 @@ export async function serveVolumes([images, mounts, socket, driver, agent]: read
     server.timeout = STALL_MS_MAX
     const known = new KnownVolumes(await realpath(images))
     const relay = createDriverRelay(agent ?? driverSocket(SERVICE_SOCKET), await realpath(mounts), known)
-    await refuseDescriptors(relay)
+    refuseDescriptors(relay)
     await listen(relay, driver, DRIVER_UNIT)
     await listen(server, socket, VOLUMES_UNIT)
     await once(server, 'close')
