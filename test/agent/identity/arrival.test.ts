@@ -2,6 +2,7 @@
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { Membership, type MembershipOptions } from '../../../agent/identity/membership.ts'
+import { networkWarnings } from '../../../agent/members/warnings.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import type { Delegation } from '../../../protocols/membership/certificate.ts'
 import { issuePolicy } from '../../../protocols/membership/policy.ts'
@@ -125,6 +126,8 @@ it.each([true, false])('limits the root key only in a further network (first: %s
   for (let nth = 0; nth < ENDINGS_MAX; nth++) end(nth)
   if (isFirst) end(ENDINGS_MAX)
   else expect(() => end(ENDINGS_MAX)).toThrow('of one key by the root key')
-  expect(membership.isFull).toBe(!isFirst)
+  const condition = { memberships: [membership], failed: [], orphans: [], names: { nameOf: () => undefined }, now: NOW }
+  const codes = networkWarnings(condition).map(({ code }) => code)
+  expect(codes.includes('network.too-many-revocations')).toBe(!isFirst)
   expect(membership.takeRevocation(revocation(gate, { scope: 'member' }).bytes)).toBe(true)
 })
