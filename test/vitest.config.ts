@@ -96,7 +96,7 @@ export default defineConfig(({ mode }) => {
     test: {
       reporters: ['default', needsReporter],
       projects: [
-        { test: { ...files('unit', UNIT, ALONE), ...unit, isolate: false } },
+        { test: { ...files('unit', UNIT, ALONE), ...unit, isolate: false, setupFiles: 'test/shared-worker.ts' } },
         { test: { ...files('alone', ALONE), ...unit } },
         { test: { ...files('crowd', CROWD), ...agents, fileParallelism: false, sequence: { groupOrder: 1 } } },
         { test: { ...files('cluster', ['test/cluster/**/*.test.ts'], CROWD), ...parallel } },
