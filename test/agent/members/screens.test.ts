@@ -114,6 +114,11 @@ describe('status screen', () => {
     )
   })
 
+  it('says nothing about the open network to a caller from whom it is hidden', () => {
+    const { warnings: _, ...confined } = shown(own, false)
+    expect(statusScreen(confined, pipe, NOW).join()).not.toContain('open network')
+  })
+
   it('says when a certificate ended, or is about to, in colours that nothing cuts', () => {
     const ended = shown({ ...own, state: 'expired', expires: quince.expires })
     expect(statusScreen(ended, painted, NOW)[4]).toBe(

@@ -52,6 +52,7 @@ it.each(['strangers', 'members'])(
       await isAnswered(port, '127.0.9.2'),
       await isAnswered(port, '127.0.8.1'),
     ]).toEqual([true, false, true])
+    expect(await isAnswered(port, '127.0.9.7'), 'the member’s own address').toBe(whose === 'members')
   },
 )
 

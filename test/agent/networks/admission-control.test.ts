@@ -168,6 +168,7 @@ describe('admission control', () => {
       async () =>
         expect((await audited()).at(-1)).toMatchObject({
           event: 'peer.cut',
+          network: 'home',
           peerId: guest.peerId,
           name: 'guest',
           why: 'the key was revoked',

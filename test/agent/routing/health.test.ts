@@ -1,8 +1,9 @@
 /** Whether an application answers: thresholds, back-off, and what is asked. */
+import dns from 'node:dns'
 import { once } from 'node:events'
 import { createServer as createHttpServer } from 'node:http'
 import { type AddressInfo, createServer, type Server } from 'node:net'
-import { describe, expect, it, onTestFinished } from 'vitest'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { type Check, checkIn, checkText, type Health, HealthCheck } from '../../../agent/routing/health.ts'
 import { freePort, until } from '../../agents.ts'
 
@@ -15,9 +16,9 @@ async function listening(server: Server, port = 0): Promise<number> {
   return (server.address() as AddressInfo).port
 }
 
-function watch(port: number, check: Check) {
+function watch(port: number, check: Check, host = '127.0.0.1') {
   const changes: Health[] = []
-  const options = { host: '127.0.0.1', port, check, intervalMs: 30, suspectMs: 10 }
+  const options = { host, port, check, intervalMs: 30, suspectMs: 10 }
   const health = new HealthCheck({ ...options, onChange: (now) => changes.push(now) })
   onTestFinished(() => health[Symbol.dispose]())
   return { health, changes }
@@ -37,6 +38,21 @@ describe('a health check', () => {
     server.close()
     await soon('it is ill again', () => health.health === 'ill')
     expect(changes).toEqual(['ill', 'healthy', 'ill'])
+  })
+
+  it('fails for a cloud’s metadata name, wherever that resolves', async () => {
+    const { lookup } = dns
+    using _ = vi
+      .spyOn(dns, 'lookup')
+      .mockImplementation(((_host: string, options: object, done: () => void) =>
+        lookup('127.0.0.1', options, done)) as never)
+    const { health } = watch(
+      await listening(createServer((socket) => socket.destroy())),
+      { kind: 'tcp' },
+      'metadata.goog',
+    )
+    await soon('it has a verdict', () => health.health !== 'unknown')
+    expect(health.why).toContain('metadata service')
   })
 
   it('keeps probing an application that has failed for long at the usual interval', async () => {
