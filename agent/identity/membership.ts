@@ -40,14 +40,8 @@ import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import type { NetworkRows, StatementKind, StatementRow } from './network-rows.ts'
 import { peerIdOf } from './peer-id.ts'
+import { slotOf, surplusPolicies } from './policy-room.ts'
 
-/**
- * The newest policy from the root and from each delegation is kept as a fallback in case an issuer is revoked. Beyond this limit, an
- * issuer's oldest are dropped. It is per issuer, or one could push out another's.
- */
-const POLICIES_KEPT_MAX = 16
-/** Of all delegates together, since a network's owner can invent any number. Each takes up to 500 KB of memory. */
-const ALL_POLICIES_KEPT_MAX = 16 * POLICIES_KEPT_MAX
 /** How far ahead a delegate may date a policy. Its successors must be dated later still, which shuts out delegations that end sooner. */
 export const POLICY_AHEAD_MS_MAX = 24 * 3_600_000
 /** Across all subjects. Delegations are created manually. */
@@ -432,7 +426,7 @@ export class Membership {
     if (before !== undefined && comparePolicies(policy, before) <= 0) return false
     this.#storePolicy(policy, isOwn)
     this.#alignPolicies(policy.statement.issuer)
-    this.#boundPolicies(policy.statement.issuer)
+    for (const one of surplusPolicies([...this.#policies.values()], this.succession())) this.#dropPolicy(one)
     const former = this.#policy
     this.#settlePolicy()
     return this.#policy !== undefined && this.#policy !== former && comparePolicies(this.#policy, policy) === 0
@@ -659,21 +653,6 @@ export class Membership {
     }
   }
 
-  #boundPolicies(issuer: Uint8Array): void {
-    const signed = [...this.#policies.values()].filter(({ statement }) => sameBytes(statement.issuer, issuer))
-    for (const policy of signed.sort(comparePolicies).slice(0, -POLICIES_KEPT_MAX)) this.#dropPolicy(policy)
-    const delegates = [...this.#policies.values()].filter(({ delegation }) => delegation !== undefined)
-    if (delegates.length <= ALL_POLICIES_KEPT_MAX) return
-    // Those that could apply stay, the newest of each issuer first.
-    const live = new Set(this.succession())
-    const ended = (one: Policy) => Number(!live.has(one))
-    delegates.sort((a, b) => ended(a) - ended(b) || comparePolicies(b, a))
-    const ranked = [...Map.groupBy(delegates, ({ statement }) => hexOf(statement.issuer)).values()]
-      .flatMap((own) => own.map((policy, nth) => ({ policy, nth })))
-      .sort((a, b) => ended(a.policy) - ended(b.policy) || a.nth - b.nth)
-    for (const { policy } of ranked.slice(ALL_POLICIES_KEPT_MAX)) this.#dropPolicy(policy)
-  }
-
   #dropPolicy(policy: Policy): void {
     this.#policies.delete(slotOf(policy))
     this.#unsaved.delete(`policy ${slotOf(policy)}`)
@@ -716,8 +695,3 @@ export class Membership {
 
 /** Policies are checked against revocations on every change rather than when decoded. */
 const NOTHING_VOID = { isVoid: () => false, isRevoked: () => false }
-
-/** A policy's storage key. Everything signed under one delegation ends together. */
-function slotOf({ statement, delegation }: Policy): string {
-  return hexOf(delegation?.id ?? statement.issuer)
-}

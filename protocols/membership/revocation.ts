@@ -30,6 +30,7 @@ import {
   type RevocationFields,
   revocationFields,
 } from './revocation-fields.ts'
+import { RevocationRoom } from './revocation-room.ts'
 import {
   encodeStatement,
   type Form,
@@ -39,15 +40,6 @@ import {
   sameBytes,
 } from './statement.ts'
 
-/** Limits a delegate to about 10 MB of each member's memory: see `weightOf`. */
-export const REVOCATIONS_PER_DELEGATE_MAX = 16_384
-/** For the root, and for all delegates together: see `checkTotal`. */
-export const REVOCATIONS_PER_NETWORK_MAX = 4 * REVOCATIONS_PER_DELEGATE_MAX
-const RESERVE = REVOCATIONS_PER_NETWORK_MAX / 4
-/** Of one key by the root, for each scope. Every statement of that key is compared with them all. */
-export const ENDINGS_MAX = 256
-/** Of one key by one delegate, for each scope but `labels`. Every certificate that names the key is compared with them all. */
-export const REPEATS_MAX = 16
 /** For a delegate, so that both of its revocations fit in a hello. Otherwise it could shut out members without their learning why. */
 export const DELEGATE_KEEPS_MAX = 896
 /** With its delegation. */
@@ -149,10 +141,12 @@ export class Revocations {
   readonly #labels = new Map<string, { byName: Map<string | undefined, Merged>; from: number; until: number }>()
   /** Smallest first, since a hello has to carry the one that is found. */
   readonly #ofSigned = new Map<string, Ending[]>()
-  /** The weight of each delegate's revocations: of all, and of those that are not void. An ending makes the latter unknown, since adding it up is slow. */
-  readonly #perDelegate = new Map<string, { all: number; live: number | undefined }>()
-  /** The weight of all revocations. */
-  readonly #total = { root: 0, delegates: 0 }
+  readonly #room = new RevocationRoom({
+    isVoid: (one) => this.isVoid(one),
+    isEffective: (one) => this.isEffective(one),
+    isKept: (one) => this.#isKept(one),
+    by: (issuer) => this.by(issuer),
+  })
   /** Ids in order of arrival, again with each new copy. The copies themselves are not kept, since the root can make any number. */
   readonly #arrived: string[] = []
   /** By peer, the root's revocation that voids the last void one that it cited. The latest peer is last. */
@@ -191,7 +185,8 @@ export class Revocations {
     const known = this.#all.get(hexOf(revocation.statement.id))
     // A newer delegation can make a void one count.
     const takesRoom = known === undefined || (this.isVoid(known) && !this.isVoid(revocation))
-    if (revocation.delegation !== undefined && takesRoom) this.#checkRoom(revocation)
+    if (revocation.delegation !== undefined && takesRoom)
+      this.#room.checkDelegate(revocation, this.#ofMembers.get(hexOf(revocation.statement.key)))
     return this.restore(revocation)
   }
 
@@ -202,15 +197,12 @@ export class Revocations {
    * @throws {WireError} `too-large`
    */
   checkTotal(revocation: Revocation): void {
-    const { statement, delegation } = revocation
-    if (this.#all.has(hexOf(statement.id))) return
-    const isRoots = delegation === undefined
-    const max = this.#totalMaxFor(revocation)
-    if (this.#total[isRoots ? 'root' : 'delegates'] + weightOf(statement) > max)
-      throw new WireError('too-large', `more than ${max} revocations by ${isRoots ? 'the root key' : 'all delegates'}`)
-    const endings = isRoots ? (this.#ofSigned.get(hexOf(statement.key)) ?? []) : []
-    if (endings.filter(({ by }) => by.statement.scope === statement.scope).length >= ENDINGS_MAX)
-      throw new WireError('too-large', `more than ${ENDINGS_MAX} revocations of one key by the root key`)
+    const { id, key } = revocation.statement
+    if (!this.#all.has(hexOf(id)))
+      this.#room.checkTotal(
+        revocation,
+        this.#ofSigned.get(hexOf(key))?.map(({ by }) => by),
+      )
   }
 
   /** Adds one that was accepted before. The limits do not apply again, since what they allow depends on the order. */
@@ -220,8 +212,8 @@ export class Revocations {
     const known = this.#all.get(id)
     if (known !== undefined && delegatedAt(known) >= delegatedAt(revocation)) return false
     const { scope, key } = statement
-    if (known !== undefined) this.#weigh(known, -1)
-    this.#weigh(revocation, 1)
+    if (known !== undefined) this.#room.weigh(known, -1)
+    this.#room.weigh(revocation, 1)
     this.#all.set(id, revocation)
     if (known !== undefined) {
       const list = listOf(scope === 'labels' ? this.#ofLabels : this.#ofMembers, key)
@@ -234,8 +226,7 @@ export class Revocations {
       const endings = listOf(this.#ofSigned, key)
       endings.push(endingOf(revocation))
       endings.sort((a, b) => a.kept.size - b.kept.size)
-      const weights = this.#perDelegate.get(hexOf(key))
-      if (weights) weights.live = undefined
+      this.#room.noteEnding(key)
     }
     // A former delegate can still sign void ones, which must not cost a new merge each.
     if (known !== undefined || this.isEffective(revocation)) this.#forgetEffects(statement)
@@ -496,7 +487,7 @@ export class Revocations {
 
   /** Whether the delegate has used half of its room for revocations. */
   isHalfFull(issuer: Uint8Array): boolean {
-    return this.#liveWeight(issuer) >= REVOCATIONS_PER_DELEGATE_MAX / 2
+    return this.#room.isHalfFull(issuer)
   }
 
   /** This delegate's void statements that go on removing labels. */
@@ -510,7 +501,7 @@ export class Revocations {
     if (scope === 'labels') this.#labels.delete(hexOf(key))
     else this.#standing.delete(hexOf(key))
     // Ending an issuer changes what its statements about other keys do.
-    if (scope !== 'labels' && this.#perDelegate.has(hexOf(key)))
+    if (scope !== 'labels' && this.#room.hasSigned(key))
       for (const cache of [this.#labels, this.#standing]) cache.clear()
   }
 
@@ -522,43 +513,6 @@ export class Revocations {
   /** Whether it is in force, or is void but goes on removing labels. */
   isEffective(one: Revocation): boolean {
     return this.#endingsOf(one).every((ending) => !voids(ending, one) || marks(ending, one))
-  }
-
-  /** The root's labels and renames leave room to revoke keys. Void statements leave room for those that count, and those for what the root keeps. */
-  #totalMaxFor(one: Revocation): number {
-    if (one.delegation === undefined) return REVOCATIONS_PER_NETWORK_MAX - (isEnding(one) ? 0 : RESERVE)
-    if (!this.isEffective(one)) return RESERVE
-    return REVOCATIONS_PER_NETWORK_MAX + (this.#isKept(one) || this.isVoid(one) ? RESERVE : 0)
-  }
-
-  #liveWeight(issuer: Uint8Array): number {
-    const weights = this.#perDelegate.get(hexOf(issuer))
-    if (weights === undefined) return 0
-    weights.live ??= this.by(issuer).reduce((sum, one) => sum + weightOf(one.statement), 0)
-    return weights.live
-  }
-
-  /** Void revocations take no room from those that count, or a thief could keep out what the delegate signed before. @throws {WireError} `too-large` */
-  #checkRoom(revocation: Revocation): void {
-    const { issuer, key, scope } = revocation.statement
-    const isVoid = this.isVoid(revocation)
-    if (!isVoid && this.#isKept(revocation)) return
-    const used = isVoid ? (this.#perDelegate.get(hexOf(issuer))?.all ?? 0) : this.#liveWeight(issuer)
-    if (used + weightOf(revocation.statement) > REVOCATIONS_PER_DELEGATE_MAX)
-      throw new WireError('too-large', `more than ${REVOCATIONS_PER_DELEGATE_MAX} revocations by one issuer`)
-    const isRepeat = (other: Revocation) =>
-      other.statement.scope === scope && sameBytes(other.statement.issuer, issuer) && (isVoid || !this.isVoid(other))
-    if ((this.#ofMembers.get(hexOf(key))?.filter(isRepeat).length ?? 0) >= REPEATS_MAX)
-      throw new WireError('too-large', `more than ${REPEATS_MAX} revocations of one key by one issuer`)
-  }
-
-  #weigh(revocation: Revocation, sign: 1 | -1): void {
-    const issuer = hexOf(revocation.statement.issuer)
-    const { all, live } = this.#perDelegate.get(issuer) ?? { all: 0, live: 0 }
-    const weight = sign * weightOf(revocation.statement)
-    const isUncounted = live === undefined || this.isVoid(revocation)
-    this.#perDelegate.set(issuer, { all: all + weight, live: isUncounted ? live : live + weight })
-    this.#total[revocation.delegation === undefined ? 'root' : 'delegates'] += weight
   }
 
   /**
@@ -685,11 +639,6 @@ export function heedMark({ statement }: { statement: Marked }): Uint8Array {
 /** Ranks the copies of one revocation. The root's needs no delegation. */
 export function delegatedAt({ delegation }: Revocation): number {
   return delegation?.issued ?? Number.POSITIVE_INFINITY
-}
-
-/** One for each KiB or for each label, since all of a key's labels are merged again whenever one changes. */
-function weightOf({ bytes, labels, ends }: Revocation['statement']): number {
-  return Math.max(Math.ceil(bytes.byteLength / STATEMENT_BYTES_MAX), Object.keys({ ...ends, ...labels }).length)
 }
 
 function signedOf({ issuer, issued, delegated }: Renewed, id: Uint8Array): Signed {

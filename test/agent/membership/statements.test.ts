@@ -16,12 +16,8 @@ import {
   StatementsAsker,
 } from '../../../protocols/membership/exchange.ts'
 import { issuePolicy } from '../../../protocols/membership/policy.ts'
-import {
-  decodeRevocation,
-  issueRevocation,
-  REPEATS_MAX,
-  type Revocation,
-} from '../../../protocols/membership/revocation.ts'
+import { decodeRevocation, issueRevocation, type Revocation } from '../../../protocols/membership/revocation.ts'
+import { REPEATS_MAX } from '../../../protocols/membership/revocation-room.ts'
 import { HOUR, makeKey } from '../../protocols/membership/people.ts'
 import { SOON_MS_MAX, soon, stopwatch } from '../../waiting.ts'
 import { join, until } from '../mesh/nodes.ts'

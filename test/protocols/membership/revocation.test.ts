@@ -4,14 +4,12 @@ import fc from 'fast-check'
 import { describe, expect, it, vi } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import { type Chain, type Delegation, judgeChain } from '../../../protocols/membership/certificate.ts'
+import { decodeRevocation, issueRevocation, Revocations } from '../../../protocols/membership/revocation.ts'
 import {
-  decodeRevocation,
-  issueRevocation,
   REPEATS_MAX,
   REVOCATIONS_PER_DELEGATE_MAX,
   REVOCATIONS_PER_NETWORK_MAX,
-  Revocations,
-} from '../../../protocols/membership/revocation.ts'
+} from '../../../protocols/membership/revocation-room.ts'
 import { HOUR, type Key, makeKey, NOW, TestNetwork } from './people.ts'
 
 const network = new TestNetwork()
