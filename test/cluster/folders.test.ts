@@ -252,6 +252,25 @@ it('a single file is updated too, and set aside if it was edited', async () => {
   expect(textOf('list.local-1.txt')).toBe('mine')
 })
 
+it('a single file changes its publisher only on request, even if the new one starts with the same content', async () => {
+  await publish(lab.file('setup.sh', 'ours'))
+  await says(nas, 'get', 'setup.sh', '--to', to)
+  await nas.client.post('unpublish', { ref: 'setup.sh' })
+  await says(laptop, 'publish', lab.path('setup.sh'))
+  await findsNamed(nas, 'setup.sh')
+  expect(await says(nas, 'get', 'setup.sh', '--to', to)).toContain('up to date')
+  const { artifact } = await laptop.json<PublishResult>('publish', lab.file('setup.sh', 'theirs'))
+  await expect
+    .poll(async () => (await nas.client.get<History>('history', { ref: 'setup.sh' })).versions[0]?.cid)
+    .toBe(artifact.cid)
+  const byKey = `${(await laptop.status()).peerId}/setup.sh`
+  expect(await refuses(nas, 'get', 'setup.sh', '--to', to, '--update')).toContain(`ask for ${byKey}`)
+  expect(textOf('setup.sh')).toBe('ours')
+  await says(nas, 'get', byKey, '--to', to, '--update')
+  expect(textOf('setup.sh')).toBe('theirs')
+  await says(nas, 'get', 'setup.sh', '--to', to, '--update')
+})
+
 describe('a user is told', () => {
   beforeAll(async () => void (await publish(write(lab.path('album'), { a: 'a' }))))
 

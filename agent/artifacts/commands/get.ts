@@ -18,7 +18,8 @@ import { Retries, waitForAgent } from '../../folders/commands/retries.ts'
 import { printable, shellWord } from '../../printable.ts'
 import type { FetchEvent, FetchedArtifact, FetchResult, History } from '../api.ts'
 import { awaitFetch, namingStranger } from './fetching.ts'
-import { checkRoomForAll, type Destination, type Kept, type Placed, place } from './place.ts'
+import { FileOrigin, otherPublisher } from './origin.ts'
+import { checkRoomForAll, type Destination, type Kept, type Placed, pathOf, place } from './place.ts'
 import { artifactText, strangerLines } from './search.ts'
 
 const PEER_ID = /^12D3KooW\w{44}$/
@@ -163,7 +164,14 @@ async function write(
   const update = how.update ? { earlier: await versionDigests(session, artifact, how), onKept: how.onKept } : undefined
   const destination = { name: artifact.name, directory: how.to, update }
   const sizeBytes = parts.reduce((sum, part) => sum + part.sizeBytes, 0)
-  return { artifact: { ...artifact, sizeBytes }, files: await placeParts(session, parts, destination, how.signal) }
+  checkRoomForAll(parts, destination)
+  const [file] = parts.filter(({ kind }) => kind === 'file')
+  const origin = file && new FileOrigin(artifact, how.to)
+  if (file && origin?.differs && how.update && !how.namesKey) throw otherPublisher(artifact, pathOf(file, destination))
+  const files = await placeParts(session, parts, destination, how.signal)
+  // Anyone can publish the same content, and so would pass for its origin.
+  if (how.update || !origin?.differs) origin?.save()
+  return { artifact: { ...artifact, sizeBytes }, files }
 }
 
 /** The error names an entry that could not be created, but the user has to look at its directory. */
@@ -226,7 +234,6 @@ async function placeParts(
   destination: Destination,
   signal: AbortSignal,
 ): Promise<{ path: string; isNew: boolean }[]> {
-  checkRoomForAll(parts, destination)
   using progress = new Progress(terminal.progressOutput, `Writing ${destination.name}`)
   const totalBytes = parts.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0)
   let doneBytes = 0

@@ -1,5 +1,5 @@
 /**
- * What the commands remember about a folder between runs. It is kept in the user's cache directory, out of reach of the agent and of
+ * What the commands remember about a folder or file between runs. It is kept in the user's cache directory, out of reach of the agent and of
  * publishers. Losing it is safe: files are hashed again, and an update treats every file that differs as the user's own.
  */
 import { hash } from 'node:crypto'
@@ -16,7 +16,7 @@ export const NOTES_DIRECTORY = 'undernet-folders'
 export class Notes<Value> {
   readonly #name: string
 
-  constructor(kind: 'published' | 'received' | 'mounts' | 'named', subject: string) {
+  constructor(kind: 'published' | 'received' | 'origin' | 'mounts' | 'named', subject: string) {
     this.#name = `${kind}-${hash('sha256', subject)}.json`
   }
 

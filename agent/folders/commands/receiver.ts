@@ -15,6 +15,7 @@ import {
 import { WireError } from '../../../protocols/error.ts'
 import type { Client } from '../../api/client.ts'
 import type { ArtifactPart, FetchedArtifact } from '../../artifacts/api.ts'
+import { otherPublisher } from '../../artifacts/commands/origin.ts'
 import { type Kept, type Placed, pathOf, taken } from '../../artifacts/commands/place.ts'
 import { checkSize } from '../../artifacts/stated-size.ts'
 import type { Session } from '../../cli/command-line.ts'
@@ -74,18 +75,7 @@ export async function receiveFolder(
   if (existing) refusePlanted(folder, existing)
   const receipts = new Receipts(folder, artifact.publisher?.peerId ?? '')
   if (!existing) receipts.begin(entries.slice(0, 1))
-  else if (receipts.load({ isReadOnly: !update }) && update && !namesKey) {
-    const { name, peerId } = artifact.publisher ?? {}
-    // Strangers choose their own names.
-    const publisher = `${(artifact.network !== 'open' && name) || peerId} in ${artifact.network}`
-    throw new AgentError(
-      'usage',
-      `${artifact.name} is now published by ${publisher}, but ${path} came from another machine`,
-      {
-        next: `Nothing was changed. If you trust the new publisher, ask for ${peerId}/${artifact.name}.`,
-      },
-    )
-  }
+  else if (receipts.load({ isReadOnly: !update }) && update && !namesKey) throw otherPublisher(artifact, path)
   if (update && receipts.paths().length === 0 && parent.names(artifact.name).length > 0)
     session.terminal.note(
       printable(
