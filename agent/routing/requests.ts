@@ -93,6 +93,8 @@ export class ServiceRequests {
 
   async add(request: AddServiceRequest): Promise<ServiceDetail> {
     const routed = this.#place(request.network)
+    const lapse = routed.lapse()
+    if (lapse !== undefined) throw lapse
     const { name, host = '127.0.0.1', port, proto, labels = {}, weight = 1, proxyProtocol = false } = request
     if (!isGoodName(name)) throw new AgentError('usage', `a service cannot be called ${name}: it looks like an id`)
     const check = request.check ?? (proto === 'udp' ? 'none' : 'tcp')

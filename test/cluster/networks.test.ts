@@ -311,6 +311,7 @@ describe('two networks on one agent', () => {
     })
     for (const typed of [`get encore --to ${lab.path('late')}`, 'get nothing', 'forward web'])
       expect(await refuses(blue, ...typed.split(' ')), typed).toContain('this machine was revoked from indigo')
+    expect(await refuses(blue, 'service', 'add', 'web', '80', '--network', 'indigo')).toContain('was revoked')
   })
 
   async function expectNoCrimson(agent: RealAgent, id: string, secret: Uint8Array): Promise<void> {
