@@ -141,6 +141,7 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     for (const [name, text] of Object.entries(files)) writeFileSync(`${directory}/${name}`, text)
     symlinkSync('logs/kept', `${directory}/link`)
     expect(await refuses(net.laptop, 'build', directory)).toContain('agent --on NAME build')
+    expect(await refuses(net.nas, 'build', directory, '-t', 'a', '-t', 'b')).toContain('once for each name')
     const built = await net.nas.json<Built>('build', directory)
     expect(built).toEqual({ image: expect.stringMatching(/^home\/site:latest@sha256:/), foundOn: null })
     siteDigest = built.image.split('@')[1] ?? ''

@@ -32,7 +32,7 @@ export function addBuild(line: CommandLine): void {
         [/^--no-cache$/, 'Use --rebuild.'],
       ],
     })
-    .option('-t, --name <name>', 'name to publish it under (default: that of the directory or derivation)')
+    .option('-t, --name <name>', 'name to publish it under (default: that of the directory or derivation)', onlyName)
     .option(...IN_NETWORK)
     .optionsGroup('For images:')
     .option('-f, --file <path>', 'the Containerfile')
@@ -60,6 +60,14 @@ export function addBuild(line: CommandLine): void {
       await session.client.post<PublishResult>('publish', { storePath, name, network }, signal),
       network === undefined ? {} : { network },
     )
+  })
+}
+
+/** Docker takes several, so the last one must not win silently. */
+function onlyName(name: string, earlier: string | undefined): string {
+  if (earlier === undefined) return name
+  throw new AgentError('usage', `a build has one name, but you gave ${earlier} and ${name}`, {
+    next: 'Run the command once for each name. An unchanged source is not built again.',
   })
 }
 
