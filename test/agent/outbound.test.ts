@@ -1,5 +1,7 @@
 /** The client for external servers: whatever they do costs one request, and credentials stay with their origin. */
 import { randomBytes } from 'node:crypto'
+import dns, { type LookupAddress } from 'node:dns'
+import { syncBuiltinESMExports } from 'node:module'
 import { Socket } from 'node:net'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { gzipSync, zstdDecompressSync } from 'node:zlib'
@@ -208,6 +210,17 @@ it('lets no server point it at a cloud’s metadata', async () => {
   }
   peer.mockReturnValue({ address: '168.63.129.17' })
   expect(await get(new URL(`http://0.0.0.0:${server.url.port}`))).toBe('ok')
+})
+
+it('lets no server point it at the name of a cloud’s metadata, wherever that resolves', async () => {
+  using stack = new DisposableStack()
+  stack.defer(syncBuiltinESMExports)
+  const resolve = (_host: string, _options: object, done: (error: null, found: LookupAddress[]) => void) =>
+    done(null, [{ address: '203.0.113.1', family: 4 }])
+  stack.use(vi.spyOn(dns, 'lookup').mockImplementation(resolve as typeof dns.lookup))
+  syncBuiltinESMExports()
+  const namedBy = new URL('https://registry.example')
+  await expect(get(new URL('http://metadata.google.internal'), { namedBy })).rejects.toThrow('local address')
 })
 
 it.each(['localhost', 'cache.localhost'])('takes %s for 127.0.0.1, whatever the resolver says', async (name) => {
