@@ -34,7 +34,7 @@ import { Datagrams, joinDatagrams } from './datagrams.ts'
 import type { Flow, Flows } from './flows.ts'
 import { readBeforeFailing, resetAfterDelivery } from './last-bytes.ts'
 import { type Offer, type Offers, placeOf } from './offers.ts'
-import type { Place } from './own-ports.ts'
+import { metadataReason, type Place } from './own-ports.ts'
 import { proxyHeader } from './proxy-protocol.ts'
 import { splice } from './splice.ts'
 import { steadySocket } from './steady-socket.ts'
@@ -258,7 +258,11 @@ export class Acceptor implements AsyncDisposable {
     await connected(socket, withTimeout(CONNECT_MS_MAX, signal))
     // The agent's own offers lead to its ports on purpose.
     if (offer.endedBy === undefined)
-      this.#expectApplication({ host: socket.remoteAddress ?? '', port: socket.remotePort ?? offer.port }, socket)
+      this.#expectApplication(
+        offer,
+        { host: socket.remoteAddress ?? '', port: socket.remotePort ?? offer.port },
+        socket,
+      )
     else this.#builtIn.add(socket.once('close', () => this.#builtIn.delete(socket)))
     readBeforeFailing(socket)
     if (offer.proxyProtocol) socket.write(proxyHeader(caller, offer))
@@ -268,13 +272,13 @@ export class Acceptor implements AsyncDisposable {
     const place = placeOf(offer)
     const socket = await connectUdp((await lookup(place.host)).address, place.port)
     const { address: host, port } = socket.remoteAddress()
-    this.#expectApplication({ host, port, proto: 'udp' }, socket)
+    this.#expectApplication(offer, { host, port, proto: 'udp' }, socket)
     return socket
   }
 
   /** Checked after connecting, because ports can be reconfigured and names can resolve differently. @throws {AgentError} `failed`, since no grant would help */
-  #expectApplication(place: Place, socket: Socket | DatagramSocket): void {
-    const fault = this.#options.refusalOf(place)
+  #expectApplication(offer: Offer, reached: Place, socket: Socket | DatagramSocket): void {
+    const fault = this.#options.refusalOf(reached) ?? metadataReason(offer)
     if (fault === undefined) return
     if ('destroy' in socket) socket.destroy()
     else socket.close()

@@ -30,7 +30,7 @@ import { checkText } from './health.ts'
 import { parseServiceName, serviceName } from './internal-names.ts'
 import { takenNameRefusal, takesName } from './member-names.ts'
 import type { Offer } from './offers.ts'
-import { metadataReason, ownPortReason } from './own-ports.ts'
+import { metadataReason } from './own-ports.ts'
 import type { Routed, Router } from './router.ts'
 import { offeringOf } from './router.ts'
 import { type Instance, type Resolved, showState } from './services.ts'
@@ -102,12 +102,9 @@ export class ServiceRequests {
       throw new AgentError('usage', 'UDP services support neither health checks nor the PROXY protocol')
     const found = await lookup(host).catch(() => undefined)
     const place = { host: found?.address ?? host, port, proto }
-    const metadata = metadataReason({ ...place, host }) ?? metadataReason(place)
-    if (metadata !== undefined)
-      throw new AgentError('usage', metadata, { next: 'Specify the address of the application.' })
-    if (this.#deps.router.isOwnPort(place)) {
-      throw new AgentError('usage', ownPortReason(place), { next: 'Specify the port of the application.' })
-    }
+    const refusal = metadataReason({ host, port }) ?? this.#deps.router.refusalOf(place)
+    if (refusal !== undefined)
+      throw new AgentError('usage', refusal, { next: 'Specify the address and port of the application.' })
     const unseen = unseenIn(routed, name)
     if (unseen !== undefined) {
       throw new AgentError('not-allowed', `no member of "${routed.name}" would see the service: ${unseen.why}`, {

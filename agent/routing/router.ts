@@ -126,8 +126,7 @@ export class Router implements AsyncDisposable {
       )
     }
     stack.use(closed.reserveNames(isOffered))
-    const refusalOf = (place: Place) =>
-      metadataReason(place) ?? (this.isOwnPort(place) ? ownPortReason(place) : undefined)
+    const refusalOf = (place: Place) => this.refusalOf(place)
     const offers = stack.use(new Offers({ db, records, instanceCount: () => instances.count, refusalOf, log }))
     const memberOf = (peerId: string): Member | undefined => gate.memberOf(network, peerId)
     const acceptor = stack.use(
@@ -269,19 +268,27 @@ export class Router implements AsyncDisposable {
     return this.#deps.isOwnPort(place) || Forward.listensAt(place)
   }
 
+  /** Why no service may lead there, if so. */
+  refusalOf(place: Place): string | undefined {
+    return metadataReason(place) ?? (this.isOwnPort(place) ? ownPortReason(place) : undefined)
+  }
+
   warnings(): Warning[] {
     const declared = this.#declared?.map(parseOffer) ?? []
     const offered = [
       ...declared,
       ...this.networks().flatMap(({ offers }) => offers.list().filter((one) => !one.instancePorts && !one.endedBy)),
     ]
-    const own = new Map(offered.filter((one) => this.isOwnPort(one)).map((one) => [one.name, ownPortReason(one)]))
+    const refused = offered.flatMap((one) => {
+      const reason = this.refusalOf(one)
+      return reason === undefined ? [] : [[one.name, reason] as const]
+    })
     return [
       ...[...this.#forwards].flatMap(([text, forward]) => forwardWarnings(text, forward, this.#deps.sockets)),
       ...noNetworkWarnings(declared.filter((offer) => this.#placeOf(offer) === undefined)),
       ...strandedForwardWarnings(this.#bareForwards.filter((name) => !this.#deps.places.of(forwardPlace(name)))),
       ...this.networks().flatMap(takenNameWarnings),
-      ...ownPortWarnings([...own]),
+      ...ownPortWarnings([...new Map(refused)]),
       ...this.networks().flatMap(({ name, offers }) => unhealthyWarnings(name, offers.list())),
     ]
   }
@@ -301,7 +308,7 @@ export class Router implements AsyncDisposable {
     const all = this.#declared.map(parseOffer)
     const bare = all.flatMap(({ name, network }) => (network === undefined ? name : []))
     this.#deps.places.keep([...bare, ...this.#bareForwards.map(forwardPlace)])
-    const offers = all.filter((offer) => !this.isOwnPort(offer))
+    const offers = all.filter((offer) => this.refusalOf(offer) === undefined)
     for (const { name, offers: own } of this.#networks.values()) {
       own.declare(offers.filter((offer) => this.#placeOf(offer) === name).map(offeringOf))
     }

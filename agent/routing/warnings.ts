@@ -87,7 +87,7 @@ export function ownPortWarnings(services: readonly (readonly [name: string, reas
   return services.map(([name, reason]) => ({
     code: 'service.own-port',
     message: `the service ${name} is unusable: ${reason}`,
-    next: 'Give it the port of its application, in the configuration or with `agent service add`.',
+    next: 'Give it the address and port of its application, in the configuration or with `agent service add`.',
   }))
 }
 

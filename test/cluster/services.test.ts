@@ -117,14 +117,15 @@ describe('a service of a network', needs('curl'), () => {
     const loop = await lab.start({
       name: 'loop',
       loopback: { http },
-      flags: ['--no-open', '--services', `cache=${http}`],
+      flags: ['--no-open', '--services', `cache=${http}`, '--services', 'cloud=metadata.google.internal:80?check=none'],
     })
     await loop.json('network', 'create', 'loop')
     const { warnings, services } = await loop.status()
     expect(services).toEqual([])
-    expect(warnings).toContainEqual(
-      expect.objectContaining({ code: 'service.own-port', message: expect.stringContaining('cache') }),
-    )
+    for (const name of ['cache', 'cloud'])
+      expect(warnings).toContainEqual(
+        expect.objectContaining({ code: 'service.own-port', message: expect.stringContaining(name) }),
+      )
     const [, port = ''] = http.split(':')
     for (const where of [port, `localhost:${port}`, `0.0.0.0:${port}`, `[::1]:${port}`])
       expect(await refuses(loop, 'service', 'add', 'cache', where)).toContain('a port of the agent itself')
