@@ -128,8 +128,10 @@ async function associate(socket: Socket, requested: SocksAddress, deps: SocksDep
   const client = (socket.remoteAddress ?? '').replace(/^::ffff:/, '')
   const account = await accountBehind(socket)
   const udp = createSocket(local.includes(':') ? 'udp6' : 'udp4')
-  const refused = (error: Error, key: string) =>
-    deps.log.info({ way: 'socks-udp', to: key, reason: refusalOf(error).text }, 'proxy.refused')
+  const refused = (error: Error, key: string) => {
+    const [, host, port] = /^(.*):(\d+)/s.exec(key) ?? []
+    deps.log.info({ way: 'socks-udp', host, port: Number(port), reason: refusalOf(error).text }, 'proxy.refused')
+  }
   using flows = new DatagramFlows(refused, DESTINATIONS_MAX)
   try {
     await once(udp.bind({ address: local, port: 0, exclusive: true }), 'listening')

@@ -21,7 +21,7 @@ import { writeTar } from '../../tar.ts'
 import { VERSION } from '../../version.ts'
 import { allChecks } from './doctor.ts'
 import { type Machine, thisMachine } from './machine.ts'
-import { hostsIn, type Named, Redaction } from './redaction.ts'
+import { configuredNames, type Named, Redaction } from './redaction.ts'
 
 /** A few hours' worth on a quiet node. */
 const LOG_LINES_MAX = 1_000
@@ -96,8 +96,8 @@ async function gather(client: Client, withNames: boolean): Promise<Part[]> {
 }
 
 function redacted({ machine, status, doctor, config, metrics, log, named }: Gathered, withNames: boolean): Part[] {
-  const hosts = hostsIn([config, 'services' in status && status.services])
-  const redaction = new Redaction({ names: [...named, ...hosts], withNames, home: homedir() })
+  const configured = configuredNames([config, 'services' in status && status.services])
+  const redaction = new Redaction({ names: [...named, ...configured], withNames, home: homedir() })
   const json = (name: string, value: unknown): Part => ({
     name,
     text: `${printableJson(redaction.json(value), 2)}\n`,

@@ -5,6 +5,7 @@
  * Attackers can write to the log that is read here, so every pattern must run in linear time on any input.
  */
 import { isIP, isIPv6 } from 'node:net'
+import { domainToASCII } from 'node:url'
 import { NameFinder } from './name-finder.ts'
 
 /** Starts a placeholder that protects a pseudonym from later replacements. `text` removes it from the input. */
@@ -57,17 +58,30 @@ const NAME_FIELD_OR_WORD = new RegExp(String.raw`${NAME_FIELD.source}|[\w-]+(?:\
 
 export type Named = { kind: 'node' | 'network' | 'service' | 'host'; name: string }
 
-const CONFIGURED_HOST = /(?:\/\/|@|prefix=|\/dns(?:4|6|addr)?\/|"host":"|=(?=[\w.-]+:\d))([\w.-]+)/g
+const CONFIGURED_HOST = /(?:\/\/|@|prefix=|\/dns(?:4|6|addr)?\/|"host":"|=(?=[\w.-]+:\d))([\p{L}\p{M}\p{N}_.-]+)/gu
+/** Where the configuration names a node, a service or a network. A forward's name has up to three labels. */
+const CONFIGURED_NAMES: readonly (readonly [Named['kind'], RegExp])[] = [
+  ['node', /"key":"name","value":"((?:[^"\\]|\\.)+)"/g],
+  ['network', /[?&]network=([\w-]+)/g],
+  ['service', /(?<=[[,]")([\w.-]+)=/g],
+  ['host', /[?&]host=([\w.-]+)/g],
+]
 /** The defaults, and what nearly everybody uses. */
 const PUBLIC_HOSTS = new Set(['cache.nixos.org', 'docker.io', 'registry-1.docker.io', 'ghcr.io', 'quay.io'])
 
-/** The host names in a configuration's URLs, peer addresses and services. They can name a company, or contain a token. */
-export function hostsIn(config: object): Named[] {
-  const hosts = Array.from(JSON.stringify(config).matchAll(CONFIGURED_HOST), ([, host = '']) => host)
-  return hosts
-    .flatMap((host) => [host.toLowerCase(), host])
-    .filter((name) => isName(name) && !PUBLIC_HOSTS.has(name))
-    .map((name) => ({ kind: 'host', name }))
+/** The names in a configuration, which the agent may not list or be there to list. A host's can name a company, or contain a token. */
+export function configuredNames(config: object): Named[] {
+  const text = JSON.stringify(config)
+  const found = (pattern: RegExp) => Array.from(text.matchAll(pattern), ([, name = '']) => name)
+  const hosts = found(CONFIGURED_HOST)
+    .flatMap((host) => [host.toLowerCase(), host, ...(/\P{ASCII}/u.test(host) ? [domainToASCII(host)] : [])])
+    .map((name): Named => ({ kind: 'host', name }))
+  const others = CONFIGURED_NAMES.flatMap(([kind, pattern]) =>
+    found(pattern)
+      .flatMap((name) => (kind === 'service' ? name.replace(/\.internal\.?$/, '').split('.') : name))
+      .map((name) => ({ kind, name })),
+  )
+  return [...hosts, ...others].filter(({ name }) => name !== '' && isName(name) && !PUBLIC_HOSTS.has(name))
 }
 
 export class Redaction {

@@ -2,7 +2,8 @@
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { logText } from '../../../agent/doctor/commands/bugreport.ts'
-import { hostsIn, type Named, Redaction } from '../../../agent/doctor/commands/redaction.ts'
+import { configuredNames, type Named, Redaction } from '../../../agent/doctor/commands/redaction.ts'
+import { loadConfig } from '../../../agent/keys.ts'
 
 const PEER = '12D3KooWEZXjE41uU4EL2gpkAQeDXYok6wghN7wwNVPF5bwkaNfS'
 const OTHER = '12D3KooWJbJFaZ1dwpuu9tQY3ELCKCpWMJc1dSRVbcMwhiLiFq7q'
@@ -59,7 +60,7 @@ describe('redaction', () => {
       { key: 'upstreams', value: ['https://Hunter22.cache.example/', 'https://cache.nixos.org'] },
       { key: 'bootstrap', value: ['/dns4/gate.acme.example/tcp/4001'] },
     ]
-    const redaction = new Redaction({ names: hostsIn({ entries }), withNames: false })
+    const redaction = new Redaction({ names: configuredNames({ entries }), withNames: false })
     expect(redaction.json(entries)).toEqual([
       { key: 'upstreams', value: ['https://host-1', 'https://cache.nixos.org'] },
       { key: 'bootstrap', value: ['/dns4/host-3/tcp/4001'] },
@@ -73,8 +74,22 @@ describe('redaction', () => {
       ...['web_hosts', 'trusted_keys', 'private_paths', 'signed_images'].map((key) => ({ key, value: ['acme'] })),
     ]
     const said = { entries, offer: { host: 'db.acme.example', labels: { acme: 'acme' } } }
-    const redaction = new Redaction({ names: hostsIn(said), withNames: false })
+    const redaction = new Redaction({ names: configuredNames(said), withNames: false })
     expect(JSON.stringify(redaction.json(said))).not.toContain('acme')
+  })
+
+  it('hides every name in the configuration, without an agent that lists them', () => {
+    const env = {
+      UNDERNET_NAME: 'acme1',
+      UNDERNET_SERVICES: 'acme2=8080?network=acme3',
+      UNDERNET_FORWARDS: 'acme4.acme5.acme6.internal=8000?host=acme7.example',
+      UNDERNET_UPSTREAMS: 'https://acme8-münchen.example?network=acme9',
+    }
+    const { entries } = loadConfig({ env })
+    const redaction = new Redaction({ names: configuredNames({ entries }), withNames: false })
+    expect(JSON.stringify(entries).match(/acme\d+/g)).toHaveLength(9)
+    expect(JSON.stringify(redaction.json(entries))).not.toContain('acme')
+    expect(redaction.text('acme2 in acme3, acme9')).not.toContain('acme')
   })
 
   it('leaves only the safe part of a field that may hold a token', () => {
