@@ -20,11 +20,19 @@ export function surplusPolicies(stored: readonly Policy[], live: readonly Policy
   const byIssuer = (policies: Policy[]) => [
     ...Map.groupBy(policies, ({ statement }) => hexOf(statement.issuer)).values(),
   ]
-  const newestFirst = stored.filter(({ delegation }) => delegation !== undefined).sort((a, b) => comparePolicies(b, a))
-  const oldest = new Set(byIssuer(newestFirst).flatMap((own) => own.slice(POLICIES_KEPT_MAX)))
   const isLive = new Set(live)
+  // Anyone can attach an issuer's other delegations to its policy, so among copies the one that lasts longest stays.
+  const bestFirst = stored
+    .filter(({ delegation }) => delegation !== undefined)
+    .sort(
+      (a, b) =>
+        Number(isLive.has(b)) - Number(isLive.has(a)) ||
+        comparePolicies(b, a) ||
+        (b.delegation?.notAfter ?? 0) - (a.delegation?.notAfter ?? 0),
+    )
+  const oldest = new Set(byIssuer(bestFirst).flatMap((own) => own.slice(POLICIES_KEPT_MAX)))
   const { could = [], ended = [] } = Object.groupBy(
-    newestFirst.filter((one) => !oldest.has(one)),
+    bestFirst.filter((one) => !oldest.has(one)),
     (one) => (isLive.has(one) ? 'could' : 'ended'),
   )
   const inTurns = byIssuer(could)

@@ -203,6 +203,20 @@ it.each(['before', 'after'])(
   },
 )
 
+it.each([0, 2_000])('keeps a policy’s longest-lived copy when others, ending after %i ms, came first', (lastsMs) => {
+  const { issuer, net, clock } = makeFounder()
+  const signer = makeKey()
+  const delegate = (ms: number) => issuer.delegate(net, signer.publicKey, { may: ['policy'], notAfter: NOW + DAY + ms })
+  const short = Array.from({ length: 16 }, (_, nth) => delegate(lastsMs + nth))
+  const fields = { network: net.network, version: 2, grants: [], issued: NOW + 100 }
+  const policy = issuePolicy(fields, signer, delegate(DAY))
+  clock.at = NOW + DAY + 1_000
+  for (const one of short) net.takePolicy(endorse(policy.statement, one).bytes)
+  net.takePolicy(policy.bytes)
+  clock.at += 10_000
+  expect(net.policy?.statement.issued).toBe(NOW + 100)
+})
+
 it('stores a limited number of delegates’ policies, with the one in force and the newest of each issuer', () => {
   const { issuer, net } = makeNetwork()
   const take = (signer: ReturnType<typeof makeKey>, issued: number) => {
