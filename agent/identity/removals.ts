@@ -81,7 +81,7 @@ export class Removals {
     let seen = revocations.count
     const look = (areRightsNew: boolean) => {
       const arrived = revocations.since(seen)
-      seen += arrived.length
+      seen = revocations.count
       try {
         const endings = arrived.filter(isEnding)
         const voided = arrived.filter((one) => revocations.isVoid(one))
@@ -96,10 +96,7 @@ export class Removals {
           statement: { key },
         } of endings.filter((one) => !this.#isOwn(membership, one)))
           if (isWatched(key) || (sameBytes(key, membership.self.key) && isFromBackup()))
-            this.#noteVoided(
-              membership,
-              revocations.list().filter(({ statement }) => sameBytes(statement.issuer, key)),
-            )
+            this.#noteVoided(membership, revocations.signedBy(key))
         if (areRightsNew || endings.length > 0) this.#signAgain(membership, log)
       } catch (error) {
         // Probably a full disk.
@@ -188,15 +185,15 @@ export class Removals {
 function lostAmong(revocations: Revocations, noted: readonly Revocation[]): LostRemoval[] {
   const voided = noted.filter((one) => revocations.isVoid(one))
   if (voided.length === 0) return []
-  const endings = revocations.list().filter(isEnding)
   const isUndone = (one: Revocation) =>
-    endings.some(
-      (ending) =>
-        sameBytes(ending.statement.key, one.statement.issuer) &&
-        (delegatedAt(one) < (ending.statement.delegatedBefore ?? Number.POSITIVE_INFINITY) ||
-          one.statement.issued < ending.statement.issued) &&
-        isKept(ending, one.statement.key),
-    )
+    revocations
+      .endingsOf(one.statement.issuer)
+      .some(
+        (ending) =>
+          (delegatedAt(one) < (ending.statement.delegatedBefore ?? Number.POSITIVE_INFINITY) ||
+            one.statement.issued < ending.statement.issued) &&
+          isKept(ending, one.statement.key),
+      )
   voided.sort(({ statement: a }, { statement: b }) => a.issued - b.issued || Buffer.compare(a.id, b.id))
   const groups = Map.groupBy(voided, ({ statement }) => `${hexOf(statement.issuer)} ${hexOf(statement.key)}`)
   return [...groups.values()].flatMap((all): LostRemoval | [] => {

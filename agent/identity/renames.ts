@@ -74,7 +74,8 @@ export class Renames {
       const { count } = membership.revocations.names
       if (count === seen && what !== 'rights') return
       try {
-        this.#catchUp(membership)
+        // What the root key's node records also depends on its own changes.
+        this.#catchUp(membership, membership.rootKey === 'absent' ? Math.max(seen, 0) : 0)
         seen = count
       } catch (error) {
         // The disk is full. The statements apply regardless, and the next change tries again.
@@ -100,22 +101,24 @@ export class Renames {
       if (!sameBytes(key, subject) && !names.of(key)?.ended.has(name)) this.#sign(membership, { key, names: [name] })
   }
 
-  #catchUp(membership: Membership): void {
+  /** Skips the first `count` changes. */
+  #catchUp(membership: Membership, count: number): void {
     const { id, revocations, rootKey } = membership
     const { names } = this.#deps
     if (rootKey !== 'absent') this.#signEarlier(membership)
-    const changed = revocations.names.list()
+    const changed = revocations.names.since(count)
     const rivals = changed.map(({ chain }) => chain && names.assigneeOf(id, chain.statement.name))
     for (const key of [...changed.map((one) => one.key), ...rivals.filter((one) => one !== undefined)]) {
       const name = names.assignedTo(id, key)
       if (name !== undefined && revocations.names.isFormer({ key, name })) names.unassign(id, key)
     }
-    for (const { key, chain } of changed) {
-      if (chain === undefined || revocations.names.isFormer({ key, name: chain.statement.name })) continue
+    const renamed = changed
+      .flatMap(({ key, chain }) => (chain ? { key, name: chain.statement.name, chain } : []))
+      .filter((one) => !revocations.names.isFormer(one))
+    for (const { key, chain } of renamed)
       if (rootKey !== 'absent' && membership.renamedChain(key)) this.#adopt(membership, chain)
-      // Even one that has ended shows that the root key gave the name, which no delegate may then pass on.
-      names.note(id, [{ key, name: chain.statement.name, chain }])
-    }
+    // Even one that has ended shows that the root key gave the name, which no delegate may then pass on.
+    names.note(id, renamed)
   }
 
   /** Treats a rename as this node's own, unless it has since given the key another name. */
@@ -146,7 +149,7 @@ export class Renames {
   }
 
   #sign(membership: Membership, change: Change): void {
-    const previous = membership.revocations.names.of(change.key)?.changes.at(-1)?.issued ?? 0
+    const previous = membership.revocations.names.of(change.key)?.changedMs ?? 0
     const issued = Math.max(this.#deps.now(), previous + 1)
     const root = rootFor(membership, 'can rename a member')
     this.#deps.revoker.sign(membership, { scope: 'names', issued, ...change }, root)

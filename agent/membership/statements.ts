@@ -27,7 +27,7 @@ import {
   statementPages,
 } from '../../protocols/membership/exchange.ts'
 import type { Policy } from '../../protocols/membership/policy.ts'
-import { isEnding, type Revocation } from '../../protocols/membership/revocation.ts'
+import { isEnding, type Revocation, type Revocations } from '../../protocols/membership/revocation.ts'
 import { stepTimeouts, withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
 import { EarlyPolicyError } from '../identity/membership.ts'
@@ -71,7 +71,7 @@ const REQUESTS_MAX = 4_096
 
 /** The part of Membership used here. */
 export type StatementStore = {
-  readonly revocations: { since(count: number): Revocation[]; voidable(): Revocation[] }
+  readonly revocations: Pick<Revocations, 'count' | 'since' | 'voidable'>
   readonly policy: Policy | undefined
   succession(): Policy[]
   /** False when it was known. @throws {WireError} */
@@ -266,7 +266,7 @@ export class Statements implements AsyncDisposable {
 
   #indexNew(): News[] {
     const arrived = this.#membership.revocations.since(this.#indexed)
-    this.#indexed += arrived.length
+    this.#indexed = this.#membership.revocations.count
     this.#index.update(held(arrived))
     if (this.#hasRefused && arrived.some(isEnding)) this.#askAgain()
     return arrived.map(({ statement, bytes }) => ({

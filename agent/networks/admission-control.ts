@@ -258,9 +258,8 @@ export class AdmissionControl implements Disposable {
 
   /** Remembers and returns the revocations that count for the first time. A void one may come again under a newer delegation. */
   #noteNew(revocations: Membership['revocations']): RevocationFields[] {
-    const noted = this.#noted.get(revocations) ?? 0
-    const arrived = revocations.since(noted)
-    this.#noted.set(revocations, noted + arrived.length)
+    const arrived = revocations.since(this.#noted.get(revocations) ?? 0)
+    this.#noted.set(revocations, revocations.count)
     const fresh = arrived.filter((one) => !this.#revocations.has(hexOf(one.statement.id)) && !revocations.isVoid(one))
     for (const { statement } of fresh) this.#revocations.add(hexOf(statement.id))
     return fresh.map(({ statement }) => statement)

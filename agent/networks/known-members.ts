@@ -10,7 +10,6 @@
 import { hexOf } from '../../protocols/hex.ts'
 import type { Member } from '../../protocols/membership/certificate.ts'
 import { invitedAs } from '../../protocols/membership/name-origin.ts'
-import type { Revocation } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { looksLikeId } from '../../protocols/membership/words.ts'
 import type { Members } from '../catalog/members.ts'
@@ -405,11 +404,7 @@ export class KnownMembers {
     if (!this.#isAssignedByRoot({ key, name, chain })) return false
     const earlier = before.filter(isCurrent)
     const isRenamed = (member: Known | undefined) => member !== undefined && member.name !== name
-    const keepsMembers = ({ statement, delegation }: Revocation) =>
-      delegation === undefined &&
-      statement.delegatedBefore === undefined &&
-      (statement.keeps ?? statement.issuedAfter) !== undefined
-    return earlier.every((one) => isRenamed(this.of(one))) || !this.#membership.revocations.list().some(keepsMembers)
+    return earlier.every((one) => isRenamed(this.of(one))) || !this.#membership.revocations.hasKeptAny
   }
 
   /**

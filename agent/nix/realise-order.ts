@@ -2,7 +2,9 @@
  * Predicts the order in which Nix will request NARs: dependencies first, then by name, as Nix orders its goals
  * (PathSubstitutionGoal::key in libstore). The order is only an estimate until all narinfos have been requested.
  */
+
 import type { Digest } from '../../protocols/artifact/artifact.ts'
+import { firstIndex } from '../../protocols/first-index.ts'
 import type { SignedFacts } from './signing.ts'
 
 /** Queue limit; the oldest entries are dropped. */
@@ -96,11 +98,5 @@ function keyOf({ path, narHash }: WantedNar): string {
 
 /** Where the key is, or would be. */
 function placeOf(ready: readonly Waiting[], key: string): number {
-  let [low, high] = [0, ready.length]
-  while (low < high) {
-    const middle = (low + high) >> 1
-    if ((ready[middle]?.key ?? '') > key) low = middle + 1
-    else high = middle
-  }
-  return low
+  return firstIndex(ready, (one) => one.key <= key)
 }

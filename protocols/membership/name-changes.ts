@@ -4,6 +4,7 @@
  */
 
 import { WireError } from '../error.ts'
+import { firstIndex } from '../first-index.ts'
 import { hexOf } from '../hex.ts'
 import { type Chain, decodeChain, type Endorsed, excessIn, type Member } from './certificate.ts'
 import { invitedAs } from './name-origin.ts'
@@ -15,12 +16,21 @@ type Change = Statement<RevocationFields>
 /** The effect of all changes to one key's names. */
 export type NameHistory = {
   readonly key: Uint8Array
-  /** Oldest first. */
-  readonly changes: readonly Change[]
+  /** The date of its latest change. */
+  readonly changedMs: number
   /** The names that a statement has taken from it. */
   readonly ended: ReadonlySet<string>
   /** The certificate of its latest rename. That certificate may have expired, and its name may have ended. */
   readonly chain: Chain | undefined
+}
+
+/** The latest changes decide, so adding one takes the same time however many there are. */
+type Folded = { -readonly [Field in keyof NameHistory]: NameHistory[Field] } & {
+  ended: Set<string>
+  /** The change that `chain` is from. */
+  renamed: Change | undefined
+  /** For each name, the latest change that ends or gives it. */
+  readonly latest: Map<string, Change>
 }
 
 /** @throws {WireError} `refused`; what `decodeChain` throws */
@@ -34,12 +44,13 @@ export function checkNameChange({ statement, delegation }: Endorsed<RevocationFi
 
 /** Only the root key adds to these. The order of arrival makes no difference. */
 export class NameChanges {
-  readonly #byKey = new Map<string, NameHistory>()
+  readonly #byKey = new Map<string, Folded>()
   readonly #ended = new Map<string, Uint8Array>()
-  /** For each name, the certificates of the renames that give it and still stand, latest first. */
+  /** For each name, the certificates of the renames that give it and still stand, latest last. */
   readonly #byName = new Map<string, Chain[]>()
   readonly #isRevoked: (chain: Chain) => boolean
-  #count = 0
+  /** For each change in order of arrival, its key, and the key that may have got back the name which it gave up. */
+  readonly #affected: Uint8Array[][] = []
 
   constructor(isRevoked: (chain: Chain) => boolean) {
     this.#isRevoked = isRevoked
@@ -47,25 +58,28 @@ export class NameChanges {
 
   /** Grows with every change. */
   get count(): number {
-    return this.#count
+    return this.#affected.length
   }
 
   add(change: Change): void {
-    const { key } = change
-    const changes = [...(this.of(key)?.changes ?? []), change]
-    changes.sort(compareDates)
-    const ended = new Set<string>()
-    let chain: Chain | undefined
-    for (const { names = [], chain: bytes } of changes) {
-      for (const name of names) ended.add(name)
-      if (bytes === undefined) continue
-      chain = decodeChain(bytes)
-      ended.delete(chain.statement.name)
+    const { key, names = [], issued } = change
+    const history = this.#byKey.get(hexOf(key)) ?? emptyHistory(key)
+    this.#byKey.set(hexOf(key), history)
+    const before = standingChainOf(history)
+    const chain = change.chain && decodeChain(change.chain)
+    const given = chain?.statement.name
+    for (const name of given === undefined ? names : [...names, given]) {
+      if (!isLater(change, history.latest.get(name))) continue
+      history.latest.set(name, change)
+      if (name === given) history.ended.delete(name)
+      else history.ended.add(name)
     }
-    this.#index(this.of(key)?.chain, chain && !ended.has(chain.statement.name) ? chain : undefined)
-    this.#byKey.set(hexOf(key), { key, changes, ended, chain })
-    for (const name of change.names ?? []) this.#ended.set(name, key)
-    this.#count++
+    if (chain !== undefined && isLater(change, history.renamed)) Object.assign(history, { chain, renamed: change })
+    history.changedMs = Math.max(history.changedMs, issued)
+    this.#index(before, standingChainOf(history))
+    for (const name of names) this.#ended.set(name, key)
+    const heir = before && this.#byName.get(before.statement.name)?.at(-1)
+    this.#affected.push(heir ? [key, heir.statement.subject] : [key])
   }
 
   of(key: Uint8Array): NameHistory | undefined {
@@ -74,6 +88,12 @@ export class NameChanges {
 
   list(): NameHistory[] {
     return [...this.#byKey.values()]
+  }
+
+  /** The keys whose names may differ from what they were after the first `count` changes. */
+  since(count: number): NameHistory[] {
+    const keys = this.#affected.slice(count).flat()
+    return [...new Set(keys.flatMap((key) => this.of(key) ?? []))]
   }
 
   /** The pattern within which the key chose its latest name; undefined if that was assigned, or no statement gives it one. */
@@ -94,7 +114,7 @@ export class NameChanges {
 
   /** The key that a rename gave the name to, until it is revoked. The signer may not have known the name's earlier bearers. */
   bearerOf(name: string): Uint8Array | undefined {
-    const [chain] = this.#byName.get(name) ?? []
+    const chain = this.#byName.get(name)?.at(-1)
     return chain && !this.#isRevoked(chain) ? chain.statement.subject : undefined
   }
 
@@ -111,13 +131,33 @@ export class NameChanges {
   }
 
   #index(before: Chain | undefined, after: Chain | undefined): void {
-    const rivalsOf = ({ statement: { name, subject } }: Chain) =>
-      this.#byName.get(name)?.filter(({ statement }) => !sameBytes(statement.subject, subject)) ?? []
-    if (before !== undefined) this.#byName.set(before.statement.name, rivalsOf(before))
-    if (after === undefined || invitedAs(after.statement) !== undefined) return
-    const all = [...rivalsOf(after), after].sort((a, b) => compareDates(b.statement, a.statement))
-    this.#byName.set(after.statement.name, all)
+    if (before === after) return
+    if (before !== undefined) {
+      const rivals = this.#byName.get(before.statement.name) ?? []
+      rivals.splice(placeAmong(rivals, before), 1)
+    }
+    if (after === undefined) return
+    const rivals = this.#byName.get(after.statement.name) ?? []
+    rivals.splice(placeAmong(rivals, after), 0, after)
+    this.#byName.set(after.statement.name, rivals)
   }
+}
+
+function emptyHistory(key: Uint8Array): Folded {
+  return { key, changedMs: 0, ended: new Set(), chain: undefined, renamed: undefined, latest: new Map() }
+}
+
+/** The certificate by which the root key assigned the key a name that has not ended. */
+function standingChainOf({ chain, ended }: NameHistory): Chain | undefined {
+  return chain && !ended.has(chain.statement.name) && invitedAs(chain.statement) === undefined ? chain : undefined
+}
+
+function placeAmong(rivals: readonly Chain[], chain: Chain): number {
+  return firstIndex(rivals, ({ statement }) => compareDates(statement, chain.statement) >= 0)
+}
+
+function isLater(change: Change, other: Change | undefined): boolean {
+  return other === undefined || compareDates(change, other) >= 0
 }
 
 function compareDates(a: Pick<Change, 'issued' | 'id'>, b: Pick<Change, 'issued' | 'id'>): number {

@@ -12,7 +12,11 @@ export const REVOCATIONS_PER_NETWORK_MAX = 4 * REVOCATIONS_PER_DELEGATE_MAX
 /** The step between the totals for different kinds of statement: see `#totalMaxFor`. */
 const RESERVE = REVOCATIONS_PER_NETWORK_MAX / 4
 /** Of one key by the root, for each scope. Every statement of that key is compared with them all. */
-export const ENDINGS_MAX = 256
+export const ENDINGS_MAX = 64
+/** Of one key by anybody, except for its labels. Every check of that key reads them all after each addition. */
+export const REVOKERS_MAX = 256
+/** A decoded delegation takes up to 16 times the memory of a small revocation, and a rename with its certificate 8 times. */
+const WEIGHTS = { delegation: 16, rename: 8 }
 /** Of one key by one delegate, for each scope but `labels`. Every certificate that names the key is compared with them all. */
 export const REPEATS_MAX = 16
 
@@ -27,6 +31,8 @@ export class RevocationRoom {
   /** The weight of each issuer's revocations: of all, and of those that are not void. An ending makes the latter unknown, since adding it up is slow. */
   readonly #perIssuer = new Map<string, { all: number; live: number | undefined }>()
   readonly #total = { root: 0, delegates: 0 }
+  /** The ids of those that were attached. */
+  readonly #delegations = new Set<string>()
 
   constructor(judge: Judge) {
     this.#judge = judge
@@ -39,17 +45,15 @@ export class RevocationRoom {
     const weight = sign * weightOf(revocation.statement)
     const isUncounted = live === undefined || this.#judge.isVoid(revocation)
     this.#perIssuer.set(issuer, { all: all + weight, live: isUncounted ? live : live + weight })
-    this.#total[revocation.delegation === undefined ? 'root' : 'delegates'] += weight
+    this.#total[revocation.delegation === undefined ? 'root' : 'delegates'] +=
+      weight + this.#delegationWeight(revocation)
+    if (revocation.delegation !== undefined) this.#delegations.add(hexOf(revocation.delegation.id))
   }
 
   /** Call when the root may have voided some of this key's revocations. */
   noteEnding(issuer: Uint8Array): void {
     const weights = this.#perIssuer.get(hexOf(issuer))
     if (weights) weights.live = undefined
-  }
-
-  hasSigned(issuer: Uint8Array): boolean {
-    return this.#perIssuer.has(hexOf(issuer))
   }
 
   isHalfFull(issuer: Uint8Array): boolean {
@@ -76,15 +80,37 @@ export class RevocationRoom {
       throw new WireError('too-large', `more than ${REPEATS_MAX} revocations of one key by one issuer`)
   }
 
-  /** `endings` are the root's that are stored for the same key. @throws {WireError} `too-large` */
-  checkTotal(revocation: Revocation, endings: readonly Revocation[] = []): void {
+  /** `ofKey` are those stored that end the same key: the root's, for one by the root. @throws {WireError} `too-large` */
+  checkTotal(revocation: Revocation, ofKey: readonly Revocation[]): void {
     const { statement, delegation } = revocation
-    const isRoots = delegation === undefined
+    this.#checkWeight(revocation, weightOf(statement) + this.#delegationWeight(revocation))
+    if (delegation === undefined) {
+      if (ofKey.filter((one) => one.statement.scope === statement.scope).length >= ENDINGS_MAX)
+        throw new WireError('too-large', `more than ${ENDINGS_MAX} revocations of one key by the root key`)
+      return
+    }
+    // As in the total, void ones leave room for those that count, and those for what the root keeps.
+    const max = REVOKERS_MAX * (this.#judge.isVoid(revocation) ? 1 / 2 : this.#judge.isKept(revocation) ? 2 : 1)
+    if (statement.scope !== 'labels' && ofKey.length >= max)
+      throw new WireError('too-large', `more than ${max} revocations of one key`)
+  }
+
+  /** As `checkTotal`, for another copy of a stored one. Only its delegation takes room. */
+  checkCopy(revocation: Revocation): void {
+    const weight = this.#delegationWeight(revocation)
+    if (weight > 0) this.#checkWeight(revocation, weight)
+  }
+
+  #checkWeight(revocation: Revocation, weight: number): void {
+    const isRoots = revocation.delegation === undefined
     const max = this.#totalMaxFor(revocation)
-    if (this.#total[isRoots ? 'root' : 'delegates'] + weightOf(statement) > max)
+    if (this.#total[isRoots ? 'root' : 'delegates'] + weight > max)
       throw new WireError('too-large', `more than ${max} revocations by ${isRoots ? 'the root key' : 'all delegates'}`)
-    if (isRoots && endings.filter((one) => one.statement.scope === statement.scope).length >= ENDINGS_MAX)
-      throw new WireError('too-large', `more than ${ENDINGS_MAX} revocations of one key by the root key`)
+  }
+
+  /** Each counts once. */
+  #delegationWeight({ delegation }: Revocation): number {
+    return delegation === undefined || this.#delegations.has(hexOf(delegation.id)) ? 0 : WEIGHTS.delegation
   }
 
   /** The root's labels and renames leave room to revoke keys. Void statements leave room for those that count, and those for what the root keeps. */
@@ -105,6 +131,7 @@ export class RevocationRoom {
 }
 
 /** One for each KiB or for each label, since all of a key's labels are merged again whenever one changes. */
-function weightOf({ bytes, labels, ends }: Revocation['statement']): number {
+function weightOf({ bytes, labels, ends, names }: Revocation['statement']): number {
+  if (names !== undefined) return WEIGHTS.rename + names.length
   return Math.max(Math.ceil(bytes.byteLength / STATEMENT_BYTES_MAX), Object.keys({ ...ends, ...labels }).length)
 }

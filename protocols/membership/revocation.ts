@@ -7,8 +7,10 @@
 
 import { hash } from 'node:crypto'
 import { WireError } from '../error.ts'
+import { firstIndex } from '../first-index.ts'
 import { fromHex, hexOf } from '../hex.ts'
 import { setLatest } from '../latest.ts'
+import { Arrivals } from './arrivals.ts'
 import {
   type Chain,
   type Delegation,
@@ -116,6 +118,8 @@ type Holder = { readonly key: Uint8Array; readonly chain: Signed }
 type Standing = {
   readonly asMember: readonly Revocation[]
   readonly ofCertificates: readonly Revocation[]
+  /** Those of `asMember` that decide which of the key's own statements end: its first of itself, and the earliest by a delegate. */
+  readonly ofSignatures: readonly Revocation[]
   /** What `notKeeping` has found, by a decoded statement's id. A delegate can make each member depend on over a hundred revocations. */
   found?: Record<'signed' | 'renewed', WeakMap<Uint8Array, Revocation | undefined>>
 }
@@ -147,8 +151,9 @@ export class Revocations {
     isKept: (one) => this.#isKept(one),
     by: (issuer) => this.by(issuer),
   })
-  /** Ids in order of arrival, again with each new copy. The copies themselves are not kept, since the root can make any number. */
-  readonly #arrived: string[] = []
+  /** The same by their signer's key. */
+  readonly #bySigner = new Map<string, Map<string, Revocation>>()
+  readonly #arrivals = new Arrivals()
   /** By peer, the root's revocation that voids the last void one that it cited. The latest peer is last. */
   readonly #needed = new Map<string, Undoing>()
   /** By peer, the last revocation that it cited although its signer has been revoked by another delegate. The latest peer is last. */
@@ -158,6 +163,7 @@ export class Revocations {
   /** The root's latest, newest first. */
   #latestEndings: Revocation[] = []
   #reprieves = 0
+  #hasKeptAny = false
 
   constructor(network: Uint8Array) {
     this.network = network
@@ -198,11 +204,9 @@ export class Revocations {
    */
   checkTotal(revocation: Revocation): void {
     const { id, key } = revocation.statement
-    if (!this.#all.has(hexOf(id)))
-      this.#room.checkTotal(
-        revocation,
-        this.#ofSigned.get(hexOf(key))?.map(({ by }) => by),
-      )
+    const ofKey = this.#ofMembers.get(hexOf(key)) ?? []
+    if (this.#all.has(hexOf(id))) this.#room.checkCopy(revocation)
+    else this.#room.checkTotal(revocation, revocation.delegation === undefined ? this.endingsOf(key) : ofKey)
   }
 
   /** Adds one that was accepted before. The limits do not apply again, since what they allow depends on the order. */
@@ -215,6 +219,8 @@ export class Revocations {
     if (known !== undefined) this.#room.weigh(known, -1)
     this.#room.weigh(revocation, 1)
     this.#all.set(id, revocation)
+    const signer = hexOf(statement.issuer)
+    this.#bySigner.set(signer, (this.#bySigner.get(signer) ?? new Map<string, Revocation>()).set(id, revocation))
     if (known !== undefined) {
       const list = listOf(scope === 'labels' ? this.#ofLabels : this.#ofMembers, key)
       list.splice(list.indexOf(known), 1)
@@ -230,8 +236,10 @@ export class Revocations {
     }
     // A former delegate can still sign void ones, which must not cost a new merge each.
     if (known !== undefined || this.isEffective(revocation)) this.#forgetEffects(statement)
-    this.#arrived.push(id)
+    this.#arrivals.add(id, this.#all.size)
     if (!isEnding(revocation)) return true
+    this.#hasKeptAny ||=
+      statement.delegatedBefore === undefined && (statement.keeps ?? statement.issuedAfter) !== undefined
     // Even if none of the key's revocations is stored: a peer may have cited one that was not accepted.
     this.#reprieves++
     this.#latestEndings = [revocation, ...this.#latestEndings]
@@ -254,12 +262,12 @@ export class Revocations {
 
   /** How many have arrived, including new copies of known ones. */
   get count(): number {
-    return this.#arrived.length
+    return this.#arrivals.count
   }
 
   /** Those that arrived after the first `count`, or had a new copy arrive. Each is the best copy. */
   since(count: number): Revocation[] {
-    return this.#arrived.slice(count).flatMap((id) => this.#all.get(id) ?? [])
+    return this.#arrivals.since(count).flatMap((id) => this.#all.get(id) ?? [])
   }
 
   /** Call with a revocation that a peer has cited. Returns whether it is void, in which case that peer lacks the root's revocation. */
@@ -312,9 +320,14 @@ export class Revocations {
     return this.#reprieves
   }
 
+  /** This key's revocations, including void ones. */
+  signedBy(issuer: Uint8Array): Revocation[] {
+    return [...(this.#bySigner.get(hexOf(issuer))?.values() ?? [])]
+  }
+
   /** This delegate's revocations that are in force. */
   by(issuer: Uint8Array): Revocation[] {
-    return this.list().filter((one) => sameBytes(one.statement.issuer, issuer) && !this.isVoid(one))
+    return this.signedBy(issuer).filter((one) => !this.isVoid(one))
   }
 
   /** Whether the key is barred, whatever certificate it presents. */
@@ -332,6 +345,11 @@ export class Revocations {
       (issuedAfter ?? delegatedBefore) === undefined &&
       (isMarked(kept, delegate) ? !isMarked(kept, key) : kept.values().every((id) => this.#all.has(id)))
     return this.#ofSigned.get(delegate)?.some(keepsNone) ?? false
+  }
+
+  /** Whether the root has kept any statement of a key that it revoked outright. */
+  get hasKeptAny(): boolean {
+    return this.#hasKeptAny
   }
 
   /** Whether the root kept this member when it revoked a delegate. A revocation that keeps hundreds has no room to say so. */
@@ -492,16 +510,14 @@ export class Revocations {
 
   /** This delegate's void statements that go on removing labels. */
   markedOf(issuer: Uint8Array): Revocation[] {
-    return this.list().filter(
-      (one) => sameBytes(one.statement.issuer, issuer) && this.isVoid(one) && this.isEffective(one),
-    )
+    return this.signedBy(issuer).filter((one) => this.isVoid(one) && this.isEffective(one))
   }
 
   #forgetEffects({ scope, key }: RevocationFields): void {
     if (scope === 'labels') this.#labels.delete(hexOf(key))
     else this.#standing.delete(hexOf(key))
     // Ending an issuer changes what its statements about other keys do.
-    if (scope !== 'labels' && this.#room.hasSigned(key))
+    if (scope !== 'labels' && this.#bySigner.has(hexOf(key)))
       for (const cache of [this.#labels, this.#standing]) cache.clear()
   }
 
@@ -525,7 +541,7 @@ export class Revocations {
     const standing = this.#inForce(statement.issuer)
     return (
       this.#voidedBy(signed) ??
-      standing.asMember.find((one) => isLate(statement, one) || isSelfRevocation(one)) ??
+      standing.ofSignatures.find((one) => isLate(statement, one) || isSelfRevocation(one)) ??
       notKeeping(standing, statement.id, renewal)
     )
   }
@@ -550,8 +566,11 @@ export class Revocations {
       ({ statement }) => statement.scope,
     )
     const revokers = new Set(asMember.map(({ statement }) => hexOf(statement.issuer)))
+    const [earliest] = asMember.filter((one) => one.delegation).sort((a, b) => a.statement.issued - b.statement.issued)
+    const own = asMember.find(isSelfRevocation)
     const standing = {
       asMember,
+      ofSignatures: asMember.filter((one) => one === earliest || one === own),
       ofCertificates: certificates.filter(({ statement }) => revokers.has(hexOf(statement.issuer))),
     }
     this.#standing.set(name, standing)
@@ -585,11 +604,17 @@ function notKeeping(standing: Standing, id: Uint8Array, renewal: Renewal | undef
   return found.get(id)
 }
 
-function marks({ kept }: Ending, { statement }: Signed): boolean {
-  return kept.size > 0 && kept.has(hexOf(keptMark(statement.id)))
+/** By a decoded statement's id, since it is compared with every ending of its signer at each merge. */
+const idMarks = new WeakMap<Uint8Array, string>()
+
+function marks({ kept }: Ending, { statement: { id } }: Signed): boolean {
+  if (kept.size === 0) return false
+  const mark = idMarks.get(id) ?? hexOf(keptMark(id))
+  if (!idMarks.has(id)) idMarks.set(id, mark)
+  return kept.has(mark)
 }
 
-const NONE: Standing = { asMember: [], ofCertificates: [] }
+const NONE: Standing = { asMember: [], ofCertificates: [], ofSignatures: [] }
 
 /** Whether it can void a delegate's statements. */
 export function isEnding({ statement, delegation }: Revocation): boolean {
@@ -659,13 +684,7 @@ function listOf<T>(lists: Map<string, T[]>, key: Uint8Array): T[] {
 function insert(list: Revocation[], added: Revocation): void {
   const isOlder = ({ statement: { issued, id } }: Revocation) =>
     (issued - added.statement.issued || Buffer.compare(id, added.statement.id)) < 0
-  let [low, high] = [0, list.length]
-  while (low < high) {
-    const middle = (low + high) >>> 1
-    if (isOlder(list[middle] as Revocation)) high = middle
-    else low = middle + 1
-  }
-  list.splice(low, 0, added)
+  list.splice(firstIndex(list, isOlder), 0, added)
 }
 
 function endingOf(by: Revocation): Ending {

@@ -10,10 +10,12 @@
  *
  * Format: spec.md. Uses only Node's builtins, because the command line loads this file too.
  */
+
 import { closeSync, constants, fstatSync, open, read, readlinkSync, type Stats } from 'node:fs'
 import { lstat, readdir, readlink, realpath } from 'node:fs/promises'
 import { basename, dirname, join, resolve } from 'node:path'
 import { WireError } from '../error.ts'
+import { firstIndex } from '../first-index.ts'
 import { NAR_MAGIC } from './read.ts'
 
 /** What read() hands out at a time: large enough to hide the cost of a call, small enough to keep many readers in memory. */
@@ -126,14 +128,7 @@ export class NarLayout {
 
   /** Index of the last file whose contents start at or before `offset`; -1 if there is none. */
   #fileBefore(offset: number): number {
-    let low = 0
-    let high = this.#files.length
-    while (low < high) {
-      const middle = (low + high) >>> 1
-      if ((this.#files[middle]?.start ?? 0) <= offset) low = middle + 1
-      else high = middle
-    }
-    return low - 1
+    return firstIndex(this.#files, ({ start }) => start > offset) - 1
   }
 }
 

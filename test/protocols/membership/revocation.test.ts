@@ -6,9 +6,11 @@ import { WireError } from '../../../protocols/error.ts'
 import { type Chain, type Delegation, judgeChain } from '../../../protocols/membership/certificate.ts'
 import { decodeRevocation, issueRevocation, Revocations } from '../../../protocols/membership/revocation.ts'
 import {
+  ENDINGS_MAX,
   REPEATS_MAX,
   REVOCATIONS_PER_DELEGATE_MAX,
   REVOCATIONS_PER_NETWORK_MAX,
+  REVOKERS_MAX,
 } from '../../../protocols/membership/revocation-room.ts'
 import { HOUR, type Key, makeKey, NOW, TestNetwork } from './people.ts'
 
@@ -284,6 +286,38 @@ describe('the total of a network', () => {
     expect(() => known.checkTotal(decodeRevocation(wide(-1), network.id))).toThrow('by the root key')
   })
 
+  /** How many it takes of the statements that `make` signs. */
+  function roomFor(make: (nth: number) => Uint8Array, known = knowing()): number {
+    for (let nth = 0; ; nth++) {
+      const one = decodeRevocation(make(nth), network.id)
+      try {
+        known.checkTotal(one)
+      } catch {
+        return nth
+      }
+      known.addVerified(one)
+    }
+  }
+
+  it('counts each delegation, also on a copy of a known revocation', () => {
+    const known = knowing()
+    for (const one of delegates.slice(0, -1)) fill(known, 'certificates', one)
+    const copy = (nth: number) =>
+      revocation({}, issuer, network.delegate(issuer.publicKey, { issued: NOW - 99 + nth, notBefore: NOW - 99 + nth }))
+    expect(roomFor(copy, known)).toBeLessThan(8)
+  })
+
+  it('counts a rename for more than a revocation, since it takes more memory', () => {
+    const names = Array.from({ length: 16 }, (_, nth) => `n${nth}`)
+    expect(roomFor((nth) => revocation({ scope: 'names', names, issued: NOW - nth }))).toBe(2_048)
+  })
+
+  it('bounds the revocations of one key, by the root key and by all delegates', () => {
+    expect(roomFor((nth) => revocation({ issued: NOW - nth }))).toBe(ENDINGS_MAX)
+    const byAnother = (_nth: number, by = makeKey()) => revocation({}, by, network.delegate(by.publicKey))
+    expect(roomFor(byAnother)).toBe(REVOKERS_MAX)
+  })
+
   it('cannot be used up by keys that the root has revoked', () => {
     const known = knowing(...delegates.map(({ publicKey: key }) => revocation({ key })))
     for (const thief of delegates) fill(known, 'certificates', thief)
@@ -295,4 +329,15 @@ it('keeps only the best copy of a revocation', () => {
   const copies = [2, 1].map((ms) => network.delegate(issuer.publicKey, { issued: NOW - ms, notBefore: NOW - ms }))
   const known = knowing(...copies.map((right) => revocation({}, issuer, right)))
   expect(known.since(0).map((one) => one.delegation?.issued)).toEqual([NOW - 1, NOW - 1])
+})
+
+it('reports each new copy of a revocation, without keeping a trace of all', () => {
+  const known = knowing(revocation({ key: db.publicKey }))
+  for (let ms = 50; ms > 0; ms--) {
+    const { count } = known
+    known.add(revocation({}, issuer, network.delegate(issuer.publicKey, { issued: NOW - ms, notBefore: NOW - ms })))
+    expect(known.since(count).map((one) => one.delegation?.issued)).toEqual([NOW - ms])
+  }
+  expect(known.count).toBe(51)
+  expect(known.since(0).length).toBeLessThanOrEqual(4)
 })
