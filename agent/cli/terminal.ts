@@ -9,9 +9,9 @@ import { AgentError } from '../error.ts'
 import { printable, printableJson } from '../printable.ts'
 import { Interrupted } from './interruption.ts'
 
-/** A safety net for text that a command did not pass through printable(): only line breaks, tabs and our own styles reach the terminal. */
+/** A safety net for text that a command did not pass through printable(): of all control characters, only line breaks, tabs and our own styles reach the terminal. */
 // biome-ignore lint/suspicious/noControlCharactersInRegex: they are what it is about
-const CONTROLS = /([\n\t]|\x1b\[(?:[12]|22|3[1-69])m)|\p{Cc}/gu // oxlint-disable-line no-control-regex
+const CONTROLS = /([\n\t]|\x1b\[(?:[12]|22|3[1-69])m)|[\p{Cc}\p{Bidi_Control}]/gu // oxlint-disable-line no-control-regex
 /** Output that may wait for a stalled pipe. The agent decides how much a command prints. */
 const UNREAD_BYTES_MAX = 64 * 1024 * 1024
 

@@ -7,7 +7,7 @@ import { Terminal } from '../../../agent/cli/terminal.ts'
 
 it('drops control characters, and keeps line breaks, tabs and colours', () => {
   const out = new PassThrough()
-  new Terminal(out, out).print('\x1b]0;title\x07\r\x9b2J\x1b[8m', '\t\x1b[31mred\x1b[39m')
+  new Terminal(out, out).print('\x1b]0;title\x07\r\u202e\x9b2J\x1b[8m', '\t\x1b[31mred\x1b[39m')
   expect(String(out.read())).toBe(']0;title2J[8m\n\t\x1b[31mred\x1b[39m\n')
 })
 
