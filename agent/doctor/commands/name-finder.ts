@@ -6,14 +6,20 @@ const WORD = /^[A-Za-z0-9]/
 /** Of a name with more, only the start is replaced. */
 const TOKENS_MAX = 31
 
+/** Of all names together: about 100 MB. The names of ten thousand members take a tenth. */
+const BRANCHES_MAX = 500_000
+
 type Branch = { name?: string; next?: Map<string, Branch> }
 
 export class NameFinder {
   readonly #root: Branch = {}
+  #branches = 0
 
+  /** @throws {RangeError} if there are too many */
   add(name: string): void {
     let branch = this.#root
     for (const [token] of name.matchAll(TOKEN).take(TOKENS_MAX)) {
+      if (!branch.next?.has(token) && ++this.#branches > BRANCHES_MAX) throw new RangeError('there are too many names')
       const next = branch.next?.get(token) ?? {}
       branch.next ??= new Map()
       branch.next.set(token, next)

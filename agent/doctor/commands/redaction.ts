@@ -58,7 +58,8 @@ const NAME_FIELD_OR_WORD = new RegExp(String.raw`${NAME_FIELD.source}|[\w-]+(?:\
 
 export type Named = { kind: 'node' | 'network' | 'service' | 'host'; name: string }
 
-const CONFIGURED_HOST = /(?:\/\/|@|prefix=|\/dns(?:4|6|addr)?\/|"host":"|=(?=[\w.-]+:\d))([\p{L}\p{M}\p{N}_.-]+)/gu
+const CONFIGURED_HOST =
+  /(?:\/\/|@|prefix=|\/dns(?:4|6|addr)?\/|"host":"|=\[?(?=[\w.-]+\]?:\d))([\p{L}\p{M}\p{N}_.-]+)/gu
 /** Where the configuration names a node, a service or a network. A forward's name has up to three labels. */
 const CONFIGURED_NAMES: readonly (readonly [Named['kind'], RegExp])[] = [
   ['node', /"key":"name","value":"((?:[^"\\]|\\.)+)"/g],
@@ -131,6 +132,8 @@ export class Redaction {
   /** Redacts every string value, by its field and then as text. Object keys are ours, so they stay. */
   json(value: unknown, field = ''): unknown {
     if (SECRET_KEY.test(field)) return '[secret]'
+    if (typeof value === 'string' && ['services', 'forwards'].includes(field))
+      return this.text(this.#withoutName(FIELDS.get(field)?.(value) ?? value))
     if (typeof value === 'string') return this.#names.get(value) ?? this.text(FIELDS.get(field)?.(value) ?? value)
     if (Array.isArray(value)) return value.map((item) => this.json(item, field))
     if (typeof value !== 'object' || value === null) return value
@@ -140,6 +143,12 @@ export class Redaction {
     return Object.fromEntries(
       Object.entries(value).map(([key, item]) => [key, this.json(item, key === 'value' ? setting : key)]),
     )
+  }
+
+  /** For `db.hq=8000`: `text` skips names that are as short as ordinary words. */
+  #withoutName(setting: string): string {
+    const shown = (label: string) => (label.length < NAME_LENGTH_MIN && this.#names.get(label)) || label
+    return setting.replace(/^[^=]*/, (name) => name.split('.').map(shown).join('.'))
   }
 
   /** Replaces the names in an entry's fields, also where the entry repeats them, and all names under `.internal`. */

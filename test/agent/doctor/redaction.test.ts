@@ -81,15 +81,26 @@ describe('redaction', () => {
   it('hides every name in the configuration, without an agent that lists them', () => {
     const env = {
       UNDERNET_NAME: 'acme1',
-      UNDERNET_SERVICES: 'acme2=8080?network=acme3',
+      UNDERNET_SERVICES: 'acme2=[acme10.example]:8080?network=acme3',
       UNDERNET_FORWARDS: 'acme4.acme5.acme6.internal=8000?host=acme7.example',
       UNDERNET_UPSTREAMS: 'https://acme8-münchen.example?network=acme9',
     }
     const { entries } = loadConfig({ env })
     const redaction = new Redaction({ names: configuredNames({ entries }), withNames: false })
-    expect(JSON.stringify(entries).match(/acme\d+/g)).toHaveLength(9)
+    expect(JSON.stringify(entries).match(/acme\d+/g)).toHaveLength(10)
     expect(JSON.stringify(redaction.json(entries))).not.toContain('acme')
     expect(redaction.text('acme2 in acme3, acme9')).not.toContain('acme')
+  })
+
+  it('hides short names in forwards too', () => {
+    const entries = [{ key: 'forwards', value: ['db.hq=8000'] }]
+    const redaction = new Redaction({ names: configuredNames({ entries }), withNames: false })
+    expect(redaction.json(entries)).toEqual([{ key: 'forwards', value: ['service-1.service-2=8000'] }])
+  })
+
+  it('refuses more names than any network has, so that the report is made without the agent’s', () => {
+    const names = Array.from({ length: 20_000 }, (_, nth): Named => ({ kind: 'host', name: nth + '_'.repeat(30) }))
+    expect(() => new Redaction({ names, withNames: false })).toThrow('too many names')
   })
 
   it('leaves only the safe part of a field that may hold a token', () => {
