@@ -123,6 +123,8 @@ const fetchResult = z.object({
     publisher: artifactFields.publisher.exactOptional(),
     /** The publisher's peer id, if it shares no closed network with this node. */
     stranger: z.string().exactOptional(),
+    /** Others list the same content under this reference, so the publisher may have copied it. */
+    copied: z.literal(true).exactOptional(),
     own: artifactFields.own.exactOptional(),
     issued: artifactFields.issued.exactOptional(),
     expires: artifactFields.expires.exactOptional(),

@@ -126,6 +126,8 @@ export type FetchedArtifact = {
   kept?: PinnedArtifact | undefined
   /** The publisher's peer id, if it shares no closed network with this node. */
   stranger?: string
+  /** See `Artifacts.isCredited`. */
+  isCredited?: boolean
   fetched: Fetched
   /** All its blobs, including the manifest and signatures. */
   digests: Digest[]
@@ -230,7 +232,15 @@ export async function fetchByRef(
   ).catch(fail)
   if (isCredited) networks.get(network)?.records.noteUse(entry.peerId)
   const digests = digestsOf(body.cid, fetched, also)
-  return { cid: body.cid, network, entry, ...(!isKnown(entry) && { stranger: entry.peerId }), fetched, digests }
+  return {
+    cid: body.cid,
+    network,
+    entry,
+    ...(!isKnown(entry) && { stranger: entry.peerId }),
+    isCredited,
+    fetched,
+    digests,
+  }
 }
 
 /** What a CID's own bytes say that it is. Of the things with a manifest, an app is the one that is no artifact's manifest. */

@@ -134,12 +134,13 @@ async function publish(
 }
 
 function resultOf(
-  { cid, network, entry, kept, stranger, fetched: { type, root, parts, tree } }: FetchedArtifact,
+  { cid, network, entry, kept, stranger, isCredited, fetched: { type, root, parts, tree } }: FetchedArtifact,
   networks: RunningNetworks,
 ): FetchResult {
   // From the manifest: anybody can copy a record, and name a store path of their own in it.
   const closure = root !== undefined && { root, pathCount: parts.length }
-  if (entry) return { artifact: { ...viewOf(entry, networks), ...closure, ...(stranger && { stranger }) }, parts }
+  const doubts = { ...(stranger && { stranger }), ...(!isCredited && { copied: true as const }) }
+  if (entry) return { artifact: { ...viewOf(entry, networks), ...closure, ...doubts }, parts }
   const sizeBytes = tree?.sizeBytes ?? parts.reduce((sum, part) => sum + part.sizeBytes, 0)
   const unnamed = {
     cid: cid.toString(),

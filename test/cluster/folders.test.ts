@@ -5,7 +5,7 @@ import { once } from 'node:events'
 import * as fs from 'node:fs'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
-import type { History, PublishResult, SearchResult } from '../../agent/artifacts/api.ts'
+import type { FetchedArtifact, History, PublishResult, SearchResult } from '../../agent/artifacts/api.ts'
 import type { FolderResult } from '../../agent/folders/api.ts'
 import { Notes } from '../../agent/folders/commands/notes.ts'
 import { layoutNar } from '../../protocols/nar/write.ts'
@@ -269,6 +269,28 @@ it('a single file changes its publisher only on request, even if the new one sta
   await says(nas, 'get', byKey, '--to', to, '--update')
   expect(textOf('setup.sh')).toBe('theirs')
   await says(nas, 'get', 'setup.sh', '--to', to, '--update')
+})
+
+it('an update stays with its publisher when another lists the same content later', async () => {
+  await publish(lab.file('tool.sh', 'ours'))
+  await publish(write(lab.path('tools'), { a: 'ours' }))
+  const { peerId } = await nas.status()
+  for (const name of ['tool.sh', 'tools']) {
+    await says(laptop, 'get', name, '--to', to)
+    await says(laptop, 'publish', lab.path(name))
+    const got = await laptop.json<{ artifact: FetchedArtifact }>('get', name, '--to', to, '--update')
+    expect(got.artifact.publisher?.peerId).toBe(peerId)
+  }
+})
+
+it('a copy that two publishers could have supplied is updated only from one that the user names', async () => {
+  for (const path of [lab.file('twin.sh', 'ours'), write(lab.path('twins'), { a: 'ours' })]) {
+    const { name, cid } = (await publish(path)).artifact
+    await says(laptop, 'publish', path)
+    await says(laptop, 'get', cid, '--to', to)
+    expect(await refuses(laptop, 'get', name, '--to', to, '--update')).toContain(`Ask once for PUBLISHER/${name}`)
+    for (const ref of [`nas/${name}`, name]) await says(laptop, 'get', ref, '--to', to, '--update')
+  }
 })
 
 describe('a user is told', () => {

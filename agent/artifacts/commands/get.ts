@@ -4,7 +4,7 @@
  */
 
 import { existsSync } from 'node:fs'
-import { dirname } from 'node:path'
+import { basename, dirname, join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { CID } from 'multiformats/cid'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
@@ -18,8 +18,8 @@ import { Retries, waitForAgent } from '../../folders/commands/retries.ts'
 import { printable, shellWord } from '../../printable.ts'
 import type { FetchEvent, FetchedArtifact, FetchResult, History } from '../api.ts'
 import { awaitFetch, namingStranger } from './fetching.ts'
-import { FileOrigin, otherPublisher } from './origin.ts'
-import { checkRoomForAll, type Destination, type Kept, type Placed, pathOf, place } from './place.ts'
+import { checkOrigin, originOf, savedOrigin, saveOrigin } from './origin.ts'
+import { checkRoomForAll, type Destination, type Kept, type Placed, place } from './place.ts'
 import { artifactText, strangerLines } from './search.ts'
 
 const PEER_ID = /^12D3KooW\w{44}$/
@@ -39,7 +39,8 @@ type Wanted = {
   network: string | undefined
   to: string
   update: boolean
-  namesKey: boolean
+  /** How the user gave the publisher, if at all. */
+  names: 'key' | 'name' | undefined
   follow: boolean
 }
 /** `changes` is set if an existing folder was updated. */
@@ -71,10 +72,10 @@ export function addGet(line: CommandLine): void {
         'usage',
         follow ? '--follow needs a name, not a version or CID' : '--update needs a name, not a CID',
       )
-    const namesKey = PEER_ID.test(dirname(ref))
+    const names = PEER_ID.test(dirname(ref)) ? 'key' : ref.includes('/') ? 'name' : undefined
     const signal = session.interrupted()
     try {
-      await (follow ? keepUp : get)(session, { ref, cid, network, to, update, namesKey, follow }, signal)
+      await (follow ? keepUp : get)(session, { ref, cid, network, to, update, names, follow }, signal)
     } catch (error) {
       if (signal.aborted)
         throw new Interrupted('Interrupted. The agent keeps what it has fetched: run the command again to resume.')
@@ -90,14 +91,14 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
     (await client.get<History>('history', { ref, network })).versions[0]
   await waitForAgent(session, signal)
   const first = await latest(asked).catch(async (error: unknown) => {
-    if (!asked.namesKey || !(error instanceof AgentError) || error.code !== 'not-found') throw error
+    if (asked.names !== 'key' || !(error instanceof AgentError) || error.code !== 'not-found') throw error
     // This makes the agent ask the publisher.
     await fetchArtifact(session, { ...asked, follow: false }, signal)
     return await latest(asked)
   })
-  if (first === undefined || first.type === 'nix') throw cannotFollow()
+  if (first === undefined || first.type === 'nix') throw cannotUpdate(asked)
   const { publisher, network } = first
-  const wanted = { ...asked, network, ref: asked.namesKey ? asked.ref : publishedBy(publisher, asked.ref) }
+  const wanted = { ...asked, network, ref: asked.names === 'key' ? asked.ref : publishedBy(publisher, asked.ref) }
   terminal.note(
     printable(
       `Following ${(network !== 'open' && publisher.name) || publisher.peerId}/${first.name}. Keep this running; Ctrl-C stops it.`,
@@ -130,9 +131,10 @@ async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promi
   const { terminal, isJson } = session
   const { ref, cid, to } = wanted
   const startedAt = performance.now()
-  const result = await fetchArtifact(session, wanted, signal)
-  checkResult(ref, cid !== undefined, result)
-  if (wanted.follow && result.parts[0]?.path !== undefined) throw cannotFollow()
+  const result = await fetchFromOrigin(session, wanted, signal)
+  // They would be written beside the copy, whoever that came from.
+  if (wanted.update && result.parts[0]?.path !== undefined) throw cannotUpdate(wanted)
+  if (wanted.update) checkOrigin(result.artifact, to, wanted.names)
   if (cid && !(await (await import('./cid-check.ts')).matchesCid(cid, result, session.client, signal)))
     throw wrongAnswer(ref)
   const kept: Kept[] = []
@@ -150,6 +152,24 @@ async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promi
   return got.artifact
 }
 
+/** Others may list a bare name too, so an update prefers the publisher that the copy came from, within the same network. */
+async function fetchFromOrigin(session: Session, wanted: Wanted, signal: AbortSignal): Promise<FetchResult> {
+  const checked = async (one: Wanted) => {
+    const result = await fetchArtifact(session, one, signal)
+    checkResult(one.ref, one.cid !== undefined, result)
+    return result
+  }
+  const result = await checked(wanted)
+  const origin = wanted.update && savedOrigin(nameIn(wanted.ref), wanted.to)
+  const isMeant = !wanted.ref.includes('/') || origin === result.artifact.publisher?.peerId
+  if (!origin || !isMeant || origin === originOf(result.artifact)) return result
+  const ref = `${origin}/${basename(wanted.ref)}`
+  return await checked({ ...wanted, ref, network: result.artifact.network }).catch((error: unknown) => {
+    if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
+    return result
+  })
+}
+
 async function write(
   session: Session,
   { artifact, parts }: FetchResult,
@@ -164,13 +184,12 @@ async function write(
   const update = how.update ? { earlier: await versionDigests(session, artifact, how), onKept: how.onKept } : undefined
   const destination = { name: artifact.name, directory: how.to, update }
   const sizeBytes = parts.reduce((sum, part) => sum + part.sizeBytes, 0)
-  checkRoomForAll(parts, destination)
-  const [file] = parts.filter(({ kind }) => kind === 'file')
-  const origin = file && new FileOrigin(artifact, how.to)
-  if (file && origin?.differs && how.update && !how.namesKey) throw otherPublisher(artifact, pathOf(file, destination))
+  const isFile = parts[0]?.kind === 'file'
+  const isRecorded = isFile && savedOrigin(artifact.name, how.to) !== undefined
+  if (how.update && isFile && !isRecorded && existsSync(join(how.to, artifact.name)))
+    session.terminal.note(`There is no record of where ${artifact.name} came from, so its publisher is not checked.`)
   const files = await placeParts(session, parts, destination, how.signal)
-  // Anyone can publish the same content, and so would pass for its origin.
-  if (how.update || !origin?.differs) origin?.save()
+  if (isFile && (how.update || !isRecorded)) saveOrigin(artifact, how.to)
   return { artifact: { ...artifact, sizeBytes }, files }
 }
 
@@ -234,6 +253,7 @@ async function placeParts(
   destination: Destination,
   signal: AbortSignal,
 ): Promise<{ path: string; isNew: boolean }[]> {
+  checkRoomForAll(parts, destination)
   using progress = new Progress(terminal.progressOutput, `Writing ${destination.name}`)
   const totalBytes = parts.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0)
   let doneBytes = 0
@@ -277,8 +297,9 @@ function checkResult(ref: string, isCid: boolean, { artifact, parts }: FetchResu
     )
 }
 
-function cannotFollow(): AgentError {
-  return new AgentError('usage', '--follow works only with folders and files')
+function cannotUpdate({ ref, follow }: Wanted): AgentError {
+  const flag = follow ? '--follow' : '--update'
+  return new AgentError('usage', `${flag} works only with folders and files, and ${ref} is a Nix closure`)
 }
 
 function wrongAnswer(ref: string): AgentError {

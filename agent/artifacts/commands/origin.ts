@@ -1,35 +1,50 @@
-/** Who a local copy came from. A name can pass to another machine, so only the publisher's key lets an update change that. */
+/**
+ * Who a local copy came from. A name can pass to another machine, so only the publisher's key lets an update change that. Anyone can list
+ * another's content too, so a copy has an origin only if the user's reference left no doubt.
+ */
 import { existsSync } from 'node:fs'
-import { join } from 'node:path'
+import { join, resolve } from 'node:path'
 import { AgentError } from '../../error.ts'
 import { Notes } from '../../folders/commands/notes.ts'
 import { createDestination } from '../../held-path.ts'
 import type { FetchedArtifact } from '../api.ts'
 
-/** The publisher of a single file. A folder's is in its receipts. */
-export class FileOrigin {
-  readonly #notes: Notes<string>
-  readonly #peerId: string
-  /** Whether the file exists, and is known to have come from another publisher. */
-  readonly differs: boolean
+/** The origin of a copy that several publishers could have supplied, or none that is known. */
+export const UNDECIDED = ''
 
-  constructor({ name, publisher }: FetchedArtifact, directory: string) {
-    const path = join(createDestination(directory).path, name)
-    this.#notes = new Notes('origin', path)
-    this.#peerId = publisher?.peerId ?? ''
-    const saved = existsSync(path) ? this.#notes.read() : undefined
-    this.differs = Boolean(saved) && saved !== this.#peerId
-  }
-
-  save(): void {
-    this.#notes.write(this.#peerId)
-  }
+/** The publisher's peer id, or UNDECIDED. */
+export function originOf({ publisher, copied }: FetchedArtifact): string {
+  return (!copied && publisher?.peerId) || UNDECIDED
 }
 
-export function otherPublisher({ name, network, publisher }: FetchedArtifact, path: string): AgentError {
+/** Undefined if there is no copy, or no record of it. */
+export function savedOrigin(name: string, directory: string): string | undefined {
+  return existsSync(join(directory, name)) ? notesOn(name, directory).read()?.origin : undefined
+}
+
+/** For a single file. A folder's receipts name its origin in the same place. */
+export function saveOrigin(artifact: FetchedArtifact, directory: string): void {
+  notesOn(artifact.name, directory).write({ origin: originOf(artifact), receipts: [] })
+}
+
+/** Call before an update. `names` is how the user gave the publisher. @throws {AgentError} `usage` */
+export function checkOrigin(artifact: FetchedArtifact, directory: string, names: 'key' | 'name' | undefined): void {
+  const { name, network, publisher } = artifact
+  const saved = savedOrigin(name, directory)
+  const path = resolve(directory, name)
   // Strangers choose their own names.
-  const who = `${(network !== 'open' && publisher?.name) || publisher?.peerId} in ${network}`
-  return new AgentError('usage', `${name} is now published by ${who}, but ${path} came from another machine`, {
-    next: `Nothing was changed. If you trust the new publisher, ask for ${publisher?.peerId}/${name}.`,
+  const isOpen = network === 'open'
+  if (saved === UNDECIDED && names !== 'key' && (isOpen || names === undefined || artifact.copied))
+    throw new AgentError('usage', `it is not known which publisher of ${name} ${path} came from`, {
+      next: `Nothing was changed. Ask once for ${isOpen || names ? 'PEER-ID' : 'PUBLISHER'}/${name}, with the machine that you trust.`,
+    })
+  if (!saved || saved === publisher?.peerId || names === 'key') return
+  const who = `${(!isOpen && publisher?.name) || publisher?.peerId} in ${network}`
+  throw new AgentError('usage', `${name} is published by ${who}, but ${path} came from another machine, ${saved}`, {
+    next: `Nothing was changed. Only if you trust this other publisher, ask for ${publisher?.peerId}/${name}.`,
   })
+}
+
+function notesOn(name: string, directory: string): Notes<{ origin: string; receipts: [] }> {
+  return new Notes('received', join(createDestination(directory).path, name))
 }

@@ -16,7 +16,7 @@ export const NOTES_DIRECTORY = 'undernet-folders'
 export class Notes<Value> {
   readonly #name: string
 
-  constructor(kind: 'published' | 'received' | 'origin' | 'mounts' | 'named', subject: string) {
+  constructor(kind: 'published' | 'received' | 'mounts' | 'named', subject: string) {
     this.#name = `${kind}-${hash('sha256', subject)}.json`
   }
 

@@ -5,6 +5,7 @@
 import { hash } from 'node:crypto'
 import { lstatSync } from 'node:fs'
 import type { Entry } from '../../../protocols/artifact/tree.ts'
+import { UNDECIDED } from '../../artifacts/commands/origin.ts'
 import { Notes } from './notes.ts'
 
 /** Contents remembered per path across failed updates. One that is forgotten counts as the user's, and is kept. */
@@ -28,14 +29,14 @@ export class Receipts {
     this.#origin = origin
   }
 
-  /** Returns the publisher that the folder came from, if that is another one. `isReadOnly` loads that one's receipts too. */
-  load({ isReadOnly = false } = {}): string | undefined {
+  /** `isReadOnly` loads another publisher's receipts too. */
+  load({ isReadOnly = false } = {}): void {
     const saved = this.#notes.read()
-    if (saved && (isReadOnly || saved.origin === this.#origin)) this.#receipts = new Map(saved.receipts)
+    if (saved && (isReadOnly || [this.#origin, UNDECIDED].includes(saved.origin)))
+      this.#receipts = new Map(saved.receipts)
     // Another disk, or a restored copy: its files may be out of date rather than edited.
     if (saved?.identity !== undefined && saved.identity !== this.#identity())
       for (const receipt of this.#receipts.values()) receipt.pending ??= []
-    return saved?.origin === this.#origin ? undefined : saved?.origin
   }
 
   paths(): string[] {

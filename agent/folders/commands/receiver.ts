@@ -15,7 +15,7 @@ import {
 import { WireError } from '../../../protocols/error.ts'
 import type { Client } from '../../api/client.ts'
 import type { ArtifactPart, FetchedArtifact } from '../../artifacts/api.ts'
-import { otherPublisher } from '../../artifacts/commands/origin.ts'
+import { originOf } from '../../artifacts/commands/origin.ts'
 import { type Kept, type Placed, pathOf, taken } from '../../artifacts/commands/place.ts'
 import { checkSize } from '../../artifacts/stated-size.ts'
 import type { Session } from '../../cli/command-line.ts'
@@ -40,8 +40,6 @@ type Receiving = {
   statedBytes: number | undefined
   to: string
   update: boolean
-  /** Whether the user gave the publisher's peer id. A name can pass to another machine. */
-  namesKey: boolean
   /** Set if the user asked for exactly this content. Further files may be from an earlier fetch that left no receipts. */
   cid?: CID | undefined
   onKept: (kept: Kept) => void
@@ -53,7 +51,7 @@ export async function receiveFolder(
   session: Session,
   artifact: FetchedArtifact,
   manifest: ArtifactPart,
-  { statedBytes, to, update, namesKey, cid, onKept, signal }: Receiving,
+  { statedBytes, to, update, cid, onKept, signal }: Receiving,
 ): Promise<Placed & { sizeBytes: number; changes?: Changes }> {
   const path = pathOf(manifest, { name: artifact.name, directory: to })
   const read: ReadBlobs = (blobs) => readBlobs(session, artifact, blobs, signal, randomUUID())
@@ -73,9 +71,9 @@ export async function receiveFolder(
   }
   if (existing?.isDirectory() === false) throw taken(path)
   if (existing) refusePlanted(folder, existing)
-  const receipts = new Receipts(folder, artifact.publisher?.peerId ?? '')
+  const receipts = new Receipts(folder, originOf(artifact))
   if (!existing) receipts.begin(entries.slice(0, 1))
-  else if (receipts.load({ isReadOnly: !update }) && update && !namesKey) throw otherPublisher(artifact, path)
+  else receipts.load({ isReadOnly: !update })
   if (update && receipts.paths().length === 0 && parent.names(artifact.name).length > 0)
     session.terminal.note(
       printable(
