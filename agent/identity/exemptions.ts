@@ -18,14 +18,9 @@ import {
   isJoint,
   isLetInBy,
 } from '../../protocols/membership/certificate.ts'
+import { isKept, keptMark } from '../../protocols/membership/endings.ts'
 import { ENDS_MAX, type LabelChanges, type Labels, mergeLabels, namedIn } from '../../protocols/membership/labels.ts'
-import {
-  DELEGATE_KEEPS_MAX,
-  isKept,
-  isSelfRevocation,
-  keptMark,
-  type Revocation,
-} from '../../protocols/membership/revocation.ts'
+import { DELEGATE_KEEPS_MAX, isSelfRevocation, type Revocation } from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'

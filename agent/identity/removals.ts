@@ -6,12 +6,12 @@
  * A delegate signs again only what was made on this node, since a thief may have signed with a copy of its key, and never gives a label that way.
  */
 import { hexOf } from '../../protocols/hex.ts'
+import { isKept } from '../../protocols/membership/endings.ts'
 import { DELEGATE_ENDS_MAX } from '../../protocols/membership/labels.ts'
 import {
   delegatedAt,
   heedMark,
   isEnding,
-  isKept,
   issueRevocation,
   type Revocation,
   type Revocations,

@@ -14,6 +14,13 @@ export const ENDS_MAX = 128
 /** A delegate's statement has room for this many of the longest labels. */
 export const DELEGATE_ENDS_MAX = 4
 
+/** With more delegations behind a key's labels, their ends are rounded down: see `labelPeriod`. */
+const EXACT_ENDS_MAX = 16
+const ROUNDED_END_MS = 60_000
+
+/** Labels that are merged as at `judgedAt` hold from now until `until`. */
+export type Period = { readonly judgedAt: number; readonly until: number }
+
 /** A statement that is not void. Without `ends`, it ends every label that it does not list. */
 type LabelStatement = {
   readonly labels: Labels
@@ -61,6 +68,18 @@ export function mergeLabels(statements: readonly LabelStatement[]): (certified: 
     const proven = given.filter(([label, value]) => !unproven.has(label) || certified[label] === value)
     return Object.fromEntries([...proven, ...left].slice(0, countMax).sort(([a], [b]) => (a < b ? -1 : 1)))
   }
+}
+
+/**
+ * `ends` are those of the delegations behind a key's statements. The root could space thousands so closely that every read would need a new merge,
+ * so labels then end up to a minute early, and never late.
+ */
+export function labelPeriod(ends: readonly number[], now: number): Period {
+  const stepMs = new Set(ends).size > EXACT_ENDS_MAX ? ROUNDED_END_MS : 1
+  const rounded = (ms: number) => Math.floor(ms / stepMs) * stepMs
+  const later = ends.map(rounded).filter((end) => end > now)
+  const until = later.reduce((first, end) => Math.min(first, end), Number.POSITIVE_INFINITY)
+  return { judgedAt: rounded(now) + stepMs - 1, until }
 }
 
 /** The labels that a statement is about; undefined if it is about all. */

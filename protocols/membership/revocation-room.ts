@@ -80,12 +80,13 @@ export class RevocationRoom {
       throw new WireError('too-large', `more than ${REPEATS_MAX} revocations of one key by one issuer`)
   }
 
-  /** `ofKey` are those stored that end the same key: the root's, for one by the root. @throws {WireError} `too-large` */
+  /** `ofKey` are the stored ones of the same key, at least those with the same scope. @throws {WireError} `too-large` */
   checkTotal(revocation: Revocation, ofKey: readonly Revocation[]): void {
     const { statement, delegation } = revocation
     this.#checkWeight(revocation, weightOf(statement) + this.#delegationWeight(revocation))
     if (delegation === undefined) {
-      if (ofKey.filter((one) => one.statement.scope === statement.scope).length >= ENDINGS_MAX)
+      const isAlike = (one: Revocation) => one.delegation === undefined && one.statement.scope === statement.scope
+      if (ofKey.filter(isAlike).length >= ENDINGS_MAX)
         throw new WireError('too-large', `more than ${ENDINGS_MAX} revocations of one key by the root key`)
       return
     }

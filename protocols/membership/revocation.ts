@@ -22,16 +22,10 @@ import {
   type Renewed,
   type Signed,
 } from './certificate.ts'
-import { type Labels, mergeLabels } from './labels.ts'
+import { type Ending, endingOf, isKept, keptMark, marks, voids } from './endings.ts'
+import { type Labels, labelPeriod, mergeLabels, type Period } from './labels.ts'
 import { checkNameChange, NameChanges } from './name-changes.ts'
-import {
-  type Exemptions,
-  hasExemptions,
-  ID_BYTES,
-  KEPT_MAX,
-  type RevocationFields,
-  revocationFields,
-} from './revocation-fields.ts'
+import { hasExemptions, ID_BYTES, KEPT_MAX, type RevocationFields, revocationFields } from './revocation-fields.ts'
 import { RevocationRoom } from './revocation-room.ts'
 import {
   encodeStatement,
@@ -104,9 +98,6 @@ const CITERS_MAX = 10_000
 /** An encoded revocation, and when a peer last showed that it lacks it, from performance.now(). */
 type Undoing = { readonly bytes: Uint8Array; readonly citedMs: number }
 
-/** A root revocation that voids a key's statements. */
-type Ending = Omit<Exemptions, 'keeps'> & { readonly kept: ReadonlySet<string>; readonly by: Revocation }
-
 type Merged = ReturnType<typeof mergeLabels>
 /** Names of one key whose labels are cached. A key has several only around a rename. */
 const MERGED_NAMES_MAX = 4
@@ -142,7 +133,7 @@ export class Revocations {
   /** Newest first. */
   readonly #ofLabels = new Map<string, Revocation[]>()
   /** Caches their effect until an addition may change it, or until a delegation ends, since every policy decision reads it. */
-  readonly #labels = new Map<string, { byName: Map<string | undefined, Merged>; from: number; until: number }>()
+  readonly #labels = new Map<string, { byName: Map<string | undefined, Merged>; from: number } & Period>()
   /** Smallest first, since a hello has to carry the one that is found. */
   readonly #ofSigned = new Map<string, Ending[]>()
   readonly #room = new RevocationRoom({
@@ -203,10 +194,10 @@ export class Revocations {
    * @throws {WireError} `too-large`
    */
   checkTotal(revocation: Revocation): void {
-    const { id, key } = revocation.statement
-    const ofKey = this.#ofMembers.get(hexOf(key)) ?? []
+    const { id, key, scope } = revocation.statement
+    const ofKey = scope === 'issuer' ? this.endingsOf(key) : this.#ofMembers.get(hexOf(key))
     if (this.#all.has(hexOf(id))) this.#room.checkCopy(revocation)
-    else this.#room.checkTotal(revocation, revocation.delegation === undefined ? this.endingsOf(key) : ofKey)
+    else this.#room.checkTotal(revocation, ofKey ?? [])
   }
 
   /** Adds one that was accepted before. The limits do not apply again, since what they allow depends on the order. */
@@ -459,11 +450,10 @@ export class Revocations {
     let cached = this.#labels.get(hex)
     if (cached === undefined || now < cached.from || now >= cached.until) {
       const ends = this.effectiveFor(key).flatMap(({ delegation }) => delegation?.notAfter ?? [])
-      const until = ends.reduce((first, end) => (end > now ? Math.min(first, end) : first), Number.POSITIVE_INFINITY)
-      cached = { byName: new Map(), from: now, until }
+      cached = { byName: new Map(), from: now, ...labelPeriod(ends, now) }
       this.#labels.set(hex, cached)
     }
-    const merged = cached.byName.get(name) ?? this.#mergeFor(key, name, now)
+    const merged = cached.byName.get(name) ?? this.#mergeFor(key, name, cached.judgedAt)
     setLatest(cached.byName, name, merged, MERGED_NAMES_MAX)
     return merged(certified, countMax)
   }
@@ -481,7 +471,7 @@ export class Revocations {
       if (one.delegation === undefined) return true
       const { notAfter, names } = one.delegation
       if (names?.some(fits) === false) return false
-      return now < notAfter && !this.#endingsOf(one).some((ending) => marks(ending, one)) && !this.#endOf(one)
+      return now < notAfter && !marks(this.#endingsOf(one), one) && !this.#endOf(one)
     }
     return mergeLabels(
       this.effectiveFor(key).map((one) => ({
@@ -528,7 +518,7 @@ export class Revocations {
 
   /** Whether it is in force, or is void but goes on removing labels. */
   isEffective(one: Revocation): boolean {
-    return this.#endingsOf(one).every((ending) => !voids(ending, one) || marks(ending, one))
+    return this.#endingsOf(one).every((ending) => !voids(ending, one) || marks([ending], one))
   }
 
   /**
@@ -578,17 +568,6 @@ export class Revocations {
   }
 }
 
-function voids({ issuedAfter = -1, delegatedBefore, kept, by }: Ending, { statement, delegation }: Signed): boolean {
-  // A narrower delegation is backdated, and anyone can attach it to an earlier policy or revocation. Renewed certificates move to it on purpose.
-  const isDated = 'grants' in statement || 'scope' in statement
-  const isSuperseded = delegatedBefore === undefined || (delegation?.issued ?? 0) < delegatedBefore
-  return (
-    statement.issued > issuedAfter &&
-    (isSuperseded || (isDated && statement.issued < by.statement.issued)) &&
-    !kept.has(hexOf(statement.id))
-  )
-}
-
 /** The first revocation of certificates that does not keep the statement with this id. */
 function notKeeping(standing: Standing, id: Uint8Array, renewal: Renewal | undefined): Revocation | undefined {
   if (standing.ofCertificates.length === 0) return undefined
@@ -604,49 +583,11 @@ function notKeeping(standing: Standing, id: Uint8Array, renewal: Renewal | undef
   return found.get(id)
 }
 
-/** By a decoded statement's id, since it is compared with every ending of its signer at each merge. */
-const idMarks = new WeakMap<Uint8Array, string>()
-
-function marks({ kept }: Ending, { statement: { id } }: Signed): boolean {
-  if (kept.size === 0) return false
-  const mark = idMarks.get(id) ?? hexOf(keptMark(id))
-  if (!idMarks.has(id)) idMarks.set(id, mark)
-  return kept.has(mark)
-}
-
 const NONE: Standing = { asMember: [], ofCertificates: [], ofSignatures: [] }
 
 /** Whether it can void a delegate's statements. */
 export function isEnding({ statement, delegation }: Revocation): boolean {
   return delegation === undefined && statement.scope !== 'labels' && statement.scope !== 'names'
-}
-
-/** Whether the revocation lists this id or key in `keeps`. */
-export function isKept(revocation: Revocation, id: Uint8Array): boolean {
-  return keptBy(revocation).has(hexOf(id))
-}
-
-const keptSets = new WeakMap<Revocation['statement'], ReadonlySet<string>>()
-
-/** `keeps` in hexadecimal. It is split once. */
-function keptBy({ statement }: Revocation): ReadonlySet<string> {
-  const known = keptSets.get(statement)
-  if (known !== undefined) return known
-  const { keeps = new Uint8Array() } = statement
-  const ids = Array.from({ length: keeps.byteLength / ID_BYTES }, (_, nth) =>
-    hexOf(keeps.subarray(nth * ID_BYTES, (nth + 1) * ID_BYTES)),
-  )
-  const kept = new Set(ids)
-  keptSets.set(statement, kept)
-  return kept
-}
-
-/**
- * In the root's `keeps`, a key's mark stands for a kept member, where the key itself means that a revocation of it was undone. The mark of a
- * statement's id says that it goes on removing labels, but gives none.
- */
-export function keptMark(key: Uint8Array): Uint8Array {
-  return hash('sha256', Buffer.concat([Buffer.from('undernet/kept/1\0'), key]), 'buffer')
 }
 
 type Marked = Pick<RevocationFields, 'key' | 'keeps'>
@@ -685,11 +626,6 @@ function insert(list: Revocation[], added: Revocation): void {
   const isOlder = ({ statement: { issued, id } }: Revocation) =>
     (issued - added.statement.issued || Buffer.compare(id, added.statement.id)) < 0
   list.splice(firstIndex(list, isOlder), 0, added)
-}
-
-function endingOf(by: Revocation): Ending {
-  const { issuedAfter, delegatedBefore } = by.statement
-  return { issuedAfter, delegatedBefore, kept: keptBy(by), by }
 }
 
 /** It ends all of the delegate's certificates, or dating it ahead would hide the delegate and leave it its rights. */

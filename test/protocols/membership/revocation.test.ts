@@ -313,7 +313,8 @@ describe('the total of a network', () => {
   })
 
   it('bounds the revocations of one key, by the root key and by all delegates', () => {
-    expect(roomFor((nth) => revocation({ issued: NOW - nth }))).toBe(ENDINGS_MAX)
+    for (const scope of ['member', 'issuer', 'certificates'] as const)
+      expect(roomFor((nth) => revocation({ scope, issued: NOW - nth }))).toBe(ENDINGS_MAX)
     const byAnother = (_nth: number, by = makeKey()) => revocation({}, by, network.delegate(by.publicKey))
     expect(roomFor(byAnother)).toBe(REVOKERS_MAX)
   })
@@ -323,6 +324,26 @@ describe('the total of a network', () => {
     for (const thief of delegates) fill(known, 'certificates', thief)
     expect(fill(known, 'certificates', issuer)).toContain('by one issuer')
   })
+})
+
+it('merges labels once a minute at most, however many delegations end, and never keeps one for too long', () => {
+  const startMs = Math.ceil((NOW + HOUR) / 60_000) * 60_000
+  const endOf = (nth: number) => startMs + 1 + nth * 10_000
+  const given = (nth: number) =>
+    revocation(
+      { scope: 'labels', labels: { [`l${nth % 16}`]: 'x' }, ends: {}, issued: NOW + nth },
+      issuer,
+      network.delegate(issuer.publicKey, { notAfter: endOf(nth) }),
+    )
+  const known = knowing(...Array.from({ length: 17 }, (_, nth) => given(nth)))
+  const reads = vi.spyOn(known, 'effectiveFor')
+  expect(Object.keys(known.labelsNow(web.publicKey, {}, startMs - 1, { name: 'web' }))).toHaveLength(16)
+  for (let ms = startMs; ms < endOf(17); ms += 1_000) {
+    const labels = known.labelsNow(web.publicKey, {}, ms, { name: 'web' })
+    for (let nth = 1; nth < 17; nth++) if (endOf(nth) <= ms) expect(labels).not.toHaveProperty(`l${nth % 16}`)
+    if (ms < startMs + 120_000) expect(labels).toHaveProperty('l0')
+  }
+  expect(reads.mock.calls.length).toBeLessThanOrEqual(2 * 4)
 })
 
 it('keeps only the best copy of a revocation', () => {
