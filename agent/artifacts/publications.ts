@@ -56,9 +56,14 @@ export class Publications {
     if (deps.providers) for (const { body } of deps.artifacts.own()) deps.providers.provide(body.cid.toString())
   }
 
-  /** Publishes under a name, replacing this node's previous publication. Durable when it returns. */
+  /** Publishes under a name, replacing this node's previous publication. Durable when it returns. @throws {AgentError} `taken` */
   publish({ name, body, blobs, manifest, source }: Publication): Artifact {
     const before = this.#deps.artifacts.ownNamed(name)
+    // Versions are of one kind, so they would all be lost. A Nix closure has none.
+    if (before && before.body.type !== 'nix' && before.body.type !== body.type)
+      throw new AgentError('taken', `${name} is already published, and its kind is ${before.body.type}`, {
+        next: `Choose another name with --name, or first remove it and its versions: agent unpublish ${name}`,
+      })
     const key = publicationKey(this.#deps.network, name)
     const reason = `${PUBLICATION_PIN}${key}`
     // The previous content stays pinned until the new record is written.
