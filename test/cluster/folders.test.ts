@@ -283,6 +283,20 @@ it('an update stays with its publisher when another lists the same content later
   }
 })
 
+it('an update stays with its publisher when another publishes other content under the name', async () => {
+  await publish(write(lab.path('recipes'), { a: 'ours' }))
+  await says(laptop, 'get', 'recipes', '--to', to)
+  await says(laptop, 'publish', write(lab.path('other/recipes'), { a: 'theirs' }))
+  expect(await refuses(laptop, 'get', 'recipes', '--to', lab.path('fresh'), '--update')).toContain('ambiguous')
+  await says(laptop, 'get', 'recipes', '--to', to, '--update')
+  expect(textOf('recipes/a')).toBe('ours')
+})
+
+it('a file does not take the name of a folder, whose versions would be lost', async () => {
+  await publish(write(lab.path('papers'), { a: 'a' }))
+  expect(await refuses(nas, 'publish', lab.file('paper', 'b'), '--name', 'papers')).toContain('agent unpublish papers')
+})
+
 it('a copy that two publishers could have supplied is updated only from one that the user names', async () => {
   for (const path of [lab.file('twin.sh', 'ours'), write(lab.path('twins'), { a: 'ours' })]) {
     const { name, cid } = (await publish(path)).artifact

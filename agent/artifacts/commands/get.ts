@@ -91,7 +91,8 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
     (await client.get<History>('history', { ref, network })).versions[0]
   await waitForAgent(session, signal)
   const first = await latest(asked).catch(async (error: unknown) => {
-    if (asked.names !== 'key' || !(error instanceof AgentError) || error.code !== 'not-found') throw error
+    if (asked.names === undefined) return await latest(narrowedToOrigin(asked, error))
+    if (asked.names === 'name' || !(error instanceof AgentError) || error.code !== 'not-found') throw error
     // This makes the agent ask the publisher.
     await fetchArtifact(session, { ...asked, follow: false }, signal)
     return await latest(asked)
@@ -159,8 +160,8 @@ async function fetchFromOrigin(session: Session, wanted: Wanted, signal: AbortSi
     checkResult(one.ref, one.cid !== undefined, result)
     return result
   }
-  const result = await checked(wanted)
-  const origin = wanted.update && savedOrigin(nameIn(wanted.ref), wanted.to)
+  const result = await checked(wanted).catch((error: unknown) => checked(narrowedToOrigin(wanted, error)))
+  const origin = wanted.update && savedOrigin(nameIn(wanted.ref), wanted.to)?.origin
   const isMeant = !wanted.ref.includes('/') || origin === result.artifact.publisher?.peerId
   if (!origin || !isMeant || origin === originOf(result.artifact)) return result
   const ref = `${origin}/${basename(wanted.ref)}`
@@ -168,6 +169,16 @@ async function fetchFromOrigin(session: Session, wanted: Wanted, signal: AbortSi
     if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
     return result
   })
+}
+
+/** What to ask for instead if an update's bare name has turned out to be ambiguous. Throws the error again if nothing settles that. */
+function narrowedToOrigin(wanted: Wanted, error: unknown): Wanted {
+  const isAmbiguous = error instanceof AgentError && error.code === 'usage' && !wanted.ref.includes('/')
+  const saved = isAmbiguous && wanted.update ? savedOrigin(nameIn(wanted.ref), wanted.to) : undefined
+  // Without the network, a revoked publisher could answer from another.
+  const network = wanted.network ?? saved?.network
+  if (!saved?.origin || network === undefined) throw error
+  return { ...wanted, ref: `${saved.origin}/${wanted.ref}`, network }
 }
 
 async function write(

@@ -12,25 +12,28 @@ import type { FetchedArtifact } from '../api.ts'
 /** The origin of a copy that several publishers could have supplied, or none that is known. */
 export const UNDECIDED = ''
 
+/** `origin` is a peer id, or UNDECIDED. Earlier versions did not record the network's name. */
+export type Saved = { origin: string; network?: string | undefined }
+
 /** The publisher's peer id, or UNDECIDED. */
 export function originOf({ publisher, copied }: FetchedArtifact): string {
   return (!copied && publisher?.peerId) || UNDECIDED
 }
 
 /** Undefined if there is no copy, or no record of it. */
-export function savedOrigin(name: string, directory: string): string | undefined {
-  return existsSync(join(directory, name)) ? notesOn(name, directory).read()?.origin : undefined
+export function savedOrigin(name: string, directory: string): Saved | undefined {
+  return existsSync(join(directory, name)) ? notesOn(name, directory).read() : undefined
 }
 
 /** For a single file. A folder's receipts name its origin in the same place. */
 export function saveOrigin(artifact: FetchedArtifact, directory: string): void {
-  notesOn(artifact.name, directory).write({ origin: originOf(artifact), receipts: [] })
+  notesOn(artifact.name, directory).write({ origin: originOf(artifact), network: artifact.network, receipts: [] })
 }
 
 /** Call before an update. `names` is how the user gave the publisher. @throws {AgentError} `usage` */
 export function checkOrigin(artifact: FetchedArtifact, directory: string, names: 'key' | 'name' | undefined): void {
   const { name, network, publisher } = artifact
-  const saved = savedOrigin(name, directory)
+  const saved = savedOrigin(name, directory)?.origin
   const path = resolve(directory, name)
   // Strangers choose their own names.
   const isOpen = network === 'open'
@@ -45,6 +48,6 @@ export function checkOrigin(artifact: FetchedArtifact, directory: string, names:
   })
 }
 
-function notesOn(name: string, directory: string): Notes<{ origin: string; receipts: [] }> {
+function notesOn(name: string, directory: string): Notes<Saved & { receipts: [] }> {
   return new Notes('received', join(createDestination(directory).path, name))
 }

@@ -5,7 +5,7 @@
 import { hash } from 'node:crypto'
 import { lstatSync } from 'node:fs'
 import type { Entry } from '../../../protocols/artifact/tree.ts'
-import { UNDECIDED } from '../../artifacts/commands/origin.ts'
+import { type Saved, UNDECIDED } from '../../artifacts/commands/origin.ts'
 import { Notes } from './notes.ts'
 
 /** Contents remembered per path across failed updates. One that is forgotten counts as the user's, and is kept. */
@@ -17,22 +17,22 @@ type Receipt = { content?: string; mode?: number; pending?: string[]; isAdopted?
 export type Content = { type: 'directory' } | { type: 'link'; target: string } | { type: 'file'; blocks: string }
 
 export class Receipts {
-  readonly #notes: Notes<{ origin: string; identity?: string | undefined; receipts: [string, Receipt][] }>
+  readonly #notes: Notes<Saved & { identity?: string | undefined; receipts: [string, Receipt][] }>
   readonly #folder: string
-  readonly #origin: string
+  readonly #from: Saved
   #receipts = new Map<string, Receipt>()
 
-  /** Starts empty. `origin` identifies the publisher, so that one cannot delete what another has sent. */
-  constructor(folder: string, origin: string) {
+  /** Starts empty. `from` identifies the publisher, so that one cannot delete what another has sent. */
+  constructor(folder: string, from: Saved) {
     this.#notes = new Notes('received', folder)
     this.#folder = folder
-    this.#origin = origin
+    this.#from = from
   }
 
   /** `isReadOnly` loads another publisher's receipts too. */
   load({ isReadOnly = false } = {}): void {
     const saved = this.#notes.read()
-    if (saved && (isReadOnly || [this.#origin, UNDECIDED].includes(saved.origin)))
+    if (saved && (isReadOnly || [this.#from.origin, UNDECIDED].includes(saved.origin)))
       this.#receipts = new Map(saved.receipts)
     // Another disk, or a restored copy: its files may be out of date rather than edited.
     if (saved?.identity !== undefined && saved.identity !== this.#identity())
@@ -113,7 +113,7 @@ export class Receipts {
   }
 
   #save(): boolean {
-    return this.#notes.write({ origin: this.#origin, identity: this.#identity(), receipts: [...this.#receipts] })
+    return this.#notes.write({ ...this.#from, identity: this.#identity(), receipts: [...this.#receipts] })
   }
 }
 

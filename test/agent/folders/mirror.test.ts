@@ -64,7 +64,7 @@ const tree = fc
 const round = fc.record({ entries: tree, blocks: fc.nat(3), path: fc.constantFrom(...PATHS), isLate: fc.boolean() })
 
 async function update(root: Directory, entries: Entry[], onBlock = () => {}, origin = 'nas'): Promise<void> {
-  const receipts = new Receipts(root.path, origin)
+  const receipts = new Receipts(root.path, { origin })
   receipts.load()
   const mirror = new Mirror({ root, entries, receipts, onKept() {}, signal: new AbortController().signal })
   try {
@@ -105,7 +105,7 @@ describe('a mirror', () => {
       const entries = treeOf(['out']).map((entry) => ({ ...entry, path: entry.path && name }))
       await expect(update(root, entries)).rejects.toThrow('unavailable')
     }
-    const receipts = new Receipts(root.path, 'nas')
+    const receipts = new Receipts(root.path, { origin: 'nas' })
     receipts.load()
     expect(receipts.paths()).toEqual(['z'])
   })
