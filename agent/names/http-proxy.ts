@@ -103,9 +103,9 @@ export function authorityOf(text: string): { host: string; port: number } | unde
   return host === undefined || port < 1 || port > PORT_MAX ? undefined : { host, port }
 }
 
-/** Parses an `http://` target in absolute form (RFC 9112, section 3.2.2). Undefined for anything else. */
+/** Parses an `http://` target in absolute form (RFC 9112, section 3.2.2), and drops the fragment that Python's urllib leaves on it. Undefined for anything else. */
 export function absoluteOf(text: string): Place | undefined {
-  const [, authority = '', path = ''] = /^http:\/\/([^/?#]+)([/?][^#]*)?$/i.exec(text) ?? []
+  const [, authority = '', path = ''] = /^http:\/\/([^/?#]+)([/?][^#]*)?(?:#.*)?$/i.exec(text) ?? []
   const place = authorityOf(/:\d+$/.test(authority) ? authority : `${authority}:80`)
   return place && { ...place, path: path.startsWith('/') ? path : `/${path}` }
 }

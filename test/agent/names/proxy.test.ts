@@ -478,6 +478,7 @@ describe('what HTTP clients name', () => {
     for (const wrong of ['a:0', 'a:65536', 'a', ':80', 'a@b:80', '[::1]', 'a b:80', 'a:80x', '[fe80::1%lo]:80'])
       expect([wrong, authorityOf(wrong)]).toEqual([wrong, undefined])
     expect(absoluteOf('http://a?x')).toEqual({ host: 'a', port: 80, path: '/?x' })
+    expect(absoluteOf('http://a/b#sha256=c')).toEqual({ host: 'a', port: 80, path: '/b' })
     expect(absoluteOf('http://user@a/')).toBeUndefined()
   })
 })
