@@ -10,6 +10,7 @@ import { Readable } from 'node:stream'
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
 import { compressionNamed, decompressed } from '../compression.ts'
 import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
+import { takeRawBodies } from '../http/raw-bodies.ts'
 import { hangUpOf } from '../http/server.ts'
 import type { Log } from '../log.ts'
 import { formatCacheInfo, formatNarinfo, NARINFO_BYTES_MAX, type Narinfo } from './narinfo.ts'
@@ -43,9 +44,7 @@ type File = { Params: { file: string; network?: string } }
 
 export function registerPushRoutes(server: FastifyInstance, deps: PushDeps): void {
   void server.register(async (scope) => {
-    // Treat every body as a stream, regardless of its content type.
-    scope.removeAllContentTypeParsers()
-    scope.addContentTypeParser('*', (_request, payload, done) => done(null, payload))
+    takeRawBodies(scope)
     registerWrites(scope, '/nix/in/:network', deps)
     for (const url of ['/nix/:file', '/nix/nar/:file'])
       scope.put(url, (request, reply) =>

@@ -5,12 +5,14 @@
  * Any local user may read public content. Writes, and content fetched with credentials, require access to the agent's socket, or a
  * pass (passes.ts). Podman's user gets nothing without one.
  */
+
 import type { Socket } from 'node:net'
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
 import { onAbort } from '../abort.ts'
 import { markWithoutRights } from '../content/store/holds.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { containerFault } from '../http/caller.ts'
+import { takeRawBodies } from '../http/raw-bodies.ts'
 import { hangUpOf, refuseBrowsers } from '../http/server.ts'
 import { accountBehind } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
@@ -58,9 +60,7 @@ export function registerOciRoutes(server: FastifyInstance, deps: OciDeps): void 
   const handler = (request: FastifyRequest, reply: FastifyReply) => answer(request, reply, deps, documents)
   refuseBrowsers(server, '/v2/')
   void server.register(async (scope) => {
-    // Treat every body as a stream, regardless of its content type.
-    scope.removeAllContentTypeParsers()
-    scope.addContentTypeParser('*', (_request, payload, done) => done(null, payload))
+    takeRawBodies(scope)
     const config = { takesPasses: true }
     for (const url of ['/v2', '/v2/*']) scope.route({ method: METHODS, url, exposeHeadRoute: false, config, handler })
   })

@@ -2,6 +2,7 @@
  * `/restic/MEMBER/NAME/` on the loopback server: passes each of restic's requests to the member that keeps the repository. It acts with this
  * node's key, so only users who may control the agent may use it. The member's response is untrusted.
  */
+
 import type { IncomingHttpHeaders, IncomingMessage } from 'node:http'
 import type { Socket } from 'node:net'
 import { pipeline } from 'node:stream/promises'
@@ -11,6 +12,7 @@ import { withTimeout } from '../abort.ts'
 import { limitWrites, mergeIn } from '../chunks.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
+import { takeRawBodies } from '../http/raw-bodies.ts'
 import { refuseBrowsers } from '../http/server.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import { lapseOf } from '../networks/lapse.ts'
@@ -32,8 +34,7 @@ type Keeper = { network: ClosedNetwork; peerId: string; name: string }
 
 export function registerFrontDoor(app: FastifyInstance, { networks, loopback, server }: Deps): void {
   void app.register(async (scope) => {
-    scope.removeAllContentTypeParsers()
-    scope.addContentTypeParser('*', (_request, _payload, done) => done(null))
+    takeRawBodies(scope)
     refuseBrowsers(scope, '/restic/')
     scope.all('/restic/*', async ({ raw: request }, reply) => {
       const [, member = '', url = ''] = /^\/restic\/([^/]*)(.*)$/.exec(request.url ?? '') ?? []

@@ -105,6 +105,11 @@ describe('push', () => {
     ])
   })
 
+  it.each(['', 'junk'])('takes a blob whose content type is %j', async (type) => {
+    const asking = { body: bytes, headers: { 'content-type': type } }
+    expect((await registry.ask('POST', `home/push/t/blobs/uploads/?digest=${digest}`, asking)).status).toBe(201)
+  })
+
   it('cancels an upload', async () => {
     const place = await begin('home/push/h')
     await registry.ask('PATCH', place, { body: bytes })
