@@ -26,7 +26,7 @@ import { type Ending, endingOf, isKept, keptMark, marks, voids } from './endings
 import { type Labels, labelPeriod, mergeLabels, type Period } from './labels.ts'
 import { checkNameChange, NameChanges } from './name-changes.ts'
 import { hasExemptions, ID_BYTES, KEPT_MAX, type RevocationFields, revocationFields } from './revocation-fields.ts'
-import { RevocationRoom } from './revocation-room.ts'
+import { RevocationRoom, weightOf } from './revocation-room.ts'
 import {
   encodeStatement,
   type Form,
@@ -101,6 +101,13 @@ type Undoing = { readonly bytes: Uint8Array; readonly citedMs: number }
 type Merged = ReturnType<typeof mergeLabels>
 /** Names of one key whose labels are cached. A key has several only around a rename. */
 const MERGED_NAMES_MAX = 4
+/**
+ * A key whose statements weigh more is merged once for all its names, as NO_NAME, or rotating its certificates would cost a merge each.
+ * Delegates that are limited to some names then give it labels only by certificates.
+ */
+const LIGHT_LABELS_MAX = 1_024
+const NO_NAME = ''
+type CachedLabels = Period & { byName: Map<string | undefined, Merged>; isHeavy: boolean; from: number }
 
 /** A key, and the certificate by which it is a member. */
 type Holder = { readonly key: Uint8Array; readonly chain: Signed }
@@ -133,7 +140,7 @@ export class Revocations {
   /** Newest first. */
   readonly #ofLabels = new Map<string, Revocation[]>()
   /** Caches their effect until an addition may change it, or until a delegation ends, since every policy decision reads it. */
-  readonly #labels = new Map<string, { byName: Map<string | undefined, Merged>; from: number } & Period>()
+  readonly #labels = new Map<string, CachedLabels>()
   /** Smallest first, since a hello has to carry the one that is found. */
   readonly #ofSigned = new Map<string, Ending[]>()
   readonly #room = new RevocationRoom({
@@ -449,17 +456,20 @@ export class Revocations {
     if (!this.#ofLabels.has(hex)) return certified
     let cached = this.#labels.get(hex)
     if (cached === undefined || now < cached.from || now >= cached.until) {
-      const ends = this.effectiveFor(key).flatMap(({ delegation }) => delegation?.notAfter ?? [])
-      cached = { byName: new Map(), from: now, ...labelPeriod(ends, now) }
+      const stated = this.effectiveFor(key)
+      const ends = stated.flatMap(({ delegation }) => delegation?.notAfter ?? [])
+      const weight = stated.reduce((sum, { statement }) => sum + weightOf(statement), 0)
+      cached = { byName: new Map(), isHeavy: weight > LIGHT_LABELS_MAX, from: now, ...labelPeriod(ends, now) }
       this.#labels.set(hex, cached)
     }
-    const merged = cached.byName.get(name) ?? this.#mergeFor(key, name, cached.judgedAt)
-    setLatest(cached.byName, name, merged, MERGED_NAMES_MAX)
+    const judged = cached.isHeavy && name !== undefined ? NO_NAME : name
+    const merged = cached.byName.get(judged) ?? this.#mergeFor(key, judged, cached.judgedAt)
+    setLatest(cached.byName, judged, merged, MERGED_NAMES_MAX)
     return merged(certified, countMax)
   }
 
   #mergeFor(key: Uint8Array, name: string | undefined, now: number): Merged {
-    if (name !== undefined) return this.#merge(key, now, (pattern) => fitsName(pattern, name))
+    if (name !== undefined) return this.#merge(key, now, (pattern) => name !== NO_NAME && fitsName(pattern, name))
     // Where a delegate's statement fits, it masks an older one that gives the label without a certificate.
     const [fitting, other] = [this.#merge(key, now, () => true), this.#merge(key, now, () => false)]
     return (certified, countMax) => ({ ...fitting(certified, countMax), ...other(certified, countMax) })

@@ -346,6 +346,16 @@ it('merges labels once a minute at most, however many delegations end, and never
   expect(reads.mock.calls.length).toBeLessThanOrEqual(2 * 4)
 })
 
+it('merges a long history of labels once, however many names the key presents', () => {
+  const ends = Object.fromEntries(Array.from({ length: 128 }, (_, nth) => [`l${nth}`, null]))
+  const wide = (nth: number) => revocation({ scope: 'labels', labels: { a: 'x' }, ends, issued: NOW - nth })
+  const known = knowing(...Array.from({ length: 9 }, (_, nth) => wide(nth)))
+  const reads = vi.spyOn(known, 'effectiveFor')
+  for (let nth = 0; nth < 20; nth++)
+    expect(known.labelsNow(web.publicKey, { l0: 'x' }, NOW, { name: `web${nth}` })).toEqual({ a: 'x' })
+  expect(reads).toHaveBeenCalledTimes(2)
+})
+
 it('keeps only the best copy of a revocation', () => {
   const copies = [2, 1].map((ms) => network.delegate(issuer.publicKey, { issued: NOW - ms, notBefore: NOW - ms }))
   const known = knowing(...copies.map((right) => revocation({}, issuer, right)))
