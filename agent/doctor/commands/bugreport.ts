@@ -15,6 +15,7 @@ import { errorAt, holdNewPath } from '../../held-path.ts'
 import { loadConfig } from '../../keys.ts'
 import type { MemberList } from '../../members/api.ts'
 import type { AuditEntry } from '../../members/audit/api.ts'
+import { hasMoreValues } from '../../parse-json.ts'
 import { escapeUnprintable, printableJson } from '../../printable.ts'
 import type { Status } from '../../status/api.ts'
 import { writeTar } from '../../tar.ts'
@@ -26,8 +27,8 @@ import { configuredNames, type Named, Redaction } from './redaction.ts'
 /** A few hours' worth on a quiet node. */
 const LOG_LINES_MAX = 1_000
 const AUDIT = { linesMax: 10_000, msMax: 10_000, nameLengthMax: 63 }
-/** What the agent says, as JSON. Ten thousand members take about half a megabyte. */
-const SAID_LENGTH_MAX = 8 * 1024 * 1024
+/** What the agent says, as JSON. Ten thousand members take about half a megabyte. Each value gets an indented line. */
+const SAID_MAX = { bytes: 8 * 1024 * 1024, values: 400_000 }
 const UNIT = 'undernet'
 
 type Part = { name: string; text: string }
@@ -84,7 +85,9 @@ async function gather(client: Client, withNames: boolean): Promise<Part[]> {
   }
   try {
     const said = { status, config, metrics, named }
-    if (JSON.stringify(said).length > SAID_LENGTH_MAX) throw new RangeError('the agent’s replies are too large')
+    const bytes = Buffer.from(JSON.stringify(said))
+    if (bytes.byteLength > SAID_MAX.bytes || hasMoreValues(bytes, SAID_MAX.values))
+      throw new RangeError('the agent’s replies are too large')
     return redacted({ ...own, ...said }, withNames)
   } catch (error) {
     // A compromised agent must not keep this command's own findings from being written.
