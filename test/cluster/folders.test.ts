@@ -297,11 +297,13 @@ it('a file does not take the name of a folder, whose versions would be lost', as
   expect(await refuses(nas, 'publish', lab.file('paper', 'b'), '--name', 'papers')).toContain('agent unpublish papers')
 })
 
-it('a copy that two publishers could have supplied is updated only from one that the user names', async () => {
-  for (const path of [lab.file('twin.sh', 'ours'), write(lab.path('twins'), { a: 'ours' })]) {
+it('a copy that anyone or two publishers could have supplied is updated only from one that the user names', async () => {
+  for (const path of [lab.file('twin.sh', 'twin'), write(lab.path('twins'), { a: 'twin' })]) {
     const { name, cid } = (await publish(path)).artifact
+    await says(laptop, 'get', cid, '--to', lab.path('by-cid'))
+    expect(await refuses(laptop, 'get', name, '--to', lab.path('by-cid'), '--update')).toContain('Ask once')
     await says(laptop, 'publish', path)
-    await says(laptop, 'get', cid, '--to', to)
+    await says(laptop, 'get', name, '--to', to)
     expect(await refuses(laptop, 'get', name, '--to', to, '--update')).toContain(`Ask once for PUBLISHER/${name}`)
     for (const ref of [`nas/${name}`, name]) await says(laptop, 'get', ref, '--to', to, '--update')
   }

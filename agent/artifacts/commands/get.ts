@@ -163,7 +163,7 @@ async function fetchFromOrigin(session: Session, wanted: Wanted, signal: AbortSi
   const result = await checked(wanted).catch((error: unknown) => checked(narrowedToOrigin(wanted, error)))
   const origin = wanted.update && savedOrigin(nameIn(wanted.ref), wanted.to)?.origin
   const isMeant = !wanted.ref.includes('/') || origin === result.artifact.publisher?.peerId
-  if (!origin || !isMeant || origin === originOf(result.artifact)) return result
+  if (!origin || !isMeant || origin === originOf(result.artifact, wanted)) return result
   const ref = `${origin}/${basename(wanted.ref)}`
   return await checked({ ...wanted, ref, network: result.artifact.network }).catch((error: unknown) => {
     if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
@@ -200,7 +200,7 @@ async function write(
   if (how.update && isFile && !isRecorded && existsSync(join(how.to, artifact.name)))
     session.terminal.note(`There is no record of where ${artifact.name} came from, so its publisher is not checked.`)
   const files = await placeParts(session, parts, destination, how.signal)
-  if (isFile && (how.update || !isRecorded)) saveOrigin(artifact, how.to)
+  if (isFile && (how.update || !isRecorded)) saveOrigin(artifact, how)
   return { artifact: { ...artifact, sizeBytes }, files }
 }
 

@@ -4,6 +4,7 @@
  */
 import { existsSync } from 'node:fs'
 import { join, resolve } from 'node:path'
+import type { CID } from 'multiformats/cid'
 import { AgentError } from '../../error.ts'
 import { Notes } from '../../folders/commands/notes.ts'
 import { createDestination } from '../../held-path.ts'
@@ -15,9 +16,11 @@ export const UNDECIDED = ''
 /** `origin` is a peer id, or UNDECIDED. Earlier versions did not record the network's name. */
 export type Saved = { origin: string; network?: string | undefined }
 
-/** The publisher's peer id, or UNDECIDED. */
-export function originOf({ publisher, copied }: FetchedArtifact): string {
-  return (!copied && publisher?.peerId) || UNDECIDED
+type Asked = { cid?: CID | undefined }
+
+/** The publisher's peer id, or UNDECIDED. A CID names nobody, even if only one machine lists it now. */
+export function originOf({ publisher, copied }: FetchedArtifact, { cid }: Asked): string {
+  return (!cid && !copied && publisher?.peerId) || UNDECIDED
 }
 
 /** Undefined if there is no copy, or no record of it. */
@@ -26,8 +29,8 @@ export function savedOrigin(name: string, directory: string): Saved | undefined 
 }
 
 /** For a single file. A folder's receipts name its origin in the same place. */
-export function saveOrigin(artifact: FetchedArtifact, directory: string): void {
-  notesOn(artifact.name, directory).write({ origin: originOf(artifact), network: artifact.network, receipts: [] })
+export function saveOrigin(artifact: FetchedArtifact, asked: Asked & { to: string }): void {
+  notesOn(artifact.name, asked.to).write({ origin: originOf(artifact, asked), network: artifact.network, receipts: [] })
 }
 
 /** Call before an update. `names` is how the user gave the publisher. @throws {AgentError} `usage` */
@@ -38,7 +41,7 @@ export function checkOrigin(artifact: FetchedArtifact, directory: string, names:
   // Strangers choose their own names.
   const isOpen = network === 'open'
   if (saved === UNDECIDED && names !== 'key' && (isOpen || names === undefined || artifact.copied))
-    throw new AgentError('usage', `it is not known which publisher of ${name} ${path} came from`, {
+    throw new AgentError('usage', `the publisher of ${path} is not known, and any machine can publish ${name}`, {
       next: `Nothing was changed. Ask once for ${isOpen || names ? 'PEER-ID' : 'PUBLISHER'}/${name}, with the machine that you trust.`,
     })
   if (!saved || saved === publisher?.peerId || names === 'key') return

@@ -71,7 +71,7 @@ export async function receiveFolder(
   }
   if (existing?.isDirectory() === false) throw taken(path)
   if (existing) refusePlanted(folder, existing)
-  const receipts = new Receipts(folder, { origin: originOf(artifact), network: artifact.network })
+  const receipts = new Receipts(folder, { origin: originOf(artifact, { cid }), network: artifact.network })
   if (!existing) receipts.begin(entries.slice(0, 1))
   else receipts.load({ isReadOnly: !update })
   if (update && receipts.paths().length === 0 && parent.names(artifact.name).length > 0)
