@@ -9,6 +9,7 @@ import { networkInterfaces } from 'node:os'
 import type { Address } from '@libp2p/interface'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { hexOf } from '../../protocols/hex.ts'
+import { isMetadata } from '../cloud-metadata.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { DNS_LINK_ADDRESS, VPN_DEVICE } from '../loopback-names.ts'
 
@@ -64,6 +65,15 @@ const undialable = blocks(
   ['ff00::', 8, 'ipv6'],
 )
 
+/** The link-local addresses that clouds are known to use. */
+const cloudsOnLink = blocks(
+  ['169.254.0.0', 24, 'ipv4'],
+  ['169.254.42.42', 32, 'ipv4'],
+  ['169.254.169.0', 24, 'ipv4'],
+  ['169.254.170.0', 24, 'ipv4'],
+  ['169.254.255.0', 24, 'ipv4'],
+)
+
 type Claimed = readonly (Multiaddr | Uint8Array | string)[]
 
 /** The allow-list: those of a peer's first addresses that are direct, name no other peer, and are valid both as text and as bytes. */
@@ -74,7 +84,7 @@ export function dialable(addresses: Claimed, peerId: string): Multiaddr[] {
       const [isMatch, tcp, udp, named = peerId] = DIALABLE.exec(text) ?? []
       if (!isMatch || Number(tcp ?? udp) > PORT_MAX || named !== peerId) return []
       const address = multiaddr(multiaddr(text).bytes)
-      return isIn(undialable, address) ? [] : [address]
+      return isIn(undialable, address) || isClouds(hostIn(address)) ? [] : [address]
     } catch {
       return []
     }
@@ -110,15 +120,15 @@ export function isLoopback(address: Multiaddr): boolean {
   return isIn(loopback, address)
 }
 
-/** Whether datagrams to an IP address stay on this machine, or go to many. */
+/** Whether datagrams to an IP address stay on this machine, or go to many, or go to a cloud's metadata. */
 export function isUndialable(host: string): boolean {
-  return [loopback, undialable].some((list) => list.check(host, isIP(host) === 4 ? 'ipv4' : 'ipv6'))
+  return isClouds(host) || [loopback, undialable].some((list) => list.check(host, isIP(host) === 4 ? 'ipv4' : 'ipv6'))
 }
 
 /** Whether an IP address is publicly routable. */
 export function isPublicHost(host: string): boolean {
   const family = isIP(host)
-  if (family === 0) return false
+  if (family === 0 || isMetadata(host)) return false
   return ![loopback, linkLocal, privateUse, nonUnicast].some((list) => list.check(host, family === 4 ? 'ipv4' : 'ipv6'))
 }
 
@@ -212,6 +222,12 @@ export function parseAddress(text: string): Multiaddr {
       next: 'Write it like /ip4/192.0.2.7/tcp/7477 or /dns4/host.example/tcp/7477/p2p/12D3Koo...',
     })
   }
+}
+
+/** Whether a cloud's metadata may be there. Machines on a LAN without DHCP take addresses from the same link-local range. */
+function isClouds(host: string | undefined): boolean {
+  if (host === undefined || !isMetadata(host)) return false
+  return !host.startsWith('169.254.') || cloudsOnLink.check(host) || !localNetworks().check(host)
 }
 
 function isIn(list: BlockList, address: Multiaddr): boolean {
