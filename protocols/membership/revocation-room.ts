@@ -132,7 +132,7 @@ export class RevocationRoom {
 }
 
 /** One for each KiB or for each label, since all of a key's labels are merged again whenever one changes. */
-export function weightOf({ bytes, labels, ends, names }: Revocation['statement']): number {
+function weightOf({ bytes, labels, ends, names }: Revocation['statement']): number {
   if (names !== undefined) return WEIGHTS.rename + names.length
   return Math.max(Math.ceil(bytes.byteLength / STATEMENT_BYTES_MAX), Object.keys({ ...ends, ...labels }).length)
 }

@@ -26,7 +26,7 @@ import { type Ending, endingOf, isKept, keptMark, marks, voids } from './endings
 import { type Labels, labelPeriod, mergeLabels, type Period } from './labels.ts'
 import { checkNameChange, NameChanges } from './name-changes.ts'
 import { hasExemptions, ID_BYTES, KEPT_MAX, type RevocationFields, revocationFields } from './revocation-fields.ts'
-import { RevocationRoom, weightOf } from './revocation-room.ts'
+import { RevocationRoom } from './revocation-room.ts'
 import {
   encodeStatement,
   type Form,
@@ -101,13 +101,16 @@ type Undoing = { readonly bytes: Uint8Array; readonly citedMs: number }
 type Merged = ReturnType<typeof mergeLabels>
 /** Names of one key whose labels are cached. A key has several only around a rename. */
 const MERGED_NAMES_MAX = 4
-/**
- * A key whose statements weigh more is merged once for all its names, as NO_NAME, or rotating its certificates would cost a merge each.
- * Delegates that are limited to some names then give it labels only by certificates.
- */
-const LIGHT_LABELS_MAX = 1_024
-const NO_NAME = ''
-type CachedLabels = Period & { byName: Map<string | undefined, Merged>; isHeavy: boolean; from: number }
+
+type CachedLabels = Period & {
+  readonly from: number
+  readonly stated: readonly Revocation[]
+  readonly byName: Map<string | undefined, Merged>
+  /** The `names` of each delegation that has some. */
+  limits?: (readonly string[])[]
+  /** By which of those a name fits, or rotating a key's certificates would cost a merge each. */
+  readonly byFit: Map<string, Merged>
+}
 
 /** A key, and the certificate by which it is a member. */
 type Holder = { readonly key: Uint8Array; readonly chain: Signed }
@@ -458,33 +461,44 @@ export class Revocations {
     if (cached === undefined || now < cached.from || now >= cached.until) {
       const stated = this.effectiveFor(key)
       const ends = stated.flatMap(({ delegation }) => delegation?.notAfter ?? [])
-      const weight = stated.reduce((sum, { statement }) => sum + weightOf(statement), 0)
-      cached = { byName: new Map(), isHeavy: weight > LIGHT_LABELS_MAX, from: now, ...labelPeriod(ends, now) }
+      cached = { stated, byName: new Map(), byFit: new Map(), from: now, ...labelPeriod(ends, now) }
       this.#labels.set(hex, cached)
     }
-    const judged = cached.isHeavy && name !== undefined ? NO_NAME : name
-    const merged = cached.byName.get(judged) ?? this.#mergeFor(key, judged, cached.judgedAt)
-    setLatest(cached.byName, judged, merged, MERGED_NAMES_MAX)
+    const merged = cached.byName.get(name) ?? this.#mergeFor(cached, name)
+    setLatest(cached.byName, name, merged, MERGED_NAMES_MAX)
     return merged(certified, countMax)
   }
 
-  #mergeFor(key: Uint8Array, name: string | undefined, now: number): Merged {
-    if (name !== undefined) return this.#merge(key, now, (pattern) => name !== NO_NAME && fitsName(pattern, name))
+  #mergeFor(cached: CachedLabels, name: string | undefined): Merged {
     // Where a delegate's statement fits, it masks an older one that gives the label without a certificate.
-    const [fitting, other] = [this.#merge(key, now, () => true), this.#merge(key, now, () => false)]
-    return (certified, countMax) => ({ ...fitting(certified, countMax), ...other(certified, countMax) })
+    if (name === undefined) {
+      const [fitting, other] = [this.#merge(cached, () => true), this.#merge(cached, () => false)]
+      return (certified, countMax) => ({ ...fitting(certified, countMax), ...other(certified, countMax) })
+    }
+    const fits = (pattern: string) => fitsName(pattern, name)
+    cached.limits ??= [
+      ...new Map(
+        cached.stated.flatMap(({ delegation }) =>
+          delegation?.names ? [[hexOf(delegation.id), delegation.names]] : [],
+        ),
+      ).values(),
+    ]
+    const fit = cached.limits.map((names) => Number(names.some(fits))).join('')
+    const merged = cached.byFit.get(fit) ?? this.#merge(cached, fits)
+    setLatest(cached.byFit, fit, merged, MERGED_NAMES_MAX)
+    return merged
   }
 
   /** `fits` tells whether the member's name matches a pattern in a delegation. */
-  #merge(key: Uint8Array, now: number, fits: (pattern: string) => boolean): Merged {
+  #merge({ stated, judgedAt }: CachedLabels, fits: (pattern: string) => boolean): Merged {
     const isGranting = (one: Revocation) => {
       if (one.delegation === undefined) return true
       const { notAfter, names } = one.delegation
       if (names?.some(fits) === false) return false
-      return now < notAfter && !marks(this.#endingsOf(one), one) && !this.#endOf(one)
+      return judgedAt < notAfter && !marks(this.#endingsOf(one), one) && !this.#endOf(one)
     }
     return mergeLabels(
-      this.effectiveFor(key).map((one) => ({
+      stated.map((one) => ({
         labels: one.statement.labels ?? {},
         ends: one.statement.ends,
         isGranting: isGranting(one),

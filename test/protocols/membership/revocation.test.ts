@@ -346,14 +346,19 @@ it('merges labels once a minute at most, however many delegations end, and never
   expect(reads.mock.calls.length).toBeLessThanOrEqual(2 * 4)
 })
 
-it('merges a long history of labels once, however many names the key presents', () => {
+it('merges labels once for all names that fit the same delegations, however long their history', () => {
   const ends = Object.fromEntries(Array.from({ length: 128 }, (_, nth) => [`l${nth}`, null]))
-  const wide = (nth: number) => revocation({ scope: 'labels', labels: { a: 'x' }, ends, issued: NOW - nth })
-  const known = knowing(...Array.from({ length: 9 }, (_, nth) => wide(nth)))
-  const reads = vi.spyOn(known, 'effectiveFor')
-  for (let nth = 0; nth < 20; nth++)
-    expect(known.labelsNow(web.publicKey, { l0: 'x' }, NOW, { name: `web${nth}` })).toEqual({ a: 'x' })
-  expect(reads).toHaveBeenCalledTimes(2)
+  const wide = (nth: number) => revocation({ scope: 'labels', labels: { a: 'old' }, ends, issued: NOW - nth - 1 })
+  const limited = network.delegate(issuer.publicKey, { names: ['web*'] })
+  const change = revocation({ scope: 'labels', labels: { a: 'new' }, ends: {} }, issuer, limited)
+  const known = knowing(change, ...Array.from({ length: 9 }, (_, nth) => wide(nth)))
+  const merged = vi.fn(() => ends)
+  Object.defineProperty(known.effectiveFor(web.publicKey).at(-1)?.statement, 'ends', { get: merged })
+  for (let nth = 0; nth < 20; nth++) {
+    expect(known.labelsNow(web.publicKey, { a: 'new' }, NOW, { name: `web${nth}` })).toEqual({ a: 'new' })
+    expect(known.labelsNow(web.publicKey, { a: 'new' }, NOW, { name: `db${nth}` })).toEqual({})
+  }
+  expect(merged).toHaveBeenCalledTimes(2)
 })
 
 it('keeps only the best copy of a revocation', () => {
