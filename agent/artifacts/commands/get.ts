@@ -4,7 +4,7 @@
  */
 
 import { existsSync } from 'node:fs'
-import { basename, dirname, join } from 'node:path'
+import { dirname, join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { CID } from 'multiformats/cid'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
@@ -18,7 +18,7 @@ import { Retries, waitForAgent } from '../../folders/commands/retries.ts'
 import { printable, shellWord } from '../../printable.ts'
 import type { FetchEvent, FetchedArtifact, FetchResult, History } from '../api.ts'
 import { awaitFetch, namingStranger } from './fetching.ts'
-import { checkOrigin, originOf, savedOrigin, saveOrigin } from './origin.ts'
+import { checkOrigin, savedOrigin, saveOrigin } from './origin.ts'
 import { checkRoomForAll, type Destination, type Kept, type Placed, place } from './place.ts'
 import { artifactText, strangerLines } from './search.ts'
 
@@ -90,9 +90,8 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
   const latest = async ({ ref, network }: Wanted) =>
     (await client.get<History>('history', { ref, network })).versions[0]
   await waitForAgent(session, signal)
-  const first = await latest(asked).catch(async (error: unknown) => {
-    if (asked.names === undefined) return await latest(narrowedToOrigin(asked, error))
-    if (asked.names === 'name' || !(error instanceof AgentError) || error.code !== 'not-found') throw error
+  const first = await preferringOrigin(asked, latest).catch(async (error: unknown) => {
+    if (asked.names !== 'key' || !(error instanceof AgentError) || error.code !== 'not-found') throw error
     // This makes the agent ask the publisher.
     await fetchArtifact(session, { ...asked, follow: false }, signal)
     return await latest(asked)
@@ -132,7 +131,11 @@ async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promi
   const { terminal, isJson } = session
   const { ref, cid, to } = wanted
   const startedAt = performance.now()
-  const result = await fetchFromOrigin(session, wanted, signal)
+  const result = await preferringOrigin(wanted, async (one) => {
+    const fetched = await fetchArtifact(session, one, signal)
+    checkResult(one.ref, cid !== undefined, fetched)
+    return fetched
+  })
   // They would be written beside the copy, whoever that came from.
   if (wanted.update && result.parts[0]?.path !== undefined) throw cannotUpdate(wanted)
   if (wanted.update) checkOrigin(result.artifact, to, wanted.names)
@@ -153,32 +156,16 @@ async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promi
   return got.artifact
 }
 
-/** Others may list a bare name too, so an update prefers the publisher that the copy came from, within the same network. */
-async function fetchFromOrigin(session: Session, wanted: Wanted, signal: AbortSignal): Promise<FetchResult> {
-  const checked = async (one: Wanted) => {
-    const result = await fetchArtifact(session, one, signal)
-    checkResult(one.ref, one.cid !== undefined, result)
-    return result
-  }
-  const result = await checked(wanted).catch((error: unknown) => checked(narrowedToOrigin(wanted, error)))
-  const origin = wanted.update && savedOrigin(nameIn(wanted.ref), wanted.to)?.origin
-  const isMeant = !wanted.ref.includes('/') || origin === result.artifact.publisher?.peerId
-  if (!origin || !isMeant || origin === originOf(result.artifact, wanted)) return result
-  const ref = `${origin}/${basename(wanted.ref)}`
-  return await checked({ ...wanted, ref, network: result.artifact.network }).catch((error: unknown) => {
-    if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
-    return result
-  })
-}
-
-/** What to ask for instead if an update's bare name has turned out to be ambiguous. Throws the error again if nothing settles that. */
-function narrowedToOrigin(wanted: Wanted, error: unknown): Wanted {
-  const isAmbiguous = error instanceof AgentError && error.code === 'usage' && !wanted.ref.includes('/')
-  const saved = isAmbiguous && wanted.update ? savedOrigin(nameIn(wanted.ref), wanted.to) : undefined
+/** Others may list a bare name too, so an update first asks for it from the publisher and network that the copy came from. */
+async function preferringOrigin<Answer>(wanted: Wanted, ask: (wanted: Wanted) => Promise<Answer>): Promise<Answer> {
+  const saved = wanted.update && !wanted.ref.includes('/') ? savedOrigin(nameIn(wanted.ref), wanted.to) : undefined
   // Without the network, a revoked publisher could answer from another.
   const network = wanted.network ?? saved?.network
-  if (!saved?.origin || network === undefined) throw error
-  return { ...wanted, ref: `${saved.origin}/${wanted.ref}`, network }
+  if (!saved?.origin || network === undefined) return await ask(wanted)
+  return await ask({ ...wanted, ref: `${saved.origin}/${wanted.ref}`, network }).catch((error: unknown) => {
+    if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
+    return ask(wanted)
+  })
 }
 
 async function write(
