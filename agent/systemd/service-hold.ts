@@ -4,11 +4,12 @@
  */
 import { spawnSync } from 'node:child_process'
 import { once } from 'node:events'
-import { rmSync } from 'node:fs'
+import { chmodSync, rmSync } from 'node:fs'
 import { readFile } from 'node:fs/promises'
 import { connect, createServer } from 'node:net'
 import { SERVICE_STATE, STOP_SERVICE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
+import { refuseDescriptors } from '../socket-peer.ts'
 import { SERVICE_NAME } from './unit.ts'
 
 const HOLD_SOCKET = '/run/undernet-restore.sock'
@@ -25,7 +26,10 @@ export async function holdService(path = HOLD_SOCKET, cgroup = CGROUP): Promise<
     createServer((socket) => socket.destroy()),
     (one) => one.close(),
   )
-  await once(server.listen({ path, writableAll: true }).unref(), 'listening')
+  refuseDescriptors(server)
+  await once(server.listen(path).unref(), 'listening')
+  // Only now, since a descriptor could arrive at once.
+  chmodSync(path, 0o777)
   refuseIfRunning()
   if ((await readFile(`${cgroup}/cgroup.events`, 'utf8').catch(() => '')).includes('populated 1'))
     throw new AgentError(
