@@ -211,7 +211,7 @@ function makeDirectories(path: string, part: Part, root: Root, manifest: Manifes
   for (let one = path; one !== '/' && root.stat(one) === undefined; one = dirname(one)) missing.unshift(one)
   for (const one of missing) {
     manifest.record({ kind: 'directory', path: one, part })
-    mkdirSync(root.at(one), { mode: 0o755 })
+    root.change(one, (entry) => mkdirSync(entry, { mode: 0o755 }))
   }
   // The installing user's umask must not affect the result.
   for (const one of missing) root.makeReadable(one)

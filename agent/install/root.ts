@@ -1,6 +1,6 @@
 /**
  * The target file system: the machine's own, or a directory that holds an image. Paths are written as the target machine will see them. Symlinks are
- * never followed out of an image directory.
+ * never followed out of an image directory, and on the machine root follows none that another user could have placed.
  */
 import { createHash } from 'node:crypto'
 import {
@@ -26,6 +26,7 @@ import {
 import { basename, dirname, join, resolve } from 'node:path'
 import { AgentError, reasonOf } from '../error.ts'
 import { linkTarget, resolveLinks } from '../exact-path.ts'
+import { errorAt, holdNewPath, holdPath, realPathOf } from '../held-path.ts'
 
 /** Larger than any configuration file. */
 const FILE_BYTES_MAX = 16 * 1024 * 1024
@@ -75,57 +76,70 @@ export class Root {
   /** Undefined if the file is missing. @throws {AgentError} `taken` if it is not a regular file, `not-allowed` */
   read(path: string): Buffer | undefined {
     const file = this.#target(path)
-    const stats = statSync(file, { throwIfNoEntry: false })
-    if (stats === undefined) return undefined
+    if (statSync(file, { throwIfNoEntry: false }) === undefined) return undefined
+    using held = this.#hold(file, holdPath)
+    const stats = statSync(held.alias)
     if (!stats.isFile())
       throw new AgentError('taken', `${this.at(path)} is not a regular file`, { next: 'Move it away.' })
     if (stats.size > FILE_BYTES_MAX) throw new AgentError('limit', `${file} is too large to be a configuration file`)
     try {
-      return readFileSync(file)
+      return readFileSync(held.alias)
     } catch (cause) {
-      throw new AgentError('not-allowed', `${file} cannot be read: ${reasonOf(cause)}`, { cause, next: AS_ROOT })
+      const reason = reasonOf(errorAt(file, cause))
+      throw new AgentError('not-allowed', `${file} cannot be read: ${reason}`, { cause, next: AS_ROOT })
     }
   }
 
   /** A file's mode and owner, following symlinks. */
   attributes(path: string): Required<Attributes> {
-    const { mode, uid, gid } = statSync(this.#target(path))
+    using held = this.#hold(this.#target(path), holdPath)
+    const { mode, uid, gid } = statSync(held.alias)
     return { mode: mode & 0o7777, uid, gid }
   }
 
   /** Writes a file atomically, following symlinks. */
   write(path: string, bytes: Buffer, { mode, uid, gid }: Attributes): void {
-    const file = this.#target(path)
-    const temporary = temporaryOf(file)
-    rmSync(temporary, { force: true })
-    // Use the descriptor, not the name: another user may own the directory.
-    const opened = openSync(temporary, 'wx', 0o600)
-    try {
-      writeFileSync(opened, bytes)
-      if (uid !== undefined && gid !== undefined && process.geteuid?.() === 0) fchownSync(opened, uid, gid)
-      fchmodSync(opened, mode)
-      fsyncSync(opened)
-    } finally {
-      closeSync(opened)
-    }
-    renameSync(temporary, file)
+    this.#inDirectory(this.#target(path), (file) => {
+      const temporary = temporaryOf(file)
+      rmSync(temporary, { force: true })
+      // Use the descriptor, not the name: another user may own the directory.
+      const opened = openSync(temporary, 'wx', 0o600)
+      try {
+        writeFileSync(opened, bytes)
+        if (uid !== undefined && gid !== undefined && process.geteuid?.() === 0) fchownSync(opened, uid, gid)
+        fchmodSync(opened, mode)
+        fsyncSync(opened)
+      } finally {
+        closeSync(opened)
+      }
+      renameSync(temporary, file)
+    })
   }
 
   /** Removes the temporary file of an interrupted write. */
   sweep(path: string): void {
-    rmSync(temporaryOf(this.#target(path)), { force: true })
+    const temporary = temporaryOf(this.#target(path))
+    if (existsSync(dirname(temporary))) this.#inDirectory(temporary, (file) => rmSync(file, { force: true }))
+  }
+
+  /** Calls `work` with a name for the path whose directory no other user can swap meanwhile. That directory must exist. */
+  change(path: string, work: (entry: string) => void): void {
+    this.#inDirectory(this.at(path), work)
   }
 
   /** Overrides the umask for a newly created directory. */
   makeReadable(path: string): void {
-    chmodSync(this.at(path), 0o755)
+    using held = this.#hold(this.at(path), holdPath)
+    chmodSync(held.alias, 0o755)
   }
 
   link(path: string, target: string): void {
-    const temporary = temporaryOf(this.at(path))
-    rmSync(temporary, { force: true })
-    symlinkSync(target, temporary)
-    renameSync(temporary, this.at(path))
+    this.change(path, (entry) => {
+      const temporary = temporaryOf(entry)
+      rmSync(temporary, { force: true })
+      symlinkSync(target, temporary)
+      renameSync(temporary, entry)
+    })
   }
 
   linkTarget(path: string): string | undefined {
@@ -146,16 +160,30 @@ export class Root {
     }
   }
 
+  #inDirectory(file: string, work: (entry: string) => void): void {
+    using held = this.#hold(file, holdNewPath)
+    try {
+      work(held.alias)
+    } catch (error) {
+      throw errorAt(file, error)
+    }
+  }
+
+  /** A user may own another program's settings or their directory, and could swap in a link between two steps. */
+  #hold(file: string, hold: typeof holdPath): ReturnType<typeof holdPath> {
+    return this.isMachine && hasProc() ? hold(file) : { alias: file, [Symbol.dispose]: () => undefined }
+  }
+
   /** Resolves a final symlink. In an image it is refused instead, because it refers to the future machine. */
   #target(path: string): string {
     const here = this.at(path)
     if (!lstatSync(here, { throwIfNoEntry: false })?.isSymbolicLink()) return here
     try {
-      if (this.isMachine) return resolveLinks(here)
+      if (this.isMachine) return hasProc() ? realPathOf(here) : resolveLinks(here)
     } catch {
-      // A dangling symlink.
+      // It dangles, or another user could have placed it.
     }
-    throw new AgentError('taken', `${here} is a link that cannot be followed`, {
+    throw new AgentError('taken', `${here} is a link that leads nowhere, or that root must not follow`, {
       next: 'Replace it with a regular file.',
     })
   }
@@ -165,6 +193,11 @@ export const AS_ROOT = 'Run it as root, with sudo.'
 
 export function hashOf(bytes: Buffer): string {
   return createHash('sha256').update(bytes).digest('hex')
+}
+
+/** Holding a path needs it. A chroot in which an image is built may lack it, but has no other users. */
+function hasProc(): boolean {
+  return existsSync('/proc/self/fd')
 }
 
 function temporaryOf(file: string): string {

@@ -77,7 +77,7 @@ export function applyUndo({ entry, action, after, savedAs }: Undoing, root: Root
   if (savedAs !== undefined) root.write(savedAs, root.read(path) ?? Buffer.alloc(0), root.attributes(path))
   if (entry.kind === 'file') root.sweep(path)
   if (entry.kind === 'tree') rmSync(root.at(`${path}.new`), { recursive: true, force: true })
-  if (action === 'remove') rmSync(root.at(path), { recursive: entry.kind === 'tree', force: true })
+  if (action === 'remove') root.change(path, (one) => rmSync(one, { recursive: entry.kind === 'tree', force: true }))
   else if (action === 'restore' && entry.kind === 'file' && entry.before !== null)
     root.write(path, manifest.kept(entry.before.hash), entry.before)
   else if (action === 'edit') root.write(path, Buffer.from(after ?? '', 'latin1'), root.attributes(path))
@@ -99,7 +99,7 @@ export function removeLastDirectories(root: Root, paths: readonly string[]): voi
 
 function isRemoved(root: Root, path: string): boolean {
   try {
-    rmdirSync(root.at(path))
+    root.change(path, rmdirSync)
     return true
   } catch (error) {
     const { code } = error as NodeJS.ErrnoException

@@ -424,3 +424,27 @@ describe('other users', () => {
     expect(tree.read('etc/mirror.conf.undernet-saved')).toContain('# mine')
   })
 })
+
+describe('on the machine, settings that a user owns', needs('root'), () => {
+  it.each(['file', 'directory'])('are edited, but not once the user has swapped the %s for a link', (swapped) => {
+    using tree = new Tree()
+    const at = (path: string) => join(tree.directory, path)
+    tree.put('home/dotfiles/nix.conf', 'hers')
+    tree.put('secret/nix.conf', 'root’s')
+    for (const path of ['home', 'home/dotfiles']) chownSync(at(path), 41_004, 41_004)
+    symlinkSync(at('home/dotfiles/nix.conf'), at('nix.conf'))
+    const root = new Root()
+    root.write(at('nix.conf'), Buffer.from('edited'), root.attributes(at('nix.conf')))
+    expect(String(root.read(at('home/dotfiles/nix.conf')))).toBe('edited')
+
+    const name = swapped === 'file' ? '/nix.conf' : ''
+    rmSync(at(`home/dotfiles${name}`), { recursive: true })
+    symlinkSync(at(`secret${name}`), at(`home/dotfiles${name}`))
+    for (const path of ['nix.conf', 'home/dotfiles/nix.conf'].map(at)) {
+      expect(() => root.read(path)).toThrow('link')
+      expect(() => root.write(path, Buffer.from('hers'), { mode: 0o644 })).toThrow('link')
+    }
+    expect(() => root.makeReadable(at(`home/dotfiles${name}`))).toThrow('link')
+    expect(String(root.read(at('secret/nix.conf')))).toBe('root’s')
+  })
+})
