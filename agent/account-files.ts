@@ -40,6 +40,11 @@ export function findGroup(
   return undefined
 }
 
+/** The uids or gids in the text of /etc/passwd or /etc/group. */
+export function idsIn(text: string): number[] {
+  return linesIn(text).flatMap(([, , id]) => (isNumber(id) ? Number(id) : []))
+}
+
 /** The nonempty ranges of subordinate ids. `user` is a name or a uid. */
 export function rangesIn(text: string): (IdRange & { user: string })[] {
   return linesIn(text).flatMap(([user, first, count]) =>

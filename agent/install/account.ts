@@ -4,8 +4,8 @@
  *
  * Keys for ssh, mail forwarding and user units are in the home, which only a purge deletes. The agent's own home is `/`, where it cannot write.
  */
-import { readdirSync, readFileSync } from 'node:fs'
-import { type IdRange, rangesIn } from '../account-files.ts'
+import { lstatSync, readdirSync, readFileSync } from 'node:fs'
+import { type IdRange, idsIn, rangesIn } from '../account-files.ts'
 import { AgentError } from '../error.ts'
 import type { Command, Run } from './machine.ts'
 import type { Manifest } from './manifest.ts'
@@ -27,14 +27,14 @@ const CONTAINER_CGROUPS = 'machine.slice/|system.slice/(docker|nerdctl|cri-conta
  * Another engine's container may use the same uid by chance, as PostgreSQL's image does with 999. It is known by its cgroup, and left alone.
  * Namespaces prove nothing: a setuid program such as Chromium's sandbox creates them for anyone.
  */
-export const END_ACCOUNT = String.raw`# The live processes of the user $1 with the uid $2, and of its subordinate ids: those that are $3, which is own or spared.
+export const END_ACCOUNT = String.raw`# The live processes of the user $1 with the uid $2, and of its subordinate ids that no account has: those that are $3, which is own or spared.
 processes_of() {
   ranges=$(grep -sE "^($1|$2):" /etc/subuid | cut -d: -f2,3 | tr ':\n' '  ')
   # A job can wait inside a setuid program such as sudo, where only its login uid gives it away. Any service can claim one, so it counts only with uid 0.
   {
     printf '%s\n' /proc/[0-9]*/loginuid | xargs grep -lsFx "$2" || true
     printf '%s\n' /proc/[0-9]*/status | xargs grep -asHE '^(State|Uid|Threads):'
-  } | awk -v ranges="$2 1 $ranges" '
+  } | awk -v ranges="$2 1 $ranges" -v accounts=" $(cut -d: -f3 /etc/passwd | tr '\n' ' ')" '
     BEGIN { count = split(ranges, range, " ") }
     /loginuid$/ { split($1, path, "/"); logins[path[3]] = 1 }
     /State:/ { state = $2 }
@@ -42,6 +42,7 @@ processes_of() {
     /Threads:/ && (state != "Z" || $2 > 1) {
       split($1, path, "/")
       if (uid == 0 && path[3] in logins) uid = range[1] + 0
+      if (uid != range[1] + 0 && index(accounts, " " uid " ")) next
       for (i = 1; i < count; i += 2) if (uid > 0 && uid >= range[i] && uid < range[i] + range[i + 1]) print path[3]
     }' | while read -r pid; do
     grep -qsE '^(0:|[0-9]+:name=systemd):/(${CONTAINER_CGROUPS})' "/proc/$pid/cgroup" && kind=spared || kind=own
@@ -86,12 +87,24 @@ export function createUserCommand(root: Root, sysusers: readonly string[]): Comm
   return ['systemd-sysusers', '--inline', ...sysusers.map((line) => line.replace(' - ', ` ${id ?? '-'} `))]
 }
 
-/** The ids that processes have or may have, with or without an account. */
+/** The ids that accounts have, and that processes have or may have. A directory service may not list its accounts, so the owners of homes count too. */
 export function usedIds(root: Root): IdRange[] {
-  return [
-    ...rangesIn(root.read(ENDED_IDS)?.toString('latin1') ?? ''),
-    ...liveIds().map((first) => ({ first, count: 1 })),
-  ]
+  const textOf = (path: string) => root.read(path)?.toString('latin1') ?? ''
+  const single = [...idsIn(textOf('/etc/passwd')), ...idsIn(textOf('/etc/group')), ...homeIds(root), ...liveIds()]
+  return [...rangesIn(textOf(ENDED_IDS)), ...single.map((first) => ({ first, count: 1 }))]
+}
+
+function homeIds(root: Root): number[] {
+  const names = root.stat('/home') === undefined ? [] : readdirSync(root.at('/home'))
+  return names.flatMap((name) => {
+    try {
+      const { uid, gid } = lstatSync(root.at(`/home/${name}`))
+      return [uid, gid]
+    } catch {
+      // A user's own mount refuses root.
+      return []
+    }
+  })
 }
 
 function liveIds(): number[] {

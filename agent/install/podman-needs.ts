@@ -1,5 +1,5 @@
 /** What rootless Podman needs from a machine: programs, most of which its package only recommends, and subordinate ids for its user. */
-import { type IdRange, rangesIn } from '../account-files.ts'
+import { type IdRange, idsIn, rangesIn } from '../account-files.ts'
 import { RUN_USER } from '../systemd/podman-units.ts'
 
 /** Enough for every user and group that an image normally has. */
@@ -46,7 +46,7 @@ export function packageAdvice(missing: readonly string[], exists: (path: string)
 
 /** Given the text of /etc/passwd and /etc/group, the highest system id that is neither there nor `used`. */
 export function freeSystemId(text: string, used: readonly IdRange[]): number | undefined {
-  const taken = new Set(text.split('\n').map((line) => Number(line.split(':')[2])))
+  const taken = new Set(idsIn(text))
   const isUsed = (id: number) => used.some(({ first, count }) => id >= first && id < first + count)
   for (let id = SYSTEM_IDS.last; id >= SYSTEM_IDS.first; id--) if (!taken.has(id) && !isUsed(id)) return id
   return undefined
@@ -60,4 +60,10 @@ export function missingIds(text: string, used: readonly IdRange[] = []): string 
   let free = FIRST_ID
   for (const { first, count } of ranges) if (first < free + IDS) free = Math.max(free, first + count)
   return `${free}-${free + IDS - 1}`
+}
+
+/** Given the texts of /etc/subuid and /etc/passwd, or of their twins for groups: an account's id that our containers can take. */
+export function sharedId(subordinate: string, accounts: string): number | undefined {
+  const own = rangesIn(subordinate).filter(({ user }) => user === RUN_USER)
+  return idsIn(accounts).find((id) => own.some(({ first, count }) => id >= first && id < first + count))
 }

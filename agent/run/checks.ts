@@ -8,7 +8,7 @@ import { withTimeout } from '../abort.ts'
 import { findUser } from '../account-files.ts'
 import type { Check } from '../api/schemas.ts'
 import { isService } from '../config/paths.ts'
-import { ID_FILES, missingIds, missingPackages, packageAdvice } from '../install/podman-needs.ts'
+import { ID_FILES, missingIds, missingPackages, packageAdvice, sharedId } from '../install/podman-needs.ts'
 import { type Info, isSupported, type Podman } from '../podman/podman.ts'
 import {
   GATEWAY_SOCKETS,
@@ -85,6 +85,16 @@ function checkSetup({ repair }: Setup, machine: RunMachine, version: string | un
   for (const file of ID_FILES)
     if (missingIds(machine.read(file)) !== undefined)
       return [...found, finding('failed', 'ids-missing', `${RUN_USER} lacks subordinate ids in ${file}`, repair)]
+  for (const [file, accounts] of [
+    ['/etc/subuid', '/etc/passwd'],
+    ['/etc/subgid', '/etc/group'],
+  ] as const) {
+    const id = sharedId(machine.read(file), machine.read(accounts))
+    if (id === undefined) continue
+    const message = `containers can act as the account with the id ${id} in ${accounts}: ${RUN_USER} has it in ${file}`
+    const next = `Give that account an id outside the ranges in ${file}, with \`usermod\` or \`groupmod\`.`
+    found.push(finding('warning', 'ids-shared', message, next))
+  }
   if (!machine.exists(LINGER_FILE))
     found.push(
       finding(

@@ -8,7 +8,7 @@ const SCRIPT = `set -e
 mount -t tmpfs tmpfs /run; mount -t tmpfs tmpfs /var
 mkdir /run/upper /run/work; mount -t overlay overlay -o lowerdir=/etc,upperdir=/run/upper,workdir=/run/work /etc
 mkdir -p /var/spool/cron/crontabs /var/spool/cron/atjobs /var/lib/systemd/linger /var/elsewhere; cd /var
-for user in intruder:41001 bystander:41002; do
+for user in intruder:41001 bystander:41002 tenant:500500; do
   name=\${user%:*} id=\${user#*:}
   echo "$name:x:$id:$id::/:/bin/false" >>/etc/passwd; echo "$name:!:20000::::::" >>/etc/shadow
   touch spool/cron/crontabs/$name spool/cron/atjobs/a$id lib/systemd/linger/$name; chown $id spool/cron/atjobs/a$id
@@ -16,10 +16,10 @@ done
 echo intruder:500000:65536 >/etc/subuid
 touch elsewhere/intruder; ln -s /var/elsewhere spool/cron/atjobs/link; chown -h 41001 spool/cron/atjobs/link
 start() { name=$1 id=$2; shift 2; "$@" setpriv --reuid $id bash -c "exec -a $name sleep 60" >/dev/null 2>&1 & }
-start job-own 41001; start job-subordinate 565535; start job-beyond 565536; start job-bystander 41002
+start job-own 41001; start job-subordinate 565535; start job-beyond 565536; start job-bystander 41002; start job-tenant 500500
 start job-sandboxed 41001 unshare --pid --fork; start job-container 41001; start job-pretender 41001
 start job-in-sudo 0 sh -c 'printf 41001 >/proc/self/loginuid; exec "$@"' sh
-until [ "$(pgrep -cf ^job-)" = 8 ]; do sleep 0.05; done
+until [ "$(pgrep -cf ^job-)" = 9 ]; do sleep 0.05; done
 cgroup() { echo "0::$2" >/run/$1; mount --bind /run/$1 /proc/$(pgrep -f ^$1)/cgroup; }
 cgroup job-container /system.slice/docker-1.scope; cgroup job-pretender /user.slice/user@41001.service/system.slice/docker-1.scope
 ${END_ACCOUNT}
@@ -44,8 +44,11 @@ describe('ending an account', () => {
     expect(left.trim().split('\n')).toEqual([
       './elsewhere/intruder',
       './lib/systemd/linger/bystander',
+      './lib/systemd/linger/tenant',
       './spool/cron/atjobs/a41002',
+      './spool/cron/atjobs/a500500',
       './spool/cron/crontabs/bystander',
+      './spool/cron/crontabs/tenant',
       'bystander:',
       'ended:41001:1',
       'ended:500000:65536',
@@ -53,6 +56,7 @@ describe('ending an account', () => {
       'job-beyond',
       'job-bystander',
       'job-container',
+      'job-tenant',
     ])
   })
 })

@@ -3,6 +3,7 @@
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { chmodSync, chownSync, mkdirSync } from 'node:fs'
+import { join } from 'node:path'
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { usedIds } from '../../../agent/install/account.ts'
@@ -50,6 +51,15 @@ it('knows the ids of ended accounts, and of a process whose name forges its uid'
   const used = usedIds(new Root(tree.directory))
   expect(used).toContainEqual({ first: 41_003, count: 1 })
   expect(used).toContainEqual(expect.objectContaining({ first: 100_000, count: 65_536 }))
+})
+
+it('gives out no id of an account, even of one that only its home shows', needs('root'), () => {
+  using tree = new Tree()
+  tree.put('etc/passwd', 'bob:x:100500:100:::\n')
+  tree.put('etc/group', 'staff:x:150000:\n')
+  tree.put('home/carol/.profile', '')
+  chownSync(join(tree.directory, 'home/carol'), 200_000, 100)
+  expect(Number.parseInt(missingIds('', usedIds(new Root(tree.directory))) ?? '', 10)).toBeGreaterThan(200_000)
 })
 
 describe('installing again', needs('root'), () => {

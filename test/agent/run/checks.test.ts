@@ -54,6 +54,12 @@ describe('doctor', () => {
     ['not-configured', 'optional', { isService: false }, /systemctl --user/],
     ['packages-missing', 'failed', { absent: /NIXOS|iptables|aardvark|pasta/ }, /apt install aardvark-dns iptables`/],
     ['ids-missing', 'failed', { files: { '/etc/subgid': '' } }, /install --run/],
+    [
+      'ids-shared',
+      'warning',
+      { files: { '/etc/subgid': 'undernet-run:100000:65536', '/etc/group': 'a:x:100500:' } },
+      /groupmod/,
+    ],
     ['ids-unused', 'failed', { host: { idMappings: { uidmap: [{ host_id: 985 }] } } }, /restart user@985/],
     ['linger-missing', 'warning', { absent: /NIXOS|linger/ }, /install --run/],
     ['gateways-unwritable', 'warning', { absent: /NIXOS|gateways/ }, /install --run/],
