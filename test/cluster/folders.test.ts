@@ -339,3 +339,17 @@ describe('a user is told', () => {
     expect(await refuses(laptop, 'get', 'album', '--to', disk, '--update')).toContain('no longer mounted')
   })
 })
+
+it('an update does not follow its publisher into another network unless the user names that', async () => {
+  await publish(write(lab.path('rota'), { a: 'home' }))
+  await says(laptop, 'get', 'rota', '--to', to)
+  await nas.client.post('unpublish', { ref: 'rota' })
+  await says(nas, 'network', 'create', 'club')
+  await joinWith(laptop, await invite(nas, '--network', 'club'))
+  await says(nas, 'publish', write(lab.path('rota'), { a: 'club' }), '--network', 'club')
+  const get = ['get', `${(await nas.status()).peerId}/rota`, '--to', to]
+  await expect.poll(async () => (await laptop.run(...get, '--update')).stderr).toContain('came from home')
+  expect(await refuses(laptop, ...get, '--follow')).toContain('add --network club')
+  await says(laptop, ...get, '--update', '--network', 'club')
+  expect(textOf('rota/a')).toBe('club')
+})

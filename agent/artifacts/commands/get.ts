@@ -18,7 +18,7 @@ import { Retries, waitForAgent } from '../../folders/commands/retries.ts'
 import { printable, shellWord } from '../../printable.ts'
 import type { FetchEvent, FetchedArtifact, FetchResult, History } from '../api.ts'
 import { awaitFetch, namingStranger } from './fetching.ts'
-import { checkOrigin, savedOrigin, saveOrigin } from './origin.ts'
+import { checkOrigin, type Named, savedOrigin, saveOrigin } from './origin.ts'
 import { checkRoomForAll, type Destination, type Kept, type Placed, place } from './place.ts'
 import { artifactText, strangerLines } from './search.ts'
 
@@ -33,14 +33,12 @@ const POLL_MS = 500
 const REST = { factor: 9, countedMs: 3_000, freeMs: 60_000 }
 
 /** `cid` is set only if the user typed one: then the agent chooses the name. */
-type Wanted = {
+type Wanted = Named & {
   ref: string
   cid: CID | undefined
   network: string | undefined
   to: string
   update: boolean
-  /** How the user gave the publisher, if at all. */
-  names: 'key' | 'name' | undefined
   follow: boolean
 }
 /** `changes` is set if an existing folder was updated. */
@@ -75,7 +73,11 @@ export function addGet(line: CommandLine): void {
     const names = PEER_ID.test(dirname(ref)) ? 'key' : ref.includes('/') ? 'name' : undefined
     const signal = session.interrupted()
     try {
-      await (follow ? keepUp : get)(session, { ref, cid, network, to, update, names, follow }, signal)
+      await (follow ? keepUp : get)(
+        session,
+        { ref, cid, network, to, update, names, namesNetwork: network !== undefined, follow },
+        signal,
+      )
     } catch (error) {
       if (signal.aborted)
         throw new Interrupted('Interrupted. The agent keeps what it has fetched: run the command again to resume.')
@@ -138,7 +140,7 @@ async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promi
   })
   // They would be written beside the copy, whoever that came from.
   if (wanted.update && result.parts[0]?.path !== undefined) throw cannotUpdate(wanted)
-  if (wanted.update) checkOrigin(result.artifact, to, wanted.names)
+  if (wanted.update) checkOrigin(result.artifact, wanted)
   if (cid && !(await (await import('./cid-check.ts')).matchesCid(cid, result, session.client, signal)))
     throw wrongAnswer(ref)
   const kept: Kept[] = []
@@ -158,11 +160,13 @@ async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promi
 
 /** Others may list a bare name too, so an update first asks for it from the publisher and network that the copy came from. */
 async function preferringOrigin<Answer>(wanted: Wanted, ask: (wanted: Wanted) => Promise<Answer>): Promise<Answer> {
-  const saved = wanted.update && !wanted.ref.includes('/') ? savedOrigin(nameIn(wanted.ref), wanted.to) : undefined
-  // Without the network, a revoked publisher could answer from another.
-  const network = wanted.network ?? saved?.network
+  const saved = wanted.update ? savedOrigin(nameIn(wanted.ref), wanted.to) : undefined
+  // The open network is asked only if the user says so.
+  const network = wanted.network ?? (saved?.network === 'open' ? undefined : saved?.network)
   if (!saved?.origin || network === undefined) return await ask(wanted)
-  return await ask({ ...wanted, ref: `${saved.origin}/${wanted.ref}`, network }).catch((error: unknown) => {
+  const ref = wanted.ref.includes('/') ? wanted.ref : `${saved.origin}/${wanted.ref}`
+  if (ref === wanted.ref && network === wanted.network) return await ask(wanted)
+  return await ask({ ...wanted, ref, network }).catch((error: unknown) => {
     if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
     return ask(wanted)
   })
@@ -207,8 +211,8 @@ function publishedBy(publisher: { peerId: string }, ref: string): string {
 
 async function versionDigests(
   { client }: Session,
-  { publisher }: FetchedArtifact,
-  { ref, network }: Wanted,
+  { publisher, network }: FetchedArtifact,
+  { ref }: Wanted,
 ): Promise<string[]> {
   const { CID } = await import('multiformats/cid')
   // Several machines may publish the same content under this name.

@@ -16,6 +16,8 @@ export const UNDECIDED = ''
 /** `origin` is a peer id, or UNDECIDED. Earlier versions did not record the network's name. */
 export type Saved = { origin: string; network?: string | undefined }
 
+/** What the user typed: how they gave the publisher, if at all, and whether they gave the network. */
+export type Named = { names: 'key' | 'name' | undefined; namesNetwork: boolean }
 type Asked = { cid?: CID | undefined }
 
 /** The publisher's peer id, or UNDECIDED. A CID names nobody, even if only one machine lists it now. */
@@ -33,11 +35,16 @@ export function saveOrigin(artifact: FetchedArtifact, asked: Asked & { to: strin
   notesOn(artifact.name, asked.to).write({ origin: originOf(artifact, asked), network: artifact.network, receipts: [] })
 }
 
-/** Call before an update. `names` is how the user gave the publisher. @throws {AgentError} `usage` */
-export function checkOrigin(artifact: FetchedArtifact, directory: string, names: 'key' | 'name' | undefined): void {
+/** Call before an update. @throws {AgentError} `usage` */
+export function checkOrigin(artifact: FetchedArtifact, { to, names, namesNetwork }: Named & { to: string }): void {
   const { name, network, publisher } = artifact
-  const saved = savedOrigin(name, directory)?.origin
-  const path = resolve(directory, name)
+  const { origin: saved, network: savedNetwork = network } = savedOrigin(name, to) ?? {}
+  const path = resolve(to, name)
+  // A publisher that was revoked in one network may still be in another.
+  if (savedNetwork !== network && !namesNetwork)
+    throw new AgentError('usage', `${name} is published in ${network}, but ${path} came from ${savedNetwork}`, {
+      next: `Nothing was changed. Only if you trust its publisher there, add --network ${network}.`,
+    })
   // Strangers choose their own names.
   const isOpen = network === 'open'
   if (saved === UNDECIDED && names !== 'key' && (isOpen || names === undefined || artifact.copied))
