@@ -112,12 +112,11 @@ function liveIds(): number[] {
   return pids.flatMap((pid) => {
     try {
       // Not ^, which also matches after a carriage return in the process's name.
-      return (
-        /\nUid:\t(.*)/
-          .exec(readFileSync(`/proc/${pid}/status`, 'latin1'))?.[1]
-          ?.split('\t')
-          .map(Number) ?? []
-      )
+      const lines = readFileSync(`/proc/${pid}/status`, 'latin1').matchAll(/\n(?:Uid|Gid|Groups):\t(.*)/g)
+      return lines
+        .flatMap(([, ids = '']) => ids.match(/\d+/g) ?? [])
+        .map(Number)
+        .toArray()
     } catch {
       // It has ended.
       return []
