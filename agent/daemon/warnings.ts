@@ -1,11 +1,11 @@
 /** Warnings about the agent's ports and configuration. */
 
-import { readFileSync } from 'node:fs'
 import type { Check, Warning } from '../api/schemas.ts'
 import { connectingToLoopback, holderOf, interception, isListenedOn, listensAt, socketsOf } from '../bound-sockets.ts'
 import { HOLD_FIRST_PORT, HOLD_PORTS } from '../config/paths.ts'
 import type { HttpAddress } from '../config/values.ts'
 import { hasIpv6Loopback } from '../ipv6-loopback.ts'
+import { readSettings } from '../read-settings.ts'
 import { marksIn, staleWarning } from '../systemd/client-marks.ts'
 
 /** Loopback ports that systemd does not hold, because the socket unit is missing or lists other ports. */
@@ -49,14 +49,7 @@ export function interceptionChecks(): Check[] {
 
 /** Former addresses of the service that `agent install` gave to other programs. */
 export function staleWarnings(http: HttpAddress | undefined, root = '/'): Warning[] {
-  const read = (file: string) => {
-    try {
-      return readFileSync(file, 'utf8')
-    } catch {
-      return undefined
-    }
-  }
-  return marksIn(root, read).flatMap((mark) => staleWarning(mark, http) ?? [])
+  return marksIn(root, readSettings).flatMap((mark) => staleWarning(mark, http) ?? [])
 }
 
 /** Ports that another program has on ::1 (see ipv6-loopback.ts). Call once the agent listens: it does not try again until it restarts. */

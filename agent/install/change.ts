@@ -8,6 +8,7 @@
 import { mkdirSync } from 'node:fs'
 import { dirname } from 'node:path'
 import { AgentError } from '../error.ts'
+import { MARKED_FILES } from '../systemd/client-marks.ts'
 import { linesInBlock, withBlock, withoutBlock } from './block.ts'
 import type { Before, FileEntry, Manifest, Part } from './manifest.ts'
 import { copyProgram, isWhole, type Program } from './program.ts'
@@ -74,8 +75,19 @@ function isOurBlock(path: string, text: string, manifest: Manifest): boolean {
   return versions.some((version) => known?.ours.includes(hashOf(Buffer.from(version, 'latin1'))))
 }
 
+/** Whether it is another program's file that a user controls. */
+export function isOthers({ part, path }: { part: Part; path: string }, root: Root): boolean {
+  return Object.hasOwn(MARKED_FILES, part) && root.isExposed(path)
+}
+
 /** Undefined on a conflict. */
 function planOne(wanted: Wanted, root: Root, manifest: Manifest, force: boolean): Step | undefined {
+  if (isOthers(wanted, root))
+    return {
+      wanted,
+      action: 'keep',
+      note: 'not edited, since another user can change it: give it and its directory to root',
+    }
   switch (wanted.kind) {
     case 'file':
       return planFile(wanted, root, manifest, force)

@@ -181,7 +181,7 @@ export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promi
     const hosts = files.filter(({ path }) => path !== CONTAINERD_CONF)
     all.wanted.push(...hosts.map(({ path, lines }) => wholeFile(part, path, withMark(url, lines))))
     const cri = files.find(({ path }) => path === CONTAINERD_CONF)
-    const planned = containerdConf(cri?.lines ?? [], root.read(CONTAINERD_CONF)?.toString('utf8'))
+    const planned = containerdConf(cri?.lines ?? [], root.readSettings(CONTAINERD_CONF)?.toString('utf8'))
     if (typeof planned === 'string') all.notes.push(planned)
     else if (planned !== undefined) all.wanted.push(planned)
   }
@@ -193,7 +193,7 @@ export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promi
  * refuse to answer or give up its port.
  */
 export async function refreshedFiles(part: OtherPart, root: Root): Promise<Wanted[]> {
-  const textAt = (path: string) => root.read(path)?.toString('utf8') ?? ''
+  const textAt = (path: string) => root.readSettings(path)?.toString('utf8') ?? ''
   const urlsIn = (path: string) => markedAddresses(textAt(path)).map((address) => `http://${address}`)
   if (part === 'dns') return root.has(DNS_UNIT_FILE) ? dnsFiles(root) : []
   if (part === 'nix') {
@@ -210,7 +210,7 @@ export async function refreshedFiles(part: OtherPart, root: Root): Promise<Wante
 
 /** The key in our block of nix.conf. */
 function trustedKey(root: Root): string | undefined {
-  const ours = linesInBlock(root.read(NIX_CONF)?.toString('latin1') ?? '') ?? []
+  const ours = linesInBlock(root.readSettings(NIX_CONF)?.toString('latin1') ?? '') ?? []
   return /^extra-trusted-public-keys = (\S+)/m.exec(ours.join('\n'))?.[1]
 }
 

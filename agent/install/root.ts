@@ -26,10 +26,8 @@ import {
 import { basename, dirname, join, resolve } from 'node:path'
 import { AgentError, reasonOf } from '../error.ts'
 import { linkTarget, resolveLinks } from '../exact-path.ts'
-import { errorAt, holdNewPath, holdPath, realPathOf } from '../held-path.ts'
-
-/** Larger than any configuration file. */
-const FILE_BYTES_MAX = 16 * 1024 * 1024
+import { errorAt, holdNewPath, holdPath, isExposed, realPathOf } from '../held-path.ts'
+import { SETTINGS_BYTES_MAX } from '../read-settings.ts'
 
 export type Attributes = { mode: number; uid?: number; gid?: number }
 
@@ -81,13 +79,24 @@ export class Root {
     const stats = statSync(held.alias)
     if (!stats.isFile())
       throw new AgentError('taken', `${this.at(path)} is not a regular file`, { next: 'Move it away.' })
-    if (stats.size > FILE_BYTES_MAX) throw new AgentError('limit', `${file} is too large to be a configuration file`)
+    if (stats.size > SETTINGS_BYTES_MAX)
+      throw new AgentError('limit', `${file} is too large to be a configuration file`)
     try {
       return readFileSync(held.alias)
     } catch (cause) {
       const reason = reasonOf(errorAt(file, cause))
       throw new AgentError('not-allowed', `${file} cannot be read: ${reason}`, { cause, next: AS_ROOT })
     }
+  }
+
+  /** Whether another user controls the path. Root neither edits nor believes other programs' settings there: their owner, mode and text could be staged. */
+  isExposed(path: string): boolean {
+    return this.isMachine && hasProc() && isExposed(path)
+  }
+
+  /** As `read`, for another program's settings. Also undefined if they are exposed. */
+  readSettings(path: string): Buffer | undefined {
+    return this.isExposed(path) ? undefined : this.read(path)
   }
 
   /** A file's mode and owner, following symlinks. */
@@ -107,7 +116,8 @@ export class Root {
       try {
         writeFileSync(opened, bytes)
         if (uid !== undefined && gid !== undefined && process.geteuid?.() === 0) fchownSync(opened, uid, gid)
-        fchmodSync(opened, mode)
+        // No file of ours is setuid, whatever a manifest has recorded.
+        fchmodSync(opened, mode & 0o777)
         fsyncSync(opened)
       } finally {
         closeSync(opened)

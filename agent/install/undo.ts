@@ -4,6 +4,7 @@
  */
 import { rmdirSync, rmSync } from 'node:fs'
 import { withoutBlock } from './block.ts'
+import { isOthers } from './change.ts'
 import type { Entry, FileEntry, Manifest, Part } from './manifest.ts'
 import { hashOf, type Root } from './root.ts'
 
@@ -26,6 +27,8 @@ export function planUndo(root: Root, manifest: Manifest, parts: readonly Part[],
     .toReversed()
     .flatMap((entry): Undoing[] => {
       if (entry.kind === 'user' || entry.kind === 'directory') return []
+      if (isOthers(entry, root))
+        return [{ entry, action: 'keep', note: 'another user can change it: remove the undernet settings yourself' }]
       if (entry.kind === 'file') return [planFile(entry, root, manifest, isPurge)]
       const there = root.stat(entry.path)
       if (there === undefined) return [{ entry, action: 'gone' }]
@@ -104,7 +107,8 @@ function isRemoved(root: Root, path: string): boolean {
   } catch (error) {
     const { code } = error as NodeJS.ErrnoException
     if (code === 'ENOENT') return true
-    if (code === 'ENOTEMPTY' || code === 'EEXIST' || code === 'ENOTDIR') return false
+    // The last is for a link that a user has put on the way.
+    if (['ENOTEMPTY', 'EEXIST', 'ENOTDIR', 'not-allowed'].includes(code ?? '')) return false
     throw error
   }
 }

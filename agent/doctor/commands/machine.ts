@@ -1,7 +1,8 @@
 /** Access to the local machine's programs, files and resolver, which tests replace. */
 import { execFile } from 'node:child_process'
-import { existsSync, readFileSync } from 'node:fs'
+import { existsSync } from 'node:fs'
 import { userInfo } from 'node:os'
+import { readSettings } from '../../read-settings.ts'
 
 /** These programs only read a few files; one that takes longer is stuck for unrelated reasons. */
 const ANSWER_MS_MAX = 10_000
@@ -38,13 +39,7 @@ export const thisMachine: Machine = {
         else resolve((error as NodeJS.ErrnoException).code === 'ENOENT' ? undefined : null)
       })
     }),
-  read: (path) => {
-    try {
-      return readFileSync(path, 'utf8')
-    } catch {
-      return undefined
-    }
-  },
+  read: readSettings,
   exists: existsSync,
   hasZone: async (name) => {
     const { Resolver } = await import('node:dns/promises')

@@ -176,7 +176,9 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
 function checkUnmarked(root: Root, parts: readonly Part[]): void {
   // Another part's file may be unreadable, which must not keep these from being removed.
   const read = (file: string, part: string) =>
-    parts.includes(part as Part) ? root.read(join('/', relative(root.directory, file)))?.toString('latin1') : undefined
+    parts.includes(part as Part)
+      ? root.readSettings(join('/', relative(root.directory, file)))?.toString('latin1')
+      : undefined
   const left = marksIn(root.directory, read)
   if (left.length === 0) return
   const places = left.map(({ where }) => where).join('; ')

@@ -6,7 +6,7 @@ import { afterAll, describe, expect, it } from 'vitest'
 import { applyChange, planChanges, type Wanted, withoutTakenOut } from '../../../agent/install/change.ts'
 import { Manifest, PARTS, type Part, parseManifest } from '../../../agent/install/manifest.ts'
 import { programOf, runningProgram } from '../../../agent/install/program.ts'
-import { Root } from '../../../agent/install/root.ts'
+import { hashOf, Root } from '../../../agent/install/root.ts'
 import {
   applyUndo,
   planUndo,
@@ -426,6 +426,31 @@ describe('other users', () => {
 })
 
 describe('on the machine, settings that a user owns', needs('root'), () => {
+  it('are neither edited nor restored for Nix, and keep nothing else from being removed', () => {
+    using tree = new Tree()
+    const path = join(tree.directory, 'etc/nix/nix.conf')
+    tree.put('etc/nix/nix.conf', 'hers')
+    const [root, manifest] = [new Root(), Manifest.load(new Root(tree.directory))]
+    manifest.record({
+      kind: 'file',
+      path,
+      part: 'nix',
+      how: 'block',
+      before: null,
+      ours: [hashOf(Buffer.from('hers'))],
+    })
+    chownSync(dirname(path), 41_004, 41_004)
+    for (const isLink of [false, true]) {
+      if (isLink) {
+        rmSync(path)
+        symlinkSync('/etc/passwd', path)
+      }
+      const kept = [{ action: 'keep', note: expect.stringContaining('another user') }]
+      expect(planChanges([{ ...CONF, path }], root, manifest)).toMatchObject(kept)
+      expect(planUndo(root, manifest, ['nix'])).toMatchObject(kept)
+    }
+  })
+
   it.each(['file', 'directory'])('are edited, but not once the user has swapped the %s for a link', (swapped) => {
     using tree = new Tree()
     const at = (path: string) => join(tree.directory, path)

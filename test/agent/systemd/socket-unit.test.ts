@@ -33,7 +33,7 @@ const SERVICE = '/systemd/system/undernet.service'
 const MASKED = '/dev/null'
 
 /** Runs the generator on a machine with these files, and returns the directory of its output. */
-function generate(config: string, files: Record<string, string> = {}): string {
+function generate(config: string, files: Record<string, string> = {}, change?: (root: string) => void): string {
   const output = mkdtempSync(join(directory, 'units-'))
   const root = mkdtempSync(join(directory, 'root-'))
   for (const [path, text] of Object.entries({ [SERVICE_CONFIG]: config, ...files })) {
@@ -41,6 +41,7 @@ function generate(config: string, files: Record<string, string> = {}): string {
     if (text === MASKED) symlinkSync(text, root + path)
     else writeFileSync(root + path, text)
   }
+  change?.(root)
   execFileSync('sh', ['-c', portsGenerator().replace(/\/(etc|run)\//g, `${root}$&`), 'generator', output, output])
   return output
 }
@@ -140,6 +141,20 @@ forwards = [ # "no=1"
     expect(heldWith(alone('127.0.0.3:4'), files).join(' ')).toBe(
       '127.0.0.1:80 [::1]:80 tcp@127.0.0.2:3 tcp@127.0.0.3:4 tcp@[::1]:2',
     )
+  })
+
+  it.each([
+    ['true', true],
+    ['mv nix.conf real; ln -s ../nix/real nix.conf', true],
+    ['chown 41005 nix.conf', false],
+    ['chown 41005 .', false],
+    ['mkdir hers; mv nix.conf real; ln -s ../real hers/link; ln -s hers/link nix.conf; chown 41005 hers', false],
+    ['rm nix.conf; mkfifo nix.conf', false],
+    ['rm nix.conf; ln -s nix.conf nix.conf', false],
+  ])('believe only root’s marks: after `%s`, %s', needs('root'), (script, isHeld) => {
+    const change = (root: string) => void execFileSync('sh', ['-ec', script], { cwd: `${root}/etc/nix` })
+    const output = generate('', { '/etc/nix/nix.conf': marked('0.0.0.0:22') }, change)
+    expect(readFileSync(join(output, 'undernet.socket.d/ports.conf'), 'utf8').includes(':22')).toBe(isHeld)
   })
 
   it('get another service while the agent is masked, and only then', () => {
