@@ -67,6 +67,11 @@ async function soak(machine: Machine): Promise<void> {
   await shell('systemctl kill -s KILL undernet-volumes.service')
   const writer = `trap "sleep 2; echo last >>${onA}/f; exit" TERM; sleep 1000 & wait`
   await machine.does('systemd-run', '--unit=writer', 'sh', '-c', writer)
+  // systemd reads the mount table with a delay after a burst of changes, and unmounts in order only what it has seen.
+  await shell(`for _ in $(seq 100); do
+    [ $(systemctl list-units -t mount --no-legend 'run-undernet*volumes*' | wc -l) = $(findmnt -rno TARGET | grep ^/run/undernet-volumes | sort -u | wc -l) ] && exit
+    sleep 0.1
+  done; exit 1`)
   await machine.powerOff()
   await machine.boot()
   await shell(LOOPS)
