@@ -18,7 +18,7 @@ import { WITHOUT_RESOLVED } from '../../systemd/dns-unit.ts'
 import { RUN_DIRECTORIES, RUN_SYSUSERS, RUN_USER } from '../../systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../systemd/unit.ts'
 import { createUserCommand } from '../account.ts'
-import { applyChange, planChanges, type Step, type Wanted, withoutTakenOut } from '../change.ts'
+import { applyChange, isOthers, planChanges, type Step, type Wanted, withoutTakenOut } from '../change.ts'
 import { agentFiles, type SHELLS } from '../layout.ts'
 import {
   type Command,
@@ -374,6 +374,11 @@ async function applySettings(steps: readonly Step[], addsKey: boolean, { root, m
 
 /** Unless the command names the part, what the user has removed stays removed. */
 function planPart(part: Exclude<Part, 'agent'>, wanted: readonly Wanted[], { options, root, manifest }: Work): Step[] {
+  const others = options[part] ? wanted.find((one) => isOthers(one, root)) : undefined
+  if (others !== undefined)
+    throw new AgentError('not-allowed', `--${part} was not set up: another user can change ${others.path}`, {
+      next: `Make root the only one who can change it and the directories above it (see \`namei -l ${others.path}\`), and run the command again.`,
+    })
   const planned = planChanges(wanted, root, manifest, options.force)
   return options[part] ? planned : withoutTakenOut(planned, manifest)
 }
