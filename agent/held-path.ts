@@ -75,17 +75,6 @@ export function realPathOf(given: string): string {
   }
 }
 
-/** Whether this is root, and another user can change the path's content or where it leads. A missing one is judged by its directory. */
-export function isExposed(given: string): boolean {
-  if (!isRoot()) return false
-  try {
-    using held = walk(given)
-    return held.isExposed
-  } catch (error) {
-    return (error as NodeJS.ErrnoException).code !== 'ENOENT' || isExposed(dirname(given))
-  }
-}
-
 /** Creates a directory and its parents, if they are missing. @throws {AgentError} `not-found` at a dangling link, `not-allowed` at a planted directory */
 export function createDestination(given: string): Resolved {
   const path = resolve(given)

@@ -67,12 +67,21 @@ export function isFixedByRoot(path: string): boolean | undefined {
   try {
     for (const [at, entry] of wayTo(path)) {
       if (!isFixed) return false
-      isFixed = entry.isSymbolicLink() || (entry.uid === 0 && !isShared(entry) && !isCommon(entry) && !isInVolume(at))
+      isFixed = isRoots(at, entry)
     }
     return true
   } catch {
     // Whoever can replace an entry can also hide it.
     return isFixed ? undefined : false
+  }
+}
+
+/** Whether only root can change the path's content and where it leads, or create it if it is missing. Whoever ran sudo does not count as root. */
+export function isRootsAlone(path: string): boolean {
+  try {
+    return wayTo(path).every(([at, entry]) => isRoots(at, entry))
+  } catch (error) {
+    return (error as NodeJS.ErrnoException).code === 'ENOENT'
   }
 }
 
@@ -90,6 +99,11 @@ export function* wayTo(
   if (!entry.isSymbolicLink()) return
   const target = linkTarget(path)
   yield* wayTo(isAbsolute(target) ? target : `${parent}/${target}`, statsOf)
+}
+
+/** A link is judged by its directory. */
+function isRoots(at: string, entry: Stats): boolean {
+  return entry.isSymbolicLink() || (entry.uid === 0 && !isShared(entry) && !isCommon(entry) && !isInVolume(at))
 }
 
 function isCommon({ mode }: Stats): boolean {

@@ -107,21 +107,18 @@ function homeIds(root: Root): number[] {
   })
 }
 
-function liveIds(): number[] {
-  const pids = readdirSync('/proc').filter((name) => /^\d+$/.test(name))
-  return pids.flatMap((pid) => {
+function liveIds(): Set<number> {
+  const ids = new Set<number>()
+  for (const pid of readdirSync('/proc').filter((name) => /^\d+$/.test(name))) {
     try {
       // Not ^, which also matches after a carriage return in the process's name.
       const lines = readFileSync(`/proc/${pid}/status`, 'latin1').matchAll(/\n(?:Uid|Gid|Groups):\t(.*)/g)
-      return lines
-        .flatMap(([, ids = '']) => ids.match(/\d+/g) ?? [])
-        .map(Number)
-        .toArray()
+      for (const [, listed = ''] of lines) for (const [id] of listed.matchAll(/\d+/g)) ids.add(Number(id))
     } catch {
       // It has ended.
-      return []
     }
-  })
+  }
+  return ids
 }
 
 /** Does nothing in an image, or to a user that the installer did not create. @throws {AgentError} `failed` */

@@ -26,8 +26,9 @@ import {
 import { basename, dirname, join, resolve } from 'node:path'
 import { AgentError, reasonOf } from '../error.ts'
 import { linkTarget, resolveLinks } from '../exact-path.ts'
-import { errorAt, holdNewPath, holdPath, isExposed, realPathOf } from '../held-path.ts'
+import { errorAt, holdNewPath, holdPath, realPathOf } from '../held-path.ts'
 import { SETTINGS_BYTES_MAX } from '../read-settings.ts'
+import { isRootsAlone } from '../shared-directory.ts'
 
 export type Attributes = { mode: number; uid?: number; gid?: number }
 
@@ -91,7 +92,7 @@ export class Root {
 
   /** Whether another user controls the path. Root neither edits nor believes other programs' settings there: their owner, mode and text could be staged. */
   isExposed(path: string): boolean {
-    return this.isMachine && hasProc() && isExposed(path)
+    return this.isMachine && hasProc() && process.getuid?.() === 0 && !isRootsAlone(path)
   }
 
   /** As `read`, for another program's settings. Also undefined if they are exposed. */

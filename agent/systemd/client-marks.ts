@@ -20,6 +20,9 @@ export const MARKED_FILES = {
   containers: [PODMAN_CONF, '/etc/containerd/certs.d/*/hosts.toml'],
 } as const
 
+/** For each part. containerd has one for each registry, in a directory that a user may own. */
+const FILES_MAX = 256
+
 /** Marks the lines that point at `url`. */
 export function withMark(url: string, lines: readonly string[]): string[] {
   const { hostname, port } = new URL(url)
@@ -36,9 +39,8 @@ type Mark = { part: string; address: string; where: string }
 /** The marks in the files below the directory `root`. `read` returns undefined for a file that it cannot read. */
 export function marksIn(root: string, read: (file: string, part: string) => string | undefined): Mark[] {
   return Object.entries(MARKED_FILES).flatMap(([part, patterns]) => {
-    const marks = globSync(patterns.map((pattern) => join(root, pattern))).flatMap((file) =>
-      markedAddresses(read(file, part) ?? '').map((address) => ({ file, address })),
-    )
+    const files = globSync(patterns.map((pattern) => join(root, pattern))).slice(0, FILES_MAX)
+    const marks = files.flatMap((file) => markedAddresses(read(file, part) ?? '').map((address) => ({ file, address })))
     return [...Map.groupBy(marks, ({ address }) => address)].map(([address, same]) => ({
       part,
       address,

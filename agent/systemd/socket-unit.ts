@@ -128,10 +128,17 @@ address() {
 # Adds ::1, where localhost leads first.
 both() { sed -E 'p; s/^(127\.0\.0\.1|0\.0\.0\.0):/[::1]:/' | uniq; }
 
-# is_roots PATH: whether root owns all that is on the way there, through links too.
+me=$(id -u)
+# is_private UID GID MODE
+is_private() {
+  [ "$1" = 0 ] || [ "$1" = "$me" ] || return
+  case $3 in ?????-??-? | d????????t) ;; ????????-?) [ "$2" = "$1" ] && [ "$1" != 0 ] ;; *) false ;; esac
+}
+
+# is_roots PATH: whether only root can change all that is on the way there, through links too.
 is_roots() {
   [ "$1" = / ] || is_roots "$(dirname "$1")" || return
-  [ -h "$1" ] || { [ -O "$1" ] || [ "$(stat -c %u "$1" 2>&1)" = 0 ]; return; }
+  [ -h "$1" ] || { is_private $(stat -c '%u %g %A' "$1" 2>&1); return; }
   [ -e "$1" ] || return
   case $(readlink "$1") in
     /*) is_roots "$(readlink "$1")" ;;
@@ -139,17 +146,22 @@ is_roots() {
   esac
 }
 
-# marks FILE...: the marked lines. Another user's file could name any port, or be a pipe that blocks.
+# marks PATTERN...: the marked lines. Another user's file could name any port or be a pipe that blocks, and their directory could hold any number.
 marks() {
-  for file; do
-    is_roots "$file" && [ -f "$file" ] && grep -ahs '^${MARK}' "$file"
+  for pattern; do
+    is_roots "$(echo "$pattern" | sed 's,/[*].*,,')" || continue
+    set +f
+    for file in $pattern; do
+      set -f
+      is_roots "$file" && [ -f "$file" ] && grep -ahs '^${MARK}' "$file"
+    done
   done
 }
 
 http=$(address http ${HTTP})
 dns=$(address dns ${DNS})
 # Former HTTP addresses that other programs still use. They come first, because a reload releases an address that moves to another unit.
-former=$(set +f; marks ${Object.values(MARKED_FILES).flat().join(' ')} | sed 's/.* //' | numeric | grep -vxF "$http")
+former=$(marks ${Object.values(MARKED_FILES).flat().join(' ')} | sed 's/.* //' | numeric | grep -vxF "$http")
 web=$(echo "$former"; echo "$http"; address proxy ${PROXY})
 streams=$(
   echo "$web" | both

@@ -148,6 +148,8 @@ forwards = [ # "no=1"
     ['mv nix.conf real; ln -s ../nix/real nix.conf', true],
     ['chown 41005 nix.conf', false],
     ['chown 41005 .', false],
+    ['chgrp 41005 nix.conf; chmod 664 nix.conf', false],
+    ['chmod 777 .', false],
     ['mkdir hers; mv nix.conf real; ln -s ../real hers/link; ln -s hers/link nix.conf; chown 41005 hers', false],
     ['rm nix.conf; mkfifo nix.conf', false],
     ['rm nix.conf; ln -s nix.conf nix.conf', false],
