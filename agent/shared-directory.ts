@@ -79,7 +79,9 @@ export function isFixedByRoot(path: string): boolean | undefined {
 /** Whether only root can change the path's content and where it leads, or create it if it is missing. Whoever ran sudo does not count as root. */
 export function isRootsAlone(path: string): boolean {
   try {
-    return wayTo(path).every(([at, entry]) => isRoots(at, entry))
+    // Even with the sticky bit, a group can add an entry.
+    const isClosed = (entry: Stats) => entry.isSymbolicLink() || (entry.mode & constants.S_IWGRP) === 0
+    return wayTo(path).every(([at, entry]) => isRoots(at, entry) && isClosed(entry))
   } catch (error) {
     return (error as NodeJS.ErrnoException).code === 'ENOENT'
   }

@@ -8,9 +8,6 @@ import { hasIpv6Loopback } from '../ipv6-loopback.ts'
 import { readSettings } from '../read-settings.ts'
 import { marksIn, staleWarning } from '../systemd/client-marks.ts'
 
-/** Of a file that is searched for marks at each `agent status`. */
-const MARKED_BYTES_MAX = 256 * 1024
-
 /** Loopback ports that systemd does not hold, because the socket unit is missing or lists other ports. */
 export function portWarnings(unreserved: readonly string[], lacksFirst = false): Warning[] {
   if (unreserved.length === 0) return []
@@ -52,7 +49,7 @@ export function interceptionChecks(): Check[] {
 
 /** Former addresses of the service that `agent install` gave to other programs. */
 export function staleWarnings(http: HttpAddress | undefined, root = '/'): Warning[] {
-  return marksIn(root, (file) => readSettings(file, MARKED_BYTES_MAX)).flatMap((mark) => staleWarning(mark, http) ?? [])
+  return marksIn(root, readSettings).flatMap((mark) => staleWarning(mark, http) ?? [])
 }
 
 /** Ports that another program has on ::1 (see ipv6-loopback.ts). Call once the agent listens: it does not try again until it restarts. */

@@ -10,6 +10,7 @@ import { join } from 'node:path'
 import type { Warning } from '../api/schemas.ts'
 import { PODMAN_CONF } from '../config/paths.ts'
 import { type HttpAddress, showHttp } from '../config/values.ts'
+import { isRootsAlone } from '../shared-directory.ts'
 
 /** An address follows it. */
 export const MARK = '# undernet: systemd holds this address for the agent: '
@@ -19,9 +20,6 @@ export const MARKED_FILES = {
   nix: ['/etc/nix/nix.conf'],
   containers: [PODMAN_CONF, '/etc/containerd/certs.d/*/hosts.toml'],
 } as const
-
-/** For each part. containerd has one for each registry, in a directory that a user may own. */
-const FILES_MAX = 256
 
 /** Marks the lines that point at `url`. */
 export function withMark(url: string, lines: readonly string[]): string[] {
@@ -38,8 +36,11 @@ type Mark = { part: string; address: string; where: string }
 
 /** The marks in the files below the directory `root`. `read` returns undefined for a file that it cannot read. */
 export function marksIn(root: string, read: (file: string, part: string) => string | undefined): Mark[] {
+  // As in the generator. Another user's files could be of any number, size and kind.
+  const isTrusted = (path: string) => root !== '/' || isRootsAlone(path)
   return Object.entries(MARKED_FILES).flatMap(([part, patterns]) => {
-    const files = globSync(patterns.map((pattern) => join(root, pattern))).slice(0, FILES_MAX)
+    const trusted = patterns.filter((pattern) => isTrusted(pattern.replace(/\/\*.*/, '')))
+    const files = globSync(trusted.map((pattern) => join(root, pattern))).filter(isTrusted)
     const marks = files.flatMap((file) => markedAddresses(read(file, part) ?? '').map((address) => ({ file, address })))
     return [...Map.groupBy(marks, ({ address }) => address)].map(([address, same]) => ({
       part,

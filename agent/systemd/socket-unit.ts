@@ -139,7 +139,7 @@ is_private() {
 is_roots() {
   [ "$1" = / ] || is_roots "$(dirname "$1")" || return
   [ -h "$1" ] || { is_private $(stat -c '%u %g %A' "$1" 2>&1); return; }
-  [ -e "$1" ] || return
+  [ -e "$1" ] && is_private "$(stat -c %u "$1")" 0 lrwxr-xr-x || return
   case $(readlink "$1") in
     /*) is_roots "$(readlink "$1")" ;;
     *) is_roots "$(dirname "$1")/$(readlink "$1")" ;;

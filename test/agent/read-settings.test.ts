@@ -6,13 +6,12 @@ import { join } from 'node:path'
 import { expect, it } from 'vitest'
 import { readSettings } from '../../agent/read-settings.ts'
 
-it('reads a regular file up to the limit, and neither a pipe nor a file without end', () => {
+it('reads a regular file, and neither a pipe nor a file without end', () => {
   using directory = mkdtempDisposableSync(join(tmpdir(), 'undernet-settings-'))
   const [file, pipe] = [join(directory.path, 'file'), join(directory.path, 'pipe')]
   const text = 'é'.repeat(20_000)
   writeFileSync(file, text)
   execFileSync('mkfifo', [pipe])
-  expect(readSettings(file, 40_000)).toBe(text)
-  expect(readSettings(file, 39_999)).toBeUndefined()
+  expect(readSettings(file)).toBe(text)
   for (const path of [pipe, '/proc/self/pagemap', '/dev/zero']) expect(readSettings(path)).toBeUndefined()
 })

@@ -150,6 +150,7 @@ forwards = [ # "no=1"
     ['chown 41005 .', false],
     ['chgrp 41005 nix.conf; chmod 664 nix.conf', false],
     ['chmod 777 .', false],
+    ['chmod 1777 .; mv nix.conf real; ln -s real nix.conf; chown -h 41005 nix.conf', false],
     ['mkdir hers; mv nix.conf real; ln -s ../real hers/link; ln -s hers/link nix.conf; chown 41005 hers', false],
     ['rm nix.conf; mkfifo nix.conf', false],
     ['rm nix.conf; ln -s nix.conf nix.conf', false],
