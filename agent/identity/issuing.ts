@@ -27,15 +27,15 @@ import { type Grant, issuePolicy, type Policy } from '../../protocols/membership
 import { isCutShort } from '../../protocols/membership/renewal.ts'
 import type { Revocation } from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
-import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
 import type { Database } from '../state/database.ts'
 import { cannotChangeLabels, checkNotRevoked, rootFor, valid, way } from './authority.ts'
-import { copied, type Held, originOf, remaining, statedByRoot, vouchersFor } from './copied-claims.ts'
+import { type Held, originOf, remaining, statedByRoot, vouchersFor } from './copied-claims.ts'
 import { boundTo, checkPolicySigner, keepingDate, keptByDelegate } from './exemptions.ts'
 import { FormerLabels } from './former-labels.ts'
 import { GivenNames, type Named } from './given-names.ts'
 import { HeardNames } from './heard-names.ts'
+import { HeldCertificates } from './held-certificates.ts'
 import { type Given, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
 import { dateToFollow } from './label-date.ts'
 import { checkLabels } from './member-names.ts'
@@ -125,8 +125,8 @@ export class Issuer {
   readonly history: PolicyHistory
   readonly naming: Naming
   readonly #certificates: IssuedCertificates
+  readonly #held: HeldCertificates
   readonly #now: () => number
-  readonly #roll: (id: string) => Roll | undefined
   readonly #revoker: Revoker
 
   constructor({ db, now = Date.now, roll = () => undefined }: IssuerOptions) {
@@ -143,12 +143,13 @@ export class Issuer {
     const certifiedName = (membership: Membership, key: Uint8Array) => this.certified(membership, key)?.name
     const certificates = this.#certificates
     this.naming = new Naming({ names, history, certificates, certifiedAs, certifiedName, holdersOf })
+    const announced = (id: string, key: Uint8Array) => roll(id)?.memberOf(key)?.chain
+    this.#held = new HeldCertificates({ certificates, naming: this.naming, announced, now })
     this.#now = now
-    this.#roll = roll
     this.#revoker = new Revoker({
       names: this.names,
       removals: this.removals,
-      chainsOf: (membership, key) => this.#held(membership, key).map(({ chain }) => chain),
+      chainsOf: (membership, key) => this.#held.of(membership, key).map(({ chain }) => chain),
       fallback: (membership, key) => this.fallback(membership, key),
       gave: (membership, key, what) => this.gave(membership, key, what),
       now,
@@ -164,7 +165,7 @@ export class Issuer {
    */
   issue(membership: Membership, wanted: Wanted): Chain {
     const { subject, name, labels } = wanted
-    const held = this.#held(membership, subject).filter(({ chain }) => chain.statement.notAfter > this.#now())
+    const held = this.#held.of(membership, subject).filter(({ chain }) => chain.statement.notAfter > this.#now())
     if (held.length === 0 && membership.revocations.labelsOf(subject) === undefined)
       return this.#issue(membership, wanted, held)
     const had = [...held.map((one) => one.labels), membership.labelsOf({ key: subject, name, labels: {} })]
@@ -182,7 +183,12 @@ export class Issuer {
     this.check(membership, wanted)
     if (held.length === 0 && !had.every((stated) => hasLabels(labels, stated)))
       throw new AgentError('not-allowed', 'this former member would regain labels that this node cannot remove')
-    const kept = remaining(membership, subject, { ...labels, ...this.#copied(membership, subject, held, name) }, name)
+    const kept = remaining(
+      membership,
+      subject,
+      { ...labels, ...this.#held.labelsFor(membership, subject, held, name) },
+      name,
+    )
     return this.#issue(membership, { ...wanted, labels: kept }, held)
   }
 
@@ -193,11 +199,11 @@ export class Issuer {
    * @throws {AgentError} as `issue` does
    */
   reissue(membership: Membership, subject: Uint8Array, first: () => Omit<Wanted, 'subject'>): Chain {
-    const held = this.#sources(membership, subject)
+    const held = this.#held.sources(membership, subject)
     const last = this.#certificates.get(membership.id, subject)?.chain
     if (held.length === 0 && last && membership.revocations.faultOf({ key: subject, chain: last }) !== undefined)
       throw new AgentError('not-allowed', 'the member went out with its issuer, and needs a new invitation')
-    const claims = held[0] ? { name: held[0].name, labels: this.#copied(membership, subject, held) } : first()
+    const claims = held[0] ? { name: held[0].name, labels: this.#held.labelsFor(membership, subject, held) } : first()
     if (!held[0] && membership.revocations.names.isFormer({ key: subject, name: claims.name }))
       throw new AgentError('not-allowed', 'the member was renamed, and needs a new invitation')
     const labels = remaining(membership, subject, claims.labels, claims.name)
@@ -228,10 +234,10 @@ export class Issuer {
     const issued = this.#certificates.seen(membership.id, chain)
     const introducer = issued === undefined && !isOwn && chain.delegation ? chain.statement.issuer : undefined
     if (introducer && this.#certificates.introducedBy(membership.id, introducer) >= INTRODUCED_MAX) return TOO_MANY
-    const held = this.#sources(membership, subject, chain)
+    const held = this.#held.sources(membership, subject, chain)
     const { name } = held[0] ?? present
     const labels = held[0]
-      ? this.#copied(membership, subject, held)
+      ? this.#held.labelsFor(membership, subject, held)
       : remaining(membership, subject, present.labels, name)
     if (
       issued !== undefined &&
@@ -281,10 +287,10 @@ export class Issuer {
   ): Chain {
     const { key } = member
     const lifetimeMs = this.#certificates.get(membership.id, key)?.lifetimeMs
-    const held = this.#sources(membership, key, member.chain)
+    const held = this.#held.sources(membership, key, member.chain)
     const source = held.find(({ chain }) => chain.statement.name === member.name)
     const name = source?.name ?? this.naming.next(membership, member)
-    const certified = this.#copied(membership, key, held, name)
+    const certified = this.#held.labelsFor(membership, key, held, name)
     checkLabels(assignedBy({ ...membership.labelsOf({ key, name, labels: certified }), ...changes }))
     const labels = assignedBy({ ...certified, ...changes })
     const by = membership.labeller(assignedBy(changes))
@@ -329,9 +335,9 @@ export class Issuer {
     const { id } = membership
     rootFor(membership, 'can rename a member')
     this.naming.checkFree(membership, key, name)
-    const held = this.#sources(membership, key, shown)
+    const held = this.#held.sources(membership, key, shown)
     const lifetimeMs = this.#certificates.get(id, key)?.lifetimeMs
-    const labels = this.#copied(membership, key, held)
+    const labels = this.#held.labelsFor(membership, key, held)
     const chain = this.#certify(membership, { subject: key, name, labels, lifetimeMs, isRename: true }, held)
     if ('fault' in chain) throw new AgentError('not-allowed', chain.why)
     this.renames.announce(
@@ -359,29 +365,29 @@ export class Issuer {
     { promised = [], incumbent }: { promised?: readonly string[]; incumbent?: Uint8Array | undefined } = {},
   ): string {
     const untilMs = this.#now() + NAMING_MS_MAX
-    const present = this.#held(membership, key).find(({ chain }) => chain.statement.notAfter > untilMs)
+    const present = this.#held.of(membership, key).find(({ chain }) => chain.statement.notAfter > untilMs)
     const yields = (holder: Named) =>
       holder.name === pattern &&
       !(incumbent && sameBytes(holder.key, incumbent)) &&
       (this.naming.isMerelyKept(membership, holder) ||
-        this.#held(membership, holder.key).some(({ chain }) => this.naming.isDoubtful(membership, holder, chain)))
+        this.#held.of(membership, holder.key).some(({ chain }) => this.naming.isDoubtful(membership, holder, chain)))
     return present?.name ?? this.naming.pick(membership, key, wished, pattern, { promised, yields })
   }
 
   /** A member's current or pending name and labels; undefined for an unknown key. */
   known(membership: Membership, key: Uint8Array): Pick<Member, 'name' | 'labels'> | undefined {
-    const held = this.#held(membership, key)
+    const held = this.#held.of(membership, key)
     return (
       held[0] && {
         name: held[0].name,
-        labels: membership.labelsOf({ key, name: held[0].name, labels: this.#copied(membership, key, held) }),
+        labels: membership.labelsOf({ key, name: held[0].name, labels: this.#held.labelsFor(membership, key, held) }),
       }
     )
   }
 
   /** The name that `known` gives, without the cost of merging the key's labels. */
   nameOf(membership: Membership, key: Uint8Array): string | undefined {
-    return this.#held(membership, key)[0]?.name
+    return this.#held.of(membership, key)[0]?.name
   }
 
   /** The keys that this node has certified, or only those on record under `name`. */
@@ -408,10 +414,9 @@ export class Issuer {
     return chain && revocations.faultOf({ key, chain }) === undefined ? { ...chain.statement, key, chain } : undefined
   }
 
-  /** The valid certificate from this node alone that a member returns to when a delegate ends. Later ones may depend on that delegate. */
-  fallback({ id, revocations }: Membership, key: Uint8Array): Chain | undefined {
-    const chain = this.#certificates.independent(id, key)
-    return chain && revocations.faultOf({ key, chain }) === undefined ? chain : undefined
+  /** See `HeldCertificates.fallback`. */
+  fallback(membership: Membership, key: Uint8Array): Chain | undefined {
+    return this.#held.fallback(membership, key)
   }
 
   /** Whether this node assigned the name and labels itself, so that they depend on no other issuer. */
@@ -590,7 +595,7 @@ export class Issuer {
     const isChosen = isAssigned || this.names.assignedTo(membership.id, subject) === name
     checkLabels(labels)
     if (membership.revocations.isRevoked(subject)) return { fault: 'revoked', why: `the key of "${name}" was revoked` }
-    const taken = this.naming.refusal(membership, wanted, held, (key) => this.#sources(membership, key).length > 0)
+    const taken = this.naming.refusal(membership, wanted, held, (key) => this.#held.sources(membership, key).length > 0)
     if (taken !== undefined) return taken
     const issued = this.#timeAfter(
       Math.max(
@@ -660,51 +665,5 @@ export class Issuer {
     const { issued, notAfter, subject } = chain.statement
     const isRecent = Math.abs(this.#now() - issued) < Math.min(SAME_AGAIN_MS, (notAfter - issued) / 4)
     return isRecent && issued > shownIssued && this.#faultOf(membership, chain, subject) === undefined
-  }
-
-  /**
-   * A member's certificates that were issued here, announced or presented, newest first. Those voided with their
-   * issuer are left out, so that nothing is copied from them, and a name that this node took away is replaced with the one that it gave.
-   * Other former names come last, after the rename's certificate.
-   */
-  #held(membership: Membership, key: Uint8Array, shown?: Chain): Held[] {
-    const { id, revocations } = membership
-    const issued = this.#certificates.get(id, key)
-    const isEnded = issued !== undefined && revocations.hasEnded({ key, chain: issued.chain })
-    const latest = isEnded ? this.fallback(membership, key) : issued?.chain
-    const owed = issued?.isOwed ? issued.chain : undefined
-    const isFormer = ({ name }: { name: string }) => revocations.names.isFormer({ key, name })
-    const chains = [latest, this.#roll(id)?.memberOf(key)?.chain, shown].filter((one) => one !== undefined)
-    const isBehind = chains.length === 0 || chains.some(({ statement }) => isFormer(statement))
-    const renamed = isBehind ? membership.renamedChain(key) : undefined
-    return chains
-      .concat(renamed && !(latest && sameBytes(latest.bytes, renamed.bytes)) ? renamed : [])
-      .filter((chain) => !revocations.hasEnded({ key, chain }))
-      .map((chain) => {
-        const { name, labels, issued } = chain.statement
-        const next = this.naming.next(membership, { key, name }, chain)
-        return { name: next, labels, issued, chain, isOwed: chain === owed }
-      })
-      .sort((a, b) => Number(isFormer(a)) - Number(isFormer(b)) || b.issued - a.issued)
-  }
-
-  /** The labels for a member's next certificate. The root key keeps those that it gave, since only a statement ends them. */
-  #copied(membership: Membership, key: Uint8Array, held: readonly Held[], name = held[0]?.name): Labels {
-    const labels = copied(membership, key, held, name)
-    const given = membership.rootKey === 'absent' ? undefined : this.fallback(membership, key)
-    if (given === undefined) return labels
-    const own = remaining(membership, key, given.statement.labels, given.statement.name)
-    const { delegation, statement } = held[0]?.chain ?? given
-    // Another value wins only if the old one ends: see `endReplaced`.
-    const mayReplace = delegation === undefined || (delegation.may.includes('revoke') && statement.renews === undefined)
-    const all = Object.entries({ ...own, ...labels, ...(!mayReplace && own) })
-    return Object.fromEntries(all.slice(0, LABELS_MAX))
-  }
-
-  /** The held certificates that a new one may copy from. An expired one counts only if the caller accepted it. */
-  #sources(membership: Membership, key: Uint8Array, shown?: Chain): Held[] {
-    return this.#held(membership, key, shown).filter(
-      ({ chain }) => chain.statement.notAfter > this.#now() || chain === shown,
-    )
   }
 }
