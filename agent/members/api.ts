@@ -11,7 +11,6 @@ import {
   LABELS_MAX,
   NAME_GLOB_PATTERN,
   NAME_PATTERN,
-  reasonFault,
 } from '../../protocols/membership/words.ts'
 import { type Caller, networkFor, sees } from '../api/caller.ts'
 import { type Route, route } from '../api/route.ts'
@@ -27,13 +26,8 @@ import type { RevocationRequests } from './requests/revocations.ts'
 export const REF_LENGTH_MAX = 128
 /** The limit in protocols/membership/token.ts, plus line breaks added by email. */
 const TOKEN_LENGTH_MAX = 8_192
-/** Matches protocols/membership/certificate.ts. */
-const LISTED_MAX = 16
-const DAYS_MAX = 3_650
 const USES_MAX = 10_000
 const MINUTE_SECONDS = 60
-/** Matches protocols/membership/revocation.ts. */
-const KEPT_MAX = 1_024
 /** A token that is still valid after a year has probably been forgotten. */
 const EXPIRES_SECONDS_MAX = 366 * 24 * 3_600
 
@@ -42,20 +36,19 @@ const network = networkRef
 export const member = z.string().min(1).max(REF_LENGTH_MAX)
 const peerId = z.string()
 const memberName = z.string().regex(NAME_PATTERN, 'must be a name: a-z, 0-9 and - (at most 63)')
-const namePattern = z.string().regex(NAME_GLOB_PATTERN, 'must be a name with at most one *')
-const labelValue = z.string().regex(LABEL_VALUE_PATTERN, 'must be the value of a label')
-const labelsOf = <T>(value: z.ZodType<T>) =>
+export const namePattern = z.string().regex(NAME_GLOB_PATTERN, 'must be a name with at most one *')
+export const labelValue = z.string().regex(LABEL_VALUE_PATTERN, 'must be the value of a label')
+export const labelsOf = <T>(value: z.ZodType<T>) =>
   z
     .record(z.string().regex(LABEL_KEY_PATTERN, 'must be the name of a label'), value)
     .refine((labels) => Object.keys(labels).length <= LABELS_MAX, `must be at most ${LABELS_MAX} labels`)
-const labels = labelsOf(labelValue)
-const listedLabels = labelsOf(z.array(z.union([z.literal('*'), labelValue])).max(LISTED_MAX))
+export const labels = labelsOf(labelValue)
 export const flag = z
   .enum(['true', 'false'])
   .default('false')
   .transform((value) => value === 'true')
 /** What a member may sign: certificates, revocations or the policy. */
-const right = z.enum(['issue', 'revoke', 'policy'])
+export const right = z.enum(['issue', 'revoke', 'policy'])
 export type Right = z.infer<typeof right>
 
 // Requests.
@@ -88,21 +81,6 @@ export type ImportRootRequest = Omit<z.infer<typeof importRequest>, 'network'>
 const restoreRequest = z.strictObject({ ...exported, as: memberName.exactOptional() })
 export type RestoreRequest = z.infer<typeof restoreRequest>
 
-const delegateRequest = z.strictObject({
-  network,
-  member,
-  /** Empty to end its delegation. */
-  may: z.array(right).max(right.options.length),
-  /** Patterns for the names it may assign; unrestricted if omitted. */
-  names: z.array(namePattern).min(1).max(LISTED_MAX).exactOptional(),
-  /** The labels and values (`*` for any) it may assign; unrestricted if omitted. */
-  labels: listedLabels.exactOptional(),
-  days: z.int().min(1).max(DAYS_MAX),
-  /** Narrow the delegation even if that ends the policy in force, so that the previous one applies. */
-  endsPolicy: z.boolean().exactOptional(),
-})
-export type DelegateRequest = Omit<z.infer<typeof delegateRequest>, 'network'>
-
 const inviteRequest = z.strictObject({
   network: network.exactOptional(),
   /** A `*` is replaced by a few characters of the new member's key, unless its own name fits. If omitted, the new member chooses. */
@@ -122,30 +100,6 @@ const joinRequest = z.strictObject({
 })
 export type JoinRequest = z.infer<typeof joinRequest>
 
-const revokeRequest = z
-  .strictObject({
-    member,
-    network: network.exactOptional(),
-    /** Free text, at most 200 bytes. */
-    reason: z
-      .string()
-      .refine((text) => reasonFault(text) === undefined, { error: ({ input }) => reasonFault(input as string) ?? '' })
-      .exactOptional(),
-    /** Also cancels the revocations it signed. Fails without the root key, which alone can void its signatures. */
-    issuer: z.boolean().exactOptional(),
-    /** With `issuer`: keep the certificates and removals that this node knows now, if they are dated up to this time. */
-    issuedAfter: time.exactOptional(),
-    /** Members it admitted that should stay; `*` for all known ones. */
-    keep: z.array(member).max(KEPT_MAX).exactOptional(),
-    /** In place of the members that `keep` and `issuedAfter` select: what the plan listed. A member that has since switched certificates does not stay, and gets no other label from it. */
-    keepAsShown: z
-      .array(z.strictObject({ certificate: z.hex().length(64), labels: labelsOf(labelValue) }))
-      .max(KEPT_MAX)
-      .exactOptional(),
-  })
-  .refine(({ issuer, issuedAfter }) => issuer === true || issuedAfter === undefined, 'issuedAfter requires issuer')
-export type RevokeRequest = Omit<z.infer<typeof revokeRequest>, 'member'>
-
 const labelRequest = z.strictObject({
   member,
   network: network.exactOptional(),
@@ -160,13 +114,12 @@ export type RenameRequest = Omit<z.infer<typeof renameRequest>, 'member'>
 
 // Replies. Their contents were validated on the way in.
 
-const labelsView = z.record(z.string(), z.string())
+export const labelsView = z.record(z.string(), z.string())
 const listedLabelsView = z.record(z.string(), z.array(z.string()))
-const named = z.object({ peerId, name: z.string() })
 /** `published`: only what was published in the network. `store`: the whole Nix store, except for private paths. */
 export const shareMode = z.enum(['published', 'store'])
 
-const delegatedRights = z.object({
+export const delegatedRights = z.object({
   may: z.array(right),
   names: z.array(z.string()).exactOptional(),
   labels: listedLabelsView.exactOptional(),
@@ -273,65 +226,6 @@ export type NetworkList = z.infer<typeof networkList>
 const exportedRoot = z.object({ root: z.string() })
 export type ExportedRoot = z.infer<typeof exportedRoot>
 
-/** Members that stay, each with the labels that it would lose. */
-const lostLabels = z.array(named.extend({ labels: labelsView }))
-export type LostLabels = z.infer<typeof lostLabels>
-
-/** Present if another policy would come into force: sentences that say who would gain and lose what. */
-const policyEffects = z.array(z.string()).optional()
-
-/** Keys whose revocations are undone. Only the first few are listed, starting with delegates. */
-const returning = z.object({
-  members: z.array(
-    z.object({
-      peerId,
-      name: z.string().nullable(),
-      labels: labelsView,
-      isDelegate: z.boolean(),
-      /** Its known certificates end with the delegate. */
-      needsInvitation: z.boolean().optional(),
-    }),
-  ),
-  total: count,
-})
-export type Returning = z.infer<typeof returning>
-
-/** What revoking or narrowing a delegate would do to others. */
-const preview = z.object({
-  /** Members it admitted, which would lose their membership too. With `sharesName`, another member has or had that name. */
-  outWith: z.array(named.extend({ sharesName: z.boolean() })),
-  lostLabels,
-  /** Labels that would return, because it had removed them. */
-  gainedLabels: lostLabels,
-  /** Other labels whose removal is undone. They return if the member has an older certificate with them, which this node may not know. */
-  undoneRemovals: z.array(named.extend({ labels: z.array(z.string()) })).optional(),
-  policyEffects,
-  returning: returning.optional(),
-  /** In place of `policyEffects` if the policy stays: what it allows those who return. */
-  regained: z.array(z.string()).optional(),
-})
-export type Preview = z.infer<typeof preview>
-
-/** Members it admitted earlier but could not admit under this delegation. They remain members. */
-const beyond = z.array(named.extend({ labels }))
-
-const delegationPlan = named.extend({
-  beyond: beyond.optional(),
-  lostRights: z.array(right),
-  /** Limits on what it assigns now, which would be lifted. */
-  liftedLimits: delegatedRights.pick({ names: true, labels: true }).optional(),
-  ...preview.shape,
-})
-export type DelegationPlan = z.infer<typeof delegationPlan>
-
-const delegation = delegatedRights.extend({
-  network: z.string(),
-  peerId,
-  name: z.string().nullable(),
-  beyond,
-})
-export type DelegationView = z.infer<typeof delegation>
-
 const inviteResult = z.object({
   /** A secret: anyone who has it can join. */
   token: z.string(),
@@ -383,7 +277,7 @@ const memberFields = {
   /** The peer ids of the delegates whose certificates this one renews, according to its issuer. */
   renews: z.array(z.string()).exactOptional(),
 }
-const memberView = z.object(memberFields)
+export const memberView = z.object(memberFields)
 export type MemberView = z.infer<typeof memberView>
 
 const memberDetail = memberView.extend({ network: z.string() })
@@ -394,73 +288,6 @@ const memberList = z.object({
   members: z.array(memberView),
 })
 export type MemberList = z.infer<typeof memberList>
-
-/** What a revocation leaves open. */
-const waysBack = z.object({
-  /** It was given the right to revoke, which only the root key can end. */
-  canRevoke: z.boolean(),
-  /** Members that go out with it but hold a delegation, with which they can admit themselves again. */
-  delegates: z.array(named),
-  /** This node's invitations that it joined with, and whose tokens still work. */
-  openInvitations: z.array(z.string()).optional(),
-})
-export type WaysBack = z.infer<typeof waysBack>
-
-const revocationPlan = z.object({
-  network: z.string(),
-  peerId,
-  /** null if the key belongs to no known member. */
-  name: z.string().nullable(),
-  /** It seems to have the root key, and this node does not. */
-  hasRootKey: z.boolean(),
-  /** It has revoked itself, which has already removed the members that it admitted. */
-  revokedItself: z.literal(true).exactOptional(),
-  /** It seems to have the root key, as this node does. */
-  sharesRootKey: z.boolean().exactOptional(),
-  /** Members it admitted that would stay, with the name, labels and certificate that they would keep. `grantedNames` are the policy's name patterns that select it. */
-  kept: z.array(
-    named.extend({
-      labels: labelsView,
-      /** In its certificate but not in effect, if this node cannot end them. */
-      hiddenLabels: labelsView.exactOptional(),
-      grantedNames: z.array(z.string()).exactOptional(),
-      certificate: z.string(),
-    }),
-  ),
-  /** Members it revoked, which would stay revoked. */
-  stillOut: z.array(named).optional(),
-  ...preview.shape,
-  ...waysBack.partial().shape,
-})
-export type RevocationPlan = z.infer<typeof revocationPlan>
-
-const revokeResult = z.object({
-  network: z.string(),
-  peerId,
-  /** null if no certificate for the key is known. */
-  name: z.string().nullable(),
-  /** `issuer` requires the root key. Without it, the key's revocations still count, also new ones. */
-  scopes: z.array(z.enum(['member', 'issuer'])),
-  /** It was known to be an issuer. */
-  issues: z.boolean(),
-  /** Members it admitted that stay, by name, or by peer id if the name is ambiguous. */
-  kept: z.array(z.string()),
-  /** Members it admitted, which lost their membership too. */
-  alsoOut: z.array(named.extend({ labels: memberFields.labels, invitedAs: z.string().exactOptional() })),
-  /** Members it revoked, which stay revoked. */
-  stillOut: z.array(named),
-  returning: returning.optional(),
-  ...waysBack.shape,
-  /** It had signed the current policy, so the previous one applies again. */
-  policyEnded: z.boolean(),
-  /** Connected members that have acknowledged it. */
-  announcedTo: count,
-  /** Connected members that have not, so far. */
-  unconfirmed: z.array(named),
-  /** Connections that this node closed. */
-  cut: count,
-})
-export type RevokeResult = z.infer<typeof revokeResult>
 
 /** Unless `delivered`, the member receives its new certificate when it next comes online. */
 const changedMember = z.object({
@@ -494,12 +321,7 @@ export type MembershipApi = {
 }
 
 export function memberRoutes(api: MembershipApi): Route[] {
-  return [
-    ...networkRoutes(api.networks),
-    ...invitationRoutes(api.invitations),
-    ...certificateRoutes(api.members),
-    ...revocationRoutes(api.revocations),
-  ]
+  return [...networkRoutes(api.networks), ...invitationRoutes(api.invitations), ...certificateRoutes(api.members)]
 }
 
 function shownTo({ kind, confinedTo }: Caller, network: NetworkDetail): NetworkDetail {
@@ -659,46 +481,6 @@ function certificateRoutes(api: MembershipApi['members']): Route[] {
       input: renameRequest,
       reply: renameResult,
       handle: ({ input: { member, ...request } }) => api.rename(member, request),
-    }),
-  ]
-}
-
-function revocationRoutes(api: MembershipApi['revocations']): Route[] {
-  return [
-    route({
-      method: 'POST',
-      path: 'networks/:network/delegate/plan',
-      summary: 'Preview what a delegation would take away',
-      input: delegateRequest,
-      reply: delegationPlan,
-      handle: ({ input: { network, ...request } }) => api.delegationPlan(network, request),
-    }),
-    route({
-      method: 'POST',
-      path: 'networks/:network/delegate',
-      summary: 'Allow a member to issue, revoke or set the policy; requires the root key',
-      input: delegateRequest,
-      reply: delegation,
-      handle: ({ input: { network, ...request } }) => api.delegate(network, request),
-    }),
-    route({
-      method: 'POST',
-      path: 'members/:member/revoke/plan',
-      summary: 'Preview the effects of revoking a key',
-      input: revokeRequest,
-      reply: revocationPlan,
-      handle: ({ input: { member, ...request } }) => api.revocationPlan(member, request),
-    }),
-    route({
-      method: 'POST',
-      path: 'members/:member/revoke',
-      summary: 'Permanently revoke a key as a member, and optionally as an issuer',
-      input: revokeRequest,
-      // For `keepAsShown`, whose size the revoked delegate chooses.
-      bodyBytesMax: KEPT_MAX * 4_096,
-      bodyValuesMax: KEPT_MAX * 64,
-      reply: revokeResult,
-      handle: ({ input: { member, ...request } }) => api.revoke(member, request),
     }),
   ]
 }

@@ -12,7 +12,7 @@ import { hasLabels } from '../identity/issued-certificates.ts'
 import type { Membership } from '../identity/membership.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import type { Known } from '../networks/known-members.ts'
-import type { RevocationPlan, RevokeRequest } from './api.ts'
+import type { RevocationPlan, RevokeRequest } from './revocation/api.ts'
 
 type Views = {
   member(membership: Membership, reference: string): Known

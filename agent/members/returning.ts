@@ -5,7 +5,7 @@ import { sameBytes } from '../../protocols/membership/statement.ts'
 import type { Issuer } from '../identity/issuing.ts'
 import type { Membership } from '../identity/membership.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
-import type { Returning } from './api.ts'
+import type { Returning } from './revocation/api.ts'
 
 /** A delegate can revoke thousands of invented keys. */
 const LISTED_MAX = 20

@@ -18,6 +18,7 @@ import { permissionRoutes } from './permissions/api.ts'
 import { policyRoutes } from './policy/api.ts'
 import { membershipApi } from './requests/handlers.ts'
 import type { MembershipParts } from './requests/parts.ts'
+import { revocationRoutes } from './revocation/api.ts'
 import {
   contestedWarnings,
   delegationWarnings,
@@ -101,6 +102,7 @@ export function startMembers({ config, log }: Context<MembersConfig & DaemonConf
   const part: Part = {
     routes: [
       ...memberRoutes(api),
+      ...revocationRoutes(api.revocations),
       ...policyRoutes(api.policy),
       ...auditRoutes(api.networks, audit),
       ...permissionRoutes(api, networks),

@@ -22,11 +22,9 @@ import type { ShareMode } from '../nix/api.ts'
 import type {
   DelegatedRights,
   InvitationView,
-  LostLabels,
   MemberView,
   NetworkDetail,
   OwnMembership,
-  Preview,
   Right,
   SignerView,
 } from './api.ts'
@@ -34,6 +32,7 @@ import { policyChange } from './ended-policy.ts'
 import { asCertified } from './kept-members.ts'
 import type { Listed, Variant } from './policy-preview.ts'
 import { type Returner, returnersOf, returningView } from './returning.ts'
+import type { LostLabels, Preview } from './revocation/api.ts'
 import { lapseOf } from './standing.ts'
 import { iso } from './times.ts'
 

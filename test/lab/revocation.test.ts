@@ -13,16 +13,10 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { PublishResult, SearchResult } from '../../agent/artifacts/api.ts'
 import { readKeyFile } from '../../agent/identity/key-file.ts'
 import { ephemeralNodeKey, loadNodeKey } from '../../agent/identity/node-key.ts'
-import type {
-  InvitationList,
-  LabelResult,
-  MemberList,
-  MemberView,
-  NetworkDetail,
-  RevokeResult,
-} from '../../agent/members/api.ts'
+import type { InvitationList, LabelResult, MemberList, MemberView, NetworkDetail } from '../../agent/members/api.ts'
 import type { AuditEntry } from '../../agent/members/audit/api.ts'
 import type { PolicyView } from '../../agent/members/policy/api.ts'
+import type { RevokeResult } from '../../agent/members/revocation/api.ts'
 import { blobOf } from '../../protocols/artifact/artifact.ts'
 import { encodeCbor } from '../../protocols/cbor.ts'
 import { type Chain, decodeChain, issueCertificate, issueDelegation } from '../../protocols/membership/certificate.ts'

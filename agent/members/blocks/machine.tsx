@@ -9,7 +9,8 @@ import { useMembers, useNetwork } from '../../page/network.tsx'
 import { Button, Copyable, Facts, Failure, Sentence } from '../../page/parts.tsx'
 import type { PingResult } from '../../peers/api.ts'
 import type { ConfinedStatus } from '../../status/api.ts'
-import type { LabelResult, MemberView, RevocationPlan } from '../api.ts'
+import type { LabelResult, MemberView } from '../api.ts'
+import type { RevocationPlan } from '../revocation/api.ts'
 
 /** Another machine decides how many it sends. */
 const WARNINGS_MAX = 10

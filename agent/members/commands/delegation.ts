@@ -1,7 +1,8 @@
 /** Describes what a delegate may do, and what ends with it. */
 import { LABELS_MAX } from '../../../protocols/membership/words.ts'
 import { printable } from '../../printable.ts'
-import type { DelegatedRights, LostLabels, Preview, Returning } from '../api.ts'
+import type { DelegatedRights } from '../api.ts'
+import type { LostLabels, Preview, Returning } from '../revocation/api.ts'
 import { labelsText } from './labels.ts'
 import { endingOf, endingText } from './lifetime.ts'
 

@@ -9,18 +9,9 @@ import { fields, shorten, table } from '../../cli/table.ts'
 import type { Style, Terminal } from '../../cli/terminal.ts'
 import { AgentError } from '../../error.ts'
 import { printable, shellWord } from '../../printable.ts'
-import type {
-  LabelResult,
-  MemberDetail,
-  MemberList,
-  MemberView,
-  RenameResult,
-  RevocationPlan,
-  RevokeRequest,
-  RevokeResult,
-  SignerView,
-} from '../api.ts'
+import type { LabelResult, MemberDetail, MemberList, MemberView, RenameResult, SignerView } from '../api.ts'
 import { nameOption } from '../name-option.ts'
+import type { RevocationPlan, RevokeRequest, RevokeResult } from '../revocation/api.ts'
 import { delegationFields, previewLines, returningLines } from './delegation.ts'
 import { collect, labelsText, readLabelKey, readLabels, readName, withCommas } from './labels.ts'
 import { endingOf, endingText, minuteText, renewalText } from './lifetime.ts'

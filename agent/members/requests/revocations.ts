@@ -10,6 +10,8 @@ import { claimsOf, hasLabels } from '../../identity/issued-certificates.ts'
 import type { Membership } from '../../identity/membership.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 import type { Known } from '../../networks/known-members.ts'
+import { asCertified, chainsOf, hasMaskedName, keptMembers, keptView } from '../kept-members.ts'
+import { returnersOf, returningView } from '../returning.ts'
 import type {
   DelegateRequest,
   DelegationPlan,
@@ -18,9 +20,7 @@ import type {
   RevokeRequest,
   RevokeResult,
   WaysBack,
-} from '../api.ts'
-import { asCertified, chainsOf, hasMaskedName, keptMembers, keptView } from '../kept-members.ts'
-import { returnersOf, returningView } from '../returning.ts'
+} from '../revocation/api.ts'
 import { MembershipViews, rightsView } from '../views.ts'
 import { checkPolicyIsCurrent, type MembershipParts, networkWith } from './parts.ts'
 
