@@ -173,6 +173,13 @@ it('a list does not pass for a store path', async () => {
   expect(err).toContain('answered with something other than')
 })
 
+it('an update takes no Nix closure in the place of a file or folder', async () => {
+  const parts = [{ kind: 'nar', path: `/nix/store/${'a'.repeat(32)}-x`, digest: 'a'.repeat(64), sizeBytes: 1 }]
+  const reply = { type: 'done', result: { artifact, parts } }
+  const { err } = await ask(['get', artifact.name, '--to', directory, '--update'], reply)
+  expect(err).toContain('--update works only with folders and files')
+})
+
 it('a file is not written beyond the size that the agent gave', async () => {
   const reply = (sizeBytes: number) => ({
     type: 'done',
