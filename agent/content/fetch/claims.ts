@@ -19,10 +19,14 @@ export class Claims {
   readonly #vouchers = new Map<string, Set<string>>()
   readonly #signed = new Map<string, Map<string, SignedList>>()
   readonly #false = new Set<string>()
+  /** By peer: the list that it stated last, and how often it has stated another one. */
+  readonly #latest = new Map<string, { key: string; changes: number }>()
 
   /** Records a peer's list; `isHearsay` if it does not vouch for it. `signed` may come from the peer's own source. */
   add(list: PieceList, peerId: string, isHearsay: boolean, signed?: SignedList): void {
     const key = keyOf(list)
+    const latest = this.#latest.get(peerId) ?? { key, changes: 0 }
+    this.#latest.set(peerId, { key, changes: latest.changes + Number(latest.key !== key) })
     if (signed && [...this.#signed.values()].reduce((sum, { size }) => sum + size, 0) < SIGNED_MAX)
       this.#signed.set(key, (this.#signed.get(key) ?? new Map<string, SignedList>()).set(signed.peerId, signed))
     if (isHearsay) return
@@ -36,6 +40,11 @@ export class Claims {
   /** Whether the peer has vouched for a different list. */
   contradicts(list: PieceList, peerId: string): boolean {
     return this.#vouchers.entries().some(([key, vouchers]) => key !== keyOf(list) && vouchers.has(peerId))
+  }
+
+  /** How often the peer has changed its list. */
+  changesOf(peerId: string): number {
+    return this.#latest.get(peerId)?.changes ?? 0
   }
 
   vouchersOf(list: PieceList): string[] {

@@ -23,6 +23,8 @@ const HOLES_MAX = 3
 const EARNED_MS_PER_BYTE = 1_000 / 2 ** 20
 /** Whole blobs' worth of pieces that may be discarded under one peer's lists. Turns that double cost an honest peer less than two. */
 const WASTED_MAX = 3
+/** Changes of one leecher's list, which waste nothing if it sends no pieces. An honest one changes only when it was lied to. */
+const CHANGES_MAX = 16
 const FALSE_LIST = 'it advertised piece hashes that do not match the blob'
 
 type Verdict = 'whole' | 'wrong' | 'hole' | 'replaced'
@@ -88,7 +90,7 @@ export class Filling {
    * next.
    *
    * @returns undefined if the source must wait for the current list to fail.
-   * @throws {WireError} if the list is known to be false, would discard a trusted source's pieces, or comes from a peer that has wasted too much.
+   * @throws {WireError} if the list is known to be false, would discard a trusted source's pieces, or comes from a peer that has wasted too much or changed its list too often.
    * @throws {AgentError} `limit` if there is no room for a blob of its size.
    */
   settle(stated: Stated, peerId: string, isItsTurn: () => boolean): Promise<Supply | undefined> {
@@ -153,6 +155,7 @@ export class Filling {
     this.#claims.add(list, peerId, isHearsay, signed)
     const before = this.#supply
     if (before && isSameList(before.list, list)) return before
+    if (this.#claims.changesOf(peerId) > CHANGES_MAX) throw new WireError('closed', 'it keeps changing its piece list')
     const vouchers = before ? this.#claims.vouchersOf(before.list) : []
     const isBetter = !isHearsay && (vouchers.length === 0 || (isTrusted(peerId) && !vouchers.some(isTrusted)))
     if (!isBetter && !isItsTurn()) return undefined

@@ -148,8 +148,8 @@ test('a stranger’s list does not discard the pieces of a trusted source that h
   expect([isDown, refused()]).toEqual([true, true])
 })
 
-/** Sends all but the last of the pieces that `nextBytes` gives for each attempt. */
-function unfinished(nextBytes: () => Uint8Array, more = {}): PieceHolder {
+/** Sends the pieces that `nextBytes` gives for each attempt, until a request reaches `endPiece`. */
+function unfinished(nextBytes: () => Uint8Array, more = {}, endPiece = 20): PieceHolder {
   let [holder, isSpent] = [liar(SMALL), true]
   return {
     ...holder,
@@ -159,21 +159,26 @@ function unfinished(nextBytes: () => Uint8Array, more = {}): PieceHolder {
     },
     async get(...request) {
       const [, from, count] = request
-      if (from + count < 20) return await holder.get(...request)
+      if (from + count < endPiece) return await holder.get(...request)
       isSpent = true
       throw new Error('reset')
     },
   }
 }
 const invented = () => randomBytes(LARGE.byteLength)
+const LEECHER = { pieces: Uint8Array.of(255, 255, 240) }
+
+function alternating(): () => Uint8Array {
+  const blobs = [invented(), invented()]
+  return () => blobs.reverse()[0] as Uint8Array
+}
 
 test.each([
   ['a seeder with a new list each time', () => [unfinished(invented)], 'corrupt'],
-  [
-    'a leecher with a new list each time',
-    () => [unfinished(invented, { pieces: Uint8Array.of(255, 255, 240) })],
-    'not-found',
-  ],
+  ['a leecher with a new list each time', () => [unfinished(invented, LEECHER)], 'not-found'],
+  ['a leecher with new lists and no pieces', () => [unfinished(invented, LEECHER, 0)], 'not-found'],
+  ['a leecher that alternates between two lists', () => [unfinished(alternating(), LEECHER, 0)], 'not-found'],
+  ['two leechers with new lists', () => [0, 0].map((end) => unfinished(invented, LEECHER, end)), 'not-found'],
   [
     'two seeders that replace each other’s lists',
     () => [invented(), invented()].map((one) => unfinished(() => one)),
