@@ -241,6 +241,11 @@ async function followsConfiguration(machine: Machine): Promise<void> {
   same(await unreserved(), 0)
   await machine.does('curl', '-sS', '--max-time', '30', 'http://127.0.0.1:8000/nix/nix-cache-info')
   await isReserved(machine, 8000)
+  // This address has no twin on ::1 and no guard.
+  await machine.does('sed', '-i', '/^http = /s/127.0.0.1/127.0.0.2/', '/etc/undernet/agent.toml')
+  await machine.does('systemctl', 'daemon-reload')
+  await machine.does('systemctl', 'restart', 'undernet.socket')
+  await machine.does('curl', '-sS', '--max-time', '30', 'http://127.0.0.2:8000/nix/nix-cache-info')
   await machine.does('sed', '-i', '/^http = /d', '/etc/undernet/agent.toml')
   await takeOver()
   same(await unreserved(), 0)

@@ -175,10 +175,12 @@ second=$(echo "$first" | both | sed -n 2p)
 guards() { printf '%s\n' "$@" | sed -nE '/:(.{1,3}|10[01].|102[0-3])$/d; s/^127\.0\.0\.1:/0.0.0.0:/p'; }
 own_guards=$(guards $web $dns)
 
-# override UNIT ADDRESS
+# override UNIT ADDRESS. A unit without an address is invalid and would fail a restart of the others, so it gets an unused one and is skipped.
 override() {
   mkdir -p "$units/$1.d"
-  printf '[Socket]\nListenStream=\nListenStream=%s\n' "$2" >"$units/$1.d/ports.conf"
+  skipped=
+  [ -n "$2" ] || skipped='[Unit]\nConditionPathExists=!/\n'
+  printf "$skipped"'[Socket]\nListenStream=\nListenStream=%s\n' "$(echo "$2" | grep . || echo "/run/$1")" >"$units/$1.d/ports.conf"
 }
 override ${SERVICE_NAME}.socket "$first"
 override ${IPV6_SOCKET_UNIT} "$second"

@@ -55,7 +55,7 @@ function heldWith(config: string, files?: Record<string, string>): string[] {
   const instances = readdirSync(join(output, 'undernet.socket.wants')).sort()
   expect(readdirSync(join(output, 'undernet.service.wants')).sort()).toEqual(instances)
   return [
-    ...fixed.map((text) => text.trim().split('=').at(-1) ?? ''),
+    ...fixed.map((text) => (text.includes('Condition') ? '' : (text.trim().split('=').at(-1) ?? ''))),
     ...instances
       .filter((name) => !name.includes('guard'))
       .map((name) => name.slice('undernet-'.length, -'.socket'.length).replace(/\\x5b(.*)\\x5d/, '[$1]')),
@@ -72,6 +72,15 @@ describe('the socket units', () => {
     )
     expect(heldWith('http = false\nproxy = "127.0.0.2:1"\n').slice(0, 2)).toEqual(['127.0.0.2:1', ''])
   })
+
+  it.each(['http = "127.0.0.2:7478"', 'http = "off"\nproxy = "off"\ndns = "off"'])(
+    'stay valid with %j, which leaves some without an address',
+    (config) => {
+      const output = generate(config)
+      const drops = ['', '-ipv6', '-guard'].map((name) => join(output, `undernet${name}.socket.d/ports.conf`))
+      for (const path of drops) expect(readFileSync(path, 'utf8')).toMatch(/\nListenStream=.+\n$/)
+    },
+  )
 
   it('are not generated, since a user who fills /run would make them disappear at a reload', () => {
     expect(readdirSync(generate('')).filter((name) => name.endsWith('.socket'))).toEqual([])
