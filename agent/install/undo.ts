@@ -6,6 +6,7 @@ import { rmdirSync, rmSync } from 'node:fs'
 import { withoutBlock } from './block.ts'
 import { isOthers } from './change.ts'
 import type { Entry, FileEntry, Manifest, Part } from './manifest.ts'
+import { HIDDEN_DAEMON_FILE, NIX_CONF } from './nix-daemon.ts'
 import { hashOf, type Root } from './root.ts'
 
 const LOOPBACK_PORT = /(127\.[\d.]+|localhost|\[::1\]):\d/
@@ -29,6 +30,8 @@ export function planUndo(root: Root, manifest: Manifest, parts: readonly Part[],
       if (entry.kind === 'user' || entry.kind === 'directory') return []
       if (isOthers(entry, root))
         return [{ entry, action: 'keep', note: 'another user can change it: remove the undernet settings yourself' }]
+      if (entry.path === HIDDEN_DAEMON_FILE && !parts.includes('agent') && mayStillTrust(root, manifest))
+        return [{ entry, action: 'keep', note: `${NIX_CONF} may still trust the agent` }]
       if (entry.kind === 'file') return [planFile(entry, root, manifest, isPurge)]
       const there = root.stat(entry.path)
       if (there === undefined) return [{ entry, action: 'gone' }]
@@ -36,6 +39,11 @@ export function planUndo(root: Root, manifest: Manifest, parts: readonly Part[],
         return [{ entry, action: 'keep', note: 'it now points elsewhere' }]
       return [{ entry, action: 'remove' }]
     })
+}
+
+function mayStillTrust(root: Root, manifest: Manifest): boolean {
+  const entry = manifest.get(NIX_CONF)
+  return entry !== undefined && isOthers(entry, root)
 }
 
 function planFile(entry: FileEntry, root: Root, manifest: Manifest, isPurge: boolean): Undoing {

@@ -63,6 +63,19 @@ describe('the installed service', needs('namespaces', 'systemd', 'curl'), () => 
     await prints('agent install --refresh && ! grep -s 7478 /etc/nix/nix.conf')
   })
 
+  it('neither edits nor believes a nix.conf that a user controls, and keeps nix-daemon hidden', async () => {
+    const hidden = '/etc/systemd/system/undernet.service.d/nix-daemon.conf'
+    await prints(`mkdir -p $(dirname ${hidden}) && touch ${hidden} && agent install --nix --force`)
+    await prints('sed -i s/:7478/:7000/ /etc/nix/nix.conf')
+    expect(await prints('agent doctor --json || true')).toContain('127.0.0.1:7000')
+    await prints('chown ann /etc/nix/nix.conf')
+    expect(await prints('agent status --json; agent doctor --json || true')).not.toContain('127.0.0.1:7000')
+    expect(await prints('agent install --nix', 4)).toContain('another user can change')
+    expect(await prints('agent uninstall --nix')).toContain('may still trust the agent')
+    await prints(`grep -q :7000 /etc/nix/nix.conf && test -e ${hidden}`)
+    await prints(`chown root /etc/nix/nix.conf && agent uninstall --nix && ! grep -s :7000 /etc/nix/nix.conf`)
+  })
+
   it('points no client at a port that another user has, and warns of one on ::1', async () => {
     const listen = (host: string, port: number) =>
       `${AS_ANN} ${process.execPath} -e "net.createServer().listen(${port}, '${host}')" &>/dev/null & echo $! >>/tmp/ann; until ss -Hltn 'sport = :${port}' | grep -q .; do sleep 0.05; done`
