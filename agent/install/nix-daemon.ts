@@ -2,7 +2,7 @@
  * Keeps our accounts away from nix-daemon, which lets any of its users overwrite a store path with a copy that a trusted key has signed. The
  * service's sandbox hides the usual path to its socket (systemd/unit.ts); this covers the other paths, and the account that has no sandbox.
  */
-import { constants, existsSync, readFileSync, statSync } from 'node:fs'
+import { constants, existsSync, statSync } from 'node:fs'
 import { dirname, resolve } from 'node:path'
 import { findUser } from '../account-files.ts'
 import type { Check } from '../api/schemas.ts'
@@ -10,6 +10,7 @@ import { UNIT_FILE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import { otherDaemonPlaces } from '../nix/daemon-sockets.ts'
 import { printable } from '../printable.ts'
+import { readSettings } from '../read-settings.ts'
 import { isFixedByRoot } from '../shared-directory.ts'
 import { RUN_USER } from '../systemd/podman-units.ts'
 import { NIX_DAEMON_DIRECTORY } from '../systemd/unit.ts'
@@ -21,8 +22,10 @@ export const NIX_CONF = '/etc/nix/nix.conf'
 export const HIDDEN_DAEMON_FILE = `${UNIT_FILE}.d/nix-daemon.conf`
 export const RESTART_AGENT: Command = ['systemctl', 'try-restart', UNIT]
 
-/** Ends a cycle of includes. */
-const INCLUDE_DEPTH_MAX = 4
+/** Of nix.conf and all that it includes. A user may own one of those files, and make it include itself any number of times. */
+const FILES_MAX = 16
+const LINES_MAX = 2_000
+const WORDS_MAX = 256
 /** What needs no escaping between quotes in a unit. */
 const PLAIN_PATH = /^[^"\\\p{Cc}]+$/u
 
@@ -76,9 +79,9 @@ export async function hideNixDaemon(run = runCommand): Promise<void> {
 }
 
 /** For a machine whose Nix trusts the agent. Only a list of users keeps out that account, since it can switch to any of its subordinate ids. */
-export function checkDaemonUsers(read: Read = textAt, directory = NIX_DAEMON_DIRECTORY): Check[] {
+export function checkDaemonUsers(read: Read = readSettings, directory = NIX_DAEMON_DIRECTORY): Check[] {
   if (findUser(RUN_USER, read('/etc/passwd') ?? '') === undefined || !isOpenToAll(directory)) return []
-  if (!allowedUsers(read).includes('*')) return []
+  if (!allowsEveryUser(read)) return []
   return [
     {
       id: 'nix.daemon-open',
@@ -88,14 +91,6 @@ export function checkDaemonUsers(read: Read = textAt, directory = NIX_DAEMON_DIR
       next: `List who uses Nix in ${NIX_CONF} (NixOS: nix.settings), as in \`allowed-users = root alice @wheel\`, and run \`sudo systemctl restart nix-daemon\`.`,
     },
   ]
-}
-
-function textAt(path: string): string | undefined {
-  try {
-    return statSync(path).isFile() ? readFileSync(path, 'utf8') : undefined
-  } catch {
-    return undefined
-  }
 }
 
 /** Debian reserves the directory for the group nix-users. */
@@ -108,21 +103,22 @@ function isOpenToAll(directory: string): boolean {
 }
 
 /** From the files, since sudo's PATH often lacks Nix, and a user's own settings do not bind the daemon. */
-function allowedUsers(read: Read): string[] {
-  let users = ['*']
+function allowsEveryUser(read: Read): boolean {
+  let isAllowed = true
   for (const [name, , ...values] of settingsIn(NIX_CONF, read)) {
-    if (name === 'allowed-users') users = values
-    if (name === 'extra-allowed-users') users.push(...values)
+    if (name === 'allowed-users') isAllowed = values.includes('*')
+    if (name === 'extra-allowed-users') isAllowed ||= values.includes('*')
   }
-  return users
+  return isAllowed
 }
 
 /** The words of each line. See nix.conf(5). */
-function settingsIn(path: string, read: Read, depth = 0): string[][] {
-  return (read(path) ?? '').split('\n').flatMap((line) => {
-    const words = line.replace(/#.*/, '').trim().split(/\s+/)
+function settingsIn(path: string, read: Read, opened = { files: 0 }): string[][] {
+  if (++opened.files > FILES_MAX) return []
+  return (read(path) ?? '').split('\n', LINES_MAX).flatMap((line) => {
+    const words = line.replace(/#.*/, '').trim().split(/\s+/, WORDS_MAX)
     const [name = '', included = ''] = words
     if (!/^!?include$/.test(name)) return [words]
-    return depth < INCLUDE_DEPTH_MAX ? settingsIn(resolve(dirname(path), included), read, depth + 1) : []
+    return settingsIn(resolve(dirname(path), included), read, opened)
   })
 }

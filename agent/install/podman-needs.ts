@@ -63,7 +63,7 @@ export function missingIds(text: string, used: readonly IdRange[] = []): string 
 }
 
 /** Given the texts of /etc/subuid and /etc/passwd, or of their twins for groups: an account's id that our containers can take. */
-export function sharedId(subordinate: string, accounts: string): number | undefined {
-  const own = rangesIn(subordinate).filter(({ user }) => user === RUN_USER)
+export function sharedId(subordinate: string, accounts: string, uid: number | undefined): number | undefined {
+  const own = rangesIn(subordinate).filter(({ user }) => user === RUN_USER || Number(user) === uid)
   return idsIn(accounts).find((id) => own.some(({ first, count }) => id >= first && id < first + count))
 }

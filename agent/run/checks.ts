@@ -89,7 +89,11 @@ function checkSetup({ repair }: Setup, machine: RunMachine, version: string | un
     ['/etc/subuid', '/etc/passwd'],
     ['/etc/subgid', '/etc/group'],
   ] as const) {
-    const id = sharedId(machine.read(file), machine.read(accounts))
+    const id = sharedId(
+      machine.read(file),
+      machine.read(accounts),
+      findUser(RUN_USER, machine.read('/etc/passwd'))?.uid,
+    )
     if (id === undefined) continue
     const message = `containers can act as the account with the id ${id} in ${accounts}: ${RUN_USER} has it in ${file}`
     const next = `Give that account an id outside the ranges in ${file}, with \`usermod\` or \`groupmod\`.`

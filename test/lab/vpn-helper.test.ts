@@ -13,6 +13,7 @@ import { connectNet } from '../../agent/vpn/net/client.ts'
 import { ownAddresses, rulesetOf } from '../../agent/vpn/net/ruleset.ts'
 import { WANTED_VALUES_MAX, type Wanted } from '../../agent/vpn/net/wanted.ts'
 import { needs } from '../needs.ts'
+import { expectNoDescriptors } from '../passed-descriptors.ts'
 import { soon } from '../waiting.ts'
 
 const MAIN = join(import.meta.dirname, '../../agent/main.ts')
@@ -41,17 +42,6 @@ for _ in range(30):
     helper.connect(sys.argv[-1])
     for one in near, far: socket.send_fds(helper, [b'P'], [one.fileno()])
 os.execvpe(sys.argv[1], sys.argv[1:], {**os.environ, 'LISTEN_FDS': '1'})`
-
-/** Prints whether a descriptor is taken, and whether this kernel is too old to refuse one. */
-const PASSES_ONE = `
-import socket, sys
-def works(call, *values):
-    try: call(*values)
-    except OSError: return False
-    return True
-helper = socket.socket(socket.AF_UNIX)
-helper.connect(sys.argv[1])
-print(works(socket.send_fds, helper, [b'P'], [0]), not works(helper.getsockopt, socket.SOL_SOCKET, 83))`
 
 const granting = (address: string): Wanted => ({
   privateKey: Buffer.alloc(32, 1).toString('base64'),
@@ -137,7 +127,7 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
 
   test('takes no descriptors if the kernel can refuse them', needs('python3'), async () => {
     const { path } = await start()
-    expect(String(execFileSync('python3', ['-c', PASSES_ONE, path('socket')]))).toMatch(/^(True|False) \1$/m)
+    expectNoDescriptors(path('socket'))
   })
 
   test('counts the values of a request before it checks them', async () => {

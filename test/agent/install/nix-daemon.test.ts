@@ -28,6 +28,10 @@ it.each([
   expect(warnings(conf)).toEqual(['nix.daemon-open']),
 )
 
+it('reads a file that includes itself a thousand times only a few times', () => {
+  expect(warnings('include nix.conf\n'.repeat(1_000))).toEqual(['nix.daemon-open'])
+})
+
 it('does not warn if that user is kept out, or does not exist', () => {
   expect(warnings('allowed-users = ann # not *')).toEqual([])
   expect(warnings('!include custom.conf')).toEqual([])

@@ -60,6 +60,7 @@ describe('doctor', () => {
       { files: { '/etc/subgid': 'undernet-run:100000:65536', '/etc/group': 'a:x:100500:' } },
       /groupmod/,
     ],
+    ['ids-shared', 'warning', { files: { '/etc/subuid': 'undernet-run:100000:65536\n985:900:100' } }, /usermod/],
     ['ids-unused', 'failed', { host: { idMappings: { uidmap: [{ host_id: 985 }] } } }, /restart user@985/],
     ['linger-missing', 'warning', { absent: /NIXOS|linger/ }, /install --run/],
     ['gateways-unwritable', 'warning', { absent: /NIXOS|gateways/ }, /install --run/],

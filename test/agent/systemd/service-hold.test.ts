@@ -5,6 +5,8 @@ import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { expect, it, onTestFinished, vi } from 'vitest'
 import { holdService, refuseIfHeld } from '../../../agent/systemd/service-hold.ts'
+import { needs } from '../../needs.ts'
+import { expectNoDescriptors } from '../../passed-descriptors.ts'
 
 /** Returns a path for the hold. */
 function withSystemctl(script: string): string {
@@ -39,6 +41,12 @@ it('holds off the service and other restores, but not after it has ended or was 
     for (const other of [holdService, refuseIfHeld]) await expect(other(path)).rejects.toThrow('is working on')
   }
   await refuseIfHeld(path)
+})
+
+it('takes no descriptors if the kernel can refuse them', needs('python3'), async () => {
+  const path = withSystemctl('echo ActiveState=inactive')
+  using _hold = await holdService(path, dirname(path))
+  expectNoDescriptors(path)
 })
 
 it('refuses while a process of the stopped service is left', async () => {
