@@ -97,7 +97,7 @@ export class Guard {
   run(request: RequestOf<'run'>, work: Work): Promise<InstanceBody> {
     const { network, host, replicated } = this.#deps
     const { name, failover: group } = request
-    return this.#inTurn(request, async (old) => {
+    return this.#inTurn(request, work, async (old) => {
       if (group !== undefined) {
         if (group.hosts[0] !== network.self) throw misplaced()
         work.asker.expect(`run:stop ${name}`)
@@ -113,7 +113,7 @@ export class Guard {
 
   change(request: RequestOf<'start' | 'stop' | 'rollback'>, work: Work): Promise<InstanceBody> {
     const { host } = this.#deps
-    return this.#inTurn(request, async (seat) => {
+    return this.#inTurn(request, work, async (seat) => {
       if (seat !== undefined && request.op !== 'stop') await this.#expectLease(seat, work.signal)
       const body = await host[request.op](request, work)
       if (seat !== undefined) await this.#confirm(seat, wishOf(host.get(request)), work.signal)
@@ -121,8 +121,9 @@ export class Guard {
     })
   }
 
-  remove(request: RequestOf<'remove'>, { signal }: Work): Promise<void> {
-    return this.#inTurn(request, async (seat) => {
+  remove(request: RequestOf<'remove'>, work: Work): Promise<void> {
+    const { signal } = work
+    return this.#inTurn(request, work, async (seat) => {
       // After a move, the instance may have yielded already, so only the term knows the app.
       const app = seat?.election.term?.app
       if (seat?.election.isHolder && app !== undefined) {
@@ -130,7 +131,7 @@ export class Guard {
         await this.#confirm(seat, { app, wanted: 'ended' }, signal)
       }
       // While the seat exists, the container cannot start without a lease.
-      await this.#deps.host.remove(request, request)
+      await this.#deps.host.remove(request, request, work)
       if (seat?.election.isHolder) this.#deps.seats.delete(seat)
     })
   }
@@ -231,10 +232,11 @@ export class Guard {
       throw new AgentError('failed', `${name} has just moved to another machine`, { next: 'Try again.' })
   }
 
-  #inTurn<T>(slot: Slot, change: (seat: Seat | undefined) => Promise<T>): Promise<T> {
+  #inTurn<T>(slot: Slot, { admit }: Work, change: (seat: Seat | undefined) => Promise<T>): Promise<T> {
     const { keeper } = this.#deps
     const key = slotName(slot)
     const result = (this.#turns.get(key) ?? Promise.resolve()).then(() => {
+      admit()
       const seat = this.#seatOf(slot)
       keeper.busy.add(key)
       return change(seat).finally(() => keeper.busy.delete(key))

@@ -227,7 +227,7 @@ export class Host implements AsyncDisposable {
 
   /** Creates or replaces an instance. One that runs this app already stays if it may pass to the new asker, but a job that has ended runs again. */
   run(request: RequestOf<'run'>, work: Work): Promise<InstanceBody> {
-    return this.#inTurn(request, async () => {
+    return this.#onRequest(request, work, async () => {
       const old = this.#instances.get(slotName(request))
       const isSame = old?.cid === manifestCid(request.app).toString()
       const askedBy = peerIdOf(work.asker.member.key)
@@ -278,7 +278,7 @@ export class Host implements AsyncDisposable {
 
   /** Swaps the app with the one before it. Each keeps its asker. */
   rollback(slot: Slot, work: Work): Promise<InstanceBody> {
-    return this.#inTurn(slot, async () => {
+    return this.#onRequest(slot, work, async () => {
       const old = this.get(slot)
       const { earlier, askedBy, earlierBy = askedBy, earlierAuthors, earlierVerbs } = old.assignment
       if (earlier === undefined) throw new AgentError('not-found', `${slot.name} has no earlier version there`)
@@ -290,12 +290,12 @@ export class Host implements AsyncDisposable {
   }
 
   start(slot: Slot, work: Work): Promise<InstanceBody> {
-    return this.#inTurn(slot, () => this.#resume(this.get(slot), 'healthy', work))
+    return this.#onRequest(slot, work, () => this.#resume(this.get(slot), 'healthy', work))
   }
 
   /** Stops an instance until it is started by hand. */
-  stop(slot: Slot): Promise<InstanceBody> {
-    return this.#inTurn(slot, async () => {
+  stop(slot: Slot, work: Work): Promise<InstanceBody> {
+    return this.#onRequest(slot, work, async () => {
       const instance = this.get(slot)
       await this.#deps.podman.engine()
       await this.#keepStopped(instance)
@@ -303,9 +303,9 @@ export class Host implements AsyncDisposable {
     })
   }
 
-  /** Succeeds for an instance that is gone. Volumes that another container uses are kept. */
-  remove(slot: Slot, { withVolumes }: { withVolumes: boolean }): Promise<void> {
-    return this.#inTurn(slot, async () => {
+  /** Succeeds for an instance that is gone. Volumes that another container uses are kept. `work` is absent if no member has asked. */
+  remove(slot: Slot, { withVolumes }: { withVolumes: boolean }, work?: Work): Promise<void> {
+    return this.#onRequest(slot, work, async () => {
       const { podman, assignments, network, volumes } = this.#deps
       const instance = this.#instances.get(slotName(slot))
       if (instance === undefined) return
@@ -487,6 +487,14 @@ export class Host implements AsyncDisposable {
     this.#announcer.changed(slotName(slot))
     services.update(this.list())
     this.#watch()
+  }
+
+  /** A takeover can fill the slot after the guard has admitted the request. */
+  #onRequest<T>(slot: Slot, work: Work | undefined, change: () => Promise<T>): Promise<T> {
+    return this.#inTurn(slot, () => {
+      work?.admit()
+      return change()
+    })
   }
 
   #inTurn<T>(slot: Slot, change: () => Promise<T>): Promise<T> {

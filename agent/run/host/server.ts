@@ -1,7 +1,8 @@
 /**
  * Answers requests about this node's instances, from members and from the node's own API. Wire format: protocols/run/spec.md.
  *
- * The grant is checked before anything else, and again whenever the policy or a certificate changes: a request that has lost it is aborted.
+ * The grant is checked before anything else, and again whenever the policy or a certificate changes: a request that has lost it is aborted. A change
+ * is also checked when its turn comes, since the slot may hold another app by then.
  */
 import type { Stream } from '@libp2p/interface'
 import { manifestCid } from '../../../protocols/artifact/artifact.ts'
@@ -113,10 +114,11 @@ export class RunServer implements AsyncDisposable {
   async answer(request: RunRequest, peerId: string, exchange: Exchange): Promise<RunReply> {
     const { network, gate, audit } = this.#deps
     const asker = this.#admit(request, peerId)
+    const admit = () => void this.#admit(request, peerId)
     const lost = new AbortController()
     const recheck = () => {
       try {
-        this.#admit(request, peerId)
+        admit()
       } catch (error) {
         lost.abort(error)
       }
@@ -138,7 +140,7 @@ export class RunServer implements AsyncDisposable {
     }
     const signal = AbortSignal.any([exchange.signal, lost.signal, this.#stopping.signal])
     try {
-      return await this.#perform(request, asker, { ...exchange, signal })
+      return await this.#perform(request, { asker, admit }, { ...exchange, signal })
     } catch (error) {
       signal.throwIfAborted()
       throw error instanceof WireError
@@ -155,6 +157,8 @@ export class RunServer implements AsyncDisposable {
     const entered = isEntering(request, current?.askedBy === peerId) ? current : undefined
     const asker = this.#askerOf(peerId)
     for (const verb of verbsOf(request)) asker.expect(verb)
+    if (request.op === 'remove' && request.withVolumes)
+      for (const name of host.find(request)?.volumes ?? []) asker.expect(`volume:use ${name}`)
     if (entered === undefined || peerId === network.self) return asker
     for (const verb of grants.verbsFor(entered, peerId)) asker.expect(verb)
     const lack = grants.missingService(asker.member, entered)
@@ -181,13 +185,17 @@ export class RunServer implements AsyncDisposable {
     return await host.fit(name, app, work)
   }
 
-  async #perform(request: RunRequest, asker: Asker, exchange: Exchange): Promise<RunReply> {
+  async #perform(
+    request: RunRequest,
+    { asker, admit }: Pick<Work, 'asker' | 'admit'>,
+    exchange: Exchange,
+  ): Promise<RunReply> {
     const { host, guard, podman } = this.#deps
     const { send, signal } = exchange
     // Progress is not worth waiting for, and an asker that has gone aborts the signal.
     const step = (text: string) =>
       void send({ type: 'step', text: text.slice(0, MESSAGE_LENGTH_MAX) }).catch(() => undefined)
-    const work = { asker, step, signal }
+    const work = { asker, admit, step, signal }
     switch (request.op) {
       case 'fit':
         return { type: 'room', room: await this.#fit(request, work) }
@@ -208,7 +216,8 @@ export class RunServer implements AsyncDisposable {
       case 'stop':
         return { type: 'instance', instance: await guard.change(request, work) }
       case 'remove':
-        if (request.withVolumes) for (const name of host.get(request).volumes) asker.expect(`volume:use ${name}`)
+        // The volumes of an instance that is gone are unknown, so the asker must not take them for deleted.
+        if (request.withVolumes) host.get(request)
         await guard.remove(request, work)
         return { type: 'removed' }
       case 'purge':
@@ -272,12 +281,14 @@ export class RunServer implements AsyncDisposable {
     if (peerId === network.self) return { member: membership.self, expect: () => undefined, may: () => true }
     const member = network.memberOf(peerId)
     if (member === undefined) throw new AgentError('not-allowed', 'not a member')
+    // Its labels can change while its request waits.
+    const decide = (verb: string) => membership.decide(network.memberOf(peerId) ?? member, membership.self, verb)
     const expect = (verb: string) => {
-      const decision = membership.decide(member, membership.self, verb)
+      const decision = decide(verb)
       if (decision.allowed) return
       throw this.#refusal(peerId, decision.missing, verb.startsWith('run:start') ? `'run:*'` : verb)
     }
-    return { member, expect, may: (verb) => membership.decide(member, membership.self, verb).allowed }
+    return { member, expect, may: (verb) => decide(verb).allowed }
   }
 
   /** Audits it too. `what` is the grant to suggest. */

@@ -24,7 +24,13 @@ export type Supplied = Slot & {
 export type Binding = { id: string; ageSeconds?: number }
 
 /** A change that somebody waits for. */
-export type Work = { asker: Asker; step: (text: string) => void; signal: AbortSignal }
+export type Work = {
+  asker: Asker
+  /** Judges the request again, by the instance that its slot holds now. Call after waiting in line. @throws {AgentError} `not-allowed` */
+  admit: () => void
+  step: (text: string) => void
+  signal: AbortSignal
+}
 
 /** A volume that the image declares. */
 export type ImageVolume = { name: string; path: string }
