@@ -9,7 +9,16 @@ import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { WireError } from '../error.ts'
 import { FRAME_BYTES_MAX, type Frames } from '../frame.ts'
 import { LIST_STATEMENT_BYTES_MAX } from './list-statement.ts'
-import { BLOB_BYTES_MAX, HASH_BYTES, merkleRootInTurns, PIECE_BYTES, pieceCount, rangeBytes } from './tree.ts'
+import {
+  BLOB_BYTES_MAX,
+  HASH_BYTES,
+  isSameList,
+  type ListId,
+  merkleRootInTurns,
+  PIECE_BYTES,
+  pieceCount,
+  rangeBytes,
+} from './tree.ts'
 
 export const PIECES_PROTOCOL = '/undernet/pieces/1'
 /** Digests in one question: a closure's NARs in a few round trips. */
@@ -184,17 +193,18 @@ export class PieceAsker {
   }
 
   /**
-   * The whole list of a blob's piece hashes, checked against the root that the peer states; or, when that root is `known`, no list.
+   * The whole list of a blob's piece hashes, checked against the root that the peer states; or, when its size and root are `known`, no list.
    *
-   * @throws {WireError} `refused` when the blob is larger than `sizeBytesMax`; `mismatch` when list and root don't fit.
+   * @throws {WireError} `refused` when the blob is larger than `sizeBytesMax`; `mismatch` when list and root don't fit; `absent` when a peer
+   *   with part of the blob changes its list meanwhile.
    */
   async hashes(
     digest: Uint8Array,
-    { known, ...terms }: ListTerms & { known?: Uint8Array | undefined },
+    { known, ...terms }: ListTerms & { known?: ListId | undefined },
     signal: AbortSignal,
   ): Promise<PieceHashes> {
     const first = await this.#someHashes(digest, 0, known ? 0 : HASHES_MAX, signal)
-    if (known && Buffer.compare(known, first.root) === 0 && first.sizeBytes <= terms.sizeBytesMax) return first
+    if (known && isSameList(known, first) && first.sizeBytes <= terms.sizeBytesMax) return first
     return await this.#restOf(first, digest, terms, signal)
   }
 
@@ -212,8 +222,11 @@ export class PieceAsker {
     const parts = [first.hashes]
     for (let have = first.hashes.byteLength / HASH_BYTES; have < count; ) {
       const next = await this.#someHashes(digest, have, Math.min(HASHES_MAX, count - have), signal)
-      if (next.sizeBytes !== first.sizeBytes || Buffer.compare(next.root, first.root) !== 0)
-        throw new WireError('mismatch', 'a piece list that changed while it was read')
+      if (!isSameList(next, first))
+        throw new WireError(
+          first.pieces || next.pieces ? 'absent' : 'mismatch',
+          'a piece list that changed while it was read',
+        )
       if (next.hashes.byteLength === 0) throw new WireError('malformed', 'a truncated piece list')
       parts.push(next.hashes)
       have += next.hashes.byteLength / HASH_BYTES

@@ -116,3 +116,10 @@ export class PieceHasher {
 function sha256(bytes: Uint8Array): Uint8Array {
   return hash('sha256', bytes, 'buffer')
 }
+
+/** What identifies a list. The root alone does not: anybody can state a true root with a false size. */
+export type ListId = { sizeBytes: number; root: Uint8Array }
+
+export function isSameList(one: ListId, other: ListId): boolean {
+  return one.sizeBytes === other.sizeBytes && Buffer.compare(one.root, other.root) === 0
+}

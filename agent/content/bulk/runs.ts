@@ -6,9 +6,8 @@
 
 import { fromHex } from '../../../protocols/hex.ts'
 import { decodeHashesAnswer, encodeRequest, type PieceAsker } from '../../../protocols/pieces/exchange.ts'
-import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
+import { isSameList, PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import type { PieceList } from '../content.ts'
-import { isSameList } from '../fetch/claims.ts'
 import type { Run } from '../fetch/piece-picker.ts'
 import type { PartialBlob } from '../store/partial-blob.ts'
 import type { BulkEnd } from './bulk-worker.ts'

@@ -74,10 +74,6 @@ export class Claims {
   }
 }
 
-export function isSameList(a: PieceList, b: PieceList): boolean {
-  return keyOf(a) === keyOf(b)
-}
-
 function keyOf({ sizeBytes, root }: PieceList): string {
   return `${sizeBytes} ${hexOf(root)}`
 }

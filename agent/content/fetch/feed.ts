@@ -6,11 +6,10 @@
  */
 import { WireError } from '../../../protocols/error.ts'
 import type { PieceAsker, PieceHashes } from '../../../protocols/pieces/exchange.ts'
-import { isPiece, PIECE_BYTES, pieceBytes, rangeBytes } from '../../../protocols/pieces/tree.ts'
+import { isPiece, isSameList, PIECE_BYTES, pieceBytes, rangeBytes } from '../../../protocols/pieces/tree.ts'
 import type { BulkSource } from '../bulk/connections.ts'
 import { BULK_BYTES_MIN, BulkRuns } from '../bulk/runs.ts'
 import { PieceWrites } from '../store/piece-writes.ts'
-import { isSameList } from './claims.ts'
 import type { Deadline } from './deadline.ts'
 import type { Pace } from './pace.ts'
 import type { Offer, Run } from './piece-picker.ts'

@@ -8,12 +8,13 @@
 
 import { WireError } from '../../../protocols/error.ts'
 import type { PieceHashes } from '../../../protocols/pieces/exchange.ts'
+import { isSameList } from '../../../protocols/pieces/tree.ts'
 import { AgentError } from '../../error.ts'
 import type { PieceList } from '../content.ts'
 import type { Fetching } from '../store/blob-directory.ts'
 import type { Blobs } from '../store/blobs.ts'
 import { PartialBlob } from '../store/partial-blob.ts'
-import { Claims, isSameList, type Liars } from './claims.ts'
+import { Claims, type Liars } from './claims.ts'
 import type { SignedList, Stated } from './statements.ts'
 import { Supply } from './supply.ts'
 

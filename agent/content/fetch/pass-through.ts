@@ -14,6 +14,7 @@ import { isRefusal } from '../../../protocols/pieces/exchange.ts'
 import {
   BLOB_BYTES_MAX,
   isPiece,
+  isSameList,
   PIECE_BYTES,
   pieceBytes,
   pieceCount,
@@ -254,7 +255,7 @@ class Peers {
       if (isDisputed && source.isPatient) return undefined
       try {
         const listed = await this.#ask(source)
-        if (list === undefined || Buffer.compare(listed.list.root, list.root) === 0) return listed
+        if (list === undefined || isSameList(listed.list, list)) return listed
         isDisputed = true
         this.#sessions.give(listed.session)
       } catch (error) {

@@ -7,7 +7,7 @@ import { WireError } from '../../../protocols/error.ts'
 import { fromHex } from '../../../protocols/hex.ts'
 import type { PieceAsker, PieceHashes } from '../../../protocols/pieces/exchange.ts'
 import { isAbout, readList } from '../../../protocols/pieces/list-statement.ts'
-import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
+import { isSameList, PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { reasonOf } from '../../error.ts'
 import type { PieceList } from '../content.ts'
 import { Deadline, type Grace } from './deadline.ts'
@@ -66,14 +66,12 @@ export async function stateList(
   const { stated, first }: { stated: PieceHashes; first?: Uint8Array | undefined } =
     isSmall && sizeBytes !== 0 && !isListOnly
       ? await requester.hashesAndFirst(digest, bound, deadline.signal)
-      : { stated: await requester.hashes(digest, { ...bound, known: known?.root }, deadline.signal) }
+      : { stated: await requester.hashes(digest, { ...bound, known }, deadline.signal) }
   if (sizeBytes !== undefined && stated.sizeBytes !== sizeBytes)
     throw new WireError('refused', `it has ${stated.sizeBytes} bytes instead of ${sizeBytes}`)
   checkEmpty(stated, digest)
   const { pieces, askers } = stated
-  const isKnown = known && stated.sizeBytes === known.sizeBytes && Buffer.compare(known.root, stated.root) === 0
-  if (!isKnown && stated.hashes.byteLength === 0 && stated.sizeBytes > 0)
-    throw new WireError('mismatch', 'it advertised the same root for two sizes')
+  const isKnown = known && isSameList(known, stated)
   const signed = stated.signed && signedBy(stated.signed, { ...stated, digest }, asked)
   return { list: isKnown ? known : stated, pieces, askers, signed, first }
 }

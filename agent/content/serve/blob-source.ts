@@ -17,7 +17,7 @@ import {
   type PieceHolder,
   type Refused,
 } from '../../../protocols/pieces/exchange.ts'
-import { HASH_BYTES, isPiece, PIECE_BYTES, pieceBytes } from '../../../protocols/pieces/tree.ts'
+import { HASH_BYTES, isPiece, isSameList, PIECE_BYTES, pieceBytes } from '../../../protocols/pieces/tree.ts'
 import { AgentError } from '../../error.ts'
 import type { BlobHolder, BlobSource, PartSource, PieceList } from '../content.ts'
 import type { Deadline } from '../fetch/deadline.ts'
@@ -112,6 +112,7 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     const some = { sizeBytes, root, hashes: hashes.subarray(from * HASH_BYTES, (from + count) * HASH_BYTES) }
     const signed = 'part' in found ? found.part.signed : this.#init.sign?.(hexOf(digest), id, list)
     const more = { ...(others.length > 0 && { askers: others }), ...(signed && { signed }) }
+    this.#stated.delete(keyOf(digest, network))
     if (!('part' in found)) return { ...some, ...more }
     this.#state(keyOf(digest, network), list)
     return { ...some, ...more, pieces: found.part.bitmap() }
@@ -132,6 +133,7 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     if (!range) return { error: 'range' }
     if ('part' in held && !this.#mayGive(held.part, held.list, keyOf(digest, network), { from, count }))
       return { error: 'absent' }
+    if ('whole' in held && (await this.#hasOutgrown(held.whole, digest, network, signal))) return { error: 'absent' }
     if (this.#init.isBusy()) return { error: 'busy' }
     const isSound: IsSound = this.#init.isUnchecked ? () => true : isPiece
     const pieces =
@@ -161,8 +163,17 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     return this.#stated.get(key) === list && part.list === list
   }
 
+  /** Whether the blob was completed under another list than the advertised one. The peer would take its true pieces for lies. */
+  async #hasOutgrown(whole: Whole, digest: Uint8Array, network: Network, signal: AbortSignal): Promise<boolean> {
+    const stated = this.#stated.get(keyOf(digest, network))
+    if (stated === undefined) return false
+    const list = await this.#rootedListOf(whole, networkId(network), signal)
+    if (list === undefined || !isSameList(list, stated)) return true
+    this.#stated.delete(keyOf(digest, network))
+    return false
+  }
+
   #state(key: string, list: PieceList): void {
-    this.#stated.delete(key)
     this.#stated.set(key, list)
     for (const oldest of this.#stated.keys()) {
       if (this.#stated.size <= STATED_MAX) break

@@ -79,6 +79,24 @@ test('gives no piece that the disk did not keep', async () => {
   await expect(Array.fromAsync(given.chunks)).rejects.toMatchObject({ code: 'corrupt' })
 })
 
+test.each([
+  ['nothing under a false', altered(BLOB, 3), ABSENT],
+  ['pieces under the true', BLOB, { lengthBytes: PIECE_BYTES }],
+])('gives %s list once the blob is whole', async (_what, told, answer) => {
+  let has: 'part' | 'whole' = 'part'
+  const { source, partial } = await arriving(() => has)
+  await using _source = source
+  partial.useList(listOf(told.byteLength, digestOf(told).hashes))
+  await source.hashes(KEY, 0, 4, never, undefined)
+  partial.useList(listOf(BLOB.byteLength, HASHES))
+  for (const index of [0, 2, 3]) await partial.write(index, piece(index))
+  expect(await partial.finish(never)).toBe('whole')
+  has = 'whole'
+  expect(await source.get(KEY, 3, 1, never, undefined)).toMatchObject(answer)
+  await source.hashes(KEY, 0, 0, never, undefined)
+  expect(await source.get(KEY, 3, 1, never, undefined)).toMatchObject({ lengthBytes: PIECE_BYTES })
+})
+
 test('gives nothing by a list that it did not tell, before or after another one was taken', async () => {
   const { source, partial } = await arriving()
   expect(await source.get(KEY, 1, 1, never, undefined)).toEqual(ABSENT)

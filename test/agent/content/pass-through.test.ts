@@ -66,6 +66,16 @@ async function readAll(source: BlobSource, offset = 0, length = source.sizeBytes
 }
 
 describe('a blob that is passed on', () => {
+  test('does not go on from a peer that states the same root with another size', async () => {
+    const { open } = await passing()
+    const forged = altered(LARGE, 3)
+    await using first = await Peer.start(known)
+    const shorter = liar(forged, undefined, forged.byteLength - 1)
+    await serve(first, { ...shorter, get: async () => ({ error: 'absent' }) })
+    const blob = await open(ID.large, [first.peerId, await lying(forged)])
+    await expect(readAll(blob)).rejects.toMatchObject({ code: 'not-found' })
+  })
+
   test.each([
     ['small', SMALL],
     ['large', LARGE],

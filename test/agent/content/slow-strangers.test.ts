@@ -51,6 +51,19 @@ test.each([
   await fetch(bytes, [await peer(hostile), await peer(liar(bytes))])
 })
 
+test.each([
+  ['one piece', pattern(100)],
+  ['many pieces', LARGE],
+])('a stranger that states the true root of %s with a false size gets only itself blamed', async (_what, bytes) => {
+  const { node, fetch } = await fetching(300)
+  const hostile = await peer({
+    ...liar(bytes, undefined, bytes.byteLength - 1),
+    get: async () => ({ error: 'absent' }),
+  })
+  await fetch(bytes, [hostile, await peer(liar(bytes))])
+  expect(node.faults.map(({ peerId }) => peerId)).toEqual([hostile])
+})
+
 test('a false blob that was complete does not keep the others waiting behind silent strangers', async () => {
   const { fetch } = await fetching(300)
   const silent = { ...liar(SMALL), hashes: stall }

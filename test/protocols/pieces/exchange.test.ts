@@ -132,12 +132,19 @@ describe('a requester', () => {
     expect(requests).toEqual([HASHES_MAX, HASHES_MAX, 5])
   })
 
-  test('asks for no list whose root it knows', async () => {
-    const { requester, requests, root } = serving(HASHES_MAX * 2)
-    expect(
-      (await requester.hashes(new Uint8Array(32), { sizeBytesMax: 2 ** 38, known: root }, never)).hashes.byteLength,
-    ).toBe(0)
+  test('asks for no list whose size and root it knows', async () => {
+    const { requester, requests, root } = serving(10)
+    const knowing = async (sizeBytes: number) =>
+      (await requester.hashes(new Uint8Array(32), { sizeBytesMax: 2 ** 38, known: { sizeBytes, root } }, never)).hashes
+    expect(await knowing(10 * PIECE_BYTES)).toHaveLength(0)
     expect(requests).toEqual([0])
+    expect(await knowing(10 * PIECE_BYTES - 1)).toHaveLength(10 * 32)
+  })
+
+  test('takes a change of list for no lie if the peer has only part of the blob', async () => {
+    const { requester } = serving(HASHES_MAX + 1, { lie: 'changes', isPartial: true })
+    const asked = requester.hashes(new Uint8Array(32), { sizeBytesMax: 2 ** 38 }, never)
+    await expect(asked).rejects.toMatchObject({ code: 'absent' })
   })
 
   test('refuses a list with another root, one that changes, one that is cut short, and a blob too large', async () => {
@@ -381,7 +388,7 @@ function holderOf(blob: Uint8Array, hashes: Uint8Array): PieceHolder {
 }
 
 /** A peer that states a list of so many pieces, and perhaps lies about it. */
-function serving(pieces: number, { lie }: { lie?: 'root' | 'changes' | 'short' } = {}) {
+function serving(pieces: number, { lie, isPartial }: { lie?: 'root' | 'changes' | 'short'; isPartial?: true } = {}) {
   const hashes = pattern(pieces * 32)
   const root = lie === 'root' ? new Uint8Array(32) : merkleRoot(hashes)
   const requests: number[] = []
@@ -391,7 +398,12 @@ function serving(pieces: number, { lie }: { lie?: 'root' | 'changes' | 'short' }
       requests.push(count)
       if (lie === 'short' && from > 0) return { sizeBytes: pieces * PIECE_BYTES, root, hashes: new Uint8Array(0) }
       const stated = lie === 'changes' && from > 0 ? new Uint8Array(32) : root
-      return { sizeBytes: pieces * PIECE_BYTES, root: stated, hashes: hashes.subarray(from * 32, (from + count) * 32) }
+      return {
+        sizeBytes: pieces * PIECE_BYTES,
+        root: stated,
+        hashes: hashes.subarray(from * 32, (from + count) * 32),
+        ...(isPartial && { pieces: new Uint8Array(Math.ceil(pieces / 8)) }),
+      }
     },
   })
   return { requester, requests, root }
