@@ -3,6 +3,7 @@
  * marked block. Every step can be interrupted and repeated. An edited mirror setting is kept under another name, which disables it.
  */
 import { rmdirSync, rmSync } from 'node:fs'
+import { CACHE_NIXOS_ORG } from '../nix/keys.ts'
 import { withoutBlock } from './block.ts'
 import { isOthers } from './change.ts'
 import type { Entry, FileEntry, Manifest, Part } from './manifest.ts'
@@ -23,15 +24,13 @@ export type Undoing = {
 
 /** Plans how to undo each entry. The caller handles users and directories. */
 export function planUndo(root: Root, manifest: Manifest, parts: readonly Part[], isPurge = false): Undoing[] {
-  return manifest.entries
+  const plan = manifest.entries
     .filter(({ part }) => parts.includes(part))
     .toReversed()
     .flatMap((entry): Undoing[] => {
       if (entry.kind === 'user' || entry.kind === 'directory') return []
       if (isOthers(entry, root))
         return [{ entry, action: 'keep', note: 'another user can change it: remove the undernet settings yourself' }]
-      if (entry.path === HIDDEN_DAEMON_FILE && !parts.includes('agent') && mayStillTrust(root, manifest))
-        return [{ entry, action: 'keep', note: `${NIX_CONF} may still trust the agent` }]
       if (entry.kind === 'file') return [planFile(entry, root, manifest, isPurge)]
       const there = root.stat(entry.path)
       if (there === undefined) return [{ entry, action: 'gone' }]
@@ -39,11 +38,26 @@ export function planUndo(root: Root, manifest: Manifest, parts: readonly Part[],
         return [{ entry, action: 'keep', note: 'it now points elsewhere' }]
       return [{ entry, action: 'remove' }]
     })
+  return plan.map((one) =>
+    one.entry.path === HIDDEN_DAEMON_FILE &&
+    one.action !== 'gone' &&
+    !parts.includes('agent') &&
+    mayStillTrust(root, plan)
+      ? { entry: one.entry, action: 'keep', note: `${NIX_CONF} may still trust the agent` }
+      : one,
+  )
 }
 
-function mayStillTrust(root: Root, manifest: Manifest): boolean {
-  const entry = manifest.get(NIX_CONF)
-  return entry !== undefined && isOthers(entry, root)
+/** Whether Nix may trust the agent once the plan is carried out. Its key can have any name, and can be in an included file. */
+function mayStillTrust(root: Root, plan: readonly Undoing[]): boolean {
+  if (root.isExposed(NIX_CONF)) return true
+  const { action, after } = plan.find(({ entry }) => entry.path === NIX_CONF) ?? {}
+  const left = action === 'remove' ? '' : (after ?? root.read(NIX_CONF)?.toString('latin1') ?? '')
+  return left.split('\n').some((line) => {
+    const [name = '', , ...keys] = line.replace(/#.*/, '').trim().split(/\s+/)
+    if (/^!?include$/.test(name)) return true
+    return name.endsWith('-public-keys') && keys.some((key) => key !== CACHE_NIXOS_ORG)
+  })
 }
 
 function planFile(entry: FileEntry, root: Root, manifest: Manifest, isPurge: boolean): Undoing {

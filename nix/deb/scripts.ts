@@ -8,6 +8,7 @@ import { SERVICE_CONFIG } from '../../agent/config/paths.ts'
 import { END_ACCOUNT } from '../../agent/install/account.ts'
 import { LAUNCHER } from '../../agent/install/layout.ts'
 import { PAST_FUSE } from '../../agent/install/mounts.ts'
+import { HIDDEN_DAEMON_FILE } from '../../agent/install/nix-daemon.ts'
 import { MARK, MARKED_FILES } from '../../agent/systemd/client-marks.ts'
 import { RELOAD_SYSTEMD, WITH_DEADLINE } from '../../agent/systemd/deadline.ts'
 import { RUN_HOME, RUN_USER } from '../../agent/systemd/podman-units.ts'
@@ -204,9 +205,9 @@ elif [ "$1" = purge ]; then
     find "$images/" -maxdepth 1 -regextype posix-extended -regex '.*/[0-9a-f]{32}[.](img|new)' -delete
     rm -rf --one-file-system "$images"
   fi
-  # And the edited file that 'agent uninstall --vpn' kept.
-  rm -f "\${DPKG_ROOT:-}${ALLOW_FILE}"
-  if grep -qs '"${ALLOW_FILE}"' "$record/manifest.json"; then rm -rf "$record"; fi
+  # And the files that 'agent uninstall --vpn' and '--nix' kept.
+  rm -f "\${DPKG_ROOT:-}${ALLOW_FILE}" "\${DPKG_ROOT:-}${HIDDEN_DAEMON_FILE}"
+  if grep -qs -e '"${ALLOW_FILE}"' -e '"${HIDDEN_DAEMON_FILE}"' "$record/manifest.json"; then rm -rf "$record"; fi
   # The users' directories are gone. Exit status 6 means not found: userdel may already have removed the group.
   for user in $users; do
     for program in userdel groupdel; do

@@ -5,6 +5,7 @@ import fc from 'fast-check'
 import { afterAll, describe, expect, it } from 'vitest'
 import { applyChange, planChanges, type Wanted, withoutTakenOut } from '../../../agent/install/change.ts'
 import { Manifest, PARTS, type Part, parseManifest } from '../../../agent/install/manifest.ts'
+import { HIDDEN_DAEMON_FILE } from '../../../agent/install/nix-daemon.ts'
 import { programOf, runningProgram } from '../../../agent/install/program.ts'
 import { hashOf, Root } from '../../../agent/install/root.ts'
 import {
@@ -14,6 +15,7 @@ import {
   removeLastDirectories,
   type Undoing,
 } from '../../../agent/install/undo.ts'
+import { CACHE_NIXOS_ORG } from '../../../agent/nix/keys.ts'
 import { needs } from '../../needs.ts'
 import { Tree } from './tree.ts'
 
@@ -471,5 +473,27 @@ describe('on the machine, settings that a user owns', needs('root'), () => {
     }
     expect(() => root.makeReadable(at(`home/dotfiles${name}`))).toThrow('link')
     expect(String(root.read(at('secret/nix.conf')))).toBe('root’s')
+  })
+})
+
+describe('what hides nix-daemon from the agent', () => {
+  const KEY = 'extra-trusted-public-keys = nas:AAAA'
+  const hiding: Wanted = { kind: 'file', part: 'nix', path: HIDDEN_DAEMON_FILE, text: '[Service]\n', mode: 0o644 }
+
+  it.each<[string, string, (text: string) => string, boolean]>([
+    ['goes with the key', `trusted-public-keys = ${CACHE_NIXOS_ORG}\n`, (text) => text, false],
+    ['stays if the key was added by hand', `${KEY}\n`, (text) => text, true],
+    ['stays if the marks are gone', '', (text) => text.replace(/^#.*\n/gm, ''), true],
+    ['stays if another file may have the key', 'include more.conf\n', (text) => text, true],
+  ])('%s', (_what, before, edit, stays) => {
+    using tree = new Tree()
+    const root = new Root(tree.directory)
+    tree.put(CONF.path, before)
+    install(root, [hiding, { ...CONF, lines: [KEY] }])
+    tree.put(CONF.path, edit(String(root.read(CONF.path))))
+    uninstall(root, ['nix'])
+    expect(root.has(HIDDEN_DAEMON_FILE)).toBe(stays)
+    uninstall(root)
+    expect(root.has(HIDDEN_DAEMON_FILE)).toBe(false)
   })
 })
