@@ -10,6 +10,9 @@ import { AgentError } from '../error.ts'
 import { decodeNix32, encodeNix32 } from './nix32.ts'
 import { isSignature, type SignedFacts } from './signing.ts'
 
+/** No signature covers the deriver, and Nix refuses a narinfo with an invalid one. Some versions refuse any name that begins with a dot. */
+const DERIVER_PATTERN = /^[0-9a-df-np-sv-z]{32}-[\w+?=-][\w+?=.-]{0,206}\.drv$/
+
 /** Lower values are queried first; cache.nixos.org uses 40. Peers are close by, and misses are reported immediately. */
 const PRIORITY = 30
 /** A path with a thousand references and eight signatures fits. */
@@ -81,7 +84,7 @@ export function formatNarinfo({ path, narHash, narSize, references, signatures, 
     `NarHash: sha256:${hash}`,
     `NarSize: ${narSize}`,
     `References: ${references.map(baseName).join(' ')}`,
-    ...(deriver === undefined ? [] : [`Deriver: ${baseName(deriver)}`]),
+    ...(deriver !== undefined && DERIVER_PATTERN.test(baseName(deriver)) ? [`Deriver: ${baseName(deriver)}`] : []),
     ...signatures.map((signature) => `Sig: ${signature}`),
     ...(ca === undefined ? [] : [`CA: ${ca}`]),
   ]

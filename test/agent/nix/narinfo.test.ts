@@ -31,6 +31,12 @@ CA: text:sha256:x
   )
 })
 
+it.each(['.', '..', '.-x.drv', 'hello'])('leaves out the deriver %j, for which Nix would refuse the path', (name) => {
+  const path = `/nix/store/${'a'.repeat(32)}-hello`
+  const facts = { path, narHash: 'a'.repeat(64), narSize: 1, references: [], signatures: [] }
+  expect(formatNarinfo({ ...facts, deriver: `/nix/store/${'c'.repeat(32)}-${name}` })).not.toContain('Deriver')
+})
+
 it('keeps no padding of a narinfo in memory', () => {
   const path = `/nix/store/${'a'.repeat(32)}-hello`
   const text = formatNarinfo({ path, narHash: 'a'.repeat(64), narSize: 1, references: [path], signatures: [] })
