@@ -9,6 +9,7 @@
 import { createHash } from 'node:crypto'
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
+import { setLatest } from '../../protocols/latest.ts'
 import { withTimeout } from '../abort.ts'
 import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../content/content.ts'
 import type { PassThrough } from '../content/fetch/pass-through.ts'
@@ -45,6 +46,9 @@ const REFERRERS_MS_MAX = 2_000
 const UNASKED_BYTES_MAX = 128 * 1024
 /** Layers looked for before a manifest is confirmed. Each may cost a query to peers, and Docker allows no more in an image. */
 const CHECKED_LAYERS_MAX = 128
+/** How long peers are not believed about a layer that a push had to fetch, and for how many layers. The client tries again well before. */
+const DOUBT_MS = 60 * 60_000
+const DOUBTED_MAX = 4_096
 
 /** What repositories need from a network. */
 export type ImageNetwork = {
@@ -59,6 +63,8 @@ export type ImageNetwork = {
   provide?(blob: Digest): void
   /** Whether the peer is a member that may push to the repository. */
   mayPush(peerId: string, repository: string): boolean
+  /** The connected members that may push to the repository. */
+  pushers(repository: string): string[]
   /** Whether all that may pull from or push to the first repository may pull from the other. */
   mayBorrow(repository: string, other: string): boolean
   /** What the network calls a repository of an upstream registry, if this node shares that registry there. */
@@ -68,6 +74,9 @@ export type ImageNetwork = {
   /** Whether any member may receive content of this repository that this node fetched with credentials. */
   sharesPrivate(repository: string): boolean
 }
+
+/** `onlyFrom` are the peers that must deliver it, even if it is on disk. */
+type Wanted = WantedManifest & { onlyFrom?: string[] }
 
 export type NetworkRepositoriesInit = {
   local: LocalRepositories
@@ -83,6 +92,8 @@ export type NetworkRepositoriesInit = {
 
 export class NetworkRepositories implements Repositories {
   readonly #init: NetworkRepositoriesInit
+  /** When a push last lacked each layer, by `layerKey`. If it is still missing, a peer's claim to have it has kept the client from uploading it. */
+  readonly #doubted = new Map<string, number>()
 
   constructor(init: NetworkRepositoriesInit) {
     this.#init = init
@@ -138,18 +149,18 @@ export class NetworkRepositories implements Repositories {
       noteUse()
       return held
     }
-    const wanted: WantedManifest | undefined = announced
+    const wanted: Wanted | undefined = announced
       ? { ...announced.body, digest, blob: hexOf(announced.body.blob) }
       : await this.#unannounced(name, digest, signal)
     if (wanted === undefined) return undefined
     const near = network.tags.holders(calledIn(network, name), digest)
-    const mayReuse = wanted.isUnlisted || this.#isInEquallyOpen(name, wanted.blob)
+    const mayReuse = !wanted.onlyFrom && (wanted.isUnlisted || this.#isInEquallyOpen(name, wanted.blob))
     const chosen = announced ? [announced.peerId] : ownerOf(network, name)
     try {
       const got = await this.#withPrivacy(name, (terms) => {
         const from = {
           ...terms,
-          sources: network.sources(near, wanted.blob, signal, chosen),
+          sources: wanted.onlyFrom ?? network.sources(near, wanted.blob, signal, chosen),
           evenIfHere: evenIfHere || !mayReuse,
         }
         return this.#init.fetched.fetch(name, evenIfHere ? { ...wanted, isUnlisted: false } : wanted, from, signal)
@@ -167,24 +178,24 @@ export class NetworkRepositories implements Repositories {
   }
 
   /** What to fetch for a digest that none of the repository's records announces; undefined if peers must not be asked. */
-  async #unannounced(
-    name: RepositoryName,
-    digest: OciDigest,
-    signal: AbortSignal,
-  ): Promise<WantedManifest | undefined> {
+  async #unannounced(name: RepositoryName, digest: OciDigest, signal: AbortSignal): Promise<Wanted | undefined> {
     const { parts } = this.#init
-    const { tags } = this.#networkOf(name)
+    const network = this.#networkOf(name)
+    const { tags } = network
     const called = tags.callOf(name.path)
     const blob = algorithmOf(digest) === 'sha256' ? digestHex(digest) : parts.find(name, digest)?.blob
     if (blob === undefined) return undefined
     if (parts.find(name, digest) !== undefined || tags.wasTagged(called, digest)) return { digest, blob }
-    // Peers serve a digest whatever its repository, so they are not asked for one that belongs elsewhere.
     const isElsewhere =
       tags.isElsewhere(called, digest) ||
       parts.placesOf(blob).some(({ space, path }) => space !== name.space || path !== name.path)
-    if (isElsewhere) return (await this.#isInIndex(name, digest, signal)) ? { digest, blob } : undefined
+    if (isElsewhere && (await this.#isInIndex(name, digest, signal))) return { digest, blob }
     // Knowing a private image's hash must not let an unprivileged user fetch it through this node.
-    return name.isForAnyone ? undefined : { digest, blob, isUnlisted: true }
+    if (name.isForAnyone) return undefined
+    if (!isElsewhere) return { digest, blob, isUnlisted: true }
+    // Anyone can copy a manifest elsewhere. Those who may push here say whether it is here too, by serving it for this repository.
+    const onlyFrom = network.pushers(name.path)
+    return onlyFrom.length === 0 ? undefined : { digest, blob, isUnlisted: true, onlyFrom }
   }
 
   #withPrivacy<T>(name: RepositoryName, fetch: (terms: ImageTerms) => Promise<T>): Promise<T> {
@@ -204,8 +215,9 @@ export class NetworkRepositories implements Repositories {
       return await local.blob(name, digest)
     }
     const network = this.#networkOf(name)
-    const isAvailable = (until: AbortSignal) =>
-      network.isHeld(network.tags.publishers(calledIn(network, name)), blob, until)
+    const isAvailable = async (until: AbortSignal) =>
+      !this.#isDoubted(name, digest) &&
+      (await network.isHeld(network.tags.publishers(calledIn(network, name)), blob, until))
     if (part.isDisputed) {
       // Only the blob itself shows which manifest is right about its size.
       await this.#fetchBlob(name, digest, { isPushed: false }, signal).catch(ignoreNotFound)
@@ -214,6 +226,11 @@ export class NetworkRepositories implements Repositories {
     const open = (until: AbortSignal) =>
       this.#withPrivacy(name, (terms) => this.#open(name, { ...part, blob }, terms, until))
     return { digest, sizeBytes, isAvailable, isClaimed: true, open }
+  }
+
+  #isDoubted(name: RepositoryName, digest: OciDigest): boolean {
+    const sinceMs = this.#doubted.get(layerKey(name, digest))
+    return sinceMs !== undefined && performance.now() - sinceMs < DOUBT_MS
   }
 
   /** Whether `blob` can serve it without peers. */
@@ -402,12 +419,13 @@ export class NetworkRepositories implements Repositories {
     signal: AbortSignal,
   ): Promise<boolean> {
     const { local } = this.#init
-    let wasIncomplete = false
-    for (const { digest, isForeign } of manifest.blobs) {
-      if (isForeign || (await local.blob(name, digest))) continue
-      wasIncomplete = true
-      await this.#fetchBlob(name, digest, { isPushed: true }, signal).catch(ignoreNotFound)
-    }
+    const missing = new Set<OciDigest>()
+    for (const { digest, isForeign } of manifest.blobs)
+      if (!isForeign && !(await local.blob(name, digest))) missing.add(digest)
+    // All of them first, since a peer can stall or fail the fetch of one.
+    for (const digest of missing) setLatest(this.#doubted, layerKey(name, digest), performance.now(), DOUBTED_MAX)
+    for (const digest of missing) await this.#fetchBlob(name, digest, { isPushed: true }, signal).catch(ignoreNotFound)
+    let wasIncomplete = missing.size > 0
     for (const { digest } of manifest.manifests) {
       if (!walk.isNew(digest)) continue
       wasIncomplete ||= (await local.resolve(name, { digest })) === undefined
@@ -573,6 +591,10 @@ function announceUntagged({ tags }: ImageNetwork, { path }: RepositoryName, mani
   const called = tags.callOf(path)
   const seemsElsewhere = tags.announcement(called, digest) === undefined && tags.isElsewhere(called, digest)
   if (!isFoundByHash || seemsElsewhere) tags.addManifest(path, manifest)
+}
+
+function layerKey({ space, path }: RepositoryName, digest: OciDigest): string {
+  return `${space}/${path}@${digest}`
 }
 
 function ignoreNotFound(error: unknown): undefined {

@@ -284,6 +284,10 @@ export class Registry {
   network(id: string): ImageNetwork | undefined {
     const network = this.#deps.networks.get(id)
     if (network === undefined) return undefined
+    const mayPush = (peerId: string, repository: string) => {
+      const key = publisherOf(peerId)
+      return network instanceof ClosedNetwork && key !== undefined && network.allows(key, `image:push ${repository}`)
+    }
     return {
       id,
       tags: this.tags.of(network),
@@ -294,10 +298,8 @@ export class Registry {
         return (await this.#deps.holders.of([blob], { network: id, peers, isOneEnough: true }, signal)).has(blob)
       },
       provide: (blob) => network.providers?.provide(cidText(blob)),
-      mayPush: (peerId, repository) => {
-        const key = publisherOf(peerId)
-        return network instanceof ClosedNetwork && key !== undefined && network.allows(key, `image:push ${repository}`)
-      },
+      mayPush,
+      pushers: (repository) => [...network.connected()].filter((peerId) => mayPush(peerId, repository)),
       mayBorrow: (repository, other) => {
         if (!(network instanceof ClosedNetwork)) return true
         // By the policy alone, since a member can hide.

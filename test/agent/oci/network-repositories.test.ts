@@ -68,6 +68,7 @@ beforeAll(async () => {
     },
     isHeld: async () => true,
     mayPush: (_peerId: string, repository: string) => repository !== 'slandered',
+    pushers: () => [],
     pullRefusal: () => undefined,
     mayBorrow: (...both: string[]) => both.every((one) => one.startsWith('team/')),
     sharesPrivate: () => false,
