@@ -3,7 +3,7 @@
  * majority of the group has stored it, so no standby can bring back what was stopped, replaced or removed.
  */
 import { type App, decodeApp } from '../../../protocols/run/app.ts'
-import type { RequestOf } from '../../../protocols/run/exchange.ts'
+import { AUTHORS_MAX, type RequestOf } from '../../../protocols/run/exchange.ts'
 import type { Group, Term, Vote } from '../../../protocols/run/failover.ts'
 import { type InstanceBody, type Slot, slotName } from '../../../protocols/run/instance.ts'
 import { withTimeout } from '../../abort.ts'
@@ -25,7 +25,7 @@ const UNUSED_MAX = 2
 
 export type GuardDeps = Pick<KeeperDeps, 'network' | 'host' | 'seats'> & {
   keeper: Keeper
-  grants: Pick<Grants, 'expectOfAuthors' | 'membersAmong'>
+  grants: Pick<Grants, 'expectOfAuthors' | 'membersAmong' | 'verbsFor' | 'missingService'>
   /** Those that download what a container needs. */
   fetchers: readonly Supply[]
   replicated: Pick<Replicated, 'has' | 'copy'>
@@ -61,14 +61,11 @@ export class Guard {
       const app = decodeApp(manifest)
       expectMovable(name, app, replicated)
       await this.#fetch({ name, slot }, app, work, { authors, members })
-      // A rollback returns to the app that runs now.
-      const earlier = seats
-        .at({ name, slot })
-        .flatMap(inUse)
-        .find((one) => Buffer.compare(one.manifest, manifest) !== 0)
+      const earlier = this.#earlierFor({ name, slot }, manifest, work.asker)
       manifests.push(manifest, ...(earlier ? [earlier.manifest] : []))
       before = earlier?.asked
     }
+    work.admit()
     const unused = seats.at({ name, slot }).filter(({ election }) => election.term === undefined)
     for (const seat of unused.toReversed().slice(UNUSED_MAX - 1)) seats.delete(seat)
     const ballot = { term: undefined, backs: first }
@@ -80,6 +77,24 @@ export class Guard {
     }
     seats.add({ name, slot, group, ballot, ...origins, project, hasInstance: false }, manifests)
     keeper.tick()
+  }
+
+  /**
+   * The app that runs now, which a rollback returns to. The new group can start it with its old asker's grants, so whoever forms the group must be
+   * able to enter it, and counts as one of its authors.
+   */
+  #earlierFor(slot: Slot, manifest: Uint8Array, asker: Asker): { manifest: Uint8Array; asked: Supplied } | undefined {
+    const { network, seats, grants } = this.#deps
+    const peerId = peerIdOf(asker.member.key)
+    const others = seats.at(slot).flatMap(inUse)
+    const { manifest: earlier, asked } = others.find((one) => Buffer.compare(one.manifest, manifest) !== 0) ?? {}
+    if (earlier === undefined || asked === undefined) return undefined
+    if (peerId === network.self || peerId === asked.askedBy) return { manifest: earlier, asked }
+    const authors = [...new Set([...(asked.authors ?? []), peerId])]
+    const mayEnter =
+      grants.verbsFor(asked, peerId).every((verb) => asker.may(verb)) &&
+      grants.missingService(asker.member, asked) === undefined
+    return mayEnter && authors.length <= AUTHORS_MAX ? { manifest: earlier, asked: { ...asked, authors } } : undefined
   }
 
   /** Undefined if this node has no seat in the group. */

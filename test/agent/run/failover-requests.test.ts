@@ -1,12 +1,15 @@
 /** Failover when requests meet in an order that real agents produce only now and then. */
 import { expect, test } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
+import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { formGroup } from '../../../agent/run/failover/groups.ts'
 import { Guard, type GuardDeps } from '../../../agent/run/failover/guard.ts'
 import { nowMs, Seats } from '../../../agent/run/failover/seats.ts'
 import type { Work } from '../../../agent/run/host/supply.ts'
 import type { Candidate } from '../../../agent/run/placement.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
+import { manifestCid } from '../../../protocols/artifact/artifact.ts'
+import { encodeApp } from '../../../protocols/run/app.ts'
 
 const WEB = { name: 'web', slot: 0 }
 const VOTERS = ['nas', 'pi', 'desk']
@@ -45,8 +48,46 @@ test('ends the group of a moved app whose instance has yielded before the reques
   const keeper = { busy: new Set(), isDeserted: () => false, tick }
   const guard = new Guard({ seats, keeper, host: { get, remove: async () => undefined } } as unknown as GuardDeps)
 
-  await guard.remove({ op: 'remove', ...WEB, withVolumes: false }, { signal } as Work)
+  await guard.remove({ op: 'remove', ...WEB, withVolumes: false }, { signal, admit: () => {} } as Work)
   expect([election.term?.wanted, seats.list()]).toEqual(['ended', []])
+})
+
+test.each([
+  ['may not enter it', false],
+  ['may enter it, and then answers for it too', true],
+])('a new group gets the app of another only if its asker %s', async (_what, mayEnter) => {
+  using db = openDatabase(':memory:')
+  Seats.open(db)
+  const seats = new Seats(
+    db,
+    { id: 'home', name: 'home', self: 'pi' },
+    { lapseOf: () => undefined, memberOf: () => undefined },
+  )
+  const [owners, own] = ['1', '2'].map((tag) =>
+    encodeApp({ image: { repository: 'app', tag }, restart: 'always' }),
+  ) as [Uint8Array, Uint8Array]
+  const cid = manifestCid(owners).toString()
+  const ballot = { term: { revision: 1, epoch: 1, holder: 'nas', app: cid, wanted: 'running' }, backs: 'nas' } as const
+  const groupOf = (id: string) => ({ id, voters: VOTERS, hosts: ['nas', 'pi'] })
+  seats.add({ ...WEB, group: groupOf('old'), ballot, askedBy: 'desk', project: undefined, hasInstance: false }, [
+    owners,
+  ])
+  const nothing = () => undefined
+  const guard = new Guard({
+    seats,
+    network: { self: 'pi' },
+    keeper: { tick: nothing },
+    host: { fit: nothing },
+    fetchers: [],
+    replicated: { copy: nothing },
+    grants: { membersAmong: () => [], verbsFor: () => ['run:privileged web'], missingService: nothing },
+  } as unknown as GuardDeps)
+  const key = new Uint8Array(32)
+  const work = { asker: { member: { key }, expect: nothing, may: () => mayEnter }, admit: nothing, signal }
+
+  await guard.standBy({ op: 'standby', ...WEB, group: groupOf('new'), app: own }, work as unknown as Work)
+  const inherited = seats.get('new')?.asked(cid)
+  expect(inherited && [inherited.askedBy, inherited.authors]).toEqual(mayEnter ? ['desk', [peerIdOf(key)]] : undefined)
 })
 
 test('gives the reason and the advice of the last standby that refuses its seat', async () => {
