@@ -4,6 +4,7 @@ import type { ForwardEvent } from '../../agent/routing/api.ts'
 import type { InstanceList, InstanceView } from '../../agent/run/api.ts'
 import { freePort, type RealAgent, until } from '../agents.ts'
 import { pushBusybox, TestPodman } from '../podman.ts'
+import { soon } from '../waiting.ts'
 import { allSee, invite, joinWith, Lab, SOON_MS_MAX } from './members.ts'
 
 export type RunLab = Awaited<ReturnType<typeof openRunLab>>
@@ -24,6 +25,19 @@ export async function openRunLab(env: Record<string, string> = {}) {
   await Promise.all([allSee([laptop, nas, pi], ['laptop', 'nas', 'pi']), pushBusybox(laptop, 'home/team/app:1')])
   const owned = stack.move()
   return { lab, laptop, nas, pi, engines, [Symbol.asyncDispose]: () => owned.disposeAsync() }
+}
+
+const DAY_MS = 86_400_000
+/** Healthy once the test creates /tmp/up, however long that takes. */
+const GATED = {
+  command: ['sh', '-c', 'trap exit TERM; sleep 600 & wait'],
+  restart: 'always',
+  health: { command: ['test', '-e', '/tmp/up'], intervalMs: 10_000, timeoutMs: 10_000, retries: 3, startMs: DAY_MS },
+}
+
+/** On `nas`. */
+export function deployGated(agent: RealAgent, name: string, app: object, signal = soon()): Promise<unknown> {
+  return Array.fromAsync(agent.client.events('apps', { name, app: { ...GATED, ...app }, nodes: ['nas'] }, signal))
 }
 
 export async function instancesOf(agent: RealAgent, name: string): Promise<InstanceView[]> {

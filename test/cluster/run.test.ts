@@ -14,7 +14,7 @@ import { freePort, run, until } from '../agents.ts'
 import { needs } from '../needs.ts'
 import { PODMAN_UID, pushBusybox } from '../podman.ts'
 import { refuses, SOON_MS_MAX, says } from './members.ts'
-import { instancesOf, openRunLab, pageOf, type RunLab, whenInstances } from './run-lab.ts'
+import { deployGated, instancesOf, openRunLab, pageOf, type RunLab, whenInstances } from './run-lab.ts'
 
 const APP = ['run', '--image', 'team/app:1']
 const WEB = ['--name', 'web', '--offer', '80:8080']
@@ -305,6 +305,16 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     const events = await Array.fromAsync(net.laptop.client.events('apps', request, over.signal))
     expect(events).toContainEqual(expect.objectContaining({ text: 'waiting up to 2 min for it to listen on port 99' }))
     await says(net.laptop, 'rm', 'slow')
+  })
+
+  test('warns of a container that its deployment keeps out of `agent ps`, with a command that removes it', async () => {
+    const outcome = deployGated(net.pi, 'hidden', { image: 'team/app:1' }, over.signal).catch(String)
+    const warning = async () => (await net.nas.status()).warnings.find(({ code }) => code === 'instance.unlisted')
+    await expect.poll(warning).toMatchObject({ next: expect.stringContaining(`agent deny pi 'run:start hidden'`) })
+    await says(net.laptop, 'deny', 'pi', 'run:start hidden', '--yes')
+    expect(await outcome).toContain('run:start hidden')
+    expect(await running('nas', 'hidden')).toEqual([])
+    await says(net.laptop, 'policy', 'undo', '--yes')
   })
 
   test('says what is wrong with a request, and leaves nothing behind', async () => {

@@ -41,9 +41,11 @@ import { watchContainers } from './watcher.ts'
 
 /** How often Podman's containers are compared with the instances, in case an event was lost. */
 const SWEEP_MS = 30_000
+/** Most apps are healthy sooner. */
+const UNLISTED_MS_MAX = 60_000
 
 export type HostDeps = {
-  network: Pick<ClosedNetwork, 'id' | 'name' | 'membership' | 'records' | 'renew' | 'log'>
+  network: Pick<ClosedNetwork, 'id' | 'name' | 'nameOf' | 'membership' | 'records' | 'renew' | 'log'>
   podman: Podman
   /** See `ownerOf`. */
   owner: string
@@ -171,6 +173,7 @@ export class Host implements AsyncDisposable {
         next: `\`agent logs ${name}\` shows its output.`,
       }))
     ailing.push(...this.list().flatMap((one) => this.#lapseWarning(one) ?? []))
+    ailing.push(...[...this.#coming].flatMap((one) => this.#unlistedWarning(one) ?? []))
     for (const { assignment, cid, body, supervisor } of this.list().filter(({ supervisor }) => supervisor?.exposure))
       ailing.push({
         code: 'instance.exposed',
@@ -180,6 +183,18 @@ export class Host implements AsyncDisposable {
     if (this.#engineFault === undefined || this.#instances.size === 0) return ailing
     const message = `the instances of ${network} are not supervised: ${this.#engineFault}`
     return [{ code: 'podman.unreachable', message, next: '`agent doctor` shows what to do.' }, ...ailing]
+  }
+
+  /** For a container whose deployment is still waiting for it to become healthy. It has no record until then. */
+  #unlistedWarning({ assignment: { name, askedBy }, supervisor }: Instance): Required<Warning> | undefined {
+    if (supervisor === undefined || Date.now() - supervisor.status.since < UNLISTED_MS_MAX) return undefined
+    const { network } = this.#deps
+    const asker = network.nameOf(askedBy)
+    return {
+      code: 'instance.unlisted',
+      message: `${asker} is still deploying ${name} in ${network.name}: its container runs here, but \`agent ps\` does not list it yet`,
+      next: `If that is unexpected, \`agent deny ${asker} 'run:start ${name}'\` removes it.`,
+    }
   }
 
   /** For an instance that runs on, or that `adopt` has left stopped. */
@@ -387,6 +402,7 @@ export class Host implements AsyncDisposable {
     this.#coming.add(next)
     try {
       this.#watch()
+      work.insist(this.#stillAllowed(next))
       await next.create({ step: work.step, undo }, signal, authors)
       signal.throwIfAborted()
       if (old !== undefined) {
@@ -394,6 +410,8 @@ export class Host implements AsyncDisposable {
         mustResume = old.assignment.ended === undefined
         await this.#halt(old)
       }
+      signal.throwIfAborted()
+      work.admit()
       work.step('starting')
       undo.use(next)
       next.supervise({ mustStart: true })
@@ -413,6 +431,16 @@ export class Host implements AsyncDisposable {
       this.#coming.delete(next)
       this.#changed(wanted)
       if (old !== undefined || !this.#isCurrent(next)) this.#sweep()
+    }
+  }
+
+  /** A check that covers what the pull will show the app to need. A publisher from another network may lack grants from the start. */
+  #stillAllowed(next: Instance): () => void {
+    const { grants } = this.#deps
+    const authors = grants.lapseOf(next.asked()) === undefined ? next.assignment.authors : []
+    return () => {
+      const lapse = grants.lapseOf({ ...next.asked(), authors })
+      if (lapse !== undefined) throw new AgentError('not-allowed', `${next.assignment.name} cannot start: ${lapse}`)
     }
   }
 

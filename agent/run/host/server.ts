@@ -1,8 +1,8 @@
 /**
  * Answers requests about this node's instances, from members and from the node's own API. Wire format: protocols/run/spec.md.
  *
- * The grant is checked before anything else, and again whenever the policy or a certificate changes: a request that has lost it is aborted. A change
- * is also checked when its turn comes, since the slot may hold another app by then.
+ * The grant is checked before anything else. All that a request has needed is checked again whenever the policy or a certificate changes, and a request
+ * that has lost any of it is aborted. A change is also checked when its turn comes, since the slot may hold another app by then.
  */
 import type { Stream } from '@libp2p/interface'
 import { manifestCid } from '../../../protocols/artifact/artifact.ts'
@@ -80,6 +80,8 @@ type Guard = {
   vote(request: RequestOf<'vote'>, asker: Asker): Vote | undefined
 }
 
+type Rights = Pick<Work, 'asker' | 'admit' | 'insist'>
+
 export type RunServerDeps = {
   network: ClosedNetwork
   host: Host
@@ -113,12 +115,11 @@ export class RunServer implements AsyncDisposable {
   /** Resolves with the last reply. @throws {AgentError} */
   async answer(request: RunRequest, peerId: string, exchange: Exchange): Promise<RunReply> {
     const { network, gate, audit } = this.#deps
-    const asker = this.#admit(request, peerId)
-    const admit = () => void this.#admit(request, peerId)
+    const rights = this.#rightsFor(request, peerId)
     const lost = new AbortController()
     const recheck = () => {
       try {
-        admit()
+        rights.admit()
       } catch (error) {
         lost.abort(error)
       }
@@ -140,7 +141,7 @@ export class RunServer implements AsyncDisposable {
     }
     const signal = AbortSignal.any([exchange.signal, lost.signal, this.#stopping.signal])
     try {
-      return await this.#perform(request, { asker, admit }, { ...exchange, signal })
+      return await this.#perform(request, rights, { ...exchange, signal })
     } catch (error) {
       signal.throwIfAborted()
       throw error instanceof WireError
@@ -149,12 +150,36 @@ export class RunServer implements AsyncDisposable {
     }
   }
 
+  /** An asker can keep a request open for days, by a slow registry or health check, so it keeps nothing that it has lost meanwhile. @throws {AgentError} `not-allowed` */
+  #rightsFor(request: RunRequest, peerId: string): Rights {
+    const first = this.#admit(request, peerId)
+    const [verbs, checks] = [new Set<string>(), [] as (() => void)[]]
+    const expect = (verb: string) => {
+      first.expect(verb)
+      verbs.add(verb)
+    }
+    return {
+      asker: { ...first, expect },
+      admit: () => {
+        const now = this.#admit(request, peerId)
+        for (const verb of verbs) now.expect(verb)
+        for (const check of checks) check()
+      },
+      insist: (check) => {
+        check()
+        checks.push(check)
+      },
+    }
+  }
+
   /** Judges by the app's present asker, which may change while a request is open. @throws {AgentError} `not-allowed` */
   #admit(request: RunRequest, peerId: string): Asker {
     const { network, host, grants } = this.#deps
     const current =
       'slot' in request ? host.find(request)?.asked('cid' in request ? request.cid : undefined) : undefined
-    const entered = isEntering(request, current?.askedBy === peerId) ? current : undefined
+    const entered = isEntering(request, [current?.askedBy, ...(current?.authors ?? [])].includes(peerId))
+      ? current
+      : undefined
     const asker = this.#askerOf(peerId)
     for (const verb of verbsOf(request)) asker.expect(verb)
     if (request.op === 'remove' && request.withVolumes)
@@ -185,17 +210,14 @@ export class RunServer implements AsyncDisposable {
     return await host.fit(name, app, work)
   }
 
-  async #perform(
-    request: RunRequest,
-    { asker, admit }: Pick<Work, 'asker' | 'admit'>,
-    exchange: Exchange,
-  ): Promise<RunReply> {
+  async #perform(request: RunRequest, rights: Rights, exchange: Exchange): Promise<RunReply> {
     const { host, guard, podman } = this.#deps
     const { send, signal } = exchange
     // Progress is not worth waiting for, and an asker that has gone aborts the signal.
     const step = (text: string) =>
       void send({ type: 'step', text: text.slice(0, MESSAGE_LENGTH_MAX) }).catch(() => undefined)
-    const work = { asker, admit, step, signal }
+    const work = { ...rights, step, signal }
+    const { asker } = rights
     switch (request.op) {
       case 'fit':
         return { type: 'room', room: await this.#fit(request, work) }

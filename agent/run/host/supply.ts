@@ -28,6 +28,8 @@ export type Work = {
   asker: Asker
   /** Judges the request again, by the instance that its slot holds now. Call after waiting in line. @throws {AgentError} `not-allowed` */
   admit: () => void
+  /** Adds a check to `admit`, and runs it. The request is aborted as soon as one throws, as it is when the asker loses a verb that was expected. */
+  insist: (check: () => void) => void
   step: (text: string) => void
   signal: AbortSignal
 }
