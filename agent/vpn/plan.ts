@@ -208,11 +208,19 @@ function isEverything({ ping, tcp, udp }: Ports): boolean {
 }
 
 /** One entry per key: a member can be in several networks, and anybody can publish another's key, which only gives its own addresses away. */
-function merged(peers: Plan['peers']): Plan['peers'] {
-  return [...Map.groupBy(peers, ({ key }) => key)].map(([key, all]) => ({
-    key,
-    addresses: [...new Set(all.flatMap(({ addresses }) => addresses))],
-    routes: [...new Set(all.flatMap(({ routes }) => routes))],
-    untilMs: Math.max(...all.map(({ untilMs }) => untilMs)),
-  }))
+export function merged(peers: Plan['peers']): Plan['peers'] {
+  return [...Map.groupBy(peers, ({ key }) => key)].map(([key, all]) => {
+    const untilMs = Math.max(...all.map((one) => one.untilMs))
+    // The latest of each address or route comes last, and wins.
+    const byEnd = all.toSorted((a, b) => a.untilMs - b.untilMs)
+    const latest = new Map(byEnd.flatMap((one) => [...one.addresses, ...one.routes].map((of) => [of, one.untilMs])))
+    const ends = [...latest].flatMap(([of, ms]) => (ms < untilMs ? { of, untilMs: ms } : [])).slice(0, ITEMS_MAX)
+    return {
+      key,
+      addresses: [...new Set(all.flatMap(({ addresses }) => addresses))],
+      routes: [...new Set(all.flatMap(({ routes }) => routes))],
+      untilMs,
+      ...(ends.length > 0 && { ends }),
+    }
+  })
 }

@@ -42,25 +42,36 @@ export function permitted(wanted: Wanted, allowed: readonly string[], nowMs: num
   )
   const offered = new Set(offers.map(({ to, as = to }) => as))
   const circuits = wanted.circuits.filter((sides) => !sides.some(isProtected))
+  const isOver = (untilMs: number) => Math.min(untilMs, toldMs + PEER_MS_MAX) <= nowMs
+  const ended = new Set(
+    wanted.peers.flatMap(({ addresses, untilMs, ends = [] }) =>
+      isOver(untilMs) ? addresses : ends.flatMap((end) => (isOver(end.untilMs) ? end.of : [])),
+    ),
+  )
+  // An exit may send from any address that no other peer has, so an ended one must leave the rules too.
+  const isValid = (address: string) => isInside(address) && !ended.has(address)
   return {
     ...wanted,
     uses: [...uses],
     offers,
     peers: wanted.peers
-      .filter(({ untilMs }) => Math.min(untilMs, toldMs + PEER_MS_MAX) > nowMs)
+      .filter(({ untilMs }) => !isOver(untilMs))
       .map((peer) => ({
         ...peer,
-        addresses: peer.addresses.filter(isInside),
+        addresses: peer.addresses.filter(isValid),
         ...(peer.vpcs && { vpcs: peer.vpcs.filter(isInside) }),
-        routes: peer.routes.filter((to) => uses.has(to)),
+        routes: peer.routes.filter((to) => uses.has(to) && !ended.has(to)),
       })),
     ...(wanted.containers && { containers: wanted.containers.filter(isInside) }),
     circuits: toldMs + CIRCUIT_LEASE_MS > nowMs ? circuits : [],
+    input: wanted.input
+      .map((grant) => ({ ...grant, from: grant.from.filter((address) => !ended.has(address)) }))
+      .filter(({ from }) => from.length > 0),
     forward: wanted.forward
       .filter(({ to }) => offered.has(to))
-      .map((grant) => ({ ...grant, from: grant.from.filter(isInside) })),
+      .map((grant) => ({ ...grant, from: grant.from.filter(isValid) })),
     guests: wanted.guests
-      .filter(({ from }) => isInside(from))
+      .filter(({ from }) => isValid(from))
       .map((guest) => ({ ...guest, to: guest.to.filter(isInside) })),
   }
 }

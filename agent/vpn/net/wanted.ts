@@ -52,6 +52,10 @@ export const wanted = z.strictObject({
       meshPort: port.optional(),
       /** The end of its certificate, in milliseconds since 1970. */
       untilMs: z.number(),
+      /** Those of its addresses and routes that end sooner: several certificates can name one key. */
+      ends: list(z.strictObject({ of: z.union([address, destination]), untilMs: z.number() }))
+        .max(ITEMS_MAX)
+        .exactOptional(),
     }),
   ).max(PEERS_MAX),
   /** What is sent into the tunnel, whether or not a peer takes it. */

@@ -5,7 +5,7 @@ import { effectsOf } from '../../../agent/members/policy-preview.ts'
 import { LEASES_MAX, servedAmong } from '../../../agent/run/vpc/addresses.ts'
 import { permitted } from '../../../agent/vpn/net/allowed.ts'
 import { ITEMS_MAX, WANTED_BYTES_MAX, type Wanted, wanted } from '../../../agent/vpn/net/wanted.ts'
-import { deniedAt, type Joined, portsAt, withDenied } from '../../../agent/vpn/plan.ts'
+import { deniedAt, type Joined, merged, portsAt, withDenied } from '../../../agent/vpn/plan.ts'
 import { withVpcs } from '../../../agent/vpn/vpc-plan.ts'
 import { fromHex } from '../../../protocols/hex.ts'
 import { decide, grantsOf } from '../../../protocols/membership/policy.ts'
@@ -143,6 +143,19 @@ describe('the helper', () => {
       offers: [{ to: '192.168.7.0/24', as: '10.71.0.0/24' }],
       forward: [{ from: ['240.1.2.3'], to: '10.71.0.0/24' }],
     })
+  })
+
+  it('ends the addresses and routes of each certificate that shares a key at its own time', () => {
+    const [early, late] = ['240.1.2.3', '240.1.2.4']
+    const peers = merged([
+      { key, addresses: [late], routes: [], untilMs: 3 },
+      { key, addresses: [early], routes: ['exit'], untilMs: 2 },
+    ])
+    const input = [{ from: [early, late], ports: { ping: true, tcp: [], udp: [] } }]
+    const at = (nowMs: number) => permitted(wanted.parse({ ...greedy, peers, input }), ['use exit'], nowMs, 1)
+    expect(at(1)).toMatchObject({ peers: [{ addresses: [late, early], routes: ['exit'] }], input })
+    expect(at(2)).toMatchObject({ peers: [{ addresses: [late], routes: [] }], input: [{ from: [late] }] })
+    expect(at(3)).toMatchObject({ peers: [], input: [] })
   })
 
   it('leaves out containers and hosts of VPCs outside its networks', () => {
