@@ -10,11 +10,20 @@ import { networkInterfaces } from 'node:os'
 import { addressText, overlaps, type Range, rangeIn, rangeText, sizeOf } from '../../../protocols/vpc/range.ts'
 import { AgentError } from '../../error.ts'
 import type { Podman } from '../../podman/podman.ts'
+import { readSettings } from '../../read-settings.ts'
 import { OWNER_LABEL } from '../host/container-spec.ts'
 import { Gateway, type GatewayDeps } from './gateway.ts'
 
 /** Automatic ranges are 10.212.0.0/23 and the 511 after it. Each has room for about 250 containers and as many names. */
 const AUTOMATIC = { first: 0x0ad4_0000, prefix: 23, count: 512 }
+/** slirp4netns's own network, with the resolver that Podman's DNS asks for all VPCs. A wider range loses these addresses to its route. */
+const SLIRP = { range: '10.0.2.0/24', prefixMin: 23 }
+/** Podman's DNS also asks the servers in these. */
+const RESOLVER_FILES = [
+  '/etc/resolv.conf',
+  '/run/systemd/resolve/resolv.conf',
+  '/run/NetworkManager/no-stub-resolv.conf',
+]
 /** Another network of this node may take a free range first. */
 const CREATE_TRIES_MAX = 4
 /** Fixed, so that containers reach a new gateway without waiting for their ARP entries to expire. */
@@ -32,6 +41,7 @@ export type OnConnection = (socket: Socket, name: string, port: number) => void
 
 export class Subnet {
   readonly name: string
+  readonly range: Range
   readonly #deps: GatewayDeps
   readonly #shape: Required<SubnetShape>
   readonly #far: Range
@@ -44,6 +54,7 @@ export class Subnet {
     const range = rangeIn(cidr)
     if (range === undefined) throw new AgentError('failed', `Podman’s network ${name} has no IPv4 range`)
     this.name = name
+    this.range = range
     this.#deps = deps
     this.#shape = { cidr, internal }
     this.#far = upperHalf(range)
@@ -133,7 +144,7 @@ export async function createNetwork(
       ...(await listNetworks(podman)).flatMap(({ subnets = [] }) => subnets.map(({ subnet }) => subnet)),
       ...Object.values(networkInterfaces()).flatMap((all = []) => all.map((one) => one.cidr ?? '')),
     ]
-    const range = cidr === undefined ? automaticRange([...used, ...reserved]) : freeRange(cidr, used)
+    const range = cidr === undefined ? automaticRange([...used, ...resolvers()], reserved) : freeRange(cidr, used)
     const lease = { start_ip: addressText(range.first + 2), end_ip: addressText(upperHalf(range).first - 1) }
     const json = {
       name,
@@ -162,18 +173,31 @@ export function overlapping(range: Range, texts: readonly string[]): string | un
 
 function freeRange(cidr: string, used: readonly string[]): Range {
   const range = rangeIn(cidr) as Range
-  const other = overlapping(range, used)
+  const other = overlapping(range, used) ?? resolverIn(range)
   if (other === undefined) return range
   throw new AgentError('taken', `the VPC’s range ${cidr} overlaps ${other}, which the machine already uses`, {
     next: 'Create the VPC with another --cidr, or choose another machine with --node.',
   })
 }
 
-function automaticRange(used: readonly string[]): Range {
-  for (let at = 0; at < AUTOMATIC.count; at++) {
-    const range = { first: AUTOMATIC.first + at * sizeOf(AUTOMATIC), prefix: AUTOMATIC.prefix }
-    if (overlapping(range, used) === undefined) return range
-  }
+/** The DNS server in a range, as a range itself. A container there would get the lookups of all other VPCs on this machine. */
+export function resolverIn(range: Range, servers = resolvers()): string | undefined {
+  return overlapping(range, [...(range.prefix >= SLIRP.prefixMin ? [SLIRP.range] : []), ...servers])
+}
+
+/** The machine's DNS servers, as ranges. */
+export function resolvers(): string[] {
+  const text = RESOLVER_FILES.map((path) => readSettings(path) ?? '').join('\n')
+  return Array.from(text.matchAll(/^nameserver[ \t]+([\d.]+)/gm), ([, address]) => `${address}/32`)
+}
+
+/** Members can reserve all ranges, so that is only a preference. */
+function automaticRange(used: readonly string[], reserved: readonly string[]): Range {
+  for (const avoided of [[...used, ...reserved], used])
+    for (let at = 0; at < AUTOMATIC.count; at++) {
+      const range = { first: AUTOMATIC.first + at * sizeOf(AUTOMATIC), prefix: AUTOMATIC.prefix }
+      if (overlapping(range, avoided) === undefined) return range
+    }
   throw new AgentError('limit', 'the machine has no free range for another VPC', {
     next: 'Choose one with `agent vpc create NAME --cidr RANGE`.',
   })

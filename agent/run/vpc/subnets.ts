@@ -25,6 +25,8 @@ import {
   type OnConnection,
   type PodmanNetwork,
   removeNetwork,
+  resolverIn,
+  resolvers,
   Subnet,
   type SubnetShape,
 } from './subnet.ts'
@@ -150,9 +152,26 @@ export class Subnets implements Supply, AsyncDisposable {
   }
 
   warnings(): Warning[] {
-    if (this.#fault === undefined) return this.#inVpn.warnings()
+    if (this.#fault === undefined) return [...this.#resolverWarnings(), ...this.#inVpn.warnings()]
     const message = `containers of ${this.#deps.network.name} may not reach other machines: ${this.#fault}`
-    return [{ code: 'vpc.unreachable', message, next: '`agent doctor` checks the setup.' }]
+    return [{ code: 'vpc.unreachable', message, next: '`agent doctor` checks the setup.' }, ...this.#resolverWarnings()]
+  }
+
+  /** For a VPC that an older agent has created, or that was here before the machine got its DNS server. */
+  #resolverWarnings(): Warning[] {
+    const servers = this.#subnets.size === 0 ? [] : resolvers()
+    return [...this.#subnets.values()].flatMap(({ name, range }) => {
+      const covered = resolverIn(range, servers)
+      if (covered === undefined) return []
+      const users = this.#deps.instances().filter((one) => this.#seatsOf(one).some(({ subnet }) => subnet === name))
+      if (users.length === 0) return []
+      const apps = [...new Set(users.map((one) => one.name))].join(' ')
+      return {
+        code: 'vpc.covers_resolver',
+        message: `a VPC of ${this.#deps.network.name} covers this machine’s DNS server (${covered}), so its apps can read and answer the lookups of other VPCs`,
+        next: `Remove them with \`agent rm ${apps}\`, and use a VPC with another --cidr.`,
+      }
+    })
   }
 
   /** Connects to a port of a container: at its address in a VPC, or else on its own loopback. @throws {AgentError} */
