@@ -24,7 +24,8 @@ export async function removeApps(session: Session, instances: readonly InstanceV
   const failures: AgentError[] = []
   for (const [name, replicas] of Map.groupBy(instances, (one) => one.name)) {
     try {
-      await client.delete<InstanceList>(instancePath(name), { network: replicas[0]?.network }, signal)
+      const { network, project } = replicas[0] ?? {}
+      await client.delete<InstanceList>(instancePath(name), { network, project: project ?? undefined }, signal)
     } catch (error) {
       if (!(error instanceof AgentError)) throw error
       if (error.code !== 'not-found') failures.push(error)

@@ -245,12 +245,12 @@ export function runRoutes(api: RunRequests): Route[] {
       method: 'POST',
       path: 'instances/:ref/move',
       remote: 'admin',
-      confines: true,
+      // Not confined: it deploys whatever manifest another member has, as `POST apps` does.
       summary: 'Move an app to another member, with its replicated volumes',
       input: moveRequest,
       answers: 'events',
       reply: deployEvent,
-      handle: (call) => api.move(confined(call), call.emit, call.signal),
+      handle: ({ input, emit, signal }) => api.move(input, emit, signal),
     }),
     route({
       method: 'DELETE',
@@ -258,7 +258,7 @@ export function runRoutes(api: RunRequests): Route[] {
       remote: 'admin',
       confines: true,
       summary: 'Remove an app, and optionally its volumes',
-      input: ref.extend({ volumes: yes }),
+      input: ref.extend({ volumes: yes, project: appName.exactOptional() }),
       reply: instanceList,
       handle: (call) => api.remove(confined(call), call.signal),
     }),
@@ -283,7 +283,7 @@ export function runRoutes(api: RunRequests): Route[] {
       answers: 'websocket',
       receives: execMessage,
       reply: execReply,
-      handle: (call) => api.exec(confined(call), call),
+      handle: (call) => api.exec({ ...confined(call), isConfined: call.caller.confinedTo !== undefined }, call),
     }),
   ]
 }

@@ -47,6 +47,15 @@ export class Directory implements Disposable {
     return this.of(name).filter(({ slot }, at, all) => all[at - 1]?.slot !== slot)
   }
 
+  /** Whether an instance with a higher epoch ends this node's. Its asker chose that epoch, so both it and the host must be allowed to stop the app here. */
+  mayReplace({ name, peerId, askedBy = peerId }: Placed): boolean {
+    const network = this.#network
+    return [peerId, askedBy].every((one) => {
+      const member = network.members.get(one)
+      return one === network.self || (member !== undefined && network.allows(member.key, `run:stop ${name}`))
+    })
+  }
+
   /** Calls the listener with the name of an app whose records have changed. Returns a function that unsubscribes. */
   onChange(listener: (name: string) => void): () => void {
     this.#listeners.add(listener)

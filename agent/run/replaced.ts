@@ -5,7 +5,7 @@ import type { Site } from './deploy.ts'
 import type { Host } from './host/host.ts'
 
 /** Until disposed. The instance's volumes are kept. */
-export function yieldWhenReplaced({ network, directory }: Site, host: Pick<Host, 'remove'>): Disposable {
+export function yieldWhenReplaced({ network, directory }: Site, host: Pick<Host, 'list' | 'remove'>): Disposable {
   const leaving = new Set<string>()
   const look = (name: string) => {
     const all = directory.of(name)
@@ -15,7 +15,7 @@ export function yieldWhenReplaced({ network, directory }: Site, host: Pick<Host,
         .slice(0, at)
         // Within a failover group, the election decides.
         .filter(({ failover }) => failover === undefined || failover.group !== own.failover?.group)
-        .find(({ slot, key }) => slot === own.slot && network.allows(key, `run:stop ${name}`))
+        .find((one) => one.slot === own.slot && directory.mayReplace(one))
       if (newer === undefined) continue
       const instance = slotName(own)
       leaving.add(instance)
@@ -26,6 +26,13 @@ export function yieldWhenReplaced({ network, directory }: Site, host: Pick<Host,
         .finally(() => leaving.delete(instance))
     }
   }
-  for (const { name, peerId } of directory.list()) if (peerId === network.self) look(name)
-  return { [Symbol.dispose]: directory.onChange(look) }
+  const lookAtAll = () => {
+    for (const name of new Set(host.list().map(({ assignment }) => assignment.name))) look(name)
+  }
+  lookAtAll()
+  const listening = new DisposableStack()
+  listening.defer(directory.onChange(look))
+  // The record may arrive before that of its asker.
+  listening.defer(network.members.onChange(lookAtAll))
+  return listening
 }

@@ -1,4 +1,5 @@
 /** Carries out what the local API is asked about apps, on whichever members run them. */
+
 import { PassThrough } from 'node:stream'
 import { manifestCid } from '../../protocols/artifact/artifact.ts'
 import { WireError } from '../../protocols/error.ts'
@@ -33,7 +34,9 @@ import type { Deployed } from './deployed.ts'
 import { idOf, type Placed } from './directory.ts'
 import { whyNoTakeover } from './failover/groups.ts'
 import type { Seats } from './failover/seats.ts'
+import type { Host } from './host/host.ts'
 import { missingProgramIn } from './host/instance.ts'
+import { isPrivileged } from './host/rights.ts'
 import { isServing } from './host/supervisor.ts'
 import { type AppImages, isNetworkImage } from './images.ts'
 import type { PublishedApps } from './published.ts'
@@ -47,7 +50,13 @@ const READ_MS_MAX = 15_000
 /** Measurements under way at once. */
 const STATS_AT_ONCE = 16
 
-export type RunSite = Site & { images: AppImages; closures: Pick<AppClosures, 'pin'>; vpcs: Vpcs; seats: Seats }
+export type RunSite = Site & {
+  images: AppImages
+  closures: Pick<AppClosures, 'pin'>
+  vpcs: Vpcs
+  seats: Seats
+  host: Pick<Host, 'find'>
+}
 type Networks = Pick<RunningNetworks, 'find' | 'onlyClosed' | 'expectOneClosed' | 'byDefault' | 'missingByDefault'>
 type Filter = { ref?: string | undefined; project?: string | undefined; network?: string | undefined }
 type Found = { site: RunSite; instances: Placed[] }
@@ -208,9 +217,11 @@ export class RunRequests {
   }
 
   /** Removes what it can reach before it reports an offline node. */
-  async remove(ref: Ref & { volumes: boolean }, signal: AbortSignal): Promise<InstanceList> {
+  async remove(ref: Ref & { volumes: boolean; project?: string }, signal: AbortSignal): Promise<InstanceList> {
     this.#expectNamed(ref.network)
-    const { site, instances } = this.#find(ref)
+    const { site, instances: named } = this.#find(ref)
+    // Any member with run:start can add a replica of another app to a project.
+    const instances = named.filter(({ project }) => project === (ref.project ?? project))
     const removed = online(site, instances)
     const views = removed.map(viewer(site))
     for (const { name, slot, peerId } of removed)
@@ -284,7 +295,7 @@ export class RunRequests {
   }
 
   /** In the first replica that serves, unless the reference names one. */
-  async exec(ref: Ref, { messages, send, signal }: ExecSocket): Promise<void> {
+  async exec(ref: Ref & { isConfined: boolean }, { messages, send, signal }: ExecSocket): Promise<void> {
     this.#expectNamed(ref.network)
     const { site, instances } = this.reachable(ref, { isPartial: true })
     const { name, slot, peerId } = instances.find(isServing) ?? (instances[0] as Placed)
@@ -292,6 +303,12 @@ export class RunRequests {
     const { value: first } = (await rest.next()) as IteratorResult<ExecMessage | Uint8Array, undefined>
     if (first === undefined || first instanceof Uint8Array || first.type !== 'command')
       throw new AgentError('usage', 'the first message must be { "type": "command", "command": [...] }')
+    // After the wait for that message, since the caller chooses how long that takes.
+    const own = peerId === site.network.self ? site.host.find({ name, slot }) : undefined
+    if (ref.isConfined && own !== undefined && isPrivileged(own.app))
+      throw new AgentError('not-allowed', `${name} is privileged, so a command in it concerns all of this machine`, {
+        next: 'Run it without --on, or on that machine.',
+      })
     const { type, ...command } = first
     const [program] = command.command
     let hasOutput = false

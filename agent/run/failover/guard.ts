@@ -2,6 +2,7 @@
  * Answers requests about failover, and stands between other requests and an instance that has it: a change is reported as done only once a
  * majority of the group has stored it, so no standby can bring back what was stopped, replaced or removed.
  */
+import { manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { type App, decodeApp } from '../../../protocols/run/app.ts'
 import { AUTHORS_MAX, type RequestOf } from '../../../protocols/run/exchange.ts'
 import type { Group, Term, Vote } from '../../../protocols/run/failover.ts'
@@ -10,7 +11,7 @@ import { withTimeout } from '../../abort.ts'
 import { AgentError } from '../../error.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 import { containerSpec } from '../host/container-spec.ts'
-import type { Authors, Grants } from '../host/grants.ts'
+import type { Asked, Authors, Grants } from '../host/grants.ts'
 import type { Replicated } from '../host/replicated.ts'
 import type { Asker } from '../host/rights.ts'
 import type { Preparation, Supplied, Supply, Work } from '../host/supply.ts'
@@ -56,14 +57,18 @@ export class Guard {
     work.asker.expect(`run:stop ${name}`)
     const members = grants.membersAmong(request)
     const manifests: Uint8Array[] = []
-    let before: Supplied | undefined
+    let before: Asked | undefined
     if (manifest !== undefined) {
       const app = decodeApp(manifest)
       expectMovable(name, app, replicated)
       await this.#fetch({ name, slot }, app, work, { authors, members })
-      const earlier = this.#earlierFor({ name, slot }, manifest, work.asker)
-      manifests.push(manifest, ...(earlier ? [earlier.manifest] : []))
-      before = earlier?.asked
+      // A rollback returns to the app that runs now.
+      const earlier = seats
+        .at({ name, slot })
+        .flatMap(inUse)
+        .find((one) => Buffer.compare(one.manifest, manifest) !== 0)
+      before = this.#inherited(earlier?.asked, work.asker)
+      manifests.push(manifest, ...(earlier && before ? [earlier.manifest] : []))
     }
     work.admit()
     const unused = seats.at({ name, slot }).filter(({ election }) => election.term === undefined)
@@ -80,21 +85,18 @@ export class Guard {
   }
 
   /**
-   * The app that runs now, which a rollback returns to. The new group can start it with its old asker's grants, so whoever forms the group must be
-   * able to enter it, and counts as one of its authors.
+   * The app that a rollback returns to, as a new group gets it; undefined if it does not. The group can start it with its old asker's grants, so
+   * whoever forms the group must be able to enter it, and counts as one of its authors.
    */
-  #earlierFor(slot: Slot, manifest: Uint8Array, asker: Asker): { manifest: Uint8Array; asked: Supplied } | undefined {
-    const { network, seats, grants } = this.#deps
+  #inherited(asked: Asked | undefined, asker: Asker): Asked | undefined {
+    const { network, grants } = this.#deps
     const peerId = peerIdOf(asker.member.key)
-    const others = seats.at(slot).flatMap(inUse)
-    const { manifest: earlier, asked } = others.find((one) => Buffer.compare(one.manifest, manifest) !== 0) ?? {}
-    if (earlier === undefined || asked === undefined) return undefined
-    if (peerId === network.self || peerId === asked.askedBy) return { manifest: earlier, asked }
+    if (asked === undefined || peerId === network.self || peerId === asked.askedBy) return asked
     const authors = [...new Set([...(asked.authors ?? []), peerId])]
     const mayEnter =
       grants.verbsFor(asked, peerId).every((verb) => asker.may(verb)) &&
       grants.missingService(asker.member, asked) === undefined
-    return mayEnter && authors.length <= AUTHORS_MAX ? { manifest: earlier, asked: { ...asked, authors } } : undefined
+    return mayEnter && authors.length <= AUTHORS_MAX ? { ...asked, authors } : undefined
   }
 
   /** Undefined if this node has no seat in the group. */
@@ -176,10 +178,11 @@ export class Guard {
     await replicated.copy(app, work)
   }
 
-  async #open({ name, slot }: Slot, group: Group, { signal }: Work): Promise<void> {
+  async #open({ name, slot }: Slot, group: Group, { asker, signal }: Work): Promise<void> {
     const { network, host, seats } = this.#deps
     const instance = host.get({ name, slot })
-    const { epoch, manifest, askedBy, authors, earlier, earlierBy, earlierAuthors, project } = instance.assignment
+    const { epoch, manifest, askedBy, authors, earlier, project } = instance.assignment
+    const before = this.#inherited(earlier && instance.asked(manifestCid(earlier).toString()), asker)
     const ballot = { term: { revision: 0, epoch, holder: network.self, ...wishOf(instance) }, backs: network.self }
     const fields = {
       name,
@@ -188,12 +191,16 @@ export class Guard {
       ballot,
       askedBy,
       authors,
-      earlierBy,
-      earlierAuthors,
+      earlierBy: before?.askedBy,
+      earlierAuthors: before?.authors,
       project,
       hasInstance: true,
     }
-    await this.#confirm(seats.add(fields, earlier ? [manifest, earlier] : [manifest]), wishOf(instance), signal)
+    await this.#confirm(
+      seats.add(fields, earlier && before ? [manifest, earlier] : [manifest]),
+      wishOf(instance),
+      signal,
+    )
   }
 
   async #end(seat: Seat, signal: AbortSignal): Promise<void> {

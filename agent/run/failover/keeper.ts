@@ -166,7 +166,7 @@ export class Keeper implements Disposable {
 
   /** Whether the seat was never used, can never win, or belongs to a deployment that a later one has replaced. */
   #isObsolete(seat: Seat): boolean {
-    const { network, directory } = this.#deps
+    const { directory } = this.#deps
     const { name, slot, group, hasInstance } = seat.fields
     const { term } = seat.election
     if (term === undefined) return nowMs() - seat.sinceMs > UNUSED_MS_MAX
@@ -174,7 +174,7 @@ export class Keeper implements Disposable {
     return directory
       .of(name)
       .filter((one) => one.slot === slot && one.epoch > term.epoch && one.failover?.group !== group.id)
-      .some(({ peerId, key }) => peerId === network.self || network.allows(key, `run:stop ${name}`))
+      .some((one) => directory.mayReplace(one))
   }
 
   #show(seat: Seat): void {

@@ -185,9 +185,12 @@ export class RunServer implements AsyncDisposable {
     if (request.op === 'remove' && request.withVolumes)
       for (const name of host.find(request)?.volumes ?? []) asker.expect(`volume:use ${name}`)
     if (entered === undefined || peerId === network.self) return asker
-    for (const verb of grants.verbsFor(entered, peerId)) asker.expect(verb)
-    const lack = grants.missingService(asker.member, entered)
-    if (lack !== undefined) throw this.#refusal(peerId, lack.missing, lack.verb)
+    const instance = request.op === 'rollback' ? host.find(request) : undefined
+    for (const app of instance ? [entered, instance.asked(instance.body.earlier)] : [entered]) {
+      for (const verb of grants.verbsFor(app, peerId)) asker.expect(verb)
+      const lack = grants.missingService(asker.member, app)
+      if (lack !== undefined) throw this.#refusal(peerId, lack.missing, lack.verb)
+    }
     return asker
   }
 

@@ -1,7 +1,9 @@
 /** Failover when requests meet in an order that real agents produce only now and then. */
-import { expect, test } from 'vitest'
+import { expect, test, vi } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
+import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
+import { Directory, type Placed } from '../../../agent/run/directory.ts'
 import { formGroup } from '../../../agent/run/failover/groups.ts'
 import { Guard, type GuardDeps } from '../../../agent/run/failover/guard.ts'
 import { nowMs, Seats } from '../../../agent/run/failover/seats.ts'
@@ -14,6 +16,11 @@ import { encodeApp } from '../../../protocols/run/app.ts'
 const WEB = { name: 'web', slot: 0 }
 const VOTERS = ['nas', 'pi', 'desk']
 const { signal } = new AbortController()
+const KEY = new Uint8Array(32)
+const nothing = () => undefined
+const manifestOf = (tag: string) => encodeApp({ image: { repository: 'app', tag }, restart: 'always' })
+const workOf = (may: boolean) =>
+  ({ asker: { member: { key: KEY }, expect: nothing, may: () => may }, admit: nothing, signal }) as unknown as Work
 
 test('ends the group of a moved app whose instance has yielded before the request to remove it', async () => {
   using db = openDatabase(':memory:')
@@ -63,16 +70,13 @@ test.each([
     { id: 'home', name: 'home', self: 'pi' },
     { lapseOf: () => undefined, memberOf: () => undefined },
   )
-  const [owners, own] = ['1', '2'].map((tag) =>
-    encodeApp({ image: { repository: 'app', tag }, restart: 'always' }),
-  ) as [Uint8Array, Uint8Array]
+  const [owners, own] = [manifestOf('1'), manifestOf('2')]
   const cid = manifestCid(owners).toString()
   const ballot = { term: { revision: 1, epoch: 1, holder: 'nas', app: cid, wanted: 'running' }, backs: 'nas' } as const
   const groupOf = (id: string) => ({ id, voters: VOTERS, hosts: ['nas', 'pi'] })
   seats.add({ ...WEB, group: groupOf('old'), ballot, askedBy: 'desk', project: undefined, hasInstance: false }, [
     owners,
   ])
-  const nothing = () => undefined
   const guard = new Guard({
     seats,
     network: { self: 'pi' },
@@ -82,12 +86,48 @@ test.each([
     replicated: { copy: nothing },
     grants: { membersAmong: () => [], verbsFor: () => ['run:privileged web'], missingService: nothing },
   } as unknown as GuardDeps)
-  const key = new Uint8Array(32)
-  const work = { asker: { member: { key }, expect: nothing, may: () => mayEnter }, admit: nothing, signal }
 
-  await guard.standBy({ op: 'standby', ...WEB, group: groupOf('new'), app: own }, work as unknown as Work)
+  await guard.standBy({ op: 'standby', ...WEB, group: groupOf('new'), app: own }, workOf(mayEnter))
   const inherited = seats.get('new')?.asked(cid)
-  expect(inherited && [inherited.askedBy, inherited.authors]).toEqual(mayEnter ? ['desk', [peerIdOf(key)]] : undefined)
+  expect(inherited && [inherited.askedBy, inherited.authors]).toEqual(mayEnter ? ['desk', [peerIdOf(KEY)]] : undefined)
+})
+
+test.each([false, true])(
+  'a first holder gives its group the earlier app if the asker may enter that: %s',
+  async (mayEnter) => {
+    const [earlier, manifest] = [manifestOf('1'), manifestOf('2')]
+    const asked = () => ({ askedBy: 'desk' })
+    const stop = new Error('seated')
+    const add = vi.fn((..._seat: Parameters<Seats['add']>) => {
+      throw stop
+    })
+    const guard = new Guard({
+      seats: { guarding: nothing, add },
+      network: { self: 'nas' },
+      keeper: { busy: new Set() },
+      host: { run: nothing, get: () => ({ assignment: { manifest, earlier }, asked }) },
+      grants: { verbsFor: () => ['run:privileged web'], missingService: nothing },
+    } as unknown as GuardDeps)
+    const failover = { id: 'new', voters: VOTERS, hosts: ['nas', 'pi'] }
+    const request = { op: 'run', ...WEB, epoch: 1, app: manifest, until: 'started', failover } as const
+
+    await expect(guard.run(request, workOf(mayEnter))).rejects.toBe(stop)
+    const [fields, manifests] = add.mock.calls[0] ?? []
+    expect([manifests?.length, fields?.earlierAuthors]).toEqual(mayEnter ? [2, [peerIdOf(KEY)]] : [1, undefined])
+  },
+)
+
+test.each([
+  ['desk', true],
+  [undefined, true],
+  ['eve', false],
+  ['gone', false],
+])('an instance that %s has deployed on another machine replaces this one’s: %s', (askedBy, replaces) => {
+  const records = { list: () => [], guard: () => nothing, onChange: () => nothing }
+  const members = { get: (key: string) => (key === 'gone' ? undefined : { key }) }
+  const network = { self: 'nas', records, members, allows: (key: string) => key !== 'eve' }
+  using directory = new Directory(network as unknown as ClosedNetwork)
+  expect(directory.mayReplace({ ...WEB, peerId: 'pi', askedBy } as Placed)).toBe(replaces)
 })
 
 test('gives the reason and the advice of the last standby that refuses its seat', async () => {

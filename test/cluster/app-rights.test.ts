@@ -1,0 +1,69 @@
+/** A right to one app, or in one network, reaches no other. */
+import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import { memberClient } from '../../agent/remote/member-client.ts'
+import type { RealAgent } from '../agents.ts'
+import { needs } from '../needs.ts'
+import { pushBusybox } from '../podman.ts'
+import { soon } from '../waiting.ts'
+import { invite, joinWith, refuses, says } from './members.ts'
+import { instancesOf, openRunLab, type RunLab, whenInstances } from './run-lab.ts'
+
+const IDLE = { image: 'team/app:1', restart: 'always', command: ['sh', '-c', 'trap exit TERM; sleep 600 & wait'] }
+
+function deploy(agent: RealAgent, name: string, app: object, more: object = {}): Promise<unknown> {
+  const request = { name, app: { ...IDLE, ...app }, nodes: ['nas'], until: 'started', ...more }
+  return Array.fromAsync(agent.client.events('apps', request, soon()))
+}
+
+describe('a member', needs('rootless podman'), () => {
+  let net: RunLab
+  const hasPolicyOf = async (agent: RealAgent, ...network: string[]) => {
+    const policy = await says(agent, 'policy', 'show', ...network)
+    await expect.poll(async () => (await net.nas.run('policy', 'show', ...network)).stdout.trim()).toBe(policy)
+  }
+
+  beforeAll(async () => {
+    net = await openRunLab()
+  })
+  afterAll(() => net?.[Symbol.asyncDispose]())
+
+  test('cannot put a container at the address of the resolver that all VPCs use', async () => {
+    await says(net.pi, 'vpc', 'create', 'trap', '--cidr', '10.0.2.0/27')
+    await expect.poll(() => says(net.nas, 'vpc', 'ls')).toContain('trap')
+    await expect(deploy(net.pi, 'dns', { vpcs: [{ name: 'trap' }] })).rejects.toThrow('overlaps 10.0.2.0/24')
+  })
+
+  test('cannot roll back to a version that uses a service which it may not reach', async () => {
+    await deploy(net.laptop, 'web', { uses: ['vault'] })
+    await deploy(net.laptop, 'web', {})
+    await says(net.laptop, 'deny', 'pi', 'service:connect vault', '--yes')
+    await hasPolicyOf(net.laptop)
+    await whenInstances(net.pi, 'web', ([one]) => one?.earlier)
+    expect(await refuses(net.pi, 'rollback', 'web')).toContain('service:connect vault')
+  })
+
+  test('that removes a project’s replicas of an app leaves the others', async () => {
+    await net.laptop.client.delete('instances/web', { project: 'blog' })
+    expect(await instancesOf(net.laptop, 'web')).toHaveLength(1)
+  })
+
+  test('with api:admin in a second network neither moves an app there, nor enters a privileged one', async () => {
+    const { nas, pi } = net
+    const club = ['--network', 'club']
+    await says(pi, 'network', 'create', 'club', '--as', 'pi')
+    await joinWith(nas, await invite(pi, ...club, '--name', 'nas'))
+    for (const verb of ['api:admin', 'run:privileged *']) await says(pi, 'allow', 'pi', verb, ...club, '--yes')
+    await hasPolicyOf(pi, ...club)
+    await pushBusybox(pi, 'club/team/app:1')
+    await expect.poll(() => says(nas, 'image', 'ls', ...club)).toContain('team/app')
+    await deploy(pi, 'plain', {}, { network: 'club' })
+    await deploy(pi, 'wide', { hostProcesses: true }, { network: 'club' })
+    const on = ['--on', 'nas.club']
+    await says(pi, ...on, 'exec', ...club, 'plain', 'true')
+    expect(await refuses(pi, ...on, 'exec', ...club, 'wide', 'true')).toContain('concerns all of this machine')
+    const remote = await memberClient(pi.client, 'nas.club')
+    await expect(Array.fromAsync(remote.events('instances/plain/move', { node: 'pi' }, soon()))).rejects.toThrow(
+      'concerns all of nas',
+    )
+  })
+})
