@@ -160,8 +160,12 @@ export class FetchJob {
   }
 
   /** Adds a waiter and its sources. Returns a function that removes it. */
-  join({ sources, onProgress, onPrivate }: FetchOptions, blob: BlobDownload | undefined): () => void {
-    const waiter = { onProgress, onPrivate, isTrusted: sources.isTrusted, blob }
+  join(
+    { sources, onProgress, onPrivate }: FetchOptions,
+    blob: BlobDownload | undefined,
+    hasRights: boolean,
+  ): () => void {
+    const waiter = { onProgress, onPrivate, isTrusted: sources.isTrusted, blob, hasRights }
     if (blob) blob.onPauseChange = () => this.#applyPause()
     this.#waiters.add(waiter)
     this.#candidates.join(waiter, sources)
@@ -196,8 +200,9 @@ export class FetchJob {
     this.#notifyChanged()
   }
 
-  /** Whether it is stopped for another fetch. Its readers then fail, which only a closed network's fetch is worth. */
-  yieldsTo({ network, isUnrequested }: FetchOptions): boolean {
+  /** Whether it is stopped for another fetch. Its readers then fail, which only a closed network's fetch is worth, or that of a user with rights. */
+  yieldsTo({ network, isUnrequested }: FetchOptions, hasRights: boolean): boolean {
+    if (hasRights && !isUnrequested && !this.#waiters.haveRights) return true
     if (network !== OPEN_NETWORK_ID) return this.network === OPEN_NETWORK_ID
     return this.isUnrequested && !isUnrequested && !this.#hasReader
   }

@@ -7,11 +7,16 @@ type Waiter = {
   onPrivate: FetchOptions['onPrivate']
   isTrusted: Sources['isTrusted']
   blob: BlobDownload | undefined
+  hasRights: boolean
 }
 
 export class Waiters extends Set<Waiter> {
   get areAllPaused(): boolean {
     return this.values().every(({ blob }) => blob?.isPaused)
+  }
+
+  get haveRights(): boolean {
+    return this.values().some(({ hasRights }) => hasRights)
   }
 
   /** Whether any of them does. */

@@ -4,6 +4,7 @@ import { expect, onTestFinished, test, vi } from 'vitest'
 import type { Sources } from '../../../agent/content/content.ts'
 import { Candidates } from '../../../agent/content/fetch/candidates.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
+import { markWithoutRights } from '../../../agent/content/store/holds.ts'
 import { rankSources } from '../../../agent/networks/source-ranks.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import type { PieceHolder } from '../../../protocols/pieces/exchange.ts'
@@ -233,6 +234,18 @@ test('a range that holds all of the strangers’ streams gives one up for anothe
   await fetch(LARGE, [await peer(liar(LARGE))])
   go.resolve()
   await Promise.all(held)
+})
+
+test('the slow read of a user without rights gives way to a user with rights', async () => {
+  const { node, fetch } = await fetching(600_000)
+  const { signal } = new AbortController()
+  markWithoutRights(signal, () => undefined)
+  const terms = { network: OPEN_NETWORK_ID, repository: 'decoy', sources: [await peer(falseList(LARGE))], signal }
+  const held = await node.fetcher.open(digestOf(LARGE).digest, terms)
+  const read = Array.fromAsync(held.read(0, held.sizeBytes, never)).catch(String)
+  await fetch(LARGE, [await peer(liar(LARGE))])
+  expect(await read).toContain('goes first')
+  await held.close?.()
 })
 
 test('a peer that could not be reached is not tried first for the next blob', async () => {
