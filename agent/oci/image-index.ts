@@ -94,12 +94,15 @@ const STEPS = [
   `ALTER TABLE image_tags ADD COLUMN upstream INTEGER NOT NULL DEFAULT 0;
    ALTER TABLE image_history ADD COLUMN upstream INTEGER NOT NULL DEFAULT 0;
    UPDATE image_tags SET private = NULL;`,
+  // A publisher can have any number of tags from upstream for one digest.
+  'CREATE INDEX image_tags_by_push ON image_tags (digest, repository, publisher, moved) WHERE NOT upstream;',
 ]
 
 /** Selections of a repository's records, by the index that orders each by publisher. */
 const SELECTIONS = {
   publisher: 'repository = $repository',
   manifest: 'repository = $repository AND digest = $digest',
+  push: 'repository = $repository AND digest = $digest AND NOT upstream',
   subject: 'repository = $repository AND subject = $digest',
   deletion: 'repository = $repository AND subject = $digest AND digest IS NULL',
   privacy: 'repository = $repository AND private IS NOT 0',
@@ -242,7 +245,7 @@ export class ImageIndex {
   }
 
   isPushed(repository: string, digest: string, now: number): boolean {
-    return this.#counting('manifest', { repository, digest }, now, 1, 'NOT upstream').some(() => true)
+    return this.#counting('push', { repository, digest }, now, 1).some(() => true)
   }
 
   hasPrivate(repository: string, now: number): boolean {
@@ -268,11 +271,14 @@ export class ImageIndex {
     return this.#iterate('repository = $repository AND tag > $after', 'tag', { repository, after, now })
   }
 
-  /** The most recently active first. */
+  /** Those whose records count, the most recently active first. */
   publishers(repository: string, now: number): Uint8Array[] {
-    const sql =
-      'SELECT publisher FROM image_tags WHERE repository = ? AND expires > ? GROUP BY publisher ORDER BY max(moved) DESC'
-    return (this.#statement(sql).all(repository, now) as ImageKey[]).map(({ publisher }) => publisher)
+    return newestFirst(this.#counting('publisher', { repository }, now, 1)).map(({ publisher }) => publisher)
+  }
+
+  /** All with a record in the repository, whether or not it counts or has expired. */
+  claimants(repository: string): IteratorObject<Uint8Array> {
+    return this.#publishers('publisher', SELECTIONS.publisher, { repository })
   }
 
   /** Publishers that announce the manifest anywhere, whether or not their records count or have expired. */
@@ -307,10 +313,20 @@ export class ImageIndex {
     )
   }
 
-  /** A repository's records that announce or delete a manifest, newest first. */
+  /** Each publisher's latest announcement, push and deletion of a manifest in the repository, newest first. A row may come twice. */
   about(repository: string, digest: string, now: number): ImageRow[] {
-    const announcing = this.#counting('manifest', { repository, digest }, now, MANY_ROWS_MAX)
-    return newestFirst([...announcing, ...this.deletionsOf(repository, digest, now)])
+    const selections = ['manifest', 'push', 'deletion'] as const
+    return newestFirst(selections.flatMap((one) => [...this.#counting(one, { repository, digest }, now, 1)]))
+  }
+
+  /** The records of a manifest in the repository: all of them, or each publisher's newest thousand. */
+  announcing(repository: string, digest: string, now: number, which: 'all' | 'newest'): IteratorObject<ImageRow> {
+    return this.#counting('manifest', { repository, digest }, now, which === 'all' ? MANY_ROWS_MAX : ROWS_MAX)
+  }
+
+  ownAnnouncing(repository: string, digest: string, now: number): ImageRow[] {
+    const where = 'digest = $digest AND repository = $repository AND publisher = $own'
+    return this.#rows(where, { repository, digest, own: this.#own, now }, MANY_ROWS_MAX)
   }
 
   deletionsOf(repository: string, digest: string, now: number): ImageRow[] {

@@ -285,9 +285,9 @@ export class ImageTags implements Disposable {
 
   /** Whether a current tag that another node has set points to the manifest. */
   isTaggedByPeer(repository: string, digest: string): boolean {
-    return this.#about(repository, digest).some(
-      (row) => row.tag !== null && !this.#isOwn(row.publisher) && this.#isMeant(row),
-    )
+    return this.#index
+      .announcing(repository, digest, this.#records.now(), 'newest')
+      .some((row) => row.tag !== null && !this.#isOwn(row.publisher) && this.#isMeant(row))
   }
 
   /** The repository's most recently tagged manifests. */
@@ -305,9 +305,15 @@ export class ImageTags implements Disposable {
     return opened.filter(({ body }) => body.subject === subject)
   }
 
-  /** Peer ids of the repository's publishers, newest first. */
+  /** Peer ids of the publishers whose records count in the repository, newest first. */
   publishers(repository: string): string[] {
     return this.#index.publishers(repository, this.#records.now()).map(peerIdOf)
+  }
+
+  /** As `publishers`, followed by some whose records do not count. They may have mirrored the repository all the same. */
+  claimants(repository: string): string[] {
+    const others = this.#index.claimants(repository).take(OTHER_HOLDERS_MAX).map(peerIdOf)
+    return [...new Set([...this.publishers(repository), ...others])]
   }
 
   /** Ids of the peers that announce the manifest, starting with those whose records count in the repository. */
@@ -399,7 +405,7 @@ export class ImageTags implements Disposable {
     const { said, named } = this.placeOfOwn(repository)
     if (isMirrored && this.#about(named, digest).some(isByPusher)) return
     const moved = this.#nextStatement(named, digest)
-    for (const { tag } of this.#about(named, digest))
+    for (const { tag } of this.#index.announcing(named, digest, this.#records.now(), 'all').toArray())
       if (tag !== null && this.get(named, tag)?.body.digest === digest)
         this.remove(repository, tag, { keepsLookups: !isMirrored })
     for (const old of this.#index.ownManifestDeletions(this.#records.now() - DELETION_MS_MIN))
@@ -434,10 +440,7 @@ export class ImageTags implements Disposable {
   /** If the manifest is deleted, withdraws this node's announcements of it and returns true. */
   settleManifest(repository: string, digest: string): boolean {
     if (!this.isDeleted(repository, digest)) return false
-    // A stranger's deletion need not be read twice.
-    if (!this.announces(digest)) return true
-    for (const row of this.#about(repository, digest)) {
-      if (row.digest === null || !this.#isOwn(row.publisher)) continue
+    for (const row of this.#index.ownAnnouncing(repository, digest, this.#records.now())) {
       // Merely withdrawing a current tag could bring back another member's older one.
       if (row.tag !== null && this.#isMeant(row)) this.remove(repository, row.tag)
       else this.#records.remove(OCI_TAG_KIND, row.name)
@@ -523,7 +526,7 @@ export class ImageTags implements Disposable {
     return Math.max(this.#records.now(), (this.#about(repository, digest)[0]?.moved ?? 0) + 1)
   }
 
-  /** The valid records that announce or delete a manifest, newest first. */
+  /** The latest valid records that announce or delete a manifest, newest first. */
   #about(repository: string, digest: string): ImageRow[] {
     return this.#index.about(repository, digest, this.#records.now())
   }

@@ -341,7 +341,6 @@ export class NetworkRepositories implements Repositories {
     if (network === undefined) return
     const called = calledIn(network, name)
     if (tag !== undefined && network.tags.settle(called, tag)) await local.deleteTag(name, tag)
-    // Judging a deletion reads all tags of the manifest, and a stranger can have a thousand.
     if (digest === undefined || !(local.has(name) || network.tags.announces(digest))) return
     if (!network.tags.settleManifest(called, digest) || !network.tags.isDeletedByPusher(called, digest)) return
     local.deleteBlobs(name, await this.#dropManifest(name, digest))

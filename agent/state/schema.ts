@@ -29,7 +29,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'given-names': 13,
   'heard-names': 1,
   'image-names': 1,
-  images: 6,
+  images: 7,
   invitations: 2,
   issuing: 4,
   'name-addresses': 2,

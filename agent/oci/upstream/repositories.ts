@@ -356,7 +356,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     const repository = `${registry.prefix}/${path}`
     const wanted = { name, repository, network }
     const options = (until: AbortSignal) => {
-      const sources = network.sources(network.tags.publishers(repository), blob, until)
+      const sources = network.sources(network.tags.claimants(repository), blob, until)
       return { purpose: imagePurpose(repository), sources, signal: until, evenIfHere: true }
     }
     local.expectBlob(name, blob)
@@ -571,7 +571,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     local.expectBlob(name, blob)
     // Private content may be fetched from a member that announces it. Grants still decide who can get it from this node.
     const called = `${registry.prefix}/${path}`
-    const isAnnounced = network?.tags.publishers(called).some((peerId) => peerId !== this.#init.self) ?? false
+    const isAnnounced = network?.tags.claimants(called).some((peerId) => peerId !== this.#init.self) ?? false
     const shared = isAnnounced ? network?.id : this.#sharedIn(target, isPrivate)
     // A holder that withholds the blob needs no answer: the registry is asked next.
     const use = { repository: called, isPrivate: isPrivate && !name.isForAnyone }

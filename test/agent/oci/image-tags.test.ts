@@ -255,6 +255,7 @@ describe('in a closed network', () => {
     party.at(1).move('team/app', '1', two)
     party.meet()
     expect(party.at(2).get('team/app', '1')?.body.digest).toBe(one.digest)
+    expect(party.at(2).publishers('team/app')).toEqual([party.at(2).get('team/app', '1')?.peerId])
     expect(
       party
         .at(2)
@@ -301,6 +302,27 @@ describe('in a closed network', () => {
     expect(await tags.referrers('team/app', image.digest, soon())).toMatchObject([{ body: signature }])
     for (const words of ['', 'team']) expect(tags.search(words, 10).images).toMatchObject([{ tag: '1' }])
     expect(tags.holders('team/app', image.digest)).toEqual([party.key(0), party.key(1)].map(peerIdOf))
+  })
+
+  it('a deletion is judged by a few records, however many tags its manifest has', () => {
+    using party = new Party(2)
+    const { db } = party.stores[0] as Store
+    const image = manifest('tagged often')
+    const index = new ImageIndex(db, OWN, () => true)
+    const moved = party.clock.at
+    transaction(db, () => {
+      for (let nth = 0; nth < 2_000; nth++) {
+        const body = {
+          ...image,
+          repository: 'scratch',
+          tag: `t${nth}`,
+          moved: moved - nth,
+          ...(nth < 1_000 && { upstream: true as const }),
+        }
+        index.set({ ...body, publisher: party.key(1), name: body.tag, expires: START_MS + DAY_MS }, body, '')
+      }
+    })
+    expect(index.about('scratch', image.digest, moved).map(({ tag }) => tag)).toEqual(['t0', 't1000'])
   })
 
   it('a repository is private if any valid record says so, also after an upgrade', () => {
