@@ -1,7 +1,8 @@
 /** The replicas that this node has in one network. Its own records say which exist, so they come back after a restart. */
 import { isIn } from '../../protocols/volume/history.ts'
-import { type Entry, emptyEntry, nameOf } from '../../protocols/volume/volume.ts'
+import { type Entry, emptyEntry, nameOf, VOLUMES_PER_NODE_MAX } from '../../protocols/volume/volume.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
 import { Turns } from '../turns.ts'
 import { expectSource, memberOf } from './askers.ts'
 import type { Volume } from './catalog.ts'
@@ -14,6 +15,8 @@ import { Upkeep, type UpkeepDeps } from './upkeep.ts'
 
 /** How often records that only cancel others are checked for being obsolete. */
 const TIDY_MS = 30_000
+/** Copies of one name that others can ask for. A grant is for a name, and anybody can invent ids. */
+const NAMESAKES_MAX = 8
 
 export type Kept = { replica: Replica; upkeep: Upkeep }
 export type ReplicasDeps = Omit<UpkeepDeps, 'drop'> & { stores: Stores; inventory: Inventory }
@@ -125,6 +128,12 @@ export class Replicas implements AsyncDisposable {
     const asker = askedBy === network.self ? undefined : memberOf(network, askedBy)
     if (askedBy !== network.self && asker === undefined)
       throw new AgentError('not-allowed', `${askedBy}, which asked for ${nameOf(key)}, is no longer a member`)
+    const namesakes = [...this.#kept.keys()].filter((one) => nameOf(one) === nameOf(key))
+    if (asker !== undefined && namesakes.length >= NAMESAKES_MAX)
+      throw new AgentError('limit', `it has ${NAMESAKES_MAX} volumes called ${nameOf(key)} already`, {
+        next: '`agent volume ls` shows them there. Delete those that are not needed with `agent volume rm NAME.ID`.',
+      })
+    if (catalog.own(key) === undefined) this.#makeRoom()
     inventory.noteAsker(network.id, key, asker)
     const before = catalog.own(key)
     const replica = this.#replicaOf(key, store, volume.sizeBytes)
@@ -142,6 +151,27 @@ export class Replicas implements AsyncDisposable {
       }
       throw error
     }
+  }
+
+  /** If no slot is free, forgets a deletion that only holders contradict. They could otherwise fill all slots; what they have becomes an orphan. */
+  #makeRoom(): void {
+    const { catalog } = this.#deps
+    const keys = catalog.ownKeys()
+    if (keys.length < VOLUMES_PER_NODE_MAX) return
+    const isSpare = (key: string) =>
+      catalog.own(key)?.removed && !catalog.get(key)?.entries.some(({ mayUse, store }) => mayUse && store !== undefined)
+    const spare = keys.find(isSpare)
+    if (spare !== undefined) catalog.put(spare, undefined)
+  }
+
+  /** Whether it is an empty copy of a volume that nobody knows, made for a member that has gone. */
+  #isAbandoned(key: string): boolean {
+    const { catalog, inventory, network } = this.#deps
+    const { holds = [], writing, sealed } = catalog.own(key) ?? {}
+    if (holds.length > 0 || writing !== undefined || sealed !== undefined) return false
+    if (catalog.get(key)?.entries.some(({ peerId }) => peerId !== network.self)) return false
+    const asker = inventory.askerOf(network.id, key)
+    return asker !== undefined && memberOf(network, peerIdOf(asker.key)) === undefined
   }
 
   async #convert({ replica: old, upkeep }: Kept, { step, signal }: Work): Promise<Kept> {
@@ -189,12 +219,14 @@ export class Replicas implements AsyncDisposable {
   /** Also starts the replicas of own records that came back from the network, after the state was restored from a backup. */
   #tidy(): void {
     const { catalog, network } = this.#deps
-    const tidy = () => {
+    const tidy = async () => {
       for (const key of this.#stack.disposed ? [] : catalog.ownKeys()) {
         const own = catalog.own(key)
         if (own?.store !== undefined && !this.#kept.has(key)) this.#keep(this.#replicaOf(key, own.store, own.sizeBytes))
         this.#putWithoutObsolete(key, own)
       }
+      for (const key of [...this.#kept.keys()])
+        if (!this.#stack.disposed && this.#isAbandoned(key)) await this.#drop(key, {})
     }
     this.#turns
       .take(tidy)

@@ -23,8 +23,11 @@ export const volumeKey = z
   .string()
   .refine((key) => /^[^.]+\.[0-9a-f]{16}$/.test(key) && NAME_PATTERN.test(nameOf(key)), 'not a volume')
 const writerId = z.string().regex(/^[0-9a-f]{16}$/, 'not a writer')
-/** `WRITER-COUNT`. */
-export const snapshotName = z.string().regex(/^[0-9a-f]{16}-[1-9]\d{0,14}$/, 'not a snapshot')
+/** `WRITER-COUNT`. A writer goes on from the highest count that any user lists, so a higher one must always exist. */
+export const snapshotName = z
+  .string()
+  .regex(/^[0-9a-f]{16}-[1-9]\d{0,14}$/, { error: 'not a snapshot', abort: true })
+  .refine((name) => safeParseAs(ordinal, countOf(name)).success, 'not a snapshot')
 export const label = z.string().regex(NAME_PATTERN, 'must be lower-case letters, digits and dashes, at most 63')
 export const takenMs = z.int().min(0).max(TIME_MS_MAX)
 /** A writer's signature: see proof.ts. */

@@ -28,6 +28,8 @@ const [self, nas, pi, liar] = [ephemeralNodeKey(), ephemeralNodeKey(), ephemeral
 const KEY = 'db.0123456789abcdef'
 const [REAL, NEXT, FORGED] = ['a'.repeat(16), 'b'.repeat(16), 'f'.repeat(16)]
 const EMPTY: Entry = { ...emptyEntry({ sizeBytes: 2 ** 30, copies: 1 }), store: 'image' }
+/** About the highest count that a record may have. */
+const LATE = Date.now()
 const signed = <T extends Claim>(by: NodeKey, claim: T): T => ({
   ...claim,
   proof: proofOf({ network: 'home', key: KEY }, claim, by),
@@ -42,7 +44,7 @@ const LIES: Entry = {
     signed(liar, { id: NEXT, epoch: 9, node: nas.peerId, from: undefined }),
     signed(liar, writerOn(liar)),
   ],
-  holds: [nth(1, FORGED), nth(1, NEXT), nth(999_999_999_999_999), nth(1), nth(2)].map((one) =>
+  holds: [nth(1, FORGED), nth(1, NEXT), nth(LATE), nth(1), nth(2)].map((one) =>
     signed(liar, { ...one, takenMs: 7, label: 'x' }),
   ),
   dropped: [{ writer: REAL, first: 2, last: 2 }],
@@ -250,7 +252,7 @@ describe('a member with only volume:hold', () => {
     const catalog = catalogWith({ holds: [signed(nas, nth(3))] })
     const work = { step: () => undefined, signal: new AbortController().signal }
     const fetch = (answer: ReturnType<typeof nth>) => replicaIn(catalog, { answer }).fetch(`${REAL}-3`, false, work)
-    await expect(fetch(signed(liar, nth(999_999_999_999_999)))).rejects.toThrow('no writer with volume:use has signed')
+    await expect(fetch(signed(liar, nth(LATE)))).rejects.toThrow('no writer with volume:use has signed')
     await fetch(signed(nas, nth(4)))
     expect(catalog.own(KEY)?.holds[0]).toEqual(signed(nas, nth(4)))
   })

@@ -1,0 +1,41 @@
+/** What a member with `volume:use` invents takes little room, and ends with the member. */
+import { expect, test } from 'vitest'
+import { encodeCbor } from '../../protocols/cbor.ts'
+import { Frames } from '../../protocols/frame.ts'
+import { decodeToken } from '../../protocols/membership/token.ts'
+import { decodeVolumeReply, VOLUME_FRAME_BYTES_MAX, VOLUME_PROTOCOL } from '../../protocols/volume/exchange.ts'
+import { bodyOf, emptyEntry, entryIn } from '../../protocols/volume/volume.ts'
+import { Attacker } from '../lab/attacker.ts'
+import { soon } from '../waiting.ts'
+import { invite, Lab, says } from './members.ts'
+
+const EMPTY = emptyEntry({ sizeBytes: 2 ** 28, copies: 0 })
+
+test('gets eight copies of one name, and none is left after its revocation', async () => {
+  await using lab = await Lab.open()
+  const pi = await lab.start({ name: 'pi', flags: ['--no-open', '--volume-helper', 'off', '--volume-room', '10GiB'] })
+  await says(pi, 'network', 'create', 'home')
+  await using eve = await Attacker.start()
+  const address = await pi.address()
+  await eve.join(decodeToken(await invite(pi, '--name', 'eve')), address)
+  const network = eve.credentials[0]?.network as Uint8Array
+  const replies: string[] = []
+  for (let id = 0; id < 10; id++) {
+    const frames = new Frames(await eve.openIn(address, network, VOLUME_PROTOCOL))
+    const volume = `scratch.${String(id).padStart(16, '0')}`
+    await frames.write(encodeCbor({ volume, request: { op: 'hold' }, news: { seq: 1, body: bodyOf(EMPTY) } }), soon())
+    replies.push(decodeVolumeReply((await frames.read(soon(), VOLUME_FRAME_BYTES_MAX)) as Uint8Array).type)
+    await frames.close(soon())
+  }
+  expect(replies).toEqual([...Array(8).fill('done'), 'error', 'error'])
+
+  await says(pi, 'member', 'revoke', eve.peerId, '--yes')
+  await expect.poll(() => pi.client.get('volumes')).toMatchObject({ volumes: [] })
+})
+
+test('cannot list a snapshot so late that no other can follow it', () => {
+  const listing = (count: number) =>
+    entryIn(bodyOf({ ...EMPTY, holds: [{ name: `${'a'.repeat(16)}-${count}`, takenMs: 0 }] }))
+  expect(listing(Date.now())).toBeDefined()
+  expect(listing(10 ** 15 - 2)).toBeUndefined()
+})
