@@ -10,7 +10,9 @@ import type { ImageTags } from './image-tags.ts'
 import type { Parts } from './parts.ts'
 import type { RepositoryName } from './repositories.ts'
 
-export type ImageTerms = Required<Pick<FetchOptions, 'network' | 'repository' | 'isPrivate' | 'onPrivate'>>
+export type ImageTerms = Required<
+  Pick<FetchOptions, 'network' | 'repository' | 'isPrivate' | 'onPrivate' | 'isForAnyone'>
+>
 
 type Wanted = {
   name: RepositoryName
@@ -46,7 +48,13 @@ export async function withPrivacy<T>(
     isWithheld ||= needsLogin || network.mayPush(peerId, repository)
   }
   try {
-    return await fetch({ network: network.id, repository, isPrivate, onPrivate })
+    return await fetch({
+      network: network.id,
+      repository,
+      isPrivate,
+      onPrivate,
+      isForAnyone: name.isForAnyone === true,
+    })
   } catch (error) {
     if (isPrivate || !isWithheld) throw error
     parts.markPrivate(name)

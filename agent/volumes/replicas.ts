@@ -225,7 +225,7 @@ export class Replicas implements AsyncDisposable {
         if (own?.store !== undefined && !this.#kept.has(key)) this.#keep(this.#replicaOf(key, own.store, own.sizeBytes))
         this.#putWithoutObsolete(key, own)
       }
-      for (const key of [...this.#kept.keys()])
+      for (const key of this.#kept.keys())
         if (!this.#stack.disposed && this.#isAbandoned(key)) await this.#drop(key, {})
     }
     this.#turns

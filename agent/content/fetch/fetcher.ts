@@ -140,7 +140,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     const release = blobs.hold(digest, asked.signal)
     try {
       for (;;) {
-        const joined = await this.#join(digest, options, blob, !isWithoutRights(asked.signal))
+        const joined = await this.#join(digest, options, blob, hasRights(asked))
         try {
           await joined?.job.wait(options.signal)
           return blob?.end('done')
@@ -197,7 +197,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     for (;;) {
       const whole = wanted.evenIfHere ? undefined : await blobs.open(digest, asked.signal)
       if (whole) return whole
-      const joined = await this.#join(digest, wanted, blob, !isWithoutRights(asked.signal))
+      const joined = await this.#join(digest, wanted, blob, hasRights(asked))
       if (!joined) continue
       try {
         const partial = await joined.job.started(options.signal)
@@ -278,7 +278,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     digest: Digest,
     options: FetchOptions,
     blob: BlobDownload | undefined,
-    hasRights: boolean,
+    withRights: boolean,
   ): Promise<{ job: FetchJob; leave: () => void } | undefined> {
     for (;;) {
       if (blob?.isPaused) await blob.untilResumed()
@@ -291,9 +291,9 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       const isUse = job.repository === (options.repository ?? '') && job.isPrivate === (options.isPrivate ?? false)
       const isSame = isSize && isUse && job.network === options.network
       if (isSame && job.isUnrequested === (options.isUnrequested ?? false) && !job.isStopping)
-        return { job, leave: job.join(options, blob, hasRights) }
+        return { job, leave: job.join(options, blob, withRights) }
       // Otherwise a stranger could delay a requested blob by claiming to have it.
-      if (job.yieldsTo(options, hasRights)) job.cancel(YIELDED)
+      if (job.yieldsTo(options, withRights)) job.cancel(YIELDED)
       // The job is ending, belongs to another network or repository, or expects a different size. Another caller's wrong size must
       // not fail this fetch.
       await job.outlast(options.signal)
@@ -398,6 +398,10 @@ class ArrivingBlob implements BlobSource {
     this.#leave()
     await this.#partial.release()
   }
+}
+
+function hasRights({ isForAnyone, signal }: FetchOptions): boolean {
+  return !isForAnyone && !isWithoutRights(signal)
 }
 
 function stopping(): AgentError {

@@ -236,17 +236,20 @@ test('a range that holds all of the strangers’ streams gives one up for anothe
   await Promise.all(held)
 })
 
-test('the slow read of a user without rights gives way to a user with rights', async () => {
-  const { node, fetch } = await fetching(600_000)
-  const { signal } = new AbortController()
-  markWithoutRights(signal, () => undefined)
-  const terms = { network: OPEN_NETWORK_ID, repository: 'decoy', sources: [await peer(falseList(LARGE))], signal }
-  const held = await node.fetcher.open(digestOf(LARGE).digest, terms)
-  const read = Array.fromAsync(held.read(0, held.sizeBytes, never)).catch(String)
-  await fetch(LARGE, [await peer(liar(LARGE))])
-  expect(await read).toContain('goes first')
-  await held.close?.()
-})
+test.each(['signal', 'terms'])(
+  'the slow read of a user without rights, by its %s, gives way to one with rights',
+  async (by) => {
+    const { node, fetch } = await fetching(600_000)
+    const { signal } = new AbortController()
+    if (by === 'signal') markWithoutRights(signal, () => undefined)
+    const terms = { network: OPEN_NETWORK_ID, repository: 'decoy', sources: [await peer(falseList(LARGE))], signal }
+    const held = await node.fetcher.open(digestOf(LARGE).digest, { ...terms, isForAnyone: by === 'terms' })
+    const read = Array.fromAsync(held.read(0, held.sizeBytes, never)).catch(String)
+    await fetch(LARGE, [await peer(liar(LARGE))])
+    expect(await read).toContain('goes first')
+    await held.close?.()
+  },
+)
 
 test('a peer that could not be reached is not tried first for the next blob', async () => {
   const { node, fetch } = await fetching(600_000)
