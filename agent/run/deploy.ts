@@ -22,6 +22,7 @@ import { chooseGroup, expectMovable, formGroup, votersOf } from './failover/grou
 import { isImageVolume } from './host/image-volumes.ts'
 import { type Asking, type Hosts, mayHost } from './hosts.ts'
 import { type Candidate, place } from './placement.ts'
+import { expectNoConflict } from './replaced.ts'
 import { agreeing, expectAttachable, expectSurvivable, plainVolumesOf, replicatedOf } from './volume-rules.ts'
 
 /** Podman's service may have to start first, and the image's manifest be fetched. */
@@ -92,6 +93,7 @@ async function plan(job: Job): Promise<Step[]> {
   const { directory, hosts } = site
   const { name, manifest, nodes = [], force = false } = wanted
   const app = decodeApp(manifest)
+  if (nodes.length === 0) expectNoConflict(site, directory.of(name))
   const current = directory.current(name).filter(({ slot }) => slot === (wanted.slot ?? slot))
   const foreign = current.find(({ project }) => project !== wanted.project)
   if (foreign !== undefined) throw takenBy(foreign)

@@ -47,13 +47,24 @@ export class Directory implements Disposable {
     return this.of(name).filter(({ slot }, at, all) => all[at - 1]?.slot !== slot)
   }
 
-  /** Whether an instance with a higher epoch ends this node's. Its asker chose that epoch, so both it and the host must be allowed to stop the app here. */
-  mayReplace({ name, peerId, askedBy = peerId }: Placed): boolean {
-    const network = this.#network
-    return [peerId, askedBy].every((one) => {
-      const member = network.members.get(one)
-      return one === network.self || (member !== undefined && network.allows(member.key, `run:stop ${name}`))
+  /** Whether an instance with a higher epoch ends the one on the node `at`. Both its host and whoever chose the epoch must be allowed to stop the app there. */
+  mayReplace({ name, peerId, placedBy = peerId }: Placed, at = this.#network.self): boolean {
+    const { self, members, membership } = this.#network
+    const memberOf = (one: string) => (one === self ? membership.self : members.get(one))
+    const to = memberOf(at)
+    return [peerId, placedBy].every((one) => {
+      const from = memberOf(one)
+      return (
+        one === at ||
+        (from !== undefined && to !== undefined && membership.decide(from, to, `run:stop ${name}`).allowed)
+      )
     })
+  }
+
+  /** Whether an older instance of the same slot goes on beside the newer one. Within a failover group, the election decides. */
+  isRival(older: Placed, newer: Placed): boolean {
+    const isSameGroup = newer.failover !== undefined && newer.failover.group === older.failover?.group
+    return older !== newer && !isSameGroup && !this.mayReplace(newer, older.peerId)
   }
 
   /** Calls the listener with the name of an app whose records have changed. Returns a function that unsubscribes. */

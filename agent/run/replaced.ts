@@ -1,7 +1,12 @@
-/** Removes an instance of this node once another member has taken its slot with a higher epoch: after `--force`, or when two askers raced. */
+/**
+ * Removes an instance of this node once another member has taken its slot with a higher epoch: after `--force`, or when two askers raced.
+ * If that member may not stop it here, both run, and a person has to choose.
+ */
 import { slotName } from '../../protocols/run/instance.ts'
-import { reasonOf } from '../error.ts'
+import type { Warning } from '../api/schemas.ts'
+import { AgentError, reasonOf } from '../error.ts'
 import type { Site } from './deploy.ts'
+import { idOf, type Placed } from './directory.ts'
 import type { Host } from './host/host.ts'
 
 /** Until disposed. The instance's volumes are kept. */
@@ -35,4 +40,38 @@ export function yieldWhenReplaced({ network, directory }: Site, host: Pick<Host,
   // The record may arrive before that of its asker.
   listening.defer(network.members.onChange(lookAtAll))
   return listening
+}
+
+/** For this node's instances that a newer one has not replaced. */
+export function conflictWarnings(site: Site, host: Pick<Host, 'list'>): Warning[] {
+  const names = new Set(host.list().map(({ assignment }) => assignment.name))
+  return [...names].flatMap((name) => {
+    const conflict = conflictIn(site, site.directory.of(name), (peerId) => peerId === site.network.self)
+    return conflict ? { code: 'instance.conflict', ...conflict } : []
+  })
+}
+
+/** Otherwise a member that may run the app on one machine would get the commands for that on another. @throws {AgentError} `taken` */
+export function expectNoConflict(site: Site, instances: readonly Placed[]): void {
+  const conflict = conflictIn(site, instances, (peerId) => site.hosts.isOnline(peerId))
+  if (conflict) throw new AgentError('taken', conflict.message, { next: conflict.next })
+}
+
+/** `instances` are sorted as by `Directory.of`. Older ones count only on the nodes for which `counts` holds. */
+function conflictIn(
+  { directory, hosts, network }: Site,
+  instances: readonly Placed[],
+  counts: (peerId: string) => boolean,
+) {
+  for (const [newer, ...rest] of Map.groupBy(instances, ({ slot }) => slot).values()) {
+    const older = newer && rest.find((one) => counts(one.peerId) && directory.isRival(one, newer))
+    if (newer === undefined || older === undefined) continue
+    const [first, second] = [hosts.nameOf(older.peerId), hosts.nameOf(newer.peerId)]
+    const asker = network.nameOf(newer.placedBy ?? newer.peerId)
+    return {
+      message: `${older.name} is on both ${first} and ${second}: ${asker} deployed it on ${second} later, but that does not stop it on ${first} without run:stop there`,
+      next: `Remove the one on ${second} with \`agent rm ${idOf(newer)}\`, or the one on ${first} with \`agent rm ${idOf(older)}\`.`,
+    }
+  }
+  return undefined
 }

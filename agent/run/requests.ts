@@ -40,6 +40,7 @@ import { isPrivileged } from './host/rights.ts'
 import { isServing } from './host/supervisor.ts'
 import { type AppImages, isNetworkImage } from './images.ts'
 import type { PublishedApps } from './published.ts'
+import { expectNoConflict } from './replaced.ts'
 import type { Vpcs } from './vpc/start.ts'
 import { adoptionHint, wantsText } from './wants.ts'
 
@@ -402,6 +403,7 @@ export class RunRequests {
   /** The current instances. Their nodes must all be online, or with `isPartial` at least one. */
   reachable(ref: Ref, { isPartial = false } = {}): Found {
     const { site, instances: all } = this.#find(ref)
+    expectNoConflict(site, all)
     const current = all.filter(({ slot }, at) => all[at - 1]?.slot !== slot)
     const instances = online(site, current)
     const away = current.find((one) => !instances.includes(one))
@@ -535,12 +537,13 @@ function online({ hosts }: Site, instances: readonly Placed[]): Placed[] {
 /** Looks through the volumes and each app's instances only once, for any number of views: members decide how many there are of all three. */
 function viewer(site: RunSite): (placed: Placed) => InstanceView {
   const shared = new Set(site.volumes.names())
-  const current = new Map<string, Map<number, number>>()
+  const current = new Map<string, Map<number, Placed>>()
   return (placed) => {
     const { name, slot, epoch } = placed
-    const epochs = current.get(name) ?? new Map(site.directory.current(name).map((one) => [one.slot, one.epoch]))
-    current.set(name, epochs)
-    return viewOf(site, placed, { shared, replaced: (epochs.get(slot) ?? epoch) > epoch })
+    const slots = current.get(name) ?? new Map(site.directory.current(name).map((one) => [one.slot, one]))
+    current.set(name, slots)
+    const newest = slots.get(slot) ?? placed
+    return viewOf(site, placed, { shared, replaced: newest.epoch > epoch && !site.directory.isRival(placed, newest) })
   }
 }
 

@@ -40,7 +40,7 @@ import { AppImages, type AppImagesDeps } from './images.ts'
 import type { RunConfig } from './keys.ts'
 import { NetworkContent, type NetworkContentDeps } from './network-content.ts'
 import { PublishedApps } from './published.ts'
-import { yieldWhenReplaced } from './replaced.ts'
+import { conflictWarnings, yieldWhenReplaced } from './replaced.ts'
 import { RunRequests, type RunSite } from './requests.ts'
 import { volumeRoutes } from './volumes/api.ts'
 import { VolumeRequests } from './volumes/requests.ts'
@@ -143,13 +143,15 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     ],
     metrics: meter(METRICS, sites),
     warnings: () =>
-      [...sites.values()].flatMap(({ network, host, seats, vpcs }) =>
-        [...host.warnings(), ...seats.warnings(), ...vpcs.warnings()].map(({ code, message, next }) => ({
+      [...sites.values()].flatMap((site) => {
+        const { network, host, seats, vpcs } = site
+        const all = [...host.warnings(), ...conflictWarnings(site, host), ...seats.warnings(), ...vpcs.warnings()]
+        return all.map(({ code, message, next }) => ({
           code,
           message: network.known.withFormerNames(message),
           next: adviceIn(network.name, next),
-        })),
-      ),
+        }))
+      }),
     probes: (signal) => checkRunning(podman, signal),
     join: (network, stack) => (network instanceof ClosedNetwork ? join(network, stack) : undefined),
     open() {

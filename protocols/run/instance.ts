@@ -48,8 +48,8 @@ export const instanceBody = z.object({
   /** Of two instances with the same name and slot, the one with the lower epoch stops. */
   epoch: ordinal,
   app: cidText,
-  /** The member that deployed it. Older nodes do not say. */
-  askedBy: peerId.exactOptional(),
+  /** The member that answers for `epoch`. Older nodes do not say. */
+  placedBy: peerId.exactOptional(),
   /** The app that a rollback returns to. */
   earlier: cidText.exactOptional(),
   /** The image or first environment, for display. */

@@ -47,6 +47,25 @@ describe('a member', needs('rootless podman'), () => {
     expect(await instancesOf(net.laptop, 'web')).toHaveLength(1)
   })
 
+  test('without run:stop neither ends an app by a later copy elsewhere, nor gets its commands', async () => {
+    const { laptop, nas, pi, lab } = net
+    await deploy(laptop, 'db', {})
+    await whenInstances(pi, 'db', ([one]) => one)
+    await says(laptop, 'deny', 'pi', 'run:stop db', '--yes')
+    await hasPolicyOf(laptop)
+    await lab.end(nas)
+    await whenInstances(pi, 'db', ([one]) => one?.online === false)
+    await deploy(pi, 'db', {}, { nodes: ['pi'], force: true })
+    net.nas = await lab.restart(nas)
+    const warning = async () => (await net.nas.status()).warnings.find(({ code }) => code === 'instance.conflict')
+    await expect.poll(warning).toMatchObject({ message: expect.stringContaining('db is on both nas and pi') })
+    await whenInstances(laptop, 'db', (all) => all.filter((one) => one.online && !one.replaced).length === 2)
+    expect(await refuses(laptop, 'run', '--image', 'team/app:1', '--name', 'db')).toContain('on both')
+    const [, id = ''] = /on pi with `agent rm (\w+)/.exec(await refuses(laptop, 'exec', 'db', 'true')) ?? []
+    await says(laptop, 'rm', id)
+    await says(laptop, 'exec', 'db', 'true')
+  })
+
   test('with api:admin in a second network neither moves an app there, nor enters a privileged one', async () => {
     const { nas, pi } = net
     const club = ['--network', 'club']

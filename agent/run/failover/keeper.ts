@@ -160,7 +160,9 @@ export class Keeper implements Disposable {
     const [other = '', earlier] = [...seat.manifests].find(([cid]) => cid !== app) ?? []
     const wanted = { name, slot, epoch, manifest, askedBy, earlier, earlierBy: seat.asked(other)?.askedBy, project }
     const origins = { authors: seat.asked(app)?.authors, earlierAuthors: seat.asked(other)?.authors }
-    await this.#deps.host.adopt({ ...wanted, ...origins }, () => seat.store({ hasInstance: true }))
+    await this.#deps.host.adopt({ ...wanted, ...origins, placedBy: seat.fields.askedBy }, () =>
+      seat.store({ hasInstance: true }),
+    )
     this.#log(seat, 'failover.took_over', { peerId: from })
   }
 

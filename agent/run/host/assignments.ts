@@ -13,6 +13,8 @@ const STEPS = [
 
 export type Assignment = Slot & {
   epoch: number
+  /** The peer id of the member that answers for the epoch, if that is not `askedBy`: after a rollback or a takeover. */
+  placedBy?: string | undefined
   /** The encoded app. */
   manifest: Uint8Array
   /** The app that ran here before. */

@@ -254,8 +254,11 @@ export class Host implements AsyncDisposable {
         this.#deps.grants.mayPassTo(askedBy, old.asked())
       ) {
         for (const verb of this.#deps.grants.verbsFor(old.asked(), askedBy)) work.asker.expect(verb)
-        if (old.assignment.askedBy !== askedBy || String(old.assignment.authors ?? []) !== String(authors))
-          this.#store(old, { askedBy, authors })
+        const { askedBy: was, placedBy = was, authors: had = [] } = old.assignment
+        if (was !== askedBy || placedBy !== askedBy || String(had) !== String(authors)) {
+          this.#store(old, { askedBy, authors, placedBy: undefined })
+          this.announce(request)
+        }
         return await this.#resume(old, request.until, work)
       }
       const { name, slot, epoch, app: manifest, project, unnamed, until } = request
@@ -295,12 +298,17 @@ export class Host implements AsyncDisposable {
   rollback(slot: Slot, work: Work): Promise<InstanceBody> {
     return this.#onRequest(slot, work, async () => {
       const old = this.get(slot)
-      const { earlier, askedBy, earlierBy = askedBy, earlierAuthors, earlierVerbs } = old.assignment
+      const { earlier, askedBy, placedBy = askedBy, earlierBy = askedBy, earlierAuthors, earlierVerbs } = old.assignment
       if (earlier === undefined) throw new AgentError('not-found', `${slot.name} has no earlier version there`)
       this.#expectAsker(old, manifestCid(earlier).toString())
       const swapped = { manifest: earlier, askedBy: earlierBy, authors: earlierAuthors, imageVerbs: earlierVerbs }
       for (const verb of earlierVerbs ?? []) work.asker.expect(verb)
-      return await this.#replace(old, { ...old.assignment, ...swapped, ...asEarlier(old.assignment) }, 'healthy', work)
+      return await this.#replace(
+        old,
+        { ...old.assignment, ...swapped, placedBy, ...asEarlier(old.assignment) },
+        'healthy',
+        work,
+      )
     })
   }
 

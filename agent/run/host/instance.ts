@@ -89,7 +89,7 @@ export class Instance implements AsyncDisposable {
 
   /** Its record. */
   get body(): InstanceBody {
-    const { name, slot, epoch, askedBy, earlier, project } = this.assignment
+    const { name, slot, epoch, askedBy, placedBy = askedBy, earlier, project } = this.assignment
     const { vpcs = [] } = this.app
     const replicated = [...this.replicated].map(([volume, { id, ...age }]) => ({ name: volume, ...age }))
     const body: InstanceBody = {
@@ -97,7 +97,7 @@ export class Instance implements AsyncDisposable {
       slot,
       epoch,
       app: this.cid,
-      askedBy,
+      placedBy,
       ...(earlier && { earlier: manifestCid(earlier).toString() }),
       source: sourceText(this.app),
       ...(project && { project }),

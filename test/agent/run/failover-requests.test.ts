@@ -122,12 +122,17 @@ test.each([
   [undefined, true],
   ['eve', false],
   ['gone', false],
-])('an instance that %s has deployed on another machine replaces this one’s: %s', (askedBy, replaces) => {
+])('an instance that %s has deployed on another machine replaces this one’s: %s', (placedBy, replaces) => {
   const records = { list: () => [], guard: () => nothing, onChange: () => nothing }
   const members = { get: (key: string) => (key === 'gone' ? undefined : { key }) }
-  const network = { self: 'nas', records, members, allows: (key: string) => key !== 'eve' }
+  const network = {
+    self: 'nas',
+    records,
+    members,
+    membership: { self: {}, decide: ({ key }: { key: string }) => ({ allowed: key !== 'eve' }) },
+  }
   using directory = new Directory(network as unknown as ClosedNetwork)
-  expect(directory.mayReplace({ ...WEB, peerId: 'pi', askedBy } as Placed)).toBe(replaces)
+  expect(directory.mayReplace({ ...WEB, peerId: 'pi', placedBy } as Placed)).toBe(replaces)
 })
 
 test('gives the reason and the advice of the last standby that refuses its seat', async () => {
