@@ -146,8 +146,8 @@ export type FetchOptions = {
    * gives way to a requested one of the same blob.
    */
   isUnrequested?: boolean
-  /** It is for a user without rights, even if `signal` is only derived from one that is marked so (store/holds.ts). */
-  isForAnyone?: boolean
+  /** Whether it gives way to others as that of a user without rights. By default, the mark of `signal` decides (store/holds.ts), which a derived signal lacks. */
+  isUnprivileged?: boolean
   /** How long a source may be silent before another is tried. Keep it short when a client is waiting for a small blob. */
   hasteMs?: number
   /** Called if the peers are too slow (fetch/minimum-rate.ts). If it resolves with true, the fetch or its reads fail with `not-found`. */

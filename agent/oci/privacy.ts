@@ -11,7 +11,7 @@ import type { Parts } from './parts.ts'
 import type { RepositoryName } from './repositories.ts'
 
 export type ImageTerms = Required<
-  Pick<FetchOptions, 'network' | 'repository' | 'isPrivate' | 'onPrivate' | 'isForAnyone'>
+  Pick<FetchOptions, 'network' | 'repository' | 'isPrivate' | 'onPrivate' | 'isUnprivileged'>
 >
 
 type Wanted = {
@@ -53,7 +53,7 @@ export async function withPrivacy<T>(
       repository,
       isPrivate,
       onPrivate,
-      isForAnyone: name.isForAnyone === true,
+      isUnprivileged: name.isUnprivileged === true,
     })
   } catch (error) {
     if (isPrivate || !isWithheld) throw error

@@ -17,6 +17,8 @@ export type RepositoryName = {
   readonly text: string
   /** The client's user is unprivileged and gets only public content: the owner's credentials are never used for it. */
   readonly isForAnyone?: true
+  /** It is `isForAnyone` because of that user, and not because an app may have only public content. */
+  readonly isUnprivileged?: true
   /** Which such user is charged for the work: see http/accounts.ts. */
   readonly account?: number
   /** The content goes to a member's app, so a copy that is on disk for something else does not count. */

@@ -164,7 +164,7 @@ async function readable(name: RepositoryName, { raw }: FastifyRequest, deps: Oci
   const fault = await deps.refusal(raw.socket)
   if (fault === undefined) return name
   if (deps.places.isPrivate(name)) throw new OciError('DENIED', `${name.text} is a private image: ${fault}`)
-  return { ...name, isForAnyone: true }
+  return { ...name, isForAnyone: true, isUnprivileged: true }
 }
 
 /** The repositories that the client's user may read. */

@@ -400,8 +400,8 @@ class ArrivingBlob implements BlobSource {
   }
 }
 
-function hasRights({ isForAnyone, signal }: FetchOptions): boolean {
-  return !isForAnyone && !isWithoutRights(signal)
+function hasRights({ isUnprivileged, signal }: FetchOptions): boolean {
+  return !(isUnprivileged ?? isWithoutRights(signal))
 }
 
 function stopping(): AgentError {

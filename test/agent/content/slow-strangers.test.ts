@@ -243,7 +243,10 @@ test.each(['signal', 'terms'])(
     const { signal } = new AbortController()
     if (by === 'signal') markWithoutRights(signal, () => undefined)
     const terms = { network: OPEN_NETWORK_ID, repository: 'decoy', sources: [await peer(falseList(LARGE))], signal }
-    const held = await node.fetcher.open(digestOf(LARGE).digest, { ...terms, isForAnyone: by === 'terms' })
+    const held = await node.fetcher.open(digestOf(LARGE).digest, {
+      ...terms,
+      ...(by === 'terms' && { isUnprivileged: true }),
+    })
     const read = Array.fromAsync(held.read(0, held.sizeBytes, never)).catch(String)
     await fetch(LARGE, [await peer(liar(LARGE))])
     expect(await read).toContain('goes first')

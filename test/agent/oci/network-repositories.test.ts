@@ -387,3 +387,15 @@ async function read(asked: Promise<Held | undefined>): Promise<Buffer> {
 function digestOf(bytes: Uint8Array): OciDigest {
   return `sha256:${createHash('sha256').update(bytes).digest('hex')}` as OciDigest
 }
+
+it.each([
+  ['a user without rights', { isForAnyone: true, isUnprivileged: true }, true],
+  ['an app that may have only public content', { isForAnyone: true }, false],
+] as const)('a fetch for %s is ranked as such', async (what, caller, givesWay) => {
+  const [path, manifest] = [`gives-way-${givesWay}` as RepositoryPath, manifestOf(Buffer.from(what))]
+  await stranger.store.publish(manifest, HOME)
+  said.set(path, digestOf(manifest))
+  using fetch = vi.spyOn(here.fetcher, 'fetch')
+  await repositories.resolve({ space: HOME, path, text: path, ...caller }, { digest: digestOf(manifest) }, never)
+  expect(fetch.mock.calls.map(([, { isUnprivileged }]) => isUnprivileged)).toEqual([givesWay])
+})
