@@ -164,12 +164,11 @@ export class Replicas implements AsyncDisposable {
     if (spare !== undefined) catalog.put(spare, undefined)
   }
 
-  /** Whether it is an empty copy of a volume that nobody knows, made for a member that has gone. */
+  /** Whether it is a copy of a volume that nobody has anything of, made for a member that has gone. */
   #isAbandoned(key: string): boolean {
     const { catalog, inventory, network } = this.#deps
-    const { holds = [], writing, sealed } = catalog.own(key) ?? {}
-    if (holds.length > 0 || writing !== undefined || sealed !== undefined) return false
-    if (catalog.get(key)?.entries.some(({ peerId }) => peerId !== network.self)) return false
+    const isEmpty = ({ holds, writing, sealed }: Entry) => holds.length === 0 && (writing ?? sealed) === undefined
+    if (!catalog.get(key)?.entries.every(isEmpty)) return false
     const asker = inventory.askerOf(network.id, key)
     return asker !== undefined && memberOf(network, peerIdOf(asker.key)) === undefined
   }

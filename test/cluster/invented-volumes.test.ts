@@ -7,27 +7,32 @@ import { decodeVolumeReply, VOLUME_FRAME_BYTES_MAX, VOLUME_PROTOCOL } from '../.
 import { bodyOf, emptyEntry, entryIn } from '../../protocols/volume/volume.ts'
 import { Attacker } from '../lab/attacker.ts'
 import { soon } from '../waiting.ts'
-import { invite, Lab, says } from './members.ts'
+import { invite, joinWith, Lab, says } from './members.ts'
 
+const FLAGS = ['--no-open', '--volume-helper', 'off', '--volume-room', '10GiB']
 const EMPTY = emptyEntry({ sizeBytes: 2 ** 28, copies: 0 })
 
-test('gets eight copies of one name, and none is left after its revocation', async () => {
+test('gets eight copies of one name on each machine, and none is left after its revocation', async () => {
   await using lab = await Lab.open()
-  const pi = await lab.start({ name: 'pi', flags: ['--no-open', '--volume-helper', 'off', '--volume-room', '10GiB'] })
+  const pi = await lab.start({ name: 'pi', flags: FLAGS })
   await says(pi, 'network', 'create', 'home')
-  await using eve = await Attacker.start()
   const address = await pi.address()
+  const nas = await lab.start({ name: 'nas', flags: FLAGS, bootstrap: [address] })
+  await joinWith(nas, await invite(pi, '--name', 'nas'))
+  await using eve = await Attacker.start()
   await eve.join(decodeToken(await invite(pi, '--name', 'eve')), address)
   const network = eve.credentials[0]?.network as Uint8Array
   const replies: string[] = []
-  for (let id = 0; id < 10; id++) {
-    const frames = new Frames(await eve.openIn(address, network, VOLUME_PROTOCOL))
-    const volume = `scratch.${String(id).padStart(16, '0')}`
-    await frames.write(encodeCbor({ volume, request: { op: 'hold' }, news: { seq: 1, body: bodyOf(EMPTY) } }), soon())
-    replies.push(decodeVolumeReply((await frames.read(soon(), VOLUME_FRAME_BYTES_MAX)) as Uint8Array).type)
-    await frames.close(soon())
-  }
-  expect(replies).toEqual([...Array(8).fill('done'), 'error', 'error'])
+  for (const at of [address, await nas.address()])
+    for (let id = 0; id < 10; id++) {
+      const frames = new Frames(await eve.openIn(at, network, VOLUME_PROTOCOL))
+      const volume = `scratch.${String(id).padStart(16, '0')}`
+      await frames.write(encodeCbor({ volume, request: { op: 'hold' }, news: { seq: 1, body: bodyOf(EMPTY) } }), soon())
+      replies.push(decodeVolumeReply((await frames.read(soon(), VOLUME_FRAME_BYTES_MAX)) as Uint8Array).type)
+      await frames.close(soon())
+    }
+  const each = [...Array(8).fill('done'), 'error', 'error']
+  expect(replies).toEqual([...each, ...each])
 
   await says(pi, 'member', 'revoke', eve.peerId, '--yes')
   await expect.poll(() => pi.client.get('volumes')).toMatchObject({ volumes: [] })
