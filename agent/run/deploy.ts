@@ -93,7 +93,7 @@ async function plan(job: Job): Promise<Step[]> {
   const { directory, hosts } = site
   const { name, manifest, nodes = [], force = false } = wanted
   const app = decodeApp(manifest)
-  if (nodes.length === 0) expectNoConflict(site, directory.of(name))
+  expectNoConflict(site, directory.of(name))
   const current = directory.current(name).filter(({ slot }) => slot === (wanted.slot ?? slot))
   const foreign = current.find(({ project }) => project !== wanted.project)
   if (foreign !== undefined) throw takenBy(foreign)

@@ -61,10 +61,11 @@ export class Directory implements Disposable {
     })
   }
 
-  /** Whether an older instance of the same slot goes on beside the newer one. Within a failover group, the election decides. */
+  /** Whether an older instance of the same slot goes on beside the newer one. Within a failover group, the election decides. Anybody can name the group, so the older record must name the standby. */
   isRival(older: Placed, newer: Placed): boolean {
-    const isSameGroup = newer.failover !== undefined && newer.failover.group === older.failover?.group
-    return older !== newer && !isSameGroup && !this.mayReplace(newer, older.peerId)
+    const { group, standbys = [] } = older.failover ?? {}
+    const isTakeover = newer.failover?.group === group && standbys.includes(newer.peerId)
+    return older !== newer && !isTakeover && !this.mayReplace(newer, older.peerId)
   }
 
   /** Calls the listener with the name of an app whose records have changed. Returns a function that unsubscribes. */

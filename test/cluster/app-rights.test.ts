@@ -60,7 +60,7 @@ describe('a member', needs('rootless podman'), () => {
     const warning = async () => (await net.nas.status()).warnings.find(({ code }) => code === 'instance.conflict')
     await expect.poll(warning).toMatchObject({ message: expect.stringContaining('db is on both nas and pi') })
     await whenInstances(laptop, 'db', (all) => all.filter((one) => one.online && !one.replaced).length === 2)
-    expect(await refuses(laptop, 'run', '--image', 'team/app:1', '--name', 'db')).toContain('on both')
+    expect(await refuses(laptop, 'run', '--image', 'team/app:1', '--name', 'db', '--node', 'nas')).toContain('on both')
     const [, id = ''] = /on pi with `agent rm (\w+)/.exec(await refuses(laptop, 'exec', 'db', 'true')) ?? []
     await says(laptop, 'rm', id)
     await says(laptop, 'exec', 'db', 'true')

@@ -132,7 +132,11 @@ test.each([
     membership: { self: {}, decide: ({ key }: { key: string }) => ({ allowed: key !== 'eve' }) },
   }
   using directory = new Directory(network as unknown as ClosedNetwork)
-  expect(directory.mayReplace({ ...WEB, peerId: 'pi', placedBy } as Placed)).toBe(replaces)
+  const on = (peerId: string, standbys: string[]) =>
+    ({ ...WEB, peerId, placedBy, failover: { group: 'g', standbys } }) as Placed
+  expect(directory.mayReplace(on('pi', []))).toBe(replaces)
+  expect(directory.isRival(on('nas', []), on('pi', ['nas']))).toBe(!replaces)
+  expect(directory.isRival(on('nas', ['pi']), on('pi', []))).toBe(false)
 })
 
 test('gives the reason and the advice of the last standby that refuses its seat', async () => {
