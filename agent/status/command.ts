@@ -164,7 +164,7 @@ function servicesText({ services }: ConfinedStatus): string {
 function contentText(content: Status['content']): string {
   const { blobs, bytes, quotaBytes, fetchedBytes, servedBytes, lanes } = content
   const laneBytes = lanes.fetchedBytes + lanes.servedBytes
-  const byLanes = laneBytes > 0 ? ` (${showSize(laneBytes)} of that over bulk connections)` : ''
+  const byLanes = laneBytes > 0 ? ` (${showSize(laneBytes)} of both over bulk connections)` : ''
   const moved =
     fetchedBytes + servedBytes > 0
       ? `; fetched ${showSize(fetchedBytes)}, served ${showSize(servedBytes)}${byLanes}`

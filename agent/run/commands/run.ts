@@ -135,7 +135,7 @@ export function addMove(line: CommandLine): void {
       usage: 'move <name> <node>',
       summary: 'move an app to another machine, with its replicated volumes',
       details:
-        'The app runs on while its image and volumes are copied. Then it stops, the last changes go over, and it starts there. If that fails, it runs again where it was. NAME.1 means one replica. An app that this machine did not deploy may have to be named by its id, which the error shows.',
+        'The app runs on while its image and volumes are copied. Then it stops, the last changes go over, and it starts there, also if it was stopped. If that fails, it runs again where it was. NAME.1 means one replica. An app that this machine did not deploy may have to be named by its id, which the error shows.',
       examples: [['move web.0 pi', 'move its first replica, and show how long that was down']],
     })
     .option('--force', 'leave its plain volumes and the paths of its machine behind')
