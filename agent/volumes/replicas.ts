@@ -2,7 +2,6 @@
 import { isIn } from '../../protocols/volume/history.ts'
 import { type Entry, emptyEntry, nameOf, VOLUMES_PER_NODE_MAX } from '../../protocols/volume/volume.ts'
 import { AgentError, reasonOf } from '../error.ts'
-import { peerIdOf } from '../identity/peer-id.ts'
 import { Turns } from '../turns.ts'
 import { expectSource, memberOf } from './askers.ts'
 import type { Volume } from './catalog.ts'
@@ -164,13 +163,14 @@ export class Replicas implements AsyncDisposable {
     if (spare !== undefined) catalog.put(spare, undefined)
   }
 
-  /** Whether it is a copy of a volume that nobody has anything of, made for a member that has gone. */
+  /** Whether it is a copy of a volume that nobody has anything of, made for a member that has been revoked. */
   #isAbandoned(key: string): boolean {
     const { catalog, inventory, network } = this.#deps
-    const isEmpty = ({ holds, writing, sealed }: Entry) => holds.length === 0 && (writing ?? sealed) === undefined
+    const isEmpty = ({ writers, holds, writing, sealed }: Entry) =>
+      writers.length + holds.length === 0 && (writing ?? sealed) === undefined
     if (!catalog.get(key)?.entries.every(isEmpty)) return false
     const asker = inventory.askerOf(network.id, key)
-    return asker !== undefined && memberOf(network, peerIdOf(asker.key)) === undefined
+    return asker !== undefined && network.membership.revocations.isRevoked(asker.key)
   }
 
   async #convert({ replica: old, upkeep }: Kept, { step, signal }: Work): Promise<Kept> {
@@ -224,8 +224,12 @@ export class Replicas implements AsyncDisposable {
         if (own?.store !== undefined && !this.#kept.has(key)) this.#keep(this.#replicaOf(key, own.store, own.sizeBytes))
         this.#putWithoutObsolete(key, own)
       }
-      for (const key of this.#kept.keys())
-        if (!this.#stack.disposed && this.#isAbandoned(key)) await this.#drop(key, {})
+      for (const [key, { replica }] of this.#kept) {
+        if (this.#stack.disposed || !this.#isAbandoned(key)) continue
+        // After a restore from a backup, the disk can have more than the record says.
+        await replica.open()
+        if ((await replica.store.open()).length === 0 && this.#isAbandoned(key)) await this.#drop(key, {})
+      }
     }
     this.#turns
       .take(tidy)
