@@ -5,9 +5,12 @@
 import { slotName } from '../../protocols/run/instance.ts'
 import type { Warning } from '../api/schemas.ts'
 import { AgentError, reasonOf } from '../error.ts'
-import type { Site } from './deploy.ts'
-import { idOf, type Placed } from './directory.ts'
+import type { ClosedNetwork } from '../networks/closed-network.ts'
+import { type Directory, idOf, type Placed } from './directory.ts'
 import type { Host } from './host/host.ts'
+import type { Hosts } from './hosts.ts'
+
+type Site = { network: ClosedNetwork; directory: Directory; hosts: Pick<Hosts, 'isOnline' | 'nameOf'> }
 
 /** Until disposed. The instance's volumes are kept. */
 export function yieldWhenReplaced({ network, directory }: Site, host: Pick<Host, 'list' | 'remove'>): Disposable {
