@@ -1,6 +1,7 @@
 /** A right to one app, or in one network, reaches no other. */
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { memberClient } from '../../agent/remote/member-client.ts'
+import { ownerOf } from '../../agent/run/host/host.ts'
 import type { RealAgent } from '../agents.ts'
 import { needs } from '../needs.ts'
 import { pushBusybox } from '../podman.ts'
@@ -33,6 +34,18 @@ describe('a member', needs('rootless podman'), () => {
     await expect(deploy(net.pi, 'dns', { vpcs: [{ name: 'trap' }] })).rejects.toThrow('overlaps 10.0.2.0/24')
   })
 
+  test('that got such a range from an older agent is reported, with a command that spares its app’s namesakes', async () => {
+    const { peerId, networks } = await net.nas.status()
+    const name = `${ownerOf(peerId, networks[0]?.id ?? '')}_vpc_trap`
+    await net.engines.nas.api.call('POST', '/networks/create', { json: { name, subnets: [{ subnet: '10.0.2.0/27' }] } })
+    await deploy(net.pi, 'dns', { vpcs: [{ name: 'trap' }] })
+    const id = (await whenInstances(net.nas, 'dns', ([one]) => one))[0]?.id ?? ''
+    const warning = async () => (await net.nas.status()).warnings.find(({ code }) => code === 'vpc.covers_resolver')
+    await expect.poll(warning).toMatchObject({ next: expect.stringContaining(`agent rm ${id}`) })
+    await says(net.nas, 'rm', id)
+    expect(await warning()).toBeUndefined()
+  })
+
   test('cannot roll back to a version that uses a service which it may not reach', async () => {
     await deploy(net.laptop, 'web', { uses: ['vault'] })
     await deploy(net.laptop, 'web', {})
@@ -51,18 +64,24 @@ describe('a member', needs('rootless podman'), () => {
     const { laptop, nas, pi, lab } = net
     await deploy(laptop, 'db', {})
     await whenInstances(pi, 'db', ([one]) => one)
-    await says(laptop, 'deny', 'pi', 'run:stop db', '--yes')
+    await says(laptop, 'deny', 'laptop', 'run:stop db', '--yes')
     await hasPolicyOf(laptop)
     await lab.end(nas)
     await whenInstances(pi, 'db', ([one]) => one?.online === false)
+    await whenInstances(laptop, 'db', ([one]) => one?.online === false)
     await deploy(pi, 'db', {}, { nodes: ['pi'], force: true })
+    await whenInstances(laptop, 'db', ([one]) => one?.node === 'pi')
+    // The rollback makes pi the app's asker again, but laptop still answers for the epoch.
+    await deploy(laptop, 'db', { variables: { BY: 'laptop' } }, { nodes: ['pi'] })
+    await says(laptop, 'rollback', 'db')
     net.nas = await lab.restart(nas)
     const warning = async () => (await net.nas.status()).warnings.find(({ code }) => code === 'instance.conflict')
     await expect.poll(warning).toMatchObject({ message: expect.stringContaining('db is on both nas and pi') })
     await whenInstances(laptop, 'db', (all) => all.filter((one) => one.online && !one.replaced).length === 2)
     expect(await refuses(laptop, 'run', '--image', 'team/app:1', '--name', 'db', '--node', 'nas')).toContain('on both')
     const [, id = ''] = /on pi with `agent rm (\w+)/.exec(await refuses(laptop, 'exec', 'db', 'true')) ?? []
-    await says(laptop, 'rm', id)
+    await says(pi, 'rm', id)
+    await whenInstances(laptop, 'db', (all) => all.length === 1)
     await says(laptop, 'exec', 'db', 'true')
   })
 

@@ -12,7 +12,7 @@ import { AgentError, reasonOf } from '../../error.ts'
 import { inspect, listContainers, removeContainer } from '../../podman/containers.ts'
 import { isReservedHost } from '../../reserved-names.ts'
 import { serviceName } from '../../routing/internal-names.ts'
-import type { Directory } from '../directory.ts'
+import { type Directory, idOf } from '../directory.ts'
 import { OWNER_LABEL } from '../host/container-spec.ts'
 import { hostsOf } from '../host/host-gateway.ts'
 import type { Supplied, Supply } from '../host/supply.ts'
@@ -164,12 +164,16 @@ export class Subnets implements Supply, AsyncDisposable {
       const covered = resolverIn(range, servers)
       if (covered === undefined) return []
       const users = this.#deps.instances().filter((one) => this.#seatsOf(one).some(({ subnet }) => subnet === name))
-      if (users.length === 0) return []
-      const apps = [...new Set(users.map((one) => one.name))].join(' ')
+      // By id, since a member may have given its app the name of another.
+      const ids = users
+        .flatMap(({ name: app, slot }) => this.#deps.directory.of(app).filter((one) => one.slot === slot))
+        .filter(({ peerId }) => peerId === this.#deps.network.self)
+        .map(idOf)
+      if (ids.length === 0) return []
       return {
         code: 'vpc.covers_resolver',
         message: `a VPC of ${this.#deps.network.name} covers this machine’s DNS server (${covered}), so its apps can read and answer the lookups of other VPCs`,
-        next: `Remove them with \`agent rm ${apps}\`, and use a VPC with another --cidr.`,
+        next: `Remove them with \`agent rm ${[...new Set(ids)].join(' ')}\`, and use a VPC with another --cidr.`,
       }
     })
   }
