@@ -110,11 +110,8 @@ export function volumeRoutes({ siteOf, siteWith, sitesOf }: Sites): Route[] {
       async handle({ input, caller, emit, signal }) {
         const volumes = verb === 'save' || verb === 'snapshot' ? having(caller, input) : at(caller, input)
         const { key } = volumes.volumeOf(input.ref)
-        const done = await act(
-          volumes,
-          { ...input, ref: key },
-          { step: (text) => emit({ type: 'step', text }), signal },
-        )
+        const step = (text: string) => emit({ type: 'step', text })
+        const done = await act(volumes, { ...input, ref: key }, { step, signal, ...roomFor(caller) })
         const { takenMs, label: text, from, isComplete } = done ?? {}
         emit({ type: 'done', volume: volumes.view(key), takenMs, label: text, from, isComplete })
       },
@@ -151,7 +148,7 @@ export function volumeRoutes({ siteOf, siteWith, sitesOf }: Sites): Route[] {
       summary: 'Create a volume, attached on this node',
       input: z.strictObject({ name, network, copies, sizeBytes: z.int().min(SIZE_BYTES_MIN).max(SIZE_BYTES_MAX) }),
       reply: volumeView,
-      handle: ({ input, caller }) => at(caller, input).create(input),
+      handle: ({ input, caller }) => at(caller, input).create(input, roomFor(caller)),
     }),
     route({
       method: 'DELETE',
@@ -197,4 +194,9 @@ export function volumeRoutes({ siteOf, siteWith, sitesOf }: Sites): Route[] {
       },
     ),
   ]
+}
+
+/** The disk is shared with networks where a confined caller has no say, so its volumes get only `volume_room`. */
+function roomFor({ confinedTo }: Caller): Pick<Work, 'isRemote'> {
+  return confinedTo === undefined ? {} : { isRemote: true }
 }

@@ -13,7 +13,6 @@ import { History } from '../../protocols/volume/history.ts'
 import { type Claim, type Claims, Evidence, isProven, proofOf, type Signers } from '../../protocols/volume/proof.ts'
 import {
   bodyOf,
-  countOf,
   type Entry,
   entryIn,
   nameOf,
@@ -27,9 +26,6 @@ import { AgentError } from '../error.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import type { Inventory } from './inventory.ts'
-
-/** No honest epoch or count gets this far, and what follows it still fits into a record. */
-const UNPROVEN_NUMBER_MAX = 2 ** 40
 
 export type Holder = Entry & { peerId: string; mayUse: boolean }
 
@@ -291,12 +287,9 @@ export class VolumeCatalog implements Disposable {
   }
 }
 
-/** Nobody is left to vouch for an orphan. Whoever attaches it by its id takes its holders' word, within numbers that leave it usable. */
+/** Nobody is left to vouch for an orphan. Whoever attaches it by its id takes its holders' word. */
 const ON_TRUST: Pick<Evidence, 'claims' | 'snapshot' | 'signed'> = {
-  claims: ({ writers, holds }: Claims) => ({
-    writers: writers.filter(({ epoch, from = '' }) => Math.max(epoch, countOf(from)) <= UNPROVEN_NUMBER_MAX),
-    holds: holds.flatMap((one) => ON_TRUST.snapshot(one) ?? []),
-  }),
-  snapshot: (one) => (countOf(one.name) <= UNPROVEN_NUMBER_MAX ? one : undefined),
-  signed: (one) => ON_TRUST.snapshot(one),
+  claims: ({ writers, holds }: Claims) => ({ writers, holds }),
+  snapshot: (one) => one,
+  signed: (one) => one,
 }

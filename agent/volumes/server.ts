@@ -127,6 +127,7 @@ export class VolumeServer implements AsyncDisposable {
       })
     const listening = new DisposableStack()
     listening.defer(network.membership.onChange(check))
+    listening.defer(network.members.onChange(check))
     listening.defer(gate.onProven((proven) => proven === peerId && check()))
     return listening
   }

@@ -133,7 +133,10 @@ export class Volumes implements AsyncDisposable {
   }
 
   /** The new volume is attached here. */
-  create({ name, sizeBytes, copies }: { name: string; sizeBytes: number; copies: number }): Promise<VolumeView> {
+  create(
+    { name, sizeBytes, copies }: { name: string; sizeBytes: number; copies: number },
+    asked: Pick<Work, 'isRemote'> = {},
+  ): Promise<VolumeView> {
     return this.#creating.take(async () => {
       const all = this.catalog.keys().flatMap((one) => (nameOf(one) === name ? (this.catalog.get(one) ?? []) : []))
       if (all.some(({ isRemoved, isOrphan }) => !isRemoved && !isOrphan))
@@ -143,7 +146,7 @@ export class Volumes implements AsyncDisposable {
       if (copies > 0) this.#expectGrant(name)
       const key = `${name}.${randomBytes(8).toString('hex')}`
       try {
-        const { replica } = await this.replicas.image({ key, sizeBytes, copies }, this.#quietly())
+        const { replica } = await this.replicas.image({ key, sizeBytes, copies }, { ...this.#quietly(), ...asked })
         await replica.attach(undefined)
       } catch (error) {
         // If this fails too, it is tried again later.

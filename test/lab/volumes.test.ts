@@ -134,6 +134,14 @@ describe('a volume with copies', needs('btrfs'), () => {
     await net.when('box', 'unwanted', ({ writer }) => writer?.isOnline)
     await on('nas', 'move', 'wanted', 'box')
     expect(await fails('nas', 'move', 'unwanted', 'box')).toContain('box: no room within `volume_room`')
+    // Nor by an administrator of one of its networks.
+    await says(net.agents.laptop, 'allow', 'laptop', 'api:admin', '--yes')
+    await says(net.agents.box, 'network', 'create', 'other')
+    const refusal = async (...words: string[]) =>
+      (await net.agents.laptop.run('--on', 'box', 'volume', ...words)).stderr
+    await expect.poll(() => refusal('create', 'more', ...SMALL)).toContain('no room within `volume_room`')
+    expect(await refusal('move', 'unwanted', 'box')).toContain('no room within `volume_room`')
+    await says(net.agents.box, 'network', 'leave', 'other', '--force')
     expect(await net.imagesOn('box')).toHaveLength(1)
     await on('nas', 'rm', 'wanted', 'unwanted')
   })

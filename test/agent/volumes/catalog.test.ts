@@ -21,7 +21,7 @@ import { Volumes } from '../../../agent/volumes/volumes.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { type Claim, proofOf } from '../../../protocols/volume/proof.ts'
-import { bodyOf, type Entry, emptyEntry, type Snapshot } from '../../../protocols/volume/volume.ts'
+import { bodyOf, type Entry, emptyEntry, entryIn, type Snapshot } from '../../../protocols/volume/volume.ts'
 import { DAY, makeFounder, NOW } from '../identity/homes.ts'
 
 const [self, nas, pi, liar] = [ephemeralNodeKey(), ephemeralNodeKey(), ephemeralNodeKey(), ephemeralNodeKey()]
@@ -264,7 +264,9 @@ describe('a member with only volume:hold', () => {
     expect([volumes.find('db'), volumes.find('db.'), volumes.names()]).toEqual([undefined, undefined, []])
     expect(volumes.find(KEY)?.ref).toBe(KEY)
     const { history } = volumes.volumeOf(KEY)
-    expect([history.nextSnapshot(REAL), history.nextWriter(NEXT, '', undefined).epoch]).toEqual([`${REAL}-3`, 10])
+    // Its numbers may be honest, since a former user can have raised them, and there is room after them.
+    const next = { writers: [history.nextWriter(NEXT, self.peerId, history.nextSnapshot(REAL))] }
+    expect(entryIn(bodyOf({ ...EMPTY, ...next }))?.writers[0]?.from).toBe(`${REAL}-${LATE + 1}`)
     volumes.catalog.hear(nas.peerId, `db.${NEXT}`, { seq: 1, body: bodyOf({ ...EMPTY, writers: [writerOn(nas)] }) })
     expect(volumes.find('db')).toMatchObject({ id: NEXT, ref: 'db' })
   })
