@@ -18,7 +18,7 @@ export type Service = {
   name: string
   network: string
   service: string
-  /** Whether all its instances use the `http` protocol. */
+  /** Whether all its usable instances use the `http` protocol; if none is usable, whether all the others do. */
   isHttp: boolean
   /** Usable instances only. */
   instances: readonly Instance[]
@@ -98,12 +98,13 @@ export class Directory {
   #serviceOf({ network, service, node, instances }: Resolved): Service | undefined {
     const streams = instances.filter(({ proto }) => proto !== 'udp')
     if (streams.length === 0) return undefined
+    const usable = streams.filter(isUsable)
     return {
       name: serviceName({ service, node, network }),
       network,
       service,
-      isHttp: streams.every(({ proto }) => proto === 'http'),
-      instances: streams.filter(isUsable).sort((a, b) => (a.peerId < b.peerId ? -1 : 1)),
+      isHttp: (usable.length > 0 ? usable : streams).every(({ proto }) => proto === 'http'),
+      instances: usable.sort((a, b) => (a.peerId < b.peerId ? -1 : 1)),
     }
   }
 }

@@ -172,6 +172,14 @@ describe('resources', () => {
     services.set(instance({ proto: 'http' }))
     expect(await version()).not.toBe(before)
   })
+
+  it('keep the route of a service whose only instance without HTTP is draining', async () => {
+    const version = async () => (await snapshotOf('routes', 'all', 'ads', directory)).version
+    services.set(instance({ proto: 'http' }))
+    const before = await version()
+    services.set(instance({ proto: 'http' }), instance({ peerId: 'old', node: 'old', state: 'draining' }))
+    expect(await version()).toBe(before)
+  })
 })
 
 describe('protocol buffers', () => {
