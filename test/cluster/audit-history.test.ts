@@ -15,4 +15,10 @@ it('hides an earlier network of the same name', async () => {
   await expect.poll(seen).toContain('"network":"work"')
   expect(await seen()).not.toContain('payroll')
   expect(await says(pc, 'audit', '--json')).toContain('payroll')
+
+  // What it cannot see does not count towards its limit.
+  await says(pc, 'network', 'create', 'private')
+  await says(pc, 'invite', '--network', 'private')
+  const last = await says(eve, '--on', 'pc', 'audit', '--json', '--limit', '3')
+  expect(last.split('\n').map((line) => JSON.parse(line).network)).toEqual(['work', 'work', 'work'])
 })

@@ -1,6 +1,6 @@
 /** The local API for the audit log. */
 import { z } from 'zod'
-import { sees } from '../../api/caller.ts'
+import { type Caller, sees } from '../../api/caller.ts'
 import { type Route, route } from '../../api/route.ts'
 import { count, time } from '../../api/schemas.ts'
 import type { Audit } from '../../identity/audit.ts'
@@ -44,18 +44,26 @@ export function auditRoutes(api: Pick<MembershipApi['networks'], 'networks'>, au
       answers: 'lines',
       reply: auditEntry,
       async *handle({ input, caller, signal }) {
-        // The log also covers networks that this node has left, where no member's grant applies.
-        const { networks, open } = api.networks()
-        const current = new Set([undefined, open?.name, ...networks.map(({ name }) => name)])
-        // A network can have the name of an earlier one.
-        const leftAt = new Map<string | undefined, string>()
-        if (caller.kind === 'member')
-          for await (const { event, network, at } of audit.read({ last: input.limit, signal }))
-            if (event === 'network.left') leftAt.set(network, at)
-        const isCurrent = ({ network, at }: AuditEntry) => current.has(network) && at > (leftAt.get(network) ?? '')
-        for await (const entry of audit.read({ follow: input.follow, last: input.limit, signal }))
-          if (caller.kind !== 'member' || (isCurrent(entry) && sees(caller, entry.network))) yield entry
+        const { follow, limit } = input
+        if (caller.kind !== 'member') return yield* audit.read({ follow, last: limit, signal })
+        // Counting entries that the member cannot see would tell it of them, and let them displace its own.
+        const recent = await Array.fromAsync(audit.read({ last: AUDIT_LINES_MAX, signal }))
+        const isShown = shownTo(caller, api.networks(), recent)
+        let surplus = recent.filter(isShown).length - limit
+        for await (const entry of audit.read({ follow, last: AUDIT_LINES_MAX, signal }))
+          if (isShown(entry) && surplus-- <= 0) yield entry
       },
     }),
   ]
+}
+
+/** The log also covers networks that this node has left, where no member's grant applies. A later network can have the same name. */
+function shownTo(
+  caller: Caller,
+  { networks, open }: ReturnType<MembershipApi['networks']['networks']>,
+  recent: readonly AuditEntry[],
+): (entry: AuditEntry) => boolean {
+  const current = new Set([undefined, open?.name, ...networks.map(({ name }) => name)])
+  const leftAt = new Map(recent.filter(({ event }) => event === 'network.left').map(({ network, at }) => [network, at]))
+  return ({ network, at }) => current.has(network) && at > (leftAt.get(network) ?? '') && sees(caller, network)
 }
