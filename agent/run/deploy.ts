@@ -291,7 +291,7 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
     }
     await hosts.ask(before.peerId, { op: 'stop', name, slot }, 'instance', job)
   } else if (action === 'move' && before !== undefined) {
-    const text = `${name} may still be running on ${hosts.nameOf(before.peerId)}; that copy stops when the machine is back`
+    const text = `${name} may still be running on ${hosts.nameOf(before.peerId)}; that copy ${fateOf(site, before, peerId)}`
     emit({ type: 'note', text })
   }
   // The clock orders two deployments that did not know of each other.
@@ -382,7 +382,15 @@ function unreachable({ site, wanted }: Job, away: Placed, used: ReadonlySet<stri
     // `agent up` has no --force.
     next:
       wanted.project === undefined
-        ? `Wait for ${node}, or ${attach}add ${how}. The old one stops when ${node} is back.`
+        ? `Wait for ${node}, or ${attach}add ${how}. The old one ${fateOf(site, away)}.`
         : `Wait for ${node}. If it is gone for good, \`agent member revoke ${node}\` forgets it and its apps.`,
   })
+}
+
+/** What becomes of a replica on an offline machine if this node starts another on `host`. */
+function fateOf({ network, directory, hosts }: Site, { name, peerId }: Placed, host = network.self): string {
+  const node = hosts.nameOf(peerId)
+  return directory.mayReplace({ name, peerId: host, placedBy: network.self }, peerId)
+    ? `stops when ${node} is back`
+    : `keeps running until it is removed, since stopping it needs run:stop on ${node}`
 }

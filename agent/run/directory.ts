@@ -48,7 +48,10 @@ export class Directory implements Disposable {
   }
 
   /** Whether an instance with a higher epoch ends the one on the node `at`. Both its host and whoever chose the epoch must be allowed to stop the app there. */
-  mayReplace({ name, peerId, placedBy = peerId }: Placed, at = this.#network.self): boolean {
+  mayReplace(
+    { name, peerId, placedBy = peerId }: Pick<Placed, 'name' | 'peerId' | 'placedBy'>,
+    at = this.#network.self,
+  ): boolean {
     const { self, members, membership } = this.#network
     const memberOf = (one: string) => (one === self ? membership.self : members.get(one))
     const to = memberOf(at)
