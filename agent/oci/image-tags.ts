@@ -290,6 +290,12 @@ export class ImageTags implements Disposable {
       .some((row) => row.tag !== null && !this.#isOwn(row.publisher) && this.#isMeant(row))
   }
 
+  /** A current tag that points to the manifest. */
+  tagOf(repository: string, digest: string): string | undefined {
+    const rows = this.#index.announcing(repository, digest, this.#records.now(), 'newest')
+    return rows.find((row) => row.tag !== null && this.#isMeant(row))?.tag ?? undefined
+  }
+
   /** The repository's most recently tagged manifests. */
   newest(repository: string, limit: number): ImageTag[] {
     return this.#index.newestTagged(repository, limit, this.#records.now()).flatMap((row) => this.open(row) ?? [])

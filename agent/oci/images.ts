@@ -87,7 +87,7 @@ export class Images {
   }
 
   async show(ref: string, signal: AbortSignal): Promise<ImageDetail> {
-    const found = this.#resolve(ref)
+    const found = this.#resolve(this.#byTag(ref))
     const [view] = await this.#views([found], signal)
     if (view === undefined) throw this.#unknown(ref)
     const heldBy = await this.#holdersOf([found], signal)
@@ -218,12 +218,19 @@ export class Images {
   }
 
   /** This node's repositories in the open network have two names, and an image is stored under the one it was pushed to. */
-  async #hereOf({ name, image, isNamed }: Found, signal: AbortSignal): Promise<ImageView['here']> {
-    const { registry } = this.#deps
-    const own = image.isOwn ? registry.network(name.space)?.tags.placeOfOwn(name.path) : undefined
-    for (const path of new Set(own ? [own.said, own.named] : [name.path])) {
-      const here = await registry.hereOf(
-        { ...name, path: path as RepositoryPath },
+  #placesOf({ name, image }: Found): RepositoryName[] {
+    const own = image.isOwn ? this.#deps.registry.network(name.space)?.tags.placeOfOwn(name.path) : undefined
+    return [...new Set(own ? [own.said, own.named] : [name.path])].map((path) => ({
+      ...name,
+      path: path as RepositoryPath,
+    }))
+  }
+
+  async #hereOf(found: Found, signal: AbortSignal): Promise<ImageView['here']> {
+    const { image, isNamed } = found
+    for (const name of this.#placesOf(found)) {
+      const here = await this.#deps.registry.hereOf(
+        name,
         image.body.digest as OciDigest,
         signal,
         new ManifestWalk(!isNamed && isFromStranger(image) ? LISTED_BYTES_MAX : undefined),
@@ -259,11 +266,13 @@ export class Images {
       const running = networks.get(network)
       const asked = await holders.of(blobs, { network, peers: running?.ranked(running.connected()) ?? [] }, signal)
       const holdersOf = async (one: Found) => {
-        const { image, name } = one
+        const { image } = one
         const { digest } = image.body
         const blob = hexOf(image.body.blob)
-        const isHere = (await registry.local.resolve(name, { digest: digest as OciDigest })) !== undefined
-        const said = tags?.holders(image.repository, digest) ?? []
+        const held = this.#placesOf(one).map((name) => registry.local.resolve(name, { digest: digest as OciDigest }))
+        const isHere = (await Promise.all(held)).some((manifest) => manifest !== undefined)
+        // This node's record of a tag outlasts its copy.
+        const said = (tags?.holders(image.repository, digest) ?? []).filter((one) => one !== self)
         return {
           key: manifestKey(one),
           peers: new Set([...said, ...(asked.get(blob) ?? []), ...(isHere ? [self] : [])]),
@@ -335,6 +344,19 @@ export class Images {
     }
   }
 
+  /** Replaces a digest, as `agent build` prints it, with a tag that points to it. @throws {AgentError} `not-found`, `usage` */
+  #byTag(ref: string): string {
+    const [, named = '', digest] = /^([^@]*)@(.*)$/.exec(ref) ?? []
+    if (digest === undefined || parseDigest(digest) === undefined) return ref
+    const { name, tag, network, called } = this.#located(named)
+    const tags = this.#deps.registry.network(network)?.tags
+    const current = tags?.get(called, tag)?.body.digest === digest ? tag : tags?.tagOf(called, digest)
+    if (current !== undefined) return `${name.text}:${current}`
+    throw new AgentError('not-found', `no tag of ${name.text} points to ${digest}`, {
+      next: `\`agent image history ${name.text}:${tag}\` shows the earlier digests of a tag.`,
+    })
+  }
+
   /** @throws {AgentError} `not-found`, `usage` */
   #resolve(ref: string): Found {
     const { name, tag, network, called } = this.#located(ref)
@@ -350,7 +372,7 @@ export class Images {
     const [path, tag] = [parsePath(text), parseTag(tagText)]
     if (path === undefined || tag === undefined || parseDigest(ref) !== undefined) {
       throw new AgentError('usage', `${JSON.stringify(ref)} is not a valid image reference`, {
-        next: 'Use NETWORK/REPOSITORY:TAG, for example home/team/app:1.',
+        next: `Use NETWORK/REPOSITORY:TAG${ref.includes('@') ? ' without a digest' : ''}, for example home/team/app:1.`,
       })
     }
     const { registry } = this.#deps

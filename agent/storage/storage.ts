@@ -311,7 +311,7 @@ export class Storage {
       // Nobody publishes it any more, but its name is recorded locally.
       if (named.length > 0) return named
       throw new AgentError('not-found', `no local content is named ${JSON.stringify(ref)}`, {
-        next: '`agent content` lists local content; `agent search` lists what peers share.',
+        next: '`agent content` lists local content; `agent search` lists what peers share. For an image, use `agent image show`.',
       })
     }
   }

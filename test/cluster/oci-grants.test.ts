@@ -123,6 +123,10 @@ it('makes a repository public again once every member that says otherwise has ta
   const body = JSON.stringify({ schemaVersion: 2, mediaType: OCI_INDEX, manifests: [], annotations: { by: 'owner' } })
   expect((await fetch(atOwner, { method: 'PUT', body })).status).toBe(201)
   expect(await says(owner, 'image', 'show', `${repository}:own`)).toMatch(/Private +yes/)
+  const { digest } = await owner.json<{ digest: string }>('image', 'show', `${repository}:own`)
+  expect(await says(owner, 'image', 'show', `${repository}@${digest}`)).toContain(digest)
+  const untagged = await owner.run('image', 'show', `${repository}:own@sha256:${'0'.repeat(64)}`)
+  expect(untagged.stderr).toContain(`no tag of ${repository} points to`)
   const makePublic = (agent: RealAgent) => says(agent, 'image', 'make-public', repository, '--yes')
   expect(await makePublic(owner)).toMatch(/still private, because of trusted/)
   await until(async () => (await makePublic(trusted)).includes('no longer private'), {

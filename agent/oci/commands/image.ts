@@ -94,6 +94,7 @@ function addShow(line: CommandLine, parent: Command): void {
     parent,
     usage: 'show <image>',
     summary: 'show an image: its digest, who has it, and who signed it',
+    details: 'A digest (`@sha256:…`) works too, as long as a tag points to it.',
     examples: [['image show home/team/app:1', 'as clients name it, without the host']],
   })
   line.asks<[string], object>(command, async ({ client, terminal, isJson }, _options, ref) => {
