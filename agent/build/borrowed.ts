@@ -4,7 +4,6 @@ import type { RunningNetworks } from '../networks/networks.ts'
 import type { Tag } from '../oci/names.ts'
 import type { Registry } from '../oci/registry.ts'
 import type { RepositoryName } from '../oci/repositories.ts'
-import type { RunSite } from '../run/requests.ts'
 import { type Database, migrate } from '../state/database.ts'
 
 /** Listed in one warning. */
@@ -14,12 +13,19 @@ const STEPS = [
   `CREATE TABLE borrowed_builds (
      network TEXT NOT NULL, path TEXT NOT NULL, tag TEXT NOT NULL, digest TEXT NOT NULL, builder BLOB NOT NULL, PRIMARY KEY (network, path, tag)
    ) STRICT`,
+  // An app goes on using an image after its tag has moved to another.
+  `CREATE TABLE borrowed_images (
+     network TEXT NOT NULL, path TEXT NOT NULL, tag TEXT NOT NULL, digest TEXT NOT NULL, builder BLOB NOT NULL, PRIMARY KEY (network, path, tag, digest)
+   ) STRICT;
+   INSERT INTO borrowed_images SELECT * FROM borrowed_builds;
+   DROP TABLE borrowed_builds`,
 ]
 
-type Users = {
+export type Users = {
   networks: Pick<RunningNetworks, 'closed'>
   registry: Pick<Registry, 'tags'>
-  siteOf: (network: string) => RunSite
+  /** The digests of the images of a network's apps, as far as this node knows them. */
+  imagesInUse: (network: string) => Set<string>
 }
 type Row = { path: RepositoryName['path']; tag: Tag; digest: string; builder: Uint8Array }
 
@@ -33,24 +39,25 @@ export class BorrowedBuilds {
 
   /** `builder` is the member's key. */
   note({ space, path }: RepositoryName, tag: Tag, digest: string, builder: Uint8Array): void {
-    this.#db.prepare('REPLACE INTO borrowed_builds VALUES (?, ?, ?, ?, ?)').run(space, path, tag, digest, builder)
+    this.#db.prepare('REPLACE INTO borrowed_images VALUES (?, ?, ?, ?, ?)').run(space, path, tag, digest, builder)
   }
 
   forget(network: string): void {
-    this.#db.prepare('DELETE FROM borrowed_builds WHERE network = ?').run(network)
+    this.#db.prepare('DELETE FROM borrowed_images WHERE network = ?').run(network)
   }
 
-  warnings({ networks, registry: { tags }, siteOf }: Users): Warning[] {
+  warnings({ networks, registry: { tags }, imagesInUse }: Users): Warning[] {
     return networks.closed().flatMap((network) => {
-      const rows = this.#db.prepare('SELECT * FROM borrowed_builds WHERE network = ?').all(network.id) as Row[]
-      const isRun = (digest: string) =>
-        siteOf(network.id)
-          .directory.list()
-          .some(({ source }) => source.endsWith(digest))
-      const images = rows
-        .filter(({ builder }) => !network.allows(builder, 'content:sign'))
-        .filter(({ path, tag, digest }) => tags.of(network).get(path, tag)?.body.digest === digest || isRun(digest))
+      const rows = this.#db.prepare('SELECT * FROM borrowed_images WHERE network = ?').all(network.id) as Row[]
+      const lapsed = rows.filter(({ builder }) => !network.allows(builder, 'content:sign'))
+      if (lapsed.length === 0) return []
+      const running = imagesInUse(network.id)
+      const names = lapsed
+        .filter(
+          ({ path, tag, digest }) => tags.of(network).get(path, tag)?.body.digest === digest || running.has(digest),
+        )
         .map(({ path, tag }) => `${network.name}/${path}${tag.startsWith('build-') ? '' : `:${tag}`}`)
+      const images = [...new Set(names)]
       if (images.length === 0) return []
       return {
         code: 'build.builder_lapsed',

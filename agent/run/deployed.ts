@@ -10,6 +10,7 @@ const STEPS = [
   `CREATE TABLE run_deployed (
     network TEXT NOT NULL REFERENCES networks (id) ON DELETE CASCADE, name TEXT NOT NULL, cid TEXT NOT NULL, UNIQUE (network, name, cid)
   ) STRICT;`,
+  'ALTER TABLE run_deployed ADD COLUMN image TEXT',
 ]
 
 export class Deployed {
@@ -25,13 +26,19 @@ export class Deployed {
     return find.get(network, name, cid) !== undefined
   }
 
-  add(network: string, name: string, cid: string): void {
+  /** The digest of the app's image. Records show only its tag, which may have moved since. */
+  imageOf(network: string, name: string, cid: string): string | undefined {
+    const find = this.#db.prepare('SELECT image FROM run_deployed WHERE network = ? AND name = ? AND cid = ?')
+    return (find.get(network, name, cid) as { image: string | null } | undefined)?.image ?? undefined
+  }
+
+  add(network: string, name: string, cid: string, image: string | undefined): void {
     const keepNewest = (where: string, count: number) =>
       this.#db.prepare(
         `DELETE FROM run_deployed WHERE rowid IN
            (SELECT rowid FROM run_deployed WHERE ${where} ORDER BY rowid DESC LIMIT -1 OFFSET ${count})`,
       )
-    this.#db.prepare('INSERT OR REPLACE INTO run_deployed VALUES (?, ?, ?)').run(network, name, cid)
+    this.#db.prepare('INSERT OR REPLACE INTO run_deployed VALUES (?, ?, ?, ?)').run(network, name, cid, image ?? null)
     keepNewest('network = ? AND name = ?', VERSIONS_MAX).run(network, name)
     keepNewest('network = ?', APPS_MAX).run(network)
   }

@@ -342,7 +342,8 @@ export class RunRequests {
     const { name, manifest } = wanted
     const cid = manifestCid(manifest).toString()
     const placed = await deploy({ site, wanted, emit, signal })
-    if (placed.length > 0 && wanted.origin === undefined && !wanted.isUnnamed) this.#deployed.add(network.id, name, cid)
+    if (placed.length > 0 && wanted.origin === undefined && !wanted.isUnnamed)
+      this.#deployed.add(network.id, name, cid, decodeApp(manifest).image?.digest)
     const { instances } = await settled(site, placed)
     const known = () => online(site, directory.of(name)).filter(({ slot }) => slot === (wanted.slot ?? slot))
     if (placed.length > 0) await directory.settled(() => known().length <= placed.length, RECORD_MS_MAX)

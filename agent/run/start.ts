@@ -60,7 +60,7 @@ type Deps = Pick<AppImagesDeps, 'registry' | 'repositories' | 'passes' | 'signed
     volumes: { of(network: ClosedNetwork): NetworkVolumes }
   }
 /** What building images needs. */
-type Builds = { podman: Podman; siteOf: RunRequests['onlySite'] }
+type Builds = { podman: Podman; siteOf: RunRequests['onlySite']; imagesInUse: (network: string) => Set<string> }
 type Running = RunSite & { host: Host; open(): void }
 
 export const METRICS: MetricTable<ReadonlyMap<string, Running>> = {
@@ -77,7 +77,8 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
   const assignments = new Assignments(db)
   const seated = Seats.open(db)
   const sites = new Map<string, Running>()
-  const requests = new RunRequests(networks, sites, new PublishedApps(deps), new Deployed(db))
+  const deployed = new Deployed(db)
+  const requests = new RunRequests(networks, sites, new PublishedApps(deps), deployed)
   const gatewaysOf = (owner: string) => ({ podman, owner, files: new SharedFiles(config.runSockets, owner) })
   let isOpen = false
 
@@ -136,6 +137,12 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
   return {
     podman,
     siteOf: (network) => requests.onlySite(network),
+    imagesInUse(id) {
+      const apps = sites.get(id)?.directory.list() ?? []
+      return new Set(
+        apps.flatMap(({ name, app, source }) => deployed.imageOf(id, name, app) ?? source.split('@')[1] ?? []),
+      )
+    },
     routes: [
       ...runRoutes(requests),
       ...vpcRoutes(new VpcRequests(requests, networks, router.forwarded)),

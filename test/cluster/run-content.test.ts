@@ -510,6 +510,21 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
   test('warns of what a revoked member has built or published, and does not start its app again', async () => {
     const { laptop, nas, pi } = net
     await says(nas, 'build', net.lab.path('theirs-1'), '--name', 'theirs:2')
+    await says(
+      nas,
+      'run',
+      '--image',
+      'theirs:2',
+      '--name',
+      'borrower',
+      '--node',
+      'nas',
+      '-d',
+      '--',
+      '/busybox',
+      'sleep',
+      '600',
+    )
     await says(pi, 'run', '--image', 'team/app:1', '--name', 'draft', '--node', 'nas', '-d')
     const { artifact } = await pi.json<PublishResult>('publish', '--app', 'draft', '--name', 'shared')
     await findsNamed(nas, 'shared')
@@ -520,6 +535,11 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
     await expect.poll(warnings).toContain('it came from pi, which no longer has run:start shared')
     await says(laptop, 'member', 'revoke', 'pi', '--yes')
     await expect.poll(warnings).toMatch(/no longer trusted: home\/theirs:2/)
+    // The app still has the image when its tag is gone.
+    await says(nas, 'image', 'rm', 'home/theirs:2')
+    expect(await warnings()).toMatch(/no longer trusted: .*home\/theirs:2/)
+    await says(nas, 'rm', 'borrower')
+    await expect.poll(warnings).not.toContain('home/theirs:2')
     await expect.poll(warnings).toMatch(/shared in home still runs: it came from/)
     await says(nas, 'stop', 'shared')
     expect(await refuses(nas, 'resume', 'shared')).toContain('no longer a member')
