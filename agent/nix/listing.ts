@@ -1,52 +1,57 @@
 /**
  * Builds a binary cache's `.ls` listing from a NAR. `nix store ls` reads it and fetches individual files by offset.
  * Follows Nix's listNar (libstore/nar-accessor.cc).
+ *
+ * The JSON is written as the NAR is parsed. A tree of objects would have keys that a stranger chose (protocols/numeric-keys.ts).
  */
 
 import { WireError } from '../../protocols/error.ts'
 import { NAR_MAGIC, type NarVisitor, parseNar } from '../../protocols/nar/read.ts'
 
-/** A listing is held in memory: each entry takes a few hundred bytes. */
-const ENTRIES_MAX = 200_000
+/** A listing is held in memory. This is enough for 300,000 ordinary files. */
+export const LISTING_BYTES_MAX = 32 * 1024 * 1024
+/** Text is gathered up to this length before it is encoded. */
+const PART_LENGTH = 64 * 1024
 
-type Entry =
-  | { type: 'directory'; entries: Record<string, Entry> }
-  | { type: 'regular'; size: number; executable?: true; narOffset: number }
-  | { type: 'symlink'; target: string }
-
-/** The text of the `.ls` file. @throws {WireError} as parseNar; `too-large` if there are too many files */
-export async function listNar(chunks: AsyncIterable<Uint8Array>): Promise<string> {
+/** The `.ls` file. @throws {WireError} as parseNar; `too-large` */
+export async function listNar(chunks: AsyncIterable<Uint8Array>): Promise<Buffer> {
   const listing = new Listing()
   await parseNar(chunks, listing)
-  return JSON.stringify({ version: 1, root: listing.root })
+  return listing.end()
 }
 
 class Listing implements NarVisitor {
-  root: Entry | undefined
+  readonly #parts: Buffer[] = []
+  #text = '{"version":1,"root":'
+  #listedBytes = 0
   /** Offset of the next NAR byte, computed from the grammar and the nodes seen so far. */
   #at = stringBytes(NAR_MAGIC.length)
   /** The directories that are open, outermost first. */
-  readonly #open: { path: Buffer; entries: Record<string, Entry> }[] = []
+  readonly #open: { path: Buffer; isEmpty: boolean }[] = []
   #sizeBytes = 0
-  #count = 0
 
   directory(path: Buffer): void {
-    const entries: Record<string, Entry> = Object.create(null)
-    this.#begin(path, { type: 'directory', entries }, 'directory')
-    this.#open.push({ path, entries })
+    this.#begin(path, 'directory')
+    this.#text += '{"type":"directory","entries":{'
+    this.#open.push({ path, isEmpty: true })
   }
 
   symlink(path: Buffer, target: Buffer): void {
-    this.#begin(path, { type: 'symlink', target: target.toString() }, 'symlink')
+    this.#begin(path, 'symlink')
+    this.#text += JSON.stringify({ type: 'symlink', target: target.toString() })
     this.#at += words('target') + stringBytes(target.byteLength)
     this.#endLeaf()
   }
 
   file(path: Buffer, { executable, sizeBytes }: { executable: boolean; sizeBytes: number }): void {
-    const entry: Entry = { type: 'regular', size: sizeBytes, ...(executable && { executable }), narOffset: 0 }
-    this.#begin(path, entry, 'regular')
+    this.#begin(path, 'regular')
     this.#at += (executable ? words('executable', '') : 0) + words('contents') + 8
-    entry.narOffset = this.#at
+    this.#text += JSON.stringify({
+      type: 'regular',
+      size: sizeBytes,
+      ...(executable && { executable }),
+      narOffset: this.#at,
+    })
     this.#sizeBytes = sizeBytes
   }
 
@@ -57,27 +62,43 @@ class Listing implements NarVisitor {
     this.#endLeaf()
   }
 
-  #begin(path: Buffer, entry: Entry, type: string): void {
-    if (++this.#count > ENTRIES_MAX) throw new WireError('too-large', `a NAR of more than ${ENTRIES_MAX} files`)
+  end(): Buffer {
+    this.#text += `${'}}'.repeat(this.#open.length)}}`
+    this.#flush()
+    return Buffer.concat(this.#parts)
+  }
+
+  #begin(path: Buffer, type: string): void {
+    if (this.#text.length >= PART_LENGTH) this.#flush()
     const slash = path.lastIndexOf(0x2f)
     const parent = path.subarray(0, Math.max(0, slash))
-    while (path.byteLength > 0 && this.#open.length > 1 && !this.#open.at(-1)?.path.equals(parent)) {
+    while (this.#open.length > 1 && !this.#open.at(-1)?.path.equals(parent)) {
       this.#open.pop()
+      this.#text += '}}'
       // Closes the directory and its entry.
       this.#at += words(')', ')')
     }
-    if (path.byteLength === 0) this.root = entry
-    else {
+    const directory = this.#open.at(-1)
+    if (directory !== undefined) {
       const name = path.subarray(slash + 1)
       this.#at += words('entry', '(', 'name') + stringBytes(name.byteLength) + words('node')
-      const directory = this.#open.at(-1)
-      if (directory) directory.entries[name.toString()] = entry
+      this.#text += `${directory.isEmpty ? '' : ','}${JSON.stringify(name.toString())}:`
+      directory.isEmpty = false
     }
     this.#at += words('(', 'type', type)
   }
 
   #endLeaf(): void {
     this.#at += words(')') + (this.#open.length > 0 ? words(')') : 0)
+  }
+
+  #flush(): void {
+    const part = Buffer.from(this.#text)
+    this.#text = ''
+    this.#listedBytes += part.byteLength
+    if (this.#listedBytes > LISTING_BYTES_MAX)
+      throw new WireError('too-large', `a listing of more than ${LISTING_BYTES_MAX} bytes`)
+    this.#parts.push(part)
   }
 }
 

@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
-import { listNar } from '../../../agent/nix/listing.ts'
+import { LISTING_BYTES_MAX, listNar } from '../../../agent/nix/listing.ts'
 import { layoutNar } from '../../../protocols/nar/write.ts'
 import { readAll } from './peers.ts'
 
@@ -63,7 +63,7 @@ it('says of every file where it is in the NAR', async () => {
         const layout = await layoutNar(path)
         const nar = await readAll({ sizeBytes: layout.sizeBytes, read: (...range) => layout.read(...range) })
         const text = await listNar(chunksOf(nar))
-        const { version, root } = JSON.parse(text) as { version: number; root: Listed }
+        const { version, root } = JSON.parse(text.toString()) as { version: number; root: Listed }
         expect(version).toBe(1)
         check(nar, made, root)
       }),
@@ -73,6 +73,32 @@ it('says of every file where it is in the NAR', async () => {
     rmSync(directory, { recursive: true, force: true })
   }
 })
+
+it('refuses links whose escaped targets exceed the limit, before it has read them all', async () => {
+  const target = '\x01'.repeat(4_095)
+  let count = 0
+  function* links() {
+    for (;;) yield [String(count++).padStart(9, '0'), target] as const
+  }
+  await expect(listNar(narOfLinks(links()))).rejects.toMatchObject({ code: 'too-large' })
+  expect(count * target.length).toBeLessThan(LISTING_BYTES_MAX)
+})
+
+async function* narOfLinks(links: Iterable<readonly [name: string, target: string]>) {
+  const encode = (...words: string[]) =>
+    Buffer.concat(
+      words.map((word) => {
+        const bytes = Buffer.alloc(8 + Math.ceil(word.length / 8) * 8)
+        bytes.writeUInt32LE(word.length)
+        bytes.write(word, 8, 'latin1')
+        return bytes
+      }),
+    )
+  yield encode('nix-archive-1', '(', 'type', 'directory')
+  for (const [name, target] of links)
+    yield encode('entry', '(', 'name', name, 'node', '(', 'type', 'symlink', 'target', target, ')', ')')
+  yield encode(')')
+}
 
 async function* chunksOf(nar: Buffer) {
   for (let at = 0; at < nar.byteLength; at += 100) yield nar.subarray(at, at + 100)
