@@ -2,6 +2,7 @@
 import { isIn } from '../../protocols/volume/history.ts'
 import { type Entry, emptyEntry, nameOf, VOLUMES_PER_NODE_MAX } from '../../protocols/volume/volume.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
 import { Turns } from '../turns.ts'
 import { expectSource, memberOf } from './askers.ts'
 import type { Volume } from './catalog.ts'
@@ -163,14 +164,14 @@ export class Replicas implements AsyncDisposable {
     if (spare !== undefined) catalog.put(spare, undefined)
   }
 
-  /** Whether it is a copy of a volume that nobody has anything of, made for a member that has been revoked. */
+  /** Whether it is a copy of a volume that nobody has anything of, made for a key that is no longer a member. */
   #isAbandoned(key: string): boolean {
     const { catalog, inventory, network } = this.#deps
     const isEmpty = ({ writers, holds, writing, sealed }: Entry) =>
       writers.length + holds.length === 0 && (writing ?? sealed) === undefined
     if (!catalog.get(key)?.entries.every(isEmpty)) return false
     const asker = inventory.askerOf(network.id, key)
-    return asker !== undefined && network.membership.revocations.isRevoked(asker.key)
+    return asker !== undefined && memberOf(network, peerIdOf(asker.key)) === undefined
   }
 
   async #convert({ replica: old, upkeep }: Kept, { step, signal }: Work): Promise<Kept> {
@@ -218,22 +219,24 @@ export class Replicas implements AsyncDisposable {
   /** Also starts the replicas of own records that came back from the network, after the state was restored from a backup. */
   #tidy(): void {
     const { catalog, network } = this.#deps
+    const warn = (error: unknown) => network.log.warn({ reason: reasonOf(error) }, 'volume.tidy_failed')
     const tidy = async () => {
       for (const key of this.#stack.disposed ? [] : catalog.ownKeys()) {
         const own = catalog.own(key)
         if (own?.store !== undefined && !this.#kept.has(key)) this.#keep(this.#replicaOf(key, own.store, own.sizeBytes))
         this.#putWithoutObsolete(key, own)
       }
-      for (const [key, { replica }] of this.#kept) {
-        if (this.#stack.disposed || !this.#isAbandoned(key)) continue
-        // After a restore from a backup, the disk can have more than the record says.
-        await replica.open()
-        if ((await replica.store.open()).length === 0 && this.#isAbandoned(key)) await this.#drop(key, {})
-      }
+      for (const { replica } of this.#kept.values()) await this.#dropIfAbandoned(replica).catch(warn)
     }
-    this.#turns
-      .take(tidy)
-      .catch((error: unknown) => network.log.warn({ reason: reasonOf(error) }, 'volume.tidy_failed'))
+    this.#turns.take(tidy).catch(warn)
+  }
+
+  /** After a restore from a backup, the asker may be unknown for a while, and the disk have more than the record says. */
+  async #dropIfAbandoned(replica: Replica): Promise<void> {
+    const { key } = replica
+    if (this.#stack.disposed || !this.#isAbandoned(key)) return
+    await replica.open()
+    if ((await replica.store.open()).length === 0 && this.#isAbandoned(key)) await this.#drop(key, {})
   }
 
   /** What cancels something is kept for as long as a record still says that. */
