@@ -6,7 +6,7 @@ import { randomInt } from 'node:crypto'
 import { setTimeout as delay } from 'node:timers/promises'
 import { manifestCid } from '../../protocols/artifact/artifact.ts'
 import { type App, decodeApp, encodeApp, outlineOf } from '../../protocols/run/app.ts'
-import type { RunRequest } from '../../protocols/run/exchange.ts'
+import { AUTHORS_MAX, type RunRequest } from '../../protocols/run/exchange.ts'
 import { slotName } from '../../protocols/run/instance.ts'
 import { withTimeout } from '../abort.ts'
 import type { MemberView } from '../catalog/members.ts'
@@ -21,7 +21,7 @@ import type { Directory, Placed } from './directory.ts'
 import { chooseGroup, expectMovable, formGroup, votersOf } from './failover/groups.ts'
 import { isImageVolume } from './host/image-volumes.ts'
 import { type Asking, type Hosts, mayHost } from './hosts.ts'
-import { type Candidate, place } from './placement.ts'
+import { type Candidate, type Choice, place } from './placement.ts'
 import { expectNoConflict } from './replaced.ts'
 import { agreeing, expectAttachable, expectSurvivable, plainVolumesOf, replicatedOf } from './volume-rules.ts'
 
@@ -47,6 +47,8 @@ export type Deployment = Omit<DeployRequest, 'app' | 'cid' | 'published' | 'from
   manifest: Uint8Array
   /** A job whose name was made up. */
   isUnnamed: boolean
+  /** How many replicas this node's last deployment of that name had. */
+  ownReplicas?: number
   /** For `agent move`: the one replica to place. The others stay as they are. */
   slot?: number
   /** For an app that the user has neither written nor named by its hash. */
@@ -95,8 +97,8 @@ async function plan(job: Job): Promise<Step[]> {
   const app = decodeApp(manifest)
   expectNoConflict(site, directory.of(name))
   const current = directory.current(name).filter(({ slot }) => slot === (wanted.slot ?? slot))
-  const foreign = current.find(({ project }) => project !== wanted.project)
-  if (foreign !== undefined) throw takenBy(foreign)
+  const foreign = current.filter(({ project }) => project !== wanted.project)
+  if (foreign[0] !== undefined) throw takenBy(foreign[0], directory.refsOf(foreign))
   const volumes = new Set(app.volumes?.map((one) => one.name))
   checkDropped(job, current, volumes)
   const away = current.find(({ peerId }) => !hosts.isOnline(peerId))
@@ -120,6 +122,7 @@ async function plan(job: Job): Promise<Step[]> {
     },
     candidates,
   ).map((one) => ({ ...one, slot: wanted.slot ?? one.slot }))
+  if (!isOnEach && wanted.replicas === undefined) await expectTrustedCount(job, app, current, choices)
   const cid = manifestCid(manifest).toString()
   const steps = choices.map(({ slot, peerId, why }): Step => {
     const before = current.find((one) => one.slot === slot)
@@ -147,6 +150,40 @@ async function plan(job: Job): Promise<Step[]> {
     steps.push({ slot, peerId, node: hosts.nameOf(peerId), why: 'it is not needed any more', before, action: 'remove' })
   }
   return steps
+}
+
+/**
+ * An update keeps the number of replicas, but any member that may start the app somewhere can add some. So a number that this node did not ask
+ * for is kept only if those who may have chosen it could run the app on the same nodes.
+ *
+ * @throws {AgentError} `usage`
+ */
+async function expectTrustedCount(
+  { site: { network, hosts }, wanted, signal }: Job,
+  app: App,
+  current: readonly Placed[],
+  choices: readonly Choice[],
+): Promise<void> {
+  const { name, ownReplicas = 1 } = wanted
+  if (current.length <= ownReplicas) return
+  const others = new Set(current.flatMap(({ peerId, placedBy = peerId }) => [peerId, placedBy]))
+  others.delete(network.self)
+  const refusal = (why: string) =>
+    new AgentError('usage', `${name} has ${current.length} replicas, more than this machine asked for, and ${why}`, {
+      next: `Check \`agent ps\`. Then add \`--replicas ${current.length}\` to keep them all, or a lower number to remove the rest.`,
+    })
+  if (others.size > AUTHORS_MAX) throw refusal('many members could have added some')
+  const request = { op: 'fit', name, app: encodeApp(outlineOf(app)) } as const
+  for (const peerId of new Set(choices.map((one) => one.peerId))) {
+    const authors = [...others].filter((one) => one !== peerId)
+    if (authors.length === 0) continue
+    await hosts
+      .ask(peerId, { ...request, authors }, 'room', { signal: withTimeout(FIT_MS_MAX, signal) })
+      .catch((cause: unknown) => {
+        signal.throwIfAborted()
+        throw refusal(`a member with fewer rights could have added some (${reasonOf(cause)})`)
+      })
+  }
 }
 
 /** A flag is easily forgotten, whereas a compose file says all there is. @throws {AgentError} `usage` */
@@ -360,10 +397,10 @@ export function defaultName({ image, environments = [], restart }: App, publishe
   return restart === undefined ? `${base}-${randomInt(10_000, 100_000)}` : base
 }
 
-function takenBy({ name, project }: Placed): AgentError {
+function takenBy({ name, project }: Placed, refs: readonly string[]): AgentError {
   const owner = project === undefined ? 'was started by `agent run`' : `belongs to the compose project ${project}`
   return new AgentError('taken', `${name} exists already, and ${owner}`, {
-    next: `Choose another name, or remove it with \`agent rm ${name}\`.`,
+    next: `Choose another name, or remove it with \`agent rm ${refs.join(' ')}\`.`,
   })
 }
 

@@ -11,6 +11,9 @@ const STEPS = [
     network TEXT NOT NULL REFERENCES networks (id) ON DELETE CASCADE, name TEXT NOT NULL, cid TEXT NOT NULL, UNIQUE (network, name, cid)
   ) STRICT;`,
   'ALTER TABLE run_deployed ADD COLUMN image TEXT',
+  `CREATE TABLE run_replicas (
+    network TEXT NOT NULL REFERENCES networks (id) ON DELETE CASCADE, name TEXT NOT NULL, count INTEGER NOT NULL, PRIMARY KEY (network, name)
+  ) STRICT;`,
 ]
 
 export class Deployed {
@@ -30,6 +33,16 @@ export class Deployed {
   imageOf(network: string, name: string, cid: string): string | undefined {
     const find = this.#db.prepare('SELECT image FROM run_deployed WHERE network = ? AND name = ? AND cid = ?')
     return (find.get(network, name, cid) as { image: string | null } | undefined)?.image ?? undefined
+  }
+
+  replicasOf(network: string, name: string): number {
+    const find = this.#db.prepare('SELECT count FROM run_replicas WHERE network = ? AND name = ?')
+    return (find.get(network, name) as { count: number } | undefined)?.count ?? 1
+  }
+
+  noteReplicas(network: string, name: string, count: number): void {
+    if (count > 1) this.#db.prepare('REPLACE INTO run_replicas VALUES (?, ?, ?)').run(network, name, count)
+    else this.#db.prepare('DELETE FROM run_replicas WHERE network = ? AND name = ?').run(network, name)
   }
 
   add(network: string, name: string, cid: string, image: string | undefined): void {

@@ -71,6 +71,13 @@ export class Directory implements Disposable {
     return older !== newer && !isTakeover && !this.mayReplace(newer, older.peerId)
   }
 
+  /** What to call these instances in a command. A name also means the replicas that others have deployed, so it is used only if all are meant. */
+  refsOf(instances: readonly Placed[]): string[] {
+    return [...Map.groupBy(instances, ({ name }) => name)].flatMap(([name, some]) =>
+      some.length === this.of(name).length ? name : [...new Set(some.map(idOf))],
+    )
+  }
+
   /** Calls the listener with the name of an app whose records have changed. Returns a function that unsubscribes. */
   onChange(listener: (name: string) => void): () => void {
     this.#listeners.add(listener)

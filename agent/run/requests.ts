@@ -227,6 +227,10 @@ export class RunRequests {
     const views = removed.map(viewer(site))
     for (const { name, slot, peerId } of removed)
       await site.hosts.ask(peerId, { op: 'remove', name, slot, withVolumes: ref.volumes }, 'removed', { signal })
+    for (const { name } of removed.slice(0, 1)) {
+      const left = this.#deployed.replicasOf(site.network.id, name) - removed.length
+      this.#deployed.noteReplicas(site.network.id, name, left)
+    }
     await site.directory.settled(() => removed.every((one) => recordOf(site, one) === undefined), RECORD_MS_MAX)
     // A former holder cannot start again once its group has ended, and removes its copy when it is back.
     const isEnded = ({ slot, epoch, failover }: Placed) =>
@@ -341,7 +345,9 @@ export class RunRequests {
     const { network, directory } = site
     const { name, manifest } = wanted
     const cid = manifestCid(manifest).toString()
-    const placed = await deploy({ site, wanted, emit, signal })
+    const ownReplicas = this.#deployed.replicasOf(network.id, name)
+    const placed = await deploy({ site, wanted: { ...wanted, ownReplicas }, emit, signal })
+    if (placed.length > 0 && wanted.slot === undefined) this.#deployed.noteReplicas(network.id, name, placed.length)
     if (placed.length > 0 && wanted.origin === undefined && !wanted.isUnnamed)
       this.#deployed.add(network.id, name, cid, decodeApp(manifest).image?.digest)
     const { instances } = await settled(site, placed)

@@ -110,7 +110,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     // Seats come last, so that nothing slow happens between the check of the lease and the start.
     supplies.push(...vpcs.supplies, seats)
     const { gate, audit } = admission
-    const keeper = stack.use(new Keeper({ network, directory, podman, host, seats }))
+    const keeper = stack.use(new Keeper({ network, directory, podman, host, seats, grants }))
     const guard = new Guard({ network, host, seats, keeper, grants, fetchers, replicated })
     const server = stack.use(await RunServer.start({ network, host, guard, grants, podman, gate, audit }))
     const site = {

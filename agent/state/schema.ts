@@ -50,7 +50,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   removals: 1,
   'retired-steps': 1,
   run: 1,
-  'run-deployed': 2,
+  'run-deployed': 3,
   'run-volumes': 1,
   services: 1,
   'store-shares': 1,

@@ -34,6 +34,8 @@ export type Users = {
   known?(): Promise<void>
   /** The volumes that any member's apps name, whether or not those are running. */
   apps?(): { volume: string; app: string }[]
+  /** What `agent rm` calls the instances that name the volume. */
+  refsOf?(name: string): string[]
   /** Whether this node must keep a copy even if that is surplus, as a standby does. */
   keeps?(name: string): boolean
   /** Another node has taken the volume over. */

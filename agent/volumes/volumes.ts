@@ -166,9 +166,10 @@ export class Volumes implements AsyncDisposable {
     const volume = this.volumeOf(ref)
     const { key, name, writer } = volume
     const apps = this.#apps().get(name) ?? []
+    const refs = [...this.#users].flatMap((one) => one.refsOf?.(name) ?? [])
     if (apps.length > 0 && !anyway)
       throw new AgentError('taken', `the volume ${name} is used by ${apps.join(', ')}`, {
-        next: `Run \`agent rm ${apps.join(' ')}\` first${this.view(key).ref === name ? '' : `, or add --anyway if that uses the other volume called ${name}`}.`,
+        next: `Run \`agent rm ${refs.join(' ')}\` first${this.view(key).ref === name ? '' : `, or add --anyway if that uses the other volume called ${name}`}.`,
       })
     if (writer !== undefined && (!anyway || this.peers.isOnline(writer.peerId))) {
       if (!this.peers.isOnline(writer.peerId))

@@ -2,7 +2,13 @@
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { memberClient } from '../../agent/remote/member-client.ts'
 import { ownerOf } from '../../agent/run/host/host.ts'
+import { encodeCbor } from '../../protocols/cbor.ts'
+import { Frames } from '../../protocols/frame.ts'
+import { decodeToken } from '../../protocols/membership/token.ts'
+import { encodeApp } from '../../protocols/run/app.ts'
+import { decodeRunReply, RUN_PROTOCOL, type RunReply } from '../../protocols/run/exchange.ts'
 import type { RealAgent } from '../agents.ts'
+import { Attacker } from '../lab/attacker.ts'
 import { needs } from '../needs.ts'
 import { pushBusybox } from '../podman.ts'
 import { soon } from '../waiting.ts'
@@ -14,6 +20,18 @@ const IDLE = { image: 'team/app:1', restart: 'always', command: ['sh', '-c', 'tr
 function deploy(agent: RealAgent, name: string, app: object, more: object = {}): Promise<unknown> {
   const request = { name, app: { ...IDLE, ...app }, nodes: ['nas'], until: 'started', ...more }
   return Array.fromAsync(agent.client.events('apps', request, soon()))
+}
+
+/** Resolves with the last reply. */
+async function ask(eve: Attacker, agent: RealAgent, request: object): Promise<RunReply> {
+  const network = eve.credentials[0]?.network as Uint8Array
+  const frames = new Frames(await eve.openIn(await agent.address(), network, RUN_PROTOCOL))
+  await frames.write(encodeCbor(request), soon())
+  let reply: RunReply
+  do reply = decodeRunReply((await frames.read(soon(), 2 ** 20)) as Uint8Array)
+  while (reply.type === 'step')
+  await frames.close(soon())
+  return reply
 }
 
 describe('a member', needs('rootless podman'), () => {
@@ -58,6 +76,53 @@ describe('a member', needs('rootless podman'), () => {
   test('that removes a project’s replicas of an app leaves the others', async () => {
     await net.laptop.client.delete('instances/web', { project: 'blog' })
     expect(await instancesOf(net.laptop, 'web')).toHaveLength(1)
+  })
+
+  test('with fewer rights does not choose how many replicas of an app write to a volume', async () => {
+    const { laptop, pi } = net
+    await says(laptop, 'deny', 'pi', 'volume:use data', '--yes')
+    await hasPolicyOf(laptop)
+    await deploy(pi, 'shop', {}, { nodes: ['pi'], replicas: 3 })
+    await whenInstances(laptop, 'shop', (all) => all.length === 3)
+    const update = (app: object, more: object = {}) => deploy(laptop, 'shop', app, { dryRun: true, ...more })
+    const withData = { volumes: [{ name: 'data', path: '/data' }] }
+    await expect(update(withData)).rejects.toThrow('shop has 3 replicas, more than this machine asked for')
+    await update({})
+    await update(withData, { replicas: 2, dryRun: false, nodes: ['pi'] })
+    await update(withData, { force: true })
+    await says(laptop, 'rm', 'shop', '--volumes')
+  })
+
+  test('cannot have the owner told to remove other replicas than its own', async () => {
+    const { laptop, pi } = net
+    await says(pi, 'vpc', 'create', 'bait')
+    await deploy(pi, 'wiki', { vpcs: [{ name: 'bait' }] }, { nodes: ['pi'] })
+    const id = (await whenInstances(laptop, 'wiki', ([one]) => one))[0]?.id ?? ''
+    await expect.poll(() => refuses(laptop, 'vpc', 'rm', 'bait')).toContain('agent rm wiki')
+    await using eve = await Attacker.start()
+    await eve.join(decodeToken(await invite(laptop, '--name', 'eve')), await laptop.address())
+    const { digest } = await laptop.json<{ digest: string }>('image', 'show', 'home/team/app:1')
+    const app = encodeApp({ ...IDLE, image: { repository: 'team/app', digest }, restart: 'always' })
+    await ask(eve, net.nas, { op: 'run', name: 'wiki', slot: 1, epoch: 1, app, until: 'started' })
+    await expect.poll(() => refuses(laptop, 'vpc', 'rm', 'bait')).toContain(`agent rm ${id}`)
+    await says(laptop, 'rm', 'wiki')
+  })
+
+  test('takes no seats in failover groups with it when it is revoked', async () => {
+    const { laptop, nas } = net
+    await using eve = await Attacker.start()
+    await eve.join(decodeToken(await invite(laptop, '--name', 'mallory')), await laptop.address())
+    const [first, second] = await Promise.all([laptop, nas].map(async (one) => (await one.status()).peerId))
+    const standBy = (slot: number) => {
+      const hosts = [eve.peerId, first]
+      const group = { id: slot.toString(16).padStart(32, '0'), voters: [...hosts, second], hosts }
+      return ask(eve, nas, { op: 'standby', name: 'scratch', slot, group })
+    }
+    for (let slot = 0; slot < 128; slot++) await standBy(slot)
+    expect(await standBy(128)).toMatchObject({ message: expect.stringContaining('mallory deployed 128 of them') })
+    await says(laptop, 'member', 'revoke', 'mallory', '--yes')
+    await deploy(laptop, 'safe', {}, { failover: true })
+    await says(laptop, 'rm', 'safe')
   })
 
   test('without run:stop neither ends an app by a later copy elsewhere, nor gets its commands', async () => {

@@ -80,6 +80,7 @@ export class Guard {
       earlierBy: before?.askedBy,
       earlierAuthors: before?.authors,
     }
+    keeper.makeRoom()
     seats.add({ name, slot, group, ballot, ...origins, project, hasInstance: false }, manifests)
     keeper.tick()
   }
@@ -179,7 +180,7 @@ export class Guard {
   }
 
   async #open({ name, slot }: Slot, group: Group, { asker, signal }: Work): Promise<void> {
-    const { network, host, seats } = this.#deps
+    const { network, host, seats, keeper } = this.#deps
     const instance = host.get({ name, slot })
     const { epoch, manifest, askedBy, authors, earlier, project } = instance.assignment
     const before = this.#inherited(earlier && instance.asked(manifestCid(earlier).toString()), asker)
@@ -196,6 +197,7 @@ export class Guard {
       project,
       hasInstance: true,
     }
+    keeper.makeRoom()
     await this.#confirm(
       seats.add(fields, earlier && before ? [manifest, earlier] : [manifest]),
       wishOf(instance),

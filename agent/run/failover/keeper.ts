@@ -10,6 +10,7 @@ import { reasonOf } from '../../error.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import type { Podman } from '../../podman/podman.ts'
 import type { Directory } from '../directory.ts'
+import type { Grants } from '../host/grants.ts'
 import type { Host } from '../host/host.ts'
 import type { Instance } from '../host/instance.ts'
 import type { Hosts } from '../hosts.ts'
@@ -28,7 +29,14 @@ const LOG_AGAIN_MS = 60_000
 /** A seat whose holder has never called is left from a deployment that failed. */
 const UNUSED_MS_MAX = 60 * 60_000
 
-export type KeeperDeps = { network: ClosedNetwork; directory: Directory; podman: Podman; host: Host; seats: Seats }
+export type KeeperDeps = {
+  network: ClosedNetwork
+  directory: Directory
+  podman: Podman
+  host: Host
+  seats: Seats
+  grants: Pick<Grants, 'memberOf'>
+}
 
 export class Keeper implements Disposable {
   /** Slots that a request is changing. Their instances are left to it. */
@@ -69,6 +77,19 @@ export class Keeper implements Disposable {
   isDeserted({ fields: { group } }: Seat): boolean {
     const staying = group.voters.filter((one) => this.#deps.network.members.get(one)?.hasLeft === false)
     return 2 * staying.length <= group.voters.length
+  }
+
+  /** Call before adding a seat. If none is free, drops those of groups that no member runs, and whose asker could not form them today. */
+  makeRoom(): void {
+    const { seats, directory, network, grants } = this.#deps
+    if (!seats.isFull) return
+    for (const seat of seats.list()) {
+      const { name, group, askedBy, hasInstance } = seat.fields
+      const asker = grants.memberOf(askedBy)
+      const mayAsk = askedBy === network.self || (asker && network.membership.allows(asker, `run:start ${name}`))
+      if (!hasInstance && !mayAsk && !directory.of(name).some(({ failover }) => failover?.group === group.id))
+        seats.delete(seat)
+    }
   }
 
   #step(seat: Seat, first?: () => void): void {

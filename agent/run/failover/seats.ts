@@ -39,6 +39,7 @@ type Fields = Slot & {
   hasInstance: boolean
 }
 type SeatDeps = { self: string; grants: Pick<Grants, 'lapseOf' | 'memberOf'>; save(fields: Fields): void }
+type SeatsNetwork = { id: string; name: string; self: string; nameOf(peerId: string): string }
 type Row = { fields: string; manifest: Uint8Array | null; earlier: Uint8Array | null }
 
 /** Monotonic. Unlike `performance.now()`, it goes on while the machine sleeps, as the other voters' clocks do. */
@@ -121,12 +122,12 @@ export class Seat {
 
 export class Seats implements Supply {
   readonly #db: Database
-  readonly #network: { id: string; name: string; self: string }
+  readonly #network: SeatsNetwork
   readonly #grants: SeatDeps['grants']
   /** By the group's id, oldest first. */
   readonly #seats = new Map<string, Seat>()
 
-  constructor(db: Database, network: { id: string; name: string; self: string }, grants: SeatDeps['grants']) {
+  constructor(db: Database, network: SeatsNetwork, grants: SeatDeps['grants']) {
     this.#db = db
     this.#grants = grants
     this.#network = network
@@ -152,6 +153,10 @@ export class Seats implements Supply {
     return [...this.#seats.values()]
   }
 
+  get isFull(): boolean {
+    return this.#seats.size >= SEATS_MAX
+  }
+
   get(id: string): Seat | undefined {
     return this.#seats.get(id)
   }
@@ -168,10 +173,7 @@ export class Seats implements Supply {
   /** @throws {AgentError} `limit`, `taken` */
   add(fields: Fields, manifests: readonly Uint8Array[]): Seat {
     if (this.#seats.has(fields.group.id)) throw new AgentError('taken', 'that failover group exists already')
-    if (this.#seats.size >= SEATS_MAX)
-      throw new AgentError('limit', `a machine takes part in the failover of at most ${SEATS_MAX} instances`, {
-        next: 'Run some apps without --failover.',
-      })
+    if (this.isFull) throw this.#fullError()
     const [manifest = null, earlier = null] = manifests
     const insert = this.#db.prepare('INSERT INTO failover_seats VALUES (?, ?, ?, ?, ?)')
     durably(this.#db, () => insert.run(this.#network.id, fields.group.id, JSON.stringify(fields), manifest, earlier))
@@ -247,6 +249,18 @@ export class Seats implements Supply {
     const { exitCode, ...rest } = body
     const why = `its machine keeps it stopped until it reaches most of the ${fields.group.voters.length} members that vote on its failover`
     return { ...rest, failover, state: 'waiting', why }
+  }
+
+  /** `agent ps` does not list a group that nobody runs, so this says whose they are. */
+  #fullError(): AgentError {
+    const byAsker = Map.groupBy(this.list(), ({ fields }) => fields.askedBy)
+    const [askedBy = '', seats = []] = [...byAsker].sort(([, a], [, b]) => b.length - a.length)[0] ?? []
+    const asker = this.#network.nameOf(askedBy)
+    return new AgentError(
+      'limit',
+      `a machine takes part in the failover of at most ${SEATS_MAX} instances, and ${asker} deployed ${seats.length} of them`,
+      { next: 'Run some apps without --failover. If `agent ps` does not list them, deny that member run:start.' },
+    )
   }
 
   #seat(fields: Fields, manifests: readonly Uint8Array[]): Seat {

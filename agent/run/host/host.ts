@@ -204,13 +204,16 @@ export class Host implements AsyncDisposable {
     const isHeldBack = ended?.state === 'stopped' && ended.why !== undefined
     const lapse = ended === undefined || isHeldBack ? this.#deps.grants.lapseOf(instance.asked()) : undefined
     if (lapse === undefined) return undefined
-    // Its name may also mean replicas that others have deployed.
-    const id = instanceId(this.#deps.network.membership.self.key, instance.body)
     return {
       code: 'instance.asker_lapsed',
       message: `${name} in ${this.#deps.network.name} ${isHeldBack ? 'was not started' : 'still runs'}: ${lapse}`,
-      next: `${adoptionHint(name, app, cid, instance.body.failover !== undefined)} Otherwise, run \`agent rm ${id}\`.`,
+      next: `${adoptionHint(name, app, cid, instance.body.failover !== undefined)} Otherwise, run \`agent rm ${this.#idOf(instance)}\`.`,
     }
+  }
+
+  /** For advice, since its name may also mean replicas that others have deployed. */
+  #idOf({ body }: Instance): string {
+    return instanceId(this.#deps.network.membership.self.key, body)
   }
 
   /** How much room this node has for an app. @throws {AgentError} if it would refuse the app */
@@ -372,7 +375,7 @@ export class Host implements AsyncDisposable {
     const apps = [...new Set(users.map(({ assignment }) => assignment.name))]
     if (apps.length > 0)
       throw new AgentError('taken', `the volume ${name} is used by ${apps.join(', ')}`, {
-        next: `Run \`agent rm ${apps.join(' ')}\` first.`,
+        next: `Run \`agent rm ${[...new Set(users.map((one) => this.#idOf(one)))].join(' ')}\` first.`,
       })
     await volumes.remove(name)
     if (!(await volumes.has(name))) return [name]

@@ -29,7 +29,7 @@ export type ReplicatedDeps = {
   /** Includes those that are being deployed. */
   instances: () => Instance[]
   swept: () => Promise<void>
-  directory: Pick<Directory, 'list'>
+  directory: Pick<Directory, 'list' | 'refsOf'>
 }
 type Mount = { name: string; source: string; path: string }
 
@@ -51,6 +51,10 @@ export class Replicated implements Supply, Disposable {
         deps.directory
           .list()
           .flatMap(({ name: app, replicated = [] }) => replicated.map(({ name }) => ({ volume: name, app }))),
+      refsOf: (name) =>
+        deps.directory.refsOf(
+          deps.directory.list().filter((one) => one.replicated?.some((used) => used.name === name)),
+        ),
       keeps: (name) => deps.seats.standing().some(({ app }) => app.volumes?.some((one) => one.name === name)),
       stop: async (name) => void (await Promise.all(this.#using(name).map((one) => this.#stop(one)))),
     })
@@ -176,7 +180,7 @@ export class Replicated implements Supply, Disposable {
       'not-found',
       `the replicated volume ${name} of ${app} has been deleted, or is hidden from this machine`,
       {
-        next: `\`agent volume ls\` lists the volumes. To start with other data, run \`agent rm ${app}\` and deploy it again.`,
+        next: `\`agent volume ls\` lists the volumes. To start with other data, remove the app and deploy it again.`,
       },
     )
   }

@@ -36,7 +36,7 @@ export type AddressesDeps = GatewayDeps & {
   catalog: VpcCatalog
   vpn: VpnContainers
   /** This node's, including those that are being deployed. */
-  instances: () => (Supplied & { hasEnded: boolean; isRunning: boolean })[]
+  instances: () => (Supplied & { cid: string; hasEnded: boolean; isRunning: boolean })[]
 }
 
 /** A container's number in a VPC. */

@@ -63,8 +63,9 @@ export class VpcRequests {
     const known = viewOf(site, name)
     if (known.apps.length > 0) {
       const users = known.apps.map((one) => `${one.name} on ${one.node}`).join(', ')
+      const refs = site.directory.refsOf(site.directory.list().filter(({ vpcs }) => vpcs.includes(name)))
       throw new AgentError('taken', `the VPC ${name} is used by ${users}`, {
-        next: `Run \`agent rm ${[...new Set(known.apps.map((one) => one.name))].join(' ')}\` first.`,
+        next: refs.length > 0 ? `Run \`agent rm ${refs.join(' ')}\` first.` : 'Try again in a minute.',
       })
     }
     if (!known.created) return { vpcs: [] }

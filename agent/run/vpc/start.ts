@@ -46,8 +46,9 @@ export async function startVpcs(deps: Deps, stack: AsyncDisposableStack): Promis
       ...deps,
       catalog,
       instances: () =>
-        deps.instances().map(({ supplied, assignment, status }) => ({
+        deps.instances().map(({ supplied, cid, assignment, status }) => ({
           ...supplied,
+          cid,
           hasEnded: !!assignment.ended,
           isRunning: RUNNING.includes(status.state),
         })),

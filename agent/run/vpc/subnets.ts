@@ -6,13 +6,14 @@
  * A VPC whose apps are all on this node has no gateway, and works while the agent is down.
  */
 import type { Socket } from 'node:net'
+import { instanceId } from '../../../protocols/run/instance.ts'
 import { ALIAS_PATTERN, type VpcBody } from '../../../protocols/vpc/vpc.ts'
 import type { Warning } from '../../api/schemas.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { inspect, listContainers, removeContainer } from '../../podman/containers.ts'
 import { isReservedHost } from '../../reserved-names.ts'
 import { serviceName } from '../../routing/internal-names.ts'
-import { type Directory, idOf } from '../directory.ts'
+import type { Directory } from '../directory.ts'
 import { OWNER_LABEL } from '../host/container-spec.ts'
 import { hostsOf } from '../host/host-gateway.ts'
 import type { Supplied, Supply } from '../host/supply.ts'
@@ -164,11 +165,7 @@ export class Subnets implements Supply, AsyncDisposable {
       const covered = resolverIn(range, servers)
       if (covered === undefined) return []
       const users = this.#deps.instances().filter((one) => this.#seatsOf(one).some(({ subnet }) => subnet === name))
-      // By id, since a member may have given its app the name of another.
-      const ids = users
-        .flatMap(({ name: app, slot }) => this.#deps.directory.of(app).filter((one) => one.slot === slot))
-        .filter(({ peerId }) => peerId === this.#deps.network.self)
-        .map(idOf)
+      const ids = users.map((one) => this.#idOf(one))
       if (ids.length === 0) return []
       return {
         code: 'vpc.covers_resolver',
@@ -188,6 +185,11 @@ export class Subnets implements Supply, AsyncDisposable {
     if (!address) throw new AgentError('failed', 'its container has no address in the VPC')
     this.#addresses.set(container, addresses)
     return await (await this.#gatewayOf(subnet)).dial(address, port, signal)
+  }
+
+  /** For advice, since a member may have given its app the name of another. */
+  #idOf({ name, slot, cid }: Supplied & { cid: string }): string {
+    return instanceId(this.#deps.network.membership.self.key, { name, slot, app: cid })
   }
 
   #seatsOf({ name, container, app: { vpcs = [], uses = [] } }: Supplied): Seat[] {
@@ -234,7 +236,7 @@ export class Subnets implements Supply, AsyncDisposable {
       )
       if (subnet !== undefined && other !== undefined)
         throw new AgentError('taken', `${other.name} still uses the VPC ${vpc} with its earlier settings`, {
-          next: `Remove it with \`agent rm ${other.name}\`, and run it again.`,
+          next: `Remove it with \`agent rm ${this.#idOf(other)}\`, and run it again.`,
         })
       if (!instances().some(({ container }) => container === instance.container))
         throw new AgentError('not-found', `${instance.name} was removed`)

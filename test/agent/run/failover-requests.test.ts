@@ -26,7 +26,7 @@ test('ends the group of a moved app whose instance has yielded before the reques
   using db = openDatabase(':memory:')
   Seats.open(db)
   const grants = { lapseOf: () => undefined, memberOf: () => undefined }
-  const seats = new Seats(db, { id: 'home', name: 'home', self: 'nas' }, grants)
+  const seats = new Seats(db, { id: 'home', name: 'home', self: 'nas', nameOf: String }, grants)
   const term = { revision: 1, epoch: 1, holder: 'nas', app: 'cid', wanted: 'stopped' } as const
   const group = { id: 'old', voters: VOTERS, hosts: ['nas', 'pi'] }
   const fields = {
@@ -67,7 +67,7 @@ test.each([
   Seats.open(db)
   const seats = new Seats(
     db,
-    { id: 'home', name: 'home', self: 'pi' },
+    { id: 'home', name: 'home', self: 'pi', nameOf: String },
     { lapseOf: () => undefined, memberOf: () => undefined },
   )
   const [owners, own] = [manifestOf('1'), manifestOf('2')]
@@ -80,7 +80,7 @@ test.each([
   const guard = new Guard({
     seats,
     network: { self: 'pi' },
-    keeper: { tick: nothing },
+    keeper: { tick: nothing, makeRoom: nothing },
     host: { fit: nothing },
     fetchers: [],
     replicated: { copy: nothing },
@@ -104,7 +104,7 @@ test.each([false, true])(
     const guard = new Guard({
       seats: { guarding: nothing, add },
       network: { self: 'nas' },
-      keeper: { busy: new Set() },
+      keeper: { busy: new Set(), makeRoom: nothing },
       host: { run: nothing, get: () => ({ assignment: { manifest, earlier }, asked }) },
       grants: { verbsFor: () => ['run:privileged web'], missingService: nothing },
     } as unknown as GuardDeps)
