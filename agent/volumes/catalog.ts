@@ -68,7 +68,7 @@ export class VolumeCatalog implements Disposable {
   readonly #unsaved = new Set<string>()
 
   constructor(network: ClosedNetwork, inventory: Inventory, signer: StatementSigner) {
-    const { records, membership, members, self } = network
+    const { records, membership, members, scope, self } = network
     this.#network = network
     this.#inventory = inventory
     this.#signer = signer
@@ -95,6 +95,12 @@ export class VolumeCatalog implements Disposable {
     }
     this.#stack.defer(membership.onChange(reconsider))
     this.#stack.defer(members.onChange(reconsider))
+    // A member that withholds its record counts only while it is connected.
+    const reconsiderOf = (peerId: string) => {
+      if (members.get(peerId) === undefined) for (const key of this.#keysOf.get(peerId) ?? []) this.#changed(key)
+    }
+    this.#stack.defer(scope.onPeer(reconsiderOf))
+    this.#stack.defer(scope.onPeerGone(reconsiderOf))
     this.#stack.use(network.renew(VOLUME_KIND, LEASE_MS_MAX))
   }
 

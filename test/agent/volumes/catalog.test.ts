@@ -1,5 +1,5 @@
 /** Whose word about a volume counts, and how far. The other members are made up, so that they can lie. */
-import { mkdtempSync, rmSync } from 'node:fs'
+import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { describe, expect, it, onTestFinished, vi } from 'vitest'
@@ -21,7 +21,14 @@ import { Volumes } from '../../../agent/volumes/volumes.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { type Claim, proofOf } from '../../../protocols/volume/proof.ts'
-import { bodyOf, type Entry, emptyEntry, entryIn, type Snapshot } from '../../../protocols/volume/volume.ts'
+import {
+  bodyOf,
+  type Entry,
+  emptyEntry,
+  entryIn,
+  type Snapshot,
+  VOLUMES_PER_NODE_MAX,
+} from '../../../protocols/volume/volume.ts'
 import { DAY, makeFounder, NOW } from '../identity/homes.ts'
 
 const [self, nas, pi, liar] = [ephemeralNodeKey(), ephemeralNodeKey(), ephemeralNodeKey(), ephemeralNodeKey()]
@@ -65,7 +72,7 @@ function networkWith(grants: Grants, put = () => ({ seq: 1 })): ClosedNetwork {
     id: 'home',
     self: self.peerId,
     known: { restored: (member: Judged) => member },
-    records: { own: () => [], list: () => [], guard: (read: unknown) => read, put, onChange },
+    records: { own: () => [], list: () => [], guard: (read: unknown) => read, put, remove: () => undefined, onChange },
     membership: {
       allows: (grant: string, verb: string) => verb === grant,
       decide: () => ({ allowed: true }),
@@ -73,6 +80,7 @@ function networkWith(grants: Grants, put = () => ({ seq: 1 })): ClosedNetwork {
     },
     members: { get, nameOf: () => 'other', onChange },
     memberOf: get,
+    scope: { onPeer: onChange, onPeerGone: onChange },
     renew: () => new DisposableStack(),
   } as unknown as ClosedNetwork
 }
@@ -129,6 +137,19 @@ function replicaIn(
 describe('a member', () => {
   it('with a grant for another volume is ignored', () => {
     expect(catalogWith(LIES, { liar: 'volume:use other' }).expect(KEY).entries).toHaveLength(1)
+  })
+
+  it('without a record counts no more once its connection has ended', () => {
+    const grants: Grants = { liar: 'volume:use db' }
+    const network = networkWith(grants)
+    const onPeerGone = vi.fn((_listener: (peerId: string) => void) => () => undefined)
+    Object.assign(network.scope, { onPeerGone })
+    const catalog = new VolumeCatalog(network, new Inventory(openDatabase(':memory:')), self)
+    catalog.hear(liar.peerId, KEY, { seq: 1, body: bodyOf(EMPTY) })
+    expect(catalog.get(KEY)).toBeDefined()
+    delete grants.liar
+    onPeerGone.mock.lastCall?.[0](liar.peerId)
+    expect(catalog.get(KEY)).toBeUndefined()
   })
 
   it('with volume:use can delete the volume', () => {
@@ -335,9 +356,9 @@ describe('a member with volume:use only on this node, which asks early', () => {
       memberOf: get,
       nameOf: String,
       stateOf: () => 'away',
-      scope: { openStream: () => Promise.reject(new Error('no')) },
       log: { warn: () => undefined },
     })
+    Object.assign(network.scope, { openStream: () => Promise.reject(new Error('no')) })
     Object.assign(network.members, { get, list: () => [] })
     Object.assign(network.membership, {
       self: get(self.peerId),
@@ -350,7 +371,7 @@ describe('a member with volume:use only on this node, which asks early', () => {
     onTestFinished(() => rmSync(directory, { recursive: true }))
     const stores = Object.assign(new Stores({} as Disks, directory, 2 ** 30), { kindForCopy: async () => 'streams' })
     const shared = { inventory: new Inventory(openDatabase(':memory:')), key: self, graceMs: () => 0, stores }
-    return { liarIs, start: () => new Volumes(network, shared) }
+    return { liarIs, directory, start: () => new Volumes(network, shared) }
   }
 
   /** The liar poses as the writer, before this node has heard of the real one. */
@@ -384,6 +405,34 @@ describe('a member with volume:use only on this node, which asks early', () => {
     await expect(fetchFromNas(volumes)).rejects.toThrow(REFUSAL)
     await expect(volumes.perform(KEY, { op: 'copy' }, { ...QUIETLY, askedBy: nas.peerId })).rejects.toThrow(REFUSAL)
     await expect(volumes.copy(KEY, QUIETLY)).rejects.toThrow(PULLING)
+  })
+
+  it('loses its empty copies when it is no member, but not one whose disk has more than its record says', async () => {
+    const { start, liarIs, directory } = early()
+    const hollow = `db.${NEXT}`
+    {
+      await using before = start()
+      for (const key of [KEY, hollow]) {
+        before.catalog.hear(liar.peerId, key, { seq: 1, body: bodyOf(EMPTY) })
+        await before.perform(key, { op: 'hold' }, { ...QUIETLY, askedBy: liar.peerId })
+      }
+      writeFileSync(join(directory, before.replicas.idOf(KEY), `${nth(1).name}_full_1_`), 'data')
+    }
+    liarIs.member = false
+    await using volumes = start()
+    await expect.poll(() => volumes.catalog.ownKeys()).toEqual([KEY])
+  })
+
+  it('finds room when all slots hold deletions that no user contradicts', async () => {
+    await using volumes = early().start()
+    const { store: _, ...nothing } = EMPTY
+    // Waits for the first tidying, which would forget them.
+    await volumes.replicas.drop(KEY, {})
+    for (let id = 0; id < VOLUMES_PER_NODE_MAX; id++)
+      volumes.catalog.put(`old.${String(id).padStart(16, '0')}`, { ...nothing, removed: true })
+    await holdForLiar(volumes)
+    expect(volumes.catalog.ownKeys()).toHaveLength(VOLUMES_PER_NODE_MAX)
+    expect(volumes.catalog.ownKeys()).toContain(KEY)
   })
 
   it('gains nothing by making this node the later writer', async () => {
