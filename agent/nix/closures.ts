@@ -25,6 +25,7 @@ import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { Sides, sideOf } from '../content/sides.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { CpuBudget } from '../mesh/limits/cpu-budget.ts'
+import { SlotsByPeer } from '../slots.ts'
 import { isSignature, type SignedFacts } from './signing.ts'
 
 /** Try the next publisher after this much silence: Nix does not wait long for a narinfo. */
@@ -43,6 +44,8 @@ const PENDING_MAX = 256
 const LOADS_PER_STRANGER_MAX = 16
 /** A member's: Nix may want paths from many of its closures at once. */
 const LOADS_PER_MEMBER_MAX = 64
+/** Loads that have their blobs in memory, up to 8 MiB each: of one publisher, and of all. */
+const IN_MEMORY_MAX = { each: 2, all: 8 }
 /** Of the CPU time, for decoding manifests. One can take 700 ms. */
 const SHARE = { open: 0.1, closed: 0.5 }
 
@@ -123,6 +126,8 @@ export class Closures implements AsyncDisposable {
   /** By `pendingKeyOf`. */
   readonly #pending = new Sides(() => new Map<string, Pending>())
   readonly #pendingOfKnown = new Map<string, Pending>()
+  readonly #slots = new Sides(() => new SlotsByPeer(IN_MEMORY_MAX.each, IN_MEMORY_MAX.all))
+  readonly #slotsOfKnown = new SlotsByPeer(IN_MEMORY_MAX.each, IN_MEMORY_MAX.all)
 
   constructor(deps: Deps) {
     this.#deps = deps
@@ -204,18 +209,26 @@ export class Closures implements AsyncDisposable {
   }
 
   async #fetch(wanted: Wanted): Promise<PublishedClosure> {
-    const { body } = wanted
+    const { body, network, peerId, tier } = wanted
     const signal = withTimeout(LOAD_MS_MAX, this.#stopping.signal)
-    const [manifestBytes, signatureBytes] = await Promise.all([
-      this.#blob(blobOf(body.cid).digest, wanted, signal),
-      this.#blob(blobOf(body.signatures).digest, wanted, signal),
+    const [readManifest, readSignatures] = await Promise.all([
+      this.#fetchBlob(blobOf(body.cid).digest, wanted, signal),
+      this.#fetchBlob(blobOf(body.signatures).digest, wanted, signal),
     ])
-    const budget = this.#budgets[sideOf(wanted.network)]
+    using slot = new DisposableStack()
+    slot.defer(await (tier === undefined ? this.#slots.of(network) : this.#slotsOfKnown).take(peerId, signal))
+    const [manifestBytes, signatureBytes] = await Promise.all([readManifest(), readSignatures()])
+    const budget = this.#budgets[sideOf(network)]
     while (budget.waitMs > 0) await delay(budget.waitMs, undefined, { signal })
     return this.peek(body) ?? budget.spend(() => closureOf(manifestBytes, signatureBytes))
   }
 
-  async #blob(digest: Digest, { network, sources }: Wanted, signal: AbortSignal): Promise<Uint8Array> {
+  /** Resolves with a function that reads it. Until then it waits on the disk, or with the peer if there is no room. */
+  async #fetchBlob(
+    digest: Digest,
+    { network, sources }: Wanted,
+    signal: AbortSignal,
+  ): Promise<() => Promise<Uint8Array>> {
     const { fetcher, blobs, passThrough, isFileIn } = this.#deps
     const options = () => ({
       network,
@@ -226,22 +239,23 @@ export class Closures implements AsyncDisposable {
       evenIfHere: !isFileIn(digest, network),
       isUnrequested: network === OPEN_NETWORK_ID,
     })
-    const source = await fetcher.fetch(digest, options()).then(
-      () => blobs.open(digest),
+    const open = await fetcher.fetch(digest, options()).then(
+      () => () => blobs.open(digest),
       (error: unknown) => {
         if (passThrough === undefined || !(error instanceof AgentError) || error.code !== 'limit') throw error
-        return passThrough.open(digest, options())
+        return () => passThrough.open(digest, options())
       },
     )
-    if (!source) throw new AgentError('not-found', `the manifest ${digest} is no longer stored`)
-    try {
-      if (source.sizeBytes > MANIFEST_BYTES_MAX)
-        throw new WireError('too-large', `a manifest of ${source.sizeBytes} bytes`)
-      const chunks: Uint8Array[] = []
-      for await (const chunk of source.read(0, source.sizeBytes, signal)) chunks.push(chunk)
-      return Buffer.concat(chunks)
-    } finally {
-      await source.close?.()
+    return async () => {
+      const source = await open()
+      if (!source) throw new AgentError('not-found', `the manifest ${digest} is no longer stored`)
+      try {
+        if (source.sizeBytes > MANIFEST_BYTES_MAX)
+          throw new WireError('too-large', `a manifest of ${source.sizeBytes} bytes`)
+        return Buffer.concat(await Array.fromAsync(source.read(0, source.sizeBytes, signal)))
+      } finally {
+        await source.close?.()
+      }
     }
   }
 }

@@ -190,6 +190,18 @@ it.each([OPEN_NETWORK_ID, CLOSED])('are not decoded while their share of the CPU
   expect((await loading).root).toBeDefined()
 })
 
+it('stay on the disk while they wait for the CPU, except for a few', async () => {
+  const { closures, blobs, peers, publish } = network()
+  const bodies = await Promise.all(Array.from({ length: 64 }, (_, nth) => publish(nth)))
+  using waitMs = vi.spyOn(CpuBudget.prototype, 'waitMs', 'get').mockReturnValue(1)
+  using open = vi.spyOn(blobs, 'open')
+  const loads = bodies.map((body, nth) => closures.load({ ...from(body, 'peer'), peerId: `key ${nth}` }, never))
+  await expect.poll(() => peers.asked.length > 64 && waitMs.mock.calls.length > 100).toBe(true)
+  expect(open).toHaveBeenCalledTimes(2 * 8)
+  waitMs.mockReturnValue(0)
+  await Promise.all(loads)
+})
+
 it('of one member wait for their turn beyond its share, and leave room for other members', async () => {
   const { closures, peers, publish } = network()
   const go = Promise.withResolvers<void>()
