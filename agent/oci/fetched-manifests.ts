@@ -15,6 +15,7 @@ import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../conten
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
 import { CpuBudget } from '../mesh/limits/cpu-budget.ts'
+import { SlotsByPeer } from '../slots.ts'
 import { factsOf, type ImageFacts } from './image-facts.ts'
 import type { LocalRepositories } from './local-repositories.ts'
 import { MANIFEST_BYTES_MAX, type Manifest, readManifest } from './manifests.ts'
@@ -58,6 +59,7 @@ export class FetchedManifests {
   readonly #init: FetchedManifestsInit
   /** By account. Users with rights share one. */
   readonly #budgets = new Map<number | undefined, CpuBudget>()
+  readonly #turns = new SlotsByPeer(1, Number.POSITIVE_INFINITY)
 
   constructor(init: FetchedManifestsInit) {
     this.#init = init
@@ -68,9 +70,14 @@ export class FetchedManifests {
     const { local, parts } = this.#init
     const held = await local.resolve(name, { digest: wanted.digest })
     if (held === undefined || parts.isNoted(name, wanted.digest)) return held
-    const bytes = await wholeOf(await held.open(signal), held.sizeBytes, signal)
-    await this.#charged(name, signal, () => this.#note(name, wanted, readManifest(bytes, held.mediaType)))
+    await this.read(name, held, (manifest) => this.#note(name, wanted, manifest), signal)
     return held
+  }
+
+  /** Parses a stored manifest within the caller's share. `pick` should keep little of it, since any number of requests may wait afterwards. */
+  read<T>(name: RepositoryName, held: HeldManifest, pick: (manifest: Manifest) => T, signal: AbortSignal): Promise<T> {
+    const load = async () => await wholeOf(await held.open(signal), held.sizeBytes, signal)
+    return this.#charged(name, signal, load, (bytes) => pick(readManifest(bytes, held.mediaType)))
   }
 
   /** Fetches a manifest from a network's peers. @throws {AgentError} as BlobFetcher.fetch */
@@ -120,13 +127,21 @@ export class FetchedManifests {
     })
   }
 
-  /** Runs work on a manifest within the caller's share. Only its synchronous part is charged. */
-  async #charged<T>(name: RepositoryName, signal: AbortSignal, work: () => T | Promise<T>): Promise<T> {
-    if (name.space !== OPEN_NETWORK_ID && !name.isForAnyone) return await work()
+  /** Runs work on a manifest within the caller's share. Only its synchronous part is charged. Work that waits has not loaded its bytes yet. */
+  async #charged<T>(
+    name: RepositoryName,
+    signal: AbortSignal,
+    load: () => Promise<Uint8Array>,
+    work: (bytes: Uint8Array) => T | Promise<T>,
+  ): Promise<T> {
+    if (name.space !== OPEN_NETWORK_ID && !name.isForAnyone) return await work(await load())
+    using turn = new DisposableStack()
+    turn.defer(await this.#turns.take(String(name.account), signal))
     const budget = this.#budgets.get(name.account) ?? new CpuBudget(SHARE)
     setLatest(this.#budgets, name.account, budget, BUDGETS_MAX)
     while (budget.waitMs > 0) await untilAborted(delay(budget.waitMs, undefined, { ref: false }), signal)
-    return await budget.spend(work)
+    const bytes = await load()
+    return await budget.spend(() => work(bytes))
   }
 
   /** Returns whether all parts were recorded. */
@@ -148,27 +163,22 @@ export class FetchedManifests {
   async #take(name: RepositoryName, wanted: WantedManifest, signal: AbortSignal): Promise<HeldManifest> {
     const { local, blobs } = this.#init
     const { digest, blob, mediaType } = wanted
-    const source = await blobs.open(blob, signal)
-    if (source === undefined)
-      throw new AgentError('not-found', `the manifest ${digest} is no longer stored on this node`)
-    if (source.sizeBytes > MANIFEST_BYTES_MAX) {
+    const load = async () => {
+      const source = await blobs.open(blob, signal)
+      if (source === undefined)
+        throw new AgentError('not-found', `the manifest ${digest} is no longer stored on this node`)
+      if (source.sizeBytes <= MANIFEST_BYTES_MAX) return await wholeOf(source, source.sizeBytes, signal)
       await source.close?.()
       throw new AgentError('corrupt', `${digest} is too large for a manifest: it has ${source.sizeBytes} bytes`)
     }
-    const bytes = await wholeOf(source, source.sizeBytes, signal)
-    checkDigest(bytes, digest)
-    const manifest = await this.#charged(name, signal, async () => {
+    const found = await this.#charged(name, signal, load, async (bytes) => {
+      checkDigest(bytes, digest)
       const read = readManifest(bytes, mediaType === '' ? undefined : mediaType)
       if (this.#note(name, wanted, read) && !wanted.isUnlisted)
         await local.adoptManifest(name, { digest, tags: [], bytes, mediaType: read.mediaType }, signal)
-      return read
+      return { sizeBytes: bytes.byteLength, mediaType: read.mediaType }
     })
-    return {
-      digest,
-      sizeBytes: bytes.byteLength,
-      mediaType: manifest.mediaType,
-      open: (reader) => opened(blobs, blob, reader),
-    }
+    return { digest, ...found, open: (reader) => opened(blobs, blob, reader) }
   }
 }
 

@@ -1,10 +1,10 @@
 /** Bounds a walk through nested indexes. Other nodes write them, and a few small ones can name each other billions of times. */
 import { withTimeout } from '../abort.ts'
-import { wholeOf } from './fetched-manifests.ts'
+import { type FetchedManifests, wholeOf } from './fetched-manifests.ts'
 import type { ImageTag } from './image-tags.ts'
 import { isIndex, type Manifest, readManifest } from './manifests.ts'
 import type { OciDigest } from './names.ts'
-import type { HeldManifest } from './repositories.ts'
+import type { HeldManifest, Repositories, RepositoryName } from './repositories.ts'
 
 /** Manifests read at any depth, and their total size, which also bounds the references in them. */
 const MANIFESTS_MAX = 4_096
@@ -45,8 +45,9 @@ export class ManifestWalk {
 
 /** Fetches the manifests of images, which records their parts, until `find` has a result. Unavailable ones are skipped. */
 export async function searchImages<T>(
+  name: RepositoryName,
   images: readonly ImageTag[],
-  resolve: (digest: OciDigest, signal: AbortSignal) => Promise<HeldManifest | undefined>,
+  { repositories, fetched }: { repositories: Pick<Repositories, 'resolve'>; fetched: Pick<FetchedManifests, 'read'> },
   find: () => T | undefined,
   signal: AbortSignal,
 ): Promise<T | undefined> {
@@ -57,10 +58,12 @@ export async function searchImages<T>(
     if (size > leftBytes || !walk.isNew(digest)) return []
     // The claimed size is reserved, and corrected once the true one is known.
     leftBytes -= size
-    const held = await resolve(digest, limited).catch(() => undefined)
+    const held = await repositories.resolve(name, { digest }, limited).catch(() => undefined)
     leftBytes += size - (held?.sizeBytes ?? 0)
     if (held === undefined || leftBytes < 0 || !isIndex(held.mediaType)) return []
-    return (await walk.read(held, limited))?.manifest.manifests ?? []
+    const firstOf = ({ manifests }: Manifest) =>
+      manifests.slice(0, SEARCHED_MAX).map(({ digest, size }) => ({ digest, size }))
+    return await fetched.read(name, held, firstOf, limited)
   }
   let waiting = images.map(({ body }) => ({ digest: body.digest as OciDigest, size: body.sizeBytes }))
   for (let count = 0; count < SEARCHED_MAX; count += SEARCHED_AT_ONCE) {

@@ -10,7 +10,7 @@ import { createHash } from 'node:crypto'
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
 import { setLatest } from '../../protocols/latest.ts'
-import { withTimeout } from '../abort.ts'
+import { untilAborted, withTimeout } from '../abort.ts'
 import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../content/content.ts'
 import type { PassThrough } from '../content/fetch/pass-through.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
@@ -49,6 +49,9 @@ const CHECKED_LAYERS_MAX = 128
 /** How long peers are not believed about a layer that a push had to fetch, and for how many layers. The client tries again well before. */
 const DOUBT_MS = 60 * 60_000
 const DOUBTED_MAX = 4_096
+/** Blobs whose SHA-512 is remembered, and the time to read one from the disk. */
+const LONG_HASHES_MAX = 4_096
+const HASH_MS_MAX = 60 * 60_000
 
 /** What repositories need from a network. */
 export type ImageNetwork = {
@@ -94,6 +97,7 @@ export class NetworkRepositories implements Repositories {
   readonly #init: NetworkRepositoriesInit
   /** When a push last lacked each layer, by `layerKey`. If it is still missing, a peer's claim to have it has kept the client from uploading it. */
   readonly #doubted = new Map<string, number>()
+  readonly #longHashes = new Map<Digest, Promise<string>>()
 
   constructor(init: NetworkRepositoriesInit) {
     this.#init = init
@@ -114,8 +118,9 @@ export class NetworkRepositories implements Repositories {
   async #hasLayers(name: RepositoryName, held: HeldManifest, signal: AbortSignal): Promise<boolean> {
     const network = this.#networkOf(name)
     if (isIndex(held.mediaType) || network.tags.isPushed(calledIn(network, name), held.digest)) return true
-    const layers = (await new ManifestWalk().read(held, signal))?.manifest.blobs ?? []
-    for (const { digest } of layers.filter(({ isForeign }) => !isForeign).slice(0, CHECKED_LAYERS_MAX)) {
+    const layersOf = ({ blobs }: Manifest) =>
+      blobs.flatMap(({ digest, isForeign }) => (isForeign ? [] : digest)).slice(0, CHECKED_LAYERS_MAX)
+    for (const digest of await this.#init.fetched.read(name, held, layersOf, signal)) {
       const layer = await this.blob(name, digest, signal)
       if (layer === undefined || (await layer.isAvailable?.(signal)) === false) return false
     }
@@ -385,8 +390,8 @@ export class NetworkRepositories implements Repositories {
     // Most unknown blobs are the new layers of a push, which no peer has.
     if (algorithmOf(digest) === 'sha256' && !(await network.isHeld(ownerOf(network, name), digestHex(digest), signal)))
       return undefined
-    const resolve = (one: OciDigest, until: AbortSignal) => this.resolve(name, { digest: one }, until)
-    return await searchImages(images, resolve, () => this.#init.parts.find(name, digest), signal)
+    const { fetched, parts } = this.#init
+    return await searchImages(name, images, { repositories: this, fetched }, () => parts.find(name, digest), signal)
   }
 
   /** Whether one of the repository's indexes names the manifest. */
@@ -506,18 +511,18 @@ export class NetworkRepositories implements Repositories {
   async #openLong({ digest, blob }: Part & { blob: Digest }, options: FetchOptions): Promise<BlobSource> {
     const { local, fetcher, blobs } = this.#init
     await fetcher.fetch(blob, options)
-    const source = await opened(blobs, blob, options.signal)
-    try {
-      const hasher = createHash('sha512')
-      for await (const chunk of source.read(0, source.sizeBytes, options.signal)) hasher.update(chunk)
-      if (hasher.digest('hex') !== digestHex(digest))
-        throw new AgentError('corrupt', `what is announced to be ${digest} is something else`)
-      local.nameBlob(digest, blob)
-      return source
-    } catch (error) {
-      await source.close?.()
-      throw error
-    }
+    if ((await untilAborted(this.#longHashOf(blob), options.signal)) !== digestHex(digest))
+      throw new AgentError('corrupt', `what is announced to be ${digest} is something else`)
+    local.nameBlob(digest, blob)
+    return await opened(blobs, blob, options.signal)
+  }
+
+  /** Remembered, or each request under a false name would hash the blob again. */
+  #longHashOf(blob: Digest): Promise<string> {
+    const hash = this.#longHashes.get(blob) ?? sha512Of(this.#init.blobs, blob)
+    setLatest(this.#longHashes, blob, hash, LONG_HASHES_MAX)
+    hash.catch(() => this.#longHashes.delete(blob))
+    return hash
   }
 
   async #describe(name: RepositoryName, held: HeldManifest, signal: AbortSignal): Promise<AnnouncedManifest> {
@@ -590,6 +595,19 @@ function announceUntagged({ tags }: ImageNetwork, { path }: RepositoryName, mani
   const called = tags.callOf(path)
   const seemsElsewhere = tags.announcement(called, digest) === undefined && tags.isElsewhere(called, digest)
   if (!isFoundByHash || seemsElsewhere) tags.addManifest(path, manifest)
+}
+
+/** In hex. It goes on when the client has gone, or a client could have it started again and again. */
+async function sha512Of(blobs: Pick<BlobStore, 'open'>, blob: Digest): Promise<string> {
+  const signal = withTimeout(HASH_MS_MAX)
+  const source = await opened(blobs, blob, signal)
+  try {
+    const hasher = createHash('sha512')
+    for await (const chunk of source.read(0, source.sizeBytes, signal)) hasher.update(chunk)
+    return hasher.digest('hex')
+  } finally {
+    await source.close?.()
+  }
 }
 
 function layerKey({ space, path }: RepositoryName, digest: OciDigest): string {

@@ -183,8 +183,8 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
         return await this.#fromMembers(target, target.network, { ...part, blob }, signal)
       if (!target.network || !this.#membersStandIn(target, error)) throw error
       const images = target.network.tags.newest(`${target.registry.prefix}/${target.path}`, SEARCHED_TAGS_MAX)
-      const resolve = (one: OciDigest, until: AbortSignal) => this.resolve(name, { digest: one }, until)
-      const known = await searchImages(images, resolve, () => parts.find(name, digest), signal)
+      const from = { repositories: this, fetched: this.#init.fetched }
+      const known = await searchImages(name, images, from, () => parts.find(name, digest), signal)
       if (known === undefined) throw error
       return await this.#fromMembers(target, target.network, { ...known, blob }, signal)
     }

@@ -187,7 +187,19 @@ it('closes a blob when its client hangs up while its SHA-512 is checked', async 
     )
   })
   await expect(held?.open(client.signal)).rejects.toThrow('hung up')
-  expect(close).toHaveBeenCalledOnce()
+  await vi.waitFor(() => expect(close).toHaveBeenCalledOnce(), SOON_MS_MAX)
+})
+
+it('hashes a blob once, however often it is asked for under a false SHA-512', async () => {
+  const layer = Buffer.from('false digest')
+  const digest = `sha512:${'0'.repeat(128)}` as OciDigest
+  await stranger.store.publish(layer, HOME)
+  const name = await publish('false', layer)
+  parts.note(name, undefined, [{ digest, blob: digestOf(layer).slice(7), sizeBytes: layer.length }])
+  using open = vi.spyOn(here.store.blobs, 'open')
+  for (let tries = 0; tries < 3; tries++)
+    await expect(read(repositories.blob(name, digest, never))).rejects.toMatchObject({ code: 'corrupt' })
+  expect(open).toHaveBeenCalledOnce()
 })
 
 it('keeps the parts of a manifest when another network has many, and restores dropped ones', async () => {
@@ -240,9 +252,25 @@ it('does not fetch more manifests for a search than its budget allows', async ()
     { length: 32 },
     (_, nth) => ({ body: { digest: digestOf(Buffer.of(nth)), sizeBytes } }) as unknown as ImageTag,
   )
-  const resolve = vi.fn(async (digest: OciDigest) => ({ digest, sizeBytes, mediaType: OCI_MANIFEST, open: vi.fn() }))
-  await searchImages(images, resolve, () => undefined, never)
+  const resolve = vi.fn().mockResolvedValue({ sizeBytes, mediaType: OCI_MANIFEST })
+  const from = { repositories: { resolve }, fetched: { read: vi.fn() } }
+  await searchImages({} as RepositoryName, images, from, () => undefined, never)
   expect(resolve).toHaveBeenCalledTimes(2)
+})
+
+it('reads no index for a search while its user’s share of the CPU is used up', async () => {
+  const name = anyone({ space: HOME, path: 'searched' as RepositoryPath, text: 'searched' })
+  const images = [{ body: { digest: digestOf(Buffer.of(1)), sizeBytes: 1 } } as unknown as ImageTag]
+  const open = vi.fn()
+  const resolve = vi.fn().mockResolvedValue({ sizeBytes: 1, mediaType: OCI_INDEX, open })
+  const fetched = new FetchedManifests({ local, parts, blobs: here.store.blobs, fetcher: here.fetcher })
+  using waitMs = vi.spyOn(CpuBudget.prototype, 'waitMs', 'get').mockReturnValue(60_000)
+  const hangUp = new AbortController()
+  const searching = searchImages(name, images, { repositories: { resolve }, fetched }, () => undefined, hangUp.signal)
+  await vi.waitUntil(() => waitMs.mock.calls.length > 0, SOON_MS_MAX)
+  hangUp.abort(new Error('gone'))
+  await expect(searching).rejects.toThrow('gone')
+  expect(open).not.toHaveBeenCalled()
 })
 
 describe('an image that names the blob of a private one', () => {
