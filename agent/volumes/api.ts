@@ -197,6 +197,6 @@ export function volumeRoutes({ siteOf, siteWith, sitesOf }: Sites): Route[] {
 }
 
 /** The disk is shared with networks where a confined caller has no say, so its volumes get only `volume_room`. */
-function roomFor({ confinedTo }: Caller): Pick<Work, 'isRemote'> {
-  return confinedTo === undefined ? {} : { isRemote: true }
+function roomFor({ confinedTo }: Caller): Pick<Work, 'isConfined'> {
+  return confinedTo === undefined ? {} : { isConfined: true }
 }

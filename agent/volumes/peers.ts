@@ -25,8 +25,8 @@ const STATE_MS_MAX = 8_000
 export type Work = {
   step: (text: string) => void
   signal: AbortSignal
-  /** Another member has asked for it. */
-  isRemote?: true
+  /** It is done with this node's grants, but for a member that manages only this network here. */
+  isConfined?: true
   /** The peer id of the member that it is done for, also through an app. By default this node. */
   askedBy?: string
   /** In a takeover, only these members count as online. */

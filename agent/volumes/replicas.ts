@@ -75,17 +75,18 @@ export class Replicas implements AsyncDisposable {
 
   /** The replica, in an image. A copy in stream files is converted. Other members get no more than `volume_room`. @throws {AgentError} `failed`, `limit` */
   image(volume: Pick<Volume, 'key' | 'sizeBytes' | 'copies'>, work: Work): Promise<Kept> {
-    const { catalog, stores } = this.#deps
+    const { catalog, stores, network } = this.#deps
     const { key, sizeBytes } = volume
+    const guest = work.isConfined || (work.askedBy ?? network.self) !== network.self || undefined
     return this.#turns.take(async () => {
       await stores.expectImage(this.idOf(key), sizeBytes)
       const kept = this.#staying(key)
       const isThere = kept !== undefined && catalog.own(key)?.store === 'image'
-      if (work.isRemote && !isThere) await stores.kindForCopy(this.idOf(key), sizeBytes, 0)
+      if (guest && !isThere) await stores.kindForCopy(this.idOf(key), sizeBytes, 0)
       const image = isThere
         ? kept
         : await (kept === undefined ? this.#add(volume, 'image', work) : this.#convert(kept, work))
-      image.replica.update({ guest: work.isRemote })
+      image.replica.update({ guest })
       return image
     })
   }

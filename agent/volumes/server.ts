@@ -141,7 +141,6 @@ export class VolumeServer implements AsyncDisposable {
     return await this.#deps.volumes.perform(key, request, {
       step,
       signal: abort.signal,
-      isRemote: true,
       askedBy: peerId,
     })
   }

@@ -135,7 +135,7 @@ export class Volumes implements AsyncDisposable {
   /** The new volume is attached here. */
   create(
     { name, sizeBytes, copies }: { name: string; sizeBytes: number; copies: number },
-    asked: Pick<Work, 'isRemote'> = {},
+    asked: Pick<Work, 'isConfined'> = {},
   ): Promise<VolumeView> {
     return this.#creating.take(async () => {
       const all = this.catalog.keys().flatMap((one) => (nameOf(one) === name ? (this.catalog.get(one) ?? []) : []))

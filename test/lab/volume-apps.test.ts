@@ -175,6 +175,16 @@ describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () =
     expect(await succeeds(pi, ...run, '--rm', image, 'cat', '/data/a')).toBe('hello\n')
   })
 
+  test('brings no volume to another member’s app beyond the room that its machine offers', async () => {
+    await says(net.pi.agent, 'volume', 'create', 'large', ...SIZE, '--copies', '0')
+    await net.nas.restartAgent({ env: { UNDERNET_VOLUME_ROOM: '100MiB' } })
+    const run = [...APP, '-v', 'large:/data', '--node', 'nas', '--', 'true']
+    await expect.poll(() => says(net.nas.agent, 'volume', 'ls')).toMatch(/^large /m)
+    await expect.poll(() => refuses(net.pi.agent, ...run)).toContain('no room within `volume_room`')
+    await net.nas.restartAgent({ env: {} })
+    await allSee([net.laptop, net.nas.agent, net.pi.agent], ['laptop', 'nas', 'pi'])
+  })
+
   test('brings no volume to an app from a machine where its asker may not use it', async () => {
     const grants = [
       ['*', '*', '"run:start *", "run:host *", "image:pull *", "image:push *"'],
