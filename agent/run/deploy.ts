@@ -6,7 +6,7 @@ import { randomInt } from 'node:crypto'
 import { setTimeout as delay } from 'node:timers/promises'
 import { manifestCid } from '../../protocols/artifact/artifact.ts'
 import { type App, decodeApp, encodeApp, outlineOf } from '../../protocols/run/app.ts'
-import { AUTHORS_MAX, type RunRequest } from '../../protocols/run/exchange.ts'
+import type { RunRequest } from '../../protocols/run/exchange.ts'
 import { slotName } from '../../protocols/run/instance.ts'
 import { withTimeout } from '../abort.ts'
 import type { MemberView } from '../catalog/members.ts'
@@ -21,7 +21,7 @@ import type { Directory, Placed } from './directory.ts'
 import { chooseGroup, expectMovable, formGroup, votersOf } from './failover/groups.ts'
 import { isImageVolume } from './host/image-volumes.ts'
 import { type Asking, type Hosts, mayHost } from './hosts.ts'
-import { type Candidate, type Choice, place } from './placement.ts'
+import { type Candidate, place } from './placement.ts'
 import { expectNoConflict } from './replaced.ts'
 import { agreeing, expectAttachable, expectSurvivable, plainVolumesOf, replicatedOf } from './volume-rules.ts'
 
@@ -108,6 +108,7 @@ async function plan(job: Job): Promise<Step[]> {
   const involved = [...reachable, ...holders, ...replicatedOf(site, app).flatMap(({ writer }) => writer ?? [])]
   const candidates = await candidatesOf(job, app, new Set(involved.map(({ peerId }) => peerId)))
   const isOnEach = wanted.everywhere === true || (nodes.length > 1 && wanted.replicas === undefined)
+  if (!isOnEach && wanted.replicas === undefined) expectOwnCount(wanted, current.length)
   const refused = nodes.length > 0 && candidates.find(({ refusal }) => refusal !== undefined)?.refusal
   if (refused) throw refused
   const choices = place(
@@ -122,7 +123,6 @@ async function plan(job: Job): Promise<Step[]> {
     },
     candidates,
   ).map((one) => ({ ...one, slot: wanted.slot ?? one.slot }))
-  if (!isOnEach && wanted.replicas === undefined) await expectTrustedCount(job, app, current, choices)
   const cid = manifestCid(manifest).toString()
   const steps = choices.map(({ slot, peerId, why }): Step => {
     const before = current.find((one) => one.slot === slot)
@@ -152,38 +152,12 @@ async function plan(job: Job): Promise<Step[]> {
   return steps
 }
 
-/**
- * An update keeps the number of replicas, but any member that may start the app somewhere can add some. So a number that this node did not ask
- * for is kept only if those who may have chosen it could run the app on the same nodes.
- *
- * @throws {AgentError} `usage`
- */
-async function expectTrustedCount(
-  { site: { network, hosts }, wanted, signal }: Job,
-  app: App,
-  current: readonly Placed[],
-  choices: readonly Choice[],
-): Promise<void> {
-  const { name, ownReplicas = 1 } = wanted
-  if (current.length <= ownReplicas) return
-  const others = new Set(current.flatMap(({ peerId, placedBy = peerId }) => [peerId, placedBy]))
-  others.delete(network.self)
-  const refusal = (why: string) =>
-    new AgentError('usage', `${name} has ${current.length} replicas, more than this machine asked for, and ${why}`, {
-      next: `Check \`agent ps\`. Then add \`--replicas ${current.length}\` to keep them all, or a lower number to remove the rest.`,
-    })
-  if (others.size > AUTHORS_MAX) throw refusal('many members could have added some')
-  const request = { op: 'fit', name, app: encodeApp(outlineOf(app)) } as const
-  for (const peerId of new Set(choices.map((one) => one.peerId))) {
-    const authors = [...others].filter((one) => one !== peerId)
-    if (authors.length === 0) continue
-    await hosts
-      .ask(peerId, { ...request, authors }, 'room', { signal: withTimeout(FIT_MS_MAX, signal) })
-      .catch((cause: unknown) => {
-        signal.throwIfAborted()
-        throw refusal(`a member with fewer rights could have added some (${reasonOf(cause)})`)
-      })
-  }
+/** An update keeps the number of replicas, but any member that may start the app somewhere can add some. @throws {AgentError} `usage` */
+function expectOwnCount({ name, ownReplicas = 1 }: Deployment, count: number): void {
+  if (count <= ownReplicas) return
+  throw new AgentError('usage', `${name} has ${count} replicas, which is more than this machine has asked for`, {
+    next: `Check them with \`agent ps\`. Then add \`--replicas ${count}\` to keep them all, or a lower number to remove the rest.`,
+  })
 }
 
 /** A flag is easily forgotten, whereas a compose file says all there is. @throws {AgentError} `usage` */

@@ -1,7 +1,9 @@
 /** What the members that watch over an instance with failover say to each other, and the times that they must agree on. See spec.md. */
+import { createHash, randomBytes } from 'node:crypto'
 import { z } from 'zod'
+import { encodeCbor } from '../cbor.ts'
 import { ordinal } from '../ordinal.ts'
-import { cidText, groupId, peerId, STANDBYS_MAX } from './instance.ts'
+import { cidText, groupId, peerId, type Slot, STANDBYS_MAX } from './instance.ts'
 
 /** With two, neither could tell a dead partner from a broken link. */
 export const VOTERS_MIN = 3
@@ -15,6 +17,10 @@ export const LEASE_MS = 20_000
 export const SILENCE_MS = 35_000
 /** Between a claim and the takeover, so that a holder or a better claim can be heard. */
 export const CLAIM_MS = 2_000
+
+/** A group's id has 32 digits. These begin it and are random; the rest are a hash. */
+const NONCE_DIGITS = 10
+const HASH_DIGITS = 22
 
 const distinct = (all: string[]) => new Set(all).size === all.length
 
@@ -61,6 +67,21 @@ export type Group = z.infer<typeof group>
 export type Term = z.infer<typeof term>
 export type Call = z.infer<typeof call>
 export type Vote = z.infer<typeof vote>
+
+/** What a group's id stands for. Records publish the id, and votes name nothing else, so nobody must be able to form another group under it. */
+export type Founding = Slot & Omit<Group, 'id'> & { asker: string }
+
+export function groupIdOf(
+  { name, slot, voters, hosts, asker }: Founding,
+  nonce = randomBytes(NONCE_DIGITS / 2).toString('hex'),
+): string {
+  const hash = createHash('sha256').update(encodeCbor(['undernet/group/1', nonce, asker, name, slot, voters, hosts]))
+  return nonce + hash.digest('hex').slice(0, HASH_DIGITS)
+}
+
+export function isFoundedBy(asker: string, { name, slot }: Slot, { id, voters, hosts }: Group): boolean {
+  return id === groupIdOf({ name, slot, voters, hosts, asker }, id.slice(0, NONCE_DIGITS))
+}
 
 /** Positive if `a` is the later term. The revision comes first, so that no takeover can undo a change that a majority has stored. */
 export function compareTerms(a: Term, b: Term): number {

@@ -7,6 +7,7 @@ import { Frames } from '../../protocols/frame.ts'
 import { decodeToken } from '../../protocols/membership/token.ts'
 import { encodeApp } from '../../protocols/run/app.ts'
 import { decodeRunReply, RUN_PROTOCOL, type RunReply } from '../../protocols/run/exchange.ts'
+import { groupIdOf } from '../../protocols/run/failover.ts'
 import type { RealAgent } from '../agents.ts'
 import { Attacker } from '../lab/attacker.ts'
 import { needs } from '../needs.ts'
@@ -78,16 +79,13 @@ describe('a member', needs('rootless podman'), () => {
     expect(await instancesOf(net.laptop, 'web')).toHaveLength(1)
   })
 
-  test('with fewer rights does not choose how many replicas of an app write to a volume', async () => {
+  test('does not choose how many replicas of an app write to a volume', async () => {
     const { laptop, pi } = net
-    await says(laptop, 'deny', 'pi', 'volume:use data', '--yes')
-    await hasPolicyOf(laptop)
     await deploy(pi, 'shop', {}, { nodes: ['pi'], replicas: 3 })
     await whenInstances(laptop, 'shop', (all) => all.length === 3)
     const update = (app: object, more: object = {}) => deploy(laptop, 'shop', app, { dryRun: true, ...more })
     const withData = { volumes: [{ name: 'data', path: '/data' }] }
-    await expect(update(withData)).rejects.toThrow('shop has 3 replicas, more than this machine asked for')
-    await update({})
+    await expect(update(withData)).rejects.toThrow('shop has 3 replicas, which is more than')
     await update(withData, { replicas: 2, dryRun: false, nodes: ['pi'] })
     await update(withData, { force: true })
     await says(laptop, 'rm', 'shop', '--volumes')
@@ -112,14 +110,19 @@ describe('a member', needs('rootless podman'), () => {
     const { laptop, nas } = net
     await using eve = await Attacker.start()
     await eve.join(decodeToken(await invite(laptop, '--name', 'mallory')), await laptop.address())
-    const [first, second] = await Promise.all([laptop, nas].map(async (one) => (await one.status()).peerId))
-    const standBy = (slot: number) => {
+    const [first = '', second = ''] = await Promise.all([laptop, nas].map(async (one) => (await one.status()).peerId))
+    const standBy = (slot: number, asker = eve.peerId) => {
       const hosts = [eve.peerId, first]
-      const group = { id: slot.toString(16).padStart(32, '0'), voters: [...hosts, second], hosts }
+      const founding = { name: 'scratch', slot, voters: [...hosts, second], hosts }
+      const group = { id: groupIdOf({ ...founding, asker }), voters: founding.voters, hosts }
       return ask(eve, nas, { op: 'standby', name: 'scratch', slot, group })
     }
+    // With the id of another's group, it could speak for that group.
+    expect(await standBy(0, first)).toMatchObject({ message: expect.stringContaining('does not match the group') })
     for (let slot = 0; slot < 128; slot++) await standBy(slot)
     expect(await standBy(128)).toMatchObject({ message: expect.stringContaining('mallory deployed 128 of them') })
+    await expect(deploy(laptop, 'safe', {}, { failover: true })).rejects.toThrow('at most 128')
+    expect(await instancesOf(nas, 'safe')).toEqual([])
     await says(laptop, 'member', 'revoke', 'mallory', '--yes')
     await deploy(laptop, 'safe', {}, { failover: true })
     await says(laptop, 'rm', 'safe')

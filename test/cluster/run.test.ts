@@ -269,7 +269,8 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     const asking = (async () => {
       while (!isOver) seen.add(await page())
     })()
-    await says(net.laptop, 'run', '--image', 'team/app:2', ...WEB).finally(() => {
+    // It was pi that asked for the second.
+    await says(net.laptop, 'run', '--image', 'team/app:2', ...WEB, '--replicas', '2').finally(() => {
       isOver = true
     })
     await asking

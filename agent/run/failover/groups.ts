@@ -1,7 +1,6 @@
 /** The asking node's part in failover: it refuses what cannot work, chooses the standbys and voters of each replica, and gives them their seats. */
-import { randomBytes } from 'node:crypto'
 import type { App } from '../../../protocols/run/app.ts'
-import { type Group, VOTERS_MAX, VOTERS_MIN } from '../../../protocols/run/failover.ts'
+import { type Group, groupIdOf, VOTERS_MAX, VOTERS_MIN } from '../../../protocols/run/failover.ts'
 import { STANDBYS_MAX } from '../../../protocols/run/instance.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
@@ -59,7 +58,12 @@ export function votersOf({ site: { network, hosts }, wanted: { name } }: Job): s
  *
  * @throws {AgentError} `failed`
  */
-export function chooseGroup(name: string, holder: string, candidates: readonly Candidate[], voters: string[]): Group {
+export function chooseGroup(
+  name: string,
+  holder: string,
+  candidates: readonly Candidate[],
+  voters: string[],
+): Omit<Group, 'id'> {
   const others = candidates.filter(({ peerId }) => peerId !== holder)
   const standbys = others.filter(({ peerId, room }) => room !== undefined && voters.includes(peerId))
   if (standbys.length === 0) {
@@ -71,7 +75,7 @@ export function chooseGroup(name: string, holder: string, candidates: readonly C
   const hosts = [holder, ...standbys.slice(0, STANDBYS_MAX).map(({ peerId }) => peerId)]
   const all = [...new Set([...hosts, ...voters])]
   if (all.length < VOTERS_MIN) throw tooFew(name, all.length)
-  return { id: randomBytes(16).toString('hex'), voters: all.slice(0, VOTERS_MAX), hosts }
+  return { voters: all.slice(0, VOTERS_MAX), hosts }
 }
 
 /** Seats everybody but the holder. A member that refuses is left out, if the rest suffice. @throws {AgentError} */
@@ -79,7 +83,8 @@ export async function formGroup(job: Job, slot: number, holder: string, all: rea
   const { site, wanted, emit, signal } = job
   const { name, manifest, project, origin } = wanted
   for (let voters = votersOf(job); ; ) {
-    const group = chooseGroup(name, holder, all, voters)
+    const chosen = chooseGroup(name, holder, all, voters)
+    const group = { ...chosen, id: groupIdOf({ ...chosen, name, slot, asker: site.network.self }) }
     const seat = async (peerId: string) => {
       const node = site.hosts.nameOf(peerId)
       const step = (text: string) => emit({ type: 'step', slot, node, text })

@@ -5,7 +5,7 @@
 import { manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { type App, decodeApp } from '../../../protocols/run/app.ts'
 import { AUTHORS_MAX, type RequestOf } from '../../../protocols/run/exchange.ts'
-import type { Group, Term, Vote } from '../../../protocols/run/failover.ts'
+import { type Group, isFoundedBy, type Term, type Vote } from '../../../protocols/run/failover.ts'
 import { type InstanceBody, type Slot, slotName } from '../../../protocols/run/instance.ts'
 import { withTimeout } from '../../abort.ts'
 import { AgentError } from '../../error.ts'
@@ -54,7 +54,7 @@ export class Guard {
     const isStandby = group.hosts.indexOf(network.self) > 0
     if (first === network.self || !group.voters.includes(network.self) || isStandby !== (manifest !== undefined))
       throw misplaced()
-    work.asker.expect(`run:stop ${name}`)
+    expectFounder(work.asker, request, group)
     const members = grants.membersAmong(request)
     const manifests: Uint8Array[] = []
     let before: Asked | undefined
@@ -113,13 +113,16 @@ export class Guard {
 
   /** Deploys, ends the group of the previous deployment, and opens the new one if the request has one. */
   run(request: RequestOf<'run'>, work: Work): Promise<InstanceBody> {
-    const { network, host, replicated } = this.#deps
+    const { network, host, replicated, keeper, seats } = this.#deps
     const { name, failover: group } = request
     return this.#inTurn(request, work, async (old) => {
       if (group !== undefined) {
         if (group.hosts[0] !== network.self) throw misplaced()
-        work.asker.expect(`run:stop ${name}`)
+        expectFounder(work.asker, request, group)
         expectMovable(name, decodeApp(request.app), replicated)
+        // Otherwise the app would be left running without failover.
+        keeper.makeRoom()
+        seats.expectRoom(group, old)
       }
       if (old !== undefined) await this.#expectLease(old, work.signal)
       await host.run(request, work)
@@ -180,7 +183,7 @@ export class Guard {
   }
 
   async #open({ name, slot }: Slot, group: Group, { asker, signal }: Work): Promise<void> {
-    const { network, host, seats, keeper } = this.#deps
+    const { network, host, seats } = this.#deps
     const instance = host.get({ name, slot })
     const { epoch, manifest, askedBy, authors, earlier, project } = instance.assignment
     const before = this.#inherited(earlier && instance.asked(manifestCid(earlier).toString()), asker)
@@ -197,7 +200,6 @@ export class Guard {
       project,
       hasInstance: true,
     }
-    keeper.makeRoom()
     await this.#confirm(
       seats.add(fields, earlier && before ? [manifest, earlier] : [manifest]),
       wishOf(instance),
@@ -280,6 +282,15 @@ function inUse(seat: Seat): { manifest: Uint8Array; asked: Supplied | undefined 
     const manifest = seat.manifests.get(cid)
     return manifest === undefined ? [] : { manifest, asked: seat.asked(cid) }
   })
+}
+
+/** @throws {AgentError} `not-allowed`, `usage` */
+function expectFounder(asker: Asker, slot: Slot, group: Group): void {
+  asker.expect(`run:stop ${slot.name}`)
+  if (!isFoundedBy(peerIdOf(asker.member.key), slot, group))
+    throw new AgentError('usage', 'the id of the failover group does not match the group', {
+      next: 'Upgrade the agent that deploys the app.',
+    })
 }
 
 function misplaced(): AgentError {

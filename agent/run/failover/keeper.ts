@@ -79,7 +79,7 @@ export class Keeper implements Disposable {
     return 2 * staying.length <= group.voters.length
   }
 
-  /** Call before adding a seat. If none is free, drops those of groups that no member runs, and whose asker could not form them today. */
+  /** Call before adding a seat. If none is free, drops those of groups whose asker could not form them today, and that no other member runs. */
   makeRoom(): void {
     const { seats, directory, network, grants } = this.#deps
     if (!seats.isFull) return
@@ -87,8 +87,10 @@ export class Keeper implements Disposable {
       const { name, group, askedBy, hasInstance } = seat.fields
       const asker = grants.memberOf(askedBy)
       const mayAsk = askedBy === network.self || (asker && network.membership.allows(asker, `run:start ${name}`))
-      if (!hasInstance && !mayAsk && !directory.of(name).some(({ failover }) => failover?.group === group.id))
-        seats.delete(seat)
+      const isRun = directory
+        .of(name)
+        .some(({ failover, peerId }) => failover?.group === group.id && peerId !== askedBy)
+      if (!hasInstance && !mayAsk && !isRun) seats.delete(seat)
     }
   }
 

@@ -171,9 +171,14 @@ export class Seats implements Supply {
   }
 
   /** @throws {AgentError} `limit`, `taken` */
+  expectRoom({ id }: Group, replaced?: Seat): void {
+    if (this.#seats.has(id)) throw new AgentError('taken', 'that failover group exists already')
+    if (this.isFull && replaced === undefined) throw this.#fullError()
+  }
+
+  /** @throws {AgentError} as `expectRoom` */
   add(fields: Fields, manifests: readonly Uint8Array[]): Seat {
-    if (this.#seats.has(fields.group.id)) throw new AgentError('taken', 'that failover group exists already')
-    if (this.isFull) throw this.#fullError()
+    this.expectRoom(fields.group)
     const [manifest = null, earlier = null] = manifests
     const insert = this.#db.prepare('INSERT INTO failover_seats VALUES (?, ?, ?, ?, ?)')
     durably(this.#db, () => insert.run(this.#network.id, fields.group.id, JSON.stringify(fields), manifest, earlier))

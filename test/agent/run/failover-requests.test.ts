@@ -12,11 +12,14 @@ import type { Candidate } from '../../../agent/run/placement.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 import { manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { encodeApp } from '../../../protocols/run/app.ts'
+import { groupIdOf } from '../../../protocols/run/failover.ts'
 
 const WEB = { name: 'web', slot: 0 }
 const VOTERS = ['nas', 'pi', 'desk']
 const { signal } = new AbortController()
 const KEY = new Uint8Array(32)
+const MEMBERS = { voters: VOTERS, hosts: ['nas', 'pi'] }
+const NEW_GROUP = { ...MEMBERS, id: groupIdOf({ ...WEB, ...MEMBERS, asker: peerIdOf(KEY) }) }
 const nothing = () => undefined
 const manifestOf = (tag: string) => encodeApp({ image: { repository: 'app', tag }, restart: 'always' })
 const workOf = (may: boolean) =>
@@ -73,10 +76,10 @@ test.each([
   const [owners, own] = [manifestOf('1'), manifestOf('2')]
   const cid = manifestCid(owners).toString()
   const ballot = { term: { revision: 1, epoch: 1, holder: 'nas', app: cid, wanted: 'running' }, backs: 'nas' } as const
-  const groupOf = (id: string) => ({ id, voters: VOTERS, hosts: ['nas', 'pi'] })
-  seats.add({ ...WEB, group: groupOf('old'), ballot, askedBy: 'desk', project: undefined, hasInstance: false }, [
-    owners,
-  ])
+  seats.add(
+    { ...WEB, group: { ...MEMBERS, id: 'old' }, ballot, askedBy: 'desk', project: undefined, hasInstance: false },
+    [owners],
+  )
   const guard = new Guard({
     seats,
     network: { self: 'pi' },
@@ -87,8 +90,8 @@ test.each([
     grants: { membersAmong: () => [], verbsFor: () => ['run:privileged web'], missingService: nothing },
   } as unknown as GuardDeps)
 
-  await guard.standBy({ op: 'standby', ...WEB, group: groupOf('new'), app: own }, workOf(mayEnter))
-  const inherited = seats.get('new')?.asked(cid)
+  await guard.standBy({ op: 'standby', ...WEB, group: NEW_GROUP, app: own }, workOf(mayEnter))
+  const inherited = seats.get(NEW_GROUP.id)?.asked(cid)
   expect(inherited && [inherited.askedBy, inherited.authors]).toEqual(mayEnter ? ['desk', [peerIdOf(KEY)]] : undefined)
 })
 
@@ -102,14 +105,13 @@ test.each([false, true])(
       throw stop
     })
     const guard = new Guard({
-      seats: { guarding: nothing, add },
+      seats: { guarding: nothing, expectRoom: nothing, add },
       network: { self: 'nas' },
       keeper: { busy: new Set(), makeRoom: nothing },
       host: { run: nothing, get: () => ({ assignment: { manifest, earlier }, asked }) },
       grants: { verbsFor: () => ['run:privileged web'], missingService: nothing },
     } as unknown as GuardDeps)
-    const failover = { id: 'new', voters: VOTERS, hosts: ['nas', 'pi'] }
-    const request = { op: 'run', ...WEB, epoch: 1, app: manifest, until: 'started', failover } as const
+    const request = { op: 'run', ...WEB, epoch: 1, app: manifest, until: 'started', failover: NEW_GROUP } as const
 
     await expect(guard.run(request, workOf(mayEnter))).rejects.toBe(stop)
     const [fields, manifests] = add.mock.calls[0] ?? []
@@ -143,7 +145,7 @@ test('gives the reason and the advice of the last standby that refuses its seat'
   const ask = async (peerId: string) => {
     if (peerId === 'pi') throw new AgentError('failed', 'pi: cannot pull it', { next: 'Check the name.' })
   }
-  const network = { members: { list: () => VOTERS.map((peerId) => ({ peerId })) }, allows: () => true }
+  const network = { self: 'desk', members: { list: () => VOTERS.map((peerId) => ({ peerId })) }, allows: () => true }
   const site = { network, hosts: { ask, isOnline: () => true, nameOf: String } }
   const job = { site, wanted: WEB, emit: () => undefined, signal } as unknown as Parameters<typeof formGroup>[0]
   await expect(formGroup(job, 0, 'nas', [{ peerId: 'pi', room: {} } as Candidate])).rejects.toMatchObject({

@@ -1,6 +1,7 @@
 /** Which grants an app's image needs, however its registry is spelt and whatever has become of its mirror. */
 import { expect, it } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
+import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { ImagePlaces } from '../../../agent/oci/image-places.ts'
 import { SignedImages } from '../../../agent/oci/signed-tags.ts'
 import { Guard } from '../../../agent/run/failover/guard.ts'
@@ -9,6 +10,7 @@ import { Instance } from '../../../agent/run/host/instance.ts'
 import type { Preparation } from '../../../agent/run/host/supply.ts'
 import { AppImages } from '../../../agent/run/images.ts'
 import { encodeApp } from '../../../protocols/run/app.ts'
+import { groupIdOf } from '../../../protocols/run/failover.ts'
 import { never } from '../content/peers.ts'
 
 const places = new ImagePlaces({
@@ -121,8 +123,9 @@ it.each([
     replicated: { copy: () => Promise.reject(new Error('accepted')) },
   } as never)
   const app = encodeApp({ ...appOf('other.example'), restart: 'always' })
-  const group = { id: '1', voters: ['mal', 'nas'], hosts: ['mal', 'nas'] }
-  const work = { asker: { member: { key: new Uint8Array(32) }, expect: () => undefined } } as never
+  const [key, members] = [new Uint8Array(32), { voters: ['mal', 'nas'], hosts: ['mal', 'nas'] }]
+  const group = { ...members, id: groupIdOf({ ...members, name: 'web', slot: 0, asker: peerIdOf(key) }) }
+  const work = { asker: { member: { key }, expect: () => undefined } } as never
   const request = { op: 'standby' as const, name: 'web', slot: 0, group, app, authors: ['mal'], foreign: true as const }
   await expect(guard.standBy(request, work)).rejects.toThrow(outcome)
 })

@@ -5,6 +5,7 @@ import { encodeCbor } from '../../../protocols/cbor.ts'
 import { fromHex, hexOf } from '../../../protocols/hex.ts'
 import { type AppFields, decodeApp, encodeApp, servicesOf } from '../../../protocols/run/app.ts'
 import { decodeRunRequest } from '../../../protocols/run/exchange.ts'
+import { isFoundedBy } from '../../../protocols/run/failover.ts'
 import { instanceId, instanceIn } from '../../../protocols/run/instance.ts'
 import vectors from '../../../protocols/run/vectors.json' with { type: 'json' }
 
@@ -32,6 +33,18 @@ describe('an app', () => {
     ]
     expect(servicesOf('dns', { offers }).map(({ service }) => service)).toEqual(['admin', 'dns', 'dns-53-udp'])
   })
+})
+
+it('binds the id of a failover group to its asker, slot and members', () => {
+  const { asker, name, slot, ...group } = vectors.group
+  expect(isFoundedBy(asker, { name, slot }, group)).toBe(true)
+  expect([
+    isFoundedBy(group.voters[0] ?? '', { name, slot }, group),
+    isFoundedBy(asker, { name: 'db', slot }, group),
+    isFoundedBy(asker, { name, slot: 0 }, group),
+    isFoundedBy(asker, { name, slot }, { ...group, voters: [...group.voters, asker] }),
+    isFoundedBy(asker, { name, slot }, { ...group, hosts: group.hosts.toReversed() }),
+  ]).not.toContain(true)
 })
 
 describe('an instance', () => {
