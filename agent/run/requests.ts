@@ -233,8 +233,11 @@ export class RunRequests {
     }
     await site.directory.settled(() => removed.every((one) => recordOf(site, one) === undefined), RECORD_MS_MAX)
     // A former holder cannot start again once its group has ended, and removes its copy when it is back.
-    const isEnded = ({ slot, epoch, failover }: Placed) =>
-      failover !== undefined && removed.some((one) => one.slot === slot && one.epoch > epoch)
+    const isEnded = (former: Placed) =>
+      former.failover !== undefined &&
+      removed.some(
+        (one) => one.slot === former.slot && one.epoch > former.epoch && !site.directory.isRival(former, one),
+      )
     const away = instances.find((one) => !removed.includes(one) && !isEnded(one))
     if (away !== undefined) throw offline(site, away)
     return { instances: views }

@@ -76,9 +76,11 @@ export class Replicas implements AsyncDisposable {
   /** The replica, in an image. A copy in stream files is converted. Other members get no more than `volume_room`. @throws {AgentError} `failed`, `limit` */
   image(volume: Pick<Volume, 'key' | 'sizeBytes' | 'copies'>, work: Work): Promise<Kept> {
     const { catalog, stores, network } = this.#deps
-    const { key, sizeBytes } = volume
+    const { key } = volume
     const guest = work.isConfined || (work.askedBy ?? network.self) !== network.self || undefined
     return this.#turns.take(async () => {
+      // A copy keeps its size, whatever the records say now.
+      const { sizeBytes } = this.#kept.get(key)?.replica.entry ?? volume
       await stores.expectImage(this.idOf(key), sizeBytes)
       const kept = this.#staying(key)
       const isThere = kept !== undefined && catalog.own(key)?.store === 'image'

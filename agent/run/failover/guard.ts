@@ -214,11 +214,15 @@ export class Guard {
     host.announce(seat.fields)
   }
 
-  /** A group that can never have a majority again is given up here, at a person's request, and the instance becomes an ordinary one. */
+  /**
+   * A group that can never have a majority again is given up here, at a person's request, and the instance becomes an ordinary one. So is one
+   * without a majority whose asker has lapsed: it may have chosen voters that never answer, and no standby starts its app.
+   */
   #seatOf(slot: Slot): Seat | undefined {
     const { seats, keeper, host } = this.#deps
     const seat = seats.guarding(slot)
-    if (!seat?.election.isHolder || !keeper.isDeserted(seat)) return seat
+    if (!seat?.election.isHolder) return seat
+    if (!keeper.isDeserted(seat) && !(seat.election.mustStop(nowMs()) && keeper.hasLapsed(seat))) return seat
     seats.delete(seat)
     host.announce(slot)
     return undefined
@@ -239,7 +243,7 @@ export class Guard {
   }
 
   async #wait(seat: Seat, condition: () => boolean, outcome: string, signal: AbortSignal): Promise<void> {
-    const { name, group } = seat.fields
+    const { name, group, askedBy } = seat.fields
     const { election } = seat
     const limited = withTimeout(CONFIRM_MS_MAX, signal)
     const waiting = seat.until(() => !election.isHolder || condition(), limited)
@@ -249,9 +253,10 @@ export class Guard {
     } catch (cause) {
       signal.throwIfAborted()
       if (!limited.aborted) throw cause
-      const voters = group.voters.map((one) => this.#deps.network.members.nameOf(one) ?? 'a former member')
+      const { network } = this.#deps
+      const voters = group.voters.map((one) => network.members.nameOf(one) ?? 'a former member')
       throw new AgentError('failed', `the failover of ${name} needs most of ${voters.join(', ')}, so ${outcome}`, {
-        next: 'Try again when they are online. If some are gone for good, `agent member revoke NAME` forgets them.',
+        next: `Try again when they are online and have run:host. If some are gone for good, \`agent member revoke NAME\` forgets them. If you do not trust ${network.nameOf(askedBy)}, which chose them, deny it run:start.`,
       })
     }
     if (!election.isHolder)

@@ -9,7 +9,7 @@ import { withTimeout } from '../../abort.ts'
 import { reasonOf } from '../../error.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import type { Podman } from '../../podman/podman.ts'
-import type { Directory } from '../directory.ts'
+import type { Directory, Placed } from '../directory.ts'
 import type { Grants } from '../host/grants.ts'
 import type { Host } from '../host/host.ts'
 import type { Instance } from '../host/instance.ts'
@@ -81,17 +81,25 @@ export class Keeper implements Disposable {
 
   /** Call before adding a seat. If none is free, drops those of groups whose asker could not form them today, and that no other member runs. */
   makeRoom(): void {
-    const { seats, directory, network, grants } = this.#deps
+    const { seats } = this.#deps
     if (!seats.isFull) return
     for (const seat of seats.list()) {
-      const { name, group, askedBy, hasInstance } = seat.fields
-      const asker = grants.memberOf(askedBy)
-      const mayAsk = askedBy === network.self || (asker && network.membership.allows(asker, `run:start ${name}`))
-      const isRun = directory
-        .of(name)
-        .some(({ failover, peerId }) => failover?.group === group.id && peerId !== askedBy)
-      if (!hasInstance && !mayAsk && !isRun) seats.delete(seat)
+      const { askedBy, hasInstance } = seat.fields
+      if (!hasInstance && this.hasLapsed(seat) && this.#recordsOf(seat).every(({ peerId }) => peerId === askedBy))
+        seats.delete(seat)
     }
+  }
+
+  /** Whether the member that formed the group could no longer do so here. */
+  hasLapsed({ fields: { name, askedBy } }: Seat): boolean {
+    const { network, grants } = this.#deps
+    if (askedBy === network.self) return false
+    const asker = grants.memberOf(askedBy)
+    return asker === undefined || !network.membership.allows(asker, `run:start ${name}`)
+  }
+
+  #recordsOf({ fields: { name, group } }: Seat): Placed[] {
+    return this.#deps.directory.of(name).filter(({ failover }) => failover?.group === group.id)
   }
 
   #step(seat: Seat, first?: () => void): void {
@@ -191,15 +199,18 @@ export class Keeper implements Disposable {
 
   /** Whether the seat was never used, can never win, or belongs to a deployment that a later one has replaced. */
   #isObsolete(seat: Seat): boolean {
-    const { directory } = this.#deps
+    const { directory, network } = this.#deps
     const { name, slot, group, hasInstance } = seat.fields
     const { term } = seat.election
     if (term === undefined) return nowMs() - seat.sinceMs > UNUSED_MS_MAX
     if (!hasInstance && this.isDeserted(seat)) return true
-    return directory
-      .of(name)
-      .filter((one) => one.slot === slot && one.epoch > term.epoch && one.failover?.group !== group.id)
-      .some((one) => directory.mayReplace(one))
+    const others = directory.of(name).filter((one) => one.slot === slot && one.failover?.group !== group.id)
+    if (others.length === 0) return false
+    // Its asker chose the epoch, and may have planted the seat to take the slot later.
+    if (!hasInstance && this.hasLapsed(seat) && this.#recordsOf(seat).length === 0) return true
+    // Without its voters the holder gives up too, so ending the group takes the right to stop the app there.
+    const places = [network.self, ...(network.members.get(term.holder) ? [term.holder] : [])]
+    return others.some((one) => one.epoch > term.epoch && places.every((at) => directory.mayReplace(one, at)))
   }
 
   #show(seat: Seat): void {

@@ -55,7 +55,7 @@ test('ends the group of a moved app whose instance has yielded before the reques
   const get = () => {
     throw new AgentError('not-found', 'web is no longer there')
   }
-  const keeper = { busy: new Set(), isDeserted: () => false, tick }
+  const keeper = { busy: new Set(), isDeserted: () => false, hasLapsed: () => false, tick }
   const guard = new Guard({ seats, keeper, host: { get, remove: async () => undefined } } as unknown as GuardDeps)
 
   await guard.remove({ op: 'remove', ...WEB, withVolumes: false }, { signal, admit: () => {} } as Work)

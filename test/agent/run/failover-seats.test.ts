@@ -1,0 +1,61 @@
+/** Which records and askers can make a voter give up its seat. This node is pi, and the app runs on nas. */
+import { expect, test } from 'vitest'
+import type { Placed } from '../../../agent/run/directory.ts'
+import { Guard, type GuardDeps } from '../../../agent/run/failover/guard.ts'
+import { Keeper, type KeeperDeps } from '../../../agent/run/failover/keeper.ts'
+import { Seats } from '../../../agent/run/failover/seats.ts'
+import type { Work } from '../../../agent/run/host/supply.ts'
+import { openDatabase } from '../../../agent/state/database.ts'
+
+const WEB = { name: 'web', slot: 0 }
+const GROUP = { id: 'real', voters: ['nas', 'pi', 'desk'], hosts: ['nas', 'pi'] }
+const OWN = { ...WEB, peerId: 'nas', epoch: 5, failover: { group: GROUP.id } } as Placed
+const other = (epoch: number) => ({ ...WEB, peerId: 'desk', epoch }) as Placed
+
+type Scene = { records: Placed[]; mayStopAt?: string[]; askedBy?: string; self?: string }
+
+function seated({ records, mayStopAt = [], askedBy = 'desk', self = 'pi' }: Scene) {
+  const db = openDatabase(':memory:')
+  Seats.open(db)
+  const memberOf = (peerId: string) => (GROUP.voters.includes(peerId) ? { hasLeft: false } : undefined)
+  const grants = { lapseOf: () => undefined, memberOf } as never
+  const seats = new Seats(db, { id: 'home', name: 'home', self, nameOf: String }, grants)
+  const term = { revision: 0, epoch: OWN.epoch, holder: 'nas', app: 'cid', wanted: 'running' } as const
+  const ballot = { term, backs: 'nas' }
+  const seat = seats.add({ ...WEB, group: GROUP, ballot, askedBy, project: undefined, hasInstance: self === 'nas' }, [])
+  const deps = {
+    seats,
+    grants,
+    network: { self, members: { get: memberOf }, membership: { allows: () => true } },
+    directory: { of: () => records, mayReplace: (_one: Placed, at: string) => mayStopAt.includes(at) },
+    host: { announce: () => undefined, remove: async () => undefined },
+  }
+  return { seat, deps, keeper: new Keeper(deps as unknown as KeeperDeps) }
+}
+
+test.each<[string, Scene, boolean]>([
+  ['a later copy whose asker may stop it only here', { records: [other(9), OWN], mayStopAt: ['pi'] }, true],
+  [
+    'a later copy whose asker may stop it at the holder too',
+    { records: [other(9), OWN], mayStopAt: ['pi', 'nas'] },
+    false,
+  ],
+  ['any other copy, if its asker is revoked and nobody runs it', { records: [other(1)], askedBy: 'eve' }, false],
+  ['any other copy, if its asker is revoked but it runs', { records: [other(9), OWN], askedBy: 'eve' }, true],
+  ['the revocation of its asker alone', { records: [], askedBy: 'eve' }, true],
+])('a seat and %s', (_what, scene, stays) => {
+  const { seat, keeper } = seated(scene)
+  using _keeper = keeper
+  keeper.open({ ask: () => Promise.reject(new Error('silence')) })
+  expect(seat.isForgotten).toBe(!stays)
+})
+
+test('an app whose voters never answer can be removed once its asker is revoked', async () => {
+  const { seat, deps, keeper } = seated({ records: [OWN], askedBy: 'eve', self: 'nas' })
+  // Begins the grace after the agent's start, long ago.
+  seat.election.mustStop(Number.NEGATIVE_INFINITY)
+  const guard = new Guard({ ...deps, keeper } as unknown as GuardDeps)
+  const work = { signal: new AbortController().signal, admit: () => {} } as Work
+  await guard.remove({ op: 'remove', ...WEB, withVolumes: false }, work)
+  expect(seat.isForgotten).toBe(true)
+})
