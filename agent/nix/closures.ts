@@ -25,6 +25,7 @@ import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { Sides, sideOf } from '../content/sides.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { CpuBudget } from '../mesh/limits/cpu-budget.ts'
+import { Recent } from '../recent.ts'
 import { SlotsByPeer } from '../slots.ts'
 import { isSignature, type SignedFacts } from './signing.ts'
 
@@ -121,7 +122,8 @@ export class Closures implements AsyncDisposable {
   readonly #deps: Deps
   readonly #now: () => number
   readonly #stopping = new AbortController()
-  readonly #loaded = new Sides(() => new LoadedClosures())
+  /** By `keyOf`. */
+  readonly #loaded = new Sides(() => new Recent<string, PublishedClosure>(LOADED_BYTES_MAX, (one) => one.memoryBytes))
   readonly #budgets = { open: new CpuBudget(SHARE.open), closed: new CpuBudget(SHARE.closed) }
   /** By `pendingKeyOf`. */
   readonly #pending = new Sides(() => new Map<string, Pending>())
@@ -137,7 +139,10 @@ export class Closures implements AsyncDisposable {
   /** The closure, if it is in memory. */
   peek(body: Wanted['body']): PublishedClosure | undefined {
     const key = keyOf(body)
-    return this.#loaded.closed.get(key) ?? this.#loaded.open.get(key)
+    const side = [this.#loaded.closed, this.#loaded.open].find((one) => one.get(key))
+    const closure = side?.get(key)
+    if (closure) side?.use(key, closure)
+    return closure
   }
 
   /**
@@ -196,7 +201,7 @@ export class Closures implements AsyncDisposable {
     loading.then(
       (closure) => {
         pending.delete(key)
-        this.#loaded.of(network).keep(keyOf(wanted.body), closure)
+        this.#loaded.of(network).use(keyOf(wanted.body), closure)
       },
       (error: unknown) => {
         // The same bytes would be malformed again.
@@ -256,33 +261,6 @@ export class Closures implements AsyncDisposable {
       } finally {
         await source.close?.()
       }
-    }
-  }
-}
-
-/** Decoded closures by both CIDs, in LRU order. */
-class LoadedClosures {
-  readonly #all = new Map<string, PublishedClosure>()
-  #bytes = 0
-
-  get(key: string): PublishedClosure | undefined {
-    const closure = this.#all.get(key)
-    if (closure) {
-      this.#all.delete(key)
-      this.#all.set(key, closure)
-    }
-    return closure
-  }
-
-  keep(key: string, closure: PublishedClosure): void {
-    // Two networks may have been asked at the same time.
-    if (this.#all.has(key)) return
-    this.#all.set(key, closure)
-    this.#bytes += closure.memoryBytes
-    for (const [oldest, { memoryBytes }] of this.#all) {
-      if (this.#bytes <= LOADED_BYTES_MAX || oldest === key) break
-      this.#all.delete(oldest)
-      this.#bytes -= memoryBytes
     }
   }
 }

@@ -24,6 +24,8 @@ const SIGNATURES_MAX = 8
 /** The size limit of any blob. */
 const SIZE_BYTES_MAX = 2 ** 40
 const URL_LENGTH_MAX = 1_024
+/** What V8 needs for a string that was joined from parts, besides its text. */
+const STRING_BYTES = 80
 /** Hash part, dash, name: as in a manifest. */
 const BASE_NAME_PATTERN = /^[0-9a-df-np-sv-z]{32}-[0-9a-zA-Z+\-._?=]{1,211}$/
 const CONTENT_ADDRESS_PATTERN = /^[a-z0-9:+/=.-]{1,256}$/i
@@ -62,6 +64,11 @@ export type ForeignNarinfo = SignedFacts & {
   /** Relative to the cache, or absolute. */
   url: string
   compression: Compression
+}
+
+/** An estimate of the memory that a list of store paths takes. */
+export function bytesOfPaths(paths: readonly string[]): number {
+  return paths.reduce((sum, { length }) => sum + length + STRING_BYTES, 0)
 }
 
 /** The file `nix-cache-info`. */

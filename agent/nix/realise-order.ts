@@ -5,10 +5,13 @@
 
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { firstIndex } from '../../protocols/first-index.ts'
+import { bytesOfPaths } from './narinfo.ts'
 import type { SignedFacts } from './signing.ts'
 
 /** Queue limit; the oldest entries are dropped. */
 const WAITING_MAX = 10_000
+/** The same for the memory of their references. */
+const REFERENCE_BYTES_MAX = 32 * 1024 * 1024
 /** References examined per path. The scan repeats whenever one of them arrives; beyond the limit, the order is approximate. */
 const LOOKED_AT_MAX = 256
 /** `/nix/store/`, the hash part and a dash; a store elsewhere has the same names in the same order. */
@@ -33,6 +36,7 @@ export class RealiseOrder {
   /** Path -> the entries that it blocks. */
   readonly #behind = new Map<string, Set<Waiting>>()
   #bytes = 0
+  #referenceBytes = 0
 
   /** Total size of the queued NARs. */
   get bytes(): number {
@@ -40,17 +44,18 @@ export class RealiseOrder {
   }
 
   /** An already queued NAR keeps its position. Each kind has its own order, but dependencies can cross kinds. */
-  add(kind: Kind, nar: WantedNar): void {
-    if (this.#all.has(nar.narHash)) return
+  add(kind: Kind, { path, narHash, narSize, references }: WantedNar): void {
+    if (this.#all.has(narHash)) return
+    const nar = { path, narHash, narSize, references: references.slice(0, LOOKED_AT_MAX) }
     const waiting = { nar, key: keyOf(nar), kind, before: undefined }
     this.#all.set(nar.narHash, waiting)
     this.#byPath.set(nar.path, waiting)
     this.#bytes += nar.narSize
+    this.#referenceBytes += bytesOfPaths(nar.references)
     this.#insert(waiting)
-    if (this.#all.size <= WAITING_MAX) return
     for (const oldest of this.#all.keys()) {
+      if (this.#all.size <= WAITING_MAX && this.#referenceBytes <= REFERENCE_BYTES_MAX) break
       this.delete(oldest)
-      break
     }
   }
 
@@ -61,6 +66,7 @@ export class RealiseOrder {
     const { nar, key, kind, before } = waiting
     this.#all.delete(digest)
     this.#bytes -= nar.narSize
+    this.#referenceBytes -= bytesOfPaths(nar.references)
     if (this.#byPath.get(nar.path) === waiting) this.#byPath.delete(nar.path)
     if (before !== undefined) this.#behind.get(before)?.delete(waiting)
     else this.#ready[kind].splice(placeOf(this.#ready[kind], key), 1)
@@ -73,8 +79,7 @@ export class RealiseOrder {
     const ready = this.#ready[kind]
     for (let first = ready.at(-1); first !== undefined; first = ready.at(-1)) {
       const { nar } = first
-      const looked = nar.references.slice(0, LOOKED_AT_MAX)
-      const before = looked.find((path) => path !== nar.path && this.#byPath.has(path))
+      const before = nar.references.find((path) => path !== nar.path && this.#byPath.has(path))
       if (before === undefined) return nar
       ready.pop()
       first.before = before

@@ -23,11 +23,12 @@ import { accountWithoutRights } from '../content/store/holds.ts'
 import { UnattendedDownloads } from '../content/unattended-downloads.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
+import { Recent } from '../recent.ts'
 import { SlotsByPeer } from '../slots.ts'
 import { hashPartOf } from './closures.ts'
 import type { HeldPaths } from './held-paths.ts'
 import { checkedSource, narChunks } from './nar-blobs.ts'
-import { type ForeignNarinfo, parseNarinfo } from './narinfo.ts'
+import { bytesOfPaths, type ForeignNarinfo, parseNarinfo } from './narinfo.ts'
 import type { PathInfo } from './store/nix-store.ts'
 import type { StorePaths } from './store/store-paths.ts'
 import type { TrustedKeys } from './trust.ts'
@@ -37,7 +38,9 @@ import { Upstream, type UpstreamOptions } from './upstream.ts'
 const ABSENT_MS = 5 * 60_000
 const ABSENT_MAX = 100_000
 /** Narinfos kept until their NAR is requested. Nix caches them for a month, so evicted ones are fetched again. */
-const FOUND_MAX = 20_000
+const FOUND_BYTES_MAX = 64 * 1024 * 1024
+/** What one takes without its references. */
+const NARINFO_BYTES = 2_048
 /** How long to avoid a NAR that did not match its signed hash. */
 const SPOILT_MS = 10 * 60_000
 /** How long to avoid a NAR that the cache failed to deliver: just long enough to try the other caches. */
@@ -93,8 +96,11 @@ export class Upstreams implements AsyncDisposable {
   #all: Upstream[]
   /** `withLogins hashPart` -> expiry of the cached miss. */
   readonly #absent = new Map<string, number>()
-  /** By hash part, oldest first. */
-  readonly #found = new Map<string, Found>()
+  /** By hash part. */
+  readonly #found = new Recent<string, Found>(
+    FOUND_BYTES_MAX,
+    ({ info }) => NARINFO_BYTES + bytesOfPaths(info.references),
+  )
   /** `url digest` -> why the NAR is avoided, and until when. */
   readonly #spoilt = new Map<string, { reason: string; untilMs: number }>()
   readonly #preferred = new Map<Digest, true>()
@@ -337,14 +343,14 @@ export class Upstreams implements AsyncDisposable {
       const { info, upstream } = found
       try {
         await this.#fetchFrom(found, signal)
-        this.#found.delete(hashPart)
+        this.#found.forget(hashPart)
         return
       } catch (error) {
         signal.throwIfAborted()
         if (error instanceof AgentError && error.code === 'limit') throw error
         failures.set(upstream, error)
         this.#init.log.warn({ url: upstream.url, path: info.path, reason: reasonOf(error) }, 'upstream.nar_failed')
-        this.#found.delete(hashPart)
+        this.#found.forget(hashPart)
         // Earlier failures may have expired during this attempt.
         for (const [failed, failure] of failures) this.#noteSpoilt(failed, digest, failure)
       }
@@ -461,10 +467,7 @@ export class Upstreams implements AsyncDisposable {
   }
 
   #remember(found: Found): void {
-    const hashPart = hashPartOf(found.info.path)
-    this.#found.delete(hashPart)
-    this.#found.set(hashPart, found)
-    dropOldest(this.#found, FOUND_MAX)
+    this.#found.use(hashPartOf(found.info.path), found)
   }
 
   #noteAbsent(key: string): void {

@@ -10,6 +10,7 @@ import { setLatest } from '../../../protocols/latest.ts'
 import { layoutNar, type NarLayout } from '../../../protocols/nar/write.ts'
 import { Sides, sideOf } from '../../content/sides.ts'
 import { CpuBudget } from '../../mesh/limits/cpu-budget.ts'
+import { Recent } from '../../recent.ts'
 import { Turns } from '../../turns.ts'
 
 /**
@@ -23,7 +24,7 @@ const LARGE = { bytesMin: 128 * 1024, max: 16_384 }
 const REPEAT_SHARE = 1 / 4
 
 export class NarLayouts {
-  readonly #recent: Sides<Recent>
+  readonly #recent: Sides<Recent<Digest, NarLayout>>
   /** A stranger's walk may wait, so members do not share it. */
   readonly #making = new Sides(() => new Map<Digest, Promise<NarLayout>>())
   readonly #large = new Map<Digest, WeakRef<NarLayout>>()
@@ -31,7 +32,7 @@ export class NarLayouts {
   readonly #budget = new CpuBudget(REPEAT_SHARE)
 
   constructor(bytesMax = LAYOUT_BYTES_MAX) {
-    this.#recent = new Sides(() => new Recent(bytesMax))
+    this.#recent = new Sides(() => new Recent(bytesMax, ({ memoryBytes }) => memoryBytes))
   }
 
   /** The layout of `path`, whose NAR is expected to have this digest. `network` is the one in which a peer asked for it. */
@@ -77,41 +78,5 @@ export class NarLayouts {
     const layout = await layoutNar(path, undefined, { isForeign: true })
     if (layout.memoryBytes >= LARGE.bytesMin) setLatest(this.#large, digest, new WeakRef(layout), LARGE.max)
     return layout
-  }
-}
-
-class Recent {
-  /** In LRU order. */
-  readonly #layouts = new Map<Digest, NarLayout>()
-  readonly #bytesMax: number
-  #bytes = 0
-
-  constructor(bytesMax: number) {
-    this.#bytesMax = bytesMax
-  }
-
-  get(digest: Digest): NarLayout | undefined {
-    return this.#layouts.get(digest)
-  }
-
-  /** Keeps the layout, whatever its size, and evicts the least recently used ones. */
-  use(digest: Digest, layout: NarLayout): void {
-    this.forget(digest)
-    this.#bytes += layout.memoryBytes
-    for (const oldest of this.#layouts.keys()) {
-      if (this.#bytes <= this.#bytesMax) break
-      this.forget(oldest)
-    }
-    this.#layouts.set(digest, layout)
-  }
-
-  forget(digest: Digest): void {
-    this.#bytes -= this.#layouts.get(digest)?.memoryBytes ?? 0
-    this.#layouts.delete(digest)
-  }
-
-  clear(): void {
-    this.#layouts.clear()
-    this.#bytes = 0
   }
 }

@@ -27,6 +27,15 @@ function drain(order: RealiseOrder, kind: Kind = 'large'): string[] {
   return taken
 }
 
+it('drops its oldest entries when their references take too much memory', () => {
+  const references = Array.from({ length: 4_096 }, (_, nth) => pathOf(`${nth}`.padEnd(200, 'x')))
+  const order = new RealiseOrder()
+  for (let nth = 0; nth < 1_000; nth++)
+    order.add('small', { path: pathOf(`${nth}`), narHash: `${nth}`, narSize: 1, references })
+  const left = drain(order, 'small')
+  expect([left.length < 500, left.includes('0'), left.includes('999')]).toEqual([true, false, true])
+})
+
 function orderOf(all: readonly WantedNar[]): RealiseOrder {
   const order = new RealiseOrder()
   for (const nar of all) order.add('large', nar)
