@@ -6,29 +6,22 @@
  */
 
 import { createHash } from 'node:crypto'
-import { setTimeout as delay } from 'node:timers/promises'
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { hexOf } from '../../protocols/hex.ts'
-import { setLatest } from '../../protocols/latest.ts'
-import { untilAborted } from '../abort.ts'
 import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../content/content.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
-import { CpuBudget } from '../mesh/limits/cpu-budget.ts'
-import { SlotsByPeer } from '../slots.ts'
-import { factsOf, type ImageFacts } from './image-facts.ts'
+import { factsOf, type ImageFacts, type ReadPart } from './image-facts.ts'
 import type { LocalRepositories } from './local-repositories.ts'
 import { MANIFEST_BYTES_MAX, type Manifest, readManifest } from './manifests.ts'
 import { algorithmOf, digestHex, type OciDigest } from './names.ts'
 import type { Part, Parts } from './parts.ts'
 import type { ImageTerms } from './privacy.ts'
 import type { HeldManifest, RepositoryName } from './repositories.ts'
+import { UserShares } from './user-shares.ts'
 
 /** Skip a member that is silent for this long: the client is waiting for just a few kilobytes. */
 const HASTE_MS = 1_000
-/** Of the CPU time, for recording the manifests of each user without rights, and for those of strangers. Each descriptor costs several rows. */
-const SHARE = 0.2
-const BUDGETS_MAX = 256
 /** Recorded for a stranger's manifest that no client has named. A larger one is not kept, so a listing shows only the annotations in its record. */
 const UNASKED_PARTS_MAX = 64
 
@@ -57,9 +50,7 @@ type NotedManifest = Pick<WantedManifest, 'digest' | 'aliases' | 'isMirrored'>
 
 export class FetchedManifests {
   readonly #init: FetchedManifestsInit
-  /** By account. Users with rights share one. */
-  readonly #budgets = new Map<number | undefined, CpuBudget>()
-  readonly #turns = new SlotsByPeer(1, Number.POSITIVE_INFINITY)
+  readonly #shares = new UserShares()
 
   constructor(init: FetchedManifestsInit) {
     this.#init = init
@@ -77,7 +68,7 @@ export class FetchedManifests {
   /** Parses a stored manifest within the caller's share. `pick` should keep little of it, since any number of requests may wait afterwards. */
   read<T>(name: RepositoryName, held: HeldManifest, pick: (manifest: Manifest) => T, signal: AbortSignal): Promise<T> {
     const load = async () => await wholeOf(await held.open(signal), held.sizeBytes, signal)
-    return this.#charged(name, signal, load, (bytes) => pick(readManifest(bytes, held.mediaType)))
+    return this.#shares.run(name, signal, load, (bytes) => pick(readManifest(bytes, held.mediaType)))
   }
 
   /** Fetches a manifest from a network's peers. @throws {AgentError} as BlobFetcher.fetch */
@@ -118,30 +109,13 @@ export class FetchedManifests {
     signal: AbortSignal,
   ): Promise<ImageFacts> {
     const { local } = this.#init
-    const source = await open(signal)
-    const bytes = await wholeOf(source, sizeBytes, signal)
-    return await factsOf(bytes, mediaType, async (digest, bytesMax) => {
+    const readPart: ReadPart = async (digest, bytesMax) => {
       const part = (await local.blob(name, digest)) ?? (await local.resolve(name, { digest }))
       if (part === undefined || part.sizeBytes > bytesMax) return undefined
       return await wholeOf(await part.open(signal), part.sizeBytes, signal)
-    })
-  }
-
-  /** Runs work on a manifest within the caller's share. Only its synchronous part is charged. Work that waits has not loaded its bytes yet. */
-  async #charged<T>(
-    name: RepositoryName,
-    signal: AbortSignal,
-    load: () => Promise<Uint8Array>,
-    work: (bytes: Uint8Array) => T | Promise<T>,
-  ): Promise<T> {
-    if (name.space !== OPEN_NETWORK_ID && !name.isForAnyone) return await work(await load())
-    using turn = new DisposableStack()
-    turn.defer(await this.#turns.take(String(name.account), signal))
-    const budget = this.#budgets.get(name.account) ?? new CpuBudget(SHARE)
-    setLatest(this.#budgets, name.account, budget, BUDGETS_MAX)
-    while (budget.waitMs > 0) await untilAborted(delay(budget.waitMs, undefined, { ref: false }), signal)
-    const bytes = await load()
-    return await budget.spend(() => work(bytes))
+    }
+    const load = async () => await wholeOf(await open(signal), sizeBytes, signal)
+    return await this.#shares.run(name, signal, load, (bytes) => factsOf(bytes, mediaType, readPart))
   }
 
   /** Returns whether all parts were recorded. */
@@ -171,7 +145,7 @@ export class FetchedManifests {
       await source.close?.()
       throw new AgentError('corrupt', `${digest} is too large for a manifest: it has ${source.sizeBytes} bytes`)
     }
-    const found = await this.#charged(name, signal, load, async (bytes) => {
+    const found = await this.#shares.run(name, signal, load, async (bytes) => {
       checkDigest(bytes, digest)
       const read = readManifest(bytes, mediaType === '' ? undefined : mediaType)
       if (this.#note(name, wanted, read) && !wanted.isUnlisted)

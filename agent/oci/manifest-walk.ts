@@ -1,5 +1,6 @@
 /** Bounds a walk through nested indexes. Other nodes write them, and a few small ones can name each other billions of times. */
 import { withTimeout } from '../abort.ts'
+import { SlotsByPeer } from '../slots.ts'
 import { type FetchedManifests, wholeOf } from './fetched-manifests.ts'
 import type { ImageTag } from './image-tags.ts'
 import { isIndex, type Manifest, readManifest } from './manifests.ts'
@@ -43,35 +44,60 @@ export class ManifestWalk {
   }
 }
 
-/** Fetches the manifests of images, which records their parts, until `find` has a result. Unavailable ones are skipped. */
-export async function searchImages<T>(
-  name: RepositoryName,
-  images: readonly ImageTag[],
-  { repositories, fetched }: { repositories: Pick<Repositories, 'resolve'>; fetched: Pick<FetchedManifests, 'read'> },
-  find: () => T | undefined,
-  signal: AbortSignal,
-): Promise<T | undefined> {
-  const walk = new ManifestWalk()
-  const limited = withTimeout(SEARCH_MS_MAX, signal)
-  let leftBytes = SEARCHED_BYTES_MAX
-  const childrenOf = async ({ digest, size }: { digest: OciDigest; size: number }) => {
-    if (size > leftBytes || !walk.isNew(digest)) return []
-    // The claimed size is reserved, and corrected once the true one is known.
-    leftBytes -= size
-    const held = await repositories.resolve(name, { digest }, limited).catch(() => undefined)
-    leftBytes += size - (held?.sizeBytes ?? 0)
-    if (held === undefined || leftBytes < 0 || !isIndex(held.mediaType)) return []
-    const firstOf = ({ manifests }: Manifest) =>
-      manifests.slice(0, SEARCHED_MAX).map(({ digest, size }) => ({ digest, size }))
-    return await fetched.read(name, held, firstOf, limited)
+type SearchDeps = { repositories: Pick<Repositories, 'resolve'>; fetched: Pick<FetchedManifests, 'read'> }
+
+/** Looks for a blob among the images of a repository. */
+export class ImageSearch {
+  readonly #deps: SearchDeps
+  /** Requests for blobs are not queued, so a user without rights could otherwise have any number of manifests downloaded at once. */
+  readonly #turns = new SlotsByPeer(1, Number.POSITIVE_INFINITY)
+
+  constructor(deps: SearchDeps) {
+    this.#deps = deps
   }
-  let waiting = images.map(({ body }) => ({ digest: body.digest as OciDigest, size: body.sizeBytes }))
-  for (let count = 0; count < SEARCHED_MAX; count += SEARCHED_AT_ONCE) {
-    if (waiting.length === 0 || limited.aborted || find() !== undefined) break
-    const batch = waiting.splice(0, SEARCHED_AT_ONCE)
-    const children = await Promise.all(batch.map((one) => childrenOf(one).catch(() => [])))
-    waiting = [...children.flat(), ...waiting]
+
+  /** Fetches the manifests of images, which records their parts, until `find` has a result. Unavailable ones are skipped. */
+  async until<T>(
+    name: RepositoryName,
+    images: readonly ImageTag[],
+    find: () => T | undefined,
+    signal: AbortSignal,
+  ): Promise<T | undefined> {
+    const limited = withTimeout(SEARCH_MS_MAX, signal)
+    const free = name.isForAnyone
+      ? await this.#turns.take(String(name.account), limited).catch(() => undefined)
+      : undefined
+    await this.#fetch(name, images, find, limited).finally(free)
+    signal.throwIfAborted()
+    return find()
   }
-  signal.throwIfAborted()
-  return find()
+
+  async #fetch(
+    name: RepositoryName,
+    images: readonly ImageTag[],
+    find: () => unknown,
+    signal: AbortSignal,
+  ): Promise<void> {
+    const { repositories, fetched } = this.#deps
+    const walk = new ManifestWalk()
+    let leftBytes = SEARCHED_BYTES_MAX
+    const childrenOf = async ({ digest, size }: { digest: OciDigest; size: number }) => {
+      if (size > leftBytes || !walk.isNew(digest)) return []
+      // The claimed size is reserved, and corrected once the true one is known.
+      leftBytes -= size
+      const held = await repositories.resolve(name, { digest }, signal).catch(() => undefined)
+      leftBytes += size - (held?.sizeBytes ?? 0)
+      if (held === undefined || leftBytes < 0 || !isIndex(held.mediaType)) return []
+      const firstOf = ({ manifests }: Manifest) =>
+        manifests.slice(0, SEARCHED_MAX).map(({ digest, size }) => ({ digest, size }))
+      return await fetched.read(name, held, firstOf, signal)
+    }
+    let waiting = images.map(({ body }) => ({ digest: body.digest as OciDigest, size: body.sizeBytes }))
+    for (let count = 0; count < SEARCHED_MAX; count += SEARCHED_AT_ONCE) {
+      if (waiting.length === 0 || signal.aborted || find() !== undefined) break
+      const batch = waiting.splice(0, SEARCHED_AT_ONCE)
+      const children = await Promise.all(batch.map((one) => childrenOf(one).catch(() => [])))
+      waiting = [...children.flat(), ...waiting]
+    }
+  }
 }

@@ -19,7 +19,7 @@ import { OciError } from './errors.ts'
 import { type FetchedManifests, opened, type WantedManifest } from './fetched-manifests.ts'
 import type { AnnouncedManifest, ImageTag, ImageTags } from './image-tags.ts'
 import type { LocalRepositories } from './local-repositories.ts'
-import { ManifestWalk, SEARCH_MS_MAX, SEARCHED_TAGS_MAX, searchImages } from './manifest-walk.ts'
+import { ImageSearch, ManifestWalk, SEARCH_MS_MAX, SEARCHED_TAGS_MAX } from './manifest-walk.ts'
 import { isIndex, type Manifest, readManifest } from './manifests.ts'
 import { algorithmOf, digestHex, type OciDigest, parseDigest, parseTag, type Reference, type Tag } from './names.ts'
 import { imagePurpose, type Part, type Parts, type Place } from './parts.ts'
@@ -98,9 +98,11 @@ export class NetworkRepositories implements Repositories {
   /** When a push last lacked each layer, by `layerKey`. If it is still missing, a peer's claim to have it has kept the client from uploading it. */
   readonly #doubted = new Map<string, number>()
   readonly #longHashes = new Map<Digest, Promise<string>>()
+  readonly #search: ImageSearch
 
   constructor(init: NetworkRepositoriesInit) {
     this.#init = init
+    this.#search = new ImageSearch({ repositories: this, fetched: init.fetched })
   }
 
   async exists(name: RepositoryName): Promise<boolean> {
@@ -390,8 +392,7 @@ export class NetworkRepositories implements Repositories {
     // Most unknown blobs are the new layers of a push, which no peer has.
     if (algorithmOf(digest) === 'sha256' && !(await network.isHeld(ownerOf(network, name), digestHex(digest), signal)))
       return undefined
-    const { fetched, parts } = this.#init
-    return await searchImages(name, images, { repositories: this, fetched }, () => parts.find(name, digest), signal)
+    return await this.#search.until(name, images, () => this.#init.parts.find(name, digest), signal)
   }
 
   /** Whether one of the repository's indexes names the manifest. */

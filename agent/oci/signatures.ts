@@ -18,6 +18,7 @@ import type { Log } from '../log.ts'
 import { wholeOf } from './fetched-manifests.ts'
 import { algorithmOf, digestHex, type OciDigest, parseDigest, parseTag, type Tag } from './names.ts'
 import type { Descriptor, Repositories, RepositoryName } from './repositories.ts'
+import { UserShares } from './user-shares.ts'
 
 /** Signatures examined at once, and reported per image. */
 export const SIGNATURES_MAX = 16
@@ -109,6 +110,7 @@ export class Signatures {
   readonly #repositories: Pick<Repositories, 'resolve' | 'blob' | 'referrers'>
   readonly #log: Log
   readonly #verdicts = new Map<string, string | false>()
+  readonly #shares = new UserShares()
 
   constructor(
     keys: readonly SignatureKey[],
@@ -177,9 +179,14 @@ export class Signatures {
     const manifest = await this.#repositories.resolve(name, { digest }, signal)
     if (manifest === undefined) throw new AgentError('not-found', 'the signature is not available')
     if (manifest.sizeBytes > MANIFEST_BYTES_MAX) return false
-    const bytes = await wholeOf(await manifest.open(signal), manifest.sizeBytes, signal)
-    const layers = jsonIn(bytes, manifestShape, VALUES_MAX)?.layers ?? []
-    for (const { mediaType, digest: named, size, annotations } of layers.slice(0, LAYERS_MAX)) {
+    const load = async () => await wholeOf(await manifest.open(signal), manifest.sizeBytes, signal)
+    const layersIn = (bytes: Uint8Array) => jsonIn(bytes, manifestShape, VALUES_MAX)?.layers.slice(0, LAYERS_MAX) ?? []
+    for (const { mediaType, digest: named, size, annotations } of await this.#shares.run(
+      name,
+      signal,
+      load,
+      layersIn,
+    )) {
       const part = parseDigest(named)
       const isBundle = mediaType.startsWith(BUNDLE_TYPE)
       if ((!isBundle && mediaType !== PAYLOAD_TYPE) || part === undefined || size > PAYLOAD_BYTES_MAX) continue
@@ -188,10 +195,13 @@ export class Signatures {
       // The verdict is cached for all repositories, so it must not depend on a size that another manifest claims.
       if (held?.sizeBytes !== size) throw new AgentError('not-found', 'the signed payload is not available')
       const payload = await wholeOf(await held.open(signal), held.sizeBytes, signal)
-      const claim = isBundle
-        ? bundleClaim(payload, image)
-        : simpleClaim(payload, annotations?.[SIGNATURE_ANNOTATION], image)
-      const signer = claim && this.#keys.find(({ key }) => isSignedBy(claim, key))
+      const signerOf = (bytes: Uint8Array) => {
+        const claim = isBundle
+          ? bundleClaim(bytes, image)
+          : simpleClaim(bytes, annotations?.[SIGNATURE_ANNOTATION], image)
+        return claim && this.#keys.find(({ key }) => isSignedBy(claim, key))
+      }
+      const signer = await this.#shares.run(name, signal, () => payload, signerOf)
       if (signer !== undefined) return signer.name
     }
     return false

@@ -21,7 +21,7 @@ import { OciError } from '../errors.ts'
 import { type FetchedManifests, opened } from '../fetched-manifests.ts'
 import type { ImageTag } from '../image-tags.ts'
 import type { LocalRepositories } from '../local-repositories.ts'
-import { SEARCHED_TAGS_MAX, searchImages } from '../manifest-walk.ts'
+import { ImageSearch, SEARCHED_TAGS_MAX } from '../manifest-walk.ts'
 import {
   algorithmOf,
   digestHex,
@@ -101,9 +101,11 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
   readonly #asking = new Map<string, Promise<HeldManifest | undefined>>()
   /** Why each stale tag could not be refreshed. */
   readonly #stale = new Map<string, string>()
+  readonly #search: ImageSearch
 
   constructor(init: UpstreamRepositoriesInit) {
     this.#init = init
+    this.#search = new ImageSearch({ repositories: this, fetched: init.fetched })
     this.#now = init.now ?? Date.now
   }
 
@@ -183,8 +185,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
         return await this.#fromMembers(target, target.network, { ...part, blob }, signal)
       if (!target.network || !this.#membersStandIn(target, error)) throw error
       const images = target.network.tags.newest(`${target.registry.prefix}/${target.path}`, SEARCHED_TAGS_MAX)
-      const from = { repositories: this, fetched: this.#init.fetched }
-      const known = await searchImages(name, images, from, () => parts.find(name, digest), signal)
+      const known = await this.#search.until(name, images, () => parts.find(name, digest), signal)
       if (known === undefined) throw error
       return await this.#fromMembers(target, target.network, { ...known, blob }, signal)
     }

@@ -7,7 +7,7 @@ import { CpuBudget } from '../../../agent/mesh/limits/cpu-budget.ts'
 import { FetchedManifests } from '../../../agent/oci/fetched-manifests.ts'
 import type { ImageTag, ImageTags } from '../../../agent/oci/image-tags.ts'
 import { LocalRepositories } from '../../../agent/oci/local-repositories.ts'
-import { searchImages } from '../../../agent/oci/manifest-walk.ts'
+import { ImageSearch } from '../../../agent/oci/manifest-walk.ts'
 import { OCI_INDEX, OCI_MANIFEST } from '../../../agent/oci/manifests.ts'
 import type { OciDigest, RepositoryPath, Tag } from '../../../agent/oci/names.ts'
 import { NetworkRepositories } from '../../../agent/oci/network-repositories.ts'
@@ -254,8 +254,21 @@ it('does not fetch more manifests for a search than its budget allows', async ()
   )
   const resolve = vi.fn().mockResolvedValue({ sizeBytes, mediaType: OCI_MANIFEST })
   const from = { repositories: { resolve }, fetched: { read: vi.fn() } }
-  await searchImages({} as RepositoryName, images, from, () => undefined, never)
+  await new ImageSearch(from).until({} as RepositoryName, images, () => undefined, never)
   expect(resolve).toHaveBeenCalledTimes(2)
+})
+
+it('runs one search at a time for each user without rights', async () => {
+  const images = [{ body: { digest: digestOf(Buffer.of(1)), sizeBytes: 1 } } as unknown as ImageTag]
+  const answer = Promise.withResolvers<undefined>()
+  const resolve = vi.fn((_name: RepositoryName) => answer.promise)
+  const search = new ImageSearch({ repositories: { resolve }, fetched: { read: vi.fn() } })
+  const searches = [1, 1, 2].map((account) =>
+    search.until({ isForAnyone: true, account } as RepositoryName, images, () => undefined, never),
+  )
+  await expect.poll(() => resolve.mock.calls.map(([{ account }]) => account)).toEqual([1, 2])
+  answer.resolve(undefined)
+  await Promise.all(searches)
 })
 
 it('reads no index for a search while its user’s share of the CPU is used up', async () => {
@@ -266,7 +279,12 @@ it('reads no index for a search while its user’s share of the CPU is used up',
   const fetched = new FetchedManifests({ local, parts, blobs: here.store.blobs, fetcher: here.fetcher })
   using waitMs = vi.spyOn(CpuBudget.prototype, 'waitMs', 'get').mockReturnValue(60_000)
   const hangUp = new AbortController()
-  const searching = searchImages(name, images, { repositories: { resolve }, fetched }, () => undefined, hangUp.signal)
+  const searching = new ImageSearch({ repositories: { resolve }, fetched }).until(
+    name,
+    images,
+    () => undefined,
+    hangUp.signal,
+  )
   await vi.waitUntil(() => waitMs.mock.calls.length > 0, SOON_MS_MAX)
   hangUp.abort(new Error('gone'))
   await expect(searching).rejects.toThrow('gone')

@@ -3,6 +3,7 @@ import { createPublicKey } from 'node:crypto'
 import { pino } from 'pino'
 import { expect, it, vi } from 'vitest'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
+import { CpuBudget } from '../../../agent/mesh/limits/cpu-budget.ts'
 import type { OciDigest } from '../../../agent/oci/names.ts'
 import { Signatures } from '../../../agent/oci/signatures.ts'
 import { BUNDLE_TYPE, signer } from '../../images.ts'
@@ -67,6 +68,11 @@ it('finds a valid signature behind many others, but not for a stranger', async (
   const resolve = vi.spyOn(repositories, 'resolve')
   await signatures.of({ ...named(APP), space: OPEN_NETWORK_ID }, digest as OciDigest, new AbortController().signal)
   expect(resolve.mock.calls.length).toBeLessThan(junk.length)
+  // A user without rights pays for each signature that is read.
+  using charge = vi.spyOn(CpuBudget.prototype, 'spend')
+  const fresh = new Signatures(keys, repositories, pino({ level: 'silent' }))
+  await fresh.of({ ...named(APP), isForAnyone: true }, digest as OciDigest, new AbortController().signal)
+  expect(charge).toHaveBeenCalledTimes(2)
 })
 
 it('finds a bundle that is listed without its type, and takes no other such referrer for a signature', async () => {

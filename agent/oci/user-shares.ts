@@ -1,0 +1,40 @@
+/** Shares of the CPU time for work on manifests and signatures: one for each user without rights, and one for what others get from strangers. */
+import { setTimeout as delay } from 'node:timers/promises'
+import { setLatest } from '../../protocols/latest.ts'
+import { untilAborted } from '../abort.ts'
+import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
+import { CpuBudget } from '../mesh/limits/cpu-budget.ts'
+import { SlotsByPeer } from '../slots.ts'
+import type { RepositoryName } from './repositories.ts'
+
+const SHARE = 0.2
+const BUDGETS_MAX = 256
+/** An estimate for finding and reading the bytes, which is asynchronous. */
+const LOAD_MS = 0.5
+
+export class UserShares {
+  /** By account. Users with rights share one. */
+  readonly #budgets = new Map<number | undefined, CpuBudget>()
+  readonly #turns = new SlotsByPeer(1, Number.POSITIVE_INFINITY)
+
+  /**
+   * Runs work within the caller's share. Only its synchronous part is charged. Work that waits has not loaded its bytes yet, so `load` must not
+   * wait for a peer.
+   */
+  async run<T>(
+    name: RepositoryName,
+    signal: AbortSignal,
+    load: () => Uint8Array | Promise<Uint8Array>,
+    work: (bytes: Uint8Array) => T | Promise<T>,
+  ): Promise<T> {
+    if (name.space !== OPEN_NETWORK_ID && !name.isForAnyone) return await work(await load())
+    using turn = new DisposableStack()
+    turn.defer(await this.#turns.take(String(name.account), signal))
+    const budget = this.#budgets.get(name.account) ?? new CpuBudget(SHARE)
+    setLatest(this.#budgets, name.account, budget, BUDGETS_MAX)
+    while (budget.waitMs > 0) await untilAborted(delay(budget.waitMs, undefined, { ref: false }), signal)
+    budget.charge(LOAD_MS)
+    const bytes = await load()
+    return await budget.spend(() => work(bytes))
+  }
+}
