@@ -27,8 +27,8 @@ const COUNTED_BYTES_MIN = 16 * 1024
 const DATA_SHARE_MAX = 0.98
 /** Data never takes the end of the disk, which index files and the agent's databases need. */
 const FREE_BYTES_MIN = 256 * 1024 * 1024
-/** A lock has about 200 bytes, and each crash leaves one. */
-const LOCK_BYTES_MAX = 4_096
+/** Of a lock or a config, which have about 200 bytes. Each crash leaves a lock, and a config is read while all other uploads wait. */
+const SMALL_BYTES_MAX = 4_096
 /** Even a restore takes a lock, so a repository gets this many when there is no room. That is at most 4 MiB for a network. */
 const SPARE_LOCKS = 4
 /** Uploads in progress. It is next to the repositories, since they may have a disk of their own. */
@@ -91,7 +91,7 @@ export class Repositories {
         throw new AgentError('corrupt', 'the upload does not match its name')
       await this.#turns.take(async () => {
         const before = await lstat(path).catch(unlessMissing)
-        if (object.is === 'config' && before !== undefined && (await digestOf(path)) !== digest)
+        if (object.is === 'config' && before && (before.size !== upload.sizeBytes || (await digestOf(path)) !== digest))
           throw new AgentError('not-allowed', `the repository ${object.repository} exists already`)
         await mkdir(dirname(path), { recursive: true, mode: 0o700 })
         await rename(arriving, path)
@@ -127,7 +127,8 @@ export class Repositories {
       (name) => NAME_PATTERN.test(name) && name !== object.repository,
     )
     if (others.length >= REPOSITORIES_MAX) throw full(`it keeps at most ${REPOSITORIES_MAX} repositories per network`)
-    if (sizeBytes > (type === 'locks' ? LOCK_BYTES_MAX : OBJECT_BYTES_MAX)) throw full('the object is too large')
+    if (sizeBytes > (type === 'locks' || object.is === 'config' ? SMALL_BYTES_MAX : OBJECT_BYTES_MAX))
+      throw full('the object is too large')
     if (type === 'locks' && !existsSync(this.#pathOf(network, { is: 'config', repository: object.repository })))
       throw new AgentError('not-allowed', `there is no repository ${object.repository} to lock`)
     const beside = [...this.#uploads.values()].filter((directory) => directory === dirname(path))

@@ -40,6 +40,10 @@ const putRandom = (type: ObjectType, sizeBytes: number, options?: Parameters<typ
 const listed = (type: ObjectType) =>
   Array.fromAsync(repositories.list(NETWORK, { is: 'listing', repository: 'laptop', type }))
 
+it('refuses a large config, which every later attempt to replace it would have to read', async () => {
+  await expect(put({ is: 'config', repository: 'laptop' }, randomBytes(100 * KIB))).rejects.toThrow('too large')
+})
+
 it('keeps nothing of an upload that is wrong, cut off or left by a crash', async () => {
   mkdirSync(join(root, 'arriving'))
   writeFileSync(join(root, 'arriving', 'old'), 'x')
