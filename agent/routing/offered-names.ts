@@ -19,13 +19,20 @@ const TRIMMED_AT_ONCE = 256
 const STEPS = [
   `CREATE TABLE offered_names (name TEXT NOT NULL, key TEXT NOT NULL, day INTEGER NOT NULL, UNIQUE (name, key)) STRICT;
    CREATE INDEX offered_names_by_key ON offered_names (key);`,
+  'ALTER TABLE offered_names ADD COLUMN allowed INTEGER NOT NULL DEFAULT 1',
 ]
 
 const TRIM = `DELETE FROM offered_names WHERE rowid IN (
   SELECT rowid FROM offered_names ORDER BY row_number() OVER (PARTITION BY key ORDER BY rowid DESC) DESC, rowid LIMIT ?)`
 
-type Offer = { name: string; key: string }
-type Options = { db: Database; records: Pick<Records, 'list' | 'onChange' | 'now'>; log: Log }
+type Offer = Pick<Change, 'name' | 'publisher'>
+type Options = {
+  db: Database
+  records: Pick<Records, 'list' | 'onChange' | 'now'>
+  /** Whether the policy lets the member offer that service to this node. */
+  isAllowed: (key: Uint8Array, service: string) => boolean
+  log: Log
+}
 
 export class OfferedNames implements Disposable {
   readonly #options: Options
@@ -34,10 +41,9 @@ export class OfferedNames implements Disposable {
   constructor(options: Options) {
     this.#options = options
     migrate(options.db, 'offered-names', STEPS)
-    const offerOf = ({ name, publisher }: Pick<Change, 'name' | 'publisher'>) => ({ name, key: hexOf(publisher) })
-    this.#note(options.records.list(SERVICE_KIND).map(offerOf).toArray())
+    this.#note(options.records.list(SERVICE_KIND).toArray())
     this.#stop = options.records.onChange((changes) => {
-      this.#note(changes.filter(({ kind, record }) => kind === SERVICE_KIND && record?.deleted === false).map(offerOf))
+      this.#note(changes.filter(({ kind, record }) => kind === SERVICE_KIND && record?.deleted === false))
     })
   }
 
@@ -45,25 +51,27 @@ export class OfferedNames implements Disposable {
     this.#stop()
   }
 
-  /** The keys that have offered the service, whatever the policy says. */
-  offerersOf(name: string): Uint8Array[] {
+  /** The keys that have offered the service, and whether the policy allowed that when each last did. */
+  offerersOf(name: string): { key: Uint8Array; wasAllowed: boolean }[] {
     return this.#options.db
-      .prepare('SELECT key FROM offered_names WHERE name = ? AND day >= ?')
+      .prepare('SELECT key, allowed FROM offered_names WHERE name = ? AND day >= ?')
       .all(name, this.#today() - KEPT_DAYS_MAX)
-      .map(({ key }) => fromHex(key as string))
+      .map(({ key, allowed }) => ({ key: fromHex(key as string), wasAllowed: allowed === 1 }))
   }
 
   #note(offers: readonly Offer[]): void {
     if (offers.length === 0) return
-    const { db, log } = this.#options
+    const { db, isAllowed, log } = this.#options
     const day = this.#today()
     try {
-      const noted = db.prepare('SELECT 1 FROM offered_names WHERE name = ? AND key = ? AND day = ?')
-      const news = offers.filter(({ name, key }) => noted.get(name, key, day) === undefined)
+      const noted = db.prepare('SELECT 1 FROM offered_names WHERE name = ? AND key = ? AND day = ? AND allowed = ?')
+      const news = offers
+        .map(({ name, publisher }) => [name, hexOf(publisher), day, Number(isAllowed(publisher, name))])
+        .filter((row) => noted.get(...row) === undefined)
       if (news.length === 0) return
       transaction(db, () => {
-        const note = db.prepare('REPLACE INTO offered_names VALUES (?, ?, ?)')
-        for (const { name, key } of news) note.run(name, key, day)
+        const note = db.prepare('REPLACE INTO offered_names VALUES (?, ?, ?, ?)')
+        for (const row of news) note.run(...row)
         const rows = Number(db.prepare('SELECT count(*) AS rows FROM offered_names').get()?.rows)
         if (rows > OFFERED_NAMES_MAX) db.prepare(TRIM).run(rows - OFFERED_NAMES_MAX + TRIMMED_AT_ONCE)
       })

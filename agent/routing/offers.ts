@@ -24,6 +24,8 @@ import { type InstanceState, isUsable, type Proto } from './services.ts'
 
 /** The lease bounds how long peers keep using a dead node's offer. */
 const LEASE_MS_MIN = 15_000
+/** Members can invent instances. */
+const LEASE_MS_MAX = 60 * 60_000
 /** Keeps a whole network below five renewals per second. */
 const LEASE_MS_PER_INSTANCE = 600
 /** Two renewals may be lost. */
@@ -80,6 +82,8 @@ export class Offers implements Disposable {
   readonly #offers = new Map<string, Entry>()
   readonly #listeners = new Set<() => void>()
   #timer: NodeJS.Timeout | undefined
+  /** It changes only at a renewal, or a new offer's could end before the next. */
+  #leaseMs = LEASE_MS_MIN
 
   constructor(options: OffersOptions) {
     this.#options = options
@@ -285,8 +289,10 @@ export class Offers implements Disposable {
   }
 
   #renew(): void {
+    const wantedMs = this.#options.instanceCount() * LEASE_MS_PER_INSTANCE
+    this.#leaseMs = Math.min(Math.max(LEASE_MS_MIN, wantedMs), LEASE_MS_MAX)
     for (const name of this.#offers.keys()) this.#announce(name)
-    this.#timer = setTimeout(() => this.#renew(), this.#leaseMs() / RENEWALS_PER_LEASE).unref()
+    this.#timer = setTimeout(() => this.#renew(), this.#leaseMs / RENEWALS_PER_LEASE).unref()
   }
 
   #announce(name: string, farewell?: Pick<ServiceBody, 'state' | 'away'>): void {
@@ -295,7 +301,7 @@ export class Offers implements Disposable {
     const { records, log } = this.#options
     const body = { ...makeServiceBody(offerOf(entry, records.publisher), viewOf(entry).state), ...farewell }
     try {
-      records.put({ kind: SERVICE_KIND, name, body, leaseMs: this.#leaseMs() })
+      records.put({ kind: SERVICE_KIND, name, body, leaseMs: this.#leaseMs })
     } catch (error) {
       log.warn({ service: name, reason: reasonOf(error) }, 'service.announce_failed')
     }
@@ -307,10 +313,6 @@ export class Offers implements Disposable {
     } catch (error) {
       this.#options.log.debug({ service: name, reason: reasonOf(error) }, 'service.withdraw_failed')
     }
-  }
-
-  #leaseMs(): number {
-    return Math.max(LEASE_MS_MIN, this.#options.instanceCount() * LEASE_MS_PER_INSTANCE)
   }
 
   #expectRoom(name: string): void {

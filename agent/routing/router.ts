@@ -110,19 +110,23 @@ export class Router implements AsyncDisposable {
     const takes = (member: Member, service: string) =>
       takesName(closed, member, service, sameBytes(member.key, membership.self.key) ? undefined : membership.self)
     const instances = stack.use(new Instances({ records, members, membership, takesName: takes, rttMs, isConnected }))
-    const offeredNames = stack.use(new OfferedNames({ db, records, log }))
+    const isAllowed = (key: Uint8Array, service: string) => {
+      const member = members.of(key)
+      return member !== undefined && instances.mayOffer(member, service)
+    }
+    const offeredNames = stack.use(new OfferedNames({ db, records, isAllowed, log }))
     const isOffered: NameUse = (service, except, isSelfChosen) => {
       // Such offers are ignored, so they must not keep the name from passing on.
       if (membership.revocations.names.wasEnded(service) && !isSpelledOut(membership, service)) return false
       const mayOffer = (one: Member) => instances.mayOffer(one, service) || mayOfferSomewhere(closed, one, service)
-      const mayReturn = (key: Uint8Array) => {
+      const mayReturn = ({ key, wasAllowed }: { key: Uint8Array; wasAllowed: boolean }) => {
         const member = members.of(key)
-        return member === undefined ? !membership.revocations.isRevoked(key) : mayOffer(member)
+        return member === undefined ? wasAllowed && !membership.revocations.isRevoked(key) : mayOffer(member)
       }
       return (
         instances.away(service).some(({ peerId }) => peerId !== peerIdOf(except)) ||
         instances.announcing(service).some((one) => !sameBytes(one.key, except) && mayOffer(one)) ||
-        (isSelfChosen && offeredNames.offerersOf(service).some((key) => !sameBytes(key, except) && mayReturn(key)))
+        (isSelfChosen && offeredNames.offerersOf(service).some((one) => !sameBytes(one.key, except) && mayReturn(one)))
       )
     }
     stack.use(closed.reserveNames(isOffered))

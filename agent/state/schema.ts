@@ -43,7 +43,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'oci-fetched': 2,
   'oci-parts': 3,
   'oci-uploads': 1,
-  'offered-names': 1,
+  'offered-names': 2,
   peers: 4,
   'piece-lists': 2,
   'policy-history': 3,

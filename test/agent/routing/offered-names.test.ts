@@ -15,7 +15,12 @@ it('keeps a name through another member’s flood and a restart, but not for eve
     return () => undefined
   }
   const start = () =>
-    new OfferedNames({ db, records: { list: () => [].values(), onChange, now: () => now }, log: memoryLog() })
+    new OfferedNames({
+      db,
+      records: { list: () => [].values(), onChange, now: () => now },
+      isAllowed: (_key, name) => name === 'db',
+      log: memoryLog(),
+    })
   const offer = (name: string, publisher: Uint8Array) =>
     tell([{ kind: SERVICE_KIND, name, publisher, record: { deleted: false } } as Change])
   const [honest, flooder] = [new Uint8Array(32).fill(1), new Uint8Array(32).fill(2)]
@@ -25,6 +30,7 @@ it('keeps a name through another member’s flood and a restart, but not for eve
 
   using names = start()
   expect(['db', 's0', 's1000'].map((name) => names.offerersOf(name).length)).toEqual([1, 0, 1])
+  expect(['db', 's1000'].map((name) => names.offerersOf(name)[0]?.wasAllowed)).toEqual([true, false])
   now += 91 * 24 * 3_600_000
   expect(names.offerersOf('db')).toEqual([])
 })

@@ -93,6 +93,19 @@ function makeNode() {
 }
 
 describe('an offer', () => {
+  it('lasts until the next renewal, although the network has shrunk since the last', () => {
+    vi.useFakeTimers()
+    const node = makeNode()
+    const count = vi.spyOn(node.instances, 'count', 'get').mockReturnValue(1_000)
+    const offers = node.start()
+    count.mockRestore()
+    offers.add(offering())
+    node.clock.at += 2 * LEASE_MS
+    node.state.steadyMs += 2 * LEASE_MS
+    vi.advanceTimersByTime(2 * LEASE_MS)
+    expect(node.nodes()).toEqual(['me healthy'])
+  })
+
   it('is said at once and again, with each change of its state, and taken back at the end', () => {
     vi.useFakeTimers()
     const node = makeNode()
