@@ -282,7 +282,9 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
   const { hosts, network } = site
   const { name, manifest, project, until = 'healthy' } = wanted
   const { slot, peerId, node, action, before, standbys } = step
-  const failover = standbys && { failover: await formGroup(job, slot, peerId, standbys) }
+  // The clock orders two deployments that did not know of each other.
+  const epoch = before?.peerId === peerId ? before.epoch : Math.max(Date.now(), (before?.epoch ?? 0) + 1)
+  const failover = standbys && { failover: await formGroup(job, { slot, epoch }, peerId, standbys) }
   const later = (to: string, request: RunRequest, type: 'instance' | 'removed') =>
     undo.push(() => hosts.ask(to, request, type, { signal: withTimeout(UNDO_MS_MAX) }))
   const undoneBefore = undo.length
@@ -305,8 +307,6 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
     const text = `${name} may still be running on ${hosts.nameOf(before.peerId)}; that copy ${fateOf(site, before, peerId)}`
     emit({ type: 'note', text })
   }
-  // The clock orders two deployments that did not know of each other.
-  const epoch = before?.peerId === peerId ? before.epoch : Math.max(Date.now(), (before?.epoch ?? 0) + 1)
   const optional = {
     ...(project && { project }),
     ...(wanted.origin && { authors: wanted.origin.authors }),

@@ -53,6 +53,7 @@ const request = z.discriminatedUnion('op', [
   /** Takes a seat in a failover group. Only its hosts get the app. */
   op('standby', {
     slot,
+    epoch: ordinal,
     group,
     app: bytes(APP_BYTES_MAX).exactOptional(),
     project: appName.exactOptional(),

@@ -115,7 +115,7 @@ describe('a member', needs('rootless podman'), () => {
       const hosts = [eve.peerId, first]
       const founding = { name: 'scratch', slot, voters: [...hosts, second], hosts }
       const group = { id: groupIdOf({ ...founding, asker }), voters: founding.voters, hosts }
-      return ask(eve, nas, { op: 'standby', name: 'scratch', slot, group })
+      return ask(eve, nas, { op: 'standby', name: 'scratch', slot, epoch: 1, group })
     }
     // With the id of another's group, it could speak for that group.
     expect(await standBy(0, first)).toMatchObject({ message: expect.stringContaining('does not match the group') })

@@ -79,7 +79,12 @@ export function chooseGroup(
 }
 
 /** Seats everybody but the holder. A member that refuses is left out, if the rest suffice. @throws {AgentError} */
-export async function formGroup(job: Job, slot: number, holder: string, all: readonly Candidate[]): Promise<Group> {
+export async function formGroup(
+  job: Job,
+  { slot, epoch }: Pick<Placed, 'slot' | 'epoch'>,
+  holder: string,
+  all: readonly Candidate[],
+): Promise<Group> {
   const { site, wanted, emit, signal } = job
   const { name, manifest, project, origin } = wanted
   for (let voters = votersOf(job); ; ) {
@@ -95,7 +100,7 @@ export async function formGroup(job: Job, slot: number, holder: string, all: rea
         ...(origin?.isForeign && { foreign: true as const }),
       }
       try {
-        await site.hosts.ask(peerId, { op: 'standby', name, slot, group, ...app }, 'seated', {
+        await site.hosts.ask(peerId, { op: 'standby', name, slot, epoch, group, ...app }, 'seated', {
           signal,
           onReply: (reply) => (reply.type === 'step' ? step(reply.text) : undefined),
         })

@@ -47,7 +47,7 @@ export class Guard {
 
   /** Takes a seat in a new group. A standby fetches now what it would need later, when the holder may be gone. */
   async standBy(request: RequestOf<'standby'>, work: Work): Promise<void> {
-    const { name, slot, group, app: manifest, project, authors = [] } = request
+    const { name, slot, epoch, group, app: manifest, project, authors = [] } = request
     const { network, seats, keeper, replicated, grants } = this.#deps
     const askedBy = peerIdOf(work.asker.member.key)
     const [first = ''] = group.hosts
@@ -81,7 +81,7 @@ export class Guard {
       earlierAuthors: before?.authors,
     }
     keeper.makeRoom()
-    seats.add({ name, slot, group, ballot, ...origins, project, hasInstance: false }, manifests)
+    seats.add({ name, slot, epoch, group, ballot, ...origins, project, hasInstance: false }, manifests)
     keeper.tick()
   }
 
@@ -124,9 +124,9 @@ export class Guard {
         keeper.makeRoom()
         seats.expectRoom(group, old)
       }
-      if (old !== undefined) await this.#expectLease(old, work.signal)
+      if (old !== undefined) await this.#orGiveUp(old, () => this.#expectLease(old, work.signal), work)
       await host.run(request, work)
-      if (old !== undefined) await this.#end(old, work.signal)
+      if (old !== undefined) await this.#orGiveUp(old, () => this.#end(old, work.signal), work)
       if (group !== undefined) await this.#open(request, group, work)
       return host.get(request).body
     })
@@ -148,8 +148,8 @@ export class Guard {
       // After a move, the instance may have yielded already, so only the term knows the app.
       const app = seat?.election.term?.app
       if (seat?.election.isHolder && app !== undefined) {
-        await this.#expectLease(seat, signal)
-        await this.#confirm(seat, { app, wanted: 'ended' }, signal)
+        await this.#orGiveUp(seat, () => this.#expectLease(seat, signal), work)
+        await this.#orGiveUp(seat, () => this.#confirm(seat, { app, wanted: 'ended' }, signal), work)
       }
       // While the seat exists, the container cannot start without a lease.
       await this.#deps.host.remove(request, request, work)
@@ -191,6 +191,7 @@ export class Guard {
     const fields = {
       name,
       slot,
+      epoch,
       group,
       ballot,
       askedBy,
@@ -214,18 +215,32 @@ export class Guard {
     host.announce(seat.fields)
   }
 
-  /**
-   * A group that can never have a majority again is given up here, at a person's request, and the instance becomes an ordinary one. So is one
-   * without a majority whose asker has lapsed: it may have chosen voters that never answer, and no standby starts its app.
-   */
-  #seatOf(slot: Slot): Seat | undefined {
-    const { seats, keeper, host } = this.#deps
-    const seat = seats.guarding(slot)
-    if (!seat?.election.isHolder) return seat
-    if (!keeper.isDeserted(seat) && !(seat.election.mustStop(nowMs()) && keeper.hasLapsed(seat))) return seat
-    seats.delete(seat)
-    host.announce(slot)
+  /** A group that can never have a majority again is given up here, at a person's request. */
+  async #seatOf(slot: Slot, work: Work): Promise<Seat | undefined> {
+    const seat = this.#deps.seats.guarding(slot)
+    if (!seat?.election.isHolder || !this.#deps.keeper.isDeserted(seat)) return seat
+    await this.#giveUp(seat, work)
     return undefined
+  }
+
+  /** For a step that ends the group. An asker that has lapsed may have chosen voters that never agree, and no standby starts its app. */
+  async #orGiveUp(seat: Seat, step: () => Promise<void>, work: Work): Promise<void> {
+    if (seat.isForgotten) return
+    try {
+      await step()
+    } catch (error) {
+      if (work.signal.aborted || !seat.election.isHolder || !this.#deps.keeper.hasLapsed(seat)) throw error
+      await this.#giveUp(seat, work)
+    }
+  }
+
+  /** The instance becomes an ordinary one. That would start a container that waits for the lease, so one whose asker has lapsed is stopped first. */
+  async #giveUp(seat: Seat, work: Work): Promise<void> {
+    const { seats, keeper, host } = this.#deps
+    if (host.find(seat.fields)?.assignment.askedBy === seat.fields.askedBy && keeper.hasLapsed(seat))
+      await host.stop(seat.fields, work)
+    seats.delete(seat)
+    host.announce(seat.fields)
   }
 
   #expectLease(seat: Seat, signal: AbortSignal): Promise<void> {
@@ -263,14 +278,15 @@ export class Guard {
       throw new AgentError('failed', `${name} has just moved to another machine`, { next: 'Try again.' })
   }
 
-  #inTurn<T>(slot: Slot, { admit }: Work, change: (seat: Seat | undefined) => Promise<T>): Promise<T> {
+  #inTurn<T>(slot: Slot, work: Work, change: (seat: Seat | undefined) => Promise<T>): Promise<T> {
     const { keeper } = this.#deps
     const key = slotName(slot)
     const result = (this.#turns.get(key) ?? Promise.resolve()).then(() => {
-      admit()
-      const seat = this.#seatOf(slot)
+      work.admit()
       keeper.busy.add(key)
-      return change(seat).finally(() => keeper.busy.delete(key))
+      return this.#seatOf(slot, work)
+        .then(change)
+        .finally(() => keeper.busy.delete(key))
     })
     const over: Promise<unknown> = result
       .catch(() => undefined)
@@ -293,9 +309,7 @@ function inUse(seat: Seat): { manifest: Uint8Array; asked: Supplied | undefined 
 function expectFounder(asker: Asker, slot: Slot, group: Group): void {
   asker.expect(`run:stop ${slot.name}`)
   if (!isFoundedBy(peerIdOf(asker.member.key), slot, group))
-    throw new AgentError('usage', 'the id of the failover group does not match the group', {
-      next: 'Upgrade the agent that deploys the app.',
-    })
+    throw new AgentError('usage', 'the id of the failover group does not match the group')
 }
 
 function misplaced(): AgentError {

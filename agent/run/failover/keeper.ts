@@ -28,6 +28,8 @@ const AGAIN_MS = 1_000
 const LOG_AGAIN_MS = 60_000
 /** A seat whose holder has never called is left from a deployment that failed. */
 const UNUSED_MS_MAX = 60 * 60_000
+/** Each takeover adds one to the epoch. The asker does not answer for a larger step, which could end a later deployment. */
+const TAKEOVERS_MAX = 1_000
 
 export type KeeperDeps = {
   network: ClosedNetwork
@@ -191,9 +193,9 @@ export class Keeper implements Disposable {
     const [other = '', earlier] = [...seat.manifests].find(([cid]) => cid !== app) ?? []
     const wanted = { name, slot, epoch, manifest, askedBy, earlier, earlierBy: seat.asked(other)?.askedBy, project }
     const origins = { authors: seat.asked(app)?.authors, earlierAuthors: seat.asked(other)?.authors }
-    await this.#deps.host.adopt({ ...wanted, ...origins, placedBy: seat.fields.askedBy }, () =>
-      seat.store({ hasInstance: true }),
-    )
+    const isAskersEpoch = epoch <= (seat.fields.epoch ?? epoch) + TAKEOVERS_MAX
+    const placedBy = isAskersEpoch ? seat.fields.askedBy : (from ?? this.#deps.network.self)
+    await this.#deps.host.adopt({ ...wanted, ...origins, placedBy }, () => seat.store({ hasInstance: true }))
     this.#log(seat, 'failover.took_over', { peerId: from })
   }
 
@@ -210,7 +212,9 @@ export class Keeper implements Disposable {
     if (!hasInstance && this.hasLapsed(seat) && this.#recordsOf(seat).length === 0) return true
     // Without its voters the holder gives up too, so ending the group takes the right to stop the app there.
     const places = [network.self, ...(network.members.get(term.holder) ? [term.holder] : [])]
-    return others.some((one) => one.epoch > term.epoch && places.every((at) => directory.mayReplace(one, at)))
+    return others.some(
+      (one) => one.epoch > (seat.fields.epoch ?? term.epoch) && places.every((at) => directory.mayReplace(one, at)),
+    )
   }
 
   #show(seat: Seat): void {

@@ -28,6 +28,8 @@ const STEPS = [
 type Fields = Slot & {
   group: Group
   ballot: Ballot
+  /** As the asker chose it. Any voter can raise that of the term. Older agents did not store it. */
+  epoch?: number
   askedBy: string
   /** The asker of the second manifest. Older agents did not store it. */
   earlierBy?: string | undefined

@@ -90,7 +90,7 @@ test.each([
     grants: { membersAmong: () => [], verbsFor: () => ['run:privileged web'], missingService: nothing },
   } as unknown as GuardDeps)
 
-  await guard.standBy({ op: 'standby', ...WEB, group: NEW_GROUP, app: own }, workOf(mayEnter))
+  await guard.standBy({ op: 'standby', ...WEB, epoch: 1, group: NEW_GROUP, app: own }, workOf(mayEnter))
   const inherited = seats.get(NEW_GROUP.id)?.asked(cid)
   expect(inherited && [inherited.askedBy, inherited.authors]).toEqual(mayEnter ? ['desk', [peerIdOf(KEY)]] : undefined)
 })
@@ -148,7 +148,9 @@ test('gives the reason and the advice of the last standby that refuses its seat'
   const network = { self: 'desk', members: { list: () => VOTERS.map((peerId) => ({ peerId })) }, allows: () => true }
   const site = { network, hosts: { ask, isOnline: () => true, nameOf: String } }
   const job = { site, wanted: WEB, emit: () => undefined, signal } as unknown as Parameters<typeof formGroup>[0]
-  await expect(formGroup(job, 0, 'nas', [{ peerId: 'pi', room: {} } as Candidate])).rejects.toMatchObject({
+  await expect(
+    formGroup(job, { slot: 0, epoch: 1 }, 'nas', [{ peerId: 'pi', room: {} } as Candidate]),
+  ).rejects.toMatchObject({
     message: 'web cannot fail over: pi: cannot pull it',
     next: 'Check the name.',
   })

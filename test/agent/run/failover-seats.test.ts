@@ -1,5 +1,5 @@
 /** Which records and askers can make a voter give up its seat. This node is pi, and the app runs on nas. */
-import { expect, test } from 'vitest'
+import { expect, test, vi } from 'vitest'
 import type { Placed } from '../../../agent/run/directory.ts'
 import { Guard, type GuardDeps } from '../../../agent/run/failover/guard.ts'
 import { Keeper, type KeeperDeps } from '../../../agent/run/failover/keeper.ts'
@@ -12,9 +12,9 @@ const GROUP = { id: 'real', voters: ['nas', 'pi', 'desk'], hosts: ['nas', 'pi'] 
 const OWN = { ...WEB, peerId: 'nas', epoch: 5, failover: { group: GROUP.id } } as Placed
 const other = (epoch: number) => ({ ...WEB, peerId: 'desk', epoch }) as Placed
 
-type Scene = { records: Placed[]; mayStopAt?: string[]; askedBy?: string; self?: string }
+type Scene = { records: Placed[]; mayStopAt?: string[]; askedBy?: string; self?: string; epoch?: number }
 
-function seated({ records, mayStopAt = [], askedBy = 'desk', self = 'pi' }: Scene) {
+function seated({ records, mayStopAt = [], askedBy = 'desk', self = 'pi', epoch = OWN.epoch }: Scene) {
   const db = openDatabase(':memory:')
   Seats.open(db)
   const memberOf = (peerId: string) => (GROUP.voters.includes(peerId) ? { hasLeft: false } : undefined)
@@ -22,13 +22,16 @@ function seated({ records, mayStopAt = [], askedBy = 'desk', self = 'pi' }: Scen
   const seats = new Seats(db, { id: 'home', name: 'home', self, nameOf: String }, grants)
   const term = { revision: 0, epoch: OWN.epoch, holder: 'nas', app: 'cid', wanted: 'running' } as const
   const ballot = { term, backs: 'nas' }
-  const seat = seats.add({ ...WEB, group: GROUP, ballot, askedBy, project: undefined, hasInstance: self === 'nas' }, [])
+  const seat = seats.add(
+    { ...WEB, epoch, group: GROUP, ballot, askedBy, project: undefined, hasInstance: self === 'nas' },
+    [],
+  )
   const deps = {
     seats,
     grants,
-    network: { self, members: { get: memberOf }, membership: { allows: () => true } },
+    network: { self, members: { get: memberOf, nameOf: String }, membership: { allows: () => true }, nameOf: String },
     directory: { of: () => records, mayReplace: (_one: Placed, at: string) => mayStopAt.includes(at) },
-    host: { announce: () => undefined, remove: async () => undefined },
+    host: { announce: vi.fn(), remove: vi.fn(), stop: vi.fn(), find: () => ({ assignment: { askedBy } }) },
   }
   return { seat, deps, keeper: new Keeper(deps as unknown as KeeperDeps) }
 }
@@ -42,6 +45,11 @@ test.each<[string, Scene, boolean]>([
   ],
   ['any other copy, if its asker is revoked and nobody runs it', { records: [other(1)], askedBy: 'eve' }, false],
   ['any other copy, if its asker is revoked but it runs', { records: [other(9), OWN], askedBy: 'eve' }, true],
+  [
+    'a later copy, whatever epoch the holder claims',
+    { records: [other(3)], mayStopAt: ['pi', 'nas'], epoch: 2 },
+    false,
+  ],
   ['the revocation of its asker alone', { records: [], askedBy: 'eve' }, true],
 ])('a seat and %s', (_what, scene, stays) => {
   const { seat, keeper } = seated(scene)
@@ -52,10 +60,10 @@ test.each<[string, Scene, boolean]>([
 
 test('an app whose voters never answer can be removed once its asker is revoked', async () => {
   const { seat, deps, keeper } = seated({ records: [OWN], askedBy: 'eve', self: 'nas' })
-  // Begins the grace after the agent's start, long ago.
-  seat.election.mustStop(Number.NEGATIVE_INFINITY)
+  vi.spyOn(seat, 'until').mockRejectedValue(new Error('no majority'))
   const guard = new Guard({ ...deps, keeper } as unknown as GuardDeps)
   const work = { signal: new AbortController().signal, admit: () => {} } as Work
   await guard.remove({ op: 'remove', ...WEB, withVolumes: false }, work)
   expect(seat.isForgotten).toBe(true)
+  expect(deps.host.stop).toHaveBeenCalledBefore(deps.host.announce)
 })

@@ -139,7 +139,7 @@ describe('a failover group', () => {
   test('is refused on the wire if it counts a voter twice, is too small, or has a host without a vote', () => {
     const decode = (voters: string[], hosts: string[]) => () =>
       decodeRunRequest(
-        encodeCbor({ op: 'standby', name: 'web', slot: 0, group: { id: '0'.repeat(32), voters, hosts } }),
+        encodeCbor({ op: 'standby', name: 'web', slot: 0, epoch: 1, group: { id: '0'.repeat(32), voters, hosts } }),
       )
     expect(decode([a, b, c], [a, b])).not.toThrow()
     expect(decode([a, b, b], [a, b])).toThrow()

@@ -126,7 +126,16 @@ it.each([
   const [key, members] = [new Uint8Array(32), { voters: ['mal', 'nas'], hosts: ['mal', 'nas'] }]
   const group = { ...members, id: groupIdOf({ ...members, name: 'web', slot: 0, asker: peerIdOf(key) }) }
   const work = { asker: { member: { key }, expect: () => undefined } } as never
-  const request = { op: 'standby' as const, name: 'web', slot: 0, group, app, authors: ['mal'], foreign: true as const }
+  const request = {
+    op: 'standby' as const,
+    name: 'web',
+    slot: 0,
+    epoch: 1,
+    group,
+    app,
+    authors: ['mal'],
+    foreign: true as const,
+  }
   await expect(guard.standBy(request, work)).rejects.toThrow(outcome)
 })
 
