@@ -5,18 +5,24 @@ import { fromHex } from '../../protocols/hex.ts'
 import { withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
+import { SlotsByPeer } from '../slots.ts'
 import { type OpenStreams, PieceSessions } from './fetch/piece-sessions.ts'
+import { accountWithoutRights } from './store/holds.ts'
 
 /** A user is waiting for the result. */
 const ASK_MS_MAX = 1_500
 /** As many as a node is usually connected to. */
 const PEERS_MAX = 24
+/** Streams to one peer for each user without rights, and for all of them. A peer allows 24, and fetches need some too. */
+const STREAMS_MAX = { each: 3, all: 8 }
 /** Per request. */
 export const BLOBS_MAX = 64
 
 export class Holders implements AsyncDisposable {
   readonly #sessions: PieceSessions
   readonly #log: Log
+  readonly #ofUser = new SlotsByPeer(STREAMS_MAX.each, Number.POSITIVE_INFINITY)
+  readonly #ofPeer = new SlotsByPeer(STREAMS_MAX.all, Number.POSITIVE_INFINITY)
 
   constructor(streams: OpenStreams, log: Log) {
     this.#sessions = new PieceSessions(streams)
@@ -35,8 +41,14 @@ export class Holders implements AsyncDisposable {
     const limited = withTimeout(ASK_MS_MAX, signal)
     const digests = asked.map(fromHex)
     const enough = Promise.withResolvers<void>()
-    const ask = (peerId: string) =>
-      this.#sessions.use({ peerId, network }, { openMs: ASK_MS_MAX, signal: limited }, async ({ requester }) => {
+    const account = accountWithoutRights(signal)
+    const ask = async (peerId: string) => {
+      using slots = new DisposableStack()
+      if (account !== undefined) {
+        slots.defer(await this.#ofUser.take(`${account} ${peerId}`, limited))
+        slots.defer(await this.#ofPeer.take(peerId, limited))
+      }
+      await this.#sessions.use({ peerId, network }, { openMs: ASK_MS_MAX, signal: limited }, async ({ requester }) => {
         const answers = await requester.have(digests, limited)
         for (const [nth, answer] of answers.entries()) {
           const digest = asked[nth]
@@ -45,6 +57,7 @@ export class Holders implements AsyncDisposable {
         if (isOneEnough && held.size === asked.length) enough.resolve()
         return { isOrderly: true }
       })
+    }
     const all = Promise.all(
       peers
         .slice(0, PEERS_MAX)

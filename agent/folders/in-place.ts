@@ -5,6 +5,7 @@ import { untilAborted, withTimeout } from '../abort.ts'
 import type { BlobHolder, BlobSource } from '../content/content.ts'
 import { Sides } from '../content/sides.ts'
 import { AgentError } from '../error.ts'
+import { Recent } from '../recent.ts'
 import type { Source } from './source.ts'
 
 /** Enough for a disk to spin up. */
@@ -15,7 +16,7 @@ const CACHED_BYTES_MAX = 64 * 1024 * 1024
 export class InPlace implements BlobHolder {
   /** The sizes of the blocks that each source serves, and the id of the network in which it does. */
   readonly served = new Map<Source, { network: string; name: string; sizes: ReadonlyMap<Digest, number> }>()
-  readonly #caches = new Sides(() => new BlockCache());
+  readonly #caches = new Sides(() => new Recent<Digest, Uint8Array>(CACHED_BYTES_MAX, ({ byteLength }) => byteLength));
 
   *networksOf(digest: Digest): Iterable<string> {
     for (const { network, sizes } of this.served.values()) if (sizes.has(digest)) yield network
@@ -45,7 +46,7 @@ export class InPlace implements BlobHolder {
         for (let at = offset; at < end; at += PIECE_BYTES) yield await copy(at, Math.min(end, at + PIECE_BYTES))
       },
       close: async () => {
-        for (const cache of this.#caches.both) cache.drop(digest)
+        for (const cache of this.#caches.both) cache.forget(digest)
       },
     }
   }
@@ -58,31 +59,9 @@ export class InPlace implements BlobHolder {
         cache.get(digest) ??
         (await untilAborted(source.read(digest), withTimeout(ANSWER_MS_MAX)).catch(() => undefined))
       if (bytes === undefined) continue
-      cache.set(digest, bytes)
+      cache.use(digest, bytes)
       return bytes
     }
     return undefined
-  }
-}
-
-class BlockCache {
-  /** Oldest first. */
-  readonly #blocks = new Map<Digest, Uint8Array>()
-  #bytes = 0
-
-  get(digest: Digest): Uint8Array | undefined {
-    return this.#blocks.get(digest)
-  }
-
-  set(digest: Digest, block: Uint8Array): void {
-    this.drop(digest)
-    this.#blocks.set(digest, block)
-    this.#bytes += block.byteLength
-    for (const oldest of this.#blocks.keys()) if (this.#bytes > CACHED_BYTES_MAX) this.drop(oldest)
-  }
-
-  drop(digest: Digest): void {
-    this.#bytes -= this.#blocks.get(digest)?.byteLength ?? 0
-    this.#blocks.delete(digest)
   }
 }

@@ -21,6 +21,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import { CpuBudget } from '../mesh/limits/cpu-budget.ts'
 import { cpuMs } from '../slices.ts'
+import { Turns } from '../turns.ts'
 import { type Closures, hashPartOf, type PublishedClosure, type PublishedPath } from './closures.ts'
 import { isTooLarge, JudgingLimit, TOO_LARGE } from './judging-limit.ts'
 import {
@@ -126,6 +127,7 @@ export class PeerOffers {
   readonly #vouching = new CpuBudget(VOUCHING_SHARE)
   /** The stranger's offer that was accepted for each hash part. The search for its NAR may be too narrow to find it again. */
   readonly #answeredBy = new Map<string, Candidate>()
+  readonly #judging = new Turns()
 
   constructor(deps: PeerOffersDeps) {
     this.#deps = deps
@@ -352,7 +354,10 @@ export class PeerOffers {
     lookup: Lookup,
     deadline: AbortSignal,
   ): Promise<Offer> {
+    const wasLoaded = this.#deps.closures.peek(candidate.body) !== undefined
     const closure = await this.#load(candidate, others, deadline, lookup.refusals)
+    // Hundreds of lookups may have waited for it.
+    if (closure && !wasLoaded && candidate.network === OPEN_NETWORK_ID) await this.#judging.take(() => nextTurn())
     if (closure || !deadline.aborted) lookup.awaited.delete(candidate)
     const offer = closure && this.#judgeClosure(candidate, closure, hashPart, lookup)
     if (!offer) throw new AgentError('not-found', 'not from this one')

@@ -175,6 +175,8 @@ async function answerNar(
       return reply.code(416).header('content-range', `bytes */${sizeBytes}`).type(TEXT).send('no such range\n')
     }
     const { offset, length } = range ?? { offset: 0, length: sizeBytes }
+    // A NAR that is still arriving is read from its start.
+    if (offset > 0 && !caller.mayPush) await queueLongTask(request.socket, hangUp)
     if (range) reply.code(206).header('content-range', `bytes ${offset}-${offset + length - 1}/${sizeBytes}`)
     narHeaders(reply, digest).header('content-length', length).hijack()
     reply.raw.writeHead(reply.statusCode, reply.getHeaders() as OutgoingHttpHeaders)
