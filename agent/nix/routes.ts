@@ -175,16 +175,19 @@ async function answerNar(
       return reply.code(416).header('content-range', `bytes */${sizeBytes}`).type(TEXT).send('no such range\n')
     }
     const { offset, length } = range ?? { offset: 0, length: sizeBytes }
-    // A NAR that is still arriving is read from its start.
-    if (offset > 0 && !caller.mayPush) await queueLongTask(request.socket, hangUp)
+    // A NAR that is still arriving is read from its start, however late the range begins.
+    const reached = new AbortController()
+    if (offset > 0 && !caller.mayPush) await queueLongTask(request.socket, AbortSignal.any([hangUp, reached.signal]))
     if (range) reply.code(206).header('content-range', `bytes ${offset}-${offset + length - 1}/${sizeBytes}`)
     narHeaders(reply, digest).header('content-length', length).hijack()
     reply.raw.writeHead(reply.statusCode, reply.getHeaders() as OutgoingHttpHeaders)
     // Once the response has started, closing the connection is the only way to signal an error.
-    await writeChunks(reply.raw, source.read(offset, length, hangUp)).catch((error: unknown) => {
-      if (!hangUp.aborted) log.warn({ digest, reason: reasonOf(error) }, 'nix.nar_send_failed')
-      reply.raw.destroy(error instanceof Error ? error : undefined)
-    })
+    await writeChunks(reply.raw, source.read(offset, length, hangUp), () => reached.abort(null)).catch(
+      (error: unknown) => {
+        if (!hangUp.aborted) log.warn({ digest, reason: reasonOf(error) }, 'nix.nar_send_failed')
+        reply.raw.destroy(error instanceof Error ? error : undefined)
+      },
+    )
     return reply
   } catch (error) {
     if (!hangUp.aborted) log.error({ digest, reason: reasonOf(error) }, 'nix.nar_failed')
@@ -199,9 +202,10 @@ const SHARED_BYTES_MAX = 4_096
  * Writes each chunk while the next is read, then frees it. The garbage collector counts objects, and would leave 60 MB
  * uncollected with twenty clients.
  */
-async function writeChunks(to: ServerResponse, chunks: AsyncIterable<Uint8Array>): Promise<void> {
+async function writeChunks(to: ServerResponse, chunks: AsyncIterable<Uint8Array>, onChunk: () => void): Promise<void> {
   let written = Promise.resolve()
   for await (const chunk of chunks) {
+    onChunk()
     await written
     written = new Promise((resolve, reject) => {
       to.write(chunk, (error) => {
