@@ -213,6 +213,7 @@ export class AdmissionControl implements Disposable {
   }
 
   #noteNames(id: string, members: readonly Seen[], log: Log): void {
+    if (this.networks.get(id) === undefined) return
     try {
       this.issuer.names.note(id, members)
       this.issuer.formerLabels.note(id, members)

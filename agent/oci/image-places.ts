@@ -33,6 +33,10 @@ export class ImagePlaces implements Places {
     this.#init = init
   }
 
+  isJoining(): boolean {
+    return this.#init.isJoining()
+  }
+
   locate(path: RepositoryPath, ns: string | undefined): RepositoryName | undefined {
     const { networkNamed, upstreamNamed } = this.#init
     // Some clients set `ns` to the host that they are calling.

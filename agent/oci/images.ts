@@ -361,8 +361,11 @@ export class Images {
   #resolve(ref: string): Found {
     const { name, tag, network, called } = this.#located(ref)
     const image = this.#deps.registry.network(network)?.tags.get(called, tag)
-    if (image === undefined) throw this.#unknown(ref)
-    return { name, tag, image, isNamed: true }
+    if (image !== undefined) return { name, tag, image, isNamed: true }
+    if (!this.#deps.registry.network(network)?.tags.tags(called, '', 1).length) throw this.#unknown(ref)
+    throw new AgentError('not-found', `no image ${name.text}:${tag} is known here`, {
+      next: `\`agent image ls ${name.path}\` lists the tags of that repository.`,
+    })
   }
 
   /** `called` is the repository's name in the network. @throws {AgentError} `usage`, `not-found` */

@@ -121,6 +121,8 @@ export type Places = {
    * is no such network or upstream.
    */
   locate(path: RepositoryPath, ns: string | undefined): RepositoryName | undefined
+  /** Whether a name may belong to a network that this node has yet to join. */
+  isJoining(): boolean
   /** Why the repository is read-only (it is a mirror, or a grant is missing); undefined if it is writable. */
   writeFault(name: RepositoryName): string | undefined
   /** Whether any of its content was fetched with credentials, by this node or reportedly by a member. */

@@ -39,6 +39,7 @@ const METHODS = ['GET', 'HEAD', 'POST', 'PUT', 'PATCH', 'DELETE']
 const LINGER_MS_MAX = 5_000
 /** Manifests and lists at a time for each user without rights, from each registry or network, so that a slow one delays no other. Each is downloaded, parsed and held whole, and may have megabytes. */
 const DOCUMENTS_MAX = 8
+const JOINING = '. Until the join from join_file has finished, a mirror of Docker Hub needs docker.io/ before the name'
 /** A host name, with a port. */
 const NS_PATTERN = /^[A-Za-z0-9][A-Za-z0-9.-]{0,252}(?::\d{1,5})?$/
 
@@ -151,7 +152,7 @@ function locate(
   if (name === undefined) {
     const message =
       ns === undefined
-        ? `no network or registry is called "${path.split('/')[0]}": name images ADDRESS/NETWORK/NAME:TAG, like 127.0.0.1:7478/home/app:1. Until a join from join_file has finished, a mirror of Docker Hub needs docker.io/ before the name`
+        ? `no network or registry is called "${path.split('/')[0]}": name images ADDRESS/NETWORK/NAME:TAG, like 127.0.0.1:7478/home/app:1${places.isJoining() ? JOINING : ''}`
         : `this node does not mirror the registry ${ns}`
     throw new OciError('NAME_UNKNOWN', message)
   }

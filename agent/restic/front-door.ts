@@ -56,7 +56,9 @@ export function registerFrontDoor(app: FastifyInstance, { networks, loopback, se
         if (keeper.peerId === keeper.network.self) await server.answer(keeper, exchange)
         else await pass(keeper, exchange)
       } catch (error) {
-        refuse(exchange, error instanceof AgentError ? error : new AgentError('failed', reasonOf(error)))
+        const { code = 'failed', next }: Partial<AgentError> = error instanceof AgentError ? error : {}
+        // restic would retry a mistyped address for a quarter of an hour.
+        refuse(exchange, new AgentError(code === 'usage' ? 'not-allowed' : code, reasonOf(error), next ? { next } : {}))
       }
     })
   })
@@ -79,7 +81,11 @@ async function pass({ network, peerId, name }: Keeper, { url, request, response 
     const lapse = lapseOf(network)
     // restic retries any other error for a quarter of an hour.
     if (lapse !== undefined) throw new AgentError('not-allowed', `${lapse.message}. ${lapse.next}`)
-    throw new AgentError('failed', `${name} cannot be reached: ${reasonOf(cause)}`, { cause })
+    throw new AgentError(
+      'failed',
+      `${name} cannot be reached: ${reasonOf(cause).replace(`${peerId} cannot be reached: `, '')}`,
+      { cause },
+    )
   })
   const connection = watchedConnection(stream)
   response.once('close', () => connection.destroy())

@@ -139,7 +139,7 @@ export class Repositories {
 
   async #expectRoom(type: ObjectType | undefined, sizeBytes: number, quotaBytes: number): Promise<void> {
     const neededBytes = this.#uploads.keys().reduce((sum, one) => sum + counted(one.sizeBytes), sizeBytes)
-    const prune = 'Make room there, or run `restic forget --prune --max-repack-size 0` with the snapshots to drop.'
+    const prune = 'Make room there, or drop snapshots with `restic forget` and run `restic prune --max-repack-size 0`.'
     const next = type === 'locks' ? 'Run `restic unlock`.' : prune
     if ((await this.#count()) + neededBytes > quotaBytes * (type === 'index' ? 1 : DATA_SHARE_MAX)) {
       this.#hasRefused = true

@@ -39,7 +39,8 @@ export function startRestic(
     if (hasRefused) return [{ message: `${message}, and a backup did not fit`, isHigh: true }]
     return [{ message, isHigh: usedBytes > quotaBytes * NEARLY_FULL }]
   }
-  const next = 'Raise restic_quota, or run `restic forget --prune` on the machines that back up here.'
+  const next =
+    'Raise restic_quota, or run `restic forget` and `restic prune --max-repack-size 0` on the machines that back up here.'
 
   return {
     http: (app) => registerFrontDoor(app, { networks, loopback, server }),

@@ -205,9 +205,10 @@ export class RunRequests {
     this.#expectNamed(ref.network)
     const { site, instances } = this.reachable(ref)
     const first = instances.find(({ earlier }) => earlier === undefined)
+    const isMixed = instances.some(({ earlier }) => earlier !== undefined)
     if (op === 'rollback' && first !== undefined)
       throw new AgentError('not-found', `${first.name} has no earlier version on ${site.hosts.nameOf(first.peerId)}`, {
-        next: 'Run the version that you want with `agent run`.',
+        next: `Run the version that you want with \`agent run\`.${isMixed ? ' A replica that was added later has never run the one before.' : ''}`,
       })
     const placed: Placed[] = []
     for (const { name, slot, peerId, key } of instances) {

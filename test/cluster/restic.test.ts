@@ -60,7 +60,8 @@ describe('restic', needs('restic'), () => {
     expect((await ask(`${onLaptop}/config`)).status).toBe(404)
     expect((await ask(`${onLaptop}-2/keys/`)).status).toBe(403)
     expect((await ask(`${onNas}/config`, { method: 'DELETE' })).status).toBe(403)
-    expect((await ask(`${onLaptop.replace('nas', 'pi')}/keys/`)).reason).toContain('no member is called pi')
+    const mistyped = await ask(`${onLaptop.replace('nas', 'pi')}/keys/`)
+    expect(mistyped).toMatchObject({ status: 403, reason: expect.stringContaining('no member is called pi') })
   })
 
   it('serves neither other users nor web pages', needs('root'), async () => {

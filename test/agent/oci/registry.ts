@@ -39,6 +39,7 @@ const places: Places = {
     const space = SPACES.get(network)
     return space && rest.length > 0 ? { space, path: rest.join('/') as RepositoryPath, text: path } : undefined
   },
+  isJoining: () => false,
   writeFault: ({ path }) => (path === 'locked' ? 'nobody may push to it' : undefined),
   isPrivate: ({ path }) => path === 'private',
 }
