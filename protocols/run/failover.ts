@@ -42,7 +42,7 @@ export const group = z
 const term = z.object({
   /** The holder raises it when `app` or `wanted` changes. */
   revision: ordinal,
-  /** A takeover raises it. The instance's record has the same. */
+  /** A takeover raises it. The instance's record has the same, up to a limit. */
   epoch: ordinal,
   holder: peerId,
   /** The holder before the last takeover. */

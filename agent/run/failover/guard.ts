@@ -26,7 +26,7 @@ const UNUSED_MAX = 2
 
 export type GuardDeps = Pick<KeeperDeps, 'network' | 'host' | 'seats'> & {
   keeper: Keeper
-  grants: Pick<Grants, 'expectOfAuthors' | 'membersAmong' | 'verbsFor' | 'missingService'>
+  grants: Pick<Grants, 'expectOfAuthors' | 'lapseOf' | 'membersAmong' | 'verbsFor' | 'missingService'>
   /** Those that download what a container needs. */
   fetchers: readonly Supply[]
   replicated: Pick<Replicated, 'has' | 'copy'>
@@ -223,7 +223,7 @@ export class Guard {
     return undefined
   }
 
-  /** For a step that ends the group. An asker that has lapsed may have chosen voters that never agree, and no standby starts its app. */
+  /** For a step that ends the group. An asker that has lapsed may have chosen voters that never agree. */
   async #orGiveUp(seat: Seat, step: () => Promise<void>, work: Work): Promise<void> {
     if (seat.isForgotten) return
     try {
@@ -236,10 +236,10 @@ export class Guard {
 
   /** The instance becomes an ordinary one. That would start a container that waits for the lease, so one whose asker has lapsed is stopped first. */
   async #giveUp(seat: Seat, work: Work): Promise<void> {
-    const { seats, keeper, host } = this.#deps
-    if (host.find(seat.fields)?.assignment.askedBy === seat.fields.askedBy && keeper.hasLapsed(seat))
-      await host.stop(seat.fields, work)
-    seats.delete(seat)
+    const { seats, grants, host } = this.#deps
+    const instance = host.find(seat.fields)
+    if (instance !== undefined && grants.lapseOf(instance.asked()) !== undefined) await host.stop(seat.fields, work)
+    if (!seat.isForgotten) seats.abandon(seat)
     host.announce(seat.fields)
   }
 

@@ -28,8 +28,6 @@ const AGAIN_MS = 1_000
 const LOG_AGAIN_MS = 60_000
 /** A seat whose holder has never called is left from a deployment that failed. */
 const UNUSED_MS_MAX = 60 * 60_000
-/** Each takeover adds one to the epoch. The asker does not answer for a larger step, which could end a later deployment. */
-const TAKEOVERS_MAX = 1_000
 
 export type KeeperDeps = {
   network: ClosedNetwork
@@ -171,7 +169,7 @@ export class Keeper implements Disposable {
     if (this.busy.has(slotName(fields))) return
     const isOver = election.isOver(nowMs()) || this.#isObsolete(seat)
     const instance = this.#instanceOf(seat)
-    const isOutdated = instance !== undefined && instance.assignment.epoch !== term?.epoch
+    const isOutdated = instance !== undefined && instance.assignment.epoch !== seat.epoch
     if (isOver && (!fields.hasInstance || (isHolder && term?.wanted === 'ended'))) {
       seats.delete(seat)
       if (fields.hasInstance) host.announce(fields)
@@ -186,16 +184,17 @@ export class Keeper implements Disposable {
       this.#chore(seat, 'change', () => this.#takeOver(seat, term))
   }
 
-  async #takeOver(seat: Seat, { app, epoch, from }: Term): Promise<void> {
+  async #takeOver(seat: Seat, { app, from }: Term): Promise<void> {
+    const { epoch } = seat
     const { name, slot, project } = seat.fields
     const [manifest, askedBy] = [seat.manifests.get(app), seat.asked(app)?.askedBy]
     if (manifest === undefined || askedBy === undefined) return
     const [other = '', earlier] = [...seat.manifests].find(([cid]) => cid !== app) ?? []
     const wanted = { name, slot, epoch, manifest, askedBy, earlier, earlierBy: seat.asked(other)?.askedBy, project }
     const origins = { authors: seat.asked(app)?.authors, earlierAuthors: seat.asked(other)?.authors }
-    const isAskersEpoch = epoch <= (seat.fields.epoch ?? epoch) + TAKEOVERS_MAX
-    const placedBy = isAskersEpoch ? seat.fields.askedBy : (from ?? this.#deps.network.self)
-    await this.#deps.host.adopt({ ...wanted, ...origins, placedBy }, () => seat.store({ hasInstance: true }))
+    await this.#deps.host.adopt({ ...wanted, ...origins, placedBy: seat.fields.askedBy }, () =>
+      seat.store({ hasInstance: true }),
+    )
     this.#log(seat, 'failover.took_over', { peerId: from })
   }
 

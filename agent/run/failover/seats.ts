@@ -18,6 +18,8 @@ import { type Ballot, Election } from './election.ts'
 
 /** In one network. Each costs a request every five seconds, and up to two manifests. */
 const SEATS_MAX = 128
+/** Each takeover adds one to the epoch, which otherwise counts milliseconds. */
+const TAKEOVERS_MAX = 1_000
 
 const STEPS = [
   `CREATE TABLE failover_seats (
@@ -87,6 +89,12 @@ export class Seat {
       canRun: (app) => this.hasEngine && this.#mayTakeOver(app),
       save: (ballot) => this.store({ ballot }),
     })
+  }
+
+  /** That of the holder's instance. The asker answers for it, so a voter must not raise it above that of a later deployment. */
+  get epoch(): number {
+    const { epoch = 0 } = this.election.term ?? {}
+    return Math.min(epoch, (this.fields.epoch ?? epoch) + TAKEOVERS_MAX)
   }
 
   /** The app with this CID, if this node has it. */
@@ -187,7 +195,17 @@ export class Seats implements Supply {
     return this.#seat(fields, manifests)
   }
 
+  /** Ends the group without a majority. What is left of the seat tells that to the voters when they return, and can start nothing. */
+  abandon(seat: Seat): void {
+    const { term } = seat.election
+    this.delete(seat)
+    if (term === undefined) return
+    const ballot = { term: { ...term, revision: term.revision + 1, wanted: 'ended' as const }, backs: term.holder }
+    this.add({ ...seat.fields, ballot, hasInstance: false }, [])
+  }
+
   delete(seat: Seat): void {
+    if (seat.isForgotten) return
     const remove = this.#db.prepare('DELETE FROM failover_seats WHERE network = ? AND id = ?')
     durably(this.#db, () => remove.run(this.#network.id, seat.fields.group.id))
     this.#seats.delete(seat.fields.group.id)

@@ -6,6 +6,7 @@ import { Keeper, type KeeperDeps } from '../../../agent/run/failover/keeper.ts'
 import { Seats } from '../../../agent/run/failover/seats.ts'
 import type { Work } from '../../../agent/run/host/supply.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
+import type { Term } from '../../../protocols/run/failover.ts'
 
 const WEB = { name: 'web', slot: 0 }
 const GROUP = { id: 'real', voters: ['nas', 'pi', 'desk'], hosts: ['nas', 'pi'] }
@@ -18,7 +19,7 @@ function seated({ records, mayStopAt = [], askedBy = 'desk', self = 'pi', epoch 
   const db = openDatabase(':memory:')
   Seats.open(db)
   const memberOf = (peerId: string) => (GROUP.voters.includes(peerId) ? { hasLeft: false } : undefined)
-  const grants = { lapseOf: () => undefined, memberOf } as never
+  const grants = { lapseOf: () => (memberOf(askedBy) ? undefined : 'revoked'), memberOf } as never
   const seats = new Seats(db, { id: 'home', name: 'home', self, nameOf: String }, grants)
   const term = { revision: 0, epoch: OWN.epoch, holder: 'nas', app: 'cid', wanted: 'running' } as const
   const ballot = { term, backs: 'nas' }
@@ -31,7 +32,7 @@ function seated({ records, mayStopAt = [], askedBy = 'desk', self = 'pi', epoch 
     grants,
     network: { self, members: { get: memberOf, nameOf: String }, membership: { allows: () => true }, nameOf: String },
     directory: { of: () => records, mayReplace: (_one: Placed, at: string) => mayStopAt.includes(at) },
-    host: { announce: vi.fn(), remove: vi.fn(), stop: vi.fn(), find: () => ({ assignment: { askedBy } }) },
+    host: { announce: vi.fn(), remove: vi.fn(), stop: vi.fn(), find: () => ({ asked: vi.fn() }) },
   }
   return { seat, deps, keeper: new Keeper(deps as unknown as KeeperDeps) }
 }
@@ -66,4 +67,13 @@ test('an app whose voters never answer can be removed once its asker is revoked'
   await guard.remove({ op: 'remove', ...WEB, withVolumes: false }, work)
   expect(seat.isForgotten).toBe(true)
   expect(deps.host.stop).toHaveBeenCalledBefore(deps.host.announce)
+  const vote = deps.seats.get(GROUP.id)?.election.answer('pi', { kind: 'claim', term: seat.election.term as Term }, 0)
+  expect(vote).toMatchObject({ isFor: false, term: { wanted: 'ended' } })
+})
+
+test('a takeover publishes no epoch that a voter has made up', () => {
+  const { seat } = seated({ records: [] })
+  const term = { ...(seat.election.term as Term), epoch: Date.now(), holder: 'pi' }
+  seat.election.answer('desk', { kind: 'ask', term }, 0)
+  expect([seat.election.isHolder, seat.epoch]).toEqual([true, OWN.epoch + 1_000])
 })
