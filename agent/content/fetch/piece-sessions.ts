@@ -19,6 +19,8 @@ import type { Deliveries } from './deliveries.ts'
 const IDLE_MS_MAX = 5_000
 /** Per peer, network and repository. */
 const IDLE_MAX = 4
+/** Per peer. It allows 24 streams, whether or not they are idle. */
+const IDLE_PER_PEER_MAX = 6
 /** A stream reset before any response is not the peer's fault: its connection may be being replaced, or a limit was briefly hit. */
 const OPEN_TRIES_MAX = 2
 /** A peer that does not end its side when we ended ours is reset. */
@@ -129,21 +131,16 @@ export class PieceSessions implements AsyncDisposable {
       this.#close(session.frames)
       return
     }
-    const timer = setTimeout(() => {
-      this.#remove(idle)
-      this.#close(idle.frames)
-    }, IDLE_MS_MAX)
+    const timer = setTimeout(() => this.#end(idle), IDLE_MS_MAX)
     const idle = { ...session, isUsed: true, stream, timer }
     this.#streamOf.set(idle, stream)
     this.#idle.set(keyOf(session), [...list, idle])
+    const [oldest, ...others] = [...this.#idle.values()].flat().filter(({ peerId }) => peerId === session.peerId)
+    if (oldest !== undefined && others.length >= IDLE_PER_PEER_MAX) this.#end(oldest)
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    for (const idle of [...this.#idle.values()].flat()) {
-      clearTimeout(idle.timer)
-      this.#close(idle.frames)
-    }
-    this.#idle.clear()
+    for (const idle of [...this.#idle.values()].flat()) this.#end(idle)
     await Promise.all(this.#closing)
   }
 
@@ -164,6 +161,12 @@ export class PieceSessions implements AsyncDisposable {
     const idle = this.#idle.get(keyOf(of))?.at(-1)
     if (idle) this.#remove(idle)
     return idle
+  }
+
+  #end(idle: Idle): void {
+    clearTimeout(idle.timer)
+    this.#remove(idle)
+    this.#close(idle.frames)
   }
 
   #remove(idle: Idle): void {

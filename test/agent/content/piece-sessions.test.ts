@@ -1,9 +1,10 @@
 /** Streams to peers on which blobs are asked for: when one that could not be opened is tried again. */
+import { hash } from 'node:crypto'
 import { StreamResetError } from '@libp2p/interface'
 import { expect, test } from 'vitest'
 import { PieceSessions } from '../../../agent/content/fetch/piece-sessions.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
-import { never } from './peers.ts'
+import { ContentNode, never } from './peers.ts'
 
 const OF = { peerId: 'somebody', network: OPEN_NETWORK_ID }
 
@@ -30,4 +31,16 @@ test('a peer that cannot be reached is not dialled again', async () => {
   const { sessions, tried } = failing(new Error('connection refused'))
   await expect(sessions.take(OF, never)).rejects.toMatchObject({ code: 'closed' })
   expect(tried.count).toBe(1)
+})
+
+test('idle streams for many repositories leave room for the next at a peer', async () => {
+  const known = new Map()
+  await using here = await ContentNode.start(known)
+  await using holder = await ContentNode.start(known)
+  for (let nth = 0; nth < 40; nth++) {
+    const bytes = Buffer.from(`manifest ${nth}`)
+    await holder.store.publish(bytes, OPEN_NETWORK_ID)
+    const from = { network: OPEN_NETWORK_ID, repository: `app${nth}`, sources: [holder.peerId], signal: never }
+    await here.fetcher.fetch(hash('sha256', bytes), from)
+  }
 })
