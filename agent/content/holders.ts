@@ -38,16 +38,17 @@ export class Holders implements AsyncDisposable {
     const held = new Map<Digest, string[]>()
     const asked = blobs.slice(0, BLOBS_MAX)
     if (asked.length === 0) return held
-    const limited = withTimeout(ASK_MS_MAX, signal)
     const digests = asked.map(fromHex)
     const enough = Promise.withResolvers<void>()
     const account = accountWithoutRights(signal)
     const ask = async (peerId: string) => {
       using slots = new DisposableStack()
       if (account !== undefined) {
-        slots.defer(await this.#ofUser.take(`${account} ${peerId}`, limited))
-        slots.defer(await this.#ofPeer.take(peerId, limited))
+        slots.defer(await this.#ofUser.take(`${account} ${peerId}`, signal))
+        slots.defer(await this.#ofPeer.take(peerId, signal))
       }
+      // Only from here, or a peer that was never asked would count as lacking the blob.
+      const limited = withTimeout(ASK_MS_MAX, signal)
       await this.#sessions.use({ peerId, network }, { openMs: ASK_MS_MAX, signal: limited }, async ({ requester }) => {
         const answers = await requester.have(digests, limited)
         for (const [nth, answer] of answers.entries()) {

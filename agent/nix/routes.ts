@@ -175,9 +175,9 @@ async function answerNar(
       return reply.code(416).header('content-range', `bytes */${sizeBytes}`).type(TEXT).send('no such range\n')
     }
     const { offset, length } = range ?? { offset: 0, length: sizeBytes }
-    // A NAR that is still arriving is read from its start, however late the range begins.
     const reached = new AbortController()
-    if (offset > 0 && !caller.mayPush) await queueLongTask(request.socket, AbortSignal.any([hangUp, reached.signal]))
+    if (offset > 0 && source.readsFromStart && !caller.mayPush)
+      await queueLongTask(request.socket, AbortSignal.any([hangUp, reached.signal]))
     if (range) reply.code(206).header('content-range', `bytes ${offset}-${offset + length - 1}/${sizeBytes}`)
     narHeaders(reply, digest).header('content-length', length).hijack()
     reply.raw.writeHead(reply.statusCode, reply.getHeaders() as OutgoingHttpHeaders)

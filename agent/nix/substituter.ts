@@ -203,7 +203,9 @@ export class Substituter implements AsyncDisposable {
     if (wanted.sizeBytes > this.#wholeBytesMax && wanted.network !== undefined) {
       return await this.#fromAnywhere(digest, wanted, caller, {
         peers: (options) =>
-          fetcher.open(digest, { ...options, evenIfHere: true }).then((source) => narOf(source, options)),
+          fetcher
+            .open(digest, { ...options, evenIfHere: true })
+            .then((source) => ({ ...narOf(source, options), readsFromStart: true as const })),
         upstreams: () => upstreams.fetch(digest, wanted.hashPart, signal, mayPush, wanted.isUnsigned).then(stored),
       })
     }

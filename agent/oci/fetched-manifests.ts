@@ -22,6 +22,8 @@ import { UserShares } from './user-shares.ts'
 
 /** Skip a member that is silent for this long: the client is waiting for just a few kilobytes. */
 const HASTE_MS = 1_000
+/** An estimate for a config that consists of labels. */
+const PARSED_BYTES_PER_MS = 4_096
 /** Recorded for a stranger's manifest that no client has named. A larger one is not kept, so a listing shows only the annotations in its record. */
 const UNASKED_PARTS_MAX = 64
 
@@ -115,7 +117,13 @@ export class FetchedManifests {
       return await wholeOf(await part.open(signal), part.sizeBytes, signal)
     }
     const load = async () => await wholeOf(await open(signal), sizeBytes, signal)
-    return await this.#shares.run(name, signal, load, (bytes) => factsOf(bytes, mediaType, readPart))
+    return await this.#shares.run(name, signal, load, (bytes, charge) =>
+      factsOf(bytes, mediaType, async (...asked) => {
+        const part = await readPart(...asked)
+        charge((part?.byteLength ?? 0) / PARSED_BYTES_PER_MS)
+        return part
+      }),
+    )
   }
 
   /** Returns whether all parts were recorded. */

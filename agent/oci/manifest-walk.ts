@@ -63,11 +63,8 @@ export class ImageSearch {
     find: () => T | undefined,
     signal: AbortSignal,
   ): Promise<T | undefined> {
-    const limited = withTimeout(SEARCH_MS_MAX, signal)
-    const free = name.isForAnyone
-      ? await this.#turns.take(String(name.account), limited).catch(() => undefined)
-      : undefined
-    await this.#fetch(name, images, find, limited).finally(free)
+    const free = name.isForAnyone ? await this.#turns.take(`${name.account} ${name.space}`, signal) : undefined
+    await this.#fetch(name, images, find, withTimeout(SEARCH_MS_MAX, signal)).finally(free)
     signal.throwIfAborted()
     return find()
   }

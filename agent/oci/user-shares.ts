@@ -18,16 +18,16 @@ export class UserShares {
   readonly #turns = new SlotsByPeer(1, Number.POSITIVE_INFINITY)
 
   /**
-   * Runs work within the caller's share. Only its synchronous part is charged. Work that waits has not loaded its bytes yet, so `load` must not
+   * Runs work within the caller's share. It must `charge` for what follows its first `await`. Work that waits has not loaded its bytes yet, so `load` must not
    * wait for a peer.
    */
   async run<T>(
     name: RepositoryName,
     signal: AbortSignal,
     load: () => Uint8Array | Promise<Uint8Array>,
-    work: (bytes: Uint8Array) => T | Promise<T>,
+    work: (bytes: Uint8Array, charge: (ms: number) => void) => T | Promise<T>,
   ): Promise<T> {
-    if (name.space !== OPEN_NETWORK_ID && !name.isForAnyone) return await work(await load())
+    if (name.space !== OPEN_NETWORK_ID && !name.isForAnyone) return await work(await load(), () => undefined)
     using turn = new DisposableStack()
     turn.defer(await this.#turns.take(String(name.account), signal))
     const budget = this.#budgets.get(name.account) ?? new CpuBudget(SHARE)
@@ -35,6 +35,6 @@ export class UserShares {
     while (budget.waitMs > 0) await untilAborted(delay(budget.waitMs, undefined, { ref: false }), signal)
     budget.charge(LOAD_MS)
     const bytes = await load()
-    return await budget.spend(() => work(bytes))
+    return await budget.spend(() => work(bytes, (ms) => budget.charge(ms)))
   }
 }
