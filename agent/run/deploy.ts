@@ -282,8 +282,10 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
   const { hosts, network } = site
   const { name, manifest, project, until = 'healthy' } = wanted
   const { slot, peerId, node, action, before, standbys } = step
-  // The clock orders two deployments that did not know of each other.
-  const epoch = before?.peerId === peerId ? before.epoch : Math.max(Date.now(), (before?.epoch ?? 0) + 1)
+  const epoch = epochFor(
+    peerId,
+    site.directory.of(name).filter((one) => one.slot === slot),
+  )
   const failover = standbys && { failover: await formGroup(job, { slot, epoch }, peerId, standbys) }
   const later = (to: string, request: RunRequest, type: 'instance' | 'removed') =>
     undo.push(() => hosts.ask(to, request, type, { signal: withTimeout(UNDO_MS_MAX) }))
@@ -321,6 +323,20 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
   // The old node has yielded to the higher epoch, so a move that succeeded stays.
   if (action === 'move') undo.length = undoneBefore
   return { ...instance, name, slot, peerId, key: memberNamed(network, peerId).key }
+}
+
+/**
+ * The clock orders two deployments that did not know of each other. A replica that stays keeps its epoch, but no more than it needs: this node
+ * answers for it from now on, and one that its host has dated ahead would outrank later deployments. `records` are those of the slot, newest first.
+ */
+export function epochFor(
+  peerId: string,
+  records: readonly Pick<Placed, 'peerId' | 'epoch'>[],
+  nowMs = Date.now(),
+): number {
+  const [current] = records
+  const needed = Math.max(nowMs, (records.find((one) => one.peerId !== peerId)?.epoch ?? 0) + 1)
+  return current?.peerId === peerId ? Math.min(current.epoch, needed) : needed
 }
 
 /**

@@ -206,7 +206,8 @@ export class Keeper implements Disposable {
     if (term === undefined) return nowMs() - seat.sinceMs > UNUSED_MS_MAX
     if (!hasInstance && this.isDeserted(seat)) return true
     const others = directory.of(name).filter((one) => one.slot === slot && one.failover?.group !== group.id)
-    if (others.length === 0) return false
+    // A seat that has ended the group stays until the voters know.
+    if (others.length === 0 || (seat.election.isHolder && term.wanted === 'ended')) return false
     // Its asker chose the epoch, and may have planted the seat to take the slot later.
     if (!hasInstance && this.hasLapsed(seat) && this.#recordsOf(seat).length === 0) return true
     // Without its voters the holder gives up too, so ending the group takes the right to stop the app there.

@@ -31,7 +31,7 @@ type Fields = Slot & {
   group: Group
   ballot: Ballot
   /** As the asker chose it. Any voter can raise that of the term. Older agents did not store it. */
-  epoch?: number
+  epoch?: number | undefined
   askedBy: string
   /** The asker of the second manifest. Older agents did not store it. */
   earlierBy?: string | undefined
@@ -142,11 +142,11 @@ export class Seats implements Supply {
     this.#grants = grants
     this.#network = network
     const rows = db.prepare('SELECT * FROM failover_seats WHERE network = ? ORDER BY rowid').all(network.id) as Row[]
-    for (const { fields, manifest, earlier } of rows)
-      this.#seat(
-        JSON.parse(fields) as Fields,
-        [manifest, earlier].filter((one) => one !== null),
-      )
+    for (const { fields, manifest, earlier } of rows) {
+      const stored = JSON.parse(fields) as Fields
+      const manifests = [manifest, earlier].filter((one) => one !== null)
+      this.#seat({ epoch: stored.ballot.term?.epoch, ...stored }, manifests)
+    }
   }
 
   /** Creates the table, and returns what `Part` needs in order to forget a network. */

@@ -257,9 +257,9 @@ export class Host implements AsyncDisposable {
         this.#deps.grants.mayPassTo(askedBy, old.asked())
       ) {
         for (const verb of this.#deps.grants.verbsFor(old.asked(), askedBy)) work.asker.expect(verb)
-        const { askedBy: was, placedBy = was, authors: had = [] } = old.assignment
-        if (was !== askedBy || placedBy !== askedBy || String(had) !== String(authors)) {
-          this.#store(old, { askedBy, authors, placedBy: undefined })
+        const { askedBy: was, placedBy = was, authors: had = [], epoch } = old.assignment
+        if (was !== askedBy || placedBy !== askedBy || String(had) !== String(authors) || epoch !== request.epoch) {
+          this.#store(old, { askedBy, authors, placedBy: undefined, epoch: request.epoch })
           this.announce(request)
         }
         return await this.#resume(old, request.until, work)

@@ -1,5 +1,6 @@
 /** Which records and askers can make a voter give up its seat. This node is pi, and the app runs on nas. */
 import { expect, test, vi } from 'vitest'
+import { epochFor } from '../../../agent/run/deploy.ts'
 import type { Placed } from '../../../agent/run/directory.ts'
 import { Guard, type GuardDeps } from '../../../agent/run/failover/guard.ts'
 import { Keeper, type KeeperDeps } from '../../../agent/run/failover/keeper.ts'
@@ -30,7 +31,13 @@ function seated({ records, mayStopAt = [], askedBy = 'desk', self = 'pi', epoch 
   const deps = {
     seats,
     grants,
-    network: { self, members: { get: memberOf, nameOf: String }, membership: { allows: () => true }, nameOf: String },
+    network: {
+      self,
+      members: { get: memberOf, nameOf: String },
+      membership: { allows: () => true },
+      nameOf: String,
+      allows: () => true,
+    },
     directory: { of: () => records, mayReplace: (_one: Placed, at: string) => mayStopAt.includes(at) },
     host: { announce: vi.fn(), remove: vi.fn(), stop: vi.fn(), find: () => ({ asked: vi.fn() }) },
   }
@@ -60,13 +67,15 @@ test.each<[string, Scene, boolean]>([
 })
 
 test('an app whose voters never answer can be removed once its asker is revoked', async () => {
-  const { seat, deps, keeper } = seated({ records: [OWN], askedBy: 'eve', self: 'nas' })
+  const { seat, deps, keeper } = seated({ records: [other(9)], askedBy: 'eve', self: 'nas' })
   vi.spyOn(seat, 'until').mockRejectedValue(new Error('no majority'))
   const guard = new Guard({ ...deps, keeper } as unknown as GuardDeps)
   const work = { signal: new AbortController().signal, admit: () => {} } as Work
   await guard.remove({ op: 'remove', ...WEB, withVolumes: false }, work)
   expect(seat.isForgotten).toBe(true)
   expect(deps.host.stop).toHaveBeenCalledBefore(deps.host.announce)
+  using _keeper = keeper
+  keeper.open({ ask: () => Promise.reject(new Error('silence')) })
   const vote = deps.seats.get(GROUP.id)?.election.answer('pi', { kind: 'claim', term: seat.election.term as Term }, 0)
   expect(vote).toMatchObject({ isFor: false, term: { wanted: 'ended' } })
 })
@@ -76,4 +85,27 @@ test('a takeover publishes no epoch that a voter has made up', () => {
   const term = { ...(seat.election.term as Term), epoch: Date.now(), holder: 'pi' }
   seat.election.answer('desk', { kind: 'ask', term }, 0)
   expect([seat.election.isHolder, seat.epoch]).toEqual([true, OWN.epoch + 1_000])
+})
+
+test.each([
+  ['is new', [], 100],
+  ['stays', [['nas', 50]], 50],
+  ['stays, although its host has dated it ahead', [['nas', 900]], 100],
+  [
+    'stays, and has outranked a copy that was dated ahead',
+    [
+      ['nas', 901],
+      ['pi', 900],
+    ],
+    901,
+  ],
+  ['moves', [['pi', 900]], 901],
+] as const)('the epoch of a replica that %s', (_what, records, expected) => {
+  expect(
+    epochFor(
+      'nas',
+      records.map(([peerId, epoch]) => ({ peerId, epoch })),
+      100,
+    ),
+  ).toBe(expected)
 })
