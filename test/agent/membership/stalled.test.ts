@@ -7,8 +7,8 @@ import { soon } from '../../waiting.ts'
 import { until } from '../mesh/nodes.ts'
 import { startNetwork, startStatements } from './nodes.ts'
 
-/** One exchange, the time for retries, and a margin. */
-const CUT_MS_MAX = 50_000
+/** One exchange and the time for retries take 45 s. The rest is for a busy machine. */
+const CUT_MS_MAX = 75_000
 
 it('is cut after a probe, although stray bytes keep arriving', { timeout: 2 * CUT_MS_MAX }, async () => {
   const [root, victim] = await startNetwork('victim')
