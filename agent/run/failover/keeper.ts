@@ -212,9 +212,10 @@ export class Keeper implements Disposable {
     if (!hasInstance && this.hasLapsed(seat) && this.#recordsOf(seat).length === 0) return true
     // Without its voters the holder gives up too, so ending the group takes the right to stop the app there.
     const places = [network.self, ...(network.members.get(term.holder) ? [term.holder] : [])]
-    return others.some(
-      (one) => one.epoch > (seat.fields.epoch ?? term.epoch) && places.every((at) => directory.mayReplace(one, at)),
-    )
+    // The holder's own may still be that from before this group, and it ends the group itself when it replaces the app.
+    return others
+      .filter(({ peerId, epoch }) => peerId !== term.holder && epoch > (seat.fields.epoch ?? term.epoch))
+      .some((one) => places.every((at) => directory.mayReplace(one, at)))
   }
 
   #show(seat: Seat): void {

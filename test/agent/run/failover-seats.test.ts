@@ -58,6 +58,11 @@ test.each<[string, Scene, boolean]>([
     { records: [other(3)], mayStopAt: ['pi', 'nas'], epoch: 2 },
     false,
   ],
+  [
+    'the holder’s record from before an update that lowered the epoch',
+    { records: [{ ...other(9), peerId: 'nas' }], mayStopAt: ['pi', 'nas'] },
+    true,
+  ],
   ['the revocation of its asker alone', { records: [], askedBy: 'eve' }, true],
 ])('a seat and %s', (_what, scene, stays) => {
   const { seat, keeper } = seated(scene)
