@@ -228,10 +228,8 @@ export class RunRequests {
     const views = removed.map(viewer(site))
     for (const { name, slot, peerId } of removed)
       await site.hosts.ask(peerId, { op: 'remove', name, slot, withVolumes: ref.volumes }, 'removed', { signal })
-    for (const { name } of removed.slice(0, 1)) {
-      const left = this.#deployed.replicasOf(site.network.id, name) - removed.length
-      this.#deployed.noteReplicas(site.network.id, name, left)
-    }
+    const { id } = site.network
+    for (const { name } of removed) this.#deployed.noteReplicas(id, name, this.#deployed.replicasOf(id, name) - 1)
     await site.directory.settled(() => removed.every((one) => recordOf(site, one) === undefined), RECORD_MS_MAX)
     // A former holder cannot start again once its group has ended, and removes its copy when it is back.
     const isEnded = (former: Placed) =>

@@ -47,9 +47,12 @@ export function auditRoutes(api: Pick<MembershipApi['networks'], 'networks'>, au
         const { follow, limit } = input
         if (caller.kind !== 'member') return yield* audit.read({ follow, last: limit, signal })
         // Counting entries that the member cannot see would tell it of them, and let them displace its own.
-        const recent = await Array.fromAsync(audit.read({ last: AUDIT_LINES_MAX, signal }))
-        const isShown = shownTo(caller, api.networks(), recent)
-        let surplus = recent.filter(isShown).length - limit
+        const { isShown, count: shown } = await shownTo(
+          caller,
+          api.networks(),
+          audit.read({ last: AUDIT_LINES_MAX, signal }),
+        )
+        let surplus = shown - limit
         for await (const entry of audit.read({ follow, last: AUDIT_LINES_MAX, signal }))
           if (isShown(entry) && surplus-- <= 0) yield entry
       },
@@ -57,13 +60,19 @@ export function auditRoutes(api: Pick<MembershipApi['networks'], 'networks'>, au
   ]
 }
 
-/** The log also covers networks that this node has left, where no member's grant applies. A later network can have the same name. */
-function shownTo(
+/**
+ * Which entries a member may see, and how many of these. It keeps none of them, since a stream can stay open for long. The log also covers
+ * networks that this node has left, where no member's grant applies. A later network can have the same name.
+ */
+async function shownTo(
   caller: Caller,
   { networks, open }: ReturnType<MembershipApi['networks']['networks']>,
-  recent: readonly AuditEntry[],
-): (entry: AuditEntry) => boolean {
+  entries: AsyncIterable<AuditEntry>,
+): Promise<{ isShown: (entry: AuditEntry) => boolean; count: number }> {
+  const recent = await Array.fromAsync(entries)
   const current = new Set([undefined, open?.name, ...networks.map(({ name }) => name)])
   const leftAt = new Map(recent.filter(({ event }) => event === 'network.left').map(({ network, at }) => [network, at]))
-  return ({ network, at }) => current.has(network) && at > (leftAt.get(network) ?? '') && sees(caller, network)
+  const isShown = ({ network, at }: AuditEntry) =>
+    current.has(network) && at > (leftAt.get(network) ?? '') && sees(caller, network)
+  return { isShown, count: recent.filter(isShown).length }
 }

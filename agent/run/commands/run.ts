@@ -109,7 +109,10 @@ export function addRun(line: CommandLine): void {
     .optionsGroup('Where:')
     .option('--node <name>', 'this member; repeat it for one replica on each', repeated)
     .option('--label <key=value>', 'only members with this label; repeatable', repeated)
-    .option('--replicas <count>', 'number of copies (default: as many as now, or 1)')
+    .option(
+      '--replicas <count>',
+      'number of copies (default: as many as now, or 1; needed if another machine has added some)',
+    )
     .option('--spread <label>', 'spread the replicas over the values of a label, such as zone')
     .option('--everywhere', 'one replica on each machine that can run it now')
     .option('--failover', 'start it on another machine if its own is silent for 35 seconds; needs three members')

@@ -171,6 +171,30 @@ it('makes one Nix listing at a time for each user, and none for a client that ha
   expect(reads.map(({ aborted }) => aborted)).toEqual([true, false, false])
 })
 
+it('reads one late range of an arriving NAR at a time for a user without rights', needs('root'), async () => {
+  const reached = Promise.withResolvers<void>()
+  let [opened, reads] = [0, 0]
+  const source = {
+    sizeBytes: 2,
+    readsFromStart: true,
+    async *read() {
+      reads++
+      await reached.promise
+      yield new Uint8Array(1)
+    },
+  }
+  const substituter = { openNar: () => ++opened && source }
+  const connect = await serve((app) => registerNixRoutes(app, { substituter, refusal: () => 'no', log } as never))
+  for (const uid of [NOBODY, NOBODY, own]) {
+    const [socket, before] = [await connect(uid), opened]
+    socket.write(`GET /nix/nar/${'0'.repeat(52)}.nar HTTP/1.1\r\nHost: localhost\r\nRange: bytes=1-\r\n\r\n`)
+    await until(() => opened > before, { what: 'the request', everyMs: 5 })
+  }
+  await expect.poll(() => reads).toBe(2)
+  reached.resolve()
+  await expect.poll(() => reads).toBe(3)
+})
+
 it('closes the oldest responses of a user who leaves too much unread', needs('root'), async () => {
   const body = Buffer.alloc(UNREAD_BYTES_MAX / 2)
   const responses: { destroyed: boolean }[] = []
