@@ -471,15 +471,12 @@ export class Upstreams implements AsyncDisposable {
   }
 
   #noteAbsent(key: string): void {
-    this.#absent.delete(key)
-    this.#absent.set(key, this.#now() + ABSENT_MS)
-    dropOldest(this.#absent, ABSENT_MAX)
+    setLatest(this.#absent, key, this.#now() + ABSENT_MS, ABSENT_MAX)
   }
 
   #noteSpoilt({ url }: Upstream, digest: Digest, error: unknown): void {
     const ms = error instanceof AgentError && error.code === 'corrupt' ? SPOILT_MS : FAILED_MS
-    this.#spoilt.set(`${url} ${digest}`, { reason: reasonOf(error), untilMs: this.#now() + ms })
-    dropOldest(this.#spoilt, SPOILT_MAX)
+    setLatest(this.#spoilt, `${url} ${digest}`, { reason: reasonOf(error), untilMs: this.#now() + ms }, SPOILT_MAX)
   }
 
   #whySpoilt({ url }: Upstream, digest: Digest): string | undefined {
@@ -497,12 +494,4 @@ async function foundOrWait(answer: Promise<Found | Miss>): Promise<Found> {
   const given = await answer
   if (typeof given === 'string') throw new AgentError('not-found', 'not from this one')
   return given
-}
-
-function dropOldest(map: Map<string, unknown>, max: number): void {
-  if (map.size <= max) return
-  for (const oldest of map.keys()) {
-    map.delete(oldest)
-    break
-  }
 }

@@ -5,6 +5,7 @@ import { gzipSync, zstdCompressSync } from 'node:zlib'
 import { CacheKey } from '../../../agent/nix/signing.ts'
 import type { NixStore, PathInfo } from '../../../agent/nix/store/nix-store.ts'
 import { layoutNar } from '../../../protocols/nar/write.ts'
+import { hashPartOf } from './nix-database.ts'
 import { readAll } from './peers.ts'
 import { narinfoOf, nix32Of } from './push.ts'
 
@@ -74,12 +75,16 @@ export class UpstreamServer implements AsyncDisposable {
     const nar = await readAll({ sizeBytes: layout.sizeBytes, read: (...range) => layout.read(...range) })
     const file = COMPRESS[compressing](nar)
     const name = `${nix32Of(file)}.nar${compressing === 'zstd' ? '.zst' : compressing === 'gzip' ? '.gz' : ''}`
-    const signed = { ...info, signatures: [this.key.sign(info)] }
-    const text = narinfoOf(signed, name).replace(/^Compression: .*$/m, `Compression: ${declared}`)
-    const hashPart = path.slice(path.lastIndexOf('/') + 1).slice(0, 32)
-    this.#files.set(`/cache/${hashPart}.narinfo`, Buffer.from(text))
+    this.describe(info, name, declared)
     this.#files.set(`/cache/nar/${name}`, file)
     return info
+  }
+
+  /** Serves a signed narinfo, whether or not the path exists. */
+  describe(info: PathInfo, narName = 'missing.nar', compression = 'none'): void {
+    const signed = { ...info, signatures: [this.key.sign(info)] }
+    const text = narinfoOf(signed, narName).replace(/^Compression: .*$/m, `Compression: ${compression}`)
+    this.#files.set(`/cache/${hashPartOf(info.path)}.narinfo`, Buffer.from(text))
   }
 
   /** Nobody listens on its port any more. */

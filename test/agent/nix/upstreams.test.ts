@@ -1,5 +1,6 @@
 /** Binary caches upstream: what is taken from them, and that those which misbehave cost nothing but the miss. */
 import { randomBytes } from 'node:crypto'
+import { dirname } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
 import { untilAborted } from '../../../agent/abort.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
@@ -219,6 +220,26 @@ describe('a cache upstream', () => {
     await here.upstreams.fetch(narHash, hashPartOf(root), new AbortController().signal)
     expect(here.held.sharedIn('home', hashPartOf(root))?.path).toBe(root)
     expect(here.held.sharedIn('work', hashPartOf(root))).toBeUndefined()
+  })
+
+  it('has its narinfos remembered by their size, not by their number', async () => {
+    const root = await path('root', 2)
+    const references = Array.from({ length: 1_000 }, (_, at) => pathNumbered(at, 'r'.repeat(200)))
+    const paths = Array.from({ length: 300 }, (_, at) => pathNumbered(at, 'large'))
+    const info = await upstream.add(nix.store, root)
+    for (const one of paths) upstream.describe({ ...info, path: one, references })
+    const here = receiver({ limits: patient })
+    const find = (at: number) => here.upstreams.find(hashPartOf(paths.at(at) ?? ''), new AbortController().signal)
+    for (const at of paths.keys()) expect((await find(at)).info).toBeDefined()
+    upstream.asked.length = 0
+    await find(-1)
+    expect(upstream.asked).toHaveLength(0)
+    await find(0)
+    expect(upstream.asked).toHaveLength(1)
+
+    function pathNumbered(at: number, name: string): string {
+      return `${dirname(root)}/${String(at).padStart(32, '0')}-${name}`
+    }
   })
 
   it('is not asked again for what it does not have', async () => {
