@@ -52,7 +52,7 @@ const REASONS_MAX = 3
 /** What the dialer needs from a network. */
 export type RoutedNetwork = ServiceSource & {
   readonly instances: Pick<Instances, 'away' | 'watch'>
-  /** What the instance's node would say to this one, going by the local policy and certificate. */
+  /** Whether this node may connect to the instance, going by the local policy and certificates. */
   mayUse(instance: Instance): boolean
   /** Whether the instance's node may still offer it to this one. */
   mayOffer(instance: Instance): boolean
@@ -258,10 +258,11 @@ export class ServiceDialer implements TunnelDialer, Disposable {
   /** Opens a stream to a remote application. @throws {AgentError} `not-allowed` with the missing grant; other errors pass through */
   async #openRemote(
     network: RoutedNetwork,
-    { peerId, service }: Instance,
+    instance: Instance,
     carrier: Carrier,
     signal: AbortSignal,
   ): Promise<Accepted & { path: string }> {
+    const { peerId, service, node } = instance
     const open = (limited: AbortSignal) => network.openStream(peerId, TUNNEL_PROTOCOL, limited)
     const request = { service, carrier }
     const pooled = this.#pool.take(`${network.name} ${peerId}`, open)
@@ -270,6 +271,15 @@ export class ServiceDialer implements TunnelDialer, Disposable {
       (pooled && (await handshake(pooled, request, signal).catch(noAnswer))) ??
       (await fresh().catch(noAnswer)) ??
       (await fresh())
+    // The member must not get the client's data by ignoring the policy. It is asked first, so that an honest one audits the attempt.
+    if (!network.mayUse(instance)) {
+      const refusal = new AgentError(
+        'not-allowed',
+        `${network.ownName()} does not have service:connect ${service} on ${node}`,
+      )
+      accepted.stream.destroy(refusal)
+      throw refusal
+    }
     return { ...accepted, path: this.#options.pathOf(peerId) }
   }
 
@@ -282,7 +292,7 @@ export class ServiceDialer implements TunnelDialer, Disposable {
         onTurn?.()
         return { ...(await open(routed, instance, withTimeout(OPEN_MS_MAX, limited))), account }
       })
-      const [{ path }, mayServe] = [tunnel, () => routed.mayOffer(instance)]
+      const [{ path }, mayServe] = [tunnel, () => routed.mayOffer(instance) && routed.mayUse(instance)]
       this.#options.flows.add({
         direction: 'out',
         network,

@@ -19,6 +19,7 @@ import { streamPair } from '../../stream-pair.ts'
 import { instanceOf } from './instance.ts'
 
 const log = pino({ level: 'silent' })
+const ALL_ALLOWED: Grant[] = [{ from: '*', to: '*', allow: ['service:connect *'] }]
 type Handler = (stream: Stream, peerId: string) => Promise<void> | void
 
 export class FakeMesh {
@@ -28,7 +29,9 @@ export class FakeMesh {
   readonly #listeners = new Set<() => void>()
   /** Peers that take streams and never answer. */
   readonly silent = new Set<string>()
-  grants: Grant[] = [{ from: '*', to: '*', allow: ['service:connect *'] }]
+  grants = ALL_ALLOWED
+  /** Members that accept every tunnel. */
+  readonly lawless = new Set<string>()
   /** Ports that are every member's agent's own. */
   ownPorts: number[] = []
   /** Streams that were opened, by who was asked. */
@@ -50,7 +53,8 @@ export class FakeMesh {
     const membership = {
       name: 'home',
       self: subject(name),
-      decide: (...asked: [never, never, string]) => decide({ grants: this.grants }, ...asked),
+      decide: (...asked: [never, never, string]) =>
+        decide({ grants: this.lawless.has(name) ? ALL_ALLOWED : this.grants }, ...asked),
       onChange: (listener: () => void) => listening(this.#listeners, listener),
     }
     const acceptor = await Acceptor.start({

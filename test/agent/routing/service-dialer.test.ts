@@ -60,6 +60,21 @@ describe('a tunnel', () => {
     expect(apple.audit).toMatchObject([{ event: 'flow.used', name: 'pear', sentBytes: 5, receivedBytes: 11 }])
   })
 
+  it('is reset and refused by its opener once the policy forbids it, even if the other member ignores that', async () => {
+    const mesh = new FakeMesh()
+    mesh.lawless.add('pear')
+    await mesh.member('pear', { web: { port: (await application()).port } })
+    const apple = await mesh.member('apple')
+    apple.instances.push(instanceOf({ peerId: 'pear' }))
+    const tunnel = await apple.dialer.open(WEB, signal)
+    mesh.change([{ from: '*', to: 'name:plum', allow: ['service:connect *'] }])
+    await once(tunnel, 'error')
+    await expect(apple.dialer.open(WEB, signal)).rejects.toMatchObject({
+      code: 'not-allowed',
+      message: expect.stringContaining('does not have service:connect web on pear'),
+    })
+  })
+
   it('uses credit at both ends where its connection needs that', async () => {
     using _quic = vi.spyOn(TunnelStream.prototype, 'needsCredit', 'get').mockReturnValue(true)
     const mesh = new FakeMesh()
