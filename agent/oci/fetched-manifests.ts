@@ -44,6 +44,8 @@ export type WantedManifest = {
   aliases?: readonly { digest: string; blob: Uint8Array }[] | undefined
   /** Nothing shows that it belongs to the repository, so it is not added there, and no peer may fetch it through it. */
   isUnlisted?: boolean
+  /** Only a member says that the upstream registry has it. It is not stored as a referrer, so it is listed only while that member's record counts. */
+  isHearsay?: boolean
   /** Its foreign layers are not recorded as parts, since only the upstream registry knows whether it has them. */
   isMirrored?: boolean
 }
@@ -144,7 +146,7 @@ export class FetchedManifests {
 
   async #take(name: RepositoryName, wanted: WantedManifest, signal: AbortSignal): Promise<HeldManifest> {
     const { local, blobs } = this.#init
-    const { digest, blob, mediaType } = wanted
+    const { digest, blob, mediaType, isHearsay = false } = wanted
     const load = async () => {
       const source = await blobs.open(blob, signal)
       if (source === undefined)
@@ -157,7 +159,7 @@ export class FetchedManifests {
       checkDigest(bytes, digest)
       const read = readManifest(bytes, mediaType === '' ? undefined : mediaType)
       if (this.#note(name, wanted, read) && !wanted.isUnlisted)
-        await local.adoptManifest(name, { digest, tags: [], bytes, mediaType: read.mediaType }, signal)
+        await local.adoptManifest(name, { digest, tags: [], bytes, mediaType: read.mediaType, isHearsay }, signal)
       return { sizeBytes: bytes.byteLength, mediaType: read.mediaType }
     })
     return { digest, ...found, open: (reader) => opened(blobs, blob, reader) }

@@ -155,14 +155,19 @@ export class LocalRepositories implements Repositories, Disposable {
   }
 
   /** Stores a manifest from a peer or upstream registry. Its references may be missing. Unless tagged, it is evictable. */
-  async adoptManifest(name: RepositoryName, fetched: ManifestPush, signal: AbortSignal): Promise<PushedManifest> {
+  async adoptManifest(
+    name: RepositoryName,
+    fetched: ManifestPush & { isHearsay?: boolean },
+    signal: AbortSignal,
+  ): Promise<PushedManifest> {
     const manifest = readManifest(fetched.bytes, fetched.mediaType)
     const bytes = Buffer.byteLength(JSON.stringify(manifest.annotations ?? {}))
     const bytesMax = ANNOTATION_BYTES_MAX[name.space === OPEN_NETWORK_ID ? 'fromStrangers' : 'usual']
     const annotations = bytes > bytesMax ? undefined : manifest.annotations
     const references = manifest.blobs.length + manifest.manifests.length
     this.#cached.makeRoom(name.space, { references, annotationBytes: annotations ? bytes : 0 })
-    const adopted = await this.#put(name, { ...manifest, annotations }, fetched, signal, undefined)
+    const subject = fetched.isHearsay ? undefined : manifest.subject
+    const adopted = await this.#put(name, { ...manifest, annotations, subject }, fetched, signal, undefined)
     this.#cached.notePull(name)
     return adopted
   }

@@ -73,7 +73,7 @@ const versioned = { ...common, schemaVersion: z.literal(2) }
 const image = z.object({ ...versioned, config: descriptor, layers: descriptors, manifests: absent })
 const index = z.object({ ...versioned, manifests: descriptors, config: absent, layers: absent })
 /** From release candidates of the image specification 1.1; some clients still send it. */
-const artifact = z.object({ ...common, blobs: descriptors, manifests: absent, layers: absent })
+const artifact = z.object({ ...common, blobs: descriptors, config: absent, manifests: absent, layers: absent })
 
 type Named = z.infer<typeof descriptor>
 
@@ -130,14 +130,18 @@ export function tooLarge(): OciError {
   return new OciError('MANIFEST_INVALID', `a manifest must not exceed ${MANIFEST_BYTES_MAX} bytes`, { status: 413 })
 }
 
-/** The Content-Type and the manifest's mediaType must agree if both are given. */
+/**
+ * The Content-Type and the manifest's mediaType must agree if both are given. Only OCI's formats may omit the field. Otherwise whoever sends
+ * another's manifest first could choose a type that clients refuse.
+ */
 function typeOf(json: unknown, contentType: string | undefined): string {
   const { mediaType: own, manifests } = (json ?? {}) as { mediaType?: unknown; manifests?: unknown }
   if (typeof own === 'string' && own !== '') {
     if (contentType === undefined || contentType === own || !KINDS.has(contentType)) return own
     throw invalid(`its mediaType is ${own.slice(0, 256)}, but it was sent as ${contentType}`)
   }
-  if (contentType !== undefined && KINDS.has(contentType)) return contentType
+  if (contentType === DOCKER_MANIFEST) return OCI_MANIFEST
+  if (contentType === DOCKER_LIST) return OCI_INDEX
   if (contentType !== undefined && contentType !== 'application/json' && contentType !== 'application/octet-stream')
     return contentType
   return manifests === undefined ? OCI_MANIFEST : OCI_INDEX

@@ -229,6 +229,26 @@ it('keeps upstream’s signature of an image that is then pushed, and lists it a
   expect(await page(mirrored.digest)).toEqual({ digests: [], hasMore: false })
 })
 
+it.each([
+  ['keeps', 'confirmed'],
+  ['drops', 'hearsay'],
+])('%s a referrer from a member that loses its grant during an outage: %s', async (outcome, name) => {
+  const subject = { mediaType: OCI_INDEX, digest: DIGEST, size: IMAGE.length }
+  const body = JSON.stringify({ ...JSON.parse(IMAGE), subject, annotations: { name } })
+  const referrer = { mediaType: OCI_INDEX, digest: digestOf(Buffer.from(body)), size: body.length }
+  const [manifest, list] = [`/other/${name}/manifests/${referrer.digest}`, `/other/${name}/referrers/${DIGEST}`]
+  bodies.set(`/v2${manifest}`, body).set(`/v2${list}`, JSON.stringify({ ...JSON.parse(IMAGE), manifests: [referrer] }))
+  const listed = async () => ((await (await fetch(`${a}/docker.io${list}`)).json()) as { manifests: [] }).manifests
+  await answers(`${b}/docker.io${manifest}`, 200)
+  await answers(`${a}/home/docker.io${manifest}`, 200)
+  if (outcome === 'keeps') await listed()
+  refusals.set(`other/${name}`, 429)
+  await answers(`${a}/docker.io${manifest}`, 200)
+  expect(await listed()).toHaveLength(1)
+  await says(first, 'deny', 'b', `image:push docker.io/other/${name}`, '--yes')
+  await expect.poll(listed).toHaveLength(outcome === 'keeps' ? 1 : 0)
+})
+
 async function readAsNobody(url: string): Promise<string> {
   const { hostname, port } = new URL(url)
   const socket = await connectAs(NOBODY, { hostname, port: Number(port) })

@@ -12,6 +12,7 @@
 import { hash } from 'node:crypto'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { hexOf } from '../../../protocols/hex.ts'
+import { setLatest } from '../../../protocols/latest.ts'
 import { withTimeout } from '../../abort.ts'
 import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../../content/content.ts'
 import type { PassThrough } from '../../content/fetch/pass-through.ts'
@@ -55,6 +56,8 @@ import type { Answer, TagCache } from './tag-cache.ts'
 
 /** How long the registry may take to confirm a digest, before members are asked regardless. */
 const CONFIRM_MS_MAX = 3_000
+/** Listed referrers that are remembered. A client fetches one right after the listing. */
+const CONFIRMED_MAX = 10_000
 
 /** A registry's authenticated and anonymous clients, and the network in which its content is shared. */
 export type Upstream = {
@@ -101,6 +104,8 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
   readonly #asking = new Map<string, Promise<HeldManifest | undefined>>()
   /** Why each stale tag could not be refreshed. */
   readonly #stale = new Map<string, string>()
+  /** The referrers that registries have listed lately, as `space/path@digest`. */
+  readonly #confirmed = new Map<string, true>()
   readonly #search: ImageSearch
 
   constructor(init: UpstreamRepositoriesInit) {
@@ -154,9 +159,11 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     const exists = status === 'present'
     const blob = remote ? hexOf(remote.body.blob) : sha256Of(digest)
     const near = network?.tags.holders(called, digest) ?? []
+    const isHearsay = Boolean(isListed) && !this.#confirmed.has(`${name.space}/${path}@${digest}`)
+    const standing = { isHearsay, isUnlisted: !exists, needsLogin: status === 'denied' }
     const found = await this.#fetch(
       target,
-      { digest, blob, near, sizeBytes: remote?.body.sizeBytes, isUnlisted: !exists, needsLogin: status === 'denied' },
+      { digest, blob, near, sizeBytes: remote?.body.sizeBytes, ...standing },
       signal,
     )
     // A registry may keep a manifest that it no longer lists, so only its list undoes a deletion.
@@ -245,6 +252,8 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       }
     }
     if (remote === undefined) return await this.#cachedReferrers(target, digest, query, signal)
+    for (const one of remote.descriptors)
+      setLatest(this.#confirmed, `${name.space}/${path}@${one.digest}`, true, CONFIRMED_MAX)
     // A referrer that is missing from a partial list may still exist.
     if (remote.isComplete)
       await this.#settleReferrers(target, digest, new Set(remote.descriptors.map((one) => one.digest)), signal)
@@ -507,7 +516,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
   async #held(target: Target, answer: Answer, signal: AbortSignal): Promise<HeldManifest | undefined> {
     try {
       const near = target.network?.tags.holders(`${target.registry.prefix}/${target.path}`, answer.digest) ?? []
-      return await this.#fetch(target, { ...answer, near }, signal)
+      return await this.#fetch(target, { ...answer, near, isHearsay: true }, signal)
     } catch (error) {
       signal.throwIfAborted()
       this.#init.log.debug({ digest: answer.digest, reason: reasonOf(error) }, 'image.manifest_fetch_failed')
@@ -525,6 +534,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       sizeBytes?: number | undefined
       isPrivate?: boolean
       isUnlisted?: boolean
+      isHearsay?: boolean
       needsLogin?: boolean
       tag?: Tag
     },
@@ -532,7 +542,16 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
   ): Promise<HeldManifest | undefined> {
     const { name, network, registry, path } = target
     const { parts, fetched } = this.#init
-    const { digest, blob, near, sizeBytes, isPrivate, isUnlisted = false, needsLogin = false } = wanted
+    const {
+      digest,
+      blob,
+      near,
+      sizeBytes,
+      isPrivate,
+      isUnlisted = false,
+      isHearsay = false,
+      needsLogin = false,
+    } = wanted
     const repository = `${registry.prefix}/${path}`
     if (isPrivate || network?.tags.isPrivate(repository)) parts.markPrivate(name)
     const held = await fetched.held(name, { digest, isMirrored: true }, signal)
@@ -542,7 +561,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       try {
         return await withPrivacy(parts, { name, repository, network, needsLogin }, (terms) => {
           const from = { ...terms, sources: network.sources(near, blob, signal), evenIfHere: true, hasUpstream }
-          return fetched.fetch(name, { digest, blob, sizeBytes, isUnlisted, isMirrored: true }, from, signal)
+          return fetched.fetch(name, { digest, blob, sizeBytes, isUnlisted, isHearsay, isMirrored: true }, from, signal)
         })
       } catch (error) {
         signal.throwIfAborted()

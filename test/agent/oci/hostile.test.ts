@@ -26,6 +26,16 @@ describe('manifests', () => {
     )
   })
 
+  it('that name no media type cannot be given another by whoever sends them', () => {
+    const config = { digest: NONE, size: 1 }
+    const typeOf = (manifest: object, sentAs: string) =>
+      readManifest(Buffer.from(JSON.stringify({ schemaVersion: 2, ...manifest })), `application/vnd.${sentAs}+json`)
+        .mediaType
+    expect(typeOf({ config }, 'docker.distribution.manifest.v2')).toBe(OCI_MANIFEST)
+    expect(typeOf({ manifests: [] }, 'docker.distribution.manifest.list.v2')).toBe(OCI_INDEX)
+    expect(() => typeOf({ config }, 'oci.artifact.manifest.v1')).toThrow(/config/)
+  })
+
   it('of a million small values are refused before any is read', () => {
     const config = { mediaType: OCI_MANIFEST, digest: NONE, size: 1 }
     const values = Array.from({ length: 300_000 }, (_, nth) => [nth.toString(36), ''])
