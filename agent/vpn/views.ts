@@ -6,7 +6,8 @@ import { IPV4_RANGE, ipv4Of, ipv6Of, VPN_PORT } from '../../protocols/vpn/addres
 import type { Check, Warning } from '../api/schemas.ts'
 import { AgentError } from '../error.ts'
 import { isPublicHost } from '../mesh/addresses.ts'
-import { isServiceName } from '../routing/member-names.ts'
+import { SEARCHED_HOSTS } from '../reserved-names.ts'
+import { isServiceName, takesName } from '../routing/member-names.ts'
 import type { GuestRequest, GuestView, RouteView, VpnStatus } from './api.ts'
 import { allows } from './net/allowed.ts'
 import type { PeerStatus } from './net/wanted.ts'
@@ -63,6 +64,8 @@ export function machineNamed({ tunnel, choices }: Vpn, site: Site, name: string)
   if (tunnel === undefined || choice === undefined || member === undefined) return undefined
   if (site.nameOf(member.peerId) !== name || !(member.peerId === self || site.deviceOf(member.peerId))) return undefined
   if (member.peerId !== self && isServiceName(membership, member)) return undefined
+  // Any delegate can admit a member called `wpad`.
+  if (SEARCHED_HOSTS.has(name) && takesName(site.network, member, name, membership.self)) return undefined
   const { address, ipv4 } = addressesOf(site, member.key)
   return { ipv6: address, ipv4: choice.ipv4 && !contestedAddresses(tunnel.joined()).has(ipv4) ? ipv4 : undefined }
 }

@@ -392,6 +392,18 @@ describe('a member that hides', () => {
     expect(under('*', 'name:laptop', '*')).toEqual([false, true])
   })
 
+  it('is not looked up in the VPN if programs trust its name, unless a grant spells that out', () => {
+    const { net, issuer, network } = makeViews({ wpad: publicKey })
+    const members = { byName: () => [{ ...net.self, key: publicKey, name: 'wpad', peerId }] }
+    const vpn = { tunnel: {}, choices: { networks: { [net.id]: {} } } }
+    const site = { network: { ...network, id: net.id, members }, nameOf: () => 'wpad', deviceOf: () => ({}) }
+    const isFoundWith = (verb: string) => {
+      issuer.setPolicy(net, [{ from: '*', to: '*', allow: [verb] }])
+      return machineNamed(vpn as never, site as never, 'wpad') !== undefined
+    }
+    expect([isFoundWith('service:offer *'), isFoundWith('service:offer wpad')]).toEqual([false, true])
+  })
+
   it.each([{}, { other: publicKey }, { gate: publicKey }])(
     'is a decoy if only its hello has the name (%#)',
     (named) => {
