@@ -7,6 +7,7 @@
 import type { EventEmitter } from 'node:events'
 import type { Socket } from 'node:net'
 import { setTimeout as delay, setImmediate as nextTurn } from 'node:timers/promises'
+import { largestGroup } from '../largest-group.ts'
 import { accountOf } from './accounts.ts'
 import { connectedUsers, endsOf } from './caller.ts'
 import { canAskAboutClients } from './socket-owner.ts'
@@ -14,7 +15,7 @@ import { accountBehind, noteAccepted } from './user-turns.ts'
 
 /** Reading a large socket table takes tens of milliseconds. */
 export const READ_EVERY_MS = 100
-/** The factor by which the limit may be exceeded until the table is read. Above it, each new connection evicts one that arrived since, of any user. */
+/** The factor by which the limit may be exceeded until the table is read. Above it, each new connection evicts one that arrived since. Those whose user is not known yet count as one user's. */
 const SURGE = 2
 /** A connection can have a dozen without a leak. Above its default of 10, Node prints a warning for each, past the log's rate limit. */
 const LISTENERS_MAX = 32
@@ -40,7 +41,8 @@ export class ConnectionLimit<T extends Member = Socket> implements Iterable<T> {
   add(member: T, socket: Socket): void {
     noteAccepted()
     member.setMaxListeners(LISTENERS_MAX)
-    if (this.#slots.size >= this.#max * SURGE) this.#closeOne([...this.#surplus])
+    if (this.#slots.size >= this.#max * SURGE)
+      this.#closeOne(largestGroup(Map.groupBy(this.#surplus, ([, { account }]) => account)))
     const slot: Slot = { ends: endsOf(socket), work: 0 }
     void accountBehind(socket).then((account) => Object.assign(slot, { account }))
     this.#slots.set(member, slot)
@@ -71,8 +73,7 @@ export class ConnectionLimit<T extends Member = Socket> implements Iterable<T> {
       const users = (await canAskAboutClients()) ? await nextTurn(undefined) : await connectedUsers()
       const ownerOf = ({ ends, account }: Slot) => (users ? accountOf(users.get(ends)) : account)
       const byUser = Map.groupBy(this.#slots, ([, slot]) => ownerOf(slot))
-      while (this.#slots.size > this.#max)
-        this.#closeOne([...byUser.values()].reduce((most, one) => (one.length > most.length ? one : most)))
+      while (this.#slots.size > this.#max) this.#closeOne(largestGroup(byUser))
       this.#surplus.clear()
       await delay(READ_EVERY_MS, undefined, { ref: false })
     }

@@ -4,6 +4,7 @@
  */
 
 import type { AuditFields } from '../identity/audit-events.ts'
+import { largestGroup } from '../largest-group.ts'
 import type { Log } from '../log.ts'
 import { overflowOf } from '../socket-buffers.ts'
 
@@ -125,7 +126,7 @@ export class Flows implements Disposable {
     const own = networks.get(caller.network) ?? []
     const other = aboveShare(networks, own.length)
     const members = Map.groupBy(other ?? own, ({ peerId }) => peerId)
-    const held = other ? largest(members) : aboveShare(members, members.get(caller.peerId)?.length ?? 0)
+    const held = other ? largestGroup(members) : aboveShare(members, members.get(caller.peerId)?.length ?? 0)
     const [idlest] = (held ?? []).sort((a, b) => a.stream.activeMs - b.stream.activeMs)
     if (idlest === undefined) return false
     this.#log.warn({ service: idlest.service, peerId: idlest.peerId }, 'tunnel.evicted')
@@ -183,12 +184,8 @@ export class Flows implements Disposable {
 
 /** The largest group, if it can give one up to a group of `count` without becoming the smaller of the two. */
 function aboveShare<One>(groups: Map<string, One[]>, count: number): One[] | undefined {
-  const most = largest(groups)
+  const most = largestGroup(groups)
   return most.length >= count + 2 ? most : undefined
-}
-
-function largest<One>(groups: Map<string, One[]>): One[] {
-  return groups.values().reduce((most, group) => (group.length > most.length ? group : most), [])
 }
 
 function addTo(total: FlowTotal, { sentBytes, receivedBytes }: Flow['stream']): void {

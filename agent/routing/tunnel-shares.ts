@@ -5,6 +5,7 @@
  *
  * Clients that the kernel cannot identify count as one user: senders of datagrams, other machines, and programs that have closed their socket.
  */
+
 import type { Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import { TUNNELS_PER_PEER_MAX } from '../../protocols/tunnel/tunnel.ts'
@@ -14,6 +15,7 @@ import { connectedUsers, endsOf } from '../http/caller.ts'
 import { READ_EVERY_MS } from '../http/connection-limit.ts'
 import { canAskAboutClients } from '../http/socket-owner.ts'
 import { accountBehind, takeTurn } from '../http/user-turns.ts'
+import { largestGroup } from '../largest-group.ts'
 import { SlotsByPeer } from '../slots.ts'
 import { FLOWS_MAX, type Flow } from './flows.ts'
 
@@ -138,7 +140,7 @@ export class TunnelShares {
     const rivals = this.#slots.values().filter(({ peerId }) => !isMemberFull || peerId === wanted.peerId)
     const byAccount = Map.groupBy(rivals, (slot) => ownerOf(slot, users))
     const own = byAccount.get(ownerOf(wanted, users)) ?? []
-    const most = fullestOf(byAccount)
+    const most = largestGroup(byAccount)
     const leaving = most.length > own.length + 1 ? idlestOf(most) : surplusOf(own, wanted)
     if (leaving === undefined)
       throw new AgentError('limit', `this node has too many tunnels open${isMemberFull ? ' to that member' : ''}`)
@@ -166,10 +168,6 @@ export class TunnelShares {
   }
 }
 
-function fullestOf(groups: Map<unknown, Slot[]>): Slot[] {
-  return groups.values().reduce((one, other) => (other.length > one.length ? other : one), [])
-}
-
 function idlestOf(slots: readonly Slot[]): Slot {
   const activeMs = ({ stream }: Slot) => stream?.activeMs ?? Number.POSITIVE_INFINITY
   return slots.reduce((one, other) => (activeMs(other) < activeMs(one) ? other : one))
@@ -178,7 +176,7 @@ function idlestOf(slots: readonly Slot[]): Slot {
 /** The newest of a user's tunnels to a service that has more than the wanted one. The idlest could be a session that a page's tunnels have joined. */
 function surplusOf(own: readonly Slot[], wanted: Slot): Slot | undefined {
   const byService = Map.groupBy(own, ({ service }) => service)
-  const most = fullestOf(byService)
+  const most = largestGroup(byService)
   return most.length > (byService.get(wanted.service)?.length ?? 0) + 1 ? most.at(-1) : undefined
 }
 

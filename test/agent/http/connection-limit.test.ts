@@ -3,6 +3,7 @@ import { EventEmitter, once } from 'node:events'
 import { createServer, Socket } from 'node:net'
 import { afterEach, describe, expect, it } from 'vitest'
 import { ConnectionLimit } from '../../../agent/http/connection-limit.ts'
+import { accountBehind } from '../../../agent/http/user-turns.ts'
 import { needs } from '../../needs.ts'
 import { connectAs, NOBODY } from '../../users.ts'
 
@@ -50,6 +51,23 @@ describe('too many connections', () => {
     for (let nth = 0; nth < 5 * MAX; nth++) limit.add(new Socket(), new Socket())
     expect([...limit]).toHaveLength(2 * MAX)
     expect(earlier.destroyed).toBe(false)
+  })
+
+  it('that one user opens as streams cost nobody else a new one', needs('root'), async () => {
+    const { connect } = await limited()
+    const [roots, nobodys] = [await connect(ROOT), await connect(NOBODY)]
+    await Promise.all([roots, nobodys].map(accountBehind))
+    const limit = new ConnectionLimit(MAX)
+    const open = async (on: Socket) => {
+      const stream = new Socket()
+      limit.add(stream, on)
+      await Promise.resolve()
+      return stream
+    }
+    for (let nth = 0; nth < 2 * MAX; nth++) await open(nobodys)
+    const wanted = await open(roots)
+    for (let nth = 0; nth < 5 * MAX; nth++) await open(nobodys)
+    expect(wanted.destroyed).toBe(false)
   })
 
   it('are not let in while all others are in use', async () => {
