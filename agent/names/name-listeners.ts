@@ -30,7 +30,7 @@ import { ConnectionLimit } from '../http/connection-limit.ts'
 import { hasListener } from '../http/socket-owner.ts'
 import type { Log } from '../log.ts'
 import { readChecked } from '../routing/checked-reader.ts'
-import { DatagramFlows } from '../routing/datagram-flows.ts'
+import { DatagramFlows, expectClient, noteListener } from '../routing/datagram-flows.ts'
 import type { Target, TunnelDialer } from '../routing/dialer.ts'
 import { isInternal, normalName, serviceName } from '../routing/internal-names.ts'
 import type { Resolved, ServiceNames } from '../routing/services.ts'
@@ -562,11 +562,15 @@ export class NameListeners implements AsyncDisposable {
     const { log, dialer } = this.#init
     const { address } = entry
     const socket = await bindUdp(address, port)
+    noteListener(socket)
     const flows = new DatagramFlows((error) => log.info({ name: entry.name, reason: error.message }, 'names.refused'))
     socket.on('message', (bytes, from) => {
       if (this.#refuses(entry, `udp ${port}`)) return
       this.#use(entry)
-      const open = (signal: AbortSignal) => dialer.openDatagrams(entry.target, signal)
+      const open = (signal: AbortSignal) => {
+        expectClient(from)
+        return dialer.openDatagrams(entry.target, signal)
+      }
       flows.send(`${from.address} ${from.port}`, bytes, open, (reply) => sendTo(socket, reply, from))
     })
     socket.on('error', (error) => log.warn({ name: entry.name, reason: error.message }, 'names.accept_failed'))

@@ -13,7 +13,7 @@ import { ownerOfClient, sendersAt } from '../http/socket-owner.ts'
 import { accountBehind, isFlooding } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
 import { readChecked } from '../routing/checked-reader.ts'
-import { DatagramFlows } from '../routing/datagram-flows.ts'
+import { DatagramFlows, expectClient, noteListener } from '../routing/datagram-flows.ts'
 import type { TunnelDialer } from '../routing/dialer.ts'
 import { endWith, splice } from '../routing/splice.ts'
 import { stunFault } from '../routing/web-pages.ts'
@@ -136,6 +136,7 @@ async function associate(socket: Socket, requested: SocksAddress, deps: SocksDep
   try {
     await once(udp.bind({ address: local, port: 0, exclusive: true }), 'listening')
     deps.associations.add(udp)
+    noteListener(udp)
     udp.on('error', (error) => deps.log.debug({ reason: error.message }, 'proxy.udp_failed'))
     const [user, userOf] = await Promise.all([ownerOfClient(socket), sendersAt(udp.address())])
     let sender = requested.port === 0 ? undefined : requested.port
@@ -151,8 +152,10 @@ async function associate(socket: Socket, requested: SocksAddress, deps: SocksDep
       const datagram = readDatagram(bytes)
       if (datagram === undefined) return
       const { host, port } = datagram
-      const open = async (signal: AbortSignal) =>
-        await deps.dialer.openDatagrams(destinationOf({ host, port }, 'datagrams', deps.destinations), signal, socket)
+      const open = (signal: AbortSignal) => {
+        expectClient(from)
+        return deps.dialer.openDatagrams(destinationOf({ host, port }, 'datagrams', deps.destinations), signal, socket)
+      }
       const reply = (data: Uint8Array) => sendTo(udp, writeDatagram({ host, port }, data), from)
       if (sender === undefined) flows.send(`${host}:${port} (one way)`, datagram.data, open, () => undefined)
       else flows.send(`${host}:${port}`, datagram.data, open, reply)

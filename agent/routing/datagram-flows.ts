@@ -4,10 +4,12 @@
  *
  * As on any network, datagrams can be dropped: when the tunnel cannot be opened, or when too many are queued while it opens.
  */
+import type { RemoteInfo, Socket } from 'node:dgram'
 import { withTimeout } from '../abort.ts'
-import { type AgentError, reasonOf } from '../error.ts'
+import { AgentError, reasonOf } from '../error.ts'
 import { OVERHEAD_BYTES } from './datagrams.ts'
 import type { DatagramTunnel } from './dialer.ts'
+import { type Place, reaches } from './own-ports.ts'
 import { type Datagrams, holdQuicTokens, isQuicHandshake } from './quic-tokens.ts'
 import { isStun, stunFault } from './web-pages.ts'
 
@@ -39,6 +41,26 @@ type Flow = {
 }
 
 let allWaitingBytes = 0
+/** Where this process takes datagrams for flows. */
+const listeners = new Set<Place>()
+
+/** Call once a socket that feeds flows is bound. */
+export function noteListener(socket: Socket): void {
+  const { address: host, port } = socket.address()
+  const place = { host, port }
+  listeners.add(place)
+  socket.once('close', () => listeners.delete(place))
+}
+
+/**
+ * Call before opening a flow. A local user can forge a listener as the sender, and the service's replies would then go round for ever.
+ *
+ * @throws {AgentError} `not-allowed`
+ */
+export function expectClient({ address: host, port }: RemoteInfo): void {
+  if (listeners.values().some((bound) => bound.port === port && reaches({ host, port }, bound)))
+    throw new AgentError('not-allowed', `a datagram claims to come from the agent's own port ${port}`)
+}
 
 export class DatagramFlows implements Disposable {
   readonly #flows = new Map<string, Flow>()

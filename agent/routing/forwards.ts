@@ -20,7 +20,7 @@ import { waitWhile } from '../networks/catching-up.ts'
 import { sendTo } from '../udp.ts'
 import type { ForwardEvent } from './api.ts'
 import { readChecked } from './checked-reader.ts'
-import { DatagramFlows } from './datagram-flows.ts'
+import { DatagramFlows, expectClient, noteListener } from './datagram-flows.ts'
 import type { Target, TunnelDialer } from './dialer.ts'
 import type { ForwardedPorts } from './forwarded-ports.ts'
 import { type Place, reaches } from './own-ports.ts'
@@ -184,9 +184,12 @@ export class Forward implements AsyncDisposable {
 
   async #bindDatagrams(host: string, port: number): Promise<DatagramSocket> {
     const socket = createSocket(isIPv6(host) ? 'udp6' : 'udp4')
-    socket.on('message', (bytes, { address, port: from }) => {
-      const open = (signal: AbortSignal) => this.#options.dialer.openDatagrams(this.#target(), signal)
-      this.#flows.send(`${address} ${from}`, bytes, open, (reply) => sendTo(socket, reply, { address, port: from }))
+    socket.on('message', (bytes, from) => {
+      const open = (signal: AbortSignal) => {
+        expectClient(from)
+        return this.#options.dialer.openDatagrams(this.#target(), signal)
+      }
+      this.#flows.send(`${from.address} ${from.port}`, bytes, open, (reply) => sendTo(socket, reply, from))
     })
     try {
       await once(socket.bind(port, host), 'listening')
@@ -194,6 +197,7 @@ export class Forward implements AsyncDisposable {
       socket.close()
       throw error
     }
+    noteListener(socket)
     return socket.on('error', (error) => this.#refused(error))
   }
 

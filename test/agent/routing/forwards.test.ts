@@ -1,11 +1,11 @@
 /** Ports of this machine that lead to services. */
-import { createSocket } from 'node:dgram'
+import { createSocket, Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { type AddressInfo, connect, createServer } from 'node:net'
 import { hostname, networkInterfaces, userInfo } from 'node:os'
 import { Duplex, PassThrough } from 'node:stream'
 import pino from 'pino'
-import { describe, expect, it, onTestFinished } from 'vitest'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import type { Target, Tunnel } from '../../../agent/routing/dialer.ts'
 import { ForwardedPorts } from '../../../agent/routing/forwarded-ports.ts'
@@ -63,6 +63,17 @@ describe('a forward', () => {
     await forward[Symbol.asyncDispose]()
     await closed
     await expect(once(connect({ host, port }), 'connect')).rejects.toMatchObject({ code: 'ECONNREFUSED' })
+  })
+
+  it('opens no tunnel for a datagram that claims to come from another forward', async () => {
+    const { forward, refused } = await start({ proto: 'udp' })
+    const [target, other] = [forward.address.port, await freePort()]
+    // Node cannot forge a sender, so the other forward's own socket sends it.
+    using binds = vi.spyOn(UdpSocket.prototype, 'bind')
+    await start({ proto: 'udp', port: other })
+    const [ofOther] = binds.mock.contexts as UdpSocket[]
+    ofOther?.send('ping', target, '127.0.0.1')
+    await expect.poll(() => refused).toEqual([`a datagram claims to come from the agent's own port ${other}`])
   })
 
   it('on all addresses does not answer at those of service names', async () => {
