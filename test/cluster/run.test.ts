@@ -1,4 +1,5 @@
 /** Apps on real agents with real rootless Podmans: started from another machine, updated, inspected, and back after crashes. */
+
 import { spawn } from 'node:child_process'
 import { Resolver } from 'node:dns/promises'
 import { once } from 'node:events'
@@ -10,6 +11,8 @@ import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vit
 import type { DnsConfView } from '../../agent/names/api.ts'
 import { inspect, removeContainer } from '../../agent/podman/containers.ts'
 import type { InstanceList, StatsList } from '../../agent/run/api.ts'
+import { localVolumes, Volumes } from '../../agent/run/host/volumes.ts'
+import { openDatabase } from '../../agent/state/database.ts'
 import { freePort, run, until } from '../agents.ts'
 import { needs } from '../needs.ts'
 import { PODMAN_UID, pushBusybox } from '../podman.ts'
@@ -385,6 +388,21 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     await says(net.laptop, ...job, 'sh', '-c', 'echo kept > /www/note')
     expect(await says(net.laptop, ...job, 'cat', '/www/note')).toBe('kept')
     await says(net.laptop, 'rm', 'report-20261', '--volumes')
+  })
+
+  test('deletes no volume whose name only begins with the one that is meant', async () => {
+    const job = [...APP, '--node', 'pi', '--restart', 'no', '--name', 'job']
+    await says(net.laptop, ...job, '--volume', 'ci:/a', '--volume', 'citadel:/b', '--', 'true')
+    await says(net.laptop, 'rm', 'job')
+    const volumes = new Volumes(net.engines.pi.api, await ownerOfVolumes(), openDatabase(':memory:'))
+    await Promise.all([volumes.remove('ci'), volumes.remove('ci'), volumes.remove('c')])
+    expect(await volumes.list()).toEqual(['citadel'])
+    await says(net.laptop, 'volume', 'rm', 'citadel')
+
+    async function ownerOfVolumes(): Promise<string> {
+      const [first] = await localVolumes(net.engines.pi.api)
+      return first?.Name.split('-volume-')[0] ?? ''
+    }
   })
 
   test('lists the volumes of all machines, and deletes an unused one for a member that may use it', async () => {

@@ -8,6 +8,7 @@ import type { App } from '../../../protocols/run/app.ts'
 import { AgentError } from '../../error.ts'
 import type { Podman } from '../../podman/podman.ts'
 import { type Database, durably, migrate } from '../../state/database.ts'
+import { Turns } from '../../turns.ts'
 import { OWNER_LABEL } from './container-spec.ts'
 import type { Supply } from './supply.ts'
 
@@ -22,6 +23,7 @@ export class Volumes implements Supply {
   readonly #podman: Podman
   readonly #owner: string
   readonly #db: Database
+  readonly #removals = new Turns()
 
   constructor(podman: Podman, owner: string, db: Database) {
     this.#db = db
@@ -54,7 +56,8 @@ export class Volumes implements Supply {
   }
 
   async has(name: string): Promise<boolean> {
-    return (await this.#podman.find('GET', `/volumes/${this.#nameOf(name)}/json`)) !== undefined
+    const found = await this.#podman.find<{ Name: string }>('GET', `/volumes/${this.#nameOf(name)}/json`)
+    return found?.Name === this.#nameOf(name)
   }
 
   async list(): Promise<string[]> {
@@ -66,7 +69,10 @@ export class Volumes implements Supply {
   /** Deletes a volume with its data, unless a container uses it. */
   async remove(name: string): Promise<void> {
     try {
-      await this.#podman.find('DELETE', `/volumes/${this.#nameOf(name)}`)
+      // If there is no `db`, Podman deletes `db-old` instead.
+      await this.#removals.take(async () => {
+        if (await this.has(name)) await this.#podman.find('DELETE', `/volumes/${this.#nameOf(name)}`)
+      })
       this.#db.prepare('DELETE FROM run_volumes WHERE name = ?').run(this.#nameOf(name))
     } catch (error) {
       if (!(error instanceof AgentError && error.code === 'taken')) throw error
