@@ -22,6 +22,7 @@ import type { Warning } from '../../api/schemas.ts'
 import { showSize } from '../../cli/measures.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
+import { largestGroup } from '../../largest-group.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import { listContainers, removeContainer } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
@@ -65,8 +66,8 @@ export class Host implements AsyncDisposable {
   readonly #announcer: Announcer
   /** By `slotName`. */
   readonly #instances = new Map<string, Instance>()
-  /** Instances that are being deployed, and have no row yet. */
-  readonly #coming = new Set<Instance>()
+  /** Instances that are being deployed, and have no row yet, with the time at which that began. */
+  readonly #coming = new Map<Instance, number>()
   /** The last change in line for each instance. */
   readonly #changes = new Map<string, Promise<unknown>>()
   #watching: AbortController | undefined
@@ -148,7 +149,7 @@ export class Host implements AsyncDisposable {
 
   /** Includes the instances that are being deployed. */
   listWithComing(): Instance[] {
-    return [...this.list(), ...this.#coming]
+    return [...this.list(), ...this.#coming.keys()]
   }
 
   find(slot: Slot): Instance | undefined {
@@ -173,7 +174,7 @@ export class Host implements AsyncDisposable {
         next: `\`agent logs ${name}\` shows its output.`,
       }))
     ailing.push(...this.list().flatMap((one) => this.#lapseWarning(one) ?? []))
-    ailing.push(...[...this.#coming].flatMap((one) => this.#unlistedWarning(one) ?? []))
+    ailing.push(...[...this.#coming].flatMap(([one, since]) => this.#unlistedWarning(one, since) ?? []))
     for (const { assignment, cid, body, supervisor } of this.list().filter(({ supervisor }) => supervisor?.exposure))
       ailing.push({
         code: 'instance.exposed',
@@ -185,14 +186,18 @@ export class Host implements AsyncDisposable {
     return [{ code: 'podman.unreachable', message, next: '`agent doctor` shows what to do.' }, ...ailing]
   }
 
-  /** For a container whose deployment is still waiting for it to become healthy. It has no record until then. */
-  #unlistedWarning({ assignment: { name, askedBy }, supervisor }: Instance): Required<Warning> | undefined {
-    if (supervisor === undefined || Date.now() - supervisor.status.since < UNLISTED_MS_MAX) return undefined
+  /** For a deployment that is still pulling, or waiting for its container to become healthy. It has no record until then. */
+  #unlistedWarning(
+    { assignment: { name, askedBy }, supervisor }: Instance,
+    since: number,
+  ): Required<Warning> | undefined {
+    if (Date.now() - since < UNLISTED_MS_MAX) return undefined
     const { network } = this.#deps
     const asker = network.nameOf(askedBy)
+    const state = supervisor === undefined ? 'its memory and services are reserved here' : 'its container runs here'
     return {
       code: 'instance.unlisted',
-      message: `${asker} is still deploying ${name} in ${network.name}: its container runs here, but \`agent ps\` does not list it yet`,
+      message: `${asker} is still deploying ${name} in ${network.name}: ${state}, but \`agent ps\` does not list it yet`,
       next: `If that is unexpected, \`agent deny ${asker} 'run:start ${name}'\` removes it.`,
     }
   }
@@ -217,12 +222,29 @@ export class Host implements AsyncDisposable {
   }
 
   /** How much room this node has for an app. @throws {AgentError} if it would refuse the app */
-  async fit(name: string, app: App, { asker, signal }: Work): Promise<Room> {
+  async fit(name: string, app: App, work: Work): Promise<Room> {
+    try {
+      return await this.#fit(name, app, work)
+    } catch (error) {
+      throw this.#withComing(error)
+    }
+  }
+
+  /** Deployments hold room before `agent ps` lists them, so an error about room names who has the most. */
+  #withComing(error: unknown): unknown {
+    const [first] = largestGroup(Map.groupBy(this.#coming.keys(), ({ assignment }) => assignment.askedBy))
+    if (first === undefined || !(error instanceof AgentError && ['limit', 'taken'].includes(error.code))) return error
+    const { name, askedBy } = first.assignment
+    const note = `${this.#deps.network.nameOf(askedBy)} is still deploying ${name} there, which counts too.`
+    return new AgentError(error.code, error.message, { cause: error, next: `${error.next ?? ''} ${note}`.trim() })
+  }
+
+  async #fit(name: string, app: App, { asker, signal }: Work): Promise<Room> {
     const { podman, services, supplies, volumes, replicated, grants } = this.#deps
     for (const verb of verbsFor(name, app)) asker.expect(verb)
     const engine = await podman.engine()
     expectLimits(app, engine)
-    const all = [...this.list(), ...this.#coming]
+    const all = this.listWithComing()
     services.check(name, app, all)
     const others = all.filter(({ assignment }) => assignment.name !== name && assignment.ended === undefined)
     const unreservedBytes = totalmem() - others.reduce((sum, one) => sum + (one.app.memoryBytes ?? 0), 0)
@@ -343,7 +365,8 @@ export class Host implements AsyncDisposable {
       assignments.delete(network.id, slot)
       this.#instances.delete(slotName(slot))
       this.#changed(slot)
-      if (withVolumes) for (const name of instance.volumes) await volumes.remove(name)
+      const plain = instance.volumes.filter((name) => !instance.replicated.has(name))
+      if (withVolumes) for (const name of plain) await volumes.remove(name)
       this.#sweep()
     })
   }
@@ -353,7 +376,7 @@ export class Host implements AsyncDisposable {
     const { volumes } = this.#deps
     const names = (await this.#volumes()).filter((name) => name.startsWith(`${project}--`))
     for (const name of names) asker.expect(`volume:use ${name}`)
-    const used = [...this.list(), ...this.#coming].flatMap((one) => one.volumes)
+    const used = this.listWithComing().flatMap((one) => one.volumes)
     for (const name of names) if (!used.includes(name)) await volumes.remove(name)
     const left = await this.#volumes()
     return names.filter((name) => !left.includes(name))
@@ -400,7 +423,7 @@ export class Host implements AsyncDisposable {
     const app = decodeApp(wanted.manifest)
     await this.fit(wanted.name, app, work)
     // Again, since other instances may have come meanwhile.
-    services.check(wanted.name, app, [...this.list(), ...this.#coming])
+    services.check(wanted.name, app, this.listWithComing())
     if (old === undefined && this.#instances.size + this.#coming.size >= INSTANCES_PER_NODE_MAX)
       throw new AgentError('limit', `a machine runs at most ${INSTANCES_PER_NODE_MAX} instances in a network`, {
         next: 'Remove some with `agent rm`, or choose another machine with --node.',
@@ -410,7 +433,7 @@ export class Host implements AsyncDisposable {
     const next = new Instance({ ...wanted, ...this.#fresh(wanted), imageVolumes, imageVerbs }, this.#instanceDeps)
     const undo = new AsyncDisposableStack()
     let mustResume = false
-    this.#coming.add(next)
+    this.#coming.set(next, Date.now())
     try {
       this.#watch()
       work.insist(this.#stillAllowed(next))
@@ -566,7 +589,7 @@ export class Host implements AsyncDisposable {
   }
 
   #named(container: string): Instance | undefined {
-    return [...this.list(), ...this.#coming].find(({ assignment }) => assignment.container === container)
+    return this.listWithComing().find(({ assignment }) => assignment.container === container)
   }
 
   #sweep(): void {
@@ -606,7 +629,7 @@ export class Host implements AsyncDisposable {
     const containers = await listContainers(podman, `${OWNER_LABEL}=${owner}`)
     const running = new Set(containers.flatMap(({ name, isRunning }) => (isRunning ? [name] : [])))
     for (const { name } of containers) if (this.#named(name) === undefined) await removeContainer(podman, name)
-    for (const instance of [...this.list(), ...this.#coming]) {
+    for (const instance of this.listWithComing()) {
       const { container, ended } = instance.assignment
       if (!running.has(container)) instance.supervisor?.ended()
       // A crash interrupted its stop.
@@ -615,7 +638,7 @@ export class Host implements AsyncDisposable {
           () => undefined,
         )
     }
-    const instances = () => [...this.list(), ...this.#coming].map(({ supplied }) => supplied)
+    const instances = () => this.listWithComing().map(({ supplied }) => supplied)
     const left: unknown[] = []
     for (const supply of supplies) left.push(await supply.sweep?.(instances, this.#stopping.signal))
     return left.includes(true)
