@@ -7,7 +7,7 @@ import { AgentError } from '../error.ts'
 import { takeTurn } from '../http/user-turns.ts'
 import type { Listed } from '../names/name-listeners.ts'
 import { serviceName } from '../routing/internal-names.ts'
-import { type Instance, isUsable, type Resolved, type ServiceNames } from '../routing/services.ts'
+import { type Instance, isUsable, preferAllowed, type Resolved, type ServiceNames } from '../routing/services.ts'
 
 /** Per service. Each endpoint needs a listener. */
 const ENDPOINTS_MAX = 256
@@ -96,7 +96,7 @@ export class Directory {
   }
 
   #serviceOf({ network, service, node, instances }: Resolved): Service | undefined {
-    const streams = instances.filter(({ proto }) => proto !== 'udp')
+    const streams = preferAllowed(instances).filter(({ proto }) => proto !== 'udp')
     if (streams.length === 0) return undefined
     const usable = streams.filter(isUsable)
     return {

@@ -61,10 +61,10 @@ export function startNames(
             ServiceProxy.start(config.proxy, { destinations, dialer, log }),
           ),
         )
-      const zones = {
+      const zones: Zones = {
         networks,
         services,
-        machine,
+        machine: (name, network) => (router.get(network)?.hidesService(name) ? undefined : machine?.(name, network)),
         hold: (name: string) => names.hold(name),
         nameAt,
         isStarting,

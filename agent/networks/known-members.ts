@@ -320,6 +320,11 @@ export class KnownMembers {
     )
   }
 
+  /** Whether the root key has assigned or accepted its name, or this node has given it. */
+  hasTrustedName(member: Member): boolean {
+    return this.#witnesses.issuer.names.rankOf(this.#membership.id, member) > 0 || this.#isNamedHere(member)
+  }
+
   #isAssignedByRoot(member: Pick<Member, 'key' | 'name' | 'chain'>): boolean {
     return this.#witnesses.issuer.names.rankOf(this.#membership.id, member) === 2
   }

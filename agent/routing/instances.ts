@@ -68,6 +68,8 @@ export class Instances implements Disposable {
   readonly #counts = new Map<string, number>()
   /** Caches whether a publisher may offer a service to this node. Cleared when the policy or the members change. */
   readonly #allowed = new Map<string, boolean>()
+  /** The same for whether this node may connect. */
+  #usable = new WeakMap<Known, boolean>()
   readonly #offline = new OfflineInstances<Known>(({ peerId }) => this.#options.isConnected(peerId))
   /** By publisher and service. */
   readonly #away = new Map<string, Known>()
@@ -264,7 +266,18 @@ export class Instances implements Disposable {
     return isAllowed ? member : undefined
   }
 
-  #view({ peerId, body, id }: Known, member: Member): Instance {
+  #mayUse(known: Known, member: Member): boolean {
+    const { membership, records } = this.#options
+    const mayUse =
+      this.#usable.get(known) ??
+      (Buffer.compare(member.key, records.publisher) === 0 ||
+        membership.decide(membership.self, member, `service:connect ${known.body.offer.service}`).allowed)
+    this.#usable.set(known, mayUse)
+    return mayUse
+  }
+
+  #view(known: Known, member: Member): Instance {
+    const { peerId, body, id } = known
     const { zone } = this.#options.membership.subjectOf(member).labels
     const { service, proto, port, labels, weight } = body.offer
     const rttMs = this.#options.rttMs(peerId)
@@ -281,11 +294,13 @@ export class Instances implements Disposable {
       state: body.state,
       ...(zone !== undefined && { zone }),
       ...(rttMs !== undefined && { rttMs }),
+      ...(!this.#mayUse(known, member) && { isForbidden: true }),
     }
   }
 
   #reevaluate(): void {
     this.#allowed.clear()
+    this.#usable = new WeakMap()
     this.#wake()
     this.#notify()
   }

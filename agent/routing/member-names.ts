@@ -35,6 +35,24 @@ export function isServiceName(membership: Pick<Membership, 'policy' | 'decide' |
   return isSpelledOut(membership, name) && !membership.decide(bearer, membership.self, `service:offer ${name}`).allowed
 }
 
+/**
+ * Whether a delegate has given a member the name of a service that this node could use at one of its `offerers`, but not at that member. If the name
+ * led to the member, it would get clients that the policy keeps from it.
+ */
+export function hidesService(
+  {
+    known,
+    membership,
+  }: { known: Pick<KnownMembers, 'hasTrustedName'>; membership: Pick<Membership, 'decide' | 'self'> },
+  bearer: Member,
+  offerers: readonly Member[],
+): boolean {
+  const couldServe = (member: Member) =>
+    membership.decide(member, membership.self, `service:offer ${bearer.name}`).allowed &&
+    membership.decide(membership.self, member, `service:connect ${bearer.name}`).allowed
+  return offerers.some(couldServe) && !couldServe(bearer) && !known.hasTrustedName(bearer)
+}
+
 export function isSpelledOut({ policy }: Pick<Membership, 'policy'>, service: string): boolean {
   return rulesOf(policy?.statement.grants ?? []).some(({ allow }) => allow.includes(`service:offer ${service}`))
 }

@@ -33,7 +33,7 @@ import type { Offer } from './offers.ts'
 import { metadataReason } from './own-ports.ts'
 import type { Routed, Router } from './router.ts'
 import { offeringOf } from './router.ts'
-import { type Instance, type Resolved, showState } from './services.ts'
+import { type Instance, preferAllowed, type Resolved, showState } from './services.ts'
 
 /** For all steps together. */
 const TRACE_MS_MAX = 20_000
@@ -251,7 +251,7 @@ export class ServiceRequests {
     signal: AbortSignal,
   ): Promise<void> {
     const { router } = this.#deps
-    const wanted = port ?? router.services.resolve(name)?.instances[0]?.port
+    const wanted = port ?? preferAllowed(router.services.resolve(name)?.instances ?? [])[0]?.port
     if (wanted === undefined) throw this.#missing(name)
     const options = { name, host, isSticky: sticky, webHosts, isIsolated: isolated }
     const ports = { asked: port, preferred: wanted }

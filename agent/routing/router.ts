@@ -26,13 +26,13 @@ import { checkIn } from './health.ts'
 import { Instances } from './instances.ts'
 import { inNetwork, isBare } from './internal-names.ts'
 import type { RoutingConfig } from './keys.ts'
-import { isSpelledOut, mayOfferSomewhere, takesName } from './member-names.ts'
+import { hidesService, isSpelledOut, mayOfferSomewhere, takesName } from './member-names.ts'
 import { OfferedNames } from './offered-names.ts'
 import { type Offering, Offers } from './offers.ts'
 import { metadataReason, ownPortReason, type Place } from './own-ports.ts'
 import { type RoutedNetwork, ServiceDialer } from './service-dialer.ts'
 import { parseForward, parseOffer, type WrittenOffer } from './service-values.ts'
-import { type ServiceSource, Services } from './services.ts'
+import { preferAllowed, type ServiceSource, Services } from './services.ts'
 import {
   forwardWarnings,
   noNetworkWarnings,
@@ -65,6 +65,8 @@ export type Routed = RoutedNetwork & {
   instances: Instances
   offers: Offers
   acceptor: Acceptor
+  /** See member-names.ts. */
+  hidesService(name: string): boolean
 }
 
 export class Router implements AsyncDisposable {
@@ -157,17 +159,20 @@ export class Router implements AsyncDisposable {
     const zone = () => membership.self.labels.zone
     const openStream: RoutedNetwork['openStream'] = (peerId, protocol, signal) =>
       scope.openStream(peerId, protocol, signal)
-    const mayUse: RoutedNetwork['mayUse'] = ({ peerId, service }) => {
-      if (peerId === host.peerId) return true
-      const member = members.get(peerId)
-      if (member === undefined || membership.fault() !== undefined) return false
-      return membership.decide(membership.self, member, `service:connect ${service}`).allowed
-    }
+    const mayUse: RoutedNetwork['mayUse'] = ({ peerId, service }) =>
+      peerId === host.peerId ||
+      (membership.fault() === undefined && closed.missingAt(peerId, `service:connect ${service}`) === undefined)
     const mayOffer: RoutedNetwork['mayOffer'] = ({ peerId, service }) => {
       const member = members.get(peerId)
       return peerId === host.peerId || (member !== undefined && instances.mayOffer(member, service))
     }
-    const parts = { membership, members, known, instances, offers, acceptor }
+    const hides = (service: string) => {
+      const [bearer] = members.byName(service)
+      if (bearer === undefined || bearer.peerId === host.peerId) return false
+      const offerers = offeredNames.offerersOf(service).flatMap(({ key }) => members.of(key) ?? [])
+      return hidesService(closed, { ...bearer, name: service }, offerers)
+    }
+    const parts = { membership, members, known, instances, offers, acceptor, hidesService: hides }
     const [ownName, lapse] = [() => membership.self.name, () => lapseOf(closed)]
     const routed: Routed = { name, ...parts, ownName, lapse, zone, openStream, mayUse, mayOffer }
     this.#networks.set(name, routed)
@@ -337,7 +342,7 @@ export class Router implements AsyncDisposable {
 function withAway(instances: Instances): ServiceSource['instances'] {
   return {
     services: () => instances.services(),
-    of: (service) => [...instances.of(service), ...instances.away(service)],
+    of: (service) => preferAllowed([...instances.of(service), ...instances.away(service)]),
     onChange: (listener) => instances.onChange(listener),
   }
 }

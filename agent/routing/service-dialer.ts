@@ -31,7 +31,7 @@ import type { Flow, Flows } from './flows.ts'
 import type { Instances } from './instances.ts'
 import { serviceName } from './internal-names.ts'
 import { localDatagrams, localStream } from './local.ts'
-import { AWAY_MS_MAX, type Instance, isUsable, type ServiceSource } from './services.ts'
+import { AWAY_MS_MAX, type Instance, isUsable, preferAllowed, type ServiceSource } from './services.ts'
 import { StreamPool } from './stream-pool.ts'
 import { type Share, TunnelShares } from './tunnel-shares.ts'
 import { TunnelStream } from './tunnel-stream.ts'
@@ -132,7 +132,7 @@ export class ServiceDialer implements TunnelDialer, Disposable {
   candidates(target: Target): Instance[] {
     const { network: name, service, sticky } = target
     const network = this.#network(name)
-    const all = network.instances.of(service).filter((one) => isMeant(target, one))
+    const all = preferAllowed(network.instances.of(service).filter((one) => isMeant(target, one)))
     const shown = serviceName(target)
     if (all.length === 0) {
       throw new AgentError('not-found', `no member offers ${shown}`, {

@@ -29,6 +29,8 @@ export type Instance = {
   readonly zone?: string
   /** Measured round-trip time. Absent while the peer is disconnected. */
   readonly rttMs?: number
+  /** The policy does not let this node connect to it. */
+  readonly isForbidden?: true
 }
 export type Proto = 'tcp' | 'udp' | 'http'
 export type InstanceState = 'healthy' | 'ill' | 'draining' | 'unknown'
@@ -121,6 +123,12 @@ export class Services implements ServiceNames {
 /** Whether the instance accepts new connections. */
 export function isUsable({ state }: Pick<Instance, 'state'>): boolean {
   return state === 'healthy' || state === 'unknown'
+}
+
+/** A forbidden instance must not decide a service's protocol or port, or get a share of its traffic. If all are, a connection shows why. */
+export function preferAllowed(instances: readonly Instance[]): Instance[] {
+  const allowed = instances.filter(({ isForbidden }) => !isForbidden)
+  return allowed.length > 0 ? allowed : [...instances]
 }
 
 /** A state as people read it. The wire and the API say `ill`. */

@@ -252,6 +252,9 @@ async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: S
         new AgentError('failed', `${node}: offline`, { next: '`agent member ls` shows who is online.' })
       )
     const { room } = await askRoom(peerId)
+    // It must not get the app by ignoring the policy. It is asked first, so that an honest one audits the attempt.
+    const missing = network.missingAt(peerId, `run:start ${name}`)
+    if (missing !== undefined) throw new AgentError('not-allowed', `${node}: ${missing}`)
     // Asked separately, so that a refusal is known to be about the authors.
     if (origin !== undefined && !origin.isForeign)
       await askRoom(peerId, { authors: origin.authors }).catch((cause: unknown) => {

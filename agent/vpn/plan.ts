@@ -57,7 +57,7 @@ export function planOf(
     const guests = choice.guests.map((guest) => partyOf(guestOf(guest), guest.key, untilMs))
     for (const [at, { key, addresses, untilMs }] of [...members, ...guests].entries()) {
       const device = devices[at]
-      const isExit = exit?.network === id && exit.peerId === device?.member.peerId && device.exit
+      const isExit = exit?.network === id && exit.peerId === device?.member.peerId && mayExitAt(membership, device)
       const routes = [...(taken.get(device?.member.peerId ?? '') ?? []), ...(isExit ? ['exit'] : [])]
       plan.peers.push({ key, addresses, routes, untilMs })
     }
@@ -71,6 +71,11 @@ export function planOf(
     for (const guest of guests) addVisits(plan, membership, guest, members)
   }
   return withDenied({ ...plan, peers: merged(plan.peers) }, denied)
+}
+
+/** The exit checks the grant too, but one that ignored the policy would keep all of this machine's traffic. */
+export function mayExitAt(membership: Membership, { member, exit }: Device): boolean {
+  return exit && membership.decide(membership.self, member, 'exit:use').allowed
 }
 
 /** With more denials than the helper takes, this machine routes for nobody. */

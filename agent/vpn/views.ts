@@ -13,7 +13,7 @@ import { allows } from './net/allowed.ts'
 import type { PeerStatus } from './net/wanted.ts'
 import { diversionChecks, firewallChecks, managerChecks } from './obstacles.ts'
 import type { Peer } from './peer.ts'
-import { contestedAddresses, guestOf, routesOf } from './plan.ts'
+import { contestedAddresses, guestOf, mayExitAt, routesOf } from './plan.ts'
 import type { Guest } from './settings.ts'
 import { hasPublicIpv4, interfaceAddresses } from './shared-port.ts'
 import type { Site } from './site.ts'
@@ -90,7 +90,7 @@ export function warningsOf({ tunnel, fault, choices: { exit } }: Vpn): Warning[]
         next: `Run \`${allowCommand(tunnel.status, 'use', 'exit')}\`, or \`agent exit off\`.`,
       })
     else if (tunnel.status.isFilterStrict) warnings.push(STRICT_FILTER)
-    else if (!peer?.device.exit || peer.link.best === undefined)
+    else if (!peer || !mayExitAt(peer.site.network.membership, peer.device) || peer.link.best === undefined)
       warnings.push({
         code: 'vpn.exit_down',
         message: `the internet is blocked, because ${name} is not available as an exit`,

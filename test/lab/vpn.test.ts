@@ -257,6 +257,15 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await net.shell('laptop', 'ip route del 168.63.129.16')
     expect(await fails('nas', 'route add 168.63.129.16/32')).toContain('metadata service')
 
+    // The exit's firewall stays open.
+    net.helpers.nas.kill('SIGSTOP')
+    await on('gate', 'deny laptop exit:use --yes')
+    await expect.poll(async () => (await net.status('laptop')).warnings[0]?.code).toBe('vpn.exit_down')
+    await expect.poll(() => net.greeting('laptop', WEB, 80)).not.toContain('web')
+    net.helpers.nas.kill('SIGCONT')
+    await on('gate', 'policy undo --yes')
+    await hears('laptop', WEB, 80, 'web 45.10.0.2')
+
     await on('nas', 'exit off')
     expect(await net.greeting('laptop', WEB, 80)).not.toContain('web')
     await expect.poll(async () => (await net.status('laptop')).warnings[0]?.code).toBe('vpn.exit_down')

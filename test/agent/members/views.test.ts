@@ -17,7 +17,7 @@ import { memberNamed } from '../../../agent/networks/member-named.ts'
 import { NameContests } from '../../../agent/networks/name-contests.ts'
 import { type FindPeerDeps, findPeer } from '../../../agent/peers/find-peer.ts'
 import { findTarget } from '../../../agent/remote/carrier.ts'
-import { mayOfferSomewhere, takesName } from '../../../agent/routing/member-names.ts'
+import { hidesService, mayOfferSomewhere, takesName } from '../../../agent/routing/member-names.ts'
 import { Grants } from '../../../agent/run/host/grants.ts'
 import { guestWarnings } from '../../../agent/vpn/guest-names.ts'
 import { machineNamed } from '../../../agent/vpn/views.ts'
@@ -390,6 +390,24 @@ describe('a member that hides', () => {
     expect(under(`peer:${peerId}`, '*', 'gate')).toEqual([false, true])
     expect(under('name:db', '*', '*')).toEqual([false, false])
     expect(under('*', 'name:laptop', '*')).toEqual([false, true])
+  })
+
+  it('hides a service if a delegate gave it, and the policy keeps that service’s clients from its bearer', () => {
+    const { net, issuer } = makeViews({ pg: publicKey })
+    const [pg, db] = [
+      { ...net.self, key: publicKey, name: 'pg' },
+      { ...net.self, key: makeKey().publicKey, name: 'db' },
+    ]
+    const hides = (to: string, isTrusted = false, offerers = [db]) => {
+      issuer.setPolicy(net, [
+        { from: '*', to: '*', allow: ['service:offer *'] },
+        { from: '*', to, allow: ['service:connect *'] },
+      ])
+      return hidesService({ membership: net, known: { hasTrustedName: () => isTrusted } }, pg, offerers)
+    }
+    const onlyDb = `peer:${peerIdOf(db.key)}`
+    expect(hides(onlyDb)).toBe(true)
+    expect([hides('*'), hides('label:role=none'), hides(onlyDb, true), hides(onlyDb, false, [])]).not.toContain(true)
   })
 
   it('is not looked up in the VPN if programs trust its name, unless a grant spells that out', () => {
