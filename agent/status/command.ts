@@ -121,7 +121,8 @@ function coloured(text: string, endings: readonly Ending[], terminal: Pick<Termi
 
 function peersText({ peers }: ConfinedStatus): string {
   if (peers.length === 0) return 'none'
-  const nearest = [...peers].sort((a, b) => (a.rttMs ?? Infinity) - (b.rttMs ?? Infinity))
+  const isMember = ({ networks }: PeerView) => Number(networks.some((one) => one !== 'open'))
+  const nearest = peers.toSorted((a, b) => isMember(b) - isMember(a) || (a.rttMs ?? Infinity) - (b.rttMs ?? Infinity))
   const names = nearest.slice(0, PEERS_SHOWN_MAX).map(peerText)
   const more = peers.length > names.length ? [`${peers.length - names.length} more`] : []
   return `${peers.length} connected: ${[...names, ...more].join(', ')}`

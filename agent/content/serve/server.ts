@@ -22,7 +22,7 @@ import type { Streams } from '../../mesh/streams.ts'
 import type { BulkFrames } from '../bulk/frames.ts'
 import type { BlobHolder, PartSource } from '../content.ts'
 import { Deadline } from '../fetch/deadline.ts'
-import { markWithoutRights } from '../store/holds.ts'
+import { markWithoutRights, STRANGER } from '../store/holds.ts'
 import type { PieceLists } from '../store/piece-lists.ts'
 import { type Outgoing, StreamBlobSource, type StreamBlobSourceInit } from './blob-source.ts'
 import type { Recipients } from './recipients.ts'
@@ -192,7 +192,11 @@ export class PieceServer implements AsyncDisposable {
     // Otherwise a request would go on waiting for its turn to upload.
     using _listening = onAbort(closed, () => deadline.abort(new WireError('closed', 'the stream was closed')))
     if (!this.#init.isMember?.(peerId))
-      markWithoutRights(deadline.signal, () => deadline.abort(new WireError('closed', 'the blob was evicted')))
+      markWithoutRights(
+        deadline.signal,
+        () => deadline.abort(new WireError('closed', 'the blob was evicted')),
+        STRANGER,
+      )
     const mayGet: StreamBlobSourceInit['mayGet'] = (...asked) => this.#mayGet(peerId, ...asked)
     const give: StreamBlobSourceInit['give'] = (pieces) => this.#give(peerId, pieces, deadline)
     const isBusy = () => this.#uploads.isBusy(peerId)

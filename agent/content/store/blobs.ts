@@ -560,25 +560,31 @@ export class Blobs implements BlobStore, AsyncDisposable {
   *#freeable(arrival: Arrival): Iterable<Room> {
     const { isUnrequested, sparesReaders } = arrival
     const seen = new Set<string>()
-    const spared: Room[] = []
+    const spared = new Set<Room>()
     let spareBytes = this.#quotaBytes * READERS_SHARE
     const unlessSpared = (room: Room): Room[] => {
       if (sparesReaders) return []
       if (room.sizeBytes > spareBytes) return [room]
       spareBytes -= room.sizeBytes
-      spared.push(room)
+      spared.add(room)
       return []
     }
     for (const file of this.#holds.deletedFiles()) yield* unlessSpared(file)
-    for (const candidates of [this.index.evictableFromOpen(), isUnrequested ? [] : this.index.evictable()]) {
-      for (const one of candidates) {
+    for (const isOpen of isUnrequested ? [true] : [true, false]) {
+      const ofStrangers = new Set<Room>()
+      for (const one of isOpen ? this.index.evictableFromOpen() : this.index.evictable()) {
         const key = `${one.digest} ${one.partialOf}`
         if (seen.has(key)) continue
         seen.add(key)
         if (this.#isEvictable(one)) yield { sizeBytes: this.#asHeld(one).sizeBytes, free: () => this.evict(one) }
-        else if (one.partialOf === undefined && this.#holds.mayCut(one.digest))
-          yield* unlessSpared({ sizeBytes: one.sizeBytes, free: () => this.#takeFromReaders(one) })
+        else if (one.partialOf === undefined && this.#holds.mayCut(one.digest)) {
+          const room = { sizeBytes: one.sizeBytes, free: () => this.#takeFromReaders(one) }
+          if (isOpen && this.#holds.isOnlyStrangers(one.digest)) ofStrangers.add(room)
+          yield* unlessSpared(room)
+        }
       }
+      // A stranger's stream must not cost a closed network its content.
+      for (const room of ofStrangers) if (spared.delete(room)) yield room
     }
     yield* spared
     for (const digest of this.#fetching.keys()) {

@@ -12,7 +12,16 @@ export type Room = { sizeBytes: number; free(): void }
 /** The descriptor that a reader has open, if any. */
 export type FdOf = () => number | undefined
 
-type Hold = { digest: Digest; cut: (() => void) | undefined; fdOf: FdOf | undefined; deletedInode?: bigint }
+/** In place of an account, for a peer that is no member. */
+export const STRANGER = -2
+
+type Hold = {
+  digest: Digest
+  cut: (() => void) | undefined
+  isStrangers: boolean
+  fdOf: FdOf | undefined
+  deletedInode?: bigint
+}
 
 const marks = new WeakMap<AbortSignal, { cut: () => void; account: number }>()
 
@@ -46,7 +55,8 @@ export class Holds {
 
   /** Returns an idempotent release function. */
   add(digest: Digest, reader?: AbortSignal, fdOf?: FdOf): () => void {
-    const hold = { digest, cut: reader && marks.get(reader)?.cut, fdOf }
+    const mark = reader && marks.get(reader)
+    const hold = { digest, cut: mark?.cut, isStrangers: mark?.account === STRANGER, fdOf }
     this.#byDigest.set(digest, (this.#byDigest.get(digest) ?? new Set<Hold>()).add(hold))
     this.#countIfDeleted(hold)
     return () => this.#release(hold)
@@ -59,6 +69,10 @@ export class Holds {
   /** Whether only readers without rights hold the blob. */
   mayCut(digest: Digest): boolean {
     return [...(this.#byDigest.get(digest) ?? [])].every(({ cut }) => cut !== undefined)
+  }
+
+  isOnlyStrangers(digest: Digest): boolean {
+    return [...(this.#byDigest.get(digest) ?? [])].every(({ isStrangers }) => isStrangers)
   }
 
   /** Cuts off the blob's readers. Check `mayCut` first. */

@@ -9,7 +9,7 @@ import { PassThrough } from '../../../agent/content/fetch/pass-through.ts'
 import { Holdings } from '../../../agent/content/holdings.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { PieceServer } from '../../../agent/content/serve/server.ts'
-import { markWithoutRights } from '../../../agent/content/store/holds.ts'
+import { markWithoutRights, STRANGER } from '../../../agent/content/store/holds.ts'
 import { HttpServer } from '../../../agent/http/server.ts'
 import { openNarBlob } from '../../../agent/nix/nar-blobs.ts'
 import { registerNixRoutes } from '../../../agent/nix/routes.ts'
@@ -44,6 +44,19 @@ async function stalled(url: string): Promise<IncomingMessage> {
   const [response] = await once(get(url), 'response')
   return response
 }
+
+test.each([
+  ['a stranger is cut off from the open network’s blob', STRANGER, true],
+  ['a local user keeps it', 1000, false],
+])('before a closed network loses content, %s', async (_what, account, isCut) => {
+  using store = new Store({ quotaBytes: 300 })
+  const add = async (fill: number, from: string) =>
+    (await store.blobs.write(undefined, [Buffer.alloc(100, fill)], never, { network: from })).digest
+  const [ours, theirs] = [await add(1, 'ab'.repeat(32)), await add(2, network)]
+  const reader = await open(store, theirs, withoutRights(account))
+  store.blobs.takeRoom(200, 200)
+  expect([reader.aborted, store.blobs.has(ours)]).toEqual([isCut, isCut])
+})
 
 test('a reader without rights is cut off last, and not if that would free too little', async () => {
   using store = new Store({ quotaBytes: 300 })
