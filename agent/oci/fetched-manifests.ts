@@ -28,7 +28,7 @@ const PARSED_BYTES_PER_MS = 4_096
 const UNASKED_PARTS_MAX = 64
 
 export type FetchedManifestsInit = {
-  local: Pick<LocalRepositories, 'resolve' | 'blob' | 'adoptManifest'>
+  local: Pick<LocalRepositories, 'resolve' | 'blob' | 'blobNamed' | 'adoptManifest'>
   parts: Pick<Parts, 'note' | 'isNoted'>
   blobs: Pick<BlobStore, 'has' | 'open' | 'write'>
   fetcher: Pick<BlobFetcher, 'fetch'>
@@ -91,6 +91,13 @@ export class FetchedManifests {
     const size = sizeBytes === undefined ? { sizeBytesMax: MANIFEST_BYTES_MAX } : { sizeBytes }
     if (!isHere) await fetcher.fetch(blob, { ...from, ...size, signal, hasteMs: HASTE_MS, evenIfHere: true })
     return await this.#take(name, wanted, signal)
+  }
+
+  /** The registry lists it as a referrer, so a copy that was stored as hearsay becomes one. */
+  async confirm(name: RepositoryName, digest: OciDigest, signal: AbortSignal): Promise<void> {
+    const { local } = this.#init
+    const [held, blob] = [await local.resolve(name, { digest }), local.blobNamed(digest)]
+    if (held && blob) await this.#take(name, { digest, blob, mediaType: held.mediaType, isMirrored: true }, signal)
   }
 
   /** Verifies and stores a manifest from an upstream registry. `network` is where it may be shared. */

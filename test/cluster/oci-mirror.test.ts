@@ -231,6 +231,7 @@ it('keeps upstream’s signature of an image that is then pushed, and lists it a
 
 it.each([
   ['keeps', 'confirmed'],
+  ['keeps', 'later'],
   ['drops', 'hearsay'],
 ])('%s a referrer from a member that loses its grant during an outage: %s', async (outcome, name) => {
   const subject = { mediaType: OCI_INDEX, digest: DIGEST, size: IMAGE.length }
@@ -241,6 +242,7 @@ it.each([
   const listed = async () => ((await (await fetch(`${a}/docker.io${list}`)).json()) as { manifests: [] }).manifests
   await answers(`${b}/docker.io${manifest}`, 200)
   await answers(`${a}/home/docker.io${manifest}`, 200)
+  if (name === 'later') await answers(`${a}/docker.io${manifest}`, 200)
   if (outcome === 'keeps') await listed()
   refusals.set(`other/${name}`, 429)
   await answers(`${a}/docker.io${manifest}`, 200)

@@ -294,6 +294,11 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       if (listed.has(digest)) await this.#shareReferrer(target, digest, signal)
       else await local.deleteManifest(name, digest)
     }
+    // Only those that a member has announced can be hearsay.
+    const unconfirmed = listed.difference(new Set(descriptors.map(({ digest }) => digest)))
+    for (const digest of unconfirmed)
+      if (network?.tags.announcement(called, digest))
+        await this.#init.fetched.confirm(name, digest as OciDigest, signal)
     const announced = await network?.tags.referrers(network.tags.callOf(called), subject, signal)
     try {
       for (const { body, tag } of announced ?? []) {

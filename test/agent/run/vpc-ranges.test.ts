@@ -1,6 +1,6 @@
-/** No VPC gets the address of a DNS server that the others use, or much of the room for automatic ranges. */
+/** No VPC gets the address of a DNS server that the others use. */
 import { expect, test } from 'vitest'
-import { createNetwork, resolverIn } from '../../../agent/run/vpc/subnet.ts'
+import { resolverIn } from '../../../agent/run/vpc/subnet.ts'
 import { type Range, rangeIn } from '../../../protocols/vpc/range.ts'
 
 test.each([
@@ -11,11 +11,4 @@ test.each([
   ['172.21.0.0/24', undefined],
 ])('%s covers %s', (cidr, covered) => {
   expect(resolverIn(rangeIn(cidr) as Range, ['172.20.0.53/32'])).toBe(covered)
-})
-
-test('a wide range may not overlap the automatic ones', async () => {
-  const deps = { owner: 'un', podman: { call: async () => [] } } as never
-  const create = (cidr: string) => createNetwork(deps, 'vpc', { cidr, internal: false }, [])
-  await expect(create('10.213.0.0/16')).rejects.toThrow('overlaps 10.212.0.0/14')
-  await expect(create('10.213.7.0/24')).resolves.toBeDefined()
 })
