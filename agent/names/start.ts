@@ -61,10 +61,10 @@ export function startNames(
             ServiceProxy.start(config.proxy, { destinations, dialer, log }),
           ),
         )
-      const zones: Zones = {
+      const zones = {
         networks,
         services,
-        machine: (name, network) => (router.get(network)?.hidesService(name) ? undefined : machine?.(name, network)),
+        machine,
         hold: (name: string) => names.hold(name),
         nameAt,
         isStarting,

@@ -36,21 +36,26 @@ export function isServiceName(membership: Pick<Membership, 'policy' | 'decide' |
 }
 
 /**
- * Whether a delegate has given a member the name of a service that this node could use at one of its `offerers`, but not at that member. If the name
- * led to the member, it would get clients that the policy keeps from it.
+ * Whether a delegate has given the member the name of a service that a grant lets this node use, but not there. Offers do not count: any member
+ * could make one, and a delegate can end them.
  */
 export function hidesService(
   {
     known,
     membership,
-  }: { known: Pick<KnownMembers, 'hasTrustedName'>; membership: Pick<Membership, 'decide' | 'self'> },
+  }: {
+    known: Pick<KnownMembers, 'hasTrustedName'>
+    membership: Pick<Membership, 'policy' | 'subjectOf' | 'decide' | 'self'>
+  },
   bearer: Member,
-  offerers: readonly Member[],
 ): boolean {
-  const couldServe = (member: Member) =>
-    membership.decide(member, membership.self, `service:offer ${bearer.name}`).allowed &&
-    membership.decide(membership.self, member, `service:connect ${bearer.name}`).allowed
-  return offerers.some(couldServe) && !couldServe(bearer) && !known.hasTrustedName(bearer)
+  const { policy, self } = membership
+  const verb = `service:connect ${bearer.name}`
+  if (!spellsOut(policy?.statement.grants ?? [], membership.subjectOf(self), undefined, verb)) return false
+  const mayServe =
+    membership.decide(self, bearer, verb).allowed &&
+    membership.decide(bearer, self, `service:offer ${bearer.name}`).allowed
+  return !mayServe && !known.hasTrustedName(bearer)
 }
 
 export function isSpelledOut({ policy }: Pick<Membership, 'policy'>, service: string): boolean {

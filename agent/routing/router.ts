@@ -26,7 +26,7 @@ import { checkIn } from './health.ts'
 import { Instances } from './instances.ts'
 import { inNetwork, isBare } from './internal-names.ts'
 import type { RoutingConfig } from './keys.ts'
-import { hidesService, isSpelledOut, mayOfferSomewhere, takesName } from './member-names.ts'
+import { isSpelledOut, mayOfferSomewhere, takesName } from './member-names.ts'
 import { OfferedNames } from './offered-names.ts'
 import { type Offering, Offers } from './offers.ts'
 import { metadataReason, ownPortReason, type Place } from './own-ports.ts'
@@ -65,8 +65,6 @@ export type Routed = RoutedNetwork & {
   instances: Instances
   offers: Offers
   acceptor: Acceptor
-  /** See member-names.ts. */
-  hidesService(name: string): boolean
 }
 
 export class Router implements AsyncDisposable {
@@ -91,7 +89,7 @@ export class Router implements AsyncDisposable {
     this.#deps = deps
     this.forwarded = deps.forwarded
     this.services = new Services(deps.networks)
-    this.dialable = new Services(deps.networks)
+    this.dialable = new Services(deps.networks, preferAllowed)
     this.flows = new Flows(deps.audit, deps.log)
     this.dialer = new ServiceDialer({
       self: deps.host.peerId,
@@ -166,13 +164,7 @@ export class Router implements AsyncDisposable {
       const member = members.get(peerId)
       return peerId === host.peerId || (member !== undefined && instances.mayOffer(member, service))
     }
-    const hides = (service: string) => {
-      const [bearer] = members.byName(service)
-      if (bearer === undefined || bearer.peerId === host.peerId) return false
-      const offerers = offeredNames.offerersOf(service).flatMap(({ key }) => members.of(key) ?? [])
-      return hidesService(closed, { ...bearer, name: service }, offerers)
-    }
-    const parts = { membership, members, known, instances, offers, acceptor, hidesService: hides }
+    const parts = { membership, members, known, instances, offers, acceptor }
     const [ownName, lapse] = [() => membership.self.name, () => lapseOf(closed)]
     const routed: Routed = { name, ...parts, ownName, lapse, zone, openStream, mayUse, mayOffer }
     this.#networks.set(name, routed)
@@ -342,7 +334,7 @@ export class Router implements AsyncDisposable {
 function withAway(instances: Instances): ServiceSource['instances'] {
   return {
     services: () => instances.services(),
-    of: (service) => preferAllowed([...instances.of(service), ...instances.away(service)]),
+    of: (service) => [...instances.of(service), ...instances.away(service)],
     onChange: (listener) => instances.onChange(listener),
   }
 }

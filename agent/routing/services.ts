@@ -68,8 +68,11 @@ export class Services implements ServiceNames {
   readonly #sources = new Map<string, { source: ServiceSource; unlisten: () => void }>()
   readonly #listeners = new Set<() => void>()
   readonly #networks: Pick<RunningNetworks, 'byDefault'>
+  readonly #pick: (instances: Instance[]) => Instance[]
 
-  constructor(networks: Pick<RunningNetworks, 'byDefault'>) {
+  /** `pick` chooses among the instances that a name means. */
+  constructor(networks: Pick<RunningNetworks, 'byDefault'>, pick = (instances: Instance[]) => instances) {
+    this.#pick = pick
     this.#networks = networks
   }
 
@@ -110,7 +113,7 @@ export class Services implements ServiceNames {
     // Host names lose the case of a peer id. It goes before a member whose name imitates it.
     const node =
       label && (all.find((one) => one.node === one.peerId && one.node.toLowerCase() === label)?.node ?? label)
-    const instances = node === undefined ? all : all.filter((one) => one.node === node)
+    const instances = this.#pick(node === undefined ? all : all.filter((one) => one.node === node))
     if (instances.length === 0) return undefined
     return { network, service, ...(node !== undefined && { node }), instances }
   }

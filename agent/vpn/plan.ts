@@ -19,31 +19,33 @@ import type { Device, Site } from './site.ts'
 
 /** A network in which the VPN is up. */
 export type Joined = { site: Site; choice: Choice; devices: readonly Device[] }
-/** A subnet behind other members. `why` is set if this machine cannot use it. */
-export type Route = { subnet: string; site: Site; peerId: string; why?: 'route:offer' | 'route:use' }
-export type Plan = Pick<Wanted, 'peers' | 'uses' | 'offers' | 'input' | 'forward' | 'denied' | 'guests'>
+/** A subnet behind other members. `why` is set if this machine cannot use it, and otherwise `ports`. */
+export type Route = { subnet: string; site: Site; peerId: string; ports?: Ports; why?: 'route:offer' | 'route:use' }
+export type Plan = Pick<
+  Wanted,
+  'peers' | 'uses' | 'offers' | 'input' | 'output' | 'reached' | 'forward' | 'denied' | 'guests'
+>
 
 type Denied = NonNullable<Wanted['denied']>
+type Output = NonNullable<Wanted['output']>
 /** A member or a guest. */
 type Party = { judged: Judged; key: string; addresses: string[]; untilMs: number }
 
-/** `routers` has the peer id that takes each subnet. */
-export function planOf(
-  joined: readonly Joined[],
-  { exit }: Pick<Choices, 'exit'>,
-  routers: ReadonlyMap<string, string>,
-): Plan {
+/** `routes` has the one that is chosen for each subnet. */
+export function planOf(joined: readonly Joined[], { exit }: Pick<Choices, 'exit'>, routes: readonly Route[]): Plan {
   const contested = contestedAddresses(joined)
   const plan: Plan = {
     peers: [],
-    uses: [...routers.keys(), ...(exit ? ['exit'] : [])],
+    uses: [...routes.map(({ subnet }) => subnet), ...(exit ? ['exit'] : [])],
     offers: [],
     input: [],
+    reached: routes.map(({ subnet, ports }) => ({ to: subnet, ...(ports && !isEverything(ports) && { ports }) })),
     forward: [],
     guests: [],
   }
   const denied: Denied = []
-  const taken = Map.groupBy(routers.keys(), (subnet) => routers.get(subnet))
+  const output: Output = []
+  const taken = Map.groupBy(routes, ({ peerId }) => peerId)
   for (const { site, choice, devices } of joined) {
     const { membership, id } = site.network
     const partyOf = (judged: Judged, key: string, untilMs: number): Party => {
@@ -58,10 +60,11 @@ export function planOf(
     for (const [at, { key, addresses, untilMs }] of [...members, ...guests].entries()) {
       const device = devices[at]
       const isExit = exit?.network === id && exit.peerId === device?.member.peerId && mayExitAt(membership, device)
-      const routes = [...(taken.get(device?.member.peerId ?? '') ?? []), ...(isExit ? ['exit'] : [])]
-      plan.peers.push({ key, addresses, routes, untilMs })
+      const subnets = (taken.get(device?.member.peerId ?? '') ?? []).map(({ subnet }) => subnet)
+      plan.peers.push({ key, addresses, routes: [...subnets, ...(isExit ? ['exit'] : [])], untilMs })
     }
     addAccess(plan, membership, choice, [...members, ...guests])
+    output.push(...reachedBy(membership, membership.self, members))
     const askers = [...members, ...guests].flatMap(({ judged, addresses }) =>
       addresses.filter((one) => isIPv4(one)).map((address) => ({ subject: membership.subjectOf(judged), address })),
     )
@@ -70,7 +73,7 @@ export function planOf(
     denied.push(...deniedAt(grants, membership.subjectOf(membership.self), offered, askers))
     for (const guest of guests) addVisits(plan, membership, guest, members)
   }
-  return withDenied({ ...plan, peers: merged(plan.peers) }, denied)
+  return withDenied({ ...plan, output, peers: merged(plan.peers) }, denied)
 }
 
 /** The exit checks the grant too, but one that ignored the policy would keep all of this machine's traffic. */
@@ -121,7 +124,7 @@ export function routesOf(joined: readonly Joined[]): Route[] {
         if (!membership.allows(member, `route:offer ${subnet}`)) return { ...route, why: 'route:offer' }
         const portsFor = portsAt(verbsIn(membership), `route:use ${subnet}`)
         const ports = portsFor((verb) => membership.decide(membership.self, member, verb).allowed)
-        return isNothing(ports) ? { ...route, why: 'route:use' } : route
+        return isNothing(ports) ? { ...route, why: 'route:use' } : { ...route, ports }
       }),
     )
   })
@@ -186,18 +189,27 @@ function addAccess(plan: Plan, membership: Membership, { offers, isExit }: Choic
 }
 
 function addVisits(plan: Plan, membership: Membership, guest: Party, members: readonly Party[]): void {
-  const portsFor = portsAt(verbsIn(membership), 'net:connect')
   const [, from] = guest.addresses
   if (from === undefined) return
+  for (const { to, ports } of reachedBy(membership, guest.judged, members))
+    plan.guests.push({ from, to: to.filter((address) => isIPv4(address)), ports })
+}
+
+/** The members' addresses, grouped by the ports that `client` may reach there. */
+function reachedBy(membership: Membership, client: Judged, members: readonly Party[]): Output {
+  const portsFor = portsAt(verbsIn(membership), 'net:connect')
   const alike = Map.groupBy(members, ({ judged }) =>
-    JSON.stringify(portsFor((verb) => membership.decide(guest.judged, judged, verb).allowed)),
+    JSON.stringify(portsFor((verb) => membership.decide(client, judged, verb).allowed)),
   )
-  for (const [ports, group] of alike)
-    plan.guests.push({
-      from,
-      to: group.flatMap(({ addresses }) => addresses[1] ?? []),
-      ports: JSON.parse(ports) as Ports,
-    })
+  return [...alike].map(([ports, group]) => ({
+    to: group.flatMap(({ addresses }) => addresses),
+    ports: JSON.parse(ports) as Ports,
+  }))
+}
+
+/** How many ports this machine may reach by the route. */
+export function breadthOf({ ports }: Route): number {
+  return [...(ports?.tcp ?? []), ...(ports?.udp ?? [])].reduce((sum, [first, last]) => sum + last - first + 1, 0)
 }
 
 function verbsIn({ policy }: Membership): string[] {

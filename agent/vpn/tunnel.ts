@@ -21,7 +21,7 @@ import { allows } from './net/allowed.ts'
 import { connectNet, type Net } from './net/client.ts'
 import { type Endpoints, HOLES_MAX, ITEMS_MAX, type NetStatus, placeText, type Wanted } from './net/wanted.ts'
 import { Peer, SETTLED_MS } from './peer.ts'
-import { type Joined, planOf, routesOf } from './plan.ts'
+import { breadthOf, type Joined, planOf, type Route, routesOf } from './plan.ts'
 import type { Paths, Settings } from './settings.ts'
 import { hasPublicIpv4, interfaceAddresses, SharedPort } from './shared-port.ts'
 import type { Site } from './site.ts'
@@ -322,16 +322,21 @@ export class Tunnel implements AsyncDisposable {
     const routes = routesOf(joined).filter(({ why, subnet }) => why === undefined && allows(allowed, 'use', subnet))
     const answers = (peerId: string) => this.peers.get(peerId)?.link.best !== undefined
     const bySubnet = [...Map.groupBy(routes, ({ subnet }) => subnet)].slice(0, ITEMS_MAX - 1)
-    this.routers = new Map(
-      bySubnet.map(([subnet, all]) => {
-        // A change of router breaks open connections, so the present one stays while it answers.
-        const rank = (peerId: string) => 2 * +answers(peerId) + +(peerId === this.routers.get(subnet))
-        const [first] = all.map(({ peerId }) => peerId).sort((a, b) => rank(b) - rank(a) || (a < b ? -1 : 1))
-        return [subnet, first as string]
-      }),
-    )
+    const chosen = bySubnet.map(([subnet, all]) => {
+      // A change of router breaks open connections, so the present one stays while it answers and no other is granted more.
+      const isPresent = ({ peerId }: Route) => +(peerId === this.routers.get(subnet))
+      const [first] = all.sort(
+        (a, b) =>
+          +answers(b.peerId) - +answers(a.peerId) ||
+          breadthOf(b) - breadthOf(a) ||
+          isPresent(b) - isPresent(a) ||
+          (a.peerId < b.peerId ? -1 : 1),
+      )
+      return first as Route
+    })
+    this.routers = new Map(chosen.map(({ subnet, peerId }) => [subnet, peerId]))
     this.#warm(new Set([...routes.map(({ peerId }) => peerId), choices.exit?.peerId]))
-    const plan = planOf(joined, choices, this.routers)
+    const plan = planOf(joined, choices, chosen)
     const meshPorts = new Map(this.peers.values().map(({ key, meshPlace }) => [key, meshPlace.port]))
     return {
       privateKey: settings.privateKey(),

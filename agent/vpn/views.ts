@@ -7,7 +7,7 @@ import type { Check, Warning } from '../api/schemas.ts'
 import { AgentError } from '../error.ts'
 import { isPublicHost } from '../mesh/addresses.ts'
 import { SEARCHED_HOSTS } from '../reserved-names.ts'
-import { isServiceName, takesName } from '../routing/member-names.ts'
+import { hidesService, isServiceName, takesName } from '../routing/member-names.ts'
 import type { GuestRequest, GuestView, RouteView, VpnStatus } from './api.ts'
 import { allows } from './net/allowed.ts'
 import type { PeerStatus } from './net/wanted.ts'
@@ -63,7 +63,8 @@ export function machineNamed({ tunnel, choices }: Vpn, site: Site, name: string)
   const choice = choices.networks[id]
   if (tunnel === undefined || choice === undefined || member === undefined) return undefined
   if (site.nameOf(member.peerId) !== name || !(member.peerId === self || site.deviceOf(member.peerId))) return undefined
-  if (member.peerId !== self && isServiceName(membership, member)) return undefined
+  if (member.peerId !== self && (isServiceName(membership, member) || hidesService(site.network, member)))
+    return undefined
   // Any delegate can admit a member called `wpad`.
   if (SEARCHED_HOSTS.has(name) && takesName(site.network, member, name, membership.self)) return undefined
   const { address, ipv4 } = addressesOf(site, member.key)

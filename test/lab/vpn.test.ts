@@ -118,6 +118,20 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await on('gate', 'allow laptop net:connect tcp/22')
   })
 
+  test.each([
+    ['nas', 'incoming'],
+    ['laptop', 'sending'],
+  ] as const)('keeps a port closed although %s ignores the policy', async (name, chain) => {
+    net.helpers[name].kill('SIGSTOP')
+    await net.output(name, `nft flush chain inet undernet ${chain}`)
+    const heard = await net.greeting('laptop', nas.address, 80)
+    net.helpers[name].kill('SIGCONT')
+    expect(heard).toBe(REFUSED.ipv6)
+    await recheck(name)
+    await expect.poll(() => net.output(name, `nft list chain inet undernet ${chain}`)).toContain('reject')
+    await hears('laptop', nas.address, 22, `nas ${laptop.address}`)
+  })
+
   test('puts its rules back after a flush, without waiting for the next check', async () => {
     // The checks are ten seconds apart, so they can explain at most two of these.
     const flush = 'nft flush ruleset; until nft list chain inet undernet incoming; do sleep 0.02; done'

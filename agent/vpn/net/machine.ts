@@ -277,7 +277,7 @@ async function loadRules(ruleset: string): Promise<void> {
 }
 
 function closed(wanted: Wanted): Wanted {
-  return { ...wanted, peers: [], input: [], forward: [], denied: [], guests: [], circuits: [] }
+  return { ...wanted, peers: [], input: [], output: [], forward: [], denied: [], guests: [], circuits: [] }
 }
 
 function nothingSeen(): Pick<NetStatus, 'engine' | 'firewalls' | 'diversions' | 'isExitCutOff'> {

@@ -74,6 +74,7 @@ export function rulesetOf(wanted: Wanted, { ways, forwarding, containerUids }: M
   const tunnel = [
     ...sharedPort(wanted),
     ...firewall(wanted),
+    ...sending(wanted),
     ...contained(wanted, containerUids),
     ...router(wanted, forwarding),
   ]
@@ -157,8 +158,28 @@ function firewall(wanted: Wanted): string[] {
     ]),
     block(
       'chain granted',
-      wanted.input.flatMap(({ from, ports }) => sources(from).flatMap((source) => accepting(source, ports))),
+      wanted.input.flatMap(({ from, ports }) => among(from, 'saddr').flatMap((source) => accepting(source, ports))),
     ),
+  ]
+}
+
+/** The receiver checks the grants too, but one that ignored the policy would get what a client sends, such as its password. */
+function sending({ output = [], reached = [] }: Wanted): string[] {
+  // The narrowest route takes a packet.
+  const subnets = reached.toSorted((a, b) => Number(b.to.split('/')[1]) - Number(a.to.split('/')[1]))
+  const members = output.flatMap(({ to }) => to)
+  return [
+    chain('sending', 'filter hook output priority 0', [
+      `oifname != ${TUNNEL} accept`,
+      'ct direction reply accept',
+      'icmp type { destination-unreachable, time-exceeded } accept',
+      'icmpv6 type { destination-unreachable, packet-too-big, time-exceeded } accept',
+      ...output.flatMap(({ to, ports }) => among(to, 'daddr').flatMap((match) => accepting(match, ports))),
+      ...among(members, 'daddr').map((match) => `${match} ${REFUSE}`),
+      ...subnets.flatMap(({ to, ports }) =>
+        ports ? [...accepting(`ip daddr ${to}`, ports), `ip daddr ${to} ${REFUSE}`] : `ip daddr ${to} accept`,
+      ),
+    ]),
   ]
 }
 
@@ -274,9 +295,9 @@ function circuits({ circuits: all }: Wanted, ways: Machine['ways']): string[] {
   ]
 }
 
-function sources(addresses: readonly string[]): string[] {
+function among(addresses: readonly string[], field: 'saddr' | 'daddr'): string[] {
   const families = Map.groupBy(addresses, (address) => (isIPv4(address) ? 'ip' : 'ip6'))
-  return [...families].map(([family, all]) => `${family} saddr ${set(all)}`)
+  return [...families].map(([family, all]) => `${family} ${field} ${set(all)}`)
 }
 
 function accepting(match: string, ports: Ports, direction = REQUEST): string[] {

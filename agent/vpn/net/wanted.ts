@@ -64,6 +64,14 @@ export const wanted = z.strictObject({
   offers: list(z.strictObject({ to: destination, as: subnet.exactOptional() })).max(ITEMS_MAX),
   /** Who may reach this machine. */
   input: list(z.strictObject({ from: addresses, ports })).max(ITEMS_MAX),
+  /** What this machine may reach at each member. Other addresses, such as those of guests, are not restricted. */
+  output: list(z.strictObject({ to: addresses, ports }))
+    .max(ITEMS_MAX)
+    .exactOptional(),
+  /** The same for the subnets that it uses. No `ports` means everything. */
+  reached: list(z.strictObject({ to: subnet, ports: ports.exactOptional() }))
+    .max(ITEMS_MAX)
+    .exactOptional(),
   /** Who may go through it: to what it offers, as members know it, or as a guest to the IPv4 addresses of members. No `ports` means everything. */
   forward: list(z.strictObject({ from: addresses, to: destination, ports: ports.exactOptional() })).max(ITEMS_MAX),
   /** What `forward` does not open after all. `to` is a subnet as members know it. No `ports` means everything. */

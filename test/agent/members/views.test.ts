@@ -392,29 +392,29 @@ describe('a member that hides', () => {
     expect(under('*', 'name:laptop', '*')).toEqual([false, true])
   })
 
-  it('hides a service if a delegate gave it, and the policy keeps that service’s clients from its bearer', () => {
+  it('hides a service if a delegate gave it, and a grant sends that service’s clients elsewhere', () => {
     const { net, issuer } = makeViews({ pg: publicKey })
-    const [pg, db] = [
-      { ...net.self, key: publicKey, name: 'pg' },
-      { ...net.self, key: makeKey().publicKey, name: 'db' },
-    ]
-    const hides = (to: string, isTrusted = false, offerers = [db]) => {
+    const hides = (to: string, service: string, isTrusted = false) => {
       issuer.setPolicy(net, [
         { from: '*', to: '*', allow: ['service:offer *'] },
-        { from: '*', to, allow: ['service:connect *'] },
+        { from: '*', to, allow: [`service:connect ${service}`] },
       ])
-      return hidesService({ membership: net, known: { hasTrustedName: () => isTrusted } }, pg, offerers)
+      const known = { hasTrustedName: () => isTrusted }
+      return hidesService({ membership: net, known }, { ...net.self, key: publicKey, name: 'pg' })
     }
-    const onlyDb = `peer:${peerIdOf(db.key)}`
-    expect(hides(onlyDb)).toBe(true)
-    expect([hides('*'), hides('label:role=none'), hides(onlyDb, true), hides(onlyDb, false, [])]).not.toContain(true)
+    expect(hides('label:role=db', 'pg')).toBe(true)
+    expect([hides('*', 'pg'), hides('label:role=db', '*'), hides('label:role=db', 'pg', true)]).not.toContain(true)
   })
 
   it('is not looked up in the VPN if programs trust its name, unless a grant spells that out', () => {
     const { net, issuer, network } = makeViews({ wpad: publicKey })
     const members = { byName: () => [{ ...net.self, key: publicKey, name: 'wpad', peerId }] }
     const vpn = { tunnel: {}, choices: { networks: { [net.id]: {} } } }
-    const site = { network: { ...network, id: net.id, members }, nameOf: () => 'wpad', deviceOf: () => ({}) }
+    const site = {
+      network: { known: network.known, membership: net, id: net.id, members },
+      nameOf: () => 'wpad',
+      deviceOf: () => ({}),
+    }
     const isFoundWith = (verb: string) => {
       issuer.setPolicy(net, [{ from: '*', to: '*', allow: [verb] }])
       return machineNamed(vpn as never, site as never, 'wpad') !== undefined
