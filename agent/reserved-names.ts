@@ -21,6 +21,14 @@ export const SEARCHED_HOSTS: ReadonlyMap<string, string> = new Map([
   ['instance-data', 'programs on Amazon EC2 take their settings from it'],
 ])
 
+/** A client tries every address of a name, so another's container under one of these would get what is meant for a local server that is down. */
+export const LOOPBACK_HOSTS: ReadonlySet<string> = new Set([
+  'localhost',
+  'localhost.localdomain',
+  'ip6-localhost',
+  'ip6-loopback',
+])
+
 /** Metadata services outside `.internal`. A bare `metadata` is an ordinary name for an app. */
 const METADATA_HOSTS = [
   'metadata.goog',

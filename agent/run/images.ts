@@ -158,10 +158,11 @@ export class AppImages implements Supply {
     instance.imageVerbs.push(...before, ...this.verbsFor(image), ...(found.usedLogin ? [loginVerb] : []))
     spec.image = found.Id
     if (found.Healthcheck) spec.healthconfig ??= found.Healthcheck
+    const volumes = imageVolumesOf(instance, Object.keys(found.Config?.Volumes ?? {}))
     // It is never updated, so its image's volumes stay anonymous and go with its container.
     if (instance.unnamed) return
     Object.assign(spec, { image_volume_mode: 'ignore' })
-    instance.imageVolumes.push(...imageVolumesOf(instance, Object.keys(found.Config?.Volumes ?? {})))
+    instance.imageVolumes.push(...volumes)
   }
 
   /** Another pull of the same config can replace the image's manifest between the check and the container's creation. */

@@ -390,6 +390,23 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     await says(net.laptop, 'rm', 'report-20261', '--volumes')
   })
 
+  test('keeps a volume that another app has used when the deployment that created it is undone', async () => {
+    const cancel = new AbortController()
+    const app = { image: 'team/app:1', volumes: [{ name: 'backup', path: '/data' }] }
+    const outcome = deployGated(net.laptop, 'waiter', app, cancel.signal).catch(String)
+    await expect.poll(() => running('nas', 'waiter')).toHaveLength(1)
+    const job = [...APP, '--node', 'nas', '--restart', 'no', '--name', 'job', '--volume', 'backup:/data', '--']
+    await says(net.laptop, ...job, 'sh', '-c', 'echo precious >/data/file')
+    await says(net.laptop, 'rm', 'job')
+    cancel.abort()
+    await outcome
+    // It waits for the undoing.
+    await says(net.laptop, ...APP, '--node', 'nas', '--restart', 'no', '--name', 'waiter', '--', 'true')
+    await says(net.laptop, 'rm', 'waiter')
+    expect(await says(net.laptop, ...job, 'cat', '/data/file')).toBe('precious')
+    await says(net.laptop, 'rm', 'job', '--volumes', '--yes')
+  })
+
   test('deletes no volume whose name only begins with the one that is meant', async () => {
     const job = [...APP, '--node', 'pi', '--restart', 'no', '--name', 'job']
     await says(net.laptop, ...job, '--volume', 'ci:/a', '--volume', 'citadel:/b', '--', 'true')

@@ -5,6 +5,8 @@
  * a failed start must not delete that.
  */
 import type { App } from '../../../protocols/run/app.ts'
+import { VOLUMES_MAX } from '../../../protocols/run/exchange.ts'
+import { INSTANCES_PER_NODE_MAX } from '../../../protocols/run/instance.ts'
 import { AgentError } from '../../error.ts'
 import type { Podman } from '../../podman/podman.ts'
 import { type Database, durably, migrate } from '../../state/database.ts'
@@ -12,6 +14,8 @@ import { Turns } from '../../turns.ts'
 import { OWNER_LABEL } from './container-spec.ts'
 import type { Supply } from './supply.ts'
 
+/** Each deployment under way can add one more, and the list must still fit in a reply. */
+const CREATED_MAX = VOLUMES_MAX - INSTANCES_PER_NODE_MAX
 const STEPS = ['CREATE TABLE run_volumes (name TEXT PRIMARY KEY) STRICT;']
 
 /** Podman's full list fails as a whole if the driver of any one volume does. */
@@ -24,6 +28,8 @@ export class Volumes implements Supply {
   readonly #owner: string
   readonly #db: Database
   readonly #removals = new Turns()
+  /** The deployment that has created each volume, until another container gets it too. */
+  readonly #creators = new Map<string, string>()
 
   constructor(podman: Podman, owner: string, db: Database) {
     this.#db = db
@@ -33,20 +39,25 @@ export class Volumes implements Supply {
   }
 
   prepare: NonNullable<Supply['prepare']> = async (instance, spec) => {
-    const { app, imageVolumes, newVolumes, replicated, step, undo } = instance
+    const { app, container, imageVolumes, newVolumes, replicated, step, undo } = instance
     const volumes: App['volumes'] = [...(app.volumes ?? []), ...imageVolumes]
     for (const { name, path, readOnly } of volumes) {
       if (replicated.has(name)) continue
       const Name = this.#nameOf(name)
       spec.volumes.push({ Name, Dest: path, Options: [readOnly ? 'ro' : 'rw'] })
-      if (await this.has(name)) continue
+      if (await this.has(name)) {
+        this.#creators.delete(name)
+        continue
+      }
+      await this.#expectRoom()
       const insert = this.#db.prepare('INSERT OR IGNORE INTO run_volumes VALUES (?)')
       const isNew = durably(this.#db, () => insert.run(Name)).changes > 0
       if (isNew) {
         step(`creating the empty volume ${name}`)
         newVolumes.push(name)
-        undo.defer(() => this.remove(name))
-      }
+        this.#creators.set(name, container)
+        undo.defer(() => (this.#creators.get(name) === container ? this.remove(name) : undefined))
+      } else this.#creators.delete(name)
       const json = { Name, Label: { [OWNER_LABEL]: this.#owner } }
       await this.#podman.call('POST', '/volumes/create', { json }).catch(async (error: unknown) => {
         // Another app that shares it may be starting at the same time.
@@ -74,9 +85,19 @@ export class Volumes implements Supply {
         if (await this.has(name)) await this.#podman.find('DELETE', `/volumes/${this.#nameOf(name)}`)
       })
       this.#db.prepare('DELETE FROM run_volumes WHERE name = ?').run(this.#nameOf(name))
+      this.#creators.delete(name)
     } catch (error) {
       if (!(error instanceof AgentError && error.code === 'taken')) throw error
     }
+  }
+
+  /** The rows may include volumes that were deleted behind the agent's back. @throws {AgentError} `limit` */
+  async #expectRoom(): Promise<void> {
+    const known = this.#db.prepare('SELECT count(*) AS rows FROM run_volumes WHERE name GLOB ?').get(this.#nameOf('*'))
+    if (Number(known?.rows) < CREATED_MAX || (await this.list()).length < CREATED_MAX) return
+    throw new AgentError('limit', `a machine keeps at most ${CREATED_MAX} volumes for a network`, {
+      next: '`agent volume ls` lists them, and `agent volume rm` deletes one.',
+    })
   }
 
   #nameOf(name: string): string {

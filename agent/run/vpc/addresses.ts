@@ -32,7 +32,7 @@ const ATTACH_MS_MAX = 120_000
 export const LEASES_MAX = 512
 
 export type AddressesDeps = GatewayDeps & {
-  network: Pick<ClosedNetwork, 'id' | 'name' | 'self' | 'log' | 'membership'>
+  network: Pick<ClosedNetwork, 'id' | 'nameOf' | 'name' | 'self' | 'log' | 'membership'>
   catalog: VpcCatalog
   vpn: VpnContainers
   /** This node's, including those that are being deployed. */

@@ -10,7 +10,7 @@ import { type Definition, VPC_KIND, type VpcBody, vpcIn } from '../../../protoco
 import { vpcAddressOf } from '../../../protocols/vpn/addresses.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
-import { isReservedHost } from '../../reserved-names.ts'
+import { isReservedHost, LOOPBACK_HOSTS } from '../../reserved-names.ts'
 
 type Entry = VpcBody & { peerId: string; key: Uint8Array }
 /** An app in a VPC, on some member. */
@@ -158,10 +158,11 @@ export class VpcCatalog implements Disposable {
     const peerId = peerIdOf(key)
     const body = record && vpcIn(record)
     const entries = this.#vpcs.get(vpc) ?? new Map<string, Entry>()
-    for (const app of body?.apps ?? [])
-      app.aliases = app.aliases.filter((one) => !isReservedHost(one, this.#network.name))
+    const isFree = (host: string) => !LOOPBACK_HOSTS.has(host) && !isReservedHost(host, this.#network.name)
+    const apps = (body?.apps ?? []).filter(({ name }) => isFree(name))
+    for (const app of apps) app.aliases = app.aliases.filter(isFree)
     if (body === undefined) entries.delete(peerId)
-    else entries.set(peerId, { ...body, peerId, key })
+    else entries.set(peerId, { ...body, apps, peerId, key })
     if (entries.size === 0) this.#vpcs.delete(vpc)
     else this.#vpcs.set(vpc, entries)
   }

@@ -15,7 +15,7 @@ import { OWNER_LABEL } from '../host/container-spec.ts'
 import { Gateway, type GatewayDeps } from './gateway.ts'
 
 /** Automatic ranges are 10.212.0.0/23 and the 511 after it. Each has room for about 250 containers and as many names. */
-const AUTOMATIC = { first: 0x0ad4_0000, prefix: 23, count: 512, all: '10.212.0.0/14' }
+const AUTOMATIC = { first: 0x0ad4_0000, prefix: 23, count: 512 }
 /** slirp4netns's own network, with the resolver that Podman's DNS asks for all VPCs. A wider range loses these addresses to its route. */
 const SLIRP = { range: '10.0.2.0/24', prefixMin: 23 }
 /** Podman's DNS also asks the servers in these. */
@@ -173,9 +173,7 @@ export function overlapping(range: Range, texts: readonly string[]): string | un
 
 function freeRange(cidr: string, used: readonly string[]): Range {
   const range = rangeIn(cidr) as Range
-  // A few wide ones would leave no range for other VPCs, or for `--use`.
-  const isTooWide = range.prefix < AUTOMATIC.prefix
-  const other = overlapping(range, isTooWide ? [...used, AUTOMATIC.all] : used) ?? resolverIn(range)
+  const other = overlapping(range, used) ?? resolverIn(range)
   if (other === undefined) return range
   throw new AgentError('taken', `the VPC’s range ${cidr} overlaps ${other}, which the machine already uses`, {
     next: 'Create the VPC with another --cidr, or choose another machine with --node.',
@@ -191,6 +189,12 @@ export function resolverIn(range: Range, servers = resolvers()): string | undefi
 export function resolvers(): string[] {
   const text = RESOLVER_FILES.map((path) => readSettings(path) ?? '').join('\n')
   return Array.from(text.matchAll(/^nameserver[ \t]+([\d.]+)/gm), ([, address]) => `${address}/32`)
+}
+
+/** How many of the automatic ranges a VPC takes. One that lies elsewhere counts as one too. */
+export function weightOf(range: Range | undefined): number {
+  const all = { first: AUTOMATIC.first, prefix: AUTOMATIC.prefix - Math.log2(AUTOMATIC.count) }
+  return range && overlaps(range, all) ? Math.ceil(sizeOf(range) / sizeOf(AUTOMATIC)) : 1
 }
 
 /** Members can reserve all ranges, so that is only a preference. */

@@ -7,11 +7,13 @@
  */
 import type { Socket } from 'node:net'
 import { instanceId } from '../../../protocols/run/instance.ts'
+import { rangeIn } from '../../../protocols/vpc/range.ts'
 import { ALIAS_PATTERN, type VpcBody } from '../../../protocols/vpc/vpc.ts'
 import type { Warning } from '../../api/schemas.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { peerIdOf } from '../../identity/peer-id.ts'
 import { inspect, listContainers, removeContainer } from '../../podman/containers.ts'
-import { isReservedHost } from '../../reserved-names.ts'
+import { isReservedHost, LOOPBACK_HOSTS } from '../../reserved-names.ts'
 import { serviceName } from '../../routing/internal-names.ts'
 import type { Directory } from '../directory.ts'
 import { OWNER_LABEL } from '../host/container-spec.ts'
@@ -30,6 +32,7 @@ import {
   resolvers,
   Subnet,
   type SubnetShape,
+  weightOf,
 } from './subnet.ts'
 
 /** Collects a burst of changes. */
@@ -41,6 +44,8 @@ const HOSTS_HEAD = '127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopbac
 const IPV6_SUFFIX = '.ipv6.internal'
 /** Members choose how many names and addresses there are, and a hosts file has a line for each pair. */
 const ADDRESSES_PER_NAME_MAX = 8
+/** A quarter of the automatic ranges. A member's apps with `--use` can take another half. */
+const RANGES_PER_ASKER_MAX = 128
 const DOWN = ['stopped', 'exited', 'failed']
 
 export type SubnetsDeps = AddressesDeps & {
@@ -91,11 +96,14 @@ export class Subnets implements Supply, AsyncDisposable {
     await Promise.allSettled(this.#inside.values().map(async (one) => (await one).close()))
   }
 
-  check: NonNullable<Supply['check']> = ({ app: { vpcs = [], hostname = '' } }) => {
-    const invalid = vpcs.flatMap(({ aliases = [] }) => aliases).find((one) => !ALIAS_PATTERN.test(one.toLowerCase()))
+  check: NonNullable<Supply['check']> = ({ name, app: { vpcs = [], hostname = '' }, asker }) => {
+    this.#expectShare(peerIdOf(asker.member.key), vpcs)
+    const invalid = vpcs
+      .flatMap(({ aliases = [] }) => [name, ...aliases])
+      .find((one) => !ALIAS_PATTERN.test(one.toLowerCase()) || LOOPBACK_HOSTS.has(one.toLowerCase()))
     if (invalid !== undefined)
       throw new AgentError('usage', `${JSON.stringify(invalid)} cannot be the host name of a container`, {
-        next: 'Use letters, digits, dashes, underscores and dots.',
+        next: 'Use letters, digits, dashes, underscores and dots, and no name of the loopback address.',
       })
     const reserved = vpcs.flatMap(({ aliases = [] }) => [...aliases, hostname]).find((one) => this.#isReserved(one))
     if (reserved !== undefined)
@@ -202,6 +210,24 @@ export class Subnets implements Supply, AsyncDisposable {
     return uses.length === 0 ? seats : [...seats, { subnet: `${container}_uses`, vpc: undefined, aliases: [name] }]
   }
 
+  /** @throws {AgentError} `limit` */
+  #expectShare(asker: string, wanted: readonly { name: string }[]): void {
+    if (wanted.length === 0) return
+    const { instances, catalog, network } = this.#deps
+    const held = instances().flatMap(({ askedBy, app }) => (askedBy === asker ? (app.vpcs ?? []) : []))
+    const weights = [...new Set([...held, ...wanted].map(({ name }) => name))].map((vpc) =>
+      weightOf(this.#subnets.get(this.#nameOf(vpc))?.range ?? rangeIn(catalog.definitionOf(vpc)?.cidr ?? '')),
+    )
+    if (weights.reduce((sum, one) => sum + one, 0) <= RANGES_PER_ASKER_MAX) return
+    throw new AgentError(
+      'limit',
+      `the VPCs of ${network.nameOf(asker)}’s apps would take more than ${RANGES_PER_ASKER_MAX} of the machine’s ranges`,
+      {
+        next: 'Remove some of those apps. A VPC counts once for each /23 that it has in 10.212.0.0/14, so choose another --cidr for a wide one.',
+      },
+    )
+  }
+
   #isReserved(host: string): boolean {
     return isReservedHost(host, this.#deps.network.name)
   }
@@ -241,6 +267,8 @@ export class Subnets implements Supply, AsyncDisposable {
       if (!instances().some(({ container }) => container === instance.container))
         throw new AgentError('not-found', `${instance.name} was removed`)
       if (this.#subnets.has(name)) await this.#remove(name)
+      // Again, since other apps may have come, or the definition have changed.
+      if (mustFit) this.#expectShare(instance.askedBy, vpcs)
       const reserved = catalog.names().flatMap((one) => catalog.definitionOf(one)?.cidr ?? [])
       return adopt(await createNetwork(this.#deps, name, shape, reserved))
     })

@@ -11,11 +11,16 @@ type Name = keyof typeof KEYS
 const keyOf = (name: Name) => fromHex(KEYS[name].padEnd(64, '0'))
 
 /** Each member has an app of its own name with an address. Returns the names that `self` accepts. */
-function hostsSeenBy(self: Name, granted: Name[], aliases: string[] = []): string[] {
+function hostsSeenBy(
+  self: Name,
+  granted: Name[],
+  aliases: string[] = [],
+  appOf = (name: Name): string => name,
+): string[] {
   const records = (Object.keys(KEYS) as Name[]).map((name) => ({
     publisher: keyOf(name),
     name: 'lab',
-    body: { apps: [{ name, aliases, addresses: [{ slot: 0, number: 1 }] }] },
+    body: { apps: [{ name: appOf(name), aliases, addresses: [{ slot: 0, number: 1 }] }] },
   }))
   const onChange = () => () => undefined
   using catalog = new VpcCatalog({
@@ -48,6 +53,39 @@ it('ignores reserved aliases, and keeps the rest of the record', () => {
   reserved.push(...reserved.map((one) => `${one}.dns.podman`))
   const free = ['metadata', 'metadata.google.com', 'db.myhome.internal', 'db.internal', 'api.shop.internal']
   expect(hostsSeenBy('other', ['victim'], [...reserved, ...free])).toEqual(['other', ...free, 'victim', ...free])
+})
+
+it('ignores an app or alias with a name of the loopback address', () => {
+  const appOf = (name: Name) => (name === 'victim' ? 'localhost' : name)
+  expect(hostsSeenBy('other', ['victim'], ['ip6-loopback'], appOf)).toEqual(['other'])
+})
+
+it('gives the VPCs of one member’s apps a quarter of the automatic ranges', async () => {
+  const onChange = () => () => undefined
+  const held = Array.from({ length: 128 }, (_, at) => ({ name: `vpc${at}` }))
+  await using subnets = new Subnets({
+    network: { name: 'home', nameOf: () => 'thief' },
+    instances: () => [{ askedBy: peerIdOf(keyOf('thief')), app: { vpcs: held } }],
+    catalog: { onChange, definitionOf: (name: string) => (name === 'wide' ? { cidr: '10.213.0.0/16' } : undefined) },
+    directory: { onChange },
+    files: { pathOf: () => '' },
+    vpn: { isUp: () => false, want: vi.fn(), forget: vi.fn() },
+  } as unknown as SubnetsDeps)
+  const check =
+    (asker: Name, ...names: string[]) =>
+    () =>
+      subnets.check(
+        {
+          name: 'app',
+          app: { vpcs: names.map((name) => ({ name })) },
+          asker: { member: { key: keyOf(asker) } },
+        } as never,
+        AbortSignal.abort(),
+      )
+  expect(check('thief', 'vpc0')).not.toThrow()
+  expect(check('thief', 'new')).toThrow('thief’s apps would take more than 128')
+  expect(check('other', 'wide')).not.toThrow()
+  expect(check('other', 'wide', 'new')).toThrow('more than 128')
 })
 
 it('takes a reserved alias from an app that an earlier version stored', async () => {
