@@ -19,6 +19,9 @@ import { hasPublicIpv4, interfaceAddresses } from './shared-port.ts'
 import type { Site } from './site.ts'
 import { allowCommand, STRICT_FILTER, type Vpn } from './vpn.ts'
 
+/** A delegate can give one name to thousands. */
+const HIDDEN_SHOWN_MAX = 3
+
 /** WireGuard renews a session in use every two minutes. */
 const GUEST_ACTIVE_MS = 180_000
 
@@ -98,6 +101,13 @@ export function warningsOf({ tunnel, fault, choices: { exit } }: Vpn): Warning[]
         next,
       })
   }
+  for (const { site, devices } of tunnel.joined())
+    for (const { member } of devices.filter((one) => hidesService(site.network, one.member)).slice(0, HIDDEN_SHOWN_MAX))
+      warnings.push({
+        code: 'vpn.name_withheld',
+        message: `the name ${member.name} does not lead to that member of ${site.network.name}: a delegate gave it, and the policy uses it for a service elsewhere`,
+        next: `If the name is right, run \`agent member confirm ${member.peerId} --network ${site.network.name}\` on the machine with the root key.`,
+      })
   if (tunnel.status.isExitCutOff)
     warnings.push({
       code: 'vpn.exit_cut_off',

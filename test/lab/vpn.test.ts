@@ -273,6 +273,13 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
 
     // The exit's firewall stays open.
     net.helpers.nas.kill('SIGSTOP')
+    const strays = "nft list counter inet stray count | grep -o 'packets [0-9]*'"
+    await net.output(
+      'nas',
+      `nft 'table inet stray { counter count {}; chain in { type filter hook prerouting priority -500; ip daddr { 10.99.0.1, 240.0.0.9 } counter name count; }; }'`,
+    )
+    for (const address of ['10.99.0.1', '240.0.0.9']) await hears('laptop', address, 80, REFUSED.ipv4)
+    expect(await net.output('nas', `${strays}; nft delete table inet stray`)).toContain('packets 0')
     await on('gate', 'deny laptop exit:use --yes')
     await expect.poll(async () => (await net.status('laptop')).warnings[0]?.code).toBe('vpn.exit_down')
     await expect.poll(() => net.greeting('laptop', WEB, 80)).not.toContain('web')

@@ -164,21 +164,32 @@ function firewall(wanted: Wanted): string[] {
 }
 
 /** The receiver checks the grants too, but one that ignored the policy would get what a client sends, such as its password. */
-function sending({ output = [], reached = [] }: Wanted): string[] {
+function sending({ output, reached = [], input, peers, uses }: Wanted): string[] {
+  // An older agent asked for this state.
+  if (output === undefined) return []
   // The narrowest route takes a packet.
   const subnets = reached.toSorted((a, b) => Number(b.to.split('/')[1]) - Number(a.to.split('/')[1]))
-  const members = output.flatMap(({ to }) => to)
+  const members = new Set(output.flatMap(({ to }) => to))
+  const guests = peers.flatMap(({ addresses }) => addresses.filter((one) => !members.has(one)))
   return [
     chain('sending', 'filter hook output priority 0', [
       `oifname != ${TUNNEL} accept`,
-      'ct direction reply accept',
+      'ct direction reply jump replying',
       'icmp type { destination-unreachable, time-exceeded } accept',
       'icmpv6 type { destination-unreachable, packet-too-big, time-exceeded } accept',
       ...output.flatMap(({ to, ports }) => among(to, 'daddr').flatMap((match) => accepting(match, ports))),
-      ...among(members, 'daddr').map((match) => `${match} ${REFUSE}`),
+      ...among(guests, 'daddr').map((match) => `${match} accept`),
       ...subnets.flatMap(({ to, ports }) =>
         ports ? [...accepting(`ip daddr ${to}`, ports), `ip daddr ${to} ${REFUSE}`] : `ip daddr ${to} accept`,
       ),
+      // WireGuard would also give an exit what is meant for an absent member, or for a subnet that has lost its router.
+      ...(uses.includes('exit') ? [`ip daddr != ${set(NOT_INTERNET)} accept`] : []),
+      REFUSE,
+    ]),
+    // A stream of replies needs no requests to stay open. A peer can plant a flow in which our SYN would be a reply.
+    block('chain replying', [
+      'tcp flags & (syn | ack) == syn return',
+      ...input.flatMap(({ from, ports }) => among(from, 'daddr').flatMap((match) => accepting(match, ports, REPLY))),
     ]),
   ]
 }

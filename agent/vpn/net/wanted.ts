@@ -64,7 +64,7 @@ export const wanted = z.strictObject({
   offers: list(z.strictObject({ to: destination, as: subnet.exactOptional() })).max(ITEMS_MAX),
   /** Who may reach this machine. */
   input: list(z.strictObject({ from: addresses, ports })).max(ITEMS_MAX),
-  /** What this machine may reach at each member. Other addresses, such as those of guests, are not restricted. */
+  /** What this machine may reach at each member. The other peers are its guests, which are not restricted. */
   output: list(z.strictObject({ to: addresses, ports }))
     .max(ITEMS_MAX)
     .exactOptional(),
