@@ -112,7 +112,7 @@ function redacted({ machine, status, doctor, config, metrics, log, named }: Gath
     json('config.json', config),
     {
       name: 'metrics.txt',
-      text: escapeUnprintable(redaction.text(`${metrics}\n`)),
+      text: escapeUnprintable(redaction.metrics(`${metrics}\n`)),
     },
     { name: 'log.txt', text: escapeUnprintable(redaction.log(log)) },
   ]

@@ -54,7 +54,9 @@ const NAME_FIELD = new RegExp(
   String.raw`(?<= (${NAME_KEYS})=)(?:(?! \w+=).)+|(?<="(${NAME_KEYS})":(?:"|(?=\[)))(?:(?!"?,"\w+":|"?\}).)+`,
   'g',
 )
-const NAME_FIELD_OR_WORD = new RegExp(String.raw`${NAME_FIELD.source}|[\w-]+(?:\.[\w-]+)*`, 'g')
+const NAME_LABEL = new RegExp(String.raw`(?<=[{,](${NAME_KEYS}|zone)=")[^"\n]+`, 'g')
+const WORD = /[\w-]+(?:\.[\w-]+)*/g
+const NAME_FIELD_OR_WORD = new RegExp(`${NAME_FIELD.source}|${WORD.source}`, 'g')
 
 export type Named = { kind: 'node' | 'network' | 'service' | 'host'; name: string }
 
@@ -112,6 +114,16 @@ export class Redaction {
     return entries.map((entry) => this.#redact(entry, { hidesFields: !this.#withNames })).join('\n')
   }
 
+  /** Redacts Prometheus text, whose labels say what is a name. */
+  metrics(text: string): string {
+    const hide = (name: string, kind: string) => (isName(name) ? this.#hidden(kind, name) : name)
+    return this.text(text.replace(NAME_LABEL, hide))
+  }
+
+  #hidden(kind: string, name: string): string {
+    return this.#withNames ? name : (this.#names.get(name) ?? this.#pseudonym(kind, name))
+  }
+
   #redact(text: string, { hidesFields }: { hidesFields: boolean }): string {
     let rest = text.replaceAll(MARK, '')
     const kept: string[] = []
@@ -124,7 +136,7 @@ export class Redaction {
         const isPublic = kind === 'peer' || kind === 'cid'
         return keep(isPublic && this.#withNames ? id : this.#pseudonym(kind, id))
       })
-    rest = shortAddresses(rest)
+    rest = shortAddresses(rest).replace(WORD, (word) => (word.endsWith('.internal') ? this.#withoutName(word) : word))
     rest = this.#finder.replace(rest, (name) => keep(this.#names.get(name) ?? ''))
     return rest.replace(new RegExp(`${MARK}(\\d+)${MARK}`, 'g'), (_, at: string) => kept[Number(at)] ?? '')
   }
@@ -132,6 +144,7 @@ export class Redaction {
   /** Redacts every string value, by its field and then as text. Object keys are ours, so they stay. */
   json(value: unknown, field = ''): unknown {
     if (SECRET_KEY.test(field)) return '[secret]'
+    if (typeof value === 'string' && field === 'zone') return this.#hidden(field, value)
     if (typeof value === 'string' && ['services', 'forwards'].includes(field))
       return this.text(this.#withoutName(FIELDS.get(field)?.(value) ?? value))
     if (typeof value === 'string') return this.#names.get(value) ?? this.text(FIELDS.get(field)?.(value) ?? value)
@@ -145,7 +158,7 @@ export class Redaction {
     )
   }
 
-  /** For `db.hq=8000`: `text` skips names that are as short as ordinary words. */
+  /** For `db.hq=8000` and `db.hq.internal`: `text` skips names that are as short as ordinary words. */
   #withoutName(setting: string): string {
     const shown = (label: string) => (label.length < NAME_LENGTH_MIN && this.#names.get(label)) || label
     return setting.replace(/^[^=]*/, (name) => name.split('.').map(shown).join('.'))

@@ -263,3 +263,14 @@ describe('the log of a report', () => {
     expect(await logText({ run: async () => '-- No entries --' })).toContain('no entries')
   })
 })
+
+it('hides zones, short names in hosts, and the names in metrics', () => {
+  const redaction = plain()
+  expect(redaction.json({ zone: 'paris', host: 'web.a.home.internal' })).toEqual({
+    zone: 'zone-1',
+    host: 'web.node-3.network-1.internal',
+  })
+  expect(redaction.metrics('up{node="a",volume="payroll",network="open",kind="x"} 1')).toBe(
+    'up{node="node-3",volume="volume-1",network="open",kind="x"} 1',
+  )
+})
