@@ -143,7 +143,11 @@ export function warningsAbout(view: VolumeView, network: { name: string; self: s
   if (goodCopies < copies && !isCopying) warn('copies_missing', `the volume ${ref} lacks copies (${summary})`, show)
   if (writer?.trouble) warn('failing', `the volume ${ref} has a problem on ${writer.node}: ${writer.trouble}`, show)
   if (ref !== name)
-    warn('namesake', `two volumes are called ${name}`, `Delete one, such as with \`agent volume rm ${ref}\`.`)
+    warn(
+      'namesake',
+      `two volumes are called ${name}`,
+      '`agent volume ls` shows both. Check which one has your data, and delete the other by its full name.',
+    )
   for (const branch of branches) {
     const head = snapshots.find((one) => one.name === branch.snapshot)
     if (!head?.holders.some(({ isOnline }) => isOnline)) continue

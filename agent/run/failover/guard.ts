@@ -29,7 +29,7 @@ export type GuardDeps = Pick<KeeperDeps, 'network' | 'host' | 'seats'> & {
   grants: Pick<Grants, 'expectOfAuthors' | 'lapseOf' | 'membersAmong' | 'verbsFor' | 'missingService'>
   /** Those that download what a container needs. */
   fetchers: readonly Supply[]
-  replicated: Pick<Replicated, 'has' | 'copy'>
+  replicated: Pick<Replicated, 'has' | 'copy' | 'idsOf'>
 }
 
 export class Guard {
@@ -58,10 +58,12 @@ export class Guard {
     const members = grants.membersAmong(request)
     const manifests: Uint8Array[] = []
     let before: Asked | undefined
+    let volumeIds: [string, string][] = []
     if (manifest !== undefined) {
       const app = decodeApp(manifest)
       expectMovable(name, app, replicated)
       await this.#fetch({ name, slot }, app, work, { authors, members })
+      volumeIds = replicated.idsOf(app)
       // A rollback returns to the app that runs now.
       const earlier = seats
         .at({ name, slot })
@@ -81,7 +83,7 @@ export class Guard {
       earlierAuthors: before?.authors,
     }
     keeper.makeRoom()
-    seats.add({ name, slot, epoch, group, ballot, ...origins, project, hasInstance: false }, manifests)
+    seats.add({ name, slot, epoch, group, ballot, ...origins, project, volumeIds, hasInstance: false }, manifests)
     keeper.tick()
   }
 
@@ -199,6 +201,7 @@ export class Guard {
       earlierBy: before?.askedBy,
       earlierAuthors: before?.authors,
       project,
+      volumeIds: [...instance.replicated].map(([volume, { id }]): [string, string] => [volume, id]),
       hasInstance: true,
     }
     await this.#confirm(

@@ -39,6 +39,8 @@ type Fields = Slot & {
   authors?: readonly string[] | undefined
   earlierAuthors?: readonly string[] | undefined
   project: string | undefined
+  /** Of the app's replicated volumes, by name. A namesake may appear before a takeover. */
+  volumeIds?: [string, string][]
   /** Whether this node's instance in the slot belongs to the group. */
   hasInstance: boolean
 }

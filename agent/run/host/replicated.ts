@@ -25,7 +25,7 @@ export type ReplicatedDeps = {
   plain: Pick<Volumes, 'has'>
   podman: Podman
   owner: string
-  seats: Pick<Seats, 'beforeStart' | 'standing'>
+  seats: Pick<Seats, 'beforeStart' | 'standing' | 'guarding'>
   /** Includes those that are being deployed. */
   instances: () => Instance[]
   swept: () => Promise<void>
@@ -68,6 +68,13 @@ export class Replicated implements Supply, Disposable {
     return this.#deps.volumes.find(name) !== undefined
   }
 
+  idsOf({ volumes = [] }: Supplied['app']): [string, string][] {
+    return volumes.flatMap(({ name }) => {
+      const id = this.#deps.volumes.find(name)?.id
+      return id === undefined ? [] : [[name, id]]
+    })
+  }
+
   isHere(ref: string): boolean {
     const { volumes } = this.#deps
     return volumes.find(ref)?.writer?.peerId === volumes.network.self
@@ -89,7 +96,7 @@ export class Replicated implements Supply, Disposable {
     const mounts: Mount[] = []
     for (const { name, path, readOnly } of app.volumes ?? []) {
       // With failover there are no plain volumes.
-      if (!replicated.has(name) && (this.has(name) || instance.isTakeover))
+      if (!replicated.has(name) && (instance.isTakeover || this.has(name)))
         await this.#bind(instance, name, { step, signal })
       if (!replicated.has(name)) continue
       const source = await this.#mount(instance, name, signal)
@@ -146,17 +153,19 @@ export class Replicated implements Supply, Disposable {
   }
 
   async #bind(instance: Preparation, name: string, work: Pick<Work, 'step' | 'signal'>): Promise<void> {
-    const { volumes } = this.#deps
-    const { id } = this.#find(instance, name)
+    const { volumes, seats } = this.#deps
+    const seated = instance.isTakeover && new Map(seats.guarding(instance)?.fields.volumeIds).get(name)
+    const { id } = this.#find(instance, name, seated)
+    const ref = `${name}.${id}`
     const asked = { ...work, askedBy: instance.askedBy }
-    await this.#expectUsable(name, instance.askedBy)
+    await this.#expectUsable(name, instance.askedBy, ref)
     if (!instance.isTakeover) {
-      await volumes.attach(name, 'move', asked)
+      await volumes.attach(ref, 'move', asked)
       return void instance.replicated.set(name, { id })
     }
     await this.#lease(instance, work.signal)
-    this.#expectAsker(name, instance.askedBy)
-    const { takenMs, isComplete } = await volumes.attach(name, 'anyway', asked)
+    this.#expectAsker(ref, instance.askedBy)
+    const { takenMs, isComplete } = await volumes.attach(ref, 'anyway', asked)
     const ageSeconds = Math.max(0, Math.round((Date.now() - takenMs) / 1_000))
     instance.replicated.set(name, isComplete ? { id } : { id, ageSeconds })
     if (!isComplete) volumes.network.log.warn({ app: instance.name, volume: name, ageSeconds }, 'failover.copy_used')
@@ -173,8 +182,8 @@ export class Replicated implements Supply, Disposable {
   }
 
   /** @throws {AgentError} `not-found` */
-  #find({ name: app, replicated }: Supplied, name: string) {
-    const volume = this.#deps.volumes.find(`${name}.${replicated.get(name)?.id ?? ''}`)
+  #find({ name: app, replicated }: Supplied, name: string, id = replicated.get(name)?.id) {
+    const volume = this.#deps.volumes.find(`${name}.${id ?? ''}`)
     if (volume !== undefined) return volume
     throw new AgentError(
       'not-found',
@@ -193,8 +202,8 @@ export class Replicated implements Supply, Disposable {
   }
 
   /** @throws {AgentError} */
-  async #expectUsable(name: string, askedBy: string): Promise<void> {
-    this.#expectAsker(name, askedBy)
+  async #expectUsable(name: string, askedBy: string, ref = name): Promise<void> {
+    this.#expectAsker(ref, askedBy)
     const { volumes, plain } = this.#deps
     const { members, self } = volumes.network
     if (await plain.has(name))

@@ -86,7 +86,7 @@ test.each([
     keeper: { tick: nothing, makeRoom: nothing },
     host: { fit: nothing },
     fetchers: [],
-    replicated: { copy: nothing },
+    replicated: { idsOf: () => [], copy: nothing },
     grants: { membersAmong: () => [], verbsFor: () => ['run:privileged web'], missingService: nothing },
   } as unknown as GuardDeps)
 
@@ -108,7 +108,10 @@ test.each([false, true])(
       seats: { guarding: nothing, expectRoom: nothing, add },
       network: { self: 'nas' },
       keeper: { busy: new Set(), makeRoom: nothing },
-      host: { run: nothing, get: () => ({ assignment: { manifest, earlier }, asked }) },
+      host: {
+        run: nothing,
+        get: () => ({ assignment: { manifest, earlier }, asked, replicated: new Map([['db', { id: '1f' }]]) }),
+      },
       grants: { verbsFor: () => ['run:privileged web'], missingService: nothing },
     } as unknown as GuardDeps)
     const request = { op: 'run', ...WEB, epoch: 1, app: manifest, until: 'started', failover: NEW_GROUP } as const
@@ -116,6 +119,7 @@ test.each([false, true])(
     await expect(guard.run(request, workOf(mayEnter))).rejects.toBe(stop)
     const [fields, manifests] = add.mock.calls[0] ?? []
     expect([manifests?.length, fields?.earlierAuthors]).toEqual(mayEnter ? [2, [peerIdOf(KEY)]] : [1, undefined])
+    expect(fields?.volumeIds).toEqual([['db', '1f']])
   },
 )
 
