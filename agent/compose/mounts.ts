@@ -119,11 +119,21 @@ function volumeName(from: Field, source: string, { root, name }: Project): strin
 
 /** The name of a volume or network that is not the project's own. */
 export function externalName(declared: Field, key: string): string | undefined {
-  const external = declared.get('external')
-  const isExternal = external !== undefined && (external.isMap || external.flag())
-  if (isExternal) external.note('is created if the node does not have it; nothing of Docker is used')
-  const name = (external?.get('name') ?? declared.get('name'))?.text ?? (isExternal ? key : undefined)
+  if (isExternal(declared))
+    declared.get('external')?.note('is created if the node does not have it; nothing of Docker is used')
+  return sharedNameOf(declared, key)
+}
+
+/** The same, without a note. */
+export function sharedNameOf(declared: Field, key: string): string | undefined {
+  const name =
+    (declared.get('external')?.get('name') ?? declared.get('name'))?.text ?? (isExternal(declared) ? key : undefined)
   return name ? sharedName(name) : undefined
+}
+
+function isExternal(declared: Field): boolean {
+  const external = declared.get('external')
+  return external !== undefined && (external.isMap || external.flag() === true)
 }
 
 function addPath(mount: Mount, mounting: Mounting): void {

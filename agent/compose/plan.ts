@@ -15,7 +15,7 @@ import { EXTENSION, type Field } from './field.ts'
 import { SECTIONS } from './files.ts'
 import { type Finding, Findings } from './findings.ts'
 import { locate, outsideOf } from './local-file.ts'
-import { translateMounts } from './mounts.ts'
+import { sharedNameOf, translateMounts } from './mounts.ts'
 import { appName } from './names.ts'
 import { translateNetwork } from './network.ts'
 import { type Group, groupsOf, type Wish, wishOf } from './placement.ts'
@@ -52,6 +52,8 @@ export type Plan = {
   groups: Group[]
   /** Apps of services that no chosen profile enables. They are left as they are. */
   disabled: string[]
+  /** The volumes with a `name` or `external`. */
+  shared: string[]
   notes: Finding[]
   /** What the project has read from outside its directory. */
   outside: string[]
@@ -103,7 +105,8 @@ export function planProject(choices: ProjectChoices & { node?: string | undefine
     directory,
     services.flatMap(({ build }) => (build ? inputsOf(build) : [])),
   )
-  return { project: project.name, services, groups, disabled, notes: findings.notes, outside, builtOutside }
+  const shared = (root.get('volumes')?.entries() ?? []).flatMap(([key, volume]) => sharedNameOf(volume, key) ?? [])
+  return { project: project.name, services, groups, disabled, shared, notes: findings.notes, outside, builtOutside }
 }
 
 /** Where the local paths lead at which a build follows links. A repository is checked when it is fetched. */

@@ -144,6 +144,17 @@ async function plan(job: Job): Promise<Step[]> {
       },
     )
   expectAttachable(site, wanted, app, steps)
+  const silent = candidates.filter(({ peerId }) => !hosts.isOnline(peerId)).map((one) => one.name)
+  if (
+    volumes.size > 0 &&
+    current.length === 0 &&
+    silent.length > 0 &&
+    !candidates.some(({ room }) => room?.volumes.length)
+  )
+    job.emit({
+      type: 'note',
+      text: `${name} gets empty volumes. If it has run before, its data may be on an offline machine: ${silent.slice(0, 5).join(', ')}`,
+    })
   const surplus = current.filter(({ slot }) => !choices.some((one) => one.slot === slot))
   for (const before of surplus) {
     const { slot, peerId } = before
@@ -277,6 +288,11 @@ async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: S
   return agreeing(
     candidates,
     replicatedOf(site, app).map((one) => one.name),
+    (peerId, volume) => {
+      const member = network.members.get(peerId)
+      const mayUse = peerId === network.self || (member && network.membership.allows(member, `volume:use ${volume}`))
+      return mayUse === true && (app.volumes ?? []).some((one) => one.name === volume)
+    },
   )
 }
 

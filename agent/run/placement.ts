@@ -59,8 +59,23 @@ export function place(wish: Wish, candidates: readonly Candidate[]): Choice[] {
 }
 
 /** An app must not start on an empty volume just because the node with its data is unavailable. */
-function withVolumes({ holders, isNamed, name }: Wish, fitting: Able[], candidates: readonly Candidate[]): Able[] {
+function withVolumes(
+  { holders, isNamed, name, replicas }: Wish,
+  fitting: Able[],
+  candidates: readonly Candidate[],
+): Able[] {
   const holding = fitting.filter(({ room }) => room.volumes.length > 0)
+  const most = Math.max(...holding.map(({ room }) => room.volumes.length))
+  const rivals = holding.filter(({ room }) => room.volumes.length === most).map((one) => one.name)
+  // Their data differs, and any host can claim to have it.
+  if (!isNamed && replicas !== 'each' && rivals.length > replicas)
+    throw new AgentError(
+      'usage',
+      `several machines have volumes for ${name}: ${rivals.slice(0, REFUSALS_MAX).join(', ')}`,
+      {
+        next: 'Choose the one with the right data with --node.',
+      },
+    )
   if (holding.length > 0) return holding
   if (holders.size === 0 || isNamed) return fitting
   const refusal = candidates.find(({ peerId }) => holders.has(peerId))?.refusal

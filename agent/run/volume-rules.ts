@@ -22,8 +22,15 @@ export function plainVolumesOf({ volumes, replicated }: Placed): string[] {
 }
 
 /** Refuses the nodes that do not know of a volume which this node or another knows to be replicated. They would create an empty one. */
-export function agreeing(candidates: readonly Candidate[], known: readonly string[]): Candidate[] {
-  const names = [...known, ...candidates.flatMap(({ room }) => room?.replicated ?? [])]
+export function agreeing(
+  candidates: readonly Candidate[],
+  known: readonly string[],
+  isBelieved: (peerId: string, volume: string) => boolean,
+): Candidate[] {
+  const claimed = candidates.flatMap(
+    ({ peerId, room }) => room?.replicated?.filter((name) => isBelieved(peerId, name)) ?? [],
+  )
+  const names = [...known, ...claimed]
   return candidates.map((candidate) => {
     const { room, ...member } = candidate
     const unknown = room && names.find((name) => !room.replicated?.includes(name))

@@ -142,6 +142,11 @@ describe('compose', needs('rootless podman'), () => {
     expect(await says(net.pi, 'down', namesake)).toMatch(/^Kept .*blog-db/)
     await says(net.pi, 'down', 'blog')
     expect((await net.pi.run('down', namesake, '-v')).stderr).toContain('the volume blog--data')
+    const external =
+      'name: blog\nservices: { db: { image: team/app:1, volumes: ["data:/d"] } }\nvolumes: { data: { external: true, name: blog--data } }'
+    expect((await net.pi.run('down', net.lab.file('external.yaml', external), '-v')).stderr).toContain(
+      'the file keeps the volume blog--data',
+    )
     const { stdout, stderr } = await net.pi.run('down', 'blog', '-v')
     expect([stdout.match(/(?<=Deleted the volume )\S+/g)?.sort(), stderr]).toEqual([
       ['blog--data', 'blog--dir-seeded'],

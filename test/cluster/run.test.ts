@@ -407,6 +407,15 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     await says(net.laptop, 'rm', 'job', '--volumes', '--yes')
   })
 
+  test('keeps the new volume of an update that has failed after moving data there', async () => {
+    const job = [...APP, '--node', 'nas', '--restart', 'no', '--name', 'job', '--volume', 'old:/old']
+    await says(net.laptop, ...job, '--', 'sh', '-c', 'echo precious >/old/file')
+    const update = [...APP, '--node', 'nas', '--name', 'job', '--volume', 'old:/old', '--volume', 'new:/new']
+    await refuses(net.laptop, ...update, '--', 'sh', '-c', 'mv /old/file /new; false')
+    expect(await says(net.laptop, ...job, '--volume', 'new:/new', '--', 'cat', '/new/file')).toBe('precious')
+    await says(net.laptop, 'rm', 'job', '--volumes', '--yes')
+  })
+
   test('deletes no volume whose name only begins with the one that is meant', async () => {
     const job = [...APP, '--node', 'pi', '--restart', 'no', '--name', 'job']
     await says(net.laptop, ...job, '--volume', 'ci:/a', '--volume', 'citadel:/b', '--', 'true')

@@ -28,7 +28,7 @@ export function addDown(line: CommandLine): void {
       usage: 'down [project]',
       summary: 'remove what `agent up` started',
       details:
-        'Give the name of a project or its compose file; the default is the file in this directory. Volumes are kept, and the next `agent up` returns to the machine that has them.',
+        'Give the name of a project or its compose file; the default is the file in this directory. Volumes are kept, and the next `agent up` returns to the machine that has them, if that is online.',
       examples: [
         ['down', 'remove the apps of compose.yaml, and keep their data'],
         ['down blog --volumes --yes', 'remove the project blog with its data'],
@@ -83,7 +83,16 @@ export function addDown(line: CommandLine): void {
 }
 
 /** A project's name counts for the whole network, so another directory may have the same. @throws {AgentError} `usage` */
-function expectOwnData({ project, services }: Plan, orphans: readonly string[], { volumes }: VolumeList): void {
+function expectOwnData({ project, services, shared }: Plan, orphans: readonly string[], { volumes }: VolumeList): void {
+  const kept = volumes.find(({ name }) => name.startsWith(`${project}--`) && shared.includes(name))
+  if (kept !== undefined)
+    throw new AgentError(
+      'usage',
+      `the file keeps the volume ${kept.name}, but it is named like one of ${project}’s own, so nothing was removed`,
+      {
+        next: 'Run `agent down` without --volumes, and delete the other volumes with `agent volume rm`.',
+      },
+    )
   const isOwn = (volume: string) =>
     services.some(
       ({ name, app }) => app.volumes?.some((one) => one.name === volume) || isImageVolumeOf(volume, name, project),

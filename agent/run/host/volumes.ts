@@ -12,7 +12,7 @@ import type { Podman } from '../../podman/podman.ts'
 import { type Database, durably, migrate } from '../../state/database.ts'
 import { Turns } from '../../turns.ts'
 import { OWNER_LABEL } from './container-spec.ts'
-import type { Supply } from './supply.ts'
+import type { Supplied, Supply } from './supply.ts'
 
 /** Each deployment under way can add one more, and the list must still fit in a reply. */
 const CREATED_MAX = VOLUMES_MAX - INSTANCES_PER_NODE_MAX
@@ -28,7 +28,7 @@ export class Volumes implements Supply {
   readonly #owner: string
   readonly #db: Database
   readonly #removals = new Turns()
-  /** The deployment that has created each volume, until another container gets it too. */
+  /** The deployment that has created each volume, for as long as undoing that may delete it. */
   readonly #creators = new Map<string, string>()
 
   constructor(podman: Podman, owner: string, db: Database) {
@@ -64,6 +64,13 @@ export class Volumes implements Supply {
         if (!(await this.has(name))) throw error
       })
     }
+  }
+
+  /** From now on a new volume may hold the only copy of older data, as after a migration. A first deployment has none to move there. */
+  async beforeStart({ container, app, earlier }: Supplied): Promise<void> {
+    const isOwn = (name: string) => this.#creators.get(name) === container
+    const isAllNew = earlier === undefined && !app.binds?.length && (app.volumes ?? []).every(({ name }) => isOwn(name))
+    if (!isAllNew) for (const name of this.#creators.keys()) if (isOwn(name)) this.#creators.delete(name)
   }
 
   async has(name: string): Promise<boolean> {

@@ -68,10 +68,19 @@ describe('placement', () => {
     ])
   })
 
+  it('does not guess which of two machines has the right data', () => {
+    const both = [node('pi', 1, { volumes: ['data'] }), node('nas', 8, { volumes: ['data'] })]
+    expect(() => choose({}, ...both)).toThrow('several machines have volumes')
+    expect(nodesOf({ replicas: 2 }, ...both)).toEqual(['nas', 'pi'])
+  })
+
   it('avoids a node that would create an empty namesake of a replicated volume', () => {
     const [knowing, unaware] = [node('pi', 1, { replicated: ['db'] }), node('nas', 8)]
-    expect(nodesOf({}, ...agreeing([knowing, unaware], []))).toEqual(['pi'])
-    expect(() => choose({}, ...agreeing([unaware], ['db']))).toThrow('nas: it does not know the replicated volume db')
+    expect(nodesOf({}, ...agreeing([knowing, unaware], [], () => true))).toEqual(['pi'])
+    expect(nodesOf({}, ...agreeing([knowing, unaware], [], () => false))).toEqual(['nas'])
+    expect(() => choose({}, ...agreeing([unaware], ['db'], () => true))).toThrow(
+      'nas: it does not know the replicated volume db',
+    )
   })
 
   it('gives each node’s reason when none can run it', () => {
