@@ -8,6 +8,7 @@ import {
   type Grant,
   rulesOf,
   type Subject,
+  spellsOut,
   verbsOf,
 } from '../../protocols/membership/policy.ts'
 import { contains, ipv4Of, ipv6Of, subnetFault } from '../../protocols/vpn/addresses.ts'
@@ -64,7 +65,7 @@ export function planOf(joined: readonly Joined[], { exit }: Pick<Choices, 'exit'
       plan.peers.push({ key, addresses, routes: [...subnets, ...(isExit ? ['exit'] : [])], untilMs })
     }
     addAccess(plan, membership, choice, [...members, ...guests])
-    output.push(...reachedBy(membership, membership.self, members))
+    output.push(...reachedBy(membership, [membership.self], members))
     const askers = [...members, ...guests].flatMap(({ judged, addresses }) =>
       addresses.filter((one) => isIPv4(one)).map((address) => ({ subject: membership.subjectOf(judged), address })),
     )
@@ -114,19 +115,41 @@ export function deniedAt(
   })
 }
 
+/** The same for `route:offer`, where half of a denied subnet would attract its clients. A grant that spells out a part of it is an exception. */
+export function offerDenied(grants: Grant[], router: Subject, client: Subject): (subnet: string) => boolean {
+  const verbs = new Set(rulesOf(grants).flatMap(({ deny }) => deny.filter((verb) => verb.startsWith('route:offer '))))
+  const denied = [...verbs]
+    .filter(
+      (verb) =>
+        denialsOf(grants, router, client, verb).some((one) => one.verb === verb) &&
+        !decide({ grants }, router, client, verb).allowed,
+    )
+    .map((verb) => verb.slice('route:offer '.length))
+    .filter((subnet) => subnetFault(subnet) === undefined)
+  return (subnet) =>
+    denied.some(
+      (one) =>
+        contains(subnet, one) || (contains(one, subnet) && !spellsOut(grants, router, client, `route:offer ${subnet}`)),
+    )
+}
+
 /** Every subnet that another member announces. */
 export function routesOf(joined: readonly Joined[]): Route[] {
   return joined.flatMap(({ site, devices }) => {
     const { membership } = site.network
-    return devices.flatMap(({ member, routes }) =>
-      routes.map((subnet): Route => {
+    const grants = membership.policy?.statement.grants ?? []
+    return devices.flatMap(({ member, routes }) => {
+      const [from, to] = [membership.subjectOf(member), membership.subjectOf(membership.self)]
+      const isDenied = routes.length === 0 ? undefined : offerDenied(grants, from, to)
+      return routes.map((subnet): Route => {
         const route = { subnet, site, peerId: member.peerId }
-        if (!membership.allows(member, `route:offer ${subnet}`)) return { ...route, why: 'route:offer' }
+        if (!membership.allows(member, `route:offer ${subnet}`) || isDenied?.(subnet))
+          return { ...route, why: 'route:offer' }
         const portsFor = portsAt(verbsIn(membership), `route:use ${subnet}`)
         const ports = portsFor((verb) => membership.decide(membership.self, member, verb).allowed)
         return isNothing(ports) ? { ...route, why: 'route:use' } : { ...route, ports }
-      }),
-    )
+      })
+    })
   })
 }
 
@@ -191,15 +214,15 @@ function addAccess(plan: Plan, membership: Membership, { offers, isExit }: Choic
 function addVisits(plan: Plan, membership: Membership, guest: Party, members: readonly Party[]): void {
   const [, from] = guest.addresses
   if (from === undefined) return
-  for (const { to, ports } of reachedBy(membership, guest.judged, members))
+  for (const { to, ports } of reachedBy(membership, [guest.judged, membership.self], members))
     plan.guests.push({ from, to: to.filter((address) => isIPv4(address)), ports })
 }
 
-/** The members' addresses, grouped by the ports that `client` may reach there. */
-function reachedBy(membership: Membership, client: Judged, members: readonly Party[]): Output {
+/** The members' addresses, grouped by the ports that all `clients` may reach there. */
+function reachedBy(membership: Membership, clients: readonly Judged[], members: readonly Party[]): Output {
   const portsFor = portsAt(verbsIn(membership), 'net:connect')
   const alike = Map.groupBy(members, ({ judged }) =>
-    JSON.stringify(portsFor((verb) => membership.decide(client, judged, verb).allowed)),
+    JSON.stringify(portsFor((verb) => clients.every((one) => membership.decide(one, judged, verb).allowed))),
   )
   return [...alike].map(([ports, group]) => ({
     to: group.flatMap(({ addresses }) => addresses),

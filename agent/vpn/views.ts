@@ -106,7 +106,7 @@ export function warningsOf({ tunnel, fault, choices: { exit } }: Vpn): Warning[]
       warnings.push({
         code: 'vpn.name_withheld',
         message: `the name ${member.name} does not lead to that member of ${site.network.name}: a delegate gave it, and the policy uses it for a service elsewhere`,
-        next: `If the name is right, run \`agent member confirm ${member.peerId} --network ${site.network.name}\` on the machine with the root key.`,
+        next: `If the name is right, run \`agent member confirm ${member.peerId} ${member.name} --network ${site.network.name}\` on the machine with the root key.`,
       })
   if (tunnel.status.isExitCutOff)
     warnings.push({

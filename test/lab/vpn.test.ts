@@ -211,6 +211,15 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     expect((await net.agents.gate.run(...`${explain} tcp/631-8000`.split(' '))).stdout).toMatch(/denies .* tcp\/8000/)
   })
 
+  test('holds a denial of the router’s own address', async () => {
+    await net.serve('gate', 'router', 2222)
+    await on('gate', 'allow laptop net:connect tcp/2222')
+    await expect.poll(() => net.greeting('laptop', '192.168.7.1', 2222)).toContain('router')
+    await on('gate', 'deny laptop route:use 192.168.7.1/32')
+    await hears('laptop', '192.168.7.1', 2222, REFUSED.ipv4)
+    await on('gate', 'policy undo --yes')
+  })
+
   test('holds a denial inside an offered subnet, and one that a wider offer includes', async () => {
     await on('gate', 'route add 192.168.0.0/16')
     await hears('laptop', '192.168.7.20', 8000, REFUSED.ipv4)

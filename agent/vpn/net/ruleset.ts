@@ -22,8 +22,8 @@ const NOT_INTERNET = [
 const WIREGUARD = ['0x01000000', '0x02000000', '0x03000000', '0x04000000']
 const PROBE = `0x${PROBE_MAGIC.toString('hex')}`
 const TUNNEL = `"${VPN_DEVICE}"`
-/** Only replies pass by state, so that a revoked grant also cuts the connections that are open. */
-const REPLIES = 'ct direction reply ct state established accept'
+/** Only replies go by state, so that a revoked grant also cuts the connections that are open. */
+const REPLIES = 'ct direction reply ct state established'
 /** The conntrack label of flows that began in the tunnel. An intruder can swap addresses to plant one that seems to be ours, and it outlasts these rules. */
 const INBOUND = 113
 /** Errors about a connection, such as a packet that was too large. It must be one of the tunnel's. */
@@ -114,7 +114,6 @@ function firewall(wanted: Wanted): string[] {
   const vpcs = prefixes.replaceAll('/48', '/49')
   const elsewhere = `iifname != { ${TUNNEL}, "lo" }`
   const peers = wanted.peers.flatMap(({ addresses }) => addresses.filter((address) => isIPv4(address)))
-  const subnets = wanted.offers.flatMap(({ to }) => (to === 'exit' ? [] : [to]))
   return [
     // Linux accepts a packet for any of its addresses on any device, and at priority -400 it joins fragments from different devices.
     chain('spoofed', 'filter hook prerouting priority -450', [
@@ -150,12 +149,16 @@ function firewall(wanted: Wanted): string[] {
     ]),
     chain('incoming', 'filter hook input priority 0', [
       `iifname != ${TUNNEL} accept`,
-      `ct label & ${INBOUND} != ${INBOUND} ${REPLIES}`,
+      `ct label & ${INBOUND} != ${INBOUND} ${REPLIES} jump replied`,
       ...[`ip daddr ${ipv4}`, `ip6 daddr ${set(ipv6)}`, `ct label ${INBOUND}`].map((ours) => `${ours} ${ERRORS}`),
       `ip6 daddr ${set(ipv6)} jump granted`,
-      ...[ipv4, ...subnets].map((to) => `ip daddr ${to} jump granted`),
+      `ip daddr ${ipv4} jump granted`,
+      // This machine's own addresses in what it offers need the grant for that too.
+      `ip daddr != ${ipv4} jump offered`,
       REFUSE,
     ]),
+    block('chain replied', reachable(wanted, REPLY)),
+    block('chain offered', routable(wanted, REQUEST, { device: '', verdict: 'jump granted' })),
     block(
       'chain granted',
       wanted.input.flatMap(({ from, ports }) => among(from, 'saddr').flatMap((source) => accepting(source, ports))),
@@ -164,33 +167,47 @@ function firewall(wanted: Wanted): string[] {
 }
 
 /** The receiver checks the grants too, but one that ignored the policy would get what a client sends, such as its password. */
-function sending({ output, reached = [], input, peers, uses }: Wanted): string[] {
-  // An older agent asked for this state.
-  if (output === undefined) return []
-  // The narrowest route takes a packet.
-  const subnets = reached.toSorted((a, b) => Number(b.to.split('/')[1]) - Number(a.to.split('/')[1]))
-  const members = new Set(output.flatMap(({ to }) => to))
-  const guests = peers.flatMap(({ addresses }) => addresses.filter((one) => !members.has(one)))
+function sending(wanted: Wanted): string[] {
+  if (wanted.output === undefined) return []
   return [
     chain('sending', 'filter hook output priority 0', [
       `oifname != ${TUNNEL} accept`,
       'ct direction reply jump replying',
       'icmp type { destination-unreachable, time-exceeded } accept',
       'icmpv6 type { destination-unreachable, packet-too-big, time-exceeded } accept',
-      ...output.flatMap(({ to, ports }) => among(to, 'daddr').flatMap((match) => accepting(match, ports))),
-      ...among(guests, 'daddr').map((match) => `${match} accept`),
-      ...subnets.flatMap(({ to, ports }) =>
-        ports ? [...accepting(`ip daddr ${to}`, ports), `ip daddr ${to} ${REFUSE}`] : `ip daddr ${to} accept`,
-      ),
-      // WireGuard would also give an exit what is meant for an absent member, or for a subnet that has lost its router.
-      ...(uses.includes('exit') ? [`ip daddr != ${set(NOT_INTERNET)} accept`] : []),
+      ...reachable(wanted, REQUEST),
       REFUSE,
     ]),
     // A stream of replies needs no requests to stay open. A peer can plant a flow in which our SYN would be a reply.
     block('chain replying', [
       'tcp flags & (syn | ack) == syn return',
-      ...input.flatMap(({ from, ports }) => among(from, 'daddr').flatMap((match) => accepting(match, ports, REPLY))),
+      ...wanted.input.flatMap(({ from, ports }) =>
+        among(from, 'daddr').flatMap((match) => accepting(match, ports, REPLY)),
+      ),
     ]),
+  ]
+}
+
+/** What may pass in one direction of a flow that this machine has begun. */
+function reachable({ output, reached = [], peers, uses }: Wanted, direction: Direction): string[] {
+  // An older agent asked for this state.
+  if (output === undefined) return ['accept']
+  const { server, refuse } = direction
+  const field = direction === REQUEST ? 'daddr' : 'saddr'
+  // The narrowest route takes a packet.
+  const subnets = reached.toSorted((a, b) => Number(b.to.split('/')[1]) - Number(a.to.split('/')[1]))
+  const members = new Set(output.flatMap(({ to }) => to))
+  const guests = peers.flatMap(({ addresses }) => addresses.filter((one) => !members.has(one)))
+  return [
+    ...output.flatMap(({ to, ports }) => among(to, field).flatMap((match) => accepting(match, ports, direction))),
+    ...among(guests, field).map((match) => `${match} accept`),
+    ...subnets.flatMap(({ to, ports }) =>
+      ports
+        ? [...accepting(`${server} ${to}`, ports, direction), `${server} ${to} ${refuse}`]
+        : `${server} ${to} accept`,
+    ),
+    // WireGuard would also give an exit what is meant for an absent member, or for a subnet that has lost its router.
+    ...(uses.includes('exit') ? [`${server} != ${set(NOT_INTERNET)} accept`] : []),
   ]
 }
 
@@ -204,7 +221,7 @@ function contained({ uses }: Wanted, uids: readonly string[]): string[] {
       uids.map((uid) => `oifname ${TUNNEL} meta skuid ${uid} goto contained`),
     ),
     block('chain contained', [
-      REPLIES,
+      `${REPLIES} accept`,
       ...(uses.includes('exit')
         ? [
             ...uses.flatMap((to) => (to === 'exit' ? [] : `ip daddr ${to} ${REFUSE}`)),
@@ -216,9 +233,13 @@ function contained({ uses }: Wanted, uids: readonly string[]): string[] {
   ]
 }
 
-/** What may be forwarded in one direction of a flow. Replies are checked too, since a stream of them needs no requests to stay open. */
-function forwardable({ offers, forward, denied = [], guests }: Wanted, direction: Direction): string[] {
-  const { client, server, serverDevice, refuse } = direction
+/** The denials and grants of what this machine offers. `device` is a further condition for grants. */
+function routable(
+  { offers, forward, denied = [] }: Wanted,
+  direction: Direction,
+  { device, verdict }: { device: string; verdict: string },
+): string[] {
+  const { client, server, refuse } = direction
   const real = new Map(offers.map(({ to, as = to }) => [as, to]))
   const granted = forward.flatMap(({ from, to, ports }) => {
     const source = from.filter((one) => isIPv4(one))
@@ -226,20 +247,27 @@ function forwardable({ offers, forward, denied = [], guests }: Wanted, direction
       to === 'exit'
         ? `${server} != ${set(NOT_INTERNET)}`
         : `ct original ip daddr ${to} ${server} ${real.get(to) as string}`
-    const match = `${client} ${set(source)} ${target} ${serverDevice} != ${TUNNEL}`
-    return source.length === 0 ? [] : ports ? accepting(match, ports, direction) : [`${match} accept`]
+    const match = `${client} ${set(source)} ${target} ${device}`
+    return source.length === 0 ? [] : ports ? accepting(match, ports, direction, verdict) : [`${match} ${verdict}`]
   })
   const refused = denied.flatMap(({ from, to, ports }) => {
     const match = `${client} ${set(from)} ct original ip daddr ${to}`
     const kinds = ports ? [...kindsOf(ports, 'icmp', direction), 'meta l4proto != { tcp, udp, icmp }'] : ['']
     return kinds.map((kind) => `${match} ${kind} ${refuse}`)
   })
-  const visiting = guests.flatMap(({ from, to, ports }) =>
+  return [`${server} ${set(METADATA.ipv4)} ${refuse}`, ...refused, ...granted]
+}
+
+/** What may be forwarded in one direction of a flow. Replies are checked too, since a stream of them needs no requests to stay open. */
+function forwardable(wanted: Wanted, direction: Direction): string[] {
+  const { client, server, serverDevice, refuse } = direction
+  const routed = routable(wanted, direction, { device: `${serverDevice} != ${TUNNEL}`, verdict: 'accept' })
+  const visiting = wanted.guests.flatMap(({ from, to, ports }) =>
     to.length === 0
       ? []
       : accepting(`${client} ${from} ${server} ${set(to)} ${serverDevice} ${TUNNEL}`, ports, direction),
   )
-  return [`${server} ${set(METADATA.ipv4)} ${refuse}`, ...refused, ...granted, ...visiting, refuse]
+  return [...routed, ...visiting, refuse]
 }
 
 function router(wanted: Wanted, forwarding: readonly string[]): string[] {
@@ -311,8 +339,10 @@ function among(addresses: readonly string[], field: 'saddr' | 'daddr'): string[]
   return [...families].map(([family, all]) => `${family} ${field} ${set(all)}`)
 }
 
-function accepting(match: string, ports: Ports, direction = REQUEST): string[] {
-  return kindsOf(ports, match.startsWith('ip6') ? 'icmpv6' : 'icmp', direction).map((kind) => `${match} ${kind} accept`)
+function accepting(match: string, ports: Ports, direction = REQUEST, verdict = 'accept'): string[] {
+  return kindsOf(ports, match.startsWith('ip6') ? 'icmpv6' : 'icmp', direction).map(
+    (kind) => `${match} ${kind} ${verdict}`,
+  )
 }
 
 function kindsOf({ ping, tcp, udp }: Ports, icmp: 'icmp' | 'icmpv6', { port, echo }: Direction): string[] {

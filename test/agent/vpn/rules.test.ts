@@ -5,7 +5,7 @@ import { effectsOf } from '../../../agent/members/policy-preview.ts'
 import { LEASES_MAX, servedAmong } from '../../../agent/run/vpc/addresses.ts'
 import { permitted } from '../../../agent/vpn/net/allowed.ts'
 import { ITEMS_MAX, WANTED_BYTES_MAX, type Wanted, wanted } from '../../../agent/vpn/net/wanted.ts'
-import { deniedAt, type Joined, merged, portsAt, withDenied } from '../../../agent/vpn/plan.ts'
+import { deniedAt, type Joined, merged, offerDenied, portsAt, withDenied } from '../../../agent/vpn/plan.ts'
 import { withVpcs } from '../../../agent/vpn/vpc-plan.ts'
 import { fromHex } from '../../../protocols/hex.ts'
 import { decide, grantsOf } from '../../../protocols/membership/policy.ts'
@@ -34,6 +34,13 @@ it.each(['net:connect', SUBNET])('opens exactly the ports that the policy allows
         }
     }),
   )
+})
+
+it('holds a denial of an offer in every subnet that overlaps it, except a part that a grant spells out', () => {
+  const allow = ['route:offer *', 'route:offer 10.0.0.0/8', 'route:offer 10.7.0.128/26']
+  const grants = grantsOf([{ from: '*', to: '*', allow, deny: ['route:offer 10.7.0.0/24'] }])
+  const subnets = ['10.7.0.0/25', '10.0.0.0/8', '10.7.0.128/26', '10.8.0.0/24']
+  expect(subnets.map(offerDenied(grants, member, member))).toEqual([true, true, false, false])
 })
 
 it('opens no more on an agent that knows neither ranges nor the ports of routes', () => {
