@@ -24,6 +24,7 @@ import { untilAborted, withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { peerIdOf, publisherOf } from '../../identity/peer-id.ts'
 import type { Log } from '../../log.ts'
+import { closedSignal } from '../limits/closed-streams.ts'
 import { type Holder, overShare, yielding } from '../limits/yielding.ts'
 import type { Streams } from '../streams.ts'
 import { Prelude } from '../transports/prelude.ts'
@@ -291,7 +292,9 @@ export class Relays implements AsyncDisposable {
     this.#carried.set(stream, { stream, group: by, network, activeMs: performance.now() })
     let other: Stream | undefined
     try {
-      const to = await this.#open(network, from, peerIdOf(request.peer), signal)
+      // Otherwise an asker that resets its streams would hold slots that no limit of its own counts.
+      const limited = AbortSignal.any([signal, closedSignal(stream)])
+      const to = await this.#open(network, from, peerIdOf(request.peer), limited)
       if (typeof to === 'string') {
         await say(to)
         prelude.release()
