@@ -291,8 +291,8 @@ export class Host implements Streams, AsyncDisposable {
   }
 
   /** Like `turn`, for somebody in this address range who is no peer. Rejects when the signal fires, or if too much is waiting. */
-  rangeTurn(range: string, signal: AbortSignal): Promise<void> {
-    return this.#strangersTime.rangeTurn(range, signal)
+  rangeTurn(range: string, signal: AbortSignal, isKnown: boolean): Promise<void> {
+    return this.#strangersTime.rangeTurn(range, signal, isKnown)
   }
 
   /** Starts a TLS handshake with an unknown peer on its address range's turn. Returns a function that cancels it. */

@@ -101,9 +101,10 @@ export class Endpoint implements Disposable {
       this.#sockets.delete(socket)
       this.#users.delete(socket)
     })
+    const range = rangeOf(remoteAddress)
     this.#tls.emit(
       'connection',
-      new ClientSocket(socket, (signal) => this.#deps.host.rangeTurn(rangeOf(remoteAddress), signal)),
+      new ClientSocket(socket, (signal) => this.#deps.host.rangeTurn(range, signal, this.#strangers.isKnown(range))),
     )
   }
 

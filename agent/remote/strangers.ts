@@ -60,11 +60,16 @@ export class Strangers {
     this.#count(waiting.group, waiting.host, -1)
   }
 
+  /** Whether a token was last used from this address range. */
+  isKnown(range: string): boolean {
+    return this.#known.values().some((one) => rangeOf(one) === range)
+  }
+
   forget(accessToken: string): void {
     this.#known.delete(accessToken)
   }
 
-  /** If there is no room: the oldest connection of the busiest address, in the newcomer's range if that is full, or else in the fullest. */
+  /** If there is no room: the oldest connection of the busiest address, in the newcomer's range if that is full, or else in the fullest that is not known. */
   #yieldingTo(group: string, host: string): Waiting | undefined {
     const all = [...this.#waiting.values()]
     const busiestIn = (range: string | undefined) =>
@@ -73,7 +78,10 @@ export class Strangers {
         host,
       )
     if (all.filter((one) => one.group === group).length >= CONNECTIONS_PER_RANGE_MAX) return busiestIn(group)
-    return all.length >= CONNECTIONS_MAX ? busiestIn(yielding(all, group)?.group) : undefined
+    if (all.length < CONNECTIONS_MAX) return undefined
+    const known = new Set(this.#known.values().map(rangeOf))
+    const unknown = all.filter((one) => !known.has(one.group))
+    return busiestIn(yielding(unknown.length > 0 ? unknown : all, group)?.group)
   }
 
   #mayShakeHands(group: string, host: string): boolean {
@@ -88,7 +96,7 @@ export class Strangers {
     const hasShare = known.includes(host)
       ? ofHost < HANDSHAKES_SHARED_MAX
       : ofRange < (ofHost === 0 ? HANDSHAKES_PER_RANGE_MAX : HANDSHAKES_SHARED_MAX)
-    if (!hasShare || !(known.some((one) => rangeOf(one) === group) || this.#isInBudget(host))) return false
+    if (!hasShare || !(this.isKnown(group) || this.#isInBudget(host))) return false
     this.#count(group, host, 1)
     return true
   }

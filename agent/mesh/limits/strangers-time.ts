@@ -43,6 +43,11 @@ const LONG_TURN = { freeMs: 10, surcharge: 3 }
 const GONE = 'gone'
 /** Members take their charged turns as one range, so that none waits behind a stranger in its own. */
 const MEMBERS = 'members'
+/**
+ * Connections that have proven nothing take their turns as one range for each port, in which the real ranges are the addresses. Each new range
+ * goes first, so a flood from ever new ones would otherwise leave no turn to anybody else.
+ */
+const UNPROVEN = { endpoint: 'endpoint', bulk: 'bulk' }
 /** Further turns of an address are refused. Honest peers wait for one per stream at most. */
 export const WAITING_MAX = 1_024
 /** Ranges whose use of time is remembered; the one served longest ago is forgotten. More than can be connected. */
@@ -96,9 +101,13 @@ export class StrangersTime {
     return this.#wait({ range: MEMBERS }, signal)
   }
 
-  /** Like `turn`, for input from an address range that has no connection to the mesh. */
-  rangeTurn(range: string, signal: AbortSignal): Promise<void> {
-    return this.#wait({ range: siteOf(range), host: range }, signal)
+  /** Like `turn`, for input from an address range that has no connection to the mesh. One that `isKnown` waits behind no others of that kind. */
+  rangeTurn(range: string, signal: AbortSignal, isKnown = false): Promise<void> {
+    const site = siteOf(range)
+    return this.#wait(
+      isKnown ? { range: `known ${site}`, host: range } : { range: UNPROVEN.endpoint, host: site },
+      signal,
+    )
   }
 
   /** Starts a TLS handshake on the address range's turn. Returns a function that cancels it. */
@@ -107,7 +116,7 @@ export class StrangersTime {
       this.#spend(HANDSHAKE_MS, 0)
       begin()
     }
-    const sender = { range: siteOf(range), host: range }
+    const sender = { range: UNPROVEN.bulk, host: siteOf(range) }
     this.#add(sender, work)
     return () => this.#cancel(sender, work)
   }
@@ -242,7 +251,8 @@ export class StrangersTime {
   }
 
   #hostsOf(range: string): UsedTime<string | undefined> {
-    const hosts = this.#hosts.get(range) ?? new UsedTime(HOSTS_KEPT_MAX)
+    const hosts =
+      this.#hosts.get(range) ?? new UsedTime(Object.hasOwn(UNPROVEN, range) ? RANGES_KEPT_MAX : HOSTS_KEPT_MAX)
     setLatest(this.#hosts, range, hosts, RANGES_KEPT_MAX)
     return hosts
   }

@@ -58,6 +58,18 @@ describe('strangers', () => {
     expect(performance.now() - startedMs).toBeGreaterThan(650)
   })
 
+  it('that have proven nothing leave turns to others, however many ranges they have', async () => {
+    const time = new StrangersTime({ isMember: () => false })
+    const never = new AbortController().signal
+    setMaxListeners(0, never)
+    let served = 0
+    const flood = Array.from({ length: 500 }, (_, at) => time.rangeTurn(`range ${at}`, never).then(() => served++))
+    for (let nth = 0; nth < 3; nth++)
+      await Promise.all([time.turn(from('192.0.2.1')), time.rangeTurn('mine', never, true)])
+    expect(served).toBeLessThan(250)
+    await Promise.all(flood)
+  })
+
   it('pay for handshakes, which wait once their time is used up', async () => {
     const time = new StrangersTime({ isMember: () => false })
     const startedMs = performance.now()
