@@ -563,7 +563,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
     const spared = new Set<Room>()
     let spareBytes = this.#quotaBytes * READERS_SHARE
     const unlessSpared = (room: Room): Room[] => {
-      if (sparesReaders) return []
+      if (sparesReaders && !(room.isStrangers && !isUnrequested)) return []
       if (room.sizeBytes > spareBytes) return [room]
       spareBytes -= room.sizeBytes
       spared.add(room)
@@ -571,20 +571,18 @@ export class Blobs implements BlobStore, AsyncDisposable {
     }
     for (const file of this.#holds.deletedFiles()) yield* unlessSpared(file)
     for (const isOpen of isUnrequested ? [true] : [true, false]) {
-      const ofStrangers = new Set<Room>()
       for (const one of isOpen ? this.index.evictableFromOpen() : this.index.evictable()) {
         const key = `${one.digest} ${one.partialOf}`
         if (seen.has(key)) continue
         seen.add(key)
         if (this.#isEvictable(one)) yield { sizeBytes: this.#asHeld(one).sizeBytes, free: () => this.evict(one) }
         else if (one.partialOf === undefined && this.#holds.mayCut(one.digest)) {
-          const room = { sizeBytes: one.sizeBytes, free: () => this.#takeFromReaders(one) }
-          if (isOpen && this.#holds.isOnlyStrangers(one.digest)) ofStrangers.add(room)
-          yield* unlessSpared(room)
+          const isStrangers = isOpen && this.#holds.isOnlyStrangers(one.digest)
+          yield* unlessSpared({ sizeBytes: one.sizeBytes, free: () => this.#takeFromReaders(one), isStrangers })
         }
       }
       // A stranger's stream must not cost a closed network its content.
-      for (const room of ofStrangers) if (spared.delete(room)) yield room
+      for (const room of spared) if (room.isStrangers && spared.delete(room)) yield room
     }
     yield* spared
     for (const digest of this.#fetching.keys()) {

@@ -8,7 +8,7 @@ import { fstatSync } from 'node:fs'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 
 /** Something that can go to make room. */
-export type Room = { sizeBytes: number; free(): void }
+export type Room = { sizeBytes: number; free(): void; isStrangers?: boolean }
 /** The descriptor that a reader has open, if any. */
 export type FdOf = () => number | undefined
 
@@ -91,7 +91,8 @@ export class Holds {
   }
 
   *deletedFiles(): Iterable<Room> {
-    for (const { sizeBytes, holds } of this.#deleted.values()) yield { sizeBytes, free: () => this.#cut(holds) }
+    for (const { sizeBytes, holds } of this.#deleted.values())
+      yield { sizeBytes, free: () => this.#cut(holds), isStrangers: [...holds].every((one) => one.isStrangers) }
   }
 
   #cut(holds: Iterable<Hold>): void {

@@ -58,6 +58,17 @@ test.each([
   expect([reader.aborted, store.blobs.has(ours)]).toEqual([isCut, isCut])
 })
 
+test('a stranger is cut off from a replaced file before a closed network loses content', async () => {
+  using store = new Store({ quotaBytes: 400 })
+  const { digest: ours } = await store.blobs.write(undefined, [Buffer.alloc(100, 1)], never, {
+    network: 'ab'.repeat(32),
+  })
+  const reader = await open(store, await write(store, 2), withoutRights(STRANGER))
+  store.blobs.pin(await write(store, 2), 'test')
+  store.blobs.takeRoom(200, 200)
+  expect([reader.aborted, store.blobs.has(ours)]).toEqual([true, true])
+})
+
 test('a reader without rights is cut off last, and not if that would free too little', async () => {
   using store = new Store({ quotaBytes: 300 })
   const [shared, own] = [await write(store, 1), await write(store, 2), await write(store, 3)]
