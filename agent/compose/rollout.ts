@@ -170,7 +170,9 @@ export class Rollout {
     }
     const movesWith = sharing.map(({ name }) => name)
     const request = { ...this.#scope, name: first.name, app, labels, movesWith, replicas: 1, dryRun: true }
-    const { plan } = await deploy({ ...this.#session, isJson: true }, request, signal).catch(about(first))
+    // Later requests name one node, and so cannot tell that another may have the data.
+    const onNote = (line: string) => weightOf(first) === 0 && this.#say(line)
+    const { plan } = await deploy({ ...this.#session, isJson: true }, request, signal, onNote).catch(about(first))
     const [{ node, peerId, why, action }] = plan as [PlanStep]
     if (action === 'create') this.#say(`Chose ${node} for ${members.map(({ service }) => service).join(', ')}: ${why}.`)
     return peerId

@@ -271,7 +271,7 @@ async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: S
       await askRoom(peerId, { authors: origin.authors }).catch((cause: unknown) => {
         throw new AgentError('not-allowed', `${origin.text} (${reasonOf(cause)})`, { cause, next: origin.next })
       })
-    return room
+    return { ...room, volumes: (app.volumes ?? []).flatMap((one) => (room.volumes.includes(one.name) ? one.name : [])) }
   }
   const candidates = await Promise.all(
     drawn.slice(0, count).map(async ({ member }): Promise<Candidate> => {

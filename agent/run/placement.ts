@@ -65,15 +65,14 @@ function withVolumes(
   candidates: readonly Candidate[],
 ): Able[] {
   const holding = fitting.filter(({ room }) => room.volumes.length > 0)
-  const most = Math.max(...holding.map(({ room }) => room.volumes.length))
-  const rivals = holding.filter(({ room }) => room.volumes.length === most).map((one) => one.name)
+  const rivals = holding.map((one) => one.name)
   // Their data differs, and any host can claim to have it.
   if (!isNamed && replicas !== 'each' && rivals.length > replicas)
     throw new AgentError(
       'usage',
       `several machines have volumes for ${name}: ${rivals.slice(0, REFUSALS_MAX).join(', ')}`,
       {
-        next: 'Choose the one with the right data with --node.',
+        next: 'Choose the one with the right data: with --node, or in a compose file with the constraint `node.hostname == NAME`.',
       },
     )
   if (holding.length > 0) return holding

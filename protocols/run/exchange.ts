@@ -56,6 +56,8 @@ const request = z.discriminatedUnion('op', [
     epoch: ordinal,
     group,
     app: bytes(APP_BYTES_MAX).exactOptional(),
+    /** Of the app's volumes, in their order. */
+    volumeIds: z.array(z.string().max(64)).max(ITEMS_MAX).exactOptional(),
     project: appName.exactOptional(),
     authors,
     foreign,

@@ -144,7 +144,7 @@ describe('compose', needs('rootless podman'), () => {
     expect((await net.pi.run('down', namesake, '-v')).stderr).toContain('the volume blog--data')
     const external =
       'name: blog\nservices: { db: { image: team/app:1, volumes: ["data:/d"] } }\nvolumes: { data: { external: true, name: blog--data } }'
-    expect((await net.pi.run('down', net.lab.file('external.yaml', external), '-v')).stderr).toContain(
+    expect((await net.pi.run('down', net.lab.file('external.yaml', external), '-p', 'blog', '-v')).stderr).toContain(
       'the file keeps the volume blog--data',
     )
     const { stdout, stderr } = await net.pi.run('down', 'blog', '-v')

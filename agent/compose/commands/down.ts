@@ -28,7 +28,7 @@ export function addDown(line: CommandLine): void {
       usage: 'down [project]',
       summary: 'remove what `agent up` started',
       details:
-        'Give the name of a project or its compose file; the default is the file in this directory. Volumes are kept, and the next `agent up` returns to the machine that has them, if that is online.',
+        'Give the name of a project or its compose file; the default is the file in this directory. Volumes are kept, and the next `agent up` returns to the machine that has the named ones, if that is online. Without a file, --volumes deletes all that are called PROJECT--NAME.',
       examples: [
         ['down', 'remove the apps of compose.yaml, and keep their data'],
         ['down blog --volumes --yes', 'remove the project blog with its data'],
@@ -108,9 +108,11 @@ function expectOwnData({ project, services, shared }: Plan, orphans: readonly st
 /** There is no plan if the project is named. A file that cannot be run any more still names its project, but may delete no data. */
 async function projectOf(given: string | undefined, flags: Options): Promise<{ project: string; plan?: Plan }> {
   const isPath = given !== undefined && PATH.test(given)
-  const named = (isPath ? undefined : given) ?? flags.projectName
-  if (named !== undefined) return { project: projectName(named) }
+  if (given !== undefined && !isPath) return { project: projectName(given) }
   const files = filesOf(given, flags)
+  // With --volumes, the file says which data is not the project's to delete.
+  if (flags.projectName !== undefined && (!flags.volumes || files.length === 0))
+    return { project: projectName(flags.projectName) }
   if (files.length === 0)
     throw new AgentError('usage', 'there is no compose.yaml in this directory', { next: OTHERWISE })
   const plan = await planOf(files, flags)

@@ -153,19 +153,24 @@ export function addMove(line: CommandLine): void {
   })
 }
 
-/** Sends a request, and tells the user how it goes. */
-export function deploy(session: Session, request: DeployRequest, signal: AbortSignal) {
-  return report(session, session.client.events<DeployEvent>('apps', request, signal), request)
+/** Sends a request, and tells the user how it goes. `onNote` gets the notes instead, also when nothing else is shown. */
+export function deploy(session: Session, request: DeployRequest, signal: AbortSignal, onNote?: (line: string) => void) {
+  return report(session, session.client.events<DeployEvent>('apps', request, signal), request, onNote)
 }
 
-async function report({ terminal, isJson }: Session, events: AsyncIterable<DeployEvent>, request: DeployRequest) {
+async function report(
+  { terminal, isJson }: Session,
+  events: AsyncIterable<DeployEvent>,
+  request: DeployRequest,
+  onNote?: (line: string) => void,
+) {
   const say = (text: string) => !isJson && terminal.note(printable(text))
   let plan: PlanStep[] = []
   let done: Done | undefined
   let gapMs: number | undefined
   for await (const event of events) {
     if (event.type === 'done') done = event
-    else if (event.type === 'note') say(`Note: ${event.text}.`)
+    else if (event.type === 'note') (onNote ?? say)(`Note: ${event.text}.`)
     else if (event.type === 'step') say(`  ${event.node}: ${event.text}`)
     else if (event.type === 'moved') {
       gapMs = event.gapMs

@@ -1,5 +1,5 @@
 /** The asking node's part in failover: it refuses what cannot work, chooses the standbys and voters of each replica, and gives them their seats. */
-import type { App } from '../../../protocols/run/app.ts'
+import { type App, decodeApp } from '../../../protocols/run/app.ts'
 import { type Group, groupIdOf, VOTERS_MAX, VOTERS_MIN } from '../../../protocols/run/failover.ts'
 import { STANDBYS_MAX } from '../../../protocols/run/instance.ts'
 import { AgentError, reasonOf } from '../../error.ts'
@@ -8,12 +8,13 @@ import type { DeployEvent } from '../api.ts'
 import type { Placed } from '../directory.ts'
 import type { Hosts } from '../hosts.ts'
 import type { Candidate } from '../placement.ts'
+import { replicatedOf } from '../volume-rules.ts'
 
 /** Listed in an error. */
 const REFUSALS_MAX = 4
 
 type Job = {
-  site: { network: ClosedNetwork; hosts: Hosts }
+  site: Parameters<typeof replicatedOf>[0] & { network: ClosedNetwork; hosts: Hosts }
   wanted: {
     name: string
     manifest: Uint8Array
@@ -87,6 +88,7 @@ export async function formGroup(
 ): Promise<Group> {
   const { site, wanted, emit, signal } = job
   const { name, manifest, project, origin } = wanted
+  const volumeIds = replicatedOf(site, decodeApp(manifest)).map(({ id }) => id)
   for (let voters = votersOf(job); ; ) {
     const chosen = chooseGroup(name, holder, all, voters)
     const group = { ...chosen, id: groupIdOf({ ...chosen, name, slot, asker: site.network.self }) }
@@ -95,6 +97,7 @@ export async function formGroup(
       const step = (text: string) => emit({ type: 'step', slot, node, text })
       const app = group.hosts.includes(peerId) && {
         app: manifest,
+        ...(volumeIds.length > 0 && { volumeIds }),
         ...(project && { project }),
         ...(origin && { authors: origin.authors }),
         ...(origin?.isForeign && { foreign: true as const }),

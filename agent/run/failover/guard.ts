@@ -64,6 +64,8 @@ export class Guard {
       expectMovable(name, app, replicated)
       await this.#fetch({ name, slot }, app, work, { authors, members })
       volumeIds = replicated.idsOf(app)
+      const other = request.volumeIds && volumeIds.find(([, id], at) => id !== request.volumeIds?.[at])
+      if (other !== undefined) throw new AgentError('taken', `it has another volume called ${other[0]}`)
       // A rollback returns to the app that runs now.
       const earlier = seats
         .at({ name, slot })
@@ -171,6 +173,7 @@ export class Guard {
       ...lists,
       step: work.step,
       undo,
+      hasRun: () => false,
       expect(verb) {
         grants.expectOfAuthors(authors, verb)
         work.asker.expect(verb)

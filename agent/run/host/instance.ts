@@ -44,6 +44,7 @@ export class Instance implements AsyncDisposable {
   supervisor: Supervisor | undefined
   readonly #earlier: App | undefined
   readonly #deps: InstanceDeps
+  #hasRun = false
   readonly #followers = new Set<Promise<void>>()
 
   constructor(assignment: Assignment, deps: InstanceDeps) {
@@ -124,7 +125,7 @@ export class Instance implements AsyncDisposable {
       if (had?.includes(verb) === false) grants.expect(askedBy, verb, 'the image may be private')
     }
     const lists = { imageVerbs: [], imageVolumes: [], newVolumes: [] }
-    const preparation: Preparation = { ...this.supplied, ...progress, ...lists, expect }
+    const preparation: Preparation = { ...this.supplied, ...progress, ...lists, expect, hasRun: () => this.#hasRun }
     const spec = containerSpec(preparation, owner)
     await chooseSecretPorts(spec.portmappings)
     spec.hostadd = (await hostsOf(this.app, podman)).map(({ name, address }) => `${name}:${address}`)
@@ -229,8 +230,13 @@ export class Instance implements AsyncDisposable {
     }
     for (const supply of supplies) await supply.beforeStart?.(this.supplied, signal)
     signal.throwIfAborted()
+    const hadRun = this.#hasRun
+    this.#hasRun = true
     await podman.call('POST', `/containers/${this.assignment.container}/start`).catch((error: unknown) => {
-      throw startError(error)
+      const explained = startError(error)
+      // Only the known errors are certain to come before the program starts.
+      if (explained !== error) this.#hasRun = hadRun
+      throw explained
     })
   }
 

@@ -44,6 +44,8 @@ export type Preparation = Supplied & {
   undo: AsyncDisposableStack
   /** @throws {AgentError} `not-allowed` unless the app may use what this verb covers */
   expect: (verb: string) => void
+  /** Whether the container's program may have run by now. */
+  hasRun: () => boolean
   /** The supply of images adds what the pull has shown that the image needs. */
   imageVerbs: string[]
   /** The supply of images adds these, for the supplies after it. */

@@ -12,7 +12,7 @@ import type { Podman } from '../../podman/podman.ts'
 import { type Database, durably, migrate } from '../../state/database.ts'
 import { Turns } from '../../turns.ts'
 import { OWNER_LABEL } from './container-spec.ts'
-import type { Supplied, Supply } from './supply.ts'
+import type { Supply } from './supply.ts'
 
 /** Each deployment under way can add one more, and the list must still fit in a reply. */
 const CREATED_MAX = VOLUMES_MAX - INSTANCES_PER_NODE_MAX
@@ -28,7 +28,7 @@ export class Volumes implements Supply {
   readonly #owner: string
   readonly #db: Database
   readonly #removals = new Turns()
-  /** The deployment that has created each volume, for as long as undoing that may delete it. */
+  /** The deployment that has created each volume, until another container gets it too. */
   readonly #creators = new Map<string, string>()
 
   constructor(podman: Podman, owner: string, db: Database) {
@@ -39,7 +39,7 @@ export class Volumes implements Supply {
   }
 
   prepare: NonNullable<Supply['prepare']> = async (instance, spec) => {
-    const { app, container, imageVolumes, newVolumes, replicated, step, undo } = instance
+    const { app, container, hasRun, imageVolumes, newVolumes, replicated, step, undo } = instance
     const volumes: App['volumes'] = [...(app.volumes ?? []), ...imageVolumes]
     for (const { name, path, readOnly } of volumes) {
       if (replicated.has(name)) continue
@@ -56,7 +56,8 @@ export class Volumes implements Supply {
         step(`creating the empty volume ${name}`)
         newVolumes.push(name)
         this.#creators.set(name, container)
-        undo.defer(() => (this.#creators.get(name) === container ? this.remove(name) : undefined))
+        // Once a container has run on it, it may hold the only copy of older data, as after a migration.
+        undo.defer(() => (this.#creators.get(name) === container && !hasRun() ? this.remove(name) : undefined))
       } else this.#creators.delete(name)
       const json = { Name, Label: { [OWNER_LABEL]: this.#owner } }
       await this.#podman.call('POST', '/volumes/create', { json }).catch(async (error: unknown) => {
@@ -64,13 +65,6 @@ export class Volumes implements Supply {
         if (!(await this.has(name))) throw error
       })
     }
-  }
-
-  /** From now on a new volume may hold the only copy of older data, as after a migration. A first deployment has none to move there. */
-  async beforeStart({ container, app, earlier }: Supplied): Promise<void> {
-    const isOwn = (name: string) => this.#creators.get(name) === container
-    const isAllNew = earlier === undefined && !app.binds?.length && (app.volumes ?? []).every(({ name }) => isOwn(name))
-    if (!isAllNew) for (const name of this.#creators.keys()) if (isOwn(name)) this.#creators.delete(name)
   }
 
   async has(name: string): Promise<boolean> {

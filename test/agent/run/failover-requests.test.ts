@@ -145,13 +145,32 @@ test.each([
   expect(directory.isRival(on('nas', ['pi']), on('pi', []))).toBe(false)
 })
 
+test('a standby refuses its seat if it knows another volume by that name', async () => {
+  const guard = new Guard({
+    network: { self: 'pi' },
+    host: { fit: nothing },
+    fetchers: [],
+    replicated: { idsOf: () => [['db', '1f']], copy: nothing },
+    grants: { membersAmong: () => [] },
+  } as unknown as GuardDeps)
+  const request = { op: 'standby', ...WEB, epoch: 1, group: NEW_GROUP, app: manifestOf('1') } as const
+  await expect(guard.standBy({ ...request, volumeIds: ['2e'] }, workOf(true))).rejects.toThrow(
+    'another volume called db',
+  )
+})
+
 test('gives the reason and the advice of the last standby that refuses its seat', async () => {
   const ask = async (peerId: string) => {
     if (peerId === 'pi') throw new AgentError('failed', 'pi: cannot pull it', { next: 'Check the name.' })
   }
   const network = { self: 'desk', members: { list: () => VOTERS.map((peerId) => ({ peerId })) }, allows: () => true }
   const site = { network, hosts: { ask, isOnline: () => true, nameOf: String } }
-  const job = { site, wanted: WEB, emit: () => undefined, signal } as unknown as Parameters<typeof formGroup>[0]
+  const job = {
+    site,
+    wanted: { ...WEB, manifest: manifestOf('1') },
+    emit: () => undefined,
+    signal,
+  } as unknown as Parameters<typeof formGroup>[0]
   await expect(
     formGroup(job, { slot: 0, epoch: 1 }, 'nas', [{ peerId: 'pi', room: {} } as Candidate]),
   ).rejects.toMatchObject({

@@ -69,7 +69,7 @@ describe('placement', () => {
   })
 
   it('does not guess which of two machines has the right data', () => {
-    const both = [node('pi', 1, { volumes: ['data'] }), node('nas', 8, { volumes: ['data'] })]
+    const both = [node('pi', 1, { volumes: ['data'] }), node('nas', 8, { volumes: ['data', 'new'] })]
     expect(() => choose({}, ...both)).toThrow('several machines have volumes')
     expect(nodesOf({ replicas: 2 }, ...both)).toEqual(['nas', 'pi'])
   })
