@@ -246,7 +246,9 @@ export class StrangersTime {
   }
 
   #noteUse({ range, host }: Sender, costMs: number): void {
-    this.#ranges.add(range, costMs)
+    // Unproven connections get as much as their ranges would alone, but no more than all others together.
+    const rangeCount = Object.hasOwn(UNPROVEN, range) ? (this.#waiting.get(range)?.size ?? 0) : 1
+    this.#ranges.add(range, costMs / Math.max(1, Math.min(rangeCount, this.#waiting.size - 1)))
     this.#hostsOf(range).add(host, costMs)
   }
 
