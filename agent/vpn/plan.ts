@@ -6,9 +6,9 @@ import {
   decide,
   denialsOf,
   type Grant,
+  grantsFor,
   rulesOf,
   type Subject,
-  spellsOut,
   verbsOf,
 } from '../../protocols/membership/policy.ts'
 import { contains, ipv4Of, ipv6Of, subnetFault } from '../../protocols/vpn/addresses.ts'
@@ -115,21 +115,22 @@ export function deniedAt(
   })
 }
 
-/** The same for `route:offer`, where half of a denied subnet would attract its clients. A grant that spells out a part of it is an exception. */
+/** The same for `route:offer`, where half of a denied subnet would attract its clients. A grant that spells out a part of it is an exception, unless it is for more members. */
 export function offerDenied(grants: Grant[], router: Subject, client: Subject): (subnet: string) => boolean {
+  const subnetOf = (verb: string) => verb.slice('route:offer '.length)
   const verbs = new Set(rulesOf(grants).flatMap(({ deny }) => deny.filter((verb) => verb.startsWith('route:offer '))))
-  const denied = [...verbs]
-    .filter(
-      (verb) =>
-        denialsOf(grants, router, client, verb).some((one) => one.verb === verb) &&
-        !decide({ grants }, router, client, verb).allowed,
+  const denials = [...verbs]
+    .filter((verb) => subnetFault(subnetOf(verb)) === undefined && !decide({ grants }, router, client, verb).allowed)
+    .flatMap((verb) => denialsOf(grants, router, client, verb).filter((one) => one.verb === verb))
+  const isExcepted = (verb: string, { from, to }: (typeof denials)[number]) =>
+    grantsFor(grants, router, client, verb).some(
+      (one) => one.verb === verb && ['*', one.from].includes(from) && ['*', one.to].includes(to),
     )
-    .map((verb) => verb.slice('route:offer '.length))
-    .filter((subnet) => subnetFault(subnet) === undefined)
   return (subnet) =>
-    denied.some(
+    denials.some(
       (one) =>
-        contains(subnet, one) || (contains(one, subnet) && !spellsOut(grants, router, client, `route:offer ${subnet}`)),
+        contains(subnet, subnetOf(one.verb)) ||
+        (contains(subnetOf(one.verb), subnet) && !isExcepted(`route:offer ${subnet}`, one)),
     )
 }
 

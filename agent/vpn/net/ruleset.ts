@@ -169,38 +169,51 @@ function firewall(wanted: Wanted): string[] {
 /** The receiver checks the grants too, but one that ignored the policy would get what a client sends, such as its password. */
 function sending(wanted: Wanted): string[] {
   if (wanted.output === undefined) return []
+  const [ipv4] = ownAddresses(wanted)
   return [
     chain('sending', 'filter hook output priority 0', [
       `oifname != ${TUNNEL} accept`,
-      'ct direction reply jump replying',
       'icmp type { destination-unreachable, time-exceeded } accept',
       'icmpv6 type { destination-unreachable, packet-too-big, time-exceeded } accept',
+      'ct direction reply jump replying',
       ...reachable(wanted, REQUEST),
       REFUSE,
     ]),
-    // A stream of replies needs no requests to stay open. A peer can plant a flow in which our SYN would be a reply.
+    // A stream of replies needs no requests to stay open. Without their grant they pass only where this machine may send anyway, except to guests.
     block('chain replying', [
+      // A peer can plant a flow in which our SYN would be a reply.
       'tcp flags & (syn | ack) == syn return',
-      ...wanted.input.flatMap(({ from, ports }) =>
+      `ip saddr != ${ipv4} goto serving`,
+      'jump served',
+      ...among(guestsOf(wanted), 'daddr').map((match) => `${match} drop`),
+    ]),
+    block('chain serving', [...routable(wanted, REPLY, { device: '', verdict: 'jump served' }), 'drop']),
+    block(
+      'chain served',
+      wanted.input.flatMap(({ from, ports }) =>
         among(from, 'daddr').flatMap((match) => accepting(match, ports, REPLY)),
       ),
-    ]),
+    ),
   ]
 }
 
+function guestsOf({ output = [], peers }: Wanted): string[] {
+  const members = new Set(output.flatMap(({ to }) => to))
+  return peers.flatMap(({ addresses }) => addresses.filter((one) => !members.has(one)))
+}
+
 /** What may pass in one direction of a flow that this machine has begun. */
-function reachable({ output, reached = [], peers, uses }: Wanted, direction: Direction): string[] {
+function reachable(wanted: Wanted, direction: Direction): string[] {
+  const { output, reached = [], uses } = wanted
   // An older agent asked for this state.
   if (output === undefined) return ['accept']
   const { server, refuse } = direction
   const field = direction === REQUEST ? 'daddr' : 'saddr'
   // The narrowest route takes a packet.
   const subnets = reached.toSorted((a, b) => Number(b.to.split('/')[1]) - Number(a.to.split('/')[1]))
-  const members = new Set(output.flatMap(({ to }) => to))
-  const guests = peers.flatMap(({ addresses }) => addresses.filter((one) => !members.has(one)))
   return [
     ...output.flatMap(({ to, ports }) => among(to, field).flatMap((match) => accepting(match, ports, direction))),
-    ...among(guests, field).map((match) => `${match} accept`),
+    ...among(guestsOf(wanted), field).map((match) => `${match} accept`),
     ...subnets.flatMap(({ to, ports }) =>
       ports
         ? [...accepting(`${server} ${to}`, ports, direction), `${server} ${to} ${refuse}`]

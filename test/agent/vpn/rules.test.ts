@@ -41,6 +41,11 @@ it('holds a denial of an offer in every subnet that overlaps it, except a part t
   const grants = grantsOf([{ from: '*', to: '*', allow, deny: ['route:offer 10.7.0.0/24'] }])
   const subnets = ['10.7.0.0/25', '10.0.0.0/8', '10.7.0.128/26', '10.8.0.0/24']
   expect(subnets.map(offerDenied(grants, member, member))).toEqual([true, true, false, false])
+  const forOne = grantsOf([
+    { from: '*', to: '*', allow, deny: [] },
+    { from: 'name:a', to: '*', allow: [], deny: ['route:offer 10.7.0.0/24'] },
+  ])
+  expect(offerDenied(forOne, member, member)('10.7.0.128/26')).toBe(true)
 })
 
 it('opens no more on an agent that knows neither ranges nor the ports of routes', () => {
