@@ -560,29 +560,29 @@ export class Blobs implements BlobStore, AsyncDisposable {
   *#freeable(arrival: Arrival): Iterable<Room> {
     const { isUnrequested, sparesReaders } = arrival
     const seen = new Set<string>()
-    const spared = new Set<Room>()
+    const spared: Room[] = []
     let spareBytes = this.#quotaBytes * READERS_SHARE
     const unlessSpared = (room: Room): Room[] => {
-      if (sparesReaders && !(room.isStrangers && !isUnrequested)) return []
+      // A stranger's stream must not cost anybody else their content.
+      if (room.isStrangers && !isUnrequested) return [room]
+      if (sparesReaders) return []
       if (room.sizeBytes > spareBytes) return [room]
       spareBytes -= room.sizeBytes
-      spared.add(room)
+      spared.push(room)
       return []
     }
     for (const file of this.#holds.deletedFiles()) yield* unlessSpared(file)
-    for (const isOpen of isUnrequested ? [true] : [true, false]) {
-      for (const one of isOpen ? this.index.evictableFromOpen() : this.index.evictable()) {
+    for (const candidates of [this.index.evictableFromOpen(), isUnrequested ? [] : this.index.evictable()]) {
+      for (const one of candidates) {
         const key = `${one.digest} ${one.partialOf}`
         if (seen.has(key)) continue
         seen.add(key)
         if (this.#isEvictable(one)) yield { sizeBytes: this.#asHeld(one).sizeBytes, free: () => this.evict(one) }
         else if (one.partialOf === undefined && this.#holds.mayCut(one.digest)) {
-          const isStrangers = isOpen && this.#holds.isOnlyStrangers(one.digest)
+          const isStrangers = this.#holds.isOnlyStrangers(one.digest)
           yield* unlessSpared({ sizeBytes: one.sizeBytes, free: () => this.#takeFromReaders(one), isStrangers })
         }
       }
-      // A stranger's stream must not cost a closed network its content.
-      for (const room of spared) if (room.isStrangers && spared.delete(room)) yield room
     }
     yield* spared
     for (const digest of this.#fetching.keys()) {
