@@ -29,6 +29,7 @@ import { agreeing, expectAttachable, expectSurvivable, plainVolumesOf, replicate
 const FIT_MS_MAX = 20_000
 /** In a larger network, this many members are asked, drawn at random. */
 const ASKED_MAX = 32
+const OFFLINE_NAMED_MAX = 5
 /** Putting a replica back includes starting it. */
 const UNDO_MS_MAX = 10 * 60_000
 /** After a move has failed, an agent may need this long to restart, or the other node to stop its container and release the volumes. */
@@ -144,23 +145,25 @@ async function plan(job: Job): Promise<Step[]> {
       },
     )
   expectAttachable(site, wanted, app, steps)
-  const silent = candidates.filter(({ peerId }) => !hosts.isOnline(peerId)).map((one) => one.name)
-  if (
-    volumes.size > 0 &&
-    current.length === 0 &&
-    silent.length > 0 &&
-    !candidates.some(({ room }) => room?.volumes.length)
-  )
-    job.emit({
-      type: 'note',
-      text: `${name} gets empty volumes. If it has run before, its data may be on an offline machine: ${silent.slice(0, 5).join(', ')}`,
-    })
+  if (current.length === 0) noteOffline(job, app, candidates)
   const surplus = current.filter(({ slot }) => !choices.some((one) => one.slot === slot))
   for (const before of surplus) {
     const { slot, peerId } = before
     steps.push({ slot, peerId, node: hosts.nameOf(peerId), why: 'it is not needed any more', before, action: 'remove' })
   }
   return steps
+}
+
+/** Only its own machine knows of a plain volume that no app uses. */
+function noteOffline({ site, wanted, emit }: Job, app: App, candidates: readonly Candidate[]): void {
+  const hasPlain = (app.volumes?.length ?? 0) > replicatedOf(site, app).length
+  const offline = candidates.filter(({ peerId }) => !site.hosts.isOnline(peerId)).map(({ name }) => name)
+  if (!hasPlain || offline.length === 0 || candidates.some(({ room }) => room?.volumes.length)) return
+  const names = offline.slice(0, OFFLINE_NAMED_MAX).join(', ')
+  emit({
+    type: 'note',
+    text: `${wanted.name} gets empty volumes. If it has run before, its data may be on an offline machine: ${names}`,
+  })
 }
 
 /** An update keeps the number of replicas, but any member that may start the app somewhere can add some. @throws {AgentError} `usage` */

@@ -147,6 +147,9 @@ describe('compose', needs('rootless podman'), () => {
     expect((await net.pi.run('down', net.lab.file('external.yaml', external), '-p', 'blog', '-v')).stderr).toContain(
       'the file keeps the volume blog--data',
     )
+    expect((await net.pi.run('down', 'blog', '-f', net.lab.path('external.yaml'), '-v')).stderr).toContain(
+      'the file keeps',
+    )
     const { stdout, stderr } = await net.pi.run('down', 'blog', '-v')
     expect([stdout.match(/(?<=Deleted the volume )\S+/g)?.sort(), stderr]).toEqual([
       ['blog--data', 'blog--dir-seeded'],

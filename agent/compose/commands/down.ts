@@ -108,14 +108,16 @@ function expectOwnData({ project, services, shared }: Plan, orphans: readonly st
 /** There is no plan if the project is named. A file that cannot be run any more still names its project, but may delete no data. */
 async function projectOf(given: string | undefined, flags: Options): Promise<{ project: string; plan?: Plan }> {
   const isPath = given !== undefined && PATH.test(given)
-  if (given !== undefined && !isPath) return { project: projectName(given) }
-  const files = filesOf(given, flags)
-  // With --volumes, the file says which data is not the project's to delete.
-  if (flags.projectName !== undefined && (!flags.volumes || files.length === 0))
-    return { project: projectName(flags.projectName) }
+  const positional = isPath ? undefined : given
+  const named = positional ?? flags.projectName
+  if (named !== undefined && (!flags.volumes || (positional !== undefined && !flags.file)))
+    return { project: projectName(named) }
+  // With --volumes, a file says which data is not the project's to delete.
+  const files = filesOf(isPath ? given : undefined, flags)
+  if (named !== undefined && files.length === 0) return { project: projectName(named) }
   if (files.length === 0)
     throw new AgentError('usage', 'there is no compose.yaml in this directory', { next: OTHERWISE })
-  const plan = await planOf(files, flags)
+  const plan = await planOf(files, { ...flags, ...(named !== undefined && { projectName: named }) })
   if (!('refusals' in plan)) return { project: plan.project, plan }
   if (plan.project !== undefined && !flags.volumes) return { project: plan.project }
   const next = `Name the project instead, as in \`agent down ${plan.project ?? 'blog'}\`.`
