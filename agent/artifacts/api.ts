@@ -116,6 +116,11 @@ export type SearchResult = z.infer<typeof searchResult>
 export const publishResult = z.object({ artifact, announcedTo: count })
 export type PublishResult = z.infer<typeof publishResult>
 
+/** Others list the same content under this reference, so the publisher may have copied it. */
+const copied = z.literal(true).exactOptional()
+const resolved = z.object({ ...artifactFields, copied })
+export type Resolved = z.infer<typeof resolved>
+
 const fetchResult = z.object({
   /** An artifact that was requested by CID may have no record, or only a stranger's. It then lacks the optional fields, and its name is its CID. */
   artifact: z.object({
@@ -123,8 +128,7 @@ const fetchResult = z.object({
     publisher: artifactFields.publisher.exactOptional(),
     /** The publisher's peer id, if it shares no closed network with this node. */
     stranger: z.string().exactOptional(),
-    /** Others list the same content under this reference, so the publisher may have copied it. */
-    copied: z.literal(true).exactOptional(),
+    copied,
     own: artifactFields.own.exactOptional(),
     issued: artifactFields.issued.exactOptional(),
     expires: artifactFields.expires.exactOptional(),
@@ -150,6 +154,7 @@ export type ArtifactApi = {
   search(words: string, limit: number, network: string | undefined, signal: AbortSignal): Awaitable<SearchResult>
   artifact(ref: string, network: string | undefined, signal: AbortSignal): Awaitable<ArtifactDetail>
   history(ref: string, network?: string): History
+  resolve(ref: string, network: string | undefined, signal: AbortSignal): Promise<Resolved>
   fetch(
     ref: string,
     onProgress: OnProgress,
@@ -215,6 +220,15 @@ export function artifactRoutes(api: ArtifactApi): Route[] {
       input: refRequest,
       reply: history,
       handle: ({ input }) => api.history(input.ref, input.network),
+    }),
+    route({
+      method: 'GET',
+      path: 'resolve',
+      remote: 'admin',
+      summary: 'Show which artifact a name would fetch, without fetching anything',
+      input: refRequest,
+      reply: resolved,
+      handle: ({ input, signal }) => api.resolve(input.ref, input.network, signal),
     }),
     route({
       method: 'POST',

@@ -365,12 +365,13 @@ export class ArtifactIndex {
     // The index of words must select them, or it would visit everybody's matches. The peer id is the first word of its column.
     const first = hasFirst ? partsOf('publisher = $preferred', `publisher : ^"${peerIdOf(preferred)}" AND`) : []
     const known = isFirst ? [newest('name = $typed AND tierOf(publisher) > 0')] : []
+    const byTier = isFirst ? 'tierOf(publisher) DESC,' : ''
     const found = [...partsOf('TRUE'), ...first, ...known].join(' UNION ALL ')
     const sql = `
       SELECT ${columns} FROM (
-        SELECT *, row_number() OVER (PARTITION BY name, cid ORDER BY publisher = $preferred DESC, ${isFirst ? 'tierOf(publisher) DESC,' : ''} rank, issued DESC) AS nth
+        SELECT *, row_number() OVER (PARTITION BY name, cid ORDER BY publisher = $preferred DESC, ${byTier} rank, issued DESC) AS nth
           FROM (${found})
-      ) WHERE nth = 1 ORDER BY ${hasFirst ? 'publisher = $preferred DESC,' : ''} name = $typed DESC, rank, issued DESC, name LIMIT $limit`
+      ) WHERE nth = 1 ORDER BY ${hasFirst ? 'publisher = $preferred DESC,' : ''} name = $typed DESC, ${byTier} rank, issued DESC, name LIMIT $limit`
     return this.#statement(sql).all({ query, limit, now, preferred, typed: typed.trim() }) as ArtifactRow[]
   }
 

@@ -136,10 +136,12 @@ export type FetchedArtifact = {
 /** Fetches by name or CID. @throws {AgentError} as fetchArtifact; `not-allowed` for a named Nix closure that no trusted key signed. */
 export async function fetchByRef(
   { ref, network: wanted }: { ref: string; network: string | undefined },
-  { catalog: { catalogs, sources }, content, networks, nix }: FetchByRefDeps,
+  given: FetchByRefDeps,
   { onProgress, pin, isLazy = false }: Pick<FetchArtifactDeps, 'onProgress' | 'pin' | 'isLazy'>,
   signal: AbortSignal,
 ): Promise<FetchedArtifact> {
+  const { catalog, content, networks, nix } = given
+  const { catalogs, sources } = catalog
   const { blobs, holdings, fetcher, downloads } = content
   // Anyone can list the hash of another network's content under another name.
   const named = (digest: Digest, what: string, network: string) => {
@@ -156,16 +158,7 @@ export async function fetchByRef(
     isLazy,
     ...(pin !== undefined && { pin }),
   }
-  await askPublisher({ ref, network: wanted }, { catalogs, networks }, signal)
   const cid = cidIn(ref)
-  const resolve = () => {
-    try {
-      return resolveVersion(ref, (named, by) => catalogs.resolve(named, wanted, by))
-    } catch (error) {
-      if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
-      throw offeringPin(error, content.pins.find(ref, wanted, catalogs).at(-1), networks)
-    }
-  }
   const isKnown = ({ isOwn, network, peerId }: Artifact) =>
     isOwn || network !== OPEN_NETWORK_ID || networks.closed().some(({ members }) => members.get(peerId))
   const failIn =
@@ -205,7 +198,7 @@ export async function fetchByRef(
       return { cid, network, entry: undefined, kept, fetched, digests: digestsOf(cid, fetched, []) }
     }
   }
-  const entry = listed ?? resolve()
+  const entry = listed ?? (await resolveName({ ref, network: wanted }, given, signal))
   const { network, body, name } = entry
   if (!isKnown(entry)) onProgress(0, 0, entry.peerId)
   const fail = failIn(entry)
@@ -240,6 +233,21 @@ export async function fetchByRef(
     isCredited,
     fetched,
     digests,
+  }
+}
+
+/** The record that a name means, which may end in `@version`. Fetches no content. @throws {AgentError} `not-found`, `usage` */
+export async function resolveName(
+  { ref, network }: { ref: string; network: string | undefined },
+  { catalog: { catalogs }, content, networks }: FetchByRefDeps,
+  signal: AbortSignal,
+): Promise<Artifact> {
+  await askPublisher({ ref, network }, { catalogs, networks }, signal)
+  try {
+    return resolveVersion(ref, (named, by) => catalogs.resolve(named, network, by))
+  } catch (error) {
+    if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
+    throw offeringPin(error, content.pins.find(ref, network, catalogs).at(-1), networks)
   }
 }
 

@@ -22,7 +22,7 @@ import type { Catalog } from './catalog.ts'
 import { copiesOf } from './copies.ts'
 import { networkToPublish, networkToWithdraw } from './destination.ts'
 import type { FetchByRefDeps, FetchedArtifact } from './fetch.ts'
-import { fetchByRef } from './fetch.ts'
+import { fetchByRef, resolveName } from './fetch.ts'
 import type { Publication } from './publications.ts'
 import { checkRoom, storeUpload } from './upload.ts'
 import { versionsOf } from './versions.ts'
@@ -94,6 +94,10 @@ export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
       // `get --follow` polls this with a peer id.
       if (id === OPEN_NETWORK_ID) networks.get(id)?.follow(ref.split('/', 1)[0] ?? '')
       return { versions: versionsOf(catalogs.resolve(ref, id, 'publisher')).map((one) => viewOf(one, networks)) }
+    },
+    async resolve(ref, network, signal) {
+      const entry = await resolveName({ ref, network: networks.idOf(network) }, deps, signal)
+      return { ...viewOf(entry, networks), ...(!catalogs.isCredited(ref, entry) && { copied: true as const }) }
     },
     async fetch(ref, onProgress, signal, network, isLazy = false) {
       // Before anything is logged, since a URL may contain a secret.

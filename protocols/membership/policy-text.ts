@@ -25,6 +25,8 @@ import {
 const POLICY_TEXT_LENGTH_MAX = 4 * POLICY_BYTES_MAX
 /** Of tables and lists, and of fields: a grant has four of each at most. A numeric key takes kilobytes, and many take quadratic time. */
 const OPENINGS_MAX = 5 * GRANTS_MAX
+/** Of all lists together. */
+const ITEMS_MAX = GRANTS_MAX * (VERBS_PER_GRANT_MAX + 5)
 const FAULTS_MAX = 100
 /** Strings of TOML or JSON, closed or not, and comments. */
 const TEXT_PATTERN = /"""(?:[^\\]|\\.)*?(?:"{3,5}|\\?$)|'''.*?(?:'{3,5}|$)|"(?:[^"\\\n]|\\.)*"?|'[^'\n]*'?|#[^\n]*/gs
@@ -37,7 +39,8 @@ const TEXT_PATTERN = /"""(?:[^\\]|\\.)*?(?:"{3,5}|\\?$)|'''.*?(?:'{3,5}|$)|"(?:[
 export function parsePolicy(text: string, faultOf = verbFault): Grant[] {
   if (text.length > POLICY_TEXT_LENGTH_MAX) throw new WireError('too-large', 'too long for a policy')
   const syntax = text.replace(TEXT_PATTERN, '')
-  if ([/[^[{.]/g, /[^=]/g].some((others) => syntax.replace(others, '').length > OPENINGS_MAX))
+  const countOf = (others: RegExp) => syntax.replace(others, '').length
+  if (Math.max(countOf(/[^[{.]/g), countOf(/[^=:]/g)) > OPENINGS_MAX || countOf(/[^,]/g) > ITEMS_MAX)
     throw new WireError(
       'too-large',
       `too many tables, lists or fields for a policy, which has at most ${GRANTS_MAX} grants`,

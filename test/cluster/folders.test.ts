@@ -271,6 +271,17 @@ it('a single file changes its publisher only on request, even if the new one sta
   await says(nas, 'get', 'setup.sh', '--to', to, '--update')
 })
 
+it('an update fetches nothing from a publisher that it refuses', async () => {
+  await publish(lab.file('report', 'ours'))
+  await says(nas, 'get', 'report', '--to', to)
+  await nas.client.post('unpublish', { ref: 'report' })
+  await says(laptop, 'publish', lab.file('report', 'unwanted'))
+  await findsNamed(nas, 'report')
+  expect(await refuses(nas, 'get', 'report', '--to', to, '--update')).toContain('came from another machine')
+  const blob = nas.client.download(`blobs/${hash('sha256', 'unwanted')}`, new AbortController().signal)
+  await expect(blob.next()).rejects.toThrow('not hold')
+})
+
 it('an update stays with its publisher when another lists the same content later', async () => {
   await publish(lab.file('tool.sh', 'ours'))
   await publish(write(lab.path('tools'), { a: 'ours' }))

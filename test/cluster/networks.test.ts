@@ -286,6 +286,8 @@ describe('two networks on one agent', () => {
     expect(await says(hub, 'get', 'tune', ...open, ...to)).toContain(`Published by a stranger: ${peerId}`)
     expect(await says(hub, 'pin', 'tune', ...open)).toContain(`Published by a stranger: ${peerId}`)
     await says(hub, 'pin', 'rm', 'tune', ...open)
+    const { cid } = await hub.json<{ cid: string }>('show', 'tune', ...open)
+    expect(await says(hub, 'get', cid, ...open, ...to)).toContain('it comes from strangers')
     await says(stranger, 'unpublish', 'tune', ...open)
     await publish(lab, stranger, 'lost', 'lost by a stranger', ...open)
     await findsNamed(hub, 'lost')

@@ -16,11 +16,11 @@ import { AgentError } from '../../error.ts'
 import type { Changes } from '../../folders/commands/mirror.ts'
 import { Retries, waitForAgent } from '../../folders/commands/retries.ts'
 import { printable, shellWord } from '../../printable.ts'
-import type { FetchEvent, FetchedArtifact, FetchResult, History } from '../api.ts'
+import type { FetchEvent, FetchedArtifact, FetchResult, History, Resolved } from '../api.ts'
 import { awaitFetch, namingStranger } from './fetching.ts'
 import { checkOrigin, type Named, savedOrigin, saveOrigin } from './origin.ts'
 import { checkRoomForAll, type Destination, type Kept, type Placed, place } from './place.ts'
-import { artifactText, strangerLines } from './search.ts'
+import { artifactText, sourceLines } from './search.ts'
 
 const PEER_ID = /^12D3KooW\w{44}$/
 const VERSION_SUFFIX = /@\d+$/
@@ -133,11 +133,9 @@ async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promi
   const { terminal, isJson } = session
   const { ref, cid, to } = wanted
   const startedAt = performance.now()
-  const result = await preferringOrigin(wanted, async (one) => {
-    const fetched = await fetchArtifact(session, one, signal)
-    checkResult(one.ref, cid !== undefined, fetched)
-    return fetched
-  })
+  const exact = wanted.update ? await settled(session, wanted) : wanted
+  const result = await fetchArtifact(session, exact, signal)
+  checkResult(exact.ref, cid !== undefined, result)
   // They would be written beside the copy, whoever that came from.
   if (wanted.update && result.parts[0]?.path !== undefined) throw cannotUpdate(wanted)
   if (wanted.update) checkOrigin(result.artifact, wanted)
@@ -156,6 +154,21 @@ async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promi
   if (isJson) terminal.json({ ...got, ...(wanted.update && { kept }) })
   else report(session, got, to, performance.now() - startedAt)
   return got.artifact
+}
+
+/** Names the publisher of an update by key. Whoever has taken the name over is refused before the agent fetches from it, and so comes to favour it. */
+async function settled({ client }: Session, wanted: Wanted): Promise<Wanted> {
+  const name = nameIn(wanted.ref)
+  if (savedOrigin(name, wanted.to) === undefined) return wanted
+  const artifact = await preferringOrigin(wanted, ({ ref, network }) =>
+    client.get<Resolved>('resolve', { ref, network }),
+  )
+  if (artifact.name !== name) throw wrongAnswer(wanted.ref)
+  if (artifact.type === 'nix') throw cannotUpdate(wanted)
+  checkOrigin(artifact, wanted)
+  const [version = ''] = VERSION_SUFFIX.exec(wanted.ref) ?? []
+  const ref = wanted.names === 'key' ? wanted.ref : publishedBy(artifact.publisher, name) + version
+  return { ...wanted, ref, network: artifact.network }
 }
 
 /** Others may list a bare name too, so an update first asks for it from the publisher and network that the copy came from. */
@@ -224,7 +237,7 @@ async function versionDigests(
 function report({ terminal }: Session, { artifact, files, changes }: Got, to: string, tookMs: number): void {
   const [first] = files
   const rate = first?.isNew && !changes ? `, ${showSize(artifact.sizeBytes / (tookMs / 1_000))}/s` : ''
-  terminal.print(`Got ${artifactText(artifact)}: ${showMs(tookMs)}${rate}`, ...strangerLines(artifact))
+  terminal.print(`Got ${artifactText(artifact)}: ${showMs(tookMs)}${rate}`, ...sourceLines(artifact))
   if (artifact.type !== 'nix') {
     const changed = changes
       ? `: ${changes.written} added or changed, ${changes.removed} removed, ${showSize(changes.receivedBytes)} received`

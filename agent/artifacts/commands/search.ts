@@ -94,7 +94,12 @@ export function artifactText({ name, type, pathCount, version, sizeBytes, networ
   return `${printable(name)} (${type}, ${paths}${showSize(sizeBytes)}${version === undefined ? '' : `, version ${Number(version)}`}) in ${network === OPEN ? 'the open network' : printable(network)}`
 }
 
-/** Follows the report of a download. */
+/** Follows the report of a download. Content that nobody known lists is named after its CID. */
+export function sourceLines(got: { stranger?: string; network?: string | null; name: string; cid: string }): string[] {
+  const isUnlisted = got.network === OPEN && got.name === got.cid
+  return isUnlisted ? ['  It matches its CID, but no member lists it: it comes from strangers.'] : strangerLines(got)
+}
+
 export function strangerLines({ stranger }: { stranger?: string }): string[] {
   return stranger === undefined ? [] : [`  Published by a stranger: ${printable(stranger)}`]
 }

@@ -205,6 +205,18 @@ describe('this node’s artifacts', () => {
     ])
   })
 
+  it('of a member is listed before a stranger’s newer one of the same name', () => {
+    using view = makeView()
+    vi.spyOn(view.records, 'isMember').mockImplementation((key) => Buffer.compare(key, alice.publicKey) === 0)
+    view.hear(alice, 'tool', fileBody('1'))
+    view.hear(bob, 'tool', fileBody('2', 'tool'), 1)
+    for (const words of ['tool', 'too', ''])
+      expect(view.artifacts.search(words, 5).artifacts.map(({ publisher }) => peerIdOf(publisher))).toEqual([
+        alice.peerId,
+        bob.peerId,
+      ])
+  })
+
   it('is found quickly among repetitions and spellings that only FTS5 takes for one word', () => {
     using view = makeView()
     const folder = { type: 'folder', cid: manifestCid(Buffer.from('f')), sizeBytes: 1, description: '' }
