@@ -60,8 +60,8 @@ kill_all_of() {
 
 end_account() {
   uid=$(id -u "$1" 2>/dev/null) || return 0
-  # From here on, cron, at, ssh and systemd start nothing for it.
-  usermod --expiredate 1 "$1" >/dev/null || return
+  # From here on, cron, at, ssh and systemd start nothing for it. An intruder can make that fail by filling the disk, and is ended all the same.
+  usermod --expiredate 1 "$1" >/dev/null && expiry=0 || expiry=$?
   # An intruder can fill /run, which must not keep it alive.
   (umask 022 && { printf 'ended:%s:1\n' "$uid" "$(id -g "$1")"; sed -nE "s/^($1|$uid):/ended:/p" /etc/subuid /etc/subgid; } >>${ENDED_IDS}) 2>/dev/null || true
   rounds=0
@@ -79,6 +79,7 @@ end_account() {
   for spool in ${SPOOLS}; do
     [ ! -d $spool ] || find $spool/ -ignore_readdir_race ! -type d \( -uid "$uid" -o -name "$1" \) -delete || return
   done
+  return $expiry
 }`
 
 /** Left to itself, systemd-sysusers would choose a uid that a process without an account still has. */
@@ -127,6 +128,6 @@ export async function endAccount(root: Root, run: Run, manifest: Manifest, name:
   const { status, output } = await run(['/bin/sh', '-c', `${END_ACCOUNT}\nend_account "$1"`, 'sh', name])
   if (status === 0) return
   throw new AgentError('failed', `cannot end the jobs and processes of the user ${name}:\n${output}`, {
-    next: 'Restart the machine, and run the command again.',
+    next: 'If a disk is full, free some space. Otherwise restart the machine. Then run the command again.',
   })
 }

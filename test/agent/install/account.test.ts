@@ -38,6 +38,18 @@ describe('ending an account', () => {
     expect(execFileSync('unshare', [...namespaces, 'sh'], { input: script, encoding: 'utf8' })).toBe('ended\n')
   })
 
+  it('ends its processes even if the disk is too full to lock it, and fails', needs('mounts', 'systemd'), () => {
+    const script = `${SCRIPT.slice(0, SCRIPT.indexOf('start job-own'))}
+      start job-own 41001; until pgrep -f ^job-own >/dev/null; do sleep 0.05; done
+      mount -o remount,ro /etc
+      ${END_ACCOUNT}
+      end_account intruder 2>/dev/null || echo failed
+      pgrep -f ^job-own || ls lib/systemd/linger`
+    const namespaces = ['--mount', '--pid', '--fork', '--kill-child', '--mount-proc']
+    const output = execFileSync('unshare', [...namespaces, 'sh'], { input: script, encoding: 'utf8' })
+    expect(output).toBe('failed\nbystander\ntenant\n')
+  })
+
   it('locks it and ends its jobs and processes, but no others, and follows no link', needs('mounts', 'systemd'), () => {
     const namespaces = ['--mount', '--pid', '--fork', '--kill-child', '--mount-proc']
     const left = execFileSync('unshare', [...namespaces, 'sh'], { input: SCRIPT, encoding: 'utf8', timeout: 20_000 })
