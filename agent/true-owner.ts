@@ -26,7 +26,24 @@ export function trueStats(path: string, checkMounter?: (uid: number) => void): S
   const mounter = checkMounter !== undefined || mayBeFuse(fd) ? mounterOf(fd) : undefined
   if (mounter === undefined) return fstatSync(fd)
   checkMounter?.(mounter.uid)
-  return Object.assign(fstatSync(fd), mounter)
+  try {
+    return Object.assign(fstatSync(fd), mounter)
+  } catch (cause) {
+    // The user chooses the error too, and callers take ENOENT to mean that nobody controls the path.
+    const message = `the user with uid ${mounter.uid} has mounted a file system at ${path} that cannot be read`
+    throw Object.assign(new Error(message, { cause }), { code: 'EACCES' })
+  }
+}
+
+/** Like `existsSync`, but follows no link at the end, and is true when in doubt. A mount is not asked, since it can deny that it exists. */
+export function isThere(path: string): boolean {
+  try {
+    if (process.platform === 'linux') closeSync(openSync(path, O_PATH | constants.O_NOFOLLOW))
+    else lstatSync(path)
+    return true
+  } catch (error) {
+    return !['ENOENT', 'ENOTDIR'].includes((error as NodeJS.ErrnoException).code ?? '')
+  }
 }
 
 /** The user who mounted the FUSE file system that a descriptor is on; undefined for root, for any other file system, or if /proc is hidden. */

@@ -7,6 +7,7 @@
 import { existsSync } from 'node:fs'
 import { homedir } from 'node:os'
 import { dirname, join } from 'node:path'
+import { isThere } from '../true-owner.ts'
 
 export type Environment = Readonly<Record<string, string | undefined>>
 
@@ -92,7 +93,7 @@ export function socketPath(env: Environment, state: string): string {
  */
 export function filesEnvironment(env: Environment): Environment {
   const isNamed = env.UNDERNET_STATE || env.UNDERNET_CONFIG || isService(env)
-  if (isNamed || !existsSync(SERVICE_STATE) || existsSync(stateDirectory(env))) return env
+  if (isNamed || !isThere(SERVICE_STATE) || existsSync(stateDirectory(env))) return env
   return { ...env, STATE_DIRECTORY: SERVICE_STATE, RUNTIME_DIRECTORY: SERVICE_RUNTIME }
 }
 

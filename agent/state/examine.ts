@@ -1,14 +1,19 @@
 /** Read-only checks of a stopped agent's state directory, for `agent doctor`. */
-import { existsSync, lstatSync, statSync } from 'node:fs'
+import { constants, existsSync, lstatSync, statSync } from 'node:fs'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { AgentError, reasonOf } from '../error.ts'
 import { databaseFiles, RESTORING } from './directory.ts'
+import { ownerOf } from './owner.ts'
 import { refuseNewer } from './upgrade.ts'
+
+const OPEN_TO_WRITERS = constants.S_IWGRP | constants.S_IWOTH
 
 export type StateFinding = { id: string; state: 'ok' | 'warning' | 'failed'; message: string; next?: string }
 
 export function examineState(directory: string): StateFinding[] {
+  // SQLite follows links and creates files. Root may have found the directory missing or empty a moment ago.
+  if (process.getuid?.() === 0 && !isRootsOwn(directory)) return []
   const findings: StateFinding[] = []
   if (existsSync(join(directory, RESTORING))) {
     const next = 'Run `agent restore` again with the same file to resume.'
@@ -22,6 +27,10 @@ export function examineState(directory: string): StateFinding[] {
     ...findings,
     { id: 'database', state: 'ok', message: `${databases.length} databases passed the integrity check` },
   ]
+}
+
+function isRootsOwn(directory: string): boolean {
+  return ownerOf(directory, { mustExist: true }) === undefined && (statSync(directory).mode & OPEN_TO_WRITERS) === 0
 }
 
 function examineDatabase(path: string): StateFinding | undefined {

@@ -4,17 +4,17 @@
  * could do anyway. See state-work.ts for its further restrictions.
  */
 
-import { chownSync, existsSync, lstatSync, mkdirSync, readdirSync, readFileSync, statSync } from 'node:fs'
+import { chownSync, closeSync, existsSync, fstatSync, mkdirSync, openSync, readdirSync, readFileSync } from 'node:fs'
 import { userInfo } from 'node:os'
 import { dirname, join, resolve } from 'node:path'
 import { findUser } from '../account-files.ts'
 import { SERVICE_STATE, VOLUMES_MOUNTS } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
-import { linkTarget } from '../exact-path.ts'
+import { linkTarget, O_PATH } from '../exact-path.ts'
 import { isInVolume } from '../in-volume.ts'
 import { shellWord } from '../printable.ts'
 import { isShared } from '../shared-directory.ts'
-import { trueStats } from '../true-owner.ts'
+import { isThere, mounterOf, trueStats } from '../true-owner.ts'
 
 /** As many as Linux follows. */
 const LINKS_MAX = 40
@@ -43,8 +43,15 @@ export function prepareServiceState(user: string): void {
 /** The users to whom root hands a node's keys: the service's, and whoever ran sudo. Anyone else may just have created the directory first. */
 export function trustedOwners(): number[] {
   if (process.getuid?.() !== 0) return []
-  const service = statSync(SERVICE_STATE, { throwIfNoEntry: false })?.uid
-  return [service, Number(process.env.SUDO_UID)].filter((uid): uid is number => Number.isInteger(uid))
+  return [serviceUid(), Number(process.env.SUDO_UID)].filter((uid): uid is number => Number.isInteger(uid))
+}
+
+/** The owner of the service's directory, unless a user has mounted something over it. */
+function serviceUid(): number | undefined {
+  if (process.platform !== 'linux' || !existsSync(SERVICE_STATE)) return undefined
+  using stack = new DisposableStack()
+  const fd = stack.adopt(openSync(SERVICE_STATE, O_PATH), closeSync)
+  return mounterOf(fd) === undefined ? fstatSync(fd).uid : undefined
 }
 
 /**
@@ -96,8 +103,8 @@ export function ownerOf(path: string, { mustExist = false } = {}): Owner | undef
     if (name === '..') at = dirname(at)
     if (name === '' || name === '.' || name === '..') continue
     const next = join(at, name)
-    const stats = lstatSync(next, { throwIfNoEntry: mustExist }) && trueStats(next)
-    if (stats === undefined) return undefined
+    if (!mustExist && !isThere(next)) return undefined
+    const stats = trueStats(next)
     // An agent in a container may keep its state in a volume, since no link leads out of the container.
     if (next === VOLUMES_MOUNTS || (existsSync(VOLUMES_MOUNTS) && isInVolume(next)))
       throw new AgentError('not-allowed', `${path} is in a volume, so root cannot trust what is in it`, {

@@ -4,7 +4,7 @@ import { dirname, resolve } from 'node:path'
 import { AgentError } from '../../error.ts'
 import { resolveLinks } from '../../exact-path.ts'
 import { isInVolume } from '../../in-volume.ts'
-import { trueStats } from '../../true-owner.ts'
+import { isThere, trueStats } from '../../true-owner.ts'
 
 const [WRITABLE_BY_OTHERS, STICKY] = [0o022, 0o1000]
 
@@ -19,7 +19,10 @@ export function requireRootOnly(directory: string): void {
 
 /** The first path, from this one upwards, that a user other than root can change. It also works for a file. */
 export function changeableByOthers(directory: string): string | undefined {
-  const existing = ancestry(resolve(directory)).filter((path) => existsSync(path))
+  const existing = ancestry(resolve(directory)).filter(isThere)
+  // A user's mount can refuse to answer, and a dangling link leads to whatever somebody creates.
+  const unclear = existing.findLast((path) => !isReadable(path))
+  if (unclear !== undefined) return unclear
   const own = existsSync(directory) ? resolveLinks(directory) : undefined
   for (const path of existing.flatMap((each) => [each, ...ancestry(resolveLinks(each))])) {
     // The owner of a link counts, but not its mode.
@@ -29,6 +32,14 @@ export function changeableByOthers(directory: string): string | undefined {
     if (uid !== 0 || ((mode & WRITABLE_BY_OTHERS) !== 0 && !isProtected) || isInVolume(path)) return path
   }
   return undefined
+}
+
+function isReadable(path: string): boolean {
+  try {
+    return statSync(path, { throwIfNoEntry: false }) !== undefined
+  } catch {
+    return false
+  }
 }
 
 function ancestry(path: string): string[] {

@@ -16,11 +16,11 @@ it('refuses a state directory that is missing only while its owner is checked', 
   const [state, hidden] = [join(top, 'state'), join(top, 'hidden')]
   fs.mkdirSync(state)
   fs.chownSync(state, OTHER_UID, OTHER_UID)
-  const { lstatSync } = fs
-  using _hiding = vi.spyOn(fs, 'lstatSync').mockImplementation((path, options) => {
+  const { openSync } = fs
+  using _hiding = vi.spyOn(fs, 'openSync').mockImplementation((path, flags) => {
     fs.renameSync(state, hidden)
     try {
-      return lstatSync(path, options)
+      return openSync(path, flags)
     } finally {
       fs.renameSync(hidden, state)
     }

@@ -4,6 +4,7 @@ import { chmodSync, lchownSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, wri
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, describe, expect, it } from 'vitest'
+import { examineState } from '../../../agent/state/examine.ts'
 import { ownerOf } from '../../../agent/state/owner.ts'
 import { needs } from '../../needs.ts'
 
@@ -95,6 +96,41 @@ describe('root, once it has become the owner', needs('root'), () => {
     chmodSync(file, 0o644)
     expect(reads(file, '/', { uid, gid })).toBe('true')
   })
+})
+
+describe('a user’s mount that denies its own existence', needs('mounts', 'fuse'), () => {
+  /** Answers FUSE_INIT, and every other request with ENOENT. See fuse(4). */
+  const DENIER = `for (const request = Buffer.alloc(2 ** 21); fs.readSync(3, request); ) {
+    const isInit = request.readUInt32LE(4) === 26
+    const reply = Buffer.alloc(isInit ? 80 : 16)
+    reply.writeUInt32LE(reply.length)
+    reply.writeInt32LE(isInit ? 0 : -2, 4)
+    request.copy(reply, 8, 8, 16)
+    if (isInit) [7, 31].forEach((version, at) => reply.writeUInt32LE(version, 16 + 4 * at))
+    fs.writeSync(3, reply)
+  }`
+
+  it.each([
+    ['state/owner.ts', 'becomeOwner', 'has mounted a file system'],
+    ['volumes/disk/root-directory.ts', 'changeableByOthers', /^\/var\/state$/m],
+    ['shared-directory.ts', 'isRootsAlone', 'false'],
+  ])('does not pass for a missing directory in %s', (file, name, expected) => {
+    const module = new URL(`../../../agent/${file}`, import.meta.url).href
+    const asking = `import('${module}').then(({ ${name} }) => ${name}('/var/state')).catch(String).then(console.log)`
+    const script = `set -e; mount -t tmpfs -o mode=755 none /var; mkdir /var/state; exec 3<>/dev/fuse
+      mount -ic -t fuse -o fd=3,rootmode=40000,user_id=${OTHER},group_id=${OTHER},allow_other denier /var/state
+      "$0" -e "$1" >/dev/null 2>&1 & "$0" -e "$2"`
+    const namespaces = ['--mount', '--pid', '--fork', '--kill-child', '--mount-proc']
+    const words = [...namespaces, 'sh', '-c', script, process.execPath, DENIER, asking]
+    expect(spawnSync('unshare', words, { encoding: 'utf8' }).stdout).toMatch(expected)
+  })
+})
+
+it('root opens no database in a directory that others could have filled since it looked', needs('root'), () => {
+  const [own, sticky, others] = [directory('closed', 0o700), directory('sticky', 0o1777), directory('others', 0o700)]
+  lchownSync(others, OTHER, OTHER)
+  for (const path of [own, sticky, others]) writeFileSync(join(path, 'planted.db'), 'no database'.repeat(100))
+  expect([own, sticky, others].map((path) => examineState(path).length)).toEqual([1, 0, 0])
 })
 
 /** As root of a namespace that another user makes. */
