@@ -10,6 +10,7 @@ import {
   type Stats,
   statfsSync,
 } from 'node:fs'
+import { AgentError } from './error.ts'
 import { O_PATH } from './exact-path.ts'
 
 /** See statfs(2). */
@@ -31,7 +32,10 @@ export function trueStats(path: string, checkMounter?: (uid: number) => void): S
   } catch (cause) {
     // The user chooses the error too, and callers take ENOENT to mean that nobody controls the path.
     const message = `the user with uid ${mounter.uid} has mounted a file system at ${path} that cannot be read`
-    throw Object.assign(new Error(message, { cause }), { code: 'EACCES' })
+    throw new AgentError('not-allowed', message, {
+      cause,
+      next: 'If that is unexpected, it may be an intruder’s: restart the machine.',
+    })
   }
 }
 
