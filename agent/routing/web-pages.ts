@@ -37,6 +37,8 @@ const SAME_SITE_SECONDS = 400 * 24 * 3_600
 /** Ends the query of a request that was given that cookie, or that a user has confirmed. Another cookie would not show this: some requests carry none. */
 const REDIRECTED = 'undernet-redirected'
 const MARK = new RegExp(`[?&]${REDIRECTED}$`)
+/** Values of Sec-Fetch-Dest. */
+const SHEETS_LOAD = ['style', 'image', 'xslt']
 const LOOPBACK_HOSTS = ['127.0.0.1', '::1', '0.0.0.0']
 /** Addresses that reach loopback, as browsers spell them, but get no Sec-Fetch-Site. */
 const UNMARKED_ALIAS = /^(0\.0\.0\.0$|::$|::ffff:)/
@@ -109,15 +111,16 @@ function foreignRefusal(head: Head, site: Site): Answer | undefined {
 }
 
 /**
- * A page's service worker can supply a stylesheet under any address, and Firefox derives Sec-Fetch-Site and Referer from that for what the sheet loads.
+ * A page's service worker can supply a stylesheet (CSS or XSLT) under any address, and Firefox derives Sec-Fetch-Site and Referer from that for what the sheet loads.
  * Two headers stay true: Sec-Fetch-Storage-Access, which is sent only within another site's page, and the Origin, which an app's own GETs lack.
  */
-function mayBeFromForgedSheet({ headers }: Head): boolean {
-  const { origin, 'sec-fetch-dest': dest, 'user-agent': browser = '' } = headers
-  if (!browser.includes(' Gecko/') || (dest !== 'style' && dest !== 'image')) return false
-  return origin === undefined
-    ? headers['sec-fetch-storage-access'] !== undefined
-    : headers['sec-fetch-site'] === 'same-origin'
+function mayBeFromForgedSheet({ method, headers }: Head): boolean {
+  const { origin, host, 'sec-fetch-dest': dest = '', 'user-agent': browser = '' } = headers
+  if (!browser.includes(' Gecko/')) return false
+  if (origin === undefined) return SHEETS_LOAD.includes(dest) && headers['sec-fetch-storage-access'] !== undefined
+  // Behind a reverse proxy that rewrites the Host, an app's own forms and WebSockets name another origin too.
+  const isLoad = ['GET', 'HEAD'].includes(method) && headers['sec-fetch-mode'] !== 'websocket'
+  return isLoad && headers['sec-fetch-site'] === 'same-origin' && parseUrl(origin)?.host !== host
 }
 
 /** The worker can also copy such a request, Referer included, in any browser. Without revealing its Origin, it cannot add the headers of a link, or a token. Browsers add the standard logins themselves. */

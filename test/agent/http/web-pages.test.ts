@@ -306,22 +306,26 @@ it('serves nothing to a stylesheet that a page has forged, but serves the app’
     [`${app}/fake`]: '@import "/import"; p { mask: url(/mask) }',
     'http://127.0.0.1:2000/fake': `@import "${app}/sibling";`,
   }
+  const xslt = `<x:stylesheet version="1.0" xmlns:x="http://www.w3.org/1999/XSL/Transform"><x:import href="/xslt"/></x:stylesheet>`
   const worker = `onactivate = (event) => event.waitUntil(clients.claim())
     onfetch = (event) => {
       const sheet = ${JSON.stringify(sheets)}[event.request.url]
       if (sheet) event.respondWith(new Response(sheet, { headers: { 'content-type': 'text/css' } }))
+      if (event.request.url.endsWith('.xsl')) event.respondWith(new Response('${xslt}', { headers: { 'content-type': 'text/xml' } }))
     }`
   const pages: Record<string, string> = {
     '/worker': worker,
     '/': `<script>navigator.serviceWorker.oncontrollerchange = () => { location = '/attack' }; navigator.serviceWorker.register('/worker')</script>`,
     '/attack': `${Object.keys(sheets)
       .map((url) => `<link rel=stylesheet href=${url}>`)
-      .join('')}<p>a</p>
+      .join('')}<p>a</p><iframe src=/xml></iframe>
       <script>document.body.offsetWidth; onload = () => fetch('/done')</script>`,
+    '/xml': `<?xml version="1.0"?><?xml-stylesheet type="text/xsl" href="${app}/fake.xsl"?><a/>`,
   }
   const site = createServer(({ url = '' }, response) => {
     if (url === '/done') done.resolve()
-    response.setHeader('content-type', url === '/worker' ? 'text/javascript' : 'text/html').end(pages[url])
+    const type = { '/worker': 'text/javascript', '/xml': 'text/xml' }[url] ?? 'text/html'
+    response.setHeader('content-type', type).end(pages[url])
   }).listen(0, '127.0.0.9')
   await once(site, 'listening')
   stack.defer(() => site.close().closeAllConnections())
