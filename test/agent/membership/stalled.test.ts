@@ -13,7 +13,7 @@ const CUT_MS_MAX = 75_000
 it('is cut after a probe, although stray bytes keep arriving', { timeout: 2 * CUT_MS_MAX }, async () => {
   const [root, victim] = await startNetwork('victim')
   if (victim === undefined) throw new Error('two')
-  const [{ statements }] = await Promise.all([startStatements(victim), startStatements(root)])
+  const [{ statements }, other] = await Promise.all([startStatements(victim), startStatements(root)])
   const ends: Socket[] = []
   const middle = createServer((near) => {
     const far = connect(root.host.ports()[0] ?? 0, '127.0.0.1')
@@ -27,6 +27,8 @@ it('is cut after a probe, although stray bytes keep arriving', { timeout: 2 * CU
   })
   await victim.host.dial([multiaddr(`/ip4/127.0.0.1/tcp/${(middle.address() as AddressInfo).port}`)], soon())
   await until('they compared', () => statements.isCompared(root.peerId))
+  // Otherwise the other end may cut first, and connect directly.
+  await other.statements[Symbol.asyncDispose]()
 
   for (const end of ends) {
     end.unpipe()
@@ -35,6 +37,7 @@ it('is cut after a probe, although stray bytes keep arriving', { timeout: 2 * CU
     onTestFinished(() => clearInterval(trickle))
   }
   statements.probe(root.peerId)
-  await until('it was cut', () => !victim.host.isConnected(root.peerId), CUT_MS_MAX)
-  expect(victim.cuts).toMatchObject([{ why: expect.stringContaining('stalled') }])
+  // The next retry connects again within moments, so `isConnected` could miss the cut.
+  await until('it was cut', () => victim.cuts.length > 0, CUT_MS_MAX)
+  expect(victim.cuts[0]?.why).toBe('stalled')
 })

@@ -376,6 +376,6 @@ it('counts the tables of a policy file before it builds any, but not the bracket
     expect(() => parsePolicy(text)).toThrow('too many tables')
   expect(() => parsePolicy(Array.from({ length: 5_000 }, (_, nth) => `${nth}=0`).join('\n'))).toThrow('too many')
   expect(() => parsePolicy(`a=[${'0,'.repeat(90_000)}]`)).toThrow('too many')
-  expect(() => parsePolicy(JSON.stringify({ ...Array.from({ length: 5_000 }, () => 0) }))).toThrow('too many')
+  expect(() => parsePolicy(`{${Array.from({ length: 5_000 }, (_, nth) => `"${nth}":0`).join()}}`)).toThrow('too many')
   expect(parsePolicy(`# ${many}`)).toEqual([])
 })
