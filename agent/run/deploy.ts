@@ -120,6 +120,7 @@ async function plan(job: Job): Promise<Step[]> {
       spread: wanted.spread,
       existing: new Map(reachable.map(({ slot, peerId }) => [slot - (wanted.slot ?? 0), peerId])),
       holders: new Set(holders.map(({ peerId }) => peerId)),
+      replicated: replicatedOf(site, app).map((one) => one.name),
       isNamed: nodes.length > 0,
     },
     candidates,

@@ -28,6 +28,8 @@ export type Wish = {
   existing: ReadonlyMap<number, string>
   /** Nodes known to have one of the volumes, including those that did not answer. */
   holders: ReadonlySet<string>
+  /** Those of its volumes that this node knows to be replicated. They follow the app. */
+  replicated: readonly string[]
   /** The user chose these nodes by name, so a volume elsewhere does not rule them out. */
   isNamed: boolean
 }
@@ -60,12 +62,13 @@ export function place(wish: Wish, candidates: readonly Candidate[]): Choice[] {
 
 /** An app must not start on an empty volume just because the node with its data is unavailable. */
 function withVolumes(
-  { holders, isNamed, name, replicas }: Wish,
+  { holders, isNamed, name, replicas, replicated }: Wish,
   fitting: Able[],
   candidates: readonly Candidate[],
 ): Able[] {
-  const holding = fitting.filter(({ room }) => room.volumes.length > 0)
-  const rivals = holding.map((one) => one.name)
+  const plainOf = ({ room }: Able) => room.volumes.filter((one) => !replicated.includes(one))
+  const holding = fitting.filter((one) => plainOf(one).length > 0)
+  const rivals = holding.map((one) => `${one.name} (${plainOf(one).join(', ')})`)
   // Their data differs, and any host can claim to have it.
   if (!isNamed && replicas !== 'each' && rivals.length > replicas)
     throw new AgentError(
@@ -76,7 +79,8 @@ function withVolumes(
       },
     )
   if (holding.length > 0) return holding
-  if (holders.size === 0 || isNamed) return fitting
+  const writers = fitting.filter(({ room }) => room.volumes.length > 0)
+  if (holders.size === 0 || isNamed) return writers.length > 0 ? writers : fitting
   const refusal = candidates.find(({ peerId }) => holders.has(peerId))?.refusal
   const why = refusal?.message ?? 'which does not match the request'
   throw new AgentError('failed', `${name} needs a volume on another machine: ${why}`, {

@@ -107,6 +107,8 @@ const room = z.object({
   hasGpu: z.boolean(),
   /** The slots of that name in which even the same app would get a new container. */
   restarts: z.array(slot).max(REPLICAS_MAX).exactOptional(),
+  /** Older nodes refuse a `standby` with `volumeIds`. */
+  checksVolumeIds: z.literal(true).exactOptional(),
 })
 
 export const usage = z.object({

@@ -28,7 +28,7 @@ export function addDown(line: CommandLine): void {
       usage: 'down [project]',
       summary: 'remove what `agent up` started',
       details:
-        'Give the name of a project or its compose file; the default is the file in this directory. Volumes are kept, and the next `agent up` returns to the machine that has the named ones, if that is online. Without a file, --volumes deletes all that are called PROJECT--NAME.',
+        'Give the name of a project or its compose file; the default is the file in this directory. Volumes are kept, and the next `agent up` returns to the machine that has the named ones, if that is online. It asks you to choose if several have some. Without a file, --volumes deletes all that are called PROJECT--NAME.',
       examples: [
         ['down', 'remove the apps of compose.yaml, and keep their data'],
         ['down blog --volumes --yes', 'remove the project blog with its data'],

@@ -262,7 +262,8 @@ export class Host implements AsyncDisposable {
       .filter((one) => one.assignment.name === name)
       .filter((one) => one.supervisor?.exposure || !grants.mayPassTo(peerIdOf(asker.member.key), one.asked()))
       .map(({ assignment }) => assignment.slot)
-    return { freeBytes, instances: this.#instances.size, ...has, hasGpu: gpuDevices().length > 0, restarts }
+    const hasGpu = gpuDevices().length > 0
+    return { freeBytes, instances: this.#instances.size, ...has, hasGpu, restarts, checksVolumeIds: true }
   }
 
   /** Creates or replaces an instance. One that runs this app already stays if it may pass to the new asker, but a job that has ended runs again. */

@@ -57,7 +57,11 @@ export class Volumes implements Supply {
         newVolumes.push(name)
         this.#creators.set(name, container)
         // Once a container has run on it, it may hold the only copy of older data, as after a migration.
-        undo.defer(() => (this.#creators.get(name) === container && !hasRun() ? this.remove(name) : undefined))
+        undo.defer(() =>
+          this.#creators.get(name) === container && !hasRun()
+            ? this.remove(name)
+            : step(`keeping the new volume ${name}, which may have data by now: the next attempt will use it`),
+        )
       } else this.#creators.delete(name)
       const json = { Name, Label: { [OWNER_LABEL]: this.#owner } }
       await this.#podman.call('POST', '/volumes/create', { json }).catch(async (error: unknown) => {

@@ -22,7 +22,7 @@ function refusing(name: string, why: string): Candidate {
 
 function choose(wish: Partial<Wish>, ...candidates: Candidate[]) {
   const usual = { name: 'web', app: {}, replicas: 1, existing: new Map(), holders: new Set<string>(), isNamed: false }
-  return place({ ...usual, ...wish }, candidates)
+  return place({ ...usual, replicated: [], ...wish }, candidates)
 }
 
 const nodesOf = (...args: Parameters<typeof choose>) => choose(...args).map(({ peerId }) => peerId)
@@ -70,8 +70,14 @@ describe('placement', () => {
 
   it('does not guess which of two machines has the right data', () => {
     const both = [node('pi', 1, { volumes: ['data'] }), node('nas', 8, { volumes: ['data', 'new'] })]
-    expect(() => choose({}, ...both)).toThrow('several machines have volumes')
+    expect(() => choose({}, ...both)).toThrow('several machines have volumes for web: pi (data), nas (data, new)')
     expect(nodesOf({ replicas: 2 }, ...both)).toEqual(['nas', 'pi'])
+  })
+
+  it('lets replicated volumes follow the app, even away from their writer to a plain one', () => {
+    const both = [node('pi', 1, { volumes: ['db'] }), node('nas', 8, { volumes: ['logs'] }), node('desk', 16)]
+    expect(nodesOf({ replicated: ['db', 'logs'] }, ...both)).toEqual(['nas'])
+    expect(nodesOf({ replicated: ['logs'] }, ...both)).toEqual(['pi'])
   })
 
   it('avoids a node that would create an empty namesake of a replicated volume', () => {
