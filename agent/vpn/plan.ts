@@ -21,7 +21,13 @@ import type { Device, Site } from './site.ts'
 /** A network in which the VPN is up. */
 export type Joined = { site: Site; choice: Choice; devices: readonly Device[] }
 /** A subnet behind other members. `why` is set if this machine cannot use it, and otherwise `ports`. */
-export type Route = { subnet: string; site: Site; peerId: string; ports?: Ports; why?: 'route:offer' | 'route:use' }
+export type Route = {
+  subnet: string
+  site: Site
+  peerId: string
+  ports?: Ports
+  why?: 'route:offer' | 'route:use' | 'denied'
+}
 export type Plan = Pick<
   Wanted,
   'peers' | 'uses' | 'offers' | 'input' | 'output' | 'reached' | 'forward' | 'denied' | 'guests'
@@ -35,18 +41,18 @@ type Party = { judged: Judged; key: string; addresses: string[]; untilMs: number
 /** `routes` has the one that is chosen for each subnet. */
 export function planOf(joined: readonly Joined[], { exit }: Pick<Choices, 'exit'>, routes: readonly Route[]): Plan {
   const contested = contestedAddresses(joined)
+  const taken = Map.groupBy(routes, ({ peerId }) => peerId)
   const plan: Plan = {
     peers: [],
     uses: [...routes.map(({ subnet }) => subnet), ...(exit ? ['exit'] : [])],
     offers: [],
     input: [],
-    reached: routes.map(({ subnet, ports }) => ({ to: subnet, ...(ports && !isEverything(ports) && { ports }) })),
+    reached: routes.map((route) => reachedIn(route, taken.get(route.peerId) ?? [])),
     forward: [],
     guests: [],
   }
   const denied: Denied = []
   const output: Output = []
-  const taken = Map.groupBy(routes, ({ peerId }) => peerId)
   for (const { site, choice, devices } of joined) {
     const { membership, id } = site.network
     const partyOf = (judged: Judged, key: string, untilMs: number): Party => {
@@ -75,6 +81,22 @@ export function planOf(joined: readonly Joined[], { exit }: Pick<Choices, 'exit'
     for (const guest of guests) addVisits(plan, membership, guest, members)
   }
   return withDenied({ ...plan, output, peers: merged(plan.peers) }, denied)
+}
+
+/** A router also lets through what is granted for its wider subnets. `all` are its routes. */
+function reachedIn({ subnet }: Route, all: readonly Route[]): NonNullable<Wanted['reached']>[number] {
+  const granted = all.flatMap((one) => (one.ports && contains(one.subnet, subnet) ? one.ports : []))
+  const unionOf = (protocol: 'tcp' | 'udp') => {
+    const ranges: [number, number][] = []
+    for (const [first, last] of granted.flatMap((one) => one[protocol]).sort(([a], [b]) => a - b)) {
+      const before = ranges.at(-1)
+      if (before !== undefined && before[1] >= first - 1) before[1] = Math.max(before[1], last)
+      else ranges.push([first, last])
+    }
+    return ranges.slice(0, ITEMS_MAX)
+  }
+  const ports = { ping: granted.some(({ ping }) => ping), tcp: unionOf('tcp'), udp: unionOf('udp') }
+  return { to: subnet, ...(!isEverything(ports) && { ports }) }
 }
 
 /** The exit checks the grant too, but one that ignored the policy would keep all of this machine's traffic. */
@@ -144,8 +166,8 @@ export function routesOf(joined: readonly Joined[]): Route[] {
       const isDenied = routes.length === 0 ? undefined : offerDenied(grants, from, to)
       return routes.map((subnet): Route => {
         const route = { subnet, site, peerId: member.peerId }
-        if (!membership.allows(member, `route:offer ${subnet}`) || isDenied?.(subnet))
-          return { ...route, why: 'route:offer' }
+        if (!membership.allows(member, `route:offer ${subnet}`)) return { ...route, why: 'route:offer' }
+        if (isDenied?.(subnet)) return { ...route, why: 'denied' }
         const portsFor = portsAt(verbsIn(membership), `route:use ${subnet}`)
         const ports = portsFor((verb) => membership.decide(membership.self, member, verb).allowed)
         return isNothing(ports) ? { ...route, why: 'route:use' } : { ...route, ports }

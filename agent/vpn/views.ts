@@ -189,6 +189,15 @@ function routeViews({ tunnel, choices }: Vpn): RouteView[] {
     }),
   )
   const subnets = routesOf(joined).map(({ site, peerId, subnet, why }) => {
+    // No grant helps against a denial of an overlapping subnet.
+    if (why === 'denied')
+      return view(
+        site,
+        peerId,
+        subnet,
+        'not allowed',
+        `agent policy show --network ${site.network.name} | grep route:offer`,
+      )
     const lacking = why === 'route:offer' ? peerId : site.network.self
     if (why !== undefined) return view(site, peerId, subnet, 'not allowed', grant(site, lacking, `${why} ${subnet}`))
     if (!allows(status.allowed, 'use', subnet))

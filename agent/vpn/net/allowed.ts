@@ -48,20 +48,24 @@ export function permitted(wanted: Wanted, allowed: readonly string[], nowMs: num
       isOver(untilMs) ? addresses : ends.flatMap((end) => (isOver(end.untilMs) ? end.of : [])),
     ),
   )
-  // An exit may send from any address that no other peer has, so an ended one must leave the rules too.
+  // An exit sends from and receives for any address that no other peer has, so an ended one must leave the rules too.
   const isValid = (address: string) => isInside(address) && !ended.has(address)
+  const peers = wanted.peers
+    .filter(({ untilMs }) => !isOver(untilMs))
+    .map((peer) => ({
+      ...peer,
+      addresses: peer.addresses.filter(isValid),
+      ...(peer.vpcs && { vpcs: peer.vpcs.filter(isInside) }),
+      routes: peer.routes.filter((to) => uses.has(to) && !ended.has(to)),
+    }))
+  const routed = new Set(peers.flatMap(({ routes }) => routes))
   return {
     ...wanted,
     uses: [...uses],
     offers,
-    peers: wanted.peers
-      .filter(({ untilMs }) => !isOver(untilMs))
-      .map((peer) => ({
-        ...peer,
-        addresses: peer.addresses.filter(isValid),
-        ...(peer.vpcs && { vpcs: peer.vpcs.filter(isInside) }),
-        routes: peer.routes.filter((to) => uses.has(to) && !ended.has(to)),
-      })),
+    peers,
+    ...(wanted.output && { output: wanted.output.map((grant) => ({ ...grant, to: grant.to.filter(isValid) })) }),
+    ...(wanted.reached && { reached: wanted.reached.filter(({ to }) => routed.has(to)) }),
     ...(wanted.containers && { containers: wanted.containers.filter(isInside) }),
     circuits: toldMs + CIRCUIT_LEASE_MS > nowMs ? circuits : [],
     input: wanted.input

@@ -176,6 +176,8 @@ function sending(wanted: Wanted): string[] {
       'icmp type { destination-unreachable, time-exceeded } accept',
       'icmpv6 type { destination-unreachable, packet-too-big, time-exceeded } accept',
       'ct direction reply jump replying',
+      // The machine's own firewall may exempt a server's port from tracking.
+      'ct state untracked jump replying',
       ...reachable(wanted, REQUEST),
       REFUSE,
     ]),

@@ -5,7 +5,16 @@ import { effectsOf } from '../../../agent/members/policy-preview.ts'
 import { LEASES_MAX, servedAmong } from '../../../agent/run/vpc/addresses.ts'
 import { permitted } from '../../../agent/vpn/net/allowed.ts'
 import { ITEMS_MAX, WANTED_BYTES_MAX, type Wanted, wanted } from '../../../agent/vpn/net/wanted.ts'
-import { deniedAt, type Joined, merged, offerDenied, portsAt, withDenied } from '../../../agent/vpn/plan.ts'
+import {
+  deniedAt,
+  type Joined,
+  merged,
+  offerDenied,
+  planOf,
+  portsAt,
+  type Route,
+  withDenied,
+} from '../../../agent/vpn/plan.ts'
 import { withVpcs } from '../../../agent/vpn/vpc-plan.ts'
 import { fromHex } from '../../../protocols/hex.ts'
 import { decide, grantsOf } from '../../../protocols/membership/policy.ts'
@@ -20,6 +29,17 @@ const verbs = fc.subarray(
   { maxLength: 8 },
 )
 const member = { name: 'a', labels: {} }
+
+it('may send into a subnet what is granted for a wider one of the same router', () => {
+  const route = (subnet: string, peerId: string, tcp: number[]) =>
+    ({ subnet, peerId, ports: { ping: false, tcp: [tcp], udp: [] } }) as unknown as Route
+  const routes = [
+    route('10.1.0.0/24', 'a', [20, 30]),
+    route('10.1.0.0/16', 'a', [25, 40]),
+    route('10.0.0.0/8', 'b', [1, 2]),
+  ]
+  expect(planOf([], {}, routes).reached?.map(({ ports }) => ports?.tcp)).toEqual([[[20, 40]], [[25, 40]], [[1, 2]]])
+})
 
 it.each(['net:connect', SUBNET])('opens exactly the ports that the policy allows for %s', (head) => {
   fc.assert(
@@ -164,7 +184,10 @@ describe('the helper', () => {
       { key, addresses: [early], routes: ['exit'], untilMs: 2 },
     ])
     const input = [{ from: [early, late], ports: { ping: true, tcp: [], udp: [] } }]
-    const at = (nowMs: number) => permitted(wanted.parse({ ...greedy, peers, input }), ['use exit'], nowMs, 1)
+    const output = input.map(({ from, ports }) => ({ to: from, ports }))
+    const state = wanted.parse({ ...greedy, peers, input, output, reached: [{ to: '10.1.0.0/16' }] })
+    const at = (nowMs: number) => permitted(state, ['use exit'], nowMs, 1)
+    expect(at(2)).toMatchObject({ output: [{ to: [late] }], reached: [] })
     expect(at(1)).toMatchObject({ peers: [{ addresses: [late, early], routes: ['exit'] }], input })
     expect(at(2)).toMatchObject({ peers: [{ addresses: [late], routes: [] }], input: [{ from: [late] }] })
     expect(at(3)).toMatchObject({ peers: [], input: [] })
