@@ -40,10 +40,12 @@ export function prepareServiceState(user: string): void {
     chownSync(SERVICE_STATE, account.uid, account.gid)
 }
 
-/** The users to whom root hands a node's keys: the service's, and whoever ran sudo. Anyone else may just have created the directory first. */
-export function trustedOwners(): number[] {
+/** The users to whom root hands a node's keys: whoever ran sudo, and the service's in its own directory. Anyone else may just have created the directory first. */
+export function trustedOwners({ isServices }: { isServices: boolean }): number[] {
   if (process.getuid?.() !== 0) return []
-  return [serviceUid(), Number(process.env.SUDO_UID)].filter((uid): uid is number => Number.isInteger(uid))
+  return [isServices ? serviceUid() : undefined, Number(process.env.SUDO_UID)].filter((uid): uid is number =>
+    Number.isInteger(uid),
+  )
 }
 
 /** The owner of the service's directory, unless a user has mounted something over it. */

@@ -20,6 +20,7 @@ import { runCommand } from '../../install/machine.ts'
 import { removeTrees } from '../../install/mounts.ts'
 import { loadConfig } from '../../keys.ts'
 import { printable, shellWord } from '../../printable.ts'
+import { isFixedByRoot } from '../../shared-directory.ts'
 import { prepareServiceState, trustedOwners } from '../../state/owner.ts'
 import { workOnState } from '../../state-work.ts'
 import { holdService } from '../../systemd/service-hold.ts'
@@ -74,6 +75,8 @@ export function addRestore(line: CommandLine): void {
     if (mayRun) await removeTrees(runCommand, [SERVICE_RUNTIME]).catch(() => undefined)
     if (file === undefined) return await undo(directory, terminal, isJson)
     if (isRoot && directory === SERVICE_STATE) prepareServiceState(SERVICE_NAME)
+    // An intruder could make its own link lead there for a moment.
+    const isServices = directory === SERVICE_STATE || (isFixedByRoot(directory) === true && isServiceState(directory))
     const configPlace = isService || directory === SERVICE_STATE ? SERVICE_CONFIG : configFile(process.env)
     const { manifest, replaced, config, damagedBlobs, links, unknown, directoryBytes, repositories, ended } =
       await workOnState('restore', {
@@ -84,7 +87,7 @@ export function addRestore(line: CommandLine): void {
         // With --state, the user's other nodes would read it too.
         configFile: isRoot || options.state !== undefined || configPlace === SERVICE_CONFIG ? undefined : configPlace,
         replace: options.replace === true,
-        trustedOwners: trustedOwners(),
+        trustedOwners: trustedOwners({ isServices }),
         pid: process.pid,
       })
     const { peerId, name, made } = manifest

@@ -126,6 +126,15 @@ describe('a user’s mount that denies its own existence', needs('mounts', 'fuse
   })
 })
 
+it('the service’s user gets a node’s keys only in the service’s directory', needs('mounts'), () => {
+  const asking = `import('${MODULE}').then(({ trustedOwners }) => console.log(JSON.stringify([true, false].map((isServices) => trustedOwners({ isServices })))))`
+  const script = `mount -t tmpfs none /var && install -do ${OTHER} /var/lib/undernet && env -u SUDO_UID "$0" -e "$1"`
+  const { stdout } = spawnSync('unshare', ['--mount', 'sh', '-c', script, process.execPath, asking], {
+    encoding: 'utf8',
+  })
+  expect(JSON.parse(stdout)).toEqual([[OTHER], []])
+})
+
 it('root opens no database in a directory that others could have filled since it looked', needs('root'), () => {
   const [own, sticky, others] = [directory('closed', 0o700), directory('sticky', 0o1777), directory('others', 0o700)]
   lchownSync(others, OTHER, OTHER)
