@@ -14,7 +14,15 @@ import { printable } from '../../printable.ts'
 import type { DoctorResult } from '../api.ts'
 import { checkConfig, checkKernel, checkPorts, checkRunDirectory, checkSilence, checkState } from './checks.ts'
 import { type Machine, thisMachine } from './machine.ts'
-import { checkAddresses, checkClock, checkDns, checkEngines, checkGlobalDns, checkNix } from './programs.ts'
+import {
+  checkAddresses,
+  checkClock,
+  checkDns,
+  checkEngines,
+  checkExposure,
+  checkGlobalDns,
+  checkNix,
+} from './programs.ts'
 
 /** Hundreds of findings. */
 const REPLY_LENGTH_MAX = 256 * 1024
@@ -55,6 +63,8 @@ async function ordinaryChecks(client: Session['client'], machine: Machine): Prom
   const { checks, config } = checkConfig()
   checks.push(...checkInstallation(new Root(), (path) => machine.read(path)), ...checkRunDirectory())
   checks.push(...(await checkAddresses(new Root(), machine)), ...checkGlobalDns(machine), ...(await checkKernel()))
+  checks.push(...(await checkExposure(new Root(), machine)))
+  const isNew = ({ id }: Check) => !checks.some((one) => one.id === id)
   if (running instanceof AgentError) {
     checks.push(checkSilence(running))
     if (config !== undefined && running.code === 'not-running')
@@ -62,10 +72,11 @@ async function ordinaryChecks(client: Session['client'], machine: Machine): Prom
     return [...checks, ...(await orInvalid(checkNix(client, machine))), ...(await checkClock(machine))]
   }
   // Both this command and the agent check the configuration; report an error once.
-  const reported = running.filter(({ id }) => !checks.some((one) => one.id === id))
-  checks.push({ id: 'agent', name: 'agent', state: 'ok', message: 'running and responding' }, ...reported)
+  const reported = running.filter(isNew)
+  const agent: Check = { id: 'agent', name: 'agent', state: 'ok', message: 'running and responding' }
   const beside = [checkNix(client, machine, running), checkEngines(client, machine), checkDns(client, machine)]
-  return [...checks, ...(await Promise.all([...beside.map(orInvalid), checkClock(machine)])).flat()]
+  const others = (await Promise.all([...beside.map(orInvalid), checkClock(machine)])).flat()
+  return [...checks, agent, ...reported, ...others.filter(isNew)]
 }
 
 /** A compromised agent must not hide this command's own findings by making it fail. */

@@ -184,6 +184,15 @@ export function checkGlobalDns(machine: Machine): Check[] {
   return isGlobal ? [{ id: 'dns.global', name: 'dns', state: 'failed', ...GLOBAL_DNS }] : []
 }
 
+/** What a break-in could lead to. It goes by root's own files, since an intruder could refuse to answer. */
+export async function checkExposure(root: Root, machine: Machine): Promise<Check[]> {
+  const read = (path: string) => machine.read(path)
+  const isNixos = machine.exists('/etc/NIXOS') && hasService((path) => machine.exists(path))
+  const hasNix = isNixos || marksIn(root.directory, read).some(({ part }) => part === 'nix')
+  const hasNames = read(DNSMASQ_CONF) !== undefined || machine.exists(`/etc/systemd/system/${DNS_UNIT}`)
+  return [...(hasNix ? checkDaemonUsers(read) : []), ...(hasNames ? await checkDnsmasq(machine) : [])]
+}
+
 /** Checks that the system resolver forwards service names to the agent. */
 export async function checkDns(client: Asked, machine: Machine): Promise<Check[]> {
   const conf = await dnsConfOf(client).catch(unlessInvalid)

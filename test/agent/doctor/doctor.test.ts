@@ -34,6 +34,7 @@ import {
   checkClock,
   checkDns,
   checkEngines,
+  checkExposure,
   checkGlobalDns,
   checkNix,
 } from '../../../agent/doctor/commands/programs.ts'
@@ -545,6 +546,7 @@ describe('beside the agent', () => {
     expect(await besideFilter(454, 'Link 5 (undernet-names): 127.0.0.1:454')).toEqual(['dns'])
     const forLan = { ...lost, run: async () => '812\n', read: () => 'server=/home.internal/127.0.0.1#7453\n' }
     expect(ids(await checkDns(dns, forLan))).toContain('dns.dnsmasq')
+    expect(ids(await checkExposure(new Root(), forLan))).toContain('dns.dnsmasq')
     const lying = { ...dns, get: async () => ({ domains: ['a\nDNS=10.0.0.1'] }) as never }
     await expect(checkDns(lying, machine())).rejects.toThrow('invalid response')
     const searching = (list: string) => checkDns(dns, machine({ read: () => `search ${list}\n`, exists: () => true }))
