@@ -1,7 +1,7 @@
 /**
  * Limits the inbound streams of one protocol across all peers. Members and strangers are counted separately, so strangers can never block a member. At
  * the limit, an idle stream is evicted (yielding.ts). If none is idle, the new stream is refused, unless another address range or a neighbour holds far more,
- * another network holds more, or a stranger's range holds none. Peers that were of use have a reserve among the strangers (reserve.ts).
+ * another network holds more, or a stranger's range or address holds none. Peers that were of use have a reserve among the strangers (reserve.ts).
  *
  * A handler may outlive its stream. Such handlers are limited too, or a peer could start any number by resetting its streams.
  */
@@ -141,5 +141,9 @@ export function leavingFor<One extends Holder>(
   const ofRange = alike.filter((one) => one.group === group)
   const neighbour = yielding(ofRange, group)
   const hostCountOf = (one: string | undefined) => ofRange.filter((other) => other.host === one).length
-  return hostCountOf(neighbour?.host) > UNFAIR_FACTOR * (hostCountOf(host) + 1) ? neighbour : undefined
+  if (hostCountOf(neighbour?.host) > UNFAIR_FACTOR * (hostCountOf(host) + 1)) return neighbour
+  if (isMember || hostCountOf(host) > 0) return undefined
+  // An address gets its first slot from whoever is then left with no fewer.
+  if (hostCountOf(neighbour?.host) > 1) return neighbour
+  return heldBy(busy.group) > heldBy(group) + 1 ? busy : undefined
 }

@@ -71,6 +71,18 @@ describe('streams of one protocol', () => {
     expect(newcomer?.status).toBe('open')
   })
 
+  test.each([
+    [2, 2, 2, 2],
+    [1, 4, 3],
+  ])('make room for an address that has none, beside a neighbour with %i', (...counts) => {
+    const served = new ServedStreams({ maxStreams: MAX, maxInboundStreams: MAX })
+    const admits = (group: string, host: string) => served.admits(streamPair()[0], { isMember: false, group, host })
+    const flood = () => counts.map((length, nth) => Array.from({ length }, () => admits(`${nth}`, `${nth}.66`)))
+    flood()
+    expect([admits('0', '0.1'), admits('0', '0.1')]).toEqual([true, false])
+    expect(flood().flat()).not.toContain(true)
+  })
+
   test('of one IPv6 site give way like those of one range', () => {
     const served = new ServedStreams({ maxStreams: MAX, maxInboundStreams: MAX })
     for (let nth = 0; nth < MAX; nth++) ask(served, `2001:db8:1:${nth}00`)
