@@ -35,7 +35,7 @@ const progressLine = z.object({
   type: z.literal('progress'),
   doneBytes: count,
   totalBytes: count,
-  /** The publisher's peer id, in a line before the download, if it shares no closed network with this node. */
+  /** The publisher's peer id, in a line before the download, if it shares no closed network with this node, or `unknown`. */
   stranger: z.string().exactOptional(),
 })
 export type ProgressLine = z.infer<typeof progressLine>

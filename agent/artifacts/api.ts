@@ -126,7 +126,7 @@ const fetchResult = z.object({
   artifact: z.object({
     ...artifactFields,
     publisher: artifactFields.publisher.exactOptional(),
-    /** The publisher's peer id, if it shares no closed network with this node. */
+    /** The publisher's peer id, if it shares no closed network with this node. `unknown` for a CID that no member lists in the open network. */
     stranger: z.string().exactOptional(),
     copied,
     own: artifactFields.own.exactOptional(),

@@ -53,6 +53,7 @@ import { parseCid } from './cid-text.ts'
 import { type LocalCopies, reusableIn } from './local-copies.ts'
 import { partsOf } from './manifest-parts.ts'
 import { checkSize } from './stated-size.ts'
+import { UNKNOWN_STRANGER } from './strangers.ts'
 import { resolveVersion } from './versions.ts'
 
 /** Concurrent fetches. Large blobs compete for bandwidth, while many small ones fit in one round trip. */
@@ -124,7 +125,7 @@ export type FetchedArtifact = {
   entry: Artifact | undefined
   /** Without a record: its pin in a closed network, which remembers what a member called it. */
   kept?: PinnedArtifact | undefined
-  /** The publisher's peer id, if it shares no closed network with this node. */
+  /** The publisher's peer id, if it shares no closed network with this node; or UNKNOWN_STRANGER. */
   stranger?: string
   /** See `Artifacts.isCredited`. */
   isCredited?: boolean
@@ -179,7 +180,9 @@ export async function fetchByRef(
       ? records.find(({ body }) => body.type === facts.type && (body.type !== 'nix' || body.root === facts.root))
       : first
     if (listed === undefined) {
-      const kept = content.pins.find(text, network).find((one) => one.cid === text && network !== OPEN_NETWORK_ID)
+      const isOpen = network === OPEN_NETWORK_ID
+      if (isOpen) onProgress(0, 0, UNKNOWN_STRANGER)
+      const kept = content.pins.find(text, network).find((one) => one.cid === text && !isOpen)
       const fetchUnlisted = async () => {
         const { type } = kept ?? facts ?? (await factsOf(cid, terms, signal))
         return await fetchArtifact(cid, { ...terms, ...(kept && { name: kept.name }), type }, signal)
@@ -195,7 +198,8 @@ export async function fetchByRef(
         const next = `It was looked for in the network ${networks.localName(network)}. ${other}`
         throw new AgentError('not-found', message, { cause: error, ...(networks.byDefault() && { next }) })
       })
-      return { cid, network, entry: undefined, kept, fetched, digests: digestsOf(cid, fetched, []) }
+      const stranger = isOpen && { stranger: UNKNOWN_STRANGER }
+      return { cid, network, entry: undefined, kept, ...stranger, fetched, digests: digestsOf(cid, fetched, []) }
     }
   }
   const entry = listed ?? (await resolveName({ ref, network: wanted }, given, signal))

@@ -154,7 +154,7 @@ function resultOf(
     description: '',
     sizeBytes,
   }
-  return { artifact: { ...unnamed, ...closure }, parts }
+  return { artifact: { ...unnamed, ...closure, ...(stranger && { stranger }) }, parts }
 }
 
 export function viewOf(artifact: Artifact, networks: RunningNetworks): ArtifactView {

@@ -44,7 +44,7 @@ const pin = z.object({
   /** For a Nix closure: its store path, and the number of paths. */
   root: z.string().exactOptional(),
   pathCount: count.exactOptional(),
-  /** Only in the reply to pinning: the publisher's peer id, if it shares no closed network with this node. */
+  /** Only in the reply to pinning: the publisher's peer id, if it shares no closed network with this node, or `unknown`. */
   stranger: z.string().exactOptional(),
 })
 export type PinView = z.infer<typeof pin>

@@ -20,7 +20,7 @@ import type { FetchEvent, FetchedArtifact, FetchResult, History, Resolved } from
 import { awaitFetch, namingStranger } from './fetching.ts'
 import { checkOrigin, type Named, savedOrigin, saveOrigin } from './origin.ts'
 import { checkRoomForAll, type Destination, type Kept, type Placed, place } from './place.ts'
-import { artifactText, sourceLines } from './search.ts'
+import { artifactText, strangerLines } from './search.ts'
 
 const PEER_ID = /^12D3KooW\w{44}$/
 const VERSION_SUFFIX = /@\d+$/
@@ -237,7 +237,7 @@ async function versionDigests(
 function report({ terminal }: Session, { artifact, files, changes }: Got, to: string, tookMs: number): void {
   const [first] = files
   const rate = first?.isNew && !changes ? `, ${showSize(artifact.sizeBytes / (tookMs / 1_000))}/s` : ''
-  terminal.print(`Got ${artifactText(artifact)}: ${showMs(tookMs)}${rate}`, ...sourceLines(artifact))
+  terminal.print(`Got ${artifactText(artifact)}: ${showMs(tookMs)}${rate}`, ...strangerLines(artifact))
   if (artifact.type !== 'nix') {
     const changed = changes
       ? `: ${changes.written} added or changed, ${changes.removed} removed, ${showSize(changes.receivedBytes)} received`

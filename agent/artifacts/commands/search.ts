@@ -8,7 +8,7 @@ import { defaultNetwork } from '../../members/commands/network-named.ts'
 import { imageTable } from '../../oci/commands/image.ts'
 import { printable, shellWord } from '../../printable.ts'
 import type { ArtifactDetail, ArtifactView, FetchedArtifact, SearchResult } from '../api.ts'
-import { isStrangers } from '../strangers.ts'
+import { isStrangers, UNKNOWN_STRANGER } from '../strangers.ts'
 
 const LIMIT_DEFAULT = 50
 /** Strangers can list any number, which would push the publisher off the screen. */
@@ -94,13 +94,9 @@ export function artifactText({ name, type, pathCount, version, sizeBytes, networ
   return `${printable(name)} (${type}, ${paths}${showSize(sizeBytes)}${version === undefined ? '' : `, version ${Number(version)}`}) in ${network === OPEN ? 'the open network' : printable(network)}`
 }
 
-/** Follows the report of a download. Content that nobody known lists is named after its CID. */
-export function sourceLines(got: { stranger?: string; network?: string | null; name: string; cid: string }): string[] {
-  const isUnlisted = got.network === OPEN && got.name === got.cid
-  return isUnlisted ? ['  It matches its CID, but no member lists it: it comes from strangers.'] : strangerLines(got)
-}
-
+/** Follows the report of a download. */
 export function strangerLines({ stranger }: { stranger?: string }): string[] {
+  if (stranger === UNKNOWN_STRANGER) return ['  No member lists this CID, so it may come from a stranger.']
   return stranger === undefined ? [] : [`  Published by a stranger: ${printable(stranger)}`]
 }
 

@@ -2,7 +2,7 @@
 
 import type { Command } from 'commander'
 import { awaitFetch } from '../../artifacts/commands/fetching.ts'
-import { sourceLines } from '../../artifacts/commands/search.ts'
+import { strangerLines } from '../../artifacts/commands/search.ts'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { Interrupted } from '../../cli/interruption.ts'
 import { count, showShortDuration, showSize } from '../../cli/measures.ts'
@@ -36,7 +36,7 @@ export function addPin(line: CommandLine): void {
         name: ref,
       })
       if (isJson) return terminal.json(pin)
-      terminal.print(`Pinned ${pinText(pin)}`, `  ${pin.cid}`, ...sourceLines(pin))
+      terminal.print(`Pinned ${pinText(pin)}`, `  ${pin.cid}`, ...strangerLines(pin))
       if (pin.inStore > 0)
         terminal.note(`  ${count(pin.inStore, 'part')} of it in the Nix store: use a GC root to keep them there.`)
     } catch (error) {
