@@ -21,6 +21,9 @@ export const SEARCHED_HOSTS: ReadonlyMap<string, string> = new Map([
   ['instance-data', 'programs on Amazon EC2 take their settings from it'],
 ])
 
+/** The service of `agent dashboard --share`. A member with that name would hide it. */
+export const SHARED_SERVICE = 'undernet-dashboard'
+
 /** A client tries every address of a name, so another's container under one of these would get what is meant for a local server that is down. */
 export const LOOPBACK_HOSTS: ReadonlySet<string> = new Set([
   'localhost',

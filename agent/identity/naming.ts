@@ -5,7 +5,7 @@ import { invitedAs, isNamedByRoot } from '../../protocols/membership/name-origin
 import { type Grant, namesIn, rulesOf } from '../../protocols/membership/policy.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
-import { SEARCHED_HOSTS } from '../reserved-names.ts'
+import { SEARCHED_HOSTS, SHARED_SERVICE } from '../reserved-names.ts'
 import type { GivenNames, Named } from './given-names.ts'
 import type { IssuedCertificates } from './issued-certificates.ts'
 import { memberNameFor } from './member-names.ts'
@@ -13,10 +13,10 @@ import type { Membership } from './membership.ts'
 import type { PolicyHistory } from './policy-history.ts'
 
 /**
- * Only for invitations that specify them. `everyone` means all members in `agent allow`, and programs trust the searched hosts.
+ * Only for invitations that specify them. `everyone` means all members in `agent allow`, programs trust the searched hosts, and the dashboard needs its name.
  * The rest, like the network's own name, would make `publisher/name` look like the name of an image.
  */
-const SPECIAL_NAMES = ['everyone', 'localhost', 'open', ...SEARCHED_HOSTS.keys()]
+const SPECIAL_NAMES = ['everyone', 'localhost', 'open', SHARED_SERVICE, ...SEARCHED_HOSTS.keys()]
 
 /** Whether something would lose the name if the member with this key took it. A name is self-chosen unless an issuer's user typed it. */
 export type NameUse = (name: string, key: Uint8Array, isSelfChosen: boolean) => boolean

@@ -3,7 +3,6 @@ import type { ComponentChildren } from 'preact'
 import { useState } from 'preact/hooks'
 import { showMs, showShortDuration } from '../cli/measures.ts'
 import type { Opened } from '../dashboard/api.ts'
-import { SHARED_SERVICE } from '../dashboard/shared-service.ts'
 import { changePermission } from '../members/permissions/block.tsx'
 import { command, confirm, Field, Form, NAME_FIELD, notify, perform, showDialog } from '../page/actions.tsx'
 import { at, call, isReadOnly } from '../page/api.tsx'
@@ -23,6 +22,7 @@ import {
   Sentence,
   type Tone,
 } from '../page/parts.tsx'
+import { SHARED_SERVICE } from '../reserved-names.ts'
 import type { ConfinedStatus } from '../status/api.ts'
 import type { Uptime } from '../uptime/api.ts'
 import type { InstanceView, PortList, ServiceList, ServiceView, TraceResult } from './api.ts'

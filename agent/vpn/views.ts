@@ -196,7 +196,7 @@ function routeViews({ tunnel, choices }: Vpn): RouteView[] {
         peerId,
         subnet,
         'not allowed',
-        `agent policy show --network ${site.network.name} | grep route:offer`,
+        `agent policy show --network ${site.network.name} | grep route:offer  # remove the denial that overlaps it`,
       )
     const lacking = why === 'route:offer' ? peerId : site.network.self
     if (why !== undefined) return view(site, peerId, subnet, 'not allowed', grant(site, lacking, `${why} ${subnet}`))

@@ -151,7 +151,7 @@ describe('names', () => {
     issuer.setPolicy(net, [grant('name:boss'), grant('name:db*'), grant('*', 'name:vault'), grant('name:*')])
     expect(issuer.nameFor(net, key, 'boss')).toMatch(/^boss-[a-z2-7]{5}$/)
     expect(issuer.nameFor(net, key, 'vault')).toMatch(/^vault-/)
-    for (const name of ['payroll', 'everyone', 'wpad', 'metadata', 'localhost', 'open', 'lab'])
+    for (const name of ['payroll', 'everyone', 'wpad', 'metadata', 'localhost', 'open', 'undernet-dashboard', 'lab'])
       expect(issuer.nameFor(net, key, name)).toMatch(new RegExp(`^${name}-`))
     expect(issuer.nameFor(net, key, 'web', 'payroll')).toBe('payroll')
     expect(issuer.nameFor(net, key, 'db1')).toMatch(/^node-/)
