@@ -1,7 +1,7 @@
 /** Recognises a mounted volume under any path. Its writers choose the owners of its files, root included, so ownership proves nothing there. */
 import { closeSync, constants, openSync, readFileSync, statfsSync } from 'node:fs'
 import { O_PATH } from './exact-path.ts'
-import { mountLineOf } from './true-owner.ts'
+import { mountLineOf } from './mount-table.ts'
 
 /** See statfs(2). */
 const BTRFS_MAGIC = 0x9123683e

@@ -12,6 +12,7 @@ import {
 } from 'node:fs'
 import { AgentError } from './error.ts'
 import { O_PATH } from './exact-path.ts'
+import { mountLineOf } from './mount-table.ts'
 
 /** See statfs(2). */
 const FUSE_MAGIC = 0x65735546
@@ -63,21 +64,13 @@ export function mounterOf(fd: number): { uid: number; gid: number } | undefined 
   if (line === undefined) return mayBeFuse(fd) ? { uid: NO_UID, gid: NO_UID } : undefined
   // The user chooses the other fields, but spaces in them are escaped.
   const [, uid, gid] = /,user_id=([1-9]\d*),group_id=(\d+)/.exec(line.slice(line.lastIndexOf(' '))) ?? []
-  return uid === undefined || isInUserNamespace() ? undefined : { uid: Number(uid), gid: Number(gid) }
+  return uid === undefined || isRootOutside(uid) ? undefined : { uid: Number(uid), gid: Number(gid) }
 }
 
-/** The line of /proc/self/mountinfo for the mount that a descriptor is on. */
-export function mountLineOf(fd: number): string | undefined {
-  const id = /^mnt_id:\s*(\d+)/m.exec(readFileSync(`/proc/self/fdinfo/${fd}`, 'latin1'))?.[1]
-  return readFileSync('/proc/self/mountinfo', 'latin1')
-    .split('\n')
-    .find((line) => line.startsWith(`${id} `))
-}
-
-/** There, an inherited mount has the ids of the host. */
-function isInUserNamespace(): boolean {
+/** In a user namespace, an inherited mount has the ids of the host, such as that of the user who is root here. */
+function isRootOutside(uid: string): boolean {
   const map = '/proc/self/uid_map'
-  return existsSync(map) && !readFileSync(map, 'latin1').trim().endsWith(' 4294967295')
+  return existsSync(map) && /^\s*0\s+(\d+)/m.exec(readFileSync(map, 'latin1'))?.[1] === uid
 }
 
 function mayBeFuse(fd: number): boolean {

@@ -2,9 +2,9 @@
  * Gets root past the FUSE mounts that an intruder can put wherever one of our accounts may write. Root cannot even stat such a mount, and it outlives
  * its process. Mounts that root made, such as an administrator's disk, are left alone.
  */
-import { readFileSync } from 'node:fs'
 import { STOP_SERVICE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
+import { mountLines } from '../mount-table.ts'
 import type { Run } from './machine.ts'
 
 /** Enough for the 1,000 mounts that FUSE allows. Their owner can suspend the process that detaches them. */
@@ -90,11 +90,10 @@ export async function unmountVolumes(run: Run, top: string): Promise<void> {
   await run(['/bin/sh', '-c', `${PAST_FUSE}\nfuse_mounts "$1" / | detach`, 'sh', top])
   // The program is removed only after this.
   const { unmount } = await import('../volumes/disk/kernel.ts')
-  const lines = readFileSync('/proc/self/mountinfo', 'latin1').split('\n')
-  const paths = lines.map((line) => line.split(' ')[4] ?? '')
+  const paths = mountLines().map((line) => line.split(' ')[4] ?? '')
   const volumes = paths.filter((path) => path.startsWith(top) && VOLUME_PATH.test(path.slice(top.length)))
   // Any user can keep the empty directory busy.
-  for (const path of [...volumes.toReversed(), top])
+  for (const path of [top, ...volumes].reverse())
     await unmount(path, path === top ? 'now' : 'if-unused').catch((cause: NodeJS.ErrnoException) => {
       if (cause.code === 'EINVAL' || cause.code === 'ENOENT') return
       throw new AgentError('failed', `cannot unmount ${path}, which may be in use: ${cause.message}`, { cause })

@@ -1,8 +1,8 @@
 /** Finds nix-daemon's socket under every path that leads to it. The service's sandbox hides only the usual one, and /nix may be a bind mount. */
-import { closeSync, existsSync, openSync, readFileSync } from 'node:fs'
+import { closeSync, existsSync, openSync } from 'node:fs'
 import { basename, dirname, join, relative } from 'node:path'
 import { linkTarget, O_PATH, resolveLinks } from '../exact-path.ts'
-import { mountLineOf } from '../true-owner.ts'
+import { mountLineOf, mountLines, unescapedPath } from '../mount-table.ts'
 
 const SOCKET = 'socket'
 
@@ -33,19 +33,18 @@ function aliasesOf(directory: string, rest: string): Alias[] {
   if (line === undefined) return [{ socket: join(directory, rest, SOCKET), place: join(directory, rest) }]
   const own = mountOf(line)
   const inside = join(own.root, relative(own.point, linkTarget(`/proc/self/fd/${fd}`)), rest, SOCKET)
-  const mounts = readFileSync('/proc/self/mountinfo', 'latin1').split('\n').map(mountOf)
-  return mounts
+  return mountLines()
+    .map(mountOf)
     .filter(({ device, root }) => device === own.device && !relative(root, inside).startsWith('..'))
     .map(({ root, point }) => {
       const socket = join(point, relative(root, inside))
       return { socket, place: root === inside ? socket : dirname(socket) }
     })
+    .toArray()
 }
 
 /** See proc_pid_mountinfo(5). */
 function mountOf(line: string) {
-  const unescaped = (field: string) =>
-    field.replace(/\\([0-7]{3})/g, (_, code: string) => String.fromCharCode(Number.parseInt(code, 8)))
-  const [, , device, root = '', point = ''] = Buffer.from(line, 'latin1').toString().split(' ', 5).map(unescaped)
+  const [, , device, root = '', point = ''] = line.split(' ', 5).map(unescapedPath)
   return { device, root, point }
 }

@@ -15,6 +15,7 @@ import type { Writable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { untilAborted } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { mountLines, unescapedPath } from '../../mount-table.ts'
 import { Turns } from '../../turns.ts'
 import type { ImageState } from './disks.ts'
 import type { ImageFiles } from './image-files.ts'
@@ -244,7 +245,7 @@ export class Image {
     }
     if (this.#snapshots) return this.#snapshots
     // This avoids caching everything twice, where the disk allows it.
-    await kernel.useDirectIo(await this.#device()).catch(ignoring('EINVAL'))
+    await kernel.useDirectIo(this.#device()).catch(ignoring('EINVAL'))
     // mkfs sets aside 8 MiB for metadata. If files took all the rest, that would not do for a snapshot.
     if (!(await exists(join(this.#top, 'snapshots')))) await kernel.moveMetadata(this.#top)
     for (const name of ['snapshots', 'incoming']) await mkdir(join(this.#top, name), { recursive: true })
@@ -258,9 +259,9 @@ export class Image {
   }
 
   /** The loop device. Also checks `nosymfollow`, which old kernels ignore. */
-  async #device(): Promise<string> {
-    const lines = (await readFile('/proc/self/mountinfo', 'utf8')).split('\n')
-    const line = lines.findLast((each) => each.split(' ')[4] === this.#top) ?? ''
+  #device(): string {
+    const own = mountLines().filter((each) => unescapedPath(each.split(' ')[4] ?? '') === this.#top)
+    const line = own.toArray().at(-1) ?? ''
     const device = /,nosymfollow\b.* - btrfs (\/dev\/loop\d+) /.exec(line)?.[1]
     if (device === undefined) throw new AgentError('failed', 'volumes need Linux 5.15 or later')
     return device
@@ -279,7 +280,7 @@ export class Image {
     if (fileBytes === sizeBytes && sizeBytes - blocks * bsize < SECTOR_BYTES_MAX) return
     if (sizeBytes < RESIZED_MIB_MIN * 2 ** 20)
       throw new AgentError('usage', `the new size of a volume must be at least ${RESIZED_MIB_MIN} MiB`)
-    const device = await this.#device()
+    const device = this.#device()
     if (sizeBytes > fileBytes) await this.#files.grow(this.#id, fileBytes, sizeBytes)
     await kernel.rereadLoopSize(device)
     await kernel.resizeFileSystem(this.#top, sizeBytes).catch((cause) => {

@@ -1,7 +1,8 @@
 /** Mounts and unmounts FUSE file systems through fusermount3, which needs no root. */
 import { spawn, spawnSync } from 'node:child_process'
-import { closeSync, readFileSync } from 'node:fs'
+import { closeSync } from 'node:fs'
 import { AgentError } from '../../error.ts'
+import { mountLines, unescapedPath } from '../../mount-table.ts'
 
 const SUBTYPE = 'undernet'
 /** As in <sys/socket.h> of Linux. */
@@ -63,11 +64,13 @@ export function unmountSoon(directory: string): void {
 
 /** The directories on which this user has volumes open. Another user could move a mount's path, and so choose what root unmounts. */
 export function openDirectories(): string[] {
-  return readFileSync('/proc/self/mounts', 'utf8')
-    .split('\n')
+  const isOwn = ([type, , options]: string[]) =>
+    type === `fuse.${SUBTYPE}` && options?.includes(`,user_id=${process.getuid?.()},`)
+  return mountLines()
     .map((line) => line.split(' '))
-    .filter(([, , type, options]) => type === `fuse.${SUBTYPE}` && options?.includes(`,user_id=${process.getuid?.()},`))
-    .map(([, path = '']) => path.replace(/\\(\d{3})/g, (_, octal) => String.fromCharCode(Number.parseInt(octal, 8))))
+    .filter((fields) => isOwn(fields.slice(-3)))
+    .map((fields) => unescapedPath(fields[4] ?? ''))
+    .toArray()
 }
 
 function fusermount(args: string[], failure: string, socket?: number): void {

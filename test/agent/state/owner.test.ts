@@ -111,19 +111,32 @@ describe('a user’s mount that denies its own existence', needs('mounts', 'fuse
   }`
 
   it.each([
+    [`0 100000 65536`, 'has mounted a file system'],
+    [`0 ${OTHER} 1`, 'ENOENT'],
+  ])('is a user’s in a user namespace too (%s), unless it may be from whoever is root there', (map, expected) => {
+    const asking = `import('${MODULE}').then(({ ownerOf }) => ownerOf('/var/state')).catch(String).then(console.log)`
+    expect(besideDenier(asking, `echo ${map} >/var/map; mount --bind /var/map /proc/$$/uid_map`)).toMatch(expected)
+  })
+
+  it.each([
     ['state/owner.ts', 'becomeOwner', 'has mounted a file system'],
     ['volumes/disk/root-directory.ts', 'changeableByOthers', /^\/var\/state$/m],
     ['shared-directory.ts', 'isRootsAlone', 'false'],
   ])('does not pass for a missing directory in %s', (file, name, expected) => {
     const module = new URL(`../../../agent/${file}`, import.meta.url).href
     const asking = `import('${module}').then(({ ${name} }) => ${name}('/var/state')).catch(String).then(console.log)`
+    expect(besideDenier(asking)).toMatch(expected)
+  })
+
+  /** What a script prints while the mount is at /var/state. `before` runs in the script's process. */
+  function besideDenier(asking: string, before = ':'): string {
     const script = `set -e; mount -t tmpfs -o mode=755 none /var; mkdir /var/state; exec 3<>/dev/fuse
       mount -ic -t fuse -o fd=3,rootmode=40000,user_id=${OTHER},group_id=${OTHER},allow_other denier /var/state
-      "$0" -e "$1" >/dev/null 2>&1 & "$0" -e "$2"`
+      "$0" -e "$1" >/dev/null 2>&1 & ${before}; exec "$0" -e "$2"`
     const namespaces = ['--mount', '--pid', '--fork', '--kill-child', '--mount-proc']
     const words = [...namespaces, 'sh', '-c', script, process.execPath, DENIER, asking]
-    expect(spawnSync('unshare', words, { encoding: 'utf8' }).stdout).toMatch(expected)
-  })
+    return spawnSync('unshare', words, { encoding: 'utf8' }).stdout
+  }
 })
 
 it('the service’s user gets a node’s keys only in the service’s directory', needs('mounts'), () => {
