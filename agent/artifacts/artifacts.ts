@@ -186,7 +186,7 @@ export class Artifacts implements Disposable {
    */
   withdraw(ref: string): Artifact[] {
     const { publisher } = this.#records
-    const find = (name: string) => this.ownNamed(name) ?? this.#entry({ publisher, name })[0]
+    const find = (name: string) => this.latestNamed(name)
     const named = find(ref)
     const meant = named ? [named] : this.#index.namesOf(publisher, cidOf(ref) ?? '').flatMap((name) => find(name) ?? [])
     if (meant.length === 0) {
@@ -206,6 +206,11 @@ export class Artifacts implements Disposable {
   ownNamed(name: string): Artifact | undefined {
     const record = this.#records.ownAt(ARTIFACT_KIND, name)
     return record && this.#viewOf(record)[0]
+  }
+
+  /** Like `ownNamed`, but also what peers have handed back since a restore. */
+  latestNamed(name: string): Artifact | undefined {
+    return this.ownNamed(name) ?? this.#entry({ publisher: this.#records.publisher, name })[0]
   }
 
   /** Whether this node shares the content under any name. */

@@ -15,7 +15,7 @@ type SharedClosure = Pick<ClosureManifest, 'root' | 'paths'>
 export type PublicationsDeps = {
   /** The network id in hex. */
   network: string
-  artifacts: Pick<Artifacts, 'announce' | 'withdraw' | 'own' | 'ownNames' | 'ownNamed' | 'shares'>
+  artifacts: Pick<Artifacts, 'announce' | 'withdraw' | 'own' | 'ownNames' | 'ownNamed' | 'latestNamed' | 'shares'>
   pins: {
     index: { pinMany(reason: string, digests: readonly Digest[]): void }
     /** Replaces the set of blobs pinned for a reason. Blobs left without a pin are deleted. */
@@ -58,7 +58,7 @@ export class Publications {
 
   /** Publishes under a name, replacing this node's previous publication. Durable when it returns. @throws {AgentError} `taken` */
   publish({ name, body, blobs, manifest, source }: Publication): Artifact {
-    const before = this.#deps.artifacts.ownNamed(name)
+    const before = this.#deps.artifacts.latestNamed(name)
     // Versions are of one kind, so they would all be lost. A Nix closure has none.
     if (before && before.body.type !== 'nix' && before.body.type !== body.type)
       throw new AgentError('taken', `${name} is already published, and its kind is ${before.body.type}`, {

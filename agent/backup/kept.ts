@@ -19,9 +19,10 @@ import { isDiskFull } from '../state/disk.ts'
 import { entriesOf, inside, isDirectory, makePrivate, type Path, remove, trimAllocation } from '../state/entries.ts'
 import { clearInherited } from './inherited.ts'
 
-const BLOBS = 'blobs'
+export const BLOBS = 'blobs'
 const RESTIC = 'restic'
 const PREFIX = /^[0-9a-f]{2}$/
+const DIGEST = /^[0-9a-f]{64}$/
 const UNFINISHED = ['incoming', 'partial', 'uploads']
 const NETWORK_ID = /^[0-9a-f]{64}$/
 /** A network's repositories need four levels. Paths of this many still fit the kernel's limit. */
@@ -32,7 +33,9 @@ const SUBVOLUME_INODE = 256
 export type Survey = {
   /** What has to be deleted before an agent starts. */
   strays: Buffer[]
-  /** How many of them take the place of a blob that the backup lists. */
+  /** Files that look like blobs which arrived after the backup. They may be the only copy of something, or an intruder's. */
+  later: { path: Buffer; name: string; sizeBytes: number }[]
+  /** How many strays take the place of a blob that the backup lists. */
   damagedBlobs: number
   /** Links in place of `blobs`, `restic` or a part of a repository. A person may have made them, and has to be told. */
   links: number
@@ -54,6 +57,7 @@ export async function surveyKept(directory: string, database: string): Promise<S
   const [blobs, restic] = [join(directory, BLOBS), join(directory, RESTIC)]
   const survey: Survey = {
     strays: [],
+    later: [],
     damagedBlobs: 0,
     unknown: 0,
     repositories: 0,
@@ -81,7 +85,10 @@ async function surveyBlobs(directory: string, sizes: Map<string, number>, survey
     for (const { name, path } of keptEntries(prefix.path, directory, survey)) {
       const sizeBytes = name.startsWith(prefix.name) ? sizes.get(name) : undefined
       if (sizeBytes !== undefined && (await isIntact(path, name, sizeBytes))) continue
-      survey.strays.push(path)
+      const stats = lstatSync(path)
+      const isBlob = DIGEST.test(name) && name.startsWith(prefix.name) && stats.isFile() && stats.nlink === 1
+      if (isBlob && sizeBytes === undefined) survey.later.push({ path, name, sizeBytes: stats.size })
+      else survey.strays.push(path)
       if (sizeBytes !== undefined) survey.damagedBlobs++
     }
   }

@@ -34,7 +34,7 @@ import { SCHEMA_VERSIONS } from '../state/schema.ts'
 import { COPY_SUFFIX } from '../state/upgrade.ts'
 import { type BackupManifest, CONFIG_FILE, KEY_DIRECTORY } from './format.ts'
 import { clearInherited } from './inherited.ts'
-import { isKept, surveyKept } from './kept.ts'
+import { BLOBS, isKept, type Survey, surveyKept } from './kept.ts'
 import { readBackup } from './read.ts'
 import { type EndedTokens, endTokens } from './tokens.ts'
 
@@ -69,6 +69,8 @@ export type Restored = {
   config: string | undefined
   /** Blobs that were deleted because they were not as the backup lists them. */
   damagedBlobs: number
+  /** Where the blobs that the backup does not list were moved. */
+  laterContent: { directory: string; items: number; sizeBytes: number } | undefined
   /** Symbolic links that were not kept: `blobs`, `restic` or parts of repositories. */
   links: number
   /** Entries of `blobs` and `restic` that the agent does not use, and that were left. */
@@ -106,26 +108,29 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
     markRestored(arriving)
     // The backup of a restored node has one from that time.
     remove(join(arriving, RESTORED_CONFIG))
-    const { strays, ...found } = await surveyKept(directory, join(arriving, 'state.db')).catch((cause: unknown) => {
-      throw unchangedError(directory, cause)
-    })
+    const { strays, later, ...found } = await surveyKept(directory, join(arriving, 'state.db')).catch(
+      (cause: unknown) => {
+        throw unchangedError(directory, cause)
+      },
+    )
     const restoring = state.file(RESTORING)
-    const { replaced, config } = allOrNothing(directory, (moves) => {
+    const { replaced, config, laterContent } = allOrNothing(directory, (moves) => {
       remove(restoring)
       // The marker of an earlier attempt must outlast a failure of this one.
       if (isUnfinished) mkdirSync(restoring, { mode: 0o700 })
       else moves.makeDirectory(restoring)
       sync(directory)
+      const laterContent = putLaterAside(later, join(directory, BLOBS), now(), moves)
       const aside = putAside(directory, now(), moves)
       for (const name of readdirSync(arriving))
         if (name !== dirname(CONFIG_FILE)) moves.rename(join(arriving, name), state.file(name))
-      return { replaced: aside, config: putConfig(join(arriving, CONFIG_FILE), configFile, directory) }
+      return { replaced: aside, laterContent, config: putConfig(join(arriving, CONFIG_FILE), configFile, directory) }
     })
     sync(directory)
     removeStrays(strays, directory)
     rmdirSync(restoring)
     sync(directory)
-    return { manifest, replaced, config, ended, ...found }
+    return { manifest, replaced, config, laterContent, ended, ...found }
   } finally {
     remove(arriving)
   }
@@ -246,6 +251,16 @@ function putAside(directory: string, time: Date, moves: Moves): string | undefin
   moves.makeDirectory(aside)
   for (const { path, bytes } of there) moves.rename(path, inside(aside, bytes))
   return aside
+}
+
+/** Within `blobs`, which may be another disk. The agent does not look there. */
+function putLaterAside(later: Survey['later'], blobs: string, time: Date, moves: Moves): Restored['laterContent'] {
+  if (later.length === 0) return undefined
+  const directory = join(blobs, asideName(blobs, time))
+  moves.makeDirectory(directory)
+  for (const { path, name } of later) moves.rename(path, join(directory, name))
+  for (const prefix of new Set(later.map(({ name }) => name.slice(0, 2)))) sync(join(blobs, prefix))
+  return { directory, items: later.length, sizeBytes: later.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0) }
 }
 
 /** Syncs too, or a power cut could bring them back after the marker is gone. @throws {AgentError} `failed` */

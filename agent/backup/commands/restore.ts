@@ -44,7 +44,7 @@ export function addRestore(line: CommandLine): void {
       usage: 'restore [file]',
       summary: 'restore a node from a backup; its agent must be stopped',
       details:
-        'The restored node keeps its peer id, its memberships and its records. Its invitations, access tokens and dashboard links end. Content that is already there stays if the backup lists it and it matches its hash, which takes a while to check. Only one machine may run as this node, so never start the old one again. If the service is installed, run this with sudo.',
+        'The restored node keeps its peer id, its memberships and its records. Its invitations, access tokens and dashboard links end. Content that is already there stays if the backup lists it and it matches its hash, which takes a while to check. Later content is moved aside. Only one machine may run as this node, so never start the old one again. If the service is installed, run this with sudo.',
       examples: [
         ['restore node.age', 'asks for the passphrase'],
         ['restore node.age --state ./node --passphrase-file pass', 'into another directory, without a prompt'],
@@ -78,19 +78,19 @@ export function addRestore(line: CommandLine): void {
     // An intruder could make its own link lead there for a moment.
     const isServices = directory === SERVICE_STATE || (isFixedByRoot(directory) === true && isServiceState(directory))
     const configPlace = isService || directory === SERVICE_STATE ? SERVICE_CONFIG : configFile(process.env)
-    const { manifest, replaced, config, damagedBlobs, links, unknown, directoryBytes, repositories, ended } =
-      await workOnState('restore', {
-        file,
-        directory,
-        passphrase: await knownPassphrase(terminal, options.passphraseFile),
-        // The agent wrote the backup, and root trusts its own configuration and the service's: a person has to look at it first.
-        // With --state, the user's other nodes would read it too.
-        configFile: isRoot || options.state !== undefined || configPlace === SERVICE_CONFIG ? undefined : configPlace,
-        replace: options.replace === true,
-        trustedOwners: trustedOwners({ isServices }),
-        pid: process.pid,
-      })
+    const { manifest, replaced, config, laterContent, ended, ...found } = await workOnState('restore', {
+      file,
+      directory,
+      passphrase: await knownPassphrase(terminal, options.passphraseFile),
+      // The agent wrote the backup, and root trusts its own configuration and the service's: a person has to look at it first.
+      // With --state, the user's other nodes would read it too.
+      configFile: isRoot || options.state !== undefined || configPlace === SERVICE_CONFIG ? undefined : configPlace,
+      replace: options.replace === true,
+      trustedOwners: trustedOwners({ isServices }),
+      pid: process.pid,
+    })
     const { peerId, name, made } = manifest
+    const { damagedBlobs, links, unknown, directoryBytes, repositories } = found
     if (isJson)
       return terminal.json({
         state: directory,
@@ -99,6 +99,7 @@ export function addRestore(line: CommandLine): void {
         made,
         replaced: replaced ?? null,
         config: config ?? null,
+        laterContent: laterContent ?? null,
         damagedBlobs,
         links,
         unknown,
@@ -109,6 +110,10 @@ export function addRestore(line: CommandLine): void {
     terminal.print(`Restored ${printable(name)} (${peerId}) as of ${made} to ${directory}.`)
     if (replaced !== undefined)
       terminal.print(`The previous state was moved to ${replaced}, along with any that earlier restores had set aside.`)
+    if (laterContent !== undefined)
+      terminal.print(
+        `Moved ${count(laterContent.items, 'stored item')} from after the backup (${showSize(laterContent.sizeBytes)}) to ${laterContent.directory}. What you published or pushed since then may still be listed, but is not served: publish or push it again, then delete that directory.`,
+      )
     terminal.print(...endedLines(ended))
     if (damagedBlobs > 0)
       terminal.print(`Deleted ${count(damagedBlobs, 'stored item')} that had been damaged or changed.`)

@@ -66,7 +66,7 @@ function start() {
     },
     providers: { provide: (cid) => void provided.add(cid), withdraw: (cid) => void provided.delete(cid) },
   }
-  return { blobs, artifacts, provided, shared, deps, publications: new Publications(deps) }
+  return { blobs, records, artifacts, provided, shared, deps, publications: new Publications(deps) }
 }
 
 async function* once(bytes: Uint8Array) {
@@ -84,6 +84,24 @@ async function narOfFolder(): Promise<Buffer> {
   const layout = await layoutNar(folder)
   return Buffer.concat(await Array.fromAsync(layout.read(0, layout.sizeBytes, signal)))
 }
+
+it('goes on counting versions from those that peers hand back after a restore', async () => {
+  const publish = async ({ blobs, publications }: ReturnType<typeof start>, text: string) => {
+    const upload = { type: 'file', name: 'db.sql', description: '' } as const
+    return publications.publish({
+      name: 'db.sql',
+      ...(await storeUpload(upload, once(Buffer.from(text)), blobs, 'p', signal)),
+    })
+  }
+  const before = start()
+  for (const text of ['one', 'two']) await publish(before, text)
+  const bytes = Uint8Array.from(before.records.ownAt('artifact', 'db.sql')?.bytes ?? [])
+  rmSync(directory, { recursive: true })
+  mkdirSync(directory)
+  const restored = start()
+  restored.records.accept(bytes)
+  expect((await publish(restored, 'three')).body).toMatchObject({ version: 3 })
+})
 
 describe('an upload', () => {
   it('of a file becomes a blob whose hash is its CID', async () => {

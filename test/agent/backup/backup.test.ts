@@ -369,7 +369,11 @@ describe('restoring', () => {
     for (const path of padded) execFileSync('fallocate', ['--keep-size', '--length', '1M', path])
     symlinkSync('../networks', join(directory, 'blobs', 'incoming'))
     symlinkSync('../networks', join(directory, 'blobs', '00'))
-    expect(await into(directory, file, { replace: true })).toMatchObject({ damagedBlobs: 4, unknown: 1 })
+    const { laterContent, ...restored } = await into(directory, file, { replace: true })
+    expect(restored).toMatchObject({ damagedBlobs: 4, unknown: 1 })
+    // It may be the only copy.
+    expect(readFileSync(join(laterContent?.directory ?? '', basename(at('unlisted'))), 'utf8')).toBe('unlisted')
+    rmSync(laterContent?.directory ?? '', { recursive: true })
     for (const path of padded) expect(statSync(path).blocks).toBeLessThan(100)
     expect(filesIn(directory, 'blobs')).toEqual([blobOf('good'), 'blobs/other'])
     expect(filesIn(directory, 'networks').filter((name) => !name.endsWith('.restored'))).toHaveLength(2)
