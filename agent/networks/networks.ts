@@ -211,10 +211,7 @@ export class RunningNetworks {
     const peerId = bearers[0]?.peerId
     const networks = bearers.map(({ network }) => network)
     const promising =
-      peerId &&
-      this.#memberships
-        .list()
-        .find((one) => !networks.includes(one.name) && this.#options.admission.invitations.isPromised(one.id, name))
+      peerId && this.#memberships.list().find((one) => !networks.includes(one.name) && this.#isPromised(one.id, name))
     if (promising)
       throw new AgentError('usage', `${name} is also the name of a machine that was invited to ${promising.name}`, {
         next: choiceOf(networks, spelled),
@@ -245,6 +242,10 @@ export class RunningNetworks {
     if (named !== undefined && this.getClosed(named.id)?.known.meantBy(bare) === undefined)
       throw new AgentError('not-found', `no member of ${named.name} is called ${bare}`, {
         next: `\`agent member ls --network ${named.name}\` lists the members. For any other machine, give its peer id.`,
+      })
+    if (peerId === undefined && this.#memberships.list().some(({ id }) => this.#isPromised(id, bare)))
+      throw new AgentError('not-found', `${bare} was invited, but has not joined yet`, {
+        next: 'For any other machine, give its peer id.',
       })
     if (peerId === undefined || this.closed().some(({ known }) => known.meantBy(bare) !== undefined)) return peerId
     throw new AgentError('not-found', `no member is called ${bare} now, but one was`, {
@@ -290,7 +291,9 @@ export class RunningNetworks {
     // Other characters can look like a member's name.
     if (chosen === null || !/^[^\W_][\w.-]*$/.test(chosen) || bareName(chosen) === 'open') return null
     const isTaken = (one: { id: string; name: string }) =>
-      chosen.toLowerCase().split('.').includes(one.name) || this.#lastBearer(one.id, bareName(chosen)) !== undefined
+      chosen.toLowerCase().split('.').includes(one.name) ||
+      this.#lastBearer(one.id, bareName(chosen)) !== undefined ||
+      this.#isPromised(one.id, bareName(chosen))
     return this.#memberships.list().some(isTaken) ? null : chosen
   }
 
@@ -317,6 +320,10 @@ export class RunningNetworks {
       return this.#memberships.list().some(isOthers) ? `${name}.${network}` : name
     }
     return undefined
+  }
+
+  #isPromised(id: string, name: string): boolean {
+    return this.#options.admission.invitations.isPromised(id, name)
   }
 
   #lastBearer(id: string, name: string): Uint8Array | undefined {

@@ -292,6 +292,8 @@ describe('two networks on one agent', () => {
     await says(stranger, 'unpublish', 'tune', ...open)
     await publish(lab, stranger, 'lost', 'lost by a stranger', ...open)
     await findsNamed(hub, 'lost')
+    await says(hub, 'invite', '--name', 'harp')
+    expect(await refuses(hub, 'get', 'harp/lost', ...open, ...to)).toContain('has not joined yet')
     await publish(lab, blue, 'encore', 'by the cello', ...open)
     await findsNamed(hub, 'encore')
     expect(await says(hub, 'get', 'cello/encore', ...open, ...to)).not.toContain('stranger')
