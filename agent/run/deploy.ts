@@ -105,7 +105,9 @@ async function plan(job: Job): Promise<Step[]> {
   const away = current.find(({ peerId }) => !hosts.isOnline(peerId))
   if (away !== undefined && !force) throw unreachable(job, away, volumes)
   const reachable = current.filter(({ peerId }) => hosts.isOnline(peerId))
-  const holders = directory.list().filter((one) => plainVolumesOf(one).some((volume) => volumes.has(volume)))
+  const replicated = replicatedOf(site, app).map((one) => one.name)
+  const plain = volumes.difference(new Set(replicated))
+  const holders = directory.list().filter((one) => plainVolumesOf(one).some((volume) => plain.has(volume)))
   const involved = [...reachable, ...holders, ...replicatedOf(site, app).flatMap(({ writer }) => writer ?? [])]
   const candidates = await candidatesOf(job, app, new Set(involved.map(({ peerId }) => peerId)))
   const isOnEach = wanted.everywhere === true || (nodes.length > 1 && wanted.replicas === undefined)
@@ -120,7 +122,7 @@ async function plan(job: Job): Promise<Step[]> {
       spread: wanted.spread,
       existing: new Map(reachable.map(({ slot, peerId }) => [slot - (wanted.slot ?? 0), peerId])),
       holders: new Set(holders.map(({ peerId }) => peerId)),
-      replicated: replicatedOf(site, app).map((one) => one.name),
+      replicated,
       isNamed: nodes.length > 0,
     },
     candidates,
@@ -275,7 +277,10 @@ async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: S
       await askRoom(peerId, { authors: origin.authors }).catch((cause: unknown) => {
         throw new AgentError('not-allowed', `${origin.text} (${reasonOf(cause)})`, { cause, next: origin.next })
       })
-    return { ...room, volumes: (app.volumes ?? []).flatMap((one) => (room.volumes.includes(one.name) ? one.name : [])) }
+    // This node knows the writer of a replicated volume itself.
+    const elsewhere = replicatedOf(site, app).flatMap((one) => (one.writer?.peerId === peerId ? [] : one.name))
+    const names = (app.volumes ?? []).map((one) => one.name)
+    return { ...room, volumes: names.filter((one) => room.volumes.includes(one) && !elsewhere.includes(one)) }
   }
   const candidates = await Promise.all(
     drawn.slice(0, count).map(async ({ member }): Promise<Candidate> => {
