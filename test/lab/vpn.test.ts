@@ -220,6 +220,18 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await on('gate', 'policy undo --yes')
   })
 
+  test('lets a server reply whose port is exempt from connection tracking', async () => {
+    const { ipv4 } = await net.addressOf('gate')
+    const chain = (hook: string, port: string) =>
+      `chain ${hook} { type filter hook ${hook} priority raw; tcp ${port} 2222 notrack; }`
+    await net.output(
+      'gate',
+      `nft 'table inet exempt { ${chain('prerouting', 'dport')}; ${chain('output', 'sport')}; }'`,
+    )
+    expect(await net.greeting('laptop', ipv4, 2222)).toContain('router')
+    await net.output('gate', 'nft delete table inet exempt')
+  })
+
   test('holds a denial inside an offered subnet, and one that a wider offer includes', async () => {
     await on('gate', 'route add 192.168.0.0/16')
     await hears('laptop', '192.168.7.20', 8000, REFUSED.ipv4)

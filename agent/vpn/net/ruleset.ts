@@ -21,6 +21,8 @@ const NOT_INTERNET = [
 /** The first four bytes of WireGuard's messages. */
 const WIREGUARD = ['0x01000000', '0x02000000', '0x03000000', '0x04000000']
 const PROBE = `0x${PROBE_MAGIC.toString('hex')}`
+/** Linux's default. */
+const EPHEMERAL_PORT_MIN = 32_768
 const TUNNEL = `"${VPN_DEVICE}"`
 /** Only replies go by state, so that a revoked grant also cuts the connections that are open. */
 const REPLIES = 'ct direction reply ct state established'
@@ -176,8 +178,7 @@ function sending(wanted: Wanted): string[] {
       'icmp type { destination-unreachable, time-exceeded } accept',
       'icmpv6 type { destination-unreachable, packet-too-big, time-exceeded } accept',
       'ct direction reply jump replying',
-      // The machine's own firewall may exempt a server's port from tracking.
-      'ct state untracked jump replying',
+      'ct state untracked jump untracked',
       ...reachable(wanted, REQUEST),
       REFUSE,
     ]),
@@ -188,6 +189,11 @@ function sending(wanted: Wanted): string[] {
       `ip saddr != ${ipv4} goto serving`,
       'jump served',
       ...among(guestsOf(wanted), 'daddr').map((match) => `${match} drop`),
+    ]),
+    // The machine's own firewall may exempt a server's port from tracking. Clients use higher ports.
+    block('chain untracked', [
+      'tcp flags & (syn | ack) == syn return',
+      `meta l4proto { tcp, udp } th sport < ${EPHEMERAL_PORT_MIN} jump served`,
     ]),
     block('chain serving', [...routable(wanted, REPLY, { device: '', verdict: 'jump served' }), 'drop']),
     block(
