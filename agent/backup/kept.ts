@@ -20,6 +20,8 @@ import { entriesOf, inside, isDirectory, makePrivate, type Path, remove, trimAll
 import { clearInherited } from './inherited.ts'
 
 export const BLOBS = 'blobs'
+/** Begins the name of a directory into which a restore moves things. */
+export const ASIDE = 'replaced-'
 const RESTIC = 'restic'
 const PREFIX = /^[0-9a-f]{2}$/
 const DIGEST = /^[0-9a-f]{64}$/
@@ -35,6 +37,10 @@ export type Survey = {
   strays: Buffer[]
   /** Files that look like blobs which arrived after the backup. They may be the only copy of something, or an intruder's. */
   later: { path: Buffer; name: string; sizeBytes: number }[]
+  /** Intact blobs that the backup lists, and that an earlier restore has moved aside. */
+  returning: { path: Buffer; name: string }[]
+  /** Other files that earlier restores have moved aside. */
+  stillAside: number
   /** How many strays take the place of a blob that the backup lists. */
   damagedBlobs: number
   /** Links in place of `blobs`, `restic` or a part of a repository. A person may have made them, and has to be told. */
@@ -58,6 +64,8 @@ export async function surveyKept(directory: string, database: string): Promise<S
   const survey: Survey = {
     strays: [],
     later: [],
+    returning: [],
+    stillAside: 0,
     damagedBlobs: 0,
     unknown: 0,
     repositories: 0,
@@ -76,7 +84,13 @@ export async function surveyKept(directory: string, database: string): Promise<S
 
 /** Unfinished transfers go too, since the agent trusts their saved progress. */
 async function surveyBlobs(directory: string, sizes: Map<string, number>, survey: Survey): Promise<void> {
+  const missing = new Map(sizes)
+  const aside: Buffer[] = []
   for (const prefix of keptEntries(directory, directory, survey)) {
+    if (prefix.name.startsWith(ASIDE) && isDirectory(prefix.path)) {
+      aside.push(prefix.path)
+      continue
+    }
     if (!PREFIX.test(prefix.name) || !isDirectory(prefix.path)) {
       if (PREFIX.test(prefix.name) || UNFINISHED.includes(prefix.name)) survey.strays.push(prefix.path)
       else survey.unknown++
@@ -84,13 +98,23 @@ async function surveyBlobs(directory: string, sizes: Map<string, number>, survey
     }
     for (const { name, path } of keptEntries(prefix.path, directory, survey)) {
       const sizeBytes = name.startsWith(prefix.name) ? sizes.get(name) : undefined
-      if (sizeBytes !== undefined && (await isIntact(path, name, sizeBytes))) continue
+      if (sizeBytes !== undefined && (await isIntact(path, name, sizeBytes))) {
+        missing.delete(name)
+        continue
+      }
       const stats = lstatSync(path)
       const isBlob = DIGEST.test(name) && name.startsWith(prefix.name) && stats.isFile() && stats.nlink === 1
       if (isBlob && sizeBytes === undefined) survey.later.push({ path, name, sizeBytes: stats.size })
       else survey.strays.push(path)
       if (sizeBytes !== undefined) survey.damagedBlobs++
     }
+  }
+  for (const { name, path } of aside.flatMap((one) => keptEntries(one, directory, survey))) {
+    const sizeBytes = missing.get(name)
+    if (sizeBytes !== undefined && (await isIntact(path, name, sizeBytes))) {
+      missing.delete(name)
+      survey.returning.push({ path, name })
+    } else survey.stillAside++
   }
 }
 

@@ -34,7 +34,7 @@ import { SCHEMA_VERSIONS } from '../state/schema.ts'
 import { COPY_SUFFIX } from '../state/upgrade.ts'
 import { type BackupManifest, CONFIG_FILE, KEY_DIRECTORY } from './format.ts'
 import { clearInherited } from './inherited.ts'
-import { BLOBS, isKept, type Survey, surveyKept } from './kept.ts'
+import { ASIDE, BLOBS, isKept, type Survey, surveyKept } from './kept.ts'
 import { readBackup } from './read.ts'
 import { type EndedTokens, endTokens } from './tokens.ts'
 
@@ -71,6 +71,8 @@ export type Restored = {
   damagedBlobs: number
   /** Where the blobs that the backup does not list were moved. */
   laterContent: { directory: string; items: number; sizeBytes: number } | undefined
+  /** Blobs that earlier restores have moved aside, and that this backup does not list either. */
+  stillAside: number
   /** Symbolic links that were not kept: `blobs`, `restic` or parts of repositories. */
   links: number
   /** Entries of `blobs` and `restic` that the agent does not use, and that were left. */
@@ -108,7 +110,7 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
     markRestored(arriving)
     // The backup of a restored node has one from that time.
     remove(join(arriving, RESTORED_CONFIG))
-    const { strays, later, ...found } = await surveyKept(directory, join(arriving, 'state.db')).catch(
+    const { strays, later, returning, ...found } = await surveyKept(directory, join(arriving, 'state.db')).catch(
       (cause: unknown) => {
         throw unchangedError(directory, cause)
       },
@@ -128,6 +130,7 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
     })
     sync(directory)
     removeStrays(strays, directory)
+    putBack(returning, join(directory, BLOBS))
     rmdirSync(restoring)
     sync(directory)
     return { manifest, replaced, config, laterContent, ended, ...found }
@@ -263,6 +266,15 @@ function putLaterAside(later: Survey['later'], blobs: string, time: Date, moves:
   return { directory, items: later.length, sizeBytes: later.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0) }
 }
 
+/** Call once the strays are gone, since one may have the place of a blob or its directory. */
+function putBack(returning: Survey['returning'], blobs: string): void {
+  for (const [prefix, all] of Map.groupBy(returning, ({ name }) => join(blobs, name.slice(0, 2)))) {
+    mkdirSync(prefix, { recursive: true, mode: 0o700 })
+    for (const { path, name } of all) renameSync(path, join(prefix, name))
+    for (const path of [prefix, blobs]) sync(path)
+  }
+}
+
 /** Syncs too, or a power cut could bring them back after the marker is gone. @throws {AgentError} `failed` */
 function removeStrays(strays: Buffer[], directory: string): void {
   try {
@@ -336,7 +348,7 @@ function nodeExistsError(directory: string): AgentError {
 
 /** An unused name such as `replaced-2026-11-23T01-02-03Z`. */
 function asideName(directory: string, time: Date): string {
-  const name = `replaced-${time
+  const name = `${ASIDE}${time
     .toISOString()
     .replace(/\.\d+Z$/, 'Z')
     .replaceAll(':', '-')}`

@@ -90,7 +90,7 @@ export function addRestore(line: CommandLine): void {
       pid: process.pid,
     })
     const { peerId, name, made } = manifest
-    const { damagedBlobs, links, unknown, directoryBytes, repositories } = found
+    const { damagedBlobs, stillAside, links, unknown, directoryBytes, repositories } = found
     if (isJson)
       return terminal.json({
         state: directory,
@@ -101,6 +101,7 @@ export function addRestore(line: CommandLine): void {
         config: config ?? null,
         laterContent: laterContent ?? null,
         damagedBlobs,
+        stillAside,
         links,
         unknown,
         directoryBytes,
@@ -114,6 +115,8 @@ export function addRestore(line: CommandLine): void {
       terminal.print(
         `Moved ${count(laterContent.items, 'stored item')} from after the backup (${showSize(laterContent.sizeBytes)}) to ${laterContent.directory}. What you published or pushed since then may still be listed, but is not served: publish or push it again, then delete that directory.`,
       )
+    if (stillAside > 0)
+      terminal.print(`Earlier restores have left ${count(stillAside, 'stored item')} in ${directory}/blobs/replaced-*.`)
     terminal.print(...endedLines(ended))
     if (damagedBlobs > 0)
       terminal.print(`Deleted ${count(damagedBlobs, 'stored item')} that had been damaged or changed.`)

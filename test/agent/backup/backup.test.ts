@@ -379,6 +379,14 @@ describe('restoring', () => {
     expect(filesIn(directory, 'networks').filter((name) => !name.endsWith('.restored'))).toHaveLength(2)
   })
 
+  it('brings back the content that the restore of a wrong backup has moved aside, if it is intact', async () => {
+    const { file, directory } = await backedUp('good', 'changed')
+    const { laterContent } = await into(directory, (await backedUp()).file, { replace: true })
+    writeFileSync(join(laterContent?.directory ?? '', basename(blobOf('changed'))), 'CHANGED')
+    expect(await into(directory, file, { replace: true })).toMatchObject({ stillAside: 1, unknown: 0 })
+    expect(['good', 'changed'].map((text) => existsSync(join(directory, blobOf(text))))).toEqual([true, false])
+  })
+
   it('leaves other users nothing through hard links', needs('root'), async () => {
     const { file, directory } = await backedUp()
     const [lock, own, foreign] = [
