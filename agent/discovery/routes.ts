@@ -3,7 +3,9 @@
  *
  * Valid requests get 200 with the current state, or 304 if an xDS client is up to date. Envoy treats any other status as a connection failure.
  */
-import type { FastifyInstance, FastifyReply } from 'fastify'
+import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
+import { hangUpOf } from '../http/server.ts'
+import { queueLongTask } from '../http/user-turns.ts'
 import { NAME_LENGTH_MAX } from '../routing/internal-names.ts'
 import type { Directory, Endpoint, Service } from './directory.ts'
 import type { Json } from './protobuf.ts'
@@ -18,8 +20,10 @@ const META = '__meta_undernet'
 
 export function registerDiscoveryRoutes(app: FastifyInstance, shared: Directory): void {
   for (const kind of RESOURCE_KINDS) {
-    app.post(`/v3/discovery::${kind}`, { bodyLimit: REQUEST_BYTES_MAX }, async ({ body, socket }, reply) =>
-      answerXds(kind, body, reply, shared.for(socket)),
+    app.post(
+      `/v3/discovery::${kind}`,
+      { bodyLimit: REQUEST_BYTES_MAX, preParsing: oneAtATime },
+      async ({ body, socket }, reply) => answerXds(kind, body, reply, shared.for(socket)),
     )
   }
   app.get<{ Params: { service: string } }>(
@@ -38,6 +42,11 @@ export function registerDiscoveryRoutes(app: FastifyInstance, shared: Directory)
     for (const found of wanted) targets.push(...targetsOf(found, await directory.endpointsOf(found)))
     return reply.send(targets)
   })
+}
+
+/** A parsed body can take several megabytes of the heap until it is answered. */
+async function oneAtATime({ socket }: FastifyRequest, reply: FastifyReply): Promise<void> {
+  await queueLongTask(socket, hangUpOf(reply)).catch(() => void reply.hijack())
 }
 
 async function answerXds(

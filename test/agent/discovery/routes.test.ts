@@ -56,6 +56,28 @@ describe('xDS over REST', () => {
     expect(await ask('endpoints', camel)).toMatchObject({ status: 200 })
   })
 
+  it('holds one parsed request of a user at a time', async () => {
+    const log = pino({ level: 'silent' })
+    let [held, most] = [0, 0]
+    const register: Parameters<typeof HttpServer.start>[1] = (app) => {
+      app.addHook('preHandler', async () => {
+        most = Math.max(most, ++held)
+      })
+      app.addHook('onSend', async () => void held--)
+      registerDiscoveryRoutes(app, directory)
+    }
+    await using counted = await HttpServer.start({ host: '127.0.0.1', port: 0 }, register, log)
+    const body = JSON.stringify({ resource_names: Array.from({ length: 500 }, (_, nth) => `web${nth}`) })
+    const post = () =>
+      fetch(`${counted.url}/v3/discovery:endpoints`, {
+        method: 'POST',
+        headers: { 'content-type': 'application/json' },
+        body,
+      })
+    const replies = await Promise.all(Array.from({ length: 20 }, post))
+    expect([replies.every(({ ok }) => ok), most]).toEqual([true, 1])
+  })
+
   it('gives all of a kind to whoever names none', async () => {
     for (const kind of RESOURCE_KINDS) {
       const { status, body } = await ask(kind, {})
