@@ -48,7 +48,7 @@ export type Link = {
   readonly relay: string | undefined
   /** The remote address range, or the relay. */
   readonly group: string
-  /** Whether any stream other than background streams is open. */
+  /** Whether any stream other than background streams is open. One that a stranger has opened counts only while it delivers content. */
   readonly busy: boolean
 }
 
@@ -158,10 +158,15 @@ export class Connections {
     }
   }
 
+  #isActive(connection: Connection): boolean {
+    return this.#gate.isMember(connection.remotePeer.toString()) ? isBusy(connection) : isInUse(connection)
+  }
+
   #holderOf(connection: Connection): Holder & Claimant & { connection: Connection } {
     const openedMs = connection.timeline.open - performance.timeOrigin
-    const isActive = this.#gate.isMember(connection.remotePeer.toString()) ? isBusy(connection) : isInUse(connection)
-    const activeMs = isActive ? performance.now() : Math.max(openedMs, this.#liveness.activeMs(connection))
+    const activeMs = this.#isActive(connection)
+      ? performance.now()
+      : Math.max(openedMs, this.#liveness.activeMs(connection))
     return {
       connection,
       group: groupOf(connection),
@@ -183,7 +188,7 @@ export class Connections {
       path: relay !== undefined ? 'relay' : this.#isPunched(connection) ? 'punched' : 'direct',
       relay,
       group: groupOf(connection),
-      busy: isBusy(connection),
+      busy: this.#isActive(connection),
     }
   }
 }

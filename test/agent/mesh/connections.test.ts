@@ -17,7 +17,7 @@ class Crowd {
   bootstrap: Connection | undefined
   readonly #rooms = new Connections({
     node: {
-      getConnections: () => this.connections,
+      getConnections: (peer) => this.connections.filter(({ remotePeer }) => peer === undefined || remotePeer === peer),
       getPeers: () => this.connections.map(({ remotePeer }) => remotePeer),
     },
     liveness: {
@@ -31,6 +31,10 @@ class Crowd {
     isBootstrap: (peerId) => peerId === this.bootstrap?.remotePeer.toString(),
     maxPeers: 24,
   })
+
+  busy(): boolean[] {
+    return this.#rooms.links().map(({ busy }) => busy)
+  }
 
   connect(
     host: string,
@@ -54,6 +58,14 @@ class Crowd {
     return connection
   }
 }
+
+test('a silent stream does not spare a stranger from trimming', () => {
+  const crowd = new Crowd()
+  crowd.connect('192.0.2.1', { isBusy: true })
+  crowd.connect('192.0.2.2', { isBusy: true, isMember: true })
+  for (const stream of crowd.connect('192.0.2.3', { isBusy: true }).streams) reportedActivity(stream)()
+  expect(crowd.busy()).toEqual([false, true, true])
+})
 
 describe('when there are too many connections', () => {
   test('a newcomer takes the place of the stranger that was idle longest, at the fullest address of the fullest range', () => {
