@@ -80,6 +80,8 @@ export type History = z.infer<typeof history>
 
 const artifactDetail = z.object({
   ...artifactFields,
+  /** The publisher's peer id, if it shares no closed network with this node. Checking a Nix artifact then fetches its lists from strangers. */
+  stranger: z.string().exactOptional(),
   /** Nodes that publish the same content, and connected nodes that have some of it. */
   holders: z.array(
     z.object({

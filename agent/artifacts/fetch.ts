@@ -160,8 +160,6 @@ export async function fetchByRef(
     ...(pin !== undefined && { pin }),
   }
   const cid = cidIn(ref)
-  const isKnown = ({ isOwn, network, peerId }: Artifact) =>
-    isOwn || network !== OPEN_NETWORK_ID || networks.closed().some(({ members }) => members.get(peerId))
   const failIn =
     (entry: Artifact) =>
     (error: unknown): never => {
@@ -204,7 +202,7 @@ export async function fetchByRef(
   }
   const entry = listed ?? (await resolveName({ ref, network: wanted }, given, signal))
   const { network, body, name } = entry
-  if (!isKnown(entry)) onProgress(0, 0, entry.peerId)
+  if (isByStranger(entry, networks)) onProgress(0, 0, entry.peerId)
   const fail = failIn(entry)
   // A copycat can stretch the download until the record that it copied has changed.
   const isCredited = catalogs.isCredited(ref, entry)
@@ -233,11 +231,16 @@ export async function fetchByRef(
     cid: body.cid,
     network,
     entry,
-    ...(!isKnown(entry) && { stranger: entry.peerId }),
+    ...(isByStranger(entry, networks) && { stranger: entry.peerId }),
     isCredited,
     fetched,
     digests,
   }
+}
+
+/** Whether its publisher shares no closed network with this node. */
+export function isByStranger({ isOwn, network, peerId }: Artifact, networks: Pick<RunningNetworks, 'closed'>): boolean {
+  return !isOwn && network === OPEN_NETWORK_ID && !networks.closed().some(({ members }) => members.get(peerId))
 }
 
 /** The record that a name means, which may end in `@version`. Fetches no content. @throws {AgentError} `not-found`, `usage` */

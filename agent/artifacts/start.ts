@@ -22,7 +22,7 @@ import type { Catalog } from './catalog.ts'
 import { copiesOf } from './copies.ts'
 import { networkToPublish, networkToWithdraw } from './destination.ts'
 import type { FetchByRefDeps, FetchedArtifact } from './fetch.ts'
-import { fetchByRef, resolveName } from './fetch.ts'
+import { fetchByRef, isByStranger, resolveName } from './fetch.ts'
 import type { Publication } from './publications.ts'
 import { checkRoom, storeUpload } from './upload.ts'
 import { versionsOf } from './versions.ts'
@@ -85,6 +85,7 @@ export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
       const { body } = entry
       return {
         ...viewOf(entry, networks),
+        ...(isByStranger(entry, networks) && { stranger: entry.peerId }),
         holders: await copiesOf(entry, deps, signal),
         ...(body.type === 'nix' && (await nix.trustIn({ ...entry, body }))),
       }
@@ -96,15 +97,12 @@ export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
       return { versions: versionsOf(catalogs.resolve(ref, id, 'publisher')).map((one) => viewOf(one, networks)) }
     },
     async resolve(ref, network, signal) {
+      refuseUrl(ref)
       const entry = await resolveName({ ref, network: networks.idOf(network) }, deps, signal)
       return { ...viewOf(entry, networks), ...(!catalogs.isCredited(ref, entry) && { copied: true as const }) }
     },
     async fetch(ref, onProgress, signal, network, isLazy = false) {
-      // Before anything is logged, since a URL may contain a secret.
-      if (/:\/\/|:[^@]*@(?!sha256:)/.test(ref))
-        throw new AgentError('usage', 'a URL is not the name or CID of an artifact', {
-          next: 'Download it with curl or wget. `agent search` finds artifacts.',
-        })
+      refuseUrl(ref)
       try {
         return resultOf(
           await fetchByRef({ ref, network: networks.idOf(network) }, deps, { onProgress, isLazy }, signal),
@@ -119,6 +117,14 @@ export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
     blob: (digest) => content.holdings.open(digest),
   })
   return { routes, metrics: meter(METRICS, catalog) }
+}
+
+/** Call before anything is logged, since a URL may contain a secret. @throws {AgentError} `usage` */
+function refuseUrl(ref: string): void {
+  if (!/:\/\/|:[^@]*@(?!sha256:)/.test(ref)) return
+  throw new AgentError('usage', 'a URL is not the name or CID of an artifact', {
+    next: 'Download it with curl or wget. `agent search` finds artifacts.',
+  })
 }
 
 /** Makes an artifact under a temporary pin, publishes it, and releases the pin whatever happens. */

@@ -95,7 +95,7 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
   const first = await preferringOrigin(asked, latest).catch(async (error: unknown) => {
     if (asked.names !== 'key' || !(error instanceof AgentError) || error.code !== 'not-found') throw error
     // This makes the agent ask the publisher.
-    await fetchArtifact(session, { ...asked, follow: false }, signal)
+    await client.get<Resolved>('resolve', { ref: asked.ref, network: asked.network })
     return await latest(asked)
   })
   if (first === undefined || first.type === 'nix') throw cannotUpdate(asked)
@@ -135,19 +135,22 @@ async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promi
   const startedAt = performance.now()
   const exact = wanted.update ? await settled(session, wanted) : wanted
   const result = await fetchArtifact(session, exact, signal)
-  checkResult(exact.ref, cid !== undefined, result)
-  // They would be written beside the copy, whoever that came from.
-  if (wanted.update && result.parts[0]?.path !== undefined) throw cannotUpdate(wanted)
-  if (wanted.update) checkOrigin(result.artifact, wanted)
-  if (cid && !(await (await import('./cid-check.ts')).matchesCid(cid, result, session.client, signal)))
-    throw wrongAnswer(ref)
   const kept: Kept[] = []
   // Reported at once, because the update may still fail.
   const onKept = ({ path, movedTo }: Kept) => {
     kept.push({ path, ...(movedTo && { movedTo }) })
     if (!isJson) terminal.note(printable(`Kept your version of ${path}${movedTo ? ` as ${movedTo}` : ''}`))
   }
-  const got = await write(session, result, { ...wanted, onKept, signal }).catch((error: Error) => {
+  const checkAndWrite = async () => {
+    checkResult(exact.ref, cid !== undefined, result)
+    // Store paths would be written beside the copy, whoever that came from.
+    if (wanted.update && result.parts[0]?.path !== undefined) throw cannotUpdate(wanted)
+    if (wanted.update) checkOrigin(result.artifact, wanted)
+    if (cid && !(await (await import('./cid-check.ts')).matchesCid(cid, result, session.client, signal)))
+      throw wrongAnswer(ref)
+    return await write(session, result, { ...wanted, onKept, signal })
+  }
+  const got = await checkAndWrite().catch((error: Error) => {
     // Some of its files may have been written. A follower has shown the peer id, and keeps trying.
     return explainDenial(wanted.follow ? error : namingStranger(error, result.artifact, session))
   })
@@ -159,12 +162,12 @@ async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promi
 /** Names the publisher of an update by key. Whoever has taken the name over is refused before the agent fetches from it, and so comes to favour it. */
 async function settled({ client }: Session, wanted: Wanted): Promise<Wanted> {
   const name = nameIn(wanted.ref)
-  if (savedOrigin(name, wanted.to) === undefined) return wanted
   const artifact = await preferringOrigin(wanted, ({ ref, network }) =>
     client.get<Resolved>('resolve', { ref, network }),
   )
   if (artifact.name !== name) throw wrongAnswer(wanted.ref)
   if (artifact.type === 'nix') throw cannotUpdate(wanted)
+  if (savedOrigin(name, wanted.to) === undefined) return wanted
   checkOrigin(artifact, wanted)
   const [version = ''] = VERSION_SUFFIX.exec(wanted.ref) ?? []
   const ref = wanted.names === 'key' ? wanted.ref : publishedBy(artifact.publisher, name) + version

@@ -175,9 +175,14 @@ it('a list does not pass for a store path', async () => {
 
 it('an update takes no Nix closure in the place of a file or folder', async () => {
   const parts = [{ kind: 'nar', path: `/nix/store/${'a'.repeat(32)}-x`, digest: 'a'.repeat(64), sizeBytes: 1 }]
-  const reply = { type: 'done', result: { artifact, parts } }
-  const { err } = await ask(['get', artifact.name, '--to', directory, '--update'], reply)
-  expect(err).toContain('--update works only with folders and files')
+  // The command resolves the name first, and fetches only if that is no closure.
+  for (const reply of [
+    { ...artifact, type: 'nix' },
+    { ...artifact, type: 'done', result: { artifact, parts } },
+  ]) {
+    const { err } = await ask(['get', artifact.name, '--to', directory, '--update'], reply)
+    expect(err).toContain('--update works only with folders and files')
+  }
 })
 
 it('a file is not written beyond the size that the agent gave', async () => {
