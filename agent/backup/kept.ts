@@ -104,8 +104,10 @@ async function surveyBlobs(directory: string, sizes: Map<string, number>, survey
       }
       const stats = lstatSync(path)
       const isBlob = DIGEST.test(name) && name.startsWith(prefix.name) && stats.isFile() && stats.nlink === 1
-      if (isBlob && sizeBytes === undefined) survey.later.push({ path, name, sizeBytes: stats.size })
-      else survey.strays.push(path)
+      if (isBlob && sizeBytes === undefined) {
+        repair(path, stats)
+        survey.later.push({ path, name, sizeBytes: stats.size })
+      } else survey.strays.push(path)
       if (sizeBytes !== undefined) survey.damagedBlobs++
     }
   }

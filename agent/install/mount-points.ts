@@ -3,12 +3,12 @@
  * then mounts the intruder's files wherever that leads. In place of a bind mount's source, a link gets it any directory.
  * The commands check this themselves, since the agent would not tell.
  */
-import { createReadStream, existsSync } from 'node:fs'
+import { closeSync, createReadStream, openSync } from 'node:fs'
 import { join, normalize, relative } from 'node:path'
 import { text } from 'node:stream/consumers'
 import type { Check } from '../api/schemas.ts'
 import { RESUME_SERVICE, SERVICE_STATE, STOP_SERVICE } from '../config/paths.ts'
-import { resolveLinks } from '../exact-path.ts'
+import { linkTarget, O_PATH } from '../exact-path.ts'
 import { isFixedByRoot } from '../shared-directory.ts'
 import { RUN_HOME } from '../systemd/podman-units.ts'
 
@@ -65,10 +65,20 @@ function plainPath(field: string): string {
 function pathsOf(top: string, binds: readonly Mount[]): string[] {
   const moved = (path: string, from: string, to: string) =>
     path === from || isInside(path, from) ? [join(to, relative(from, path))] : []
-  return [top, existsSync(top) ? resolveLinks(top) : top].flatMap((path) => [
+  return [top, targetOf(top)].flatMap((path) => [
     path,
     ...binds.flatMap(({ source, point }) => [...moved(path, point, source), ...moved(path, source, point)]),
   ])
+}
+
+/** Where a path leads, without asking a mount there: an intruder's may never answer. */
+function targetOf(path: string): string {
+  try {
+    using stack = new DisposableStack()
+    return linkTarget(`/proc/self/fd/${stack.adopt(openSync(path, O_PATH), closeSync)}`)
+  } catch {
+    return path
+  }
 }
 
 function isInside(path: string, directory: string): boolean {

@@ -7,7 +7,7 @@
 import { chownSync, closeSync, existsSync, fstatSync, mkdirSync, openSync, readdirSync, readFileSync } from 'node:fs'
 import { userInfo } from 'node:os'
 import { dirname, join, resolve } from 'node:path'
-import { findUser } from '../account-files.ts'
+import { findUser, userName } from '../account-files.ts'
 import { SERVICE_STATE, VOLUMES_MOUNTS } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import { linkTarget, O_PATH } from '../exact-path.ts'
@@ -64,19 +64,22 @@ function serviceUid(): number | undefined {
 export function becomeOwner(directory: string, trusted?: readonly number[]): void {
   const owner = otherOwner(directory)
   if (owner === undefined) return
-  if (trusted?.includes(owner.uid) === false)
-    throw new AgentError(
-      'not-allowed',
-      `${directory} or a directory above it belongs to the user with uid ${owner.uid}, who would get the node’s keys`,
-      {
-        next: `Choose another directory with --state. If the node is meant for that user, run the command as them: sudo -u '#${owner.uid}' agent restore FILE --state ${shellWord(directory)}`,
-      },
-    )
+  if (trusted?.includes(owner.uid) === false) throw untrustedOwner(directory, owner.uid)
   // A link to /proc/self/cwd would lead past the directories that protect root's.
   process.chdir('/')
   process.setgroups?.([])
   process.setgid?.(groupOf(owner))
   process.setuid?.(owner.uid)
+}
+
+function untrustedOwner(directory: string, uid: number): AgentError {
+  const user = userName(uid)
+  const next =
+    directory === SERVICE_STATE
+      ? 'An intruder may have mounted something there. Run `sudo agent uninstall --run`, restart the machine, and restore again.'
+      : `Choose another directory with --state. Only if the node is meant for ${user}, run the command as them: sudo -u '#${uid}' agent restore FILE --state ${shellWord(directory)}`
+  const message = `${directory} or a directory above it belongs to user ${user}, who would get the node’s keys`
+  return new AgentError('not-allowed', message, { next })
 }
 
 /** The user's own group. The directory's may be one that the user is not in, such as root's after `chown USER`. */

@@ -365,6 +365,7 @@ describe('restoring', () => {
     truncateSync(at('huge'), 2 ** 40)
     put(at('unlisted'), 'unlisted')
     const padded = [at('good'), join(directory, 'lock')]
+    execFileSync('fallocate', ['--keep-size', '--length', '1M', at('unlisted')])
     put(join(directory, 'lock'), '')
     for (const path of padded) execFileSync('fallocate', ['--keep-size', '--length', '1M', path])
     symlinkSync('../networks', join(directory, 'blobs', 'incoming'))
@@ -372,7 +373,8 @@ describe('restoring', () => {
     const { laterContent, ...restored } = await into(directory, file, { replace: true })
     expect(restored).toMatchObject({ damagedBlobs: 4, unknown: 1 })
     // It may be the only copy.
-    expect(readFileSync(join(laterContent?.directory ?? '', basename(at('unlisted'))), 'utf8')).toBe('unlisted')
+    const aside = join(laterContent?.directory ?? '', basename(at('unlisted')))
+    expect([readFileSync(aside, 'utf8'), statSync(aside).blocks < 100]).toEqual(['unlisted', true])
     rmSync(laterContent?.directory ?? '', { recursive: true })
     for (const path of padded) expect(statSync(path).blocks).toBeLessThan(100)
     expect(filesIn(directory, 'blobs')).toEqual([blobOf('good'), 'blobs/other'])
