@@ -1,8 +1,10 @@
 /** Which mount points an intruder could redirect. */
+import { spawnSync } from 'node:child_process'
 import { mkdtempDisposable, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { expect, it } from 'vitest'
 import { checkMountPoints } from '../../../agent/install/mount-points.ts'
+import { needs } from '../../needs.ts'
 
 it.each([
   [1, '  UUID=1\t/var/lib//undernet/restic ext4 nofail 0 2'],
@@ -20,4 +22,14 @@ it.each([
   const table = join(directory.path, 'fstab')
   await writeFile(table, text.replace('SCRATCH', directory.path))
   expect(await checkMountPoints([table, `${table}.missing`])).toHaveLength(count)
+})
+
+it('does not wait for a mount on the state directory that never answers', needs('mounts', 'fuse'), () => {
+  const module = new URL('../../../agent/install/mount-points.ts', import.meta.url).href
+  const asking = `import('${module}').then(({ checkMountPoints }) => checkMountPoints([])).then(console.log)`
+  const script = `set -e; mount -t tmpfs none /var; mkdir -p /var/lib/undernet; exec 3<>/dev/fuse
+    mount -ic -t fuse -o fd=3,rootmode=40000,user_id=990,group_id=990,allow_other silent /var/lib/undernet
+    timeout -s KILL 20 "$0" -e "$1"`
+  const words = ['--mount', 'sh', '-c', script, process.execPath, asking]
+  expect(spawnSync('unshare', words, { encoding: 'utf8' }).stdout).toBe('[]\n')
 })
