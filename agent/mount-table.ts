@@ -16,6 +16,7 @@ export function* mountLines(table = '/proc/self/mountinfo'): Generator<string> {
     begun = lines.pop() ?? ''
     yield* lines
   }
+  if (begun !== '') yield begun
 }
 
 /** The line for the mount that a descriptor is on. */

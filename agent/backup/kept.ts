@@ -39,7 +39,7 @@ export type Survey = {
   later: { path: Buffer; name: string; sizeBytes: number }[]
   /** Intact blobs that the backup lists, and that an earlier restore has moved aside. */
   returning: { path: Buffer; name: string }[]
-  /** Other files that earlier restores have moved aside. */
+  /** Other blobs in those directories. An intruder may have put them there. */
   stillAside: number
   /** How many strays take the place of a blob that the backup lists. */
   damagedBlobs: number
@@ -103,8 +103,7 @@ async function surveyBlobs(directory: string, sizes: Map<string, number>, survey
         continue
       }
       const stats = lstatSync(path)
-      const isBlob = DIGEST.test(name) && name.startsWith(prefix.name) && stats.isFile() && stats.nlink === 1
-      if (isBlob && sizeBytes === undefined) {
+      if (looksLikeBlob(name, stats) && name.startsWith(prefix.name) && sizeBytes === undefined) {
         repair(path, stats)
         survey.later.push({ path, name, sizeBytes: stats.size })
       } else survey.strays.push(path)
@@ -116,7 +115,8 @@ async function surveyBlobs(directory: string, sizes: Map<string, number>, survey
     if (sizeBytes !== undefined && (await isIntact(path, name, sizeBytes))) {
       missing.delete(name)
       survey.returning.push({ path, name })
-    } else survey.stillAside++
+    } else if (looksLikeBlob(name, lstatSync(path))) survey.stillAside++
+    else survey.unknown++
   }
 }
 
@@ -126,13 +126,19 @@ async function surveyBlobs(directory: string, sizes: Map<string, number>, survey
  */
 function surveyRepositories(path: Buffer, top: string, depth: number, survey: Survey): void {
   const stats = lstatSync(path)
+  if (stats.isSymbolicLink()) survey.links++
   if (stats.isDirectory() && depth <= RESTIC_DEPTH_MAX)
     for (const entry of keptEntries(path, top, survey)) surveyRepositories(entry.path, top, depth + 1, survey)
-  else if (depth === 1 || !stats.isFile() || stats.size === 0 || (stats.nlink > 1 && !makePrivate(path)))
+  else if (depth === 1 || !stats.isFile() || stats.size === 0 || (stats.nlink > 1 && !makePrivate(path))) {
     survey.strays.push(path)
-  else repair(path, stats)
-  if (stats.isSymbolicLink()) survey.links++
-  if (depth === 2 && stats.isDirectory()) survey.repositories++
+    return
+  } else repair(path, stats)
+  // A file takes a repository's place and quota too.
+  if (depth === 2) survey.repositories++
+}
+
+function looksLikeBlob(name: string, stats: Stats): boolean {
+  return DIGEST.test(name) && stats.isFile() && stats.nlink === 1
 }
 
 function repair(file: Path, stats: Stats): void {

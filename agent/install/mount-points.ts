@@ -3,33 +3,44 @@
  * then mounts the intruder's files wherever that leads. In place of a bind mount's source, a link gets it any directory.
  * The commands check this themselves, since the agent would not tell.
  */
-import { closeSync, createReadStream, openSync } from 'node:fs'
+import { accessSync, closeSync, constants, openSync } from 'node:fs'
 import { join, normalize, relative } from 'node:path'
-import { text } from 'node:stream/consumers'
 import type { Check } from '../api/schemas.ts'
 import { RESUME_SERVICE, SERVICE_STATE, STOP_SERVICE } from '../config/paths.ts'
 import { linkTarget, O_PATH } from '../exact-path.ts'
+import { mountLines, unescapedPath } from '../mount-table.ts'
 import { isFixedByRoot } from '../shared-directory.ts'
 import { RUN_HOME } from '../systemd/podman-units.ts'
 
 /** The second covers mount units and ZFS, while the disk is in its place. */
 const TABLES = ['/etc/fstab', '/proc/self/mounts']
-/** An intruder's mounts can make the table huge, but follow those of the boot. */
-const TABLE_BYTES_MAX = 1024 * 1024
+/** Any user's mounts can make the table huge, but follow those of the boot. */
+const READ_MS_MAX = 5_000
 /** A user's own FUSE mount. */
 const USERS_PATTERN = /(?:^|,)user_id=[1-9]/
 
 type Mount = { source: string; point: string; isBind: boolean }
 
-export async function checkMountPoints(tables = TABLES): Promise<(Check & { next: string })[]> {
-  const read = (path: string) => text(createReadStream(path, { end: TABLE_BYTES_MAX })).catch(() => '')
-  const mounts = (await Promise.all(tables.map(read))).flatMap(mountsIn)
+type Finding = Check & { next: string }
+
+const UNREAD: Finding = {
+  id: 'install.mount-table',
+  name: 'install',
+  state: 'warning',
+  message: 'the mount table is too large to check for mount points that let a compromised agent become root',
+  next: 'A user’s FUSE mounts can cause that. Restart the machine, and run `sudo agent doctor`.',
+}
+
+export function checkMountPoints(tables = TABLES, readMsMax = READ_MS_MAX): Finding[] {
+  const read = tables.map((table) => readTable(table, readMsMax))
+  const mounts = read.flatMap((one) => one.mounts)
   const binds = mounts.filter(({ isBind }) => isBind)
   const tops = [...new Set([SERVICE_STATE, RUN_HOME].flatMap((top) => pathsOf(top, binds)))]
   const failed = { id: 'install.mount-point', name: 'install', state: 'failed' } as const
   const isReplaceable = ({ source, point }: Mount) =>
     tops.some((top) => isInside(source, top)) || (tops.includes(point) && isFixedByRoot(source) === false)
   return [
+    ...(read.every(({ isWhole }) => isWhole) ? [] : [UNREAD]),
     ...tops
       .filter((top) => mounts.some(({ point }) => isInside(point, top)))
       .map((top) => ({
@@ -45,20 +56,29 @@ export async function checkMountPoints(tables = TABLES): Promise<(Check & { next
   ]
 }
 
-function mountsIn(table: string): Mount[] {
-  return table
-    .split('\n')
-    .map((line) => line.trim().split(/[ \t]+/))
-    .filter(([source = '', , , options = '']) => !source.startsWith('#') && !USERS_PATTERN.test(options))
-    .map(([source = '', point = '', , options = '']) => ({
-      source: plainPath(source),
-      point: plainPath(point),
-      isBind: /(?:^|,)r?bind(?:,|$)/.test(options),
-    }))
+function readTable(table: string, msMax: number): { mounts: Mount[]; isWhole: boolean } {
+  const mounts: Mount[] = []
+  const deadlineMs = performance.now() + msMax
+  for (const line of isReadable(table) ? mountLines(table) : []) {
+    if (performance.now() >= deadlineMs) return { mounts, isWhole: false }
+    const [source = '', point = '', , options = ''] = line.trim().split(/[ \t]+/)
+    if (source.startsWith('#') || USERS_PATTERN.test(options)) continue
+    mounts.push({ source: plainPath(source), point: plainPath(point), isBind: /(?:^|,)r?bind(?:,|$)/.test(options) })
+  }
+  return { mounts, isWhole: true }
+}
+
+function isReadable(path: string): boolean {
+  try {
+    accessSync(path, constants.R_OK)
+    return true
+  } catch {
+    return false
+  }
 }
 
 function plainPath(field: string): string {
-  return normalize(`${field.replaceAll('\\040', ' ')}/.`)
+  return normalize(`${unescapedPath(field)}/.`)
 }
 
 /** The administrator may have put it, or a directory above it, on another disk with a link or a bind mount. */

@@ -123,10 +123,9 @@ export class Repositories {
     await this.#prepare()
     const type = object.is === 'object' ? object.type : undefined
     const path = this.#pathOf(network, object)
-    const others = (await namesIn(join(this.#root, network))).filter(
-      (name) => NAME_PATTERN.test(name) && name !== object.repository,
-    )
-    if (others.length >= REPOSITORIES_MAX) throw full(`it keeps at most ${REPOSITORIES_MAX} repositories per network`)
+    const names = (await namesIn(join(this.#root, network))).filter((name) => NAME_PATTERN.test(name))
+    if (names.length >= REPOSITORIES_MAX && !names.includes(object.repository))
+      throw full(`it keeps at most ${REPOSITORIES_MAX} repositories per network`)
     if (sizeBytes > (type === 'locks' || object.is === 'config' ? SMALL_BYTES_MAX : OBJECT_BYTES_MAX))
       throw full('the object is too large')
     if (type === 'locks' && !existsSync(this.#pathOf(network, { is: 'config', repository: object.repository })))

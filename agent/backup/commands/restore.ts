@@ -116,7 +116,9 @@ export function addRestore(line: CommandLine): void {
         `Moved ${count(laterContent.items, 'stored item')} from after the backup (${showSize(laterContent.sizeBytes)}) to ${laterContent.directory}. What you published or pushed since then may still be listed, but is not served: publish or push it again, then delete that directory.`,
       )
     if (stillAside > 0)
-      terminal.print(`Earlier restores have left ${count(stillAside, 'stored item')} in ${directory}/blobs/replaced-*.`)
+      terminal.print(
+        `Kept ${count(stillAside, 'unused item')} in ${directory}/blobs/replaced-*, where restores move later content. Delete what you no longer need.`,
+      )
     terminal.print(...endedLines(ended))
     if (damagedBlobs > 0)
       terminal.print(`Deleted ${count(damagedBlobs, 'stored item')} that had been damaged or changed.`)

@@ -52,7 +52,7 @@ export function addDoctor(line: CommandLine): void {
 
 /** Also used by `agent bugreport`. The agent's way to root comes last, where its findings cannot scroll that away. */
 export async function allChecks({ client }: Pick<Session, 'client'>, machine = thisMachine): Promise<Check[]> {
-  return [...(await ordinaryChecks(client, machine)), ...(await checkMountPoints())]
+  return [...(await ordinaryChecks(client, machine)), ...checkMountPoints()]
 }
 
 async function ordinaryChecks(client: Session['client'], machine: Machine): Promise<Check[]> {

@@ -159,7 +159,7 @@ async function install(line: CommandLine, session: Session, options: Options): P
   const status = rerunFromBundle() ?? rerunAsRoot(root, isDryRun, session.terminal)
   if (status !== undefined) return line.endWith(status)
   checkMachine(root, isDryRun)
-  for (const { message, next } of root.isMachine ? await checkMountPoints() : [])
+  for (const { message, next } of root.isMachine ? checkMountPoints() : [])
     session.terminal.note(`Warning: ${message}. ${next}`)
   if (options.run) await checkPodman(root, runCommand)
   if (options.volumes) await checkVolumes(runCommand)

@@ -385,7 +385,8 @@ describe('restoring', () => {
     const { file, directory } = await backedUp('good', 'changed')
     const { laterContent } = await into(directory, (await backedUp()).file, { replace: true })
     writeFileSync(join(laterContent?.directory ?? '', basename(blobOf('changed'))), 'CHANGED')
-    expect(await into(directory, file, { replace: true })).toMatchObject({ stillAside: 1, unknown: 0 })
+    mkdirSync(join(laterContent?.directory ?? '', 'planted'))
+    expect(await into(directory, file, { replace: true })).toMatchObject({ stillAside: 1, unknown: 1 })
     expect(['good', 'changed'].map((text) => existsSync(join(directory, blobOf(text))))).toEqual([true, false])
   })
 

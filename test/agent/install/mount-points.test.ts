@@ -21,7 +21,16 @@ it.each([
   await using directory = await mkdtempDisposable('/tmp/mount-points-')
   const table = join(directory.path, 'fstab')
   await writeFile(table, text.replace('SCRATCH', directory.path))
-  expect(await checkMountPoints([table, `${table}.missing`])).toHaveLength(count)
+  expect(checkMountPoints([table, `${table}.missing`])).toHaveLength(count)
+})
+
+it('reads past any user’s mounts, or says that it could not', async () => {
+  await using directory = await mkdtempDisposable('/tmp/mount-points-')
+  const table = join(directory.path, 'mounts')
+  const padding = `x /var/lib/undernet-run/${'deep/'.repeat(9_000)} fuse rw,user_id=995 0 0\n`.repeat(80)
+  await writeFile(table, `${padding}/dev/sdz /var/lib/undernet/restic ext4 rw 0 0\n`)
+  expect(checkMountPoints([table])).toMatchObject([{ message: expect.stringContaining('inside /var/lib/undernet,') }])
+  expect(checkMountPoints([table], 0)).toMatchObject([{ id: 'install.mount-table' }])
 })
 
 it('does not wait for a mount on the state directory that never answers', needs('mounts', 'fuse'), () => {

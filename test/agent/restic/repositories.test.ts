@@ -68,6 +68,13 @@ it('counts planted files of any name, and is not filled by directories that cann
   expect(await repositories.recount()).toBe(200 * KIB)
 })
 
+it('goes on with a repository that exists, however many others have been planted', async () => {
+  await putRandom('data', KIB)
+  for (let nth = 0; nth < 256; nth++) writeFileSync(join(root, NETWORK, `r${nth}`), 'x')
+  await put({ is: 'config', repository: 'laptop' }, Buffer.alloc(20), { quotaBytes: 10_000 * KIB })
+  await expect(put({ is: 'config', repository: 'new' }, Buffer.alloc(20))).rejects.toThrow('at most 256')
+})
+
 it('takes the same config twice, but never another', async () => {
   const config = { is: 'config', repository: 'laptop' } as const
   await put(config, Buffer.from('one'))
