@@ -223,12 +223,13 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
   test('lets a server reply whose port is exempt from connection tracking', async () => {
     const { ipv4 } = await net.addressOf('gate')
     const chain = (hook: string, port: string) =>
-      `chain ${hook} { type filter hook ${hook} priority raw; tcp ${port} 2222 notrack; }`
+      `chain ${hook} { type filter hook ${hook} priority raw; tcp ${port} 2222 notrack; meta l4proto icmp notrack; }`
     await net.output(
       'gate',
       `nft 'table inet exempt { ${chain('prerouting', 'dport')}; ${chain('output', 'sport')}; }'`,
     )
     expect(await net.greeting('laptop', ipv4, 2222)).toContain('router')
+    expect(await net.pings('laptop', ipv4)).toBe(true)
     await net.output('gate', 'nft delete table inet exempt')
   })
 

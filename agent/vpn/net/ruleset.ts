@@ -190,11 +190,8 @@ function sending(wanted: Wanted): string[] {
       'jump served',
       ...among(guestsOf(wanted), 'daddr').map((match) => `${match} drop`),
     ]),
-    // The machine's own firewall may exempt a server's port from tracking. Clients use higher ports.
-    block('chain untracked', [
-      'tcp flags & (syn | ack) == syn return',
-      `meta l4proto { tcp, udp } th sport < ${EPHEMERAL_PORT_MIN} jump served`,
-    ]),
+    // The machine's own firewall may exempt a server from tracking. With UDP, only the port tells it from a client.
+    block('chain untracked', [`udp sport >= ${EPHEMERAL_PORT_MIN} return`, 'jump replying']),
     block('chain serving', [...routable(wanted, REPLY, { device: '', verdict: 'jump served' }), 'drop']),
     block(
       'chain served',
