@@ -41,7 +41,7 @@ export type Survey = {
   returning: { path: Buffer; name: string }[]
   /** Other blobs in those directories. An intruder may have put them there. */
   stillAside: number
-  /** How many strays take the place of a blob that the backup lists. */
+  /** How many strays take the place of a blob that the backup lists, or have other hard links, through which they could change. */
   damagedBlobs: number
   /** Links in place of `blobs`, `restic` or a part of a repository. A person may have made them, and has to be told. */
   links: number
@@ -107,10 +107,10 @@ async function surveyBlobs(directory: string, sizes: Map<string, number>, survey
         repair(path, stats)
         survey.later.push({ path, name, sizeBytes: stats.size })
       } else survey.strays.push(path)
-      if (sizeBytes !== undefined) survey.damagedBlobs++
+      if (sizeBytes !== undefined || (stats.isFile() && stats.nlink > 1)) survey.damagedBlobs++
     }
   }
-  for (const { name, path } of aside.flatMap((one) => keptEntries(one, directory, survey))) {
+  for (const { name, path } of aside.flatMap((one) => asideEntries(one, directory, survey))) {
     const sizeBytes = missing.get(name)
     if (sizeBytes !== undefined && (await isIntact(path, name, sizeBytes))) {
       missing.delete(name)
@@ -153,6 +153,16 @@ function keptEntries(directory: Path, top: string, survey: Survey): ReturnType<t
   checkMove(top, directory)
   survey.directoryBytes += lstatSync(directory).size
   return entries
+}
+
+/** The agent does not need this directory, so one on another disk or of another user must not stop the restore. */
+function asideEntries(directory: Path, top: string, survey: Survey): ReturnType<typeof entriesOf> {
+  try {
+    return keptEntries(directory, top, survey)
+  } catch {
+    survey.unknown++
+    return []
+  }
 }
 
 /** The agent moves finished files into place. Any user can prevent that with a btrfs subvolume or an XFS project, so try it. */

@@ -113,7 +113,7 @@ export function addRestore(line: CommandLine): void {
       terminal.print(`The previous state was moved to ${replaced}, along with any that earlier restores had set aside.`)
     if (laterContent !== undefined)
       terminal.print(
-        `Moved ${count(laterContent.items, 'stored item')} from after the backup (${showSize(laterContent.sizeBytes)}) to ${laterContent.directory}. What you published or pushed since then may still be listed, but is not served: publish or push it again, then delete that directory.`,
+        `Moved ${count(laterContent.items, 'stored item')} from after the backup (${showSize(laterContent.sizeBytes)}) to ${laterContent.directory}. What you published or pushed since then may still be listed, but is not served: publish or push it again, then delete that directory. If this was the wrong backup, keep it: restoring the right one brings that content back.`,
       )
     if (stillAside > 0)
       terminal.print(
@@ -121,7 +121,9 @@ export function addRestore(line: CommandLine): void {
       )
     terminal.print(...endedLines(ended))
     if (damagedBlobs > 0)
-      terminal.print(`Deleted ${count(damagedBlobs, 'stored item')} that had been damaged or changed.`)
+      terminal.print(
+        `Deleted ${count(damagedBlobs, 'stored item')} that had been damaged or changed, or had other hard links.`,
+      )
     if (unknown > 0)
       terminal.print(
         `Kept ${count(unknown, 'unknown item')} in ${directory}/blobs or ${directory}/restic. The agent neither uses nor counts such items: delete any that are not yours.`,

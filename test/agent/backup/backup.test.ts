@@ -390,6 +390,12 @@ describe('restoring', () => {
     expect(['good', 'changed'].map((text) => existsSync(join(directory, blobOf(text))))).toEqual([true, false])
   })
 
+  it('is not stopped by content that was moved aside and belongs to another disk', needs('mounts'), async () => {
+    const { file, directory } = await backedUp('good')
+    using _aside = mounted(join(directory, 'blobs', 'replaced-old'))
+    expect(await into(directory, file, { replace: true })).toMatchObject({ unknown: 1 })
+  })
+
   it('leaves other users nothing through hard links', needs('root'), async () => {
     const { file, directory } = await backedUp()
     const [lock, own, foreign] = [
