@@ -17,6 +17,11 @@ import { dialable } from '../mesh/addresses.ts'
 import { gradually } from './chore.ts'
 import type { Change, Records } from './records.ts'
 
+/** What the setting `name` allows. Other scripts have look-alikes for every letter. */
+const NAME_CHARACTERS = /^[\w.-]+$/
+/** The start of a peer id in look-alikes, or the gap in a shortened one. */
+const ID_IMITATION = /[2z]d3k[o0]{2}|\.\./i
+
 /** Publisher names: self-chosen in the open network, taken from certificates in a closed one. */
 export type Names = {
   nameOf(peerId: string): string | undefined
@@ -26,7 +31,7 @@ export type Names = {
   onRename(listener: (publisher: Uint8Array) => void): () => void
 }
 
-/** An online node, as it describes itself. A name that looks like an id is ignored. */
+/** An online node, as it describes itself. A name that could pass for an id is ignored. */
 export type NodeView = Omit<PresenceBody, 'addresses' | 'relays'> & {
   peerId: string
   expires: number
@@ -106,7 +111,7 @@ export class Nodes implements Names, Disposable {
       const addresses = this.#isOpen ? [] : dialable(addressesIn(body.data), peerId).map(String)
       const relays = this.#isOpen ? [] : relaysIn(body.data).map(peerIdOf)
       const { name: said, ...rest } = body.data
-      const called = said !== undefined && !looksLikeId(said) && { name: said }
+      const called = said !== undefined && isPlainName(said) && { name: said }
       this.#nodes.set(peerId, { ...rest, ...called, addresses, relays, peerId, expires: record.expires })
       if (addresses.length > 0 && addresses.join() !== before?.addresses.join())
         for (const listener of this.#moved) listener(peerId, addresses)
@@ -114,4 +119,8 @@ export class Nodes implements Names, Disposable {
     if (this.#nodes.get(peerId)?.name === before?.name) return
     for (const listener of this.#renamed) listener(publisher)
   }
+}
+
+function isPlainName(name: string): boolean {
+  return NAME_CHARACTERS.test(name) && !ID_IMITATION.test(name) && !looksLikeId(name)
 }

@@ -89,11 +89,17 @@ describe('presence', () => {
     expect(store.db.prepare('SELECT count(*) AS n FROM main.records').get()).toEqual(before)
   })
 
-  it('of a node that calls itself by a peer id says no name', () => {
+  it.each([
+    ephemeralNodeKey().peerId,
+    'I2D3KooWRmGahfYsPoQW',
+    '1ZD3K00W',
+    '12D3Koo…gY6wPFN',
+    '12D3KoaW...gY6wPFN',
+    '12D3Кo\u043eW',
+  ])('of a node that calls itself %s says no name', (name) => {
     using store = makeStore()
     const nodes = new Nodes(store.records)
-    const { peerId } = ephemeralNodeKey()
-    store.records.accept(presenceOf({ name: peerId }).bytes)
+    store.records.accept(presenceOf({ name }).bytes)
     expect(nodes.nameOf(alice.peerId)).toBeUndefined()
     store.records.accept(presenceOf({ name: 'alice' }, 2).bytes)
     expect(nodes.nameOf(alice.peerId)).toBe('alice')
