@@ -93,8 +93,8 @@ export class Client {
     return stats.isSocket() && stats.uid === process.getuid?.()
   }
 
-  async get<Reply>(path: string, query: Query = {}): Promise<Reply> {
-    return readJson(await this.#request('GET', path, { query }), this.#valuesMax)
+  async get<Reply>(path: string, query: Query = {}, signal?: AbortSignal): Promise<Reply> {
+    return readJson(await this.#request('GET', path, { query, signal }), this.#valuesMax)
   }
 
   async post<Reply>(path: string, json: unknown, signal?: AbortSignal): Promise<Reply> {

@@ -6,7 +6,7 @@ import { spawn } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
 import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
-import { writeFileSync } from 'node:fs'
+import { readFileSync, writeFileSync } from 'node:fs'
 import { connect, type NetConnectOpts, type Socket } from 'node:net'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -371,3 +371,23 @@ async function* endless(): AsyncGenerator<Uint8Array> {
 function mib(bytes: number): string {
   return (bytes / MIB).toFixed(0)
 }
+
+it('a stranger that copies a name does not stop the update of a file', async () => {
+  await using b = await start('b')
+  const bootstrap = await b.address()
+  await using good = await EvilPeer.start({ bootstrap })
+  await using evil = await EvilPeer.start({ bootstrap })
+  const publish = async (peer: EvilPeer, text: string) => {
+    const cid = fileCid(peer.hold(Buffer.from(text)))
+    peer.announce('tool', { type: 'file', cid, sizeBytes: text.length, description: '' })
+    const listed = async () => (await b.json<SearchResult>('search', 'tool')).artifacts.map((one) => one.cid)
+    await expect.poll(listed, { timeout: 20_000 }).toContain(cid.toString())
+  }
+  const to = join(b.state, 'copies')
+  await publish(good, 'first')
+  expect(await b.run('get', 'tool', '--to', to)).toMatchObject({ code: 0 })
+  await publish(good, 'second')
+  await publish(evil, 'forged')
+  expect(await b.run('get', 'tool', '--to', to, '--update')).toMatchObject({ code: 0 })
+  expect(readFileSync(join(to, 'tool'), 'utf8')).toBe('second')
+})

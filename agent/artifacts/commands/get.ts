@@ -95,7 +95,7 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
   const first = await preferringOrigin(asked, latest).catch(async (error: unknown) => {
     if (asked.names !== 'key' || !(error instanceof AgentError) || error.code !== 'not-found') throw error
     // This makes the agent ask the publisher.
-    await client.get<Resolved>('resolve', { ref: asked.ref, network: asked.network })
+    await client.get<Resolved>('resolve', { ref: asked.ref, network: asked.network }, signal)
     return await latest(asked)
   })
   if (first === undefined || first.type === 'nix') throw cannotUpdate(asked)
@@ -133,7 +133,7 @@ async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promi
   const { terminal, isJson } = session
   const { ref, cid, to } = wanted
   const startedAt = performance.now()
-  const exact = wanted.update ? await settled(session, wanted) : wanted
+  const exact = wanted.update ? await settled(session, wanted, signal) : wanted
   const result = await fetchArtifact(session, exact, signal)
   const kept: Kept[] = []
   // Reported at once, because the update may still fail.
@@ -160,10 +160,10 @@ async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promi
 }
 
 /** Names the publisher of an update by key. Whoever has taken the name over is refused before the agent fetches from it, and so comes to favour it. */
-async function settled({ client }: Session, wanted: Wanted): Promise<Wanted> {
+async function settled({ client }: Session, wanted: Wanted, signal: AbortSignal): Promise<Wanted> {
   const name = nameIn(wanted.ref)
   const artifact = await preferringOrigin(wanted, ({ ref, network }) =>
-    client.get<Resolved>('resolve', { ref, network }),
+    client.get<Resolved>('resolve', { ref, network }, signal),
   )
   if (artifact.name !== name) throw wrongAnswer(wanted.ref)
   if (artifact.type === 'nix') throw cannotUpdate(wanted)
@@ -179,7 +179,7 @@ async function preferringOrigin<Answer>(wanted: Wanted, ask: (wanted: Wanted) =>
   const saved = wanted.update ? savedOrigin(nameIn(wanted.ref), wanted.to) : undefined
   // The open network is asked only if the user says so.
   const network = wanted.network ?? (saved?.network === 'open' ? undefined : saved?.network)
-  if (!saved?.origin || network === undefined) return await ask(wanted)
+  if (!saved?.origin) return await ask(wanted)
   const ref = wanted.ref.includes('/') ? wanted.ref : `${saved.origin}/${wanted.ref}`
   if (ref === wanted.ref && network === wanted.network) return await ask(wanted)
   return await ask({ ...wanted, ref, network }).catch((error: unknown) => {
