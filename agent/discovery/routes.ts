@@ -4,8 +4,11 @@
  * Valid requests get 200 with the current state, or 304 if an xDS client is up to date. Envoy treats any other status as a connection failure.
  */
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
+import { onAbort } from '../abort.ts'
+import { reasonOf } from '../error.ts'
 import { hangUpOf } from '../http/server.ts'
-import { queueLongTask } from '../http/user-turns.ts'
+import { queueLongTask, takeTurn } from '../http/user-turns.ts'
+import { parseJson } from '../parse-json.ts'
 import { NAME_LENGTH_MAX } from '../routing/internal-names.ts'
 import type { Directory, Endpoint, Service } from './directory.ts'
 import type { Json } from './protobuf.ts'
@@ -14,18 +17,23 @@ import { RESOURCE_KINDS, type ResourceKind, TYPE_URLS } from './xds-schema.ts'
 
 /** Envoy lists its extensions in every request, which takes about 100 KB. */
 const REQUEST_BYTES_MAX = 1024 * 1024
+/** Values in a JSON body. The largest real ones, from Envoy, have a few thousand. */
+const JSON_VALUES_MAX = 20_000
 const NAMES_MAX = 2_048
 /** Prometheus uses labels with this prefix only for relabelling. */
 const META = '__meta_undernet'
 
+type Unparsed = { Body: Buffer | undefined }
+
 export function registerDiscoveryRoutes(app: FastifyInstance, shared: Directory): void {
-  for (const kind of RESOURCE_KINDS) {
-    app.post(
-      `/v3/discovery::${kind}`,
-      { bodyLimit: REQUEST_BYTES_MAX, preParsing: oneAtATime },
-      async ({ body, socket }, reply) => answerXds(kind, body, reply, shared.for(socket)),
-    )
-  }
+  void app.register(async (scope) => {
+    scope.addContentTypeParser('application/json', { parseAs: 'buffer' }, (_request, body, done) => done(null, body))
+    for (const kind of RESOURCE_KINDS)
+      scope.post<Unparsed>(`/v3/discovery::${kind}`, { bodyLimit: REQUEST_BYTES_MAX }, async (request, reply) => {
+        await answerInTurn(kind, request, reply, shared.for(request.socket))
+        return reply
+      })
+  })
   app.get<{ Params: { service: string } }>(
     '/v1/registration/:service',
     async ({ params: { service }, socket }, reply) => {
@@ -44,27 +52,44 @@ export function registerDiscoveryRoutes(app: FastifyInstance, shared: Directory)
   })
 }
 
-/** A parsed body can take several megabytes of the heap until it is answered. */
-async function oneAtATime({ socket }: FastifyRequest, reply: FastifyReply): Promise<void> {
-  await queueLongTask(socket, hangUpOf(reply)).catch(() => void reply.hijack())
-}
-
-async function answerXds(
+/** A parsed body can take several megabytes of the heap, so a user gets one at a time. A client that is slow to send or to read holds up no other. */
+async function answerInTurn(
   kind: ResourceKind,
-  body: unknown,
+  request: FastifyRequest<Unparsed>,
   reply: FastifyReply,
   directory: Directory,
-): Promise<FastifyReply> {
-  const request = readRequest(body, kind)
-  if (typeof request === 'string') return reply.code(400).type('text/plain').send(`${request}\n`)
-  const { version, resources } = await snapshotOf(
-    kind,
-    request.names.length === 0 ? 'all' : request.names,
-    'rest',
-    directory,
-  )
-  if (request.version === version) return reply.code(304).send()
-  return reply.send({ version_info: version, type_url: TYPE_URLS[kind], resources })
+): Promise<void> {
+  const ended = new AbortController()
+  const leave = () => ended.abort()
+  const waiting = onAbort(hangUpOf(reply), leave)
+  try {
+    await queueLongTask('discovery', request.socket, ended.signal)
+    waiting[Symbol.dispose]()
+    await takeTurn(request.socket)
+    const wanted = parseRequest(request.body ?? Buffer.alloc(0), kind)
+    if (typeof wanted === 'string') return void reply.code(400).type('text/plain').send(`${wanted}\n`)
+    const { version, resources } = await snapshotOf(
+      kind,
+      wanted.names.length === 0 ? 'all' : wanted.names,
+      'rest',
+      directory,
+    )
+    if (wanted.version === version) void reply.code(304).send()
+    else void reply.send({ version_info: version, type_url: TYPE_URLS[kind], resources })
+  } catch (error) {
+    if (!ended.signal.aborted) throw error
+    reply.hijack()
+  } finally {
+    leave()
+  }
+}
+
+function parseRequest(body: Buffer, kind: ResourceKind): ReturnType<typeof readRequest> {
+  try {
+    return readRequest(parseJson(body, JSON_VALUES_MAX), kind)
+  } catch (cause) {
+    return `cannot read the JSON body: ${reasonOf(cause)}`
+  }
 }
 
 /** Parses a JSON DiscoveryRequest with snake_case or camelCase fields. Returns an error message if it is invalid. */

@@ -16,6 +16,8 @@ import { RESOURCE_KINDS, type ResourceKind, TYPE_URLS } from './xds-schema.ts'
 const NAMES_MAX = 2_048
 /** Of all names of one kind together, which a stream keeps in memory. */
 const NAMES_LENGTH_MAX = 128 * 1024
+/** A host name and a port. Any other character can double the memory that a name takes. */
+const NAME = /^[ -~]{1,260}$/
 /** Limits client-supplied text in the log. */
 const REASON_LENGTH_MAX = 500
 
@@ -58,7 +60,14 @@ export class XdsSession {
   }
 
   /** Handles a request and responds if necessary. `only` is the resource kind of a non-aggregated stream. */
-  async request(request: XdsRequest, only?: ResourceKind): Promise<void> {
+  request(request: XdsRequest, only?: ResourceKind): Promise<void> {
+    // An async method would keep the request, which can take megabytes, until it has responded.
+    const kind = this.#subscribe(request, only)
+    return kind === undefined ? Promise.resolve() : this.#enqueue(() => this.#update(kind))
+  }
+
+  /** Returns the kind that needs a response, if any. */
+  #subscribe(request: XdsRequest, only: ResourceKind | undefined): ResourceKind | undefined {
     const kind = only ?? RESOURCE_KINDS.find((one) => TYPE_URLS[one] === request.type_url)
     // Ignore other kinds, such as secrets and runtimes: an empty response would delete those that the client has.
     if (kind === undefined) return
@@ -76,7 +85,7 @@ export class XdsSession {
     // Unsubscribing needs no response.
     const isLess = watch !== undefined && names !== 'all' && isPart(names, watch.names)
     this.#watches.set(kind, { names, version: isLess ? watch.version : undefined, nonce: watch?.nonce ?? '' })
-    if (!isLess) await this.#enqueue(() => this.#update(kind))
+    return isLess ? undefined : kind
   }
 
   /** Sends any resources that have changed, and resolves when done. */
@@ -113,7 +122,7 @@ function wantedOf(kind: ResourceKind, names: readonly string[], watch: Watch | u
   if (mayWantAll && (names.includes(ALL) || (names.length === 0 && (watch === undefined || watch.names === 'all'))))
     return 'all'
   let length = 0
-  return [...new Set(names)]
+  return [...new Set(names.filter((name) => NAME.test(name)))]
     .sort()
     .slice(0, NAMES_MAX)
     .filter((name) => {

@@ -9,7 +9,7 @@
 import type { IncomingHttpHeaders, Server } from 'node:http'
 import type { Server as Listener, Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
-import fastify, { type FastifyInstance, type FastifyReply, type FastifyRequest } from 'fastify'
+import fastify, { type FastifyInstance, type FastifyReply } from 'fastify'
 import { listenError } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
 import { AgentError, reasonOf } from '../error.ts'
@@ -17,7 +17,6 @@ import { guardPort } from '../exclusive-ports.ts'
 import { listenOnIpv6Too } from '../ipv6-loopback.ts'
 import type { Log } from '../log.ts'
 import { LOOP_ID } from '../outbound.ts'
-import { parseJson } from '../parse-json.ts'
 import { checkedTarget } from '../parse-url.ts'
 import { containerFault } from './caller.ts'
 import { ConnectionLimit } from './connection-limit.ts'
@@ -28,10 +27,6 @@ import { refuseTwins } from './twin-sockets.ts'
 import { limitUnreadResponses } from './unread-responses.ts'
 import { readInTurns, takeTurn } from './user-turns.ts'
 
-/** Applies to buffered bodies. Routes that stream an upload enforce their own limit. */
-const BODY_BYTES_MAX = 64 * 1024
-/** Values in a JSON body. The largest real ones, from Envoy, have a few thousand. */
-const JSON_VALUES_MAX = 20_000
 /** Long enough for a file name. */
 const PARAMETER_LENGTH_MAX = 300
 /** A client on this machine sends its headers at once. */
@@ -99,7 +94,6 @@ export class HttpServer implements AsyncDisposable {
     const app = fastify({
       ...SCHEMALESS,
       rewriteUrl: checkedTarget,
-      bodyLimit: BODY_BYTES_MAX,
       routerOptions: { maxParamLength: PARAMETER_LENGTH_MAX, querystringParser },
       keepAliveTimeout: KEEP_ALIVE_MS,
       forceCloseConnections: 'idle',
@@ -124,7 +118,8 @@ export class HttpServer implements AsyncDisposable {
         .type('text/plain')
         .send(`${reasonOf(error)}\n`)
     })
-    app.addContentTypeParser('application/json', { parseAs: 'buffer' }, readJson)
+    // A parsed body can take fifty times its size, and Fastify would parse one even for a URL that has no route.
+    app.removeAllContentTypeParsers()
     limitUnreadResponses(app)
     register(app)
     const undecided = http2 === undefined ? new Set<Socket>() : dispatchByVersion(app.server, http2)
@@ -267,14 +262,4 @@ export function hangUpOf({ raw }: FastifyReply): AbortSignal {
 function isLoopback(host: string): boolean {
   const name = host.replace(/:\d+$/, '').toLowerCase()
   return name === '[::1]' || /(^|\.)localhost$/.test(name) || /^127\.\d{1,3}\.\d{1,3}\.\d{1,3}$/.test(name)
-}
-
-async function readJson({ socket }: FastifyRequest, body: Buffer): Promise<unknown> {
-  // The last bytes of many bodies can arrive at once.
-  await takeTurn(socket)
-  try {
-    return parseJson(body, JSON_VALUES_MAX)
-  } catch (cause) {
-    throw Object.assign(new Error(`cannot read the JSON body: ${reasonOf(cause)}`), { statusCode: 400 })
-  }
 }

@@ -27,8 +27,8 @@ const lines = new Map<number, (() => void)[]>()
 /** For how long an account's connections have been read in this round, and its datagrams in this turn. */
 const readingMs = clockUntil(nextRound)
 const receivingMs = clockUntil(nextTurn)
-/** Each account's long tasks. The first one is running. */
-const queues = new Map<number, Set<() => void>>()
+/** Each account's long tasks, by kind. The first one is running. */
+const queues = new Map<string, Set<() => void>>()
 let acceptedCount = 0
 let accepting: Promise<void> | undefined
 
@@ -92,20 +92,20 @@ export function isFlooding(account: number): boolean {
 }
 
 /**
- * For tasks that hold much memory: waits until the user's earlier ones have ended. The task counts as running until `ended` fires.
+ * For tasks that hold much memory: waits until the user's earlier ones of that kind have ended. The task counts as running until `ended` fires.
  *
  * @throws the signal's reason, if it fires first.
  */
-export async function queueLongTask(socket: Socket, ended: AbortSignal): Promise<void> {
-  const account = await accountBehind(socket)
-  const queue = queues.get(account) ?? new Set()
+export async function queueLongTask(kind: 'nix' | 'discovery', socket: Socket, ended: AbortSignal): Promise<void> {
+  const key = `${kind} ${await accountBehind(socket)}`
+  const queue = queues.get(key) ?? new Set()
   const { promise, resolve, reject } = Promise.withResolvers<void>()
-  queues.set(account, queue.add(resolve))
+  queues.set(key, queue.add(resolve))
   onAbort(ended, () => {
     reject(ended.reason)
     queue.delete(resolve)
     const [first] = queue
-    if (first === undefined) queues.delete(account)
+    if (first === undefined) queues.delete(key)
     else first()
   })
   if (queue.size === 1 && queue.has(resolve)) resolve()

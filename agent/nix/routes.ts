@@ -100,7 +100,7 @@ async function answerListing(
   if (!source) return absent(reply, [])
   try {
     const { socket } = reply.request
-    await queueLongTask(socket, hangUp)
+    await queueLongTask('nix', socket, hangUp)
     const listing = await listNar(inTurns(socket, source.read(0, source.sizeBytes, hangUp), hangUp))
     return await reply.type('application/json').send(listing)
   } finally {
@@ -177,7 +177,7 @@ async function answerNar(
     const { offset, length } = range ?? { offset: 0, length: sizeBytes }
     const reached = new AbortController()
     if (offset > 0 && source.readsFromStart && !caller.mayPush)
-      await queueLongTask(request.socket, AbortSignal.any([hangUp, reached.signal]))
+      await queueLongTask('nix', request.socket, AbortSignal.any([hangUp, reached.signal]))
     if (range) reply.code(206).header('content-range', `bytes ${offset}-${offset + length - 1}/${sizeBytes}`)
     narHeaders(reply, digest).header('content-length', length).hijack()
     reply.raw.writeHead(reply.statusCode, reply.getHeaders() as OutgoingHttpHeaders)

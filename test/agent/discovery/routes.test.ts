@@ -1,4 +1,7 @@
 /** Discovery over plain HTTP: what Envoy polls, what it polled before that, and what Prometheus reads. */
+import { once } from 'node:events'
+import { connect } from 'node:net'
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import fc from 'fast-check'
 import { pino } from 'pino'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
@@ -59,15 +62,18 @@ describe('xDS over REST', () => {
   it('holds one parsed request of a user at a time', async () => {
     const log = pino({ level: 'silent' })
     let [held, most] = [0, 0]
-    const register: Parameters<typeof HttpServer.start>[1] = (app) => {
-      app.addHook('preHandler', async () => {
+    const slow = Object.assign(Object.create(directory) as typeof directory, {
+      for: () => slow,
+      find: async () => {
         most = Math.max(most, ++held)
-      })
-      app.addHook('onSend', async () => void held--)
-      registerDiscoveryRoutes(app, directory)
-    }
+        await nextTurn()
+        held--
+        return undefined
+      },
+    })
+    const register: Parameters<typeof HttpServer.start>[1] = (app) => registerDiscoveryRoutes(app, slow)
     await using counted = await HttpServer.start({ host: '127.0.0.1', port: 0 }, register, log)
-    const body = JSON.stringify({ resource_names: Array.from({ length: 500 }, (_, nth) => `web${nth}`) })
+    const body = JSON.stringify({ resource_names: Array.from({ length: 50 }, (_, nth) => `web${nth}`) })
     const post = () =>
       fetch(`${counted.url}/v3/discovery:endpoints`, {
         method: 'POST',
@@ -76,6 +82,21 @@ describe('xDS over REST', () => {
       })
     const replies = await Promise.all(Array.from({ length: 20 }, post))
     expect([replies.every(({ ok }) => ok), most]).toEqual([true, 1])
+  })
+
+  it('answers while another request of that user has stalled', async () => {
+    const stalled = connect(Number(new URL(server.url).port), '127.0.0.1')
+    using _closing = { [Symbol.dispose]: () => stalled.destroy() }
+    const headers = 'Host: localhost\r\nContent-Type: application/json\r\nContent-Length: 2\r\nExpect: 100-continue'
+    stalled.write(`POST /v3/discovery:clusters HTTP/1.1\r\n${headers}\r\n\r\n{`)
+    await once(stalled, 'data')
+    for (const _ of ['first', 'second']) expect(await ask('clusters', {})).toMatchObject({ status: 200 })
+  })
+
+  it('is the only route that parses a body', async () => {
+    const broken = { method: 'POST', headers: { 'content-type': 'application/json' }, body: '{' }
+    const statusAt = async (path: string) => (await fetch(server.url + path, broken)).status
+    expect([await statusAt('/v3/discovery:clusters'), await statusAt('/nowhere')]).toEqual([400, 404])
   })
 
   it('gives all of a kind to whoever names none', async () => {
