@@ -22,6 +22,8 @@ import { clearInherited } from './inherited.ts'
 export const BLOBS = 'blobs'
 /** Begins the name of a directory into which a restore moves things. */
 export const ASIDE = 'replaced-'
+/** How many such copies of a blob are hashed. An intruder can plant sparse ones at no cost. */
+const ASIDE_COPIES_MAX = 2
 const RESTIC = 'restic'
 const PREFIX = /^[0-9a-f]{2}$/
 const DIGEST = /^[0-9a-f]{64}$/
@@ -110,8 +112,11 @@ async function surveyBlobs(directory: string, sizes: Map<string, number>, survey
       if (sizeBytes !== undefined || (stats.isFile() && stats.nlink > 1)) survey.damagedBlobs++
     }
   }
+  const copies = new Map<string, number>()
   for (const { name, path } of aside.flatMap((one) => asideEntries(one, directory, survey))) {
-    const sizeBytes = missing.get(name)
+    const nth = (copies.get(name) ?? 0) + 1
+    if (missing.has(name)) copies.set(name, nth)
+    const sizeBytes = nth <= ASIDE_COPIES_MAX ? missing.get(name) : undefined
     if (sizeBytes !== undefined && (await isIntact(path, name, sizeBytes))) {
       missing.delete(name)
       survey.returning.push({ path, name })

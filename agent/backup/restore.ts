@@ -130,7 +130,7 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
     })
     sync(directory)
     removeStrays(strays, directory)
-    putBack(returning, join(directory, BLOBS))
+    found.stillAside += putBack(returning, join(directory, BLOBS))
     rmdirSync(restoring)
     sync(directory)
     return { manifest, replaced, config, laterContent, ended, ...found }
@@ -266,13 +266,21 @@ function putLaterAside(later: Survey['later'], blobs: string, time: Date, moves:
   return { directory, items: later.length, sizeBytes: later.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0) }
 }
 
-/** Call once the strays are gone, since one may have the place of a blob or its directory. */
-function putBack(returning: Survey['returning'], blobs: string): void {
+/** Call once the strays are gone, since one may have the place of a blob or its directory. Returns how many could not be moved. */
+function putBack(returning: Survey['returning'], blobs: string): number {
+  let stuck = 0
   for (const [prefix, all] of Map.groupBy(returning, ({ name }) => join(blobs, name.slice(0, 2)))) {
-    mkdirSync(prefix, { recursive: true, mode: 0o700 })
-    for (const { path, name } of all) renameSync(path, join(prefix, name))
-    for (const path of [prefix, blobs]) sync(path)
+    for (const { path, name } of all)
+      try {
+        mkdirSync(prefix, { recursive: true, mode: 0o700 })
+        renameSync(path, join(prefix, name))
+      } catch {
+        // The node is in place by now, and works without this blob.
+        stuck++
+      }
+    for (const path of [prefix, blobs]) if (existsSync(path)) sync(path)
   }
+  return stuck
 }
 
 /** Syncs too, or a power cut could bring them back after the marker is gone. @throws {AgentError} `failed` */

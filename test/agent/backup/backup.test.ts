@@ -390,6 +390,21 @@ describe('restoring', () => {
     expect(['good', 'changed'].map((text) => existsSync(join(directory, blobOf(text))))).toEqual([true, false])
   })
 
+  it('does not read every copy of a blob that an intruder has planted as moved aside', async () => {
+    const text = 'x'.repeat(2 ** 20)
+    const { file, directory } = await backedUp(text)
+    rmSync(join(directory, blobOf(text)))
+    for (let nth = 0; nth < 200; nth++) {
+      const copy = join(directory, 'blobs', `replaced-${nth}`, basename(blobOf(text)))
+      put(copy, '')
+      truncateSync(copy, text.length)
+    }
+    const readBytes = () => Number(/^rchar: (\d+)/.exec(readFileSync('/proc/self/io', 'utf8'))?.[1])
+    const before = readBytes()
+    expect(await into(directory, file, { replace: true })).toMatchObject({ stillAside: 200 })
+    expect(readBytes() - before).toBeLessThan(50 * text.length)
+  })
+
   it('is not stopped by content that was moved aside and belongs to another disk', needs('mounts'), async () => {
     const { file, directory } = await backedUp('good')
     using _aside = mounted(join(directory, 'blobs', 'replaced-old'))
