@@ -19,8 +19,6 @@ import type { Change, Records } from './records.ts'
 
 /** What the setting `name` allows. Other scripts have look-alikes for every letter. */
 const NAME_CHARACTERS = /^[\w.-]+$/
-/** The start of a peer id in look-alikes, or the gap in a shortened one. */
-const ID_IMITATION = /[2z]d3k[o0]{2}|\.\./i
 
 /** Publisher names: self-chosen in the open network, taken from certificates in a closed one. */
 export type Names = {
@@ -122,5 +120,6 @@ export class Nodes implements Names, Disposable {
 }
 
 function isPlainName(name: string): boolean {
-  return NAME_CHARACTERS.test(name) && !ID_IMITATION.test(name) && !looksLikeId(name)
+  // Dots in a row imitate a shortened id.
+  return NAME_CHARACTERS.test(name) && !name.includes('..') && !looksLikeId(name)
 }

@@ -18,6 +18,8 @@ export const PEER_ID_PATTERN = /^12D3KooW[1-9A-HJ-NP-Za-km-z]{44}$/
 const ID_BEGINNING = /12d3koo|k51qzi5|\b(?:bafkrei|bafyrei|bafybei|bafzaaj)/i
 /** In any base, an id has at least this many consecutive letters and digits. */
 const ID_LENGTH = /(?=[a-z]{0,39}\d)[0-9a-z]{40}/i
+/** The start of a peer id in look-alikes, such as `l2d3k00w`. */
+const ID_IMITATION = /[2z]d3k[o0]{2}/i
 /** A name, or the part of one on either side of a single `*`. */
 export const NAME_GLOB_PATTERN = /^(?=.{1,63}$)[a-z0-9-]*\*?[a-z0-9-]*$/
 /** A repository of images: components between slashes, as the OCI distribution specification has them. */
@@ -30,12 +32,12 @@ export const LABELS_MAX = 16
 
 /** Whether people could take a text for a peer id or a CID: whole or shortened, in any base and case. */
 export function looksLikeId(text: string): boolean {
-  return ID_BEGINNING.test(text) || ID_LENGTH.test(text)
+  return hasIdForm(text) || ID_IMITATION.test(text)
 }
 
 /** Whether a name could pass for something other than one member's name: an id, or the word for all members in `agent allow`. */
 export function isMisleading(name: string): boolean {
-  return name === 'everyone' || looksLikeId(name)
+  return name === 'everyone' || hasIdForm(name)
 }
 
 /** Whether this is a valid new name for a member, network or service. Older certificates may contain others. */
@@ -47,4 +49,9 @@ export function isGoodName(text: string): boolean {
 export function reasonFault(reason: string): string | undefined {
   if (Buffer.byteLength(reason) > REASON_BYTES_MAX) return `over ${REASON_BYTES_MAX} bytes`
   return UNPRINTABLE.test(reason) ? 'not printable' : undefined
+}
+
+/** All nodes must agree on this, since it decides whether a delegate's certificate is valid. */
+function hasIdForm(text: string): boolean {
+  return ID_BEGINNING.test(text) || ID_LENGTH.test(text)
 }

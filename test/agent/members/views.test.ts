@@ -640,6 +640,7 @@ describe('what looks like an id', () => {
   it.each([
     ...otherForms,
     peerId.toLowerCase(),
+    'l2d3koowfiyakxe-q7b',
     `backup (${peerId.slice(0, 8)}…${peerId.slice(-7)})`,
     'bafkreidxbzqhmjgwretfzjwejccnbad5tmcu2i6eopaqnrzl5hparnzxnq',
     'QmYwAPJzv5CZsnA625s3Xf2nemtYgPpHdWEz79ojWWU3Kp',
