@@ -9,6 +9,12 @@ import type { Directory, Endpoint, Service } from './directory.ts'
 import type { Json } from './protobuf.ts'
 import { CONNECTION_MANAGER, type ResourceKind, ROUTER, TYPE_URLS } from './xds-schema.ts'
 
+/** Per kind. Envoy names every cluster that it knows. */
+export const NAMES_MAX = 2_048
+/** Of all names of one kind together, which a stream keeps in memory and a response repeats. */
+const NAMES_LENGTH_MAX = 128 * 1024
+/** A host name and a port. Any other character can double the memory that a name takes. */
+const NAME = /^[ -~]{1,260}$/
 /** Where Envoy serves all `http` services if it gets its listeners from the agent. */
 const ENVOY_LISTENER = { name: 'undernet', address: '127.0.0.1', port: 7480 } as const
 /** The agent's cluster name in Envoy's REST configuration. Envoy sends it as the Host, so it must be a loopback name. */
@@ -35,6 +41,18 @@ export async function snapshotOf(
   const resources = names === 'all' ? await allOf(kind, way, directory) : await namedOf(kind, names, way, directory)
   const version = createHash('sha256').update(JSON.stringify(resources)).digest('hex').slice(0, 16)
   return { version, resources }
+}
+
+/** The names of a request that get an answer, in order. */
+export function boundedNames(names: readonly string[]): string[] {
+  let length = 0
+  return [...new Set(names.filter((name) => NAME.test(name)))]
+    .sort()
+    .slice(0, NAMES_MAX)
+    .filter((name) => {
+      length += name.length
+      return length <= NAMES_LENGTH_MAX
+    })
 }
 
 async function allOf(kind: ResourceKind, way: Way, directory: Directory): Promise<Resource[]> {

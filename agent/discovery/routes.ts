@@ -12,14 +12,13 @@ import { parseJson } from '../parse-json.ts'
 import { NAME_LENGTH_MAX } from '../routing/internal-names.ts'
 import type { Directory, Endpoint, Service } from './directory.ts'
 import type { Json } from './protobuf.ts'
-import { snapshotOf } from './resources.ts'
+import { boundedNames, NAMES_MAX, snapshotOf } from './resources.ts'
 import { RESOURCE_KINDS, type ResourceKind, TYPE_URLS } from './xds-schema.ts'
 
 /** Envoy lists its extensions in every request, which takes about 100 KB. */
 const REQUEST_BYTES_MAX = 1024 * 1024
 /** Values in a JSON body. The largest real ones, from Envoy, have a few thousand. */
 const JSON_VALUES_MAX = 20_000
-const NAMES_MAX = 2_048
 /** Prometheus uses labels with this prefix only for relabelling. */
 const META = '__meta_undernet'
 
@@ -67,13 +66,10 @@ async function answerInTurn(
     waiting[Symbol.dispose]()
     await takeTurn(request.socket)
     const wanted = parseRequest(request.body ?? Buffer.alloc(0), kind)
+    // The request lives until the client has read the response.
+    request.body = undefined
     if (typeof wanted === 'string') return void reply.code(400).type('text/plain').send(`${wanted}\n`)
-    const { version, resources } = await snapshotOf(
-      kind,
-      wanted.names.length === 0 ? 'all' : wanted.names,
-      'rest',
-      directory,
-    )
+    const { version, resources } = await snapshotOf(kind, wanted.names, 'rest', directory)
     if (wanted.version === version) void reply.code(304).send()
     else void reply.send({ version_info: version, type_url: TYPE_URLS[kind], resources })
   } catch (error) {
@@ -93,7 +89,7 @@ function parseRequest(body: Buffer, kind: ResourceKind): ReturnType<typeof readR
 }
 
 /** Parses a JSON DiscoveryRequest with snake_case or camelCase fields. Returns an error message if it is invalid. */
-export function readRequest(body: unknown, kind: ResourceKind): { names: string[]; version: string } | string {
+export function readRequest(body: unknown, kind: ResourceKind): { names: string[] | 'all'; version: string } | string {
   if (typeof body !== 'object' || body === null || Array.isArray(body))
     return 'a DiscoveryRequest must be a JSON object'
   const given = body as Json
@@ -104,7 +100,7 @@ export function readRequest(body: unknown, kind: ResourceKind): { names: string[
     return `resource_names must be a list of at most ${NAMES_MAX} names`
   if (typeof version !== 'string') return 'version_info must be a string'
   if (url !== TYPE_URLS[kind]) return `this endpoint serves resources of type ${TYPE_URLS[kind]}`
-  return { names: [...new Set(names)].sort(), version }
+  return { names: names.length === 0 ? 'all' : boundedNames(names), version }
 }
 
 function isName(name: unknown): name is string {

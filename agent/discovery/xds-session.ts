@@ -9,15 +9,9 @@ import type { Log } from '../log.ts'
 import { printable } from '../printable.ts'
 import type { Directory } from './directory.ts'
 import type { Json } from './protobuf.ts'
-import { type Snapshot, snapshotOf } from './resources.ts'
+import { boundedNames, type Snapshot, snapshotOf } from './resources.ts'
 import { RESOURCE_KINDS, type ResourceKind, TYPE_URLS } from './xds-schema.ts'
 
-/** Per kind. Envoy names every cluster that it knows. */
-const NAMES_MAX = 2_048
-/** Of all names of one kind together, which a stream keeps in memory. */
-const NAMES_LENGTH_MAX = 128 * 1024
-/** A host name and a port. Any other character can double the memory that a name takes. */
-const NAME = /^[ -~]{1,260}$/
 /** Limits client-supplied text in the log. */
 const REASON_LENGTH_MAX = 500
 
@@ -121,14 +115,7 @@ function wantedOf(kind: ResourceKind, names: readonly string[], watch: Watch | u
   const mayWantAll = WITH_ALL.includes(kind)
   if (mayWantAll && (names.includes(ALL) || (names.length === 0 && (watch === undefined || watch.names === 'all'))))
     return 'all'
-  let length = 0
-  return [...new Set(names.filter((name) => NAME.test(name)))]
-    .sort()
-    .slice(0, NAMES_MAX)
-    .filter((name) => {
-      length += name.length
-      return length <= NAMES_LENGTH_MAX
-    })
+  return boundedNames(names)
 }
 
 function isPart(names: readonly string[], of: readonly string[] | 'all'): boolean {

@@ -23,8 +23,10 @@ export function limitUnreadResponses(app: FastifyInstance): void {
     response.once('close', () => unread.delete(response))
   }
   app.addHook('onSend', ({ socket }, { raw }, payload, done) => {
-    const sizeBytes = typeof payload === 'string' || payload instanceof Uint8Array ? payload.length : 0
+    // Node would keep a string beside its encoded copy.
+    const body = typeof payload === 'string' ? Buffer.from(payload) : payload
+    const sizeBytes = body instanceof Uint8Array ? body.length : 0
     if (sizeBytes > SMALL_BYTES) void accountBehind(socket).then((account) => add(raw, account, sizeBytes))
-    done()
+    done(null, body)
   })
 }

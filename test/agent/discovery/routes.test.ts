@@ -93,6 +93,16 @@ describe('xDS over REST', () => {
     for (const _ of ['first', 'second']) expect(await ask('clusters', {})).toMatchObject({ status: 200 })
   })
 
+  it('repeats only so much of the names that it does not know', async () => {
+    const names = Array.from({ length: 2_000 }, (_, nth) => `${nth}`.padEnd(240, nth % 2 ? 'a' : '\u0100'))
+    const repeated = JSON.stringify((await ask('endpoints', { resource_names: names })).body)
+    expect([repeated.length < 256 * 1024, repeated.includes('aaa'), repeated.includes('\u0100')]).toEqual([
+      true,
+      true,
+      false,
+    ])
+  })
+
   it('is the only route that parses a body', async () => {
     const broken = { method: 'POST', headers: { 'content-type': 'application/json' }, body: '{' }
     const statusAt = async (path: string) => (await fetch(server.url + path, broken)).status
@@ -127,7 +137,7 @@ describe('xDS over REST', () => {
     fc.assert(
       fc.property(fc.jsonValue(), (body) => {
         const read = readRequest(body, 'clusters')
-        if (typeof read !== 'string') expect(read.names.every((name) => typeof name === 'string')).toBe(true)
+        if (typeof read !== 'string') expect([...read.names].every((name) => typeof name === 'string')).toBe(true)
       }),
     )
   })
