@@ -18,8 +18,10 @@ export const PEER_ID_PATTERN = /^12D3KooW[1-9A-HJ-NP-Za-km-z]{44}$/
 const ID_BEGINNING = /12d3koo|k51qzi5|\b(?:bafkrei|bafyrei|bafybei|bafzaaj)/i
 /** In any base, an id has at least this many consecutive letters and digits. */
 const ID_LENGTH = /(?=[a-z]{0,39}\d)[0-9a-z]{40}/i
-/** The start of a peer id in look-alikes, such as `l2d3k00w`. */
-const ID_IMITATION = /[2z]d3k[o0]{2}/i
+/** The start of every peer id: for each character, those that look like it. */
+const ID_SHAPES = ['1li', '2z', 'd', '3', 'k', 'o0', 'o0', 'w']
+/** Readers overlook two wrong characters. */
+const ID_SHAPES_MIN = ID_SHAPES.length - 2
 /** A name, or the part of one on either side of a single `*`. */
 export const NAME_GLOB_PATTERN = /^(?=.{1,63}$)[a-z0-9-]*\*?[a-z0-9-]*$/
 /** A repository of images: components between slashes, as the OCI distribution specification has them. */
@@ -32,7 +34,7 @@ export const LABELS_MAX = 16
 
 /** Whether people could take a text for a peer id or a CID: whole or shortened, in any base and case. */
 export function looksLikeId(text: string): boolean {
-  return hasIdForm(text) || ID_IMITATION.test(text)
+  return hasIdForm(text) || imitatesId(text)
 }
 
 /** Whether a name could pass for something other than one member's name: an id, or the word for all members in `agent allow`. */
@@ -54,4 +56,11 @@ export function reasonFault(reason: string): string | undefined {
 /** All nodes must agree on this, since it decides whether a delegate's certificate is valid. */
 function hasIdForm(text: string): boolean {
   return ID_BEGINNING.test(text) || ID_LENGTH.test(text)
+}
+
+function imitatesId(text: string): boolean {
+  const plain = [...text.toLowerCase().replace(/[^a-z\d]/g, '')]
+  const matchesAt = (start: number) =>
+    ID_SHAPES.filter((shapes, nth) => shapes.includes(plain[start + nth] ?? '-')).length
+  return plain.some((_, start) => matchesAt(start) >= ID_SHAPES_MIN)
 }

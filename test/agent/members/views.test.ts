@@ -641,16 +641,25 @@ describe('what looks like an id', () => {
     ...otherForms,
     peerId.toLowerCase(),
     'l2d3koowfiyakxe-q7b',
+    '1203k00wrmgahfys',
+    '12d8-koaw',
     `backup (${peerId.slice(0, 8)}…${peerId.slice(-7)})`,
     'bafkreidxbzqhmjgwretfzjwejccnbad5tmcu2i6eopaqnrzl5hparnzxnq',
     'QmYwAPJzv5CZsnA625s3Xf2nemtYgPpHdWEz79ojWWU3Kp',
     'f01551220e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca4',
   ])('%s', (text) => expect([looksLikeId(text), isGoodName(text)]).toEqual([true, false]))
 
-  it.each(['web1', 'ip-10-0-12-7', '3f2a9c1b2d4e', 'baf', 'n'.repeat(63), 'ci-mzuhvlpymk', 'qmail', 'k51'])(
-    'is not %s',
-    (text) => expect([looksLikeId(text), isGoodName(text)]).toEqual([false, true]),
-  )
+  it.each([
+    'web1',
+    'ip-10-0-12-7',
+    '3f2a9c1b2d4e',
+    'baf',
+    'n'.repeat(63),
+    'ci-mzuhvlpymk',
+    'qmail',
+    'k51',
+    'rack-12-3-00',
+  ])('is not %s', (text) => expect([looksLikeId(text), isGoodName(text)]).toEqual([false, true]))
 })
 
 function chainAs(chain: Member['chain'], name: string): Member['chain'] {
