@@ -5,7 +5,7 @@
 import { createHash, randomUUID } from 'node:crypto'
 import { existsSync } from 'node:fs'
 import { type FileHandle, lstat, mkdir, open, opendir, readdir, rename, rm } from 'node:fs/promises'
-import { dirname, join } from 'node:path'
+import { dirname, join, relative } from 'node:path'
 import { NAME_PATTERN } from '../../protocols/membership/words.ts'
 import {
   DIGEST_PATTERN,
@@ -123,8 +123,10 @@ export class Repositories {
     await this.#prepare()
     const type = object.is === 'object' ? object.type : undefined
     const path = this.#pathOf(network, object)
-    const names = (await namesIn(join(this.#root, network))).filter((name) => NAME_PATTERN.test(name))
-    if (names.length >= REPOSITORIES_MAX && !names.includes(object.repository))
+    const top = join(this.#root, network)
+    const arriving = this.#uploads.values().map((directory) => relative(top, directory).split('/')[0] ?? '')
+    const names = new Set([...(await namesIn(top)), ...arriving].filter((name) => NAME_PATTERN.test(name)))
+    if (names.size >= REPOSITORIES_MAX && !names.has(object.repository))
       throw full(`it keeps at most ${REPOSITORIES_MAX} repositories per network`)
     if (sizeBytes > (type === 'locks' || object.is === 'config' ? SMALL_BYTES_MAX : OBJECT_BYTES_MAX))
       throw full('the object is too large')

@@ -75,6 +75,13 @@ it('goes on with a repository that exists, however many others have been planted
   await expect(put({ is: 'config', repository: 'new' }, Buffer.alloc(20))).rejects.toThrow('at most 256')
 })
 
+it('counts the repositories of uploads in progress', async () => {
+  for (let nth = 0; nth < 255; nth++) mkdirSync(join(root, NETWORK, `r${nth}`), { recursive: true })
+  const create = (repository: string) => put({ is: 'config', repository }, Buffer.alloc(20))
+  const outcomes = await Promise.allSettled(['a', 'b', 'c'].map(create))
+  expect(outcomes.map(({ status }) => status)).toEqual(['fulfilled', 'rejected', 'rejected'])
+})
+
 it('takes the same config twice, but never another', async () => {
   const config = { is: 'config', repository: 'laptop' } as const
   await put(config, Buffer.from('one'))
