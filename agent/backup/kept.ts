@@ -43,6 +43,8 @@ export type Survey = {
   returning: { path: Buffer; name: string }[]
   /** Other blobs in those directories. An intruder may have put them there. */
   stillAside: number
+  /** Such directories from which nothing can return, as they are on another disk or belong to another user. */
+  unreadAside: number
   /** How many strays take the place of a blob that the backup lists, or have other hard links, through which they could change. */
   damagedBlobs: number
   /** Links in place of `blobs`, `restic` or a part of a repository. A person may have made them, and has to be told. */
@@ -68,6 +70,7 @@ export async function surveyKept(directory: string, database: string): Promise<S
     later: [],
     returning: [],
     stillAside: 0,
+    unreadAside: 0,
     damagedBlobs: 0,
     unknown: 0,
     repositories: 0,
@@ -165,7 +168,7 @@ function asideEntries(directory: Path, top: string, survey: Survey): ReturnType<
   try {
     return keptEntries(directory, top, survey)
   } catch {
-    survey.unknown++
+    survey.unreadAside++
     return []
   }
 }

@@ -73,6 +73,8 @@ export type Restored = {
   laterContent: { directory: string; items: number; sizeBytes: number } | undefined
   /** Blobs that earlier restores have moved aside, and that this backup does not list either. */
   stillAside: number
+  /** Directories of such blobs that are on another disk, or belong to another user. */
+  unreadAside: number
   /** Symbolic links that were not kept: `blobs`, `restic` or parts of repositories. */
   links: number
   /** Entries of `blobs` and `restic` that the agent does not use, and that were left. */

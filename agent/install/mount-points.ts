@@ -28,7 +28,7 @@ const UNREAD: Finding = {
   name: 'install',
   state: 'warning',
   message: 'the mount table is too large to check for mount points that let a compromised agent become root',
-  next: 'A user’s FUSE mounts can cause that. Restart the machine, and run `sudo agent doctor`.',
+  next: `A user’s FUSE mounts can cause that. Remove any mount unit or ZFS mount point for a path inside ${SERVICE_STATE} or ${RUN_HOME}. Then restart the machine, and run \`sudo agent doctor\`.`,
 }
 
 export function checkMountPoints(tables = TABLES, readMsMax = READ_MS_MAX): Finding[] {

@@ -90,7 +90,7 @@ export function addRestore(line: CommandLine): void {
       pid: process.pid,
     })
     const { peerId, name, made } = manifest
-    const { damagedBlobs, stillAside, links, unknown, directoryBytes, repositories } = found
+    const { damagedBlobs, stillAside, unreadAside, links, unknown, directoryBytes, repositories } = found
     if (isJson)
       return terminal.json({
         state: directory,
@@ -102,6 +102,7 @@ export function addRestore(line: CommandLine): void {
         laterContent: laterContent ?? null,
         damagedBlobs,
         stillAside,
+        unreadAside,
         links,
         unknown,
         directoryBytes,
@@ -118,6 +119,10 @@ export function addRestore(line: CommandLine): void {
     if (stillAside > 0)
       terminal.print(
         `Kept ${count(stillAside, 'unused item')} in ${directory}/blobs/replaced-*, where restores move later content. Delete what you no longer need.`,
+      )
+    if (unreadAside > 0)
+      terminal.print(
+        `Skipped ${count(unreadAside, 'directory', 'directories')} among ${directory}/blobs/replaced-*. To bring such content back, put it on the same disk as blobs, give it the same owner, and restore again.`,
       )
     terminal.print(...endedLines(ended))
     if (damagedBlobs > 0)

@@ -408,7 +408,7 @@ describe('restoring', () => {
   it('is not stopped by content that was moved aside and belongs to another disk', needs('mounts'), async () => {
     const { file, directory } = await backedUp('good')
     using _aside = mounted(join(directory, 'blobs', 'replaced-old'))
-    expect(await into(directory, file, { replace: true })).toMatchObject({ unknown: 1 })
+    expect(await into(directory, file, { replace: true })).toMatchObject({ unreadAside: 1, unknown: 0 })
   })
 
   it('leaves other users nothing through hard links', needs('root'), async () => {
