@@ -5,6 +5,7 @@
 import type { IncomingMessage, RequestListener, Server, ServerResponse } from 'node:http'
 import type { Socket } from 'node:net'
 import { mergeIn } from '../chunks.ts'
+import { cut, headBytesOf, holdHead } from './parsed-heads.ts'
 
 /** A small request takes this much memory, and counts as one. A larger one counts as several. */
 const REQUEST_BYTES = 4 * 1024
@@ -14,8 +15,6 @@ const WAITING_MAX = 32
 const SERVER_WAITING_MAX = 1_024
 /** How long a deep pipeline still counts after it was dropped. Node takes 60 ms to drop a thousand requests. */
 const DROPPED_MS = 5_000
-/** What a header's name or value takes beside its characters. */
-const STRING_BYTES = 32
 /** Node stops reading before a waiting body is larger than this. */
 const BODY_BYTES_MAX = 128 * 1024
 
@@ -31,12 +30,7 @@ export function waitingBytesOf(socket: Socket): number {
   return (waiting.get(socket) ?? 0) * REQUEST_BYTES
 }
 
-/** The memory that a message's head takes. */
-export function headBytesOf({ url = '', rawHeaders }: IncomingMessage): number {
-  return rawHeaders.reduce((sum, text) => sum + text.length + STRING_BYTES, url.length)
-}
-
-/** Call after the server's request listeners are attached. Each request waits for `turn`, if given. */
+/** Call after the server's request listeners are attached. A server for local users gives `turn`, which each request waits for. */
 export function serializeRequests(
   server: Server,
   turn?: (socket: Socket) => Promise<void>,
@@ -59,6 +53,7 @@ export function serializeRequests(
     const { socket } = request
     // Node limits the bytes of a waiting body, but each chunk of one byte takes hundreds.
     mergeIn(request)
+    if (turn !== undefined) holdHead(socket, request, response)
     const run = () => {
       if (socket.destroyed) return
       if (refusal !== undefined) return void response.writeHead(refusal, { connection: 'close' }).end()
@@ -98,12 +93,6 @@ function closeInTurn(socket: Socket, turn: (socket: Socket) => Promise<void>): v
     void turn(socket).then(() => emit(event, ...values))
     return true
   }
-}
-
-/** `parser` is internal to Node. Unless it fails, it goes on to build all other requests in the chunk. */
-function cut(socket: Socket & { parser?: object | null }): void {
-  Object.assign(socket.parser ?? {}, { onIncoming: () => -1 })
-  socket.destroy()
 }
 
 function weightOf(request: IncomingMessage): number {

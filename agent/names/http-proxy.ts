@@ -11,7 +11,8 @@ import type { Duplex } from 'node:stream'
 import { onAbort, withTimeout } from '../abort.ts'
 import { gatherIn, limitWrites } from '../chunks.ts'
 import { AgentError, reasonOf } from '../error.ts'
-import { hasWaitingRequests, headBytesOf, serializeRequests } from '../http/pipelining.ts'
+import { headBytesOf, holdHead } from '../http/parsed-heads.ts'
+import { hasWaitingRequests, serializeRequests } from '../http/pipelining.ts'
 import { takeTurn } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
 import { countParserBytes } from '../parser-bytes.ts'
@@ -119,6 +120,7 @@ async function connect(
 ) {
   socket.on('error', () => undefined)
   if (head.byteLength > 0) socket.unshift(head)
+  holdHead(incoming.socket, incoming)
   try {
     const place = authorityOf(incoming.url ?? '')
     if (place === undefined) throw new AgentError('usage', 'CONNECT takes HOST:PORT')
@@ -169,6 +171,7 @@ async function forward(
     // An application may answer before the upload ends. The client sends the rest anyway, before it reads the response or sends its next request.
     answer.once('finish', () => incoming.unpipe().resume())
     const reply = await replyTo(forwarded)
+    if (!answer.closed) holdHead(socket, reply, answer)
     if (reply.statusCode === SWITCHING_PROTOCOLS) throw new BadReply('it switched protocols without being asked')
     relay(reply, answer, socket)
   } catch (error) {
@@ -227,12 +230,14 @@ async function upgrade(
 ) {
   socket.on('error', () => undefined)
   if (head.byteLength > 0) socket.unshift(head)
+  holdHead(socket, incoming)
   const gone = goneOf(socket, stopping)
   try {
     const place = await placeOf(incoming, deps, gone)
     const tunnel = await dial(place, socket, deps, gone)
     const abandoning = onAbort(gone, () => tunnel.destroy())
     const reply = await replyTo(requestOn(tunnel, incoming, place, upgradeOf(incoming)).end())
+    holdHead(socket, reply)
     const { statusCode = 502, statusMessage = '' } = reply
     const isSwitched = statusCode === SWITCHING_PROTOCOLS
     const hop = isSwitched ? upgradeOf(reply) : { connection: 'close' }

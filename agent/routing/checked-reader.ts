@@ -159,6 +159,7 @@ function holdEarlyResponse(tunnel: Duplex, socket: Socket, site: Site, port: num
       RESPONSE_START.test(sent.slice(0, RESPONSE_START_BYTES)) ||
       (isLoose && (sent.length > GREETING_BYTES_MAX || AFTER_GREETING.test(sent)))
     if (!isResponse && (isLoose || sent.length < RESPONSE_START_BYTES)) return void socket.write(chunk)
+    sent = ''
     tunnel.off('data', look).pause().unshift(chunk)
     if (!isResponse) return release()
     // After a stall, timers run before the request is read.

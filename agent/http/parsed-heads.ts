@@ -1,0 +1,74 @@
+/**
+ * Limits the parsed HTTP heads that local users make this thread hold, across all servers. They live in Node's heap, and Node ends the process when that is
+ * full, so each head is charged as it is parsed. Above the limit, the user who holds the most loses their fullest connection.
+ */
+import type { EventEmitter } from 'node:events'
+import type { IncomingMessage } from 'node:http'
+import type { Socket } from 'node:net'
+import { accountBehind } from './user-turns.ts'
+
+/** An eighth of the heap that Node gets under the service's memory limit. It fits 300 requests with the largest Kerberos ticket. */
+export const HEADS_BYTES_MAX = 64 * 1024 * 1024
+/** A head is kept as it was read, with its names in lower case, and by the proxy also as it was sent. */
+const COPIES = 4
+/** Node's objects for a message and its answer. */
+const MESSAGE_BYTES = 2 * 1024
+/** What a header's name or value takes beside its characters. */
+const STRING_BYTES = 32
+
+/** Connections whose user is not known yet count as one user's. */
+type Holder = { bytes: number; account?: number }
+
+const holders = new Map<Socket, Holder>()
+let totalBytes = 0
+
+/** The memory that one copy of a message's head takes. */
+export function headBytesOf({ url = '', statusMessage, rawHeaders }: IncomingMessage): number {
+  return rawHeaders.reduce((sum, text) => sum + text.length + STRING_BYTES, url.length + (statusMessage?.length ?? 0))
+}
+
+/** Charges a request or a service's response to the client's user, until `use` or the connection closes. That may close this very connection. */
+export function holdHead(client: Socket, message: IncomingMessage, use: EventEmitter = client): void {
+  if (client.destroyed) return
+  const holder = holders.get(client) ?? holderFor(client)
+  const bytes = MESSAGE_BYTES + COPIES * headBytesOf(message)
+  const add = (more: number) => {
+    holder.bytes += more
+    totalBytes += more
+  }
+  add(bytes)
+  use.once('close', () => holders.has(client) && add(-bytes))
+  while (totalBytes > HEADS_BYTES_MAX) {
+    const fullest = fullestConnection()
+    forget(fullest)
+    cut(fullest)
+  }
+}
+
+/** Closes a connection at once. `parser` is internal to Node. Unless it fails, it goes on to build all other requests in the chunk. */
+export function cut(socket: Socket & { parser?: object | null }): void {
+  Object.assign(socket.parser ?? {}, { onIncoming: () => -1 })
+  socket.destroy()
+}
+
+function holderFor(client: Socket): Holder {
+  const holder: Holder = { bytes: 0 }
+  holders.set(client, holder)
+  client.once('close', () => forget(client))
+  void accountBehind(client).then((account) => Object.assign(holder, { account }))
+  return holder
+}
+
+function forget(client: Socket): void {
+  totalBytes -= holders.get(client)?.bytes ?? 0
+  holders.delete(client)
+}
+
+function fullestConnection(): Socket {
+  const users = Array.from(Map.groupBy(holders, ([, { account }]) => account).values(), (all) => ({
+    all,
+    bytes: all.reduce((sum, [, { bytes }]) => sum + bytes, 0),
+  }))
+  const { all } = users.reduce((one, other) => (other.bytes > one.bytes ? other : one))
+  return all.reduce((one, other) => (other[1].bytes > one[1].bytes ? other : one))[0]
+}

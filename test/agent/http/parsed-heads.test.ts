@@ -1,0 +1,41 @@
+/** The heads of requests that are never answered, from more connections than the heap has room for. */
+import { once } from 'node:events'
+import { createServer, type ServerResponse } from 'node:http'
+import { type AddressInfo, connect, type Socket } from 'node:net'
+import { expect, it } from 'vitest'
+import { HEADS_BYTES_MAX } from '../../../agent/http/parsed-heads.ts'
+import { serializeRequests } from '../../../agent/http/pipelining.ts'
+
+const NAME_BYTES = 60_000
+
+it('closes the fullest connections beyond the limit, and charges nothing for answered requests', async () => {
+  const held: ServerResponse[] = []
+  await using server = createServer({ maxHeaderSize: 2 * NAME_BYTES }, ({ url }, response) =>
+    url === '/held' ? held.push(response) : response.end(),
+  ).listen(0, '127.0.0.1')
+  let parsed = 0
+  serializeRequests(server, async () => {})
+  server.on('request', () => parsed++)
+  await once(server, 'listening')
+  using clients = new DisposableStack()
+  const open = () =>
+    clients.adopt(
+      connect((server.address() as AddressInfo).port, '127.0.0.1').on('error', () => {}),
+      (socket) => socket.destroy(),
+    )
+  const ask = (socket: Socket, path: string, bytes: number) =>
+    socket.write(`GET ${path} HTTP/1.1\r\nHost: a\r\n${'X'.repeat(bytes)}: v\r\n\r\n`)
+  const honest = open()
+  for (let nth = 0; nth < 400; nth++) {
+    ask(honest, '/', NAME_BYTES)
+    await once(honest, 'data')
+  }
+  ask(honest, '/held', 100)
+  await expect.poll(() => held.length).toBe(1)
+  for (let nth = 0; nth < 400; nth++) ask(open(), '/held', NAME_BYTES)
+  await expect.poll(() => parsed).toBe(801)
+  const kept = held.filter(({ req }) => !req.socket.destroyed)
+  expect(kept[0]).toBe(held[0])
+  expect(kept.length).toBeGreaterThan(250)
+  expect(kept.length * 4 * NAME_BYTES).toBeLessThan(HEADS_BYTES_MAX)
+})
