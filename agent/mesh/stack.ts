@@ -43,6 +43,7 @@ import { makeGossip } from './gossip.ts'
 import { makeIdentifyPush } from './identify-push.ts'
 import { mergeInLibp2p } from './limits/chunk-lists.ts'
 import { heldUntilOpen } from './limits/early-input.ts'
+import { type Handler, releasingStreams } from './limits/finished-streams.ts'
 import { limitNegotiation, type Negotiators } from './limits/negotiation.ts'
 import { limitedNoise } from './limits/noise-limits.ts'
 import { ADDRESSES_MAX } from './limits/protobuf.ts'
@@ -203,8 +204,7 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
       hello: options.gate.service,
       identify: identify(),
       identifyPush: (parts: IdentifyPushComponents) => makeIdentifyPush(parts, options.gate),
-      // Each open for one round trip: the DHT, `agent ping` and its impatient user at once.
-      ping: ping({ maxInboundStreams: 8, maxOutboundStreams: 8 }),
+      ping: makePing,
       ...(options.open && {
         dht: (components: DhtComponents) => makeDht(components, options),
         pubsub: (parts: GossipSubComponents) =>
@@ -311,6 +311,13 @@ export async function findNeighbours(node: Libp2p<Services>, signal: AbortSignal
   }
 }
 
+function makePing(components: Parameters<ReturnType<typeof ping>>[0]): Ping {
+  // Each open for one round trip: the DHT, `agent ping` and its impatient user at once.
+  const service = ping({ maxInboundStreams: 8, maxOutboundStreams: 8 })(components) as Ping & { handlePing: Handler }
+  service.handlePing = releasingStreams(service.handlePing.bind(service))
+  return service
+}
+
 type DhtComponents = Parameters<ReturnType<typeof kadDHT>>[0]
 
 function makeDht(components: DhtComponents, options: StackOptions): KadDHT {
@@ -344,6 +351,7 @@ function makeDht(components: DhtComponents, options: StackOptions): KadDHT {
   limitProviders(parts)
   filterAnnouncements(parts)
   turns.pace(parts.rpc)
+  parts.rpc.onIncomingStream = releasingStreams(parts.rpc.onIncomingStream.bind(parts.rpc))
   steerLookups(parts, table, components.peerId)
   // Agents store no values. Without a handler, the library resets the stream.
   delete parts.rpc.handlers.PUT_VALUE
@@ -503,6 +511,7 @@ type KadParts = LookupParts & {
   providers: { getProviders(...query: unknown[]): Promise<PeerId[]> }
   contentRouting: { providers: KadParts['providers'] }
   rpc: Rpc & {
+    onIncomingStream: Handler
     handlers: {
       PUT_VALUE?: unknown
       ADD_PROVIDER: { handle(peer: PeerId, message: { providers: KadPeer[] }): Promise<unknown> }
