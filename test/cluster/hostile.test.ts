@@ -375,8 +375,8 @@ function mib(bytes: number): string {
 it('a stranger that copies a name does not stop the update of a file', async () => {
   await using b = await start('b')
   const bootstrap = await b.address()
-  await using good = await EvilPeer.start({ bootstrap })
-  await using evil = await EvilPeer.start({ bootstrap })
+  await using good = await EvilPeer.start({ bootstrap, name: 'good' })
+  await using evil = await EvilPeer.start({ bootstrap, name: 'good' })
   const publish = async (peer: EvilPeer, text: string) => {
     const cid = fileCid(peer.hold(Buffer.from(text)))
     peer.announce('tool', { type: 'file', cid, sizeBytes: text.length, description: '' })
@@ -390,4 +390,7 @@ it('a stranger that copies a name does not stop the update of a file', async () 
   await publish(evil, 'forged')
   expect(await b.run('get', 'tool', '--to', to, '--update')).toMatchObject({ code: 0 })
   expect(readFileSync(join(to, 'tool'), 'utf8')).toBe('second')
+  await publish(good, 'third')
+  expect(await b.run('get', 'good/tool', '--to', to, '--update')).toMatchObject({ code: 0 })
+  expect(readFileSync(join(to, 'tool'), 'utf8')).toBe('third')
 })

@@ -4,7 +4,7 @@
  */
 
 import { existsSync } from 'node:fs'
-import { dirname, join } from 'node:path'
+import { basename, dirname, join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { CID } from 'multiformats/cid'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
@@ -174,17 +174,30 @@ async function settled({ client }: Session, wanted: Wanted, signal: AbortSignal)
   return { ...wanted, ref, network: artifact.network }
 }
 
-/** Others may list a bare name too, so an update first asks for it from the publisher and network that the copy came from. */
-async function preferringOrigin<Answer>(wanted: Wanted, ask: (wanted: Wanted) => Promise<Answer>): Promise<Answer> {
-  const saved = wanted.update ? savedOrigin(nameIn(wanted.ref), wanted.to) : undefined
-  // The open network is asked only if the user says so.
-  const network = wanted.network ?? (saved?.network === 'open' ? undefined : saved?.network)
+/** Others may list a name too, or take its publisher's, so an update first asks the publisher and network that the copy came from. */
+async function preferringOrigin<Answer extends Pick<Resolved, 'publisher'> | undefined>(
+  wanted: Wanted,
+  ask: (wanted: Wanted) => Promise<Answer>,
+): Promise<Answer> {
+  const name = nameIn(wanted.ref)
+  const saved = wanted.update ? savedOrigin(name, wanted.to) : undefined
   if (!saved?.origin) return await ask(wanted)
-  const ref = wanted.ref.includes('/') ? wanted.ref : `${saved.origin}/${wanted.ref}`
-  if (ref === wanted.ref && network === wanted.network) return await ask(wanted)
-  return await ask({ ...wanted, ref, network }).catch((error: unknown) => {
-    if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
-    return ask(wanted)
+  // The open network is asked only if the user says so.
+  const network = wanted.network ?? (saved.network === 'open' ? undefined : saved.network)
+  const askThere = (ref: string) =>
+    ask({ ...wanted, ref, network }).catch((error: unknown) => {
+      const isSame = ref === wanted.ref && network === wanted.network
+      if (isSame || !(error instanceof AgentError) || error.code !== 'not-found') throw error
+      return ask(wanted)
+    })
+  const ofOrigin = `${saved.origin}/${basename(wanted.ref)}`
+  if (wanted.names === undefined) return await askThere(ofOrigin)
+  return await askThere(wanted.ref).catch(async (error: unknown) => {
+    if (wanted.names === 'key' || !(error instanceof AgentError) || error.code !== 'usage') throw error
+    const own = await ask({ ...wanted, ref: ofOrigin, network }).catch(() => undefined)
+    if (own?.publisher.name === dirname(wanted.ref)) return own
+    const next = `This copy of ${name} came from ${saved.origin}. ${error.next ?? ''}`
+    throw new AgentError('usage', error.message, { cause: error, next })
   })
 }
 

@@ -643,6 +643,7 @@ describe('what looks like an id', () => {
     'l2d3koowfiyakxe-q7b',
     '1203k00wrmgahfys',
     '12d8-koaw',
+    '12D3KcoWNpor4eNaiLkGywgNE2GRGe_cLrJs9LGdK6pKCPmQmEHV',
     `backup (${peerId.slice(0, 8)}…${peerId.slice(-7)})`,
     'bafkreidxbzqhmjgwretfzjwejccnbad5tmcu2i6eopaqnrzl5hparnzxnq',
     'QmYwAPJzv5CZsnA625s3Xf2nemtYgPpHdWEz79ojWWU3Kp',
