@@ -41,7 +41,7 @@ export class OfferedNames implements Disposable {
   constructor(options: Options) {
     this.#options = options
     migrate(options.db, 'offered-names', STEPS)
-    this.#note(options.records.list(SERVICE_KIND).toArray())
+    this.#note(Array.from(options.records.list(SERVICE_KIND), ({ name, publisher }) => ({ name, publisher })))
     this.#stop = options.records.onChange((changes) => {
       this.#note(changes.filter(({ kind, record }) => kind === SERVICE_KIND && record?.deleted === false))
     })

@@ -4,6 +4,7 @@ import type { Change } from '../../../agent/catalog/records.ts'
 import { OFFERED_NAMES_MAX, OfferedNames } from '../../../agent/routing/offered-names.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 import { SERVICE_KIND } from '../../../protocols/service/service.ts'
+import { liveHeapBytes } from '../../garbage.ts'
 import { memoryLog } from '../nix/peers.ts'
 
 it('keeps a name through another member’s flood and a restart, but not for ever', () => {
@@ -33,4 +34,18 @@ it('keeps a name through another member’s flood and a restart, but not for eve
   expect(['db', 's1000'].map((name) => names.offerersOf(name)[0]?.wasAllowed)).toEqual([true, false])
   now += 91 * 24 * 3_600_000
   expect(names.offerersOf('db')).toEqual([])
+})
+
+it('holds no bodies while it reads the stored records, since those could fill the heap at every start', () => {
+  using db = openDatabase(':memory:')
+  const before = liveHeapBytes()
+  let grownBytes = Number.NaN
+  function* list() {
+    for (let nth = 0; nth < 100; nth++)
+      yield { name: `s${nth}`, publisher: new Uint8Array(32), body: Array<number>(2 ** 17).fill(nth) } as never
+    grownBytes = liveHeapBytes() - before
+  }
+  const records = { list, onChange: () => () => undefined, now: Date.now }
+  using _names = new OfferedNames({ db, records, isAllowed: () => true, log: memoryLog() })
+  expect(grownBytes).toBeLessThan(20 * 2 ** 20)
 })
