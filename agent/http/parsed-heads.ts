@@ -5,6 +5,7 @@
 import type { EventEmitter } from 'node:events'
 import type { IncomingMessage } from 'node:http'
 import type { Socket } from 'node:net'
+import { discardOnClose } from '../kernel-sockets.ts'
 import { accountBehind } from './user-turns.ts'
 
 /** An eighth of the heap that Node gets under the service's memory limit. It fits 300 requests with the largest Kerberos ticket. */
@@ -24,31 +25,45 @@ let totalBytes = 0
 
 /** The memory that one copy of a message's head takes. */
 export function headBytesOf({ url = '', statusMessage, rawHeaders }: IncomingMessage): number {
-  return rawHeaders.reduce((sum, text) => sum + text.length + STRING_BYTES, url.length + (statusMessage?.length ?? 0))
+  return url.length + (statusMessage?.length ?? 0) + bytesOf(rawHeaders)
 }
 
-/** Charges a request or a service's response to the client's user, until `use` or the connection closes. That may close this very connection. */
+/** Charges the head and trailers of a request or a service's response to the client's user, until `use` or the connection closes. That may close this very connection. */
 export function holdHead(client: Socket, message: IncomingMessage, use: EventEmitter = client): void {
-  if (client.destroyed) return
-  const holder = holders.get(client) ?? holderFor(client)
-  const bytes = MESSAGE_BYTES + COPIES * headBytesOf(message)
-  const add = (more: number) => {
-    holder.bytes += more
-    totalBytes += more
+  let heldBytes = 0
+  const charge = (bytes: number) => {
+    if (client.destroyed) return
+    const holder = holders.get(client) ?? holderFor(client)
+    heldBytes += bytes
+    holder.bytes += bytes
+    totalBytes += bytes
+    while (totalBytes > HEADS_BYTES_MAX) evict(fullestConnection())
   }
-  add(bytes)
-  use.once('close', () => holders.has(client) && add(-bytes))
-  while (totalBytes > HEADS_BYTES_MAX) {
-    const fullest = fullestConnection()
-    forget(fullest)
-    cut(fullest)
-  }
+  const chargeTrailers = () => charge(COPIES * bytesOf(message.rawTrailers))
+  message.once('end', chargeTrailers)
+  use.once('close', () => {
+    message.off('end', chargeTrailers)
+    charge(-heldBytes)
+  })
+  charge(MESSAGE_BYTES + COPIES * headBytesOf(message))
 }
 
 /** Closes a connection at once. `parser` is internal to Node. Unless it fails, it goes on to build all other requests in the chunk. */
 export function cut(socket: Socket & { parser?: object | null }): void {
   Object.assign(socket.parser ?? {}, { onIncoming: () => -1 })
   socket.destroy()
+}
+
+/** Resets it, so that the client does not take a response without a length for complete. */
+function evict(client: Socket): void {
+  forget(client)
+  const fd = (client as { _handle?: { fd: number } | null })._handle?.fd
+  if (fd !== undefined) discardOnClose(fd)
+  cut(client)
+}
+
+function bytesOf(fields: readonly string[]): number {
+  return fields.reduce((sum, text) => sum + text.length + STRING_BYTES, 0)
 }
 
 function holderFor(client: Socket): Holder {

@@ -284,12 +284,19 @@ function requestOn(tunnel: Tunnel, incoming: IncomingMessage, place: Place, hop:
     maxHeaderSize: HEADER_BYTES_MAX,
   })
   const { socket } = incoming
-  const messages = [incoming]
-  // Each head is kept as it was read and as it was sent.
-  countParserBytes(socket, () => messages.reduce((sum, one) => sum + 2 * headBytesOf(one) + one.readableLength, 0))
-  forwarded.once('response', (reply) => messages.push(reply))
+  countMessages(incoming, forwarded)
   // The service chooses the size of its chunks, and each would cost a write.
   return forwarded.once('response', (reply) => gatherIn(reply, () => takeTurn(socket)))
+}
+
+function countMessages(incoming: IncomingMessage, forwarded: ClientRequest): void {
+  const messages = [incoming]
+  // Each head is kept as it was read and as it was sent.
+  countParserBytes(incoming.socket, () =>
+    messages.reduce((sum, one) => sum + 2 * headBytesOf(one) + one.readableLength, 0),
+  )
+  // The counter lives as long as the client's connection, so it must refer to nothing else of the exchange.
+  forwarded.once('response', (reply) => messages.push(reply)).once('close', () => messages.splice(0))
 }
 
 /** Waits for the head of the response. After a 101, the tunnel is left at the first byte of the new protocol. @throws {BadReply} */

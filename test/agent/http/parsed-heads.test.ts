@@ -39,3 +39,21 @@ it('closes the fullest connections beyond the limit, and charges nothing for ans
   expect(kept.length).toBeGreaterThan(250)
   expect(kept.length * 4 * NAME_BYTES).toBeLessThan(HEADS_BYTES_MAX)
 })
+
+it('charges trailers too', async () => {
+  const ended: Socket[] = []
+  await using server = createServer({ maxHeaderSize: 2 * NAME_BYTES }, (request) => {
+    request.resume().once('end', () => ended.push(request.socket))
+  }).listen(0, '127.0.0.1')
+  serializeRequests(server, async () => {})
+  await once(server, 'listening')
+  using clients = new DisposableStack()
+  for (let nth = 0; nth < 300; nth++) {
+    const client = connect((server.address() as AddressInfo).port, '127.0.0.1').on('error', () => {})
+    clients.defer(() => client.destroy())
+    client.write(
+      `POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n${'X'.repeat(NAME_BYTES)}: v\r\n\r\n`,
+    )
+  }
+  await expect.poll(() => ended.some(({ destroyed }) => destroyed)).toBe(true)
+})

@@ -3,6 +3,7 @@
 import { spawnSync } from 'node:child_process'
 import { createHash, randomBytes } from 'node:crypto'
 import { createSocket } from 'node:dgram'
+import { subscribe, unsubscribe } from 'node:diagnostics_channel'
 import { once } from 'node:events'
 import { mkdtempSync, readdirSync, rmSync, writeFileSync } from 'node:fs'
 import { createServer as createHttpServer } from 'node:http'
@@ -20,6 +21,7 @@ import { writeDatagram } from '../../../agent/names/socks-messages.ts'
 import type { TunnelDialer } from '../../../agent/routing/dialer.ts'
 import { SocketBuffers } from '../../../agent/socket-buffers.ts'
 import { run } from '../../agents.ts'
+import { isCollected } from '../../garbage.ts'
 import { needs } from '../../needs.ts'
 import { FakeDialer, FakeServices, instance, TcpServer } from '../routing/fake-services.ts'
 
@@ -627,4 +629,21 @@ it.each([
   client.resume().write(textOf(`X: ${'x'.repeat(12_000)}\r\n\r\n`))
   await new Promise((resolve) => client.once('close', resolve))
   expect(warn).toHaveBeenCalledWith(expect.objectContaining({ connections: 1 }), 'socket.buffers_full')
+})
+
+it('keeps nothing of an answered request while its connection and tunnel stay open', async () => {
+  const requests: WeakRef<object>[] = []
+  const note = (message: unknown) => requests.push(new WeakRef((message as { request: object }).request))
+  subscribe('http.server.request.start', note)
+  using _noting = { [Symbol.dispose]: () => unsubscribe('http.server.request.start', note) }
+  // Or the idle tunnel would end after a second.
+  vi.useFakeTimers({ toFake: ['setTimeout'] })
+  using _timers = { [Symbol.dispose]: () => vi.useRealTimers() }
+  onRaw = (socket) => socket.write('HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n')
+  await using client = connect(port, '127.0.0.1')
+  client.write('GET http://web.home.internal/raw HTTP/1.1\r\nHost: web.home.internal\r\n\r\n')
+  await once(client, 'data')
+  const [request] = requests as [WeakRef<object>]
+  for (let turns = 0; turns < 20 && !isCollected(request); turns++) await new Promise(setImmediate)
+  expect(isCollected(request)).toBe(true)
 })
