@@ -56,6 +56,7 @@ import { type LookupParts, steerLookups } from './peering/dht-lookups.ts'
 import { DhtTable } from './peering/dht-table.ts'
 import { DhtTurns, type Rpc } from './peering/dht-turns.ts'
 import { guardPeerStore } from './peering/peer-store.ts'
+import { answerPings } from './ping-answers.ts'
 import type { RelayTransport } from './relay/relay-transport.ts'
 import { BACKLOG, withAcceptLimit } from './transports/accept-limit.ts'
 import { eager } from './transports/eager-noise.ts'
@@ -313,9 +314,8 @@ export async function findNeighbours(node: Libp2p<Services>, signal: AbortSignal
 
 function makePing(components: Parameters<ReturnType<typeof ping>>[0]): Ping {
   // Each open for one round trip: the DHT, `agent ping` and its impatient user at once.
-  const service = ping({ maxInboundStreams: 8, maxOutboundStreams: 8 })(components) as Ping & { handlePing: Handler }
-  service.handlePing = releasingStreams(service.handlePing.bind(service))
-  return service
+  const service = ping({ maxInboundStreams: 8, maxOutboundStreams: 8 })(components)
+  return Object.assign(service, { handlePing: answerPings })
 }
 
 type DhtComponents = Parameters<ReturnType<typeof kadDHT>>[0]

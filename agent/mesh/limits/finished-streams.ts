@@ -1,5 +1,5 @@
 /**
- * Frees the streams that libp2p's ping and DHT have finished with. Their handlers never cancel their deadlines, and each deadline keeps its stream and
+ * Frees the streams that libp2p's DHT has finished with. Its handler never cancels its last deadline, which keeps the stream and
  * all its input for ten seconds. No limit counts a closed stream, so a stranger could fill the heap with them.
  */
 import type { Connection, Stream } from '@libp2p/interface'

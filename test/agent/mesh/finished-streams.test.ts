@@ -1,12 +1,8 @@
 /** A library's deadline, which it never cancels, keeps no closed stream in memory. */
-import { setFlagsFromString } from 'node:v8'
-import { runInNewContext } from 'node:vm'
 import type { Stream } from '@libp2p/interface'
 import { expect, test, vi } from 'vitest'
 import { releasingStreams } from '../../../agent/mesh/limits/finished-streams.ts'
-
-setFlagsFromString('--expose-gc')
-const gc = runInNewContext('gc') as () => void
+import { isCollected } from '../../garbage.ts'
 
 test('a deadline aborts a stream that is still open, and keeps none that is closed', async () => {
   const deadlines: (() => void)[] = []
@@ -15,11 +11,7 @@ test('a deadline aborts a stream that is still open, and keeps none that is clos
   const closed = new WeakRef({ abort: () => {} })
   await handle(closed.deref() as unknown as Stream, {} as never)
   await handle(open as unknown as Stream, {} as never)
-  const isCollected = () => {
-    gc()
-    return closed.deref() === undefined
-  }
-  await expect.poll(isCollected).toBe(true)
+  await expect.poll(() => isCollected(closed)).toBe(true)
   for (const deadline of deadlines) deadline()
   expect(open.abort).toHaveBeenCalledOnce()
 })
