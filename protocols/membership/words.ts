@@ -20,8 +20,8 @@ const ID_BEGINNING = /12d3koo|k51qzi5|\b(?:bafkrei|bafyrei|bafybei|bafzaaj)/i
 const ID_LENGTH = /(?=[a-z]{0,39}\d)[0-9a-z]{40}/i
 /** The start of every peer id: for each character, those that look like it. */
 const ID_SHAPES = ['1li', '2z', 'd', '3', 'k', 'o0', 'o0', 'w']
-/** Readers overlook two wrong characters. */
-const ID_SHAPES_MIN = ID_SHAPES.length - 2
+/** Readers overlook this many wrong, missing or extra characters. */
+const ID_EDITS_MAX = 2
 /** A name, or the part of one on either side of a single `*`. */
 export const NAME_GLOB_PATTERN = /^(?=.{1,63}$)[a-z0-9-]*\*?[a-z0-9-]*$/
 /** A repository of images: components between slashes, as the OCI distribution specification has them. */
@@ -58,9 +58,18 @@ function hasIdForm(text: string): boolean {
   return ID_BEGINNING.test(text) || ID_LENGTH.test(text)
 }
 
+/** Searches by edit distance (Sellers, 1980). */
 function imitatesId(text: string): boolean {
-  const plain = [...text.toLowerCase().replace(/[^a-z\d]/g, '')]
-  const matchesAt = (start: number) =>
-    ID_SHAPES.filter((shapes, nth) => shapes.includes(plain[start + nth] ?? '-')).length
-  return plain.some((_, start) => matchesAt(start) >= ID_SHAPES_MIN)
+  // For each length of the id's start, the fewest edits with which it ends at the current character.
+  let edits = Array.from({ length: ID_SHAPES.length + 1 }, (_, length) => length)
+  for (const character of text.toLowerCase()) {
+    const next = [0]
+    for (const [nth, shapes] of ID_SHAPES.entries()) {
+      const [replaced = 0, extra = 0] = edits.slice(nth, nth + 2)
+      next.push(Math.min(replaced + (shapes.includes(character) ? 0 : 1), extra + 1, (next[nth] ?? 0) + 1))
+    }
+    if ((next.at(-1) ?? 0) <= ID_EDITS_MAX) return true
+    edits = next
+  }
+  return false
 }

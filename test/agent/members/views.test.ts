@@ -642,7 +642,9 @@ describe('what looks like an id', () => {
     peerId.toLowerCase(),
     'l2d3koowfiyakxe-q7b',
     '1203k00wrmgahfys',
-    '12d8-koaw',
+    '12d8-koow',
+    '2d3koow',
+    '12d33koow',
     '12D3KcoWNpor4eNaiLkGywgNE2GRGe_cLrJs9LGdK6pKCPmQmEHV',
     `backup (${peerId.slice(0, 8)}…${peerId.slice(-7)})`,
     'bafkreidxbzqhmjgwretfzjwejccnbad5tmcu2i6eopaqnrzl5hparnzxnq',
@@ -659,7 +661,11 @@ describe('what looks like an id', () => {
     'ci-mzuhvlpymk',
     'qmail',
     'k51',
-    'rack-12-3-00',
+    'rack12-d3-r001',
+    'hall2-d3-k001',
+    'lab-12-d3-room',
+    'sw-12-d3-1001',
+    'build3-k001',
   ])('is not %s', (text) => expect([looksLikeId(text), isGoodName(text)]).toEqual([false, true]))
 })
 
