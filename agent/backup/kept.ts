@@ -43,8 +43,8 @@ export type Survey = {
   returning: { path: Buffer; name: string }[]
   /** Other blobs in those directories. An intruder may have put them there. */
   stillAside: number
-  /** Such directories from which nothing can return, as they are on another disk or belong to another user. */
-  unreadAside: number
+  /** Those that the backup may need but that were not checked, and directories of them on another disk or of another user. */
+  unreturned: number
   /** How many strays take the place of a blob that the backup lists, or have other hard links, through which they could change. */
   damagedBlobs: number
   /** Links in place of `blobs`, `restic` or a part of a repository. A person may have made them, and has to be told. */
@@ -70,7 +70,7 @@ export async function surveyKept(directory: string, database: string): Promise<S
     later: [],
     returning: [],
     stillAside: 0,
-    unreadAside: 0,
+    unreturned: 0,
     damagedBlobs: 0,
     unknown: 0,
     repositories: 0,
@@ -115,16 +115,33 @@ async function surveyBlobs(directory: string, sizes: Map<string, number>, survey
       if (sizeBytes !== undefined || (stats.isFile() && stats.nlink > 1)) survey.damagedBlobs++
     }
   }
-  const copies = new Map<string, number>()
-  for (const { name, path } of aside.flatMap((one) => asideEntries(one, directory, survey))) {
-    const nth = (copies.get(name) ?? 0) + 1
-    if (missing.has(name)) copies.set(name, nth)
-    const sizeBytes = nth <= ASIDE_COPIES_MAX ? missing.get(name) : undefined
-    if (sizeBytes !== undefined && (await isIntact(path, name, sizeBytes))) {
+  await surveyAside(
+    aside.flatMap((one) => asideEntries(one, directory, survey)),
+    missing,
+    survey,
+  )
+}
+
+/** `missing` has the sizes of the blobs that the backup lists and the store lacks. */
+async function surveyAside(
+  entries: ReturnType<typeof entriesOf>,
+  missing: Map<string, number>,
+  survey: Survey,
+): Promise<void> {
+  const hashed = new Map<string, number>()
+  for (const { name, path } of entries) {
+    const stats = lstatSync(path)
+    const tries = hashed.get(name) ?? 0
+    if (!looksLikeBlob(name, stats)) survey.unknown++
+    else if (stats.size !== missing.get(name)) survey.stillAside++
+    else if (tries === ASIDE_COPIES_MAX) survey.unreturned++
+    else if (await isIntact(path, name, stats.size)) {
       missing.delete(name)
       survey.returning.push({ path, name })
-    } else if (looksLikeBlob(name, lstatSync(path))) survey.stillAside++
-    else survey.unknown++
+    } else {
+      hashed.set(name, tries + 1)
+      survey.stillAside++
+    }
   }
 }
 
@@ -168,7 +185,7 @@ function asideEntries(directory: Path, top: string, survey: Survey): ReturnType<
   try {
     return keptEntries(directory, top, survey)
   } catch {
-    survey.unreadAside++
+    survey.unreturned++
     return []
   }
 }

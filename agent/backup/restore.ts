@@ -73,8 +73,8 @@ export type Restored = {
   laterContent: { directory: string; items: number; sizeBytes: number } | undefined
   /** Blobs that earlier restores have moved aside, and that this backup does not list either. */
   stillAside: number
-  /** Directories of such blobs that are on another disk, or belong to another user. */
-  unreadAside: number
+  /** Those, or directories of them, that this backup may need but that could not be checked or moved. */
+  unreturned: number
   /** Symbolic links that were not kept: `blobs`, `restic` or parts of repositories. */
   links: number
   /** Entries of `blobs` and `restic` that the agent does not use, and that were left. */
@@ -132,7 +132,7 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
     })
     sync(directory)
     removeStrays(strays, directory)
-    found.stillAside += putBack(returning, join(directory, BLOBS))
+    found.unreturned += putBack(returning, join(directory, BLOBS))
     rmdirSync(restoring)
     sync(directory)
     return { manifest, replaced, config, laterContent, ended, ...found }

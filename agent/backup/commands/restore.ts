@@ -90,7 +90,7 @@ export function addRestore(line: CommandLine): void {
       pid: process.pid,
     })
     const { peerId, name, made } = manifest
-    const { damagedBlobs, stillAside, unreadAside, links, unknown, directoryBytes, repositories } = found
+    const { damagedBlobs, stillAside, unreturned, links, unknown, directoryBytes, repositories } = found
     if (isJson)
       return terminal.json({
         state: directory,
@@ -102,7 +102,7 @@ export function addRestore(line: CommandLine): void {
         laterContent: laterContent ?? null,
         damagedBlobs,
         stillAside,
-        unreadAside,
+        unreturned,
         links,
         unknown,
         directoryBytes,
@@ -120,9 +120,9 @@ export function addRestore(line: CommandLine): void {
       terminal.print(
         `Kept ${count(stillAside, 'unused item')} in ${directory}/blobs/replaced-*, where restores move later content. Delete what you no longer need.`,
       )
-    if (unreadAside > 0)
+    if (unreturned > 0)
       terminal.print(
-        `Skipped ${count(unreadAside, 'directory', 'directories')} among ${directory}/blobs/replaced-*. To bring such content back, put it on the same disk as blobs, give it the same owner, and restore again.`,
+        `Could not bring back ${count(unreturned, 'item')} from ${directory}/blobs/replaced-*. Move the directories that you need to the same disk and owner as blobs, remove the others, and restore again.`,
       )
     terminal.print(...endedLines(ended))
     if (damagedBlobs > 0)

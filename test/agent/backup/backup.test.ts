@@ -401,14 +401,14 @@ describe('restoring', () => {
     }
     const readBytes = () => Number(/^rchar: (\d+)/.exec(readFileSync('/proc/self/io', 'utf8'))?.[1])
     const before = readBytes()
-    expect(await into(directory, file, { replace: true })).toMatchObject({ stillAside: 200 })
+    expect(await into(directory, file, { replace: true })).toMatchObject({ stillAside: 2, unreturned: 198 })
     expect(readBytes() - before).toBeLessThan(50 * text.length)
   })
 
   it('is not stopped by content that was moved aside and belongs to another disk', needs('mounts'), async () => {
     const { file, directory } = await backedUp('good')
     using _aside = mounted(join(directory, 'blobs', 'replaced-old'))
-    expect(await into(directory, file, { replace: true })).toMatchObject({ unreadAside: 1, unknown: 0 })
+    expect(await into(directory, file, { replace: true })).toMatchObject({ unreturned: 1, unknown: 0 })
   })
 
   it('leaves other users nothing through hard links', needs('root'), async () => {
