@@ -1,6 +1,9 @@
 /**
  * Limits the parsed HTTP heads that local users make this thread hold, across all servers. They live in Node's heap, and Node ends the process when that is
  * full, so each head is charged as it is parsed. Above the limit, the user who holds the most loses their fullest connection.
+ *
+ * A connection pays for the most that it has held at once, until it closes. Node's parser, an upload that outlasts its response, or any listener
+ * can keep a message after its exchange has ended.
  */
 import type { EventEmitter } from 'node:events'
 import type { IncomingMessage } from 'node:http'
@@ -17,8 +20,8 @@ const MESSAGE_BYTES = 2 * 1024
 /** What a header's name or value takes beside its characters. */
 const STRING_BYTES = 32
 
-/** Connections whose user is not known yet count as one user's. */
-type Holder = { bytes: number; account?: number }
+/** `bytes` is the peak of `openBytes`. Connections whose user is not known yet count as one user's. */
+type Holder = { bytes: number; openBytes: number; account?: number }
 
 const holders = new Map<Socket, Holder>()
 let totalBytes = 0
@@ -28,15 +31,17 @@ export function headBytesOf({ url = '', statusMessage, rawHeaders }: IncomingMes
   return url.length + (statusMessage?.length ?? 0) + bytesOf(rawHeaders)
 }
 
-/** Charges the head and trailers of a request or a service's response to the client's user, until `use` or the connection closes. That may close this very connection. */
+/** Charges the head and trailers of a request or a service's response to the client's user. It is open until `use` closes. That may close this very connection. */
 export function holdHead(client: Socket, message: IncomingMessage, use: EventEmitter = client): void {
   let heldBytes = 0
   const charge = (bytes: number) => {
     if (client.destroyed) return
     const holder = holders.get(client) ?? holderFor(client)
     heldBytes += bytes
-    holder.bytes += bytes
-    totalBytes += bytes
+    holder.openBytes += bytes
+    const growth = Math.max(0, holder.openBytes - holder.bytes)
+    holder.bytes += growth
+    totalBytes += growth
     while (totalBytes > HEADS_BYTES_MAX) evict(fullestConnection())
   }
   const chargeTrailers = () => charge(COPIES * bytesOf(message.rawTrailers))
@@ -67,7 +72,7 @@ function bytesOf(fields: readonly string[]): number {
 }
 
 function holderFor(client: Socket): Holder {
-  const holder: Holder = { bytes: 0 }
+  const holder: Holder = { bytes: 0, openBytes: 0 }
   holders.set(client, holder)
   client.once('close', () => forget(client))
   void accountBehind(client).then((account) => Object.assign(holder, { account }))

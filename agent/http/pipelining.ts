@@ -49,6 +49,11 @@ export function serializeRequests(
     total += count
     setTimeout(() => (total -= count), DROPPED_MS).unref()
   }
+  // Inside `queue`, this listener would keep a request for as long as the connection.
+  const watch = (socket: Socket) => {
+    socket.once('close', () => drop(socket))
+    if (turn !== undefined) closeInTurn(socket, turn)
+  }
   const queue = (request: IncomingMessage, response: ServerResponse, refusal?: number) => {
     const { socket } = request
     // Node limits the bytes of a waiting body, but each chunk of one byte takes hundreds.
@@ -66,10 +71,7 @@ export function serializeRequests(
     const count = (waiting.get(socket) ?? 0) + weight
     const isDeep = count > Math.max(weight, WAITING_MAX)
     if (socket.destroyed || (isDeep && total >= serverWaitingMax)) return cut(socket)
-    if (!waiting.has(socket)) {
-      socket.once('close', () => drop(socket))
-      if (turn !== undefined) closeInTurn(socket, turn)
-    }
+    if (!waiting.has(socket)) watch(socket)
     setWaiting(socket, count)
     response.once('socket', () => {
       setWaiting(socket, Math.max(0, (waiting.get(socket) ?? 0) - weight))

@@ -8,7 +8,7 @@ import { serializeRequests } from '../../../agent/http/pipelining.ts'
 
 const NAME_BYTES = 60_000
 
-it('closes the fullest connections beyond the limit, and charges nothing for answered requests', async () => {
+it('closes the fullest connections beyond the limit, and does not add up a connection’s answered requests', async () => {
   const held: ServerResponse[] = []
   await using server = createServer({ maxHeaderSize: 2 * NAME_BYTES }, ({ url }, response) =>
     url === '/held' ? held.push(response) : response.end(),
@@ -32,7 +32,7 @@ it('closes the fullest connections beyond the limit, and charges nothing for ans
   }
   ask(honest, '/held', 100)
   await expect.poll(() => held.length).toBe(1)
-  for (let nth = 0; nth < 400; nth++) ask(open(), '/held', NAME_BYTES)
+  for (let nth = 0; nth < 400; nth++) ask(open(), '/held', NAME_BYTES + 1)
   await expect.poll(() => parsed).toBe(801)
   const kept = held.filter(({ req }) => !req.socket.destroyed)
   expect(kept[0]).toBe(held[0])
@@ -56,4 +56,22 @@ it('charges trailers too', async () => {
     )
   }
   await expect.poll(() => ended.some(({ destroyed }) => destroyed)).toBe(true)
+})
+
+it('goes on charging a connection whose request has been answered, since an upload can keep it', async () => {
+  await using server = createServer({ maxHeaderSize: 2 * NAME_BYTES }, (_request, response) => response.end()).listen(
+    0,
+    '127.0.0.1',
+  )
+  serializeRequests(server, async () => {})
+  await once(server, 'listening')
+  using clients = new DisposableStack()
+  let closed = 0
+  for (let nth = 0; nth < 300; nth++) {
+    const client = connect((server.address() as AddressInfo).port, '127.0.0.1').on('error', () => {})
+    clients.defer(() => client.destroy())
+    client.write(`POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n${'X'.repeat(NAME_BYTES)}: v\r\n\r\n`)
+    await new Promise((resolve) => client.once('data', resolve).once('close', () => resolve(closed++)))
+  }
+  expect(closed).toBeGreaterThan(10)
 })
