@@ -19,6 +19,10 @@ import type { Change, Records } from './records.ts'
 
 /** What the setting `name` allows. Other scripts have look-alikes for every letter. */
 const NAME_CHARACTERS = /^[\w.-]+$/
+/** The start of every peer id: for each character, those that look like it. */
+const ID_SHAPES = ['1li', '2z', 'd', '3', 'k', 'o0', 'o0', 'w']
+/** Readers overlook this many wrong, missing or extra characters. */
+const ID_EDITS_MAX = 2
 
 /** Publisher names: self-chosen in the open network, taken from certificates in a closed one. */
 export type Names = {
@@ -121,5 +125,22 @@ export class Nodes implements Names, Disposable {
 
 function isPlainName(name: string): boolean {
   // Dots in a row imitate a shortened id.
-  return NAME_CHARACTERS.test(name) && !name.includes('..') && !looksLikeId(name)
+  if (!NAME_CHARACTERS.test(name) || name.includes('..')) return false
+  return !looksLikeId(name) && !imitatesId(name.replace(/[._-]/g, ''))
+}
+
+/** Searches by edit distance (Sellers, 1980). */
+function imitatesId(text: string): boolean {
+  // For each length of the id's start, the fewest edits with which it ends at the current character.
+  let edits = Array.from({ length: ID_SHAPES.length + 1 }, (_, length) => length)
+  for (const character of text.toLowerCase()) {
+    const next = [0]
+    for (const [nth, shapes] of ID_SHAPES.entries()) {
+      const [replaced = 0, extra = 0] = edits.slice(nth, nth + 2)
+      next.push(Math.min(replaced + (shapes.includes(character) ? 0 : 1), extra + 1, (next[nth] ?? 0) + 1))
+    }
+    if ((next.at(-1) ?? 0) <= ID_EDITS_MAX) return true
+    edits = next
+  }
+  return false
 }

@@ -18,10 +18,8 @@ export const PEER_ID_PATTERN = /^12D3KooW[1-9A-HJ-NP-Za-km-z]{44}$/
 const ID_BEGINNING = /12d3koo|k51qzi5|\b(?:bafkrei|bafyrei|bafybei|bafzaaj)/i
 /** In any base, an id has at least this many consecutive letters and digits. */
 const ID_LENGTH = /(?=[a-z]{0,39}\d)[0-9a-z]{40}/i
-/** The start of every peer id: for each character, those that look like it. */
-const ID_SHAPES = ['1li', '2z', 'd', '3', 'k', 'o0', 'o0', 'w']
-/** Readers overlook this many wrong, missing or extra characters. */
-const ID_EDITS_MAX = 2
+/** The start of a peer id in look-alikes, such as `l2d3k00w`. */
+const ID_IMITATION = /[2z]d3k[o0]{2}/i
 /** A name, or the part of one on either side of a single `*`. */
 export const NAME_GLOB_PATTERN = /^(?=.{1,63}$)[a-z0-9-]*\*?[a-z0-9-]*$/
 /** A repository of images: components between slashes, as the OCI distribution specification has them. */
@@ -34,7 +32,7 @@ export const LABELS_MAX = 16
 
 /** Whether people could take a text for a peer id or a CID: whole or shortened, in any base and case. */
 export function looksLikeId(text: string): boolean {
-  return hasIdForm(text) || imitatesId(text)
+  return hasIdForm(text) || ID_IMITATION.test(text)
 }
 
 /** Whether a name could pass for something other than one member's name: an id, or the word for all members in `agent allow`. */
@@ -56,20 +54,4 @@ export function reasonFault(reason: string): string | undefined {
 /** All nodes must agree on this, since it decides whether a delegate's certificate is valid. */
 function hasIdForm(text: string): boolean {
   return ID_BEGINNING.test(text) || ID_LENGTH.test(text)
-}
-
-/** Searches by edit distance (Sellers, 1980). */
-function imitatesId(text: string): boolean {
-  // For each length of the id's start, the fewest edits with which it ends at the current character.
-  let edits = Array.from({ length: ID_SHAPES.length + 1 }, (_, length) => length)
-  for (const character of text.toLowerCase()) {
-    const next = [0]
-    for (const [nth, shapes] of ID_SHAPES.entries()) {
-      const [replaced = 0, extra = 0] = edits.slice(nth, nth + 2)
-      next.push(Math.min(replaced + (shapes.includes(character) ? 0 : 1), extra + 1, (next[nth] ?? 0) + 1))
-    }
-    if ((next.at(-1) ?? 0) <= ID_EDITS_MAX) return true
-    edits = next
-  }
-  return false
 }
