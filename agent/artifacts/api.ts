@@ -78,8 +78,12 @@ export type ArtifactView = z.infer<typeof artifact>
 const history = z.object({ versions: z.array(artifact) })
 export type History = z.infer<typeof history>
 
+/** Others list the same content under this reference, so the publisher may have copied it. */
+const copied = z.literal(true).exactOptional()
+
 const artifactDetail = z.object({
   ...artifactFields,
+  copied,
   /** The publisher's peer id, if it shares no closed network with this node. Checking a Nix artifact then fetches its lists from strangers. */
   stranger: z.string().exactOptional(),
   /** Nodes that publish the same content, and connected nodes that have some of it. */
@@ -118,8 +122,6 @@ export type SearchResult = z.infer<typeof searchResult>
 export const publishResult = z.object({ artifact, announcedTo: count })
 export type PublishResult = z.infer<typeof publishResult>
 
-/** Others list the same content under this reference, so the publisher may have copied it. */
-const copied = z.literal(true).exactOptional()
 const resolved = z.object({ ...artifactFields, copied })
 export type Resolved = z.infer<typeof resolved>
 

@@ -86,6 +86,7 @@ export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
       return {
         ...viewOf(entry, networks),
         ...(isByStranger(entry, networks) && { stranger: entry.peerId }),
+        ...(!catalogs.isCredited(ref, entry) && { copied: true as const }),
         holders: await copiesOf(entry, deps, signal),
         ...(body.type === 'nix' && (await nix.trustIn({ ...entry, body }))),
       }

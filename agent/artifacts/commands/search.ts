@@ -13,6 +13,7 @@ import { isStrangers, UNKNOWN_STRANGER } from '../strangers.ts'
 const LIMIT_DEFAULT = 50
 /** Strangers can list any number, which would push the publisher off the screen. */
 const HOLDERS_MAX = 20
+const COPIED = 'Others list the same content, so this may not be its author.'
 /** The name of the open network. */
 const OPEN = 'open'
 
@@ -95,9 +96,10 @@ export function artifactText({ name, type, pathCount, version, sizeBytes, networ
 }
 
 /** Follows the report of a download. */
-export function strangerLines({ stranger }: { stranger?: string }): string[] {
+export function strangerLines({ stranger, copied }: { stranger?: string; copied?: true }): string[] {
   if (stranger === UNKNOWN_STRANGER) return ['  No member lists this CID, so it may come from a stranger.']
-  return stranger === undefined ? [] : [`  Published by a stranger: ${printable(stranger)}`]
+  if (stranger === undefined) return []
+  return [`  Published by a stranger: ${printable(stranger)}`, ...(copied ? [`  ${COPIED}`] : [])]
 }
 
 /** Who can see what is published in a network. */
@@ -121,11 +123,16 @@ function artifactTable(artifacts: ArtifactView[], terminal: Terminal, nowMs: num
     network,
     type,
     showSize(sizeBytes),
-    own ? 'this machine' : (publisher.name ?? publisher.peerId),
+    own ? 'this machine' : publisherCell(publisher, network),
     ageText(issued, nowMs),
     description,
   ])
   return table(columns, rows, terminal.columns)
+}
+
+/** A stranger chooses its own name. The quotes keep that from passing for a peer id, however it is shortened. */
+function publisherCell({ name, peerId }: ArtifactView['publisher'], network: string): string {
+  return name && network === OPEN ? `"${name}"` : (name ?? peerId)
 }
 
 function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: number): string[] {
@@ -136,7 +143,7 @@ function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: num
     ['Kind', artifact.type],
     ['Size', `${showSize(artifact.sizeBytes)} (${artifact.sizeBytes} bytes)`],
     ['Description', printable(artifact.description)],
-    ['Publisher', own ? 'this machine' : nodeText(publisher, network)],
+    ['Publisher', own ? 'this machine' : [nodeText(publisher, network), ...(artifact.copied ? [COPIED] : [])]],
     [
       'Published',
       `${ageText(artifact.issued, nowMs)} ago; stays listed until ${printable(artifact.expires).slice(0, 10)}, extended automatically`,
