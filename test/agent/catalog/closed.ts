@@ -83,6 +83,7 @@ export type ClosedOptions = {
   path?: string
   chain?: Chain
   revoked?: Uint8Array[]
+  networkCount?: () => number
 }
 
 /** A member's node. */
@@ -96,6 +97,7 @@ export function makeClosedStore(network: TestNetwork, options: ClosedOptions = {
     network: network.id,
     signer: key,
     admits: (record) => members.admits(record),
+    networkCount: options.networkCount ?? (() => 1),
     now: clock.now,
     log,
   })
