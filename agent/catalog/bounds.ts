@@ -54,7 +54,6 @@ export class Bounds {
   readonly #tables: RecordTables
   readonly #own: Uint8Array
   readonly #isClosed: boolean
-  readonly #networkCount: () => number
   readonly #secret = randomBytes(32)
   /** Strangers whose keys rank below this are rejected. */
   #lowestRank = 0
@@ -67,16 +66,11 @@ export class Bounds {
   constructor(
     tables: RecordTables,
     own: Uint8Array,
-    {
-      isClosed,
-      standings,
-      networkCount = () => 1,
-    }: { isClosed: boolean; standings: Standings; networkCount?: (() => number) | undefined },
+    { isClosed, standings }: { isClosed: boolean; standings: Standings },
   ) {
     this.#tables = tables
     this.#own = own
     this.#isClosed = isClosed
-    this.#networkCount = networkCount
     const { isMember, wasOfUse, rangeOf } = standings
     this.isFavoured = (publisher) => isMember(publisher) || wasOfUse(publisher) || rangeOf(publisher) !== undefined
     this.isNeighbour = (publisher) => tables.holds(publisher) && rangeOf(publisher) !== undefined
@@ -227,18 +221,13 @@ export class Bounds {
   storeFullness(shelf: Shelf): Fullness {
     return fullness(
       this.#tables.totalCost(shelf) / 2 ** 20,
-      this.#costMax(shelf) / 2 ** 20,
+      TOTAL_COST_MAX[shelf] / 2 ** 20,
       'MiB of records and their indexes',
     )
   }
 
-  /** General records are kept decoded, and all networks share one heap. Listings stay on the disk. */
-  #costMax(shelf: Shelf): number {
-    return TOTAL_COST_MAX[shelf] / (shelf === 'general' ? Math.max(1, this.#networkCount()) : 1)
-  }
-
   #isOverfull(shelf: Shelf): boolean {
-    return this.#tables.totalCost(shelf) > this.#costMax(shelf)
+    return this.#tables.totalCost(shelf) > TOTAL_COST_MAX[shelf]
   }
 
   /**
@@ -246,7 +235,7 @@ export class Bounds {
    * has. The gap keeps two large members from displacing each other at every sync.
    */
   #mayGrow(shelf: Shelf, cost: number, growth: number): boolean {
-    if (growth <= 0 || this.#tables.totalCost(shelf) + growth <= this.#costMax(shelf)) return true
+    if (growth <= 0 || this.#tables.totalCost(shelf) + growth <= TOTAL_COST_MAX[shelf]) return true
     return cost + growth <= Math.max(this.#equalShare(shelf), this.#tables.largest(shelf, this.#own).cost / 2)
   }
 
@@ -258,7 +247,7 @@ export class Bounds {
   }
 
   #equalShare(shelf: Shelf): number {
-    return this.#costMax(shelf) / this.#tables.publisherCount
+    return TOTAL_COST_MAX[shelf] / this.#tables.publisherCount
   }
 
   #nextOverShare(): Row | undefined {

@@ -79,8 +79,6 @@ export type RecordsOptions = {
    * check. Our own records always pass. By default all records do.
    */
   admits?: (record: SignedRecord) => boolean
-  /** Closed networks only: how many this node is in. They share the room for records in memory equally. */
-  networkCount?: () => number
   /** Open network only: the address range of a publisher that is connected, or its peer id if it is a member. Connected publishers always get room. */
   groupOf?: (publisher: Uint8Array) => string | undefined
   /** Open network only: the keys for which `groupOf` has an answer. */
@@ -144,7 +142,6 @@ export class Records implements Disposable {
     this.#removal = new Chore(this.isClosed)
     this.#bounds = new Bounds(this.#tables, this.publisher, {
       isClosed: this.isClosed,
-      networkCount: options.networkCount,
       standings: {
         isMember: this.isMember,
         wasOfUse: (publisher) => this.#used.has(publisher),

@@ -125,10 +125,6 @@ export class Networks {
     return [...this.#all.values()].sort((a, b) => (a.name < b.name ? -1 : 1))
   }
 
-  get count(): number {
-    return this.#all.size
-  }
-
   /** The network that this node has been in longest, whatever its standing there. Only leaving it changes that. */
   first(): { id: string; name: string } | undefined {
     const [first] = this.#joined

@@ -2,6 +2,7 @@
 
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { count, showShortDuration, showSize } from '../../cli/measures.ts'
+import { publisherCell } from '../../cli/publisher-cell.ts'
 import { fields, table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { defaultNetwork } from '../../members/commands/network-named.ts'
@@ -128,11 +129,6 @@ function artifactTable(artifacts: ArtifactView[], terminal: Terminal, nowMs: num
     description,
   ])
   return table(columns, rows, terminal.columns)
-}
-
-/** A stranger chooses its own name. The quotes keep that from passing for a peer id, however it is shortened. */
-function publisherCell({ name, peerId }: ArtifactView['publisher'], network: string): string {
-  return name && network === OPEN ? `"${name}"` : (name ?? peerId)
 }
 
 function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: number): string[] {

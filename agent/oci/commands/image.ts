@@ -3,6 +3,7 @@ import type { Command } from 'commander'
 import { agreed } from '../../cli/agreement.ts'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { showShortDuration, showSize } from '../../cli/measures.ts'
+import { publisherCell } from '../../cli/publisher-cell.ts'
 import { fields, table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { printable } from '../../printable.ts'
@@ -197,7 +198,7 @@ export function imageTable(
     image.name,
     platformsText(image),
     showSize(image.sizeBytes),
-    image.own ? 'this node' : (image.publisher.name ?? image.publisher.peerId),
+    image.own ? 'this node' : publisherCell(image.publisher, image.network),
     ageText(image.updated, nowMs),
     String(image.holders),
     image.here === 'none' ? '-' : image.here,

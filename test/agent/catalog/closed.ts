@@ -83,7 +83,6 @@ export type ClosedOptions = {
   path?: string
   chain?: Chain
   revoked?: Uint8Array[]
-  networkCount?: () => number
 }
 
 /** A member's node. */
@@ -97,7 +96,6 @@ export function makeClosedStore(network: TestNetwork, options: ClosedOptions = {
     network: network.id,
     signer: key,
     admits: (record) => members.admits(record),
-    networkCount: options.networkCount ?? (() => 1),
     now: clock.now,
     log,
   })

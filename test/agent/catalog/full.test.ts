@@ -28,15 +28,6 @@ describe.each(['note', 'artifact'])('a store full of %s records', (kind) => {
     return { offer, held: () => all.filter(({ id }) => records.has(id)).map(({ seq }) => seq) }
   }
 
-  it('shares its room with the node’s other networks only if that is memory', () => {
-    let count = 1
-    using store = makeClosedStore(network, { networkCount: () => count })
-    const { held } = publish(store, 60)
-    count = 4
-    for (let nth = 0; nth < 100; nth++) store.records.sweep()
-    expect(held()).toHaveLength(kind === 'note' ? 16 : 60)
-  })
-
   it('makes room for a newcomer with the oldest records of the largest member, and then stays as it is', () => {
     using store = makeClosedStore(network)
     const [large, small] = [publish(store, 54), publish(store, 10)]
