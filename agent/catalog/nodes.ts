@@ -126,11 +126,11 @@ export class Nodes implements Names, Disposable {
 function isPlainName(name: string): boolean {
   // Dots in a row imitate a shortened id.
   if (!NAME_CHARACTERS.test(name) || name.includes('..')) return false
-  return !looksLikeId(name) && !imitatesId(name.replace(/[._-]/g, ''))
+  return !looksLikeId(name) && !imitatesId(name, ID_EDITS_MAX) && !imitatesId(name.replace(/[._-]/g, ''), 0)
 }
 
 /** Searches by edit distance (Sellers, 1980). */
-function imitatesId(text: string): boolean {
+function imitatesId(text: string, editsMax: number): boolean {
   // For each length of the id's start, the fewest edits with which it ends at the current character.
   let edits = Array.from({ length: ID_SHAPES.length + 1 }, (_, length) => length)
   for (const character of text.toLowerCase()) {
@@ -139,7 +139,7 @@ function imitatesId(text: string): boolean {
       const [replaced = 0, extra = 0] = edits.slice(nth, nth + 2)
       next.push(Math.min(replaced + (shapes.includes(character) ? 0 : 1), extra + 1, (next[nth] ?? 0) + 1))
     }
-    if ((next.at(-1) ?? 0) <= ID_EDITS_MAX) return true
+    if ((next.at(-1) ?? 0) <= editsMax) return true
     edits = next
   }
   return false

@@ -104,8 +104,8 @@ describe('presence', () => {
     const nodes = new Nodes(store.records)
     store.records.accept(presenceOf({ name }).bytes)
     expect(nodes.nameOf(alice.peerId)).toBeUndefined()
-    store.records.accept(presenceOf({ name: 'alice' }, 2).bytes)
-    expect(nodes.nameOf(alice.peerId)).toBe('alice')
+    store.records.accept(presenceOf({ name: 'rack12-d3-r001' }, 2).bytes)
+    expect(nodes.nameOf(alice.peerId)).toBe('rack12-d3-r001')
   })
 
   it('refuses a name that others would not show', () => {

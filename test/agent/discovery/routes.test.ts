@@ -137,7 +137,8 @@ describe('xDS over REST', () => {
     fc.assert(
       fc.property(fc.jsonValue(), (body) => {
         const read = readRequest(body, 'clusters')
-        if (typeof read !== 'string') expect([...read.names].every((name) => typeof name === 'string')).toBe(true)
+        if (typeof read !== 'string' && read.names !== 'all')
+          expect(read.names.every((name) => typeof name === 'string')).toBe(true)
       }),
     )
   })
