@@ -24,6 +24,7 @@ import {
 } from '../../protocols/records/record.ts'
 import { costOf, ROW_COST } from './cost.ts'
 import type { Load, RecordTables, Row, Shelf, Total } from './record-tables.ts'
+import type { RoomShare } from './shared-room.ts'
 import { Shares, type Standings } from './shares.ts'
 
 /** Limits for the whole store. */
@@ -54,6 +55,7 @@ export class Bounds {
   readonly #tables: RecordTables
   readonly #own: Uint8Array
   readonly #isClosed: boolean
+  readonly #room: RoomShare | undefined
   readonly #secret = randomBytes(32)
   /** Strangers whose keys rank below this are rejected. */
   #lowestRank = 0
@@ -66,11 +68,12 @@ export class Bounds {
   constructor(
     tables: RecordTables,
     own: Uint8Array,
-    { isClosed, standings }: { isClosed: boolean; standings: Standings },
+    { isClosed, standings, room }: { isClosed: boolean; standings: Standings; room?: RoomShare | undefined },
   ) {
     this.#tables = tables
     this.#own = own
     this.#isClosed = isClosed
+    this.#room = room
     const { isMember, wasOfUse, rangeOf } = standings
     this.isFavoured = (publisher) => isMember(publisher) || wasOfUse(publisher) || rangeOf(publisher) !== undefined
     this.isNeighbour = (publisher) => tables.holds(publisher) && rangeOf(publisher) !== undefined
@@ -221,13 +224,18 @@ export class Bounds {
   storeFullness(shelf: Shelf): Fullness {
     return fullness(
       this.#tables.totalCost(shelf) / 2 ** 20,
-      TOTAL_COST_MAX[shelf] / 2 ** 20,
+      this.#costMax(shelf) / 2 ** 20,
       'MiB of records and their indexes',
     )
   }
 
+  /** Listings stay on the disk, so only the general shelf shares its room with other networks. */
+  #costMax(shelf: Shelf): number {
+    return shelf === 'general' && this.#room ? this.#room.maxOf(TOTAL_COST_MAX.general) : TOTAL_COST_MAX[shelf]
+  }
+
   #isOverfull(shelf: Shelf): boolean {
-    return this.#tables.totalCost(shelf) > TOTAL_COST_MAX[shelf]
+    return this.#tables.totalCost(shelf) > this.#costMax(shelf)
   }
 
   /**
@@ -235,7 +243,7 @@ export class Bounds {
    * has. The gap keeps two large members from displacing each other at every sync.
    */
   #mayGrow(shelf: Shelf, cost: number, growth: number): boolean {
-    if (growth <= 0 || this.#tables.totalCost(shelf) + growth <= TOTAL_COST_MAX[shelf]) return true
+    if (growth <= 0 || this.#tables.totalCost(shelf) + growth <= this.#costMax(shelf)) return true
     return cost + growth <= Math.max(this.#equalShare(shelf), this.#tables.largest(shelf, this.#own).cost / 2)
   }
 
@@ -247,7 +255,7 @@ export class Bounds {
   }
 
   #equalShare(shelf: Shelf): number {
-    return TOTAL_COST_MAX[shelf] / this.#tables.publisherCount
+    return this.#costMax(shelf) / this.#tables.publisherCount
   }
 
   #nextOverShare(): Row | undefined {
@@ -310,7 +318,7 @@ function fits({ count, bytes, cost }: Load, max: Load): boolean {
 }
 
 function fullness(used: number, max: number, unit: string): Fullness {
-  return { share: used / max, text: `${Math.round(used)} of ${max} ${unit}` }
+  return { share: used / max, text: `${Math.round(used)} of ${Math.round(max)} ${unit}` }
 }
 
 export function fullest(all: Fullness[]): Fullness {

@@ -37,6 +37,7 @@ import { Positions } from './positions.ts'
 import { type Proof, Proofs } from './proofs.ts'
 import type { ExpiryRange, Key, Row } from './record-tables.ts'
 import { RecordTables, readable } from './record-tables.ts'
+import type { RoomShare, SharedRoom } from './shared-room.ts'
 import { StrangersWrites } from './strangers-writes.ts'
 import { UsedPublishers } from './used-publishers.ts'
 
@@ -79,6 +80,8 @@ export type RecordsOptions = {
    * check. Our own records always pass. By default all records do.
    */
   admits?: (record: SignedRecord) => boolean
+  /** Closed networks only: shared with this node's other ones. */
+  room?: SharedRoom | undefined
   /** Open network only: the address range of a publisher that is connected, or its peer id if it is a member. Connected publishers always get room. */
   groupOf?: (publisher: Uint8Array) => string | undefined
   /** Open network only: the keys for which `groupOf` has an answer. */
@@ -104,6 +107,7 @@ export class Records implements Disposable {
   readonly #log: Log
   readonly #db: Database
   readonly #tables: RecordTables
+  readonly #room: RoomShare | undefined
   readonly #bounds: Bounds
   readonly #used: UsedPublishers
   readonly #removal: Chore
@@ -140,8 +144,10 @@ export class Records implements Disposable {
     this.#tables = new RecordTables(db, this.isClosed)
     this.#used = new UsedPublishers(db)
     this.#removal = new Chore(this.isClosed)
+    this.#room = options.room?.join(() => this.#tables.totalCost('general'))
     this.#bounds = new Bounds(this.#tables, this.publisher, {
       isClosed: this.isClosed,
+      room: this.#room,
       standings: {
         isMember: this.isMember,
         wasOfUse: (publisher) => this.#used.has(publisher),
@@ -169,6 +175,7 @@ export class Records implements Disposable {
   [Symbol.dispose](): void {
     clearTimeout(this.#timer)
     this.#listeners.clear()
+    this.#room?.[Symbol.dispose]()
     this.#tables[Symbol.dispose]()
   }
 

@@ -9,6 +9,7 @@ import { arch, availableParallelism, platform, totalmem } from 'node:os'
 import { setTimeout as delay } from 'node:timers/promises'
 import { fromHex } from '../../protocols/hex.ts'
 import type { PresenceOptions } from '../catalog/presence.ts'
+import { SharedRoom } from '../catalog/shared-room.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Membership } from '../identity/membership.ts'
@@ -29,7 +30,7 @@ const DATABASE = /^([0-9a-f]{64})\.db$/
 /** Time for the connected members to receive this node's withdrawals before it leaves. */
 const FAREWELL_MS = 500
 
-export type NetworksOptions = Omit<ClosedNetworkDeps, 'presence'> & {
+export type NetworksOptions = Omit<ClosedNetworkDeps, 'presence' | 'recordRoom'> & {
   db: Database
   host: Host
   /** This node's name. */
@@ -46,6 +47,7 @@ export class RunningNetworks {
   readonly #memberships: Networks
   readonly #running = new Map<string, { network: Network; stack: AsyncDisposableStack }>()
   /** Why a network does not run, by its id. */
+  readonly #recordRoom = new SharedRoom()
   readonly #failed = new Map<string, string>()
   /** Starts and stops run one at a time. */
   #work: Promise<void> = Promise.resolve()
@@ -346,7 +348,7 @@ export class RunningNetworks {
   async #run(id: string): Promise<void> {
     const membership = this.#memberships.get(id)
     if (membership === undefined || this.#running.has(id)) return
-    const deps = { ...this.#options, presence: memberPresence(this.#options.name) }
+    const deps = { ...this.#options, presence: memberPresence(this.#options.name), recordRoom: this.#recordRoom }
     try {
       await this.#add((stack) => ClosedNetwork.start(membership, deps, stack))
       this.#failed.delete(id)

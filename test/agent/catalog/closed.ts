@@ -1,6 +1,7 @@
 /** A node of a closed network in memory: its store, its view of the members, and what the test decides of its membership. */
 import { Members, type OwnMembership } from '../../../agent/catalog/members.ts'
 import { Records } from '../../../agent/catalog/records.ts'
+import type { SharedRoom } from '../../../agent/catalog/shared-room.ts'
 import { RefusedIds } from '../../../agent/catalog/sync.ts'
 import type { Issuing } from '../../../agent/identity/membership.ts'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
@@ -83,6 +84,7 @@ export type ClosedOptions = {
   path?: string
   chain?: Chain
   revoked?: Uint8Array[]
+  room?: SharedRoom
 }
 
 /** A member's node. */
@@ -96,6 +98,7 @@ export function makeClosedStore(network: TestNetwork, options: ClosedOptions = {
     network: network.id,
     signer: key,
     admits: (record) => members.admits(record),
+    room: options.room,
     now: clock.now,
     log,
   })

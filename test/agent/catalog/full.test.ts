@@ -1,6 +1,7 @@
 /** A closed network whose members have filled the store. Records cost so much here that a few dozen do it. */
 import { describe, expect, it, vi } from 'vitest'
 import type * as Cost from '../../../agent/catalog/cost.ts'
+import { SharedRoom } from '../../../agent/catalog/shared-room.ts'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { roomWarnings } from '../../../agent/members/warnings.ts'
 import { TestNetwork } from '../../protocols/membership/people.ts'
@@ -27,6 +28,17 @@ describe.each(['note', 'artifact'])('a store full of %s records', (kind) => {
     offer()
     return { offer, held: () => all.filter(({ id }) => records.has(id)).map(({ seq }) => seq) }
   }
+
+  it('gives way to the node’s other networks only for what they keep in memory', () => {
+    const room = new SharedRoom()
+    using one = makeClosedStore(network, { room })
+    using other = makeClosedStore(network, { room })
+    const first = publish(one, 60)
+    expect(first.held()).toHaveLength(60)
+    const second = publish(other, 60)
+    for (let nth = 0; nth < 100; nth++) one.records.sweep()
+    expect([first, second].map(({ held }) => held().length)).toEqual(kind === 'note' ? [32, 32] : [60, 60])
+  })
 
   it('makes room for a newcomer with the oldest records of the largest member, and then stays as it is', () => {
     using store = makeClosedStore(network)
