@@ -192,6 +192,7 @@ describe('files and folders', () => {
       type: 'file',
       description: '',
       sizeBytes: bytes.byteLength,
+      stranger: 'unknown',
     })
     const absent = await b.run('get', fileCid('0'.repeat(64)).toString())
     expect(absent.code).toBe(5)
