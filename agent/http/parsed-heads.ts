@@ -31,7 +31,7 @@ export function headBytesOf({ url = '', statusMessage, rawHeaders }: IncomingMes
   return url.length + (statusMessage?.length ?? 0) + bytesOf(rawHeaders)
 }
 
-/** Charges the head and trailers of a request or a service's response to the client's user. It is open until `use` closes. That may close this very connection. */
+/** Charges the head and trailers of a request or a service's response to the client's user. The message is open until `use` closes. Making room may close this very connection. */
 export function holdHead(client: Socket, message: IncomingMessage, use: EventEmitter = client): void {
   let heldBytes = 0
   const charge = (bytes: number) => {

@@ -1,0 +1,35 @@
+/** The deadline of a ping's stream. Real pings are in host.test.ts and quic.test.ts. */
+import type { Stream } from '@libp2p/interface'
+import { afterEach, beforeEach, expect, test, vi } from 'vitest'
+import { answerPings } from '../../../agent/mesh/ping-answers.ts'
+
+beforeEach(() => void vi.useFakeTimers())
+afterEach(() => void vi.useRealTimers())
+
+/** The peer has sent one ping, and has not closed its side. */
+async function answered() {
+  const stream = Object.assign(new EventTarget(), {
+    status: 'open',
+    send: vi.fn(() => true),
+    close: async () => {},
+    abort: vi.fn(),
+    async *[Symbol.asyncIterator]() {
+      yield Uint8Array.of(7)
+    },
+  })
+  await answerPings(stream as unknown as Stream)
+  expect(stream.send).toHaveBeenCalledExactlyOnceWith(Uint8Array.of(7))
+  return stream
+}
+
+test('a stream that stays open is aborted', async () => {
+  const { abort } = await answered()
+  vi.runAllTimers()
+  expect(abort).toHaveBeenCalledOnce()
+})
+
+test('no timer keeps a stream that has closed', async () => {
+  const stream = await answered()
+  stream.dispatchEvent(new Event('close'))
+  expect(vi.getTimerCount()).toBe(0)
+})
