@@ -7,6 +7,7 @@ import type { Socket } from 'node:net'
 import { waitingBytesOf } from './http/pipelining.ts'
 import { accountBehind } from './http/user-turns.ts'
 import { discardOnClose, limitUnsent, queuedBytes } from './kernel-sockets.ts'
+import { overflowOf, sumOf } from './largest-group.ts'
 import type { Log } from './log.ts'
 import { rangeOf, siteOf } from './mesh/addresses.ts'
 import { parserBytesOf } from './parser-bytes.ts'
@@ -105,30 +106,6 @@ export class SocketBuffers implements Disposable {
     }
     this.#log.warn({ connections: evicted.length, bytes: sumOf(evicted) }, 'socket.buffers_full')
   }
-}
-
-/** What to drop so that the rest fits: each time the fullest item of the fullest group, since many small ones would otherwise displace another's large one. */
-export function* overflowOf<One>(
-  groups: Iterable<One[]>,
-  bytesOf: (one: One) => number,
-  bytesMax: number,
-): Generator<One> {
-  const all = Array.from(groups, (group) => {
-    const items = group.map((one) => ({ one, bytes: bytesOf(one) })).sort((a, b) => a.bytes - b.bytes)
-    return { items, bytes: sumOf(items) }
-  })
-  for (let bytes = sumOf(all); bytes > bytesMax; ) {
-    const most = all.reduce((one, other) => (other.bytes > one.bytes ? other : one))
-    const item = most.items.pop()
-    if (item === undefined) return
-    most.bytes -= item.bytes
-    bytes -= item.bytes
-    yield item.one
-  }
-}
-
-function sumOf(all: readonly { bytes: number }[]): number {
-  return all.reduce((sum, { bytes }) => sum + bytes, 0)
 }
 
 function handleOf(socket: Socket): Handle | null {

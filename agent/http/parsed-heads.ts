@@ -9,6 +9,7 @@ import type { EventEmitter } from 'node:events'
 import type { IncomingMessage } from 'node:http'
 import type { Socket } from 'node:net'
 import { discardOnClose } from '../kernel-sockets.ts'
+import { overflowOf } from '../largest-group.ts'
 import { accountBehind } from './user-turns.ts'
 
 /** An eighth of the heap that Node gets under the service's memory limit. It fits 300 requests with the largest Kerberos ticket. */
@@ -42,7 +43,7 @@ export function holdHead(client: Socket, message: IncomingMessage, use: EventEmi
     const growth = Math.max(0, holder.openBytes - holder.bytes)
     holder.bytes += growth
     totalBytes += growth
-    while (totalBytes > HEADS_BYTES_MAX) evict(fullestConnection())
+    if (totalBytes > HEADS_BYTES_MAX) makeRoom()
   }
   const chargeTrailers = () => charge(COPIES * bytesOf(message.rawTrailers))
   message.once('end', chargeTrailers)
@@ -84,11 +85,7 @@ function forget(client: Socket): void {
   holders.delete(client)
 }
 
-function fullestConnection(): Socket {
-  const users = Array.from(Map.groupBy(holders, ([, { account }]) => account).values(), (all) => ({
-    all,
-    bytes: all.reduce((sum, [, { bytes }]) => sum + bytes, 0),
-  }))
-  const { all } = users.reduce((one, other) => (other.bytes > one.bytes ? other : one))
-  return all.reduce((one, other) => (other[1].bytes > one[1].bytes ? other : one))[0]
+function makeRoom(): void {
+  const users = Map.groupBy(holders, ([, { account }]) => account).values()
+  for (const [client] of overflowOf(users, ([, { bytes }]) => bytes, HEADS_BYTES_MAX)) evict(client)
 }

@@ -6,7 +6,7 @@
 import type { AuditFields } from '../identity/audit-events.ts'
 import { largestGroup } from '../largest-group.ts'
 import type { Log } from '../log.ts'
-import { overflowOf } from '../socket-buffers.ts'
+import { overflowOf } from '../largest-group.ts'
 
 /** In each direction, so that local users cannot keep members out. An idle flow uses about 20 KB. */
 export const FLOWS_MAX = 4_096
