@@ -12,7 +12,7 @@ import type { Log } from './log.ts'
 import { rangeOf, siteOf } from './mesh/addresses.ts'
 import { parserBytesOf } from './parser-bytes.ts'
 
-/** A quarter of the unit's MemoryHigh. */
+/** An eighth of the unit's MemoryHigh. */
 const BACKLOG_BYTES_MAX = 256 * 1024 * 1024
 /** Data in flight does not count. A remote link needs enough to stay busy while the event loop is: 4 ms at a gigabit. */
 const UNSENT_BYTES_MAX = { loopback: 64 * 1024, remote: 512 * 1024 }

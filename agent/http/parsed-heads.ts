@@ -12,7 +12,7 @@ import { discardOnClose } from '../kernel-sockets.ts'
 import { overflowOf } from '../largest-group.ts'
 import { accountBehind } from './user-turns.ts'
 
-/** An eighth of the heap that Node gets under the service's memory limit. It fits 300 requests with the largest Kerberos ticket. */
+/** A sixteenth of the heap that Node gets under the service's memory limit. It fits 300 requests with the largest Kerberos ticket. */
 export const HEADS_BYTES_MAX = 64 * 1024 * 1024
 /** A head is kept as it was read, with its names in lower case, and by the proxy also as it was sent. */
 const COPIES = 4

@@ -4,9 +4,8 @@
  */
 
 import type { AuditFields } from '../identity/audit-events.ts'
-import { largestGroup } from '../largest-group.ts'
+import { largestGroup, overflowOf } from '../largest-group.ts'
 import type { Log } from '../log.ts'
-import { overflowOf } from '../largest-group.ts'
 
 /** In each direction, so that local users cannot keep members out. An idle flow uses about 20 KB. */
 export const FLOWS_MAX = 4_096
@@ -17,7 +16,7 @@ export const DATAGRAM_IDLE_MS_MAX = 2 * 60_000
  * granted window cannot be taken back, so tunnels that stall one after another get 1/2, 1/3, 1/4 ... of this, under 100 MiB for a hundred of them.
  */
 const WINDOWS_BYTES = 16 * 1024 * 1024
-/** The last resort, a quarter of the unit's MemoryHigh. It takes several hundred stalled tunnels to buffer this much. */
+/** The last resort, an eighth of the unit's MemoryHigh. It takes several hundred stalled tunnels to buffer this much. */
 const HELD_BYTES_MAX = 256 * 1024 * 1024
 const CHECK_MS = 2_000
 

@@ -239,8 +239,12 @@ function directories(): Setting[] {
 
 function limits(): Setting[] {
   return [
-    { key: 'MemoryHigh', value: '1G' },
-    { key: 'MemoryMax', value: '2G' },
+    {
+      key: 'MemoryHigh',
+      value: '2G',
+      comment: 'Node gives half to its heap. The limits on buffers add up to the rest.',
+    },
+    { key: 'MemoryMax', value: '3G' },
     { key: 'TasksMax', value: '256' },
     { key: 'LimitNOFILE', value: '65536', comment: 'Two for each tunnel, of which there are at most 4096 each way.' },
     { key: 'LimitCORE', value: '0', comment: 'Keys are in memory.' },
