@@ -22,11 +22,13 @@ import {
   PUBLISHER_SIZE_BYTES_MAX,
   type SignedRecord,
 } from '../../protocols/records/record.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
 import { costOf, ROW_COST } from './cost.ts'
 import type { Load, RecordTables, Row, Shelf, Total } from './record-tables.ts'
 import type { RoomShare } from './shared-room.ts'
 import { Shares, type Standings } from './shares.ts'
 
+const MIB = 1024 * 1024
 /** Limits for the whole store. */
 export const PUBLISHERS_MAX = 10_000
 const TOTAL_COST_MAX = { general: 256 * 1024 * 1024, listings: 4 * 1024 * 1024 * 1024 }
@@ -220,13 +222,19 @@ export class Bounds {
     ])
   }
 
-  /** The same for all publishers together. */
+  /** The same for all publishers together. If the shelf is nearly full, it names the other publisher that has the most. */
   storeFullness(shelf: Shelf): Fullness {
-    return fullness(
-      this.#tables.totalCost(shelf) / 2 ** 20,
-      this.#costMax(shelf) / 2 ** 20,
+    const all = fullness(
+      this.#tables.totalCost(shelf) / MIB,
+      this.#costMax(shelf) / MIB,
       'MiB of records and their indexes',
     )
+    const largest = all.share >= NEARLY_FULL && this.#tables.largest(shelf, this.#own)
+    if (!largest || largest.cost === 0) return all
+    return {
+      ...all,
+      text: `${all.text}, ${Math.round(largest.cost / MIB)} MiB of them by ${peerIdOf(largest.publisher)}`,
+    }
   }
 
   /** Listings stay on the disk, so only the general shelf shares its room with other networks. */

@@ -338,14 +338,15 @@ export function roomWarnings(
   const warnings: Warning[] = []
   for (const { name, records } of networks) {
     const { own, store } = records.fullness()
-    const next = roomAdvice(records.isClosed)
     if (own.share >= NEARLY_FULL) {
       const message = `this machine is running out of room in "${name}": it has published ${own.text}`
-      warnings.push({ code: 'records.nearly-full', message, next })
+      warnings.push({ code: 'records.nearly-full', message, next: roomAdvice(records.isClosed) })
     }
     // The open network makes room by itself.
     if (records.isClosed && store.share >= NEARLY_FULL) {
       const message = `the network "${name}" is running out of room: its members have published ${store.text}; when it is full, those with the most lose their oldest`
+      const next =
+        'Remove files, images, apps or services on the members that have the most. Revoking a member removes all its records.'
       warnings.push({ code: 'network.nearly-full', message, next })
     }
   }

@@ -3,6 +3,7 @@ import { describe, expect, it, vi } from 'vitest'
 import type * as Cost from '../../../agent/catalog/cost.ts'
 import { SharedRoom } from '../../../agent/catalog/shared-room.ts'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
+import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { roomWarnings } from '../../../agent/members/warnings.ts'
 import { TestNetwork } from '../../protocols/membership/people.ts'
 import { DAY_MS, recordBy, START_MS, stateOf } from './catalog.ts'
@@ -26,7 +27,11 @@ describe.each(['note', 'artifact'])('a store full of %s records', (kind) => {
     expect(records.accept(memberRecord(network, key).bytes)).toBe('new')
     const offer = () => records.acceptAll(all.map(({ bytes }) => bytes))
     offer()
-    return { offer, held: () => all.filter(({ id }) => records.has(id)).map(({ seq }) => seq) }
+    return {
+      peerId: peerIdOf(key.publicKey),
+      offer,
+      held: () => all.filter(({ id }) => records.has(id)).map(({ seq }) => seq),
+    }
   }
 
   it('gives way to the node’s other networks only for what they keep in memory', () => {
@@ -44,7 +49,9 @@ describe.each(['note', 'artifact'])('a store full of %s records', (kind) => {
     using store = makeClosedStore(network)
     const [large, small] = [publish(store, 54), publish(store, 10)]
     expect(large.held()).toHaveLength(54)
-    expect(roomWarnings([{ name: 'lab', records: store.records }])).toMatchObject([{ code: 'network.nearly-full' }])
+    expect(roomWarnings([{ name: 'lab', records: store.records }])).toMatchObject([
+      { code: 'network.nearly-full', message: expect.stringContaining(large.peerId) },
+    ])
     const newcomer = publish(store, 12)
     expect([large, small, newcomer].map(({ held }) => held().length)).toEqual([42, 10, 12])
     expect(large.held()[0]).toBe(12)
