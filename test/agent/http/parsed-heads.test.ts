@@ -1,10 +1,12 @@
 /** The heads of requests that are never answered, from more connections than the heap has room for. */
+import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { createServer, type ServerResponse } from 'node:http'
 import { type AddressInfo, connect, type Socket } from 'node:net'
 import { expect, it } from 'vitest'
 import { HEADS_BYTES_MAX } from '../../../agent/http/parsed-heads.ts'
 import { serializeRequests } from '../../../agent/http/pipelining.ts'
+import { needs } from '../../needs.ts'
 
 const NAME_BYTES = 60_000
 
@@ -74,4 +76,26 @@ it('goes on charging a connection whose request has been answered, since an uplo
     await new Promise((resolve) => client.once('data', resolve).once('close', () => resolve(closed++)))
   }
   expect(closed).toBeGreaterThan(10)
+})
+
+it('takes from the user who holds the most, although another has a fuller connection', needs('root'), async () => {
+  const held: Socket[] = []
+  await using server = createServer({ maxHeaderSize: 2 * NAME_BYTES }, ({ socket }) => held.push(socket)).listen(
+    0,
+    '127.0.0.1',
+  )
+  serializeRequests(server, async () => {})
+  await once(server, 'listening')
+  const { port } = server.address() as AddressInfo
+  const head = `'GET / HTTP/1.1\\r\\nHost: a\\r\\n' + 'X'.repeat(${NAME_BYTES}) + ': v\\r\\n\\r\\n'`
+  using stack = new DisposableStack()
+  stack.defer(() => server.closeAllConnections())
+  const honest = connect(port, '127.0.0.1').on('error', () => {})
+  honest.write(`GET / HTTP/1.1\r\nHost: a\r\n${'X'.repeat(1.5 * NAME_BYTES)}: v\r\n\r\n`)
+  await expect.poll(() => held.length).toBe(1)
+  const script = `process.setuid(65534)
+    for (let nth = 0; nth < 300; nth++) net.connect(${port}, '127.0.0.1').on('error', () => {}).write(${head})`
+  stack.use(spawn(process.execPath, ['-e', script]))
+  await expect.poll(() => held.some(({ destroyed }) => destroyed)).toBe(true)
+  expect(held[0]?.destroyed).toBe(false)
 })
