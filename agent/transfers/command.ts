@@ -2,6 +2,7 @@
 import type { Command } from 'commander'
 import type { CommandLine, Session } from '../cli/command-line.ts'
 import { showShortDuration, showSize } from '../cli/measures.ts'
+import { peerName } from '../cli/peer-name.ts'
 import { progressBar } from '../cli/progress.ts'
 import { type Column, shorten, table } from '../cli/table.ts'
 import { printable } from '../printable.ts'
@@ -81,8 +82,8 @@ export function paceOf({ state, direction, bytesPerSecond, secondsLeft }: Transf
   return `${showSize(bytesPerSecond)}/s${secondsLeft === null ? '' : `, ${showShortDuration(secondsLeft)} left`}`
 }
 
-export function peersOf({ direction, peers }: Transfer): string {
-  const names = peers.map(({ name, peerId }) => name ?? shorten(peerId, 16, 'middle'))
+export function peersOf({ direction, network, peers }: Transfer): string {
+  const names = peers.map((peer) => (peer.name === null ? shorten(peer.peerId, 16, 'middle') : peerName(peer, network)))
   return names.length === 0 ? '' : `${direction === 'in' ? 'from' : 'to'} ${names.join(', ')}`
 }
 

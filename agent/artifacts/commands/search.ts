@@ -2,7 +2,7 @@
 
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { count, showShortDuration, showSize } from '../../cli/measures.ts'
-import { publisherCell } from '../../cli/publisher-cell.ts'
+import { peerName } from '../../cli/peer-name.ts'
 import { fields, table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { defaultNetwork } from '../../members/commands/network-named.ts'
@@ -124,7 +124,7 @@ function artifactTable(artifacts: ArtifactView[], terminal: Terminal, nowMs: num
     network,
     type,
     showSize(sizeBytes),
-    own ? 'this machine' : publisherCell(publisher, network),
+    own ? 'this machine' : peerName(publisher, network),
     ageText(issued, nowMs),
     description,
   ])

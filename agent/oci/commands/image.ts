@@ -3,7 +3,7 @@ import type { Command } from 'commander'
 import { agreed } from '../../cli/agreement.ts'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { showShortDuration, showSize } from '../../cli/measures.ts'
-import { publisherCell } from '../../cli/publisher-cell.ts'
+import { peerName } from '../../cli/peer-name.ts'
 import { fields, table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { printable } from '../../printable.ts'
@@ -198,7 +198,7 @@ export function imageTable(
     image.name,
     platformsText(image),
     showSize(image.sizeBytes),
-    image.own ? 'this node' : publisherCell(image.publisher, image.network),
+    image.own ? 'this node' : peerName(image.publisher, image.network),
     ageText(image.updated, nowMs),
     String(image.holders),
     image.here === 'none' ? '-' : image.here,
@@ -237,7 +237,7 @@ function historyTable({ moves }: ImageHistory, terminal: Pick<Terminal, 'columns
   const rows = moves.map(({ moved, digest, publisher, counts }) => [
     moved.replace('T', ' ').replace(/\.\d+Z$/, 'Z'),
     digest === null ? 'deleted' : digest.slice(0, DIGEST_SHOWN),
-    publisher.name ?? publisher.peerId,
+    publisherText(publisher),
     counts ? '' : 'not allowed to push',
   ])
   return table(columns, rows, terminal.columns)

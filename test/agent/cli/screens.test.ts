@@ -22,7 +22,7 @@ apple  ● healthy
 Peer id    12D3KooWEZXjE41uU4EL2gpkAQeDXYok6wghN7wwNVPF5bwkaNfS
 Version    0.1.0, up 3 h 12 min
 Network    open, 2 nodes known
-Peers      1 connected: pear 1.3 ms
+Peers      1 connected: "pear" 1.3 ms
 Listens    /ip4/192.0.2.1/tcp/7477
 Shares     1 artifact (51 store paths); 2 from other nodes: agent search
 Content    7 items, 1.2 GiB of 20.0 GiB; fetched 391 KiB, served 0 B (293 KiB of both over bulk connections)
@@ -93,7 +93,7 @@ Nix cache  off
   it('names the nearest of many peers, and those without a name by their id', () => {
     const peers = Array.from({ length: 9 }, (_, at) => ({ ...peer, name: `n${at}`, rttMs: 9 - at }))
     const text = statusScreen({ ...status, peers: [...peers, { ...peer, name: null, rttMs: null }] }, pipe).join('\n')
-    expect(text).toContain('10 connected: n8 1.0 ms, n7 2.0 ms, n6 3.0 ms, n5 4.0 ms, 6 more')
+    expect(text).toContain('10 connected: "n8" 1.0 ms, "n7" 2.0 ms, "n6" 3.0 ms, "n5" 4.0 ms, 6 more')
     expect(statusScreen({ ...status, peers: [{ ...peer, name: null, rttMs: null }] }, pipe).join('\n')).toContain(
       '1 connected: 12D3KooW…iLiFq7q',
     )
@@ -108,7 +108,7 @@ Nix cache  off
   it('shows nothing of what a peer wrote but its printable characters', () => {
     const text = statusScreen({ ...status, name: HOSTILE, peers: [{ ...peer, name: HOSTILE }] }, pipe).join('\n')
     expect(text.replaceAll('\n', '')).not.toMatch(/[\p{Cc}\p{Cf}]/u)
-    expect(text).toContain('a[2J]0;pwned bgpj.exe 1.3 ms')
+    expect(text).toContain('"a[2J]0;pwned bgpj.exe" 1.3 ms')
   })
 })
 

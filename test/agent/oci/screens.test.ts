@@ -28,6 +28,14 @@ describe('images', () => {
     })
   })
 
+  it('show the name that a stranger chose in quotes', async () => {
+    const list: ImageApi['list'] = async (...words) => {
+      const { images } = await fakeImages().list(...words)
+      return { images: images.map((one) => ({ ...one, network: 'open' })), truncated: false }
+    }
+    expect((await ask(['image', 'ls'], { list })).out).toContain(' "pear" ')
+  })
+
   it('are said to be missing, with the agent’s own port, or not to match', async () => {
     const none: Partial<ImageApi> = {
       list: async () => ({ images: [], truncated: false }),
@@ -53,7 +61,7 @@ describe('images', () => {
   it('have a history, and are deleted', async () => {
     const { out } = await ask(['image', 'history', 'home/team/app:1'])
     expect(out).toMatch(
-      /2026-01-02 00:00:00Z +deleted +pear\n2026-01-01 00:00:00Z +sha256:abababababab +pear +not allowed to push/,
+      /2026-01-02 00:00:00Z +deleted +pear \(12D3\S+\n2026-01-01 00:00:00Z +sha256:abababababab +pear \(12D3\S+ +not allowed to push/,
     )
     expect((await ask(['image', 'rm', 'home/team/app:1'])).out).toMatch(/^Deleted home\/team\/app:1\n/)
   })
