@@ -47,7 +47,7 @@ export type Survey = {
   unreturned: number
   /** How many strays take the place of a blob that the backup lists, or have other hard links, through which they could change. */
   damagedBlobs: number
-  /** Links in place of `blobs`, `restic` or a part of a repository. A person may have made them, and has to be told. */
+  /** Links in place of `blobs` or `restic`, or inside them. A person may have made them, and has to be told. */
   links: number
   /** Entries of `blobs` and `restic` that the agent does not use. They stay, since they may be a person's. */
   unknown: number
@@ -82,7 +82,7 @@ export async function surveyKept(directory: string, database: string): Promise<S
     for (const { name, path } of keptEntries(restic, restic, survey)) {
       if (name === 'arriving') survey.strays.push(path)
       else if (NETWORK_ID.test(name)) surveyRepositories(path, restic, 1, survey)
-      else survey.unknown++
+      else noteUnknown(path, survey)
     }
   return survey
 }
@@ -98,7 +98,7 @@ async function surveyBlobs(directory: string, sizes: Map<string, number>, survey
     }
     if (!PREFIX.test(prefix.name) || !isDirectory(prefix.path)) {
       if (PREFIX.test(prefix.name) || UNFINISHED.includes(prefix.name)) survey.strays.push(prefix.path)
-      else survey.unknown++
+      else noteUnknown(prefix.path, survey)
       continue
     }
     for (const { name, path } of keptEntries(prefix.path, directory, survey)) {
@@ -132,7 +132,7 @@ async function surveyAside(
   for (const { name, path } of entries) {
     const stats = lstatSync(path)
     const tries = hashed.get(name) ?? 0
-    if (!looksLikeBlob(name, stats)) survey.unknown++
+    if (!looksLikeBlob(name, stats)) noteUnknown(path, survey)
     else if (stats.size !== missing.get(name)) survey.stillAside++
     else if (tries === ASIDE_COPIES_MAX) survey.unreturned++
     else if (await isIntact(path, name, stats.size)) {
@@ -160,6 +160,14 @@ function surveyRepositories(path: Buffer, top: string, depth: number, survey: Su
   } else repair(path, stats)
   // A file takes a repository's place and quota too.
   if (depth === 2) survey.repositories++
+}
+
+/** A link goes, since root is told to tidy up here, and its commands would follow it. */
+function noteUnknown(path: Buffer, survey: Survey): void {
+  if (isLink(path)) {
+    survey.links++
+    survey.strays.push(path)
+  } else survey.unknown++
 }
 
 function looksLikeBlob(name: string, stats: Stats): boolean {
@@ -239,6 +247,6 @@ function isLostAndFound(name: string, path: Path): boolean {
   return name === 'lost+found' && isDirectory(path) && lstatSync(path).uid === 0
 }
 
-function isLink(path: string): boolean {
+function isLink(path: Path): boolean {
   return lstatSync(path, { throwIfNoEntry: false })?.isSymbolicLink() === true
 }

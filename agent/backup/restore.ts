@@ -75,7 +75,7 @@ export type Restored = {
   stillAside: number
   /** Those, or directories of them, that this backup may need but that could not be checked or moved. */
   unreturned: number
-  /** Symbolic links that were not kept: `blobs`, `restic` or parts of repositories. */
+  /** Symbolic links that were not kept, at or in `blobs` and `restic`. */
   links: number
   /** Entries of `blobs` and `restic` that the agent does not use, and that were left. */
   unknown: number

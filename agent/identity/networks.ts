@@ -28,6 +28,7 @@ import type { Log } from '../log.ts'
 import { RESERVED_NETWORK_NAMES } from '../reserved-names.ts'
 import type { Database } from '../state/database.ts'
 import { RESTORED_SUFFIX } from '../state/directory.ts'
+import { entryIn } from '../state/entries.ts'
 import { harmOf } from './certificate-harm.ts'
 import { hasLabels } from './issued-certificates.ts'
 import { LIFETIME_MS } from './issuing.ts'
@@ -456,7 +457,7 @@ export class Networks {
   }
 
   #restoreMark(id: string): string {
-    return `${this.#directory}/${id}.db${RESTORED_SUFFIX}`
+    return entryIn(this.#directory, `${id}.db${RESTORED_SUFFIX}`)
   }
 
   toJSON(): Membership[] {

@@ -14,6 +14,7 @@ import { networkOf } from '../../protocols/membership/network.ts'
 import type { StatementSigner } from '../../protocols/membership/statement.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
+import { entryIn } from '../state/entries.ts'
 import { readKeyFile, signerOf, syncDirectory, writeKeyFile } from './key-file.ts'
 
 const IF_LOST = 'Restore it from a backup, or import the root key again from its export.'
@@ -125,7 +126,7 @@ export class RootKeys {
   }
 
   #path(id: string, unsettled = false): string {
-    return join(this.#directory, `${id}.root${unsettled ? '.unsettled' : ''}`)
+    return entryIn(this.#directory, `${id}.root${unsettled ? '.unsettled' : ''}`)
   }
 }
 

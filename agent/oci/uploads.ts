@@ -15,6 +15,7 @@ import { AgentError } from '../error.ts'
 import type { Log } from '../log.ts'
 import { type Database, migrate } from '../state/database.ts'
 import { diskError } from '../state/disk.ts'
+import { entryIn } from '../state/entries.ts'
 import { OciError } from './errors.ts'
 import type { LocalRepositories } from './local-repositories.ts'
 import { type Algorithm, algorithmOf, type OciDigest, ofSha256, ofSha512, type RepositoryPath } from './names.ts'
@@ -315,7 +316,7 @@ export class Uploads implements Disposable {
   }
 
   #pathOf(id: string): string {
-    return join(this.#directory, id)
+    return entryIn(this.#directory, id)
   }
 
   /** A file without a row was a blob already, or cancelled; a row without a file has no bytes yet. */

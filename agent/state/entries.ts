@@ -11,6 +11,8 @@ import {
   truncateSync,
   unlinkSync,
 } from 'node:fs'
+import { join } from 'node:path'
+import { AgentError } from '../error.ts'
 
 /** The unit of `blocks` in stat(2). */
 export const STAT_BLOCK_BYTES = 512
@@ -23,6 +25,19 @@ type Entry = { name: string; path: Buffer; bytes: Buffer }
 
 export function inside(directory: Path, name: Path): Buffer {
   return Buffer.concat([directory, '/', name].map((part) => Buffer.from(part)))
+}
+
+/**
+ * The path for a name that may come from a database, which a forged backup can supply.
+ *
+ * @throws {AgentError} `corrupt` if it would not be directly inside the directory
+ */
+export function entryIn(directory: string, name: string): string {
+  if (/^\.{0,2}$|\//.test(name))
+    throw new AgentError('corrupt', `the state refers to a file outside ${directory}`, {
+      next: 'It is damaged, or someone has tampered with it. Restore an older backup.',
+    })
+  return join(directory, name)
 }
 
 /** False for a link to a directory. */

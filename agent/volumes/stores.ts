@@ -1,9 +1,9 @@
 /** This node's room for volumes, across its networks: decides whether it takes another, and in which kind of store. */
 import { createHash } from 'node:crypto'
-import { join } from 'node:path'
 import type { Entry } from '../../protocols/volume/volume.ts'
 import { showSize } from '../cli/measures.ts'
 import { AgentError } from '../error.ts'
+import { entryIn } from '../state/entries.ts'
 import type { Disks } from './disk/disks.ts'
 import { Image, type Store } from './store.ts'
 import { type Room, StreamFiles } from './stream-files.ts'
@@ -28,7 +28,7 @@ export class Stores {
   storeOf(kind: StoreKind, id: string, sizeBytes: number): Store {
     return kind === 'image'
       ? new Image(this.disks, id, sizeBytes)
-      : new StreamFiles(join(this.#directory, id), this.#streams)
+      : new StreamFiles(entryIn(this.#directory, id), this.#streams)
   }
 
   /** @throws {AgentError} `failed` without the root helper, `limit` if its disk is too full */

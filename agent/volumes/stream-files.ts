@@ -9,6 +9,7 @@ import { withoutLabel } from '../../protocols/volume/history.ts'
 import type { Snapshot } from '../../protocols/volume/volume.ts'
 import { AgentError } from '../error.ts'
 import { freeBytesOf, syncPath, writeFault } from '../state/disk.ts'
+import { entryIn } from '../state/entries.ts'
 import type { Increment, Store, Wish } from './store.ts'
 
 /** Replaying takes about a tenth of a second for each. */
@@ -144,6 +145,6 @@ export class StreamFiles implements Store {
   }
 
   #pathOf({ snapshot, parent }: Increment): string {
-    return join(this.#directory, `${snapshot.name}_${parent ?? 'full'}_${snapshot.takenMs}_${snapshot.proof ?? ''}`)
+    return entryIn(this.#directory, `${snapshot.name}_${parent ?? 'full'}_${snapshot.takenMs}_${snapshot.proof ?? ''}`)
   }
 }

@@ -122,7 +122,7 @@ export function addRestore(line: CommandLine): void {
       )
     if (unreturned > 0)
       terminal.print(
-        `Could not bring back ${count(unreturned, 'item')} from ${directory}/blobs/replaced-*. Move the directories that you need to the same disk and owner as blobs, remove the others, and restore again.`,
+        `Could not bring back ${count(unreturned, 'item')} from ${directory}/blobs/replaced-*. Such a directory is on another disk, belongs to another user, or repeats damaged items. Delete those that are not yours, move the others to the disk of blobs, and restore again.`,
       )
     terminal.print(...endedLines(ended))
     if (damagedBlobs > 0)
@@ -159,9 +159,12 @@ export function addRestore(line: CommandLine): void {
           ]
         : []),
       'Never start the old node again: two nodes with one key conflict.',
-      isService || directory === SERVICE_STATE
-        ? `Start this one: ${startService()}`
-        : `Start this one: agent start${options.state === undefined ? '' : ` --state ${shellWord(directory)}`}`,
+      ...(isService || directory === SERVICE_STATE
+        ? [`Start this one: ${startService()}`]
+        : [
+            'If the backup may be from after a break-in, do not start it: its settings decide what the agent does with your files.',
+            `Start this one: agent start${options.state === undefined ? '' : ` --state ${shellWord(directory)}`}`,
+          ]),
     )
   })
 }

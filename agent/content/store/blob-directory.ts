@@ -7,6 +7,7 @@ import { mkdirSync, readdirSync, rmSync } from 'node:fs'
 import { join } from 'node:path'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import type { Log } from '../../log.ts'
+import { entryIn } from '../../state/entries.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import type { BlobIndex } from './blob-index.ts'
 import { BOOT } from './late-sync.ts'
@@ -30,11 +31,11 @@ export type Fetching = {
 }
 
 export function blobPath(directory: string, digest: Digest): string {
-  return join(directory, digest.slice(0, 2), digest)
+  return entryIn(entryIn(directory, digest.slice(0, 2)), digest)
 }
 
 export function partialPath(directory: string, fetching: Fetching): string {
-  return join(directory, PARTIAL, partialName(fetching))
+  return entryIn(join(directory, PARTIAL), partialName(fetching))
 }
 
 /** Just the digest in the open network, for compatibility. */

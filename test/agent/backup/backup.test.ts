@@ -459,6 +459,15 @@ describe('restoring', () => {
     }
   })
 
+  it('keeps no link where it tells root to tidy up', async () => {
+    const { file, directory } = await backedUp('good')
+    for (const name of ['blobs/replaced-b', 'restic']) mkdirSync(join(directory, name), { recursive: true })
+    const links = ['blobs/replaced-a', 'blobs/replaced-b/c', 'blobs/d', 'restic/e'].map((name) => join(directory, name))
+    for (const link of links) symlinkSync(tmpdir(), link)
+    expect(await into(directory, file, { replace: true })).toMatchObject({ links: 4, unknown: 0 })
+    expect(links.filter((link) => existsSync(link))).toEqual([])
+  })
+
   it('leaves no way from a repository to the rest of the state', async () => {
     const { file, directory } = await backedUp()
     put(join(directory, REPOSITORY, 'keys', 'key'), 'theirs')
