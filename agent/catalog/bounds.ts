@@ -8,7 +8,8 @@
  * In the open network anyone can generate keys and fill the store. Every publisher's share then shrinks, and publishers are
  * evicted in the order of a hash of their key that only this node can compute, regardless of arrival time. No key can rank well
  * on every node, and evicted publishers stay out, so each sync does not bring them back. Favoured publishers, which are members, are connected
- * or whose content this node has fetched, are never evicted, and have larger shares (shares.ts). Eviction is decided at once, and carried out row by row (`nextEvicted`).
+ * or whose content this node has fetched, are never evicted, and have larger shares (shares.ts). A record that was just issued gets in whatever its
+ * rank, and the latest such publishers are not evicted, so a flood keeps newcomers out only while it lasts. Eviction is decided at once, and carried out row by row (`nextEvicted`).
  */
 import { createHash, randomBytes } from 'node:crypto'
 import { hexOf } from '../../protocols/hex.ts'
@@ -23,6 +24,7 @@ import {
   type SignedRecord,
 } from '../../protocols/records/record.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
+import { Recent } from '../recent.ts'
 import { costOf, ROW_COST } from './cost.ts'
 import type { Load, RecordTables, Row, Shelf, Total } from './record-tables.ts'
 import type { RoomShare } from './shared-room.ts'
@@ -39,6 +41,10 @@ const LIMITS = {
 }
 /** Publishers are evicted in batches, because choosing them takes a full scan. */
 const DISMISSED = 625
+/** How many of the publishers that were active most recently are kept regardless of rank. */
+export const ACTIVE_MAX = PUBLISHERS_MAX / 4
+/** A record shows activity for this long after it was issued. It allows for slow clocks and for gossip. */
+const ACTIVE_MS = 10 * 60_000
 /** Reserved for this node's member record (a 2 KiB chain) and its presence (up to 4 KiB of addresses). */
 const RESERVED_BYTES = 10 * 1024
 /** No record is smaller than its signature, publisher and network. */
@@ -66,6 +72,7 @@ export class Bounds {
   /** Publishers that may have more than their share. */
   readonly #overShare = new Map<string, Uint8Array>()
   readonly #shares: Shares
+  readonly #active = new Recent<string, true>(ACTIVE_MAX, () => 1)
 
   constructor(
     tables: RecordTables,
@@ -83,11 +90,11 @@ export class Bounds {
   }
 
   /** Why a record would be refused even though it is the newest; `held` is the row it would replace. */
-  refusalOf(record: SignedRecord, held: Row | undefined): 'full' | 'bounds' | undefined {
+  refusalOf(record: SignedRecord, held: Row | undefined, now: number): 'full' | 'bounds' | undefined {
     const { publisher } = record
     const shelf = this.#tables.shelfOf(record.kind)
     const { count, bytes, cost } = this.#tables.total(publisher, shelf)
-    if (!this.takes(publisher)) return 'full'
+    if (!this.takes(publisher, isFresh(record, now))) return 'full'
     if (this.#isSpared(record)) return undefined
     const growth = { bytes: record.bytes.byteLength - (held?.size ?? 0), cost: costOf(record) - (held?.cost ?? 0) }
     if (this.#isClosed && !this.#isOwn(publisher) && !this.#mayGrow(shelf, cost, growth.cost)) return 'full'
@@ -115,14 +122,16 @@ export class Bounds {
   }
 
   /** Whether the store has room for this publisher at all. */
-  takes(publisher: Uint8Array): boolean {
+  takes(publisher: Uint8Array, isActive = false): boolean {
     const { publisherCount } = this.#tables
     // Room that expiry has freed, beyond that of an eviction, is open to all again.
     if (publisherCount < PUBLISHERS_MAX - 2 * DISMISSED) this.#lowestRank = 0
     if (this.isLeaving(publisher)) return this.isFavoured(publisher)
     if (this.#isOwn(publisher) || this.#tables.holds(publisher)) return true
     if (this.#isClosed) return publisherCount < PUBLISHERS_MAX
-    return this.#lowestRank === 0 || this.#rankOf(publisher) >= this.#lowestRank || this.isFavoured(publisher)
+    return (
+      isActive || this.#lowestRank === 0 || this.#rankOf(publisher) >= this.#lowestRank || this.isFavoured(publisher)
+    )
   }
 
   /** The publisher's next row to evict; undefined if it is within its limits. */
@@ -147,8 +156,10 @@ export class Bounds {
   }
 
   /** Call after storing a publisher's record. Returns the publishers that must now leave, because there are too many. */
-  stored(publisher: Uint8Array): Uint8Array[] {
+  stored(record: Pick<SignedRecord, 'publisher' | 'issued'>, now: number): Uint8Array[] {
     if (this.#isClosed) return []
+    const { publisher } = record
+    if (isFresh(record, now)) this.#active.use(hexOf(publisher), true)
     this.#leaving.delete(hexOf(publisher))
     if (this.#tables.totalCost('general') < TOTAL_COST_MAX.general / 4) this.#shares.reset()
     if (this.#exceedsShare(publisher)) this.#overShare.set(hexOf(publisher), Uint8Array.from(publisher))
@@ -158,8 +169,8 @@ export class Bounds {
     const out: Uint8Array[] = []
     for (const { one, rank } of ranked.sort((a, b) => a.rank - b.rank)) {
       if (out.length === DISMISSED) break
-      if (this.#isOwn(one) || this.isFavoured(one)) continue
-      this.#lowestRank = rank + 1
+      if (this.#isOwn(one) || this.isFavoured(one) || this.#active.get(hexOf(one))) continue
+      this.#lowestRank = Math.max(this.#lowestRank, rank + 1)
       this.#leaving.set(hexOf(one), one)
       out.push(one)
     }
@@ -320,6 +331,10 @@ export class Bounds {
 const SHELVES = ['general', 'listings'] as const
 const MEMBER = { kind: MEMBER_KIND, name: MEMBER_NAME }
 const PRESENCE = { kind: PRESENCE_KIND, name: PRESENCE_NAME }
+
+function isFresh({ issued }: Pick<SignedRecord, 'issued'>, now: number): boolean {
+  return now - issued < ACTIVE_MS
+}
 
 function fits({ count, bytes, cost }: Load, max: Load): boolean {
   return count <= max.count && bytes <= max.bytes && cost <= max.cost

@@ -498,7 +498,7 @@ export class Records implements Disposable {
         return 'older'
       }
       if (!isSame(record.publisher, this.publisher) && !this.#admits(record)) return 'refused:stranger'
-      const refusal = this.#bounds.refusalOf(record, held)
+      const refusal = this.#bounds.refusalOf(record, held, this.now())
       if (refusal) return `refused:${refusal}`
       const needsDisk = this.#tables.needsDisk(record, held)
       if (needsDisk && !this.#writes.allows(record.publisher)) return 'refused:disk'
@@ -563,7 +563,7 @@ export class Records implements Disposable {
     this.#post({ publisher, kind, name, record, cause: how.cause }, changes)
     // A record makes room for itself, at its sender's cost, so the store cannot outgrow the sweep, which evicts the rest.
     this.#evictUntil(end, () => this.#bounds.surplusOf(publisher, this.#tables.shelfOf(kind)), changes)
-    for (const leaving of this.#bounds.stored(publisher)) this.#positions.changed(leaving)
+    for (const leaving of this.#bounds.stored(record, this.now())) this.#positions.changed(leaving)
     // Strangers decide what their eviction costs, so a reserve does not pay for it. It is too small to outgrow the sweep.
     if (this.#writes.isReservePaying) return
     this.#evictUntil(end, () => (this.#bounds.isOverfull ? this.#bounds.nextEvicted() : undefined), changes)

@@ -293,7 +293,9 @@ describe('bounds of the whole store', () => {
       records.accept(recordBy(key).bytes)
       records.noteUse(key.peerId)
     }
-    const strangers = Array.from({ length: 9_800 }, () => recordBy(ephemeralNodeKey(), { leaseMs: MINUTE_MS }))
+    const strangers = Array.from({ length: 9_800 }, () =>
+      recordBy(ephemeralNodeKey(), { issued: START_MS - 60 * MINUTE_MS, leaseMs: 61 * MINUTE_MS }),
+    )
     for (const { bytes } of strangers) records.accept(bytes)
     // The newcomers have removed only as much as they added, and peers no longer hear of the rest.
     expect(records.counts().publishers).toBe(10_000)
@@ -306,7 +308,7 @@ describe('bounds of the whole store', () => {
     for (const friend of friends.slice(10)) expect(records.accept(recordBy(friend).bytes)).toBe('new')
     for (const friend of friends) expect(records.get(friend.publicKey, 'note', 'a')).toBeDefined()
     const newcomers = Array.from({ length: 200 }, () => records.accept(recordBy(ephemeralNodeKey()).bytes))
-    expect(newcomers.filter((acceptance) => acceptance === 'new').length).toBeGreaterThan(150)
+    expect(new Set(newcomers)).toEqual(new Set(['new']))
     expect(put(store, 'mine', MINUTE_MS)).toBeDefined()
 
     // What had to go is not fetched again with each comparison.
