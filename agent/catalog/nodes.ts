@@ -2,7 +2,6 @@
  * The nodes that are online: an in-memory view of the presence records, without those that expired or were withdrawn.
  * In a closed network it also provides the addresses that nodes advertise.
  */
-import { looksLikeId } from '../../protocols/membership/words.ts'
 import {
   addressesIn,
   PRESENCE_KIND,
@@ -13,16 +12,13 @@ import {
 } from '../../protocols/records/presence.ts'
 import { safeParseAs } from '../../protocols/schema.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
+import { resemblesId } from '../identity/resembles-id.ts'
 import { dialable } from '../mesh/addresses.ts'
 import { gradually } from './chore.ts'
 import type { Change, Records } from './records.ts'
 
 /** What the setting `name` allows. Other scripts have look-alikes for every letter. */
 const NAME_CHARACTERS = /^[\w.-]+$/
-/** The start of every peer id: for each character, those that look like it. */
-const ID_SHAPES = ['1li', '2z', 'd', '3', 'k', 'o0', 'o0', 'w']
-/** Readers overlook this many wrong, missing or extra characters. */
-const ID_EDITS_MAX = 2
 
 /** Publisher names: self-chosen in the open network, taken from certificates in a closed one. */
 export type Names = {
@@ -126,21 +122,5 @@ export class Nodes implements Names, Disposable {
 function isPlainName(name: string): boolean {
   // Dots in a row imitate a shortened id.
   if (!NAME_CHARACTERS.test(name) || name.includes('..')) return false
-  return !looksLikeId(name) && !imitatesId(name, ID_EDITS_MAX) && !imitatesId(name.replace(/[._-]/g, ''), 0)
-}
-
-/** Searches by edit distance (Sellers, 1980). */
-function imitatesId(text: string, editsMax: number): boolean {
-  // For each length of the id's start, the fewest edits with which it ends at the current character.
-  let edits = Array.from({ length: ID_SHAPES.length + 1 }, (_, length) => length)
-  for (const character of text.toLowerCase()) {
-    const next = [0]
-    for (const [nth, shapes] of ID_SHAPES.entries()) {
-      const [replaced = 0, extra = 0] = edits.slice(nth, nth + 2)
-      next.push(Math.min(replaced + (shapes.includes(character) ? 0 : 1), extra + 1, (next[nth] ?? 0) + 1))
-    }
-    if ((next.at(-1) ?? 0) <= editsMax) return true
-    edits = next
-  }
-  return false
+  return !resemblesId(name)
 }

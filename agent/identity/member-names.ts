@@ -4,6 +4,7 @@ import { base32 } from 'multiformats/bases/base32'
 import { fitsName } from '../../protocols/membership/statement.ts'
 import { isGoodName, LABEL_KEY_PATTERN, LABEL_VALUE_PATTERN, LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
+import { resemblesId } from './resembles-id.ts'
 
 /** For members that request no valid name. */
 const DEFAULT_PATTERN = 'node-*'
@@ -45,7 +46,8 @@ export function memberNameFor({ key, wished, pattern, allowed, isTaken, isKept, 
     (allowed?.some((one) => fitsName(one, name)) ?? true) &&
     !isTaken(name) &&
     (name === pattern || isKept?.(name) !== true)
-  const asked = wished && toMemberName(wished)
+  const label = wished && toMemberName(wished)
+  const asked = label && !resemblesId(label) ? label : undefined
   if (asked && fitsName(pattern ?? '*', asked) && isGivable(asked) && !isKept?.(asked) && !wasSelected?.(asked))
     return asked
   const givable = (wishes: readonly string[]) =>

@@ -68,6 +68,12 @@ describe('names', () => {
     expect(next(undefined, '???')).toBe('node-mzuhvlpymk')
   })
 
+  it('gives a name that resembles a peer id only by invitation', () => {
+    const [key, name] = [new Uint8Array(32), '12d3-koowrdqicnjbqs']
+    expect(memberNameFor({ key, wished: name, isTaken: nobody })).toBe('node-mzuhv')
+    expect(memberNameFor({ key, wished: name, pattern: name, isTaken: nobody })).toBe(name)
+  })
+
   it('gives what the issuer may give', () => {
     const key = new Uint8Array(32)
     const allowed = ['ci-*']
