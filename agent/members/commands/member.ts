@@ -490,14 +490,20 @@ function listedLabels({ labels, variants = [] }: MemberView, none: string): stri
   return labelsText(labels, none) + (others.length === 0 ? '' : ` (also ${[...new Set(others)].join(', ')})`)
 }
 
-function stateText({ state, own }: MemberView): string {
-  if (state === 'here') return own ? 'this machine' : 'online'
+/** A thief can connect without announcing that the machine is online. */
+function shownState({ state, connected }: MemberView): MemberView['state'] {
+  return state === 'away' && connected ? 'here' : state
+}
+
+function stateText(member: MemberView): string {
+  const state = shownState(member)
+  if (state === 'here') return member.own ? 'this machine' : 'online'
   return state === 'away' ? 'offline' : printable(state.replaceAll('-', ' '))
 }
 
 /** Unknown states from a newer agent are printed unchanged. */
 function styleOf(member: MemberView | undefined): Style | undefined {
-  return member && STATE_STYLES[member.state]
+  return member && STATE_STYLES[shownState(member)]
 }
 
 /** What to call the members that would be removed along with it. A delegate can give its own key the name of another member. */

@@ -38,6 +38,11 @@ To renew a certificate, have its machine online at the same time as apple.
     )
   })
 
+  it('shows a connected member as online, although it does not say so', () => {
+    const silent = { ...pear, state: 'away' as const, connected: true }
+    expect(membersScreen({ ...list, members: [silent] }, pipe, NOW)[1]).toMatch(/^pear +online/)
+  })
+
   it('still shows the delegate behind a certificate that the root key has renewed', () => {
     const renewed = { ...list, members: [pear, { ...quince, renews: [pear.peerId] }] }
     expect(membersScreen(renewed, pipe, NOW)[2]).toContain('root key, first pear')
