@@ -5,12 +5,14 @@
 
 /** Control, format (direction overrides, zero width) and unpaired surrogate characters. */
 const UNPRINTABLE = /[\p{Cc}\p{Cf}\p{Cs}\u2028\u2029]/gu
+/** Spaces, blank glyphs, and marks that stand on those. A run of them could push text to where another field belongs. */
+const PADDING = /(?:[ \u2800\u115f\u1160\u3164\uffa0\ufffc\u{1d159}]\p{M}*)+/gu
 /** Stacked combining marks spill into the lines above. Living scripts use at most two per letter; three leaves a margin. */
 const PILED_MARKS = /(\p{M}{3})\p{M}+/gu
 
 /** Returns one line: white space becomes a space, and control characters are removed. */
 export function printable(text: string): string {
-  return text.replace(/\s+/g, ' ').replace(UNPRINTABLE, '').replace(PILED_MARKS, '$1')
+  return text.replace(/\s+/g, ' ').replace(UNPRINTABLE, '').replace(PADDING, ' ').replace(PILED_MARKS, '$1')
 }
 
 /** Quotes an argument of a suggested command, which people paste into a shell. */

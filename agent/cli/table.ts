@@ -45,22 +45,36 @@ export function columnWidth(texts: readonly string[], widthMax = PADDED_WIDTH_MA
   return texts.map(textWidth).reduce((widest, one) => (one > widthMax ? widest : Math.max(widest, one)), 0)
 }
 
-/** `Label  value` lines, with all values and their continuation lines aligned. No value can start a line of its own. */
-export function fields(entries: readonly (readonly [string, string | readonly string[]])[]): string[] {
+/**
+ * `Label  value` lines, with all values and their continuation lines aligned. No value can start a line of its own. Pass the terminal's `columns`
+ * if others write a value: the terminal would wrap it to where the labels are.
+ */
+export function fields(
+  entries: readonly (readonly [string, string | readonly string[]])[],
+  columns?: number,
+): string[] {
   const width = columnWidth(entries.map(([label]) => label))
   return entries.flatMap(([label, value]) =>
     [value]
       .flat()
+      .flatMap((text) =>
+        columns === undefined ? text : fill(text.match(/ *[^ ]+/g) ?? [], columns - width - GAP.length),
+      )
       .map((text, at) => `${(at === 0 ? label : '').padEnd(width)}${GAP}${text}`.replaceAll('\n', ' ').trimEnd()),
   )
 }
 
 /** Breaks a line between words. A command, in backticks or after a colon, stays whole so that it can be copied. */
 export function wrap(text: string, width: number): string[] {
+  // The pattern would scan trailing spaces again from each of them.
+  return fill(text.trimEnd().match(/(?<=:) +(?:sudo|agent) .*| *(?:`[^`]*`|[^ ])+/g) ?? [], width)
+}
+
+/** Each word begins with the spaces before it. */
+function fill(words: readonly string[], width: number): string[] {
   const lines = ['']
   let used = 0
-  // The pattern would scan trailing spaces again from each of them.
-  for (const word of text.trimEnd().match(/(?<=:) +(?:sudo|agent) .*| *(?:`[^`]*`|[^ ])+/g) ?? []) {
+  for (const word of words) {
     const last = lines.pop() ?? ''
     used += textWidth(word)
     if (last === '' || used <= width) lines.push(last + word)

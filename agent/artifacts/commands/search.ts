@@ -159,7 +159,10 @@ function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: num
   return [
     terminal.style('bold', printable(artifact.name)),
     '',
-    ...fields(entries.filter(([, value]) => value.length > 0)),
+    ...fields(
+      entries.filter(([, value]) => value.length > 0),
+      terminal.columns,
+    ),
     ...(signer !== undefined && network === OPEN && !own
       ? [
           '',

@@ -224,7 +224,14 @@ function imageScreen(image: ImageDetail, terminal: Terminal, nowMs: number): str
     ['Held by', image.heldBy.map((holder) => `${publisherText(holder)}${holder.connected ? '' : ' (not connected)'}`)],
     ['Signatures', image.signatures.map((one) => signatureText(one, terminal))],
   ]
-  return [terminal.style('bold', printable(image.name)), '', ...fields(entries.filter(([, value]) => value.length > 0))]
+  return [
+    terminal.style('bold', printable(image.name)),
+    '',
+    ...fields(
+      entries.filter(([, value]) => value.length > 0),
+      terminal.columns,
+    ),
+  ]
 }
 
 function historyTable({ moves }: ImageHistory, terminal: Pick<Terminal, 'columns'>): string[] {

@@ -193,6 +193,11 @@ describe('tables', () => {
       ]),
     ).toEqual(['A     1', '      2', 'Long  3'])
   })
+
+  it('do not let the terminal wrap a value to where the labels are', () => {
+    const forged = printable(`A tool${'\u2800\u0301 \u200b'.repeat(9)}\`for all Publisher you\``)
+    expect(fields([['About', forged]], 22)).toEqual(['About  A tool `for all', '       Publisher you`'])
+  })
 })
 
 describe('text of others', () => {
