@@ -233,19 +233,19 @@ export class Bounds {
     ])
   }
 
-  /** The same for all publishers together. If the shelf is nearly full, it names the other publisher that has the most. */
+  /** The same for all publishers together. If the shelf is nearly full, it says who has taken the room. */
   storeFullness(shelf: Shelf): Fullness {
-    const all = fullness(
-      this.#tables.totalCost(shelf) / MIB,
-      this.#costMax(shelf) / MIB,
-      'MiB of records and their indexes',
-    )
-    const largest = all.share >= NEARLY_FULL && this.#tables.largest(shelf, this.#own)
-    if (!largest || largest.cost === 0) return all
-    return {
-      ...all,
-      text: `${all.text}, ${Math.round(largest.cost / MIB)} MiB of them by ${peerIdOf(largest.publisher)}`,
-    }
+    const [cost, max] = [this.#tables.totalCost(shelf), this.#costMax(shelf)]
+    const { share, text } = fullness(cost / MIB, max / MIB, 'MiB of records and their indexes')
+    if (share < NEARLY_FULL) return { share, text }
+    const largest = this.#tables.largest(shelf, this.#own)
+    const notes = [
+      largest.cost > TOTAL_COST_MAX[shelf] / 4 &&
+        `${Math.round(largest.cost / MIB)} MiB of them by ${peerIdOf(largest.publisher)}`,
+      max < NEARLY_FULL * TOTAL_COST_MAX[shelf] &&
+        `while this machine’s other networks take the rest of ${TOTAL_COST_MAX[shelf] / MIB} MiB`,
+    ]
+    return { share, text: [text, ...notes].filter(Boolean).join(', ') }
   }
 
   /** Listings stay on the disk, so only the general shelf shares its room with other networks. */

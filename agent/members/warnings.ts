@@ -345,8 +345,7 @@ export function roomWarnings(
     // The open network makes room by itself.
     if (records.isClosed && store.share >= NEARLY_FULL) {
       const message = `the network "${name}" is running out of room: its members have published ${store.text}; when it is full, those with the most lose their oldest`
-      const next =
-        'Remove files, images, apps or services on the members that have the most. Revoking a member removes all its records.'
+      const next = 'Ask the members to remove the files, images, apps and services that they no longer need.'
       warnings.push({ code: 'network.nearly-full', message, next })
     }
   }

@@ -46,8 +46,8 @@ export class RunningNetworks {
   readonly #options: NetworksOptions
   readonly #memberships: Networks
   readonly #running = new Map<string, { network: Network; stack: AsyncDisposableStack }>()
-  /** Why a network does not run, by its id. */
   readonly #recordRoom = new SharedRoom()
+  /** Why a network does not run, by its id. */
   readonly #failed = new Map<string, string>()
   /** Starts and stops run one at a time. */
   #work: Promise<void> = Promise.resolve()

@@ -43,6 +43,7 @@ describe.each(['note', 'artifact'])('a store full of %s records', (kind) => {
     const second = publish(other, 60)
     for (let nth = 0; nth < 100; nth++) one.records.sweep()
     expect([first, second].map(({ held }) => held().length)).toEqual(kind === 'note' ? [32, 32] : [60, 60])
+    expect(one.records.fullness().store.text.includes('other networks')).toBe(kind === 'note')
   })
 
   it('makes room for a newcomer with the oldest records of the largest member, and then stays as it is', () => {
