@@ -17,6 +17,10 @@ const GAP = '  '
 const CUT_WIDTH_MIN = 8
 /** A wider cell sticks out of its column. Otherwise one cell of a peer's choosing would add its width to every row. */
 const PADDED_WIDTH_MAX = 256
+/** Fits any word of ours with its colour codes. */
+const FOLDED_WIDTH_MIN = 24
+const FIRST_WIDE = '\u1100'
+const ID_OR_PATH = /^(?:sha\d+:[0-9a-f]+|baf[a-z2-7]+|\/nix\/store\/[\w+.?=-]+)$/
 
 /** `width` is the terminal's width; for a pipe or file it is undefined, and nothing is truncated. */
 export function table(columns: readonly Column[], rows: readonly (readonly string[])[], width?: number): string[] {
@@ -47,34 +51,49 @@ export function columnWidth(texts: readonly string[], widthMax = PADDED_WIDTH_MA
 
 /**
  * `Label  value` lines, with all values and their continuation lines aligned. No value can start a line of its own. Pass the terminal's `columns`
- * if others write a value: the terminal would wrap it to where the labels are.
+ * if others write a value: the terminal would wrap it to where the labels are. A lone id or path stays whole, so that it can be copied.
  */
 export function fields(
   entries: readonly (readonly [string, string | readonly string[]])[],
   columns?: number,
 ): string[] {
   const width = columnWidth(entries.map(([label]) => label))
+  const linesOf = (texts: string[]) =>
+    columns === undefined || ID_OR_PATH.test(texts.join(' '))
+      ? texts
+      : texts.flatMap((text) => fold(text, Math.max(FOLDED_WIDTH_MIN, columns - width - GAP.length)))
   return entries.flatMap(([label, value]) =>
-    [value]
-      .flat()
-      .flatMap((text) =>
-        columns === undefined ? text : fill(text.match(/ *[^ ]+/g) ?? [], columns - width - GAP.length),
-      )
-      .map((text, at) => `${(at === 0 ? label : '').padEnd(width)}${GAP}${text}`.replaceAll('\n', ' ').trimEnd()),
+    linesOf([value].flat()).map((text, at) =>
+      `${(at === 0 ? label : '').padEnd(width)}${GAP}${text}`.replaceAll('\n', ' ').trimEnd(),
+    ),
   )
+}
+
+/** Breaks between words if it can. Terminals differ on the width of other scripts and of symbols, so this assumes the most. */
+function fold(text: string, width: number): string[] {
+  const lines: string[] = []
+  let [line, used] = ['', 0]
+  for (const character of text) {
+    const cells = character < FIRST_WIDE ? 1 : 2
+    if (used + cells > width) {
+      const space = character === ' ' ? line.length : line.lastIndexOf(' ')
+      lines.push(space > 0 ? line.slice(0, space) : line)
+      line = space > 0 ? line.slice(space + 1) : ''
+      used = Array.from(line).reduce((sum, one) => sum + (one < FIRST_WIDE ? 1 : 2), 0)
+      if (character === ' ') continue
+    }
+    line += character
+    used += cells
+  }
+  return [...lines, line]
 }
 
 /** Breaks a line between words. A command, in backticks or after a colon, stays whole so that it can be copied. */
 export function wrap(text: string, width: number): string[] {
-  // The pattern would scan trailing spaces again from each of them.
-  return fill(text.trimEnd().match(/(?<=:) +(?:sudo|agent) .*| *(?:`[^`]*`|[^ ])+/g) ?? [], width)
-}
-
-/** Each word begins with the spaces before it. */
-function fill(words: readonly string[], width: number): string[] {
   const lines = ['']
   let used = 0
-  for (const word of words) {
+  // The pattern would scan trailing spaces again from each of them.
+  for (const word of text.trimEnd().match(/(?<=:) +(?:sudo|agent) .*| *(?:`[^`]*`|[^ ])+/g) ?? []) {
     const last = lines.pop() ?? ''
     used += textWidth(word)
     if (last === '' || used <= width) lines.push(last + word)
@@ -95,7 +114,7 @@ export function textWidth(text: string): number {
   return width
 }
 
-const ZERO_WIDTH = /\p{M}/u
+const ZERO_WIDTH = /[\p{Mn}\p{Me}]/u
 const WIDE =
   /[\u{1100}-\u{115f}\u{2e80}-\u{303e}\u{3041}-\u{a4cf}\u{ac00}-\u{d7a3}\u{f900}-\u{faff}\u{fe30}-\u{fe6f}\u{ff00}-\u{ff60}\u{ffe0}-\u{ffe6}\u{20000}-\u{3fffd}]|\p{Emoji_Presentation}/u
 

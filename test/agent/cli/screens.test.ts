@@ -196,7 +196,14 @@ describe('tables', () => {
 
   it('do not let the terminal wrap a value to where the labels are', () => {
     const forged = printable(`A tool${'\u2800\u0301 \u200b'.repeat(9)}\`for all Publisher you\``)
-    expect(fields([['About', forged]], 22)).toEqual(['About  A tool `for all', '       Publisher you`'])
+    expect(fields([['About', forged]], 31)).toEqual(['About  A tool `for all', '       Publisher you`'])
+    for (const filler of ['x', '\u0915\u093e\u093e', '日', '❤\ufe0f']) {
+      const lines = fields([['About', `${filler.repeat(73)}Publisher you`]], 80)
+      expect(lines.length).toBeGreaterThan(1)
+      expect(lines.filter((line) => textWidth(line) > 80)).toEqual([])
+    }
+    const path = `/nix/store/${'a'.repeat(80)}`
+    expect(fields([['Path', path]], 80)).toEqual([`Path  ${path}`])
   })
 })
 
