@@ -5,3 +5,8 @@ export function peerName(
 ): string {
   return name && network === 'open' ? `"${name}"` : (name ?? peerId)
 }
+
+/** For a connected peer, which is a stranger unless it shares a closed network. */
+export function connectedName(peer: { name: string | null; peerId: string; networks: readonly string[] }): string {
+  return peerName(peer, peer.networks.find((one) => one !== 'open') ?? 'open')
+}

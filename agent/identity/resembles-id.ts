@@ -7,7 +7,7 @@ const ID_SHAPES = ['1li', '2z', 'd', '3', 'k', 'o0', 'o0', 'w']
 const ID_EDITS_MAX = 2
 
 export function resemblesId(name: string): boolean {
-  return looksLikeId(name) || imitatesId(name, ID_EDITS_MAX) || imitatesId(name.replace(/[._-]/g, ''), 0)
+  return looksLikeId(name) || imitatesId(name, ID_EDITS_MAX) || imitatesId(name.replace(/[._-]/g, ''), ID_EDITS_MAX - 1)
 }
 
 /** Searches by edit distance (Sellers, 1980). */

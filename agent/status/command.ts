@@ -4,7 +4,7 @@ import { NETWORKS_MAX } from '../../protocols/hello/limits.ts'
 import type { Warning } from '../api/schemas.ts'
 import type { CommandLine } from '../cli/command-line.ts'
 import { count, showDuration, showMs, showSize } from '../cli/measures.ts'
-import { peerName } from '../cli/peer-name.ts'
+import { connectedName } from '../cli/peer-name.ts'
 import { fields, shorten, wrap } from '../cli/table.ts'
 import type { Terminal } from '../cli/terminal.ts'
 import { type Ending, endingOf, endingText } from '../members/commands/lifetime.ts'
@@ -132,8 +132,7 @@ function peersText({ peers }: ConfinedStatus): string {
 /** `pear 1.3 ms`, with the closed networks that are shared with it. */
 function peerText({ name, peerId, rttMs, networks }: PeerView): string {
   const closed = networks.filter((one) => one !== 'open')
-  const shown =
-    name === null ? shorten(peerId, 16, 'middle') : printable(peerName({ name, peerId }, closed[0] ?? 'open'))
+  const shown = name === null ? shorten(peerId, 16, 'middle') : printable(connectedName({ name, peerId, networks }))
   return [
     shown,
     ...(rttMs === null ? [] : [showMs(rttMs)]),

@@ -3,6 +3,7 @@
  * text from peers passes through `table` or `printable`.
  */
 import { showDuration, showMs, showSize } from '../../cli/measures.ts'
+import { connectedName } from '../../cli/peer-name.ts'
 import { progressBar } from '../../cli/progress.ts'
 import { type Column, shorten, table } from '../../cli/table.ts'
 import type { Style, Terminal } from '../../cli/terminal.ts'
@@ -118,7 +119,13 @@ function machinesOf({ status, members }: Overview): Section {
   )
   const connected = nearest.map(({ name, peerId, path, relay, rttMs, networks, connectedSeconds }): Row => {
     const way = relay === null ? path : `by ${relay.name ?? relay.peerId}`
-    const cells = [name ?? peerId, way, rttOf(rttMs), networks.join(', '), showDuration(connectedSeconds)]
+    const cells = [
+      connectedName({ name, peerId, networks }),
+      way,
+      rttOf(rttMs),
+      networks.join(', '),
+      showDuration(connectedSeconds),
+    ]
     return { cells, style: relay === null ? 'green' : 'yellow' }
   })
   const shown = new Set([status.peerId, ...status.peers.map(({ peerId }) => peerId)])

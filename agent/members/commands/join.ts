@@ -68,7 +68,7 @@ function memberNameNotice({ asked, member }: JoinResult, isExplicit: boolean): s
   return [
     isTaken
       ? `The name ${asked.name} is taken${asked.isTaken ? '' : ' or reserved'}.`
-      : `It did not get the name ${asked.name}: that name is reserved, the token is tied to another, or this machine already had one.`,
+      : `It did not get the name ${asked.name}: that name is reserved or resembles a peer id, the token is tied to another, or this machine already had one.`,
     `To rename this machine, run this where the network was created: agent member rename ${member.name} ${isTaken ? 'NAME' : asked.name}`,
   ]
 }

@@ -95,6 +95,7 @@ describe('presence', () => {
     '1ZD3K00W',
     '12-D3-Ko-oW',
     '12DKooW',
+    '12.D3.KooVVEZXjE41uU4EL2gpkAQe',
     '12D3KcoWNpor4eNaiLkGywgNE2GRGe_cLrJs9LGdK6pKCPmQmEHV',
     '12D3Koo…gY6wPFN',
     '12D3KoaW...gY6wPFN',
