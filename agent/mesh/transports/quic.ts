@@ -50,6 +50,8 @@ const KEEP_ALIVE_MS = 1_000
 const SOCKET_BYTES = 2 * 1024 * 1024
 /** With more leftovers of dials than this, only members' address ranges are dialled. */
 const DIALLED_MAX = 256
+/** The session tickets that rustls keeps for one server name. All peers have the same name. */
+const TICKETS_MAX = 8
 /** How long a closing port waits for its connections to end. */
 const SHUTDOWN_MS_MAX = 3_000
 
@@ -189,13 +191,25 @@ export class Quic implements AsyncDisposable {
     const prepared = this.#thread.call('prepareDial', host).then((isNew) => isNew && disableReceiveOffload())
     await untilAborted(prepared, signal)
     // The native dial cannot be cancelled, so a late connection is closed.
-    const dialling = this.#thread.call('dial', host, port).then(async (number) => {
+    const dialling = this.#handshake(host, port, signal).then(async (number) => {
       this.#dialled.add(1)
       const connection = await this.#adopt(number, 'outbound', upgrade)
       if (this.#isMember(connection)) this.#dialled.takeBack()
       return connection
     })
     return await untilAborted(dialling, signal)
+  }
+
+  /** The native client offers one peer's session tickets to the next. A huge one fails that handshake, and is then gone. */
+  async #handshake(host: string, port: number, signal: AbortSignal): Promise<number> {
+    for (let tickets = 0; ; tickets++) {
+      try {
+        return await this.#thread.call('dial', host, port)
+      } catch (error) {
+        if (tickets === TICKETS_MAX || signal.aborted || !reasonOf(error).includes('HandshakePayloadTooLarge'))
+          throw error
+      }
+    }
   }
 
   #listener(upgrader: Upgrader): Listener {

@@ -7,10 +7,11 @@ import { quic } from '@chainsafe/libp2p-quic'
 import type { Connection, Libp2p, Stream } from '@libp2p/interface'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { createLibp2p } from 'libp2p'
-import { describe, expect, it, onTestFinished } from 'vitest'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
 import { openSocket } from '../../../agent/mesh/nat/stun-client.ts'
+import { QuicThread } from '../../../agent/mesh/transports/quic-thread.ts'
 import { TunnelStream } from '../../../agent/routing/tunnel-stream.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { HELLO_PROTOCOL } from '../../../protocols/hello/hello.ts'
@@ -63,6 +64,20 @@ async function hashes(host: Host): Promise<void> {
 }
 
 describe('a connection by QUIC', () => {
+  it.each([
+    [8, 'fulfilled'],
+    [9, 'rejected'],
+  ])('that fails on %d huge session tickets of another peer is %s', async (tickets, status) => {
+    const [a, b] = await pair()
+    const { call } = QuicThread.prototype
+    let left = tickets
+    using _call = vi.spyOn(QuicThread.prototype, 'call').mockImplementation(function (this: QuicThread, ...args) {
+      const fails = args[0] === 'dial' && left-- > 0
+      return fails ? Promise.reject(new Error('HandshakePayloadTooLarge')) : call.apply(this, args)
+    })
+    expect(await Promise.allSettled([a.dial(quicOf(b), soon())])).toMatchObject([{ status }])
+  })
+
   it('is let in by the hello, and carries streams whole, both ways and at once', async () => {
     const [a, b] = await pair()
     await hashes(b)
