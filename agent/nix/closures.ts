@@ -48,7 +48,7 @@ const LOADS_PER_MEMBER_MAX = 64
 /** Loads that have their blobs in memory, up to 8 MiB each: of one publisher, and of all. */
 const IN_MEMORY_MAX = { each: 2, all: 8 }
 /** Of the CPU time, for decoding manifests. One can take 700 ms. */
-const SHARE = { open: 0.1, closed: 0.5 }
+const SHARE = { open: 0.1, known: 0.1, closed: 0.5 }
 
 /** A path in a peer's closure, not yet verified. */
 export type PublishedPath = SignedFacts & { ca: string | undefined; signatures: readonly string[] }
@@ -124,7 +124,11 @@ export class Closures implements AsyncDisposable {
   readonly #stopping = new AbortController()
   /** By `keyOf`. */
   readonly #loaded = new Sides(() => new Recent<string, PublishedClosure>(LOADED_BYTES_MAX, (one) => one.memoryBytes))
-  readonly #budgets = { open: new CpuBudget(SHARE.open), closed: new CpuBudget(SHARE.closed) }
+  readonly #budgets = {
+    open: new CpuBudget(SHARE.open),
+    known: new CpuBudget(SHARE.known),
+    closed: new CpuBudget(SHARE.closed),
+  }
   /** By `pendingKeyOf`. */
   readonly #pending = new Sides(() => new Map<string, Pending>())
   readonly #pendingOfKnown = new Map<string, Pending>()
@@ -223,7 +227,7 @@ export class Closures implements AsyncDisposable {
     using slot = new DisposableStack()
     slot.defer(await (tier === undefined ? this.#slots.of(network) : this.#slotsOfKnown).take(peerId, signal))
     const [manifestBytes, signatureBytes] = await Promise.all([readManifest(), readSignatures()])
-    const budget = this.#budgets[sideOf(network)]
+    const budget = this.#budgets[network === OPEN_NETWORK_ID && tier !== undefined ? 'known' : sideOf(network)]
     while (budget.waitMs > 0) await delay(budget.waitMs, undefined, { signal })
     return this.peek(body) ?? budget.spend(() => closureOf(manifestBytes, signatureBytes))
   }

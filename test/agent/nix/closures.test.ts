@@ -190,6 +190,14 @@ it.each([OPEN_NETWORK_ID, CLOSED])('are not decoded while their share of the CPU
   expect((await loading).root).toBeDefined()
 })
 
+it('of a known publisher do not wait for the CPU time that strangers have used', async () => {
+  const { closures, publish } = network()
+  using spend = vi.spyOn(CpuBudget.prototype, 'spend')
+  await closures.load(from(await publish(1), 'peer'), never)
+  vi.spyOn(spend.mock.contexts.at(-1) as CpuBudget, 'waitMs', 'get').mockReturnValue(60_000)
+  expect((await closures.load({ ...from(await publish(2), 'peer'), tier: 1 }, never)).root).toBeDefined()
+})
+
 it('stay on the disk while they wait for the CPU, except for a few', async () => {
   const { closures, blobs, peers, publish } = network()
   const bodies = await Promise.all(Array.from({ length: 64 }, (_, nth) => publish(nth)))
