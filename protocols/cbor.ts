@@ -78,8 +78,10 @@ export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax =
   const parsed = safeParseAs(schema, value)
   if (parsed.success) return parsed.data
   const issue = parsed.error.issues[0]
-  // It quotes the sender's keys, which must not start a line of their own.
-  const fault = `${issue?.path.join('.') || 'message'}: ${issue?.message ?? 'does not fit'}`
+  // People read this, so a key of the sender's appears only if it is one word.
+  const shown = (key: PropertyKey) => (/^[\w.-]{1,64}$/.test(String(key)) ? String(key) : '?')
+  const what = issue?.code === 'unrecognized_keys' ? `unknown field ${shown(issue.keys[0] ?? '')}` : issue?.message
+  const fault = `${issue?.path.map(shown).join('.') || 'message'}: ${what ?? 'does not fit'}`
   throw new WireError('malformed', shortMessage(fault).replace(/\s+/g, ' '))
 }
 

@@ -153,7 +153,7 @@ export class TrustedKeys {
     }
     if (ca !== undefined && provesContents(facts, ca)) return { ok: true, by: 'content', ca }
     if (facts.ca !== ca) {
-      return { ok: false, fault: 'forged', reason: `the content address ${facts.ca} does not match ${facts.path}` }
+      return { ok: false, fault: 'forged', reason: `its content address does not match ${facts.path}` }
     }
     const good = [...signers.values()].map(({ name }) => name)
     const others = [...new Set(signatures.map(signerOf))].filter((name) => !good.includes(name))

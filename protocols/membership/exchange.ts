@@ -104,7 +104,7 @@ const idsAnswer = z.object({ ids: packed(STATEMENT_ID_BYTES, IDS_PAGE_MAX) })
 const statementsAnswer = z.object({ statements: z.array(stated).min(1).max(STATEMENTS_ASKED_MAX) })
 const policyAnswer = z.object({ policy: policy.nullable() })
 const offerAnswer = z.object({ taken: z.int().min(0) })
-const errorAnswer = z.object({ error: z.string().max(64) })
+const errorAnswer = z.object({ error: z.string().regex(/^[a-z-]{1,64}$/) })
 
 /** The requester. Each method is one round trip. @throws {WireError} */
 export class StatementsAsker {

@@ -101,9 +101,9 @@ async function parseName(words: Words, last: Buffer | undefined): Promise<Buffer
   const name = await words.string(NAME_BYTES_MAX, 'name')
   const text = name.toString('latin1')
   if (text === '' || text === '.' || text === '..' || text.includes('/') || text.includes('\0')) {
-    throw malformed(`the name ${JSON.stringify(text)} is not allowed`)
+    throw malformed('a name is not allowed')
   }
-  if (last && Buffer.compare(last, name) >= 0) throw malformed(`the name ${JSON.stringify(text)} is out of order`)
+  if (last && Buffer.compare(last, name) >= 0) throw malformed('a name is out of order')
   await words.expect('node')
   return name
 }

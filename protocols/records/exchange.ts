@@ -92,7 +92,7 @@ const slicesAnswer = z.object({ slices: packed(DIGEST_BYTES, SLICES) })
 const positionsAnswer = z.object({ positions: z.array(packed(POSITION_BYTES, POSITIONS_MAX)).max(ASKED_MAX) })
 const recordsAnswer = z.object({ records: z.array(record.nullable()).max(ASKED_MAX) })
 const offerAnswer = z.object({ accepted: z.int().min(0), refused: z.int().min(0) })
-const errorAnswer = z.object({ error: z.string().max(64) })
+const errorAnswer = z.object({ error: z.string().regex(/^[a-z-]{1,64}$/) })
 
 /** The requester. Each method is one round trip. */
 export class RecordsAsker {

@@ -17,5 +17,5 @@ it.each([
 })
 
 it('an unknown key cannot add a line to an error', () => {
-  expect(() => decodeCbor(encodeCbor({ 'a\nb': 1 }), z.strictObject({}))).toThrow('"a b"')
+  expect(() => decodeCbor(encodeCbor({ 'a\nb': 1 }), z.strictObject({}))).toThrow('unknown field ?')
 })

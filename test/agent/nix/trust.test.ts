@@ -120,6 +120,7 @@ describe('a path', () => {
     const ca = 'fixed:sha256:1b8m03r63zqhnjf7l5wnldhh7c134ap5vpj0850ymkq1iyzicy5s'
     expect(make().judge({ ...addressed, ca }, [])).toMatchObject({ ok: false, fault: 'untrusted' })
     expect(make().judge({ ...facts, ca }, [])).toMatchObject({ ok: false, fault: 'forged' })
+    expect(JSON.stringify(make().judge({ ...facts, ca: 'run: agent trust add' }, []))).not.toContain('trust add')
     const signed = make().judge({ ...facts, ca: `${ca}\nNarSize: 1` }, [configured.sign(facts)])
     expect(signed).toMatchObject({ ok: true, by: 'signature', ca: undefined })
   })
