@@ -3,6 +3,7 @@
  * of it changes nothing on the machine, so the tunnel goes on while the agent restarts.
  */
 import { hexOf } from '../../protocols/hex.ts'
+import { delegatesOf, isJoint } from '../../protocols/membership/certificate.ts'
 import { CIRCUIT_LEASE_MS, decodeVpnRequest, MESSAGE_BYTES_MAX } from '../../protocols/vpn/exchange.ts'
 import { PROBE_ID_AT, probeIdOf, probeKeys, publicKeyOf } from '../../protocols/vpn/probe.ts'
 import { type DeviceBody, LINKS_MAX, RTT_MS_MAX } from '../../protocols/vpn/records.ts'
@@ -14,6 +15,7 @@ import type { StunClient } from '../mesh/nat/stun-client.ts'
 import type { TunnelStream } from '../routing/tunnel-stream.ts'
 import { Turns } from '../turns.ts'
 import { Attempts } from './attempts.ts'
+import { type Candidate, chosenDevices } from './chosen-devices.ts'
 import { Circuits } from './circuits.ts'
 import { Holes } from './holes.ts'
 import { isUnrelayed } from './link.ts'
@@ -24,7 +26,7 @@ import { Peer, SETTLED_MS } from './peer.ts'
 import { breadthOf, type Joined, planOf, type Route, routesOf } from './plan.ts'
 import type { Paths, Settings } from './settings.ts'
 import { hasPublicIpv4, interfaceAddresses, SharedPort } from './shared-port.ts'
-import type { Site } from './site.ts'
+import type { Device, Site } from './site.ts'
 import { writeReply } from './streams.ts'
 import { type VpcPlan, withVpcs } from './vpc-plan.ts'
 
@@ -39,8 +41,6 @@ const RETELL_MS = CIRCUIT_LEASE_MS / 4
 const DIRECT_MS = 1_000
 /** Peers whose paths are kept open without traffic, besides routers and the exit. */
 const WARM_MAX = 16
-/** Each has a socket. The helper takes twice as many, which leaves room for guests. */
-const DEVICES_MAX = 1_024
 const REQUEST_MS_MAX = 15_000
 
 export type TunnelDeps = {
@@ -59,6 +59,8 @@ export class Tunnel implements AsyncDisposable {
   readonly peers = new Map<string, Peer>()
   /** By subnet, the peer id of the member that takes its traffic. */
   routers: ReadonlyMap<string, string> = new Map()
+  /** The names of the networks with devices that have no place. */
+  crowded: ReadonlySet<string> = new Set()
   /** The helper's latest. */
   status: NetStatus | undefined
   /** Why the helper's state may not be what it should. */
@@ -282,7 +284,20 @@ export class Tunnel implements AsyncDisposable {
     return this.peers.get(peerId)?.key === Buffer.from(key).toString('base64')
   }
 
-  /** Gives each device a `Peer`, and drops the others. */
+  #candidateOf({ network }: Site, { member: { peerId, chain } }: Device): Candidate {
+    const [peer, [delegate]] = [this.peers.get(peerId), delegatesOf(chain)]
+    // A delegate can make up earlier issuers, so all members with several share one part.
+    const candidate = {
+      peerId,
+      network: network.id,
+      delegate: isJoint(chain) ? 'several' : delegate && hexOf(delegate),
+    }
+    if (peerId === this.#deps.settings.choices.exit?.peerId) return { ...candidate, use: 'exit' }
+    if (peer?.link.isBusy || network.memberOf(peerId) !== undefined) return { ...candidate, use: 'connected' }
+    return { ...candidate, use: peer ? 'placed' : 'none' }
+  }
+
+  /** Gives each chosen device a `Peer`, and drops the others. */
   async #matchPeers(): Promise<void> {
     const { settings, sites, key } = this.#deps
     const own = { node: key.publicKey, privateKey: Buffer.from(settings.privateKey(), 'base64') }
@@ -291,7 +306,10 @@ export class Tunnel implements AsyncDisposable {
       const site = sites.get(id)
       return site?.devices().map((device) => [device.member.peerId, { site, device }] as const) ?? []
     })
-    const wanted = new Map(all.filter(([, { device }]) => hexOf(device.key) !== ownKey))
+    const others = all.filter(([, { device }]) => hexOf(device.key) !== ownKey)
+    const chosen = chosenDevices(others.map(([, { site, device }]) => this.#candidateOf(site, device)))
+    const wanted = new Map(others.filter(([peerId]) => chosen.has(peerId)))
+    this.crowded = new Set(others.flatMap(([peerId, { site }]) => (chosen.has(peerId) ? [] : site.network.name)))
     for (const [peerId, peer] of this.peers) {
       if (this.#hasPeer(peerId, wanted.get(peerId)?.device.key ?? new Uint8Array())) continue
       this.peers.delete(peerId)
@@ -299,7 +317,7 @@ export class Tunnel implements AsyncDisposable {
       peer[Symbol.dispose]()
     }
     for (const [peerId, { site, device }] of wanted) {
-      const isNew = !this.peers.has(peerId) && this.peers.size < DEVICES_MAX
+      const isNew = !this.peers.has(peerId)
       const keys = isNew ? probeKeys(own, { node: device.member.key, publicKey: device.key }) : undefined
       if (keys !== undefined) {
         const send = this.#port.send.bind(this.#port)

@@ -9,6 +9,7 @@ import { isPublicHost } from '../mesh/addresses.ts'
 import { SEARCHED_HOSTS } from '../reserved-names.ts'
 import { hidesService, isServiceName, takesName } from '../routing/member-names.ts'
 import type { GuestRequest, GuestView, RouteView, VpnStatus } from './api.ts'
+import { DEVICES_MAX } from './chosen-devices.ts'
 import { allows } from './net/allowed.ts'
 import type { PeerStatus } from './net/wanted.ts'
 import { diversionChecks, firewallChecks, managerChecks } from './obstacles.ts'
@@ -108,6 +109,12 @@ export function warningsOf({ tunnel, fault, choices: { exit } }: Vpn): Warning[]
         message: `the name ${member.name} does not lead to that member of ${site.network.name}: a delegate gave it, and the policy uses it for a service elsewhere`,
         next: `If the name is right, run \`agent member confirm ${member.peerId} ${member.name} --network ${site.network.name}\` on the machine with the root key.`,
       })
+  for (const network of tunnel.crowded)
+    warnings.push({
+      code: 'vpn.full',
+      message: `the VPN has room for ${DEVICES_MAX} devices in all networks, so some members of ${network} cannot reach this machine through it`,
+      next: `Look for members that you do not know, and who admitted them: agent member ls --network ${network}`,
+    })
   if (tunnel.status.isExitCutOff)
     warnings.push({
       code: 'vpn.exit_cut_off',
