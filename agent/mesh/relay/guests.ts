@@ -35,7 +35,7 @@ const CIRCUIT = '/p2p-circuit'
 export type GuestsOptions = {
   host: Pick<Host, 'dial' | 'handle' | 'unhandle'>
   gate: Pick<Gate, 'admitted' | 'guestsOf' | 'memberOf' | 'onProven' | 'passes' | 'refresh' | 'useDoor'>
-  relays: Pick<Relays, 'admitsGuestOf' | 'carryGuest' | 'reachAsGuest'>
+  relays: Pick<Relays, 'admitsGuestOf' | 'carryGuest' | 'mayUse' | 'reachAsGuest'>
   log: Log
 }
 
@@ -152,18 +152,20 @@ export class Guests implements AsyncDisposable {
   async #carry(stream: Stream, peerId: string): Promise<void> {
     const { gate, relays } = this.#options
     const pass = gate.admitted(peerId)?.guest
-    if (pass === undefined) return stream.abort(new Error('the peer is not a guest'))
+    // In the open network, the connection outlasts its pass.
+    if (pass === undefined || pass.expires <= Date.now()) return stream.abort(new Error('the peer is not a guest'))
     const address = gate.guestsOf(pass.issuer).find((one) => one.peerId === peerId)?.address ?? multiaddr()
     const cut = (why: string) => {
       this.#carried.delete(guest)
       stream.abort(new Error(why))
     }
     const guest: Guest = { peerId, pass, address, sinceMs: Date.now(), cut }
-    const isWaiting = (one: Guest) => gate.memberOf(one.pass.network, one.peerId) === undefined
+    const isWaiting = (one: Guest) =>
+      gate.memberOf(one.pass.network, one.peerId) === undefined || !relays.mayUse(hexOf(one.pass.network), one.peerId)
     const others = [...this.#carried].filter((one) => sameBytes(one.pass.issuer, pass.issuer) && isWaiting(one))
     if (others.length >= GUESTS_MAX) yieldingTo(guest, others).cut('the guest had to make room for another')
     this.#carried.add(guest)
-    // Repeatedly, since a member may be revoked later.
+    // Repeatedly, since a member may be revoked, or lose its grant, later.
     using _deadline = setInterval(() => isWaiting(guest) && cut('the guest did not join in time'), GUEST_MS_MAX).unref()
     try {
       await relays.carryGuest(stream, peerId, hexOf(pass.network), peerIdOf(pass.issuer))

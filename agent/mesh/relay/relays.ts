@@ -156,6 +156,11 @@ export class Relays implements AsyncDisposable {
     }
   }
 
+  /** Whether a member has the grant to use this node as a relay. */
+  mayUse(id: string, peerId: string): boolean {
+    return this.#networks.get(id)?.mayUse(peerId) === true
+  }
+
   /** Whether to admit a guest with a pass from this member. */
   admitsGuestOf(id: string, peerId: string): boolean {
     return (

@@ -122,27 +122,42 @@ it('guests with the same pass share the places by address range', async () => {
   expect(relay.gate.guestsOf(issuer.key.publicKey).map(({ peerId }) => peerId)).toEqual([early, ...greedy.slice(1)])
 })
 
-it('carries eight streams of guests at most, for a minute, whatever their connections have become', async () => {
+it('does not carry a guest that is still connected when its pass has expired', async () => {
   const { issuer, relay, newcomer, token } = await parts()
   await newcomer.guests.reach(token, issuer.peerId, soon()).catch(() => undefined)
-  const admission = relay.gate.admitted(newcomer.peerId)
-  // As after repeated hellos without the pass.
-  using _uncounted = vi.spyOn(relay.gate, 'guestsOf').mockReturnValue([])
-  using _admitted = vi.spyOn(relay.gate, 'admitted').mockReturnValue(admission)
-  using carry = vi.spyOn(relay.relays, 'carryGuest').mockReturnValue(new Promise(() => undefined))
-  using timers = vi.spyOn(globalThis, 'setInterval')
-  const open = () => carry.mock.calls.filter(([stream]) => stream.status === 'open').length
-  for (let nth = 1; nth <= 12; nth++) {
-    const stream = await newcomer.host.openStream(relay.peerId, RELAY_GUEST_PROTOCOL, soon())
-    stream.send(Uint8Array.of(0))
-    await until('it is carried', () => carry.mock.calls.length === nth)
-    // A connection may have only two streams of this protocol.
-    Object.assign(carry.mock.lastCall?.[0] ?? {}, { protocol: 'uncounted' })
-  }
-  expect(open()).toBe(8)
-  for (const [look, ms] of timers.mock.calls) if (ms === GUEST_MS_MAX) look()
-  expect(open()).toBe(0)
+  Object.assign(relay.gate.admitted(newcomer.peerId)?.guest ?? {}, { expires: Date.now() - 1 })
+  using carry = vi.spyOn(relay.relays, 'carryGuest')
+  await expect(newcomer.relays.reachAsGuest(relay.peerId, issuer.peerId, soon())).rejects.toThrow()
+  expect(carry).not.toHaveBeenCalled()
 })
+
+it.each(['strangers', 'members without the grant'])(
+  'carries eight streams of guests at most, for a minute, even as %s',
+  async (kind) => {
+    const { network, issuer, relay, newcomer, token } = await parts()
+    await newcomer.guests.reach(token, issuer.peerId, soon()).catch(() => undefined)
+    const admission = relay.gate.admitted(newcomer.peerId)
+    const member = kind === 'strangers' ? undefined : relay.gate.memberOf(network.id, issuer.peerId)
+    using _member = vi.spyOn(relay.gate, 'memberOf').mockReturnValue(member)
+    using _granted = vi.spyOn(relay.relays, 'mayUse').mockReturnValue(false)
+    // As after repeated hellos without the pass.
+    using _uncounted = vi.spyOn(relay.gate, 'guestsOf').mockReturnValue([])
+    using _admitted = vi.spyOn(relay.gate, 'admitted').mockReturnValue(admission)
+    using carry = vi.spyOn(relay.relays, 'carryGuest').mockReturnValue(new Promise(() => undefined))
+    using timers = vi.spyOn(globalThis, 'setInterval')
+    const open = () => carry.mock.calls.filter(([stream]) => stream.status === 'open').length
+    for (let nth = 1; nth <= 12; nth++) {
+      const stream = await newcomer.host.openStream(relay.peerId, RELAY_GUEST_PROTOCOL, soon())
+      stream.send(Uint8Array.of(0))
+      await until('it is carried', () => carry.mock.calls.length === nth)
+      // A connection may have only two streams of this protocol.
+      Object.assign(carry.mock.lastCall?.[0] ?? {}, { protocol: 'uncounted' })
+    }
+    expect(open()).toBe(8)
+    for (const [look, ms] of timers.mock.calls) if (ms === GUEST_MS_MAX) look()
+    expect(open()).toBe(0)
+  },
+)
 
 it('a member who is no guest is not carried as one', async () => {
   const { issuer, relay } = await parts()
