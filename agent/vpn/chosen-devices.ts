@@ -1,4 +1,4 @@
-/** Which devices get a place in the tunnel when there are too many. Any issuer can invent members, so arrival order decides nothing. */
+/** Which devices get a place in the tunnel when there are too many. Any issuer can invent members, so arrival order only breaks ties. */
 import { inTurns } from '../mesh/limits/yielding.ts'
 
 /** Each has a socket. The helper takes twice as many, which leaves room for guests. */

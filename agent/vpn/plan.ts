@@ -176,10 +176,10 @@ export function routesOf(joined: readonly Joined[]): Route[] {
   })
 }
 
-/** IPv4 addresses that two keys derive. Neither gets it, since grants go by the address. */
+/** IPv4 addresses that two keys derive. Neither gets it, since grants go by the address. A device counts even if it has no place in the tunnel. */
 export function contestedAddresses(joined: readonly Joined[]): Set<string> {
-  const keys = joined.flatMap(({ site, devices, choice }) =>
-    [site.network.membership.self, ...devices.map(({ member }) => member), ...choice.guests.map(guestOf)].map(
+  const keys = joined.flatMap(({ site, choice }) =>
+    [site.network.membership.self, ...site.devices().map(({ member }) => member), ...choice.guests.map(guestOf)].map(
       ({ key }) => Buffer.from(key).toString('hex'),
     ),
   )

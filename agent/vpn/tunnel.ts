@@ -23,7 +23,7 @@ import { allows } from './net/allowed.ts'
 import { connectNet, type Net } from './net/client.ts'
 import { type Endpoints, HOLES_MAX, ITEMS_MAX, type NetStatus, placeText, type Wanted } from './net/wanted.ts'
 import { Peer, SETTLED_MS } from './peer.ts'
-import { breadthOf, type Joined, planOf, type Route, routesOf } from './plan.ts'
+import { breadthOf, contestedAddresses, type Joined, planOf, type Route, routesOf } from './plan.ts'
 import type { Paths, Settings } from './settings.ts'
 import { hasPublicIpv4, interfaceAddresses, SharedPort } from './shared-port.ts'
 import type { Device, Site } from './site.ts'
@@ -61,6 +61,8 @@ export class Tunnel implements AsyncDisposable {
   routers: ReadonlyMap<string, string> = new Map()
   /** The names of the networks with devices that have no place. */
   crowded: ReadonlySet<string> = new Set()
+  /** IPv4 addresses that two keys derive, as of the last plan. */
+  contested: ReadonlySet<string> = new Set()
   /** The helper's latest. */
   status: NetStatus | undefined
   /** Why the helper's state may not be what it should. */
@@ -286,12 +288,9 @@ export class Tunnel implements AsyncDisposable {
 
   #candidateOf({ network }: Site, { member: { peerId, chain } }: Device): Candidate {
     const [peer, [delegate]] = [this.peers.get(peerId), delegatesOf(chain)]
-    // A delegate can make up earlier issuers, so all members with several share one part.
-    const candidate = {
-      peerId,
-      network: network.id,
-      delegate: isJoint(chain) ? 'several' : delegate && hexOf(delegate),
-    }
+    // A delegate can make up earlier issuers, so only the signer counts. Those that the root key has renewed with several share one part.
+    const isUnclear = chain.delegation === undefined && isJoint(chain)
+    const candidate = { peerId, network: network.id, delegate: isUnclear ? 'several' : delegate && hexOf(delegate) }
     if (peerId === this.#deps.settings.choices.exit?.peerId) return { ...candidate, use: 'exit' }
     if (peer?.link.isBusy || network.memberOf(peerId) !== undefined) return { ...candidate, use: 'connected' }
     return { ...candidate, use: peer ? 'placed' : 'none' }
@@ -354,6 +353,7 @@ export class Tunnel implements AsyncDisposable {
     })
     this.routers = new Map(chosen.map(({ subnet, peerId }) => [subnet, peerId]))
     this.#warm(new Set([...routes.map(({ peerId }) => peerId), choices.exit?.peerId]))
+    this.contested = contestedAddresses(joined)
     const plan = planOf(joined, choices, chosen)
     const meshPorts = new Map(this.peers.values().map(({ key, meshPlace }) => [key, meshPlace.port]))
     return {

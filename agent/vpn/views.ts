@@ -14,7 +14,7 @@ import { allows } from './net/allowed.ts'
 import type { PeerStatus } from './net/wanted.ts'
 import { diversionChecks, firewallChecks, managerChecks } from './obstacles.ts'
 import type { Peer } from './peer.ts'
-import { contestedAddresses, guestOf, mayExitAt, routesOf } from './plan.ts'
+import { guestOf, mayExitAt, routesOf } from './plan.ts'
 import type { Guest } from './settings.ts'
 import { hasPublicIpv4, interfaceAddresses } from './shared-port.ts'
 import type { Site } from './site.ts'
@@ -72,7 +72,7 @@ export function machineNamed({ tunnel, choices }: Vpn, site: Site, name: string)
   // Any delegate can admit a member called `wpad`.
   if (SEARCHED_HOSTS.has(name) && takesName(site.network, member, name, membership.self)) return undefined
   const { address, ipv4 } = addressesOf(site, member.key)
-  return { ipv6: address, ipv4: choice.ipv4 && !contestedAddresses(tunnel.joined()).has(ipv4) ? ipv4 : undefined }
+  return { ipv6: address, ipv4: choice.ipv4 && !tunnel.contested.has(ipv4) ? ipv4 : undefined }
 }
 
 export function warningsOf({ tunnel, fault, choices: { exit } }: Vpn): Warning[] {
@@ -121,7 +121,7 @@ export function warningsOf({ tunnel, fault, choices: { exit } }: Vpn): Warning[]
       message: 'this machine offers an exit, but has no IPv4 route to the internet',
       next: 'Members that use it are offline until `ip route` shows a default route here. `agent exit off` ends the offer.',
     })
-  for (const address of contestedAddresses(tunnel.joined()))
+  for (const address of tunnel.contested)
     warnings.push({
       code: 'vpn.address_contested',
       message: `two machines derive the IPv4 address ${address}, so neither can use routes or exits`,
