@@ -240,8 +240,7 @@ export class Bounds {
     if (share < NEARLY_FULL) return { share, text }
     const largest = this.#tables.largest(shelf, this.#own)
     const notes = [
-      largest.cost > TOTAL_COST_MAX[shelf] / 4 &&
-        `${Math.round(largest.cost / MIB)} MiB of them by ${peerIdOf(largest.publisher)}`,
+      largest.cost > max / 3 && `${Math.round(largest.cost / MIB)} MiB of them by ${peerIdOf(largest.publisher)}`,
       max < NEARLY_FULL * TOTAL_COST_MAX[shelf] &&
         `while this machine’s other networks take the rest of ${TOTAL_COST_MAX[shelf] / MIB} MiB`,
     ]

@@ -20,7 +20,6 @@ const PADDED_WIDTH_MAX = 256
 /** Fits any word of ours with its colour codes. */
 const FOLDED_WIDTH_MIN = 24
 const FIRST_WIDE = '\u1100'
-const ID_OR_PATH = /^(?:sha\d+:[0-9a-f]+|baf[a-z2-7]+|\/nix\/store\/[\w+.?=-]+)$/
 
 /** `width` is the terminal's width; for a pipe or file it is undefined, and nothing is truncated. */
 export function table(columns: readonly Column[], rows: readonly (readonly string[])[], width?: number): string[] {
@@ -51,19 +50,20 @@ export function columnWidth(texts: readonly string[], widthMax = PADDED_WIDTH_MA
 
 /**
  * `Label  value` lines, with all values and their continuation lines aligned. No value can start a line of its own. Pass the terminal's `columns`
- * if others write a value: the terminal would wrap it to where the labels are. A lone id or path stays whole, so that it can be copied.
+ * if others write a value: the terminal would wrap it to where the labels are. The values with the labels in `whole` are for copying, and stay on one line.
  */
 export function fields(
   entries: readonly (readonly [string, string | readonly string[]])[],
   columns?: number,
+  whole: readonly string[] = [],
 ): string[] {
   const width = columnWidth(entries.map(([label]) => label))
-  const linesOf = (texts: string[]) =>
-    columns === undefined || ID_OR_PATH.test(texts.join(' '))
+  const linesOf = (label: string, texts: string[]) =>
+    columns === undefined || whole.includes(label)
       ? texts
       : texts.flatMap((text) => fold(text, Math.max(FOLDED_WIDTH_MIN, columns - width - GAP.length)))
   return entries.flatMap(([label, value]) =>
-    linesOf([value].flat()).map((text, at) =>
+    linesOf(label, [value].flat()).map((text, at) =>
       `${(at === 0 ? label : '').padEnd(width)}${GAP}${text}`.replaceAll('\n', ' ').trimEnd(),
     ),
   )

@@ -158,7 +158,9 @@ function entryChecker(): (entry: Entry) => void {
   let [entries, blocks] = [0, 0]
   return (one) => {
     const { path, type } = one
-    const malformed = (why: string) => new WireError('malformed', `${JSON.stringify(pathText(path))} ${why}`)
+    // Any other path could read like a sentence of ours.
+    const shown = () => (/^[\w./-]{0,128}$/.test(path) ? `"${path}"` : `entry ${entries}`)
+    const malformed = (why: string) => new WireError('malformed', `${shown()} ${why}`)
     if (++entries > ENTRIES_MAX) throw new WireError('too-large', `more than ${ENTRIES_MAX} entries`)
     if (previous === undefined) {
       if (path !== '' || type !== 'directory') throw malformed('is not the folder itself')

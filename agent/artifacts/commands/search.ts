@@ -162,6 +162,7 @@ function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: num
     ...fields(
       entries.filter(([, value]) => value.length > 0),
       terminal.columns,
+      ['Content id', 'Store path'],
     ),
     ...(signer !== undefined && network === OPEN && !own
       ? [

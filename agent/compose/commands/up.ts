@@ -133,10 +133,7 @@ function describe({ name, app, build, replicas, needs }: PlannedService, termina
     ],
     ['Also sets', Object.keys(rest).length === 0 ? [] : [Object.keys(rest).join(', ')]],
   ]
-  const lines = fields(
-    entries.map(([label, values = []]) => [label, values.map(printable)]),
-    terminal.columns && terminal.columns - 2,
-  )
+  const lines = fields(entries.map(([label, values = []]) => [label, values.map(printable)]))
   return [terminal.style('bold', name), ...lines.map((text) => `  ${text}`)]
 }
 

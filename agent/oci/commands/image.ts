@@ -230,6 +230,7 @@ function imageScreen(image: ImageDetail, terminal: Terminal, nowMs: number): str
     ...fields(
       entries.filter(([, value]) => value.length > 0),
       terminal.columns,
+      ['Digest'],
     ),
   ]
 }

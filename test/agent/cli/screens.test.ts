@@ -203,7 +203,8 @@ describe('tables', () => {
       expect(lines.filter((line) => textWidth(line) > 80)).toEqual([])
     }
     const path = `/nix/store/${'a'.repeat(80)}`
-    expect(fields([['Path', path]], 80)).toEqual([`Path  ${path}`])
+    expect(fields([['Path', path]], 80, ['Path'])).toEqual([`Path  ${path}`])
+    expect(fields([['About', path]], 80, ['Path'])).toHaveLength(2)
   })
 })
 
