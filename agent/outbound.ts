@@ -9,6 +9,7 @@ import { randomUUID } from 'node:crypto'
 import { lookup } from 'node:dns'
 import type { IncomingHttpHeaders, IncomingMessage } from 'node:http'
 import { type LookupFunction, type Socket, SocketAddress } from 'node:net'
+import type { SecureContext } from 'node:tls'
 import { onAbort } from './abort.ts'
 import { isMetadata } from './cloud-metadata.ts'
 import { decompressed } from './compression.ts'
@@ -17,6 +18,7 @@ import { isLoopbackName, pinnedHost } from './loopback-names.ts'
 import { parseUrl } from './parse-url.ts'
 import { isMetadataName } from './reserved-names.ts'
 import { trustSystemAuthorities } from './system-authorities.ts'
+import { limitedContext } from './tls-context.ts'
 
 /** As in the Fetch standard. */
 const REDIRECTS_MAX = 20
@@ -39,6 +41,8 @@ const OVERHEAD = { bytes: 384 * 1024, share: 1 / 8, lookMs: 50 }
 const REPEATED_RATIO_MAX = 64
 /** The same for a content encoding over a file that is compressed already, whose own decoder may be slow. */
 const RECOMPRESSED_RATIO_MAX = 4
+/** Of a server's certificates. Usual chains have 3 to 6 KiB, and this fits about 800 host names. The worst then takes half a second. */
+const CHAIN_BYTES_MAX = 24 * 1024
 /** Responses with a status of 1xx, for one request. */
 const INTERIM_MAX = 8
 /** Connections that wait for reuse, to all servers together. Redirects can name any number of servers. */
@@ -205,7 +209,6 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
     // Even an empty connection can start a service, or open a tunnel.
     const literal = SocketAddress.parse(url.hostname)?.address
     if (literal !== undefined && !isAllowed(literal)) throw new Error(POINTS_HERE)
-    if (url.protocol === 'https:') trustSystemAuthorities()
     // Importing node:http as an ES module loads all of undici. It rejects every other protocol.
     const client = process.getBuiltinModule(url.protocol === 'https:' ? 'node:https' : 'node:http')
     // A POST cannot be repeated, so it never risks a pooled connection.
@@ -214,6 +217,7 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
       headers,
       lookup: lookupAmong(isAllowed),
       ...NO_RESUMPTION,
+      ...(url.protocol === 'https:' && { secureContext: contextForServers() }),
       ...(method === 'POST' && { agent: false }),
     })
     let incoming: IncomingMessage | undefined
@@ -263,6 +267,11 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
     })
     outgoing.end(body)
   })
+}
+
+function contextForServers(): SecureContext {
+  trustSystemAuthorities()
+  return limitedContext(CHAIN_BYTES_MAX)
 }
 
 function lookupAmong(isAllowed: (address: string) => boolean): LookupFunction {

@@ -21,9 +21,9 @@ async function get(url: URL, request: Partial<OutboundRequest> = {}): Promise<st
 }
 
 /** A key and its self-signed certificate. */
-function pemFor(address: string): string {
+function pemFor(address: string, names = 0): string {
   const key = '-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout -'
-  const words = `req -x509 ${key} -subj /CN=${address} -addext subjectAltName=IP:${address}`
+  const words = `req -x509 ${key} -subj /CN=${address} -addext subjectAltName=IP:${address}${',DNS:one-of-many-hosts.example.org'.repeat(names)}`
   return execFileSync('openssl', words.split(' '), { encoding: 'utf8', stdio: 'pipe' })
 }
 
@@ -51,6 +51,13 @@ describe('an HTTPS server', needs('openssl'), () => {
     using other = await rawServer((socket) => socket.end(OK), misnamed)
     await expect(get(unknown.url)).rejects.toThrow('certificate')
     await expect(get(other.url)).rejects.toThrow('does not match')
+  })
+
+  it('is refused unread if its certificates are large enough to block the thread', async () => {
+    using many = await rawServer((socket) => socket.end(OK), pemFor('127.0.0.1', 700))
+    using more = await rawServer((socket) => socket.end(OK), pemFor('127.0.0.1', 900))
+    await expect(get(many.url)).rejects.toThrow('self-signed')
+    await expect(get(more.url)).rejects.toThrow('excessive message size')
   })
 
   it('is trusted if the system trusts its authority', async () => {

@@ -16,6 +16,7 @@ import { constants, getPriority, setPriority } from 'node:os'
 import { type ConnectionOptions, connect, type TLSSocket } from 'node:tls'
 import { parentPort, workerData } from 'node:worker_threads'
 import { isPiece, PIECE_BYTES, pieceBytes } from '../../../protocols/pieces/tree.ts'
+import { limitedContext } from '../../tls-context.ts'
 
 /** Where a run of pieces goes. */
 export type Place =
@@ -231,12 +232,14 @@ class Connection {
       host,
       port,
       noDelay: true,
-      minVersion: 'TLSv1.3',
-      maxVersion: 'TLSv1.3',
-      ciphers: suites,
-      ecdhCurve: group,
-      // Trust only the pre-shared key: any certificate is rejected.
-      ca: [],
+      // Trust only the pre-shared key: any certificate is rejected unread.
+      secureContext: limitedContext(0, {
+        minVersion: 'TLSv1.3',
+        maxVersion: 'TLSv1.3',
+        ciphers: suites,
+        ecdhCurve: group,
+        ca: [],
+      }),
       rejectUnauthorized: true,
       checkServerIdentity: () => new Error('the peer presented a certificate instead of the pre-shared key'),
       pskCallback: () => ({ psk: key, identity }),

@@ -76,6 +76,7 @@ type ControlStream = {
   /** Serialises requests. */
   asking: Promise<unknown>
   isOver: boolean
+  wasClosedByPeer: boolean
 }
 
 export class BulkConnections implements BulkSource, AsyncDisposable {
@@ -254,8 +255,13 @@ export class BulkConnections implements BulkSource, AsyncDisposable {
       connections: new Set(),
       asking: Promise.resolve(),
       isOver: false,
+      wasClosedByPeer: false,
     }
-    for (const event of ['close', 'end'] as const) stream.addEventListener(event, () => this.#end(control))
+    for (const event of ['close', 'end'] as const)
+      stream.addEventListener(event, () => {
+        control.wasClosedByPeer ||= !control.isOver
+        this.#end(control)
+      })
     if (stream.status !== 'open') this.#end(control)
     return control
   }
@@ -289,6 +295,8 @@ export class BulkConnections implements BulkSource, AsyncDisposable {
     const isFault = end.why === 'lost' || end.why === 'wrong'
     if (isFault && !isOver)
       this.#rest(peerId, network, connection.wasOpen && end.why === 'lost' ? SHORT_REST_MS : REST_MS)
+    // Otherwise the peer could have handshakes without end, by closing the stream during each.
+    else if (!connection.wasOpen && control.wasClosedByPeer) this.#rest(peerId, network, SHORT_REST_MS)
     this.#init.log.debug({ peerId, why: end.why, reason: end.reason }, 'bulk.closed')
     if (control.connections.size === 0 && !isOver) this.#end(control)
   }
