@@ -31,6 +31,8 @@ const FREE_BYTES_MIN = 256 * 1024 * 1024
 const SMALL_BYTES_MAX = 4_096
 /** Even a restore takes a lock, so a repository gets this many when there is no room. That is at most 4 MiB for a network. */
 const SPARE_LOCKS = 4
+/** An upload takes room this far ahead of what has arrived. */
+const ROOM_STEP_BYTES = 256 * 1024
 /** Uploads in progress. It is next to the repositories, since they may have a disk of their own. */
 const ARRIVING = 'arriving'
 
@@ -42,6 +44,8 @@ export class Repositories {
   #usedBytes: number | undefined
   /** The uploads in progress, with their directories. */
   readonly #uploads = new Map<Upload, string>()
+  /** What they have received. A stated size reserves nothing, since it costs its sender nothing. */
+  #arrivedBytes = 0
   #isPrepared = false
   #hasRefused = false
   /** Counting and changing never overlap, so the count is exact. */
@@ -84,9 +88,24 @@ export class Repositories {
   async put(network: string, object: StoredObject, upload: Upload): Promise<void> {
     const path = this.#pathOf(network, object)
     const arriving = join(this.#root, ARRIVING, randomUUID())
-    await this.#turns.take(() => this.#reserve(network, object, upload))
+    const { isSpare } = await this.#turns.take(() => this.#admit(network, object, upload))
+    let takenBytes = 0
+    const takeRoom = async (bytes: number) => {
+      if (bytes <= takenBytes) return
+      await this.#turns.take(async () => {
+        // If it fails, the next in turn has this room at once. Otherwise parallel uploads could all fail.
+        this.#arrivedBytes -= takenBytes
+        takenBytes = 0
+        const wantedBytes = Math.min(counted(upload.sizeBytes), bytes + ROOM_STEP_BYTES)
+        if (!isSpare)
+          await this.#expectRoom(object.is === 'object' ? object.type : undefined, wantedBytes, upload.quotaBytes)
+        this.#arrivedBytes += wantedBytes
+        takenBytes = wantedBytes
+      })
+    }
     try {
-      const digest = await writeSynced(arriving, upload.body)
+      await takeRoom(1)
+      const digest = await writeSynced(arriving, upload.body, takeRoom)
       if (object.is === 'object' && digest !== object.digest)
         throw new AgentError('corrupt', 'the upload does not match its name')
       await this.#turns.take(async () => {
@@ -99,6 +118,7 @@ export class Repositories {
       })
     } finally {
       this.#uploads.delete(upload)
+      this.#arrivedBytes -= takenBytes
       await rm(arriving, { force: true })
     }
     // Any of them may be new. Syncing one that has not changed costs little.
@@ -118,7 +138,7 @@ export class Repositories {
     await syncPath(dirname(path)).catch(unlessMissing)
   }
 
-  async #reserve(network: string, object: StoredObject, upload: Upload): Promise<void> {
+  async #admit(network: string, object: StoredObject, upload: Upload): Promise<{ isSpare: boolean }> {
     const { sizeBytes, quotaBytes } = upload
     await this.#prepare()
     const type = object.is === 'object' ? object.type : undefined
@@ -136,10 +156,11 @@ export class Repositories {
     const isSpare = type === 'locks' && beside.length + (await namesIn(dirname(path))).length < SPARE_LOCKS
     if (!isSpare) await this.#expectRoom(type, counted(sizeBytes), quotaBytes)
     this.#uploads.set(upload, dirname(path))
+    return { isSpare }
   }
 
   async #expectRoom(type: ObjectType | undefined, sizeBytes: number, quotaBytes: number): Promise<void> {
-    const neededBytes = this.#uploads.keys().reduce((sum, one) => sum + counted(one.sizeBytes), sizeBytes)
+    const neededBytes = this.#arrivedBytes + sizeBytes
     const prune = 'Make room there, or drop snapshots with `restic forget` and run `restic prune --max-repack-size 0`.'
     const next = type === 'locks' ? 'Run `restic unlock`.' : prune
     if ((await this.#count()) + neededBytes > quotaBytes * (type === 'index' ? 1 : DATA_SHARE_MAX)) {
@@ -188,10 +209,17 @@ function full(why: string, next?: string): AgentError {
 }
 
 /** Resolves with the SHA-256 of the body. */
-async function writeSynced(path: string, body: AsyncIterable<Uint8Array>): Promise<string> {
+async function writeSynced(
+  path: string,
+  body: AsyncIterable<Uint8Array>,
+  takeRoom: (bytes: number) => Promise<void>,
+): Promise<string> {
   const hash = createHash('sha256')
   await using file = await open(path, 'wx', 0o600)
+  let bytes = 0
   for await (const chunk of body) {
+    bytes += chunk.byteLength
+    await takeRoom(bytes)
     hash.update(chunk)
     await file.writeFile(chunk)
   }

@@ -97,6 +97,24 @@ it('holds parallel uploads to the quota, and leaves room for pruning', async () 
   await expect(putRandom('index', 100)).rejects.toMatchObject({ code: 'limit' })
 })
 
+it('lets no upload reserve the quota by its stated size', async () => {
+  const [stalled, ended] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()]
+  const body = (async function* () {
+    yield Buffer.of(1)
+    stalled.resolve()
+    await ended.promise
+  })()
+  const slow = repositories.put(NETWORK, named('data', Buffer.of()), {
+    sizeBytes: 970 * KIB,
+    body,
+    quotaBytes: 1_000 * KIB,
+  })
+  await stalled.promise
+  await putRandom('data', 600 * KIB)
+  ended.resolve()
+  await expect(slow).rejects.toMatchObject({ code: 'corrupt' })
+})
+
 it('takes only a few small locks beyond the quota, and none without a repository', async () => {
   await expect(putRandom('locks', 200)).rejects.toMatchObject({ code: 'not-allowed' })
   await put({ is: 'config', repository: 'laptop' }, Buffer.from('one'))
@@ -115,7 +133,7 @@ it('loses nothing when the disk fills up', needs('mounts'), async () => {
     const before = await listed('data')
     await expect(putRandom('data', 600 * KIB, { quotaBytes })).rejects.toThrow('disk is full')
     const midway = () => void execFileSync('mount', ['-o', 'remount,size=700k', root])
-    await expect(putRandom('data', 300 * KIB, { quotaBytes, midway })).rejects.toMatchObject({ code: 'ENOSPC' })
+    await expect(putRandom('data', 250 * KIB, { quotaBytes, midway })).rejects.toMatchObject({ code: 'ENOSPC' })
     expect(await listed('data')).toEqual(before)
     expect(readdirSync(join(root, 'arriving'))).toEqual([])
   } finally {
