@@ -9,6 +9,8 @@ import { CIRCUIT_LEASE_MS, type VpnRequest } from '../../protocols/vpn/exchange.
 import { untilAborted, withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
+import { largestGroup } from '../largest-group.ts'
+import { overShare, yielding } from '../mesh/limits/yielding.ts'
 import { isTag, sendTag } from '../mesh/nat/punch-sockets.ts'
 import { openSocket } from '../mesh/nat/stun-client.ts'
 import type { TunnelStream } from '../routing/tunnel-stream.ts'
@@ -128,7 +130,7 @@ export class Circuits {
       return writeReply(stream)
     }
     if (!this.#mayRelay(circuit)) return writeReply(stream, { error: 'denied' })
-    if (!this.#hasRoom(from, circuit)) return writeReply(stream, { error: 'busy' })
+    if (!this.#makeRoom(from, circuit)) return writeReply(stream, { error: 'busy' })
     using stack = new DisposableStack()
     this.#building.push(from)
     stack.defer(() => void this.#building.splice(this.#building.indexOf(from), 1))
@@ -246,10 +248,24 @@ export class Circuits {
     })
   }
 
-  #hasRoom(from: string, circuit: Circuit): boolean {
-    const others = [...this.#relayed].flatMap(([key, { route }]) => (key === keyOf(circuit) ? [] : [route]))
-    const askers = [...this.#building, ...others.map((route) => route[route.indexOf(this.#deps.self) - 1])]
-    return askers.length < CIRCUITS_MAX && askers.filter((one) => one === from).length < CIRCUITS_PER_MEMBER_MAX
+  /** When it is full, a network with more circuits gives one up, or else a neighbour with more in the same network. */
+  #makeRoom(from: string, circuit: Circuit): boolean {
+    const others = [...this.#relayed].flatMap(([key, { network, route, untilMs }]) => {
+      const group = route[route.indexOf(this.#deps.self) - 1] as string
+      return key === keyOf(circuit) ? [] : [{ key, network, group, activeMs: untilMs }]
+    })
+    const askers = [...this.#building, ...others.map(({ group }) => group)]
+    const own = askers.filter((one) => one === from).length
+    if (own >= CIRCUITS_PER_MEMBER_MAX) return false
+    if (askers.length < CIRCUITS_MAX) return true
+    const neighbours = Map.groupBy(
+      others.filter(({ network }) => network === circuit.network),
+      ({ group }) => group,
+    )
+    const greediest = largestGroup(neighbours)
+    const leaving =
+      yielding(overShare(others, circuit.network), from) ?? (greediest.length > own + 1 ? greediest[0] : undefined)
+    return leaving !== undefined && this.#relayed.delete(leaving.key)
   }
 
   async #freeSocket(): Promise<Socket> {

@@ -14,7 +14,7 @@ import { agentPort, type SharedPort } from './shared-port.ts'
 import { openRequest } from './streams.ts'
 
 const ATTEMPT_MS_MAX = 15_000
-/** Attempts at once, in either role: each has 256 sockets or sends 2,048 datagrams. */
+/** Attempts at once, in either role: each has 256 sockets or sends 2,048 datagrams. Every network can always have one in each role. */
 const ATTEMPTS_MAX = 4
 /** Between two attempts that one peer asks for. */
 const ASKED_EVERY_MS = 9_000
@@ -22,10 +22,13 @@ const ASKED_EVERY_MS = 9_000
 export type Tags = Extract<VpnRequest, { op: 'punch' }>['tags']
 export type HolesDeps = { port: SharedPort; apply: () => Promise<void>; signal: AbortSignal }
 
+type Role = 'punch' | 'answer'
+
 export class Holes {
   readonly #deps: HolesDeps
   readonly #askedMs = new WeakMap<Peer, number>()
-  #running = 0
+  /** The network and role of each attempt. */
+  readonly #running: string[] = []
 
   constructor(deps: HolesDeps) {
     this.#deps = deps
@@ -34,15 +37,13 @@ export class Holes {
   /** For the side behind the symmetric NAT. */
   punch(peer: Peer): void {
     const { address = '', port } = peer.device.outside ?? {}
-    if (port === undefined || !isPublicHost(address) || this.#running >= ATTEMPTS_MAX) return
+    if (port === undefined || !isPublicHost(address) || !this.#hasRoom(peer, 'punch')) return
     peer.punches.start(async () => {
-      this.#running++
+      using _attempt = this.#count(peer, 'punch')
       try {
         await this.#punch(peer, { address, port }, withTimeout(ATTEMPT_MS_MAX, this.#deps.signal))
       } catch (error) {
         peer.site.network.log.debug({ peerId: peer.peerId, reason: reasonOf(error) }, 'vpn.punch_failed')
-      } finally {
-        this.#running--
       }
     })
   }
@@ -51,15 +52,21 @@ export class Holes {
     const address = peer.device.outside?.address ?? ''
     if (!isPublicHost(address)) return { error: 'unknown' }
     const isTooSoon = performance.now() - (this.#askedMs.get(peer) ?? -Infinity) < ASKED_EVERY_MS
-    if (isTooSoon || this.#running >= ATTEMPTS_MAX) return { error: 'busy' }
+    if (isTooSoon || !this.#hasRoom(peer, 'answer')) return { error: 'busy' }
     this.#askedMs.set(peer, performance.now())
-    this.#running++
-    try {
-      const met = await probe(this.#deps.port.ipv4, { own: tags.responder, peers: tags.opener }, address, signal)
-      return met === undefined ? { error: 'missed' } : {}
-    } finally {
-      this.#running--
-    }
+    using _attempt = this.#count(peer, 'answer')
+    const met = await probe(this.#deps.port.ipv4, { own: tags.responder, peers: tags.opener }, address, signal)
+    return met === undefined ? { error: 'missed' } : {}
+  }
+
+  #hasRoom({ site }: Peer, role: Role): boolean {
+    return this.#running.length < ATTEMPTS_MAX || !this.#running.includes(`${site.network.id} ${role}`)
+  }
+
+  #count({ site }: Peer, role: Role): Disposable {
+    const key = `${site.network.id} ${role}`
+    this.#running.push(key)
+    return { [Symbol.dispose]: () => void this.#running.splice(this.#running.indexOf(key), 1) }
   }
 
   async #punch(peer: Peer, place: { address: string; port: number }, signal: AbortSignal): Promise<void> {

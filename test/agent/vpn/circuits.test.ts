@@ -1,0 +1,35 @@
+/** Who gives way at a relay whose circuits are all taken. Real circuits are in the lab. */
+import { expect, it } from 'vitest'
+import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
+import type { TunnelStream } from '../../../agent/routing/tunnel-stream.ts'
+import { Circuits, type CircuitsDeps } from '../../../agent/vpn/circuits.ts'
+import { newTags } from '../../../agent/vpn/holes.ts'
+import { CIRCUITS_MAX } from '../../../agent/vpn/net/wanted.ts'
+import type { Relayed } from '../../../agent/vpn/settings.ts'
+import type { Site } from '../../../agent/vpn/site.ts'
+
+const [asker, relay, target] = Array.from({ length: 3 }, ephemeralNodeKey) as [NodeKey, NodeKey, NodeKey]
+const siteOf = (id: string) =>
+  ({ network: { id, allows: () => true }, deviceOf: () => ({ member: {} }) }) as unknown as Site
+
+it.each([
+  { network: 'home', neighbours: 256, evicted: 1 },
+  { network: 'club', neighbours: 8, evicted: 1 },
+  { network: 'club', neighbours: 256, evicted: 0 },
+])('$neighbours members of club give up $evicted for a pair in $network', async ({ network, neighbours, evicted }) => {
+  const held = Array.from({ length: CIRCUITS_MAX }, (_, nth) => ({
+    network: 'club',
+    route: [`from${nth % neighbours}`, relay.peerId, `to${nth}`],
+    sides: [],
+    untilMs: Date.now() + 60_000,
+  }))
+  const deps = { self: relay.peerId, isRelay: true, peers: new Map(), siteOf, signal: AbortSignal.abort() }
+  const circuits = new Circuits(deps as unknown as CircuitsDeps, held as unknown as Relayed[])
+  const path = [asker, relay, target].map(({ publicKey }) => Uint8Array.from(publicKey))
+  const stream = { write: () => true, writeFrame: () => true } as unknown as TunnelStream
+  // It gets no further than to look for its neighbours.
+  await circuits
+    .answer(siteOf(network), asker.peerId, { op: 'carry', path, port: 1, tags: newTags() }, stream)
+    .catch(() => undefined)
+  expect(circuits.relayed()).toHaveLength(CIRCUITS_MAX - evicted)
+})
