@@ -2,9 +2,9 @@
 import { isIPv4 } from 'node:net'
 import { fromHex } from '../../protocols/hex.ts'
 import {
-  covers,
   decide,
   denialsOf,
+  entriesBetween,
   type Grant,
   grantsFor,
   rulesOf,
@@ -12,8 +12,9 @@ import {
   verbsOf,
 } from '../../protocols/membership/policy.ts'
 import { contains, ipv4Of, ipv6Of, subnetFault } from '../../protocols/vpn/addresses.ts'
-import { PORT_MAX, piecesOf } from '../../protocols/vpn/ports.ts'
+import { PORT_MAX } from '../../protocols/vpn/ports.ts'
 import type { Judged, Membership } from '../identity/membership.ts'
+import { DECISION_STEPS, GrantedPorts, OverBudget, portsAt } from './granted-ports.ts'
 import { ITEMS_MAX, type Ports, type Wanted } from './net/wanted.ts'
 import type { Choice, Choices, Guest } from './settings.ts'
 import type { Device, Site } from './site.ts'
@@ -38,8 +39,12 @@ type Output = NonNullable<Wanted['output']>
 /** A member or a guest. */
 type Party = { judged: Judged; key: string; addresses: string[]; untilMs: number }
 
-/** `routes` has the one that is chosen for each subnet. */
-export function planOf(joined: readonly Joined[], { exit }: Pick<Choices, 'exit'>, routes: readonly Route[]): Plan {
+/** `routes` has the one that is chosen for each subnet. Returns a network instead if its grants take too long to apply. */
+export function planOf(
+  joined: readonly Joined[],
+  { exit }: Pick<Choices, 'exit'>,
+  routes: readonly Route[],
+): Plan | { overBudget: Site } {
   const contested = contestedAddresses(joined)
   const taken = Map.groupBy(routes, ({ peerId }) => peerId)
   const plan: Plan = {
@@ -70,17 +75,24 @@ export function planOf(joined: readonly Joined[], { exit }: Pick<Choices, 'exit'
       const subnets = (taken.get(device?.member.peerId ?? '') ?? []).map(({ subnet }) => subnet)
       plan.peers.push({ key, addresses, routes: [...subnets, ...(isExit ? ['exit'] : [])], untilMs })
     }
-    addAccess(plan, membership, choice, [...members, ...guests])
-    output.push(...reachedBy(membership, [membership.self], members))
     const askers = [...members, ...guests].flatMap(({ judged, addresses }) =>
       addresses.filter((one) => isIPv4(one)).map((address) => ({ subject: membership.subjectOf(judged), address })),
     )
     const offered = choice.offers.map(({ subnet, as }) => as ?? subnet)
     const grants = membership.policy?.statement.grants ?? []
-    denied.push(...deniedAt(grants, membership.subjectOf(membership.self), offered, askers))
-    for (const guest of guests) addVisits(plan, membership, guest, members)
+    const granted = new GrantedPorts(membership)
+    try {
+      addAccess(plan, membership, granted, choice, [...members, ...guests])
+      output.push(...reachedBy(granted, [membership.self], members))
+      for (const one of deniedAt(grants, membership.subjectOf(membership.self), offered, askers, granted))
+        denied.push(one)
+      for (const guest of guests) addVisits(plan, granted, [guest.judged, membership.self], guest, members)
+    } catch (error) {
+      if (error instanceof OverBudget) return { overBudget: site }
+      throw error
+    }
   }
-  return withDenied({ ...plan, output, peers: merged(plan.peers) }, denied)
+  return { ...plan, output, peers: merged(plan.peers), ...(denied.length > 0 && { denied }) }
 }
 
 /** A router also lets through what is granted for its wider subnets. `all` are its routes. */
@@ -104,32 +116,41 @@ export function mayExitAt(membership: Membership, { member, exit }: Device): boo
   return exit && membership.decide(membership.self, member, 'exit:use').allowed
 }
 
-/** With more denials than the helper takes, this machine routes for nobody. */
-export function withDenied(plan: Plan, denied: Denied): Plan {
-  if (denied.length > ITEMS_MAX) return { ...plan, forward: [] }
-  return denied.length === 0 ? plan : { ...plan, denied }
-}
-
 /** The policy compares subnets as text. So a router also refuses what the denial of any subnet has in common with one that it offers. */
 export function deniedAt(
   grants: Grant[],
   router: Subject,
   offered: readonly string[],
   askers: readonly { subject: Subject; address: string }[],
+  budget: Pick<GrantedPorts, 'spend'>,
 ): Denied {
+  if (askers.length === 0) return []
   const subnetOf = (verb: string) => /^route:use (\S+)/.exec(verb)?.[1] ?? ''
   const subnets = new Set(rulesOf(grants).flatMap(({ deny }) => deny.map(subnetOf)))
+  const routeVerbs = [...verbsOf(grants)].filter((verb) => verb.startsWith('route:use '))
   return [...subnets].flatMap((subnet) => {
     if (subnetFault(subnet) !== undefined) return []
     const shared = offered.some((one) => contains(one, subnet))
       ? [subnet]
       : offered.filter((one) => contains(subnet, one))
     if (shared.length === 0) return []
-    const portsFor = portsAt([...verbsOf(grants)], `route:use ${subnet}`)
+    const head = `route:use ${subnet}`
+    const portsFor = portsAt(routeVerbs, head)
+    const known = new Map<string, string>()
     const isDenied = (subject: Subject, verb: string) =>
       denialsOf(grants, subject, router, verb).some((one) => subnetOf(one.verb) === subnet) &&
       !decide({ grants }, subject, router, verb).allowed
-    const alike = Map.groupBy(askers, ({ subject }) => JSON.stringify(portsFor((verb) => isDenied(subject, verb))))
+    const alike = Map.groupBy(askers, ({ subject }) => {
+      const { places, total } = entriesBetween(grants, subject, router, head)
+      const key = places.join()
+      const ask = (verb: string) => {
+        budget.spend(2 * total + DECISION_STEPS)
+        return isDenied(subject, verb)
+      }
+      budget.spend(total + DECISION_STEPS)
+      if (!known.has(key)) known.set(key, JSON.stringify(portsFor(ask)))
+      return known.get(key) as string
+    })
     return [...alike].flatMap(([text, group]) => {
       const [ports, from] = [JSON.parse(text) as Ports, group.map(({ address }) => address)]
       return isNothing(ports) ? [] : shared.map((to) => ({ from, to, ...(!isEverything(ports) && { ports }) }))
@@ -156,24 +177,44 @@ export function offerDenied(grants: Grant[], router: Subject, client: Subject): 
     )
 }
 
-/** Every subnet that another member announces. */
-export function routesOf(joined: readonly Joined[]): Route[] {
-  return joined.flatMap(({ site, devices }) => {
-    const { membership } = site.network
-    const grants = membership.policy?.statement.grants ?? []
-    return devices.flatMap(({ member, routes }) => {
-      const [from, to] = [membership.subjectOf(member), membership.subjectOf(membership.self)]
-      const isDenied = routes.length === 0 ? undefined : offerDenied(grants, from, to)
-      return routes.map((subnet): Route => {
-        const route = { subnet, site, peerId: member.peerId }
-        if (!membership.allows(member, `route:offer ${subnet}`)) return { ...route, why: 'route:offer' }
-        if (isDenied?.(subnet)) return { ...route, why: 'denied' }
-        const portsFor = portsAt(verbsIn(membership), `route:use ${subnet}`)
-        const ports = portsFor((verb) => membership.decide(membership.self, member, verb).allowed)
-        return isNothing(ports) ? { ...route, why: 'route:use' } : { ...route, ports }
-      })
-    })
+/** Every subnet that another member announces, as far as its network's budget goes. Calls `onCut` for a network where it did not. */
+export function routesOf(joined: readonly Joined[], onCut?: (site: Site) => void): Route[] {
+  return joined.flatMap((one) => {
+    const routes: Route[] = []
+    try {
+      for (const route of routesIn(one)) routes.push(route)
+    } catch (error) {
+      if (!(error instanceof OverBudget)) throw error
+      onCut?.(one.site)
+    }
+    return routes
   })
+}
+
+function* routesIn({ site, devices }: Joined): Generator<Route> {
+  const { membership } = site.network
+  const grants = membership.policy?.statement.grants ?? []
+  const granted = new GrantedPorts(membership)
+  for (const { member, routes } of devices) {
+    let isDenied: ((subnet: string) => boolean) | undefined
+    const deniedOffers = () => {
+      const [from, to] = [membership.subjectOf(member), membership.subjectOf(membership.self)]
+      const { total } = entriesBetween(grants, from, to, 'route:offer')
+      granted.spend(verbsOf(grants).size + total * (total + DECISION_STEPS))
+      return offerDenied(grants, from, to)
+    }
+    for (const subnet of routes) {
+      const route = { subnet, site, peerId: member.peerId }
+      if (!membership.allows(member, `route:offer ${subnet}`)) {
+        yield { ...route, why: 'route:offer' }
+        continue
+      }
+      isDenied ??= deniedOffers()
+      const ports = isDenied(subnet) ? undefined : granted.between([membership.self], member, `route:use ${subnet}`)
+      if (ports === undefined) yield { ...route, why: 'denied' }
+      else yield isNothing(ports) ? { ...route, why: 'route:use' } : { ...route, ports }
+    }
+  }
 }
 
 /** IPv4 addresses that two keys derive. Neither gets it, since grants go by the address. A device counts even if it has no place in the tunnel. */
@@ -192,30 +233,15 @@ export function guestOf({ name, key }: Guest): Judged {
   return { name, key: Buffer.from(key, 'base64'), invitedAs: undefined, labels: {}, isGuest: true }
 }
 
-/** Finds the open ports of a member (`head` is `net:connect`) or of a subnet (`route:use SUBNET`). It asks once for each range that `verbs` treat alike. */
-export function portsAt(verbs: readonly string[], head: string): (allows: (verb: string) => boolean) => Ports {
-  const own = verbs.filter((verb) => covers(verb.slice(0, verb.lastIndexOf(' ')), head))
-  const pieces = { tcp: piecesOf(own, 'tcp'), udp: piecesOf(own, 'udp') }
-  return (allows) => {
-    const rangesOf = (protocol: 'tcp' | 'udp') => {
-      const ranges: [number, number][] = []
-      for (const [first, last] of pieces[protocol].filter(([port]) => allows(`${head} ${protocol}/${port}`))) {
-        const before = ranges.at(-1)
-        if (before?.[1] === first - 1) before[1] = last
-        else ranges.push([first, last])
-      }
-      return ranges
-    }
-    return { ping: allows(head === 'net:connect' ? 'net:ping' : head), tcp: rangesOf('tcp'), udp: rangesOf('udp') }
-  }
-}
-
-function addAccess(plan: Plan, membership: Membership, { offers, isExit }: Choice, parties: readonly Party[]): void {
+function addAccess(
+  plan: Plan,
+  membership: Membership,
+  granted: GrantedPorts,
+  { offers, isExit }: Choice,
+  parties: readonly Party[],
+): void {
   const byPorts = (head: string) => {
-    const portsFor = portsAt(verbsIn(membership), head)
-    const alike = Map.groupBy(parties, ({ judged }) =>
-      JSON.stringify(portsFor((verb) => membership.allows(judged, verb))),
-    )
+    const alike = Map.groupBy(parties, ({ judged }) => JSON.stringify(granted.between([judged], membership.self, head)))
     return [...alike].map(([ports, group]) => ({
       from: group.flatMap(({ addresses }) => addresses),
       ports: JSON.parse(ports) as Ports,
@@ -234,19 +260,22 @@ function addAccess(plan: Plan, membership: Membership, { offers, isExit }: Choic
   plan.forward.push({ from: holders('exit:use'), to: 'exit' })
 }
 
-function addVisits(plan: Plan, membership: Membership, guest: Party, members: readonly Party[]): void {
+function addVisits(
+  plan: Plan,
+  granted: GrantedPorts,
+  clients: readonly Judged[],
+  guest: Party,
+  members: readonly Party[],
+): void {
   const [, from] = guest.addresses
   if (from === undefined) return
-  for (const { to, ports } of reachedBy(membership, [guest.judged, membership.self], members))
+  for (const { to, ports } of reachedBy(granted, clients, members))
     plan.guests.push({ from, to: to.filter((address) => isIPv4(address)), ports })
 }
 
 /** The members' addresses, grouped by the ports that all `clients` may reach there. */
-function reachedBy(membership: Membership, clients: readonly Judged[], members: readonly Party[]): Output {
-  const portsFor = portsAt(verbsIn(membership), 'net:connect')
-  const alike = Map.groupBy(members, ({ judged }) =>
-    JSON.stringify(portsFor((verb) => clients.every((one) => membership.decide(one, judged, verb).allowed))),
-  )
+function reachedBy(granted: GrantedPorts, clients: readonly Judged[], members: readonly Party[]): Output {
+  const alike = Map.groupBy(members, ({ judged }) => JSON.stringify(granted.between(clients, judged, 'net:connect')))
   return [...alike].map(([ports, group]) => ({
     to: group.flatMap(({ addresses }) => addresses),
     ports: JSON.parse(ports) as Ports,
@@ -256,10 +285,6 @@ function reachedBy(membership: Membership, clients: readonly Judged[], members: 
 /** How many ports this machine may reach by the route. */
 export function breadthOf({ ports }: Route): number {
   return [...(ports?.tcp ?? []), ...(ports?.udp ?? [])].reduce((sum, [first, last]) => sum + last - first + 1, 0)
-}
-
-function verbsIn({ policy }: Membership): string[] {
-  return [...verbsOf(policy?.statement.grants ?? [])]
 }
 
 function isNothing({ ping, tcp, udp }: Ports): boolean {

@@ -11,12 +11,14 @@ import { withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { NodeKey } from '../identity/node-key.ts'
 import type { Log } from '../log.ts'
+import { inTurns } from '../mesh/limits/yielding.ts'
 import type { StunClient } from '../mesh/nat/stun-client.ts'
 import type { TunnelStream } from '../routing/tunnel-stream.ts'
 import { Turns } from '../turns.ts'
 import { Attempts } from './attempts.ts'
 import { type Candidate, chosenDevices } from './chosen-devices.ts'
 import { Circuits } from './circuits.ts'
+import { fitsHelper } from './fits.ts'
 import { Holes } from './holes.ts'
 import { isUnrelayed } from './link.ts'
 import { allows } from './net/allowed.ts'
@@ -63,6 +65,9 @@ export class Tunnel implements AsyncDisposable {
   crowded: ReadonlySet<string> = new Set()
   /** IPv4 addresses that two keys derive, as of the last plan. */
   contested: ReadonlySet<string> = new Set()
+  /** The networks that are closed because their rules are too large, and those with routes that were left out. */
+  readonly overloaded = new Set<Site>()
+  readonly lackingRoutes = new Set<Site>()
   /** The helper's latest. */
   status: NetStatus | undefined
   /** Why the helper's state may not be what it should. */
@@ -144,6 +149,7 @@ export class Tunnel implements AsyncDisposable {
     return Object.entries(settings.choices.networks).flatMap(([id, choice]) => {
       const site = sites.get(id)
       const devices = site?.devices().filter(({ member, key }) => this.#hasPeer(member.peerId, key)) ?? []
+      if (site && this.overloaded.has(site)) return [{ site, choice: { ...choice, guests: [] }, devices: [] }]
       return site ? [{ site, choice, devices }] : []
     })
   }
@@ -254,7 +260,7 @@ export class Tunnel implements AsyncDisposable {
   async #tell(allowed: readonly string[]): Promise<NetStatus | undefined> {
     try {
       await this.#matchPeers()
-      const wanted = withVpcs(this.#wanted(allowed), this.joined(), this.#deps.vpcs)
+      const wanted = this.#fitting(allowed)
       const text = JSON.stringify([wanted, Math.floor(Date.now() / RETELL_MS)])
       const status = text === this.#told ? undefined : await this.#net.want(wanted)
       this.#told = text
@@ -332,11 +338,42 @@ export class Tunnel implements AsyncDisposable {
     }
   }
 
-  #wanted(allowed: readonly string[]): Wanted {
+  /** Closes the network with the largest rules until the rest fits, so that none can take the VPN from the others. */
+  #fitting(allowed: readonly string[]): Wanted {
+    this.overloaded.clear()
+    for (;;) {
+      const state = this.#wanted(allowed)
+      if ('overBudget' in state) {
+        this.overloaded.add(state.overBudget)
+        continue
+      }
+      const open = this.joined().filter(({ site }) => !this.overloaded.has(site))
+      const whole = withVpcs(state, this.joined(), this.#deps.vpcs)
+      if (open.length === 0 || fitsHelper(whole, { isShared: open.length > 1 })) return whole
+      const sizes = open.map(
+        (one) =>
+          JSON.stringify(
+            planOf(
+              [one],
+              {},
+              routesOf([one]).filter(({ subnet, peerId }) => this.routers.get(subnet) === peerId),
+            ),
+          ).length,
+      )
+      this.overloaded.add((open[sizes.indexOf(Math.max(...sizes))] as Joined).site)
+    }
+  }
+
+  #wanted(allowed: readonly string[]): Wanted | { overBudget: Site } {
     const { settings, key } = this.#deps
     const { choices } = settings
     const joined = this.joined()
-    const routes = routesOf(joined).filter(({ why, subnet }) => why === undefined && allows(allowed, 'use', subnet))
+    this.lackingRoutes.clear()
+    const announced = inTurns(
+      routesOf(joined, (site) => this.lackingRoutes.add(site)),
+      ({ site }) => site.network.id,
+    ).map(({ one }) => one)
+    const routes = announced.filter(({ why, subnet }) => why === undefined && allows(allowed, 'use', subnet))
     const answers = (peerId: string) => this.peers.get(peerId)?.link.best !== undefined
     const bySubnet = [...Map.groupBy(routes, ({ subnet }) => subnet)].slice(0, ITEMS_MAX - 1)
     const chosen = bySubnet.map(([subnet, all]) => {
@@ -355,6 +392,7 @@ export class Tunnel implements AsyncDisposable {
     this.#warm(new Set([...routes.map(({ peerId }) => peerId), choices.exit?.peerId]))
     this.contested = contestedAddresses(joined)
     const plan = planOf(joined, choices, chosen)
+    if ('overBudget' in plan) return plan
     const meshPorts = new Map(this.peers.values().map(({ key, meshPlace }) => [key, meshPlace.port]))
     return {
       privateKey: settings.privateKey(),
@@ -363,7 +401,9 @@ export class Tunnel implements AsyncDisposable {
       networks: Object.keys(choices.networks),
       ...plan,
       peers: plan.peers.map((peer) => ({ ...peer, meshPort: meshPorts.get(peer.key) })),
-      holes: [...this.peers.values()].flatMap(({ hole }) => hole ?? []).slice(0, HOLES_MAX),
+      holes: inTurns([...this.peers.values().filter(({ hole }) => hole !== undefined)], ({ site }) => site.network.id)
+        .flatMap(({ one }) => one.hole ?? [])
+        .slice(0, HOLES_MAX),
       circuits: this.#circuits.relayed().map(({ sides }) => sides),
     }
   }

@@ -109,6 +109,12 @@ export function warningsOf({ tunnel, fault, choices: { exit } }: Vpn): Warning[]
         message: `the name ${member.name} does not lead to that member of ${site.network.name}: a delegate gave it, and the policy uses it for a service elsewhere`,
         next: `If the name is right, run \`agent member confirm ${member.peerId} ${member.name} --network ${site.network.name}\` on the machine with the root key.`,
       })
+  for (const { network } of new Set([...tunnel.overloaded, ...tunnel.lackingRoutes]))
+    warnings.push({
+      code: 'vpn.too_many_rules',
+      message: `${tunnel.overloaded.values().some((one) => one.network === network) ? 'the VPN is closed' : 'some routes are ignored'} in ${network.name}: it has too many members with different grants for ports and routes`,
+      next: `Simplify those grants, or revoke whoever admitted members that you do not know: agent policy show --network ${network.name}`,
+    })
   for (const network of tunnel.crowded)
     warnings.push({
       code: 'vpn.full',

@@ -243,6 +243,26 @@ export function denialsOf(grants: readonly Grant[], from: Subject, to: Subject, 
   return deny.filter((one) => covers(one.verb, verb) && !isSpared(one.from, from) && !isSpared(one.to, to))
 }
 
+/**
+ * The grants and denials that begin like the verb and bear on this pair: their verbs, and their `places` among the `total`. Pairs with the same places are
+ * decided alike.
+ */
+export function entriesBetween(
+  grants: readonly Grant[],
+  from: Subject,
+  to: Subject,
+  verb: string,
+): { verbs: string[]; places: number[]; total: number } {
+  const { allow, deny } = entriesFor(grants, verb)
+  const all = [...allow, ...deny]
+  const bears = (one: Access, at: number) =>
+    at < allow.length
+      ? selects(one.from, from) && selects(one.to, to)
+      : !isSpared(one.from, from) && !isSpared(one.to, to)
+  const places = [...all.keys()].filter((at) => bears(all[at] as Access, at))
+  return { verbs: places.map((at) => (all[at] as Access).verb), places, total: all.length }
+}
+
 /** Every grant by which `from` may do the verb at `to`, or at some member if that is undefined. Not for ranges of ports. */
 export function grantsFor(grants: readonly Grant[], from: Subject, to: Subject | undefined, verb: string): Access[] {
   const denials = denialsOf(grants, from, to ?? { name: '', labels: {}, peerId: '' }, verb)
@@ -473,7 +493,8 @@ export function namesIn(grants: readonly Pick<Grant, 'from' | 'to'>[]): string[]
 
 /** A `*` after a space or a slash stands for whatever follows. A range covers its ports, and a route without ports covers all. */
 export function covers(pattern: string, verb: string): boolean {
-  if (pattern === verb || (/[ /]\*$/.test(pattern) && verb.startsWith(pattern.slice(0, -1)))) return true
+  if (pattern === verb || (pattern.endsWith('*') && /[ /]\*$/.test(pattern) && verb.startsWith(pattern.slice(0, -1))))
+    return true
   const inner = portVerbOf(verb)
   if (inner === undefined) return false
   const outer = portVerbOf(pattern)

@@ -3,11 +3,26 @@
 export const PORT_MAX = 65_535
 const VERB = /^(net:connect|route:use \S+) (tcp|udp)\/(?:\*|([1-9]\d{0,4})(?:-([1-9]\d{0,4}))?)$/
 
+/** Every request is compared with every grant, so parsing each time would take most of the time. */
+const parsed = new Map<string, PortVerb | null>()
+const PARSED_MAX = 16_384
+/** Longer than any valid verb with ports. */
+const PARSED_LENGTH_MAX = 64
+
 /** `head` is what comes before the ports: `net:connect`, or `route:use` and its subnet. */
 export type PortVerb = { head: string; protocol: string; first: number; last: number }
 
 /** Undefined unless the verb names a protocol, and valid ports. */
 export function portVerbOf(verb: string): PortVerb | undefined {
+  const known = parsed.get(verb)
+  if (known !== undefined) return known ?? undefined
+  if (parsed.size === PARSED_MAX) parsed.clear()
+  const found = parse(verb)
+  if (verb.length <= PARSED_LENGTH_MAX) parsed.set(verb, found ?? null)
+  return found
+}
+
+function parse(verb: string): PortVerb | undefined {
   const [, head, protocol, from, to] = VERB.exec(verb) ?? []
   if (head === undefined || protocol === undefined) return undefined
   const [first, last] = [Number(from ?? 1), Number(to ?? from ?? PORT_MAX)]

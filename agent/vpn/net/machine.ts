@@ -16,14 +16,12 @@ import { Forwarding } from './forwarding.ts'
 import { TABLE, WANTED_FILE } from './names.ts'
 import { run } from './programs.ts'
 import { isInternetBlocked, routingFaults, setAddresses, setRoutes, waysTo } from './routing.ts'
-import { NO_RULES, rulesetOf } from './ruleset.ts'
+import { NO_RULES, RULESET_BYTES_MAX, rulesetOf } from './ruleset.ts'
 import { type Attachment, type Endpoints, type NetStatus, type Wanted, wanted as wantedSchema } from './wanted.ts'
 import * as wireguard from './wireguard.ts'
 
 /** Without our rules, every member reaches every port. */
 const FIREWALL_CHAIN = 'incoming'
-/** nft needs about fifty times as much memory, and the helper's unit has 1 GiB. */
-const RULESET_BYTES_MAX = 8 * 1024 * 1024
 
 /** `state` lasts, and `scratch` is in memory. Only the helper can read either. */
 export type Places = { state: string; scratch: string; allowFile: string }

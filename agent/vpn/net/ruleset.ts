@@ -7,6 +7,8 @@ import { VPN_DEVICE } from '../../loopback-names.ts'
 import { CONTAINER_DEVICES, MARK, TABLE } from './names.ts'
 import type { Ports, Wanted } from './wanted.ts'
 
+/** nft needs about fifty times as much memory, and the helper's unit has 1 GiB. */
+export const RULESET_BYTES_MAX = 8 * 1024 * 1024
 /** An exit leads to the internet, not to the networks that its machine is in. */
 const NOT_INTERNET = [
   '0.0.0.0/8',

@@ -3,18 +3,11 @@ import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { effectsOf } from '../../../agent/members/policy-preview.ts'
 import { LEASES_MAX, servedAmong } from '../../../agent/run/vpc/addresses.ts'
+import { fitsHelper } from '../../../agent/vpn/fits.ts'
+import { portsAt } from '../../../agent/vpn/granted-ports.ts'
 import { permitted } from '../../../agent/vpn/net/allowed.ts'
 import { ITEMS_MAX, WANTED_BYTES_MAX, type Wanted, wanted } from '../../../agent/vpn/net/wanted.ts'
-import {
-  deniedAt,
-  type Joined,
-  merged,
-  offerDenied,
-  planOf,
-  portsAt,
-  type Route,
-  withDenied,
-} from '../../../agent/vpn/plan.ts'
+import { deniedAt, type Joined, merged, offerDenied, type Plan, planOf, type Route } from '../../../agent/vpn/plan.ts'
 import { withVpcs } from '../../../agent/vpn/vpc-plan.ts'
 import { fromHex } from '../../../protocols/hex.ts'
 import { decide, grantsOf } from '../../../protocols/membership/policy.ts'
@@ -38,7 +31,11 @@ it('may send into a subnet what is granted for a wider one of the same router', 
     route('10.1.0.0/16', 'a', [25, 40]),
     route('10.0.0.0/8', 'b', [1, 2]),
   ]
-  expect(planOf([], {}, routes).reached?.map(({ ports }) => ports?.tcp)).toEqual([[[20, 40]], [[25, 40]], [[1, 2]]])
+  expect((planOf([], {}, routes) as Plan).reached?.map(({ ports }) => ports?.tcp)).toEqual([
+    [[20, 40]],
+    [[25, 40]],
+    [[1, 2]],
+  ])
 })
 
 it.each(['net:connect', SUBNET])('opens exactly the ports that the policy allows for %s', (head) => {
@@ -106,7 +103,8 @@ it.each([
 describe('a router that offers 10.1.0.0/16', () => {
   const askers = ['a', 'b'].map((peerId, at) => ({ subject: { ...member, peerId }, address: `240.0.0.${at}` }))
   const rule = (from: string, allow: string[], deny: string[]) => ({ from, to: '*', allow, deny })
-  const denied = (...rules: ReturnType<typeof rule>[]) => deniedAt(grantsOf(rules), member, ['10.1.0.0/16'], askers)
+  const denied = (...rules: ReturnType<typeof rule>[]) =>
+    deniedAt(grantsOf(rules), member, ['10.1.0.0/16'], askers, { spend() {} })
 
   it.each([
     ['10.1.0.9/32', [{ to: '10.1.0.9/32' }]],
@@ -224,10 +222,16 @@ describe('the helper', () => {
     }
   })
 
-  it('is told to route for nobody when there are too many denials', () => {
+  it('is not sent more than it takes, nor more sets of ports than it loads soon if other networks would suffer', () => {
     const denials = (length: number) => Array.from({ length }, () => ({ from: ['240.1.2.3'], to: '10.1.0.9/32' }))
-    expect(wanted.parse(withDenied(greedy, denials(ITEMS_MAX))).forward).toEqual(greedy.forward)
-    expect(wanted.parse(withDenied(greedy, denials(ITEMS_MAX + 1))).forward).toEqual([])
+    const sets = (length: number, ranges: number) => {
+      const tcp = Array.from({ length: ranges }, (_, at): [number, number] => [10_000 + 3 * at, 10_001 + 3 * at])
+      return Array.from({ length }, () => ({ from: ['240.1.2.3', inside], ports: { ping: true, tcp, udp: [] } }))
+    }
+    const fits = (more: Partial<Wanted>, isShared = false) => fitsHelper({ ...greedy, ...more }, { isShared })
+    expect([ITEMS_MAX, ITEMS_MAX + 1].map((count) => fits({ denied: denials(count) }))).toEqual([true, false])
+    expect([1, 150].map((ranges) => fits({ input: sets(1_600, ranges) }))).toEqual([true, false])
+    expect([800, 1_600].map((count) => fits({ input: sets(count, 1) }, true))).toEqual([true, false])
   })
 
   const side = { address: '192.0.2.1', port: 53, localPort: 53 }
