@@ -66,7 +66,7 @@ export class Tunnel implements AsyncDisposable {
   /** IPv4 addresses that two keys derive, as of the last plan. */
   contested: ReadonlySet<string> = new Set()
   /** The networks that are closed because their rules are too large, and those with routes that were left out. */
-  readonly overloaded = new Set<Site>()
+  readonly overloaded = new Map<Site, { policy: unknown; sinceMs: number }>()
   readonly lackingRoutes = new Set<Site>()
   /** The helper's latest. */
   status: NetStatus | undefined
@@ -340,11 +340,16 @@ export class Tunnel implements AsyncDisposable {
 
   /** Closes the network with the largest rules until the rest fits, so that none can take the VPN from the others. */
   #fitting(allowed: readonly string[]): Wanted {
-    this.overloaded.clear()
+    // Finding out takes a second, so it is not repeated for every change.
+    for (const [site, { policy, sinceMs }] of this.overloaded)
+      if (policy !== site.network.membership.policy || performance.now() - sinceMs >= PLAN_MS)
+        this.overloaded.delete(site)
+    const close = (site: Site) =>
+      this.overloaded.set(site, { policy: site.network.membership.policy, sinceMs: performance.now() })
     for (;;) {
       const state = this.#wanted(allowed)
       if ('overBudget' in state) {
-        this.overloaded.add(state.overBudget)
+        close(state.overBudget)
         continue
       }
       const open = this.joined().filter(({ site }) => !this.overloaded.has(site))
@@ -360,7 +365,7 @@ export class Tunnel implements AsyncDisposable {
             ),
           ).length,
       )
-      this.overloaded.add((open[sizes.indexOf(Math.max(...sizes))] as Joined).site)
+      close((open[sizes.indexOf(Math.max(...sizes))] as Joined).site)
     }
   }
 
@@ -401,7 +406,10 @@ export class Tunnel implements AsyncDisposable {
       networks: Object.keys(choices.networks),
       ...plan,
       peers: plan.peers.map((peer) => ({ ...peer, meshPort: meshPorts.get(peer.key) })),
-      holes: inTurns([...this.peers.values().filter(({ hole }) => hole !== undefined)], ({ site }) => site.network.id)
+      holes: inTurns(
+        [...this.peers.values()].filter(({ hole }) => hole !== undefined),
+        ({ site }) => site.network.id,
+      )
         .flatMap(({ one }) => one.hole ?? [])
         .slice(0, HOLES_MAX),
       circuits: this.#circuits.relayed().map(({ sides }) => sides),

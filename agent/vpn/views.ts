@@ -109,11 +109,13 @@ export function warningsOf({ tunnel, fault, choices: { exit } }: Vpn): Warning[]
         message: `the name ${member.name} does not lead to that member of ${site.network.name}: a delegate gave it, and the policy uses it for a service elsewhere`,
         next: `If the name is right, run \`agent member confirm ${member.peerId} ${member.name} --network ${site.network.name}\` on the machine with the root key.`,
       })
-  for (const { network } of new Set([...tunnel.overloaded, ...tunnel.lackingRoutes]))
+  for (const { site } of tunnel
+    .joined()
+    .filter((one) => tunnel.overloaded.has(one.site) || tunnel.lackingRoutes.has(one.site)))
     warnings.push({
       code: 'vpn.too_many_rules',
-      message: `${tunnel.overloaded.values().some((one) => one.network === network) ? 'the VPN is closed' : 'some routes are ignored'} in ${network.name}: it has too many members with different grants for ports and routes`,
-      next: `Simplify those grants, or revoke whoever admitted members that you do not know: agent policy show --network ${network.name}`,
+      message: `${tunnel.overloaded.has(site) ? 'the VPN is closed' : 'some routes are ignored'} in ${site.network.name}: it has too many members with different grants for ports and routes`,
+      next: `Simplify those grants, or revoke whoever admitted members that you do not know: agent policy show --network ${site.network.name}`,
     })
   for (const network of tunnel.crowded)
     warnings.push({

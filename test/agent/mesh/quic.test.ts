@@ -69,7 +69,7 @@ describe('a connection by QUIC', () => {
     [9, 'rejected'],
   ])('that fails on %d huge session tickets of another peer is %s', async (tickets, status) => {
     const [a, b] = await pair()
-    const { call } = QuicThread.prototype
+    const call = Reflect.get(QuicThread.prototype, 'call')
     let left = tickets
     using _call = vi.spyOn(QuicThread.prototype, 'call').mockImplementation(function (this: QuicThread, ...args) {
       const fails = args[0] === 'dial' && left-- > 0

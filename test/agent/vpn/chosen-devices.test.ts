@@ -6,7 +6,7 @@ import { contestedAddresses, type Joined } from '../../../agent/vpn/plan.ts'
 import { ipv4Of } from '../../../protocols/vpn/addresses.ts'
 
 const many = (count: number, like: Omit<Candidate, 'peerId'>): Candidate[] =>
-  Array.from({ length: count }, (_, nth) => ({ ...like, peerId: `${Object.values(like)} ${nth}` }))
+  Array.from({ length: count }, (_, nth) => ({ ...like, peerId: `${Object.values(like).join()} ${nth}` }))
 
 it.each<[string, Omit<Candidate, 'peerId'>, number, number]>([
   ['the root key', { network: 'club', delegate: undefined, use: 'none' }, 900, 900],
