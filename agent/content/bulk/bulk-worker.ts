@@ -50,6 +50,7 @@ export type ToBulkWorker =
   | { type: 'hash'; hash: number; fd: number; offset: number; length: number }
   | { type: 'digest'; hash: number }
   | { type: 'drop'; hash: number }
+  | { type: 'stop' }
 
 /** `wrong` is a hash mismatch in a piece or blob; `disk` is a local failure. */
 export type BulkEnd = { why: 'closed' | 'lost' | 'wrong' | 'disk'; reason: string; code?: string | undefined }
@@ -100,6 +101,8 @@ function tell(message: FromBulkWorker): void {
 }
 
 port?.on('message', (message: ToBulkWorker) => {
+  // This ends only the thread.
+  if (message.type === 'stop') process.exit()
   if ('hash' in message) {
     hashFile(message)
     return

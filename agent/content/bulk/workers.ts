@@ -438,6 +438,9 @@ export class BulkWorkers implements AsyncDisposable {
   async #stop(thread: Thread): Promise<void> {
     clearTimeout(thread.idle)
     this.#threads.delete(thread)
-    await thread.worker.terminate()
+    // Terminating a thread while it is in koffi can abort the process.
+    const exited = new Promise((resolve) => thread.worker.once('exit', resolve))
+    thread.worker.postMessage({ type: 'stop' } satisfies ToBulkWorker)
+    await exited
   }
 }
