@@ -94,11 +94,17 @@ export class Repositories {
       if (bytes <= takenBytes) return
       await this.#turns.take(async () => {
         // If it fails, the next in turn has this room at once. Otherwise parallel uploads could all fail.
+        const writtenBytes = takenBytes
         this.#arrivedBytes -= takenBytes
         takenBytes = 0
         const wantedBytes = Math.min(counted(upload.sizeBytes), bytes + ROOM_STEP_BYTES)
         if (!isSpare)
-          await this.#expectRoom(object.is === 'object' ? object.type : undefined, wantedBytes, upload.quotaBytes)
+          await this.#expectRoom(
+            object.is === 'object' ? object.type : undefined,
+            wantedBytes,
+            upload.quotaBytes,
+            writtenBytes,
+          )
         this.#arrivedBytes += wantedBytes
         takenBytes = wantedBytes
       })
@@ -159,7 +165,12 @@ export class Repositories {
     return { isSpare }
   }
 
-  async #expectRoom(type: ObjectType | undefined, sizeBytes: number, quotaBytes: number): Promise<void> {
+  async #expectRoom(
+    type: ObjectType | undefined,
+    sizeBytes: number,
+    quotaBytes: number,
+    writtenBytes = 0,
+  ): Promise<void> {
     const neededBytes = this.#arrivedBytes + sizeBytes
     const prune = 'Make room there, or drop snapshots with `restic forget` and run `restic prune --max-repack-size 0`.'
     const next = type === 'locks' ? 'Run `restic unlock`.' : prune
@@ -167,7 +178,7 @@ export class Repositories {
       this.#hasRefused = true
       throw full(`its restic_quota of ${sizeText(quotaBytes)} is used up`, next)
     }
-    if ((freeBytesOf(this.#root) ?? 0) - neededBytes < FREE_BYTES_MIN * (type === 'index' ? 0.5 : 1))
+    if ((freeBytesOf(this.#root) ?? 0) - (sizeBytes - writtenBytes) < FREE_BYTES_MIN * (type === 'index' ? 0.5 : 1))
       throw full('its disk is full', next)
   }
 

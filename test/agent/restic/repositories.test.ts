@@ -4,6 +4,7 @@ import { createHash, randomBytes } from 'node:crypto'
 import { mkdirSync, mkdtempSync, readdirSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { Readable } from 'node:stream'
 import { afterEach, beforeEach, expect, it } from 'vitest'
 import { Repositories } from '../../../agent/restic/repositories.ts'
 import type { ObjectType, StoredObject } from '../../../protocols/restic/restic.ts'
@@ -123,6 +124,19 @@ it('takes only a few small locks beyond the quota, and none without a repository
   expect(await listed('locks')).toHaveLength(4)
   await putRandom('locks', 200)
   expect([repositories.usedBytes, await repositories.recount()]).toEqual([96 * KIB, 96 * KIB])
+})
+
+it('does not count what it has written against the free space again', needs('mounts'), async () => {
+  execFileSync('mount', ['-t', 'tmpfs', '-o', 'size=261m', 'none', root])
+  try {
+    const bytes = randomBytes(4_096 * KIB)
+    const body = Readable.from(
+      Array.from({ length: 64 }, (_, at) => bytes.subarray(at * 64 * KIB, (at + 1) * 64 * KIB)),
+    )
+    await repositories.put(NETWORK, named('data', bytes), { sizeBytes: bytes.byteLength, body, quotaBytes: 2 ** 40 })
+  } finally {
+    execFileSync('umount', ['--lazy', root])
+  }
 })
 
 it('loses nothing when the disk fills up', needs('mounts'), async () => {
