@@ -133,7 +133,11 @@ function describe({ name, app, build, replicas, needs }: PlannedService, termina
     ],
     ['Also sets', Object.keys(rest).length === 0 ? [] : [Object.keys(rest).join(', ')]],
   ]
-  const lines = fields(entries.map(([label, values = []]) => [label, values.map(printable)]))
+  const lines = fields(
+    entries.map(([label, values = []]) => [label, values.map(printable)]),
+    terminal.columns && terminal.columns - 2,
+    ['Image'],
+  )
   return [terminal.style('bold', name), ...lines.map((text) => `  ${text}`)]
 }
 
