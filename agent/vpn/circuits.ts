@@ -56,8 +56,8 @@ export class Circuits {
   readonly #deps: CircuitsDeps
   /** By `keyOf`. */
   readonly #relayed: Map<string, Relayed>
-  /** The neighbour that has asked, for each circuit that is being built. */
-  readonly #building: string[] = []
+  /** The network and the neighbour that has asked, for each circuit that is being built. */
+  readonly #building = new Set<{ network: string; group: string }>()
   /** Of the circuits that this node is the source of. */
   readonly #renewedMs = new WeakMap<Path, number>()
   #failures: { relays: string[]; atMs: number }[] = []
@@ -132,8 +132,9 @@ export class Circuits {
     if (!this.#mayRelay(circuit)) return writeReply(stream, { error: 'denied' })
     if (!this.#makeRoom(from, circuit)) return writeReply(stream, { error: 'busy' })
     using stack = new DisposableStack()
-    this.#building.push(from)
-    stack.defer(() => void this.#building.splice(this.#building.indexOf(from), 1))
+    const building = { network: circuit.network, group: from }
+    this.#building.add(building)
+    stack.defer(() => void this.#building.delete(building))
     const near = stack.adopt(await this.#freeSocket(), (socket) => socket.close())
     const far = stack.adopt(await this.#freeSocket(), (socket) => socket.close())
     const [nearPort, farPort] = [near.address().port, far.address().port]
@@ -254,18 +255,17 @@ export class Circuits {
       const group = route[route.indexOf(this.#deps.self) - 1] as string
       return key === keyOf(circuit) ? [] : [{ key, network, group, activeMs: untilMs }]
     })
-    const askers = [...this.#building, ...others.map(({ group }) => group)]
-    const own = askers.filter((one) => one === from).length
+    const all = [...this.#building.values().map((one) => ({ ...one, key: undefined, activeMs: 0 })), ...others]
+    const own = all.filter(({ group }) => group === from).length
     if (own >= CIRCUITS_PER_MEMBER_MAX) return false
-    if (askers.length < CIRCUITS_MAX) return true
-    const neighbours = Map.groupBy(
-      others.filter(({ network }) => network === circuit.network),
-      ({ group }) => group,
-    )
-    const greediest = largestGroup(neighbours)
+    if (all.length < CIRCUITS_MAX) return true
+    const neighbours = all.filter(({ network }) => network === circuit.network)
+    const greediest = largestGroup(Map.groupBy(neighbours, ({ group }) => group))
+    const isBuilt = ({ key }: { key: string | undefined }) => key !== undefined
     const leaving =
-      yielding(overShare(others, circuit.network), from) ?? (greediest.length > own + 1 ? greediest[0] : undefined)
-    return leaving !== undefined && this.#relayed.delete(leaving.key)
+      yielding(overShare(all, circuit.network).filter(isBuilt), from) ??
+      (greediest.length > own + 1 ? greediest.find(isBuilt) : undefined)
+    return leaving?.key !== undefined && this.#relayed.delete(leaving.key)
   }
 
   async #freeSocket(): Promise<Socket> {

@@ -1,12 +1,12 @@
 /** From a policy to ranges of ports. The work grows with members times the square of the grants, and others choose both, so each network has a budget. */
-import { covers, entriesBetween } from '../../protocols/membership/policy.ts'
+import { comparisonsMade, covers, entriesBetween } from '../../protocols/membership/policy.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { piecesOf } from '../../protocols/vpn/ports.ts'
 import type { Judged, Membership } from '../identity/membership.ts'
 import type { Ports } from './net/wanted.ts'
 
 /** In comparisons of a request with a grant. About a second. */
-export const STEPS_MAX = 10_000_000
+const STEPS_MAX = 10_000_000
 /** What a decision costs besides those. */
 export const DECISION_STEPS = 64
 
@@ -14,20 +14,22 @@ type Deciding = Pick<Membership, 'policy' | 'self' | 'subjectOf' | 'decide'>
 
 export class OverBudget extends Error {}
 
-/** For one plan of one network. Every method throws OverBudget before it would exceed STEPS_MAX. */
+/** For one plan of one network. Use it without a pause, since it counts all of this thread's comparisons. Throws OverBudget beyond STEPS_MAX. */
 export class GrantedPorts {
   readonly #membership: Deciding
   /** Members to whom the same grants and denials apply get the same ports. */
   readonly #alike = new Map<string, Ports>()
+  readonly #comparisonsBefore = comparisonsMade()
   #steps = 0
 
   constructor(membership: Deciding) {
     this.#membership = membership
   }
 
+  /** For work other than comparisons. */
   spend(steps: number): void {
     this.#steps += steps
-    if (this.#steps > STEPS_MAX) throw new OverBudget()
+    if (this.#steps + comparisonsMade() - this.#comparisonsBefore > STEPS_MAX) throw new OverBudget()
   }
 
   /** What all `clients` may reach at the server. `head` is as for `portsAt`. */
@@ -38,13 +40,12 @@ export class GrantedPorts {
       const from = membership.subjectOf(client)
       return [head, 'net:ping'].map((verb) => entriesBetween(grants, from, to, verb))
     })
-    const steps = found.reduce((sum, { total }) => sum + total, DECISION_STEPS)
-    this.spend(steps)
+    this.spend(found.reduce((sum, { total }) => sum + total, DECISION_STEPS))
     // While it waits for its inviter's revocations, a node gives only itself any rights.
     const isOwn = clients.map(({ key }) => sameBytes(key, membership.self.key))
     const key = JSON.stringify([head, isOwn, found.map(({ places }) => places)])
     const allows = (verb: string) => {
-      this.spend(steps)
+      this.spend(DECISION_STEPS)
       return clients.every((one) => membership.decide(one, server, verb).allowed)
     }
     const ports =

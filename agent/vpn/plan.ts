@@ -144,7 +144,7 @@ export function deniedAt(
       const { places, total } = entriesBetween(grants, subject, router, head)
       const key = places.join()
       const ask = (verb: string) => {
-        budget.spend(2 * total + DECISION_STEPS)
+        budget.spend(DECISION_STEPS)
         return isDenied(subject, verb)
       }
       budget.spend(total + DECISION_STEPS)
@@ -195,12 +195,12 @@ function* routesIn({ site, devices }: Joined): Generator<Route> {
   const { membership } = site.network
   const grants = membership.policy?.statement.grants ?? []
   const granted = new GrantedPorts(membership)
+  const denials = rulesOf(grants).flatMap(({ deny }) => deny.filter((verb) => verb.startsWith('route:offer ')))
   for (const { member, routes } of devices) {
     let isDenied: ((subnet: string) => boolean) | undefined
     const deniedOffers = () => {
       const [from, to] = [membership.subjectOf(member), membership.subjectOf(membership.self)]
-      const { total } = entriesBetween(grants, from, to, 'route:offer')
-      granted.spend(verbsOf(grants).size + total * (total + DECISION_STEPS))
+      granted.spend(verbsOf(grants).size)
       return offerDenied(grants, from, to)
     }
     for (const subnet of routes) {
@@ -209,6 +209,7 @@ function* routesIn({ site, devices }: Joined): Generator<Route> {
         yield { ...route, why: 'route:offer' }
         continue
       }
+      granted.spend(denials.length * DECISION_STEPS)
       isDenied ??= deniedOffers()
       const ports = isDenied(subnet) ? undefined : granted.between([membership.self], member, `route:use ${subnet}`)
       if (ports === undefined) yield { ...route, why: 'denied' }

@@ -18,7 +18,7 @@ import { Turns } from '../turns.ts'
 import { Attempts } from './attempts.ts'
 import { type Candidate, chosenDevices } from './chosen-devices.ts'
 import { Circuits } from './circuits.ts'
-import { fitsHelper } from './fits.ts'
+import { fitsHelper, loadOf } from './fits.ts'
 import { Holes } from './holes.ts'
 import { isUnrelayed } from './link.ts'
 import { allows } from './net/allowed.ts'
@@ -355,17 +355,12 @@ export class Tunnel implements AsyncDisposable {
       const open = this.joined().filter(({ site }) => !this.overloaded.has(site))
       const whole = withVpcs(state, this.joined(), this.#deps.vpcs)
       if (open.length === 0 || fitsHelper(whole, { isShared: open.length > 1 })) return whole
-      const sizes = open.map(
-        (one) =>
-          JSON.stringify(
-            planOf(
-              [one],
-              {},
-              routesOf([one]).filter(({ subnet, peerId }) => this.routers.get(subnet) === peerId),
-            ),
-          ).length,
-      )
-      close((open[sizes.indexOf(Math.max(...sizes))] as Joined).site)
+      const isUsed = ({ subnet, peerId }: Route) => this.routers.get(subnet) === peerId
+      const loads = open.map((one) => {
+        const own = planOf([one], {}, routesOf([one]).filter(isUsed))
+        return 'overBudget' in own ? Number.POSITIVE_INFINITY : loadOf(own)
+      })
+      close((open[loads.indexOf(Math.max(...loads))] as Joined).site)
     }
   }
 

@@ -491,8 +491,16 @@ export function namesIn(grants: readonly Pick<Grant, 'from' | 'to'>[]): string[]
   return [...selectors].flatMap((one) => (one.startsWith('name:') && one !== 'name:*' ? [one.slice(5)] : []))
 }
 
+let comparisons = 0
+
+/** How often `covers` has run. That is nearly all the work of deciding, and unlike time, it is the same on every machine. */
+export function comparisonsMade(): number {
+  return comparisons
+}
+
 /** A `*` after a space or a slash stands for whatever follows. A range covers its ports, and a route without ports covers all. */
 export function covers(pattern: string, verb: string): boolean {
+  comparisons++
   if (pattern === verb || (pattern.endsWith('*') && /[ /]\*$/.test(pattern) && verb.startsWith(pattern.slice(0, -1))))
     return true
   const inner = portVerbOf(verb)

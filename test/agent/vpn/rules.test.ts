@@ -3,7 +3,7 @@ import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { effectsOf } from '../../../agent/members/policy-preview.ts'
 import { LEASES_MAX, servedAmong } from '../../../agent/run/vpc/addresses.ts'
-import { fitsHelper } from '../../../agent/vpn/fits.ts'
+import { fitsHelper, loadOf } from '../../../agent/vpn/fits.ts'
 import { portsAt } from '../../../agent/vpn/granted-ports.ts'
 import { permitted } from '../../../agent/vpn/net/allowed.ts'
 import { ITEMS_MAX, WANTED_BYTES_MAX, type Wanted, wanted } from '../../../agent/vpn/net/wanted.ts'
@@ -231,6 +231,10 @@ describe('the helper', () => {
     const fits = (more: Partial<Wanted>, isShared = false) => fitsHelper({ ...greedy, ...more }, { isShared })
     expect([ITEMS_MAX, ITEMS_MAX + 1].map((count) => fits({ denied: denials(count) }))).toEqual([true, false])
     expect([1, 150].map((ranges) => fits({ input: sets(1_600, ranges) }))).toEqual([true, false])
+    // The larger state has the lesser load.
+    const reached = sets(1_024, 1).map(({ ports }) => ({ to: '10.0.0.0/24', ports }))
+    const crowd = { from: Array.from({ length: 4_000 }, () => inside), ports: { ping: true, tcp: [], udp: [] } }
+    expect(loadOf({ ...greedy, reached })).toBeGreaterThan(loadOf({ ...greedy, input: [crowd] }))
     expect([800, 1_600].map((count) => fits({ input: sets(count, 1) }, true))).toEqual([true, false])
   })
 
