@@ -7,18 +7,16 @@
 
 import { randomUUID } from 'node:crypto'
 import { lookup } from 'node:dns'
-import type { IncomingHttpHeaders, IncomingMessage } from 'node:http'
+import type { Agent, IncomingHttpHeaders, IncomingMessage } from 'node:http'
 import { type LookupFunction, type Socket, SocketAddress } from 'node:net'
-import type { SecureContext } from 'node:tls'
 import { onAbort } from './abort.ts'
 import { isMetadata } from './cloud-metadata.ts'
 import { decompressed } from './compression.ts'
 import { reasonOf } from './error.ts'
+import { threadAgent } from './http/tls-thread.ts'
 import { isLoopbackName, pinnedHost } from './loopback-names.ts'
 import { parseUrl } from './parse-url.ts'
 import { isMetadataName } from './reserved-names.ts'
-import { trustSystemAuthorities } from './system-authorities.ts'
-import { limitedContext } from './tls-context.ts'
 
 /** As in the Fetch standard. */
 const REDIRECTS_MAX = 20
@@ -33,7 +31,7 @@ const POINTS_HERE = 'it points to a local address of this machine, which is not 
 /** How long a server may stay silent while the agent waits for it. Time spent in the reader does not count. */
 const QUIET_MS_MAX = 20_000
 /**
- * What TLS and HTTP may add to a response's body, including what is read ahead. Tiny records or chunks, key updates and interim responses would otherwise keep
+ * What HTTP may add to a response's body, including what is read ahead. Tiny chunks and interim responses would otherwise keep
  * the event loop busy.
  */
 const OVERHEAD = { bytes: 384 * 1024, share: 1 / 8, lookMs: 50 }
@@ -41,19 +39,14 @@ const OVERHEAD = { bytes: 384 * 1024, share: 1 / 8, lookMs: 50 }
 const REPEATED_RATIO_MAX = 64
 /** The same for a content encoding over a file that is compressed already, whose own decoder may be slow. */
 const RECOMPRESSED_RATIO_MAX = 4
-/** Of a server's certificates. Usual chains have 3 to 6 KiB, and this fits about 800 host names. The worst then takes half a second. */
-const CHAIN_BYTES_MAX = 24 * 1024
 /** Responses with a status of 1xx, for one request. */
 const INTERIM_MAX = 8
 /** Connections that wait for reuse, to all servers together. Redirects can name any number of servers. */
 const IDLE_CONNECTIONS_MAX = 64
 /** An attempt at a download that gets no further than this has failed. */
 export const PROGRESS_BYTES_MIN = 64 * 1024
-/**
- * A server chooses the bytes of its TLS ticket, which would go out before any certificate is checked. By pointing its name at another server,
- * it could send that one commands.
- */
-const NO_RESUMPTION = { session: undefined }
+/** As in Node's own pool. */
+const POOL = { keepAlive: true, scheduling: 'lifo', timeout: 5_000 } as const
 /** Decoders by Content-Encoding. */
 const ENCODINGS = new Map<string, Parameters<typeof decompressed>[1]>([
   ['gzip', 'gzip'],
@@ -73,6 +66,7 @@ export const LOOP_ID = `undernet-${randomUUID()}`
 
 /** For each response, and for the connection that it is the latest of: what that had read before, and the size of the body so far. */
 const meters = new WeakMap<Socket | IncomingMessage, Meter>()
+let tlsPool: Agent | undefined
 type Meter = { earlierBytes: number; bodyBytes: number }
 /** Longest idle first. */
 const idle = new Set<Socket>()
@@ -211,14 +205,11 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
     if (literal !== undefined && !isAllowed(literal)) throw new Error(POINTS_HERE)
     // Importing node:http as an ES module loads all of undici. It rejects every other protocol.
     const client = process.getBuiltinModule(url.protocol === 'https:' ? 'node:https' : 'node:http')
-    // A POST cannot be repeated, so it never risks a pooled connection.
     const outgoing = client.request(url, {
       method,
       headers,
       lookup: lookupAmong(isAllowed),
-      ...NO_RESUMPTION,
-      ...(url.protocol === 'https:' && { secureContext: contextForServers() }),
-      ...(method === 'POST' && { agent: false }),
+      agent: agentFor(url, method),
     })
     let incoming: IncomingMessage | undefined
     let hasFailed = false
@@ -269,9 +260,11 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
   })
 }
 
-function contextForServers(): SecureContext {
-  trustSystemAuthorities()
-  return limitedContext(CHAIN_BYTES_MAX)
+/** A POST cannot be repeated, so it never risks a pooled connection. */
+function agentFor({ protocol }: URL, method: string): Agent | false | undefined {
+  if (protocol !== 'https:') return method === 'POST' ? false : undefined
+  tlsPool ??= threadAgent(POOL)
+  return method === 'POST' ? threadAgent() : tlsPool
 }
 
 function lookupAmong(isAllowed: (address: string) => boolean): LookupFunction {
@@ -301,11 +294,11 @@ function limitIdle(socket: Socket): void {
 /** Call for each request. Watches a connection until it closes, also while it waits in the pool. */
 function limitOverhead(socket: Socket): void {
   const isWatched = meters.has(socket)
-  meters.set(socket, { earlierBytes: wireBytesOf(socket), bodyBytes: 0 })
+  meters.set(socket, { earlierBytes: socket.bytesRead, bodyBytes: 0 })
   if (isWatched || socket.destroyed) return
   const looking = setInterval(() => {
     const { earlierBytes, bodyBytes } = meters.get(socket) as Meter
-    if (wireBytesOf(socket) - earlierBytes > bodyBytes * (1 + OVERHEAD.share) + OVERHEAD.bytes)
+    if (socket.bytesRead - earlierBytes > bodyBytes * (1 + OVERHEAD.share) + OVERHEAD.bytes)
       socket.destroy(new Error('it sends too much TLS or HTTP overhead for its data'))
   }, OVERHEAD.lookMs).unref()
   socket.once('close', () => clearInterval(looking))
@@ -320,12 +313,6 @@ function countBody(message: IncomingMessage): void {
     meter.bodyBytes += chunk?.byteLength ?? 0
     return push(chunk)
   }
-}
-
-function wireBytesOf(socket: Socket): number {
-  // Private in Node: the TCP handle below TLS.
-  const tcp = (socket as unknown as { _handle?: { _parent?: { bytesRead: number } } })._handle?._parent
-  return (tcp ?? socket).bytesRead
 }
 
 /** A remote server must not point the agent at forwarded services, other local programs or a cloud's metadata. */

@@ -5,9 +5,9 @@ import { mkdtempDisposableSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { getCACertificates, setDefaultCACertificates, type TLSSocket } from 'node:tls'
+import { getCACertificates, setDefaultCACertificates, TLSSocket } from 'node:tls'
 import { promisify } from 'node:util'
-import { beforeAll, describe, expect, it } from 'vitest'
+import { beforeAll, describe, expect, it, vi } from 'vitest'
 import { type OutboundRequest, send } from '../../agent/outbound.ts'
 import { until } from '../agents.ts'
 import { needs } from '../needs.ts'
@@ -21,9 +21,9 @@ async function get(url: URL, request: Partial<OutboundRequest> = {}): Promise<st
 }
 
 /** A key and its self-signed certificate. */
-function pemFor(address: string, names = 0): string {
+function pemFor(address: string): string {
   const key = '-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout -'
-  const words = `req -x509 ${key} -subj /CN=${address} -addext subjectAltName=IP:${address}${',DNS:one-of-many-hosts.example.org'.repeat(names)}`
+  const words = `req -x509 ${key} -subj /CN=${address} -addext subjectAltName=IP:${address}`
   return execFileSync('openssl', words.split(' '), { encoding: 'utf8', stdio: 'pipe' })
 }
 
@@ -53,11 +53,17 @@ describe('an HTTPS server', needs('openssl'), () => {
     await expect(get(other.url)).rejects.toThrow('does not match')
   })
 
-  it('is refused unread if its certificates are large enough to block the thread', async () => {
-    using many = await rawServer((socket) => socket.end(OK), pemFor('127.0.0.1', 700))
-    using more = await rawServer((socket) => socket.end(OK), pemFor('127.0.0.1', 900))
-    await expect(get(many.url)).rejects.toThrow('self-signed')
-    await expect(get(more.url)).rejects.toThrow('excessive message size')
+  it('has its certificates read in another thread, so that they cannot block this one', async () => {
+    using server = await rawServer((socket) => socket.end(OK), trusted)
+    using connect = vi.spyOn(TLSSocket.prototype, 'connect')
+    expect(await get(server.url)).toBe('ok')
+    expect(connect).not.toHaveBeenCalled()
+  })
+
+  it('is asked again on the same connection', async () => {
+    using server = await rawServer((socket) => socket.write(OK), trusted)
+    for (let nth = 0; nth < 3; nth++) expect(await get(server.url)).toBe('ok')
+    expect(server.sockets.size).toBe(1)
   })
 
   it('is trusted if the system trusts its authority', async () => {

@@ -205,11 +205,20 @@ it('lets no server point it at a cloud’s metadata', async () => {
     const literal = new URL(`http://${one.includes(':') ? `[${one}]` : one}`)
     await expect(get(literal, { namedBy })).rejects.toThrow('local address')
     // Stands for the configured name, which now resolves there.
-    for (const scheme of ['http', 'https'])
-      await expect(get(new URL(`${scheme}://0.0.0.0:${server.url.port}`))).rejects.toThrow('local address')
+    await expect(get(new URL(`http://0.0.0.0:${server.url.port}`))).rejects.toThrow('local address')
   }
   peer.mockReturnValue({ address: '168.63.129.17' })
   expect(await get(new URL(`http://0.0.0.0:${server.url.port}`))).toBe('ok')
+})
+
+it('does not follow the name of an HTTPS server to a cloud’s metadata', async () => {
+  using stack = new DisposableStack()
+  stack.defer(syncBuiltinESMExports)
+  const resolve = (_host: string, _options: object, done: (error: null, found: LookupAddress[]) => void) =>
+    done(null, [{ address: '168.63.129.16', family: 4 }])
+  stack.use(vi.spyOn(dns, 'lookup').mockImplementation(resolve as never))
+  syncBuiltinESMExports()
+  await expect(get(new URL('https://registry.example'))).rejects.toThrow('local address')
 })
 
 it('lets no server point it at the name of a cloud’s metadata, wherever that resolves', async () => {

@@ -16,7 +16,7 @@ import { constants, getPriority, setPriority } from 'node:os'
 import { type ConnectionOptions, connect, type TLSSocket } from 'node:tls'
 import { parentPort, workerData } from 'node:worker_threads'
 import { isPiece, PIECE_BYTES, pieceBytes } from '../../../protocols/pieces/tree.ts'
-import { limitedContext } from '../../tls-context.ts'
+import { contextWithoutCertificates } from './no-certificates.ts'
 
 /** Where a run of pieces goes. */
 export type Place =
@@ -236,7 +236,7 @@ class Connection {
       port,
       noDelay: true,
       // Trust only the pre-shared key: any certificate is rejected unread.
-      secureContext: limitedContext(0, {
+      secureContext: contextWithoutCertificates({
         minVersion: 'TLSv1.3',
         maxVersion: 'TLSv1.3',
         ciphers: suites,

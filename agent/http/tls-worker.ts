@@ -1,0 +1,119 @@
+/**
+ * The thread that speaks TLS to external servers. A server, or anyone on its path, can make OpenSSL work for many seconds on one certificate chain,
+ * before anything is verified: with odd curves, or thousands of name constraints. That must not stop the event loop. See tls-thread.ts.
+ */
+import type { LookupAddress } from 'node:dns'
+import { connect, setDefaultCACertificates, type TLSSocket } from 'node:tls'
+import { type MessagePort, parentPort } from 'node:worker_threads'
+
+export type Opening = {
+  port: MessagePort
+  host: string
+  portNumber: number
+  servername: string
+  addresses: LookupAddress[]
+}
+export type ToTlsWorker = Opening | { authorities: readonly string[] }
+/** On a connection's port. After `bytes`, more follow only when the reader asks with `more`. */
+export type ToConnection = { bytes: Uint8Array } | 'more' | 'end'
+export type FromConnection =
+  | { address: string }
+  | { bytes: Uint8Array }
+  | 'end'
+  | { message: string; code: string | undefined }
+
+/** What is read ahead for a connection. */
+const AHEAD_BYTES = 128 * 1024
+/** What TLS may add to the data. Tiny records or key updates would otherwise keep this thread busy. */
+const OVERHEAD = { bytes: 384 * 1024, share: 1 / 8, lookMs: 50 }
+/** A host whose handshake fails after the thread was blocked this long is not tried for a while. */
+const COSTLY = { blockedMs: 1_000, restMs: 60_000 }
+
+const resting = new Set<string>()
+
+parentPort?.on('message', (message: ToTlsWorker) => {
+  if ('authorities' in message) setDefaultCACertificates(message.authorities)
+  else open(message)
+})
+
+function open({ port, host, portNumber, servername, addresses }: Opening): void {
+  const tell = (message: FromConnection) => port.postMessage(message)
+  if (resting.has(host)) {
+    tell({ message: 'its certificates took too long to read a moment ago', code: undefined })
+    port.close()
+    return
+  }
+  // No session is passed: a server chooses the bytes of its ticket, which would go out before any certificate is checked. By pointing its name at
+  // another server, it could send that one commands.
+  const socket = connect({
+    host,
+    port: portNumber,
+    servername,
+    lookup: (_host, { all }, done) => done(null, all ? addresses : (addresses[0]?.address ?? ''), addresses[0]?.family),
+  })
+  socket.setNoDelay(true).disableRenegotiation()
+  let ahead: Buffer[] = []
+  let [aheadBytes, isWanted] = [0, true]
+  const flush = () => {
+    if (aheadBytes === 0) return
+    tell({ bytes: Buffer.concat(ahead) })
+    ;[ahead, aheadBytes, isWanted] = [[], 0, false]
+  }
+  const wasBlocked = watch(socket)
+  socket.once('secureConnect', () => tell({ address: socket.remoteAddress ?? '' }))
+  socket.on('data', (chunk: Buffer) => {
+    // One read has many records.
+    if (ahead.push(chunk) === 1) setImmediate(() => isWanted && flush())
+    aheadBytes += chunk.byteLength
+    if (aheadBytes >= AHEAD_BYTES) socket.pause()
+    if (aheadBytes >= AHEAD_BYTES && isWanted) flush()
+  })
+  socket.on('end', () => {
+    flush()
+    tell('end')
+  })
+  socket.on('error', (error) => {
+    if (!socket.authorized && wasBlocked()) rest(host)
+    flush()
+    // A host with several addresses fails with one error for each, and no message.
+    const { message, code } = (error instanceof AggregateError ? error.errors[0] : error) as NodeJS.ErrnoException
+    tell({ message, code })
+  })
+  socket.once('close', () => port.close())
+  port.once('close', () => socket.destroy())
+  port.on('message', (message: ToConnection) => {
+    if (message === 'end') socket.end()
+    else if (message !== 'more') socket.write(message.bytes)
+    else {
+      isWanted = true
+      flush()
+      socket.resume()
+    }
+  })
+}
+
+/** Closes a connection with too much overhead. Returns a function that says whether the thread has been blocked since. */
+function watch(socket: TLSSocket): () => boolean {
+  let [lookedMs, wasBlocked] = [performance.now(), false]
+  const isBlocked = () => wasBlocked || performance.now() - lookedMs > COSTLY.blockedMs
+  let [earlierBytes, earnedBytes] = [0, 0]
+  socket.on('data', (chunk: Buffer) => (earnedBytes += chunk.byteLength * (1 + OVERHEAD.share)))
+  const looking = setInterval(() => {
+    ;[wasBlocked, lookedMs] = [isBlocked(), performance.now()]
+    // Private in Node: the TCP handle below TLS.
+    const wireBytes =
+      (socket as unknown as { _handle?: { _parent?: { bytesRead: number } } })._handle?._parent?.bytesRead ?? 0
+    if (wireBytes - earlierBytes > earnedBytes + OVERHEAD.bytes)
+      socket.destroy(new Error('it sends too much TLS or HTTP overhead for its data'))
+    // What is not used is not saved up.
+    else if (wireBytes - earlierBytes < earnedBytes) [earlierBytes, earnedBytes] = [wireBytes, 0]
+  }, OVERHEAD.lookMs)
+  socket.once('close', () => clearInterval(looking))
+  return isBlocked
+}
+
+function rest(host: string): void {
+  if (resting.has(host)) return
+  resting.add(host)
+  setTimeout(() => resting.delete(host), COSTLY.restMs)
+}
