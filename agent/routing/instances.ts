@@ -7,7 +7,6 @@
  *
  * An instance whose node said goodbye or fell silent is not visible, but `away` for a while: its agent may only be restarting.
  */
-import { hexOf } from '../../protocols/hex.ts'
 import type { Member } from '../../protocols/membership/certificate.ts'
 import type { Decision, Subject } from '../../protocols/membership/policy.ts'
 import { isGoodName } from '../../protocols/membership/words.ts'
@@ -31,7 +30,7 @@ const AWAY_MAX = 1_000
 
 export type InstancesOptions = {
   records: Pick<Records, 'list' | 'guard' | 'onChange' | 'now' | 'publisher'>
-  members: Pick<Members, 'of' | 'nameOf' | 'onChange'>
+  members: Pick<Members, 'of' | 'nameOf' | 'announcing' | 'onChange'>
   membership: {
     readonly name: string
     readonly self: Subject
@@ -62,7 +61,7 @@ type Known = {
 export class Instances implements Disposable {
   readonly #options: InstancesOptions
   readonly #steadyMs: () => number
-  /** By service, then by publisher. */
+  /** By service, then by publisher (see keyOf). */
   readonly #known = new Map<string, Map<string, Known>>()
   /** How many of them each publisher has. */
   readonly #counts = new Map<string, number>()
@@ -110,23 +109,25 @@ export class Instances implements Disposable {
     return [...this.#known.keys()]
   }
 
-  /** Unordered. */
-  of(service: string): Instance[] {
+  /** Unordered. With `node`, only those of the members that it may mean, at a cost that does not depend on how many others offer the service. */
+  of(service: string, node?: string): Instance[] {
     const now = this.#options.records.now()
     const steadyMs = this.#steadyMs()
-    const all = [...(this.#known.get(service)?.values() ?? [])]
-    return all.flatMap((known) => {
+    return this.#knownOf(service, node).flatMap((known) => {
       const member = isExpired(known, now, steadyMs) ? undefined : this.#member(known)
       return member === undefined ? [] : [this.#view(known, member)]
     })
   }
 
-  /** Instances that worked until their node went away, less than AWAY_MS_MAX ago. They count as draining. */
-  away(service: string): Instance[] {
+  /** Instances that worked until their node went away, less than AWAY_MS_MAX ago. They count as draining. `node` is as for of(). */
+  away(service: string, node?: string): Instance[] {
     const now = this.#options.records.now()
     const steadyMs = this.#steadyMs()
-    const unswept = [...(this.#known.get(service)?.values() ?? [])].filter((known) => isExpired(known, now, steadyMs))
-    const gone = this.#away.values().filter(({ body }) => body.offer.service === service)
+    const unswept = this.#knownOf(service, node).filter((known) => isExpired(known, now, steadyMs))
+    const gone =
+      node === undefined
+        ? this.#away.values().filter(({ body }) => body.offer.service === service)
+        : this.#keysOf(node).flatMap((key) => this.#away.get(`${key} ${service}`) ?? [])
     return [...unswept, ...gone].flatMap((known) => {
       const member = mayReturn(known, steadyMs) ? this.#member(known) : undefined
       return member === undefined ? [] : [{ ...this.#view(known, member), state: 'draining' as const }]
@@ -174,6 +175,18 @@ export class Instances implements Disposable {
     return () => void this.#listeners.delete(listener)
   }
 
+  #knownOf(service: string, node: string | undefined): Known[] {
+    const all = this.#known.get(service)
+    if (all === undefined) return []
+    return node === undefined ? [...all.values()] : this.#keysOf(node).flatMap((key) => all.get(key) ?? [])
+  }
+
+  /** `node` is a peer id or a name. One bearer is enough: if a name has several, all go by their peer ids. */
+  #keysOf(node: string): string[] {
+    const bearer = this.#options.members.announcing(node).find(({ hasName }) => hasName)
+    return [...new Set([node, bearer?.peerId ?? node].map(keyOf))]
+  }
+
   /** Returns whether listeners need to know. */
   #apply(change: Change): boolean {
     const { kind, name, publisher } = change
@@ -185,7 +198,8 @@ export class Instances implements Disposable {
 
   /** Returns whether the instance or its state changed. */
   #store({ name, publisher, record, cause }: Change): boolean {
-    const key = hexOf(publisher)
+    const peerId = peerIdOf(publisher)
+    const key = keyOf(peerId)
     const before = this.#known.get(name)?.get(key)
     const body = record === undefined || record.deleted ? undefined : serviceIn(record)
     if (record === undefined) return this.#drop(name, key, { isAway: cause === 'expired' })
@@ -199,7 +213,7 @@ export class Instances implements Disposable {
     const { issued, expires } = record
     const known: Known = {
       publisher,
-      peerId: peerIdOf(publisher),
+      peerId,
       body: { ...body, offer: { node, service, proto, port, labels, weight, since } },
       id,
       expires,
@@ -249,18 +263,18 @@ export class Instances implements Disposable {
 
   /** Whether lookups show such an instance, or last did. Ask before dropping it. */
   #isVisible(publisher: Uint8Array, service: string): boolean {
-    const cached = this.#allowed.get(`${hexOf(publisher)} ${service}`)
+    const cached = this.#allowed.get(`${keyOf(peerIdOf(publisher))} ${service}`)
     if (cached !== undefined) return cached
     const member = this.#options.members.of(publisher)
     return member !== undefined && this.mayOffer(member, service)
   }
 
   /** The publisher, if it is a member that may offer this service to this node. */
-  #member({ publisher, body }: Known): Member | undefined {
+  #member({ publisher, peerId, body }: Known): Member | undefined {
     const member = this.#options.members.of(publisher)
     if (member === undefined) return undefined
     const { service } = body.offer
-    const key = `${hexOf(publisher)} ${service}`
+    const key = `${keyOf(peerId)} ${service}`
     const isAllowed = this.#allowed.get(key) ?? this.mayOffer(member, service)
     this.#allowed.set(key, isAllowed)
     return isAllowed ? member : undefined
@@ -331,6 +345,11 @@ export class Instances implements Disposable {
       for (const listener of this.#listeners) listener()
     })
   }
+}
+
+/** Host names lose the case of a peer id. What remains is still far too long for anyone to find two keys that share it. */
+function keyOf(peerId: string): string {
+  return peerId.toLowerCase()
 }
 
 function mayReturn({ body, receivedMs }: Known, steadyMs: number): boolean {

@@ -334,7 +334,7 @@ export class Router implements AsyncDisposable {
 function withAway(instances: Instances): ServiceSource['instances'] {
   return {
     services: () => instances.services(),
-    of: (service) => [...instances.of(service), ...instances.away(service)],
+    of: (service, node) => [...instances.of(service, node), ...instances.away(service, node)],
     onChange: (listener) => instances.onChange(listener),
   }
 }

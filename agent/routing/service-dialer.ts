@@ -132,7 +132,7 @@ export class ServiceDialer implements TunnelDialer, Disposable {
   candidates(target: Target): Instance[] {
     const { network: name, service, sticky } = target
     const network = this.#network(name)
-    const all = preferAllowed(network.instances.of(service).filter((one) => isMeant(target, one)))
+    const all = preferAllowed(network.instances.of(service, target.node).filter((one) => isMeant(target, one)))
     const shown = serviceName(target)
     if (all.length === 0) {
       throw new AgentError('not-found', `no member offers ${shown}`, {
@@ -358,7 +358,7 @@ function isMeant({ node, admits }: Target, instance: Instance): boolean {
 /** An instance that is worth waiting for. */
 function awaitedOf(target: Target, network: RoutedNetwork, failures: readonly Failure[]): Instance | undefined {
   const missing = failures.flatMap(({ instance, isMissing }) => (isMissing && isUsable(instance) ? [instance] : []))
-  return [...missing, ...network.instances.away(target.service)].find(
+  return [...missing, ...network.instances.away(target.service, target.node)].find(
     (one) => one.proto !== 'udp' && isMeant(target, one) && network.mayUse(one),
   )
 }

@@ -59,7 +59,8 @@ export type ServiceSource = {
   readonly name: string
   readonly instances: {
     services(): string[]
-    of(service: string): Instance[]
+    /** With `node`, it may leave out the instances of other members. */
+    of(service: string, node?: string): Instance[]
     onChange(listener: () => void): () => void
   }
 }
@@ -109,7 +110,7 @@ export class Services implements ServiceNames {
   }
 
   #resolved(network: string, service: string, label?: string): Resolved | undefined {
-    const all = this.#sources.get(network)?.source.instances.of(service) ?? []
+    const all = this.#sources.get(network)?.source.instances.of(service, label) ?? []
     // Host names lose the case of a peer id. It goes before a member whose name imitates it.
     const node =
       label && (all.find((one) => one.node === one.peerId && one.node.toLowerCase() === label)?.node ?? label)

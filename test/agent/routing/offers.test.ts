@@ -4,7 +4,7 @@ import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { Instances } from '../../../agent/routing/instances.ts'
 import { type Offering, Offers } from '../../../agent/routing/offers.ts'
-import { AWAY_MS_MAX } from '../../../agent/routing/services.ts'
+import { AWAY_MS_MAX, Services } from '../../../agent/routing/services.ts'
 import { decide, type Grant } from '../../../protocols/membership/policy.ts'
 import { makeServiceBody, OFFERS_PER_NODE_MAX, SERVICE_KIND } from '../../../protocols/service/service.ts'
 import { makeStore, recordBy } from '../catalog/catalog.ts'
@@ -28,7 +28,9 @@ function makeNode() {
     gone: new Set<string>(),
     steadyMs: 0,
     told: 0,
+    lookups: 0,
     isConnected: false,
+    aliceName: 'alice',
     stated: undefined as Record<string, string> | undefined,
   }
   const listeners = { members: new Set<() => void>(), policy: new Set<() => void>() }
@@ -45,7 +47,11 @@ function makeNode() {
         state.gone.has(peerIdOf(publisher))
           ? undefined
           : ({ key: publisher, name: nameOf(publisher), labels: { zone: 'a' } } as never),
-      nameOf: (peerId) => (peerId === alice.peerId ? 'alice' : 'me'),
+      nameOf: (peerId) => {
+        state.lookups++
+        return peerId === alice.peerId ? state.aliceName : 'me'
+      },
+      announcing: (name) => (name === 'alice' ? [{ peerId: alice.peerId, hasName: true } as never] : []).values(),
       onChange: on(listeners.members) as never,
     },
     membership: {
@@ -74,9 +80,9 @@ function makeNode() {
   const change = (which: keyof typeof listeners) => {
     for (const listener of listeners[which]) listener()
   }
-  const hear = (more: object = {}, seq = 1, leaseMs = LEASE_MS) => {
+  const hear = (more: object = {}, seq = 1, leaseMs = LEASE_MS, by = alice) => {
     const offer = {
-      node: alice.publicKey,
+      node: by.publicKey,
       service: 'web',
       proto: 'tcp' as const,
       port: 80,
@@ -86,7 +92,7 @@ function makeNode() {
     }
     const body = makeServiceBody({ ...offer, ...more }, 'healthy')
     const fields = { kind: SERVICE_KIND, name: 'web', seq, body, issued: store.clock.at, leaseMs }
-    return store.records.accept(recordBy(alice, fields).bytes)
+    return store.records.accept(recordBy(by, fields).bytes)
   }
   const nodes = () => instances.of('web').map(({ node, state: health }) => `${node} ${health}`)
   return { ...store, state, instances, start, change, hear, apply, nodes }
@@ -185,6 +191,28 @@ describe('an offer', () => {
 })
 
 describe('an instance', () => {
+  it('is found by its member without looking at the others, for as long as that name holds', () => {
+    const node = makeNode()
+    const services = new Services({ byDefault: () => undefined })
+    services.add({ name: 'home', instances: node.instances })
+    const found = (label: string) => services.resolve(`web.${label}.home`)?.instances.map(({ peerId }) => peerId)
+    for (let nth = 0; nth < 20; nth++) node.hear({}, 1, LEASE_MS, ephemeralNodeKey())
+    node.hear()
+    expect(node.nodes()).toHaveLength(21)
+    node.state.lookups = 0
+    expect([found('alice'), node.state.lookups]).toEqual([[alice.peerId], 1])
+    node.state.aliceName = alice.peerId
+    expect([found('alice'), found(alice.peerId)]).toEqual([undefined, [alice.peerId]])
+    node.state.steadyMs += LEASE_MS + 1
+    expect(node.instances.away('web', alice.peerId)).toHaveLength(1)
+    node.instances.offline()
+    expect(node.instances.away('web', alice.peerId), 'after a sweep').toHaveLength(1)
+    node.hear({}, 2)
+    expect(found(alice.peerId)).toHaveLength(1)
+    node.state.gone.add(alice.peerId)
+    expect(found(alice.peerId)).toBeUndefined()
+  })
+
   it('has no zone once that label is removed, whatever the certificate says', () => {
     const node = makeNode()
     node.hear()
