@@ -35,6 +35,7 @@ import type { Target, TunnelDialer } from '../routing/dialer.ts'
 import { isInternal, normalName, serviceName } from '../routing/internal-names.ts'
 import type { Resolved, ServiceNames } from '../routing/services.ts'
 import { endWith, reset, splice } from '../routing/splice.ts'
+import { TimeSlice } from '../slices.ts'
 import { sendTo } from '../udp.ts'
 import { type Destinations, siteOf } from './destination.ts'
 import type { LowPort } from './low-ports.ts'
@@ -127,6 +128,7 @@ export class NameListeners implements AsyncDisposable {
   readonly #servers = new ServerPorts(() => this.#now())
   readonly #stopping = new AbortController()
   readonly #connections = new ConnectionLimit(CONNECTIONS_MAX)
+  readonly #slice = new TimeSlice()
   readonly #unsubscribe: () => void
   readonly #timers: NodeJS.Timeout[]
   #isFollowing = false
@@ -334,9 +336,10 @@ export class NameListeners implements AsyncDisposable {
     }
   }
 
-  /** Reconciles the listeners of recently used names with the current offers. */
+  /** Reconciles the listeners of recently used names with the current offers. In slices, since members decide how much work that is. */
   async #follow(): Promise<void> {
     for (const { name, usedMs } of this.#init.addresses.usedSince(this.#now() - HOLD_MS)) {
+      await this.#slice.turn()
       const resolved = this.#resolve(isListed(name) ? name.slice(LISTED_PREFIX.length) : name)
       const entry = this.#entries.get(name)
       if (entry !== undefined) {

@@ -79,6 +79,22 @@ async function addressOf(listeners: NameListeners, name = 'web.home.internal'): 
 }
 
 describe('a name', () => {
+  it('is followed in slices, so that costly ones do not block the event loop', async () => {
+    const names = ['a', 'b', 'c', 'd']
+    const offers = names.map((service) => instance({ service, port }))
+    services.set(...offers)
+    const listeners = start()
+    for (const name of names) await listeners.hold(`${name}.home.internal`)
+    using resolve = vi.spyOn(services, 'resolve').mockImplementation(() => {
+      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 10)
+      return undefined
+    })
+    services.set(...offers)
+    await new Promise(setImmediate)
+    expect(resolve.mock.calls.length).toBeLessThan(names.length)
+    await until(() => resolve.mock.calls.length === names.length, { what: 'all are followed' })
+  })
+
   it('takes no port before somebody asks for it: members cannot take ports here by offering something', async () => {
     const listeners = start()
     addresses.use('web.home.internal', nowMs - 2 * HOUR_MS, { network: 'home', payer: 'pear' })
