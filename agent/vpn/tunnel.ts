@@ -2,8 +2,8 @@
  * The VPN while it is up: keeps the helper's state in line with records and grants, and WireGuard's endpoints on the best paths. Disposing
  * of it changes nothing on the machine, so the tunnel goes on while the agent restarts.
  */
+
 import { hexOf } from '../../protocols/hex.ts'
-import { delegatesOf, isJoint } from '../../protocols/membership/certificate.ts'
 import { CIRCUIT_LEASE_MS, decodeVpnRequest, MESSAGE_BYTES_MAX } from '../../protocols/vpn/exchange.ts'
 import { PROBE_ID_AT, probeIdOf, probeKeys, publicKeyOf } from '../../protocols/vpn/probe.ts'
 import { type DeviceBody, LINKS_MAX, RTT_MS_MAX } from '../../protocols/vpn/records.ts'
@@ -11,7 +11,7 @@ import { withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { NodeKey } from '../identity/node-key.ts'
 import type { Log } from '../log.ts'
-import { inTurns } from '../mesh/limits/yielding.ts'
+import { delegateShareOf, inTurns } from '../mesh/limits/yielding.ts'
 import type { StunClient } from '../mesh/nat/stun-client.ts'
 import type { TunnelStream } from '../routing/tunnel-stream.ts'
 import { Turns } from '../turns.ts'
@@ -293,10 +293,8 @@ export class Tunnel implements AsyncDisposable {
   }
 
   #candidateOf({ network }: Site, { member: { peerId, chain } }: Device): Candidate {
-    const [peer, [delegate]] = [this.peers.get(peerId), delegatesOf(chain)]
-    // A delegate can make up earlier issuers, so only the signer counts. Those that the root key has renewed with several share one part.
-    const isUnclear = chain.delegation === undefined && isJoint(chain)
-    const candidate = { peerId, network: network.id, delegate: isUnclear ? 'several' : delegate && hexOf(delegate) }
+    const peer = this.peers.get(peerId)
+    const candidate = { peerId, network: network.id, delegate: delegateShareOf(chain) }
     if (peerId === this.#deps.settings.choices.exit?.peerId) return { ...candidate, use: 'exit' }
     if (peer?.link.isBusy || network.memberOf(peerId) !== undefined) return { ...candidate, use: 'connected' }
     return { ...candidate, use: peer ? 'placed' : 'none' }
