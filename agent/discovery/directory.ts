@@ -8,9 +8,7 @@ import { takeTurn } from '../http/user-turns.ts'
 import type { Listed } from '../names/name-listeners.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import { type Instance, isUsable, preferAllowed, type Resolved, type ServiceNames } from '../routing/services.ts'
-
-/** Per service. Each endpoint needs a listener. */
-const ENDPOINTS_MAX = 256
+import { chosenInstances, chosenServices, type DelegateOf } from './listing.ts'
 
 export type Endpoint = Listed & { instance: Instance }
 export type Service = {
@@ -32,6 +30,9 @@ type Init = {
   hold: (name: string) => Promise<Listed | undefined>
   /** Zone of this node in a network. */
   zoneIn: (network: string) => string | undefined
+  delegateOf: DelegateOf
+  /** Called for each list, with the services for which it had no room. */
+  onListed: (leftOut: Resolved[]) => void
 }
 
 type Client = { socket: Socket; isWaiting: () => boolean }
@@ -50,10 +51,13 @@ export class Directory {
     return new Directory(this.#init, { socket, isWaiting })
   }
 
-  /** Sorted by name. UDP services are omitted, because Envoy and similar clients connect over TCP. */
+  /** Sorted by name, and short enough for one request to name them all. */
   list(): Service[] {
-    const found = this.#init.services.list().flatMap((resolved) => this.#serviceOf(resolved) ?? [])
-    return found.sort((a, b) => (a.name < b.name ? -1 : 1))
+    const { services, delegateOf, onListed } = this.#init
+    const all = services.list().flatMap((resolved) => streamsOf(resolved) ?? [])
+    const chosen = new Set(chosenServices(all, delegateOf))
+    onListed(all.filter((one) => !chosen.has(one)))
+    return Array.from(chosen, serviceOf).sort((a, b) => (a.name < b.name ? -1 : 1))
   }
 
   /** Accepts any form of the name. Undefined if no member offers the service. */
@@ -62,7 +66,8 @@ export class Directory {
     try {
       const lasting = this.#init.lastingName(name)
       const resolved = lasting === undefined ? undefined : this.#init.services.resolve(lasting)
-      return resolved && this.#serviceOf(resolved)
+      const streams = resolved && streamsOf(resolved)
+      return streams && serviceOf(streams)
     } catch (error) {
       if (error instanceof AgentError) return undefined
       throw error
@@ -72,7 +77,7 @@ export class Directory {
   /** Starts listening for a service's instances and returns their addresses. Omits instances whose port could not be bound. */
   async endpointsOf({ instances }: Service): Promise<Endpoint[]> {
     const endpoints: Endpoint[] = []
-    for (const instance of instances.slice(0, ENDPOINTS_MAX)) {
+    for (const instance of chosenInstances(instances, this.#init.delegateOf)) {
       if (!(await this.#isWantedNextTurn())) break
       const held = await this.#init.hold(serviceName(instance))
       if (held !== undefined) endpoints.push({ instance, ...held })
@@ -94,17 +99,21 @@ export class Directory {
     if (client?.isWaiting()) await takeTurn(client.socket)
     return client?.isWaiting() ?? true
   }
+}
 
-  #serviceOf({ network, service, node, instances }: Resolved): Service | undefined {
-    const streams = preferAllowed(instances).filter(({ proto }) => proto !== 'udp')
-    if (streams.length === 0) return undefined
-    const usable = streams.filter(isUsable)
-    return {
-      name: serviceName({ service, node, network }),
-      network,
-      service,
-      isHttp: (usable.length > 0 ? usable : streams).every(({ proto }) => proto === 'http'),
-      instances: usable.sort((a, b) => (a.peerId < b.peerId ? -1 : 1)),
-    }
+/** UDP instances are omitted, because Envoy and similar clients connect over TCP. Undefined if no other remains. */
+function streamsOf(resolved: Resolved): Resolved | undefined {
+  const instances = preferAllowed(resolved.instances).filter(({ proto }) => proto !== 'udp')
+  return instances.length === 0 ? undefined : { ...resolved, instances }
+}
+
+function serviceOf({ network, service, node, instances: streams }: Resolved): Service {
+  const usable = streams.filter(isUsable)
+  return {
+    name: serviceName({ service, node, network }),
+    network,
+    service,
+    isHttp: (usable.length > 0 ? usable : streams).every(({ proto }) => proto === 'http'),
+    instances: usable.sort((a, b) => (a.peerId < b.peerId ? -1 : 1)),
   }
 }

@@ -2,17 +2,15 @@
  * Maps services to xDS v3 resources: a cluster and its endpoints for each service, a listener and routes for proxyless clients (gRPC), and a single
  * Envoy listener that routes to all `http` services by Host.
  *
- * A service can be requested by any form of its name, even `web` on a node in one network. A request without names gets all services.
+ * A service can be requested by any form of its name, even `web` on a node in one network. A request without names gets the services that
+ * are listed (listing.ts).
  */
 import { createHash } from 'node:crypto'
 import type { Directory, Endpoint, Service } from './directory.ts'
+import { NAMES_LENGTH_MAX, NAMES_MAX } from './listing.ts'
 import type { Json } from './protobuf.ts'
 import { CONNECTION_MANAGER, type ResourceKind, ROUTER, TYPE_URLS } from './xds-schema.ts'
 
-/** Per kind. Envoy names every cluster that it knows. */
-export const NAMES_MAX = 2_048
-/** Of all names of one kind together, which a stream keeps in memory and a response repeats. */
-const NAMES_LENGTH_MAX = 128 * 1024
 /** A host name and a port. Any other character can double the memory that a name takes. */
 const NAME = /^[ -~]{1,260}$/
 /** Where Envoy serves all `http` services if it gets its listeners from the agent. */
@@ -56,8 +54,8 @@ export function boundedNames(names: readonly string[]): string[] {
 }
 
 async function allOf(kind: ResourceKind, way: Way, directory: Directory): Promise<Resource[]> {
-  const services = directory.list()
   if (kind === 'listeners') return [envoyListener(way)]
+  const services = directory.list()
   if (kind === 'routes') return [envoyRoutes(services)]
   return await Promise.all(services.map((service) => resourceOf(kind, service.name, service, way, directory)))
 }

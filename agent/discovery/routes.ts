@@ -11,8 +11,9 @@ import { queueLongTask, takeTurn } from '../http/user-turns.ts'
 import { parseJson } from '../parse-json.ts'
 import { NAME_LENGTH_MAX } from '../routing/internal-names.ts'
 import type { Directory, Endpoint, Service } from './directory.ts'
+import { NAMES_MAX } from './listing.ts'
 import type { Json } from './protobuf.ts'
-import { boundedNames, NAMES_MAX, snapshotOf } from './resources.ts'
+import { boundedNames, snapshotOf } from './resources.ts'
 import { RESOURCE_KINDS, type ResourceKind, TYPE_URLS } from './xds-schema.ts'
 
 /** Envoy lists its extensions in every request, which takes about 100 KB. */

@@ -1,10 +1,13 @@
 /** Services for tests of discovery: instances on loopback, as they are set. */
 import { Directory } from '../../../agent/discovery/directory.ts'
+import type { Resolved } from '../../../agent/routing/services.ts'
 import { FakeServices } from '../routing/fake-services.ts'
 
-export function fakeDirectory(zone?: string): { services: FakeServices; directory: Directory; held: Set<string> } {
+/** An instance's label `delegate` stands for the issuer of its member. */
+export function fakeDirectory(zone?: string) {
   const services = new FakeServices()
   const held = new Set<string>()
+  const listed = { leftOut: [] as Resolved[] }
   const directory = new Directory({
     services,
     lastingName: (name) => name,
@@ -14,6 +17,8 @@ export function fakeDirectory(zone?: string): { services: FakeServices; director
       return name.startsWith('taken.') || port === undefined ? undefined : { address: '127.0.0.1', port }
     },
     zoneIn: () => zone,
+    delegateOf: ({ labels }) => labels.delegate,
+    onListed: (leftOut) => void Object.assign(listed, { leftOut }),
   })
-  return { services, directory, held }
+  return { services, directory, held, listed }
 }

@@ -140,6 +140,8 @@ describe('resources', () => {
       lastingName: () => 'web',
       hold: async () => undefined,
       zoneIn: () => undefined,
+      delegateOf: () => undefined,
+      onListed: () => undefined,
     })
     const spellings = Array.from({ length: 500 }, (_, nth) => `spelling-${nth}`)
     expect((await snapshotOf('endpoints', spellings, 'rest', same)).resources).toHaveLength(8)
