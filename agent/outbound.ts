@@ -224,7 +224,7 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
     // Node removes its own listener for a moment while a connection returns to the pool.
     outgoing.on('socket', (socket) => socket.off('error', ignore).on('error', ignore))
     outgoing.on('socket', (socket) => {
-      // A pooled connection needs no lookup. Nothing has been sent yet.
+      // A pooled connection needs no lookup, and has not sent this request yet.
       const check = () => {
         if (!isAllowed(socket.remoteAddress ?? '')) fail(new Error(POINTS_HERE))
       }

@@ -1,4 +1,5 @@
 /** HTTPS connections whose TLS runs in another thread (tls-worker.ts). Node's HTTP client takes them for sockets. */
+import { ADDRCONFIG } from 'node:dns'
 import type { Agent, AgentOptions } from 'node:https'
 import { isIP, type LookupFunction } from 'node:net'
 import { Duplex } from 'node:stream'
@@ -52,7 +53,7 @@ class ThreadSocket extends Duplex {
         this.destroy(cause as Error)
       }
     }
-    if (isIP(host) === 0) lookup(host, { all: true }, open)
+    if (isIP(host) === 0) lookup(host, { all: true, hints: ADDRCONFIG }, open)
     else open(null, [])
   }
 
@@ -64,6 +65,11 @@ class ThreadSocket extends Duplex {
   unref(): void {
     this.#channel.port1.unref()
     this.#timer?.refresh()
+  }
+
+  /** For a response that ends its connection. The server might never close its side. */
+  destroySoon(): void {
+    this.destroy()
   }
 
   setKeepAlive(): void {

@@ -26,30 +26,34 @@ export type FromConnection =
 const AHEAD_BYTES = 128 * 1024
 /** What TLS may add to the data. Tiny records or key updates would otherwise keep this thread busy. */
 const OVERHEAD = { bytes: 384 * 1024, share: 1 / 8, lookMs: 50 }
-/** A host whose handshake fails after the thread was blocked this long is not tried for a while. */
-const COSTLY = { blockedMs: 1_000, restMs: 60_000 }
 
-const resting = new Set<string>()
+// A small buffer would be sent with all 64 KiB of Node's pool.
+Buffer.poolSize = 0
 
 parentPort?.on('message', (message: ToTlsWorker) => {
-  if ('authorities' in message) setDefaultCACertificates(message.authorities)
-  else open(message)
+  if ('authorities' in message) {
+    setDefaultCACertificates(message.authorities)
+    return
+  }
+  try {
+    open(message)
+  } catch (error) {
+    message.port.postMessage(faultOf(error))
+    message.port.close()
+  }
 })
 
 function open({ port, host, portNumber, servername, addresses }: Opening): void {
   const tell = (message: FromConnection) => port.postMessage(message)
-  if (resting.has(host)) {
-    tell({ message: 'its certificates took too long to read a moment ago', code: undefined })
-    port.close()
-    return
-  }
   // No session is passed: a server chooses the bytes of its ticket, which would go out before any certificate is checked. By pointing its name at
   // another server, it could send that one commands.
   const socket = connect({
     host,
     port: portNumber,
     servername,
-    lookup: (_host, { all }, done) => done(null, all ? addresses : (addresses[0]?.address ?? ''), addresses[0]?.family),
+    // Not at once: Node throws if a connection fails before `connect` returns.
+    lookup: (_host, { all }, done) =>
+      void setImmediate(done, null, all ? addresses : (addresses[0]?.address ?? ''), addresses[0]?.family),
   })
   socket.setNoDelay(true).disableRenegotiation()
   let ahead: Buffer[] = []
@@ -59,7 +63,7 @@ function open({ port, host, portNumber, servername, addresses }: Opening): void 
     tell({ bytes: Buffer.concat(ahead) })
     ;[ahead, aheadBytes, isWanted] = [[], 0, false]
   }
-  const wasBlocked = watch(socket)
+  limitOverhead(socket)
   socket.once('secureConnect', () => tell({ address: socket.remoteAddress ?? '' }))
   socket.on('data', (chunk: Buffer) => {
     // One read has many records.
@@ -73,11 +77,8 @@ function open({ port, host, portNumber, servername, addresses }: Opening): void 
     tell('end')
   })
   socket.on('error', (error) => {
-    if (!socket.authorized && wasBlocked()) rest(host)
     flush()
-    // A host with several addresses fails with one error for each, and no message.
-    const { message, code } = (error instanceof AggregateError ? error.errors[0] : error) as NodeJS.ErrnoException
-    tell({ message, code })
+    tell(faultOf(error))
   })
   socket.once('close', () => port.close())
   port.once('close', () => socket.destroy())
@@ -92,14 +93,10 @@ function open({ port, host, portNumber, servername, addresses }: Opening): void 
   })
 }
 
-/** Closes a connection with too much overhead. Returns a function that says whether the thread has been blocked since. */
-function watch(socket: TLSSocket): () => boolean {
-  let [lookedMs, wasBlocked] = [performance.now(), false]
-  const isBlocked = () => wasBlocked || performance.now() - lookedMs > COSTLY.blockedMs
+function limitOverhead(socket: TLSSocket): void {
   let [earlierBytes, earnedBytes] = [0, 0]
   socket.on('data', (chunk: Buffer) => (earnedBytes += chunk.byteLength * (1 + OVERHEAD.share)))
   const looking = setInterval(() => {
-    ;[wasBlocked, lookedMs] = [isBlocked(), performance.now()]
     // Private in Node: the TCP handle below TLS.
     const wireBytes =
       (socket as unknown as { _handle?: { _parent?: { bytesRead: number } } })._handle?._parent?.bytesRead ?? 0
@@ -109,11 +106,10 @@ function watch(socket: TLSSocket): () => boolean {
     else if (wireBytes - earlierBytes < earnedBytes) [earlierBytes, earnedBytes] = [wireBytes, 0]
   }, OVERHEAD.lookMs)
   socket.once('close', () => clearInterval(looking))
-  return isBlocked
 }
 
-function rest(host: string): void {
-  if (resting.has(host)) return
-  resting.add(host)
-  setTimeout(() => resting.delete(host), COSTLY.restMs)
+function faultOf(error: unknown): FromConnection {
+  // A host with several addresses fails with one error for each, and no message.
+  const { message, code } = (error instanceof AggregateError ? error.errors[0] : error) as NodeJS.ErrnoException
+  return { message, code }
 }

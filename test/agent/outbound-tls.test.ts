@@ -1,7 +1,9 @@
 /** The client for external servers over HTTPS: certificates are checked, and a broken connection costs one request. */
 import { execFile, execFileSync } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
+import dns, { type LookupAddress } from 'node:dns'
 import { mkdtempDisposableSync, writeFileSync } from 'node:fs'
+import { syncBuiltinESMExports } from 'node:module'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -58,6 +60,40 @@ describe('an HTTPS server', needs('openssl'), () => {
     using connect = vi.spyOn(TLSSocket.prototype, 'connect')
     expect(await get(server.url)).toBe('ok')
     expect(connect).not.toHaveBeenCalled()
+  })
+
+  it('loses a connection that it has declared closed', async () => {
+    const closing = OK.replace('\r\n', '\r\nconnection: close\r\n')
+    using server = await rawServer((socket) => {
+      socket.allowHalfOpen = true
+      socket.write(closing)
+      // Only a closed socket refuses this.
+      socket.once('end', () => {
+        const writing = setInterval(() => socket.write('x'), 10)
+        socket.once('close', () => clearInterval(writing))
+      })
+    }, trusted)
+    expect(await get(server.url)).toBe('ok')
+    await until(() => server.sockets.size === 0, { what: 'the connection is closed' })
+  })
+
+  it('makes us keep no more than it has sent', async () => {
+    using server = await rawServer((socket) => socket.write(OK), trusted)
+    const [chunk] = await Array.fromAsync((await send(server.url, { signal })).body())
+    expect(chunk?.buffer.byteLength).toBeLessThanOrEqual(OK.length)
+  })
+
+  it('fails alone if there is no route to it', async () => {
+    using server = await rawServer((socket) => socket.write(OK), trusted)
+    await get(server.url)
+    using stack = new DisposableStack()
+    stack.defer(syncBuiltinESMExports)
+    const resolve = (_host: string, _options: object, done: (error: null, found: LookupAddress[]) => void) =>
+      done(null, [{ address: '224.0.0.1', family: 4 }])
+    stack.use(vi.spyOn(dns, 'lookup').mockImplementation(resolve as typeof dns.lookup))
+    syncBuiltinESMExports()
+    await expect(get(new URL('https://registry.example'))).rejects.toThrow('ENETUNREACH')
+    expect(server.sockets.size).toBe(1)
   })
 
   it('is asked again on the same connection', async () => {
