@@ -129,7 +129,10 @@ export class Copies {
     const isByUser = (name: string) => catalog.allows(history.writer(writerOf(name))?.node ?? '', 'use', volume.key)
     const previous = this.#previous.filter((name) => history.isValid(name) && isByUser(name))
     this.#previous = history.heads([entry]).map(({ name }) => name)
-    const lackedBy = (node: Holder) => previous.filter((name) => !history.covers(node, name)).join()
+    const lackedBy = (node: Holder) => {
+      const isCovered = history.coveredBy([node])
+      return previous.filter((name) => !isCovered(name)).join()
+    }
     const isBehind = (node: Holder) => lackedBy(node) !== '' && (node !== writer || lackedBy(node) !== this.#toldWriter)
     const behind = entries.filter((one) => one.store !== undefined && peers.isOnline(one.peerId) && isBehind(one))
     const replies = await peers.refresh(

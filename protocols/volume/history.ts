@@ -28,21 +28,27 @@ export class History {
   readonly #entries: readonly Told[]
   /** Records may name different ancestors of one writer: see `lineageOf`. */
   readonly #writers = new Map<string, Writer[]>()
-  readonly #dropped: readonly Span[]
-  readonly #unlabeled: readonly string[]
-  /** For each writer, the counts of the earlier writers that it contains. */
-  readonly #vectors = new Map<string, ReadonlyMap<string, number>>()
+  /** By writer. */
+  readonly #dropped: ReadonlyMap<string, readonly Span[]>
+  readonly #unlabeled: ReadonlySet<string>
+  /** Only the last one, since the vectors of all writers together grow with the square of their number. */
+  #vector: { id: string; counts: ReadonlyMap<string, number> } | undefined
 
   constructor(entries: readonly Told[]) {
     this.#entries = entries
-    for (const { writers } of entries)
-      for (const writer of writers) {
-        const known = this.#writers.get(writer.id)
-        if (known === undefined) this.#writers.set(writer.id, [writer])
-        else if (!known.some(({ from }) => from === writer.from)) known.push(writer)
-      }
-    this.#dropped = entries.flatMap(({ dropped }) => dropped)
-    this.#unlabeled = entries.flatMap(({ unlabeled }) => unlabeled)
+    const seen = new Set<string>()
+    for (const writer of entries.flatMap(({ writers }) => writers)) {
+      const known = this.#writers.get(writer.id)
+      const link = `${writer.id} ${writer.from}`
+      if (known === undefined) this.#writers.set(writer.id, [writer])
+      else if (!seen.has(link)) known.push(writer)
+      seen.add(link)
+    }
+    this.#dropped = Map.groupBy(
+      entries.flatMap(({ dropped }) => dropped),
+      ({ writer }) => writer,
+    )
+    this.#unlabeled = new Set(entries.flatMap(({ unlabeled }) => unlabeled))
   }
 
   writer(id: string): Writer | undefined {
@@ -87,20 +93,32 @@ export class History {
     for (const { holds } of entries)
       for (const one of holds)
         if (!all.has(one.name) && this.isValid(one.name))
-          all.set(one.name, this.#unlabeled.includes(one.name) ? withoutLabel(one) : one)
+          all.set(one.name, this.#unlabeled.has(one.name) ? withoutLabel(one) : one)
     return [...all.values()].sort((a, b) => this.#compare(b.name, a.name))
   }
 
   /** Those of `held` that no other contains. The first is the volume's state, and the others are branches. */
   heads(entries: readonly Pick<Told, 'holds'>[]): Snapshot[] {
     const heads: Snapshot[] = []
-    for (const one of this.held(entries)) if (!heads.some(({ name }) => this.contains(name, one.name))) heads.push(one)
+    const counts = new Map<string, number>()
+    for (const one of this.held(entries)) {
+      if (isAmong(counts, one.name)) continue
+      heads.push(one)
+      this.#add(counts, one.name)
+    }
     return heads
   }
 
   /** Whether a node has this snapshot or a later state of it. */
   covers(entry: Pick<Told, 'holds'>, snapshot: string): boolean {
-    return entry.holds.some(({ name }) => this.isValid(name) && this.contains(name, snapshot))
+    return this.coveredBy([entry])(snapshot)
+  }
+
+  /** As `covers` for any of these nodes. It goes through the history only once, for any number of snapshots. */
+  coveredBy(entries: readonly Pick<Told, 'holds'>[]): (snapshot: string) => boolean {
+    const names = entries.flatMap(({ holds }) => holds.map(({ name }) => name))
+    const counts = this.#countsOf(names.filter((name) => this.isValid(name)))
+    return (snapshot) => isAmong(counts, snapshot)
   }
 
   /** What `own` must fetch from the `others` to be a full copy: each head, then each labelled snapshot. */
@@ -121,9 +139,9 @@ export class History {
 
   /** The snapshots that only this head contains. */
   branchOf(head: string): Span[] {
-    const others = this.heads(this.#entries).filter(({ name }) => name !== head)
-    return [...this.#countsOf(head)].flatMap(([writer, last]) => {
-      const shared = Math.max(0, ...others.map(({ name }) => this.#countsOf(name).get(writer) ?? 0))
+    const others = this.#countsOf(this.heads(this.#entries).flatMap(({ name }) => (name === head ? [] : name)))
+    return [...this.#countsOf([head])].flatMap(([writer, last]) => {
+      const shared = others.get(writer) ?? 0
       return shared < last ? [{ writer, first: shared + 1, last }] : []
     })
   }
@@ -145,7 +163,11 @@ export class History {
 
   /** Whether the snapshot can be ordered, and has not been dropped. */
   isValid(snapshot: string): boolean {
-    return this.#writers.has(writerOf(snapshot)) && !this.#dropped.some((span) => isIn(span, snapshot))
+    const [writer, count] = [writerOf(snapshot), countOf(snapshot)]
+    return (
+      this.#writers.has(writer) &&
+      !this.#dropped.get(writer)?.some(({ first, last }) => first <= count && count <= last)
+    )
   }
 
   #withNearest(writer: Writer, among: ReadonlySet<string>): Writer {
@@ -162,25 +184,36 @@ export class History {
     return (one && other ? compareWriters(one, other) : 0) || countOf(a) - countOf(b)
   }
 
-  #countsOf(snapshot: string): ReadonlyMap<string, number> {
-    return new Map([...this.#vectorOf(writerOf(snapshot)), [writerOf(snapshot), countOf(snapshot)]])
+  /** For each writer, the highest count that one of these snapshots contains. */
+  #countsOf(snapshots: readonly string[]): Map<string, number> {
+    const counts = new Map<string, number>()
+    for (const snapshot of snapshots) this.#add(counts, snapshot)
+    return counts
   }
 
+  /** The counts of the earlier writers that this one contains. */
   #vectorOf(id: string): ReadonlyMap<string, number> {
-    const known = this.#vectors.get(id)
-    if (known !== undefined) return known
-    const vector = new Map<string, number>()
-    const ahead = [id]
-    for (const next of ahead)
-      for (const { from } of this.#writers.get(next) ?? []) {
-        const before = from === undefined ? undefined : this.writer(writerOf(from))
-        // Epochs only grow, so a record that claims a cycle is ignored here.
-        if (from === undefined || before === undefined || before.epoch >= (this.writer(next)?.epoch ?? 0)) continue
-        if (!vector.has(before.id)) ahead.push(before.id)
-        vector.set(before.id, Math.max(vector.get(before.id) ?? 0, countOf(from)))
-      }
-    this.#vectors.set(id, vector)
-    return vector
+    if (this.#vector?.id !== id) {
+      const counts = this.#countsOf([`${id}-1`])
+      counts.delete(id)
+      this.#vector = { id, counts }
+    }
+    return this.#vector.counts
+  }
+
+  /** Adds all that the snapshot contains. A writer that is in `counts` has its ancestors there too, so each is visited only once. */
+  #add(counts: Map<string, number>, snapshot: string): void {
+    const ahead = [snapshot]
+    for (const next of ahead) {
+      const id = writerOf(next)
+      const known = counts.get(id)
+      counts.set(id, Math.max(known ?? 0, countOf(next)))
+      if (known !== undefined) continue
+      const epoch = this.writer(id)?.epoch ?? 0
+      // Epochs only grow, so a record that claims a cycle is ignored here.
+      for (const { from } of this.#writers.get(id) ?? [])
+        if (from !== undefined && (this.writer(writerOf(from))?.epoch ?? epoch) < epoch) ahead.push(from)
+    }
   }
 }
 
@@ -190,6 +223,10 @@ export function withoutLabel({ label: _, ...rest }: Snapshot): Snapshot {
 
 export function isIn({ writer, first, last }: Span, snapshot: string): boolean {
   return writer === writerOf(snapshot) && first <= countOf(snapshot) && countOf(snapshot) <= last
+}
+
+function isAmong(counts: ReadonlyMap<string, number>, snapshot: string): boolean {
+  return (counts.get(writerOf(snapshot)) ?? 0) >= countOf(snapshot)
 }
 
 /** Positive if `a` is the later one. Two sides of a partition can choose the same epoch. */

@@ -1,7 +1,7 @@
 /** The `volume` record, the requests, and the rules for ordering snapshots. */
 import { readFileSync } from 'node:fs'
 import fc from 'fast-check'
-import { describe, expect, it } from 'vitest'
+import { describe, expect, it, vi } from 'vitest'
 import { z } from 'zod'
 import { decodeCbor, encodeCbor, VALUES_MAX } from '../../../protocols/cbor.ts'
 import { WireError } from '../../../protocols/error.ts'
@@ -124,6 +124,14 @@ describe('the history', () => {
         const [one = 0, other = 0] = [a, b].map((name) => this.writer(name.slice(0, 16))?.epoch)
         return one > other || super.contains(a, b)
       }
+      override heads(entries: readonly Told[]) {
+        return super
+          .heads(entries)
+          .filter(({ name }, at, all) => !all.slice(0, at).some((one) => this.contains(one.name, name)))
+      }
+      override covers({ holds }: Told, snapshot: string): boolean {
+        return holds.some(({ name }) => this.isValid(name) && this.contains(name, snapshot))
+      }
     }
     expect(
       Array.from({ length: 200 }, (_, seed) => runSchedule(seed, { Rules: ByEpoch })).some((one) => one.lostWrites),
@@ -157,6 +165,16 @@ describe('the history', () => {
     }
     expect(entry.writers).toHaveLength(WRITERS_MAX)
     expect(headsOf(entry)).toEqual([at(200, 1)])
+  })
+
+  it('visits each writer only a few times, however many branches share a long past', () => {
+    const writers = Array.from({ length: 1_000 }, (_, id) => writer(id + 1, id + 1, at(Math.min(id, 500), 1)))
+    const entry = told(writers, ...writers.map(({ id }) => `${id}-1`))
+    const history = new History([entry])
+    const visit = vi.spyOn(history, 'writer')
+    expect(history.heads([entry])).toHaveLength(500)
+    expect(history.covers(entry, at(1, 2))).toBe(false)
+    expect(visit.mock.calls.length).toBeLessThan(20 * writers.length)
   })
 
   it('ignores a cycle of writers, and snapshots of unknown ones', () => {
