@@ -1,7 +1,14 @@
 /** Which instances run where in one network: a view of the `instance` records. Those of members without `run:host` are left out. */
 
 import type { SignedRecord } from '../../protocols/records/record.ts'
-import { INSTANCE_KIND, type InstanceBody, instanceId, instanceIn } from '../../protocols/run/instance.ts'
+import {
+  INSTANCE_KIND,
+  type InstanceBody,
+  instanceId,
+  instanceIn,
+  type Slot,
+  slotName,
+} from '../../protocols/run/instance.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 
@@ -12,7 +19,7 @@ export class Directory implements Disposable {
   readonly #network: ClosedNetwork
   /** By the app's name, then by peer id and record name. */
   readonly #apps = new Map<string, Map<string, Placed>>()
-  readonly #listeners = new Set<(name: string) => void>()
+  readonly #listeners = new Set<(placed: Placed | undefined) => void>()
   readonly #unlisten: () => void
 
   constructor(network: ClosedNetwork) {
@@ -36,10 +43,17 @@ export class Directory implements Disposable {
 
   /** All instances of an app, by slot and newest first. A slot has several while a replaced one has not stopped yet. */
   of(name: string): Placed[] {
-    const { self } = this.#network
-    return [...(this.#apps.get(name)?.values() ?? [])]
-      .filter(({ peerId, key }) => peerId === self || this.#network.allows(key, `run:host ${name}`))
-      .sort((a, b) => a.slot - b.slot || b.epoch - a.epoch || (a.peerId < b.peerId ? 1 : -1))
+    return this.#counted([...(this.#apps.get(name)?.values() ?? [])])
+  }
+
+  /** As `of`, for one slot. */
+  inSlot({ name, slot }: Slot): Placed[] {
+    return this.#counted([...(this.#apps.get(name)?.values() ?? [])].filter((one) => one.slot === slot))
+  }
+
+  /** This node's instance in a slot. */
+  own(slot: Slot): Placed | undefined {
+    return this.#apps.get(slot.name)?.get(`${this.#network.self} ${slotName(slot)}`)
   }
 
   /** The newest instance of each of an app's slots. */
@@ -78,8 +92,8 @@ export class Directory implements Disposable {
     )
   }
 
-  /** Calls the listener with the name of an app whose records have changed. Returns a function that unsubscribes. */
-  onChange(listener: (name: string) => void): () => void {
+  /** Calls the listener with each instance whose record has changed, or undefined for one that is gone. Returns a function that unsubscribes. */
+  onChange(listener: (placed: Placed | undefined) => void): () => void {
     this.#listeners.add(listener)
     return () => void this.#listeners.delete(listener)
   }
@@ -94,16 +108,24 @@ export class Directory implements Disposable {
     unlisten()
   }
 
+  #counted(all: readonly Placed[]): Placed[] {
+    const { self } = this.#network
+    return all
+      .filter(({ name, peerId, key }) => peerId === self || this.#network.allows(key, `run:host ${name}`))
+      .sort((a, b) => a.slot - b.slot || b.epoch - a.epoch || (a.peerId < b.peerId ? 1 : -1))
+  }
+
   #apply(key: Uint8Array, recordName: string, record: SignedRecord | undefined): void {
     const peerId = peerIdOf(key)
     const [name = ''] = recordName.split('.')
     const body = record && instanceIn(record)
     const app = this.#apps.get(name) ?? new Map<string, Placed>()
-    if (body === undefined) app.delete(`${peerId} ${recordName}`)
-    else app.set(`${peerId} ${recordName}`, { ...body, peerId, key })
+    const placed = body && { ...body, peerId, key }
+    if (placed === undefined) app.delete(`${peerId} ${recordName}`)
+    else app.set(`${peerId} ${recordName}`, placed)
     if (app.size === 0) this.#apps.delete(name)
     else this.#apps.set(name, app)
-    for (const listener of this.#listeners) listener(name)
+    for (const listener of this.#listeners) listener(placed)
   }
 }
 

@@ -2,7 +2,7 @@
  * Removes an instance of this node once another member has taken its slot with a higher epoch: after `--force`, or when two askers raced.
  * If that member may not stop it here, both run, and a person has to choose.
  */
-import { slotName } from '../../protocols/run/instance.ts'
+import { type Slot, slotName } from '../../protocols/run/instance.ts'
 import type { Warning } from '../api/schemas.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
@@ -15,31 +15,31 @@ type Site = { network: ClosedNetwork; directory: Directory; hosts: Pick<Hosts, '
 /** Until disposed. The instance's volumes are kept. */
 export function yieldWhenReplaced({ network, directory }: Site, host: Pick<Host, 'list' | 'remove'>): Disposable {
   const leaving = new Set<string>()
-  const look = (name: string) => {
-    const all = directory.of(name)
-    for (const [at, own] of all.entries()) {
-      if (own.peerId !== network.self || leaving.has(slotName(own))) continue
-      const newer = all
-        .slice(0, at)
-        // Within a failover group, the election decides.
-        .filter(({ failover }) => failover === undefined || failover.group !== own.failover?.group)
-        .find((one) => one.slot === own.slot && directory.mayReplace(one))
-      if (newer === undefined) continue
-      const instance = slotName(own)
-      leaving.add(instance)
-      network.log.warn({ instance, peerId: newer.peerId }, 'instance.replaced')
-      void host
-        .remove(own, { withVolumes: false })
-        .catch((error: unknown) => network.log.warn({ instance, reason: reasonOf(error) }, 'instance.remove_failed'))
-        .finally(() => leaving.delete(instance))
-    }
+  const look = (slot: Slot) => {
+    const own = directory.own(slot)
+    const instance = slotName(slot)
+    if (own === undefined || leaving.has(instance)) return
+    const all = directory.inSlot(slot)
+    const newer = all
+      .slice(0, all.indexOf(own))
+      // Within a failover group, the election decides.
+      .filter(({ failover }) => failover === undefined || failover.group !== own.failover?.group)
+      .find((one) => directory.mayReplace(one))
+    if (newer === undefined) return
+    leaving.add(instance)
+    network.log.warn({ instance, peerId: newer.peerId }, 'instance.replaced')
+    void host
+      .remove(own, { withVolumes: false })
+      .catch((error: unknown) => network.log.warn({ instance, reason: reasonOf(error) }, 'instance.remove_failed'))
+      .finally(() => leaving.delete(instance))
   }
   const lookAtAll = () => {
-    for (const name of new Set(host.list().map(({ assignment }) => assignment.name))) look(name)
+    for (const { assignment } of host.list()) look(assignment)
   }
   lookAtAll()
   const listening = new DisposableStack()
-  listening.defer(directory.onChange(look))
+  // Any number of members can publish instances of one name, so only a slot that this node has is searched.
+  listening.defer(directory.onChange((placed) => placed && look(placed)))
   // The record may arrive before that of its asker.
   listening.defer(network.members.onChange(lookAtAll))
   return listening
