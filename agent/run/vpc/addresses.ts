@@ -147,7 +147,7 @@ export class Addresses implements AsyncDisposable {
   #planOf(leases: readonly Lease[]): VpcPlan {
     const hosts: VpcPlan['hosts'] = {}
     for (const vpc of new Set(leases.map((one) => one.vpc)))
-      for (const { peerId, first } of this.#deps.catalog.hostsOf(vpc))
+      for (const { peerId, first } of this.#deps.catalog.hostsOf(vpc).values())
         if (peerId !== this.#deps.network.self) hosts[peerId] = [...(hosts[peerId] ?? []), first]
     return { containers: leases.map((one) => this.#addressOf(one)), hosts }
   }

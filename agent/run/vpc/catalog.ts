@@ -25,7 +25,7 @@ export class VpcCatalog implements Disposable {
   readonly #vpcs = new Map<string, Map<string, Entry>>()
   /** Every connection needs them. Both are cleared at each change. */
   readonly #residents = new Map<string, readonly Resident[]>()
-  readonly #hosts = new Map<string, readonly Host[]>()
+  readonly #hosts = new Map<string, ReadonlyMap<string, Host>>()
   readonly #listeners = new Set<() => void>()
 
   constructor(network: ClosedNetwork) {
@@ -80,11 +80,11 @@ export class VpcCatalog implements Disposable {
     return residents
   }
 
-  /** Of members whose keys derive the same /112, only this node can be among them. */
-  hostsOf(vpc: string): readonly Host[] {
+  /** By peer id. Of members whose keys derive the same /112, only this node can be among them. */
+  hostsOf(vpc: string): ReadonlyMap<string, Host> {
     const known = this.#hosts.get(vpc)
     if (known !== undefined) return known
-    if (!this.#vpcs.has(vpc)) return []
+    if (!this.#vpcs.has(vpc)) return new Map()
     const { id, self, membership } = this.#network
     const addressOf = (key: Uint8Array, number: number) => vpcAddressOf(fromHex(id), vpc, key, number)
     const residents = Map.groupBy(this.residentsOf(vpc), ({ peerId }) => peerId)
@@ -96,14 +96,16 @@ export class VpcCatalog implements Disposable {
     })
     const own = addressOf(membership.self.key, 0)
     const others = unshared(claims, ({ first }) => first).filter(({ first }) => first !== own)
-    const hosts = [...claims.filter(({ peerId }) => peerId === self), ...others]
-    if (hosts.length > 0) this.#hosts.set(vpc, hosts)
+    const all = [...claims.filter(({ peerId }) => peerId === self), ...others]
+    const hosts = new Map(all.map((host) => [host.peerId, host]))
+    // Also if there are none, since a listing asks once for each instance.
+    this.#hosts.set(vpc, hosts)
     return hosts
   }
 
   /** The addresses of an app's containers on a member. A slot has two while it is updated. */
   addressesOf(vpc: string, app: Pick<Resident, 'name' | 'peerId'>): Host['containers'] {
-    const host = this.hostsOf(vpc).find(({ peerId }) => peerId === app.peerId)
+    const host = this.hostsOf(vpc).get(app.peerId)
     return host?.containers.filter(({ name }) => name === app.name) ?? []
   }
 

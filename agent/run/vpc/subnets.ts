@@ -316,7 +316,10 @@ export class Subnets implements Supply, AsyncDisposable {
   #ipv6Names({ container }: Supplied, { vpc }: Seat): Map<string, string[]> {
     const names = new Map<string, string[]>()
     if (vpc === undefined || this.#inVpn.numberOf(container, vpc) === undefined) return names
-    for (const { name, aliases, address } of this.#deps.catalog.hostsOf(vpc).flatMap(({ containers }) => containers))
+    for (const { name, aliases, address } of this.#deps.catalog
+      .hostsOf(vpc)
+      .values()
+      .flatMap(({ containers }) => containers))
       for (const one of [name, ...aliases])
         names.set(one, [...(names.get(one) ?? []), address].slice(0, ADDRESSES_PER_NAME_MAX))
     return names

@@ -33,7 +33,9 @@ function hostsSeenBy(
     renew: () => new DisposableStack(),
     allows: (key: Uint8Array) => granted.some((name) => Buffer.compare(keyOf(name), key) === 0),
   } as unknown as ClosedNetwork)
-  return catalog.hostsOf('lab').flatMap(({ containers }) => containers.flatMap((one) => [one.name, ...one.aliases]))
+  return [...catalog.hostsOf('lab').values()].flatMap(({ containers }) =>
+    containers.flatMap((one) => [one.name, ...one.aliases]),
+  )
 }
 
 it('accepts a /112 from neither of two members that derive it', () => {
@@ -58,6 +60,25 @@ it('ignores reserved aliases, and keeps the rest of the record', () => {
 it('ignores an app or alias with a name of the loopback address', () => {
   const appOf = (name: Name) => (name === 'victim' ? 'localhost' : name)
   expect(hostsSeenBy('other', ['victim'], ['ip6-loopback'], appOf)).toEqual(['other'])
+})
+
+it('goes through the members of a VPC once for a whole listing, also if none has an address', () => {
+  const body = { apps: [{ name: 'web', aliases: [] }] }
+  const records = (Object.keys(KEYS) as Name[]).map((name) => ({ publisher: keyOf(name), name: 'lab', body }))
+  const [allows, onChange] = [vi.fn(() => true), () => () => undefined]
+  using catalog = new VpcCatalog({
+    id: '09'.repeat(32),
+    records: { guard: (read: unknown) => read, list: () => records, onChange },
+    membership: { self: { key: keyOf('other') }, onChange },
+    members: { onChange },
+    renew: () => new DisposableStack(),
+    allows,
+  } as unknown as ClosedNetwork)
+  const [first, ...others] = catalog.residentsOf('lab')
+  expect(first && catalog.addressesOf('lab', first)).toEqual([])
+  allows.mockClear()
+  for (const one of others) catalog.addressesOf('lab', one)
+  expect(allows).not.toHaveBeenCalled()
 })
 
 it('gives the VPCs of one member’s apps a quarter of the automatic ranges', async () => {
