@@ -25,6 +25,7 @@ import {
 import { AgentError } from '../error.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
+import { chosenEntries, ENTRIES_MAX } from './chosen-entries.ts'
 import type { Inventory } from './inventory.ts'
 
 export type Holder = Entry & { peerId: string; mayUse: boolean }
@@ -34,7 +35,7 @@ export type Volume = Pick<Entry, 'sizeBytes' | 'copies'> & {
   key: string
   name: string
   history: History
-  /** This node's included. */
+  /** This node's included. If there are too many, only those of `chosenEntries`. */
   entries: readonly Holder[]
   /** The node that has it attached. */
   writer: Holder | undefined
@@ -95,9 +96,10 @@ export class VolumeCatalog implements Disposable {
     }
     this.#stack.defer(membership.onChange(reconsider))
     this.#stack.defer(members.onChange(reconsider))
-    // A member that withholds its record counts only while it is connected.
+    // A member that withholds its record counts only while it is connected, and in a crowded volume a connected one comes first.
     const reconsiderOf = (peerId: string) => {
-      if (members.get(peerId) === undefined) for (const key of this.#keysOf.get(peerId) ?? []) this.#changed(key)
+      for (const key of this.#keysOf.get(peerId) ?? [])
+        if (members.get(peerId) === undefined || (this.#said.get(key)?.size ?? 0) > ENTRIES_MAX) this.#changed(key)
     }
     this.#stack.defer(scope.onPeer(reconsiderOf))
     this.#stack.defer(scope.onPeerGone(reconsiderOf))
@@ -263,15 +265,18 @@ export class VolumeCatalog implements Disposable {
   }
 
   #assemble(key: string): Volume | undefined {
-    const said = [...(this.#said.get(key) ?? [])].sort(([a], [b]) => (a < b ? -1 : 1))
-    const users = said.flatMap(([peerId, { entry }]) =>
-      this.allows(peerId, 'use', key) ? [{ ...entry, peerId, mayUse: true }] : [],
+    const { use = [], hold = [] } = Object.groupBy(
+      this.told(key).map(([peerId, entry]) => ({ peerId, entry })),
+      ({ peerId }) => (this.allows(peerId, 'use', key) ? 'use' : this.allows(peerId, 'hold', key) ? 'hold' : 'none'),
     )
-    const unproven = said.flatMap(([peerId, { entry }]) =>
-      !this.allows(peerId, 'use', key) && this.allows(peerId, 'hold', key) ? [{ ...entry, peerId }] : [],
-    )
-    const isOrphan =
-      unproven.length > 0 && (this.#adopted.has(key) || users.every(({ writers }) => writers.length === 0))
+    const chosenOf = (all: typeof use) =>
+      chosenEntries(all, this.own(key), this.#network)
+        .map(({ peerId, entry }) => ({ ...entry, peerId }))
+        .sort((a, b) => (a.peerId < b.peerId ? -1 : 1))
+    const users = chosenOf(use).map((one) => ({ ...one, mayUse: true }))
+    const unproven = chosenOf(hold)
+    // Also a user that is left out keeps the holders from being believed without proofs.
+    const isOrphan = hold.length > 0 && (this.#adopted.has(key) || use.every(({ entry }) => entry.writers.length === 0))
     const evidence = isOrphan ? ON_TRUST : new Evidence(users, unproven, this.#signersOf(key))
     const ignored = { mayUse: false, writing: undefined, removed: undefined, dropped: [], unlabeled: [] }
     // Where records disagree about a writer or a label, the first one counts.

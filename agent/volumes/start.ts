@@ -18,7 +18,6 @@ import { FileReader } from './open/file-reader.ts'
 import { FileServer } from './open/file-server.ts'
 import { VolumeServer } from './server.ts'
 import { imageIdOf, Stores } from './stores.ts'
-import { mayWarnAbout, warningsAbout } from './views.ts'
 import { Volumes } from './volumes.ts'
 
 type Deps = {
@@ -105,12 +104,7 @@ export function startVolumes(
       ...fileRoutes((network) => readers.get(siteOf(network)) as FileReader),
     ],
     metrics: meter(METRICS, attached),
-    warnings: () =>
-      sitesOf().flatMap((site) =>
-        site
-          .list((one) => mayWarnAbout(one, site.peers, site.network.self))
-          .flatMap((view) => warningsAbout(view, site.network)),
-      ),
+    warnings: () => sitesOf().flatMap((site) => site.warnings()),
     probes: () =>
       leftBehind(
         inventory.list().filter(({ network }) => !sites.has(network)),

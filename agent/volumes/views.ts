@@ -11,6 +11,10 @@ import type { Peers } from './peers.ts'
 
 /** btrfs keeps about a tenth for itself. */
 const NEARLY_FULL = 0.8
+/** The items that a status reads in one network, in about half a second: as many as in 128 volumes, each with eight copies of 60 snapshots. */
+const STATUS_ITEMS_MAX = 100_000
+/** What a record costs besides its lists. */
+const ITEMS_PER_ENTRY = 16
 
 type Surroundings = {
   peers: Pick<Peers, 'nameOf' | 'isOnline' | 'errorFrom'>
@@ -52,11 +56,18 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake, apps }: Su
   const doubtedNames = new Set(history.held(doubted).map((one) => one.name))
   const isDoubted = (one: Snapshot) => doubtedNames.has(one.name)
   const nodeOfBranch = ({ name: head }: Snapshot) => peers.nameOf(history.writer(writerOf(head))?.node ?? '')
-  const users = entries.filter(({ mayUse, peerId }) => mayUse && peers.isOnline(peerId))
+  const isUser = ({ mayUse, peerId }: Holder) => mayUse && peers.isOnline(peerId)
+  const isCovered = history.coveredBy(entries.filter(isUser))
+  const listings = Map.groupBy(
+    [...entries, ...doubted].flatMap((holder) =>
+      [...new Set(holder.holds.map((one) => one.name))].map((snapshot) => ({ snapshot, holder })),
+    ),
+    ({ snapshot }) => snapshot,
+  )
   // Nothing proves the content, so a member without `volume:use` is not offered as the only source of a state that the users have left behind.
   const sourcesOf = (snapshot: string) => {
-    const all = [...entries, ...doubted].filter(({ holds }) => holds.some((one) => one.name === snapshot))
-    const isLeftBehind = !users.some((one) => all.includes(one)) && users.some((one) => history.covers(one, snapshot))
+    const all = listings.get(snapshot)?.map(({ holder }) => holder) ?? []
+    const isLeftBehind = !all.some(isUser) && isCovered(snapshot)
     return all.filter(({ mayUse }) => mayUse || !isLeftBehind)
   }
   const branchHeads = [
@@ -95,8 +106,34 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake, apps }: Su
   }
 }
 
-/** Whether `warningsAbout` can have anything to say. It spares every status the views of others' volumes, whose size they decide. */
-export function mayWarnAbout({ writer, entries }: Volume, peers: Pick<Peers, 'isOnline'>, self: string): boolean {
+/** The volumes that a status reads: this node's, then others', each the smallest first. Members decide how many there are and how large, so some may stay `unread`. */
+export function chosenForStatus(
+  all: readonly Volume[],
+  peers: Pick<Peers, 'isOnline'>,
+  self: string,
+): { chosen: Volume[]; unread: number } {
+  const wanted = all
+    .filter((volume) => mayWarnAbout(volume, peers, self))
+    .map((volume) => ({ volume, isOwn: volume.entries.some(({ peerId }) => peerId === self), items: itemsOf(volume) }))
+    .sort((a, b) => Number(b.isOwn) - Number(a.isOwn) || a.items - b.items)
+  const chosen: Volume[] = []
+  let total = 0
+  for (const { volume, items } of wanted) {
+    total += items
+    if (total <= STATUS_ITEMS_MAX) chosen.push(volume)
+  }
+  return { chosen, unread: wanted.length - chosen.length }
+}
+
+function itemsOf({ entries, doubted }: Volume): number {
+  return [...entries, ...doubted].reduce(
+    (sum, { writers, holds, dropped }) => sum + ITEMS_PER_ENTRY + writers.length + holds.length + dropped.length,
+    0,
+  )
+}
+
+/** Whether `warningsAbout` can have anything to say. */
+function mayWarnAbout({ writer, entries }: Volume, peers: Pick<Peers, 'isOnline'>, self: string): boolean {
   const isStranded = writer !== undefined && !peers.isOnline(writer.peerId)
   return entries.some(({ peerId }) => peerId === self || (isStranded && peers.isOnline(peerId)))
 }
@@ -148,8 +185,9 @@ export function warningsAbout(view: VolumeView, network: { name: string; self: s
       `two volumes are called ${name}`,
       '`agent volume ls` shows both. Check which one has your data, and delete the other by its full name.',
     )
+  const byName = new Map(snapshots.map((one) => [one.name, one]))
   for (const branch of branches) {
-    const head = snapshots.find((one) => one.name === branch.snapshot)
+    const head = byName.get(branch.snapshot)
     if (!head?.holders.some(({ isOnline }) => isOnline)) continue
     const at = `${ref}@${branch.name}`
     const next = `Look at it with \`agent volume open ${at} DIR\`, then delete it with \`agent volume rm ${at}\`.`

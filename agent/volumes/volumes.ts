@@ -3,7 +3,10 @@ import { randomBytes } from 'node:crypto'
 import type { How, Outcome, Pull, VolumeRequest } from '../../protocols/volume/exchange.ts'
 import { DROPPED_MAX, type Entry, emptyEntry, LABELS_MAX, nameOf } from '../../protocols/volume/volume.ts'
 import { untilAborted, withTimeout } from '../abort.ts'
+import { adviceIn } from '../advice.ts'
+import type { Warning } from '../api/schemas.ts'
 import { readInTurns } from '../catalog/chore.ts'
+import { count } from '../cli/measures.ts'
 import { AgentError } from '../error.ts'
 import { allowHint } from '../identity/missing-right.ts'
 import type { NodeKey } from '../identity/node-key.ts'
@@ -17,7 +20,7 @@ import { Peers, type Work } from './peers.ts'
 import type { Users } from './replica.ts'
 import { type Kept, Replicas } from './replicas.ts'
 import type { Stores } from './stores.ts'
-import { viewOf } from './views.ts'
+import { chosenForStatus, viewOf, warningsAbout } from './views.ts'
 
 /** How long a copy that was made ahead of a move waits for it. */
 const COPY_STAYS_MS = 10 * 60_000
@@ -96,6 +99,17 @@ export class Volumes implements AsyncDisposable {
       .filter(isWanted)
       .map(this.#viewer(all))
       .sort((a, b) => a.ref.localeCompare(b.ref))
+  }
+
+  warnings(): Warning[] {
+    const { network } = this
+    const { chosen, unread } = chosenForStatus(this.#visible(), this.peers, network.self)
+    const wanted = new Set(chosen)
+    const warnings = this.list((one) => wanted.has(one)).flatMap((view) => warningsAbout(view, network))
+    if (unread === 0) return warnings
+    const message = `members have published too much about volumes, so ${count(unread, 'volume')} went unchecked`
+    const next = adviceIn(network.name, '`agent volume ls` shows them all. Revoke a member that invents volumes.')
+    return [{ code: 'volume.unchecked', message, next }, ...warnings]
   }
 
   names(): string[] {

@@ -16,7 +16,7 @@ import type { Peers } from '../../../agent/volumes/peers.ts'
 import { Replica } from '../../../agent/volumes/replica.ts'
 import { Image } from '../../../agent/volumes/store.ts'
 import { Stores } from '../../../agent/volumes/stores.ts'
-import { mayWarnAbout, viewOf } from '../../../agent/volumes/views.ts'
+import { chosenForStatus, viewOf } from '../../../agent/volumes/views.ts'
 import { Volumes } from '../../../agent/volumes/volumes.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
@@ -219,7 +219,9 @@ describe('a member with only volume:hold', () => {
     const { branches } = viewOf(catalog.expect(key), { peers, network: '', hasNamesake: false, apps: [] })
     expect(branches).toHaveLength(63)
     expect(peers.nameOf.mock.calls.length).toBeLessThan(4 * ids.length)
-    expect([self, liar].map(({ peerId }) => mayWarnAbout(catalog.expect(key), peers, peerId))).toEqual([false, true])
+    expect(
+      [self, liar].map(({ peerId }) => chosenForStatus([catalog.expect(key)], peers, peerId).chosen.length),
+    ).toEqual([0, 1])
   })
 
   it('delivers the links of a revoked writer that lead to a snapshot that counts', async () => {
