@@ -27,6 +27,9 @@ const AHEAD_BYTES = 128 * 1024
 /** What TLS may add to the data. Tiny records or key updates would otherwise keep this thread busy. */
 const OVERHEAD = { bytes: 384 * 1024, share: 1 / 8, lookMs: 50 }
 
+/** Node’s own message advises a flag that the agent does not need. */
+const UNKNOWN_AUTHORITY = /SELF_SIGNED|UNABLE_TO_VERIFY_LEAF|UNABLE_TO_GET_ISSUER/
+
 // A small buffer would be sent with all 64 KiB of Node's pool.
 Buffer.poolSize = 0
 
@@ -111,5 +114,11 @@ function limitOverhead(socket: TLSSocket): void {
 function faultOf(error: unknown): FromConnection {
   // A host with several addresses fails with one error for each, and no message.
   const { message, code } = (error instanceof AggregateError ? error.errors[0] : error) as NodeJS.ErrnoException
-  return { message, code }
+  if (UNKNOWN_AUTHORITY.test(code ?? ''))
+    return {
+      message:
+        'its certificate is from an authority that this machine does not trust; if it is yours, add it to the system’s and restart the agent',
+      code,
+    }
+  return { message: message.includes('wrong version number') ? 'it does not speak HTTPS on that port' : message, code }
 }

@@ -51,7 +51,7 @@ describe('an HTTPS server', needs('openssl'), () => {
   it('is refused with an unknown certificate, or one for another host', async () => {
     using unknown = await rawServer((socket) => socket.end(OK), pemFor('127.0.0.1'))
     using other = await rawServer((socket) => socket.end(OK), misnamed)
-    await expect(get(unknown.url)).rejects.toThrow('certificate')
+    await expect(get(unknown.url)).rejects.toThrow('authority that this machine does not trust')
     await expect(get(other.url)).rejects.toThrow('does not match')
   })
 
@@ -94,6 +94,11 @@ describe('an HTTPS server', needs('openssl'), () => {
     syncBuiltinESMExports()
     await expect(get(new URL('https://registry.example'))).rejects.toThrow('ENETUNREACH')
     expect(server.sockets.size).toBe(1)
+  })
+
+  it('is said not to be one if it answers in plain HTTP', async () => {
+    using server = await rawServer((socket) => socket.write(OK))
+    await expect(get(new URL(`https://${server.url.host}`))).rejects.toThrow('does not speak HTTPS')
   })
 
   it('is asked again on the same connection', async () => {
