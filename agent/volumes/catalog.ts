@@ -37,6 +37,8 @@ export type Volume = Pick<Entry, 'sizeBytes' | 'copies'> & {
   history: History
   /** This node's included. If there are too many, only those of `chosenEntries`. */
   entries: readonly Holder[]
+  /** Whether records were left out of `entries`. Then they cannot show that nobody has something. */
+  hides: { users: boolean; any: boolean }
   /** The node that has it attached. */
   writer: Holder | undefined
   isRemoved: boolean
@@ -294,7 +296,21 @@ export class VolumeCatalog implements Disposable {
     })
     const vouch = (claim: Snapshot, goal?: string) =>
       goal !== undefined && history.contains(goal, claim.name) ? evidence.signed(claim) : evidence.snapshot(claim)
-    return { key, name: nameOf(key), sizeBytes, copies, history, entries, writer, isRemoved, isOrphan, doubted, vouch }
+    const hides = { users: users.length < use.length, any: entries.length < use.length + hold.length }
+    return {
+      key,
+      name: nameOf(key),
+      sizeBytes,
+      copies,
+      history,
+      entries,
+      hides,
+      writer,
+      isRemoved,
+      isOrphan,
+      doubted,
+      vouch,
+    }
   }
 }
 

@@ -5,6 +5,7 @@
  * snapshot or make a copy surplus.
  */
 
+import { compareWriters } from '../../protocols/volume/history.ts'
 import type { Entry } from '../../protocols/volume/volume.ts'
 import { delegateShareOf, inTurns } from '../mesh/limits/yielding.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
@@ -13,7 +14,7 @@ import type { ClosedNetwork } from '../networks/closed-network.ts'
 export const ENTRIES_MAX = 32
 
 /**
- * This node comes first, then the root key's members, and delegates share the rest. Within each, the writers in this node's `own` record come
+ * This node and the latest writer that it knows come first, then the root key's members, and delegates share the rest. Within each, the writers in this node's `own` record come
  * first, then connected members, then those that were heard of first, which is the order of `all`.
  */
 export function chosenEntries<One extends { peerId: string }>(
@@ -23,9 +24,10 @@ export function chosenEntries<One extends { peerId: string }>(
 ): readonly One[] {
   if (all.length <= ENTRIES_MAX) return all
   const writers = new Set(own?.writers.map(({ node }) => node))
+  const latest = own?.writers.toSorted(compareWriters).at(-1)?.node
   const ranked = all
     .map((one) => {
-      if (one.peerId === network.self) return { one, rank: 0, delegate: undefined }
+      if (one.peerId === network.self || one.peerId === latest) return { one, rank: 0, delegate: undefined }
       const connected = network.memberOf(one.peerId)
       const member = connected ?? network.members.get(one.peerId)
       return {

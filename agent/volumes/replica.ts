@@ -248,7 +248,8 @@ export class Replica {
     const { peers, self } = this.#deps
     const found = (entry: Pick<Entry, 'holds'>) => {
       const { history } = this.volume
-      return history.held([entry]).find(({ name }) => (isExact ? name === want : history.contains(name, want)))?.name
+      const hasWanted = history.containing(want)
+      return history.held([entry]).find(({ name }) => (isExact ? name === want : hasWanted(name)))?.name
     }
     // A transfer from a machine that has died would keep this one waiting.
     if (this.#pulling && !peers.isOnline(this.#pulling.peerId)) this.#pulling.stop.abort(new Error('it is offline'))

@@ -162,7 +162,9 @@ export class Replicas implements AsyncDisposable {
     const keys = catalog.ownKeys()
     if (keys.length < VOLUMES_PER_NODE_MAX) return
     const isSpare = (key: string) =>
-      catalog.own(key)?.removed && !catalog.get(key)?.entries.some(({ mayUse, store }) => mayUse && store !== undefined)
+      catalog.own(key)?.removed &&
+      !catalog.get(key)?.hides.users &&
+      !catalog.get(key)?.entries.some(({ mayUse, store }) => mayUse && store !== undefined)
     const spare = keys.find(isSpare)
     if (spare !== undefined) catalog.put(spare, undefined)
   }
@@ -172,7 +174,7 @@ export class Replicas implements AsyncDisposable {
     const { catalog, inventory, network } = this.#deps
     const isEmpty = ({ writers, holds, writing, sealed }: Entry) =>
       writers.length + holds.length === 0 && (writing ?? sealed) === undefined
-    if (!catalog.get(key)?.entries.every(isEmpty)) return false
+    if (catalog.get(key)?.hides.users || !catalog.get(key)?.entries.every(isEmpty)) return false
     const asker = inventory.askerOf(network.id, key)
     return asker !== undefined && memberOf(network, peerIdOf(asker.key)) === undefined
   }
@@ -245,7 +247,7 @@ export class Replicas implements AsyncDisposable {
   /** What cancels something is kept for as long as a record still says that. */
   #putWithoutObsolete(key: string, own: Entry | undefined): void {
     const { catalog, network } = this.#deps
-    if (own === undefined) return
+    if (own === undefined || catalog.get(key)?.hides.any) return
     const others = catalog.get(key)?.entries.filter(({ peerId }) => peerId !== network.self) ?? []
     const holds = [own, ...others, ...(catalog.get(key)?.doubted ?? [])].flatMap((one) => one.holds)
     const dropped = own.dropped.filter((span) => holds.some(({ name }) => isIn(span, name)))

@@ -62,7 +62,8 @@ export class Image implements Store {
 
   /** A snapshot that is gone has been replaced by a later one, which serves as well. */
   offer({ want, have, held, history }: Wish): Increment | undefined {
-    const snapshot = held.find(({ name }) => name === want) ?? held.find(({ name }) => history.contains(name, want))
+    const hasWanted = history.containing(want)
+    const snapshot = held.find(({ name }) => name === want) ?? held.find(({ name }) => hasWanted(name))
     if (snapshot === undefined) return undefined
     const common = held.filter(({ name }) => have.includes(name) && name !== snapshot.name)
     const parent = common.find(({ name }) => history.contains(snapshot.name, name)) ?? common.at(-1)

@@ -68,7 +68,8 @@ export class StreamFiles implements Store {
   }
 
   offer({ want, have, held, history }: Wish): Increment | undefined {
-    const last = held.find(({ name }) => name === want) ?? held.find(({ name }) => history.contains(name, want))
+    const hasWanted = history.containing(want)
+    const last = held.find(({ name }) => name === want) ?? held.find(({ name }) => hasWanted(name))
     const chain = this.#chainOf(this.#links.has(want) ? want : (last?.name ?? ''))
     const link = chain[chain.findLastIndex(({ snapshot }) => have.includes(snapshot.name)) + 1]
     if (link === undefined) return undefined

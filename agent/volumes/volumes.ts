@@ -205,6 +205,15 @@ export class Volumes implements AsyncDisposable {
       throw new AgentError('usage', 'only branches and named snapshots can be deleted', {
         next: 'The other snapshots are deleted as they get old.',
       })
+    // A record that was left out may continue this branch.
+    if (isBranch && volume.hides.any)
+      throw new AgentError(
+        'limit',
+        `too many members have written about ${volume.name} to tell what is in that branch`,
+        {
+          next: 'Revoke those that you do not know, or their issuer: `agent member ls` lists them.',
+        },
+      )
     const next = isBranch
       ? { dropped: [...dropped, ...volume.history.branchOf(snapshot)], unlabeled }
       : { dropped, unlabeled: [...unlabeled, snapshot] }

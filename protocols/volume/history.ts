@@ -87,6 +87,18 @@ export class History {
     return (writer === other ? countOf(a) : (this.#vectorOf(writer).get(other) ?? 0)) >= countOf(b)
   }
 
+  /** As `contains`, for many `a` and one `b`. It goes through the history only once. */
+  containing(b: string): (a: string) => boolean {
+    const heirs = new Set<string>()
+    const contains = (a: string) => (writerOf(a) === writerOf(b) ? countOf(a) >= countOf(b) : heirs.has(writerOf(a)))
+    const epochOf = (id: string) => this.writer(id)?.epoch ?? Number.POSITIVE_INFINITY
+    for (const id of [...this.#writers.keys()].sort((one, other) => epochOf(one) - epochOf(other))) {
+      const isHeir = ({ from }: Writer) => from !== undefined && epochOf(writerOf(from)) < epochOf(id) && contains(from)
+      if (this.#writers.get(id)?.some(isHeir)) heirs.add(id)
+    }
+    return contains
+  }
+
   /** What these nodes hold, each snapshot once, the latest first, without what has been dropped. */
   held(entries: readonly Pick<Told, 'holds'>[]): Snapshot[] {
     const all = new Map<string, Snapshot>()
@@ -230,6 +242,6 @@ function isAmong(counts: ReadonlyMap<string, number>, snapshot: string): boolean
 }
 
 /** Positive if `a` is the later one. Two sides of a partition can choose the same epoch. */
-function compareWriters(a: Writer, b: Writer): number {
+export function compareWriters(a: Writer, b: Writer): number {
   return a.epoch - b.epoch || Number(a.id > b.id) - Number(a.id < b.id)
 }

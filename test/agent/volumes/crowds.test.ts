@@ -103,3 +103,14 @@ it('checks an honest volume in a status, and says that it has skipped some of ma
   expect(messages).toContainEqual(expect.stringContaining('volumes went unchecked'))
   expect(messages).toContainEqual(expect.stringContaining('the volume db is attached on'))
 })
+
+it('keeps the writer that it knows, even among the root key’s members, and notes that others are hidden', async () => {
+  await using at = site()
+  at.say(lost.peerId, { delegate: 1 }, { ...COPY, writing: idOf(1) })
+  at.volumes.catalog.put(KEY, COPY)
+  expect(at.volumes.catalog.expect(KEY).hides).toEqual({ users: false, any: false })
+  at.crowd({ verb: 'hold' })
+  expect(at.volumes.catalog.expect(KEY).hides).toEqual({ users: false, any: true })
+  for (let nth = 0; nth < ENTRIES_MAX; nth++) at.say(`user${nth}`, {}, EMPTY)
+  expect(at.volumes.catalog.expect(KEY)).toMatchObject({ writer: { peerId: lost.peerId }, hides: { users: true } })
+})
