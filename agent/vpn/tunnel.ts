@@ -2,7 +2,6 @@
  * The VPN while it is up: keeps the helper's state in line with records and grants, and WireGuard's endpoints on the best paths. Disposing
  * of it changes nothing on the machine, so the tunnel goes on while the agent restarts.
  */
-
 import { hexOf } from '../../protocols/hex.ts'
 import { CIRCUIT_LEASE_MS, decodeVpnRequest, MESSAGE_BYTES_MAX } from '../../protocols/vpn/exchange.ts'
 import { PROBE_ID_AT, probeIdOf, probeKeys, publicKeyOf } from '../../protocols/vpn/probe.ts'
