@@ -1,9 +1,7 @@
 /** The client for external servers over HTTPS: certificates are checked, and a broken connection costs one request. */
 import { execFile, execFileSync } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
-import dns, { type LookupAddress } from 'node:dns'
 import { mkdtempDisposableSync, writeFileSync } from 'node:fs'
-import { syncBuiltinESMExports } from 'node:module'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -14,6 +12,7 @@ import { type OutboundRequest, send } from '../../agent/outbound.ts'
 import { until } from '../agents.ts'
 import { needs } from '../needs.ts'
 import { rawResponse, rawServer, SHAPES } from '../raw-http.ts'
+import { resolvingTo } from '../resolving.ts'
 
 const { signal } = new AbortController()
 const OK = 'HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok'
@@ -86,12 +85,7 @@ describe('an HTTPS server', needs('openssl'), () => {
   it('fails alone if there is no route to it', async () => {
     using server = await rawServer((socket) => socket.write(OK), trusted)
     await get(server.url)
-    using stack = new DisposableStack()
-    stack.defer(syncBuiltinESMExports)
-    const resolve = (_host: string, _options: object, done: (error: null, found: LookupAddress[]) => void) =>
-      done(null, [{ address: '224.0.0.1', family: 4 }])
-    stack.use(vi.spyOn(dns, 'lookup').mockImplementation(resolve as typeof dns.lookup))
-    syncBuiltinESMExports()
+    using _names = resolvingTo('224.0.0.1')
     await expect(get(new URL('https://registry.example'))).rejects.toThrow('ENETUNREACH')
     expect(server.sockets.size).toBe(1)
   })

@@ -1,13 +1,12 @@
 /** The client for external servers: whatever they do costs one request, and credentials stay with their origin. */
 import { randomBytes } from 'node:crypto'
-import dns, { type LookupAddress } from 'node:dns'
-import { syncBuiltinESMExports } from 'node:module'
 import { Socket } from 'node:net'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { gzipSync, zstdDecompressSync } from 'node:zlib'
 import { expect, it, vi } from 'vitest'
 import { LOOP_ID, type OutboundRequest, send } from '../../agent/outbound.ts'
 import { rawResponse, rawServer, SHAPES } from '../raw-http.ts'
+import { resolvingTo } from '../resolving.ts'
 import { SOON_MS_MAX } from '../waiting.ts'
 
 const { signal } = new AbortController()
@@ -212,22 +211,12 @@ it('lets no server point it at a cloud’s metadata', async () => {
 })
 
 it('does not follow the name of an HTTPS server to a cloud’s metadata', async () => {
-  using stack = new DisposableStack()
-  stack.defer(syncBuiltinESMExports)
-  const resolve = (_host: string, _options: object, done: (error: null, found: LookupAddress[]) => void) =>
-    done(null, [{ address: '168.63.129.16', family: 4 }])
-  stack.use(vi.spyOn(dns, 'lookup').mockImplementation(resolve as never))
-  syncBuiltinESMExports()
+  using _names = resolvingTo('168.63.129.16')
   await expect(get(new URL('https://registry.example'))).rejects.toThrow('local address')
 })
 
 it('lets no server point it at the name of a cloud’s metadata, wherever that resolves', async () => {
-  using stack = new DisposableStack()
-  stack.defer(syncBuiltinESMExports)
-  const resolve = (_host: string, _options: object, done: (error: null, found: LookupAddress[]) => void) =>
-    done(null, [{ address: '203.0.113.1', family: 4 }])
-  stack.use(vi.spyOn(dns, 'lookup').mockImplementation(resolve as typeof dns.lookup))
-  syncBuiltinESMExports()
+  using _names = resolvingTo('203.0.113.1')
   const namedBy = new URL('https://registry.example')
   await expect(get(new URL('http://metadata.google.internal'), { namedBy })).rejects.toThrow('local address')
 })

@@ -1,5 +1,5 @@
 /** Volumes that many invented members write about. */
-import { expect, it } from 'vitest'
+import { expect, it, onTestFinished, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
@@ -113,4 +113,19 @@ it('keeps the writer that it knows, even among the root key’s members, and not
   expect(at.volumes.catalog.expect(KEY).hides).toEqual({ users: false, any: true })
   for (let nth = 0; nth < ENTRIES_MAX; nth++) at.say(`user${nth}`, {}, EMPTY)
   expect(at.volumes.catalog.expect(KEY)).toMatchObject({ writer: { peerId: lost.peerId }, hides: { users: true } })
+})
+
+it('keeps its deletion while a crowd hides the member that has yet to hear of it', async () => {
+  vi.useFakeTimers({ toFake: ['setInterval'] })
+  onTestFinished(() => void vi.useRealTimers())
+  await using at = site()
+  at.say('offline', { delegate: 1 }, COPY)
+  at.volumes.catalog.put(KEY, { ...EMPTY, store: undefined, removed: true })
+  for (let nth = 0; nth < ENTRIES_MAX; nth++)
+    at.say(`invented${nth}`, { delegate: 1, isConnected: true }, { ...EMPTY, store: undefined })
+  expect(at.volumes.catalog.get(KEY)?.entries.map(({ peerId }) => peerId)).not.toContain('offline')
+  using ownKeys = vi.spyOn(at.volumes.catalog, 'ownKeys')
+  await vi.advanceTimersByTimeAsync(60_000)
+  expect(ownKeys).toHaveBeenCalled()
+  expect(at.volumes.catalog.own(KEY)?.removed).toBe(true)
 })

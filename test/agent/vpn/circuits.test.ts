@@ -33,3 +33,21 @@ it.each([
     .catch(() => undefined)
   expect(circuits.relayed()).toHaveLength(CIRCUITS_MAX - evicted)
 })
+
+it('takes nothing from a network with few circuits for those that another is still building', async () => {
+  const held = Array.from({ length: 40 }, (_, nth) => ({
+    network: 'home',
+    route: [`from${nth}`, relay.peerId, `to${nth}`],
+    sides: [],
+    untilMs: Date.now() + 60_000,
+  }))
+  const deps = { self: relay.peerId, isRelay: true, peers: new Map(), siteOf, signal: AbortSignal.abort() }
+  const circuits = new Circuits(deps as unknown as CircuitsDeps, held as unknown as Relayed[])
+  const stream = { write: () => true, writeFrame: () => true } as unknown as TunnelStream
+  const asking = Array.from({ length: CIRCUITS_MAX }, ephemeralNodeKey).map((from) => {
+    const path = [from, relay, target].map(({ publicKey }) => Uint8Array.from(publicKey))
+    return circuits.answer(siteOf('club'), from.peerId, { op: 'carry', path, port: 1, tags: newTags() }, stream)
+  })
+  await Promise.allSettled(asking)
+  expect(circuits.relayed()).toHaveLength(held.length)
+})
