@@ -103,6 +103,8 @@ export class Upstreams implements AsyncDisposable {
   )
   /** `url digest` -> why the NAR is avoided, and until when. */
   readonly #spoilt = new Map<string, { reason: string; untilMs: number }>()
+  /** The last narinfo of each cache that lacked a trusted signature, until the cache gives one that has it. */
+  readonly #untrusted = new WeakMap<Upstream, ForeignNarinfo>()
   readonly #preferred = new Map<Digest, true>()
   readonly #jobs = new Map<Digest, Job>()
   /** NARs that are being fetched with a login. They are served while they arrive, before `held` knows them. */
@@ -136,6 +138,14 @@ export class Upstreams implements AsyncDisposable {
   /** Caches that are suspended or refuse the login, with the reason. */
   unavailable(): { host: string; reason: string }[] {
     return this.#all.flatMap(({ host, reason }) => (reason === undefined ? [] : [{ host, reason }]))
+  }
+
+  /** The hosts of caches whose key seems to be missing among the trusted ones. */
+  untrusted(): string[] {
+    return this.#all.flatMap((upstream) => {
+      const narinfo = this.#untrusted.get(upstream)
+      return narinfo && !this.#init.trust.judge(narinfo, narinfo.signatures).ok ? upstream.host : []
+    })
   }
 
   /** The caches whose paths are meant to be shared, and the network that each names. */
@@ -420,6 +430,8 @@ export class Upstreams implements AsyncDisposable {
       const spoilt = this.#whySpoilt(upstream, narinfo.narHash)
       if (spoilt !== undefined) throw new AgentError('failed', `a recent download failed: ${spoilt}`)
       const verdict = trust.judge(narinfo, narinfo.signatures)
+      if (!verdict.ok && verdict.fault === 'untrusted') this.#untrusted.set(upstream, narinfo)
+      if (verdict.ok && verdict.by === 'signature') this.#untrusted.delete(upstream)
       if (!verdict.ok) throw new AgentError('not-allowed', `${narinfo.path}: ${verdict.reason}`)
       const { path, narHash, narSize, deriver } = narinfo
       const lists = { references: [...narinfo.references], signatures: [...narinfo.signatures] }

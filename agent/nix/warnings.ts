@@ -67,12 +67,19 @@ export function missingPathWarnings(missingPaths: ReadonlySet<string>): Warning[
   ]
 }
 
-export function upstreamWarnings(upstreams: Pick<Upstreams, 'unavailable'>): Warning[] {
-  return upstreams.unavailable().map(({ host, reason }) => ({
+/** Quotes nothing from a narinfo: without a trusted signature, anyone may have written it. */
+export function upstreamWarnings(upstreams: Pick<Upstreams, 'unavailable' | 'untrusted'>): Warning[] {
+  const untrusted = upstreams.untrusted().map((host) => ({
+    code: 'upstream.untrusted',
+    message: `the cache at ${host} has a path that Nix asked for, but it lacks a trusted signature`,
+    next: 'If you trust that cache, get its public key from its owner, and run `agent trust add KEY`.',
+  }))
+  const unavailable = upstreams.unavailable().map(({ host, reason }) => ({
     code: 'upstream.unavailable',
     message: `the cache at ${host} is unavailable: ${reason}`,
     next: 'The agent retries automatically. Remove the cache from `upstreams` if it no longer exists.',
   }))
+  return [...unavailable, ...untrusted]
 }
 
 /** Published paths that no peer delivered. Nix itself only reports that the file does not exist. Strangers' paths do not displace members'. */

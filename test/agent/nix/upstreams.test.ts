@@ -9,6 +9,7 @@ import { AgentError } from '../../../agent/error.ts'
 import { formatNarinfo } from '../../../agent/nix/narinfo.ts'
 import { Netrc, parseNetrc } from '../../../agent/nix/netrc.ts'
 import { isSignedBy } from '../../../agent/nix/signing.ts'
+import { upstreamWarnings } from '../../../agent/nix/warnings.ts'
 import { SOON_MS_MAX, stopwatch } from '../../waiting.ts'
 import { publisher, Receiver } from './cache.ts'
 import { FakeNix, hashPartOf } from './nix-database.ts'
@@ -258,6 +259,9 @@ describe('a cache upstream', () => {
     expect(statusCode).toBe(404)
     expect(body).toContain(new URL(upstream.url).host)
     expect(body).toContain(`signed by ${upstream.key.publicKey.name}, which this agent does not trust`)
+    expect(upstreamWarnings(here.upstreams)).toMatchObject([{ code: 'upstream.untrusted' }])
+    here.trust.add(upstream.key.publicKey.text)
+    expect(upstreamWarnings(here.upstreams)).toEqual([])
   })
 
   it('is believed again where it was configured anew', async () => {
