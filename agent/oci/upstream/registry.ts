@@ -106,6 +106,8 @@ export class UpstreamRegistry {
   readonly prefix: string
   readonly host: string
   readonly url: string
+  /** For errors. A prefix alone would blame docker.io for what its mirror does. */
+  readonly #described: string
   readonly #auth: RegistryInit['auth']
   readonly #onPrivate: RegistryInit['onPrivate']
   readonly #log: Log
@@ -125,6 +127,7 @@ export class UpstreamRegistry {
     this.prefix = prefix
     this.host = host
     this.url = href.endsWith('/') ? href.slice(0, -1) : href
+    this.#described = prefix === host ? host : `${prefix} (at ${host})`
     this.#auth = auth
     this.#onPrivate = onPrivate
     this.#log = log
@@ -175,7 +178,7 @@ export class UpstreamRegistry {
     try {
       const headers = from > 0 ? { range: `bytes=${from}-` } : {}
       const answer = await this.#ask(path, { path: `blobs/${digest}`, headers, signal })
-      if (answer === undefined) throw new AgentError('not-found', `${this.prefix} does not have the blob ${digest}`)
+      if (answer === undefined) throw new AgentError('not-found', `${this.#described} does not have the blob ${digest}`)
       yield* answer.response.body(from)
     } catch (error) {
       signal.throwIfAborted()
@@ -242,7 +245,7 @@ export class UpstreamRegistry {
   ): Promise<{ response: OutboundResponse; isPrivate: boolean } | undefined> {
     if (this.#probing) await untilAborted(this.#probing, request.signal)
     if (this.outage !== undefined)
-      throw new OciError('UNAVAILABLE', `${this.prefix} is temporarily skipped because ${this.#reason}`, {
+      throw new OciError('UNAVAILABLE', `${this.#described} is temporarily skipped because ${this.#reason}`, {
         retryAfterMs: this.#restsUntil - this.#now(),
       })
     const hasToken = seemsToHaveToken(this.url)
@@ -260,7 +263,7 @@ export class UpstreamRegistry {
       if (error instanceof AgentError) throw error
       const reason = signal.aborted ? `it did not answer within ${ANSWER_MS_MAX} ms` : reasonOf(error)
       this.#failed(reason)
-      throw badGateway(`${this.prefix} does not answer: ${reason}`, error)
+      throw badGateway(`${this.#described} does not answer: ${reason}`, error)
     }
   }
 
@@ -297,7 +300,7 @@ export class UpstreamRegistry {
       return undefined
     }
     if (status === 401 || status === 403) {
-      throw new AgentError('not-allowed', `${this.prefix} denied access (HTTP ${status})`, {
+      throw new AgentError('not-allowed', `${this.#described} denied access (HTTP ${status})`, {
         next: this.#auth === undefined ? FOR_PUSHERS : `Log in: podman login ${canonicalRegistry(this.host)}`,
       })
     }
@@ -309,7 +312,7 @@ export class UpstreamRegistry {
     const { status } = response
     const reason = `it answers with HTTP ${status}`
     if (status >= 500) this.#failed(reason)
-    return new OciError(status === 429 ? 'TOOMANYREQUESTS' : 'UNAVAILABLE', `${this.prefix}: ${reason}`, {
+    return new OciError(status === 429 ? 'TOOMANYREQUESTS' : 'UNAVAILABLE', `${this.#described}: ${reason}`, {
       status: status === 429 || status === 503 ? status : 502,
       retryAfterMs: retryAfterMsOf(response),
     })

@@ -224,7 +224,9 @@ describe('what it says', () => {
     answer = (_request, response) => void response.writeHead(503).end()
     for (let nth = 0; nth < 3; nth++)
       await expect(registry.head(path, { tag }, never)).rejects.toMatchObject({ code: 'failed' })
-    await expect(registry.head(path, { tag }, never)).rejects.toThrow('temporarily skipped')
+    await expect(registry.head(path, { tag }, never)).rejects.toThrow(
+      `docker.io (at ${registry.host}) is temporarily skipped`,
+    )
     expect(asked).toHaveLength(3 * 4 + 1)
     now = 16_000
     answer = withTokens({ isPrivate: false })
