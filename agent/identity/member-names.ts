@@ -53,7 +53,8 @@ export function memberNameFor({ key, wished, pattern, allowed, isTaken, isKept, 
   const givable = (wishes: readonly string[]) =>
     wishes
       .values()
-      .flatMap((wish) => candidates(wish, hashOf(key)))
+      // The member chooses its key, and so the hash.
+      .flatMap((wish) => candidates(wish, hashOf(key)).filter((name) => resemblesId(wish) || !resemblesId(name)))
       .filter(isGivable)
   const unchosen = pattern === undefined ? [...(allowed ?? []), DEFAULT_PATTERN, LAST_PATTERN] : [pattern]
   const wishes = pattern === undefined && asked ? [asked, ...unchosen] : unchosen

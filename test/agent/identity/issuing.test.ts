@@ -72,6 +72,15 @@ describe('names', () => {
     const [key, name] = [new Uint8Array(32), '12d3-koowrdqicnjbqs']
     expect(memberNameFor({ key, wished: name, isTaken: nobody })).toBe('node-mzuhv')
     expect(memberNameFor({ key, wished: name, pattern: name, isTaken: nobody })).toBe(name)
+    expect(memberNameFor({ key, pattern: '12d3-koow*', isTaken: nobody })).toBe('12d3-koowmzuhv')
+  })
+
+  it('adds no suffix that makes a name resemble a peer id', () => {
+    // Its hash starts with oow.
+    const key = Buffer.alloc(32)
+    key.writeUInt32BE(52_618)
+    expect(memberNameFor({ key, wished: 'nas', isTaken: (name) => name === 'nas' })).toMatch(/^nas-oow/)
+    expect(memberNameFor({ key, wished: '12d3k', isTaken: (name) => name === '12d3k' })).not.toMatch(/^12d3k-oow/)
   })
 
   it('gives what the issuer may give', () => {
