@@ -244,18 +244,20 @@ export class Replicas implements AsyncDisposable {
     if ((await replica.store.open()).length === 0 && this.#isAbandoned(key)) await this.#drop(key, {})
   }
 
-  /** What cancels something is kept for as long as a record still says that. */
+  /** What cancels something is kept for as long as a record still says that, or one that is hidden might. */
   #putWithoutObsolete(key: string, own: Entry | undefined): void {
     const { catalog, network } = this.#deps
-    if (own === undefined || catalog.get(key)?.hides.any) return
-    const others = catalog.get(key)?.entries.filter(({ peerId }) => peerId !== network.self) ?? []
-    const holds = [own, ...others, ...(catalog.get(key)?.doubted ?? [])].flatMap((one) => one.holds)
-    const dropped = own.dropped.filter((span) => holds.some(({ name }) => isIn(span, name)))
-    const unlabeled = own.unlabeled.filter((one) =>
-      holds.some(({ name, label }) => name === one && label !== undefined),
+    if (own === undefined) return
+    const volume = catalog.get(key)
+    const isUnsure = volume?.hides.any === true
+    const others = volume?.entries.filter(({ peerId }) => peerId !== network.self) ?? []
+    const holds = [own, ...others, ...(volume?.doubted ?? [])].flatMap((one) => one.holds)
+    const dropped = own.dropped.filter((span) => isUnsure || holds.some(({ name }) => isIn(span, name)))
+    const unlabeled = own.unlabeled.filter(
+      (one) => isUnsure || holds.some(({ name, label }) => name === one && label !== undefined),
     )
     const isNeeded = own.removed
-      ? others.some(({ store }) => store !== undefined)
+      ? isUnsure || others.some(({ store }) => store !== undefined)
       : dropped.length + unlabeled.length > 0
     catalog.put(key, own.store !== undefined || isNeeded ? { ...own, dropped, unlabeled } : undefined)
   }

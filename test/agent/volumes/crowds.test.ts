@@ -6,6 +6,7 @@ import { openDatabase } from '../../../agent/state/database.ts'
 import { ENTRIES_MAX } from '../../../agent/volumes/chosen-entries.ts'
 import type { Disks } from '../../../agent/volumes/disk/disks.ts'
 import { Inventory } from '../../../agent/volumes/inventory.ts'
+import type { Store } from '../../../agent/volumes/store.ts'
 import { Stores } from '../../../agent/volumes/stores.ts'
 import { Volumes } from '../../../agent/volumes/volumes.ts'
 import { bodyOf, type Entry, emptyEntry } from '../../../protocols/volume/volume.ts'
@@ -30,7 +31,14 @@ function site() {
     id: 'home',
     name: 'home',
     self: self.peerId,
-    records: { own: () => [], list: () => [], guard: (read: unknown) => read, put: () => ({ seq: 1 }), onChange },
+    records: {
+      own: () => [],
+      list: () => [],
+      guard: (read: unknown) => read,
+      put: () => ({ seq: 1 }),
+      remove: () => undefined,
+      onChange,
+    },
     membership: {
       allows: ({ verb = 'use' }: Made, word: string) => word.startsWith(`volume:${verb}`),
       decide: () => ({ allowed: true }),
@@ -128,4 +136,22 @@ it('keeps its deletion while a crowd hides the member that has yet to hear of it
   await vi.advanceTimersByTimeAsync(60_000)
   expect(ownKeys).toHaveBeenCalled()
   expect(at.volumes.catalog.own(KEY)?.removed).toBe(true)
+})
+
+it('says that a copy is gone, and does not make it again, while a crowd hides records', async () => {
+  vi.useFakeTimers({ toFake: ['setInterval'] })
+  onTestFinished(() => void vi.useRealTimers())
+  await using at = site()
+  const { catalog, replicas } = at.volumes
+  using _store = vi
+    .spyOn(Stores.prototype, 'storeOf')
+    .mockReturnValue({ open: async () => [], destroy: async () => undefined } as unknown as Store)
+  at.crowd({ delegate: 1 })
+  catalog.put(KEY, EMPTY)
+  await vi.advanceTimersByTimeAsync(30_000)
+  expect(replicas.get(KEY)).toBeDefined()
+  await replicas.drop(KEY, {})
+  expect(catalog.own(KEY)).toBeUndefined()
+  await vi.advanceTimersByTimeAsync(30_000)
+  expect(replicas.get(KEY)).toBeUndefined()
 })
