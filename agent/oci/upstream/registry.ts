@@ -52,7 +52,7 @@ const TOKEN_SECONDS = 60
 const BASIC_MS = 10_000
 const TOKEN_BYTES_MAX = 64 * 1024
 const TOKENS_MAX = 1_000
-/** Size limit of a tag or referrer list, which is read into memory. */
+/** Size limit of a page of tags or referrers, which is read into memory. Pages that add up to this much end the list. */
 const LIST_BYTES_MAX = 4 * 1024 * 1024
 const ACCEPT = [
   'application/vnd.oci.image.index.v1+json',
@@ -212,13 +212,11 @@ export class UpstreamRegistry {
   async referrers(path: RepositoryPath, digest: OciDigest, signal: AbortSignal): Promise<ReferrerList | undefined> {
     let found: ReferrerList | undefined
     let isIntact = true
-    let sizeBytes = 0
     for await (const { bytes, hasNext } of this.#pages(path, `referrers/${digest}`, '', signal)) {
       const page = referrersIn(bytes)
       isIntact &&= page.isComplete
       found = { descriptors: [...(found?.descriptors ?? []), ...page.descriptors], isComplete: isIntact && !hasNext }
-      sizeBytes += bytes.byteLength
-      if (found.descriptors.length >= DESCRIPTORS_MAX || sizeBytes >= LIST_BYTES_MAX) break
+      if (found.descriptors.length >= DESCRIPTORS_MAX) break
     }
     return found
   }
@@ -231,11 +229,14 @@ export class UpstreamRegistry {
     signal: AbortSignal,
   ): AsyncGenerator<{ bytes: Uint8Array; hasNext: boolean }> {
     let query: string | undefined = firstQuery
-    for (let pages = 0; query !== undefined && pages < PAGES_MAX; pages++) {
+    let sizeBytes = 0
+    for (let pages = 0; query !== undefined && pages < PAGES_MAX && sizeBytes < LIST_BYTES_MAX; pages++) {
       const answer = await this.#ask(repository, { path: `${endpoint}${query}`, signal })
       if (answer === undefined) return
       query = nextQueryOf(answer.response, this.url)
-      yield { bytes: await wholeOf(answer.response, LIST_BYTES_MAX), hasNext: query !== undefined }
+      const bytes = await wholeOf(answer.response, LIST_BYTES_MAX)
+      sizeBytes += bytes.byteLength
+      yield { bytes, hasNext: query !== undefined }
     }
   }
 

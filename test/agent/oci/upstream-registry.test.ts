@@ -207,6 +207,13 @@ describe('what it says', () => {
     expect(await list(1_000)).toMatchObject({ tags: { length: 100 }, hasMore: true })
   })
 
+  it('ends a list whose pages are padded', async () => {
+    answer = (_request, response) =>
+      void response.setHeader('link', '<?page=2>; rel="next"').end('{"tags":["a"]}'.padEnd(3 * 1024 * 1024))
+    expect(await registry.tags(path, { n: 10, last: undefined }, never)).toEqual({ tags: ['a'], hasMore: true })
+    expect(asked).toHaveLength(2)
+  })
+
   it('is an incomplete list of referrers if a later page is missing', async () => {
     answer = ({ url = '' }, response) =>
       void response.writeHead(url.includes('?') ? 404 : 200, { link: '<?page=2>; rel="next"' }).end('{"manifests":[]}')
