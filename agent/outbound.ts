@@ -6,13 +6,13 @@
  */
 
 import { randomUUID } from 'node:crypto'
-import { lookup } from 'node:dns'
 import type { Agent, IncomingHttpHeaders, IncomingMessage } from 'node:http'
 import { type LookupFunction, type Socket, SocketAddress } from 'node:net'
 import { onAbort } from './abort.ts'
 import { isMetadata } from './cloud-metadata.ts'
 import { decompressed } from './compression.ts'
 import { reasonOf } from './error.ts'
+import { addressesOf } from './http/lookups.ts'
 import { threadAgent } from './http/tls-thread.ts'
 import { isLoopbackName, pinnedHost } from './loopback-names.ts'
 import { parseUrl } from './parse-url.ts'
@@ -66,7 +66,8 @@ export const LOOP_ID = `undernet-${randomUUID()}`
 
 /** For each response, and for the connection that it is the latest of: what that had read before, and the size of the body so far. */
 const meters = new WeakMap<Socket | IncomingMessage, Meter>()
-let tlsPool: Agent | undefined
+/** By configured server, like their threads. */
+const tlsPools = new Map<string, Agent>()
 type Meter = { earlierBytes: number; bodyBytes: number }
 /** Longest idle first. */
 const idle = new Set<Socket>()
@@ -199,22 +200,23 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
   return new Promise((resolve, reject) => {
     signal.throwIfAborted()
     if (url.username !== '' || url.password !== '') throw new Error('it points to a URL that contains credentials')
-    const isAllowed = (address: string) => mayReach(address, url, request.namedBy ?? url)
+    const server = request.namedBy ?? url
+    const isAllowed = (address: string) => mayReach(address, url, server)
     // Even an empty connection can start a service, or open a tunnel.
     const literal = SocketAddress.parse(url.hostname)?.address
     if (literal !== undefined && !isAllowed(literal)) throw new Error(POINTS_HERE)
     // Importing node:http as an ES module loads all of undici. It rejects every other protocol.
     const client = process.getBuiltinModule(url.protocol === 'https:' ? 'node:https' : 'node:http')
+    const failing = new AbortController()
     const outgoing = client.request(url, {
       method,
       headers,
-      lookup: lookupAmong(isAllowed),
-      agent: agentFor(url, method),
+      lookup: lookupAmong(isAllowed, server, failing.signal),
+      agent: agentFor(url, method, server),
     })
     let incoming: IncomingMessage | undefined
-    let hasFailed = false
     const fail = (error: Error) => {
-      hasFailed = true
+      failing.abort(error)
       reject(error)
       incoming?.destroy(error)
       outgoing.destroy()
@@ -245,7 +247,7 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
       resolve(message)
     })
     outgoing.on('error', (error) => {
-      if (hasFailed || incoming?.complete) return
+      if (failing.signal.aborted || incoming?.complete) return
       // The server had closed an idle connection. Each retry uses up one of those.
       if (incoming === undefined && outgoing.reusedSocket && isReset(error)) resolve(exchange(url, request))
       // A host with several addresses fails with one error for each, and no message.
@@ -261,20 +263,24 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
 }
 
 /** A POST cannot be repeated, so it never risks a pooled connection. */
-function agentFor({ protocol }: URL, method: string): Agent | false | undefined {
+function agentFor({ protocol }: URL, method: string, { origin }: URL): Agent | false | undefined {
   if (protocol !== 'https:') return method === 'POST' ? false : undefined
-  tlsPool ??= threadAgent(POOL)
-  return method === 'POST' ? threadAgent() : tlsPool
+  if (method === 'POST') return threadAgent(origin)
+  if (!tlsPools.has(origin)) tlsPools.set(origin, threadAgent(origin, POOL))
+  return tlsPools.get(origin)
 }
 
-function lookupAmong(isAllowed: (address: string) => boolean): LookupFunction {
-  return (host, options, done) =>
-    lookup(pinnedHost(host), { ...options, all: true }, (error, found) => {
-      const allowed = error ? [] : found.filter(({ address }) => isAllowed(address))
-      const [first] = allowed
-      if (first === undefined) done(error ?? new Error(POINTS_HERE), [])
-      else done(null, options.all ? allowed : first.address, first.family)
-    })
+function lookupAmong(isAllowed: (address: string) => boolean, { origin }: URL, signal: AbortSignal): LookupFunction {
+  return (host, { all }, done) =>
+    void addressesOf(pinnedHost(host), origin, signal).then(
+      (found) => {
+        const allowed = found.filter(({ address }) => isAllowed(address))
+        const [first] = allowed
+        if (first === undefined) done(new Error(POINTS_HERE), [])
+        else done(null, all ? allowed : first.address, first.family)
+      },
+      (error: Error) => done(error, []),
+    )
 }
 
 /** Call for each request. Node limits its pool only per server. */

@@ -1,5 +1,7 @@
-/** HTTPS connections whose TLS runs in another thread (tls-worker.ts). Node's HTTP client takes them for sockets. */
-import { ADDRCONFIG } from 'node:dns'
+/**
+ * HTTPS connections whose TLS runs in another thread (tls-worker.ts). Node's HTTP client takes them for sockets. Each configured server has its
+ * own thread, also for the hosts that it names, so it can stall no other.
+ */
 import type { Agent, AgentOptions } from 'node:https'
 import { isIP, type LookupFunction } from 'node:net'
 import { Duplex } from 'node:stream'
@@ -17,12 +19,12 @@ const IDLE_MS = 5 * 60_000
 type Target = { host: string; port: number | string; servername?: string; lookup: LookupFunction }
 type Thread = { worker: Worker; authorities?: readonly string[]; connections: number; idle: NodeJS.Timeout }
 
-let thread: Thread | undefined
+const threads = new Map<string, Thread>()
 
-/** Its requests must have a `lookup`. */
-export function threadAgent(options?: AgentOptions): Agent {
+/** `server` is the origin of the configured server. Requests must have a `lookup`. */
+export function threadAgent(server: string, options?: AgentOptions): Agent {
   const agent = new (process.getBuiltinModule('node:https').Agent)(options)
-  return Object.assign(agent, { createConnection: (target: Target) => new ThreadSocket(target) })
+  return Object.assign(agent, { createConnection: (target: Target) => new ThreadSocket(server, target) })
 }
 
 class ThreadSocket extends Duplex {
@@ -36,24 +38,24 @@ class ThreadSocket extends Duplex {
   #hasEnded = false
   #isOwed = false
 
-  constructor({ host, port, servername = '', lookup }: Target) {
+  constructor(server: string, { host, port, servername = '', lookup }: Target) {
     super({ allowHalfOpen: false })
     const { port1, port2 } = this.#channel
     port1.on('message', (message: FromConnection) => this.#hear(message))
-    port1.once('close', () => this.#hasEnded || this.destroy())
+    port1.once('close', () => this.#hasEnded || this.destroy(new Error('its TLS thread has crashed')))
     const open = (error: Error | null, addresses: unknown) => {
       if (error) this.destroy(error)
       if (this.destroyed) return
       try {
         port1.once(
           'close',
-          openInThread({ port: port2, host, portNumber: Number(port), servername, addresses } as Opening),
+          openInThread(server, { port: port2, host, portNumber: Number(port), servername, addresses } as Opening),
         )
       } catch (cause) {
         this.destroy(cause as Error)
       }
     }
-    if (isIP(host) === 0) lookup(host, { all: true, hints: ADDRCONFIG }, open)
+    if (isIP(host) === 0) lookup(host, { all: true }, open)
     else open(null, [])
   }
 
@@ -127,9 +129,8 @@ class ThreadSocket extends Duplex {
 }
 
 /** Returns the function to call when the connection has closed. */
-function openInThread(opening: Opening): () => void {
-  thread ??= start()
-  const used = thread
+function openInThread(server: string, opening: Opening): () => void {
+  const used = threads.get(server) ?? start(server)
   const post = (message: ToTlsWorker) => used.worker.postMessage(message, 'port' in message ? [message.port] : [])
   trustSystemAuthorities()
   // Each thread has its own list.
@@ -144,10 +145,10 @@ function openInThread(opening: Opening): () => void {
   }
 }
 
-function start(): Thread {
+function start(server: string): Thread {
   const worker = new Worker(WORKER_URL, { name: 'tls', resourceLimits: LIMITS, execArgv: [] })
   const end = () => {
-    if (thread === started) thread = undefined
+    if (threads.get(server) === started) threads.delete(server)
     void worker.terminate()
   }
   const started: Thread = {
@@ -157,5 +158,6 @@ function start(): Thread {
   }
   // Its connections close with it, and their requests report that.
   worker.once('error', end).unref()
+  threads.set(server, started)
   return started
 }

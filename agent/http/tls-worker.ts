@@ -1,9 +1,10 @@
 /**
- * The thread that speaks TLS to external servers. A server, or anyone on its path, can make OpenSSL work for many seconds on one certificate chain,
+ * A thread that speaks TLS to an external server. A server, or anyone on its path, can make OpenSSL work for many seconds on one certificate chain,
  * before anything is verified: with odd curves, or thousands of name constraints. That must not stop the event loop. See tls-thread.ts.
  */
 import type { LookupAddress } from 'node:dns'
-import { connect, setDefaultCACertificates, type TLSSocket } from 'node:tls'
+import type { SocketConstructorOpts } from 'node:net'
+import { type ConnectionOptions, connect, setDefaultCACertificates, type TLSSocket } from 'node:tls'
 import { type MessagePort, parentPort } from 'node:worker_threads'
 
 export type Opening = {
@@ -30,6 +31,9 @@ const OVERHEAD = { bytes: 384 * 1024, share: 1 / 8, lookMs: 50 }
 /** Node’s own message advises a flag that the agent does not need. */
 const UNKNOWN_AUTHORITY = /SELF_SIGNED|UNABLE_TO_VERIFY_LEAF|UNABLE_TO_GET_ISSUER/
 
+/** Where every connection receives a record's data. */
+const record = Buffer.alloc(16 * 1024)
+
 // A small buffer would be sent with all 64 KiB of Node's pool.
 Buffer.poolSize = 0
 
@@ -48,33 +52,40 @@ parentPort?.on('message', (message: ToTlsWorker) => {
 
 function open({ port, host, portNumber, servername, addresses }: Opening): void {
   const tell = (message: FromConnection) => port.postMessage(message)
-  // No session is passed: a server chooses the bytes of its ticket, which would go out before any certificate is checked. By pointing its name at
-  // another server, it could send that one commands.
-  const socket = connect({
-    host,
-    port: portNumber,
-    servername,
-    // Not at once: Node throws if a connection fails before `connect` returns.
-    lookup: (_host, { all }, done) =>
-      void setImmediate(done, null, all ? addresses : (addresses[0]?.address ?? ''), addresses[0]?.family),
-  })
-  socket.setNoDelay(true).disableRenegotiation()
-  let ahead: Buffer[] = []
+  // One buffer, since an object for each record of one byte would fill the heap.
+  let ahead = Buffer.alloc(0)
   let [aheadBytes, isWanted] = [0, true]
   const flush = () => {
     if (aheadBytes === 0) return
-    tell({ bytes: Buffer.concat(ahead) })
-    ;[ahead, aheadBytes, isWanted] = [[], 0, false]
+    tell({ bytes: Buffer.from(ahead.subarray(0, aheadBytes)) })
+    ;[aheadBytes, isWanted] = [0, false]
   }
-  limitOverhead(socket)
-  socket.once('secureConnect', () => tell({ address: socket.remoteAddress ?? '' }))
-  socket.on('data', (chunk: Buffer) => {
+  /** Returns whether to read on. The rest of what TLS has read arrives either way. */
+  const onRecord = (bytes: number): boolean => {
+    earn(bytes)
     // One read has many records.
-    if (ahead.push(chunk) === 1) setImmediate(() => isWanted && flush())
-    aheadBytes += chunk.byteLength
-    if (aheadBytes >= AHEAD_BYTES) socket.pause()
-    if (aheadBytes >= AHEAD_BYTES && isWanted) flush()
-  })
+    if (aheadBytes === 0) setImmediate(() => isWanted && flush())
+    if (aheadBytes + bytes > ahead.length) ahead = Buffer.concat([ahead], 2 * aheadBytes + bytes)
+    aheadBytes += record.copy(ahead, aheadBytes, 0, bytes)
+    if (aheadBytes < AHEAD_BYTES) return true
+    if (isWanted) flush()
+    return false
+  }
+  // No session is passed: a server chooses the bytes of its ticket, which would go out before any certificate is checked. By pointing its name at
+  // another server, it could send that one commands.
+  const options: ConnectionOptions & Pick<SocketConstructorOpts, 'onread'> = {
+    host,
+    port: portNumber,
+    servername,
+    onread: { buffer: record, callback: onRecord },
+    // Not at once: Node throws if a connection fails before `connect` returns.
+    lookup: (_host, { all }, done) =>
+      void setImmediate(done, null, all ? addresses : (addresses[0]?.address ?? ''), addresses[0]?.family),
+  }
+  const socket = connect(options)
+  socket.setNoDelay(true).disableRenegotiation()
+  const earn = limitOverhead(socket)
+  socket.once('secureConnect', () => tell({ address: socket.remoteAddress ?? '' }))
   socket.on('end', () => {
     flush()
     tell('end')
@@ -96,9 +107,9 @@ function open({ port, host, portNumber, servername, addresses }: Opening): void 
   })
 }
 
-function limitOverhead(socket: TLSSocket): void {
+/** Returns the function to call with the size of each record's data. */
+function limitOverhead(socket: TLSSocket): (bytes: number) => void {
   let [earlierBytes, earnedBytes] = [0, 0]
-  socket.on('data', (chunk: Buffer) => (earnedBytes += chunk.byteLength * (1 + OVERHEAD.share)))
   const looking = setInterval(() => {
     // Private in Node: the TCP handle below TLS.
     const wireBytes =
@@ -109,6 +120,9 @@ function limitOverhead(socket: TLSSocket): void {
     else if (wireBytes - earlierBytes < earnedBytes) [earlierBytes, earnedBytes] = [wireBytes, 0]
   }, OVERHEAD.lookMs)
   socket.once('close', () => clearInterval(looking))
+  return (bytes) => {
+    earnedBytes += bytes * (1 + OVERHEAD.share)
+  }
 }
 
 function faultOf(error: unknown): FromConnection {

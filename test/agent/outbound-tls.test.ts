@@ -1,12 +1,14 @@
 /** The client for external servers over HTTPS: certificates are checked, and a broken connection costs one request. */
 import { execFile, execFileSync } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
+import { once } from 'node:events'
 import { mkdtempDisposableSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { getCACertificates, setDefaultCACertificates, TLSSocket } from 'node:tls'
 import { promisify } from 'node:util'
+import type { Worker } from 'node:worker_threads'
 import { beforeAll, describe, expect, it, vi } from 'vitest'
 import { type OutboundRequest, send } from '../../agent/outbound.ts'
 import { until } from '../agents.ts'
@@ -41,10 +43,9 @@ describe('an HTTPS server', needs('openssl'), () => {
 
   it('is read in every framing and encoding', async () => {
     const content = randomBytes(50_000).toString('hex')
-    for (const shape of SHAPES) {
-      using server = await rawServer((socket) => socket.end(rawResponse(Buffer.from(content), shape)), trusted)
-      expect(await get(server.url)).toBe(content)
-    }
+    const responses = SHAPES.map((shape) => rawResponse(Buffer.from(content), shape))
+    using server = await rawServer((socket, path) => socket.end(responses[Number(path.slice(1))] ?? ''), trusted)
+    for (const nth of SHAPES.keys()) expect(await get(new URL(`/${nth}`, server.url))).toBe(content)
   })
 
   it('is refused with an unknown certificate, or one for another host', async () => {
@@ -59,6 +60,23 @@ describe('an HTTPS server', needs('openssl'), () => {
     using connect = vi.spyOn(TLSSocket.prototype, 'connect')
     expect(await get(server.url)).toBe('ok')
     expect(connect).not.toHaveBeenCalled()
+  })
+
+  it('has its own thread, also for the hosts that it names, and fails alone if that crashes', async () => {
+    using honest = await rawServer((socket) => socket.write(OK), trusted)
+    using named = await rawServer(() => undefined, trusted)
+    using hostile = await rawServer(
+      (socket) => socket.write(`HTTP/1.1 302 Found\r\nlocation: ${named.url.href}\r\ncontent-length: 0\r\n\r\n`),
+      trusted,
+    )
+    await get(honest.url)
+    const started = once(process, 'worker')
+    const failed = expect(get(hostile.url)).rejects.toThrow('its TLS thread has crashed')
+    await until(() => named.sockets.size === 1, { what: 'the redirect is followed' })
+    await ((await started)[0] as Worker).terminate()
+    await failed
+    expect(honest.sockets.size).toBe(1)
+    expect(await get(honest.url)).toBe('ok')
   })
 
   it('loses a connection that it has declared closed', async () => {

@@ -1,0 +1,41 @@
+/** Servers that redirect to names whose DNS server never answers. */
+import dns, { type LookupAddress } from 'node:dns'
+import { syncBuiltinESMExports } from 'node:module'
+import { expect, it, onTestFinished, vi } from 'vitest'
+import { send } from '../../agent/outbound.ts'
+import { until } from '../agents.ts'
+import { rawServer } from '../raw-http.ts'
+
+/** Each lookup, with the function that answers it. */
+function heldLookups() {
+  const held: { host: string; answer: () => void }[] = []
+  const hold = (host: string, _options: object, done: (error: null, found: LookupAddress[]) => void) =>
+    void held.push({ host, answer: () => done(null, [{ address: '127.0.0.1', family: 4 }]) })
+  const spy = vi.spyOn(dns, 'lookup').mockImplementation(hold as typeof dns.lookup)
+  syncBuiltinESMExports()
+  onTestFinished(() => {
+    spy.mockRestore()
+    syncBuiltinESMExports()
+  })
+  return held
+}
+
+it('gives a server one lookup at a time, drops abandoned ones, and shares one among requests for the same name', async () => {
+  let redirects = 0
+  using honest = await rawServer((socket) => socket.end('HTTP/1.1 204 OK\r\n\r\n'))
+  using hostile = await rawServer((socket) =>
+    socket.write(`HTTP/1.1 302 Found\r\nlocation: http://n${redirects++}.example/\r\nconnection: close\r\n\r\n`),
+  )
+  const held = heldLookups()
+  const [leaving, { signal }] = [new AbortController(), new AbortController()]
+  const abandoned = Promise.allSettled(Array.from({ length: 20 }, () => send(hostile.url, { signal: leaving.signal })))
+  await until(() => redirects === 20 && hostile.sockets.size === 0, { what: 'all are redirected' })
+  const named = new URL(`http://honest.example:${honest.url.port}`)
+  const answers = Promise.all([send(named, { signal }), send(named, { signal })])
+  expect(held.map(({ host }) => host)).toEqual([expect.stringMatching(/^n\d+/), 'honest.example'])
+  leaving.abort()
+  await abandoned
+  for (const { answer } of held) answer()
+  expect(await answers).toMatchObject([{ status: 204 }, { status: 204 }])
+  expect(held).toHaveLength(2)
+})
