@@ -7,7 +7,9 @@ import type { Check } from '../../agent/api/schemas.ts'
 import { CommandLine } from '../../agent/cli/command-line.ts'
 import { commands } from '../../agent/commands.ts'
 import { connectNet } from '../../agent/vpn/net/client.ts'
+import { VERBS_PER_GRANT_MAX } from '../../protocols/membership/policy.ts'
 import { CIRCUIT_PORTS } from '../../protocols/vpn/addresses.ts'
+import { ROUTES_MAX } from '../../protocols/vpn/records.ts'
 import { until } from '../agents.ts'
 import { Dashboard, launchBrowser } from '../browser.ts'
 import { invite, joinWith, refuses, says } from '../cluster/members.ts'
@@ -590,5 +592,59 @@ describe('a VPN behind symmetric NAT', NEEDS, () => {
     await watching.goesOn()
     await expect.poll(() => net.greeting('laptop', '192.168.7.20', 631)).toContain(relay === 'gate' ? 'attic' : 'gate')
     console.log(`the longest silence was ${Math.round(watching.longestGapMs)} ms`)
+  })
+})
+
+describe('a VPN in two networks', NEEDS, () => {
+  const grant = (from: string, allow: string[]) =>
+    `[[grants]]\nfrom = "${from}"\nto = "*"\nallow = ${JSON.stringify(allow)}\n`
+  const GUESTS = Array.from({ length: 32 }, (_, nth) => `guest${nth}`)
+  const PORTS = Array.from({ length: 2_000 }, (_, nth) => `net:connect tcp/${1_000 + 2 * nth}`)
+  let nat: NatLab
+  let net: VpnLab<'gate' | 'nas'>
+  const setPolicy = (network: string, ...grants: string[]) =>
+    net.agents.gate.client.put('policy', { network, text: [grant('*', ['net:ping']), ...grants].join('\n') })
+
+  beforeAll(async () => {
+    nat = NatLab.make()
+    net = await openVpnLab({ gate: nat.relay, nas: nat.addHost('nas', 'public', '45.10.0.11') })
+    const { gate, nas } = net.agents
+    await gate.json('network', 'create', 'club', '--as', 'gate')
+    await joinWith(nas, await invite(gate, '--network', 'club'), '--as', 'nas')
+    for (const network of ['home', 'club']) for (const { client } of [gate, nas]) await client.post('vpn', { network })
+    net.allow('gate', 'offer 10.7.0.0/16')
+    for (let nth = 0; nth < ROUTES_MAX; nth++)
+      await gate.client.post('vpn/routes', { network: 'club', subnet: `10.7.${nth}.0/24` })
+    await Promise.all(GUESTS.map((name) => gate.client.post('vpn/guests', { network: 'club', name })))
+  })
+  afterAll(async () => {
+    await net?.[Symbol.asyncDispose]()
+    nat?.[Symbol.dispose]()
+  })
+
+  test.each([
+    // Each guest has its own port in each subnet.
+    ['are too many for the helper', GUESTS.map((name, nth) => grant(`name:${name}`, [`route:use * tcp/${1 + nth}`]))],
+    [
+      'take too long to work out',
+      [...Map.groupBy(PORTS, (_, nth) => Math.floor(nth / VERBS_PER_GRANT_MAX)).values()].map((some) =>
+        grant('*', some),
+      ),
+    ],
+  ])('closes only the one whose rules %s, until its policy shrinks', async (_why, grants) => {
+    const { networks } = await net.status('nas')
+    const reaches = (name: string) => net.pings('gate', networks.find(({ network }) => network === name)?.address ?? '')
+    const warnings = async () => (await net.status('gate')).warnings.map(({ code, message }) => `${code}: ${message}`)
+    for (const name of ['home', 'club']) await expect.poll(() => reaches(name)).toBe(true)
+
+    await setPolicy('club', ...grants)
+    expect(await warnings()).toEqual([expect.stringMatching(/^vpn\.too_many_rules: the VPN is closed in club:/)])
+    expect(await reaches('club')).toBe(false)
+    await expect.poll(() => reaches('home')).toBe(true)
+
+    await setPolicy('club')
+    // Without polling, since a closed network is tried again after half a minute anyway.
+    expect(await warnings()).toEqual([])
+    await expect.poll(() => reaches('club')).toBe(true)
   })
 })
