@@ -1,9 +1,15 @@
-/** What this node remembers about members that failed it is not displaced by any number of strangers who do the same. */
+/** What this node remembers about members that failed it, which no number of strangers who do the same can displace. */
+import { randomBytes } from 'node:crypto'
+import { once } from 'node:events'
+import { type AddressInfo, createServer } from 'node:net'
+import type { Stream } from '@libp2p/interface'
 import { pino } from 'pino'
 import { expect, test } from 'vitest'
 import { BulkConnections } from '../../../agent/content/bulk/connections.ts'
 import { Fetcher } from '../../../agent/content/fetch/fetcher.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
+import { Frames } from '../../../protocols/frame.ts'
+import { answerLanes, OFFER_MS_MAX } from '../../../protocols/lane/lane.ts'
 import { streamPair } from '../../stream-pair.ts'
 import { never, Store } from './peers.ts'
 
@@ -55,4 +61,30 @@ test('a member that refused a bulk connection is not asked again soon', async ()
   for (const peerId of strangers(1_000)) await open(peerId, OPEN_NETWORK_ID)
   await open('member', HOME)
   expect(asked.filter((peerId) => peerId === 'member')).toHaveLength(1)
+})
+
+test('a member that closes the control stream during the handshake is not asked again soon', async () => {
+  const controls: Stream[] = []
+  // It never answers the handshake, and keeps the socket open, so the connection itself does not fail.
+  await using server = createServer((socket) => {
+    socket.on('error', () => undefined).once('data', () => controls.at(-1)?.abort(new Error('closed on purpose')))
+  })
+  await once(server.listen(0, '127.0.0.1'), 'listening')
+  const { port } = server.address() as AddressInfo
+  const offers = { port, expiresMs: OFFER_MS_MAX, lanes: [{ id: randomBytes(16), key: randomBytes(32) }] }
+  const openStream = async () => {
+    const [near, far] = streamPair()
+    controls.push(far)
+    answerLanes(new Frames(far), () => offers, never).catch(() => undefined)
+    return near
+  }
+  let nowMs = 0
+  await using bulk = new BulkConnections({ streams: { openStream }, hostOf: () => '127.0.0.1', log, now: () => nowMs })
+  const open = () => bulk.open({ peerId: 'member', network: HOME, digest: digestOf(0), bytes: 2 ** 30 })
+  await open()
+  await open()
+  expect(controls).toHaveLength(1)
+  nowMs += 60_000
+  await open()
+  expect(controls).toHaveLength(2)
 })
