@@ -44,7 +44,7 @@ function site() {
       decide: () => ({ allowed: true }),
       onChange,
     },
-    members: { get: (peerId: string) => members.get(peerId), nameOf: String, onChange },
+    members: { get: (peerId: string) => members.get(peerId), list: () => [], nameOf: String, onChange },
     memberOf: (peerId: string) => (members.get(peerId)?.isConnected ? members.get(peerId) : undefined),
     stateOf: (peerId: string) => (peerId === lost.peerId ? 'away' : 'here'),
     scope: { onPeer: onChange, onPeerGone: onChange },
@@ -154,4 +154,20 @@ it('says that a copy is gone, and does not make it again, while a crowd hides re
   expect(catalog.own(KEY)).toBeUndefined()
   await vi.advanceTimersByTimeAsync(30_000)
   expect(replicas.get(KEY)).toBeUndefined()
+})
+
+it('deletes a branch only while no record is hidden, since one might continue it', async () => {
+  await using at = site()
+  // Three writers went on from the same snapshot. The last has the main line.
+  for (const nth of [2, 3, 4]) {
+    const { peerId } = ephemeralNodeKey()
+    const writers = [...COPY.writers, { id: idOf(nth), epoch: nth, node: peerId, from: `${idOf(1)}-1` }]
+    at.say(peerId, {}, { ...EMPTY, writers, holds: [{ name: `${idOf(nth)}-1`, takenMs: nth }] })
+  }
+  const dropped = () => at.volumes.catalog.own(KEY)?.dropped.map(({ writer }) => writer)
+  at.volumes.removeSnapshot('db', `${idOf(2)}-1`)
+  expect(dropped()).toEqual([idOf(2)])
+  at.crowd({ verb: 'hold' })
+  expect(() => at.volumes.removeSnapshot('db', `${idOf(3)}-1`)).toThrow('too many members have written about db')
+  expect(dropped()).toEqual([idOf(2)])
 })
