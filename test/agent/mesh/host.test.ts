@@ -9,9 +9,11 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, onTestFinished, test, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
+import { StrangersTime } from '../../../agent/mesh/limits/strangers-time.ts'
 import { Liveness } from '../../../agent/mesh/liveness.ts'
 import { TakenPorts } from '../../../agent/taken-ports.ts'
 import { Frames } from '../../../protocols/frame.ts'
+import { isCollected } from '../../garbage.ts'
 import { openGate } from '../../open-gate.ts'
 import { soon } from '../../waiting.ts'
 import { addressesOf, join, LOOPBACK, lay, quiet, startHost, until } from './nodes.ts'
@@ -329,6 +331,26 @@ describe('strangers', () => {
     expect((await ask(question))?.byteLength).toBeGreaterThan(0)
     const peersWithoutName = Buffer.alloc(200_000, '4200', 'hex')
     await expect(ask(Buffer.concat([question, peersWithoutName]))).rejects.toMatchObject({ code: 'closed' })
+  })
+
+  test.each([
+    ['/ipfs/ping/1.0.0', randomBytes(32)],
+    ['/undernet/kad/1', Buffer.concat([Buffer.from([0x08, 4, 0x12, 32]), randomBytes(32)])],
+  ])('no deadline keeps a finished stream of %s in memory', async (protocol, request) => {
+    const [a, b] = await Promise.all([startHost(), startHost()])
+    await join(a, b)
+    // These deadlines never pass, and the spy keeps them as their timers would.
+    using _deadlines = vi.spyOn(AbortSignal, 'timeout').mockImplementation(() => new AbortController().signal)
+    using hold = vi.spyOn(StrangersTime.prototype, 'hold')
+    const frames = new Frames(await a.openStream(b.peerId, protocol, soon()))
+    await frames.write(request, soon())
+    expect((await frames.read(soon()))?.byteLength).toBeGreaterThan(0)
+    const served = hold.mock.calls.flatMap(([stream]) =>
+      stream.direction === 'inbound' && stream.protocol === protocol ? new WeakRef(stream) : [],
+    )
+    hold.mockClear()
+    await frames.close(soon())
+    await expect.poll(() => served.map(isCollected)).toEqual([true])
   })
 
   test('a loopback address told by a stranger is not kept by a node that has a real one', async () => {
