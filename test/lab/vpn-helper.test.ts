@@ -120,6 +120,11 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
     expect(routes()).toBe('')
   })
 
+  test('answers all of many commands that ask at once', async () => {
+    const { net } = await start()
+    expect(await Promise.all(Array.from({ length: 40 }, () => net.status()))).toHaveLength(40)
+  })
+
   test('answers although a client has passed it sockets whose closing blocks', needs('python3'), async () => {
     const { net } = await start(undefined, ['python3', '-c', PASSES_LINGERING])
     await net.clear()

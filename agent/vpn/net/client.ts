@@ -2,11 +2,14 @@
 import type { IncomingMessage } from 'node:http'
 import { withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { Slots } from '../../slots.ts'
 import type { Attachment, Endpoints, NetStatus, Wanted } from './wanted.ts'
 
 const { request } = process.getBuiltinModule('node:http')
 
 const CALL_MS_MAX = 120_000
+/** Calls that commands and containers cause, at once. The helper refuses more than eight, and a refused `want` closes the VPN. */
+const SIDE_CALLS_MAX = 4
 
 /** Every call resolves with the status after it. @throws {AgentError} */
 export type Net = {
@@ -20,11 +23,16 @@ export type Net = {
 }
 
 export function connectNet(socket: string | undefined, signal: AbortSignal): Net {
+  const slots = new Slots(SIDE_CALLS_MAX)
+  const inTurn = async (path: string, body: unknown) => {
+    const free = await slots.take(signal)
+    return await call(socket, path, body, signal).finally(free)
+  }
   return {
-    status: () => call(socket, '/status', null, signal),
+    status: () => inTurn('/status', null),
     want: (wanted) => call(socket, '/want', wanted, signal),
     setEndpoints: (endpoints) => call(socket, '/endpoints', endpoints, signal),
-    attach: (attachment) => call(socket, '/attach', attachment, signal),
+    attach: (attachment) => inTurn('/attach', attachment),
     close: () => call(socket, '/close', null, signal),
     clear: () => call(socket, '/clear', null, signal),
   }
