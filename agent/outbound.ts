@@ -12,8 +12,8 @@ import { onAbort } from './abort.ts'
 import { isMetadata } from './cloud-metadata.ts'
 import { decompressed } from './compression.ts'
 import { reasonOf } from './error.ts'
-import { addressesOf } from './http/lookups.ts'
 import { threadAgent } from './http/tls-thread.ts'
+import { addressesInTurn, lookupBy } from './lookups.ts'
 import { isLoopbackName, pinnedHost } from './loopback-names.ts'
 import { parseUrl } from './parse-url.ts'
 import { isMetadataName } from './reserved-names.ts'
@@ -270,17 +270,13 @@ function agentFor({ protocol }: URL, method: string, { origin }: URL): Agent | f
   return tlsPools.get(origin)
 }
 
-function lookupAmong(isAllowed: (address: string) => boolean, { origin }: URL, signal: AbortSignal): LookupFunction {
-  return (host, { all }, done) =>
-    void addressesOf(pinnedHost(host), origin, signal).then(
-      (found) => {
-        const allowed = found.filter(({ address }) => isAllowed(address))
-        const [first] = allowed
-        if (first === undefined) done(new Error(POINTS_HERE), [])
-        else done(null, all ? allowed : first.address, first.family)
-      },
-      (error: Error) => done(error, []),
-    )
+function lookupAmong(isAllowed: (address: string) => boolean, server: URL, signal: AbortSignal): LookupFunction {
+  return lookupBy(async (host) => {
+    const found = await addressesInTurn(pinnedHost(host), server, signal)
+    const [first, ...others] = found.filter(({ address }) => isAllowed(address))
+    if (first === undefined) throw new Error(POINTS_HERE)
+    return [first, ...others]
+  })
 }
 
 /** Call for each request. Node limits its pool only per server. */

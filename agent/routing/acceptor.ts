@@ -7,7 +7,6 @@
  */
 
 import type { Socket as DatagramSocket } from 'node:dgram'
-import { lookup } from 'node:dns/promises'
 import { once } from 'node:events'
 import { connect, type Socket } from 'node:net'
 import type { Stream } from '@libp2p/interface'
@@ -26,6 +25,7 @@ import { onAbort, withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { AuditFields } from '../identity/audit-events.ts'
 import type { Log } from '../log.ts'
+import { addressesOf, lookupBy } from '../lookups.ts'
 import type { Streams } from '../mesh/streams.ts'
 import { chargeBuffers } from '../socket-buffers.ts'
 import { connectUdp } from '../udp.ts'
@@ -141,7 +141,7 @@ export class Acceptor implements AsyncDisposable {
     if ('error' in offer) throw new AgentError(offer.error === 'absent' ? 'not-found' : 'failed', offer.why)
     await this.#expectHealthy(offer)
     const caller = { ...this.#self(), address: { host: '127.0.0.1', port: 0 } }
-    const socket = connect({ ...placeOf(offer), allowHalfOpen: true, noDelay: true })
+    const socket = connect({ ...placeOf(offer), lookup: lookupBy(addressesOf), allowHalfOpen: true, noDelay: true })
     await this.#connected(socket, offer, caller, signal)
     return socket
   }
@@ -270,7 +270,7 @@ export class Acceptor implements AsyncDisposable {
 
   async #connectDatagrams(offer: Offer): Promise<DatagramSocket> {
     const place = placeOf(offer)
-    const socket = await connectUdp((await lookup(place.host)).address, place.port)
+    const socket = await connectUdp((await addressesOf(place.host))[0].address, place.port)
     const { address: host, port } = socket.remoteAddress()
     this.#expectApplication(offer, { host, port, proto: 'udp' }, socket)
     return socket

@@ -1,8 +1,10 @@
-/** Servers that redirect to names whose DNS server never answers. */
+/** Requests that others cause, for names whose DNS server is slow or silent. */
 import dns, { type LookupAddress } from 'node:dns'
+import { once } from 'node:events'
 import { syncBuiltinESMExports } from 'node:module'
 import { expect, it, onTestFinished, vi } from 'vitest'
 import { send } from '../../agent/outbound.ts'
+import { steadySocket } from '../../agent/routing/steady-socket.ts'
 import { until } from '../agents.ts'
 import { rawServer } from '../raw-http.ts'
 
@@ -38,4 +40,16 @@ it('gives a server one lookup at a time, drops abandoned ones, and shares one am
   for (const { answer } of held) answer()
   expect(await answers).toMatchObject([{ status: 204 }, { status: 204 }])
   expect(held).toHaveLength(2)
+})
+
+it('looks a service’s host up once, however many tunnels to it are abandoned meanwhile', async () => {
+  using application = await rawServer(() => undefined)
+  const held = heldLookups()
+  const open = () => steadySocket({ host: 'printer.lan', port: Number(application.url.port) }).socket
+  for (let nth = 0; nth < 100; nth++) open().destroy()
+  const socket = open()
+  onTestFinished(() => void socket.destroy())
+  expect(held).toHaveLength(1)
+  held[0]?.answer()
+  await once(socket, 'connect')
 })

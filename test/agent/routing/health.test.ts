@@ -1,11 +1,11 @@
 /** Whether an application answers: thresholds, back-off, and what is asked. */
-import dns from 'node:dns'
 import { once } from 'node:events'
 import { createServer as createHttpServer } from 'node:http'
 import { type AddressInfo, createServer, type Server } from 'node:net'
-import { describe, expect, it, onTestFinished, vi } from 'vitest'
+import { describe, expect, it, onTestFinished } from 'vitest'
 import { type Check, checkIn, checkText, type Health, HealthCheck } from '../../../agent/routing/health.ts'
 import { freePort, until } from '../../agents.ts'
+import { resolvingTo } from '../../resolving.ts'
 
 const soon = (what: string, look: () => boolean) => until(async () => look(), { what })
 
@@ -41,11 +41,7 @@ describe('a health check', () => {
   })
 
   it('fails for a cloud’s metadata name, wherever that resolves', async () => {
-    const { lookup } = dns
-    using _ = vi
-      .spyOn(dns, 'lookup')
-      .mockImplementation(((_host: string, options: object, done: () => void) =>
-        lookup('127.0.0.1', options, done)) as never)
+    using _names = resolvingTo('127.0.0.1')
     const { health } = watch(
       await listening(createServer((socket) => socket.destroy())),
       { kind: 'tcp' },
