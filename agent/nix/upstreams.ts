@@ -144,7 +144,9 @@ export class Upstreams implements AsyncDisposable {
   untrusted(): string[] {
     return this.#all.flatMap((upstream) => {
       const narinfo = this.#untrusted.get(upstream)
-      return narinfo && !this.#init.trust.judge(narinfo, narinfo.signatures).ok ? upstream.host : []
+      const verdict = narinfo && this.#init.trust.judge(narinfo, narinfo.signatures)
+      // With a trusted signature, it only lacks the others that `require_signatures` asks for.
+      return verdict?.ok === false && verdict.counted === undefined ? upstream.host : []
     })
   }
 

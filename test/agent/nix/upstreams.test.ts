@@ -262,6 +262,9 @@ describe('a cache upstream', () => {
     expect(upstreamWarnings(here.upstreams)).toMatchObject([{ code: 'upstream.untrusted' }])
     here.trust.add(upstream.key.publicKey.text)
     expect(upstreamWarnings(here.upstreams)).toEqual([])
+    here.trust.configure([], 2)
+    expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(404)
+    expect(upstreamWarnings(here.upstreams)).toEqual([])
   })
 
   it('is believed again where it was configured anew', async () => {
