@@ -13,18 +13,33 @@ type Lookup = { host: string; answer: Promise<Addresses> }
 
 /** By configured host, or by origin of a configured server. */
 const running = new Map<string, Lookup>()
+/** The last addresses of each configured server, by origin. */
+const known = new Map<string, Addresses>()
 
 /** For a host that the user has configured. */
 export function addressesOf(host: string): Promise<Addresses> {
   return (running.get(host) ?? begin(host, host)).answer
 }
 
-/** For a host that a configured server may have named. Each server gets one lookup at a time, and an abandoned one never starts. */
-export async function addressesInTurn(host: string, { origin }: URL, signal: AbortSignal): Promise<Addresses> {
+/**
+ * For a host that a configured server may have named. Each server gets one lookup at a time, and an abandoned one never starts.
+ * Its own host does not wait for those that it has named, but keeps its last addresses meanwhile.
+ */
+export async function addressesInTurn(
+  host: string,
+  { origin, hostname }: URL,
+  signal: AbortSignal,
+): Promise<Addresses> {
   for (;;) {
     signal.throwIfAborted()
     const current = running.get(origin) ?? begin(host, origin)
-    if (current.host === host) return await untilAborted(current.answer, signal)
+    if (current.host === host) {
+      const found = await untilAborted(current.answer, signal)
+      if (host === hostname) known.set(origin, found)
+      return found
+    }
+    const last = host === hostname ? known.get(origin) : undefined
+    if (last !== undefined) return last
     await untilAborted(Promise.allSettled([current.answer]), signal)
   }
 }

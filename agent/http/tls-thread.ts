@@ -17,7 +17,13 @@ const LIMITS = { maxYoungGenerationSizeMb: 2, maxOldGenerationSizeMb: 64 }
 const IDLE_MS = 5 * 60_000
 
 type Target = { host: string; port: number | string; servername?: string; lookup: LookupFunction }
-type Thread = { worker: Worker; authorities?: readonly string[]; connections: number; idle: NodeJS.Timeout }
+type Thread = {
+  worker: Worker
+  ready: Promise<unknown>
+  authorities?: readonly string[]
+  connections: number
+  idle: NodeJS.Timeout
+}
 
 const threads = new Map<string, Thread>()
 
@@ -25,6 +31,11 @@ const threads = new Map<string, Thread>()
 export function threadAgent(server: string, options?: AgentOptions): Agent {
   const agent = new (process.getBuiltinModule('node:https').Agent)(options)
   return Object.assign(agent, { createConnection: (target: Target) => new ThreadSocket(server, target) })
+}
+
+/** Resolves once the server's thread has started, or failed to. That takes 0.1 s of CPU time, which a short timeout must not blame on the server. */
+export async function threadReady({ protocol, origin }: URL): Promise<void> {
+  if (protocol === 'https:') await threadOf(origin).ready
 }
 
 class ThreadSocket extends Duplex {
@@ -130,19 +141,23 @@ class ThreadSocket extends Duplex {
 
 /** Returns the function to call when the connection has closed. */
 function openInThread(server: string, opening: Opening): () => void {
-  const used = threads.get(server) ?? start(server)
-  const post = (message: ToTlsWorker) => used.worker.postMessage(message, 'port' in message ? [message.port] : [])
-  trustSystemAuthorities()
-  // Each thread has its own list.
-  const authorities = process.getBuiltinModule('node:tls').getCACertificates()
-  if (authorities !== used.authorities) post({ authorities })
-  used.authorities = authorities
-  post(opening)
+  const used = threadOf(server)
+  used.worker.postMessage(opening satisfies ToTlsWorker, [opening.port])
   used.connections++
   return () => {
     used.connections--
     used.idle.refresh()
   }
+}
+
+function threadOf(server: string): Thread {
+  const thread = threads.get(server) ?? start(server)
+  trustSystemAuthorities()
+  // Each thread has its own list.
+  const authorities = process.getBuiltinModule('node:tls').getCACertificates()
+  if (authorities !== thread.authorities) thread.worker.postMessage({ authorities } satisfies ToTlsWorker)
+  thread.authorities = authorities
+  return thread
 }
 
 function start(server: string): Thread {
@@ -151,13 +166,14 @@ function start(server: string): Thread {
     if (threads.get(server) === started) threads.delete(server)
     void worker.terminate()
   }
+  // Its connections close with it, and their requests report that.
+  worker.once('error', end).unref()
   const started: Thread = {
     worker,
+    ready: new Promise((resolve) => worker.once('message', resolve).once('exit', resolve)),
     connections: 0,
     idle: setTimeout(() => started.connections === 0 && end(), IDLE_MS).unref(),
   }
-  // Its connections close with it, and their requests report that.
-  worker.once('error', end).unref()
   threads.set(server, started)
   return started
 }

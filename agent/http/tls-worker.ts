@@ -40,6 +40,7 @@ Buffer.poolSize = 0
 parentPort?.on('message', (message: ToTlsWorker) => {
   if ('authorities' in message) {
     setDefaultCACertificates(message.authorities)
+    parentPort?.postMessage('ready')
     return
   }
   try {

@@ -11,6 +11,7 @@ import { performance } from 'node:perf_hooks'
 import { setTimeout as delay } from 'node:timers/promises'
 import { seemsToHaveToken } from '../config/url-token.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { threadReady } from '../http/tls-thread.ts'
 import { type OutboundRequest, type OutboundResponse, PROGRESS_BYTES_MIN, send } from '../outbound.ts'
 import { parseUrl } from '../parse-url.ts'
 import { type ForeignNarinfo, NARINFO_BYTES_MAX } from './narinfo.ts'
@@ -187,6 +188,8 @@ export class Upstream implements Disposable {
   }
 
   async #ask(file: string, signal: AbortSignal, withLogin: boolean): Promise<string | undefined> {
+    // If it cannot start, the request fails for the same reason.
+    await threadReady(new URL(this.url)).catch(() => undefined)
     const timeout = AbortSignal.timeout(this.#narinfoMs)
     const { signal: given } = this.#waiting
     const begunMs = performance.now()

@@ -53,3 +53,21 @@ it('looks a service’s host up once, however many tunnels to it are abandoned m
   held[0]?.answer()
   await once(socket, 'connect')
 })
+
+it('reaches a server while the lookup of a host that it has named hangs', async () => {
+  using cache = await rawServer((socket, path) =>
+    socket.end(
+      `HTTP/1.1 ${path === '/nar' ? 302 : 204} OK\r\nlocation: http://cdn.example/\r\nconnection: close\r\n\r\n`,
+    ),
+  )
+  const held = heldLookups()
+  const leaving = new AbortController()
+  const get = (path: string) =>
+    send(new URL(`http://cache.example:${cache.url.port}${path}`), { signal: leaving.signal })
+  const download = expect(get('/nar')).rejects.toThrow()
+  held[0]?.answer()
+  await until(() => held.at(-1)?.host === 'cdn.example', { what: 'the redirect is followed' })
+  expect(await get('/narinfo')).toMatchObject({ status: 204 })
+  leaving.abort()
+  await download
+})

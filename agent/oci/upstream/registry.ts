@@ -182,7 +182,7 @@ export class UpstreamRegistry {
       yield* answer.response.body(from)
     } catch (error) {
       signal.throwIfAborted()
-      throw error instanceof AgentError ? error : badGateway(`${this.prefix}: ${reasonOf(error)}`, error)
+      throw error instanceof AgentError ? error : badGateway(`${this.#described}: ${reasonOf(error)}`, error)
     }
   }
 
