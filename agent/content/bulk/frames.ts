@@ -16,6 +16,7 @@ export class BulkFrames {
   readonly #socket: TLSSocket
   readonly #turn: (() => Promise<void> | undefined) | undefined
   readonly #unread = new UnreadBytes()
+  readonly #closing = new AbortController()
   #isEnded = false
   #wake: (() => void) | undefined
   #sentBytes = 0
@@ -31,11 +32,17 @@ export class BulkFrames {
     })
     // The cause does not matter: the requester continues elsewhere.
     socket.on('error', () => undefined)
+    socket.once('close', () => this.#closing.abort())
     for (const event of ['end', 'close'] as const)
       socket.on(event, () => {
         this.#isEnded = true
         this.#wake?.()
       })
+  }
+
+  /** Fires when nothing more can be sent. */
+  get closed(): AbortSignal {
+    return this.#closing.signal
   }
 
   get sentBytes(): number {

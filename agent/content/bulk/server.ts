@@ -99,6 +99,8 @@ type Offer = {
   control: ControlStream
   madeMs: number
   untilMs: number
+  /** Keeps the control stream in memory, so it must end with the offer. */
+  expiry: NodeJS.Timeout
   /** A member's address range, until a connection comes from there. That one is not metered, and does not wait behind strangers. */
   expected: string | undefined
   /** Looked up once, since every new connection reads these for all offers, and nobody is charged for that. */
@@ -247,11 +249,16 @@ export class BulkServer implements AsyncDisposable {
       const [id, key] = [randomBytes(16), randomBytes(32)]
       const identity = identityOf(id)
       const madeMs = performance.now()
-      this.#offers.set(identity, { key, control, madeMs, untilMs: madeMs + offerMs, expected, host, isKnown })
-      setTimeout(() => this.#offers.delete(identity), offerMs).unref()
+      const expiry = setTimeout(() => this.#withdraw(identity), offerMs).unref()
+      this.#offers.set(identity, { key, control, madeMs, untilMs: madeMs + offerMs, expiry, expected, host, isKnown })
       return { id, key }
     })
     return { port: this.#port, expiresMs: offerMs, lanes }
+  }
+
+  #withdraw(identity: string): void {
+    clearTimeout(this.#offers.get(identity)?.expiry)
+    this.#offers.delete(identity)
   }
 
   /** Returns how many of the `wanted` offers the peer may have. */
@@ -290,7 +297,7 @@ export class BulkServer implements AsyncDisposable {
           socket.destroy()
         })
     for (const [identity, { control, madeMs }] of this.#offers)
-      add(control.peerId, madeMs, () => this.#offers.delete(identity))
+      add(control.peerId, madeMs, () => this.#withdraw(identity))
     return slots
   }
 
@@ -313,7 +320,7 @@ export class BulkServer implements AsyncDisposable {
   #cut(control: ControlStream): void {
     control.isOver = true
     this.#controlStreams.delete(control)
-    for (const [identity, offer] of this.#offers) if (offer.control === control) this.#offers.delete(identity)
+    for (const [identity, offer] of this.#offers) if (offer.control === control) this.#withdraw(identity)
     for (const socket of control.sockets.keys()) socket.destroy()
   }
 
@@ -390,7 +397,7 @@ export class BulkServer implements AsyncDisposable {
   #take(socket: TLSSocket, identity: string): Buffer | null {
     const offer = this.#offers.get(identity)
     if (offer === undefined) return null
-    this.#offers.delete(identity)
+    this.#withdraw(identity)
     if (offer.untilMs < performance.now() || offer.control.isOver) return null
     const { peerId } = offer.control
     const metered = MeteredSocket.below(socket)

@@ -105,7 +105,7 @@ export class PieceServer implements AsyncDisposable {
 
   /** Serves a bulk connection like a stream. Resolves when it ends. */
   async serveBulk(connection: BulkFrames, peerId: string, onSent: (bytes: number) => void): Promise<void> {
-    await this.#admit(connection, peerId, onSent)
+    await this.#admit(connection, peerId, onSent, connection.closed)
   }
 
   async #accept(stream: Stream, peerId: string): Promise<void> {
@@ -125,7 +125,7 @@ export class PieceServer implements AsyncDisposable {
     frames: Frames | BulkFrames,
     peerId: string,
     onSent: (bytes: number) => void,
-    closed?: AbortSignal,
+    closed: AbortSignal,
   ): Promise<void> {
     if (this.#stopping.signal.aborted) {
       frames.abort(new WireError('closed', 'this node is stopping'))
@@ -185,7 +185,7 @@ export class PieceServer implements AsyncDisposable {
     frames: Frames | BulkFrames,
     peerId: string,
     onSent: (bytes: number) => void,
-    closed?: AbortSignal,
+    closed: AbortSignal,
   ): Promise<void> {
     const { holdings, lists, arriving = () => undefined, sign, log, quietMsMax = QUIET_MS_MAX } = this.#init
     using deadline = new Deadline(quietMsMax, this.#stopping.signal)

@@ -6,9 +6,18 @@ import { type ConnectionOptions, connect, type TLSSocket } from 'node:tls'
 import type { Stream } from '@libp2p/interface'
 import { describe, expect, onTestFinished, test, vi } from 'vitest'
 import { BulkServer, type BulkServerInit } from '../../../agent/content/bulk/server.ts'
+import { Uploads } from '../../../agent/content/serve/uploads.ts'
 import { encodeFrame, Frames } from '../../../protocols/frame.ts'
-import { askLanes, identityOf, LANE_GROUP, LANE_PROTOCOL, LANE_SUITES } from '../../../protocols/lane/lane.ts'
+import {
+  askLanes,
+  identityOf,
+  LANE_GROUP,
+  LANE_PROTOCOL,
+  LANE_SUITES,
+  OFFER_MS_MAX,
+} from '../../../protocols/lane/lane.ts'
 import { decodeGetAnswer, encodeRequest } from '../../../protocols/pieces/exchange.ts'
+import { isCollected } from '../../garbage.ts'
 import { streamPair } from '../../stream-pair.ts'
 import { bulkNode } from './bulk-peer.ts'
 import { type ContentNode, digestOf, type NodeOptions, never, Peer, recordingLog, until } from './peers.ts'
@@ -121,6 +130,19 @@ describe('a bulk connection', () => {
     stream.abort(new Error('enough'))
     await closed
     expect(await opened(left)).toBeInstanceOf(Error)
+    await until(() => node.bulkServer.size === 0)
+  })
+
+  test('leaves the queue for uploads when it is closed', async () => {
+    using uploads = new Uploads({ rateBytes: 1 })
+    using _isBusy = vi.spyOn(uploads, 'isBusy').mockReturnValue(false)
+    using turn = vi.spyOn(uploads, 'turn')
+    const node = await server({ uploads })
+    const socket = await connection(await offerOf((await controlStreamTo(node)).frames))
+    // The first piece uses up the rate.
+    for (const _ of [1, 2]) socket.resume().write(encodeFrame(encodeRequest({ op: 'get', digest, from: 0, count: 1 })))
+    await until(() => turn.mock.calls.length === 2)
+    socket.destroy()
     await until(() => node.bulkServer.size === 0)
   })
 
@@ -263,7 +285,7 @@ describe('at the limit', () => {
     }
     const askAs = async (peerId: string, count = 4) =>
       (await askLanes(framesOf(peerId), { digest, count }, never)).lanes.length
-    return { bulk, served, framesOf, askAs }
+    return { bulk, served, accept, framesOf, askAs }
   }
 
   test('strangers share bulk connections by address range, and leave a member its own', async () => {
@@ -276,6 +298,19 @@ describe('at the limit', () => {
     await expect(askAs('10.0.1.4/second')).rejects.toThrow()
     expect(await askAs('member')).toBe(4)
     expect(bulk?.pendingCount).toBe(64 + 4)
+  })
+
+  test('an offer does not keep its closed stream in memory', async () => {
+    const { accept } = await started()
+    const served = await (async () => {
+      const [ours, theirs] = streamPair()
+      const answered = accept(theirs, '10.0.0.1')
+      await offerOf(new Frames(ours))
+      ours.abort(new Error('enough'))
+      await answered
+      return new WeakRef(theirs)
+    })()
+    await expect.poll(() => isCollected(served), { timeout: OFFER_MS_MAX / 2 }).toBe(true)
   })
 
   test('an address that holds all bulk connections of its range gives some to a neighbour', async () => {
