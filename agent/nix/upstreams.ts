@@ -144,9 +144,10 @@ export class Upstreams implements AsyncDisposable {
   untrusted(): string[] {
     return this.#all.flatMap((upstream) => {
       const narinfo = this.#untrusted.get(upstream)
-      const verdict = narinfo && this.#init.trust.judge(narinfo, narinfo.signatures)
-      // With a trusted signature, it only lacks the others that `require_signatures` asks for.
-      return verdict?.ok === false && verdict.counted === undefined ? upstream.host : []
+      if (narinfo === undefined) return []
+      const verdict = this.#init.trust.judge(narinfo, narinfo.signatures)
+      // If all its signatures count, it only has fewer than `require_signatures` asks for.
+      return verdict.ok || verdict.counted?.length === narinfo.signatures.length ? [] : upstream.host
     })
   }
 

@@ -71,7 +71,7 @@ export function missingPathWarnings(missingPaths: ReadonlySet<string>): Warning[
 export function upstreamWarnings(upstreams: Pick<Upstreams, 'unavailable' | 'untrusted'>): Warning[] {
   const untrusted = upstreams.untrusted().map((host) => ({
     code: 'upstream.untrusted',
-    message: `the cache at ${host} has a path that Nix asked for, but it lacks a trusted signature`,
+    message: `the cache at ${host} has a path that Nix asked for, but too few trusted keys have signed it`,
     next: 'If you trust that cache, get its public key from its owner, and run `agent trust add KEY`.',
   }))
   const unavailable = upstreams.unavailable().map(({ host, reason }) => ({
