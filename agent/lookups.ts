@@ -1,46 +1,56 @@
 /**
  * Name lookups that others can cause. The system's resolver cannot be cancelled, and the whole process has two threads for it. Abandoned requests,
- * or redirects to names in a silent zone, could fill both for minutes. So requests for one host share a lookup, and those that wait do so here.
+ * or names in a silent zone, could fill both for minutes. So requests for one host share a lookup, and those that wait do so here.
  */
 import { ADDRCONFIG, type LookupAddress, lookup } from 'node:dns'
-import type { LookupFunction } from 'node:net'
+import { isIP, type LookupFunction } from 'node:net'
+import { setTimeout as delay } from 'node:timers/promises'
 import { promisify } from 'node:util'
+import { setLatest } from '../protocols/latest.ts'
 import { untilAborted } from './abort.ts'
+
+/** A lookup that takes longer no longer holds up hosts that were found before. */
+const STUCK_MS = 300
+const KNOWN_MAX = 256
 
 /** Never empty. */
 export type Addresses = [LookupAddress, ...LookupAddress[]]
-type Lookup = { host: string; answer: Promise<Addresses> }
 
-/** By configured host, or by origin of a configured server. */
-const running = new Map<string, Lookup>()
-/** The last addresses of each configured server, by origin. */
-const known = new Map<string, Addresses>()
+const running = new Map<string, Promise<Addresses>>()
 
 /** For a host that the user has configured. */
 export function addressesOf(host: string): Promise<Addresses> {
-  return (running.get(host) ?? begin(host, host)).answer
+  const answer =
+    running.get(host) ??
+    (promisify(lookup)(host, { all: true, hints: ADDRCONFIG }) as Promise<Addresses>).finally(() =>
+      running.delete(host),
+    )
+  running.set(host, answer)
+  return answer
 }
 
-/**
- * For a host that a configured server may have named. Each server gets one lookup at a time, and an abandoned one never starts.
- * Its own host does not wait for those that it has named, but keeps its last addresses meanwhile.
- */
-export async function addressesInTurn(
-  host: string,
-  { origin, hostname }: URL,
-  signal: AbortSignal,
-): Promise<Addresses> {
-  for (;;) {
-    signal.throwIfAborted()
-    const current = running.get(origin) ?? begin(host, origin)
-    if (current.host === host) {
-      const found = await untilAborted(current.answer, signal)
-      if (host === hostname) known.set(origin, found)
-      return found
+/** For hosts that somebody else names. They get one lookup at a time, and an abandoned one never starts. */
+export class LookupQueue {
+  #current: { host: string; over: Promise<unknown>; stuck: Promise<unknown> } | undefined
+  readonly #known = new Map<string, Addresses>()
+
+  async addressesOf(host: string, signal: AbortSignal): Promise<Addresses> {
+    if (isIP(host) !== 0) return await addressesOf(host)
+    while (this.#current !== undefined && this.#current.host !== host) {
+      const [current, last] = [this.#current, this.#known.get(host)]
+      await untilAborted(last ? Promise.race([current.over, current.stuck]) : current.over, signal)
+      if (last && this.#current === current) return last
     }
-    const last = host === hostname ? known.get(origin) : undefined
-    if (last !== undefined) return last
-    await untilAborted(Promise.allSettled([current.answer]), signal)
+    signal.throwIfAborted()
+    const answer = addressesOf(host)
+    this.#current ??= { host, over: this.#note(host, answer), stuck: delay(STUCK_MS, undefined, { ref: false }) }
+    return await untilAborted(answer, signal)
+  }
+
+  async #note(host: string, answer: Promise<Addresses>): Promise<void> {
+    const found = await answer.catch(() => undefined)
+    if (found) setLatest(this.#known, host, found, KNOWN_MAX)
+    this.#current = undefined
   }
 }
 
@@ -51,11 +61,4 @@ export function lookupBy(find: (host: string) => Promise<Addresses>): LookupFunc
       (found) => done(null, all ? found : found[0].address, found[0].family),
       (error: Error) => done(error, []),
     )
-}
-
-function begin(host: string, account: string): Lookup {
-  const found = promisify(lookup)(host, { all: true, hints: ADDRCONFIG }) as Promise<Addresses>
-  const begun = { host, answer: found.finally(() => running.delete(account)) }
-  running.set(account, begun)
-  return begun
 }

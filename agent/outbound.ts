@@ -13,7 +13,7 @@ import { isMetadata } from './cloud-metadata.ts'
 import { decompressed } from './compression.ts'
 import { reasonOf } from './error.ts'
 import { threadAgent } from './http/tls-thread.ts'
-import { addressesInTurn, lookupBy } from './lookups.ts'
+import { LookupQueue, lookupBy } from './lookups.ts'
 import { isLoopbackName, pinnedHost } from './loopback-names.ts'
 import { parseUrl } from './parse-url.ts'
 import { isMetadataName } from './reserved-names.ts'
@@ -68,6 +68,8 @@ export const LOOP_ID = `undernet-${randomUUID()}`
 const meters = new WeakMap<Socket | IncomingMessage, Meter>()
 /** By configured server, like their threads. */
 const tlsPools = new Map<string, Agent>()
+/** By configured server, for its own host and those that it names. */
+const lookupQueues = new Map<string, LookupQueue>()
 type Meter = { earlierBytes: number; bodyBytes: number }
 /** Longest idle first. */
 const idle = new Set<Socket>()
@@ -270,9 +272,11 @@ function agentFor({ protocol }: URL, method: string, { origin }: URL): Agent | f
   return tlsPools.get(origin)
 }
 
-function lookupAmong(isAllowed: (address: string) => boolean, server: URL, signal: AbortSignal): LookupFunction {
+function lookupAmong(isAllowed: (address: string) => boolean, { origin }: URL, signal: AbortSignal): LookupFunction {
   return lookupBy(async (host) => {
-    const found = await addressesInTurn(pinnedHost(host), server, signal)
+    const queue = lookupQueues.get(origin) ?? new LookupQueue()
+    lookupQueues.set(origin, queue)
+    const found = await queue.addressesOf(pinnedHost(host), signal)
     const [first, ...others] = found.filter(({ address }) => isAllowed(address))
     if (first === undefined) throw new Error(POINTS_HERE)
     return [first, ...others]

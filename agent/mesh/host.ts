@@ -30,6 +30,7 @@ import { extendNegotiation } from './limits/negotiation.ts'
 import { type HandleOptions, ServedStreams } from './limits/served-streams.ts'
 import { StrangersTime } from './limits/strangers-time.ts'
 import { closedGracefully, Liveness } from './liveness.ts'
+import type { Bootstraps } from './peering/bootstraps.ts'
 import { BOOK, Hearsay } from './peering/hearsay.ts'
 import { Lan } from './peering/lan.ts'
 import { RelayTransport, relayedAddress } from './relay/relay-transport.ts'
@@ -122,7 +123,7 @@ export class Host implements Streams, AsyncDisposable {
   #lan: Lan | undefined
   #relays: Pick<Relays, 'knows' | 'reach'> | undefined
   #announced: DiallerOptions['announced'] = () => undefined
-  #isBootstrap: StackOptions['isBootstrap'] = () => false
+  #bootstraps: Pick<Bootstraps, 'has' | 'hasHost'> | undefined
   #wasOfUse: (peerId: string) => boolean = () => false
 
   private constructor(
@@ -143,7 +144,7 @@ export class Host implements Streams, AsyncDisposable {
     this.#identifying = new Identifying({ ask: (connection, how) => identify.identify(connection, how), log })
     this.quic = quic
     const isPunched = (connection: Connection) => quic?.isPunched(connection) === true
-    const [wasOfUse, isBootstrap] = [this.wasOfUse, (peerId: string) => this.#isBootstrap(peerId)]
+    const [wasOfUse, isBootstrap] = [this.wasOfUse, (peerId: string) => this.#bootstraps?.has(peerId) === true]
     this.#connections = new Connections({ node, liveness, gate, wasOfUse, isBootstrap, isPunched, maxPeers })
     const isDirect = (peer: PeerId) => this.#connections.isDirect(peer)
     const announced = (peerId: string) => this.#announced(peerId)
@@ -185,7 +186,8 @@ export class Host implements Streams, AsyncDisposable {
         note: (from, peerId, addresses) => host.#noteClaim(from, peerId, addresses),
         dial: (peer, signal) => host.#dialler.dialQueried(peer, signal),
       },
-      isBootstrap: (peerId) => host.#isBootstrap(peerId),
+      isBootstrap: (peerId) => host.#bootstraps?.has(peerId) === true,
+      isBootstrapHost: (name) => host.#bootstraps?.hasHost(name) === true,
       open: options.open,
       metrics: options.metrics,
     })
@@ -330,9 +332,9 @@ export class Host implements Streams, AsyncDisposable {
     this.#announced = announced
   }
 
-  /** Sets where to look up whether a peer is a configured bootstrap, which the DHT asks first. */
-  useBootstraps(isBootstrap: StackOptions['isBootstrap']): void {
-    this.#isBootstrap = isBootstrap
+  /** Sets where to look up whether a peer or host name is a configured bootstrap's. The DHT asks those first. */
+  useBootstraps(bootstraps: Pick<Bootstraps, 'has' | 'hasHost'>): void {
+    this.#bootstraps = bootstraps
   }
 
   /** Sets where to look up whether a peer was of use. */

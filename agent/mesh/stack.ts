@@ -61,6 +61,7 @@ import type { RelayTransport } from './relay/relay-transport.ts'
 import { BACKLOG, withAcceptLimit } from './transports/accept-limit.ts'
 import { eager } from './transports/eager-noise.ts'
 import { endable } from './transports/last-words.ts'
+import { withQueuedLookups } from './transports/queued-lookups.ts'
 import type { Quic } from './transports/quic.ts'
 import { quick, thrifty, WINDOW_BYTES_MAX } from './transports/quick-channel.ts'
 import { withSparePort } from './transports/spare-port.ts'
@@ -130,6 +131,7 @@ export type StackOptions = {
   /** Takes the addresses in the DHT's responses, and dials for its queries. */
   heard: Heard
   isBootstrap: (peerId: string) => boolean
+  isBootstrapHost: (host: string) => boolean
   /** Whether to take part in the open network: its DHT and its gossip. */
   open: boolean
   /** Receives libp2p's own metrics. */
@@ -167,11 +169,14 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
     transports: [
       withSparePort(
         withAcceptLimit(
-          tcp({
-            backlog: BACKLOG,
-            inboundSocketInactivityTimeout: SOCKET_IDLE_MS,
-            outboundSocketInactivityTimeout: SOCKET_IDLE_MS,
-          }),
+          withQueuedLookups(
+            tcp({
+              backlog: BACKLOG,
+              inboundSocketInactivityTimeout: SOCKET_IDLE_MS,
+              outboundSocketInactivityTimeout: SOCKET_IDLE_MS,
+            }),
+            options.isBootstrapHost,
+          ),
           options.newcomers,
         ),
         options.taken,

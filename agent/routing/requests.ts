@@ -1,6 +1,5 @@
 /** Handles the local API's requests about services: offers, forwards, traces and open tunnels. */
 
-import { lookup } from 'node:dns/promises'
 import { isGoodName } from '../../protocols/membership/words.ts'
 import { withTimeout } from '../abort.ts'
 import { userName } from '../account-files.ts'
@@ -9,6 +8,7 @@ import { intended } from '../config/nearest.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { allowHint } from '../identity/missing-right.ts'
 import type { Log } from '../log.ts'
+import { addressesOf } from '../lookups.ts'
 import type { RunningNetworks, Spelled } from '../networks/networks.ts'
 import type {
   AddServiceRequest,
@@ -100,7 +100,7 @@ export class ServiceRequests {
     const check = request.check ?? (proto === 'udp' ? 'none' : 'tcp')
     if (proto === 'udp' && (check !== 'none' || proxyProtocol))
       throw new AgentError('usage', 'UDP services support neither health checks nor the PROXY protocol')
-    const found = await lookup(host).catch(() => undefined)
+    const [found] = await addressesOf(host).catch(() => [])
     const place = { host: found?.address ?? host, port, proto }
     const refusal = metadataReason({ host, port }) ?? this.#deps.router.refusalOf(place)
     if (refusal !== undefined)

@@ -2,11 +2,14 @@
 import dns, { type LookupAddress } from 'node:dns'
 import { once } from 'node:events'
 import { syncBuiltinESMExports } from 'node:module'
+import { multiaddr } from '@multiformats/multiaddr'
 import { expect, it, onTestFinished, vi } from 'vitest'
 import { send } from '../../agent/outbound.ts'
 import { steadySocket } from '../../agent/routing/steady-socket.ts'
 import { until } from '../agents.ts'
 import { rawServer } from '../raw-http.ts'
+import { soon } from '../waiting.ts'
+import { startHost } from './mesh/nodes.ts'
 
 /** Each lookup, with the function that answers it. */
 function heldLookups() {
@@ -16,6 +19,7 @@ function heldLookups() {
   const spy = vi.spyOn(dns, 'lookup').mockImplementation(hold as typeof dns.lookup)
   syncBuiltinESMExports()
   onTestFinished(() => {
+    for (const { answer } of held) answer()
     spy.mockRestore()
     syncBuiltinESMExports()
   })
@@ -70,4 +74,21 @@ it('reaches a server while the lookup of a host that it has named hangs', async 
   expect(await get('/narinfo')).toMatchObject({ status: 204 })
   leaving.abort()
   await download
+})
+
+it('looks up one of the names that peers give at a time, and a bootstrap’s beside it', async () => {
+  const [host, bootstrap] = await Promise.all([startHost(), startHost()])
+  host.useBootstraps({ has: () => false, hasHost: (name) => name === 'hub.example' })
+  const held = heldLookups()
+  const leaving = new AbortController()
+  const silent = [1, 2, 3].map((nth) => host.dial([multiaddr(`/dns4/n${nth}.example/tcp/7477`)], leaving.signal))
+  await until(() => held.length > 0, { what: 'a name is looked up' })
+  const named = bootstrap.addresses().map((one) => multiaddr(one.replace('/ip4/127.0.0.1', '/dns4/hub.example')))
+  const dialled = host.dial(named, soon())
+  await until(() => held.at(-1)?.host === 'hub.example', { what: 'the bootstrap is looked up' })
+  held.at(-1)?.answer()
+  await dialled
+  expect(held).toHaveLength(2)
+  leaving.abort()
+  await Promise.allSettled(silent)
 })

@@ -1,0 +1,24 @@
+/** Resolves the host names in peers' addresses one at a time, so that a member's silent names cannot block the agent's other lookups. */
+import type { Transport } from '@libp2p/interface'
+import { addressesOf, LookupQueue, lookupBy } from '../../lookups.ts'
+
+/** `isConfigured`: the host is a bootstrap's, which does not wait for those that peers name. */
+export function withQueuedLookups<Components>(
+  factory: (components: Components) => Transport,
+  isConfigured: (host: string) => boolean,
+): (components: Components) => Transport {
+  const queue = new LookupQueue()
+  return (components) => {
+    const transport = factory(components)
+    const dial = transport.dial.bind(transport)
+    transport.dial = (address, options) => {
+      const lookup = lookupBy((host) =>
+        isConfigured(host) ? addressesOf(host) : queue.addressesOf(host, options.signal),
+      )
+      // The library passes its options on to net.connect.
+      const withLookup = { ...options, lookup }
+      return dial(address, withLookup)
+    }
+    return transport
+  }
+}
