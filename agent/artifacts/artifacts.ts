@@ -15,6 +15,7 @@ import {
   pathPrefix,
 } from '../../protocols/artifact/artifact.ts'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
+import { looksLikeId } from '../../protocols/membership/words.ts'
 import type { SignedRecord } from '../../protocols/records/record.ts'
 import { safeParseAs } from '../../protocols/schema.ts'
 import { Chore, STEP_BYTES } from '../catalog/chore.ts'
@@ -339,6 +340,15 @@ export class Artifacts implements Disposable {
     return publisherOf(publisher) ?? publisherOf(this.#members?.memberCalled(publisher) ?? '')
   }
 
+  /** Whoever mistypes a CID must not get what a stranger has published under that mistake. @throws {AgentError} `usage` */
+  #ownAmong(rows: ArtifactRow[], name: string): ArtifactRow[] {
+    const own = rows.filter((row) => this.#isOwn(row.publisher))
+    if (own.length > 0 || rows.length === 0) return own
+    throw new AgentError('usage', `${name} is not a valid CID, but a stranger uses it as a name`, {
+      next: `Check what you pasted. If you do mean that name, use \`PEER-ID/${name}\`.`,
+    })
+  }
+
   #rowsOf(ref: string): ArtifactRow[] {
     const now = this.#records.now()
     const cid = cidOf(ref)
@@ -352,7 +362,10 @@ export class Artifacts implements Disposable {
     if (cid) return withOwn(this.#index.withCid(cid, now), this.#index.namesOf(own, cid))
     const slash = ref.lastIndexOf('/')
     const name = ref.slice(slash + 1)
-    if (slash < 0) return withOwn(this.#index.named(name, now), [name])
+    if (slash < 0) {
+      const rows = withOwn(this.#index.named(name, now), [name])
+      return this.network === OPEN_NETWORK_ID && looksLikeId(name) ? this.#ownAmong(rows, name) : rows
+    }
     const publisher = ref.slice(0, slash)
     const key = this.#keyOf(publisher)
     if (key !== undefined) {

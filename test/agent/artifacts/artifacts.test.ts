@@ -98,6 +98,18 @@ describe('this node’s artifacts', () => {
     expect(view.names('')).toEqual([cid])
   })
 
+  it('of a stranger is not found under a mistyped CID or a hash, except with its publisher', () => {
+    using view = makeView()
+    const cid = 'bafkreihdwdcefgh4dqkjv67uzcmw7ojee6xedzdetojuzjevtenxquvyku'
+    for (const mistake of [`${cid}.`, cid.slice(1), cid.slice(0, -1), 'a1'.repeat(32), bob.peerId]) {
+      view.hear(alice, mistake, fileBody('2'))
+      expect(() => view.artifacts.resolve(mistake)).toThrow('is not a valid CID')
+      expect(view.artifacts.resolve(`${alice.peerId}/${mistake}`).name).toBe(mistake)
+      view.artifacts.announce(mistake, fileBody('3'))
+      expect(view.artifacts.resolve(mistake).cid).toBe(fileBody('3').cid.toString())
+    }
+  })
+
   it('is not another key’s under a node name while a publisher that was of use is offline', () => {
     using view = makeView()
     view.hear(alice, 'tool', fileBody('1'))
