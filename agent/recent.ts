@@ -19,12 +19,13 @@ export class Recent<Key, Value> {
   }
 
   /** Keeps the value, whatever its size, and evicts the least recently used ones. */
-  use(key: Key, value: Value): void {
+  use(key: Key, value: Value, onEvicted?: (key: Key) => void): void {
     this.forget(key)
     this.#bytes += this.#bytesOf(value)
     for (const oldest of this.#values.keys()) {
       if (this.#bytes <= this.#bytesMax) break
       this.forget(oldest)
+      onEvicted?.(oldest)
     }
     this.#values.set(key, value)
   }

@@ -17,6 +17,7 @@ import { MEMBER_KIND, MEMBER_NAME } from '../../protocols/records/member.ts'
 import { PRESENCE_KIND, PRESENCE_NAME } from '../../protocols/records/presence.ts'
 import {
   compareRank,
+  LISTING_KINDS,
   LISTINGS_MAX,
   LISTINGS_SIZE_BYTES_MAX,
   PUBLISHER_RECORDS_MAX,
@@ -99,7 +100,7 @@ export class Bounds {
     const growth = { bytes: record.bytes.byteLength - (held?.size ?? 0), cost: costOf(record) - (held?.cost ?? 0) }
     if (this.#isClosed && !this.#isOwn(publisher) && !this.#mayGrow(shelf, cost, growth.cost)) return 'full'
     // A publisher whose share has shrunk needs room only for this record, or each would cost reading its whole excess. The sweep evicts that.
-    const limits = this.#limitsOf(publisher, shelf)
+    const limits = this.#limitsOf(publisher, shelf, this.#mayBorrow(record, now))
     const max = { ...limits, cost: Math.max(limits.cost, cost) }
     const left = { count: count + (held ? 0 : 1), bytes: bytes + growth.bytes, cost: cost + growth.cost }
     if (fits(left, max)) return undefined
@@ -132,6 +133,14 @@ export class Bounds {
     return (
       isActive || this.#lowestRank === 0 || this.#rankOf(publisher) >= this.#lowestRank || this.isFavoured(publisher)
     )
+  }
+
+  /** Call after storing a record, before evicting its publisher's surplus. */
+  lendFor(record: SignedRecord, now: number): void {
+    if (!this.#mayBorrow(record, now)) return
+    const { publisher } = record
+    for (const one of this.#shares.lend(publisher, this.#tables.total(publisher, 'general').cost))
+      if (this.#exceedsShare(one)) this.#overShare.set(hexOf(one), one)
   }
 
   /** The publisher's next row to evict; undefined if it is within its limits. */
@@ -303,9 +312,15 @@ export class Bounds {
     return { count: missing.length, bytes: RESERVED_BYTES }
   }
 
-  #limitsOf(publisher: Uint8Array, shelf: Shelf): Load {
+  #mayBorrow(record: SignedRecord, now: number): boolean {
+    return (
+      !this.#isClosed && LISTING_KINDS.includes(record.kind) && !this.#isOwn(record.publisher) && isFresh(record, now)
+    )
+  }
+
+  #limitsOf(publisher: Uint8Array, shelf: Shelf, mayBorrow = false): Load {
     if (this.#shares.areUnlimited || this.#isOwn(publisher)) return { ...LIMITS[shelf], cost: Number.POSITIVE_INFINITY }
-    return { ...LIMITS[shelf], cost: this.#shares.of(publisher) }
+    return { ...LIMITS[shelf], cost: this.#shares.of(publisher, mayBorrow) }
   }
 
   /** 48 bits that no other node can predict. */

@@ -561,6 +561,7 @@ export class Records implements Disposable {
     this.#tables.insert(record, how.mine)
     this.#nextExpiry = Math.min(this.#nextExpiry, record.expires)
     this.#post({ publisher, kind, name, record, cause: how.cause }, changes)
+    this.#bounds.lendFor(record, this.now())
     // A record makes room for itself, at its sender's cost, so the store cannot outgrow the sweep, which evicts the rest.
     this.#evictUntil(end, () => this.#bounds.surplusOf(publisher, this.#tables.shelfOf(kind)), changes)
     for (const leaving of this.#bounds.stored(record, this.now())) this.#positions.changed(leaving)

@@ -1,14 +1,18 @@
 /**
  * How much each publisher may keep in the open network's store, once it has been full. Members of this node's closed networks, publishers that were of
  * use, and the address ranges of connected ones each divide a part of the store among themselves, so none of them can shrink another's share.
+ * Another part is lent to those that have published most recently, so a newcomer's large artifact gets in however small the shares are.
  */
-import { hexOf } from '../../protocols/hex.ts'
+import { fromHex, hexOf } from '../../protocols/hex.ts'
+import { Recent } from '../recent.ts'
 import { ROW_COST } from './cost.ts'
 
 /** More than one publisher's records can cost in the open network, so that only the protocol's limits apply. */
 const SHARE_MAX = 128 * 1024 * 1024
 /** Parts of the store. Strangers have the rest, and what these leave. */
 const PARTS = { member: 1 / 4, used: 1 / 8, connected: 1 / 8 }
+/** For one publisher, enough for the largest artifact, and for all. */
+export const LOANS_MAX = { each: 512 * 1024, all: 32 * 1024 * 1024 }
 /** Shares shrink until the store is this far below its limit, because choosing them takes a full scan. */
 const SHRUNK = 15 / 16
 /** Shrinking can nearly empty the store, if each publisher has one large record. Peers must not refill it at once. */
@@ -32,6 +36,7 @@ export class Shares {
   /** The share of each publisher, in the ranges that had any at the last shrinking. */
   #inRange = new Map<string, number>()
   #shrunkMs = 0
+  readonly #loans = new Recent<string, number>(LOANS_MAX.all, (cost) => cost)
 
   constructor(standings: Standings) {
     this.#standings = standings
@@ -45,8 +50,16 @@ export class Shares {
     if (performance.now() - this.#shrunkMs >= SHRUNK_MS_MIN) this.least = SHARE_MAX
   }
 
-  of(publisher: Uint8Array): number {
-    return Math.max(this.least, this.#reservedFor(publisher))
+  /** `mayBorrow`: including the most that it can be lent. */
+  of(publisher: Uint8Array, mayBorrow = false): number {
+    return Math.max(this.least, this.#reservedFor(publisher)) + (mayBorrow ? LOANS_MAX.each : this.#loanOf(publisher))
+  }
+
+  /** Lends room for records of this cost. Returns the publishers whose loans have ended for it. */
+  lend(publisher: Uint8Array, cost: number): Uint8Array[] {
+    const ended: Uint8Array[] = []
+    this.#loans.use(hexOf(publisher), Math.min(cost, LOANS_MAX.each), (key) => ended.push(fromHex(key)))
+    return ended
   }
 
   /** Makes the holdings fit in `room`. Returns the publishers that now have too much. */
@@ -74,10 +87,15 @@ export class Shares {
     )
     const favoured = [...member, ...used, ...near]
     const reserved = new Map(favoured.map((one) => [one, this.#reservedFor(one.publisher)]))
-    const shareOf = (one: Holding) => Math.max(this.least, reserved.get(one) ?? 0)
+    const loans = new Map(holdings.map((one) => [one, this.#loanOf(one.publisher)]))
+    const shareOf = (one: Holding) => Math.max(this.least, reserved.get(one) ?? 0) + (loans.get(one) ?? 0)
     const kept = () => sum(holdings.map((one) => Math.min(one.cost, shareOf(one))))
     while (kept() > SHRUNK * room && this.least > ROW_COST) this.least /= 2
     return holdings.filter((one) => one.cost > shareOf(one)).map(({ publisher }) => publisher)
+  }
+
+  #loanOf(publisher: Uint8Array): number {
+    return this.#loans.get(hexOf(publisher)) ?? 0
   }
 
   #reservedFor(publisher: Uint8Array): number {

@@ -2,6 +2,7 @@
 import { describe, expect, it, vi } from 'vitest'
 import { PUBLISHERS_MAX } from '../../../agent/catalog/bounds.ts'
 import { RecordTables } from '../../../agent/catalog/record-tables.ts'
+import { LOANS_MAX } from '../../../agent/catalog/shares.ts'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { PUBLISHER_RECORDS_MAX, type SignedRecord } from '../../../protocols/records/record.ts'
 import { makeKey, TestNetwork } from '../../protocols/membership/people.ts'
@@ -42,6 +43,24 @@ describe('the bounds of the whole store', () => {
     // No single record had to wait for all that the smaller shares evict.
     expect(records.counts().bytes).toBeGreaterThan(250 * 2 ** 20)
     await until(() => records.counts().bytes < 240 * 2 ** 20)
+  })
+
+  it('lend room to the latest publishers’ large artifacts, however small the shares of strangers get', async () => {
+    using store = makeStore()
+    const { records } = store
+    const publish = (key = ephemeralNodeKey(), more = {}) =>
+      records.accept(recordBy(key, { kind: 'artifact', body: new Uint8Array(60_000), ...more }).bytes)
+    const has = ({ publicKey }: typeof alice) => records.get(publicKey, 'artifact', 'a') !== undefined
+    publish(alice)
+    const body = Array(1_000).fill(0)
+    for (let nth = 0; nth < 4_200; nth++) records.accept(recordBy(ephemeralNodeKey(), { body }).bytes)
+    await until(() => records.counts().publishers === 1)
+    expect(publish(bob)).toBe('new')
+    records.accept(recordBy(bob, { seq: 2, name: 'later' }).bytes)
+    expect([has(alice), has(bob)]).toEqual([true, true])
+    expect(publish(undefined, { issued: START_MS - 3_600_000 })).toBe('refused:bounds')
+    for (let nth = 0; nth < 200; nth++) expect(publish()).toBe('new')
+    await until(() => !has(alice) && records.counts().bytes < LOANS_MAX.all / 6)
   })
 
   it('read few rows to judge a record of a publisher that has lost its larger share', async () => {
