@@ -258,7 +258,13 @@ export class AppImages implements Supply {
     const version = digest === undefined ? `:${image.tag ?? 'latest'}` : `@${digest}`
     const reference = `${pass ? `${this.address()}/${pass.path}` : `${image.registry}/${image.repository}`}${version}`
     // Podman's store may have the image from somebody else's pull, so the registry must always answer.
-    const query = { reference, policy: 'always', quiet: true, ...(pass && { tlsVerify: false }) }
+    // Without a transport, Podman would take a registry like dir:1 for one.
+    const query = {
+      reference: `docker://${reference}`,
+      policy: 'always',
+      quiet: true,
+      ...(pass && { tlsVerify: false }),
+    }
     const call = {
       query,
       signal,

@@ -245,7 +245,11 @@ export class Host implements AsyncDisposable {
     const engine = await podman.engine()
     expectLimits(app, engine)
     const all = this.listWithComing()
-    services.check(name, app, all)
+    services.check(
+      name,
+      app,
+      all.filter(({ assignment }) => assignment.name !== name),
+    )
     const others = all.filter(({ assignment }) => assignment.name !== name && assignment.ended === undefined)
     const unreservedBytes = totalmem() - others.reduce((sum, one) => sum + (one.app.memoryBytes ?? 0), 0)
     const isHere = all.some(({ assignment }) => assignment.name === name)
@@ -424,7 +428,11 @@ export class Host implements AsyncDisposable {
     const app = decodeApp(wanted.manifest)
     await this.fit(wanted.name, app, work)
     // Again, since other instances may have come meanwhile.
-    services.check(wanted.name, app, this.listWithComing())
+    services.check(
+      wanted.name,
+      app,
+      this.listWithComing().filter((one) => one !== old),
+    )
     if (old === undefined && this.#instances.size + this.#coming.size >= INSTANCES_PER_NODE_MAX)
       throw new AgentError('limit', `a machine runs at most ${INSTANCES_PER_NODE_MAX} instances in a network`, {
         next: 'Remove some with `agent rm`, or choose another machine with --node.',

@@ -26,7 +26,7 @@ export class InstanceServices {
     this.#deps = deps
   }
 
-  /** @throws {AgentError} `usage`, `taken`, `limit` unless this node can offer the app's services */
+  /** @throws {AgentError} `usage`, `taken`, `limit` unless this node can offer the app's services beside those of `others` */
   check(name: string, app: App, others: readonly Instance[]): void {
     const { offers } = this.#deps
     const wanted = namesOf(name, app)
@@ -43,7 +43,9 @@ export class InstanceServices {
       throw new AgentError('taken', `another program offers the service ${taken} there`, {
         next: 'Choose another name, as in `--offer NAME=PORT`, or another machine with --node.',
       })
-    if (reserved.size + wanted.length > OFFERS_PER_NODE_MAX)
+    // Other instances of the same app may have other ports.
+    const all = new Set([...reserved, ...wanted, ...others.flatMap((one) => namesOf(one.assignment.name, one.app))])
+    if (all.size > OFFERS_PER_NODE_MAX)
       throw new AgentError('limit', `a machine can offer at most ${OFFERS_PER_NODE_MAX} services in a network`, {
         next: 'Choose another machine with --node.',
       })
