@@ -115,11 +115,19 @@ async function askProcess(request: string, msMax: number | undefined, next: stri
     // The pipe stays open, so that the helper exits when this command does.
     child.stdin.write(`${request}\n`)
     const text = await Promise.race([readAll(child.stdout), failed])
-    if (text === '') return undefined
-    return JSON.parse(text, (_, value: unknown) => (typeof value === 'string' ? printable(value) : value)) as Answer
+    return answerIn(text)
   } finally {
     for (const signal of ENDING_SIGNALS) process.off(signal, end)
     child.kill('SIGKILL')
+  }
+}
+
+/** Undefined if the helper was killed before it had finished. */
+function answerIn(text: string): Answer | undefined {
+  try {
+    return JSON.parse(text, (_, value: unknown) => (typeof value === 'string' ? printable(value) : value)) as Answer
+  } catch {
+    return undefined
   }
 }
 

@@ -97,7 +97,7 @@ export function report({ terminal, isJson }: Session, result: PublishResult, { n
   terminal.print(
     `Published ${artifactText(artifact)}`,
     `  ${audienceText(artifact.network, terminal)}`,
-    `  ${artifact.cid}`,
+    `  ${printable(artifact.cid)}`,
     announcedTo > 0
       ? `  ${count(announcedTo, 'peer')} notified; ${how} ${shellWord(printable(artifact.name))}${named}${getFlags}`
       : '  No peer is connected: peers will learn of it when they connect.',

@@ -26,6 +26,8 @@ import { configuredNames, type Named, Redaction } from './redaction.ts'
 
 /** A few hours' worth on a quiet node. */
 const LOG_LINES_MAX = 1_000
+/** In characters. A compromised agent can log entries of any size, and redaction needs up to 150 times their memory. */
+const LOG_LENGTH_MAX = { line: 32 * 1024, all: 4 * 1024 * 1024 }
 const AUDIT = { linesMax: 10_000, msMax: 10_000, nameLengthMax: 63 }
 /** What the agent says, as JSON. Ten thousand members take about half a megabyte. Each value gets an indented line. */
 const SAID_MAX = { bytes: 8 * 1024 * 1024, values: 400_000 }
@@ -211,8 +213,16 @@ export async function logText(machine: Pick<Machine, 'run'>): Promise<string> {
   const args = ['--unit', UNIT, '--lines', String(LOG_LINES_MAX), '--no-pager', '--output', 'short-iso']
   const text = await machine.run('journalctl', args)
   if (text === null) return `The journal could not be read. Try \`sudo journalctl --unit ${UNIT}\`.\n`
-  if (text !== undefined && !text.startsWith('-- No entries')) return text
+  if (text !== undefined && !text.startsWith('-- No entries')) return withinLimits(text)
   return 'The journal has no entries for the service. An agent started by hand logs to its own output.\n'
+}
+
+/** Leaves out whole lines, since redaction would not recognise half a secret. */
+function withinLimits(log: string): string {
+  const start = log.length > LOG_LENGTH_MAX.all ? log.indexOf('\n', log.length - LOG_LENGTH_MAX.all) : 0
+  const lines = (start < 0 ? '' : log.slice(start)).split('\n')
+  const kept = lines.map((line) => (line.length > LOG_LENGTH_MAX.line ? '[a long line was left out]' : line))
+  return `${start === 0 ? '' : '[earlier lines were left out]'}${kept.join('\n')}`
 }
 
 /** Creates a file that only its owner can read; never overwrites. */

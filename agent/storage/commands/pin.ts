@@ -36,7 +36,7 @@ export function addPin(line: CommandLine): void {
         name: ref,
       })
       if (isJson) return terminal.json(pin)
-      terminal.print(`Pinned ${pinText(pin)}`, `  ${pin.cid}`, ...strangerLines(pin))
+      terminal.print(`Pinned ${pinText(pin)}`, `  ${printable(pin.cid)}`, ...strangerLines(pin))
       if (pin.inStore > 0)
         terminal.note(`  ${count(pin.inStore, 'part')} of it in the Nix store: use a GC root to keep them there.`)
     } catch (error) {

@@ -262,6 +262,13 @@ describe('the log of a report', () => {
     expect(await logText({ run: async () => null })).toContain('could not be read')
     expect(await logText({ run: async () => '-- No entries --' })).toContain('no entries')
   })
+
+  it('leaves out what no honest agent logs, by whole lines', async () => {
+    const log = (text: string) => logText({ run: async () => text })
+    expect(await log(`a\nname=${'x'.repeat(2 ** 20)}\nb\n`)).toBe('a\n[a long line was left out]\nb\n')
+    expect(await log(`name=${'x'.repeat(9 * 2 ** 20)}\nb\n`)).toBe('[earlier lines were left out]\nb\n')
+    expect((await log(`${'x'.repeat(999)}\n`.repeat(30_000))).length).toBeLessThan(5 * 2 ** 20)
+  })
 })
 
 it('hides zones, short names in hosts, and the names in metrics', () => {
