@@ -206,9 +206,10 @@ export class Bounds {
   }
 
   /** Whether this node can publish the record without exceeding what other nodes keep. */
-  hasRoomFor(record: SignedRecord, held: Row | undefined): boolean {
+  hasRoomFor(record: SignedRecord, replaced: Row | undefined): boolean {
     const shelf = this.#tables.shelfOf(record.kind)
-    const { count, bytes, deletions } = this.#tables.total(this.#own, shelf)
+    const { count, bytes, deletions } = this.#ownUsage(shelf)
+    const held = replaced?.deleted && this.#tables.forgetsDeletions(record.kind) ? undefined : replaced
     const growth = record.bytes.byteLength - (held?.size ?? 0)
     if (growth <= 0 || this.#isSpared(record)) return true
     if ((!held || held.deleted) && count - deletions >= LIMITS[shelf].live) return false
@@ -233,7 +234,7 @@ export class Bounds {
 
   /** The limit that this node's own records are closest to. */
   ownFullness(shelf: Shelf): Fullness {
-    const { count, bytes, deletions } = this.#tables.total(this.#own, shelf)
+    const { count, bytes, deletions } = this.#ownUsage(shelf)
     const max = LIMITS[shelf]
     return fullest([
       fullness(count - deletions, max.live, 'records'),
@@ -254,6 +255,13 @@ export class Bounds {
         `while this machine’s other networks take the rest of ${TOTAL_COST_MAX[shelf] / MIB} MiB`,
     ]
     return { share, text: [text, ...notes].filter(Boolean).join(', ') }
+  }
+
+  /** Leaves out the deletions that give way to new records (old-deletions.ts). */
+  #ownUsage(shelf: Shelf): Total & { deletions: number } {
+    const { count, bytes, deletions, deletedBytes } = this.#tables.total(this.#own, shelf)
+    if (!this.#isClosed || shelf !== 'general') return { count, bytes, deletions }
+    return { count: count - deletions, bytes: bytes - deletedBytes, deletions: 0 }
   }
 
   /** Listings stay on the disk, so only the general shelf shares its room with other networks. */
@@ -308,7 +316,10 @@ export class Bounds {
   /** Room for the records that this node must always be able to publish. */
   #reserved(): Total {
     const keys = this.#isClosed ? [PRESENCE, MEMBER] : [PRESENCE]
-    const missing = keys.filter((key) => !this.#tables.at({ publisher: this.#own, ...key }))
+    const missing = keys.filter((key) => {
+      const held = this.#tables.at({ publisher: this.#own, ...key })
+      return !held || (held.deleted && this.#isClosed)
+    })
     return { count: missing.length, bytes: RESERVED_BYTES }
   }
 
@@ -358,6 +369,6 @@ function fullness(used: number, max: number, unit: string): Fullness {
   return { share: used / max, text: `${Math.round(used)} of ${Math.round(max)} ${unit}` }
 }
 
-export function fullest(all: Fullness[]): Fullness {
+export function fullest<One extends Fullness>(all: One[]): One {
   return all.reduce((most, one) => (one.share > most.share ? one : most))
 }

@@ -43,7 +43,7 @@ export type Total = { count: number; bytes: number }
 /** See cost.ts. */
 export type Load = Total & { cost: number }
 /** A publisher's records on one shelf. Those that are not `mine` are never renewed by this node. */
-export type Usage = Load & { deletions: number; unrenewed: Total }
+export type Usage = Load & { deletions: number; deletedBytes: number; unrenewed: Total }
 type Group = Load & Pick<Row, 'publisher' | 'shelf'> & { deleted: boolean | number; mine: boolean | number }
 
 export class RecordTables implements Disposable {
@@ -78,6 +78,11 @@ export class RecordTables implements Disposable {
 
   shelfOf(kind: string): Shelf {
     return this.#isClosed && LISTING_KINDS.includes(kind) ? 'listings' : 'general'
+  }
+
+  /** Whether this node's deletions of a kind give way to new records (old-deletions.ts). */
+  forgetsDeletions(kind: string): boolean {
+    return this.#isClosed && this.shelfOf(kind) === 'general'
   }
 
   /** Whether the record is held in memory only. Those of others also need room there. */
@@ -234,6 +239,7 @@ export class RecordTables implements Disposable {
       total.bytes += bytes
     }
     if (deleted) usage.deletions += count
+    if (deleted) usage.deletedBytes += bytes
     usage.cost += cost
     this.#totalCost[shelf] += cost
     this.#totalBytes += bytes
@@ -243,7 +249,7 @@ export class RecordTables implements Disposable {
 }
 
 function noUsage(): Usage {
-  return { count: 0, bytes: 0, cost: 0, deletions: 0, unrenewed: { count: 0, bytes: 0 } }
+  return { count: 0, bytes: 0, cost: 0, deletions: 0, deletedBytes: 0, unrenewed: { count: 0, bytes: 0 } }
 }
 
 function countOf({ general, listings }: Partial<Record<Shelf, Total>>): number {

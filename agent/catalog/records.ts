@@ -17,9 +17,7 @@ import { type Position, type PublisherDigest, sliceOf } from '../../protocols/re
 import {
   compareRank,
   encodeRecord,
-  ISSUED_AHEAD_MS_MAX,
   keyTag,
-  LEASE_MS_MAX,
   parseRecord,
   type RecordSigner,
   type SignedRecord,
@@ -33,16 +31,17 @@ import { type Database, transaction } from '../state/database.ts'
 import { Bounds, type Fullness, fullest } from './bounds.ts'
 import { Chore, STEP_BYTES } from './chore.ts'
 import { costOf } from './cost.ts'
+import { deletionLeaseMs, leaseAfter } from './leases.ts'
+import { type Clearing, OldDeletions } from './old-deletions.ts'
 import { Positions } from './positions.ts'
 import { type Proof, Proofs } from './proofs.ts'
-import type { ExpiryRange, Key, Row } from './record-tables.ts'
+import type { ExpiryRange, Key, Row, Shelf } from './record-tables.ts'
 import { RecordTables, readable } from './record-tables.ts'
+import { roomAdvice } from './room-advice.ts'
 import type { RoomShare, SharedRoom } from './shared-room.ts'
 import { StrangersWrites } from './strangers-writes.ts'
 import { UsedPublishers } from './used-publishers.ts'
 
-/** A deletion outlives its target by this margin, so that a node with a slow clock cannot resurrect it. */
-const DELETION_MARGIN_MS = ISSUED_AHEAD_MS_MAX
 /** Sweep at least this often, since the clock may jump or the machine may sleep. A sweep is free if nothing has expired. */
 const SWEEP_MS_MAX = 4_000
 /** Expiries that come close together are swept together. */
@@ -70,6 +69,7 @@ export type Change = Key & {
   cause: 'put' | 'accepted' | 'expired' | 'evicted' | 'expelled'
 }
 
+type Said = { kind: string; name: string } & ({ body: unknown } | { deleted: true })
 export type Put = { kind: string; name: string; body: unknown; leaseMs: number }
 
 export type RecordsOptions = {
@@ -109,6 +109,7 @@ export class Records implements Disposable {
   readonly #tables: RecordTables
   readonly #room: RoomShare | undefined
   readonly #bounds: Bounds
+  readonly #old: OldDeletions
   readonly #used: UsedPublishers
   readonly #removal: Chore
   readonly #proofs: Proofs
@@ -142,6 +143,7 @@ export class Records implements Disposable {
     this.isClosed = options.admits !== undefined
     this.#refreshed = this.now()
     this.#tables = new RecordTables(db, this.isClosed)
+    this.#old = new OldDeletions(db, this.#tables, this.publisher)
     this.#used = new UsedPublishers(db)
     this.#removal = new Chore(this.isClosed)
     this.#room = options.room?.join(() => this.#tables.totalCost('general'))
@@ -234,10 +236,9 @@ export class Records implements Disposable {
   remove(kind: string, name: string): SignedRecord | undefined {
     const held = this.#tables.at({ publisher: this.publisher, kind, name })
     if (!held || held.deleted) return undefined
-    const leaseMs = Math.max(0, held.expires - this.now()) + DELETION_MARGIN_MS
     // The deletion of an optional record stays in their share.
     const how = { mine: held.mine, isSynced: true }
-    return this.#publish({ kind, name, deleted: true }, Math.min(leaseMs, LEASE_MS_MAX), how)
+    return this.#publish({ kind, name, deleted: true }, deletionLeaseMs(held, this.now()), how)
   }
 
   /** The live record of a key, if it is not a deletion. */
@@ -354,10 +355,10 @@ export class Records implements Disposable {
   }
 
   /** The nearest limit for this node's records, and for the whole store. */
-  fullness(): { own: Fullness; store: Fullness } {
+  fullness(): { own: Fullness & { shelf: Shelf }; store: Fullness } {
     const shelves = ['general', 'listings'] as const
     return {
-      own: fullest(shelves.map((shelf) => this.#bounds.ownFullness(shelf))),
+      own: fullest(shelves.map((shelf) => ({ ...this.#bounds.ownFullness(shelf), shelf }))),
       store: fullest(shelves.map((shelf) => this.#bounds.storeFullness(shelf))),
     }
   }
@@ -478,9 +479,16 @@ export class Records implements Disposable {
     const verdict = this.#judge(bytes)
     if (typeof verdict === 'string') return verdict
     const { record, held } = verdict
-    if (isSame(record.publisher, this.publisher)) this.#saveCounter(Math.max(record.seq, this.#lastSeq))
-    this.#keep(record, held, { mine: false, cause: 'accepted' }, changes)
-    return 'new'
+    let kept = record
+    if (isSame(record.publisher, this.publisher)) {
+      this.#saveCounter(Math.max(record.seq, this.#lastSeq))
+      const times = leaseAfter(record, this.now(), deletionLeaseMs(record, this.now()))
+      if (this.#old.isOutdated(record))
+        kept = this.#sign({ kind: record.kind, name: record.name, deleted: true, ...times })
+      this.#clear(this.#old.clearingFor(kept, held), changes)
+    }
+    this.#keep(kept, held, { mine: false, cause: kept === record ? 'accepted' : 'put' }, changes)
+    return kept === record ? 'new' : 'older'
   }
 
   /** The record to keep and the one that it replaces, or why it is not kept. */
@@ -515,11 +523,7 @@ export class Records implements Disposable {
     }
   }
 
-  #publish(
-    said: { kind: string; name: string } & ({ body: unknown } | { deleted: true }),
-    leaseMs: number,
-    { mine, isSynced } = { mine: true, isSynced: true },
-  ): SignedRecord {
+  #publish(said: Said, leaseMs: number, { mine, isSynced } = { mine: true, isSynced: true }): SignedRecord {
     const held = this.#tables.at({ publisher: this.publisher, kind: said.kind, name: said.name })
     const heldBytes = held && this.fetch(held.id)
     const now = this.now()
@@ -527,17 +531,20 @@ export class Records implements Disposable {
     const seq = Math.max(now, this.#lastSeq + 1)
     const record = encodeRecord({ network: this.network, seq, ...times, ...said }, this.#signer)
     if (!this.#bounds.hasRoomFor(record, held)) {
-      const { text } = this.#bounds.ownFullness(this.#tables.shelfOf(record.kind))
+      const shelf = this.#tables.shelfOf(record.kind)
+      const { text } = this.#bounds.ownFullness(shelf)
       throw new AgentError('limit', `this node has no room left in the network: it has published ${text}`, {
-        next: roomAdvice(this.isClosed),
+        next: roomAdvice(this.isClosed, shelf),
       })
     }
-    const isLive = this.#tables.isLive(record)
+    const clearing = this.#old.clearingFor(record, held)
+    const isLive = this.#tables.isLive(record) && !clearing
     // Outside a transaction only: within one SQLite ignores it.
     if (isSynced && !isLive) this.#db.exec('PRAGMA main.synchronous = FULL')
     try {
       const put = (changes: Change[]) => {
         this.#saveCounter(seq, isLive)
+        this.#clear(clearing, changes)
         this.#keep(record, held, { mine, cause: 'put' }, changes)
       }
       this.#commit(put, { isCharged: false })
@@ -545,6 +552,22 @@ export class Records implements Disposable {
       if (isSynced && !isLive) this.#db.exec('PRAGMA main.synchronous = NORMAL')
     }
     return record
+  }
+
+  /** Signs with the next seq, inside a transaction. */
+  #sign(said: Said & { issued: number; expires: number }): SignedRecord {
+    this.#saveCounter(Math.max(this.now(), this.#lastSeq + 1))
+    return encodeRecord({ network: this.network, seq: this.#lastSeq, ...said }, this.#signer)
+  }
+
+  #clear(clearing: Clearing | undefined, changes: Change[]): void {
+    for (const row of clearing?.reissued ?? [])
+      for (const { kind, name, body, issued, expires } of readable(this.fetch(row.id) ?? new Uint8Array()))
+        this.#keep(this.#sign({ kind, name, body, issued, expires }), row, { mine: row.mine, cause: 'put' }, changes)
+    for (const row of clearing?.forgotten ?? []) {
+      this.#old.forget(row)
+      this.#drop(row, 'evicted', changes)
+    }
   }
 
   #keep(
@@ -649,25 +672,6 @@ export class Records implements Disposable {
     for (const slice of slices) this.#positions.changed(this.publisher, slice)
     this.#refreshed = now
   }
-}
-
-/** What to do when a node runs out of room. */
-export function roomAdvice(isClosed: boolean): string {
-  const advice = 'Remove what you no longer need with `agent unpublish` or `agent image rm`.'
-  if (isClosed) return advice
-  return `${advice} In the open network that takes up to 30 days to free room; a closed network has far more.`
-}
-
-/** A record's issue and expiry times. It must not expire before its predecessor, or a returning node would resurrect that. */
-function leaseAfter(
-  before: SignedRecord | undefined,
-  now: number,
-  leaseMs: number,
-): { issued: number; expires: number } {
-  // A record issued that far ahead dates from when our clock was wrong; no node with a correct clock accepted it.
-  if (!before || before.issued > now + ISSUED_AHEAD_MS_MAX) return { issued: now, expires: now + leaseMs }
-  const issued = Math.max(now, before.issued)
-  return { issued, expires: Math.max(issued + leaseMs, before.expires) }
 }
 
 function isSame(a: Uint8Array, b: Uint8Array): boolean {

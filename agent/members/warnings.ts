@@ -9,7 +9,8 @@ import { adviceIn } from '../advice.ts'
 import type { Warning } from '../api/schemas.ts'
 import { NEARLY_FULL } from '../catalog/bounds.ts'
 import type { MemberView } from '../catalog/members.ts'
-import { type Records, roomAdvice } from '../catalog/records.ts'
+import type { Records } from '../catalog/records.ts'
+import { roomAdvice } from '../catalog/room-advice.ts'
 import type { GivenNames } from '../identity/given-names.ts'
 import type { Invitations } from '../identity/invitations.ts'
 import type { Membership } from '../identity/membership.ts'
@@ -340,7 +341,7 @@ export function roomWarnings(
     const { own, store } = records.fullness()
     if (own.share >= NEARLY_FULL) {
       const message = `this machine is running out of room in "${name}": it has published ${own.text}`
-      warnings.push({ code: 'records.nearly-full', message, next: roomAdvice(records.isClosed) })
+      warnings.push({ code: 'records.nearly-full', message, next: roomAdvice(records.isClosed, own.shelf) })
     }
     // The open network makes room by itself.
     if (records.isClosed && store.share >= NEARLY_FULL) {

@@ -44,6 +44,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'oci-parts': 3,
   'oci-uploads': 1,
   'offered-names': 2,
+  'old-deletions': 1,
   peers: 4,
   'piece-lists': 2,
   'policy-history': 3,

@@ -8,6 +8,9 @@ it.each([
   [0.5, 0.9, true, ['network.nearly-full']],
   [0.5, 0.9, false, []],
 ])('with the own room %d full and that of all %d (closed: %s), warns of %j', (own, store, isClosed, codes) => {
-  const fullness = () => ({ own: { share: own, text: '' }, store: { share: store, text: '' } })
+  const fullness = () => ({
+    own: { share: own, text: '', shelf: 'general' as const },
+    store: { share: store, text: '' },
+  })
   expect(roomWarnings([{ name: 'home', records: { isClosed, fullness } }]).map(({ code }) => code)).toEqual(codes)
 })
