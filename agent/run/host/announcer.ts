@@ -18,7 +18,10 @@ export class Announcer implements Disposable {
   readonly #bodyOf: (name: string) => InstanceBody | undefined
   readonly #log: Log
   readonly #due = new Set<string>()
+  /** Names whose last attempt failed. They wait aside, so that they delay no others. */
+  readonly #failed = new Set<string>()
   #timer: NodeJS.Timeout | undefined
+  #retry: NodeJS.Timeout | undefined
 
   /** `bodyOf` takes a record's name, and gives undefined for an instance that is gone. */
   constructor(records: Records, bodyOf: (name: string) => InstanceBody | undefined, log: Log) {
@@ -29,6 +32,7 @@ export class Announcer implements Disposable {
 
   [Symbol.dispose](): void {
     clearTimeout(this.#timer)
+    clearTimeout(this.#retry)
   }
 
   changed(name: string): void {
@@ -39,17 +43,25 @@ export class Announcer implements Disposable {
   #next(): void {
     this.#timer = undefined
     for (const name of this.#due) {
+      this.#due.delete(name)
       try {
         const isPublished = this.#publish(name)
-        this.#due.delete(name)
+        this.#failed.delete(name)
         if (!isPublished) continue
-        this.#timer = setTimeout(() => this.#next(), PAUSE_MS).unref()
       } catch (error) {
-        this.#log.warn({ instance: name, reason: reasonOf(error) }, 'instance.announce_failed')
-        this.#timer = setTimeout(() => this.#next(), RETRY_MS).unref()
+        if (!this.#failed.has(name))
+          this.#log.warn({ instance: name, reason: reasonOf(error) }, 'instance.announce_failed')
+        this.#failed.add(name)
+        this.#retry ??= setTimeout(() => this.#retryFailed(), RETRY_MS).unref()
       }
+      this.#timer = setTimeout(() => this.#next(), PAUSE_MS).unref()
       return
     }
+  }
+
+  #retryFailed(): void {
+    this.#retry = undefined
+    for (const name of this.#failed) this.changed(name)
   }
 
   #publish(name: string): boolean {
