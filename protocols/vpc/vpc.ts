@@ -30,6 +30,8 @@ const definition = z.object({
 
 const vpcBody = z.object({
   definition: definition.exactOptional(),
+  /** The publisher has the definition from another member. */
+  repeated: z.literal(true).exactOptional(),
   /** The apps that the publisher hosts in the VPC, including those that it is starting. */
   apps: z
     .array(

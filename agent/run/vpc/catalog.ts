@@ -8,9 +8,13 @@ import { LEASE_MS_MAX, type SignedRecord } from '../../../protocols/records/reco
 import type { Slot } from '../../../protocols/run/instance.ts'
 import { type Definition, VPC_KIND, type VpcBody, vpcIn } from '../../../protocols/vpc/vpc.ts'
 import { vpcAddressOf } from '../../../protocols/vpn/addresses.ts'
+import { AgentError } from '../../error.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import { isReservedHost, LOOPBACK_HOSTS } from '../../reserved-names.ts'
+
+/** Definitions that this node goes on repeating after its apps have left their VPCs. Each takes a record, and other members choose how many there are. */
+const IDLE_MAX = 64
 
 type Entry = VpcBody & { peerId: string; key: Uint8Array }
 /** An app in a VPC, on some member. */
@@ -19,6 +23,8 @@ export type Resident = VpcBody['apps'][number] & { peerId: string }
 type Host = { peerId: string; first: string; containers: (Slot & { aliases: string[]; address: string })[] }
 
 export class VpcCatalog implements Disposable {
+  /** Why the last `announce` could not publish a record, by VPC. */
+  readonly faults = new Map<string, unknown>()
   readonly #network: ClosedNetwork
   readonly #stack = new DisposableStack()
   /** By the VPC's name, then by peer id. */
@@ -115,24 +121,43 @@ export class VpcCatalog implements Disposable {
     this.#put(vpc, { definition: { ...fields, at }, apps: this.#ownOf(vpc)?.apps ?? [] })
   }
 
-  /** Publishes which apps this node hosts, by VPC, and drops the definitions that it need not keep. */
+  /** Publishes which apps this node hosts, by VPC, and drops the definitions that it need not keep. A failure affects only its VPC: see `faults`. */
   announce(hosted: ReadonlyMap<string, VpcBody['apps']>): void {
-    for (const vpc of new Set([...hosted.keys(), ...this.#network.records.ownNames(VPC_KIND)])) {
-      const apps = hosted.get(vpc) ?? []
-      const all = this.#definitionsOf(vpc)
-      const [latest] = all
-      const isOwn = isDeepStrictEqual(latest, this.#ownOf(vpc)?.definition)
-      // Hosts repeat the definition, so that it outlives its creator's membership.
-      const isKept = latest?.removed ? isOwn && all.some(({ removed }) => !removed) : isOwn || apps.length > 0
-      this.#put(vpc, { ...(latest && isKept && { definition: latest }), apps })
+    const names = new Set([...this.#network.records.ownNames(VPC_KIND), ...hosted.keys()])
+    const published = [...names].map((vpc) => ({ vpc, own: this.#ownOf(vpc) }))
+    // Those that were idle before come first, so that new ones cannot displace them.
+    published.sort((a, b) => (a.own?.apps.length ?? 0) - (b.own?.apps.length ?? 0))
+    let idle = 0
+    this.faults.clear()
+    for (const { vpc, own } of published) {
+      const body = this.#bodyOf(vpc, own, hosted.get(vpc) ?? [])
+      const isSurplus = body.repeated && body.apps.length === 0 && ++idle > IDLE_MAX
+      try {
+        this.#put(vpc, isSurplus ? { apps: [] } : body, own)
+      } catch (error) {
+        this.faults.set(vpc, error)
+      }
     }
   }
 
-  #put(name: string, body: VpcBody): void {
+  #bodyOf(vpc: string, own: VpcBody | undefined, apps: VpcBody['apps']): VpcBody {
+    const all = this.#definitionsOf(vpc)
+    const [latest] = all
+    const isOwn = isDeepStrictEqual(latest, own?.definition)
+    // Hosts repeat the definition, so that it outlives its creator's membership.
+    const isKept = latest?.removed ? isOwn && all.some(({ removed }) => !removed) : isOwn || apps.length > 0
+    if (latest === undefined || !isKept) return { apps }
+    return { definition: latest, ...((!isOwn || own?.repeated) && { repeated: true }), apps }
+  }
+
+  #put(name: string, body: VpcBody, own = this.#ownOf(name)): void {
     const { records } = this.#network
     if (body.definition === undefined && body.apps.length === 0) records.remove(VPC_KIND, name)
-    else if (!isDeepStrictEqual(this.#ownOf(name), body))
-      records.put({ kind: VPC_KIND, name, body, leaseMs: LEASE_MS_MAX })
+    else if (isDeepStrictEqual(own, body)) return
+    // It would hide the VPC's other apps, and never equal `own`, so that each change would cause the next.
+    else if (!isDeepStrictEqual(vpcIn({ name, body }), body))
+      throw new AgentError('failed', `the record of the VPC ${name} would be invalid`)
+    else records.put({ kind: VPC_KIND, name, body, leaseMs: LEASE_MS_MAX })
   }
 
   #ownOf(vpc: string): VpcBody | undefined {

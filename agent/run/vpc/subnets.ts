@@ -6,9 +6,10 @@
  * A VPC whose apps are all on this node has no gateway, and works while the agent is down.
  */
 import type { Socket } from 'node:net'
+import { ITEMS_MAX } from '../../../protocols/run/app.ts'
 import { instanceId } from '../../../protocols/run/instance.ts'
 import { rangeIn } from '../../../protocols/vpc/range.ts'
-import { ALIAS_PATTERN, type VpcBody } from '../../../protocols/vpc/vpc.ts'
+import { ALIAS_PATTERN } from '../../../protocols/vpc/vpc.ts'
 import type { Warning } from '../../api/schemas.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
@@ -21,6 +22,7 @@ import { hostsOf } from '../host/host-gateway.ts'
 import type { Supplied, Supply } from '../host/supply.ts'
 import { Addresses, type AddressesDeps } from './addresses.ts'
 import { GATEWAY_LABEL, Gateway } from './gateway.ts'
+import { Roster } from './roster.ts'
 import {
   createNetwork,
   gatewayOf,
@@ -46,6 +48,7 @@ const IPV6_SUFFIX = '.ipv6.internal'
 const ADDRESSES_PER_NAME_MAX = 8
 /** A quarter of the automatic ranges. A member's apps with `--use` can take another half. */
 const RANGES_PER_ASKER_MAX = 128
+const ROOM_ADVICE = 'Use fewer or shorter aliases, or remove apps with `agent rm`.'
 const DOWN = ['stopped', 'exited', 'failed']
 
 export type SubnetsDeps = AddressesDeps & {
@@ -76,6 +79,8 @@ export class Subnets implements Supply, AsyncDisposable {
   #isEmpty = false
   /** Why the last refresh failed. */
   #fault: string | undefined
+  /** Why the records leave out an instance or its aliases, by container. */
+  #unlisted = new Map<string, string>()
 
   constructor(deps: SubnetsDeps) {
     this.#deps = deps
@@ -96,8 +101,10 @@ export class Subnets implements Supply, AsyncDisposable {
     await Promise.allSettled(this.#inside.values().map(async (one) => (await one).close()))
   }
 
-  check: NonNullable<Supply['check']> = ({ name, app: { vpcs = [], hostname = '' }, asker }) => {
-    this.#expectShare(peerIdOf(asker.member.key), vpcs)
+  check: NonNullable<Supply['check']> = ({ name, app, asker }) => {
+    const { vpcs = [], hostname = '' } = app
+    const askedBy = peerIdOf(asker.member.key)
+    this.#expectShare(askedBy, vpcs)
     const invalid = vpcs
       .flatMap(({ aliases = [] }) => [name, ...aliases])
       .find((one) => !ALIAS_PATTERN.test(one.toLowerCase()) || LOOPBACK_HOSTS.has(one.toLowerCase()))
@@ -110,13 +117,18 @@ export class Subnets implements Supply, AsyncDisposable {
       throw new AgentError('usage', `the name ${reserved} is reserved, so an app in a VPC cannot have it`, {
         next: 'Choose another alias or hostname.',
       })
+    if (vpcs.length > 0) this.#expectListed({ name, app, askedBy })
   }
 
   prepare: NonNullable<Supply['prepare']> = async (instance, spec) => {
     const seats = this.#seatsOf(instance)
     if (seats.length === 0) return
-    for (const seat of seats) await this.#subnetOf(instance, seat, { mustFit: true })
+    // Before any network is created, since other apps may have come after `check`.
     this.#announce()
+    const unlisted = this.#unlisted.get(instance.container)
+    if (unlisted !== undefined) throw new AgentError('limit', unlisted, { next: ROOM_ADVICE })
+    for (const [vpc, fault] of this.#deps.catalog.faults) if (seats.some((seat) => seat.vpc === vpc)) throw fault
+    for (const seat of seats) await this.#subnetOf(instance, seat, { mustFit: true })
     await this.#writeHosts(instance)
     spec.netns = { nsmode: 'bridge' }
     spec.networks = Object.fromEntries(seats.map(({ subnet, aliases }) => [subnet, { aliases }]))
@@ -161,9 +173,24 @@ export class Subnets implements Supply, AsyncDisposable {
   }
 
   warnings(): Warning[] {
-    if (this.#fault === undefined) return [...this.#resolverWarnings(), ...this.#inVpn.warnings()]
+    const others = [...this.#recordWarnings(), ...this.#resolverWarnings()]
+    if (this.#fault === undefined) return [...others, ...this.#inVpn.warnings()]
     const message = `containers of ${this.#deps.network.name} may not reach other machines: ${this.#fault}`
-    return [{ code: 'vpc.unreachable', message, next: '`agent doctor` checks the setup.' }, ...this.#resolverWarnings()]
+    return [{ code: 'vpc.unreachable', message, next: '`agent doctor` checks the setup.' }, ...others]
+  }
+
+  /** The first of each kind, since members choose how many there are. */
+  #recordWarnings(): Warning[] {
+    const { catalog, instances, network } = this.#deps
+    const failed = [...catalog.faults].slice(0, 1).map(([vpc, fault]) => ({
+      code: 'vpc.unannounced',
+      message: `other machines do not see changes to the VPC ${vpc} of ${network.name}: ${reasonOf(fault)}`,
+      next: (fault instanceof AgentError && fault.next) || '`agent doctor` checks the setup.',
+    }))
+    const one = instances().find(({ container }) => this.#unlisted.has(container))
+    if (one === undefined) return failed
+    const message = `other machines may not find ${one.name} in its VPCs of ${network.name}: ${this.#unlisted.get(one.container)}`
+    return [...failed, { code: 'vpc.unlisted', message, next: ROOM_ADVICE }]
   }
 
   /** For a VPC that an older agent has created, or that was here before the machine got its DNS server. */
@@ -200,7 +227,7 @@ export class Subnets implements Supply, AsyncDisposable {
     return instanceId(this.#deps.network.membership.self.key, { name, slot, app: cid })
   }
 
-  #seatsOf({ name, container, app: { vpcs = [], uses = [] } }: Supplied): Seat[] {
+  #seatsOf({ name, container, app: { vpcs = [], uses = [] } }: Pick<Supplied, 'name' | 'container' | 'app'>): Seat[] {
     const seats = [...Map.groupBy(vpcs, (one) => one.name)].map(([vpc, all]) => {
       const aliases = all.flatMap((one) => one.aliases ?? []).map((one) => one.toLowerCase())
       // An app that an earlier version stored has not passed `check`.
@@ -208,6 +235,18 @@ export class Subnets implements Supply, AsyncDisposable {
       return { subnet: this.#nameOf(vpc), vpc, aliases: [...new Set([name, ...free])] }
     })
     return uses.length === 0 ? seats : [...seats, { subnet: `${container}_uses`, vpc: undefined, aliases: [name] }]
+  }
+
+  /** @throws {AgentError} unless this node's records have room for the app beside the others */
+  #expectListed({ name, app, askedBy }: Pick<Supplied, 'name' | 'app' | 'askedBy'>): void {
+    const { roster } = this.#roster()
+    for (const { vpc, aliases: names } of this.#seatsOf({ name, app, container: '' })) {
+      if (vpc === undefined) continue
+      const aliases = names.slice(1)
+      if (aliases.length > ITEMS_MAX) throw new AgentError('usage', `an app has at most ${ITEMS_MAX} aliases in a VPC`)
+      const fault = roster.add({ vpc, name, aliases, askedBy })
+      if (fault !== undefined) throw new AgentError('limit', fault, { next: ROOM_ADVICE })
+    }
   }
 
   /** @throws {AgentError} `limit` */
@@ -354,19 +393,26 @@ export class Subnets implements Supply, AsyncDisposable {
 
   #announce(): void {
     this.#inVpn.update()
-    const hosted = new Map<string, VpcBody['apps']>()
+    const { roster, unlisted } = this.#roster()
+    this.#unlisted = unlisted
+    this.#deps.catalog.announce(roster.hosted)
+  }
+
+  /** Instances that are being deployed come last, so they displace none. */
+  #roster(): { roster: Roster; unlisted: Map<string, string> } {
+    const roster = new Roster()
+    const unlisted = new Map<string, string>()
     for (const instance of this.#deps.instances()) {
+      const { name, slot, container, askedBy } = instance
       for (const { vpc, aliases } of this.#seatsOf(instance)) {
         if (vpc === undefined) continue
-        const { name, slot, container } = instance
-        const others = hosted.get(vpc)?.filter((one) => one.name !== name) ?? []
         const number = this.#inVpn.numberOf(container, vpc)
-        const earlier = hosted.get(vpc)?.find((one) => one.name === name)?.addresses ?? []
-        const addresses = number === undefined ? earlier : [...earlier, { slot, number }]
-        hosted.set(vpc, [...others, { name, aliases: aliases.slice(1), ...(addresses.length > 0 && { addresses }) }])
+        const address = number === undefined ? undefined : { slot, number }
+        const fault = roster.add({ vpc, name, aliases: aliases.slice(1), askedBy, address })
+        if (fault !== undefined) unlisted.set(container, fault)
       }
     }
-    this.#deps.catalog.announce(hosted)
+    return { roster, unlisted }
   }
 
   #refreshIn(ms: number): void {

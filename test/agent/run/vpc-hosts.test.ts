@@ -86,7 +86,7 @@ it('gives the VPCs of one member’s apps a quarter of the automatic ranges', as
   const held = Array.from({ length: 128 }, (_, at) => ({ name: `vpc${at}` }))
   await using subnets = new Subnets({
     network: { name: 'home', nameOf: () => 'thief' },
-    instances: () => [{ askedBy: peerIdOf(keyOf('thief')), app: { vpcs: held } }],
+    instances: () => [{ name: 'old', askedBy: peerIdOf(keyOf('thief')), app: { vpcs: held } }],
     catalog: { onChange, definitionOf: (name: string) => (name === 'wide' ? { cidr: '10.213.0.0/16' } : undefined) },
     directory: { onChange },
     files: { pathOf: () => '' },
