@@ -5,7 +5,7 @@
 import { ADDRCONFIG, type LookupAddress, lookup } from 'node:dns'
 import { isIP, type LookupFunction } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
-import { promisify } from 'node:util'
+import { callbackify, promisify } from 'node:util'
 import { setLatest } from '../protocols/latest.ts'
 import { untilAborted } from './abort.ts'
 
@@ -57,8 +57,7 @@ export class LookupQueue {
 /** The `lookup` option of a socket. */
 export function lookupBy(find: (host: string) => Promise<Addresses>): LookupFunction {
   return (host, { all }, done) =>
-    void find(host).then(
-      (found) => done(null, all ? found : found[0].address, found[0].family),
-      (error: Error) => done(error, []),
+    callbackify(find)(host, (error, found) =>
+      error ? done(error, []) : done(null, all ? found : found[0].address, found[0].family),
     )
 }

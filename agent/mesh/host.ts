@@ -30,7 +30,6 @@ import { extendNegotiation } from './limits/negotiation.ts'
 import { type HandleOptions, ServedStreams } from './limits/served-streams.ts'
 import { StrangersTime } from './limits/strangers-time.ts'
 import { closedGracefully, Liveness } from './liveness.ts'
-import type { Bootstraps } from './peering/bootstraps.ts'
 import { BOOK, Hearsay } from './peering/hearsay.ts'
 import { Lan } from './peering/lan.ts'
 import { RelayTransport, relayedAddress } from './relay/relay-transport.ts'
@@ -64,6 +63,8 @@ const STOP_MS_MAX = 3_000
 /** https://github.com/libp2p/specs/blob/master/ping/ping.md. libp2p's service answers pings, but sends them over direct connections only. */
 const PING_PROTOCOL = '/ipfs/ping/1.0.0'
 const PING_BYTES = 32
+
+type KnownBootstraps = { has(peerId: string): boolean; hasHost(host: string): boolean }
 
 export type HostOptions = {
   key: Pick<NodeKey, 'libp2pKey' | 'peerId' | 'sign'>
@@ -123,7 +124,7 @@ export class Host implements Streams, AsyncDisposable {
   #lan: Lan | undefined
   #relays: Pick<Relays, 'knows' | 'reach'> | undefined
   #announced: DiallerOptions['announced'] = () => undefined
-  #bootstraps: Pick<Bootstraps, 'has' | 'hasHost'> | undefined
+  #bootstraps: KnownBootstraps | undefined
   #wasOfUse: (peerId: string) => boolean = () => false
 
   private constructor(
@@ -333,7 +334,7 @@ export class Host implements Streams, AsyncDisposable {
   }
 
   /** Sets where to look up whether a peer or host name is a configured bootstrap's. The DHT asks those first. */
-  useBootstraps(bootstraps: Pick<Bootstraps, 'has' | 'hasHost'>): void {
+  useBootstraps(bootstraps: KnownBootstraps): void {
     this.#bootstraps = bootstraps
   }
 
