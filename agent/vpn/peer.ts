@@ -7,7 +7,7 @@ import { once } from 'node:events'
 import { isIPv4 } from 'node:net'
 import { hexOf } from '../../protocols/hex.ts'
 import { VPN_PORT } from '../../protocols/vpn/addresses.ts'
-import { isWireGuard } from '../../protocols/vpn/probe.ts'
+import { isHandshake, isWireGuard } from '../../protocols/vpn/probe.ts'
 import { withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
 import { Datagrams } from '../routing/datagrams.ts'
@@ -26,6 +26,8 @@ const WAITING_MAX = 8
 const OPEN_MS_MAX = 15_000
 /** A path that has answered for this long makes worse ones needless. */
 export const SETTLED_MS = 5_000
+/** Under load, WireGuard takes 20 handshakes a second from one address, and all that come through the mesh have the same. A peer needs one in five seconds. */
+const HANDSHAKES = { burst: 4, everyMs: 1_000 }
 /** WireGuard sends in bursts. The kernel caps this at `net.core.rmem_max`. */
 const BUFFER_BYTES = 1024 * 1024
 
@@ -61,6 +63,8 @@ export class Peer implements Disposable {
   readonly #streams: { own?: Datagrams | undefined; theirs?: Datagrams | undefined; latest?: Datagrams | undefined } =
     {}
   #isGone = false
+  /** When its whole burst of handshakes is available again. */
+  #restedMs = 0
 
   private constructor(init: PeerInit, socket: Socket) {
     this.#init = init
@@ -165,8 +169,8 @@ export class Peer implements Disposable {
     streams[side] = datagrams
     datagrams.onDatagram((bytes) => {
       streams.latest = datagrams
-      if (isWireGuard(bytes)) sendTo(this.#socket, bytes, WIREGUARD)
-      else this.link.receive(bytes, this.#mesh.place)
+      if (!isWireGuard(bytes)) this.link.receive(bytes, this.#mesh.place)
+      else if (!isHandshake(bytes) || this.#mayShakeHands()) sendTo(this.#socket, bytes, WIREGUARD)
     })
     datagrams.onClose(() => {
       for (const name of ['own', 'theirs', 'latest'] as const)
@@ -176,6 +180,14 @@ export class Peer implements Disposable {
     })
     this.link.probe(this.#mesh)
     this.#flush()
+  }
+
+  #mayShakeHands(): boolean {
+    const now = performance.now()
+    const restedMs = Math.max(now, this.#restedMs) + HANDSHAKES.everyMs
+    if (restedMs - now > HANDSHAKES.burst * HANDSHAKES.everyMs) return false
+    this.#restedMs = restedMs
+    return true
   }
 
   /** A late packet from the mesh points WireGuard back here. Sending on by the best path lets the next reply correct that. */

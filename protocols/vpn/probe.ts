@@ -72,6 +72,11 @@ export function isWireGuard([type = 0, a, b, c]: Uint8Array): boolean {
   return type >= 1 && type <= 4 && a === 0 && b === 0 && c === 0
 }
 
+/** Whether a WireGuard message is a handshake's initiation or response. */
+export function isHandshake([type]: Uint8Array): boolean {
+  return type === 1 || type === 2
+}
+
 function macOf({ secret }: ProbeKey, signed: Uint8Array): Buffer {
   return createHmac('sha256', secret).update(signed).digest().subarray(0, MAC_BYTES)
 }
