@@ -40,6 +40,12 @@ const LIMITS = {
   general: { count: PUBLISHER_RECORDS_MAX, live: PUBLISHER_RECORDS_MAX, bytes: PUBLISHER_SIZE_BYTES_MAX },
   listings: { count: LISTINGS_MAX, live: LISTINGS_MAX / 2, bytes: LISTINGS_SIZE_BYTES_MAX },
 }
+/** For this node's live records on a closed network's general shelf. Without room for deletions, each new name would have most of them reissued (old-deletions.ts). */
+const OWN_LIMITS = {
+  count: PUBLISHER_RECORDS_MAX,
+  live: (7 / 8) * PUBLISHER_RECORDS_MAX,
+  bytes: (7 / 8) * PUBLISHER_SIZE_BYTES_MAX,
+}
 /** Publishers are evicted in batches, because choosing them takes a full scan. */
 const DISMISSED = 625
 /** How many of the publishers that were active most recently are kept regardless of rank. */
@@ -212,12 +218,12 @@ export class Bounds {
     const held = replaced?.deleted && this.#tables.forgetsDeletions(record.kind) ? undefined : replaced
     const growth = record.bytes.byteLength - (held?.size ?? 0)
     if (growth <= 0 || this.#isSpared(record)) return true
-    if ((!held || held.deleted) && count - deletions >= LIMITS[shelf].live) return false
-    const reserved = shelf === 'general' && record.kind !== PRESENCE_KIND ? this.#reserved() : { count: 0, bytes: 0 }
-    return (
-      count + (held ? 0 : 1 + reserved.count) <= LIMITS[shelf].count &&
-      bytes + growth + reserved.bytes <= LIMITS[shelf].bytes
-    )
+    const isPresence = record.kind === PRESENCE_KIND
+    // An earlier version may have filled more.
+    const max = isPresence ? LIMITS[shelf] : this.#ownLimits(shelf)
+    if ((!held || held.deleted) && count - deletions >= max.live) return false
+    const reserved = shelf === 'general' && !isPresence ? this.#reserved() : { count: 0, bytes: 0 }
+    return count + (held ? 0 : 1 + reserved.count) <= max.count && bytes + growth + reserved.bytes <= max.bytes
   }
 
   /** Whether this node has room to spare for another optional record. */
@@ -235,7 +241,7 @@ export class Bounds {
   /** The limit that this node's own records are closest to. */
   ownFullness(shelf: Shelf): Fullness {
     const { count, bytes, deletions } = this.#ownUsage(shelf)
-    const max = LIMITS[shelf]
+    const max = this.#ownLimits(shelf)
     return fullest([
       fullness(count - deletions, max.live, 'records'),
       fullness(count, max.count, `records, including ${deletions} deletions that expire within 30 days`),
@@ -255,6 +261,10 @@ export class Bounds {
         `while this machine’s other networks take the rest of ${TOTAL_COST_MAX[shelf] / MIB} MiB`,
     ]
     return { share, text: [text, ...notes].filter(Boolean).join(', ') }
+  }
+
+  #ownLimits(shelf: Shelf): Total & { live: number } {
+    return this.#isClosed && shelf === 'general' ? OWN_LIMITS : LIMITS[shelf]
   }
 
   /** Leaves out the deletions that give way to new records (old-deletions.ts). */

@@ -19,6 +19,8 @@ import type { RecordTables, Row, Total } from './record-tables.ts'
 const AHEAD: Total = { count: 32, bytes: 16 * 1024 }
 /** Reissued ahead for each new record, which spreads a whole shelf over those records. */
 const EARLY_MAX = PUBLISHER_RECORDS_MAX / AHEAD.count
+/** After a restore, peers have newer versions of this node's statements, which reissuing would override. A first sync takes less than this. */
+const CATCHING_UP_MS = 60_000
 const MEMBER = { kind: MEMBER_KIND, name: MEMBER_NAME }
 
 const STEPS = ['CREATE TABLE forgotten_deletions (publisher BLOB PRIMARY KEY, seq INTEGER NOT NULL) STRICT;']
@@ -30,6 +32,7 @@ export class OldDeletions {
   readonly #db: Database
   readonly #tables: RecordTables
   readonly #own: Uint8Array
+  #firstHeardMs = Number.POSITIVE_INFINITY
 
   constructor(db: Database, tables: RecordTables, own: Uint8Array) {
     this.#db = db
@@ -38,8 +41,13 @@ export class OldDeletions {
     migrate(db, 'old-deletions', STEPS)
   }
 
-  /** For one of this node's records, which replaces `held`. Undefined if nothing is in its way. */
-  clearingFor(record: SignedRecord, held: Row | undefined): Clearing | undefined {
+  /** Call when a peer has sent a record. */
+  heard(now: number): void {
+    this.#firstHeardMs = Math.min(this.#firstHeardMs, now)
+  }
+
+  /** For one of this node's new records, which replaces `held`. Undefined if nothing is in its way. */
+  clearingFor(record: SignedRecord, held: Row | undefined, now: number): Clearing | undefined {
     const growth = record.bytes.byteLength - (held?.size ?? 0)
     if (growth <= 0 || !this.#tables.forgetsDeletions(record.kind)) return undefined
     const { count, bytes, deletions } = this.#tables.total(this.#own, 'general')
@@ -51,6 +59,7 @@ export class OldDeletions {
     if (deletions === 0 || isAmple()) return undefined
     const statements: Row[] = []
     const forgotten: Row[] = []
+    const earlyMax = now - this.#firstHeardMs < CATCHING_UP_MS ? 0 : EARLY_MAX
     let reissued = 0
     for (const row of this.#tables.lowest(this.#own, 'general', count, MEMBER)) {
       if (isAmple()) break
@@ -61,7 +70,7 @@ export class OldDeletions {
       }
       const mustGo = free.count < 0 || free.bytes < 0
       if (mustGo) forgotten.push(row)
-      reissued = mustGo ? statements.length : Math.max(reissued, Math.min(statements.length, EARLY_MAX))
+      reissued = mustGo ? statements.length : Math.max(reissued, Math.min(statements.length, earlyMax))
       free.count += 1
       free.bytes += row.size
     }
@@ -75,8 +84,9 @@ export class OldDeletions {
       .run(this.#own, seq)
   }
 
-  /** Whether a record with this node's key, which a peer has sent, is a statement that no longer holds. */
-  isOutdated({ kind, seq, deleted }: SignedRecord): boolean {
+  /** Whether a record that a peer has sent is one of this node's statements that no longer holds. */
+  isOutdated({ publisher, kind, seq, deleted }: SignedRecord): boolean {
+    if (Buffer.compare(publisher, this.#own) !== 0) return false
     if (deleted || kind === MEMBER_KIND || !this.#tables.forgetsDeletions(kind)) return false
     const sql = 'SELECT 1 FROM forgotten_deletions WHERE publisher = ? AND seq > ?'
     return this.#db.prepare(sql).get(this.#own, seq) !== undefined

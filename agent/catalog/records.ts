@@ -479,16 +479,18 @@ export class Records implements Disposable {
     const verdict = this.#judge(bytes)
     if (typeof verdict === 'string') return verdict
     const { record, held } = verdict
-    let kept = record
-    if (isSame(record.publisher, this.publisher)) {
-      this.#saveCounter(Math.max(record.seq, this.#lastSeq))
-      const times = leaseAfter(record, this.now(), deletionLeaseMs(record, this.now()))
-      if (this.#old.isOutdated(record))
-        kept = this.#sign({ kind: record.kind, name: record.name, deleted: true, ...times })
-      this.#clear(this.#old.clearingFor(kept, held), changes)
+    const now = this.now()
+    this.#old.heard(now)
+    if (isSame(record.publisher, this.publisher)) this.#saveCounter(Math.max(record.seq, this.#lastSeq))
+    if (!this.#old.isOutdated(record)) {
+      this.#keep(record, held, { mine: false, cause: 'accepted' }, changes)
+      return 'new'
     }
-    this.#keep(kept, held, { mine: false, cause: kept === record ? 'accepted' : 'put' }, changes)
-    return kept === record ? 'new' : 'older'
+    const times = leaseAfter(record, now, deletionLeaseMs(record, now))
+    const deletion = this.#sign({ kind: record.kind, name: record.name, deleted: true, ...times })
+    this.#clear(this.#old.clearingFor(deletion, held, now), changes)
+    this.#keep(deletion, held, { mine: false, cause: 'put' }, changes)
+    return 'older'
   }
 
   /** The record to keep and the one that it replaces, or why it is not kept. */
@@ -507,7 +509,7 @@ export class Records implements Disposable {
       }
       if (!isSame(record.publisher, this.publisher) && !this.#admits(record)) return 'refused:stranger'
       const refusal = this.#bounds.refusalOf(record, held, this.now())
-      if (refusal) return `refused:${refusal}`
+      if (refusal && !this.#old.isOutdated(record)) return `refused:${refusal}`
       const needsDisk = this.#tables.needsDisk(record, held)
       if (needsDisk && !this.#writes.allows(record.publisher)) return 'refused:disk'
       verifyRecord(record)
@@ -537,7 +539,7 @@ export class Records implements Disposable {
         next: roomAdvice(this.isClosed, shelf),
       })
     }
-    const clearing = this.#old.clearingFor(record, held)
+    const clearing = this.#old.clearingFor(record, held, now)
     const isLive = this.#tables.isLive(record) && !clearing
     // Outside a transaction only: within one SQLite ignores it.
     if (isSynced && !isLive) this.#db.exec('PRAGMA main.synchronous = FULL')

@@ -121,7 +121,7 @@ describe('records in a closed network', () => {
     const ended = network.certify(key.publicKey, { notAfter: START_MS + 1 })
     using store = makeClosedStore(network, { key, chain: ended, clock: clockAt(START_MS + 2) })
     const say = (nth: number) => store.records.put({ kind: 'note', name: `n${nth}`, body: 1, leaseMs: DAY_MS })
-    for (let nth = 0; nth < PUBLISHER_RECORDS_MAX - 2; nth++) say(nth)
+    for (let nth = 0; nth < (7 / 8) * PUBLISHER_RECORDS_MAX; nth++) say(nth)
     expect(() => say(PUBLISHER_RECORDS_MAX)).toThrow(expect.objectContaining({ code: 'limit' }))
     store.membership.renew(lasting(network, key))
     expect(store.members.get(key.peerId)).toBeDefined()

@@ -32,6 +32,7 @@ it('any number of jobs leaves room, and older apps stay listed at a reader that 
   for (const name of old) host.records.put(app(name))
   offer(host, reader)
   offer(reader, host)
+  host.clock.at += MINUTE_MS
   const late: Uint8Array[] = []
   host.records.onChange((changes) => {
     for (const { name, record } of changes) {
@@ -75,13 +76,29 @@ it('large records displace deletions, and only live ones fill the room, which re
   host.records.put(app('old'))
   runJobs(host, 1_000)
   const large = (nth: number) => host.records.put(app(`large-${nth}`, new Uint8Array(60_000)))
-  for (let nth = 0; nth < 69; nth++) large(nth)
+  for (let nth = 0; nth < 60; nth++) large(nth)
   const next = expect.stringContaining('`agent rm`')
-  expect(() => large(69)).toThrow(expect.objectContaining({ code: 'limit', next }))
-  expect(warningsAt(host)).toMatchObject([{ message: expect.stringContaining('of 4096 KiB'), next }])
+  expect(() => large(60)).toThrow(expect.objectContaining({ code: 'limit', next }))
+  expect(warningsAt(host)).toMatchObject([{ message: expect.stringContaining('of 3584 KiB'), next }])
   host.records.remove('note', 'large-0')
-  large(69)
+  large(60)
   offer(host, reader)
-  expect(namesAt(reader)).toHaveLength(70)
+  expect(namesAt(reader)).toHaveLength(61)
   expect(namesAt(reader)).toEqual(namesAt(host))
+})
+
+it('a restored node does not reissue what it has changed or removed since the backup', () => {
+  using host = makeClosedStore(network)
+  using restored = makeClosedStore(network, { key: host.key, clock: host.clock, chain: host.membership.chain })
+  for (const name of ['changed', 'removed']) host.records.put(app(name))
+  runJobs(host, 1_000)
+  offer(host, restored, host.records.publisher)
+  host.records.put(app('changed', 'stopped'))
+  host.records.remove('note', 'removed')
+  runJobs(host, 100, MINUTE_MS)
+  host.clock.at += 10_000
+  restored.records.put(app('first'))
+  offer(host, restored)
+  expect(namesAt(restored)).toEqual(['changed', 'first'])
+  expect(restored.records.get(host.records.publisher, 'note', 'changed')?.body).toBe('stopped')
 })
