@@ -6,7 +6,7 @@ import { ITEMS_MAX } from '../../../protocols/run/app.ts'
 import { INSTANCES_PER_NODE_MAX } from '../../../protocols/run/instance.ts'
 import { ALIAS_PATTERN, type VpcBody } from '../../../protocols/vpc/vpc.ts'
 
-/** Each takes one of the node's 1,024 records. */
+/** Each takes one of the node's 896 live records. */
 const VPCS_MAX = 256
 /** Of the names in one record. The rest of its 64 KiB is for the envelope, the definition and 512 addresses of 18 bytes. */
 const VPC_BYTES_MAX = 52 * 1024
@@ -30,6 +30,8 @@ export class Roster {
   readonly #taken = new Map<string, number>()
   /** Replicas take room once. The two versions of an app that is being updated both do, since either may stay. */
   readonly #counted = new Set<string>()
+  /** By asker. */
+  readonly #vpcsOf = new Map<string, Set<string>>()
 
   /** Lists an instance, without its aliases if only those do not fit. Returns why something is left out. */
   add(tenant: Tenant): string | undefined {
@@ -45,12 +47,16 @@ export class Roster {
     const others = apps.filter((one) => one.name !== name)
     if (apps.length === 0 && this.hosted.size >= VPCS_MAX)
       return `a machine hosts at most ${VPCS_MAX} VPCs in a network`
+    const own = this.#vpcsOf.get(askedBy) ?? new Set()
+    if (!own.has(vpc) && own.size >= VPCS_MAX / 2)
+      return `one member’s apps may be in at most ${VPCS_MAX / 2} VPCs on a machine`
     if (others.length >= INSTANCES_PER_NODE_MAX) return `the VPC ${vpc} has ${others.length} apps on the machine`
     const key = [askedBy, vpc, name, ...aliases].join(' ')
     const sizeBytes = aliases.reduce((sum, one) => sum + one.length + ALIAS_BYTES, name.length + ENTRY_BYTES)
     const fault = this.#counted.has(key) ? undefined : this.#take(vpc, askedBy, sizeBytes)
     if (fault !== undefined) return fault
     this.#counted.add(key)
+    this.#vpcsOf.set(askedBy, own.add(vpc))
     const earlier = apps.find((one) => one.name === name)?.addresses ?? []
     const addresses = [...earlier, ...(address ? [address] : [])].slice(0, INSTANCES_PER_NODE_MAX)
     this.hosted.set(vpc, [...others, { name, aliases, ...(addresses.length > 0 && { addresses }) }])

@@ -106,6 +106,18 @@ it('keeps its VPCs within a quarter of its room, and the first ones listed', asy
   expect(check([{ name: 'more' }], 99)).toThrow('at most 256 VPCs')
 })
 
+it('leaves half of its VPCs to other askers, even if one’s apps arrive at once', async () => {
+  const { add, check, subnets, records } = openHost()
+  for (const nth of [1, 2, 3, 4])
+    add(
+      `wide-${nth}`,
+      aliasesOf(`v${nth}`).map((name) => ({ name })),
+    )
+  await subnets.sweep()
+  expect(records.counts().records).toBe(128)
+  expect(check([{ name: 'prod' }], 99)).not.toThrow()
+})
+
 it('publishes the other VPCs if one record is too large or invalid', () => {
   const { catalog, subnets, records } = openHost()
   catalog.announce(
