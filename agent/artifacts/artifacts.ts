@@ -364,7 +364,7 @@ export class Artifacts implements Disposable {
     const name = ref.slice(slash + 1)
     if (slash < 0) {
       const rows = withOwn(this.#index.named(name, now), [name])
-      return this.network === OPEN_NETWORK_ID && looksLikeId(name) ? this.#ownAmong(rows, name) : rows
+      return this.network === OPEN_NETWORK_ID && isMistakable(name) ? this.#ownAmong(rows, name) : rows
     }
     const publisher = ref.slice(0, slash)
     const key = this.#keyOf(publisher)
@@ -583,6 +583,11 @@ function bodyOf(record: SignedRecord): ArtifactBody | undefined {
   if (record.deleted || !NAME_PATTERN.test(record.name)) return undefined
   const body = safeParseAs(artifactBody, record.body).data
   return body && !isMisnamed(record.name, body) ? body : undefined
+}
+
+/** Whether a name begins like an id, or is a hash with a few stray characters. A longer one with a hash in it is an ordinary file name. */
+function isMistakable(name: string): boolean {
+  return looksLikeId(name.slice(0, 12)) || /^.{0,3}[0-9a-z]{40,}.{0,3}$/i.test(name)
 }
 
 /** Whoever typed such a name would get other content, and seem to have chosen that by its hash. */

@@ -108,6 +108,9 @@ describe('this node’s artifacts', () => {
       view.artifacts.announce(mistake, fileBody('3'))
       expect(view.artifacts.resolve(mistake).cid).toBe(fileBody('3').cid.toString())
     }
+    const ordinary = `tool-${'a1'.repeat(20)}.tar.gz`
+    view.hear(alice, ordinary, fileBody('2'))
+    expect(view.artifacts.resolve(ordinary).name).toBe(ordinary)
   })
 
   it('is not another key’s under a node name while a publisher that was of use is offline', () => {
