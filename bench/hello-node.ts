@@ -69,7 +69,7 @@ async function makeNode(key: NodeKey, kind: Kind, listens: boolean, membership: 
     quic: undefined,
     strangers: { hold: () => undefined, turn: async () => undefined },
     heard: { note: () => undefined, dial: async () => undefined },
-    isBootstrapHost: () => false,
+    isUsersHost: () => false,
     isBootstrap: () => false,
     // What the open network runs is not what is measured.
     open: false,

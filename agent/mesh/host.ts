@@ -64,8 +64,6 @@ const STOP_MS_MAX = 3_000
 const PING_PROTOCOL = '/ipfs/ping/1.0.0'
 const PING_BYTES = 32
 
-type KnownBootstraps = { has(peerId: string): boolean; hasHost(host: string): boolean }
-
 export type HostOptions = {
   key: Pick<NodeKey, 'libp2pKey' | 'peerId' | 'sign'>
   /** Multiaddrs to listen on; none makes a node that only dials. */
@@ -124,7 +122,9 @@ export class Host implements Streams, AsyncDisposable {
   #lan: Lan | undefined
   #relays: Pick<Relays, 'knows' | 'reach'> | undefined
   #announced: DiallerOptions['announced'] = () => undefined
-  #bootstraps: KnownBootstraps | undefined
+  #isBootstrap: StackOptions['isBootstrap'] = () => false
+  /** The addresses of each `dial` that is under way. */
+  readonly #usersDials = new Set<readonly Multiaddr[]>()
   #wasOfUse: (peerId: string) => boolean = () => false
 
   private constructor(
@@ -145,7 +145,7 @@ export class Host implements Streams, AsyncDisposable {
     this.#identifying = new Identifying({ ask: (connection, how) => identify.identify(connection, how), log })
     this.quic = quic
     const isPunched = (connection: Connection) => quic?.isPunched(connection) === true
-    const [wasOfUse, isBootstrap] = [this.wasOfUse, (peerId: string) => this.#bootstraps?.has(peerId) === true]
+    const [wasOfUse, isBootstrap] = [this.wasOfUse, (peerId: string) => this.#isBootstrap(peerId)]
     this.#connections = new Connections({ node, liveness, gate, wasOfUse, isBootstrap, isPunched, maxPeers })
     const isDirect = (peer: PeerId) => this.#connections.isDirect(peer)
     const announced = (peerId: string) => this.#announced(peerId)
@@ -187,8 +187,8 @@ export class Host implements Streams, AsyncDisposable {
         note: (from, peerId, addresses) => host.#noteClaim(from, peerId, addresses),
         dial: (peer, signal) => host.#dialler.dialQueried(peer, signal),
       },
-      isBootstrap: (peerId) => host.#bootstraps?.has(peerId) === true,
-      isBootstrapHost: (name) => host.#bootstraps?.hasHost(name) === true,
+      isBootstrap: (peerId) => host.#isBootstrap(peerId),
+      isUsersHost: (name) => host.#isUsersHost(name),
       open: options.open,
       metrics: options.metrics,
     })
@@ -333,9 +333,9 @@ export class Host implements Streams, AsyncDisposable {
     this.#announced = announced
   }
 
-  /** Sets where to look up whether a peer or host name is a configured bootstrap's. The DHT asks those first. */
-  useBootstraps(bootstraps: KnownBootstraps): void {
-    this.#bootstraps = bootstraps
+  /** Sets where to look up whether a peer is a configured bootstrap, which the DHT asks first. */
+  useBootstraps(isBootstrap: StackOptions['isBootstrap']): void {
+    this.#isBootstrap = isBootstrap
   }
 
   /** Sets where to look up whether a peer was of use. */
@@ -449,7 +449,13 @@ export class Host implements Streams, AsyncDisposable {
 
   /** Dials one peer by addresses from the user or a token, and resolves with its peer id, also when it was connected before. */
   dial(addresses: readonly Multiaddr[], signal: AbortSignal): Promise<string> {
-    return this.#dialler.dial(addresses, signal)
+    const entry = [...addresses]
+    this.#usersDials.add(entry)
+    return this.#dialler.dial(addresses, signal).finally(() => this.#usersDials.delete(entry))
+  }
+
+  #isUsersHost(name: string): boolean {
+    return [...this.#usersDials].flat().some((address) => address.getComponents()[0]?.value === name)
   }
 
   /** See `Dialler.dialUnqueued`. */

@@ -131,7 +131,8 @@ export type StackOptions = {
   /** Takes the addresses in the DHT's responses, and dials for its queries. */
   heard: Heard
   isBootstrap: (peerId: string) => boolean
-  isBootstrapHost: (host: string) => boolean
+  /** Whether the user, a bootstrap address or a token has named a host that is being dialled. */
+  isUsersHost: (host: string) => boolean
   /** Whether to take part in the open network: its DHT and its gossip. */
   open: boolean
   /** Receives libp2p's own metrics. */
@@ -175,7 +176,7 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
               inboundSocketInactivityTimeout: SOCKET_IDLE_MS,
               outboundSocketInactivityTimeout: SOCKET_IDLE_MS,
             }),
-            options.isBootstrapHost,
+            options.isUsersHost,
           ),
           options.newcomers,
         ),

@@ -76,12 +76,13 @@ it('reaches a server while the lookup of a host that it has named hangs', async 
   await download
 })
 
-it('looks up one of the names that peers give at a time, and a bootstrap’s beside it', async () => {
+it('looks up one of the names that peers give at a time, and the user’s beside it', async () => {
   const [host, bootstrap] = await Promise.all([startHost(), startHost()])
-  host.useBootstraps({ has: () => false, hasHost: (name) => name === 'hub.example' })
   const held = heldLookups()
   const leaving = new AbortController()
-  const silent = [1, 2, 3].map((nth) => host.dial([multiaddr(`/dns4/n${nth}.example/tcp/7477`)], leaving.signal))
+  const silent = [1, 2, 3].map((nth) =>
+    host.dialUnqueued([multiaddr(`/dns4/n${nth}.example/tcp/7477`)], leaving.signal),
+  )
   await until(() => held.length > 0, { what: 'a name is looked up' })
   const named = bootstrap.addresses().map((one) => multiaddr(one.replace('/ip4/127.0.0.1', '/dns4/hub.example')))
   const dialled = host.dial(named, soon())

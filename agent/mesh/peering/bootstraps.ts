@@ -85,10 +85,6 @@ export class Bootstraps {
     })
   }
 
-  hasHost(host: string): boolean {
-    return this.#entries.some(({ address }) => address.getComponents()[0]?.value === host)
-  }
-
   /** Dials those that are not connected and due. Resolves when these attempts have ended; never rejects. */
   async tend(nowMs: number, hasEnough: (without: string | undefined) => boolean, signal: AbortSignal): Promise<void> {
     for (const entry of this.#entries) {

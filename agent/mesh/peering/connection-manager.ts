@@ -151,7 +151,7 @@ export class ConnectionManager implements AsyncDisposable {
     connectionManager.#bootstraps.set(options.bootstrap)
     connectionManager.#recall()
     options.host.useAnnounced((peerId) => connectionManager.#candidates.announced(peerId))
-    options.host.useBootstraps(connectionManager.#bootstraps)
+    options.host.useBootstraps((peerId) => connectionManager.#bootstraps.has(peerId))
     connectionManager.#unlisten.push(
       connectionManager.#host.onFound((found) => connectionManager.#found(found)),
       connectionManager.#host.onPeer((peerId, direction) => connectionManager.#connected(peerId, direction)),

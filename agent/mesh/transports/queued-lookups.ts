@@ -2,10 +2,10 @@
 import type { Transport } from '@libp2p/interface'
 import { addressesOf, LookupQueue, lookupBy } from '../../lookups.ts'
 
-/** `isConfigured`: the host is a bootstrap's, which does not wait for those that peers name. */
+/** The user's hosts do not wait for those that peers name. */
 export function withQueuedLookups<Components>(
   factory: (components: Components) => Transport,
-  isConfigured: (host: string) => boolean,
+  isUsersHost: (host: string) => boolean,
 ): (components: Components) => Transport {
   const queue = new LookupQueue()
   return (components) => {
@@ -13,7 +13,7 @@ export function withQueuedLookups<Components>(
     const dial = transport.dial.bind(transport)
     transport.dial = (address, options) => {
       const lookup = lookupBy((host) =>
-        isConfigured(host) ? addressesOf(host) : queue.addressesOf(host, options.signal),
+        isUsersHost(host) ? addressesOf(host) : queue.addressesOf(host, options.signal),
       )
       // The library passes its options on to net.connect.
       const withLookup = { ...options, lookup }

@@ -72,7 +72,7 @@ async function startBehindBootstrap(): Promise<{ victim: Host; sought: Host }> {
   const sought = await startHost()
   const hub = await startHost({ key: keyFor(bytesOf(sought.peerId), 'far') })
   const victim = await startHost()
-  victim.useBootstraps({ has: (peerId) => peerId === hub.peerId, hasHost: () => false })
+  victim.useBootstraps((peerId) => peerId === hub.peerId)
   await Promise.all([join(victim, hub), join(sought, hub)])
   await until('the tables are filled', () => tableSize(victim) === 1 && tableSize(hub) === 2)
   return { victim, sought }
@@ -106,7 +106,7 @@ describe('among strangers that are closer to the key', () => {
     const [liar] = await surround(victim, bytesOf(sought.peerId), naming(8, [sought.peerId]))
     const address = multiaddr(sought.addresses()[0]).bytes
     const truth = Buffer.concat([Buffer.of(8, 4), field(8, field(1, bytesOf(sought.peerId)), field(2, address))])
-    victim.useBootstraps({ has: (peerId) => peerId === liar?.peerId, hasHost: () => false })
+    victim.useBootstraps((peerId) => peerId === liar?.peerId)
     const answer = async (frames: Frames) => {
       await frames.read(soon())
       await frames.write(truth, soon())
