@@ -218,11 +218,10 @@ export class Bounds {
     const held = replaced?.deleted && this.#tables.forgetsDeletions(record.kind) ? undefined : replaced
     const growth = record.bytes.byteLength - (held?.size ?? 0)
     if (growth <= 0 || this.#isSpared(record)) return true
-    const isPresence = record.kind === PRESENCE_KIND
-    // An earlier version may have filled more.
-    const max = isPresence ? LIMITS[shelf] : this.#ownLimits(shelf)
+    // An earlier version may have filled more, and records that are held in memory are new at each start.
+    const max = this.#tables.isLive(record) ? LIMITS[shelf] : this.#ownLimits(shelf)
     if ((!held || held.deleted) && count - deletions >= max.live) return false
-    const reserved = shelf === 'general' && !isPresence ? this.#reserved() : { count: 0, bytes: 0 }
+    const reserved = shelf === 'general' && record.kind !== PRESENCE_KIND ? this.#reserved() : { count: 0, bytes: 0 }
     return count + (held ? 0 : 1 + reserved.count) <= max.count && bytes + growth + reserved.bytes <= max.bytes
   }
 

@@ -4,6 +4,9 @@
  *
  * Readers drop a publisher's lowest-ranked records, so the statements below a deletion are reissued before it goes. Every statement that still
  * holds therefore ranks above every forgotten deletion. One that comes back from below was deleted or replaced, and must be deleted again.
+ *
+ * After a restore, peers have newer versions of these statements, which a fresh signature would override. So while the node catches up, deletions
+ * give way but nothing is signed again. The statements that readers may have dropped meanwhile are reissued afterwards.
  */
 import { MEMBER_KIND, MEMBER_NAME } from '../../protocols/records/member.ts'
 import {
@@ -19,7 +22,7 @@ import type { RecordTables, Row, Total } from './record-tables.ts'
 const AHEAD: Total = { count: 32, bytes: 16 * 1024 }
 /** Reissued ahead for each new record, which spreads a whole shelf over those records. */
 const EARLY_MAX = PUBLISHER_RECORDS_MAX / AHEAD.count
-/** After a restore, peers have newer versions of this node's statements, which reissuing would override. A first sync takes less than this. */
+/** Catching up ends this long after the first record from a peer, or the last one of its own that this node had missed. */
 const CATCHING_UP_MS = 60_000
 const MEMBER = { kind: MEMBER_KIND, name: MEMBER_NAME }
 
@@ -32,24 +35,44 @@ export class OldDeletions {
   readonly #db: Database
   readonly #tables: RecordTables
   readonly #own: Uint8Array
-  #firstHeardMs = Number.POSITIVE_INFINITY
+  /** A seq is at least the time of signing, so one that was missed is lower. */
+  readonly #startedMs: number
+  /** Undefined once caught up. `forgottenSeq` is that of its beginning. */
+  #catchingUp: { sinceMs: number; forgottenSeq: number } | undefined
 
-  constructor(db: Database, tables: RecordTables, own: Uint8Array) {
+  constructor(db: Database, tables: RecordTables, own: Uint8Array, now: number) {
+    this.#startedMs = now
     this.#db = db
     this.#tables = tables
     this.#own = own
     migrate(db, 'old-deletions', STEPS)
+    this.#catchingUp = { sinceMs: Number.POSITIVE_INFINITY, forgottenSeq: this.#forgottenSeq() }
   }
 
-  /** Call when a peer has sent a record. */
-  heard(now: number): void {
-    this.#firstHeardMs = Math.min(this.#firstHeardMs, now)
+  get isCatchingUp(): boolean {
+    return this.#catchingUp !== undefined
   }
 
-  /** For one of this node's new records, which replaces `held`. Undefined if nothing is in its way. */
-  clearingFor(record: SignedRecord, held: Row | undefined, now: number): Clearing | undefined {
+  /** Call before storing a record that a peer has sent. */
+  heard({ publisher, seq }: SignedRecord, now: number): void {
+    if (this.#isOwn(publisher) && seq > this.#forgottenSeq())
+      this.#catchingUp = { sinceMs: now, forgottenSeq: this.#catchingUp?.forgottenSeq ?? this.#forgottenSeq() }
+    else if (this.#catchingUp) this.#catchingUp.sinceMs = Math.min(this.#catchingUp.sinceMs, now)
+  }
+
+  /** Ends catching up if it is time. `reissue` gets the statements that rank below a forgotten deletion. */
+  settle(now: number, reissue: (rows: Row[]) => void): void {
+    if (this.#catchingUp === undefined || now - this.#catchingUp.sinceMs < CATCHING_UP_MS) return
+    const seq = this.#forgottenSeq()
+    const rows = seq === 0 ? [] : this.#tables.lowest(this.#own, 'general', PUBLISHER_RECORDS_MAX, MEMBER)
+    reissue(rows.filter((row) => !row.deleted && row.seq <= seq))
+    this.#catchingUp = undefined
+  }
+
+  /** For a record that replaces `held`. Undefined if nothing is in its way, or it is another node's. */
+  clearingFor(record: SignedRecord, held: Row | undefined): Clearing | undefined {
     const growth = record.bytes.byteLength - (held?.size ?? 0)
-    if (growth <= 0 || !this.#tables.forgetsDeletions(record.kind)) return undefined
+    if (growth <= 0 || !this.#isOwn(record.publisher) || !this.#tables.forgetsDeletions(record.kind)) return undefined
     const { count, bytes, deletions } = this.#tables.total(this.#own, 'general')
     const free = {
       count: PUBLISHER_RECORDS_MAX - count - (held ? 0 : 1),
@@ -59,7 +82,6 @@ export class OldDeletions {
     if (deletions === 0 || isAmple()) return undefined
     const statements: Row[] = []
     const forgotten: Row[] = []
-    const earlyMax = now - this.#firstHeardMs < CATCHING_UP_MS ? 0 : EARLY_MAX
     let reissued = 0
     for (const row of this.#tables.lowest(this.#own, 'general', count, MEMBER)) {
       if (isAmple()) break
@@ -70,10 +92,11 @@ export class OldDeletions {
       }
       const mustGo = free.count < 0 || free.bytes < 0
       if (mustGo) forgotten.push(row)
-      reissued = mustGo ? statements.length : Math.max(reissued, Math.min(statements.length, earlyMax))
+      reissued = mustGo ? statements.length : Math.max(reissued, Math.min(statements.length, EARLY_MAX))
       free.count += 1
       free.bytes += row.size
     }
+    if (this.isCatchingUp) reissued = 0
     return reissued + forgotten.length > 0 ? { reissued: statements.slice(0, reissued), forgotten } : undefined
   }
 
@@ -86,9 +109,18 @@ export class OldDeletions {
 
   /** Whether a record that a peer has sent is one of this node's statements that no longer holds. */
   isOutdated({ publisher, kind, seq, deleted }: SignedRecord): boolean {
-    if (Buffer.compare(publisher, this.#own) !== 0) return false
-    if (deleted || kind === MEMBER_KIND || !this.#tables.forgetsDeletions(kind)) return false
-    const sql = 'SELECT 1 FROM forgotten_deletions WHERE publisher = ? AND seq > ?'
-    return this.#db.prepare(sql).get(this.#own, seq) !== undefined
+    if (!this.#isOwn(publisher) || deleted || kind === MEMBER_KIND || !this.#tables.forgetsDeletions(kind)) return false
+    const mayBeMissed = this.#catchingUp !== undefined && seq > this.#catchingUp.forgottenSeq && seq < this.#startedMs
+    return !mayBeMissed && seq < this.#forgottenSeq()
+  }
+
+  /** The highest, or 0. */
+  #forgottenSeq(): number {
+    const row = this.#db.prepare('SELECT seq FROM forgotten_deletions WHERE publisher = ?').get(this.#own)
+    return (row?.seq as number | undefined) ?? 0
+  }
+
+  #isOwn(publisher: Uint8Array): boolean {
+    return Buffer.compare(publisher, this.#own) === 0
   }
 }

@@ -143,7 +143,7 @@ export class Records implements Disposable {
     this.isClosed = options.admits !== undefined
     this.#refreshed = this.now()
     this.#tables = new RecordTables(db, this.isClosed)
-    this.#old = new OldDeletions(db, this.#tables, this.publisher)
+    this.#old = new OldDeletions(db, this.#tables, this.publisher, this.now())
     this.#used = new UsedPublishers(db)
     this.#removal = new Chore(this.isClosed)
     this.#room = options.room?.join(() => this.#tables.totalCost('general'))
@@ -440,6 +440,7 @@ export class Records implements Disposable {
   #sweepSome(): boolean {
     const lost = this.#lost.at(-1)
     const now = this.now()
+    this.#old.settle(now, (reissued) => this.#commit((changes) => this.#clear({ reissued, forgotten: [] }, changes)))
     if (lost) {
       if (!this.#tables.at(lost))
         this.#commit((changes) => this.#post({ ...lost, record: undefined, cause: 'expired' }, changes))
@@ -480,15 +481,17 @@ export class Records implements Disposable {
     if (typeof verdict === 'string') return verdict
     const { record, held } = verdict
     const now = this.now()
-    this.#old.heard(now)
+    this.#old.heard(record, now)
     if (isSame(record.publisher, this.publisher)) this.#saveCounter(Math.max(record.seq, this.#lastSeq))
     if (!this.#old.isOutdated(record)) {
+      this.#clear(this.#old.clearingFor(record, held), changes)
       this.#keep(record, held, { mine: false, cause: 'accepted' }, changes)
       return 'new'
     }
+    if (this.#old.isCatchingUp) return 'older'
     const times = leaseAfter(record, now, deletionLeaseMs(record, now))
     const deletion = this.#sign({ kind: record.kind, name: record.name, deleted: true, ...times })
-    this.#clear(this.#old.clearingFor(deletion, held, now), changes)
+    this.#clear(this.#old.clearingFor(deletion, held), changes)
     this.#keep(deletion, held, { mine: false, cause: 'put' }, changes)
     return 'older'
   }
@@ -509,7 +512,7 @@ export class Records implements Disposable {
       }
       if (!isSame(record.publisher, this.publisher) && !this.#admits(record)) return 'refused:stranger'
       const refusal = this.#bounds.refusalOf(record, held, this.now())
-      if (refusal && !this.#old.isOutdated(record)) return `refused:${refusal}`
+      if (refusal) return `refused:${refusal}`
       const needsDisk = this.#tables.needsDisk(record, held)
       if (needsDisk && !this.#writes.allows(record.publisher)) return 'refused:disk'
       verifyRecord(record)
@@ -539,7 +542,7 @@ export class Records implements Disposable {
         next: roomAdvice(this.isClosed, shelf),
       })
     }
-    const clearing = this.#old.clearingFor(record, held, now)
+    const clearing = this.#old.clearingFor(record, held)
     const isLive = this.#tables.isLive(record) && !clearing
     // Outside a transaction only: within one SQLite ignores it.
     if (isSynced && !isLive) this.#db.exec('PRAGMA main.synchronous = FULL')

@@ -18,6 +18,12 @@ function runJobs({ records }: ClosedStore, count: number, leaseMs = LEASE_MS_MAX
   }
 }
 
+/** Ends catching up, if it has heard from a peer. */
+function settle({ clock, records }: ClosedStore): void {
+  clock.at += MINUTE_MS
+  records.sweep()
+}
+
 /** Offers all that one store has of a publisher to the other, oldest first. */
 function offer(from: ClosedStore, to: ClosedStore, publisher = from.records.publisher): void {
   const ids = from.records.positions(publisher).map(({ id }) => id)
@@ -32,7 +38,7 @@ it('any number of jobs leaves room, and older apps stay listed at a reader that 
   for (const name of old) host.records.put(app(name))
   offer(host, reader)
   offer(reader, host)
-  host.clock.at += MINUTE_MS
+  settle(host)
   const late: Uint8Array[] = []
   host.records.onChange((changes) => {
     for (const { name, record } of changes) {
@@ -58,12 +64,14 @@ it('an app whose deletion was forgotten is deleted again when a peer brings it b
   using away = makeClosedStore(network, { clock: host.clock })
   for (const name of ['kept', 'removed']) host.records.put(app(name))
   offer(host, away)
+  offer(away, host)
+  settle(host)
   host.records.remove('note', 'removed')
   // These deletions expire soon, which leaves room for the old record.
   runJobs(host, 1_100, MINUTE_MS)
   host.clock.at += 20 * MINUTE_MS
   // The counts include expired rows until the sweep has finished.
-  while (host.records.counts().records > 2) host.records.sweep()
+  while (host.records.counts().records > 3) host.records.sweep()
   offer(away, host, host.records.publisher)
   expect(namesAt(host)).toEqual(['kept'])
   offer(host, away)
@@ -101,4 +109,31 @@ it('a restored node does not reissue what it has changed or removed since the ba
   offer(host, restored)
   expect(namesAt(restored)).toEqual(['changed', 'first'])
   expect(restored.records.get(host.records.publisher, 'note', 'changed')?.body).toBe('stopped')
+})
+
+it('a restored node keeps its oldest statements although its new names and the missed ones exceed the room', () => {
+  using host = makeClosedStore(network)
+  using restored = makeClosedStore(network, { key: host.key, clock: host.clock, chain: host.membership.chain })
+  using reader = makeClosedStore(network, { clock: host.clock })
+  host.records.put(app('kept'))
+  offer(host, restored)
+  runJobs(host, 1_000)
+  offer(host, reader)
+  host.clock.at += 10_000
+  runJobs(restored, 100, MINUTE_MS)
+  offer(reader, restored, host.records.publisher)
+  settle(restored)
+  offer(restored, reader)
+  expect([namesAt(restored), namesAt(reader)]).toEqual([['kept'], ['kept']])
+})
+
+it('replayed records cannot make a node with a full shelf sign anything', () => {
+  using host = makeClosedStore(network)
+  using peer = makeClosedStore(network, { clock: host.clock })
+  offer(peer, host)
+  settle(host)
+  const { bytes } = host.records.put(app('removed'))
+  host.records.remove('note', 'removed')
+  runJobs(host, 1_100)
+  expect(host.records.accept(bytes)).toBe('refused:bounds')
 })
