@@ -585,9 +585,9 @@ function bodyOf(record: SignedRecord): ArtifactBody | undefined {
   return body && !isMisnamed(record.name, body) ? body : undefined
 }
 
-/** Whether a name begins like an id, or is a hash with a few stray characters. A longer one with a hash in it is an ordinary file name. */
+/** Whether a name could be taken for an id, a hash or a Nix store path. A commit hash after a name, as in `tool-HASH.tar.gz`, is ordinary. */
 function isMistakable(name: string): boolean {
-  return looksLikeId(name.slice(0, 12)) || /^.{0,3}[0-9a-z]{40,}.{0,3}$/i.test(name)
+  return /^(sha\d+[-=].{27}|[0-9a-z]{32}-)/i.test(name) || looksLikeId(name.replace(/(?<=\w)[-_.][0-9a-f]{40}\b/, ''))
 }
 
 /** Whoever typed such a name would get other content, and seem to have chosen that by its hash. */

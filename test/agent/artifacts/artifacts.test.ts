@@ -101,7 +101,8 @@ describe('this node’s artifacts', () => {
   it('of a stranger is not found under a mistyped CID or a hash, except with its publisher', () => {
     using view = makeView()
     const cid = 'bafkreihdwdcefgh4dqkjv67uzcmw7ojee6xedzdetojuzjevtenxquvyku'
-    for (const mistake of [`${cid}.`, cid.slice(1), cid.slice(0, -1), 'a1'.repeat(32), bob.peerId]) {
+    const hashes = ['a1'.repeat(32), `sha256-${'a1'.repeat(32)}`, `sha1-${'a1'.repeat(20)}`, `${'a1'.repeat(16)}-hello`]
+    for (const mistake of [`${cid}.`, cid.slice(1), cid.slice(0, -1), ...hashes, bob.peerId]) {
       view.hear(alice, mistake, fileBody('2'))
       expect(() => view.artifacts.resolve(mistake)).toThrow('is not a valid CID')
       expect(view.artifacts.resolve(`${alice.peerId}/${mistake}`).name).toBe(mistake)
