@@ -39,6 +39,8 @@ const OVERHEAD = { bytes: 384 * 1024, share: 1 / 8, lookMs: 50 }
 const REPEATED_RATIO_MAX = 64
 /** The same for a content encoding over a file that is compressed already, whose own decoder may be slow. */
 const RECOMPRESSED_RATIO_MAX = 4
+/** And over any other. No encoding is asked for, and what it expands to can evict other content before it is verified. */
+const ENCODED_RATIO_MAX = 128
 /** Responses with a status of 1xx, for one request. */
 const INTERIM_MAX = 8
 /** Connections that wait for reuse, to all servers together. Redirects can name any number of servers. */
@@ -153,6 +155,7 @@ export class OutboundResponse {
         if (repeatedBytes - skip > REPEATED_RATIO_MAX * paidBytes) throw new Error('it cannot resume the download')
         if (isCompressed && decodedBytes > RECOMPRESSED_RATIO_MAX * paidBytes)
           throw new Error('its compressed file shrinks too much under its content encoding')
+        if (decodedBytes > ENCODED_RATIO_MAX * paidBytes) throw new Error('its content encoding expands too much')
         isWaiting = false
         if (rest.byteLength > 0) yield rest
         signal.throwIfAborted()

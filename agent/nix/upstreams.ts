@@ -1,6 +1,6 @@
 /**
- * Upstream binary caches, used when no member has a path. All are queried in parallel, and the first trusted narinfo
- * wins. NARs are decompressed, verified against the signed hash, and stored as blobs.
+ * Upstream binary caches, used when no member has a path. All are queried in parallel, and the first narinfo with a
+ * trusted signature wins. NARs are decompressed, verified against the signed hash, and stored as blobs.
  *
  * Misses are cached for a while. So are NARs that did not match their narinfo, in which case the next cache is tried.
  * Concurrent requests share one download. If a closed network shares a cache's content, its members first agree on
@@ -55,6 +55,8 @@ const DOWNLOADS_MAX = { each: 16, all: 64 }
 /** The same for large NARs whose decoders take up to 128 MiB. That of gzip takes little. */
 const LARGE_MAX = { each: 3, all: 10 }
 const LARGE_BYTES_MIN = 8 * 1024 * 1024
+/** How far a NAR may expand if nobody has signed its size. Source code shrinks to about a tenth. */
+const UNSIGNED_EXPANSION = { ratio: 128, bytes: 8 * 1024 * 1024 }
 
 export type UpstreamsInit = {
   urls: readonly string[]
@@ -207,8 +209,13 @@ export class Upstreams implements AsyncDisposable {
     const answers = asked.map((upstream) => this.#askOne(upstream, query, refusals))
     const standIn = async (upstream: Upstream, nth: number) =>
       (await answers[nth]) === 'down' ? await this.#askMembers(upstream, hashPart, signal) : 'refused'
-    const preferred = answers.filter((_, nth) => asked[nth]?.isReliable)
-    const found = (await firstFound(preferred)) ?? (await firstFound(answers)) ?? (await firstFound(asked.map(standIn)))
+    const signed = answers.map(ifSigned)
+    const preferred = signed.filter((_, nth) => asked[nth]?.isReliable)
+    const found =
+      (await firstFound(preferred)) ??
+      (await firstFound(signed)) ??
+      (await firstFound(answers)) ??
+      (await firstFound(asked.map(standIn)))
     signal.throwIfAborted()
     if (found) {
       this.#remember(found)
@@ -390,14 +397,16 @@ export class Upstreams implements AsyncDisposable {
   }
 
   async #download(
-    { narinfo, info, upstream, isPrivate }: Found,
+    { narinfo, info, upstream, isPrivate, isUnsigned }: Found,
     network: string | undefined,
     signal: AbortSignal,
   ): Promise<void> {
     const { blobs, log } = this.#init
     if (narinfo === undefined)
       throw new AgentError('failed', `${upstream.host} is down, and no member supplied the NAR`)
-    const bytes = decompressed(upstream.nar(narinfo, signal, isPrivate), narinfo.compression, signal)
+    const compressed = upstream.nar(narinfo, signal, isPrivate)
+    const expand = (chunks: AsyncIterable<Uint8Array>) => decompressed(chunks, narinfo.compression, signal)
+    const bytes = isUnsigned ? expandedWithinReason(compressed, expand) : expand(compressed)
     const stop = (reason: Error) => signal.aborted || this.#jobs.get(info.narHash)?.stop.abort(reason)
     const options = { isLate: true, stop, ...(network !== undefined && { network }) }
     using _guard = network === undefined ? undefined : this.#init.guardFile?.(info.narHash, network)
@@ -413,6 +422,8 @@ export class Upstreams implements AsyncDisposable {
       this.#fetchedBytes += chunk.byteLength
       yield chunk
     }
+    // The hash does not cover this, and Nix would refuse the stored path from then on.
+    if (doneBytes < sizeBytes) throw new AgentError('corrupt', `its NAR has fewer than the declared ${sizeBytes} bytes`)
   }
 
   /** Never rejects. */
@@ -502,6 +513,31 @@ export class Upstreams implements AsyncDisposable {
 
 function firstFound(answers: readonly Promise<Found | Miss>[]): Promise<Found | undefined> {
   return Promise.any(answers.map(foundOrWait)).catch(() => undefined)
+}
+
+/** Nothing vouches for the size in an unsigned narinfo, or for the cache that wrote it. */
+async function ifSigned(answer: Promise<Found | Miss>): Promise<Found | Miss> {
+  const given = await answer
+  return typeof given === 'object' && given.isUnsigned ? 'refused' : given
+}
+
+/** Limits what a few bytes can expand to, since that evicts other content before its hash can be checked. */
+async function* expandedWithinReason(
+  compressed: AsyncIterable<Uint8Array>,
+  expand: (chunks: AsyncIterable<Uint8Array>) => AsyncIterable<Uint8Array>,
+): AsyncGenerator<Uint8Array> {
+  let leftBytes = UNSIGNED_EXPANSION.bytes
+  async function* paying() {
+    for await (const chunk of compressed) {
+      leftBytes += UNSIGNED_EXPANSION.ratio * chunk.byteLength
+      yield chunk
+    }
+  }
+  for await (const chunk of expand(paying())) {
+    leftBytes -= chunk.byteLength
+    if (leftBytes < 0) throw new AgentError('corrupt', 'its NAR is unsigned, and expands too much')
+    yield chunk
+  }
 }
 
 /** Rejects on a miss, so that Promise.any waits for the others. */

@@ -225,3 +225,9 @@ it.each(['localhost', 'cache.localhost'])('takes %s for 127.0.0.1, whatever the 
   using server = await rawServer((socket) => socket.end(OK))
   expect(await get(new URL(`http://${name}:${server.url.port}`))).toBe('ok')
 })
+
+it('stops reading a response whose content encoding expands too much', async () => {
+  const bomb = rawResponse(Buffer.alloc(50_000_000), { framing: 'close', encoding: 'zstd' })
+  using server = await rawServer((socket) => socket.end(bomb))
+  await expect((await send(server.url, { signal })).whole(Number.POSITIVE_INFINITY)).rejects.toThrow('expands too much')
+})

@@ -58,6 +58,11 @@ export class UpstreamServer implements AsyncDisposable {
     this.url = `http://127.0.0.1:${(this.#server.address() as AddressInfo).port}/cache`
   }
 
+  /** The file names of the NARs that it has. */
+  get narNames(): string[] {
+    return [...this.#files.keys()].flatMap((path) => path.split('/nar/')[1] ?? [])
+  }
+
   /** NARs that were asked for. */
   get nars(): string[] {
     return this.asked.filter((one) => one.includes('/nar/'))

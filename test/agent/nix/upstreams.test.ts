@@ -115,6 +115,32 @@ describe('a cache upstream', () => {
     expect((await here.server.inject(narinfoUrl(root))).body).toContain(`Sig: ${upstream.key.publicKey.name}:`)
   })
 
+  it('comes before a quicker cache’s unsigned narinfo', async () => {
+    const root = await path('root')
+    const keyless = stack.use(await UpstreamServer.start())
+    keyless.describe({ ...(await upstream.add(nix.store, root)), narSize: 8 })
+    upstream.delayMs = 100
+    const here = receiver({ urls: [keyless.url, upstream.url], limits: patient })
+    vi.spyOn(here.trust, 'judge').mockImplementation(({ narSize }) =>
+      narSize === 8 ? { ok: true, by: 'content', ca: '' } : { ok: true, by: 'signature', keyName: '', ca: undefined },
+    )
+    expect(field((await here.server.inject(narinfoUrl(root))).body, 'NarSize')).not.toBe('8')
+  })
+
+  it.each([
+    ['is shorter than declared', 'x', 8],
+    ['expands too much', '0'.repeat(20_000_000), 0],
+  ])('stores no unsigned NAR that %s', async (_fault, content, extraBytes) => {
+    const root = await nix.add('root', content)
+    const info = await upstream.add(nix.store, root, 'zstd')
+    const here = receiver({ limits: patient })
+    vi.spyOn(here.trust, 'judge').mockReturnValue({ ok: true, by: 'content', ca: '' })
+    upstream.describe({ ...info, narSize: info.narSize + extraBytes }, upstream.narNames[0], 'zstd')
+    const fetched = here.upstreams.fetch(info.narHash, hashPartOf(root), AbortSignal.timeout(SOON_MS_MAX))
+    await expect(fetched).rejects.toThrow(/fewer than the declared|expands too much/)
+    expect(here.held.byHashPart(hashPartOf(root))).toBeUndefined()
+  })
+
   it('comes before a stranger who repeats its signature, and so does a member', async () => {
     const [cached, built] = [await path('cached'), await path('built')]
     await upstream.add(nix.store, cached)
