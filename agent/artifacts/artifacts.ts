@@ -587,7 +587,8 @@ function bodyOf(record: SignedRecord): ArtifactBody | undefined {
 
 /** Whether a name could be taken for an id, a hash or a Nix store path. A commit hash after a name, as in `tool-HASH.tar.gz`, is ordinary. */
 function isMistakable(name: string): boolean {
-  return /^(sha\d+[-=].{27}|[0-9a-z]{32}-)/i.test(name) || looksLikeId(name.replace(/(?<=\w)[-_.][0-9a-f]{40}\b/, ''))
+  const isDigest = /^(?:sha\d+[-=][0-9a-z+]{20}|sha\d+-.{43,}=$|[0-9a-z]{32}-)/i.test(name)
+  return isDigest || looksLikeId(name.replace(/(?<=\w{3})[-_.][0-9a-f]{40}(?![0-9a-z])/, ''))
 }
 
 /** Whoever typed such a name would get other content, and seem to have chosen that by its hash. */
