@@ -2,8 +2,8 @@
  * Decides which of this node's deletions give way when its general shelf in a closed network is full. Every job, VPC and volume leaves one for
  * 90 days, so names that are long gone would otherwise take all the room. Rules: protocols/records/spec.md.
  *
- * Readers drop a publisher's lowest-ranked records, so the statements below a deletion are reissued before it goes. Every statement that still
- * holds therefore ranks above every forgotten deletion. One that comes back from below was deleted or replaced, and must be deleted again.
+ * Readers drop a publisher's lowest-ranked records, so the statements below a deletion are reissued before it goes. One that comes back from
+ * below a forgotten deletion was therefore deleted or replaced, and must be deleted again.
  *
  * After a restore, peers have newer versions of these statements, which a fresh signature would override. So while the node catches up, deletions
  * give way but nothing is signed again. The statements that readers may have dropped meanwhile are reissued afterwards.
@@ -35,38 +35,33 @@ export class OldDeletions {
   readonly #db: Database
   readonly #tables: RecordTables
   readonly #own: Uint8Array
-  /** A seq is at least the time of signing, so one that was missed is lower. */
-  readonly #startedMs: number
-  /** Undefined once caught up. `forgottenSeq` is that of its beginning. */
-  #catchingUp: { sinceMs: number; forgottenSeq: number } | undefined
+  /** Infinite until a peer is heard from, and undefined once caught up. */
+  #catchingUpSinceMs: number | undefined = Number.POSITIVE_INFINITY
 
-  constructor(db: Database, tables: RecordTables, own: Uint8Array, now: number) {
-    this.#startedMs = now
+  constructor(db: Database, tables: RecordTables, own: Uint8Array) {
     this.#db = db
     this.#tables = tables
     this.#own = own
     migrate(db, 'old-deletions', STEPS)
-    this.#catchingUp = { sinceMs: Number.POSITIVE_INFINITY, forgottenSeq: this.#forgottenSeq() }
   }
 
   get isCatchingUp(): boolean {
-    return this.#catchingUp !== undefined
+    return this.#catchingUpSinceMs !== undefined
   }
 
   /** Call before storing a record that a peer has sent. */
   heard({ publisher, seq }: SignedRecord, now: number): void {
-    if (this.#isOwn(publisher) && seq > this.#forgottenSeq())
-      this.#catchingUp = { sinceMs: now, forgottenSeq: this.#catchingUp?.forgottenSeq ?? this.#forgottenSeq() }
-    else if (this.#catchingUp) this.#catchingUp.sinceMs = Math.min(this.#catchingUp.sinceMs, now)
+    const wasMissed = this.#isOwn(publisher) && seq > this.#forgottenSeq()
+    if (wasMissed || (this.#catchingUpSinceMs ?? now) > now) this.#catchingUpSinceMs = now
   }
 
   /** Ends catching up if it is time. `reissue` gets the statements that rank below a forgotten deletion. */
   settle(now: number, reissue: (rows: Row[]) => void): void {
-    if (this.#catchingUp === undefined || now - this.#catchingUp.sinceMs < CATCHING_UP_MS) return
+    if (this.#catchingUpSinceMs === undefined || now - this.#catchingUpSinceMs < CATCHING_UP_MS) return
     const seq = this.#forgottenSeq()
     const rows = seq === 0 ? [] : this.#tables.lowest(this.#own, 'general', PUBLISHER_RECORDS_MAX, MEMBER)
     reissue(rows.filter((row) => !row.deleted && row.seq <= seq))
-    this.#catchingUp = undefined
+    this.#catchingUpSinceMs = undefined
   }
 
   /** For a record that replaces `held`. Undefined if nothing is in its way, or it is another node's. */
@@ -108,10 +103,10 @@ export class OldDeletions {
   }
 
   /** Whether a record that a peer has sent is one of this node's statements that no longer holds. */
-  isOutdated({ publisher, kind, seq, deleted }: SignedRecord): boolean {
+  isOutdated({ publisher, kind, seq, deleted }: SignedRecord, held: Row | undefined): boolean {
     if (!this.#isOwn(publisher) || deleted || kind === MEMBER_KIND || !this.#tables.forgetsDeletions(kind)) return false
-    const mayBeMissed = this.#catchingUp !== undefined && seq > this.#catchingUp.forgottenSeq && seq < this.#startedMs
-    return !mayBeMissed && seq < this.#forgottenSeq()
+    // If it replaces a statement, it is a change that a restore has forgotten.
+    return (held === undefined || held.deleted) && seq < this.#forgottenSeq()
   }
 
   /** The highest, or 0. */

@@ -143,7 +143,7 @@ export class Records implements Disposable {
     this.isClosed = options.admits !== undefined
     this.#refreshed = this.now()
     this.#tables = new RecordTables(db, this.isClosed)
-    this.#old = new OldDeletions(db, this.#tables, this.publisher, this.now())
+    this.#old = new OldDeletions(db, this.#tables, this.publisher)
     this.#used = new UsedPublishers(db)
     this.#removal = new Chore(this.isClosed)
     this.#room = options.room?.join(() => this.#tables.totalCost('general'))
@@ -483,7 +483,7 @@ export class Records implements Disposable {
     const now = this.now()
     this.#old.heard(record, now)
     if (isSame(record.publisher, this.publisher)) this.#saveCounter(Math.max(record.seq, this.#lastSeq))
-    if (!this.#old.isOutdated(record)) {
+    if (!this.#old.isOutdated(record, held)) {
       this.#clear(this.#old.clearingFor(record, held), changes)
       this.#keep(record, held, { mine: false, cause: 'accepted' }, changes)
       return 'new'

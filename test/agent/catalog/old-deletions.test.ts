@@ -137,3 +137,13 @@ it('replayed records cannot make a node with a full shelf sign anything', () => 
   runJobs(host, 1_100)
   expect(host.records.accept(bytes)).toBe('refused:bounds')
 })
+
+it('takes back no removed name while it catches up, although a statement is then its lowest record', () => {
+  using host = makeClosedStore(network)
+  host.records.put(app('kept'))
+  const { bytes } = host.records.put(app('removed'))
+  host.records.remove('note', 'removed')
+  runJobs(host, 1_100)
+  expect(host.records.accept(bytes)).toBe('older')
+  expect(namesAt(host)).toEqual(['kept'])
+})
