@@ -9,6 +9,7 @@ import { manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { Frames } from '../../../protocols/frame.ts'
+import { isRepeatable } from '../../../protocols/ordinal.ts'
 import { decodeApp } from '../../../protocols/run/app.ts'
 import {
   CHUNK_BYTES_MAX,
@@ -116,6 +117,10 @@ export class RunServer implements AsyncDisposable {
   async answer(request: RunRequest, peerId: string, exchange: Exchange): Promise<RunReply> {
     const { network, gate, audit } = this.#deps
     const rights = this.#rightsFor(request, peerId)
+    if ('epoch' in request && !isRepeatable(request.epoch))
+      throw new AgentError('limit', `the deployment of ${request.name} is dated a year ahead of that machine’s clock`, {
+        next: 'Check both clocks. If they are right, an existing replica is dated ahead: try again later, or remove it with `agent rm`.',
+      })
     const lost = new AbortController()
     const recheck = () => {
       try {

@@ -4,6 +4,7 @@
  */
 import { isDeepStrictEqual } from 'node:util'
 import { fromHex } from '../../../protocols/hex.ts'
+import { isRepeatable } from '../../../protocols/ordinal.ts'
 import { LEASE_MS_MAX, type SignedRecord } from '../../../protocols/records/record.ts'
 import type { Slot } from '../../../protocols/run/instance.ts'
 import { type Definition, VPC_KIND, type VpcBody, vpcIn } from '../../../protocols/vpc/vpc.ts'
@@ -165,9 +166,11 @@ export class VpcCatalog implements Disposable {
     return record && vpcIn(record)
   }
 
-  /** The latest first. */
+  /** The latest first. Another member's counts only once this node could repeat it. */
   #definitionsOf(vpc: string): Definition[] {
+    const isOwn = ({ peerId, repeated }: Entry) => peerId === this.#network.self && !repeated
     return this.#entriesOf(vpc)
+      .filter((entry) => isOwn(entry) || isRepeatable(entry.definition?.at ?? 0))
       .toSorted((a, b) => (b.definition?.at ?? 0) - (a.definition?.at ?? 0) || (a.peerId < b.peerId ? -1 : 1))
       .flatMap(({ definition }) => definition ?? [])
   }

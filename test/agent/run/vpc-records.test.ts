@@ -4,6 +4,7 @@ import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
 import { VpcCatalog } from '../../../agent/run/vpc/catalog.ts'
 import { Subnets, type SubnetsDeps } from '../../../agent/run/vpc/subnets.ts'
+import { vpcIn } from '../../../protocols/vpc/vpc.ts'
 import { makeStore, recordBy } from '../catalog/catalog.ts'
 
 type Vpcs = { name: string; aliases?: string[] }[]
@@ -142,4 +143,32 @@ it('goes on repeating only 64 definitions of VPCs that its apps have left, and k
     catalog.announce(new Map())
   }
   expect(records.ownNames('vpc').sort()).toEqual(['own', ...names.slice(0, 64)].sort())
+})
+
+it('repeats a definition only if members with slower clocks can read it, and can outbid that one', () => {
+  const { catalog, records } = openHost()
+  using eve = makeStore()
+  const nowMs = Date.now()
+  const clock = vi.spyOn(Date, 'now').mockReturnValue(nowMs)
+  onTestFinished(() => clock.mockRestore())
+  const inDays = (days: number) => nowMs + days * 86_400_000
+  for (const days of [365, 366]) {
+    const body = { definition: { at: inDays(days) }, apps: [] }
+    records.accept(recordBy(eve.key, { kind: 'vpc', name: `v${days}`, body }).bytes)
+  }
+  const apps = [{ name: 'db', aliases: [] }]
+  const announce = () => catalog.announce(new Map(['v365', 'v366'].map((vpc) => [vpc, apps])))
+  const readSlowly = (vpc: string) => {
+    const record = records.ownAt('vpc', vpc) ?? expect.unreachable()
+    clock.mockReturnValue(nowMs - 600_000)
+    const body = vpcIn(record)
+    clock.mockReturnValue(nowMs)
+    return body
+  }
+  announce()
+  expect(readSlowly('v366')).toEqual({ apps })
+  expect(readSlowly('v365')).toEqual({ definition: { at: inDays(365) }, repeated: true, apps })
+  catalog.define('v365', { internal: true })
+  announce()
+  expect(readSlowly('v365')).toEqual({ definition: { at: inDays(365) + 1, internal: true }, apps })
 })
