@@ -52,7 +52,8 @@ export function inspect(podman: Podman, container: string, { size = false } = {}
 /** Names and states of the containers with a label, written `key=value`. */
 export async function listContainers(podman: Podman, label: string): Promise<{ name: string; isRunning: boolean }[]> {
   const query = { all: true, filters: { label: [label] } }
-  const all = await podman.call<{ Names: string[]; State: string }[]>('GET', '/containers/json', { query })
+  const fields = ['Names', 'State']
+  const all = await podman.call<{ Names: string[]; State: string }[]>('GET', '/containers/json', { query, fields })
   return all.map(({ Names: [name = ''], State }) => ({ name, isRunning: State === 'running' }))
 }
 

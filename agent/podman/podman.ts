@@ -9,6 +9,7 @@ import { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { onlyFields } from './fields.ts'
 
 const { request } = process.getBuiltinModule('node:http')
 
@@ -19,7 +20,7 @@ const VERSION_MIN = [4, 3] as const
 const ANSWER_MS_MAX = 120_000
 /** systemd may have to start Podman's service first. */
 const PING_MS_MAX = 10_000
-/** The list of a few hundred containers is far smaller. */
+/** Of what is kept of a reply: see `Call.fields`. */
 const REPLY_BYTES_MAX = 32 * 1024 * 1024
 const LINE_LENGTH_MAX = 1024 * 1024
 /** `info` costs Podman half a second, and changes only when the machine is reconfigured. */
@@ -44,6 +45,8 @@ export type Call = {
   json?: unknown
   tar?: AsyncIterable<Uint8Array> | Iterable<Uint8Array>
   headers?: Readonly<Record<string, string>>
+  /** For a reply that is a list of objects: the fields to read. Lists of containers and images need it, since members choose their labels. */
+  fields?: readonly string[]
   /** Without one, the call has ANSWER_MS_MAX. Podman finishes most changes even if the call is aborted. */
   signal?: AbortSignal
 }
@@ -110,7 +113,7 @@ export class Podman {
 
   /** The JSON reply; undefined if there is none. @throws {AgentError} `not-found`, `taken` (a conflict), `limit` (a full disk), `failed` */
   async call<Reply = undefined>(method: Method, path: string, call: Call = {}): Promise<Reply> {
-    return (await jsonOf(await this.stream(method, path, call))) as Reply
+    return (await jsonOf(await this.stream(method, path, call), call.fields)) as Reply
   }
 
   /** Like `call`, but undefined for something that does not exist. */
@@ -204,11 +207,11 @@ function targetOf(path: string, { query = {} }: Call): string {
   return `${PREFIX}${path}?${search.toString()}`
 }
 
-async function jsonOf(response: IncomingMessage): Promise<unknown> {
+async function jsonOf(response: AsyncIterable<Buffer>, fields?: readonly string[]): Promise<unknown> {
   const chunks: Buffer[] = []
   let sizeBytes = 0
   try {
-    for await (const chunk of response as AsyncIterable<Buffer>) {
+    for await (const chunk of fields ? onlyFields(response, fields) : response) {
       sizeBytes += chunk.byteLength
       if (sizeBytes > REPLY_BYTES_MAX) throw new Error('it is too long')
       chunks.push(chunk)

@@ -178,7 +178,7 @@ export class AppImages implements Supply {
 
   sweep: NonNullable<Supply['sweep']> = async (instances) => {
     const { podman, owner, unused } = this.#deps
-    const all = await podman.call<{ Id: string; RepoTags: string[] | null }[]>('GET', '/images/json')
+    const all = await podman.call<{ RepoTags: string[] | null }[]>('GET', '/images/json', { fields: ['RepoTags'] })
     const ours = all.flatMap(({ RepoTags }) => RepoTags ?? []).filter((tag) => tag.startsWith(`localhost/${owner}:`))
     const apps = () => instances().flatMap(({ app, earlier }) => [app, earlier])
     const needed = () =>

@@ -80,11 +80,14 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
   const deployed = new Deployed(db)
   const requests = new RunRequests(networks, sites, new PublishedApps(deps), deployed)
   const gatewaysOf = (owner: string) => ({ podman, owner, files: new SharedFiles(config.runSockets, owner) })
+  /** Why the containers of a network that this node has left could not be removed, by its id. */
+  const leftBehind = new Map<string, string>()
   let isOpen = false
 
   async function join(network: ClosedNetwork, stack: AsyncDisposableStack): Promise<void> {
     const routed = router.get(network.name)
     if (routed === undefined) throw new Error('routing must join a network before running does')
+    leftBehind.delete(network.id)
     const owner = ownerOf(key.peerId, network.id)
     const images = new AppImages({ ...deps, network, podman, owner, unused: new Unused() })
     const content = new NetworkContent(network, deps)
@@ -149,8 +152,9 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
       ...volumeRoutes(new VolumeRequests(requests)),
     ],
     metrics: meter(METRICS, sites),
-    warnings: () =>
-      [...sites.values()].flatMap((site) => {
+    warnings: () => [
+      ...[...leftBehind.values()].map(leftBehindWarning),
+      ...[...sites.values()].flatMap((site) => {
         const { network, host, seats, vpcs } = site
         const all = [...host.warnings(), ...conflictWarnings(site, host), ...seats.warnings(), ...vpcs.warnings()]
         return all.map(({ code, message, next }) => ({
@@ -159,6 +163,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
           next: adviceIn(network.name, next),
         }))
       }),
+    ],
     probes: (signal) => checkRunning(podman, signal),
     join: (network, stack) => (network instanceof ClosedNetwork ? join(network, stack) : undefined),
     open() {
@@ -177,8 +182,17 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
         await forgetVpcs(gatewaysOf(ownerOf(key.peerId, id)))
         for (const one of left) assignments.delete(id, one)
       } catch (error) {
+        leftBehind.set(id, reasonOf(error))
         log.warn({ reason: reasonOf(error) }, 'instances.remove_failed')
       }
     },
+  }
+}
+
+function leftBehindWarning(reason: string) {
+  return {
+    code: 'instances.left_behind',
+    message: `containers of a network that this machine has left may still be running: ${reason}`,
+    next: 'Once `agent doctor` shows that Podman works, restart the agent to remove them.',
   }
 }

@@ -431,6 +431,18 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     }
   })
 
+  test('does not report a volume as deleted while a container that is no app holds it', async () => {
+    const engine = net.engines.pi
+    await says(net.laptop, ...APP, '--node', 'pi', '--name', 'holder', '--volume', 'held:/data')
+    const volume = (await localVolumes(engine.api)).find(({ Name }) => Name.endsWith('-volume-held'))
+    const [image] = await engine.api.call<{ Id: string }[]>('GET', '/images/json')
+    const json = { name: 'stray', image: image?.Id, command: ['true'], volumes: [{ Name: volume?.Name, Dest: '/a' }] }
+    await engine.api.call('POST', '/containers/create', { json })
+    expect(await refuses(net.laptop, 'rm', 'holder', '--volumes', '--yes')).toContain('still uses its data in held')
+    await removeContainer(engine.api, 'stray')
+    await says(net.laptop, 'volume', 'rm', 'held')
+  })
+
   test('lists the volumes of all machines, and deletes an unused one for a member that may use it', async () => {
     const job = [...APP, '--volume', 'left', '--restart', 'no']
     await says(net.laptop, ...job, '--node', 'pi', '--', 'true')
@@ -618,5 +630,11 @@ describe('apps', needs('rootless podman', 'curl'), () => {
   test('removes its containers when the node leaves the network', async () => {
     await says(net.nas, 'network', 'leave', 'home', '--yes')
     expect(await net.engines.nas.containers()).toEqual([])
+  })
+
+  test('warns if it cannot remove its containers when the node leaves the network', async () => {
+    await says(net.laptop, ...APP, '--name', 'last', '--node', 'pi')
+    await net.engines.pi.powerOff()
+    expect((await net.pi.run('network', 'leave', 'home', '--yes')).stderr).toContain('may still be running')
   })
 })

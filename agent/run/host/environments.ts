@@ -84,7 +84,7 @@ export class Environments implements Supply {
     // Older agents used volumes.
     for (const { Name } of await localVolumes(podman))
       if (Name.startsWith(`${owner}-nix-`)) await this.#remove(`/volumes/${Name}`)
-    const all = await podman.call<{ RepoTags: string[] | null }[]>('GET', '/images/json')
+    const all = await podman.call<{ RepoTags: string[] | null }[]>('GET', '/images/json', { fields: ['RepoTags'] })
     const ours = all
       .flatMap(({ RepoTags }) => RepoTags ?? [])
       .filter((tag) => tag.startsWith(`localhost/${owner}-nix:`))

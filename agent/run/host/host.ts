@@ -371,7 +371,12 @@ export class Host implements AsyncDisposable {
       this.#instances.delete(slotName(slot))
       this.#changed(slot)
       const plain = instance.volumes.filter((name) => !instance.replicated.has(name))
-      if (withVolumes) for (const name of plain) await volumes.remove(name)
+      const isUsed = (name: string) => this.listWithComing().some((one) => one.volumes.includes(name))
+      const sweep = () => {
+        this.#sweep()
+        return this.#sweeping
+      }
+      if (withVolumes) await volumes.removeUnused(plain, isUsed, sweep)
       this.#sweep()
     })
   }

@@ -96,6 +96,29 @@ export class Volumes implements Supply {
     }
   }
 
+  /**
+   * Deletes the volumes of a removed app, except those that another app uses. `sweep` removes its earlier containers, which may still hold them.
+   *
+   * @throws {AgentError} `taken` if another volume stays
+   */
+  async removeUnused(names: string[], isUsed: (name: string) => boolean, sweep: () => Promise<void>): Promise<void> {
+    const leftOf = async (some: string[]) => {
+      const left: string[] = []
+      for (const name of some) {
+        await this.remove(name)
+        if (!isUsed(name) && (await this.has(name))) left.push(name)
+      }
+      return left
+    }
+    const held = await leftOf(names)
+    if (held.length > 0) await sweep()
+    const left = await leftOf(held.filter((name) => !isUsed(name)))
+    if (left.length === 0) return
+    throw new AgentError('taken', `the app was removed, but a container still uses its data in ${left.join(', ')}`, {
+      next: `\`agent status\` on that machine may show why. Then run \`agent volume rm ${left.join(' ')}\`.`,
+    })
+  }
+
   /** The rows may include volumes that were deleted behind the agent's back. @throws {AgentError} `limit` */
   async #expectRoom(): Promise<void> {
     const known = this.#db.prepare('SELECT count(*) AS rows FROM run_volumes WHERE name GLOB ?').get(this.#nameOf('*'))

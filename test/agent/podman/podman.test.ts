@@ -7,7 +7,8 @@ import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import fc from 'fast-check'
 import { describe, expect, it, onTestFinished } from 'vitest'
-import { outputOf } from '../../../agent/podman/containers.ts'
+import { listContainers, outputOf } from '../../../agent/podman/containers.ts'
+import { onlyFields } from '../../../agent/podman/fields.ts'
 import { Podman } from '../../../agent/podman/podman.ts'
 
 function socketPath(): string {
@@ -44,6 +45,32 @@ describe('Podman', () => {
     await expect(new Podman(path).engine()).rejects.toThrow('Podman does not answer')
     const full = await answering(500, { message: 'write /var/lib/x: no space left on device' })
     await expect(full.call('POST', '/containers/create')).rejects.toMatchObject({ code: 'limit' })
+  })
+
+  it('lists containers, however large their labels are', async () => {
+    const one = { Labels: { a: 'x'.repeat(5_000_000) }, Names: ['web'], State: 'running' }
+    const podman = await answering(200, Array(8).fill(one))
+    expect(await listContainers(podman, 'a=b')).toEqual(Array(8).fill({ name: 'web', isRunning: true }))
+    await expect(podman.call('GET', '/containers/json')).rejects.toThrow('it is too long')
+  })
+
+  it('has the wanted fields of a list read, whatever the others hold and wherever the chunks end', async () => {
+    const value = fc.oneof(fc.jsonValue(), fc.constant({ Names: ['\\", "State":"}]\\'] }))
+    const lists = fc.array(fc.dictionary(fc.constantFrom('Names', 'State', 'Labels', 'Name'), value))
+    const property = fc.asyncProperty(lists, fc.integer({ min: 1, max: 50 }), async (list, size) => {
+      const bytes = Buffer.from(JSON.stringify(list, undefined, size % 2))
+      const chunks = Array.from({ length: Math.ceil(bytes.length / size) }, (_, at) =>
+        bytes.subarray(at * size, (at + 1) * size),
+      )
+      const read = Buffer.concat(await Array.fromAsync(onlyFields(Readable.from(chunks), ['Names', 'State'])))
+      const wanted = list.map((one) => ({
+        ...one,
+        ...('Labels' in one && { Labels: null }),
+        ...('Name' in one && { Name: null }),
+      }))
+      expect(JSON.stringify(JSON.parse(String(read)))).toBe(JSON.stringify(wanted))
+    })
+    await fc.assert(property)
   })
 
   it('has its output split into the two streams, wherever the chunks end', async () => {
