@@ -46,7 +46,7 @@ const LONG = [
   'test/agent/membership/stalled.test.ts',
   'test/cluster/{networks,guessed-hashes}.test.ts',
   // Containers and volumes.
-  'test/cluster/{run,run-content,compose,failover,vpc,volume-open}.test.ts',
+  'test/cluster/{run,run-content,locked-container,compose,failover,vpc,volume-open}.test.ts',
   'test/lab/{volumes,volume-apps,vpc-addresses}.test.ts',
   // Whole days of use.
   'test/cluster/{household,team-day,ways-in,folders,root-key,run-examples,services,pins}.test.ts',

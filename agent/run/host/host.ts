@@ -18,6 +18,7 @@ import {
   type Slot,
   slotName,
 } from '../../../protocols/run/instance.ts'
+import { untilAborted } from '../../abort.ts'
 import type { Warning } from '../../api/schemas.ts'
 import { showSize } from '../../cli/measures.ts'
 import { AgentError, reasonOf } from '../../error.ts'
@@ -33,6 +34,7 @@ import { expectLimits, gpuDevices, OWNER_LABEL } from './container-spec.ts'
 import type { Grants } from './grants.ts'
 import { Instance, type InstanceDeps } from './instance.ts'
 import type { InstanceServices } from './instance-services.ts'
+import { LOCKED_MS, lockedWarning, probeContainer } from './locked.ts'
 import type { Replicated } from './replicated.ts'
 import { type Asker, verbsFor } from './rights.ts'
 import { isServing } from './supervisor.ts'
@@ -77,6 +79,8 @@ export class Host implements AsyncDisposable {
   /** Whether Podman may hold something that no instance needs. */
   #isUntidy = true
   #engineFault: string | undefined
+  /** The instances whose containers held up the latest sweep. */
+  readonly #locked = new Set<Instance>()
 
   constructor(deps: HostDeps) {
     const { network, podman, owner, supplies, assignments, grants } = deps
@@ -119,11 +123,11 @@ export class Host implements AsyncDisposable {
     this.#stack.defer(() => clearInterval(timer))
     this.#watch()
     this.#sweep()
-    // The sweep comes first: after a crash, a half-deployed container may hold the volumes and ports.
     this.#swept.resolve(this.#sweeping)
     for (const instance of this.list()) {
       void this.#inTurn(instance.assignment, async () => {
-        await this.swept
+        // The sweep comes before a start: after a crash, a half-deployed container may hold the volumes and ports. One locked container blocks the sweep.
+        if ((await Promise.race([this.swept, this.#probe(instance)])) === 'other') await this.swept
         if (instance.assignment.ended === undefined) instance.supervise({ mustStart: false })
         else this.#changed(instance.assignment)
       }).catch(() => undefined)
@@ -174,6 +178,8 @@ export class Host implements AsyncDisposable {
         next: `\`agent logs ${name}\` shows its output.`,
       }))
     ailing.push(...this.list().flatMap((one) => this.#lapseWarning(one) ?? []))
+    for (const one of this.listWithComing().filter((one) => this.#locked.has(one)))
+      ailing.push(lockedWarning(this.#deps.podman, `${one.assignment.name} in ${network}`, this.#idOf(one)))
     ailing.push(...[...this.#coming].flatMap(([one, since]) => this.#unlistedWarning(one, since) ?? []))
     for (const { assignment, cid, body, supervisor } of this.list().filter(({ supervisor }) => supervisor?.exposure))
       ailing.push({
@@ -350,7 +356,7 @@ export class Host implements AsyncDisposable {
   stop(slot: Slot, work: Work): Promise<InstanceBody> {
     return this.#onRequest(slot, work, async () => {
       const instance = this.get(slot)
-      await this.#deps.podman.engine()
+      await this.#deps.podman.ping()
       await this.#keepStopped(instance)
       return instance.body
     })
@@ -362,7 +368,8 @@ export class Host implements AsyncDisposable {
       const { podman, assignments, network, volumes } = this.#deps
       const instance = this.#instances.get(slotName(slot))
       if (instance === undefined) return
-      await podman.engine()
+      // Not `engine()`, which hangs while any container is locked.
+      await podman.ping()
       await this.#halt(instance)
       await instance.logRead()
       // This frees disk space, which the database may need.
@@ -617,6 +624,7 @@ export class Host implements AsyncDisposable {
         this.#isUntidy = (await this.#tidy()) || this.#isSweepQueued
         this.#setEngineFault(undefined)
       } catch (error) {
+        if (this.#stopping.signal.aborted) return
         if (this.#engineFault === undefined && this.#instances.size > 0)
           this.#deps.network.log.warn({ reason: reasonOf(error) }, 'instances.sweep_failed')
         this.#setEngineFault(reasonOf(error))
@@ -637,10 +645,24 @@ export class Host implements AsyncDisposable {
     return { ...body, why: 'Podman does not answer on its machine, so it may have stopped' }
   }
 
+  #probe({ assignment }: Instance): ReturnType<typeof probeContainer> {
+    return probeContainer(this.#deps.podman, assignment.container, this.#stopping.signal)
+  }
+
+  async #onSlowSweep(): Promise<void> {
+    for (const supply of this.#deps.supplies) supply.refresh?.()
+    const note = async (one: Instance) =>
+      (await this.#probe(one)) === 'locked' ? this.#locked.add(one) : this.#locked.delete(one)
+    await Promise.all(this.listWithComing().map(note))
+  }
+
   /** Resolves with whether something is left for later. */
   async #tidy(): Promise<boolean> {
     const { podman, owner, supplies } = this.#deps
-    const containers = await listContainers(podman, `${OWNER_LABEL}=${owner}`)
+    const slow = setTimeout(() => void this.#onSlowSweep(), LOCKED_MS).unref()
+    const listing = listContainers(podman, `${OWNER_LABEL}=${owner}`).finally(() => clearTimeout(slow))
+    const containers = await untilAborted(listing, this.#stopping.signal)
+    this.#locked.clear()
     const running = new Set(containers.flatMap(({ name, isRunning }) => (isRunning ? [name] : [])))
     for (const { name } of containers) if (this.#named(name) === undefined) await removeContainer(podman, name)
     for (const instance of this.listWithComing()) {

@@ -11,6 +11,7 @@ import type { Assignment } from './assignments.ts'
 import { containerSpec, healthConfig, NS_PER_MS, STOP_SECONDS } from './container-spec.ts'
 import type { Asked, Grants } from './grants.ts'
 import { hostsOf } from './host-gateway.ts'
+import { stopTimedOut } from './locked.ts'
 import { chooseSecretPorts } from './offered-ports.ts'
 import { lastOutput } from './output.ts'
 import { PROGRESS_MS } from './progress.ts'
@@ -195,7 +196,10 @@ export class Instance implements AsyncDisposable {
   async stop(): Promise<void> {
     await this[Symbol.asyncDispose]()
     const signal = withTimeout((this.app.stopSeconds ?? STOP_SECONDS) * 1_000 + STOPPED_MS_MAX)
-    await this.#deps.podman.find('POST', `/containers/${this.assignment.container}/stop`, { signal })
+    const { podman } = this.#deps
+    await podman.find('POST', `/containers/${this.assignment.container}/stop`, { signal }).catch((error: unknown) => {
+      throw signal.aborted ? stopTimedOut(podman, this.assignment.name, error) : error
+    })
   }
 
   /** Delays `logRead` until disposed. */

@@ -7,7 +7,7 @@
 import { setTimeout as delay } from 'node:timers/promises'
 import type { App, AppHealth } from '../../../protocols/run/app.ts'
 import { type InstanceBody, WHY_LENGTH_MAX } from '../../../protocols/run/instance.ts'
-import { withTimeout } from '../../abort.ts'
+import { untilAborted, withTimeout } from '../../abort.ts'
 import { showDuration, showSize } from '../../cli/measures.ts'
 import { reasonOf } from '../../error.ts'
 import { type Container, inspect } from '../../podman/containers.ts'
@@ -106,7 +106,7 @@ export class Supervisor implements AsyncDisposable {
       let isAnswering = false
       try {
         this.#ended = new AbortController()
-        const seen = await inspect(podman, container)
+        const seen = await untilAborted(inspect(podman, container), signal)
         isAnswering = true
         if (seen?.State.Running) {
           ;[hasRun, mustStart] = [true, false]

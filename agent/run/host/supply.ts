@@ -65,6 +65,8 @@ export type Supply = {
   claim?(instance: Supplied, work: Work): Promise<void>
   /** Runs before every start, also after a crash or a reboot. */
   beforeStart?(instance: Supplied, signal: AbortSignal): Promise<void>
+  /** Runs while a sweep is held up, to do the part of `sweep` that running apps depend on. */
+  refresh?(): void
   /** Adds to the instance's record. */
   describe?(body: InstanceBody): InstanceBody
   /**

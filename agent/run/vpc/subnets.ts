@@ -172,6 +172,10 @@ export class Subnets implements Supply, AsyncDisposable {
     this.#refreshIn(REFRESH_MS)
   }
 
+  refresh(): void {
+    this.#refreshIn(REFRESH_MS)
+  }
+
   warnings(): Warning[] {
     const others = [...this.#recordWarnings(), ...this.#resolverWarnings()]
     if (this.#fault === undefined) return [...others, ...this.#inVpn.warnings()]

@@ -1,0 +1,57 @@
+/**
+ * Containers that Podman does not answer about, although it answers otherwise.
+ *
+ * Podman holds a container's lock while it reads the container's /etc/passwd for a start, a health check or a command, even for a numeric user. An app
+ * that puts a FIFO there blocks every call about its container, every list that includes it, and `info`. No call can free the lock: only a restart of Podman's
+ * service does. Checking the file first would not help, since the app can replace it after the check.
+ */
+import { withTimeout } from '../../abort.ts'
+import type { Warning } from '../../api/schemas.ts'
+import { AgentError } from '../../error.ts'
+import type { Container } from '../../podman/containers.ts'
+import type { Podman } from '../../podman/podman.ts'
+import { PODMAN_SOCKET, PODMAN_UNIT, RUN_USER } from '../../systemd/podman-units.ts'
+
+/** Podman usually answers within milliseconds, but a start holds the lock for some seconds. */
+export const LOCKED_MS = 10_000
+
+/** `other` includes a container that is missing, and a Podman that does not answer at all. Never rejects. */
+export async function probeContainer(
+  podman: Pick<Podman, 'call' | 'ping'>,
+  container: string,
+  stopping: AbortSignal,
+): Promise<'running' | 'locked' | 'other'> {
+  const signal = withTimeout(LOCKED_MS, stopping)
+  try {
+    const { State } = await podman.call<Container>('GET', `/containers/${container}/json`, { signal })
+    return State.Running ? 'running' : 'other'
+  } catch {
+    if (!signal.aborted || stopping.aborted) return 'other'
+    return await podman.ping().then(
+      () => 'locked',
+      () => 'other',
+    )
+  }
+}
+
+/** The removal comes first because it ends the health checks, which would lock the container again. */
+export function lockedWarning(podman: Pick<Podman, 'socket'>, what: string, id: string): Required<Warning> {
+  return {
+    code: 'instance.locked',
+    message: `Podman does not answer about ${what}, so it cannot be stopped, and deployments here may time out`,
+    next: `If this lasts, run \`agent rm ${id}\`. Once that has failed, ${unlockAdvice(podman)}, which leaves containers running, and repeat the \`agent rm\`.`,
+  }
+}
+
+export function stopTimedOut(podman: Pick<Podman, 'socket'>, name: string, cause: unknown): AgentError {
+  return new AgentError('failed', `Podman did not stop ${name} in time, so it may still run`, {
+    cause,
+    next: `On that machine, ${unlockAdvice(podman)}, which leaves containers running. Then try again.`,
+  })
+}
+
+function unlockAdvice({ socket }: Pick<Podman, 'socket'>): string {
+  return socket === PODMAN_SOCKET
+    ? `run \`sudo systemctl --user -M ${RUN_USER}@ restart ${PODMAN_UNIT}.service\``
+    : `restart the \`podman system service\` that listens on ${socket}`
+}

@@ -1,0 +1,49 @@
+/** An app whose /etc/passwd is a FIFO makes Podman hang on its container. See agent/run/host/locked.ts. */
+import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import { needs } from '../needs.ts'
+import { says } from './members.ts'
+import { deployGated, openRunLab, type RunLab } from './run-lab.ts'
+
+describe('an app that locks its container', needs('rootless podman'), () => {
+  let net: RunLab
+  const warnings = async (code: string) => (await net.nas.status()).warnings.filter((one) => one.code === code)
+
+  beforeAll(async () => {
+    net = await openRunLab()
+    await says(net.laptop, 'run', '--image', 'team/app:1', '--node', 'nas', '--name', 'web', '--offer', '80:8080')
+    await says(net.laptop, 'run', '--image', 'team/app:1', '--node', 'nas', '--name', 'user', '--use', 'web')
+    const health = { command: ['true'], intervalMs: 1_000, timeoutMs: 1_000, retries: 3, startMs: 10_000 }
+    await deployGated(net.laptop, 'fifo', { image: 'team/app:1', health, stopSeconds: 1 })
+    // Whether this command ends depends on the next health check.
+    void net.laptop.run('exec', 'fifo', '--', 'sh', '-c', 'rm -f /etc/group; mkfifo /etc/group').catch(() => undefined)
+  })
+  afterAll(() => net?.[Symbol.asyncDispose]())
+
+  test('is the only one that the warning names', async () => {
+    await expect.poll(() => warnings('instance.locked')).not.toEqual([])
+    expect(await warnings('instance.locked')).toMatchObject([{ message: expect.stringContaining('fifo in home') }])
+  })
+
+  test('does not keep other services offline after the agent restarts', async () => {
+    net.nas = await net.lab.restart(net.nas)
+    await expect.poll(() => says(net.nas, 'service', 'ls')).toMatch(/web.*healthy/)
+    const get = ['exec', 'user', '--', 'sh', '-c', 'printf "GET / HTTP/1.0\\r\\n\\r\\n" | nc -w 2 web 80']
+    await expect.poll(async () => (await net.nas.run(...get)).stdout).toContain('home/team/app:1')
+    // The first sweep has not timed out yet.
+    expect(await warnings('podman.unreachable')).toEqual([])
+  })
+
+  test('is removed by following the advice, while other apps run on', async () => {
+    expect(await net.nas.run('rm', 'fifo')).toMatchObject({
+      code: 1,
+      stderr: expect.stringContaining('restart the `podman system service`'),
+    })
+    net.engines.nas.signalService('SIGTERM')
+    await expect.poll(() => net.engines.nas.containers()).toBeDefined()
+    await says(net.nas, 'rm', 'fifo')
+    const left = (await net.engines.nas.containers()).map(({ Names, State }) => `${Names[0]} ${State}`).join('\n')
+    expect(left).toMatch(/-web\.\S+ running/)
+    expect(left).not.toContain('-fifo.')
+    expect(await warnings('instance.locked')).toEqual([])
+  })
+})
