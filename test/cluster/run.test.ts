@@ -580,7 +580,7 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     expect((await unfinished).stderr).toContain('nas: the connection was lost')
     net.nas = await net.lab.restart(net.nas)
     await until(async () => (await page()) === 'home/team/app:1', soon('web answers'))
-    expect(await net.engines.nas.containers()).toEqual(before)
+    await expect.poll(() => net.engines.nas.containers()).toEqual(before)
   })
 
   test('removes what an older agent ran under a name like an id, and keeps its data', async () => {
