@@ -10,6 +10,7 @@ import { getCACertificates, setDefaultCACertificates, TLSSocket } from 'node:tls
 import { promisify } from 'node:util'
 import type { Worker } from 'node:worker_threads'
 import { beforeAll, describe, expect, it, vi } from 'vitest'
+import { Upstream } from '../../agent/nix/upstream.ts'
 import { type OutboundRequest, send } from '../../agent/outbound.ts'
 import { until } from '../agents.ts'
 import { needs } from '../needs.ts'
@@ -77,6 +78,18 @@ describe('an HTTPS server', needs('openssl'), () => {
     await failed
     expect(honest.sockets.size).toBe(1)
     expect(await get(honest.url)).toBe('ok')
+  })
+
+  it('is not timed as a Nix cache until its thread has started', async () => {
+    using server = await rawServer((socket) => socket.end('HTTP/1.1 404 No\r\n\r\n'), trusted)
+    using cache = new Upstream(server.url.href, { narinfoMs: 30_000, slowMs: 30_000 })
+    using timeout = vi.spyOn(AbortSignal, 'timeout')
+    const started = once(process, 'worker')
+    const answer = cache.narinfo('0'.repeat(32), signal)
+    await started
+    expect(timeout).not.toHaveBeenCalledWith(30_000)
+    expect(await answer).toBeUndefined()
+    expect(timeout).toHaveBeenCalledWith(30_000)
   })
 
   it('loses a connection that it has declared closed', async () => {

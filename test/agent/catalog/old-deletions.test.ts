@@ -147,3 +147,11 @@ it('takes back no removed name while it catches up, although a statement is then
   expect(host.records.accept(bytes)).toBe('older')
   expect(namesAt(host)).toEqual(['kept'])
 })
+
+it('announces services although its lasting records have used up their room, as after an upgrade', () => {
+  using host = makeClosedStore(network)
+  // The member record is the 896th.
+  for (let nth = 0; nth < 895; nth++) host.records.put(app(`app-${nth}`))
+  expect(() => host.records.put(app('another'))).toThrow('no room left')
+  expect(() => host.records.put(app('service', 'offered', MINUTE_MS))).not.toThrow()
+})
