@@ -218,7 +218,7 @@ export class RunRequests {
     return await settled(site, placed)
   }
 
-  /** Removes what it can reach before it reports an offline node. */
+  /** Removes what it can reach before it reports an offline node, or a volume that stays. */
   async remove(ref: Ref & { volumes: boolean; project?: string }, signal: AbortSignal): Promise<InstanceList> {
     this.#expectNamed(ref.network)
     const { site, instances: named } = this.#find(ref)
@@ -226,8 +226,15 @@ export class RunRequests {
     const instances = named.filter(({ project }) => project === (ref.project ?? project))
     const removed = online(site, instances)
     const views = removed.map(viewer(site))
+    const leftovers: AgentError[] = []
     for (const { name, slot, peerId } of removed)
-      await site.hosts.ask(peerId, { op: 'remove', name, slot, withVolumes: ref.volumes }, 'removed', { signal })
+      try {
+        await site.hosts.ask(peerId, { op: 'remove', name, slot, withVolumes: ref.volumes }, 'removed', { signal })
+      } catch (error) {
+        // The replica is gone, and only a volume has stayed.
+        if (!(ref.volumes && error instanceof AgentError && error.code === 'taken')) throw error
+        leftovers.push(error)
+      }
     const { id } = site.network
     for (const { name } of removed) this.#deployed.noteReplicas(id, name, this.#deployed.replicasOf(id, name) - 1)
     await site.directory.settled(() => removed.every((one) => recordOf(site, one) === undefined), RECORD_MS_MAX)
@@ -238,7 +245,12 @@ export class RunRequests {
         (one) => one.slot === former.slot && one.epoch > former.epoch && !site.directory.isRival(former, one),
       )
     const away = instances.find((one) => !removed.includes(one) && !isEnded(one))
-    if (away !== undefined) throw offline(site, away)
+    const failures = away === undefined ? leftovers : [...leftovers, offline(site, away)]
+    if (failures.length > 1)
+      throw new AgentError('failed', failures.map(({ message }) => message).join('; '), {
+        next: [...new Set(failures.flatMap(({ next }) => next ?? []))].join(' '),
+      })
+    if (failures[0] !== undefined) throw failures[0]
     return { instances: views }
   }
 

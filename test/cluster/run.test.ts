@@ -432,13 +432,15 @@ describe('apps', needs('rootless podman', 'curl'), () => {
   })
 
   test('does not report a volume as deleted while a container that is no app holds it', async () => {
-    const engine = net.engines.pi
-    await says(net.laptop, ...APP, '--node', 'pi', '--name', 'holder', '--volume', 'held:/data')
+    await says(net.laptop, ...APP, '--replicas', '2', '--name', 'holder', '--volume', 'held:/data')
+    const [first] = await instancesOf(net.laptop, 'holder')
+    const engine = first?.node === 'pi' ? net.engines.pi : net.engines.nas
     const volume = (await localVolumes(engine.api)).find(({ Name }) => Name.endsWith('-volume-held'))
     const [image] = await engine.api.call<{ Id: string }[]>('GET', '/images/json')
     const json = { name: 'stray', image: image?.Id, command: ['true'], volumes: [{ Name: volume?.Name, Dest: '/a' }] }
     await engine.api.call('POST', '/containers/create', { json })
     expect(await refuses(net.laptop, 'rm', 'holder', '--volumes', '--yes')).toContain('still uses its data in held')
+    expect(await instancesOf(net.laptop, 'holder')).toEqual([])
     await removeContainer(engine.api, 'stray')
     await says(net.laptop, 'volume', 'rm', 'held')
   })
