@@ -8,8 +8,8 @@
  * In the open network anyone can generate keys and fill the store. Every publisher's share then shrinks, and publishers are
  * evicted in the order of a hash of their key that only this node can compute, regardless of arrival time. No key can rank well
  * on every node, and evicted publishers stay out, so each sync does not bring them back. Favoured publishers, which are members, are connected
- * or whose content this node has fetched, are never evicted, and have larger shares (shares.ts). A record that was just issued gets in whatever its
- * rank, and the latest such publishers are not evicted, so a flood keeps newcomers out only while it lasts. Eviction is decided at once, and carried out row by row (`nextEvicted`).
+ * or whose content this node has fetched, are never evicted, and have larger shares (shares.ts). A record that was just issued gets in once whatever its
+ * rank, and the latest such publishers are not evicted, so a flood does not keep out those that come after it. Eviction is decided at once, and carried out row by row (`nextEvicted`).
  */
 import { createHash, randomBytes } from 'node:crypto'
 import { hexOf } from '../../protocols/hex.ts'
@@ -27,6 +27,7 @@ import {
 import { peerIdOf } from '../identity/peer-id.ts'
 import { Recent } from '../recent.ts'
 import { costOf, ROW_COST } from './cost.ts'
+import { EvictedIds } from './evicted-ids.ts'
 import type { Load, RecordTables, Row, Shelf, Total } from './record-tables.ts'
 import type { RoomShare } from './shared-room.ts'
 import { Shares, type Standings } from './shares.ts'
@@ -80,6 +81,7 @@ export class Bounds {
   readonly #overShare = new Map<string, Uint8Array>()
   readonly #shares: Shares
   readonly #active = new Recent<string, true>(ACTIVE_MAX, () => 1)
+  readonly #evicted = new EvictedIds()
 
   constructor(
     tables: RecordTables,
@@ -101,7 +103,7 @@ export class Bounds {
     const { publisher } = record
     const shelf = this.#tables.shelfOf(record.kind)
     const { count, bytes, cost } = this.#tables.total(publisher, shelf)
-    if (!this.takes(publisher, isFresh(record, now))) return 'full'
+    if (!this.takes(publisher, this.#isFresh(record, now))) return 'full'
     if (this.#isSpared(record)) return undefined
     const growth = { bytes: record.bytes.byteLength - (held?.size ?? 0), cost: costOf(record) - (held?.cost ?? 0) }
     if (this.#isClosed && !this.#isOwn(publisher) && !this.#mayGrow(shelf, cost, growth.cost)) return 'full'
@@ -171,10 +173,10 @@ export class Bounds {
   }
 
   /** Call after storing a publisher's record. Returns the publishers that must now leave, because there are too many. */
-  stored(record: Pick<SignedRecord, 'publisher' | 'issued'>, now: number): Uint8Array[] {
+  stored(record: Pick<SignedRecord, 'id' | 'publisher' | 'issued'>, now: number): Uint8Array[] {
     if (this.#isClosed) return []
     const { publisher } = record
-    if (isFresh(record, now)) this.#active.use(hexOf(publisher), true)
+    if (this.#isFresh(record, now)) this.#active.use(hexOf(publisher), true)
     this.#leaving.delete(hexOf(publisher))
     if (this.#tables.totalCost('general') < TOTAL_COST_MAX.general / 4) this.#shares.reset()
     if (this.#exceedsShare(publisher)) this.#overShare.set(hexOf(publisher), Uint8Array.from(publisher))
@@ -200,15 +202,9 @@ export class Bounds {
   /** The next row to evict for the sake of the whole store. Shrinks the shares if there is none and the store is still too large. */
   nextEvicted(): Row | undefined {
     if (this.#isClosed) return this.#oldestOfLargest('general') ?? this.#oldestOfLargest('listings')
-    for (const [key, publisher] of this.#leaving) {
-      const [row] = this.#lowest(publisher, 'general', 1)
-      if (row) return row
-      this.#leaving.delete(key)
-    }
-    const row = this.#nextOverShare()
-    if (row !== undefined || !this.#isOverfull('general')) return row
-    this.#shrinkShares()
-    return this.#nextOverShare()
+    const row = this.#nextOfStrangers()
+    if (row !== undefined) this.#evicted.add(row.id)
+    return row
   }
 
   /** Whether this node can publish the record without exceeding what other nodes keep. */
@@ -302,6 +298,18 @@ export class Bounds {
     return this.#costMax(shelf) / this.#tables.publisherCount
   }
 
+  #nextOfStrangers(): Row | undefined {
+    for (const [key, publisher] of this.#leaving) {
+      const [row] = this.#lowest(publisher, 'general', 1)
+      if (row) return row
+      this.#leaving.delete(key)
+    }
+    const row = this.#nextOverShare()
+    if (row !== undefined || !this.#isOverfull('general')) return row
+    this.#shrinkShares()
+    return this.#nextOverShare()
+  }
+
   #nextOverShare(): Row | undefined {
     for (const [key, publisher] of this.#overShare) {
       const row = this.surplusOf(publisher, 'general')
@@ -332,9 +340,16 @@ export class Bounds {
     return { count: missing.length, bytes: RESERVED_BYTES }
   }
 
+  #isFresh({ id, issued }: Pick<SignedRecord, 'id' | 'issued'>, now: number): boolean {
+    return now - issued < ACTIVE_MS && !this.#evicted.has(id)
+  }
+
   #mayBorrow(record: SignedRecord, now: number): boolean {
     return (
-      !this.#isClosed && LISTING_KINDS.includes(record.kind) && !this.#isOwn(record.publisher) && isFresh(record, now)
+      !this.#isClosed &&
+      LISTING_KINDS.includes(record.kind) &&
+      !this.#isOwn(record.publisher) &&
+      this.#isFresh(record, now)
     )
   }
 
@@ -365,10 +380,6 @@ export class Bounds {
 const SHELVES = ['general', 'listings'] as const
 const MEMBER = { kind: MEMBER_KIND, name: MEMBER_NAME }
 const PRESENCE = { kind: PRESENCE_KIND, name: PRESENCE_NAME }
-
-function isFresh({ issued }: Pick<SignedRecord, 'issued'>, now: number): boolean {
-  return now - issued < ACTIVE_MS
-}
 
 function fits({ count, bytes, cost }: Load, max: Load): boolean {
   return count <= max.count && bytes <= max.bytes && cost <= max.cost

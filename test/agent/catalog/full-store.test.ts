@@ -51,7 +51,8 @@ describe('the bounds of the whole store', () => {
     const publish = (key = ephemeralNodeKey(), more = {}) =>
       records.accept(recordBy(key, { kind: 'artifact', body: new Uint8Array(60_000), ...more }).bytes)
     const has = ({ publicKey }: typeof alice) => records.get(publicKey, 'artifact', 'a') !== undefined
-    publish(alice)
+    const first = recordBy(alice, { kind: 'artifact', body: new Uint8Array(60_000) }).bytes
+    records.accept(first)
     const body = Array(1_000).fill(0)
     for (let nth = 0; nth < 4_200; nth++) records.accept(recordBy(ephemeralNodeKey(), { body }).bytes)
     await until(() => records.counts().publishers === 1)
@@ -61,6 +62,22 @@ describe('the bounds of the whole store', () => {
     expect(publish(undefined, { issued: START_MS - 3_600_000 })).toBe('refused:bounds')
     for (let nth = 0; nth < 200; nth++) expect(publish()).toBe('new')
     await until(() => !has(alice) && records.counts().bytes < LOANS_MAX.all / 6)
+    // Otherwise nodes would evict and fetch the same records for as long as those are fresh.
+    expect(records.accept(first)).toBe('refused:bounds')
+    expect(publish(alice, { seq: 2 })).toBe('new')
+  })
+
+  it('let a fresh record of an evicted publisher in only once', async () => {
+    using store = makeStore()
+    const { records } = store
+    const flood = Array.from({ length: PUBLISHERS_MAX + 1 }, () => recordBy(ephemeralNodeKey()))
+    for (const { bytes } of flood) records.accept(bytes)
+    await until(() => records.counts().publishers <= PUBLISHERS_MAX - 600)
+    const evicted = flood.filter(({ id }) => !records.has(id))
+    const back = evicted.filter(({ bytes }) => records.accept(bytes) === 'new')
+    // A few ids replace each other, and the eviction may not have ended.
+    expect(back.length).toBeLessThan(evicted.length / 20)
+    expect(records.accept(recordBy(alice).bytes)).toBe('new')
   })
 
   it('read few rows to judge a record of a publisher that has lost its larger share', async () => {
