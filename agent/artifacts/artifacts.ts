@@ -344,9 +344,7 @@ export class Artifacts implements Disposable {
   #ownAmong(rows: ArtifactRow[], name: string): ArtifactRow[] {
     const own = rows.filter((row) => this.#isOwn(row.publisher))
     if (own.length > 0 || rows.length === 0) return own
-    throw new AgentError('usage', `${name} is not a valid CID, but a stranger uses it as a name`, {
-      next: `Check what you pasted. If you do mean that name, use \`PEER-ID/${name}\`.`,
-    })
+    throw mistaken(name, name)
   }
 
   #rowsOf(ref: string): ArtifactRow[] {
@@ -376,6 +374,8 @@ export class Artifacts implements Disposable {
     // A member's record can show a name that it does not go by.
     if (this.network !== OPEN_NETWORK_ID) return []
     const rows = this.#index.named(name, now)
+    // A hash in base64 can contain a slash.
+    if (rows.length > 0 && DIGEST.test(ref)) throw mistaken(ref, name)
     // Another publisher with that node name may be among those that were left out.
     if (rows.length >= ROWS_MAX)
       throw new AgentError('usage', `${ref} is ambiguous: too many nodes publish ${name}`, {
@@ -585,10 +585,18 @@ function bodyOf(record: SignedRecord): ArtifactBody | undefined {
   return body && !isMisnamed(record.name, body) ? body : undefined
 }
 
+/** A hash after its algorithm, one in padded base64, or that of a Nix store path. */
+const DIGEST = /^(?:sha\d+[-=][0-9a-z+/]{20}|sha\d+-.{43,}=$|(?:md5-)?[0-9a-z+/]{22,}=+$|[0-9a-z]{32}(?:-|$))/i
+
+function mistaken(ref: string, name: string): AgentError {
+  return new AgentError('usage', `${ref} is not a valid CID, but a stranger uses it as a name`, {
+    next: `Check what you pasted. If you do mean that name, use \`PEER-ID/${name}\`.`,
+  })
+}
+
 /** Whether a name could be taken for an id, a hash or a Nix store path. A commit hash after a name, as in `tool-HASH.tar.gz`, is ordinary. */
 function isMistakable(name: string): boolean {
-  const isDigest = /^(?:sha\d+[-=][0-9a-z+]{20}|sha\d+-.{43,}=$|[0-9a-z]{32}-)/i.test(name)
-  return isDigest || looksLikeId(name.replace(/(?<=\w{3})[-_.][0-9a-f]{40}(?![0-9a-z])/, ''))
+  return DIGEST.test(name) || looksLikeId(name.replace(/(?<=\w{3})[-_.][0-9a-f]{40}(?![0-9a-z])/, ''))
 }
 
 /** Whoever typed such a name would get other content, and seem to have chosen that by its hash. */

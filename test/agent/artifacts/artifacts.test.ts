@@ -102,7 +102,8 @@ describe('this node’s artifacts', () => {
     using view = makeView()
     const cid = 'bafkreihdwdcefgh4dqkjv67uzcmw7ojee6xedzdetojuzjevtenxquvyku'
     const hashes = ['a1'.repeat(32), `sha256-${'a1'.repeat(32)}`, `sha1-${'a1'.repeat(20)}`, `${'a1'.repeat(16)}-hello`]
-    for (const mistake of [`${cid}.`, cid.slice(1), cid.slice(0, -1), ...hashes, bob.peerId]) {
+    const storeHash = '0c0b8y8k4qhvd5f0n3sq8vzvbq7x9a2m'
+    for (const mistake of [`${cid}.`, cid.slice(1), cid.slice(0, -1), ...hashes, storeHash, bob.peerId]) {
       view.hear(alice, mistake, fileBody('2'))
       expect(() => view.artifacts.resolve(mistake)).toThrow('is not a valid CID')
       expect(view.artifacts.resolve(`${alice.peerId}/${mistake}`).name).toBe(mistake)
@@ -112,6 +113,15 @@ describe('this node’s artifacts', () => {
     const ordinary = `tool-${'a1'.repeat(20)}.tar.gz`
     view.hear(alice, ordinary, fileBody('2'))
     expect(view.artifacts.resolve(ordinary).name).toBe(ordinary)
+  })
+
+  it.each(['sha256-qc24VF', 'qc24VF'])('of a stranger called %s is not found under a hash that has a slash', (node) => {
+    using view = makeView()
+    const rest = 'E9WvTIZSG4IfpezOYbWwQcHsH+Jp6JGOCNSg='
+    view.hear(alice, rest, fileBody('2'))
+    view.call(alice, node)
+    expect(() => view.artifacts.resolve(`${node}/${rest}`)).toThrow('is not a valid CID')
+    expect(view.artifacts.resolve(`${alice.peerId}/${rest}`).name).toBe(rest)
   })
 
   it('is not another key’s under a node name while a publisher that was of use is offline', () => {
