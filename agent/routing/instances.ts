@@ -40,6 +40,7 @@ export type InstancesOptions = {
   }
   /** See member-names.ts. */
   takesName: (member: Member, service: string) => boolean
+  mayOfferSomewhere: (member: Member, service: string) => boolean
   /** Undefined while the peer is not connected, or not measured. */
   rttMs: (peerId: string) => number | undefined
   isConnected: (peerId: string) => boolean
@@ -56,6 +57,8 @@ type Known = {
   readonly expires: number
   readonly receivedMs: number
   readonly leaseMs: number
+  /** False once `count` has found it forbidden, so that each such record is judged only once. */
+  isCounted: boolean
 }
 
 export class Instances implements Disposable {
@@ -100,9 +103,17 @@ export class Instances implements Disposable {
     this.#wake()
   }
 
-  /** The number of instances in the network, including those that the policy hides. */
-  get count(): number {
-    return this.#known.values().reduce((sum, all) => sum + all.size, 0)
+  /** The number of instances that the policy allows towards any member. One that it has just allowed counts from its next renewal. */
+  count(): number {
+    const { members, mayOfferSomewhere } = this.#options
+    let count = 0
+    for (const [service, all] of this.#known)
+      for (const known of all.values()) {
+        const member = known.isCounted ? members.of(known.publisher) : undefined
+        known.isCounted = member !== undefined && mayOfferSomewhere(member, service)
+        if (known.isCounted) count++
+      }
+    return count
   }
 
   services(): string[] {
@@ -219,6 +230,7 @@ export class Instances implements Disposable {
       expires,
       receivedMs: this.#steadyMs(),
       leaseMs: expires - issued,
+      isCounted: true,
     }
     const all = this.#known.get(name) ?? new Map<string, Known>()
     this.#known.set(name, all)

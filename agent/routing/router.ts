@@ -109,7 +109,9 @@ export class Router implements AsyncDisposable {
     const isConnected = (peerId: string) => this.#knownLinks().has(peerId)
     const takes = (member: Member, service: string) =>
       takesName(closed, member, service, sameBytes(member.key, membership.self.key) ? undefined : membership.self)
-    const instances = stack.use(new Instances({ records, members, membership, takesName: takes, rttMs, isConnected }))
+    const somewhere = (member: Member, service: string) => mayOfferSomewhere(closed, member, service)
+    const rules = { membership, takesName: takes, mayOfferSomewhere: somewhere }
+    const instances = stack.use(new Instances({ records, members, ...rules, rttMs, isConnected }))
     const isAllowed = (key: Uint8Array, service: string) => {
       const member = members.of(key)
       return member !== undefined && instances.mayOffer(member, service)
@@ -118,7 +120,7 @@ export class Router implements AsyncDisposable {
     const isOffered: NameUse = (service, except, isSelfChosen) => {
       // Such offers are ignored, so they must not keep the name from passing on.
       if (membership.revocations.names.wasEnded(service) && !isSpelledOut(membership, service)) return false
-      const mayOffer = (one: Member) => instances.mayOffer(one, service) || mayOfferSomewhere(closed, one, service)
+      const mayOffer = (one: Member) => instances.mayOffer(one, service) || somewhere(one, service)
       const mayReturn = ({ key, wasAllowed }: { key: Uint8Array; wasAllowed: boolean }) => {
         const member = members.of(key)
         return member === undefined ? wasAllowed && !membership.revocations.isRevoked(key) : mayOffer(member)
@@ -131,7 +133,7 @@ export class Router implements AsyncDisposable {
     }
     stack.use(closed.reserveNames(isOffered))
     const refusalOf = (place: Place) => this.refusalOf(place)
-    const offers = stack.use(new Offers({ db, records, instanceCount: () => instances.count, refusalOf, log }))
+    const offers = stack.use(new Offers({ db, records, instanceCount: () => instances.count(), refusalOf, log }))
     const memberOf = (peerId: string): Member | undefined => gate.memberOf(network, peerId)
     const acceptor = stack.use(
       await Acceptor.start({

@@ -5,7 +5,7 @@ import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { Instances } from '../../../agent/routing/instances.ts'
 import { type Offering, Offers } from '../../../agent/routing/offers.ts'
 import { AWAY_MS_MAX, Services } from '../../../agent/routing/services.ts'
-import { decide, type Grant } from '../../../protocols/membership/policy.ts'
+import { decide, type Grant, grantsFor } from '../../../protocols/membership/policy.ts'
 import { makeServiceBody, OFFERS_PER_NODE_MAX, SERVICE_KIND } from '../../../protocols/service/service.ts'
 import { makeStore, recordBy } from '../catalog/catalog.ts'
 
@@ -62,6 +62,8 @@ function makeNode() {
       onChange: on(listeners.policy),
     },
     takesName: () => false,
+    mayOfferSomewhere: (member, service) =>
+      grantsFor(state.grants, member, undefined, `service:offer ${service}`).length > 0,
     rttMs: () => undefined,
     isConnected: () => state.isConnected,
     steadyMs: () => state.steadyMs,
@@ -73,7 +75,7 @@ function makeNode() {
     new Offers({
       db: store.db,
       records: store.records,
-      instanceCount: () => instances.count,
+      instanceCount: () => instances.count(),
       refusalOf: () => undefined,
       log: store.log,
     })
@@ -102,7 +104,7 @@ describe('an offer', () => {
   it('lasts until the next renewal, although the network has shrunk since the last', () => {
     vi.useFakeTimers()
     const node = makeNode()
-    const count = vi.spyOn(node.instances, 'count', 'get').mockReturnValue(1_000)
+    const count = vi.spyOn(node.instances, 'count').mockReturnValue(1_000)
     const offers = node.start()
     count.mockRestore()
     offers.add(offering())
@@ -276,7 +278,7 @@ describe('an instance', () => {
     node.state.grants = ALL
     node.change('policy')
     node.hear({ service: 'db' }, 2)
-    expect([node.nodes(), node.instances.count]).toEqual([[], 0])
+    expect([node.nodes(), node.instances.count()]).toEqual([[], 0])
   })
 
   it('is told of when it comes, changes and goes, and not when it is renewed', async () => {
@@ -304,7 +306,20 @@ it('ignores the offers of a member beyond the limit', () => {
     const body = makeServiceBody({ ...offer, service: `s${seq}` }, 'healthy')
     node.records.accept(recordBy(alice, { kind: SERVICE_KIND, name: `s${seq}`, seq, body, leaseMs: LEASE_MS }).bytes)
   }
-  expect(instances.count).toBe(OFFERS_PER_NODE_MAX)
+  expect(instances.count()).toBe(OFFERS_PER_NODE_MAX)
+})
+
+it('lets only offers that someone may see lengthen the leases', () => {
+  using node = makeNode()
+  using instances = node.instances
+  node.hear()
+  node.state.grants = [{ from: '*', to: 'name:another', allow: ['service:offer web'] }]
+  expect(instances.count()).toBe(1)
+  node.state.grants = [{ from: '*', to: '*', allow: ['service:offer db'] }]
+  expect(instances.count()).toBe(0)
+  node.state.grants = ALL
+  node.hear({}, 2)
+  expect(instances.count()).toBe(1)
 })
 
 it('tells nobody when an offer that the policy hides comes, changes or goes', async () => {
