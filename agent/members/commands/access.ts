@@ -84,6 +84,8 @@ function addEdit(line: CommandLine, command: Command, effect: Effect): void {
     const [, offered] = /^service:offer ([^*]+)$/.exec(what) ?? []
     if (effect === 'allow' && offered !== undefined)
       terminal.note(`If a member is or was called ${printable(offered)}, this lets the service take that name.`)
+    if (effect === 'deny' && what === 'api:read' && text.includes('api:admin'))
+      terminal.note('A member that has api:admin can still read. To stop that, deny api:admin too.')
     const verbs = [...new Set(remaining.map(({ verb }) => verb))].join(', ')
     if (verbs !== '') terminal.note(`A denial of ${printable(verbs)} still applies: see \`agent policy show\`.`)
   })
