@@ -34,7 +34,7 @@ const NATIVE_MS_MAX = 2_500
 
 export type HoleDeps = {
   stun: Pick<StunClient, 'askFrom' | 'quicFrom'>
-  quic: Pick<Quic, 'dialPunched' | 'listenPunched'>
+  quic: Pick<Quic, 'diallingPorts' | 'dialPunched' | 'listenPunched'>
   /** Whether datagrams may be sent to an address that a member names. */
   mayReach: (address: string) => boolean
 }
@@ -194,7 +194,7 @@ async function dial(many: boolean, work: Dig): Promise<Dug> {
   const native = isSeen ? await dialFrom(place, peer, deps, signal, NATIVE_MS_MAX).catch(() => undefined) : undefined
   if (native !== undefined) await closed(socket)
   else {
-    const proxy = stack.use(await PunchProxy.open(socket, place))
+    const proxy = stack.use(await PunchProxy.open(socket, place, await deps.quic.diallingPorts()))
     const near = { address: '127.0.0.1', port: proxy.port }
     await keepWith(await dialFrom(near, peer, deps, signal, DIAL_MS_MAX), stack)
   }

@@ -25,8 +25,8 @@ export class PunchProxy implements AsyncDisposable {
     this.#inner = inner
   }
 
-  /** Takes ownership of the socket. */
-  static async open(outer: Socket, place: Place): Promise<PunchProxy> {
+  /** Takes ownership of the socket. `quicPorts` are those that QUIC may dial from; if they are unknown, any local sender will do. */
+  static async open(outer: Socket, place: Place, quicPorts: readonly number[]): Promise<PunchProxy> {
     // The kernel then drops datagrams from other sources.
     outer.connect(place.port, place.address)
     await once(outer, 'connect')
@@ -37,8 +37,8 @@ export class PunchProxy implements AsyncDisposable {
     for (const socket of [outer, inner]) enlarge(socket)
     let client: number | undefined
     inner.on('message', (bytes: Uint8Array, from: RemoteInfo) => {
-      // Only the first local sender is served.
-      client ??= from.port
+      // Only the first sender is served, so another user must not come before QUIC.
+      if (quicPorts.length === 0 || quicPorts.includes(from.port)) client ??= from.port
       if (from.port === client) send(outer, bytes)
     })
     // This also ends the socket's limit on datagrams, which is far too low for a connection.

@@ -180,6 +180,10 @@ const NOTHING: HoleDeps = {
     askFrom: () => Promise.reject(new Error('hole punching is disabled')),
     quicFrom: () => Promise.reject(new Error('hole punching is disabled')),
   },
-  quic: { dialPunched: () => Promise.reject(new Error('off')), listenPunched: () => Promise.reject(new Error('off')) },
+  quic: {
+    diallingPorts: () => Promise.resolve([]),
+    dialPunched: () => Promise.reject(new Error('off')),
+    listenPunched: () => Promise.reject(new Error('off')),
+  },
   mayReach: () => false,
 }

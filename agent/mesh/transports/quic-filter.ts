@@ -113,6 +113,10 @@ export class QuicFilter implements Disposable {
     return { [Symbol.dispose]: () => void this.#ports.splice(this.#ports.indexOf(port), 1) }
   }
 
+  guards(port: number): boolean {
+    return this.#ports.includes(port)
+  }
+
   /** Takes the number of leftovers whenever it changes. */
   restrict(leftovers: number): void {
     const state = leftovers >= LEFTOVERS.closed ? 'closed' : leftovers >= LEFTOVERS.reserved ? 'reserved' : 'open'

@@ -34,7 +34,7 @@ import { LEFTOVERS, QuicFilter } from './quic-filter.ts'
 import { Leftovers, UnreadLeftovers } from './quic-leftovers.ts'
 import { endpointOf, QuicListener } from './quic-listener.ts'
 import { CONNECTION_WINDOW_BYTES, QuicMuxer } from './quic-muxer.ts'
-import { disableReceiveOffload } from './quic-sockets.ts'
+import { disableReceiveOffload, wildcardPorts } from './quic-sockets.ts'
 import { STREAM_WINDOW_BYTES } from './quic-stream.ts'
 import { QuicThread } from './quic-thread.ts'
 
@@ -144,6 +144,12 @@ export class Quic implements AsyncDisposable {
     return last !== undefined && performance.now() - last.ms < FROM_MS_MAX ? last.place : undefined
   }
 
+  /** The ports that dials to IPv4 come from. No other user can send from them, since they are bound at every address. Empty if unknown. */
+  async diallingPorts(): Promise<number[]> {
+    await this.#prepareDial('127.0.0.1')
+    return wildcardPorts().filter((port) => !this.#filter.guards(port))
+  }
+
   /** Dials through a punched hole. The address must end with the peer id, and is not announced. */
   dialPunched(address: Multiaddr, signal: AbortSignal): Promise<Connection> {
     return this.#dial(address, this.#libp2p.upgrader, signal, true)
@@ -188,8 +194,7 @@ export class Quic implements AsyncDisposable {
       if (isPunched) this.#punched.add(raw)
       return await upgrader.upgradeOutbound(raw, this.#upgradeOptions(raw, signal))
     }
-    const prepared = this.#thread.call('prepareDial', host).then((isNew) => isNew && disableReceiveOffload())
-    await untilAborted(prepared, signal)
+    await untilAborted(this.#prepareDial(host), signal)
     // The native dial cannot be cancelled, so a late connection is closed.
     const dialling = this.#handshake(host, port, signal).then(async (number) => {
       this.#dialled.add(1)
@@ -198,6 +203,10 @@ export class Quic implements AsyncDisposable {
       return connection
     })
     return await untilAborted(dialling, signal)
+  }
+
+  async #prepareDial(host: string): Promise<void> {
+    if (await this.#thread.call('prepareDial', host)) disableReceiveOffload()
   }
 
   /** The native client offers one peer's session tickets to the next. A huge one fails that handshake, and is then gone. */

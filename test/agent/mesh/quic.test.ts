@@ -296,6 +296,9 @@ describe('a port that waits for one peer', () => {
     onTestFinished(() => listener?.[Symbol.asyncDispose]())
     const come = (host: Host) =>
       host.quic?.dialPunched(multiaddr(`/ip4/127.0.0.1/udp/${port}/quic-v1/p2p/${a.peerId}`), soon())
+    const dialling = await b.quic?.diallingPorts()
+    expect(dialling).not.toEqual([])
+    expect(await a.quic?.diallingPorts()).not.toContain(port)
     await expect(come(c)).rejects.toThrow()
     await come(b)
     await listener?.arrived
