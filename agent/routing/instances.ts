@@ -40,7 +40,7 @@ export type InstancesOptions = {
   }
   /** See member-names.ts. */
   takesName: (member: Member, service: string) => boolean
-  mayOfferSomewhere: (member: Member, service: string) => boolean
+  hasGrant: (member: Member, service: string) => boolean
   /** Undefined while the peer is not connected, or not measured. */
   rttMs: (peerId: string) => number | undefined
   isConnected: (peerId: string) => boolean
@@ -58,7 +58,7 @@ type Known = {
   readonly receivedMs: number
   readonly leaseMs: number
   /** False once `count` has found it forbidden, so that each such record is judged only once. */
-  isCounted: boolean
+  mayHaveGrant: boolean
 }
 
 export class Instances implements Disposable {
@@ -103,17 +103,23 @@ export class Instances implements Disposable {
     this.#wake()
   }
 
-  /** The number of instances that the policy allows towards any member. One that it has just allowed counts from its next renewal. */
+  /**
+   * The number of instances that this node's lease allows for: those with a grant towards any member, so that others cannot lengthen it. A node that has
+   * an offer without one counts all, or such offers would be renewed too often. A new grant counts from the instance's next renewal.
+   */
   count(): number {
-    const { members, mayOfferSomewhere } = this.#options
-    let count = 0
+    const { members, records, hasGrant } = this.#options
+    const counts = { all: 0, granted: 0 }
+    let isOwnForbidden = false
     for (const [service, all] of this.#known)
       for (const known of all.values()) {
-        const member = known.isCounted ? members.of(known.publisher) : undefined
-        known.isCounted = member !== undefined && mayOfferSomewhere(member, service)
-        if (known.isCounted) count++
+        const member = known.mayHaveGrant ? members.of(known.publisher) : undefined
+        known.mayHaveGrant = member !== undefined && hasGrant(member, service)
+        counts.all++
+        if (known.mayHaveGrant) counts.granted++
+        else isOwnForbidden ||= Buffer.compare(known.publisher, records.publisher) === 0
       }
-    return count
+    return isOwnForbidden ? counts.all : counts.granted
   }
 
   services(): string[] {
@@ -230,7 +236,7 @@ export class Instances implements Disposable {
       expires,
       receivedMs: this.#steadyMs(),
       leaseMs: expires - issued,
-      isCounted: true,
+      mayHaveGrant: true,
     }
     const all = this.#known.get(name) ?? new Map<string, Known>()
     this.#known.set(name, all)

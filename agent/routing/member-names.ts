@@ -23,10 +23,13 @@ export function takesName({ known, membership }: Network, offering: Member, serv
 
 /** Whether the member may offer the service to anyone at all, which need not be this node. */
 export function mayOfferSomewhere(network: Network, member: Member, service: string): boolean {
-  const { membership } = network
+  return hasOfferGrant(network, member, service) && !takesName(network, member, service)
+}
+
+/** The same by the policy alone, which is much faster. */
+export function hasOfferGrant({ membership }: Network, member: Member, service: string): boolean {
   const grants = membership.policy?.statement.grants ?? []
-  const found = grantsFor(grants, membership.subjectOf(member), undefined, `service:offer ${service}`)
-  return found.length > 0 && !takesName(network, member, service)
+  return grantsFor(grants, membership.subjectOf(member), undefined, `service:offer ${service}`).length > 0
 }
 
 /** The other side of the exception in `takesName`: the name then means the service, and a member that may not offer it must not get its clients. */

@@ -26,7 +26,7 @@ import { checkIn } from './health.ts'
 import { Instances } from './instances.ts'
 import { inNetwork, isBare } from './internal-names.ts'
 import type { RoutingConfig } from './keys.ts'
-import { isSpelledOut, mayOfferSomewhere, takesName } from './member-names.ts'
+import { hasOfferGrant, isSpelledOut, mayOfferSomewhere, takesName } from './member-names.ts'
 import { OfferedNames } from './offered-names.ts'
 import { type Offering, Offers } from './offers.ts'
 import { metadataReason, ownPortReason, type Place } from './own-ports.ts'
@@ -109,8 +109,8 @@ export class Router implements AsyncDisposable {
     const isConnected = (peerId: string) => this.#knownLinks().has(peerId)
     const takes = (member: Member, service: string) =>
       takesName(closed, member, service, sameBytes(member.key, membership.self.key) ? undefined : membership.self)
-    const somewhere = (member: Member, service: string) => mayOfferSomewhere(closed, member, service)
-    const rules = { membership, takesName: takes, mayOfferSomewhere: somewhere }
+    const hasGrant = (member: Member, service: string) => hasOfferGrant(closed, member, service)
+    const rules = { membership, takesName: takes, hasGrant }
     const instances = stack.use(new Instances({ records, members, ...rules, rttMs, isConnected }))
     const isAllowed = (key: Uint8Array, service: string) => {
       const member = members.of(key)
@@ -120,7 +120,7 @@ export class Router implements AsyncDisposable {
     const isOffered: NameUse = (service, except, isSelfChosen) => {
       // Such offers are ignored, so they must not keep the name from passing on.
       if (membership.revocations.names.wasEnded(service) && !isSpelledOut(membership, service)) return false
-      const mayOffer = (one: Member) => instances.mayOffer(one, service) || somewhere(one, service)
+      const mayOffer = (one: Member) => instances.mayOffer(one, service) || mayOfferSomewhere(closed, one, service)
       const mayReturn = ({ key, wasAllowed }: { key: Uint8Array; wasAllowed: boolean }) => {
         const member = members.of(key)
         return member === undefined ? wasAllowed && !membership.revocations.isRevoked(key) : mayOffer(member)

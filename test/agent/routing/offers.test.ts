@@ -62,8 +62,7 @@ function makeNode() {
       onChange: on(listeners.policy),
     },
     takesName: () => false,
-    mayOfferSomewhere: (member, service) =>
-      grantsFor(state.grants, member, undefined, `service:offer ${service}`).length > 0,
+    hasGrant: (member, service) => grantsFor(state.grants, member, undefined, `service:offer ${service}`).length > 0,
     rttMs: () => undefined,
     isConnected: () => state.isConnected,
     steadyMs: () => state.steadyMs,
@@ -320,6 +319,17 @@ it('lets only offers that someone may see lengthen the leases', () => {
   node.state.grants = ALL
   node.hear({}, 2)
   expect(instances.count()).toBe(1)
+})
+
+it('lets all offers lengthen the lease of a node that offers what the policy forbids', () => {
+  using node = makeNode()
+  using instances = node.instances
+  using offers = node.start()
+  node.state.grants = []
+  node.hear()
+  expect(instances.count()).toBe(0)
+  offers.add(offering())
+  expect(instances.count()).toBe(2)
 })
 
 it('tells nobody when an offer that the policy hides comes, changes or goes', async () => {
