@@ -15,7 +15,6 @@ import {
   pathPrefix,
 } from '../../protocols/artifact/artifact.ts'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
-import { looksLikeId } from '../../protocols/membership/words.ts'
 import type { SignedRecord } from '../../protocols/records/record.ts'
 import { safeParseAs } from '../../protocols/schema.ts'
 import { Chore, STEP_BYTES } from '../catalog/chore.ts'
@@ -36,6 +35,7 @@ import {
   ROWS_MAX,
 } from './artifact-index.ts'
 import { cidOf } from './cid-text.ts'
+import { isDigest, isMistakable } from './mistakable.ts'
 
 export const ARTIFACT_KIND = 'artifact'
 /** Renewer renews a record halfway through its lease. A publisher that never returns is forgotten when it expires. */
@@ -375,7 +375,7 @@ export class Artifacts implements Disposable {
     if (this.network !== OPEN_NETWORK_ID) return []
     const rows = this.#index.named(name, now)
     // A hash in base64 can contain a slash.
-    if (rows.length > 0 && DIGEST.test(ref)) throw mistaken(ref, name)
+    if (rows.length > 0 && isDigest(ref)) throw mistaken(ref, name)
     // Another publisher with that node name may be among those that were left out.
     if (rows.length >= ROWS_MAX)
       throw new AgentError('usage', `${ref} is ambiguous: too many nodes publish ${name}`, {
@@ -585,18 +585,10 @@ function bodyOf(record: SignedRecord): ArtifactBody | undefined {
   return body && !isMisnamed(record.name, body) ? body : undefined
 }
 
-/** A hash after its algorithm, one in padded base64, or that of a Nix store path. */
-const DIGEST = /^(?:sha\d+[-=][0-9a-z+/]{20}|sha\d+-.{43,}=$|(?:md5-)?[0-9a-z+/]{22,}=+$|[0-9a-z]{32}(?:-|$))/i
-
 function mistaken(ref: string, name: string): AgentError {
   return new AgentError('usage', `${ref} is not a valid CID, but a stranger uses it as a name`, {
     next: `Check what you pasted. If you do mean that name, use \`PEER-ID/${name}\`.`,
   })
-}
-
-/** Whether a name could be taken for an id, a hash or a Nix store path. A commit hash after a name, as in `tool-HASH.tar.gz`, is ordinary. */
-function isMistakable(name: string): boolean {
-  return DIGEST.test(name) || looksLikeId(name.replace(/(?<=\w{3})[-_.][0-9a-f]{40}(?![0-9a-z])/, ''))
 }
 
 /** Whoever typed such a name would get other content, and seem to have chosen that by its hash. */
