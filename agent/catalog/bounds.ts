@@ -27,7 +27,7 @@ import {
 import { peerIdOf } from '../identity/peer-id.ts'
 import { Recent } from '../recent.ts'
 import { costOf, ROW_COST } from './cost.ts'
-import { EvictedIds } from './evicted-ids.ts'
+import { Evicted, type Version } from './evicted.ts'
 import type { Load, RecordTables, Row, Shelf, Total } from './record-tables.ts'
 import type { RoomShare } from './shared-room.ts'
 import { Shares, type Standings } from './shares.ts'
@@ -81,7 +81,7 @@ export class Bounds {
   readonly #overShare = new Map<string, Uint8Array>()
   readonly #shares: Shares
   readonly #active = new Recent<string, true>(ACTIVE_MAX, () => 1)
-  readonly #evicted = new EvictedIds()
+  readonly #evicted = new Evicted()
 
   constructor(
     tables: RecordTables,
@@ -146,8 +146,7 @@ export class Bounds {
   /** Call after storing a record, before evicting its publisher's surplus. */
   lendFor(record: SignedRecord, now: number): void {
     if (!this.#mayBorrow(record, now)) return
-    const { publisher } = record
-    for (const one of this.#shares.lend(publisher, this.#tables.total(publisher, 'general').cost))
+    for (const one of this.#shares.lend(record.publisher, costOf(record)))
       if (this.#exceedsShare(one)) this.#overShare.set(hexOf(one), one)
   }
 
@@ -173,7 +172,7 @@ export class Bounds {
   }
 
   /** Call after storing a publisher's record. Returns the publishers that must now leave, because there are too many. */
-  stored(record: Pick<SignedRecord, 'id' | 'publisher' | 'issued'>, now: number): Uint8Array[] {
+  stored(record: Version & { issued: number }, now: number): Uint8Array[] {
     if (this.#isClosed) return []
     const { publisher } = record
     if (this.#isFresh(record, now)) this.#active.use(hexOf(publisher), true)
@@ -203,7 +202,7 @@ export class Bounds {
   nextEvicted(): Row | undefined {
     if (this.#isClosed) return this.#oldestOfLargest('general') ?? this.#oldestOfLargest('listings')
     const row = this.#nextOfStrangers()
-    if (row !== undefined) this.#evicted.add(row.id)
+    if (row !== undefined) this.#evicted.add(row)
     return row
   }
 
@@ -340,8 +339,8 @@ export class Bounds {
     return { count: missing.length, bytes: RESERVED_BYTES }
   }
 
-  #isFresh({ id, issued }: Pick<SignedRecord, 'id' | 'issued'>, now: number): boolean {
-    return now - issued < ACTIVE_MS && !this.#evicted.has(id)
+  #isFresh(record: Version & { issued: number }, now: number): boolean {
+    return now - record.issued < ACTIVE_MS && !this.#evicted.covers(record)
   }
 
   #mayBorrow(record: SignedRecord, now: number): boolean {

@@ -28,6 +28,9 @@ export type Standings = {
 
 export type Holding = { readonly publisher: Uint8Array; readonly cost: number }
 
+/** The publisher is in hexadecimal. */
+type Loan = { readonly publisher: string; readonly cost: number }
+
 export class Shares {
   readonly #standings: Standings
   /** Everybody may have this much. */
@@ -36,7 +39,10 @@ export class Shares {
   /** The share of each publisher, in the ranges that had any at the last shrinking. */
   #inRange = new Map<string, number>()
   #shrunkMs = 0
-  readonly #loans = new Recent<string, number>(LOANS_MAX.all, (cost) => cost)
+  /** One for each record, oldest first. None is renewed, so ending a loan costs as many bytes as it takes to use up all. */
+  readonly #loans = new Recent<Loan, Loan>(LOANS_MAX.all, ({ cost }) => cost)
+  /** Their sums, by publisher. */
+  readonly #lent = new Map<string, number>()
 
   constructor(standings: Standings) {
     this.#standings = standings
@@ -55,10 +61,15 @@ export class Shares {
     return Math.max(this.least, this.#reservedFor(publisher)) + (mayBorrow ? LOANS_MAX.each : this.#loanOf(publisher))
   }
 
-  /** Lends room for records of this cost. Returns the publishers whose loans have ended for it. */
+  /** Lends room for a record of this cost. Returns the publishers that have lost a loan for it. */
   lend(publisher: Uint8Array, cost: number): Uint8Array[] {
     const ended: Uint8Array[] = []
-    this.#loans.use(hexOf(publisher), Math.min(cost, LOANS_MAX.each), (key) => ended.push(fromHex(key)))
+    const loan = { publisher: hexOf(publisher), cost }
+    this.#addLent(loan.publisher, cost)
+    this.#loans.use(loan, loan, (oldest) => {
+      this.#addLent(oldest.publisher, -oldest.cost)
+      ended.push(fromHex(oldest.publisher))
+    })
     return ended
   }
 
@@ -95,7 +106,13 @@ export class Shares {
   }
 
   #loanOf(publisher: Uint8Array): number {
-    return this.#loans.get(hexOf(publisher)) ?? 0
+    return Math.min(this.#lent.get(hexOf(publisher)) ?? 0, LOANS_MAX.each)
+  }
+
+  #addLent(publisher: string, cost: number): void {
+    const lent = (this.#lent.get(publisher) ?? 0) + cost
+    if (lent === 0) this.#lent.delete(publisher)
+    else this.#lent.set(publisher, lent)
   }
 
   #reservedFor(publisher: Uint8Array): number {

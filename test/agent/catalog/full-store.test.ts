@@ -58,13 +58,22 @@ describe('the bounds of the whole store', () => {
     await until(() => records.counts().publishers === 1)
     expect(publish(bob)).toBe('new')
     records.accept(recordBy(bob, { seq: 2, name: 'later' }).bytes)
+    // A small record borrows little, however much its publisher has.
+    for (let nth = 0; nth < 80; nth++) {
+      const key = ephemeralNodeKey()
+      for (let seq = 1; seq < 40; seq += 2) {
+        records.accept(recordBy(key, { seq, name: `n${seq}`, body: Array(440).fill(0) }).bytes)
+        publish(key, { seq: seq + 1, body: 0 })
+      }
+    }
+    records.sweep()
     expect([has(alice), has(bob)]).toEqual([true, true])
     expect(publish(undefined, { issued: START_MS - 3_600_000 })).toBe('refused:bounds')
     for (let nth = 0; nth < 200; nth++) expect(publish()).toBe('new')
-    await until(() => !has(alice) && records.counts().bytes < LOANS_MAX.all / 6)
+    await until(() => !has(alice) && records.counts().bytes < LOANS_MAX.all / 4)
     // Otherwise nodes would evict and fetch the same records for as long as those are fresh.
     expect(records.accept(first)).toBe('refused:bounds')
-    expect(publish(alice, { seq: 2 })).toBe('new')
+    expect([publish(alice, { seq: 1 }), publish(alice, { seq: START_MS + 1 })]).toEqual(['refused:bounds', 'new'])
   })
 
   it('let a fresh record of an evicted publisher in only once', async () => {
@@ -75,7 +84,7 @@ describe('the bounds of the whole store', () => {
     await until(() => records.counts().publishers <= PUBLISHERS_MAX - 600)
     const evicted = flood.filter(({ id }) => !records.has(id))
     const back = evicted.filter(({ bytes }) => records.accept(bytes) === 'new')
-    // A few ids replace each other, and the eviction may not have ended.
+    // A few keys replace each other, and the eviction may not have ended.
     expect(back.length).toBeLessThan(evicted.length / 20)
     expect(records.accept(recordBy(alice).bytes)).toBe('new')
   })

@@ -17,7 +17,7 @@ it('takes evicted publishers again once expiry has freed a fifth of its room', (
     total: () => ({ count: 0, bytes: 0, cost: 0 }),
   }
   const bounds = new Bounds(tables as unknown as RecordTables, randomBytes(32), { isClosed: false, standings })
-  const evicted = bounds.stored({ id: randomBytes(32), publisher: randomBytes(32), issued: 0 }, 0)
+  const evicted = bounds.stored({ kind: 'note', name: 'a', seq: 1, publisher: randomBytes(32), issued: 0 }, 0)
   for (const key of evicted) bounds.removed(key)
   tables.publisherCount -= evicted.length
   expect(evicted.some((key) => bounds.takes(key))).toBe(false)
@@ -41,7 +41,7 @@ it('keeps every newcomer after a flood of 40,000, also through later evictions',
     const publisher = randomBytes(32)
     if (!bounds.takes(publisher, true)) return publisher
     held.set(hexOf(publisher), publisher)
-    for (const key of bounds.stored({ id: publisher, publisher, issued: 0 }, 0)) {
+    for (const key of bounds.stored({ kind: 'note', name: 'a', seq: 1, publisher, issued: 0 }, 0)) {
       held.delete(hexOf(key))
       bounds.removed(key)
     }
