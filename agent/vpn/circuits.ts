@@ -102,6 +102,11 @@ export class Circuits {
     else if (length > 3) peer.shortcuts.start(() => this.#build(peer, length - 1))
   }
 
+  /** Drops the circuits to a peer that have a relay which is no longer allowed. An honest one ends them itself. */
+  dropForbidden({ link }: Peer): void {
+    for (const path of link.paths) if (path.circuit && !this.#mayUse(path.circuit)) link.remove(path)
+  }
+
   /** Serves a request of the previous node on the route. */
   async answer(site: Site, from: string, request: Request, stream: TunnelStream): Promise<void> {
     const { self } = this.#deps
@@ -124,7 +129,13 @@ export class Circuits {
     if (route.at(-1) === self) {
       const source = site.deviceOf(route[0] ?? '') && this.#deps.peers.get(route[0] ?? '')
       if (source === undefined) return writeReply(stream, { error: 'unknown' })
+      // Only the source's own circuit then carries its answers, so a relay cannot make one up.
+      if (source.peerId > self) return writeReply(stream, { error: 'malformed' })
+      if (!this.#mayUse(circuit)) return writeReply(stream, { error: 'denied' })
       const place = await meetFrom(this.#deps.port.ipv4, VPN_PORT)
+      // Nor can it push out the others' by asking again and again.
+      for (const old of source.link.paths)
+        if (old.circuit?.route.at(-2) === from && !isAlive(old)) source.link.remove(old)
       source.link.add(place, { kind: 'carried', origin: 'circuit', circuit })
       void this.#deps.apply()
       return writeReply(stream)
@@ -174,14 +185,12 @@ export class Circuits {
 
   #routeTo({ site, peerId: target }: Peer): string[] | undefined {
     const { self, peers } = this.#deps
-    const { membership } = site.network
     this.#failures = this.#failures.filter(({ atMs }) => performance.now() - atMs < FAILURE.keptMs)
     const neighbours = [...peers.values()].flatMap(({ peerId, link: { best, isInDoubt } }) =>
       best && isUnrelayed(best) && !isInDoubt ? [{ peerId, rttMs: best.rttMs ?? 0 }] : [],
     )
     const penaltyMs = (peerId: string) => {
-      const device = site.deviceOf(peerId)
-      if (!device?.relay || !membership.decide(membership.self, device.member, 'relay:use').allowed) return undefined
+      if (!relaysFor(site, self, peerId)) return undefined
       return this.#failures.filter(({ relays }) => relays.includes(peerId)).length * FAILURE.penaltyMs
     }
     return findRoute({ source: self, target, links: site.links, neighbours, penaltyMs })
@@ -237,6 +246,12 @@ export class Circuits {
       ({ stream }) => stream.destroy(),
       () => undefined,
     )
+  }
+
+  /** For the source and the target. */
+  #mayUse({ network, route }: Circuit): boolean {
+    const site = this.#deps.siteOf(network)
+    return site !== undefined && route.slice(1, -1).every((relay) => relaysFor(site, route[0] ?? '', relay))
   }
 
   /** Everybody before this node uses it as a relay. The others only have to be members. */
@@ -302,6 +317,13 @@ async function meet(
     clearInterval(timer)
     socket.off('message', onMessage)
   }
+}
+
+/** Whether a member offers to relay, and the policy lets `source` use it. */
+function relaysFor(site: Site, source: string, relay: string): boolean {
+  const { membership, self } = site.network
+  const [user, device] = [source === self ? membership.self : site.deviceOf(source)?.member, site.deviceOf(relay)]
+  return user !== undefined && device?.relay === true && membership.decide(user, device.member, 'relay:use').allowed
 }
 
 function isUnproven({ rttMs, misses }: Path): boolean {

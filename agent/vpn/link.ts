@@ -2,12 +2,11 @@
  * The paths to one peer, and which of them is best. A path counts only while it answers probes. This file decides when to probe, and opens
  * no sockets. Times are on the monotonic clock.
  */
-import { randomBytes } from 'node:crypto'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { CIRCUIT_PORTS, VPN_PORT } from '../../protocols/vpn/addresses.ts'
-import { decodeProbe, encodeProbe, NONCE_BYTES, type ProbeKey } from '../../protocols/vpn/probe.ts'
+import { decodeProbe, encodeProbe, isRelayedProbe, newNonce, type ProbeKey } from '../../protocols/vpn/probe.ts'
 import type { DeviceBody } from '../../protocols/vpn/records.ts'
-import { isUndialable } from '../mesh/addresses.ts'
+import { isPublicHost, isUndialable, rangeOf } from '../mesh/addresses.ts'
 import { type Place, placeText } from './net/wanted.ts'
 import type { Circuit } from './settings.ts'
 
@@ -46,7 +45,7 @@ export type Path = {
 
 export type LinkInit = {
   keys: { sending: ProbeKey; receiving: ProbeKey }
-  send: (bytes: Uint8Array, path: Path) => void
+  send: (bytes: Uint8Array, to: Pick<Path, 'place'>) => void
   /** A path has come alive or died. */
   onChange: () => void
   now: () => number
@@ -60,6 +59,8 @@ export class Link {
   readonly #init: LinkInit
   readonly #paths = new Map<string, Path>()
   #addresses: readonly string[] = []
+  /** The last that the peer has named. It names none just after a start. */
+  #outside: string | undefined
   #trafficMs = Number.NEGATIVE_INFINITY
   #calledMs = Number.NEGATIVE_INFINITY
   #awakeSinceMs: number | undefined
@@ -108,9 +109,10 @@ export class Link {
     for (const path of this.#paths.values()) if (!isAlive(path)) Object.assign(path, { misses: 0, askedMs: -Infinity })
   }
 
-  /** Replaces the places from the peer's record. One that still works stays. */
+  /** Replaces the places from the peer's record. One that still works stays, if the peer may still be there. */
   offer({ addresses, outside }: Pick<DeviceBody, 'addresses' | 'outside'>): void {
-    this.#addresses = [...addresses, ...(outside ? [outside.address] : [])]
+    this.#outside = outside?.address ?? this.#outside
+    this.#addresses = [...addresses, ...(this.#outside === undefined ? [] : [this.#outside])]
     const places = [
       ...addresses.map((address) => ({ place: { address, port: VPN_PORT }, kind: 'direct' as const })),
       ...(outside?.port === undefined ? [] : [{ place: outside as Place, kind: 'punched' as const }]),
@@ -122,6 +124,7 @@ export class Link {
       else this.#paths.delete(text)
     }
     for (const { place, kind } of places.toReversed()) this.add(place, { kind, origin: 'record' })
+    for (const path of this.paths) if (path.origin === 'learned' && !this.#mayBeAt(path.place)) this.remove(path)
   }
 
   /** Undefined if there is no room, since only a dead path makes way for another. */
@@ -171,7 +174,7 @@ export class Link {
 
   /** An unanswered nonce is repeated, so that a late answer counts. */
   probe(path: Path): void {
-    path.nonce ??= randomBytes(NONCE_BYTES)
+    path.nonce ??= newNonce({ isRelayed: !isUnrelayed(path) })
     path.askedMs = this.#init.now()
     path.misses++
     const type = this.#isWanted ? 'call' : 'ping'
@@ -193,11 +196,14 @@ export class Link {
       return
     }
     if (probe.type === 'call') this.wake()
-    const path = this.#mayBeCircuit(from)
-      ? this.#paths.get(placeText(from))
-      : this.add(from, { kind: 'punched', origin: 'learned' })
+    // A relay could pass a probe on from another place, which would then look like a path without a relay, and outlast the relay's grant.
+    const isRelayed = isRelayedProbe(probe) || this.#mayBeCircuit(from)
+    const isNews = !isRelayed && this.#mayBeAt(from)
+    const path = isNews ? this.add(from, { kind: 'punched', origin: 'learned' }) : this.#paths.get(placeText(from))
+    if (path === undefined && isRelayed) return
+    // A peer that has moved gets its answer before its record arrives.
+    send(encodeProbe(keys.sending, { type: 'pong', nonce: probe.nonce }), path ?? { place: from })
     if (path === undefined) return
-    send(encodeProbe(keys.sending, { type: 'pong', nonce: probe.nonce }), path)
     // The peer has just opened the way.
     if (this.#isAwake && !isAlive(path) && now() - path.askedMs >= RETRY_MS.first) this.probe(path)
   }
@@ -206,7 +212,12 @@ export class Link {
     return this.#isWanted || this.#init.now() - this.#calledMs < AWAKE_MS
   }
 
-  /** A circuit whose setup was given up may still deliver, and must not pass for a path without a relay. */
+  /** Anyone who has once seen a probe can replay it, from anywhere. Translation between private networks cannot be foreseen, nor which address of its pool a NAT takes. */
+  #mayBeAt({ address }: Place): boolean {
+    return !isPublicHost(address) || this.#addresses.some((one) => rangeOf(one) === rangeOf(address))
+  }
+
+  /** Older agents do not mark their probes, and a circuit whose setup was given up may still deliver them. */
   #mayBeCircuit({ address, port }: Place): boolean {
     const isPeers = this.#addresses.includes(address)
     return port >= CIRCUIT_PORTS.first && port <= CIRCUIT_PORTS.last && !isPeers

@@ -333,6 +333,7 @@ export class Tunnel implements AsyncDisposable {
       }
       this.peers.get(peerId)?.update(site, device)
     }
+    for (const peer of this.peers.values()) this.#circuits.dropForbidden(peer)
   }
 
   /** Closes the network with the largest rules until the rest fits, so that none can take the VPN from the others. */

@@ -1,8 +1,18 @@
 /** Probes: authenticated datagrams that share WireGuard's port, and show that a path works before WireGuard is given it. See spec.md. */
-import { createHmac, createPrivateKey, createPublicKey, diffieHellman, hkdfSync, timingSafeEqual } from 'node:crypto'
+import {
+  createHmac,
+  createPrivateKey,
+  createPublicKey,
+  diffieHellman,
+  hkdfSync,
+  randomBytes,
+  timingSafeEqual,
+} from 'node:crypto'
 import { hexOf } from '../hex.ts'
 
-export const NONCE_BYTES = 12
+const NONCE_BYTES = 12
+/** How the nonce of a probe over a circuit or the mesh begins. */
+const RELAYED = Buffer.from('rlay')
 export const PROBE_MAGIC = Buffer.from('unv1')
 const ID_BYTES = 8
 const MAC_BYTES = 16
@@ -45,6 +55,17 @@ export function probeKeys(
     return { id: bytes.subarray(0, ID_BYTES), secret: bytes.subarray(ID_BYTES) }
   }
   return { sending: derive(own.node, peer.node), receiving: derive(peer.node, own.node) }
+}
+
+export function newNonce({ isRelayed }: { isRelayed: boolean }): Uint8Array {
+  const nonce = randomBytes(NONCE_BYTES)
+  if (isRelayed) nonce.set(RELAYED)
+  return nonce
+}
+
+/** Whether its sender says that it goes over a circuit or the mesh. */
+export function isRelayedProbe({ nonce }: Probe): boolean {
+  return RELAYED.equals(nonce.subarray(0, RELAYED.byteLength))
 }
 
 export function encodeProbe(key: ProbeKey, { type, nonce }: Probe): Uint8Array {

@@ -1,10 +1,12 @@
-/** Who gives way at a relay whose circuits are all taken. Real circuits are in the lab. */
-import { expect, it } from 'vitest'
+/** Who gives way at a relay whose circuits are all taken, and which circuits the ends accept. Real circuits are in the lab. */
+import { describe, expect, it } from 'vitest'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
 import type { TunnelStream } from '../../../agent/routing/tunnel-stream.ts'
 import { Circuits, type CircuitsDeps } from '../../../agent/vpn/circuits.ts'
 import { newTags } from '../../../agent/vpn/holes.ts'
+import { Link, type LinkInit } from '../../../agent/vpn/link.ts'
 import { CIRCUITS_MAX } from '../../../agent/vpn/net/wanted.ts'
+import type { Peer } from '../../../agent/vpn/peer.ts'
 import type { Relayed } from '../../../agent/vpn/settings.ts'
 import type { Site } from '../../../agent/vpn/site.ts'
 
@@ -50,4 +52,57 @@ it('takes nothing from a network with few circuits for those that another is sti
   })
   await Promise.allSettled(asking)
   expect(circuits.relayed()).toHaveLength(held.length)
+})
+
+describe('the target of a circuit', () => {
+  const [lower, higher] = [asker, target].sort((a, b) => (a.peerId < b.peerId ? -1 : 1)) as [NodeKey, NodeKey]
+
+  function targetAt(self: NodeKey, source: NodeKey) {
+    const state = { isGranted: true, device: { member: {}, relay: true } as object | undefined }
+    const membership = { decide: () => ({ allowed: state.isGranted }) }
+    const deviceOf = (peerId: string) => (peerId === relay.peerId ? state.device : { member: {} })
+    const site = { network: { id: 'home', self: self.peerId, membership }, deviceOf } as unknown as Site
+    const link = new Link({ onChange: () => undefined } as LinkInit)
+    const peer = { peerId: source.peerId, link } as Peer
+    const deps = {
+      self: self.peerId,
+      peers: new Map([[source.peerId, peer]]),
+      port: {},
+      siteOf: () => site,
+      signal: AbortSignal.abort(),
+    }
+    const circuits = new Circuits(deps as unknown as CircuitsDeps, [])
+    const route = [source, relay, self]
+    const ask = async () => {
+      let reply = ''
+      const write = (bytes: Uint8Array) => (reply += Buffer.from(bytes).toString('latin1'))
+      const path = route.map(({ publicKey }) => Uint8Array.from(publicKey))
+      const stream = { write, writeFrame: write } as unknown as TunnelStream
+      return await circuits
+        .answer(site, relay.peerId, { op: 'carry', path, port: 1, tags: newTags() }, stream)
+        .then(() => reply, String)
+    }
+    const keeps = () => {
+      const circuit = { network: 'home', route: route.map(({ peerId }) => peerId) }
+      link.add({ address: '192.0.2.1', port: 61_000 }, { kind: 'carried', origin: 'circuit', circuit })
+      circuits.dropForbidden(peer)
+      return link.paths.length > 0
+    }
+    return { state, ask, keeps }
+  }
+
+  it('refuses one that only it could have begun', async () => {
+    expect(await targetAt(lower, higher).ask()).toContain('malformed')
+  })
+
+  it.each([{ isGranted: false }, { device: undefined }, { device: { member: {}, relay: false } }])(
+    'refuses and drops one after %o',
+    async (change) => {
+      const { state, ask, keeps } = targetAt(higher, lower)
+      // It gets no further than to look for its neighbour.
+      expect([await ask(), keeps()]).toEqual([expect.stringContaining('no direct path'), true])
+      Object.assign(state, change)
+      expect([await ask(), keeps()]).toEqual([expect.stringContaining('denied'), false])
+    },
+  )
 })
