@@ -18,6 +18,7 @@ import {
   interceptionChecks,
   localhostWarnings,
   portWarnings,
+  restartWarnings,
   staleWarnings,
 } from './warnings.ts'
 
@@ -59,9 +60,14 @@ export function startDaemon({ config, log }: Context<DaemonConfig>, { loaded, so
     return { reloaded, restart }
   }
 
+  const entriesInForce = () => {
+    const { restart } = changedKeys(loaded, current)
+    return current.entries.map((entry, at) => (restart.includes(entry.key) && loaded.entries[at]) || entry)
+  }
+
   const part: Part = {
     routes: configRoutes(
-      () => ({ file: current.file ?? null, entries: [...current.entries] }),
+      () => ({ file: current.file ?? null, entries: entriesInForce() }),
       () => {
         const result = reload()
         if (result instanceof AgentError) throw result
@@ -71,7 +77,9 @@ export function startDaemon({ config, log }: Context<DaemonConfig>, { loaded, so
     warnings() {
       const next = readAgain()
       return [
-        ...(next instanceof AgentError ? [configWarning(next)] : []),
+        ...(next instanceof AgentError
+          ? [configWarning(next)]
+          : restartWarnings(changedKeys(loaded, next).restart, sockets.isService)),
         ...portWarnings(sockets.unreserved, sockets.lacksFirst),
         ...guardWarnings(sockets.unguarded),
         ...(sockets.isService ? staleWarnings(loaded.values.http) : []),

@@ -74,3 +74,15 @@ export function configWarning({ message }: Error): Warning {
     next: 'Correct it, then run `agent config reload`.',
   }
 }
+
+/** `systemctl reload` prints nothing, so a setting such as `open = false` would seem to apply. */
+export function restartWarnings(keys: readonly string[], isService: boolean): Warning[] {
+  if (keys.length === 0) return []
+  return [
+    {
+      code: 'config.needs_restart',
+      message: `the change to ${keys.join(', ')} in the configuration does not apply until the agent restarts`,
+      next: isService ? 'Run `sudo systemctl restart undernet`.' : 'Restart the agent.',
+    },
+  ]
+}

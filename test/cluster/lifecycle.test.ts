@@ -102,6 +102,8 @@ describe('SIGHUP', () => {
     expect(new Set(reloaded?.changed as string[])).toEqual(new Set(['bootstrap', 'log_level', 'max_peers', 'quota']))
     expect((await a.status()).content.quotaBytes).toBe(2 * 1024 ** 3)
     await until(async () => (await a.status()).peers.length === 1, { what: 'a meets its new bootstrap' })
+    const pending = (await a.status()).warnings.find(({ code }) => code === 'config.needs_restart')
+    expect(pending?.message).toContain('the change to max_peers in')
 
     writeFileSync(file, 'quota = "2GiB"\nquotta = 5\n')
     a.signal('SIGHUP')
@@ -114,6 +116,7 @@ describe('SIGHUP', () => {
     expect([content.quotaBytes, peers.length]).toEqual([2 * 1024 ** 3, 1])
     const { entries } = await a.client.get<ConfigView>('config')
     expect(entries.find(({ key }) => key === 'bootstrap')?.value).toEqual([bootstrap])
+    expect(entries.find(({ key }) => key === 'max_peers')?.origin).toBe('default')
     await stops(a, 'reloaded')
   })
 
