@@ -114,6 +114,7 @@ export type FetchByRefDeps = {
     vouch(
       chosen: { peerId: string; name: string; body: NixArtifactBody; network: string },
       signal: AbortSignal,
+      choice: { byHash: boolean },
     ): Promise<CID[]>
   }
 }
@@ -208,7 +209,7 @@ export async function fetchByRef(
   const isCredited = catalogs.isCredited(ref, entry)
   let signatures = body.type === 'nix' ? [body.signatures] : []
   if (body.type === 'nix' && (cid === undefined || pin !== undefined))
-    signatures = await nix.vouch({ ...entry, body }, signal).catch((cause: unknown) => {
+    signatures = await nix.vouch({ ...entry, body }, signal, { byHash: cid !== undefined }).catch((cause: unknown) => {
       if (!(cause instanceof AgentError)) throw cause
       if (cid !== undefined) return signatures
       const next = `${cause.next ?? ''} To fetch it anyway, use its CID: ${entry.cid}`.trim()

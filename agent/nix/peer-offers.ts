@@ -3,7 +3,7 @@
  * queried in the network whose record named them.
  *
  * An offer is accepted only if the path is named after its NAR's hash or signed by a trusted key. Other offers are reported through `onFault`,
- * and the next publisher is tried.
+ * and the next publisher is tried. The root of an artifact that was chosen by name always needs the signature.
  *
  * A stalled narinfo fails a whole Nix command, so a lookup waits for peers no longer than ANSWER_MS_MAX. Only a connected member whose
  * record or filter lists the path gets longer: see awaitMembers.
@@ -92,6 +92,9 @@ type Sources = (
   signal: AbortSignal,
 ) => Iterable<string> | AsyncIterable<string>
 
+/** `byHash`: the user gave a store path or a CID, not a name that a publisher chose. */
+export type Choice = { byHash?: boolean }
+
 type Offer = { entry: PublishedPath; network: string }
 type Search = {
   isMeant?: (claim: Claim) => boolean
@@ -146,12 +149,14 @@ export class PeerOffers {
   async vouch(
     { peerId, name, body, network }: Candidate,
     signal: AbortSignal,
+    { byHash = false }: Choice = {},
   ): Promise<NixArtifactBody['signatures'][]> {
     const chosen = asChosen({ peerId, name, body, network })
     const refusals: string[] = []
     const signatures: NixArtifactBody['signatures'][] = []
     // Signatures from earlier requests would be missing from the result, and so from a pin.
     const evidence = { proven: new Set<string>(), pool: new SignaturePool(this.#deps.trust, this.#pool) }
+    const asJudged = (entry: PublishedPath) => (entry.path === body.root && !byHash ? asNamed(entry) : entry)
     let refused: Fault | undefined
     for await (const [candidate, closure] of this.#copiesOf(chosen, refusals, signal)) {
       // The record that the user chose may be a copy of an honest one, with another root.
@@ -159,9 +164,9 @@ export class PeerOffers {
         throw new AgentError('corrupt', `${body.root} is refused: ${OTHER_ROOT}`, {
           next: '`agent search` shows who publishes it. Name the publisher, as in `PUBLISHER/NAME`.',
         })
-      const fault = await this.#faultIn(candidate, closure, evidence, signal)
+      const fault = await this.#faultIn(candidate, closure.paths().map(asJudged), evidence, signal)
       const root = fault && closure.byHashPart(hashPartOf(body.root))
-      const verdict = root && this.#verdictOn(root, network)
+      const verdict = root && this.#verdictOn(asJudged(root), network)
       // Too few signatures still count towards the next publisher's.
       if (!verdict || verdict.ok || verdict.counted) signatures.push(candidate.body.signatures)
       if (!fault) return signatures
@@ -197,14 +202,14 @@ export class PeerOffers {
     }
   }
 
-  /** The trusted key that has signed the artifact's root, or why that would be withheld from the local Nix. Neither on timeout, or if it needs no signature. */
+  /** The trusted key that has signed the artifact's root, or why the artifact would be refused by name. Neither on timeout. */
   async inspect(candidate: Candidate): Promise<{ signedBy?: string; member?: string; refused?: string }> {
     const { root } = candidate.body
     const closure = await this.#load(asChosen(candidate), [], AbortSignal.timeout(SHOWN_MS_MAX), [])
     if (closure === undefined) return {}
     const entry = closure.byHashPart(hashPartOf(root))
     if (closure.root !== root || entry?.path !== root) return { refused: OTHER_ROOT }
-    const verdict = this.#verdictOn(entry, candidate.network)
+    const verdict = this.#verdictOn(asNamed(entry), candidate.network)
     if (!verdict.ok) return { refused: verdict.reason }
     return verdict.by === 'signature'
       ? { signedBy: verdict.keyName, ...(verdict.member && { member: verdict.member }) }
@@ -451,13 +456,13 @@ export class PeerOffers {
   /** The first reason to distrust a closure. `proven` collects the paths that need no signature, for other records of the same manifest. */
   async #faultIn(
     candidate: Candidate,
-    closure: PublishedClosure,
+    paths: Iterable<PublishedPath>,
     { proven, pool }: { proven: Set<string>; pool: SignaturePool },
     signal: AbortSignal,
   ): Promise<Fault | undefined> {
     let [sinceMs, sinceCpuMs] = [performance.now(), cpuMs()]
     let fault: Fault | undefined
-    for (const entry of closure.paths()) {
+    for (const entry of paths) {
       if (performance.now() - sinceMs > JUDGING_MS_MAX) {
         const budget = candidate.network === OPEN_NETWORK_ID ? this.#vouching : undefined
         budget?.charge(cpuMs() - sinceCpuMs)
@@ -546,6 +551,11 @@ export class PeerOffers {
 
 function hasMemberOffer({ unsigned }: Lookup): boolean {
   return unsigned !== undefined && unsigned.network !== OPEN_NETWORK_ID
+}
+
+/** Anyone can give a name to a content-addressed path, so its address is no reason to trust the root that a name leads to. */
+function asNamed(root: PublishedPath): PublishedPath {
+  return { ...root, ca: undefined }
 }
 
 /** A stranger that the user has named ranks like one that was of use. */

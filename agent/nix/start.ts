@@ -43,6 +43,7 @@ import { Netrc } from './netrc.ts'
 import { keepOldPushes } from './old-pushes.ts'
 import { ownRefusal } from './own-closures.ts'
 import type { Candidate } from './path-faults.ts'
+import type { Choice } from './peer-offers.ts'
 import { publishStorePath } from './publish.ts'
 import { registerPushRoutes } from './push-routes.ts'
 import { Pushes } from './pushes.ts'
@@ -309,8 +310,8 @@ function closureArtifacts(
   const own = { closures, heldSigners, nixStore }
   return {
     /** See `PeerOffers.vouch`. For this node's own closures, see own-closures.ts. */
-    async vouch(candidate: Candidate, signal: AbortSignal) {
-      if (candidate.peerId !== host.peerId) return await substituter.offers.vouch(candidate, signal)
+    async vouch(candidate: Candidate, signal: AbortSignal, choice?: Choice) {
+      if (candidate.peerId !== host.peerId) return await substituter.offers.vouch(candidate, signal, choice)
       const refused = await ownRefusal(candidate, own, signal)
       if (refused === undefined) return [candidate.body.signatures]
       throw new AgentError('not-allowed', `${candidate.body.root} is refused: ${refused}`, {

@@ -101,7 +101,7 @@ export class AppClosures {
       .sort((a, b) => a.turn - b.turn || Number(b.isTrusted) - Number(a.isTrusted))
     for (const { closure, ...candidate } of candidates.slice(0, CANDIDATES_MAX)) {
       try {
-        await this.#nix.vouch(candidate, signal)
+        await this.#nix.vouch(candidate, signal, { byHash: true })
         await this.pathsOf({ path, closure }, signal)
         return { path, closure }
       } catch (error) {

@@ -8,6 +8,7 @@ import { afterAll, beforeAll, expect, it } from 'vitest'
 import type { SearchResult } from '../../agent/artifacts/api.ts'
 import { loadNodeKey } from '../../agent/identity/node-key.ts'
 import { encodeNix32 } from '../../agent/nix/nix32.ts'
+import { CacheKey } from '../../agent/nix/signing.ts'
 import {
   type ArtifactBody,
   encodeManifest,
@@ -64,15 +65,18 @@ function treeOf(file: Uint8Array) {
   return { manifest, body }
 }
 
-/** One content-addressed path, which needs no signature. */
-function closureOf(bytes: Uint8Array): ArtifactBody {
+/** One path, signed by `key`. */
+function closureOf(bytes: Uint8Array, key: CacheKey): ArtifactBody {
   const nar = hash('sha256', bytes, 'buffer')
   const folded = new Uint8Array(20)
   for (const [at, byte] of hash('sha256', `source:sha256:${sha256(bytes)}:/nix/store:p`, 'buffer').entries())
     folded[at % 20] = (folded[at % 20] ?? 0) ^ byte
   const [path, sizeBytes] = [`/nix/store/${encodeNix32(folded)}-p`, bytes.byteLength]
   const paths = [{ path, ca: `fixed:r:sha256:${encodeNix32(nar)}`, nar, sizeBytes, references: [] }]
-  const [manifest, signatures] = [encodeManifest({ v: 1, type: 'closure', root: 0, paths }), encodeSignatures([[]])]
+  const manifest = encodeManifest({ v: 1, type: 'closure', root: 0, paths })
+  const signatures = encodeSignatures([
+    [key.sign({ path, narHash: sha256(bytes), narSize: sizeBytes, references: [] })],
+  ])
   for (const blob of [manifest, signatures]) stranger.hold(blob)
   return {
     type: 'nix',
@@ -81,7 +85,7 @@ function closureOf(bytes: Uint8Array): ArtifactBody {
     sizeBytes,
     description: '',
     root: path,
-    signer: `x:${Buffer.alloc(32).toString('base64')}`,
+    signer: key.publicKey.text,
     paths: Uint8Array.from(pathPrefix(encodeNix32(folded))),
   }
 }
@@ -92,7 +96,9 @@ it('asks for a closure’s path although a folder served in place has those byte
   using _ = spawn(process.execPath, [bundle.entry, ...follow], { stdio: 'ignore' })
   await listed('door', 'home')
   stranger.hold(guess)
-  await announce('tool', closureOf(guess))
+  const key = CacheKey.ephemeral('stranger')
+  await user.json('trust', 'add', key.publicKey.text)
+  await announce('tool', closureOf(guess, key))
   const { stderr } = await user.run('get', 'tool', '--network', 'open', '--to', join(user.state, 'tool'))
   expect(stranger.asked.has(sha256(guess))).toBe(true)
   expect(stderr).toContain('is not a valid Nix archive')

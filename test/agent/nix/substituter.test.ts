@@ -413,7 +413,9 @@ it('checks no signature of a path that its content proves, and stops vouching wh
     cancel.abort(new Error('cancelled'))
     return { ok: true, by: 'content', ca: '' }
   })
-  await expect(here.substituter.offers.vouch(stranger.candidate, cancel.signal)).rejects.toThrow('cancelled')
+  await expect(here.substituter.offers.vouch(stranger.candidate, cancel.signal, { byHash: true })).rejects.toThrow(
+    'cancelled',
+  )
   expect(judge.mock.calls.map(([, signatures]) => signatures)).toEqual([[]])
 })
 
