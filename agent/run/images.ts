@@ -288,7 +288,7 @@ export class AppImages implements Supply {
    * of what was checked.
    */
   async #expectWhole(name: RepositoryName, image: Image, onBytes: (count: number) => void, signal: AbortSignal) {
-    const { repositories, podman } = this.#deps
+    const { repositories, podman, signed } = this.#deps
     const text = imageText(image)
     const { architecture } = await podman.engine()
     const read = async (one: Image) => {
@@ -296,6 +296,8 @@ export class AppImages implements Supply {
       return { ...held, ...partsOf(text, { ...held, bytes: await bytesOf(held, signal) }, architecture) }
     }
     const top = await read(image)
+    // The tag may have moved since `check`, and the registry does not guard those that look like a signature's.
+    if (image.digest === undefined) await signed.expect(name, top.digest, text, signal)
     const blobs = new Set(top.blobs)
     for (const digest of top.manifests) {
       const child = await read({ ...image, digest })
