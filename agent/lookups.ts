@@ -12,9 +12,15 @@ import { untilAborted } from './abort.ts'
 /** A lookup that takes longer no longer holds up hosts that were found before. */
 const STUCK_MS = 300
 const KNOWN_MAX = 256
+/**
+ * How long one of a host's addresses may take to connect. Node then abandons it for the next, which may have no route, so this must exceed a round trip,
+ * even by satellite. It is also what an address that drops packets adds to each connection.
+ */
+export const ATTEMPT_MS_MAX = 750
 
 /** Never empty. */
 export type Addresses = [LookupAddress, ...LookupAddress[]]
+export type DialOptions = { lookup: LookupFunction; autoSelectFamilyAttemptTimeout: number }
 
 const running = new Map<string, Promise<Addresses>>()
 
@@ -54,10 +60,11 @@ export class LookupQueue {
   }
 }
 
-/** The `lookup` option of a socket. */
-export function lookupBy(find: (host: string) => Promise<Addresses>): LookupFunction {
-  return (host, { all }, done) =>
+/** The options of a socket that connects to a host name. */
+export function dialBy(find: (host: string) => Promise<Addresses>): DialOptions {
+  const ask: LookupFunction = (host, { all }, done) =>
     callbackify(find)(host, (error, found) =>
       error ? done(error, []) : done(null, all ? found : found[0].address, found[0].family),
     )
+  return { lookup: ask, autoSelectFamilyAttemptTimeout: ATTEMPT_MS_MAX }
 }

@@ -7,13 +7,13 @@
 
 import { randomUUID } from 'node:crypto'
 import type { Agent, IncomingHttpHeaders, IncomingMessage } from 'node:http'
-import { type LookupFunction, type Socket, SocketAddress } from 'node:net'
+import { type Socket, SocketAddress } from 'node:net'
 import { onAbort } from './abort.ts'
 import { isMetadata } from './cloud-metadata.ts'
 import { decompressed } from './compression.ts'
 import { reasonOf } from './error.ts'
 import { threadAgent } from './http/tls-thread.ts'
-import { LookupQueue, lookupBy } from './lookups.ts'
+import { type DialOptions, dialBy, LookupQueue } from './lookups.ts'
 import { isLoopbackName, pinnedHost } from './loopback-names.ts'
 import { parseUrl } from './parse-url.ts'
 import { isMetadataName } from './reserved-names.ts'
@@ -216,7 +216,7 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
     const outgoing = client.request(url, {
       method,
       headers,
-      lookup: lookupAmong(isAllowed, server, failing.signal),
+      ...dialAmong(isAllowed, server, failing.signal),
       agent: agentFor(url, method, server),
     })
     let incoming: IncomingMessage | undefined
@@ -275,8 +275,8 @@ function agentFor({ protocol }: URL, method: string, { origin }: URL): Agent | f
   return tlsPools.get(origin)
 }
 
-function lookupAmong(isAllowed: (address: string) => boolean, { origin }: URL, signal: AbortSignal): LookupFunction {
-  return lookupBy(async (host) => {
+function dialAmong(isAllowed: (address: string) => boolean, { origin }: URL, signal: AbortSignal): DialOptions {
+  return dialBy(async (host) => {
     const queue = lookupQueues.get(origin) ?? new LookupQueue()
     lookupQueues.set(origin, queue)
     const found = await queue.addressesOf(pinnedHost(host), signal)

@@ -3,9 +3,10 @@
  * own thread, also for the hosts that it names, so it can stall no other.
  */
 import type { Agent, AgentOptions } from 'node:https'
-import { isIP, type LookupFunction } from 'node:net'
+import { isIP } from 'node:net'
 import { Duplex } from 'node:stream'
 import { MessageChannel, Worker } from 'node:worker_threads'
+import type { DialOptions } from '../lookups.ts'
 import { trustSystemAuthorities } from '../system-authorities.ts'
 import type { FromConnection, Opening, ToConnection, ToTlsWorker } from './tls-worker.ts'
 
@@ -16,7 +17,7 @@ const LIMITS = { maxYoungGenerationSizeMb: 2, maxOldGenerationSizeMb: 64 }
 /** Without connections for this long, the thread ends and returns its memory. */
 const IDLE_MS = 5 * 60_000
 
-type Target = { host: string; port: number | string; servername?: string; lookup: LookupFunction }
+type Target = { host: string; port: number | string; servername?: string } & DialOptions
 type Thread = {
   worker: Worker
   ready: Promise<unknown>
@@ -27,7 +28,7 @@ type Thread = {
 
 const threads = new Map<string, Thread>()
 
-/** `server` is the origin of the configured server. Requests must have a `lookup`. */
+/** `server` is the origin of the configured server. Requests must have the options from `dialBy`. */
 export function threadAgent(server: string, options?: AgentOptions): Agent {
   const agent = new (process.getBuiltinModule('node:https').Agent)(options)
   return Object.assign(agent, { createConnection: (target: Target) => new ThreadSocket(server, target) })
@@ -49,7 +50,10 @@ class ThreadSocket extends Duplex {
   #hasEnded = false
   #isOwed = false
 
-  constructor(server: string, { host, port, servername = '', lookup }: Target) {
+  constructor(
+    server: string,
+    { host, port, servername = '', lookup, autoSelectFamilyAttemptTimeout: attemptMs }: Target,
+  ) {
     super({ allowHalfOpen: false })
     const { port1, port2 } = this.#channel
     port1.on('message', (message: FromConnection) => this.#hear(message))
@@ -60,7 +64,14 @@ class ThreadSocket extends Duplex {
       try {
         port1.once(
           'close',
-          openInThread(server, { port: port2, host, portNumber: Number(port), servername, addresses } as Opening),
+          openInThread(server, {
+            port: port2,
+            host,
+            portNumber: Number(port),
+            servername,
+            addresses,
+            attemptMs,
+          } as Opening),
         )
       } catch (cause) {
         this.destroy(cause as Error)

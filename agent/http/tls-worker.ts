@@ -3,7 +3,7 @@
  * before anything is verified: with odd curves, or thousands of name constraints. That must not stop the event loop. See tls-thread.ts.
  */
 import type { LookupAddress } from 'node:dns'
-import type { SocketConstructorOpts } from 'node:net'
+import type { TcpNetConnectOpts } from 'node:net'
 import { type ConnectionOptions, connect, setDefaultCACertificates, type TLSSocket } from 'node:tls'
 import { type MessagePort, parentPort } from 'node:worker_threads'
 
@@ -13,6 +13,8 @@ export type Opening = {
   portNumber: number
   servername: string
   addresses: LookupAddress[]
+  /** For each address but the last. */
+  attemptMs: number
 }
 export type ToTlsWorker = Opening | { authorities: readonly string[] }
 /** On a connection's port. After `bytes`, more follow only when the reader asks with `more`. */
@@ -51,7 +53,7 @@ parentPort?.on('message', (message: ToTlsWorker) => {
   }
 })
 
-function open({ port, host, portNumber, servername, addresses }: Opening): void {
+function open({ port, host, portNumber, servername, addresses, attemptMs }: Opening): void {
   const tell = (message: FromConnection) => port.postMessage(message)
   // One buffer, since an object for each record of one byte would fill the heap.
   let ahead = Buffer.alloc(0)
@@ -74,10 +76,11 @@ function open({ port, host, portNumber, servername, addresses }: Opening): void 
   }
   // No session is passed: a server chooses the bytes of its ticket, which would go out before any certificate is checked. By pointing its name at
   // another server, it could send that one commands.
-  const options: ConnectionOptions & Pick<SocketConstructorOpts, 'onread'> = {
+  const options: ConnectionOptions & Pick<TcpNetConnectOpts, 'onread' | 'autoSelectFamilyAttemptTimeout'> = {
     host,
     port: portNumber,
     servername,
+    autoSelectFamilyAttemptTimeout: attemptMs,
     onread: { buffer: record, callback: onRecord },
     // Not at once: Node throws if a connection fails before `connect` returns.
     lookup: (_host, { all }, done) =>

@@ -7,6 +7,7 @@ import type { EndpointChoice } from '../cli/destination.ts'
 import type { Terminal } from '../cli/terminal.ts'
 import { readText } from '../cli/text-input.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { ATTEMPT_MS_MAX } from '../lookups.ts'
 import { trustSystemAuthorities } from '../system-authorities.ts'
 import { pinOf } from './certificate.ts'
 import { signedHeaders } from './signature.ts'
@@ -37,7 +38,8 @@ async function connectTo(url: URL, pin: string | undefined): Promise<TLSSocket> 
   const host = url.hostname.replace(/^\[|\]$/g, '')
   const port = Number(url.port || HTTPS_PORT)
   if (pin === undefined) trustSystemAuthorities()
-  const socket = connect({ host, port, rejectUnauthorized: false, ...(isIP(host) === 0 && { servername: host }) })
+  const byName = isIP(host) === 0 && { servername: host, autoSelectFamilyAttemptTimeout: ATTEMPT_MS_MAX }
+  const socket = connect({ host, port, rejectUnauthorized: false, ...byName })
   const late = setTimeout(() => socket.destroy(new Error('timed out')), CONNECT_MS_MAX)
   try {
     await once(socket, 'secureConnect')

@@ -25,7 +25,7 @@ import { onAbort, withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { AuditFields } from '../identity/audit-events.ts'
 import type { Log } from '../log.ts'
-import { addressesOf, lookupBy } from '../lookups.ts'
+import { addressesOf, dialBy } from '../lookups.ts'
 import type { Streams } from '../mesh/streams.ts'
 import { chargeBuffers } from '../socket-buffers.ts'
 import { connectUdp } from '../udp.ts'
@@ -141,7 +141,7 @@ export class Acceptor implements AsyncDisposable {
     if ('error' in offer) throw new AgentError(offer.error === 'absent' ? 'not-found' : 'failed', offer.why)
     await this.#expectHealthy(offer)
     const caller = { ...this.#self(), address: { host: '127.0.0.1', port: 0 } }
-    const socket = connect({ ...placeOf(offer), lookup: lookupBy(addressesOf), allowHalfOpen: true, noDelay: true })
+    const socket = connect({ ...placeOf(offer), ...dialBy(addressesOf), allowHalfOpen: true, noDelay: true })
     await this.#connected(socket, offer, caller, signal)
     return socket
   }

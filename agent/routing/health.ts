@@ -9,7 +9,7 @@ import { once } from 'node:events'
 import { connect, type Socket } from 'node:net'
 import { withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
-import { addressesOf, lookupBy } from '../lookups.ts'
+import { addressesOf, dialBy } from '../lookups.ts'
 import { metadataReason, type Place } from './own-ports.ts'
 import { LOCAL_HEADER } from './proxy-protocol.ts'
 
@@ -128,7 +128,7 @@ async function outcomeOf(
   { host, port, check, proxyProtocol, refusalOf }: HealthOptions,
   signal: AbortSignal,
 ): Promise<{ reached: Place; why?: never } | { reached?: never; why: string }> {
-  const socket = connect({ host, port, lookup: lookupBy(addressesOf), signal })
+  const socket = connect({ host, port, ...dialBy(addressesOf), signal })
   try {
     await once(socket, 'connect')
     const reached = { host: socket.remoteAddress ?? host, port }

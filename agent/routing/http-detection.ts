@@ -5,7 +5,7 @@
  */
 import { connect } from 'node:net'
 import { withTimeout } from '../abort.ts'
-import { addressesOf, lookupBy } from '../lookups.ts'
+import { addressesOf, dialBy } from '../lookups.ts'
 import type { Place } from './own-ports.ts'
 
 const REQUEST = 'OPTIONS / HTTP/1.0\r\nUser-Agent: undernet\r\n\r\n'
@@ -50,7 +50,7 @@ export class HttpDetection {
 function answerOf({ host, port }: Place): Promise<string> {
   return new Promise((resolve) => {
     let answer = ''
-    const socket = connect({ host, port, lookup: lookupBy(addressesOf), signal: withTimeout(ANSWER_MS_MAX) }).unref()
+    const socket = connect({ host, port, ...dialBy(addressesOf), signal: withTimeout(ANSWER_MS_MAX) }).unref()
     socket.on('error', () => undefined).once('close', () => resolve(answer))
     socket.on('data', (chunk: Buffer) => {
       answer += chunk.toString('latin1')

@@ -4,7 +4,7 @@
  */
 import { connect, type OnReadOpts, type Socket } from 'node:net'
 import type { Writable } from 'node:stream'
-import { addressesOf, lookupBy } from '../lookups.ts'
+import { addressesOf, dialBy } from '../lookups.ts'
 import { MESSAGE_BYTES } from './tunnel-stream.ts'
 
 /** For quiet connections, which most are. */
@@ -57,7 +57,7 @@ export function steadySocket({ host, port }: { host: string; port: number }): St
       return !isWaiting
     },
   }
-  const socket = connect({ host, port, lookup: lookupBy(addressesOf), allowHalfOpen: true, noDelay: true, onread })
+  const socket = connect({ host, port, ...dialBy(addressesOf), allowHalfOpen: true, noDelay: true, onread })
   // Otherwise reading would start on connect.
   socket.pause()
   return {

@@ -1,6 +1,6 @@
 /** Resolves the host names in peers' addresses one at a time, so that a member's silent names cannot block the agent's other lookups. */
 import type { Transport } from '@libp2p/interface'
-import { addressesOf, LookupQueue, lookupBy } from '../../lookups.ts'
+import { addressesOf, dialBy, LookupQueue } from '../../lookups.ts'
 
 /** The user's hosts do not wait for those that peers name. */
 export function withQueuedLookups<Components>(
@@ -12,12 +12,9 @@ export function withQueuedLookups<Components>(
     const transport = factory(components)
     const dial = transport.dial.bind(transport)
     transport.dial = (address, options) => {
-      const lookup = lookupBy((host) =>
-        isUsersHost(host) ? addressesOf(host) : queue.addressesOf(host, options.signal),
-      )
+      const byName = dialBy((host) => (isUsersHost(host) ? addressesOf(host) : queue.addressesOf(host, options.signal)))
       // The library passes its options on to net.connect.
-      const withLookup = { ...options, lookup }
-      return dial(address, withLookup)
+      return dial(address, { ...options, ...byName })
     }
     return transport
   }
