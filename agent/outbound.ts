@@ -87,6 +87,8 @@ export type OutboundRequest = {
   quietMs?: number | undefined
   /** The caller decompresses the body. */
   isCompressed?: boolean
+  /** Called with true when the request starts to wait for a new connection (DNS, TCP and TLS), and with false once it has one. */
+  onConnecting?: (isConnecting: boolean) => void
   /** Also covers reading the body. */
   signal: AbortSignal
 }
@@ -237,6 +239,11 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
       }
       if (socket.connecting) socket.prependOnceListener('connect', check)
       else check()
+    })
+    outgoing.on('socket', (socket) => {
+      if (!socket.connecting) return
+      request.onConnecting?.(true)
+      socket.once('connect', () => request.onConnecting?.(false))
     })
     outgoing.on('socket', limitIdle).on('socket', limitOverhead)
     let interim = 0

@@ -14,11 +14,14 @@ import { AgentError, reasonOf } from '../error.ts'
 import { threadReady } from '../http/tls-thread.ts'
 import { type OutboundRequest, type OutboundResponse, PROGRESS_BYTES_MIN, send } from '../outbound.ts'
 import { parseUrl } from '../parse-url.ts'
+import { AnswerClock } from './answer-clock.ts'
 import { type ForeignNarinfo, NARINFO_BYTES_MAX } from './narinfo.ts'
 import type { Netrc } from './netrc.ts'
 
-/** Together with the preceding peer lookup, this must stay below Nix's timeout. */
+/** Together with CONNECT_MS_MAX and the preceding peer lookup, this must stay below Nix's timeout. */
 const NARINFO_MS_MAX = 1_500
+/** How much of a request's wait for new connections does not count toward its limits. DNS, TCP and TLS take up to four round trips. */
+const CONNECT_MS_MAX = 2_000
 /** A slower response is used but counts as a failure, since a closure needs thousands. */
 const SLOW_MS = 1_000
 /** Above this event loop utilization, slowness is the agent's fault rather than the cache's. */
@@ -44,6 +47,7 @@ export type UpstreamOptions = {
   now?: () => number
   narinfoMs?: number
   slowMs?: number
+  connectMs?: number
   quietMs?: number
   pauseMs?: number
 }
@@ -60,6 +64,7 @@ export class Upstream implements Disposable {
   readonly #now: () => number
   readonly #narinfoMs: number
   readonly #slowMs: number
+  readonly #clock: AnswerClock
   readonly #quietMs: number | undefined
   readonly #pauseMs: number
   readonly #stopping = new AbortController()
@@ -72,7 +77,10 @@ export class Upstream implements Disposable {
   #isTrying = false
   #reason: string | undefined
 
-  constructor(configured: string, { netrc, now, narinfoMs, slowMs, quietMs, pauseMs }: UpstreamOptions = {}) {
+  constructor(
+    configured: string,
+    { netrc, now, narinfoMs, slowMs, connectMs, quietMs, pauseMs }: UpstreamOptions = {},
+  ) {
     const url = new URL(configured)
     this.network = url.searchParams.get('network') ?? undefined
     url.search = ''
@@ -82,6 +90,7 @@ export class Upstream implements Disposable {
     this.#now = now ?? (() => performance.now())
     this.#narinfoMs = narinfoMs ?? NARINFO_MS_MAX
     this.#slowMs = slowMs ?? SLOW_MS
+    this.#clock = new AnswerClock(connectMs ?? CONNECT_MS_MAX)
     this.#quietMs = quietMs
     this.#pauseMs = pauseMs ?? PAUSE_MS
   }
@@ -190,19 +199,19 @@ export class Upstream implements Disposable {
   async #ask(file: string, signal: AbortSignal, withLogin: boolean): Promise<string | undefined> {
     // If it cannot start, the request fails for the same reason.
     await threadReady(new URL(this.url)).catch(() => undefined)
-    const timeout = AbortSignal.timeout(this.#narinfoMs)
+    using timing = this.#clock.start(this.#narinfoMs)
+    const { timeout, onConnecting } = timing
     const { signal: given } = this.#waiting
-    const begunMs = performance.now()
     const begun = performance.eventLoopUtilization()
     const isOurs = () => performance.eventLoopUtilization(begun).utilization > OWN_SHARE_MAX
     const answered = () => {
-      const tookMs = performance.now() - begunMs
+      const tookMs = timing.elapsedMs()
       if (tookMs > this.#slowMs && !isOurs()) this.#failed(`it takes ${Math.round(tookMs)} ms to answer`)
       else this.#succeeded()
     }
     try {
       const limited = AbortSignal.any([signal, timeout, given, this.#stopping.signal])
-      const response = await this.#send(new URL(file, this.url), { signal: limited }, withLogin)
+      const response = await this.#send(new URL(file, this.url), { signal: limited, onConnecting }, withLogin)
       if (!response.ok) response.discard()
       if (ABSENT_STATUSES.has(response.status)) {
         answered()

@@ -10,6 +10,7 @@ import { getCACertificates, setDefaultCACertificates, TLSSocket } from 'node:tls
 import { promisify } from 'node:util'
 import type { Worker } from 'node:worker_threads'
 import { beforeAll, describe, expect, it, vi } from 'vitest'
+import { AnswerClock } from '../../agent/nix/answer-clock.ts'
 import { Upstream } from '../../agent/nix/upstream.ts'
 import { type OutboundRequest, send } from '../../agent/outbound.ts'
 import { until } from '../agents.ts'
@@ -83,7 +84,7 @@ describe('an HTTPS server', needs('openssl'), () => {
   it('is not timed as a Nix cache until its thread has started', async () => {
     using server = await rawServer((socket) => socket.end('HTTP/1.1 404 No\r\n\r\n'), trusted)
     using cache = new Upstream(server.url.href, { narinfoMs: 30_000, slowMs: 30_000 })
-    using timeout = vi.spyOn(AbortSignal, 'timeout')
+    using timeout = vi.spyOn(AnswerClock.prototype, 'start')
     const started = once(process, 'worker')
     const answer = cache.narinfo('0'.repeat(32), signal)
     await started
