@@ -30,9 +30,9 @@ const upstream = createServer(({ url = '' }, response) => {
   if (refusal) return response.writeHead(refusal, { 'retry-after': '60' }).end()
   if (url.includes('/sha256-')) return response.writeHead(404).end()
   const body = bodies.get(url) ?? (url.includes('/blobs/') ? '{}' : url.includes('/layered/') ? LAYERED : IMAGE)
-  return response
-    .writeHead(200, { 'content-length': body.length, 'docker-content-digest': digestOf(Buffer.from(body)) })
-    .end(body)
+  // As behind a compressing proxy.
+  const length = !url.includes('/unsized/blobs/') && { 'content-length': body.length }
+  return response.writeHead(200, { ...length, 'docker-content-digest': digestOf(Buffer.from(body)) }).end(body)
 })
 let lab: Lab
 let flags: string[]
@@ -119,6 +119,23 @@ it('serves a member’s public image to an unprivileged user during an outage', 
   expect(await readAsNobody(`${b}/layered/app/manifests/${digestOf(Buffer.from(LAYERED))}`)).toBe(LAYERED)
   expect(await readAsNobody(`${b}/layered/app/blobs/${CONFIG.digest}`)).toBe('{}')
 })
+
+it(
+  'serves an unprivileged user a layer of unreported size, but only if the registry has it',
+  needs('root'),
+  async () => {
+    const config = { digest: digestOf(Buffer.from('unsized')), size: 7 }
+    const body = JSON.stringify({ ...JSON.parse(LAYERED), config })
+    const manifest = `layered/unsized/manifests/${digestOf(Buffer.from(body))}`
+    const blob = `layered/unsized/blobs/${config.digest}`
+    bodies.set(`/v2/${manifest}`, body).set(`/v2/${blob}`, 'unsized')
+    await answers(`${a}/${manifest}`, 200)
+    refusals.set('layered/unsized', 404)
+    expect(await readAsNobody(`${a}/${blob}`)).toContain('BLOB_UNKNOWN')
+    refusals.delete('layered/unsized')
+    expect(await readAsNobody(`${a}/${blob}`)).toBe('unsized')
+  },
+)
 
 it('serves a layer during an outage before its manifest was read on that node', async () => {
   for (const path of ['manifests/1', `blobs/${CONFIG.digest}`]) await answers(`${a}/layered/unread/${path}`, 200)

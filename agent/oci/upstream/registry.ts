@@ -167,10 +167,14 @@ export class UpstreamRegistry {
     return { ...metadataOf(answer.response, answer.isPrivate), sizeBytes: bytes.byteLength, bytes }
   }
 
-  /** A blob's size; undefined if the blob is missing or its size is not reported. @throws {AgentError} as head */
-  async sizeOf(path: RepositoryPath, digest: OciDigest, signal: AbortSignal): Promise<number | undefined> {
+  /** Undefined if the blob is missing. A compressing proxy reports no size. @throws {AgentError} as head */
+  async headBlob(
+    path: RepositoryPath,
+    digest: OciDigest,
+    signal: AbortSignal,
+  ): Promise<{ sizeBytes: number | undefined } | undefined> {
     const answer = await this.#ask(path, { path: `blobs/${digest}`, method: 'HEAD', signal })
-    return answer && lengthOf(answer.response)
+    return answer && { sizeBytes: lengthOf(answer.response) }
   }
 
   /** From an offset to the end. @throws {AgentError} `not-found`, `failed`, `not-allowed` */

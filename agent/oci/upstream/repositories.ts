@@ -183,10 +183,13 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     if (blob === undefined) return undefined
     // A manifest may reference blobs outside its repository, such as a private image's. For unprivileged users, check with the registry.
     const copyBytes = this.#mayUseCopy(name, blob) ? blobs.sizeOf(blob) : undefined
-    let sizeBytes =
-      name.isForAnyone || !part ? undefined : (copyBytes ?? (part.isDisputed ? undefined : part.sizeBytes))
+    let sizeBytes = part && (copyBytes ?? (part.isDisputed ? undefined : part.sizeBytes))
     try {
-      sizeBytes ??= await target.registry.sizeOf(target.path, digest, signal)
+      if (name.isForAnyone || sizeBytes === undefined) {
+        const remote = await target.registry.headBlob(target.path, digest, signal)
+        if (remote === undefined) return undefined
+        sizeBytes = remote.sizeBytes ?? sizeBytes
+      }
     } catch (error) {
       if (part?.isDisputed && !name.isForAnyone && target.network)
         return await this.#fromMembers(target, target.network, { ...part, blob }, signal)
