@@ -1,5 +1,5 @@
 /**
- * Containers that Podman does not answer about, although it answers otherwise.
+ * Containers that Podman hangs on, although it answers other calls.
  *
  * Podman holds a container's lock while it reads the container's /etc/passwd for a start, a health check or a command, even for a numeric user. An app
  * that puts a FIFO there blocks every call about its container, every list that includes it, and `info`. No call can free the lock: only a restart of Podman's
@@ -38,8 +38,8 @@ export async function probeContainer(
 export function lockedWarning(podman: Pick<Podman, 'socket'>, what: string, id: string): Required<Warning> {
   return {
     code: 'instance.locked',
-    message: `Podman does not answer about ${what}, so it cannot be stopped, and deployments here may time out`,
-    next: `If this lasts, run \`agent rm ${id}\`. Once that has failed, ${unlockAdvice(podman)}, which leaves containers running, and repeat the \`agent rm\`.`,
+    message: `Podman hangs on ${what}, so it cannot be stopped, and deployments here may time out`,
+    next: `If this lasts, run \`agent rm ${id}\`. Once that has failed, ${unlockAdvice(podman)}, which leaves containers running, and run the first command again.`,
   }
 }
 
