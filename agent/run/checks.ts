@@ -19,6 +19,7 @@ import {
   RUN_HOME,
   RUN_USER,
 } from '../systemd/podman-units.ts'
+import { unlockAdvice } from './host/locked.ts'
 
 /** Podman needs a second or two to start on a small machine. */
 const ANSWER_MS_MAX = 15_000
@@ -127,7 +128,7 @@ function checkSilence(socket: string, error: Error, setup: Setup | undefined): C
   if (['ENOENT', 'ECONNREFUSED', 'EACCES'].includes(code))
     return finding('failed', 'podman-stopped', `Podman is not listening on ${socket} (${code})`, setup.repair)
   const why = error.name === 'TimeoutError' ? `it does not answer within ${ANSWER_MS_MAX / 1_000} s` : error.message
-  const next = `${restart(setup)} If that does not help, see \`sudo journalctl -e _UID=${setup.uid}\`.`
+  const next = `First ${unlockAdvice({ socket })}, which leaves containers running. If that does not help, run ${restart(setup)}, or see \`sudo journalctl -e _UID=${setup.uid}\`.`
   return finding('failed', 'podman-failing', `Podman is not working: ${why}`, next)
 }
 
@@ -143,8 +144,10 @@ function checkEngine(info: Info, machine: RunMachine, setup: Setup | undefined):
   }
   const found = checkControllers(info, machine, setup)
   if (setup === undefined) return found
-  if ((host.idMappings.uidmap?.length ?? 0) < 2)
-    found.push(finding('failed', 'ids-unused', 'Podman started before its user had subordinate ids', restart(setup)))
+  if ((host.idMappings.uidmap?.length ?? 0) < 2) {
+    const message = 'Podman started before its user had subordinate ids'
+    found.push(finding('failed', 'ids-unused', message, `Run ${restart(setup)}.`))
+  }
   if (!store.runRoot.startsWith(`/run/user/${setup.uid}/`)) {
     const message = `Podman first ran outside its session, and still keeps its runtime files in ${store.runRoot}`
     const next = `Run \`sudo agent uninstall --run --purge && sudo agent install --run\`. That deletes all volumes, so first copy what you need from ${RUN_HOME}/.local/share/containers/storage/volumes.`
@@ -194,7 +197,7 @@ function orElse<T>(get: () => T, otherwise: T): T {
 }
 
 function restart({ uid }: Setup): string {
-  return `Run \`sudo systemctl restart user@${uid}\`, which restarts all containers.`
+  return `\`sudo systemctl restart user@${uid}\`, which restarts all containers`
 }
 
 function finding(state: Check['state'], problem: string, message: string, next: string): Check {

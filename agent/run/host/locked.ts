@@ -50,7 +50,7 @@ export function stopTimedOut(podman: Pick<Podman, 'socket'>, name: string, cause
   })
 }
 
-function unlockAdvice({ socket }: Pick<Podman, 'socket'>): string {
+export function unlockAdvice({ socket }: Pick<Podman, 'socket'>): string {
   return socket === PODMAN_SOCKET
     ? `run \`sudo systemctl --user -M ${RUN_USER}@ restart ${PODMAN_UNIT}.service\``
     : `restart the \`podman system service\` that listens on ${socket}`

@@ -66,6 +66,12 @@ describe('doctor', () => {
     ['gateways-unwritable', 'warning', { absent: /NIXOS|gateways/ }, /install --run/],
     ['podman-stopped', 'failed', { call: nobody.call.bind(nobody) }, /install --run/],
     ['podman-failing', 'failed', { call: () => Promise.reject(new Error('no')) }, /journalctl -e _UID=985/],
+    [
+      'podman-failing',
+      'failed',
+      { call: () => Promise.reject(new DOMException('late', 'TimeoutError')) },
+      /^[^`]*`sudo systemctl --user -M undernet-run@ restart undernet-podman.service`.*restart user@985/,
+    ],
     ['podman-old', 'failed', { version: '4.2.9' }, /4\.3/],
     ['podman-rootful', 'failed', { host: { security: { rootless: false } } }, /remove `podman`/],
     ['settings-changed', 'warning', { host: { logDriver: 'journald' } }, /containers\.conf/],
