@@ -160,7 +160,8 @@ export class Supervisor implements AsyncDisposable {
     for (;;) {
       await delay(DISK_CHECK_MS, undefined, { signal })
       if (app.diskBytes === undefined) continue
-      const { SizeRw = 0 } = (await inspect(podman, container, { size: true }).catch(() => undefined)) ?? {}
+      const measuring = inspect(podman, container, { size: true }).catch(() => undefined)
+      const { SizeRw = 0 } = (await untilAborted(measuring, signal)) ?? {}
       if (SizeRw > app.diskBytes)
         return `it wrote ${showSize(SizeRw)}, more than its limit of ${showSize(app.diskBytes)}`
     }
@@ -173,7 +174,7 @@ export class Supervisor implements AsyncDisposable {
       if (!this.#init.isJob && leftMs > 0) {
         await delay(leftMs, undefined, { signal })
         // Podman reports an end only after it has cleaned up, which can take longer.
-        const seen = await inspect(this.#init.podman, this.#init.container).catch(() => undefined)
+        const seen = await untilAborted(inspect(this.#init.podman, this.#init.container), signal).catch(() => undefined)
         signal.throwIfAborted()
         if (seen?.State.Running === false) return this.ended()
       }
