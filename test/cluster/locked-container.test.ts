@@ -47,3 +47,53 @@ describe('an app that locks its container', needs('rootless podman'), () => {
     expect(await warnings('instance.locked')).toEqual([])
   })
 })
+
+describe('an app that locks its container before it is healthy', needs('rootless podman'), () => {
+  let net: RunLab
+  const command = ['sh', '-c', 'rm -f /etc/group; mkfifo /etc/group; sleep 9999']
+  const warnings = async (name: string) =>
+    (await net.nas.status()).warnings.filter(({ message }) => message.includes(`${name} in home`))
+
+  async function expectClearedByOneRestart(name: string): Promise<void> {
+    const next = expect.stringContaining('restart the `podman system service`')
+    await expect.poll(() => warnings(name)).toMatchObject([{ code: 'instance.abandoned', next }])
+    net.engines.nas.signalService('SIGTERM')
+    await expect.poll(() => warnings(name)).toEqual([])
+    expect(await net.engines.nas.containers()).toEqual([])
+  }
+
+  beforeAll(async () => {
+    net = await openRunLab()
+  })
+  afterAll(() => net?.[Symbol.asyncDispose]())
+
+  // First, since a machine that has run nothing yet has no other reason to look at its containers.
+  test('is removed by following the advice, when its own machine deploys it', async () => {
+    const interrupt = new AbortController()
+    const outcome = deployGated(net.nas, 'own', { image: 'team/app:1', command }, interrupt.signal).catch(String)
+    await expect.poll(() => warnings('own')).toMatchObject([{ code: 'instance.locked' }])
+    const next = (await warnings('own'))[0]?.next
+    expect(next).toContain('interrupt the command')
+    // Neither would work: the app has no record yet, and a machine needs no grant from itself.
+    expect(next).not.toMatch(/agent (rm|deny)/)
+    interrupt.abort()
+    await outcome
+    await expectClearedByOneRestart('own')
+  })
+
+  test('fails at its deadline, and is named until one restart of Podman’s service has cleared it', async () => {
+    const health = { command: ['false'], intervalMs: 1_000, timeoutMs: 1_000, retries: 3, startMs: 5_000 }
+    const outcome = await deployGated(net.laptop, 'late', { image: 'team/app:1', command, health }).catch(String)
+    expect(outcome).toContain('late did not become healthy')
+    await expectClearedByOneRestart('late')
+  })
+
+  test('is removed by following the advice, when another member deploys it', async () => {
+    const outcome = deployGated(net.pi, 'denied', { image: 'team/app:1', command }).catch(String)
+    const next = expect.stringContaining(`agent deny pi 'run:start denied'`)
+    await expect.poll(() => warnings('denied')).toMatchObject([{ code: 'instance.locked', next }])
+    await says(net.laptop, 'deny', 'pi', 'run:start denied', '--yes')
+    expect(await outcome).toContain('run:start denied')
+    await expectClearedByOneRestart('denied')
+  })
+})

@@ -30,11 +30,12 @@ import type { Podman } from '../../podman/podman.ts'
 import { adoptionHint } from '../wants.ts'
 import { Announcer, INSTANCE_LEASE_MS } from './announcer.ts'
 import type { Assignment, Assignments } from './assignments.ts'
+import { comingWarning } from './coming.ts'
 import { expectLimits, gpuDevices, OWNER_LABEL } from './container-spec.ts'
 import type { Grants } from './grants.ts'
 import { Instance, type InstanceDeps } from './instance.ts'
 import type { InstanceServices } from './instance-services.ts'
-import { LOCKED_MS, lockedWarning, probeContainer } from './locked.ts'
+import { abandonedWarning, LOCKED_MS, lockedWarning, probeContainer } from './locked.ts'
 import type { Replicated } from './replicated.ts'
 import { type Asker, verbsFor } from './rights.ts'
 import { isServing } from './supervisor.ts'
@@ -44,11 +45,9 @@ import { watchContainers } from './watcher.ts'
 
 /** How often Podman's containers are compared with the instances, in case an event was lost. */
 const SWEEP_MS = 30_000
-/** Most apps are healthy sooner. */
-const UNLISTED_MS_MAX = 60_000
 
 export type HostDeps = {
-  network: Pick<ClosedNetwork, 'id' | 'name' | 'nameOf' | 'membership' | 'records' | 'renew' | 'log'>
+  network: Pick<ClosedNetwork, 'id' | 'name' | 'self' | 'nameOf' | 'membership' | 'records' | 'renew' | 'log'>
   podman: Podman
   /** See `ownerOf`. */
   owner: string
@@ -81,6 +80,8 @@ export class Host implements AsyncDisposable {
   #engineFault: string | undefined
   /** The instances whose containers held up the latest sweep. */
   readonly #locked = new Set<Instance>()
+  /** Failed deployments, until a sweep has removed their containers. */
+  readonly #abandoned = new Set<Instance>()
 
   constructor(deps: HostDeps) {
     const { network, podman, owner, supplies, assignments, grants } = deps
@@ -119,7 +120,8 @@ export class Host implements AsyncDisposable {
 
   /** Brings the instances back. Call once the agent serves images. */
   open(): void {
-    const timer = setInterval(() => (this.#isUntidy || this.#instances.size > 0) && this.#sweep(), SWEEP_MS).unref()
+    const isDue = () => this.#isUntidy || this.listWithComing().length > 0
+    const timer = setInterval(() => isDue() && this.#sweep(), SWEEP_MS).unref()
     this.#stack.defer(() => clearInterval(timer))
     this.#watch()
     this.#sweep()
@@ -178,9 +180,14 @@ export class Host implements AsyncDisposable {
         next: `\`agent logs ${name}\` shows its output.`,
       }))
     ailing.push(...this.list().flatMap((one) => this.#lapseWarning(one) ?? []))
-    for (const one of this.listWithComing().filter((one) => this.#locked.has(one)))
+    for (const one of this.list().filter((one) => this.#locked.has(one)))
       ailing.push(lockedWarning(this.#deps.podman, `${one.assignment.name} in ${network}`, this.#idOf(one)))
-    ailing.push(...[...this.#coming].flatMap(([one, since]) => this.#unlistedWarning(one, since) ?? []))
+    for (const [one, since] of this.#coming) {
+      const warning = comingWarning(this.#deps, one, since, this.#locked.has(one))
+      if (warning !== undefined) ailing.push(warning)
+    }
+    for (const name of new Set([...this.#abandoned].map(({ assignment }) => assignment.name)))
+      ailing.push(abandonedWarning(this.#deps.podman, `${name} in ${network}`))
     for (const { assignment, cid, body, supervisor } of this.list().filter(({ supervisor }) => supervisor?.exposure))
       ailing.push({
         code: 'instance.exposed',
@@ -190,22 +197,6 @@ export class Host implements AsyncDisposable {
     if (this.#engineFault === undefined || this.#instances.size === 0) return ailing
     const message = `the instances of ${network} are not supervised: ${this.#engineFault}`
     return [{ code: 'podman.unreachable', message, next: '`agent doctor` shows what to do.' }, ...ailing]
-  }
-
-  /** For a deployment that is still pulling, or waiting for its container to become healthy. It has no record until then. */
-  #unlistedWarning(
-    { assignment: { name, askedBy }, supervisor }: Instance,
-    since: number,
-  ): Required<Warning> | undefined {
-    if (Date.now() - since < UNLISTED_MS_MAX) return undefined
-    const { network } = this.#deps
-    const asker = network.nameOf(askedBy)
-    const state = supervisor === undefined ? 'its memory and services are reserved here' : 'its container runs here'
-    return {
-      code: 'instance.unlisted',
-      message: `${asker} is still deploying ${name} in ${network.name}: ${state}, but \`agent ps\` does not list it yet`,
-      next: `If that is unexpected, \`agent deny ${asker} 'run:start ${name}'\` removes it.`,
-    }
   }
 
   /** For an instance that runs on, or that `adopt` has left stopped. */
@@ -484,6 +475,7 @@ export class Host implements AsyncDisposable {
       throw new AgentError(error.code, error.message, { cause: error, next: advice })
     } finally {
       this.#coming.delete(next)
+      if (next.isAbandoned) this.#abandoned.add(next)
       this.#changed(wanted)
       if (old !== undefined || !this.#isCurrent(next)) this.#sweep()
     }
@@ -659,12 +651,15 @@ export class Host implements AsyncDisposable {
   /** Resolves with whether something is left for later. */
   async #tidy(): Promise<boolean> {
     const { podman, owner, supplies } = this.#deps
+    // Those that fail during this sweep wait for the next.
+    const abandoned = [...this.#abandoned]
     const slow = setTimeout(() => void this.#onSlowSweep(), LOCKED_MS).unref()
     const listing = listContainers(podman, `${OWNER_LABEL}=${owner}`).finally(() => clearTimeout(slow))
     const containers = await untilAborted(listing, this.#stopping.signal)
     this.#locked.clear()
     const running = new Set(containers.flatMap(({ name, isRunning }) => (isRunning ? [name] : [])))
     for (const { name } of containers) if (this.#named(name) === undefined) await removeContainer(podman, name)
+    for (const one of abandoned) this.#abandoned.delete(one)
     for (const instance of this.listWithComing()) {
       const { container, ended } = instance.assignment
       if (!running.has(container)) instance.supervisor?.ended()

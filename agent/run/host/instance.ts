@@ -11,7 +11,7 @@ import type { Assignment } from './assignments.ts'
 import { containerSpec, healthConfig, NS_PER_MS, STOP_SECONDS } from './container-spec.ts'
 import type { Asked, Grants } from './grants.ts'
 import { hostsOf } from './host-gateway.ts'
-import { stopTimedOut } from './locked.ts'
+import { removeUnlessLocked, stopTimedOut } from './locked.ts'
 import { chooseSecretPorts } from './offered-ports.ts'
 import { lastOutput } from './output.ts'
 import { PROGRESS_MS } from './progress.ts'
@@ -42,6 +42,8 @@ export class Instance implements AsyncDisposable {
   readonly replicated: Map<string, Binding>
   /** It gets no new connections, because it is about to stop. */
   isDraining = false
+  /** Its deployment has failed, and its container may still run. */
+  isAbandoned = false
   supervisor: Supervisor | undefined
   readonly #earlier: App | undefined
   readonly #deps: InstanceDeps
@@ -145,7 +147,12 @@ export class Instance implements AsyncDisposable {
     const names = [...preparation.imageVolumes.map(({ name }) => name), ...(this.assignment.imageVolumes ?? [])]
     this.assignment.imageVolumes = [...new Set(names)].slice(0, ITEMS_MAX)
     signal.throwIfAborted()
-    progress.undo.defer(() => removeContainer(podman, spec.name))
+    progress.undo.defer(async () => {
+      if (!this.#hasRun) return await removeContainer(podman, spec.name)
+      this.isAbandoned = !(await removeUnlessLocked(podman, spec.name))
+      if (this.isAbandoned)
+        progress.step('Podman has not removed the container, so it may still run: see `agent status` on that machine')
+    })
     const json = { ...spec, healthconfig: health && healthConfig(health) }
     await podman.call('POST', '/containers/create', { json })
     for (const supply of supplies) await supply.fill?.(preparation, signal)

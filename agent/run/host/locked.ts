@@ -8,7 +8,7 @@
 import { withTimeout } from '../../abort.ts'
 import type { Warning } from '../../api/schemas.ts'
 import { AgentError } from '../../error.ts'
-import type { Container } from '../../podman/containers.ts'
+import { type Container, removeContainer } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
 import { PODMAN_SOCKET, PODMAN_UNIT, RUN_USER } from '../../systemd/podman-units.ts'
 
@@ -34,12 +34,40 @@ export async function probeContainer(
   }
 }
 
+/**
+ * Removes the container of a failed deployment, without waiting for a Podman that hangs on it. A removal that is merely slow is waited for, since
+ * the previous version may need the same ports and volumes. Resolves with whether the container is gone.
+ */
+export async function removeUnlessLocked(podman: Podman, container: string): Promise<boolean> {
+  const signal = withTimeout(LOCKED_MS)
+  const isLocked = await podman.call('GET', `/containers/${container}/json`, { signal }).then(
+    () => false,
+    () => signal.aborted,
+  )
+  const removal = removeContainer(podman, container).then(
+    () => true,
+    () => false,
+  )
+  return !isLocked && (await removal)
+}
+
 /** The removal comes first because it ends the health checks, which would lock the container again. */
 export function lockedWarning(podman: Pick<Podman, 'socket'>, what: string, id: string): Required<Warning> {
+  const next = `If this lasts, run \`agent rm ${id}\`. Once that has failed, ${unlockAdvice(podman)}, which leaves containers running, and run the first command again.`
+  return { ...hangsOn(what), next }
+}
+
+/** For a deployment, which `agent rm` does not know. Its health checks last until it fails. `cancel` says how to end it sooner. */
+export function lockedComingWarning(podman: Pick<Podman, 'socket'>, what: string, cancel: string): Required<Warning> {
+  const next = `If this lasts, wait for its deployment to fail, or ${cancel}. Then ${unlockAdvice(podman)}, which leaves containers running.`
+  return { ...hangsOn(what), next }
+}
+
+export function abandonedWarning(podman: Pick<Podman, 'socket'>, what: string): Required<Warning> {
   return {
-    code: 'instance.locked',
-    message: `Podman hangs on ${what}, so it cannot be stopped, and deployments here may time out`,
-    next: `If this lasts, run \`agent rm ${id}\`. Once that has failed, ${unlockAdvice(podman)}, which leaves containers running, and run the first command again.`,
+    code: 'instance.abandoned',
+    message: `the deployment of ${what} has failed, but Podman has not removed its container, which may still run and hold up other deployments`,
+    next: `If this lasts, ${unlockAdvice(podman)}, which leaves containers running. The agent then removes this one within a minute.`,
   }
 }
 
@@ -54,4 +82,9 @@ export function unlockAdvice({ socket }: Pick<Podman, 'socket'>): string {
   return socket === PODMAN_SOCKET
     ? `run \`sudo systemctl --user -M ${RUN_USER}@ restart ${PODMAN_UNIT}.service\``
     : `restart the \`podman system service\` that listens on ${socket}`
+}
+
+function hangsOn(what: string): Pick<Warning, 'code' | 'message'> {
+  const message = `Podman hangs on ${what}, so it cannot be stopped, and deployments here may time out`
+  return { code: 'instance.locked', message }
 }
