@@ -4,9 +4,9 @@
  */
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { CIRCUIT_PORTS, VPN_PORT } from '../../protocols/vpn/addresses.ts'
-import { decodeProbe, encodeProbe, isRelayedProbe, newNonce, type ProbeKey } from '../../protocols/vpn/probe.ts'
+import { decodeProbe, encodeProbe, isToRecord, newNonce, type ProbeKey } from '../../protocols/vpn/probe.ts'
 import type { DeviceBody } from '../../protocols/vpn/records.ts'
-import { isPublicHost, isUndialable, rangeOf } from '../mesh/addresses.ts'
+import { isUndialable } from '../mesh/addresses.ts'
 import { type Place, placeText } from './net/wanted.ts'
 import type { Circuit } from './settings.ts'
 
@@ -45,7 +45,7 @@ export type Path = {
 
 export type LinkInit = {
   keys: { sending: ProbeKey; receiving: ProbeKey }
-  send: (bytes: Uint8Array, to: Pick<Path, 'place'>) => void
+  send: (bytes: Uint8Array, path: Path) => void
   /** A path has come alive or died. */
   onChange: () => void
   now: () => number
@@ -60,7 +60,7 @@ export class Link {
   readonly #paths = new Map<string, Path>()
   #addresses: readonly string[] = []
   /** The last that the peer has named. It names none just after a start. */
-  #outside: string | undefined
+  #outside: DeviceBody['outside']
   #trafficMs = Number.NEGATIVE_INFINITY
   #calledMs = Number.NEGATIVE_INFINITY
   #awakeSinceMs: number | undefined
@@ -109,10 +109,10 @@ export class Link {
     for (const path of this.#paths.values()) if (!isAlive(path)) Object.assign(path, { misses: 0, askedMs: -Infinity })
   }
 
-  /** Replaces the places from the peer's record. One that still works stays, if the peer may still be there. */
-  offer({ addresses, outside }: Pick<DeviceBody, 'addresses' | 'outside'>): void {
-    this.#outside = outside?.address ?? this.#outside
-    this.#addresses = [...addresses, ...(this.#outside === undefined ? [] : [this.#outside])]
+  /** Replaces the places from the peer's record. One that still works stays. */
+  offer({ addresses, outside = this.#outside }: Pick<DeviceBody, 'addresses' | 'outside'>): void {
+    this.#outside = outside
+    this.#addresses = [...addresses, ...(outside ? [outside.address] : [])]
     const places = [
       ...addresses.map((address) => ({ place: { address, port: VPN_PORT }, kind: 'direct' as const })),
       ...(outside?.port === undefined ? [] : [{ place: outside as Place, kind: 'punched' as const }]),
@@ -124,7 +124,6 @@ export class Link {
       else this.#paths.delete(text)
     }
     for (const { place, kind } of places.toReversed()) this.add(place, { kind, origin: 'record' })
-    for (const path of this.paths) if (path.origin === 'learned' && !this.#mayBeAt(path.place)) this.remove(path)
   }
 
   /** Undefined if there is no room, since only a dead path makes way for another. */
@@ -174,7 +173,7 @@ export class Link {
 
   /** An unanswered nonce is repeated, so that a late answer counts. */
   probe(path: Path): void {
-    path.nonce ??= newNonce({ isRelayed: !isUnrelayed(path) })
+    path.nonce ??= newNonce({ isToRecord: path.origin === 'record' })
     path.askedMs = this.#init.now()
     path.misses++
     const type = this.#isWanted ? 'call' : 'ping'
@@ -196,14 +195,13 @@ export class Link {
       return
     }
     if (probe.type === 'call') this.wake()
-    // A relay could pass a probe on from another place, which would then look like a path without a relay, and outlast the relay's grant.
-    const isRelayed = isRelayedProbe(probe) || this.#mayBeCircuit(from)
-    const isNews = !isRelayed && this.#mayBeAt(from)
-    const path = isNews ? this.add(from, { kind: 'punched', origin: 'learned' }) : this.#paths.get(placeText(from))
-    if (path === undefined && isRelayed) return
-    // A peer that has moved gets its answer before its record arrives.
-    send(encodeProbe(keys.sending, { type: 'pong', nonce: probe.nonce }), path ?? { place: from })
-    if (path === undefined) return
+    const path =
+      isToRecord(probe) && !this.#mayBeCircuit(from)
+        ? this.add(from, { kind: 'punched', origin: 'learned' })
+        : this.#paths.get(placeText(from))
+    // A relay can pass probes on from any place, and anyone can replay one. So a path that both ends have only learned leads through a third party.
+    if (path === undefined || (path.origin === 'learned' && !isToRecord(probe))) return
+    send(encodeProbe(keys.sending, { type: 'pong', nonce: probe.nonce }), path)
     // The peer has just opened the way.
     if (this.#isAwake && !isAlive(path) && now() - path.askedMs >= RETRY_MS.first) this.probe(path)
   }
@@ -212,12 +210,7 @@ export class Link {
     return this.#isWanted || this.#init.now() - this.#calledMs < AWAKE_MS
   }
 
-  /** Anyone who has once seen a probe can replay it, from anywhere. Translation between private networks cannot be foreseen, nor which address of its pool a NAT takes. */
-  #mayBeAt({ address }: Place): boolean {
-    return !isPublicHost(address) || this.#addresses.some((one) => rangeOf(one) === rangeOf(address))
-  }
-
-  /** Older agents do not mark their probes, and a circuit whose setup was given up may still deliver them. */
+  /** A circuit whose setup was given up may still deliver an older agent's probes, and must not pass for a path without a relay. */
   #mayBeCircuit({ address, port }: Place): boolean {
     const isPeers = this.#addresses.includes(address)
     return port >= CIRCUIT_PORTS.first && port <= CIRCUIT_PORTS.last && !isPeers

@@ -78,7 +78,7 @@ export class Peer implements Disposable {
       this.#flush()
       init.onChange()
     }
-    const send = (bytes: Uint8Array, path: Pick<Path, 'place'>) => this.#send(bytes, path)
+    const send = (bytes: Uint8Array, path: Path) => this.#send(bytes, path)
     this.link = new Link({ keys: init.keys, send, onChange, now: () => performance.now() })
     const place = { address: WIREGUARD.address, port: socket.address().port }
     this.#mesh = this.link.add(place, { kind: 'mesh', origin: 'mesh' }) as Path
@@ -203,7 +203,7 @@ export class Peer implements Disposable {
     if (path !== undefined) for (const bytes of this.#waiting.splice(0)) this.#send(bytes, path)
   }
 
-  #send(bytes: Uint8Array, path: Pick<Path, 'place'>): void {
+  #send(bytes: Uint8Array, path: Path): void {
     if (path === this.#mesh) this.#stream?.send(bytes)
     else this.#init.send(bytes, path.place)
   }

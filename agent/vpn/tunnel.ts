@@ -2,6 +2,7 @@
  * The VPN while it is up: keeps the helper's state in line with records and grants, and WireGuard's endpoints on the best paths. Disposing
  * of it changes nothing on the machine, so the tunnel goes on while the agent restarts.
  */
+import { isDeepStrictEqual } from 'node:util'
 import { hexOf } from '../../protocols/hex.ts'
 import { CIRCUIT_LEASE_MS, decodeVpnRequest, MESSAGE_BYTES_MAX } from '../../protocols/vpn/exchange.ts'
 import { PROBE_ID_AT, probeIdOf, probeKeys, publicKeyOf } from '../../protocols/vpn/probe.ts'
@@ -25,6 +26,7 @@ import { connectNet, type Net } from './net/client.ts'
 import { type Endpoints, HOLES_MAX, ITEMS_MAX, type NetStatus, placeText, type Wanted } from './net/wanted.ts'
 import { Peer, SETTLED_MS } from './peer.ts'
 import { breadthOf, contestedAddresses, type Joined, planOf, type Route, routesOf } from './plan.ts'
+import { Roaming } from './roaming.ts'
 import type { Paths, Settings } from './settings.ts'
 import { hasPublicIpv4, interfaceAddresses, SharedPort } from './shared-port.ts'
 import type { Device, Site } from './site.ts'
@@ -67,6 +69,7 @@ export class Tunnel implements AsyncDisposable {
   /** The networks that are closed because their rules are too large, and those with routes that were left out. */
   readonly overloaded = new Map<Site, { policy: unknown; sinceMs: number }>()
   readonly lackingRoutes = new Set<Site>()
+  readonly roaming = new Roaming<Peer>()
   /** The helper's latest. */
   status: NetStatus | undefined
   /** Why the helper's state may not be what it should. */
@@ -86,6 +89,7 @@ export class Tunnel implements AsyncDisposable {
   #next: Promise<void> | undefined
   /** What the helper was last told. */
   #told = ''
+  #toldSources: Wanted['sources']
   #lookedMs = 0
   #plannedMs = Number.NEGATIVE_INFINITY
 
@@ -244,12 +248,13 @@ export class Tunnel implements AsyncDisposable {
     let status = await this.#net.status()
     if (status.engine === undefined) this.#told = ''
     const isDue = performance.now() - this.#plannedMs > PLAN_MS || status.allowed.join() !== this.status?.allowed.join()
-    const isPlanning = isDue || this.#told === ''
+    const isPlanning = isDue || this.#told === '' || !isDeepStrictEqual(this.#sources(), this.#toldSources)
     if (isPlanning) {
       this.#plannedMs = performance.now()
       status = (await this.#tell(status.allowed)) ?? status
     }
     this.#observe(status)
+    for (const peer of this.peers.values()) this.roaming.check(peer)
     const endpoints = this.#endpoints()
     if (endpoints.length > 0) this.#observe(await this.#net.setEndpoints(endpoints))
     if (isPlanning) this.#record(status.allowed)
@@ -285,6 +290,13 @@ export class Tunnel implements AsyncDisposable {
       const place = best?.place ?? (isStale ? peer.meshPlace : endpoint)
       return peer.status === undefined || (endpoint && placeText(endpoint) === placeText(place)) ? [] : [{ key, place }]
     })
+  }
+
+  #sources(): Wanted['sources'] {
+    const { networks } = this.#deps.settings.choices
+    const keys = new Set(Object.values(networks).flatMap(({ guests }) => guests.map(({ key }) => key)))
+    const guests = this.status?.peers.flatMap(({ key, endpoint }) => (endpoint && keys.has(key) ? endpoint : []))
+    return this.roaming.sources(this.peers.values(), guests ?? [])
   }
 
   #hasPeer(peerId: string, key: Uint8Array): boolean {
@@ -392,6 +404,7 @@ export class Tunnel implements AsyncDisposable {
     const plan = planOf(joined, choices, chosen)
     if ('overBudget' in plan) return plan
     const meshPorts = new Map(this.peers.values().map(({ key, meshPlace }) => [key, meshPlace.port]))
+    this.#toldSources = this.#sources()
     return {
       privateKey: settings.privateKey(),
       probePort: this.#port.number,
@@ -405,6 +418,7 @@ export class Tunnel implements AsyncDisposable {
       )
         .flatMap(({ one }) => one.hole ?? [])
         .slice(0, HOLES_MAX),
+      ...(this.#toldSources && { sources: this.#toldSources }),
       circuits: this.#circuits.relayed().map(({ sides }) => sides),
     }
   }

@@ -11,7 +11,7 @@ import { hidesService, isServiceName, takesName } from '../routing/member-names.
 import type { GuestRequest, GuestView, RouteView, VpnStatus } from './api.ts'
 import { DEVICES_MAX } from './chosen-devices.ts'
 import { allows } from './net/allowed.ts'
-import type { PeerStatus } from './net/wanted.ts'
+import { type PeerStatus, type Place, placeText } from './net/wanted.ts'
 import { diversionChecks, firewallChecks, managerChecks } from './obstacles.ts'
 import type { Peer } from './peer.ts'
 import { guestOf, mayExitAt, routesOf } from './plan.ts'
@@ -123,6 +123,8 @@ export function warningsOf({ tunnel, fault, choices: { exit } }: Vpn): Warning[]
       message: `the VPN has room for ${DEVICES_MAX} devices in all networks, so some members of ${network} cannot reach this machine through it`,
       next: `Look for members that you do not know, and who admitted them: agent member ls --network ${network}`,
     })
+  const { abuse } = tunnel.roaming
+  if (abuse !== undefined) warnings.push(divertedWarning(abuse, [...tunnel.peers.values()]))
   if (tunnel.status.isExitCutOff)
     warnings.push({
       code: 'vpn.exit_cut_off',
@@ -136,6 +138,15 @@ export function warningsOf({ tunnel, fault, choices: { exit } }: Vpn): Warning[]
       next: '`agent vpn status --json` shows which. One of them needs to join again with a new key.',
     })
   return warnings
+}
+
+function divertedWarning({ peer, place }: { peer: Peer; place: Place }, peers: readonly Peer[]): Warning {
+  const owner = peers.find(({ link }) => link.paths.some((path) => placeText(path.place) === placeText(place)))
+  const message = `someone at ${placeText(place)} has diverted encrypted VPN packets for ${peer.site.nameOf(peer.peerId)}`
+  const next = owner
+    ? `That place belongs to ${owner.site.nameOf(owner.peerId)}, or to a relay on its path. If this lasts, revoke that member.`
+    : 'The agent blocks that now. Until this warning ends, members whose agents are down may be cut off.'
+  return { code: 'vpn.diverted', message, next }
 }
 
 export function checksOf({ tunnel }: Vpn): Check[] {

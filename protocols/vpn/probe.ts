@@ -11,8 +11,8 @@ import {
 import { hexOf } from '../hex.ts'
 
 const NONCE_BYTES = 12
-/** How the nonce of a probe over a circuit or the mesh begins. */
-const RELAYED = Buffer.from('rlay')
+/** How the nonce begins unless the probe goes to a place from the receiver's record. */
+const INDIRECT = Buffer.from('indr')
 export const PROBE_MAGIC = Buffer.from('unv1')
 const ID_BYTES = 8
 const MAC_BYTES = 16
@@ -57,15 +57,15 @@ export function probeKeys(
   return { sending: derive(own.node, peer.node), receiving: derive(peer.node, own.node) }
 }
 
-export function newNonce({ isRelayed }: { isRelayed: boolean }): Uint8Array {
+export function newNonce({ isToRecord }: { isToRecord: boolean }): Uint8Array {
   const nonce = randomBytes(NONCE_BYTES)
-  if (isRelayed) nonce.set(RELAYED)
+  if (!isToRecord) nonce.set(INDIRECT)
   return nonce
 }
 
-/** Whether its sender says that it goes over a circuit or the mesh. */
-export function isRelayedProbe({ nonce }: Probe): boolean {
-  return RELAYED.equals(nonce.subarray(0, RELAYED.byteLength))
+/** Whether it was sent to a place from the receiver's record. Older agents say so of every probe. */
+export function isToRecord({ nonce }: Probe): boolean {
+  return !INDIRECT.equals(nonce.subarray(0, INDIRECT.byteLength))
 }
 
 export function encodeProbe(key: ProbeKey, { type, nonce }: Probe): Uint8Array {

@@ -595,6 +595,29 @@ describe('a VPN behind symmetric NAT', NEEDS, () => {
   })
 })
 
+test('takes WireGuard’s packets only from paths once they keep coming from elsewhere', NEEDS, async () => {
+  using nat = NatLab.make()
+  await using net = await openVpnLab({ gate: nat.relay, attic: nat.addHost('attic', 'public', '45.10.0.11') })
+  await net.shell('attic', 'ip address add 2001:db8::11/64 dev eth0 nodad')
+  await net.up()
+  await net.whenPath('attic', 'gate', 'direct')
+  const { address } = await net.addressOf('gate')
+  await expect.poll(() => net.pings('attic', address)).toBe(true)
+  // Stands for a former relay that sends data which it has kept back. The probes go on as before.
+  const rules = `table ip thief {
+    chain leaving { type filter hook output priority -305; udp sport 7480 @th,64,32 0x04000000 udp sport set 5555; }
+    chain arriving { type filter hook prerouting priority -305; udp dport 5555 udp dport set 7480; }
+  }`
+  await net.shell('attic', `echo '${rules}' | nft -f -`)
+  await expect.poll(() => net.pings('attic', address)).toBe(false)
+  await expect
+    .poll(async () => (await net.status('gate')).warnings.map(({ message }) => message))
+    .toEqual(['someone at 45.10.0.11:5555 has diverted encrypted VPN packets for attic'])
+  await net.shell('attic', 'nft delete table ip thief')
+  await expect.poll(() => net.pings('attic', address)).toBe(true)
+  expect(await net.output('gate', 'nft list chain inet undernet arriving')).toContain('2001:db8::11 . 7480')
+})
+
 describe('a VPN in two networks', NEEDS, () => {
   const grant = (from: string, allow: string[]) =>
     `[[grants]]\nfrom = "${from}"\nto = "*"\nallow = ${JSON.stringify(allow)}\n`

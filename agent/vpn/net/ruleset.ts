@@ -5,7 +5,7 @@ import { PROBE_MAGIC } from '../../../protocols/vpn/probe.ts'
 import { METADATA } from '../../cloud-metadata.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
 import { CONTAINER_DEVICES, MARK, TABLE } from './names.ts'
-import type { Ports, Wanted } from './wanted.ts'
+import type { Place, Ports, Wanted } from './wanted.ts'
 
 /** nft needs about fifty times as much memory, and the helper's unit has 1 GiB. */
 export const RULESET_BYTES_MAX = 8 * 1024 * 1024
@@ -90,7 +90,7 @@ export function rulesetOf(wanted: Wanted, { ways, forwarding, containerUids }: M
  * Lets the agent's probes use WireGuard's port, and WireGuard use punched holes. Ports are rewritten without state, outside of what connection
  * tracking and other firewalls see: for them there is one flow, which the probes have opened.
  */
-function sharedPort({ holes, probePort }: Wanted): string[] {
+function sharedPort({ holes, probePort, sources }: Wanted): string[] {
   const leaving = holes.map(
     ({ address, port, localPort }) =>
       `udp sport ${VPN_PORT} ip daddr ${address} udp dport ${port} udp sport set ${localPort}`,
@@ -108,7 +108,20 @@ function sharedPort({ holes, probePort }: Wanted): string[] {
       'iifname "lo" accept',
       ...arriving,
       `udp dport ${VPN_PORT} iifname != ${TUNNEL} @th,64,32 != ${set(WIREGUARD)} udp dport set ${probePort}`,
+      ...(sources === undefined ? [] : onlyFrom(sources)),
     ]),
+  ]
+}
+
+/** WireGuard refuses an initiation that is older than the last, so one that was kept back is useless. */
+function onlyFrom(sources: readonly Place[]): string[] {
+  const byFamily = Map.groupBy(sources, ({ address }) => (isIPv4(address) ? 'ip' : 'ip6'))
+  return [
+    ...byFamily.entries().map(([family, places]) => {
+      const elements = places.map(({ address, port }) => `${address} . ${port}`)
+      return `udp dport ${VPN_PORT} ${family} saddr . udp sport ${set(elements)} accept`
+    }),
+    `udp dport ${VPN_PORT} @th,64,32 != ${WIREGUARD[0]} drop`,
   ]
 }
 

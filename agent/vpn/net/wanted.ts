@@ -81,6 +81,8 @@ export const wanted = z.strictObject({
   guests: list(z.strictObject({ from: z.ipv4(), to: list(z.ipv4()).max(PEERS_MAX), ports })).max(ITEMS_MAX),
   /** Datagrams between WireGuard's port and this place use `localPort`. */
   holes: list(place4.extend({ localPort: agentPort })).max(HOLES_MAX),
+  /** If present, WireGuard's packets from other places are dropped, except those that begin a handshake. */
+  sources: list(place).max(ITEMS_MAX).exactOptional(),
   /** What arrives from one side at its port goes to the other side. */
   circuits: list(z.tuple([side, side])).max(CIRCUITS_MAX),
   /** The addresses of this machine's containers in VPCs. */

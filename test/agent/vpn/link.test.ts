@@ -7,21 +7,17 @@ import { RELAYS_MAX } from '../../../protocols/vpn/exchange.ts'
 import { encodeProbe } from '../../../protocols/vpn/probe.ts'
 
 const keyOf = (byte: number) => ({ id: new Uint8Array(8).fill(byte), secret: new Uint8Array(32).fill(byte) })
-const placeOf = (port: number) => ({ address: '10.0.0.1', port })
+const placeOf = (port: number) => ({ address: '192.0.2.1', port })
 
 /** Two links with a direct path on port 1 and a carried one on port 2. */
 function pair() {
-  const world = {
-    nowMs: 0,
-    cut: new Set<number>(),
-    sent: 0,
-    onSend: (_bytes: Uint8Array, _side: number, _port: number): unknown => undefined,
-  }
+  const world = { nowMs: 0, cut: new Set<number>(), sent: 0, forward: new Map<number, number>() }
   const links: Link[] = [0, 1].map((side) => {
-    const send = (bytes: Uint8Array, { place }: Pick<Path, 'place'>) => {
+    const send = (bytes: Uint8Array, { place }: Path) => {
       world.sent++
-      world.onSend(bytes, side, place.port)
       if (!world.cut.has(place.port)) links[1 - side]?.receive(bytes, place)
+      const from = world.forward.get(place.port)
+      if (from !== undefined) links[1 - side]?.receive(bytes, placeOf(from))
     }
     const keys = { sending: keyOf(side), receiving: keyOf(1 - side) }
     const link = new Link({ keys, send, onChange: () => undefined, now: () => world.nowMs })
@@ -83,22 +79,33 @@ describe('a link', () => {
   it('does not take a probe that a relay passes on from another place for a path without a relay', () => {
     const { world, near, far, pass } = pair()
     world.cut.add(1)
-    world.onSend = (bytes, side, port) => port === 2 && (side === 0 ? far : near).receive(bytes, placeOf(3))
+    world.forward.set(2, 3)
     pass(2_000, { isBusy: true })
     expect([near.best?.kind, near.paths.length, far.paths.length]).toEqual(['carried', 2, 2])
   })
 
-  it('learns a public place only near the peer’s addresses, and forgets it with them', () => {
-    const { world, near } = pair()
-    const learned = () => near.paths.flatMap(({ origin, place }) => (origin === 'learned' ? place.address : []))
-    const ping = encodeProbe(keyOf(1), { type: 'ping', nonce: new Uint8Array(12) })
-    near.offer({ addresses: [], outside: { address: '45.10.0.1' } })
-    for (const address of ['45.10.0.2', '45.66.0.1', '192.168.1.1']) near.receive(ping, { address, port: 9 })
-    expect([learned(), world.sent]).toEqual([['45.10.0.2', '192.168.1.1'], 3])
+  it('gets no path from someone who replays a ping to each end, and forwards what follows', () => {
+    const { world, near, far, pass } = pair()
+    world.cut.add(1)
+    pass(500, { isBusy: true })
+    near.receive(encodeProbe(keyOf(1), { type: 'ping', nonce: new Uint8Array(12) }), placeOf(3))
+    far.receive(encodeProbe(keyOf(0), { type: 'ping', nonce: new Uint8Array(12) }), placeOf(3))
+    pass(5_000, { isBusy: true })
+    expect([near.best?.kind, far.best?.kind]).toEqual(['carried', 'carried'])
+  })
+
+  it('learns the place of a peer that only it can name, and loses it when neither record has it', () => {
+    const { near, far, pass } = pair()
+    const state = () =>
+      [near, far].map((link) => link.paths.find(({ place }) => place.port === 3)?.aliveSinceMs !== undefined)
+    near.offer({ addresses: [], outside: placeOf(3) })
+    pass(1_000, { isBusy: true })
     near.offer({ addresses: [] })
-    expect(learned()).toEqual(['45.10.0.2', '192.168.1.1'])
-    near.offer({ addresses: [], outside: { address: '45.20.0.1' } })
-    expect(learned()).toEqual(['192.168.1.1'])
+    pass(30_000, { isBusy: true })
+    expect(state()).toEqual([true, true])
+    near.offer({ addresses: [], outside: { address: '192.0.2.9' } })
+    pass(30_000, { isBusy: true })
+    expect(state()).toEqual([false, false])
   })
 
   it('keeps few paths, and those that work, when a ping is replayed from a thousand places', () => {
