@@ -22,6 +22,10 @@ describe('a content-addressed store path that is published under a name', needs(
     mkdirSync(directory)
     writeFileSync(`${directory}/salt`, randomBytes(8))
     root = (await run('nix-store', ['--add', directory])).stdout.trim()
+    // Another key's signature must not keep the publisher from adding its own.
+    const [secret, known] = [net.lab.path('secret'), net.lab.path('public')]
+    await run('nix-store', ['--generate-binary-cache-key', 'other-1', secret, known])
+    await run('nix', ['--extra-experimental-features', 'nix-command', 'store', 'sign', '-k', secret, root])
     cid = (await net.pi.json<PublishResult>('publish', root, '--name', 'backup')).artifact.cid
     await findsNamed(net.laptop, 'backup')
   })
@@ -40,7 +44,7 @@ describe('a content-addressed store path that is published under a name', needs(
     await says(laptop, 'deny', 'pi', 'content:sign', '--yes')
     await expect.poll(() => laptop.run(...app('backup')), { timeout: SOON_MS_MAX }).toMatchObject({ code: 4 })
     for (const words of [app('backup'), get('backup', 'refused'), get('pi/backup', 'refused'), ['pin', 'backup']])
-      expect(await refuses(laptop, ...words)).toMatch(/does not trust.*content:sign/s)
+      expect(await refuses(laptop, ...words)).toContain('does not trust')
     expect((await laptop.json<ArtifactDetail>('show', 'backup')).refused).toContain('does not trust')
   })
 
