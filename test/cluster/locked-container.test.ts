@@ -96,4 +96,22 @@ describe('an app that locks its container before it is healthy', needs('rootless
     expect(await outcome).toContain('run:start denied')
     await expectClearedByOneRestart('denied')
   })
+
+  test('keeps the previous version away from its volume until it is gone', async () => {
+    const writing = (letter: string) => `trap exit TERM; while :; do printf ${letter} >> /data/log; sleep 0.2; done`
+    const health = { command: ['true'], intervalMs: 1_000, timeoutMs: 1_000, retries: 3, startMs: 5_000 }
+    const app = { image: 'team/app:1', volumes: [{ name: 'db', path: '/data' }], health }
+    await deployGated(net.laptop, 'db', { ...app, command: ['sh', '-c', writing('a')] })
+    const hanging = ['sh', '-c', `rm -f /etc/group; mkfifo /etc/group; ${writing('b')}`]
+    const update = deployGated(net.laptop, 'db', {
+      ...app,
+      command: hanging,
+      health: { ...health, command: ['false'] },
+    })
+    await expect(update).rejects.toThrow('did not become healthy')
+    net.engines.nas.signalService('SIGTERM')
+    const log = async () => (await net.laptop.run('exec', 'db', '--', 'cat', '/data/log')).stdout
+    await expect.poll(log).toMatch(/a$/)
+    expect(await log()).toMatch(/^a+b+a+$/)
+  })
 })

@@ -91,6 +91,7 @@ export class Host implements AsyncDisposable {
       owner,
       supplies,
       grants,
+      abandoned: this.#abandoned,
       store: (instance) => {
         try {
           if (this.#isCurrent(instance)) assignments.put(network.id, instance.assignment)
@@ -475,7 +476,6 @@ export class Host implements AsyncDisposable {
       throw new AgentError(error.code, error.message, { cause: error, next: advice })
     } finally {
       this.#coming.delete(next)
-      if (next.isAbandoned) this.#abandoned.add(next)
       this.#changed(wanted)
       if (old !== undefined || !this.#isCurrent(next)) this.#sweep()
     }

@@ -1,5 +1,6 @@
 /** One instance on this node: an assignment, its container, and the supervisor while it is meant to run. */
 
+import { setTimeout as delay } from 'node:timers/promises'
 import { manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { type App, decodeApp, ITEMS_MAX, servicesOf, sourceText } from '../../../protocols/run/app.ts'
 import type { InstanceBody } from '../../../protocols/run/instance.ts'
@@ -22,6 +23,8 @@ import type { Binding, Preparation, Supplied, Supply } from './supply.ts'
 const STOPPED_MS_MAX = 60_000
 /** For those who follow the log to read its end, before the container is removed. */
 const FOLLOWERS_MS_MAX = 10_000
+/** Between two looks at whether an abandoned container still has a volume. */
+const HELD_MS = 1_000
 /** Docker's, for what an image's health check leaves open. */
 const IMAGE_HEALTH = { intervalMs: 30_000, timeoutMs: 30_000, retries: 3 }
 
@@ -30,6 +33,8 @@ export type InstanceDeps = {
   owner: string
   supplies: readonly Supply[]
   grants: Pick<Grants, 'expect' | 'expectOfAuthors'>
+  /** Failed deployments whose containers may still run. */
+  abandoned: Set<Instance>
   /** Stores an assignment that has changed by itself. Never throws. */
   store: (instance: Instance) => void
   onChange: (instance: Instance) => void
@@ -42,8 +47,6 @@ export class Instance implements AsyncDisposable {
   readonly replicated: Map<string, Binding>
   /** It gets no new connections, because it is about to stop. */
   isDraining = false
-  /** Its deployment has failed, and its container may still run. */
-  isAbandoned = false
   supervisor: Supervisor | undefined
   readonly #earlier: App | undefined
   readonly #deps: InstanceDeps
@@ -149,9 +152,11 @@ export class Instance implements AsyncDisposable {
     signal.throwIfAborted()
     progress.undo.defer(async () => {
       if (!this.#hasRun) return await removeContainer(podman, spec.name)
-      this.isAbandoned = !(await removeUnlessLocked(podman, spec.name))
-      if (this.isAbandoned)
-        progress.step('Podman has not removed the container, so it may still run: see `agent status` on that machine')
+      if (await removeUnlessLocked(podman, spec.name)) return
+      this.#deps.abandoned.add(this)
+      progress.step(
+        'Podman has not removed the container, so nothing else can use its volumes yet: see `agent status` on that machine',
+      )
     })
     const json = { ...spec, healthconfig: health && healthConfig(health) }
     await podman.call('POST', '/containers/create', { json })
@@ -239,6 +244,9 @@ export class Instance implements AsyncDisposable {
         throw error
       }
     }
+    // Two versions of a database must never write to the same files.
+    const isHeld = (name: string) => this.#deps.abandoned.values().some(({ volumes }) => volumes.includes(name))
+    while (this.volumes.some(isHeld)) await delay(HELD_MS, undefined, { signal })
     for (const supply of supplies) await supply.beforeStart?.(this.supplied, signal)
     signal.throwIfAborted()
     const hadRun = this.#hasRun

@@ -66,7 +66,7 @@ export function lockedComingWarning(podman: Pick<Podman, 'socket'>, what: string
 export function abandonedWarning(podman: Pick<Podman, 'socket'>, what: string): Required<Warning> {
   return {
     code: 'instance.abandoned',
-    message: `the deployment of ${what} has failed, but Podman has not removed its container, which may still run and hold up other deployments`,
+    message: `the deployment of ${what} has failed, but Podman has not removed its container, which may still run, hold up other deployments, and keep apps with the same volumes from starting`,
     next: `If this lasts, ${unlockAdvice(podman)}, which leaves containers running. The agent then removes this one within a minute.`,
   }
 }
