@@ -1,4 +1,5 @@
 /** An app whose /etc/passwd is a FIFO makes Podman hang on its container. See agent/run/host/locked.ts. */
+import { readFileSync } from 'node:fs'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { needs } from '../needs.ts'
 import { says } from './members.ts'
@@ -102,6 +103,8 @@ describe('an app that locks its container before it is healthy', needs('rootless
     const health = { command: ['true'], intervalMs: 1_000, timeoutMs: 1_000, retries: 3, startMs: 5_000 }
     const app = { image: 'team/app:1', volumes: [{ name: 'db', path: '/data' }], health }
     await deployGated(net.laptop, 'db', { ...app, command: ['sh', '-c', writing('a')] })
+    const [{ Mountpoint = '' } = {}] = await net.engines.nas.api.call<{ Mountpoint?: string }[]>('GET', '/volumes/json')
+    const log = () => readFileSync(`${Mountpoint}/log`, 'utf8')
     const hanging = ['sh', '-c', `rm -f /etc/group; mkfifo /etc/group; ${writing('b')}`]
     const update = deployGated(net.laptop, 'db', {
       ...app,
@@ -109,9 +112,11 @@ describe('an app that locks its container before it is healthy', needs('rootless
       health: { ...health, command: ['false'] },
     })
     await expect(update).rejects.toThrow('did not become healthy')
+    // The failed version goes on writing for long enough that the previous one could have started.
+    const { length } = log()
+    await expect.poll(() => log().length).toBeGreaterThan(length + 25)
     net.engines.nas.signalService('SIGTERM')
-    const log = async () => (await net.laptop.run('exec', 'db', '--', 'cat', '/data/log')).stdout
-    await expect.poll(log).toMatch(/a$/)
-    expect(await log()).toMatch(/^a+b+a+$/)
+    await expect.poll(log).toMatch(/a{5}$/)
+    expect(log()).toMatch(/^a+b+a+$/)
   })
 })

@@ -652,7 +652,7 @@ export class Host implements AsyncDisposable {
   async #tidy(): Promise<boolean> {
     const { podman, owner, supplies } = this.#deps
     // Those that fail during this sweep wait for the next.
-    const abandoned = [...this.#abandoned]
+    const abandoned = [...this.#abandoned].filter((one) => !this.#coming.has(one))
     const slow = setTimeout(() => void this.#onSlowSweep(), LOCKED_MS).unref()
     const listing = listContainers(podman, `${OWNER_LABEL}=${owner}`).finally(() => clearTimeout(slow))
     const containers = await untilAborted(listing, this.#stopping.signal)
