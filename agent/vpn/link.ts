@@ -120,8 +120,8 @@ export class Link {
     const offered = new Set(places.map(({ place }) => placeText(place)))
     for (const [text, path] of this.#paths) {
       if (path.origin !== 'record' || offered.has(text)) continue
-      if (isAlive(path)) path.origin = 'learned'
-      else this.#paths.delete(text)
+      if (isAlive(path) && this.#makeRoom('learned')) path.origin = 'learned'
+      else this.remove(path)
     }
     for (const { place, kind } of places.toReversed()) this.add(place, { kind, origin: 'record' })
   }
@@ -130,12 +130,7 @@ export class Link {
   add(place: Place, fields: Pick<Path, 'kind' | 'origin' | 'circuit'>): Path | undefined {
     const known = this.#paths.get(placeText(place))
     if (known !== undefined) return fields.origin === 'learned' ? known : Object.assign(known, fields)
-    const alike = this.paths.filter(({ origin }) => origin === fields.origin)
-    if (fields.origin !== 'record' && alike.length >= EXTRA_PATHS_MAX) {
-      const dead = alike.find((one) => !isAlive(one))
-      if (dead === undefined) return undefined
-      this.remove(dead)
-    }
+    if (fields.origin !== 'record' && !this.#makeRoom(fields.origin)) return undefined
     const fresh = { aliveSinceMs: undefined, rttMs: undefined, misses: 0, askedMs: -Infinity, nonce: undefined }
     const path = { ...fields, ...fresh, place }
     this.#paths.set(placeText(place), path)
@@ -173,7 +168,10 @@ export class Link {
 
   /** An unanswered nonce is repeated, so that a late answer counts. */
   probe(path: Path): void {
-    path.nonce ??= newNonce({ isToRecord: path.origin === 'record' })
+    const isRecords = path.origin === 'record'
+    // Its origin may have changed since.
+    if (path.nonce === undefined || isToRecord({ nonce: path.nonce }) !== isRecords)
+      path.nonce = newNonce({ isToRecord: isRecords })
     path.askedMs = this.#init.now()
     path.misses++
     const type = this.#isWanted ? 'call' : 'ping'
@@ -204,6 +202,14 @@ export class Link {
     send(encodeProbe(keys.sending, { type: 'pong', nonce: probe.nonce }), path)
     // The peer has just opened the way.
     if (this.#isAwake && !isAlive(path) && now() - path.askedMs >= RETRY_MS.first) this.probe(path)
+  }
+
+  #makeRoom(origin: Path['origin']): boolean {
+    const alike = this.paths.filter((one) => one.origin === origin)
+    if (alike.length < EXTRA_PATHS_MAX) return true
+    const dead = alike.find((one) => !isAlive(one))
+    if (dead !== undefined) this.remove(dead)
+    return dead !== undefined
   }
 
   get #isAwake(): boolean {

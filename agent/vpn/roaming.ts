@@ -3,7 +3,7 @@
  * back can send them from anywhere, and gets new ones to keep each time. Always restricting the sources would cut off peers whose agents are down.
  */
 import { isIPv4 } from 'node:net'
-import type { Link } from './link.ts'
+import { isAlive, type Link, type Path } from './link.ts'
 import { ITEMS_MAX, type Place, placeText } from './net/wanted.ts'
 
 /** An honest peer that has moved probes from its new place within a second. */
@@ -43,17 +43,23 @@ export class Roaming<Peer extends Linked> {
   /** Where WireGuard's packets may come from; undefined if from anywhere. `guests` are their present endpoints, which a handshake still changes. */
   sources(peers: Iterable<Peer>, guests: readonly Place[]): Place[] | undefined {
     if (this.abuse === undefined) return undefined
-    const paths = [...peers].flatMap(({ link }) => link.paths.filter(({ kind }) => kind !== 'mesh'))
-    // Those that have ever answered come first.
-    const { answered = [], silent = [] } = Object.groupBy(paths, ({ rttMs }) =>
-      rttMs === undefined ? 'silent' : 'answered',
-    )
-    const places = [...guests, ...[...answered, ...silent].map(({ place }) => place)]
+    // Each peer's best place comes before any other's second, so that none can crowd out another.
+    const ranked = [...peers].flatMap(({ link }) => placesOf(link).map((place, rank) => ({ place, rank })))
+    const places = [...guests, ...ranked.sort((a, b) => a.rank - b.rank).map(({ place }) => place)]
     return places
       .filter(isListable)
       .slice(0, ITEMS_MAX)
       .sort((a, b) => placeText(a).localeCompare(placeText(b)))
   }
+}
+
+/** The one in use, then those that work. */
+function placesOf({ paths, endpoint }: Linked['link']): Place[] {
+  const isInUse = ({ place }: Path) => endpoint !== undefined && placeText(place) === placeText(endpoint)
+  return paths
+    .filter(({ kind }) => kind !== 'mesh')
+    .sort((a, b) => +isInUse(b) - +isInUse(a) || +isAlive(b) - +isAlive(a))
+    .map(({ place }) => place)
 }
 
 /** Members choose their places, and one that the helper or nft refuses would close the VPN. */

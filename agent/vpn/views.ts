@@ -144,8 +144,8 @@ function divertedWarning({ peer, place }: { peer: Peer; place: Place }, peers: r
   const owner = peers.find(({ link }) => link.paths.some((path) => placeText(path.place) === placeText(place)))
   const message = `someone at ${placeText(place)} has diverted encrypted VPN packets for ${peer.site.nameOf(peer.peerId)}`
   const next = owner
-    ? `That place belongs to ${owner.site.nameOf(owner.peerId)}, or to a relay on its path. If this lasts, revoke that member.`
-    : 'The agent blocks that now. Until this warning ends, members whose agents are down may be cut off.'
+    ? `That place belongs to ${owner.site.nameOf(owner.peerId)} or its relay, though it can be forged. If this lasts, check both members, and revoke the one that you distrust.`
+    : 'The agent blocks that place now. Until this warning ends, members whose agents are down may be cut off. If it keeps returning, check that member too.'
   return { code: 'vpn.diverted', message, next }
 }
 

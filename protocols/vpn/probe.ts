@@ -64,7 +64,7 @@ export function newNonce({ isToRecord }: { isToRecord: boolean }): Uint8Array {
 }
 
 /** Whether it was sent to a place from the receiver's record. Older agents say so of every probe. */
-export function isToRecord({ nonce }: Probe): boolean {
+export function isToRecord({ nonce }: Pick<Probe, 'nonce'>): boolean {
   return !INDIRECT.equals(nonce.subarray(0, INDIRECT.byteLength))
 }
 

@@ -106,6 +106,18 @@ describe('a link', () => {
     near.offer({ addresses: [], outside: { address: '192.0.2.9' } })
     pass(30_000, { isBusy: true })
     expect(state()).toEqual([false, false])
+    near.offer({ addresses: [], outside: placeOf(3) })
+    pass(90_000, { isBusy: true })
+    expect(state()).toEqual([true, true])
+  })
+
+  it('keeps few of the places that a peer’s record has named', () => {
+    const { near, far, pass } = pair()
+    for (let port = 10; port < 30; port++) {
+      for (const link of [near, far]) link.offer({ addresses: [], outside: placeOf(port) })
+      pass(500, { isBusy: true })
+    }
+    expect(near.paths.length).toBe(5)
   })
 
   it('keeps few paths, and those that work, when a ping is replayed from a thousand places', () => {

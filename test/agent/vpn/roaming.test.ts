@@ -36,3 +36,18 @@ it('lets a peer roam now and then, and whenever its agent does not answer', () =
   link.isInDoubt = true
   expect(look(10, 1_000)).toBeUndefined()
 })
+
+it('leaves each peer a place, however many the others have', () => {
+  const peerAt = (address: string, count: number) => {
+    const paths = Array.from(
+      { length: count },
+      (_, nth) => ({ kind: 'direct', place: { address, port: nth + 1 } }) as Path,
+    )
+    return { link: { paths, endpoint: { address, port: 9_999 }, isInDoubt: false } }
+  }
+  const crowd = Array.from({ length: 1_000 }, (_, nth) => peerAt(`10.0.${nth >> 8}.${nth & 255}`, 15))
+  const honest = peerAt(known.address, 1)
+  const roaming = new Roaming<typeof honest>()
+  for (let nth = 0; nth < 3; nth++) roaming.check(honest)
+  expect(roaming.sources([...crowd, honest], [])).toContainEqual(known)
+})
