@@ -75,7 +75,8 @@ export function serializeRequests(
     setWaiting(socket, count)
     response.once('socket', () => {
       setWaiting(socket, Math.max(0, (waiting.get(socket) ?? 0) - weight))
-      setImmediate(start)
+      if (isPaced(socket)) socket.later(start)
+      else setImmediate(start)
     })
   }
   // Node would refuse these two kinds of request itself, and queue any number of its responses.
@@ -95,6 +96,11 @@ function closeInTurn(socket: Socket, turn: (socket: Socket) => Promise<void>): v
     void turn(socket).then(() => emit(event, ...values))
     return true
   }
+}
+
+/** A member's connections share its slice of each turn: see remote/member-connection.ts. */
+function isPaced(socket: object): socket is { later(work: () => void): void } {
+  return 'later' in socket
 }
 
 function weightOf(request: IncomingMessage): number {

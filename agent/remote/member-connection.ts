@@ -40,6 +40,11 @@ export class PacedSocket extends GatedSocket<Duplex> {
     this.#bodyBytes = sizeBytes - PIECE_BYTES
   }
 
+  /** Starts a request that has waited behind another. */
+  later(work: () => void): void {
+    this.#slice.later(work)
+  }
+
   protected async *slices(): AsyncGenerator<Buffer, void> {
     for await (const chunk of this.socket.iterator({ destroyOnReturn: false }) as AsyncIterable<Buffer>) {
       for (let at = 0; at < chunk.byteLength; ) {
