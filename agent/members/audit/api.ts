@@ -54,10 +54,19 @@ export function auditRoutes(api: Pick<MembershipApi['networks'], 'networks'>, au
         )
         let surplus = shown - limit
         for await (const entry of audit.read({ follow, last: AUDIT_LINES_MAX, signal }))
-          if (isShown(entry) && surplus-- <= 0) yield entry
+          if (isShown(entry) && surplus-- <= 0) yield withoutOthersNames(entry, caller)
       },
     }),
   ]
+}
+
+/** A request is filed under the network that carried it, but its path can name things in another. */
+function withoutOthersNames(
+  entry: AuditEntry,
+  { confinedTo, peerId }: Extract<Caller, { kind: 'member' }>,
+): AuditEntry {
+  if (confinedTo === undefined || entry.peerId === peerId || entry.why === undefined) return entry
+  return { ...entry, why: entry.why.replace(/^([A-Z]+ \/v1\/[\w.-]+)\/.*/s, '$1/…') }
 }
 
 /**

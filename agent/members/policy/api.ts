@@ -44,7 +44,7 @@ const policyView = z.object({
   redone: z.string().exactOptional(),
   /** The patterns of `name:` in the root key's last policy, and in those that this node set or replaced. */
   earlierNames: z.array(z.string()).exactOptional(),
-  /** If a delegate other than this node signed it: how its rules differ from those of the policies that could return. An edit here adopts that. */
+  /** If a delegate other than this node signed it: how its rules differ from those of the policies that could return. An edit here adopts that. Only on the local socket. */
   delegated: z.object({ added: z.array(z.string()), removed: z.array(z.string()) }).exactOptional(),
   issued: time,
   issuer: signer,
@@ -78,7 +78,7 @@ export function policyRoutes(api: MembershipApi['policy']): Route[] {
       summary: 'Show the policy of a network',
       input: ofNetworkRequest,
       reply: policyView,
-      handle: ({ input, caller }) => api.policy(networkFor(caller, input.network)),
+      handle: ({ input, caller }) => api.policy(networkFor(caller, input.network), caller.kind === 'local'),
     }),
     route({
       method: 'PUT',

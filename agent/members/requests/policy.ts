@@ -25,7 +25,8 @@ export class PolicyRequests {
     this.#views = new MembershipViews(parts)
   }
 
-  policy(network?: string): PolicyView {
+  /** `mayEdit`: with `delegated`, which an issuer can make take most of a second. */
+  policy(network?: string, mayEdit = true): PolicyView {
     const membership = this.#parts.networks.meant(network)
     const { id, version, grants, issued, issuer } = policyOf(membership)
     const roots = rootsGrants(membership)
@@ -47,7 +48,7 @@ export class PolicyRequests {
       version,
       id: hexOf(id),
       text,
-      ...(foreignSigner(membership) && { delegated: adoptedRules(membership, grants) }),
+      ...(mayEdit && foreignSigner(membership) && { delegated: adoptedRules(membership, grants) }),
       ...(previous && { previous: formatPolicy(previous.grants) }),
       ...(previous?.signer && { previousIssuer: this.#views.signer(membership, previous.signer) }),
       ...(lost && { redone: formatPolicy(redone(grants, lost)) }),
