@@ -109,7 +109,7 @@ export class Link {
     for (const path of this.#paths.values()) if (!isAlive(path)) Object.assign(path, { misses: 0, askedMs: -Infinity })
   }
 
-  /** Replaces the places from the peer's record. One that still works stays. */
+  /** Replaces the places from the peer's record. One that still works stays, if there is room. */
   offer({ addresses, outside = this.#outside }: Pick<DeviceBody, 'addresses' | 'outside'>): void {
     this.#outside = outside
     this.#addresses = [...addresses, ...(outside ? [outside.address] : [])]
@@ -129,8 +129,10 @@ export class Link {
   /** Undefined if there is no room, since only a dead path makes way for another. */
   add(place: Place, fields: Pick<Path, 'kind' | 'origin' | 'circuit'>): Path | undefined {
     const known = this.#paths.get(placeText(place))
-    if (known !== undefined) return fields.origin === 'learned' ? known : Object.assign(known, fields)
-    if (fields.origin !== 'record' && !this.#makeRoom(fields.origin)) return undefined
+    if (known !== undefined && fields.origin === 'learned') return known
+    if (fields.origin !== 'record' && fields.origin !== known?.origin && !this.#makeRoom(fields.origin))
+      return undefined
+    if (known !== undefined) return Object.assign(known, fields)
     const fresh = { aliveSinceMs: undefined, rttMs: undefined, misses: 0, askedMs: -Infinity, nonce: undefined }
     const path = { ...fields, ...fresh, place }
     this.#paths.set(placeText(place), path)

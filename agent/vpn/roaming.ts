@@ -53,12 +53,13 @@ export class Roaming<Peer extends Linked> {
   }
 }
 
-/** The one in use, then those that work. */
+/** The one in use, then those that work, then those that once did. */
 function placesOf({ paths, endpoint }: Linked['link']): Place[] {
   const isInUse = ({ place }: Path) => endpoint !== undefined && placeText(place) === placeText(endpoint)
+  const hasAnswered = ({ rttMs }: Path) => rttMs !== undefined
   return paths
     .filter(({ kind }) => kind !== 'mesh')
-    .sort((a, b) => +isInUse(b) - +isInUse(a) || +isAlive(b) - +isAlive(a))
+    .sort((a, b) => +isInUse(b) - +isInUse(a) || +isAlive(b) - +isAlive(a) || +hasAnswered(b) - +hasAnswered(a))
     .map(({ place }) => place)
 }
 

@@ -111,6 +111,16 @@ describe('a link', () => {
     expect(state()).toEqual([true, true])
   })
 
+  it('keeps few circuits, also at places that it knows already', () => {
+    const { near, far, pass } = pair()
+    for (let port = 10; port < 30; port++) {
+      for (const link of [near, far]) link.offer({ addresses: [], outside: placeOf(port) })
+      pass(500, { isBusy: true })
+      near.add(placeOf(port), { kind: 'carried', origin: 'circuit' })
+    }
+    expect(near.paths.filter(({ origin }) => origin === 'circuit').length).toBe(3)
+  })
+
   it('keeps few of the places that a peer’s record has named', () => {
     const { near, far, pass } = pair()
     for (let port = 10; port < 30; port++) {
