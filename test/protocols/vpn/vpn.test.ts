@@ -7,7 +7,15 @@ import { fromHex, hexOf } from '../../../protocols/hex.ts'
 import { verbFault } from '../../../protocols/membership/policy.ts'
 import { contains, IPV4_RANGE, ipv4Of, ipv6Of, prefixOf, vpcAddressOf } from '../../../protocols/vpn/addresses.ts'
 import { decodeVpnReply, decodeVpnRequest } from '../../../protocols/vpn/exchange.ts'
-import { decodeProbe, encodeProbe, isWireGuard, probeKeys, publicKeyOf } from '../../../protocols/vpn/probe.ts'
+import {
+  decodeProbe,
+  encodeProbe,
+  isToRecord,
+  isWireGuard,
+  newNonce,
+  probeKeys,
+  publicKeyOf,
+} from '../../../protocols/vpn/probe.ts'
 import { deviceIn, linksIn } from '../../../protocols/vpn/records.ts'
 import vectors from '../../../protocols/vpn/vectors.json' with { type: 'json' }
 
@@ -25,6 +33,12 @@ describe('an address', () => {
     const isInside = (address: string) => contains(IPV4_RANGE, `${address}/32`) && !address.startsWith('255.')
     fc.assert(fc.property(fc.uint8Array({ minLength: 32, maxLength: 32 }), (key) => isInside(ipv4Of(key))))
   })
+})
+
+it('marks the nonce of a probe that goes to no place from the record, as spec.md says', () => {
+  const [plain, marked] = [newNonce({ isToRecord: true }), newNonce({ isToRecord: false })]
+  expect([marked.byteLength, Buffer.from(marked).toString('latin1', 0, 4)]).toEqual([12, 'indr'])
+  expect([plain, marked].map((nonce) => isToRecord({ nonce }))).toEqual([true, false])
 })
 
 describe('a probe', () => {
