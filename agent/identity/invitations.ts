@@ -10,6 +10,7 @@ import { randomBytes } from 'node:crypto'
 import type { Multiaddr } from '@multiformats/multiaddr'
 import type { Grant, TokenDesk, TokenFault } from '../../protocols/hello/hello.ts'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
+import { type Labels, namedIn } from '../../protocols/membership/labels.ts'
 import { signSecret } from '../../protocols/membership/network.ts'
 import { encodePass } from '../../protocols/membership/pass.ts'
 import { secretCommitment, TOKEN_SECRET_BYTES, type Token, tokenId } from '../../protocols/membership/token.ts'
@@ -267,11 +268,10 @@ export class Invitations implements TokenDesk {
       const chain = durably(this.#db, () => {
         const promised = this.#promising(row.network).flatMap(({ name }) => name ?? [])
         const incumbent = row.incumbent === null ? undefined : fromHex(row.incumbent)
-        const invited = () => ({
-          name: issuer.nameFor(membership, key, wished, row.name ?? undefined, { promised, incumbent }),
-          invitedAs: row.name ?? '*',
-          labels: JSON.parse(row.labels) as Record<string, string>,
-        })
+        const invited = () => {
+          const name = issuer.nameFor(membership, key, wished, row.name ?? undefined, { promised, incumbent })
+          return { name, invitedAs: row.name ?? '*', labels: this.#labelsFor(membership, { key, name }, row) }
+        }
         if (isAgain) return issuer.reissue(membership, key, invited)
         this.#db.prepare('INSERT OR IGNORE INTO invitation_uses VALUES (?, ?, ?)').run(row.id, hexOf(key), this.#now())
         return issuer.issue(membership, { subject: key, ...invited() })
@@ -285,6 +285,17 @@ export class Invitations implements TokenDesk {
       if (error instanceof AgentError) return 'not-issuing'
       throw error
     }
+  }
+
+  /** The invitation's labels, except those that the key has lost since it was created. Redeeming is dated now, and would undo that. */
+  #labelsFor({ revocations }: Membership, { key, name }: Named, row: Row): Labels {
+    const labels = JSON.parse(row.labels) as Labels
+    const since = revocations.effectiveFor(key).filter(({ statement }) => statement.issued > row.issued_ms)
+    const isChanged = (label: string) => since.some(({ statement }) => namedIn(statement)?.includes(label) ?? true)
+    const left = revocations.labelsNow(key, labels, this.#now(), { name })
+    return Object.fromEntries(
+      Object.entries(labels).filter(([label, value]) => left[label] === value || !isChanged(label)),
+    )
   }
 
   /**

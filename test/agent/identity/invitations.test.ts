@@ -162,6 +162,25 @@ describe('an invitation', () => {
     expect(given(invitations.redeem(idOf(token), key)).labels).toEqual({})
   })
 
+  it('does not give a key back a label that it has lost since, unlike a newer one', () => {
+    const founder = makeFounder()
+    const { net, issuer, invitations, clock } = founder
+    const labels = { role: 'admin', site: 'home' }
+    const [first, spare] = [invite(founder, { labels }), invite(founder, { labels, uses: 2 })]
+    const key = makeKey().publicKey
+    const labelsBy = (token: Token, who: Uint8Array) => {
+      clock.at += 1_000
+      const statement = given(invitations.redeem(idOf(token), who))
+      return net.labelsOf({ ...statement, key: who })
+    }
+    const { name } = given(invitations.redeem(idOf(first), key))
+    clock.at += 1_000
+    issuer.relabel(net, { key, name }, { role: null })
+    expect(labelsBy(spare, key)).toEqual({ site: 'home' })
+    expect(labelsBy(spare, makeKey().publicKey)).toEqual(labels)
+    expect(labelsBy(invite(founder, { labels }), key)).toEqual(labels)
+  })
+
   it('lets in one of two that come at the same moment', async () => {
     const founder = makeFounder()
     const token = invite(founder)
