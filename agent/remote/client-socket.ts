@@ -1,7 +1,7 @@
 /**
  * A client's TCP socket, as the endpoint's TLS sees it. Until the client has authenticated, only its first records are handed on, in the strangers' time. Small records have
  * their own limit, because a key update or a one-byte record costs about as much as a full one, and may never yield any data. After that, all clients share a slice
- * of each turn of the event loop.
+ * of each turn of the event loop, for their input and their requests.
  */
 import type { Socket } from 'node:net'
 import { WireError } from '../../protocols/error.ts'
@@ -46,6 +46,11 @@ export class ClientSocket extends GatedSocket {
   release(): void {
     this.#isReleased = true
     this.#released.resolve()
+  }
+
+  /** Resolves when a request whose signature is valid may run. */
+  requestTurn(): Promise<void> {
+    return new Promise((resolve) => authenticated.later(resolve))
   }
 
   protected async *slices(): AsyncGenerator<Buffer, void> {

@@ -113,7 +113,7 @@ export class Endpoint implements Disposable {
     const { audit } = this.#deps
     const address = socket.remoteAddress
     return async (presented) => {
-      const token = await this.#authenticate(presented, socket).catch((error: unknown) => {
+      const token = await this.#authenticate(presented, client).catch((error: unknown) => {
         audit.append({ event: 'access.refused', address, why: `endpoint: ${reasonOf(error)}` })
         throw error
       })
@@ -137,11 +137,13 @@ export class Endpoint implements Disposable {
     }
   }
 
-  async #authenticate(presented: Presented, socket: Socket): Promise<Token> {
+  async #authenticate(presented: Presented, client: ClientSocket): Promise<Token> {
     const { tokens } = this.#deps
+    const { socket } = client
     const { token, signature, expiresMs } = await verify(presented, (accessToken) => tokens.get(accessToken))
     const { accessToken } = token
-    // Either may have happened while the body was read.
+    await client.requestTurn()
+    // Either may have happened meanwhile.
     if (socket.destroyed) throw new AgentError('cancelled', 'the client disconnected')
     if (tokens.get(accessToken) === undefined) throw new AgentError('not-allowed', 'the access token was removed')
     const others = this.#users.entries().filter(([one, user]) => user === accessToken && one !== socket)

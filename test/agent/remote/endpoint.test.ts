@@ -1,9 +1,10 @@
 /** What the HTTPS endpoint decrypts before and after a client has authenticated. */
 import { generateKeyPairSync } from 'node:crypto'
 import { once } from 'node:events'
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import { connect } from 'node:tls'
 import { expect, it, onTestFinished, vi } from 'vitest'
-import type { Guard } from '../../../agent/api/remote-server.ts'
+import type { Guard, Presented } from '../../../agent/api/remote-server.ts'
 import { selfSigned } from '../../../agent/remote/certificate.ts'
 import { Endpoint } from '../../../agent/remote/endpoint.ts'
 import { signedHeaders } from '../../../agent/remote/signature.ts'
@@ -44,6 +45,13 @@ async function startEndpoint() {
   return { endpoint, tokens, served, rangeTurn }
 }
 
+function presentedBy(keys: { accessToken: string; secretKey: string }, path: string): Presented {
+  const request = { method: 'POST', path, body: undefined, isUpload: true } as const
+  const signed = Object.entries(signedHeaders('nas', request, keys))
+  const headers = Object.fromEntries(signed.map(([name, value]) => [name.toLowerCase(), value]))
+  return { request: { ...request, url: path, headers }, body: undefined }
+}
+
 it('closes a connection whose ClientHello is too long', async () => {
   const { endpoint } = await startEndpoint()
   const ALPNProtocols = [...Array.from({ length: 50 }, (_, nth) => String(nth).padEnd(200, 'x')), 'http/1.1']
@@ -63,12 +71,7 @@ it('decrypts only the first records of a client, in turns, and the rest once it 
     return await until(() => served[nth], { what: 'the connection is served' })
   }
   const tiny = await sent(1_000, Buffer.alloc(1))
-  const authenticate = async (secretKey: string) => {
-    const request = { method: 'POST', path: '/v1/upload', body: undefined, isUpload: true } as const
-    const signed = Object.entries(signedHeaders('nas', request, { ...token, secretKey }))
-    const headers = Object.fromEntries(signed.map(([name, value]) => [name.toLowerCase(), value]))
-    await tiny.guard({ request: { ...request, url: request.path, headers }, body: undefined })
-  }
+  const authenticate = async (secretKey: string) => await tiny.guard(presentedBy({ ...token, secretKey }, '/v1/upload'))
   const token = tokens.create({ name: 'test', may: 'admin' })
   await expect(authenticate('guess')).rejects.toThrow('does not match')
   const large = await sent(1, Buffer.alloc(2 ** 21))
@@ -77,6 +80,28 @@ it('decrypts only the first records of a client, in turns, and the rest once it 
   expect(tiny.bytes).toBeLessThan(128)
   await authenticate(token.secretKey)
   await until(() => tiny.bytes === 1_000, { what: 'the rest has arrived' })
+})
+
+it('lets other work run between requests that are ready at once', async () => {
+  const { endpoint, tokens, served } = await startEndpoint()
+  const token = tokens.create({ name: 'test', may: 'read' })
+  const count = 16
+  for (let nth = 0; nth < count; nth++) {
+    const socket = connect({ host: '127.0.0.1', port: endpoint.port, rejectUnauthorized: false })
+    onTestFinished(() => void socket.destroy())
+    await until(() => served[nth], { what: 'the connection is served' })
+    await served[nth]?.guard(presentedBy(token, `/v1/first/${nth}`))
+  }
+  let done = 0
+  const requests = served.map(async ({ guard }, nth) => {
+    await guard(presentedBy(token, `/v1/second/${nth}`))
+    // Longer than a slice.
+    for (const endMs = performance.now() + 6; performance.now() < endMs; );
+    done++
+  })
+  await nextTurn()
+  expect(done).toBeLessThan(count / 4)
+  await Promise.all(requests)
 })
 
 it('disables a removed token even if the database cannot be written', () => {
