@@ -5,6 +5,7 @@
  * All streams take turns within a share of the CPU, so a large network or many clients get slower updates instead of costing more. Local callers
  * have a share of their own.
  */
+import { hash } from 'node:crypto'
 import { setTimeout as delay } from 'node:timers/promises'
 import { parseAs } from '../../protocols/schema.ts'
 import type { Caller } from '../api/caller.ts'
@@ -19,6 +20,7 @@ import type { Change } from './api.ts'
 const PAUSE_MS = 1_000
 const CPU_SHARE = 0.025
 
+/** `last` is a digest, since a caller can watch the same large reply on many streams. */
 type Watch = { path: string; read: () => unknown; last?: string }
 
 /** Whether it only looks at this node's own state, and shows no secrets. */
@@ -81,9 +83,9 @@ class Reader {
       if (signal.aborted) return undefined
       // Only the synchronous parts are charged: while a read waits, the agent does other work.
       const change = await settled(watch.path, () => this.#budget.spend(watch.read))
-      const [before, text] = [watch.last, this.#budget.spend(() => JSON.stringify(change))]
-      watch.last = text
-      return text === before ? undefined : change
+      const [before, digest] = [watch.last, this.#budget.spend(() => hash('sha256', JSON.stringify(change)))]
+      watch.last = digest
+      return digest === before ? undefined : change
     })
   }
 }
