@@ -40,7 +40,7 @@ const LONG = [
   'test/agent/mesh/{quic,dht-table,quick-channel,puncher}.test.ts',
   'test/agent/routing/steady-socket.test.ts',
   'test/cluster/{joining,meeting,discovery,certificates}.test.ts',
-  'test/lab/{punch,paths,mesh-netns,agents-netns,vpn}.test.ts',
+  'test/lab/{punch,paths,mesh-netns,agents-netns,vpn,vpn-hostile-relay}.test.ts',
   // Membership across many agents, and timing measurements.
   'test/lab/revocation.test.ts',
   'test/agent/membership/stalled.test.ts',
