@@ -104,6 +104,8 @@ function idTextOf(data: Uint8Array): string {
 export function makeGossip(components: GossipSubComponents, turn?: PeerTurn): GossipSub {
   const pubsub = gossipsub(GOSSIP_OPTIONS)(components)
   pubsub.addEventListener('gossipsub:graft', ({ detail }) => offerRecent(pubsub, detail))
+  // Addresses count for no score here, and the library would keep the earlier address of a returning peer for ever.
+  ;(pubsub as unknown as Internals).score.addIP = () => undefined
   guardIntake(pubsub, RPC_BYTES_MAX, turn)
   dropOverflow(pubsub, RPC_BYTES_MAX)
   keepStreams(pubsub, (peer) => components.connectionManager.getConnections(peer))
@@ -249,6 +251,7 @@ type Internals = {
   /** Read whenever a peer is scored, so that topics may be added while it runs. */
   opts: { scoreParams: { topics: Record<string, TopicScoreParams> }; Dlazy: number; gossipFactor: number }
   doEmitGossip(topic: string, peerIds: Set<string>, messageIds: Uint8Array[]): void
+  score: { addIP(peerId: string, address: string): void }
   seenCache: { entries: Map<string, unknown> }
   fastMsgIdCache: { entries: Map<string, unknown> }
   mcache: { getGossipIDs(topics: Set<string>): Map<string, Uint8Array[]> }

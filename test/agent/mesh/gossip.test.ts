@@ -38,6 +38,7 @@ type Internals = {
   sendRpc(peerId: string, rpc: object): boolean
   doEmitGossip(topic: string, peerIds: Set<string>, messageIds: Uint8Array[]): void
   gossip: Map<string, unknown>
+  score: { peerIPs: Map<string, unknown> }
 }
 const insidesOf = (host: Host) => pubsubOf(host) as unknown as Internals
 const streamOf = (from: Host, to: Host) => insidesOf(from).streamsOutbound.get(to.peerId)?.rawStream
@@ -52,6 +53,11 @@ test('the open network advertises a message to a peer although another range has
     expect([insides.gossip.has(b.peerId), insides.gossip.size]).toEqual([true, 15])
     insides.gossip.clear()
   }
+})
+
+test('gossip keeps no addresses, of which a returning peer would leave one behind each time', async () => {
+  const { a } = await gossiping()
+  expect(insidesOf(a).score.peerIPs.size).toBe(0)
 })
 
 test('the ids that a grafted peer is offered count as relayed traffic', async () => {
