@@ -52,6 +52,7 @@ import { inputGuards, KAD_PROTOCOL, type KadPeer, peersIn, type Strangers } from
 import { roomed, STREAMS_MAX } from './limits/stream-room.ts'
 import { withBufferLimits } from './limits/yamux-buffers.ts'
 import { BoundedDatastore, type Owners } from './peering/datastore.ts'
+import { type RoutingTable, removeFrom } from './peering/dht-buckets.ts'
 import { type LookupParts, steerLookups } from './peering/dht-lookups.ts'
 import { DhtTable } from './peering/dht-table.ts'
 import { DhtTurns, type Rpc } from './peering/dht-turns.ts'
@@ -331,8 +332,7 @@ function makeDht(components: DhtComponents, options: StackOptions): KadDHT {
     connections: (peer) => components.connectionManager.getConnections(peer),
     isMember: options.gate.isMember,
     isBootstrap: options.isBootstrap,
-    // Only the removal of the peer's tag can fail, and nothing reads that.
-    onRemoved: (peer) => void parts.routingTable.remove(peer).catch(() => undefined),
+    onRemoved: (peer) => void removeFrom(parts.routingTable, peer),
   })
   components.events.addEventListener('peer:disconnect', ({ detail }) => table.disconnected(detail))
   const turns = new DhtTurns((peer) => options.strangers.turn(components.connectionManager.getConnections(peer)[0]))
@@ -509,7 +509,7 @@ function ownersIn(node: () => Libp2p<Services>, gate: Pick<Gate, 'isMember'>): O
 
 /** kad-dht's parts, which its interface does not show (16.x). */
 type KadParts = LookupParts & {
-  routingTable: { remove(peer: PeerId): Promise<void> }
+  routingTable: RoutingTable
   network: KadNetwork
   /** Offers a peer to the routing table. */
   onPeerConnect(peer: { id: PeerId; multiaddrs: Multiaddr[] }): Promise<void>

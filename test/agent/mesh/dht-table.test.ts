@@ -10,6 +10,7 @@ import { describe, expect, test } from 'vitest'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
 import { KAD_PROTOCOL } from '../../../agent/mesh/limits/stream-input.ts'
+import type { RoutingTable } from '../../../agent/mesh/peering/dht-buckets.ts'
 import { DhtTable, ENTRIES_MAX, positionOf } from '../../../agent/mesh/peering/dht-table.ts'
 import { encodeFrame, Frames } from '../../../protocols/frame.ts'
 import { openGate } from '../../open-gate.ts'
@@ -92,6 +93,22 @@ describe('among strangers that are closer to the key', () => {
       await eventsOf(victim.dht?.getClosestPeers(bytesOf(sought.peerId), { signal: soon() }))
       return tableSize(victim) === 2
     })
+  })
+
+  test('the buckets that they have split go with them, and others can split them again', async () => {
+    const victim = await startHost()
+    const target = bytesOf(victim.peerId)
+    const { kb } = (victim.dht as unknown as { routingTable: RoutingTable }).routingTable
+    for (let round = 0; round < 2; round++) {
+      const strangers = await surround(victim, target)
+      expect(kb.root.peers).toBeUndefined()
+      for (const stranger of strangers) await stranger[Symbol.asyncDispose]()
+      await until('they have left the table', async () => {
+        await eventsOf(victim.dht?.getClosestPeers(target, { signal: soon() }))
+        return tableSize(victim) === 0
+      })
+      await expect.poll(() => kb.root).toEqual({ prefix: '', depth: 0, peers: [] })
+    }
   })
 
   test('a peer is found while they say nothing', async () => {
