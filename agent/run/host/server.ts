@@ -37,6 +37,7 @@ import type { Gate } from '../../mesh/admission/gate.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import { inspect, type Output } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
+import { SlotsByPeer } from '../../slots.ts'
 import type { Grants } from './grants.ts'
 import type { Host } from './host.ts'
 import type { Instance } from './instance.ts'
@@ -48,6 +49,8 @@ import type { Work } from './supply.ts'
 const FRAME_MS_MAX = 30_000
 /** For the supervisor to learn that a container whose log has ended has ended too. */
 const ENDED_MS_MAX = 5_000
+/** Lists of volumes under way, per member and in all. They need no grant, and Podman reads every volume for each. */
+const LISTINGS_MAX = { each: 1, all: 4 }
 const UPGRADE = 'If that machine has an older agent, upgrade it.'
 const AUDITED = new Set<RunRequest['op']>([
   'fetch',
@@ -96,6 +99,7 @@ export type RunServerDeps = {
 export class RunServer implements AsyncDisposable {
   readonly #deps: RunServerDeps
   readonly #stopping = new AbortController()
+  readonly #listings = new SlotsByPeer(LISTINGS_MAX.each, LISTINGS_MAX.all)
 
   private constructor(deps: RunServerDeps) {
     this.#deps = deps
@@ -253,7 +257,7 @@ export class RunServer implements AsyncDisposable {
       case 'purge':
         return { type: 'purged', volumes: await host.purge(request.name, asker) }
       case 'volumes':
-        return { type: 'volumes', volumes: await host.volumesFor(asker) }
+        return { type: 'volumes', volumes: await this.#volumes(asker, signal) }
       case 'delete-volume':
         return { type: 'purged', volumes: await host.deleteVolume(request.name, asker) }
       case 'app': {
@@ -273,6 +277,12 @@ export class RunServer implements AsyncDisposable {
         return { type: 'ended', exitCode: await execIn(podman, await this.#running(request), request, io, signal) }
       }
     }
+  }
+
+  /** A slot is held until Podman has answered, since it goes on working for an asker that has hung up. */
+  async #volumes(asker: Asker, signal: AbortSignal): Promise<string[]> {
+    const release = await this.#listings.take(peerIdOf(asker.member.key), signal)
+    return await this.#deps.host.volumesFor(asker).finally(release)
   }
 
   async #logs(request: RequestOf<'logs'>, exchange: Exchange): Promise<RunReply> {

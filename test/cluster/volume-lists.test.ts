@@ -1,0 +1,38 @@
+/** Any member may ask a machine for its plain volumes, which is slow work for Podman. */
+import { once } from 'node:events'
+import { createServer } from 'node:http'
+import { expect, test } from 'vitest'
+import { until } from '../agents.ts'
+import { soon } from '../waiting.ts'
+import { allSee, invite, joinWith, Lab, says } from './members.ts'
+
+test('a member has Podman list the volumes once at a time, and does not keep others waiting', async () => {
+  await using lab = await Lab.open()
+  const held: (() => void)[] = []
+  let isHolding = false
+  await using podman = createServer((request, response) => {
+    if (isHolding && request.url?.includes('/volumes/json')) held.push(() => response.end('[]'))
+    else response.end('[]')
+  })
+  await once(podman.listen(lab.path('podman.sock')), 'listening')
+  const nas = await lab.start({ name: 'nas', flags: ['--no-open', '--podman', lab.path('podman.sock')] })
+  const pi = await lab.start({ name: 'pi', bootstrap: [await nas.address()], flags: ['--no-open'] })
+  await nas.json('network', 'create', 'home', '--as', 'nas')
+  await joinWith(pi, await invite(nas), '--as', 'pi')
+  await allSee([nas, pi], ['nas', 'pi'])
+  isHolding = true
+  const hangUp = new AbortController()
+  const ask = (signal: AbortSignal) => pi.client.get('plain-volumes', { node: 'nas' }, signal).catch(String)
+  const asked = Array.from({ length: 16 }, () => ask(hangUp.signal))
+  await until(() => held.length > 0, { what: 'Podman is asked' })
+  hangUp.abort()
+  await Promise.all(asked)
+  const again = ask(soon())
+  // Behind those requests on the same connection.
+  await says(pi, 'ping', 'nas')
+  expect(held).toHaveLength(1)
+  isHolding = false
+  await says(nas, 'volume', 'ls', '--node', 'nas')
+  held[0]?.()
+  expect(await again).toEqual({ volumes: [], skipped: [] })
+})
