@@ -175,12 +175,14 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     async forget(id) {
       seated.forget(id)
       const left = assignments.list(id)
-      if (left.length === 0) return
+      const unfinished = assignments.listUnfinished(id)
+      if (left.length + unfinished.length === 0) return
       try {
         for (const { name } of await listContainers(podman, `${OWNER_LABEL}=${ownerOf(key.peerId, id)}`))
           await removeContainer(podman, name)
         await forgetVpcs(gatewaysOf(ownerOf(key.peerId, id)))
         for (const one of left) assignments.delete(id, one)
+        for (const { container } of unfinished) assignments.deleteUnfinished(container)
       } catch (error) {
         leftBehind.set(id, reasonOf(error))
         log.warn({ reason: reasonOf(error) }, 'instances.remove_failed')

@@ -52,6 +52,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'retired-steps': 1,
   run: 1,
   'run-deployed': 3,
+  'run-unfinished': 1,
   'run-volumes': 1,
   services: 1,
   'store-shares': 1,

@@ -2,6 +2,7 @@
 import { readFileSync } from 'node:fs'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { needs } from '../needs.ts'
+import { SOON_MS_MAX } from '../waiting.ts'
 import { says } from './members.ts'
 import { deployGated, openRunLab, type RunLab } from './run-lab.ts'
 
@@ -98,7 +99,7 @@ describe('an app that locks its container before it is healthy', needs('rootless
     await expectClearedByOneRestart('denied')
   })
 
-  test('keeps the previous version away from its volume until it is gone', async () => {
+  test('keeps the previous version away from its volume until it is gone, also if the agent restarts', async () => {
     const writing = (letter: string) => `trap exit TERM; while :; do printf ${letter} >> /data/log; sleep 0.2; done`
     const health = { command: ['true'], intervalMs: 1_000, timeoutMs: 1_000, retries: 3, startMs: 5_000 }
     const app = { image: 'team/app:1', volumes: [{ name: 'db', path: '/data' }], health }
@@ -115,6 +116,13 @@ describe('an app that locks its container before it is healthy', needs('rootless
     // The failed version goes on writing for long enough that the previous one could have started.
     const { length } = log()
     await expect.poll(() => log().length).toBeGreaterThan(length + 25)
+    net.nas = await net.lab.restart(net.nas)
+    // The agent starts no app until its first sweep has timed out, after two minutes.
+    const codes = async () => (await net.nas.status()).warnings.map(({ code }) => code)
+    await expect.poll(codes, { timeout: 2 * SOON_MS_MAX }).toContain('podman.unreachable')
+    const { length: later } = log()
+    await expect.poll(() => log().length).toBeGreaterThan(later + 25)
+    expect(await codes()).toContain('instance.abandoned')
     net.engines.nas.signalService('SIGTERM')
     await expect.poll(log).toMatch(/a{5}$/)
     expect(log()).toMatch(/^a+b+a+$/)

@@ -10,6 +10,10 @@ const STEPS = [
     network TEXT NOT NULL, slot TEXT NOT NULL, fields TEXT NOT NULL, manifest BLOB NOT NULL, earlier BLOB, PRIMARY KEY (network, slot)
   ) STRICT;`,
 ]
+/** A part of its own, so that an older agent still opens the database. */
+const UNFINISHED_STEPS = [
+  'CREATE TABLE run_unfinished (container TEXT PRIMARY KEY, network TEXT NOT NULL, name TEXT NOT NULL, volumes TEXT NOT NULL) STRICT;',
+]
 
 export type Assignment = Slot & {
   epoch: number
@@ -48,6 +52,9 @@ export type Assignment = Slot & {
   ended: Status | undefined
 }
 
+/** What unfinished.ts remembers of a container that has no assignment yet. */
+export type Deployment = { container: string; name: string; volumes: readonly string[] }
+
 type Row = { fields: string; manifest: Uint8Array; earlier: Uint8Array | null }
 
 export class Assignments {
@@ -56,6 +63,7 @@ export class Assignments {
   constructor(db: Database) {
     this.#db = db
     migrate(db, 'run', STEPS)
+    migrate(db, 'run-unfinished', UNFINISHED_STEPS)
   }
 
   list(network: string): Assignment[] {
@@ -69,17 +77,36 @@ export class Assignments {
 
   /** Ids of the networks that have any. */
   networks(): string[] {
-    const rows = this.#db.prepare('SELECT DISTINCT network FROM run_assignments').all()
+    const rows = this.#db.prepare('SELECT network FROM run_assignments UNION SELECT network FROM run_unfinished').all()
     return rows.map(({ network }) => String(network))
   }
 
   put(network: string, { manifest, earlier, ...fields }: Assignment): void {
     const insert = this.#db.prepare('INSERT OR REPLACE INTO run_assignments VALUES (?, ?, ?, ?, ?)')
-    durably(this.#db, () => insert.run(network, slotName(fields), JSON.stringify(fields), manifest, earlier ?? null))
+    durably(this.#db, () => {
+      insert.run(network, slotName(fields), JSON.stringify(fields), manifest, earlier ?? null)
+      this.deleteUnfinished(fields.container)
+    })
   }
 
   delete(network: string, slot: Slot): void {
     const remove = this.#db.prepare('DELETE FROM run_assignments WHERE network = ? AND slot = ?')
     durably(this.#db, () => remove.run(network, slotName(slot)))
+  }
+
+  listUnfinished(network: string): Deployment[] {
+    const select = this.#db.prepare('SELECT container, name, volumes FROM run_unfinished WHERE network = ?')
+    const rows = select.all(network) as Record<keyof Deployment, string>[]
+    return rows.map((row) => ({ ...row, volumes: JSON.parse(row.volumes) as string[] }))
+  }
+
+  putUnfinished(network: string, { container, name, volumes }: Deployment): void {
+    const insert = this.#db.prepare('INSERT INTO run_unfinished VALUES (?, ?, ?, ?)')
+    durably(this.#db, () => insert.run(container, network, name, JSON.stringify(volumes)))
+  }
+
+  /** Not synced: a row that returns after a power failure lasts until the first sweep. */
+  deleteUnfinished(container: string): void {
+    this.#db.prepare('DELETE FROM run_unfinished WHERE container = ?').run(container)
   }
 }

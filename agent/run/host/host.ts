@@ -40,6 +40,7 @@ import type { Replicated } from './replicated.ts'
 import { type Asker, verbsFor } from './rights.ts'
 import { isServing } from './supervisor.ts'
 import type { Supply, Work } from './supply.ts'
+import { Unfinished } from './unfinished.ts'
 import type { Volumes } from './volumes.ts'
 import { watchContainers } from './watcher.ts'
 
@@ -80,18 +81,18 @@ export class Host implements AsyncDisposable {
   #engineFault: string | undefined
   /** The instances whose containers held up the latest sweep. */
   readonly #locked = new Set<Instance>()
-  /** Failed deployments, until a sweep has removed their containers. */
-  readonly #abandoned = new Set<Instance>()
+  readonly #unfinished: Unfinished
 
   constructor(deps: HostDeps) {
     const { network, podman, owner, supplies, assignments, grants } = deps
     this.#deps = deps
+    this.#unfinished = new Unfinished(assignments, network.id)
     this.#instanceDeps = {
       podman,
       owner,
       supplies,
       grants,
-      abandoned: this.#abandoned,
+      unfinished: this.#unfinished,
       store: (instance) => {
         try {
           if (this.#isCurrent(instance)) assignments.put(network.id, instance.assignment)
@@ -187,7 +188,7 @@ export class Host implements AsyncDisposable {
       const warning = comingWarning(this.#deps, one, since, this.#locked.has(one))
       if (warning !== undefined) ailing.push(warning)
     }
-    for (const name of new Set([...this.#abandoned].map(({ assignment }) => assignment.name)))
+    for (const name of this.#unfinished.abandoned)
       ailing.push(abandonedWarning(this.#deps.podman, `${name} in ${network}`))
     for (const { assignment, cid, body, supervisor } of this.list().filter(({ supervisor }) => supervisor?.exposure))
       ailing.push({
@@ -452,6 +453,7 @@ export class Host implements AsyncDisposable {
       work.insist(this.#stillAllowed(next))
       await next.create({ step: work.step, undo }, signal, authors)
       signal.throwIfAborted()
+      this.#unfinished.begin(next.deployment)
       if (old !== undefined) {
         work.step('stopping the previous version')
         mustResume = old.assignment.ended === undefined
@@ -652,14 +654,14 @@ export class Host implements AsyncDisposable {
   async #tidy(): Promise<boolean> {
     const { podman, owner, supplies } = this.#deps
     // Those that fail during this sweep wait for the next.
-    const abandoned = [...this.#abandoned].filter((one) => !this.#coming.has(one))
+    const failed = this.#unfinished.list().filter(({ container }) => this.#named(container) === undefined)
     const slow = setTimeout(() => void this.#onSlowSweep(), LOCKED_MS).unref()
     const listing = listContainers(podman, `${OWNER_LABEL}=${owner}`).finally(() => clearTimeout(slow))
     const containers = await untilAborted(listing, this.#stopping.signal)
     this.#locked.clear()
     const running = new Set(containers.flatMap(({ name, isRunning }) => (isRunning ? [name] : [])))
     for (const { name } of containers) if (this.#named(name) === undefined) await removeContainer(podman, name)
-    for (const one of abandoned) this.#abandoned.delete(one)
+    this.#unfinished.forget(failed)
     for (const instance of this.listWithComing()) {
       const { container, ended } = instance.assignment
       if (!running.has(container)) instance.supervisor?.ended()

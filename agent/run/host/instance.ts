@@ -8,7 +8,7 @@ import { untilAborted, withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { type HealthConfig, removeContainer } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
-import type { Assignment } from './assignments.ts'
+import type { Assignment, Deployment } from './assignments.ts'
 import { containerSpec, healthConfig, NS_PER_MS, STOP_SECONDS } from './container-spec.ts'
 import type { Asked, Grants } from './grants.ts'
 import { hostsOf } from './host-gateway.ts'
@@ -18,6 +18,7 @@ import { lastOutput } from './output.ts'
 import { PROGRESS_MS } from './progress.ts'
 import { isServing, type Status, Supervisor } from './supervisor.ts'
 import type { Binding, Preparation, Supplied, Supply } from './supply.ts'
+import type { Unfinished } from './unfinished.ts'
 
 /** For Podman to clean up, after the time that the application has to stop. */
 const STOPPED_MS_MAX = 60_000
@@ -33,8 +34,7 @@ export type InstanceDeps = {
   owner: string
   supplies: readonly Supply[]
   grants: Pick<Grants, 'expect' | 'expectOfAuthors'>
-  /** Failed deployments whose containers may still run. */
-  abandoned: Set<Instance>
+  unfinished: Pick<Unfinished, 'abandon' | 'isHeld'>
   /** Stores an assignment that has changed by itself. Never throws. */
   store: (instance: Instance) => void
   onChange: (instance: Instance) => void
@@ -92,6 +92,11 @@ export class Instance implements AsyncDisposable {
   get volumes(): string[] {
     const own = this.app.volumes?.map(({ name }) => name) ?? []
     return [...new Set([...own, ...(this.assignment.imageVolumes ?? [])])].slice(0, ITEMS_MAX)
+  }
+
+  get deployment(): Deployment {
+    const { container, name } = this.assignment
+    return { container, name, volumes: this.volumes }
   }
 
   /** Its record. */
@@ -153,7 +158,7 @@ export class Instance implements AsyncDisposable {
     progress.undo.defer(async () => {
       if (!this.#hasRun) return await removeContainer(podman, spec.name)
       if (await removeUnlessLocked(podman, spec.name)) return
-      this.#deps.abandoned.add(this)
+      this.#deps.unfinished.abandon(this.deployment)
       progress.step(
         'Podman has not removed the container, so nothing else can use its volumes yet: see `agent status` on that machine',
       )
@@ -244,9 +249,7 @@ export class Instance implements AsyncDisposable {
         throw error
       }
     }
-    // Two versions of a database must never write to the same files.
-    const isHeld = (name: string) => this.#deps.abandoned.values().some(({ volumes }) => volumes.includes(name))
-    while (this.volumes.some(isHeld)) await delay(HELD_MS, undefined, { signal })
+    while (this.volumes.some((name) => this.#deps.unfinished.isHeld(name))) await delay(HELD_MS, undefined, { signal })
     for (const supply of supplies) await supply.beforeStart?.(this.supplied, signal)
     signal.throwIfAborted()
     const hadRun = this.#hasRun
