@@ -268,10 +268,11 @@ export class Invitations implements TokenDesk {
       const chain = durably(this.#db, () => {
         const promised = this.#promising(row.network).flatMap(({ name }) => name ?? [])
         const incumbent = row.incumbent === null ? undefined : fromHex(row.incumbent)
-        const invited = () => {
-          const name = issuer.nameFor(membership, key, wished, row.name ?? undefined, { promised, incumbent })
-          return { name, invitedAs: row.name ?? '*', labels: this.#labelsFor(membership, { key, name }, row) }
-        }
+        const invited = () => ({
+          name: issuer.nameFor(membership, key, wished, row.name ?? undefined, { promised, incumbent }),
+          invitedAs: row.name ?? '*',
+          labels: labelsFor(membership, key, row),
+        })
         if (isAgain) return issuer.reissue(membership, key, invited)
         this.#db.prepare('INSERT OR IGNORE INTO invitation_uses VALUES (?, ?, ?)').run(row.id, hexOf(key), this.#now())
         return issuer.issue(membership, { subject: key, ...invited() })
@@ -285,17 +286,6 @@ export class Invitations implements TokenDesk {
       if (error instanceof AgentError) return 'not-issuing'
       throw error
     }
-  }
-
-  /** The invitation's labels, except those that the key has lost since it was created. Redeeming is dated now, and would undo that. */
-  #labelsFor({ revocations }: Membership, { key, name }: Named, row: Row): Labels {
-    const labels = JSON.parse(row.labels) as Labels
-    const since = revocations.effectiveFor(key).filter(({ statement }) => statement.issued > row.issued_ms)
-    const isChanged = (label: string) => since.some(({ statement }) => namedIn(statement)?.includes(label) ?? true)
-    const left = revocations.labelsNow(key, labels, this.#now(), { name })
-    return Object.fromEntries(
-      Object.entries(labels).filter(([label, value]) => left[label] === value || !isChanged(label)),
-    )
   }
 
   /**
@@ -350,6 +340,21 @@ export class Invitations implements TokenDesk {
       for (const { id } of ended) this.#db.prepare('DELETE FROM invitations WHERE id = ?').run(id)
     })
   }
+}
+
+/**
+ * The invitation's labels, except those that the key has lost since it was created. Redeeming is dated now, and would undo that. Only the root key's
+ * word brings one back, since a delegate's would otherwise outlast the delegate.
+ */
+function labelsFor({ revocations }: Membership, key: Uint8Array, row: Row): Labels {
+  const since = revocations.effectiveFor(key).filter(({ statement }) => statement.issued > row.issued_ms)
+  const isKept = ([label, value]: [string, string]) => {
+    const last = since.find(({ statement, delegation }) =>
+      statement.labels?.[label] === value ? delegation === undefined : (namedIn(statement)?.includes(label) ?? true),
+    )
+    return last === undefined || last.statement.labels?.[label] === value
+  }
+  return Object.fromEntries(Object.entries(JSON.parse(row.labels) as Labels).filter(isKept))
 }
 
 type Checked = Required<Pick<InvitationWish, 'labels' | 'uses'>> & { name: string | undefined; lifetimeMs: number }

@@ -2,6 +2,7 @@
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import type { Grant, TokenFault } from '../../../protocols/hello/hello.ts'
+import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { decodeToken, encodeToken, type Token, tokenId } from '../../../protocols/membership/token.ts'
 import { converse } from '../../protocols/hello/conversation.ts'
 import { makeKey, TestParty } from '../../protocols/membership/people.ts'
@@ -179,6 +180,24 @@ describe('an invitation', () => {
     expect(labelsBy(spare, key)).toEqual({ site: 'home' })
     expect(labelsBy(spare, makeKey().publicKey)).toEqual(labels)
     expect(labelsBy(invite(founder, { labels }), key)).toEqual(labels)
+  })
+
+  it('does not confirm a label that only a delegate has given back', () => {
+    const founder = makeFounder()
+    const { net, issuer, invitations, clock } = founder
+    const spare = invite(founder, { labels: { role: 'admin' }, uses: 2 })
+    const signer = makeKey()
+    const delegation = issuer.delegate(net, signer.publicKey, { may: ['issue', 'revoke'], notAfter: NOW + DAY })
+    const [byDelegate, byRoot] = [makeKey().publicKey, makeKey().publicKey]
+    clock.at += 1_000
+    for (const key of [byDelegate, byRoot]) issuer.removeLabels(net, key, ['role'])
+    clock.at += 1_000
+    const back = { scope: 'labels' as const, labels: { role: 'admin' }, ends: {}, issued: clock.at }
+    net.takeRevocation(issueRevocation({ ...back, network: net.network, key: byDelegate }, signer, delegation).bytes)
+    issuer.relabel(net, { key: byRoot, name: 'web' }, { role: 'admin' })
+    clock.at += 1_000
+    const labelsOf = (key: Uint8Array) => net.labelsOf({ ...given(invitations.redeem(idOf(spare), key)), key })
+    expect([labelsOf(byDelegate), labelsOf(byRoot)]).toEqual([{}, { role: 'admin' }])
   })
 
   it('lets in one of two that come at the same moment', async () => {
