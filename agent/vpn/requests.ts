@@ -26,9 +26,15 @@ export class VpnRequests {
   async up(network: Network, ipv4: boolean): Promise<Changed> {
     const site = this.#vpn.siteOf(network, { isUp: false })
     // Its creator can search for a key that derives a chosen prefix.
-    if (coversMetadata(prefixOf(fromHex(site.network.id))))
-      throw new AgentError('not-allowed', `the addresses of ${site.network.name} include a cloud’s metadata service`, {
+    const { id, name } = site.network
+    const prefix = prefixOf(fromHex(id))
+    if (coversMetadata(prefix))
+      throw new AgentError('not-allowed', `the addresses of ${name} include a cloud’s metadata service`, {
         next: 'That is unlikely to be chance. Do not trust this network.',
+      })
+    if (Object.keys(this.#vpn.choices.networks).some((other) => other !== id && prefixOf(fromHex(other)) === prefix))
+      throw new AgentError('not-allowed', `${name} has the same addresses as another network in this machine’s VPN`, {
+        next: 'That is unlikely to be chance. Do not trust the network that was created later.',
       })
     await this.#vpn.up(site, ipv4)
     return changedIn(site)

@@ -645,6 +645,15 @@ describe('a VPN in two networks', NEEDS, () => {
     nat?.[Symbol.dispose]()
   })
 
+  test('opens an IPv6 address only to the same network', async () => {
+    const addressesOf = async (name: 'gate' | 'nas') =>
+      Object.fromEntries((await net.status(name)).networks.map(({ network, address }) => [network, address]))
+    const [gate, nas] = [await addressesOf('gate'), await addressesOf('nas')]
+    const reaches = (from: string, to: string) => net.pings('gate', nas[to] ?? '', `-I ${gate[from]}`)
+    for (const name of ['home', 'club']) await expect.poll(() => reaches(name, name)).toBe(true)
+    expect([await reaches('club', 'home'), await reaches('home', 'club')]).toEqual([false, false])
+  })
+
   test.each([
     // Each guest has its own port in each subnet.
     ['are too many for the helper', GUESTS.map((name, nth) => grant(`name:${name}`, [`route:use * tcp/${1 + nth}`]))],

@@ -127,7 +127,8 @@ function onlyFrom(sources: readonly Place[]): string[] {
 
 function firewall(wanted: Wanted): string[] {
   const [ipv4 = '', ...ipv6] = ownAddresses(wanted)
-  const prefixes = set(wanted.networks.map((id) => prefixOf(Buffer.from(id, 'hex'))))
+  const ranges = wanted.networks.map((id) => prefixOf(Buffer.from(id, 'hex')))
+  const prefixes = set(ranges)
   const vpcs = prefixes.replaceAll('/48', '/49')
   const elsewhere = `iifname != { ${TUNNEL}, "lo" }`
   const peers = wanted.peers.flatMap(({ addresses }) => addresses.filter((address) => isIPv4(address)))
@@ -136,6 +137,8 @@ function firewall(wanted: Wanted): string[] {
     chain('spoofed', 'filter hook prerouting priority -450', [
       `ip6 daddr ${prefixes} ${elsewhere} drop`,
       `ip6 saddr ${prefixes} ${elsewhere} drop`,
+      // Grants go by the source alone, so one in a second network would open this machine's address in the first.
+      ...ranges.map((range) => `iifname ${TUNNEL} ip6 daddr ${range} ip6 saddr != ${range} drop`),
       `ip daddr ${ipv4} ${elsewhere} drop`,
       `ip saddr ${set([ipv4, ...peers])} ${elsewhere} drop`,
       // An exit may send from any address. ICMP passes, since some routers report errors from a link-local one.
