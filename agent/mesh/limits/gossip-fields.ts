@@ -27,7 +27,12 @@ const CONTROL: Shape = {
   // The library keeps thousands of these ids for each peer.
   5: { shape: { 1: { bytesMax: 64 } } },
 }
-const RPC: Shape = { 1: { shape: SUBSCRIPTION, countMax: TOPICS_MAX }, 2: { shape: MESSAGE }, 3: { shape: CONTROL } }
+export const RPC_FIELDS = { subscriptions: 1, messages: 2, control: 3 }
+const RPC: Shape = {
+  [RPC_FIELDS.subscriptions]: { shape: SUBSCRIPTION, countMax: TOPICS_MAX },
+  [RPC_FIELDS.messages]: { shape: MESSAGE },
+  [RPC_FIELDS.control]: { shape: CONTROL, countMax: 1 },
+}
 
 /** @throws {RangeError} when the RPC is malformed or exceeds a limit */
 export function checkRpc(bytes: Uint8Array): void {

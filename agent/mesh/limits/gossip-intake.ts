@@ -4,7 +4,8 @@
  *
  * Here a peer's stream is paused while its last RPC is processed, which slows fast senders and bounds the queue. Each RPC starts in the peer's own turn,
  * in which a stranger's work is charged. A long one yields to the event loop (`Turns`) and waits for another. A stream that violates the protocol is reset.
- * The peer may open another. What a closed stream leaves behind is limited by leftovers.ts.
+ * The peer may open another. An RPC waits as bytes, and each part is decoded in its turn: decoded, it can take twelve times the memory that is counted.
+ * What a closed stream leaves behind is limited by leftovers.ts.
  */
 
 import { setImmediate as nextTurn } from 'node:timers/promises'
@@ -15,8 +16,9 @@ import { PAUSED_BYTES_MAX } from '../../../protocols/frame.ts'
 import { untilAborted } from '../../abort.ts'
 import { countBuffer } from './buffer-totals.ts'
 import { onClosed } from './closed-streams.ts'
-import { checkRpc } from './gossip-fields.ts'
+import { checkRpc, RPC_FIELDS } from './gossip-fields.ts'
 import { Leftovers } from './leftovers.ts'
+import { partsOf } from './protobuf.ts'
 import { checkInput } from './stream-input.ts'
 
 /** Processing time before yielding to the event loop. */
@@ -65,18 +67,19 @@ export function guardIntake(pubsub: GossipSub, rpcBytesMax: number, turn?: PeerT
       signal.throwIfAborted()
     }
     // The library would keep the subscriptions and grafts of a peer that has left forever.
-    const handle = async (rpc: Rpc) => void (insides.peers.has(peerId) && (await insides.handleReceivedRpc(peer, rpc)))
+    const handle = async (part: Uint8Array) =>
+      void (insides.peers.has(peerId) && (await insides.handleReceivedRpc(peer, decoded(insides, part))))
     try {
       for await (const bytes of input.oneByOne(rpcs)) {
         await takeTurn({ isInOne: false })
         checkRpc(bytes)
-        const { subscriptions, messages, control } = decoded(insides, bytes)
-        await handle({ subscriptions, messages: [] })
-        for (const message of messages) {
+        await handle(Buffer.concat([...partsOf(bytes, RPC_FIELDS.subscriptions)]))
+        for (const part of partsOf(bytes, RPC_FIELDS.messages)) {
+          await takeTurn({ isInOne: true })
+          const [message] = decoded(insides, part).messages
           // Topics that we have not joined have no validator, score or size limit. The library's `allowedTopics` would also discard subscriptions, which
           // peers send only once, possibly before we join.
-          if (!pubsub.getTopics().includes(message.topic)) continue
-          await takeTurn({ isInOne: true })
+          if (message === undefined || !pubsub.getTopics().includes(message.topic)) continue
           // One RPC may hold thousands of forged signatures.
           if (!insides.acceptFrom(peerId)) break
           const { topic, data = new Uint8Array(0) } = message
@@ -84,7 +87,10 @@ export function guardIntake(pubsub: GossipSub, rpcBytesMax: number, turn?: PeerT
           const receiving = insides.handleReceivedMessage(peer, copyOf(message)).catch(() => undefined)
           await untilAborted(receiving, signal)
         }
-        if (control !== undefined) await handle({ subscriptions: [], messages: [], control })
+        for (const control of partsOf(bytes, RPC_FIELDS.control)) {
+          await takeTurn({ isInOne: true })
+          await handle(control)
+        }
       }
     } catch (error) {
       stream.abort(error as Error)
@@ -97,7 +103,7 @@ export function guardIntake(pubsub: GossipSub, rpcBytesMax: number, turn?: PeerT
   }
 }
 
-/** An RPC above one of the library's limits is ignored: other implementations may have higher ones. */
+/** A part above one of the library's limits is ignored: other implementations may have higher ones. */
 function decoded(insides: Internals, bytes: Uint8Array): Rpc {
   try {
     return insides.decodeRpc(bytes)

@@ -93,12 +93,19 @@ export function varintOf(value: number): Uint8Array {
 
 /** The values of a message's length-delimited fields with this number. The message must have passed `checkFields`. */
 export function valuesOf(bytes: Uint8Array, number: number): Uint8Array[] {
-  const values: Uint8Array[] = []
-  for (let tag = readVarint(bytes, 0); tag !== undefined; ) {
+  return Array.from(spansOf(bytes, number), ({ valueStart, end }) => bytes.subarray(valueStart, end))
+}
+
+/** The same fields with their tags, one by one. Each is a valid message by itself. */
+export function* partsOf(bytes: Uint8Array, number: number): Generator<Uint8Array> {
+  for (const { start, end } of spansOf(bytes, number)) yield bytes.subarray(start, end)
+}
+
+function* spansOf(bytes: Uint8Array, number: number): Generator<{ start: number; valueStart: number; end: number }> {
+  for (let start = 0, tag = readVarint(bytes, start); tag !== undefined; tag = readVarint(bytes, start)) {
     const { value = 0, end = bytes.byteLength } = readVarint(bytes, tag.end) ?? {}
     const next = (tag.value & 7) === WIRE_BYTES ? end + value : end
-    if (tag.value === ((number << 3) | WIRE_BYTES)) values.push(bytes.subarray(end, next))
-    tag = readVarint(bytes, next)
+    if (tag.value === ((number << 3) | WIRE_BYTES)) yield { start, valueStart: end, end: next }
+    start = next
   }
-  return values
 }

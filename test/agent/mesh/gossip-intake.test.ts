@@ -209,6 +209,30 @@ test('of the large RPCs on streams that were reset, only two are kept', async ()
   expect(taken).toEqual([100, 100, 100, 100, 200, 200])
 })
 
+test('the rest of an RPC is not decoded while one of its messages waits', async () => {
+  let isLet = false
+  const { a, b, taken } = await gossiping(() => isLet)
+  const { buildRawMessage } = await import(`${GOSSIPSUB}/utils/buildRawMessage.js`)
+  const { RPC } = await import(`${GOSSIPSUB}/message/rpc.js`)
+  const { publishConfig } = pubsubOf(a) as unknown as { publishConfig: unknown }
+  const signed = async (data: Uint8Array) => (await buildRawMessage(publishConfig, 't', data, data)).raw
+  const messages = [await signed(randomBytes(100)), await signed(randomBytes(200))]
+  const control = { iwant: [{ messageIDs: Array.from({ length: 1_000 }, () => randomBytes(32)) }] }
+  type Decoded = { messages: unknown[]; control?: Partial<typeof control> }
+  const decode = vi.spyOn(pubsubOf(b) as unknown as { decodeRpc(): Decoded }, 'decodeRpc')
+  const decoded = () => decode.mock.results.map(({ value }) => value as Decoded)
+  const counts = () => ({
+    messages: decoded().flatMap((one) => one.messages).length,
+    ids: decoded().flatMap((one) => one.control?.iwant?.[0]?.messageIDs ?? []).length,
+  })
+  const stream = await a.openStream(b.peerId, '/meshsub/1.2.0', soon())
+  await new Frames(stream).write(RPC.encode({ subscriptions: [], messages, control }), soon())
+  await until('its first message is being validated', () => taken.length === 1)
+  expect(counts()).toEqual({ messages: 1, ids: 0 })
+  isLet = true
+  await expect.poll(counts).toEqual({ messages: 2, ids: 1_000 })
+})
+
 test('what closed streams leave is dropped, the fullest first, and all of it in the end', () => {
   vi.useFakeTimers()
   onTestFinished(() => void vi.useRealTimers())
