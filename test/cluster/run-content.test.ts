@@ -338,6 +338,17 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
     expect(await exportedConfig(api, image, AbortSignal.timeout(SOON_MS_MAX))).toBeDefined()
   })
 
+  test('gives Podman’s systemd mode to a privileged app, but not to an image that names its command so', async () => {
+    const { nas } = net
+    const files = { '/bin/systemd': '#!/bin/sh\ncat /proc/mounts\n' }
+    await pushBusybox(nas, 'home/init:1', { files, config: { Cmd: ['/bin/systemd'] } })
+    const job = ['run', '--image', 'init:1', '--node', 'nas', '--restart', 'no']
+    const plain = await says(nas, ...job)
+    expect(plain).toContain(' /proc ')
+    expect(plain).not.toMatch(/ \/var\/log\/journal | cgroup2? rw/)
+    expect(await says(nas, ...job, '--privileged')).toContain(' /var/log/journal ')
+  })
+
   test('lets no member enter a privileged app without run:privileged', async () => {
     const { nas, pi } = net
     await says(nas, 'run', '--image', 'team/app:1', '--name', 'wide', '--node', 'nas', '-d', '-v', '/etc:/host')

@@ -7,7 +7,7 @@ import type { ContainerSpec } from '../../podman/containers.ts'
 import type { Engine } from '../../podman/podman.ts'
 import { LOCALHOST, secretAddress } from './offered-ports.ts'
 import { closedPortOf } from './port-check.ts'
-import { isPublicFile } from './rights.ts'
+import { isPrivileged, isPublicFile } from './rights.ts'
 import type { Supplied } from './supply.ts'
 
 /** Marks everything that one node has created for one network. */
@@ -115,6 +115,8 @@ function confinement(app: App): Partial<ContainerSpec> {
     ...(app.hostNetwork && { netns: { nsmode: 'host' } }),
     ...(app.hostProcesses && { pidns: { nsmode: 'host' } }),
     privileged: app.privileged,
+    // Podman's default is 'true': a command with the name of an init system, which an image can choose, gets a writable cgroup tree.
+    systemd: isPrivileged(app) ? 'true' : 'false',
   }
 }
 

@@ -259,7 +259,7 @@ export class Replicated implements Supply, Disposable {
     const Options = { type: 'bind', o: 'bind', device: source }
     await podman.call('POST', '/volumes/create', { json: { Name: name, Options } })
     const volumes = [{ Name: name, Dest: path }]
-    const idle = { entrypoint: ['/proc/self/exe'], work_dir: '/', netns: { nsmode: 'none' } }
+    const idle = { entrypoint: ['/proc/self/exe'], work_dir: '/', systemd: 'false', netns: { nsmode: 'none' } }
     const json = { name, image, user, volumes, image_volume_mode: 'ignore', ...idle }
     await podman.call('POST', '/containers/create', { json })
     await podman.call('POST', `/containers/${name}/init`)

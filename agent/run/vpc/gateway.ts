@@ -227,6 +227,7 @@ function gatewaySpec({ owner, files }: GatewayDeps, init: GatewayInit, socket: s
     cap_drop: ['ALL'],
     cap_add: captures || setsUpLinks ? ['NET_ADMIN'] : [],
     no_new_privileges: true,
+    systemd: 'false',
     httpproxy: false,
     // As a container's first process, Node ignores SIGTERM.
     stop_timeout: 0,
