@@ -32,6 +32,8 @@ const CHECK = `set -eux
   agent run --image app:1 --name busy --cpu 0.25 --memory 64M -- sh -c 'while :; do :; done'
   [ "$(agent exec busy -- cat /sys/fs/cgroup/cpu.max)" = '25000 100000' ]
   agent exec busy -- cat /sys/fs/cgroup/cpu.stat | grep '^nr_throttled [1-9]'
+  [ "$(agent exec busy -- cat /sys/fs/cgroup/cgroup.max.descendants)" = 0 ]
+  [ "$(cat /sys/fs/cgroup/user.slice/user-$(id -u undernet-run).slice/cgroup.max.descendants)" != max ]
   agent stats | tee /dev/stderr | grep busy
   agent rm busy
   echo ${PASSED}`

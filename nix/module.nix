@@ -409,11 +409,12 @@ in
     # The uid is not known yet, so these apply to every user's service manager and check whose it is.
     systemd.services."user@" = mkIf cfg.run.enable {
       serviceConfig = lib.mapAttrs (
-        _:
+        key: commands:
         map (
           command:
           "-/bin/sh -c '[ $$USER != undernet-run ] || PATH=/run/wrappers/bin:/run/current-system/sw/bin XDG_RUNTIME_DIR=/run/user/%i ${command}'"
-        )
+        ) commands
+        ++ lib.optional (key == "ExecStartPre") "+-/bin/sh -c '[ $$USER != undernet-run ] || ${run.limitCgroups}'"
       ) run.manager;
     };
     systemd.user = mkIf cfg.run.enable {

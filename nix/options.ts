@@ -135,6 +135,7 @@ export function runJson(): string {
     socket: unitOptions(podman.PODMAN_SOCKET_UNIT),
     service: unitOptions(podman.PODMAN_SERVICE_UNIT),
     manager: Object.fromEntries(['ExecStartPre', 'ExecStop'].map((key) => [key, managerCommands(key)])),
+    limitCgroups: podman.LIMIT_CGROUPS,
     agent: unitOptions(podman.GATEWAY_ACCESS),
   })
 }

@@ -59,6 +59,8 @@ export type Engine = {
   architecture: string
   /** The cgroup controllers that containers can be limited with. */
   controllers: readonly string[]
+  /** Whether systemd gives each container a cgroup (v2) that Podman may configure. */
+  hasOwnCgroups: boolean
   /** Of the disk that holds images and volumes. */
   freeDiskBytes: number
   /** Whether pasta connects containers to the machine's network. Otherwise slirp4netns does. */
@@ -69,6 +71,7 @@ export type Info = {
   host: {
     arch: string
     cgroupVersion: string
+    cgroupManager?: string
     cgroupControllers: string[] | null
     security: { rootless: boolean }
     idMappings: { uidmap: { host_id: number }[] | null }
@@ -238,12 +241,14 @@ function engineOf({ host, store, version: { Version: version } }: Info): Engine 
     throw new AgentError('failed', 'Podman runs as root, so every container could take over the machine', {
       next: 'Remove `podman` from that machine’s configuration, and run `sudo agent install --run` there.',
     })
+  // A rootless Podman ignores limits on cgroup v1.
+  const controllers = host.cgroupVersion === 'v2' ? (host.cgroupControllers ?? []) : []
   return {
     version,
     uid,
     architecture: host.arch,
-    // A rootless Podman ignores limits on cgroup v1.
-    controllers: host.cgroupVersion === 'v2' ? (host.cgroupControllers ?? []) : [],
+    controllers,
+    hasOwnCgroups: host.cgroupManager === 'systemd' && controllers.includes('pids'),
     freeDiskBytes: store.graphRootAllocated - store.graphRootUsed,
     usesPasta: host.rootlessNetworkCmd === 'pasta',
   }

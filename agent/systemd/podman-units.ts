@@ -139,7 +139,13 @@ export const STORAGE_CONF = [
   'driver = "overlay"',
 ]
 
-/** A drop-in for the user's service manager. Its commands run as that user. */
+/** For all containers and builds: a container takes about two. The kernel has 65,535 memory cgroups, and without one even root cannot start a service. */
+const CGROUPS_MAX = 8_192
+
+/** Runs as root, and reads nothing. The slice's cgroup belongs to root, whereas the user could raise a limit further down. systemd has no setting for it. */
+export const LIMIT_CGROUPS = `echo ${CGROUPS_MAX} >/sys/fs/cgroup/user.slice/user-%i.slice/cgroup.max.descendants`
+
+/** A drop-in for the user's service manager. Its commands run as that user, except the one with `+`. */
 export const MANAGER_SETTINGS = [
   '[Service]',
   '# Lets Podman limit the resources of containers.',
@@ -147,6 +153,8 @@ export const MANAGER_SETTINGS = [
   'Restart=on-failure',
   'RestartSec=2s',
   'Environment=XDG_RUNTIME_DIR=/run/user/%i',
+  '# Keeps containers from using up the cgroups of the machine. It fails on cgroup v1.',
+  `ExecStartPre=+-/bin/sh -c "${LIMIT_CGROUPS}"`,
   '# Podman cannot start while these files describe processes that ended with the previous manager.',
   'ExecStartPre=-rm -rf /run/user/%i/libpod /run/user/%i/containers /run/user/%i/netns /run/user/%i/crun /dev/shm/libpod_rootless_lock_%i',
   '# Gives each container its own stop signal and timeout. The socket goes first, so that the agent starts none again.',

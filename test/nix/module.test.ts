@@ -179,6 +179,8 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
       services: { undernet: { serviceConfig: { ProtectSystem: 'strict', ReadWritePaths: `-${GATEWAY_SOCKETS}` } } },
     })
     expect(environment.etc['undernet/podman/containers.conf']?.text).toContain('k8s-file')
+    const ExecStartPre = [expect.stringMatching(/^-/), expect.stringMatching(/^\+-.*undernet-run.*max\.descendants'$/)]
+    expect(systemd).toMatchObject({ services: { 'user@': { serviceConfig: { ExecStartPre } } } })
   })
 
   it('starts the helper for volumes on demand, with the chosen directory', async () => {

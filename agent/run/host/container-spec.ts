@@ -120,6 +120,15 @@ function confinement(app: App): Partial<ContainerSpec> {
   }
 }
 
+/**
+ * Any process can mount its own cgroup writable, from namespaces that it creates. With cgroups below that one, it could use up those of the machine, or
+ * get around the kernel's protection of its limits. Without `hasOwnCgroups`, this setting would keep the container from starting.
+ */
+export function forbidCgroups(spec: ContainerSpec, app: App, { hasOwnCgroups }: Pick<Engine, 'hasOwnCgroups'>): void {
+  if (!hasOwnCgroups || isPrivileged(app)) return
+  spec.resource_limits = Object.assign({ unified: { 'cgroup.max.descendants': '0' } }, spec.resource_limits)
+}
+
 /** The kernel's value for unlimited does not fit into a number. */
 function rlimit(value: number): unknown {
   return value === -1 ? (JSON as JSON & { rawJSON(text: string): unknown }).rawJSON(String(2n ** 64n - 1n)) : value

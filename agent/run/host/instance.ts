@@ -9,7 +9,7 @@ import { AgentError, reasonOf } from '../../error.ts'
 import { type HealthConfig, removeContainer } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
 import type { Assignment, Deployment } from './assignments.ts'
-import { containerSpec, healthConfig, NS_PER_MS, STOP_SECONDS } from './container-spec.ts'
+import { containerSpec, forbidCgroups, healthConfig, NS_PER_MS, STOP_SECONDS } from './container-spec.ts'
 import type { Asked, Grants } from './grants.ts'
 import { hostsOf } from './host-gateway.ts'
 import { removeUnlessLocked, stopTimedOut } from './locked.ts'
@@ -138,6 +138,7 @@ export class Instance implements AsyncDisposable {
     const lists = { imageVerbs: [], imageVolumes: [], newVolumes: [] }
     const preparation: Preparation = { ...this.supplied, ...progress, ...lists, expect, hasRun: () => this.#hasRun }
     const spec = containerSpec(preparation, owner)
+    forbidCgroups(spec, this.app, await podman.engine())
     await chooseSecretPorts(spec.portmappings)
     spec.hostadd = (await hostsOf(this.app, podman)).map(({ name, address }) => `${name}:${address}`)
     for (const supply of supplies) await supply.prepare?.(preparation, spec, signal)

@@ -25,9 +25,9 @@ async function answering(status: number, body: unknown): Promise<Podman> {
   return new Podman(path)
 }
 
-const info = (Version: string, rootless: boolean) => ({
+const info = (Version: string, rootless: boolean, cgroups = {}) => ({
   version: { Version },
-  host: { security: { rootless }, idMappings: { uidmap: [{ host_id: 985 }] } },
+  host: { security: { rootless }, idMappings: { uidmap: [{ host_id: 985 }] }, ...cgroups },
   store: {},
 })
 
@@ -36,6 +36,16 @@ describe('Podman', () => {
     await expect((await answering(200, info('3.4.4', true))).engine()).rejects.toThrow('Podman 3.4.4 is too old')
     await expect((await answering(200, info('5.4.2', false))).engine()).rejects.toThrow('Podman runs as root')
     await expect((await answering(200, info('5.0.0-dev', true))).engine()).resolves.toMatchObject({ controllers: [] })
+  })
+
+  it.each([
+    [{}, true],
+    [{ cgroupVersion: 'v1' }, false],
+    [{ cgroupManager: 'cgroupfs' }, false],
+    [{ cgroupControllers: null }, false],
+  ])('has cgroups of its own only if systemd delegates those of v2: %j', async (change, hasOwnCgroups) => {
+    const cgroups = { cgroupVersion: 'v2', cgroupManager: 'systemd', cgroupControllers: ['pids'], ...change }
+    expect(await (await answering(200, info('4.3.1', true, cgroups))).engine()).toMatchObject({ hasOwnCgroups })
   })
 
   it('is told apart when it was never set up, is stopped, or has a full disk', async () => {
