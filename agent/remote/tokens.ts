@@ -95,9 +95,12 @@ export class Tokens {
     return token
   }
 
-  /** Remembers a verified signature until it expires. @throws {AgentError} `not-allowed` if it was used before; `limit` */
+  /** Remembers a verified signature until it expires. @throws {AgentError} `not-allowed` if it was used before or has expired; `limit` */
   spend({ accessToken }: Token, signature: string, expiresMs: number, nowMs: number): void {
     const db = this.#db
+    // It may have expired since it was verified, and its first use would be forgotten below.
+    if (expiresMs < nowMs)
+      throw new AgentError('not-allowed', 'this signature has expired', { next: 'Sign the request anew.' })
     transaction(db, () => {
       db.prepare('DELETE FROM used_signatures WHERE token = ? AND expires < ?').run(accessToken, nowMs)
       const used = db.prepare('SELECT count(*) AS count FROM used_signatures WHERE token = ?').get(accessToken)

@@ -104,6 +104,16 @@ it('lets other work run between requests that are ready at once', async () => {
   await Promise.all(requests)
 })
 
+it('refuses a used signature that has expired while its request waited', () => {
+  using db = openDatabase(':memory:')
+  const tokens = new Tokens(db)
+  const token = tokens.create({ name: 'test', may: 'admin' })
+  const spendAt = (nowMs: number) => () => tokens.spend(token, 'signature', 1_000, nowMs)
+  expect(spendAt(0)).not.toThrow()
+  expect(spendAt(1_000)).toThrow('already been used')
+  expect(spendAt(1_001)).toThrow('has expired')
+})
+
 it('disables a removed token even if the database cannot be written', () => {
   using db = openDatabase(':memory:')
   const tokens = new Tokens(db)
