@@ -34,7 +34,7 @@ export type InstanceDeps = {
   owner: string
   supplies: readonly Supply[]
   grants: Pick<Grants, 'expect' | 'expectOfAuthors'>
-  unfinished: Pick<Unfinished, 'abandon' | 'isHeld'>
+  unfinished: Pick<Unfinished, 'abandon' | 'forget' | 'isHeld'>
   /** Stores an assignment that has changed by itself. Never throws. */
   store: (instance: Instance) => void
   onChange: (instance: Instance) => void
@@ -128,7 +128,7 @@ export class Instance implements AsyncDisposable {
     signal: AbortSignal,
     authors: readonly string[] = [],
   ): Promise<void> {
-    const { podman, owner, supplies, grants } = this.#deps
+    const { podman, owner, supplies, grants, unfinished } = this.#deps
     const { askedBy, authors: members = [], imageVerbs: had } = this.assignment
     // An app keeps what it was given. One from an older agent was given its image.
     const expect = (verb: string) => {
@@ -157,9 +157,12 @@ export class Instance implements AsyncDisposable {
     this.assignment.imageVolumes = [...new Set(names)].slice(0, ITEMS_MAX)
     signal.throwIfAborted()
     progress.undo.defer(async () => {
-      if (!this.#hasRun) return await removeContainer(podman, spec.name)
-      if (await removeUnlessLocked(podman, spec.name)) return
-      this.#deps.unfinished.abandon(this.deployment)
+      if (!this.#hasRun) {
+        unfinished.forget([this.deployment])
+        return await removeContainer(podman, spec.name)
+      }
+      if (await removeUnlessLocked(podman, spec.name)) return unfinished.forget([this.deployment])
+      unfinished.abandon(this.deployment)
       progress.step(
         'Podman has not removed the container, so nothing else can use its volumes yet: see `agent status` on that machine',
       )

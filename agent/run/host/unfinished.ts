@@ -25,7 +25,7 @@ export class Unfinished {
     this.#abandoned.set(deployment.container, deployment)
   }
 
-  /** Call once their containers are gone. */
+  /** Call once their containers cannot run. */
   forget(deployments: readonly Deployment[]): void {
     for (const { container } of deployments) {
       this.#abandoned.delete(container)
