@@ -23,7 +23,8 @@ test('a member has Podman list the volumes once at a time, and does not keep oth
   isHolding = true
   const hangUp = new AbortController()
   const ask = (signal: AbortSignal) => pi.client.get('plain-volumes', { node: 'nas' }, signal).catch(String)
-  const asked = Array.from({ length: 16 }, () => ask(hangUp.signal))
+  const purge = () => pi.client.delete('projects/shop/volumes', {}, hangUp.signal).catch(String)
+  const asked = Array.from({ length: 8 }, () => [ask(hangUp.signal), purge()]).flat()
   await until(() => held.length > 0, { what: 'Podman is asked' })
   hangUp.abort()
   await Promise.all(asked)

@@ -5,11 +5,10 @@
  * before the change comes back.
  */
 import { createHash, randomBytes } from 'node:crypto'
-import { existsSync } from 'node:fs'
 import { freemem, totalmem } from 'node:os'
 import { manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { type App, decodeApp, ID_PATTERN } from '../../../protocols/run/app.ts'
-import { type RequestOf, type Room, VOLUMES_MAX } from '../../../protocols/run/exchange.ts'
+import type { RequestOf, Room } from '../../../protocols/run/exchange.ts'
 import {
   INSTANCE_KIND,
   INSTANCES_PER_NODE_MAX,
@@ -36,8 +35,9 @@ import type { Grants } from './grants.ts'
 import { Instance, type InstanceDeps } from './instance.ts'
 import type { InstanceServices } from './instance-services.ts'
 import { abandonedWarning, LOCKED_MS, lockedWarning, probeContainer } from './locked.ts'
+import { PlainVolumes } from './plain-volumes.ts'
 import type { Replicated } from './replicated.ts'
-import { type Asker, verbsFor } from './rights.ts'
+import { verbsFor } from './rights.ts'
 import { isServing } from './supervisor.ts'
 import type { Supply, Work } from './supply.ts'
 import { Unfinished } from './unfinished.ts'
@@ -61,6 +61,7 @@ export type HostDeps = {
 }
 
 export class Host implements AsyncDisposable {
+  readonly plainVolumes: PlainVolumes
   readonly #deps: HostDeps
   readonly #instanceDeps: InstanceDeps
   readonly #stack = new DisposableStack()
@@ -86,6 +87,11 @@ export class Host implements AsyncDisposable {
   constructor(deps: HostDeps) {
     const { network, podman, owner, supplies, assignments, grants } = deps
     this.#deps = deps
+    const usersOf = (volume: string) =>
+      this.listWithComing()
+        .filter((one) => one.volumes.includes(volume))
+        .map((one) => ({ name: one.assignment.name, id: this.#idOf(one) }))
+    this.plainVolumes = new PlainVolumes({ ...deps, usersOf })
     this.#unfinished = new Unfinished(assignments, network.id)
     this.#instanceDeps = {
       podman,
@@ -379,46 +385,6 @@ export class Host implements AsyncDisposable {
       if (withVolumes) await volumes.removeUnused(plain, isUsed, sweep)
       this.#sweep()
     })
-  }
-
-  /** Deletes a compose project's volumes, except those in use. Resolves with their names. */
-  async purge(project: string, asker: Asker): Promise<string[]> {
-    const { volumes } = this.#deps
-    const names = (await this.#volumes()).filter((name) => name.startsWith(`${project}--`))
-    for (const name of names) asker.expect(`volume:use ${name}`)
-    const used = this.listWithComing().flatMap((one) => one.volumes)
-    for (const name of names) if (!used.includes(name)) await volumes.remove(name)
-    const left = await this.#volumes()
-    return names.filter((name) => !left.includes(name))
-  }
-
-  /** @throws {AgentError} `limit` */
-  async volumesFor(asker: Asker): Promise<string[]> {
-    const names = (await this.#volumes()).filter((name) => asker.may(`volume:use ${name}`))
-    if (names.length > VOLUMES_MAX) throw new AgentError('limit', `more than ${VOLUMES_MAX} volumes cannot be listed`)
-    return names
-  }
-
-  /** Resolves with its name, or with none if there is no such volume. @throws {AgentError} `taken` if it is in use */
-  async deleteVolume(name: string, asker: Asker): Promise<string[]> {
-    const { volumes } = this.#deps
-    asker.expect(`volume:use ${name}`)
-    if (!(await this.#volumes()).includes(name)) return []
-    const users = this.listWithComing().filter((one) => one.volumes.includes(name))
-    const apps = [...new Set(users.map(({ assignment }) => assignment.name))]
-    if (apps.length > 0)
-      throw new AgentError('taken', `the volume ${name} is used by ${apps.join(', ')}`, {
-        next: `Run \`agent rm ${[...new Set(users.map((one) => this.#idOf(one)))].join(' ')}\` first.`,
-      })
-    await volumes.remove(name)
-    if (!(await volumes.has(name))) return [name]
-    throw new AgentError('taken', `a container still uses the volume ${name}`, { next: 'Try again in a minute.' })
-  }
-
-  /** Every member is asked about volumes, and most run no containers. */
-  async #volumes(): Promise<string[]> {
-    const { podman, volumes } = this.#deps
-    return podman.socket !== undefined && existsSync(podman.socket) ? await volumes.list() : []
   }
 
   async #replace(

@@ -37,7 +37,6 @@ import type { Gate } from '../../mesh/admission/gate.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import { inspect, type Output } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
-import { SlotsByPeer } from '../../slots.ts'
 import type { Grants } from './grants.ts'
 import type { Host } from './host.ts'
 import type { Instance } from './instance.ts'
@@ -49,8 +48,6 @@ import type { Work } from './supply.ts'
 const FRAME_MS_MAX = 30_000
 /** For the supervisor to learn that a container whose log has ended has ended too. */
 const ENDED_MS_MAX = 5_000
-/** Lists of volumes under way, per member and in all. They need no grant, and Podman reads every volume for each. */
-const LISTINGS_MAX = { each: 1, all: 4 }
 const UPGRADE = 'If that machine has an older agent, upgrade it.'
 const AUDITED = new Set<RunRequest['op']>([
   'fetch',
@@ -99,7 +96,6 @@ export type RunServerDeps = {
 export class RunServer implements AsyncDisposable {
   readonly #deps: RunServerDeps
   readonly #stopping = new AbortController()
-  readonly #listings = new SlotsByPeer(LISTINGS_MAX.each, LISTINGS_MAX.all)
 
   private constructor(deps: RunServerDeps) {
     this.#deps = deps
@@ -255,11 +251,11 @@ export class RunServer implements AsyncDisposable {
         await guard.remove(request, work)
         return { type: 'removed' }
       case 'purge':
-        return { type: 'purged', volumes: await host.purge(request.name, asker) }
+        return { type: 'purged', volumes: await host.plainVolumes.purge(request.name, work) }
       case 'volumes':
-        return { type: 'volumes', volumes: await this.#volumes(asker, signal) }
+        return { type: 'volumes', volumes: await host.plainVolumes.list(work) }
       case 'delete-volume':
-        return { type: 'purged', volumes: await host.deleteVolume(request.name, asker) }
+        return { type: 'purged', volumes: await host.plainVolumes.delete(request.name, work) }
       case 'app': {
         const instance = host.get(request)
         const { manifest, earlier } = instance.assignment
@@ -277,12 +273,6 @@ export class RunServer implements AsyncDisposable {
         return { type: 'ended', exitCode: await execIn(podman, await this.#running(request), request, io, signal) }
       }
     }
-  }
-
-  /** A slot is held until Podman has answered, since it goes on working for an asker that has hung up. */
-  async #volumes(asker: Asker, signal: AbortSignal): Promise<string[]> {
-    const release = await this.#listings.take(peerIdOf(asker.member.key), signal)
-    return await this.#deps.host.volumesFor(asker).finally(release)
   }
 
   async #logs(request: RequestOf<'logs'>, exchange: Exchange): Promise<RunReply> {
