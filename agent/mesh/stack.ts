@@ -43,7 +43,7 @@ import { makeGossip } from './gossip.ts'
 import { makeIdentifyPush } from './identify-push.ts'
 import { mergeInLibp2p } from './limits/chunk-lists.ts'
 import { heldUntilOpen } from './limits/early-input.ts'
-import { type Handler, releasingStreams } from './limits/finished-streams.ts'
+import { releasingStreams } from './limits/finished-streams.ts'
 import { limitNegotiation, type Negotiators } from './limits/negotiation.ts'
 import { limitedNoise } from './limits/noise-limits.ts'
 import { ADDRESSES_MAX } from './limits/protobuf.ts'
@@ -335,7 +335,9 @@ function makeDht(components: DhtComponents, options: StackOptions): KadDHT {
     onRemoved: (peer) => void removeFrom(parts.routingTable, peer),
   })
   components.events.addEventListener('peer:disconnect', ({ detail }) => table.disconnected(detail))
-  const turns = new DhtTurns((peer) => options.strangers.turn(components.connectionManager.getConnections(peer)[0]))
+  const turns = new DhtTurns((peer, signal) =>
+    options.strangers.turn(components.connectionManager.getConnections(peer)[0], 0, signal),
+  )
   const dht = kadDHT({
     protocol: KAD_PROTOCOL,
     // The default waits for a public address, and drops private ones.
@@ -517,7 +519,6 @@ type KadParts = LookupParts & {
   providers: { getProviders(...query: unknown[]): Promise<PeerId[]> }
   contentRouting: { providers: KadParts['providers'] }
   rpc: Rpc & {
-    onIncomingStream: Handler
     handlers: {
       PUT_VALUE?: unknown
       ADD_PROVIDER: { handle(peer: PeerId, message: { providers: KadPeer[] }): Promise<unknown> }
