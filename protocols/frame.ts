@@ -53,7 +53,7 @@ type Duplex = Pick<
 const turns = new WeakMap<Duplex, () => Promise<void> | undefined>()
 const readAhead = new WeakMap<object, () => number>()
 
-/** What `Frames` has taken from the stream, and nobody has read yet. */
+/** What `Frames` has taken from the stream: what nobody has read yet, and the latest frame, which its reader may hold until it asks for the next. */
 export function readAheadBytes(stream: object): number {
   return readAhead.get(stream)?.() ?? 0
 }
@@ -80,6 +80,9 @@ export class Frames {
   /** What small chunks are copied into; the last of the chunks is a view of it. */
   #gathering: { buffer: Uint8Array; usedBytes: number } | undefined
   #bufferedBytes = 0
+  /** The latest frame's length, and how much of it has yet to be taken from the chunks. */
+  #frameBytes = 0
+  #missingBytes = 0
   #framesRead = 0
   #paused = false
   #lingering: NodeJS.Timeout | undefined
@@ -89,7 +92,7 @@ export class Frames {
   /** From now on everything that the stream receives is read through this object. */
   constructor(stream: Duplex) {
     this.#stream = stream
-    readAhead.set(stream, () => this.#bufferedBytes)
+    readAhead.set(stream, () => this.#bufferedBytes + this.#frameBytes - this.#missingBytes)
     stream.maxReadBufferLength = PAUSED_BYTES_MAX
     stream.addEventListener('message', ({ data }) => this.#arrived(data))
     stream.addEventListener('end', () => this.#wake?.())
@@ -106,10 +109,12 @@ export class Frames {
    * @throws {WireError} `too-large`, `malformed`, `closed`
    */
   async read(signal: AbortSignal, bytesMax = FRAME_BYTES_MAX): Promise<Uint8Array | undefined> {
+    this.#frameBytes = this.#missingBytes = 0
     if (++this.#framesRead % FRAMES_PER_TURN === 0 && this.#bufferedBytes > 0) await nextTurn()
     const length = await this.#readPrefix(signal)
     if (length === undefined) return undefined
     if (length > bytesMax) throw new WireError('too-large', `a frame of ${length} bytes; the limit is ${bytesMax}`)
+    this.#frameBytes = this.#missingBytes = length
     const frame = await this.readBytes(length, signal)
     await turns.get(this.#stream)?.()
     return frame
@@ -226,6 +231,7 @@ export class Frames {
       if (this.#chunks.length === 0) this.#gathering = undefined
     }
     this.#bufferedBytes -= taken
+    this.#missingBytes = Math.max(0, this.#missingBytes - taken)
     if (this.#paused && this.#bufferedBytes < READ_AHEAD_BYTES / 2) this.#resume()
     return taken
   }

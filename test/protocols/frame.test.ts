@@ -47,6 +47,21 @@ describe('frames over a libp2p stream', () => {
     await expect.poll(() => theirs.status).toBe('reset')
   })
 
+  test('a frame is counted as it arrives, and until its reader asks for the next', async () => {
+    const [ours, theirs] = await streamPair()
+    const frames = new Frames(ours)
+    const reading = frames.read(never)
+    theirs.send(encodeFrame(new Uint8Array(10_000)).subarray(0, -1))
+    await expect.poll(() => readAheadBytes(ours)).toBe(9_999)
+    theirs.send(new Uint8Array(1))
+    await reading
+    expect(readAheadBytes(ours)).toBe(10_000)
+    await theirs.close()
+    expect(await frames.read(never)).toBeUndefined()
+    expect(readAheadBytes(ours)).toBe(0)
+    await frames.close()
+  })
+
   test('any payloads, cut anywhere on the way, arrive as they were sent, then a clean end', async () => {
     const payloads = fc.array(fc.uint8Array({ maxLength: 2_000 }), { minLength: 1, maxLength: 8 })
     await fc.assert(
