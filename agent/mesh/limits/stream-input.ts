@@ -2,7 +2,7 @@
 import { type Stream, StreamMessageEvent, type StreamMiddleware } from '@libp2p/interface'
 import { hexOf } from '../../../protocols/hex.ts'
 import { mergeTail } from '../../chunks.ts'
-import { decodable } from '../addresses.ts'
+import { decodable, PEER_ADDRESSES_MAX } from '../addresses.ts'
 import { closedSignal } from './closed-streams.ts'
 import {
   ADDRESS,
@@ -86,12 +86,17 @@ type Data = StreamMessageEvent['data']
 
 export type KadPeer = { id: Uint8Array; multiaddrs: Uint8Array[] }
 
-/** The peers in a DHT response that has passed its guard, with their addresses still encoded. Omits those that cannot be agents. */
+/**
+ * The peers in a DHT response that has passed its guard, with their addresses still encoded. Omits those that cannot be agents, and the addresses that would
+ * never be read: each takes 100 bytes of the heap while the response waits for its turns.
+ */
 export function peersIn(response: Uint8Array): { closer: KadPeer[]; providers: KadPeer[] } {
   const peersAt = (number: number) =>
     valuesOf(response, number).flatMap((peer) => {
       const id = valuesOf(peer, 1).at(-1)
-      return id !== undefined && PEER_ID.test(hexOf(id)) ? { id, multiaddrs: valuesOf(peer, 2) } : []
+      return id !== undefined && PEER_ID.test(hexOf(id))
+        ? { id, multiaddrs: valuesOf(peer, 2).slice(0, PEER_ADDRESSES_MAX) }
+        : []
     })
   return { closer: peersAt(8), providers: peersAt(9) }
 }

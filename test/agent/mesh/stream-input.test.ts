@@ -242,6 +242,13 @@ test('the peers of a DHT response are read whatever other fields lie between the
   )
 })
 
+test('keeps no more of a peer’s addresses in a DHT response than will be read', () => {
+  const id = Buffer.concat([Buffer.from('002408011220', 'hex'), Buffer.alloc(32)])
+  const addresses = Array.from({ length: 256 }, (_, nth) => wrapped(2, Buffer.of(nth)))
+  const [peer] = peersIn(wrapped(8, wrapped(1, id), ...addresses)).closer
+  expect(peer?.multiaddrs).toHaveLength(32)
+})
+
 test('refuses a message that repeats its topic', () => {
   const topic = [0x22, 1, 0x61]
   expect(() => checkRpc(Uint8Array.of(0x12, 3, ...topic))).not.toThrow()
