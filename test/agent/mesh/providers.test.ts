@@ -95,14 +95,20 @@ describe('The DHT', () => {
       const stored = async () => (await server.host.addressesOf(peerId)).map((one) => `${one.toString()}/p2p/${peerId}`)
       await join(host, server.host)
       await until('identified', async () => (await stored()).length > 0)
+      let piled: string[] = []
       for (const ip of ['10.0.0.1', '10.0.0.2']) {
         const addresses = Array.from({ length: 256 }, (_, nth) => `/ip4/${ip}/tcp/${nth + 1}`)
-        const frames = new Frames(await host.openStream(server.peerId, KAD_PROTOCOL, signal))
-        await frames.write(Buffer.concat([Buffer.of(8, 2), key, peerField(9, peerId, addresses)]), signal)
-        await until('stored', async () => (await stored()).some((one) => one.includes(ip)))
+        // Repeated, since the identify push that follows `unhandle` replaces the stored addresses.
+        await until('stored', async () => {
+          const frames = new Frames(await host.openStream(server.peerId, KAD_PROTOCOL, signal))
+          await frames.write(Buffer.concat([Buffer.of(8, 2), key, peerField(9, peerId, addresses)]), signal)
+          await frames.close(signal)
+          piled = await stored()
+          return piled.some((one) => one.includes(ip))
+        })
       }
-      expect(await stored()).toHaveLength(PEER_ADDRESSES_MAX)
-      expect(await stored()).toContain(host.addresses()[0])
+      expect(piled).toHaveLength(PEER_ADDRESSES_MAX)
+      expect(piled).toContain(host.addresses()[0])
     }
     const response = await ask(odd, server, Buffer.concat([Buffer.of(8, 3), key]))
     expect(response).toContain(hexOf(honest.key.publicKey))
