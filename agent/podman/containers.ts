@@ -29,6 +29,8 @@ export type HealthConfig = {
 }
 
 export type Container = {
+  /** Its program. */
+  Path: string
   State: { Running: boolean; OOMKilled: boolean; ExitCode: number; StartedAt: string; FinishedAt: string }
   NetworkSettings: {
     /** By `8080/tcp`. */

@@ -105,7 +105,7 @@ export function addRun(line: CommandLine): void {
     .option('--disk <size>', 'stop it if it writes more than this outside its volumes; checked every minute')
     .option('--gpu', 'prefer a machine with a GPU, and hand that to the container')
     .option('--device <path>', 'a device of the machine; repeatable', repeated)
-    .option('--privileged', 'give it all the rights of Podman’s user')
+    .option('--privileged', 'give it all the rights of Podman’s user, as an image that runs systemd needs')
     .optionsGroup('Where:')
     .option('--node <name>', 'this member; repeat it for one replica on each', repeated)
     .option('--label <key=value>', 'only members with this label; repeatable', repeated)

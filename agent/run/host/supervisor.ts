@@ -4,6 +4,7 @@
  *
  * Restarts and health checks are timed here rather than by Podman, which restarts without backoff and forgets its containers at a reboot.
  */
+
 import { setTimeout as delay } from 'node:timers/promises'
 import type { App, AppHealth } from '../../../protocols/run/app.ts'
 import { type InstanceBody, WHY_LENGTH_MAX } from '../../../protocols/run/instance.ts'
@@ -15,6 +16,7 @@ import type { Podman } from '../../podman/podman.ts'
 import { portKey } from './container-spec.ts'
 import { LOCALHOST, type Place, placesOf } from './offered-ports.ts'
 import { closedPortOf, listens } from './port-check.ts'
+import { isPrivileged } from './rights.ts'
 
 /** The wait before a restart doubles from the first to the second, and is reset by a run that lasts STABLE_MS. */
 const BACKOFF_MS = { first: 250, max: 60_000 }
@@ -33,6 +35,9 @@ const DISK_CHECK_MS = 60_000
 const EARLY_END_MS = 60_000
 /** 128 + SIGKILL. */
 const EXIT_KILLED = 137
+/** systemd ends like this, without any output, if it cannot write to its cgroups. */
+const EXIT_SYSTEMD_FAILED = 255
+const INIT_PATTERN = /(?:^|\/)(?:init|systemd)$/
 
 export type Status = Pick<InstanceBody, 'state' | 'since' | 'restarts' | 'exitCode' | 'why'>
 
@@ -262,7 +267,7 @@ function restarts({ restart }: App, exitCode: number | undefined): boolean {
 /** After a reboot, Podman has no exit code, and the time of an earlier end or none. */
 function endingOf(
   seen: Container | undefined,
-  { memoryBytes }: App,
+  app: App,
   wasWatched: boolean,
 ): Pick<Status, 'since' | 'exitCode' | 'why'> {
   if (seen === undefined) return { since: Date.now(), why: 'its container was removed' }
@@ -270,6 +275,9 @@ function endingOf(
   const since = Math.max(0, Date.parse(FinishedAt))
   if (!(since > Date.parse(StartedAt) - (wasWatched ? EARLY_END_MS : 0)))
     return { since: Date.now(), why: 'the machine was restarted' }
+  const { memoryBytes } = app
+  if (exitCode === EXIT_SYSTEMD_FAILED && INIT_PATTERN.test(seen.Path) && !isPrivileged(app))
+    return { since, exitCode, why: 'if it runs systemd, it needs --privileged' }
   // Podman often misses that the kernel killed it.
   if (!OOMKilled && !(exitCode === EXIT_KILLED && memoryBytes !== undefined)) return { since, exitCode }
   const limit = memoryBytes === undefined ? '' : ` (${showSize(memoryBytes)})`
