@@ -2,6 +2,7 @@
 import { once } from 'node:events'
 import { createServer } from 'node:http'
 import { expect, test } from 'vitest'
+import { ownerOf } from '../../agent/run/host/host.ts'
 import { until } from '../agents.ts'
 import { soon } from '../waiting.ts'
 import { allSee, invite, joinWith, Lab, says } from './members.ts'
@@ -36,4 +37,23 @@ test('a member has Podman list the volumes once at a time, and does not keep oth
   await says(nas, 'volume', 'ls', '--node', 'nas')
   held[0]?.()
   expect(await again).toEqual({ volumes: [], skipped: [] })
+})
+
+test('a revoked machine still lists its own volumes', async () => {
+  await using lab = await Lab.open()
+  const volumes: { Name: string }[] = []
+  await using podman = createServer(({ url }, response) =>
+    response.end(JSON.stringify(url?.includes('/volumes/json') ? volumes : [])),
+  )
+  await once(podman.listen(lab.path('podman.sock')), 'listening')
+  const nas = await lab.start({ name: 'nas', flags: ['--no-open'] })
+  const pi = await lab.start({ name: 'pi', flags: ['--no-open', '--podman', lab.path('podman.sock')] })
+  const { id } = await nas.json<{ id: string }>('network', 'create', 'home', '--as', 'nas')
+  await joinWith(pi, await invite(nas), '--as', 'pi')
+  await allSee([nas, pi], ['nas', 'pi'])
+  const { peerId } = await pi.status()
+  volumes.push({ Name: `${ownerOf(peerId, id)}-volume-data` })
+  await says(nas, 'member', 'revoke', 'pi', '--yes')
+  await expect.poll(() => pi.run('status').then(({ stdout }) => stdout)).toContain('keeps volumes')
+  for (const flags of [[], ['--node', peerId]]) expect(await says(pi, 'volume', 'ls', ...flags)).toMatch(/^data /m)
 })

@@ -1,6 +1,5 @@
 /** Lists and deletes volumes on any member. No record says where an unused volume is, so those that have `run:host` are asked. */
 import { withTimeout } from '../../abort.ts'
-import type { MemberView } from '../../catalog/members.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { memberNamed } from '../../networks/member-named.ts'
 import type { Site } from '../deploy.ts'
@@ -26,14 +25,14 @@ export class VolumeRequests {
     const site = this.#run.onlySite(network)
     const asking = { signal: withTimeout(LIST_MS_MAX, signal) }
     const question: Question = (peerId) => site.hosts.ask(peerId, { op: 'volumes' }, 'volumes', asking)
-    return node === undefined ? askAll(site, question, signal) : askOne(site, memberNamed(site.network, node), question)
+    return node === undefined ? askAll(site, question, signal) : askOne(site, hostNamed(site, node), question)
   }
 
   remove(name: string, network: string | undefined, node: string, signal: AbortSignal): Promise<VolumeList> {
     const site = this.#run.onlySite(network)
     const asking = { signal: withTimeout(DELETE_MS_MAX, signal) }
     const question: Question = (peerId) => site.hosts.ask(peerId, { op: 'delete-volume', name }, 'purged', asking)
-    return askOne(site, memberNamed(site.network, node), question)
+    return askOne(site, hostNamed(site, node), question)
   }
 
   purge(project: string, network: string | undefined, signal: AbortSignal): Promise<VolumeList> {
@@ -43,25 +42,27 @@ export class VolumeRequests {
   }
 }
 
+/** A machine that has been revoked is no member, but still has its volumes. */
+function hostNamed({ network }: Site, node: string): string {
+  return node === network.self ? node : memberNamed(network, node).peerId
+}
+
 async function askAll(site: Site, question: Question, signal: AbortSignal): Promise<VolumeList> {
-  const ask = (member: MemberView) =>
-    askOne(site, member, question).catch((error: unknown): VolumeList => {
+  const ask = (peerId: string) =>
+    askOne(site, peerId, question).catch((error: unknown): VolumeList => {
       signal.throwIfAborted()
       return {
         volumes: [],
-        skipped: [
-          error instanceof AgentError ? error.message : `${site.hosts.nameOf(member.peerId)}: ${reasonOf(error)}`,
-        ],
+        skipped: [error instanceof AgentError ? error.message : `${site.hosts.nameOf(peerId)}: ${reasonOf(error)}`],
       }
     })
   const { network } = site
-  const hosts = network.members.list().filter(({ peerId }) => peerId === network.self || mayHostAny(network, peerId))
-  const lists = await Promise.all(hosts.map(ask))
+  const all = new Set([...network.members.list().map(({ peerId }) => peerId), network.self])
+  const lists = await Promise.all([...all].filter((one) => one === network.self || mayHostAny(network, one)).map(ask))
   return { volumes: lists.flatMap((one) => one.volumes), skipped: lists.flatMap((one) => one.skipped) }
 }
 
-async function askOne({ hosts, directory }: Site, member: MemberView, question: Question): Promise<VolumeList> {
-  const { peerId } = member
+async function askOne({ hosts, directory }: Site, peerId: string, question: Question): Promise<VolumeList> {
   const node = hosts.nameOf(peerId)
   if (!hosts.isOnline(peerId)) throw new AgentError('failed', `${node} is offline`)
   const { volumes } = await question(peerId)
