@@ -298,6 +298,8 @@ const changedMember = z.object({
 })
 
 const labelResult = changedMember.extend({
+  /** The labels to remove that it did not have, as far as this node knows. */
+  absent: z.array(z.string()).optional(),
   /** Null if labels were removed from a key whose certificate is not known here. */
   member: memberView.nullable(),
   /** Whether it has a new certificate. A removal applies even without one. */

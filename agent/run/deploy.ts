@@ -240,7 +240,7 @@ async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: S
     .filter((member) => Object.entries(labels).every(([key, value]) => member.labels[key] === value))
   if (matching.length === 0) {
     const text = Object.entries(labels).map(([key, value]) => `${key}=${value}`)
-    throw new AgentError('not-found', `no such member has the label ${text.join(' and ')}`, {
+    throw new AgentError('not-found', `no member that may run the app has the label ${text.join(' and ')}`, {
       next: '`agent member ls` shows the labels, and `agent member label` sets them.',
     })
   }

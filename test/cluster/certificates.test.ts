@@ -248,8 +248,8 @@ describe('labels', () => {
       what: 'web is away',
       ms: SOON_MS_MAX,
     })
-    const said = await says(founder, 'member', 'label', 'web', 'tier=gold', '--remove', 'zone')
-    expect(said).toContain('now has role=web, tier=gold.')
+    const said = await says(founder, 'member', 'label', 'web', 'tier=gold', '--remove', 'zone', '--remove', 'rloe')
+    expect(said).toContain('now has role=web, tier=gold.\n  It had no label rloe.\n')
     expect(said).toContain('It does not have its new certificate yet, and will get it when it next connects.')
     web = await lab.restart(web)
     await known([founder, web, db], 'web', { role: 'web', tier: 'gold' })

@@ -46,7 +46,9 @@ export function readLabelLists(words: readonly string[]): Record<string, string[
 export function readLabelKey(key: string): string {
   if (LABEL_KEY_PATTERN.test(key)) return key
   throw new AgentError('usage', `${JSON.stringify(key)} is not a valid label key`, {
-    next: 'A label key has at most 32 characters: a-z, 0-9, . and -.',
+    next: key.includes('=')
+      ? 'Give only the key, without = and its value.'
+      : 'A label key has at most 32 characters: a-z, 0-9, . and -.',
   })
 }
 

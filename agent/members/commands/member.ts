@@ -269,6 +269,7 @@ function lossLines({
   const who = printable(name ?? peerId)
   return [
     `Images and artifacts that only ${who} published are no longer listed once it is revoked, even where they are cached. To keep one, fetch it first and publish it again.`,
+    `Apps and plain volumes on ${who} stay there, out of the network’s reach. Copy any data that you need first.`,
     ...(revokedItself
       ? [
           `${who} has revoked itself, which removed the members that it admitted. They are not listed here and cannot be kept: invite them again.`,
@@ -387,6 +388,7 @@ function addLabel(line: CommandLine, parent: Command): void {
       result.member === null
         ? `Removed ${remove.join(', ')} from ${ref}, although no certificate for it is known here.`
         : `${nameText(result.member)} now has ${labelsText(result.member.labels, 'no labels')}${await inNetworkText(client, network)}.`,
+      ...(result.absent ?? []).map((key) => `  It had no label ${printable(key)}.`),
       ...(result.openInvitations ?? []).map(
         (id) =>
           `  The token that it joined with still works, so it can get its old labels with a new key. To prevent that: agent invite rm ${printable(shellWord(id))}`,

@@ -57,6 +57,10 @@ export class MemberRequests {
     const { key, name } = this.#views.keyOf(membership, reference)
     const member = isRemoval && name === null ? undefined : this.#views.member(membership, peerIdOf(key))
     const stated = membership.revocations.labelsOf(key)
+    const had = member && this.#views.memberView(membership, member).labels
+    const absent = Object.keys(request.labels).filter(
+      (label) => request.labels[label] === null && had !== undefined && !Object.hasOwn(had, label),
+    )
     const chain =
       isRemoval || member === undefined
         ? issuer.removeLabels(membership, key, Object.keys(request.labels), member)
@@ -66,10 +70,13 @@ export class MemberRequests {
     const open = invitations
       .stillOpenAfter(membership.id, key)
       .filter((one) => Object.entries(one.labels).some(isChanged))
-    const returning = open.length > 0 && { openInvitations: open.map(({ id }) => id) }
+    const remarks = {
+      ...(open.length > 0 && { openInvitations: open.map(({ id }) => id) }),
+      ...(absent.length > 0 && { absent }),
+    }
     if (member === undefined || chain === undefined) {
       const view = member ? this.#views.memberView(membership, member) : null
-      return { member: view, certified: false, delivered: false, ...returning }
+      return { member: view, certified: false, delivered: false, ...remarks }
     }
     const labels = { ...membership.labelsOf({ ...chain.statement, key }) }
     // Labels that were sent to all members as a statement are audited when it is applied, as on every member.
@@ -86,7 +93,7 @@ export class MemberRequests {
       member: { ...this.#views.memberView(membership, member), labels },
       certified: true,
       delivered,
-      ...returning,
+      ...remarks,
     }
   }
 
