@@ -10,16 +10,18 @@ import { ApiServer } from '../../../agent/api/server.ts'
 export async function serveRoutes(routes: readonly Route[]) {
   const directory = mkdtempSync(join(tmpdir(), 'undernet-api-'))
   const socket = join(directory, 'agent.sock')
+  const logged: string[] = []
   const server = await ApiServer.start({
     socket,
     mode: 0o600,
     routes,
-    log: pino({ level: 'silent' }),
+    log: pino({ level: 'error' }, { write: (line) => void logged.push(line) }),
   })
   return {
     socket,
     directory,
     server,
+    logged,
     async [Symbol.asyncDispose]() {
       await server[Symbol.asyncDispose]()
       rmSync(directory, { recursive: true, force: true })
