@@ -59,6 +59,8 @@ export const PODMAN_SERVICE_UNIT = [
   `ExecStartPre=ln -sf ${PODMAN_CONFIG}/containers.conf ${PODMAN_CONFIG}/storage.conf %E/containers/`,
   '# Creates the user namespace. Otherwise the service forks to do that, and systemd loses track of it.',
   'ExecStartPre=podman unshare true',
+  '# For image_copy_tmp_dir. Podman 5 does not create it, and fails every pull and build.',
+  'ExecStartPre=mkdir -p %h/.local/share/containers/storage/tmp',
   '# After a change of lock_type, new containers would get the locks of those that exist.',
   `ExecStartPre=sh -c "[ %h/.renumbered -nt ${PODMAN_CONFIG}/containers.conf ] || { podman system renumber && touch %h/.renumbered; }"`,
   'ExecStart=podman system service',
