@@ -44,6 +44,9 @@ export const PODMAN_SOCKET_UNIT = [
   'SocketMode=0666',
 ]
 
+/** If containers run, Podman 5 does the work and then fails to shut down its storage. */
+const RENUMBER = `{ podman system renumber || podman system renumber 2>&1 | grep 'shutting down container storage'; }`
+
 /** Podman's own user unit, plus the configuration. As a system unit with User=, it could neither limit containers nor enter them. */
 export const PODMAN_SERVICE_UNIT = [
   '[Unit]',
@@ -62,7 +65,7 @@ export const PODMAN_SERVICE_UNIT = [
   '# For image_copy_tmp_dir. Podman 5 does not create it, and fails every pull and build.',
   'ExecStartPre=mkdir -p %h/.local/share/containers/storage/tmp',
   '# After a change of lock_type, new containers would get the locks of those that exist.',
-  `ExecStartPre=sh -c "[ %h/.renumbered -nt ${PODMAN_CONFIG}/containers.conf ] || { podman system renumber && touch %h/.renumbered; }"`,
+  `ExecStartPre=sh -c "[ %h/.renumbered -nt ${PODMAN_CONFIG}/containers.conf ] || { ${RENUMBER} && touch %h/.renumbered; }"`,
   'ExecStart=podman system service',
   'Restart=on-failure',
   'RestartSec=2s',
