@@ -157,7 +157,10 @@ export class StrangersTime {
   watch(connection: Connection): void {
     const { muxer, maConn } = connection as unknown as Internals
     let sender = this.#senderOf(connection)
-    muxer?.addEventListener('stream', ({ detail }) => this.hold(detail, connection))
+    muxer?.addEventListener('stream', ({ detail }) => {
+      this.hold(detail, connection)
+      this.#holdNegotiation(detail, connection)
+    })
     const account: Account = {
       isMember: () => this.#isMember(connection),
       own: this.#sliceOf(connection),
@@ -173,6 +176,29 @@ export class StrangersTime {
     }
     if (muxer instanceof QuicMuxer) holdQuic(muxer, account)
     else if (muxer !== undefined) holdFrames(muxer, maConn, account)
+  }
+
+  /**
+   * Negotiation waits until its reply is sent, and the handler starts right after. The peer chooses that moment by reading, and could release
+   * thousands of streams at once.
+   */
+  #holdNegotiation(stream: Stream, connection: Connection): void {
+    const dispatch = stream.dispatchEvent.bind(stream)
+    let closed: AbortSignal | undefined
+    let isWaiting = false
+    stream.dispatchEvent = (event) => {
+      if (event.type !== 'drain' || stream.protocol !== '' || this.#isMember(connection)) return dispatch(event)
+      if (isWaiting) return true
+      isWaiting = true
+      closed ??= closedSignal(stream)
+      this.#wait(this.#senderOf(connection), closed)
+        .then(() => {
+          isWaiting = false
+          dispatch(event)
+        })
+        .catch((error: unknown) => stream.abort(error as Error))
+      return true
+    }
   }
 
   /** The peers of a range that were of use count as a second range, so that they wait behind none of its strangers. */

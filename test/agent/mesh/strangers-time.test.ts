@@ -555,6 +555,34 @@ it("a stranger's read of tiny Noise messages is decrypted in steps, although the
 type Muxer = StreamMuxer & { handleFrame(frame: unknown): void; maConn: Stream & { stream: Raw & { socket: Socket } } }
 type Components = { connectionManager: { getConnections(): (Connection & { muxer: Muxer })[] } }
 
+it('starts a stranger’s handlers in turns, although it releases all their negotiations at once', async () => {
+  const [host, stranger] = await Promise.all([startHost(), startHost()])
+  const count = 32
+  let started = 0
+  await host.handle('/test/1', async () => void started++, { maxInboundStreams: count })
+  await join(stranger, host)
+  await until('it is connected', () => host.isConnected(stranger.peerId))
+  const blocked: Stream[] = []
+  let isReading = false
+  // As if the stranger did not read: the reply is taken, but the writer must wait.
+  muxerOf(host).addEventListener('stream', ({ detail: stream }) => {
+    const send = stream.send.bind(stream)
+    stream.send = (data) => {
+      const canSendMore = send(data)
+      if (isReading || !Buffer.from(data.subarray()).includes('/test/1')) return canSendMore
+      blocked.push(stream)
+      return false
+    }
+  })
+  await Promise.all(Array.from({ length: count }, () => stranger.openStream(host.peerId, '/test/1', never)))
+  expect([blocked.length, started]).toEqual([count, 0])
+  isReading = true
+  for (const stream of blocked) stream.dispatchEvent(new Event('drain'))
+  await nextTurn()
+  expect(started).toBeLessThan(count / 4)
+  await until('all have started', () => started === count)
+})
+
 function muxerOf(host: Host, peerId?: string): Muxer {
   const { components } = pubsubOf(host) as unknown as { components: Components }
   const connection = components.connectionManager
