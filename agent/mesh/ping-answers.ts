@@ -3,7 +3,6 @@
  * which keeps each closed stream and its input for ten seconds, outside every limit.
  */
 import type { Stream } from '@libp2p/interface'
-import { drained } from '../../protocols/frame.ts'
 
 /** For the whole stream, as in the library. */
 const PING_MS_MAX = 10_000
@@ -17,7 +16,8 @@ export async function answerPings(stream: Stream): Promise<void> {
   stream.addEventListener('close', () => clearTimeout(timer), { once: true })
   for await (const chunk of stream) {
     if (stream.status !== 'open') break
-    if (!stream.send(chunk)) await drained(stream, late.signal)
+    // No waiting for the peer to read: its chunks would queue up, and all be sent outside its turns. stream-input.ts limits their bytes.
+    stream.send(chunk)
   }
   await stream.close({ signal: late.signal })
 }

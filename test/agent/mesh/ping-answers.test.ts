@@ -33,3 +33,18 @@ test('no timer keeps a stream that has closed', async () => {
   stream.dispatchEvent(new Event('close'))
   expect(vi.getTimerCount()).toBe(0)
 })
+
+test('no input queues up behind an echo that the peer does not read', async () => {
+  const stream = Object.assign(new EventTarget(), {
+    status: 'open',
+    writableNeedsDrain: true,
+    send: vi.fn(() => false),
+    close: async () => {},
+    async *[Symbol.asyncIterator]() {
+      yield* [Uint8Array.of(1), Uint8Array.of(2)]
+    },
+  })
+  void answerPings(stream as unknown as Stream)
+  await vi.advanceTimersByTimeAsync(0)
+  expect(stream.send).toHaveBeenCalledTimes(2)
+})
