@@ -347,7 +347,7 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
     expect(plain).toContain(' /proc ')
     expect(plain).not.toMatch(/ \/var\/log\/journal | cgroup2? rw/)
     expect(await says(nas, ...job, '--privileged')).toContain(' /var/log/journal ')
-    const failing = { files: { '/bin/init': '#!/bin/sh\nexit 255\n' }, config: { Cmd: ['/bin/init'] } }
+    const failing = { files: { '/bin/systemd': '#!/bin/sh\nexit 255\n' }, config: { Cmd: ['/bin/systemd'] } }
     await pushBusybox(nas, 'home/init:2', failing)
     const { stderr } = await nas.run('run', '--image', 'init:2', '--node', 'nas', '--name', 'init', '--offer', '80')
     expect(stderr).toContain('init exited with status 255: if it runs systemd, it needs --privileged')
