@@ -7,6 +7,7 @@ import { AgentError } from '../../error.ts'
 
 const RUN_MS_MAX = 60_000
 const COMPLAINT_LENGTH_MAX = 300
+const ABSENT = /does not exist|no such device|cannot find device|not supported/i
 const PACKAGES: Record<string, string> = { ip: 'iproute2', nft: 'nftables', wg: 'wireguard-tools' }
 
 export type Result = { output: string; complaint: string | undefined }
@@ -44,8 +45,13 @@ export async function run(program: string, words: readonly string[], input?: str
   return output
 }
 
-/** What `ip` lists; nothing if the device or the table does not exist. */
+/**
+ * What `ip` lists; nothing if the device, the table or IPv6 does not exist.
+ * @throws {AgentError} for any other failure: callers would take an empty list for the truth, and remove the firewall of links that still exist
+ */
 export async function listed<T>(...words: string[]): Promise<T[]> {
   const { output, complaint } = await attempt('ip', ['-json', ...words])
-  return complaint === undefined && output.trim() !== '' ? (JSON.parse(output) as T[]) : []
+  if (complaint === undefined) return output.trim() === '' ? [] : (JSON.parse(output) as T[])
+  if (ABSENT.test(complaint)) return []
+  throw new AgentError('failed', `ip failed: ${complaint}`)
 }
