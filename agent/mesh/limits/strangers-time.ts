@@ -184,19 +184,19 @@ export class StrangersTime {
    */
   #holdNegotiation(stream: Stream, connection: Connection): void {
     const dispatch = stream.dispatchEvent.bind(stream)
-    let closed: AbortSignal | undefined
-    let isWaiting = false
+    // One at most for each stream, so it is never refused.
+    let cancel: (() => void) | undefined
     stream.dispatchEvent = (event) => {
+      if (event.type === 'close') cancel?.()
       if (event.type !== 'drain' || stream.protocol !== '' || this.#isMember(connection)) return dispatch(event)
-      if (isWaiting) return true
-      isWaiting = true
-      closed ??= closedSignal(stream)
-      this.#wait(this.#senderOf(connection), closed)
-        .then(() => {
-          isWaiting = false
-          dispatch(event)
-        })
-        .catch((error: unknown) => stream.abort(error as Error))
+      if (cancel !== undefined || !['open', 'closing'].includes(stream.status)) return true
+      const sender = this.#senderOf(connection)
+      const work = () => {
+        cancel = undefined
+        dispatch(event)
+      }
+      cancel = () => this.#cancel(sender, work)
+      this.#add(sender, work)
       return true
     }
   }
