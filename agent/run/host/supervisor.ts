@@ -4,7 +4,6 @@
  *
  * Restarts and health checks are timed here rather than by Podman, which restarts without backoff and forgets its containers at a reboot.
  */
-
 import { setTimeout as delay } from 'node:timers/promises'
 import type { App, AppHealth } from '../../../protocols/run/app.ts'
 import { type InstanceBody, WHY_LENGTH_MAX } from '../../../protocols/run/instance.ts'
@@ -38,6 +37,8 @@ const EXIT_KILLED = 137
 /** systemd ends like this, without any output, if it cannot write to its cgroups. */
 const EXIT_SYSTEMD_FAILED = 255
 const INIT_PATTERN = /(?:^|\/)(?:init|systemd)$/
+/** Any image can provoke this advice, so it comes with its price. */
+const SYSTEMD_HINT = 'if it runs systemd, it needs --privileged, which lets it control every app on that machine'
 
 export type Status = Pick<InstanceBody, 'state' | 'since' | 'restarts' | 'exitCode' | 'why'>
 
@@ -277,7 +278,7 @@ function endingOf(
     return { since: Date.now(), why: 'the machine was restarted' }
   const { memoryBytes } = app
   if (exitCode === EXIT_SYSTEMD_FAILED && INIT_PATTERN.test(seen.Path) && !isPrivileged(app))
-    return { since, exitCode, why: 'if it runs systemd, it needs --privileged' }
+    return { since, exitCode, why: SYSTEMD_HINT }
   // Podman often misses that the kernel killed it.
   if (!OOMKilled && !(exitCode === EXIT_KILLED && memoryBytes !== undefined)) return { since, exitCode }
   const limit = memoryBytes === undefined ? '' : ` (${showSize(memoryBytes)})`
