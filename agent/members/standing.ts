@@ -40,6 +40,6 @@ export function lapseOf(membership: Membership, names: Pick<GivenNames, 'nameOf'
   return {
     fault: refusal.fault,
     why: `it was ${when}${because}`,
-    next: `${ifStolen}A revoked key cannot rejoin. ${membership.rootKey === 'absent' ? '' : `First save the root key: \`agent network export-root ${network} --to ${network}-root.age\`. `}\`agent network leave ${network}\` removes its records and apps, but keeps volumes. To join again, this machine needs a new key: \`sudo apt purge undernet\` (without the package: \`sudo agent uninstall --purge\`) deletes the old one, and also this machine's content, volumes, restic repositories and other networks with their root keys. Then install the agent again, and get a token with \`agent invite --name ${self.name}\` on another machine.`,
+    next: `${ifStolen}A revoked key cannot rejoin. ${membership.rootKey === 'absent' ? '' : `First save the root key: \`agent network export-root ${network} --to ${network}-root.age\`. `}Copy or delete the volumes that \`agent volume ls\` lists, since no command reaches them after the next step. \`agent network leave ${network}\` removes its records and apps. To join again, this machine needs a new key: \`sudo apt purge undernet\` (without the package: \`sudo agent uninstall --purge\`) deletes the old one, and also this machine's content, volumes, restic repositories and other networks with their root keys. Then install the agent again, and get a token with \`agent invite --name ${self.name}\` on another machine.`,
   }
 }

@@ -269,7 +269,7 @@ function lossLines({
   const who = printable(name ?? peerId)
   return [
     `Images and artifacts that only ${who} published are no longer listed once it is revoked, even where they are cached. To keep one, fetch it first and publish it again.`,
-    `Apps and plain volumes on ${who} stay there, out of the network’s reach. Copy any data that you need first.`,
+    `Apps and plain volumes on ${who} stay there, out of the network’s reach. Their data can then be copied only on that machine.`,
     ...(revokedItself
       ? [
           `${who} has revoked itself, which removed the members that it admitted. They are not listed here and cannot be kept: invite them again.`,

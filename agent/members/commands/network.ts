@@ -134,7 +134,7 @@ function addLeave(line: CommandLine, parent: Command): void {
       usage: 'leave <network>',
       summary: 'leave a network',
       details:
-        'Deletes the network’s certificate, records and root key from this machine, and ends what it offers and publishes there. Rejoining takes an invitation that has not expired, even the one that it has used, or a restart if a token is still in join_file or /etc/credstore/undernet.join, and restores only the configured services that name the network. If a member is connected, the others then list this machine as having left. To ban it for good, run `agent member revoke` on the machine that has the root key.',
+        'Deletes the network’s certificate, records and root key from this machine, and ends what it offers and publishes there. Its plain volumes stay on the disk, but `agent volume` reaches them only once it has rejoined. Rejoining takes an invitation that has not expired, even the one that it has used, or a restart if a token is still in join_file or /etc/credstore/undernet.join, and restores only the configured services that name the network. If a member is connected, the others then list this machine as having left. To ban it for good, run `agent member revoke` on the machine that has the root key.',
       examples: [
         ['network leave home', 'asks for confirmation on a terminal'],
         ['network leave test --force', 'even if that deletes the only copy of the root key'],

@@ -1,6 +1,7 @@
 /** Lists and deletes volumes on any member. No record says where an unused volume is, so those that have `run:host` are asked. */
 import { withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { lapseOf } from '../../networks/lapse.ts'
 import { memberNamed } from '../../networks/member-named.ts'
 import type { Site } from '../deploy.ts'
 import { mayHostAny } from '../hosts.ts'
@@ -44,7 +45,12 @@ export class VolumeRequests {
 
 /** A machine that has been revoked is no member, but still has its volumes. */
 function hostNamed({ network }: Site, node: string): string {
-  return node === network.self ? node : memberNamed(network, node).peerId
+  if (node === network.self) return node
+  const lapse = lapseOf(network)
+  if (lapse === undefined) return memberNamed(network, node).peerId
+  throw new AgentError('not-found', lapse.message, {
+    next: 'Leave out --node to reach its own volumes. `agent status` says what happened.',
+  })
 }
 
 async function askAll(site: Site, question: Question, signal: AbortSignal): Promise<VolumeList> {
