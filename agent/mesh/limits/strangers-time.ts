@@ -245,8 +245,13 @@ export class StrangersTime {
     this.#next()
   }
 
+  /** An empty queue would still take a turn, and a flood from many ranges would leave thousands. */
   #cancel({ range, host }: Sender, work: Work): void {
-    this.#waiting.get(range)?.get(host)?.delete(work)
+    const queues = this.#waiting.get(range)
+    const queue = queues?.get(host)
+    queue?.delete(work)
+    if (queue?.size === 0) queues?.delete(host)
+    if (queues?.size === 0) this.#waiting.delete(range)
   }
 
   #next(): void {

@@ -81,6 +81,16 @@ describe('strangers', () => {
     expect(cancelled).toHaveBeenCalledOnce()
   })
 
+  it('do not wait behind the cancelled handshakes of many ranges', async () => {
+    const time = new StrangersTime({ isMember: () => false })
+    for (let nth = 0; nth < 1_000; nth++) time.handshake(`10.${nth >> 8}.${nth & 255}`, () => {})()
+    const begin = vi.fn()
+    time.handshake('192.0.2', begin)
+    let turns = 0
+    for (; begin.mock.calls.length === 0; turns++) await nextTurn()
+    expect(turns).toBeLessThan(100)
+  })
+
   it('still get turns while work outside them takes all of their time', async () => {
     const time = new StrangersTime({ isMember: () => false })
     for (let nth = 0; nth < 20; nth++) {
