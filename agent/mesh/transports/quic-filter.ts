@@ -1,7 +1,8 @@
 /**
  * Has the kernel drop QUIC packets before the native code reads them, since that queues all it can read and offers no way to refuse any.
  *
- * - A site (addresses.ts) that sends masses of tiny frames is blocked for a while. They count only after a handshake, so the source is not forged.
+ * - A site (addresses.ts) that sends masses of tiny frames is blocked for a while. They count only after a handshake, and connections do not
+ *   migrate, so the source is not forged.
  * - After many handshakes of strangers (quic-leftovers.ts), the ports are reserved for the sites of members. If that does not help, since anybody can
  *   forge a first packet, they take no new connections.
  * - All input is paused while the QUIC thread is stuck (quic-thread.ts).

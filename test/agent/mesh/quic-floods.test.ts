@@ -64,6 +64,27 @@ describe('the listener', () => {
     expect(leftovers.count).toBe(9)
   })
 
+  it('does not follow a peer to another address, which it could forge to have a member’s site blocked', async () => {
+    const [host, stranger] = [await startHost({ listen: [QUIC] }), await startHost()]
+    await host.handle('/test/1', (stream) => stream.close(), { maxInboundStreams: 1 })
+    const { address, port } = endpointOf(addressesOf(host)[0] ?? multiaddr())
+    await using front = createSocket('udp4').bind(0, address)
+    await once(front, 'listening')
+    await using own = createSocket('udp4')
+    await using forged = createSocket('udp4').bind(0, '127.200.3.4')
+    const toForged = vi.fn()
+    forged.on('message', toForged)
+    front.once('message', (_, from) => own.on('message', (packet) => front.send(packet, from.port, from.address)))
+    let forgedLeft = 0
+    front.on('message', (packet) => (forgedLeft-- > 0 ? forged : own).send(packet, port, address))
+    await stranger.dial([multiaddr(`/ip4/${address}/udp/${front.address().port}/quic-v1/p2p/${host.peerId}`)], soon())
+    await until('it is connected', () => host.isConnected(stranger.peerId))
+    forgedLeft = 4
+    await stranger.openStream(host.peerId, '/test/1', soon())
+    expect(forgedLeft).toBeLessThan(0)
+    expect(toForged).not.toHaveBeenCalled()
+  })
+
   it('takes every connection in a turn that is charged to strangers', async () => {
     using turn = vi.spyOn(StrangersTime.prototype, 'urgentTurn')
     const host = await startHost({ listen: [QUIC] })
