@@ -1,3 +1,4 @@
+/** What the helper makes of a listing that `ip` cannot give. */
 import { mkdtempDisposableSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
