@@ -23,10 +23,11 @@ import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { SERVICE_STATE, STOP_SERVICE } from '../config/paths.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { shellWord } from '../printable.ts'
 import { refusePlantedAbove } from '../shared-directory.ts'
 import { diskError } from './disk.ts'
 import { makePrivate, remove, trimAllocation } from './entries.ts'
-import { otherOwner } from './owner.ts'
+import { otherDirectoryOr, otherOwner } from './owner.ts'
 
 /** A marker file that exists during a restore, while the state is inconsistent. */
 export const RESTORING = 'restoring'
@@ -156,12 +157,14 @@ function whoHolds(path: string): string {
 function refuseRoot(path: string, { mustExist = false } = {}): void {
   const owner = otherOwner(path, { mustExist })
   if (owner === undefined) return
-  const asOwner = `sudo -u '#${owner.uid}' agent start --state ${path}`
   throw new AgentError(
     'not-allowed',
     `the state directory ${path} belongs to another user, but the agent is running as root`,
     {
-      next: `Start the agent as that user: ${path === SERVICE_STATE ? 'sudo systemctl start undernet' : asOwner}`,
+      next:
+        path === SERVICE_STATE
+          ? 'Start the agent as that user: sudo systemctl start undernet'
+          : otherDirectoryOr(owner.uid, `start --state ${shellWord(path)}`),
     },
   )
 }

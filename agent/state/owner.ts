@@ -19,6 +19,7 @@ import { isThere, mounterOf, trueStats } from '../true-owner.ts'
 /** As many as Linux follows. */
 const LINKS_MAX = 40
 const NO_GROUP = 65_534
+const SERVICE_ACCOUNTS = /^undernet(?:-|$)/
 
 type Owner = { uid: number; gid: number }
 
@@ -72,12 +73,21 @@ export function becomeOwner(directory: string, trusted?: readonly number[]): voi
   process.setuid?.(owner.uid)
 }
 
+/** Advice to run a command as a directory's owner. None for the service's accounts: it would take an intruder out of the sandbox, and to root's terminal. */
+export function otherDirectoryOr(uid: number, command: string): string {
+  const user = userName(uid)
+  const other = 'Choose another directory with --state.'
+  return SERVICE_ACCOUNTS.test(user)
+    ? other
+    : `${other} Only if the node is meant for ${user}, run the command as them: sudo -u '#${uid}' agent ${command}`
+}
+
 function untrustedOwner(directory: string, uid: number): AgentError {
   const user = userName(uid)
   const next =
     directory === SERVICE_STATE
       ? 'An intruder may have mounted something there. Run `sudo agent uninstall --run`, restart the machine, and restore again.'
-      : `Choose another directory with --state. Only if the node is meant for ${user}, run the command as them: sudo -u '#${uid}' agent restore FILE --state ${shellWord(directory)}`
+      : otherDirectoryOr(uid, `restore FILE --state ${shellWord(directory)}`)
   const message = `${directory} or a directory above it belongs to user ${user}, who would get the node’s keys`
   return new AgentError('not-allowed', message, { next })
 }
