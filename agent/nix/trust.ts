@@ -151,7 +151,9 @@ export class TrustedKeys {
       if (signer.text === this.#own.text || countSigners([...counted.keys()], configured, members) >= this.#required)
         return { ok: true, by: 'signature', keyName: signer.name, ...(signer.member && { member: signer.member }), ca }
     }
-    if (ca !== undefined && provesContents(facts, ca)) return { ok: true, by: 'content', ca }
+    // Asked for a derivation, Nix runs its builder.
+    if (ca !== undefined && provesContents(facts, ca) && !facts.path.endsWith('.drv'))
+      return { ok: true, by: 'content', ca }
     if (facts.ca !== ca) {
       return { ok: false, fault: 'forged', reason: `its content address does not match ${facts.path}` }
     }

@@ -262,7 +262,8 @@ function report({ terminal }: Session, { artifact, files, changes }: Got, to: st
     return
   }
   terminal.print(`  ${count(files.length, 'store path')} in ${to}/nix/store`)
-  if (terminal.isInteractive && artifact.root !== undefined)
+  // For a derivation, that command would run its builder.
+  if (terminal.isInteractive && artifact.root !== undefined && !artifact.root.endsWith('.drv'))
     terminal.note(
       '',
       `To install it on this machine (see agent nix-conf):  nix-store --realise ${shellWord(printable(artifact.root))}`,

@@ -124,6 +124,14 @@ describe('a path', () => {
     const signed = make().judge({ ...facts, ca: `${ca}\nNarSize: 1` }, [configured.sign(facts)])
     expect(signed).toMatchObject({ ok: true, by: 'signature', ca: undefined })
   })
+
+  it('needs a signature if it is a derivation, although it is named after its NAR', () => {
+    const ca = 'fixed:r:sha256:08f8d8hryay76i5ifs5ssn91cxyaffm7c4lkghd6z0rywb3xn8zl'
+    const narHash = 'f423dbc7e23e836f1a7c931276aa73ca771692d5ba68174b34c72b9f216ac821'
+    const judge = (name: string) => make().judge({ ...facts, path: `/nix/store/${name}`, narHash, ca }, [])
+    expect(judge('j29sv41s3j8ms38v30ypffmkdwvzl1sq-undernet-test-tools')).toMatchObject({ ok: true })
+    expect(judge('bqa3cqiippzvii1ldbqsi8bgzi4hh0xa-hello.drv')).toMatchObject({ ok: false, fault: 'untrusted' })
+  })
 })
 
 describe('a content address', () => {
