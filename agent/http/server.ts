@@ -18,6 +18,7 @@ import { listenOnIpv6Too } from '../ipv6-loopback.ts'
 import type { Log } from '../log.ts'
 import { LOOP_ID } from '../outbound.ts'
 import { checkedTarget } from '../parse-url.ts'
+import { printable } from '../printable.ts'
 import { containerFault } from './caller.ts'
 import { ConnectionLimit } from './connection-limit.ts'
 import { serializeRequests } from './pipelining.ts'
@@ -116,7 +117,7 @@ export class HttpServer implements AsyncDisposable {
       await reply
         .code(status)
         .type('text/plain')
-        .send(`${reasonOf(error)}\n`)
+        .send(`${printable(reasonOf(error))}\n`)
     })
     // A parsed body can take fifty times its size, and Fastify would parse one even for a URL that has no route.
     app.removeAllContentTypeParsers()

@@ -13,6 +13,7 @@ import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
 import { takeRawBodies } from '../http/raw-bodies.ts'
 import { hangUpOf } from '../http/server.ts'
 import type { Log } from '../log.ts'
+import { printable } from '../printable.ts'
 import { formatCacheInfo, formatNarinfo, NARINFO_BYTES_MAX, type Narinfo } from './narinfo.ts'
 import { HASH_PART_PATTERN } from './nix32.ts'
 import type { Pushes, PushPlace } from './pushes.ts'
@@ -178,7 +179,7 @@ function refuse(reply: FastifyReply, error: unknown, { log }: Pick<PushDeps, 'lo
     .code(STATUS[code] ?? 500)
     .header('connection', 'close')
     .type(TEXT)
-    .send(`${[reasonOf(error), ...(next === undefined ? [] : [next])].join('\n')}\n`)
+    .send(`${[reasonOf(error), ...(next === undefined ? [] : [next])].map(printable).join('\n')}\n`)
 }
 
 function bodyOf(request: FastifyRequest): AsyncIterable<Uint8Array> {

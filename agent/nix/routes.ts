@@ -18,6 +18,7 @@ import { hangUpOf, refuseBrowsers } from '../http/server.ts'
 import { accountBehind, queueLongTask, takeTurn } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
 import { giveBack } from '../memory.ts'
+import { printable } from '../printable.ts'
 import { hashPartOf } from './closures.ts'
 import { listNar } from './listing.ts'
 import { digestOfNarFile, formatCacheInfo, formatNarinfo, type Narinfo } from './narinfo.ts'
@@ -226,7 +227,7 @@ function narHeaders(reply: FastifyReply, digest: string): FastifyReply {
 
 /** The reasons help when debugging with curl; Nix does not show them. */
 function absent(reply: FastifyReply, refusals: readonly string[]): FastifyReply {
-  const lines = refusals.map((refusal) => `refused: ${refusal}`)
+  const lines = refusals.map((refusal) => `refused: ${printable(refusal)}`)
   return reply
     .code(404)
     .type(TEXT)

@@ -5,6 +5,7 @@
 import { isCancelledByUser } from '../content/downloads.ts'
 import { isTimedOut } from '../content/fetch/outcomes.ts'
 import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
+import { printable } from '../printable.ts'
 
 /** The codes defined by the specification, and Docker's UNAVAILABLE, since the specification has none for 5xx. */
 export type OciErrorCode =
@@ -51,7 +52,7 @@ const OTHERS: Partial<Record<AgentErrorCode, [OciErrorCode, number]>> = {
   limit: ['DENIED', 507],
 }
 
-/** Messages echo client input, so they are truncated. */
+/** Messages echo clients and publishers, and Podman prints them as they are. So they are truncated, and made printable. */
 const MESSAGE_LENGTH_MAX = 1_000
 
 type OciErrorOptions = ErrorOptions & {
@@ -93,7 +94,7 @@ export type ErrorBody = { errors: { code: OciErrorCode; message: string; detail?
 /** The response for any thrown value. */
 export function answerOf(error: unknown): { status: number; body: ErrorBody } {
   const next = error instanceof AgentError && error.next !== undefined ? `. ${error.next}` : ''
-  const message = `${reasonOf(error)}${next}`.slice(0, MESSAGE_LENGTH_MAX)
+  const message = printable(`${reasonOf(error)}${next}`.slice(0, MESSAGE_LENGTH_MAX))
   if (error instanceof OciError) {
     const { oci: code, status, detail } = error
     return { status, body: { errors: [{ code, message, ...(detail === undefined ? {} : { detail }) }] } }

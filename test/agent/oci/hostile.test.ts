@@ -3,7 +3,7 @@ import { randomBytes } from 'node:crypto'
 import { connect } from 'node:net'
 import fc from 'fast-check'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { OciError } from '../../../agent/oci/errors.ts'
+import { answerOf, OciError } from '../../../agent/oci/errors.ts'
 import { MANIFEST_BYTES_MAX, OCI_INDEX, OCI_MANIFEST, readManifest } from '../../../agent/oci/manifests.ts'
 import { until } from '../../agents.ts'
 import { digestOf, type Json, named, Registry } from './registry.ts'
@@ -24,6 +24,15 @@ describe('manifests', () => {
     expect(() => readManifest(Buffer.from('SECRET'), undefined)).toThrow(
       /not valid JSON: its syntax or encoding is wrong$/,
     )
+  })
+
+  it('cannot send escape sequences to a terminal by way of an error', async () => {
+    const manifest = Buffer.from(JSON.stringify({ schemaVersion: 2, mediaType: 'x\u001b]0;title\u0007\n\u202ey' }))
+    const { body } = await Promise.try(() => readManifest(manifest, undefined)).then(
+      () => expect.unreachable(),
+      answerOf,
+    )
+    expect(body.errors[0]?.message).toContain('x]0;title y')
   })
 
   it('that name no media type cannot be given another by whoever sends them', () => {
