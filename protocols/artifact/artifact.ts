@@ -49,6 +49,8 @@ export const SIGNATURES_MAX = 8
 export const NAME_PATTERN = /^[0-9a-zA-Z+\-_?=][0-9a-zA-Z+\-._?=]*$/
 /** Directories of printable ASCII, none of which begins with a dot; the hash part; the name. */
 const STORE_PATH_PATTERN = /^(?:\/[!-\-0-~][!-.0-~]*)+\/[0-9a-df-np-sv-z]{32}-[0-9a-zA-Z+\-._?=]{1,211}$/
+/** Nix takes a path below a store path for that store path, so the name at its end would be a disguise. */
+const BELOW_STORE_PATH = /\/[0-9a-df-np-sv-z]{32}-.*\//
 /** Nix allows 211 characters for the name alone. */
 const STORE_PATH_LENGTH_MAX = 446
 
@@ -61,7 +63,11 @@ const sha256 = z.instanceof(Uint8Array).refine((bytes) => bytes.byteLength === 3
 const sizeBytes = z.int().min(0).max(Number.MAX_SAFE_INTEGER)
 const text = (lengthMax: number) => z.string().max(lengthMax)
 
-export const storePath = z.string().max(STORE_PATH_LENGTH_MAX).regex(STORE_PATH_PATTERN, 'not a store path')
+export const storePath = z
+  .string()
+  .max(STORE_PATH_LENGTH_MAX, { abort: true })
+  .regex(STORE_PATH_PATTERN, 'not a store path')
+  .refine((path) => !BELOW_STORE_PATH.test(path), 'not a store path')
 
 const common = {
   /** Size of the file, the folder's files or NAR, or all NARs in the closure. */
@@ -169,7 +175,7 @@ export function encodeManifest(value: Manifest): Uint8Array {
 }
 
 /**
- * Decodes a manifest and checks what the schema cannot: ordering, and that all references are in the closure.
+ * Decodes a manifest and checks what the schema cannot: ordering, and that a closure has exactly the paths that its root needs.
  *
  * @throws {WireError} `malformed`, `too-large`
  */
@@ -208,6 +214,10 @@ function checkClosure({ root, paths }: ClosureManifest): void {
         throw new WireError('malformed', `the references of ${path} are not sorted`)
     }
   }
+  // The root's signature covers only what it references.
+  const reached = new Set([root])
+  for (const at of reached) for (const reference of paths[at]?.references ?? []) reached.add(reference)
+  if (reached.size < paths.length) throw new WireError('malformed', 'the closure has paths that its root does not need')
 }
 
 function storeOf(path: string): string {

@@ -19,6 +19,7 @@ import {
   NAME_LENGTH_MAX,
   PATHS_MAX,
   pathPrefix,
+  storePath,
 } from '../../protocols/artifact/artifact.ts'
 import { decodeCbor, encodeCbor } from '../../protocols/cbor.ts'
 import { WireError } from '../../protocols/error.ts'
@@ -82,6 +83,28 @@ describe('manifests', () => {
       }),
       { numRuns: 1_000 },
     )
+  })
+
+  it('refuses a closure with paths that its root does not need, even if they need each other', () => {
+    const closure = (...lists: number[][]) => {
+      const paths = lists.map((references, nth) => ({
+        path: `/nix/store/${String(nth).repeat(32)}-x`,
+        nar: new Uint8Array(32),
+        sizeBytes: 1,
+        references,
+      }))
+      return encodeManifest({ v: 1, type: 'closure', root: 0, paths })
+    }
+    expect(decodeManifest(closure([2], [1], [0, 1]))).toHaveProperty('root', 0)
+    for (const padded of [closure([], []), closure([], [0]), closure([0], [2], [1])])
+      expect(() => decodeManifest(padded)).toThrow('paths that its root does not need')
+  })
+
+  it('takes nothing below a store path for a store path', () => {
+    const name = `${'0'.repeat(32)}-hello`
+    expect(storePath.safeParse(`/home/me/store/${name}`).success).toBe(true)
+    for (const directory of [`${name}.drv`, `${name}.drv!out`, `${name}/nix/store`])
+      expect(storePath.safeParse(`/nix/store/${directory}/${name}`).success).toBe(false)
   })
 
   it('holds a closure of the largest size in one manifest', () => {

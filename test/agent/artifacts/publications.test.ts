@@ -329,7 +329,7 @@ describe('bringing an artifact', () => {
       path: `/nix/store/${'0123456789abcdfghijklmnpqrsvwxyz'.slice(at, at + 1).repeat(32)}-p`,
       nar: Buffer.from(sha256(nar), 'hex'),
       sizeBytes: nar.byteLength,
-      references: [],
+      references: at === 0 ? [1] : [],
     }))
     const manifest = encodeManifest({ v: 1, type: 'closure', root: 0, paths })
     const remote = new Map([manifest, ...nars].map((bytes) => [sha256(bytes), bytes]))

@@ -28,7 +28,7 @@ function network(now?: () => number) {
       path: `/nix/store/${`${nth}x${at.toString().padStart(6, '0')}`.padStart(32, '0')}-p`,
       nar: new Uint8Array(32),
       sizeBytes: 1,
-      references: [],
+      references: at + 1 < count ? [at + 1] : [],
     }))
     const manifest = encodeManifest({ v: 1, type: 'closure', root: 0, paths })
     const signatures = encodeSignatures(paths.map(() => signed))

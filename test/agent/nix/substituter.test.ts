@@ -755,7 +755,7 @@ it('checks few signatures over few references, whatever strangers offer, and sti
   const liar = await publisher('liar', nix.store, root)
   await restate(
     liar,
-    (manifest) => ({ ...manifest, paths }),
+    (manifest) => ({ ...manifest, root: padding.length, paths }),
     paths.map(({ path }) => (path === root ? forged : [])),
   )
   for (let nth = 0; nth < 8; nth++) here.meet(liar)
