@@ -15,7 +15,7 @@ import { runUid } from '../../run-user.ts'
 import { RUN_USER } from '../../systemd/podman-units.ts'
 import { listChains } from './firewalls.ts'
 import { CONTAINER_DEVICES, TABLE } from './names.ts'
-import { attempt, listed, run } from './programs.ts'
+import { deleteLink, listed, run } from './programs.ts'
 import { MTU, tunnelMtu } from './routing.ts'
 import { engine } from './wireguard.ts'
 
@@ -69,13 +69,13 @@ export class ContainerLinks {
     await using handle = await open(`/proc/${pid}`).catch(() => Promise.reject(refusal))
     const isPodmans = () => belongsToPodman(`/proc/self/fd/${handle.fd}`).catch(() => false)
     if (!(await isPodmans())) throw refusal
-    await attempt('ip', ['link', 'del', device])
+    await deleteLink(device)
     const split = (await engine()) === 'kernel' ? [] : SPLIT
     const peer = ['peer', 'name', device, ...END, ...split, 'netns', String(pid)]
     // Dormant from the start, since a DHCP client brings new devices up by itself.
     await run('ip', ['link', 'add', device, ...END, 'mode', 'dormant', 'type', 'veth', ...peer])
     if (!(await isPodmans())) {
-      await attempt('ip', ['link', 'del', device])
+      await deleteLink(device)
       throw refusal
     }
     await run('ip', ['link', 'set', device, 'addrgenmode', 'none'])
@@ -87,7 +87,7 @@ export class ContainerLinks {
     const wanted = new Map(addresses.map((address) => [containerDevice(address), address]))
     const links = await listed<Link>('link', 'show')
     for (const { ifname } of links)
-      if (ifname.startsWith(CONTAINER_DEVICES) && !wanted.has(ifname)) await attempt('ip', ['link', 'del', ifname])
+      if (ifname.startsWith(CONTAINER_DEVICES) && !wanted.has(ifname)) await deleteLink(ifname)
     for (const { ifname, linkmode } of links)
       if (wanted.has(ifname) && linkmode !== 'DORMANT')
         await run('ip', ['link', 'set', ifname, 'mode', 'dormant', 'state', 'dormant'])

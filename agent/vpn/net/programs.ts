@@ -55,3 +55,9 @@ export async function listed<T>(...words: string[]): Promise<T[]> {
   if (ABSENT.test(complaint)) return []
   throw new AgentError('failed', `ip failed: ${complaint}`)
 }
+
+/** Succeeds if there is no such device. @throws {AgentError} since its firewall must stay while it does */
+export async function deleteLink(device: string): Promise<void> {
+  const { complaint } = await attempt('ip', ['link', 'del', device])
+  if (complaint !== undefined && !ABSENT.test(complaint)) throw new AgentError('failed', `ip failed: ${complaint}`)
+}

@@ -8,7 +8,7 @@ import { VPN_PORT } from '../../../protocols/vpn/addresses.ts'
 import { AgentError } from '../../error.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
 import { MARK } from './names.ts'
-import { attempt, listed, run, withSignal } from './programs.ts'
+import { attempt, deleteLink, listed, run, withSignal } from './programs.ts'
 import { type Endpoints, type NetStatus, type PeerStatus, placeText, type Wanted } from './wanted.ts'
 
 /** For wireguard-go to open its control socket. */
@@ -52,7 +52,7 @@ async function startUserspace(): Promise<boolean> {
 
 /** wireguard-go exits when its device goes. */
 export async function deleteDevice(): Promise<void> {
-  if ((await engine()) !== undefined) await run('ip', ['link', 'del', VPN_DEVICE])
+  await deleteLink(VPN_DEVICE)
 }
 
 /** Only the peers for which `isNew` holds get an endpoint. */
