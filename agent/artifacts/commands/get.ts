@@ -21,6 +21,7 @@ import { awaitFetch, namingStranger } from './fetching.ts'
 import { checkOrigin, type Named, savedOrigin, saveOrigin } from './origin.ts'
 import { checkRoomForAll, type Destination, type Kept, type Placed, place } from './place.ts'
 import { artifactText, strangerLines } from './search.ts'
+import { isStorePath } from './source.ts'
 
 const PEER_ID = /^12D3KooW\w{44}$/
 const VERSION_SUFFIX = /@\d+$/
@@ -262,11 +263,12 @@ function report({ terminal }: Session, { artifact, files, changes }: Got, to: st
     return
   }
   terminal.print(`  ${count(files.length, 'store path')} in ${to}/nix/store`)
-  // For a derivation, that command would run its builder.
-  if (terminal.isInteractive && artifact.root !== undefined && !artifact.root.endsWith('.drv'))
+  const { root } = artifact
+  // For a derivation, that command would run its builder. A path outside the store could lead to one.
+  if (terminal.isInteractive && root !== undefined && isStorePath(root) && !root.endsWith('.drv'))
     terminal.note(
       '',
-      `To install it on this machine (see agent nix-conf):  nix-store --realise ${shellWord(printable(artifact.root))}`,
+      `To install it on this machine (see agent nix-conf):  nix-store --realise ${shellWord(printable(root))}`,
     )
 }
 

@@ -33,7 +33,7 @@ export async function sourceOf(
   if (path === '-') return { kind: 'file', name: 'stdin', sizeBytes: undefined, bytes: process.stdin }
   // Every user can read a store path, so any link may lead there. A pipe has no real path.
   const real = await realpath(path).catch(() => '/')
-  if (isStorePath(real, env.NIX_STORE_DIR || '/nix/store')) return { kind: 'store path', path: real }
+  if (isStorePath(real, env)) return { kind: 'store path', path: real }
   const name = chosenName ?? artifactNameOf(resolve(path))
   using held = holdPath(path)
   const stats = await stat(held.alias)
@@ -50,8 +50,8 @@ export async function sourceOf(
 }
 
 /** Only a top-level store path counts; anything inside one is an ordinary file or folder. */
-function isStorePath(path: string, store: string): boolean {
-  return /^[0-9a-df-np-sv-z]{32}-[^/]+$/.test(relative(store, path))
+export function isStorePath(path: string, env = process.env): boolean {
+  return /^[0-9a-df-np-sv-z]{32}-[^/]+$/.test(relative(env.NIX_STORE_DIR || '/nix/store', path))
 }
 
 function artifactNameOf(path: string): string {
