@@ -54,7 +54,7 @@ test('a revoked machine still lists its own volumes', async () => {
   const { peerId } = await pi.status()
   volumes.push({ Name: `${ownerOf(peerId, id)}-volume-data` })
   await says(nas, 'member', 'revoke', 'pi', '--yes')
-  await expect.poll(() => pi.run('status').then(({ stdout }) => stdout)).toContain('Copy or delete the volumes')
+  await expect.poll(() => pi.run('status').then(({ stdout }) => stdout)).toContain('`agent volume ls --network home`')
   for (const flags of [[], ['--node', peerId]]) expect(await says(pi, 'volume', 'ls', ...flags)).toMatch(/^data /m)
   expect((await pi.run('volume', 'ls', '--node', 'pi')).stderr).toContain('Leave out --node')
   expect(await says(pi, 'volume', 'rm', 'data', '--yes')).toContain('data')
