@@ -278,7 +278,7 @@ export class Frames {
 }
 
 /** Resolves when what was sent has left the stream; rejects when it closes or the signal fires. */
-export function drained(stream: Duplex, signal: AbortSignal): Promise<void> {
+function drained(stream: Duplex, signal: AbortSignal): Promise<void> {
   if (signal.aborted) return Promise.reject(signal.reason as Error)
   return new Promise((resolve, reject) => {
     const settle = (act: () => void) => {
