@@ -14,7 +14,7 @@ import { ContainerLinks, workingAmong } from './container-links.ts'
 import { firewallsAmong, isFilterStrict, listChains } from './firewalls.ts'
 import { Forwarding } from './forwarding.ts'
 import { TABLE, WANTED_FILE } from './names.ts'
-import { attempt, run } from './programs.ts'
+import { run } from './programs.ts'
 import { isInternetBlocked, routingFaults, setAddresses, setRoutes, waysTo } from './routing.ts'
 import { NO_RULES, RULESET_BYTES_MAX, rulesetOf } from './ruleset.ts'
 import { type Attachment, type Endpoints, type NetStatus, type Wanted, wanted as wantedSchema } from './wanted.ts'
@@ -211,8 +211,12 @@ export class Machine {
     await loadRules(ruleset).catch(async (error: unknown) => {
       // The earlier rules may allow what has been revoked, or be gone.
       await this.#forwarding.stopExcept([])
-      // Circuits work without the device.
-      await wireguard.deleteDevice().finally(() => attempt('nft', ['delete', 'table', 'netdev', TABLE]))
+      try {
+        await wireguard.deleteDevice()
+      } finally {
+        // Circuits work without the device.
+        await run('nft', ['delete', 'table', 'netdev', TABLE]).catch(() => undefined)
+      }
       throw error
     })
     this.#applied.ruleset = ruleset
