@@ -34,12 +34,12 @@ export function lapseOf(membership: Membership, names: Pick<GivenNames, 'nameOf'
     const issuer = names.nameOf(id, key) ?? peerIdOf(key)
     return { fault: refusal.fault, why: `its issuer ${issuer} was ${when}${because}`, next: again }
   }
-  const ifStolen = revocation.delegation
-    ? `A delegate did that. If it was stolen, \`${undo}\` on the machine with the root key brings this one back. `
-    : ''
+  const opening = revocation.delegation
+    ? `A delegate did that. If it was stolen, \`${undo}\` on the machine with the root key brings this one back. Otherwise, this key cannot rejoin.`
+    : 'A revoked key cannot rejoin.'
   return {
     fault: refusal.fault,
     why: `it was ${when}${because}`,
-    next: `${ifStolen}A revoked key cannot rejoin. ${membership.rootKey === 'absent' ? '' : `First save the root key: \`agent network export-root ${network} --to ${network}-root.age\`. `}Copy or delete the volumes that \`agent volume ls --network ${network}\` lists, since no command reaches them after the next step. \`agent network leave ${network}\` removes its records and apps. To join again, this machine needs a new key: \`sudo apt purge undernet\` (without the package: \`sudo agent uninstall --purge\`) deletes the old one, and also this machine's content, volumes, restic repositories and other networks with their root keys. Then install the agent again, and get a token with \`agent invite --name ${self.name}\` on another machine.`,
+    next: `${opening} ${membership.rootKey === 'absent' ? '' : `First save the root key: \`agent network export-root ${network} --to ${network}-root.age\`. `}Copy or delete the volumes that \`agent volume ls --network ${network}\` lists, since no command reaches them after the next step. \`agent network leave ${network}\` removes its records and apps. To join again, this machine needs a new key: \`sudo apt purge undernet\` (without the package: \`sudo agent uninstall --purge\`) deletes the old one, and also this machine's content, volumes, restic repositories and other networks with their root keys. Then install the agent again, and get a token with \`agent invite --name ${self.name}\` on another machine.`,
   }
 }

@@ -129,6 +129,6 @@ function groupOf(who: string, effect: Effect): string | undefined {
   if (!/[:=]/.test(who)) return undefined
   if (effect === 'allow') return who.includes(':') ? who : `label:${who}`
   throw new AgentError('usage', 'a denial applies to one member or to everyone, because names and labels can change', {
-    next: 'Give the member’s name alone, or deny everyone and make exceptions with `agent allow`.',
+    next: 'Give the member’s name alone, or deny everyone and make exceptions with `agent allow`. To delete a grant to a label or pattern, edit the output of `agent policy show` and give it to `agent policy set`.',
   })
 }

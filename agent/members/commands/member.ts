@@ -163,6 +163,8 @@ function addConfirm(line: CommandLine, parent: Command): void {
   })
 }
 
+const THIEF_NOTE = 'If it was stolen, keep only the machines that you know: the thief may have added some.'
+
 type RevokeOptions = InNetwork & {
   reason?: string
   keep?: string
@@ -215,7 +217,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
           next: [
             keepable(plan).length === 0
               ? 'Add --yes to remove them.'
-              : `Add --keep ${keepWord(plan, options)} to keep them, or --yes to remove them.`,
+              : `Add --keep ${keepWord(plan, options)} to keep them, or --yes to remove them. ${THIEF_NOTE}`,
             ...namesakeNotes(plan),
           ].join(' '),
         },
@@ -557,6 +559,7 @@ function revokeQuestion(ref: string, plan: RevocationPlan, options: RevokeOption
       : [
           `${removed} To keep them, answer n and run:`,
           `  agent member revoke ${printable(ref)}${flags} --keep ${keepWord(plan, options)}`,
+          THIEF_NOTE,
         ]),
     ...namesakeNotes(plan),
     `Permanently revoke ${who}${inNetwork}, and remove ${names.join(', ')}?`,

@@ -260,6 +260,8 @@ function addDelegate(line: CommandLine, parent: Command): void {
       terminal.print(
         `It can add any label to ${made.names ? 'members with those names' : 'any member, including itself'}, and labels carry grants. Limit that with --labels.`,
       )
+    if (made.names === undefined && made.may.includes('issue'))
+      terminal.print('It can assign any free name, and names carry grants. Limit that with --names.')
     // The delegate can go on signing during the preview.
     const stayed = stayingLines(made.beyond, made.may, name)
     if (stayed.join() !== staying.join()) terminal.print(...stayed)

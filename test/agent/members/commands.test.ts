@@ -276,7 +276,7 @@ Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
     }
     const { err, out } = await ask(['member', 'revoke', 'pear', '--keep', 'cam'], replaced, { answers: ['y'] })
     expect(plain(err)).toMatch(
-      /To keep them, answer n and run:\s+agent member revoke pear --keep cam,pi,tv\s+Permanently revoke pear/,
+      /To keep them, answer n and run:\s+agent member revoke pear --keep cam,pi,tv\s+If it was stolen, keep only[^:]+: the thief[^.]+\.\s+Permanently revoke pear/,
     )
     expect(plain(err)).toContain(`Permanently revoke pear (${pear.peerId}), and remove pi, tv? [y/N]`)
     expect(out).toMatch(/tv .* is a delegate itself.*\n {2}To end that: agent member revoke 12D3/)
