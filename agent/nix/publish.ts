@@ -5,6 +5,7 @@
  * Locally built and unsigned paths are signed with this agent's cache key. Other keys' signatures are passed on.
  */
 
+import { dirname } from 'node:path'
 import {
   type ClosureManifest,
   DESCRIPTION_LENGTH_MAX,
@@ -18,8 +19,10 @@ import {
   type NixArtifactBody,
   pathPrefix,
   REFERENCES_MAX,
+  storePath as storePathSchema,
 } from '../../protocols/artifact/artifact.ts'
 import { fromHex } from '../../protocols/hex.ts'
+import { safeParseAs } from '../../protocols/schema.ts'
 import type { BlobStore } from '../content/content.ts'
 import { AgentError } from '../error.ts'
 import { architectureOf } from './architecture.ts'
@@ -77,6 +80,10 @@ export async function publishPaths(
   deps: Pick<Deps, 'key' | 'blobs'>,
 ): Promise<StorePathArtifact> {
   const { name, description } = checkTexts(storePath, options)
+  if (!safeParseAs(storePathSchema, storePath).success)
+    throw new AgentError('usage', `peers do not accept paths of a Nix store in ${dirname(storePath)}`, {
+      next: 'Use a store whose path is plain ASCII, with no directory that starts with a dot or is named like a store path.',
+    })
   const manifest = manifestOf(storePath, infos)
   const manifestBytes = encodeManifest(manifest)
   // A name needs a signature on its root even if that is content-addressed, and checking that address is as good as building it.
