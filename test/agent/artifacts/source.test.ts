@@ -1,0 +1,46 @@
+/** What `agent publish` makes of links into and out of a Nix store. Whoever wrote the derivation chose the latter. */
+import { mkdirSync, mkdtempSync, realpathSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { afterAll, expect, test } from 'vitest'
+import { sourceOf } from '../../../agent/artifacts/commands/source.ts'
+import { soon } from '../../waiting.ts'
+
+const top = realpathSync(mkdtempSync(join(tmpdir(), 'undernet-source-')))
+afterAll(() => rmSync(top, { recursive: true }))
+const at = (path: string) => join(top, path)
+const built = (name: string) => at(`store/${'0'.repeat(32)}-${name}`)
+const source = (path: string) => sourceOf(path, 'name', soon(), { NIX_STORE_DIR: at('store') })
+
+for (const directory of [`${built('tool')}/doc`, at('private')]) mkdirSync(directory, { recursive: true })
+writeFileSync(at('private/key'), 'secret')
+
+test.each([
+  ['file', at('private/key')],
+  ['folder', at('private')],
+  ['other', built('tool')],
+  ['dangling', '/nowhere'],
+])('a store path that is a link is published as that: %s', async (name, target) => {
+  symlinkSync(target, built(name))
+  symlinkSync(built(name), at(name))
+  for (const path of [built(name), at(name), `${at(name)}/`, `${at(name)}/.`])
+    expect(await source(path)).toEqual({ kind: 'store path', path: built(name) })
+})
+
+test('a link inside a build is followed only within the store', async () => {
+  symlinkSync('doc', `${built('tool')}/manual`)
+  symlinkSync('../../private', `${built('tool')}/share`)
+  symlinkSync(built('tool'), at('result'))
+  expect(await source(at('result/manual'))).toMatchObject({ kind: 'folder', path: `${built('tool')}/doc` })
+  const odd = Buffer.of(0xff)
+  symlinkSync(at('private'), Buffer.concat([Buffer.from(`${built('tool')}/`), odd]))
+  symlinkSync(odd, `${built('tool')}/odd`)
+  for (const path of ['result/share', 'result/share/key', 'result/odd'])
+    await expect(source(at(path))).rejects.toThrow('leads out of the Nix store')
+  expect(await source(at('private'))).toMatchObject({ kind: 'folder' })
+})
+
+test('a loop of links is an error', async () => {
+  symlinkSync('loop', at('loop'))
+  await expect(source(at('loop'))).rejects.toThrow(/too many/)
+})
