@@ -86,8 +86,12 @@ export class ContainerLinks {
   async #apply(addresses: readonly string[]): Promise<void> {
     const wanted = new Map(addresses.map((address) => [containerDevice(address), address]))
     const links = await listed<Link>('link', 'show')
+    const failures: unknown[] = []
     for (const { ifname } of links)
-      if (ifname.startsWith(CONTAINER_DEVICES) && !wanted.has(ifname)) await deleteLink(ifname)
+      if (ifname.startsWith(CONTAINER_DEVICES) && !wanted.has(ifname))
+        await deleteLink(ifname).catch((error: unknown) => failures.push(error))
+    // The others are gone all the same.
+    if (failures.length > 0) throw failures[0]
     for (const { ifname, linkmode } of links)
       if (wanted.has(ifname) && linkmode !== 'DORMANT')
         await run('ip', ['link', 'set', ifname, 'mode', 'dormant', 'state', 'dormant'])

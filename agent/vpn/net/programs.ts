@@ -7,7 +7,8 @@ import { AgentError } from '../../error.ts'
 
 const RUN_MS_MAX = 60_000
 const COMPLAINT_LENGTH_MAX = 300
-const ABSENT = /does not exist|no such device|cannot find device|not supported/i
+const ABSENT = /does not exist|no such device|cannot find device/i
+const NO_IPV6 = /not supported/i
 const PACKAGES: Record<string, string> = { ip: 'iproute2', nft: 'nftables', wg: 'wireguard-tools' }
 
 export type Result = { output: string; complaint: string | undefined }
@@ -52,7 +53,7 @@ export async function run(program: string, words: readonly string[], input?: str
 export async function listed<T>(...words: string[]): Promise<T[]> {
   const { output, complaint } = await attempt('ip', ['-json', ...words])
   if (complaint === undefined) return output.trim() === '' ? [] : (JSON.parse(output) as T[])
-  if (ABSENT.test(complaint)) return []
+  if (ABSENT.test(complaint) || NO_IPV6.test(complaint)) return []
   throw new AgentError('failed', `ip failed: ${complaint}`)
 }
 
