@@ -16,12 +16,12 @@ import { AgentError } from '../../error.ts'
 import type { Changes } from '../../folders/commands/mirror.ts'
 import { Retries, waitForAgent } from '../../folders/commands/retries.ts'
 import { printable, shellWord } from '../../printable.ts'
+import { isStorePath } from '../../store-links.ts'
 import type { FetchEvent, FetchedArtifact, FetchResult, History, Resolved } from '../api.ts'
 import { awaitFetch, namingStranger } from './fetching.ts'
 import { checkOrigin, type Named, savedOrigin, saveOrigin } from './origin.ts'
 import { checkRoomForAll, type Destination, type Kept, type Placed, place } from './place.ts'
 import { artifactText, strangerLines } from './search.ts'
-import { isStorePath } from './source.ts'
 
 const PEER_ID = /^12D3KooW\w{44}$/
 const VERSION_SUFFIX = /@\d+$/

@@ -3,6 +3,7 @@ import { readCount } from '../../cli/measures.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { resolveLinks } from '../../exact-path.ts'
 import { readHeld } from '../../held-path.ts'
+import { followLinks } from '../../store-links.ts'
 import type { AppDraft } from '../api.ts'
 
 const PORT = { min: 1, max: 65_535 }
@@ -98,8 +99,9 @@ function environmentIn(text: string): string {
   if (!/^[./]/.test(text) || STORE_PATH.test(text)) return text
   let real: string
   try {
-    real = resolveLinks(text)
+    real = followLinks(text) ?? resolveLinks(text)
   } catch (cause) {
+    if (cause instanceof AgentError && cause.code === 'not-allowed') throw cause
     throw new AgentError('usage', `cannot read --env-path: ${reasonOf(cause)}`, { cause })
   }
   if (STORE_PATH.test(real)) return real

@@ -4,6 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, expect, test } from 'vitest'
 import { sourceOf } from '../../../agent/artifacts/commands/source.ts'
+import { followLinks } from '../../../agent/store-links.ts'
 import { soon } from '../../waiting.ts'
 
 const top = realpathSync(mkdtempSync(join(tmpdir(), 'undernet-source-')))
@@ -35,9 +36,30 @@ test('a link inside a build is followed only within the store', async () => {
   const odd = Buffer.of(0xff)
   symlinkSync(at('private'), Buffer.concat([Buffer.from(`${built('tool')}/`), odd]))
   symlinkSync(odd, `${built('tool')}/odd`)
-  for (const path of ['result/share', 'result/share/key', 'result/odd'])
-    await expect(source(at(path))).rejects.toThrow('leads out of the Nix store')
+  for (const path of ['result/share', 'result/share/key'])
+    await expect(source(at(path))).rejects.toThrow('leads out of its Nix store')
+  await expect(source(at('result/odd'))).rejects.toThrow('UTF-8')
   expect(await source(at('private'))).toMatchObject({ kind: 'folder' })
+})
+
+test('a build’s link cannot come back into the store by one of the user’s links', async () => {
+  for (const name of ['site', 'system']) mkdirSync(built(name))
+  symlinkSync(built('system'), at('profile'))
+  for (const link of [`${built('site')}/html`, built('env')]) symlinkSync(at('profile'), link)
+  symlinkSync(built('system'), built('alias'))
+  for (const [name, target] of Object.entries({ top: '/', up: '..' })) symlinkSync(target, `${built('site')}/${name}`)
+  for (const name of ['html', 'top', 'up'])
+    await expect(source(`${built('site')}/${name}`)).rejects.toThrow('leads out of its Nix store')
+  const env = { NIX_STORE_DIR: at('store') }
+  expect(() => followLinks(built('env'), { env })).toThrow('leads out of its Nix store')
+  for (const path of [at('profile'), built('alias')]) expect(followLinks(path, { env })).toBe(built('system'))
+})
+
+test('the same holds for a build that `agent get` has written', async () => {
+  const copy = at(`copy/nix/store/${'0'.repeat(32)}-got`)
+  mkdirSync(at('copy/nix/store'), { recursive: true })
+  symlinkSync(at('private/key'), copy)
+  await expect(source(copy)).rejects.toThrow('leads out of its Nix store')
 })
 
 test('a loop of links is an error', async () => {
