@@ -84,7 +84,8 @@ it('lends a login only if the app’s authors may have it too', async () => {
   const manifest = encodeApp(appOf('other.example'))
   const prepare = (preparation: Preparation) => preparation.expect('image:private other.example/app')
   const network = { self: 'nas', name: 'home', nameOf: String, memberOf: () => undefined, members: new Map() }
-  const deps = { owner: 'un', supplies: [{ prepare }], grants: new Grants({ network: network as never, images }) }
+  const grants = new Grants({ network: network as never, images })
+  const deps = { owner: 'un', supplies: [{ prepare }], grants, podman: { engine: async () => ({}) } }
   const assignment = { name: 'web', slot: 0, container: 'web', manifest, askedBy: 'nas', imageVerbs: [] }
   const created = new Instance(assignment as never, deps as never).create({} as never, never, ['mal'])
   await expect(created).rejects.toThrow('may be private, and the app’s author mal is not a member')
