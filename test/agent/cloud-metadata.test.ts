@@ -28,7 +28,7 @@ it('backs no service at a link-local IPv6 address, with or without a zone', () =
 
 it('keeps the VPN down in a network whose prefix covers it', async () => {
   const [up, site] = [vi.fn(), { network: { id: '09'.repeat(32), name: 'home' }, nameOf: () => 'nas' }]
-  const requests = new VpnRequests({ siteOf: () => site, up } as unknown as Vpn)
+  const requests = new VpnRequests({ siteOf: () => site, up, choices: { networks: {} } } as unknown as Vpn)
   await requests.up('home', true)
   // A real id with the prefix fd00:ec2::/48 takes 2^40 hashes to find.
   using digest = vi.spyOn(Hash.prototype, 'digest')
