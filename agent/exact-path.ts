@@ -5,6 +5,8 @@
 import { readlinkSync, realpathSync } from 'node:fs'
 import { AgentError } from './error.ts'
 
+/** As many as Linux follows. */
+export const LINKS_MAX = 40
 /** See open(2). Node does not define it. */
 export const O_PATH = 0o10000000
 

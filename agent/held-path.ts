@@ -22,13 +22,11 @@ import { type FileHandle, open } from 'node:fs/promises'
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
 import { VOLUMES_MOUNTS } from './config/paths.ts'
 import { AgentError } from './error.ts'
-import { linkTarget, O_PATH, refuseReplacedBytes } from './exact-path.ts'
+import { LINKS_MAX, linkTarget, O_PATH, refuseReplacedBytes } from './exact-path.ts'
 import { isInVolume } from './in-volume.ts'
 import { isShared, refusePlanted } from './shared-directory.ts'
 import { mounterOf, NO_UID } from './true-owner.ts'
 
-/** As many as Linux follows. */
-const LINKS_MAX = 40
 /** Any user can add links there, and root owns them. */
 const NIX_STORE = '/nix/store/'
 /** How chown fails in file systems and user namespaces that have only one owner. */

@@ -2,10 +2,8 @@
 import { lstatSync, type Stats } from 'node:fs'
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
 import { AgentError } from './error.ts'
-import { linkTarget, refuseReplacedBytes } from './exact-path.ts'
+import { LINKS_MAX, linkTarget, refuseReplacedBytes } from './exact-path.ts'
 
-/** As many as Linux follows. */
-const LINKS_MAX = 40
 const STORE_NAME = /^[0-9a-df-np-sv-z]{32}-./
 
 /** Only a top-level path of this machine's store counts; anything inside one is an ordinary file or folder. */

@@ -10,14 +10,12 @@ import { dirname, join, resolve } from 'node:path'
 import { findUser, userName } from '../account-files.ts'
 import { SERVICE_STATE, VOLUMES_MOUNTS } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
-import { linkTarget, O_PATH } from '../exact-path.ts'
+import { LINKS_MAX, linkTarget, O_PATH } from '../exact-path.ts'
 import { isInVolume } from '../in-volume.ts'
 import { shellWord } from '../printable.ts'
 import { isShared } from '../shared-directory.ts'
 import { isThere, mounterOf, trueStats } from '../true-owner.ts'
 
-/** As many as Linux follows. */
-const LINKS_MAX = 40
 const NO_GROUP = 65_534
 const SERVICE_ACCOUNTS = /^undernet(?:-|$)/
 
