@@ -28,7 +28,7 @@
         default = pkgs.mkShell {
           # What .ci/run installs elsewhere and Nix has: what is missing, tests say so.
           packages = with pkgs; [
-            nodejs_24
+            nodejs_26
             iproute2
             nftables
             curl

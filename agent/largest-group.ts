@@ -15,7 +15,7 @@ export function* overflowOf<One>(
     const items = group.map((one) => ({ one, bytes: bytesOf(one) })).sort((a, b) => a.bytes - b.bytes)
     return { items, bytes: sumOf(items) }
   })
-  for (let bytes = sumOf(all); bytes > bytesMax; ) {
+  for (let bytes = sumOf(all); bytes > bytesMax;) {
     const most = all.reduce((one, other) => (other.bytes > one.bytes ? other : one))
     const item = most.items.pop()
     if (item === undefined) return

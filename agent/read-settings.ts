@@ -15,7 +15,7 @@ export function readSettings(path: string): string | undefined {
     if (!fstatSync(held).isFile()) return undefined
     const fd = stack.adopt(openSync(`/proc/self/fd/${held}`, constants.O_RDONLY | constants.O_NONBLOCK), closeSync)
     const chunks: Buffer[] = []
-    for (let totalBytes = 0; totalBytes <= SETTINGS_BYTES_MAX; ) {
+    for (let totalBytes = 0; totalBytes <= SETTINGS_BYTES_MAX;) {
       const chunk = Buffer.allocUnsafe(READ_BYTES)
       const readBytes = readSync(fd, chunk)
       if (readBytes === 0) return Buffer.concat(chunks).toString('utf8')

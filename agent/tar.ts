@@ -174,7 +174,7 @@ class Source {
   }
 
   async *chunks(length: number): AsyncGenerator<Buffer> {
-    for (let missing = length; missing > 0; ) {
+    for (let missing = length; missing > 0;) {
       const part = await this.#some(missing)
       missing -= part.byteLength
       yield part

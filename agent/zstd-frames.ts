@@ -58,7 +58,7 @@ function* fieldsOfFrame(): Generator<number, undefined, number> {
   const dictionaryBytes = [0, 1, 2, 4][descriptor & 3] ?? 0
   const contentSizeBytes = [isSingleSegment ? 1 : 0, 2, 4, 8][descriptor >> 6] ?? 0
   yield windowBytes + dictionaryBytes + contentSizeBytes
-  for (let isLast = false; !isLast; ) {
+  for (let isLast = false; !isLast;) {
     const block = yield 3
     isLast = (block & 1) === 1
     yield ((block >> 1) & 3) === RLE_BLOCK ? 1 : block >> 3

@@ -44,7 +44,7 @@ async function open({ host, port, proxy }: Way): Promise<Socket> {
 async function download(way: Way, bytes: number): Promise<void> {
   const socket = await open(way)
   let received = 0
-  socket.on('data', (chunk) => {
+  socket.on('data', (chunk: Buffer) => {
     received += chunk.byteLength
   })
   await once(socket, 'close')

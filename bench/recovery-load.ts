@@ -91,7 +91,7 @@ class Load {
       })
       const startMs = performance.now()
       let bytes = 0
-      socket.on('data', (chunk) => {
+      socket.on('data', (chunk: Buffer) => {
         this.#arrived()
         bytes += chunk.byteLength
         const aheadMs = bytes / DOWNLOAD_BYTES_PER_MS - (performance.now() - startMs)

@@ -26,7 +26,7 @@ export function incomingPrelude(input: Buffer, random: Random): Prelude {
 }
 
 export function* cut(input: Buffer, random: Random): Generator<Buffer> {
-  for (let at = 0; at < input.byteLength; ) {
+  for (let at = 0; at < input.byteLength;) {
     const length = random.oneIn(4) ? 1 + random.below(16) : 1 + random.below(input.byteLength)
     yield input.subarray(at, at + length)
     at += length

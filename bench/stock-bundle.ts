@@ -18,7 +18,7 @@ export async function stockEntry(): Promise<StockEntry> {
     bundle: true,
     format: 'esm',
     platform: 'node',
-    target: 'node24',
+    target: 'node26',
     minify: true,
     keepNames: true,
     banner: { js: REQUIRE },

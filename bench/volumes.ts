@@ -55,7 +55,7 @@ function keepSnapshotting(disks: Disks): AsyncDisposable {
   const stop = new AbortController()
   const name = (number: number) => `${'0'.repeat(16)}-${number}`
   const loop = async () => {
-    for (let last = 1; await delay(SNAPSHOT_MS, true, { signal: stop.signal }).catch(() => false); )
+    for (let last = 1; await delay(SNAPSHOT_MS, true, { signal: stop.signal }).catch(() => false);)
       if (await disks.snapshot(ID, name(last + 1), name(last))) await disks.prune(ID, [name(last++)])
   }
   const running = loop()

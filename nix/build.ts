@@ -104,7 +104,7 @@ export async function bundle(
     splitting: true,
     format: 'esm',
     platform: 'node',
-    target: 'node24',
+    target: 'node26',
     minify: true,
     // Class names appear in errors and logs.
     keepNames: true,

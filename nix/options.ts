@@ -21,7 +21,7 @@ const SERVICE_STATE = '/var/lib/undernet'
 const SERVICE: Environment = { STATE_DIRECTORY: SERVICE_STATE, RUNTIME_DIRECTORY: '/run/undernet' }
 /** A placeholder that the module replaces with a store path. */
 const PROGRAM = '@agent@'
-/** The version in NixOS 25.05, the first release with Node 24. */
+/** Every NixOS that has Node 26 has at least this version. */
 const SYSTEMD_VERSION = 257
 
 /** A pattern is a POSIX extended regular expression here, for the whole text. */

@@ -4,7 +4,7 @@
   lib,
   stdenv,
   stdenvNoCC,
-  nodejs_24,
+  nodejs_26,
   cacert,
   makeWrapper,
   installShellFiles,
@@ -41,7 +41,7 @@ let
     name = "undernet-node-modules";
     src = source;
     nativeBuildInputs = [
-      nodejs_24
+      nodejs_26
       cacert
     ];
     buildPhase = ''
@@ -66,7 +66,7 @@ stdenv.mkDerivation {
   src = source;
 
   nativeBuildInputs = [
-    nodejs_24
+    nodejs_26
     makeWrapper
     installShellFiles
     autoPatchelfHook
@@ -92,7 +92,7 @@ stdenv.mkDerivation {
     done
     rm -rf $out/lib/undernet/node_modules/*/{doc,vendor} $out/lib/undernet/node_modules/@*/*/musl_*
     # NO_DEBUGGER_FLAG of agent/systemd/unit.ts, and YOUNG_HEAP_FLAG of agent/memory.ts.
-    makeWrapper ${nodejs_24}/bin/node $out/bin/agent --add-flags "--disable-sigusr1 --max-semi-space-size=2 $out/lib/undernet/dist/main.js"
+    makeWrapper ${nodejs_26}/bin/node $out/bin/agent --add-flags "--disable-sigusr1 --max-semi-space-size=2 $out/lib/undernet/dist/main.js"
     for shell in bash zsh fish; do
       HOME=$TMPDIR $out/bin/agent completion $shell > agent.$shell
     done

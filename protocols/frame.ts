@@ -134,7 +134,7 @@ export class Frames {
 
   /** Fills `target`, in one copy. @throws {WireError} `closed` */
   async readInto(target: Uint8Array, signal: AbortSignal): Promise<void> {
-    for (let at = 0; at < target.byteLength; ) {
+    for (let at = 0; at < target.byteLength;) {
       if (this.#bufferedBytes === 0 && !(await this.#pull(signal)))
         throw new WireError('closed', 'the stream ended in the middle of a message')
       at += this.#take(target, at)

@@ -33,7 +33,7 @@ jobs:
           agent uninstall --purge
       - name: Install the package
         run: |
-          sudo dpkg -i dist/undernet_*.deb
+          sudo apt-get install -y ./dist/undernet_*.deb
           agent status
       - uses: actions/upload-artifact@v4
         with:

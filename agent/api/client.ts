@@ -393,7 +393,7 @@ function checkMemory(replyBytes: number): void {
 
 /** Commands load no schemas. In place of a string or a list, `{ "length": 1e9 }` would make `Buffer.from` take gigabytes. No reply has such a field. */
 function checked(reply: unknown): unknown {
-  for (const waiting = [reply]; waiting.length > 0; ) {
+  for (const waiting = [reply]; waiting.length > 0;) {
     const value = waiting.pop()
     if (typeof value !== 'object' || value === null) continue
     if (!Array.isArray(value) && 'length' in value && typeof value.length === 'number')

@@ -146,7 +146,7 @@ class SortedDigests {
     const { list, packed } = this
     const compare = (at: number) => (list[at] ? Buffer.compare(list[at].publisher, one.publisher) : 1)
     let at = 0
-    for (let end = list.length; at < end; ) {
+    for (let end = list.length; at < end;) {
       const middle = (at + end) >> 1
       if (compare(middle) < 0) at = middle + 1
       else end = middle

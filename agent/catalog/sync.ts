@@ -229,7 +229,7 @@ function mayFetch({ fetchedBytes, spareBytes }: Session): boolean {
 async function syncPublishers(session: Session, publishers: Uint8Array[], isOffering: boolean): Promise<void> {
   const { requester, store, turn, signal } = session
   const offers: Uint8Array[] = []
-  for (let at = 0; at < publishers.length && mayFetch(session); ) {
+  for (let at = 0; at < publishers.length && mayFetch(session);) {
     await refresh(session)
     const batch = publishers.slice(at, at + PUBLISHERS_ASKED_MAX)
     const lists = await requester.positions(batch, signal)

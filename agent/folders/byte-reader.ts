@@ -10,7 +10,7 @@ export class ByteReader {
   /** Undefined if the stream ends first. */
   async read(sizeBytes: number): Promise<Buffer | undefined> {
     const bytes = Buffer.allocUnsafe(sizeBytes)
-    for (let at = 0; at < sizeBytes; ) {
+    for (let at = 0; at < sizeBytes;) {
       if (this.#rest.byteLength === 0) {
         const next = await this.#chunks.next()
         if (next.done) return undefined

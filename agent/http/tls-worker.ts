@@ -20,10 +20,7 @@ export type ToTlsWorker = Opening | { authorities: readonly string[] }
 /** On a connection's port. After `bytes`, more follow only when the reader asks with `more`. */
 export type ToConnection = { bytes: Uint8Array } | 'more' | 'end'
 export type FromConnection =
-  | { address: string }
-  | { bytes: Uint8Array }
-  | 'end'
-  | { message: string; code: string | undefined }
+  { address: string } | { bytes: Uint8Array } | 'end' | { message: string; code: string | undefined }
 
 /** What is read ahead for a connection. */
 const AHEAD_BYTES = 128 * 1024

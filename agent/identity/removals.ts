@@ -258,7 +258,7 @@ function* statementsFor(key: Uint8Array, lost: readonly LabelEnd[]): Generator<U
   for (const [issued, some] of Map.groupBy(lost, (one) => one.issued)) {
     const ends = new Map<string, string | null>()
     for (const { label, spared } of some) ends.set(label, ends.has(label) ? null : spared)
-    for (const left = [...ends]; left.length > 0; )
+    for (const left = [...ends]; left.length > 0;)
       yield { key, scope: 'labels', labels: {}, ends: Object.fromEntries(left.splice(0, DELEGATE_ENDS_MAX)), issued }
   }
 }

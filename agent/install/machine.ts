@@ -36,7 +36,7 @@ export const runCommand: Run = async (command) => {
     const { stdout, stderr } = await promisify(execFile)(program, words, options)
     return { status: 0, output: `${stdout}${stderr}` }
   } catch (error) {
-    const { code, killed, stdout = '', stderr = '' } = error as ExecFileException
+    const { code, killed, stdout = '', stderr = '' } = error as ExecFileException & { stdout?: string; stderr?: string }
     if (killed || code === TIMED_OUT) return { status: TIMED_OUT, output: 'it did not finish in time' }
     if (code === 'ENOENT') return { status: 127, output: `${program}: command not found` }
     return { status: typeof code === 'number' ? code : 1, output: `${stdout}${stderr}`.trim() }

@@ -107,7 +107,7 @@ function hashOfFile(file: string): string {
   const buffer = Buffer.allocUnsafe(READ_BYTES)
   const opened = openSync(file, 'r')
   try {
-    for (let length = 1; length > 0; ) {
+    for (let length = 1; length > 0;) {
       length = readSync(opened, buffer, 0, READ_BYTES, null)
       hash.update(buffer.subarray(0, length))
     }

@@ -76,7 +76,7 @@ async function fetchAll(
   { wanted, refused, signal }: { wanted: Uint8Array[]; refused: RefusedStatements; signal: () => AbortSignal },
 ): Promise<number> {
   let received = 0
-  for (let at = 0; at < wanted.length; ) {
+  for (let at = 0; at < wanted.length;) {
     const batch = wanted.slice(at, at + STATEMENTS_ASKED_MAX)
     const statements = await requester.statements(batch, signal())
     at += statements.length
@@ -95,7 +95,7 @@ type Range = { after: Uint8Array | undefined; upTo: Uint8Array | undefined; page
 /** Our statements in the range of ids that the peer's page covers, without those in the page. */
 function* lackingThere(ours: Compared, buckets: Uint8Array, { after, upTo, page }: Range): Generator<Stated> {
   const there = new Set(page.map(hexOf))
-  for (let from = after; ; ) {
+  for (let from = after; ;) {
     const ids = ours.ids(buckets, from)
     for (const id of ids) {
       if (upTo !== undefined && Buffer.compare(id, upTo) > 0) return

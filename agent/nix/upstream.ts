@@ -140,7 +140,7 @@ export class Upstream implements Disposable {
     if (target?.origin !== new URL(this.url).origin)
       throw new AgentError('corrupt', `its NAR is on another host, ${target?.origin ?? 'which is not valid'}`)
     let at = 0
-    for (let failures = 0; ; ) {
+    for (let failures = 0; ;) {
       const before = at
       try {
         for await (const chunk of this.#part(target, at, compression !== 'none', signal, withLogin)) {

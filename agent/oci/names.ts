@@ -21,8 +21,7 @@ export type Tag = Branded<'tag'>
 export type OciDigest = Branded<'digest'>
 export type Algorithm = 'sha256' | 'sha512'
 export type Reference =
-  | { readonly tag: Tag; readonly digest?: never }
-  | { readonly digest: OciDigest; readonly tag?: never }
+  { readonly tag: Tag; readonly digest?: never } | { readonly digest: OciDigest; readonly tag?: never }
 
 export function parsePath(text: string): RepositoryPath | undefined {
   if (text.length > NAME_LENGTH_MAX) return undefined

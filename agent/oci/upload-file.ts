@@ -127,7 +127,7 @@ export class UploadFile {
     const { bytesWritten } = await this.#file.writev(step, this.#sizeBytes)
     if (bytesWritten < bytes) {
       const rest = Buffer.concat(step).subarray(bytesWritten)
-      for (let at = 0; at < rest.byteLength; ) {
+      for (let at = 0; at < rest.byteLength;) {
         at += (await this.#file.write(rest, at, rest.byteLength - at, this.#sizeBytes + bytesWritten + at)).bytesWritten
       }
     }
@@ -142,7 +142,7 @@ function update({ sha256, sha512 }: Hashes, chunk: Uint8Array): void {
 
 async function* chunksOf(file: FileHandle, sizeBytes: number, signal: AbortSignal): AsyncGenerator<Uint8Array> {
   const buffer = Buffer.allocUnsafeSlow(Math.min(STEP_BYTES, sizeBytes))
-  for (let at = 0; at < sizeBytes; ) {
+  for (let at = 0; at < sizeBytes;) {
     signal.throwIfAborted()
     const { bytesRead } = await file.read(buffer, 0, Math.min(buffer.byteLength, sizeBytes - at), at)
     if (bytesRead === 0) throw new AgentError('corrupt', 'the upload was truncated on disk')

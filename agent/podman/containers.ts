@@ -73,7 +73,7 @@ export async function* outputOf(multiplexed: AsyncIterable<Uint8Array>): AsyncGe
   let leftBytes = 0
   for await (const chunk of multiplexed) {
     const runs: { stream: Output['stream']; parts: Uint8Array[] }[] = []
-    for (let at = 0; at < chunk.byteLength; ) {
+    for (let at = 0; at < chunk.byteLength;) {
       const part = chunk.subarray(at, at + (leftBytes || HEADER_BYTES - headerBytes))
       at += part.byteLength
       if (leftBytes > 0) {

@@ -47,7 +47,7 @@ export class PacedSocket extends GatedSocket<Duplex> {
 
   protected async *slices(): AsyncGenerator<Buffer, void> {
     for await (const chunk of this.socket.iterator({ destroyOnReturn: false }) as AsyncIterable<Buffer>) {
-      for (let at = 0; at < chunk.byteLength; ) {
+      for (let at = 0; at < chunk.byteLength;) {
         const isBody = this.#bodyBytes > 0
         // One read can wake many streams, which would all find the slice unspent.
         await (at === 0 && !isBody ? new Promise<void>((resolve) => this.#slice.later(resolve)) : this.#slice.turn())

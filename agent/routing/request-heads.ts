@@ -61,7 +61,7 @@ export class RequestHeads {
 
   /** Yields the heads that end in this chunk. */
   *read(chunk: Buffer): Generator<Head> {
-    for (let at = 0; at < chunk.byteLength && !this.isOver; ) {
+    for (let at = 0; at < chunk.byteLength && !this.isOver;) {
       const skipped = Math.min(this.#bodyBytesLeft, chunk.byteLength - at)
       this.#bodyBytesLeft -= skipped
       at += skipped

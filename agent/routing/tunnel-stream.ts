@@ -195,7 +195,7 @@ export class TunnelStream extends Duplex {
     let rest = this.#rest
     this.#rest = undefined
     for (const chunk of chunks) {
-      for (let at = 0; at < chunk.byteLength; ) {
+      for (let at = 0; at < chunk.byteLength;) {
         const isWhole = rest === undefined && chunk.byteLength - at >= MESSAGE_BYTES
         const length = Math.min(chunk.byteLength - at, MESSAGE_BYTES - (rest?.usedBytes ?? 0))
         const part = chunk.subarray(at, at + length)

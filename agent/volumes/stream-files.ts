@@ -137,7 +137,7 @@ export class StreamFiles implements Store {
   /** From the full stream on. Empty if a file is missing. */
   #chainOf(name: string): Link[] {
     const chain: Link[] = []
-    for (let link = this.#links.get(name); link && chain.length < this.#links.size; ) {
+    for (let link = this.#links.get(name); link && chain.length < this.#links.size;) {
       chain.push(link)
       if (link.parent === undefined) return chain.reverse()
       link = this.#links.get(link.parent)

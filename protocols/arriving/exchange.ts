@@ -80,7 +80,7 @@ export async function answerArriving(
 }
 
 async function* rawBytes(frames: Frames, count: number, signal: AbortSignal): AsyncGenerator<Uint8Array> {
-  for (let left = count; left > 0; ) {
+  for (let left = count; left > 0;) {
     const chunk = await frames.readBytes(Math.min(left, CHUNK_BYTES), signal)
     left -= chunk.byteLength
     yield chunk

@@ -151,7 +151,7 @@ class Words implements AsyncDisposable {
 
   /** Hands `count` bytes to the visitor, as they come. */
   async bytes(count: number, visitor: NarVisitor): Promise<void> {
-    for (let left = count; left > 0; ) {
+    for (let left = count; left > 0;) {
       if (this.#at === this.#buffer.byteLength) await this.#pull(1)
       const part = this.#buffer.subarray(this.#at, this.#at + left)
       this.#at += part.byteLength
@@ -166,7 +166,7 @@ class Words implements AsyncDisposable {
 
   /** Nothing may follow. */
   async end(): Promise<void> {
-    for (let left = this.#buffer.byteLength - this.#at; left === 0; ) {
+    for (let left = this.#buffer.byteLength - this.#at; left === 0;) {
       const next = await this.#chunks.next()
       if (next.done) return
       left = next.value.byteLength

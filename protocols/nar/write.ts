@@ -78,7 +78,7 @@ export class NarLayout {
       return filled
     }
     try {
-      for (let at = offset; at < end; ) {
+      for (let at = offset; at < end;) {
         signal.throwIfAborted()
         const chunk = await (next ?? start(at))
         at += chunk.byteLength
@@ -280,7 +280,7 @@ class OpenFiles implements Disposable {
     const fd = await this.#take(file)
     let kept = false
     try {
-      for (let done = 0; done < into.byteLength; ) {
+      for (let done = 0; done < into.byteLength;) {
         const count = await readAt(fd, into, done, offset + done)
         if (count === 0) throw changed(file)
         done += count

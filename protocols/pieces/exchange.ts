@@ -220,7 +220,7 @@ export class PieceAsker {
     const count = pieceCount(first.sizeBytes)
     if (count > HASHES_MAX) await admit?.(first.sizeBytes)
     const parts = [first.hashes]
-    for (let have = first.hashes.byteLength / HASH_BYTES; have < count; ) {
+    for (let have = first.hashes.byteLength / HASH_BYTES; have < count;) {
       const next = await this.#someHashes(digest, have, Math.min(HASHES_MAX, count - have), signal)
       if (!isSameList(next, first))
         throw new WireError(

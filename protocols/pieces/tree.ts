@@ -87,7 +87,7 @@ export class PieceHasher {
 
   update(chunk: Uint8Array): void {
     this.#whole.update(chunk)
-    for (let at = 0; at < chunk.byteLength; ) {
+    for (let at = 0; at < chunk.byteLength;) {
       const room = PIECE_BYTES - (this.#sizeBytes % PIECE_BYTES)
       const part = chunk.subarray(at, at + room)
       this.#sizeBytes += part.byteLength

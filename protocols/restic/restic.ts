@@ -16,8 +16,7 @@ export type ObjectType = (typeof TYPES)[number]
 
 export type Listing = { is: 'listing'; repository: string; type: ObjectType }
 export type StoredObject =
-  | { is: 'config'; repository: string }
-  | { is: 'object'; repository: string; type: ObjectType; digest: string }
+  { is: 'config'; repository: string } | { is: 'object'; repository: string; type: ObjectType; digest: string }
 export type Target = { is: 'repository'; repository: string } | Listing | StoredObject
 
 /** Undefined for anything that the specification does not list. Nothing is decoded or normalised. */

@@ -26,7 +26,7 @@ export class CreditDecoder {
   decode(chunk: Uint8Array): { data: Buffer; grantedBytes: number } {
     const parts: Uint8Array[] = []
     let grantedBytes = 0
-    for (let at = 0; at < chunk.byteLength; ) {
+    for (let at = 0; at < chunk.byteLength;) {
       if (this.#leftBytes > 0) {
         const part = chunk.subarray(at, at + this.#leftBytes)
         parts.push(part)

@@ -1,5 +1,5 @@
 /** The machine's account files, parts of which its users write. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { findGroup, findUser, rangesIn, usersIn } from '../../agent/account-files.ts'
 
@@ -14,9 +14,9 @@ it('does not take the empty ids of NIS entries for root', () => {
   expect(findGroup(0, '+:::eve\nroot:x:0:ann,bob\n')).toEqual({ name: 'root', members: ['ann', 'bob'] })
 })
 
-it('lets no full name start another entry', () => {
+it('lets no full name start another entry', async () => {
   const unit = fc.constantFrom('\r', '\u2028', '\u2029', '\u0085', 'undernet', ':x:0:0:', ' ')
-  fc.assert(
+  await fc.assert(
     fc.property(fc.string({ unit }), (fullName) => {
       expect(usersIn(`eve:x:1000:1000:${fullName}:/home/eve:/bin/sh\n`)).toMatchObject([{ name: 'eve', uid: 1000 }])
     }),

@@ -4,7 +4,7 @@ import { createServer } from 'node:http'
 import type { AddressInfo } from 'node:net'
 import { Readable, Writable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { limitWrites } from '../../agent/chunks.ts'
 
@@ -13,7 +13,7 @@ const chunksOf = (all: [number, number][]) =>
   all.flatMap(([size, count]) => Array.from({ length: count }, (_, nth) => Buffer.alloc(size, nth)))
 
 it('a slow reader gets every byte, and few chunks wait for it', async () => {
-  const property = fc.asyncProperty(runs.map(chunksOf), async (chunks) => {
+  const property = fc.property(runs.map(chunksOf), async (chunks) => {
     const batches: Buffer[][] = []
     const slow = new Writable({
       writev(batch, done) {
@@ -32,7 +32,7 @@ it('so does the client of a chunked HTTP response', async () => {
   let sent: Buffer[] = []
   await using server = createServer((_, response) => Readable.from(sent).pipe(limitWrites(response)))
   await once(server.listen(0, '127.0.0.1'), 'listening')
-  const property = fc.asyncProperty(runs.map(chunksOf), async (chunks) => {
+  const property = fc.property(runs.map(chunksOf), async (chunks) => {
     sent = chunks
     const response = await fetch(`http://127.0.0.1:${(server.address() as AddressInfo).port}`)
     expect(Buffer.concat(chunks).equals(await response.bytes())).toBe(true)

@@ -2,7 +2,7 @@
 import { execFileSync } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
 import { constants, gzipSync, zstdCompressSync } from 'node:zlib'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { beforeAll, describe, expect, it } from 'vitest'
 import { type Compression, decompressed } from '../../agent/compression.ts'
 import { AgentError } from '../../agent/error.ts'
@@ -56,7 +56,7 @@ it.each<[string, Compression, Buffer, Buffer]>([
 ])('gives up on endless %s of %s', async (_what, compression, head, filler) => {
   async function* endless() {
     yield head
-    for (const chunk = Buffer.alloc(filler.byteLength * 10_000, filler); ; ) yield chunk
+    for (const chunk = Buffer.alloc(filler.byteLength * 10_000, filler); ;) yield chunk
   }
   await expect(read(endless(), compression)).rejects.toThrow('mostly padding')
 })
@@ -104,7 +104,7 @@ function testReading(compression: Compression, file: Buffer): void {
   const refuses = compression === 'none' ? undefined : it
   refuses?.('is refused when it is none, and the next is read all the same', async () => {
     await fc.assert(
-      fc.asyncProperty(fc.uint8Array({ minLength: 1, maxLength: 300 }), async (bytes) => {
+      fc.property(fc.uint8Array({ minLength: 1, maxLength: 300 }), async (bytes) => {
         await expect(read(cut(bytes, 100), compression)).rejects.toThrow(/not compressed with/)
       }),
       { numRuns: 20, examples: [[Uint8Array.of(0)]] },

@@ -1,5 +1,5 @@
 /** JSON of others: as JSON.parse reads it, and no more values than the reader wants. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { z } from 'zod'
 import { jsonIn, textMap } from '../../agent/json.ts'
@@ -18,8 +18,8 @@ function emptiesIn(value: unknown): number {
   return inner.length === 0 ? 1 : inner.reduce((sum: number, one) => sum + emptiesIn(one), 0)
 }
 
-it('reads what has as many values as are allowed, and refuses one more', () => {
-  fc.assert(
+it('reads what has as many values as are allowed, and refuses one more', async () => {
+  await fc.assert(
     fc.property(fc.array(fc.jsonValue()), fc.constantFrom(undefined, 1), (value, indent) => {
       const bytes = bytesOf(JSON.stringify(value, undefined, indent))
       // It is not looked into a list or map to see that nothing is in it.

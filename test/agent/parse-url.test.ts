@@ -1,16 +1,16 @@
 /** URLs with host names that would be slow to parse. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { checkedTarget, parseUrl } from '../../agent/parse-url.ts'
 
 const BASE = 'https://example.org/v2/'
 const LONG = 'a'.repeat(1_000)
 
-it('refuses a long host name, however the URL is written', () => {
+it('refuses a long host name, however the URL is written', async () => {
   const parts = fc.array(fc.constantFrom('http:', 'blob:', '/', '//', '\\', '\t', ' ', '\0', 'u@', ':'), {
     maxLength: 5,
   })
-  fc.assert(
+  await fc.assert(
     fc.property(parts, fc.constantFrom('', ':80/'), (start, end) => {
       expect(parseUrl(start.join('') + LONG + end, BASE)?.origin ?? '').not.toContain(LONG)
     }),

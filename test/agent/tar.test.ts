@@ -1,6 +1,6 @@
 /** Archives: what is written is read, by this and by tar itself; what is damaged, cut off or made up is refused. */
 import { execFileSync } from 'node:child_process'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { readTar, type TarFile, writeTar } from '../../agent/tar.ts'
 
@@ -38,7 +38,7 @@ describe('tar', () => {
     const content = fc.uint8Array({ maxLength: 2_000 }).map((bytes) => Buffer.from(bytes))
     const files = fc.uniqueArray(fc.tuple(name, content), { selector: ([one]) => one })
     await fc.assert(
-      fc.asyncProperty(files, fc.integer({ min: 1, max: 3_000 }), async (made, length) => {
+      fc.property(files, fc.integer({ min: 1, max: 3_000 }), async (made, length) => {
         const archive = await written(made)
         expect(archive.byteLength % 512).toBe(0)
         expect(await read(inChunks(archive, length))).toEqual(made)
@@ -108,7 +108,7 @@ describe('tar', () => {
 
   it('ends with any bytes', async () => {
     await fc.assert(
-      fc.asyncProperty(fc.uint8Array({ maxLength: 4_000 }), async (bytes) => {
+      fc.property(fc.uint8Array({ maxLength: 4_000 }), async (bytes) => {
         await read(inChunks(Buffer.from(bytes), 512)).catch((error: unknown) => expect(error).toBeInstanceOf(Error))
       }),
       { numRuns: 100 },

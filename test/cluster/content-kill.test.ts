@@ -22,7 +22,7 @@ test(`killed ${KILLS} times at random, a fetch ends with the right bytes each ti
   let ends = 0
   let resumedBytes = 0
   // By chance, every fetch may be killed before the end.
-  for (let kills = 0; kills < KILLS || ends === 0; ) {
+  for (let kills = 0; kills < KILLS || ends === 0;) {
     const child = fork(join(import.meta.dirname, 'content-fetch.ts'), [directory, digest, honest.peerId, address])
     const ended = await killAtRandom(child, (firstBytes) => {
       resumedBytes = Math.max(resumedBytes, firstBytes)

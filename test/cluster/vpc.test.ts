@@ -107,9 +107,10 @@ describe('VPCs', needs('rootless podman'), () => {
       [...[own, ...apps].map((host) => ask(host)), ...machine.map((host) => ask(host, port))]
         .map((one) => `timeout 2 ${one} &`)
         .join(' ')
+    const [openPorts, loopbackPorts] = [await open, await loopback]
     const heard = await Promise.all([
-      inside('secret', `${tries(secret, [web, 'web'], await open)} wait`),
-      inside('other', `${tries('localhost', [web, 'web', secret], await loopback)} wait`),
+      inside('secret', `${tries(secret, [web, 'web'], openPorts)} wait`),
+      inside('other', `${tries('localhost', [web, 'web', secret], loopbackPorts)} wait`),
     ])
     expect(heard).toEqual(['secret@nas', 'other@nas'])
   })

@@ -73,7 +73,9 @@ describe('the Debian package', needs('root', 'systemd', 'deb tools'), () => {
 
   it('says what it needs, as its native code does', () => {
     const depends = shown('-f', file, 'Depends')
-    expect(depends).toMatch(/libc6 \(>= 2\.\d+\), libgcc-s1 \(>= [\d.]+\), libstdc\+\+6 \(>= [\d.]+\), /)
+    expect(depends).toMatch(
+      /libatomic1 \(>= 4\.8\), libc6 \(>= 2\.\d+\), libgcc-s1 \(>= [\d.]+\), libstdc\+\+6 \(>= [\d.]+\), /,
+    )
     expect(shown('-f', file, 'Version').trim()).toBe(VERSION)
     expect(readFileSync(at('unpacked', 'DEBIAN', 'conffiles'), 'utf8')).toBe('/etc/undernet/agent.toml\n')
   })

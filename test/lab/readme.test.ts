@@ -105,7 +105,7 @@ describe('README.md', needs('namespaces', 'nix', 'curl', 'jq', 'python3', 'podma
     const typed = IS_BOOTED
       ? line
       : line
-          .replace('dpkg -i undernet_*.deb', `${agent} install`)
+          .replace('apt install ./undernet_*.deb', `${agent} install`)
           .replace('apt remove --yes undernet', 'agent uninstall')
     return typed.replaceAll(PATH_OF_HELLO, closure.root)
   }

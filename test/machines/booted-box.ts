@@ -59,7 +59,7 @@ class BootedBox extends Box {
   }
 
   override async startAgent(): Promise<void> {
-    await this.#does('rm -rf undernet .config && sudo dpkg -i undernet_*.deb')
+    await this.#does('rm -rf undernet .config && sudo apt install -y ./undernet_*.deb')
   }
 
   override async addResult({ root: path, paths }: NixClosure): Promise<void> {

@@ -16,7 +16,7 @@ const SUITES = { 12: 'bookworm', 13: 'trixie' }
 const BASE = 'systemd-sysv,dbus,iproute2,curl,procps'
 /** What agents need and are used with; apt finds what these need. The resolver comes with them: with it alone no name is found here. */
 const TOOLS =
-  'libstdc++6 login sudo nix-bin skopeo podman busybox-static python3 jq bind9-dnsutils systemd-resolved libnss-resolve'
+  'libatomic1 libstdc++6 login sudo nix-bin skopeo podman busybox-static python3 jq bind9-dnsutils systemd-resolved libnss-resolve'
 /** What rootless Podman needs, and its package only recommends. */
 const ROOTLESS = 'uidmap dbus-user-session netavark aardvark-dns iptables nftables slirp4netns passt catatonit'
 /** Debian's mirrors are slow now and then, and others wait for us. */

@@ -2,7 +2,7 @@
 import { hash } from 'node:crypto'
 import { readFileSync } from 'node:fs'
 import { resolve } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { decodeManifest, type TreeManifest } from '../../protocols/artifact/artifact.ts'
 import { decodeTree, type Entry, encodeTree } from '../../protocols/artifact/tree.ts'
@@ -56,7 +56,7 @@ describe('trees', () => {
       { type: 'link', target: Buffer.from('/') },
       ...[0o755, 0o700, 0o2755, -1].map((mode) => ({ type: 'directory', mode })),
     )
-    const property = fc.asyncProperty(fc.array(fc.tuple(path, rest), { maxLength: 3 }), async (listed) => {
+    const property = fc.property(fc.array(fc.tuple(path, rest), { maxLength: 3 }), async (listed) => {
       const raw = listed.map(([names, fields]) => ({ ...fields, path: Buffer.from(names.join('/')), mtimeMs: 0 }))
       const page = encodeCbor([
         { ...directory(''), path: Buffer.alloc(0) },

@@ -1,7 +1,7 @@
 /** Artifact bodies, manifests and CIDs, against vectors made by another implementation. */
 import { createHash } from 'node:crypto'
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { CID } from 'multiformats/cid'
 import { describe, expect, it } from 'vitest'
 import {
@@ -69,10 +69,10 @@ describe('manifests', () => {
     expect(() => decodeSignatures(bytes)).toThrow(expect.objectContaining({ code: 'too-large' }))
   })
 
-  it('throws a WireError for altered bytes, or reads what they then say', () => {
+  it('throws a WireError for altered bytes, or reads what they then say', async () => {
     const [, closure] = vectors.manifests
     const bytes = hex(closure?.bytes ?? '')
-    fc.assert(
+    await fc.assert(
       fc.property(fc.nat(bytes.byteLength - 1), fc.integer({ min: 1, max: 255 }), (at, flip) => {
         const altered = Uint8Array.from(bytes, (byte, nth) => (nth === at ? byte ^ flip : byte))
         try {
@@ -167,10 +167,10 @@ describe('path prefixes', () => {
     expect(text(pathPrefix(hashPart))).toBe(prefix)
   })
 
-  it('sort as the hash parts do', () => {
+  it('sort as the hash parts do', async () => {
     const digits = fc.constantFrom(...'0123456789abcdfghijklmnpqrsvwxyz'.split(''))
     const hashPart = fc.array(digits, { minLength: 32, maxLength: 32 }).map((list) => list.join(''))
-    fc.assert(
+    await fc.assert(
       fc.property(hashPart, hashPart, (a, b) => {
         const [first, second] = a < b ? [a, b] : [b, a]
         expect(Buffer.compare(pathPrefix(first), pathPrefix(second))).toBeLessThanOrEqual(0)

@@ -4,7 +4,7 @@
 import { execFileSync } from 'node:child_process'
 import { createPrivateKey, createPublicKey, sign } from 'node:crypto'
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { CID } from 'multiformats/cid'
 import { describe, expect, it } from 'vitest'
 import { z } from 'zod'
@@ -56,7 +56,7 @@ describe('frames', () => {
     const payloads = fc.array(fc.uint8Array({ maxLength: 300 }), { maxLength: 6 })
     const cuts = fc.array(fc.integer({ min: 1, max: 40 }), { minLength: 1, maxLength: 20 })
     await fc.assert(
-      fc.asyncProperty(payloads, cuts, async (sent, sizes) => {
+      fc.property(payloads, cuts, async (sent, sizes) => {
         const [ours, theirs] = streamPair()
         const bytes = Buffer.concat(sent.map(encodeFrame))
         for (let at = 0, nth = 0; at < bytes.byteLength; nth++) {
@@ -74,7 +74,7 @@ describe('frames', () => {
 
   it('reserves nothing for a length over the limit, whatever follows', async () => {
     await fc.assert(
-      fc.asyncProperty(fc.integer({ min: 1_001, max: 2 ** 28 - 1 }), async (length) => {
+      fc.property(fc.integer({ min: 1_001, max: 2 ** 28 - 1 }), async (length) => {
         const [ours, theirs] = streamPair()
         ours.send(prefixOf(length))
         await expect(new Frames(theirs).read(never, 1_000)).rejects.toMatchObject({ code: 'too-large' })
@@ -103,16 +103,16 @@ describe('canonical DAG-CBOR', () => {
     expect(() => decodeCbor(hex(bytes), z.unknown())).toThrow(WireError)
   })
 
-  it('gives back what was written', () => {
-    fc.assert(
+  it('gives back what was written', async () => {
+    await fc.assert(
       fc.property(plain(), (value) => {
         expect(decodeCbor(encodeCbor(value), z.unknown())).toEqual(value)
       }),
     )
   })
 
-  it('takes arbitrary bytes as the canonical form of something, or throws a WireError', () => {
-    fc.assert(
+  it('takes arbitrary bytes as the canonical form of something, or throws a WireError', async () => {
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 60 }), (bytes) => {
         try {
           expect(Buffer.compare(encodeCbor(decodeCbor(bytes, z.unknown())), bytes)).toBe(0)
@@ -124,8 +124,8 @@ describe('canonical DAG-CBOR', () => {
     )
   })
 
-  it('counts values as the decoder builds them', () => {
-    fc.assert(
+  it('counts values as the decoder builds them', async () => {
+    await fc.assert(
       fc.property(plain(), (value) => {
         const bytes = encodeCbor(value)
         const count = valuesIn(value)
@@ -156,8 +156,8 @@ describe('canonical DAG-CBOR', () => {
     expect(() => decodeCbor(encodeCbor(nested(33)).subarray(0, -1), z.unknown())).toThrow('nested deeper than 32')
   })
 
-  it('counts more for a map with numeric keys, wherever it is', () => {
-    fc.assert(
+  it('counts more for a map with numeric keys, wherever it is', async () => {
+    await fc.assert(
       fc.property(plain(), plain(), fc.nat({ max: 2 ** 32 }), (before, inner, key) => {
         const value = [before, { '': before, [key]: inner, 4294967294: 1 }, '1023']
         const count = valuesIn(value) + NUMERIC_MAP_VALUES

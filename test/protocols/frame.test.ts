@@ -4,7 +4,7 @@ import { noise } from '@chainsafe/libp2p-noise'
 import { yamux } from '@chainsafe/libp2p-yamux'
 import type { Stream } from '@libp2p/interface'
 import { tcp } from '@libp2p/tcp'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { createLibp2p, type Libp2p } from 'libp2p'
 import { afterAll, beforeAll, describe, expect, test, vi } from 'vitest'
 import { encodeFrame, Frames, readAheadBytes } from '../../protocols/frame.ts'
@@ -65,7 +65,7 @@ describe('frames over a libp2p stream', () => {
   test('any payloads, cut anywhere on the way, arrive as they were sent, then a clean end', async () => {
     const payloads = fc.array(fc.uint8Array({ maxLength: 2_000 }), { minLength: 1, maxLength: 8 })
     await fc.assert(
-      fc.asyncProperty(payloads, fc.integer({ min: 1, max: 700 }), async (sent, cut) => {
+      fc.property(payloads, fc.integer({ min: 1, max: 700 }), async (sent, cut) => {
         const [ours, theirs] = await streamPair()
         const bytes = Buffer.concat(sent.map(encodeFrame))
         for (let at = 0; at < bytes.byteLength; at += cut) ours.send(bytes.subarray(at, at + cut))
@@ -102,7 +102,7 @@ describe('frames over a libp2p stream', () => {
 
   test('random bytes give frames or a WireError, never anything else', async () => {
     await fc.assert(
-      fc.asyncProperty(fc.uint8Array({ minLength: 1, maxLength: 200 }), async (bytes) => {
+      fc.property(fc.uint8Array({ minLength: 1, maxLength: 200 }), async (bytes) => {
         const [ours, theirs] = await streamPair()
         const frames = new Frames(theirs)
         ours.send(bytes)

@@ -110,7 +110,7 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
   if (network === 'open') terminal.note('It is in the open network, where any stranger can publish.')
   const retries = new Retries(terminal)
   let restedMs = 0
-  for (let current: string | undefined; ; ) {
+  for (let current: string | undefined; ;) {
     let waitMs = POLL_MS
     const startedMs = performance.now()
     try {

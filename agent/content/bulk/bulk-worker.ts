@@ -163,7 +163,7 @@ function writeInTurn(fd: number, bytes: Uint8Array, offset: number): void {
 }
 
 function write(fd: number, bytes: Uint8Array, offset: number): void {
-  for (let done = 0; done < bytes.byteLength; )
+  for (let done = 0; done < bytes.byteLength;)
     done += writeSync(fd, bytes, done, bytes.byteLength - done, offset + done)
 }
 
@@ -349,7 +349,7 @@ class Connection {
   }
 
   #take(bytes: Uint8Array): boolean {
-    for (let at = 0; at < bytes.byteLength; ) {
+    for (let at = 0; at < bytes.byteLength;) {
       if (this.#isHeld) {
         // TLS delivers already decrypted data even when paused.
         this.#held.push(Buffer.from(bytes.subarray(at)))

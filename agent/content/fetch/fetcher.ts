@@ -376,7 +376,7 @@ class ArrivingBlob implements BlobSource {
     const end = offset + length
     if (end > this.sizeBytes) throw new RangeError('a read beyond the end of the blob')
     const both = AbortSignal.any([signal, this.#signal])
-    for (let at = offset; at < end; ) {
+    for (let at = offset; at < end;) {
       const index = Math.floor(at / PIECE_BYTES)
       await this.#job.piece(index, both)
       const count = Math.min(end, index * PIECE_BYTES + pieceBytes(this.sizeBytes, index)) - at

@@ -413,7 +413,7 @@ class StreamedBlob implements BlobSource {
   /** Yields all pieces in order, switching sources as needed. */
   async *#pieces(signal: AbortSignal): AsyncGenerator<Uint8Array> {
     const count = pieceCount(this.sizeBytes)
-    for (let next = 0; next < count; ) {
+    for (let next = 0; next < count;) {
       await this.#part?.untilResumed()
       const listed = this.#listed ?? (await this.#peers.next(this.#list))
       this.#listed = listed

@@ -315,7 +315,7 @@ async function* verifiedPieces(
   const range = getRange(list.sizeBytes, from, count)
   if (!range) return
   for await (const chunk of source.read(range.offset, range.lengthBytes, signal)) {
-    for (let rest = chunk; rest.byteLength > 0; ) {
+    for (let rest = chunk; rest.byteLength > 0;) {
       const wanted = pieceBytes(list.sizeBytes, index)
       const part = rest.subarray(0, wanted - bytes)
       rest = rest.subarray(part.byteLength)

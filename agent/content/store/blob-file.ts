@@ -39,7 +39,7 @@ export class BlobFile implements BlobSource {
 
   async *read(offset: number, length: number, signal: AbortSignal): AsyncIterable<Uint8Array> {
     if (offset + length > this.sizeBytes) throw new RangeError('a read beyond the end of the blob')
-    for (let at = offset; at < offset + length; ) {
+    for (let at = offset; at < offset + length;) {
       signal.throwIfAborted()
       const chunk = Buffer.allocUnsafeSlow(Math.min(PIECE_BYTES, offset + length - at))
       const bytesRead = await this.#readAt(chunk, 0, at)
@@ -50,7 +50,7 @@ export class BlobFile implements BlobSource {
 
   async readInto(buffer: Uint8Array, offset: number): Promise<void> {
     if (offset + buffer.byteLength > this.sizeBytes) throw new RangeError('a read beyond the end of the blob')
-    for (let at = 0; at < buffer.byteLength; ) {
+    for (let at = 0; at < buffer.byteLength;) {
       at += await this.#readAt(buffer, at, offset + at)
     }
   }

@@ -373,7 +373,7 @@ export class BlobIndex {
   }
 
   *#pinnedBatches(reason: string): Iterable<Digest[]> {
-    for (let last: Digest | undefined = ''; last !== undefined; ) {
+    for (let last: Digest | undefined = ''; last !== undefined;) {
       const batch: Digest[] = [...digestsOf(this.#sql.pinnedAfter.all(reason, last))]
       yield batch
       last = batch[PINS_AT_ONCE - 1]

@@ -687,5 +687,5 @@ export class Blobs implements BlobStore, AsyncDisposable {
 }
 
 async function writeAll(file: FileHandle, bytes: Uint8Array): Promise<void> {
-  for (let at = 0; at < bytes.byteLength; ) at += (await file.write(bytes, at)).bytesWritten
+  for (let at = 0; at < bytes.byteLength;) at += (await file.write(bytes, at)).bytesWritten
 }

@@ -145,7 +145,7 @@ export class PartialBlob implements PartSource {
     this.#takeRoom(bytes.byteLength)
     const isInTurn = this.#whole.take(index, bytes)
     try {
-      for (let at = 0; at < bytes.byteLength; ) {
+      for (let at = 0; at < bytes.byteLength;) {
         const { bytesWritten } = await this.#file.write(bytes, at, bytes.byteLength - at, index * PIECE_BYTES + at)
         at += bytesWritten
       }
@@ -328,7 +328,7 @@ export class PartialBlob implements PartSource {
   }
 
   async #fill(bytes: Uint8Array, offset: number): Promise<void> {
-    for (let at = 0; at < bytes.byteLength; ) {
+    for (let at = 0; at < bytes.byteLength;) {
       const { bytesRead } = await this.#file.read(bytes, at, bytes.byteLength - at, offset + at)
       if (bytesRead === 0) throw new Error('a piece that was written is not in the file')
       at += bytesRead

@@ -200,7 +200,7 @@ function identityOf(fd: number): string {
 }
 
 async function fill(fd: number, bytes: Uint8Array, offset: number): Promise<boolean> {
-  for (let at = 0; at < bytes.byteLength; ) {
+  for (let at = 0; at < bytes.byteLength;) {
     const { bytesRead } = await readAt(fd, bytes, at, bytes.byteLength - at, offset + at)
     if (bytesRead === 0) return false
     at += bytesRead

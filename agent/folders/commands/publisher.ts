@@ -92,7 +92,7 @@ export class Publisher {
   async #serve(onVersion: OnVersion, signal: AbortSignal): Promise<never> {
     using supplier = new Supplier(this.#folder, signal)
     const source = await supplier.connect(this.#session.client)
-    for (let served: string | undefined; ; ) {
+    for (let served: string | undefined; ;) {
       using watcher = new Watcher()
       let retryMs: number | undefined
       try {

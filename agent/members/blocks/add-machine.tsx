@@ -47,7 +47,7 @@ export function AddMachine({ network }: { network: string }) {
           <li>
             Install undernet on it. On Debian, Ubuntu or Raspberry Pi OS, download the package from the project’s
             Releases page, and run:
-            <Copyable label="install command">sudo dpkg -i undernet_*.deb</Copyable>
+            <Copyable label="install command">sudo apt install ./undernet_*.deb</Copyable>
           </li>
           <li>
             Run <code>agent join</code> there, and paste this token. It admits one machine, within an hour. Keep it

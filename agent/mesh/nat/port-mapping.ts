@@ -214,7 +214,7 @@ export class PortMapping implements AsyncDisposable {
   /** Waits, and stops early when the route changes or the agent stops. */
   async #rest(ms: number, gateway: Gateway | undefined): Promise<void> {
     const { signal } = this.#stopping
-    for (const endMs = performance.now() + ms; performance.now() < endMs && !signal.aborted; ) {
+    for (const endMs = performance.now() + ms; performance.now() < endMs && !signal.aborted;) {
       await delay(Math.min(LOOK_MS, ms), undefined, { signal, ref: false }).catch(() => undefined)
       if (signal.aborted || !(await this.#isStill(gateway))) return
     }

@@ -250,7 +250,7 @@ function isPlain(packet: Buffer): boolean {
 /** A name ends with an empty label or a two-byte pointer to the rest (RFC 1035, section 4.1.4). @throws {RangeError} */
 function endOfName(packet: Buffer, start: number, pointers = 0): number {
   if (pointers > POINTERS_MAX) throw new RangeError('a name has too many pointers')
-  for (let at = start; at - start <= NAME_BYTES_MAX; ) {
+  for (let at = start; at - start <= NAME_BYTES_MAX;) {
     const length = packet.readUInt8(at++)
     if (length === 0) return at
     if (length >= 0xc0) {

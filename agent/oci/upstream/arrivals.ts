@@ -153,7 +153,7 @@ export class Arrivals implements AsyncDisposable {
    */
   async open(wanted: WantedBlob, signal: AbortSignal): Promise<BlobSource> {
     const { digest, network } = wanted
-    for (let tries = 0; ; ) {
+    for (let tries = 0; ;) {
       const whole = wanted.mayUseCopy() ? await this.#init.blobs.open(digest, signal) : undefined
       if (whole) return whole
       const key = `${network ?? ''} ${digest}`
@@ -308,7 +308,7 @@ export class Arrivals implements AsyncDisposable {
       () => !arrival.isFollowing,
     )
     let at = 0
-    for (let failures = 0; at < sizeBytes; ) {
+    for (let failures = 0; at < sizeBytes;) {
       const before = at
       try {
         const isAlone = failures > 1 || (before === 0 && first === undefined) || this.#isSpoilt(digest)
@@ -615,7 +615,7 @@ class Arrival {
     const end = offset + length
     if (end > this.sizeBytes) throw new RangeError('a read beyond the end of the blob')
     using _listening = onAbort(signal, () => this.#wakeReaders())
-    for (let at = offset; at < end; ) {
+    for (let at = offset; at < end;) {
       const until = Math.min(await this.#readable(at, end, signal), end)
       const count = Math.min(CHUNK_BYTES, until - at)
       const chunk = this.#remembered(at, count) ?? (await this.#readFile(at, count))

@@ -89,7 +89,7 @@ export async function formGroup(
   const { site, wanted, emit, signal } = job
   const { name, manifest, project, origin } = wanted
   const volumeIds = replicatedOf(site, decodeApp(manifest)).map(({ id }) => id)
-  for (let voters = votersOf(job); ; ) {
+  for (let voters = votersOf(job); ;) {
     const chosen = chooseGroup(name, holder, all, voters)
     const group = { ...chosen, id: groupIdOf({ ...chosen, name, slot, asker: site.network.self }) }
     const seat = async (peerId: string) => {

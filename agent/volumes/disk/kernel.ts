@@ -206,7 +206,7 @@ async function deleteIn(parent: FileHandle, name: Buffer): Promise<void> {
 /** Opens a directory of the subvolume `id`, one step at a time from its top. */
 async function openInode(top: FileHandle, id: bigint, directory: bigint): Promise<FileHandle> {
   const names: string[] = []
-  for (let inode = directory; inode !== TOP_INODE; ) {
+  for (let inode = directory; inode !== TOP_INODE;) {
     const link = await firstItem(top.fd, id, inode, INODE_REF)
     if (link === undefined) throw new Error('a directory went while its subvolume was being deleted')
     names.push(link.data.toString('latin1', 10))

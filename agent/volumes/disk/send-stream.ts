@@ -74,7 +74,7 @@ export async function* checkSendStream(stream: AsyncIterable<Uint8Array>, expect
 
 function fieldsOf(body: Buffer): Fields {
   const fields: Fields = new Map()
-  for (let offset = 0; offset < body.length; ) {
+  for (let offset = 0; offset < body.length;) {
     if (body.length - offset < 4) throw refusal('has a malformed command')
     const [field, length] = [body.readUInt16LE(offset), body.readUInt16LE(offset + 2)]
     const value = body.subarray(offset + 4, offset + 4 + length)

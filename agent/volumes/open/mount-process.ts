@@ -20,7 +20,7 @@ export type Orders = { sockets: string[]; directory: string; name: string; opene
 export type Report = { failure?: Pick<AgentError, 'code' | 'message' | 'next'> }
 
 const [{ sockets, directory, name, opened, root }] = (await once(process, 'message')) as [Orders]
-const report = (message: Report) => process.send?.(message, () => process.connected && process.disconnect())
+const report = (message: Report) => process.send?.(message, () => process.connected && process.disconnect?.())
 
 try {
   const tree = new AgentTree(new Client(async () => sockets), opened)

@@ -29,7 +29,7 @@ export class ReadAhead {
   async read(file: OpenFile, offset: number, length: number): Promise<Uint8Array[]> {
     const end = Math.min(offset + length, file.sizeBytes)
     const parts: Promise<Uint8Array>[] = []
-    for (let at = offset; at < end; ) {
+    for (let at = offset; at < end;) {
       const index = Math.floor(at / BLOCK_BYTES)
       const to = Math.min(end, (index + 1) * BLOCK_BYTES)
       const block = this.#find(file, index)

@@ -45,6 +45,8 @@ export class SteadyTree implements Tree, Disposable {
     this.#extendListed = this.#db.prepare(
       'INSERT INTO listed VALUES (?, ?) ON CONFLICT DO UPDATE SET last = max(last, excluded.last)',
     )
+    // `run` returns the new row's id, and throws if that does not fit a number.
+    for (const statement of [this.#insert, this.#extendListed]) statement.setReadBigInts(true)
   }
 
   /** Does not ask for a path that has been listed, since programs take a failed `lstat` to mean that it is no link. */

@@ -1,6 +1,6 @@
 /** The view of artifacts: announcing, searching, naming, and which of them may answer for a store path. */
 
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it, vi } from 'vitest'
 import { ArtifactIndex, ROWS_MAX } from '../../../agent/artifacts/artifact-index.ts'
 import { ARTIFACT_KIND, ARTIFACT_LEASE_MS, Artifacts } from '../../../agent/artifacts/artifacts.ts'
@@ -343,7 +343,7 @@ describe('searching', () => {
     expect(view.artifacts.search('', 3).truncated).toBe(false)
   })
 
-  it('takes anything that is typed as words', () => {
+  it('takes anything that is typed as words', async () => {
     using view = makeView()
     view.hear(alice, 'hello', fileBody('1', 'say "hi" AND (bye) -x col:y *'))
     for (const typed of [
@@ -363,11 +363,11 @@ describe('searching', () => {
       expect(() => view.artifacts.search(typed, 5)).not.toThrow()
     expect(view.names('"hi" (bye)')).toEqual(['hello'])
     expect(view.names('***')).toEqual([])
-    fc.assert(
+    await fc.assert(
       fc.property(fc.string({ unit: 'grapheme' }), (typed) => void view.artifacts.search(typed, 5)),
       { numRuns: 40 },
     )
-    fc.assert(
+    await fc.assert(
       fc.property(fc.string({ unit: 'binary' }), (typed) => void view.artifacts.search(typed, 5)),
       { numRuns: 40 },
     )

@@ -4,7 +4,7 @@ import { chmodSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, utimesSync, wri
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { Readable } from 'node:stream'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it, onTestFinished } from 'vitest'
 import { basesOf, confine } from '../../../agent/build/containerfile.ts'
 import { packContext } from '../../../agent/build/context.ts'
@@ -125,7 +125,7 @@ it('takes a relative target that earlier steps have only mounted', () => {
   expect(confine(`FROM a\nRUN install\nWORKDIR /app\n${step}\n${step}`).bound).toEqual(['f'])
 })
 
-it('reads any text as a Containerfile', () => {
+it('reads any text as a Containerfile', async () => {
   const word = fc.constantFrom(
     'FROM ',
     'ARG ',
@@ -141,7 +141,7 @@ it('reads any text as a Containerfile', () => {
     '"',
     'a',
   )
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(word), (words) => Object.values(basesOf(words.join(''), {})).every((one) => one !== '')),
   )
 })

@@ -1,6 +1,6 @@
 /** A bucket's digest is patched change by change, and must equal the one that any node computes from scratch. */
 import { hash } from 'node:crypto'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { Positions } from '../../../agent/catalog/positions.ts'
 import { DIGEST_BYTES } from '../../../protocols/records/exchange.ts'
@@ -8,9 +8,9 @@ import { DIGEST_BYTES } from '../../../protocols/records/exchange.ts'
 const keyOf = (nth: number) => Buffer.alloc(32).fill(nth, 1)
 const digestOf = (bytes: Uint8Array) => hash('sha256', bytes, 'buffer').subarray(0, DIGEST_BYTES)
 
-it('does not depend on the order in which publishers come, change and go', () => {
+it('does not depend on the order in which publishers come, change and go', async () => {
   const changes = fc.array(fc.tuple(fc.nat(12), fc.subarray(['aa', 'bb'])), { maxLength: 60, size: 'max' })
-  fc.assert(
+  await fc.assert(
     fc.property(changes, (all) => {
       const ids: string[][] = []
       const positions = new Positions((key) => ids[key[1] ?? 0] ?? [])

@@ -4,7 +4,6 @@
  */
 
 import type { Stream } from '@libp2p/interface'
-import fc from 'fast-check'
 import { Records, type RecordsOptions } from '../../../agent/catalog/records.ts'
 import { type Gossip, type Peers, Replicator, type ReplicatorOptions } from '../../../agent/catalog/replicator.ts'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
@@ -12,6 +11,7 @@ import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import type { Log } from '../../../agent/log.ts'
 import { type Database, openDatabase } from '../../../agent/state/database.ts'
 import { encodeRecord, OPEN_NETWORK, type SignedRecord } from '../../../protocols/records/record.ts'
+import { randomFrom } from '../../random.ts'
 import { streamPair } from '../../stream-pair.ts'
 import { stopwatch } from '../../waiting.ts'
 
@@ -220,10 +220,9 @@ export async function until(holds: () => boolean, waitMs = 25_000): Promise<void
 }
 
 export function shuffled<T>(list: readonly T[]): T[] {
-  return (
-    fc.sample(fc.shuffledSubarray([...list], { minLength: list.length, maxLength: list.length }), {
-      numRuns: 1,
-      seed: 7,
-    })[0] ?? []
-  )
+  const random = randomFrom(7)
+  return list
+    .map((one) => ({ one, at: random() }))
+    .sort((a, b) => a.at - b.at)
+    .map(({ one }) => one)
 }

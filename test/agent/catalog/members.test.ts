@@ -2,7 +2,7 @@
 import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { afterEach, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { Artifacts } from '../../../agent/artifacts/artifacts.ts'
 import { Nodes } from '../../../agent/catalog/nodes.ts'
@@ -409,8 +409,8 @@ describe('the state of a closed store', () => {
   )
   const order = fc.shuffledSubarray(said, { minLength: said.length, maxLength: said.length })
 
-  it('is the same whatever came in whatever order, once all was shown', () => {
-    fc.assert(
+  it('is the same whatever came in whatever order, once all was shown', async () => {
+    await fc.assert(
       fc.property(
         fc.array(fc.tuple(fc.array(moment, { maxLength: 40 }), order, order), { minLength: 2, maxLength: 3 }),
         (lives) => {

@@ -1,6 +1,6 @@
 /** Digests are recomputed in small steps, while records go on changing. */
 import { hash } from 'node:crypto'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { Positions } from '../../../agent/catalog/positions.ts'
 import { POSITIONS_MAX, SLICES } from '../../../protocols/records/exchange.ts'
@@ -44,10 +44,10 @@ it('forgets a publisher that came and left between two recounts, and still drops
   expect(positions.publishers([0, 1])).toEqual([])
 })
 
-it('ends with the right digests, however changes and recounts overlap or are abandoned', () => {
+it('ends with the right digests, however changes and recounts overlap or are abandoned', async () => {
   const resize = fc.record({ size: fc.constantFrom(0, 1, POSITIONS_MAX, POSITIONS_MAX + 1, POSITIONS_MAX + 9) })
   const advance = fc.record({ call: fc.nat(2), steps: fc.constantFrom(1, 600, 2_000) })
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(fc.oneof(resize, advance), { minLength: 8, maxLength: 20 }), (events) => {
       const sizes = [POSITIONS_MAX + 1]
       const { positions } = catalog(sizes)

@@ -1,5 +1,5 @@
 /** The store of records: what it accepts, which of two wins, what expires, what it says itself, and its bounds. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import type { Change } from '../../../agent/catalog/records.ts'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
@@ -325,7 +325,7 @@ describe('bounds of the whole store', () => {
 })
 
 describe('the state of a store', () => {
-  it('is the same for any records, in any order, cut into any transactions', () => {
+  it('is the same for any records, in any order, cut into any transactions', async () => {
     const keys = [alice, bob]
     const said = fc.record({
       who: fc.constantFrom(0, 1),
@@ -352,7 +352,7 @@ describe('the state of a store', () => {
           fc.integer({ min: 1, max: 7 }),
         ),
       )
-    fc.assert(
+    await fc.assert(
       fc.property(order, ([list, other, cut]) => {
         using one = makeStore()
         using two = makeStore()

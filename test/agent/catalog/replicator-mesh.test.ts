@@ -61,7 +61,7 @@ describe('replication over libp2p', () => {
     let workedMs = 0
     // The first step of a sync uses up the burst allowance, and a third of a second more.
     vi.spyOn(node.records, 'bucketDigests').mockImplementationOnce(() => {
-      for (const endMs = cpuMs() + 1_300; cpuMs() < endMs; );
+      for (const endMs = cpuMs() + 1_300; cpuMs() < endMs;);
       workedMs = performance.now()
       return read()
     })

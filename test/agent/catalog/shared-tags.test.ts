@@ -1,5 +1,5 @@
 /** A publisher can give several keys one tag, which must not keep two nodes syncing forever. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { compare } from '../../../agent/catalog/sync.ts'
 
@@ -10,8 +10,8 @@ const positionsOf = (seqs: number[]) =>
 const taking = (seqs: number[], ids: Uint8Array[]) =>
   seqs.map((seq, key) => Math.max(seq, ids.find((id) => id[0] === key)?.[1] ?? 0))
 
-it('agrees on all records within two syncs, and then sends none', () => {
-  fc.assert(
+it('agrees on all records within two syncs, and then sends none', async () => {
+  await fc.assert(
     fc.property(store, store, (ours, theirs) => {
       let [a, b] = [ours, theirs]
       for (let round = 0; round < 2; round++) {

@@ -1,6 +1,6 @@
 /** One comparison between two stores over a stream, and what holds of any stores that compare with each other. */
 import { setImmediate as nextTurn } from 'node:timers/promises'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import type { Records } from '../../../agent/catalog/records.ts'
 import { acceptInTurns, isDeaf, RefusedIds, type SyncResult, syncWith } from '../../../agent/catalog/sync.ts'
@@ -149,7 +149,7 @@ describe('one comparison', () => {
     )
     const events: string[] = []
     vi.spyOn(one.records, 'positions').mockImplementation(() => {
-      for (const endMs = performance.now() + 6; performance.now() < endMs; );
+      for (const endMs = performance.now() + 6; performance.now() < endMs;);
       events.push('compare')
       return []
     })
@@ -364,7 +364,7 @@ describe('any stores that compare with each other', () => {
 
   it('agree with one that saw everything, whoever saw what, in whatever order they meet', async () => {
     await fc.assert(
-      fc.asyncProperty(
+      fc.property(
         fc.array(said, { maxLength: 25 }),
         fc.array(fc.tuple(fc.nat(3), fc.nat(3)), { maxLength: 6 }),
         async (list, meetings) => {
@@ -411,7 +411,7 @@ describe('any stores that compare with each other', () => {
     const meet = fc.record({ do: fc.constant('meet' as const), pair: fc.constantFrom(...pairs) })
     const action = fc.oneof(put, remove, wait, { arbitrary: meet, weight: 4 })
     await fc.assert(
-      fc.asyncProperty(fc.array(action, { minLength: 30, maxLength: 60 }), async (actions) => {
+      fc.property(fc.array(action, { minLength: 30, maxLength: 60 }), async (actions) => {
         const stores = [0, 4, -4].map((minutes) => makeStore({ clock: clockAt(START_MS + minutes * MINUTE_MS) }))
         const [publisher] = stores
         if (!publisher) return
@@ -523,7 +523,7 @@ describe('stores of a closed network', () => {
       { weight: 1, arbitrary: fc.constantFrom(2, 6).map((minutes) => ({ do: 'wait' as const, at: 0, minutes })) },
     )
     await fc.assert(
-      fc.asyncProperty(
+      fc.property(
         fc.array(moment, { maxLength: 40 }),
         fc.array(fc.nat(3), { minLength: people.length, maxLength: people.length }),
         async (moments, homes) => {

@@ -1,5 +1,5 @@
 /** What people see: the screens, on terminals wide and narrow and in pipes, with what hostile peers write in them. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { showDuration, showMs, showSize } from '../../../agent/cli/measures.ts'
 import { Progress } from '../../../agent/cli/progress.ts'
@@ -157,9 +157,9 @@ describe('tables', () => {
     ])
   })
 
-  it('keep every line within the terminal, and every row on one line, whatever peers wrote', () => {
+  it('keep every line within the terminal, and every row on one line, whatever peers wrote', async () => {
     const cell = fc.string({ unit: 'binary', maxLength: 60 })
-    fc.assert(
+    await fc.assert(
       fc.property(fc.array(fc.tuple(cell, cell)), fc.integer({ min: 20, max: 100 }), (cells, width) => {
         const lines = table(
           [
@@ -215,8 +215,8 @@ describe('text of others', () => {
     expect(printable('Größe 日本語 👍 ok')).toBe('Größe 日本語 👍 ok')
   })
 
-  it('is the same value in JSON, with all of that escaped', () => {
-    fc.assert(
+  it('is the same value in JSON, with all of that escaped', async () => {
+    await fc.assert(
       fc.property(fc.string({ unit: 'binary' }), (text) => {
         const json = printableJson({ text }, 2)
         expect(JSON.parse(json)).toEqual(JSON.parse(JSON.stringify({ text })))

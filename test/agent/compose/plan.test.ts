@@ -4,7 +4,7 @@ import { execFileSync } from 'node:child_process'
 import { mkdirSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { afterAll, describe, expect, it } from 'vitest'
 import specification from '../../../agent/compose/compose-spec.json' with { type: 'json' }
 import { type Finding, showFinding } from '../../../agent/compose/findings.ts'
@@ -226,8 +226,8 @@ volumes: { v: }`
     expect(planOf(text).groups).toMatchObject([{ node: 'nas' }, { labels: { zone: 'a' }, isSpread: true }])
   })
 
-  it('has valid names whatever the file calls things, and no volume that looks like another project’s', () => {
-    fc.assert(
+  it('has valid names whatever the file calls things, and no volume that looks like another project’s', async () => {
+    await fc.assert(
       fc.property(
         fc.string({ maxLength: 99, size: 'max' }),
         fc.string({ maxLength: 99, size: 'max' }),
@@ -359,7 +359,7 @@ describe('hostile files', () => {
     })
   })
 
-  it('are planned or refused, whatever their keys hold', () => {
+  it('are planned or refused, whatever their keys hold', async () => {
     const keys = fc.constantFrom(
       ...new Set(JSON.stringify(specification).match(/(?<=")[a-z_]+(?=":\{"(type|\$ref|oneOf))/g)),
       '__proto__',
@@ -398,7 +398,7 @@ describe('hostile files', () => {
       { maxKeys: 20, size: 'max' },
     )
     const directory = write('')
-    fc.assert(
+    await fc.assert(
       fc.property(service, service, fc.dictionary(keys, value, { maxKeys: 2 }), (web, over, top) => {
         writeFileSync(join(directory, 'compose.yaml'), JSON.stringify({ services: { web }, ...top }))
         writeFileSync(join(directory, 'compose.override.yaml'), JSON.stringify({ services: { web: over } }))

@@ -1,6 +1,6 @@
 /** Variables, env files and the splitting of commands, as the Compose specification has them. */
 // biome-ignore-all lint/suspicious/noTemplateCurlyInString: they are compose's variables
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { Findings, showFinding } from '../../../agent/compose/findings.ts'
 import { interpolate, parseEnvFile } from '../../../agent/compose/variables.ts'
@@ -46,8 +46,8 @@ describe('variables', () => {
     [`${'${N:-'.repeat(5_000)}${'}'.repeat(5_000)}`, 'nested too deeply'],
   ])('reports case %#', (text, message) => expect(expand(text).said).toEqual([expect.stringContaining(message)]))
 
-  it('leaves any text as it is once its dollar signs are doubled', () => {
-    fc.assert(fc.property(soup, (text) => expand(text.replaceAll('$', '$$$$')).text === text))
+  it('leaves any text as it is once its dollar signs are doubled', async () => {
+    await fc.assert(fc.property(soup, (text) => expand(text.replaceAll('$', '$$$$')).text === text))
   })
 })
 
@@ -67,9 +67,9 @@ describe('env files', () => {
     ])
   })
 
-  it('stops values that double, and survives any text', () => {
+  it('stops values that double, and survives any text', async () => {
     expect(envOf(`B=bb\n${'B=$B$B\n'.repeat(100)}`).refusals[0]).toMatch(/is longer than/)
-    fc.assert(fc.property(soup, (text) => void envOf(`B=${text}`)))
+    await fc.assert(fc.property(soup, (text) => void envOf(`B=${text}`)))
   })
 })
 
@@ -79,9 +79,9 @@ describe('commands', () => {
     expect(splitWords('echo "open')).toBeUndefined()
   })
 
-  it('come back as they were quoted', () => {
+  it('come back as they were quoted', async () => {
     const quoted = (word: string) => `'${word.replaceAll("'", `'\\''`)}'`
-    fc.assert(
+    await fc.assert(
       fc.property(fc.array(soup), (words) => {
         expect(splitWords(words.map(quoted).join(' '))).toEqual(words)
       }),

@@ -2,7 +2,7 @@
 import { globSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join, resolve } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { changedKeys, socketInFile } from '../../../agent/config/config.ts'
 import { intended, nearest } from '../../../agent/config/nearest.ts'
@@ -241,8 +241,8 @@ describe('loadConfig', () => {
     expect(again.values).toEqual(values)
   })
 
-  it('never throws anything but an explanation, whatever the value', () => {
-    fc.assert(
+  it('never throws anything but an explanation, whatever the value', async () => {
+    await fc.assert(
       fc.property(fc.constantFrom(...KEYS.keys()), fc.string({ unit: 'binary' }), (key, value) => {
         try {
           loadConfig({ env, flags: { [key]: value } })

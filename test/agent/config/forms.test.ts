@@ -1,5 +1,5 @@
 /** What is said of values holds: whatever the agent reads as text has the form that the reference and the NixOS module go by. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import type { Form, Kind } from '../../../agent/config/values.ts'
 import { KEYS } from '../../../agent/keys.ts'
@@ -43,8 +43,8 @@ function isRead(kind: Kind<unknown>, value: unknown): boolean {
 }
 
 describe('the form of a value', () => {
-  it.each([...KEYS])('of %s is that of all that is read', (_key, { kind }) => {
-    fc.assert(
+  it.each([...KEYS])('of %s is that of all that is read', async (_key, { kind }) => {
+    await fc.assert(
       fc.property(written, (text) => {
         const value = kind.form.is === 'list' ? [text] : text
         if (isRead(kind, value) && text !== '') expect(has(kind.form, text)).toBe(true)

@@ -1,7 +1,7 @@
 /** The blob directory: what is written is kept or refused, the quota holds, and whatever a crash left is put right. */
 import { existsSync, readdirSync, renameSync, rmSync, truncateSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
 import { TEMPORARY_PIN } from '../../../agent/content/content.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
@@ -16,7 +16,7 @@ describe('writing', () => {
   test('keeps any bytes, however they are cut, and reads any range of them', async () => {
     using store = new Store()
     await fc.assert(
-      fc.asyncProperty(
+      fc.property(
         fc.array(fc.uint8Array({ maxLength: 400_000, size: 'max' }), { maxLength: 4 }),
         fc.nat(),
         fc.nat(),

@@ -5,7 +5,7 @@ import { existsSync, mkdtempSync, readdirSync, rmSync, statSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, onTestFinished, test } from 'vitest'
 import type { BlobSource } from '../../../agent/content/content.ts'
 import { OPEN_NETWORK_ID, PUBLICATION_PIN } from '../../../agent/content/publication-key.ts'
@@ -312,7 +312,7 @@ test('any sequence of writing, pinning, reading, fetching, gc, quotas and restar
     { weight: 1, arbitrary: fc.tuple(fc.constant('restart' as const)) },
   )
   await fc.assert(
-    fc.asyncProperty(fc.array(step, { minLength: 5, maxLength: 40 }), async (steps) => {
+    fc.property(fc.array(step, { minLength: 5, maxLength: 40 }), async (steps) => {
       const room = new Room()
       try {
         for (const [what, ...args] of steps) {

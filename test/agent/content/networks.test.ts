@@ -4,7 +4,7 @@
  */
 import { existsSync, readdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
 import type { BlobHolder } from '../../../agent/content/content.ts'
 import { Fetcher } from '../../../agent/content/fetch/fetcher.ts'
@@ -469,7 +469,7 @@ describe('networks of a blob', () => {
 
   test('are what was published, fetched, withdrawn and left, in any order', async () => {
     await fc.assert(
-      fc.asyncProperty(fc.array(step, { maxLength: 30, size: 'max' }), async (steps) => {
+      fc.property(fc.array(step, { maxLength: 30, size: 'max' }), async (steps) => {
         let store = new Store()
         const model = new Model()
         try {

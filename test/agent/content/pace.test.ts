@@ -1,5 +1,5 @@
 /** How far ahead of its answers a source is asked: bounded, and by what it gives. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, test } from 'vitest'
 import { Pace } from '../../../agent/content/fetch/pace.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
@@ -35,12 +35,12 @@ test('a fast source far away is asked for as much as the line holds, a slow one 
   expect(windowFor(0.4, 20)).toBe(2)
 })
 
-test('what is under way never exceeds the bound, whatever a source does', () => {
+test('what is under way never exceeds the bound, whatever a source does', async () => {
   const event = fc.oneof(
     fc.record({ kind: fc.constant('ask'), count: fc.integer({ min: 1, max: 4 }) }),
     fc.record({ kind: fc.constantFrom('give', 'refuse'), ms: fc.nat(5_000) }),
   )
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(event, { maxLength: 200 }), (events) => {
       let now = 0
       const pace = new Pace(() => now)

@@ -1,5 +1,5 @@
 /** Which piece is asked of whom: against a model, whatever sources come, go, give and fail. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
 import { type Offer, offers, PiecePicker, type Run } from '../../../agent/content/fetch/piece-picker.ts'
 import { SHARE_PIECES } from '../../../protocols/pieces/share.ts'
@@ -47,8 +47,8 @@ const step: fc.Arbitrary<Step> = fc.oneof(
 ) as fc.Arbitrary<Step>
 
 describe('the picker', () => {
-  test('asks for what is missing and offered, of one source at a time but for what is late, and knows when all is asked', () => {
-    fc.assert(
+  test('asks for what is missing and offered, of one source at a time but for what is late, and knows when all is asked', async () => {
+    await fc.assert(
       fc.property(fc.integer({ min: 1, max: 40 }), fc.array(step, { maxLength: 120 }), (count, steps) => {
         let now = 0
         const here = new Set<number>()
@@ -120,9 +120,9 @@ describe('the picker', () => {
     )
   })
 
-  test('always finishes, however sources come and go, with no piece asked for twice where nobody is late', () => {
+  test('always finishes, however sources come and go, with no piece asked for twice where nobody is late', async () => {
     const speeds = fc.array(fc.integer({ min: 1, max: 5 }), { minLength: 1, maxLength: 4 })
-    fc.assert(
+    await fc.assert(
       fc.property(fc.integer({ min: 1, max: 300 }), speeds, fc.nat(3), (count, rates, leechers) => {
         const here = new Set<number>()
         const picker = new PiecePicker({ pieceCount: count, has: (at) => here.has(at), self: 'me', now: () => 0 })
@@ -196,7 +196,7 @@ describe('leechers', () => {
     const own: number[] = []
     for (let run = picker.pick('whole', 4); run; run = picker.pick('whole', 4)) own.push(...indices(run))
     const theirs: number[] = []
-    for (let run = picker.pick('whole', 4, { alsoOthers: true }); run; ) {
+    for (let run = picker.pick('whole', 4, { alsoOthers: true }); run;) {
       theirs.push(run.from)
       run = picker.pick('whole', 4, { alsoOthers: true })
     }

@@ -1,6 +1,6 @@
 /** What an interrupted fetch left is used again, and never trusted: pieces are held against the list, each one. */
 import { closeSync, existsSync, openSync, readFileSync, rmSync, truncateSync, writeSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { Fetcher } from '../../../agent/content/fetch/fetcher.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
@@ -155,7 +155,7 @@ describe('after a restart', () => {
   test('only what is missing is fetched, whichever pieces were there', async () => {
     const some = fc.subarray([...Array(COUNT).keys()], { minLength: 1, maxLength: COUNT - 1 })
     await fc.assert(
-      fc.asyncProperty(some, async (pieces) => {
+      fc.property(some, async (pieces) => {
         using before = new Store()
         await leave(before, pieces)
         using after = before.reopened()
@@ -241,7 +241,7 @@ describe('a partial blob', () => {
   test('becomes a blob in whatever order its pieces come, and only when all are there and right', async () => {
     const order = fc.shuffledSubarray([...Array(COUNT).keys()], { minLength: COUNT })
     await fc.assert(
-      fc.asyncProperty(order, async (pieces) => {
+      fc.property(order, async (pieces) => {
         using store = new Store()
         const partial = await PartialBlob.open(store.blobs, FETCHING, LIST, never)
         for (const index of pieces) {

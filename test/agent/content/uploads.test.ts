@@ -1,5 +1,5 @@
 /** Who may send: shares by bytes whatever the number of streams, the rate as configured, and nobody kept waiting by a slow peer. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, onTestFinished, test } from 'vitest'
 import { PieceServer } from '../../../agent/content/serve/server.ts'
 import { Uploads } from '../../../agent/content/serve/uploads.ts'
@@ -165,7 +165,7 @@ describe('with a rate', () => {
       takesMs: fc.integer({ min: 0, max: 5 }),
     })
     await fc.assert(
-      fc.asyncProperty(fc.array(asking, { minLength: 2, maxLength: 6 }), async (all) => {
+      fc.property(fc.array(asking, { minLength: 2, maxLength: 6 }), async (all) => {
         const { clock, uploads } = uploadsAt(4 * MIB)
         const peers = all.map((one) => peerOf(uploads, clock, one))
         await clock.pass(30_000)

@@ -3,7 +3,7 @@ import { existsSync } from 'node:fs'
 import { Socket } from 'node:net'
 import { dirname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import protobuf from 'protobufjs'
 import { describe, expect, it } from 'vitest'
 import { Directory } from '../../../agent/discovery/directory.ts'
@@ -49,7 +49,7 @@ function read(type: protobuf.Type, bytes: Uint8Array): Json {
         const one = (item: unknown): unknown => {
           if (!(inner instanceof protobuf.Type)) return item
           if (inner.name === 'Any') {
-            const { type_url, value: held } = item as { type_url: string; value: Uint8Array }
+            const { type_url, value: held = new Uint8Array() } = item as { type_url: string; value?: Uint8Array }
             return { '@type': type_url, ...read(root.lookupType(type_url.split('/')[1] ?? ''), held) }
           }
           if (inner.name === 'UInt32Value') return (item as { value: number }).value
@@ -195,8 +195,8 @@ describe('protocol buffers', () => {
     error_detail: fc.record({ code: fc.nat(100), message: fc.string() }),
   })
 
-  it('are read as an independent library writes them', () => {
-    fc.assert(
+  it('are read as an independent library writes them', async () => {
+    await fc.assert(
       fc.property(request, (value) => {
         const read = decodeMessage(discoveryRequest, type.encode(type.fromObject(value)).finish()) as Json &
           typeof value
@@ -218,13 +218,13 @@ describe('protocol buffers', () => {
     expect(() => decodeMessage(discoveryRequest, Buffer.alloc(1_000_000, '1a00', 'hex'))).toThrow(ProtobufFault)
   })
 
-  it('are a message or a fault, whatever the bytes', () => {
+  it('are a message or a fault, whatever the bytes', async () => {
     const mangled = fc.tuple(request, fc.nat(), fc.nat(255)).map(([value, at, byte]) => {
       const bytes = Uint8Array.from(type.encode(type.fromObject(value)).finish())
       bytes[at % Math.max(1, bytes.byteLength)] = byte
       return bytes
     })
-    fc.assert(
+    await fc.assert(
       fc.property(fc.oneof(fc.uint8Array({ maxLength: 300 }), mangled), (bytes) => {
         try {
           const { resource_names } = decodeMessage(discoveryRequest, bytes)

@@ -2,7 +2,7 @@
 import { once } from 'node:events'
 import { connect } from 'node:net'
 import { setImmediate as nextTurn } from 'node:timers/promises'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { pino } from 'pino'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { readRequest, registerDiscoveryRoutes } from '../../../agent/discovery/routes.ts'
@@ -134,7 +134,7 @@ describe('xDS over REST', () => {
     expect(await ask('clusters', { type_url: TYPE_URLS.routes })).toMatchObject({ status: 400 })
     expect(await ask('clusters', [])).toMatchObject({ status: 400 })
     expect(await ask('secrets', {})).toMatchObject({ status: 404 })
-    fc.assert(
+    await fc.assert(
       fc.property(fc.jsonValue(), (body) => {
         const read = readRequest(body, 'clusters')
         if (typeof read !== 'string' && read.names !== 'all')

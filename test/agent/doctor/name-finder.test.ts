@@ -1,5 +1,5 @@
 /** Finding names in a text. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { NameFinder } from '../../../agent/doctor/commands/name-finder.ts'
 import { stopwatch } from '../../waiting.ts'
@@ -10,9 +10,9 @@ function marked(names: string[], text: string): string {
   return finder.replace(text, (name) => `<${name}>`)
 }
 
-it('finds what a regular expression of all names finds', () => {
+it('finds what a regular expression of all names finds', async () => {
   const text = (maxLength: number) => fc.string({ unit: fc.constantFrom('a', '1', '-', '/'), minLength: 1, maxLength })
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(text(4), { minLength: 1 }), text(30), (names, sample) => {
       const longestFirst = names.toSorted((a, b) => b.length - a.length).join('|')
       expect(marked(names, sample)).toBe(sample.replace(new RegExp(`(?<!\\w)(?:${longestFirst})(?!\\w)`, 'g'), '<$&>'))

@@ -1,5 +1,5 @@
 /** What a report must not have in it is not in it, wherever it stood; and what helps still is. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { logText } from '../../../agent/doctor/commands/bugreport.ts'
 import { configuredNames, type Named, Redaction } from '../../../agent/doctor/commands/redaction.ts'
@@ -119,8 +119,8 @@ describe('redaction', () => {
     })
   })
 
-  it('leaves no key, however it is written', () => {
-    fc.assert(
+  it('leaves no key, however it is written', async () => {
+    await fc.assert(
       fc.property(fc.uint8Array({ minLength: 32, maxLength: 64 }), (bytes) => {
         const buffer = Buffer.from(bytes)
         const written = [buffer.toString('hex'), buffer.toString('base64'), buffer.toString('base64url')]
@@ -229,8 +229,8 @@ describe('redaction', () => {
     }
   })
 
-  it('ends with any text', () => {
-    fc.assert(
+  it('ends with any text', async () => {
+    await fc.assert(
       fc.property(fc.uint16Array({ maxLength: 2_000 }), (codes) => {
         plain().text(String.fromCharCode(...codes))
       }),

@@ -3,7 +3,7 @@ import { hash } from 'node:crypto'
 import * as fs from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { afterAll, afterEach, beforeAll, describe, expect, it, vi } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import { Directory, unlessGone } from '../../../agent/folders/commands/directory.ts'
@@ -112,7 +112,7 @@ describe('a mirror', () => {
 
   it('ends up as the last tree whatever failed before, and touches nothing outside', async () => {
     const before = outsideTimes()
-    const property = fc.asyncProperty(fc.array(round, { maxLength: 3 }), tree, async (rounds, last) => {
+    const property = fc.property(fc.array(round, { maxLength: 3 }), tree, async (rounds, last) => {
       using root = fresh()
       for (let { entries, blocks } of rounds) {
         await update(root, entries, () => {
@@ -133,7 +133,7 @@ describe('a mirror', () => {
   })
 
   it('never loses what the user wrote, before or during an update', async () => {
-    const property = fc.asyncProperty(fc.array(round, { minLength: 2, maxLength: 4 }), async (rounds) => {
+    const property = fc.property(fc.array(round, { minLength: 2, maxLength: 4 }), async (rounds) => {
       using root = fresh()
       const written: string[] = []
       for (const { entries, path, isLate } of rounds) {

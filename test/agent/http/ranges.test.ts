@@ -1,11 +1,11 @@
 /** The Range header: nothing outside what there is, whatever is asked for. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { rangeOf } from '../../../agent/http/ranges.ts'
 
-it('gives no range outside the file, whatever is asked for', () => {
+it('gives no range outside the file, whatever is asked for', async () => {
   const number = fc.oneof(fc.nat(300).map(String), fc.constantFrom('', '9'.repeat(30), '-1', 'x'))
-  fc.assert(
+  await fc.assert(
     fc.property(number, number, fc.nat(200), (from, to, sizeBytes) => {
       const range = rangeOf(`bytes=${from}-${to}`, sizeBytes)
       if (range === undefined || range === 'unsatisfiable') return
@@ -14,7 +14,7 @@ it('gives no range outside the file, whatever is asked for', () => {
       expect(range.offset + range.length).toBeLessThanOrEqual(sizeBytes)
     }),
   )
-  fc.assert(fc.property(fc.string(), (header) => rangeOf(header, 100) === undefined))
+  await fc.assert(fc.property(fc.string(), (header) => rangeOf(header, 100) === undefined))
 })
 
 it('reads one range, and refuses what nothing is in', () => {

@@ -42,7 +42,7 @@ it('serves a user without first working off the costly requests of another', nee
   const served: string[] = []
   const connect = await serve((app) =>
     app.get('/:who', ({ url }) => {
-      for (const untilMs = performance.now() + 6; performance.now() < untilMs; );
+      for (const untilMs = performance.now() + 6; performance.now() < untilMs;);
       return String(served.push(url))
     }),
   )
@@ -59,7 +59,7 @@ it('leaves others many turns after a request that overruns its slice', needs('ro
   const connect = await serve((app) =>
     app.get('/:who', ({ url }) => {
       if (url === '/other') return ''
-      for (const untilMs = cpuMs() + 100; cpuMs() < untilMs; );
+      for (const untilMs = cpuMs() + 100; cpuMs() < untilMs;);
       return String(++costly)
     }),
   )
@@ -76,7 +76,7 @@ it('serves a user without first parsing all the input of another', needs('root')
     app.get('/:who', ({ url, raw }, reply) => {
       if (url !== '/many') return void reply.send(String(served.push(url)))
       raw.once('data', () => {
-        for (const untilMs = performance.now() + 6; performance.now() < untilMs; );
+        for (const untilMs = performance.now() + 6; performance.now() < untilMs;);
         served.push(url)
       })
       served.push('head')
@@ -99,7 +99,7 @@ it('accepts the connections that wait without doing a costly request for each', 
   const connect = await serve((app) => {
     app.addHook('onListen', () => void app.server.on('connection', () => ++accepted === 160 && all.resolve(served)))
     app.get('/', () => {
-      for (const untilMs = performance.now() + 6; performance.now() < untilMs; );
+      for (const untilMs = performance.now() + 6; performance.now() < untilMs;);
       return String(++served)
     })
   })

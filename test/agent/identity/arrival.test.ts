@@ -1,5 +1,5 @@
 /** What a node makes of a network's statements is the same in whatever order they came, however often, and after restarts in between. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { Membership, type MembershipOptions } from '../../../agent/identity/membership.ts'
 import { networkWarnings } from '../../../agent/members/warnings.ts'
@@ -90,8 +90,8 @@ function take(membership: Membership, { kind, bytes }: Arrival): void {
   else membership.takeRevocation(bytes)
 }
 
-it('of revocations and policies, by those who were revoked, too', () => {
-  fc.assert(
+it('of revocations and policies, by those who were revoked, too', async () => {
+  await fc.assert(
     fc.property(
       fc.shuffledSubarray([...all, ...all], { minLength: all.length * 2 }),
       fc.nat(all.length),

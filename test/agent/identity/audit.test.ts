@@ -2,7 +2,7 @@
 import { chmodSync, existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, statSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { afterEach, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { Audit, type AuditReading } from '../../../agent/identity/audit.ts'
 import { type AuditEntry, type AuditFields, KINDS } from '../../../agent/identity/audit-events.ts'
@@ -70,7 +70,7 @@ describe('an entry', () => {
       service: text,
       path: text,
     })
-    fc.assert(
+    await fc.assert(
       fc.property(fields, (some) => {
         const before = existsSync(path) ? statSync(path).size : 0
         audit.append({ event: 'member.renamed', ...some })

@@ -1,5 +1,5 @@
 /** Listings check every record against the policy, so decisions are remembered. That must never change one. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it, vi } from 'vitest'
 import { grantsOf } from '../../../protocols/membership/policy.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
@@ -17,7 +17,7 @@ it('decides once for any number of repositories that the policy treats alike', (
   expect(decide).toHaveBeenCalledOnce()
 })
 
-it('agrees with the policy in force, whatever was asked before', () => {
+it('agrees with the policy in force, whatever was asked before', async () => {
   const { net, issuer } = makeFounder()
   const members = ['one', 'two'].map((name) => ({ key: makeKey().publicKey, name, invitedAs: undefined, labels: {} }))
   const verbsOf = (...names: string[]) =>
@@ -30,7 +30,7 @@ it('agrees with the policy in force, whatever was asked before', () => {
     fc.constantFrom(...members),
     verbsOf('a', 'ab', 'a/b', 'a/c', 'a/b/c', 'b', 'b/a', 'a/*', 'a/B'),
   )
-  fc.assert(
+  await fc.assert(
     fc.property(
       fc.array(rule, { maxLength: 4 }),
       fc.array(asked, { minLength: 30, maxLength: 30 }),

@@ -5,7 +5,7 @@
  * 2. An invitation never gives a second name to a member that the issuer knows.
  * 3. Once the delegates are revoked, nothing is left but what the root itself gave.
  */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import { type Chain, judgeChain } from '../../../protocols/membership/certificate.ts'
@@ -193,13 +193,13 @@ it.each<[string, Step[]]>([
   ['a second token does not rename', [step('invite', ROOT), step('invite', 1, {}, 2), step('invite', ROOT, {}, 4)]],
 ])('%s', (_, sequence) => play(sequence))
 
-it('holds after any sequence', () => {
+it('holds after any sequence', async () => {
   const first = steps.map((one) => ({ ...one, action: 'invite' as const, member: 0 }))
   const rest = fc.array(
     steps.map((one) => ({ ...one, member: one.pick === 7 ? 1 : 0 })),
     { maxLength: 14, size: 'max' },
   )
-  fc.assert(
+  await fc.assert(
     fc.property(first, rest, (one, others) => play([one, ...others])),
     { numRuns: 30 },
   )

@@ -1,5 +1,5 @@
 /** Invitations: used once by as many keys as they say, by each as often as it likes; and the holder of one that ended is told why. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import type { Grant, TokenFault } from '../../../protocols/hello/hello.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
@@ -274,10 +274,10 @@ describe('the holder of a token', () => {
   })
 })
 
-it('the count holds, whatever is done in whatever order', () => {
+it('the count holds, whatever is done in whatever order', async () => {
   const keys = Array.from({ length: 4 }, () => makeKey().publicKey)
   const step = fc.record({ key: fc.nat(3), token: fc.nat(1), withdraw: fc.boolean(), wished: fc.string() })
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(step, { maxLength: 12 }), (steps) => {
       const founder = makeFounder()
       const tokens = [invite(founder, { uses: 1 }), invite(founder, { uses: 2 })]

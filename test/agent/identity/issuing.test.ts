@@ -1,6 +1,6 @@
 /** What a node signs for a network: within what it may, under names that are one key's, never older than what it replaces. */
 import { randomBytes } from 'node:crypto'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it, vi } from 'vitest'
 import { EXEMPTED_MAX, PRESUMED_MEMBERS } from '../../../agent/identity/exemptions.ts'
 import type { Roll } from '../../../agent/identity/issuing.ts'
@@ -91,7 +91,7 @@ describe('names', () => {
     expect(() => memberNameFor({ key, pattern: 'web', allowed, isTaken: nobody })).toThrow(notAllowed)
   })
 
-  it('are labels, whatever anybody wishes', () => {
+  it('are labels, whatever anybody wishes', async () => {
     const pattern = fc.option(
       fc.tuple(
         fc.stringMatching(/^[a-z0-9-]{0,40}$/),
@@ -99,7 +99,7 @@ describe('names', () => {
         fc.stringMatching(/^[a-z0-9-]{0,22}$/),
       ),
     )
-    fc.assert(
+    await fc.assert(
       fc.property(
         fc.uint8Array({ minLength: 32, maxLength: 32 }),
         fc.string({ unit: 'binary' }),

@@ -2,7 +2,7 @@
  * The invariant of protocols/membership/spec.md, "Labels", over any sequence of actions by the root and two delegates that only sometimes hear from
  * each other, and by a member that keeps every certificate: on each node, a label has no value but the one from the latest change it has heard of.
  */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import { type Chain, judgeChain } from '../../../protocols/membership/certificate.ts'
@@ -158,6 +158,6 @@ it.each<[string, Step[]]>([
   ],
 ])('%s', (_, sequence) => play(sequence))
 
-it('holds after any sequence', () => {
-  fc.assert(fc.property(fc.array(steps, { minLength: 4, maxLength: 16, size: 'max' }), play), { numRuns: 40 })
+it('holds after any sequence', async () => {
+  await fc.assert(fc.property(fc.array(steps, { minLength: 4, maxLength: 16, size: 'max' }), play), { numRuns: 40 })
 })

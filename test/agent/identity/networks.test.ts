@@ -3,7 +3,7 @@
 import { readdirSync, readFileSync, renameSync, statSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { inspect } from 'node:util'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import type { NetworkChange } from '../../../agent/identity/networks.ts'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
@@ -540,7 +540,7 @@ function formsOf(secret: Uint8Array): string[] {
 }
 
 describe('bytes from peers', () => {
-  it('that are no statement are refused as such, and nothing is stored', () => {
+  it('that are no statement are refused as such, and nothing is stored', async () => {
     const { net, db } = makeFounder()
     const before = db.prepare('SELECT count(*) AS n FROM network_statements').get()
     const good = net.policy?.bytes as Uint8Array
@@ -552,7 +552,7 @@ describe('bytes from peers', () => {
         return changed
       }),
     )
-    fc.assert(
+    await fc.assert(
       fc.property(bytes, (input) => {
         for (const take of ['takeRevocation', 'takePolicy', 'takeDelegation'] as const)
           expect(() => net[take](input)).toThrow(WireError)

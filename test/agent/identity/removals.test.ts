@@ -1,5 +1,5 @@
 /** What becomes of the removals of a delegate that the root narrows or revokes while the two are out of contact. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import type { DelegationWish } from '../../../agent/identity/issuing.ts'
 import type { Membership } from '../../../agent/identity/membership.ts'
@@ -305,11 +305,11 @@ function state({ gate, key, first }: ReturnType<typeof makeNetwork>, ends: Label
   gate.net.takeRevocation(revocation.bytes, { isOwn: true })
 }
 
-it('no certificate regains a label when the delegate repeats its statements', () => {
+it('no certificate regains a label when the delegate repeats its statements', async () => {
   const values = ['admin', 'user', 'guest']
   const step = fc.record({ role: fc.constantFrom(null, ...values), isGiven: fc.boolean(), waitMs: fc.nat(1) })
   const sparedAfterReplaced = ['user', 'admin'].map((role) => ({ role, isGiven: role === 'user', waitMs: 1 }))
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(step, { minLength: 2, maxLength: 5 }), (steps) => {
       const network = makeNetwork()
       const { root, gate, key } = network

@@ -2,7 +2,7 @@
 import { readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { armor, Decrypter, Encrypter } from 'age-encryption'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import { parseRoot } from '../../../agent/identity/root-export.ts'
@@ -121,7 +121,7 @@ describe('an exported root key', () => {
     await expect(openRoot(armor.encode(Buffer.from(heavy, 'latin1')), PASSPHRASE)).rejects.toThrow(/work factor/)
     const at = fc.nat(good.byteLength - 1)
     await fc.assert(
-      fc.asyncProperty(at, fc.integer({ min: 1, max: 255 }), async (place, change) => {
+      fc.property(at, fc.integer({ min: 1, max: 255 }), async (place, change) => {
         const bytes = Uint8Array.from(good)
         bytes[place] = (bytes[place] ?? 0) ^ change
         // A work factor up to the limit is work that is done, for half a minute of this test.

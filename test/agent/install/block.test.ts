@@ -1,5 +1,5 @@
 /** Our lines in somebody else's file: put in, put in anew, taken out, and nothing else touched, whatever the file. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { withBlock, withoutBlock } from '../../../agent/install/block.ts'
 import { difference } from '../../../agent/install/difference.ts'
@@ -21,8 +21,8 @@ describe('a block', () => {
     expect(withBlock('a = 1', ['b = 2'])).toMatch(/^a = 1\n# undernet: begin, .*\nb = 2\n# undernet: end\n$/)
   })
 
-  it('taken out again leaves the same bytes, whatever the file', () => {
-    fc.assert(
+  it('taken out again leaves the same bytes, whatever the file', async () => {
+    await fc.assert(
       fc.property(texts, lines, (text, block) => {
         fc.pre(withoutBlock(text) === undefined)
         fc.pre(!block.some((line) => MARKS.includes(line) || line === BROKEN))
@@ -32,8 +32,8 @@ describe('a block', () => {
     )
   })
 
-  it('put in a second time changes nothing, and other lines take its place', () => {
-    fc.assert(
+  it('put in a second time changes nothing, and other lines take its place', async () => {
+    await fc.assert(
       fc.property(texts, lines, lines, (text, first, second) => {
         fc.pre(![...first, ...second].some((line) => MARKS.includes(line) || line === BROKEN))
         const once = withBlock(text, first)
@@ -60,8 +60,8 @@ describe('difference', () => {
     expect(difference('a\n', 'a\n')).toEqual([])
   })
 
-  it('is empty for equal texts only, and holds no line that is in neither', () => {
-    fc.assert(
+  it('is empty for equal texts only, and holds no line that is in neither', async () => {
+    await fc.assert(
       fc.property(texts, texts, (a, b) => {
         const shown = difference(a, b)
         expect(shown.length === 0).toBe(a === b)

@@ -1,7 +1,7 @@
 /** Files put on a machine and taken away again: the bytes are the same as before, whatever was there, whoever changed it since, wherever it was cut off. */
 import { chmodSync, chownSync, existsSync, readlinkSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
 import { basename, dirname, join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { afterAll, describe, expect, it } from 'vitest'
 import { applyChange, planChanges, type Wanted, withoutTakenOut } from '../../../agent/install/change.ts'
 import { Manifest, PARTS, type Part, parseManifest } from '../../../agent/install/manifest.ts'
@@ -110,8 +110,8 @@ describe('an installation', () => {
     expect(tree.snapshot()).toEqual(before)
   })
 
-  it('of lines into a file is undone to the same bytes, whatever is in it, and its mode stays', () => {
-    fc.assert(
+  it('of lines into a file is undone to the same bytes, whatever is in it, and its mode stays', async () => {
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 200 }), fc.constantFrom(0o600, 0o644, 0o664), (bytes, mode) => {
         using tree = new Tree()
         tree.put('etc/nix/nix.conf', bytes)
@@ -349,7 +349,7 @@ describe('the manifest', () => {
     expect(parseManifest({ format: 1, isUnfinished: true, entries }).unfinished).toEqual(['vpn'])
   })
 
-  it('is believed only as it was written', () => {
+  it('is believed only as it was written', async () => {
     const hash = 'a'.repeat(64)
     const entry = { kind: 'file', path: '/etc/a', part, how: 'whole', before: null, ours: [hash] }
     const of = (...entries: unknown[]) => ({ format: 1, isUnfinished: false, entries })
@@ -371,7 +371,7 @@ describe('the manifest', () => {
     ])
       expect(() => parseManifest(of(bad)), JSON.stringify(bad)).toThrow()
     expect(() => parseManifest({ format: 2, entries: [] })).toThrow('format')
-    fc.assert(
+    await fc.assert(
       fc.property(fc.anything(), (raw) => {
         try {
           parseManifest(raw)

@@ -4,7 +4,7 @@ import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { chmodSync, chownSync, mkdirSync } from 'node:fs'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { usedIds } from '../../../agent/install/account.ts'
 import { applyChange, planChanges } from '../../../agent/install/change.ts'
@@ -24,11 +24,11 @@ it('names the missing packages that this version of Podman needs', () => {
   expect(missingPackages(() => false, 'podman: command not found')).toHaveLength(10)
 })
 
-it('chooses subordinate ids that nobody else has', () => {
+it('chooses subordinate ids that nobody else has', async () => {
   expect(missingIds('alice:100000:65536\n# a note\nbob:231072:65536\n')).toBe('165536-231071')
   expect(missingIds('undernet-run:300000:65536\n')).toBeUndefined()
   const range = fc.tuple(fc.nat(600_000), fc.integer({ min: 1, max: 100_000 }))
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(range), (taken) => {
       const text = taken.map(([from, count]) => `alice:${from}:${count}\n`).join('')
       const [first = 0, last = 0] = missingIds(text)?.split('-').map(Number) ?? []

@@ -1,6 +1,6 @@
 /** What closed networks add to the local API: answers of many lines that end when they end, and larger requests. */
 import { rmSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import type { AgentError } from '../../../agent/error.ts'
 import type { AuditEntry } from '../../../agent/members/audit/api.ts'
@@ -103,7 +103,7 @@ describe('requests', () => {
       })
   })
 
-  it('are understood or refused, whatever they are', () => {
+  it('are understood or refused, whatever they are', async () => {
     const word = fc.constantFrom(
       'network',
       'labels',
@@ -117,7 +117,7 @@ describe('requests', () => {
       'ref',
     )
     const value = fc.anything({ key: fc.oneof(word, fc.string({ unit: 'binary' })), withNullPrototype: true })
-    fc.assert(
+    await fc.assert(
       fc.property(fc.constantFrom(...fakeRoutes()), value, (route, sent) => {
         route.input.safeParse(sent)
       }),

@@ -1,6 +1,6 @@
 /** Comparing two sets of statements over a stream in memory: whatever each side has, both have all of it afterwards. */
 import { createHash } from 'node:crypto'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { type Compared, compareWith, RefusedStatements } from '../../../agent/membership/comparison.ts'
 import { StatementIndex } from '../../../agent/membership/statement-index.ts'
@@ -68,7 +68,7 @@ describe('a comparison', () => {
   it('brings both sides what the other has, and nothing twice', async () => {
     const some = fc.uniqueArray(fc.nat(2_000), { maxLength: 400 })
     await fc.assert(
-      fc.asyncProperty(some, some, async (one, other) => {
+      fc.property(some, some, async (one, other) => {
         const [ours, theirs] = [side(one), side(other)]
         const result = await compare(ours, theirs)
         const all = side(new Set([...one, ...other])).names()

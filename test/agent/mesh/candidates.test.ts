@@ -1,7 +1,7 @@
 /** Whom to dial next: back-off, order, politeness and bounds, with the clock and the dice in the test's hand. */
 import { BlockList } from 'node:net'
 import { multiaddr } from '@multiformats/multiaddr'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, test, vi } from 'vitest'
 import { backoffMs, Candidates, spread } from '../../../agent/mesh/peering/candidates.ts'
 
@@ -182,8 +182,8 @@ describe('Candidates', () => {
     expect(candidates.size).toBe(0)
   })
 
-  test('the back-off doubles up to its limit, with jitter below it', () => {
-    fc.assert(
+  test('the back-off doubles up to its limit, with jitter below it', async () => {
+    await fc.assert(
       fc.property(
         fc.integer({ min: 1, max: 1_000 }),
         fc.double({ min: 0, max: 0.999, noNaN: true }),

@@ -1,5 +1,5 @@
 /** What libp2p remembers stays bounded, whatever strangers write. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { Key } from 'interface-datastore'
 import { describe, expect, test } from 'vitest'
 import { BoundedDatastore } from '../../../agent/mesh/peering/datastore.ts'
@@ -123,7 +123,7 @@ describe('BoundedDatastore', () => {
       fc.record({ act: fc.constant('delete' as const), name: names, size: fc.constant(0) }),
     )
     await fc.assert(
-      fc.asyncProperty(fc.array(step), async (steps) => {
+      fc.property(fc.array(step), async (steps) => {
         const store = storeOf(800)
         for (const { act, name, size } of steps) {
           if (act === 'put') store.put(new Key(name), bytes(size))

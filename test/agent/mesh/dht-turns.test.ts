@@ -19,7 +19,7 @@ function pacedDht() {
   const work = async (steps: number, peer = 'self') => {
     for (let nth = 0; nth < steps; nth++) {
       building.push(peer)
-      for (const endMs = performance.now() + 5; performance.now() < endMs; );
+      for (const endMs = performance.now() + 5; performance.now() < endMs;);
       await turns.step()
     }
   }

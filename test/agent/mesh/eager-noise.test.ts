@@ -126,7 +126,7 @@ async function passByBytes(from: Socket, to: Socket): Promise<void> {
   to.setNoDelay(true)
   let slow = 300
   for await (const chunk of from as AsyncIterable<Buffer>) {
-    for (let at = 0; at < chunk.byteLength; ) {
+    for (let at = 0; at < chunk.byteLength;) {
       const length = slow-- > 0 ? 1 : chunk.byteLength - at
       to.write(chunk.subarray(at, at + length))
       at += length

@@ -1,6 +1,6 @@
 /** OpenSSL's own functions do what node:crypto does: whatever the parts, and nothing that was changed is opened. */
 import { Cipheriv, createCipheriv, Decipheriv } from 'node:crypto'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { beforeAll, describe, expect, test, vi } from 'vitest'
 import { type EvpCipher, loadEvpCipher } from '../../../agent/mesh/transports/evp-cipher.ts'
 import { soon } from '../../waiting.ts'
@@ -24,8 +24,8 @@ describe('the cipher of OpenSSL', () => {
   const open = (key: Uint8Array, nonce: Uint8Array, sealed: Uint8Array) =>
     cipher.open(key, nonce, [sealed.subarray(0, -16)], sealed.byteLength - 16, sealed.subarray(-16))
 
-  test('seals as node:crypto does, and opens that again, in any parts', () => {
-    fc.assert(
+  test('seals as node:crypto does, and opens that again, in any parts', async () => {
+    await fc.assert(
       fc.property(bytes(32), bytes(12), parts, fc.nat(), (key, nonce, pieces, at) => {
         const text = Buffer.concat(pieces)
         const sealed = cipher.seal(key, nonce, pieces, text.byteLength)
@@ -37,10 +37,10 @@ describe('the cipher of OpenSSL', () => {
     )
   })
 
-  test('opens nothing that was changed, cut short, or sealed with another key or nonce', () => {
+  test('opens nothing that was changed, cut short, or sealed with another key or nonce', async () => {
     const flip = (part: Uint8Array, at: number) =>
       part.map((byte, index) => (index === at % part.byteLength ? byte ^ 1 : byte))
-    fc.assert(
+    await fc.assert(
       fc.property(bytes(32), bytes(12), fc.uint8Array({ maxLength: 500 }), fc.nat(), (key, nonce, text, at) => {
         const sealed = sealedByNode(key, nonce, text)
         expect(() => open(key, nonce, flip(sealed, at))).toThrow()

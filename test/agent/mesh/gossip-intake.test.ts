@@ -2,7 +2,7 @@
 import { randomBytes } from 'node:crypto'
 import { setTimeout as delay, setImmediate as nextTurn } from 'node:timers/promises'
 import { type Stream, StreamMessageEvent } from '@libp2p/interface'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, onTestFinished, test, vi } from 'vitest'
 import { Topic } from '../../../agent/mesh/gossip.ts'
 import { checkRpc } from '../../../agent/mesh/limits/gossip-fields.ts'
@@ -20,7 +20,7 @@ const MESSAGES = 3_000
 const WORK_MS = 0.5
 
 function work(): void {
-  for (const endMs = performance.now() + WORK_MS; performance.now() < endMs; );
+  for (const endMs = performance.now() + WORK_MS; performance.now() < endMs;);
 }
 
 test('a flood of messages is worked on, and the event loop has its turns', async () => {
@@ -48,13 +48,13 @@ const field = (number: number, body: number[], type = 2) => [number * 8 + type, 
 const times = (count: number, body: number[]) => Array.from({ length: count }, () => body).flat()
 const ihave = (ids: number, idBytes: number) => field(1, times(ids, field(2, times(idBytes, [7]))))
 
-test('an RPC may hold a full list of ids, but not many lists, nor hide them behind a wrong wire type', () => {
+test('an RPC may hold a full list of ids, but not many lists, nor hide them behind a wrong wire type', async () => {
   const check = (rpc: number[]) => () => checkRpc(Uint8Array.from(rpc))
   expect(check([...field(3, ihave(5_000, 32)), ...field(15, [1, 2, 3])])).not.toThrow()
   expect(check(field(3, times(9, ihave(5_000, 32))))).toThrow('too many fields')
   expect(check(field(3, ihave(5_000, 0), 0))).toThrow('wrong type')
   const messages = fc.array(fc.uint8Array({ minLength: 100, maxLength: 300 }), { minLength: 1 })
-  fc.assert(
+  await fc.assert(
     fc.property(messages, (all) => {
       const rpc = all.flatMap((data) => field(2, field(2, [...data])))
       expect(check(rpc)).not.toThrow()

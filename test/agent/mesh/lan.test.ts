@@ -4,7 +4,7 @@ import { once } from 'node:events'
 import { BlockList } from 'node:net'
 import { peerIdFromString } from '@libp2p/peer-id'
 import { type Answer, decode, encode, type Packet } from 'dns-packet'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, onTestFinished, test, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Log } from '../../../agent/log.ts'
@@ -223,7 +223,7 @@ describe('readAnswer', () => {
     expect(read(answer(`x.${SERVICE}`, many))?.addresses).toHaveLength(20)
   })
 
-  test('never throws, whatever arrives', () => {
+  test('never throws, whatever arrives', async () => {
     const texts = fc.array(
       fc.oneof(
         fc.string(),
@@ -231,7 +231,7 @@ describe('readAnswer', () => {
       ),
       { maxLength: 5 },
     )
-    fc.assert(
+    await fc.assert(
       fc.property(texts, fc.string(), (list, name) => {
         const sighting = readAnswer(answer(name, list), `own.${SERVICE}`)
         if (sighting !== undefined) expect(sighting.addresses.length).toBeGreaterThan(0)

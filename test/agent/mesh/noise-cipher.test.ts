@@ -3,7 +3,7 @@ import { createHash } from 'node:crypto'
 import { noise, pureJsCrypto } from '@chainsafe/libp2p-noise'
 import { yamux } from '@chainsafe/libp2p-yamux'
 import { tcp } from '@libp2p/tcp'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { createLibp2p } from 'libp2p'
 import { describe, expect, onTestFinished, test } from 'vitest'
 import { noiseCrypto } from '../../../agent/mesh/transports/noise-cipher.ts'
@@ -15,8 +15,8 @@ const bytes = (length: number) => fc.uint8Array({ minLength: length, maxLength: 
 const message = fc.uint8Array({ maxLength: 9_000, size: 'max' })
 
 describe('the cryptography for Noise', () => {
-  test('seals and opens as Noise itself does, with and without associated data, short and long', () => {
-    fc.assert(
+  test('seals and opens as Noise itself does, with and without associated data, short and long', async () => {
+    await fc.assert(
       fc.property(bytes(32), bytes(12), fc.uint8Array({ maxLength: 40 }), message, (key, nonce, ad, plaintext) => {
         const sealed = noiseCrypto.chaCha20Poly1305Encrypt(plaintext, nonce, ad, key)
         expect(hex(sealed)).toBe(hex(pureJsCrypto.chaCha20Poly1305Encrypt(plaintext, nonce, ad, key)))
@@ -25,10 +25,10 @@ describe('the cryptography for Noise', () => {
     )
   })
 
-  test('opens nothing that was changed, cut short, or sealed with another key, nonce or associated data', () => {
+  test('opens nothing that was changed, cut short, or sealed with another key, nonce or associated data', async () => {
     const flip = (part: Uint8Array, at: number) =>
       part.map((byte, index) => (index === at % part.byteLength ? byte ^ 1 : byte))
-    fc.assert(
+    await fc.assert(
       fc.property(bytes(32), bytes(12), bytes(8), message, fc.nat(), (key, nonce, ad, plaintext, at) => {
         const sealed = noiseCrypto.chaCha20Poly1305Encrypt(plaintext, nonce, ad, key).subarray()
         const open: typeof noiseCrypto.chaCha20Poly1305Decrypt = (...args) =>
@@ -42,8 +42,8 @@ describe('the cryptography for Noise', () => {
     )
   })
 
-  test('agrees on secrets, hashes and derived keys', () => {
-    fc.assert(
+  test('agrees on secrets, hashes and derived keys', async () => {
+    await fc.assert(
       fc.property(bytes(32), bytes(32), message, (a, b, data) => {
         const [ours, theirs] = [
           noiseCrypto.generateX25519KeyPairFromSeed(a),

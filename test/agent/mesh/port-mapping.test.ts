@@ -3,7 +3,7 @@ import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { createServer, type Server } from 'node:http'
 import type { AddressInfo } from 'node:net'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it, onTestFinished } from 'vitest'
 import { gatewayIn } from '../../../agent/mesh/nat/gateway.ts'
 import { NatPmp, readExternalAddress, readMapping } from '../../../agent/mesh/nat/nat-pmp.ts'
@@ -41,7 +41,7 @@ describe('what UPnP routers say', () => {
     expect(() => readDescription(described(url), LOCATION)).toThrow(WireError)
   })
 
-  it('throws WireErrors only, whatever it is', () => {
+  it('throws WireErrors only, whatever it is', async () => {
     const pieces = fc.constantFrom(
       '<service>',
       '</service>',
@@ -60,13 +60,17 @@ describe('what UPnP routers say', () => {
         if (!(error instanceof WireError)) throw error
       }
     }
-    fc.assert(fc.property(text, (xml) => throwsOnly(() => readDescription(xml, LOCATION))))
-    fc.assert(
+    await fc.assert(fc.property(text, (xml) => throwsOnly(() => readDescription(xml, LOCATION))))
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 300 }), (bytes) => throwsOnly(() => readAnswer(bytes, '10.0.0.1'))),
     )
-    fc.assert(fc.property(fc.uint8Array({ maxLength: 20 }), (bytes) => throwsOnly(() => readMapping(bytes, 7477))))
-    fc.assert(fc.property(fc.uint8Array({ maxLength: 20 }), (bytes) => throwsOnly(() => readExternalAddress(bytes))))
-    fc.assert(fc.property(fc.string(), (routes) => void gatewayIn(routes)))
+    await fc.assert(
+      fc.property(fc.uint8Array({ maxLength: 20 }), (bytes) => throwsOnly(() => readMapping(bytes, 7477))),
+    )
+    await fc.assert(
+      fc.property(fc.uint8Array({ maxLength: 20 }), (bytes) => throwsOnly(() => readExternalAddress(bytes))),
+    )
+    await fc.assert(fc.property(fc.string(), (routes) => void gatewayIn(routes)))
   })
 
   it('is read up to a limit, with no redirect followed, and within a time', async () => {

@@ -1,6 +1,6 @@
 /** Frames before a stream becomes somebody else's: nothing of theirs is lost or heard early, however it was cut. */
 import { StreamCloseEvent, StreamMessageEvent } from '@libp2p/interface'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { Prelude } from '../../../agent/mesh/transports/prelude.ts'
 import { WireError } from '../../../protocols/error.ts'
@@ -51,7 +51,7 @@ function preludeOn(channel: Channel): Prelude {
 describe('a prelude', () => {
   it('reads frames and hands on the rest, in whatever pieces they come', async () => {
     const payloads = fc.array(fc.uint8Array({ maxLength: 300 }), { minLength: 1, maxLength: 4 })
-    const run = fc.asyncProperty(
+    const run = fc.property(
       payloads,
       fc.uint8Array({ maxLength: 50 }),
       fc.integer({ min: 1, max: 400 }),

@@ -3,7 +3,7 @@ import { yamux } from '@chainsafe/libp2p-yamux'
 import { type Stream, StreamMessageEvent } from '@libp2p/interface'
 import { peerIdFromString } from '@libp2p/peer-id'
 import { multiaddr } from '@multiformats/multiaddr'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, onTestFinished, test, vi } from 'vitest'
 import { Topic } from '../../../agent/mesh/gossip.ts'
 import { checkRpc } from '../../../agent/mesh/limits/gossip-fields.ts'
@@ -219,13 +219,13 @@ test('the rest of an RPC is dropped once its sender is graylisted', async () => 
   expect(verify.mock.calls.slice(3)).toMatchObject([[{}, last]])
 })
 
-test('the peers of a DHT response are read whatever other fields lie between them', () => {
+test('the peers of a DHT response are read whatever other fields lie between them', async () => {
   const bytes = fc.uint8Array({ minLength: 1, maxLength: 200 }).map((one) => Buffer.from(one))
   const id = fc
     .uint8Array({ minLength: 32, maxLength: 32 })
     .map((key) => Buffer.concat([Buffer.from('002408011220', 'hex'), key]))
   const peers = fc.array(fc.record({ id, multiaddrs: fc.array(bytes, { maxLength: 4 }) }), { maxLength: 4 })
-  fc.assert(
+  await fc.assert(
     fc.property(peers, peers, bytes, (closer, providers, junk) => {
       // A type, an unknown field, and a peer without a key.
       const others = Buffer.concat([Buffer.of(8, 4), wrapped(15, junk), wrapped(9, wrapped(1, junk))])

@@ -1,5 +1,5 @@
 /** What Prometheus reads: any text in a label comes back as it was, and what is counted without end is not told without end. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import type { MetricTable } from '../../../agent/metric.ts'
 import { gauge, meter } from '../../../agent/metric.ts'
@@ -50,10 +50,10 @@ describe('exposition', () => {
     )
   })
 
-  it('escapes what a label may have', () => {
+  it('escapes what a label may have', async () => {
     const text = fc.uint16Array({ maxLength: 20 }).map((codes) => String.fromCharCode(...codes))
     const telling = fc.constantFrom('\\', '"', '\n', '\r', '}', ' ', '=')
-    fc.assert(
+    await fc.assert(
       fc.property(fc.array(fc.oneof(text, telling), { maxLength: 6 }), fc.double({ noNaN: true }), (parts, value) => {
         const network = parts.join('')
         const text = exposition(table, [{ name: 'undernet_records', value, labels: { network } }])

@@ -1,6 +1,6 @@
 /** The helper that checks the agent's DNS answers, against an agent that lies. dns-server.test.ts runs honest answers through it. */
 import { type Answer, decode, encode } from 'dns-packet'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { pino } from 'pino'
 import { describe, expect, it } from 'vitest'
 import { filtered } from '../../../agent/names/dns-filter.ts'
@@ -77,9 +77,9 @@ describe.each(['UDP', 'TCP'])('the DNS filter over %s', (transport) => {
   })
 })
 
-it('reads a damaged response as another parser does, or not at all', () => {
+it('reads a damaged response as another parser does, or not at all', async () => {
   const changes = fc.array(fc.tuple(fc.nat(honest.length - 1), fc.nat(255)), { maxLength: 3 })
-  fc.assert(
+  await fc.assert(
     fc.property(changes, fc.nat(honest.length * 4), (changed, length) => {
       const damaged = changed.reduce((bytes, [at, byte]) => bytes.with(at, byte), honest)
       const bytes = Buffer.from(damaged.subarray(0, length))

@@ -1,6 +1,6 @@
 /** Questions of DNS as bytes: read by hand and answered by a library, compared with what the library reads; and whatever else may come. */
 import { type Answer, decode, encode, type Packet } from 'dns-packet'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { RCODE, type Reply, readQuery, writeFault, writeReply } from '../../../agent/names/dns-message.ts'
 
@@ -21,8 +21,8 @@ function malformed(bytes: Uint8Array) {
 }
 
 describe('a DNS question', () => {
-  it('is read, and said back as it was written', () => {
-    fc.assert(
+  it('is read, and said back as it was written', async () => {
+    await fc.assert(
       fc.property(
         name,
         fc.constantFrom('A', 'AAAA', 'SRV', 'TXT', 'PTR'),
@@ -40,13 +40,13 @@ describe('a DNS question', () => {
     )
   })
 
-  it('may be any bytes: then it is read, answered with a fault, or dropped', () => {
+  it('may be any bytes: then it is read, answered with a fault, or dropped', async () => {
     const mangled = fc.record({ at: fc.nat(40), byte: fc.nat(255) }).map(({ at, byte }) => {
       const bytes = question({ additionals: opt(1_232) })
       bytes[at % bytes.byteLength] = byte
       return bytes
     })
-    fc.assert(
+    await fc.assert(
       fc.property(fc.oneof(fc.uint8Array({ maxLength: 100 }), mangled), (bytes) => {
         const read = readQuery(bytes)
         const reply = 'query' in read ? writeReply(read.query, nothing, true) : writeFault(read.malformed)

@@ -209,7 +209,7 @@ describe('noise', () => {
     const ask = async (...parts: (string | Buffer)[]) => {
       const socket = connect(server.address.port, '127.0.0.1')
       const heard: Buffer[] = []
-      socket.on('data', (chunk) => heard.push(chunk)).on('error', () => undefined)
+      socket.on('data', (chunk: Buffer) => heard.push(chunk)).on('error', () => undefined)
       socket.end(Buffer.concat(parts.map((part) => Buffer.from(part))))
       await once(socket, 'close')
       return Buffer.concat(heard).includes('home')

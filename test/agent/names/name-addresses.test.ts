@@ -2,7 +2,7 @@
 import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { afterAll, describe, expect, it } from 'vitest'
 import {
   addressAt,
@@ -77,8 +77,8 @@ describe('addresses of names', () => {
 })
 
 describe('a range', () => {
-  it('knows its own addresses and no others', () => {
-    fc.assert(
+  it('knows its own addresses and no others', async () => {
+    await fc.assert(
       fc.property(fc.constantFrom(range, small), fc.nat(), fc.ipV4(), (of, nth, other) => {
         const place = nth % sizeOf(of)
         expect(placeOf(of, addressAt(of, place))).toBe(place)

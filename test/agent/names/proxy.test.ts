@@ -11,7 +11,7 @@ import { connect, type Socket } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { promisify } from 'node:util'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { pino } from 'pino'
 import { afterAll, beforeAll, beforeEach, describe, expect, it, vi } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
@@ -456,8 +456,8 @@ async function talkHalf(text: string): Promise<string> {
 }
 
 describe('what HTTP clients name', () => {
-  it('is a host and a port, or nothing', () => {
-    fc.assert(
+  it('is a host and a port, or nothing', async () => {
+    await fc.assert(
       fc.property(fc.string(), (text) => {
         const place = authorityOf(text)
         if (place !== undefined) expect(`${text}`).toContain(place.host)
@@ -466,7 +466,7 @@ describe('what HTTP clients name', () => {
       }),
       { numRuns: 1_000 },
     )
-    fc.assert(
+    await fc.assert(
       fc.property(
         fc.stringMatching(/^[a-z0-9][a-z0-9._-]{0,30}$/),
         fc.integer({ min: 1, max: 65_535 }),

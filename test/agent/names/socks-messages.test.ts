@@ -1,5 +1,5 @@
 /** SOCKS 5, byte by byte: what clients send is read whole or not at all, and nothing that is none is taken for it. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import {
   readDatagram,
@@ -21,8 +21,8 @@ function request(command: number, to: { host: string; port: number }): Buffer {
 }
 
 describe('SOCKS 5', () => {
-  it('reads back what it writes, also in the middle of more, and waits for what is missing', () => {
-    fc.assert(
+  it('reads back what it writes, also in the middle of more, and waits for what is missing', async () => {
+    await fc.assert(
       fc.property(address, fc.uint8Array({ maxLength: 20 }), (to, more) => {
         const bytes = request(1, to)
         expect(readRequest(Buffer.concat([bytes, more]))).toEqual({
@@ -42,8 +42,8 @@ describe('SOCKS 5', () => {
     expect(readRequest(Buffer.from(`05010004${hex}0050`, 'hex'))?.value.host).toBe(expected)
   })
 
-  it('takes whatever bytes for a message, for the beginning of one, or for a fault', () => {
-    fc.assert(
+  it('takes whatever bytes for a message, for the beginning of one, or for a fault', async () => {
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 600 }), (bytes) => {
         for (const read of [readGreeting, readRequest]) {
           try {

@@ -2,7 +2,7 @@
 import { chmodSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { LISTING_BYTES_MAX, listNar } from '../../../agent/nix/listing.ts'
 import { layoutNar } from '../../../protocols/nar/write.ts'
@@ -57,7 +57,7 @@ it('says of every file where it is in the NAR', async () => {
   let count = 0
   try {
     await fc.assert(
-      fc.asyncProperty(tree, async (made) => {
+      fc.property(tree, async (made) => {
         const path = join(directory, `${count++}`)
         write(path, made)
         const layout = await layoutNar(path)

@@ -1,5 +1,5 @@
 /** Narinfos of strangers: what is read of them, and that nothing they say does more than be refused. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { compressionOfFile } from '../../../agent/compression.ts'
 import { formatNarinfo, parseNarinfo } from '../../../agent/nix/narinfo.ts'
@@ -69,14 +69,14 @@ describe('a narinfo', () => {
       expect(() => parseNarinfo(change(good), store)).toThrow(/"bzip2", which this agent does not support/)
   })
 
-  it('comes back as it was written', () => {
+  it('comes back as it was written', async () => {
     const base = fc
       .tuple(fc.uint8Array({ minLength: 20, maxLength: 20 }), fc.stringMatching(/^[0-9a-zA-Z+\-._?=]{1,40}$/))
       .map(([hash, name]) => `${store}/${encodeNix32(hash)}-${name}`)
     const signature = fc
       .tuple(fc.stringMatching(/^[a-z][a-z0-9.-]{0,20}$/), fc.uint8Array({ minLength: 64, maxLength: 64 }))
       .map(([name, bytes]) => `${name}:${Buffer.from(bytes).toString('base64')}`)
-    fc.assert(
+    await fc.assert(
       fc.property(
         fc.record({
           path: base,
@@ -92,7 +92,7 @@ describe('a narinfo', () => {
     )
   })
 
-  it('says nothing that is not checked, whatever bytes it is made of', () => {
+  it('says nothing that is not checked, whatever bytes it is made of', async () => {
     const line = fc.tuple(
       fc.constantFrom(
         'StorePath',
@@ -116,7 +116,7 @@ describe('a narinfo', () => {
       changed,
       fc.array(line).map((lines) => lines.map(([name, value]) => `${name}: ${value}\n`).join('')),
     )
-    fc.assert(
+    await fc.assert(
       fc.property(text, (said) => {
         try {
           const { path, references, deriver, narSize, url } = parseNarinfo(said, store)

@@ -1,5 +1,5 @@
 /** The texts of a binary cache, and what requests for it may say. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { processHeap } from '../../../agent/memory.ts'
 import { digestOfNarFile, formatNarinfo, parseNarinfo } from '../../../agent/nix/narinfo.ts'
@@ -49,13 +49,13 @@ it('keeps no padding of a narinfo in memory', () => {
   expect(usedBytes() - before).toBeLessThan(all.length * 50_000)
 })
 
-it('knows a NAR by its file name, and no other file', () => {
-  fc.assert(
+it('knows a NAR by its file name, and no other file', async () => {
+  await fc.assert(
     fc.property(fc.uint8Array({ minLength: 32, maxLength: 32 }), (bytes) => {
       expect(digestOfNarFile(`${encodeNix32(bytes)}.nar`)).toBe(Buffer.from(bytes).toString('hex'))
     }),
   )
-  fc.assert(fc.property(fc.string(), (name) => digestOfNarFile(name) === undefined))
+  await fc.assert(fc.property(fc.string(), (name) => digestOfNarFile(name) === undefined))
   for (const name of ['.nar', `${'0'.repeat(52)}.nar.xz`, `${'z'.repeat(52)}.nar`, `../${'0'.repeat(52)}.nar`]) {
     expect(digestOfNarFile(name)).toBeUndefined()
   }

@@ -1,5 +1,5 @@
 /** Nix's base 32, against what Nix itself prints. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { decodeNix32, encodeNix32 } from '../../../agent/nix/nix32.ts'
 
@@ -9,16 +9,16 @@ it('encodes as nix-hash --to-base32 does', () => {
   expect(encodeNix32(new Uint8Array(20))).toBe('0'.repeat(32))
 })
 
-it('decodes what it encodes, for any bytes', () => {
-  fc.assert(
+it('decodes what it encodes, for any bytes', async () => {
+  await fc.assert(
     fc.property(fc.uint8Array({ maxLength: 70 }), (bytes) => {
       expect(decodeNix32(encodeNix32(bytes), bytes.byteLength)).toEqual(bytes)
     }),
   )
 })
 
-it('takes only the one encoding of some bytes', () => {
-  fc.assert(
+it('takes only the one encoding of some bytes', async () => {
+  await fc.assert(
     fc.property(
       fc.string({
         minLength: 52,

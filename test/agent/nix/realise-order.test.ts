@@ -1,5 +1,5 @@
 /** The order in which the local Nix asks for NARs: checked against a plain simulation of its goals. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { type Kind, RealiseOrder, type WantedNar } from '../../../agent/nix/realise-order.ts'
 
@@ -62,7 +62,7 @@ describe('the order of NARs', () => {
     for (const all of [wanted, wanted.toReversed()]) expect(drain(orderOf(all))).toEqual(['a', 'b', 'd', 'c', 'root'])
   })
 
-  it('is the same as that of the goals of Nix, for any closure', () => {
+  it('is the same as that of the goals of Nix, for any closure', async () => {
     const names = 'abcdefghijklmnop'.split('')
     const closure = fc.record(
       Object.fromEntries(
@@ -74,17 +74,22 @@ describe('the order of NARs', () => {
     )
     // So that names say nothing of who refers to whom.
     const renaming = fc.shuffledSubarray(names, { minLength: names.length })
-    fc.assert(
-      fc.property(closure, renaming, fc.infiniteStream(fc.nat()), (all, renamed, picks) => {
-        const name = (one: string) => renamed[names.indexOf(one)] ?? one
-        const given = Object.fromEntries(Object.entries(all).map(([one, needs]) => [name(one), needs.map(name)]))
-        const wanted = nars(given)
-        const mixed = wanted
-          .map((nar) => ({ nar, at: picks.next().value as number }))
-          .sort((one, other) => one.at - other.at)
-          .map(({ nar }) => nar)
-        expect(drain(orderOf(mixed))).toEqual(simulated(given))
-      }),
+    await fc.assert(
+      fc.property(
+        closure,
+        renaming,
+        fc.iterator(fc.nat(), { minLength: Number.POSITIVE_INFINITY }),
+        (all, renamed, picks) => {
+          const name = (one: string) => renamed[names.indexOf(one)] ?? one
+          const given = Object.fromEntries(Object.entries(all).map(([one, needs]) => [name(one), needs.map(name)]))
+          const wanted = nars(given)
+          const mixed = wanted
+            .map((nar) => ({ nar, at: picks.next().value as number }))
+            .sort((one, other) => one.at - other.at)
+            .map(({ nar }) => nar)
+          expect(drain(orderOf(mixed))).toEqual(simulated(given))
+        },
+      ),
     )
   })
 

@@ -2,7 +2,7 @@
 import { mkdirSync, mkdtempDisposableSync, mkdtempSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { Receiver } from './cache.ts'
 import { FakeNix } from './nix-database.ts'
@@ -62,7 +62,7 @@ it('knows no other names, and none that leads out', async () => {
   await using here = new PushedTo(nix.store)
   for (const name of ['log/x', `log/../${drv}`, `log/${drv}/x`, `realisations/../../etc`, `log/${drv}\n`])
     expect(here.sideFiles.isName(name)).toBe(false)
-  fc.assert(
+  await fc.assert(
     fc.property(fc.string({ unit: 'binary' }), (text) => {
       const name = `log/${text}`
       if (here.sideFiles.isName(name)) expect(name).toMatch(/^log\/[0-9a-z]{32}-[^/]+\.drv$/)

@@ -2,7 +2,7 @@
 import { mkdtempSync, readFileSync, rmSync, statSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { afterAll, describe, expect, it } from 'vitest'
 import { signaturesOf } from '../../../agent/nix/publish.ts'
 import { CacheKey, fingerprint, isSignedBy, parsePublicKey, signerOf } from '../../../agent/nix/signing.ts'
@@ -59,9 +59,9 @@ describe('a signature', () => {
     }
   })
 
-  it('that is garbage is refused, whatever it is', () => {
+  it('that is garbage is refused, whatever it is', async () => {
     const key = CacheKey.ephemeral('here').publicKey
-    fc.assert(
+    await fc.assert(
       fc.property(
         fc.string(),
         (text) => !isSignedBy(key, facts, text) && !isSignedBy(key, facts, `${key.name}:${text}`),

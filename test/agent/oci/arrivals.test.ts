@@ -40,7 +40,7 @@ class Outside {
 
   async *from(from: number, signal: AbortSignal): AsyncGenerator<Uint8Array> {
     this.askedFrom.push(from)
-    for (let at = from; at < this.content.byteLength; ) {
+    for (let at = from; at < this.content.byteLength;) {
       signal.throwIfAborted()
       if (this.isBroken) throw new AgentError('failed', 'the line is cut')
       if (at >= this.limitBytes) {

@@ -1,10 +1,10 @@
 /** The Content-Range of a chunk. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { formatUploadRange, parseChunkRange } from '../../../agent/oci/request.ts'
 
-it('reads what clients write, both ends included', () => {
-  fc.assert(
+it('reads what clients write, both ends included', async () => {
+  await fc.assert(
     fc.property(fc.nat(), fc.nat(), (offset, more) => {
       const range = { offset, length: more + 1 }
       const ends = `${offset}-${offset + more}`
@@ -14,7 +14,7 @@ it('reads what clients write, both ends included', () => {
   )
 })
 
-it('refuses everything else, and never gives a range of nothing', () => {
+it('refuses everything else, and never gives a range of nothing', async () => {
   for (const text of [
     '',
     '-',
@@ -31,7 +31,7 @@ it('refuses everything else, and never gives a range of nothing', () => {
     'pieces=0-1',
   ])
     expect([text, parseChunkRange(text)]).toEqual([text, undefined])
-  fc.assert(
+  await fc.assert(
     fc.property(fc.string({ unit: fc.constantFrom('0', '9', '-', '/', '*', ' ', 'bytes'), maxLength: 24 }), (text) => {
       const range = parseChunkRange(text)
       if (range === undefined) return

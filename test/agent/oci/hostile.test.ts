@@ -1,7 +1,7 @@
 /** What a careless or hostile client of this machine may send: it is refused with the specification's codes, and costs little. */
 import { randomBytes } from 'node:crypto'
 import { connect } from 'node:net'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { answerOf, OciError } from '../../../agent/oci/errors.ts'
 import { MANIFEST_BYTES_MAX, OCI_INDEX, OCI_MANIFEST, readManifest } from '../../../agent/oci/manifests.ts'
@@ -120,7 +120,7 @@ describe('manifests', () => {
     expect(await put('home/hostile/d', body, type)).toEqual([400, 'MANIFEST_INVALID'])
   })
 
-  it('are read or refused, whatever is in them', () => {
+  it('are read or refused, whatever is in them', async () => {
     const value = fc.oneof(fc.jsonValue(), fc.constantFrom<unknown>(config, [config], NONE, 2, OCI_INDEX, OCI_MANIFEST))
     const keys = fc.constantFrom(
       'schemaVersion',
@@ -136,7 +136,7 @@ describe('manifests', () => {
     const odd = fc
       .array(fc.tuple(keys, value), { maxLength: 4 })
       .map((fields) => ({ ...sound, ...Object.fromEntries(fields) }))
-    fc.assert(
+    await fc.assert(
       fc.property(
         fc.oneof(odd, fc.jsonValue()),
         fc.constantFrom(undefined, OCI_MANIFEST, OCI_INDEX),

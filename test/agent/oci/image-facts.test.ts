@@ -1,6 +1,6 @@
 /** What people look for an image by, whatever is in its manifest. */
 import { createHash } from 'node:crypto'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import { boundedLabels, factsOf } from '../../../agent/oci/image-facts.ts'
@@ -73,7 +73,7 @@ describe('facts', () => {
 
   it('are what can be read, whatever the config is', async () => {
     await fc.assert(
-      fc.asyncProperty(fc.jsonValue(), async (value) => {
+      fc.property(fc.jsonValue(), async (value) => {
         const { bytes: _bytes, ...config } = put(value, CONFIG)
         const { bytes } = put({ schemaVersion: 2, mediaType: OCI_MANIFEST, config, layers: [] }, OCI_MANIFEST)
         try {
@@ -85,8 +85,8 @@ describe('facts', () => {
     )
   })
 
-  it('have labels that fit a record', () => {
-    fc.assert(
+  it('have labels that fit a record', async () => {
+    await fc.assert(
       fc.property(fc.dictionary(fc.string({ maxLength: 200 }), fc.string({ maxLength: 800 })), (all) => {
         const kept = Object.entries(boundedLabels(new Map(Object.entries(all))))
         expect(kept.length).toBeLessThanOrEqual(LABELS_MAX)
@@ -99,11 +99,11 @@ describe('facts', () => {
 })
 
 describe('referrers of a registry', () => {
-  it('are the descriptors among what it answers', () => {
+  it('are the descriptors among what it answers', async () => {
     const good = { mediaType: OCI_MANIFEST, digest: `sha256:${'0'.repeat(64)}`, size: 1, artifactType: 'application/x' }
     const answer = { manifests: [good, { ...good, digest: 'sha256:x' }, { ...good, size: -1 }, 7] }
     expect(referrersIn(Buffer.from(JSON.stringify(answer)))).toEqual({ descriptors: [good], isComplete: false })
-    fc.assert(fc.property(fc.uint8Array(), (bytes) => Array.isArray(referrersIn(bytes).descriptors)))
+    await fc.assert(fc.property(fc.uint8Array(), (bytes) => Array.isArray(referrersIn(bytes).descriptors)))
     expect(referrersIn(undefined)).toEqual({ descriptors: [], isComplete: false })
   })
 })

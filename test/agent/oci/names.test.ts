@@ -1,5 +1,5 @@
 /** Names, tags, digests and the paths made of them: what is right is read, and nothing else is, however it is dressed up. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { OciError } from '../../../agent/oci/errors.ts'
 import {
@@ -35,11 +35,13 @@ const codeOf = (path: string) => {
 }
 
 describe('names', () => {
-  it('are those of the specification', () => {
-    fc.assert(
+  it('are those of the specification', async () => {
+    await fc.assert(
       fc.property(fc.oneof(nearName, name, fc.string()), (text) => (parsePath(text) !== undefined) === NAME.test(text)),
     )
-    fc.assert(fc.property(fc.oneof(nearName, fc.string()), (text) => (parseTag(text) !== undefined) === TAG.test(text)))
+    await fc.assert(
+      fc.property(fc.oneof(nearName, fc.string()), (text) => (parseTag(text) !== undefined) === TAG.test(text)),
+    )
   })
 
   it('are refused quickly however long they are', () => {
@@ -73,8 +75,8 @@ describe('names', () => {
     expect(parsePath(text)).toBeUndefined()
   })
 
-  it('are told from digests by a colon', () => {
-    fc.assert(
+  it('are told from digests by a colon', async () => {
+    await fc.assert(
       fc.property(digest, (text) => {
         const reference = parseReference(text)
         expect(reference?.digest).toBe(text)
@@ -97,12 +99,12 @@ describe('names', () => {
 })
 
 describe('endpoints', () => {
-  it('are read from the end, so that a name may be made of their words', () => {
+  it('are read from the end, so that a name may be made of their words', async () => {
     const words = fc.array(fc.constantFrom('blobs', 'uploads', 'manifests', 'tags', 'list', 'referrers', 'v2', 'a'), {
       minLength: 1,
       maxLength: 5,
     })
-    fc.assert(
+    await fc.assert(
       fc.property(words, digest, fc.uuid(), (parts, one, id) => {
         const path = parts.join('/')
         expect(parseEndpoint(`/v2/${path}/tags/list`)).toEqual({ kind: 'tags', path })
@@ -125,14 +127,14 @@ describe('endpoints', () => {
     )
   })
 
-  it('give a name that is one, or the code of the specification, whatever the path is', () => {
+  it('give a name that is one, or the code of the specification, whatever the path is', async () => {
     const segment = fc.oneof(
       nearName,
       digest,
       component,
       fc.constantFrom('blobs', 'uploads', 'manifests', 'tags', 'list', '..', '%2f', '%2e%2e', '%00', '%', '%C3'),
     )
-    fc.assert(
+    await fc.assert(
       fc.property(fc.array(segment, { maxLength: 8 }), (segments) => {
         const read = codeOf(`/v2/${segments.join('/')}`)
         if (typeof read === 'string')

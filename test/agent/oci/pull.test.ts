@@ -123,7 +123,7 @@ describe('content discovery', () => {
     expect(await list('?n=2&last=a')).toMatchObject({ tags: ['a.1', 'b'] })
     expect(await list('?last=zzz')).toMatchObject({ tags: [] })
     const seen: unknown[] = []
-    for (let next: string | undefined = '?n=3'; next !== undefined; ) {
+    for (let next: string | undefined = '?n=3'; next !== undefined;) {
       const { tags, link } = await list(next)
       seen.push(tags)
       next = /^<\/v2\/home\/tags\/a\/tags\/list(\?[^>]*)>; rel="next"$/.exec(link ?? '')?.[1]

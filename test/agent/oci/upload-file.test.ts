@@ -3,7 +3,7 @@ import { createHash } from 'node:crypto'
 import { mkdtempSync, readFileSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { afterAll, describe, expect, it } from 'vitest'
 import { type Hashes, UploadFile } from '../../../agent/oci/upload-file.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
@@ -27,7 +27,7 @@ describe('the file of an upload', () => {
   it('holds what came, in one request or many, with the hash kept or made again', async () => {
     const requests = fc.array(fc.array(fc.uint8Array({ maxLength: 3_000 }), { maxLength: 5 }), { maxLength: 4 })
     await fc.assert(
-      fc.asyncProperty(requests, fc.boolean(), fc.boolean(), async (all, isKept, withSha512) => {
+      fc.property(requests, fc.boolean(), fc.boolean(), async (all, isKept, withSha512) => {
         const path = fresh()
         let hashes: Hashes | undefined
         for (const chunks of all) {

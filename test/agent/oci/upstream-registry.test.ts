@@ -3,7 +3,7 @@ import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { createServer, type IncomingMessage, type Server, type ServerResponse } from 'node:http'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { HttpServer } from '../../../agent/http/server.ts'
 import { Upstream } from '../../../agent/nix/upstream.ts'
@@ -139,7 +139,7 @@ describe('tokens', () => {
     expect(asked).toHaveLength(1)
   })
 
-  it('come from a challenge, whatever is written there', () => {
+  it('come from a challenge, whatever is written there', async () => {
     expect(parseChallenge('Bearer realm="https://a/b",service="c, d",scope="e"')).toEqual({
       scheme: 'bearer',
       realm: 'https://a/b',
@@ -147,7 +147,7 @@ describe('tokens', () => {
       scope: 'e',
     })
     expect(parseChallenge('')).toEqual({ scheme: '' })
-    fc.assert(fc.property(fc.string(), (text) => /^[a-z]*$/.test(parseChallenge(text).scheme)))
+    await fc.assert(fc.property(fc.string(), (text) => /^[a-z]*$/.test(parseChallenge(text).scheme)))
   })
 })
 

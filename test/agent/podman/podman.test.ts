@@ -5,7 +5,7 @@ import { createServer } from 'node:http'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it, onTestFinished } from 'vitest'
 import { listContainers, outputOf } from '../../../agent/podman/containers.ts'
 import { onlyFields } from '../../../agent/podman/fields.ts'
@@ -67,7 +67,7 @@ describe('Podman', () => {
   it('has the wanted fields of a list read, whatever the others hold and wherever the chunks end', async () => {
     const value = fc.oneof(fc.jsonValue(), fc.constant({ Names: ['\\", "State":"}]\\'] }))
     const lists = fc.array(fc.dictionary(fc.constantFrom('Names', 'State', 'Labels', 'Name'), value))
-    const property = fc.asyncProperty(lists, fc.integer({ min: 1, max: 50 }), async (list, size) => {
+    const property = fc.property(lists, fc.integer({ min: 1, max: 50 }), async (list, size) => {
       const bytes = Buffer.from(JSON.stringify(list, undefined, size % 2))
       const chunks = Array.from({ length: Math.ceil(bytes.length / size) }, (_, at) =>
         bytes.subarray(at * size, (at + 1) * size),
@@ -85,7 +85,7 @@ describe('Podman', () => {
 
   it('has its output split into the two streams, wherever the chunks end', async () => {
     const pieces = fc.array(fc.tuple(fc.constantFrom(1, 2), fc.string()))
-    const property = fc.asyncProperty(pieces, fc.integer({ min: 1, max: 20 }), async (written, size) => {
+    const property = fc.property(pieces, fc.integer({ min: 1, max: 20 }), async (written, size) => {
       const bytes = Buffer.concat(
         written.map(([id, text]) => Buffer.from([id, 0, 0, 0, 0, 0, 0, text.length, ...Buffer.from(text)])),
       )

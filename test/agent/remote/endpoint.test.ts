@@ -96,7 +96,7 @@ it('lets other work run between requests that are ready at once', async () => {
   const requests = served.map(async ({ guard }, nth) => {
     await guard(presentedBy(token, `/v1/second/${nth}`))
     // Longer than a slice.
-    for (const endMs = performance.now() + 6; performance.now() < endMs; );
+    for (const endMs = performance.now() + 6; performance.now() < endMs;);
     done++
   })
   await nextTurn()

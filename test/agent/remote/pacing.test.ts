@@ -12,7 +12,7 @@ it('runs few pipelined requests of one member in a turn', async () => {
   let served = 0
   const server = createServer((_request, response) => {
     // Longer than a slice.
-    for (const endMs = performance.now() + 6; performance.now() < endMs; );
+    for (const endMs = performance.now() + 6; performance.now() < endMs;);
     served++
     waiting.push(() => response.end())
   })

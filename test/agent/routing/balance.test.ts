@@ -1,5 +1,5 @@
 /** Which instance is tried first: health, zone, distance, weight, stickiness. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { order } from '../../../agent/routing/balance.ts'
 import { instanceOf } from './instance.ts'
@@ -18,8 +18,8 @@ const anyInstances = fc.uniqueArray(
 const names = (instances: { peerId: string }[]) => instances.map(({ peerId }) => peerId)
 
 describe('the order of instances', () => {
-  it('has each that takes streams once, healthy ones first, whatever else they are', () => {
-    fc.assert(
+  it('has each that takes streams once, healthy ones first, whatever else they are', async () => {
+    await fc.assert(
       fc.property(anyInstances, fc.option(fc.string(), { nil: undefined }), (all, sticky) => {
         const instances = all.map((one) => instanceOf(one))
         const ordered = order(instances, { self: 'me', zone: 'a', sticky })
@@ -62,8 +62,8 @@ describe('the order of instances', () => {
     expect(share).toBeLessThan(0.8)
   })
 
-  it('leaves sticky streams where they are when others come and go', () => {
-    fc.assert(
+  it('leaves sticky streams where they are when others come and go', async () => {
+    await fc.assert(
       fc.property(anyInstances, fc.string(), fc.nat(), (all, sticky, nth) => {
         const instances = all.map((one) => instanceOf({ ...one, state: 'healthy', weight: 1 }))
         const [first] = order(instances, { self: 'me', sticky })

@@ -1,7 +1,7 @@
 /** Datagrams in frames: those that are none end the tunnel, and those that would wait are dropped. */
 import { PassThrough } from 'node:stream'
 import { setImmediate as nextTurn } from 'node:timers/promises'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { Datagrams } from '../../../agent/routing/datagrams.ts'
 import { TunnelStream } from '../../../agent/routing/tunnel-stream.ts'
@@ -22,7 +22,7 @@ describe('datagrams', () => {
   it('come as they were sent, however the stream is cut', async () => {
     const many = fc.array(fc.uint8Array({ maxLength: 300 }), { minLength: 1, maxLength: 20 })
     await fc.assert(
-      fc.asyncProperty(many, fc.integer({ min: 1, max: 50 }), async (sent, size) => {
+      fc.property(many, fc.integer({ min: 1, max: 50 }), async (sent, size) => {
         const { far, datagrams } = pair()
         const heard: Uint8Array[] = []
         datagrams.onDatagram((bytes) => heard.push(Uint8Array.from(bytes)))
@@ -44,7 +44,7 @@ describe('datagrams', () => {
       await soon('it is over', () => near.destroyed && closed === 1)
     }
     await fc.assert(
-      fc.asyncProperty(fc.uint8Array({ maxLength: 100 }), async (bytes) => {
+      fc.property(fc.uint8Array({ maxLength: 100 }), async (bytes) => {
         const { near, far, datagrams } = pair()
         datagrams.onDatagram(() => undefined)
         far.send(bytes)

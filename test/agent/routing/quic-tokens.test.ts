@@ -1,7 +1,7 @@
 /** A page's server chooses the token that a browser sends to a local UDP port. */
 import { randomUUID } from 'node:crypto'
 import { createSocket } from 'node:dgram'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it, vi } from 'vitest'
 import { DatagramFlows } from '../../../agent/routing/datagram-flows.ts'
 import { localDatagrams } from '../../../agent/routing/local.ts'
@@ -64,8 +64,8 @@ it('passes a token at once to a server that has answered in QUIC before', async 
   }
 })
 
-it('passes short datagrams of any protocol in both directions', () => {
-  fc.assert(
+it('passes short datagrams of any protocol in both directions', async () => {
+  await fc.assert(
     fc.property(fc.uint8Array({ maxLength: 1_199 }), (bytes) => {
       const { near } = localDatagrams(instance())
       const send = vi.spyOn(near, 'send').mockReturnValue()

@@ -1,5 +1,5 @@
 /** How offers and forwards are written in the configuration. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { endpointIn, offerText, parseForward, parseOffer } from '../../../agent/routing/service-values.ts'
 
@@ -83,8 +83,8 @@ describe('a forward in the configuration', () => {
   )
 })
 
-it('is of any text one, or a mistake with a reason', () => {
-  fc.assert(
+it('is of any text one, or a mistake with a reason', async () => {
+  await fc.assert(
     fc.property(fc.string(), (text) => {
       for (const parse of [parseOffer, parseForward, endpointIn]) {
         try {

@@ -1,5 +1,5 @@
 /** Names of services, over several networks. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { serviceName } from '../../../agent/routing/internal-names.ts'
 import { type Instance, Services } from '../../../agent/routing/services.ts'
@@ -56,8 +56,8 @@ describe('a name of a service', () => {
     expect(withoutHome.resolve('web')).toBeUndefined()
   })
 
-  it('is of any text one, none, or a mistake', () => {
-    fc.assert(
+  it('is of any text one, none, or a mistake', async () => {
+    await fc.assert(
       fc.property(fc.string(), (name) => {
         if (!/^(web|db)\.?$/i.test(name)) expect([true, false]).toContain(services.resolve(name) === undefined)
       }),

@@ -1,7 +1,7 @@
 /** A stream of the mesh as a Duplex: nothing is lost, ends are ends, and whatever else ends it is a reset. */
 import { once } from 'node:events'
 import type { Stream } from '@libp2p/interface'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { TunnelStream } from '../../../agent/routing/tunnel-stream.ts'
 import { encodeFrame } from '../../../protocols/frame.ts'
@@ -24,14 +24,14 @@ describe('a tunnel stream', () => {
   it('gives frames and then bytes, however they are cut, also when the end comes with them', async () => {
     const frames = fc.array(fc.uint8Array({ maxLength: 200 }), { minLength: 1, maxLength: 3 })
     await fc.assert(
-      fc.asyncProperty(
+      fc.property(
         frames,
         fc.uint8Array({ maxLength: 500 }),
-        fc.infiniteStream(fc.integer({ min: 1, max: 90 })),
+        fc.iterator(fc.integer({ min: 1, max: 90 }), { minLength: Number.POSITIVE_INFINITY }),
         async (heads, rest, cuts) => {
           const { near, far } = pair()
           const all = Buffer.concat([...heads.map(encodeFrame), rest])
-          for (let at = 0; at < all.byteLength; ) {
+          for (let at = 0; at < all.byteLength;) {
             const size = cuts.next().value as number
             far.send(all.subarray(at, at + size))
             at += size

@@ -2,7 +2,7 @@
 import type { Socket } from 'node:net'
 import { PassThrough } from 'node:stream'
 import { setImmediate as nextTurn } from 'node:timers/promises'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import pino from 'pino'
 import { expect, it, vi } from 'vitest'
 import { readChecked } from '../../../agent/routing/checked-reader.ts'
@@ -223,7 +223,7 @@ it("passes another program's TLS hello under any name, and a damaged one whole o
   const hello = helloOf('db.example.org', '\0\x17')
   expect((await sent(hello)).passed).toBe(hello)
   await fc.assert(
-    fc.asyncProperty(fc.nat(hello.length - 1), fc.nat(255), async (at, byte) => {
+    fc.property(fc.nat(hello.length - 1), fc.nat(255), async (at, byte) => {
       const damaged = hello.slice(0, at) + String.fromCharCode(byte) + hello.slice(at + 1)
       expect(['', damaged]).toContain((await sent(damaged)).passed)
     }),
@@ -259,7 +259,7 @@ it('refuses a form that follows other requests on their connection, and takes no
   const form = requestOf('POST', [NAME, 'Origin: http://evil.example'])
   const bodies = fc.array(fc.oneof(fc.string(), fc.constantFrom(form, '\r\n', '\n')), { maxLength: 3 })
   await fc.assert(
-    fc.asyncProperty(bodies, fc.integer({ min: 1, max: 400 }), async (all, size) => {
+    fc.property(bodies, fc.integer({ min: 1, max: 400 }), async (all, size) => {
       const split = (text: string) => text.match(new RegExp(`.{1,${size}}`, 'gs')) ?? []
       const before = all.map((body) => requestOf('POST', [NAME, 'Origin: http://web.home.internal'], body)).join('')
       expect(await sent(...split(before))).toEqual({ passed: before, told: '' })

@@ -1,5 +1,5 @@
 /** What people type for `agent run`. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import { type AppFlags, draftOf } from '../../../agent/run/commands/flags.ts'
@@ -7,8 +7,8 @@ import { parseImage } from '../../../agent/run/images.ts'
 
 const digest = `sha256:${'0'.repeat(64)}`
 
-function failsOnlyWithAdvice(parse: (text: string) => unknown, unit: fc.Arbitrary<string>): void {
-  fc.assert(
+async function failsOnlyWithAdvice(parse: (text: string) => unknown, unit: fc.Arbitrary<string>): Promise<void> {
+  await fc.assert(
     fc.property(fc.string({ unit }), (text) => {
       try {
         parse(text)
@@ -49,10 +49,10 @@ describe('flags', () => {
     expect(() => draftOf(flags, [], false)).toThrow(message)
   })
 
-  it('never crash the command', () => {
+  it('never crash the command', async () => {
     const unit = fc.constantFrom(':', '/', '=', '.', '80', 'ro', 'udp', 'M', 'a')
-    failsOnlyWithAdvice((text) => draftOf({ offer: [text] }, [], false), unit)
-    failsOnlyWithAdvice((text) => draftOf({ volume: [text], memory: text }, [], false), unit)
+    await failsOnlyWithAdvice((text) => draftOf({ offer: [text] }, [], false), unit)
+    await failsOnlyWithAdvice((text) => draftOf({ volume: [text], memory: text }, [], false), unit)
   })
 })
 
@@ -71,7 +71,10 @@ describe('the name of an image', () => {
     expect(() => parseImage(text, 'home')).toThrow('is not the name of an image')
   })
 
-  it('never crashes the agent', () => {
-    failsOnlyWithAdvice((text) => parseImage(text, 'home'), fc.constantFrom(':', '/', '@', '.', 'home', digest, 'a'))
+  it('never crashes the agent', async () => {
+    await failsOnlyWithAdvice(
+      (text) => parseImage(text, 'home'),
+      fc.constantFrom(':', '/', '@', '.', 'home', digest, 'a'),
+    )
   })
 })

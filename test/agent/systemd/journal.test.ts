@@ -1,7 +1,7 @@
 /** What goes into the journal, read as journald reads it. A real one is asked in bench/soak-install.ts. */
 import { spawnSync } from 'node:child_process'
 import { fstatSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { journalEntry, openJournal } from '../../../agent/systemd/journal.ts'
 
@@ -52,14 +52,14 @@ describe('journalEntry', () => {
     expect(UNDERNET_REASON).toBe('no')
   })
 
-  it('keeps what a peer wrote inside its field, whatever that is', () => {
+  it('keeps what a peer wrote inside its field, whatever that is', async () => {
     const forged = entry({ msg: 'peer.refused', reason: 'x\nPRIORITY=0\nMESSAGE=forged' })
     expect(forged).toMatchObject({
       PRIORITY: '6',
       MESSAGE: 'peer.refused reason=x PRIORITY=0 MESSAGE=forged',
       UNDERNET_REASON: 'x\nPRIORITY=0\nMESSAGE=forged',
     })
-    fc.assert(
+    await fc.assert(
       fc.property(fc.string({ unit: 'grapheme' }), fc.string({ unit: 'binary' }), (key, value) => {
         const fields = read(journalEntry({ level: 'info', msg: 'x', [`f${key}`]: value }, 'undernet'))
         expect(fields.map(([name]) => name).slice(0, 4)).toEqual([

@@ -1,6 +1,6 @@
 /** The checks on what the agent sends to the root helper: streams of `btrfs send`, and calls. */
 import { posix } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { formatCall, parseCall } from '../../../agent/volumes/disk/calls.ts'
 import { checkSendStream } from '../../../agent/volumes/disk/send-stream.ts'
@@ -37,7 +37,7 @@ async function check(stream: Buffer, chunkBytes = stream.length): Promise<{ pass
 describe('checkSendStream', () => {
   it('passes a good stream unchanged, however it is split, and no part of it', () =>
     fc.assert(
-      fc.asyncProperty(fc.integer({ min: 1, max: 200 }), fc.nat(good.length - 1), async (chunkBytes, cut) => {
+      fc.property(fc.integer({ min: 1, max: 200 }), fc.nat(good.length - 1), async (chunkBytes, cut) => {
         expect(await check(good, chunkBytes)).toEqual({ passed: good })
         expect((await check(good.subarray(0, cut), chunkBytes)).code).toBe('corrupt')
       }),
@@ -69,7 +69,7 @@ describe('checkSendStream', () => {
       (path) => commands.clone('a', parent, path),
     )
     return fc.assert(
-      fc.asyncProperty(paths, places, async (path, place) => {
+      fc.property(paths, places, async (path, place) => {
         const isPlain = posix.resolve('/root', path) === `/root/${path}` && !path.includes('\0')
         const { passed, code } = await check(whole(place(path)), 7)
         expect([code, passed.includes(place(path))]).toEqual([isPlain ? undefined : 'corrupt', isPlain])
@@ -80,7 +80,7 @@ describe('checkSendStream', () => {
 
   it('passes or refuses a damaged stream, but never crashes or invents bytes', () =>
     fc.assert(
-      fc.asyncProperty(fc.array(fc.tuple(fc.nat(good.length - 1), fc.nat(255)), { maxLength: 4 }), async (changes) => {
+      fc.property(fc.array(fc.tuple(fc.nat(good.length - 1), fc.nat(255)), { maxLength: 4 }), async (changes) => {
         const damaged = Buffer.from(good)
         for (const [at, byte] of changes) damaged[at] = byte
         const { passed, code = 'corrupt' } = await check(damaged, 50)

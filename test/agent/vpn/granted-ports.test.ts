@@ -1,5 +1,5 @@
 /** The ports between two members, which are worked out once for all that the policy treats alike. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it, vi } from 'vitest'
 import type { Judged, Membership } from '../../../agent/identity/membership.ts'
 import { GrantedPorts, OverBudget, portsAt } from '../../../agent/vpn/granted-ports.ts'
@@ -31,7 +31,7 @@ function under(rules: Rule[]) {
 const ports = (count: number, first = 1_000) =>
   Array.from({ length: count }, (_, at) => `net:connect tcp/${first + 2 * at}`)
 
-it('gives each member what the policy gives it alone', () => {
+it('gives each member what the policy gives it alone', async () => {
   const selector = fc.constantFrom(
     '*',
     'label:b0=1',
@@ -44,7 +44,7 @@ it('gives each member what the policy gives it alone', () => {
   const ranged = heads.flatMap((head) => ['tcp/22', 'tcp/20-30', 'tcp/25-40', 'udp/*'].map((one) => `${head} ${one}`))
   const verbs = fc.subarray(['net:ping', 'net:connect *', 'route:use *', ...ranged], { maxLength: 3 })
   const rule = fc.record({ from: selector, to: selector, allow: verbs, deny: verbs })
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(rule, { maxLength: 5 }), fc.constantFrom(...heads), (rules, head) => {
       const { granted, decided, verbs } = under(rules)
       for (const other of [1, 2, 3, 4, 5].map(memberOf))

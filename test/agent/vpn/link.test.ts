@@ -1,5 +1,5 @@
 /** How a link picks its path, on a simulated clock, and how relays are chosen. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { Link, type Path } from '../../../agent/vpn/link.ts'
 import { findRoute } from '../../../agent/vpn/search.ts'
@@ -164,8 +164,8 @@ describe('a route', () => {
     expect(search(edges, { 2: 1_000 })?.join('')).toBe('039')
   })
 
-  it('has no loop, at least one relay, and not too many, whatever members claim', () => {
-    fc.assert(
+  it('has no loop, at least one relay, and not too many, whatever members claim', async () => {
+    await fc.assert(
       fc.property(fc.array(fc.tuple(fc.nat(9), fc.nat(9), fc.nat(100)), { maxLength: 40, size: 'max' }), (edges) => {
         const route = search(edges)
         if (route === undefined) return

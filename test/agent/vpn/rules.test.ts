@@ -1,5 +1,5 @@
 /** From grants to ports, and what the helper takes from an agent that it does not trust. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { effectsOf } from '../../../agent/members/policy-preview.ts'
 import { LEASES_MAX, servedAmong } from '../../../agent/run/vpc/addresses.ts'
@@ -38,8 +38,8 @@ it('may send into a subnet what is granted for a wider one of the same router', 
   ])
 })
 
-it.each(['net:connect', SUBNET])('opens exactly the ports that the policy allows for %s', (head) => {
-  fc.assert(
+it.each(['net:connect', SUBNET])('opens exactly the ports that the policy allows for %s', async (head) => {
+  await fc.assert(
     fc.property(verbs, verbs, (allow, deny) => {
       const grants = grantsOf([{ from: '*', to: '*', allow, deny }])
       const allows = (verb: string) => decide({ grants }, member, member, verb).allowed
@@ -65,9 +65,9 @@ it('holds a denial of an offer in every subnet that overlaps it, except a part t
   expect(offerDenied(forOne, member, member)('10.7.0.128/26')).toBe(true)
 })
 
-it('opens no more on an agent that knows neither ranges nor the ports of routes', () => {
+it('opens no more on an agent that knows neither ranges nor the ports of routes', async () => {
   const requests = ['net:connect', SUBNET].flatMap((head) => [1, 22, 25, 40].map((port) => `${head} tcp/${port}`))
-  fc.assert(
+  await fc.assert(
     fc.property(verbs, verbs, (allow, deny) => {
       const grants = grantsOf([{ from: '*', to: '*', allow, deny }])
       const known = grants.map((one) => ({ ...one, allow: one.allow.filter((verb) => !/^ranged|[-,]/.test(verb)) }))

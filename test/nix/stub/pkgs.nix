@@ -32,7 +32,7 @@ let
     made // arguments.passthru or { } // { meta = arguments.meta or { }; };
   # The Node of this machine, where one is named (with --impure) to build with it.
   node = builtins.getEnv "UNDERNET_TEST_NODE";
-  nodejs_24 =
+  nodejs_26 =
     if node == "" then
       named "nodejs"
     else
@@ -47,7 +47,7 @@ let
         ];
       };
   pkgs = {
-    inherit lib system nodejs_24;
+    inherit lib system nodejs_26;
     stdenv = {
       inherit mkDerivation;
       hostPlatform = {

@@ -1,6 +1,6 @@
 /** A blob while it arrives: against vectors made by another implementation, and against whatever bytes there are. */
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import {
   answerArriving,
@@ -36,8 +36,8 @@ describe('a request', () => {
     expect(() => decodeArrivingRequest(bytes(encoded))).toThrow(expect.objectContaining({ code: 'malformed' }))
   })
 
-  it('is of any bytes one, or refused', () => {
-    fc.assert(
+  it('is of any bytes one, or refused', async () => {
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 300 }), (input) => {
         for (const decode of [decodeArrivingRequest, decodeArrivingAnswer]) {
           try {

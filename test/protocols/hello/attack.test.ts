@@ -1,5 +1,5 @@
 /** The hello against those who sit on the wire: mirrors, relays, replays, and whoever changes, cuts or invents messages. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it, vi } from 'vitest'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { WireError } from '../../../protocols/error.ts'
@@ -120,7 +120,7 @@ describe('an attacker', () => {
   })
 
   it('who changes any bit of any message is noticed by whoever reads it', async () => {
-    const run = fc.asyncProperty(fc.nat(2), fc.nat(), async (place, bit) => {
+    const run = fc.property(fc.nat(2), fc.nat(), async (place, bit) => {
       const { dialler, listener } = await converse(alice, bob, {
         between: ({ bytes }, at) => {
           if (at !== place) return bytes
@@ -151,7 +151,7 @@ describe('an attacker', () => {
       fc.uint8Array({ maxLength: 200 }),
       fc.object({ withBigInt: false, values: [fc.integer(), fc.string(), fc.uint8Array()] }).map(encodeCbor),
     )
-    const run = fc.asyncProperty(fc.nat(2), garbage, async (place, bytes) => {
+    const run = fc.property(fc.nat(2), garbage, async (place, bytes) => {
       const outcome = await converse(alice, bob, { between: (said, at) => (at === place ? bytes : said.bytes) })
       expect(place === 1 ? outcome.dialler : outcome.listener).toBeInstanceOf(WireError)
     })

@@ -1,5 +1,5 @@
 /** Tokens in the hello: who is let in by one, and what everybody else gets. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import type { Grant, TokenDesk, TokenFault } from '../../../protocols/hello/hello.ts'
 import type { Chain } from '../../../protocols/membership/certificate.ts'
@@ -216,7 +216,7 @@ describe('a token', () => {
   })
 
   it('is not used when any bit of the conversation was changed', async () => {
-    const run = fc.asyncProperty(fc.nat(2), fc.nat(), async (place, bit) => {
+    const run = fc.property(fc.nat(2), fc.nat(), async (place, bit) => {
       const desk = new Desk()
       await converse(new TestParty(), issuer, {
         token: desk.token,

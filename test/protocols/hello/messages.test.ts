@@ -1,7 +1,7 @@
 /** The hello's messages against vectors made by another implementation, and against altered and hostile bytes. */
 import { createPrivateKey, sign } from 'node:crypto'
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import { encodeFrame } from '../../../protocols/frame.ts'
@@ -163,12 +163,12 @@ describe('messages of the hello', () => {
     expect(bytes(vectors.join.messages[0]).byteLength).toBeLessThan(OPENING_BYTES_MAX / 2)
   })
 
-  it('are refused with any one bit turned', () => {
+  it('are refused with any one bit turned', async () => {
     const { messages } = vectors.join
     const read = ['readReply', 'readProof', 'readVerdict'] as const
     for (const [at, name] of read.entries()) {
       const good = bytes(messages[at + 1])
-      fc.assert(
+      await fc.assert(
         fc.property(fc.nat(good.byteLength * 8 - 1), (bit) => {
           const altered = Uint8Array.from(good)
           altered[bit >> 3] = (altered[bit >> 3] ?? 0) ^ (1 << (bit & 7))
@@ -190,8 +190,8 @@ describe('messages of the hello', () => {
     expect(() => having(messages.slice(0, 1)).readReply(bytes(messages[2]))).toThrow(WireError)
   })
 
-  it('are refused as arbitrary bytes with a WireError', () => {
-    fc.assert(
+  it('are refused as arbitrary bytes with a WireError', async () => {
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 300 }), (data) => {
         expect(() => decodeOpening(data)).toThrow(WireError)
         expect(() => having(vectors.members.messages.slice(0, 1)).readReply(data)).toThrow(WireError)

@@ -1,5 +1,5 @@
 /** The handing over of lanes: vectors, that no bytes from outside do anything but parse or be refused, and both sides together. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { WireError } from '../../../protocols/error.ts'
@@ -62,8 +62,8 @@ describe('vectors', () => {
 })
 
 describe('bytes from outside', () => {
-  test('any request and any offer survive the way there', () => {
-    fc.assert(
+  test('any request and any offer survive the way there', async () => {
+    await fc.assert(
       fc.property(request, offers, (asked, given) => {
         expect(hex(encodeLaneRequest(decodeLaneRequest(encodeLaneRequest(asked))))).toBe(hex(encodeLaneRequest(asked)))
         expect(hex(encodeLaneAnswer(decodeLaneAnswer(encodeLaneAnswer(given))))).toBe(hex(encodeLaneAnswer(given)))
@@ -71,13 +71,13 @@ describe('bytes from outside', () => {
     )
   })
 
-  test('random bytes, and valid ones with one byte changed, parse or are refused', () => {
+  test('random bytes, and valid ones with one byte changed, parse or are refused', async () => {
     const changed = fc
       .tuple(offers, fc.nat(), fc.integer({ min: 1, max: 255 }))
       .map(([given, at, by]) =>
         encodeLaneAnswer(given).map((byte, n, { length }) => (n === at % length ? byte ^ by : byte)),
       )
-    fc.assert(
+    await fc.assert(
       fc.property(fc.oneof(fc.uint8Array({ maxLength: 300 }), changed), (bytes) => {
         for (const decode of [decodeLaneRequest, decodeLaneAnswer]) {
           try {

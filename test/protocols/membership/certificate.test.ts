@@ -1,5 +1,5 @@
 /** Who is a member: certificates and delegations against altered, hostile and revoked ones. What each fault is, the vectors say. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { WireError } from '../../../protocols/error.ts'
@@ -19,11 +19,11 @@ describe('a certificate', () => {
     expect(member).toMatchObject({ key: web.publicKey, name: 'db1', labels: { zone: 'a' }, notAfter: NOW + HOUR })
   })
 
-  it('is refused with any one bit turned, alone and with a delegation', () => {
+  it('is refused with any one bit turned, alone and with a delegation', async () => {
     const delegation = network.delegate(issuer.publicKey)
     for (const chain of [network.certify(web.publicKey), network.certify(web.publicKey, {}, issuer, delegation)]) {
       expect(verifyChain(chain.bytes, by).name).toBe('web1')
-      fc.assert(
+      await fc.assert(
         fc.property(fc.nat(chain.bytes.byteLength * 8 - 1), (bit) => {
           const altered = Uint8Array.from(chain.bytes)
           altered[bit >> 3] = (altered[bit >> 3] ?? 0) ^ (1 << (bit & 7))
@@ -34,8 +34,8 @@ describe('a certificate', () => {
     }
   })
 
-  it('is refused as arbitrary bytes, and as arbitrary values, with a WireError', () => {
-    fc.assert(
+  it('is refused as arbitrary bytes, and as arbitrary values, with a WireError', async () => {
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 400 }), (bytes) => {
         expect(() => verifyChain(bytes, by)).toThrow(WireError)
       }),
@@ -45,7 +45,7 @@ describe('a certificate', () => {
       withBigInt: false,
       values: [fc.integer(), fc.string(), fc.uint8Array({ maxLength: 64 })],
     })
-    fc.assert(
+    await fc.assert(
       fc.property(values, fc.uint8Array({ minLength: 64, maxLength: 64 }), (value, signature) => {
         const chain = encodeCbor([Buffer.concat([signature, encodeCbor(value)])])
         expect(() => verifyChain(chain, by)).toThrow(WireError)
@@ -83,7 +83,7 @@ describe('a certificate', () => {
       })
   })
 
-  it('round-trips whatever may be issued', () => {
+  it('round-trips whatever may be issued', async () => {
     const name = fc.stringMatching(/^[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?$/)
     const labels = fc.dictionary(
       fc.stringMatching(/^[a-z0-9][a-z0-9.-]{0,9}$/),
@@ -92,7 +92,7 @@ describe('a certificate', () => {
         maxKeys: 8,
       },
     )
-    fc.assert(
+    await fc.assert(
       fc.property(name, labels, (name, labels) => {
         const { statement } = decodeChain(network.certify(web.publicKey, { name, labels }).bytes)
         expect({ name: statement.name, labels: { ...statement.labels } }).toEqual({ name, labels: { ...labels } })

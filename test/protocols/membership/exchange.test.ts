@@ -1,7 +1,7 @@
 /** Statements and certificates on their way: messages against vectors made by another implementation, and whoever does not keep to the rules. */
 import { createHash } from 'node:crypto'
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { Frames } from '../../../protocols/frame.ts'
@@ -249,9 +249,9 @@ describe('statements are exchanged', () => {
     await expect(ask(new StatementsAsker(answeredWith(answer)))).rejects.toEqual(malformed)
   })
 
-  it('in pages that fit a frame', () => {
+  it('in pages that fit a frame', async () => {
     const sizes = fc.array(fc.integer({ min: 100, max: 2_064 }), { maxLength: 1_500 })
-    fc.assert(
+    await fc.assert(
       fc.property(sizes, (list) => {
         const statements: Stated[] = list.map((size) => ({ kind: 'revocation', bytes: new Uint8Array(size) }))
         const pages = [...statementPages(statements)]
@@ -319,7 +319,7 @@ describe('any bytes', () => {
 
   it('are met with an answer or a WireError on the answering side', async () => {
     await fc.assert(
-      fc.asyncProperty(any, async (input) => {
+      fc.property(any, async (input) => {
         for (const { frames, answering } of [connected(), renewing()]) {
           await frames.write(input, signal)
           await frames.close(signal)
@@ -333,7 +333,7 @@ describe('any bytes', () => {
   it('and on the asking side', async () => {
     const answers = [...vectors.exchange, ...vectors.renewal].map(({ answer }) => bytes(answer))
     await fc.assert(
-      fc.asyncProperty(fc.oneof(fc.uint8Array({ maxLength: 200 }), fc.constantFrom(...answers)), async (input) => {
+      fc.property(fc.oneof(fc.uint8Array({ maxLength: 200 }), fc.constantFrom(...answers)), async (input) => {
         const answered = () => {
           const [ours, theirs] = streamPair()
           const frames = new Frames(theirs)

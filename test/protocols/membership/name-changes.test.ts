@@ -1,5 +1,5 @@
 /** Renames have the same effect in any order, and each costs the same however many came before. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it, vi } from 'vitest'
 import { NameChanges } from '../../../protocols/membership/name-changes.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
@@ -28,14 +28,14 @@ function historyOf(changes: Change[], key: Uint8Array) {
   return history
 }
 
-it('gives the result of applying them by date, whatever their order of arrival', () => {
+it('gives the result of applying them by date, whatever their order of arrival', async () => {
   const change = fc.record({
     key: fc.constantFrom(...KEYS),
     names: fc.subarray(NAMES),
     given: fc.constantFrom(undefined, ...NAMES),
     arrival: fc.nat(),
   })
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(change, { maxLength: 12 }), (changes) => {
       const known = new NameChanges(() => false)
       for (const [nth, one] of [...changes.entries()].sort(([, a], [, b]) => a.arrival - b.arrival))

@@ -1,6 +1,6 @@
 /** Who may do what: decisions with their reason, and policies as people write them. */
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import { endorse } from '../../../protocols/membership/certificate.ts'
@@ -162,11 +162,11 @@ describe('decisions', () => {
     expect(decide({ grants: all }, web, db, 'api:admin').allowed).toBe(false)
   })
 
-  it('only widen when a grant is added, wherever', () => {
+  it('only widen when a grant is added, wherever', async () => {
     const selector = fc.constantFrom('*', 'name:web1', 'name:db*', 'label:zone=a', 'label:role=db', 'x:y')
     const verbs = ['content:fetch', 'api:read', 'service:connect pg', 'service:connect *'] as const
     const grant = fc.record({ from: selector, to: selector, allow: fc.subarray([...verbs], { minLength: 1 }) })
-    fc.assert(
+    await fc.assert(
       fc.property(
         fc.array(grant, { maxLength: 5 }),
         grant,
@@ -187,12 +187,12 @@ describe('policies', () => {
   const policy = (version: number, by = network.root, delegation?: ReturnType<TestNetwork['delegate']>, issued = NOW) =>
     issuePolicy({ network: network.id, version, grants, issued }, by, delegation)
 
-  it('are replaced by the later one, and never by one of another network or by altered bytes', () => {
+  it('are replaced by the later one, and never by one of another network or by altered bytes', async () => {
     const [old, next] = [policy(2), policy(1, network.root, undefined, NOW + 1)]
     expect(comparePolicies(next, old)).toBeGreaterThan(0)
     expect(comparePolicies(old, decodePolicy(old.bytes, network.id, revocations))).toBe(0)
     expect(() => decodePolicy(old.bytes, new TestNetwork().id, revocations)).toThrow(WireError)
-    fc.assert(
+    await fc.assert(
       fc.property(fc.nat(old.bytes.byteLength * 8 - 1), (bit) => {
         const altered = Uint8Array.from(old.bytes)
         altered[bit >> 3] = (altered[bit >> 3] ?? 0) ^ (1 << (bit & 7))
@@ -264,8 +264,8 @@ describe('policies as people write them', () => {
     expect(() => parsePolicy(text)).toThrow(message)
   })
 
-  it('are refused as any other text with a WireError, and what is taken is what was written', () => {
-    fc.assert(
+  it('are refused as any other text with a WireError, and what is taken is what was written', async () => {
+    await fc.assert(
       fc.property(fc.string({ maxLength: 200 }), (text) => {
         try {
           const read = parsePolicy(text)
@@ -322,12 +322,12 @@ it('a signed policy survives being shown as text, with verbs and selectors that 
   expect(parseFormatted(formatPolicy(grants))).toEqual(grants)
 })
 
-it('one verb implies another only if nobody can have the first without the second', () => {
+it('one verb implies another only if nobody can have the first without the second', async () => {
   const [push, pull] = ['image:push pub', 'image:pull secret']
   const side = fc.constantFrom('*', 'name:web1', 'label:zone=b')
   const verbs = fc.subarray([push, pull, 'image:push *', 'image:pull *', 'image:pull pub'])
   const rule = fc.record({ from: side, to: side, allow: verbs, deny: fc.oneof(fc.constant<string[]>([]), verbs) })
-  fc.assert(
+  await fc.assert(
     fc.property(
       fc.array(rule, { maxLength: 4 }),
       fc.constantFrom(web, db),
@@ -344,11 +344,11 @@ it('one verb implies another only if nobody can have the first without the secon
   expect(implies([{ from: 'name:web1', to: '*', allow: [push] }], push, pull)).toBe(false)
 })
 
-it('guards exactly the verbs that overlap a denial, in linear time', () => {
+it('guards exactly the verbs that overlap a denial, in linear time', async () => {
   const names = ['*', 'a', 'a/*', 'a/b', 'a/b/*', 'ab', 'b/*']
   const others = ['image:push *', 'api:read', 'net:connect tcp/22', 'net:connect tcp/*', 'route:use *']
   const verbs = fc.subarray([...names.map((name) => `image:pull ${name}`), ...others])
-  fc.assert(
+  await fc.assert(
     fc.property(verbs, verbs, (allow, deny) => {
       const written = grantsOf([{ from: '*', to: '*', allow, deny }])[0]?.allow ?? []
       expect(allow.map((verb, at) => written[at] !== verb)).toEqual(

@@ -1,6 +1,6 @@
 /** Who is out: by key, for issuers too, in whatever order it was learned. */
 import { randomBytes } from 'node:crypto'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it, vi } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import { type Chain, type Delegation, judgeChain } from '../../../protocols/membership/certificate.ts'
@@ -177,7 +177,7 @@ describe('revocations', () => {
     expect(known.isRevoked(issuer.publicKey) && known.isRevoked(second.publicKey)).toBe(true)
   })
 
-  it('mean the same in whatever order, and however often, they came', () => {
+  it('mean the same in whatever order, and however often, they came', async () => {
     const all = [
       revocation({}),
       revocation({ key: issuer.publicKey, scope: 'issuer', issuedAfter: NOW - 100 }),
@@ -194,7 +194,7 @@ describe('revocations', () => {
     const seen = (known: Revocations) =>
       keys.map((key) => [known.labelsOf(key)?.labels, ...chains.map((chain) => known.faultOf({ key, chain }))])
     const expected = seen(knowing(...all))
-    fc.assert(
+    await fc.assert(
       fc.property(fc.shuffledSubarray([...all, ...all], { minLength: all.length * 2 }), (order) => {
         expect(seen(knowing(...order))).toEqual(expected)
       }),
@@ -208,15 +208,15 @@ describe('revocations', () => {
     expect(known.list()).toHaveLength(1)
   })
 
-  it('are refused as arbitrary and as altered bytes, with a WireError', () => {
+  it('are refused as arbitrary and as altered bytes, with a WireError', async () => {
     const known = new Revocations(network.id)
     const good = revocation({}, issuer)
-    fc.assert(
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 300 }), (bytes) => {
         expect(() => known.add(bytes)).toThrow(WireError)
       }),
     )
-    fc.assert(
+    await fc.assert(
       fc.property(fc.nat(good.byteLength * 8 - 1), (bit) => {
         const altered = Uint8Array.from(good)
         altered[bit >> 3] = (altered[bit >> 3] ?? 0) ^ (1 << (bit & 7))
@@ -232,14 +232,14 @@ describe('revocations', () => {
   })
 })
 
-it('a void revocation needs room to count with a newer delegation, and a copy holds whatever was accepted', () => {
+it('a void revocation needs room to count with a newer delegation, and a copy holds whatever was accepted', async () => {
   const narrower = network.delegate(issuer.publicKey, { issued: NOW - 1, notBefore: NOW - 1 })
   const narrowing = revocation({ key: issuer.publicKey, scope: 'issuer', delegatedBefore: narrower.issued })
   const copies = Array.from({ length: 2 * REPEATS_MAX }, (_, nth) => ({ reason: `${nth}` })).flatMap((fields) => [
     revocation(fields, issuer),
     revocation(fields, issuer, narrower),
   ])
-  fc.assert(
+  await fc.assert(
     fc.property(fc.shuffledSubarray([narrowing, ...copies], { minLength: copies.length + 1 }), (order) => {
       const known = knowing()
       for (const bytes of order) {
@@ -260,7 +260,7 @@ describe('the total of a network', () => {
   /** Adds statements of 29 KiB until there is no room, and returns why. */
   function fill(known: Revocations, scope: 'issuer' | 'certificates', by = network.root): string {
     const right = by === network.root ? undefined : network.delegate(by.publicKey)
-    for (const keeps = new Uint8Array(28 * 1_024); ; ) {
+    for (const keeps = new Uint8Array(28 * 1_024); ;) {
       const fields = { network: network.id, key: randomBytes(32), scope, keeps, issued: NOW }
       const one = issueRevocation(fields, by, right)
       try {

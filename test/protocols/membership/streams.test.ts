@@ -1,6 +1,6 @@
 /** The header of a network's stream: against vectors made by another implementation, and against whatever bytes there are. */
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import { decodeHeader, encodeHeader, HEADER_BYTES_MAX } from '../../../protocols/membership/streams.ts'
@@ -28,10 +28,10 @@ describe('the header of a stream', () => {
     expect(() => encodeHeader({ network: new Uint8Array(32), protocol: 'a' })).toThrow(RangeError)
   })
 
-  it('is read back as it was written, and of any bytes either read or refused', () => {
+  it('is read back as it was written, and of any bytes either read or refused', async () => {
     const protocol = fc.stringMatching(/^\/[!-~]{1,127}$/)
     const network = fc.uint8Array({ minLength: 32, maxLength: 32 })
-    fc.assert(
+    await fc.assert(
       fc.property(network, protocol, (id, name) => {
         expect(decodeHeader(encodeHeader({ network: id, protocol: name }))).toEqual({ network: id, protocol: name })
       }),
@@ -41,7 +41,7 @@ describe('the header of a stream', () => {
       changed[at % changed.length] = byte
       return changed
     })
-    fc.assert(
+    await fc.assert(
       fc.property(fc.oneof(fc.uint8Array({ maxLength: 300 }), altered), (input) => {
         try {
           expect(hex(encodeHeader(decodeHeader(input)))).toBe(hex(input))

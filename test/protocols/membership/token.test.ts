@@ -1,6 +1,6 @@
 /** Tokens as people paste them, and as hostile text. */
 import { multiaddr } from '@multiformats/multiaddr'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import { decodePass, encodePass } from '../../../protocols/membership/pass.ts'
@@ -26,10 +26,10 @@ describe('a token', () => {
     expect(encodeToken(decodeToken(pasted))).toBe(text)
   })
 
-  it('is refused with any one letter changed, left out or put in', () => {
+  it('is refused with any one letter changed, left out or put in', async () => {
     const at = fc.nat(text.length - 1)
     const letter = fc.stringMatching(/^[a-z2-7]$/)
-    fc.assert(
+    await fc.assert(
       fc.property(at, letter, fc.nat(2), (at, letter, kind) => {
         const [before, after] = [text.slice(0, at), text.slice(at + 1)]
         const altered = [before + letter + after, before + after, before + letter + text.slice(at)][kind] ?? ''
@@ -40,9 +40,9 @@ describe('a token', () => {
     )
   })
 
-  it('is refused as any other text, with a WireError', () => {
+  it('is refused as any other text, with a WireError', async () => {
     const hostile = fc.oneof(fc.string(), fc.stringMatching(/^un1[a-z2-7]{0,80}$/))
-    fc.assert(
+    await fc.assert(
       fc.property(hostile, (text) => {
         expect(() => decodeToken(text)).toThrow(WireError)
       }),
@@ -53,7 +53,7 @@ describe('a token', () => {
     )
   })
 
-  it('has a pass that is refused as any other bytes, with a WireError', () => {
+  it('has a pass that is refused as any other bytes, with a WireError', async () => {
     const issuer = makeKey()
     const { bytes } = encodePass({ network: token.network, expires: token.expires }, issuer)
     const changed = fc.tuple(fc.nat(bytes.length - 1), fc.integer({ min: 1, max: 255 })).map(([at, by]) => {
@@ -61,7 +61,7 @@ describe('a token', () => {
       other[at] = (other[at] ?? 0) ^ by
       return other
     })
-    fc.assert(
+    await fc.assert(
       fc.property(fc.oneof(changed, fc.uint8Array({ maxLength: 300 })), (pass) => {
         expect(() => decodePass(pass)).toThrow(WireError)
       }),

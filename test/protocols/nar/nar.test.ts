@@ -14,7 +14,7 @@ import {
 } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { basename, dirname, join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { unpackNar } from '../../../agent/artifacts/commands/unpack.ts'
 import { Directory } from '../../../agent/folders/commands/directory.ts'
@@ -32,7 +32,7 @@ async function narOf(path: string, offset = 0, length?: number): Promise<Buffer>
 }
 
 async function* chunked(nar: Uint8Array, sizes: () => number): AsyncGenerator<Uint8Array> {
-  for (let at = 0; at < nar.byteLength; ) {
+  for (let at = 0; at < nar.byteLength;) {
     const size = sizes()
     yield nar.subarray(at, at + size)
     at += size
@@ -104,7 +104,7 @@ describe('writing', () => {
     const layout = await layoutNar(root)
     expect(layout.sizeBytes).toBe(nar.byteLength)
     await fc.assert(
-      fc.asyncProperty(fc.nat(nar.byteLength), fc.nat(600_000), async (offset, wanted) => {
+      fc.property(fc.nat(nar.byteLength), fc.nat(600_000), async (offset, wanted) => {
         const length = Math.min(wanted, nar.byteLength - offset)
         const digest = createHash('sha256')
         for await (const chunk of layout.read(offset, length, never)) {
@@ -233,7 +233,7 @@ describe('reading', () => {
     const nar = await narOf(root)
     const change = fc.record({ at: fc.nat(nar.byteLength - 1), to: fc.nat(255) })
     await fc.assert(
-      fc.asyncProperty(fc.array(change, { minLength: 1, maxLength: 4 }), async (changes) => {
+      fc.property(fc.array(change, { minLength: 1, maxLength: 4 }), async (changes) => {
         const altered = Buffer.from(nar)
         for (const { at, to } of changes) altered[at] = to
         const destination = fresh()

@@ -1,6 +1,6 @@
 /** Bodies of tag records and which of several counts, against vectors made by another implementation. */
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { decodeCbor, encodeCbor } from '../../../protocols/cbor.ts'
 import { WireError } from '../../../protocols/error.ts'
@@ -33,9 +33,9 @@ describe('bodies', () => {
     expect(() => decodeCbor(hex(bytes), ociTagBody)).toThrow(expect.objectContaining({ code: 'malformed' }))
   })
 
-  it('throws a WireError for altered bytes, or reads what fits all bounds', () => {
+  it('throws a WireError for altered bytes, or reads what fits all bounds', async () => {
     const bytes = hex(vectors.bodies[1]?.bytes ?? '')
-    fc.assert(
+    await fc.assert(
       fc.property(fc.nat(bytes.byteLength - 1), fc.integer({ min: 1, max: 255 }), (at, flip) => {
         const altered = Uint8Array.from(bytes, (byte, nth) => (nth === at ? byte ^ flip : byte))
         try {
@@ -97,9 +97,9 @@ describe('moves of a tag', () => {
     expect(first).toBe(counts === null ? undefined : all[counts])
   })
 
-  it('are in one order, whoever compares them', () => {
+  it('are in one order, whoever compares them', async () => {
     const move = fc.record({ moved: fc.nat(3), publisher: fc.uint8Array({ minLength: 2, maxLength: 2 }) })
-    fc.assert(
+    await fc.assert(
       fc.property(fc.array(move, { minLength: 1, maxLength: 6 }), (all) => {
         const first = (list: typeof all) => list.toSorted((a, b) => compareMoves(b, a))[0]
         expect(first(all.toReversed())).toEqual(first(all))

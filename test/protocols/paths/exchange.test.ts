@@ -1,6 +1,6 @@
 /** What is known of store paths: against vectors made by another implementation, and against whatever bytes there are. */
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import { Frames } from '../../../protocols/frame.ts'
@@ -62,14 +62,14 @@ it.each(vectors.refusedAnswers)('an answer is refused: $why', ({ bytes: encoded 
   expect(() => decodePathsAnswer(bytes(encoded))).toThrow(refused)
 })
 
-it('any bytes are a request, an answer, or refused', () => {
+it('any bytes are a request, an answer, or refused', async () => {
   const known = [...vectors.requests, ...vectors.answers]
   const altered = fc.tuple(fc.constantFrom(...known), fc.nat(), fc.nat(255)).map(([one, at, byte]) => {
     const changed = bytes(one.bytes)
     changed[at % changed.length] = byte
     return changed
   })
-  fc.assert(
+  await fc.assert(
     fc.property(fc.oneof(fc.uint8Array({ maxLength: 300 }), altered), (input) => {
       for (const decode of [decodePathsRequest, decodePathsAnswer]) {
         try {

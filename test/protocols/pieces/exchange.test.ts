@@ -1,5 +1,5 @@
 /** The messages of the pieces protocol: vectors, and that no bytes from outside do anything but parse or be refused. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { WireError } from '../../../protocols/error.ts'
@@ -44,7 +44,7 @@ describe('requests', () => {
     expect(() => decodeRequest(Buffer.from(payload, 'hex'))).toThrow(WireError)
   })
 
-  test('any request survives the way there', () => {
+  test('any request survives the way there', async () => {
     const request = fc.oneof(
       fc.record({ op: fc.constant('have'), digests: fc.array(digestBytes, { minLength: 1, maxLength: 64 }) }),
       fc.record({ op: fc.constant('hashes'), digest: digestBytes, from: fc.nat(2 ** 20), count: fc.nat(HASHES_MAX) }),
@@ -55,7 +55,7 @@ describe('requests', () => {
         count: fc.integer({ min: 1, max: GET_PIECES_MAX }),
       }),
     ) as fc.Arbitrary<PieceRequest>
-    fc.assert(
+    await fc.assert(
       fc.property(request, fc.option(digestBytes, { nil: undefined }), (one, network) => {
         const encoded = encodeRequest(network ? { ...one, network } : one)
         const decoded = decodeRequest(encoded) as PieceRequest
@@ -72,8 +72,8 @@ describe('requests', () => {
     ).toMatchObject({ op: 'get' })
   })
 
-  test('random bytes parse or are refused', () => {
-    fc.assert(
+  test('random bytes parse or are refused', async () => {
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 300 }), (bytes) => {
         try {
           decodeRequest(bytes)
@@ -115,7 +115,7 @@ describe('a requester', () => {
       ),
     )
     await fc.assert(
-      fc.asyncProperty(fc.array(piece, { maxLength: 3 }), async (payloads) => {
+      fc.property(fc.array(piece, { maxLength: 3 }), async (payloads) => {
         const [ours, theirs] = duplexPair()
         for (const payload of payloads) theirs.send(encodeFrame(payload))
         await theirs.close()
@@ -331,7 +331,7 @@ describe('an answerer', () => {
 
   test('any bytes end it with a WireError or in peace', async () => {
     await fc.assert(
-      fc.asyncProperty(
+      fc.property(
         fc.array(fc.uint8Array({ maxLength: 100 }), { maxLength: 4 }),
         fc.boolean(),
         async (chunks, framed) => {

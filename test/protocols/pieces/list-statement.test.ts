@@ -1,6 +1,6 @@
 /** Signed piece lists: vectors, and that nothing passes that was not signed as it stands. */
 import { createPrivateKey, createPublicKey, sign } from 'node:crypto'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import { isAbout, LIST_STATEMENT_BYTES_MAX, readList, signList } from '../../../protocols/pieces/list-statement.ts'
@@ -47,16 +47,16 @@ describe('a signed piece list', () => {
     expect(isAbout(one, { ...one, root: one.digest })).toBe(false)
   })
 
-  test('with any byte changed, or any bytes in its place, is refused', () => {
+  test('with any byte changed, or any bytes in its place, is refused', async () => {
     const good = bytes(vectors.lists[0]?.bytes ?? '')
-    fc.assert(
+    await fc.assert(
       fc.property(fc.nat(good.byteLength - 1), fc.integer({ min: 1, max: 255 }), (at, change) => {
         const spoilt = Buffer.from(good)
         spoilt[at] = (spoilt[at] ?? 0) ^ change
         expect(() => readList(spoilt)).toThrow(WireError)
       }),
     )
-    fc.assert(
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: LIST_STATEMENT_BYTES_MAX + 8 }), (any) => {
         expect(() => readList(any)).toThrow(WireError)
       }),

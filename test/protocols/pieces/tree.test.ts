@@ -1,6 +1,6 @@
 /** The piece tree: vectors, and the same root as the plain definition with all its padding. */
 import { createHash } from 'node:crypto'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
 import {
   HASH_BYTES,
@@ -53,20 +53,20 @@ describe('the piece tree', () => {
     expect(pieceCount(sizeBytes)).toBe(pieces)
   })
 
-  test('has the root of the definition, whatever the number of pieces', () => {
-    fc.assert(
+  test('has the root of the definition, whatever the number of pieces', async () => {
+    await fc.assert(
       fc.property(fc.array(fc.uint8Array({ minLength: 32, maxLength: 32 }), { maxLength: 70 }), (hashes) => {
         expect(hex(merkleRoot(Buffer.concat(hashes)))).toBe(hex(plainRoot(hashes)))
       }),
     )
   })
 
-  test('is the same however the bytes are cut on the way', () => {
+  test('is the same however the bytes are cut on the way', async () => {
     const bytes = pattern(3 * PIECE_BYTES + 17)
     const whole = new PieceHasher()
     whole.update(bytes)
     const expected = whole.finish()
-    fc.assert(
+    await fc.assert(
       fc.property(fc.array(fc.integer({ min: 0, max: 400_000 }), { maxLength: 12 }), (lengths) => {
         const hasher = new PieceHasher()
         let at = 0
@@ -92,8 +92,8 @@ describe('the piece tree', () => {
     expect(isPiece(bytes.subarray(PIECE_BYTES), hashes, 2)).toBe(false)
   })
 
-  test('lengths of ranges add up to the blob', () => {
-    fc.assert(
+  test('lengths of ranges add up to the blob', async () => {
+    await fc.assert(
       fc.property(fc.nat(20 * PIECE_BYTES), fc.integer({ min: 1, max: 16 }), (sizeBytes, count) => {
         let total = 0
         for (let from = 0; from < pieceCount(sizeBytes); from += count) {

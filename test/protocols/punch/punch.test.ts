@@ -1,6 +1,6 @@
 /** The words by which holes are made: against vectors and whatever bytes there are; and plans of both ends that fit. */
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import {
@@ -53,7 +53,7 @@ describe('words', () => {
     expect(decodePunchStep(bytes('a1656572726f72657469726564'))).toBe('failed')
   })
 
-  it('are of any bytes words, or refused', () => {
+  it('are of any bytes words, or refused', async () => {
     const altered = fc
       .tuple(fc.constantFrom(...vectors.offers, ...vectors.steps), fc.nat(), fc.nat(255))
       .map(([one, at, byte]) => {
@@ -61,7 +61,7 @@ describe('words', () => {
         changed[at % changed.length] = byte
         return changed
       })
-    fc.assert(
+    await fc.assert(
       fc.property(fc.oneof(fc.uint8Array({ maxLength: 300 }), altered), (input) => {
         for (const decode of [decodePunchOffer, decodePunchStep]) {
           try {

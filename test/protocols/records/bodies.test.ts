@@ -1,6 +1,6 @@
 /** Bodies of records that the protocol itself speaks of, presence and member, against vectors made by another implementation. */
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { z } from 'zod'
 import { decodeCbor } from '../../../protocols/cbor.ts'
@@ -60,7 +60,7 @@ describe('a member record', () => {
     expect(memberIn(byRoot, by)).toBeUndefined()
   })
 
-  it('meets any body with no member, never with a crash', () => {
+  it('meets any body with no member, never with a crash', async () => {
     const key = makeKey()
     const by = { network: new Uint8Array(32), now: NOW, revocations: new Revocations(new Uint8Array(32)) }
     const anything = fc.oneof(
@@ -68,7 +68,7 @@ describe('a member record', () => {
       fc.record({ v: fc.nat(3), chain: fc.uint8Array({ maxLength: 200 }) }),
       fc.constantFrom(null, 0, 'x', [], {}),
     )
-    fc.assert(
+    await fc.assert(
       fc.property(anything, (body) => {
         const times = { seq: 1, issued: NOW, expires: NOW + HOUR }
         const record = encodeRecord({ network: by.network, kind: MEMBER_KIND, name: MEMBER_NAME, ...times, body }, key)
@@ -89,8 +89,8 @@ describe('a presence', () => {
     expect(relaysIn(read.data).map((key) => Buffer.from(key).toString('hex'))).toEqual(relays)
   })
 
-  it('has at most four relays that are keys, whatever stands there', () => {
-    fc.assert(
+  it('has at most four relays that are keys, whatever stands there', async () => {
+    await fc.assert(
       fc.property(fc.anything(), (relays) => {
         const read = relaysIn({ relays })
         expect(read.length).toBeLessThanOrEqual(4)
@@ -99,8 +99,8 @@ describe('a presence', () => {
     )
   })
 
-  it('has at most eight addresses that are short texts, whatever stands there', () => {
-    fc.assert(
+  it('has at most eight addresses that are short texts, whatever stands there', async () => {
+    await fc.assert(
       fc.property(fc.anything(), (addresses) => {
         const read = addressesIn({ addresses })
         expect(read.length).toBeLessThanOrEqual(8)

@@ -1,6 +1,6 @@
 /** The Nix key that a member announces, against the vectors and hostile bodies. */
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { z } from 'zod'
 import { decodeCbor } from '../../../protocols/cbor.ts'
@@ -15,7 +15,7 @@ it.each(vectors.cacheKeys)('is read as the vectors say: $what', ({ body, expect:
   expect(cacheKeyIn(decodeCbor(fromHex(body), z.unknown())) ?? null).toBe(expected)
 })
 
-it('is missing from any other body', () => {
+it('is missing from any other body', async () => {
   const body = fc.oneof(fc.anything(), fc.record({ v: fc.constant(1), signer: fc.string({ minLength: 257 }) }))
-  fc.assert(fc.property(body, (one) => cacheKeyIn(one) === undefined))
+  await fc.assert(fc.property(body, (one) => cacheKeyIn(one) === undefined))
 })

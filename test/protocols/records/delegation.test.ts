@@ -1,6 +1,6 @@
 /** Delegations in records, against vectors made by another implementation. */
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { z } from 'zod'
 import { decodeCbor } from '../../../protocols/cbor.ts'
@@ -19,7 +19,7 @@ describe('a delegation in a record', () => {
     expect(found === undefined ? null : hexOf(found.id)).toBe(expected)
   })
 
-  it('is none in any other body, and never a crash', () => {
+  it('is none in any other body, and never a crash', async () => {
     const network = new TestNetwork()
     const good = network.delegate(makeKey().publicKey)
     expect(delegationIn({ v: 1, delegation: good.bytes }, network.id)?.may).toEqual(['issue', 'revoke'])
@@ -31,7 +31,7 @@ describe('a delegation in a record', () => {
         return one
       })
     const delegation = fc.oneof(fc.uint8Array({ maxLength: 2_000 }), changed, fc.anything())
-    fc.assert(
+    await fc.assert(
       fc.property(fc.oneof(fc.record({ v: fc.constantFrom(1, 2), delegation }), fc.anything()), (body) => {
         expect(delegationIn(body, network.id)).toBeUndefined()
       }),

@@ -1,7 +1,7 @@
 /** The comparison protocol: messages against vectors, and a peer that does not keep to the rules on either side. */
 import { createHash } from 'node:crypto'
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { Positions } from '../../../agent/catalog/positions.ts'
 import { encodeCbor } from '../../../protocols/cbor.ts'
@@ -126,7 +126,7 @@ describe('answering', () => {
 
   it('meets any bytes with an error, never with a crash', async () => {
     await fc.assert(
-      fc.asyncProperty(fc.uint8Array({ maxLength: 100 }), async (bytes) => {
+      fc.property(fc.uint8Array({ maxLength: 100 }), async (bytes) => {
         const { frames, answering } = connected(holdings())
         await frames.write(bytes, signal)
         await frames.close()
@@ -194,9 +194,9 @@ describe('asking', () => {
     })
   })
 
-  it('offers in pages that fit a frame', () => {
+  it('offers in pages that fit a frame', async () => {
     const sizes = fc.array(fc.integer({ min: 100, max: RECORD_BYTES_MAX }), { maxLength: 60 })
-    fc.assert(
+    await fc.assert(
       fc.property(sizes, (list) => {
         const records = list.map((size) => new Uint8Array(size))
         const pages = [...offerPages(records)]

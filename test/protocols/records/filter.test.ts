@@ -1,6 +1,6 @@
 /** Filters of store paths, against vectors made by another implementation, and against any bytes there are. */
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { z } from 'zod'
 import { decodeCbor, encodeCbor } from '../../../protocols/cbor.ts'
@@ -61,8 +61,8 @@ describe('a part', () => {
     expect(() => readPart(bodyOf(body))).toThrow(expect.objectContaining({ code: 'malformed' }))
   })
 
-  it('has whatever keys it was made of, and is made anew of what was read', () => {
-    fc.assert(
+  it('has whatever keys it was made of, and is made anew of what was read', async () => {
+    await fc.assert(
       fc.property(fc.array(key, { maxLength: 700 }), fc.constantFrom(1, 2, 64), (keys, parts) => {
         const own = keys.filter((one) => partOfKey(one, parts) === 0)
         const body = encodePart(0, parts, own)
@@ -87,9 +87,9 @@ describe('a part', () => {
     expect(yes / asked).toBeLessThan(2 / 4_096)
   })
 
-  it('that was altered is another set or refused, and answers in any case', () => {
+  it('that was altered is another set or refused, and answers in any case', async () => {
     const good = vectors.parts.at(-2) as Part
-    fc.assert(
+    await fc.assert(
       fc.property(fc.nat(), fc.nat(255), fc.boolean(), key, (at, byte, isCounts, asked) => {
         const body = bodyOf(good.body) as PartBody
         const bytes = isCounts ? body.counts : body.rests
@@ -99,11 +99,11 @@ describe('a part', () => {
     )
   })
 
-  it('is never made of anything else', () => {
+  it('is never made of anything else', async () => {
     const bytes = fc.uint8Array({ maxLength: 12 })
     const small = fc.nat(6)
     const like = fc.record({ v: small, part: small, parts: small, paths: small, counts: bytes, rests: bytes })
-    fc.assert(
+    await fc.assert(
       fc.property(fc.oneof(fc.anything(), like), key, (body, asked) =>
         expectReadOrRefused(() => readPart(body).has(asked)),
       ),
@@ -132,9 +132,9 @@ describe('changes', () => {
     expect(encodeCbor(most).byteLength).toBeLessThan(RECORD_BYTES_MAX - 1_024)
   })
 
-  it('are never made of anything else', () => {
+  it('are never made of anything else', async () => {
     const like = fc.record({ v: fc.nat(2), signer: fc.string(), added: fc.uint8Array(), gone: fc.uint8Array() })
-    fc.assert(fc.property(fc.oneof(fc.anything(), like), (body) => expectReadOrRefused(() => readChanges(body))))
+    await fc.assert(fc.property(fc.oneof(fc.anything(), like), (body) => expectReadOrRefused(() => readChanges(body))))
   })
 })
 

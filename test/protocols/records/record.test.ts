@@ -1,7 +1,7 @@
 /** Signed records, against vectors made by another implementation, and against altered and hostile bytes. */
 import { createPrivateKey, sign } from 'node:crypto'
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { WireError } from '../../../protocols/error.ts'
@@ -76,9 +76,9 @@ describe('signed records', () => {
     expect(() => decodeRecord(bytes)).toThrow(expect.objectContaining({ code: 'too-large' }))
   })
 
-  it('refuses every other reading of the same bytes: any one bit turned', () => {
+  it('refuses every other reading of the same bytes: any one bit turned', async () => {
     const { bytes } = encodeRecord(fields, signer)
-    fc.assert(
+    await fc.assert(
       fc.property(fc.nat(bytes.byteLength * 8 - 1), (bit) => {
         const altered = Uint8Array.from(bytes)
         altered[bit >> 3] = (altered[bit >> 3] ?? 0) ^ (1 << (bit & 7))
@@ -88,8 +88,8 @@ describe('signed records', () => {
     )
   })
 
-  it('refuses arbitrary bytes with a WireError', () => {
-    fc.assert(
+  it('refuses arbitrary bytes with a WireError', async () => {
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 300 }), (bytes) => {
         expect(() => decodeRecord(bytes)).toThrow(WireError)
       }),

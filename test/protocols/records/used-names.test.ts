@@ -1,6 +1,6 @@
 /** The names that an issuer lists, against the vectors and hostile bodies. */
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { z } from 'zod'
 import { decodeCbor } from '../../../protocols/cbor.ts'
@@ -26,7 +26,7 @@ it('fit into a record, however long they are', () => {
   expect(usedNamesIn({ v: 1, names: [...names, names[0]] })).toEqual([])
 })
 
-it('are none in any other body', () => {
+it('are none in any other body', async () => {
   const body = fc.oneof(fc.anything(), fc.record({ v: fc.constant(1), names: fc.anything() }))
-  fc.assert(fc.property(body, (one) => usedNamesIn(one).length === 0))
+  await fc.assert(fc.property(body, (one) => usedNamesIn(one).length === 0))
 })

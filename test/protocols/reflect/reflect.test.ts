@@ -1,6 +1,6 @@
 /** Reflection: the words on the stream and the two datagrams, against vectors and against whatever bytes there are. */
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import {
@@ -72,8 +72,8 @@ describe('the words for a key', () => {
     expect(decodeReflectAnswer(bytes('a1656572726f72657469726564'))).toBe('off')
   })
 
-  it('are of any bytes words, or refused', () => {
-    fc.assert(
+  it('are of any bytes words, or refused', async () => {
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 300 }), (input) => {
         for (const decode of [decodeReflectRequest, decodeReflectAnswer, decodeReflectSeen]) {
           try {
@@ -101,12 +101,12 @@ describe('a question and its answer', () => {
     expect(isOurs ? answerQuestion(key, bytes(input), FROM) : undefined).toBeUndefined()
   })
 
-  it('belong together: an answer to another question, of another key or of altered bytes is none', () => {
+  it('belong together: an answer to another question, of another key or of altered bytes is none', async () => {
     const answer = answerQuestion(key, question, FROM) ?? new Uint8Array()
     const other = encodeQuestion(key, Buffer.alloc(12, 6))
     expect(readReflection(key, other, answer)).toBeUndefined()
     expect(readReflection({ ...key, key: new Uint8Array(32) }, question, answer)).toBeUndefined()
-    fc.assert(
+    await fc.assert(
       fc.property(fc.nat(REFLECT_DATAGRAM_BYTES - 1), fc.integer({ min: 1, max: 255 }), (at, change) => {
         const altered = Uint8Array.from(answer)
         altered[at] = (altered[at] ?? 0) ^ change
@@ -118,9 +118,9 @@ describe('a question and its answer', () => {
     )
   })
 
-  it('carry any address and port, and are never read out of noise', () => {
+  it('carry any address and port, and are never read out of noise', async () => {
     const address = fc.oneof(fc.ipV4(), fc.ipV6())
-    fc.assert(
+    await fc.assert(
       fc.property(address, fc.integer({ min: 1, max: 65_535 }), (from, port) => {
         const answer = answerQuestion(key, question, { address: from, port })
         const place = answer && readReflection(key, question, answer)
@@ -128,7 +128,7 @@ describe('a question and its answer', () => {
         expect(normal(place?.address ?? '')).toBe(normal(from.replace(/^::ffff:(?=\d+\.)/i, '')))
       }),
     )
-    fc.assert(
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 80 }), (noise) => {
         expect(readReflection(key, question, noise)).toBeUndefined()
         expect(answerQuestion(key, noise, FROM)).toBeUndefined()

@@ -1,5 +1,5 @@
 /** The request targets of restic between members. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { parseTarget } from '../../../protocols/restic/restic.ts'
 import vectors from '../../../protocols/restic/vectors.json' with { type: 'json' }
@@ -9,9 +9,9 @@ it('follows the vectors', () => {
   expect(vectors.refused.filter(parseTarget)).toEqual([])
 })
 
-it('accepts nothing that could lead out of a directory', () => {
+it('accepts nothing that could lead out of a directory', async () => {
   const part = fc.oneof(fc.constantFrom('laptop', 'data', 'config', '', '.', '..', 'a\n', 'a'.repeat(64)), fc.string())
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(part, { maxLength: 4 }), (parts) => {
       for (const value of Object.values(parseTarget(`/${parts.join('/')}`) ?? {})) expect(value).toMatch(/^[a-z0-9-]+$/)
     }),

@@ -1,6 +1,6 @@
 /** Offers of services: against vectors made by hand, and against whatever bytes there are. */
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { z } from 'zod'
 import { decodeCbor, encodeCbor } from '../../../protocols/cbor.ts'
@@ -51,7 +51,7 @@ describe('an offer', () => {
     expect(instanceCid((read as ServiceBody).offer).toString()).not.toBe(cid)
   })
 
-  it('has the same address in every state, and another one for every other offer', () => {
+  it('has the same address in every state, and another one for every other offer', async () => {
     const arbitrary = fc.record({
       node: fc.uint8Array({ minLength: 32, maxLength: 32 }),
       service: fc.stringMatching(/^[a-z0-9]([a-z0-9-]{0,20}[a-z0-9])?$/),
@@ -61,7 +61,7 @@ describe('an offer', () => {
       labels: fc.dictionary(fc.constantFrom('a', 'zone', 'tier.x'), fc.constantFrom('x', 'Y-1', 'z_2')),
       since: fc.maxSafeNat(),
     })
-    fc.assert(
+    await fc.assert(
       fc.property(arbitrary, arbitrary, (one, other) => {
         const body = makeServiceBody(one, 'healthy')
         const again = decodeCbor(encodeCbor(body), z.unknown())
@@ -75,8 +75,8 @@ describe('an offer', () => {
     )
   })
 
-  it('is of any body one or none', () => {
-    fc.assert(
+  it('is of any body one or none', async () => {
+    await fc.assert(
       fc.property(fc.anything({ withNullPrototype: false }), fc.string(), (body, name) => {
         const read = serviceIn({ name, publisher, body })
         expect(read === undefined || read.offer.service === name).toBe(true)

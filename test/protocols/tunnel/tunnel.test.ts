@@ -1,6 +1,6 @@
 /** How a tunnel is asked for and answered: against vectors made by hand, and against whatever bytes there are. */
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { WireError } from '../../../protocols/error.ts'
@@ -54,9 +54,9 @@ describe('an answer', () => {
     expect(hexOf(encodeTunnelAnswer(answer))).toBe(bytes)
   })
 
-  it('of a later version is a failure, and a reason of any length fits the frame', () => {
+  it('of a later version is a failure, and a reason of any length fits the frame', async () => {
     expect(decodeTunnelAnswer(encodeCbor({ error: 'moved', to: 'pear' }))).toEqual({ error: 'failed', why: '' })
-    fc.assert(
+    await fc.assert(
       fc.property(
         fc.constantFrom(...TUNNEL_ERRORS),
         fc.string({ unit: 'grapheme', maxLength: 5_000 }),
@@ -70,7 +70,7 @@ describe('an answer', () => {
   })
 })
 
-it('is of any bytes one, or malformed', () => {
+it('is of any bytes one, or malformed', async () => {
   const altered = fc
     .tuple(fc.constantFrom(...vectors.requests, ...vectors.answers), fc.nat(), fc.nat(255))
     .map(([one, at, byte]) => {
@@ -78,7 +78,7 @@ it('is of any bytes one, or malformed', () => {
       changed[at % changed.length] = byte
       return changed
     })
-  fc.assert(
+  await fc.assert(
     fc.property(fc.oneof(fc.uint8Array({ maxLength: 600 }), altered), (input) => {
       for (const decode of [decodeTunnelRequest, decodeTunnelAnswer]) {
         try {

@@ -1,6 +1,6 @@
 /** Who fetches from upstream: against vectors made by hand, and against whatever bytes there are. */
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import { Frames } from '../../../protocols/frame.ts'
@@ -36,13 +36,13 @@ describe('a request', () => {
     expect(() => decodeUpstreamRequest(bytes(encoded))).toThrow(expect.objectContaining({ code: 'malformed' }))
   })
 
-  it('is of any bytes one, unknown or refused', () => {
+  it('is of any bytes one, unknown or refused', async () => {
     const altered = fc.tuple(fc.constantFrom(...vectors.requests), fc.nat(), fc.nat(255)).map(([one, at, byte]) => {
       const changed = bytes(one.bytes)
       changed[at % changed.length] = byte
       return changed
     })
-    fc.assert(
+    await fc.assert(
       fc.property(fc.oneof(fc.uint8Array({ maxLength: 300 }), altered), (input) => {
         for (const decode of [decodeUpstreamRequest, decodeUpstreamAnswer]) {
           try {

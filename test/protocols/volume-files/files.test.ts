@@ -1,5 +1,5 @@
 /** The messages for reading a snapshot's files. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import {
@@ -45,9 +45,9 @@ it('fits any page in a frame', () => {
   }
 })
 
-it('rejects damaged messages with a WireError, and never yields a path that leads out', () => {
+it('rejects damaged messages with a WireError, and never yields a path that leads out', async () => {
   const damage = fc.array(fc.tuple(fc.nat(), fc.oneof(fc.nat(255), fc.constantFrom(0, 46, 47))), { maxLength: 3 })
-  fc.assert(
+  await fc.assert(
     fc.property(fc.constantFrom(...vectors.requests, ...vectors.replies), damage, (vector, changes) => {
       const bytes = bytesOf(vector.bytes)
       for (const [at, value] of changes) bytes[at % bytes.length] = value

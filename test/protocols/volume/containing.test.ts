@@ -1,5 +1,5 @@
 /** `containing` is a faster `contains`, also where records disagree or claim a cycle. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { History } from '../../../protocols/volume/history.ts'
 import { emptyEntry } from '../../../protocols/volume/volume.ts'
@@ -13,8 +13,8 @@ const writer = fc.record({
   from: fc.option(snapshot, { nil: undefined }),
 })
 
-it('agrees with contains', () => {
-  fc.assert(
+it('agrees with contains', async () => {
+  await fc.assert(
     fc.property(fc.array(writer, { maxLength: 12 }), snapshot, snapshot, (writers, a, b) => {
       const history = new History([{ ...emptyEntry({ sizeBytes: 1, copies: 1 }), writers }])
       expect(history.containing(b)(a)).toBe(history.contains(a, b))

@@ -149,7 +149,7 @@ export function runSchedule(
   for (const node of nodes) node.side = 0
   for (const node of alive) snapshot(node)
   const published = () => nodes.reduce((sum, node) => sum + node.records.reduce((all, { seq }) => all + seq, 0), 0)
-  for (let before = -1; before !== published(); ) {
+  for (let before = -1; before !== published();) {
     before = published()
     for (const a of alive) for (const b of alive) meet(a, b, true)
   }

@@ -1,6 +1,6 @@
 /** The `volume` record, the requests, and the rules for ordering snapshots. */
 import { readFileSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it, vi } from 'vitest'
 import { z } from 'zod'
 import { decodeCbor, encodeCbor, VALUES_MAX } from '../../../protocols/cbor.ts'
@@ -88,11 +88,11 @@ describe('the wire', () => {
     expect(entryIn(decodeCbor(encodeCbor(body), z.unknown(), VALUES_MAX - 32))).toBeDefined()
   })
 
-  it('refuses damaged messages with a WireError, and nothing else', () => {
+  it('refuses damaged messages with a WireError, and nothing else', async () => {
     const damaged = fc
       .tuple(fc.constantFrom(...vectors.requests, ...vectors.replies), fc.nat(), fc.nat(255))
       .map(([{ hex }, where, byte]) => fromHex(hex).with(where % (hex.length / 2), byte))
-    fc.assert(
+    await fc.assert(
       fc.property(damaged, fc.constantFrom(decodeVolumeRequest, decodeVolumeReply), (bytes, decode) => {
         try {
           decode(bytes)

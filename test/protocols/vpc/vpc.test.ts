@@ -1,5 +1,5 @@
 /** VPC records, ranges and port requests, against the vectors. bench/soak-apps.ts feeds the same parsers hostile input. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { fromHex, hexOf } from '../../../protocols/hex.ts'
@@ -44,8 +44,8 @@ describe('a range', () => {
     expect(rangeFault(text)).toContain(fault)
   })
 
-  it('contains the address that it was written with, and reads back', () => {
-    fc.assert(
+  it('contains the address that it was written with, and reads back', async () => {
+    await fc.assert(
       fc.property(fc.integer({ min: 0, max: 2 ** 32 - 1 }), fc.integer({ min: 0, max: 32 }), (first, prefix) => {
         const range = rangeIn(`${addressText(first)}/${prefix}`) ?? expect.unreachable()
         expect(overlaps(range, { first, prefix: 32 })).toBe(true)

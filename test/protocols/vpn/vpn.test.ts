@@ -1,5 +1,5 @@
 /** The VPN's addresses, probes, records, requests and verbs, against the vectors. bench/soak-apps.ts feeds the same parsers hostile input. */
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { z } from 'zod'
 import { decodeCbor, encodeCbor } from '../../../protocols/cbor.ts'
@@ -29,9 +29,9 @@ describe('an address', () => {
     expect(vpcAddressOf(fromHex(network), vpc, fromHex(node), number)).toBe(address)
   })
 
-  it('lies in the IPv4 range, away from the broadcast address', () => {
+  it('lies in the IPv4 range, away from the broadcast address', async () => {
     const isInside = (address: string) => contains(IPV4_RANGE, `${address}/32`) && !address.startsWith('255.')
-    fc.assert(fc.property(fc.uint8Array({ minLength: 32, maxLength: 32 }), (key) => isInside(ipv4Of(key))))
+    await fc.assert(fc.property(fc.uint8Array({ minLength: 32, maxLength: 32 }), (key) => isInside(ipv4Of(key))))
   })
 })
 
