@@ -4,6 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, expect, test } from 'vitest'
 import { sourceOf } from '../../../agent/artifacts/commands/source.ts'
+import { draftOf } from '../../../agent/run/commands/flags.ts'
 import { followLinks } from '../../../agent/store-links.ts'
 import { soon } from '../../waiting.ts'
 
@@ -52,6 +53,7 @@ test('a build’s link cannot come back into the store by one of the user’s li
     await expect(source(`${built('site')}/${name}`)).rejects.toThrow('leads out of its Nix store')
   const env = { NIX_STORE_DIR: at('store') }
   expect(() => followLinks(built('env'), { env })).toThrow('leads out of its Nix store')
+  expect(() => draftOf({ envPath: [built('env')] }, [], false)).toThrow('leads out of its Nix store')
   for (const path of [at('profile'), built('alias')]) expect(followLinks(path, { env })).toBe(built('system'))
 })
 

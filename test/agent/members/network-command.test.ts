@@ -65,6 +65,12 @@ describe('agent network', () => {
     ])
   })
 
+  it.each(['names', 'labels'])('warns of a delegate whose --%s are not limited', async (open) => {
+    const limit = open === 'names' ? ['--labels', 'role=ci'] : ['--names', 'ci-*']
+    const { out } = await ask(['network', 'delegate', 'home', 'pear', ...limit])
+    expect(out.match(/Limit that with --\w+/g)).toEqual([`Limit that with --${open}`])
+  })
+
   it('delegates what was said, and no more', async () => {
     const asked: unknown[] = []
     const delegate: FakeMembership['delegate'] = (network, request) => {

@@ -3,7 +3,7 @@ import { mkdirSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { describe, expect, it } from 'vitest'
 import { OPEN_NETWORK_ID, publicationKey } from '../../../agent/content/publication-key.ts'
-import { publishStorePath } from '../../../agent/nix/publish.ts'
+import { publishPaths, publishStorePath } from '../../../agent/nix/publish.ts'
 import { CacheKey, isSignedBy } from '../../../agent/nix/signing.ts'
 import { NarSource } from '../../../agent/nix/store/nar-source.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
@@ -25,6 +25,12 @@ const key = CacheKey.ephemeral('here')
 const onStore = (nix: FakeNix) => ({ store: nix.store, key, blobs: new MemoryBlobs() })
 
 describe('publishing a store path', () => {
+  it('names a store directory that peers would not accept', async () => {
+    const path = `/home/me/.local/store/${'0'.repeat(32)}-x`
+    const made = publishPaths(path, [], { pin: 'artifact:x', signal }, { key, blobs: new MemoryBlobs() })
+    await expect(made).rejects.toThrow('a Nix store in /home/me/.local/store')
+  })
+
   it('makes the manifest of its closure, and signs what was built here or is not signed', async () => {
     using nix = new FakeNix()
     const elsewhere = `cache-1:${Buffer.alloc(64).toString('base64')}`

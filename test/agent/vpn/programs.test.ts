@@ -1,8 +1,9 @@
 /** What the helper makes of failures of `ip`. */
-import { mkdtempDisposableSync, writeFileSync } from 'node:fs'
+import { mkdtempDisposableSync, readFileSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { expect, onTestFinished, test, vi } from 'vitest'
+import { ContainerLinks, containerDevice } from '../../../agent/vpn/net/container-links.ts'
 import { deleteLink, listed } from '../../../agent/vpn/net/programs.ts'
 import { needs } from '../../needs.ts'
 
@@ -24,4 +25,20 @@ test.each([
   onTestFinished(() => void vi.unstubAllEnvs())
   await expect(listed('link', 'show')).rejects.toThrow(message)
   await expect(deleteLink('any')).rejects.toThrow(message)
+})
+
+test('a link that cannot be deleted keeps the firewall, and does not keep the other links', async () => {
+  using directory = mkdtempDisposableSync(join(tmpdir(), 'undernet-ip-'))
+  const [stuck, other] = ['fd00::1', 'fd00::2'].map(containerDevice)
+  const [links, calls] = [JSON.stringify([{ ifname: stuck }, { ifname: other }]), join(directory.path, 'calls')]
+  const scripts = {
+    ip: `case "$*" in -json*) echo '${links}';; *${stuck}) exit 1;; *) echo "$*" >> ${calls};; esac`,
+    nft: `echo nft >> ${calls}`,
+  }
+  for (const [name, script] of Object.entries(scripts))
+    writeFileSync(join(directory.path, name), `#!/bin/sh\n${script}\n`, { mode: 0o755 })
+  vi.stubEnv('PATH', directory.path)
+  onTestFinished(() => void vi.unstubAllEnvs())
+  await expect(new ContainerLinks().keep([])).rejects.toThrow('ip failed')
+  expect(new Set(readFileSync(calls, 'utf8').trim().split('\n'))).toEqual(new Set([`link del ${other}`]))
 })
