@@ -4,6 +4,7 @@ import type { Socket } from 'node:net'
 import type { FastifyInstance, FastifyReply } from 'fastify'
 import type { WebSocket } from 'ws'
 import { AgentError } from '../error.ts'
+import { hasBody } from '../has-body.ts'
 import { CHANNEL_OPTIONS } from './channel.ts'
 
 const { ServerResponse } = process.getBuiltinModule('node:http')
@@ -16,7 +17,7 @@ const heads = new WeakMap<IncomingMessage, Buffer>()
 
 /** For Node's `shouldUpgradeCallback`. Other upgrades, such as curl's to HTTP/2, are ignored. */
 export function asksForWebSocket({ method, headers }: IncomingMessage): boolean {
-  return method === 'GET' && headers.upgrade?.toLowerCase() === 'websocket'
+  return method === 'GET' && headers.upgrade?.toLowerCase() === 'websocket' && !hasBody({ headers })
 }
 
 export function routeUpgrades(app: FastifyInstance): void {

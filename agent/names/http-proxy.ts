@@ -11,6 +11,7 @@ import type { Duplex } from 'node:stream'
 import { onAbort, withTimeout } from '../abort.ts'
 import { gatherIn, limitWrites } from '../chunks.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { hasBody } from '../has-body.ts'
 import { headBytesOf, holdHead } from '../http/parsed-heads.ts'
 import { hasWaitingRequests, serializeRequests } from '../http/pipelining.ts'
 import { takeTurn } from '../http/user-turns.ts'
@@ -256,11 +257,10 @@ async function upgrade(
 
 /**
  * Other requests are forwarded without their Upgrade header. After a switch to HTTP/2 or TLS, the client would still be talking to its proxy, and would
- * send requests for all services there. And Node does not parse the body of a request that it hands over.
+ * send requests for all services there.
  */
 function isUpgradable({ headers }: IncomingMessage): boolean {
-  const hasBody = headers['transfer-encoding'] !== undefined || Number(headers['content-length'] ?? 0) > 0
-  return !hasBody && !/(^|,)\s*(h2|http\/|tls\/)/i.test(headers.upgrade ?? '')
+  return !hasBody({ headers }) && !/(^|,)\s*(h2|http\/|tls\/)/i.test(headers.upgrade ?? '')
 }
 
 function upgradeOf({ headers }: IncomingMessage): Fields {

@@ -1,5 +1,6 @@
 /** WebSocket routes, through the client and a real socket. */
 import { once } from 'node:events'
+import { connect } from 'node:net'
 import { describe, expect, it, vi } from 'vitest'
 import { WebSocket } from 'ws'
 import { z } from 'zod'
@@ -118,3 +119,19 @@ describe('a WebSocket route', () => {
     expect(await collect(talk)).toEqual([{ word: 'a' }, { word: 'b' }])
   })
 })
+
+it.each(['Content-Length: 5', 'Transfer-Encoding: chunked'])(
+  'a handshake with %s is refused, and not left hanging',
+  async (framing) => {
+    await using agent = await serve()
+    const key = `Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: ${Buffer.alloc(16).toString('base64')}`
+    const socket = connect(agent.socket)
+    socket.write(
+      `GET /v1/echo HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n${key}\r\n${framing}\r\n\r\n`,
+    )
+    const [answer] = await once(socket, 'data', { signal: AbortSignal.timeout(SOON_MS_MAX) }).finally(() =>
+      socket.destroy(),
+    )
+    expect(String(answer)).toMatch(/^HTTP\/1.1 400 /)
+  },
+)
