@@ -1,6 +1,6 @@
 /** Follows the links in a path that may lead into a Nix build. Whoever wrote the derivation chose its links, and must not choose among the user's files. */
 import { lstatSync, type Stats } from 'node:fs'
-import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
+import { basename, dirname, isAbsolute, join, relative, resolve } from 'node:path'
 import { AgentError } from './error.ts'
 import { LINKS_MAX, linkTarget, refuseReplacedBytes } from './exact-path.ts'
 
@@ -12,7 +12,7 @@ export function isStorePath(path: string, env = process.env): boolean {
 }
 
 /**
- * Where a path leads. With `keepStorePath`, a store path that is a link is not followed. Undefined if nothing can be seen there, as for a pipe.
+ * Where a path leads. With `keepStorePath`, a store path that is a link is not followed. Undefined if nothing is there, as for a pipe.
  *
  * @throws {AgentError} `not-allowed` if a build's link leads out of its store, even to come back; `usage`; file system errors pass through
  */
@@ -26,7 +26,7 @@ export function followLinks(path: string, { keepStorePath = false, env = process
   for (let name = names.shift(); name !== undefined; name = names.shift()) {
     const next = join(at, name)
     const isLast = names.length === 0
-    if (built && !isBelow(next, built.store) && (isLast || !isBelow(`${built.store}/`, next)))
+    if (built && !isInBuild(next, built.store) && (isLast || !isBelow(`${built.store}/`, next)))
       throw leadsOut(path, built.link)
     const stats = built ? lstatSync(next) : entryAt(next)
     if (stats === undefined) return undefined
@@ -41,16 +41,16 @@ export function followLinks(path: string, { keepStorePath = false, env = process
     names.unshift(...namesIn(target))
     if (isAbsolute(target)) at = '/'
   }
-  if (built && !isBelow(at, built.store)) throw leadsOut(path, built.link)
+  if (built && !isInBuild(at, built.store)) throw leadsOut(path, built.link)
   return at
 }
 
-/** Undefined where the kernel would stop too, unless the path came from a descriptor. */
+/** Undefined if it does not exist. A directory that cannot be searched is an error: the kernel would still follow a relative path below it. */
 function entryAt(path: string): Stats | undefined {
   try {
     return lstatSync(path)
   } catch (error) {
-    if (['ENOENT', 'ENOTDIR', 'EACCES'].includes((error as NodeJS.ErrnoException).code ?? '')) return undefined
+    if (['ENOENT', 'ENOTDIR'].includes((error as NodeJS.ErrnoException).code ?? '')) return undefined
     throw error
   }
 }
@@ -64,6 +64,11 @@ function storeAbove(path: string, env: NodeJS.ProcessEnv): string | undefined {
 
 function namesIn(path: string): string[] {
   return path.split('/').filter((name) => name !== '' && name !== '.')
+}
+
+/** The store also has `.links`, with the files of all builds. */
+function isInBuild(path: string, store: string): boolean {
+  return isBelow(path, store) && STORE_NAME.test(relative(store, path))
 }
 
 function isBelow(path: string, directory: string): boolean {

@@ -6,6 +6,7 @@ import { afterAll, expect, test } from 'vitest'
 import { sourceOf } from '../../../agent/artifacts/commands/source.ts'
 import { draftOf } from '../../../agent/run/commands/flags.ts'
 import { followLinks } from '../../../agent/store-links.ts'
+import { needs } from '../../needs.ts'
 import { soon } from '../../waiting.ts'
 
 const top = realpathSync(mkdtempSync(join(tmpdir(), 'undernet-source-')))
@@ -14,7 +15,8 @@ const at = (path: string) => join(top, path)
 const built = (name: string) => at(`store/${'0'.repeat(32)}-${name}`)
 const source = (path: string) => sourceOf(path, 'name', soon(), { NIX_STORE_DIR: at('store') })
 
-for (const directory of [`${built('tool')}/doc`, at('private')]) mkdirSync(directory, { recursive: true })
+for (const directory of [`${built('tool')}/doc`, at('private'), at('store/.links')])
+  mkdirSync(directory, { recursive: true })
 writeFileSync(at('private/key'), 'secret')
 
 test.each([
@@ -48,8 +50,9 @@ test('a build’s link cannot come back into the store by one of the user’s li
   symlinkSync(built('system'), at('profile'))
   for (const link of [`${built('site')}/html`, built('env')]) symlinkSync(at('profile'), link)
   symlinkSync(built('system'), built('alias'))
-  for (const [name, target] of Object.entries({ top: '/', up: '..' })) symlinkSync(target, `${built('site')}/${name}`)
-  for (const name of ['html', 'top', 'up'])
+  for (const [name, target] of Object.entries({ top: '/', up: '..', all: '../.links' }))
+    symlinkSync(target, `${built('site')}/${name}`)
+  for (const name of ['html', 'top', 'up', 'all'])
     await expect(source(`${built('site')}/${name}`)).rejects.toThrow('leads out of its Nix store')
   const env = { NIX_STORE_DIR: at('store') }
   expect(() => followLinks(built('env'), { env })).toThrow('leads out of its Nix store')
@@ -62,6 +65,16 @@ test('the same holds for a build that `agent get` has written', async () => {
   mkdirSync(at('copy/nix/store'), { recursive: true })
   symlinkSync(at('private/key'), copy)
   await expect(source(copy)).rejects.toThrow('leads out of its Nix store')
+})
+
+test('a path is refused if its links cannot be checked', needs('root'), () => {
+  mkdirSync(at('closed'), { mode: 0o700 })
+  process.seteuid?.(65_534)
+  try {
+    expect(() => followLinks(at('closed/result'))).toThrow('EACCES')
+  } finally {
+    process.seteuid?.(0)
+  }
 })
 
 test('a loop of links is an error', async () => {
