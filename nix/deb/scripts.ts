@@ -30,12 +30,14 @@ export type Control = {
 
 export function controlFile({ version, architecture, installedKiB, maintainer, libraries }: Control): string {
   // sysusers creates the user and passwd removes it. Without xz, NARs are decompressed one at a time.
-  const depends = [...libraries, 'passwd', 'systemd | systemd-standalone-sysusers | systemd-sysusers', 'xz-utils']
+  const depends = ['passwd', 'systemd | systemd-standalone-sysusers | systemd-sysusers', 'xz-utils']
+  // The libraries come first, or `dpkg -i` could replace a working program with one that cannot start.
   return `Package: undernet
 Version: ${version}
 Architecture: ${architecture}
 Maintainer: ${maintainer}
 Installed-Size: ${installedKiB}
+Pre-Depends: ${libraries.join(', ')}
 Depends: ${depends.join(', ')}
 Recommends: btrfs-progs
 Suggests: fuse3, nftables, nix-bin, podman, systemd-resolved, wireguard-tools

@@ -72,9 +72,9 @@ describe('the Debian package', needs('root', 'systemd', 'deb tools'), () => {
   })
 
   it('says what it needs, as its native code does', () => {
-    const depends = shown('-f', file, 'Depends')
+    const depends = shown('-f', file, 'Pre-Depends')
     expect(depends).toMatch(
-      /libatomic1 \(>= 4\.8\), libc6 \(>= 2\.\d+\), libgcc-s1 \(>= [\d.]+\), libstdc\+\+6 \(>= [\d.]+\), /,
+      /libatomic1 \(>= 4\.8\), libc6 \(>= 2\.\d+\), libgcc-s1 \(>= [\d.]+\), libstdc\+\+6 \(>= [\d.]+\)$/m,
     )
     expect(shown('-f', file, 'Version').trim()).toBe(VERSION)
     expect(readFileSync(at('unpacked', 'DEBIAN', 'conffiles'), 'utf8')).toBe('/etc/undernet/agent.toml\n')
