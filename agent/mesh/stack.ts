@@ -413,7 +413,7 @@ function filterAnnouncements({ rpc }: KadParts): void {
   }
 }
 
-/** The library lists every provider of a key, and fails the request if it cannot look up one of them. It omits those without addresses. */
+/** The library lists every provider of a key, and fails the request if a lookup fails for any reason but an unknown peer. It omits those without addresses. */
 function limitProviders({ providers, contentRouting, rpc }: KadParts): void {
   const all = providers.getProviders.bind(providers)
   providers.getProviders = async (...query) => (await all(...query)).slice(0, PROVIDERS_LISTED_MAX)
