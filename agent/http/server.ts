@@ -178,7 +178,8 @@ function dispatchByVersion(server: Server, http2: Http2Handler): ReadonlySet<Soc
       socket.off('close', over)
     }
     const look = () => {
-      const more = socket.read() as Buffer | null
+      // Without a size, Node returns only the first chunk, and the others would overtake it.
+      const more = socket.read(socket.readableLength || undefined) as Buffer | null
       if (more === null) return
       bytes = Buffer.concat([bytes, more])
       const start = bytes.toString('latin1', 0, HTTP2_PREFACE.length)

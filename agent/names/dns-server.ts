@@ -161,7 +161,8 @@ export class DnsServer implements AsyncDisposable {
   async #answerTcp(socket: Socket): Promise<void> {
     const unread = new UnreadBytes()
     try {
-      for await (const chunk of socket as AsyncIterable<Buffer>) {
+      // A client that has finished asking may still be reading.
+      for await (const chunk of socket.iterator({ destroyOnReturn: false }) as AsyncIterable<Buffer>) {
         unread.append(chunk)
         for (let message = takeMessage(unread); message !== undefined; message = takeMessage(unread)) {
           const reply = await this.#answer(message, false)
@@ -169,7 +170,7 @@ export class DnsServer implements AsyncDisposable {
           // A client that does not read blocks only itself: the idle timeout covers writes too.
           if (!socket.write(withLength(reply))) await drained(socket)
           // Stop at the first invalid message: a web page could smuggle a query in the body of an HTTP request.
-          if (!isWellFormed(message)) return void socket.end()
+          if (!isWellFormed(message)) return socket.destroySoon()
           // One chunk can hold thousands of queries.
           await takeTurn(socket)
           if (socket.destroyed) return
