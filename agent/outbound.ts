@@ -9,6 +9,7 @@ import { randomUUID } from 'node:crypto'
 import type { Agent, IncomingHttpHeaders, IncomingMessage } from 'node:http'
 import { type Socket, SocketAddress } from 'node:net'
 import { onAbort } from './abort.ts'
+import { mergeIn } from './chunks.ts'
 import { isMetadata } from './cloud-metadata.ts'
 import { decompressed } from './compression.ts'
 import { reasonOf } from './error.ts'
@@ -324,6 +325,7 @@ function limitOverhead(socket: Socket): void {
 function countBody(message: IncomingMessage): void {
   const meter = meters.get(message.socket) as Meter
   meters.set(message, meter)
+  mergeIn(message)
   const push = message.push.bind(message)
   message.push = (chunk: Buffer | null) => {
     meter.bodyBytes += chunk?.byteLength ?? 0

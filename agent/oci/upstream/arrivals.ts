@@ -22,6 +22,7 @@ import { Frames } from '../../../protocols/frame.ts'
 import { fromHex, hexOf } from '../../../protocols/hex.ts'
 import type { BlobUse } from '../../../protocols/pieces/exchange.ts'
 import { onAbort, untilAborted } from '../../abort.ts'
+import { mergeTail } from '../../chunks.ts'
 import type { BlobHolder, BlobSource, BlobStore, FetchOptions } from '../../content/content.ts'
 import { leavingOnFailure, type MinimumRate, type Watch } from '../../content/fetch/minimum-rate.ts'
 import { useOf } from '../../content/fetch/piece-sessions.ts'
@@ -580,6 +581,7 @@ class Arrival {
   wrote(chunk: Uint8Array, bytes: number, recentBytesMax: number): void {
     this.#writtenBytes = bytes
     this.#recent.push(chunk)
+    mergeTail(this.#recent)
     this.#recentBytes += chunk.byteLength
     while (this.#recentBytes > recentBytesMax) this.#recentBytes -= this.#recent.shift()?.byteLength ?? 0
     for (const [wake, wanted] of this.#waiting) if (bytes >= wanted) wake()
