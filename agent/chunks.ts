@@ -8,8 +8,6 @@ import type { Readable, Writable } from 'node:stream'
 const SMALL_BYTES = 4 * 1024
 /** Lists this short are left alone, so data that is only passing through is not copied. */
 export const LOOSE_CHUNKS_MAX = 8
-/** Parsing this many chunks takes about a millisecond. */
-const CHUNKS_PER_TURN = 256
 /** An entry in a write queue takes about 200 bytes. */
 const QUEUED_WRITES_MAX = 64
 const NOTHING = new Uint8Array(0)
@@ -63,34 +61,6 @@ export function limitWrites<Sink extends Writable>(writable: Sink): Sink {
     return hasRoom && queued < QUEUED_WRITES_MAX
   }
   return writable
-}
-
-/**
- * Makes a stream that Node's HTTP parser fills pass on the small chunks of one read as a single chunk, even while it flows. After a read with many
- * of them, the parser's input waits for `turn`, which must not reject.
- */
-export function gatherIn(readable: Readable, turn: () => Promise<void>): void {
-  mergeIn(readable)
-  const push = readable.push.bind(readable)
-  const gathered: Uint8Array[] = []
-  let gatheredBytes = 0
-  let count = 0
-  const flush = () => {
-    gatheredBytes = 0
-    count = 0
-    if (gathered.length > 0) push(unpinned(Buffer.concat(gathered.splice(0))))
-  }
-  const afterRead = () => (count < CHUNKS_PER_TURN ? flush() : void turn().then(flush))
-  readable.push = (chunk: Uint8Array | null) => {
-    if (chunk === null) flush()
-    if (chunk === null || (gathered.length === 0 && chunk.byteLength >= SMALL_BYTES)) return push(chunk)
-    if (gathered.push(chunk) === 1) process.nextTick(afterRead)
-    gatheredBytes += chunk.byteLength
-    // Chunks that live until the turn would be freed only by a full garbage collection.
-    if (++count % CHUNKS_PER_TURN === 0) gathered.push(Buffer.concat(gathered.splice(-CHUNKS_PER_TURN)))
-    // After `false`, Node stops reading until the chunks have been pushed.
-    return count < CHUNKS_PER_TURN && readable.readableLength + gatheredBytes < readable.readableHighWaterMark
-  }
 }
 
 /** The chunk itself, or a copy if it uses less than half of the memory that it keeps alive. */

@@ -9,7 +9,7 @@ import type { ClientRequest, IncomingMessage, OutgoingMessage, Server, ServerRes
 import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 import { onAbort, withTimeout } from '../abort.ts'
-import { gatherIn, limitWrites } from '../chunks.ts'
+import { limitWrites, mergeIn } from '../chunks.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { hasBody } from '../has-body.ts'
 import { headBytesOf, holdHead } from '../http/parsed-heads.ts'
@@ -167,7 +167,7 @@ async function forward(
     // Only this interim response is passed on. Python takes any other for the final one, and that for its next request's, which may go to another network.
     forwarded.once('continue', () => incoming.httpVersion === '1.1' && !answer.headersSent && answer.writeContinue())
     forwarded.once('finish', () => passHalfClose(socket, tunnel, gone))
-    gatherIn(incoming, () => takeTurn(socket))
+    mergeIn(incoming)
     pipeWithTrailers(incoming, forwarded)
     // An application may answer before the upload ends. The client sends the rest anyway, before it reads the response or sends its next request.
     answer.once('finish', () => incoming.unpipe().resume())
@@ -283,10 +283,9 @@ function requestOn(tunnel: Tunnel, incoming: IncomingMessage, place: Place, hop:
     headers: { ...endToEnd(incoming), ...hop, host: hostOf(place), via: VIA },
     maxHeaderSize: HEADER_BYTES_MAX,
   })
-  const { socket } = incoming
   countMessages(incoming, forwarded)
   // The service chooses the size of its chunks, and each would cost a write.
-  return forwarded.once('response', (reply) => gatherIn(reply, () => takeTurn(socket)))
+  return forwarded.once('response', mergeIn)
 }
 
 function countMessages(incoming: IncomingMessage, forwarded: ClientRequest): void {
