@@ -231,3 +231,17 @@ it('stops reading a response whose content encoding expands too much', async () 
   using server = await rawServer((socket) => socket.end(bomb))
   await expect((await send(server.url, { signal })).whole(Number.POSITIVE_INFINITY)).rejects.toThrow('expands too much')
 })
+
+it('merges the bytes that a server drips while nobody reads', async () => {
+  const [length, dripped] = [500, Promise.withResolvers<void>()]
+  const drip = async (socket: Socket) => {
+    socket.setNoDelay().write(`HTTP/1.1 200 OK\r\ncontent-length: ${length}\r\n\r\n`)
+    for (let nth = 0; nth < length; nth++) socket.write(await nextTurn('x'))
+  }
+  using server = await rawServer((socket) => dripped.resolve(drip(socket)))
+  const response = await send(server.url, { signal })
+  await dripped.promise
+  const chunks = await Array.fromAsync(response.body())
+  expect(Buffer.concat(chunks).byteLength).toBe(length)
+  expect(chunks.length).toBeLessThan(50)
+})
