@@ -108,11 +108,9 @@ function act({ root, delegates, nodes, people, isValid }: ReturnType<typeof make
   }
   if (action === 'invite') {
     const name = issuer.nameFor(net, key, wished)
-    receive(
-      issuer.issue(net, { subject: key, name, labels }),
-      ...(name === wished ? [`name:${name}`] : []),
-      ...pairs(labels),
-    )
+    // If the wished name is used up, the issuer makes another. Only one that it merely kept is not its own choice.
+    const isChosen = name === wished || !chains.some(({ statement }) => statement.name === name)
+    receive(issuer.issue(net, { subject: key, name, labels }), ...(isChosen ? [`name:${name}`] : []), ...pairs(labels))
   } else if (action === 'label' && shown) {
     const member = { key, name: shown.statement.name, chain: shown }
     receive(issuer.relabel(net, member, { ...(pick < 4 && { role: null, zone: null }), ...labels }), ...pairs(labels))
@@ -191,6 +189,16 @@ it.each<[string, Step[]]>([
     ],
   ],
   ['a second token does not rename', [step('invite', ROOT), step('invite', 1, {}, 2), step('invite', ROOT, {}, 4)]],
+  [
+    'a member that goes out with a delegate does not get its former name back',
+    [
+      step('invite', 1, {}, 1),
+      step('invite', 2),
+      step('rename', ROOT),
+      step('backdate', 1),
+      step('invite', ROOT, {}, 1),
+    ],
+  ],
 ])('%s', (_, sequence) => play(sequence))
 
 it('holds after any sequence', async () => {
