@@ -36,6 +36,8 @@ const QUIET_MS_MAX = 20_000
  * the event loop busy.
  */
 const OVERHEAD = { bytes: 384 * 1024, share: 1 / 8, lookMs: 50 }
+/** Each piece of a body counts as this much overhead, so a long one must arrive in pieces of 256 bytes on average. */
+const PIECE_OVERHEAD_BYTES = 32
 /** A server that ignores Range repeats the start of the body. If that is compressed better than this, it costs us far more than the server. */
 const REPEATED_RATIO_MAX = 64
 /** The same for a content encoding over a file that is compressed already, whose own decoder may be slow. */
@@ -73,7 +75,7 @@ const meters = new WeakMap<Socket | IncomingMessage, Meter>()
 const tlsPools = new Map<string, Agent>()
 /** By configured server, for its own host and those that it names. */
 const lookupQueues = new Map<string, LookupQueue>()
-type Meter = { earlierBytes: number; bodyBytes: number }
+type Meter = { earlierBytes: number; bodyBytes: number; pieces: number }
 /** Longest idle first. */
 const idle = new Set<Socket>()
 
@@ -311,11 +313,12 @@ function limitIdle(socket: Socket): void {
 /** Call for each request. Watches a connection until it closes, also while it waits in the pool. */
 function limitOverhead(socket: Socket): void {
   const isWatched = meters.has(socket)
-  meters.set(socket, { earlierBytes: socket.bytesRead, bodyBytes: 0 })
+  meters.set(socket, { earlierBytes: socket.bytesRead, bodyBytes: 0, pieces: 0 })
   if (isWatched || socket.destroyed) return
   const looking = setInterval(() => {
-    const { earlierBytes, bodyBytes } = meters.get(socket) as Meter
-    if (socket.bytesRead - earlierBytes > bodyBytes * (1 + OVERHEAD.share) + OVERHEAD.bytes)
+    const { earlierBytes, bodyBytes, pieces } = meters.get(socket) as Meter
+    const costBytes = socket.bytesRead - earlierBytes + pieces * PIECE_OVERHEAD_BYTES
+    if (costBytes > bodyBytes * (1 + OVERHEAD.share) + OVERHEAD.bytes)
       socket.destroy(new Error('it sends too much TLS or HTTP overhead for its data'))
   }, OVERHEAD.lookMs).unref()
   socket.once('close', () => clearInterval(looking))
@@ -329,6 +332,7 @@ function countBody(message: IncomingMessage): void {
   const push = message.push.bind(message)
   message.push = (chunk: Buffer | null) => {
     meter.bodyBytes += chunk?.byteLength ?? 0
+    meter.pieces++
     return push(chunk)
   }
 }

@@ -245,3 +245,12 @@ it('merges the bytes that a server drips while nobody reads', async () => {
   expect(Buffer.concat(chunks).byteLength).toBe(length)
   expect(chunks.length).toBeLessThan(50)
 })
+
+it('closes a server that goes on dripping', async () => {
+  const drip = async (socket: Socket) => {
+    socket.setNoDelay().write('HTTP/1.1 200 OK\r\ncontent-length: 500000\r\n\r\n')
+    for (let nth = 0; nth < 500_000 && socket.writable; nth++) socket.write(await nextTurn('x'))
+  }
+  using server = await rawServer((socket) => void drip(socket))
+  await expect((await send(server.url, { signal })).whole(500_000)).rejects.toThrow('overhead')
+})
