@@ -3,7 +3,7 @@ import { clearTimeout, setTimeout } from 'node:timers'
 
 /** A signal that fires after `ms` milliseconds, or when one of the others does. */
 export function withTimeout(ms: number, ...signals: AbortSignal[]): AbortSignal {
-  // Node 24 never frees a signal made from AbortSignal.timeout() that is combined a second time, unless it has a listener.
+  // Node 24 leaked an AbortSignal.timeout() that was combined a second time. Node 26 does not, but this timer depends on neither.
   const late = new AbortController()
   setTimeout(() => late.abort(timeoutError()), ms).unref()
   return AbortSignal.any([...signals, late.signal])
