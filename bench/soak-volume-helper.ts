@@ -1,12 +1,12 @@
 /**
  * `npm run soak -- volume-helper`: `agent install --volumes` on a machine that boots a real systemd, every kind of work under the helper's sandbox,
  * a shutdown with a volume in use, an app and a user's own Podman on a volume, and uninstalling.
- * Needs what soak-install.ts needs, and btrfs-progs on a host with Debian 12, which lends it.
+ * Needs what soak-install.ts needs.
  */
 import assert from 'node:assert/strict'
-import { chmodSync, copyFileSync, globSync, mkdtempDisposableSync } from 'node:fs'
+import { chmodSync, mkdtempDisposableSync } from 'node:fs'
 import { tmpdir } from 'node:os'
-import { basename, join } from 'node:path'
+import { join } from 'node:path'
 import { copyProgram, runningProgram } from '../agent/install/program.ts'
 import { Root } from '../agent/install/root.ts'
 import { VOLUMES_MOUNT_UNIT, VOLUMES_SOCKET } from '../agent/systemd/volumes-unit.ts'
@@ -18,7 +18,6 @@ import { Machine } from '../test/machines/machine.ts'
 import { machineRoot } from '../test/machines/root.ts'
 
 const BROUGHT = ['/mnt/program/bin/node', '/mnt/program/dist/main.js']
-const LENT = globSync(['/usr/bin/btrfs', '/usr/sbin/mkfs.btrfs', '/usr/lib/*/liblzo2.so.2'])
 /** A container has no loop devices of its own. */
 const LOOPS = 'mknod /dev/loop-control c 10 237; for n in $(seq 0 63); do mknod /dev/loop$n b 7 $n; done'
 const [A, B] = ['a'.repeat(32), 'b'.repeat(32)]
@@ -34,9 +33,10 @@ async function soak(machine: Machine): Promise<void> {
   const shell = (script: string) => machine.does('bash', '-eo', 'pipefail', '-c', script)
   const ask = async (call: Call) => JSON.parse((await shell(curl(call))) || 'null')
 
+  await shell('mv /usr/sbin/mkfs.btrfs /root')
   const refusal = await machine.run(...BROUGHT, 'install', '--volumes')
   assert.match(refusal.stderr, /apt install btrfs-progs.*volume_room/s)
-  for (const path of LENT) await machine.does('cp', `/mnt/${basename(path)}`, path)
+  await shell('mv /root/mkfs.btrfs /usr/sbin')
   await shell(LOOPS)
   print(await machine.does(...BROUGHT, 'install', '--volumes', '/srv/volumes', '--no-dns'))
   assert.match(await machine.does('agent', 'install', '--volumes'), /Nothing to change/)
@@ -109,7 +109,6 @@ async function useFromContainers(machine: Machine): Promise<void> {
   using built = mkdtempDisposableSync(join(import.meta.dirname, '../node_modules/.undernet-'))
   await bundle(built.path)
   copyProgram(runningProgram(join(built.path, 'main.js')), new Root(shared.path), '/program')
-  for (const path of LENT) copyFileSync(path, join(shared.path, basename(path)))
   chmodSync(shared.path, 0o755)
   using hosts = makeHosts(1)
   const root = await machineRoot(print)

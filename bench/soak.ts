@@ -4,12 +4,12 @@
  * agents of two versions live in one network (soak-versions.ts), `-- machines` boots three machines with the package on them
  * (soak-machines.ts), and `-- install` two for `agent install` and its unit (soak-install.ts). `-- upstreams` has an agent mirror a hostile
  * cache and registry for an hour (soak-upstreams.ts), and `-- nix` runs the Nix tests with a newer Nix (soak-nix.ts).
- * `-- tests` runs the test files that are too long for CI. `-- sandboxes` runs the README's three sandboxes (soak-sandboxes.ts).
+ * `-- tests` runs the floods that CI leaves out. `-- sandboxes` runs the README's three sandboxes (soak-sandboxes.ts).
  * `-- typed` follows the README and --help on Debian 12 and 13 (soak-typed.ts), and `-- run` runs containers on machines that boot (soak-machines.ts).
  * `-- failover` pulls plugs and cuts links under an app (soak-failover.ts). `-- full` runs the tests of many agents and many kills at full size.
  * `-- vpn` tries the VPN behind every pair of routers, and `-- wireguard` does so with the kernel's WireGuard (soak-vpn.ts).
  * `-- dashboard` keeps the dashboard of a busy network open for an hour (soak-dashboard.ts).
- * `-- moves` moves databases with their volumes while they commit (soak-moves.ts).
+ * `-- moves` moves databases with their volumes while they commit (soak-moves.ts), and `-- stops` shuts their machines down (soak-stops.ts).
  * `-- volumes` kills and cuts off the machines of a volume under SQLite and PostgreSQL (soak-volumes.ts).
  * `-- limits` checks --memory and --cpu on Debian's kernel (soak-limits.ts), and `-- nat` runs a compose file behind two NAT routers (soak-nat.ts).
  * `-- volume-helper` installs the root helper for volumes on a machine that boots (soak-volume-helper.ts), and `-- vpn-install` the one for the VPN
@@ -38,7 +38,7 @@ if (process.argv[2] === 'typed') await import('./soak-typed.ts')
 if (process.argv[2] === 'sandboxes') await import('./soak-sandboxes.ts')
 if (process.argv[2] === 'failover') await import('./soak-failover.ts')
 if (process.argv[2] === 'tests') {
-  const words = ['run', 'test:all', '--', '--mode', 'long', ...process.argv.slice(3)]
+  const words = ['run', 'test:all', '--', '--mode', 'floods', ...process.argv.slice(3)]
   process.exit(spawnSync('npm', words, { stdio: 'inherit' }).status ?? 1)
 }
 if (process.argv[2] === 'full') {
@@ -48,6 +48,7 @@ if (process.argv[2] === 'full') {
 }
 if (process.argv[2] === 'vpn' || process.argv[2] === 'wireguard') await import('./soak-vpn.ts')
 if (process.argv[2] === 'dashboard') await import('./soak-dashboard.ts')
+if (process.argv[2] === 'stops') await import('./soak-stops.ts')
 if (process.argv[2] === 'moves') await import('./soak-moves.ts')
 if (process.argv[2] === 'volumes') await import('./soak-volumes.ts')
 if (process.argv[2] === 'limits') await import('./soak-limits.ts')

@@ -13,6 +13,15 @@ let
   keys = builtins.fromJSON (builtins.readFile ./options.json);
   unit = builtins.fromJSON (builtins.readFile ./unit.json);
   run = builtins.fromJSON (builtins.readFile ./run.json);
+  drainUnit = unit: target: {
+    inherit (unit) unitConfig;
+    serviceConfig = lib.mapAttrs (
+      _: value: if builtins.isList value then map (builtins.replaceStrings [ "@agent@" ] [ agent ]) value else value
+    ) unit.serviceConfig;
+    wantedBy = [ target ];
+    # A switch to a new system would stop the apps.
+    restartIfChanged = false;
+  };
   volumes = builtins.fromJSON (builtins.readFile ./volumes.json);
   vpn = builtins.fromJSON (builtins.readFile ./vpn.json);
   inherit (lib) mkIf mkOption types;
@@ -408,6 +417,7 @@ in
     );
     # The uid is not known yet, so these apply to every user's service manager and check whose it is.
     systemd.services."user@" = mkIf cfg.run.enable {
+      before = [ "undernet-drain.service" ];
       serviceConfig = lib.mapAttrs (
         key: commands:
         map (
@@ -417,6 +427,17 @@ in
         ++ lib.optional (key == "ExecStartPre") "+-/bin/sh -c '[ $$USER != undernet-run ] || ${run.limitCgroups}'"
       ) run.manager;
     };
+    # Explained in agent/systemd/drain-units.ts.
+    systemd.services.undernet-drain = mkIf cfg.run.enable (drainUnit run.drain "multi-user.target");
+    systemd.services.undernet-sleep = mkIf cfg.run.enable (drainUnit run.sleep "sleep.target");
+    networking.networkmanager.dispatcherScripts = mkIf cfg.run.enable [
+      {
+        type = "pre-down";
+        source = pkgs.writeText "undernet-pre-down" (
+          builtins.replaceStrings [ "@agent@" "busctl" ] [ agent "/run/current-system/sw/bin/busctl" ] run.preDown
+        );
+      }
+    ];
     systemd.user = mkIf cfg.run.enable {
       sockets.undernet-podman = run.socket // {
         wantedBy = [ "sockets.target" ];

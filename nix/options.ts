@@ -9,6 +9,7 @@ import { netServiceUnit, netSocketUnit } from '../agent/install/vpn-units.ts'
 import { KEYS } from '../agent/keys.ts'
 import { VPN_DEVICE } from '../agent/loopback-names.ts'
 import { dnsFilterSettings } from '../agent/systemd/dns-filter-unit.ts'
+import * as drain from '../agent/systemd/drain-units.ts'
 import { lowPortsSettings } from '../agent/systemd/low-ports-unit.ts'
 import * as podman from '../agent/systemd/podman-units.ts'
 import { unitSections } from '../agent/systemd/unit.ts'
@@ -137,6 +138,9 @@ export function runJson(): string {
     manager: Object.fromEntries(['ExecStartPre', 'ExecStop'].map((key) => [key, managerCommands(key)])),
     limitCgroups: podman.LIMIT_CGROUPS,
     agent: unitOptions(podman.GATEWAY_ACCESS),
+    drain: unitOptions(drain.drainUnit(PROGRAM)),
+    sleep: unitOptions(drain.sleepUnit(PROGRAM)),
+    preDown: `${drain.preDownScript(PROGRAM).join('\n')}\n`,
   })
 }
 

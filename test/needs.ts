@@ -83,6 +83,11 @@ const NEEDS = {
   haproxy: programs('haproxy', 'haproxy'),
   iperf3: programs('iperf3', 'iperf3'),
   jq: programs('jq', 'jq'),
+  machines: {
+    isMet: () => isRoot && ['debootstrap', 'systemd-nspawn', 'mkfs.ext4', 'dpkg-deb', 'strip'].every(isInstalled),
+    packages: 'debootstrap systemd-container e2fsprogs binutils',
+    note: 'also requires root, and Debian’s packages to install a machine from',
+  },
   miniupnpd: programs('miniupnpd-nftables', 'miniupnpd'),
   nginx: programs('nginx-light', '/usr/sbin/nginx'),
   openssl: programs('openssl', 'openssl'),

@@ -6,7 +6,7 @@
  * 2. `crowd`: one file at a time, since each needs the whole machine.
  * 3. `cluster` (several real agents) and `lab` (network namespaces, real Nix): several files at a time.
  *
- * Everything runs unless `--mode` selects less: `standard` for `npm test` and CI, `long` for the rest (`npm run soak -- tests`), `quick` for `npm run test:quick`.
+ * Everything runs unless `--mode` selects less: `standard` for `npm test` and CI, `floods` for the rest (`npm run soak -- tests`), `quick` for `npm run test:quick`.
  */
 import { globSync, readFileSync } from 'node:fs'
 import { availableParallelism } from 'node:os'
@@ -24,37 +24,8 @@ const ALONE = globSync(UNIT).filter((path) =>
 )
 /** A comparison of response times, and a Nix build whose builder was killed when other tests built with Nix, too. */
 const CROWD = ['test/cluster/heavy-records.test.ts', 'test/lab/nix-package.test.ts']
-/** Files that take from 15 s to minutes each. With them, CI would need 55 minutes on two cores, and it has 25. */
-const LONG = [
-  // Crowds, floods and crashes.
-  'test/cluster/{many-agents,fleet,hostile,kill,content-kill,networks-kill,oci-kill,lifecycle,trouble,upkeep}.test.ts',
-  'test/lab/{mesh-thirty,small-world}.test.ts',
-  'test/protocols/volume/volume.test.ts',
-  'test/agent/catalog/full-store.test.ts',
-  // Large transfers, and waits for their timeouts.
-  'test/agent/content/{whole-blobs,swarm,gc,bulk,silence}.test.ts',
-  'test/cluster/{files,storage,bulk,restic}.test.ts',
-  'test/lab/{content-failures,nix-agents,nix-liars,nix-upstream,oci-mesh}.test.ts',
-  // Finding peers, and the ways between them.
-  'test/agent/catalog/replicator.test.ts',
-  'test/agent/mesh/{quic,dht-table,quick-channel,puncher}.test.ts',
-  'test/agent/routing/steady-socket.test.ts',
-  'test/cluster/{joining,meeting,discovery,certificates}.test.ts',
-  'test/lab/{punch,paths,mesh-netns,agents-netns,vpn,vpn-hostile-relay}.test.ts',
-  // Membership across many agents, and timing measurements.
-  'test/lab/revocation.test.ts',
-  'test/agent/membership/stalled.test.ts',
-  'test/cluster/{networks,guessed-hashes}.test.ts',
-  // Containers and volumes.
-  'test/cluster/{run,run-content,locked-container,compose,failover,vpc,volume-open}.test.ts',
-  'test/lab/{volumes,volume-apps,vpc-addresses}.test.ts',
-  // Whole days of use.
-  'test/cluster/{household,team-day,ways-in,folders,root-key,run-examples,services,pins}.test.ts',
-  'test/lab/{nix-store-share,nix-push}.test.ts',
-  // Every page and every command, and the Nix package.
-  'test/agent/cli/process.test.ts',
-  'test/lab/{dashboard,examples,nix-package}.test.ts',
-]
+/** Floods and crowds that show no feature which another file does not. */
+const FLOODS = ['test/agent/catalog/full-store.test.ts', 'test/lab/{mesh-thirty,small-world}.test.ts']
 /** Unit tests with floods, crashes or other programs: a few files that take about half the time. */
 const HEAVY = [
   'test/agent/{catalog,identity}/durability.test.ts',
@@ -71,17 +42,17 @@ const HEAVY = [
 const HANGS_MS = 600_000
 /** One file per core, which keeps the cores four fifths busy. With more, the agents' own timeouts come nearer. */
 const maxWorkers = availableParallelism()
-const LEFT_OUT: Record<string, string[]> = { standard: LONG, quick: [...HEAVY, 'test/{cluster,lab}/**'] }
+const LEFT_OUT: Record<string, string[]> = { standard: FLOODS, quick: [...HEAVY, 'test/{cluster,lab}/**'] }
 
 export default defineConfig(({ mode }) => {
-  const long = new Set(globSync(LONG))
+  const floods = new Set(globSync(FLOODS))
   const files = (name: string, include: string[], exclude: string[] = []) => ({
     name,
     root: '.',
     testTimeout: HANGS_MS,
     hookTimeout: HANGS_MS,
     expect: { poll: { timeout: SOON_MS_MAX } },
-    include: mode === 'long' ? globSync(include).filter((path) => long.has(path)) : include,
+    include: mode === 'floods' ? globSync(include).filter((path) => floods.has(path)) : include,
     exclude: [...exclude, ...(LEFT_OUT[mode] ?? [])],
   })
   const unit = {

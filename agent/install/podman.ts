@@ -5,8 +5,9 @@
  * A compromised agent controls that user. Root therefore reads and writes nothing in its directories; it only deletes them, without following links.
  */
 import { existsSync } from 'node:fs'
-import { UNIT_FILE } from '../config/paths.ts'
+import { PACKAGE_LAUNCHER, UNIT_FILE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
+import { DRAIN_UNIT, drainUnit, PRE_DOWN_SCRIPT, preDownScript, SLEEP_UNIT, sleepUnit } from '../systemd/drain-units.ts'
 import {
   CONTAINERS_CONF,
   GATEWAY_ACCESS,
@@ -27,8 +28,8 @@ import {
 } from '../systemd/podman-units.ts'
 import { usedIds } from './account.ts'
 import type { Step, Wanted } from './change.ts'
-import { UNIT } from './layout.ts'
-import { type Command, RELOAD, type Run } from './machine.ts'
+import { LAUNCHER, UNIT } from './layout.ts'
+import { type Command, isPackaged, RELOAD, type Run } from './machine.ts'
 import type { Manifest } from './manifest.ts'
 import { ID_FILES, missingIds, missingPackages, packageAdvice } from './podman-needs.ts'
 import type { Root } from './root.ts'
@@ -40,6 +41,7 @@ export const GATEWAY_ACCESS_FILE = `${UNIT_FILE}.d/run.conf`
 /** `agent uninstall --run` leaves the user expired. */
 export const UNLOCK_USER: Command = ['usermod', '--expiredate=', RUN_USER]
 const TMPFILES_FILE = `/etc/tmpfiles.d/${RUN_USER}.conf`
+const UNITS = '/etc/systemd/system'
 const USER_UNITS = '/etc/systemd/user'
 const SOCKET = `${PODMAN_UNIT}.socket`
 const AS_USER = ['systemctl', '--user', '-M', `${RUN_USER}@`] as const
@@ -64,9 +66,14 @@ export async function checkPodman(root: Root, run: Run): Promise<void> {
 /** In installation order. The linger file, which lets systemd start Podman, comes last. */
 export function podmanFiles(root: Root): Wanted[] {
   const part = 'run'
-  const file = (path: string, lines: readonly string[]): Wanted => {
-    return { kind: 'file', part, path, text: lines.map((line) => `${line}\n`).join(''), mode: 0o644 }
+  const file = (path: string, lines: readonly string[], mode = 0o644): Wanted => {
+    return { kind: 'file', part, path, text: lines.map((line) => `${line}\n`).join(''), mode }
   }
+  const unit = (name: string, wantedBy: string, lines: readonly string[]): Wanted[] => [
+    file(`${UNITS}/${name}`, lines),
+    { kind: 'link', part, path: `${UNITS}/${wantedBy}.wants/${name}`, target: `${UNITS}/${name}` },
+  ]
+  const agent = isPackaged(root) ? PACKAGE_LAUNCHER : LAUNCHER
   return [
     file(SYSUSERS_FILE, RUN_SYSUSERS),
     file(TMPFILES_FILE, RUN_TMPFILES),
@@ -78,6 +85,9 @@ export function podmanFiles(root: Root): Wanted[] {
     { kind: 'link', part, path: `${USER_UNITS}/sockets.target.wants/${SOCKET}`, target: `${USER_UNITS}/${SOCKET}` },
     file(managerFile(root), MANAGER_SETTINGS),
     file(GATEWAY_ACCESS_FILE, GATEWAY_ACCESS),
+    ...unit(DRAIN_UNIT, 'multi-user.target', drainUnit(agent)),
+    ...unit(SLEEP_UNIT, 'sleep.target', sleepUnit(agent)),
+    ...(root.has('/etc/NetworkManager') ? [file(`/etc/${PRE_DOWN_SCRIPT}`, preDownScript(agent), 0o755)] : []),
     file(LINGER_FILE, []),
   ]
 }
@@ -103,13 +113,14 @@ export function podmanCommands(steps: readonly Step[], root: Root, state: Podman
     commands.length > 0 || steps.some(({ wanted, action }) => wanted.path === managerFile(root) && action === 'create')
   const needsDirectories = isChanged(TMPFILES_FILE) || !hasDirectories(root)
   if (needsDirectories) commands.push(['systemd-tmpfiles', '--create', TMPFILES_FILE])
-  if (isChanged('/etc/systemd/system/')) commands.push(RELOAD)
+  if (isChanged(`${UNITS}/`)) commands.push(RELOAD)
   if (state.isManagerActive && isStale) commands.push(['systemctl', 'stop', managerUnit(root)])
   if (state.isManagerActive ? isStale : state.mayStart) commands.push(['systemctl', 'start', managerUnit(root)])
   else if (state.isManagerActive && (!state.isListening || isChanged(USER_UNITS) || isChanged(PODMAN_CONFIG)))
     commands.push([...AS_USER, 'daemon-reload'], [...AS_USER, 'stop', SOCKET], [...AS_USER, 'start', SOCKET])
   // The agent's sandbox only includes directories that existed when it started.
   if (needsDirectories || isChanged(GATEWAY_ACCESS_FILE)) commands.push(['systemctl', 'try-restart', UNIT])
+  if (isChanged(`${UNITS}/${DRAIN_UNIT}`)) commands.push(['systemctl', 'start', DRAIN_UNIT])
   return commands
 }
 
@@ -121,10 +132,11 @@ export function podmanRemoval(
 ): { stop: Command[]; directories: string[] } | undefined {
   if (!manifest.entries.some(({ part, kind }) => part === 'run' && (kind === 'user' ? isPurge : kind === 'file')))
     return undefined
+  const drain = root.has(`${UNITS}/${DRAIN_UNIT}`) ? [DRAIN_UNIT] : []
   // The slice holds the manager and the unit that provides its runtime directory.
   const stop: Command[] =
     root.isMachine && accountOf(root, RUN_USER)
-      ? [['systemctl', 'stop', `user-${uidOf(root)}.slice`, managerUnit(root)]]
+      ? [['systemctl', 'stop', ...drain, `user-${uidOf(root)}.slice`, managerUnit(root)]]
       : []
   const paths = RUN_DIRECTORIES.map(({ path }) => path).filter((path) => isPurge || path !== RUN_HOME)
   return { stop, directories: paths.map((path) => root.at(path)) }
@@ -139,7 +151,7 @@ function hasDirectories(root: Root): boolean {
 }
 
 function managerFile(root: Root): string {
-  return `/etc/systemd/system/${managerUnit(root)}.d/undernet.conf`
+  return `${UNITS}/${managerUnit(root)}.d/undernet.conf`
 }
 
 function managerUnit(root: Root): string {

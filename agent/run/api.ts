@@ -49,12 +49,14 @@ const deployRequest = z
     project: appName.optional(),
     /** Apps that share its replicated volumes, and that the caller stops before it moves any of them. */
     movesWith: z.array(appName).max(INSTANCES_PER_NODE_MAX).optional(),
-    /** Lets a standby take over when a replica's machine falls silent. An update without it turns failover off. */
+    /** Lets a standby take over when a replica's machine falls silent. An update without it needs `yes`, and turns failover off. */
     failover: z.boolean().optional(),
     /** What to wait for at each replica; `healthy` by default. */
     until: z.enum(['started', 'healthy']).optional(),
     /** Moves an instance away from an offline node, or from its volumes, and lets an update leave out a volume. */
     force: z.boolean().optional(),
+    /** Lets an update drop settings of the app, such as variables, ports, limits and failover. So does `force`. */
+    yes: z.boolean().optional(),
     dryRun: z.boolean().optional(),
   })
   .refine(
@@ -106,8 +108,10 @@ const instanceView = z.object({
   restarts: z.int(),
   exitCode: z.int().nullable(),
   why: z.string().nullable(),
-  /** `standbys` are the machines that could take over now, and `from` is the one that this machine took over from. */
-  failover: z.object({ standbys: z.array(z.string()), from: z.string().nullable() }).nullable(),
+  /** `standbys` are the machines that could take over now, and `from` is the one that this machine took over from. With `isHandover`, that one had asked it to. */
+  failover: z
+    .object({ standbys: z.array(z.string()), from: z.string().nullable(), isHandover: z.boolean() })
+    .nullable(),
 })
 const instanceList = z.object({
   instances: z.array(instanceView),
@@ -124,6 +128,8 @@ const planStep = z.object({
 })
 const deployEvent = z.discriminatedUnion('type', [
   z.object({ type: z.literal('note'), text: z.string() }),
+  /** Comes before the error of a request that would succeed with `yes`. */
+  z.object({ type: z.literal('question'), text: z.string() }),
   z.object({ type: z.literal('plan'), name: z.string(), steps: z.array(planStep) }),
   z.object({ type: z.literal('step'), slot: z.int(), node: z.string(), text: z.string() }),
   /** `gapMs` is from asking the old instance to stop until the new one was healthy. */

@@ -13,23 +13,25 @@ import type { MemberView } from '../catalog/members.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { allowHint } from '../identity/missing-right.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
+import type { FacesInternet } from '../networks/exposure.ts'
 import { lapseOf } from '../networks/lapse.ts'
 import { memberNamed } from '../networks/member-named.ts'
 import type { Volumes } from '../volumes/volumes.ts'
 import type { DeployEvent, DeployRequest, PlanStep } from './api.ts'
+import type { DataPlaces } from './data-places.ts'
 import type { Directory, Placed } from './directory.ts'
 import { chooseGroup, expectMovable, formGroup, votersOf } from './failover/groups.ts'
-import { isImageVolume } from './host/image-volumes.ts'
+import { isImageVolume, isImageVolumeOf } from './host/image-volumes.ts'
 import { type Asking, type Hosts, mayHost } from './hosts.ts'
 import { type Candidate, place } from './placement.ts'
 import { expectNoConflict } from './replaced.ts'
+import { droppedBy, expectData } from './update-rules.ts'
 import { agreeing, expectAttachable, expectSurvivable, plainVolumesOf, replicatedOf } from './volume-rules.ts'
 
 /** Podman's service may have to start first, and the image's manifest be fetched. */
 const FIT_MS_MAX = 20_000
 /** In a larger network, this many members are asked, drawn at random. */
 const ASKED_MAX = 32
-const OFFLINE_NAMED_MAX = 5
 /** Putting a replica back includes starting it. */
 const UNDO_MS_MAX = 10 * 60_000
 /** After a move has failed, an agent may need this long to restart, or the other node to stop its container and release the volumes. */
@@ -41,6 +43,8 @@ export type Site = {
   directory: Directory
   hosts: Hosts
   volumes: Pick<Volumes, 'find' | 'names'>
+  dataPlaces: Pick<DataPlaces, 'find'>
+  facesInternet: FacesInternet
 }
 type Job = { site: Site; wanted: Deployment; emit: (event: DeployEvent) => void; signal: AbortSignal }
 export type Deployment = Omit<DeployRequest, 'app' | 'cid' | 'published' | 'from' | 'network'> & {
@@ -71,8 +75,6 @@ export async function deploy(job: Job): Promise<Placed[]> {
   const { site, wanted, emit } = job
   const steps = await (wanted.failover ? planFailover(job) : plan(job))
   emit({ type: 'plan', name: wanted.name, steps: steps.map(({ before, standbys, ...step }) => step) })
-  if (!wanted.failover && steps.some(({ before }) => before?.failover))
-    emit({ type: 'note', text: `this turns off the failover of ${wanted.name}; add --failover to keep it` })
   if (wanted.dryRun) return []
   const undo: (() => Promise<unknown>)[] = []
   const placed: Placed[] = []
@@ -108,7 +110,9 @@ async function plan(job: Job): Promise<Step[]> {
   const replicated = replicatedOf(site, app).map((one) => one.name)
   const plain = volumes.difference(new Set(replicated))
   const holders = directory.list().filter((one) => plainVolumesOf(one).some((volume) => plain.has(volume)))
-  const involved = [...reachable, ...holders, ...replicatedOf(site, app).flatMap(({ writer }) => writer ?? [])]
+  const places = placesOf(job, plain)
+  const writers = replicatedOf(site, app).flatMap(({ writer }) => writer ?? [])
+  const involved = [...reachable, ...holders, ...places, ...writers]
   const candidates = await candidatesOf(job, app, new Set(involved.map(({ peerId }) => peerId)))
   const isOnEach = wanted.everywhere === true || (nodes.length > 1 && wanted.replicas === undefined)
   if (!isOnEach && wanted.replicas === undefined) expectOwnCount(wanted, current.length)
@@ -122,6 +126,8 @@ async function plan(job: Job): Promise<Step[]> {
       spread: wanted.spread,
       existing: new Map(reachable.map(({ slot, peerId }) => [slot - (wanted.slot ?? 0), peerId])),
       holders: new Set(holders.map(({ peerId }) => peerId)),
+      formerHomes: new Set(places.flatMap(({ peerId, volume }) => (plain.has(volume) ? [] : peerId))),
+      exposed: new Set(candidates.map(({ peerId }) => peerId).filter(site.facesInternet)),
       replicated,
       isNamed: nodes.length > 0,
     },
@@ -148,7 +154,9 @@ async function plan(job: Job): Promise<Step[]> {
       },
     )
   expectAttachable(site, wanted, app, steps)
-  if (current.length === 0) noteOffline(job, app, candidates)
+  const chosen = steps.map(({ peerId }) => peerId)
+  if (nodes.length === 0 && !force) expectData(name, places, chosen, candidates)
+  checkSettings(job, app, current, candidates)
   const surplus = current.filter(({ slot }) => !choices.some((one) => one.slot === slot))
   for (const before of surplus) {
     const { slot, peerId } = before
@@ -157,16 +165,28 @@ async function plan(job: Job): Promise<Step[]> {
   return steps
 }
 
-/** Only its own machine knows of a plain volume that no app uses. */
-function noteOffline({ site, wanted, emit }: Job, app: App, candidates: readonly Candidate[]): void {
-  const hasPlain = (app.volumes?.length ?? 0) > replicatedOf(site, app).length
-  const offline = candidates.filter(({ peerId }) => !site.hosts.isOnline(peerId)).map(({ name }) => name)
-  if (!hasPlain || offline.length === 0 || candidates.some(({ room }) => room?.volumes.length)) return
-  const names = offline.slice(0, OFFLINE_NAMED_MAX).join(', ')
-  emit({
-    type: 'note',
-    text: `${wanted.name} gets empty volumes. If it has run before, its data may be on an offline machine: ${names}`,
-  })
+/** Where the app's plain volumes are, and those that its image has left behind when it last ran. */
+function placesOf({ site, wanted: { name, project } }: Job, plain: ReadonlySet<string>) {
+  const inUse = new Set(site.directory.list().flatMap(({ volumes }) => volumes))
+  const isNew = site.directory.of(name).length === 0
+  const isLeftBehind = (volume: string) => isNew && !inUse.has(volume) && isImageVolumeOf(volume, name, project)
+  return site.dataPlaces
+    .find(name, (volume) => plain.has(volume) || isLeftBehind(volume))
+    .map((one) => ({ ...one, node: site.hosts.nameOf(one.peerId) }))
+}
+
+/** A flag is easily forgotten, whereas a compose file says all there is. @throws {AgentError} `usage` */
+function checkSettings({ wanted, emit }: Job, app: App, current: readonly Placed[], candidates: readonly Candidate[]) {
+  const { name, project, slot, failover, yes, force, dryRun } = wanted
+  const hosting = candidates.filter(({ peerId }) => current.some((one) => one.peerId === peerId))
+  const present = hosting.flatMap(({ room }) => room?.settings ?? [])
+  const dropped = project === undefined && slot === undefined ? droppedBy(app, present) : []
+  if (!failover && current.some((one) => one.failover !== undefined)) dropped.push('--failover')
+  if (dropped.length === 0) return
+  const text = `this update of ${name} drops ${new Intl.ListFormat('en-GB').format(dropped)}`
+  if (yes || force || dryRun || project !== undefined) return emit({ type: 'note', text })
+  emit({ type: 'question', text })
+  throw new AgentError('usage', text, { next: 'Repeat all that the app should keep, or add --yes.' })
 }
 
 /** An update keeps the number of replicas, but any member that may start the app somewhere can add some. @throws {AgentError} `usage` */
@@ -177,7 +197,7 @@ function expectOwnCount({ name, ownReplicas = 1 }: Deployment, count: number): v
   })
 }
 
-/** A flag is easily forgotten, whereas a compose file says all there is. @throws {AgentError} `usage` */
+/** As `checkSettings`, for volumes. @throws {AgentError} `usage` */
 function checkDropped({ wanted, emit }: Job, current: readonly Placed[], kept: ReadonlySet<string>): void {
   const dropped = [...new Set(current.flatMap(({ volumes }) => volumes))].filter(
     (one) => !kept.has(one) && !isImageVolume(one),
@@ -205,9 +225,14 @@ async function planFailover(job: Job): Promise<Step[]> {
   const load = ({ peerId }: Candidate) => steps.filter((one) => one.peerId === peerId).length
   const copies = volumes.flatMap(({ holders }) => holders.map(({ peerId }) => peerId))
   const held = ({ peerId }: Candidate) => copies.filter((one) => one === peerId).length
-  const standbys = (await candidatesOf(anywhere, app, new Set(copies))).sort(
-    (a, b) => held(b) - held(a) || load(a) - load(b) || (b.room?.freeBytes ?? 0) - (a.room?.freeBytes ?? 0),
+  const isExposed = ({ peerId }: Candidate) => Number(volumes.length > 0 && site.facesInternet(peerId))
+  const free = ({ room }: Candidate) => room?.freeBytes ?? 0
+  const all = (await candidatesOf(anywhere, app, new Set(copies))).sort(
+    (a, b) => isExposed(a) - isExposed(b) || held(b) - held(a) || load(a) - load(b) || free(b) - free(a),
   )
+  // A standby keeps a copy, so one that faces the Internet is taken only if it has the data already, or no other is able.
+  const hasChoice = all.some((one) => one.room !== undefined && load(one) === 0 && !isExposed(one))
+  const standbys = all.filter((one) => !(hasChoice && isExposed(one) && held(one) < volumes.length))
   for (const { action, peerId } of steps) if (action !== 'remove') chooseGroup(name, peerId, standbys, voters)
   return steps.map((step) => ({ ...step, standbys }))
 }

@@ -28,6 +28,10 @@ export type Wish = {
   existing: ReadonlyMap<number, string>
   /** Nodes known to have one of the volumes, including those that did not answer. */
   holders: ReadonlySet<string>
+  /** Nodes known to have a volume that its image declares. */
+  formerHomes?: ReadonlySet<string>
+  /** Nodes that an app with volumes gets only if no other fits. */
+  exposed?: ReadonlySet<string>
   /** Those of its volumes that this node knows to be replicated. They follow the app. */
   replicated: readonly string[]
   /** The user chose these nodes by name, so a volume elsewhere does not rule them out. */
@@ -89,13 +93,16 @@ function withVolumes(
 }
 
 function best(wish: Wish, fitting: readonly Able[], chosen: readonly { node: Able }[]): [Able | undefined, string] {
-  const { spread, app } = wish
+  const { spread, app, formerHomes } = wish
+  const isAvoided = ({ peerId }: Able) => app.volumes !== undefined && wish.exposed?.has(peerId) === true
   const alike = (node: Able) =>
     spread === undefined ? 0 : chosen.filter((one) => one.node.labels[spread] === node.labels[spread]).length
   const rank = (node: Able) => [
     ...(wish.replicas === 'each' ? [] : [alike(node)]),
     chosen.filter((one) => one.node === node).length,
     -node.room.volumes.length,
+    -Number(formerHomes?.has(node.peerId) === true),
+    Number(isAvoided(node)),
     -Number(app.gpu === true && node.room.hasGpu),
     -node.room.freeBytes,
   ]
@@ -108,10 +115,12 @@ function best(wish: Wish, fitting: readonly Able[], chosen: readonly { node: Abl
   const gpu = app.gpu && !hasGpu ? '; it has no GPU, so the app gets the CPU' : ''
   if (volumes.length > 0) return [node, `it has the volume ${volumes.join(', ')}${gpu}`]
   if (wish.isNamed || wish.replicas === 'each') return [node, `as requested${gpu}`]
+  if (formerHomes?.has(node.peerId)) return [node, `it has the data that ${wish.name} left there${gpu}`]
   if (app.gpu && hasGpu) return [node, 'it has a GPU']
   if (fitting.length === 1) return [node, `no other machine can run it${gpu}`]
   if (chosen.length > 0) return [node, `it spreads the replicas${spread === undefined ? '' : ` by ${spread}`}${gpu}`]
-  return [node, `it has the most free memory (${showSize(freeBytes)})${gpu}`]
+  const among = !isAvoided(node) && fitting.some(isAvoided) ? ' among those that do not face the Internet' : ''
+  return [node, `it has the most free memory (${showSize(freeBytes)})${among}${gpu}`]
 }
 
 function nowhere(name: string, candidates: readonly Candidate[]): AgentError {

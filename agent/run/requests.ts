@@ -613,6 +613,7 @@ function viewOf(
       ? {
           standbys: failover.standbys.map((one) => hosts.nameOf(one)),
           from: failover.from ? hosts.nameOf(failover.from) : null,
+          isHandover: failover.isHandover === true,
         }
       : null,
   }

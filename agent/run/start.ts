@@ -3,22 +3,28 @@ import { adviceIn } from '../advice.ts'
 import type { Context } from '../context.ts'
 import { reasonOf } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
+import type { Host as MeshHost } from '../mesh/host.ts'
 import { gauge, type MetricTable, meter } from '../metric.ts'
 import type { AdmissionControl } from '../networks/admission-control.ts'
 import { ClosedNetwork } from '../networks/closed-network.ts'
+import { exposureIn } from '../networks/exposure.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Nix } from '../nix/start.ts'
 import type { Part } from '../part.ts'
 import { listContainers, removeContainer } from '../podman/containers.ts'
 import { Podman } from '../podman/podman.ts'
 import type { Router } from '../routing/router.ts'
+import { Turns } from '../turns.ts'
 import type { Volumes as NetworkVolumes } from '../volumes/volumes.ts'
 import type { VpnContainers } from '../vpn/containers.ts'
 import { runRoutes } from './api.ts'
 import { checkRunning } from './checks.ts'
 import { AppClosures } from './closures.ts'
+import { DataPlaces } from './data-places.ts'
 import { Deployed } from './deployed.ts'
 import { Directory } from './directory.ts'
+import { drain, endDrain } from './drain.ts'
+import { drainRoutes } from './drain-api.ts'
 import { Guard } from './failover/guard.ts'
 import { Keeper } from './failover/keeper.ts'
 import { Seats } from './failover/seats.ts'
@@ -52,6 +58,7 @@ import { forgetVpcs, startVpcs } from './vpc/start.ts'
 type Deps = Pick<AppImagesDeps, 'registry' | 'repositories' | 'passes' | 'signed'> &
   NetworkContentDeps & {
     nix: Pick<Nix, 'vouch'>
+    host: Pick<MeshHost, 'links'>
     admission: AdmissionControl
     networks: RunningNetworks
     loopback: Loopback
@@ -61,7 +68,13 @@ type Deps = Pick<AppImagesDeps, 'registry' | 'repositories' | 'passes' | 'signed
   }
 /** What building images needs. */
 type Builds = { podman: Podman; siteOf: RunRequests['onlySite']; imagesInUse: (network: string) => Set<string> }
-type Running = RunSite & { host: Host; open(): void }
+type Running = RunSite & { host: Host; keeper: Keeper; volumes: NetworkVolumes; open(): void }
+
+const DRAINED = {
+  code: 'run.drained',
+  message: 'this machine is drained, so it runs no apps',
+  next: 'Unless it is about to go down, run `agent drain --end`.',
+}
 
 export const METRICS: MetricTable<ReadonlyMap<string, Running>> = {
   undernet_instances: gauge('Instances of apps on this node, by state.', ['network', 'state'], (sites) =>
@@ -82,6 +95,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
   const gatewaysOf = (owner: string) => ({ podman, owner, files: new SharedFiles(config.runSockets, owner) })
   /** Why the containers of a network that this node has left could not be removed, by its id. */
   const leftBehind = new Map<string, string>()
+  const drains = new Turns()
   let isOpen = false
 
   async function join(network: ClosedNetwork, stack: AsyncDisposableStack): Promise<void> {
@@ -93,7 +107,8 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const content = new NetworkContent(network, deps)
     const closures = new AppClosures(content, deps.nix)
     const environments = new Environments({ podman, owner, content, closures, unused: new Unused() })
-    const volumes = new Volumes(podman, owner, db)
+    const dataPlaces = stack.use(new DataPlaces(network))
+    const volumes = new Volumes(podman, owner, db, (names) => dataPlaces.announce(names))
     const grants = new Grants({ network, images })
     const seats = new Seats(db, network, grants)
     const fetchers = [seats.keeping(images), seats.keeping(environments)]
@@ -121,6 +136,8 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
       directory,
       hosts: new Hosts(network, server),
       volumes: shared,
+      dataPlaces,
+      facesInternet: exposureIn(network, deps.host),
       images,
       closures,
       vpcs,
@@ -132,7 +149,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
       keeper.open(site.hosts)
       opened.use(yieldWhenReplaced(site, host))
     }
-    sites.set(network.id, { ...site, host, open })
+    sites.set(network.id, { ...site, host, keeper, open })
     stack.defer(() => void sites.delete(network.id))
     if (isOpen) open()
   }
@@ -150,10 +167,16 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
       ...runRoutes(requests),
       ...vpcRoutes(new VpcRequests(requests, networks, router.forwarded)),
       ...volumeRoutes(new VolumeRequests(requests)),
+      ...drainRoutes({
+        begin: (request, emit) =>
+          drains.take(async () => void (await Promise.all(sites.values().map((site) => drain(site, request, emit))))),
+        end: () => drains.take(() => sites.forEach(endDrain)),
+      }),
     ],
     metrics: meter(METRICS, sites),
     warnings: () => [
       ...[...leftBehind.values()].map(leftBehindWarning),
+      ...(sites.values().some(({ seats }) => seats.isDrained) ? [DRAINED] : []),
       ...[...sites.values()].flatMap((site) => {
         const { network, host, seats, vpcs } = site
         const all = [...host.warnings(), ...conflictWarnings(site, host), ...seats.warnings(), ...vpcs.warnings()]

@@ -3,6 +3,7 @@
  * generated from them. All of them belong to root and are outside that user's home, which root therefore never has to enter.
  */
 import { ANY_METADATA } from '../cloud-metadata.ts'
+import { DRAIN_UNIT } from './drain-units.ts'
 
 /** Pasta gives containers the machine's own address, so Podman (from 5.3) maps this one to the machine instead. */
 export const PASTA_ADDRESS = '169.254.1.2'
@@ -152,6 +153,9 @@ export const LIMIT_CGROUPS = `echo ${CGROUPS_MAX} >/sys/fs/cgroup/user.slice/use
 
 /** A drop-in for the user's service manager. Its commands run as that user, except the one with `+`. */
 export const MANAGER_SETTINGS = [
+  '[Unit]',
+  '# At a poweroff, the agent needs Podman until it has handed the apps over.',
+  `Before=${DRAIN_UNIT}`,
   '[Service]',
   '# Lets Podman limit the resources of containers.',
   'Delegate=cpu cpuset io memory pids',

@@ -31,14 +31,14 @@ const volumeView = z.object({
   /** Including its snapshots, to two digits. */
   usedBytes: count.optional(),
   copies: count,
-  /** Those that are online, complete and being kept up. */
+  /** Those that are online, complete and not far behind. */
   goodCopies: count,
   /** "2 of 2: box, pi" */
   summary: z.string(),
   /** Where it is attached. */
   writer: node.optional(),
-  /** `takenMs` is missing until the first copy is complete. `isCurrent`: no newer snapshot is known. */
-  holders: z.array(holder.extend({ takenMs: count.optional(), isCurrent: z.boolean() })),
+  /** `takenMs` is missing until the first copy is complete. `isCurrent`: no newer snapshot is known. `isTooOld`: failover would not use it. */
+  holders: z.array(holder.extend({ takenMs: count.optional(), isCurrent: z.boolean(), isTooOld: z.boolean() })),
   /** Those that use it, whether or not they are running. */
   apps: z.array(z.string()),
   /** The latest first. Those that are not `isMain` belong to a branch. */
@@ -145,8 +145,13 @@ export function volumeRoutes({ siteOf, siteWith, sitesOf }: Sites): Route[] {
       path: 'volumes',
       remote: 'admin',
       confines: true,
-      summary: 'Create a volume, attached on this node',
-      input: z.strictObject({ name, network, copies, sizeBytes: z.int().min(SIZE_BYTES_MIN).max(SIZE_BYTES_MAX) }),
+      summary: 'Create a volume, attached on this node, by default with one copy',
+      input: z.strictObject({
+        name,
+        network,
+        copies: copies.optional(),
+        sizeBytes: z.int().min(SIZE_BYTES_MIN).max(SIZE_BYTES_MAX),
+      }),
       reply: volumeView,
       handle: ({ input, caller }) => at(caller, input).create(input, roomFor(caller)),
     }),

@@ -1,9 +1,11 @@
 /** Makes this node the writer of a volume: by a move, which loses nothing, or by a takeover from the newest copy that can be reached. */
 import type { How, Outcome } from '../../protocols/volume/exchange.ts'
+import type { Snapshot } from '../../protocols/volume/volume.ts'
 import { withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import type { Holder, Volume, VolumeCatalog } from './catalog.ts'
+import { showTime } from './commands/moment.ts'
 import type { Peers, Work } from './peers.ts'
 import type { Replicas } from './replicas.ts'
 
@@ -12,7 +14,7 @@ const UNDO_MS_MAX = 30_000
 
 export type AttachDeps = { network: ClosedNetwork; catalog: VolumeCatalog; peers: Peers; replicas: Replicas }
 
-/** @throws {AgentError} */
+/** @throws {AgentError} `unavailable` if the work is unattended and the copy is far behind; others */
 export async function attach(deps: AttachDeps, key: string, how: How, work: Work): Promise<Outcome> {
   const { network, catalog, peers } = deps
   const wasOrphan = catalog.expect(key).isOrphan
@@ -30,7 +32,7 @@ export async function attach(deps: AttachDeps, key: string, how: How, work: Work
       work.step(`taking it over, since it cannot be moved: ${reasonOf(error)}`)
     }
   } else if (writer !== undefined && how !== 'anyway') expectLost(deps, volume, writer, replies, how)
-  const { history, entries, isOrphan } = catalog.expect(key)
+  const { history, entries, isOrphan, required } = catalog.expect(key)
   // Whoever gave only the name did not ask for the word of holders.
   if (isOrphan && !wasOrphan) throw new AgentError('not-found', `there is no volume ${name}`)
   // An app names its volumes by id too, and asks for a move.
@@ -55,10 +57,20 @@ export async function attach(deps: AttachDeps, key: string, how: How, work: Work
     throw new AgentError('failed', `the newest state of ${name} is on ${where}, which cannot be reached`, {
       next: `To continue from an older copy, run \`agent volume attach ${name}\`.`,
     })
+  if (work.isUnattended && required !== undefined && !history.contains(head.name, required))
+    throw farBehind(deps, volume, head)
   if (isOrphan)
     work.step(`Warning: no member with volume:use vouches for ${name}. A revoked machine may have written this state.`)
   const answered = [...replies.keys()]
   return { snapshot: await goOnFrom(deps, volume, head.name, { ...work, answered }), isComplete: false }
+}
+
+function farBehind({ network, peers }: AttachDeps, { name, history }: Volume, head: Snapshot): AgentError {
+  const node = peers.nameOf(history.latestWriter()?.node ?? '')
+  const taken = showTime(head.takenMs)
+  return new AgentError('unavailable', `the newest copy of ${name} is from ${taken}, far behind what ${node} wrote`, {
+    next: `Bring ${node} back, and nothing is lost. To go on without those writes, run \`agent volume attach ${name}\` on ${peers.nameOf(network.self)}.`,
+  })
 }
 
 /** The error for a volume that must be attached on this node, and is not. */

@@ -25,6 +25,7 @@ import {
 import { AgentError } from '../error.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
+import { isDiskFull } from '../state/disk.ts'
 import { chosenEntries, ENTRIES_MAX } from './chosen-entries.ts'
 import type { Inventory } from './inventory.ts'
 
@@ -41,6 +42,8 @@ export type Volume = Pick<Entry, 'sizeBytes' | 'copies'> & {
   hides: { users: boolean; any: boolean }
   /** The node that has it attached. */
   writer: Holder | undefined
+  /** What a copy must contain before failover may use it: see progress.ts. */
+  required: string | undefined
   isRemoved: boolean
   /** Only members without `volume:use` tell of it, so they may have invented it. Its name alone never means it. */
   isOrphan: boolean
@@ -147,7 +150,15 @@ export class VolumeCatalog implements Disposable {
     return [...(this.#said.get(key) ?? [])].map(([peerId, { entry }]) => [peerId, entry])
   }
 
-  /** Publishes this node's entry, with the writers and proofs that its snapshots need; or withdraws it. It is on disk when this returns. */
+  /** Whether this node's entry is newer than its record. Members then hear of it only through `news`. */
+  isUnsaved(key: string): boolean {
+    return this.#unsaved.has(key)
+  }
+
+  /**
+   * Publishes this node's entry, with the writers and proofs that its snapshots need; or withdraws it. It is on disk when this returns. The exception
+   * is a change of automatic snapshots on a full disk: copies must go on, and the next start finds those snapshots in the image.
+   */
   put(key: string, wanted: Entry | undefined): void {
     const { records, self } = this.#network
     const entry = wanted && this.#withProofs(key, this.#withLineage(key, wanted))
@@ -160,10 +171,14 @@ export class VolumeCatalog implements Disposable {
     this.#unsaved.add(key)
     // Listeners write too, so on a full disk, telling them of each further attempt would never end.
     if (!isSame) this.#set(self, key, said)
-    this.#inventory.note(this.#network.id, key, entry)
-    if (said === undefined) records.remove(VOLUME_KIND, key)
-    else said.seq = records.put({ kind: VOLUME_KIND, name: key, body: bodyOf(said.entry), leaseMs: LEASE_MS_MAX }).seq
-    this.#unsaved.delete(key)
+    const mustLast = this.#inventory.note(this.#network.id, key, entry) || entry?.store === undefined
+    try {
+      if (said === undefined) records.remove(VOLUME_KIND, key)
+      else said.seq = records.put({ kind: VOLUME_KIND, name: key, body: bodyOf(said.entry), leaseMs: LEASE_MS_MAX }).seq
+      this.#unsaved.delete(key)
+    } catch (error) {
+      if (mustLast || !isDiskFull(error)) throw error
+    }
   }
 
   /** This node's entry, to send along with a request or reply. */
@@ -286,6 +301,7 @@ export class VolumeCatalog implements Disposable {
     const history = new History(entries)
     const latest = history.latestWriter()
     const writer = latest && entries.find(({ writing, peerId }) => writing === latest.id && peerId === latest.node)
+    const last = writer ?? users.find(({ sealed, peerId }) => sealed === latest?.id && peerId === latest?.node)
     const first = writer ?? entries[0]
     if (first === undefined) return undefined
     const { sizeBytes, copies } = first
@@ -306,6 +322,7 @@ export class VolumeCatalog implements Disposable {
       entries,
       hides,
       writer,
+      required: last?.required,
       isRemoved,
       isOrphan,
       doubted,

@@ -8,6 +8,7 @@ import { withTimeout } from '../abort.ts'
 import { count } from '../cli/measures.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
+import type { FacesInternet } from '../networks/exposure.ts'
 import type { Holder, Volume, VolumeCatalog } from './catalog.ts'
 import type { Peers, Work } from './peers.ts'
 import type { Replica } from './replica.ts'
@@ -22,7 +23,13 @@ const ASKED_MAX = 16
 const RETRY_MS = { min: 5_000, max: 10 * 60_000 }
 const REASONS_MAX = 3
 
-export type CopiesDeps = { network: ClosedNetwork; catalog: VolumeCatalog; peers: Peers; graceMs: () => number }
+export type CopiesDeps = {
+  network: ClosedNetwork
+  catalog: VolumeCatalog
+  peers: Peers
+  graceMs: () => number
+  facesInternet: FacesInternet
+}
 
 export class Copies {
   readonly #replica: Replica
@@ -90,6 +97,23 @@ export class Copies {
     })
   }
 
+  /** Takes a snapshot, and has these members fetch it: by default, all that keep a copy and are online. @throws {AgentError} if none of them gets it */
+  async flush(work: Work, peerIds?: readonly string[]): Promise<void> {
+    const { peers } = this.#deps
+    const { name: snapshot } = await this.#replica.snapshot()
+    await this.#replica.expectCopyable()
+    const { volume } = this.#replica
+    const holders = holdersOf(volume).filter(({ peerId }) => peers.isOnline(peerId))
+    const send = async (peerId: string) => {
+      if (!holders.some((one) => one.peerId === peerId && volume.history.covers(one, snapshot)))
+        await peers.ask(peerId, volume.key, { op: 'copy', snapshot }, work)
+    }
+    const results = await Promise.allSettled((peerIds ?? holders.map(({ peerId }) => peerId)).map(send))
+    if (results.some(({ status }) => status === 'fulfilled')) return
+    const reasons = results.flatMap((one) => (one.status === 'rejected' ? reasonOf(one.reason) : []))
+    throw new AgentError('failed', reasons.slice(0, REASONS_MAX).join('; ') || 'no member with a copy is online')
+  }
+
   /** Whether this node may delete its copy. If so, it stays marked as leaving. */
   async isSurplus(signal: AbortSignal): Promise<boolean> {
     const { network, peers } = this.#deps
@@ -127,8 +151,11 @@ export class Copies {
     const { history, entries, writer } = volume
     // The others may doubt the snapshots of a writer that is no longer a user, and would then seem behind for ever.
     const isByUser = (name: string) => catalog.allows(history.writer(writerOf(name))?.node ?? '', 'use', volume.key)
-    const previous = this.#previous.filter((name) => history.isValid(name) && isByUser(name))
-    this.#previous = history.heads([entry]).map(({ name }) => name)
+    const heads = history.heads([entry]).map(({ name }) => name)
+    // No record will bring them the news of an unsaved entry, so there is nothing to wait for.
+    const due = catalog.isUnsaved(volume.key) ? heads : this.#previous
+    const previous = due.filter((name) => history.isValid(name) && isByUser(name))
+    this.#previous = heads
     const lackedBy = (node: Holder) => {
       const isCovered = history.coveredBy([node])
       return previous.filter((name) => !isCovered(name)).join()
@@ -182,7 +209,10 @@ export class Copies {
     return this.#ranked(volume, free, holders)
   }
 
-  /** One of each zone in turn, and within that by rendezvous hash. The writer and `holders` have taken their zones' first turns. */
+  /**
+   * Those that face the Internet come last. Otherwise one of each zone in turn, and within that by rendezvous hash. The writer and `holders` have
+   * taken their zones' first turns.
+   */
   #ranked({ key, writer }: Volume, peerIds: readonly string[], holders: readonly string[]): string[] {
     const { members, membership } = this.#deps.network
     const zoneOf = (peerId: string) => {
@@ -199,8 +229,8 @@ export class Copies {
     return peerIds
       .map((peerId) => ({ peerId, hash: createHash('sha256').update(`${key} ${peerId}`).digest() }))
       .sort((a, b) => a.hash.compare(b.hash))
-      .map(({ peerId }) => ({ peerId, turn: turnOf(peerId) }))
-      .sort((a, b) => a.turn - b.turn)
+      .map(({ peerId }) => ({ peerId, turn: turnOf(peerId), isExposed: this.#deps.facesInternet(peerId) }))
+      .sort((a, b) => Number(a.isExposed) - Number(b.isExposed) || a.turn - b.turn)
       .map(({ peerId }) => peerId)
   }
 }

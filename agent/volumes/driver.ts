@@ -151,7 +151,7 @@ export class Driver {
         next: 'To create it, add `-o size=1GiB -o copies=2`.',
       })
     const sizeBytes = sizeOf(Opts.size)
-    const copies = readCount(Opts.copies ?? '0', 'copies', { min: 0, max: COPIES_MAX })
+    const copies = Opts.copies === undefined ? undefined : readCount(Opts.copies, 'copies', { min: 0, max: COPIES_MAX })
     await site.create({ name, sizeBytes, copies })
     this.#bind(name, site)
   }

@@ -51,16 +51,19 @@ export class Inventory {
     )
   }
 
-  note(network: string, key: string, entry: Entry | undefined): void {
+  /** Returns whether the row has changed. */
+  note(network: string, key: string, entry: Entry | undefined): boolean {
     const db = this.#db
-    const lasting = { usedBytes: undefined, trouble: undefined, shortage: undefined }
+    const lasting = { required: undefined, usedBytes: undefined, trouble: undefined, shortage: undefined }
     const body =
       entry?.store && JSON.stringify(bodyOf({ ...entry, ...lasting, holds: entry.holds.filter(({ label }) => label) }))
-    if (body === db.prepare('SELECT body FROM volumes WHERE network = ? AND key = ?').get(network, key)?.body) return
+    if (body === db.prepare('SELECT body FROM volumes WHERE network = ? AND key = ?').get(network, key)?.body)
+      return false
     durably(db, () =>
       body === undefined
         ? db.prepare('DELETE FROM volumes WHERE network = ? AND key = ?').run(network, key)
         : db.prepare('INSERT OR REPLACE INTO volumes VALUES (?, ?, ?)').run(network, key, body),
     )
+    return true
   }
 }

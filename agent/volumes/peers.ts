@@ -31,6 +31,8 @@ export type Work = {
   askedBy?: string
   /** In a takeover, only these members count as online. */
   answered?: readonly string[]
+  /** Failover asks for it, and no person has accepted the loss of what a copy lacks. */
+  isUnattended?: true
   /** The snapshot that a person has named. It may be a doubted one. */
   chosen?: string
 }

@@ -419,6 +419,7 @@ export class Replica {
   async #attach(from: string | undefined, content: string | undefined): Promise<void> {
     const { disks, id } = this.#image
     const { writing, sealed } = this.entry
+    const { required: before } = this.volume
     if ((writing ?? sealed) !== undefined) {
       await this.#close()
       await this.#snapshot()
@@ -426,10 +427,12 @@ export class Replica {
       this.update({ writing: undefined, sealed: undefined })
     }
     await disks.checkOut(id, content)
-    const next = this.volume.history.nextWriter(randomBytes(8).toString('hex'), this.#deps.self, from)
+    const { history } = this.volume
+    const required = before && from && (history.contains(from, before) ? before : from)
+    const next = history.nextWriter(randomBytes(8).toString('hex'), this.#deps.self, from)
     // A new volume has no earlier writer, whatever a holder claims.
     const writer = from === undefined ? { ...next, epoch: 1 } : next
-    this.update({ writing: writer.id, writers: [...this.entry.writers, writer], trouble: undefined })
+    this.update({ writing: writer.id, writers: [...this.entry.writers, writer], required, trouble: undefined })
     await this.#snapshot()
     this.#expectWriter()
   }

@@ -3,6 +3,8 @@ import { isIn } from '../../protocols/volume/history.ts'
 import { type Entry, emptyEntry, nameOf, VOLUMES_PER_NODE_MAX } from '../../protocols/volume/volume.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
+import type { Database } from '../state/database.ts'
+import { reserveRoom } from '../state/reserve.ts'
 import { Turns } from '../turns.ts'
 import { expectSource, memberOf } from './askers.ts'
 import type { Volume } from './catalog.ts'
@@ -19,7 +21,7 @@ const TIDY_MS = 30_000
 const NAMESAKES_MAX = 8
 
 export type Kept = { replica: Replica; upkeep: Upkeep }
-export type ReplicasDeps = Omit<UpkeepDeps, 'drop'> & { stores: Stores; inventory: Inventory }
+export type ReplicasDeps = Omit<UpkeepDeps, 'drop'> & { stores: Stores; inventory: Inventory; db: Database }
 
 export class Replicas implements AsyncDisposable {
   readonly #deps: ReplicasDeps
@@ -144,6 +146,7 @@ export class Replicas implements AsyncDisposable {
       // The record comes first, so that a crash leaves no image that nothing knows of.
       catalog.put(key, { ...(before ?? emptyEntry(volume)), store })
       await replica.open()
+      this.#reserveRoom()
       return this.#keep(replica)
     } catch (error) {
       // If the helper broke off, the image may exist.
@@ -231,9 +234,20 @@ export class Replicas implements AsyncDisposable {
         if (own?.store !== undefined && !this.#kept.has(key)) this.#keep(this.#replicaOf(key, own.store, own.sizeBytes))
         this.#putWithoutObsolete(key, own)
       }
+      if (!this.#stack.disposed && this.#kept.size > 0) this.#reserveRoom()
       for (const { replica } of this.#kept.values()) await this.#dropIfAbandoned(replica).catch(warn)
     }
     this.#turns.take(tidy).catch(warn)
+  }
+
+  /** A full disk is a reason to move a volume and its app, and that takes writes to both databases. */
+  #reserveRoom(): void {
+    const { db, network } = this.#deps
+    try {
+      for (const one of [db, network.db]) reserveRoom(one)
+    } catch (error) {
+      network.log.warn({ reason: reasonOf(error) }, 'state.reserve_failed')
+    }
   }
 
   /** After a restore from a backup, the asker may be unknown for a while, and the disk have more than the record says. */

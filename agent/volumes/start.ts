@@ -1,11 +1,14 @@
 /** Volumes with snapshots and copies, in each closed network. */
 import { nameOf } from '../../protocols/volume/volume.ts'
+import { withTimeout } from '../abort.ts'
 import type { Check } from '../api/schemas.ts'
 import type { Context } from '../context.ts'
 import { AgentError } from '../error.ts'
+import type { Host } from '../mesh/host.ts'
 import { gauge, type MetricTable, meter } from '../metric.ts'
 import type { AdmissionControl } from '../networks/admission-control.ts'
 import { ClosedNetwork } from '../networks/closed-network.ts'
+import { exposureIn } from '../networks/exposure.ts'
 import type { RunningNetworks, Spelled } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
 import { type VolumeView, volumeRoutes } from './api.ts'
@@ -20,7 +23,11 @@ import { VolumeServer } from './server.ts'
 import { imageIdOf, Stores } from './stores.ts'
 import { Volumes } from './volumes.ts'
 
+/** For the last changes to reach the copies when the agent stops. A restart waits for this, and the whole stop has 4.5 s. */
+const LAST_COPY_MS_MAX = 2_000
+
 type Deps = {
+  host: Pick<Host, 'links'>
   admission: Pick<AdmissionControl, 'gate' | 'audit'>
   networks: Pick<RunningNetworks, 'find' | 'expectOneClosed' | 'byDefault' | 'missingByDefault'>
 }
@@ -49,7 +56,7 @@ export const METRICS: MetricTable<() => VolumeView[]> = {
 
 export function startVolumes(
   { config, state, db, key }: Context<VolumeConfig>,
-  { admission, networks }: Deps,
+  { host, admission, networks }: Deps,
 ): Part & VolumeSites {
   const stores = new Stores(connectDisks(config.volumeHelper), state.file('volumes'), config.volumeRoomBytes)
   const inventory = new Inventory(db)
@@ -59,7 +66,8 @@ export function startVolumes(
   let isOpen = false
 
   async function join(network: ClosedNetwork, stack: AsyncDisposableStack): Promise<void> {
-    const volumes = stack.use(new Volumes(network, { stores, inventory, key, graceMs: () => graceMs }))
+    const shared = { stores, inventory, db, key, graceMs: () => graceMs, facesInternet: exposureIn(network, host) }
+    const volumes = stack.use(new Volumes(network, shared))
     stack.use(await VolumeServer.start({ volumes, gate: admission.gate, audit: admission.audit }))
     readers.set(volumes, new FileReader(volumes, stack.use(await FileServer.start(volumes, admission.audit))))
     sites.set(network.id, volumes)
@@ -111,9 +119,13 @@ export function startVolumes(
         stores.disks,
       ),
     join: (network, stack) => (network instanceof ClosedNetwork ? join(network, stack) : undefined),
-    open() {
+    open(stack) {
       isOpen = true
       for (const site of sites.values()) site.open()
+      stack.defer(async () => {
+        const work = { step: () => undefined, signal: withTimeout(LAST_COPY_MS_MAX) }
+        await Promise.all(sitesOf().map((site) => site.flush(work)))
+      })
     },
     configure(next) {
       stores.roomBytes = next.volumeRoomBytes

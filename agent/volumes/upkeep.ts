@@ -1,7 +1,8 @@
 /** What a node does for one volume without being asked. The tasks run side by side, so that a long transfer never delays a snapshot. */
-import { nameOf, TROUBLE_LENGTH_MAX } from '../../protocols/volume/volume.ts'
+import { nameOf, type Snapshot, TROUBLE_LENGTH_MAX } from '../../protocols/volume/volume.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { Copies, type CopiesDeps } from './copies.ts'
+import { Progress } from './progress.ts'
 import type { Replica, Users } from './replica.ts'
 import { Image } from './store.ts'
 
@@ -48,6 +49,8 @@ export class Upkeep implements AsyncDisposable {
   #pausedUntilMs = 0
   /** See RELEASED_MS_MAX. On the monotonic clock. */
   #releasedMs: number | undefined
+  /** Of the writer that this node is. */
+  #progress: { writer: string; of: Progress } | undefined
   /** See `stay`. On the monotonic clock. */
   readonly #staying = { count: 0, untilMs: 0 }
 
@@ -83,6 +86,7 @@ export class Upkeep implements AsyncDisposable {
   }
 
   round(): void {
+    this.#tellRequired()
     this.#start('tree')
     this.#start('fetch')
     this.#start('copies')
@@ -93,6 +97,21 @@ export class Upkeep implements AsyncDisposable {
     const { catalog } = this.#deps
     if (catalog.get(this.#replica.key)?.isRemoved || this.#isTakenOver) this.#start('tree')
     this.#start('fetch')
+  }
+
+  /** Not part of a task, since a snapshot may hang. */
+  #tellRequired(): void {
+    const { catalog } = this.#deps
+    const { key, isWriter } = this.#replica
+    const writer = isWriter ? catalog.own(key)?.writing : undefined
+    const nowMs = performance.now()
+    if (writer !== this.#progress?.writer) this.#progress = writer ? { writer, of: new Progress(nowMs) } : undefined
+    try {
+      const required = this.#progress?.of.required(nowMs, () => this.#replica.volume.history.nextSnapshot(writer ?? ''))
+      if (required !== undefined) this.#replica.update({ required })
+    } catch {
+      // The volume is gone, or its record cannot be written. The task that needs it reports that.
+    }
   }
 
   get #isTakenOver(): boolean {
@@ -151,10 +170,8 @@ export class Upkeep implements AsyncDisposable {
     const name = nameOf(replica.key)
     await replica.open()
     try {
-      if (replica.isWriter)
-        await replica.snapshot().catch((error: unknown) => {
-          if (replica.isWriter) throw error
-        })
+      const [progress, startedMs] = [this.#progress?.of, performance.now()]
+      const snapshot = await this.#snapshot()
       if (this.#isTakenOver) {
         network.log.warn({ volume: name }, 'volume.taken_over')
         await replica.stepDown()
@@ -162,11 +179,26 @@ export class Upkeep implements AsyncDisposable {
       if (!replica.isReleased) this.#releasedMs = undefined
       await (replica.isReleased ? this.#endMove(signal) : replica.retire())
       if (replica.isWriter) await replica.expectCopyable()
+      if (snapshot !== undefined) progress?.saved(snapshot.name, startedMs)
     } finally {
       if (replica.entry.sealed !== undefined && users.of(name).length > 0) await users.stop(name)
       // Also when the snapshot failed: it may need the room.
       if (replica.isWriter || this.#pruned !== replica.volume) await replica.prune()
       this.#pruned = replica.volume
+    }
+  }
+
+  /** Undefined unless this node is the writer. */
+  async #snapshot(): Promise<Snapshot | undefined> {
+    const replica = this.#replica
+    if (!replica.isWriter) return undefined
+    try {
+      return await replica.snapshot()
+    } catch (error) {
+      if (replica.isWriter) throw error
+      return undefined
+    } finally {
+      if (this.#deps.catalog.isUnsaved(replica.key)) this.#start('copies')
     }
   }
 

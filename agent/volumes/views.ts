@@ -5,6 +5,7 @@ import { adviceIn } from '../advice.ts'
 import type { Warning } from '../api/schemas.ts'
 import type { VolumeView } from './api.ts'
 import type { Holder, Volume } from './catalog.ts'
+import { showTime } from './commands/moment.ts'
 import { holdersOf } from './copies.ts'
 import { choiceAbout, doubtAbout } from './doubt.ts'
 import type { Peers } from './peers.ts'
@@ -24,7 +25,7 @@ type Surroundings = {
 }
 
 export function viewOf(volume: Volume, { peers, network, hasNamesake, apps }: Surroundings): VolumeView {
-  const { key, name, sizeBytes, copies, history, entries, doubted, writer, isOrphan } = volume
+  const { key, name, sizeBytes, copies, history, entries, doubted, writer, isOrphan, required } = volume
   const nodeOf = ({ peerId, trouble }: Holder) => ({
     peerId,
     node: peers.nameOf(peerId),
@@ -38,14 +39,18 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake, apps }: Su
     .map((one) => {
       const newest = history.held([one]).find(isMain)
       const isCurrent = newest !== undefined && newest.name === main?.name
-      return { ...nodeOf(one), canAttach: one.store === 'image', takenMs: newest?.takenMs, isCurrent }
+      const isTooOld = newest !== undefined && required !== undefined && !history.contains(newest.name, required)
+      return { ...nodeOf(one), canAttach: one.store === 'image', takenMs: newest?.takenMs, isCurrent, isTooOld }
     })
     .sort((a, b) => a.node.localeCompare(b.node))
-  const good = holders.filter((one) => one.isOnline && one.trouble === undefined && one.takenMs !== undefined)
+  const good = holders.filter(
+    (one) => one.isOnline && one.trouble === undefined && one.takenMs !== undefined && !one.isTooOld,
+  )
   const problems = [
-    ...holders.flatMap(({ peerId, node, isOnline, trouble, takenMs }) => {
+    ...holders.flatMap(({ peerId, node, isOnline, trouble, takenMs, isTooOld }) => {
       if (!isOnline) return `${node} is offline`
-      return trouble ? peers.errorFrom(peerId, trouble) : takenMs === undefined ? `copying to ${node}` : []
+      if (trouble) return peers.errorFrom(peerId, trouble)
+      return takenMs === undefined ? `copying to ${node}` : isTooOld ? `${node} is far behind` : []
     }),
     ...entries.flatMap(({ peerId, shortage }) => (shortage && peers.isOnline(peerId) ? [shortage] : [])),
   ]
@@ -100,8 +105,10 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake, apps }: Su
       .filter((one) => one.holders.length > 0),
     branches: branchHeads.map((head) => {
       const node = nodeOfBranch(head)
-      const isUnique = branchesByNode.get(node)?.length === 1
-      return { name: isUnique && !isDoubted(head) ? node : head.name, node, snapshot: head.name }
+      // The oldest keeps the name that it had when it was the only one.
+      const isOldest = branchesByNode.get(node)?.at(-1) === head
+      const name = isOldest ? node : `${node}.${history.writer(writerOf(head.name))?.epoch}`
+      return { name: isDoubted(head) ? head.name : name, node, snapshot: head.name }
     }),
   }
 }
@@ -176,7 +183,7 @@ export function warningsAbout(view: VolumeView, network: { name: string; self: s
       `the volume ${ref} is nearly full`,
       'Delete files or named snapshots, or copy its data into a larger volume.',
     )
-  const isCopying = holders.filter((one) => one.isOnline && !one.trouble).length >= copies
+  const isCopying = holders.filter((one) => one.isOnline && !one.trouble && !one.isTooOld).length >= copies
   if (goodCopies < copies && !isCopying) warn('copies_missing', `the volume ${ref} lacks copies (${summary})`, show)
   if (writer?.trouble) warn('failing', `the volume ${ref} has a problem on ${writer.node}: ${writer.trouble}`, show)
   if (ref !== name)
@@ -193,7 +200,11 @@ export function warningsAbout(view: VolumeView, network: { name: string; self: s
     const next = `Look at it with \`agent volume open ${at} DIR\`, then delete it with \`agent volume rm ${at}\`.`
     if (head.isDoubted) warn('doubted', doubtAbout(at), choiceAbout(at))
     else
-      warn('branch', `${branch.node} wrote to the volume ${ref} before it was taken over; that is kept as ${at}`, next)
+      warn(
+        'branch',
+        `${branch.node} wrote to the volume ${ref} until ${showTime(head.takenMs)}, before it was taken over; that is kept as ${at}`,
+        next,
+      )
   }
   return warnings
 }

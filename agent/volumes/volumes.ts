@@ -7,7 +7,7 @@ import { adviceIn } from '../advice.ts'
 import type { Warning } from '../api/schemas.ts'
 import { readInTurns } from '../catalog/chore.ts'
 import { count } from '../cli/measures.ts'
-import { AgentError } from '../error.ts'
+import { AgentError, reasonOf } from '../error.ts'
 import { allowHint } from '../identity/missing-right.ts'
 import type { NodeKey } from '../identity/node-key.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
@@ -15,10 +15,9 @@ import { Turns } from '../turns.ts'
 import type { VolumeView } from './api.ts'
 import { attach, attachedElsewhere } from './attaching.ts'
 import { type Volume, VolumeCatalog } from './catalog.ts'
-import type { Inventory } from './inventory.ts'
 import { Peers, type Work } from './peers.ts'
 import type { Users } from './replica.ts'
-import { type Kept, Replicas } from './replicas.ts'
+import { type Kept, Replicas, type ReplicasDeps } from './replicas.ts'
 import type { Stores } from './stores.ts'
 import { chosenForStatus, viewOf, warningsAbout } from './views.ts'
 
@@ -37,7 +36,7 @@ export type Attached = {
   isComplete: boolean
 }
 /** What the networks of a node have in common. */
-type Shared = { stores: Stores; inventory: Inventory; key: NodeKey; graceMs: () => number }
+type Shared = Pick<ReplicasDeps, 'stores' | 'inventory' | 'db' | 'graceMs' | 'facesInternet'> & { key: NodeKey }
 type Request = Exclude<VolumeRequest, Pull>
 
 export class Volumes implements AsyncDisposable {
@@ -54,8 +53,8 @@ export class Volumes implements AsyncDisposable {
   readonly #checked = new Map<string, Promise<unknown>>()
   readonly #stopping = new AbortController()
 
-  constructor(network: ClosedNetwork, { stores, inventory, key, graceMs }: Shared) {
-    const catalog = new VolumeCatalog(network, inventory, key)
+  constructor(network: ClosedNetwork, { key, ...shared }: Shared) {
+    const catalog = new VolumeCatalog(network, shared.inventory, key)
     const peers = new Peers(network, catalog)
     const users = {
       of: (name: string) => [...this.#users].flatMap((one) => one.of(name)),
@@ -65,8 +64,8 @@ export class Volumes implements AsyncDisposable {
     this.network = network
     this.catalog = catalog
     this.peers = peers
-    this.#stores = stores
-    this.replicas = new Replicas({ network, catalog, peers, stores, inventory, users, graceMs })
+    this.#stores = shared.stores
+    this.replicas = new Replicas({ ...shared, network, catalog, peers, users })
   }
 
   /** Call once the agent listens. */
@@ -146,9 +145,9 @@ export class Volumes implements AsyncDisposable {
     return this.#stores.expectImage('', 0)
   }
 
-  /** The new volume is attached here. */
+  /** The new volume is attached here. By default it gets one copy, unless the policy rules that out. */
   create(
-    { name, sizeBytes, copies }: { name: string; sizeBytes: number; copies: number },
+    { name, sizeBytes, ...wanted }: { name: string; sizeBytes: number; copies?: number | undefined },
     asked: Pick<Work, 'isConfined'> = {},
   ): Promise<VolumeView> {
     return this.#creating.take(async () => {
@@ -157,6 +156,7 @@ export class Volumes implements AsyncDisposable {
         throw new AgentError('taken', `the volume ${name} exists already`, {
           next: `\`agent volume show ${name}\` shows it.`,
         })
+      const { copies = Number(this.#hasGrant(name)) } = wanted
       if (copies > 0) this.#expectGrant(name)
       const key = `${name}.${randomBytes(8).toString('hex')}`
       try {
@@ -233,6 +233,26 @@ export class Volumes implements AsyncDisposable {
     const volume = this.catalog.expect(key)
     if (volume.writer?.peerId !== this.network.self) throw attachedElsewhere(this, volume)
     return await this.keptOf(key).replica.expose(uid)
+  }
+
+  /** Sends the latest state of each volume that is attached here to its copies. Resolves with the volumes, and why any is not saved. */
+  flush(work: Work): Promise<{ name: string; failure: string | undefined }[]> {
+    const attached = this.catalog
+      .ownKeys()
+      .flatMap((key) => this.catalog.get(key) ?? [])
+      .filter(({ writer, copies, isRemoved }) => writer?.peerId === this.network.self && copies > 0 && !isRemoved)
+    return Promise.all(
+      attached.map(async ({ key, name }) => ({
+        name,
+        failure: await this.flushTo(key, work).then(() => undefined, reasonOf),
+      })),
+    )
+  }
+
+  /** As `flush`, for one volume, and optionally to one member. */
+  async flushTo(ref: string, work: Work, peerId?: string): Promise<void> {
+    const { copies } = this.keptOf(this.volumeOf(ref).key).upkeep
+    await untilAborted(copies.flush(work, peerId === undefined ? undefined : [peerId]), work.signal)
   }
 
   /** Brings the newest snapshot here, ahead of a move. */
@@ -347,6 +367,11 @@ export class Volumes implements AsyncDisposable {
   }
 
   async #save({ key, name, copies: copiesMax }: Volume, copies: number, work: Work): Promise<Outcome> {
+    if (copiesMax === 0)
+      throw new AgentError('usage', `nothing was saved: ${name} has no copies, so it is lost with its machine`, {
+        next: `\`agent volume snapshot ${name}\` keeps its state on that machine. For copies, create a volume without \`--copies 0\`.`,
+      })
+    if (copies === 0) throw new AgentError('usage', 'nothing was saved: --copies must be at least 1')
     if (copies > copiesMax)
       throw new AgentError(
         'usage',
@@ -381,13 +406,17 @@ export class Volumes implements AsyncDisposable {
 
   /** Throws if the member `at`, or without it every other member, would ignore what this node says about the volume. */
   #expectGrant(name: string, at?: string): void {
+    if (this.#hasGrant(name, at)) return
+    throw new AgentError('not-allowed', `this machine lacks the grant volume:use ${name}`, {
+      next: allowHint(this.network.membership.self.name, `'volume:use ${name}'`, this.network.name),
+    })
+  }
+
+  #hasGrant(name: string, at?: string): boolean {
     const { membership, members, self } = this.network
     const others = members.list().filter(({ peerId }) => peerId !== self && (at ?? peerId) === peerId)
     const verb = `volume:use ${name}`
-    if (others.length === 0 || others.some((member) => membership.decide(membership.self, member, verb).allowed)) return
-    throw new AgentError('not-allowed', `this machine lacks the grant ${verb}`, {
-      next: allowHint(membership.self.name, `'${verb}'`, this.network.name),
-    })
+    return others.length === 0 || others.some((member) => membership.decide(membership.self, member, verb).allowed)
   }
 
   #visible(): Volume[] {

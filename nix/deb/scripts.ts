@@ -11,6 +11,7 @@ import { PAST_FUSE } from '../../agent/install/mounts.ts'
 import { HIDDEN_DAEMON_FILE } from '../../agent/install/nix-daemon.ts'
 import { MARK, MARKED_FILES } from '../../agent/systemd/client-marks.ts'
 import { RELOAD_SYSTEMD, WITH_DEADLINE } from '../../agent/systemd/deadline.ts'
+import { DRAIN_UNIT } from '../../agent/systemd/drain-units.ts'
 import { RUN_HOME, RUN_USER } from '../../agent/systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../agent/systemd/unit.ts'
 import { VOLUMES_IMAGES, VOLUMES_UNIT } from '../../agent/systemd/volumes-unit.ts'
@@ -150,7 +151,9 @@ if [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
     echo "Fix the error above, and remove the package again." >&2
     exit 1
   fi
-  # First, or a compromised agent could keep the other parts busy.
+  # Apps and volumes go to the other members while the agent still runs.
+  with_deadline systemctl stop ${DRAIN_UNIT} >/dev/null 2>&1 || true
+  # Before the other parts, or a compromised agent could keep those busy.
   with_deadline deb-systemd-invoke stop ${UNITS} >/dev/null || true
   for part in run volumes vpn; do
     undo --$part || echo "Warning: the setup for --$part is left. To remove it, fix that, then install and remove the package again." >&2

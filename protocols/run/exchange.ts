@@ -5,6 +5,7 @@ import { ordinal } from '../ordinal.ts'
 import { APP_BYTES_MAX, appName, ITEMS_MAX, name } from './app.ts'
 import { call, group, vote } from './failover.ts'
 import { cidText, groupId, instanceBody, peerId, REPLICAS_MAX, slot } from './instance.ts'
+import { SETTING_LENGTH_MAX, SETTINGS_MAX } from './settings.ts'
 
 export const RUN_PROTOCOL = '/undernet/run/1'
 /** Per member: a large compose project starts, and has its logs followed, all at once. */
@@ -107,6 +108,8 @@ const room = z.object({
   hasGpu: z.boolean(),
   /** The slots of that name in which even the same app would get a new container. */
   restarts: z.array(slot).max(REPLICAS_MAX).exactOptional(),
+  /** Those of its instances of that name. */
+  settings: z.array(z.string().max(SETTING_LENGTH_MAX)).max(SETTINGS_MAX).exactOptional(),
   /** Older nodes refuse a `standby` with `volumeIds`. */
   checksVolumeIds: z.literal(true).exactOptional(),
 })

@@ -47,6 +47,8 @@ const term = z.object({
   holder: peerId,
   /** The holder before the last takeover. */
   from: peerId.exactOptional(),
+  /** `from` itself wrote the term, at this revision. It has stopped the app, and no longer counts on any vote. */
+  handover: ordinal.exactOptional(),
   app: cidText,
   /** `ended` dissolves the group. */
   wanted: z.enum(['running', 'stopped', 'ended']),

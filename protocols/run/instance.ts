@@ -71,9 +71,14 @@ export const instanceBody = z.object({
   restarts: z.int().min(0),
   exitCode: z.int().exactOptional(),
   why: z.string().max(WHY_LENGTH_MAX).exactOptional(),
-  /** `standbys` are those that could take over now, and `from` is the node that this one took over from. */
+  /** `standbys` are those that could take over now, and `from` is the node that this one took over from, or that has handed it over. */
   failover: z
-    .object({ group: groupId, standbys: z.array(peerId).max(STANDBYS_MAX), from: peerId.exactOptional() })
+    .object({
+      group: groupId,
+      standbys: z.array(peerId).max(STANDBYS_MAX),
+      from: peerId.exactOptional(),
+      isHandover: z.literal(true).exactOptional(),
+    })
     .exactOptional(),
 })
 

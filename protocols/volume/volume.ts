@@ -50,6 +50,7 @@ const body = z.object({
     .optional(),
   dropped: z.array(z.tuple([writerId, count, count])).max(DROPPED_MAX),
   unlabeled: z.array(snapshotName).max(LABELS_MAX),
+  required: snapshotName.optional(),
   usedBytes: z.int().min(0).optional(),
   trouble: z.string().max(TROUBLE_LENGTH_MAX).optional(),
   shortage: z.string().max(TROUBLE_LENGTH_MAX).optional(),

@@ -420,7 +420,7 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     const job = [...APP, '--node', 'pi', '--restart', 'no', '--name', 'job']
     await says(net.laptop, ...job, '--volume', 'ci:/a', '--volume', 'citadel:/b', '--', 'true')
     await says(net.laptop, 'rm', 'job')
-    const volumes = new Volumes(net.engines.pi.api, await ownerOfVolumes(), openDatabase(':memory:'))
+    const volumes = new Volumes(net.engines.pi.api, await ownerOfVolumes(), openDatabase(':memory:'), () => undefined)
     await Promise.all([volumes.remove('ci'), volumes.remove('ci'), volumes.remove('c')])
     expect(await volumes.list()).toEqual(['citadel'])
     await says(net.laptop, 'volume', 'rm', 'citadel')

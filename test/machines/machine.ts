@@ -13,7 +13,7 @@ import { type Outcome, until } from '../agents.ts'
 
 /** On a busy machine. */
 const BOOT_MS_MAX = 60_000
-const END_MS_MAX = 30_000
+const END_MS_MAX = 120_000
 const COMMAND_MS_MAX = 120_000
 const OUTPUT_BYTES_MAX = 64 * 1024 * 1024
 const POLL_MS = 100
@@ -39,6 +39,7 @@ ExecStart=mount --mkdir -t proc proc /run/whole/proc
 ExecStart=mount --mkdir -o ro -t sysfs sysfs /run/whole/sys
 ExecStart=mount --bind /run/whole/proc/sys/net /proc/sys/net
 ExecStart=chmod 666 /dev/net/tun
+ExecStart=sh -c 'mknod /dev/loop-control c 10 237; for n in $$(seq 0 255); do mknod /dev/loop$$n b 7 $$n; done'
 `
 
 export type MachineOptions = {
@@ -48,14 +49,18 @@ export type MachineOptions = {
   namespace: string
   /** Seen by the machine as /mnt. */
   shared: string
-  /** Whether rootless containers work in it. */
+  /** Whether rootless containers and volumes work in it. */
   runsContainers?: boolean
+  /** Gives such a machine an ext4 of this size as /var/lib, which a test can fill. */
+  diskGiB?: number | undefined
 }
 
 export class Machine implements AsyncDisposable {
   readonly name: string
   /** What was written since the machine was made: files of its disk that are new or changed. */
   readonly written: string
+  /** Where the host finds /var/lib of a machine that runs containers. */
+  readonly library: string
   readonly #options: MachineOptions
   readonly #disk: string
   readonly #place: string
@@ -72,6 +77,7 @@ export class Machine implements AsyncDisposable {
     this.#group = `undernet-${process.pid}-${options.name}`
     this.#place = join(this.#disk, 'root')
     this.written = join(this.#disk, 'upper')
+    this.library = join(this.#disk, 'lib')
   }
 
   /** Makes a machine and boots it. */
@@ -108,7 +114,7 @@ export class Machine implements AsyncDisposable {
       `--bind=${shared}:/mnt`,
     )
     if (this.#options.runsContainers) nspawn.unshift(...NESTING_ENVIRONMENT)
-    if (this.#options.runsContainers) nspawn.push(...NESTING_FLAGS, `--bind=${join(this.#disk, 'lib')}:/var/lib`)
+    if (this.#options.runsContainers) nspawn.push(...NESTING_FLAGS, `--bind=${this.library}:/var/lib`)
     nspawn.push('-D', this.#place, `--machine=${this.name}`, '-b')
     const enter = groups.map((group) => `echo $$ >${group}/cgroup.procs`).join('; ')
     // Asked to end it turns the machine off. Killed it would leave it running.
@@ -209,7 +215,12 @@ export class Machine implements AsyncDisposable {
     writeFileSync(this.path('/etc/passwd'), users + builders.join(''))
     if (!this.#options.runsContainers) return
     // An overlay cannot hold the writable layer of another one.
-    execFileSync('cp', ['-a', this.path('/var/lib'), join(this.#disk, 'lib')])
+    mkdirSync(this.library)
+    if (this.#options.diskGiB !== undefined) {
+      execFileSync('mkfs.ext4', ['-q', `${this.library}.img`, `${this.#options.diskGiB}G`], { stdio: 'ignore' })
+      execFileSync('mount', ['-o', 'loop,nobarrier', `${this.library}.img`, this.library])
+    }
+    execFileSync('cp', ['-aT', this.path('/var/lib'), this.library])
     writeFileSync(this.path('/etc/systemd/system/nesting.service'), NESTING_UNIT)
     // Controllers that the host has on cgroup v1 are missing in the machine.
     if (!HAS_CONTROLLERS) writeFileSync(this.path('/etc/containers/containers.conf'), '[containers]\npids_limit = 0\n')
@@ -262,8 +273,8 @@ async function clearAbandoned(): Promise<void> {
 async function discard(disk: string, group: string): Promise<void> {
   const groups = TREES.map((tree) => join(tree, group))
   await until(() => !groups.some((one) => killGroup(one)), { what: `${group} ends`, ms: END_MS_MAX, everyMs: POLL_MS })
-  const place = join(disk, 'root')
-  if (readFileSync('/proc/mounts', 'utf8').includes(` ${place} `)) execFileSync('umount', [place])
+  for (const place of [join(disk, 'root'), join(disk, 'lib')])
+    if (readFileSync('/proc/mounts', 'utf8').includes(` ${place} `)) execFileSync('umount', [place])
   rmSync(disk, { recursive: true, force: true })
   for (const one of groups) removeGroup(one)
 }

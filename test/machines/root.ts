@@ -19,6 +19,8 @@ const TOOLS =
   'libatomic1 libstdc++6 login sudo nix-bin skopeo podman busybox-static python3 jq bind9-dnsutils systemd-resolved libnss-resolve'
 /** What rootless Podman needs, and its package only recommends. */
 const ROOTLESS = 'uidmap dbus-user-session netavark aardvark-dns iptables nftables slirp4netns passt catatonit'
+/** For volumes, and a database to keep in them. */
+const DATA = 'btrfs-progs postgresql'
 /** Debian's mirrors are slow now and then, and others wait for us. */
 const MAKE_MS_MAX = 15 * 60_000
 const OUTPUT_BYTES_MAX = 64 * 1024 * 1024
@@ -38,9 +40,10 @@ const MAKE = `
     awk '$1 !~ /-/ && $2 == "Debian" { print $3; exit }')
   debootstrap --variant=minbase --include=${BASE} "$suite" "$root.making" "$mirror"
   echo force-unsafe-io >"$root.making/etc/dpkg/dpkg.cfg.d/unsafe-io"
-  DEBIAN_FRONTEND=noninteractive chroot "$root.making" apt-get install -y --no-install-recommends ${TOOLS} ${ROOTLESS}
+  echo create_main_cluster=false | install -Dm644 /dev/stdin "$root.making/etc/postgresql-common/createcluster.d/none.conf"
+  DEBIAN_FRONTEND=noninteractive chroot "$root.making" apt-get install -y --no-install-recommends ${TOOLS} ${ROOTLESS} ${DATA}
   chroot "$root.making" apt-get clean
-  chroot "$root.making" systemctl mask systemd-networkd.service systemd-timesyncd.service apt-daily.timer apt-daily-upgrade.timer
+  chroot "$root.making" systemctl mask systemd-networkd.service systemd-timesyncd.service apt-daily.timer apt-daily-upgrade.timer postgresql.service
   rm -rf "$root.making"/var/lib/apt/lists/* "$root.making/etc/hostname" "$root.making/etc/machine-id"
   mv "$root.making" "$root"
 `

@@ -184,7 +184,7 @@ async function outliveAgent({ all: [first, second, third], packages }: ThreeMach
   for (const [what, line] of Object.entries({
     restart: 'systemctl restart undernet',
     'kill -9': 'systemctl kill --kill-whom=main -s KILL undernet',
-    upgrade: `dpkg -i ${packages.newerFile}`,
+    upgrade: `dpkg -i ${await packages.buildNewer()}`,
   })) {
     let isOver = false
     let doneMs = Number.POSITIVE_INFINITY
@@ -346,7 +346,7 @@ async function uninstall({ all: [first, second, third], packages }: ThreeMachine
   await first.does('agent', 'exec', 'web', '--', 'sh', '-c', 'echo kept >/data/file')
   for (const [away, back] of [
     ['agent uninstall --run', 'true'],
-    ['dpkg --remove undernet', `dpkg -i ${packages.newerFile}`],
+    ['dpkg --remove undernet', `dpkg -i ${await packages.buildNewer()}`],
   ] as const) {
     await sh(second, away)
     assert.equal((await second.run('pgrep', '-lu', 'undernet-run')).stdout, '')

@@ -201,7 +201,7 @@ async function upgrade({ all, packages }: ThreeMachines, { peerIds }: Known): Pr
   const fetching = second.run('agent', 'get', 'large', '--to', '/root/got')
   const fetched = async () => (await statusOf(second)).content.fetchedBytes - before.content.fetchedBytes
   await until(async () => (await fetched()) > BEGUN_BYTES, { what: 'it arrives', ms: SOON_MS_MAX, everyMs: POLL_MS })
-  await first.does('dpkg', '-i', packages.newerFile)
+  await first.does('dpkg', '-i', await packages.buildNewer())
   const atOnce = await fetched()
   const { code, stderr } = await fetching
   if (code !== 0) throw new Error(`the transfer did not survive: ${stderr}`)

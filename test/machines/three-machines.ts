@@ -17,8 +17,8 @@ const ARCHITECTURE: Architecture = process.arch === 'arm64' ? 'arm64' : 'amd64'
 /** Sorts after every version that the sources may have. */
 const NEWER = `${manifest.version}+next`
 
-type Kind = { debian: Debian; runsContainers: boolean }
-export type Packages = { file: string; version: string; newerFile: string; newer: string }
+type Kind = { debian: Debian; runsContainers: boolean; diskGiB?: number }
+export type Packages = { file: string; version: string; newer: string; buildNewer(): Promise<string> }
 
 export class ThreeMachines implements AsyncDisposable {
   readonly shared: string
@@ -34,7 +34,7 @@ export class ThreeMachines implements AsyncDisposable {
     this.all = all as [Machine, Machine, Machine]
   }
 
-  static async open(say: (line: string) => void, { debian, runsContainers }: Kind): Promise<ThreeMachines> {
+  static async open(say: (line: string) => void, { debian, runsContainers, diskGiB }: Kind): Promise<ThreeMachines> {
     await using stack = new AsyncDisposableStack()
     // Among the disks: what a killed process leaves behind goes with them.
     mkdirSync(DISKS, { recursive: true })
@@ -47,7 +47,7 @@ export class ThreeMachines implements AsyncDisposable {
       for (const nth of NAMES.keys())
         execFileSync('ip', ['-n', hosts.namespace(nth), 'route', 'add', 'default', 'dev', 'eth0'])
     const boot = async (name: string, nth: number) =>
-      stack.use(await Machine.start({ name, root, namespace: hosts.namespace(nth), shared, runsContainers }))
+      stack.use(await Machine.start({ name, root, namespace: hosts.namespace(nth), shared, runsContainers, diskGiB }))
     const started = await Promise.allSettled(NAMES.map(boot))
     const failed = started.find((one) => one.status === 'rejected')
     if (failed !== undefined) throw failed.reason
@@ -63,8 +63,12 @@ export class ThreeMachines implements AsyncDisposable {
 async function buildPackages(shared: string): Promise<Packages> {
   const outdir = join(shared, 'packages')
   mkdirSync(outdir)
-  const build = (version: string) => buildDeb({ architecture: ARCHITECTURE, outdir, version, packed: 'zstd' })
-  const files = await Promise.all([build(manifest.version), build(NEWER)])
-  const [file = '', newerFile = ''] = files.map((one) => `/mnt/packages/${basename(one)}`)
-  return { file, version: manifest.version, newerFile, newer: NEWER }
+  const build = async (version: string) =>
+    `/mnt/packages/${basename(await buildDeb({ architecture: ARCHITECTURE, outdir, version, packed: 'zstd' }))}`
+  return {
+    file: await build(manifest.version),
+    version: manifest.version,
+    newer: NEWER,
+    buildNewer: () => build(NEWER),
+  }
 }

@@ -6,6 +6,7 @@ import { agreed } from '../../cli/agreement.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { SERVICE_RUNTIME } from '../../config/paths.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { drainMachine } from '../../run/commands/drain.ts'
 import { marksIn } from '../../systemd/client-marks.ts'
 import { DNS_FILTER_USER } from '../../systemd/dns-filter-unit.ts'
 import { DNSMASQ_CONF, MANUAL_DNS_FILE } from '../../systemd/dns-unit.ts'
@@ -36,6 +37,7 @@ import { STOP_VPN, stopVpn, VPN_SERVICE_FILE } from '../vpn.ts'
 import { doneLine, planLines, shownUndoing } from './changes.ts'
 import { rerunAsRoot } from './rerun.ts'
 
+const DRAIN_MS_MAX = 5 * 60_000
 const VOLUMES = `the images and volumes of containers (${RUN_HOME})`
 
 type Options = { dryRun?: boolean; root?: string; purge?: boolean } & { [part in Exclude<Part, 'agent'>]?: boolean }
@@ -143,8 +145,11 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
     // Before anything else can fail: once the agent stops, any user could bind its ports, and the clients would trust that user.
     const isReloaded = await undo(clients, work)
     checkUnmarked(root, parts)
+    const drains = root.isMachine && (podman !== undefined || hasHelper)
+    if (drains) await askAgent((signal) => drainMachine(session, podman ? {} : { keep: 'apps' }, signal))
     if (hasVpn) session.terminal.note(...(await stopVpn(runCommand)))
     await stopParts(podman, hasHelper, work)
+    if (drains && podman && !isWhole) await askAgent((signal) => session.client.delete('drain', {}, signal))
     // Whoever had filled /run may be gone now.
     if (!isReloaded) await restartAfter(clients, work)
     if (isPurge) for (const { entry } of clients) manifest.forget(entry.path)
@@ -170,6 +175,11 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
       session.terminal.note(
         `${file} may still point at a port that this closes. Delete it${isWhole ? '' : ', or replace it with the new output of `agent dns-conf`'}.`,
       )
+}
+
+/** An agent that is down, or that an intruder has made hang, must not keep itself from being removed. */
+async function askAgent(request: (signal: AbortSignal) => Promise<unknown>): Promise<void> {
+  await Promise.try(request, AbortSignal.timeout(DRAIN_MS_MAX)).catch(() => undefined)
 }
 
 /** @throws {AgentError} `failed` if settings of these parts still point at the agent, which the manifest does not list or which were rewritten */

@@ -130,13 +130,14 @@ export function labelOf({ name, slot, network }: InstanceView, all: readonly Ins
 function remarksOn({ why, failover, replaced, online, state, node, replicated }: InstanceView): string[] {
   const remarks = why === null ? [] : [why]
   if (failover === null || replaced) return remarks
-  const { from, standbys } = failover
+  const { from, standbys, isHandover } = failover
   const data = replicated.map(({ name, ageSeconds }) =>
     ageSeconds === null ? `all of ${name}` : `the last snapshot of ${name}, taken ${showDuration(ageSeconds)} earlier`,
   )
   const how = data.length === 0 ? 'started afresh from its image' : `continued with ${data.join(' and ')}`
-  if (from !== null)
-    remarks.push(`${node} took over because ${from} fell silent${state === 'stopped' ? '' : `; it ${how}`}`)
+  const cause = isHandover ? 'was going down' : 'fell silent'
+  const hasStarted = !['stopped', 'waiting', 'failed', 'unknown'].includes(state)
+  if (from !== null) remarks.push(`${node} took over because ${from} ${cause}${hasStarted ? `; it ${how}` : ''}`)
   if (!online || ['waiting', 'stopped', 'exited'].includes(state)) return remarks
   if (standbys.length === 0) return [...remarks, 'failover is on, but no standby is ready']
   return [...remarks, `fails over to ${standbys.join(' or ')}`]

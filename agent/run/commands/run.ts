@@ -1,5 +1,6 @@
 /** `agent run`: starts or updates an app on some member. */
 import { adviceIn } from '../../advice.ts'
+import { agreed } from '../../cli/agreement.ts'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { Interrupted } from '../../cli/interruption.ts'
 import { readCount, showMs } from '../../cli/measures.ts'
@@ -33,6 +34,7 @@ type Options = AppFlags & {
   everywhere?: boolean
   failover?: boolean
   force?: boolean
+  yes?: boolean
   dryRun?: boolean
   detach?: boolean
   network?: string
@@ -120,6 +122,7 @@ export function addRun(line: CommandLine): void {
     .option(...IN_NETWORK)
     .optionsGroup('Options:')
     .option('-d, --detach', 'do not wait for a job to end')
+    .option('-y, --yes', 'let an update drop variables, ports, limits and other settings that you do not repeat')
     .option('--dry-run', 'show the plan and change nothing')
   line.asks<[string[]], Options>(command, async (session, options, words) => {
     const request = requestOf(options, words)
@@ -155,7 +158,21 @@ export function addMove(line: CommandLine): void {
 
 /** Sends a request, and tells the user how it goes. `onNote` gets the notes instead, also when nothing else is shown. */
 export function deploy(session: Session, request: DeployRequest, signal: AbortSignal, onNote?: (line: string) => void) {
-  return report(session, session.client.events<DeployEvent>('apps', request, signal), request, onNote)
+  const { client, terminal } = session
+  async function* events(): AsyncGenerator<DeployEvent> {
+    let question: string | undefined
+    for await (const event of client.events<DeployEvent>('apps', request, signal)) {
+      if (event.type !== 'question' || !terminal.canAsk) yield event
+      else {
+        question = `${printable(event.text).replace(/^t/, 'T')}. Continue?`
+        break
+      }
+    }
+    if (question === undefined) return
+    await agreed(session, false, question)
+    yield* client.events<DeployEvent>('apps', { ...request, yes: true }, signal)
+  }
+  return report(session, events(), request, onNote)
 }
 
 async function report(
@@ -175,7 +192,7 @@ async function report(
     else if (event.type === 'moved') {
       gapMs = event.gapMs
       say(`  ${event.node}: up after a gap of ${showMs(gapMs)}`)
-    } else {
+    } else if (event.type === 'plan') {
       plan = event.steps
       for (const { action, slot, node, why } of plan) {
         const name = plan.length > 1 ? `${event.name}.${slot}` : event.name
@@ -190,8 +207,22 @@ async function report(
 }
 
 function requestOf(options: Options, words: readonly string[]): DeployRequest {
-  const { name, node, label, replicas, spread, everywhere, failover, force, dryRun, detach, network, from, ...flags } =
-    options
+  const {
+    name,
+    node,
+    label,
+    replicas,
+    spread,
+    everywhere,
+    failover,
+    force,
+    yes,
+    dryRun,
+    detach,
+    network,
+    from,
+    ...flags
+  } = options
   if (everywhere && replicas !== undefined) throw new AgentError('usage', 'give either --everywhere or --replicas')
   const where = {
     name,
@@ -201,6 +232,7 @@ function requestOf(options: Options, words: readonly string[]): DeployRequest {
     everywhere,
     failover,
     force,
+    yes,
     dryRun,
     labels: label && labelsIn(label),
     replicas: replicas === undefined ? undefined : readCount(replicas, '--replicas', REPLICAS),

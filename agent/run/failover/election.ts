@@ -3,7 +3,7 @@
  * The rules are in protocols/run/spec.md.
  *
  * Two nodes never hold a lease at once, whatever is lost, delayed or cut one way. Each lease needs a majority, two majorities share a voter,
- * and that voter lets SILENCE_MS pass between them. Clocks need only run at about the same speed.
+ * and that voter lets SILENCE_MS pass between them, unless the first holder has given its lease up. Clocks need only run at about the same speed.
  */
 import {
   type Call,
@@ -51,6 +51,10 @@ export class Election {
   #nextRoundMs = 0
   #lastKind: Call['kind'] | undefined
   #claimedMs: number | undefined
+  /** When this node last gave up its lease. Votes for its earlier calls are void. */
+  #resignedMs = -Infinity
+  /** Until the next holder calls, or another term comes. */
+  #isHandingOver = false
   /** By voter, the `sentMs` of the last `hold` that it voted for. */
   readonly #leases = new Map<string, number>()
   /** The same for `ask` and `claim`, in the current term. */
@@ -115,13 +119,24 @@ export class Election {
       this.#learn({ ...term, app, wanted, revision: term.revision + 1 }, nowMs)
   }
 
+  /** For the holder, once its container has stopped: makes a standby the holder, which need not wait. Returns whether that was possible. */
+  handOver(to: string, nowMs: number): boolean {
+    const { term } = this
+    if (term?.wanted !== 'running' || !this.hasLease(nowMs) || !this.standbys(nowMs).includes(to)) return false
+    this.#learn({ ...term, epoch: term.epoch + 1, holder: to, from: term.holder, handover: term.revision }, nowMs)
+    this.#leases.clear()
+    this.#resignedMs = nowMs
+    this.#isHandingOver = true
+    return true
+  }
+
   /** Call several times a second, and after each vote. Returns what to send now, if anything. */
   tick(nowMs: number): Round | undefined {
     const kind = this.#kindAt(nowMs)
     const { term } = this
     if (kind === undefined || term === undefined) return undefined
     if (kind === this.#lastKind && nowMs < this.#nextRoundMs) return undefined
-    const isEager = this.isHolder || this.#wouldRun()
+    const isEager = this.isHolder || this.#isHandingOver || this.#wouldRun()
     this.#lastKind = kind
     this.#nextRoundMs = nowMs + (kind === 'hold' ? RENEW_MS : isEager ? ASK_MS : IDLE_ASK_MS)
     const round = { kind, term, sentMs: nowMs }
@@ -140,7 +155,10 @@ export class Election {
       if (this.#ballot.backs !== from) this.#store({ term: known, backs: from })
       this.#backedMs = nowMs
     }
-    if (kind === 'hold' && isCurrent) this.#withdraw(nowMs + SILENCE_MS)
+    if (kind === 'hold' && isCurrent) {
+      this.#withdraw(nowMs + SILENCE_MS)
+      this.#isHandingOver = false
+    }
     const isOutranked = this.#claimedMs === undefined || group.hosts.indexOf(from) < group.hosts.indexOf(self)
     if (kind === 'claim' && isCurrent && isOutranked) this.#withdraw(nowMs + CLAIM_MS + RENEW_MS)
     return { isFor, term: known, isReady: canRun(known.app) }
@@ -152,7 +170,7 @@ export class Election {
     else this.#learn(vote.term, nowMs)
     if (vote?.isReady) this.#ready.add(from)
     else this.#ready.delete(from)
-    if (!(vote?.isFor ?? round.term.wanted === 'ended')) return
+    if (!(vote?.isFor ?? round.term.wanted === 'ended') || round.sentMs <= this.#resignedMs) return
     const isCurrent = this.term !== undefined && compareTerms(round.term, this.term) === 0
     const times = round.kind === 'hold' ? this.#leases : isCurrent ? this.#willing : undefined
     times?.set(from, Math.max(round.sentMs, times.get(from) ?? -Infinity))
@@ -165,21 +183,26 @@ export class Election {
     const isBacked = this.#isFresh(this.#willing, nowMs - RENEW_MS)
     // A holder that hears no majority must not keep the voters that hear it from backing a standby.
     if (this.isHolder) return this.hasLease(nowMs) || isBacked ? 'hold' : 'ask'
-    if (nowMs < this.#patientUntilMs) return undefined
+    // Any call spreads the term.
+    if (nowMs < this.#patientUntilMs) return this.#isHandingOver ? 'ask' : undefined
     if (!isBacked || !this.#wouldRun()) {
       this.#claimedMs = undefined
       return 'ask'
     }
     this.#claimedMs ??= nowMs
     if (nowMs - this.#claimedMs < CLAIM_MS || !this.#isFresh(this.#willing, this.#claimedMs - 1)) return 'claim'
-    this.#learn({ ...term, epoch: term.epoch + 1, holder: this.#init.self, from: term.holder }, nowMs)
+    const { handover: _, ...rest } = term
+    this.#learn({ ...rest, epoch: term.epoch + 1, holder: this.#init.self, from: term.holder }, nowMs)
     return 'hold'
   }
 
   #learn(term: Term, nowMs: number): void {
     const before = this.term
     if (!this.#init.group.hosts.includes(term.holder) || (before && compareTerms(term, before) <= 0)) return
-    this.#store({ ...this.#ballot, term })
+    // A later revision proves nothing: the old holder may have won a lease again, out of its writer's sight.
+    const isReleased = term.handover === term.revision && term.from === this.#ballot.backs
+    this.#store({ term, backs: isReleased ? term.holder : this.#ballot.backs })
+    this.#isHandingOver = false
     this.#withdraw(nowMs + SILENCE_MS)
     this.#willing.clear()
     this.#confirmed.clear()

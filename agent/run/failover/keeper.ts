@@ -6,7 +6,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import type { Term } from '../../../protocols/run/failover.ts'
 import { slotName } from '../../../protocols/run/instance.ts'
 import { withTimeout } from '../../abort.ts'
-import { reasonOf } from '../../error.ts'
+import { AgentError, reasonOf } from '../../error.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import type { Podman } from '../../podman/podman.ts'
 import type { Directory, Placed } from '../directory.ts'
@@ -71,6 +71,17 @@ export class Keeper implements Disposable {
     if (seats.length === 0 || this.#hosts === undefined || this.#stopping.signal.aborted) return
     this.#timer = setTimeout(() => this.tick(), TICK_MS).unref()
     for (const seat of seats) this.#step(seat)
+  }
+
+  /** Call once the seat's container has stopped. @throws {AgentError} `failed` */
+  handOver(seat: Seat, to: string): void {
+    if (this.busy.has(slotName(seat.fields)) || !seat.election.handOver(to, nowMs()))
+      throw new AgentError(
+        'failed',
+        'it is being changed, or most of the members that vote on its failover do not answer',
+      )
+    this.#log(seat, 'failover.handed_over', { peerId: to })
+    this.#step(seat)
   }
 
   /** Whether so many voters have been revoked or have left that no majority can form again. */
@@ -180,8 +191,11 @@ export class Keeper implements Disposable {
         this.#log(seat, 'failover.yielded', { peerId: term?.holder })
       })
     } else if (instance !== undefined) election.want(wishOf(instance), nowMs())
-    else if (term?.wanted === 'running' && election.hasLease(nowMs()))
-      this.#chore(seat, 'change', () => this.#takeOver(seat, term))
+    else if (term?.wanted === 'running' && election.hasLease(nowMs())) {
+      // A machine can be chosen just as it begins to go down.
+      if (seats.isDrained) election.handOver(election.standbys(nowMs())[0] ?? '', nowMs())
+      else this.#chore(seat, 'change', () => this.#takeOver(seat, term))
+    }
   }
 
   async #takeOver(seat: Seat, { app, from }: Term): Promise<void> {

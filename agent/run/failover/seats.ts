@@ -44,7 +44,12 @@ type Fields = Slot & {
   /** Whether this node's instance in the slot belongs to the group. */
   hasInstance: boolean
 }
-type SeatDeps = { self: string; grants: Pick<Grants, 'lapseOf' | 'memberOf'>; save(fields: Fields): void }
+type SeatDeps = {
+  self: string
+  grants: Pick<Grants, 'lapseOf' | 'memberOf'>
+  isDrained(): boolean
+  save(fields: Fields): void
+}
 type SeatsNetwork = { id: string; name: string; self: string; nameOf(peerId: string): string }
 type Row = { fields: string; manifest: Uint8Array | null; earlier: Uint8Array | null }
 
@@ -88,7 +93,7 @@ export class Seat {
       group: fields.group,
       ballot: fields.ballot,
       nowMs: this.sinceMs,
-      canRun: (app) => this.hasEngine && this.#mayTakeOver(app),
+      canRun: (app) => this.hasEngine && !deps.isDrained() && this.#mayTakeOver(app),
       save: (ballot) => this.store({ ballot }),
     })
   }
@@ -133,6 +138,8 @@ export class Seat {
 }
 
 export class Seats implements Supply {
+  /** This machine is about to go down, so it is no standby. */
+  isDrained = false
   readonly #db: Database
   readonly #network: SeatsNetwork
   readonly #grants: SeatDeps['grants']
@@ -265,8 +272,9 @@ export class Seats implements Supply {
     const seat = this.guarding(body)
     if (seat === undefined) return body
     const { election, fields, waiting } = seat
-    const from = election.isHolder ? election.term?.from : undefined
-    const failover = { group: fields.group.id, standbys: election.standbys(nowMs()), ...(from && { from }) }
+    const { from, handover } = (election.isHolder && election.term) || {}
+    const origin = { ...(from && { from }), ...(handover !== undefined && { isHandover: true as const }) }
+    const failover = { group: fields.group.id, standbys: election.standbys(nowMs()), ...origin }
     if (waiting === undefined || election.hasLease(nowMs())) {
       const asked = seat.asked(body.app)
       // This explains why no standby is ready.
@@ -294,7 +302,7 @@ export class Seats implements Supply {
     const { id, self } = this.#network
     const update = this.#db.prepare('UPDATE failover_seats SET fields = ? WHERE network = ? AND id = ?')
     const save = (next: Fields) => void durably(this.#db, () => update.run(JSON.stringify(next), id, next.group.id))
-    const seat = new Seat(fields, manifests, { self, grants: this.#grants, save })
+    const seat = new Seat(fields, manifests, { self, grants: this.#grants, isDrained: () => this.isDrained, save })
     this.#seats.set(fields.group.id, seat)
     return seat
   }

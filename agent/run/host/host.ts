@@ -17,6 +17,7 @@ import {
   type Slot,
   slotName,
 } from '../../../protocols/run/instance.ts'
+import { SETTINGS_MAX, settingsOf } from '../../../protocols/run/settings.ts'
 import { untilAborted } from '../../abort.ts'
 import type { Warning } from '../../api/schemas.ts'
 import { showSize } from '../../cli/measures.ts'
@@ -66,6 +67,10 @@ export class Host implements AsyncDisposable {
   readonly #instanceDeps: InstanceDeps
   readonly #stack = new DisposableStack()
   readonly #stopping = new AbortController()
+  /** Aborted from the beginning of a drain to its end. */
+  #draining = new AbortController()
+  /** The instances that the drain has stopped, or has tried to. */
+  readonly #paused = new Set<Instance>()
   readonly #announcer: Announcer
   /** By `slotName`. */
   readonly #instances = new Map<string, Instance>()
@@ -155,6 +160,39 @@ export class Host implements AsyncDisposable {
     await Promise.allSettled([...this.#changes.values(), this.#sweeping])
     await Promise.all(this.list().map((one) => one[Symbol.asyncDispose]()))
     this.#stack.dispose()
+  }
+
+  /** Refuses to start anything until `endDrain`. Resolves once the deployments that were under way have been undone. */
+  async beginDrain(): Promise<void> {
+    const next = 'It is going down. If not, run `agent drain --end` there.'
+    this.#draining.abort(new AgentError('failed', 'that machine is drained', { next }))
+    await Promise.all(this.#changes.values())
+  }
+
+  /** Stops an instance until `endDrain`, or until the agent's next start. */
+  pause(slot: Slot): Promise<void> {
+    return this.#inTurn(slot, async () => {
+      const instance = this.find(slot)
+      if (instance === undefined || instance.assignment.ended !== undefined || instance.pausedMs !== undefined) return
+      this.#paused.add(instance)
+      try {
+        await this.#halt(instance)
+        instance.pausedMs = Date.now()
+      } finally {
+        instance.isDraining = false
+        this.#changed(slot)
+      }
+    })
+  }
+
+  endDrain(): void {
+    if (this.#draining.signal.aborted) this.#draining = new AbortController()
+    for (const instance of this.#paused)
+      void this.#inTurn(instance.assignment, async () => {
+        if (!this.#isCurrent(instance) || instance.assignment.ended !== undefined) return
+        if (instance.supervisor === undefined) instance.supervise({ mustStart: true })
+      }).catch(() => undefined)
+    this.#paused.clear()
   }
 
   list(): Instance[] {
@@ -247,6 +285,7 @@ export class Host implements AsyncDisposable {
   async #fit(name: string, app: App, { asker, signal }: Work): Promise<Room> {
     const { podman, services, supplies, volumes, replicated, grants } = this.#deps
     for (const verb of verbsFor(name, app)) asker.expect(verb)
+    this.#draining.signal.throwIfAborted()
     const engine = await podman.engine()
     expectLimits(app, engine)
     const all = this.listWithComing()
@@ -272,7 +311,9 @@ export class Host implements AsyncDisposable {
       .filter((one) => one.supervisor?.exposure || !grants.mayPassTo(peerIdOf(asker.member.key), one.asked()))
       .map(({ assignment }) => assignment.slot)
     const hasGpu = gpuDevices().length > 0
-    return { freeBytes, instances: this.#instances.size, ...has, hasGpu, restarts, checksVolumeIds: true }
+    const own = this.list().filter((one) => one.assignment.name === name)
+    const settings = [...new Set(own.flatMap((one) => settingsOf(one.app)))].slice(0, SETTINGS_MAX)
+    return { freeBytes, instances: this.#instances.size, ...has, hasGpu, restarts, settings, checksVolumeIds: true }
   }
 
   /** Creates or replaces an instance. One that runs this app already stays if it may pass to the new asker, but a job that has ended runs again. */
@@ -312,6 +353,7 @@ export class Host implements AsyncDisposable {
     return this.#inTurn(wanted, async () => {
       const { assignments, network, grants } = this.#deps
       if (this.find(wanted) !== undefined) throw new AgentError('taken', `${wanted.name} is there already`)
+      this.#draining.signal.throwIfAborted()
       const fresh = { ...this.#fresh(wanted), imageVerbs: [], isTakeover: true as const }
       const instance = new Instance({ ...wanted, ...fresh }, this.#instanceDeps)
       const why = grants.lapseOf(instance.asked())
@@ -395,7 +437,7 @@ export class Host implements AsyncDisposable {
     authors: readonly string[] = [],
   ): Promise<InstanceBody> {
     const { assignments, network, services } = this.#deps
-    const signal = AbortSignal.any([work.signal, this.#stopping.signal])
+    const signal = AbortSignal.any([work.signal, this.#stopping.signal, this.#draining.signal])
     const app = decodeApp(wanted.manifest)
     await this.fit(wanted.name, app, work)
     // Again, since other instances may have come meanwhile.
@@ -466,7 +508,8 @@ export class Host implements AsyncDisposable {
 
   async #resume(instance: Instance, until: 'started' | 'healthy', work: Work): Promise<InstanceBody> {
     await this.#deps.podman.engine()
-    const signal = AbortSignal.any([work.signal, this.#stopping.signal])
+    const signal = AbortSignal.any([work.signal, this.#stopping.signal, this.#draining.signal])
+    signal.throwIfAborted()
     const wasDown = instance.supervisor === undefined || ['exited', 'failed'].includes(instance.status.state)
     if (wasDown) this.#expectAsker(instance, instance.cid)
     try {

@@ -19,10 +19,8 @@ export function imageVolumesOf({ name, slot, project, app }: Supplied, declared:
   const paths = [...new Set(declared.map((path) => posix.resolve('/', path))).difference(taken)]
   if (volumes.length + paths.length > ITEMS_MAX)
     throw new AgentError('limit', `with those of its image, ${name} has more than ${ITEMS_MAX} volumes`)
-  // `agent down -v` finds a project's volumes by this prefix.
-  const prefix = project === undefined ? '' : `${project}--`
   return paths.map((path) => {
-    const words = `${prefix}${name}${path.toLowerCase().replace(/[^a-z0-9]+/g, '-')}`
+    const words = `${prefixOf(project)}${name}${path.toLowerCase().replace(/[^a-z0-9]+/g, '-')}`
     const unique = hash('sha256', `${name} ${slot} ${path}`).slice(0, LENGTH.hash)
     return { name: `${words.slice(0, LENGTH.words)}-${unique}`, path }
   })
@@ -32,6 +30,11 @@ export function isImageVolume(name: string): boolean {
   return HASHED.test(name)
 }
 
-export function isImageVolumeOf(volume: string, app: string, project: string): boolean {
-  return isImageVolume(volume) && volume.startsWith(`${project}--${app}-`.slice(0, LENGTH.words))
+export function isImageVolumeOf(volume: string, app: string, project: string | undefined): boolean {
+  return isImageVolume(volume) && volume.startsWith(`${prefixOf(project)}${app}-`.slice(0, LENGTH.words))
+}
+
+/** `agent down -v` finds a project's volumes by this. */
+function prefixOf(project: string | undefined): string {
+  return project === undefined ? '' : `${project}--`
 }

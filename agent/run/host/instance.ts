@@ -48,6 +48,8 @@ export class Instance implements AsyncDisposable {
   /** It gets no new connections, because it is about to stop. */
   isDraining = false
   supervisor: Supervisor | undefined
+  /** Since when a drain has kept it stopped. */
+  pausedMs: number | undefined
   readonly #earlier: App | undefined
   readonly #deps: InstanceDeps
   #hasRun = false
@@ -63,7 +65,16 @@ export class Instance implements AsyncDisposable {
   }
 
   get status(): Status {
-    return this.assignment.ended ?? this.supervisor?.status ?? { state: 'unknown', since: Date.now(), restarts: 0 }
+    const { pausedMs: since } = this
+    const idle: Status = since
+      ? { state: 'waiting', since, restarts: 0, why: 'its machine has stopped it in order to shut down or sleep' }
+      : { state: 'unknown', since: Date.now(), restarts: 0 }
+    return this.assignment.ended ?? this.supervisor?.status ?? idle
+  }
+
+  /** Its exit status is its result. Many compose files give their servers no `restart`. */
+  get isJob(): boolean {
+    return this.app.restart !== 'always' && this.assignment.project === undefined
   }
 
   get supplied(): Supplied {
@@ -174,14 +185,13 @@ export class Instance implements AsyncDisposable {
 
   /** Begins to supervise the container. With `mustStart`, a job runs again. */
   supervise({ mustStart }: { mustStart: boolean }): void {
-    const { container, health, project } = this.assignment
+    this.pausedMs = undefined
     this.supervisor = new Supervisor({
       podman: this.#deps.podman,
-      container,
+      container: this.assignment.container,
       app: this.app,
-      health,
-      // Many compose files give their servers no `restart`.
-      isJob: this.app.restart !== 'always' && project === undefined,
+      health: () => this.assignment.health,
+      isJob: this.isJob,
       mustStart,
       start: (isMissing, signal) => this.#start(isMissing, signal),
       onChange: (status) => {
@@ -198,7 +208,8 @@ export class Instance implements AsyncDisposable {
   async comeUp(until: 'started' | 'healthy', step: (text: string) => void, signal: AbortSignal): Promise<void> {
     const { supervisor } = this
     const explain = () => {
-      const text = supervisor?.status.state === 'starting' ? supervisor.awaited() : undefined
+      const { state, why } = this.body
+      const text = state === 'starting' ? supervisor?.awaited() : state === 'waiting' ? `waiting: ${why}` : undefined
       if (text === undefined) timer.refresh()
       else step(text)
     }

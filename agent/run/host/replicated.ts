@@ -5,12 +5,14 @@
  * Only a request or a failover brings a volume here. A restart does not, so an app never takes back a volume that somebody has moved.
  */
 import { randomBytes } from 'node:crypto'
+import { setTimeout as delay } from 'node:timers/promises'
+import { type InstanceBody, slotName, WHY_LENGTH_MAX } from '../../../protocols/run/instance.ts'
 import { AgentError } from '../../error.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 import { type ContainerSpec, removeContainer } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
 import { refusalOf } from '../../volumes/askers.ts'
-import type { Volumes as NetworkVolumes } from '../../volumes/volumes.ts'
+import type { Attached, Volumes as NetworkVolumes } from '../../volumes/volumes.ts'
 import type { Directory } from '../directory.ts'
 import type { Seats } from '../failover/seats.ts'
 import type { Instance } from './instance.ts'
@@ -19,6 +21,8 @@ import { localVolumes, type Volumes } from './volumes.ts'
 
 /** A container whose volume has been taken over can no longer write, so it has little to finish. */
 const STOP_SECONDS = 2
+/** Between two looks at a copy that is too far behind for a takeover. */
+const BEHIND_MS = 2_000
 
 export type ReplicatedDeps = {
   volumes: NetworkVolumes
@@ -39,6 +43,8 @@ export class Replicated implements Supply, Disposable {
   readonly #prepared = new WeakMap<Preparation, { spec: ContainerSpec; mounts: Mount[] }>()
   /** Containers that wait for a lease or for their volumes, and so must not hold up a handover. */
   readonly #waiting = new Set<string>()
+  /** By `slotName`: why a takeover waits for a better copy. */
+  readonly #behind = new Map<string, string>()
   /** The names that `#seed` is using. */
   readonly #seeding = new Set<string>()
 
@@ -145,6 +151,11 @@ export class Replicated implements Supply, Disposable {
     for (const name of instance.replicated.keys()) await this.#mount(instance, name, signal)
   }
 
+  describe(body: InstanceBody): InstanceBody {
+    const why = this.#behind.get(slotName(body))
+    return why === undefined ? body : { ...body, state: 'waiting', why }
+  }
+
   /** Removes what a crash has left of `#seed`. */
   async sweep(): Promise<void> {
     const { podman, owner } = this.#deps
@@ -163,12 +174,30 @@ export class Replicated implements Supply, Disposable {
       await volumes.attach(ref, 'move', asked)
       return void instance.replicated.set(name, { id })
     }
-    await this.#lease(instance, work.signal)
-    this.#expectAsker(ref, instance.askedBy)
-    const { takenMs, isComplete } = await volumes.attach(ref, 'anyway', asked)
+    const { takenMs, isComplete } = await this.#takeOver(instance, ref, asked)
     const ageSeconds = Math.max(0, Math.round((Date.now() - takenMs) / 1_000))
     instance.replicated.set(name, isComplete ? { id } : { id, ageSeconds })
     if (!isComplete) volumes.network.log.warn({ app: instance.name, volume: name, ageSeconds }, 'failover.copy_used')
+  }
+
+  /** Waits while the newest copy is far behind: until the volume's machine is back, or a person attaches the volume. */
+  async #takeOver(instance: Supplied, ref: string, work: Pick<Work, 'step' | 'signal'>): Promise<Attached> {
+    const { askedBy } = instance
+    try {
+      for (;;) {
+        await this.#lease(instance, work.signal)
+        this.#expectAsker(ref, askedBy)
+        try {
+          return await this.#deps.volumes.attach(ref, 'anyway', { ...work, askedBy, isUnattended: true })
+        } catch (error) {
+          if (!(error instanceof AgentError && error.code === 'unavailable')) throw error
+          this.#behind.set(slotName(instance), `${error.message}. ${error.next}`.slice(0, WHY_LENGTH_MAX))
+        }
+        await delay(BEHIND_MS, undefined, { signal: work.signal })
+      }
+    } finally {
+      this.#behind.delete(slotName(instance))
+    }
   }
 
   async #mount(instance: Supplied, name: string, signal: AbortSignal): Promise<string> {
@@ -224,9 +253,10 @@ export class Replicated implements Supply, Disposable {
   }
 
   #using(name: string): Instance[] {
-    return this.#deps.instances().filter(({ assignment: { container, ended }, replicated, isDraining, status }) => {
+    return this.#deps.instances().filter(({ assignment, replicated, isDraining, status, pausedMs }) => {
+      const { container, ended } = assignment
       const id = replicated.get(name)?.id
-      if (id === undefined || this.#waiting.has(container)) return false
+      if (id === undefined || this.#waiting.has(container) || pausedMs !== undefined) return false
       // One that cannot start without the volume must not keep it from coming back.
       return isDraining || (ended === undefined && (status.state !== 'failed' || this.isHere(`${name}.${id}`)))
     })

@@ -46,7 +46,8 @@ export type SupervisorInit = {
   podman: Podman
   container: string
   app: App
-  health: AppHealth | undefined
+  /** Known only once the container exists. */
+  health: () => AppHealth | undefined
   /** Its exit status is its result, so it counts as running at once. */
   isJob: boolean
   /** Starts the container even if it has ended for good. */
@@ -211,7 +212,8 @@ export class Supervisor implements AsyncDisposable {
   }
 
   #check() {
-    const { podman, container, app, health } = this.#init
+    const { podman, container, app } = this.#init
+    const health = this.#init.health()
     if (health !== undefined && health.command.length > 0) {
       const probe = async (signal: AbortSignal) => {
         const call = { signal: withTimeout(health.timeoutMs + RETRY_MS_MAX, signal) }

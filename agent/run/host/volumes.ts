@@ -27,15 +27,19 @@ export class Volumes implements Supply {
   readonly #podman: Podman
   readonly #owner: string
   readonly #db: Database
+  readonly #announce: (names: string[]) => void
   readonly #removals = new Turns()
   /** The deployment that has created each volume, until another container gets it too. */
   readonly #creators = new Map<string, string>()
 
-  constructor(podman: Podman, owner: string, db: Database) {
+  /** `announce` gets the names of all volumes, now and after each change. */
+  constructor(podman: Podman, owner: string, db: Database, announce: (names: string[]) => void) {
     this.#db = db
     migrate(db, 'run-volumes', STEPS)
     this.#podman = podman
     this.#owner = owner
+    this.#announce = announce
+    this.#changed()
   }
 
   prepare: NonNullable<Supply['prepare']> = async (instance, spec) => {
@@ -53,6 +57,7 @@ export class Volumes implements Supply {
       const insert = this.#db.prepare('INSERT OR IGNORE INTO run_volumes VALUES (?)')
       const isNew = durably(this.#db, () => insert.run(Name)).changes > 0
       if (isNew) {
+        this.#changed()
         step(`creating the empty volume ${name}`)
         newVolumes.push(name)
         this.#creators.set(name, container)
@@ -91,6 +96,7 @@ export class Volumes implements Supply {
       })
       this.#db.prepare('DELETE FROM run_volumes WHERE name = ?').run(this.#nameOf(name))
       this.#creators.delete(name)
+      this.#changed()
     } catch (error) {
       if (!(error instanceof AgentError && error.code === 'taken')) throw error
     }
@@ -126,6 +132,13 @@ export class Volumes implements Supply {
     throw new AgentError('limit', `a machine keeps at most ${CREATED_MAX} volumes for a network`, {
       next: '`agent volume ls` lists them, and `agent volume rm` deletes one.',
     })
+  }
+
+  #changed(): void {
+    const rows = this.#db
+      .prepare('SELECT name FROM run_volumes WHERE name GLOB ? ORDER BY rowid')
+      .all(this.#nameOf('*'))
+    this.#announce(rows.map(({ name }) => String(name).slice(this.#nameOf('').length)))
   }
 
   #nameOf(name: string): string {

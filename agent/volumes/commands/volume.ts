@@ -54,12 +54,15 @@ function addCreate(line: CommandLine, parent: Command): void {
       examples: [['volume create db --size 1GiB --copies 2', 'keep its latest state on two other members']],
     })
     .option('--size <size>', 'room for its data and snapshots', '1GiB')
-    .option('--copies <number>', 'how many other members keep a copy; without any, it is lost with this machine', '0')
+    .option(
+      '--copies <number>',
+      'how many other members keep a copy (default: 1); with 0, it is lost with this machine',
+    )
     .option(...IN_NETWORK)
-  line.asks<[string], Options & { size: string; copies: string }>(command, async (session, options, name) => {
+  line.asks<[string], Options & { size: string; copies?: string }>(command, async (session, options, name) => {
     const { client, terminal, isJson } = session
-    const copies = readCopies(options.copies)
-    const request = { name, network: options.network, copies, sizeBytes: readSize(options.size) }
+    const wanted = options.copies === undefined ? undefined : readCopies(options.copies)
+    const request = { name, network: options.network, copies: wanted, sizeBytes: readSize(options.size) }
     const plain = await client.get<VolumeList>('plain-volumes', { network: options.network })
     const namesake = plain.volumes.find((one) => one.name === name)
     if (namesake !== undefined)
@@ -68,6 +71,7 @@ function addCreate(line: CommandLine, parent: Command): void {
       })
     const volume = await client.post<VolumeView>('volumes', request)
     if (isJson) return terminal.json(volume)
+    const { copies } = volume
     const placed = Math.min(copies, volume.holders.length)
     const kept =
       copies === 0
@@ -94,17 +98,20 @@ function addSave(line: CommandLine, parent: Command): void {
       parent,
       usage: 'save <name>',
       summary: 'wait until all that was written so far is on other members',
-      details: 'Copies follow by themselves within seconds. This is for scripts that must know.',
+      details:
+        'Copies follow by themselves within seconds. This is for scripts that must know: it fails unless the copies have everything, and so for a volume without any.',
       examples: [['volume save db --copies 1', 'return as soon as one other member has it on its disk']],
     })
     .option('--copies <number>', 'how many members to wait for (default: all its copies)')
     .option(...IN_NETWORK)
   line.asks<[string], Options & { copies?: string }>(command, async (session, { network, copies }, ref) => {
     const wanted = copies === undefined ? undefined : readCopies(copies)
-    await act(session, ref, 'save', { network, copies: wanted }, ({ volume }) =>
-      (wanted ?? volume.copies) === 0
-        ? `Took a snapshot of ${ref}. It is only on ${volume.writer?.node}.`
-        : `Saved ${ref} on ${count(wanted ?? volume.copies, 'other machine')}.`,
+    await act(
+      session,
+      ref,
+      'save',
+      { network, copies: wanted },
+      ({ volume }) => `Saved ${ref} on ${count(wanted ?? volume.copies, 'other machine')}.`,
     )
   })
 }

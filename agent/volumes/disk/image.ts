@@ -9,8 +9,8 @@
  * The image is mounted at MOUNTS/images/ID for root alone, and `live` at MOUNTS/UID/ID for each user.
  */
 import { randomUUID } from 'node:crypto'
-import { chmod, lstat, mkdir, readdir, readFile, rename, rmdir, statfs } from 'node:fs/promises'
-import { dirname, join } from 'node:path'
+import { chmod, lstat, mkdir, readdir, readFile, rename, rmdir, statfs, writeFile } from 'node:fs/promises'
+import { basename, dirname, join } from 'node:path'
 import type { Writable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { untilAborted } from '../../abort.ts'
@@ -237,7 +237,7 @@ export class Image {
     if (!(await isMounted(this.#top))) {
       this.#snapshots = undefined
       const sizeBytes = await this.#size()
-      // `fstrim` and copying make holes. An image with holes is still better than none.
+      // Copying makes holes, and so does `fstrim` in a container. An image with holes is still better than none.
       await kernel.allocate(this.#files.pathOf(this.#id), sizeBytes).catch(ignoring('ENOSPC'))
       await mkdir(this.#top, { recursive: true })
       // If another mount namespace still holds the image, this reuses its loop device. The device goes with the last mount.
@@ -246,6 +246,10 @@ export class Image {
     if (this.#snapshots) return this.#snapshots
     // This avoids caching everything twice, where the disk allows it.
     await kernel.useDirectIo(this.#device()).catch(ignoring('EINVAL'))
+    // `fstrim` would give the image's free room back to the disk, where other programs could take it. A container cannot write there.
+    await writeFile(`/sys/block/${basename(this.#device())}/queue/discard_max_bytes`, '0').catch(
+      ignoring('EROFS', 'ENOENT'),
+    )
     // mkfs sets aside 8 MiB for metadata. If files took all the rest, that would not do for a snapshot.
     if (!(await exists(join(this.#top, 'snapshots')))) await kernel.moveMetadata(this.#top)
     for (const name of ['snapshots', 'incoming']) await mkdir(join(this.#top, name), { recursive: true })

@@ -281,7 +281,12 @@ describe('a member with only volume:hold', () => {
   })
 
   it('cannot take a name with a volume that it invents', async () => {
-    const shared = { inventory: new Inventory(openDatabase(':memory:')), key: self, graceMs: () => 0 }
+    const shared = {
+      inventory: new Inventory(openDatabase(':memory:')),
+      key: self,
+      graceMs: () => 0,
+      facesInternet: () => false,
+    }
     await using volumes = new Volumes(networkWith(USUAL), { ...shared, stores: new Stores({} as Disks, '', 0) })
     volumes.catalog.hear(liar.peerId, KEY, { seq: 1, body: bodyOf(LIES) })
     expect([volumes.find('db'), volumes.find('db.'), volumes.names()]).toEqual([undefined, undefined, []])
@@ -372,7 +377,13 @@ describe('a member with volume:use only on this node, which asks early', () => {
     const directory = mkdtempSync(join(tmpdir(), 'volume-'))
     onTestFinished(() => rmSync(directory, { recursive: true }))
     const stores = Object.assign(new Stores({} as Disks, directory, 2 ** 30), { kindForCopy: async () => 'streams' })
-    const shared = { inventory: new Inventory(openDatabase(':memory:')), key: self, graceMs: () => 0, stores }
+    const shared = {
+      inventory: new Inventory(openDatabase(':memory:')),
+      key: self,
+      graceMs: () => 0,
+      facesInternet: () => false,
+      stores,
+    }
     return { liarIs, directory, start: () => new Volumes(network, shared) }
   }
 

@@ -21,6 +21,7 @@ let
     networking.firewall.allowedUDPPorts = anything [ ];
     networking.firewall.allowedUDPPortRanges = anything [ ];
     networking.firewall.trustedInterfaces = anything [ ];
+    networking.networkmanager.dispatcherScripts = anything [ ];
     networking.networkmanager.unmanaged = anything [ ];
     nix.extraOptions = anything "";
     services.resolved.enable = anything false;

@@ -1,0 +1,106 @@
+/**
+ * Prepares this machine for a planned stop, such as a poweroff: its apps stop, their last changes reach the copies, and each app with failover
+ * goes to a standby at once. The other apps start again when the drain ends, as it does with the agent.
+ *
+ * Each app goes through these steps by itself, so that one which is slow to stop keeps no other down.
+ */
+import { slotName } from '../../protocols/run/instance.ts'
+import { withTimeout } from '../abort.ts'
+import { AgentError, reasonOf } from '../error.ts'
+import type { ClosedNetwork } from '../networks/closed-network.ts'
+import type { Volumes } from '../volumes/volumes.ts'
+import type { Directory } from './directory.ts'
+import type { DrainEvent, DrainRequest } from './drain-api.ts'
+import type { Keeper } from './failover/keeper.ts'
+import { nowMs, type Seat, type Seats } from './failover/seats.ts'
+import type { Host } from './host/host.ts'
+import type { Instance } from './host/instance.ts'
+
+/** For copies that are behind to catch up while the app still runs. */
+const CATCH_UP_MS_MAX = 20_000
+/** For the last changes. A poweroff waits for this. */
+const COPY_MS_MAX = 60_000
+/** For a standby to start the app. It needs this machine until it has the volumes. */
+const TAKEOVER_MS_MAX = 30_000
+
+export type DrainSite = {
+  network: Pick<ClosedNetwork, 'nameOf' | 'log'>
+  host: Pick<Host, 'list' | 'beginDrain' | 'pause' | 'endDrain'>
+  seats: Pick<Seats, 'guarding' | 'isDrained'>
+  keeper: Pick<Keeper, 'handOver'>
+  directory: Pick<Directory, 'inSlot' | 'settled'>
+  volumes: Pick<Volumes, 'flush' | 'flushTo'>
+}
+type Report = (event: DrainEvent) => void
+
+/** Never rejects: what fails is reported, and the rest is still done. */
+export async function drain(site: DrainSite, { keep }: DrainRequest, emit: Report): Promise<void> {
+  const { network, host, seats, volumes } = site
+  const report: Report = (event) => {
+    if (event.type === 'failed') network.log.warn({ reason: event.text }, 'drain.failed')
+    emit(event)
+  }
+  if (keep !== 'apps') {
+    seats.isDrained = true
+    await host.beginDrain()
+    const running = host.list().filter((one) => one.assignment.ended === undefined && !(keep === 'jobs' && one.isJob))
+    await Promise.all(running.map((one) => drainInstance(site, one, report)))
+  }
+  for (const { name, failure } of await volumes.flush(within(COPY_MS_MAX)))
+    if (failure === undefined) report({ type: 'done', text: `Saved the volume ${name} on its copies.` })
+    else report({ type: 'failed', text: `the latest changes to ${name} are only on this machine: ${failure}` })
+}
+
+export function endDrain({ seats, host }: DrainSite): void {
+  seats.isDrained = false
+  host.endDrain()
+}
+
+async function drainInstance(site: DrainSite, instance: Instance, report: Report): Promise<void> {
+  const { assignment } = instance
+  const name = assignment.slot === 0 ? assignment.name : slotName(assignment)
+  const seat = site.seats.guarding(assignment)
+  const standbys = () => seat?.election.standbys(nowMs()) ?? []
+  const [first] = standbys()
+  if (first !== undefined) await copyTo(site, instance, first, CATCH_UP_MS_MAX).catch(() => undefined)
+  try {
+    await site.host.pause(assignment)
+  } catch (error) {
+    return report({ type: 'failed', text: `${name} could not be stopped: ${reasonOf(error)}` })
+  }
+  if (seat === undefined) return report({ type: 'done', text: `Stopped ${name}.` })
+  const reasons: string[] = []
+  for (const peerId of standbys())
+    try {
+      await copyTo(site, instance, peerId, COPY_MS_MAX)
+      site.keeper.handOver(seat, peerId)
+      return report(await takeover(site, seat, name, peerId))
+    } catch (error) {
+      reasons.push(reasonOf(error))
+    }
+  report({ type: 'failed', text: `${name} stays on this machine, stopped: ${reasons[0] ?? 'no standby is ready'}` })
+}
+
+async function copyTo({ volumes }: DrainSite, { replicated }: Instance, peerId: string, msMax: number): Promise<void> {
+  const work = within(msMax)
+  await Promise.all([...replicated].map(([name, { id }]) => volumes.flushTo(`${name}.${id}`, work, peerId)))
+}
+
+/** Waits until the standby has started the app, or has failed to. */
+async function takeover({ directory, network }: DrainSite, seat: Seat, name: string, to: string): Promise<DrainEvent> {
+  const { fields, epoch } = seat
+  const successor = () => directory.inSlot(fields).find((one) => one.peerId === to && one.epoch >= epoch)
+  const hasStarted = () => !['unknown', 'waiting', 'failed'].includes(successor()?.state ?? 'unknown')
+  await directory.settled(hasStarted, TAKEOVER_MS_MAX)
+  const node = network.nameOf(to)
+  if (hasStarted()) return { type: 'done', text: `Handed ${name} over to ${node}.` }
+  const why = successor()?.why ?? 'it has not answered'
+  return { type: 'failed', text: `${name} was handed over to ${node}, but has not started there: ${why}` }
+}
+
+function within(msMax: number) {
+  const late = new AbortController()
+  const reason = new AgentError('failed', `the copy took more than ${msMax / 1_000} s`)
+  withTimeout(msMax).addEventListener('abort', () => late.abort(reason))
+  return { step: () => undefined, signal: late.signal }
+}
