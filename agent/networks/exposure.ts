@@ -17,7 +17,7 @@ export function exposureIn(network: Pick<Network, 'nodes'>, host: Pick<Host, 'li
 }
 
 /** Most machines at home have a public IPv6 address, behind their router's firewall. So IPv6 counts only for a machine without IPv4. */
-export function areExposed(multiaddrs: readonly string[]): boolean {
+function areExposed(multiaddrs: readonly string[]): boolean {
   const hosts = multiaddrs.flatMap((address) => /^\/ip[46]\/([^/]+)/.exec(address)?.[1] ?? [])
   const ipv4 = hosts.filter((host) => isIPv4(host))
   return (ipv4.length > 0 ? ipv4 : hosts).some(isPublicHost)

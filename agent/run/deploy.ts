@@ -88,7 +88,11 @@ export async function deploy(job: Job): Promise<Placed[]> {
   for (const { before, action } of steps) {
     if (before === undefined || !['remove', 'move'].includes(action) || !site.hosts.isOnline(before.peerId)) continue
     const request = { op: 'remove', name: before.name, slot: before.slot, withVolumes: false } as const
-    await site.hosts.ask(before.peerId, request, 'removed', job)
+    await site.hosts.ask(before.peerId, request, 'removed', job).catch((error: unknown) => {
+      // The move has succeeded, perhaps away from a full disk.
+      if (action !== 'move' || job.signal.aborted) throw error
+      emit({ type: 'note', text: `its old container is stopped, but could not be removed: ${reasonOf(error)}` })
+    })
   }
   return placed
 }

@@ -6,6 +6,7 @@
 import { createHash, hash } from 'node:crypto'
 import { type Image, imageText } from '../../protocols/run/app.ts'
 import { showSize } from '../cli/measures.ts'
+import { intended } from '../config/nearest.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
@@ -80,7 +81,8 @@ export class AppImages implements Supply {
     const { network, registry } = this.#deps
     const { image: said, isOurs } = parseImage(text, network.name)
     const isShort = said.registry === undefined && !isOurs
-    const standing = isShort ? registry.network(network.id)?.tags.standingOf(said.repository) : undefined
+    const tags = registry.network(network.id)?.tags
+    const standing = isShort ? tags?.standingOf(said.repository) : undefined
     // A digest needs no tag.
     const inNetwork = isOurs || standing === 'tagged' || (standing === 'gone' && said.digest !== undefined)
     const image = inNetwork ? said : onRegistry(said)
@@ -93,6 +95,12 @@ export class AppImages implements Supply {
         throw otherNetworkError(network.name, first, said)
       await onHub?.(image)
       if (standing === 'gone') throw goneError(network.name, said)
+      // Docker Hub gives the names without a slash to nobody but its own library.
+      const meant = rest.length > 0 ? intended(said.repository, tags?.repositories() ?? []) : undefined
+      if (meant !== undefined)
+        throw new AgentError('not-found', `${network.name} has no image ${said.repository}`, {
+          next: `Did you mean ${meant}? If you mean Docker Hub’s, which may be a stranger’s, write ${imageText(image)}.`,
+        })
       note(`${network.name} has no image ${said.repository}, so this means ${imageText(image)}`)
     }
     const name = this.#nameOf(image)

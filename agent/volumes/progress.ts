@@ -4,7 +4,7 @@
  */
 
 /** Failover gives up this much of what was written, at most. A copy in stream files is up to 33 seconds old when all is well. */
-export const BEHIND_MS_MAX = 45_000
+const BEHIND_MS_MAX = 45_000
 
 export class Progress {
   readonly #sinceMs: number

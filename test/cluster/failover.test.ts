@@ -5,7 +5,18 @@ import { needs } from '../needs.ts'
 import { allSee, refuses, SOON_MS_MAX, says } from './members.ts'
 import { openRunLab, type RunLab, whenInstances } from './run-lab.ts'
 
-const WEB = ['run', '--image', 'team/app:1', '--name', 'web', '--offer', '80:8080', '--failover']
+const WEB = [
+  'run',
+  '--image',
+  'team/app:1',
+  '--name',
+  'web',
+  '--offer',
+  '80:8080',
+  '--health',
+  'touch /tmp/checked',
+  '--failover',
+]
 const FAST = { NODE_OPTIONS: `--import=${new URL('../fast-uptime.ts', import.meta.url).href}` }
 const soon = (what: string) => ({ what, ms: SOON_MS_MAX, everyMs: 200 })
 
@@ -44,6 +55,10 @@ describe('failover', needs('rootless podman'), () => {
     await until(async () => (await net.engines.nas.containers()).length === 0, soon('nas removes its copy'))
     expect(await says(net.laptop, 'exec', 'web', '--', 'sh', '-c', 'echo $VERSION')).toBe('1')
     expect(await says(net.laptop, 'ps')).toContain('web: pi took over because nas fell silent')
+  })
+
+  test('runs the app’s health check on the standby too', async () => {
+    expect(await says(net.laptop, 'exec', 'web', '--', 'ls', '/tmp')).toBe('checked')
   })
 
   test('says why nothing takes over, and stops and removes the app while a standby is off', async () => {

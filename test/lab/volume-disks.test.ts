@@ -47,6 +47,12 @@ describe('the helper for volumes', needs('btrfs'), () => {
   const textOf = async (id: string, number: number, ...path: string[]) =>
     Buffer.from(await disks.read({ id, snapshot: nth(number), path }, 0, MIB)).toString()
 
+  it('keeps its room on the disk through fstrim', async () => {
+    const id = await image()
+    spawnSync('fstrim', [await attach(id)])
+    expect(fs.statSync(join(helper.imageDirectory, `${id}.img`)).blocks * 512).toBeGreaterThanOrEqual(IMAGE_BYTES_MIN)
+  })
+
   it('sends increments in every direction, and knows when nothing has changed', async () => {
     const [a, b, c] = [await image(), await image(), await image()]
     const onA = await attach(a)

@@ -48,6 +48,17 @@ describe('a volume with copies', needs('btrfs'), () => {
     expect(await fails('pi', 'create', 'db')).toContain('exists already')
   })
 
+  test('gets one copy unless that is declined, and is not called saved without one', async () => {
+    expect(await on('pi', 'create', 'usual', ...SMALL)).toContain('with 1 copy')
+    expect(await on('pi', 'save', 'usual')).toBe('Saved usual on 1 other machine.')
+    expect(await fails('pi', 'save', 'usual', '--copies', '0')).toContain('nothing was saved')
+    await on('pi', 'create', 'alone', ...SMALL, '--copies', '0')
+    expect(await fails('pi', 'save', 'alone')).toContain('nothing was saved')
+    await on('pi', 'rm', 'usual', 'alone', '--yes')
+    for (const name of ['nas', 'pi', 'box'] as const)
+      await expect.poll(async () => (await net.imagesOn(name)).length).toBe(1)
+  })
+
   test('moves without a loss, but not while it is in use', async () => {
     const path = await net.pathOf('nas', 'db')
     const file = openSync(join(path, 'open'), 'w')

@@ -79,17 +79,17 @@ export function chooseGroup(
   return { voters: all.slice(0, VOTERS_MAX), hosts }
 }
 
-/** Seats everybody but the holder. A member that refuses is left out, if the rest suffice. @throws {AgentError} */
+/** Seats everybody but the holder. A member that cannot stand by only votes, and one that cannot vote is left out, if the rest suffice. @throws {AgentError} */
 export async function formGroup(
   job: Job,
   { slot, epoch }: Pick<Placed, 'slot' | 'epoch'>,
   holder: string,
-  all: readonly Candidate[],
+  candidates: readonly Candidate[],
 ): Promise<Group> {
   const { site, wanted, emit, signal } = job
   const { name, manifest, project, origin } = wanted
   const volumeIds = replicatedOf(site, decodeApp(manifest)).map(({ id }) => id)
-  for (let voters = votersOf(job); ;) {
+  for (let [voters, all] = [votersOf(job), candidates]; ;) {
     const chosen = chooseGroup(name, holder, all, voters)
     const group = { ...chosen, id: groupIdOf({ ...chosen, name, slot, asker: site.network.self }) }
     const seat = async (peerId: string) => {
@@ -112,13 +112,18 @@ export async function formGroup(
         return []
       } catch (error) {
         signal.throwIfAborted()
-        emit({ type: 'note', text: `${node} takes no part in failover (${reasonOf(error)})` })
+        emit({
+          type: 'note',
+          text: `${node} ${app ? 'cannot stand by' : 'takes no part in failover'} (${reasonOf(error)})`,
+        })
         return [{ peerId, error }]
       }
     }
     const refused = (await Promise.all(group.voters.filter((one) => one !== holder).map(seat))).flat()
     if (refused.length === 0) return group
-    voters = voters.filter((one) => !refused.some(({ peerId }) => peerId === one))
+    const hasRefused = (one: string) => refused.some(({ peerId }) => peerId === one)
+    voters = voters.filter((one) => !hasRefused(one) || group.hosts.includes(one))
+    all = all.filter(({ peerId }) => !hasRefused(peerId))
     const hasStandby = all.some(({ peerId, room }) => peerId !== holder && room && voters.includes(peerId))
     const cause = refused.find(({ peerId }) => group.hosts.includes(peerId))?.error
     if (!hasStandby && cause instanceof AgentError)

@@ -22,6 +22,8 @@ const TICK_MS = 250
 const VOTE_MS_MAX = 10_000
 /** A container without a lease has this long before it is killed, which is well before a standby may start. */
 const FENCE_SECONDS = 3
+/** With less on its disk, Podman may fail to create the container. */
+const FREE_BYTES_MIN = 64 * 1024 * 1024
 /** Before a chore is done again. */
 const AGAIN_MS = 1_000
 /** Before a seat logs the same event again. */
@@ -150,14 +152,17 @@ export class Keeper implements Disposable {
   /** Finds out whether this node could take over. */
   checkEngine(seat: Seat): void {
     this.#chore(seat, 'check', async () => {
-      seat.hasEngine = await this.#deps.podman.engine().then(Boolean, () => false)
+      seat.hasEngine = await this.#deps.podman.engine().then(
+        ({ freeDiskBytes }) => freeDiskBytes > FREE_BYTES_MIN,
+        () => false,
+      )
     })
   }
 
   /** The supervisor then tries to start the container again, and waits in `Seats.beforeStart`. */
   #fence(seat: Seat): void {
     const instance = this.#instanceOf(seat)
-    if (instance === undefined || !seat.election.mustStop(nowMs())) return
+    if (instance === undefined || instance.pausedMs !== undefined || !seat.election.mustStop(nowMs())) return
     const { container: own, ended } = instance.assignment
     for (const container of new Set([own, seat.started ?? own])) {
       if (container === seat.waiting || (ended !== undefined && !this.busy.has(slotName(seat.fields)))) continue

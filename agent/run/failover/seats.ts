@@ -66,7 +66,7 @@ export class Seat {
   /** The apps of the manifests, as supplies see them. */
   readonly standing: readonly Supplied[]
   readonly sinceMs = nowMs()
-  /** Whether Podman answered when this node last wanted to take over. */
+  /** Whether Podman answered, and had room, when this node last wanted to take over. */
   hasEngine = true
   /** The container that was last allowed to start. During an update, it is not the instance's yet. */
   started: string | undefined

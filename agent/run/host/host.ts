@@ -645,7 +645,7 @@ export class Host implements AsyncDisposable {
   #bodyOf(name: string): InstanceBody | undefined {
     const body = this.#instances.get(name)?.body
     if (body === undefined || this.#engineFault === undefined || !isServing(body)) return body
-    return { ...body, why: 'Podman does not answer on its machine, so it may have stopped' }
+    return { ...body, why: 'Podman fails on its machine, so it may have stopped' }
   }
 
   #probe({ assignment }: Instance): ReturnType<typeof probeContainer> {

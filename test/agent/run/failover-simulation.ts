@@ -7,7 +7,7 @@ const STEP_MS = 250
 /** From the order to stop until the container is gone. */
 const STOPPING_MS = 4_000
 
-export type Fault = 'crash' | 'partition' | 'links' | 'sleep'
+export type Fault = 'crash' | 'partition' | 'links' | 'sleep' | 'handover'
 export type Weather = { faults: Fault[]; everyMs: number; forMs: number; isRough?: boolean }
 
 type Voter = {
@@ -31,6 +31,7 @@ export class Simulation {
   /** What the user asks of whoever has the lease. */
   wanted: Term['wanted'] = 'running'
   isRough = false
+  handovers = 0
   readonly random: () => number
   readonly #due = new Map<number, (() => void)[]>()
 
@@ -74,6 +75,18 @@ export class Simulation {
     Object.assign(voter, { election: undefined, runsUntilMs: 0 })
   }
 
+  /** As a drain does it: whoever has the lease stops the app, and hands it to a standby. */
+  handOver(): void {
+    for (const voter of this.voters.filter(({ isAsleep }) => !isAsleep)) {
+      const nowMs = this.nowMs * voter.rate
+      const standbys = voter.election?.standbys(nowMs) ?? []
+      const to = standbys[Math.floor(this.random() * standbys.length)] ?? ''
+      if (!voter.election?.handOver(to, nowMs)) continue
+      voter.runsUntilMs = 0
+      this.handovers++
+    }
+  }
+
   run(ms: number): void {
     for (const endMs = this.nowMs + ms; this.nowMs < endMs; this.nowMs += STEP_MS) {
       for (const event of this.#due.get(this.nowMs) ?? []) event()
@@ -108,6 +121,10 @@ export class Simulation {
     if (fault === 'crash') {
       this.crash(voter)
       return () => this.boot(voter)
+    }
+    if (fault === 'handover') {
+      this.handOver()
+      return () => this.handOver()
     }
     if (fault === 'sleep') {
       voter.isAsleep = true

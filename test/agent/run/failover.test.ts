@@ -86,6 +86,27 @@ describe('the election', () => {
     }
   })
 
+  test('starts a standby within four round trips of a handover, also if the holder is gone right after', () => {
+    for (const seed of seeds(20)) {
+      const net = settled(3 + (seed % 3), seed)
+      net.handOver()
+      net.run(250)
+      net.crash(net.voter('a'))
+      net.run(8_000)
+      expect([net.running().length, net.tally.doubleMs], `seed ${seed}`).toEqual([1, 0])
+    }
+  })
+
+  test('never runs two copies when handovers come in a storm', () => {
+    for (const seed of seeds(12)) {
+      const net = settled(3 + (seed % 3), seed)
+      net.suffer({ ...STORM, faults: ['handover'], everyMs: 8_000, forMs: 8_000 }, 10 * MINUTE)
+      net.suffer({ ...STORM, faults: [...STORM.faults, 'handover', 'handover'] }, 40 * MINUTE)
+      expect(net.handovers).toBeGreaterThan(10)
+      expect([net.tally.doubleMs, net.tally.doubleLeaseMs], `seed ${seed}`).toEqual([0, 0])
+    }
+  })
+
   test('gives a holder no lease when it wakes from sleep after a takeover', () => {
     for (const seed of seeds(10)) {
       const net = settled(3, seed)

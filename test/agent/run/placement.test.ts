@@ -35,6 +35,19 @@ describe('placement', () => {
     expect(nodesOf({}, node('pi', 1, { volumes: ['data'] }), large)).toEqual(['pi'])
   })
 
+  it('keeps an app with data off a node that faces the Internet, unless no other fits or the data is there', () => {
+    const [wish, vps] = [
+      { app: { volumes: [{ name: 'data', path: '/data' }] }, exposed: new Set(['vps']) },
+      node('vps', 8),
+    ]
+    expect(choose(wish, node('nas', 1), vps)).toMatchObject([
+      { peerId: 'nas', why: expect.stringContaining('Internet') },
+    ])
+    expect(nodesOf({ ...wish, app: {} }, node('nas', 1), vps)).toEqual(['vps'])
+    expect(nodesOf(wish, refusing('nas', 'no Podman'), vps)).toEqual(['vps'])
+    expect(nodesOf(wish, node('nas', 1), node('vps', 8, { volumes: ['data'] }))).toEqual(['vps'])
+  })
+
   it('leaves a replica where it is, and fails rather than move it when its node refuses', () => {
     const existing = new Map([[0, 'pi']])
     expect(nodesOf({ existing }, node('pi', 1), node('nas', 8))).toEqual(['pi'])

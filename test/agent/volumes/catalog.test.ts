@@ -286,6 +286,7 @@ describe('a member with only volume:hold', () => {
       key: self,
       graceMs: () => 0,
       facesInternet: () => false,
+      db: openDatabase(':memory:'),
     }
     await using volumes = new Volumes(networkWith(USUAL), { ...shared, stores: new Stores({} as Disks, '', 0) })
     volumes.catalog.hear(liar.peerId, KEY, { seq: 1, body: bodyOf(LIES) })
@@ -382,6 +383,7 @@ describe('a member with volume:use only on this node, which asks early', () => {
       key: self,
       graceMs: () => 0,
       facesInternet: () => false,
+      db: openDatabase(':memory:'),
       stores,
     }
     return { liarIs, directory, start: () => new Volumes(network, shared) }

@@ -51,7 +51,14 @@ function site() {
     renew: () => new DisposableStack(),
   } as unknown as ClosedNetwork
   const [inventory, stores] = [new Inventory(openDatabase(':memory:')), new Stores({} as Disks, '', 0)]
-  const volumes = new Volumes(network, { inventory, stores, key: self, graceMs: () => 0, facesInternet: () => false })
+  const volumes = new Volumes(network, {
+    inventory,
+    stores,
+    key: self,
+    db: openDatabase(':memory:'),
+    graceMs: () => 0,
+    facesInternet: () => false,
+  })
   const say = (peerId: string, made: Made, entry: Entry, key = KEY) => {
     const { delegate } = made
     members.set(peerId, {
