@@ -120,7 +120,8 @@ export function podmanCommands(steps: readonly Step[], root: Root, state: Podman
     commands.push([...AS_USER, 'daemon-reload'], [...AS_USER, 'stop', SOCKET], [...AS_USER, 'start', SOCKET])
   // The agent's sandbox only includes directories that existed when it started.
   if (needsDirectories || isChanged(GATEWAY_ACCESS_FILE)) commands.push(['systemctl', 'try-restart', UNIT])
-  if (isChanged(`${UNITS}/${DRAIN_UNIT}`)) commands.push(['systemctl', 'start', DRAIN_UNIT])
+  if ((state.isManagerActive || state.mayStart) && isChanged(`${UNITS}/${DRAIN_UNIT}`))
+    commands.push(['systemctl', 'start', DRAIN_UNIT])
   return commands
 }
 

@@ -25,7 +25,7 @@ describe('the defaults of apps', needs('rootless podman'), () => {
       expect(refusal.replace(/\s+/g, ' ')).toContain(dropped)
     expect(refusal).not.toMatch(/variable A\b|8080|required/)
     expect((await net.pi.run(...web, '--dry-run')).stderr).toContain('Note: this update of web drops')
-    const line = [...net.lab.command, '--socket', net.laptop.socket, ...web].join(' ')
+    const line = [...net.lab.command, ...web, '--socket', net.laptop.socket].join(' ')
     const typed = (answer: string) => run('sh', ['-c', `echo ${answer} | script -qec "$0" /dev/null`, line])
     expect((await typed('n')).stdout).toMatch(/This update of web drops.*Continue\?.*nothing was changed/s)
     expect(await auth()).toBe('required:1234')

@@ -88,7 +88,7 @@ describe('failover', needs('rootless podman'), () => {
     expect(await refuses(laptop, 'resume', 'web')).toMatch(
       new RegExp(`the former nas.*agent run ${held?.app} --name web --failover`, 's'),
     )
-    expect(await says(laptop, 'run', held?.app ?? '', '--name', 'web')).toContain('web is healthy on pi.')
+    expect(await says(laptop, 'run', held?.app ?? '', '--name', 'web', '--yes')).toContain('web is healthy on pi.')
   })
 
   test('refuses failover with two members', async () => {

@@ -181,6 +181,12 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     expect(environment.etc['undernet/podman/containers.conf']?.text).toContain('k8s-file')
     const ExecStartPre = [expect.stringMatching(/^-/), expect.stringMatching(/^\+-.*undernet-run.*max\.descendants'$/)]
     expect(systemd).toMatchObject({ services: { 'user@': { serviceConfig: { ExecStartPre } } } })
+    const ExecStop = [expect.stringMatching(/^-\/nix\/store\/.*\/agent drain$/)]
+    expect(systemd.services).toMatchObject({
+      'user@': { before: ['undernet-drain.service'] },
+      'undernet-drain': { restartIfChanged: false, serviceConfig: { ExecStop } },
+      'undernet-sleep': { wantedBy: ['sleep.target'] },
+    })
   })
 
   it('starts the helper for volumes on demand, with the chosen directory', async () => {

@@ -77,6 +77,11 @@ export class Keeper implements Disposable {
 
   /** Call once the seat's container has stopped. @throws {AgentError} `failed` */
   handOver(seat: Seat, to: string): void {
+    const { network } = this.#deps
+    const { voters } = seat.fields.group
+    const staying = voters.filter((one) => one !== network.self && network.stateOf(one) === 'here')
+    if (2 * staying.length <= voters.length)
+      throw new AgentError('failed', 'without this machine, most of the members that vote on its failover would be off')
     if (this.busy.has(slotName(seat.fields)) || !seat.election.handOver(to, nowMs()))
       throw new AgentError(
         'failed',

@@ -29,6 +29,8 @@ function siteWith(records: object[]): Site {
     directory: { of: () => [], current: () => [], list: () => records },
     hosts: { isOnline: () => true, nameOf: String, ask: async (peerId: string) => ({ room: roomAt(peerId) }) },
     volumes: { find: () => DB },
+    dataPlaces: { find: () => [] },
+    facesInternet: () => false,
   } as unknown as Site
 }
 

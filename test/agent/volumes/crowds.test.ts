@@ -48,6 +48,7 @@ function site() {
     memberOf: (peerId: string) => (members.get(peerId)?.isConnected ? members.get(peerId) : undefined),
     stateOf: (peerId: string) => (peerId === lost.peerId ? 'away' : 'here'),
     scope: { onPeer: onChange, onPeerGone: onChange },
+    db: openDatabase(':memory:'),
     renew: () => new DisposableStack(),
   } as unknown as ClosedNetwork
   const [inventory, stores] = [new Inventory(openDatabase(':memory:')), new Stores({} as Disks, '', 0)]

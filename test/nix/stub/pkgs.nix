@@ -65,7 +65,7 @@ let
         wanted = builtins.functionArgs function;
       in
       function (builtins.intersectAttrs wanted pkgs // given);
-    writeText = builtins.toFile;
+    writeText = name: text: named name // { inherit text; };
     writeTextDir = path: builtins.toFile (baseNameOf path);
     formats.toml = _: {
       generate = name: value: builtins.toFile name (builtins.toJSON value);
