@@ -288,7 +288,7 @@ async function odd(net: Net): Promise<void> {
 async function holder(net: Net): Promise<void> {
   await says(net.agents.nas, 'allow', 'box', 'volume:hold', 'db')
   await says(net.agents.nas, 'deny', 'box', 'volume:use', '*', '--yes')
-  await says(net.agents.nas, 'volume', 'create', 'secret', ...SMALL)
+  await says(net.agents.nas, 'volume', 'create', 'secret', ...SMALL, '--copies', '0')
   await says(net.agents.nas, 'volume', 'create', 'db', ...SMALL, '--copies', '2')
   const path = await net.pathOf('nas', 'db')
   commit(path, 'one')

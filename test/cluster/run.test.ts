@@ -273,7 +273,7 @@ describe('apps', needs('rootless podman', 'curl'), () => {
       while (!isOver) seen.add(await page())
     })()
     // It was pi that asked for the second.
-    await says(net.laptop, 'run', '--image', 'team/app:2', ...WEB, '--replicas', '2').finally(() => {
+    await says(net.laptop, 'run', '--image', 'team/app:2', ...WEB, '--replicas', '2', '--yes').finally(() => {
       isOver = true
     })
     await asking
@@ -283,7 +283,7 @@ describe('apps', needs('rootless podman', 'curl'), () => {
   })
 
   test('keeps the old version when the new one does not start, and shows its last words', async () => {
-    const said = await refuses(net.laptop, ...APP, ...WEB, '--', 'sh', '-c', 'echo no database; exit 4')
+    const said = await refuses(net.laptop, ...APP, ...WEB, '--yes', '--', 'sh', '-c', 'echo no database; exit 4')
     expect(said).toMatch(
       /nas: web exited with status 4\. Its last output:\s+no database\s+The previous version was put back/,
     )

@@ -95,6 +95,8 @@ describe('a database with failover', needs('machines', 'namespaces', 'btrfs'), (
     await writer.more()
     expect(await writer.missing()).toBe(0)
     await free()
+    // With a full disk, the old machine may have declined to stand by.
+    await lab.deploy()
   })
 
   test('waits rather than start from a copy that is far behind, until a person accepts the loss', async () => {

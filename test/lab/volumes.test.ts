@@ -24,6 +24,7 @@ import { commit, committed, openVolumeLab, type VolumeLab } from './volume-lab.t
 
 const MIB = 1024 * 1024
 const SMALL = ['--size', '256MiB']
+const ALONE = [...SMALL, '--copies', '0']
 const GRACE = ['--volume-grace', '2s']
 const soon = (what: string) => ({ what })
 
@@ -52,7 +53,7 @@ describe('a volume with copies', needs('btrfs'), () => {
     expect(await on('pi', 'create', 'usual', ...SMALL)).toContain('with 1 copy')
     expect(await on('pi', 'save', 'usual')).toBe('Saved usual on 1 other machine.')
     expect(await fails('pi', 'save', 'usual', '--copies', '0')).toContain('nothing was saved')
-    await on('pi', 'create', 'alone', ...SMALL, '--copies', '0')
+    await on('pi', 'create', 'alone', ...ALONE)
     expect(await fails('pi', 'save', 'alone')).toContain('nothing was saved')
     await on('pi', 'rm', 'usual', 'alone', '--yes')
     for (const name of ['nas', 'pi', 'box'] as const)
@@ -141,7 +142,7 @@ describe('a volume with copies', needs('btrfs'), () => {
 
   test('is not moved to a member beyond the room that it offers', async () => {
     await net.restart('box', { env: { UNDERNET_VOLUME_ROOM: '300MiB' } })
-    for (const name of ['wanted', 'unwanted']) await on('nas', 'create', name, ...SMALL)
+    for (const name of ['wanted', 'unwanted']) await on('nas', 'create', name, ...ALONE)
     await net.when('box', 'unwanted', ({ writer }) => writer?.isOnline)
     await on('nas', 'move', 'wanted', 'box')
     expect(await fails('nas', 'move', 'unwanted', 'box')).toContain('box: no room within `volume_room`')
@@ -168,7 +169,7 @@ describe('a volume with copies', needs('btrfs'), () => {
     ].map(([from, to, verb]) => `[[grants]]\nfrom = "${from}"\nto = "${to}"\nallow = ["${verb}"]\n`)
     writeFileSync(net.lab.path('policy.toml'), grants.join(''))
     await says(net.agents.laptop, 'policy', 'set', net.lab.path('policy.toml'), '--yes')
-    await on('nas', 'create', 'secret', ...SMALL)
+    await on('nas', 'create', 'secret', ...ALONE)
     for (const node of ['laptop', 'pi'] as const) await net.when(node, 'secret', ({ writer }) => writer?.isOnline)
     expect(await fails('laptop', 'move', 'secret', 'pi')).toContain(
       'pi: laptop lacks the grant volume:use secret on nas',
@@ -258,7 +259,7 @@ describe('the copies of a volume', needs('btrfs'), () => {
   })
 
   test('are found again after the records of their machine are lost, and move to a member without a copy', async () => {
-    await on('nas', 'create', 'solo', ...SMALL)
+    await on('nas', 'create', 'solo', ...ALONE)
     commit(await net.pathOf('nas', 'solo'), 'one')
     await on('nas', 'snapshot', 'solo', 'first')
     await net.agents.nas.end('SIGKILL')

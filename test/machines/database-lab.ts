@@ -46,7 +46,8 @@ export async function openDatabaseLab(say: (line: string) => void = () => undefi
   const app = ['--image', 'postgres:1', '--name', 'pg', '--user', '70:70', '-v', 'db:/data', '--offer', '5432']
   const health = ['--health', `${bin}/pg_isready -h 127.0.0.1`]
   await first.does('agent', 'volume', 'create', 'db', '--size', '400MiB', '--copies', '2')
-  await first.does('agent', 'run', ...app, ...health, '--failover', '--', '/bin/sh', '-c', server)
+  const deploy = () => first.does('agent', 'run', ...app, ...health, '--failover', '--', '/bin/sh', '-c', server)
+  await deploy()
   await sql(first, 'CREATE TABLE log (key uuid PRIMARY KEY)')
   const owned = stack.move()
 
@@ -65,6 +66,7 @@ export async function openDatabaseLab(say: (line: string) => void = () => undefi
 
   return {
     all,
+    deploy,
     whenApp,
     /** Waits until the app is healthy, with both standbys and both copies. `client` is the last in line to take over. */
     async ready() {

@@ -16,6 +16,7 @@ import {
   instanceId,
   type Slot,
   slotName,
+  WHY_LENGTH_MAX,
 } from '../../../protocols/run/instance.ts'
 import { SETTINGS_MAX, settingsOf } from '../../../protocols/run/settings.ts'
 import { untilAborted } from '../../abort.ts'
@@ -645,7 +646,7 @@ export class Host implements AsyncDisposable {
   #bodyOf(name: string): InstanceBody | undefined {
     const body = this.#instances.get(name)?.body
     if (body === undefined || this.#engineFault === undefined || !isServing(body)) return body
-    return { ...body, why: 'Podman fails on its machine, so it may have stopped' }
+    return { ...body, why: `it may have stopped: ${this.#engineFault}`.slice(0, WHY_LENGTH_MAX) }
   }
 
   #probe({ assignment }: Instance): ReturnType<typeof probeContainer> {
