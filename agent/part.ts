@@ -1,19 +1,20 @@
 /** How a feature plugs into the agent: it gives node.ts a `Part`. */
 
 import type { Route } from './api/route.ts'
-import type { Check, Warning } from './api/schemas.ts'
+import type { Check } from './api/schemas.ts'
 import type { LoopbackHooks } from './http/loopback.ts'
 import type { Config } from './keys.ts'
 import type { Meter } from './metric.ts'
 import type { NetworkHooks } from './networks/network.ts'
+import type { Reported } from './trouble.ts'
 
 /** A feature's contribution to the agent. Everything is optional. */
 export type Part = NetworkHooks &
   LoopbackHooks & {
     /** Endpoints of the local API. */
     routes?: readonly Route[]
-    /** Shown by `agent status` and `agent doctor`. */
-    warnings?(): Warning[]
+    /** What is wrong, here or in a network: see trouble.ts. `agent doctor` shows it too. */
+    warnings?(): Reported[]
     /** Shown by `agent doctor` only. */
     checks?(): Check[]
     /** Checks that have to ask another program. */
@@ -35,6 +36,11 @@ export type Part = NetworkHooks &
     configure?(next: Config, before: Config): void
   }
 
-export function warningsOf(parts: readonly Part[]): Warning[] {
+export function reportsOf(parts: readonly Part[]): Reported[] {
   return parts.flatMap((part) => part.warnings?.() ?? [])
+}
+
+/** Without mere notices. */
+export function warningsOf(parts: readonly Part[]): Reported[] {
+  return reportsOf(parts).filter(({ severity }) => severity !== 'notice')
 }

@@ -71,6 +71,21 @@ groups:
         annotations:
           summary: "A {{ $labels.kind }} upstream of {{ $labels.instance }} fails"
           description: "`agent status` there names it. The agent retries automatically."
+      - alert: UndernetSomethingDown
+        expr: undernet_troubles{severity="down"} > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Something is down, as seen from {{ $labels.instance }}: {{ $labels.code }} {{ $labels.network }}"
+          description: "A service, an app, a volume or the machine itself. `agent status` there says which, and what to do."
+      # Longer than a member that merely went offline counts as a warning. For servers, alert on code="member.offline" too.
+      - alert: UndernetNeedsAttention
+        expr: undernet_troubles{severity="warning"} > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "The agent on {{ $labels.instance }} warns of {{ $labels.code }} {{ $labels.network }}"
+          description: "`agent status` there says what to do."
       - alert: UndernetServiceIll
         expr: sum by (instance, network) (undernet_service_instances{state="ill"}) > 0
         for: 10m

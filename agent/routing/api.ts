@@ -261,7 +261,7 @@ export function serviceRoutes(api: ServiceApi): Route[] {
       method: 'DELETE',
       path: 'services/:name',
       remote: 'admin',
-      summary: 'Stop offering a service and reset its tunnels',
+      summary: 'Stop offering a service and reset its tunnels, or forget one whose member is offline',
       input: serviceRequest,
       reply: serviceDetail,
       handle: ({ input }) => api.remove(input.name, input.network),

@@ -20,7 +20,6 @@ import {
 import type { Members } from '../catalog/members.ts'
 import type { Change, Records } from '../catalog/records.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
-import { keyToForget, OfflineInstances } from './offline.ts'
 import { AWAY_MS_MAX, type Instance, isUsable } from './services.ts'
 
 /** Listeners may learn of an expired lease this late. Lookups are always exact. */
@@ -43,7 +42,6 @@ export type InstancesOptions = {
   hasGrant: (member: Member, service: string) => boolean
   /** Undefined while the peer is not connected, or not measured. */
   rttMs: (peerId: string) => number | undefined
-  isConnected: (peerId: string) => boolean
   /** A monotonic clock. */
   steadyMs?: () => number
 }
@@ -72,7 +70,6 @@ export class Instances implements Disposable {
   readonly #allowed = new Map<string, boolean>()
   /** The same for whether this node may connect. */
   #usable = new WeakMap<Known, boolean>()
-  readonly #offline = new OfflineInstances<Known>(({ peerId }) => this.#options.isConnected(peerId))
   /** By publisher and service. */
   readonly #away = new Map<string, Known>()
   readonly #listeners = new Set<() => void>()
@@ -173,19 +170,6 @@ export class Instances implements Disposable {
     return { [Symbol.dispose]: () => void this.#watchers.delete(watcher) }
   }
 
-  /** Instances whose node has gone offline, with the time since it last announced them. */
-  offline(): (Instance & { silentMs: number })[] {
-    this.#sweep()
-    const { members, membership, takesName } = this.#options
-    return this.#offline.list().flatMap(({ instance, seenMs }) => {
-      const member = members.of(instance.publisher)
-      const { service } = instance.body.offer
-      if (member === undefined || takesName(member, service)) return []
-      if (!membership.decide(member, membership.self, `service:offer ${service}`).allowed) return []
-      return [{ ...this.#view(instance, member), silentMs: this.#steadyMs() - seenMs }]
-    })
-  }
-
   /** Calls the listener soon after any visible change except a renewal, once per batch. Returns a function that unsubscribes. */
   onChange(listener: () => void): () => void {
     this.#listeners.add(listener)
@@ -220,9 +204,8 @@ export class Instances implements Disposable {
     const before = this.#known.get(name)?.get(key)
     const body = record === undefined || record.deleted ? undefined : serviceIn(record)
     if (record === undefined) return this.#drop(name, key, { isAway: cause === 'expired' })
-    this.#offline.delete(`${key} ${name}`)
     const wasAway = this.#away.delete(`${key} ${name}`)
-    if (body === undefined) return this.#drop(name, key, { isWithdrawn: true }) || wasAway
+    if (body === undefined) return this.#drop(name, key, { isAway: false }) || wasAway
     if (before === undefined && (this.#counts.get(key) ?? 0) >= OFFERS_PER_NODE_MAX) return false
     if (before === undefined) this.#count(key, 1)
     const { node, service, proto, port, labels, weight, since } = body.offer
@@ -241,7 +224,7 @@ export class Instances implements Disposable {
     const all = this.#known.get(name) ?? new Map<string, Known>()
     this.#known.set(name, all)
     all.set(key, known)
-    if (body.away) return this.#drop(name, key, { isWithdrawn: true, isAway: true })
+    if (body.away) return this.#drop(name, key, { isAway: true })
     return before?.id !== id || before.body.state !== body.state
   }
 
@@ -251,15 +234,13 @@ export class Instances implements Disposable {
     else this.#counts.set(publisher, count)
   }
 
-  #drop(service: string, key: string, { isWithdrawn = false, isAway = false }): boolean {
+  #drop(service: string, key: string, { isAway }: { isAway: boolean }): boolean {
     const all = this.#known.get(service)
     const instance = all?.get(key)
     if (instance !== undefined) {
       this.#count(key, -1)
-      const seenMs = isWithdrawn ? this.#steadyMs() : instance.receivedMs
-      this.#offline.add(`${key} ${service}`, { instance, seenMs, isWithdrawn })
       if (isAway) this.#away.set(`${key} ${service}`, instance)
-      if (this.#away.size > AWAY_MAX) this.#forgetAway(keyToForget(this.#away, ({ peerId }) => peerId))
+      if (this.#away.size > AWAY_MAX) this.#forgetAway(keyToForget(this.#away))
     }
     const wasThere = all?.delete(key) === true
     if (all?.size === 0) this.#known.delete(service)
@@ -348,7 +329,6 @@ export class Instances implements Disposable {
       }
     }
     for (const [key, known] of this.#away) if (!mayReturn(known, steadyMs)) this.#forgetAway(key)
-    this.#offline.sweep(steadyMs)
   }
 
   #wake(only?: string): void {
@@ -368,6 +348,18 @@ export class Instances implements Disposable {
 /** Host names lose the case of a peer id. What remains is still far too long for anyone to find two keys that share it. */
 function keyOf(peerId: string): string {
   return peerId.toLowerCase()
+}
+
+/** The oldest entry of the publisher that has the most, so that a member that floods the list displaces only its own. */
+function keyToForget(entries: ReadonlyMap<string, Known>): string {
+  const shares = new Map<string, { oldest: string; count: number }>()
+  let largest = { oldest: '', count: 0 }
+  for (const [key, { peerId }] of entries) {
+    const share = shares.get(peerId) ?? { oldest: key, count: 0 }
+    if (share.count++ === 0) shares.set(peerId, share)
+    if (share.count > largest.count) largest = share
+  }
+  return largest.oldest
 }
 
 function mayReturn({ body, receivedMs }: Known, steadyMs: number): boolean {

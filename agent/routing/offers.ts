@@ -98,8 +98,10 @@ export class Offers implements Disposable {
     this.#listeners.clear()
     for (const [name, entry] of this.#offers) {
       entry.health[Symbol.dispose]()
-      if (isUsable(viewOf(entry))) this.#announce(name, { state: 'draining', away: true })
-      else this.#withdraw(name)
+      const offer = viewOf(entry)
+      if (isUsable(offer)) this.#announce(name, { state: 'draining', away: true })
+      // One that is unhealthy expires instead, or peers would take it for removed, and its outage for over.
+      else if (offer.state !== 'ill') this.#withdraw(name)
     }
     this.#offers.clear()
   }

@@ -61,31 +61,35 @@ export class ServiceRequests {
   services(network?: string): ServiceList {
     const only = this.#deps.networkName(network)
     const shown = this.#deps.router.networks().filter(({ name }) => only === undefined || name === only)
+    // First, since it brings up to date who is absent.
+    const offline = shown.flatMap(({ name, offline }) =>
+      offline.list().map(({ service, node, silentMs }) => ({
+        address: serviceName({ service, network: name }),
+        node,
+        seconds: Math.round(silentMs / 1_000),
+      })),
+    )
     const services = shown.flatMap((one) => {
       const names = new Set([...one.instances.services(), ...one.offers.list().map(({ name }) => name)])
       return [...names].flatMap((name) => this.#view(one, name) ?? [])
     })
     services.sort((a, b) => a.network.localeCompare(b.network) || a.name.localeCompare(b.name))
-    const offline = shown
-      .flatMap(({ instances }) => instances.offline())
-      .map(({ node, silentMs, ...rest }) => ({
-        address: serviceName(rest),
-        node,
-        seconds: Math.round(silentMs / 1_000),
-      }))
     return { services, ...(offline.length > 0 && { offline }) }
   }
 
   /** Across all networks. */
   instances(): InstanceView[] {
-    return this.#deps.router.services.list().flatMap(({ instances }) => instances.map((one) => this.#instance(one)))
+    return this.#deps.router
+      .networks()
+      .flatMap((routed) => routed.instances.services().flatMap((service) => routed.online(service)))
+      .map((one) => this.#instance(one))
   }
 
   service(name: string, network?: string): ServiceDetail {
     const only = this.#deps.networkName(network)
     const found = this.#deps.router.services.resolve(only === undefined ? name : `${name}.${only}`)
     const routed = found && this.#deps.router.get(found.network)
-    if (found !== undefined && routed !== undefined) return this.#detail(routed, found.service, found)
+    if (found !== undefined && routed?.online(found.service).length) return this.#detail(routed, found.service, found)
     const offering = this.#offering(name, only ?? this.#deps.networks.byDefault()?.name)
     if (offering !== undefined) return this.#detail(offering, name)
     throw this.#missing(name, only)
@@ -126,12 +130,24 @@ export class ServiceRequests {
     return this.#detail(routed, name)
   }
 
+  /** A service that this node does not offer is forgotten, if its member is offline. */
   remove(name: string, network?: string): ServiceDetail {
+    const forgotten = this.#offering(name, this.#deps.networkName(network)) ? undefined : this.#forget(name, network)
+    if (forgotten !== undefined) return forgotten
     const routed = this.#offeringOf(name, network)
     const before = this.#detail(routed, name)
     routed.offers.remove(name)
     this.#deps.log.info({ service: name, network: routed.name }, 'service.removed')
     return before
+  }
+
+  #forget(name: string, named: string | undefined): ServiceDetail | undefined {
+    const network = this.#deps.networkName(named) ?? this.#deps.networks.byDefault()?.name ?? ''
+    const [gone] = this.#deps.router.get(network)?.offline.forget(name) ?? []
+    if (gone === undefined) return undefined
+    this.#deps.log.info({ service: name, network }, 'service.forgotten')
+    const address = serviceName({ service: name, network })
+    return { network, name, address, proto: gone.proto, instanceCount: 0, healthyCount: 0, offer: null, instances: [] }
   }
 
   connections(): ConnectionList {
@@ -259,7 +275,7 @@ export class ServiceRequests {
   }
 
   #detail(routed: Routed, name: string, found?: Resolved): ServiceDetail {
-    const instances = found?.instances ?? routed.instances.of(name)
+    const instances = routed.online(name).filter(({ node }) => node === (found?.node ?? node))
     const view = this.#view(routed, name)
     if (view === undefined) throw notFound(name)
     const refusal = refusalOf(routed, instances, this.#deps.self)
@@ -280,7 +296,7 @@ export class ServiceRequests {
     const absence = networks.absenceFrom(meant)
     const offline = router
       .get(meant.name)
-      ?.instances.offline()
+      ?.offline.list()
       .find((one) => one.service === service && (node === undefined || one.node.toLowerCase() === node))
     if (offline !== undefined && absence === undefined)
       return new AgentError('not-found', `${service} runs on ${offline.node}, which is offline`, {
@@ -295,7 +311,7 @@ export class ServiceRequests {
   }
 
   #view(routed: Routed, name: string): ServiceView | undefined {
-    const instances = routed.instances.of(name)
+    const instances = routed.online(name)
     const offer = routed.offers.get(name)
     const proto = offer?.proto ?? instances[0]?.proto
     if (proto === undefined) return undefined

@@ -1,7 +1,6 @@
 /** The service router: the services of each running closed network, the configured services and forwards, and the open tunnels. */
 import type { Member } from '../../protocols/membership/certificate.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
-import type { Warning } from '../api/schemas.ts'
 import type { Members } from '../catalog/members.ts'
 import { reasonOf } from '../error.ts'
 import type { Audit } from '../identity/audit.ts'
@@ -17,6 +16,7 @@ import type { KnownMembers } from '../networks/known-members.ts'
 import { lapseOf } from '../networks/lapse.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { HeldSockets } from '../systemd/held-sockets.ts'
+import type { Reported } from '../trouble.ts'
 import { Acceptor } from './acceptor.ts'
 import { type DefaultPlaces, forwardPlace } from './default-places.ts'
 import { Flows } from './flows.ts'
@@ -29,17 +29,18 @@ import type { RoutingConfig } from './keys.ts'
 import { hasOfferGrant, isSpelledOut, mayOfferSomewhere, takesName } from './member-names.ts'
 import { OfferedNames } from './offered-names.ts'
 import { type Offering, Offers } from './offers.ts'
+import { OfflineServices } from './offline.ts'
 import { metadataReason, ownPortReason, type Place } from './own-ports.ts'
 import { type RoutedNetwork, ServiceDialer } from './service-dialer.ts'
 import { parseForward, parseOffer, type WrittenOffer } from './service-values.ts'
-import { preferAllowed, type ServiceSource, Services } from './services.ts'
+import { type Instance, preferAllowed, type ServiceSource, Services } from './services.ts'
+import { serviceTroubles } from './troubles.ts'
 import {
   forwardWarnings,
   noNetworkWarnings,
   ownPortWarnings,
   strandedForwardWarnings,
   takenNameWarnings,
-  unhealthyWarnings,
 } from './warnings.ts'
 
 /** Cache lifetime: round-trip times are read for every instance of every answer, but measured only every few seconds. */
@@ -63,6 +64,9 @@ export type Routed = RoutedNetwork & {
   members: Members
   known: KnownMembers
   instances: Instances
+  offline: OfflineServices
+  /** What to show of a service: without the instances that outlive their member until their lease ends. */
+  online: (service: string) => Instance[]
   offers: Offers
   acceptor: Acceptor
 }
@@ -101,17 +105,19 @@ export class Router implements AsyncDisposable {
 
   /** Serves a network until disposed. */
   async route(closed: ClosedNetwork): Promise<AsyncDisposable> {
-    const { membership, scope, db, records, members, known, log } = closed
+    const { membership, scope, db, records, members, known, absences, log } = closed
     await using stack = new AsyncDisposableStack()
     const { host, gate, audit } = this.#deps
     const { name, network } = membership
     const rttMs = (peerId: string) => this.#knownLinks().get(peerId)?.rttMs
-    const isConnected = (peerId: string) => this.#knownLinks().has(peerId)
     const takes = (member: Member, service: string) =>
       takesName(closed, member, service, sameBytes(member.key, membership.self.key) ? undefined : membership.self)
     const hasGrant = (member: Member, service: string) => hasOfferGrant(closed, member, service)
     const rules = { membership, takesName: takes, hasGrant }
-    const instances = stack.use(new Instances({ records, members, ...rules, rttMs, isConnected }))
+    const instances = stack.use(new Instances({ records, members, ...rules, rttMs }))
+    const offline = stack.use(new OfflineServices({ db, records, members, absences, instances, log }))
+    const online = (service: string) =>
+      instances.of(service).filter(({ peerId }) => peerId === host.peerId || !absences.isAbsent(peerId))
     const isAllowed = (key: Uint8Array, service: string) => {
       const member = members.of(key)
       return member !== undefined && instances.mayOffer(member, service)
@@ -166,7 +172,7 @@ export class Router implements AsyncDisposable {
       const member = members.get(peerId)
       return peerId === host.peerId || (member !== undefined && instances.mayOffer(member, service))
     }
-    const parts = { membership, members, known, instances, offers, acceptor }
+    const parts = { membership, members, known, instances, offline, online, offers, acceptor }
     const [ownName, lapse] = [() => membership.self.name, () => lapseOf(closed)]
     const routed: Routed = { name, ...parts, ownName, lapse, zone, openStream, mayUse, mayOffer }
     this.#networks.set(name, routed)
@@ -276,7 +282,7 @@ export class Router implements AsyncDisposable {
     return metadataReason(place) ?? (this.isOwnPort(place) ? ownPortReason(place) : undefined)
   }
 
-  warnings(): Warning[] {
+  warnings(): Reported[] {
     const declared = this.#declared?.map(parseOffer) ?? []
     const offered = [
       ...declared,
@@ -292,7 +298,7 @@ export class Router implements AsyncDisposable {
       ...strandedForwardWarnings(this.#bareForwards.filter((name) => !this.#deps.places.of(forwardPlace(name)))),
       ...this.networks().flatMap(takenNameWarnings),
       ...ownPortWarnings([...new Map(refused)]),
-      ...this.networks().flatMap(({ name, offers }) => unhealthyWarnings(name, offers.list())),
+      ...this.networks().flatMap((one) => serviceTroubles(one, this.#deps.host.peerId)),
     ]
   }
 

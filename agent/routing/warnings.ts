@@ -8,7 +8,7 @@ import type { KnownMembers } from '../networks/known-members.ts'
 import type { HeldSockets } from '../systemd/held-sockets.ts'
 import type { Forward } from './forwards.ts'
 import { takenNameRefusal, takesName } from './member-names.ts'
-import type { Offer, Offers } from './offers.ts'
+import type { Offers } from './offers.ts'
 import { parseForward, type WrittenForward } from './service-values.ts'
 
 /** Unlike a restart of undernet.socket, this releases no other port. */
@@ -89,17 +89,4 @@ export function ownPortWarnings(services: readonly (readonly [name: string, reas
     message: `the service ${name} is unusable: ${reason}`,
     next: 'Give it the address and port of its application, in the configuration or with `agent service add`.',
   }))
-}
-
-/** This node's services that fail their health check. Drained ones are expected to. */
-export function unhealthyWarnings(network: string, offers: readonly Offer[]): Warning[] {
-  return offers
-    .filter(({ state }) => state === 'ill')
-    .map(({ name, why, isDeclared }) => ({
-      code: 'service.unhealthy',
-      message: `the service ${name} is unhealthy: ${why}`,
-      next: isDeclared
-        ? 'Check its application, or remove the service from the configuration.'
-        : `Check its application, or run \`agent service rm ${name} --network ${network}\`.`,
-    }))
 }

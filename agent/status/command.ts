@@ -1,18 +1,17 @@
-/** `agent status`: this node's health at a glance, with advice for any problems. */
+/** `agent status`: the health of this node and its networks at a glance, with advice for any problems. */
 
 import { NETWORKS_MAX } from '../../protocols/hello/limits.ts'
-import type { Warning } from '../api/schemas.ts'
 import type { CommandLine } from '../cli/command-line.ts'
 import { count, showDuration, showMs, showSize } from '../cli/measures.ts'
 import { connectedName } from '../cli/peer-name.ts'
 import { fields, shorten, wrap } from '../cli/table.ts'
-import type { Terminal } from '../cli/terminal.ts'
+import type { Style, Terminal } from '../cli/terminal.ts'
 import { type Ending, endingOf, endingText } from '../members/commands/lifetime.ts'
 import type { PeerView } from '../peers/api.ts'
 import { shortAddress } from '../peers/command.ts'
 import { printable } from '../printable.ts'
 import { showState } from '../routing/services.ts'
-import type { ConfinedStatus, Status } from './api.ts'
+import type { ConfinedStatus, Health, Status, Trouble } from './api.ts'
 
 /** More names than this fill the line; `agent peers` has them all. */
 const PEERS_SHOWN_MAX = 4
@@ -20,7 +19,7 @@ const PEERS_SHOWN_MAX = 4
 export function addStatus(line: CommandLine): void {
   const command = line.command({
     usage: 'status',
-    summary: 'show this node’s health and how to fix any problems',
+    summary: 'show what is wrong here or in your networks, and how to fix it',
     examples: [
       ['status', 'a one-screen summary'],
       ["status --json | jq '.peers | length'", 'for scripts'],
@@ -38,13 +37,10 @@ export function statusScreen(
   terminal: Pick<Terminal, 'style' | 'columns'>,
   nowMs = Date.now(),
 ): string[] {
-  const { warnings = [], listen, http, artifacts, content, networks } = status
-  const health =
-    status.warnings === undefined
-      ? terminal.style('dim', 'as far as it concerns your network')
-      : warnings.length === 0
-        ? terminal.style('green', '● healthy')
-        : terminal.style('yellow', `● ${count(warnings.length, 'thing')} to look at`)
+  const { warnings = [], notices = [], listen, http, artifacts, content, networks } = status
+  const verdict = warnings.length > 0 ? `${count(warnings.length, 'thing')} to look at` : printable(`${status.health}`)
+  const scope = listen === undefined ? terminal.style('dim', ', as far as it concerns your network') : ''
+  const health = terminal.style(healthStyleOf(status), `● ${verdict}`) + scope
   const entries: [string, string | string[]][] = [
     ['Peer id', status.peerId],
     ['Version', `${printable(status.version)}, up ${showDuration(status.uptimeSeconds)}`],
@@ -71,23 +67,29 @@ export function statusScreen(
     ...shown
       .map((text) => (terminal.columns && !text.startsWith('Peer id') ? shorten(text, terminal.columns) : text))
       .map((text) => coloured(text, endings, terminal)),
-    ...warnings.flatMap((warning) => ['', ...warningText(warning, terminal)]),
+    ...[...warnings, ...notices].flatMap((trouble) => ['', ...troubleText(trouble, terminal)]),
   ]
 }
 
+export function healthStyleOf({ health }: Health): Style {
+  return health === 'healthy' ? 'green' : health === 'checking' ? 'dim' : health === 'down' ? 'red' : 'yellow'
+}
+
 /** A warning and its advice, on separate lines that are never truncated. */
-function warningText({ message, next }: Warning, terminal: Pick<Terminal, 'style' | 'columns'>): string[] {
+function troubleText({ message, next, severity }: Trouble, terminal: Pick<Terminal, 'style' | 'columns'>): string[] {
   const width = (terminal.columns ?? Number.POSITIVE_INFINITY) - '! '.length
   const lines = [message, ...(next ? [next] : [])].flatMap((text) => wrap(printable(text), width))
-  return lines.map((line, nth) => `${nth === 0 ? terminal.style('yellow', '!') : ' '} ${line}`)
+  const mark =
+    severity === 'notice' ? terminal.style('dim', '-') : terminal.style(severity === 'down' ? 'red' : 'yellow', '!')
+  return lines.map((line, nth) => `${nth === 0 ? mark : ' '} ${line}`)
 }
 
 /** Lists closed networks before the open one. */
-function networksText({ networks, warnings }: ConfinedStatus, nowMs: number): string[] {
+function networksText({ networks, listen }: ConfinedStatus, nowMs: number): string[] {
   const closed = networks.filter(({ kind }) => kind === 'closed').map((network) => closedText(network, nowMs))
   const open = networks.filter(({ kind }) => kind === 'open').map(openText)
-  // A confined caller is told neither the warnings nor about the open network.
-  if (open.length > 0 || warnings === undefined) return [...closed, ...open]
+  // A confined caller is told neither the addresses nor about the open network.
+  if (open.length > 0 || listen === undefined) return [...closed, ...open]
   return [...closed, closed.length > 0 ? 'the open network is off' : 'none, and the open network is off: agent join']
 }
 

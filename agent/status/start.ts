@@ -9,16 +9,18 @@ import type { MetricTable } from '../metric.ts'
 import { gauge, meter } from '../metric.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
-import { warningsOf } from '../part.ts'
+import { reportsOf } from '../part.ts'
 import { shownTo } from '../routing/api.ts'
 import { summaryOf } from '../systemd/supervision.ts'
+import { healthOf, ranked } from '../trouble.ts'
 import { VERSION } from '../version.ts'
-import type { ConfinedStatus, Status } from './api.ts'
+import type { ConfinedStatus, Health, Status, Trouble } from './api.ts'
 import { statusRoutes } from './api.ts'
+import { firstStep, memberTroubles, rootKeyNotices } from './members.ts'
 
 type StatusDeps = {
   host: Pick<Host, 'peerId' | 'addresses' | 'connected'>
-  networks: Pick<RunningNetworks, 'joined'>
+  networks: Pick<RunningNetworks, 'joined' | 'closed' | 'failed'>
   loopback: Pick<Loopback, 'url'>
   peers: { list(confinedTo?: Caller['confinedTo']): Status['peers'] }
   members: { overview(): Status['networks'] }
@@ -30,13 +32,23 @@ type StatusDeps = {
 
 export const METRICS: MetricTable<readonly Part[]> = {
   undernet_warnings: gauge('Warnings that agent status shows now, by code.', ['code'], (parts) =>
-    warningsOf(parts).map(({ code }) => [1, code]),
+    ranked(reportsOf(parts)).flatMap(({ code, severity }) => (severity === 'notice' ? [] : [[1, code] as const])),
+  ),
+  undernet_troubles: gauge(
+    'The same with notices, by severity (down, warning or notice). The network is empty for this machine as a whole.',
+    ['code', 'severity', 'network'],
+    (parts) => ranked(reportsOf(parts)).map(({ code, severity, network = '' }) => [1, code, severity, network]),
   ),
 }
 
 export function startStatus({ config }: Context<DaemonConfig>, deps: StatusDeps) {
   const { host, networks, loopback, peers, members, catalog, storage, routing, parts } = deps
-  const status = (): Status => ({
+  const healthFor = (caller: Caller): Health => {
+    const troubles = ranked(reportsOf(parts).filter(({ network }) => sees(caller, network)))
+    const namesNetworks = caller.confinedTo === undefined && networks.closed().length > 1
+    return healthOf(caller.kind === 'local' ? troubles : troubles.map(withoutValues), { namesNetworks })
+  }
+  const status = (caller: Caller): Status => ({
     version: VERSION,
     peerId: host.peerId,
     name: config.name,
@@ -48,14 +60,14 @@ export function startStatus({ config }: Context<DaemonConfig>, deps: StatusDeps)
     artifacts: catalog.catalogs.count(),
     content: storage.overview(),
     ...routing.overview(),
-    warnings: warningsOf(parts),
+    ...healthFor(caller),
   })
   const statusFor = (caller: Caller): ConfinedStatus => {
-    const whole = status()
+    const whole = status(caller)
     if (caller.kind === 'local') return whole
     const services = whole.services.map((one) => shownTo(caller, one))
-    if (caller.confinedTo === undefined) return { ...whole, services, warnings: whole.warnings.map(withoutValues) }
-    const { version, peerId, name, uptimeSeconds } = whole
+    if (caller.confinedTo === undefined) return { ...whole, services }
+    const { version, peerId, name, uptimeSeconds, health, warnings, notices } = whole
     return {
       version,
       peerId,
@@ -65,6 +77,9 @@ export function startStatus({ config }: Context<DaemonConfig>, deps: StatusDeps)
       peers: peers.list(caller.confinedTo),
       services: services.filter(({ network }) => sees(caller, network)),
       instances: whole.instances.filter(({ network }) => sees(caller, network)),
+      health,
+      warnings,
+      notices,
     }
   }
   /** One line, for `systemctl status`. */
@@ -74,12 +89,19 @@ export function startStatus({ config }: Context<DaemonConfig>, deps: StatusDeps)
       networks: networks.joined().length,
       artifacts: catalog.catalogs.count().known,
     })
-  const part: Part = { routes: statusRoutes(statusFor), metrics: meter(METRICS, parts) }
+  const part: Part = {
+    routes: statusRoutes(statusFor),
+    metrics: meter(METRICS, parts),
+    warnings: () => [
+      ...(host.connected().length === 0 && networks.failed().length === 0 ? firstStep(networks.closed()) : []),
+      ...networks.closed().flatMap((network) => [...memberTroubles(network), ...rootKeyNotices(network)]),
+    ],
+  }
   return { summary, part }
 }
 
 /** An error in the configuration quotes the value, which may be a password. Some caches take a token in the path of their URL. */
-function withoutValues(warning: Status['warnings'][number]): Status['warnings'][number] {
+function withoutValues(warning: Trouble): Trouble {
   if (warning.code === 'config.invalid') return { ...warning, message: 'the configuration has an error' }
   return { ...warning, message: warning.message.replace(/(:\/\/[^\s/]+\/)\S+/g, '$1[path]') }
 }

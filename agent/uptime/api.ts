@@ -26,6 +26,16 @@ const uptime = z.object({
       isUp: z.boolean(),
     }),
   ),
+  /** When services and members went down or came back, newest first: the last 200 of each network. */
+  changes: z.array(
+    z.object({
+      at: time,
+      network: z.string(),
+      kind: z.enum(['service', 'member']),
+      name: z.string(),
+      isUp: z.boolean(),
+    }),
+  ),
   /** Content and tunnels, in all networks. Absent for a member who is confined to one. */
   traffic: z.object({ inBytes: z.array(count), outBytes: z.array(count) }).exactOptional(),
 })

@@ -64,7 +64,7 @@ export class History {
   }
 
   /** Networks are given by their ids. */
-  view(wallMs: number): Required<Uptime> {
+  view(wallMs: number): Required<Omit<Uptime, 'changes'>> {
     const first = slotOf(wallMs) - SLOTS + 1
     const dayOf = (ring: Ring) => Array.from({ length: SLOTS }, (_, nth) => slotIn(ring, first + nth))
     const services = [...this.#networks].flatMap(([network, all]) =>

@@ -7,13 +7,13 @@ import { connectedName } from '../../cli/peer-name.ts'
 import { progressBar } from '../../cli/progress.ts'
 import { type Column, shorten, table } from '../../cli/table.ts'
 import type { Style, Terminal } from '../../cli/terminal.ts'
-import { FAILURES } from '../../doctor/failures.ts'
 import type { MemberView } from '../../members/api.ts'
 import { printable } from '../../printable.ts'
 import type { ServiceList } from '../../routing/api.ts'
 import type { InstanceView } from '../../run/api.ts'
 import { labelOf, stateOf, styleOf } from '../../run/commands/ps.ts'
 import type { ConfinedStatus } from '../../status/api.ts'
+import { healthStyleOf } from '../../status/command.ts'
 import type { Transfer } from '../../transfers/api.ts'
 import { nameOf, paceOf, peersOf, progressOf } from '../../transfers/command.ts'
 import type { Uptime } from '../../uptime/api.ts'
@@ -90,25 +90,14 @@ function linesOf({ columns, rows: all }: Section, share: number, width: number, 
   )
 }
 
-function headlineOf(overview: Overview): { text: string; style: Style; next?: string } {
-  const { status, apps, lost } = overview
+function headlineOf({ status, lost }: Overview): { text: string; style: Style; next?: string | undefined } {
   if (lost !== undefined) return { text: lost, style: 'red', next: 'This is the last known state. Trying again.' }
-  const warnings = (status.warnings ?? []).map(({ code, message, next }) => {
-    return { text: message, style: FAILURES.has(code) ? ('red' as const) : ('yellow' as const), next }
-  })
-  const down = servicesOf(overview).rows.filter(({ style }) => style === 'red')
-  const failing = apps.filter((one) => styleOf(one) === 'red')
-  const red = (text: string, next: string) => ({ text, style: 'red' as const, next })
-  const [worst, ...others] = [
-    ...warnings.filter(({ style }) => style === 'red'),
-    ...down.map(({ cells: [name] }) => red(`${name} is down`, `\`agent trace ${name}\` shows why.`)),
-    ...failing.map(({ name, state, network }) =>
-      red(`${name} is ${state}`, `\`agent logs ${name} --network ${network}\` may show why.`),
-    ),
-    ...warnings.filter(({ style }) => style !== 'red'),
-  ]
-  if (worst === undefined) return { text: 'All is well', style: 'green' }
-  return { ...worst, text: `${worst.text}${others.length > 0 ? ` (and ${others.length} more)` : ''}` }
+  const { health, warnings = [], notices = [] } = status
+  const [worst, ...others] = warnings
+  const style = healthStyleOf(status)
+  if (worst === undefined)
+    return { text: health === 'healthy' ? 'All is well' : 'Checking', style, next: notices[0]?.message }
+  return { text: `${worst.message}${others.length > 0 ? ` (and ${others.length} more)` : ''}`, style, next: worst.next }
 }
 
 function machinesOf({ status, members }: Overview): Section {

@@ -207,12 +207,15 @@ function addRemove(line: CommandLine, parent: Parent): void {
       parent,
       usage: 'rm <name>',
       summary: 'stop offering a service and close its connections',
+      details: 'A service of a member that is offline is forgotten on this machine, until that member offers it again.',
       examples: [['service rm web', 'drain it first to avoid interrupting clients']],
     })
     .option(...IN_NETWORK)
   line.asks<[string], InNetwork>(command, async ({ client, terminal, isJson }, { network }, name) => {
     const removed = await client.delete<ServiceView>(`services/${encodeURIComponent(name)}`, { network })
     if (isJson) terminal.json(removed)
+    else if (removed.offer === null)
+      terminal.print(`Forgotten until it is offered again: ${printable(removed.address)}`)
     else terminal.print(`No longer offered here: ${printable(removed.address)}`)
   })
 }

@@ -47,7 +47,7 @@ Nix cache  http://127.0.0.1:7478/nix, 51 hits, 3 misses
           next: 'Start an agent on another machine, or name one with --bootstrap.',
         },
         { code: 'clock.off', message: "This node's clock is 5 min behind.", next: 'Set it: timedatectl set-ntp true' },
-      ],
+      ].map((one) => ({ ...one, severity: 'warning' as const, own: true })),
     }
     expect(statusScreen(alone, pipe).join('\n')).toBe(
       `
@@ -100,7 +100,9 @@ Nix cache  off
   })
 
   it('fits a narrow terminal, but never cuts the peer id and what to do', () => {
-    const warnings = [{ code: 'x', message: 'm'.repeat(100), next: 'n'.repeat(100) }]
+    const warnings = [
+      { code: 'x', message: 'm'.repeat(100), next: 'n'.repeat(100), severity: 'down' as const, own: true },
+    ]
     const lines = statusScreen({ ...status, warnings }, { ...pipe, columns: 30 })
     expect(lines.filter((line) => textWidth(line) > 30)).toHaveLength(3)
   })

@@ -7,7 +7,7 @@ const EVIL = `\x1b[2J\u202eevil\n${'界'.repeat(10_000)}`
 const plain = { style: (_style: unknown, text: string) => text }
 const many = <T>(length: number, make: (nth: number) => T) => Array.from({ length }, (_, nth) => make(nth))
 
-function busy(name: string, warnings: object[] = []): Overview {
+function busy(name: string, warnings: object[] = [{ message: 'web29 is down', next: 'Look.' }]): Overview {
   const peer = { name, path: 'direct', relay: null, rttMs: 1.3, networks: ['home'], connectedSeconds: 4_000 }
   const service = (nth: number) => ({ network: 'home', name: `web${nth}`, address: `web${nth}.home.internal` })
   const transfer = { direction: 'in', name, state: 'running', doneBytes: 4e8, totalBytes: 1e9, endedAt: null }
@@ -15,7 +15,9 @@ function busy(name: string, warnings: object[] = []): Overview {
   return {
     status: {
       name: 'laptop',
+      health: warnings.length > 0 ? 'down' : 'healthy',
       warnings,
+      notices: [{ message: 'pi has been offline for 2 h' }],
       peers: many(10, (nth) => ({ ...peer, peerId: `p${nth}` })),
       services: many(30, (nth) => ({ ...service(nth), instanceCount: 1, healthyCount: nth === 29 ? 0 : 1 })),
       instances: [],
@@ -40,16 +42,23 @@ function busy(name: string, warnings: object[] = []): Overview {
 
 test('shows every section on 80 by 24, with trouble first', () => {
   const text = frame(busy('nas'), plain, { columns: 80, rows: 24 }).join('\n')
-  expect(text).toMatch(/^● laptop: web29\.home is down\n/)
+  expect(text).toMatch(/^● laptop: web29 is down\n/)
   expect(text).toMatch(/^SERVICES \+\d+ .*\nweb29\.home +down +·▄_█{21} +93\.4%$/m)
   expect(text).toMatch(/^↓ nas +████░{6} 954 MiB +10\.5 MiB\/s, 55 s left +from nas, nas$/m)
   for (const title of ['MACHINES', 'APPS', 'VOLUMES', 'VPN', 'Disk']) expect(text).toContain(`\n${title}`)
 })
 
-test('puts a failure before a service that is down, and a mere warning after it', () => {
-  const headline = (code: string) => frame(busy('nas', [{ code, message: code, next: '' }]), plain)[0]
-  expect(headline('disk.full')).toBe('● laptop: disk.full (and 1 more)')
-  expect(headline('clock.off')).toBe('● laptop: web29.home is down (and 1 more)')
+test('takes its headline from the agent, whatever the rows show', () => {
+  const head = (...messages: string[]) =>
+    frame(
+      busy(
+        'nas',
+        messages.map((message) => ({ message, next: 'Do this.' })),
+      ),
+      plain,
+    ).slice(0, 2)
+  expect(head('first', 'second')).toEqual(['● laptop: first (and 1 more)', 'Do this.'])
+  expect(head()).toEqual(['● laptop: All is well', 'pi has been offline for 2 h'])
 })
 
 test.each([

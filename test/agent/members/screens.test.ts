@@ -120,7 +120,7 @@ describe('status screen', () => {
   })
 
   it('says nothing about the open network to a caller from whom it is hidden', () => {
-    const { warnings: _, ...confined } = shown(own, false)
+    const { listen: _, ...confined } = shown(own, false)
     expect(statusScreen(confined, pipe, NOW).join()).not.toContain('open network')
   })
 

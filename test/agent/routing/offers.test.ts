@@ -10,6 +10,7 @@ import { makeServiceBody, OFFERS_PER_NODE_MAX, SERVICE_KIND } from '../../../pro
 import { makeStore, recordBy } from '../catalog/catalog.ts'
 
 const LEASE_MS = 15_000
+const SWEEP_MS = 1_000
 const alice = ephemeralNodeKey()
 const ALL: Grant[] = [{ from: '*', to: '*', allow: ['service:offer *'] }]
 
@@ -22,6 +23,7 @@ function offering(more: Partial<Offering> = {}): Offering {
 
 /** A node's store with the view of it, in a network whose members and policy are what they are said to be. */
 function makeNode() {
+  if (!vi.isFakeTimers()) vi.useFakeTimers({ toFake: ['setInterval', 'clearInterval'] })
   const store = makeStore()
   const state = {
     grants: ALL,
@@ -29,7 +31,6 @@ function makeNode() {
     steadyMs: 0,
     told: 0,
     lookups: 0,
-    isConnected: false,
     aliceName: 'alice',
     stated: undefined as Record<string, string> | undefined,
   }
@@ -64,7 +65,6 @@ function makeNode() {
     takesName: () => false,
     hasGrant: (member, service) => grantsFor(state.grants, member, undefined, `service:offer ${service}`).length > 0,
     rttMs: () => undefined,
-    isConnected: () => state.isConnected,
     steadyMs: () => state.steadyMs,
   })
   instances.onChange(() => void state.told++)
@@ -206,7 +206,7 @@ describe('an instance', () => {
     expect([found('alice'), found(alice.peerId)]).toEqual([undefined, [alice.peerId]])
     node.state.steadyMs += LEASE_MS + 1
     expect(node.instances.away('web', alice.peerId)).toHaveLength(1)
-    node.instances.offline()
+    vi.advanceTimersByTime(SWEEP_MS)
     expect(node.instances.away('web', alice.peerId), 'after a sweep').toHaveLength(1)
     node.hear({}, 2)
     expect(found(alice.peerId)).toHaveLength(1)
@@ -247,19 +247,6 @@ describe('an instance', () => {
     node.state.gone.clear()
     node.state.steadyMs = AWAY_MS_MAX
     expect(away()).toEqual([])
-  })
-
-  it('is remembered as offline after its lease, until its node is back', () => {
-    const node = makeNode()
-    node.hear()
-    node.state.steadyMs += 2 * LEASE_MS
-    expect(node.instances.offline()).toMatchObject([{ node: 'alice', silentMs: 2 * LEASE_MS }])
-    node.hear({}, 2)
-    expect(node.instances.offline()).toEqual([])
-    node.state.steadyMs += 100 * LEASE_MS
-    expect(node.instances.offline()).toHaveLength(1)
-    node.state.isConnected = true
-    expect(node.instances.offline()).toEqual([])
   })
 
   it('is none of a stranger, of a member who may not offer it, or of another name', () => {
@@ -340,12 +327,12 @@ it('tells nobody when an offer that the policy hides comes, changes or goes', as
   node.hear()
   node.hear({ port: 81 }, 2)
   node.state.steadyMs += 2 * LEASE_MS
-  instances.offline()
+  vi.advanceTimersByTime(SWEEP_MS)
   await Promise.resolve()
   expect(node.state.told).toBe(0)
 })
 
-it('remembers an outage however many offers another member lets expire', () => {
+it('waits for a service however many offers another member lets expire', () => {
   using node = makeNode()
   using instances = node.instances
   const flooder = ephemeralNodeKey()
@@ -361,6 +348,5 @@ it('remembers an outage however many offers another member lets expire', () => {
   expire(alice.publicKey, 'web')
   for (let nth = 1; nth <= 1_000; nth++) expire(flooder.publicKey, `s${nth}`)
   expire(alice.publicKey, 'db')
-  const offline = instances.offline().map(({ service }) => service)
-  expect([offline.length, offline.includes('web'), instances.away('db').length]).toEqual([1_000, true, 1])
+  expect(['web', 's1', 'db'].map((service) => instances.away(service).length)).toEqual([1, 0, 1])
 })
