@@ -2,17 +2,21 @@
 import { useEffect, useRef, useState } from 'preact/hooks'
 import { count, showSize } from '../cli/measures.ts'
 import type { ImageDetail, ImageView } from '../oci/api.ts'
-import { actionsDone, command, confirm, Field, Form, notify, perform, showDialog } from '../page/actions.tsx'
-import { at, call, finish } from '../page/api.tsx'
-import { useLive, useLoaded, useThrottled } from '../page/live.tsx'
+import { actionsDone, command, confirm, Field, Form, perform, showDialog } from '../page/actions.tsx'
+import { at, call } from '../page/api.tsx'
+import { isOffline, useLive, useLoaded, useThrottled } from '../page/live.tsx'
 import type { BlockProps } from '../page/network.tsx'
-import { ago, Button, Card, Copyable, dotted, Empty, Facts, Failure, nameOf, Row } from '../page/parts.tsx'
+import { ago, Button, Card, Copyable, dotted, Empty, Facts, Failure, Loading, nameOf, Row } from '../page/parts.tsx'
 import { useStore } from '../page/store.tsx'
+import { handOver, useTasks } from '../page/tasks.tsx'
 import { printable } from '../printable.ts'
+import type { ConfinedStatus } from '../status/api.ts'
 import type { PinList } from '../storage/api.ts'
+import { unpin } from '../storage/block.tsx'
 import { Turns } from '../turns.ts'
 import type { ArtifactDetail, ArtifactView, History, SearchResult } from './api.ts'
 import { defaultNameOf } from './default-name.ts'
+import type { MatchingFiles } from './matching-files.ts'
 import { isStrangers } from './strangers.ts'
 
 const KINDS = ['All', 'Files', 'Nix', 'Images'] as const
@@ -21,15 +25,14 @@ const PAGE = 6
 const RESULTS_MAX = 200
 const TYPING_MS = 200
 /** Searches and holders can cost other machines work, so they follow changes only this often. */
-const REFRESH_MS = { changed: 5_000, always: 60_000 }
-/** A browser opens six connections to the agent, and each download holds one. */
-const PINNING_MAX = 2
+const REFRESH_MS = { changed: 3_000, always: 20_000 }
+/** The files that a row names. Its dialog has more. */
+const MATCHES_IN_ROW = 2
 
 type Listed = ArtifactView | ImageView
 
 /** Rows ask for their holders one after another. */
 const asking = new Turns()
-let pinning = 0
 
 export function Shared({ status, network = 'open' }: BlockProps) {
   const [typed, setTyped] = useState('')
@@ -37,9 +40,7 @@ export function Shared({ status, network = 'open' }: BlockProps) {
   const [limit, setLimit] = useState(PAGE)
   const field = useRef<HTMLInputElement>(null)
   const q = useThrottled(typed, TYPING_MS)
-  const minute = Math.floor(Date.now() / REFRESH_MS.always)
-  const changes = useThrottled(`${status.artifacts?.known} ${status.content?.blobs} ${minute}`, REFRESH_MS.changed)
-  const revision = `${changes} ${useStore(actionsDone)}`
+  const revision = useRevision(status)
   const { value, error } = useLoaded(
     (signal) => call<SearchResult>('GET', 'search', { query: { q, network, limit: RESULTS_MAX }, signal }),
     [q, revision],
@@ -61,7 +62,7 @@ export function Shared({ status, network = 'open' }: BlockProps) {
     ...artifacts.map((one) => ({
       one,
       time: one.issued,
-      row: <Artifact key={one.cid + one.publisher.peerId + one.name} artifact={one} revision={revision} />,
+      row: <Artifact key={one.cid + one.publisher.peerId + one.name} artifact={one} q={q} revision={revision} />,
     })),
     ...images.map((one) => ({ one, time: one.updated, row: <Image key={one.name} image={one} revision={revision} /> })),
   ]
@@ -90,8 +91,8 @@ export function Shared({ status, network = 'open' }: BlockProps) {
           ))}
         </div>
       </div>
-      {error && <Failure error={error} />}
-      {value && rows.length === 0 && (
+      {error ? <Failure error={error} /> : !value && <Loading />}
+      {value && !error && rows.length === 0 && (
         <Empty>
           {q || kind !== 'All' ? 'Nothing matches.' : 'Nothing is shared yet. Try `agent publish ./photos`.'}
         </Empty>
@@ -108,67 +109,83 @@ export function Shared({ status, network = 'open' }: BlockProps) {
   )
 }
 
-/** Not in the open network: the agent would download from strangers, and so tell them what the user looks for. */
+/** Changes whenever what is shared, or who has it, may have. */
+function useRevision(status: ConfinedStatus | undefined): string {
+  const { artifacts, content, peers = [] } = status ?? {}
+  const members = peers.flatMap(({ peerId, networks }) => (networks.some((one) => one !== 'open') ? peerId : []))
+  const period = Math.floor(Date.now() / REFRESH_MS.always)
+  const changes = [artifacts?.known, content?.blobs, content?.bytes, ...members.sort(), period].join()
+  return `${useThrottled(changes, REFRESH_MS.changed)} ${useStore(actionsDone)} ${useStore(isOffline)}`
+}
+
+/**
+ * Not in the open network: the agent would download from strangers, and so tell them what the user looks for. A new revision waits for the answer
+ * to the last, or the rows at the end would never get their turn.
+ */
 function useDetail<Detail>(path: string, { network }: Listed, revision: string): Detail | undefined {
-  const ask = (signal: AbortSignal) => asking.take(() => call<Detail>('GET', path, { signal }))
-  return useLoaded(async (signal) => (network === 'open' ? undefined : await ask(signal)), [revision]).value
+  const [asked, setAsked] = useState(revision)
+  const ask = (signal: AbortSignal) => asking.take(() => call<Detail>('GET', path, { signal })).catch(() => undefined)
+  const { value } = useLoaded(
+    async (signal) => ({ asked, detail: network === 'open' ? undefined : await ask(signal) }),
+    [asked, path],
+  )
+  useEffect(() => {
+    if (value?.asked === asked) setAsked(revision)
+  }, [value, revision])
+  return value?.detail
+}
+
+/** Asking for the `detail` has brought the folder's list of files here. */
+function useMatches({ cid, type, network }: ArtifactView, q: string, detail: ArtifactDetail | undefined) {
+  const isAsked = type === 'folder' && q !== '' && detail !== undefined
+  const ask = (signal: AbortSignal) =>
+    call<MatchingFiles>('GET', at`artifacts/${cid}/files`, { query: { network, q }, signal })
+  return useLoaded(
+    async (signal) => (isAsked ? await ask(signal) : undefined),
+    [isAsked, q, detail && holdersOf(detail)],
+  ).value
 }
 
 function publisherOf(listed: Listed): string {
   return isStrangers(listed) ? `a stranger (${listed.publisher.peerId})` : nameOf(listed.publisher)
 }
 
-function Artifact({ artifact, revision }: { artifact: ArtifactView; revision: string }) {
+function Artifact({ artifact, q, revision }: { artifact: ArtifactView; q: string; revision: string }) {
   const { cid, name, type, sizeBytes, network } = artifact
   const detail = useDetail<ArtifactDetail>(at`artifacts/${cid}?network=${network}`, artifact, revision)
-  const pins = useLive<PinList>('pins')?.pins.filter((one) => one.cid === cid) ?? []
-  const isPinned = pins.length > 0
-  // The same content may be pinned under other names or versions too.
-  const own = pins.findLast((one) => one.name === name && one.network === network)
-  const ref = own && pins.length > 1 ? `${name}${own.version ? `@${own.version}` : ''}:${cid}` : cid
-  const unpin = () =>
-    perform({
-      command: command`pin rm ${ref}`,
-      run: () => call('DELETE', at`pins/${ref}`, { query: { network } }),
-      done:
-        pins.length > 1
-          ? `Another pin still keeps the content of ${name}.`
-          : `${name} may now be removed when space is needed.`,
+  const matches = useMatches(artifact, q, detail)
+  const pins = useLive<PinList>('pins')?.pins
+  const same = pins?.filter((one) => one.cid === cid) ?? []
+  const pinned = same.findLast((one) => one.name === name && one.network === network) ?? same[0]
+  const [isAsking, setAsking] = useState(false)
+  const isPinning = (useTasks(cid).includes('pins') || isAsking) && pinned === undefined
+  const pin = async () => {
+    setAsking(true)
+    await perform({
+      command: command`pin ${cid}`,
+      run: () => handOver('pins', { ref: cid, network }),
+      done: `This machine now keeps a copy of ${name}${isStrangers(artifact) ? `, from ${publisherOf(artifact)}` : ''}.`,
     })
+    setAsking(false)
+  }
   const title = (
-    <Button kind="link" onClick={() => showDialog(name, <Details artifact={artifact} />)}>
+    <Button kind="link" onClick={() => showDialog(name, <Details artifact={artifact} q={q} />)}>
       {name}
     </Button>
   )
-  const tools = !artifact.own && (
-    <Button of={name} onClick={isPinned ? unpin : () => pin(artifact)}>
-      {isPinned ? 'Unpin' : 'Pin'}
+  const tools = !artifact.own && pins && (
+    <Button of={name} isBusy={isPinning} onClick={pinned ? () => unpin(pinned, same) : pin}>
+      {pinned ? 'Unpin' : isPinning ? 'Pinning…' : 'Pin'}
     </Button>
   )
-  return (
-    <Row
-      name={title}
-      note={dotted(type, showSize(sizeBytes), detail && holdersOf(detail), isStrangers(artifact) && 'from a stranger')}
-      tools={tools}
-    />
+  const note = dotted(
+    type,
+    showSize(sizeBytes),
+    matches && matches.total > 0 && `has ${matchesOf(matches, MATCHES_IN_ROW)}`,
+    detail && holdersOf(detail),
+    isStrangers(artifact) && 'from a stranger',
   )
-}
-
-/** Like `agent pin`, the download ends if its caller goes away. */
-async function pin(artifact: ArtifactView): Promise<void> {
-  const { cid, name, network } = artifact
-  if (pinning >= PINNING_MAX)
-    return notify({
-      text: 'This page is already downloading two things. Wait for one, or run:',
-      command: command`pin ${cid}`,
-    })
-  pinning++
-  await perform({
-    command: command`pin ${cid}`,
-    run: () => finish('pins', { ref: cid, network }),
-    done: `This machine now keeps a copy of ${name}${isStrangers(artifact) ? `, from ${publisherOf(artifact)}` : ''}.`,
-  })
-  pinning--
+  return <Row name={title} note={note} tools={tools} />
 }
 
 function holdersOf({ holders }: ArtifactDetail): string {
@@ -179,9 +196,15 @@ function holdersOf({ holders }: ArtifactDetail): string {
   return names.length > 0 ? `on ${names.join(', ')}` : 'on no machine'
 }
 
-function Details({ artifact }: { artifact: ArtifactView }) {
+function matchesOf({ paths, total }: MatchingFiles, shown = paths.length): string {
+  return `${paths.slice(0, shown).join(', ')}${total > shown ? ` and ${total - shown} more` : ''}`
+}
+
+function Details({ artifact, q }: { artifact: ArtifactView; q: string }) {
   const { cid, name, type, network, publisher, description, sizeBytes, issued, own } = artifact
-  const detail = useDetail<ArtifactDetail>(at`artifacts/${cid}?network=${network}`, artifact, '')
+  const revision = useRevision(useLive<ConfinedStatus>('status'))
+  const detail = useDetail<ArtifactDetail>(at`artifacts/${cid}?network=${network}`, artifact, revision)
+  const matches = useMatches(artifact, q, detail)
   const versions =
     useLoaded(() => call<History>('GET', 'history', { query: { ref: `${publisher.peerId}/${name}`, network } }), [])
       .value?.versions ?? []
@@ -211,6 +234,7 @@ function Details({ artifact }: { artifact: ArtifactView }) {
           ],
           ['Published', `by ${publisherOf(artifact)}, ${ago(issued)}`],
           ['Copies', detail && holdersOf(detail)],
+          ['Matching files', matches && matches.total > 0 && matchesOf(matches)],
           ['Store path', artifact.root],
           ['Not trusted', detail?.refused],
           ['Versions', versions.length > 1 && versions.map((one) => `${one.version} (${ago(one.issued)})`).join(', ')],
@@ -263,7 +287,13 @@ function Publish({ network }: { network: string }) {
   const query = { type: 'file', name, sizeBytes: file?.size, network }
   const action = {
     command: command`publish ${`./${printable(file?.name ?? 'FILE')}`} --name ${name || 'NAME'} --network ${network}`,
-    run: () => call('POST', 'upload', { query, body: file ?? new Blob() }),
+    run() {
+      // Only the browser has the file, so this is the one thing that a reload would end.
+      const warn = (event: Event) => event.preventDefault()
+      window.addEventListener('beforeunload', warn)
+      const uploading = call('POST', 'upload', { query, body: file ?? new Blob() })
+      return uploading.finally(() => window.removeEventListener('beforeunload', warn))
+    },
     done: `Published ${name} in ${network}.`,
   }
   return (

@@ -33,7 +33,20 @@ export type Ended = z.infer<typeof ended>
 const opened = z.object({ url: z.string(), isForward: z.boolean() })
 export type Opened = z.infer<typeof opened>
 
+/** Work that the page has started. `path` is that of its request, such as `instances/:ref/restart`. */
+const task = z.object({
+  id: z.string(),
+  path: z.string(),
+  ref: z.string().nullable(),
+  state: z.enum(['running', 'done', 'failed']),
+  error: errorBody.shape.error.exactOptional(),
+})
+export type Task = z.infer<typeof task>
+const taskList = z.object({ tasks: z.array(task) })
+export type TaskList = z.infer<typeof taskList>
+
 type DashboardApi = {
+  tasks(): Task[]
   changes(paths: string[], caller: Caller, signal: AbortSignal): AsyncIterable<Change>
   link(): Link
   signOut(): Ended
@@ -54,6 +67,14 @@ export function dashboardRoutes(api: DashboardApi): Route[] {
       answers: 'lines',
       reply: change,
       handle: ({ input, caller, signal }) => api.changes(input.watch, caller, signal),
+    }),
+    route({
+      method: 'GET',
+      path: 'dashboard/tasks',
+      remote: 'read',
+      summary: 'List the work that the dashboard has started, and how the last of it ended',
+      reply: taskList,
+      handle: () => ({ tasks: api.tasks() }),
     }),
     route({
       method: 'POST',

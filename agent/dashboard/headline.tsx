@@ -1,36 +1,39 @@
-/** One sentence and one colour: that all is well, or the worst trouble with its button. The tab's title says the same. */
+/** One sentence and one colour: that all is well, or the worst trouble with its button. The agent decides which; the tab's title says the same. */
 import { useEffect } from 'preact/hooks'
-import type { Warning } from '../api/schemas.ts'
 import { count } from '../cli/measures.ts'
-import { FAILURES } from '../doctor/failures.ts'
-import { useRootKeyTroubles } from '../members/blocks/root-key.tsx'
+import { showNewNetwork } from '../members/blocks/machines.tsx'
 import { showDialog } from '../page/actions.tsx'
 import { isReadOnly } from '../page/api.tsx'
-import { isOffline } from '../page/live.tsx'
-import type { BlockProps, Trouble } from '../page/network.tsx'
-import { Button, capitalized, Row, Sentence } from '../page/parts.tsx'
+import { isOffline, useLive } from '../page/live.tsx'
+import type { BlockProps } from '../page/network.tsx'
+import { Button, Copyable, capitalized, Row, Sentence, type Tone } from '../page/parts.tsx'
 import { useStore } from '../page/store.tsx'
-import { useServiceTroubles } from '../routing/block.tsx'
-import { useAppTroubles } from '../run/block.tsx'
+import { showWhy } from '../routing/block.tsx'
+import { showLogs } from '../run/block.tsx'
+import type { Health, Trouble } from '../status/api.ts'
+
+const TONES: Record<Health['health'] | Trouble['severity'], Tone> = {
+  healthy: 'good',
+  checking: 'off',
+  notice: 'off',
+  warning: 'warn',
+  down: 'bad',
+}
 
 export function Headline({ status, network }: BlockProps) {
   const offline = useStore(isOffline)
-  // A service that is down here also has a warning, which says less.
-  const warnings = (status.warnings ?? []).filter(({ code }) => code !== 'service.unhealthy')
-  const troubles = [
-    ...warnings.map(troubleOf),
-    ...useServiceTroubles({ status, network }),
-    ...useAppTroubles({ status, network }),
-    ...useRootKeyTroubles(),
-  ]
-  const [worst, ...others] = offline
-    ? []
-    : troubles.sort((a, b) => Number(b.isDown) - Number(a.isDown) || Number(b.isOwn) - Number(a.isOwn))
+  const { health, warnings, notices } = status
+  // Nothing can be called well before there is a network, or before its members have been heard from.
+  const first = warnings[0] ?? notices.find(({ code }) => code === 'network.first-step' || code === 'network.checking')
+  const all = [...warnings, ...notices]
+  // A notice stands below the headline, unless it would distract from a warning.
+  const second = warnings.length === 0 ? notices.find((one) => one !== first) : undefined
+  const more = all.filter((one) => one !== first && one !== second).length
   const { members = 0, nodes = 0 } = status.networks.find(({ name }) => name === network) ?? {}
   const text = offline
     ? `The agent is not responding${isReadOnly ? ', or no longer shares this page' : ''}. Showing the last known state.`
-    : (worst?.text ?? 'All is well')
-  const tone = offline || worst?.isDown ? 'bad' : worst ? 'warn' : 'good'
+    : capitalized(first?.message ?? 'All is well')
+  const tone = offline ? 'bad' : TONES[first?.severity ?? health]
   useEffect(() => {
     document.title = `${text} – undernet`
   }, [text])
@@ -41,42 +44,67 @@ export function Headline({ status, network }: BlockProps) {
         <Sentence>{text}</Sentence>{' '}
         {tone === 'good' && members > 0 && <span class="note">{`${count(members, 'machine')}, ${nodes} online`}</span>}
       </p>
-      <div class="tools">
-        {worst && !isReadOnly && <Button onClick={worst.onClick}>{worst.button}</Button>}
-        {others.length > 0 && <Button kind="link" onClick={() => showAll(troubles)}>{`${others.length} more`}</Button>}
-      </div>
+      {!offline && (
+        <div class="tools">
+          {first && <Remedy trouble={first} isNew={network === undefined} />}
+          {more > 0 && (
+            <Button kind="link" onClick={() => showDialog('Needs attention', <All />)}>{`${more} more`}</Button>
+          )}
+        </div>
+      )}
+      {!offline && second && (
+        <div class="aside">
+          <Sentence>{capitalized(second.message)}</Sentence>
+          <Remedy trouble={second} />
+        </div>
+      )}
     </div>
   )
 }
 
-function troubleOf({ code, message, next }: Warning): Trouble {
-  const text = capitalized(message)
-  const advice = [`${text}.`, next].map((one) => (
-    <p key={one}>
-      <Sentence>{one}</Sentence>
-    </p>
-  ))
-  return {
-    isDown: FAILURES.has(code),
-    isOwn: true,
-    text,
-    button: 'What to do',
-    onClick: () => showDialog('What to do', advice),
-  }
-}
-
-function showAll(troubles: Trouble[]): void {
-  showDialog(
-    'Needs attention',
+function All() {
+  const { warnings = [], notices = [] } = useLive<Health>('status') ?? {}
+  const all = [...warnings, ...notices]
+  if (all.length === 0) return <p>Nothing any more.</p>
+  return (
     <ul class="rows wrapping">
-      {troubles.map(({ isDown, text, button, onClick }) => (
+      {all.map((one, nth) => (
         <Row
-          key={text}
-          tone={isDown ? 'bad' : 'warn'}
-          name={<Sentence>{text}</Sentence>}
-          tools={!isReadOnly && <Button onClick={onClick}>{button}</Button>}
+          key={nth}
+          tone={TONES[one.severity]}
+          name={<Sentence>{capitalized(one.message)}</Sentence>}
+          tools={<Remedy trouble={one} />}
         />
       ))}
-    </ul>,
+    </ul>
+  )
+}
+
+/** `isNew`: this machine is in no closed network. */
+function Remedy({ trouble, isNew = false }: { trouble: Trouble; isNew?: boolean }) {
+  const { code, about, network = '' } = trouble
+  if (isReadOnly || code === 'network.checking') return null
+  if (isNew && ['network.first-step', 'peers.none'].includes(code))
+    return <Button onClick={showNewNetwork}>Get started</Button>
+  if (about?.kind === 'service') return <Button onClick={() => showWhy(about.name, network)}>Why?</Button>
+  if (about?.id !== undefined && code !== 'instance.offline') {
+    const { id, name } = about
+    return <Button onClick={() => showLogs({ id, network }, name)}>Logs</Button>
+  }
+  const label = code === 'root.not-exported' ? 'Save a copy' : 'What to do'
+  return <Button onClick={() => showDialog('What to do', <Advice {...trouble} />)}>{label}</Button>
+}
+
+function Advice({ message, next }: Trouble) {
+  const commands = next.split('`').filter((part, nth) => nth % 2 === 1 && /^(sudo|agent) /.test(part))
+  return (
+    <>
+      {[`${capitalized(message)}.`, next].map((one) => (
+        <p key={one}>
+          <Sentence>{one}</Sentence>
+        </p>
+      ))}
+      {commands.length === 1 && <Copyable>{commands[0] ?? ''}</Copyable>}
+    </>
   )
 }

@@ -10,6 +10,7 @@ import { isReadOnly, refusal, signIn } from '../page/api.tsx'
 import { isOffline, useLive } from '../page/live.tsx'
 import { Copyable, Failure } from '../page/parts.tsx'
 import { useStore } from '../page/store.tsx'
+import { useOutcomes } from '../page/tasks.tsx'
 import { Services } from '../routing/block.tsx'
 import { Apps } from '../run/block.tsx'
 import type { ConfinedStatus } from '../status/api.ts'
@@ -20,6 +21,8 @@ import { Vpn } from '../vpn/block.tsx'
 import { Headline } from './headline.tsx'
 
 const NETWORK_KEY = 'undernet.network'
+/** A read-only page that has been cut off for this long hides its data: it may no longer be shared. Longer than the agent takes to restart. */
+const STALE_MS_MAX = 20_000
 
 function Page() {
   const refused = useStore(refusal)
@@ -33,10 +36,18 @@ function Dashboard() {
   const names = status?.networks.filter(({ kind }) => kind === 'closed').map(({ name }) => name) ?? []
   const network = names.find((name) => name === chosen) ?? names[0]
   useEffect(() => localStorage.setItem(NETWORK_KEY, chosen ?? ''), [chosen])
-  if (status === undefined)
+  useOutcomes()
+  const [isStale, setStale] = useState(false)
+  useEffect(() => {
+    setStale(false)
+    const timer = offline && isReadOnly ? setTimeout(() => setStale(true), STALE_MS_MAX) : undefined
+    return () => clearTimeout(timer)
+  }, [offline])
+  if (status === undefined || isStale)
     return (
       <main class="alone">
-        <h1>{offline ? 'The agent is not responding' : 'Connecting…'}</h1>
+        <h1>{offline ? 'The agent is not responding' : 'Loading…'}</h1>
+        {offline && isReadOnly && <p>It may be offline, or no longer share this page.</p>}
       </main>
     )
   const props = { status, network }
@@ -61,7 +72,7 @@ function Dashboard() {
         </div>
         <Headline {...props} />
       </header>
-      <main class="blocks" key={network}>
+      <main class={`blocks ${offline ? 'stale' : ''}`} key={network}>
         {network === undefined ? <FirstNetwork /> : <Machines status={status} network={network} />}
         <Transfers />
         {network !== undefined && <Services status={status} network={network} />}
@@ -79,6 +90,9 @@ function Dashboard() {
 }
 
 function SignedOut({ error }: { error: Error }) {
+  useEffect(() => {
+    document.title = 'undernet'
+  }, [])
   return (
     <main class="alone">
       <h1>undernet</h1>

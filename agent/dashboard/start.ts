@@ -16,6 +16,7 @@ import { Changes } from './changes.ts'
 import { Openings } from './openings.ts'
 import { CODE_MS, Sessions } from './sessions.ts'
 import { API_PATH, bearerOf, refuse, Site } from './site.ts'
+import { Tasks } from './tasks.ts'
 import { Wall } from './wall.ts'
 
 /** For programs that ask for the front page. */
@@ -44,9 +45,10 @@ export function startDashboard({ config, db, log, stack }: Context<DaemonConfig>
     const fault = await loopback.refusal(socket)
     return fault === undefined ? undefined : new AgentError('not-allowed', fault)
   }
+  const tasks = new Tasks()
   const site = new Site({
     ...common,
-    routes,
+    routes: () => routes().map(tasks.own),
     caller: { kind: 'local' },
     refusal: (request, token) =>
       sessions.isSession(token)
@@ -71,6 +73,7 @@ export function startDashboard({ config, db, log, stack }: Context<DaemonConfig>
   const openings = stack.use(new Openings(deps))
   return {
     routes: dashboardRoutes({
+      tasks: () => tasks.list(),
       changes: (paths, caller, signal) => changes.of(paths, caller, signal),
       link() {
         if (loopback.url !== undefined)
@@ -113,6 +116,9 @@ export function startDashboard({ config, db, log, stack }: Context<DaemonConfig>
     forget(id) {
       if (sessions.shared()?.network === id) sessions.unshare()
     },
-    open: (stack) => void stack.use(site),
+    open(stack) {
+      stack.use(site)
+      stack.use(tasks)
+    },
   }
 }

@@ -6,6 +6,8 @@
 import { once } from 'node:events'
 import type { IncomingMessage, Server } from 'node:http'
 import type { AddressInfo, Socket } from 'node:net'
+import { setTimeout as delay } from 'node:timers/promises'
+import type { Call, Route } from '../api/route.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { guardPort } from '../exclusive-ports.ts'
 import { containerFault } from '../http/caller.ts'
@@ -27,6 +29,9 @@ import { bearerOf, Site, type SiteOptions } from './site.ts'
 export const CONNECTIONS_MAX = 64
 /** No request here has a body. The last value is how often Node enforces the others. */
 const TIMEOUTS_MS = { headersTimeout: 10_000, requestTimeout: 10_000, connectionsCheckingInterval: 2_000 }
+/** For the last line of the event streams to pass through their tunnels, before those are reset. */
+const FAREWELL_MS = 500
+const NEW_LINK = { next: 'Run `agent dashboard --share` on that machine to get its current link.' }
 const OTHER_NAME = 'This port refuses web pages and other host names. To allow one, use `agent forward` with --host.'
 
 type Deps = Pick<SiteOptions, 'routes' | 'log' | 'explain'> & {
@@ -39,6 +44,8 @@ export class Wall {
   readonly #deps: Deps
   readonly #turns = new Turns()
   #running: AsyncDisposable | undefined
+  /** Ends the event stream of an open page. */
+  readonly #streams = new Set<AbortController>()
   /** While it listens. No other offer may lead there. */
   port: number | undefined
 
@@ -70,6 +77,9 @@ export class Wall {
     return this.#turns.take(async () => {
       const wasShared = sessions.shared() !== undefined
       sessions.unshare()
+      const streams = [...this.#streams]
+      for (const stream of streams) stream.abort()
+      if (streams.length > 0) await delay(FAREWELL_MS)
       await this.#stop()
       if (wasShared) admission.audit.append({ event: 'dashboard.unshared' })
       return { ended: Number(wasShared) }
@@ -87,6 +97,25 @@ export class Wall {
     }).catch((error) => log.warn({ reason: reasonOf(error) }, 'dashboard.share_failed'))
   }
 
+  /** A stream says that the page is no longer shared, so that the page can tell that from an outage, and hide what it shows. */
+  #withFarewell(route: Route): Route {
+    if (route.answers !== 'lines') return route
+    const streams = this.#streams
+    return {
+      ...route,
+      async *handle(call: Call<unknown>) {
+        const unshared = new AbortController()
+        streams.add(unshared)
+        try {
+          yield* route.handle({ ...call, signal: AbortSignal.any([call.signal, unshared.signal]) })
+        } finally {
+          streams.delete(unshared)
+        }
+        if (unshared.signal.aborted) throw new AgentError('not-allowed', 'this dashboard is no longer shared', NEW_LINK)
+      },
+    }
+  }
+
   async #stop(): Promise<void> {
     await using _stopping = this.#running
     this.#running = undefined
@@ -100,14 +129,16 @@ export class Wall {
     if (routed === undefined)
       throw new AgentError('failed', `the network ${network} is not running`, { next: '`agent status` shows why.' })
     await using stack = new AsyncDisposableStack()
-    const next = 'Run `agent dashboard --share` on that machine to get its current link.'
     const site = new Site({
       log,
       explain,
-      routes: () => routes().filter((one) => isLocalRead(one) && one.confines),
+      routes: () =>
+        routes()
+          .filter((one) => isLocalRead(one) && one.confines)
+          .map((one) => this.#withFarewell(one)),
       caller: { kind: 'viewer', confinedTo: shared },
       refusal: (_request, key) =>
-        sessions.isSharedKey(key) ? undefined : new AgentError('not-allowed', 'this link is not valid', { next }),
+        sessions.isSharedKey(key) ? undefined : new AgentError('not-allowed', 'this link is not valid', NEW_LINK),
     })
     const { services, forwarded } = router
     const rules = { target: { network, service: SHARED_SERVICE }, services, forwarded, allowed: [], onRefused() {} }

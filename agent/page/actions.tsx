@@ -7,11 +7,11 @@ import { Store, useStore } from './store.tsx'
 
 const NOTICE_MS = 8_000
 
-export type Action = {
+export type Action<Reply = unknown> = {
   command: string
-  run: () => Promise<unknown>
+  run: () => Promise<Reply>
   /** What to say afterwards, as a sentence. */
-  done: string
+  done: string | ((reply: Reply) => string)
 }
 
 type Notice = { text: ComponentChildren; command?: string } | { error: Error }
@@ -47,13 +47,13 @@ export async function perform(action: Action): Promise<void> {
   closeDialog()
   notice.set({ text: 'Working…', command })
   await run().then(
-    () => succeed(action),
+    (reply) => succeed(action, reply),
     (error: Error) => notify({ error }),
   )
 }
 
-function succeed({ done, command }: Action): void {
-  notify({ text: done, command })
+function succeed<Reply>({ done, command }: Action<Reply>, reply: Reply): void {
+  notify({ text: typeof done === 'string' ? done : done(reply), command })
   actionsDone.set(actionsDone.value + 1)
 }
 
@@ -67,19 +67,19 @@ export function confirm(question: string, text: string, button: string, action: 
   )
 }
 
-type FormProps = { button: string; isDanger?: boolean; action: Action; children?: ComponentChildren }
+type FormProps<Reply> = { button: string; isDanger?: boolean; action: Action<Reply>; children?: ComponentChildren }
 
 /** The body of a dialog that ends in an action. It stays open if that fails. */
-export function Form({ button, isDanger = false, action, children }: FormProps) {
+export function Form<Reply>({ button, isDanger = false, action, children }: FormProps<Reply>) {
   const [state, setState] = useState<'ready' | 'working' | Error>('ready')
   const submit = (event: Event) => {
     event.preventDefault()
     if (state === 'working') return
     setState('working')
     const shown = dialog.value
-    const succeeded = () => {
+    const succeeded = (reply: Reply) => {
       if (dialog.value === shown) closeDialog()
-      succeed(action)
+      succeed(action, reply)
     }
     action.run().then(succeeded, (error: Error) => (dialog.value === shown ? setState(error) : notify({ error })))
   }
@@ -117,6 +117,7 @@ export function Field({ label, value, onChange, hint, ...rest }: FieldProps) {
         id={id}
         type="text"
         required
+        title={hint}
         autocomplete="off"
         autocapitalize="off"
         aria-describedby={`${id}-hint`}
@@ -132,7 +133,10 @@ export function Field({ label, value, onChange, hint, ...rest }: FieldProps) {
 }
 
 /** For the names of machines, services and networks. */
-export const NAME_FIELD = { pattern: '[a-z0-9][a-z0-9\\-]{0,62}', hint: 'Lowercase letters, digits and hyphens.' }
+export const NAME_FIELD = {
+  pattern: '[a-z0-9]([a-z0-9\\-]{0,61}[a-z0-9])?',
+  hint: 'Lowercase letters, digits and hyphens, with no hyphen at the start or the end.',
+}
 
 /** Drawn once, at the end of the page. The browser's own dialog keeps the focus inside, and returns it afterwards. */
 export function Overlays() {

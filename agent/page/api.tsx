@@ -58,8 +58,9 @@ export async function* stream<Event>(method: string, path: string, options: Opti
 }
 
 /** Waits for work that reports its progress. @throws {AgentError} */
-export async function finish(path: string, body: object): Promise<void> {
-  for await (const { type } of stream<{ type: string }>('POST', path, { body })) if (type === 'done') return
+export async function finish(path: string, body: object, signal?: AbortSignal): Promise<void> {
+  const options = { body, ...(signal && { signal }) }
+  for await (const { type } of stream<{ type: string }>('POST', path, options)) if (type === 'done') return
   throw new AgentError('failed', 'the connection to the agent was interrupted')
 }
 
@@ -85,10 +86,14 @@ async function send(url: string, init: RequestInit, token: string): Promise<Resp
   const headers = new Headers(init.headers)
   headers.set('authorization', `Bearer ${token.replace(/\W/g, '')}`)
   // Without `no-store`, Firefox holds a request back until another window's stream of the same URL has ended.
+  const silence = (cause?: unknown) =>
+    new AgentError('not-running', 'the agent is not responding', { cause, next: 'Check it with `agent status`.' })
   const response = await window.fetch(url, { ...init, headers, cache: 'no-store' }).catch((cause: unknown) => {
-    throw new AgentError('not-running', 'the agent is not responding', { cause, next: 'Check it with `agent status`.' })
+    throw silence(cause)
   })
   if (response.ok) return response
+  // Anything else comes from a proxy on the way.
+  if (!response.headers.get('content-type')?.includes('json')) throw silence()
   const error = errorOf(parse(await response.text(), {}))
   if (response.status === 401) refusal.set(error)
   throw error
@@ -102,6 +107,6 @@ function shortened(text: string): string {
   return text.length > TEXT_LENGTH_MAX ? `${printable(text.slice(0, TEXT_LENGTH_MAX))}…` : printable(text)
 }
 
-function errorOf({ error: { code, message, next } }: ErrorBody): AgentError {
+export function errorOf({ error: { code, message, next } }: ErrorBody): AgentError {
   return new AgentError(code as AgentErrorCode, printable(message), next === undefined ? {} : { next: printable(next) })
 }

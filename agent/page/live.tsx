@@ -1,6 +1,7 @@
 /** Hooks that keep blocks up to date. All watched endpoints share one event stream, and a hidden page asks for nothing. */
 import { useEffect, useRef, useState } from 'preact/hooks'
 import type { Change } from '../dashboard/api.ts'
+import { AgentError } from '../error.ts'
 import { refusal, stream } from './api.tsx'
 import { Store, useStore } from './store.tsx'
 
@@ -12,6 +13,8 @@ export const isVisible = new Store(!document.hidden)
 /** Whether the event stream has failed. The blocks keep showing what they last got. */
 export const isOffline = new Store(false)
 const replies = new Map<string, Store<unknown>>()
+const arrived = new Set<string>()
+const NOTHING = new Store<undefined>(undefined)
 let current: { query: string; stop: AbortController } | undefined
 let silence: ReturnType<typeof setTimeout> | undefined
 let pending: ReturnType<typeof setTimeout> | undefined
@@ -19,25 +22,35 @@ let pending: ReturnType<typeof setTimeout> | undefined
 document.addEventListener('visibilitychange', () => isVisible.set(!document.hidden))
 isVisible.listen(rewatch)
 
-/** The latest reply of a read-only endpoint. Undefined until it arrives, and while the endpoint fails. */
-export function useLive<Reply>(path: string): Reply | undefined {
+export function liveStore<Reply>(path: string): Store<Reply | undefined> {
   const store = replies.get(path) ?? new Store<unknown>(undefined)
   replies.set(path, store)
+  return store as Store<Reply | undefined>
+}
+
+/** The latest reply of a read-only endpoint. Undefined until it arrives, while the endpoint fails, and without a path. */
+export function useLive<Reply>(path: string | undefined): Reply | undefined {
   useEffect(() => {
     rewatch()
     return rewatch
   }, [path])
-  return useStore(store) as Reply | undefined
+  return useStore(path === undefined ? (NOTHING as Store<Reply | undefined>) : liveStore<Reply>(path))
 }
 
-/** Loads a value, and again when `inputs` change. The previous value stays until the next one arrives. */
+/** Whether the agent has answered for a path that is in `useLive`, if only with an error. Until then, a block says that it is loading. */
+export function hasArrived(path: string): boolean {
+  return arrived.has(path)
+}
+
+/** Loads a value, and again when `inputs` change. The previous value stays until the next one arrives, also after an error. */
 export function useLoaded<Value>(load: (signal: AbortSignal) => Promise<Value>, inputs: unknown[]) {
   const [state, setState] = useState<{ value?: Value; error?: Error }>({})
   useEffect(() => {
     const stop = new AbortController()
     load(stop.signal).then(
       (value) => stop.signal.aborted || setState({ value }),
-      (error: Error) => stop.signal.aborted || setState({ error }),
+      (error: Error) =>
+        stop.signal.aborted || setState(({ value }) => ({ ...(value !== undefined && { value }), error })),
     )
     return () => stop.abort()
   }, inputs)
@@ -63,7 +76,9 @@ export function useThrottled<Value>(value: Value, ms: number): Value {
 /** Runs `follow` again whenever it ends, until the signal fires or the agent refuses this browser. */
 async function keepFollowing(follow: () => Promise<void>, signal: AbortSignal): Promise<void> {
   while (!signal.aborted && refusal.value === undefined) {
-    await follow().catch(() => undefined)
+    await follow().catch((error: unknown) => {
+      if (error instanceof AgentError && error.code === 'not-allowed') refusal.set(error)
+    })
     if (signal.aborted) return
     isOffline.set(true)
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS))
@@ -90,6 +105,7 @@ function watch(): void {
     for await (const { path, value } of stream<Change>('GET', `events?${query}`, { signal })) {
       expectNews()
       if (isOffline.value) isOffline.set(false)
+      arrived.add(path)
       replies.get(path)?.set(value)
     }
   }, signal)

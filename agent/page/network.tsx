@@ -7,8 +7,13 @@ import { useLive } from './live.tsx'
 /** What every block is drawn from. `network` is a local name, and undefined if this machine is in no closed network. */
 export type BlockProps = { status: ConfinedStatus; network: string | undefined }
 
-/** Something that is wrong. The headline shows the worst, with its button. This machine's own go first, so that no member can bury them. */
-export type Trouble = { isDown: boolean; isOwn: boolean; text: string; button: string; onClick: () => void }
+/** What to call a member that is not online: just after its start, the agent may simply not have reached it. */
+export function absenceOf({ warnings, notices }: ConfinedStatus, peerId: string): 'offline' | 'not reached yet' {
+  const isKnown = [...warnings, ...notices].some(
+    ({ code, about }) => code === 'member.offline' && about?.peerId === peerId,
+  )
+  return isKnown || !notices.some(({ code }) => code === 'network.checking') ? 'offline' : 'not reached yet'
+}
 
 /** Current members: this machine first, and the others by name. */
 export function useMembers(network: string): MemberView[] | undefined {

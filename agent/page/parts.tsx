@@ -60,11 +60,21 @@ export function Button(props: {
   children: string
   of?: string
   kind?: 'main' | 'danger' | 'link'
+  /** While its work is under way, it does nothing. */
+  isBusy?: boolean
   onClick: () => unknown
 }) {
-  const { children, of, kind, onClick } = props
+  const { children, of, kind, isBusy = false, onClick } = props
+  // The second half of a double click could hit what the first has turned the button into.
+  const click = ({ detail }: MouseEvent) => void (isBusy || detail > 1 || onClick())
   return (
-    <button type="button" class={kind} aria-label={of && `${children} ${of}`} onClick={() => void onClick()}>
+    <button
+      type="button"
+      class={kind}
+      aria-label={of && `${children} ${of}`}
+      aria-disabled={isBusy || undefined}
+      onClick={click}
+    >
       {children}
     </button>
   )
@@ -128,6 +138,10 @@ export function Empty({ children }: { children: string }) {
       <Sentence>{children}</Sentence>
     </p>
   )
+}
+
+export function Loading() {
+  return <Empty>Loading…</Empty>
 }
 
 /** `3 min ago`, from a date or from milliseconds since 1970. */

@@ -6,8 +6,7 @@ import type { Opened } from '../dashboard/api.ts'
 import { changePermission } from '../members/permissions/block.tsx'
 import { command, confirm, Field, Form, NAME_FIELD, notify, perform, showDialog } from '../page/actions.tsx'
 import { at, call, isReadOnly } from '../page/api.tsx'
-import { useLive, useLoaded } from '../page/live.tsx'
-import type { BlockProps, Trouble } from '../page/network.tsx'
+import { hasArrived, useLive, useLoaded } from '../page/live.tsx'
 import {
   ago,
   Button,
@@ -17,6 +16,7 @@ import {
   Empty,
   Facts,
   Failure,
+  Loading,
   Row,
   Rows,
   Sentence,
@@ -25,7 +25,7 @@ import {
 import { SHARED_SERVICE } from '../reserved-names.ts'
 import type { ConfinedStatus } from '../status/api.ts'
 import type { Uptime } from '../uptime/api.ts'
-import type { InstanceView, PortList, ServiceList, ServiceView, TraceResult } from './api.ts'
+import type { InstanceView, PortList, ServiceDetail, ServiceList, ServiceView, TraceResult } from './api.ts'
 
 type Day = Uptime['services'][number]
 type Named = Pick<ServiceView, 'name' | 'network' | 'address'>
@@ -44,20 +44,23 @@ export function Services({ status, network }: { status: ConfinedStatus; network:
   const offer = <Button onClick={() => showDialog('Offer a service', <Offer network={network} />)}>Offer a port</Button>
   return (
     <Card title="Services" tools={!isReadOnly && offer}>
-      {shown.length + offline.length === 0 && (
-        <Empty>No services yet. Offer a port of this machine, and the others reach it by name.</Empty>
-      )}
+      {shown.length + offline.length === 0 &&
+        (hasArrived('services') && !status.notices.some(({ code }) => code === 'network.checking') ? (
+          <Empty>No services yet. Offer a port of this machine, and the others reach it by name.</Empty>
+        ) : (
+          <Loading />
+        ))}
       <Rows>
         {[
           ...offline.map((one) => (
             <Row
               key={one.name}
               tone="bad"
-              name={one.name}
+              name={<Title name={one.name} network={network} />}
               note={`${one.node} has been offline for ${showShortDuration(one.seconds)}`}
               tools={
                 <Tools day={dayOf(one.name)}>
-                  <Button of={one.name} onClick={() => showWhy(one)}>
+                  <Button of={one.name} onClick={() => showWhy(one.name, network)}>
                     Why?
                   </Button>
                 </Tools>
@@ -71,35 +74,8 @@ export function Services({ status, network }: { status: ConfinedStatus; network:
   )
 }
 
-/** Of all networks. Those of another than the one shown name theirs. */
-export function useServiceTroubles({ status, network }: BlockProps): Trouble[] {
-  const titleOf = (service: Named) =>
-    service.network === network ? service.name : `${service.name}.${service.network}`
-  const offline = useOffline(status).map((service) => ({
-    isDown: true,
-    isOwn: false,
-    text: `${titleOf(service)} is down: ${service.node} is offline`,
-    button: 'Why?',
-    onClick: () => showWhy(service),
-  }))
-  const ill = shownOf(status)
-    .filter(({ tone }) => tone === 'bad' || tone === 'warn')
-    .map(({ service, instances, tone }) => {
-      const where = instances.flatMap(({ state, node }) => (state === 'ill' ? node : [])).join(', ')
-      const text = `${titleOf(service)} on ${where} is down${service.offer?.why ? `: ${service.offer.why}` : ''}`
-      return {
-        isDown: tone === 'bad',
-        isOwn: service.offer !== null,
-        text,
-        button: 'Why?',
-        onClick: () => showWhy(service),
-      }
-    })
-  return [...ill, ...offline]
-}
-
 /** Services that no machine offers any more, because it has gone offline. */
-function useOffline({ services }: ConfinedStatus): (Named & { node: string; seconds: number })[] {
+function useOffline({ services }: Pick<ConfinedStatus, 'services'>): (Named & { node: string; seconds: number })[] {
   const gone = new Map(useLive<ServiceList>('services')?.offline?.map((one) => [one.address, one]))
   for (const { address } of services) gone.delete(address)
   return [...gone.values()].map((one) => {
@@ -108,7 +84,7 @@ function useOffline({ services }: ConfinedStatus): (Named & { node: string; seco
   })
 }
 
-function shownOf({ services, instances: all }: ConfinedStatus): Shown[] {
+function shownOf({ services, instances: all }: Pick<ConfinedStatus, 'services' | 'instances'>): Shown[] {
   return services.map((service) => {
     const instances = all.filter((one) => one.network === service.network && one.service === service.name)
     const isIll = instances.some(({ state }) => state === 'ill')
@@ -144,7 +120,7 @@ function Service({
       Allow me
     </Button>
   ) : tone === 'bad' ? (
-    <Button of={name} onClick={() => showWhy(service)}>
+    <Button of={name} onClick={() => showWhy(name, network)}>
       Why?
     </Button>
   ) : (
@@ -156,14 +132,7 @@ function Service({
       </Button>
     )
   )
-  const details = () => showDialog(name, <Details service={service} instances={instances} day={day} />)
-  const title = isReadOnly ? (
-    name
-  ) : (
-    <Button kind="link" onClick={details}>
-      {name}
-    </Button>
-  )
+  const title = <Title name={name} network={network} />
   return <Row tone={tone} name={title} note={note} tools={<Tools day={day}>{main}</Tools>} />
 }
 
@@ -189,7 +158,39 @@ function Ticks({ day: { slots, availability } }: { day: Day }) {
   )
 }
 
-function Details({ service, instances, day }: Omit<Shown, 'tone'> & { day: Day | undefined }) {
+function Title({ name, network }: Omit<Named, 'address'>) {
+  if (isReadOnly) return <>{name}</>
+  return (
+    <Button kind="link" onClick={() => showDialog(name, <Details name={name} network={network} />)}>
+      {name}
+    </Button>
+  )
+}
+
+/** Follows the service for as long as it is open. */
+function Details({ name, network }: Omit<Named, 'address'>) {
+  const status = useLive<ConfinedStatus>('status') ?? { services: [], instances: [] }
+  const isIt = (one: Omit<Named, 'address'>) => one.name === name && one.network === network
+  const day = useLive<Uptime>('uptime')?.services.find(isIt)
+  const [shown, offline] = [shownOf(status).find(({ service }) => isIt(service)), useOffline(status).find(isIt)]
+  if (shown !== undefined) return <Offered {...shown} day={day} />
+  if (offline === undefined) return <p>No machine offers {name} any more.</p>
+  const forget = {
+    command: command`service rm ${name} --network ${network}`,
+    run: () => call('DELETE', at`services/${name}`, { query: { network } }),
+    done: `Forgot ${name}.`,
+  }
+  return (
+    <Form button="Forget" action={forget}>
+      <p>
+        {name} is down, because {offline.node} is offline. If it is no longer needed, this machine can forget it until{' '}
+        {offline.node} offers it again.
+      </p>
+    </Form>
+  )
+}
+
+function Offered({ service, instances, day }: Shown & { day: Day | undefined }) {
   const { name, network, address, offer } = service
   const undo = offer?.state === 'draining'
   const drain = () =>
@@ -227,7 +228,7 @@ function Details({ service, instances, day }: Omit<Shown, 'tone'> & { day: Day |
       <p class="note">To use it on a local port:</p>
       <Copyable>{command`forward ${address}`}</Copyable>
       <div class="buttons">
-        <Button onClick={() => showWhy(service)}>Trace</Button>
+        <Button onClick={() => showWhy(name, network)}>Trace</Button>
         {offer && <Button onClick={drain}>{undo ? 'Undo drain' : 'Drain'}</Button>}
         {offer && <Button onClick={remove}>Stop offering</Button>}
       </div>
@@ -235,8 +236,8 @@ function Details({ service, instances, day }: Omit<Shown, 'tone'> & { day: Day |
   )
 }
 
-function showWhy({ name, address }: Named): void {
-  showDialog(`Connection to ${name}`, <Trace address={address} />)
+export function showWhy(name: string, network: string): void {
+  showDialog(`Connection to ${name}`, <Trace address={`${name}.${network}.internal`} />)
 }
 
 function Trace({ address }: { address: string }) {
@@ -257,7 +258,7 @@ function Trace({ address }: { address: string }) {
       {error && <Failure error={error} />}
       {!error && !value && <p>Trying…</p>}
       <ul class="rows wrapping">
-        {value?.steps.map(({ step, ok, text }) => (
+        {(error ? undefined : value)?.steps.map(({ step, ok, text }) => (
           <Row
             key={step}
             tone={ok ? 'good' : 'bad'}
@@ -281,8 +282,12 @@ function Offer({ network }: { network: string }) {
   )
   const action = {
     command: command`service add ${name || 'NAME'} ${port || 'PORT'} --network ${network}`,
-    run: () => call('POST', 'services', { body: { name, port: Number(port), network } }),
-    done: `Members can now reach ${name}.${network}.internal.`,
+    run: () => call<ServiceDetail>('POST', 'services', { body: { name, port: Number(port), network } }),
+    done: ({ address, offer, access }: ServiceDetail) => {
+      if (offer?.why !== undefined) return `Offered ${address}, but it is down: ${offer.why}.`
+      if (access?.allowed.length === 0) return `Offered ${address}, but no other machine may use it yet.`
+      return `Members can now reach ${address}.`
+    },
   }
   return (
     <Form button="Offer" action={action}>

@@ -26,6 +26,7 @@ import type { ForwardedPorts } from './forwarded-ports.ts'
 import { type Place, reaches } from './own-ports.ts'
 import type { Proto, ServiceNames } from './services.ts'
 import { reset, splice } from './splice.ts'
+import { answerOf } from './web-pages.ts'
 
 /** Deadline for opening a tunnel. Clients typically time out after about a minute. */
 const OPEN_MS_MAX = 30_000
@@ -33,6 +34,9 @@ const OPEN_MS_MAX = 30_000
 const CONNECTIONS_MAX = 4_096
 /** Reports of a forward's refused connections are throttled to a readable rate. */
 const REPORT_MS_MIN = 1_000
+
+/** A browser has sent its request, and read the answer, by then. */
+const ANSWER_MS_MAX = 2_000
 
 /** Loopback outside 127.0.0.0/16, where other services have their addresses. */
 const OTHERS_LOOPBACK = /^(::ffff:)?127\.(?!0\.)/
@@ -82,6 +86,8 @@ export class Forward implements AsyncDisposable {
   /** Whether names below `localhost` lead here. */
   #rival: string | undefined
   #hasOwnName = false
+  /** Whether the service spoke HTTP when it was last seen. */
+  #isWeb = false
   #server: Server | undefined
   #ipv6: Server | undefined
   #datagrams: DatagramSocket | undefined
@@ -95,7 +101,9 @@ export class Forward implements AsyncDisposable {
   /** @throws {AgentError} `taken`, `usage` or `not-allowed` if the port cannot be bound */
   static async start(options: ForwardOptions): Promise<Forward> {
     const forward = new Forward(options)
-    const proto = options.proto ?? options.services.resolve(options.name)?.instances[0]?.proto ?? 'tcp'
+    const offered = options.services.resolve(options.name)?.instances[0]?.proto
+    const proto = options.proto ?? offered ?? 'tcp'
+    forward.#isWeb = offered === 'http'
     try {
       await (proto === 'udp' ? forward.#listenDatagrams() : forward.#listen())
     } catch (error) {
@@ -229,7 +237,8 @@ export class Forward implements AsyncDisposable {
       await splice(socket, tunnel, readChecked(socket, site, forward.port))
     } catch (error) {
       if (!gone.signal.aborted) this.#refused(error)
-      reset(socket)
+      if (this.#isWeb && error instanceof AgentError && error.code === 'not-found') answerMissing(socket)
+      else reset(socket)
     }
   }
 
@@ -248,7 +257,8 @@ export class Forward implements AsyncDisposable {
         next: '`agent service ls` shows the available services.',
       })
     }
-    const { network, service, node } = found
+    const { network, service, node, instances } = found
+    this.#isWeb = instances.every(({ proto }) => proto === 'http')
     return { network, service, ...(node !== undefined && { node }), ...(isSticky && { sticky: self }) }
   }
 
@@ -281,6 +291,16 @@ export async function forwardUntil(
   emit({ type: 'listening', name, ...address })
   if (rival !== undefined) onRefused(new Error(`localhost:${address.port} leads to ${rival}: use 127.0.0.1 instead`))
   if (!signal.aborted) await once(signal, 'abort')
+}
+
+/** A browser would show a reset as a fault of the connection. */
+function answerMissing(socket: Socket): void {
+  const text = 'Nobody offers this service now: it was removed or is no longer shared, or its machine is offline.'
+  const { status, phrase, headers, body } = answerOf(502, 'Bad Gateway', text)
+  const head = Object.entries(headers).map(([name, value]) => `${name}: ${String(value)}\r\n`)
+  const timer = setTimeout(() => socket.destroy(), ANSWER_MS_MAX).unref()
+  socket.once('close', () => clearTimeout(timer))
+  socket.resume().end(`HTTP/1.1 ${status} ${phrase}\r\n${head.join('')}\r\n${body}`)
 }
 
 function listenError(error: unknown, protocol: Protocol, { host, port }: ForwardOptions): unknown {

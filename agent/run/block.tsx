@@ -4,10 +4,12 @@ import { count } from '../cli/measures.ts'
 import { command, confirm, perform, showDialog } from '../page/actions.tsx'
 import { at, call, isReadOnly, stream } from '../page/api.tsx'
 import { useLive } from '../page/live.tsx'
-import type { BlockProps, Trouble } from '../page/network.tsx'
+import { absenceOf, type BlockProps } from '../page/network.tsx'
 import { ago, Button, Card, Copyable, dotted, Failure, Row, Rows, type Tone } from '../page/parts.tsx'
+import { useTasks } from '../page/tasks.tsx'
 import { printable } from '../printable.ts'
 import type { InstanceList, InstanceView, LogLine } from './api.ts'
+import { endingOf, isAiling, isOver } from './ending.ts'
 
 const TAIL_LINES = 200
 /** Of the log that is kept on the page. */
@@ -15,20 +17,15 @@ const LOG_LENGTH_MAX = 64 * 1024
 /** Colours and cursor movements. */
 const ESCAPES = /\p{Cc}\[[\d;?]*[A-Za-z]/gu
 
-const TONES: Record<InstanceView['state'], Tone> = {
+/** Of the states that are no trouble. */
+const TONES: Partial<Record<InstanceView['state'], Tone>> = {
   starting: 'warn',
   running: 'good',
   healthy: 'good',
-  unhealthy: 'bad',
-  restarting: 'bad',
-  waiting: 'warn',
-  stopped: 'off',
-  exited: 'off',
-  failed: 'bad',
   unknown: 'warn',
 }
 
-export function Apps({ network }: BlockProps) {
+export function Apps({ status, network }: BlockProps) {
   const instances = useInstances().filter((one) => one.network === network)
   if (instances.length === 0) return null
   return (
@@ -38,6 +35,7 @@ export function Apps({ network }: BlockProps) {
           <App
             key={one.id}
             instance={one}
+            absence={absenceOf(status, one.peerId)}
             isAlone={instances.every((other) => other === one || other.name !== one.name)}
           />
         ))}
@@ -46,33 +44,19 @@ export function Apps({ network }: BlockProps) {
   )
 }
 
-export function useAppTroubles({ status, network }: BlockProps): Trouble[] {
-  const titleOf = (one: InstanceView) => (one.network === network ? one.name : `${one.name} (${one.network})`)
-  return useInstances()
-    .filter((one) => toneOf(one) === 'bad')
-    .map((one) => ({
-      isDown: true,
-      isOwn: one.peerId === status.peerId,
-      text: one.online
-        ? `${titleOf(one)} on ${one.node} ${one.state === 'failed' ? 'has' : 'is'} ${one.state}`
-        : `${titleOf(one)} is on ${one.node}, which is offline`,
-      button: 'Logs',
-      onClick: () => showLogs(one, one.name),
-    }))
-}
-
 function useInstances(): InstanceView[] {
   return useLive<InstanceList>('instances')?.instances.filter(({ replaced }) => !replaced) ?? []
 }
 
-function toneOf({ state, online }: InstanceView): Tone {
-  return online || TONES[state] === 'off' ? TONES[state] : 'bad'
+function toneOf(instance: InstanceView, absence: string): Tone {
+  if (instance.online || isOver(instance)) return isAiling(instance) ? 'bad' : (TONES[instance.state] ?? 'off')
+  return absence === 'offline' ? 'bad' : 'off'
 }
 
-function App({ instance, isAlone }: { instance: InstanceView; isAlone: boolean }) {
-  const { id, name, slot, network, node, state, online, since, restarts, source, why } = instance
+function App({ instance, absence, isAlone }: { instance: InstanceView; absence: string; isAlone: boolean }) {
+  const { id, name, slot, network, node, online, since, restarts, source, why } = instance
   const ref = isAlone ? name : `${name}.${slot}`
-  const change = (verb: string, which = id) => call('POST', at`instances/${which}/${verb}`, { body: { network } })
+  const change = (verb: string) => call('POST', at`instances/${id}/${verb}`, { body: { network } })
   const stopping = command`stop ${ref} --network ${network}`
   const starting = command`start ${ref} --network ${network}`
   const start = () => perform({ command: starting, run: () => change('start'), done: `Started ${ref}.` })
@@ -84,37 +68,40 @@ function App({ instance, isAlone }: { instance: InstanceView; isAlone: boolean }
     })
   const restart = () =>
     confirm(`Restart ${ref}?`, 'Its open connections are closed.', 'Restart', {
-      command: `${stopping} && ${starting}`,
-      run: () => change('stop').then(() => change('start')),
+      command: command`restart ${ref} --network ${network}`,
+      run: () => change('restart'),
       done: `Restarted ${ref}.`,
     })
-  const isUp = !['stopped', 'exited', 'failed'].includes(state)
+  const isUp = !isOver(instance)
+  const tasks = useTasks(id)
+  const isBusy = tasks.length > 0
   const tools = !isReadOnly && (
     <>
       <Button of={ref} onClick={() => showLogs(instance, ref)}>
         Logs
       </Button>
       {isUp && (
-        <Button of={ref} onClick={restart}>
+        <Button of={ref} isBusy={isBusy} onClick={restart}>
           Restart
         </Button>
       )}
-      <Button of={ref} onClick={isUp ? stop : start}>
+      <Button of={ref} isBusy={isBusy && !isUp} onClick={isUp ? stop : start}>
         {isUp ? 'Stop' : 'Start'}
       </Button>
     </>
   )
   const note = dotted(
-    online ? `${state} on ${node}` : `${node} is offline`,
+    tasks.some((path) => path.endsWith('/restart')) && 'being restarted',
+    online ? `${endingOf(instance)} on ${node}` : `${node} is ${absence}`,
     why,
     ago(since),
     restarts > 0 && count(restarts, 'restart'),
     source,
   )
-  return <Row tone={toneOf(instance)} name={ref} note={note} tools={tools} />
+  return <Row tone={toneOf(instance, absence)} name={ref} note={note} tools={tools} />
 }
 
-function showLogs({ id, network }: InstanceView, ref: string): void {
+export function showLogs({ id, network }: Pick<InstanceView, 'id' | 'network'>, ref: string): void {
   showDialog(
     `Logs of ${ref}`,
     <>

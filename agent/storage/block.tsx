@@ -1,16 +1,18 @@
 /** The dashboard's disk: how much of the quota is used, by what, and freeing what can go. */
 import { showSize } from '../cli/measures.ts'
-import { actionsDone, Form, showDialog } from '../page/actions.tsx'
-import { call, isReadOnly } from '../page/api.tsx'
-import { useLoaded, useThrottled } from '../page/live.tsx'
-import { Bar, Button, Card, Failure, Row, Rows } from '../page/parts.tsx'
+import { actionsDone, command, Form, perform, showDialog } from '../page/actions.tsx'
+import { at, call, isReadOnly } from '../page/api.tsx'
+import { useLive, useLoaded, useThrottled } from '../page/live.tsx'
+import { Bar, Button, Card, dotted, Failure, Row, Rows } from '../page/parts.tsx'
 import { useStore } from '../page/store.tsx'
 import type { Status } from '../status/api.ts'
-import type { ContentItem, ContentList, GcResult } from './api.ts'
+import type { ContentItem, ContentList, GcResult, PinList, PinView } from './api.ts'
 
 const ITEMS_MAX = 20
 /** The listing reads the whole index. */
 const REFRESH_MS = 10_000
+/** Cached items below this size get no row: most are the lists of files that this page reads to show who has a folder. */
+const CACHED_BYTES_MIN = 64 * 1024
 
 export function Disk({ content }: { content: Status['content'] }) {
   const { bytes, quotaBytes, pathsShared } = content
@@ -20,6 +22,12 @@ export function Disk({ content }: { content: Status['content'] }) {
       isReadOnly ? undefined : call<ContentList>('GET', 'content', { query: { limit: ITEMS_MAX }, signal }),
     [revision, useStore(actionsDone)],
   )
+  const pins = useLive<PinList>(isReadOnly ? undefined : 'pins')?.pins ?? []
+  const items = (value?.items ?? []).filter(({ reasons, sizeBytes }) => {
+    const kept = reasons.filter(({ why }) => why !== 'fetched')
+    // A pin has a row of its own.
+    return kept.length === 0 ? sizeBytes >= CACHED_BYTES_MIN : kept.some(({ why }) => why !== 'pinned')
+  })
   const keptBytes = Math.min(bytes, value?.keptBytes ?? bytes)
   const shares = [
     { share: keptBytes / quotaBytes, class: 'source-0' },
@@ -46,12 +54,41 @@ export function Disk({ content }: { content: Status['content'] }) {
         </ul>
       )}
       <Rows first={4}>
-        {(value?.items ?? []).map((item) => (
-          <Row key={item.digest} name={titleOf(item)} note={reasonOf(item)} tools={showSize(item.sizeBytes)} />
-        ))}
+        {[
+          ...pins
+            .toSorted((a, b) => b.sizeBytes - a.sizeBytes)
+            .map((pin) => (
+              <Row
+                key={`${pin.network} ${pin.name} ${pin.version} ${pin.cid}`}
+                name={pin.name}
+                note={dotted('pinned', showSize(pin.sizeBytes))}
+                tools={
+                  <Button of={`${pin.name} on this machine`} onClick={() => unpin(pin, pins)}>
+                    Unpin
+                  </Button>
+                }
+              />
+            )),
+          ...items.map((item) => (
+            <Row key={item.digest} name={titleOf(item)} note={reasonOf(item)} tools={showSize(item.sizeBytes)} />
+          )),
+        ]}
       </Rows>
     </Card>
   )
+}
+
+/** The same content may be pinned under other names or versions too. */
+export function unpin({ cid, name, version, network }: PinView, all: readonly PinView[]): Promise<void> {
+  const isShared = all.filter((one) => one.cid === cid).length > 1
+  const ref = isShared ? `${name}${version ? `@${version}` : ''}:${cid}` : cid
+  return perform({
+    command: command`pin rm ${ref}`,
+    run: () => call('DELETE', at`pins/${ref}`, { query: { network } }),
+    done: isShared
+      ? `Another pin still keeps the content of ${name}.`
+      : `${name} may now be removed when space is needed.`,
+  })
 }
 
 function titleOf({ what, reasons }: ContentItem): string {

@@ -2,8 +2,8 @@
 import { showShortDuration, showSize } from '../cli/measures.ts'
 import { command, confirm, perform } from '../page/actions.tsx'
 import { at, call, isReadOnly } from '../page/api.tsx'
-import { useLive } from '../page/live.tsx'
-import { ago, Bar, Button, Card, dotted, Empty, nameOf, Row, Rows, sum } from '../page/parts.tsx'
+import { hasArrived, useLive } from '../page/live.tsx'
+import { ago, Bar, Button, Card, dotted, Empty, Loading, nameOf, Row, Rows, sum } from '../page/parts.tsx'
 import type { Uptime } from '../uptime/api.ts'
 import type { Transfer, TransferList } from './api.ts'
 
@@ -16,7 +16,7 @@ export function Transfers() {
   const active = transfers.filter(({ endedAt }) => endedAt === null)
   return (
     <Card title="Transfers">
-      {active.length === 0 && <Empty>Nothing is being transferred.</Empty>}
+      {active.length === 0 && (hasArrived('transfers') ? <Empty>Nothing is being transferred.</Empty> : <Loading />)}
       <Rows first={Math.max(active.length, 3)}>
         {transfers.map((one) =>
           one.endedAt === null ? <Active key={one.id} {...one} /> : <Ended key={one.id} {...one} />,

@@ -12,6 +12,9 @@ import type { RunningNetworks } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
 import { type Transfer, type TransferAction, transferRoutes } from './api.ts'
 
+/** The list of a folder with a few hundred files. */
+const LOOK_UP_BYTES_MAX = 64 * 1024
+
 type Deps = {
   content: Pick<Content, 'downloads' | 'recipients'>
   networks: Pick<RunningNetworks, 'get' | 'localName' | 'nameOf'>
@@ -37,13 +40,21 @@ function list({ confinedTo }: Caller, deps: Deps): Transfer[] {
   const uploads = content.recipients.list().filter(isShown)
   // A blob's name may come from another network.
   const naming = confinedTo === undefined ? deps : { ...deps, namers: [] }
-  const all = [...downloads.map((one) => downloadView(one, deps)), ...uploads.map((one) => uploadView(one, naming))]
+  const all = [
+    ...downloads.map((one) => downloadView(one, deps)),
+    ...uploads.filter((one) => !isLookUp(one, deps)).map((one) => uploadView(one, naming)),
+  ]
   const { open = [], ended = [] } = Object.groupBy(all, ({ endedAt }) => (endedAt === null ? 'open' : 'ended'))
   const byEnd = (a: Transfer, b: Transfer) => (b.endedAt ?? '').localeCompare(a.endedAt ?? '')
   // Strangers decide how many uploads they cause, so those only fill the places that are left.
   const isStrangers = ({ direction, network }: Transfer) => Number(direction === 'out' && network === OPEN_NETWORK_NAME)
   const latest = ended.sort((a, b) => isStrangers(a) - isStrangers(b) || byEnd(a, b)).slice(0, ENDED_MAX)
   return [...open, ...latest.sort(byEnd)]
+}
+
+/** A peer that shows who has a folder reads its list of files first. Nobody would call that a transfer of the folder. */
+function isLookUp({ meter, digest }: Upload, { namers }: Deps): boolean {
+  return meter.bytes < LOOK_UP_BYTES_MAX && namers.some((one) => one.whatIs(digest)?.endsWith(FOLDER_MARK))
 }
 
 function change(id: string, action: TransferAction, deps: Deps): Transfer {

@@ -1,10 +1,10 @@
-/** The dashboard's list of events: the audit log as sentences, and when each service last went up or down, newest first. */
+/** The dashboard's list of events: the audit log as sentences, and when services and machines went down and came back, newest first. */
 import { useEffect, useRef, useState } from 'preact/hooks'
 import { actionsDone } from '../../page/actions.tsx'
 import { stream } from '../../page/api.tsx'
-import { isVisible, useLive } from '../../page/live.tsx'
+import { hasArrived, isVisible, useLive } from '../../page/live.tsx'
 import type { BlockProps } from '../../page/network.tsx'
-import { ago, Card, Empty, nameOf, Rows } from '../../page/parts.tsx'
+import { ago, Card, Empty, Loading, nameOf, Rows } from '../../page/parts.tsx'
 import { useStore } from '../../page/store.tsx'
 import type { Uptime } from '../../uptime/api.ts'
 import type { AuditEntry } from '../audit/api.ts'
@@ -46,8 +46,14 @@ const SENTENCES: Readonly<Record<string, string>> = {
   'flow.served': '{who} used {service}',
 }
 
+const OUTAGES = {
+  service: { up: 'is back up', down: 'went down' },
+  member: { up: 'is back online', down: 'went offline' },
+}
+
 export function Events({ network }: BlockProps) {
-  const [entries, setEntries] = useState<AuditEntry[]>([])
+  const [loaded, setEntries] = useState<AuditEntry[]>()
+  const entries = loaded ?? []
   const [machine, setMachine] = useState('')
   const visible = useStore(isVisible)
   const done = useStore(actionsDone)
@@ -58,14 +64,15 @@ export function Events({ network }: BlockProps) {
     const stop = new AbortController()
     let timer: ReturnType<typeof setTimeout>
     const poll = async () => {
-      const all = await withNewEntries(known.current, stop.signal).catch(() => known.current)
+      const all = await withNewEntries(known.current, stop.signal).catch(() => undefined)
       if (stop.signal.aborted) return
+      timer = setTimeout(() => void poll(), POLL_MS)
+      if (all === undefined) return
       known.current = all
       const told = all.filter(
         (entry) => Object.hasOwn(SENTENCES, entry.event) && (entry.network ?? network) === network,
       )
       setEntries(told.slice(-ENTRIES.shown).reverse())
-      timer = setTimeout(() => void poll(), POLL_MS)
     }
     void poll()
     return () => {
@@ -73,16 +80,19 @@ export function Events({ network }: BlockProps) {
       clearTimeout(timer)
     }
   }, [visible, done])
-  const machines = [...new Set(entries.flatMap(({ peerId, name }) => (peerId && name) || []))].sort()
-  const services = (useLive<Uptime>('uptime')?.services ?? []).flatMap(({ changedAt, isUp, ...one }) =>
-    changedAt !== null && one.network === network && machine === ''
-      ? { at: changedAt, text: `${one.name} ${isUp ? 'is back up' : 'went down'}` }
-      : [],
-  )
+  const changes = useLive<Uptime>('uptime')?.changes.filter((one) => one.network === network) ?? []
+  const named = [
+    ...entries.flatMap(({ peerId, name }) => (peerId && name) || []),
+    ...changes.flatMap(({ kind, name }) => (kind === 'member' ? name : [])),
+  ]
+  const machines = [...new Set(named)].sort()
+  const outages = changes
+    .filter(({ kind, name }) => machine === '' || (kind === 'member' && name === machine))
+    .map(({ at, kind, name, isUp }) => ({ at, text: `${name} ${OUTAGES[kind][isUp ? 'up' : 'down']}` }))
   const logged = entries
     .filter(({ name }) => machine === '' || name === machine)
     .map((entry) => ({ at: entry.at, text: sentenceOf(entry) }))
-  const shown = [...logged, ...services].sort((a, b) => b.at.localeCompare(a.at))
+  const shown = [...logged, ...outages].sort((a, b) => b.at.localeCompare(a.at))
   const filter = (
     <select aria-label="Show the events of" value={machine} onChange={(event) => setMachine(event.currentTarget.value)}>
       <option value="">All machines</option>
@@ -93,7 +103,7 @@ export function Events({ network }: BlockProps) {
   )
   return (
     <Card title="Events" tools={filter}>
-      {shown.length === 0 && <Empty>Nothing has happened yet.</Empty>}
+      {shown.length === 0 && (loaded && hasArrived('uptime') ? <Empty>Nothing has happened yet.</Empty> : <Loading />)}
       <Rows first={8}>
         {shown.map((entry, nth) => (
           <li key={nth} class="event">

@@ -5,7 +5,7 @@ import { showDuration, showMs, showSize } from '../../cli/measures.ts'
 import { command, Field, Form, NAME_FIELD, showDialog } from '../../page/actions.tsx'
 import { at, call, isReadOnly } from '../../page/api.tsx'
 import { useLive, useLoaded } from '../../page/live.tsx'
-import { useMembers, useNetwork } from '../../page/network.tsx'
+import { absenceOf, useMembers, useNetwork } from '../../page/network.tsx'
 import { Button, Copyable, Facts, Failure, Sentence } from '../../page/parts.tsx'
 import type { PingResult } from '../../peers/api.ts'
 import type { ConfinedStatus } from '../../status/api.ts'
@@ -39,7 +39,7 @@ export function Machine({ network, member: clicked }: Props) {
     <>
       <Facts>
         {[
-          ['State', member.state === 'here' || peer ? 'online' : 'offline'],
+          ['State', member.state === 'here' || peer ? 'online' : status && absenceOf(status, peerId)],
           ['Connection', peer && `${peer.path}, for ${showDuration(peer.connectedSeconds)}`],
           ['Address', peer?.address.replace(/\/p2p\/\w+$/, '')],
           ['Version', its && `${its.version}, up for ${showDuration(its.uptimeSeconds)}`],
@@ -54,11 +54,14 @@ export function Machine({ network, member: clicked }: Props) {
           ['Peer id', <code key="id">{peerId}</code>],
         ]}
       </Facts>
-      {remote.value?.warnings?.slice(0, WARNINGS_MAX).map(({ message }) => (
-        <p key={message} class="caution">
-          {name} reports: <q>{message}</q>
-        </p>
-      ))}
+      {remote.value?.warnings
+        ?.filter(({ own }) => own !== false)
+        .slice(0, WARNINGS_MAX)
+        .map(({ message }) => (
+          <p key={message} class="caution">
+            {name} reports: <q>{message}</q>
+          </p>
+        ))}
       {isRefused ? (
         <>
           <p class="note">To see its version, disk and warnings here, run this where the network was created:</p>

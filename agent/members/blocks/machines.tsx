@@ -4,8 +4,8 @@ import { showMs } from '../../cli/measures.ts'
 import { command, Field, Form, NAME_FIELD, showDialog } from '../../page/actions.tsx'
 import { call, isReadOnly } from '../../page/api.tsx'
 import { useLive } from '../../page/live.tsx'
-import { useMembers } from '../../page/network.tsx'
-import { Button, Card, dotted, Empty, nameOf } from '../../page/parts.tsx'
+import { absenceOf, useMembers } from '../../page/network.tsx'
+import { Button, Card, dotted, Empty, Loading, nameOf } from '../../page/parts.tsx'
 import type { PeerView } from '../../peers/api.ts'
 import type { ConfinedStatus } from '../../status/api.ts'
 import type { TransferList } from '../../transfers/api.ts'
@@ -42,6 +42,7 @@ export function Machines({ status, network }: { status: ConfinedStatus; network:
   )
   return (
     <Card title="Machines" tools={!isReadOnly && add}>
+      {members.length === 0 && <Loading />}
       <div class={`map ${fit}`}>
         <svg aria-hidden="true">{lines}</svg>
         <ul>
@@ -57,7 +58,7 @@ export function Machines({ status, network }: { status: ConfinedStatus; network:
               >
                 <span class={`dot ${member.state === 'here' || peers.has(member.peerId) ? 'good' : 'off'}`} />
                 <span class="name">{member.name}</span>
-                <span class="note">{wayTo(member, peers.get(member.peerId))}</span>
+                <span class="note">{wayTo(member, peers.get(member.peerId), status)}</span>
               </button>
             </li>
           ))}
@@ -67,9 +68,13 @@ export function Machines({ status, network }: { status: ConfinedStatus; network:
   )
 }
 
+export function showNewNetwork(): void {
+  showDialog('Create a network', <NewNetwork />)
+}
+
 export function FirstNetwork() {
   const create = (
-    <Button kind="main" onClick={() => showDialog('Create a network', <NewNetwork />)}>
+    <Button kind="main" onClick={showNewNetwork}>
       Create a network
     </Button>
   )
@@ -96,9 +101,9 @@ function NewNetwork() {
   )
 }
 
-function wayTo({ own, state }: MemberView, peer: PeerView | undefined): string {
+function wayTo({ own, state, peerId }: MemberView, peer: PeerView | undefined, status: ConfinedStatus): string {
   if (own) return 'this machine'
-  if (peer === undefined) return state === 'here' ? 'not connected' : 'offline'
+  if (peer === undefined) return state === 'here' ? 'not connected' : absenceOf(status, peerId)
   return dotted(peer.rttMs !== null && showMs(peer.rttMs), peer.relay ? `via ${nameOf(peer.relay)}` : peer.path)
 }
 

@@ -2,9 +2,9 @@
 import { useState } from 'preact/hooks'
 import { command, Form, showDialog } from '../../page/actions.tsx'
 import { at, call } from '../../page/api.tsx'
-import { useLive, useLoaded } from '../../page/live.tsx'
+import { hasArrived, useLive, useLoaded } from '../../page/live.tsx'
 import { useMembers, useNetwork } from '../../page/network.tsx'
-import { Button, Card, Copyable, capitalized, Empty, Failure } from '../../page/parts.tsx'
+import { Button, Card, Copyable, capitalized, Empty, Failure, Loading } from '../../page/parts.tsx'
 import type { ConfinedStatus } from '../../status/api.ts'
 import type { Explanation, PolicyView } from '../policy/api.ts'
 import type { Matrix, PolicyEdit } from './api.ts'
@@ -13,7 +13,7 @@ import type { Matrix, PolicyEdit } from './api.ts'
 const COLUMNS_MAX = 24
 const ROWS_MAX = 64
 /** Rows before "Show more". */
-const ROWS_FIRST = 10
+const ROWS_FIRST = 16
 
 const VERBS = [
   ['content:fetch', 'Download files'],
@@ -30,19 +30,25 @@ type Question = { network: string; from: Who; to: Who; verb: string }
 export function Permissions({ status, network }: { status: ConfinedStatus; network: string }) {
   const all = useMembers(network) ?? []
   const members = all.slice(0, COLUMNS_MAX)
-  const policy = useLive<PolicyView>(at`policy?network=${network}`)
+  const policyPath = at`policy?network=${network}`
+  const policy = useLive<PolicyView>(policyPath)
   const [chosen, choose] = useState(status.peerId)
   const [isOpen, setOpen] = useState(false)
   const to = all.find(({ peerId }) => peerId === chosen) ?? all[0]
-  const services = status.instances.filter((one) => one.network === network && one.peerId === to?.peerId)
-  const rows = [
-    ...VERBS,
-    ...services.map(({ service }) => [`service:connect ${service}`, `Use ${service}`] as const),
-  ].slice(0, ROWS_MAX)
+  // The services of all machines, whichever is chosen for the other rows.
+  const services = status.instances
+    .filter((one) => one.network === network)
+    .sort((a, b) => a.service.localeCompare(b.service) || a.node.localeCompare(b.node))
+    .flatMap(({ service, peerId }) => {
+      const host = all.find((one) => one.peerId === peerId)
+      return host ? { verb: `service:connect ${service}`, label: `Use ${service}`, to: host, isService: true } : []
+    })
+  const verbs = to ? VERBS.map(([verb, label]) => ({ verb, label, to, isService: false })) : []
+  const rows = [...verbs, ...services].slice(0, ROWS_MAX)
   const body = {
     network,
     from: members.map(({ peerId }) => peerId),
-    questions: rows.map(([verb]) => ({ to: to?.peerId, verb })),
+    questions: rows.map(({ verb, to }) => ({ to: to.peerId, verb })),
   }
   const asked = JSON.stringify([body, policy?.issued, members.map(({ name, labels }) => [name, labels])])
   const { value } = useLoaded(
@@ -59,7 +65,7 @@ export function Permissions({ status, network }: { status: ConfinedStatus; netwo
     </select>
   )
   const cell = (from: Who, row: number, column: number) => {
-    const [verb, label] = rows[row] ?? []
+    const { verb, label, to } = rows[row] ?? {}
     // An answer to an earlier question may have other rows and columns.
     const isAllowed = value?.asked === asked ? value.allowed[row]?.[column] : undefined
     if (isAllowed === undefined || to === undefined || verb === undefined) return null
@@ -76,7 +82,8 @@ export function Permissions({ status, network }: { status: ConfinedStatus; netwo
   }
   return (
     <Card title="Who may do what" tools={target}>
-      {policy === undefined && <Empty>This machine has not received the network’s policy yet.</Empty>}
+      {policy === undefined &&
+        (hasArrived(policyPath) ? <Empty>This machine has not received the network’s policy yet.</Empty> : <Loading />)}
       <div class="matrix">
         <table>
           <thead>
@@ -90,9 +97,11 @@ export function Permissions({ status, network }: { status: ConfinedStatus; netwo
             </tr>
           </thead>
           <tbody>
-            {(isOpen ? rows : rows.slice(0, ROWS_FIRST)).map(([verb, label], row) => (
-              <tr key={verb}>
-                <th scope="row">{label}</th>
+            {(isOpen ? rows : rows.slice(0, ROWS_FIRST)).map(({ verb, label, to, isService }, row) => (
+              <tr key={verb + to.peerId}>
+                <th scope="row">
+                  {label} {isService && <span class="note">on {to.name}</span>}
+                </th>
                 {members.map((from, column) => (
                   <td key={from.peerId}>{cell(from, row, column)}</td>
                 ))}
