@@ -32,7 +32,9 @@ export function Headline({ status, network }: BlockProps) {
   const { members = 0, nodes = 0 } = status.networks.find(({ name }) => name === network) ?? {}
   const text = offline
     ? `The agent is not responding${isReadOnly ? ', or no longer shares this page' : ''}. Showing the last known state.`
-    : capitalized(first?.message ?? 'All is well')
+    : first
+      ? textOf(first)
+      : 'All is well'
   const tone = offline ? 'bad' : TONES[first?.severity ?? health]
   useEffect(() => {
     document.title = `${text} – undernet`
@@ -54,12 +56,17 @@ export function Headline({ status, network }: BlockProps) {
       )}
       {!offline && second && (
         <div class="aside">
-          <Sentence>{capitalized(second.message)}</Sentence>
+          <Sentence>{textOf(second)}</Sentence>
           <Remedy trouble={second} />
         </div>
       )}
     </div>
   )
+}
+
+/** A name keeps its case. */
+function textOf({ message, about }: Trouble): string {
+  return about && message.startsWith(about.name) ? message : capitalized(message)
 }
 
 function All() {
@@ -68,11 +75,11 @@ function All() {
   if (all.length === 0) return <p>Nothing any more.</p>
   return (
     <ul class="rows wrapping">
-      {all.map((one, nth) => (
+      {all.map((one) => (
         <Row
-          key={nth}
+          key={`${one.network} ${one.message}`}
           tone={TONES[one.severity]}
-          name={<Sentence>{capitalized(one.message)}</Sentence>}
+          name={<Sentence>{textOf(one)}</Sentence>}
           tools={<Remedy trouble={one} />}
         />
       ))}
@@ -95,11 +102,12 @@ function Remedy({ trouble, isNew = false }: { trouble: Trouble; isNew?: boolean 
   return <Button onClick={() => showDialog('What to do', <Advice {...trouble} />)}>{label}</Button>
 }
 
-function Advice({ message, next }: Trouble) {
+function Advice(trouble: Trouble) {
+  const { next } = trouble
   const commands = next.split('`').filter((part, nth) => nth % 2 === 1 && /^(sudo|agent) /.test(part))
   return (
     <>
-      {[`${capitalized(message)}.`, next].map((one) => (
+      {[`${textOf(trouble)}.`, next].map((one) => (
         <p key={one}>
           <Sentence>{one}</Sentence>
         </p>

@@ -10,11 +10,14 @@ import { type Database, migrate, transaction } from '../state/database.ts'
 /** After a start, how long the first sync with a member may take, through a relay if need be. */
 const SEARCH_MS_MAX = 15_000
 
+/** Of an announcement in a small network, where a live member soon connects or renews it. Longer ones are believed. */
+const SHORT_LEASE_MS = 60_000
+
 const STEPS = ['CREATE TABLE absences (peer TEXT PRIMARY KEY, since INTEGER NOT NULL, expires INTEGER NOT NULL) STRICT']
 
 /** `expires` identifies the announcement that the member left behind; 0 if none. */
 type Absence = { since: number; expires: number }
-/** `unknown`: this node has only just started, and the member was online when it last looked. */
+/** `unknown`: this node has only just started, and has no news of the member since. */
 export type Standing = 'online' | 'offline' | 'unknown' | 'left'
 
 type Network = {
@@ -22,6 +25,7 @@ type Network = {
   readonly db: Database
   readonly log: Log
   readonly members: { list(): { peerId: string }[] }
+  readonly nodes: { get(peerId: string): Pick<NodeView, 'expires'> | undefined }
   readonly catchingUp: { readonly expectsOffers: boolean }
   stateOf(peerId: string): 'here' | 'away' | 'left'
   /** Undefined unless the member is connected. */
@@ -33,6 +37,7 @@ export class Absences {
   readonly #hasSynced: () => boolean
   readonly #absent = new Map<string, Absence>()
   readonly #startedMs = performance.now()
+  readonly #startedWallMs = Date.now()
 
   constructor(network: Network, hasSynced: () => boolean) {
     const { db } = network
@@ -56,18 +61,19 @@ export class Absences {
   standingOf(peerId: string): Standing {
     if (this.#network.memberOf(peerId) !== undefined) return 'online'
     const state = this.#network.stateOf(peerId)
-    if (state !== 'away') return state === 'here' ? 'online' : 'left'
+    if (state === 'left') return state
+    if (state === 'here') return this.#isHearsay(peerId) ? 'unknown' : 'online'
     return this.#absent.has(peerId) || !this.#searches() ? 'offline' : 'unknown'
   }
 
   /** Unlike `standingOf`, this gives a member that has only just appeared the benefit of the doubt. */
   isAbsent(peerId: string): boolean {
-    return this.#absent.has(peerId) && this.standingOf(peerId) !== 'online'
+    return this.#absent.has(peerId) && this.standingOf(peerId) === 'offline'
   }
 
   /** Whether this node has yet to find out about some member. */
   get isUnsure(): boolean {
-    return this.#searches() && this.#others().some((peerId) => this.standingOf(peerId) === 'unknown')
+    return this.#ageMs < SHORT_LEASE_MS && this.#others().some((peerId) => this.standingOf(peerId) === 'unknown')
   }
 
   /** The members that are offline, each with the time at which this node noticed, in milliseconds since 1970. Stores what has changed. */
@@ -88,7 +94,17 @@ export class Absences {
 
   #searches(): boolean {
     if (this.#network.catchingUp.expectsOffers) return true
-    return !this.#hasSynced() && performance.now() - this.#startedMs < SEARCH_MS_MAX
+    return !this.#hasSynced() && this.#ageMs < SEARCH_MS_MAX
+  }
+
+  /** Whether the member announced itself before this node started, and so may have died unseen. */
+  #isHearsay(peerId: string): boolean {
+    const { expires = 0 } = this.#network.nodes.get(peerId) ?? {}
+    return this.#ageMs < SHORT_LEASE_MS && expires - SHORT_LEASE_MS < this.#startedWallMs
+  }
+
+  get #ageMs(): number {
+    return performance.now() - this.#startedMs
   }
 
   /** A peer id without an absence is forgotten. */

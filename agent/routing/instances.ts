@@ -24,6 +24,8 @@ import { AWAY_MS_MAX, type Instance, isUsable } from './services.ts'
 
 /** Listeners may learn of an expired lease this late. Lookups are always exact. */
 const SWEEP_MS = 1_000
+/** A gap this long between two sweeps means that the agent was frozen, or the machine asleep. Afterwards, offers take at most as long to arrive again. */
+const FROZEN_MS = 10_000
 /** Beyond this, the publisher with the most loses its oldest. */
 const AWAY_MAX = 1_000
 
@@ -76,11 +78,15 @@ export class Instances implements Disposable {
   readonly #watchers = new Set<{ service: string; listener: () => void }>()
   readonly #stop: (() => void)[]
   #isNotifying = false
+  /** By the wall clock, which alone runs on while the machine sleeps. */
+  #sweptMs: number
+  #wokeMs = Number.NEGATIVE_INFINITY
 
   constructor(options: InstancesOptions) {
     this.#options = options
     this.#steadyMs = options.steadyMs ?? (() => performance.now())
     const { records, members, membership } = options
+    this.#sweptMs = records.now()
     const stored = records.list(SERVICE_KIND).filter(({ name }) => isGoodName(name))
     stored.forEach(records.guard((record) => this.#store({ ...record, record, cause: 'accepted' })))
     const timer = setInterval(() => this.#sweep(), SWEEP_MS).unref()
@@ -117,6 +123,11 @@ export class Instances implements Disposable {
         else isOwnForbidden ||= Buffer.compare(known.publisher, records.publisher) === 0
       }
     return isOwnForbidden ? counts.all : counts.granted
+  }
+
+  /** Whether offers may be missing only because this agent was not running when they were renewed. */
+  get hasJustWoken(): boolean {
+    return this.#options.records.now() - this.#sweptMs > FROZEN_MS || this.#steadyMs() - this.#wokeMs < FROZEN_MS
   }
 
   services(): string[] {
@@ -321,6 +332,8 @@ export class Instances implements Disposable {
   #sweep(): void {
     const now = this.#options.records.now()
     const steadyMs = this.#steadyMs()
+    if (now - this.#sweptMs > FROZEN_MS) this.#wokeMs = steadyMs
+    this.#sweptMs = now
     for (const [service, all] of this.#known) {
       for (const [key, known] of all) {
         if (!isExpired(known, now, steadyMs)) continue

@@ -250,7 +250,8 @@ export class Router implements AsyncDisposable {
   }
 
   get expectsOffers(): boolean {
-    return this.#deps.networks.closed().some(({ catchingUp }) => catchingUp.expectsOffers)
+    const isStarting = this.#deps.networks.closed().some(({ catchingUp }) => catchingUp.expectsOffers)
+    return isStarting || this.networks().some(({ instances }) => instances.hasJustWoken)
   }
 
   /**

@@ -48,6 +48,8 @@ const FAILED_MAX = 1_000
 const ILL_TRIED_MAX = 3
 /** Reasons listed in the error when no instance opens. */
 const REASONS_MAX = 3
+/** From this many tunnels being opened at once, an error blames their number for a timeout. */
+const BACKLOG_MIN = 32
 
 /** What the dialer needs from a network. */
 export type RoutedNetwork = ServiceSource & {
@@ -92,12 +94,33 @@ export class ServiceDialer implements TunnelDialer, Disposable {
   /** Instances to avoid, with the performance.now() time at which that ends. */
   readonly #failed = new Map<string, number>()
   readonly #pool = new StreamPool()
+  /** Streams that are being opened. */
+  #opening = 0
 
   constructor(options: DialerOptions) {
     this.#options = options
   }
 
   async open(target: Target, signal: AbortSignal, client?: Socket): Promise<Tunnel> {
+    this.#opening++
+    try {
+      return await this.#open(target, signal, client)
+    } catch (cause) {
+      if (!isTimeout(cause)) throw cause
+      const message = `no tunnel to ${serviceName(target)} opened in time${this.#backlog()}`
+      throw new AgentError('failed', message, { cause, next: '`agent trace` shows which step is slow.' })
+    } finally {
+      this.#opening--
+    }
+  }
+
+  /** A likely reason for a timeout. */
+  #backlog(): string {
+    if (this.#opening < BACKLOG_MIN) return ''
+    return ` (${this.#opening} connections are being opened at once, which is more than the machines can keep up with)`
+  }
+
+  async #open(target: Target, signal: AbortSignal, client: Socket | undefined): Promise<Tunnel> {
     const open = this.#counted('tcp', client, this.#openStream.bind(this))
     const untilMs = performance.now() + (this.#options.awayMs ?? AWAY_MS_MAX)
     for (;;) {
@@ -224,7 +247,8 @@ export class ServiceDialer implements TunnelDialer, Disposable {
       instance.peerId === this.#options.self
         ? error instanceof AgentError && error.code === 'not-found'
         : !isRefused && !isOverShare && !wasDeclined(error)
-    return { instance, reason: reasonOf(error), isRefused, isMissing }
+    const reason = isTimeout(error) ? `it did not respond in time${this.#backlog()}` : reasonOf(error)
+    return { instance, reason, isRefused, isMissing }
   }
 
   #avoid(instance: Instance): void {
@@ -349,6 +373,10 @@ function noAnswer(error: unknown): undefined {
 function wasDeclined(error: unknown): boolean {
   if (error instanceof WireError) return error.code === 'refused'
   return error instanceof AgentError && refusalIn(error.cause) !== undefined
+}
+
+function isTimeout(error: unknown): boolean {
+  return error instanceof Error && error.name === 'TimeoutError'
 }
 
 function isMeant({ node, admits }: Target, instance: Instance): boolean {

@@ -1,8 +1,16 @@
 /** Which services of a network are down or partly down, on any member. One that is drained is down on purpose. */
 import { adviceIn } from '../advice.ts'
 import type { Reported } from '../trouble.ts'
-import type { Routed } from './router.ts'
-import { isUsable } from './services.ts'
+import type { Offers } from './offers.ts'
+import type { OfflineServices } from './offline.ts'
+import type { RoutedNetwork } from './service-dialer.ts'
+import { type Instance, isUsable } from './services.ts'
+
+type Routed = Pick<RoutedNetwork, 'name' | 'instances' | 'ownName' | 'lapse'> & {
+  offers: Pick<Offers, 'list'>
+  offline: Pick<OfflineServices, 'list'>
+  online: (service: string) => Instance[]
+}
 
 export function serviceTroubles(routed: Routed, self: string): Reported[] {
   const { name: network, instances, offers } = routed

@@ -1,24 +1,24 @@
 /** Restarts an app as one piece of work, so that a client that goes away between the stop and the start does not leave it stopped. */
-import type { InstanceList, Ref } from './api.ts'
 import { idOf, type Placed } from './directory.ts'
 
 /** For one replica to stop, and to become healthy again. */
 const RESTART_MS_MAX = 15 * 60_000
 
-type Apps = {
+type Ref = { ref: string; network?: string | undefined }
+type Apps<View> = {
   onlySite(network: string | undefined): { network: { id: string } }
   reachable(ref: Ref): { instances: Placed[] }
-  change(op: 'start' | 'stop', ref: Ref, signal: AbortSignal): Promise<InstanceList>
+  change(op: 'start' | 'stop', ref: Ref, signal: AbortSignal): Promise<{ instances: View[] }>
 }
 
 /** One replica after the other, so that the others go on serving. Takes no signal: once begun, it runs to its end. */
-export async function restart(api: Apps, ref: Ref): Promise<InstanceList> {
+export async function restart<View>(api: Apps<View>, ref: Ref): Promise<{ instances: View[] }> {
   const network = api.onlySite(ref.network).network.id
-  const restarted: InstanceList = { instances: [] }
+  const instances: View[] = []
   for (const instance of api.reachable({ ...ref, network }).instances) {
     const [one, signal] = [{ ref: idOf(instance), network }, AbortSignal.timeout(RESTART_MS_MAX)]
     await api.change('stop', one, signal)
-    restarted.instances.push(...(await api.change('start', one, signal)).instances)
+    instances.push(...(await api.change('start', one, signal)).instances)
   }
-  return restarted
+  return { instances }
 }

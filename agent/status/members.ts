@@ -32,7 +32,16 @@ export function memberTroubles(network: Network, nowMs = Date.now()): Reported[]
   })
   if (!absences.isUnsure) return offline
   const message = `still looking for the other members of ${name}`
-  return [{ code: CHECKING, severity: 'notice', network: name, message, next: 'This takes a few seconds.' }, ...offline]
+  return [
+    {
+      code: CHECKING,
+      severity: 'notice',
+      network: name,
+      message,
+      next: 'This takes a few seconds, or a minute if one has just gone offline.',
+    },
+    ...offline,
+  ]
 }
 
 /** For a machine without peers, in these closed networks. Nothing, once it knows of another member. */

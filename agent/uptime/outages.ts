@@ -47,11 +47,11 @@ export class Outages {
     return rows.all().map(({ up, ...rest }) => ({ ...rest, isUp: up === 1 }) as Observed)
   }
 
-  /** Notes those that have changed. With `isComplete`, what is not among them no longer exists. */
-  observe(all: readonly Observed[], { isComplete }: { isComplete: boolean }): void {
+  /** Notes those that have changed. With `isComplete`, what is not among them no longer exists. Returns whether any has. */
+  observe(all: readonly Observed[], { isComplete }: { isComplete: boolean }): boolean {
     const changes = all.filter((one) => one.isUp === this.#down.has(idOf(one)))
     if (isComplete) this.#down = this.#down.intersection(new Set(all.map(idOf)))
-    if (changes.length === 0) return
+    if (changes.length === 0) return false
     for (const one of changes)
       if (one.isUp) this.#down.delete(idOf(one))
       else this.#down.add(idOf(one))
@@ -65,6 +65,7 @@ export class Outages {
     } catch (error) {
       this.#log.warn({ reason: reasonOf(error) }, 'uptime.save_failed')
     }
+    return true
   }
 
   forget(network: string): void {

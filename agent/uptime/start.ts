@@ -1,4 +1,4 @@
-/** Watches services and traffic for a day, and notes outages. The history is written once per slot and on stopping, to spare SD cards. */
+/** Watches services and traffic for a day, and notes outages. The history is written only once per slot, around outages and on stopping, to spare SD cards. */
 import type { Caller } from '../api/caller.ts'
 import type { Context } from '../context.ts'
 import { reasonOf } from '../error.ts'
@@ -32,10 +32,14 @@ export function startUptime({ db, log }: Context, { networks, router, storage }:
   const outages = new Outages(db, log)
   let settling: NodeJS.Timeout | undefined
   let isOpen = false
+  let isSaveDue = false
+  let savedMs = Number.NEGATIVE_INFINITY
   let written = JSON.stringify(history.saved)
   let slot = slotOf(Date.now())
 
   const save = () => {
+    isSaveDue = false
+    savedMs = performance.now()
     const text = JSON.stringify(history.saved)
     try {
       if (text !== written) db.prepare('INSERT OR REPLACE INTO uptime VALUES (1, ?)').run(text)
@@ -57,7 +61,7 @@ export function startUptime({ db, log }: Context, { networks, router, storage }:
       settled.length + checked.length === members.length + services.length &&
       !closed.some(({ absences }) => absences.isUnsure)
     const observed = checked.map((one): Observed => ({ ...one, kind: 'service', key: one.name, atMs: wallMs }))
-    outages.observe([...settled, ...observed], { isComplete })
+    isSaveDue = outages.observe([...settled, ...observed], { isComplete }) || isSaveDue
     if (!isComplete) sampleSoon()
     history.add({
       services,
@@ -66,7 +70,7 @@ export function startUptime({ db, log }: Context, { networks, router, storage }:
       wallMs,
       steadyMs: performance.now(),
     })
-    if (slot !== slotOf(wallMs)) save()
+    if (slot !== slotOf(wallMs) || (isSaveDue && performance.now() - savedMs >= SAMPLE_MS)) save()
     slot = slotOf(wallMs)
   }
   /** For timers: a database that has become corrupt must not end the agent. */

@@ -11,7 +11,7 @@ import type { PinList } from '../../agent/storage/api.ts'
 import type { TransferList } from '../../agent/transfers/api.ts'
 import { freePort, type RealAgent, until } from '../agents.ts'
 import { Dashboard, launchBrowser } from '../browser.ts'
-import { findsNamed, membersOf, refuses, says } from '../cluster/members.ts'
+import { findsNamed, membersOf, says } from '../cluster/members.ts'
 import { whenInstances } from '../cluster/run-lab.ts'
 import { needs } from '../needs.ts'
 import { pushBusybox } from '../podman.ts'
@@ -165,7 +165,7 @@ describe('health', needs('chromium', 'btrfs', 'rootless podman'), () => {
   it('reports an app that exited with an error once on each machine, until it is removed', async () => {
     await run('good', 'true', '--restart', 'no', '--detach')
     await run('job', 'exit 3', '--restart', 'no', '--detach')
-    await headline('Job on nas has exited with status 3')
+    await headline('job on nas has exited with status 3')
     await dashboard.shows('exited with status 3 on nas', dashboard.block('Apps'))
     for (const agent of [laptop, nas])
       expect(await messagesOf(agent)).toEqual([expect.stringMatching(/^job on nas has exited with status 3/)])
@@ -220,13 +220,13 @@ describe('health', needs('chromium', 'btrfs', 'rootless podman'), () => {
 
     expect((await messagesOf(laptop)).toSorted()).toEqual([expected[1], expected[2], expected[0]])
     expect((await messagesOf(nas)).toSorted()).toEqual([expected[1], expected[2], expected[0]])
-    expect(await says(laptop, 'status')).toMatch(/3 things to look at[^]*! web is down: pi is offline/)
+    expect(await says(laptop, 'status')).toMatch(/3 things to look at.*! web is down: pi is offline/s)
     expect(await says(laptop, 'top')).toMatch(/^● laptop: web is down: pi is offline \(and 2 more\)/)
     expect(await says(laptop, 'service', 'ls')).toContain('web.home.internal on pi: offline')
     const metrics = await (await fetch(`${(await laptop.status()).http}/metrics`)).text()
     expect(metrics).toContain('undernet_troubles{code="service.offline",severity="down",network="home"} 1')
     expect(metrics).toContain('undernet_warnings{code="volume.copies_missing"} 1')
-    await headline('Web is down: pi is offline')
+    await headline('web is down: pi is offline')
     await dashboard.shows('pi has been offline', dashboard.block('Services'))
     await dashboard.block('Shared').getByRole('alert').waitFor({ state: 'detached' })
     await dashboard.screenshot('health-outage')
@@ -244,7 +244,7 @@ describe('health', needs('chromium', 'btrfs', 'rootless podman'), () => {
     const forward = nas.client.events<ForwardEvent>('forward', { name: address, port: 0 }, stop.signal)
     const wall = `http://127.0.0.1:${((await forward.next()).value as { port: number }).port}`
     await using tablet = await Dashboard.open(browser, `${wall}/#view=${key}`)
-    await tablet.shows('Web is down: pi is offline', tablet.page.getByRole('banner'))
+    await tablet.shows('web is down: pi is offline', tablet.page.getByRole('banner'))
     const reply = await fetch(`${wall}/dashboard/v1/status`, { headers: { authorization: `Bearer ${key}` } })
     const { warnings, notices } = (await reply.json()) as ConfinedStatus
     expect(new Set([...warnings, ...notices].map(({ network }) => network))).toEqual(new Set(['home']))
@@ -292,7 +292,7 @@ describe('health', needs('chromium', 'btrfs', 'rootless podman'), () => {
     expect(await fresh.problems()).toEqual([])
     await fresh.press('Get started')
     await fresh.shows('no hyphen at the start or the end', fresh.dialog)
-    expect(await refuses(lone, 'network', 'create', 'home-')).toMatch(/start or the end/)
+    await expect(lone.client.post('networks', { name: 'home-' })).rejects.toThrow('no - at the start or the end')
     await fresh.press('Create')
     await fresh.shows('Add a second machine to home', fresh.page.getByRole('banner'))
   })

@@ -23,6 +23,8 @@ export function Machines({ status, network }: { status: ConfinedStatus; network:
   const members = useMembers(network) ?? []
   const transfers = useLive<TransferList>('transfers')?.transfers ?? []
   const peers = new Map(status.peers.map((one) => [one.peerId, one]))
+  const isOnline = ({ own, state, peerId }: MemberView) =>
+    own || peers.has(peerId) || (state === 'here' && absenceOf(status, peerId) !== 'not reached yet')
   const points = new Map(members.map(({ peerId }, nth) => [peerId, pointOf(nth, members.length)]))
   const fit = members.length <= MAP_MAX.narrow ? 'few' : members.length <= MAP_MAX.wide ? 'several' : 'many'
   const lines = members.flatMap(({ peerId }) => {
@@ -56,7 +58,7 @@ export function Machines({ status, network }: { status: ConfinedStatus; network:
                 class={`machine ${member.own ? 'own' : ''}`}
                 onClick={() => showDialog(member.name, <Machine network={network} member={member} />)}
               >
-                <span class={`dot ${member.state === 'here' || peers.has(member.peerId) ? 'good' : 'off'}`} />
+                <span class={`dot ${isOnline(member) ? 'good' : 'off'}`} />
                 <span class="name">{member.name}</span>
                 <span class="note">{wayTo(member, peers.get(member.peerId), status)}</span>
               </button>

@@ -319,6 +319,18 @@ it('lets all offers lengthen the lease of a node that offers what the policy for
   expect(instances.count()).toBe(2)
 })
 
+it('expects offers for a while after the agent was frozen', () => {
+  using node = makeNode()
+  using instances = node.instances
+  const expects = [instances.hasJustWoken]
+  node.clock.at += 60_000
+  expects.push(instances.hasJustWoken)
+  vi.advanceTimersByTime(SWEEP_MS)
+  expects.push(instances.hasJustWoken)
+  node.state.steadyMs += LEASE_MS
+  expect([...expects, instances.hasJustWoken]).toEqual([false, true, true, false])
+})
+
 it('tells nobody when an offer that the policy hides comes, changes or goes', async () => {
   using node = makeNode()
   using instances = node.instances

@@ -60,6 +60,18 @@ describe('a tunnel', () => {
     expect(apple.audit).toMatchObject([{ event: 'flow.used', name: 'pear', sentBytes: 5, receivedBytes: 11 }])
   })
 
+  it('says how many were being opened at once, if it does not open in time', async () => {
+    const mesh = new FakeMesh()
+    await mesh.member('pear', { web: { port: (await application()).port } })
+    const apple = await mesh.member('apple')
+    apple.instances.push(instanceOf({ peerId: 'pear' }))
+    const late = new AbortController()
+    const [first, ...rest] = Array.from({ length: 40 }, () => apple.dialer.open(WEB, late.signal).catch(String))
+    late.abort(new DOMException('too late', 'TimeoutError'))
+    await Promise.all(rest)
+    expect(await first).toMatch(/no tunnel to web\.home\.internal opened in time \(40 connections are being opened/)
+  })
+
   it('is reset and refused by its opener once the policy forbids it, even if the other member ignores that', async () => {
     const mesh = new FakeMesh()
     mesh.lawless.add('pear')
