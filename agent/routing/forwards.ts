@@ -17,6 +17,7 @@ import { hasIpv6Loopback, isOnIpv6Too, listenOnIpv6Too } from '../ipv6-loopback.
 import type { Log } from '../log.ts'
 import { pinnedHost } from '../loopback-names.ts'
 import { waitWhile } from '../networks/catching-up.ts'
+import { SHARED_SERVICE } from '../reserved-names.ts'
 import { sendTo } from '../udp.ts'
 import type { ForwardEvent } from './api.ts'
 import { readChecked } from './checked-reader.ts'
@@ -86,8 +87,6 @@ export class Forward implements AsyncDisposable {
   /** Whether names below `localhost` lead here. */
   #rival: string | undefined
   #hasOwnName = false
-  /** Whether the service spoke HTTP when it was last seen. */
-  #isWeb = false
   #server: Server | undefined
   #ipv6: Server | undefined
   #datagrams: DatagramSocket | undefined
@@ -101,9 +100,7 @@ export class Forward implements AsyncDisposable {
   /** @throws {AgentError} `taken`, `usage` or `not-allowed` if the port cannot be bound */
   static async start(options: ForwardOptions): Promise<Forward> {
     const forward = new Forward(options)
-    const offered = options.services.resolve(options.name)?.instances[0]?.proto
-    const proto = options.proto ?? offered ?? 'tcp'
-    forward.#isWeb = offered === 'http'
+    const proto = options.proto ?? options.services.resolve(options.name)?.instances[0]?.proto ?? 'tcp'
     try {
       await (proto === 'udp' ? forward.#listenDatagrams() : forward.#listen())
     } catch (error) {
@@ -237,7 +234,8 @@ export class Forward implements AsyncDisposable {
       await splice(socket, tunnel, readChecked(socket, site, forward.port))
     } catch (error) {
       if (!gone.signal.aborted) this.#refused(error)
-      if (this.#isWeb && error instanceof AgentError && error.code === 'not-found') answerMissing(socket)
+      const isDashboard = this.#options.name.split('.')[0] === SHARED_SERVICE
+      if (isDashboard && error instanceof AgentError && error.code === 'not-found') answerUnshared(socket)
       else reset(socket)
     }
   }
@@ -257,8 +255,7 @@ export class Forward implements AsyncDisposable {
         next: '`agent service ls` shows the available services.',
       })
     }
-    const { network, service, node, instances } = found
-    this.#isWeb = instances.every(({ proto }) => proto === 'http')
+    const { network, service, node } = found
     return { network, service, ...(node !== undefined && { node }), ...(isSticky && { sticky: self }) }
   }
 
@@ -293,9 +290,9 @@ export async function forwardUntil(
   if (!signal.aborted) await once(signal, 'abort')
 }
 
-/** A browser would show a reset as a fault of the connection. */
-function answerMissing(socket: Socket): void {
-  const text = 'Nobody offers this service now: it was removed or is no longer shared, or its machine is offline.'
+/** The tablet on the wall would show a reset as a fault of its connection. */
+function answerUnshared(socket: Socket): void {
+  const text = 'This dashboard is no longer shared, or its machine is offline.'
   const { status, phrase, headers, body } = answerOf(502, 'Bad Gateway', text)
   const head = Object.entries(headers).map(([name, value]) => `${name}: ${String(value)}\r\n`)
   const timer = setTimeout(() => socket.destroy(), ANSWER_MS_MAX).unref()

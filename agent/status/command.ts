@@ -37,7 +37,7 @@ export function statusScreen(
   terminal: Pick<Terminal, 'style' | 'columns'>,
   nowMs = Date.now(),
 ): string[] {
-  const { warnings = [], notices = [], listen, http, artifacts, content, networks } = status
+  const { warnings, notices, listen, http, artifacts, content, networks } = status
   const verdict = warnings.length > 0 ? `${count(warnings.length, 'thing')} to look at` : printable(`${status.health}`)
   const scope = listen === undefined ? terminal.style('dim', ', as far as it concerns your network') : ''
   const health = terminal.style(healthStyleOf(status), `● ${verdict}`) + scope

@@ -4,7 +4,9 @@ import type { Log } from '../log.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
 
 /** Per network. Beyond this, the oldest changes of whatever has changed most often go. */
-export const CHANGES_MAX = 200
+const CHANGES_MAX = 200
+/** What was down and no longer exists is remembered up to this number, since it may only be starting. */
+const GONE_MAX = 1_000
 
 const STEPS = [
   `CREATE TABLE uptime_changes (
@@ -47,10 +49,10 @@ export class Outages {
     return rows.all().map(({ up, ...rest }) => ({ ...rest, isUp: up === 1 }) as Observed)
   }
 
-  /** Notes those that have changed. With `isComplete`, what is not among them no longer exists. Returns whether any has. */
-  observe(all: readonly Observed[], { isComplete }: { isComplete: boolean }): boolean {
+  /** Notes those that have changed. Returns whether any has. */
+  observe(all: readonly Observed[]): boolean {
     const changes = all.filter((one) => one.isUp === this.#down.has(idOf(one)))
-    if (isComplete) this.#down = this.#down.intersection(new Set(all.map(idOf)))
+    if (this.#down.size > all.length + GONE_MAX) this.#down = this.#down.intersection(new Set(all.map(idOf)))
     if (changes.length === 0) return false
     for (const one of changes)
       if (one.isUp) this.#down.delete(idOf(one))

@@ -61,7 +61,7 @@ export function startUptime({ db, log }: Context, { networks, router, storage }:
       settled.length + checked.length === members.length + services.length &&
       !closed.some(({ absences }) => absences.isUnsure)
     const observed = checked.map((one): Observed => ({ ...one, kind: 'service', key: one.name, atMs: wallMs }))
-    isSaveDue = outages.observe([...settled, ...observed], { isComplete }) || isSaveDue
+    isSaveDue = outages.observe([...settled, ...observed]) || isSaveDue
     if (!isComplete) sampleSoon()
     history.add({
       services,

@@ -3,7 +3,7 @@ import { mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import type { Browser } from 'playwright-core'
 import { afterAll, afterEach, beforeAll, describe, expect, it } from 'vitest'
-import type { Share } from '../../agent/dashboard/api.ts'
+import type { Share, TaskList } from '../../agent/dashboard/api.ts'
 import type { InvitationList } from '../../agent/members/api.ts'
 import type { ForwardEvent } from '../../agent/routing/api.ts'
 import type { ConfinedStatus } from '../../agent/status/api.ts'
@@ -174,16 +174,17 @@ describe('health', needs('chromium', 'btrfs', 'rootless podman'), () => {
   })
 
   it('finishes a restart although the page is reloaded', async () => {
-    // It stops only once the gate answers, so that the reload comes between the two steps.
-    const script = 'trap "until [ -e /tmp/go ]; do sleep 0.1; done; rm /tmp/go; exit" TERM; echo up; sleep 9999 & wait'
+    // It is slow to stop, so that the reload comes between the two steps.
+    const script = 'trap "sleep 3; exit" TERM; sleep 9999 & wait'
     expect((await run('wiki', script, '--restart', 'always')).code).toBe(0)
     const [{ since } = { since: '' }] = await whenInstances(laptop, 'wiki', ([one]) => one?.state === 'running')
     await dashboard.press('Restart wiki')
     await dashboard.press('Restart')
-    await dashboard.shows('being restarted', dashboard.page.locator('.row'))
+    const tasks = async () => (await laptop.client.get<TaskList>('dashboard/tasks')).tasks
+    await expect.poll(tasks).toContainEqual(expect.objectContaining({ path: 'instances/:ref/restart' }))
     await dashboard.page.reload()
-    await nas.run('exec', 'wiki', '--', 'touch', '/tmp/go')
     await whenInstances(laptop, 'wiki', ([one]) => one?.state === 'running' && one.since > since)
+    expect(await says(laptop, 'restart', 'wiki')).toContain('wiki is running on nas')
   })
 
   it('says the same everywhere about a dead member, also after a restart', async () => {
@@ -254,7 +255,7 @@ describe('health', needs('chromium', 'btrfs', 'rootless podman'), () => {
     expect(await tablet.block('Machines').count()).toBe(0)
     await expect.poll(() => says(nas, 'service', 'ls')).not.toContain('undernet-dashboard')
     await tablet.page.reload()
-    await tablet.shows('Nobody offers this service now')
+    await tablet.shows('no longer shared, or its machine is offline')
     await says(laptop, 'service', 'rm', 'salaries', '--network', 'work')
   })
 

@@ -92,7 +92,7 @@ function linesOf({ columns, rows: all }: Section, share: number, width: number, 
 
 function headlineOf({ status, lost }: Overview): { text: string; style: Style; next?: string | undefined } {
   if (lost !== undefined) return { text: lost, style: 'red', next: 'This is the last known state. Trying again.' }
-  const { health, warnings = [], notices = [] } = status
+  const { health, warnings, notices } = status
   const [worst, ...others] = warnings
   const style = healthStyleOf(status)
   if (worst === undefined)
