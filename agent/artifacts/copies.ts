@@ -95,6 +95,8 @@ async function sampleOf(
     await obtain({ digest })
     const manifest = await readManifest(files, digest, signal)
     if ((manifest.type === 'closure') !== (type === 'nix')) return []
+    if (network !== OPEN_NETWORK_ID && content.blobs.index.notes.get(digest).what === undefined)
+      content.blobs.index.notes.name(digest, manifest.type === 'tree' ? name + FOLDER_MARK : name)
     const parts =
       manifest.type === 'tree'
         ? spreadOf(await readEntries(files, manifest, signal, (pages) => eachBySize(pages, obtainPage)))

@@ -23,6 +23,7 @@ import { copiesOf } from './copies.ts'
 import { networkToPublish, networkToWithdraw } from './destination.ts'
 import type { FetchByRefDeps, FetchedArtifact } from './fetch.ts'
 import { fetchByRef, isByStranger, resolveName } from './fetch.ts'
+import { matchingFilesRoute } from './matching-files.ts'
 import type { Publication } from './publications.ts'
 import { checkRoom, storeUpload } from './upload.ts'
 import { versionsOf } from './versions.ts'
@@ -117,7 +118,7 @@ export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
     },
     blob: (digest) => content.holdings.open(digest),
   })
-  return { routes, metrics: meter(METRICS, catalog) }
+  return { routes: [...routes, matchingFilesRoute(deps)], metrics: meter(METRICS, catalog) }
 }
 
 /** Call before anything is logged, since a URL may contain a secret. @throws {AgentError} `usage` */

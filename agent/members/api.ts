@@ -35,7 +35,9 @@ const network = networkRef
 /** A member's name or peer id. */
 export const member = z.string().min(1).max(REF_LENGTH_MAX)
 const peerId = z.string()
-const memberName = z.string().regex(NAME_PATTERN, 'must be a name: a-z, 0-9 and - (at most 63)')
+const memberName = z
+  .string()
+  .regex(NAME_PATTERN, 'must be a name: a-z, 0-9 and - (at most 63), with no - at the start or the end')
 export const namePattern = z.string().regex(NAME_GLOB_PATTERN, 'must be a name with at most one *')
 export const labelValue = z.string().regex(LABEL_VALUE_PATTERN, 'must be the value of a label')
 export const labelsOf = <T>(value: z.ZodType<T>) =>

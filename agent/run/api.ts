@@ -7,6 +7,7 @@ import { networkFor } from '../api/caller.ts'
 import { type Call, type Route, route } from '../api/route.ts'
 import { naming, publishResult } from '../artifacts/api.ts'
 import type { RunRequests } from './requests.ts'
+import { restart } from './restart.ts'
 
 /** Room for an app's files in base64. */
 const DEPLOY_BYTES_MAX = 2 * 1024 * 1024
@@ -186,7 +187,7 @@ export type ExecMessage = z.infer<typeof execMessage>
 export type ExecReply = z.infer<typeof execReply>
 
 export function runRoutes(api: RunRequests): Route[] {
-  const change = (op: 'start' | 'stop' | 'rollback', summary: string) =>
+  const change = (op: 'start' | 'stop' | 'restart' | 'rollback', summary: string) =>
     route({
       method: 'POST',
       path: `instances/:ref/${op}`,
@@ -195,7 +196,7 @@ export function runRoutes(api: RunRequests): Route[] {
       summary,
       input: ref,
       reply: instanceList,
-      handle: (call) => api.change(op, confined(call), call.signal),
+      handle: (call) => (op === 'restart' ? restart(api, confined(call)) : api.change(op, confined(call), call.signal)),
     })
   return [
     route({
@@ -240,6 +241,7 @@ export function runRoutes(api: RunRequests): Route[] {
     }),
     change('start', 'Start an app that was stopped'),
     change('stop', 'Stop an app'),
+    change('restart', 'Stop an app and start it again, also if the client disconnects'),
     change('rollback', 'Return an app to its previous version'),
     route({
       method: 'POST',

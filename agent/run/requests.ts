@@ -556,7 +556,7 @@ function online({ hosts }: Site, instances: readonly Placed[]): Placed[] {
 }
 
 /** Looks through the volumes and each app's instances only once, for any number of views: members decide how many there are of all three. */
-function viewer(site: RunSite): (placed: Placed) => InstanceView {
+export function viewer(site: RunSite): (placed: Placed) => InstanceView {
   const shared = new Set(site.volumes.names())
   const current = new Map<string, Map<number, Placed>>()
   return (placed) => {

@@ -42,6 +42,7 @@ import { NetworkContent, type NetworkContentDeps } from './network-content.ts'
 import { PublishedApps } from './published.ts'
 import { conflictWarnings, yieldWhenReplaced } from './replaced.ts'
 import { RunRequests, type RunSite } from './requests.ts'
+import { appTroubles } from './troubles.ts'
 import { volumeRoutes } from './volumes/api.ts'
 import { VolumeRequests } from './volumes/requests.ts'
 import { vpcRoutes } from './vpc/api.ts'
@@ -154,6 +155,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     metrics: meter(METRICS, sites),
     warnings: () => [
       ...[...leftBehind.values()].map(leftBehindWarning),
+      ...[...sites.values()].flatMap((site) => appTroubles(site, site.host)),
       ...[...sites.values()].flatMap((site) => {
         const { network, host, seats, vpcs } = site
         const all = [...host.warnings(), ...conflictWarnings(site, host), ...seats.warnings(), ...vpcs.warnings()]

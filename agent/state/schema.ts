@@ -6,6 +6,7 @@
  * of a part they know.
  */
 export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
+  absences: 1,
   'access-tokens': 1,
   'address-range': 1,
   anchors: 1,
@@ -32,6 +33,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   images: 7,
   invitations: 2,
   issuing: 4,
+  'known-services': 1,
   'name-addresses': 2,
   networks: 5,
   nix: 2,
@@ -58,6 +60,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'store-shares': 1,
   trust: 1,
   uptime: 1,
+  'uptime-events': 1,
   'used-publishers': 1,
   'volume-driver': 2,
   'volume-leases': 1,

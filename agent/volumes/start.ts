@@ -18,6 +18,7 @@ import { FileReader } from './open/file-reader.ts'
 import { FileServer } from './open/file-server.ts'
 import { VolumeServer } from './server.ts'
 import { imageIdOf, Stores } from './stores.ts'
+import { volumeTroubles } from './troubles.ts'
 import { Volumes } from './volumes.ts'
 
 type Deps = {
@@ -104,7 +105,7 @@ export function startVolumes(
       ...fileRoutes((network) => readers.get(siteOf(network)) as FileReader),
     ],
     metrics: meter(METRICS, attached),
-    warnings: () => sitesOf().flatMap((site) => site.warnings()),
+    warnings: () => sitesOf().flatMap(volumeTroubles),
     probes: () =>
       leftBehind(
         inventory.list().filter(({ network }) => !sites.has(network)),

@@ -12,7 +12,7 @@ import type { Peers } from './peers.ts'
 /** btrfs keeps about a tenth for itself. */
 const NEARLY_FULL = 0.8
 /** The items that a status reads in one network, in about half a second: as many as in 128 volumes, each with eight copies of 60 snapshots. */
-const STATUS_ITEMS_MAX = 100_000
+export const STATUS_ITEMS_MAX = 100_000
 /** What a record costs besides its lists. */
 const ITEMS_PER_ENTRY = 16
 
@@ -125,7 +125,7 @@ export function chosenForStatus(
   return { chosen, unread: wanted.length - chosen.length }
 }
 
-function itemsOf({ entries, doubted }: Volume): number {
+export function itemsOf({ entries, doubted }: Volume): number {
   return [...entries, ...doubted].reduce(
     (sum, { writers, holds, dropped }) => sum + ITEMS_PER_ENTRY + writers.length + holds.length + dropped.length,
     0,

@@ -224,7 +224,7 @@ async function expectUsable(victim: RealAgent, issuer: RealAgent, truth: Truth):
   await client.post('join', { token: await tokenOf(issuer) }, signal)
   const { networks } = await client.get<NetworkList>('networks')
   expect(networks.map(({ name }) => name)).toEqual([JOINED, 'last'])
-  expect((await client.get<{ warnings: object[] }>('status')).warnings).toEqual([])
+  expect((await victim.status()).warnings.filter(({ own }) => own)).toEqual([])
 }
 
 function pick<T>(list: readonly T[], random: () => number): T | undefined {

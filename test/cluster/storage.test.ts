@@ -236,7 +236,7 @@ describe('transfers', () => {
     const typed = `(until grep -qs quits "$SEEN"; do sleep 0.1; done; printf q) | script -qefc 'stty cols 80 rows 24; ${command}' "$SEEN"`
     const { code, stdout } = await run('sh', ['-c', typed], { ...lab.env, SEEN: lab.path('seen') })
     expect(code).toBe(0)
-    expect(stdout).toContain('laptop: web.home is down')
+    expect(stdout).toContain('laptop: web is down: pi is offline')
     expect(stdout.slice(stdout.indexOf('\x1b[?1049h'))).toMatch(/pi is offline.*\[\?25h.\[\?1049l$/s)
 
     laptop = await lab.restart(laptop)

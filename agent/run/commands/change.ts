@@ -1,4 +1,4 @@
-/** `agent stop`, `resume`, `rollback` and `rm`: change an app on whichever members run it. */
+/** `agent stop`, `resume`, `restart`, `rollback` and `rm`: change an app on whichever members run it. */
 
 import { agreed } from '../../cli/agreement.ts'
 import { type CommandLine, type CommandSpec, IN_NETWORK } from '../../cli/command-line.ts'
@@ -28,6 +28,15 @@ export function addResume(line: CommandLine): void {
     summary: 'start an app that was stopped',
     details: `\`agent start NAME\` does the same. A job runs again. ${REPLICA}`,
     examples: [['resume web', 'start it where it was, and wait until it is healthy']],
+  })
+}
+
+export function addRestart(line: CommandLine): void {
+  addChange(line, 'restart', {
+    usage: 'restart <name...>',
+    summary: 'stop an app and start it again',
+    details: `It goes on if you press Ctrl-C. ${REPLICA} To restart the agent, run \`sudo systemctl restart undernet\`.`,
+    examples: [['restart web', 'one replica after the other']],
   })
 }
 

@@ -6,6 +6,7 @@ import { type Column, table } from '../../cli/table.ts'
 import type { Style, Terminal } from '../../cli/terminal.ts'
 import { printable } from '../../printable.ts'
 import type { InstanceList, InstanceView, StatsList } from '../api.ts'
+import { isAiling } from '../ending.ts'
 
 const STYLES: Partial<Record<InstanceView['state'], Style>> = {
   healthy: 'green',
@@ -153,5 +154,6 @@ export function stateOf({ state, online, replaced, since, exitCode, restarts }: 
 }
 
 export function styleOf(instance: InstanceView | undefined): Style {
+  if (instance?.state === 'exited' && isAiling(instance)) return 'red'
   return (instance?.online && !instance.replaced && STYLES[instance.state]) || 'dim'
 }

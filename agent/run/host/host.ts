@@ -179,15 +179,7 @@ export class Host implements AsyncDisposable {
 
   warnings(): Warning[] {
     const { name: network } = this.#deps.network
-    const ailing = this.list()
-      .map(({ body }) => body)
-      .filter(({ state }) => ['failed', 'unhealthy', 'restarting', 'waiting'].includes(state))
-      .map(({ name, state, why }) => ({
-        code: `instance.${state}`,
-        message: `${name} in ${network} ${state === 'failed' ? 'has' : 'is'} ${state}${why ? `: ${why}` : ''}`,
-        next: `\`agent logs ${name}\` shows its output.`,
-      }))
-    ailing.push(...this.list().flatMap((one) => this.#lapseWarning(one) ?? []))
+    const ailing: Warning[] = this.list().flatMap((one) => this.#lapseWarning(one) ?? [])
     for (const one of this.list().filter((one) => this.#locked.has(one)))
       ailing.push(lockedWarning(this.#deps.podman, `${one.assignment.name} in ${network}`, this.#idOf(one)))
     for (const [one, since] of this.#coming) {
