@@ -17,6 +17,7 @@ import { hasIpv6Loopback, isOnIpv6Too, listenOnIpv6Too } from '../ipv6-loopback.
 import type { Log } from '../log.ts'
 import { pinnedHost } from '../loopback-names.ts'
 import { waitWhile } from '../networks/catching-up.ts'
+import { SHARED_SERVICE } from '../reserved-names.ts'
 import { sendTo } from '../udp.ts'
 import type { ForwardEvent } from './api.ts'
 import { readChecked } from './checked-reader.ts'
@@ -26,6 +27,7 @@ import type { ForwardedPorts } from './forwarded-ports.ts'
 import { type Place, reaches } from './own-ports.ts'
 import type { Proto, ServiceNames } from './services.ts'
 import { reset, splice } from './splice.ts'
+import { answerOf } from './web-pages.ts'
 
 /** Deadline for opening a tunnel. Clients typically time out after about a minute. */
 const OPEN_MS_MAX = 30_000
@@ -33,6 +35,9 @@ const OPEN_MS_MAX = 30_000
 const CONNECTIONS_MAX = 4_096
 /** Reports of a forward's refused connections are throttled to a readable rate. */
 const REPORT_MS_MIN = 1_000
+
+/** A browser has sent its request, and read the answer, by then. */
+const ANSWER_MS_MAX = 2_000
 
 /** Loopback outside 127.0.0.0/16, where other services have their addresses. */
 const OTHERS_LOOPBACK = /^(::ffff:)?127\.(?!0\.)/
@@ -229,7 +234,9 @@ export class Forward implements AsyncDisposable {
       await splice(socket, tunnel, readChecked(socket, site, forward.port))
     } catch (error) {
       if (!gone.signal.aborted) this.#refused(error)
-      reset(socket)
+      const isDashboard = this.#options.name.split('.')[0] === SHARED_SERVICE
+      if (isDashboard && error instanceof AgentError && error.code === 'not-found') answerUnshared(socket)
+      else reset(socket)
     }
   }
 
@@ -281,6 +288,16 @@ export async function forwardUntil(
   emit({ type: 'listening', name, ...address })
   if (rival !== undefined) onRefused(new Error(`localhost:${address.port} leads to ${rival}: use 127.0.0.1 instead`))
   if (!signal.aborted) await once(signal, 'abort')
+}
+
+/** The tablet on the wall would show a reset as a fault of its connection. */
+function answerUnshared(socket: Socket): void {
+  const text = 'This dashboard is no longer shared, or its machine is offline.'
+  const { status, phrase, headers, body } = answerOf(502, 'Bad Gateway', text)
+  const head = Object.entries(headers).map(([name, value]) => `${name}: ${String(value)}\r\n`)
+  const timer = setTimeout(() => socket.destroy(), ANSWER_MS_MAX).unref()
+  socket.once('close', () => clearTimeout(timer))
+  socket.resume().end(`HTTP/1.1 ${status} ${phrase}\r\n${head.join('')}\r\n${body}`)
 }
 
 function listenError(error: unknown, protocol: Protocol, { host, port }: ForwardOptions): unknown {

@@ -48,6 +48,7 @@ import { NetworkContent, type NetworkContentDeps } from './network-content.ts'
 import { PublishedApps } from './published.ts'
 import { conflictWarnings, yieldWhenReplaced } from './replaced.ts'
 import { RunRequests, type RunSite } from './requests.ts'
+import { appTroubles } from './troubles.ts'
 import { volumeRoutes } from './volumes/api.ts'
 import { VolumeRequests } from './volumes/requests.ts'
 import { vpcRoutes } from './vpc/api.ts'
@@ -177,6 +178,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     warnings: () => [
       ...[...leftBehind.values()].map(leftBehindWarning),
       ...(sites.values().some(({ seats }) => seats.isDrained) ? [DRAINED] : []),
+      ...[...sites.values()].flatMap((site) => appTroubles(site, site.host)),
       ...[...sites.values()].flatMap((site) => {
         const { network, host, seats, vpcs } = site
         const all = [...host.warnings(), ...conflictWarnings(site, host), ...seats.warnings(), ...vpcs.warnings()]

@@ -21,6 +21,7 @@ import { FileReader } from './open/file-reader.ts'
 import { FileServer } from './open/file-server.ts'
 import { VolumeServer } from './server.ts'
 import { imageIdOf, Stores } from './stores.ts'
+import { volumeTroubles } from './troubles.ts'
 import { Volumes } from './volumes.ts'
 
 /** For the last changes to reach the copies when the agent stops. A restart waits for this, and the whole stop has 4.5 s. */
@@ -112,7 +113,7 @@ export function startVolumes(
       ...fileRoutes((network) => readers.get(siteOf(network)) as FileReader),
     ],
     metrics: meter(METRICS, attached),
-    warnings: () => sitesOf().flatMap((site) => site.warnings()),
+    warnings: () => sitesOf().flatMap(volumeTroubles),
     probes: () =>
       leftBehind(
         inventory.list().filter(({ network }) => !sites.has(network)),

@@ -4,8 +4,8 @@ import { showMs } from '../../cli/measures.ts'
 import { command, Field, Form, NAME_FIELD, showDialog } from '../../page/actions.tsx'
 import { call, isReadOnly } from '../../page/api.tsx'
 import { useLive } from '../../page/live.tsx'
-import { useMembers } from '../../page/network.tsx'
-import { Button, Card, dotted, Empty, nameOf } from '../../page/parts.tsx'
+import { absenceOf, useMembers } from '../../page/network.tsx'
+import { Button, Card, dotted, Empty, Loading, nameOf } from '../../page/parts.tsx'
 import type { PeerView } from '../../peers/api.ts'
 import type { ConfinedStatus } from '../../status/api.ts'
 import type { TransferList } from '../../transfers/api.ts'
@@ -23,6 +23,8 @@ export function Machines({ status, network }: { status: ConfinedStatus; network:
   const members = useMembers(network) ?? []
   const transfers = useLive<TransferList>('transfers')?.transfers ?? []
   const peers = new Map(status.peers.map((one) => [one.peerId, one]))
+  const isOnline = ({ own, state, peerId }: MemberView) =>
+    own || peers.has(peerId) || (state === 'here' && absenceOf(status, peerId) !== 'not reached yet')
   const points = new Map(members.map(({ peerId }, nth) => [peerId, pointOf(nth, members.length)]))
   const fit = members.length <= MAP_MAX.narrow ? 'few' : members.length <= MAP_MAX.wide ? 'several' : 'many'
   const lines = members.flatMap(({ peerId }) => {
@@ -42,6 +44,7 @@ export function Machines({ status, network }: { status: ConfinedStatus; network:
   )
   return (
     <Card title="Machines" tools={!isReadOnly && add}>
+      {members.length === 0 && <Loading />}
       <div class={`map ${fit}`}>
         <svg aria-hidden="true">{lines}</svg>
         <ul>
@@ -55,9 +58,9 @@ export function Machines({ status, network }: { status: ConfinedStatus; network:
                 class={`machine ${member.own ? 'own' : ''}`}
                 onClick={() => showDialog(member.name, <Machine network={network} member={member} />)}
               >
-                <span class={`dot ${member.state === 'here' || peers.has(member.peerId) ? 'good' : 'off'}`} />
+                <span class={`dot ${isOnline(member) ? 'good' : 'off'}`} />
                 <span class="name">{member.name}</span>
-                <span class="note">{wayTo(member, peers.get(member.peerId))}</span>
+                <span class="note">{wayTo(member, peers.get(member.peerId), status)}</span>
               </button>
             </li>
           ))}
@@ -67,9 +70,13 @@ export function Machines({ status, network }: { status: ConfinedStatus; network:
   )
 }
 
+export function showNewNetwork(): void {
+  showDialog('Create a network', <NewNetwork />)
+}
+
 export function FirstNetwork() {
   const create = (
-    <Button kind="main" onClick={() => showDialog('Create a network', <NewNetwork />)}>
+    <Button kind="main" onClick={showNewNetwork}>
       Create a network
     </Button>
   )
@@ -96,9 +103,9 @@ function NewNetwork() {
   )
 }
 
-function wayTo({ own, state }: MemberView, peer: PeerView | undefined): string {
+function wayTo({ own, state, peerId }: MemberView, peer: PeerView | undefined, status: ConfinedStatus): string {
   if (own) return 'this machine'
-  if (peer === undefined) return state === 'here' ? 'not connected' : 'offline'
+  if (peer === undefined) return state === 'here' ? 'not connected' : absenceOf(status, peerId)
   return dotted(peer.rttMs !== null && showMs(peer.rttMs), peer.relay ? `via ${nameOf(peer.relay)}` : peer.path)
 }
 
