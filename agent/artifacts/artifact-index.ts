@@ -131,6 +131,13 @@ export class ArtifactIndex {
     return this.#statement(sql).all() as Key[]
   }
 
+  /** The names of a publisher's records that have no row, as after a repair of the database. */
+  missing(publisher: Uint8Array): string[] {
+    const sql = `SELECT name FROM main.records r WHERE publisher = ? AND kind = 'artifact' AND NOT deleted
+      AND NOT EXISTS (SELECT 1 FROM artifacts a WHERE a.publisher = r.publisher AND a.name = r.name)`
+    return Array.from(this.#statement(sql).iterate(publisher), ({ name }) => name as string)
+  }
+
   /** Inserts or replaces a publisher's artifact. */
   set(
     { publisher, name, issued, expires }: ArtifactRow,

@@ -26,8 +26,9 @@ import { type BackupManifest, CONFIG_FILE, KEY_DIRECTORY, MANIFEST } from './for
 
 /** In the state directory. */
 const WORK = 'backup.new'
-/** Not copied as plain files: the lock, sockets, databases and their logs, pre-upgrade copies and temporary files. */
-const LEFT_OUT = /^(lock|lock-.*|holder\.json|.*\.sock|.*-wal|.*-shm|.*\.db|.*\.before-upgrade|.*\.new)$/
+/** Not copied as plain files: the lock, sockets, databases with their logs, spares, damaged files, pre-upgrade copies and temporary files. */
+const LEFT_OUT =
+  /^(lock|lock-.*|holder\.json|.*\.sock|.*-wal|.*-shm|.*\.db|.*\.spare|.*\.db\.damaged-.*|.*\.before-upgrade|.*\.new)$/
 /** A page count that covers any SQLite database. */
 const PAGES_ALL = 2 ** 31 - 1
 /** Keys and notes take a few KB. Larger files are skipped. */

@@ -7,13 +7,10 @@
  */
 import {
   chmodSync,
-  closeSync,
   createWriteStream,
   existsSync,
-  fsyncSync,
   lstatSync,
   mkdirSync,
-  openSync,
   readdirSync,
   readFileSync,
   renameSync,
@@ -29,8 +26,10 @@ import { SERVICE_STATE } from '../config/paths.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { loadNodeKey } from '../identity/node-key.ts'
 import { databaseFiles, LOCK_FILES, RESTORED_SUFFIX, RESTORING, StateDirectory } from '../state/directory.ts'
+import { syncPathNow } from '../state/disk.ts'
 import { entriesOf, inside, type Path, remove } from '../state/entries.ts'
 import { SCHEMA_VERSIONS } from '../state/schema.ts'
+import { sparePathOf } from '../state/spare.ts'
 import { COPY_SUFFIX } from '../state/upgrade.ts'
 import { type BackupManifest, CONFIG_FILE, KEY_DIRECTORY } from './format.ts'
 import { clearInherited } from './inherited.ts'
@@ -44,8 +43,8 @@ const ARRIVING = 'restore.new'
 const RESTORED_CONFIG = 'agent.toml.restored'
 /** The restore has made or checked these itself by the time of the swap. */
 const OWN = [...LOCK_FILES, RESTORING, ARRIVING]
-/** A backup's databases are whole without these. SQLite would act on a forged one, and some versions delete any file that it names. */
-const JOURNAL = /-(journal|wal|shm)$/i
+/** A backup's databases are whole without these. SQLite would act on a forged one, and some versions delete any file that it names. A spare could bring tokens back. */
+const COMPANION = /(-journal|-wal|-shm|\.spare)$/i
 
 export type RestoreOptions = {
   /** The backup file and the target state directory. */
@@ -106,7 +105,7 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
   try {
     const keep = (name: string, bytes: AsyncIterable<Uint8Array>) => writeFile(join(arriving, name), bytes)
     const manifest = await readBackup(file, passphrase, keep, refuseNewer, opened)
-    for (const { name } of manifest.files) if (JOURNAL.test(name)) remove(join(arriving, name))
+    for (const { name } of manifest.files) if (COMPANION.test(name)) remove(join(arriving, name))
     checkFiles(arriving, manifest)
     const ended = endTokens(join(arriving, 'state.db'))
     markRestored(arriving)
@@ -123,18 +122,18 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
       // The marker of an earlier attempt must outlast a failure of this one.
       if (isUnfinished) mkdirSync(restoring, { mode: 0o700 })
       else moves.makeDirectory(restoring)
-      sync(directory)
+      syncPathNow(directory)
       const laterContent = putLaterAside(later, join(directory, BLOBS), now(), moves)
       const aside = putAside(directory, now(), moves)
       for (const name of readdirSync(arriving))
         if (name !== dirname(CONFIG_FILE)) moves.rename(join(arriving, name), state.file(name))
       return { replaced: aside, laterContent, config: putConfig(join(arriving, CONFIG_FILE), configFile, directory) }
     })
-    sync(directory)
+    syncPathNow(directory)
     removeStrays(strays, directory)
     found.unreturned += putBack(returning, join(directory, BLOBS))
     rmdirSync(restoring)
-    sync(directory)
+    syncPathNow(directory)
     return { manifest, replaced, config, laterContent, ended, ...found }
   } finally {
     remove(arriving)
@@ -163,15 +162,15 @@ export function undoUpgrade(
     moves.makeDirectory(state.file(replaced))
     moves.makeDirectory(state.file(join(replaced, KEY_DIRECTORY)))
     for (const database of databases) {
-      for (const suffix of ['', '-journal', '-wal', '-shm']) {
-        const path = state.file(`${database}${suffix}`)
-        if (existsSync(path)) moves.rename(path, state.file(join(replaced, `${database}${suffix}`)))
-      }
+      // The spare would undo the rollback.
+      for (const file of [sparePathOf(database), database])
+        for (const name of ['', '-journal', '-wal', '-shm'].map((suffix) => file + suffix))
+          if (existsSync(state.file(name))) moves.rename(state.file(name), state.file(join(replaced, name)))
       moves.rename(state.file(`${database}${COPY_SUFFIX}`), state.file(database))
     }
     if (ended) markRestored(directory)
   })
-  sync(directory)
+  syncPathNow(directory)
   return { databases, replaced: state.file(replaced), ...(ended && { ended }) }
 }
 
@@ -264,7 +263,7 @@ function putLaterAside(later: Survey['later'], blobs: string, time: Date, moves:
   const directory = join(blobs, asideName(blobs, time))
   moves.makeDirectory(directory)
   for (const { path, name } of later) moves.rename(path, join(directory, name))
-  for (const prefix of new Set(later.map(({ name }) => name.slice(0, 2)))) sync(join(blobs, prefix))
+  for (const prefix of new Set(later.map(({ name }) => name.slice(0, 2)))) syncPathNow(join(blobs, prefix))
   return { directory, items: later.length, sizeBytes: later.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0) }
 }
 
@@ -280,7 +279,7 @@ function putBack(returning: Survey['returning'], blobs: string): number {
         // The node is in place by now, and works without this blob.
         stuck++
       }
-    for (const path of [prefix, blobs]) if (existsSync(path)) sync(path)
+    for (const path of [prefix, blobs]) if (existsSync(path)) syncPathNow(path)
   }
   return stuck
 }
@@ -290,7 +289,7 @@ function removeStrays(strays: Buffer[], directory: string): void {
   try {
     for (const path of strays) remove(path)
     for (const parent of new Set(strays.map((path) => dirname(path.toString('latin1')))))
-      sync(Buffer.from(parent, 'latin1'))
+      syncPathNow(Buffer.from(parent, 'latin1'))
   } catch (cause) {
     throw new AgentError('failed', `restoring a backup into ${directory} did not finish: ${reasonOf(cause)}`, {
       cause,
@@ -322,7 +321,7 @@ function allOrNothing<Result>(directory: string, work: (moves: Moves) => Result)
     })
   } catch (cause) {
     for (const step of undo.toReversed()) step()
-    sync(directory)
+    syncPathNow(directory)
     throw unchangedError(directory, cause)
   }
 }
@@ -366,10 +365,4 @@ function asideName(directory: string, time: Date): string {
     const tried = count === 1 ? name : `${name}-${count}`
     if (lstatSync(join(directory, tried), { throwIfNoEntry: false }) === undefined) return tried
   }
-}
-
-function sync(path: Path): void {
-  const fd = openSync(path, 'r')
-  fsyncSync(fd)
-  closeSync(fd)
 }

@@ -7,6 +7,7 @@
  */
 import { hash } from 'node:crypto'
 import { type Database, durably, migrate } from '../state/database.ts'
+import { emptiedMsOf } from '../state/repair.ts'
 
 const SCHEMA = [
   `CREATE TABLE networks (
@@ -86,6 +87,12 @@ export class NetworkRows {
 
   has(id: string): boolean {
     return this.#db.prepare('SELECT 1 FROM networks WHERE id = ?').get(id) !== undefined
+  }
+
+  /** Whether this node may have been in the network when its database was lost. */
+  mayBeLost(id: string): boolean {
+    const left = this.#db.prepare('SELECT 1 FROM left_secrets WHERE id_hash = ?')
+    return emptiedMsOf(this.#db) !== undefined && left.get(hash('sha256', id)) === undefined
   }
 
   /** Whether a different network has the name. */

@@ -3,19 +3,21 @@
  *
  * A network consists of a database row and a key file, and a crash can happen between the two writes. The file is therefore written with an
  * `.unsettled` suffix, then the row is added, then the file is renamed; leaving reverses these steps. At startup, `recover` keeps an
- * unsettled file if its row exists and deletes it otherwise. A settled key without a row means that the database was lost, so it is kept
- * and reported.
+ * unsettled file if its row exists and deletes it otherwise. A settled key without a row means that the database was lost, so it is kept.
+ * `<network id>.way-back` has what the key's holder then needs to enter the network again.
  */
 import { generateKeyPairSync, type KeyObject } from 'node:crypto'
-import { existsSync, mkdirSync, readdirSync, renameSync, unlinkSync } from 'node:fs'
+import { existsSync, mkdirSync, readdirSync, readFileSync, renameSync, unlinkSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { hexOf } from '../../protocols/hex.ts'
+import { fromHex, hexOf } from '../../protocols/hex.ts'
+import { decodeChain } from '../../protocols/membership/certificate.ts'
 import { networkOf } from '../../protocols/membership/network.ts'
 import type { StatementSigner } from '../../protocols/membership/statement.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import { entryIn } from '../state/entries.ts'
 import { readKeyFile, signerOf, syncDirectory, writeKeyFile } from './key-file.ts'
+import type { NetworkRow } from './network-rows.ts'
 
 const IF_LOST = 'Restore it from a backup, or import the root key again from its export.'
 const FILE = /^([0-9a-f]{64})\.root(\.unsettled)?$/
@@ -23,6 +25,8 @@ const FILE = /^([0-9a-f]{64})\.root(\.unsettled)?$/
 const PARTIAL = /^[0-9a-f]{64}\.root(\.unsettled)?\.\d+\.new$/
 
 type RootKey = { readonly signer: StatementSigner; readonly secret: KeyObject }
+
+type WayBack = Pick<NetworkRow, 'name' | 'secret' | 'chain'>
 
 export class RootKeys {
   readonly #directory: string
@@ -43,15 +47,38 @@ export class RootKeys {
       const [, id, unsettled] = FILE.exec(name) ?? []
       if (id === undefined) continue
       if (unsettled === undefined) {
-        if (isNetwork(id)) this.#load(id)
-        else orphans.push(id)
+        this.#load(id)
+        if (!isNetwork(id)) orphans.push(id)
       } else if (isNetwork(id)) {
         this.settle(id)
         this.#load(id)
-      } else unlinkSync(this.#path(id, true))
+      } else this.remove(id)
     }
     for (const id of orphans) this.#log.warn({ network: id, file: this.#path(id) }, 'root_key.orphaned')
     return orphans
+  }
+
+  /** Does nothing unless the network's key is here. Never throws: the next start tries again. */
+  saveWayBack(id: string, { name, secret, chain }: WayBack): void {
+    if (!this.#kept.has(id)) return
+    const path = this.#wayBackPath(id)
+    const text = JSON.stringify({ name, secret: hexOf(secret), chain: hexOf(chain) })
+    try {
+      if (existsSync(path) && readFileSync(path, 'utf8') === text) return
+      writeFileSync(`${path}.new`, text, { mode: 0o600, flush: true })
+      renameSync(`${path}.new`, path)
+    } catch (error) {
+      this.#log.warn({ network: id, file: path, reason: reasonOf(error) }, 'root_key.save_failed')
+    }
+  }
+
+  /** What was saved, with the key and this node's name and labels. @throws if there is none, or it is damaged */
+  wayBack(id: string) {
+    const saved = JSON.parse(readFileSync(this.#wayBackPath(id), 'utf8')) as Record<keyof WayBack, string>
+    const signer = this.signer(id)
+    if (signer === undefined) throw new AgentError('corrupt', 'the root key cannot be read')
+    const { name: memberName, labels } = decodeChain(fromHex(saved.chain)).statement
+    return { name: saved.name, secret: fromHex(saved.secret), signer, own: { memberName, labels } }
   }
 
   /** Generates an unsettled key and derives its network id. */
@@ -105,7 +132,9 @@ export class RootKeys {
   }
 
   remove(id: string): void {
-    for (const path of [this.#path(id), this.#path(id, true)]) if (existsSync(path)) unlinkSync(path)
+    const wayBack = this.#wayBackPath(id)
+    for (const path of [wayBack, `${wayBack}.new`, this.#path(id), this.#path(id, true)])
+      if (existsSync(path)) unlinkSync(path)
     syncDirectory(this.#directory)
     this.#kept.delete(id)
   }
@@ -123,6 +152,10 @@ export class RootKeys {
     } catch (error) {
       this.#log.error({ network: id, file: path, reason: reasonOf(error) }, 'root_key.load_failed')
     }
+  }
+
+  #wayBackPath(id: string): string {
+    return entryIn(this.#directory, `${id}.way-back`)
   }
 
   #path(id: string, unsettled = false): string {

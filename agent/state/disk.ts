@@ -1,5 +1,5 @@
 /** The disk under the state directory: free space, and translation of file system and SQLite errors into actionable AgentErrors. */
-import { existsSync, statfsSync } from 'node:fs'
+import { closeSync, existsSync, fsyncSync, openSync, statfsSync } from 'node:fs'
 import { open } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { AgentError, reasonOf } from '../error.ts'
@@ -8,23 +8,34 @@ import { AgentError, reasonOf } from '../error.ts'
 const SQLITE_CORRUPT = 11
 const SQLITE_FULL = 13
 const SQLITE_NOTADB = 26
+/** IOERR_READ, IOERR_DATA and IOERR_CORRUPTFS: the disk cannot give the file's bytes back. */
+const UNREADABLE = [266, 8_202, 8_458]
+/** ERROR, TOOBIG, CONSTRAINT and MISMATCH. In statements that are known to be right, these come from a garbled schema or row. */
+const GARBLED = [1, 18, 19, 20]
 
 /** Translates a disk error that occurred in `directory`; returns other errors unchanged. */
 export function diskError(cause: unknown, directory: string): unknown {
-  const sqlite = sqliteCodeOf(cause)
   if (isDiskFull(cause)) {
     return new AgentError('limit', `the disk of ${directory} is full: ${freeText(directory)} free`, {
       cause,
       next: 'Free some space there, or lower `quota` in the configuration so that the agent keeps less.',
     })
   }
-  if (sqlite === SQLITE_CORRUPT || sqlite === SQLITE_NOTADB) {
+  if (isDamage(cause)) {
     return new AgentError('corrupt', `the state database in ${directory} is corrupt: ${reasonOf(cause)}`, {
       cause,
-      next: 'Restart the agent to see what can be recovered. Check the disk, too.',
+      next: 'The agent restarts to repair it: try again in a moment. Check the disk, too.',
     })
   }
   return cause
+}
+
+/** Whether an error of SQLite means that the file is damaged. */
+export function isDamage(cause: unknown, { isOpening = false } = {}): boolean {
+  const code = sqliteCodeOf(cause)
+  if (code === undefined) return false
+  if (code === SQLITE_CORRUPT || code === SQLITE_NOTADB || (isOpening && GARBLED.includes(code))) return true
+  return UNREADABLE.includes((cause as { errcode: number }).errcode)
 }
 
 export function isDiskFull(cause: unknown): boolean {
@@ -48,6 +59,13 @@ export function writeFault(cause: unknown, path: string): AgentError {
 export async function syncPath(path: string): Promise<void> {
   await using file = await open(path, 'r')
   await file.sync()
+}
+
+/** The same, blocking. */
+export function syncPathNow(path: string | Buffer): void {
+  const fd = openSync(path, 'r')
+  fsyncSync(fd)
+  closeSync(fd)
 }
 
 /** Undefined if the file system does not report it. */

@@ -67,6 +67,6 @@ function corrupt(path: string, reason: string): StateFinding {
     id: 'database.corrupt',
     state: 'failed',
     message: `${path} is damaged: ${reason}`,
-    next: 'Restore a backup with `agent restore FILE --replace`; or move the file away: the key is kept, and peers send their records again. Check the disk, too.',
+    next: 'Start the agent: it sets a damaged database aside, and rebuilds it from its spare. Check the disk, too.',
   }
 }

@@ -5,10 +5,11 @@
  * The copy is made atomically, once per upgrade: an interrupted upgrade resumes at the next start and keeps it. Because
  * it contains secrets, it is removed after COPY_MS_MAX or when a network is left.
  */
-import { chmodSync, closeSync, fsyncSync, openSync, renameSync, rmSync, statSync } from 'node:fs'
+import { chmodSync, renameSync, rmSync, statSync } from 'node:fs'
 import { dirname } from 'node:path'
 import type { DatabaseSync } from 'node:sqlite'
 import { AgentError } from '../error.ts'
+import { syncPathNow } from './disk.ts'
 import { SCHEMA_VERSIONS } from './schema.ts'
 
 export const COPY_SUFFIX = '.before-upgrade'
@@ -40,9 +41,9 @@ export function keepCopy(db: DatabaseSync, path: string): void {
   rmSync(partial, { force: true })
   db.prepare('VACUUM INTO ?').run(partial)
   chmodSync(partial, 0o600)
-  sync(partial)
+  syncPathNow(partial)
   renameSync(partial, copy)
-  sync(dirname(path))
+  syncPathNow(dirname(path))
   db.exec('CREATE TABLE IF NOT EXISTS schema_upgrade (target TEXT NOT NULL) STRICT')
   db.exec('DELETE FROM schema_upgrade')
   db.prepare('INSERT INTO schema_upgrade VALUES (?)').run(target)
@@ -80,10 +81,4 @@ function newerError(newer: readonly Version[], path: string): AgentError {
     `the state in ${path} was written by a newer agent (${parts.join('; ')}); this version would lose data`,
     { next: `Install the newer agent again.${back}` },
   )
-}
-
-function sync(path: string): void {
-  const fd = openSync(path, 'r')
-  fsyncSync(fd)
-  closeSync(fd)
 }

@@ -1,23 +1,9 @@
 /**
- * What can go wrong on the machine of an agent: a corrupt database, an unreadable key, a full disk, a mistyped configuration. It stays up
+ * What can go wrong on the machine of an agent: an unreadable key, a full disk, a mistyped configuration. It stays up
  * where it can, says what it lost where it cannot, and no stack trace ever reaches its user.
  */
 import { execFileSync } from 'node:child_process'
-import {
-  chmodSync,
-  chownSync,
-  existsSync,
-  mkdirSync,
-  mkdtempSync,
-  openSync,
-  readFileSync,
-  renameSync,
-  rmSync,
-  statSync,
-  truncateSync,
-  writeFileSync,
-  writeSync,
-} from 'node:fs'
+import { chmodSync, chownSync, mkdirSync, mkdtempSync, readFileSync, rmSync, statSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
@@ -67,76 +53,6 @@ async function usedState(): Promise<{ state: string; peerId: string }> {
   await agent.end()
   return { state, peerId }
 }
-
-/** Where it said at its start that it can be dialled: its status cannot be asked any more. */
-async function addressIn(agent: RealAgent): Promise<string> {
-  const { addresses } = await until(() => agent.logged('host.started')[0], { what: 'it has said where it listens' })
-  return (addresses as string[])[0] ?? ''
-}
-
-function overwrite(path: string, offset: number, length: number): void {
-  const fd = openSync(path, 'r+')
-  writeSync(fd, Buffer.alloc(length, 0xa5), 0, length, offset)
-}
-
-describe('a corrupt database', () => {
-  it.each([
-    ['overwritten at its beginning', (path: string) => overwrite(path, 0, 4_096)],
-    ['overwritten in the middle', (path: string) => overwrite(path, 8_192, statSync(path).size - 12_288)],
-    ['cut short', (path: string) => truncateSync(path, 5_000)],
-    ['something else', (path: string) => writeFileSync(path, 'PNG\r\n')],
-  ])('that is %s is named and left as it is; the advice helps, and the identity stays', async (_how, spoil) => {
-    const { state, peerId } = await usedState()
-    const database = join(state, 'state.db')
-    spoil(database)
-    const spoiled = readFileSync(database)
-    const { code, said } = await refused({ name: 'used', state })
-    expect(code).toBe(1)
-    expect(said).toContain(database)
-    expect(said).toMatch(
-      /move it away and start again: the node key is kept, records and the list of shared files are lost/,
-    )
-    expect(readFileSync(database).equals(spoiled)).toBe(true)
-    for (const name of ['state.db', 'state.db-wal', 'state.db-shm'])
-      if (existsSync(join(state, name))) renameSync(join(state, name), join(state, `${name}.bad`))
-    await using again = await start({ name: 'used', state })
-    const status = await again.status()
-    expect(status).toMatchObject({ peerId, artifacts: { own: 0 }, content: { blobs: 0 } })
-  })
-
-  it('that becomes so while the agent runs is told of, and ends nothing', async () => {
-    const state = temporary()
-    await using agent = await start({ name: 'unlucky', state })
-    const file = join(temporary(), 'file')
-    writeFileSync(file, 'content')
-    await agent.json('publish', file)
-    for (const name of ['state.db', 'state.db-wal', 'state.db-shm']) {
-      const path = join(state, name)
-      overwrite(path, 0, statSync(path).size)
-    }
-    // Peers come, and say things that cannot be kept.
-    await using other = await start({ name: 'other', bootstrap: [await addressIn(agent)] })
-    await until(async () => (await other.status()).peers.length === 1, { what: 'the other is connected' })
-    await other.json('publish', file)
-    for (const args of [
-      ['publish', '--network', 'open', file, '--name', 'again'],
-      ['search'],
-      ['status'],
-      ['unpublish', 'file'],
-      ['get', 'file'],
-    ]) {
-      const { stderr, code } = await agent.run(...args)
-      expect(code).toBe(1)
-      expect(stderr).toContain(`the state database in ${state} is corrupt`)
-      expect(stderr).toContain('Restart the agent')
-      expect(stderr).not.toMatch(STACK)
-    }
-    expect((await agent.run('peers')).stdout).toContain((await other.status()).peerId.slice(-8))
-    // In order, though not all could be put away: it says what could not.
-    expect(await agent.end()).not.toBeNull()
-    expect((await refused({ name: 'unlucky', state })).said).toContain('move it away and start again')
-  })
-})
 
 describe('a key that cannot be used', () => {
   it('is named, and never replaced', async () => {

@@ -3,7 +3,7 @@
  * rows without a file, and blobs that may not have been synced.
  */
 
-import { mkdirSync, readdirSync, rmSync } from 'node:fs'
+import { lstatSync, mkdirSync, readdirSync, rmSync } from 'node:fs'
 import { join } from 'node:path'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import type { Log } from '../../log.ts'
@@ -43,11 +43,17 @@ function partialName({ digest, network }: Fetching): string {
   return network === OPEN_NETWORK_ID ? digest : `${digest}.${network}`
 }
 
+/** Returns whether any was missing. */
+export function makeDirectories(directory: string): boolean {
+  const make = (name: string) => mkdirSync(join(directory, name), { recursive: true, mode: 0o700 })
+  return [PARTIAL, INCOMING].map(make).some((made) => made !== undefined)
+}
+
 type Init = { directory: string; index: BlobIndex; log: Log; now: () => number }
 
 /** Creates or recovers the directory; call before any other access. @returns the blobs that still need syncing. */
 export function recoverBlobs({ directory, index, log, now }: Init): Digest[] {
-  for (const name of ['.', PARTIAL, INCOMING]) mkdirSync(join(directory, name), { recursive: true, mode: 0o700 })
+  makeDirectories(directory)
   index.unpinTemporary()
   const rubbish = readdirSync(join(directory, INCOMING)).map((name) => join(INCOMING, name))
   const unsynced = index.unsynced()
@@ -61,6 +67,8 @@ export function recoverBlobs({ directory, index, log, now }: Init): Digest[] {
   }
   const rows = index.digests()
   const missing = new Set(rows)
+  const atRisk = new Set(unsynced.map(({ digest }) => digest))
+  const { isJustRepaired } = index
   for (const prefix of readdirSync(directory)) {
     if (!/^[0-9a-f]{2}$/.test(prefix)) continue
     for (const name of readdirSync(join(directory, prefix))) {
@@ -69,7 +77,9 @@ export function recoverBlobs({ directory, index, log, now }: Init): Digest[] {
       // Only complete, verified files are moved here. A fetched one just needs its row; a written one was never
       // acknowledged. After a power cut the partial's row may be older than the file and name the wrong network, so the
       // blob is served in none.
-      const sizeBytes = index.partial(name)?.sizeBytes
+      // A repaired database may lack the row of any blob.
+      const found = isJustRepaired && !atRisk.has(name) ? lstatSync(join(directory, prefix, name)) : undefined
+      const sizeBytes = found?.isFile() ? found.size : index.partial(name)?.sizeBytes
       if (sizeBytes !== undefined) index.put({ digest: name, sizeBytes, usedMs: now() })
       else rubbish.push(join(prefix, name))
     }

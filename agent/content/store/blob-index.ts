@@ -1,6 +1,6 @@
 /**
  * The database rows for blobs: which are stored, pinned or partial, and where they may be served. `Blobs` manages the files. A
- * row is written after its file and deleted before it, so files without a row are garbage. A blob with a row is durable unless
+ * row is written after its file and deleted before it, so files without a row are garbage, except after a repair of the database. A blob with a row is durable unless
  * marked as unsynced.
  *
  * A blob may be served in the networks where this node published it (according to its pins) and in those it was fetched from.
@@ -8,6 +8,7 @@
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { eachInSlices } from '../../slices.ts'
 import { type Database, migrate, transaction } from '../../state/database.ts'
+import { isJustRepaired } from '../../state/repair.ts'
 import { WriteBudget } from '../../state/write-budget.ts'
 import { TEMPORARY_PIN } from '../content.ts'
 import { networkOfPin, OPEN_NETWORK_ID } from '../publication-key.ts'
@@ -152,6 +153,10 @@ export class BlobIndex {
       dropPartial: db.prepare('DELETE FROM content_partials WHERE digest = ?'),
       allPartials: db.prepare('SELECT digest, size_bytes AS sizeBytes, network FROM content_partials'),
     }
+  }
+
+  get isJustRepaired(): boolean {
+    return isJustRepaired(this.#db)
   }
 
   get(digest: Digest): BlobRow | undefined {

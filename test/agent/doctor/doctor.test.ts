@@ -356,7 +356,7 @@ describe('without an agent', () => {
       /restore --before-upgrade/,
     )
     writeFileSync(path, 'not a database, not at all')
-    expectFinding(await checkState(directory), 'database.corrupt', 'failed', /damaged/, /agent restore FILE --replace/)
+    expectFinding(await checkState(directory), 'database.corrupt', 'failed', /damaged/, /rebuilds it from its spare/)
     mkdirSync(join(directory, 'restoring'))
     expectFinding(await checkState(directory), 'restore.unfinished', 'failed', /did not finish/, /agent restore/)
   })

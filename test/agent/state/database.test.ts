@@ -1,5 +1,5 @@
-/** The state database: migrations, refusal of newer and of corrupt files, and what survives. */
-import { mkdtempSync, readFileSync, writeFileSync } from 'node:fs'
+/** The state database: migrations, refusal of newer files, and what survives. */
+import { mkdtempSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { describe, expect, it } from 'vitest'
@@ -33,14 +33,6 @@ describe('state database', () => {
     expect(() => migrate(db, 'part', [steps[0] ?? '', 'NOT SQL'])).toThrow(/syntax/)
     migrate(db, 'part', steps)
     expect(db.prepare('SELECT version FROM schema_versions').get()).toEqual({ version: 2 })
-  })
-
-  it('refuses a corrupt file and leaves its bytes as they are', () => {
-    const path = scratch()
-    const rubbish = Buffer.alloc(8192, 'not a database ')
-    writeFileSync(path, rubbish)
-    expect(() => openDatabase(path)).toThrow(/cannot be used: file is not a database/)
-    expect(readFileSync(path)).toEqual(rubbish)
   })
 
   it('undoes a transaction that throws', () => {
