@@ -46,7 +46,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { eachInSlices, TimeSlice } from '../slices.ts'
 import type { Artifact } from './artifacts.ts'
-import { askPublisher } from './ask-publisher.ts'
+import { askMembers, askPublisher } from './ask-publisher.ts'
 import { networkForCid } from './by-cid.ts'
 import type { Catalog } from './catalog.ts'
 import { parseCid } from './cid-text.ts'
@@ -251,8 +251,16 @@ export async function resolveName(
   signal: AbortSignal,
 ): Promise<Artifact> {
   await askPublisher({ ref, network }, { catalogs, networks }, signal)
+  const resolve = () => resolveVersion(ref, (named, by) => catalogs.resolve(named, network, by))
   try {
-    return resolveVersion(ref, (named, by) => catalogs.resolve(named, network, by))
+    return resolve()
+  } catch (error) {
+    if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
+  }
+  // It may have been published a moment ago.
+  await askMembers(networks.get(network ?? networks.byDefault()?.id ?? OPEN_NETWORK_ID), signal)
+  try {
+    return resolve()
   } catch (error) {
     if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
     throw offeringPin(error, content.pins.find(ref, network, catalogs).at(-1), networks)
@@ -377,12 +385,13 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
   ) => {
     const progress = new Progress(parts, onProgress ?? (() => undefined))
     const purpose = onProgress && { ...download, totalBytes: totalBytesOf(parts) }
-    return eachBySize(parts, async (part) => {
+    const fetchPart = async (part: Listed) => {
       const { digest, sizeBytes } = part
       note(digest, part.path ?? what)
       await fetch({ digest, sizeBytes, purpose }, (doneBytes) => progress.update(part, doneBytes)).catch(failOn(part))
       progress.update(part, sizeBytes)
-    })
+    }
+    return eachBySize(parts, fetchPart, (error) => failed.abort(error))
   }
   try {
     if (!isManifest || deps.type === 'app') {
@@ -557,30 +566,50 @@ async function sizeHere(holder: Pick<BlobHolder, 'open'>, digest: Digest): Promi
   return source?.sizeBytes
 }
 
+/** As `eachAtOnce`. `onFailure` may cut the running work short. */
 export async function eachBySize<Part extends Listed>(
   parts: readonly Part[],
   work: (part: Part) => Promise<void>,
+  onFailure?: (error: unknown) => void,
 ): Promise<void> {
   const small: Part[] = []
   const large: Part[] = []
   await eachInSlices(parts, (part) => (part.sizeBytes < PIECE_BYTES ? small : large).push(part))
-  await Promise.all([eachAtOnce(small, SMALL_AT_ONCE, work), eachAtOnce(large, LARGE_AT_ONCE, work)])
+  await workOff([...workersFor(small, SMALL_AT_ONCE), ...workersFor(large, LARGE_AT_ONCE)], work, onFailure)
 }
 
-/** Runs `work` on every item, at most `atOnce` at a time, in order. */
-export async function eachAtOnce<T>(
-  items: readonly T[],
-  atOnce: number,
+/**
+ * Runs `work` on every item, at most `atOnce` at a time, in order. After a failure it begins no more, and rejects once the running work has
+ * ended, because the caller then disposes of what that uses.
+ */
+export function eachAtOnce<T>(items: readonly T[], atOnce: number, work: (item: T) => Promise<void>): Promise<void> {
+  return workOff(workersFor(items, atOnce), work)
+}
+
+/** One queue, once for each worker that shares it. */
+function workersFor<T>(items: readonly T[], count: number): Iterable<T>[] {
+  return Array<Iterable<T>>(count).fill(items.values())
+}
+
+async function workOff<T>(
+  queues: readonly Iterable<T>[],
   work: (item: T) => Promise<void>,
+  onFailure?: (error: unknown) => void,
 ): Promise<void> {
-  const queue = items.values()
+  const failures: unknown[] = []
   // Work that finds everything here never waits by itself.
   const slice = new TimeSlice()
-  const worker = async () => {
-    for (const item of queue) {
-      await slice.turn()
-      await work(item)
+  const worker = async (queue: Iterable<T>) => {
+    try {
+      for (const item of queue) {
+        await slice.turn()
+        if (failures.length > 0) return
+        await work(item)
+      }
+    } catch (error) {
+      if (failures.push(error) === 1) onFailure?.(error)
     }
   }
-  await Promise.all(Array.from({ length: atOnce }, worker))
+  await Promise.all(queues.map(worker))
+  if (failures.length > 0) throw failures[0]
 }

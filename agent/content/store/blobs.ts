@@ -16,7 +16,7 @@
  * network; a request for a blob that happens to be here never does.
  */
 
-import { mkdirSync, rmSync, statSync } from 'node:fs'
+import { existsSync, mkdirSync, rmSync, statSync } from 'node:fs'
 import { type FileHandle, open, rename, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
@@ -29,9 +29,9 @@ import { STAT_BLOCK_BYTES } from '../../state/entries.ts'
 import type { BlobSource, BlobStore, WriteOptions } from '../content.ts'
 import { cancelled } from '../fetch/outcomes.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
-import { blobPath, type Fetching, INCOMING, partialPath, recoverBlobs } from './blob-directory.ts'
-import { BlobFile } from './blob-file.ts'
-import type { BlobIndex, BlobRow, Evictable } from './blob-index.ts'
+import { BlobChecks } from './blob-checks.ts'
+import { blobPath, type Fetching, INCOMING, makeDirectories, partialPath, recoverBlobs } from './blob-directory.ts'
+import type { BlobIndex, Evictable } from './blob-index.ts'
 import { FreshPieces } from './fresh-pieces.ts'
 import { type FdOf, Holds, type Room } from './holds.ts'
 import { BOOT, LateSync } from './late-sync.ts'
@@ -92,6 +92,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
     { sizeBytes: number; writtenBytes: number; callers: number; hasRights: boolean }
   >()
   readonly #late: LateSync
+  readonly #checks: BlobChecks
   #quotaBytes: number
   #blobs: number
   #bytes: number
@@ -113,7 +114,9 @@ export class Blobs implements BlobStore, AsyncDisposable {
     this.#log = log
     this.#now = now
     this.#freeBytes = freeBytes ?? (() => freeBytesOf(directory))
-    this.#late = new LateSync({ index, pathOf: (digest) => this.pathOf(digest), log })
+    const pathOf = (digest: Digest) => this.pathOf(digest)
+    this.#late = new LateSync({ index, pathOf, log })
+    this.#checks = new BlobChecks({ pathOf, now, onLost: (digest, reason) => this.#lose(digest, reason) })
     for (const digest of recoverBlobs({ directory, index, log, now })) this.#late.add(digest)
     const { blobs, bytes } = index.totals()
     this.#blobs = blobs
@@ -124,6 +127,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
   /** Resolves when recent blobs are synced. */
   async [Symbol.asyncDispose](): Promise<void> {
     clearImmediate(this.#evicting)
+    this.#checks[Symbol.dispose]()
     await this.#late[Symbol.asyncDispose]()
   }
 
@@ -148,17 +152,21 @@ export class Blobs implements BlobStore, AsyncDisposable {
     return this.index.networksOf(digest)
   }
 
-  async open(digest: Digest, reader?: AbortSignal): Promise<BlobSource | undefined> {
-    const row = this.index.get(digest)
-    if (!row) return undefined
+  async open(digest: Digest, reader?: AbortSignal, network?: string): Promise<BlobSource | undefined> {
+    if (!this.has(digest)) return undefined
     const opening = this.hold(digest, reader)
     let release: (() => void) | undefined
     try {
-      const file = await this.#openFile(row, () => release?.())
+      if (network === undefined) await this.#checks.check(digest, reader)
+      const row = this.index.get(digest)
+      if (!row) return undefined
+      const file = await this.#checks.open(digest, row.sizeBytes, () => release?.())
       if (file === undefined) return undefined
       release = this.hold(digest, reader, () => file.fd)
       this.#touch(row)
       return file
+    } catch (cause) {
+      throw diskError(cause, this.#directory)
     } finally {
       opening()
     }
@@ -299,6 +307,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
     if (!isLate) await syncPath(isSpare ? place : path)
     mkdirSync(dirname(place), { recursive: true, mode: 0o700 })
     await (isSpare ? rm(path) : rename(path, place))
+    if (!isSpare) this.#checks.trust(digest)
     this.#holds.noteDeleted(digest)
     // Sync the directory entries of the file and of its parent, which may be new.
     if (!isLate) for (const directory of [dirname(place), this.#directory]) await syncPath(directory)
@@ -323,6 +332,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
 
   /** A fetch works on the partial file: it is not evictable until `endPartial`, unless only users without rights want it. */
   beginPartial(digest: Digest, stop?: () => void): void {
+    this.#mendDirectory()
     this.#fetching.set(digest, stop)
   }
 
@@ -534,6 +544,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
   }
 
   #incoming(): string {
+    this.#mendDirectory()
     return join(this.#directory, INCOMING, `${process.pid}-${this.#nextIncoming++}`)
   }
 
@@ -646,20 +657,12 @@ export class Blobs implements BlobStore, AsyncDisposable {
     }
   }
 
-  async #openFile({ digest, sizeBytes }: BlobRow, onClose: () => void): Promise<BlobFile | undefined> {
-    const onCorrupt = () => this.#lose(digest, 'its content does not match its digest')
-    let file: BlobFile
-    try {
-      file = await BlobFile.open(this.pathOf(digest), { onClose, onCorrupt })
-    } catch (cause) {
-      if ((cause as NodeJS.ErrnoException).code !== 'ENOENT') throw diskError(cause, this.#directory)
-      this.#lose(digest, 'its file is gone')
-      return undefined
-    }
-    if (file.sizeBytes === sizeBytes) return file
-    await file.close()
-    this.#lose(digest, `its file has ${file.sizeBytes} bytes instead of ${sizeBytes}`)
-    return undefined
+  /** Someone may delete the directory to make room. Its blobs must then count as absent, or nobody would store them again. */
+  #mendDirectory(): void {
+    if (!makeDirectories(this.#directory)) return
+    for (const digest of this.index.digests())
+      if (!existsSync(this.pathOf(digest))) this.#lose(digest, 'its file is gone')
+    for (const one of this.index.partials()) if (!existsSync(this.partialPathOf(one))) this.#removePartial(one)
   }
 
   /** Drops a missing or corrupt blob. Peers may still have it. */

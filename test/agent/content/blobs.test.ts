@@ -222,7 +222,7 @@ describe('a blob that the disk lost', () => {
     bytes[MIB] = (bytes[MIB] ?? 0) ^ 1
     writeFileSync(store.blobs.pathOf(digest), bytes)
     store.db.exec('DELETE FROM piece_lists')
-    const source = await store.blobs.open(digest)
+    const source = await store.blobs.open(digest, undefined, OPEN_NETWORK_ID)
     if (!source) throw new Error('not there')
     await expect(store.lists.of(digest, source, never)).rejects.toMatchObject({ code: 'corrupt' })
     await source.close?.()
