@@ -41,10 +41,15 @@ const uploadRequest = z.strictObject({
   type: z.enum(['file', 'folder']),
   ...naming,
   sizeBytes: z.coerce.number().int().min(0).exactOptional(),
+  /** For a file. */
+  executable: z.stringbool().exactOptional(),
 })
 export type UploadRequest = z.infer<typeof uploadRequest>
 
 const refRequest = z.strictObject({ ref, network })
+/** `ref` may end in `@version`. With `earlier`, all versions but the current one are withdrawn. */
+const unpublishRequest = z.strictObject({ ref, network, earlier: z.boolean().exactOptional() })
+type UnpublishRequest = z.infer<typeof unpublishRequest>
 /** With `lazy`, only the manifest of a tree is fetched: `folders/blobs` fetches the rest on demand. */
 const fetchRequest = z.strictObject({ ref, network, lazy: z.boolean().default(false) })
 const searchRequest = z.strictObject({
@@ -67,12 +72,17 @@ const artifactFields = {
   expires: time,
   /** Counts from 1. Missing if the name has only ever had this content. */
   version: count.exactOptional(),
+  executable: z.boolean().exactOptional(),
   /** For a Nix artifact: its store path, and the number of paths in its closure. */
   root: z.string().exactOptional(),
   pathCount: count.exactOptional(),
 }
 const artifact = z.object(artifactFields)
 export type ArtifactView = z.infer<typeof artifact>
+
+/** `withdrawn` lists the versions that went, if the name stays. */
+const unpublished = artifact.extend({ withdrawn: z.array(count).exactOptional() })
+export type Unpublished = z.infer<typeof unpublished>
 
 /** Newest first. */
 const history = z.object({ versions: z.array(artifact) })
@@ -154,7 +164,7 @@ export type ArtifactApi = {
   publishStorePath(request: PublishRequest, signal: AbortSignal): Promise<PublishResult>
   /** A folder arrives as a NAR. Reading `bytes` throws if the client disconnects. */
   publishUpload(request: UploadRequest, bytes: AsyncIterable<Uint8Array>, signal: AbortSignal): Promise<PublishResult>
-  unpublish(ref: string, network?: string): Awaitable<ArtifactView>
+  unpublish(ref: string, network: string | undefined, how: Pick<UnpublishRequest, 'earlier'>): Awaitable<Unpublished>
   search(words: string, limit: number, network: string | undefined, signal: AbortSignal): Awaitable<SearchResult>
   artifact(ref: string, network: string | undefined, signal: AbortSignal): Awaitable<ArtifactDetail>
   history(ref: string, network?: string): History
@@ -193,10 +203,10 @@ export function artifactRoutes(api: ArtifactApi): Route[] {
       method: 'POST',
       path: 'unpublish',
       remote: 'admin',
-      summary: 'Withdraw an artifact that this node published',
-      input: refRequest,
-      reply: artifact,
-      handle: ({ input }) => api.unpublish(input.ref, input.network),
+      summary: 'Withdraw an artifact that this node published, or earlier versions of it',
+      input: unpublishRequest,
+      reply: unpublished,
+      handle: ({ input }) => api.unpublish(input.ref, input.network, input),
     }),
     route({
       method: 'GET',

@@ -146,6 +146,7 @@ export class Artifacts implements Disposable {
     )
     this.#index.addMissingPaths((key) => this.#entry(key)[0]?.body)
     this.#renaming = new Chore(records.isClosed)
+    this.#indexOwn()
     records.addIndex((change) => this.#apply(change))
     records.dropLost(this.#index.lost())
     this.#stop = nodes.onRename((publisher) => {
@@ -459,6 +460,16 @@ export class Artifacts implements Disposable {
     }
   }
 
+  #indexOwn(): void {
+    const { publisher } = this.#records
+    transaction(this.#db, () => {
+      for (const name of this.#index.missing(publisher)) {
+        const record = this.#records.ownAt(ARTIFACT_KIND, name)
+        if (record) this.#apply({ publisher, kind: ARTIFACT_KIND, name, record, cause: 'put' })
+      }
+    })
+  }
+
   /** Runs inside the record's transaction. */
   #apply({ publisher, kind, name, record }: Change): void {
     if (kind !== ARTIFACT_KIND) return
@@ -579,7 +590,7 @@ function summaryOf({ type, root, signer, cid, signatures }: NixArtifactBody): Ni
   return { type, root, signer, cid: copy(cid), signatures: copy(signatures) }
 }
 
-function bodyOf(record: SignedRecord): ArtifactBody | undefined {
+export function bodyOf(record: SignedRecord): ArtifactBody | undefined {
   if (record.deleted || !NAME_PATTERN.test(record.name)) return undefined
   const body = safeParseAs(artifactBody, record.body).data
   return body && !isMisnamed(record.name, body) ? body : undefined

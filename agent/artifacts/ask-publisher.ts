@@ -1,12 +1,18 @@
-/** A full open network refuses most newcomers' records, so a publisher that the user names by its peer id is asked itself. */
+/** Asks peers for records that the user is waiting for. Gossip may be slow, and a full open network refuses most newcomers' records. */
 import { untilAborted, withTimeout } from '../abort.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { publisherOf } from '../identity/peer-id.ts'
+import type { Network } from '../networks/network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
+import type { Artifact } from './artifacts.ts'
 import type { Catalogs } from './catalogs.ts'
 
 /** For finding and dialling it. Its own records come first in the sync, which continues afterwards. */
 const WAIT_MS_MAX = 10_000
+/** Members that are asked for a name that is unknown here. In a larger network, one of them will have heard of it. */
+const ASKED_MAX = 4
+/** A member that was switched off still counts as connected for a while. */
+const MEMBERS_MS_MAX = 3_000
 
 /** Does nothing unless `ref` is `PEER-ID/NAME` in the open network, and unknown here. `network` is an id. */
 export async function askPublisher(
@@ -20,4 +26,25 @@ export async function askPublisher(
   if (open === undefined || publisherOf(peerId) === undefined || peerId === open.self) return
   if (catalogs.has(`${peerId}/${name}`, open.id)) return
   await untilAborted(open.syncNow(peerId), withTimeout(WAIT_MS_MAX, signal)).catch(() => signal.throwIfAborted())
+}
+
+/** Fetches the latest records of a member that is connected. */
+export async function catchUpWith(
+  { peerId, network }: Artifact,
+  networks: Pick<RunningNetworks, 'get'>,
+  signal: AbortSignal,
+): Promise<void> {
+  await askMembers(networks.get(network), signal, (one) => one === peerId)
+}
+
+/** Syncs with some connected members. Does nothing in the open network. */
+export async function askMembers(
+  network: Network | undefined,
+  signal: AbortSignal,
+  isMeant: (peerId: string) => boolean = () => true,
+): Promise<void> {
+  if (network === undefined || network.id === OPEN_NETWORK_ID) return
+  const asked = network.connected().filter(isMeant).slice(0, ASKED_MAX)
+  const syncs = Promise.all(asked.map((peerId) => network.syncNow(peerId)))
+  await untilAborted(syncs, withTimeout(MEMBERS_MS_MAX, signal)).catch(() => signal.throwIfAborted())
 }

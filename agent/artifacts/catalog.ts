@@ -10,6 +10,7 @@ import { findMember } from '../networks/member-named.ts'
 import { PerNetwork, WITHDRAWN_MAX } from '../networks/network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
+import { emptiedMsOf } from '../state/repair.ts'
 import { ARTIFACT_KIND, ARTIFACT_LEASE_MS, Artifacts, type ArtifactsOptions } from './artifacts.ts'
 import { Catalogs } from './catalogs.ts'
 import type { PublicationsDeps } from './publications.ts'
@@ -41,6 +42,7 @@ export function startCatalog(context: Context, { networks, content, paths }: Cat
         pins: content.blobs,
         paths,
         earlier,
+        mayLackRecords: emptiedMsOf(db) !== undefined,
         ...(providers && { providers }),
       }
       publications.set(network, new Publications(deps))
@@ -80,7 +82,7 @@ export function startCatalog(context: Context, { networks, content, paths }: Cat
     crowded.lists.set(`${id} ${cid}`, best)
     return best
   }
-  return { catalogs, artifacts, publications, sources, part }
+  return { catalogs, artifacts, publications, earlier, sources, part }
 }
 
 function membersOf(network: ClosedNetwork): ArtifactsOptions['members'] {

@@ -8,7 +8,7 @@ import type { ArtifactBody, ClosureManifest, Digest } from '../../protocols/arti
 import { PUBLICATION_PIN, publicationKey, publicationOf } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
 import type { Artifact, Artifacts } from './artifacts.ts'
-import { type EarlierBlobs, versionOf, withHistory } from './versions.ts'
+import { type EarlierBlobs, versionOf, withHistory, withWithdrawn } from './versions.ts'
 
 type SharedClosure = Pick<ClosureManifest, 'root' | 'paths'>
 
@@ -27,6 +27,8 @@ export type PublicationsDeps = {
   paths: { publish(key: string, manifest: SharedClosure): void; withdraw(key: string): void }
   /** Without it, replaced content is deleted at once. */
   earlier?: Pick<EarlierBlobs, 'prepare'>
+  /** Whether records may have been lost. Content without one is then no leftover. */
+  mayLackRecords?: boolean
   /** The DHT, for public content only. Closed networks announce content solely through their records. */
   providers?: { provide(cid: string): void; withdraw(cid: string): void }
 }
@@ -51,7 +53,7 @@ export class Publications {
     const names = new Set(deps.artifacts.ownNames())
     for (const reason of deps.pins.pinReasons(PUBLICATION_PIN)) {
       const { network, name } = publicationOf(reason.slice(PUBLICATION_PIN.length))
-      if (network === deps.network && !names.has(name)) this.#release(name)
+      if (network === deps.network && !names.has(name) && !deps.mayLackRecords) this.#release(name)
     }
     if (deps.providers) for (const { body } of deps.artifacts.own()) deps.providers.provide(body.cid.toString())
   }
@@ -88,6 +90,18 @@ export class Publications {
       this.#unprovide(body)
     }
     return withdrawn
+  }
+
+  /** Withdraws one earlier version, or all, and returns them. withdrawals.ts deletes their content. @throws {AgentError} `not-found`, `usage` */
+  withdrawEarlier(name: string, version: number | undefined): Artifact[] {
+    const current = this.#deps.artifacts.latestNamed(name)
+    if (current === undefined)
+      throw new AgentError('not-found', `this node shares nothing called ${name}`, {
+        next: 'Run the command on the machine that published it, with the name that `agent publish` printed.',
+      })
+    const { body, gone } = withWithdrawn(current, version)
+    this.#deps.artifacts.announce(name, body)
+    return gone
   }
 
   /** Whether this node shares something under this name, or of this CID. */

@@ -11,21 +11,25 @@ import type { Context } from '../context.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { MetricTable } from '../metric.ts'
 import { gauge, meter } from '../metric.ts'
+import { PerNetwork } from '../networks/network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Images } from '../oci/images.ts'
 import type { Part } from '../part.ts'
+import { emptiedMsOf } from '../state/repair.ts'
 import type { ArtifactDetail, ArtifactView, FetchResult, PublishRequest, PublishResult } from './api.ts'
 import { artifactRoutes } from './api.ts'
 import type { Artifact } from './artifacts.ts'
-import { askPublisher } from './ask-publisher.ts'
+import { askPublisher, catchUpWith } from './ask-publisher.ts'
 import type { Catalog } from './catalog.ts'
 import { copiesOf } from './copies.ts'
 import { networkToPublish, networkToWithdraw } from './destination.ts'
 import type { FetchByRefDeps, FetchedArtifact } from './fetch.ts'
 import { fetchByRef, isByStranger, resolveName } from './fetch.ts'
 import type { Publication } from './publications.ts'
+import { reclaim } from './reclaim.ts'
 import { checkRoom, storeUpload } from './upload.ts'
-import { versionsOf } from './versions.ts'
+import { splitVersion, versionOf, versionsOf } from './versions.ts'
+import { Withdrawals } from './withdrawals.ts'
 
 const NO_ROOM =
   'Raise `quota` in the configuration, or publish a folder that contains the file with --follow, which needs no copy.'
@@ -54,22 +58,29 @@ export const METRICS: MetricTable<Catalog> = {
   }),
 }
 
-export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
+export function startArtifacts({ db, log }: Context, deps: ArtifactsDeps): Part {
   const { networks, content, catalog, nix, images } = deps
   const { catalogs, publications } = catalog
+  const withdrawals = new PerNetwork<Withdrawals>()
   const routes = artifactRoutes({
     publishStorePath: (request, signal) => publish(request.network, deps, (pin) => nix.pack(request, pin, signal)),
-    publishUpload: ({ type, name, description = '', network, sizeBytes = 0 }, bytes, signal) =>
+    publishUpload: ({ type, name, description = '', network, sizeBytes = 0, executable = false }, bytes, signal) =>
       publish(network, deps, async (pin) => {
         const { blobs } = content
         // Adding up the pins is slow, and needless while there is room.
         if (blobs.excessBytes + sizeBytes > 0)
           checkRoom(name, sizeBytes, { ...blobs.stats, keptBytes: blobs.index.pinnedBytes() }, NO_ROOM)
-        return { name, ...(await storeUpload({ type, name, description }, bytes, blobs, pin, signal)) }
+        return { name, ...(await storeUpload({ type, name, description, executable }, bytes, blobs, pin, signal)) }
       }),
-    unpublish(ref, reference) {
-      const network = networkToWithdraw(networks, reference, ref, (one) => publications.of(one).has(ref))
-      return viewOf(publications.of(network).withdraw(ref)[0] as Artifact, networks)
+    async unpublish(ref, reference, { earlier = false }) {
+      const { name, version } = splitVersion(ref)
+      const network = networkToWithdraw(networks, reference, name, (one) => publications.of(one).has(name))
+      if (version === undefined && !earlier)
+        return viewOf(publications.of(network).withdraw(ref)[0] as Artifact, networks)
+      if (version !== undefined && earlier) throw new AgentError('usage', 'name either one version or all earlier ones')
+      const gone = publications.of(network).withdrawEarlier(name, version)
+      await withdrawals.of(network).settled()
+      return { ...viewOf(gone[0] as Artifact, networks), withdrawn: gone.map((one) => versionOf(one.body)) }
     },
     async search(words, limit, network, signal) {
       const { artifacts, truncated } = catalogs.search(words, limit, networks.idOf(network))
@@ -99,7 +110,10 @@ export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
     },
     async resolve(ref, network, signal) {
       refuseUrl(ref)
-      const entry = await resolveName({ ref, network: networks.idOf(network) }, deps, signal)
+      const wanted = { ref, network: networks.idOf(network) }
+      // An update begins here, and must not take an old version for the latest while the announcement is on its way.
+      await catchUpWith(await resolveName(wanted, deps, signal), networks, signal)
+      const entry = await resolveName(wanted, deps, signal)
       return { ...viewOf(entry, networks), ...(!catalogs.isCredited(ref, entry) && { copied: true as const }) }
     },
     async fetch(ref, onProgress, signal, network, isLazy = false) {
@@ -117,7 +131,16 @@ export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
     },
     blob: (digest) => content.holdings.open(digest),
   })
-  return { routes, metrics: meter(METRICS, catalog) }
+  return {
+    routes,
+    metrics: meter(METRICS, catalog),
+    async join(network, stack) {
+      const artifacts = catalog.artifacts.of(network)
+      withdrawals.set(network, stack.use(new Withdrawals({ network, artifacts, content, earlier: catalog.earlier })))
+      if ([db, network.db].some((one) => emptiedMsOf(one) !== undefined))
+        await reclaim(network, artifacts, content.blobs, stack)
+    },
+  }
 }
 
 /** Call before anything is logged, since a URL may contain a secret. @throws {AgentError} `usage` */
@@ -178,6 +201,7 @@ export function viewOf(artifact: Artifact, networks: RunningNetworks): ArtifactV
     issued: new Date(issued).toISOString(),
     expires: new Date(expires).toISOString(),
     ...('version' in body && { version: body.version }),
+    ...(body.type === 'file' && body.executable === true && { executable: true }),
     ...(body.type === 'nix' && { root: body.root, pathCount: body.paths.byteLength / PATH_PREFIX_BYTES }),
   }
 }

@@ -18,7 +18,7 @@ import type { BlobStore } from '../content/content.ts'
 import { AgentError } from '../error.ts'
 import { sizeText } from '../state/disk.ts'
 
-export type Upload = { type: 'file' | 'folder'; name: string; description: string }
+export type Upload = { type: 'file' | 'folder'; name: string; description: string; executable?: boolean }
 
 /** A no-op visitor, used only to validate a NAR. */
 const NOTHING = { directory() {}, symlink() {}, file() {}, contents() {}, fileEnd() {} }
@@ -41,7 +41,8 @@ export async function storeUpload(
   const { type, name, description } = upload
   checkName(name)
   const { digest, sizeBytes } = await blobs.write(undefined, bytes, signal, { pin })
-  if (type === 'file') return { body: { type, cid: fileCid(digest), sizeBytes, description }, blobs: [digest] }
+  const mode = upload.executable === true && { executable: true }
+  if (type === 'file') return { body: { type, cid: fileCid(digest), sizeBytes, description, ...mode }, blobs: [digest] }
   await checkNar(blobs, digest, signal)
   const manifest = encodeManifest({ v: 1, type: 'folder', nar: fromHex(digest), sizeBytes })
   const stored = await blobs.write(undefined, [manifest], signal, { pin })

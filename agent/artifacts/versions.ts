@@ -2,7 +2,7 @@
  * The versions of a file or folder. Its record lists the latest ones, and `name@3` refers to one of them.
  *
  * The publisher treats blobs that only earlier versions use like fetched ones: it serves them until it needs the space. It removes them
- * when their version drops off the list or the name is unpublished.
+ * when their version drops off the list or is withdrawn (withdrawals.ts), or the name is unpublished.
  */
 import { type ArtifactBody, type Digest, EARLIER_MAX } from '../../protocols/artifact/artifact.ts'
 import { PUBLICATION_PIN, publicationKey } from '../content/publication-key.ts'
@@ -24,41 +24,79 @@ export function versionOf(body: ArtifactBody): number {
   return body.type === 'nix' ? 1 : (body.version ?? 1)
 }
 
-/** The artifact at each of its listed versions, newest first. */
+/** The artifact at each of its versions that are not withdrawn, newest first. */
 export function versionsOf(artifact: Artifact): Artifact[] {
   const { body } = artifact
   if (body.type === 'nix') return [artifact]
-  const earlier = (body.earlier ?? []).slice(0, versionOf(body) - 1).map(({ cid, sizeBytes, issued }, at) => {
+  const earlier = earlierOf(body).flatMap(({ cid, sizeBytes, issued, withdrawn, executable = false }, at) => {
     const version = versionOf(body) - 1 - at
-    return { ...artifact, cid: cid.toString(), issued, body: { ...body, cid, sizeBytes, version, earlier: [] } }
+    const then = { ...body, cid, sizeBytes, version, earlier: [], ...(body.type === 'file' && { executable }) }
+    return withdrawn ? [] : { ...artifact, cid: cid.toString(), issued, body: then }
   })
   return [artifact, ...earlier]
 }
 
+function earlierOf(body: Exclude<ArtifactBody, { type: 'nix' }>) {
+  return (body.earlier ?? []).slice(0, versionOf(body) - 1)
+}
+
+/** Splits `name@3`. */
+export function splitVersion(ref: string): { name: string; version: number | undefined } {
+  const [, name = ref, version] = /^(.+)@(\d+)$/.exec(ref) ?? []
+  return { name, version: version === undefined ? undefined : Number(version) }
+}
+
+/** Marks one earlier version as withdrawn, or all. Returns the new body, and those that it no longer offers. @throws {AgentError} `not-found`, `usage` */
+export function withWithdrawn(
+  artifact: Artifact,
+  version: number | undefined,
+): { body: ArtifactBody; gone: Artifact[] } {
+  const { name, body } = artifact
+  if (version === versionOf(body))
+    throw new AgentError('usage', `${name}@${version} is the current version`, {
+      next: `Publish a corrected one first, or withdraw all versions: agent unpublish ${name}`,
+    })
+  const isMeant = (one: number) => one === (version ?? one)
+  const gone = versionsOf(artifact).filter((one, at) => at > 0 && isMeant(versionOf(one.body)))
+  if (body.type === 'nix' || gone.length === 0) throw noVersion(name, version)
+  const earlier = earlierOf(body).map((one, at) =>
+    isMeant(versionOf(body) - 1 - at) ? { ...one, withdrawn: true } : one,
+  )
+  return { body: { ...body, earlier }, gone }
+}
+
+function noVersion(name: string, version: number | undefined): AgentError {
+  return new AgentError(
+    'not-found',
+    `${name} has no ${version === undefined ? 'earlier version' : `version ${version}`}`,
+    {
+      next: `\`agent history ${name}\` lists its versions.`,
+    },
+  )
+}
+
 /** Resolves a reference that may end in `@version`. @throws {AgentError} `not-found`, `usage` */
 export function resolveVersion(ref: string, resolve: (ref: string, by: SettledBy) => Artifact): Artifact {
-  const [, name, version] = /^(.+)@(\d+)$/.exec(ref) ?? []
-  if (name === undefined) return resolve(ref, 'content')
+  const { name, version } = splitVersion(ref)
+  if (version === undefined) return resolve(ref, 'content')
   // Whoever publishes a record for that CID would choose the content.
   if (cidOf(name) !== undefined)
     throw new AgentError('usage', 'a CID has no versions', {
       next: `Leave out @${version}, or use the artifact's name.`,
     })
-  const found = versionsOf(resolve(name, 'publisher')).find(({ body }) => versionOf(body) === Number(version))
+  const found = versionsOf(resolve(name, 'publisher')).find(({ body }) => versionOf(body) === version)
   if (found) return found
-  throw new AgentError('not-found', `${name} has no version ${version}`, {
-    next: `\`agent history ${name}\` lists its versions.`,
-  })
+  throw noVersion(name, version)
 }
 
 /** Adds the history to a body that replaces `before`. Publishing the same content again creates no version. */
 export function withHistory(body: ArtifactBody, before: Artifact | undefined): ArtifactBody {
   if (body.type === 'nix' || before?.body.type !== body.type) return body
   const isSame = before.body.cid.equals(body.cid)
-  const earlier = versionsOf(before)
-    .slice(isSame ? 1 : 0)
-    .slice(0, EARLIER_MAX)
-    .map(({ body: { cid, sizeBytes }, issued }) => ({ cid, sizeBytes, issued }))
+  const { cid, sizeBytes } = before.body
+  const mode = before.body.type === 'file' && before.body.executable === true && { executable: true }
+  const replaced = isSame ? [] : [{ cid, sizeBytes, issued: before.issued, ...mode }]
+  const earlier = [...replaced, ...earlierOf(before.body)].slice(0, EARLIER_MAX)
   return earlier.length === 0 ? body : { ...body, version: versionOf(before.body) + (isSame ? 0 : 1), earlier }
 }
 
@@ -77,6 +115,7 @@ export class EarlierBlobs {
         'DELETE FROM earlier_blobs WHERE network = ? AND name = ? AND version NOT BETWEEN ? AND ? RETURNING digest',
       ),
       isListed: db.prepare('SELECT 1 FROM earlier_blobs WHERE network = ? AND digest = ?'),
+      isListedElsewhere: db.prepare('SELECT 1 FROM earlier_blobs WHERE network = ? AND digest = ? AND name != ?'),
       forget: db.prepare('DELETE FROM earlier_blobs WHERE network = ?'),
     }
   }
@@ -102,6 +141,11 @@ export class EarlierBlobs {
         } else index.pin(digest, reason)
       }
     })
+  }
+
+  /** Whether an earlier version of another of this node's publications has the blob. */
+  isKeptFor(network: string, digest: Digest, { except }: { except: string }): boolean {
+    return this.#sql.isListedElsewhere.get(network, digest, except) !== undefined
   }
 
   forget(network: string): void {

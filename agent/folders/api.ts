@@ -26,8 +26,16 @@ export type CheckRequest = z.infer<typeof checkRequest>
 const folderRequest = z.strictObject({ ...naming, source, manifest: digest, inPlace: z.boolean() })
 export type FolderRequest = z.infer<typeof folderRequest>
 
-/** `allSearchable` is false if the record has no room for some file names. */
-const folderResult = publishResult.extend({ files: count, copiedBytes: count, allSearchable: z.boolean() })
+const folderResult = publishResult.extend({
+  files: count,
+  copiedBytes: count,
+  /** False if the record has no room for some file names, or has none. */
+  allSearchable: z.boolean(),
+  /** It has none, because it also reaches members that may not fetch the folder. */
+  namesHidden: z.literal(true).exactOptional(),
+  /** The files that the previous version had and this one lacks, with the first few paths. */
+  removed: z.object({ count, paths: z.array(z.string()) }).exactOptional(),
+})
 export type FolderResult = z.infer<typeof folderResult>
 const folderEvent = progressEvents(folderResult)
 export type FolderEvent = z.infer<typeof folderEvent>

@@ -4,11 +4,12 @@
  */
 import { randomUUID } from 'node:crypto'
 import { once } from 'node:events'
-import { type Digest, manifestCid } from '../../protocols/artifact/artifact.ts'
-import { filesOf, pagesOf, type SizedBlob, totalBytesOf } from '../../protocols/artifact/tree.ts'
+import { blobOf, type Digest, manifestCid } from '../../protocols/artifact/artifact.ts'
+import { type Entry, filesOf, pagesOf, pathText, type SizedBlob, totalBytesOf } from '../../protocols/artifact/tree.ts'
 import { onAbort, untilAborted } from '../abort.ts'
 import type { OnProgress } from '../api/route.ts'
 import type { Warning } from '../api/schemas.ts'
+import type { Artifact } from '../artifacts/artifacts.ts'
 import type { Catalog } from '../artifacts/catalog.ts'
 import { networkToPublish } from '../artifacts/destination.ts'
 import { distinctBlocksOf, eachAtOnce, readEntries, readManifest } from '../artifacts/fetch.ts'
@@ -17,6 +18,7 @@ import { checkName, checkRoom } from '../artifacts/upload.ts'
 import type { Content } from '../content/start.ts'
 import { FOLDER_MARK } from '../content/store/blob-notes.ts'
 import { AgentError } from '../error.ts'
+import { ClosedNetwork } from '../networks/closed-network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { type Database, migrate } from '../state/database.ts'
 import type { CheckRequest, FolderRequest, FolderResult, SourceLine } from './api.ts'
@@ -30,6 +32,7 @@ const SOURCES_MAX = 32
 const COPIES_AT_ONCE = 16
 /** Blocks of earlier versions that a source is still asked for: it holds the latest ones for mirrors that are a little behind. */
 const EARLIER_BLOCKS_MAX = 1_024
+const REMOVED_NAMED_MAX = 5
 const NO_ROOM = 'Add --follow to serve the folder in place, without a copy, or raise `quota` in the configuration.'
 
 const SCHEMA = [
@@ -111,13 +114,15 @@ export class Folders {
     const copiedBytes = totalBytesOf(copied.filter(({ digest }) => !blobs.has(digest)))
     checkRoom(name, copiedBytes, { ...blobs.stats, keptBytes: blobs.index.pinnedBytes() }, NO_ROOM)
     await this.#copy(copied, copying, onProgress)
+    const removed = await this.#removedSince(catalog.artifacts.of(network).ownNamed(name), entries, signal)
     source.closed.throwIfAborted()
 
     const files = filesOf(entries)
     const { fileWords, isComplete } = fileWordsOf(entries)
+    const isHidden = network instanceof ClosedNetwork && !mayAllFetch(network)
     const artifact = catalog.publications.of(network).publish({
       name,
-      body: { type: 'folder', cid, sizeBytes: totalBytesOf(files), description, fileWords },
+      body: { type: 'folder', cid, sizeBytes: totalBytesOf(files), description, ...(!isHidden && { fileWords }) },
       blobs: [...list, ...copied.map(({ digest }) => digest)],
       ...(request.inPlace && { source }),
     })
@@ -130,7 +135,23 @@ export class Folders {
       this.#sql.put.run(network.id, name, artifact.cid)
     } else this.#sql.drop.run(network.id, name)
     const published = { artifact: viewOf(artifact, networks), announcedTo: network.connected().length }
-    return { ...published, files: files.length, copiedBytes, allSearchable: isComplete }
+    const notes = { ...(isHidden && { namesHidden: true as const }), ...(removed && { removed }) }
+    return { ...published, files: files.length, copiedBytes, allSearchable: isComplete && !isHidden, ...notes }
+  }
+
+  async #removedSince(before: Artifact | undefined, entries: readonly Entry[], signal: AbortSignal) {
+    if (before?.body.type !== 'folder') return undefined
+    const { blobs } = this.#deps.content
+    const listing = readManifest(blobs, blobOf(before.body.cid).digest, signal).then((manifest) =>
+      manifest.type === 'tree' ? readEntries(blobs, manifest, signal) : [],
+    )
+    // Publishing again is how a lost list is mended.
+    const earlier = await listing.catch(() => [])
+    signal.throwIfAborted()
+    const staying = new Set(entries.map(({ path }) => path))
+    const gone = filesOf(earlier).filter(({ path }) => !staying.has(path))
+    const paths = gone.slice(0, REMOVED_NAMED_MAX).map(({ path }) => pathText(path))
+    return gone.length === 0 ? undefined : { count: gone.length, paths }
   }
 
   /** Folders that are still listed although their source is gone. */
@@ -185,6 +206,11 @@ export class Folders {
       onProgress?.(doneBytes, totalBytes)
     })
   }
+}
+
+/** A record reaches every member. Each of these may read the list of files anyway. */
+function mayAllFetch({ members, membership, self }: ClosedNetwork): boolean {
+  return members.list().every((member) => member.peerId === self || membership.allows(member, 'content:fetch'))
 }
 
 async function readFrom({ source, signal }: Copying, digest: Digest): Promise<Uint8Array> {

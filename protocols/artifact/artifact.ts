@@ -75,18 +75,28 @@ const common = {
   description: text(DESCRIPTION_LENGTH_MAX),
 }
 
+const flag = z.boolean().exactOptional()
+
 /** `earlier` lists the preceding versions, newest first. */
 const history = (codec: number) => ({
   version: z.int().min(1).exactOptional(),
   earlier: z
-    .array(z.object({ cid: cidOf(codec), sizeBytes, issued: z.int().min(0).max(TIME_MS_MAX) }))
+    .array(
+      z.object({
+        cid: cidOf(codec),
+        sizeBytes,
+        issued: z.int().min(0).max(TIME_MS_MAX),
+        withdrawn: flag,
+        executable: flag,
+      }),
+    )
     .max(EARLIER_MAX)
     .exactOptional(),
 })
 
 /** Body of a record of kind `artifact`. The record's name is the artifact's. Unknown fields are ignored: later versions add some. */
 export const artifactBody = z.discriminatedUnion('type', [
-  z.object({ type: z.literal('file'), cid: cidOf(RAW), ...common, ...history(RAW) }),
+  z.object({ type: z.literal('file'), cid: cidOf(RAW), ...common, ...history(RAW), executable: flag }),
   // The manifest is that of ../run/app.ts.
   z.object({ type: z.literal('app'), cid: cidOf(DAG_CBOR), ...common, ...history(DAG_CBOR) }),
   z.object({

@@ -214,7 +214,7 @@ async function write(
     return { artifact: { ...artifact, sizeBytes }, files: [placed], changes }
   }
   const update = how.update ? { earlier: await versionDigests(session, artifact, how), onKept: how.onKept } : undefined
-  const destination = { name: artifact.name, directory: how.to, update }
+  const destination = { name: artifact.name, directory: how.to, update, isExecutable: artifact.executable === true }
   const sizeBytes = parts.reduce((sum, part) => sum + part.sizeBytes, 0)
   const isFile = parts[0]?.kind === 'file'
   const isRecorded = isFile && savedOrigin(artifact.name, how.to) !== undefined

@@ -45,7 +45,7 @@ const EXTENSION_LENGTH_MAX = 16
 export type Kept = { path: string; movedTo?: string }
 /** `earlier` has the digests of the versions that may be replaced. */
 type Update = { earlier: readonly string[]; onKept: (kept: Kept) => void }
-export type Destination = { name: string; directory: string; update?: Update | undefined }
+export type Destination = { name: string; directory: string; update?: Update | undefined; isExecutable?: boolean }
 export type Placed = { path: string /** false if an identical copy existed. */; isNew: boolean }
 
 /**
@@ -55,7 +55,7 @@ export type Placed = { path: string /** false if an identical copy existed. */; 
  */
 export async function place(
   part: ArtifactPart,
-  { name, directory, update }: Destination,
+  { name, directory, update, isExecutable = false }: Destination,
   open: () => AsyncIterable<Uint8Array>,
   signal: AbortSignal,
 ): Promise<Placed> {
@@ -65,7 +65,10 @@ export async function place(
   const there = parent.stat(entry)
   if (there) {
     refusePlanted(join(parent.path, entry), there)
-    if (await isIdentical(parent, entry, there, part, signal)) return { path, isNew: false }
+    if (await isIdentical(parent, entry, there, part, signal)) {
+      if (update && isExecutable && there.isFile()) makeExecutable(parent, entry)
+      return { path, isNew: false }
+    }
     const canUpdate = part.kind === 'file' && there.isFile()
     if (!canUpdate || !update) throw taken(path, { canUpdate })
     checkRoom(part.sizeBytes, { name, directory })
@@ -78,9 +81,10 @@ export async function place(
     else await unpackNar(bytes, parent, temporary, signal)
     if (hash.digest('hex') !== part.digest) {
       throw new AgentError('corrupt', `the data that the agent sent for ${path} does not match its digest`, {
-        next: 'Nothing was kept. Run the command again; if it fails again, check the agent’s disk with `agent doctor`.',
+        next: 'Nothing was kept. Run the command again; if it fails again, check the agent’s disk and memory.',
       })
     }
+    if (isExecutable && part.kind === 'file') makeExecutable(parent, temporary)
     // Later commands follow a link that the user names, so `agent publish NAME` would send whatever this one leads to.
     // Nix follows one that passes for a lock file, should it take over this store later.
     if ((part.path?.endsWith('.lock') ?? true) && parent.stat(temporary)?.isSymbolicLink())
@@ -198,6 +202,14 @@ async function writeFile(
   await pipeline(bytes, createWriteStream('', { fd, highWaterMark: WRITE_BYTES, flush: replaced !== undefined }), {
     signal,
   })
+}
+
+/** For those who may read it. A file with other names may be someone else's. */
+function makeExecutable(parent: Directory, name: string): void {
+  using file = parent.open(name)
+  const { mode, nlink, uid } = fstatSync(file.fd)
+  if (nlink > 1 || uid !== process.getuid?.()) return
+  ifSupported(() => fchmodSync(file.fd, (mode & 0o777) | ((mode >> 2) & 0o111 & ~process.umask())))
 }
 
 /** A file that replaces another keeps its group. If it cannot, its group and others get only what both had. */

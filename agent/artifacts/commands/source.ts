@@ -22,6 +22,7 @@ export type Source =
       /** undefined for standard input. */
       sizeBytes: number | undefined
       bytes: AsyncIterable<Uint8Array>
+      executable?: true
     }
 
 /** @throws {AgentError} `usage` for special files, `not-allowed` if a build's link leads out of the store; file system errors pass through. */
@@ -40,7 +41,7 @@ export async function sourceOf(
   const stats = await stat(held.alias)
   if (stats.isFile()) {
     const bytes = createReadStream('', { fd: openSync(held.alias, 'r'), highWaterMark: READ_BYTES, signal })
-    return { kind: 'file', name, sizeBytes: stats.size, bytes }
+    return { kind: 'file', name, sizeBytes: stats.size, bytes, ...((stats.mode & 0o100) !== 0 && { executable: true }) }
   }
   if (!stats.isDirectory()) {
     throw new AgentError('usage', `${path} is neither a file nor a folder`, {

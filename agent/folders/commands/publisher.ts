@@ -13,15 +13,18 @@ import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { FolderEvent, FolderResult } from '../api.ts'
 import { Directory } from './directory.ts'
+import { Exclusions, IGNORE_FILE } from './left-out.ts'
 import { Mounts } from './mounts.ts'
 import { Notes } from './notes.ts'
 import { Retries } from './retries.ts'
-import { Hashes, listFolder } from './scan.ts'
+import { Hashes, type Listing, listFolder } from './scan.ts'
 import { Supplier } from './supplier.ts'
 import { Watcher } from './watcher.ts'
 
 /** A file that changes during this many scans in a row is reported. */
 const BUSY_SCANS = 3
+/** For each reason. */
+const LEFT_OUT_NAMED_MAX = 20
 
 type Naming = { name: string; description?: string; network?: string }
 type OnVersion = (result: FolderResult, isFirst: boolean) => void
@@ -33,12 +36,20 @@ export class Publisher {
   readonly #naming: Naming
   readonly #hashes: Hashes
   readonly #retries: Retries
+  readonly #exclusions: Exclusions
+  #leftOut = new Set<string>()
   #skipped = new Set<string>()
   #busyScans = new Map<string, number>()
   #published: string | undefined
 
   /** `folder` is absolute and contains no links. */
-  constructor(session: Session, folder: string, naming: Naming) {
+  constructor(
+    session: Session,
+    folder: string,
+    naming: Naming,
+    { withSecrets = false }: { withSecrets?: boolean | undefined },
+  ) {
+    this.#exclusions = new Exclusions({ withSecrets })
     this.#session = session
     this.#folder = folder
     this.#mounts = new Mounts(folder)
@@ -124,11 +135,29 @@ export class Publisher {
         )
   }
 
+  /** Names each once. Secrets are few, and come first. */
+  #reportLeftOut({ leftOut }: Listing): void {
+    const fresh = leftOut.filter(({ path }) => !this.#leftOut.has(path))
+    this.#leftOut = new Set(leftOut.map(({ path }) => path))
+    const { terminal } = this.#session
+    const sorted = fresh.toSorted((a, b) => Number(b.isSecret) - Number(a.isSecret))
+    for (const [why, all] of Map.groupBy(sorted, (one) => one.why)) {
+      const named = all.slice(0, LEFT_OUT_NAMED_MAX).map(({ path }) => pathText(path))
+      const more = all.length > named.length ? ` and ${all.length - named.length} more` : ''
+      terminal.note(printable(`Left out ${named.join(', ')}${more}: ${why}.`))
+    }
+    if (fresh.some(({ isSecret }) => isSecret))
+      terminal.note(`To publish such files, add --with-secrets, or a line like !NAME to ${IGNORE_FILE}.`)
+    if (fresh.some(({ why }) => why.includes('.gitignore')))
+      terminal.note(`A file ${IGNORE_FILE}, even an empty one, takes the place of .gitignore.`)
+  }
+
   async #scan(signal: AbortSignal, watcher?: Watcher) {
     const { client, terminal } = this.#session
     this.#mounts.check()
     using root = new Directory(this.#folder)
-    const listing = await listFolder(root, watcher?.add, watcher && this.#hashes.newPaths())
+    const listing = await listFolder(root, watcher?.add, watcher && this.#hashes.newPaths(), this.#exclusions)
+    this.#reportLeftOut(listing)
     const device = root.stat('')?.dev
     this.#mounts.update(
       listing.found.flatMap(({ path, stats }) => (stats.isDirectory() && stats.dev !== device ? path : [])),

@@ -183,7 +183,7 @@ async function readBatch(client: Client, request: BatchRequest, signal: AbortSig
     const bytes = await reader.read(sizeBytes)
     if (bytes === undefined || hash('sha256', bytes) !== digest) {
       throw new AgentError('corrupt', 'the data that the agent sent does not match its digest', {
-        next: 'Clear its cache with `agent gc --all`, and run the command again.',
+        next: 'Run the command again; if it fails again, check the agent’s disk and memory.',
       })
     }
     blobs.push(bytes)

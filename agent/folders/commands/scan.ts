@@ -4,6 +4,7 @@ import { setImmediate } from 'node:timers/promises'
 import { blocksOf, ENTRIES_MAX, type Entry, type FileEntry, parentOf } from '../../../protocols/artifact/tree.ts'
 import { AgentError } from '../../error.ts'
 import { type Directory, type OnBlock, stampOf, unlessGone } from './directory.ts'
+import type { Exclusions, LeftOut } from './left-out.ts'
 import { PARTIAL_PATTERN } from './mirror.ts'
 import { NOTES_DIRECTORY, Notes } from './notes.ts'
 
@@ -17,6 +18,7 @@ export type Listing = {
   /** Sorted by path. */
   found: { path: string; stats: Stats }[]
   skipped: { path: string; why: string }[]
+  leftOut: (LeftOut & { path: string })[]
   sizeBytes: number
 }
 
@@ -27,23 +29,31 @@ export async function listFolder(
   root: Directory,
   onDirectory?: (name: string) => void,
   isNew?: (path: string) => boolean,
+  exclusions?: Exclusions,
 ): Promise<Listing> {
-  const listing: Listing = { found: [], skipped: [], sizeBytes: 0 }
+  const listing: Listing = { found: [], skipped: [], leftOut: [], sizeBytes: 0 }
   const queue = ['']
   for (const path of queue) {
     const stats = root.stat(path)
     if (stats === undefined) continue
-    if (isNew?.(path) && isForbidden(root, path, stats)) {
+    const isUnreadable = isNew?.(path) === true && isForbidden(root, path, stats)
+    const leftOut = exclusions?.judge(root, path, stats, { isUnreadable })
+    if (leftOut) {
+      listing.leftOut.push({ path, ...leftOut })
+      continue
+    }
+    if (isUnreadable) {
       listing.skipped.push({ path, why: 'permission denied' })
       continue
     }
     if (stats.isDirectory()) {
       const names = unlessGone(() => namesIn(root, path, onDirectory)) ?? []
-      if (names.includes('node.key') && names.includes('state.db')) {
+      if (names.includes('node.key') && names.some((name) => name.startsWith('state.'))) {
         if (path === '') throw new AgentError('not-allowed', `${root.path} holds an agent’s secret keys`)
         listing.skipped.push({ path, why: 'it holds an agent’s secret keys' })
         continue
       }
+      exclusions?.enter(root, path, names)
       for (const name of names) if (!isInternal(name)) queue.push(path === '' ? name : `${path}/${name}`)
       if (queue.length > ENTRIES_MAX) {
         const next = 'Publish its subfolders separately.'
