@@ -46,7 +46,7 @@ function repairWarning(file: string, { atMs, damage, source, aside }: Repair, is
   const disk = aside === null ? '' : ` Check the disk. The damaged file is ${aside}.`
   if (source !== 'nothing') return { code: 'database.rebuilt', message, next: `There is nothing to restore.${disk}` }
   const steps = isState
-    ? 'Without one, rejoin with `agent join` unless the root key is here, and repeat `agent run` or `agent up`, and `agent pin`. Until then, `agent gc` would take content for cached.'
+    ? 'Without one, rejoin with `agent join` unless the root key is here, then run apps, pin, and push images and Nix builds again. Until then, their content counts as cached.'
     : 'Without one, offer this machine’s services again. Members hand its records back.'
   const next = `No key, content, container or volume was deleted. If you have a backup, stop the agent and run \`agent restore FILE --replace\`. ${steps}${disk}`
   return { code: 'database.lost', message, next }

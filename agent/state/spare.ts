@@ -127,7 +127,7 @@ export class Spare {
   }
 
   #changed(table: number, mayWait: boolean, key: SQLInputValue[]): void {
-    this.#watched?.[table]?.keys.set(key.join('\0'), key)
+    this.#watched?.[table]?.keys.set(JSON.stringify(key.map(String)), key)
     if (++this.#changedRows <= WAITING.rowsMax && mayWait) this.#copyLater()
     else if (this.fault === undefined || !mayWait) this.#copySoon()
   }

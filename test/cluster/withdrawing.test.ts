@@ -12,7 +12,7 @@ const SECRET = 'PASSWORD=hunter2-hunter2'
 let lab: Lab
 let a: RealAgent
 let b: RealAgent
-const filesIn = (name: string) => fs.readdirSync(lab.path(name), { recursive: true }).sort()
+const filesIn = (name: string) => fs.readdirSync(lab.path(name), { recursive: true, encoding: 'utf8' }).sort()
 const versionsOn = async (agent: RealAgent, name: string) =>
   (await agent.json<History>('history', name)).versions.map(({ version }) => version)
 

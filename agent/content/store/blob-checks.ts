@@ -15,7 +15,7 @@ const TRUSTED = { msMax: 10 * 60_000, blobsMax: 4_096 }
 /** A client gives up on a server that is silent for long. The check of a huge blob then goes on beside the read, for the client's next attempt. */
 const REQUEST_WAIT_MS_MAX = 5_000
 
-type Init = { pathOf(digest: Digest): string; onLost(digest: Digest, reason: string): void; now(): number }
+type Init = { pathOf: (digest: Digest) => string; onLost: (digest: Digest, reason: string) => void; now: () => number }
 
 export class BlobChecks implements Disposable {
   readonly #init: Init
