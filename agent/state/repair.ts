@@ -13,7 +13,7 @@ import { sparePathOf } from './spare.ts'
 import { copyTables, generationOf, restOfSchema, tablesOf } from './tables.ts'
 
 /** Followed by the time. */
-export const DAMAGED_SUFFIX = '.damaged-'
+const DAMAGED_SUFFIX = '.damaged-'
 const COMPANIONS = ['-wal', '-shm', '-journal']
 /** A disk that keeps failing must not be filled as well. The oldest always stays, since the others descend from it. */
 const DAMAGED_MAX = 3

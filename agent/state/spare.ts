@@ -12,7 +12,7 @@ import { isDamage } from './disk.ts'
 import { copyRows, copyTables, generationOf, quoted, restOfSchema, type Table, tablesOf } from './tables.ts'
 
 /** Unlike the database's other companions, its name does not match `*.db*`, which people move away as one. */
-export const SPARE_SUFFIX = '.spare'
+const SPARE_SUFFIX = '.spare'
 /** Changes are copied before anyone hears of them, except those that are frequent and cheap to lose. Conditions as in tables.ts. */
 const MAY_WAIT: Readonly<Record<string, string>> = {
   content_blobs: 'true',
