@@ -8,6 +8,7 @@ import { makeLog } from '../log.ts'
 import { FreedMemory, IdleCollector } from '../memory.ts'
 import { AgentMetrics } from '../metrics/start.ts'
 import { startNode } from '../node.ts'
+import { onDamage } from '../state/watched-database.ts'
 import { addCallFilter } from '../systemd/call-filter.ts'
 import type { HeldSockets } from '../systemd/held-sockets.ts'
 import { openJournal } from '../systemd/journal.ts'
@@ -31,8 +32,14 @@ export async function runAgent(config: LoadedConfig<Config>, sockets: HeldSocket
   const onEntry = (level: string, event: string) => metrics.logged(level, event)
   const log = makeLog(config.values.logLevel, { journal: await openJournal(SERVICE_NAME), onEntry })
   surviveStreamErrors(log)
-  const stopped = Promise.withResolvers<NodeJS.Signals>()
+  const stopped = Promise.withResolvers<NodeJS.Signals | 'damage'>()
   for (const signal of ['SIGTERM', 'SIGINT'] as const) process.once(signal, stopped.resolve)
+  let isDamaged = false
+  using _damage = onDamage((damage) => {
+    log.error(damage, 'database.damaged')
+    isDamaged = true
+    stopped.resolve('damage')
+  })
 
   const stack = new AsyncDisposableStack()
   try {
@@ -53,9 +60,18 @@ export async function runAgent(config: LoadedConfig<Config>, sockets: HeldSocket
     supervision.stopping(`stopping on ${signal}`)
   } catch (error) {
     await stopWithin(stack, log)
+    if (isDamaged) return restart(sockets)
     throw error
   }
-  return (await stopWithin(stack, log)) ? 0 : 1
+  const hasStopped = await stopWithin(stack, log)
+  if ((await stopped.promise) === 'damage') return restart(sockets)
+  return hasStopped ? 0 : 1
+}
+
+/** The next start repairs the database. A service leaves that to systemd, which hands it its sockets again. */
+function restart({ isService }: HeldSockets): number {
+  if (!isService) process.execve?.(process.execPath, [process.argv0, ...process.execArgv, ...process.argv.slice(1)])
+  return 1
 }
 
 /** Libraries linger after a stop, so the process ends by itself only when told to: see main.ts. */

@@ -101,7 +101,7 @@ export class Networks {
     this.#rows = new NetworkRows(db)
     this.#directory = directory
     this.#roots = new RootKeys(directory, log)
-    this.orphans = this.#roots.recover((id) => this.#rows.has(id))
+    const orphans = this.#roots.recover((id) => this.#rows.has(id))
     for (const row of this.#rows.all()) {
       try {
         const name = this.#freeName(row.name, row.id, true)
@@ -119,6 +119,25 @@ export class Networks {
         log.error({ network: row.id, name: row.name, reason: reasonOf(error) }, 'network.load_failed')
       }
     }
+    this.orphans = orphans.filter((id) => !this.#comeBack(id))
+  }
+
+  /** Enters a network of which only the root key is left. As after a restore, its statements have to come from the members. */
+  #comeBack(id: string): boolean {
+    try {
+      if (!this.mayBeLost(id)) return false
+      const { own, ...root } = this.#roots.wayBack(id)
+      this.#certifySelf({ ...root, id }, own)
+      return true
+    } catch (error) {
+      this.#log.error({ network: id, reason: reasonOf(error) }, 'network.load_failed')
+      return false
+    }
+  }
+
+  /** Whether this node may have been in the network when its database was lost. What it stores for that is no leftover. */
+  mayBeLost(id: string): boolean {
+    return this.#rows.mayBeLost(id)
   }
 
   /** Sorted by name. */
@@ -393,16 +412,11 @@ export class Networks {
    */
   restore(text: string, own: Own): Membership {
     const root = parseRoot(text)
-    const { id, name, secret } = root
-    const present = this.#all.get(id)
+    const present = this.#all.get(root.id)
     if (present !== undefined)
       throw new AgentError('taken', `this node is already in that network, under the name "${present.name}"`)
     checkLabels(own.labels ?? {})
-    const network = Uint8Array.from(fromHex(id))
-    const signer = signerOf(root.rootKey)
-    const chain = this.#certify(network, own, signer)
-    const membership = this.join({ network, name, secret, signature: signSecret(secret, signer), chain })
-    writeFileSync(this.#restoreMark(id), '', { mode: 0o600, flush: true })
+    const membership = this.#certifySelf({ ...root, signer: signerOf(root.rootKey) }, own)
     this.#takeRoot(membership, root)
     return membership
   }
@@ -494,6 +508,14 @@ export class Networks {
     return issueCertificate({ network, subject, name: toMemberName(memberName) ?? 'node', labels, ...times }, root)
   }
 
+  #certifySelf({ id, name, secret, signer }: Omit<ExportedRoot, 'rootKey'> & { signer: StatementSigner }, own: Own) {
+    const network = Uint8Array.from(fromHex(id))
+    const chain = this.#certify(network, own, signer)
+    const membership = this.join({ network, name, secret, signature: signSecret(secret, signer), chain })
+    writeFileSync(this.#restoreMark(id), '', { mode: 0o600, flush: true })
+    return membership
+  }
+
   #rejoin(
     present: Membership,
     { secret, chain }: Pick<Joined, 'secret' | 'chain'>,
@@ -567,6 +589,9 @@ export class Networks {
       now: this.now,
       log: this.#log,
     })
+    const saveWayBack = () => this.#roots.saveWayBack(id, { name, secret, chain: membership.chain.bytes })
+    saveWayBack()
+    membership.onChange(saveWayBack)
     membership.onChange((what) => this.#notify({ id, what }))
     this.#all.set(id, membership)
     return membership

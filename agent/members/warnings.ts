@@ -87,7 +87,7 @@ export function networkWarnings(condition: NetworksCondition): Warning[] {
       (id): Warning => ({
         code: 'network.lost',
         message: `the root key of the network ${id.slice(0, 8)} is here, but the network is missing from the database`,
-        next: 'Restore the state directory from a backup, or join the network again and keep the key file.',
+        next: 'Run `agent restore FILE --replace` with a backup, or `agent network restore FILE` with an export of the key. Or join again with a token from a delegate, and keep the key file.',
       }),
     ),
   ]

@@ -73,7 +73,8 @@ export class RunningNetworks {
     // A kill in the middle of leaving a network leaves some of it behind.
     const databases = readdirSync(admission.directory).flatMap((name) => DATABASE.exec(name)?.[1] ?? [])
     for (const id of new Set([...databases, ...parts.flatMap((part) => [...(part.storedFor?.() ?? [])])])) {
-      if (id !== OPEN_NETWORK_ID && this.#memberships.get(id) === undefined) this.#enqueue(() => this.#forget(id))
+      if (id === OPEN_NETWORK_ID || this.#memberships.mayBeLost(id)) continue
+      if (this.#memberships.get(id) === undefined) this.#enqueue(() => this.#forget(id))
     }
     for (const { id } of this.#memberships.list()) this.#enqueue(() => this.#run(id))
     await this.settled()

@@ -6,6 +6,7 @@ import type { FastifyReply } from 'fastify'
 import { PIECE_BYTES } from '../../protocols/pieces/tree.ts'
 import { onAbort } from '../abort.ts'
 import type { BlobSource } from '../content/content.ts'
+import { AgentError } from '../error.ts'
 import { rangeOf } from '../http/ranges.ts'
 import { sendBytes } from '../http/sending.ts'
 import { printable } from '../printable.ts'
@@ -60,7 +61,15 @@ export async function answerBlob(
   }
   const { offset, length } = range ?? { offset: 0, length: sizeBytes }
   if (range) reply.code(206).header('content-range', `bytes ${offset}-${offset + length - 1}/${sizeBytes}`)
-  return await send(reply.header('content-length', length), found, { offset, length }, hangUp)
+  // Opening drops a stored copy that has gone bad, and the next look-up turns to peers.
+  const open = (signal: AbortSignal) =>
+    found.open(signal).catch(async (error: unknown) => {
+      const isLost = !found.isClaimed && error instanceof AgentError && error.code === 'not-found'
+      const again = isLost ? await repositories.blob(name, digest, signal) : undefined
+      if (again === undefined) throw error
+      return await again.open(signal)
+    })
+  return await send(reply.header('content-length', length), { ...found, open }, { offset, length }, hangUp)
 }
 
 export async function answerTags(

@@ -203,6 +203,8 @@ export class Uploads implements Disposable {
     let file: UploadFile | undefined
     try {
       this.#sql.touch.run(this.#now(), 1, id)
+      // Someone may have deleted it to make room.
+      mkdirSync(this.#directory, { recursive: true, mode: 0o700 })
       file = await UploadFile.open(this.#pathOf(id), state.hashes, algorithm === 'sha512', signal)
       state.file = file
       return await work(file)

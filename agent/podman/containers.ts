@@ -52,12 +52,20 @@ export function inspect(podman: Podman, container: string, { size = false } = {}
 }
 
 /** Names and states of the containers with a label, written `key=value`. */
-export async function listContainers(podman: Podman, label: string): Promise<{ name: string; isRunning: boolean }[]> {
+export async function listContainers(podman: Podman, label: string): Promise<Listed[]> {
   const query = { all: true, filters: { label: [label] } }
-  const fields = ['Names', 'State']
-  const all = await podman.call<{ Names: string[]; State: string }[]>('GET', '/containers/json', { query, fields })
-  return all.map(({ Names: [name = ''], State }) => ({ name, isRunning: State === 'running' }))
+  const fields = ['Names', 'State', 'Created']
+  type Row = { Names: string[]; State: string; Created: string }
+  const all = await podman.call<Row[]>('GET', '/containers/json', { query, fields })
+  return all.map(({ Names: [name = ''], State, Created }) => ({
+    name,
+    isRunning: State === 'running',
+    created: Created,
+  }))
 }
+
+/** `created` is a date and time. */
+type Listed = { name: string; isRunning: boolean; created: string }
 
 /** Kills it if necessary. Anonymous volumes go with it; named ones stay. Podman documents `v`, but 4.3 reads only `volumes`. */
 export async function removeContainer(podman: Podman, container: string): Promise<void> {

@@ -2,6 +2,7 @@
 import type { AppHealth } from '../../../protocols/run/app.ts'
 import { type Slot, slotName } from '../../../protocols/run/instance.ts'
 import { type Database, durably, migrate } from '../../state/database.ts'
+import { emptiedMsOf } from '../../state/repair.ts'
 import type { Status } from './supervisor.ts'
 import type { Binding } from './supply.ts'
 
@@ -87,6 +88,11 @@ export class Assignments {
       insert.run(network, slotName(fields), JSON.stringify(fields), manifest, earlier ?? null)
       this.deleteUnfinished(fields.container)
     })
+  }
+
+  /** Whether something from that time could have had a row that was lost with the database. */
+  mayLack(created: string): boolean {
+    return Date.parse(created) < (emptiedMsOf(this.#db) ?? 0)
   }
 
   delete(network: string, slot: Slot): void {

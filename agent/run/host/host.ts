@@ -83,6 +83,8 @@ export class Host implements AsyncDisposable {
   /** The instances whose containers held up the latest sweep. */
   readonly #locked = new Set<Instance>()
   readonly #unfinished: Unfinished
+  /** Containers from before the database was lost. */
+  #forgotten: string[] = []
 
   constructor(deps: HostDeps) {
     const { network, podman, owner, supplies, assignments, grants } = deps
@@ -194,6 +196,12 @@ export class Host implements AsyncDisposable {
       const warning = comingWarning(this.#deps, one, since, this.#locked.has(one))
       if (warning !== undefined) ailing.push(warning)
     }
+    if (this.#forgotten.length > 0)
+      ailing.push({
+        code: 'instance.forgotten',
+        message: `the apps of these containers in ${network} were lost with the database, so they are stopped: ${this.#forgotten.join(', ')}`,
+        next: `Repeat \`agent run\` or \`agent up\`, which finds their volumes. Then remove each with \`sudo podman --url unix://${this.#deps.podman.socket} rm NAME\`.`,
+      })
     for (const name of this.#unfinished.abandoned)
       ailing.push(abandonedWarning(this.#deps.podman, `${name} in ${network}`))
     for (const { assignment, cid, body, supervisor } of this.list().filter(({ supervisor }) => supervisor?.exposure))
@@ -626,7 +634,15 @@ export class Host implements AsyncDisposable {
     const containers = await untilAborted(listing, this.#stopping.signal)
     this.#locked.clear()
     const running = new Set(containers.flatMap(({ name, isRunning }) => (isRunning ? [name] : [])))
-    for (const { name } of containers) if (this.#named(name) === undefined) await removeContainer(podman, name)
+    this.#forgotten = []
+    for (const { name, isRunning, created } of containers) {
+      if (this.#named(name) !== undefined) continue
+      if (this.#deps.assignments.mayLack(created)) {
+        this.#forgotten.push(name)
+        // Nothing supervises it, and a standby may have taken over.
+        if (isRunning) await podman.find('POST', `/containers/${name}/stop`)
+      } else await removeContainer(podman, name)
+    }
     this.#unfinished.forget(failed)
     for (const instance of this.listWithComing()) {
       const { container, ended } = instance.assignment

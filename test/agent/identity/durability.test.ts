@@ -32,7 +32,11 @@ it('after kill -9 at any moment each network is whole or gone, and no token is u
     const here = networks.list()
     expect(networks.orphans).toEqual([])
     expect(log.entries).toEqual([])
-    expect(readdirSync(join(directory, 'networks')).toSorted()).toEqual(here.map(({ id }) => `${id}.root`).toSorted())
+    expect(
+      readdirSync(join(directory, 'networks'))
+        .filter((name) => !name.endsWith('.way-back'))
+        .toSorted(),
+    ).toEqual(here.map(({ id }) => `${id}.root`).toSorted())
     for (const net of here) {
       expect(net.fault()).toBeUndefined()
       expect(net.can('issue')).toBeDefined()

@@ -16,7 +16,10 @@ import { converse } from '../../protocols/hello/conversation.ts'
 import { makeKey, TestNetwork } from '../../protocols/membership/people.ts'
 import { DAY, letIn, makeFounder, makeHome, NOW } from './homes.ts'
 
-const files = (directory: string) => readdirSync(join(directory, 'networks')).sort()
+const files = (directory: string) =>
+  readdirSync(join(directory, 'networks'))
+    .filter((name) => !name.endsWith('.way-back'))
+    .sort()
 
 describe('a new network', () => {
   it('has its maker as a member who may sign everything, a policy, and a root key for the owner only', () => {

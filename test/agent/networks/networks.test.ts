@@ -6,10 +6,17 @@ import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Network } from '../../../agent/networks/network.ts'
 import type { RunningNetworks } from '../../../agent/networks/networks.ts'
 import { findTarget } from '../../../agent/remote/carrier.ts'
+import { openDatabase } from '../../../agent/state/database.ts'
 import { fromHex } from '../../../protocols/hex.ts'
 import { makeNode } from './node.ts'
 
 const names = (running: RunningNetworks) => running.list().map(({ name }) => name)
+
+/** Unlike a damaged database, this one cannot be repaired. */
+function makeNewer(path: string): void {
+  using db = openDatabase(path)
+  db.exec("REPLACE INTO schema_versions VALUES ('catalog', 1000)")
+}
 
 describe('closed networks', () => {
   it('run from the start, and from when they are joined until they are left', async () => {
@@ -52,16 +59,13 @@ describe('closed networks', () => {
     for (const suffix of ['', '-wal', '-shm']) expect(existsSync(`${fileOf(left)}${suffix}`)).toBe(false)
   })
 
-  it('whose database is corrupt do not run, say so, and can be left; the others run', async () => {
+  it('whose database is a newer agent’s do not run, say so, and can be left; the others run', async () => {
     const { networks, log, start, fileOf } = await makeNode()
     const [bad, good] = ['bad', 'good'].map((name) => networks.create(name, { memberName: 'node' }))
-    writeFileSync(
-      fileOf(bad?.id ?? ''),
-      'not a database at all, but long enough to look like a header of one'.repeat(20),
-    )
+    makeNewer(fileOf(bad?.id ?? ''))
     const closed = await start()
     expect(names(closed)).toEqual(['good'])
-    expect(closed.failed()).toMatchObject([{ membership: bad, reason: expect.stringContaining('cannot be used') }])
+    expect(closed.failed()).toMatchObject([{ membership: bad, reason: expect.stringContaining('newer agent') }])
     expect(log.entries.map(({ event }) => event)).toContain('network.start_failed')
     networks.leave(bad?.id ?? '', { force: true })
     await closed.settled()
@@ -73,7 +77,7 @@ describe('closed networks', () => {
   it('that do not run admit nobody, since they cannot tell which names are in use', async () => {
     const { networks, admission, start, fileOf } = await makeNode()
     const both = ['bad', 'good'].map((name) => networks.create(name, { memberName: 'node' }))
-    writeFileSync(fileOf(both[0]?.id ?? ''), 'not a database'.repeat(100))
+    makeNewer(fileOf(both[0]?.id ?? ''))
     await start()
     const answers = both.map((membership) => {
       const { invitation } = admission.invitations.create({
@@ -138,7 +142,7 @@ it('lets no network stand in for one that does not run', async () => {
   const club = networks.create('club', { memberName: 'nas' })
   const nas = ephemeralNodeKey()
   admission.issuer.issue(home, { subject: nas.publicKey, name: 'nas', labels: {} })
-  writeFileSync(fileOf(home.id), 'not a database'.repeat(100))
+  makeNewer(fileOf(home.id))
   const running = await start()
   const { self } = running.find('club')
   expect(names(running)).toEqual(['club'])

@@ -60,7 +60,7 @@ describe('Podman', () => {
   it('lists containers, however large their labels are', async () => {
     const one = { Labels: { a: 'x'.repeat(5_000_000) }, Names: ['web'], State: 'running' }
     const podman = await answering(200, Array(8).fill(one))
-    expect(await listContainers(podman, 'a=b')).toEqual(Array(8).fill({ name: 'web', isRunning: true }))
+    expect(await listContainers(podman, 'a=b')).toMatchObject(Array(8).fill({ name: 'web', isRunning: true }))
     await expect(podman.call('GET', '/containers/json')).rejects.toThrow('it is too long')
   })
 
