@@ -7,6 +7,7 @@
 import { slotName } from '../../protocols/run/instance.ts'
 import { withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { waitWhile } from '../networks/catching-up.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import type { Volumes } from '../volumes/volumes.ts'
 import type { Directory } from './directory.ts'
@@ -24,10 +25,10 @@ const COPY_MS_MAX = 60_000
 const TAKEOVER_MS_MAX = 30_000
 
 export type DrainSite = {
-  network: Pick<ClosedNetwork, 'nameOf' | 'log'>
+  network: Pick<ClosedNetwork, 'nameOf' | 'log' | 'catchingUp'>
   host: Pick<Host, 'list' | 'beginDrain' | 'pause' | 'endDrain'>
   seats: Pick<Seats, 'guarding' | 'isDrained'>
-  keeper: Pick<Keeper, 'handOver'>
+  keeper: Pick<Keeper, 'awaitVoters' | 'handOver'>
   directory: Pick<Directory, 'inSlot' | 'settled'>
   volumes: Pick<Volumes, 'flush' | 'flushTo'>
 }
@@ -46,6 +47,8 @@ export async function drain(site: DrainSite, { keep }: DrainRequest, emit: Repor
     const running = host.list().filter((one) => one.assignment.ended === undefined && !(keep === 'jobs' && one.isJob))
     await Promise.all(running.map((one) => drainInstance(site, one, report)))
   }
+  // Just after a start, the members with copies may not have connected yet.
+  await waitWhile(() => network.catchingUp.isUnderWay)
   for (const { name, failure } of await volumes.flush(within(COPY_MS_MAX)))
     if (failure === undefined) report({ type: 'done', text: `Saved the volume ${name} on its copies.` })
     else report({ type: 'failed', text: `the latest changes to ${name} are only on this machine: ${failure}` })
@@ -61,6 +64,7 @@ async function drainInstance(site: DrainSite, instance: Instance, report: Report
   const name = assignment.slot === 0 ? assignment.name : slotName(assignment)
   const seat = site.seats.guarding(assignment)
   const standbys = () => seat?.election.standbys(nowMs()) ?? []
+  if (seat !== undefined) await site.keeper.awaitVoters(seat)
   const [first] = standbys()
   if (first !== undefined) await copyTo(site, instance, first, CATCH_UP_MS_MAX).catch(() => undefined)
   try {

@@ -24,6 +24,8 @@ const VOTE_MS_MAX = 10_000
 const FENCE_SECONDS = 3
 /** With less on its disk, Podman may fail to create the container. */
 const FREE_BYTES_MIN = 64 * 1024 * 1024
+/** From the agent's start, for its first lease. */
+const MEETING_MS_MAX = 20_000
 /** Before a chore is done again. */
 const AGAIN_MS = 1_000
 /** Before a seat logs the same event again. */
@@ -75,12 +77,16 @@ export class Keeper implements Disposable {
     for (const seat of seats) this.#step(seat)
   }
 
+  /** Resolves once a handover is possible, or the agent has had its time to reach the voters after a start. */
+  async awaitVoters(seat: Seat): Promise<void> {
+    const { election, sinceMs } = seat
+    const isPossible = () => election.hasLease(nowMs()) && election.standbys(nowMs()).length > 0 && this.#isDispensable(seat)
+    await seat.until(() => isPossible() || nowMs() - sinceMs > MEETING_MS_MAX, this.#stopping.signal).catch(() => undefined)
+  }
+
   /** Call once the seat's container has stopped. @throws {AgentError} `failed` */
   handOver(seat: Seat, to: string): void {
-    const { network } = this.#deps
-    const { voters } = seat.fields.group
-    const staying = voters.filter((one) => one !== network.self && network.stateOf(one) === 'here')
-    if (2 * staying.length <= voters.length)
+    if (!this.#isDispensable(seat))
       throw new AgentError('failed', 'without this machine, most of the members that vote on its failover would be off')
     if (this.busy.has(slotName(seat.fields)) || !seat.election.handOver(to, nowMs()))
       throw new AgentError(
@@ -114,6 +120,13 @@ export class Keeper implements Disposable {
     if (askedBy === network.self) return false
     const asker = grants.memberOf(askedBy)
     return asker === undefined || !network.membership.allows(asker, `run:start ${name}`)
+  }
+
+  /** Whether most voters are online without this one. */
+  #isDispensable({ fields: { group } }: Seat): boolean {
+    const { network } = this.#deps
+    const staying = group.voters.filter((one) => one !== network.self && network.stateOf(one) === 'here')
+    return 2 * staying.length > group.voters.length
   }
 
   #recordsOf({ fields: { name, group } }: Seat): Placed[] {

@@ -44,6 +44,7 @@ import { isServing } from './supervisor.ts'
 import type { Supply, Work } from './supply.ts'
 import { Unfinished } from './unfinished.ts'
 import type { Volumes } from './volumes.ts'
+import { exposureWarnings, forgottenWarnings, lapseWarnings } from './warnings.ts'
 import { watchContainers } from './watcher.ts'
 
 /** How often Podman's containers are compared with the instances, in case an event was lost. */
@@ -220,44 +221,20 @@ export class Host implements AsyncDisposable {
 
   warnings(): Warning[] {
     const { name: network } = this.#deps.network
-    const ailing: Warning[] = this.list().flatMap((one) => this.#lapseWarning(one) ?? [])
+    const ailing = this.list().flatMap((one) => lapseWarnings(this.#deps, one, this.#idOf(one)))
     for (const one of this.list().filter((one) => this.#locked.has(one)))
       ailing.push(lockedWarning(this.#deps.podman, `${one.assignment.name} in ${network}`, this.#idOf(one)))
     for (const [one, since] of this.#coming) {
       const warning = comingWarning(this.#deps, one, since, this.#locked.has(one))
       if (warning !== undefined) ailing.push(warning)
     }
-    if (this.#forgotten.length > 0)
-      ailing.push({
-        code: 'instance.forgotten',
-        message: `the apps of these containers in ${network} were lost with the database, so they are stopped: ${this.#forgotten.join(', ')}`,
-        next: `Repeat \`agent run\` or \`agent up\`, which finds their volumes. Then remove each with \`sudo podman --url unix://${this.#deps.podman.socket} rm NAME\`.`,
-      })
+    ailing.push(...forgottenWarnings(this.#deps, this.#forgotten))
     for (const name of this.#unfinished.abandoned)
       ailing.push(abandonedWarning(this.#deps.podman, `${name} in ${network}`))
-    for (const { assignment, cid, body, supervisor } of this.list().filter(({ supervisor }) => supervisor?.exposure))
-      ailing.push({
-        code: 'instance.exposed',
-        message: `${supervisor?.exposure} ${assignment.name} in ${network}, since an older agent created its container`,
-        next: `\`agent run ${cid} --name ${assignment.name}${body.failover ? ' --failover' : ''}\` replaces the container, and keeps its volumes.`,
-      })
+    ailing.push(...this.list().flatMap((one) => exposureWarnings(this.#deps, one)))
     if (this.#engineFault === undefined || this.#instances.size === 0) return ailing
     const message = `the instances of ${network} are not supervised: ${this.#engineFault}`
     return [{ code: 'podman.unreachable', message, next: '`agent doctor` shows what to do.' }, ...ailing]
-  }
-
-  /** For an instance that runs on, or that `adopt` has left stopped. */
-  #lapseWarning(instance: Instance): Required<Warning> | undefined {
-    const { assignment, app, cid } = instance
-    const { name, ended } = assignment
-    const isHeldBack = ended?.state === 'stopped' && ended.why !== undefined
-    const lapse = ended === undefined || isHeldBack ? this.#deps.grants.lapseOf(instance.asked()) : undefined
-    if (lapse === undefined) return undefined
-    return {
-      code: 'instance.asker_lapsed',
-      message: `${name} in ${this.#deps.network.name} ${isHeldBack ? 'was not started' : 'still runs'}: ${lapse}`,
-      next: `${adoptionHint(name, app, cid, instance.body.failover !== undefined)} Otherwise, run \`agent rm ${this.#idOf(instance)}\`.`,
-    }
   }
 
   /** For advice, since its name may also mean replicas that others have deployed. */
