@@ -41,12 +41,20 @@ export function lostIn(current: readonly Grant[], changes: readonly PolicyChange
   }
 }
 
+/** The grants and denials of `before` that `after` lacks, one line for each pair of selectors. */
+export function droppedBy(before: readonly Grant[], after: readonly Grant[]): string[] {
+  return byPair(lostIn(after, [{ before: [], after: before }])?.missing ?? []).map(ruleText)
+}
+
 /** The current grants with the lost changes made again. */
 export function redone(current: readonly Grant[], { missing, back }: Lost): Grant[] {
   const unwanted = new Set(back.map(ruleText))
   const kept = rulesOf(current).map((rule) => joined(split(rule).filter((one) => !unwanted.has(ruleText(one)))))
-  const added = [...Map.groupBy(missing, ({ from, to }) => `${from} ${to}`).values()].map(joined)
-  return grantsOf([...kept, ...added].flat())
+  return grantsOf([...kept.flat(), ...byPair(missing)])
+}
+
+function byPair(entries: readonly Rule[]): Rule[] {
+  return [...Map.groupBy(entries, ({ from, to }) => `${from} ${to}`).values()].flatMap(joined)
 }
 
 function entriesOf(grants: readonly Grant[]): Map<string, Rule> {

@@ -28,6 +28,8 @@ const OPENINGS_MAX = 5 * GRANTS_MAX
 /** Of all lists together. */
 const ITEMS_MAX = GRANTS_MAX * (VERBS_PER_GRANT_MAX + 5)
 const FAULTS_MAX = 100
+/** How a policy without grants says so. Empty input is more often the output of a command that failed. */
+const NO_GRANTS = 'grants = []'
 /** Strings of TOML or JSON, closed or not, and comments. */
 const TEXT_PATTERN = /"""(?:[^\\]|\\.)*?(?:"{3,5}|\\?$)|'''.*?(?:'{3,5}|$)|"(?:[^"\\\n]|\\.)*"?|'[^'\n]*'?|#[^\n]*/gs
 
@@ -51,6 +53,8 @@ export function parsePolicy(text: string, faultOf = verbFault): Grant[] {
   const faults: string[] = []
   for (const key of Object.keys(document).filter((one) => one !== 'grants'))
     faults.push(`"${key}" is not a policy field; the only field is grants`)
+  if (document.grants === undefined && faults.length === 0)
+    faults.push(`it has no grants, so it may be empty or cut off; a policy that denies everything says ${NO_GRANTS}`)
   const list = document.grants ?? []
   if (!Array.isArray(list)) throw new WireError('malformed', 'grants: must be a list of tables: [[grants]]')
   if (list.length > GRANTS_MAX) throw new WireError('malformed', `grants: more than ${GRANTS_MAX}`)
@@ -88,7 +92,7 @@ export function formatPolicy(grants: readonly Grant[], nameOf?: (peerId: string)
       ...list('deny', deny),
     ].join('\n'),
   )
-  return ['# Anything not granted is denied.', ...tables].join('\n\n').concat('\n')
+  return ['# Anything not granted is denied.', ...(tables.length > 0 ? tables : [NO_GRANTS])].join('\n\n').concat('\n')
 }
 
 type Fault = (what: string, why: string) => void
@@ -144,7 +148,8 @@ function lengthFault(verb: string): string | undefined {
 
 function parseToml(text: string): Record<string, unknown> {
   try {
-    return parse(text)
+    // TOML forbids adding tables to `grants = []`, which is how people write the first grant of a strict network.
+    return parse(/^[ \t]*\[\[/m.test(text) ? text.replace(/^grants = \[\](?=\r?$)/m, '') : text)
   } catch (cause) {
     if (!(cause instanceof TomlError)) throw cause
     const [what = cause.message] = cause.message.split('\n')

@@ -6,7 +6,9 @@ import type { Grant, Subject } from '../../../protocols/membership/policy.ts'
 import { formatPolicy, parseFormatted } from '../../../protocols/membership/policy-text.ts'
 import { agreed } from '../../cli/agreement.ts'
 import type { Session } from '../../cli/command-line.ts'
+import { consented } from '../../cli/consent.ts'
 import { AgentError } from '../../error.ts'
+import { droppedBy } from '../../identity/lost-changes.ts'
 import { missingRight } from '../../identity/missing-right.ts'
 import { printable } from '../../printable.ts'
 import type { ServiceList } from '../../routing/api.ts'
@@ -107,14 +109,20 @@ export async function changePolicy(
         : []),
       ...warnings.map((one) => `${terminal.style('yellow', '!')} ${printable(one)}`),
     )
-  await agreed(
-    session,
-    yes || (kind === 'edit' && warnings.length === 0 && !isUnreviewed),
-    `Apply this change${await inNetworkText(client, name)}?`,
-  )
+  const question = `Apply this change${await inNetworkText(client, name)}?`
+  // A file that was cut off after any table is still valid. The other kinds of change name what they take away.
+  const dropped = kind === 'set' ? droppedBy(old, grants).map((one) => `  ${named(one)}`) : []
+  if (dropped.length > 0)
+    await consented(session, yes, ['The new policy drops these rules:', ...dropped, question].join('\n'))
+  else await agreed(session, yes || (kind === 'edit' && warnings.length === 0 && !isUnreviewed), question)
   // With --yes, a whole policy replaces whatever is in force, so a delegate cannot block it by changing its own.
   const replaces = kind === 'set' && yes ? undefined : before?.id
-  const request = { text, network, replaces, ...(kind === 'undo' && { undo: true }) }
+  const request = {
+    text,
+    network,
+    ...(replaces ? { replaces } : { force: true }),
+    ...(kind === 'undo' && { undo: true }),
+  }
   const policy = await client.put<PolicyView>('policy', request)
   if (isJson) return terminal.json({ ...policy, added, removed, effects, warnings })
   const undo = `agent policy undo${network === undefined ? '' : ` --network ${printable(name)}`}`

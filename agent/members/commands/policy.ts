@@ -78,10 +78,10 @@ function addSet(line: CommandLine, parent: Command): void {
       usage: 'set <file>',
       summary: 'apply a new policy',
       details:
-        'Shows the changed grants and who gains or loses what, and asks for confirmation on a terminal. Use - for standard input.',
+        'Shows the changed grants and who gains or loses what, and asks for confirmation on a terminal. Without one, a policy that drops grants or denials needs --yes. Empty input is refused: to deny everything, write grants = []. Use - for standard input.',
       examples: [
         ['policy set policy.toml', 'from a file, TOML or JSON'],
-        ['policy show | sed s/web1/web2/ | agent policy set -', 'from standard input'],
+        ['policy show | sed s/web1/web2/ | agent policy set - --yes', 'from standard input'],
       ],
     })
     .option(...IN_NETWORK)

@@ -15,6 +15,8 @@ const setPolicyRequest = z.strictObject({
   text: z.string().max(POLICY_TEXT_LENGTH_MAX),
   /** The `id` of the policy to replace. The request fails with `taken` if another is in force. */
   replaces: z.string().max(REF_LENGTH_MAX).exactOptional(),
+  /** A policy that drops grants or denials needs this or `replaces`, since a text that was cut off can be valid. */
+  force: z.boolean().exactOptional(),
   /** `text` is the policy's `previous`: take the last change off the history instead of adding one. */
   undo: z.boolean().exactOptional(),
 })
@@ -83,7 +85,7 @@ export function policyRoutes(api: MembershipApi['policy']): Route[] {
     route({
       method: 'PUT',
       path: 'policy',
-      summary: 'Set the policy of a network; requires the `policy` right',
+      summary: 'Set the policy of a network; requires the `policy` right, and `replaces` or `force` to drop rules',
       bodyBytesMax: POLICY_BODY_BYTES_MAX,
       input: setPolicyRequest,
       reply: policyView,

@@ -6,7 +6,7 @@ import { type Grant, namesIn, verbFault } from '../../../protocols/membership/po
 import { formatPolicy, parsePolicy } from '../../../protocols/membership/policy-text.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { AgentError } from '../../error.ts'
-import { redone } from '../../identity/lost-changes.ts'
+import { droppedBy, redone } from '../../identity/lost-changes.ts'
 import type { Membership } from '../../identity/membership.ts'
 import { publisherOf } from '../../identity/peer-id.ts'
 import type { Known } from '../../networks/known-members.ts'
@@ -58,7 +58,7 @@ export class PolicyRequests {
     }
   }
 
-  setPolicy({ network, text, replaces, undo }: SetPolicyRequest): PolicyView {
+  setPolicy({ network, text, replaces, force, undo }: SetPolicyRequest): PolicyView {
     const { issuer } = this.#parts
     const { history } = issuer
     const membership = this.#parts.networks.meant(network)
@@ -71,6 +71,11 @@ export class PolicyRequests {
         next: 'Review it with `agent policy show`, then set yours again.',
       })
     const before = membership.policy?.statement.grants
+    const dropped = force || replaces !== undefined ? [] : droppedBy(before ?? [], grants)
+    if (dropped.length > 0)
+      throw new AgentError('usage', `the new policy drops these rules:\n${dropped.join('\n')}`, {
+        next: 'Nothing was changed. If the text is complete, repeat the request with `"force": true`.',
+      })
     const signer = foreignSigner(membership)
     issuer.setPolicy(membership, grants)
     if (undo) history.pop(membership.id)
