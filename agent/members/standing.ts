@@ -5,6 +5,7 @@ import { sameBytes } from '../../protocols/membership/statement.ts'
 import type { GivenNames } from '../identity/given-names.ts'
 import type { Membership } from '../identity/membership.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
+import { SET_CLOCK } from '../networks/lapse.ts'
 import { nameOption } from './name-option.ts'
 import { iso } from './times.ts'
 
@@ -18,6 +19,7 @@ export function lapseOf(membership: Membership, names: Pick<GivenNames, 'nameOf'
   const { id, name: network, self, chain, revocations } = membership
   const revocation = revocations.against({ key: self.key, chain })
   const again = `To rejoin, run \`agent invite${nameOption(self.name, invitedAs(chain.statement))}\` on a machine that may invite, then \`agent join TOKEN\` here.`
+  if (refusal.fault === 'not-yet-valid') return { ...refusal, next: SET_CLOCK }
   if (revocation === undefined) return { ...refusal, next: again }
   const { key, issued, reason } = revocation.statement
   const when = `revoked on ${iso(issued)

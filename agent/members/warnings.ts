@@ -427,7 +427,10 @@ function certificateWarning(
     const { fault, why, next } = lapse
     return {
       code: CODES[fault] ?? 'membership.fault',
-      message: `this machine is no longer a member of "${name}": ${why}`,
+      message:
+        fault === 'not-yet-valid'
+          ? `the clock is behind, so this machine cannot take part in "${name}": ${why}`
+          : `this machine is no longer a member of "${name}": ${why}`,
       next,
     }
   }

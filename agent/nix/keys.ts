@@ -17,14 +17,14 @@ import {
 const SIGNATURES_MAX = 8
 const BASE64_KEY_LENGTH = 44
 const KEY_PATTERN = /^[^\s:]+:[0-9A-Za-z+/]+=*$/
-const STORE_NAME_PATTERN = /^[0-9a-zA-Z+._?=*-]{1,211}$/
+const STORE_NAME_PATTERN = /^!?[0-9a-zA-Z+._?=*-]{1,211}$/
 export const CACHE_NIXOS_ORG = 'cache.nixos.org-1:6NCHdD59X431o0gWypbMrAURkbJ16ZPMQFGspcDShjY='
 
 /**
  * Names that look like secrets, matched as whole words because many packages depend on `libsecret`. Derivations are private too: they contain
  * the whole build environment, and their outputs can be used without them.
  */
-const PRIVATE_PATHS = [
+export const PRIVATE_PATHS = [
   '*.drv',
   ...['secret', 'secrets', 'password', 'passwords', 'token', 'tokens', 'private-key', 'credentials'].flatMap((word) => [
     word,
@@ -55,7 +55,7 @@ export const publicKey: Kind<string> = {
   show: (value) => value,
 }
 
-/** A glob (`*`, `?`) for the part of a store path after the hash. */
+/** A glob (`*`, `?`) for the part of a store path after the hash. A leading `!` makes it an exception. */
 const namePattern: Kind<string> = {
   form: { is: 'text', what: 'the name of a store path without its hash, like *-secrets', pattern: STORE_NAME_PATTERN },
   read(raw) {
@@ -126,11 +126,11 @@ export const NIX_KEYS = {
   private_paths: {
     field: 'privatePaths',
     kind: list(namePattern),
-    byDefault: () => PRIVATE_PATHS,
-    inWords: '`*.drv`, and names that look like secrets',
+    byDefault: () => [],
     reloads: true,
     help: 'pattern (with * and ?) for names of store paths to exclude from a shared Nix store, along with their referrers',
-    details: 'Your own list replaces the default, which `agent config show` prints.',
+    details:
+      'Derivations and names that look like secrets, such as `*-token` or `*.pem`, are excluded too. To share one all the same, list its name after `!`.',
   },
 } as const satisfies KeyTable
 

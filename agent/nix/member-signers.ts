@@ -1,6 +1,6 @@
 /**
  * Members' Nix signing keys that the policy lets this node trust: those that a member announces, or lists in its publications or shared store, as long as it has
- * the grant `content:sign` towards this node. Trust ends when the member is revoked or loses the grant.
+ * the grant `content:sign` towards this node. Trust ends when the member is revoked, leaves or loses the grant.
  */
 
 import { hexOf } from '../../protocols/hex.ts'
@@ -56,7 +56,7 @@ export class MemberSigners {
     if (running === undefined) return []
     const keys = new Map<string, MemberKey>()
     for (const { publisher, signers } of this.#named(running)) {
-      if (!running.allows(publisher, 'content:sign')) continue
+      if (!running.allows(publisher, 'content:sign') || running.members.of(publisher)?.hasLeft) continue
       for (const text of signers.slice(0, KEYS_PER_MEMBER_MAX)) {
         const key = this.#parse(text)
         if (key) keys.set(`${hexOf(publisher)} ${key.text}`, { ...key, member: hexOf(publisher) })

@@ -22,7 +22,7 @@ import type { Log } from '../log.ts'
 import type { Host } from '../mesh/host.ts'
 import type { MetricTable } from '../metric.ts'
 import { counter, gauge, meter } from '../metric.ts'
-import { publishersOf } from '../networks/closed-network.ts'
+import { ClosedNetwork, publishersOf } from '../networks/closed-network.ts'
 import type { Network } from '../networks/network.ts'
 import { PerNetwork } from '../networks/network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
@@ -34,6 +34,7 @@ import { nixRoutes } from './api.ts'
 import { nixConf } from './client-conf.ts'
 import { Closures, hashPartOf } from './closures.ts'
 import { HeldSigners } from './held-signers.ts'
+import { KeyOwners } from './key-owners.ts'
 import type { NixConfig } from './keys.ts'
 import { MemberSigners } from './member-signers.ts'
 import { openNarBlob } from './nar-blobs.ts'
@@ -118,6 +119,7 @@ export function startNix(context: Context<NixConfig>, deps: NixDeps) {
     },
     join(network, stack) {
       if (network.records.isClosed) announced.set(network, stack.use(announceKeys(network, deps)))
+      if (network instanceof ClosedNetwork) cache.owners.set(network, stack.use(new KeyOwners(network, trust)))
       return nixStore.join(network, stack, content.blobs)
     },
     withdraw({ records }) {
@@ -159,6 +161,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
   const trust = new TrustedKeys(db, cacheKey.publicKey, config.trustedKeys, config.requireSignatures)
   const filters = new PerNetwork<Filters>()
   const announced = new PerNetwork<AnnouncedKeys>()
+  const owners = new PerNetwork<KeyOwners>()
   const misses = new FetchWarnings()
   const signers = new MemberSigners(networks, (network) =>
     announced.of(network).signers([...catalog.artifacts.of(network).signers(), ...filters.of(network).signers()]),
@@ -240,7 +243,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       log,
     }),
   )
-  return { trust, filters, announced, misses, signersIn, forNix, heldSigners, closures, upstreams, substituter }
+  return { trust, filters, announced, owners, misses, signersIn, forNix, heldSigners, closures, upstreams, substituter }
 }
 
 function announceKeys(network: Network, { catalog, nixStore }: NixDeps): AnnouncedKeys {
@@ -362,7 +365,11 @@ function routesOf(
   }
   return nixRoutes({
     trustedKeys: () => [...trust.list(), ...forNix.list()],
-    trust: (key) => trust.add(key),
+    trust(key) {
+      const added = trust.add(key)
+      for (const network of deps.networks.closed()) cache.owners.get(network)?.review()
+      return added
+    },
     distrust: (key) => trust.remove(key),
     nixConf() {
       if (loopback.url !== undefined) return nixConf(`${loopback.url}/nix`, nixStore.cacheKey.publicKey.text)

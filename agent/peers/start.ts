@@ -84,6 +84,7 @@ export function startPeers({ config, log }: Context<MeshConfig>, deps: PeersDeps
         uptimeSeconds: process.uptime(),
         peerCount: host.connected().length,
         copyAddress: host.copyAddress,
+        hasNetwork: admission.networks.first() !== undefined,
         mdns,
         open: admission.isOpen,
         bootstraps: bootstraps(),

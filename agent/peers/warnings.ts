@@ -16,6 +16,8 @@ export type Condition = {
   peerCount: number
   /** Another machine that proved that it has this node's key. */
   copyAddress?: string | undefined
+  /** Whether this node is in a closed network. */
+  hasNetwork: boolean
   mdns: boolean
   /** Whether this node takes part in the open network. */
   open: boolean
@@ -38,9 +40,23 @@ function copyWarning({ copyAddress }: Condition): Warning | undefined {
   }
 }
 
-function peersWarning({ uptimeSeconds, peerCount, mdns, open, bootstraps }: Condition): Warning | undefined {
+function peersWarning({
+  uptimeSeconds,
+  peerCount,
+  hasNetwork,
+  mdns,
+  open,
+  bootstraps,
+}: Condition): Warning | undefined {
   const lost = bootstraps.filter(({ state }) => state === 'unreachable' || state === 'wrong-peer')
   if (peerCount === 0 && uptimeSeconds >= ALONE_SECONDS_MIN && lost.length === 0) {
+    if (!hasNetwork) {
+      return {
+        code: 'peers.none',
+        message: 'this machine is not in a network yet',
+        next: 'Create a network with `agent network create home`, or join one with `agent join` and a token from `agent invite` on one of its members.',
+      }
+    }
     if (!open) {
       return {
         code: 'peers.none',

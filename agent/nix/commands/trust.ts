@@ -13,7 +13,7 @@ const ORIGINS: Record<TrustedKeyView['origin'], string> = {
 }
 
 const SCOPE =
-  'Nix accepts whatever this key signs, from any network, even if its machine is revoked. Only `agent trust rm` ends that.'
+  'Nix accepts whatever this key signs, from any network, until `agent trust rm`, or until a member that announces the key is revoked.'
 
 export function addTrust(line: CommandLine): void {
   const parent = line.command({

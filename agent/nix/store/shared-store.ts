@@ -46,7 +46,7 @@ export class SharedStore {
     // Strangers see the key's name in what is published in the open network.
     const cacheKey = CacheKey.loadOrMake(state.file('cache.key'), isNamePublic ? config.name : 'node')
     this.cacheKey = cacheKey
-    this.#rules = new StoreRules(config.privatePaths)
+    this.#rules = StoreRules.with(config.privatePaths)
     this.store = NixStore.ofMachine(process.env, users)
     this.published = new NarSource({ db, store: this.store, log })
     this.held = new HeldPaths(db, this.store.directory)
@@ -100,7 +100,7 @@ export class SharedStore {
 
   /** Replaces the patterns of private paths. */
   configure(privatePaths: readonly string[]): void {
-    this.#rules = new StoreRules(privatePaths)
+    this.#rules = StoreRules.with(privatePaths)
     this.index.setRules(this.#rules)
   }
 

@@ -1,8 +1,8 @@
 /** `agent route` and `agent exit`: reach subnets and the internet through a member. */
 
 import { adviceIn } from '../../advice.ts'
-import { agreed } from '../../cli/agreement.ts'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
+import { consented } from '../../cli/consent.ts'
 import { table } from '../../cli/table.ts'
 import { printable } from '../../printable.ts'
 import type { Changed, Removed, VpnStatus } from '../api.ts'
@@ -120,16 +120,20 @@ export function addExit(line: CommandLine): void {
       examples: [['exit use nas', 'websites see the address of nas']],
     })
     .option(...IN_NETWORK)
-  line.asks<[string], InNetwork>(use, async ({ client, terminal, isJson }, { network }, member) => {
-    await agreed(
-      { terminal },
-      process.env.SSH_CONNECTION === undefined,
-      'If you are logged in over the internet, and not the LAN or the VPN, this locks you out. Continue?',
-    )
-    const changed = await client.post<Changed>('vpn/exit', { network, member })
-    if (isJson) return terminal.json(changed)
-    terminal.print(printable(`Internet traffic now goes through ${member}. \`agent exit off\` ends that.`))
-  })
+    .option('-y, --yes', 'do not ask for confirmation, even over SSH')
+  line.asks<[string], InNetwork & { yes?: boolean }>(
+    use,
+    async ({ client, terminal, isJson }, { network, yes }, member) => {
+      await consented(
+        { terminal },
+        yes === true || process.env.SSH_CONNECTION === undefined,
+        'If you are logged in over the internet, and not the LAN or the VPN, this locks you out.\nContinue?',
+      )
+      const changed = await client.post<Changed>('vpn/exit', { network, member })
+      if (isJson) return terminal.json(changed)
+      terminal.print(printable(`Internet traffic now goes through ${member}. \`agent exit off\` ends that.`))
+    },
+  )
 
   const off = line.command({
     parent,

@@ -20,7 +20,17 @@ it('looks at names, not at hashes or directories', () => {
 })
 
 it('keeps what looks like a secret, and derivations, when nobody says otherwise', () => {
-  const rules = new StoreRules(loadConfig({ env: {}, flags: {} }).values.privatePaths)
+  const rules = StoreRules.with(loadConfig({ env: {}, flags: {} }).values.privatePaths)
+
+  test('stay beside the user’s own, but for the exceptions', () => {
+    const own = StoreRules.with(['acme-*', '!design-tokens'])
+    expect(['acme-1', 'db-password', 'a.drv', 'design-tokens'].map((name) => own.isPrivate(name))).toEqual([
+      true,
+      true,
+      true,
+      false,
+    ])
+  })
   const kept = [
     'hello.drv',
     'secrets',

@@ -5,6 +5,7 @@ import { type Condition, peerWarnings } from '../../../agent/peers/warnings.ts'
 const well: Condition = {
   uptimeSeconds: 100,
   peerCount: 2,
+  hasNetwork: true,
   mdns: true,
   open: true,
   bootstraps: [],
@@ -24,6 +25,12 @@ describe('warnings', () => {
     expect(codes({ peerCount: 0, uptimeSeconds: 3 })).toEqual([])
     expect(codes({ clockOffsetMs: undefined })).toEqual([])
     expect(codes({ bootstraps: [{ ...bootstrap, state: 'self' }] })).toEqual([])
+  })
+
+  it('tell a new user to create a network, not to open a firewall', () => {
+    const [first] = peerWarnings({ ...well, peerCount: 0, hasNetwork: false })
+    expect(first?.message).toBe('this machine is not in a network yet')
+    expect(first?.next).toMatch(/^Create a network with `agent network create/)
   })
 
   it('name a copied key before the lack of peers that it causes', () => {
