@@ -18,6 +18,7 @@ import { NAME_GLOB_PATTERN } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 import type { Named } from './given-names.ts'
+import { inheritedRules, passOnRules, type Replaced, type Succession } from './inheritance.ts'
 import type { Issuer } from './issuing.ts'
 import { checkLabels, toMemberName } from './member-names.ts'
 import type { Membership } from './membership.ts'
@@ -56,6 +57,8 @@ const SCHEMA = [
    CREATE INDEX invitations_by_name ON invitations (network, name);
    UPDATE invitations SET incumbent = (SELECT key FROM given_names AS given
      WHERE given.network = invitations.network AND given.name = invitations.name ORDER BY given.rowid);`,
+  // JSON: see Replaced.
+  'ALTER TABLE invitations ADD COLUMN replaced TEXT;',
 ]
 
 export type InvitationWish = {
@@ -68,6 +71,8 @@ export type InvitationWish = {
   readonly name?: string | undefined
   /** The member that has the name already, and keeps it until it is revoked or renamed. */
   readonly incumbent?: Uint8Array | undefined
+  /** The revoked machine whose grants and delegation the new one gets. Requires `name`. */
+  readonly replaced?: Replaced | undefined
   readonly labels?: Readonly<Record<string, string>>
   /** How many keys may use it; defaults to 1. */
   readonly uses?: number
@@ -102,6 +107,7 @@ type Row = {
   secret: Uint8Array
   name: string | null
   incumbent: string | null
+  replaced: string | null
   labels: string
   uses: number
   issued_ms: number
@@ -115,7 +121,7 @@ const SELECT = `SELECT invitations.*, count(used_ms) AS used, max(used_ms) AS la
 
 export type InvitationsOptions = {
   readonly db: Database
-  readonly networks: Pick<Networks, 'get' | 'key'>
+  readonly networks: Pick<Networks, 'get' | 'key' | 'isFromBackup'>
   readonly issuer: Issuer
   readonly now?: () => number
   /** No token is redeemed in a network that does not run, since the names in use there are unknown. */
@@ -145,13 +151,15 @@ export class Invitations implements TokenDesk {
    * @throws {AgentError} `usage`, `not-allowed` when this node could not issue what is promised, `limit`
    */
   create(wish: InvitationWish): { token: Token; invitation: Invitation } {
-    const { membership, relays = [], name, incumbent, labels = {}, uses = 1, expires } = wish
+    const { membership, relays = [], name, incumbent, replaced, labels = {}, uses = 1, expires } = wish
     const now = this.#now()
     checkWish({ name, labels, uses, lifetimeMs: expires - now })
     const { key } = this.#options.networks
     const subject = Uint8Array.from(randomBytes(32))
     const example = this.#options.issuer.nameFor(membership, subject, undefined, name, { incumbent })
     this.#options.issuer.check(membership, { subject, name: example, labels })
+    // Otherwise the token may be for the same machine to rejoin, which inherits nothing.
+    if (name !== undefined && replaced !== undefined) this.inherited(membership, name, replaced)
     this.#forgetEnded()
     if (this.list().length >= INVITATIONS_MAX)
       throw new AgentError('limit', `there are ${INVITATIONS_MAX} invitations already`, {
@@ -161,7 +169,7 @@ export class Invitations implements TokenDesk {
     const id = hexOf(tokenId(secret))
     durably(this.#db, () =>
       this.#db
-        .prepare('INSERT INTO invitations VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)')
+        .prepare('INSERT INTO invitations VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)')
         .run(
           id,
           membership.id,
@@ -172,6 +180,7 @@ export class Invitations implements TokenDesk {
           now,
           expires,
           incumbent ? hexOf(incumbent) : null,
+          replaced ? JSON.stringify(replaced) : null,
         ),
     )
     const invitation = this.#read(this.#row(id) as Row)
@@ -181,6 +190,11 @@ export class Invitations implements TokenDesk {
     const addresses = [...wish.addresses, ...relays]
     const commit = secretCommitment(membership, secret)
     return { token: { network, issuer: key.publicKey, addresses, secret, commit, expires, pass }, invitation }
+  }
+
+  /** The rules that a machine would get by joining under the name. @throws {AgentError} `not-allowed` if this node cannot pass them on */
+  inherited(membership: Membership, name: string, replaced?: Replaced): string[] {
+    return inheritedRules(membership, this.#options.issuer, this.#succession(membership, name, replaced))
   }
 
   /** Newest first, optionally filtered by network id. */
@@ -213,12 +227,15 @@ export class Invitations implements TokenDesk {
     })
   }
 
-  /**
-   * Deletes an invitation. Members that already used it stay.
-   *
-   * @throws {AgentError} `not-found`; `usage` if the prefix is ambiguous
-   */
+  /** Deletes an invitation. Members that already used it stay. @throws {AgentError} as `get` */
   withdraw(reference: string): Invitation {
+    const found = this.get(reference)
+    durably(this.#db, () => this.#db.prepare('DELETE FROM invitations WHERE id = ?').run(found.id))
+    return found
+  }
+
+  /** By a prefix of its id. @throws {AgentError} `not-found`; `usage` if the prefix is ambiguous */
+  get(reference: string): Invitation {
     const isPrefix = reference.length >= PREFIX_LENGTH_MIN
     const [found, ...others] = isPrefix ? this.list().filter(({ id }) => id.startsWith(reference.toLowerCase())) : []
     if (others.length > 0) throw new AgentError('usage', `several invitations have an id that begins with ${reference}`)
@@ -226,7 +243,6 @@ export class Invitations implements TokenDesk {
       throw new AgentError('not-found', `this node has no invitation ${reference.slice(0, 80)}`, {
         next: '`agent network show` lists its invitations.',
       })
-    durably(this.#db, () => this.#db.prepare('DELETE FROM invitations WHERE id = ?').run(found.id))
     return found
   }
 
@@ -236,7 +252,7 @@ export class Invitations implements TokenDesk {
 
   /** Whether an invitation promises the name to another machine. */
   isPromisedAway(network: string, { key, name }: Named): boolean {
-    return this.#promising(network, name).some((row) => row.incumbent !== hexOf(key) && !this.#hasUsed(row.id, key))
+    return this.#promising(network, name).some((row) => row.incumbent !== hexOf(key) && !this.hasUsed(row.id, key))
   }
 
   find(id: Uint8Array): Pick<Token, 'network' | 'secret'> | undefined {
@@ -259,12 +275,15 @@ export class Invitations implements TokenDesk {
     const membership = row && networks.get(row.network)
     if (row === undefined || membership === undefined || this.#isForgotten(row)) return 'unknown-token'
     if (membership.revocations.isRevoked(key)) return 'revoked'
-    const isAgain = this.#hasUsed(row.id, key)
+    const isAgain = this.hasUsed(row.id, key)
     if (!isAgain && row.used >= row.uses) return 'used-up'
     if (this.#now() >= row.expires_ms) return 'token-expired'
     if (membership.can('issue') === undefined || membership.fault() !== undefined) return 'not-issuing'
     if (isRunning?.(membership.id) === false) return 'not-issuing'
+    const replaced = row.replaced === null || isAgain ? undefined : (JSON.parse(row.replaced) as Replaced)
     try {
+      if (row.name !== null && !isAgain)
+        passOnRules(membership, issuer, key, this.#succession(membership, row.name, replaced))
       const chain = durably(this.#db, () => {
         const promised = this.#promising(row.network).flatMap(({ name }) => name ?? [])
         const incumbent = row.incumbent === null ? undefined : fromHex(row.incumbent)
@@ -277,12 +296,15 @@ export class Invitations implements TokenDesk {
         this.#db.prepare('INSERT OR IGNORE INTO invitation_uses VALUES (?, ?, ?)').run(row.id, hexOf(key), this.#now())
         return issuer.issue(membership, { subject: key, ...invited() })
       })
+      const delegation = replaced?.delegation
+      if (delegation && delegation.notAfter > this.#now() && membership.rootKey !== 'absent')
+        issuer.delegate(membership, key, delegation)
       if (!isAgain) onRedeemed?.({ membership, invitation: row.id, key, name: chain.statement.name })
       const { name, secret } = membership
       const root = membership.ways('issue').find(({ delegation }) => delegation === undefined)
       return { name, secret, signature: root && signSecret(secret, root.signer), chain }
     } catch (error) {
-      // The delegation no longer allows this name, or the name makes the certificate too long.
+      // The delegation no longer allows this name, the name makes the certificate too long, or its denials cannot be passed on.
       if (error instanceof AgentError) return 'not-issuing'
       throw error
     }
@@ -296,15 +318,19 @@ export class Invitations implements TokenDesk {
     const sql = `${SELECT} WHERE network = ? AND name = coalesce(?, name) GROUP BY id`
     const rows = this.#db.prepare(sql).all(network, name ?? null) as Row[]
     const isKept = (row: Row) =>
-      this.#options.issuer.names.bearersOf(network, row.name as string).some((key) => this.#hasUsed(row.id, key))
+      this.#options.issuer.names.bearersOf(network, row.name as string).some((key) => this.hasUsed(row.id, key))
     return rows.filter((row) => !this.#isForgotten(row) && (row.used < row.uses || !isKept(row)))
+  }
+
+  #succession({ id }: Membership, name: string, replaced: Replaced | undefined): Succession {
+    return { name, replaced, isPolicyStale: this.#options.networks.isFromBackup(id) }
   }
 
   #row(id: string): Row | undefined {
     return this.#db.prepare(`${SELECT} WHERE id = ? GROUP BY id`).get(id) as Row | undefined
   }
 
-  #hasUsed(id: string, key: Uint8Array): boolean {
+  hasUsed(id: string, key: Uint8Array): boolean {
     return (
       this.#db.prepare('SELECT 1 FROM invitation_uses WHERE invitation = ? AND key = ?').get(id, hexOf(key)) !==
       undefined

@@ -20,12 +20,15 @@ import type { InvitationRequests } from './requests/invitations.ts'
 import type { MemberRequests } from './requests/members.ts'
 import type { NetworkRequests } from './requests/networks.ts'
 import type { PolicyRequests } from './requests/policy.ts'
+import type { ReplacementRequests } from './requests/replacements.ts'
 import type { RevocationRequests } from './requests/revocations.ts'
 
 /** Long enough for a peer id, or a verb with its service. */
 export const REF_LENGTH_MAX = 128
 /** The limit in protocols/membership/token.ts, plus line breaks added by email. */
 const TOKEN_LENGTH_MAX = 8_192
+/** A multiaddr with a DNS name of full length, and a peer id. */
+const ADDRESS_LENGTH_MAX = 400
 const USES_MAX = 10_000
 const MINUTE_SECONDS = 60
 /** A token that is still valid after a year has probably been forgotten. */
@@ -35,7 +38,9 @@ const network = networkRef
 /** A member's name or peer id. */
 export const member = z.string().min(1).max(REF_LENGTH_MAX)
 const peerId = z.string()
-const memberName = z.string().regex(NAME_PATTERN, 'must be a name: a-z, 0-9 and - (at most 63)')
+export const memberName = z
+  .string()
+  .regex(NAME_PATTERN, 'must be a name: at most 63 of a-z, 0-9 and -, with a letter or digit at both ends')
 export const namePattern = z.string().regex(NAME_GLOB_PATTERN, 'must be a name with at most one *')
 export const labelValue = z.string().regex(LABEL_VALUE_PATTERN, 'must be the value of a label')
 export const labelsOf = <T>(value: z.ZodType<T>) =>
@@ -61,6 +66,9 @@ const invitationRequest = z.strictObject({
   id: z.string().regex(/^[0-9a-f]{4,16}$/, 'must be 4 to 16 hexadecimal digits'),
 })
 
+/** `address` is a multiaddr that ends with a peer id. */
+const dialRequest = invitationRequest.extend({ address: z.string().max(ADDRESS_LENGTH_MAX) })
+
 const createNetworkRequest = z.strictObject({
   name: memberName,
   /** This node's member name; derived from the node's name by default. */
@@ -81,7 +89,7 @@ export type ImportRootRequest = Omit<z.infer<typeof importRequest>, 'network'>
 const restoreRequest = z.strictObject({ ...exported, as: memberName.exactOptional() })
 export type RestoreRequest = z.infer<typeof restoreRequest>
 
-const inviteRequest = z.strictObject({
+export const inviteRequest = z.strictObject({
   network: network.exactOptional(),
   /** A `*` is replaced by a few characters of the new member's key, unless its own name fits. If omitted, the new member chooses. */
   name: namePattern.exactOptional(),
@@ -97,6 +105,8 @@ const joinRequest = z.strictObject({
   name: memberName.exactOptional(),
   /** What to call the network on this node, by default what the inviting node calls it. */
   networkName: memberName.exactOptional(),
+  /** After a join that failed with `unavailable`: answer once the inviter has dialled this node, instead of trying again. */
+  wait: z.boolean().exactOptional(),
 })
 export type JoinRequest = z.infer<typeof joinRequest>
 
@@ -226,13 +236,13 @@ export type NetworkList = z.infer<typeof networkList>
 const exportedRoot = z.object({ root: z.string() })
 export type ExportedRoot = z.infer<typeof exportedRoot>
 
-const inviteResult = z.object({
+export const inviteResult = z.object({
   /** A secret: anyone who has it can join. */
   token: z.string(),
   invitation,
   /** Set if another machine has or had the name. */
   warning: z.string().exactOptional(),
-  /** Commands that give the new member the denials, grants and labels of that machine. */
+  /** Commands that give the new member the grants and labels of that machine. It gets the denials as it joins. */
   carryOver: z.array(z.string()).exactOptional(),
 })
 export type InviteResult = z.infer<typeof inviteResult>
@@ -319,6 +329,7 @@ export type MembershipApi = {
   invitations: Public<InvitationRequests>
   members: Public<MemberRequests>
   revocations: Public<RevocationRequests>
+  replacements: Public<ReplacementRequests>
   policy: Public<PolicyRequests>
 }
 
@@ -434,6 +445,14 @@ function invitationRoutes(api: MembershipApi['invitations']): Route[] {
       input: invitationRequest,
       reply: invitation,
       handle: ({ input }) => api.withdrawInvitation(input.id),
+    }),
+    route({
+      method: 'POST',
+      path: 'invitations/:id/dial',
+      summary: 'Dial a machine that has the token but cannot reach this node, and wait until it has joined',
+      input: dialRequest,
+      reply: memberDetail,
+      handle: ({ input, signal }) => api.dial(input.id, input.address, signal),
     }),
     route({
       method: 'POST',

@@ -3,32 +3,33 @@
  *
  * A token from the file is retried until it works: the issuer may start later than this node, or be too busy to answer. Even a refused token is
  * retried, with growing backoff, since a node that is shutting down looks like one that does not know the token.
+ *
+ * An issuer behind a NAT cannot be dialled until its network has a relay. So a node that cannot reach it waits for it to dial instead
+ * (`agent invite dial`), and then presents the token on that connection.
  */
-import { readFileSync } from 'node:fs'
-import { basename } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { aborted } from 'node:util'
-import { publicKeyFromRaw } from '@libp2p/crypto/keys'
-import { peerIdFromPublicKey } from '@libp2p/peer-id'
 import { WireError } from '../../protocols/error.ts'
 import { FALSE_SECRET, INVITER_FAULT } from '../../protocols/hello/hello.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
-import { decodeToken, type Token } from '../../protocols/membership/token.ts'
-import { withTimeout } from '../abort.ts'
+import type { Token } from '../../protocols/membership/token.ts'
+import { untilAborted, withTimeout } from '../abort.ts'
 import type { Warning } from '../api/schemas.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { toMemberName } from '../identity/member-names.ts'
 import type { Membership } from '../identity/membership.ts'
 import type { Networks } from '../identity/networks.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 import type { Gate } from '../mesh/admission/gate.ts'
 import { refusalIn } from '../mesh/admission/refusals.ts'
 import type { Host } from '../mesh/host.ts'
+import type { Reach } from '../mesh/nat/reach.ts'
 import { stateAfter } from '../mesh/peering/bootstraps.ts'
 import type { Guests } from '../mesh/relay/guests.ts'
-import { isRelayed } from '../mesh/relay/relay-transport.ts'
-import { MEMBERS_KEYS } from './keys.ts'
+import { type Line, readToken, tokensIn, type UsedTokens } from './join-file.ts'
+import { dialAdvice, isOutOfReach, whereabouts } from './whereabouts.ts'
 
 /** Covers the dial, the hello and the issuer's disk write. */
 const JOIN_MS_MAX = 20_000
@@ -50,15 +51,18 @@ const LOST = new Set([
 ])
 /** Peers that the new certificate is presented to concurrently; each hello takes a few milliseconds. */
 const SHOWN_AT_ONCE = 4
-/** A machine is in at most sixteen networks, so a larger file is a mistake. */
-const FILE_BYTES_MAX = 128 * 1024
-const CREDENTIAL_FILE = `/etc/credstore/${MEMBERS_KEYS.join_file.credential}`
+/** For an inviter whose addresses are all private ones of another LAN, as seen from the Internet. A route there, if any, answers sooner. */
+const UNLIKELY_MS_MAX = 5_000
+/** How long a machine that could not reach its inviter waits to be dialled. */
+const WAIT_MS_MAX = 3_600_000
 
 export type JoiningDeps = {
-  gate: Pick<Gate, 'join' | 'refresh'>
-  host: Pick<Host, 'peerId' | 'connected'>
+  gate: Pick<Gate, 'join' | 'refresh' | 'useDoor'>
+  host: Pick<Host, 'peerId' | 'connected' | 'isConnected' | 'onPeer'>
+  reach: Pick<Reach, 'addresses'>
   guests: Pick<Guests, 'reach'>
   networks: Pick<Networks, 'get' | 'first' | 'expect' | 'chooseName'>
+  used: Pick<UsedTokens, 'has' | 'add'>
   /** The name that this node asks for. */
   name: string
   log: Log
@@ -66,7 +70,8 @@ export type JoiningDeps = {
   rest?: (ms: number, signal: AbortSignal) => Promise<unknown>
 }
 
-type Line = { place: string; token: Token; networkName?: string }
+/** A token that the user gave, whose inviter has yet to dial this node. */
+type Waiting = { token: Token; stop: AbortController; joined: Promise<Membership> }
 
 export class Joining implements AsyncDisposable {
   readonly #deps: JoiningDeps
@@ -74,8 +79,8 @@ export class Joining implements AsyncDisposable {
   readonly #work = new Set<Promise<void>>()
   /** Why tokens from the file failed, by their position in it. */
   readonly #troubles = new Map<string, { token: Token; reason: string; next?: string }>()
-  /** The file's tokens whose networks this node has been in, likewise. */
-  readonly #used = new Map<string, Token>()
+  /** By the inviter's peer id. */
+  readonly #waiting = new Map<string, Waiting>()
   /** The file's first line, while its network is still to become the default. */
   #awaitedDefault: Line | undefined
   #fileFault: Warning | undefined
@@ -87,7 +92,8 @@ export class Joining implements AsyncDisposable {
   /**
    * Resolves when this node has joined and the membership is stored.
    *
-   * @throws {AgentError} `usage` for an invalid token, `not-allowed` with the issuer's reason, `failed` when the issuer is unreachable
+   * @throws {AgentError} `usage` for an invalid token, `not-allowed` with the issuer's reason, `unavailable` when the issuer is unreachable.
+   * This node then goes on waiting for the issuer to dial it.
    */
   async join(text: string, wished: string | undefined, signal: AbortSignal, networkName?: string): Promise<Membership> {
     const token = readToken(text)
@@ -96,13 +102,39 @@ export class Joining implements AsyncDisposable {
       throw new AgentError('failed', `this machine must first join its default network, from ${awaited.place}`, {
         next: '`agent status` shows why it has not. If you no longer want that network, remove the line and restart the agent.',
       })
-    using _name =
-      networkName === undefined ? undefined : this.#deps.networks.chooseName(hexOf(token.network), networkName)
-    return await this.#join(token, wished, signal)
+    const earlier = this.#waiting.get(peerIdOf(token.issuer))
+    earlier?.stop.abort(new AgentError('cancelled', 'another `agent join` has taken over'))
+    await earlier?.joined.catch(() => undefined)
+    const attempt = async (until: AbortSignal, msMax?: number) => {
+      using _name =
+        networkName === undefined ? undefined : this.#deps.networks.chooseName(hexOf(token.network), networkName)
+      return await this.#join(token, wished, until, msMax)
+    }
+    try {
+      return await attempt(signal, isOutOfReach(token, this.#deps.reach.addresses()) ? UNLIKELY_MS_MAX : JOIN_MS_MAX)
+    } catch (cause) {
+      if (!isUnreached(cause) || token.expires <= Date.now()) throw cause
+      this.#waitForInviter(token, attempt)
+      const lines = [cause.message, whereabouts(token), ...dialAdvice(token, this.#deps.reach.addresses())]
+      const next = 'This machine waits up to an hour for that, and then joins by itself.'
+      throw new AgentError('unavailable', lines.join('\n'), { cause, next })
+    }
+  }
+
+  /** Resolves when the inviter, which `join` could not reach, has dialled this node and let it in. @throws {AgentError} as `join`; `not-found` */
+  async joined(text: string, signal: AbortSignal): Promise<Membership> {
+    const token = readToken(text)
+    const waiting = this.#waiting.get(peerIdOf(token.issuer))
+    if (waiting !== undefined) return await untilAborted(waiting.joined, signal)
+    const membership = this.#isMember(token) ? this.#deps.networks.get(hexOf(token.network)) : undefined
+    if (membership !== undefined) return membership
+    throw new AgentError('not-found', 'this machine is not waiting for that inviter', {
+      next: 'Run `agent join` again.',
+    })
   }
 
   /**
-   * Reads the tokens in a file, one per line, optionally after `NAME=`. Returns a function that starts joining with them, skipping networks that this node is already in. On a node that is in none, the other
+   * Reads the tokens in a file, one per line, optionally after `NAME=`. Returns a function that starts joining with them, skipping networks that this node is in or has left. On a node that is in none, the other
    * networks wait for the first line's, which becomes the default.
    *
    * @throws {AgentError} `usage` when the file is unreadable or a line is not a token. A node that is in a network only warns of a missing file.
@@ -111,7 +143,7 @@ export class Joining implements AsyncDisposable {
     const { networks, log } = this.#deps
     let lines: Line[] = []
     try {
-      lines = tokensIn(path)
+      lines = tokensIn(path).filter(({ token }) => networks.get(hexOf(token.network)) || !this.#deps.used.has(token))
     } catch (error) {
       // People delete a token once it has been used. A file that is still there may name networks that must not be taken for others.
       const isGone =
@@ -156,14 +188,14 @@ export class Joining implements AsyncDisposable {
           next ??
           'Check that the inviting node is running and reachable, or replace the token with a new one from `agent invite` and restart the agent.',
       }))
-    const left = [...this.#used]
-      .filter(([, token]) => this.#deps.networks.get(hexOf(token.network)) === undefined)
-      .map(([place]) => ({
-        code: 'join.will-rejoin',
-        message: `this machine has left a network, but will try to rejoin it at the next start with the token in ${place}`,
-        next: 'To stay out, remove that line and restart the agent.',
+    const waiting = [...this.#waiting.values()]
+      .filter(({ token }) => !this.#isMember(token))
+      .map(({ token }) => ({
+        code: 'join.waiting',
+        message: 'this machine could not reach the one that invited it, and waits to be dialled',
+        next: dialAdvice(token, this.#deps.reach.addresses()).join(' '),
       }))
-    return [...(this.#fileFault ? [this.#fileFault] : []), ...failed, ...left]
+    return [...(this.#fileFault ? [this.#fileFault] : []), ...failed, ...waiting]
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -199,36 +231,81 @@ export class Joining implements AsyncDisposable {
     const { name, log, rest = restFor } = this.#deps
     const { signal } = this.#stopping
     let [waitMs, refusedMs] = [RETRY_FIRST_MS, REFUSED_FIRST_MS]
+    using _door = this.#admitInviter(token)
     while (!signal.aborted) {
       try {
         if (!this.#isMember(token)) await this.#join(token, name, signal)
+        this.#deps.used.add(token)
         this.#troubles.delete(place)
-        this.#used.set(place, token)
         return
       } catch (error) {
         if (signal.aborted) return
         const reason = reasonOf(error)
-        this.#troubles.set(place, { token, reason })
+        this.#troubles.set(place, { token, reason, ...(isUnreached(error) && { next: `${error.next}` }) })
         log.warn({ place, reason }, 'join.failed')
         const isRefused = error instanceof AgentError && error.code === 'not-allowed'
         const restMs = (isRefused ? refusedMs : waitMs) * (0.5 + Math.random())
         if (isRefused) refusedMs = Math.min(refusedMs * 2, REFUSED_MAX_MS)
         else waitMs = Math.min(waitMs * 2, RETRY_MAX_MS)
-        await rest(restMs, signal).catch(() => undefined)
+        using arrival = this.#arrivalOf(token)
+        await Promise.race([rest(restMs, signal).catch(() => undefined), ...(isRefused ? [] : [arrival.promise])])
       }
     }
   }
 
-  async #join(token: Token, wished: string | undefined, signal: AbortSignal): Promise<Membership> {
+  #waitForInviter(token: Token, attempt: (signal: AbortSignal) => Promise<Membership>): void {
+    const issuer = peerIdOf(token.issuer)
+    const stop = new AbortController()
+    const signal = AbortSignal.any([stop.signal, this.#stopping.signal])
+    const late = new AgentError('failed', 'the inviting node has not dialled this one', {
+      next: 'Run `agent join` again.',
+    })
+    const wait = async () => {
+      using _door = this.#admitInviter(token)
+      using _deadline = setTimeout(() => stop.abort(late), Math.min(WAIT_MS_MAX, token.expires - Date.now())).unref()
+      using arrival = this.#arrivalOf(token)
+      if (!this.#deps.host.isConnected(issuer)) await untilAborted(arrival.promise, signal)
+      // The user may have joined with another token meanwhile.
+      const membership = this.#isMember(token) ? this.#deps.networks.get(hexOf(token.network)) : undefined
+      return membership ?? (await attempt(signal))
+    }
+    const joined = wait().finally(() => this.#waiting.get(issuer)?.stop === stop && this.#waiting.delete(issuer))
+    this.#waiting.set(issuer, { token, stop, joined })
+    const failed = (error: unknown) => this.#deps.log.warn({ peerId: issuer, reason: reasonOf(error) }, 'join.failed')
+    this.#begin(joined.then(() => undefined, failed))
+  }
+
+  /** Until disposed. With the open network off on either side, the inviter would be turned away as a stranger. */
+  #admitInviter({ issuer, network }: Token): Disposable {
+    return this.#deps.gate.useDoor({
+      admits: (pass) => sameBytes(pass.issuer, issuer) && sameBytes(pass.network, network),
+    })
+  }
+
+  /** `promise` resolves when the inviter next dials this node. */
+  #arrivalOf({ issuer }: Token): { promise: Promise<void> } & Disposable {
+    const { promise, resolve } = Promise.withResolvers<void>()
+    const inviter = peerIdOf(issuer)
+    const stop = this.#deps.host.onPeer(
+      (peerId, direction) => peerId === inviter && direction === 'inbound' && resolve(),
+    )
+    return { promise, [Symbol.dispose]: stop }
+  }
+
+  async #join(token: Token, wished: string | undefined, signal: AbortSignal, msMax = JOIN_MS_MAX): Promise<Membership> {
     const { gate, guests, host, networks } = this.#deps
-    const issuer = peerIdFromPublicKey(publicKeyFromRaw(token.issuer)).toString()
+    const issuer = peerIdOf(token.issuer)
     if (issuer === host.peerId)
       throw new AgentError('usage', 'this node made the token itself', { next: 'Use it on the other machine.' })
     const name = toMemberName(wished ?? '')
     const limited = withTimeout(JOIN_MS_MAX, signal)
+    const dial = async () => {
+      using arrival = this.#arrivalOf(token)
+      await Promise.race([guests.reach(token, issuer, withTimeout(msMax, limited)), arrival.promise])
+    }
     const show = async (attempts = 1): Promise<unknown> => {
       try {
-        return await gate.join(token, issuer, () => guests.reach(token, issuer, limited), limited, name)
+        return await gate.join(token, issuer, dial, limited, name)
       } catch (error) {
         if (limited.aborted || attempts === ATTEMPTS_MAX || !isLate(error)) throw error
         return await show(attempts + 1)
@@ -245,9 +322,11 @@ export class Joining implements AsyncDisposable {
           cause,
           next: `If it has moved or has a new key, get a new token there with \`agent invite\`. ${whereabouts(token)}`,
         })
-      throw new AgentError('failed', `the inviting node cannot be reached: ${reasonOf(cause)}`, {
+      const own = this.#deps.reach.addresses()
+      const why = isOutOfReach(token, own) ? 'it has only private addresses' : reasonOf(cause)
+      throw new AgentError('unavailable', `the inviting node cannot be reached: ${why}`, {
         cause,
-        next: whereabouts(token),
+        next: [whereabouts(token), ...dialAdvice(token, own)].join(' '),
       })
     }
     const membership = networks.get(hexOf(token.network))
@@ -293,15 +372,12 @@ function adviceFor(refusal: string): string {
   return 'A new token comes from `agent invite` on the inviting machine. If this machine was revoked, see `agent status`.'
 }
 
-function restFor(ms: number, signal: AbortSignal): Promise<unknown> {
-  return delay(ms, undefined, { signal, ref: false })
+function isUnreached(error: unknown): error is AgentError {
+  return error instanceof AgentError && error.code === 'unavailable'
 }
 
-/** A hint that lists the issuer's addresses that were tried. */
-function whereabouts({ addresses }: Token): string {
-  const own = addresses.filter((one) => !isRelayed(one))
-  const asked = `Is it running, and can this machine reach it at ${own.join(' or ') || 'any address'}?`
-  return own.length === addresses.length ? asked : `${asked} The relays in the token could not reach it either.`
+function restFor(ms: number, signal: AbortSignal): Promise<unknown> {
+  return delay(ms, undefined, { signal, ref: false })
 }
 
 /** Not a refusal: the hello timed out because one side was busy, or was sent on a duplicate connection that was then closed. */
@@ -310,53 +386,4 @@ function isLate(error: unknown): boolean {
   if ([error, cause].some((one) => one instanceof Error && LOST.has(one.name))) return true
   if (cause instanceof WireError) return cause.code === 'timeout' || cause.code === 'closed'
   return cause instanceof DOMException && cause.name === 'TimeoutError'
-}
-
-function readToken(text: string): Token {
-  try {
-    return decodeToken(text)
-  } catch (cause) {
-    if (!(cause instanceof WireError)) throw cause
-    throw new AgentError('usage', `this is not a token: ${cause.message}`, {
-      cause,
-      next: 'Copy the whole line that `agent invite` printed.',
-    })
-  }
-}
-
-function tokensIn(path: string): Line[] {
-  return linesOf(path).map(({ place, text }) => {
-    try {
-      const at = text.indexOf('=')
-      return { place, token: readToken(text.slice(at + 1)), ...(at >= 0 && { networkName: text.slice(0, at).trim() }) }
-    } catch (cause) {
-      const next = 'Correct or remove that line, and restart the agent.'
-      throw new AgentError('usage', `${place}: ${reasonOf(cause)}`, { cause, next })
-    }
-  })
-}
-
-/** Lines that are neither empty nor comments, with their positions. */
-function linesOf(path: string): { place: string; text: string }[] {
-  // The user can change only the original of systemd's copy.
-  const shown =
-    path.startsWith('/run/credentials/') && basename(path) === basename(CREDENTIAL_FILE) ? CREDENTIAL_FILE : path
-  let content: Buffer
-  try {
-    content = readFileSync(path)
-  } catch (cause) {
-    throw new AgentError('usage', `the token file ${path} cannot be read: ${reasonOf(cause)}`, {
-      cause,
-      next: `Correct or remove join_file in the configuration, and restart the agent. The service cannot read root’s files or home directories: put its tokens in ${CREDENTIAL_FILE}.`,
-    })
-  }
-  if (content.byteLength > FILE_BYTES_MAX)
-    throw new AgentError('usage', `${path} is too large for a token file`, {
-      next: 'Check join_file in the configuration.',
-    })
-  return content
-    .toString('utf8')
-    .split('\n')
-    .map((text, at) => ({ place: `${shown}, line ${at + 1}`, text: text.trim() }))
-    .filter(({ text }) => text !== '' && !text.startsWith('#'))
 }

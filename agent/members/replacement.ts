@@ -1,4 +1,4 @@
-/** What a machine gets when it is invited under another's name, and what it does not. Rights hang on keys, so nothing is carried over unasked. */
+/** What a machine gets when it is invited under another's name, and what it does not. Rights hang on keys, so only denials are carried over unasked. */
 import type { Delegation, Member } from '../../protocols/membership/certificate.ts'
 import { covers, namesIn, type Policy, rulesOf, verbFault } from '../../protocols/membership/policy.ts'
 import { fitsName, sameBytes } from '../../protocols/membership/statement.ts'
@@ -41,11 +41,8 @@ export function replacementNotice(
   const pairs = Object.entries(labels ?? membership.labelsOf({ key, name: undefined, labels: {} }))
     .filter(([label]) => !Object.hasOwn(invited, label))
     .map((pair) => pair.join('='))
-  const [latest] = membership
-    .delegations()
-    .filter((one) => sameBytes(one.subject, key))
-    .sort((a, b) => b.issued - a.issued)
-  const delegation = latest && rightsView(latest).may.length > 0 && latest.notAfter > Date.now() ? latest : undefined
+  const delegation = delegationOf(membership, key)
+  // The denials are repeated, because a wider grant would lift them.
   const carryOver = typable
     .map((one) => ({ ...one, rank: rank(one) }))
     .sort((a, b) => a.rank - b.rank)
@@ -54,7 +51,6 @@ export function replacementNotice(
     .concat(delegation ? delegationAdvice(membership.name, name, delegation) : [])
   const selectors = namesIn(grants).flatMap((pattern) => (fitsName(pattern, name) ? `name:${pattern}` : []))
   const lacks = [
-    entries.some(({ effect }) => effect === 'deny') && 'denials',
     (hasDoubtful || entries.some(({ effect }) => effect === 'allow')) && 'grants',
     (pairs.length > 0 || labels === undefined) && 'labels',
     delegation !== undefined && 'delegation',
@@ -62,7 +58,7 @@ export function replacementNotice(
   const revoke = `\`agent member revoke ${peerId} ${network}\``
   const intro = [
     {
-      incumbent: `${name} is already a member (${peerId}), so another machine gets that name with a suffix. The same machine can rejoin as it is. To replace it with another, run this before the token is used: ${revoke}.`,
+      incumbent: `${name} is already a member (${peerId}), so another machine gets that name with a suffix. The same machine can rejoin as it is. To replace it with another, use \`agent member replace ${peerId} ${network}\` instead of this token.`,
       contested: `A delegate gave the name ${name} to ${peerId}, although another machine had it or was invited under it. The new machine gets it too, and commands refuse that name until you run ${revoke}.`,
       gone: `${name} was the name of ${peerId}.`,
       unclear: `${name} was the name of ${peerId}, and later of another key.`,
@@ -76,11 +72,12 @@ export function replacementNotice(
     )
   // A delegate can give any key the name, and would so choose the commands.
   if (isAlias || standing === 'contested' || standing === 'unclear') {
-    const rest = `It does not get the denials, grants or labels of another key: see \`agent policy show ${network}\`.`
+    const rest = `It gets the denials of the keys that had the name, but not their grants or labels: see \`agent policy show ${network}\`.`
     return { text: [...intro, rest].join(' '), carryOver: [] }
   }
   const text = [
     ...intro,
+    entries.some(({ effect }) => effect === 'deny') && "It gets the old key's denials as it joins.",
     lacks.length > 0 && `It does not get the old key's ${lacks.join(', ').replace(/, (?=\w+$)/, ' or ')}.`,
     delegation && membership.rootKey === 'absent' && 'Only the machine with the root key can delegate.',
     carryOver.length > 0 &&
@@ -130,4 +127,13 @@ function delegationAdvice(network: string, name: string, delegation: Delegation)
   const { names, labels, notAfter } = delegation
   if (names?.length === 0 || (labels && Object.values(labels).flat().length === 0)) return []
   return [`${delegateCommand(network, name, delegation)} --days ${Math.ceil((notAfter - Date.now()) / DAY_MS)}`]
+}
+
+/** The key's latest delegation, unless that grants nothing or is over. A revocation does not count. */
+export function delegationOf(membership: Membership, key: Uint8Array): Delegation | undefined {
+  const [latest] = membership
+    .delegations()
+    .filter(({ subject }) => sameBytes(subject, key))
+    .sort((a, b) => b.issued - a.issued)
+  return latest && rightsView(latest).may.length > 0 && latest.notAfter > Date.now() ? latest : undefined
 }

@@ -2,6 +2,7 @@
 
 import type { Context } from '../context.ts'
 import type { DaemonConfig } from '../daemon/keys.ts'
+import { AgentError } from '../error.ts'
 import type { Mesh } from '../mesh/start.ts'
 import type { MetricTable } from '../metric.ts'
 import { counter, gauge, meter } from '../metric.ts'
@@ -12,13 +13,15 @@ import type { Part } from '../part.ts'
 import type { NetworkDetail, NetworkView } from './api.ts'
 import { memberRoutes } from './api.ts'
 import { auditRoutes } from './audit/api.ts'
+import { UsedTokens } from './join-file.ts'
 import { Joining } from './joining.ts'
 import type { MembersConfig } from './keys.ts'
 import { permissionRoutes } from './permissions/api.ts'
 import { policyRoutes } from './policy/api.ts'
 import { membershipApi } from './requests/handlers.ts'
-import type { MembershipParts } from './requests/parts.ts'
-import { revocationRoutes } from './revocation/api.ts'
+import { type MembershipParts, networkWith } from './requests/parts.ts'
+import { presentOrFormer } from './requests/replacements.ts'
+import { replacementRoutes, revocationRoutes } from './revocation/api.ts'
 import {
   contestedWarnings,
   delegationWarnings,
@@ -68,14 +71,15 @@ export const METRICS: MetricTable<Metered> = {
   ),
 }
 
-export function startMembers({ config, log }: Context<MembersConfig & DaemonConfig>, deps: MembersDeps) {
-  const { host, traversal, admission, networks: running } = deps
+export function startMembers({ config, db, log }: Context<MembersConfig & DaemonConfig>, deps: MembersDeps) {
+  const { host, reach, traversal, admission, networks: running } = deps
   const { networks, issuer, invitations, audit, gate } = admission
   const { name, joinFile } = config
-  const joining = new Joining({ gate, host, guests: traversal.guests, networks, name, log })
+  const { guests } = traversal
+  const joining = new Joining({ gate, host, reach, guests, networks, used: new UsedTokens(db), name, log })
   // Before any server opens, so that no name means a stranger's meanwhile.
   const joinFromFile = joinFile === undefined ? undefined : joining.readFile(joinFile)
-  const api = membershipApi({
+  const parts = {
     ...deps,
     name,
     networks,
@@ -83,9 +87,11 @@ export function startMembers({ config, log }: Context<MembersConfig & DaemonConf
     issuer,
     invitations,
     joining,
+    guests,
     audit,
     gate,
-  })
+  }
+  const api = membershipApi(parts)
   /** For `agent status`. */
   const overview = (): NetworkView[] => {
     const { networks: closed, open } = api.networks.networks()
@@ -103,6 +109,7 @@ export function startMembers({ config, log }: Context<MembersConfig & DaemonConf
     routes: [
       ...memberRoutes(api),
       ...revocationRoutes(api.revocations),
+      ...replacementRoutes(api.replacements),
       ...policyRoutes(api.policy),
       ...auditRoutes(api.networks, audit),
       ...permissionRoutes(api, networks),
@@ -140,7 +147,17 @@ export function startMembers({ config, log }: Context<MembersConfig & DaemonConf
       joinFromFile?.()
     },
   }
-  return { overview, part }
+  /** Also of a former member. */
+  const keyOf = (reference: string, wanted: string | undefined) => {
+    const membership = networkWith(parts, [reference], wanted)
+    const network = running.getClosed(membership.id)
+    if (network === undefined)
+      throw new AgentError('failed', `the network "${membership.name}" is not running`, {
+        next: '`agent status` shows why.',
+      })
+    return { network, ...presentOrFormer(parts, membership, reference) }
+  }
+  return { overview, keyOf, part }
 }
 
 function briefView({ id, name, kind, nodes, member, members, share }: NetworkDetail): NetworkView {

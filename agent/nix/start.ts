@@ -348,7 +348,7 @@ function closureArtifacts(
 function routesOf(
   { log }: Context,
   { networks, loopback, nixStore }: NixDeps,
-  { trust, forNix }: Cache,
+  { trust, forNix, owners }: Cache,
 ): readonly Route[] {
   const shareIn = (network: Network): ShareView => {
     const view = {
@@ -367,7 +367,7 @@ function routesOf(
     trustedKeys: () => [...trust.list(), ...forNix.list()],
     trust(key) {
       const added = trust.add(key)
-      for (const network of deps.networks.closed()) cache.owners.get(network)?.review()
+      for (const network of networks.closed()) owners.get(network)?.review()
       return added
     },
     distrust: (key) => trust.remove(key),

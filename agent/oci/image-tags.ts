@@ -32,6 +32,7 @@ import { peerIdOf } from '../identity/peer-id.ts'
 import { type Database, transaction } from '../state/database.ts'
 import { ImageIndex, type ImageKey, type ImageRow } from './image-index.ts'
 import { KnownNames } from './known-names.ts'
+import { type LastMove, LastMoves } from './last-moves.ts'
 import { parsePath } from './names.ts'
 
 /** Renewer renews a tag's record halfway through its lease. */
@@ -102,6 +103,8 @@ export type ImageTagsOptions = {
   nodes: Pick<Names, 'nameOf'>
   /** Whether a publisher may tag in a repository. Checked on every query, because policies change. If absent, repositories belong to their publishers. */
   mayPush?: (publisher: Uint8Array, repository: string) => boolean
+  /** With `mayPush`. A former member's records are dropped only gradually. */
+  isMember?: (publisher: Uint8Array) => boolean
 }
 
 export class ImageTags implements Disposable {
@@ -112,17 +115,21 @@ export class ImageTags implements Disposable {
   readonly #index: ImageIndex
   /** Only in a closed network. */
   readonly #names: KnownNames | undefined
+  readonly #lastMoves: LastMoves | undefined
   readonly #mayPush: ImageTagsOptions['mayPush']
+  readonly #isMember: (publisher: Uint8Array) => boolean
   readonly #listeners = new Set<(repository: string, reference: string) => void>()
   readonly #stopFilling: () => void
   readonly #stop: () => void
   #stopNaming: (() => void) | undefined
+  #stopNoting: (() => void) | undefined
 
-  constructor({ db, records, nodes, mayPush }: ImageTagsOptions) {
+  constructor({ db, records, nodes, mayPush, isMember = () => true }: ImageTagsOptions) {
     this.network = hexOf(records.network)
     this.#records = records
     this.#nodes = nodes
     this.#mayPush = mayPush
+    this.#isMember = isMember
     this.#index = new ImageIndex(
       db,
       records.publisher,
@@ -131,6 +138,7 @@ export class ImageTags implements Disposable {
       { isOpen: mayPush === undefined },
     )
     this.#names = mayPush && new KnownNames(db)
+    this.#lastMoves = mayPush && new LastMoves(db)
     this.#index.fillFlags(({ publisher, name }) => {
       const record = records.get(publisher, OCI_TAG_KIND, name)
       return record && bodyOf(record)
@@ -146,18 +154,22 @@ export class ImageTags implements Disposable {
     records.addIndex((change) => this.#apply(change))
     records.dropLost(this.#index.lost())
     this.#stop = records.onChange((changes) => {
-      for (const { kind, record } of changes) {
-        const body = kind === OCI_TAG_KIND && record ? bodyOf(record) : undefined
-        const reference = body && (body.tag ?? deletedBy(body))
-        if (record && body && reference !== undefined)
-          for (const listener of this.#listeners) listener(this.#placeOf(record.publisher, body), reference)
+      for (const { kind, record, publisher, name } of changes) {
+        if (kind !== OCI_TAG_KIND) continue
+        const body = record && bodyOf(record)
+        const lost = body ? undefined : this.#lastMoves?.at({ publisher, name })
+        const repository = body ? this.#placeOf(publisher, body) : lost?.repository
+        const reference = body ? (body.tag ?? deletedBy(body)) : lost?.tag
+        if (repository && reference) for (const listener of this.#listeners) listener(repository, reference)
       }
     })
+    this.noteMoves()
   }
 
   [Symbol.dispose](): void {
     this.#stopFilling()
     this.#stopNaming?.()
+    this.#stopNoting?.()
     this.#stop()
     this.#listeners.clear()
   }
@@ -178,8 +190,52 @@ export class ImageTags implements Disposable {
 
   /** Resolves a tag; undefined if it does not exist. */
   get(repository: string, tag: string): ImageTag | undefined {
-    const row = this.#first(this.#index.tagged(repository, tag, this.#records.now()))
-    return row && this.open(row)
+    const rows = this.#index.tagged(repository, tag, this.#records.now())
+    const row = this.#first(rows)
+    return row && !this.#lostOver(row, rows) ? this.open(row) : undefined
+  }
+
+  /** The tag's last move, if its record is gone and nothing has taken its place. */
+  lapseOf(repository: string, tag: string): LastMove | undefined {
+    const last = this.#lastMoves?.get(repository, tag)
+    const rows = this.#index.tagged(repository, tag, this.#records.now())
+    return last?.manifest && this.#isLost(last, rows) && !this.get(repository, tag) ? last : undefined
+  }
+
+  /** The moves by a present or former member on which a tag depends, or only that of one `repository:tag`. */
+  lastMovedBy(publisher: Uint8Array, only?: string): LastMove[] {
+    const [repository = '', tag = ''] = only?.split(':') ?? []
+    const moves = only === undefined ? this.#lastMoves?.by(publisher) : this.#lastMoves?.get(repository, tag)
+    return [moves ?? []].flat().filter((move) => {
+      if (Buffer.compare(move.publisher, publisher) !== 0) return false
+      const rows = this.#index.tagged(move.repository, move.tag, this.#records.now())
+      const next = this.#first(rows.filter((row) => Buffer.compare(row.publisher, publisher) !== 0))
+      return next?.digest !== move.manifest?.digest
+    })
+  }
+
+  /** The tags whose last move has lost its record. */
+  lostMoves(): LastMove[] {
+    return this.#lastMoves?.lost() ?? []
+  }
+
+  /** Stops offering a tag that `lapseOf` reports for adoption. */
+  forgetMove(move: LastMove): void {
+    this.#lastMoves?.forget(move)
+  }
+
+  /** Call when the policy or labels may have changed. Remembers the moves whose publishers got the right to push after their records arrived. */
+  noteMoves(): void {
+    this.#stopNoting?.()
+    this.#stopNoting = gradually(this.#lastMoves?.unnoted() ?? [].values(), (key) => {
+      const record = this.#records.get(key.publisher, OCI_TAG_KIND, key.name)
+      const body = record && bodyOf(record)
+      try {
+        if (body && this.#counts({ ...key, ...body })) this.#lastMoves?.note(key, body)
+      } catch {
+        // Probably a full disk. The next change tries again.
+      }
+    })
   }
 
   /** Call after fetching an image, so that strangers cannot crowd out its publisher. */
@@ -474,17 +530,25 @@ export class ImageTags implements Disposable {
 
   /**
    * Withdraws this node's record if it is obsolete: a tag that another node deleted, or a deletion that no record
-   * contradicts any longer. True if this node was still announcing the deleted tag.
+   * contradicts any longer. True if this node was still announcing the deleted tag, and need not keep its image.
+   * Also tells the network if the tag has lost its last move.
    */
   settle(repository: string, tag: string): boolean {
     const rows = this.#index.tagged(repository, tag, this.#records.now())
     const own = rows.find(({ publisher }) => this.#isOwn(publisher))
     const first = this.#first(rows)
-    if (own === undefined || first === undefined || first.digest !== null) return false
+    const lost = first && this.#lostOver(first, rows)
+    if (first && lost) {
+      this.#publish({ repository, tag, moved: Math.max(lost.moved - 1, first.moved + 1), gone: true, lapsed: true })
+      return false
+    }
+    if (own === undefined || first === undefined) return false
+    const isDeleted = first.digest === null
     const isContradicted = rows.some(({ digest }) => digest !== null)
-    const isMoot = own.digest !== null || !isContradicted
+    const isMoot = (isDeleted && (own.digest !== null || !isContradicted)) || (own !== first && this.#isLapse(own))
+    const dropsImage = isDeleted && own.digest !== null && !this.#isLapse(first)
     if (isMoot) this.#records.remove(OCI_TAG_KIND, own.name)
-    return own.digest !== null
+    return dropsImage
   }
 
   /** This node's deletion records. */
@@ -524,7 +588,26 @@ export class ImageTags implements Disposable {
   #nextMove(repository: string, tag: string): number {
     const now = this.#records.now()
     const first = this.#first(this.#index.tagged(repository, tag, now))
-    return Math.max(now, (first?.moved ?? 0) + 1)
+    return Math.max(now, (first?.moved ?? 0) + 1, (this.#lastMoves?.get(repository, tag)?.moved ?? 0) + 1)
+  }
+
+  /** The lost move that `first`, the winner among the tag's `rows`, would undo. */
+  #lostOver(first: ImageRow, rows: readonly ImageRow[]): LastMove | undefined {
+    if (first.tag === null || first.digest === null || !isByPusher(first)) return undefined
+    const last = this.#lastMoves?.get(first.repository, first.tag)
+    const isUndone = last !== undefined && last.moved > first.moved && last.manifest?.digest !== first.digest
+    return isUndone && this.#isLost(last, rows) ? last : undefined
+  }
+
+  #isLost({ publisher }: LastMove, rows: readonly ImageRow[]): boolean {
+    if (this.#isOwn(publisher)) return false
+    return !this.#isMember(publisher) || rows.every((row) => Buffer.compare(row.publisher, publisher) !== 0)
+  }
+
+  #isLapse({ publisher, name, digest }: ImageRow): boolean {
+    const record = digest === null ? this.#records.get(publisher, OCI_TAG_KIND, name) : undefined
+    const body = record && bodyOf(record)
+    return body !== undefined && 'lapsed' in body && body.lapsed === true
   }
 
   /** A timestamp later than that of every record about the manifest. */
@@ -574,11 +657,16 @@ export class ImageTags implements Disposable {
     const repository = body && parsePath(this.#placeOf(publisher, body))
     if (!record || !body || !repository) {
       this.#index.delete({ publisher, name })
+      // A publisher deletes a tag that only it has set by deleting its record.
+      const last = record?.deleted ? this.#lastMoves?.at({ publisher, name }) : undefined
+      if (last && !this.#index.tagged(last.repository, last.tag, this.#records.now()).some(isByPusher))
+        this.#lastMoves?.forget(last)
       return
     }
     const peerId = peerIdOf(publisher)
     const words = `${peerId} ${withFewRepeats(this.#nodes.nameOf(peerId) ?? '')}`
     this.#index.set({ publisher, name, repository, expires: record.expires }, body, words)
+    if (this.#counts({ publisher, repository, moved: body.moved })) this.#lastMoves?.note({ publisher, name }, body)
     if (body.gone !== true && !body.upstream && this.#isAuthorized(publisher, repository))
       this.#names?.add(repository, publisher)
   }

@@ -8,6 +8,7 @@ import type { Holders } from '../content/holders.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type {
   ImageDetail,
@@ -127,12 +128,26 @@ export class Images {
         next: this.#inFull(ref) ?? 'The cached copy is evicted when space is needed, or by `agent gc --all`.',
       })
     }
-    const { image } = this.#resolve(ref)
+    const tags = registry.network(name.space)?.tags
+    const lapse = tags?.lapseOf(name.path, tag)
+    const digest = lapse?.manifest?.digest ?? this.#resolve(ref).image.body.digest
     const fault = registry.places.writeFault(name)
     if (fault !== undefined)
       throw new AgentError('not-allowed', `${ref}: ${fault}`, { next: 'Check the policy with `agent policy show`.' })
     await registry.repositories.deleteTag(name, tag, signal)
-    return { name: `${name.text}:${tag}`, digest: image.body.digest }
+    if (lapse) tags?.forgetMove(lapse)
+    return { name: `${name.text}:${tag}`, digest }
+  }
+
+  /** Explains a tag that went with the member that moved it last. */
+  lapseOf({ space, path, text }: RepositoryName, tag: string): { why: string; next: string } | undefined {
+    const lapse = this.#deps.registry.network(space)?.tags.lapseOf(path, tag)
+    if (lapse === undefined) return undefined
+    const network = this.#deps.networks.localName(space)
+    return {
+      why: `${text}:${tag} was last pushed by a machine that has left the network, was revoked or has long been away`,
+      next: `Push it again. If you trust that image: \`agent member adopt ${peerIdOf(lapse.publisher)} ${path}:${tag} --network ${network}\`.`,
+    }
   }
 
   /** Lets the name of a repository that is gone mean Docker Hub's again, on this node. */
@@ -362,6 +377,8 @@ export class Images {
     const { name, tag, network, called } = this.#located(ref)
     const image = this.#deps.registry.network(network)?.tags.get(called, tag)
     if (image !== undefined) return { name, tag, image, isNamed: true }
+    const lapse = this.lapseOf(name, tag)
+    if (lapse) throw new AgentError('not-found', lapse.why, { next: lapse.next })
     if (!this.#deps.registry.network(network)?.tags.tags(called, '', 1).length) throw this.#unknown(ref)
     throw new AgentError('not-found', `no image ${name.text}:${tag} is known here`, {
       next: `\`agent image ls ${name.path}\` lists the tags of that repository.`,

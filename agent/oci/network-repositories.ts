@@ -16,8 +16,9 @@ import type { PassThrough } from '../content/fetch/pass-through.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
 import { OciError } from './errors.ts'
-import { type FetchedManifests, opened, type WantedManifest } from './fetched-manifests.ts'
+import { type FetchedManifests, opened, type WantedManifest, wholeOf } from './fetched-manifests.ts'
 import type { AnnouncedManifest, ImageTag, ImageTags } from './image-tags.ts'
+import type { MovedTo } from './last-moves.ts'
 import type { LocalRepositories } from './local-repositories.ts'
 import { ImageSearch, ManifestWalk, SEARCH_MS_MAX, SEARCHED_TAGS_MAX } from './manifest-walk.ts'
 import { isIndex, type Manifest, readManifest } from './manifests.ts'
@@ -317,6 +318,23 @@ export class NetworkRepositories implements Repositories {
     for (const tag of push.tags) network.tags.move(name.path, tag, announced)
     network.provide?.(hexOf(announced.blob))
     return pushed
+  }
+
+  /** Pushes a manifest that members have, although no record may announce it any longer. */
+  async adopt(name: RepositoryName, tag: Tag, manifest: MovedTo, signal: AbortSignal): Promise<void> {
+    const { fetched, parts } = this.#init
+    const network = this.#networkOf(name)
+    if (manifest.isPrivate) parts.markPrivate(name)
+    const aliases = manifest.aliases.map(({ digest, blob }) => ({ digest, blob: fromHex(blob) }))
+    const wanted = { ...manifest, digest: manifest.digest as OciDigest, aliases }
+    const sources = () => network.sources([], wanted.blob, signal)
+    const held =
+      (await fetched.held(name, wanted, signal)) ??
+      (await this.#withPrivacy(name, (terms) =>
+        fetched.fetch(name, wanted, { ...terms, sources: sources(), evenIfHere: true }, signal),
+      ))
+    const bytes = await wholeOf(await held.open(signal), held.sizeBytes, signal)
+    await this.putManifest(name, { digest: held.digest, tags: [tag], bytes, mediaType: held.mediaType }, signal)
   }
 
   async deleteTag(name: RepositoryName, tag: Tag): Promise<boolean> {

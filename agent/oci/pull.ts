@@ -22,12 +22,17 @@ const REPOSITORIES_MAX = 1_000
 /** The specification allows 4096 bytes of warnings in all. */
 const WARNING_LENGTH_MAX = 1_000
 
+export type LapseOf = (name: RepositoryName, tag: string) => { why: string; next: string } | undefined
+
 export async function answerManifest(
   { request, reply, name, hangUp }: OciRequest,
   reference: Reference | undefined,
   repositories: Repositories,
+  lapseOf?: LapseOf,
 ): Promise<FastifyReply> {
   const found = reference && (await repositories.resolve(name, reference, hangUp))
+  const lapse = found || reference?.tag === undefined ? undefined : lapseOf?.(name, reference.tag)
+  if (lapse) throw new OciError('MANIFEST_UNKNOWN', `${lapse.why}. ${lapse.next}`)
   // A pushing client skips the layers of a manifest that HEAD confirms.
   const isMissing = request.method === 'HEAD' && (await found?.isAvailable?.(hangUp)) === false
   if (!found || isMissing) throw await unknownManifest(name, repositories, hangUp)

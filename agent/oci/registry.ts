@@ -9,7 +9,7 @@ import type { Holders } from '../content/holders.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
-import { reasonOf } from '../error.ts'
+import { AgentError, reasonOf } from '../error.ts'
 import { publisherOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 import { ClosedNetwork } from '../networks/closed-network.ts'
@@ -17,12 +17,14 @@ import type { Network } from '../networks/network.ts'
 import { PerNetwork } from '../networks/network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { BlobGrants } from './blob-grants.ts'
+import { OciError } from './errors.ts'
 import { FetchedManifests } from './fetched-manifests.ts'
 import { DOCKER_PREFIX, ImagePlaces, imageRepositories } from './image-places.ts'
 import type { ImageTags } from './image-tags.ts'
 import { OCI_TAG_LEASE_MS } from './image-tags.ts'
 import type { OciConfig } from './keys.ts'
 import { registryPrefix } from './keys.ts'
+import type { MovedTo } from './last-moves.ts'
 import { LocalRepositories } from './local-repositories.ts'
 import { ManifestWalk } from './manifest-walk.ts'
 import {
@@ -32,6 +34,7 @@ import {
   parseReference,
   type Reference,
   type RepositoryPath,
+  type Tag,
 } from './names.ts'
 import { type ImageNetwork, NetworkRepositories } from './network-repositories.ts'
 import { Parts, type Place } from './parts.ts'
@@ -153,8 +156,26 @@ export class Registry {
   resume(): void {
     for (const network of this.#deps.networks.closed()) {
       const tags = this.tags.of(network)
-      for (const { repository, tag } of tags.ownDeletions()) this.#settle(network.id, repository, tag)
+      for (const { repository, tag } of [...tags.ownDeletions(), ...tags.lostMoves()])
+        this.#settle(network.id, repository, tag)
       for (const { repository, digest } of tags.manifestDeletions()) this.#settle(network.id, repository, digest)
+    }
+  }
+
+  /** Fetches an image from the members, and pushes it here under the tag. @throws {AgentError} `not-allowed`, `not-found`, `failed` */
+  async adopt(space: string, repository: string, tag: string, manifest: MovedTo, signal: AbortSignal): Promise<void> {
+    const name = {
+      space,
+      path: repository as RepositoryPath,
+      text: `${this.#deps.networks.localName(space)}/${repository}`,
+    }
+    const fault = this.places.writeFault(name)
+    if (fault !== undefined) throw new AgentError('not-allowed', fault)
+    try {
+      await this.#inNetworks.adopt(name, tag as Tag, manifest, signal)
+    } catch (cause) {
+      if (!(cause instanceof OciError)) throw cause
+      throw new AgentError('failed', `no member that is online could provide all of it: ${cause.message}`, { cause })
     }
   }
 

@@ -19,7 +19,7 @@ import type { Log } from '../log.ts'
 import { SlotsByPeer } from '../slots.ts'
 import { answerOf, OciError } from './errors.ts'
 import type { RepositoryPath } from './names.ts'
-import { answerBlob, answerCatalog, answerManifest, answerReferrers, answerTags, warn } from './pull.ts'
+import { answerBlob, answerCatalog, answerManifest, answerReferrers, answerTags, type LapseOf, warn } from './pull.ts'
 import {
   answerUpload,
   beginUpload,
@@ -46,6 +46,8 @@ const NS_PATTERN = /^[A-Za-z0-9][A-Za-z0-9.-]{0,252}(?::\d{1,5})?$/
 export type OciDeps = PushDeps & {
   /** The known repositories, in ASCII order after `last`. */
   catalog: (last: string) => IteratorObject<RepositoryName>
+  /** Why a tag that once existed fails. */
+  lapseOf?: LapseOf
   /** Why the client's user has no rights on this agent. */
   refusal: (socket: Socket) => Promise<string | undefined>
   /** Resolves once the members' images are known after a start or a join. */
@@ -123,7 +125,7 @@ function handlersOf(endpoint: Exclude<Endpoint, { kind: 'version' | 'catalog' }>
       }
     case 'manifest':
       return {
-        GET: (call) => answerManifest(call, endpoint.reference, repositories),
+        GET: (call) => answerManifest(call, endpoint.reference, repositories, deps.lapseOf),
         PUT: (call) => putManifest(call, endpoint.reference, deps),
         DELETE: (call) => deleteManifest(call, endpoint.reference, deps),
       }

@@ -63,6 +63,7 @@ export function startOci(
         uploads,
         places,
         catalog,
+        lapseOf: (name, tag) => images.lapseOf(name, tag),
         passes,
         caughtUp: (signal) => networks.caughtUp(signal),
         refusal: loopback.refusal,
@@ -81,12 +82,13 @@ export function startOci(
       const { db, records, names } = network
       const policy = network instanceof ClosedNetwork && {
         mayPush: (publisher: Uint8Array, repository: string) => network.allows(publisher, `image:push ${repository}`),
+        isMember: (publisher: Uint8Array) => network.members.isMember(publisher),
       }
       const view = stack.use(new ImageTags({ db, records, nodes: names, ...policy }))
       tags.set(network, view)
-      if (network instanceof ClosedNetwork)
-        for (const source of [network.membership, network.members])
-          stack.defer(source.onChange(() => view.noteGrants()))
+      if (!(network instanceof ClosedNetwork)) return
+      for (const source of [network.membership, network.members]) stack.defer(source.onChange(() => view.noteGrants()))
+      stack.defer(network.membership.onChange(() => view.noteMoves()))
     },
     join: (network, stack) => registry.join(network, stack),
     withdraw: (network) => tags.of(network).withdrawAll(WITHDRAWN_MAX),

@@ -83,7 +83,13 @@ const present = z.object({
   private: z.literal(true).optional(),
 })
 /** Deletes the tag, whichever member set it. */
-const absent = z.object({ ...place, tag: z.string().regex(TAG_PATTERN, 'not a tag'), gone: z.literal(true) })
+const absent = z.object({
+  ...place,
+  tag: z.string().regex(TAG_PATTERN, 'not a tag'),
+  gone: z.literal(true),
+  /** Nobody deleted it: its latest move went with its publisher. Nodes keep the images that they pushed before. */
+  lapsed: z.literal(true).optional(),
+})
 /** Deletes the manifest from the repository, whichever members pushed or pulled it. */
 const deleted = z.object({ ...place, tag: z.undefined().optional(), gone: z.literal(true), digest: ociDigest })
 

@@ -5,7 +5,7 @@ import { count as countText, readCount, showSize } from '../../cli/measures.ts'
 import type { Style, Terminal } from '../../cli/terminal.ts'
 import { printable, printableJson } from '../../printable.ts'
 import type { AuditEntry } from '../audit/api.ts'
-import { nameText } from './member.ts'
+import { nameText } from './name-text.ts'
 
 const LIMIT_DEFAULT = 50
 /** The API's limit. */

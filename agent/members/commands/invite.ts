@@ -8,12 +8,12 @@ import { fields, table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { AgentError } from '../../error.ts'
 import { printable, shellWord } from '../../printable.ts'
-import type { InvitationList, InvitationView, InviteRequest, InviteResult } from '../api.ts'
+import type { InvitationList, InvitationView, InviteRequest, InviteResult, MemberDetail } from '../api.ts'
 import { collect, labelsText, readLabels, readNamePattern } from './labels.ts'
 import { endingOf, minuteText } from './lifetime.ts'
 
 const USES_MAX = 10_000
-const EXPIRES_DEFAULT = '24h'
+export const EXPIRES = ['--expires <duration>', 'how long the token is valid: 90m, 24h, 7d', '24h'] as const
 /** The token of a new network: enough for a household, and short-lived because it works more than once. */
 const FIRST_INVITATION = { uses: '5', expires: '1h' }
 /** The API's limit. */
@@ -37,7 +37,7 @@ export function addInvite(line: CommandLine): void {
       usage: 'invite',
       summary: 'create a token that lets another machine join a network',
       details:
-        'Anyone with the token can join, so treat it like a password. This machine must be running and reachable when the token is used. If the output is piped, only the token is printed.',
+        'Anyone with the token can join, so treat it like a password. This machine must be running when the token is used. If the other machine cannot reach it, `agent join` there prints a command to run here. If the output is piped, only the token is printed.',
       examples: [
         ['invite', 'one machine, within 24 hours'],
         ['invite --name web1 --label zone=a', 'set the new member’s name and labels'],
@@ -51,7 +51,7 @@ export function addInvite(line: CommandLine): void {
     .option('--name <host>', 'the new member’s name, or a pattern it must fit, such as ci-* (default: its own name)')
     .option('--label <k=v>', 'label for the new member; repeatable', collect)
     .option('--uses <number>', 'how many machines may use it', '1')
-    .option('--expires <duration>', 'how long it is valid: 90m, 24h, 7d', EXPIRES_DEFAULT)
+    .option(...EXPIRES)
     // The former spellings of `ls` and `rm`, which scripts may use.
     .addOption(new Option('--list').hideHelp())
     .addOption(new Option('--withdraw <id>').hideHelp())
@@ -82,6 +82,16 @@ function addVerbs(line: CommandLine, parent: Command): void {
   })
   line.asks<[string]>(showing, (session, _options, id) => show(session, id))
 
+  const dialling = line.command({
+    parent,
+    usage: 'dial <id> <address>',
+    summary: 'connect to an invited machine that cannot reach this one',
+    details:
+      'If this machine is behind a router and the other has a public address, `agent join` there prints this command, and waits for it.',
+    examples: [['invite dial 3f2a /ip4/192.0.2.7/tcp/7477/p2p/12D3Koo...', 'as `agent join` printed it']],
+  })
+  line.asks<[string, string]>(dialling, (session, _options, id, address) => dial(session, id, address))
+
   const removing = line.command({
     parent,
     usage: 'rm <id>',
@@ -97,13 +107,19 @@ export async function inviteFirst(session: Session, network: string): Promise<vo
   await invite(session, { network, ...FIRST_INVITATION })
 }
 
-async function invite({ client, terminal, isJson }: Session, options: Options): Promise<void> {
-  const result = await client.post<InviteResult>('invitations', requestOf(options))
+async function invite(session: Session, options: Options): Promise<void> {
+  printToken(session, await session.client.post<InviteResult>('invitations', requestOf(options)))
+}
+
+export function printToken({ terminal, isJson }: Session, result: InviteResult): void {
   // Scripts put it into commands, also through ssh.
   const token = validated('invitations', () => matching(result.token, /^un1[a-z2-7]+$/))
   if (terminal.isPublicFile)
     terminal.note('Warning: other users may be able to read that file, and join with the token. Run `chmod o-r` on it.')
-  if (isJson) return terminal.json(result)
+  if (isJson) {
+    terminal.json(result)
+    return
+  }
   terminal.print(token)
   if (result.warning !== undefined) terminal.note(`${terminal.styleNote('yellow', '!')} ${printable(result.warning)}`)
   if (result.carryOver !== undefined)
@@ -121,10 +137,15 @@ async function invite({ client, terminal, isJson }: Session, options: Options): 
   )
 }
 
+/** The seconds in a value of --expires. @throws {AgentError} `usage` */
+export function expiresIn(text: string): number {
+  const seconds = readDuration(text, '--expires')
+  if (seconds >= EXPIRES_SECONDS_MIN && seconds <= EXPIRES_SECONDS_MAX) return seconds
+  throw new AgentError('usage', '--expires must be from 1m to 366d')
+}
+
 function requestOf({ network, name, label = [], uses, expires }: Options): InviteRequest {
-  const expiresSeconds = readDuration(expires, '--expires')
-  if (expiresSeconds < EXPIRES_SECONDS_MIN || expiresSeconds > EXPIRES_SECONDS_MAX)
-    throw new AgentError('usage', '--expires must be from 1m to 366d')
+  const expiresSeconds = expiresIn(expires)
   return {
     labels: readLabels(label),
     uses: readCount(uses, '--uses', { min: 1, max: USES_MAX }),
@@ -161,6 +182,17 @@ async function show({ client, terminal, isJson }: Session, id: string): Promise<
     ]),
   )
   if (found.state === 'suspended') terminal.print('', SUSPENDED)
+}
+
+async function dial({ client, terminal, isJson, interrupted }: Session, id: string, address: string): Promise<void> {
+  checkId(id)
+  const member = await client.post<MemberDetail>(`invitations/${id}/dial`, { address }, interrupted())
+  if (isJson) return terminal.json(member)
+  const [name, network] = [printable(member.name), printable(member.network)]
+  terminal.print(`${name} has joined ${network}.`)
+  terminal.note(
+    `Machines behind other routers can now join through ${name}. They need a new token, which has its address: agent invite --network ${network}`,
+  )
 }
 
 function checkId(id: string): void {

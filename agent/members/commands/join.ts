@@ -43,7 +43,14 @@ export function addJoin(line: CommandLine): void {
     // Before the prompt, so that nobody pastes a token only to hear that the agent is out of reach.
     const { networks: before } = await client.get<NetworkList>('networks')
     const token = given ?? tokenIn(await terminal.ask('Paste the token (it is not shown):', { isSecret: true }))
-    const network = await client.post<JoinResult>('join', { token, name, networkName }, session.interrupted())
+    const request = { token, name, networkName }
+    const network = await client.post<JoinResult>('join', request, session.interrupted()).catch((error: unknown) => {
+      // A script gets the error at once. The agent waits either way.
+      if (!terminal.isShown('stderr') || !(error instanceof AgentError) || error.code !== 'unavailable') throw error
+      const lines = `Not joined yet: ${error.message}\n${error.next}\nWaiting...`.split('\n')
+      terminal.note(...lines.map(printable))
+      return client.post<JoinResult>('join', { ...request, wait: true }, session.interrupted())
+    })
     if (isJson) return terminal.json(await offerStore(session, network, shareStore))
     terminal.print(`This machine is ${printable(network.member.name)} in network ${printable(network.name)}.`)
     terminal.note(

@@ -134,7 +134,7 @@ function addLeave(line: CommandLine, parent: Command): void {
       usage: 'leave <network>',
       summary: 'leave a network',
       details:
-        'Deletes the network’s certificate, records and root key from this machine, and ends what it offers and publishes there. Its plain volumes stay on the disk, but `agent volume` reaches them only once it has rejoined. Rejoining takes an invitation that has not expired, even the one that it has used, or a restart if a token is still in join_file or /etc/credstore/undernet.join, and restores only the configured services that name the network. If a member is connected, the others then list this machine as having left. To ban it for good, run `agent member revoke` on the machine that has the root key.',
+        'Deletes the network’s certificate, records and root key from this machine, and ends what it offers and publishes there. Its plain volumes stay on the disk, but `agent volume` reaches them only once it has rejoined. Rejoining takes an invitation that has not expired, even the one that it has used, and restores only the configured services that name the network. If a member is connected, the others then list this machine as having left. To ban it for good, run `agent member revoke` on the machine that has the root key.',
       examples: [
         ['network leave home', 'asks for confirmation on a terminal'],
         ['network leave test --force', 'even if that deletes the only copy of the root key'],
@@ -157,8 +157,7 @@ function addLeave(line: CommandLine, parent: Command): void {
     if (before.rootKey !== 'absent') terminal.print('Its copy of the root key was deleted.')
     const status = await client.get<{ warnings: Warning[] }>('status').catch(() => undefined)
     for (const { code, message, next } of status?.warnings ?? [])
-      if (code === 'join.will-rejoin' || code === 'instances.left_behind')
-        terminal.note(`Warning: ${printable(message)}.`, printable(next))
+      if (code === 'instances.left_behind') terminal.note(`Warning: ${printable(message)}.`, printable(next))
     const next = await defaultNetwork(client)
     if (next)
       terminal.note(`The names of ${printable(left.name)}’s members can now mean machines in your other networks.`)
@@ -235,7 +234,7 @@ function networkScreen(network: NetworkDetail, terminal: Terminal, nowMs: number
       ? []
       : [
           '',
-          `${terminal.style('red', '!')} This machine is no longer a member of ${shown}: ${printable(why)}`,
+          `${terminal.style('red', '!')} This machine is ${state === 'not-yet-valid' ? 'shut out' : 'no longer a member'} of ${shown}: ${printable(why)}`,
           `  ${printable(next)}`,
         ]
   const delegateLines = fields(delegates.map((one) => [printable(one.name ?? one.peerId), delegationText(one, nowMs)]))

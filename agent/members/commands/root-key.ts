@@ -22,7 +22,7 @@ import type { DelegationPlan, DelegationView } from '../revocation/api.ts'
 import { limitsText, previewLines, rightsText } from './delegation.ts'
 import { collect, labelsText, readLabelLists, readNamePattern, withCommas } from './labels.ts'
 import { endingOf } from './lifetime.ts'
-import { nameText } from './member.ts'
+import { nameText } from './name-text.ts'
 import { furtherNetworkNotice, networkNamed, networkPath } from './network-named.ts'
 
 /** One line of JSON, of a few hundred characters. Printable, since `age --decrypt` shows it on a terminal. */

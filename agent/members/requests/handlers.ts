@@ -6,6 +6,7 @@ import { MemberRequests } from './members.ts'
 import { NetworkRequests } from './networks.ts'
 import type { MembershipParts } from './parts.ts'
 import { PolicyRequests } from './policy.ts'
+import { ReplacementRequests } from './replacements.ts'
 import { RevocationRequests } from './revocations.ts'
 
 export function membershipApi(parts: MembershipParts): MembershipApi {
@@ -14,6 +15,7 @@ export function membershipApi(parts: MembershipParts): MembershipApi {
     invitations: new InvitationRequests(parts),
     members: new MemberRequests(parts),
     revocations: new RevocationRequests(parts),
+    replacements: new ReplacementRequests(parts),
     policy: new PolicyRequests(parts),
   }
 }

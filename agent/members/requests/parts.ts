@@ -10,6 +10,7 @@ import { publisherOf } from '../../identity/peer-id.ts'
 import type { Gate } from '../../mesh/admission/gate.ts'
 import type { Host } from '../../mesh/host.ts'
 import type { Reach } from '../../mesh/nat/reach.ts'
+import type { Guests } from '../../mesh/relay/guests.ts'
 import type { RunningNetworks } from '../../networks/networks.ts'
 import type { ShareMode } from '../../nix/api.ts'
 import type { Joining } from '../joining.ts'
@@ -22,6 +23,7 @@ export type MembershipParts = {
   issuer: Issuer
   invitations: Invitations
   joining: Joining
+  guests: Pick<Guests, 'visit'>
   audit: Audit
   gate: Gate
   host: Pick<Host, 'peerId' | 'isConnected'>

@@ -1,16 +1,19 @@
-/** The local API for revoking members and for delegating, with the previews of what each would end. */
+/** The local API for revoking and replacing members and for delegating, with the previews of what each would end. */
 import { z } from 'zod'
 import { reasonFault } from '../../../protocols/membership/words.ts'
 import { type Route, route } from '../../api/route.ts'
 import { count, networkRef, time } from '../../api/schemas.ts'
 import {
   delegatedRights,
+  inviteRequest,
+  inviteResult,
   labels,
   labelsOf,
   labelsView,
   labelValue,
   type MembershipApi,
   member,
+  memberName,
   memberView,
   namePattern,
   right,
@@ -190,6 +193,43 @@ const revokeResult = z.object({
   cut: count,
 })
 export type RevokeResult = z.infer<typeof revokeResult>
+
+/** What a machine that replaces the member would get. `rules` are the policy's, in words. */
+const replacementPlan = named.extend({
+  network: z.string(),
+  revoked: z.boolean(),
+  labels: labelsView,
+  rules: z.array(z.string()),
+  delegation: delegatedRights.exactOptional(),
+})
+export type ReplacementPlan = z.infer<typeof replacementPlan>
+
+/** `name`, `labels` and `delegation` are those of the plan, so that the member cannot change them after they were shown. */
+const replaceRequest = inviteRequest
+  .pick({ network: true, labels: true, expiresSeconds: true })
+  .extend({ member, name: memberName, delegation: delegatedRights.exactOptional() })
+export type ReplaceRequest = Omit<z.infer<typeof replaceRequest>, 'member'>
+
+export function replacementRoutes(api: MembershipApi['replacements']): Route[] {
+  return [
+    route({
+      method: 'POST',
+      path: 'members/:member/replace/plan',
+      summary: 'Preview what a machine would take over from a present or former member',
+      input: z.strictObject({ member, network: networkRef.exactOptional() }),
+      reply: replacementPlan,
+      handle: ({ input }) => api.plan(input.member, input.network),
+    }),
+    route({
+      method: 'POST',
+      path: 'members/:member/replace',
+      summary: 'Invite a machine in place of a revoked member; it gets that member’s rules as it joins',
+      input: replaceRequest,
+      reply: inviteResult,
+      handle: ({ input: { member, ...request } }) => api.replace(member, request),
+    }),
+  ]
+}
 
 export function revocationRoutes(api: MembershipApi['revocations']): Route[] {
   return [

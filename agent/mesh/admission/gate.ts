@@ -126,7 +126,7 @@ export class Gate implements Disposable {
   readonly #listeners = new Set<(peerId: string) => void>()
   /** Passes to present to relays, by the relay's peer id. */
   readonly passes = new Map<string, Pass>()
-  #door: Door | undefined
+  readonly #doors = new Set<Door>()
   #connections: GateComponents['connectionManager'] | undefined
   #timer: NodeJS.Timeout | undefined
 
@@ -198,9 +198,10 @@ export class Gate implements Disposable {
     }
   }
 
-  /** Sets the rule for admitting guests: strangers that are to be relayed to a member. */
-  useDoor(door: Door): void {
-    this.#door = door
+  /** Adds a rule for admitting guests, until disposed: strangers that are to be relayed to a member, or an inviter that this node waits for. */
+  useDoor(door: Door): Disposable {
+    this.#doors.add(door)
+    return { [Symbol.dispose]: () => this.#doors.delete(door) }
   }
 
   /** The open connections admitted only to be relayed to this member. */
@@ -492,7 +493,11 @@ export class Gate implements Disposable {
 
   #answer(options: HelloOptions): Promise<Admission> {
     const { desk } = this.#options
-    return answer({ ...options, desk, door: this.#door })
+    return answer({
+      ...options,
+      desk,
+      door: { admits: (pass) => this.#doors.values().some((one) => one.admits(pass)) },
+    })
   }
 
   /** The dialler's hello, with a token if one is pending for this peer. */

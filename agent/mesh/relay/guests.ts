@@ -92,6 +92,18 @@ export class Guests implements AsyncDisposable {
     }
   }
 
+  /** Shows a pass to a peer, which lets this node in even if the two share no network. @throws any error of the dial or the hello */
+  async visit(peerId: string, address: Multiaddr, pass: Pass, signal: AbortSignal): Promise<void> {
+    const { gate, host } = this.#options
+    gate.passes.set(peerId, pass)
+    try {
+      if (gate.admitted(peerId) === undefined) await host.dial(dialable([address], peerId), signal)
+      if (gate.admitted(peerId)?.guest === undefined) await gate.refresh(peerId, signal)
+    } finally {
+      gate.passes.delete(peerId)
+    }
+  }
+
   async [Symbol.asyncDispose](): Promise<void> {
     this.#unsubscribe()
     await this.#options.host.unhandle(RELAY_GUEST_PROTOCOL)
@@ -133,18 +145,14 @@ export class Guests implements AsyncDisposable {
   }
 
   async #reachThrough(way: Multiaddr, pass: Pass, issuer: string, signal: AbortSignal): Promise<void> {
-    const { gate, host, relays } = this.#options
+    const { relays } = this.#options
     const relay = relayIn(way)
     if (relay === undefined) throw new AgentError('usage', `${way.toString()} does not name a relay`)
-    gate.passes.set(relay, pass)
     try {
-      if (gate.admitted(relay) === undefined) await host.dial(dialable([way.decapsulate(CIRCUIT)], relay), signal)
-      if (gate.admitted(relay)?.guest === undefined) await gate.refresh(relay, signal)
+      await this.visit(relay, way.decapsulate(CIRCUIT), pass, signal)
     } catch (cause) {
       // A relay's refusal must not look like the issuer's.
       throw new AgentError('failed', `cannot connect to the relay ${relay}: ${reasonOf(cause)}`, { cause })
-    } finally {
-      gate.passes.delete(relay)
     }
     await relays.reachAsGuest(relay, issuer, signal)
   }

@@ -46,6 +46,7 @@ describe('an invitation', () => {
     )
     const before = founder.invitations.list()
     founder.db.exec(`DROP INDEX invitations_by_name; ALTER TABLE invitations DROP COLUMN incumbent;
+      ALTER TABLE invitations DROP COLUMN replaced;
       UPDATE schema_versions SET version = 1 WHERE part = 'invitations'`)
     const { invitations } = founder.restart()
     expect(invitations.list()).toEqual(before)

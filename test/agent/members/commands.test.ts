@@ -203,8 +203,7 @@ describe('agent member', () => {
       ),
     )
     expect(out).toBe(
-      `Images and artifacts that only pear published are no longer listed once it is revoked, even where they are cached. To keep one, fetch it first and publish it again.
-Apps and plain volumes on pear stay there, out of the network’s reach. Their data can then be copied only on that machine.
+      `Apps and plain volumes on pear stay there, out of the network’s reach. Their data can then be copied only on that machine.
 Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
   1 member notified; 1 connection closed here.
   Any apps that it deployed keep running, but cannot resume or fail over: \`agent status\` on their machines shows what to do. If it had api:admin, check \`agent audit\` too: what it did with --on stays.

@@ -10,7 +10,9 @@ import { describe, expect, onTestFinished, test, vi } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import type { Membership } from '../../../agent/identity/membership.ts'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
+import { UsedTokens } from '../../../agent/members/join-file.ts'
 import { Joining, type JoiningDeps } from '../../../agent/members/joining.ts'
+import { openDatabase } from '../../../agent/state/database.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { encodeToken, type Token } from '../../../protocols/membership/token.ts'
 import { SOON_MS_MAX } from '../../waiting.ts'
@@ -69,9 +71,10 @@ describe('a token that somebody hands in', () => {
     await expect(joining.join(token(1), undefined, signal)).rejects.toMatchObject({ code: 'not-allowed' })
     gate.join.mockRejectedValueOnce(new Error('ECONNREFUSED'))
     await expect(joining.join(token(1), undefined, signal)).rejects.toMatchObject({
-      code: 'failed',
-      message: 'the inviting node cannot be reached: ECONNREFUSED',
-      next: 'Is it running, and can this machine reach it at /ip4/192.0.2.1/tcp/7477?',
+      code: 'unavailable',
+      message: expect.stringContaining(
+        'the inviting node cannot be reached: ECONNREFUSED\nIs it running, and can this machine reach it at /ip4/192.0.2.1/tcp/7477?',
+      ),
     })
   })
 
@@ -87,7 +90,7 @@ describe('a token that somebody hands in', () => {
     expect(await joining.join(token(1), undefined, signal)).toMatchObject({ name: 'network1' })
     gate.join.mockRejectedValue(refusal('closed', 'the connection ended during the hello'))
     await expect(joining.join(token(2), undefined, signal)).rejects.toMatchObject({
-      code: 'failed',
+      code: 'unavailable',
       message: expect.stringContaining('cannot be reached'),
     })
     expect(gate.join).toHaveBeenCalledTimes(5 + 5)
@@ -122,14 +125,19 @@ describe('a file of tokens', () => {
     expect(joining.warnings()).toEqual([])
   })
 
-  test('warns that a restart would undo leaving', async () => {
-    const { joining, enter, members } = parts()
+  test('does not undo leaving at the next start, unless it has a new token', async () => {
+    const { joining, gate, enter, members, networks } = parts()
     enter(1)
     joining.readFile(file(token(1)))()
     await nextTurn()
-    expect(joining.warnings()).toEqual([])
     members.clear()
-    expect(joining.warnings()).toMatchObject([{ code: 'join.will-rejoin' }])
+    networks.expect.mockClear()
+    joining.readFile(file(token(1)))()
+    await nextTurn()
+    expect([gate.join.mock.calls, networks.expect.mock.calls, joining.warnings()]).toEqual([[], [], []])
+    gate.join.mockImplementation(async () => enter(2))
+    joining.readFile(file(token(2)))()
+    await vi.waitFor(() => expect(members.size).toBe(1), SOON_MS_MAX)
   })
 
   test('makes the first line’s network the default, whichever issuer answers first', async () => {
@@ -246,8 +254,8 @@ describe('a file of tokens', () => {
 function parts({ connected = [] as string[] } = {}) {
   const members = new Map<string, Membership>()
   const dialled: string[][] = []
-  const gate = { join: vi.fn(), refresh: vi.fn() }
-  const host = { peerId: self.peerId, connected: () => connected }
+  const gate = { join: vi.fn(), refresh: vi.fn(), useDoor: () => new DisposableStack() }
+  const host = { peerId: self.peerId, connected: () => connected, isConnected: () => false, onPeer: () => () => {} }
   const guests = { reach: async ({ addresses }: Token) => void dialled.push(addresses.map(String)) }
   const networks = {
     get: (id: string) => members.get(id),
@@ -262,6 +270,8 @@ function parts({ connected = [] as string[] } = {}) {
     host,
     guests,
     networks,
+    reach: { addresses: () => [] },
+    used: new UsedTokens(openDatabase(':memory:')),
     name: 'node',
     log: silent,
     rest,

@@ -103,7 +103,10 @@ describe('agent policy', () => {
     })
 
     it('gives it nothing unless the user is asked', async () => {
-      for (const { out, sent } of [await set('name:pear', {}, ['--yes']), await set('name:pear', {}, [], true)]) {
+      for (const { out, sent } of [
+        await set('name:pear', {}, ['--yes']),
+        await set('name:pear', {}, ['--yes'], true),
+      ]) {
         expect(out).toContain('! name:pear skips pear')
         expect(sent).toBe(grantTo('name:pear'))
       }
@@ -142,17 +145,23 @@ describe('agent policy', () => {
     expect(asked).toEqual([])
     const { out } = await ask(['policy', 'set', file], { setPolicy }, { answers: ['y'] })
     expect(out).toBe(`${change}Version 2 is in force in home. To go back: agent policy undo\n`)
-    const json = await ask(['policy', 'set', '-', '--json'], { setPolicy }, { input: NEW })
+    const script = await ask(['policy', 'set', '-'], { setPolicy }, { input: NEW })
+    expect(script).toMatchObject({ status: 2, err: expect.stringMatching(/drops.*content:publish.*--yes/s) })
+    const json = await ask(['policy', 'set', '-', '--json', '--yes'], { setPolicy }, { input: NEW })
     expect(JSON.parse(json.out)).toMatchObject({
       version: 2,
       added: [expect.any(String)],
       removed: [expect.any(String)],
     })
     await ask(['policy', 'set', file, '--yes'], { setPolicy })
-    expect(asked).toEqual([{ text: NEW, replaces: policy.id }, { text: NEW, replaces: policy.id }, { text: NEW }])
+    expect(asked).toEqual([
+      { text: NEW, replaces: policy.id },
+      { text: NEW, force: true },
+      { text: NEW, force: true },
+    ])
   })
 
-  it('can be the first one, and can be empty', async () => {
+  it('can be the first one, and can have no grants', async () => {
     const asked: unknown[] = []
     const replaced: Partial<FakeMembership> = {
       policy: () => {
@@ -163,8 +172,10 @@ describe('agent policy', () => {
         return { ...policy, text: request.text }
       },
     }
-    expect((await ask(['policy', 'set', fileOf('empty.toml', '')], replaced)).out).toMatch(/everything is denied/)
-    expect(asked).toEqual([{ text: '' }])
+    expect((await ask(['policy', 'set', fileOf('none.toml', 'grants = []')], replaced)).out).toMatch(
+      /everything is denied/,
+    )
+    expect(asked).toEqual([{ text: 'grants = []', force: true }])
   })
 
   it.each([

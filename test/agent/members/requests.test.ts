@@ -944,7 +944,10 @@ describe('a delegate’s policy that has replaced the root key’s', () => {
   function replaced() {
     const network = makeNetwork()
     const { founder, gate, gateNet, clock, requests } = network
-    requests.policy.setPolicy({ text: '[[grants]]\nfrom = "name:ops-*"\nto = "*"\nallow = ["api:admin"]\n' })
+    requests.policy.setPolicy({
+      force: true,
+      text: '[[grants]]\nfrom = "name:ops-*"\nto = "*"\nallow = ["api:admin"]\n',
+    })
     clock.at += 1_000
     founder.net.takePolicy(gate.issuer.setPolicy(gateNet, []).bytes)
     return network
@@ -1180,7 +1183,7 @@ it.each(['its first', 'a delegate’s'])(
 it('a delegate’s policy does not make an earlier name new', () => {
   const { founder, gate, gateNet, clock, requests } = makeNetwork()
   const grantTo = (name: string) => `[[grants]]\nfrom = "name:${name}"\nto = "*"\nallow = ["api:admin"]\n`
-  requests.policy.setPolicy({ text: grantTo('db') })
+  requests.policy.setPolicy({ force: true, text: grantTo('db') })
   clock.at += 1_000
   founder.net.takePolicy(gate.issuer.setPolicy(gateNet, [{ from: 'name:hr-*', to: '*', allow: ['net:ping'] }]).bytes)
   expect(requests.policy.policy()).toMatchObject({ issuer: { root: false }, earlierNames: ['db'] })

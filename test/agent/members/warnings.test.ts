@@ -85,7 +85,11 @@ describe('warnings of closed networks', () => {
     // A clock that was set back by a day.
     const early = makeFounder()
     expect(networkWarnings({ ...well, memberships: [early.net], now: NOW - DAY })).toMatchObject([
-      { code: 'membership.fault', message: expect.stringContaining('this machine is no longer a member of "lab": ') },
+      {
+        code: 'membership.fault',
+        message: expect.stringContaining('the clock is behind'),
+        next: expect.stringContaining('timedatectl'),
+      },
     ])
   })
 

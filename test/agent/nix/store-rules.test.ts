@@ -21,16 +21,6 @@ it('looks at names, not at hashes or directories', () => {
 
 it('keeps what looks like a secret, and derivations, when nobody says otherwise', () => {
   const rules = StoreRules.with(loadConfig({ env: {}, flags: {} }).values.privatePaths)
-
-  test('stay beside the user’s own, but for the exceptions', () => {
-    const own = StoreRules.with(['acme-*', '!design-tokens'])
-    expect(['acme-1', 'db-password', 'a.drv', 'design-tokens'].map((name) => own.isPrivate(name))).toEqual([
-      true,
-      true,
-      true,
-      false,
-    ])
-  })
   const kept = [
     'hello.drv',
     'secrets',
@@ -51,4 +41,10 @@ it('keeps what looks like a secret, and derivations, when nobody says otherwise'
   ]
   expect(kept.filter((name) => !rules.isPrivate(name))).toEqual([])
   expect(given.filter((name) => rules.isPrivate(name))).toEqual(['password-store-1.7'])
+})
+
+it('adds the user’s patterns to those, and takes exceptions', () => {
+  const rules = StoreRules.with(['acme-*', '!design-tokens'])
+  const names = ['acme-1', 'db-password', 'a.drv', 'design-tokens', 'hello']
+  expect(names.filter((name) => rules.isPrivate(name))).toEqual(['acme-1', 'db-password', 'a.drv'])
 })

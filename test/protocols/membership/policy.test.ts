@@ -237,7 +237,9 @@ describe('policies as people write them', () => {
     expect(parsePolicy(toml)).toEqual(expected)
     expect(parsePolicy(JSON.stringify({ grants: expected }))).toEqual(expected)
     expect(parsePolicy(formatPolicy(expected))).toEqual(expected)
-    expect(parsePolicy('')).toEqual([])
+    expect(() => parsePolicy('')).toThrow('empty or cut off')
+    expect(parsePolicy(formatPolicy([]))).toEqual([])
+    expect(parsePolicy(formatPolicy([]) + formatPolicy(expected))).toEqual(expected)
   })
 
   it.each([
@@ -377,5 +379,5 @@ it('counts the tables of a policy file before it builds any, but not the bracket
   expect(() => parsePolicy(Array.from({ length: 5_000 }, (_, nth) => `${nth}=0`).join('\n'))).toThrow('too many')
   expect(() => parsePolicy(`a=[${'0,'.repeat(90_000)}]`)).toThrow('too many')
   expect(() => parsePolicy(`{${Array.from({ length: 5_000 }, (_, nth) => `"${nth}":0`).join()}}`)).toThrow('too many')
-  expect(parsePolicy(`# ${many}`)).toEqual([])
+  expect(parsePolicy(`grants = [] # ${many}`)).toEqual([])
 })

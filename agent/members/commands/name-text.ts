@@ -1,0 +1,11 @@
+/** How a sentence names a member. */
+import { shorten } from '../../cli/table.ts'
+import { printable } from '../../printable.ts'
+
+const PEER_ID_WIDTH = 16
+
+/** `pear (12D3KooW…iLiFq7q)`. */
+export function nameText({ name, peerId }: { name?: string | null | undefined; peerId: string }): string {
+  const short = printable(shorten(peerId, PEER_ID_WIDTH, 'middle'))
+  return name && name !== peerId ? `${printable(name)} (${short})` : short
+}
