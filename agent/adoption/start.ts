@@ -26,7 +26,7 @@ type AdoptionDeps = FetchByRefDeps & {
   keyOf(member: string, network: string | undefined): { network: ClosedNetwork; key: Uint8Array; name: string | null }
 }
 
-type Offer = Adoptable & { adopt(signal: AbortSignal): Promise<void> }
+type Offer = Adoptable & { adopt: (signal: AbortSignal) => Promise<void> }
 
 export function startAdoption(deps: AdoptionDeps): Part {
   const routes = adoptionRoutes({

@@ -19,7 +19,7 @@ it('grants nothing to a name that its bearer chose, until the root key confirms 
 
   // The command would find the guest, so this stands for a policy that was set while it was hidden.
   const grantTo = (name: string) => `[[grants]]\nfrom = "name:${name}"\nto = "name:nas"\nallow = ["api:read"]\n`
-  await nas.client.put('policy', { text: grantTo('db') })
+  await nas.client.put('policy', { force: true, text: grantTo('db') })
   writeFileSync(`${nas.state}/policy.toml`, grantTo('db') + grantTo('laptop'))
   const words = ['policy', 'set', `${nas.state}/policy.toml`]
   const set = async () => (await run(words, { socket: nas.socket, answers: ['y'] })).out

@@ -92,7 +92,7 @@ describe('a household', () => {
     expect(folder.out).toContain('does not affect files or folders')
     expect(await type(pi, 'open wbe', 5)).toContain('Did you mean web?')
     const typos = lab.file('typos.toml', '[[grants]]\nfrom = "name:lapto"\nto = "*"\nallow = ["content:fetch"]')
-    expect(await type(nas, `policy set ${typos}`)).toMatch(
+    expect(await type(nas, `policy set ${typos} --yes`)).toMatch(
       /laptop, nas, pi lose content:fetch.*Did you mean name:laptop\?/s,
     )
     await soon(() => warningsOf(laptop)).toContain('policy.allows-nothing')
@@ -197,7 +197,7 @@ describe('a household', () => {
     const lose = async (verb: string) => {
       await type(nas, `deny kids ${verb} --yes`)
       await soon(() => type(laptop, 'policy show')).toBe(await type(nas, 'policy show'))
-      await type(laptop, `policy set ${stale}`)
+      await type(laptop, `policy set ${stale} --yes`)
       await soon(() => warningsOf(nas)).toContain('policy.changes-lost')
     }
     await lose('relay:use')
@@ -208,7 +208,7 @@ describe('a household', () => {
     await type(nas, 'policy accept')
     expect(await type(nas, 'policy undo --yes', 2)).toContain('changes that kids made')
     expect(await warningsOf(nas)).not.toContain('policy.changes-lost')
-    await type(nas, `policy set ${stale}`)
+    await type(nas, `policy set ${stale} --yes`)
   })
 
   const declined = async (line: string) => (await run(line.split(' '), { socket: nas.socket, answers: ['n'] })).out
@@ -307,20 +307,21 @@ describe('a household', () => {
     await type(nas, 'network delegate home kids --may issue,revoke --names ci-* --labels role=* --days 30 --yes')
     const printed = await type(nas, 'invite --name kids')
     expect(printed).toMatch(
-      /grants to everyone, name:kids\. It does not get the old key's denials, grants, labels or delegation\./,
+      /grants to everyone, name:kids\. It gets the old key's denials as it joins\. It does not get the old key's grants, labels or delegation\./,
     )
     expect(printed).toContain("delegate home kids --may issue,revoke --names 'ci-*' --labels 'role=*' --days 30")
     const commands = [...printed.matchAll(/(?:`|^ +)agent ([^`\n]+)/gm)].map(([, line = '']) =>
       [...line.matchAll(/'(.*?)'|\S+/g)].map(([word, quoted]) => quoted ?? word),
     )
-    const [revoke = [], ...carryOver] = commands
-    expect((await run(revoke, { socket: nas.socket })).status).toBe(0)
+    const [replace, ...carryOver] = commands
+    expect(replace).toEqual(['member', 'replace', old.peerId, '--network', 'home'])
+    await type(nas, `member revoke ${old.peerId}`)
     expect(await type(nas, 'policy show')).toContain(`${old.peerId}" # kids was revoked, so this rule has no effect`)
     const again = await type(nas, 'invite --name kids')
     expect(again.split('once it has joined')[1]).toBe(printed.split('once it has joined')[1])
     const fresh = await lab.start({ name: 'fresh' })
     await type(fresh, `join ${/un1\w+/.exec(printed)?.[0]}`)
-    await type(nas, 'policy explain kids nas service:connect other')
+    await type(nas, 'policy explain kids nas service:connect other', 4)
     for (const words of carryOver) expect(await run(words, { socket: nas.socket })).toMatchObject({ status: 0 })
     await type(nas, 'policy explain kids nas service:connect other', 4)
     await type(nas, 'policy explain kids nas service:connect printer')

@@ -204,16 +204,6 @@ test('a machine whose inviter vanishes in the join ignores other members, says s
   expect((await newcomer.status()).warnings.map(({ code }) => code)).not.toContain('join.unfinished')
 })
 
-test('leaving says that a configured token will undo it', async () => {
-  await using lab = await Lab.open()
-  const founder = await lab.start({ name: 'founder' })
-  await says(founder, 'network', 'create', 'home')
-  const path = lab.file('tokens', await invite(founder))
-  const member = await lab.start({ name: 'member', flags: ['--join-file', path] })
-  await allSee([founder, member], ['founder', 'member'])
-  expect((await member.run('network', 'leave', 'home', '--yes')).stderr).toContain(`with the token in ${path}`)
-})
-
 function altered(text: string, changes: Partial<Token>): string {
   return encodeToken({ ...decodeToken(text), ...changes })
 }

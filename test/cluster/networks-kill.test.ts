@@ -120,7 +120,7 @@ async function workUntil(
             throw error
           })
         if (isDone === undefined) continue
-      } else await client.put('policy', { network: name, text: POLICY })
+      } else await client.put('policy', { force: true, network: name, text: POLICY })
       truth.done(step)
     }
   } catch (error) {

@@ -350,7 +350,7 @@ test('an agent whose open network is off publishes in the only network that it i
   const { artifact } = await alone.json<{ artifact: { network: string } }>('publish', file)
   expect(artifact.network).toBe('crimson')
   // A policy that lets nobody see it.
-  await says(alone, 'policy', 'set', lab.file('none.toml', ''), '--yes')
+  await says(alone, 'policy', 'set', lab.file('none.toml', 'grants = []'), '--yes')
   const said = await refuses(alone, 'publish', lab.file('unseen', 'unseen'))
   expect(said).toContain('nobody in "crimson" would see it')
   expect(existsSync(join(alone.state, 'networks'))).toBe(true)

@@ -18,7 +18,10 @@ it('passes on a name and its grants at once, and any member delivers the new one
   await says(root, 'member', 'rename', 'db', 'spare')
   expect(await refuses(nas, 'service', 'add', 'db', '5432')).toContain('db is or was the name of a member')
   await joinWith(fresh, await invite(root, '--name', 'db'))
-  await root.client.put('policy', { text: '[[grants]]\nfrom = "name:db"\nto = "*"\nallow = ["api:read"]\n' })
+  await root.client.put('policy', {
+    force: true,
+    text: '[[grants]]\nfrom = "name:db"\nto = "*"\nallow = ["api:read"]\n',
+  })
   const reads = async (who: typeof nas) => (await who.run('--on', 'nas', 'status')).code === 0
   await until(() => reads(fresh), { what: 'the successor has the grant' })
   await lab.end(root)
@@ -33,7 +36,10 @@ it('gives a member the policy before its new name, so that it never lacks its gr
   const [root, db] = await Promise.all([lab.start({ name: 'root' }), lab.start({ name: 'db' })])
   await says(root, 'network', 'create', 'home', '--strict')
   await joinWith(db, await invite(root, '--name', 'db'))
-  await root.client.put('policy', { text: '[[grants]]\nfrom = "*"\nto = "name:db"\nallow = ["api:read"]\n' })
+  await root.client.put('policy', {
+    force: true,
+    text: '[[grants]]\nfrom = "*"\nto = "name:db"\nallow = ["api:read"]\n',
+  })
   await allSee([root, db], ['db', 'root'])
   expect(await says(root, 'member', 'rename', (await db.status()).peerId, 'spare')).toContain('It was called db.')
   await expect.poll(() => says(db, 'audit')).toMatch(/version 3.*certificate\.renewed +spare/s)

@@ -110,7 +110,7 @@ describe('the root key', () => {
       ['invite'],
       ['network', 'delegate', 'home', 'gate'],
       ['member', 'revoke', 'gate', '--yes'],
-      ['policy', 'set', lab.file('policy.toml', ''), '--yes'],
+      ['policy', 'set', lab.file('policy.toml', 'grants = []'), '--yes'],
     ]) {
       expect(await refuses(founder, ...words)).not.toBe('')
     }

@@ -50,7 +50,7 @@ describe('signatures in a network', needs('nix'), () => {
   })
 
   it('are believed when the policy says so, and no longer when it does not', async () => {
-    await says(ci, 'policy', 'set', lab.file('grants.toml', GRANTS))
+    await says(ci, 'policy', 'set', lab.file('grants.toml', GRANTS), '--yes')
     await until(async () => (await shown()).refused !== undefined, { what: 'the policy is known' })
     expect(await installs()).toBe(false)
     const before = await shown()
@@ -60,23 +60,23 @@ describe('signatures in a network', needs('nix'), () => {
     expect(before.refused).toContain('it needs a signature that this agent trusts')
     const { warnings } = await laptop.status()
     expect(warnings.some(({ message }) => message.includes('which this agent does not trust'))).toBe(true)
-    await says(ci, 'policy', 'set', lab.file('signing.toml', SIGNING))
+    await says(ci, 'policy', 'set', lab.file('signing.toml', SIGNING), '--yes')
     await until(async () => (await shown()).refused === undefined, { what: 'the policy is known' })
     expect((await shown()).signerTrusted).toBe(true)
     expect(warnings.find(({ code }) => code === 'peer.fault')?.message).toContain('from ci:')
     expect((await laptop.status()).warnings.map(({ code }) => code)).not.toContain('peer.fault')
     expect(await installs()).toBe(true)
-    await says(ci, 'policy', 'set', lab.file('grants.toml', GRANTS))
+    await says(ci, 'policy', 'set', lab.file('grants.toml', GRANTS), '--yes')
     await until(async () => (await shown()).refused !== undefined, { what: 'the policy is known' })
     expect(await installs()).toBe(false)
   })
 
   it('are no longer believed by a Nix that has cached what the agent told it', async () => {
-    await says(ci, 'policy', 'set', lab.file('trusting.toml', SIGNING))
+    await says(ci, 'policy', 'set', lab.file('trusting.toml', SIGNING), '--yes')
     await until(async () => (await shown()).refused === undefined, { what: 'the policy is known' })
     await using store = await SecondStore.make()
     expect(await store.realise(closure.root, await takeFrom(laptop))).toMatchObject({ ok: true })
-    await says(ci, 'policy', 'set', lab.file('distrusting.toml', GRANTS))
+    await says(ci, 'policy', 'set', lab.file('distrusting.toml', GRANTS), '--yes')
     await until(async () => (await shown()).refused !== undefined, { what: 'the policy is known' })
     execFileSync('nix-store', ['--store', store.directory, '--gc'], { stdio: 'ignore' })
     expect(store.has(closure.root)).toBe(false)
@@ -84,7 +84,7 @@ describe('signatures in a network', needs('nix'), () => {
   })
 
   it('are believed after their signer has unpublished everything', async () => {
-    await says(ci, 'policy', 'set', lab.file('lasting.toml', SIGNING))
+    await says(ci, 'policy', 'set', lab.file('lasting.toml', SIGNING), '--yes')
     await until(async () => (await shown()).refused === undefined, { what: 'the policy is known' })
     await using built = await NixClosure.make({ paths: 1 })
     await ci.json('publish', built.root, '--name', 'tool')
@@ -111,12 +111,12 @@ describe('signatures in a network', needs('nix'), () => {
     execFileSync('nix', ['--extra-experimental-features', 'nix-command', ...copy], { stdio: 'pipe' })
     const pushed = basename(built.root)
     await until(async () => (await laptop.run('pin', pushed)).code === 0, { what: 'the push is published' })
-    await says(ci, 'policy', 'set', lab.file('ending.toml', GRANTS))
+    await says(ci, 'policy', 'set', lab.file('ending.toml', GRANTS), '--yes')
     await until(async () => (await laptop.json<ArtifactDetail>('show', pushed)).refused, {
       what: 'the push depends on ci',
     })
     expect(await refuses(laptop, 'pin', pushed)).toContain('which this agent does not trust')
-    await says(ci, 'policy', 'set', lab.file('back.toml', SIGNING))
+    await says(ci, 'policy', 'set', lab.file('back.toml', SIGNING), '--yes')
     await ci.json('publish', closure.root, '--name', 'app')
   })
 
@@ -141,10 +141,27 @@ describe('signatures in a network', needs('nix'), () => {
   })
 
   it('are as many as the configuration requires', async () => {
-    await says(ci, 'policy', 'set', lab.file('again.toml', SIGNING))
+    await says(ci, 'policy', 'set', lab.file('again.toml', SIGNING), '--yes')
     laptop = await lab.restart(laptop, { flags: ['--no-open', '--require-signatures', '2'] })
     await until(async () => (await shown().catch(() => undefined))?.refused, { what: 'it is refused' })
     expect((await shown()).refused).toContain('which this agent trusts; it needs signatures by 2 different keys')
     expect(await installs()).toBe(false)
+  })
+
+  it('stop being believed when they leave, or by a key added by hand, when they are revoked', async () => {
+    const keys = () => says(ci, 'trust', 'ls')
+    for (const verb of ['content:publish', 'content:sign']) await says(ci, 'allow', 'everyone', verb)
+    await until(async () => (await laptop.run('publish', closure.root, '--name', 'copy')).code === 0, {
+      what: 'it may publish',
+    })
+    await expect.poll(keys).toContain('member laptop')
+    const { peerId } = await laptop.status()
+    const { signer = '' } = await laptop.json<ArtifactDetail>('show', 'laptop/copy')
+    await says(ci, 'trust', 'add', signer)
+    await says(laptop, 'network', 'leave', 'home', '--yes')
+    await expect.poll(keys).not.toContain('member laptop')
+    expect(await keys()).toContain(signer)
+    await says(ci, 'member', 'revoke', peerId, '--yes')
+    expect(await keys()).not.toContain(signer)
   })
 })

@@ -228,7 +228,7 @@ describe('images', needs('skopeo', 'docker-registry'), () => {
       { from: 'name:a', to: '*', allow: ['image:push *', 'image:pull *'] },
     ]
     const before = await grantsOf(a)
-    await says(a, 'policy', 'set', lab.file('policy.json', JSON.stringify({ grants })))
+    await says(a, 'policy', 'set', lab.file('policy.json', JSON.stringify({ grants })), '--yes')
     const secret = image('secret', 30)
     await copy(`oci:${secret.directory}`, at(a, 'home/secret:1'))
     await means(b, 'home/secret', '1', null)
@@ -242,7 +242,7 @@ describe('images', needs('skopeo', 'docker-registry'), () => {
     expect(pushed.stderr).toMatch(/denied|no grant gives image:push other/i)
     await copy(`oci:${secret.directory}`, at(b, 'home/team/other:1'))
     await means(c, 'home/team/other', '1', secret.digest)
-    await says(a, 'policy', 'set', lab.file('policy.json', JSON.stringify({ grants: before })))
+    await says(a, 'policy', 'set', lab.file('policy.json', JSON.stringify({ grants: before })), '--yes')
     await means(b, 'home/secret', '1', secret.digest)
   })
 
@@ -292,7 +292,7 @@ describe('images', needs('skopeo', 'docker-registry'), () => {
       ...(await grantsOf(a)),
       { from: 'name:b', to: 'name:a', allow: ['image:private closed.example/acme/*'] },
     ]
-    await says(a, 'policy', 'set', lab.file('lent.json', JSON.stringify({ grants: lent })))
+    await says(a, 'policy', 'set', lab.file('lent.json', JSON.stringify({ grants: lent })), '--yes')
     const other = image('other', 60)
     await copy(`oci:${other.directory}`, imageAt(registry.url, 'acme/other:1'))
     await pulls(a, 'closed.example/acme/other:1', other)

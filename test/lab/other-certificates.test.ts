@@ -35,7 +35,10 @@ async function squat(name: string, issued?: number): Promise<Credentials> {
   const frames = new Frames(await first.openIn(address, network, RECORDS_PROTOCOL))
   await new RecordsAsker(frames).offer([encodeRecord(record, key).bytes], soon())
   await first[Symbol.asyncDispose]()
-  await nas.client.put('policy', { text: `[[grants]]\nfrom = "name:${name}"\nto = "*"\nallow = ["api:read"]\n` })
+  await nas.client.put('policy', {
+    force: true,
+    text: `[[grants]]\nfrom = "name:${name}"\nto = "*"\nallow = ["api:read"]\n`,
+  })
   const times = { issued: issued ?? now + 1, notBefore: issued ?? now + 1, notAfter: now + HOUR_MS }
   const fields = { network, subject: key.publicKey, name, labels: { role: 'admin' }, ...times }
   const second = guests.use(await Attacker.start(key))
@@ -90,7 +93,10 @@ test('a revocation says which name’s grants a kept member gets', async () => {
     gateKey,
     delegation,
   )
-  await nas.client.put('policy', { text: '[[grants]]\nfrom = "name:ci-*"\nto = "*"\nallow = ["api:read"]\n' })
+  await nas.client.put('policy', {
+    force: true,
+    text: '[[grants]]\nfrom = "name:ci-*"\nto = "*"\nallow = ["api:read"]\n',
+  })
   invented.credentials.push({ ...credentials, chain })
   await invented.enter(address)
   const said = await says(nas, 'member', 'revoke', 'gate', '--keep', 'ci-2', '--yes')

@@ -171,7 +171,7 @@ describe('members behind two NAT routers, and one in public', needs('namespaces'
       'policy.toml',
       '[[grants]]\nfrom = "*"\nto = "*"\nallow = ["content:fetch", "content:publish"]\n',
     )
-    await says(relay, 'policy', 'set', policy)
+    await says(relay, 'policy', 'set', policy, '--yes')
     await until(async () => (await peerOf(a, 'b')) === undefined && (await peerOf(b, 'a')) === undefined, {
       what: 'what was carried is cut when the grant is taken back',
       ms: SOON_MS_MAX,

@@ -156,12 +156,12 @@ describe('in a network of five', () => {
   it('a policy that takes content:fetch away ends service at the next request, and gives it back likewise', async () => {
     const puller = new Puller(honest, await right().address(), blob)
     await runs([puller])
-    const { version } = await root.client.put<PolicyView>('policy', { text: NO_FETCH })
+    const { version } = await root.client.put<PolicyView>('policy', { force: true, text: NO_FETCH })
     expect(await puller.ended).toMatch(/does not have it/)
     const changed = (await auditOf(right())).find((one) => one.event === 'policy.changed' && one.version === version)
     expect(puller.lastServedAskedMs).toBeLessThanOrEqual(changed?.ms ?? 0)
     expect(honest.isIn(await right().address())).toBe(true)
-    const { version: next } = await root.client.put<PolicyView>('policy', { text: FETCH })
+    const { version: next } = await root.client.put<PolicyView>('policy', { force: true, text: FETCH })
     for (const holder of holders.values())
       await until(async () => (await detail(holder)).policyVersion === next, {
         what: 'it is allowed again',

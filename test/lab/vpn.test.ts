@@ -339,9 +339,12 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await expect.poll(() => on('gate', 'status')).toContain('has the name of the guest phone')
     const { client } = net.agents.gate
     const policy = await on('gate', 'policy show')
-    await client.put('policy', { text: `${policy}\n[[grants]]\nfrom = "name:phone"\nto = "*"\nallow = ["api:read"]\n` })
+    await client.put('policy', {
+      force: true,
+      text: `${policy}\n[[grants]]\nfrom = "name:phone"\nto = "*"\nallow = ["api:read"]\n`,
+    })
     await expect(client.post('members/phone/name', { name: 'spare' })).rejects.toThrow('name:phone')
-    await client.put('policy', { text: policy })
+    await client.put('policy', { force: true, text: policy })
     for (const agent of [namesake, named]) {
       await net.agents.gate.client.post(`members/${(await agent.status()).peerId}/revoke`, {})
       await agent.end()
@@ -626,7 +629,11 @@ describe('a VPN in two networks', NEEDS, () => {
   let nat: NatLab
   let net: VpnLab<'gate' | 'nas'>
   const setPolicy = (network: string, ...grants: string[]) =>
-    net.agents.gate.client.put('policy', { network, text: [grant('*', ['net:ping']), ...grants].join('\n') })
+    net.agents.gate.client.put('policy', {
+      force: true,
+      network,
+      text: [grant('*', ['net:ping']), ...grants].join('\n'),
+    })
 
   beforeAll(async () => {
     nat = NatLab.make()

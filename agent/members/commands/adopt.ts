@@ -37,7 +37,7 @@ export function addAdopt(line: CommandLine, parent: Command): void {
       })
     const items = all.items.filter((item) => names.length === 0 || names.some((name) => isCalled(item, name)))
     if (items.length === 0 && !isJson) return terminal.print(`There is nothing to adopt from ${who}.`)
-    const listing = [`Only ${who} stands for these. ${STOLEN}`, ...items.map(itemLine)]
+    const listing = [`These depend on ${who}. ${STOLEN}`, ...items.map(itemLine)]
     await consented(session, yes || items.length === 0, [...listing, 'Publish them from this machine?'].join('\n'))
     const { adopted, failures } = await adoptAll(session, { ...all, items })
     if (failures.length > 0) throw notAdopted(failures, 'Repeat this command when a machine that has them is online.')

@@ -82,6 +82,15 @@ function addVerbs(line: CommandLine, parent: Command): void {
   })
   line.asks<[string]>(showing, (session, _options, id) => show(session, id))
 
+  const removing = line.command({
+    parent,
+    usage: 'rm <id>',
+    summary: 'cancel an invitation',
+    details: 'Machines that have already joined with it remain members.',
+    examples: [['invite rm 3f2a', 'its token stops working']],
+  })
+  line.asks<[string]>(removing, (session, _options, id) => withdraw(session, id))
+
   const dialling = line.command({
     parent,
     usage: 'dial <id> <address>',
@@ -91,15 +100,6 @@ function addVerbs(line: CommandLine, parent: Command): void {
     examples: [['invite dial 3f2a /ip4/192.0.2.7/tcp/7477/p2p/12D3Koo...', 'as `agent join` printed it']],
   })
   line.asks<[string, string]>(dialling, (session, _options, id, address) => dial(session, id, address))
-
-  const removing = line.command({
-    parent,
-    usage: 'rm <id>',
-    summary: 'cancel an invitation',
-    details: 'Machines that have already joined with it remain members.',
-    examples: [['invite rm 3f2a', 'its token stops working']],
-  })
-  line.asks<[string]>(removing, (session, _options, id) => withdraw(session, id))
 }
 
 /** Prints the token for the first machines of a new network. */

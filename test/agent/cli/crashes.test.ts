@@ -11,8 +11,11 @@ function runWith(action: string) {
     const line = new CommandLine(commands)
     line.reportCrashes()
     ${action}
-    process.exitCode = await line.run(['policy', 'check', '/dev/null'])`
-  return spawnSync(process.execPath, ['--input-type=module', '--eval', script], { encoding: 'utf8' })
+    process.exitCode = await line.run(['policy', 'check', '-'])`
+  return spawnSync(process.execPath, ['--input-type=module', '--eval', script], {
+    encoding: 'utf8',
+    input: 'grants = []',
+  })
 }
 
 it.each([
