@@ -6,7 +6,7 @@ const NETWORK_LENGTH_MAX = 128
 /** The commands that take --network. A test compares this with their declarations, which are too slow to load for one message. */
 const IN_ANY_NETWORK = 'publish|unpublish|search|show|get|history|pin(?! ls)|content'
 const IN_CLOSED_NETWORK = [
-  'service|member|invite(?! rm| show)|allow|deny|policy(?! check)|dashboard --share|image ls',
+  'service|member|invite(?! rm| show| dial)|allow|deny|policy(?! check)|dashboard --share|image ls',
   'run|up|down|build|ps|logs|exec|stats|stop|start(?= \\w)|resume|rollback|move|rm|vpc|volume(?! close)',
   'vpn (?:up|down|guest)|route(?! ls)|exit(?! off\\b)',
 ].join('|')

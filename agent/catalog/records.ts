@@ -80,6 +80,8 @@ export type RecordsOptions = {
    * check. Our own records always pass. By default all records do.
    */
   admits?: (record: SignedRecord) => boolean
+  /** Closed networks only: called in the transaction that drops another node's record which it did not delete or replace. `read` returns its bytes. */
+  onLost?: (key: Key, read: () => Uint8Array | undefined) => void
   /** Closed networks only: shared with this node's other ones. */
   room?: SharedRoom | undefined
   /** Open network only: the address range of a publisher that is connected, or its peer id if it is a member. Connected publishers always get room. */
@@ -104,6 +106,7 @@ export class Records implements Disposable {
   readonly #admits: (record: SignedRecord) => boolean
   /** Whether the publisher shares a closed network with this node, connected or not. */
   readonly isMember: (publisher: Uint8Array) => boolean
+  readonly #onLost: RecordsOptions['onLost']
   readonly #log: Log
   readonly #db: Database
   readonly #tables: RecordTables
@@ -138,6 +141,7 @@ export class Records implements Disposable {
     this.#signer = options.signer
     this.#admits = options.admits ?? (() => true)
     this.isMember = options.isMember ?? (() => false)
+    this.#onLost = options.onLost
     this.#log = options.log
     this.#db = db
     this.isClosed = options.admits !== undefined
@@ -608,6 +612,7 @@ export class Records implements Disposable {
 
   #drop(row: Row, cause: Change['cause'], changes: Change[]): void {
     const { publisher, kind, name } = row
+    if (cause !== 'evicted' && !row.deleted) this.#onLost?.(row, () => this.fetch(row.id))
     this.#tables.remove(row)
     this.#removedBytes += row.size
     this.#removedCost += row.cost

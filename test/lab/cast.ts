@@ -65,7 +65,7 @@ export class Cast implements AsyncDisposable {
     const home = await closed.client.post<NetworkDetail>('networks', { name: 'home' })
     const network = Uint8Array.from(Buffer.from(home.id, 'hex'))
     await open.client.post('join', { token: (await invite(closed, 'staff')).token })
-    await closed.client.put('policy', { text: POLICY })
+    await closed.client.put('policy', { force: true, text: POLICY })
 
     const attackers = await startAttackers(closed, stack)
     await joinAll(closed, home.id, attackers)
@@ -77,7 +77,7 @@ export class Cast implements AsyncDisposable {
     // What it heard while it was a member it may keep.
     out.heard.length = 0
     out.shown.length = 0
-    const { version } = await closed.client.put<{ version: number }>('policy', { text: POLICY })
+    const { version } = await closed.client.put<{ version: number }>('policy', { force: true, text: POLICY })
     await until(async () => (await open.client.get<NetworkDetail>('networks/home')).policyVersion === version, {
       what: 'the other agent knows who is revoked, and the policy',
     })

@@ -119,10 +119,11 @@ export type FakeMembership = MembershipApi['networks'] &
   MembershipApi['invitations'] &
   MembershipApi['members'] &
   MembershipApi['revocations'] &
+  MembershipApi['replacements'] &
   MembershipApi['policy'] & { audit: Audit['read'] }
 
 export function grouped(all: FakeMembership): MembershipApi {
-  return { networks: all, invitations: all, members: all, revocations: all, policy: all }
+  return { networks: all, invitations: all, members: all, revocations: all, replacements: all, policy: all }
 }
 
 export function fakeMembership(replaced: Partial<FakeMembership> = {}): FakeMembership {
@@ -138,6 +139,9 @@ export function fakeMembership(replaced: Partial<FakeMembership> = {}): FakeMemb
       invitations: [],
     }),
     network: () => home,
+    dial: async () => ({ ...pear, network: 'home' }),
+    plan: () => ({ network: 'home', peerId: pear.peerId, name: pear.name, revoked: false, labels: {}, rules: [] }),
+    replace: () => ({ token: 'un1aaaa', invitation }),
     leaveNetwork: async () => home,
     exportRoot: () => ({ root: '{}' }),
     importRoot: () => ({ ...home, rootKey: 'exported' }),
