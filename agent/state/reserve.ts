@@ -18,7 +18,9 @@ const FREE_BYTES_MIN = 8 * RESERVE_BYTES
 export function reserveRoom(db: Database): void {
   const file = db.location()
   if (file === null || (freeBytesOf(dirname(file)) ?? 0) < FREE_BYTES_MIN) return
-  const free = db.prepare('SELECT freelist_count * page_size AS bytes FROM pragma_freelist_count, pragma_page_size').get()
+  const free = db
+    .prepare('SELECT freelist_count * page_size AS bytes FROM pragma_freelist_count, pragma_page_size')
+    .get()
   const logBytes = statSync(`${file}-wal`, { throwIfNoEntry: false })?.size ?? 0
   if (logBytes >= RESERVE_BYTES && Number(free?.bytes) >= RESERVE_BYTES / 2) return
   // Separate transactions, or the pages would never be written.

@@ -80,8 +80,11 @@ export class Keeper implements Disposable {
   /** Resolves once a handover is possible, or the agent has had its time to reach the voters after a start. */
   async awaitVoters(seat: Seat): Promise<void> {
     const { election, sinceMs } = seat
-    const isPossible = () => election.hasLease(nowMs()) && election.standbys(nowMs()).length > 0 && this.#isDispensable(seat)
-    await seat.until(() => isPossible() || nowMs() - sinceMs > MEETING_MS_MAX, this.#stopping.signal).catch(() => undefined)
+    const isPossible = () =>
+      election.hasLease(nowMs()) && election.standbys(nowMs()).length > 0 && this.#isDispensable(seat)
+    await seat
+      .until(() => isPossible() || nowMs() - sinceMs > MEETING_MS_MAX, this.#stopping.signal)
+      .catch(() => undefined)
   }
 
   /** Call once the seat's container has stopped. @throws {AgentError} `failed` */
