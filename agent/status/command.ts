@@ -1,11 +1,13 @@
 /** `agent status`: the health of this node and its networks at a glance, with advice for any problems. */
 
 import { NETWORKS_MAX } from '../../protocols/hello/limits.ts'
+import type { Client } from '../api/client.ts'
 import type { CommandLine } from '../cli/command-line.ts'
 import { count, showDuration, showMs, showSize } from '../cli/measures.ts'
 import { connectedName } from '../cli/peer-name.ts'
 import { fields, shorten, wrap } from '../cli/table.ts'
 import type { Style, Terminal } from '../cli/terminal.ts'
+import { AgentError } from '../error.ts'
 import { type Ending, endingOf, endingText } from '../members/commands/lifetime.ts'
 import type { PeerView } from '../peers/api.ts'
 import { shortAddress } from '../peers/command.ts'
@@ -26,9 +28,17 @@ export function addStatus(line: CommandLine): void {
     ],
   })
   line.asks(command, async ({ client, terminal, isJson }) => {
-    const status = await client.get<ConfinedStatus>('status')
-    if (isJson) terminal.json(status)
-    else terminal.print(...statusScreen(status, terminal))
+    if (isJson) terminal.json(await client.get<ConfinedStatus>('status'))
+    else terminal.print(...statusScreen(await currentStatus(client), terminal))
+  })
+}
+
+/** @throws {AgentError} `failed` if the agent is too old to report its health */
+export async function currentStatus(client: Client): Promise<ConfinedStatus> {
+  const status = await client.get<ConfinedStatus>('status')
+  if (Object.hasOwn(status, 'health')) return status
+  throw new AgentError('failed', 'that agent is older than this command', {
+    next: 'Upgrade it, or restart it if you have just upgraded. `agent status --json` works meanwhile.',
   })
 }
 

@@ -173,6 +173,7 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     net.nas = await net.lab.restart(net.nas)
     await until(async () => (await page()) === 'home/team/app:1', soon('web answers'))
     const [, cid = ''] = /web pages.*agent\s+run\s+(\w+)/s.exec((await net.nas.run('status')).stdout) ?? []
+    expect((await net.nas.status()).warnings.map(({ code }) => code)).toContain('instance.exposed')
     await whenInstances(net.laptop, 'web', ([one]) => one?.online && one.state === 'healthy')
     await says(net.laptop, 'run', cid, '--name', 'web')
     expect((await published()).bound).toMatchObject(secret)

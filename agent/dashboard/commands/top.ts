@@ -9,7 +9,7 @@ import type { Terminal } from '../../cli/terminal.ts'
 import type { MemberList } from '../../members/api.ts'
 import type { ServiceList } from '../../routing/api.ts'
 import type { InstanceList } from '../../run/api.ts'
-import type { ConfinedStatus } from '../../status/api.ts'
+import { currentStatus } from '../../status/command.ts'
 import type { TransferList } from '../../transfers/api.ts'
 import type { Uptime } from '../../uptime/api.ts'
 import type { VolumeView } from '../../volumes/api.ts'
@@ -85,10 +85,7 @@ function onQuitKey({ input }: Terminal, quit: () => void): () => void {
 
 /** `earlier` supplies what changes slowly. */
 async function overviewOf(client: Client, earlier?: Overview): Promise<Overview> {
-  const [status, { transfers }] = await Promise.all([
-    client.get<ConfinedStatus>('status'),
-    client.get<TransferList>('transfers'),
-  ])
+  const [status, { transfers }] = await Promise.all([currentStatus(client), client.get<TransferList>('transfers')])
   if (earlier && earlier.lost === undefined) return { ...earlier, status, transfers }
   // A compromised agent could list millions, and each takes a request.
   const closed = status.networks.filter(({ kind }) => kind === 'closed').slice(0, NETWORKS_MAX)

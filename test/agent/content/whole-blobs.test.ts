@@ -1,5 +1,5 @@
 /** Blobs of a few pieces, which come as a whole over bulk connections that are open, between real nodes of libp2p; and what becomes of those that do not. */
-import { readdirSync, rmSync } from 'node:fs'
+import { readdirSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { describe, expect, onTestFinished, test } from 'vitest'
@@ -263,7 +263,9 @@ describe('a blob of a few pieces', () => {
   test("that cannot be written here is no peer's fault, and is told with its place", async () => {
     const source = await seed()
     const getter = await withBulk(source)
-    rmSync(join(getter.store.directory, 'blobs', 'incoming'), { recursive: true })
+    const incoming = join(getter.store.directory, 'blobs', 'incoming')
+    rmSync(incoming, { recursive: true })
+    writeFileSync(incoming, '')
     await expect(getter.fetcher.fetch(DIGEST, from(source))).rejects.toMatchObject({
       code: 'failed',
       message: expect.stringContaining('cannot be written'),
