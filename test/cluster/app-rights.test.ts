@@ -67,7 +67,7 @@ describe('a member', needs('rootless podman'), () => {
 
   test('cannot roll back to a version that uses a service which it may not reach', async () => {
     await deploy(net.laptop, 'web', { uses: ['vault'] })
-    await deploy(net.laptop, 'web', {})
+    await deploy(net.laptop, 'web', {}, { yes: true })
     await says(net.laptop, 'deny', 'pi', 'service:connect vault', '--yes')
     await hasPolicyOf(net.laptop)
     await whenInstances(net.pi, 'web', ([one]) => one?.earlier)

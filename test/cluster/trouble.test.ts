@@ -13,7 +13,7 @@ import { has, needs } from '../needs.ts'
 import { Network } from '../network.ts'
 
 const MIB = 2 ** 20
-const DISK_BYTES = 24 * MIB
+const DISK_BYTES = 32 * MIB
 const STACK = /^\s+at .*[(:]/m
 
 let bundle: Bundle
@@ -169,13 +169,13 @@ describe('a full disk', needs('mounts'), () => {
     const [a] = net.agents as [RealAgent]
     await using b = await start({ name: 'b', state, bootstrap: [await a.address()] })
     const large = join(temporary(), 'large')
-    writeFileSync(large, Buffer.alloc(DISK_BYTES - 8 * MIB, 1))
+    writeFileSync(large, Buffer.alloc(DISK_BYTES / 2, 1))
     await a.json('publish', large)
     await until(async () => (await b.json<SearchResult>('search', 'large')).artifacts.length === 1, {
       what: 'b knows it',
     })
     const filler = join(state, '..', 'filler')
-    writeFileSync(filler, Buffer.alloc(12 * MIB))
+    writeFileSync(filler, Buffer.alloc(DISK_BYTES / 2))
     const to = temporary()
     const { code, stderr } = await b.run('get', 'large', '--to', to)
     expect(code).toBe(1)
@@ -183,7 +183,7 @@ describe('a full disk', needs('mounts'), () => {
     expect(stderr).not.toMatch(STACK)
     rmSync(filler)
     await b.json('get', 'large', '--to', to)
-    expect(statSync(join(to, 'large')).size).toBe(DISK_BYTES - 8 * MIB)
+    expect(statSync(join(to, 'large')).size).toBe(DISK_BYTES / 2)
   })
 
   it('to the last byte leaves the agent up, answering, and saying so; with room again it is as before', async () => {

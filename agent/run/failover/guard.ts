@@ -26,7 +26,7 @@ const UNUSED_MAX = 2
 
 export type GuardDeps = Pick<KeeperDeps, 'network' | 'host' | 'seats'> & {
   keeper: Keeper
-  grants: Pick<Grants, 'expectOfAuthors' | 'lapseOf' | 'membersAmong' | 'verbsFor' | 'missingService'>
+  grants: Pick<Grants, 'expectOfAuthors' | 'lapseOf' | 'membersAmong' | 'mayEnter'>
   /** Those that download what a container needs. */
   fetchers: readonly Supply[]
   replicated: Pick<Replicated, 'has' | 'copy' | 'idsOf'>
@@ -98,10 +98,7 @@ export class Guard {
     const peerId = peerIdOf(asker.member.key)
     if (asked === undefined || peerId === network.self || peerId === asked.askedBy) return asked
     const authors = [...new Set([...(asked.authors ?? []), peerId])]
-    const mayEnter =
-      grants.verbsFor(asked, peerId).every((verb) => asker.may(verb)) &&
-      grants.missingService(asker.member, asked) === undefined
-    return mayEnter && authors.length <= AUTHORS_MAX ? { ...asked, authors } : undefined
+    return grants.mayEnter(asker, asked) && authors.length <= AUTHORS_MAX ? { ...asked, authors } : undefined
   }
 
   /** Undefined if this node has no seat in the group. */

@@ -9,9 +9,10 @@ import type { App, Image } from '../../../protocols/run/app.ts'
 import { WHY_LENGTH_MAX } from '../../../protocols/run/instance.ts'
 import { AgentError } from '../../error.ts'
 import { allowHint } from '../../identity/missing-right.ts'
+import { peerIdOf } from '../../identity/peer-id.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import type { Assignment } from './assignments.ts'
-import { verbsFor } from './rights.ts'
+import { type Asker, verbsFor } from './rights.ts'
 
 /** An app under a name, and the peer id of the member that deployed it. `imageVolumes` hold the `VOLUME`s of its image, once that is known. */
 export type Asked = Pick<Assignment, 'name' | 'askedBy' | 'authors' | 'imageVerbs'> & {
@@ -34,6 +35,16 @@ export class Grants {
 
   constructor(deps: GrantsDeps) {
     this.#deps = deps
+  }
+
+  /** Whether a member has all that the app uses. */
+  mayEnter(asker: Asker, asked: Asked): boolean {
+    const peerId = peerIdOf(asker.member.key)
+    if (peerId === this.#deps.network.self) return true
+    return (
+      this.verbsFor(asked, peerId).every((verb) => asker.may(verb)) &&
+      this.missingService(asker.member, asked) === undefined
+    )
   }
 
   /** What a member needs for all that the app uses: what its image needed when it was pulled, and what this node has learnt since. */

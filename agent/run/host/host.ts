@@ -289,7 +289,7 @@ export class Host implements AsyncDisposable {
       .filter((one) => one.supervisor?.exposure || !grants.mayPassTo(peerIdOf(asker.member.key), one.asked()))
       .map(({ assignment }) => assignment.slot)
     const hasGpu = gpuDevices().length > 0
-    const own = this.list().filter((one) => one.assignment.name === name)
+    const own = this.list().filter((one) => one.assignment.name === name && grants.mayEnter(asker, one.asked()))
     const settings = [...new Set(own.flatMap((one) => settingsOf(one.app)))].slice(0, SETTINGS_MAX)
     return { freeBytes, instances: this.#instances.size, ...has, hasGpu, restarts, settings, checksVolumeIds: true }
   }

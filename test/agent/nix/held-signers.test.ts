@@ -12,7 +12,7 @@ it('stays trusted after its signer has unpublished and this agent has restarted,
   const path = { ...facts, signatures: [key.sign(facts)], ca: undefined, deriver: undefined, ultimate: false }
   let named = [{ ...key.publicKey, member: '01'.repeat(32) }]
   let maySign = true
-  const home = { id: 'home', allows: () => maySign }
+  const home = { id: 'home', allows: () => maySign, members: { of: () => undefined } }
   const networks = { closed: () => [home], getClosed: () => home } as never
   const trust = new TrustedKeys(db, CacheKey.ephemeral('own').publicKey, [])
   const start = () => new HeldSigners({ db, networks, trust, signersIn: () => named, isTrusted: () => false })

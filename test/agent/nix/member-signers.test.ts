@@ -17,6 +17,7 @@ function made() {
   const out = new Set<number>()
   const names = ['', 'ci', 'laptop', 'greedy']
   const network = {
+    members: { of: () => undefined },
     allows: ([first = 0]: Uint8Array, verb: string) =>
       verb === 'content:sign' && !out.has(first) && allowed.has(names[first] ?? ''),
   }
