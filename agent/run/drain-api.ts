@@ -5,12 +5,14 @@ import { type Route, route } from '../api/route.ts'
 /** `keep` leaves running: `jobs`, which would otherwise lose their work, or all `apps`, so that only volumes are saved. */
 const drainRequest = z.strictObject({ keep: z.enum(['jobs', 'apps']).optional() })
 /** One for each app and each volume. */
-const drainEvent = z.object({ type: z.enum(['done', 'failed']), text: z.string() })
+const outcome = z.object({ type: z.enum(['succeeded', 'failed']), text: z.string() })
+const drainEvent = z.union([outcome, z.object({ type: z.literal('done') })])
 
 export type DrainRequest = z.infer<typeof drainRequest>
+export type Outcome = z.infer<typeof outcome>
 export type DrainEvent = z.infer<typeof drainEvent>
 
-type Drains = { begin(request: DrainRequest, emit: (event: DrainEvent) => void): Promise<void>; end(): Promise<void> }
+type Drains = { begin(request: DrainRequest, emit: (outcome: Outcome) => void): Promise<void>; end(): Promise<void> }
 
 export function drainRoutes(drains: Drains): Route[] {
   return [
@@ -22,7 +24,10 @@ export function drainRoutes(drains: Drains): Route[] {
       input: drainRequest,
       answers: 'events',
       reply: drainEvent,
-      handle: ({ input, emit }) => drains.begin(input, emit),
+      async handle({ input, emit }) {
+        await drains.begin(input, emit)
+        emit({ type: 'done' })
+      },
     }),
     route({
       method: 'DELETE',

@@ -11,7 +11,7 @@ import { waitWhile } from '../networks/catching-up.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import type { Volumes } from '../volumes/volumes.ts'
 import type { Directory } from './directory.ts'
-import type { DrainEvent, DrainRequest } from './drain-api.ts'
+import type { DrainRequest, Outcome } from './drain-api.ts'
 import type { Keeper } from './failover/keeper.ts'
 import { nowMs, type Seat, type Seats } from './failover/seats.ts'
 import type { Host } from './host/host.ts'
@@ -32,14 +32,14 @@ export type DrainSite = {
   directory: Pick<Directory, 'inSlot' | 'settled'>
   volumes: Pick<Volumes, 'flush' | 'flushTo'>
 }
-type Report = (event: DrainEvent) => void
+type Report = (outcome: Outcome) => void
 
 /** Never rejects: what fails is reported, and the rest is still done. */
 export async function drain(site: DrainSite, { keep }: DrainRequest, emit: Report): Promise<void> {
   const { network, host, seats, volumes } = site
-  const report: Report = (event) => {
-    if (event.type === 'failed') network.log.warn({ reason: event.text }, 'drain.failed')
-    emit(event)
+  const report: Report = (outcome) => {
+    if (outcome.type === 'failed') network.log.warn({ reason: outcome.text }, 'drain.failed')
+    emit(outcome)
   }
   if (keep !== 'apps') {
     seats.isDrained = true
@@ -50,7 +50,7 @@ export async function drain(site: DrainSite, { keep }: DrainRequest, emit: Repor
   // Just after a start, the members with copies may not have connected yet.
   await waitWhile(() => network.catchingUp.isUnderWay)
   for (const { name, failure } of await volumes.flush(within(COPY_MS_MAX)))
-    if (failure === undefined) report({ type: 'done', text: `Saved the volume ${name} on its copies.` })
+    if (failure === undefined) report({ type: 'succeeded', text: `Saved the volume ${name} on its copies.` })
     else report({ type: 'failed', text: `the latest changes to ${name} are only on this machine: ${failure}` })
 }
 
@@ -72,7 +72,7 @@ async function drainInstance(site: DrainSite, instance: Instance, report: Report
   } catch (error) {
     return report({ type: 'failed', text: `${name} could not be stopped: ${reasonOf(error)}` })
   }
-  if (seat === undefined) return report({ type: 'done', text: `Stopped ${name}.` })
+  if (seat === undefined) return report({ type: 'succeeded', text: `Stopped ${name}.` })
   const reasons: string[] = []
   for (const peerId of standbys())
     try {
@@ -91,13 +91,13 @@ async function copyTo({ volumes }: DrainSite, { replicated }: Instance, peerId: 
 }
 
 /** Waits until the standby has started the app, or has failed to. */
-async function takeover({ directory, network }: DrainSite, seat: Seat, name: string, to: string): Promise<DrainEvent> {
+async function takeover({ directory, network }: DrainSite, seat: Seat, name: string, to: string): Promise<Outcome> {
   const { fields, epoch } = seat
   const successor = () => directory.inSlot(fields).find((one) => one.peerId === to && one.epoch >= epoch)
   const hasStarted = () => !['unknown', 'waiting', 'failed'].includes(successor()?.state ?? 'unknown')
   await directory.settled(hasStarted, TAKEOVER_MS_MAX)
   const node = network.nameOf(to)
-  if (hasStarted()) return { type: 'done', text: `Handed ${name} over to ${node}.` }
+  if (hasStarted()) return { type: 'succeeded', text: `Handed ${name} over to ${node}.` }
   const why = successor()?.why ?? 'it has not answered'
   return { type: 'failed', text: `${name} was handed over to ${node}, but has not started there: ${why}` }
 }

@@ -3,7 +3,7 @@ import { Option } from 'commander'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
-import type { DrainEvent, DrainRequest } from '../drain-api.ts'
+import type { DrainEvent, DrainRequest, Outcome } from '../drain-api.ts'
 
 export function addDrain(line: CommandLine): void {
   const command = line
@@ -25,9 +25,9 @@ export function addDrain(line: CommandLine): void {
       await client.delete('drain')
       return isJson ? terminal.json({}) : terminal.print('This machine runs apps again.')
     }
-    const events = await drainMachine(session, { keep }, session.interrupted())
-    if (isJson) terminal.json({ events })
-    if (events.some(({ type }) => type === 'failed'))
+    const outcomes = await drainMachine(session, { keep }, session.interrupted())
+    if (isJson) terminal.json({ outcomes })
+    if (outcomes.some(({ type }) => type === 'failed'))
       throw new AgentError('failed', 'not everything was saved or handed over', {
         next: 'Run `agent drain` again once the other machines are online, or `agent drain --end` to go on here.',
       })
@@ -41,12 +41,13 @@ export async function drainMachine(
   { client, terminal, isJson }: Session,
   request: DrainRequest,
   signal: AbortSignal,
-): Promise<DrainEvent[]> {
-  const events: DrainEvent[] = []
+): Promise<Outcome[]> {
+  const outcomes: Outcome[] = []
   for await (const event of client.events<DrainEvent>('drain', request, signal)) {
-    events.push(event)
+    if (event.type === 'done') continue
+    outcomes.push(event)
     if (event.type === 'failed') terminal.note(printable(`Warning: ${event.text}.`))
     else if (!isJson) terminal.print(printable(event.text))
   }
-  return events
+  return outcomes
 }

@@ -50,9 +50,12 @@ export function addRun(line: CommandLine): void {
       details:
         'The agent picks a machine where `sudo agent install --run` has been run, and waits until the app is healthy. An app with a name or a port is a server: it restarts after a crash or a reboot, and running the same name again updates it. Any other is a job: you get its output and exit status. Put -- before the command. Instead of flags and a command, you can give the name of a published app, or the CID of any.',
       examples: [
-        ['run --image team/app:1 --name web --offer 8080', 'a web app, at web.NETWORK.internal on every member'],
+        ['run --image team/app:1 --name web --offer 80:8080', 'a web app, at web.NETWORK.internal on every member'],
         ['run --image team/app:1 -- echo hello', 'run one command, and show its output'],
-        ['run --image team/app:1 --name web --offer 8080 --replicas 2 --dry-run', 'show where two replicas would go'],
+        [
+          'run --image team/app:1 --name web --offer 80:8080 --replicas 2 --dry-run',
+          'show where two replicas would go',
+        ],
       ],
       flagHints: [
         [
