@@ -129,7 +129,8 @@ describe('a member', needs('rootless podman'), () => {
   })
 
   test('without run:stop neither ends an app by a later copy elsewhere, nor gets its commands', async () => {
-    const { laptop, nas, pi, lab } = net
+    const { nas, lab } = net
+    let { laptop, pi } = net
     await deploy(laptop, 'db', {})
     await whenInstances(pi, 'db', ([one]) => one)
     await says(laptop, 'deny', 'laptop', 'run:stop db', '--yes')
@@ -142,6 +143,11 @@ describe('a member', needs('rootless podman'), () => {
     // The rollback makes pi the app's asker again, but laptop still answers for the epoch.
     await deploy(laptop, 'db', { variables: { BY: 'laptop' } }, { nodes: ['pi'] })
     await says(laptop, 'rollback', 'db')
+    // For a few seconds, their gossip would still bring nas the first record, for which pi alone answers.
+    await Promise.all([lab.end(laptop), lab.end(pi)])
+    laptop = net.laptop = await lab.restart(laptop)
+    pi = net.pi = await lab.restart(pi)
+    await whenInstances(laptop, 'db', ([one]) => one?.online)
     net.nas = await lab.restart(nas)
     const warning = async () => (await net.nas.status()).warnings.find(({ code }) => code === 'instance.conflict')
     await expect.poll(warning).toMatchObject({ message: expect.stringContaining('db is on both nas and pi') })

@@ -87,7 +87,7 @@ test.each([
     host: { fit: nothing },
     fetchers: [],
     replicated: { idsOf: () => [], copy: nothing },
-    grants: { membersAmong: () => [], verbsFor: () => ['run:privileged web'], missingService: nothing },
+    grants: { membersAmong: () => [], mayEnter: (asker) => asker.may('run:privileged web') },
   } as unknown as GuardDeps)
 
   await guard.standBy({ op: 'standby', ...WEB, epoch: 1, group: NEW_GROUP, app: own }, workOf(mayEnter))
@@ -112,7 +112,7 @@ test.each([false, true])(
         run: nothing,
         get: () => ({ assignment: { manifest, earlier }, asked, replicated: new Map([['db', { id: '1f' }]]) }),
       },
-      grants: { verbsFor: () => ['run:privileged web'], missingService: nothing },
+      grants: { mayEnter: (asker) => asker.may('run:privileged web') },
     } as unknown as GuardDeps)
     const request = { op: 'run', ...WEB, epoch: 1, app: manifest, until: 'started', failover: NEW_GROUP } as const
 
