@@ -1,4 +1,5 @@
 /** Restarts an app as one piece of work, so that a client that goes away between the stop and the start does not leave it stopped. */
+import { AgentError } from '../error.ts'
 import { idOf, type Placed } from './directory.ts'
 
 /** For one replica to stop, and to become healthy again. */
@@ -15,7 +16,12 @@ type Apps<View> = {
 export async function restart<View>(api: Apps<View>, ref: Ref): Promise<{ instances: View[] }> {
   const network = api.onlySite(ref.network).network.id
   const instances: View[] = []
-  for (const instance of api.reachable({ ...ref, network }).instances) {
+  const placed = api.reachable({ ...ref, network }).instances
+  // Its start would be refused, and it would then stay stopped.
+  const waiting = placed.find(({ state }) => state === 'waiting')
+  if (waiting !== undefined)
+    throw new AgentError('failed', `${waiting.name} is waiting, so nothing was changed: ${waiting.why}`)
+  for (const instance of placed) {
     const [one, signal] = [{ ref: idOf(instance), network }, AbortSignal.timeout(RESTART_MS_MAX)]
     await api.change('stop', one, signal)
     instances.push(...(await api.change('start', one, signal)).instances)

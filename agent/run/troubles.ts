@@ -12,6 +12,8 @@ import { type RunSite, viewer } from './requests.ts'
 
 /** Described in one status, this node's first: members decide how many there are. */
 const AILING_MAX = 1_000
+/** An app that has been restarted this often is a trouble until it has stayed up for this long. */
+const CRASHING = { restarts: 2, ms: 60_000 }
 
 export function appTroubles(site: RunSite, host: Pick<Host, 'list'>): Reported[] {
   const { network, directory, hosts } = site
@@ -24,7 +26,9 @@ export function appTroubles(site: RunSite, host: Pick<Host, 'list'>): Reported[]
   const all = [...own, ...others]
   const isTrouble = (one: Placed) => {
     const standing = one.peerId === self ? 'online' : network.absences.standingOf(one.peerId)
-    return standing === 'online' ? isAiling(one) : standing === 'offline' && (!isOver(one) || isAiling(one))
+    return standing === 'online'
+      ? isAiling(one) || keepsCrashing(one)
+      : standing === 'offline' && (!isOver(one) || isAiling(one))
   }
   const ailing = all.filter(isTrouble).slice(0, AILING_MAX)
   if (ailing.length === 0) return []
@@ -47,6 +51,10 @@ export function appTroubles(site: RunSite, host: Pick<Host, 'list'>): Reported[]
     })
 }
 
+function keepsCrashing({ state, restarts, since }: Placed): boolean {
+  return !isOver({ state }) && restarts >= CRASHING.restarts && Date.now() - since < CRASHING.ms
+}
+
 function describe(instance: InstanceView, label: string): Reported {
   const { node, state, online, why } = instance
   if (!online && !isOver(instance))
@@ -54,6 +62,12 @@ function describe(instance: InstanceView, label: string): Reported {
       code: 'instance.offline',
       message: `${label} is down: ${node} is offline${instance.failover && why ? `; ${why}` : ''}`,
       next: `Check that ${node} is switched on and its agent is running. If it is gone for good, \`agent member revoke ${node}\` forgets it and its apps.`,
+    }
+  if (!isAiling(instance))
+    return {
+      code: 'instance.restarting',
+      message: `${label} on ${node} keeps stopping: it has been restarted ${instance.restarts} times`,
+      next: `\`agent logs ${label}\` shows its output.`,
     }
   const how = state === 'exited' ? `has ${endingOf(instance)}` : state === 'failed' ? 'has failed' : `is ${state}`
   const ways = isOver(instance) ? ` \`agent start ${label}\` runs it again, and \`agent rm ${label}\` removes it.` : ''

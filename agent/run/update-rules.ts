@@ -12,6 +12,7 @@ const WORDS: Readonly<Record<string, string>> = {
   publishes: 'the published port',
   uses: 'the use of the service',
   vpcs: 'the VPC',
+  volumes: 'the mount',
   binds: 'the mount at',
   devices: 'the device',
   command: 'the command',

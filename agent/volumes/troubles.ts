@@ -10,7 +10,7 @@ import type { Volumes } from './volumes.ts'
 /** These blame members for being offline, so they wait until this node knows. */
 const ABOUT_ABSENCE = ['volume.offline', 'volume.copies_missing']
 /** The others are for the machines that have the volume. */
-const FOR_ALL = [...ABOUT_ABSENCE, 'volume.full', 'volume.failing']
+const FOR_ALL = [...ABOUT_ABSENCE, 'volume.detached', 'volume.full', 'volume.failing']
 
 export function volumeTroubles(volumes: Pick<Volumes, 'network' | 'warnings' | 'list'>): Reported[] {
   const { network } = volumes

@@ -5,8 +5,8 @@ import type { App } from './app.ts'
 export const SETTINGS_MAX = 1_024
 export const SETTING_LENGTH_MAX = 300
 
-/** Every update says anew what to run. Volumes are in the instance's record. */
-const NO_SETTINGS: readonly string[] = ['v', 'type', 'image', 'environments', 'volumes'] satisfies (keyof App)[]
+/** Every update says anew what to run. */
+const NO_SETTINGS: readonly string[] = ['v', 'type', 'image', 'environments'] satisfies (keyof App)[]
 
 /** `user` for a field with one value, and `variables AUTH` or `offers 80/tcp` for an item of a collection. */
 export function settingsOf(app: App): string[] {
@@ -17,6 +17,7 @@ export function settingsOf(app: App): string[] {
     publishes: app.publishes?.map(port),
     uses: app.uses,
     vpcs: app.vpcs?.map(({ name }) => name),
+    volumes: app.volumes?.map(({ name, path }) => `${name}:${path}`),
     binds: app.binds?.map(({ path }) => path),
     devices: app.devices,
   }

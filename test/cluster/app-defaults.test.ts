@@ -4,7 +4,7 @@ import { run } from '../agents.ts'
 import { needs } from '../needs.ts'
 import { pushBusybox } from '../podman.ts'
 import { refuses, says } from './members.ts'
-import { instancesOf, openRunLab, type RunLab } from './run-lab.ts'
+import { instancesOf, openRunLab, type RunLab, whenInstances } from './run-lab.ts'
 
 const APP = ['run', '--image', 'team/app:1']
 
@@ -32,6 +32,35 @@ describe('the defaults of apps', needs('rootless podman'), () => {
     expect((await typed('y')).code).toBe(0)
     expect(await auth()).toBe(':0')
     await says(net.laptop, ...APP, '--name', 'web', '--offer', '8080', '--yes')
+  })
+
+  test('an update that mounts a volume elsewhere needs a yes too', async () => {
+    const notes = [...APP, '--name', 'notes', '--node', 'pi', '-v']
+    await says(net.laptop, ...notes, 'notes:/data')
+    expect(await refuses(net.laptop, ...notes, 'notes:/dta')).toContain('drops the mount notes:/data')
+  })
+
+  test('a machine with apps is neither replaced nor revoked in passing', async () => {
+    expect(await refuses(net.laptop, 'member', 'replace', 'pi', '--yes')).toMatch(/the app notes.*agent move.*--force/s)
+    expect(await refuses(net.laptop, 'member', 'revoke', 'pi')).toMatch(/the app notes.*--yes/s)
+  })
+
+  test('a restart that a drain refuses changes nothing', async () => {
+    expect(await says(net.pi, 'drain')).toContain('Stopped notes.')
+    expect(await refuses(net.pi, 'restart', 'notes')).toContain('agent drain --end')
+    await says(net.pi, 'drain', '--end')
+    await whenInstances(net.laptop, 'notes', ([one]) => one?.state === 'running')
+  })
+
+  test('an app that keeps crashing is a trouble also while it is up', async () => {
+    const script = 'trap exit TERM; until rm /tmp/crash 2>/dev/null; do sleep 0.1; done; exit 3'
+    await says(net.laptop, ...APP, '--name', 'shaky', '--', 'sh', '-c', script)
+    for (const count of [1, 2]) {
+      await net.laptop.run('exec', 'shaky', 'touch', '/tmp/crash')
+      await whenInstances(net.laptop, 'shaky', ([one]) => one?.state === 'running' && one.restarts === count)
+    }
+    expect(await net.laptop.run('status')).toMatchObject({ stdout: expect.stringContaining('restarted 2 times') })
+    await says(net.laptop, 'rm', 'shaky')
   })
 
   test('a mistyped image of the network does not mean a stranger’s on Docker Hub', async () => {

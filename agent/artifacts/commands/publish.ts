@@ -21,7 +21,7 @@ export function addPublish(line: CommandLine): void {
       usage: 'publish <path>',
       summary: 'share a file, a folder, a Nix store path and its closure, or an app',
       details:
-        'A store path (or a link to one, such as ./result) is served from the Nix store; files and folders are copied to the agent, unless you use --follow. A folder keeps its permissions, modification times and links; a single file keeps its content, and whether it is executable. From a folder, it leaves out .git, .env files and private keys, and whatever .undernetignore lists, or else .gitignore; it names all of these. Publishing a name again adds a version, and earlier ones stay available until you unpublish them. `-` is standard input.',
+        'A store path (or a link to one, such as ./result) is served from the Nix store; files and folders are copied to the agent, unless you use --follow. A folder keeps its permissions, modification times and links; a single file keeps its content, and whether it is executable. From a folder, it leaves out .git, .env files and private keys, and whatever .undernetignore and .gitignore list; it names all of these. Publishing a name again adds a version, and earlier ones stay available until you unpublish them. `-` is standard input.',
       examples: [
         ['publish ./result', 'the output of nix-build, with its dependencies'],
         ['publish ./site --name site -d "our pages"', 'a folder'],

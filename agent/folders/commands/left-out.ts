@@ -1,8 +1,8 @@
 /**
  * Decides what `agent publish` leaves out of a folder: what its ignore files list, and what looks like a secret.
  *
- * Ignore files have the syntax of gitignore(5), and apply to their directory and those below. As with npm, `.gitignore` counts only where no
- * `.undernetignore` applies. Only the latter can bring a secret back, with `!`: that git tracks a file says nothing about who may read it.
+ * Ignore files have the syntax of gitignore(5), and apply to their directory and those below. Every `.undernetignore` outranks every
+ * `.gitignore`. Only the former can bring a secret back, with `!`: that git tracks a file says nothing about who may read it.
  */
 import { readFileSync, readSync, type Stats } from 'node:fs'
 import { basename } from 'node:path'
@@ -18,6 +18,7 @@ const KEY_BYTES_MAX = 32 * 1024
 
 const REPOSITORY = /^\.(git|hg|svn|jj)$/
 const CREDENTIALS = /^\.env\..*|\.env$|^\.(envrc|netrc|pgpass|git-credentials)$/i
+const LOGINS = /^\.(aws|azure|gnupg|kube)$/
 const TEMPLATE = /\.(example|sample|template|dist)$/i
 /** Only for small files: `.key` is also a presentation. */
 const KEY_NAME = /^id_(rsa|dsa|ecdsa|ed25519)(_sk)?$|\.(key|p12|pfx|ppk|jks)$/i
@@ -37,7 +38,7 @@ type Rule = {
   isByName: boolean
 }
 /** The rules that apply in a directory, the strongest last. */
-type Scope = { rules: readonly Rule[]; hasOwnFile: boolean }
+type Scope = { git: readonly Rule[]; own: readonly Rule[] }
 export type LeftOut = { why: string; isSecret: boolean }
 
 export class Exclusions {
@@ -56,14 +57,13 @@ export class Exclusions {
       this.#scopes = new Map()
       this.#harmless = { now: new Set(), before: this.#harmless.now }
     }
-    const outer = this.#scopes.get(parentOf(path)) ?? { rules: [], hasOwnFile: false }
-    const isOwn = names.includes(IGNORE_FILE)
-    const name = isOwn ? IGNORE_FILE : !outer.hasOwnFile && names.find((one) => one === GIT_IGNORE_FILE)
-    if (!name) return void this.#scopes.set(path, outer)
+    const outer = this.#scopes.get(parentOf(path)) ?? { git: [], own: [] }
     const base = path === '' ? '' : `${path}/`
-    const rules = linesOf(root, base + name).flatMap((line) => ruleOf(line, pathText(base), name) ?? [])
-    const inherited = isOwn && !outer.hasOwnFile ? [] : outer.rules
-    this.#scopes.set(path, { rules: [...inherited, ...rules], hasOwnFile: isOwn || outer.hasOwnFile })
+    const extended = (rules: readonly Rule[], name: string) =>
+      names.includes(name)
+        ? [...rules, ...linesOf(root, base + name).flatMap((line) => ruleOf(line, pathText(base), name) ?? [])]
+        : rules
+    this.#scopes.set(path, { git: extended(outer.git, GIT_IGNORE_FILE), own: extended(outer.own, IGNORE_FILE) })
   }
 
   /** Undefined if the entry is published. */
@@ -71,13 +71,13 @@ export class Exclusions {
     if (path === '') return undefined
     const text = pathText(path)
     const scope = this.#scopes.get(parentOf(path))
-    const rule = scope?.rules.findLast(
-      ({ base, pattern, isForDirectories }) =>
-        (stats.isDirectory() || !isForDirectories) && pattern.test(text.slice(base.length)),
-    )
+    const matches = ({ base, pattern, isForDirectories }: Rule) =>
+      (stats.isDirectory() || !isForDirectories) && pattern.test(text.slice(base.length))
+    const own = scope?.own.findLast(matches)
+    const rule = own ?? scope?.git.findLast(matches)
     if (rule && !rule.isException) return { why: `listed in ${rule.file}`, isSecret: false }
     // `!*/` and `!*.pem` are about what else is ignored, and do not mean secrets.
-    if (this.#withSecrets || isUnreadable || (rule?.isByName && scope?.hasOwnFile)) return undefined
+    if (this.#withSecrets || isUnreadable || own?.isByName) return undefined
     const why = this.#secretIn(root, path, stats)
     return why === undefined ? undefined : { why, isSecret: true }
   }
@@ -85,7 +85,7 @@ export class Exclusions {
   #secretIn(root: Directory, path: string, stats: Stats): string | undefined {
     const name = basename(path)
     if (REPOSITORY.test(name)) return 'the history and settings of a repository'
-    if (stats.isDirectory()) return undefined
+    if (stats.isDirectory()) return LOGINS.test(name) ? 'likely to hold passwords' : undefined
     if (CREDENTIALS.test(name) && !TEMPLATE.test(name)) return 'likely to hold passwords'
     if (!stats.isFile() || stats.size > KEY_BYTES_MAX) return undefined
     return KEY_NAME.test(name) || this.#hasKey(root, path, stats) ? 'likely to hold a private key' : undefined

@@ -149,7 +149,9 @@ export class Publisher {
     if (fresh.some(({ isSecret }) => isSecret))
       terminal.note(`To publish such files, add --with-secrets, or a line like !NAME to ${IGNORE_FILE}.`)
     if (fresh.some(({ why }) => why.includes('.gitignore')))
-      terminal.note(`A file ${IGNORE_FILE}, even an empty one, takes the place of .gitignore.`)
+      terminal.note(
+        `To publish what .gitignore lists, add a line such as !dist to ${IGNORE_FILE}, or !* for all of it.`,
+      )
   }
 
   async #scan(signal: AbortSignal, watcher?: Watcher) {

@@ -16,6 +16,7 @@ import { EXPIRES, expiresIn, printToken } from './invite.ts'
 import { labelsText, withCommas } from './labels.ts'
 import { nameText } from './name-text.ts'
 import { inNetworkText, memberPath } from './network-named.ts'
+import { expectMoved, strandedOn } from './stranded.ts'
 
 const THIEF_NOTE = 'If it was stolen, keep only the machines that you know: the thief may have added some.'
 
@@ -78,24 +79,27 @@ export function addReplace(line: CommandLine, parent: Command): void {
     .option(...KEEP, withCommas)
     .option(...ADOPT_CONTENT)
     .option(...EXPIRES)
+    .option('--force', 'even if it is online and still has apps or volumes')
     .option('-y, --yes', 'do not ask for confirmation')
-  line.asks<[string], RevokeOptions & { expires: string }>(command, async (session, options, ref) => {
+  line.asks<[string], RevokeOptions & { expires: string; force?: boolean }>(command, async (session, options, ref) => {
     const { client, terminal } = session
     const expiresSeconds = expiresIn(options.expires)
     const plan = await client.post<ReplacementPlan>(`${memberPath(ref)}/replace/plan`, { network: options.network })
     const { network, peerId, name, labels, rules, delegation } = plan
+    const stranded = await strandedOn(session, peerId, network)
+    if (!options.force) expectMoved(name, stranded)
     const inherited = [
       ...rules,
       ...(Object.keys(labels).length > 0 ? [`the labels ${labelsText(labels)}`] : []),
       ...(delegation ? [`the delegation: ${delegationText(delegation, Date.now())}`] : []),
     ]
     const lines = [
-      `${plan.revoked ? '' : `${nameText(plan)} is revoked for good. `}The new machine gets the name ${name}, with the grants for that name${inherited.length > 0 ? ', and:' : '.'}`,
+      `${plan.revoked ? '' : `${nameText(plan)} will be revoked for good. `}The new machine gets the name ${name}, with the grants for that name${inherited.length > 0 ? ', and:' : '.'}`,
       ...inherited.map((one) => `  ${one}`),
     ].map(printable)
     const isAskedLater = !plan.revoked && terminal.canAsk
     if (options.yes || isAskedLater) terminal.note(...lines)
-    else await consented(session, false, [...lines, 'Make its token?'].join('\n'))
+    else await consented(session, false, [...lines, ...stranded.lines, 'Make its token?'].join('\n'))
     if (!plan.revoked) await revoke(session, peerId, { ...options, network }, 'replace')
     else {
       const adoptable = await adoptableOf(session, peerId, network)
@@ -138,6 +142,9 @@ async function revoke(session: Session, ref: string, options: RevokeOptions, ver
   // The policy that takes over lacks the member's denials.
   if (!terminal.canAsk && options.yes !== true && policyEffects !== undefined)
     await consented(session, false, [...previewLines(plan, network, false), 'Revoke it?'].join('\n'))
+  const stranded = await strandedOn(session, plan.peerId, network)
+  if (!terminal.canAsk && stranded.lines.length > 0)
+    await consented(session, options.yes === true, [...stranded.lines, 'Revoke it?'].join('\n'))
   const willAsk = terminal.canAsk && options.yes !== true
   // Nothing may hold up a revocation, least of all what the member has published.
   const adoptable = await adoptableOf(session, plan.peerId, network).catch((error: unknown) => {
@@ -145,6 +152,7 @@ async function revoke(session: Session, ref: string, options: RevokeOptions, ver
   })
   say(
     ...(adoptable ? adoptableLines(adoptable) : []),
+    ...stranded.lines,
     ...lossLines(plan),
     ...stayingLines(plan),
     ...previewLines(plan, network, willAsk),

@@ -67,7 +67,12 @@ export class Instance implements AsyncDisposable {
   get status(): Status {
     const { pausedMs: since } = this
     const idle: Status = since
-      ? { state: 'waiting', since, restarts: 0, why: 'its machine has stopped it in order to shut down or sleep' }
+      ? {
+          state: 'waiting',
+          since,
+          restarts: 0,
+          why: 'its machine is drained; unless that is going down, run `agent drain --end` there',
+        }
       : { state: 'unknown', since: Date.now(), restarts: 0 }
     return this.assignment.ended ?? this.supervisor?.status ?? idle
   }

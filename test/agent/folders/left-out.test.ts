@@ -32,7 +32,7 @@ async function published(folder: string, exclusions = new Exclusions()): Promise
 
 describe('secrets', () => {
   const secrets = {
-    ...empty('.env .env.production app/prod.env .git/config sub/.git .ssh/id_ed25519 tls/server.key'),
+    ...empty('.env .env.production app/prod.env .git/config sub/.git .ssh/id_ed25519 tls/server.key .aws/credentials'),
     deploy: KEY,
     'both.pem': `-----BEGIN CERTIFICATE-----\nabc\n-----END CERTIFICATE-----\n${KEY.replaceAll('\n', '\r\n')}`,
     'account.json': JSON.stringify({ private_key: KEY }),
@@ -90,9 +90,12 @@ describe('an ignore file', () => {
     expect(await published(folderOf({ ...empty('a b c'), '.undernetignore': bytes }))).toEqual(['c'])
   })
 
-  it('of this program takes the place of git’s', async () => {
-    const files = { ...empty('dist/a sub/b .undernetignore'), '.gitignore': 'dist', 'sub/.gitignore': '*' }
-    expect(await published(folderOf(files))).toEqual(['dist/a', 'sub/b'])
+  it('of this program adds to git’s, and outranks them', async () => {
+    const files = { ...empty('dist/a sub/b c d'), '.gitignore': 'dist', 'sub/.gitignore': '*' }
+    const withOwn = (rules) => published(folderOf({ ...files, '.undernetignore': rules }))
+    expect(await withOwn('c')).toEqual(['d'])
+    expect(await withOwn('!dist')).toEqual(['c', 'd', 'dist/a'])
+    expect(await withOwn('!*')).toEqual(['c', 'd', 'dist/a', 'sub/b'])
   })
 
   it('that cannot be used stops the publication', async () => {
