@@ -149,6 +149,8 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
       host.open()
       keeper.open(site.hosts)
       opened.use(yieldWhenReplaced(site, host))
+      // After a database is lost, the members bring back this node's records of instances that it no longer has.
+      opened.defer(directory.onChange((one) => one?.peerId === network.self && !host.find(one) && host.announce(one)))
     }
     sites.set(network.id, { ...site, host, keeper, open })
     stack.defer(() => void sites.delete(network.id))

@@ -4,6 +4,7 @@ import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { AgentError, reasonOf } from '../error.ts'
 import { databaseFiles, RESTORING } from './directory.ts'
+import { freeBytesOf } from './disk.ts'
 import { ownerOf } from './owner.ts'
 import { refuseNewer } from './upgrade.ts'
 
@@ -20,6 +21,8 @@ export function examineState(directory: string): StateFinding[] {
     const message = `restoring a backup into ${directory} did not finish`
     findings.push({ id: 'restore.unfinished', state: 'failed', message, next })
   }
+  // SQLite cannot even read without room for the index of its log, and would report an I/O error.
+  if (freeBytesOf(directory) === 0) return findings
   const databases = databaseFiles(directory)
   const found = databases.flatMap((name) => examineDatabase(join(directory, name)) ?? [])
   if (found.length > 0 || databases.length === 0) return [...findings, ...found]

@@ -58,17 +58,19 @@ export async function attach(deps: AttachDeps, key: string, how: How, work: Work
       next: `To continue from an older copy, run \`agent volume attach ${name}\`.`,
     })
   if (work.isUnattended && required !== undefined && !history.contains(head.name, required))
-    throw farBehind(deps, volume, head)
+    throw tooOld(deps, volume, head, 'far behind what')
+  if (work.isUnwitnessed && writer !== undefined && !replies.has(writer.peerId))
+    throw tooOld(deps, volume, head, 'when the standbys were shut down, and may lack the last that')
   if (isOrphan)
     work.step(`Warning: no member with volume:use vouches for ${name}. A revoked machine may have written this state.`)
   const answered = [...replies.keys()]
   return { snapshot: await goOnFrom(deps, volume, head.name, { ...work, answered }), isComplete: false }
 }
 
-function farBehind({ network, peers }: AttachDeps, { name, history }: Volume, head: Snapshot): AgentError {
+function tooOld({ network, peers }: AttachDeps, { name, history }: Volume, head: Snapshot, how: string): AgentError {
   const node = peers.nameOf(history.latestWriter()?.node ?? '')
   const taken = showTime(head.takenMs)
-  return new AgentError('unavailable', `the newest copy of ${name} is from ${taken}, far behind what ${node} wrote`, {
+  return new AgentError('unavailable', `the newest copy of ${name} is from ${taken}, ${how} ${node} wrote`, {
     next: `Bring ${node} back, and nothing is lost. To go on without those writes, run \`agent volume attach ${name}\` on ${peers.nameOf(network.self)}.`,
   })
 }

@@ -33,6 +33,8 @@ export type Work = {
   answered?: readonly string[]
   /** Failover asks for it, and no person has accepted the loss of what a copy lacks. */
   isUnattended?: true
+  /** With that: every member that answers was shut down before the writer, so no record says what a copy lacks. */
+  isUnwitnessed?: boolean
   /** The snapshot that a person has named. It may be a doubted one. */
   chosen?: string
 }

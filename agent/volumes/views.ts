@@ -202,7 +202,7 @@ export function warningsAbout(view: VolumeView, network: { name: string; self: s
     else
       warn(
         'branch',
-        `${branch.node} wrote to the volume ${ref} until ${showTime(head.takenMs)}, before it was taken over; that is kept as ${at}`,
+        `${branch.node} wrote to the volume ${ref} before it was taken over; that is kept as ${at}, saved ${showTime(head.takenMs)}`,
         next,
       )
   }

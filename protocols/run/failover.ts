@@ -63,6 +63,8 @@ export const vote = z.object({
   term,
   /** Whether the voter could run the term's app. */
   isReady: z.boolean(),
+  /** The holder that was still running when the voter's agent stopped, unless the voter has heard it since. */
+  left: peerId.exactOptional(),
 })
 
 export type Group = z.infer<typeof group>

@@ -1,9 +1,11 @@
 /** What `agent run` refuses to lose or to guess, on real agents with real Podmans. */
+import { globSync, rmSync } from 'node:fs'
+import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { run } from '../agents.ts'
 import { needs } from '../needs.ts'
 import { pushBusybox } from '../podman.ts'
-import { refuses, says } from './members.ts'
+import { invite, joinWith, refuses, says } from './members.ts'
 import { instancesOf, openRunLab, type RunLab, whenInstances } from './run-lab.ts'
 
 const APP = ['run', '--image', 'team/app:1']
@@ -86,5 +88,19 @@ describe('the defaults of apps', needs('rootless podman'), () => {
       .toContain('on nas: it has the data that db left there')
     await says(net.nas, 'volume', 'rm', 'store', '--yes')
     await expect.poll(async () => (await net.pi.run(...store, '--dry-run')).code).toBe(0)
+  })
+
+  test('no member lists an app as running that the root key’s machine has lost with all its databases', async () => {
+    const club = ['--network', 'club']
+    await says(net.pi, 'network', 'create', 'club', '--as', 'pi')
+    await joinWith(net.nas, await invite(net.pi, ...club, '--name', 'nas'))
+    await pushBusybox(net.pi, 'club/team/app:1')
+    await says(net.pi, ...APP, '--name', 'lost', '--node', 'pi', ...club)
+    await whenInstances(net.nas, 'lost', ([one]) => one?.state === 'running')
+    await net.lab.end(net.pi)
+    for (const name of globSync(['state.*', 'networks/*.{db,spare}*'], { cwd: net.pi.state }))
+      rmSync(join(net.pi.state, name))
+    net.pi = await net.lab.restart(net.pi, { bootstrap: [await net.nas.address()] })
+    await whenInstances(net.nas, 'lost', (all) => all.length === 0)
   })
 })

@@ -114,6 +114,18 @@ describe('a database with failover', needs('machines', 'namespaces', 'btrfs'), (
     await holder.boot()
   })
 
+  test('waits for its machine if the standbys were shut down before that, and are back first', async () => {
+    const { holder, standby, client } = await lab.ready()
+    await using writer = new Writer(holder)
+    await writer.more()
+    await Promise.all([standby.powerOff(), client.powerOff()])
+    await holder.powerOff()
+    await Promise.all([standby.boot(), client.boot()])
+    await lab.whenApp(client, ({ online, why }) => online && why?.includes('when the standbys were shut down'))
+    await holder.boot()
+    expect(await writer.missing()).toBe(0)
+  })
+
   test('is handed over with every commit when the package is removed', async () => {
     const { holder, client } = await lab.ready()
     await using writer = new Writer(client)

@@ -130,7 +130,8 @@ export function labelOf({ name, slot, network }: InstanceView, all: readonly Ins
 
 function remarksOn({ why, failover, replaced, online, state, node, replicated }: InstanceView): string[] {
   const remarks = why === null ? [] : [why]
-  if (failover === null || replaced) return remarks
+  if (failover === null) return remarks
+  if (replaced) return []
   const { from, standbys, isHandover } = failover
   const data = replicated.map(({ name, ageSeconds }) =>
     ageSeconds === null ? `all of ${name}` : `the last snapshot of ${name}, taken ${showDuration(ageSeconds)} earlier`,

@@ -109,7 +109,11 @@ export class Guard {
     if (slotName(seat.fields) !== slotName(request) || !seat.fields.group.voters.includes(from))
       throw new AgentError('not-allowed', 'only its voters may call a failover group')
     if (!seat.hasEngine) this.#deps.keeper.checkEngine(seat)
-    return seat.election.answer(from, request.call, nowMs())
+    const vote = seat.election.answer(from, request.call, nowMs())
+    if (request.call.kind === 'hold') seat.heldMs = nowMs()
+    if (seat.fields.left === from) seat.store({ left: undefined })
+    const { left } = seat.fields
+    return { ...vote, ...(left && { left }) }
   }
 
   /** Deploys, ends the group of the previous deployment, and opens the new one if the request has one. */

@@ -3,7 +3,7 @@
  * one that has moved. Without seats it has no timer and sends nothing.
  */
 import { setTimeout as delay } from 'node:timers/promises'
-import type { Term } from '../../../protocols/run/failover.ts'
+import { LEASE_MS, type Term, type Vote } from '../../../protocols/run/failover.ts'
 import { slotName } from '../../../protocols/run/instance.ts'
 import { withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
@@ -66,6 +66,14 @@ export class Keeper implements Disposable {
   [Symbol.dispose](): void {
     this.#stopping.abort()
     clearTimeout(this.#timer)
+    for (const seat of this.#deps.seats.list()) {
+      const { election, heldMs } = seat
+      try {
+        if (!election.isHolder && nowMs() - heldMs < LEASE_MS) seat.store({ left: election.term?.holder })
+      } catch (error) {
+        this.#deps.network.log.warn({ instance: slotName(seat.fields), reason: reasonOf(error) }, 'failover.failed')
+      }
+    }
   }
 
   /** Call after a seat has been added. */
@@ -161,7 +169,7 @@ export class Keeper implements Disposable {
       const member = network.members.get(voter)
       if (voter === network.self || member === undefined || !network.allows(member.key, `run:host ${name}`)) continue
       this.#hosts?.ask(voter, request, 'vote', { signal }).then(
-        ({ vote }) => this.#step(seat, () => seat.election.count(voter, round, vote, nowMs())),
+        ({ vote }) => this.#step(seat, () => count(seat, voter, round, vote)),
         // Silence is an answer too.
         () => undefined,
       )
@@ -287,6 +295,13 @@ export class Keeper implements Disposable {
     this.#logged.set(seat, { event, atMs: nowMs() })
     this.#deps.network.log.warn({ instance: slotName(seat.fields), ...fields }, event)
   }
+}
+
+function count(seat: Seat, voter: string, round: Round, vote: Vote | undefined): void {
+  seat.election.count(voter, round, vote, nowMs())
+  // A voter that has stayed until the holder fell silent has the holder's last records.
+  if (vote !== undefined && seat.fields.left !== undefined && vote.left !== seat.fields.left)
+    seat.store({ left: undefined })
 }
 
 /** What the group should know about the holder's instance. */

@@ -41,6 +41,8 @@ type Fields = Slot & {
   project: string | undefined
   /** Of the app's replicated volumes, by name. A namesake may appear before a takeover. */
   volumeIds?: [string, string][]
+  /** The holder that was still running when this agent stopped. Until that or a witness answers, this node cannot tell what it wrote later. */
+  left?: string | undefined
   /** Whether this node's instance in the slot belongs to the group. */
   hasInstance: boolean
 }
@@ -72,6 +74,8 @@ export class Seat {
   started: string | undefined
   /** The container that waits for the lease, and so is not running. */
   waiting: string | undefined
+  /** When a holder last asked this node for a lease. */
+  heldMs = -Infinity
   isForgotten = false
   readonly #deps: SeatDeps
   #stepped = Promise.withResolvers<void>()

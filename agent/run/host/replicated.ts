@@ -188,7 +188,9 @@ export class Replicated implements Supply, Disposable {
         await this.#lease(instance, work.signal)
         this.#expectAsker(ref, askedBy)
         try {
-          return await this.#deps.volumes.attach(ref, 'anyway', { ...work, askedBy, isUnattended: true })
+          const seat = this.#deps.seats.guarding(instance)
+          const isUnwitnessed = seat?.fields.left !== undefined && seat.fields.left === seat.election.term?.from
+          return await this.#deps.volumes.attach(ref, 'anyway', { ...work, askedBy, isUnattended: true, isUnwitnessed })
         } catch (error) {
           if (!(error instanceof AgentError && error.code === 'unavailable')) throw error
           this.#behind.set(slotName(instance), `${error.message}. ${error.next}`.slice(0, WHY_LENGTH_MAX))
