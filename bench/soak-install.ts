@@ -135,7 +135,7 @@ async function cutOff({ first }: Machines, known: Known): Promise<string> {
   for (const ms of CUT_OFF_MS) {
     await first.run('timeout', '-s', 'KILL', `${ms / 1_000}s`, ...BROUGHT, 'install', '--no-dns')
     if (ms === CUT_OFF_MS[2]) {
-      await first.does(...BROUGHT, 'uninstall', '--purge')
+      await first.does(...BROUGHT, 'uninstall', '--purge', '--yes')
       await nothingLeft(first, known)
     }
   }
@@ -563,7 +563,7 @@ async function uninstall({ first, second }: Machines, known: Known): Promise<str
 }
 
 async function purge({ first }: Machines, known: Known): Promise<string> {
-  await first.does('agent', 'uninstall', '--purge')
+  await first.does('agent', 'uninstall', '--purge', '--yes')
   await first.does('rm', '-r', '/root/large', '/root/tool', '/etc/credstore')
   // Nix makes its own.
   await first.does('sh', '-c', 'rm -rf /nix/store/*-tool /nix/var /root/.nix* /etc/nix')

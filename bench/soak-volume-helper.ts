@@ -84,7 +84,7 @@ async function soak(machine: Machine): Promise<void> {
   assert.equal(await shell('grep -c undernet-volumes /proc/mounts || true; ls /srv/volumes'), `0\n${A}.img\npodman.txt`)
   await machine.does('agent', 'install', '--volumes')
   assert.equal((await ask({ verb: 'mount', id: A, sizeBytes: undefined })).hasLive, true)
-  await machine.does('agent', 'uninstall', '--purge')
+  await machine.does('agent', 'uninstall', '--purge', '--yes')
   assert.equal(await shell('find /srv /var/lib /run /etc/systemd -maxdepth 3 -name "*volumes*"'), '')
 }
 
@@ -101,7 +101,7 @@ async function useFromContainers(machine: Machine): Promise<void> {
   assert.equal(await shell(alice(`${run} --rm app /bin/busybox stat -c %u /data /data/a`)), '70\n70')
   await shell(`${alice(`${run} -d app /bin/busybox sleep 999`)}; systemctl restart undernet`)
   assert.match((await machine.run('agent', 'volume', 'rm', 'db', '--yes')).stderr, /in use by a Podman container/)
-  await shell(`${alice('rm -af -t 0')}; agent volume rm db --yes; agent uninstall --run --purge`)
+  await shell(`${alice('rm -af -t 0')}; agent volume rm db --yes; agent uninstall --run --purge --yes`)
 }
 
 {

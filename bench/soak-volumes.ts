@@ -95,7 +95,7 @@ async function size(net: Net, bridge: Bridge<Node>): Promise<void> {
   bridge.heal('pi')
   await net.when('nas', 'size', ({ holders }) => holders.every(({ isCurrent }) => isCurrent))
   holds(`a transfer of 150 MB that was cut after 60 took ${fetched().toFixed(0)} MB in all`, fetched() < 190)
-  await says(net.agents.nas, 'volume', 'rm', 'size')
+  await says(net.agents.nas, 'volume', 'rm', 'size', '--yes')
 }
 
 /** Takes snapshots under three busy databases, and opens each on a member with a copy. */
@@ -177,7 +177,7 @@ async function partition(net: Net, bridge: Bridge<Node>, name = 'split', afterCo
     `${name}: all agree on "${main}" and the branch "${branch}"`,
     main === 'before,on pi' && branch === 'before,on nas',
   )
-  await says(net.agents.pi, 'volume', 'rm', name)
+  await says(net.agents.pi, 'volume', 'rm', name, '--yes')
 }
 
 /** Certificates are not valid before they were issued, so instead of one clock going back, the others go forward. */

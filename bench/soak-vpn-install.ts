@@ -130,7 +130,7 @@ async function soak(machine: Machine): Promise<void> {
   await shell('agent uninstall --vpn; agent install --vpn')
   const hasDevice = async () => (await machine.run('ip', 'link', 'show', 'undernet0')).code === 0
   await until(hasDevice, { what: 'the agent brings the VPN back', ms: 60_000, everyMs: 500 })
-  await shell('agent uninstall --purge')
+  await shell('agent uninstall --purge --yes')
   assert.equal(await shell(NETWORK_STATE), before)
   const left =
     'find /var/lib /run /etc -maxdepth 4 -name "*undernet-net*" -o -name "*undernet.net*" -o -name vpn.allow -o -name wireguard'

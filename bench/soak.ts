@@ -10,6 +10,7 @@
  * `-- vpn` tries the VPN behind every pair of routers, and `-- wireguard` does so with the kernel's WireGuard (soak-vpn.ts).
  * `-- dashboard` keeps the dashboard of a busy network open for an hour (soak-dashboard.ts).
  * `-- moves` moves databases with their volumes while they commit (soak-moves.ts), and `-- stops` shuts their machines down (soak-stops.ts).
+ * `-- project` redeploys a compose project under load, grows its volume and cuts its machine's power (soak-project.ts).
  * `-- volumes` kills and cuts off the machines of a volume under SQLite and PostgreSQL (soak-volumes.ts).
  * `-- limits` checks --memory and --cpu on Debian's kernel (soak-limits.ts), and `-- nat` runs a compose file behind two NAT routers (soak-nat.ts).
  * `-- volume-helper` installs the root helper for volumes on a machine that boots (soak-volume-helper.ts), and `-- vpn-install` the one for the VPN
@@ -49,6 +50,7 @@ if (process.argv[2] === 'full') {
 if (process.argv[2] === 'vpn' || process.argv[2] === 'wireguard') await import('./soak-vpn.ts')
 if (process.argv[2] === 'dashboard') await import('./soak-dashboard.ts')
 if (process.argv[2] === 'stops') await import('./soak-stops.ts')
+if (process.argv[2] === 'project') await import('./soak-project.ts')
 if (process.argv[2] === 'moves') await import('./soak-moves.ts')
 if (process.argv[2] === 'volumes') await import('./soak-volumes.ts')
 if (process.argv[2] === 'limits') await import('./soak-limits.ts')

@@ -95,6 +95,7 @@ export async function bundle(
       'bulk-worker': 'agent/content/bulk/bulk-worker.ts',
       'quic-worker': 'agent/mesh/transports/quic-worker.ts',
       'tls-worker': 'agent/http/tls-worker.ts',
+      'update-process': 'agent/run/files/update-process.ts',
       'gateway-process': 'agent/run/vpc/gateway/gateway-process.ts',
       'mount-process': 'agent/volumes/open/mount-process.ts',
       'state-process': 'agent/state-process.ts',

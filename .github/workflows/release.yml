@@ -30,7 +30,7 @@ jobs:
         run: |
           tar xf dist/undernet_*.tar.gz -C "$RUNNER_TEMP"
           "$RUNNER_TEMP/undernet/agent" install
-          agent uninstall --purge
+          agent uninstall --purge --yes
       - name: Install the package
         run: |
           sudo apt-get install -y ./dist/undernet_*.deb

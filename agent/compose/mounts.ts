@@ -1,27 +1,18 @@
-/**
- * `volumes`, `tmpfs`, `secrets` and `configs` of a service.
- *
- * The project's directory is not on the node, and Podman's user could not read it if it were. So a relative path never becomes a bind: files
- * and read-only directories are copied into the app, and a writable directory becomes a volume, which starts with a copy of what is there.
- */
-import { opendirSync, statSync } from 'node:fs'
+/** `volumes`, `volumes_from`, `tmpfs`, `secrets` and `configs` of a service. Relative paths are finished by local-mounts.ts. */
+import { statSync } from 'node:fs'
 import { homedir } from 'node:os'
-import { join, posix, relative, resolve } from 'node:path'
+import { posix, relative, resolve } from 'node:path'
+import { FILES_MAX } from '../../protocols/run/app.ts'
+import { directoryVolumeOf } from '../../protocols/run/directory-volume.ts'
 import { showSize } from '../cli/measures.ts'
 import { reasonOf } from '../error.ts'
-import { resolveLinks } from '../exact-path.ts'
-import { holdPath } from '../held-path.ts'
-import type { Draft, Fields } from './draft.ts'
+import { COPY_BYTES_MAX, copyOfDirectory, copyOfFile, directoryAt, type Room } from './copies.ts'
+import type { Draft } from './draft.ts'
 import type { Field } from './field.ts'
-import { isBelow, locate, readLocalFile } from './local-file.ts'
+import { type Copy, type LocalMount, realOf } from './local-mounts.ts'
 import { ownedName, sharedName } from './names.ts'
 import type { Project } from './project.ts'
-
-/** Per service. In base64, this leaves 85 KiB of a manifest for everything else. */
-const COPY_BYTES_MAX = 512 * 1024
-/** Files and directories in one copied directory. */
-const COPY_ENTRIES_MAX = 256
-const TOO_MUCH = 'Put it into the image, or use an absolute path on the node'
+import { subpathOf } from './subpaths.ts'
 
 const ENGINE_SOCKET = /\/(docker|podman|containerd)\.sock$/
 /** They tune Docker Desktop, or label files for SELinux, which Podman does itself for volumes and copies. */
@@ -30,31 +21,55 @@ const HARMLESS_OPTIONS = new Set(['rw', 'z', 'Z', 'cached', 'delegated', 'consis
 const LOOKS_LIKE_FILE = /[^/.]\.(?!d$)[a-z][a-z\d]{0,9}$/i
 
 type Mount = { from: Field; source: string; path: string; isReadOnly: boolean }
-type Copy = NonNullable<Fields['files']>[number]
 /** `origins` has, for the whole project, what each volume's name was made from. */
 export type Mounting = { service: string; draft: Draft; project: Project; origins: Map<string, string> }
 
-export function translateMounts(service: Field, mounting: Mounting): void {
-  // An override file replaces a mount by naming the same target.
-  const byPath = new Map<string, () => void>()
-  for (const item of service.get('tmpfs')?.items() ?? []) shortTmpfs(item, mounting.draft)
-  for (const item of service.get('volumes')?.items() ?? []) {
-    const type = item.get('type')?.text
-    const mount = item.isMap ? longMount(item) : shortMount(item)
-    if (mount === undefined) continue
-    const isPath = type === undefined ? /^[./~]/.test(mount.source) : type === 'bind'
-    if (type === 'tmpfs') longTmpfs(mount, mounting.draft)
-    else if (type !== undefined && type !== 'bind' && type !== 'volume')
-      item.refuse(`the type ${type} is not supported`)
-    else byPath.set(mount.path, () => (isPath ? addPath(mount, mounting) : addVolume(mount, mounting)))
-  }
-  for (const add of byPath.values()) add()
+/** Returns the mounts of relative paths. */
+export function translateMounts(service: Field, mounting: Mounting): LocalMount[] {
+  // These must fit into the app, whereas a relative path need not.
   for (const kind of ['secrets', 'configs'] as const)
     for (const item of service.get(kind)?.items() ?? []) addDeclaredFile(kind, item, mounting)
-  const { files = [], binds = [] } = mounting.draft.fields
-  const hidden = files.find((file) => binds.some(({ path }) => file.path.startsWith(`${path}/`)))
-  if (hidden)
-    service.get('volumes')?.refuse(`${hidden.path} cannot be copied into a path of the node; put it there yourself`)
+  for (const item of service.get('tmpfs')?.items() ?? []) shortTmpfs(item, mounting.draft)
+  const locals: LocalMount[] = []
+  for (const { owner, ...mount } of mountsOf(service, mounting, [mounting.service]).values()) {
+    const { from, source } = mount
+    const type = from.get('type')?.text
+    const isPath = type === undefined ? /^[./~]/.test(source) : type === 'bind'
+    if (type === 'tmpfs') longTmpfs(mount, mounting.draft)
+    else if (type !== undefined && type !== 'bind' && type !== 'volume')
+      from.refuse(`the type ${type} is not supported`)
+    else if (!isPath) addVolume(mount, { ...mounting, service: owner })
+    else if (ENGINE_SOCKET.test(source))
+      from.refuse('a node has no Docker, and does not let containers control its engine')
+    else if (source.startsWith('/')) addBind(mount, mounting)
+    else locals.push(...localMount(mount, mounting))
+  }
+  return locals
+}
+
+/** By target: an override file replaces a mount by naming the same. `chain` has the service, after those that take its volumes. */
+function mountsOf(
+  service: Field,
+  mounting: Mounting,
+  chain: readonly string[],
+): Map<string, Mount & { owner: string }> {
+  const mounts = new Map<string, Mount & { owner: string }>()
+  for (const item of service.get('volumes_from')?.items() ?? []) {
+    const [name = '', mode = 'rw'] = item.text.split(':')
+    const other = mounting.project.services.get(name)
+    if (other === undefined || !['ro', 'rw'].includes(mode)) item.refuse('must name a service of this file')
+    else if (chain.includes(name)) item.refuse('goes in a circle')
+    else {
+      item.note(`shares the \`volumes\` of ${name}, but not those that only its image declares`)
+      for (const [path, mount] of mountsOf(other, mounting, [...chain, name]))
+        mounts.set(path, { ...mount, isReadOnly: mount.isReadOnly || mode === 'ro' })
+    }
+  }
+  for (const item of service.get('volumes')?.items() ?? []) {
+    const mount = item.isMap ? longMount(item) : shortMount(item)
+    if (mount !== undefined) mounts.set(mount.path, { ...mount, owner: chain.at(-1) ?? '' })
+  }
+  return mounts
 }
 
 function shortMount(from: Field): Mount | undefined {
@@ -84,19 +99,21 @@ function targetOf(path: string): string {
   return posix.resolve('/', path)
 }
 
-function addVolume(mount: Mount, mounting: Mounting): void {
-  const { from, source, path } = mount
-  const { service, project } = mounting
-  const anonymous = `${service}:${path}`
-  const name = source === '' ? ownedName(project.name, anonymous) : volumeName(from, source, project)
-  if (name !== undefined) mountVolume(mount, name, source || anonymous, mounting)
-}
-
-function mountVolume({ from, path, isReadOnly }: Mount, name: string, origin: string, mounting: Mounting): void {
-  const other = mounting.origins.get(name) ?? origin
-  mounting.origins.set(name, other)
+function addVolume({ from, source, path, isReadOnly }: Mount, { service, project, origins, draft }: Mounting): void {
+  const origin = source || `${service}:${path}`
+  const name = source === '' ? ownedName(project.name, origin) : volumeName(from, source, project)
+  if (name === undefined) return
+  const other = origins.get(name) ?? origin
+  origins.set(name, other)
+  const subpath = posix.join('.', from.get('volume')?.get('subpath')?.text ?? '').replace(/\/$/, '')
   if (other !== origin) from.refuse(`would be the same volume as ${other}, since both become ${name}; rename one`)
-  else mounting.draft.add(from, 'volumes', { name, path, ...(isReadOnly && { readOnly: true }) })
+  else
+    draft.add(from, 'volumes', {
+      name,
+      path,
+      ...(subpath !== '.' && { subpath }),
+      ...(isReadOnly && { readOnly: true }),
+    })
 }
 
 function volumeName(from: Field, source: string, { root, name }: Project): string | undefined {
@@ -106,11 +123,9 @@ function volumeName(from: Field, source: string, { root, name }: Project): strin
     return undefined
   }
   const driver = volume.get('driver')
-  if (driver && driver.text !== 'local')
-    driver.refuse(
-      `only the driver \`local\` is supported. For a replicated volume, remove \`driver\` and \`driver_opts\`, and first run \`agent volume create ${externalName(volume, source) ?? ownedName(name, source)} --size 10GiB --copies 2\``,
-    )
   const options = volume.get('driver_opts')
+  if (driver && driver.text !== 'local' && driver.text !== 'undernet')
+    driver.refuse('only `local` and `undernet` are supported. For copies, write `x-undernet: { copies: 2 }` instead')
   if (driver?.text !== 'undernet' && options?.entries().some(([, value]) => value.text !== ''))
     options.refuse('Podman cannot mount anything without root. Mount it on the node and use its absolute path')
   volume.get('labels')?.skip('only containers have labels')
@@ -136,66 +151,52 @@ function isExternal(declared: Field): boolean {
   return external !== undefined && (external.isMap || external.flag() === true)
 }
 
-function addPath(mount: Mount, mounting: Mounting): void {
-  const { from, source, path, isReadOnly } = mount
-  if (ENGINE_SOCKET.test(source)) from.refuse('a node has no Docker, and does not let containers control its engine')
-  else if (!source.startsWith('/')) addLocal(mount, mounting)
-  else {
-    from.note(`${source} must exist on the node, and its user undernet-run must have access`)
-    mounting.draft.add(from, 'binds', { source: targetOf(source), path, ...(isReadOnly && { readOnly: true }) })
-  }
+function addBind({ from, source, path, isReadOnly }: Mount, { draft }: Mounting): void {
+  from.note(`${source} must exist on the node, and its user undernet-run must have access`)
+  draft.add(from, 'binds', { source: targetOf(source), path, ...(isReadOnly && { readOnly: true }) })
 }
 
-function addLocal(mount: Mount, mounting: Mounting): void {
-  const { from, source, path, isReadOnly } = mount
-  const { draft, project } = mounting
-  const local = resolve(from.tree.directory, source.replace(/^~(?=\/|$)/, homedir()))
-  let copies: Copy[] | string
-  let isDirectory = true
+/** None if it is refused. */
+function localMount(mount: Mount, { draft, project, origins }: Mounting): LocalMount[] {
+  const { from, path, isReadOnly } = mount
+  const local = resolve(from.tree.directory, mount.source.replace(/^~(?=\/|$)/, homedir()))
+  const source = mount.source.startsWith('~') ? mount.source : relative(project.root.tree.directory, local)
+  const { paths } = project.findings
+  const volume = directoryVolumeOf(project.name)
   try {
     const stats = statSync(local, { throwIfNoEntry: false })
-    isDirectory = stats?.isDirectory() ?? true
-    if (stats === undefined) copies = standInFor(mount)
-    else copies = (isDirectory ? copyOfDirectory : copyOfFile)(local, path, roomIn(draft), project.findings.paths)
+    const real = realOf(local)
+    let copies: Copy[] | string | undefined
+    if (stats === undefined) copies = expectOptional(mount) ?? [directoryAt(path)]
+    else if (!stats.isFile() && !stats.isDirectory()) copies = 'is not a regular file or a directory'
+    else if (isReadOnly) copies = (stats.isFile() ? copyOfFile : copyOfDirectory)(local, path, roomIn(draft), paths)
+    if (typeof copies === 'string') from.refuse(`${mount.source} ${copies}`)
+    else if (origins.has(volume)) from.refuse(`needs the volume ${volume}, so rename the volume ${origins.get(volume)}`)
+    else {
+      if (stats !== undefined) paths.add(real)
+      if (isReadOnly) addCopies(from, copies ?? [], draft)
+      else
+        from.note(
+          `what containers write there is kept on their machine, and not in ${mount.source}: \`agent cp\` gets it`,
+        )
+      const ownVolume = ownedName(project.name, `dir-${source.replace(/^~/, 'home').replaceAll('..', 'up')}`)
+      const carried = isReadOnly ? copies : undefined
+      return [{ source, path, isReadOnly, real, subpath: subpathOf(source), copies: carried, ownVolume }]
+    }
   } catch (error) {
-    copies = `cannot be read (${reasonOf(error)})`
+    from.refuse(`${mount.source} cannot be read (${reasonOf(error)})`)
   }
-  if (typeof copies === 'string') {
-    from.refuse(`${source} ${copies}`)
-    return
-  }
-  if (!isDirectory || (isReadOnly && copies.length > 0)) {
-    const lost = isReadOnly ? '' : '; what the container changes in it is lost when the container is replaced'
-    from.note(`${source} is copied into the container${isDirectory ? ", beside the image's own files" : lost}`)
-    addCopies(from, copies, draft)
-    return
-  }
-  const name = directoryVolume(source, local, project)
-  const seeded =
-    ', which gets a copy of it only once: later edits restart the service, but the volume keeps the old files. To copy it at every `agent up`, add :ro'
-  from.note(`${source} becomes the volume ${name}${copies.length > 0 ? seeded : ''}`)
-  mountVolume(mount, name, `${local}/`, mounting)
-  addCopies(
-    from,
-    copies.map((copy) => ({ ...copy, seed: true })),
-    draft,
-  )
-}
-
-/** Docker creates a missing path as an empty directory, but in the long syntax only if `create_host_path` says so. */
-function standInFor({ from, source, path }: Mount): Copy[] | string {
-  const creates = from.get('bind')?.get('create_host_path')?.flag()
-  if (creates === false) return 'does not exist'
-  if (!LOOKS_LIKE_FILE.test(path)) return []
-  if (from.isMap && !creates) return 'does not exist'
-  from.note(`${source} does not exist, so ${path} is an empty directory, as in Docker. If it must be a file, create it`)
   return []
 }
 
-/** The same wherever the project is checked out. */
-function directoryVolume(source: string, local: string, { name, root }: Project): string {
-  const path = source.startsWith('~') ? source.replace('~', 'home') : relative(root.tree.directory, local)
-  return ownedName(name, `dir-${path.replaceAll('..', 'up')}`)
+/** Docker creates a missing path as an empty directory, but in the long syntax only if `create_host_path` says so. */
+function expectOptional({ from, source, path }: Mount): string | undefined {
+  const creates = from.get('bind')?.get('create_host_path')?.flag()
+  if (creates === false) return 'does not exist'
+  if (!LOOKS_LIKE_FILE.test(path)) return undefined
+  if (from.isMap && !creates) return 'does not exist'
+  from.note(`${source} does not exist, so ${path} is an empty directory, as in Docker. If it must be a file, create it`)
+  return undefined
 }
 
 function addCopies(from: Field, copies: readonly Copy[], draft: Draft): void {
@@ -203,43 +204,9 @@ function addCopies(from: Field, copies: readonly Copy[], draft: Draft): void {
   if (copies.length > 0) draft.set(from, 'files', [...others, ...copies])
 }
 
-function roomIn({ fields }: Draft): number {
-  return (fields.files ?? []).reduce((left, { content }) => left - Buffer.byteLength(content, 'base64'), COPY_BYTES_MAX)
-}
-
-/** Returns the rest of a sentence if it cannot be copied. */
-function copyOfFile(local: string, path: string, roomBytes: number, sources: Set<string>): Copy[] | string {
-  const file = readLocalFile(local, COPY_BYTES_MAX, sources)
-  if (file.fault === undefined && file.bytes.byteLength <= roomBytes)
-    return [{ path, mode: file.mode, content: file.bytes.toString('base64') }]
-  if (file.fault !== undefined && !file.fault.startsWith('is larger')) return file.fault
-  return `does not fit into the ${showSize(COPY_BYTES_MAX)} of files that a service can carry. ${TOO_MUCH}`
-}
-
-/** A link to one of its files becomes a copy. Others are refused: they could lead to any of the user's files. */
-function copyOfDirectory(local: string, path: string, roomBytes: number, sources: Set<string>): Copy[] | string {
-  const copies: Copy[] = []
-  let [entries, leftBytes] = [0, roomBytes]
-  using held = holdPath(local)
-  const top = resolveLinks(held.alias)
-  sources.add(top)
-  using directory = opendirSync(held.alias, { recursive: true })
-  for (let entry = directory.readSync(); entry !== null; entry = directory.readSync()) {
-    if (++entries > COPY_ENTRIES_MAX) return `has more than ${COPY_ENTRIES_MAX} files. ${TOO_MUCH}`
-    if (entry.isDirectory()) continue
-    const below = relative(held.alias, join(entry.parentPath, entry.name))
-    const isLink = entry.isSymbolicLink()
-    if (!entry.isFile() && !isLink) return `contains ${below}, which is not a regular file`
-    const target = isLink ? locate(join(local, below)) : undefined
-    if (isLink && !(target !== undefined && isBelow(top, target) && statSync(target).isFile()))
-      return `contains ${below}, a symbolic link that leads to no file in that directory. Mount its target instead`
-    const copy = copyOfFile(join(local, below), posix.join(path, below), leftBytes, sources)
-    if (typeof copy === 'string') return `contains ${below}, which ${copy}`
-    copies.push(...copy)
-    leftBytes -= Buffer.byteLength(copy[0]?.content ?? '', 'base64')
-  }
-  // The same directory must give the same app.
-  return copies.sort((a, b) => (a.path < b.path ? -1 : 1))
+function roomIn({ fields: { files = [] } }: Draft): Room {
+  const bytes = files.reduce((left, { content }) => left - Buffer.byteLength(content, 'base64'), COPY_BYTES_MAX)
+  return { bytes, entries: FILES_MAX - files.length }
 }
 
 function addDeclaredFile(kind: 'secrets' | 'configs', item: Field, { draft, project }: Mounting): void {
@@ -256,7 +223,9 @@ function addDeclaredFile(kind: 'secrets' | 'configs', item: Field, { draft, proj
   const text = variable ? variable.tree.lookup(variable.text) : content?.text
   if (file !== undefined) {
     const local = resolve(file.tree.directory, file.text.replace(/^~(?=\/)/, homedir()))
-    const copies = copyOfFile(local, path, roomIn(draft), project.findings.paths)
+    const copies =
+      copyOfFile(local, path, roomIn(draft), project.findings.paths) ??
+      `does not fit into the ${showSize(COPY_BYTES_MAX)} that a service can carry. Mount it under \`volumes\` instead`
     if (typeof copies === 'string') file.refuse(`${file.text} ${copies}`)
     else
       addCopies(
@@ -264,7 +233,8 @@ function addDeclaredFile(kind: 'secrets' | 'configs', item: Field, { draft, proj
         copies.map((copy) => ({ ...copy, mode })),
         draft,
       )
-  } else if (text !== undefined) addCopies(item, [{ path, mode, content: Buffer.from(text).toString('base64') }], draft)
+  } else if (text !== undefined)
+    addCopies(item, [{ path, mode, content: Buffer.from(text).toString('base64'), readOnly: true }], draft)
   else if (variable) variable.refuse(`set ${variable.text} in .env or in the environment`)
   else declared.refuse('needs `file` or `environment`: a node has no store of secrets or configs')
 }

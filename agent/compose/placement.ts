@@ -2,13 +2,15 @@
  * Where a project's services go. They stay together on one node unless the file says otherwise, with `x-undernet.node`, constraints or
  * replicas. Services that share a volume always share a node.
  */
+import { isDirectoryVolume } from '../../protocols/run/directory-volume.ts'
 import { REPLICAS_MAX } from '../../protocols/run/instance.ts'
 import { EXTENSION, type Field } from './field.ts'
+import type { MountingService } from './local-mounts.ts'
+import type { Resilience } from './resilience.ts'
 
 /** What one service asks for. */
 export type Wish = {
   from: Field
-  volumes: readonly string[]
   node: string | undefined
   labels: Record<string, string>
   /** `each` is one on every node that matches. */
@@ -18,11 +20,10 @@ export type Wish = {
 /** Services that are placed together. If `isSpread`, it has one service, whose replicas may go to different nodes. */
 export type Group = { services: string[]; node?: string; labels: Record<string, string>; isSpread: boolean }
 
-export function wishOf(service: Field, volumes: readonly string[]): Wish {
+export function wishOf(service: Field): Wish {
   const deploy = service.get('deploy')
   const wish: Wish = {
     from: service,
-    volumes,
     node: service.get(EXTENSION)?.get('node')?.text,
     labels: {},
     replicas: 1,
@@ -48,8 +49,21 @@ export function wishOf(service: Field, volumes: readonly string[]): Wish {
   return wish
 }
 
+/** Names the data of a service. Each machine can have its own part of the directory volume, unless that is replicated. */
+export function dataOf(service: MountingService | undefined, { replicated }: Resilience): string[] {
+  const isWhole = ({ name }: { name: string }) =>
+    !isDirectoryVolume(name) || replicated.some((one) => one.name === name)
+  const volumes = service?.app.volumes?.filter(isWhole) ?? []
+  return [...volumes.map(({ name }) => name), ...(service?.parts ?? []).map(({ top }) => `/${top}`)]
+}
+
 /** `home` is the node for services that choose none. */
-export function groupsOf(wishes: ReadonlyMap<string, Wish>, home: string | undefined): Group[] {
+export function groupsOf(
+  all: ReadonlyMap<string, Wish>,
+  home: string | undefined,
+  volumesOf: (service: string) => string[],
+): Group[] {
+  const wishes = new Map(all.entries().map(([name, wish]) => [name, { ...wish, volumes: volumesOf(name) }]))
   const together: Group = { services: [], labels: {}, isSpread: false, ...(home !== undefined && { node: home }) }
   const groups = [together]
   for (const sharing of sharingVolumes(wishes)) {
@@ -73,8 +87,8 @@ export function groupsOf(wishes: ReadonlyMap<string, Wish>, home: string | undef
 }
 
 /** Splits the services so that no volume is used in two parts. */
-function sharingVolumes(wishes: ReadonlyMap<string, Wish>): Map<string, Wish>[] {
-  let parts: { members: [string, Wish][]; volumes: Set<string> }[] = []
+function sharingVolumes<One extends { volumes: string[] }>(wishes: ReadonlyMap<string, One>): Map<string, One>[] {
+  let parts: { members: [string, One][]; volumes: Set<string> }[] = []
   for (const [name, wish] of wishes) {
     const linked = parts.filter(({ volumes }) => wish.volumes.some((one) => volumes.has(one)))
     parts = parts.filter((one) => !linked.includes(one))

@@ -15,12 +15,14 @@ import { EXTENSION, type Field } from './field.ts'
 import { SECTIONS } from './files.ts'
 import { type Finding, Findings } from './findings.ts'
 import { locate, outsideOf } from './local-file.ts'
+import { bindLocalMounts, type LocalMount, type Part, realOf } from './local-mounts.ts'
 import { sharedNameOf, translateMounts } from './mounts.ts'
 import { appName } from './names.ts'
 import { translateNetwork } from './network.ts'
-import { type Group, groupsOf, type Wish, wishOf } from './placement.ts'
+import { dataOf, type Group, groupsOf, type Wish, wishOf } from './placement.ts'
 import { loadProject, type Project, type ProjectChoices } from './project.ts'
 import { type Repository, repositoryOf } from './repository.ts'
+import { type Resilience, resilienceOf } from './resilience.ts'
 
 /** Stands in for the image when a manifest is measured. */
 const LONGEST_IMAGE = { registry: 'r'.repeat(253), repository: 'r'.repeat(239), digest: `sha256:${'0'.repeat(64)}` }
@@ -42,11 +44,17 @@ export type PlannedService = {
   app: AppDraft
   build: Build | undefined
   replicas: Wish['replicas']
-  needs: { service: string; condition: Condition }[]
+  /** With `restart`, it gets a new container whenever that service does. */
+  needs: { service: string; condition: Condition; restart?: true }[]
+  locals: LocalMount[]
+  /** What it mounts of the directory volume. */
+  parts: Part[]
 }
 
-export type Plan = {
+export type Plan = Resilience & {
   project: string
+  /** That of the compose file, without links. */
+  directory: string
   /** Each comes after those that it needs. */
   services: PlannedService[]
   groups: Group[]
@@ -77,20 +85,31 @@ export function planProject(choices: ProjectChoices & { node?: string | undefine
     if (twin !== undefined) findings.refuse(field.tree, field.key, `${twin.service} is also called ${name}; rename one`)
     const draft = new Draft()
     translateContainer(field, draft, project)
-    translateMounts(field, { service, draft, project, origins })
+    const locals = translateMounts(field, { service, draft, project, origins })
     translateNetwork(service, field, draft, project)
     const { image, build } = sourceOf(field, project)
-    const wish = wishOf(field, draft.fields.volumes?.map((one) => one.name) ?? [])
+    const wish = wishOf(field)
     const app = { ...draft.fields, ...(image && { image }) }
-    planned.set(service, { service, name, app, build, replicas: wish.replicas, needs: needsOf(field, project) })
+    planned.set(service, {
+      service,
+      name,
+      app,
+      build,
+      replicas: wish.replicas,
+      needs: needsOf(field, project),
+      locals,
+      parts: [],
+    })
     if (wish.replicas !== 0) wishes.set(service, wish)
     field.refuseUnread()
     expectFits(field, draft)
   }
   const { root } = project
   const home = root.get(EXTENSION)?.get('node')?.text
-  const groups = groupsOf(wishes, choices.node ?? home)
   const services = inOrder(planned, project)
+  bindLocalMounts(project.name, services)
+  const resilience = resilienceOf(project, services)
+  const groups = groupsOf(wishes, choices.node ?? home, (service) => dataOf(planned.get(service), resilience))
   for (const key of ['version', 'name']) root.get(key)
   // As in Docker, what no service uses is not created.
   for (const key of SECTIONS) root.get(key)?.allowUnused()
@@ -106,7 +125,18 @@ export function planProject(choices: ProjectChoices & { node?: string | undefine
     services.flatMap(({ build }) => (build ? inputsOf(build) : [])),
   )
   const shared = (root.get('volumes')?.entries() ?? []).flatMap(([key, volume]) => sharedNameOf(volume, key) ?? [])
-  return { project: project.name, services, groups, disabled, shared, notes: findings.notes, outside, builtOutside }
+  return {
+    project: project.name,
+    directory: realOf(directory),
+    ...resilience,
+    services,
+    groups,
+    disabled,
+    shared,
+    notes: findings.notes,
+    outside,
+    builtOutside,
+  }
 }
 
 /** Where the local paths lead at which a build follows links. A repository is checked when it is fetched. */
@@ -172,11 +202,11 @@ function needsOf(service: Field, { services, disabled }: Project): PlannedServic
   return [...named].flatMap(([name, from]) => {
     const said = from.get('condition')?.text
     const condition = said === 'service_healthy' ? 'healthy' : said?.includes('completed') ? 'completed' : 'started'
-    if (from.get('restart')?.flag()) from.get('restart')?.skip('only services that have changed are replaced')
+    const restarts = from.get('restart')?.flag() && { restart: true as const }
     const isRequired = from.get('required')?.flag() ?? true
     if (services.has(name)) {
       if (!isRequired) from.get('required')?.skip(`\`agent up\` fails if ${name} does`)
-      return [{ service: name, condition }]
+      return [{ service: name, condition, ...restarts }]
     }
     if (!disabled.includes(name)) from.refuse(`there is no service ${name}`)
     else if (isRequired) from.refuse(`${name} belongs to a profile; enable it with --profile`)

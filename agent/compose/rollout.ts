@@ -2,13 +2,16 @@
  * Carries out a plan through the local API:
  *
  * 1. Choose a node for each group, and try every service there as a dry run, so that a missing grant or image stops it before any change.
- * 2. Stop the services that must move together. Start all services at once, each after those that it needs.
- * 3. Wait until all are healthy.
+ * 2. Get the volumes and the project's files ready, and choose the standbys.
+ * 3. Stop the services that must move together. Start all services at once, each after those that it needs.
+ * 4. Wait until all are healthy.
  *
  * If the project is new and any of this fails, its apps are removed again. Otherwise each app is either updated or as it was.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import { ITEMS_MAX } from '../../protocols/run/app.ts'
+import { directoryVolumeOf } from '../../protocols/run/directory-volume.ts'
+import { LIST_MAX } from '../../protocols/run/project.ts'
 import type { Session } from '../cli/command-line.ts'
 import { Interrupted } from '../cli/interruption.ts'
 import { count } from '../cli/measures.ts'
@@ -17,9 +20,14 @@ import { printable } from '../printable.ts'
 import type { DeployRequest, InstanceView, LogLine, PlanStep } from '../run/api.ts'
 import { instancePath } from '../run/commands/ps.ts'
 import { deploy } from '../run/commands/run.ts'
+import { unitOf } from '../run/failover/units.ts'
+import type { ProjectClaim, ProjectView } from '../run/projects/api.ts'
+import { claimProject } from './identity.ts'
+import { bindLocalMounts } from './local-mounts.ts'
 import type { Group } from './placement.ts'
 import type { Condition, Plan, PlannedService } from './plan.ts'
 import { instancesOf, removeApps, type Scope } from './removal.ts'
+import { type Placing, Storage } from './storage.ts'
 
 const SERVING = ['running', 'healthy']
 const DOWN = ['stopped', 'exited']
@@ -31,7 +39,15 @@ const LINES_SHOWN = 10
 const SHOWN_BYTES_MAX = 64 * 1024
 const LOGS_MS_MAX = 10_000
 
-export type RolloutOptions = { network: string | undefined; isDetached: boolean; removesOrphans: boolean }
+export type RolloutOptions = {
+  network: string | undefined
+  isDetached: boolean
+  removesOrphans: boolean
+  /** Leaves a machine that is offline, and the data that cannot follow. */
+  force: boolean
+  /** The user has named the project, and so means it even if another directory has deployed it. */
+  isNamed: boolean
+}
 
 export class Rollout {
   readonly #session: Session
@@ -44,6 +60,12 @@ export class Rollout {
   readonly #requests = new Map<string, DeployRequest>()
   /** Running instances that share a replicated volume and change their node. The volume can follow only when all have stopped. */
   readonly #leaving: InstanceView[] = []
+  /** By the service's name in the file: what its dry run has said, and later what was done. */
+  readonly #steps = new Map<string, PlanStep[]>()
+  readonly #storage: Storage
+  /** The network's replicated volumes. */
+  #replicated: readonly string[] = []
+  #hasUpdated = false
   /** Shared by all who wait. */
   #polled: Promise<InstanceView[]> | undefined
 
@@ -52,12 +74,23 @@ export class Rollout {
     this.#plan = plan
     this.#options = options
     this.#scope = { project: plan.project, network: options.network }
+    this.#storage = new Storage(session, plan, options.network)
+  }
+
+  /** Comes first, since a build publishes images under the project's name. @throws {AgentError} `taken` for another directory's project */
+  async identify(): Promise<void> {
+    const { project, services } = this.#plan
+    const known = await this.#claim({ dryRun: true })
+    this.#replicated = known.replicated
+    bindLocalMounts(project, services, known)
+    const own = services.flatMap(({ locals }) => locals).filter(({ ownVolume }) => known.volumes.includes(ownVolume))
+    for (const [volume, source] of new Map(own.map((one) => [one.ownVolume, one.source])))
+      this.#say(`Note: ${source} stays the volume ${volume}, so your edits there do not reach it.`)
   }
 
   /** Step 1. Services without an image yet are left out. `isShown` prints what would happen. */
   async place(isShown: boolean, signal: AbortSignal): Promise<void> {
     this.#before = await instancesOf(this.#session, this.#scope)
-    const session = { ...this.#session, isJson: this.#session.isJson || !isShown }
     for (const group of this.#plan.groups) {
       const members = this.#plan.services.filter(({ service, app }) => group.services.includes(service) && app.image)
       const where = { labels: group.labels, ...(group.node !== undefined && { nodes: [group.node] }) }
@@ -66,13 +99,83 @@ export class Rollout {
       const sharing = this.#sharing(members)
       const movesWith = sharing.map(({ name }) => name)
       for (const one of members) {
-        const request = { ...this.#requestOf(one), ...where }
-        const { plan } = await deploy(session, { ...request, movesWith, dryRun: true }, signal).catch(about(one))
-        const moves = (own: InstanceView) => plan.some(({ slot, action }) => slot === own.slot && action === 'move')
+        this.#requests.set(one.service, { ...this.#requestOf(one), ...where, movesWith })
+        const steps = await this.#try(one, {}, signal)
+        const moves = (own: InstanceView) => steps.some(({ slot, action }) => slot === own.slot && action === 'move')
         this.#leaving.push(...sharing.filter((own) => own.name === one.name && moves(own)))
-        this.#requests.set(one.service, request)
       }
     }
+    if (isShown) await this.#show(signal)
+  }
+
+  async #show(signal: AbortSignal): Promise<void> {
+    const { replicated, services } = this.#plan
+    for (const { name } of replicated)
+      if (!this.#replicated.includes(name)) this.#say(`Would make ${name} a replicated volume.`)
+    const summaries = await this.#storage.compare(this.#placings, signal).catch((error: unknown) => {
+      // It has yet to be taken over.
+      if (this.#options.force && error instanceof AgentError && error.code === 'unavailable') return []
+      throw error
+    })
+    for (const summary of summaries) this.#say(`Would update ${summary}.`)
+    for (const one of services) {
+      const isNew = !this.#before.some(({ name }) => name === one.name)
+      if (this.#requests.has(one.service)) await this.#try(one, { isShown: true }, signal)
+      else if (one.replicas !== 0)
+        this.#say(
+          `Would ${isNew ? 'create' : 'update'} ${one.name}${isNew ? ', once it is built' : ' if its build changes'}.`,
+        )
+    }
+  }
+
+  /** A dry run. Failover can be tried only once the service's volumes are replicated. */
+  async #try(one: PlannedService, { isShown = false, fetches = false }, signal: AbortSignal): Promise<PlanStep[]> {
+    const { failover, ...request } = this.#requests.get(one.service) ?? {}
+    const isReady = (one.app.volumes ?? []).every(({ name }) => this.#replicated.includes(name))
+    const session = { ...this.#session, isJson: this.#session.isJson || !isShown }
+    const tried = { ...request, ...(failover && isReady && { failover }), dryRun: true, fetches }
+    const { plan } = await deploy(session, tried, signal).catch(about(one))
+    this.#steps.set(one.service, plan)
+    return plan
+  }
+
+  get #placings(): Placing[] {
+    return this.#plan.services.map((service) => {
+      const steps = this.#steps.get(service.service)?.filter(({ action }) => action !== 'remove') ?? []
+      return { service, nodes: [...new Set(steps.map(({ peerId }) => peerId))] }
+    })
+  }
+
+  /** Step 2. */
+  async prepare(signal: AbortSignal): Promise<void> {
+    const { services, groups, failover, replicated, project } = this.#plan
+    const mounts = services.flatMap(({ app }) => app.volumes ?? [])
+    const written = mounts.flatMap(({ name, subpath, readOnly }) =>
+      name === directoryVolumeOf(project) && subpath && !readOnly ? subpath : [],
+    )
+    await this.#claim({ apps: services.map(({ name }) => name), written: [...new Set(written)].slice(0, LIST_MAX) })
+    if (this.#options.force) await this.#storage.takeOver(this.#placings, signal)
+    await this.#storage.replicate(this.#placings, signal)
+    this.#replicated = [...this.#replicated, ...replicated.map(({ name }) => name)]
+    for (const group of groups) {
+      const members = services
+        .filter(({ service }) => group.services.includes(service) && failover.includes(service))
+        .sort((a, b) => (b.app.volumes?.length ?? 0) - (a.app.volumes?.length ?? 0))
+      const steps: PlanStep[] = []
+      for (const one of members) steps.push(...(await this.#try(one, {}, signal)))
+      const unit = group.isSpread ? undefined : unitOf(project, steps)
+      for (const { service } of members) Object.assign(this.#requests.get(service) ?? {}, { unit })
+    }
+    for (const one of services)
+      if (this.#leaving.some(({ name }) => name === one.name)) await this.#try(one, { fetches: true }, signal)
+    await this.#storage.compare(this.#placings, signal)
+    await this.#storage.send(signal)
+  }
+
+  #claim(said: Partial<ProjectClaim>): Promise<ProjectView> {
+    const { isNamed, force } = this.#options
+    const adopt = isNamed ? 'always' : force ? 'offline' : undefined
+    return claimProject(this.#session, { ...this.#scope, directory: this.#plan.directory, adopt, ...said })
   }
 
   /** Apps of the project that the file no longer has. */
@@ -81,7 +184,7 @@ export class Rollout {
     return [...new Set(this.#before.map(({ name }) => name))].filter((name) => !known.includes(name))
   }
 
-  /** Steps 2 and 3. Resolves with the project's instances. */
+  /** Steps 3 and 4. Resolves with the project's instances. */
   async start(signal: AbortSignal): Promise<InstanceView[]> {
     const scaledDown = this.#plan.services.flatMap(({ name, replicas }) => (replicas === 0 ? [name] : []))
     // First, since a renamed service needs the ports and the data of its old self.
@@ -111,10 +214,17 @@ export class Rollout {
     })
     await Promise.all(tasks.map((task) => task.catch((error: unknown) => failed.abort(error))))
     try {
-      running.throwIfAborted()
       const instances = await instancesOf(this.#session, this.#scope)
+      const isUpdated = (one: InstanceView) =>
+        this.#before.some(({ name, app }) => name === one.name && app === one.earlier)
+      const changed = [...new Set(instances.filter(isUpdated).map(({ name }) => name))]
+      this.#hasUpdated = changed.length > 0
+      if (this.#hasUpdated) await this.#claim({ changed })
+      running.throwIfAborted()
       // One may have failed while another was starting.
-      const ours = instances.filter(({ name }) => this.#plan.services.some((one) => one.name === name))
+      const ours = instances.filter(
+        ({ name, replaced }) => !replaced && this.#plan.services.some((one) => one.name === name),
+      )
       if (!this.#options.isDetached) for (const one of ours) await this.#expectWell(one)
       return instances
     } catch (error) {
@@ -122,14 +232,20 @@ export class Rollout {
     }
   }
 
-  #requestOf({ name, app, replicas }: PlannedService): DeployRequest {
-    return { ...this.#scope, name, app, ...(replicas === 'each' ? { everywhere: true } : { replicas }) }
+  #requestOf({ service, name, app, replicas }: PlannedService): DeployRequest {
+    const { failover } = this.#plan
+    // A failover leaves the jobs that have ended behind.
+    const isLeft =
+      failover.length > 0 && this.#before.some((one) => one.name === name && !one.online && one.state === 'exited')
+    const how = { ...(failover.includes(service) && { failover: true }), force: this.#options.force || isLeft }
+    return { ...this.#scope, name, app, ...how, ...(replicas === 'each' ? { everywhere: true } : { replicas }) }
   }
 
   /** The running instances of these services that share a replicated volume with another. */
   #sharing(members: readonly PlannedService[]): InstanceView[] {
     const running = this.#before.filter(
-      ({ name, state, replaced }) => !replaced && !DOWN.includes(state) && members.some((one) => one.name === name),
+      ({ name, state, replaced, online }) =>
+        online && !replaced && !DOWN.includes(state) && members.some((one) => one.name === name),
     )
     const usersOf = (volume: string) => members.filter(({ app }) => app.volumes?.some(({ name }) => name === volume))
     return running.filter(({ replicated }) => replicated.some(({ name }) => usersOf(name).length > 1))
@@ -151,7 +267,8 @@ export class Rollout {
 
   /** Asks where an app would go that needs all that the group needs. A group that runs already stays. */
   async #chooseNode({ labels }: Group, members: readonly PlannedService[], signal: AbortSignal): Promise<string> {
-    const nodeOf = ({ name }: PlannedService) => this.#before.find((one) => one.name === name)?.peerId
+    const nodeOf = ({ name }: PlannedService) =>
+      this.#before.find((one) => one.name === name && one.online && !one.replaced)?.peerId
     // A service that a move has left behind, stopped, must not pull the others back.
     const sharing = this.#sharing(members)
     const weightOf = (one: PlannedService) =>
@@ -169,7 +286,16 @@ export class Rollout {
       ...(apps.some(({ gpu }) => gpu) && { gpu: true as const }),
     }
     const movesWith = sharing.map(({ name }) => name)
-    const request = { ...this.#scope, name: first.name, app, labels, movesWith, replicas: 1, dryRun: true }
+    const request = {
+      ...this.#scope,
+      name: first.name,
+      app,
+      labels,
+      movesWith,
+      replicas: 1,
+      force: this.#options.force,
+      dryRun: true,
+    }
     // Later requests name one node, and so cannot tell that another may have the data.
     const onNote = (line: string) => weightOf(first) === 0 && this.#say(line)
     const { plan } = await deploy({ ...this.#session, isJson: true }, request, signal, onNote).catch(about(first))
@@ -188,7 +314,14 @@ export class Rollout {
     }
     // A replica must be healthy before the next is stopped. A new service gets more patience than the node has: see RESTARTS_MAX.
     const isServing = this.#before.some(({ name, state }) => name === one.name && SERVING.includes(state))
-    await deploy(this.#session, { ...request, until: isServing ? 'healthy' : 'started' }, signal).catch(about(one))
+    const isReplaced = (service: string) => this.#steps.get(service)?.some(({ action }) => action !== 'keep')
+    const recreate = one.needs.some(({ service, restart }) => restart && isReplaced(service))
+    const wanted: DeployRequest = {
+      ...request,
+      until: isServing ? 'healthy' : 'started',
+      ...(recreate && { recreate }),
+    }
+    this.#steps.set(one.service, (await deploy(this.#session, wanted, signal).catch(about(one))).plan)
   }
 
   async #reached({ name, replicas }: PlannedService, condition: Condition, signal: AbortSignal): Promise<void> {
@@ -245,8 +378,9 @@ export class Rollout {
 
   /** Removes a new project. Returns the error, with what is left added to it. */
   async #undone(error: unknown): Promise<unknown> {
-    let left =
-      'Services that were updated stay updated; `agent ps` shows them, and `agent rollback NAME` puts one back.'
+    let left = this.#hasUpdated
+      ? `Services that were updated stay updated; \`agent rollback ${this.#plan.project}\` puts them back.`
+      : ''
     const stopped = await this.#putBack()
     if (stopped.length > 0)
       left += ` Still stopped for the move: ${stopped.join(', ')}. Repeat this command, or move back with \`agent up --node ${this.#leaving[0]?.node}\`.`

@@ -2,12 +2,20 @@
 import { z } from 'zod'
 import { appFields, appName, ENVIRONMENTS_MAX } from '../../protocols/run/app.ts'
 import { terminalSize, usage } from '../../protocols/run/exchange.ts'
-import { cidText, INSTANCES_PER_NODE_MAX, REPLICAS_MAX, STATES } from '../../protocols/run/instance.ts'
+import {
+  cidText,
+  groupId,
+  INSTANCES_PER_NODE_MAX,
+  peerId,
+  REPLICAS_MAX,
+  STANDBYS_MAX,
+  STATES,
+} from '../../protocols/run/instance.ts'
 import { networkFor } from '../api/caller.ts'
 import { type Call, type Route, route } from '../api/route.ts'
 import { naming, publishResult } from '../artifacts/api.ts'
+import type { Change, ProjectRequests } from './projects/requests.ts'
 import type { RunRequests } from './requests.ts'
-import { restart } from './restart.ts'
 
 /** Room for an app's files in base64. */
 const DEPLOY_BYTES_MAX = 2 * 1024 * 1024
@@ -52,6 +60,8 @@ const deployRequest = z
     movesWith: z.array(appName).max(INSTANCES_PER_NODE_MAX).optional(),
     /** Lets a standby take over when a replica's machine falls silent. An update without it needs `yes`, and turns failover off. */
     failover: z.boolean().optional(),
+    /** With failover: the apps that are deployed with the same `id` and `standbys` (peer ids) fail over together. */
+    unit: z.strictObject({ id: groupId, standbys: z.array(peerId).min(1).max(STANDBYS_MAX) }).optional(),
     /** What to wait for at each replica; `healthy` by default. */
     until: z.enum(['started', 'healthy']).optional(),
     /** Moves an instance away from an offline node, or from its volumes, and lets an update leave out a volume. */
@@ -59,6 +69,8 @@ const deployRequest = z
     /** Lets an update drop settings of the app, such as variables, ports, limits and failover. So does `force`. */
     yes: z.boolean().optional(),
     dryRun: z.boolean().optional(),
+    /** Has a dry run copy the image and the replicated volumes to where the app would move. */
+    fetches: z.boolean().optional(),
   })
   .refine(
     ({ app, cid, published }) => [app, cid, published].filter(Boolean).length === 1,
@@ -126,6 +138,8 @@ const planStep = z.object({
   peerId: z.string(),
   action: z.enum(['create', 'update', 'move', 'start', 'restart', 'keep', 'remove']),
   why: z.string(),
+  /** With failover: the peer ids of the members that could stand by, best first. */
+  standbys: z.array(z.string()).optional(),
 })
 const deployEvent = z.discriminatedUnion('type', [
   z.object({ type: z.literal('note'), text: z.string() }),
@@ -192,8 +206,8 @@ export type StatsList = z.infer<typeof statsList>
 export type ExecMessage = z.infer<typeof execMessage>
 export type ExecReply = z.infer<typeof execReply>
 
-export function runRoutes(api: RunRequests): Route[] {
-  const change = (op: 'start' | 'stop' | 'restart' | 'rollback', summary: string) =>
+export function runRoutes(api: RunRequests, projects: ProjectRequests): Route[] {
+  const change = (op: Change, summary: string) =>
     route({
       method: 'POST',
       path: `instances/:ref/${op}`,
@@ -202,7 +216,7 @@ export function runRoutes(api: RunRequests): Route[] {
       summary,
       input: ref,
       reply: instanceList,
-      handle: (call) => (op === 'restart' ? restart(api, confined(call)) : api.change(op, confined(call), call.signal)),
+      handle: (call) => projects.change(op, confined(call), call.signal),
     })
   return [
     route({
@@ -245,20 +259,20 @@ export function runRoutes(api: RunRequests): Route[] {
       reply: statsList,
       handle: (call) => api.stats(confined(call), call.signal),
     }),
-    change('start', 'Start an app that was stopped'),
-    change('stop', 'Stop an app'),
-    change('restart', 'Stop an app and start it again, also if the client disconnects'),
-    change('rollback', 'Return an app to its previous version'),
+    change('start', 'Start an app or a project that was stopped'),
+    change('stop', 'Stop an app or a project'),
+    change('restart', 'Stop an app or a project and start it again, also if the client disconnects'),
+    change('rollback', 'Return an app or a project to its previous version'),
     route({
       method: 'POST',
       path: 'instances/:ref/move',
       remote: 'admin',
       // Not confined: it deploys whatever manifest another member has, as `POST apps` does.
-      summary: 'Move an app to another member, with its replicated volumes',
+      summary: 'Move an app or a project to another member, with its replicated volumes',
       input: moveRequest,
       answers: 'events',
       reply: deployEvent,
-      handle: ({ input, emit, signal }) => api.move(input, emit, signal),
+      handle: ({ input, emit, signal }) => projects.move(input, emit, signal),
     }),
     route({
       method: 'DELETE',

@@ -68,13 +68,14 @@ export type Origin = {
   isForeign?: boolean
 }
 /** `before` is what holds the slot now. With failover, `standbys` are the members that may stand by, best first. */
-type Step = PlanStep & { before: Placed | undefined; standbys?: Candidate[] }
+type Step = Omit<PlanStep, 'standbys'> & { before: Placed | undefined; standbys?: Candidate[] }
 
 /** Resolves with the replicas as they are afterwards; none for a dry run. @throws {AgentError} */
 export async function deploy(job: Job): Promise<Placed[]> {
   const { site, wanted, emit } = job
   const steps = await (wanted.failover ? planFailover(job) : plan(job))
-  emit({ type: 'plan', name: wanted.name, steps: steps.map(({ before, standbys, ...step }) => step) })
+  emit({ type: 'plan', name: wanted.name, steps: steps.map((step) => shown(job, step)) })
+  if (wanted.fetches) for (const step of steps) if (step.action === 'move') await prefetch(job, step)
   if (wanted.dryRun) return []
   const undo: (() => Promise<unknown>)[] = []
   const placed: Placed[] = []
@@ -95,6 +96,21 @@ export async function deploy(job: Job): Promise<Placed[]> {
     })
   }
   return placed
+}
+
+function shown(job: Job, { before, standbys, ...step }: Step): PlanStep {
+  const voters = standbys && votersOf(job)
+  const able = standbys?.filter(({ peerId, room }) => room && peerId !== step.peerId && voters?.includes(peerId))
+  return { ...step, ...(able && step.action !== 'remove' && { standbys: able.map(({ peerId }) => peerId) }) }
+}
+
+/** Brings the image and the replicated volumes to a replica's new node while it still runs on the old one. */
+async function prefetch({ site, wanted, emit, signal }: Job, { slot, peerId, node }: Step): Promise<void> {
+  const request = { op: 'fetch', name: wanted.name, app: encodeApp(outlineOf(decodeApp(wanted.manifest))) } as const
+  await site.hosts.ask(peerId, request, 'fetched', {
+    signal,
+    onReply: (reply) => (reply.type === 'step' ? emit({ type: 'step', slot, node, text: reply.text }) : undefined),
+  })
 }
 
 async function plan(job: Job): Promise<Step[]> {
@@ -154,9 +170,16 @@ async function plan(job: Job): Promise<Step[]> {
       'usage',
       `${name} has its data on ${hosts.nameOf(leaving.before.peerId)}, and only replicated volumes move`,
       {
-        next: `To start it on ${leaving.node} without that data, add --force. The old volume is kept. \`agent volume create --help\` explains replicated ones.`,
+        next: `To start it on ${leaving.node} without that data, add --force. The old volume is kept. \`agent volume set NAME --copies 1\` makes a volume a replicated one.`,
       },
     )
+  if (leaving?.before !== undefined) {
+    const left = plainVolumesOf(leaving.before).join(', ')
+    job.emit({
+      type: 'note',
+      text: `${name} starts without ${left}, which stays on ${hosts.nameOf(leaving.before.peerId)}`,
+    })
+  }
   expectAttachable(site, wanted, app, steps)
   const chosen = steps.map(({ peerId }) => peerId)
   if (nodes.length === 0 && !force) expectData(name, places, chosen, candidates)
@@ -224,19 +247,21 @@ async function planFailover(job: Job): Promise<Step[]> {
   expectMovable(name, app, new Set(volumes.map((one) => one.name)))
   const voters = votersOf(job)
   const steps = await plan(job)
-  expectSurvivable(site, name, volumes, steps.filter(({ action }) => action !== 'remove').length)
+  expectSurvivable(site, wanted, volumes, steps.filter(({ action }) => action !== 'remove').length)
   const anywhere = { ...job, wanted: { ...job.wanted, nodes: [], everywhere: false } }
   const load = ({ peerId }: Candidate) => steps.filter((one) => one.peerId === peerId).length
   const copies = volumes.flatMap(({ holders }) => holders.map(({ peerId }) => peerId))
   const held = ({ peerId }: Candidate) => copies.filter((one) => one === peerId).length
   const isExposed = ({ peerId }: Candidate) => Number(volumes.length > 0 && site.facesInternet(peerId))
   const free = ({ room }: Candidate) => room?.freeBytes ?? 0
-  const all = (await candidatesOf(anywhere, app, new Set(copies))).sort(
+  const all = (await candidatesOf(anywhere, app, new Set([...copies, ...(wanted.unit?.standbys ?? [])]))).sort(
     (a, b) => isExposed(a) - isExposed(b) || held(b) - held(a) || load(a) - load(b) || free(b) - free(a),
   )
   // A standby keeps a copy, so one that faces the Internet is taken only if it has the data already, or no other is able.
   const hasChoice = all.some((one) => one.room !== undefined && load(one) === 0 && !isExposed(one))
-  const standbys = all.filter((one) => !(hasChoice && isExposed(one) && held(one) < volumes.length))
+  const standbys =
+    wanted.unit?.standbys.flatMap((peerId) => all.filter((one) => one.peerId === peerId)) ??
+    all.filter((one) => !(hasChoice && isExposed(one) && held(one) < volumes.length))
   for (const { action, peerId } of steps) if (action !== 'remove') chooseGroup(name, peerId, standbys, voters)
   return steps.map((step) => ({ ...step, standbys }))
 }
@@ -353,9 +378,7 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
   }
   let stoppedMs: number | undefined
   if (action === 'move' && before !== undefined && hosts.isOnline(before.peerId)) {
-    // Older agents do not know this request, and neither `agent move` nor replicated volumes.
-    if (wanted.slot !== undefined || before.replicated !== undefined)
-      await hosts.ask(peerId, { op: 'fetch', name, app: encodeApp(outlineOf(decodeApp(manifest))) }, 'fetched', asking)
+    await prefetch(job, step)
     emit({ type: 'step', slot, node: hosts.nameOf(before.peerId), text: 'stopping' })
     if (before.state !== 'stopped') {
       undo.push(() => putBack(job, before, peerId))
@@ -463,11 +486,8 @@ function unreachable({ site, wanted }: Job, away: Placed, used: ReadonlySet<stri
     ? `${flags} to start another copy without the data that is on ${node}`
     : '--force to start another copy elsewhere'
   return new AgentError('failed', `${name} is on ${node}, which is offline and may still be running it`, {
-    // `agent up` has no --force.
-    next:
-      wanted.project === undefined
-        ? `Wait for ${node}, or ${attach}add ${how}. The old one ${fateOf(site, away)}.`
-        : `Wait for ${node}. If it is gone for good, \`agent member revoke ${node}\` forgets it and its apps.`,
+    // `agent up --force` attaches the volumes itself.
+    next: `Wait for ${node}, or ${wanted.project === undefined ? attach : ''}add ${how}. The old one ${fateOf(site, away)}.`,
   })
 }
 

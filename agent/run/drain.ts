@@ -2,7 +2,7 @@
  * Prepares this machine for a planned stop, such as a poweroff: its apps stop, their last changes reach the copies, and each app with failover
  * goes to a standby at once. The other apps start again when the drain ends, as it does with the agent.
  *
- * Each app goes through these steps by itself, so that one which is slow to stop keeps no other down.
+ * Each app goes through these steps by itself, so that one which is slow to stop keeps no other down. A project with failover counts as one app.
  */
 import { slotName } from '../../protocols/run/instance.ts'
 import { withTimeout } from '../abort.ts'
@@ -27,7 +27,7 @@ const TAKEOVER_MS_MAX = 30_000
 export type DrainSite = {
   network: Pick<ClosedNetwork, 'nameOf' | 'log' | 'catchingUp'>
   host: Pick<Host, 'list' | 'beginDrain' | 'pause' | 'endDrain'>
-  seats: Pick<Seats, 'guarding' | 'isDrained'>
+  seats: Pick<Seats, 'guarding' | 'unitOf' | 'isDrained'>
   keeper: Pick<Keeper, 'awaitVoters' | 'handOver'>
   directory: Pick<Directory, 'inSlot' | 'settled'>
   volumes: Pick<Volumes, 'flush' | 'flushTo'>
@@ -45,7 +45,17 @@ export async function drain(site: DrainSite, { keep }: DrainRequest, emit: Repor
     seats.isDrained = true
     await host.beginDrain()
     const running = host.list().filter((one) => one.assignment.ended === undefined && !(keep === 'jobs' && one.isJob))
-    await Promise.all(running.map((one) => drainInstance(site, one, report)))
+    const leaderOf = (one: Instance) => {
+      const seat = seats.guarding(one.assignment)
+      return seat ? seats.unitOf(seat)[0] : one
+    }
+    // The leader of a unit is the first by name.
+    const byName = running.toSorted((a, b) => (slotName(a.assignment) < slotName(b.assignment) ? -1 : 1))
+    await Promise.all(
+      Map.groupBy(byName, leaderOf)
+        .values()
+        .map((unit) => drainUnit(site, unit, report)),
+    )
   }
   // Just after a start, the members with copies may not have connected yet.
   await waitWhile(() => network.catchingUp.isUnderWay)
@@ -59,35 +69,56 @@ export function endDrain({ seats, host }: DrainSite): void {
   host.endDrain()
 }
 
-async function drainInstance(site: DrainSite, instance: Instance, report: Report): Promise<void> {
-  const { assignment } = instance
-  const name = assignment.slot === 0 ? assignment.name : slotName(assignment)
-  const seat = site.seats.guarding(assignment)
-  const standbys = () => seat?.election.standbys(nowMs()) ?? []
-  if (seat !== undefined) await site.keeper.awaitVoters(seat)
-  const [first] = standbys()
-  if (first !== undefined) await copyTo(site, instance, first, CATCH_UP_MS_MAX).catch(() => undefined)
-  try {
-    await site.host.pause(assignment)
-  } catch (error) {
-    return report({ type: 'failed', text: `${name} could not be stopped: ${reasonOf(error)}` })
+/** Instances that fail over together stop together, and go to the same standby. The leader comes first. */
+async function drainUnit(site: DrainSite, instances: readonly Instance[], report: Report): Promise<void> {
+  const all = instances.map(({ assignment }) => {
+    const name = assignment.slot === 0 ? assignment.name : slotName(assignment)
+    return { name, assignment, seat: site.seats.guarding(assignment) }
+  })
+  const seated = all.flatMap(({ name, seat }) => (seat ? { name, seat } : []))
+  const standbys = () => {
+    const [first = [], ...others] = seated.map(({ seat }) => seat.election.standbys(nowMs()))
+    return first.filter((peerId) => others.every((one) => one.includes(peerId)))
   }
-  if (seat === undefined) return report({ type: 'succeeded', text: `Stopped ${name}.` })
+  await Promise.all(seated.map(({ seat }) => site.keeper.awaitVoters(seat)))
+  const [first] = standbys()
+  if (first !== undefined) await copyTo(site, instances, first, CATCH_UP_MS_MAX).catch(() => undefined)
+  const pausing = all.map(({ name, assignment }) =>
+    site.host.pause(assignment).then(
+      () => [],
+      (error: unknown) => `${name} could not be stopped: ${reasonOf(error)}`,
+    ),
+  )
+  const failures = (await Promise.all(pausing)).flat()
+  for (const text of failures) report({ type: 'failed', text })
+  if (failures.length > 0) return
+  const [leader] = seated
+  if (leader === undefined) return report({ type: 'succeeded', text: `Stopped ${all[0]?.name}.` })
   const reasons: string[] = []
   for (const peerId of standbys())
     try {
-      await copyTo(site, instance, peerId, COPY_MS_MAX)
-      site.keeper.handOver(seat, peerId)
-      return report(await takeover(site, seat, name, peerId))
+      await copyTo(site, instances, peerId, COPY_MS_MAX)
+      // The keeper has the others follow.
+      site.keeper.handOver(leader.seat, peerId)
+      const outcomes = seated.map(({ seat, name }) => takeover(site, seat, name, peerId))
+      for (const outcome of await Promise.all(outcomes)) report(outcome)
+      return
     } catch (error) {
       reasons.push(reasonOf(error))
     }
-  report({ type: 'failed', text: `${name} stays on this machine, stopped: ${reasons[0] ?? 'no standby is ready'}` })
+  for (const { name } of all)
+    report({ type: 'failed', text: `${name} stays on this machine, stopped: ${reasons[0] ?? 'no standby is ready'}` })
 }
 
-async function copyTo({ volumes }: DrainSite, { replicated }: Instance, peerId: string, msMax: number): Promise<void> {
+async function copyTo(
+  { volumes }: DrainSite,
+  instances: readonly Instance[],
+  peerId: string,
+  msMax: number,
+): Promise<void> {
   const work = within(msMax)
-  await Promise.all([...replicated].map(([name, { id }]) => volumes.flushTo(`${name}.${id}`, work, peerId)))
+  const refs = new Set(instances.flatMap(({ replicated }) => [...replicated].map(([name, { id }]) => `${name}.${id}`)))
+  await Promise.all([...refs].map((ref) => volumes.flushTo(ref, work, peerId)))
 }
 
 /** Waits until the standby has started the app, or has failed to. */

@@ -39,6 +39,7 @@ import { missingProgramIn } from './host/instance.ts'
 import { isPrivileged } from './host/rights.ts'
 import { isServing } from './host/supervisor.ts'
 import { type AppImages, isNetworkImage } from './images.ts'
+import type { Projects } from './projects/projects.ts'
 import type { PublishedApps } from './published.ts'
 import { expectNoConflict } from './replaced.ts'
 import type { Vpcs } from './vpc/start.ts'
@@ -54,6 +55,7 @@ const STATS_AT_ONCE = 16
 export type RunSite = Site & {
   images: AppImages
   closures: Pick<AppClosures, 'pin'>
+  projects: Projects
   vpcs: Vpcs
   seats: Seats
   host: Pick<Host, 'find'>
@@ -109,7 +111,12 @@ export class RunRequests {
    * Deploys one replica again, as it is, on another node. The manifest is whatever its node says, and it will run with this node's rights. So
    * the user must have deployed it here, or name it by the instance's id, or else it gets no more than its authors could.
    */
-  async move(request: MoveRequest, emit: (event: DeployEvent) => void, signal: AbortSignal): Promise<void> {
+  async move(
+    request: MoveRequest,
+    emit: (event: DeployEvent) => void,
+    signal: AbortSignal,
+    options: Pick<DeployRequest, 'movesWith' | 'unit' | 'dryRun' | 'fetches'> = {},
+  ): Promise<void> {
     const { node, force } = request
     this.#expectNamed(request.network)
     const { site, instances } = this.reachable(request)
@@ -150,8 +157,8 @@ export class RunRequests {
       throw new AgentError('limit', `${name} has passed through too many members to check their grants`, {
         next: origin.next,
       })
-    const wanted = { ...same, nodes: [node], force, ...(!isChosen && authors.length > 0 && { origin }) }
-    if (wanted.origin) {
+    const wanted = { ...same, ...options, nodes: [node], force, ...(!isChosen && authors.length > 0 && { origin }) }
+    if (wanted.origin && !wanted.dryRun) {
       const names = authors.map((one) => site.hosts.nameOf(one)).join(' and ')
       emit({
         type: 'note',
@@ -632,14 +639,16 @@ function base64Of(bytes: Uint8Array): string {
   return Buffer.from(bytes).toString('base64')
 }
 
-function offline({ hosts, network }: Site, { name, peerId, replicated = [] }: Placed): AgentError {
+function offline({ hosts, network }: Site, { name, peerId, project, replicated = [] }: Placed): AgentError {
   const lapse = lapseOf(network)
   if (lapse !== undefined) return lapse
   const node = hosts.nameOf(peerId)
   const elsewhere =
-    replicated.length > 0
-      ? ' To run it elsewhere, attach its volumes there, and repeat its `agent run` with --force.'
-      : ''
+    project !== undefined
+      ? ` To run ${project} elsewhere, run \`agent up --force\` where you have its compose file.`
+      : replicated.length > 0
+        ? ' To run it elsewhere, attach its volumes there, and repeat its `agent run` with --force.'
+        : ''
   return new AgentError('failed', `${name} is on ${node}, which is offline`, {
     next: `Try again when it is back.${elsewhere} If it is gone for good, \`agent member revoke ${node}\` forgets it and its apps.`,
   })

@@ -28,10 +28,14 @@ import { drainRoutes } from './drain-api.ts'
 import { Guard } from './failover/guard.ts'
 import { Keeper } from './failover/keeper.ts'
 import { Seats } from './failover/seats.ts'
+import { fileRoutes } from './files/api.ts'
+import { CarriedFiles } from './files/carried.ts'
+import { FileServer } from './files/server.ts'
+import { Subpaths } from './files/subpaths.ts'
+import { Views } from './files/views.ts'
 import { Assignments } from './host/assignments.ts'
 import { OWNER_LABEL } from './host/container-spec.ts'
 import { Environments } from './host/environments.ts'
-import { Files } from './host/files.ts'
 import { Grants } from './host/grants.ts'
 import { Host, ownerOf } from './host/host.ts'
 import type { Instance } from './host/instance.ts'
@@ -45,6 +49,9 @@ import { Hosts } from './hosts.ts'
 import { AppImages, type AppImagesDeps } from './images.ts'
 import type { RunConfig } from './keys.ts'
 import { NetworkContent, type NetworkContentDeps } from './network-content.ts'
+import { projectRoutes } from './projects/api.ts'
+import { Projects } from './projects/projects.ts'
+import { ProjectRequests } from './projects/requests.ts'
 import { PublishedApps } from './published.ts'
 import { conflictWarnings, yieldWhenReplaced } from './replaced.ts'
 import { RunRequests, type RunSite } from './requests.ts'
@@ -118,7 +125,9 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const directory = stack.use(new Directory(network))
     const users = { seats, instances, directory, swept: (): Promise<void> => host.swept }
     const replicated = stack.use(new Replicated({ volumes: shared, plain: volumes, podman, owner, ...users }))
-    const supplies: Supply[] = [...fetchers, replicated, volumes, new Files(podman)]
+    const views = new Views(podman, owner, config.runSockets)
+    const subpaths = new Subpaths({ podman, views, plain: volumes, replicated })
+    const supplies: Supply[] = [...fetchers, replicated, volumes, subpaths, new CarriedFiles({ podman, owner, views })]
     const services = new InstanceServices({ network: network.name, offers: routed.offers, flows: router.flows })
     // The host needs these supplies until it has stopped.
     const networking = stack.use(new AsyncDisposableStack())
@@ -131,13 +140,15 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const { gate, audit } = admission
     const keeper = stack.use(new Keeper({ network, directory, podman, host, seats, grants }))
     const guard = new Guard({ network, host, seats, keeper, grants, fetchers, replicated })
-    const server = stack.use(await RunServer.start({ network, host, guard, grants, podman, gate, audit }))
+    const files = new FileServer({ podman, host, views, subpaths, plain: volumes, replicated })
+    const server = stack.use(await RunServer.start({ network, host, guard, files, grants, podman, gate, audit }))
     const site = {
       network,
       directory,
       hosts: new Hosts(network, server),
       volumes: shared,
       dataPlaces,
+      projects: stack.use(new Projects(network)),
       facesInternet: exposureIn(network, deps.host),
       images,
       closures,
@@ -167,7 +178,12 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
       )
     },
     routes: [
-      ...runRoutes(requests),
+      ...runRoutes(requests, new ProjectRequests(requests)),
+      ...fileRoutes(requests),
+      ...projectRoutes((claim) => {
+        const site = requests.onlySite(claim.network)
+        return site.projects.claim(site, claim)
+      }),
       ...vpcRoutes(new VpcRequests(requests, networks, router.forwarded)),
       ...volumeRoutes(new VolumeRequests(requests)),
       ...drainRoutes({
@@ -207,7 +223,11 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
       try {
         for (const { name } of await listContainers(podman, `${OWNER_LABEL}=${ownerOf(key.peerId, id)}`))
           await removeContainer(podman, name)
-        await forgetVpcs(gatewaysOf(ownerOf(key.peerId, id)))
+        const owner = ownerOf(key.peerId, id)
+        await forgetVpcs(gatewaysOf(owner))
+        await new CarriedFiles({ podman, owner, views: new Views(podman, owner, config.runSockets) }).removeAllBut(
+          () => [],
+        )
         for (const one of left) assignments.delete(id, one)
         for (const { container } of unfinished) assignments.deleteUnfinished(container)
       } catch (error) {

@@ -9,7 +9,7 @@ import type { Directory, Placed } from './directory.ts'
 import type { Candidate } from './placement.ts'
 
 type Site = { directory: Pick<Directory, 'list'>; volumes: Pick<Volumes, 'find'> }
-type Wanted = Pick<DeployRequest, 'project' | 'movesWith'> & { name: string }
+type Wanted = Pick<DeployRequest, 'project' | 'movesWith' | 'force' | 'dryRun' | 'unit'> & { name: string }
 type Target = { slot: number; peerId: string; node: string }
 
 export function replicatedOf({ volumes }: Site, app: App): VolumeView[] {
@@ -54,19 +54,22 @@ export function expectAttachable(site: Site, wanted: Wanted, manifest: App, targ
         { next: 'Ask for one replica, or put all on one machine with --node.' },
       )
     if (to === undefined || writer === undefined || writer.peerId === to.peerId) continue
+    // `agent up --force` takes the volume over after its dry run.
+    if (!writer.isOnline && project !== undefined && wanted.force && wanted.dryRun) continue
     if (!writer.isOnline)
       throw new AgentError(
         'failed',
         `${app} needs the volume ${name}, which is attached on ${writer.node}, and that is offline`,
         {
-          next: `Wait for ${writer.node}, or run \`agent volume attach ${name}\` on ${to.node} to go on from the newest copy.`,
+          next: `Wait for ${writer.node}, or run ${project === undefined ? `\`agent volume attach ${name}\` on ${to.node}` : '`agent up --force`'} to go on from the newest copy.`,
         },
       )
     const users = usersOf(site, name)
       .filter(({ peerId, state }) => peerId === writer.peerId && state !== 'stopped' && state !== 'exited')
       .filter((one) => (one.name === app ? one.slot !== to.slot : !movesWith.includes(one.name)))
       .map((one) => (one.slot > 0 || one.name === app ? slotName(one) : one.name))
-    const together = project === undefined ? '' : ` To move the whole project, run \`agent up --node ${to.node}\`.`
+    const together =
+      project === undefined ? '' : ` To move the whole project, run \`agent move ${project} ${to.node}\`.`
     if (users.length > 0)
       throw new AgentError('taken', `the volume ${name} is in use on ${writer.node}, by ${users.join(', ')}`, {
         next: `Run ${app} on ${writer.node}, or first run \`agent stop ${users.join(' ')}\`.${together}`,
@@ -75,13 +78,16 @@ export function expectAttachable(site: Site, wanted: Wanted, manifest: App, targ
 }
 
 /** @throws {AgentError} `usage` unless a standby could go on with these volumes, and no other group would take them from it */
-export function expectSurvivable(site: Site, app: string, volumes: readonly VolumeView[], replicas: number): void {
+export function expectSurvivable(site: Site, wanted: Wanted, volumes: readonly VolumeView[], replicas: number): void {
+  const { name: app, project, unit, dryRun } = wanted
+  // The unit is chosen after a dry run.
+  const isPartner = (one: Placed) => project !== undefined && one.project === project && (unit !== undefined || dryRun)
   for (const { name, copies } of volumes) {
     if (copies === 0)
       throw new AgentError('usage', `${app} cannot fail over: the volume ${name} has no copies`, {
-        next: 'Use a volume that was created with --copies, or leave out --failover.',
+        next: `Give it some with \`agent volume set ${name} --copies 2\`, or do without failover.`,
       })
-    const rival = usersOf(site, name).find((one) => one.failover !== undefined && one.name !== app)
+    const rival = usersOf(site, name).find((one) => one.failover !== undefined && one.name !== app && !isPartner(one))
     if (rival !== undefined || replicas > 1)
       throw new AgentError(
         'usage',

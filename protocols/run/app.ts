@@ -16,6 +16,7 @@ const APP_VALUES_MAX = 8_192
 export const ENVIRONMENTS_MAX = 32
 /** Of ports, volumes and the like. */
 export const ITEMS_MAX = 64
+export const FILES_MAX = 256
 /** Calls and video need a range of ports. */
 export const PUBLISHES_MAX = 256
 /** In `hosts`, stands for the machine that runs the app. */
@@ -41,11 +42,16 @@ const word = z.string().regex(/^[!-~]{1,255}$/, 'must be one word')
 const port = z.int().min(1).max(65_535)
 const proto = z.enum(['tcp', 'udp'])
 const bytes = z.int().min(1).max(Number.MAX_SAFE_INTEGER)
-const path = z
+export const path = z
   .string()
   .max(4_095)
   .regex(/^\/[^\p{Cc}]*$/u, 'must be an absolute path')
   .refine((one) => !one.split('/').includes('..'), 'must not contain ..')
+const subpath = z
+  .string()
+  .max(4_095)
+  .regex(/^[^\p{Cc}]+$/u, 'must not contain control characters')
+  .refine((one) => one.split('/').every((part) => !['', '.', '..'].includes(part)), 'must be a path within the volume')
 const flag = z.literal(true).exactOptional()
 const list = <T extends z.ZodType>(item: T, max = ITEMS_MAX) => z.array(item).max(max).exactOptional()
 
@@ -152,12 +158,23 @@ export const appFields = z.strictObject({
   hosts: list(
     z.strictObject({ name: hostName, address: z.union([address, z.literal(HOST_GATEWAY)], 'not an IP address') }),
   ),
-  volumes: list(z.strictObject({ name, path, readOnly: flag })),
+  /** With `subpath`, only that file or directory of the volume is mounted. */
+  volumes: list(z.strictObject({ name, path, subpath: subpath.exactOptional(), readOnly: flag })),
   /** Paths of the machine. */
   binds: list(z.strictObject({ source: path, path, readOnly: flag })),
   tmpfs: list(z.strictObject({ path, options: z.array(tmpfsOption).max(8) })),
-  /** Written into the container before its first start; with `seed`, only into a volume that is new. `content` is base64. */
-  files: list(z.strictObject({ path, mode: z.int().min(0).max(0o777), content: z.base64(), seed: flag }), 256),
+  /** Mounted into the container; with `seed`, written into a volume that is new instead. `content` is base64, and empty for a `directory`. */
+  files: list(
+    z.strictObject({
+      path,
+      mode: z.int().min(0).max(0o777),
+      content: z.base64(),
+      directory: flag,
+      readOnly: flag,
+      seed: flag,
+    }),
+    FILES_MAX,
+  ),
   health: health.exactOptional(),
   /** Without it, the app is a job: it runs once. */
   restart: z.enum(['always', 'on-failure']).exactOptional(),

@@ -2,7 +2,7 @@
 import { z } from 'zod'
 import { decodeCbor } from '../cbor.ts'
 import { ordinal } from '../ordinal.ts'
-import { APP_BYTES_MAX, appName, ITEMS_MAX, name } from './app.ts'
+import { APP_BYTES_MAX, appName, ITEMS_MAX, name, path } from './app.ts'
 import { call, group, vote } from './failover.ts'
 import { cidText, groupId, instanceBody, peerId, REPLICAS_MAX, slot } from './instance.ts'
 import { SETTING_LENGTH_MAX, SETTINGS_MAX } from './settings.ts'
@@ -28,6 +28,7 @@ export const terminalSize = z.strictObject({ columns: z.int().min(1).max(9_999),
 const authors = z.array(peerId).min(1).max(AUTHORS_MAX).exactOptional()
 /** The author has published the app in another network, and need not be a member. */
 const foreign = z.literal(true).exactOptional()
+const place = { path, top: z.string().max(255).exactOptional() }
 const op = <Op extends string, Shape extends z.ZodRawShape>(word: Op, shape: Shape) =>
   z.strictObject({ op: z.literal(word), name: appName, ...shape })
 
@@ -80,6 +81,10 @@ const request = z.discriminatedUnion('op', [
   /** With `follow`, until the container ends. */
   op('logs', { slot, follow: z.boolean(), tail: count.exactOptional() }),
   op('stats', { slot }),
+  /** Archives travel as `input` and `output`. `top` names the one entry at the top of an archive, which may then become `path` itself. */
+  op('files', { slot, action: z.enum(['read', 'write']), ...place }),
+  /** The same for a volume. `name` is an app that may use it. `update` is for a project's directory volume, and creates it if necessary. */
+  op('volume-files', { volume: name, action: z.enum(['read', 'write', 'update']), ...place }),
   op('exec', {
     slot,
     command: z.array(z.string()).min(1),
@@ -88,7 +93,7 @@ const request = z.discriminatedUnion('op', [
   }),
 ])
 
-/** What the asker sends after `exec`. */
+/** What the asker sends after `exec` and the requests for files. */
 const input = z.discriminatedUnion('type', [
   z.object({ type: z.literal('input'), bytes: bytes(CHUNK_BYTES_MAX) }),
   z.object({ type: z.literal('end') }),

@@ -35,6 +35,8 @@ export const group = z
       .min(2)
       .max(1 + STANDBYS_MAX)
       .refine(distinct),
+    /** Groups of one asker with the same unit keep their instances on one node. */
+    unit: groupId.exactOptional(),
   })
   .refine(({ voters, hosts }) => hosts.every((one) => voters.includes(one)), 'every host must be a voter')
 

@@ -88,7 +88,7 @@ describe('a member', needs('rootless podman'), () => {
     await expect(update(withData)).rejects.toThrow('shop has 3 replicas, which is more than')
     await update(withData, { replicas: 2, dryRun: false, nodes: ['pi'] })
     await update(withData, { force: true })
-    await says(laptop, 'rm', 'shop', '--volumes')
+    await says(laptop, 'rm', 'shop', '--volumes', '--yes')
   })
 
   test('cannot have the owner told to remove other replicas than its own', async () => {

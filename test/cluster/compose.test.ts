@@ -1,7 +1,17 @@
 /** `agent up` and `agent down` on real agents with real rootless Podmans. */
 import { execFileSync, spawn } from 'node:child_process'
+import { randomBytes } from 'node:crypto'
 import { once } from 'node:events'
-import { mkdirSync, readlinkSync, symlinkSync, writeFileSync } from 'node:fs'
+import {
+  chmodSync,
+  chownSync,
+  mkdirSync,
+  readFileSync,
+  readlinkSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from 'node:fs'
 import { type AddressInfo, createServer, type Server } from 'node:net'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
@@ -139,9 +149,9 @@ describe('compose', needs('rootless podman'), () => {
     await says(net.laptop, 'up', project, '-f', join(project, 'less.yaml'))
     expect(await inside('blog-db', 'cat /seeded/a.txt')).toBe('changed')
     const namesake = net.lab.file('namesake.yaml', 'name: blog\nservices: { other: { image: team/app:1 } }')
-    expect(await says(net.pi, 'down', namesake)).toMatch(/^Kept .*blog-db/)
+    expect(await refuses(net.pi, 'down', namesake, '-p', 'blog', '-v', '--yes')).toContain('blog-db')
     await says(net.pi, 'down', 'blog')
-    expect((await net.pi.run('down', namesake, '-v')).stderr).toContain('the volume blog--data')
+    expect((await net.pi.run('down', namesake, '-p', 'blog', '-v')).stderr).toContain('the volume blog--data')
     const external =
       'name: blog\nservices: { db: { image: team/app:1, volumes: ["data:/d"] } }\nvolumes: { data: { external: true, name: blog--data } }'
     expect((await net.pi.run('down', net.lab.file('external.yaml', external), '-p', 'blog', '-v')).stderr).toContain(
@@ -150,12 +160,106 @@ describe('compose', needs('rootless podman'), () => {
     expect((await net.pi.run('down', 'blog', '-f', net.lab.path('external.yaml'), '-v')).stderr).toContain(
       'the file keeps',
     )
-    const { stdout, stderr } = await net.pi.run('down', 'blog', '-v')
-    expect([stdout.match(/(?<=Deleted the volume )\S+/g)?.sort(), stderr]).toEqual([
-      ['blog--data', 'blog--dir-seeded'],
-      '',
-    ])
-    expect(await says(net.pi, 'down', 'blog', '-v')).toBe('Nothing of blog is running.')
+    expect(await refuses(net.pi, 'down', 'blog', '-v')).toMatch(/deletes the data in:\s+blog--data on \w+\n.*--yes/s)
+    const { stdout, stderr } = await net.pi.run('down', 'blog', '-v', '--yes')
+    expect([stdout.match(/(?<=Deleted the volume )\S+/g), stderr]).toEqual([['blog--data'], ''])
+    expect(await says(net.pi, 'down', 'blog', '-v')).toMatch(/^Nothing of blog is running.*volume rm blog--directory/s)
+    expect(await says(net.pi, 'cp', 'blog:./seeded/a.txt', '-')).toContain('changed')
+  })
+
+  test('keeps a directory of the same name from taking the project over, unless it names the project', async () => {
+    const { laptop, pi } = net
+    const other = write('elsewhere/blog', { 'compose.yaml': 'services: { db: { image: team/app:1 } }' })
+    const taken = `the project blog was deployed from ${net.lab.path('blog')} on laptop`
+    for (const [agent, ...words] of [
+      [pi, 'up', other],
+      [pi, 'up', other, '--force'],
+      [laptop, 'up', other, '--dry-run'],
+      [pi, 'down', other, '-v', '--yes'],
+    ] as const)
+      expect(await refuses(agent, ...words), words.join(' ')).toContain(taken)
+    await says(pi, 'up', other, '-p', 'blog')
+    expect(await says(pi, 'down', other)).toBe('blog is down.')
+  })
+
+  describe('relative paths', () => {
+    const file = (conf: string) => `
+x-undernet: { node: nas }
+x-idle: &idle { image: team/app:1, init: true, command: sleep 600, network_mode: bridge }
+services:
+  writer: { <<: *idle, volumes: [./www:/site, ./data:/data, ./state.txt:/state.txt] }
+  reader:
+    <<: *idle
+    volumes: ["./www:/site:ro", ./data/media:/media, ./state.txt:/state.txt, "./conf:/etc/app:ro", "pages:/www", ${conf}]
+volumes: { pages: }`
+    const local = (name: string) => net.lab.path(`paths/${name}`)
+    const up = (files = {}) => net.laptop.run('up', write('paths', files))
+
+    test('are shared, also nested ones and single files, and a file covers what a volume has', async () => {
+      const files = {
+        'www/.gitkeep': '',
+        'www/old': 'old',
+        'data/seed': 'seed',
+        'state.txt': '',
+        'conf/run.sh': '',
+        page: 'mine',
+      }
+      write('paths', { ...files, 'compose.yaml': file('"./page:/www/index.html:ro"') })
+      for (const name of ['conf/empty', 'data/empty']) mkdirSync(local(name), { mode: 0o750 })
+      chmodSync(local('conf/run.sh'), 0o751)
+      chownSync(local('data/seed'), 999, 70)
+      symlinkSync('/etc/passwd', local('data/link'))
+      expect(await up()).toMatchObject({ code: 0, stderr: expect.stringContaining('Updating 5 files') })
+      const writes =
+        'touch /site/token /data/media/a.jpg; echo new > /state.txt; cd /data; stat -c %u:%g seed; stat -c %a empty; readlink link'
+      expect((await inside('paths-writer', writes)).split('\n')).toEqual(['999:70', '750', '/etc/passwd'])
+      const reads = `ls /site /media; cat /state.txt /www/index.html; echo; stat -c %a /etc/app/*
+        for at in /site/x /etc/app/x /www/index.html; do touch $at 2>/dev/null && echo $at; done; true`
+      expect((await inside('paths-reader', reads)).split(/\s+/).join(' ')).toBe(
+        '/media: a.jpg /site: old token new mine 750 751',
+      )
+    })
+
+    test('follow edits, keep what containers wrote, and refuse a file that both have changed', async () => {
+      rmSync(local('www/old'))
+      expect(await up({ 'compose.yaml': file(''), 'www/index': 'edited' })).toMatchObject({ code: 0 })
+      const reads = 'ls /site; cat /state.txt /site/index; echo; cat /www/index.html'
+      expect((await inside('paths-reader', reads)).split('\n')).toEqual([
+        'index',
+        'token',
+        'new',
+        'edited',
+        'home/team/app:1',
+      ])
+
+      const { stderr } = await up({ 'state.txt': 'mine', 'www/index': 'again' })
+      expect(stderr).toContain('both you and a container of paths have changed ./state.txt')
+      await says(net.laptop, 'cp', 'paths:./state.txt', local('state.txt'))
+      expect(readFileSync(local('state.txt'), 'utf8')).toBe('new\n')
+      expect(await inside('paths-reader', 'cat /site/index')).toBe('edited')
+    })
+
+    test('are copied in and out by agent cp, also for an app that is stopped', async () => {
+      const { laptop } = net
+      const big = randomBytes(3_000_000)
+      writeFileSync(join(write('upload', { 'sub/ü.txt': 'deep' }), 'big'), big)
+      symlinkSync('/etc/passwd', net.lab.path('upload/link'))
+      await says(laptop, 'cp', net.lab.path('upload'), 'paths-writer:/data/media')
+      await says(laptop, 'stop', 'paths-reader')
+      await says(laptop, 'cp', net.lab.path('upload/sub'), 'paths-reader:/media/renamed')
+      await says(laptop, 'cp', 'paths-reader:/media', net.lab.path('download'))
+      const read = (name: string) => readFileSync(net.lab.path(`download/${name}`))
+      expect([read('upload/big').equals(big), String(read('renamed/ü.txt'))]).toEqual([true, 'deep'])
+      expect(readlinkSync(net.lab.path('download/upload/link'))).toBe('/etc/passwd')
+      expect(await refuses(laptop, 'cp', 'paths-writer:/absent', net.lab.path('absent'))).toContain('has no /absent')
+    })
+
+    test('never lead out of the volume through a link that a container has made, and outlast rm --volumes', async () => {
+      await inside('paths-writer', 'mv /data/media /data/kept; ln -s / /data/media')
+      expect(await refuses(net.laptop, 'start', 'paths-reader')).toMatch(/symbolic link/)
+      await says(net.laptop, 'rm', 'paths-reader', 'paths-writer', '--volumes', '--yes')
+      expect(await says(net.laptop, 'cp', 'paths:./data/kept/a.jpg', '-')).toContain('a.jpg')
+    })
   })
 
   test('leaves nothing running after a failed first up, and says why', async () => {
@@ -339,7 +443,7 @@ services:
       expect(await refuses(pi, ...typed.split(' ')), typed).toContain(revoked)
 
     const refusal = new RegExp(`docker.io/lost/site:1 may be a stranger’s.*${adoption}`, 's')
-    expect(await refuses(laptop, 'up', project)).toMatch(refusal)
+    expect(await refuses(laptop, 'up', project, '-p', 'lost')).toMatch(refusal)
     expect(await refuses(laptop, 'run', '--image', 'lost/site:1', '--name', 'lost-site')).toMatch(refusal)
     const gone = /lost\/site was an image of home.*write docker.io\/lost\/site:1.*agent image forget home\/lost\/site/s
     const fresh = ['run', '--image', 'lost/site:1', '--name', 'fresh', '--dry-run']
@@ -349,7 +453,7 @@ services:
     await says(laptop, 'image', 'forget', 'home/lost/site')
     expect((await laptop.run(...fresh)).stderr).toContain('so this means docker.io/lost/site:1')
     const inFull = write('lost', { 'compose.yaml': 'services: { site: { image: docker.io/lost/site:1 } }' })
-    expect((await laptop.run('up', inFull, '--dry-run')).stderr).toContain('Would update lost-site')
+    expect((await laptop.run('up', inFull, '-p', 'lost', '--dry-run')).stderr).toContain('Would update lost-site')
 
     const { stdout } = await nas.run('status')
     expect(stdout).toContain('lost-site in home still runs: it was deployed by the former pi (12D3')

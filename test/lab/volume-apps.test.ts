@@ -109,7 +109,7 @@ describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () =
       JSON.stringify({ services: { web: service, cron: service }, volumes: { db: { external: true } } }),
     )
     await says(net.laptop, 'up', file, '--node', 'nas')
-    expect(await refuses(net.laptop, 'move', 'blog-web', 'pi')).toMatch(/by blog-cron.*agent up --node pi/s)
+    expect(await refuses(net.laptop, 'move', 'blog-web', 'pi')).toMatch(/by blog-cron.*agent move blog pi/s)
     expect(await says(net.laptop, 'up', file, '--node', 'pi')).toMatch(/cron is running on pi/)
     expect(await says(net.laptop, 'exec', 'blog-web', '--', 'cat', '/www/a')).toBe('one\ntwo\nthree')
     expect(await says(net.laptop, 'down', file, '-v', '--yes')).toContain('The replicated volume db is kept')

@@ -30,7 +30,7 @@ const OUTPUT_BYTES_MAX = 64 * 1024 * 1024
  * the disk after each file, and nobody needs these machines after a power failure. What debootstrap mounts ends with it, too (unshare): left behind
  * by one that was killed, it would be this machine's own /proc that the next one deletes.
  */
-const MAKE = `
+const scriptFor = (packages: string) => `
   set -eu
   exec 9>"$root.lock"
   flock 9
@@ -41,7 +41,7 @@ const MAKE = `
   debootstrap --variant=minbase --include=${BASE} "$suite" "$root.making" "$mirror"
   echo force-unsafe-io >"$root.making/etc/dpkg/dpkg.cfg.d/unsafe-io"
   echo create_main_cluster=false | install -Dm644 /dev/stdin "$root.making/etc/postgresql-common/createcluster.d/none.conf"
-  DEBIAN_FRONTEND=noninteractive chroot "$root.making" apt-get install -y --no-install-recommends ${TOOLS} ${ROOTLESS} ${DATA}
+  DEBIAN_FRONTEND=noninteractive chroot "$root.making" apt-get install -y --no-install-recommends ${packages}
   chroot "$root.making" apt-get clean
   chroot "$root.making" systemctl mask systemd-networkd.service systemd-timesyncd.service apt-daily.timer apt-daily-upgrade.timer postgresql.service
   rm -rf "$root.making"/var/lib/apt/lists/* "$root.making/etc/hostname" "$root.making/etc/machine-id"
@@ -51,14 +51,19 @@ const MAKE = `
 export type Debian = keyof typeof SUITES
 
 /** Resolves to the directory; `say` hears when it has to be made. */
-export async function machineRoot(say: (line: string) => void = () => undefined, debian: Debian = 12): Promise<string> {
+export async function machineRoot(
+  say: (line: string) => void = () => undefined,
+  debian: Debian = 12,
+  packages = `${TOOLS} ${ROOTLESS} ${DATA}`,
+): Promise<string> {
+  const script = scriptFor(packages)
   mkdirSync(CACHE, { recursive: true })
   const suite = SUITES[debian]
-  const name = createHash('sha256').update(MAKE).update(suite).update(process.arch).digest('hex').slice(0, 12)
+  const name = createHash('sha256').update(script).update(suite).update(process.arch).digest('hex').slice(0, 12)
   const root = join(CACHE, name)
   if (existsSync(root)) return root
   say(`making ${root}: some minutes, once`)
-  await promisify(execFile)('unshare', ['--mount', 'bash', '-c', MAKE], {
+  await promisify(execFile)('unshare', ['--mount', 'bash', '-c', script], {
     env: { ...process.env, root, suite },
     timeout: MAKE_MS_MAX,
     maxBuffer: OUTPUT_BYTES_MAX,

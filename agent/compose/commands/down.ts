@@ -1,15 +1,19 @@
 /** `agent down`: removes the apps of a compose project, and on request its volumes. */
 
+import { dirname, resolve } from 'node:path'
+import { isDirectoryVolume } from '../../../protocols/run/directory-volume.ts'
 import { adviceIn } from '../../advice.ts'
-import { agreed } from '../../cli/agreement.ts'
 import type { CommandLine } from '../../cli/command-line.ts'
+import { consented } from '../../cli/consent.ts'
 import { STOP_SERVICE } from '../../config/paths.ts'
 import { AgentError } from '../../error.ts'
+import { resolveLinks } from '../../exact-path.ts'
 import { printable } from '../../printable.ts'
 import type { InstanceView } from '../../run/api.ts'
 import { plainVolumes, reportReplicated } from '../../run/commands/ps.ts'
 import { isImageVolumeOf } from '../../run/host/image-volumes.ts'
 import type { VolumeList } from '../../run/volumes/api.ts'
+import { claimProject } from '../identity.ts'
 import { projectName } from '../names.ts'
 import type { Plan } from '../plan.ts'
 import { instancesOf, removeApps } from '../removal.ts'
@@ -28,7 +32,7 @@ export function addDown(line: CommandLine): void {
       usage: 'down [project]',
       summary: 'remove what `agent up` started',
       details:
-        'Give the name of a project or its compose file; the default is the file in this directory. Volumes are kept, and the next `agent up` returns to the machine that has the named ones, if that is online. It asks you to choose if several have some. Without a file, --volumes deletes all that are called PROJECT--NAME.',
+        'Give the name of a project or its compose file; the default is the file in this directory. Volumes are kept, and the next `agent up` returns to the machine that has the named ones, if that is online. It asks you to choose if several have some. Without a file, --volumes deletes all that are called PROJECT--NAME. As in Docker, what containers have written to relative paths is always kept.',
       examples: [
         ['down', 'remove the apps of compose.yaml, and keep their data'],
         ['down blog --volumes --yes', 'remove the project blog with its data'],
@@ -40,15 +44,24 @@ export function addDown(line: CommandLine): void {
   line.asks<[string | undefined], Options>(command, async (session, options, given) => {
     const { client, terminal, isJson } = session
     const { network, volumes = false, yes = false } = options
-    const { project, plan } = await projectOf(given, options)
+    const { project, plan, directory } = await projectOf(given, options)
     const all = await instancesOf(session, { project, network })
     const query = { network: all[0]?.network ?? network }
+    const listed = volumes ? (await client.get<VolumeList>('plain-volumes', query)).volumes : []
+    const own = listed.filter(({ name }) => name.startsWith(`${project}--`))
+    const doomed = own.filter(({ name }) => !isDirectoryVolume(name))
+    if (directory !== undefined && all.length + own.length > 0)
+      await claimProject(session, { project, ...query, directory, dryRun: true })
     const order = plan?.services.map(({ name }) => name) ?? []
     const found = all.filter(({ name }) => plan === undefined || order.includes(name) || plan.disabled.includes(name))
     const orphans = [...new Set(all.flatMap((one) => (found.includes(one) ? [] : one.name)))]
-    if (volumes && plan !== undefined)
-      expectOwnData(plan, orphans, await client.get<VolumeList>('plain-volumes', query))
-    await agreed(session, yes || !volumes, `Permanently delete the volumes of ${project}?`)
+    if (volumes && plan !== undefined) expectOwnData(plan, orphans, doomed)
+    const lines = doomed.map(({ name, node }) => printable(`  ${name} on ${node}`))
+    await consented(
+      session,
+      yes || doomed.length === 0,
+      ['This deletes the data in:', ...lines, 'Delete it?'].join('\n'),
+    )
     const signal = session.interrupted()
     // A database outlives its clients. Without the file, the youngest goes first.
     const rank = ({ name }: InstanceView) => (order.includes(name) ? order.indexOf(name) : order.length)
@@ -59,7 +72,7 @@ export function addDown(line: CommandLine): void {
     )
     const deleted = volumes ? await client.delete<VolumeList>(`projects/${project}/volumes`, query, signal) : undefined
     const isDeleted = (name: string) => deleted?.volumes.some((one) => one.name === name)
-    const isLeft = (name: string) => name.startsWith(`${project}--`) && !isDeleted(name)
+    const isLeft = (name: string) => name.startsWith(`${project}--`) && !isDirectoryVolume(name) && !isDeleted(name)
     if (deleted?.skipped.length && found.some((one) => plainVolumes(one).some(isLeft))) line.endWith(1)
     if (isJson) return terminal.json({ project, instances: found, ...deleted })
 
@@ -78,12 +91,23 @@ export function addDown(line: CommandLine): void {
       plainVolumes(one).flatMap((name) => (isDeleted(name) ? [] : `${name} on ${one.node}`)),
     )
     if (kept.length > 0) print(`Data is kept in ${[...new Set(kept)].join(', ')}.`)
+    for (const { name, node } of own.filter((one) => isDirectoryVolume(one.name)))
+      print(
+        adviceIn(
+          network,
+          `Relative paths are kept. To delete them too, run \`agent volume rm ${name} --node ${node}\`.`,
+        ),
+      )
     reportReplicated(terminal, found)
   })
 }
 
-/** A project's name counts for the whole network, so another directory may have the same. @throws {AgentError} `usage` */
-function expectOwnData({ project, services, shared }: Plan, orphans: readonly string[], { volumes }: VolumeList): void {
+/** The file must account for all that would be deleted. @throws {AgentError} `usage` */
+function expectOwnData(
+  { project, services, shared }: Plan,
+  orphans: readonly string[],
+  volumes: VolumeList['volumes'],
+): void {
   const kept = volumes.find(({ name }) => name.startsWith(`${project}--`) && shared.includes(name))
   if (kept !== undefined)
     throw new AgentError(
@@ -105,8 +129,11 @@ function expectOwnData({ project, services, shared }: Plan, orphans: readonly st
   })
 }
 
-/** There is no plan if the project is named. A file that cannot be run any more still names its project, but may delete no data. */
-async function projectOf(given: string | undefined, flags: Options): Promise<{ project: string; plan?: Plan }> {
+/** `directory` is given if only that has named the project. There is no plan if the project is named. A file that cannot be run any more still names its project, but may delete no data. */
+async function projectOf(
+  given: string | undefined,
+  flags: Options,
+): Promise<{ project: string; plan?: Plan; directory?: string }> {
   const isPath = given !== undefined && PATH.test(given)
   const positional = isPath ? undefined : given
   const named = positional ?? flags.projectName
@@ -118,8 +145,9 @@ async function projectOf(given: string | undefined, flags: Options): Promise<{ p
   if (files.length === 0)
     throw new AgentError('usage', 'there is no compose.yaml in this directory', { next: OTHERWISE })
   const plan = await planOf(files, { ...flags, ...(named !== undefined && { projectName: named }) })
-  if (!('refusals' in plan)) return { project: plan.project, plan }
-  if (plan.project !== undefined && !flags.volumes) return { project: plan.project }
+  const unnamed = named === undefined && { directory: resolveLinks(dirname(resolve(files[0] ?? ''))) }
+  if (!('refusals' in plan)) return { project: plan.project, plan, ...unnamed }
+  if (plan.project !== undefined && !flags.volumes) return { project: plan.project, ...unnamed }
   const next = `Name the project instead, as in \`agent down ${plan.project ?? 'blog'}\`.`
   throw new AgentError('usage', refusal(plan).message, { next })
 }

@@ -19,7 +19,7 @@ import { filesOf, type ProjectFlags, planOf, refusal, repeated, withProjectFlags
 const FIRST_STEPS =
   'To connect this machine instead: `agent status` shows whether the agent is running, and how to start it. Then run `agent network create home` on your first machine and `agent join` on the others.'
 
-type Options = ProjectFlags & { detach?: boolean; dryRun?: boolean; removeOrphans?: boolean }
+type Options = ProjectFlags & { detach?: boolean; dryRun?: boolean; removeOrphans?: boolean; force?: boolean }
 
 export function addUp(line: CommandLine): void {
   const command = withProjectFlags(
@@ -37,6 +37,7 @@ export function addUp(line: CommandLine): void {
     .option('--profile <name>', 'also run the services of this profile; repeatable', repeated)
     .option('--node <name>', 'the member for services that the file does not place')
     .option('--remove-orphans', 'remove apps of services that are no longer in the file')
+    .option('--force', 'leave a machine that is offline, and data that has no copies')
     .option('-d, --detach', 'do not wait until new services are healthy')
     .option('--dry-run', 'show the plan and change nothing')
     .addOption(new Option('--build', 'as in Docker; what has changed is always built').hideHelp())
@@ -54,7 +55,7 @@ export function addUp(line: CommandLine): void {
 
 async function up(session: Session, plan: Plan, options: Options): Promise<void> {
   const { terminal, isJson } = session
-  const { network, dryRun = false, detach = false, removeOrphans = false } = options
+  const { network, dryRun = false, detach = false, removeOrphans = false, force = false } = options
   const say = (text: string) => !isJson && terminal.note(printable(text))
   if (dryRun && !isJson) for (const service of plan.services) terminal.print(...describe(service, terminal), '')
   for (const note of plan.notes) say(`Note: ${showFinding(note)}`)
@@ -62,8 +63,16 @@ async function up(session: Session, plan: Plan, options: Options): Promise<void>
   for (const path of outside) say(`Note: the project reads ${path}, which is outside its directory.`)
 
   const { Rollout } = await import('../rollout.ts')
-  const rollout = new Rollout(session, plan, { network, isDetached: detach, removesOrphans: removeOrphans })
+  const isNamed = options.projectName !== undefined
+  const rollout = new Rollout(session, plan, {
+    network,
+    isDetached: detach,
+    removesOrphans: removeOrphans,
+    force,
+    isNamed,
+  })
   const signal = session.interrupted()
+  if (!dryRun) await rollout.identify()
   for (const { service, name, app, build } of dryRun ? [] : plan.services) {
     if (build === undefined) continue
     using fetched = new DisposableStack()
@@ -86,7 +95,10 @@ async function up(session: Session, plan: Plan, options: Options): Promise<void>
   try {
     // A preview is how a user vets a stranger's file, so it must not hand over what that file has picked.
     if (dryRun && plan.outside.length > 0) say('No machine was asked, since that would give those files to the agent.')
-    else await rollout.place(dryRun, signal)
+    else {
+      if (dryRun) await rollout.identify()
+      await rollout.place(dryRun, signal)
+    }
   } catch (error) {
     if (!(dryRun && error instanceof AgentError && error.code === 'not-running')) throw error
     say('The file can be run. No agent is running here, so no machine was asked.')
@@ -98,6 +110,7 @@ async function up(session: Session, plan: Plan, options: Options): Promise<void>
         ? `Would remove ${orphans.join(', ')}.`
         : `No longer in the file: ${orphans.join(', ')}. Add --remove-orphans to remove that.`,
     )
+  if (!dryRun) await rollout.prepare(signal)
   const instances = dryRun ? [] : await rollout.start(signal)
   const services = plan.services.map(({ service, name }) => ({ service, name }))
   if (isJson) terminal.json({ project: plan.project, services, notes: plan.notes, outside, orphans, instances })
@@ -123,13 +136,14 @@ function describe({ name, app, build, replicas, needs }: PlannedService, termina
       publishes?.map((one) => `${port(one)} on ${one.loopback ? 'localhost' : 'all addresses'} of its machine`),
     ],
     ['VPCs', vpcs?.map((one) => `${one.name}${one.internal ? ' (no route out)' : ''}, as ${one.aliases?.join(', ')}`)],
-    ['Volumes', volumes?.map((one) => `${one.name} at ${one.path}${mode(one)}`)],
+    ['Volumes', volumes?.map((one) => `${one.name}${one.subpath ? `/${one.subpath}` : ''} at ${one.path}${mode(one)}`)],
     ['Binds', binds?.map((one) => `${one.source} of its machine at ${one.path}${mode(one)}`)],
     [
       'Carries',
-      [count(Object.keys(variables ?? {}).length, 'variable'), count(files?.length ?? 0, 'file')].filter(
-        (one) => !one.startsWith('0'),
-      ),
+      [
+        count(Object.keys(variables ?? {}).length, 'variable'),
+        count(files?.filter(({ directory }) => !directory).length ?? 0, 'file'),
+      ].filter((one) => !one.startsWith('0')),
     ],
     ['Also sets', Object.keys(rest).length === 0 ? [] : [Object.keys(rest).join(', ')]],
   ]

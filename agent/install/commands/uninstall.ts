@@ -2,8 +2,8 @@
 
 import { existsSync } from 'node:fs'
 import { join, relative } from 'node:path'
-import { agreed } from '../../cli/agreement.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
+import { consented } from '../../cli/consent.ts'
 import { SERVICE_RUNTIME } from '../../config/paths.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { drainMachine } from '../../run/commands/drain.ts'
@@ -40,7 +40,9 @@ import { rerunAsRoot } from './rerun.ts'
 const DRAIN_MS_MAX = 5 * 60_000
 const VOLUMES = `the images and volumes of containers (${RUN_HOME})`
 
-type Options = { dryRun?: boolean; root?: string; purge?: boolean } & { [part in Exclude<Part, 'agent'>]?: boolean }
+type Options = { dryRun?: boolean; root?: string; purge?: boolean; yes?: boolean } & {
+  [part in Exclude<Part, 'agent'>]?: boolean
+}
 
 export function addUninstall(line: CommandLine): void {
   const command = line.command({
@@ -53,7 +55,7 @@ export function addUninstall(line: CommandLine): void {
       ['uninstall', 'everything but the state'],
       ['uninstall --nix', 'only the lines in nix.conf'],
       ['uninstall --run', 'stop all containers, and keep their volumes'],
-      ['uninstall --purge', 'the state too, which destroys this node’s identity'],
+      ['uninstall --purge --yes', 'the state too, which destroys this node’s identity'],
     ],
   })
   command
@@ -71,6 +73,7 @@ export function addUninstall(line: CommandLine): void {
       '--purge',
       'also remove the agent’s state, configuration, users and volumes; with --run or --volumes, only those volumes',
     )
+    .option('-y, --yes', 'do not ask before --purge')
     .option('--root <directory>', 'uninstall from this root directory instead of the running system')
   line.asks<[], Options>(command, async (session, options) => uninstall(line, session, options))
 }
@@ -140,7 +143,8 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
       ...(hasVolumes ? [VOLUMES] : []),
       ...(images ? [`this machine’s volumes and copies (${images})`] : []),
     ]
-    await agreed(session, !isPurge || lost.length === 0, `This deletes ${lost.join(', and ')}. Continue?`)
+    const isSettled = options.yes === true || !isPurge || lost.length === 0
+    await consented(session, isSettled, `This deletes ${lost.join(', and ')}.\nContinue?`)
     const work = { session, root, manifest, undoing: rest, parts, isPurge, isWhole, state }
     // Before anything else can fail: once the agent stops, any user could bind its ports, and the clients would trust that user.
     const isReloaded = await undo(clients, work)

@@ -1,7 +1,8 @@
 /** `agent stop`, `resume`, `restart`, `rollback` and `rm`: change an app on whichever members run it. */
 
-import { agreed } from '../../cli/agreement.ts'
+import { isDirectoryVolume } from '../../../protocols/run/directory-volume.ts'
 import { type CommandLine, type CommandSpec, IN_NETWORK } from '../../cli/command-line.ts'
+import { consented } from '../../cli/consent.ts'
 import { STOP_SERVICE } from '../../config/paths.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
@@ -9,6 +10,7 @@ import type { InstanceList, InstanceView } from '../api.ts'
 import { instancePath, labelOf, plainVolumes, reportInstances, reportReplicated } from './ps.ts'
 
 const REPLICA = 'NAME.1 means one replica.'
+const PROJECT = 'The name of a compose project means all its services.'
 const STOP_AGENT = `Name one, as in \`agent stop web\`. To stop the agent, run \`${STOP_SERVICE}\`, or press Ctrl-C where \`agent start\` is running.`
 const OTHER_THINGS =
   '`agent ps` lists the apps. For other things, see `agent unpublish`, `agent member rm`, `agent service rm` and `agent image rm`.'
@@ -17,7 +19,7 @@ export function addStop(line: CommandLine): void {
   addChange(line, 'stop', {
     usage: 'stop [name...]',
     summary: 'stop an app',
-    details: `It stays stopped, also after a reboot, until you run \`agent start NAME\`. ${REPLICA}`,
+    details: `It stays stopped, also after a reboot, until you run \`agent start NAME\`. ${REPLICA} ${PROJECT}`,
     examples: [['stop web', 'let open requests finish, then stop it']],
   })
 }
@@ -26,7 +28,7 @@ export function addResume(line: CommandLine): void {
   addChange(line, 'start', {
     usage: 'resume <name...>',
     summary: 'start an app that was stopped',
-    details: `\`agent start NAME\` does the same. A job runs again. ${REPLICA}`,
+    details: `\`agent start NAME\` does the same. A job runs again. ${REPLICA} ${PROJECT}`,
     examples: [['resume web', 'start it where it was, and wait until it is healthy']],
   })
 }
@@ -35,7 +37,7 @@ export function addRestart(line: CommandLine): void {
   addChange(line, 'restart', {
     usage: 'restart <name...>',
     summary: 'stop an app and start it again',
-    details: `It goes on if you press Ctrl-C. ${REPLICA} To restart the agent, run \`sudo systemctl restart undernet\`.`,
+    details: `It goes on if you press Ctrl-C. ${REPLICA} ${PROJECT} To restart the agent, run \`sudo systemctl restart undernet\`.`,
     examples: [['restart web', 'one replica after the other']],
   })
 }
@@ -44,7 +46,8 @@ export function addRollback(line: CommandLine): void {
   addChange(line, 'rollback', {
     usage: 'rollback <name...>',
     summary: 'return an app to its previous version',
-    details: 'Volumes keep their current data. A second rollback undoes the first.',
+    details:
+      'Volumes keep their current data. A second rollback undoes the first. The name of a compose project means the services that the last `agent up` updated.',
     examples: [['rollback web', 'one replica after the other']],
   })
 }
@@ -57,7 +60,10 @@ export function addRm(line: CommandLine): void {
       details: `Its volumes are kept, and the next app that names them runs on that machine. ${REPLICA}`,
       examples: [['rm web', 'remove it, but keep its data']],
     })
-    .option('--volumes', 'also delete its volumes, unless they are replicated or another app uses them')
+    .option(
+      '--volumes',
+      'also delete its volumes, unless they are replicated, stand for relative paths, or another app uses them',
+    )
     .option('-y, --yes', 'do not ask')
     .option(...IN_NETWORK)
   type Options = { volumes?: boolean; yes?: boolean; network?: string }
@@ -73,10 +79,12 @@ export function addRm(line: CommandLine): void {
       ),
     )
     const data = listed.flatMap(({ instances }) =>
-      instances.flatMap((one) => plainVolumes(one).map((name) => `${name} on ${one.node}`)),
+      instances.flatMap((one) =>
+        plainVolumes(one).flatMap((name) => (isDirectoryVolume(name) ? [] : `${name} on ${one.node}`)),
+      ),
     )
-    const question = `Permanently delete ${printable([...new Set(data)].join(', '))}?`
-    await agreed(session, yes || !volumes || data.length === 0, question)
+    const question = ['This deletes the data in:', ...new Set(data.map((one) => printable(`  ${one}`))), 'Delete it?']
+    await consented(session, yes || !volumes || data.length === 0, question.join('\n'))
     const instances: InstanceList['instances'] = []
     for (const ref of new Set(refs)) {
       const removed = await client.delete<InstanceList>(
@@ -120,7 +128,8 @@ function addChange(line: CommandLine, action: string, spec: CommandSpec): void {
       for (const ref of refs) {
         const changed = await client.post<InstanceList>(instancePath(ref, action), { network }, signal)
         instances.push(...changed.instances)
-        if (!isJson) reportInstances(terminal, changed.instances)
+        for (const replicas of isJson ? [] : Map.groupBy(changed.instances, ({ name }) => name).values())
+          reportInstances(terminal, replicas)
       }
       if (isJson) terminal.json({ instances })
     },

@@ -9,6 +9,7 @@ import type { Placed } from '../directory.ts'
 import type { Hosts } from '../hosts.ts'
 import type { Candidate } from '../placement.ts'
 import { replicatedOf } from '../volume-rules.ts'
+import type { Unit } from './units.ts'
 
 /** Listed in an error. */
 const REFUSALS_MAX = 4
@@ -19,6 +20,7 @@ type Job = {
     name: string
     manifest: Uint8Array
     project?: string | undefined
+    unit?: Unit | undefined
     origin?: { authors: string[]; isForeign?: boolean } | undefined
   }
   emit: (event: DeployEvent) => void
@@ -87,11 +89,12 @@ export async function formGroup(
   candidates: readonly Candidate[],
 ): Promise<Group> {
   const { site, wanted, emit, signal } = job
-  const { name, manifest, project, origin } = wanted
+  const { name, manifest, project, origin, unit } = wanted
   const volumeIds = replicatedOf(site, decodeApp(manifest)).map(({ id }) => id)
   for (let [voters, all] = [votersOf(job), candidates]; ;) {
     const chosen = chooseGroup(name, holder, all, voters)
-    const group = { ...chosen, id: groupIdOf({ ...chosen, name, slot, asker: site.network.self }) }
+    const id = groupIdOf({ ...chosen, name, slot, asker: site.network.self })
+    const group = { ...chosen, id, ...(unit && { unit: unit.id }) }
     const seat = async (peerId: string) => {
       const node = site.hosts.nameOf(peerId)
       const step = (text: string) => emit({ type: 'step', slot, node, text })
@@ -126,7 +129,8 @@ export async function formGroup(
     all = all.filter(({ peerId }) => !hasRefused(peerId))
     const hasStandby = all.some(({ peerId, room }) => peerId !== holder && room && voters.includes(peerId))
     const cause = refused.find(({ peerId }) => group.hosts.includes(peerId))?.error
-    if (!hasStandby && cause instanceof AgentError)
+    // The others of a unit could otherwise go where this one cannot.
+    if ((!hasStandby || unit !== undefined) && cause instanceof AgentError)
       throw new AgentError('failed', `${name} cannot fail over: ${cause.message}`, {
         cause,
         next: cause.next ?? 'Try again, or leave out --failover.',

@@ -168,7 +168,8 @@ export class Guard {
     await using undo = new AsyncDisposableStack()
     const askedBy = peerIdOf(work.asker.member.key)
     const supplied = { ...slot, app, earlier: undefined, askedBy, container: '', replicated: new Map() }
-    const lists = { imageVerbs: [], imageVolumes: [], newVolumes: [] }
+    await using meanwhile = new AsyncDisposableStack()
+    const lists = { imageVerbs: [], imageVolumes: [], newVolumes: [], meanwhile }
     const preparation: Preparation = {
       ...supplied,
       ...lists,

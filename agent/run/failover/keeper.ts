@@ -191,7 +191,8 @@ export class Keeper implements Disposable {
   /** The supervisor then tries to start the container again, and waits in `Seats.beforeStart`. */
   #fence(seat: Seat): void {
     const instance = this.#instanceOf(seat)
-    if (instance === undefined || instance.pausedMs !== undefined || !seat.election.mustStop(nowMs())) return
+    const mustStop = () => seat.election.mustStop(nowMs()) || this.#deps.seats.leaderAway(seat) !== undefined
+    if (instance === undefined || instance.pausedMs !== undefined || !mustStop()) return
     const { container: own, ended } = instance.assignment
     for (const container of new Set([own, seat.started ?? own])) {
       if (container === seat.waiting || (ended !== undefined && !this.busy.has(slotName(seat.fields)))) continue
@@ -199,8 +200,7 @@ export class Keeper implements Disposable {
         const { podman } = this.#deps
         await podman.find('POST', `/containers/${container}/stop`, { query: { timeout: FENCE_SECONDS } })
         // Podman returns at once if a slower stop is under way. The kill fails if the container has ended.
-        if (seat.election.mustStop(nowMs()))
-          await podman.call('POST', `/containers/${container}/kill`).catch(() => undefined)
+        if (mustStop()) await podman.call('POST', `/containers/${container}/kill`).catch(() => undefined)
         this.#log(seat, 'failover.lease_lost')
         instance.supervisor?.ended()
       })
@@ -215,6 +215,9 @@ export class Keeper implements Disposable {
     const isOver = election.isOver(nowMs()) || this.#isObsolete(seat)
     const instance = this.#instanceOf(seat)
     const isOutdated = instance !== undefined && instance.assignment.epoch !== seat.epoch
+    const leader = seats.leaderAway(seat)
+    const isIdle =
+      instance === undefined || instance.pausedMs !== undefined || seat.waiting === instance.assignment.container
     if (isOver && (!fields.hasInstance || (isHolder && term?.wanted === 'ended'))) {
       seats.delete(seat)
       if (fields.hasInstance) host.announce(fields)
@@ -224,7 +227,8 @@ export class Keeper implements Disposable {
         seat.store({ hasInstance: false })
         this.#log(seat, 'failover.yielded', { peerId: term?.holder })
       })
-    } else if (instance !== undefined) election.want(wishOf(instance), nowMs())
+    } else if (leader !== undefined && isIdle) election.handOver(leader, nowMs())
+    else if (instance !== undefined) election.want(wishOf(instance), nowMs())
     else if (term?.wanted === 'running' && election.hasLease(nowMs())) {
       // A machine can be chosen just as it begins to go down.
       if (seats.isDrained) election.handOver(election.standbys(nowMs())[0] ?? '', nowMs())

@@ -193,6 +193,22 @@ export class Seats implements Supply {
     return this.at(slot).find(({ fields }) => fields.hasInstance)
   }
 
+  /** The seats whose instances should run, and on the same node as this one's. The first leads, and the others follow it. */
+  unitOf(seat: Seat): Seat[] {
+    const { group, askedBy } = seat.fields
+    const isRunning = ({ election }: Seat) => election.term?.wanted === 'running'
+    if (group.unit === undefined || !isRunning(seat)) return [seat]
+    return this.list()
+      .filter((one) => one.fields.group.unit === group.unit && one.fields.askedBy === askedBy && isRunning(one))
+      .sort((a, b) => (slotName(a.fields) < slotName(b.fields) ? -1 : 1))
+  }
+
+  /** The node of the seat's leader, if that is another than this one. Each instance has its own election, so they can end differently. */
+  leaderAway(seat: Seat): string | undefined {
+    const [leader = seat] = this.unitOf(seat)
+    return leader === seat || leader.election.isHolder ? undefined : leader.election.term?.holder
+  }
+
   /** @throws {AgentError} `limit`, `taken` */
   expectRoom({ id }: Group, replaced?: Seat): void {
     if (this.#seats.has(id)) throw new AgentError('taken', 'that failover group exists already')
@@ -265,7 +281,7 @@ export class Seats implements Supply {
     if (seat === undefined) return
     seat.waiting = instance.container
     try {
-      await seat.until(() => seat.election.hasLease(nowMs()), signal)
+      await seat.until(() => seat.election.hasLease(nowMs()) && this.leaderAway(seat) === undefined, signal)
       seat.started = instance.container
     } finally {
       seat.waiting = undefined
@@ -279,14 +295,17 @@ export class Seats implements Supply {
     const { from, handover } = (election.isHolder && election.term) || {}
     const origin = { ...(from && { from }), ...(handover !== undefined && { isHandover: true as const }) }
     const failover = { group: fields.group.id, standbys: election.standbys(nowMs()), ...origin }
-    if (waiting === undefined || election.hasLease(nowMs())) {
+    const leader = this.leaderAway(seat)
+    if (waiting === undefined || (election.hasLease(nowMs()) && leader === undefined)) {
       const asked = seat.asked(body.app)
       // This explains why no standby is ready.
       const why = body.why ?? (asked && failover.standbys.length === 0 ? this.#grants.lapseOf(asked) : undefined)
       return { ...body, failover, ...(why && { why }) }
     }
     const { exitCode, ...rest } = body
-    const why = `its machine keeps it stopped until it reaches most of the ${fields.group.voters.length} members that vote on its failover`
+    const why = leader
+      ? `it follows the rest of ${fields.project} to ${this.#network.nameOf(leader)}`
+      : `its machine keeps it stopped until it reaches most of the ${fields.group.voters.length} members that vote on its failover`
     return { ...rest, failover, state: 'waiting', why }
   }
 

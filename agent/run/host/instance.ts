@@ -151,7 +151,8 @@ export class Instance implements AsyncDisposable {
       grants.expectOfAuthors({ authors, members }, verb)
       if (had?.includes(verb) === false) grants.expect(askedBy, verb, 'the image may be private')
     }
-    const lists = { imageVerbs: [], imageVolumes: [], newVolumes: [] }
+    await using meanwhile = new AsyncDisposableStack()
+    const lists = { imageVerbs: [], imageVolumes: [], newVolumes: [], meanwhile }
     const preparation: Preparation = { ...this.supplied, ...progress, ...lists, expect, hasRun: () => this.#hasRun }
     const spec = containerSpec(preparation, owner)
     forbidCgroups(spec, this.app, await podman.engine())
@@ -270,7 +271,8 @@ export class Instance implements AsyncDisposable {
       }
     }
     while (this.volumes.some((name) => this.#deps.unfinished.isHeld(name))) await delay(HELD_MS, undefined, { signal })
-    for (const supply of supplies) await supply.beforeStart?.(this.supplied, signal)
+    await using meanwhile = new AsyncDisposableStack()
+    for (const supply of supplies) await supply.beforeStart?.(this.supplied, signal, meanwhile)
     signal.throwIfAborted()
     const hadRun = this.#hasRun
     this.#hasRun = true

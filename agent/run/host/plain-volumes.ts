@@ -1,5 +1,6 @@
 /** Answers members' requests to list and delete this node's plain volumes. */
 import { existsSync } from 'node:fs'
+import { isDirectoryVolume } from '../../../protocols/run/directory-volume.ts'
 import { VOLUMES_MAX } from '../../../protocols/run/exchange.ts'
 import { AgentError } from '../../error.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
@@ -34,10 +35,12 @@ export class PlainVolumes {
     return names
   }
 
-  /** Deletes a compose project's volumes, except those in use. Resolves with their names. */
+  /** Deletes a compose project's volumes, except those that are in use or stand for directories. Resolves with their names. */
   async purge(project: string, asking: Asking): Promise<string[]> {
     const { volumes, usersOf } = this.#deps
-    const names = (await this.#all(asking)).filter((name) => name.startsWith(`${project}--`))
+    const names = (await this.#all(asking)).filter(
+      (name) => name.startsWith(`${project}--`) && !isDirectoryVolume(name),
+    )
     for (const name of names) asking.asker.expect(`volume:use ${name}`)
     for (const name of names) if (usersOf(name).length === 0) await volumes.remove(name)
     const left = await this.#all(asking)

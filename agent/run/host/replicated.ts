@@ -15,6 +15,7 @@ import { refusalOf } from '../../volumes/askers.ts'
 import type { Attached, Volumes as NetworkVolumes } from '../../volumes/volumes.ts'
 import type { Directory } from '../directory.ts'
 import type { Seats } from '../failover/seats.ts'
+import { statIn } from '../files/archives.ts'
 import type { Instance } from './instance.ts'
 import type { Preparation, Supplied, Supply, Work } from './supply.ts'
 import { localVolumes, type Volumes } from './volumes.ts'
@@ -100,12 +101,12 @@ export class Replicated implements Supply, Disposable {
   async prepare(instance: Preparation, spec: ContainerSpec, signal: AbortSignal): Promise<void> {
     const { app, replicated, step } = instance
     const mounts: Mount[] = []
-    for (const { name, path, readOnly } of app.volumes ?? []) {
+    for (const { name, path, subpath, readOnly } of app.volumes ?? []) {
       // With failover there are no plain volumes.
       if (!replicated.has(name) && (instance.isTakeover || this.has(name)))
         await this.#bind(instance, name, { step, signal })
-      if (!replicated.has(name)) continue
-      const source = await this.#mount(instance, name, signal)
+      if (!replicated.has(name) || subpath !== undefined) continue
+      const source = await this.pathOf(instance, name, signal)
       mounts.push({ name, source, path })
       const options = ['rbind', readOnly ? 'ro' : 'rw', 'nosuid', 'nodev', 'z']
       spec.mounts.push({ type: 'bind', source, destination: path, options })
@@ -148,7 +149,18 @@ export class Replicated implements Supply, Disposable {
   async beforeStart(instance: Supplied, signal: AbortSignal): Promise<void> {
     if (instance.replicated.size === 0) return
     await this.#lease(instance, signal)
-    for (const name of instance.replicated.keys()) await this.#mount(instance, name, signal)
+    for (const name of instance.replicated.keys()) await this.pathOf(instance, name, signal)
+  }
+
+  /** Where Podman finds one of the instance's volumes. */
+  pathOf(instance: Supplied, name: string, signal: AbortSignal): Promise<string> {
+    return this.#mount(this.#refOf(instance, name), signal)
+  }
+
+  /** The same for a member that wants the files of a volume which is attached here. */
+  async pathFor(name: string, { asker, signal }: Work): Promise<string> {
+    await this.#expectUsable(name, peerIdOf(asker.member.key))
+    return await this.#mount(name, signal)
   }
 
   describe(body: InstanceBody): InstanceBody {
@@ -202,9 +214,9 @@ export class Replicated implements Supply, Disposable {
     }
   }
 
-  async #mount(instance: Supplied, name: string, signal: AbortSignal): Promise<string> {
+  async #mount(ref: string, signal: AbortSignal): Promise<string> {
     const { uid } = await this.#deps.podman.engine()
-    return await this.#deps.volumes.mount(this.#refOf(instance, name), uid, signal)
+    return await this.#deps.volumes.mount(ref, uid, signal)
   }
 
   /** With the id, since two volumes can get the same name during a partition. */
@@ -272,9 +284,7 @@ export class Replicated implements Supply, Disposable {
 
   /** The agent's user cannot enter the mount. On btrfs, a directory has the size 0 exactly if it is empty. */
   async #isEmpty(container: string, path: string): Promise<boolean> {
-    const reply = await this.#deps.podman.stream('HEAD', `/containers/${container}/archive`, { query: { path } })
-    const stat = Buffer.from(String(reply.resume().headers['x-docker-container-path-stat']), 'base64')
-    return (JSON.parse(stat.toString()) as { size: number }).size === 0
+    return (await statIn(this.#deps.podman, container, path))?.size === 0
   }
 
   /**

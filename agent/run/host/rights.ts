@@ -36,12 +36,15 @@ const VERBS: Record<Exclude<RunRequest['op'], 'volumes'>, string> = {
   logs: 'run:logs',
   stats: 'run:logs',
   exec: 'run:exec',
+  files: 'run:exec',
+  // A job could do the same.
+  'volume-files': 'run:start',
   // The manifest holds the app's secrets, which `exec` can read as well.
   app: 'run:exec',
 }
 
 /** These give control of an instance that exists, or its secrets. */
-const ENTERING = new Set<RunRequest['op']>(['run', 'rollback', 'start', 'exec', 'app'])
+const ENTERING = new Set<RunRequest['op']>(['run', 'rollback', 'start', 'exec', 'files', 'app'])
 
 export type Asker = {
   member: Member
@@ -53,7 +56,8 @@ export type Asker = {
 /** Without those for what an app uses. */
 export function verbsOf(request: RunRequest): string[] {
   // Its reply is filtered instead.
-  return request.op === 'volumes' ? [] : [`${VERBS[request.op]} ${request.name}`]
+  if (request.op === 'volumes') return []
+  return [`${VERBS[request.op]} ${request.name}`, ...('volume' in request ? [`volume:use ${request.volume}`] : [])]
 }
 
 /** Whether the request reaches what the instance in its slot uses. The log of one's own app does: it shows whatever its author likes. */

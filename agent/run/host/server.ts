@@ -37,6 +37,7 @@ import type { Gate } from '../../mesh/admission/gate.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import { inspect, type Output } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
+import type { FileServer } from '../files/server.ts'
 import type { Grants } from './grants.ts'
 import type { Host } from './host.ts'
 import type { Instance } from './instance.ts'
@@ -60,6 +61,8 @@ const AUDITED = new Set<RunRequest['op']>([
   'purge',
   'delete-volume',
   'exec',
+  'files',
+  'volume-files',
   'app',
 ])
 
@@ -87,6 +90,7 @@ export type RunServerDeps = {
   network: ClosedNetwork
   host: Host
   guard: Guard
+  files: Pick<FileServer, 'answer'>
   grants: Grants
   podman: Podman
   gate: Pick<Gate, 'onProven'>
@@ -268,6 +272,12 @@ export class RunServer implements AsyncDisposable {
         return await this.#logs(request, exchange)
       case 'stats':
         return { type: 'usage', usage: await usageOf(podman, await this.#running(request), signal) }
+      case 'files':
+      case 'volume-files': {
+        const emit = (bytes: Uint8Array) => sendOutput({ stream: 'stdout', bytes }, exchange)
+        await this.#deps.files.answer(request, { input: exchange.input, emit }, work)
+        return { type: 'ended' }
+      }
       case 'exec': {
         const io = { input: exchange.input, emit: (output: Output) => sendOutput(output, exchange) }
         return { type: 'ended', exitCode: await execIn(podman, await this.#running(request), request, io, signal) }

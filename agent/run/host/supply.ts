@@ -42,6 +42,8 @@ export type Preparation = Supplied & {
   step: (text: string) => void
   /** Disposed if the instance does not come up, after its container has been removed. */
   undo: AsyncDisposableStack
+  /** Disposed once the container has been created, or that has failed. */
+  meanwhile: AsyncDisposableStack
   /** @throws {AgentError} `not-allowed` unless the app may use what this verb covers */
   expect: (verb: string) => void
   /** Whether the container's program may have run by now. */
@@ -63,8 +65,8 @@ export type Supply = {
   fill?(instance: Preparation, signal: AbortSignal): Promise<void>
   /** Runs when somebody starts an instance that was down. */
   claim?(instance: Supplied, work: Work): Promise<void>
-  /** Runs before every start, also after a crash or a reboot. */
-  beforeStart?(instance: Supplied, signal: AbortSignal): Promise<void>
+  /** Runs before every start, also after a crash or a reboot. `meanwhile` is disposed after the start. */
+  beforeStart?(instance: Supplied, signal: AbortSignal, meanwhile: AsyncDisposableStack): Promise<void>
   /** Runs while a sweep is held up, to do the part of `sweep` that running apps depend on. */
   refresh?(): void
   /** Adds to the instance's record. */

@@ -5,6 +5,7 @@
  * a failed start must not delete that.
  */
 import type { App } from '../../../protocols/run/app.ts'
+import { isDirectoryVolume } from '../../../protocols/run/directory-volume.ts'
 import { VOLUMES_MAX } from '../../../protocols/run/exchange.ts'
 import { INSTANCES_PER_NODE_MAX } from '../../../protocols/run/instance.ts'
 import { AgentError } from '../../error.ts'
@@ -45,19 +46,11 @@ export class Volumes implements Supply {
   prepare: NonNullable<Supply['prepare']> = async (instance, spec) => {
     const { app, container, hasRun, imageVolumes, newVolumes, replicated, step, undo } = instance
     const volumes: App['volumes'] = [...(app.volumes ?? []), ...imageVolumes]
-    for (const { name, path, readOnly } of volumes) {
+    for (const { name, path, subpath, readOnly } of volumes) {
       if (replicated.has(name)) continue
-      const Name = this.#nameOf(name)
-      spec.volumes.push({ Name, Dest: path, Options: [readOnly ? 'ro' : 'rw'] })
-      if (await this.has(name)) {
-        this.#creators.delete(name)
-        continue
-      }
-      await this.#expectRoom()
-      const insert = this.#db.prepare('INSERT OR IGNORE INTO run_volumes VALUES (?)')
-      const isNew = durably(this.#db, () => insert.run(Name)).changes > 0
-      if (isNew) {
-        this.#changed()
+      if (subpath === undefined)
+        spec.volumes.push({ Name: this.#nameOf(name), Dest: path, Options: [readOnly ? 'ro' : 'rw'] })
+      await this.ensure(name, () => {
         step(`creating the empty volume ${name}`)
         newVolumes.push(name)
         this.#creators.set(name, container)
@@ -67,13 +60,35 @@ export class Volumes implements Supply {
             ? this.remove(name)
             : step(`keeping the new volume ${name}, which may have data by now: the next attempt will use it`),
         )
-      } else this.#creators.delete(name)
-      const json = { Name, Label: { [OWNER_LABEL]: this.#owner } }
-      await this.#podman.call('POST', '/volumes/create', { json }).catch(async (error: unknown) => {
-        // Another app that shares it may be starting at the same time.
-        if (!(await this.has(name))) throw error
       })
     }
+  }
+
+  /** Creates a volume unless it exists. `onNew` runs first if this node has never had it. */
+  async ensure(name: string, onNew?: () => void): Promise<void> {
+    const Name = this.#nameOf(name)
+    if (await this.has(name)) return void this.#creators.delete(name)
+    await this.#expectRoom()
+    const insert = this.#db.prepare('INSERT OR IGNORE INTO run_volumes VALUES (?)')
+    if (durably(this.#db, () => insert.run(Name)).changes > 0) {
+      this.#changed()
+      onNew?.()
+    } else this.#creators.delete(name)
+    const json = { Name, Label: { [OWNER_LABEL]: this.#owner } }
+    await this.#podman.call('POST', '/volumes/create', { json }).catch(async (error: unknown) => {
+      // Another app that shares it may be starting at the same time.
+      if (!(await this.has(name))) throw error
+    })
+  }
+
+  /** Of its files, on the machine. @throws {AgentError} `not-found` */
+  async pathOf(name: string): Promise<string> {
+    type Found = { Name: string; Mountpoint: string }
+    const found = await this.#podman.find<Found>('GET', `/volumes/${this.#nameOf(name)}/json`)
+    if (found?.Name === this.#nameOf(name)) return found.Mountpoint
+    throw new AgentError('not-found', `the volume ${name} has been deleted`, {
+      next: 'To start with an empty one, remove the app and deploy it again.',
+    })
   }
 
   async has(name: string): Promise<boolean> {
@@ -103,7 +118,7 @@ export class Volumes implements Supply {
   }
 
   /**
-   * Deletes the volumes of a removed app, except those that another app uses. `sweep` removes its earlier containers, which may still hold them.
+   * Deletes the volumes of a removed app, except those that another app uses or that stand for directories. `sweep` removes its earlier containers, which may still hold them.
    *
    * @throws {AgentError} `taken` if another volume stays
    */
@@ -116,7 +131,8 @@ export class Volumes implements Supply {
       }
       return left
     }
-    const held = await leftOf(names)
+    // Podman does not know who has mounted a part of a volume.
+    const held = await leftOf(names.filter((name) => !isUsed(name) && !isDirectoryVolume(name)))
     if (held.length > 0) await sweep()
     const left = await leftOf(held.filter((name) => !isUsed(name)))
     if (left.length === 0) return

@@ -147,7 +147,7 @@ describe('agent install --root', needs('root', 'systemd'), () => {
     elsewhere.put('kept', 'of somebody else')
     symlinkSync(elsewhere.directory, join(tree.directory, 'var/lib/undernet/link'))
     tree.put('run/undernet/agent.sock/deep', 'what systemd could not remove')
-    const purged = await run(['uninstall', '--purge', ...to])
+    const purged = await run(['uninstall', '--purge', '--yes', ...to])
     expect(purged.status, purged.err).toBe(0)
     expect(elsewhere.read('kept')).toBe('of somebody else')
     expect(tree.snapshot(OF_THEIR_OWN)).toEqual(before)
@@ -194,7 +194,7 @@ describe('agent install --root', needs('root', 'systemd'), () => {
     expect((await run(['uninstall', '--run', ...to])).out).toContain('Kept: the images and volumes')
     expect([tree.read('var/lib/undernet-run/volume'), root.stat(LINGER_FILE)]).toEqual(['data', undefined])
     expect(tree.read('etc/passwd')).toContain('undernet-run:')
-    expect((await run(['uninstall', '--run', '--purge', ...to])).status).toBe(0)
+    expect((await run(['uninstall', '--run', '--purge', '--yes', ...to])).status).toBe(0)
     expect(elsewhere.read('kept')).toBe('of somebody else')
     const but = ({ 'var/lib/undernet-install/manifest.json': _, ...rest }: Record<string, string>) => rest
     expect(but(tree.snapshot(OF_THEIR_OWN))).toEqual(but(before))
