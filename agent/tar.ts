@@ -70,20 +70,57 @@ export function tarEnd(): Uint8Array {
   return new Uint8Array(2 * BLOCK_BYTES)
 }
 
-/** Gives every entry of an archive from `tarHeader` this Unix time. @throws {Error} that says what is wrong with the archive */
-export async function* redateTar(archive: AsyncIterable<Uint8Array>, madeMs: number): AsyncGenerator<Uint8Array> {
+/** A whole entry, for a small file. */
+export function tarFile(name: string, content: string | Uint8Array, mode: number, madeMs: number): Uint8Array {
+  const bytes = Buffer.from(content)
+  const sizeBytes = bytes.byteLength
+  return Buffer.concat([tarHeader({ type: 'file', name, mode, sizeBytes }, madeMs), bytes, tarPadding(sizeBytes)])
+}
+
+/**
+ * Gives every entry of an archive from `tarHeader` this Unix time, and appends the entries `more`, which replace those of the same name.
+ * @throws {Error} that says what is wrong with the archive
+ */
+export async function* redateTar(
+  archive: AsyncIterable<Uint8Array>,
+  madeMs: number,
+  more: readonly Uint8Array[] = [],
+): AsyncGenerator<Uint8Array> {
+  for await (const { block, body } of entriesOf(archive)) {
+    yield dated(block, madeMs)
+    yield* body
+  }
+  yield* more
+  yield tarEnd()
+}
+
+/** The last file of that short name in an archive from `tarHeader`, unless it is too large. @throws {Error} as `redateTar` does */
+export async function fileInTar(
+  archive: AsyncIterable<Uint8Array>,
+  name: string,
+  bytesMax: number,
+): Promise<Buffer | undefined> {
+  let found: Buffer | undefined
+  for await (const { block, sizeBytes, body } of entriesOf(archive)) {
+    const isWanted = block.toString('utf8', 0, NAME_LENGTH_MAX).replace(/\0.*/s, '') === name && sizeBytes <= bytesMax
+    const chunks: Buffer[] = []
+    for await (const chunk of body) if (isWanted) chunks.push(Buffer.from(chunk))
+    if (isWanted) found = Buffer.concat(chunks).subarray(0, sizeBytes)
+  }
+  return found
+}
+
+/** Each `body` includes its padding, and has to be read to its end before the next entry. */
+async function* entriesOf(archive: AsyncIterable<Uint8Array>) {
   const source = new Source(archive)
   for (;;) {
     const block = await source.take(BLOCK_BYTES)
-    if (block.every((byte) => byte === 0)) break
+    if (block.every((byte) => byte === 0)) return await source.end()
     const size = block.toString('latin1', 124, 135)
     if (!/^[0-7]{11}$/.test(size)) throw new Error('a tar header is malformed')
-    yield dated(block, madeMs)
     const sizeBytes = Number.parseInt(size, 8)
-    yield* source.chunks(sizeBytes + padding(sizeBytes))
+    yield { block, sizeBytes, body: source.chunks(sizeBytes + padding(sizeBytes)) }
   }
-  await source.end()
-  yield tarEnd()
 }
 
 /** Each file's bytes have to be read to their end before the next one. @throws {Error} that says what is wrong with the archive */

@@ -8,6 +8,7 @@ import {
   chmodSync,
   chownSync,
   copyFileSync,
+  existsSync,
   mkdirSync,
   mkdtempSync,
   readdirSync,
@@ -28,7 +29,7 @@ export const PODMAN_UID = 41_999
 export const REGISTRY_HOST = 'registry.test'
 const BUSYBOX = '/bin/busybox'
 
-/** `$1` is the engine's directory. The service is started again if it is killed, as its socket unit would. */
+/** `$1` is the engine's directory, and `$2` the prefix of its programs, if any. The service is started again if it is killed, as its socket unit would. */
 const ENTER = `set -e
 mount --bind $1/passwd /etc/passwd; mount --bind $1/subuid /etc/subuid; mount --bind $1/subgid /etc/subgid
 mount --bind $1/hosts /etc/hosts
@@ -37,9 +38,11 @@ mount -t tmpfs -o mode=1777 tmpfs /dev/shm
 # Another user was first. Podman must work all the same.
 echo taken >/dev/shm/libpod_rootless_lock_${PODMAN_UID}
 mount -t tmpfs -o mode=700,uid=${PODMAN_UID},gid=${PODMAN_UID} tmpfs $1/run
+# Podman 6 and crun refuse a machine that mixes cgroup v1 and v2.
+[ -z "$2" ] || mount -t cgroup2 none /sys/fs/cgroup
 mount --make-rshared /; cd $1
 while :; do
-  setpriv --reuid ${PODMAN_UID} --regid ${PODMAN_UID} --clear-groups env -i PATH=/usr/bin:/usr/sbin HOME=$1/home XDG_RUNTIME_DIR=$1/run \\
+  setpriv --reuid ${PODMAN_UID} --regid ${PODMAN_UID} --clear-groups env -i PATH=\${2:+$2/bin:}/usr/bin:/usr/sbin HOME=$1/home XDG_RUNTIME_DIR=$1/run \\
     CONTAINERS_CONF=$1/containers.conf CONTAINERS_STORAGE_CONF=$1/storage.conf podman system service -t 0 unix://$1/podman.sock || sleep 0.1
 done`
 
@@ -51,30 +54,42 @@ export class TestPodman implements AsyncDisposable {
   readonly api = new Podman(this.socket)
   #process: ChildProcess | undefined
   #namespace: string | undefined
+  #prefix = ''
   #log = ''
 
-  /** `namespace` is the network namespace of its agent, if that has one. `firstId` is its user's first subordinate id. */
-  static async start(namespace?: string, firstId?: number): Promise<TestPodman> {
+  /**
+   * `namespace` is the network namespace of its agent, if that has one. `firstId` is its user's first subordinate id. `prefix` has the `bin` and
+   * `lib/podman` of another Podman than the machine's, so PODMAN_PREFIX runs any test on that one.
+   */
+  static async start(namespace?: string, firstId?: number, prefix = process.env.PODMAN_PREFIX): Promise<TestPodman> {
     const podman = new TestPodman()
     podman.#namespace = namespace
+    podman.#prefix = prefix ?? ''
     const { directory } = podman
     const write = (name: string, text: string) => writeFileSync(join(directory, name), text, { mode: 0o644 })
     chmodSync(directory, 0o755)
-    const homes = ['home', 'home/.config', 'home/.config/containers']
-    for (const name of [...homes, 'run', 'gateways', 'hooks']) mkdirSync(join(directory, name))
-    for (const name of ['.', ...homes]) chownSync(join(directory, name), PODMAN_UID, PODMAN_UID)
+    // Podman 5.4 uses this one, whatever storage.conf says. As the unit does, the test creates `tmp` there.
+    const storage = 'home/.local/share/containers/storage'
+    for (const name of ['home/.config/containers', `${storage}/tmp`, 'run', 'gateways', 'hooks'])
+      mkdirSync(join(directory, name), { recursive: true })
+    for (const name of ['..', '.', ...readdirSync(join(directory, 'home'), { recursive: true, encoding: 'utf8' })])
+      chownSync(join(directory, 'home', name), PODMAN_UID, PODMAN_UID)
     write('hosts', `${readFileSync('/etc/hosts', 'utf8')}\n127.0.0.1 ${REGISTRY_HOST}\n`)
     write('home/.config/containers/registries.conf', `[[registry]]\nlocation = "${REGISTRY_HOST}"\ninsecure = true\n`)
     writePodmanUser(directory, firstId)
     write('hooks/loopback.json', LOOPBACK_HOOK.join('\n'))
     const installed = CONTAINERS_CONF.filter((line) => /^(?:hooks_dir|image_copy_tmp_dir|lock_type) /.test(line))
     const paths = installed.join('\n').replace(PODMAN_CONFIG, directory)
-    // crun refuses machines that mix cgroup v1 and v2.
-    const engine = '[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\n'
-    write('containers.conf', `${engine}${paths}\n[engine.volume_plugins]\nundernet = "${podman.driverSocket}"\n`)
+    const runtime = prefix && existsSync(`${prefix}/bin/crun`) ? `${prefix}/bin/crun` : 'runc'
+    const engine = `[engine]\nruntime = "${runtime}"\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\n`
+    const helpers = ['bin', 'lib/podman', 'libexec/podman'].map((name) => `${prefix}/${name}`)
+    const own = prefix
+      ? `conmon_path = ["${prefix}/bin/conmon"]\nhelper_binaries_dir = ${JSON.stringify([...helpers, '/usr/bin'])}\n`
+      : ''
+    write('containers.conf', `${engine}${own}${paths}\n[engine.volume_plugins]\nundernet = "${podman.driverSocket}"\n`)
     write(
       'storage.conf',
-      `[storage]\ndriver = "overlay"\ngraphroot = "${directory}/home/storage"\nrunroot = "${directory}/run/storage"\n`,
+      `[storage]\ndriver = "overlay"\ngraphroot = "${directory}/${storage}"\nrunroot = "${directory}/run/storage"\n`,
     )
     await podman.powerOn()
     return podman
@@ -99,6 +114,7 @@ export class TestPodman implements AsyncDisposable {
       ENTER,
       'bash',
       this.directory,
+      this.#prefix,
     ]
     this.#process = spawn('setpriv', args, { stdio: ['ignore', 'ignore', 'pipe'] })
     this.#process.stderr?.on('data', (chunk: Buffer) => {

@@ -5,6 +5,14 @@ import { networkRef } from '../api/schemas.ts'
 import { digest } from '../artifacts/api.ts'
 
 const BASES_MAX = 64
+/** Of a secret or a context. It becomes part of Podman's options. */
+export const INPUT_NAME = /^\w[\w./:@-]{0,254}$/
+
+const named = <Value extends z.ZodType>(value: Value) =>
+  z
+    .record(z.string().regex(INPUT_NAME), value)
+    .refine((all) => Object.keys(all).length <= BASES_MAX, `at most ${BASES_MAX}`)
+    .optional()
 
 const contextReply = z.object({ context: digest })
 const buildRequest = z.strictObject({
@@ -16,6 +24,10 @@ const buildRequest = z.strictObject({
   file: z.string().max(4_095),
   /** The images that the Containerfile names, as it writes them and with its variables filled in. The build can use no others. */
   bases: z.record(z.string(), z.string()).refine((all) => Object.keys(all).length <= BASES_MAX, `at most ${BASES_MAX}`),
+  /** Further contexts, which the Containerfile names as it would an image. */
+  contexts: named(digest),
+  /** For `RUN --mount=type=secret`, by id. They are not stored, and a result does not depend on their values. */
+  secrets: named(z.base64()),
   target: z.string().max(128).optional(),
   args: z.record(z.string(), z.string()).optional(),
   /** Builds even if a result is known. */

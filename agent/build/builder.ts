@@ -14,16 +14,14 @@ import { type OciDigest, parsePath, parseTag, type Tag } from '../oci/names.ts'
 import type { Passes } from '../oci/passes.ts'
 import type { Registry } from '../oci/registry.ts'
 import type { RepositoryName } from '../oci/repositories.ts'
-import { NO_LOGIN, type Podman, podmanError } from '../podman/podman.ts'
+import { type Podman, podmanError } from '../podman/podman.ts'
 import { bytesOf, parseImage } from '../run/images.ts'
 import type { RunSite } from '../run/requests.ts'
-import { redateTar } from '../tar.ts'
 import type { BuildRequest, Built, ContextReply } from './api.ts'
 import type { BorrowedBuilds } from './borrowed.ts'
 import { BUILD_ELSEWHERE } from './elsewhere.ts'
-import { STAMP_ARGS } from './mounts.ts'
 import type { StepCache } from './step-cache.ts'
-import { openStepNetwork } from './step-network.ts'
+import { runSteps } from './steps.ts'
 
 /** Podman's layer cache is pruned of what is older. */
 const CACHE_AGE_MAX = '168h'
@@ -56,7 +54,7 @@ export class Builder {
   async build(request: BuildRequest, say: (text: string) => void, signal: AbortSignal): Promise<Built> {
     const { blobs } = this.#deps.content
     const pin = `${TEMPORARY_PIN}${randomUUID()}`
-    blobs.pin(request.context, pin)
+    for (const digest of [request.context, ...Object.values(request.contexts ?? {})]) blobs.pin(digest, pin)
     try {
       return await this.#build({ request, site: this.#deps.siteOf(request.network), say, signal })
     } finally {
@@ -112,7 +110,7 @@ export class Builder {
     const { podman } = this.#deps
     const { request, site, say, signal } = job
     this.#expectWritable(name)
-    await podman.engine().catch((cause: unknown) => {
+    const engine = await podman.engine().catch((cause: unknown) => {
       if (!(cause instanceof AgentError)) throw cause
       const next = `${cause.next ?? ''} Or build on another member: \`${BUILD_ELSEWHERE}\`.`.trim()
       throw new AgentError(cause.code, `cannot build ${name.path} here: ${cause.message}`, { cause, next })
@@ -120,78 +118,17 @@ export class Builder {
     await podman
       .call('POST', '/images/prune', { query: { filters: { until: [CACHE_AGE_MAX] } } })
       .catch(() => undefined)
-    const contexts: [string, object][] = []
+    const images = new Map<string, string>()
     let withLogin: Image | undefined
     for (const [text, image] of bases) {
       const base = await site.images.pullBase(image, say, signal)
-      contexts.push([text, { IsImage: true, Value: base.id }])
+      images.set(text, base.id)
       if (base.usedLogin) withLogin = image
     }
-    await using stack = new AsyncDisposableStack()
-    const confinement = await openStepNetwork(this.#deps, stack, signal)
-    const query = {
-      dockerfile: [request.file],
-      target: request.target,
-      buildargs: {
-        ...request.args,
-        [STAMP_ARGS.end]: '',
-        [STAMP_ARGS.image]: hash('sha256', JSON.stringify(contexts)),
-        [STAMP_ARGS.stage]: hash('sha256', JSON.stringify([hashOf(request, bases), contexts])),
-      },
-      additionalbuildcontexts: Object.fromEntries(contexts),
-      pullpolicy: 'never',
-      layers: true,
-      forcerm: true,
-      httpproxy: false,
-      ...confinement,
-      // The OCI format has no HEALTHCHECK.
-      outputformat: 'application/vnd.docker.distribution.manifest.v2+json',
+    return {
+      id: await runSteps(this.#deps, { ...job, engine, images, inputs: hashOf(request, bases), path: name.path }),
+      withLogin,
     }
-    return { id: await this.#runTrusted(query, name, job), withLogin }
-  }
-
-  /** Resolves with the image's id. */
-  async #runTrusted(query: object, { path }: RepositoryName, job: Job): Promise<string> {
-    const { cache } = this.#deps
-    const nocache = job.request.rebuild === true
-    if (nocache) cache.retire(path)
-    let id = await this.#runSteps({ ...query, nocache, cachettl: cache.ageMax(path) }, job)
-    while (id === undefined) {
-      job.say('Note: that image was not built on this machine, so the build starts again without the cache.')
-      // Steps that were built on it could pass for honest ones, and Podman may still be finishing one.
-      cache.retire()
-      id = await this.#runSteps({ ...query, nocache: true }, job).finally(() => cache.retire())
-    }
-    return id
-  }
-
-  /** Resolves with the image's id, or breaks off with none if the cache has supplied another's image. */
-  async #runSteps(
-    query: { nocache: boolean; cachettl?: string },
-    { request, say, signal }: Job,
-  ): Promise<string | undefined> {
-    const { podman, content, cache } = this.#deps
-    const source = await content.blobs.open(request.context)
-    if (source === undefined)
-      throw new AgentError('not-found', 'the context is no longer stored', { next: 'Try again.' })
-    let id: string | undefined
-    try {
-      // Otherwise make and cargo take changed files for older than the results in a cache mount. Podman's own cache ignores times.
-      const tar = redateTar(source.read(0, source.sizeBytes, signal), Date.now())
-      const call = { query, headers: NO_LOGIN, tar, signal }
-      const lines = podman.lines<{ stream?: string; error?: string }>('POST', '/build', call)
-      for await (const { stream = '', error } of lines) {
-        if (error) throw podmanError(error)
-        const shown = withoutStamps(stream)
-        if (/^[0-9a-f]{64}\n$/.test(stream)) id = stream.trim()
-        else if (shown.trim() !== '') say(shown.trimEnd())
-        if (!query.nocache && (await cache.isForeignIn(stream))) return undefined
-      }
-    } finally {
-      await source.close?.()
-    }
-    if (id === undefined) throw new AgentError('failed', 'Podman ended the build without an image')
-    return id
   }
 
   /** The result holds the files of its private base, perhaps under other digests. */
@@ -231,22 +168,10 @@ function destinationOf(text: string, { network }: RunSite): { name: RepositoryNa
   return { name: { space: network.id, path, text: `${network.name}/${path}` }, tag }
 }
 
-/** Podman lists the build arguments that a file has not used. */
-function withoutStamps(output: string): string {
-  return output.replace(
-    /^(\[Warning\] one or more build args were not consumed: )\[(.*)\]/,
-    (_, start: string, names: string) => {
-      const own = names.split(' ').filter((name) => !Object.values(STAMP_ARGS).includes(name))
-      return own.length === 0 ? '' : `${start}[${own.join(' ')}]`
-    },
-  )
-}
-
-function hashOf({ context, file, target = '', args = {} }: BuildRequest, bases: ReadonlyMap<string, Image>): string {
+function hashOf(request: BuildRequest, bases: ReadonlyMap<string, Image>): string {
+  const { context, file, target = '', args = {}, contexts = {}, secrets = {} } = request
   const sorted = (entries: [string, string][]) => entries.sort(([a], [b]) => (a < b ? -1 : 1))
   const pinned = [...bases].map(([text, image]): [string, string] => [text, image.digest ?? imageText(image)])
-  return hash(
-    'sha256',
-    JSON.stringify([ARCHITECTURE, context, file, target, sorted(Object.entries(args)), sorted(pinned)]),
-  )
+  const inputs = [sorted(Object.entries(args)), sorted(pinned), sorted(Object.entries(contexts))]
+  return hash('sha256', JSON.stringify([ARCHITECTURE, context, file, target, ...inputs, Object.keys(secrets).sort()]))
 }

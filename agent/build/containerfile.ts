@@ -5,13 +5,13 @@
  */
 import { posix } from 'node:path'
 import { AgentError } from '../error.ts'
+import { copiesOf, DOCUMENTS, type Document, documentsOf, runOf } from './documents.ts'
 import { confineMount, LOCK_MOUNT, type Mount, STAMP_ARGS, stampMount } from './mounts.ts'
 
 /** Podman 4.3 silently ignores a longer line, and all that follows it. */
 const LINE_BYTES_MAX = 65_000
 /** Go and JavaScript disagree about other blanks, so those may appear only within the arguments. */
 const INSTRUCTION = /^([a-z]+)((?:[ \t]+--[^ \t]*)*)(?:[ \t]+(?![\s\u0085]|--)(.*))?$/is
-const HEREDOC = /(?<!<)<<(-?)(["']?)([A-Za-z_]\w*)\2(?=\s|$)/g
 const BASE = /^([!-~]+)(?:[ \t]+AS[ \t]+([!-~]+))?$/i
 /** Not a stage's number, nor the start of an image's id. */
 const STAGE = /^(?!\d[\da-f]*$)\w[\w.-]*$/i
@@ -19,35 +19,41 @@ const SOURCE = /(?:--|,|--mount=)from=([^\s,]+)/gi
 const VARIABLE = /\$(?:(\w+)|\{(\w+)(?::?([-+])([^}]{0,1024}))?\})/g
 /** Printable ASCII, without escapes, nested quotes or a quotation that goes on in the next word. */
 const PLAIN_FLAG = /^(?=[!-~]+$)--[a-z-]+(?:=(?:[^"'\\]|"[^"'\\]*"|'[^"'\\]*')*)?$/
+/** Podman 4.3 knows none of these. The first only tunes BuildKit's cache, and the others are defaults. */
+const IDLE_FLAG = /^--(?:link(?:=\w+)?|network=default|security=sandbox)$/
 const ODD_BLANK = /[^\S \t]|\u0085/
 
 export type Confined = {
   /** The paths that steps bind from the context; '' is all of it. The sender must make sure that none is a link or lies behind one. */
   bound: string[]
+  /** The files of the context DOCUMENTS, by their paths. */
+  documents: Map<string, string>
   /** The file for Podman. `digestOf` stands for the contents of a bound path. */
   write: (digestOf: (path: string) => string) => string
 }
-/** `keyword` is in upper case, and empty if the line is malformed. `document` has the lines of its here-documents. */
-type Instruction = { line: string; keyword: string; flags: string[]; rest: string; document: string[] }
+/** `labels` are added to the stage `target`, or else to the last. */
+export type Additions = { target?: string | undefined; labels?: Readonly<Record<string, string>> | undefined }
+/** `keyword` is in upper case, and empty if the line is malformed. */
+type Instruction = { line: string; keyword: string; flags: string[]; rest: string; documents: Document[] }
 type Step = Instruction & { mounts: Mount[] }
-/** `directory` is undefined unless the file spells it out. `writes` has the mounts of each step so far that may have written there. */
-type Stage = { name: string | undefined; directory: string | undefined; writes: Mount[][] }
+/** `directory` is undefined unless the file spells it out. */
+type Stage = { name: string | undefined; directory: string | undefined }
 
 /** @throws {AgentError} `usage` if a step could read or write outside the context, the stages and the images that `basesOf` finds */
-export function confine(containerfile: string): Confined {
+export function confine(containerfile: string, additions: Additions = {}): Confined {
   const [directive] = /^\uFEFF?[ \t]*#[ \t]*escape[ \t]*=[ \t]*[^\s\\]/im.exec(containerfile) ?? []
   if (directive !== undefined) throw refused(directive, 'Use \\ to continue a line.')
   const stages: Stage[] = []
   const steps: Step[] = []
+  const documents = new Map<string, string>()
   for (const instruction of instructionsOf(containerfile)) {
-    const { line, keyword, rest, document } = instruction
+    const { line, keyword, rest } = instruction
     if (keyword === '' || line.endsWith('\\'))
       throw refused(line, 'Start it with an instruction, and put only spaces or tabs around its flags.')
     if (keyword === 'ONBUILD') throw refused(line, 'Put that step into the Containerfile that needs it.')
     const fault = instruction.flags.map(flagFault).find(Boolean)
     if (fault !== undefined) throw refused(line, fault)
-    expectInert(document)
-    const flags = instruction.flags.map(unquote)
+    const flags = instruction.flags.map(unquote).filter((flag) => !IDLE_FLAG.test(flag))
     for (const source of sourcesOf(flags)) expectEarlier(source, stages, stages.length - 1, line)
     const stage = stages.at(-1)
     if (keyword === 'FROM') stages.push(stageOf(instruction, stages))
@@ -55,12 +61,8 @@ export function confine(containerfile: string): Confined {
     const mounts = flags
       .filter(isMount)
       .map((flag) => confineMount(flag, stage?.directory, (next) => refused(line, next)))
-    for (const mount of mounts) expectNothingBeneath(mount, stage?.writes ?? [], line)
-    const isCopy = /^(?:COPY|ADD)$/.test(keyword)
-    const mayWrite =
-      stage?.directory === undefined ? isCopy && sourcesOf(flags).length === 0 : isCopy || keyword === 'RUN'
-    if (mayWrite) stage?.writes.push(mounts)
-    steps.push(...stampsOf(flags, stages), { ...instruction, flags: flags.filter((flag) => !isMount(flag)), mounts })
+    const step = { ...instruction, flags: flags.filter((flag) => !isMount(flag)), mounts }
+    steps.push(...stampsOf(flags, stages), ...withoutDocuments(step, documents))
   }
   const bound = new Set(steps.flatMap(({ mounts }) => mounts.flatMap((one) => one.bound ?? [])))
   // Podman 4.3 lets a step write to the context itself, so it could put a link on another mount's path.
@@ -70,8 +72,9 @@ export function confine(containerfile: string): Confined {
         throw refused(line, 'Leave out rw, since another mount binds a part of the same files.')
   return {
     bound: [...bound],
+    documents,
     write: (digestOf) =>
-      withStageEnds(steps)
+      withStageEnds(steps, additions)
         .map((step) => textOf(step, digestOf))
         .join(''),
   }
@@ -82,7 +85,24 @@ export function isWithin(path: string, directory: string): boolean {
   return directory === '' || `${path}/`.startsWith(`${directory}/`)
 }
 
-function textOf({ line, keyword, flags, mounts, rest, document }: Step, digestOf: (path: string) => string): string {
+/** Adds the files that the steps copy to `files`. */
+function withoutDocuments(step: Step, files: Map<string, string>): Step[] {
+  const { keyword, flags, rest, documents } = step
+  if (keyword === 'RUN') return [{ ...step, rest: runOf(rest, documents), documents: [] }]
+  const copies = documents.length === 0 ? undefined : copiesOf(rest, documents)
+  if (copies === undefined) {
+    expectInert(documents.flatMap(({ lines }) => lines))
+    return [step]
+  }
+  for (const { path, content } of copies.files) files.set(path, content)
+  const copy = { ...step, keyword: 'COPY', flags: [...flags, `--from=${DOCUMENTS}`], documents: [] }
+  return [
+    ...copies.ofOthers.map((one) => ({ ...step, rest: one, documents: [] })),
+    ...copies.ofDocuments.map((one) => ({ ...copy, rest: one })),
+  ]
+}
+
+function textOf({ line, keyword, flags, mounts, rest, documents }: Step, digestOf: (path: string) => string): string {
   const words = [
     keyword,
     ...flags,
@@ -95,27 +115,44 @@ function textOf({ line, keyword, flags, mounts, rest, document }: Step, digestOf
     throw new AgentError('usage', `this instruction is too long for Podman: ${JSON.stringify(line.slice(0, 200))}`, {
       next: 'Move its text into a file of its own.',
     })
-  return `${[text, ...document].join('\n')}\n`
+  return `${[text, ...documents.flatMap(({ lines }) => lines)].join('\n')}\n`
 }
 
 /** Declares the arguments that make a step depend on the stages and images that it mounts. */
 function stampsOf(flags: string[], stages: Stage[]): Step[] {
   const isStage = (source: string) => /^\d+$/.test(source) || stages.some(({ name }) => name === source)
   const names = sourcesOf(flags.filter(isMount)).map((source) => STAMP_ARGS[isStage(source) ? 'stage' : 'image'])
-  return [...new Set(names)].map(argumentStep)
+  return [...new Set(names)].map((name) => stepOf(`ARG ${name}`))
 }
 
-/** If the last step of a stage comes from the cache, Podman 4.3 mounts the stage without it. So the last one must change no files. */
-function withStageEnds(steps: Step[]): Step[] {
-  if (!steps.some(({ rest }) => rest === STAMP_ARGS.stage)) return steps
-  const first = steps.find(({ keyword }) => keyword === 'FROM')
-  return steps.flatMap((step) =>
-    step.keyword === 'FROM' && step !== first ? [argumentStep(STAMP_ARGS.end), step] : step,
-  )
+/**
+ * Ends the stage that is built with the labels. If a stage is mounted, the others end with a step that changes no files: Podman 4.3 mounts a stage
+ * without its last step if that comes from the cache.
+ */
+function withStageEnds(steps: Step[], { target, labels = {} }: Additions): Step[] {
+  const parts: Step[][] = [[]]
+  for (const step of steps) {
+    if (step.keyword === 'FROM') parts.push([])
+    parts.at(-1)?.push(step)
+  }
+  const isMounted = steps.some(({ rest }) => rest === STAMP_ARGS.stage)
+  const isTarget = ([from]: Step[]) => BASE.exec(from?.rest ?? '')?.[2]?.toLowerCase() === target?.toLowerCase()
+  const built = (target === undefined ? undefined : parts.findLast(isTarget)) ?? parts.at(-1)
+  return parts.flatMap((part) => [
+    ...part,
+    ...(part === built ? Object.entries(labels).map(labelStep) : []),
+    ...(isMounted && part !== parts[0] && part !== parts.at(-1) ? [stepOf(`ARG ${STAMP_ARGS.end}`)] : []),
+  ])
 }
 
-function argumentStep(name: string): Step {
-  const instruction = parse(`ARG ${name}`)
+function labelStep(pair: [string, string]): Step {
+  const line = `LABEL ${pair.map((text) => `"${text.replace(/["\\$]/g, '\\$&')}"`).join('=')}`
+  if (/[\r\n]/.test(line)) throw new AgentError('usage', `the label ${JSON.stringify(pair[0])} has a line break`)
+  return stepOf(line)
+}
+
+function stepOf(line: string): Step {
+  const instruction = parse(line)
   return { ...instruction, mounts: [] }
 }
 
@@ -126,21 +163,7 @@ function stageOf({ line, rest }: Instruction, stages: Stage[]): Stage {
   const base = unquote(written)
   expectEarlier(base, stages, /^\d+$/.test(base) ? 0 : stages.length, line)
   const parent = stages.findLast((one) => one.name === base)
-  return { name, directory: parent?.directory, writes: [...(parent?.writes ?? [])] }
-}
-
-/**
- * After a step, Podman 4.3 deletes its mounts' targets from the image, and everything if a target is above Podman's storage. It refuses a relative
- * target, so making one absolute must not turn that error into a wrong image.
- */
-function expectNothingBeneath({ target, isRelative }: Mount, writes: Stage['writes'], line: string): void {
-  const isCovering = isRelative && !writes.every((mounts) => mounts.some((one) => one.target === target))
-  if (!isCovering && !/^\/(?:var(?:\/lib)?\/?)?$/.test(target)) return
-  throw new AgentError('usage', `Podman could delete files from the image at ${JSON.stringify(line.slice(0, 200))}`, {
-    next: isCovering
-      ? `Podman 4.3 deletes a mount's target after the step. If the image needs nothing there, write target=${target}. Otherwise mount elsewhere.`
-      : 'Mount a directory further down.',
-  })
+  return { name, directory: parent?.directory }
 }
 
 /** If `name` looks like a stage, it must be among the first `count`. Otherwise Podman would look for an image of that name or id in its store. */
@@ -207,55 +230,64 @@ function refused(line: string, next: string): AgentError {
 
 /** Each as the file writes it, and with `args` and the file's own defaults filled in. */
 export function basesOf(containerfile: string, args: Readonly<Record<string, string>>): Record<string, string> {
-  const values = new Map<string, string>()
-  const expand = (text: string) =>
-    unquote(text).replace(VARIABLE, (_, bare?: string, braced?: string, sign?: string, word?: string) => {
-      const value = values.get(bare ?? braced ?? '') ?? ''
-      return (sign === '+' ? value && word : value || word) ?? ''
-    })
+  const expand = expansionIn(containerfile, args)
   const stages = new Set(['scratch'])
   const bases = new Map<string, string>()
   const add = (written: string) => {
     const name = expand(written)
     if (!stages.has(name.toLowerCase()) && !/^\d*$/.test(name)) bases.set(written, name)
   }
-  let hasStage = false
   for (const { keyword, flags, rest } of instructionsOf(containerfile)) {
     if (keyword === 'FROM') {
       const [, base = '', stage] = BASE.exec(rest) ?? []
-      hasStage = true
       add(base)
       if (stage !== undefined) stages.add(stage.toLowerCase())
-    } else if (!hasStage && keyword === 'ARG') {
-      for (const [, name = '', value = ''] of rest.matchAll(/(\w+)(?:=("[^"]*"|\S*))?/g))
-        values.set(name, Object.hasOwn(args, name) ? (args[name] ?? '') : expand(value))
     } else for (const source of sourcesOf(flags)) add(source)
   }
   return Object.fromEntries(bases)
 }
 
+/** Returns a function that gives the base of a FROM line of this file, and its stage's name in lower case. */
+export function originOf(containerfile: string, args: Readonly<Record<string, string>>) {
+  const expand = expansionIn(containerfile, args)
+  return (line: string) => {
+    const { keyword, rest } = parse(line)
+    const [, base = '', name] = (keyword === 'FROM' && BASE.exec(rest)) || []
+    return { base: expand(base), name: name?.toLowerCase() }
+  }
+}
+
+/** Returns a function that fills in the arguments that are declared before the first stage. */
+function expansionIn(containerfile: string, args: Readonly<Record<string, string>>): (text: string) => string {
+  const values = new Map<string, string>()
+  const expand = (text: string) =>
+    unquote(text).replace(VARIABLE, (_, bare?: string, braced?: string, sign?: string, word?: string) => {
+      const value = values.get(bare ?? braced ?? '') ?? ''
+      return (sign === '+' ? value && word : value || word) ?? ''
+    })
+  for (const { keyword, rest } of instructionsOf(containerfile)) {
+    if (keyword !== 'ARG') break
+    for (const [, name = '', value = ''] of rest.matchAll(/(\w+)(?:=("[^"]*"|\S*))?/g))
+      values.set(name, Object.hasOwn(args, name) ? (args[name] ?? '') : expand(value))
+  }
+  return expand
+}
+
 /** Joins continued lines, and skips comments. */
 function* instructionsOf(text: string): Generator<Instruction> {
-  const lines = text
-    .replace(/^\uFEFF/, '')
-    .split(/\r?\n/)
-    .values()
+  const lines = text.replace(/^\uFEFF/, '').split(/\r?\n/)
   let joined = ''
-  for (const raw of lines) {
-    if (/^\s*(?:#|$)/.test(raw)) continue
-    const line = raw.trimEnd()
+  for (let at = 0; at < lines.length;) {
+    const line = lines[at++]?.trimEnd() ?? ''
+    if (/^\s*(?:#|$)/.test(line)) continue
     if (line.endsWith('\\')) {
       joined += line.slice(0, -1)
       continue
     }
     const instruction = parse((joined + line).trim())
     joined = ''
-    const openings = /^(?:RUN|COPY|ADD)$/.test(instruction.keyword) ? instruction.rest.matchAll(HEREDOC) : []
-    for (const [, dash, , end] of openings)
-      for (const next of lines) {
-        instruction.document.push(next)
-        if ((dash ? next.replace(/^\t+/, '') : next) === end) break
-      }
+    if (/^(?:RUN|COPY|ADD)$/.test(instruction.keyword)) instruction.documents = documentsOf(instruction.rest, lines, at)
+    for (const document of instruction.documents) at += document.lines.length
     yield instruction
   }
   if (joined.trim() !== '') yield parse(joined.trim())
@@ -266,6 +298,6 @@ function parse(line: string): Instruction {
   const [, word = '', words = '', rest = ''] = INSTRUCTION.exec(line) ?? []
   const keyword = word.toUpperCase()
   return /^(?:RUN|COPY|ADD|FROM)$/.test(keyword)
-    ? { line, keyword, flags: words.match(/[^ \t]+/g) ?? [], rest, document: [] }
-    : { line, keyword, flags: [], rest: line.slice(word.length).trimStart(), document: [] }
+    ? { line, keyword, flags: words.match(/[^ \t]+/g) ?? [], rest, documents: [] }
+    : { line, keyword, flags: [], rest: line.slice(word.length).trimStart(), documents: [] }
 }

@@ -1,7 +1,7 @@
 /**
  * Packs a directory as the context of a build. The command does this, because the agent may be unable to read the user's files.
  *
- * The same files give the same archive on every machine: times, owners and the umask are left out, and names are sorted. The builder dates them.
+ * The same files give the same archive on every machine: times and owners are left out, and names are sorted. The builder dates them.
  */
 import { createHash } from 'node:crypto'
 import { existsSync, lstatSync, type Stats } from 'node:fs'
@@ -10,7 +10,7 @@ import { AgentError } from '../error.ts'
 import { Directory } from '../folders/commands/directory.ts'
 import { readHeld, realPathOf } from '../held-path.ts'
 import { refuseCommonDirectory } from '../shared-directory.ts'
-import { tarEnd, tarHeader, tarPadding } from '../tar.ts'
+import { tarEnd, tarFile, tarHeader, tarPadding } from '../tar.ts'
 import { type Confined, isWithin } from './containerfile.ts'
 
 /** The Containerfile may be ignored, or lie outside the directory, so the archive has its own copy. */
@@ -24,19 +24,15 @@ export function ignoreFilesOf(file: string): string[] {
   return [...IGNORE_FILES.map((name) => file + name), ...IGNORE_FILES]
 }
 
-/** @throws {AgentError} `usage` if a step binds a path that is a link or lies behind one */
-export async function* packContext(
-  directory: string,
-  file: string,
-  containerfile: Confined,
-): AsyncGenerator<Uint8Array> {
-  const hashes = new Map(containerfile.bound.map((path) => [path, createHash('sha256')]))
+/** Without `containerfile`, it is an additional context. @throws {AgentError} `usage` if a step binds a path that is a link or lies behind one */
+export async function* packContext(directory: string, file = '', containerfile?: Confined): AsyncGenerator<Uint8Array> {
+  const hashes = new Map(containerfile?.bound.map((path) => [path, createHash('sha256')]))
   using root = new Directory(realPathOf(directory))
   for (const name of namesIn(root, '', await rulesOf(directory, file))) {
     if (name === PACKED_CONTAINERFILE || name === IGNORE_FILES[0]) continue
     const path = join(directory, name)
     const stats = root.at(bytesOf(name), (entry) => lstatSync(entry))
-    const behind = stats.isSymbolicLink() ? containerfile.bound.find((one) => isWithin(one, name)) : undefined
+    const behind = stats.isSymbolicLink() ? containerfile?.bound.find((one) => isWithin(one, name)) : undefined
     if (behind !== undefined)
       throw new AgentError('usage', `a step binds ${behind}, but ${path} is a link and could lead outside the build`, {
         next: 'Give source= the path that the link leads to, or use COPY.',
@@ -47,27 +43,30 @@ export async function* packContext(
       yield bytes
     }
   }
-  const own = {
-    [PACKED_CONTAINERFILE]: containerfile.write((path) => hashes.get(path)?.copy().digest('hex') ?? ''),
-    [IGNORE_FILES[0]]: `${PACKED_CONTAINERFILE}\n${IGNORE_FILES[0]}\n`,
-  }
-  for (const [name, text] of Object.entries(own)) {
-    const sizeBytes = Buffer.byteLength(text)
-    const header = tarHeader({ type: 'file', name, mode: 0o644, sizeBytes }, TIME_MS)
-    yield Buffer.concat([header, Buffer.from(text), tarPadding(sizeBytes)])
+  if (containerfile !== undefined) {
+    const text = containerfile.write((path) => hashes.get(path)?.copy().digest('hex') ?? '')
+    yield tarFile(PACKED_CONTAINERFILE, text, 0o644, TIME_MS)
+    yield tarFile(IGNORE_FILES[0], `${PACKED_CONTAINERFILE}\n${IGNORE_FILES[0]}\n`, 0o644, TIME_MS)
   }
   yield tarEnd()
 }
 
+/** A context of these files, by their paths. */
+export async function* packFiles(files: ReadonlyMap<string, string>): AsyncGenerator<Uint8Array> {
+  for (const [path, content] of files) yield tarFile(path, content, 0o644, TIME_MS)
+  yield tarEnd()
+}
+
 async function* entryOf(root: Directory, name: string, stats: Stats): AsyncGenerator<Uint8Array> {
-  if (stats.isDirectory()) yield tarHeader({ type: 'directory', name, mode: 0o755 }, TIME_MS)
+  const mode = stats.mode & 0o7777
+  if (stats.isDirectory()) yield tarHeader({ type: 'directory', name, mode }, TIME_MS)
   else if (stats.isSymbolicLink())
     yield tarHeader(
       { type: 'symlink', name, mode: 0o777, target: Buffer.from(root.target(bytesOf(name)), 'latin1') },
       TIME_MS,
     )
   else if (stats.isFile()) {
-    yield tarHeader({ type: 'file', name, mode: stats.mode & 0o100 ? 0o755 : 0o644, sizeBytes: stats.size }, TIME_MS)
+    yield tarHeader({ type: 'file', name, mode, sizeBytes: stats.size }, TIME_MS)
     const stream = root.stream(bytesOf(name))
     yield* stream
     if (stream.bytesRead !== stats.size)

@@ -14,15 +14,8 @@ const OPTION =
   /^(?:type=(?:bind|cache|tmpfs|secret|ssh)|(?:target|dst|destination|from|id|source|src)=[\w./:@+~-]+|(?:sharing|mode|uid|gid|size)=\w+|(?:ro|rw|readonly|readwrite|required)(?:=\w+)?|[zZ])$/
 const ALIASES: Record<string, string> = { dst: 'target', destination: 'target', src: 'source' }
 
-/** `bound` is the path that it binds from the context, without slashes at its ends. `isRelative`: its `target` was written so. */
-export type Mount = {
-  flag: string
-  target: string
-  isRelative: boolean
-  bound: string | undefined
-  isWritable: boolean
-  isLocked: boolean
-}
+/** `bound` is the path that it binds from the context, without slashes at its ends. */
+export type Mount = { flag: string; bound: string | undefined; isWritable: boolean; isLocked: boolean }
 
 /** `directory` is the step's working directory, if that is known. */
 export function confineMount(flag: string, directory: string | undefined, refused: (next: string) => Error): Mount {
@@ -42,15 +35,22 @@ export function confineMount(flag: string, directory: string | undefined, refuse
       'Only a whole stage or image can be mounted. Leave out source=, or COPY --from the part that you need.',
     )
   // Podman 4.3 takes only absolute targets.
-  if (target !== undefined && directory !== undefined) options.set('target', posix.resolve(directory, target))
+  if (target !== undefined && (directory !== undefined || target.startsWith('/')))
+    options.set('target', posix.resolve(directory ?? '/', target))
+  if (options.get('target') === '/') throw refused('Mount a directory further down.')
+  // It crashes on the short form.
+  if (options.has('required')) options.set('required', options.get('required') ?? 'true')
+  if (type === 'secret') {
+    options.set('id', id ?? posix.basename(target ?? ''))
+    options.set('target', options.get('target') ?? `/run/secrets/${id}`)
+  }
   if (type === 'cache') options.set('id', hash('sha256', id ?? options.get('target') ?? ''))
   else if (id !== undefined && !/^\w[\w.-]*$/.test(id)) throw refused('Make its id one word.')
   const isLocked = (options.get('sharing') ?? 'shared') !== 'shared'
   options.delete('sharing')
   const words = [...options].map(([key, value]) => (value === undefined ? key : `${key}=${value}`))
   const isWritable = words.some((word) => /^(?:rw|readwrite|(?:ro|readonly)=(?!true$))/.test(word))
-  const place = { target: options.get('target') ?? '', isRelative: target?.startsWith('/') === false }
-  return { flag: `--mount=${words.join(',')}`, ...place, bound: isOfContext ? source : undefined, isWritable, isLocked }
+  return { flag: `--mount=${words.join(',')}`, bound: isOfContext ? source : undefined, isWritable, isLocked }
 }
 
 /** Mounts nothing, as no such secret exists. Podman 4.3 reuses a step's layer unless its text changes, whatever became of the files that it binds. */

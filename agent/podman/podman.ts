@@ -1,5 +1,5 @@
 /**
- * A client for Podman's own ("libpod") HTTP API on a unix socket: https://docs.podman.io/en/latest/_static/api.html. It works with 4.3 and 5.
+ * A client for Podman's own ("libpod") HTTP API on a unix socket: https://docs.podman.io/en/latest/_static/api.html. It works with 4.3 to 6.
  *
  * Only a rootless Podman is accepted, because access to a rootful one is access to root.
  */
@@ -40,7 +40,7 @@ export function noLoginAt(registry: string): typeof NO_LOGIN {
 
 export type Method = 'GET' | 'HEAD' | 'POST' | 'PUT' | 'DELETE'
 export type Call = {
-  /** Objects are sent as JSON, as Podman wants its filters. */
+  /** Objects are sent as JSON, as Podman wants its filters. A Set repeats its parameter. */
   query?: Readonly<Record<string, string | number | boolean | object | undefined>>
   json?: unknown
   tar?: AsyncIterable<Uint8Array> | Iterable<Uint8Array>
@@ -61,7 +61,9 @@ export type Engine = {
   controllers: readonly string[]
   /** Whether systemd gives each container a cgroup (v2) that Podman may configure. */
   hasOwnCgroups: boolean
-  /** Of the disk that holds images and volumes. */
+  /** The directory that holds images and volumes. */
+  storage: string
+  /** Of its disk. */
   freeDiskBytes: number
   /** Whether pasta connects containers to the machine's network. Otherwise slirp4netns does. */
   usesPasta: boolean
@@ -81,7 +83,7 @@ export type Info = {
     /** Since Podman 5. */
     rootlessNetworkCmd?: string
   }
-  store: { graphRootAllocated: number; graphRootUsed: number; runRoot: string }
+  store: { graphRoot: string; graphRootAllocated: number; graphRootUsed: number; runRoot: string }
   version: { Version: string }
 }
 
@@ -206,7 +208,8 @@ export async function* linesOf<Line>(response: IncomingMessage): AsyncGenerator<
 function targetOf(path: string, { query = {} }: Call): string {
   const search = new URLSearchParams()
   for (const [key, value] of Object.entries(query))
-    if (value !== undefined) search.set(key, typeof value === 'object' ? JSON.stringify(value) : String(value))
+    for (const one of value instanceof Set ? (value as Set<string>) : [value])
+      if (one !== undefined) search.append(key, typeof one === 'object' ? JSON.stringify(one) : String(one))
   return `${PREFIX}${path}?${search.toString()}`
 }
 
@@ -227,8 +230,12 @@ async function jsonOf(response: AsyncIterable<Buffer>, fields?: readonly string[
 }
 
 export function isSupported(version: string): boolean {
+  return isAtLeast(version, ...VERSION_MIN)
+}
+
+export function isAtLeast(version: string, majorMin: number, minorMin: number): boolean {
   const [major = 0, minor = 0] = version.split('.').map(Number)
-  return major > VERSION_MIN[0] || (major === VERSION_MIN[0] && minor >= VERSION_MIN[1])
+  return major > majorMin || (major === majorMin && minor >= minorMin)
 }
 
 function engineOf({ host, store, version: { Version: version } }: Info): Engine {
@@ -249,6 +256,7 @@ function engineOf({ host, store, version: { Version: version } }: Info): Engine 
     architecture: host.arch,
     controllers,
     hasOwnCgroups: host.cgroupManager === 'systemd' && controllers.includes('pids'),
+    storage: store.graphRoot,
     freeDiskBytes: store.graphRootAllocated - store.graphRootUsed,
     usesPasta: host.rootlessNetworkCmd === 'pasta',
   }

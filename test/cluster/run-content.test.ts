@@ -219,7 +219,8 @@ COPY --from="3rdparty" --chown='1:1' /said /said`
       writeFileSync(`${directory}/Containerfile`, `FROM team/app:1 AS a\n${steps}`)
       return await net.nas.run('build', directory)
     }
-    const plant = `ln -s ${outside}`
+    // An old Podman may have to repeat a step.
+    const plant = `ln -sfn ${outside}`
     for (const [steps, reason] of Object.entries({
       'RUN --mount=source=plain/link,target=/x true': 'is a link',
       'RUN --mount=source=/plain//link/./secret,target=/x true': 'is a link',
@@ -239,7 +240,7 @@ RUN ${cache},sharing=locked test -L /cache/link && ! touch /dev/.undernet-lock/n
     const caches = await run('find', [
       net.engines.nas.directory,
       '-maxdepth',
-      '7',
+      '10',
       '-name',
       'buildah-cache*',
       '-type',
@@ -315,11 +316,23 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
     mkdirSync(net.lab.path('project'))
     writeFileSync(
       net.lab.path('project/Other'),
-      'FROM team/app:1 AS a\nARG WORD\nRUN echo $WORD > /word\nFROM a\nRUN false',
+      'FROM app AS a\nARG WORD\nCOPY --from=more . /\nRUN echo $WORD > /word\nFROM a\nRUN false',
     )
-    const build = '{ context: project, dockerfile: Other, target: a, args: { WORD: hi } }'
-    writeFileSync(file, `name: site\nservices: { job: { build: ${build}, command: cat /word } }`)
-    await says(net.nas, 'up', file, '--node', 'nas')
+    mkdirSync(net.lab.path('more'))
+    const inputs =
+      'labels: { a: b }, secrets: [key], additional_contexts: { more: ./more, app: "docker-image://team/app:1" }'
+    const build = `{ context: project, dockerfile: Other, target: a, args: { WORD: hi }, ${inputs} }`
+    const secrets = `secrets: { key: { file: ${net.lab.file('key', 'secret')} } }`
+    writeFileSync(file, `name: site\nservices: { job: { build: ${build}, command: cat /word } }\n${secrets}`)
+    // The laptop has no Podman, and finds the result of the command that it advises.
+    const advice = (await refuses(net.laptop, 'up', file)).replace(/\s+/g, ' ')
+    const [, advised = ''] = /`agent --on NAME (.*?)`/.exec(advice) ?? []
+    await says(
+      net.nas,
+      ...advised.replace('VALUE', 'hi').replace('FILE', net.lab.path('key')).replaceAll("'", '').split(' '),
+    )
+    await expect.poll(() => says(net.laptop, 'image', 'ls')).toContain('site-job')
+    await says(net.laptop, 'up', file, '--node', 'nas')
     expect(await says(net.nas, 'logs', '-f', 'site-job')).toBe('hi')
   })
 
@@ -506,7 +519,7 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
     expect(await names()).toEqual(before)
     nowMs += 3_600_000
     expect(await sweep(needed)).toEqual([false, false])
-    expect(await names()).toEqual([expect.stringContaining(siteDigest), expect.stringContaining('-empty')])
+    expect(new Set(await names())).toEqual(new Set([siteDigest, '-empty'].map((one) => expect.stringContaining(one))))
   })
 
   test('reuses the steps that were built here, but no image that an app has brought', async () => {

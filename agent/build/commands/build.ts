@@ -1,19 +1,24 @@
 /** `agent build`: builds an image or a Nix derivation, and publishes it. */
-import { existsSync, statSync } from 'node:fs'
+import { existsSync, readFileSync, statSync } from 'node:fs'
 import { basename, join, resolve } from 'node:path'
 import type { PublishResult } from '../../artifacts/api.ts'
 import { report } from '../../artifacts/commands/publish.ts'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
-import { AgentError } from '../../error.ts'
+import { showSize } from '../../cli/measures.ts'
+import { AgentError, reasonOf } from '../../error.ts'
+import { holdPath } from '../../held-path.ts'
 import { nixConfOf } from '../../install/said.ts'
 import { nixSettings } from '../../nix/client-conf.ts'
 import { printable, shellWord } from '../../printable.ts'
 import { variableIn } from '../../run/commands/flags.ts'
+import { IMAGE_PREFIX } from '../elsewhere.ts'
 import { buildWithNix, isFlakeReference } from '../nix.ts'
-import { buildImage, containerfileIn } from './image.ts'
+import { buildImage, containerfileIn, type ImageBuild, SECRETS_BYTES_MAX } from './image.ts'
 
 type Naming = { name?: string; network?: string }
-type Options = Naming & { file?: string; target?: string; buildArg?: string[]; rebuild?: boolean }
+type Options = Naming & { file?: string; target?: string; rebuild?: boolean } & Partial<
+    Record<'buildArg' | 'label' | 'secret' | 'buildContext', string[]>
+  >
 
 export function addBuild(line: CommandLine): void {
   const repeated = (one: string, all: string[] = []) => [...all, one]
@@ -38,6 +43,13 @@ export function addBuild(line: CommandLine): void {
     .option('-f, --file <path>', 'the Containerfile')
     .option('--target <stage>', 'build up to this stage')
     .option('--build-arg <name=value>', 'a value for ARG; repeatable', repeated)
+    .option('--label <name=value>', 'a label of the image; repeatable', repeated)
+    .option('--secret <id=name,src=file>', 'a file for RUN --mount=type=secret; repeatable', repeated)
+    .option(
+      '--build-context <name=path>',
+      'a directory, or docker-image://IMAGE, for --from=name; repeatable',
+      repeated,
+    )
     .option('--rebuild', 'build every step again, even if nothing has changed')
   line.asks<[string | undefined], Options>(command, async (session, options, source = '.') => {
     const { name, network, ...forImages } = options
@@ -48,7 +60,10 @@ export function addBuild(line: CommandLine): void {
       return await image(session, source, options)
     if (!isReference) checkNixSource(source)
     if (Object.keys(forImages).length > 0)
-      throw new AgentError('usage', '--target, --build-arg and --rebuild are for images, and this is a Nix build')
+      throw new AgentError(
+        'usage',
+        'flags such as --target, --build-arg and --rebuild are for images, and this is a Nix build',
+      )
     if (session.client.isRemote)
       throw new AgentError('usage', 'a Nix build only works on the machine where you run it', {
         next: 'Run it without --on or an endpoint. Members then get the result from this machine.',
@@ -94,10 +109,19 @@ async function cacheSettings({ client }: Session): Promise<[string, string][]> {
 }
 
 async function image(session: Session, context: string, options: Options): Promise<void> {
-  const { name = nameOf(context), file, buildArg = [], ...rest } = options
+  const { name = nameOf(context), file, buildArg = [], label = [], secret = [], buildContext = [], ...rest } = options
   const tagged = /:[^/]+$/.test(name) ? name : `${name}:latest`
   const args = Object.fromEntries(buildArg.map(variableIn))
-  const wanted = { ...rest, name: tagged, context, file: file && resolve(file), args }
+  const wanted = {
+    ...rest,
+    name: tagged,
+    context,
+    file: file && resolve(file),
+    args,
+    labels: Object.fromEntries(label.map((one) => pairIn(one, '--label'))),
+    secrets: Object.fromEntries(secret.map(secretIn)),
+    contexts: Object.fromEntries(buildContext.map(contextIn)),
+  }
   const built = await buildImage(session, wanted, session.interrupted())
   const { terminal, isJson } = session
   if (isJson) return terminal.json(built)
@@ -107,6 +131,31 @@ async function image(session: Session, context: string, options: Options): Promi
     ),
     `  Run it with: agent run --image ${printable(tagged)}${options.network ? ` --network ${printable(options.network)}` : ''}`,
   )
+}
+
+function pairIn(text: string, flag: string): [string, string] {
+  const [, name, value = ''] = /^([^=]+)=(.*)$/s.exec(text) ?? []
+  if (name === undefined) throw new AgentError('usage', `${flag} takes NAME=VALUE`)
+  return [name, value]
+}
+
+function contextIn(text: string): [string, NonNullable<ImageBuild['contexts']>[string]] {
+  const [name, value] = pairIn(text, '--build-context')
+  if (value.startsWith(IMAGE_PREFIX)) return [name, { image: value.slice(IMAGE_PREFIX.length) }]
+  if (value !== '' && existsSync(`${value}/`)) return [name, { directory: resolve(value) }]
+  throw new AgentError('usage', `the context ${name} must be a directory, or ${IMAGE_PREFIX}IMAGE`)
+}
+
+function secretIn(text: string): [string, string] {
+  const [, id, path = ''] = /^id=([\w.-]+),(?:src|source)=(.+)$/.exec(text) ?? []
+  if (id === undefined) throw new AgentError('usage', '--secret takes id=NAME,src=FILE')
+  try {
+    if (statSync(path).size > SECRETS_BYTES_MAX) throw new Error(`it is larger than ${showSize(SECRETS_BYTES_MAX)}`)
+    using held = holdPath(path)
+    return [id, readFileSync(held.alias, 'base64')]
+  } catch (cause) {
+    throw new AgentError('usage', `cannot read the secret ${path}: ${reasonOf(cause)}`, { cause })
+  }
 }
 
 function nameOf(directory: string): string {

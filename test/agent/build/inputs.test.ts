@@ -9,6 +9,7 @@ import { expect, it, onTestFinished } from 'vitest'
 import { basesOf, confine } from '../../../agent/build/containerfile.ts'
 import { packContext } from '../../../agent/build/context.ts'
 import { LOCK_MOUNT } from '../../../agent/build/mounts.ts'
+import { expectKnownSyntax } from '../../../agent/build/old-podman.ts'
 import { redateTar } from '../../../agent/tar.ts'
 
 it('finds base images, but not stages or what only looks like an instruction', () => {
@@ -64,10 +65,7 @@ COPY --from="other" /a /b \\`
 WORKDIR /app
 FROM _base
 RUN --mount=type=cache,target=/a/link,id=HASH --mount=type=bind,source=./b/,target=/app/b --mount=type=secret,id=DIGEST ${LOCK_MOUNT} c FROM d
-RUN <<-A cat <<B
- # kept \\
-\tA
-B
+RUN eval "$(printf %b '\\0074\\0074-A cat \\0074\\0074B\\n # kept \\\\\\n\\0011A\\nB')"
 COPY --from=other /a /b
 `)
   expect(() => confine(`RUN ${'a \\\n'.repeat(40_000)}`).write(String)).toThrow('too long')
@@ -85,9 +83,10 @@ it.each([
   'RUN \v--mount=type=cache,id=../a,target=/x true',
   'RUN --network=none\r--mount=type=cache,id=../a,target=/x true',
   'RUN true \\\\',
-  'RUN <<EOF\nRUN --mount=target=/x,rw true\nEOF',
-  'RUN <<EOF\nRUN \\\n\v--mount=target=/x,rw true\nEOF',
-  'RUN <<other\nFROM \\\nother',
+  'COPY <<EOF /a\nRUN --mount=target=/$x,rw true\nEOF',
+  'COPY <<EOF /a\nRUN \\\n\v--mount=target=/x,rw true\nEOF',
+  'COPY <<other /a\nFROM \\\nother',
+  'RUN --mount=type=tmpfs,target=/ true',
   'FROM \u00a0other',
   'FROM a AS 123abc',
   'FROM a AS abc123\nCOPY --from=abc123 /a /b',
@@ -98,31 +97,51 @@ it.each([
   'RUN --network="host" true',
   'RUN --security=insecure true',
   'RUN --device=/dev/kvm true',
-  'RUN <<EOF\nRUN --network=host true',
   'COPY --chown="a b" --from=other /a /b',
   'COPY --from=$OTHER /a /b',
   'COPY --from=123 /a /b',
   'FROM a AS ABC123\nFROM abc123',
   'ONBUILD COPY --from=other /a /b',
-  'RUN <<EOF\nCOPY --from=other /a /b',
-  'RUN <<EOF\nFROM other',
   '\u0085COPY --from=other /a /b',
   '# escape=`',
 ])('refuses the step %j', (step) => {
   expect(() => confine(`FROM a\n${step}`)).toThrow('could reach outside the build')
 })
 
-it.each([
-  'WORKDIR /app\nRUN touch kept\nRUN --mount=target=. true',
-  'COPY f /app/\nWORKDIR /app\nFROM base\nRUN --mount=source=f,target=f true',
-  'RUN --mount=type=tmpfs,target=/var/lib true',
-])('refuses a mount for which Podman would delete files: %j', (steps) => {
-  expect(() => confine(`FROM a AS base\n${steps}`)).toThrow('Podman could delete files')
+it('shows no Podman a here-document that it could read differently', () => {
+  const written = (steps: string) => confine(`FROM a\n${steps}`).write(String).split('\n').slice(1, -1)
+  for (const step of ['RUN echo "a <<b c" $(( 1 << n ))', 'RUN ["cat", "<<b"]', 'RUN cat << b\nFROM other\nb'])
+    expect(written(`${step}\nUSER b`)).toEqual([expect.not.stringContaining('<<'), 'USER b'])
+  expect(written('COPY --link a <<b /c/\nFROM other\nb')).toEqual([
+    'COPY a /c/',
+    expect.stringMatching(/^COPY --from=undernet-documents \/\w+\/b \/c\/$/),
+  ])
+  expect(() => written('RUN <<b\ntrue')).toThrow('has no end')
 })
 
-it('takes a relative target that earlier steps have only mounted', () => {
-  const step = 'RUN --mount=source=f,target=f true'
-  expect(confine(`FROM a\nRUN install\nWORKDIR /app\n${step}\n${step}`).bound).toEqual(['f'])
+it('hands any script to the shell as it was written', async () => {
+  const text = fc.string({ unit: fc.constantFrom(...'\\\'"`$%<0nc \t\né'.split('')), maxLength: 30 })
+  await fc.assert(
+    fc.property(text, (body) => {
+      const [, step = ''] = confine(`FROM a\nRUN cat <<'E'\n${body}\nE`).write(String).split('\n')
+      expect(String(execFileSync('sh', ['-c', step.slice('RUN '.length)]))).toBe(`${body}\n`)
+    }),
+    { numRuns: 30 },
+  )
+})
+
+it.each([
+  ['RUN --network=none true', '4.3.1', '4.9.3'],
+  ['ADD --checksum=sha256:0 https://example.org/a /', '4.3.1', '4.9.3'],
+  ['HEALTHCHECK --interval=1s --start-interval=1s CMD true', '4.9.3', '5.4.2'],
+  ['ADD https://example.org/a.git#v1 /a', '4.9.3', '5.4.2'],
+  ['COPY --chown=1 --exclude=a . /', '4.9.3', '5.4.2'],
+  ['COPY --parents a/b /', '5.4.2', '5.8.2'],
+  ['COPY --chmod=u+x a /', '5.8.2', '6.1.1'],
+])('refuses %s for Podman %s, but not for %s', (step, older, newer) => {
+  const file = confine(`FROM a\n${step}`).write(String)
+  expect(() => expectKnownSyntax(file, { version: older })).toThrow(`Podman ${older} cannot build`)
+  expect(() => expectKnownSyntax(file, { version: newer })).not.toThrow()
 })
 
 it('reads any text as a Containerfile', async () => {
@@ -130,7 +149,7 @@ it('reads any text as a Containerfile', async () => {
     'FROM ',
     'ARG ',
     'RUN ',
-    '<<a',
+    '<< a',
     '\n',
     '\\',
     '${',
@@ -169,10 +188,9 @@ it('packs the same files into the same archive, which tar can read', async () =>
   const names = listed.map((line) => line.replace(/^.*\d\d:\d\d /, '')).slice(0, -2)
   expect(names).toEqual(['.dockerignore', 'cache/a/kept', `link -> ${long}`, 'src', long])
   utimesSync(join(directory, long), 1, 1)
-  chmodSync(join(directory, long), 0o664)
   writeFileSync(join(directory, 'cache/b'), 'changed')
   expect((await pack()).equals(input)).toBe(true)
-  chmodSync(join(directory, long), 0o755)
+  chmodSync(join(directory, long), 0o600)
   expect((await pack()).equals(input)).toBe(false)
 
   const redated = Buffer.concat(await Array.fromAsync(redateTar(Readable.from([input]), Date.UTC(2027, 0, 4))))
