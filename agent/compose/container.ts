@@ -1,12 +1,11 @@
 /** The keys of a service that describe its process: command, variables, health, limits and rights. Each key has one entry in KEYS. */
-import { resolve } from 'node:path'
 import { HOST_GATEWAY, STOP_SECONDS_MAX } from '../../protocols/run/app.ts'
-import { FILE_BYTES_MAX } from './document.ts'
 import type { Draft, Fields } from './draft.ts'
+import { FILE_BYTES_MAX } from './environment.ts'
 import type { Field } from './field.ts'
 import { readLocalFile, shown } from './local-file.ts'
 import type { Project } from './project.ts'
-import { parseEnvFile } from './variables.ts'
+import { type Lookup, parseEnvFile, parseRawEnvFile } from './variables.ts'
 import { splitWords } from './words.ts'
 
 /** Docker's defaults. */
@@ -16,7 +15,7 @@ const ENV_FILES_MAX = 16
 /** What a user manager of systemd gets by default. Podman has no rights, so it cannot raise them. */
 const USUAL_ULIMITS: Readonly<Record<string, number>> = { nofile: 524_288, memlock: 8 * 1024 * 1024 }
 
-type Translate = (field: Field, draft: Draft, project: Project) => void
+type Translate = (field: Field, draft: Draft, project: Project, service: Field) => void
 type KeyFor<Value> = { [Key in keyof Fields]-?: Value extends Fields[Key] ? Key : never }[keyof Fields]
 
 const text =
@@ -33,7 +32,7 @@ const size =
     draft.set(field, key, field.bytes() || undefined)
 const each =
   (
-    key: KeyFor<string[]> & ('groups' | 'dns' | 'dnsSearch' | `${string}Capabilities`),
+    key: KeyFor<string[]> & ('groups' | 'dns' | 'dnsSearch' | 'dnsOptions' | `${string}Capabilities`),
     as = (one: string) => one,
   ): Translate =>
   (field, draft) => {
@@ -42,7 +41,7 @@ const each =
 const record =
   (key: 'labels' | 'sysctls'): Translate =>
   (field, draft) => {
-    for (const [name, value] of field.entries()) draft.put(value, key, name, value.text)
+    for (const [name, value] of field.entries()) draft.put(value, key, name, value.value)
   }
 const skipped =
   (why: string): Translate =>
@@ -50,16 +49,22 @@ const skipped =
     field.skip(why)
 const capability = (name: string) => name.toUpperCase().replace(/^CAP_/, '')
 
-/** In this order: `environment` overrides `env_file`. */
+/** In this order: `environment` overrides `env_file`, and `labels` overrides `label_file`. */
 const KEYS: Readonly<Record<string, Translate>> = {
-  entrypoint: (field, draft) => draft.set(field, 'entrypoint', wordsOf(field)),
+  entrypoint(field, draft) {
+    const words = wordsOf(field)
+    // `entrypoint: [""]` is how people remove the image's.
+    draft.set(field, 'entrypoint', words?.length === 1 && words[0] === '' ? [] : words)
+  },
   command: (field, draft) => draft.set(field, 'command', wordsOf(field)),
-  env_file: envFiles,
+  env_file: valueFiles('variables'),
   environment,
-  user: text('user'),
+  user,
   group_add: each('groups'),
   working_dir: text('directory'),
   hostname: text('hostname'),
+  domainname,
+  label_file: valueFiles('labels'),
   labels: record('labels'),
   init: flag('init'),
   tty: flag('terminal'),
@@ -69,11 +74,12 @@ const KEYS: Readonly<Record<string, Translate>> = {
   stop_signal: (field, draft) =>
     draft.set(field, 'stopSignal', field.text.toUpperCase().replace(/^(?=[A-Z])(SIG)?/, 'SIG')),
   stop_grace_period: gracePeriod,
-  dns(field, draft, project) {
-    each('dns')(field, draft, project)
+  dns(field, draft, project, service) {
+    each('dns')(field, draft, project, service)
     if (project.services.size > 1) field.note('with Podman 4.3, the service can then no longer find the others by name')
   },
   dns_search: each('dnsSearch'),
+  dns_opt: each('dnsOptions'),
   extra_hosts: extraHosts,
 
   mem_limit: size('memoryBytes'),
@@ -106,7 +112,7 @@ const KEYS: Readonly<Record<string, Translate>> = {
 export function translateContainer(service: Field, draft: Draft, project: Project): void {
   for (const [key, translate] of Object.entries(KEYS)) {
     const field = service.get(key)
-    if (field !== undefined) translate(field, draft, project)
+    if (field !== undefined) translate(field, draft, project, service)
   }
   const deploy = service.get('deploy')
   if (deploy !== undefined) translateDeploy(deploy, draft)
@@ -127,56 +133,99 @@ function translateDeploy(deploy: Field, draft: Draft): void {
 
   const policy = deploy.get('restart_policy')
   if (policy) restart(policy.get('condition') ?? policy, draft)
-  for (const key of ['delay', 'max_attempts', 'window']) policy?.get(key)?.skip('the node decides when to restart')
+  const attempts = policy?.get('max_attempts')
+  if (attempts && draft.fields.restart === 'on-failure')
+    draft.set(attempts, 'restartsMax', attempts.number() || undefined)
+  else attempts?.skip('it counts only with `condition: on-failure`')
+  for (const key of ['delay', 'window']) policy?.get(key)?.skip('the node decides when to restart')
   deploy.get('labels')?.skip('only containers have labels')
 }
 
 function wordsOf(field: Field): string[] | undefined {
-  const words = field.isList ? field.items().map(({ text }) => text) : splitWords(field.text)
-  if (words === undefined) field.refuse('has a quote that is not closed')
-  // `entrypoint: [""]` is how people remove the image's.
-  return words?.length === 1 && words[0] === '' ? [] : words
+  if (field.isList) return field.items().map(({ text }) => text)
+  const split = splitWords(field.text)
+  if (typeof split === 'string') field.refuse(split)
+  else if (split.dropped !== undefined)
+    field.note(
+      `ends before the ${split.dropped[0]}, as in Docker, since no shell runs it. For a shell, write sh -c "…"`,
+    )
+  return typeof split === 'string' ? undefined : split.words
 }
 
-function envFiles(field: Field, draft: Draft, { findings }: Project): void {
-  if (field.items().length > ENV_FILES_MAX) field.refuse(`names more than ${ENV_FILES_MAX} files`)
-  const earlier = new Map<string, string>()
-  for (const item of field.items().slice(0, ENV_FILES_MAX)) {
-    const named = (item.get('path') ?? item).text
-    const isRequired = item.get('required')?.flag() ?? true
-    const path = resolve(item.tree.directory, named)
-    const file = readLocalFile(path, FILE_BYTES_MAX, findings.paths)
-    if (file.fault !== undefined) {
-      if (isRequired || !file.isMissing) item.refuse(`${named} ${file.fault}`)
-      continue
-    }
-    const known = (name: string) => item.tree.lookup(name) ?? earlier.get(name)
-    for (const [name, value] of parseEnvFile(shown(path), file.bytes.toString(), known, findings)) {
-      earlier.set(name, value)
-      draft.put(item, 'variables', name, value)
+function valueFiles(key: 'variables' | 'labels'): Translate {
+  return (field, draft, { findings }, service) => {
+    if (field.items().length > ENV_FILES_MAX) field.refuse(`names more than ${ENV_FILES_MAX} files`)
+    const own = new Map(key === 'variables' ? service.get('environment')?.entries() : [])
+    const earlier = new Map<string, string>()
+    for (const item of field.items().slice(0, ENV_FILES_MAX)) {
+      const named = item.get('path') ?? item
+      const isRequired = item.get('required')?.flag() ?? true
+      const format = item.get('format')
+      if (format && format.text !== 'raw') format.refuse('must be raw, or left out')
+      const file = readLocalFile(named.path, FILE_BYTES_MAX, findings.paths)
+      if (file.fault !== undefined) {
+        if (isRequired || !file.isMissing) item.refuse(`${named.text} ${file.fault}`)
+        continue
+      }
+      const known: Lookup = (name) => (key === 'variables' ? item.tree.lookup(name) : undefined) ?? valueIn(own, name)
+      const parse = format ? parseRawEnvFile : parseEnvFile
+      const values = parse(shown(named.path), file.bytes.toString(), known, findings, earlier)
+      for (const [name, value] of values) {
+        earlier.set(name, value)
+        draft.put(item, key, name, value)
+      }
     }
   }
 }
 
+function valueIn(entries: ReadonlyMap<string, Field>, name: string): string | undefined {
+  const field = entries.get(name)
+  return field?.isNull ? field.tree.lookup(name) : field?.value
+}
+
+/** A name that has no value anywhere is unset, even if an env file or the image sets it. */
 function environment(field: Field, draft: Draft): void {
-  for (const [name, value] of field.entries()) {
-    const text = value.isNull ? value.tree.lookup(name) : value.text
-    if (text !== undefined) draft.put(value, 'variables', name, text)
+  const entries = new Map(field.entries())
+  const unset: string[] = []
+  for (const [name, from] of entries) {
+    const value = valueIn(entries, name)
+    if (value !== undefined) draft.put(from, 'variables', name, value)
+    else {
+      delete draft.fields.variables?.[name]
+      unset.push(name)
+    }
   }
+  if (unset.length > 0) draft.set(field, 'unsetVariables', unset.sort())
+}
+
+/** `${UID}:${GID}` leaves either part empty if it is not set. */
+function user(field: Field, draft: Draft): void {
+  draft.set(field, 'user', field.text.replace(/^:/, '0:').replace(/:$/, '') || undefined)
+}
+
+/** Podman has no such setting. Programs use it to find the full name, as `hostname -f` does. */
+function domainname(field: Field, draft: Draft, _: Project, service: Field): void {
+  if (field.text === '') return
+  const name = `${draft.fields.hostname ?? service.key.replace(/^services\./, '')}.${field.text}`
+  field.note(`becomes part of the host name, which is ${name}`)
+  draft.set(field, 'hostname', name)
 }
 
 function healthcheck(field: Field, draft: Draft): void {
   const test = field.get('test')
   const [kind, ...words] = test?.isList ? test.items().map(({ text }) => text) : ['CMD-SHELL', test?.text ?? '']
-  const health = {
-    intervalMs: field.get('interval')?.ms() || HEALTH.intervalMs,
-    timeoutMs: field.get('timeout')?.ms() || HEALTH.timeoutMs,
-    retries: field.get('retries')?.number() || HEALTH.retries,
-    startMs: field.get('start_period')?.ms() || HEALTH.startMs,
+  const said = {
+    intervalMs: field.get('interval')?.ms(),
+    timeoutMs: field.get('timeout')?.ms(),
+    retries: field.get('retries')?.number(),
+    startMs: field.get('start_period')?.ms(),
   }
+  // As in Docker, zero means the default.
+  const timing = Object.fromEntries(Object.entries(said).filter(([, value]) => value))
+  const health = { ...HEALTH, ...timing }
   field.get('start_interval')?.skip('the node decides how often it checks a starting container')
   if (field.get('disable')?.flag() || kind === 'NONE') draft.set(field, 'health', { ...health, command: [] })
-  else if (test === undefined) field.skip("without `test`, the image's own check runs with its own timing")
+  else if (test === undefined || kind === undefined) draft.set(field, 'healthTiming', timing)
   else if (kind === 'CMD') draft.set(field, 'health', { ...health, command: words })
   else if (kind === 'CMD-SHELL') draft.set(field, 'health', { ...health, command: ['/bin/sh', '-c', ...words] })
   else test.refuse('must start with CMD, CMD-SHELL or NONE')
@@ -189,7 +238,10 @@ function restart(field: Field, draft: Draft): void {
   else if (policy === 'on-failure') draft.set(field, 'restart', 'on-failure')
   else if (['no', 'none', ''].includes(policy)) delete draft.fields.restart
   else field.refuse('must be no, always, unless-stopped or on-failure')
-  if (attempts !== undefined) field.note(`the node keeps restarting it after ${attempts} failures`)
+  delete draft.fields.restartsMax
+  if (attempts !== undefined && (policy !== 'on-failure' || !/^\d+$/.test(attempts)))
+    field.refuse('only on-failure takes a number, as in on-failure:3')
+  else draft.set(field, 'restartsMax', Number(attempts) || undefined)
 }
 
 function gracePeriod(field: Field, draft: Draft): void {
@@ -199,12 +251,13 @@ function gracePeriod(field: Field, draft: Draft): void {
 }
 
 function extraHosts(field: Field, draft: Draft): void {
-  const hosts = field.isMap
-    ? field.entries().flatMap(([name, all]) => all.items().map((item) => ({ item, name, address: item.text })))
-    : field.items().map((item) => {
-        const [, name = '', address = ''] = /^([^:=]*)[:=](.*)$/.exec(item.text) ?? []
-        return { item, name, address }
-      })
+  // Merged files give a list of both forms.
+  const hosts = field.items().flatMap((one) => {
+    if (one.isMap)
+      return one.entries().flatMap(([name, all]) => all.items().map((item) => ({ item, name, address: item.text })))
+    const [, name = '', address = ''] = /^([^:=]*)[:=](.*)$/.exec(one.text) ?? []
+    return { item: one, name, address }
+  })
   for (const { item, name, address } of hosts) {
     if (address === HOST_GATEWAY)
       item.note(
@@ -247,13 +300,17 @@ function securityOptions(field: Field, draft: Draft): void {
 
 function devices(field: Field, draft: Draft): void {
   for (const item of field.items()) {
-    const [source = '', target = source, access = 'rwm'] = item.isMap
+    const [source = '', given, access = 'rwm'] = item.isMap
       ? ['source', 'target', 'permissions'].map((key) => item.get(key)?.text)
       : item.text.split(':')
+    const target = given || source
+    const isWritable = access.includes('w')
+    const device = target === source && isWritable ? source : `${source}:${target}${isWritable ? '' : ':r'}`
     if (/^[\w.]+\/gpu=all$/.test(source)) draft.set(item, 'gpu', true)
-    else if (target !== source || !/^rwm?$/.test(access))
-      item.refuse('a device keeps its path and its permissions inside the container')
-    else draft.add(item, 'devices', source)
+    else if (!target.startsWith('/') || (source + target).includes(':') || !/^[rwm]{1,3}$/.test(access))
+      item.refuse('must be like /dev/ttyUSB0, /dev/ttyUSB0:/dev/zigbee or /dev/sda:/dev/sda:r')
+    // An override file replaces a device by naming the same target.
+    else draft.add(item, 'devices', device, (one) => one.split(':')[1] ?? one)
   }
 }
 
@@ -268,8 +325,12 @@ function gpus(field: Field, draft: Draft): void {
   }
 }
 
-function logging(field: Field): void {
-  if (['json-file', 'local'].includes(field.get('driver')?.text ?? 'local'))
+function logging(field: Field, draft: Draft): void {
+  const driver = field.get('driver')
+  if (driver?.text === 'none') {
+    draft.set(driver, 'noLog', true)
+    field.get('options')?.skip('there is no log')
+  } else if (['json-file', 'local', ''].includes(driver?.text ?? ''))
     field.skip('the node keeps and limits the log itself; `agent logs` shows it')
-  else field.refuse('only the log of the node is supported, which `agent logs` shows')
+  else field.refuse('only `none` and the log of the node are supported, which `agent logs` shows')
 }

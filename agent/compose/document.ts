@@ -4,10 +4,9 @@
  */
 import { isAlias, isMap, isScalar, isSeq, Lexer, LineCounter, type ParsedNode, parseDocument } from 'yaml'
 import type { Findings, Place } from './findings.ts'
+import { respelled } from './numbers.ts'
 import { interpolate, type Lookup } from './variables.ts'
 
-/** Real files are far smaller. */
-export const FILE_BYTES_MAX = 512 * 1024
 /** With aliases and variables expanded. A value weighs its text and VALUE_WEIGHT. */
 const WEIGHT_MAX = 4 * 1024 * 1024
 const VALUE_WEIGHT = 64
@@ -20,13 +19,18 @@ const LIST_LENGTH_MAX = 1_024
 /** An override replaces these lists. It appends to all others. */
 const REPLACED = new Set(['command', 'entrypoint', 'test'])
 /** Each is either one text or a list. */
-const ONE_OR_MORE = new Set(['env_file', 'dns', 'dns_search', 'tmpfs'])
+const ONE_OR_MORE = new Set(['env_file', 'label_file', 'dns', 'dns_opt', 'dns_search', 'tmpfs'])
+/** Their keys are the user's own, and a later value replaces an earlier one, even if it is empty. */
+const RECORDS = new Set(['environment', 'labels', 'sysctls', 'args', 'additional_contexts'])
+/** The keys of the file lie at depth 1, so here are the names of services, volumes and the like. */
+const NAME_DEPTH = 2
 
 /** Relative paths in a file start at `directory`. An included file has variables of its own. */
 export type Scope = { directory: string; lookup: Lookup }
 type Source = Scope & { file: string }
 type Shape =
-  | { kind: 'scalar'; value: string | number | boolean | null /** As written: `1.10`, `0440`. */; text: string }
+  /** `text` is as written: `1.10`, `0440`. `number` is the same as Docker would pass it on: `1.1`, `288`. */
+  | { kind: 'scalar'; value: string | number | boolean | null; text: string; number?: string | undefined }
   | { kind: 'list'; items: Tree[] }
   | { kind: 'map'; entries: Map<string, Tree> }
 export type Tree = Place & Source & Shape & { tag?: '!reset' | '!override' }
@@ -104,16 +108,17 @@ export function parseTree(source: Source, text: string, findings: Findings): Tre
       }
       return { kind: 'map', entries: new Map([...inherited, ...own]) }
     }
-    const { value, source: written } = node as { value: unknown; source: string }
+    const { value, source: written, type } = node as { value: unknown; source: string; type: string }
+    const number = type === 'PLAIN' && node.tag === undefined ? respelled(written) : undefined
     if (value === null) return { kind: 'scalar', value, text: '' }
     if (typeof value === 'boolean') return { kind: 'scalar', value, text: String(value) }
-    if (typeof value === 'number') return { kind: 'scalar', value, text: written }
+    if (typeof value === 'number') return { kind: 'scalar', value, text: written, number }
     const text = interpolate(written, source.lookup, {
       refuse: (message) => findings.refuse(place, key, message),
       note: (message) => findings.note(place, key, message),
     })
     weight += text.length
-    return { kind: 'scalar', value: text, text }
+    return { kind: 'scalar', value: text, text, number }
   }
 
   const tree = convert(document.contents, placeOf(0), '', 0)
@@ -124,23 +129,35 @@ export function keyOf(parent: string, name: string): string {
   return parent === '' ? name : `${parent}.${name}`
 }
 
-/** Lists are appended to each other. Their readers let a later port or mount replace an earlier one. */
-export function merged(base: Tree | undefined, over: Tree, name = ''): Tree {
-  const isEmpty = over.kind === 'scalar' && over.value === null && !REPLACED.has(name)
-  if (isEmpty && base !== undefined && base.kind !== 'scalar') return base
+/**
+ * Lists are appended to each other. Their readers let a later port or mount replace an earlier one. `path` has the keys that lead to both trees, from
+ * the top of the file.
+ */
+export function merged(base: Tree | undefined, over: Tree, path: readonly string[] = []): Tree {
+  const keyAt = (depth: number) => (depth > NAME_DEPTH ? (path[depth - 1] ?? '') : '')
+  const [name, parent] = [keyAt(path.length), keyAt(path.length - 1)]
+  if (RECORDS.has(parent)) return over
   const kept = over.tag === '!override' || (REPLACED.has(name) && over.kind !== 'map') ? undefined : base
-  if (kept !== undefined && over.kind !== 'map' && kept.kind !== 'map') {
-    const isList = ONE_OR_MORE.has(name) || (over.kind === 'list' && kept.kind === 'list')
-    return isList ? { ...over, kind: 'list', items: [...itemsOf(kept), ...itemsOf(over)] } : over
-  }
+  if (kept !== undefined && over.kind === 'scalar' && over.value === null) return kept
+  const isAppended = ONE_OR_MORE.has(name) || name === 'extra_hosts' || (over.kind === 'list' && kept?.kind === 'list')
+  if (kept !== undefined && isAppended && parent !== 'depends_on' && parent !== 'networks')
+    return { ...over, kind: 'list', items: [...itemsOf(kept), ...itemsOf(over)] }
   if (over.kind !== 'map' && kept?.kind !== 'map') return over
   if (over.kind === 'scalar' && name !== 'build') return over
   const entries = new Map(kept === undefined ? [] : entriesOf(kept, name))
   for (const [key, value] of entriesOf(over, name)) {
+    const isBare = name === 'depends_on' && over.kind === 'list'
     if (value.tag === '!reset') entries.delete(key)
-    else entries.set(key, merged(entries.get(key), value, key))
+    else entries.set(key, merged(entries.get(key), isBare ? plainDependency(value) : value, [...path, key]))
   }
   return { ...over, kind: 'map', entries }
+}
+
+/** What a name in a list of `depends_on` stands for. */
+function plainDependency(at: Tree): Tree {
+  const scalar = (text: string): Tree => ({ ...at, kind: 'scalar', value: text, text })
+  const entries = { condition: scalar('service_started'), required: scalar('true') }
+  return { ...at, kind: 'map', entries: new Map(Object.entries(entries)) }
 }
 
 function itemsOf(tree: Tree): Tree[] {
@@ -153,8 +170,11 @@ export function entriesOf(tree: Tree, name = ''): [string, Tree][] {
   if (tree.kind === 'scalar') return name === 'build' ? [['context', tree]] : []
   return tree.items.map((item) => {
     const text = item.kind === 'scalar' ? item.text : ''
-    const at = text.search(name === 'extra_hosts' && !text.includes('=') ? /:/ : /=/)
+    const at = text.indexOf('=')
     const value = at === -1 ? null : text.slice(at + 1)
-    return [at === -1 ? text : text.slice(0, at), { ...item, kind: 'scalar', value, text: value ?? '' }]
+    return [
+      at === -1 ? text : text.slice(0, at),
+      { ...item, kind: 'scalar', value, text: value ?? '', number: undefined },
+    ]
   })
 }

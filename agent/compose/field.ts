@@ -2,12 +2,24 @@
  * One key of a compose file. A field remembers which of its keys were read, so that `refuseUnread` can refuse all the others: a key that no
  * code knows cannot be dropped by accident. A value of the wrong form is refused, and read as undefined.
  */
+import { homedir } from 'node:os'
+import { resolve } from 'node:path'
 import { entriesOf, keyOf, type Tree } from './document.ts'
 import type { Findings } from './findings.ts'
 
 export const EXTENSION = 'x-undernet'
 
-const UNIT_MS: Readonly<Record<string, number>> = { ns: 1e-6, us: 1e-3, ms: 1, s: 1_000, m: 60_000, h: 3_600_000 }
+const UNIT_MS: Readonly<Record<string, number>> = {
+  ns: 1e-6,
+  us: 1e-3,
+  µs: 1e-3,
+  ms: 1,
+  s: 1_000,
+  m: 60_000,
+  h: 3_600_000,
+  d: 86_400_000,
+  w: 604_800_000,
+}
 
 export class Field {
   readonly key: string
@@ -39,6 +51,19 @@ export class Field {
     if (this.tree.kind === 'scalar') return this.tree.text
     this.refuse('must be text')
     return ''
+  }
+
+  /** Of a variable, a label or the like. As in Docker, a number without quotes loses its spelling. */
+  get value(): string {
+    const number = this.tree.kind === 'scalar' ? this.tree.number : undefined
+    if (number !== undefined && number !== this.text)
+      this.note('is read as a number and written differently, as in Docker; put it in quotes to keep it as it is')
+    return number ?? this.text
+  }
+
+  /** The local file or directory that it names. */
+  get path(): string {
+    return resolve(this.tree.directory, this.text.replace(/^~(?=\/|$)/, homedir))
   }
 
   /** Undefined if the key is missing or has no value. */
@@ -75,13 +100,13 @@ export class Field {
 
   /** As in Docker, `1kb` is 1,024 bytes. */
   bytes(): number | undefined {
-    const [, digits, unit = ''] = /^(\d+(?:\.\d+)?) ?(?:([kmgt])i?)?b?$/.exec(this.text.toLowerCase()) ?? []
+    const [, digits, unit = ''] = /^(\d+(?:\.\d*)?|\.\d+) ?(?:([kmgt])i?)?b?$/.exec(this.text.toLowerCase()) ?? []
     if (digits === undefined) return this.#expected('a size, such as 512M')
-    return Math.round(Number(digits) * 1_024 ** (unit === '' ? 0 : 'kmgt'.indexOf(unit) + 1))
+    return Math.floor(Number(digits) * 1_024 ** (unit === '' ? 0 : 'kmgt'.indexOf(unit) + 1))
   }
 
   ms(): number | undefined {
-    const parts = [...this.text.matchAll(/(\d+(?:\.\d+)?)(ns|us|ms|s|m|h)/gy)]
+    const parts = [...this.text.matchAll(/(\d+(?:\.\d*)?|\.\d+)(ns|[uµ]s|ms|[smhdw])/gy)]
     if (this.text !== '0' && (this.text === '' || parts.map(([part]) => part).join('') !== this.text))
       return this.#expected('a duration, such as 1m30s')
     return Math.round(parts.reduce((sum, [, digits, unit = '']) => sum + Number(digits) * (UNIT_MS[unit] ?? 0), 0))

@@ -1,9 +1,8 @@
 /** Reads the compose files of one project, and copies into each what it includes ("Include" in the Compose specification). */
-import { existsSync } from 'node:fs'
-import { dirname, join, resolve } from 'node:path'
+import { dirname, resolve } from 'node:path'
 import { isDeepStrictEqual } from 'node:util'
-import { refuseCommonDirectory } from '../shared-directory.ts'
-import { FILE_BYTES_MAX, merged, parseTree, type Scope, type Tree } from './document.ts'
+import { merged, parseTree, type Scope, type Tree } from './document.ts'
+import { envFileIn, FILE_BYTES_MAX } from './environment.ts'
 import { Field } from './field.ts'
 import type { Findings } from './findings.ts'
 import { readLocalFile, shown } from './local-file.ts'
@@ -46,7 +45,7 @@ export class ComposeFiles {
   /** The file that `extends` names. */
   extended(named: Field): Tree | undefined {
     const { lookup } = named.tree
-    const path = pathOf(named)
+    const path = named.path
     const known = this.#extended.get(lookup) ?? new Map<string, Tree | undefined>()
     this.#extended.set(lookup, known)
     if (known.has(path)) return known.get(path)
@@ -59,11 +58,11 @@ export class ComposeFiles {
     const files = (item.isMap ? item.get('path') : item)?.items() ?? []
     if (files[0] === undefined) return refused(item, 'needs a `path`')
     const given = item.get('project_directory')
-    const directory = given ? pathOf(given) : dirname(pathOf(files[0]))
+    const directory = given ? given.path : dirname(files[0].path)
     const scope = { directory, lookup: this.#variablesOf(item, directory) }
     let whole: Tree | undefined
     for (const file of files) {
-      const path = pathOf(file)
+      const path = file.path
       if (/^(\w+:\/\/|git@)/.test(file.text)) return refused(file, 'must be a file; download it first')
       if (above.includes(path)) return refused(file, `goes in a circle: ${shown(path)} includes this file`)
       const text = this.#read(file, path)
@@ -79,7 +78,7 @@ export class ComposeFiles {
     const outer = item.tree.lookup
     const named = item.get('env_file')?.items()
     const usual = envFileIn(directory)
-    const files = named?.map((one) => [one, pathOf(one)] as const) ?? (usual ? [[item, usual] as const] : [])
+    const files = named?.map((one) => [one, one.path] as const) ?? (usual ? [[item, usual] as const] : [])
     const values = new Map<string, string>()
     const lookup: Lookup = (name) => outer(name) ?? values.get(name)
     for (const [from, path] of files) {
@@ -129,19 +128,7 @@ export class ComposeFiles {
   }
 }
 
-/** Undefined if there is none. Python users call their virtual environment .env. */
-export function envFileIn(directory: string): string | undefined {
-  const path = join(directory, '.env')
-  if (!existsSync(path) || existsSync(`${path}/`)) return undefined
-  refuseCommonDirectory(directory)
-  return path
-}
-
 function refused(field: Field, message: string): undefined {
   field.refuse(message)
   return undefined
-}
-
-function pathOf(named: Field): string {
-  return resolve(named.tree.directory, named.text)
 }

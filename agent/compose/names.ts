@@ -1,12 +1,18 @@
 /** Where a compose project's files are, and what its parts are called in a network. */
 import { createHash } from 'node:crypto'
 import { existsSync } from 'node:fs'
-import { join } from 'node:path'
+import { isAbsolute, join } from 'node:path'
 import { NAME_PATTERN } from '../../protocols/membership/words.ts'
 import { refuseCommonDirectory } from '../shared-directory.ts'
+import { type Surroundings, variablesOf } from './environment.ts'
+import { Findings } from './findings.ts'
 
 /** In Docker's order. */
 const FILE_NAMES = ['compose.yaml', 'compose.yml', 'docker-compose.yml', 'docker-compose.yaml']
+const OVERRIDE_NAMES = ['compose', 'docker-compose'].flatMap((stem) => [
+  `${stem}.override.yml`,
+  `${stem}.override.yaml`,
+])
 /** A DNS label. */
 const NAME_LENGTH_MAX = 63
 /** Leaves room for the suffix of a service, such as `-65535-udp`. */
@@ -15,14 +21,23 @@ const APP_LENGTH_MAX = 53
 const PROJECT_LENGTH_MAX = 32
 const HASH_LENGTH = 6
 
-/** The compose file in a directory, followed by its override file if there is one. */
-export function composeFilesIn(directory: string): string[] {
-  const main = FILE_NAMES.find((name) => existsSync(join(directory, name)))
+/** Later files override earlier ones. `listedFor` is the directory whose COMPOSE_FILE has named them. */
+export type ComposePaths = readonly string[] & { listedFor?: string }
+
+/** Those that COMPOSE_FILE names, or else the compose file in a directory and its override file. @throws {AgentError} `not-found`, `usage` */
+export function composeFilesIn(directory: string, given: Surroundings = { environment: process.env }): ComposePaths {
+  // Planning reads the variables again, and reports their faults.
+  const lookup = variablesOf(given, [directory], new Findings())
+  const listed =
+    lookup('COMPOSE_FILE')
+      ?.split(lookup('COMPOSE_PATH_SEPARATOR') || ':')
+      .filter(Boolean) ?? []
+  const pathOf = (name: string) => (isAbsolute(name) ? name : join(directory, name))
+  if (listed.length > 0) return Object.assign(listed.map(pathOf), { listedFor: directory })
+  const [main, override] = [FILE_NAMES, OVERRIDE_NAMES].map((names) => names.map(pathOf).find(existsSync))
   if (main === undefined) return []
   refuseCommonDirectory(directory)
-  const overrides = ['yaml', 'yml'].map((ending) => main.replace(/ya?ml$/, `override.${ending}`))
-  const override = overrides.find((name) => existsSync(join(directory, name)))
-  return [main, ...(override ? [override] : [])].map((name) => join(directory, name))
+  return override === undefined ? [main] : [main, override]
 }
 
 /** `My_Blog` becomes `my-blog`. */

@@ -1,37 +1,29 @@
 /** Translates a compose project into apps, without asking the agent anything. Whatever cannot be translated is refused, all of it at once. */
 
-import { existsSync } from 'node:fs'
 import { dirname, resolve } from 'node:path'
 import { WireError } from '../../protocols/error.ts'
 import { encodeApp } from '../../protocols/run/app.ts'
-import { containerfileIn } from '../build/commands/image.ts'
-import { ignoreFilesOf } from '../build/context.ts'
 import { AgentError } from '../error.ts'
 import type { AppDraft } from '../run/api.ts'
 import { parseImage } from '../run/images.ts'
+import { type Build, buildOf, inputsOf } from './build.ts'
 import { translateContainer } from './container.ts'
 import { Draft } from './draft.ts'
+import { isOn } from './environment.ts'
 import { EXTENSION, type Field } from './field.ts'
 import { SECTIONS } from './files.ts'
 import { type Finding, Findings } from './findings.ts'
-import { locate, outsideOf } from './local-file.ts'
+import { outsideOf } from './local-file.ts'
 import { sharedNameOf, translateMounts } from './mounts.ts'
 import { appName } from './names.ts'
 import { translateNetwork } from './network.ts'
 import { type Group, groupsOf, type Wish, wishOf } from './placement.ts'
 import { loadProject, type Project, type ProjectChoices } from './project.ts'
-import { type Repository, repositoryOf } from './repository.ts'
 
 /** Stands in for the image when a manifest is measured. */
 const LONGEST_IMAGE = { registry: 'r'.repeat(253), repository: 'r'.repeat(239), digest: `sha256:${'0'.repeat(64)}` }
 
 export type Condition = 'started' | 'healthy' | 'completed'
-type Build = {
-  context: string | Repository
-  file: string | undefined
-  target: string | undefined
-  args: Record<string, string>
-}
 
 export type PlannedService = {
   /** As the file calls it. */
@@ -42,7 +34,8 @@ export type PlannedService = {
   app: AppDraft
   build: Build | undefined
   replicas: Wish['replicas']
-  needs: { service: string; condition: Condition }[]
+  /** With `isOptional`, it starts even if that condition is not met. */
+  needs: { service: string; condition: Condition; isOptional?: true }[]
 }
 
 export type Plan = {
@@ -55,6 +48,8 @@ export type Plan = {
   /** The volumes with a `name` or `external`. */
   shared: string[]
   notes: Finding[]
+  /** COMPOSE_REMOVE_ORPHANS stands for --remove-orphans. */
+  removesOrphans: boolean
   /** What the project has read from outside its directory. */
   outside: string[]
   /** The same for builds, which a dry run does not read. */
@@ -99,21 +94,25 @@ export function planProject(choices: ProjectChoices & { node?: string | undefine
   if (refusals.length > 0)
     return { project: refusals.some(({ key }) => key === 'name') ? undefined : project.name, refusals }
   const disabled = project.disabled.map((one) => appName(project.name, one))
-  const directory = dirname(resolve(choices.files[0] ?? ''))
+  const directory = resolve(choices.files.listedFor ?? dirname(choices.files[0] ?? ''))
   const outside = outsideOf(directory, findings.paths)
   const builtOutside = outsideOf(
     directory,
     services.flatMap(({ build }) => (build ? inputsOf(build) : [])),
   )
   const shared = (root.get('volumes')?.entries() ?? []).flatMap(([key, volume]) => sharedNameOf(volume, key) ?? [])
-  return { project: project.name, services, groups, disabled, shared, notes: findings.notes, outside, builtOutside }
-}
-
-/** Where the local paths lead at which a build follows links. A repository is checked when it is fetched. */
-function inputsOf({ context, file }: Build): string[] {
-  if (typeof context !== 'string') return []
-  const containerfile = file ?? containerfileIn(context) ?? 'Containerfile'
-  return ['.', containerfile, ...ignoreFilesOf(containerfile)].flatMap((name) => locate(resolve(context, name)) ?? [])
+  const removesOrphans = isOn(root.tree.lookup('COMPOSE_REMOVE_ORPHANS'))
+  return {
+    project: project.name,
+    services,
+    groups,
+    disabled,
+    shared,
+    notes: findings.notes,
+    removesOrphans,
+    outside,
+    builtOutside,
+  }
 }
 
 function sourceOf(service: Field, project: Project): { image?: string; build?: Build } {
@@ -124,14 +123,14 @@ function sourceOf(service: Field, project: Project): { image?: string; build?: B
     policy.skip('each `agent up` looks for a newer image in your network and its `registries`, and nowhere else')
   if (build !== undefined) {
     image?.skip('the image is built, and named after the service')
-    return { build: buildOf(build) }
+    return { build: buildOf(build, project) }
   }
   // Docker gives a built image this name, and other services of the file may use it.
   const builder = project.services
     .values()
     .find((one) => one.get('build') && image && one.get('image')?.text === image.text)
   const shared = builder?.get('build')
-  if (shared !== undefined) return { build: buildOf(shared) }
+  if (shared !== undefined) return { build: buildOf(shared, project) }
   if (image === undefined) project.findings.refuse(service.tree, service.key, 'needs `image` or `build`')
   try {
     if (image !== undefined) parseImage(image.text, '')
@@ -142,30 +141,6 @@ function sourceOf(service: Field, project: Project): { image?: string; build?: B
   return image ? { image: image.text } : {}
 }
 
-function buildOf(build: Field): Build {
-  const context = contextOf(build)
-  const args: Record<string, string> = {}
-  for (const [name, value] of build.get('args')?.entries() ?? []) {
-    const text = value.isNull ? value.tree.lookup(name) : value.text
-    if (text !== undefined) args[name] = text
-  }
-  return { context, file: build.get('dockerfile')?.text, target: build.get('target')?.text, args }
-}
-
-function contextOf(build: Field): Build['context'] {
-  const from = build.isMap ? build.get('context') : build
-  const text = from?.text ?? '.'
-  const repository = repositoryOf(text)
-  if (repository !== undefined) return repository
-  const directory = resolve((from ?? build).tree.directory, text)
-  if (existsSync(`${directory}/`)) return directory
-  const expected = 'must be a directory, or a Git repository as in URL.git#REF:DIRECTORY'
-  // An address may contain a password, so it is not repeated.
-  if (text.includes('@')) from?.refuse(`${expected}; in a password, write / as %2F and # as %23`)
-  else (from ?? build).refuse(text.includes('://') ? expected : `${text} is not a directory`)
-  return directory
-}
-
 function needsOf(service: Field, { services, disabled }: Project): PlannedService['needs'] {
   const links = (service.get('links')?.items() ?? []).map((item) => [item.text.replace(/:.*/, ''), item] as const)
   const named = new Map([...links, ...(service.get('depends_on')?.entries() ?? [])])
@@ -174,10 +149,7 @@ function needsOf(service: Field, { services, disabled }: Project): PlannedServic
     const condition = said === 'service_healthy' ? 'healthy' : said?.includes('completed') ? 'completed' : 'started'
     if (from.get('restart')?.flag()) from.get('restart')?.skip('only services that have changed are replaced')
     const isRequired = from.get('required')?.flag() ?? true
-    if (services.has(name)) {
-      if (!isRequired) from.get('required')?.skip(`\`agent up\` fails if ${name} does`)
-      return [{ service: name, condition }]
-    }
+    if (services.has(name)) return [{ service: name, condition, ...(!isRequired && { isOptional: true as const }) }]
     if (!disabled.includes(name)) from.refuse(`there is no service ${name}`)
     else if (isRequired) from.refuse(`${name} belongs to a profile; enable it with --profile`)
     return []

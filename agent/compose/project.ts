@@ -1,26 +1,22 @@
 /** Loads a compose project: its variables, its files merged into one, and its services with `extends` and `profiles` applied. */
 import { basename, dirname, resolve } from 'node:path'
-import { AgentError } from '../error.ts'
-import { FILE_BYTES_MAX, merged, parseTree, type Tree } from './document.ts'
+import { merged, parseTree, type Tree } from './document.ts'
+import { type Surroundings, textOf, variablesOf } from './environment.ts'
 import { Field } from './field.ts'
-import { ComposeFiles, envFileIn } from './files.ts'
+import { ComposeFiles } from './files.ts'
 import { Findings } from './findings.ts'
-import { isBelow, readLocalFile, shown } from './local-file.ts'
-import { projectName } from './names.ts'
-import { type Lookup, parseEnvFile } from './variables.ts'
+import { type ComposePaths, projectName } from './names.ts'
+import type { Lookup } from './variables.ts'
 
 /** The most that one node runs. */
 const SERVICES_MAX = 256
 /** Of a chain of `extends`, which also ends a circle. */
 const EXTENDS_MAX = 8
 
-export type ProjectChoices = {
-  /** Later files override earlier ones. */
-  files: readonly string[]
+export type ProjectChoices = Surroundings & {
+  files: ComposePaths
   name?: string | undefined
-  envFile?: string | undefined
   profiles?: readonly string[] | undefined
-  environment: Readonly<Record<string, string | undefined>>
 }
 
 export type Project = {
@@ -36,15 +32,16 @@ export type Project = {
 /** Undefined if a file cannot be parsed; `findings` then says why. @throws {AgentError} `not-found`, `usage` */
 export function loadProject(choices: ProjectChoices, findings: Findings): Project | undefined {
   const directory = dirname(resolve(choices.files[0] ?? ''))
-  const given = variablesOf(choices, directory, findings)
+  const { listedFor } = choices.files
+  const given = variablesOf(choices, [resolve(listedFor ?? directory), directory], findings)
   let name = choices.name ?? (given('COMPOSE_PROJECT_NAME') || undefined)
   const lookup: Lookup = (one) =>
-    given(one) ?? (one === 'COMPOSE_PROJECT_NAME' ? (name ?? basename(directory)) : undefined)
+    one === 'COMPOSE_PROJECT_NAME' ? dockerName(name ?? basename(directory)) : given(one)
 
   const files = new ComposeFiles(findings)
   let whole: Tree | undefined
   for (const path of choices.files) {
-    const text = textOf(path, directory, findings)
+    const text = textOf(path, listedFor === undefined ? directory : '/', findings)
     // The file may use its own name as a variable.
     if (choices.name === undefined && !given('COMPOSE_PROJECT_NAME')) name = declaredName(text, given) ?? name
     const tree = files.load(path, text, { directory, lookup })
@@ -58,7 +55,7 @@ export function loadProject(choices: ProjectChoices, findings: Findings): Projec
   const declared = all?.kind === 'map' ? [...all.entries] : []
   if (declared.length === 0) findings.refuse(whole, 'services', 'the file has no services')
   if (declared.length > SERVICES_MAX) root.get('services')?.refuse(`has more than ${SERVICES_MAX} services`)
-  const profiles = choices.profiles ?? given('COMPOSE_PROFILES')?.split(',') ?? []
+  const profiles: readonly string[] = choices.profiles ?? given('COMPOSE_PROFILES')?.match(/[^\s,]+/g) ?? []
   const services = new Map<string, Field>()
   const disabled: string[] = []
   for (const [one, tree] of declared.slice(0, SERVICES_MAX)) {
@@ -72,20 +69,12 @@ export function loadProject(choices: ProjectChoices, findings: Findings): Projec
   return { name: projectName(name ?? basename(directory)), root, services, disabled, findings }
 }
 
-/** The environment comes before the env file. */
-function variablesOf({ envFile, environment }: ProjectChoices, directory: string, findings: Findings): Lookup {
-  const outer: Lookup = (name) => (Object.hasOwn(environment, name) ? environment[name] : undefined)
-  const path = envFile ?? envFileIn(directory)
-  if (path === undefined) return outer
-  const values = parseEnvFile(shown(path), textOf(path, directory, findings), outer, findings)
-  return (name) => outer(name) ?? values.get(name)
-}
-
-function textOf(path: string, directory: string, findings: Findings): string {
-  // Any other was typed by the user, but the project's own may be links.
-  const file = readLocalFile(path, FILE_BYTES_MAX, isBelow(directory, path) ? findings.paths : undefined)
-  if (file.fault === undefined) return file.bytes.toString()
-  throw new AgentError(file.isMissing ? 'not-found' : 'usage', `${shown(path)} ${file.fault}`)
+/** What Docker calls the project. */
+function dockerName(text: string): string {
+  return text
+    .toLowerCase()
+    .replace(/[^\w-]/g, '')
+    .replace(/^[_-]+/, '')
 }
 
 function declaredName(text: string, lookup: Lookup): string | undefined {
@@ -106,6 +95,6 @@ function extended(service: Field, file: Tree, files: ComposeFiles, findings: Fin
   const found = new Field('', home, findings).get('services')?.get(name)
   if (found === undefined) base.refuse(`there is no service ${name} in ${home.file}`)
   else if (depth >= EXTENDS_MAX) base.refuse(`goes in a circle, or through more than ${EXTENDS_MAX} services`)
-  else return merged(extended(found, home, files, findings, depth + 1), own)
+  else return merged(extended(found, home, files, findings, depth + 1), own, ['services', name])
   return own
 }

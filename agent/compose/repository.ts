@@ -55,7 +55,15 @@ export async function checkOut(
   // In a Git hook, these would point to the user's own repository.
   const inherited = Object.entries(process.env).filter(([name]) => !/^GIT_(\w*DIR\w*|WORK_TREE|INDEX_FILE)$/.test(name))
   const env = { ...Object.fromEntries(inherited), ...variables, GIT_ALLOW_PROTOCOL: PROTOCOLS }
-  const git = (...args: string[]) => promisify(execFile)('git', args, { cwd: root, env, signal, timeout: GIT_MS_MAX })
+  const git = (...args: string[]) => {
+    // The files' modes go into the image. Other users cannot enter the directory.
+    const umask = process.umask(0o022)
+    try {
+      return promisify(execFile)('git', args, { cwd: root, env, signal, timeout: GIT_MS_MAX })
+    } finally {
+      process.umask(umask)
+    }
+  }
   try {
     await git('init', '--quiet')
     await git('remote', 'add', 'origin', url)

@@ -11,7 +11,18 @@ const DEPTH_MAX = 16
 /** Of all values in one env file. */
 const TOTAL_LENGTH_MAX = 1024 * 1024
 
-const ESCAPES: Readonly<Record<string, string>> = { n: '\n', r: '\r', t: '\t', $: '$$', '"': '"', '\\': '\\' }
+const ESCAPES: Readonly<Record<string, string>> = {
+  a: '\x07',
+  b: '\b',
+  f: '\f',
+  n: '\n',
+  r: '\r',
+  t: '\t',
+  v: '\v',
+  $: '$$',
+  '"': '"',
+  '\\': '\\',
+}
 
 export type Lookup = (name: string) => string | undefined
 export type Reporter = { refuse(message: string): void; note(message: string): void }
@@ -44,8 +55,14 @@ export function interpolate(text: string, lookup: Lookup, report: Reporter, dept
   return result + text.slice(at)
 }
 
-/** In values, `lookup` comes before the file's earlier lines. A name without a value takes the value from `lookup`. */
-export function parseEnvFile(file: string, text: string, lookup: Lookup, findings: Findings): Map<string, string> {
+/** In values, `lookup` comes before the file's earlier lines, and those before `earlier` files. A name without a value takes the value from `lookup`. */
+export function parseEnvFile(
+  file: string,
+  text: string,
+  lookup: Lookup,
+  findings: Findings,
+  earlier?: ReadonlyMap<string, string>,
+): Map<string, string> {
   const values = new Map<string, string>()
   const lines = text.replace(/^\uFEFF/, '').split(/\r?\n/)
   let totalLength = 0
@@ -53,26 +70,29 @@ export function parseEnvFile(file: string, text: string, lookup: Lookup, finding
     const line = lines[at]?.trimStart() ?? ''
     if (line === '' || line.startsWith('#')) continue
     const place = { file, line: at + 1 }
-    const [, name = '', rest] = /^(?:export\s+)?([\w.[\]-]+)\s*(?:[=:](.*))?$/s.exec(line) ?? []
+    const [, name = '', rest] = /^(?:export\s+)?([\p{L}\p{N}_.[\]-]+)\s*(?:[=:]\s*(.*))?$/su.exec(line) ?? []
     const report = {
       refuse: (message: string) => findings.refuse(place, name, message),
       note: (message: string) => findings.note(place, name, message),
     }
-    const expand = (value: string) => interpolate(value, (one) => lookup(one) ?? values.get(one), report)
-    const quote = /^\s*(["'])/.exec(rest ?? '')?.[1]
+    const expand = (value: string) =>
+      interpolate(value, (one) => lookup(one) ?? values.get(one) ?? earlier?.get(one), report)
+    const quote = /^["']/.exec(rest ?? '')?.[0]
     let value: string | undefined
     if (name === '') report.refuse('expected NAME=VALUE')
     else if (rest === undefined) value = lookup(name)
-    else if (quote === undefined) value = expand(rest.replace(/\s#.*/s, '').trim())
+    else if (quote === undefined) value = expand(rest.replace(/ #.*/s, '').trimEnd())
     else {
-      const parts = [rest.trimStart().slice(1)]
+      const parts = [rest.slice(1)]
       while (closingQuote(parts.at(-1) ?? '', quote) === undefined && at + 1 < lines.length)
         parts.push(lines[++at] ?? '')
       const body = parts.join('\n')
       const end = closingQuote(body, quote)
       if (end === undefined) report.refuse(`the quote ${quote} is not closed`)
       else if (quote === "'") value = body.slice(0, end).replaceAll("\\'", "'")
-      else value = expand(body.slice(0, end).replace(/\\(.)/g, (all, one: string) => ESCAPES[one] ?? all))
+      else value = expand(body.slice(0, end).replace(/\\(?:0([0-3][0-7]{2})|(.))/g, unescaped))
+      // What follows the quote counts as a line of its own.
+      if (end !== undefined) lines[at--] = body.slice(end + 1)
     }
     if (value === undefined) continue
     values.set(name, value)
@@ -82,6 +102,22 @@ export function parseEnvFile(file: string, text: string, lookup: Lookup, finding
     break
   }
   return values
+}
+
+/** `format: raw`, which is that of `docker run --env-file`: all that follows the `=` is the value. */
+export function parseRawEnvFile(file: string, text: string, lookup: Lookup, findings: Findings): Map<string, string> {
+  const values = new Map<string, string>()
+  for (const [at, line] of text.split(/\r?\n/).entries()) {
+    if (/^\s*(?:#|$)/.test(line)) continue
+    const [, name, value = name && lookup(name)] = /^\s*([^\s=]+)(?:=(.*))?$/s.exec(line) ?? []
+    if (name === undefined) findings.refuse({ file, line: at + 1 }, '', 'expected NAME=VALUE')
+    else if (value !== undefined) values.set(name, value)
+  }
+  return values
+}
+
+function unescaped(written: string, octal: string | undefined, letter = ''): string {
+  return octal === undefined ? (ESCAPES[letter] ?? written) : String.fromCharCode(Number.parseInt(octal, 8))
 }
 
 /** `expression` is what stands between the braces. */

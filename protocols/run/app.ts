@@ -76,9 +76,7 @@ const environment = z.strictObject({
 /** Members reach `target` in the container as `port` of the service. See `servicesOf` for the default name. */
 const offer = z.strictObject({ service: name.exactOptional(), port, target: port, proto })
 
-const health = z.strictObject({
-  /** Runs in the container; exit status 0 means healthy. An empty command turns off the image's own check. */
-  command: z.array(text).max(WORDS_MAX),
+const healthTiming = z.strictObject({
   intervalMs: z.int().min(100).max(DAY_MS),
   timeoutMs: z.int().min(100).max(DAY_MS),
   /** Consecutive failures that make the instance unhealthy. */
@@ -86,7 +84,12 @@ const health = z.strictObject({
   /** Failures this soon after the start do not count. */
   startMs: z.int().min(0).max(DAY_MS),
 })
+const health = healthTiming.extend({
+  /** Runs in the container; exit status 0 means healthy. An empty command turns off the image's own check. */
+  command: z.array(text).max(WORDS_MAX),
+})
 
+const variable = z.string().regex(/^[^=\p{Cc}]{1,255}$/u, 'not the name of a variable')
 const capability = z.string().regex(/^[A-Z][A-Z_]{1,31}$/, 'not a capability')
 const address = z.union([z.ipv4(), z.ipv6()], 'not an IP address')
 const hostName = z.string().regex(/^\w[\w.-]{0,252}$/, 'not a host name')
@@ -113,7 +116,9 @@ export const appFields = z.strictObject({
   environments: list(environment, ENVIRONMENTS_MAX),
   entrypoint: list(text, WORDS_MAX),
   command: list(text, WORDS_MAX),
-  variables: z.record(z.string().regex(/^[^=\p{Cc}]{1,255}$/u, 'not the name of a variable'), text).exactOptional(),
+  variables: z.record(variable, text).exactOptional(),
+  /** Those of the image that the container does not get. */
+  unsetVariables: list(variable, WORDS_MAX),
   user: word.exactOptional(),
   /** Further groups of that user. */
   groups: list(word),
@@ -148,6 +153,8 @@ export const appFields = z.strictObject({
   vpcs: list(z.strictObject({ name, aliases: list(word), internal: flag })),
   dns: list(address),
   dnsSearch: list(hostName),
+  /** For `options` in /etc/resolv.conf. */
+  dnsOptions: list(word),
   /** Lines for /etc/hosts. */
   hosts: list(
     z.strictObject({ name: hostName, address: z.union([address, z.literal(HOST_GATEWAY)], 'not an IP address') }),
@@ -159,8 +166,14 @@ export const appFields = z.strictObject({
   /** Written into the container before its first start; with `seed`, only into a volume that is new. `content` is base64. */
   files: list(z.strictObject({ path, mode: z.int().min(0).max(0o777), content: z.base64(), seed: flag }), 256),
   health: health.exactOptional(),
+  /** Without `health`: what differs from the timing of the image's own check. */
+  healthTiming: healthTiming.exactPartial().exactOptional(),
+  /** Discards the container's output. */
+  noLog: flag,
   /** Without it, the app is a job: it runs once. */
   restart: z.enum(['always', 'on-failure']).exactOptional(),
+  /** With `on-failure`, it stays down after this many restarts. */
+  restartsMax: z.int().min(1).exactOptional(),
   stopSeconds: z.int().min(0).max(STOP_SECONDS_MAX).exactOptional(),
   stopSignal: z
     .string()
@@ -174,6 +187,7 @@ export const appFields = z.strictObject({
   addCapabilities: list(capability),
   /** Hands the machine's GPUs to the container, if it has any. */
   gpu: flag,
+  /** `PATH`, `PATH:PATH_INSIDE`, or `PATH:PATH_INSIDE:r`. */
   devices: list(path.regex(/^\/dev\//, 'must be below /dev')),
   unconfined: list(z.enum(['seccomp', 'selinux'])),
   /** Shares the machine's network, with its loopback. */

@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { expect, it, onTestFinished } from 'vitest'
 import { buildWithNix, isFlakeReference } from '../../agent/build/nix.ts'
-import { envFileIn } from '../../agent/compose/files.ts'
+import { envFileIn } from '../../agent/compose/environment.ts'
 import { composeFilesIn } from '../../agent/compose/names.ts'
 import { mirroredRegistry, ociConf } from '../../agent/oci/client-conf.ts'
 

@@ -5,13 +5,13 @@ import { IN_NETWORK } from '../../cli/command-line.ts'
 import { count } from '../../cli/measures.ts'
 import { AgentError } from '../../error.ts'
 import { showFinding } from '../findings.ts'
-import { composeFilesIn } from '../names.ts'
+import { type ComposePaths, composeFilesIn } from '../names.ts'
 import type { Plan, Refused } from '../plan.ts'
 
 export type ProjectFlags = {
   file?: string[]
   projectName?: string
-  envFile?: string
+  envFile?: string[]
   profile?: string[]
   node?: string
   network?: string
@@ -21,25 +21,31 @@ export const repeated = (one: string, all: string[] = []) => [...all, one]
 
 export function withProjectFlags(command: Command): Command {
   return command
-    .option('-f, --file <file>', 'a compose file; later ones override earlier ones; repeatable', repeated)
+    .option(
+      '-f, --file <file>',
+      'a compose file; later ones override earlier ones; repeatable (default: COMPOSE_FILE, or compose.yaml)',
+      repeated,
+    )
     .option('-p, --project-name <name>', 'name of the project (default: `name` in the file, or its directory)')
-    .option('--env-file <file>', 'variables for the compose file (default: .env beside it)')
+    .option('--env-file <file>', 'variables for the compose file (default: .env beside it); repeatable', repeated)
     .option(...IN_NETWORK)
 }
 
 /** `path` is a file or a directory. Empty if there is no compose file. */
-export function filesOf(path: string | undefined, { file = [] }: ProjectFlags): string[] {
-  if (path === undefined) return file.length > 0 ? file : composeFilesIn('.')
-  const named = existsSync(`${path}/`) ? composeFilesIn(path) : [path]
+export function filesOf(path: string | undefined, { file = [], envFile: envFiles }: ProjectFlags): ComposePaths {
+  const given = { envFiles, environment: process.env }
+  if (path === undefined) return file.length > 0 ? file : composeFilesIn('.', given)
+  const named: ComposePaths = existsSync(`${path}/`) ? composeFilesIn(path, given) : [path]
   if (named.length === 0) throw new AgentError('not-found', `${path} has no compose.yaml`)
-  return [...named, ...file]
+  const { listedFor } = named
+  return Object.assign([...named, ...file], listedFor !== undefined && { listedFor })
 }
 
 /** The parser and the schemas are loaded only now, so that --help stays fast. */
-export async function planOf(files: readonly string[], flags: ProjectFlags): Promise<Plan | Refused> {
+export async function planOf(files: ComposePaths, flags: ProjectFlags): Promise<Plan | Refused> {
   const { planProject } = await import('../plan.ts')
-  const { projectName: name, envFile, profile: profiles, node } = flags
-  return planProject({ files, name, envFile, profiles, node, environment: process.env })
+  const { projectName: name, envFile: envFiles, profile: profiles, node } = flags
+  return planProject({ files, name, envFiles, profiles, node, environment: process.env })
 }
 
 export function refusal({ refusals }: Refused): AgentError {

@@ -22,6 +22,8 @@ const CPU_PERIOD_US = 100_000
 /** In glibc. systemd stops on SIGRTMIN+3. */
 const SIGRTMIN = 34
 export const NS_PER_MS = 1_000_000
+/** As in Docker, any user of a container may listen on any port of its own network. */
+const LOW_PORTS = { 'net.ipv4.ip_unprivileged_port_start': '0' }
 /** A file that shows that the machine has a GPU (the agent's sandbox hides /dev), and the devices that Podman hands over for it. */
 const GPUS = [
   { sign: '/etc/cdi/nvidia.yaml', devices: ['nvidia.com/gpu=all'] },
@@ -53,6 +55,7 @@ export function containerSpec({ name, app, container }: Supplied, owner: string)
     entrypoint: app.entrypoint,
     command: app.command,
     env: { ...app.variables },
+    unsetenv: app.unsetVariables,
     // Otherwise the proxy variables of Podman's own environment would reach the container.
     httpproxy: false,
     user: app.user,
@@ -65,13 +68,15 @@ export function containerSpec({ name, app, container }: Supplied, owner: string)
     ...confinement(app),
     dns_server: app.dns,
     dns_search: app.dnsSearch,
+    dns_option: app.dnsOptions,
     shm_size: app.shmBytes,
-    sysctl: app.sysctls,
+    sysctl: app.hostNetwork ? app.sysctls : { ...LOW_PORTS, ...app.sysctls },
     r_limits: app.ulimits?.map(({ name: type, soft, hard }) => ({ type, soft: rlimit(soft), hard: rlimit(hard) })),
     stop_signal: app.stopSignal && signalNumber(app.stopSignal),
     stop_timeout: app.stopSeconds ?? STOP_SECONDS,
     // With journald, the API returns no logs.
     log_configuration: { driver: 'k8s-file', size: app.restart === undefined ? JOB_LOG_BYTES_MAX : LOG_BYTES_MAX },
+    ...(app.noLog && { log_configuration: { driver: 'none' } }),
     resource_limits: (memoryBytes ?? milliCpus ?? processes) && {
       pids: processes && { limit: processes },
       memory: memoryBytes && { limit: memoryBytes, swap: memoryBytes },
@@ -105,10 +110,12 @@ export function containerSpec({ name, app, container }: Supplied, owner: string)
 function confinement(app: App): Partial<ContainerSpec> {
   // Some Podmans give NET_RAW to every container.
   const mayForge = app.privileged || app.addCapabilities?.some((one) => ['NET_RAW', 'ALL'].includes(one))
+  // As in Docker, adding wins. Podman would refuse the container.
+  const dropped = app.dropCapabilities?.filter((one) => one === 'ALL' || !app.addCapabilities?.includes(one))
   return {
     read_only_filesystem: app.readOnly,
     no_new_privileges: app.noNewPrivileges,
-    cap_drop: mayForge ? app.dropCapabilities : [...new Set(app.dropCapabilities).add('NET_RAW')],
+    cap_drop: mayForge ? dropped : [...new Set(dropped).add('NET_RAW')],
     cap_add: app.addCapabilities,
     ...(app.unconfined?.includes('seccomp') && { seccomp_profile_path: 'unconfined' }),
     ...(app.unconfined?.includes('selinux') && { selinux_opts: ['disable'] }),

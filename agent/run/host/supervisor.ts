@@ -122,7 +122,8 @@ export class Supervisor implements AsyncDisposable {
           continue
         }
         const ending = endingOf(seen, app, hasRun)
-        if (!mustStart && !restarts(app, ending.exitCode)) return this.#set({ state: 'exited', ...ending })
+        if (!mustStart && !restarts(app, ending.exitCode, this.#restarts))
+          return this.#set({ state: 'exited', ...ending })
         if (hasRun) {
           this.#set({ state: 'restarting', ...ending })
           await delay(backoffMs(failures++), undefined, { signal })
@@ -188,16 +189,22 @@ export class Supervisor implements AsyncDisposable {
       return this.#set({ state: 'running', since: startedMs })
     }
     const { intervalMs, retries, startMs, probe, why } = check
-    let goodUntilMs = performance.now() + Math.max(0, Math.min(startedMs + startMs - Date.now(), startMs))
+    const graceEndsMs = performance.now() + Math.min(startedMs + startMs - Date.now(), startMs)
+    // The quick checks of a starting container only look for a success. As in Docker, one failure counts in each interval.
+    let countsFromMs = Math.max(graceEndsMs, performance.now() + intervalMs)
+    let failures = 0
     for (let waitMs = STARTING_CHECK_MS.first; ; waitMs = Math.min(waitMs * 1.5, STARTING_CHECK_MS.max)) {
+      const counts = performance.now() >= countsFromMs
       // Podman's own failure says nothing about the application.
       const isWell = await probe(signal).catch(() => undefined)
       signal.throwIfAborted()
-      if (isWell) {
-        goodUntilMs = performance.now()
-        this.#set({ state: 'healthy', since: startedMs })
-      } else if (isWell === false && performance.now() - goodUntilMs >= retries * intervalMs)
-        this.#set({ state: 'unhealthy', since: Date.now(), why })
+      if (isWell) [failures, countsFromMs] = [0, 0]
+      else if (isWell === false && counts) {
+        failures++
+        if (this.status.state === 'starting') countsFromMs = performance.now() + intervalMs
+      }
+      if (isWell) this.#set({ state: 'healthy', since: startedMs })
+      else if (failures >= retries) this.#set({ state: 'unhealthy', since: Date.now(), why })
       else if (!['healthy', 'unhealthy'].includes(this.status.state)) this.#set({ state: 'starting', since: startedMs })
       await delay(this.status.state === 'starting' ? Math.min(waitMs, intervalMs) : intervalMs, undefined, { signal })
     }
@@ -263,8 +270,8 @@ function backoffMs(failures: number): number {
   return Math.min(BACKOFF_MS.first * 2 ** failures, BACKOFF_MS.max)
 }
 
-function restarts({ restart }: App, exitCode: number | undefined): boolean {
-  return restart === 'always' || (restart === 'on-failure' && exitCode !== 0)
+function restarts({ restart, restartsMax = Infinity }: App, exitCode: number | undefined, count: number): boolean {
+  return restart === 'always' || (restart === 'on-failure' && exitCode !== 0 && count < restartsMax)
 }
 
 /** After a reboot, Podman has no exit code, and the time of an earlier end or none. */

@@ -55,7 +55,7 @@ describe('a service', () => {
 
   it.each<[string, object]>([
     ['entrypoint: "", command: a "b c"', { entrypoint: [], command: ['a', 'b c'] }],
-    ['environment: { A: 1.10, B: true, C: 007, D: }', { variables: { A: '1.10', B: 'true', C: '007' } }],
+    ['environment: { A: 1.10, B: true, C: "007", D: }', { variables: { A: '1.1', B: 'true', C: '007' } }],
     ['restart: unless-stopped, stop_grace_period: 1m30s', { restart: 'always', stopSeconds: 90 }],
     ['mem_limit: 1gb, deploy: { resources: { limits: { cpus: "0.5" } } }', { memoryBytes: 2 ** 30, milliCpus: 500 }],
     ['healthcheck: { disable: true }', { health: { command: [] } }],

@@ -60,6 +60,11 @@ describe('env files', () => {
     })
   })
 
+  it('has Docker’s rarer rules', () => {
+    const { values } = envOf('B= #b\nC=c\t#c\nD="\\a\\0101" E=e\nÄ=1')
+    expect(values).toEqual({ B: '#b', C: 'c\t#c', D: '\x07A', E: 'e', Ä: '1' })
+  })
+
   it('refuses by line', () => {
     expect(envOf('B=1\nnot a variable\nC="open\n').refusals).toEqual([
       '.env:2: expected NAME=VALUE',
@@ -74,16 +79,21 @@ describe('env files', () => {
 })
 
 describe('commands', () => {
-  it('are split by quotes and backslashes', () => {
-    expect(splitWords(`sh -c "a 'b' \\"c\\""\n  x\\ y '' '\\'`)).toEqual(['sh', '-c', `a 'b' "c"`, 'x y', '', '\\'])
-    expect(splitWords('echo "open')).toBeUndefined()
-  })
+  it.each([
+    [`sh -c "a 'b' \\"c\\""\n  x\\ y '' '\\'`, { words: ['sh', '-c', `a 'b' "c"`, 'x y', '', '\\'] }],
+    [`printf "a\\nb\\tc\\d" '\\n'`, { words: ['printf', 'a\nb\tcd', '\\n'] }],
+    ['echo $(date "+%F") `a b`', { words: ['echo', '$(date "+%F")', '`a b`'] }],
+    ['a 2>b', { words: ['a'], dropped: '>b' }],
+    ['a "2">b', { words: ['a', '2'], dropped: '>b' }],
+    ['echo "open', 'has a quote that is not closed'],
+    ['echo \\', 'ends with a backslash'],
+  ])('split %s as Docker does', (text, expected) => expect(splitWords(text)).toEqual(expected))
 
   it('come back as they were quoted', async () => {
     const quoted = (word: string) => `'${word.replaceAll("'", `'\\''`)}'`
     await fc.assert(
       fc.property(fc.array(soup), (words) => {
-        expect(splitWords(words.map(quoted).join(' '))).toEqual(words)
+        expect(splitWords(words.map(quoted).join(' '))).toEqual({ words })
       }),
     )
   })
