@@ -31,7 +31,13 @@ export function translateNetwork(name: string, service: Field, draft: Draft, pro
 }
 
 function joinNetworks(name: string, service: Field, draft: Draft, project: Project): void {
-  const own = [name, service.get('container_name')?.text, service.get('hostname')?.text, ...linksTo(name, project)]
+  const own = [
+    name,
+    service.get('container_name')?.text,
+    service.get('hostname')?.text,
+    draft.fields.hostname,
+    ...linksTo(name, project),
+  ]
   const listed = service.get('networks')?.entries() ?? []
   for (const [key, from] of listed.length > 0 ? listed : [['default', undefined] as const]) {
     const vpc = vpcOf(key, project)

@@ -107,19 +107,29 @@ export class Rollout {
     const tasks = this.#plan.services.flatMap((one) => {
       const starting = this.#startOne(one, started, running)
       started.set(one.service, starting)
-      return starting.then(() => (this.#options.isDetached ? undefined : this.#reached(one, 'healthy', running)))
+      return starting.then(() =>
+        this.#options.isDetached || this.#isOptional(one) ? undefined : this.#reached(one, 'healthy', running),
+      )
     })
     await Promise.all(tasks.map((task) => task.catch((error: unknown) => failed.abort(error))))
     try {
       running.throwIfAborted()
       const instances = await instancesOf(this.#session, this.#scope)
       // One may have failed while another was starting.
-      const ours = instances.filter(({ name }) => this.#plan.services.some((one) => one.name === name))
+      const ours = instances.filter(({ name }) =>
+        this.#plan.services.some((one) => one.name === name && !this.#isOptional(one)),
+      )
       if (!this.#options.isDetached) for (const one of ours) await this.#expectWell(one)
       return instances
     } catch (error) {
       throw await this.#undone(error)
     }
+  }
+
+  /** Whether others depend on it, all with `required: false`. Its failure then fails nothing. */
+  #isOptional({ service }: PlannedService): boolean {
+    const needs = this.#plan.services.flatMap((one) => one.needs.filter((need) => need.service === service))
+    return needs.length > 0 && needs.every(({ isOptional }) => isOptional)
   }
 
   #requestOf({ name, app, replicas }: PlannedService): DeployRequest {
@@ -181,14 +191,30 @@ export class Rollout {
   async #startOne(one: PlannedService, started: ReadonlyMap<string, Promise<void>>, signal: AbortSignal) {
     const request = this.#requests.get(one.service)
     if (request === undefined) return
-    for (const { service, condition } of one.needs) {
+    for (const { service, condition, isOptional } of one.needs) {
       await started.get(service)
       const needed = this.#plan.services.find((other) => other.service === service)
-      if (needed !== undefined && condition !== 'started') await this.#reached(needed, condition, signal)
+      if (needed === undefined || condition === 'started') continue
+      await this.#met(needed, condition, signal).catch((error: unknown) => {
+        if (!isOptional || signal.aborted || !(error instanceof AgentError)) throw error
+        this.#say(`Note: ${one.name} starts without ${needed.name}, which it does not require.`)
+      })
     }
     // A replica must be healthy before the next is stopped. A new service gets more patience than the node has: see RESTARTS_MAX.
     const isServing = this.#before.some(({ name, state }) => name === one.name && SERVING.includes(state))
     await deploy(this.#session, { ...request, until: isServing ? 'healthy' : 'started' }, signal).catch(about(one))
+  }
+
+  /** As in Docker, a service that has ended is not healthy, even with status 0. */
+  async #met(needed: PlannedService, condition: Condition, signal: AbortSignal): Promise<void> {
+    await this.#reached(needed, condition, signal)
+    if (
+      condition === 'healthy' &&
+      (await this.#poll()).some(({ name, state, replaced }) => name === needed.name && !replaced && state === 'exited')
+    )
+      throw new AgentError('failed', `${needed.name} has ended, but another service waits for it to be healthy`, {
+        next: 'To wait for its end, write `condition: service_completed_successfully`.',
+      })
   }
 
   async #reached({ name, replicas }: PlannedService, condition: Condition, signal: AbortSignal): Promise<void> {

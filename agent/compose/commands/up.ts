@@ -54,7 +54,7 @@ export function addUp(line: CommandLine): void {
 
 async function up(session: Session, plan: Plan, options: Options): Promise<void> {
   const { terminal, isJson } = session
-  const { network, dryRun = false, detach = false, removeOrphans = false } = options
+  const { network, dryRun = false, detach = false, removeOrphans = plan.removesOrphans } = options
   const say = (text: string) => !isJson && terminal.note(printable(text))
   if (dryRun && !isJson) for (const service of plan.services) terminal.print(...describe(service, terminal), '')
   for (const note of plan.notes) say(`Note: ${showFinding(note)}`)

@@ -166,7 +166,8 @@ export class Instance implements AsyncDisposable {
       if (!this.assignment.imageVolumes?.includes(name))
         grants.expect(askedBy, `volume:use ${name}`, 'the image keeps its data in a volume')
     }
-    const health = this.app.health ?? imageHealth(spec.healthconfig)
+    const ofImage = imageHealth(spec.healthconfig)
+    const health = this.app.health ?? (ofImage && { ...ofImage, ...this.app.healthTiming })
     this.assignment.health = health
     this.assignment.replicated = [...this.replicated]
     const names = [...preparation.imageVolumes.map(({ name }) => name), ...(this.assignment.imageVolumes ?? [])]
