@@ -12,7 +12,7 @@ import type { Volumes } from './volumes.ts'
 
 const network = networkRef.optional()
 /** A name, or `NAME.ID` with a prefix of the id. */
-const ref = z
+export const ref = z
   .string()
   .regex(/^[a-z0-9-]{1,63}(\.[0-9a-f]{1,16})?$/, 'must be lower-case letters, digits and dashes, at most 63')
 const copies = z.int().min(0).max(COPIES_MAX)
@@ -21,7 +21,7 @@ const node = z.object({ peerId: z.string(), node: z.string(), isOnline: z.boolea
 /** A member without btrfs keeps a copy that it can neither attach nor read. */
 const holder = node.extend({ canAttach: z.boolean() })
 
-const volumeView = z.object({
+export const volumeView = z.object({
   name: z.string(),
   id: z.string(),
   /** What to call it in commands: its name, unless another volume has the same. */
@@ -202,6 +202,6 @@ export function volumeRoutes({ siteOf, siteWith, sitesOf }: Sites): Route[] {
 }
 
 /** The disk is shared with networks where a confined caller has no say, so its volumes get only `volume_room`. */
-function roomFor({ confinedTo }: Caller): Pick<Work, 'isConfined'> {
+export function roomFor({ confinedTo }: Caller): Pick<Work, 'isConfined'> {
   return confinedTo === undefined ? {} : { isConfined: true }
 }

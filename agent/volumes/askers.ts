@@ -94,5 +94,5 @@ function writerIn(entry: Entry | undefined): string | undefined {
 function reachesOthers({ network, catalog }: Deps, key: string, op: VolumeRequest['op']): boolean {
   if (op === 'hold' || op === 'copy') return catalog.own(key)?.store === undefined
   if (op === 'attach') return catalog.get(key)?.writer?.peerId !== network.self
-  return op === 'restore' || op === 'remove'
+  return op === 'set' || op === 'restore' || op === 'remove'
 }

@@ -95,6 +95,7 @@ async function move(deps: AttachDeps, volume: Volume, writer: Holder, work: Work
   const { key, history } = volume
   const { replica, upkeep } = await replicas.image(volume, work)
   using _staying = upkeep.stay()
+  await replicas.follow(replica)
   // Most of it, while the writer still has the volume.
   const [head] = history.heads([writer])
   if (head !== undefined) await replica.fetch(head.name, false, work)
@@ -121,6 +122,9 @@ async function goOnFrom(
 ): Promise<Outcome['snapshot']> {
   const { replica, upkeep } = await replicas.image(volume, work)
   using _staying = upkeep.stay()
+  await replicas
+    .follow(replica)
+    .catch((error: unknown) => work.step(`Warning: ${volume.name} goes on at its earlier size: ${reasonOf(error)}`))
   const name = await replica.fetch(want, false, work)
   const snapshot = replica.entry.holds.find((one) => one.name === name)
   using _pin = replica.pin(name)

@@ -302,7 +302,7 @@ export class VolumeCatalog implements Disposable {
     const latest = history.latestWriter()
     const writer = latest && entries.find(({ writing, peerId }) => writing === latest.id && peerId === latest.node)
     const last = writer ?? users.find(({ sealed, peerId }) => sealed === latest?.id && peerId === latest?.node)
-    const first = writer ?? entries[0]
+    const first = last ?? users.toSorted((a, b) => b.sizeBytes - a.sizeBytes)[0] ?? entries[0]
     if (first === undefined) return undefined
     const { sizeBytes, copies } = first
     const isRemoved = entries.some(({ removed }) => removed)

@@ -5,7 +5,15 @@
 import { randomBytes } from 'node:crypto'
 import type { Pull } from '../../protocols/volume/exchange.ts'
 import { COPIES_MAX } from '../../protocols/volume/limits.ts'
-import { type Entry, HOLDS_MAX, LABELS_MAX, nameOf, type Snapshot, writerOf } from '../../protocols/volume/volume.ts'
+import {
+  type Entry,
+  HOLDS_MAX,
+  LABELS_MAX,
+  nameOf,
+  type Settings,
+  type Snapshot,
+  writerOf,
+} from '../../protocols/volume/volume.ts'
 import { untilAborted } from '../abort.ts'
 import { showSize } from '../cli/measures.ts'
 import { AgentError } from '../error.ts'
@@ -136,6 +144,14 @@ export class Replica {
     if (!(await this.#image.state()).hasSubvolumes) return
     throw new AgentError('taken', `${nameOf(this.key)} contains a btrfs subvolume, whose files are not copied`, {
       next: 'Replace it with an ordinary directory. In the volume, `find . -mindepth 1 -inum 256` shows it.',
+    })
+  }
+
+  /** The disk grows before the record says so. If a crash comes between them, `prune` gives the room back. */
+  configure({ sizeBytes, copies }: Required<Settings>): Promise<void> {
+    return this.#change(async () => {
+      if (sizeBytes > this.entry.sizeBytes && this.store instanceof Image) await this.store.enlarge(sizeBytes)
+      this.update({ sizeBytes: Math.max(sizeBytes, this.entry.sizeBytes), copies })
     })
   }
 
@@ -312,9 +328,11 @@ export class Replica {
 
   async #makeRoom(): Promise<boolean> {
     if (!(this.store instanceof Image) || this.isWriter) return false
-    await this.#change(() => this.#prune({ isCramped: true }))
-    // The snapshots that were just deleted may be enough.
-    await this.store.grow().catch(() => undefined)
+    await this.#change(async () => {
+      await this.#prune({ isCramped: true })
+      // The snapshots that were just deleted may be enough.
+      await this.#image.grow().catch(() => undefined)
+    })
     return true
   }
 
@@ -480,7 +498,8 @@ export class Replica {
 
   async #prune({ isCramped }: { isCramped: boolean }): Promise<void> {
     const state = this.store instanceof Image ? await this.store.state() : undefined
-    const { history, entries, sizeBytes, writer } = this.volume
+    const { history, entries, writer } = this.volume
+    const { sizeBytes } = this.entry
     const { peers, self } = this.#deps
     const isTight = this.#isTight(state)
     const held = history.held([this.entry])

@@ -1,6 +1,6 @@
 /** The replicas that this node has in one network. Its own records say which exist, so they come back after a restart. */
 import { isIn } from '../../protocols/volume/history.ts'
-import { type Entry, emptyEntry, nameOf, VOLUMES_PER_NODE_MAX } from '../../protocols/volume/volume.ts'
+import { type Entry, emptyEntry, nameOf, type Settings, VOLUMES_PER_NODE_MAX } from '../../protocols/volume/volume.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import type { Database } from '../state/database.ts'
@@ -21,7 +21,7 @@ const TIDY_MS = 30_000
 const NAMESAKES_MAX = 8
 
 export type Kept = { replica: Replica; upkeep: Upkeep }
-export type ReplicasDeps = Omit<UpkeepDeps, 'drop'> & { stores: Stores; inventory: Inventory; db: Database }
+export type ReplicasDeps = Omit<UpkeepDeps, 'drop' | 'follow'> & { stores: Stores; inventory: Inventory; db: Database }
 
 export class Replicas implements AsyncDisposable {
   readonly #deps: ReplicasDeps
@@ -77,11 +77,11 @@ export class Replicas implements AsyncDisposable {
 
   /** The replica, in an image. A copy in stream files is converted. Other members get no more than `volume_room`. @throws {AgentError} `failed`, `limit` */
   image(volume: Pick<Volume, 'key' | 'sizeBytes' | 'copies'>, work: Work): Promise<Kept> {
-    const { catalog, stores, network } = this.#deps
+    const { catalog, stores } = this.#deps
     const { key } = volume
-    const guest = work.isConfined || (work.askedBy ?? network.self) !== network.self || undefined
+    const guest = this.#isForOther(work) || undefined
     return this.#turns.take(async () => {
-      // A copy keeps its size, whatever the records say now.
+      // Only `follow` changes the size of a copy.
       const { sizeBytes } = this.#kept.get(key)?.replica.entry ?? volume
       await stores.expectImage(this.idOf(key), sizeBytes)
       const kept = this.#staying(key)
@@ -95,6 +95,28 @@ export class Replicas implements AsyncDisposable {
     })
   }
 
+  /** Changes the settings of a volume that is attached here. Other members get no more than `volume_room`. @throws {AgentError} `limit` */
+  set(replica: Replica, wanted: Settings, work: Work): Promise<void> {
+    return this.#turns.take(() => {
+      const { guest, sizeBytes: was, copies: had } = replica.entry
+      const { sizeBytes = was, copies = had } = wanted
+      if (sizeBytes > was && this.#isForOther(work)) this.#deps.stores.expectRoom(guest ? sizeBytes - was : sizeBytes)
+      return replica.configure({ sizeBytes, copies })
+    })
+  }
+
+  /** Gives a copy the settings of its volume. @throws {AgentError} `limit` */
+  async follow(replica: Replica): Promise<void> {
+    if (replica.volume.sizeBytes <= replica.entry.sizeBytes && replica.volume.copies === replica.entry.copies) return
+    await this.#turns.take(async () => {
+      const { sizeBytes, copies } = replica.volume
+      replica.update({ copies })
+      const moreBytes = sizeBytes - replica.entry.sizeBytes
+      if (moreBytes > 0 && replica.entry.store === 'image') this.#deps.stores.expectRoom(moreBytes)
+      await replica.configure({ sizeBytes, copies })
+    })
+  }
+
   /** Deletes the replica. `change` goes into the record, but only if that is possible. @throws {AgentError} `taken` */
   drop(key: string, change: Partial<Entry>): Promise<void> {
     return this.#turns.take(() => this.#drop(key, change))
@@ -103,6 +125,10 @@ export class Replicas implements AsyncDisposable {
   /** From now on, the replica is filled with this node's own grants, whoever it was made for. */
   forgetAsker(key: string): void {
     this.#deps.inventory.noteAsker(this.#deps.network.id, key, undefined)
+  }
+
+  #isForOther({ isConfined, askedBy }: Work): boolean {
+    return isConfined === true || (askedBy !== undefined && askedBy !== this.#deps.network.self)
   }
 
   /** A replica that somebody asks for is no longer surplus. */
@@ -218,7 +244,8 @@ export class Replicas implements AsyncDisposable {
     const { key } = replica
     const isDue = () => this.#kept.get(key) === kept && (replica.isLeaving || this.#deps.catalog.get(key)?.isRemoved)
     const drop = () => this.#turns.take(() => (isDue() ? this.#drop(key, {}) : undefined))
-    const kept: Kept = { replica, upkeep: new Upkeep(replica, { ...this.#deps, drop }) }
+    const follow = () => this.follow(replica)
+    const kept: Kept = { replica, upkeep: new Upkeep(replica, { ...this.#deps, drop, follow }) }
     this.#kept.set(key, kept)
     kept.upkeep.round()
     return kept

@@ -31,7 +31,7 @@ import type { Volumes } from './volumes.ts'
 
 /** For the request to arrive, and for the asker to take the last reply. */
 const FRAME_MS_MAX = 30_000
-const AUDITED = new Set<VolumeRequest['op']>(['hold', 'attach', 'restore', 'release', 'remove'])
+const AUDITED = new Set<VolumeRequest['op']>(['hold', 'attach', 'set', 'restore', 'release', 'remove'])
 
 export type VolumeServerDeps = { volumes: Volumes; gate: Pick<Gate, 'onProven'>; audit: Pick<Audit, 'append'> }
 

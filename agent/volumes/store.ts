@@ -27,7 +27,7 @@ export type Store = {
 export class Image implements Store {
   readonly disks: Disks
   readonly id: string
-  readonly #sizeBytes: number
+  #sizeBytes: number
 
   constructor(disks: Disks, id: string, sizeBytes: number) {
     this.disks = disks
@@ -45,6 +45,13 @@ export class Image implements Store {
 
   state(): Promise<ImageState> {
     return this.disks.mount(this.id)
+  }
+
+  /** Makes it this large for good, while it is in use. */
+  async enlarge(sizeBytes: number): Promise<void> {
+    // It may be larger for the moment: see `grow`.
+    if ((await this.state()).sizeBytes <= sizeBytes) await this.disks.mount(this.id, sizeBytes)
+    this.#sizeBytes = sizeBytes
   }
 
   /** A copy needs room for two states while the new one arrives, since the old one may be the last there is. */

@@ -50,8 +50,14 @@ export class Stores {
         next: `${hasHelper ? 'Set' : 'Run `sudo agent install --volumes` there, or set'} \`volume_room\` in its configuration.`,
       })
     if (hasHelper && refusal !== undefined) throw refusal
+    this.expectRoom(hasHelper ? sizeBytes : usedBytes)
+    return hasHelper ? 'image' : 'streams'
+  }
+
+  /** @throws {AgentError} `limit` unless other members may have this much more */
+  expectRoom(moreBytes: number): void {
     const takenBytes = this.copyBytes.values().reduce((sum, bytesOf) => sum + bytesOf(), this.#streams.usedBytes)
-    if (takenBytes + (hasHelper ? sizeBytes : usedBytes) <= roomBytes) return hasHelper ? 'image' : 'streams'
+    if (takenBytes + moreBytes <= (this.roomBytes ?? Number.POSITIVE_INFINITY)) return
     throw new AgentError('limit', 'no room within `volume_room`', { next: 'Raise it in that machine’s configuration.' })
   }
 }

@@ -17,7 +17,7 @@ const FAILURES_TOLERATED = 2
 /** How long a writer that has released the volume waits for a silent node, which may have attached it. */
 const RELEASED_MS_MAX = 30_000
 
-type TaskName = 'tree' | 'fetch' | 'copies'
+type TaskName = 'tree' | 'size' | 'fetch' | 'copies'
 type Task = {
   running?: Promise<void> | undefined
   isDue?: boolean
@@ -30,6 +30,8 @@ export type UpkeepDeps = CopiesDeps & {
   users: Required<Pick<Users, 'of' | 'keeps' | 'stop'>>
   /** Deletes the replica and ends its upkeep, unless somebody has asked for it since it was found surplus. */
   drop: () => Promise<void>
+  /** Gives the replica the settings of its volume. */
+  follow: () => Promise<void>
 }
 
 export class Upkeep implements AsyncDisposable {
@@ -40,6 +42,7 @@ export class Upkeep implements AsyncDisposable {
   readonly #timer: NodeJS.Timeout
   readonly #tasks: Record<TaskName, Task> = {
     tree: { failures: 0, notBeforeMs: 0 },
+    size: { failures: 0, notBeforeMs: 0 },
     fetch: { failures: 0, notBeforeMs: 0 },
     copies: { failures: 0, notBeforeMs: 0 },
   }
@@ -88,6 +91,7 @@ export class Upkeep implements AsyncDisposable {
   round(): void {
     this.#tellRequired()
     this.#start('tree')
+    this.#start('size')
     this.#start('fetch')
     this.#start('copies')
   }
@@ -139,13 +143,17 @@ export class Upkeep implements AsyncDisposable {
     try {
       if (catalog.get(key)?.isRemoved) return name === 'tree' ? await this.#remove() : undefined
       if (name === 'tree') await this.#keepTree(signal)
+      else if (name === 'size') await this.#deps.follow()
       else if (name === 'fetch') await this.#fetch(signal)
       else await this.copies.keep(signal)
       Object.assign(task, { failures: 0, trouble: undefined })
     } catch (error) {
       if (signal.aborted) return
-      this.#replica.doubt()
-      this.#replica.isLeaving = false
+      // A copy that cannot grow is sound, and must be able to leave.
+      if (name !== 'size') {
+        this.#replica.doubt()
+        this.#replica.isLeaving = false
+      }
       if (task.failures++ === 0)
         network.log.warn({ volume: nameOf(key), task: name, reason: reasonOf(error) }, 'volume.upkeep_failed')
       const isOwn = name === 'tree' || (error instanceof AgentError && error.code === 'limit')
@@ -154,7 +162,8 @@ export class Upkeep implements AsyncDisposable {
         performance.now() + Math.min(name === 'fetch' ? 500 * 2 ** task.failures : ROUND_MS / 2, RETRY_MS_MAX)
     }
     try {
-      if (!signal.aborted) this.#replica.update({ trouble: this.#tasks.tree.trouble ?? this.#tasks.fetch.trouble })
+      const { tree, size, fetch } = this.#tasks
+      if (!signal.aborted) this.#replica.update({ trouble: tree.trouble ?? size.trouble ?? fetch.trouble })
     } catch {
       // The record cannot be written. The task that needs it reports that.
     }

@@ -181,7 +181,7 @@ export function warningsAbout(view: VolumeView, network: { name: string; self: s
     warn(
       'full',
       `the volume ${ref} is nearly full`,
-      'Delete files or named snapshots, or copy its data into a larger volume.',
+      `Delete files or named snapshots, or grow it with \`agent volume set ${ref} --size SIZE\`.`,
     )
   const isCopying = holders.filter((one) => one.isOnline && !one.trouble && !one.isTooOld).length >= copies
   if (goodCopies < copies && !isCopying) warn('copies_missing', `the volume ${ref} lacks copies (${summary})`, show)

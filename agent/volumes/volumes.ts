@@ -1,12 +1,19 @@
 /** The volumes of one closed network: what this node's user, its apps and other members can do with them. Methods throw AgentErrors. */
 import { randomBytes } from 'node:crypto'
 import type { How, Outcome, Pull, VolumeRequest } from '../../protocols/volume/exchange.ts'
-import { DROPPED_MAX, type Entry, emptyEntry, LABELS_MAX, nameOf } from '../../protocols/volume/volume.ts'
+import {
+  DROPPED_MAX,
+  type Entry,
+  emptyEntry,
+  LABELS_MAX,
+  nameOf,
+  type Settings,
+} from '../../protocols/volume/volume.ts'
 import { untilAborted, withTimeout } from '../abort.ts'
 import { adviceIn } from '../advice.ts'
 import type { Warning } from '../api/schemas.ts'
 import { readInTurns } from '../catalog/chore.ts'
-import { count } from '../cli/measures.ts'
+import { count, showSize } from '../cli/measures.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { allowHint } from '../identity/missing-right.ts'
 import type { NodeKey } from '../identity/node-key.ts'
@@ -15,6 +22,7 @@ import { Turns } from '../turns.ts'
 import type { VolumeView } from './api.ts'
 import { attach, attachedElsewhere } from './attaching.ts'
 import { type Volume, VolumeCatalog } from './catalog.ts'
+import { holdersOf } from './copies.ts'
 import { Peers, type Work } from './peers.ts'
 import type { Users } from './replica.ts'
 import { type Kept, Replicas, type ReplicasDeps } from './replicas.ts'
@@ -37,6 +45,7 @@ export type Attached = {
 }
 /** What the networks of a node have in common. */
 type Shared = Pick<ReplicasDeps, 'stores' | 'inventory' | 'db' | 'graceMs' | 'facesInternet'> & { key: NodeKey }
+type Creation = { name: string; sizeBytes: number; copies?: number | undefined; id?: string }
 type Request = Exclude<VolumeRequest, Pull>
 
 export class Volumes implements AsyncDisposable {
@@ -129,7 +138,7 @@ export class Volumes implements AsyncDisposable {
     const volume = this.#find(ref)
     if (volume !== undefined) return volume
     throw new AgentError('not-found', `there is no volume ${ref}`, {
-      next: '`agent volume ls` lists the volumes. This works for those that `agent volume create` made.',
+      next: '`agent volume ls` lists the volumes. For a plain one, first run `agent volume set NAME --copies 1`.',
     })
   }
 
@@ -145,10 +154,16 @@ export class Volumes implements AsyncDisposable {
     return this.#stores.expectImage('', 0)
   }
 
-  /** The new volume is attached here. By default it gets one copy, unless the policy rules that out. */
+  /** By default a volume gets one copy, unless the policy rules that out. Throws if it rules out the wanted ones. */
+  copiesFor(name: string, wanted = Number(this.#hasGrant(name))): number {
+    if (wanted > 0) this.#expectGrant(name)
+    return wanted
+  }
+
+  /** The new volume is attached here. */
   create(
-    { name, sizeBytes, ...wanted }: { name: string; sizeBytes: number; copies?: number | undefined },
-    asked: Pick<Work, 'isConfined'> = {},
+    { name, sizeBytes, id = newVolumeId(), ...wanted }: Creation,
+    asked: Pick<Work, 'isConfined' | 'askedBy'> = {},
   ): Promise<VolumeView> {
     return this.#creating.take(async () => {
       const all = this.catalog.keys().flatMap((one) => (nameOf(one) === name ? (this.catalog.get(one) ?? []) : []))
@@ -156,9 +171,8 @@ export class Volumes implements AsyncDisposable {
         throw new AgentError('taken', `the volume ${name} exists already`, {
           next: `\`agent volume show ${name}\` shows it.`,
         })
-      const { copies = Number(this.#hasGrant(name)) } = wanted
-      if (copies > 0) this.#expectGrant(name)
-      const key = `${name}.${randomBytes(8).toString('hex')}`
+      const copies = this.copiesFor(name, wanted.copies)
+      const key = `${name}.${id}`
       try {
         const { replica } = await this.replicas.image({ key, sizeBytes, copies }, { ...this.#quietly(), ...asked })
         await replica.attach(undefined)
@@ -167,12 +181,20 @@ export class Volumes implements AsyncDisposable {
         await this.replicas.drop(key, { removed: true }).catch(() => undefined)
         throw error
       }
-      const { upkeep } = this.keptOf(key)
       this.#checked.set(key, Promise.resolve())
-      // So that the reply can tell of missing copies. A slow member is not worth waiting for.
-      await untilAborted(upkeep.copies.keep(this.#stopping.signal), withTimeout(PLACING_MS_MAX)).catch(() => undefined)
+      await this.#place(key)
       return this.view(key)
     })
+  }
+
+  /** Has the writer change the settings. Resolves with false, and asks nobody, if none differs. */
+  async set(ref: string, wanted: Settings, work: Work): Promise<boolean> {
+    const volume = this.volumeOf(ref)
+    const { sizeBytes = volume.sizeBytes, copies = volume.copies } = wanted
+    if (sizeBytes === volume.sizeBytes && copies === volume.copies) return false
+    expectNoShrinking(volume, wanted)
+    await this.askWriter(ref, { op: 'set', ...wanted }, work)
+    return true
   }
 
   /** Deletes the volume and all its copies; those of members that are offline when they return. */
@@ -289,8 +311,10 @@ export class Volumes implements AsyncDisposable {
     if (isOwnWish && ['copy', 'attach', 'restore'].includes(request.op)) this.replicas.forgetAsker(key)
     switch (request.op) {
       case 'hold':
-        await this.replicas.hold(volume, work)
+        await this.replicas.follow((await this.replicas.hold(volume, work)).replica)
         return {}
+      case 'set':
+        return await this.#set(volume, request, work)
       case 'copy':
         return await this.#copy(volume, request.snapshot, work)
       case 'attach':
@@ -366,16 +390,39 @@ export class Volumes implements AsyncDisposable {
     return outcome
   }
 
+  async #set(volume: Volume, wanted: Settings, work: Work): Promise<Outcome> {
+    const { key, name, writer } = volume
+    if (writer?.peerId !== this.network.self) throw attachedElsewhere(this, volume)
+    expectNoShrinking(volume, wanted)
+    this.copiesFor(name, wanted.copies ?? 0)
+    await this.replicas.set(this.keptOf(key).replica, wanted, work)
+    const limited = { step: work.step, signal: withTimeout(PLACING_MS_MAX, work.signal) }
+    const tell = (peerId: string) =>
+      this.peers.ask(peerId, key, { op: 'hold' }, limited).catch((error: unknown) => {
+        if (!limited.signal.aborted) work.step(`Warning: a copy has not grown yet: ${reasonOf(error)}`)
+      })
+    if ((wanted.sizeBytes ?? 0) > volume.sizeBytes)
+      await Promise.all(holdersOf(volume).flatMap(({ peerId }) => (this.peers.isOnline(peerId) ? [tell(peerId)] : [])))
+    await this.#place(key)
+    return {}
+  }
+
+  /** So that a reply can tell of missing copies. A slow member is not worth waiting for. */
+  async #place(key: string): Promise<void> {
+    const placing = this.keptOf(key).upkeep.copies.keep(this.#stopping.signal)
+    await untilAborted(placing, withTimeout(PLACING_MS_MAX)).catch(() => undefined)
+  }
+
   async #save({ key, name, copies: copiesMax }: Volume, copies: number, work: Work): Promise<Outcome> {
     if (copiesMax === 0)
       throw new AgentError('usage', `nothing was saved: ${name} has no copies, so it is lost with its machine`, {
-        next: `\`agent volume snapshot ${name}\` keeps its state on that machine. For copies, create a volume without \`--copies 0\`.`,
+        next: `\`agent volume snapshot ${name}\` keeps its state on that machine. \`agent volume set ${name} --copies 1\` gives it a copy.`,
       })
     if (copies === 0) throw new AgentError('usage', 'nothing was saved: --copies must be at least 1')
     if (copies > copiesMax)
       throw new AgentError(
         'usage',
-        `${name} was created with --copies ${copiesMax}, so it cannot be saved on ${copies}`,
+        `${name} has ${count(copiesMax, 'copy', 'copies')}, so it cannot be saved on ${copies}`,
       )
     const { replica, upkeep } = this.keptOf(key)
     const snapshot = await replica.snapshot()
@@ -475,4 +522,16 @@ export class Volumes implements AsyncDisposable {
   #quietly(): Work {
     return { step: () => undefined, signal: this.#stopping.signal }
   }
+}
+
+export function newVolumeId(): string {
+  return randomBytes(8).toString('hex')
+}
+
+function expectNoShrinking({ name, sizeBytes }: Volume, wanted: Settings): void {
+  if (wanted.sizeBytes === undefined || wanted.sizeBytes >= sizeBytes) return
+  const [has, asked] = [sizeBytes, wanted.sizeBytes].map(showSize)
+  throw new AgentError('usage', `a volume cannot shrink: ${name} has ${has}, and you asked for ${asked}`, {
+    next: `To get the room back, create a smaller one, and run \`agent run --image IMAGE -v ${name}:/from -v NEW:/to -- cp -a /from/. /to/\`.`,
+  })
 }

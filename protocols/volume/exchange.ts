@@ -3,7 +3,7 @@ import { z } from 'zod'
 import { decodeCbor } from '../cbor.ts'
 import { ERROR_CODES, MESSAGE_LENGTH_MAX } from '../run/exchange.ts'
 import { COPIES_MAX } from './limits.ts'
-import { HOLDS_MAX, label, proof, snapshotName, takenMs, volumeKey } from './volume.ts'
+import { HOLDS_MAX, label, proof, settings, snapshotName, takenMs, volumeKey } from './volume.ts'
 
 export const VOLUME_PROTOCOL = '/undernet/volume/1'
 /** Per member. */
@@ -38,6 +38,7 @@ const request = z.discriminatedUnion('op', [
   // The others go to the writer.
   op('snapshot', { label }),
   op('save', { copies: z.int().min(0).max(COPIES_MAX) }),
+  op('set', settings),
   op('restore', { snapshot: snapshotName }),
   /** Stop writing, so that the asker can attach the volume. */
   op('release', {}),

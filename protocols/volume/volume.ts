@@ -34,9 +34,14 @@ export const takenMs = z.int().min(0).max(TIME_MS_MAX)
 export const proof = z.string().regex(/^[\w-]{86}$/, 'not a signature')
 const count = z.int().min(1)
 
+const sizeBytes = z.int().min(SIZE_BYTES_MIN).max(SIZE_BYTES_MAX)
+const copies = z.int().min(0).max(COPIES_MAX)
+/** What people can change. */
+export const settings = { sizeBytes: sizeBytes.exactOptional(), copies: copies.exactOptional() }
+
 const body = z.object({
-  sizeBytes: z.int().min(SIZE_BYTES_MIN).max(SIZE_BYTES_MAX),
-  copies: z.int().min(0).max(COPIES_MAX),
+  sizeBytes,
+  copies,
   store: z.enum(['image', 'streams']).optional(),
   writing: writerId.optional(),
   sealed: writerId.optional(),
@@ -57,6 +62,7 @@ const body = z.object({
   removed: z.literal(true).optional(),
 })
 
+export type Settings = { sizeBytes?: number; copies?: number }
 /** One attachment of a volume. It went on `from` a snapshot, unless it created the volume. */
 export type Writer = { id: string; epoch: number; node: string; from: string | undefined; proof?: string }
 /** `takenMs` is for people and for thinning out old snapshots. It never decides which state is newer. */

@@ -21,6 +21,18 @@ describe('a database with failover', needs('machines', 'namespaces', 'btrfs'), (
     await holder.does('systemctl', 'restart', 'undernet')
     expect((await lab.ready()).holder.name).toBe(holder.name)
     expect(await server()).toBe(before)
+    expect(await holder.does('sh', '-c', 'agent logs pg -t 2>&1')).toMatch(/^[\d:T.-]{29}Z .*ready to accept/m)
+  })
+
+  test('loses no commit while its volume grows', async () => {
+    const { holder, client } = await lab.ready()
+    await using writer = new Writer(client)
+    await writer.more()
+    const sizeBytes = (await holder.asks<VolumeView>('volume', 'show', 'db')).sizeBytes + 2 ** 26
+    await client.does('agent', 'volume', 'set', 'db', '--size', `${sizeBytes / 2 ** 20}MiB`)
+    await writer.more()
+    expect(await writer.missing()).toBe(0)
+    expect(await holder.asks<VolumeView>('volume', 'show', 'db')).toMatchObject({ sizeBytes, goodCopies: 2 })
   })
 
   test('is handed over at a poweroff with every commit', async () => {

@@ -2,11 +2,13 @@
 import { mkdirSync, writeFileSync } from 'node:fs'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import type { DeployEvent } from '../../agent/run/api.ts'
+import type { VolumeSetEvent } from '../../agent/run/volumes/api.ts'
 import { until } from '../agents.ts'
 import { allSee, refuses, says } from '../cluster/members.ts'
 import { instancesOf, whenInstances } from '../cluster/run-lab.ts'
 import { needs } from '../needs.ts'
 import { pushBusybox } from '../podman.ts'
+import { soon } from '../waiting.ts'
 import { openVolumeAppLab, type VolumeAppLab } from './volume-app-lab.ts'
 
 const APP = ['run', '--image', 'team/app:1']
@@ -146,6 +148,46 @@ describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () =
     await net.nas.agent.client.post('volumes', { name: 'notes', sizeBytes: 2 ** 28, copies: 0 })
     expect(await refuses(net.laptop, 'volume', 'rm', 'notes')).toContain('means both')
     expect(await refuses(net.laptop, ...plain, '-e', 'A=1')).toContain('nas: it has a plain volume notes')
+  })
+
+  test('turns a plain volume into a replicated one, and loses nothing if its agent dies half-way', async () => {
+    const { laptop, nas } = net
+    const inApp = (script: string) => says(laptop, 'exec', 'diary', '--', 'sh', '-c', script)
+    await says(laptop, ...APP, '--name', 'diary', '-v', 'pages:/d', '--node', 'nas')
+    await inApp(
+      'cd /d; mkdir empty own; echo one >own/a; ln own/a b; ln -s /etc c; mkfifo p; chown -hR 70:71 . ; chmod 700 own; chmod 4750 b .',
+    )
+    const listing = () => inApp('cd /d; find . | sort | xargs stat -c "%N %u:%g %a %F %Y"; stat -c %h b; cat b')
+    const before = await listing()
+    const interrupted = async () => {
+      for await (const event of laptop.client.events<VolumeSetEvent>(
+        'volumes/pages/set',
+        { sizeBytes: 2 ** 28 },
+        soon(),
+      ))
+        if (event.type === 'step' && event.text.includes('copying')) await nas.agent.end('SIGKILL')
+    }
+    await expect(interrupted()).rejects.toThrow('nas: ')
+    await nas.restartAgent()
+    await expect.poll(() => says(nas.agent, 'volume', 'ls', '--json')).not.toContain('"ref": "pages"')
+    await expect.poll(() => listing().catch(String)).toBe(before)
+
+    expect(await says(laptop, 'volume', 'set', 'pages', ...SIZE)).toBe(
+      'Made a replicated volume of pages (256 MiB) on nas, with 1 copy.',
+    )
+    expect(await says(laptop, 'volume', 'set', 'pages', ...SIZE)).toContain('Nothing to change')
+    expect(await laptop.client.get('plain-volumes')).toMatchObject({ volumes: [{ name: 'notes' }] })
+    await says(laptop, 'move', 'diary', 'pi')
+    expect(await listing()).toBe(before)
+    await says(laptop, 'rm', 'diary')
+  })
+
+  test('creates a volume on another member only if it is asked to', async () => {
+    const set = (more: object) =>
+      Array.fromAsync(net.laptop.client.events('volumes/fresh/set', { sizeBytes: 2 ** 28, copies: 0, ...more }, soon()))
+    await expect(set({ node: 'pi' })).rejects.toThrow('there is no volume fresh')
+    for (const change of ['created', 'none'])
+      expect(await set({ node: 'pi', create: true })).toMatchObject([{ change, volume: { writer: { node: 'pi' } } }])
   })
 
   test('serves Podman’s own commands, remembers their mounts, and lets them delete nothing', async () => {

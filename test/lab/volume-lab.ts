@@ -63,6 +63,9 @@ export async function openVolumeLab<Name extends string>(machines: Record<Name, 
     async imagesOn(on: Name): Promise<string[]> {
       return (await connectDisks(helpers[on]?.socket).room()).images.map(({ id }) => id)
     },
+    async sizesOn(on: Name): Promise<number[]> {
+      return (await connectDisks(helpers[on]?.socket).room()).images.map(({ sizeBytes }) => sizeBytes)
+    },
     async restart(on: Name, options?: Partial<MemberOptions>): Promise<void> {
       agents[on] = await lab.restart(agents[on], options)
     },

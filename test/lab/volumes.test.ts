@@ -9,6 +9,7 @@ import {
   renameSync,
   rmdirSync,
   rmSync,
+  statfsSync,
   statSync,
   writeFileSync,
 } from 'node:fs'
@@ -95,6 +96,8 @@ describe('a volume with copies', needs('btrfs'), () => {
     await net.agents.pi.end('SIGKILL')
     commit(path, 'late')
     await net.when('box', 'db', ({ writer }) => !writer?.isOnline)
+    expect(await on('box', 'set', 'db', ...SMALL, '--copies', '2')).toContain('Nothing to change')
+    expect(await fails('box', 'set', 'db', '--copies', '1')).toContain('attached on pi, which is offline')
     expect(await fails('nas', 'move', 'db', 'nas')).toContain('agent volume attach db')
     expect(await on('nas', 'attach', 'db')).toMatch(
       /^Attached db on nas, from the copy of .* ago\)\. It lacks anything that pi wrote/,
@@ -117,6 +120,39 @@ describe('a volume with copies', needs('btrfs'), () => {
     expect(committed(await net.pathOf('nas', 'db'))).toEqual(['one', 'two', 'saved', 'late'])
     await on('nas', 'rm', 'db@pi')
     for (const node of ['pi', 'box'] as const) await net.when(node, 'db', ({ branches }) => branches.length === 0)
+  })
+
+  test('grows while it is written to, also on a copy that was offline, which then takes over', async () => {
+    const path = await net.pathOf('nas', 'db')
+    await net.agents.box.end('SIGKILL')
+    let rows = committed(path).length
+    {
+      using _writing = setInterval(() => commit(path, String(rows++)), 20)
+      expect(await on('laptop', 'set', 'db', '--size', '512MiB')).toBe(
+        'Changed the volume db (512 MiB) on nas, with 2 copies.',
+      )
+    }
+    expect(statfsSync(path).blocks * statfsSync(path).bsize).toBe(512 * MIB)
+    expect(await net.sizesOn('pi')).toEqual([512 * MIB])
+    expect(await fails('pi', 'set', 'db', ...SMALL)).toContain('a volume cannot shrink: db has 512 MiB')
+    await on('nas', 'save', 'db', '--copies', '1')
+    await net.agents.nas.end('SIGKILL')
+    await net.restart('box')
+    await net.when('box', 'db', ({ sizeBytes }) => sizeBytes === 512 * MIB)
+    await on('box', 'attach', 'db', '--anyway')
+    expect(committed(await net.pathOf('box', 'db'))).toHaveLength(rows)
+    expect(await net.sizesOn('box')).toEqual([512 * MIB])
+    await net.restart('nas')
+    await net.when('nas', 'db', ({ writer, goodCopies }) => writer?.node === 'box' && goodCopies === 2)
+    expect(await net.sizesOn('nas')).toEqual([512 * MIB])
+  })
+
+  test('gives up copies and gets new ones, but its last only after a yes', async () => {
+    expect((await net.agents.pi.run('volume', 'set', 'db', '--copies', '0')).stderr).toContain('--yes')
+    await on('pi', 'set', 'db', '--copies', '1')
+    await net.when('box', 'db', ({ copies, holders }) => copies === 1 && holders.length === 1)
+    expect(await on('laptop', 'set', 'db', '--copies', '2')).toContain('with 2 copies')
+    await net.when('nas', 'db', ({ goodCopies }) => goodCopies === 2)
   })
 
   test('does what the README and --help say', needs('fuse'), async () => {
@@ -146,6 +182,7 @@ describe('a volume with copies', needs('btrfs'), () => {
     await net.when('box', 'unwanted', ({ writer }) => writer?.isOnline)
     await on('nas', 'move', 'wanted', 'box')
     expect(await fails('nas', 'move', 'unwanted', 'box')).toContain('box: no room within `volume_room`')
+    expect(await fails('nas', 'set', 'wanted', '--size', '512MiB')).toContain('box: no room within `volume_room`')
     // Nor by an administrator of one of its networks.
     await says(net.agents.laptop, 'allow', 'laptop', 'api:admin', '--yes')
     await says(net.agents.box, 'network', 'create', 'other')
@@ -156,6 +193,16 @@ describe('a volume with copies', needs('btrfs'), () => {
     await says(net.agents.box, 'network', 'leave', 'other', '--force')
     expect(await net.imagesOn('box')).toHaveLength(1)
     await on('nas', 'rm', 'wanted', 'unwanted')
+  })
+
+  test('grows although a copy has no room, and says so', async () => {
+    await on('nas', 'create', 'tight', ...SMALL, '--copies', '2')
+    await net.when('nas', 'tight', ({ holders }) => holders.length === 2)
+    const { stderr } = await net.agents.nas.run('volume', 'set', 'tight', '--size', '512MiB')
+    expect(stderr).toContain('a copy has not grown yet: box: no room within `volume_room`')
+    await net.when('laptop', 'tight', ({ summary }) => summary.startsWith('1 of 2: pi; box: no room'))
+    await on('nas', 'rm', 'tight')
+    await expect.poll(() => net.imagesOn('pi')).toEqual([])
   })
 
   test('is not moved for a member that may use it only on the target', async () => {

@@ -1,8 +1,10 @@
-/** The local API for the plain volumes of all members: directories that Podman keeps, without snapshots or copies. */
+/** The local API for the plain volumes of all members (directories that Podman keeps, without snapshots or copies), and for what applies to both kinds. */
 import { z } from 'zod'
 import { name } from '../../../protocols/run/app.ts'
+import { settings } from '../../../protocols/volume/volume.ts'
 import { networkFor } from '../../api/caller.ts'
 import { type Route, route } from '../../api/route.ts'
+import { ref, roomFor, volumeView } from '../../volumes/api.ts'
 import type { VolumeRequests } from './requests.ts'
 
 const network = z.string().max(128).optional()
@@ -16,10 +18,43 @@ const volumeList = z.object({
   skipped: z.array(z.string()),
 })
 
+const setRequest = z.strictObject({
+  ref,
+  network,
+  ...settings,
+  /** With `create`, the member that gets an empty volume if there is none of that name. */
+  node: node.optional(),
+  create: z.boolean().optional(),
+})
+const setEvent = z.discriminatedUnion('type', [
+  z.object({ type: z.literal('step'), text: z.string() }),
+  z.object({
+    type: z.literal('done'),
+    volume: volumeView,
+    change: z.enum(['none', 'changed', 'converted', 'created']),
+  }),
+])
+
 export type VolumeList = z.infer<typeof volumeList>
+export type VolumeSetRequest = z.infer<typeof setRequest>
+export type VolumeSetEvent = z.infer<typeof setEvent>
 
 export function volumeRoutes(api: VolumeRequests): Route[] {
   return [
+    route({
+      method: 'POST',
+      path: 'volumes/:ref/set',
+      remote: 'admin',
+      confines: true,
+      summary: 'Grow a volume or change its number of copies; a plain volume becomes a replicated one',
+      input: setRequest,
+      answers: 'events',
+      reply: setEvent,
+      async handle({ input, caller, emit, signal }) {
+        const work = { step: (text: string) => emit({ type: 'step', text }), signal, ...roomFor(caller) }
+        emit(await api.set({ ...input, network: networkFor(caller, input.network) }, work))
+      },
+    }),
     route({
       method: 'GET',
       path: 'plain-volumes',

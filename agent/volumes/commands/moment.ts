@@ -1,8 +1,11 @@
-/** Finds the snapshot that people mean by `db@before-upgrade`, `db@nas` or `--at yesterday`. Times are in the local time zone. */
+/** Reads times as people type them, and finds the snapshot that they mean by `db@before-upgrade`, `db@nas` or `--at yesterday`. A time without a zone is local. */
 import { AgentError } from '../../error.ts'
 import type { VolumeView } from '../api.ts'
 
 const UNIT_MS: Readonly<Record<string, number>> = { s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000, w: 604_800_000 }
+const DURATION_PART = /(\d{1,9}(?:\.\d{1,9})?) ?((?:sec(?:ond)?|min(?:ute)?|hour|day|week)s?|[smhdw]) ?/gy
+const DATE =
+  /^(yesterday|today|\d{4}-\d\d-\d\d)?(?:(?:^|[ T])(\d\d?)(:\d\d(?::\d\d)?)(?:(?<=:\d\d:\d\d)(\.\d{1,9}))?(Z|[+-]\d\d:\d\d)?)?$/
 
 export const MOMENT_HELP = 'a named snapshot, a branch, or a time: 10m, 3h, yesterday, 14:00, "2026-12-24 14:00"'
 
@@ -31,7 +34,7 @@ export function snapshotNamed({ ref, snapshots, branches }: VolumeView, what: st
 /** Without `what`, the newest. A time means the last snapshot before it that an online member has. @throws {AgentError} `not-found` */
 export function snapshotAt(volume: VolumeView, what: string | undefined, now = new Date()): SnapshotView {
   const named = what === undefined ? undefined : snapshotNamed(volume, what)
-  const timeMs = what === undefined ? Number.POSITIVE_INFINITY : timeOf(what, now)
+  const timeMs = what === undefined ? Number.POSITIVE_INFINITY : spanOf(what, now)?.toMs
   // A snapshot may be named after the day on which it was taken.
   if (named !== undefined && (timeMs === undefined || showTime(named.takenMs).slice(0, 10) === what)) return named
   if (named !== undefined)
@@ -60,14 +63,27 @@ export function showTime(timeMs: number): string {
   return shifted.toISOString().slice(0, 19).replace('T', ' ')
 }
 
-/** The end of the day or second that the text names. */
-function timeOf(text: string, now: Date): number | undefined {
-  const [, digits, unit = ''] = /^(\d{1,9}) ?([smhdw])(?: ago)?$/.exec(text) ?? []
-  if (digits !== undefined) return now.getTime() - Number(digits) * (UNIT_MS[unit] ?? 0)
-  const [match, day, time] = /^(yesterday|today|\d{4}-\d\d-\d\d)?(?:(?:^|[ T])(\d\d:\d\d(?::\d\d)?))?$/.exec(text) ?? []
+/** The first and the last millisecond of the day or second that the text names; undefined if it is no time. */
+export function spanOf(text: string, now: Date): { fromMs: number; toMs: number } | undefined {
+  const agoMs = durationOf(text.replace(/ ago$/, ''))
+  if (agoMs !== undefined) return { fromMs: now.getTime() - agoMs, toMs: now.getTime() - agoMs }
+  const [match, day, hour, rest, fraction = '', zone = ''] = DATE.exec(text) ?? []
   if (!match) return undefined
   const relative = new Date(now.getFullYear(), now.getMonth(), now.getDate() - Number(day === 'yesterday'), 12)
   const date = day?.includes('-') ? day : showTime(relative.getTime()).slice(0, 10)
-  const timeMs = new Date(`${date}T${time ?? '23:59:59'}`).getTime()
-  return Number.isNaN(timeMs) ? undefined : timeMs + 999
+  // Date takes February 30 for a day in March.
+  if (new Date(date).toJSON()?.slice(0, 10) !== date) return undefined
+  const at = (time: string) => new Date(`${date}T${time}${fraction}${zone}`).getTime()
+  const fromMs = at(hour === undefined ? '00:00' : `${hour.padStart(2, '0')}${rest}`)
+  const toMs = hour === undefined ? at('23:59:59.999') : fromMs + (fraction === '' ? 999 : 0)
+  return Number.isNaN(fromMs) ? undefined : { fromMs, toMs }
+}
+
+/** `90s`, `1h30m`, `1.5h`, `2 days` */
+function durationOf(text: string): number | undefined {
+  const parts = [...text.matchAll(DURATION_PART)]
+  if (text === '' || parts.map(([part]) => part).join('') !== text) return undefined
+  return Math.round(
+    parts.reduce((sum, [, digits, unit = '']) => sum + Number(digits) * (UNIT_MS[unit.charAt(0)] ?? 0), 0),
+  )
 }

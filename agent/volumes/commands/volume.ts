@@ -9,13 +9,20 @@ import { count, readCount, showSize } from '../../cli/measures.ts'
 import { size } from '../../config/values.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { printable } from '../../printable.ts'
-import type { VolumeList } from '../../run/volumes/api.ts'
+import type { VolumeList, VolumeSetEvent } from '../../run/volumes/api.ts'
 import type { VolumeDone, VolumeEvent, VolumeView } from '../api.ts'
 import { choiceAbout, doubtAbout } from '../doubt.ts'
 import { addClose, addOpen } from '../open/command.ts'
 import { MOMENT_HELP, showTime, snapshotAt, splitRef } from './moment.ts'
 import { addRemove } from './remove.ts'
 import { addList, addShow, ageOf, volumePath } from './show.ts'
+
+const SET_TEXTS = {
+  none: 'Nothing to change in the volume',
+  changed: 'Changed the volume',
+  converted: 'Made a replicated volume of',
+  created: 'Created the volume',
+}
 
 type Options = { network?: string }
 
@@ -31,6 +38,7 @@ export function addVolume(line: CommandLine): void {
     addCreate,
     addList,
     addShow,
+    addSet,
     addSave,
     addMove,
     addAttach,
@@ -67,22 +75,12 @@ function addCreate(line: CommandLine, parent: Command): void {
     const namesake = plain.volumes.find((one) => one.name === name)
     if (namesake !== undefined)
       throw new AgentError('taken', `${namesake.node} has a plain volume ${name}, which this would hide`, {
-        next: `Choose another name. To copy the data, run \`agent run --image IMAGE --node ${namesake.node} -v ${name}:/from -v NEW:/to -- cp -a /from/. /to/\`.`,
+        next: `Choose another name, or give that one copies with \`agent volume set ${name} --copies 1\`.`,
       })
     const volume = await client.post<VolumeView>('volumes', request)
     if (isJson) return terminal.json(volume)
     const { copies } = volume
-    const placed = Math.min(copies, volume.holders.length)
-    const kept =
-      copies === 0
-        ? 'without copies'
-        : `with ${placed < copies ? `${placed} of ` : ''}${count(copies, 'copy', 'copies')}`
-    terminal.print(`Created the volume ${name} (${showSize(volume.sizeBytes)}) on ${volume.writer?.node}, ${kept}.`)
-    if (placed < copies)
-      terminal.note(
-        printable(`Warning: copies: ${volume.summary}.`),
-        'Each needs another member with `sudo agent install --volumes`, or with `volume_room` set. They are made as soon as there is one.',
-      )
+    report(session, `Created the volume ${name}`, volume)
     terminal.note(
       adviceIn(
         options.network,
@@ -90,6 +88,61 @@ function addCreate(line: CommandLine, parent: Command): void {
       ),
     )
   })
+}
+
+function addSet(line: CommandLine, parent: Command): void {
+  const command = line
+    .command({
+      parent,
+      usage: 'set <name>',
+      summary: 'grow a volume, or change its number of copies',
+      details:
+        'Its apps go on running. A volume cannot shrink. A plain volume becomes a replicated one with the same files: its apps stop while those are copied, and start again in new containers. By default it gets one copy, and twice the room that its files take, at least 1 GiB.',
+      examples: [['volume set db --size 2GiB --copies 2', 'its copies grow too']],
+    })
+    .option('--size <size>', 'room for its data and snapshots')
+    .option('--copies <number>', 'how many other members keep a copy; with 0, it is lost with its machine')
+    .option('-y, --yes', 'do not ask before deleting its last copy')
+    .option(...IN_NETWORK)
+  type SetOptions = Options & { size?: string; copies?: string; yes?: boolean }
+  line.asks<[string], SetOptions>(command, async (session, { network, yes = false, ...options }, ref) => {
+    const { client, terminal, isJson } = session
+    if (options.size === undefined && options.copies === undefined)
+      throw new AgentError('usage', `what should change about ${ref}?`, { next: 'Add --size, --copies, or both.' })
+    const sizeBytes = options.size === undefined ? undefined : readSize(options.size)
+    const copies = options.copies === undefined ? undefined : readCopies(options.copies)
+    if (copies === 0) await confirmNoCopies(session, yes, ref, network)
+    const request = { network, sizeBytes, copies }
+    for await (const event of client.events<VolumeSetEvent>(`${volumePath(ref)}/set`, request, session.interrupted())) {
+      if (event.type === 'step') terminal.note(printable(event.text))
+      else if (isJson) terminal.json(event)
+      else report(session, `${SET_TEXTS[event.change]} ${ref}`, event.volume)
+    }
+  })
+}
+
+async function confirmNoCopies(session: Session, yes: boolean, ref: string, network: string | undefined) {
+  const { volumes } = await session.client.get<{ volumes: VolumeView[] }>('volumes', { network })
+  const volume = volumes.find(({ name, id }) => name === ref || (ref.includes('.') && `${name}.${id}`.startsWith(ref)))
+  if (volume === undefined || volume.copies === 0 || volume.holders.length === 0) return
+  const nodes = volume.holders.map(({ node }) => node).join(', ')
+  const loss = printable(`deletes the copies of ${ref} on ${nodes}, so that it is lost with its machine`)
+  if (!yes && !session.terminal.canAsk)
+    throw new AgentError('usage', `--copies 0 ${loss}`, { next: 'If you mean that, add --yes.' })
+  await agreed(session, yes, `This ${loss}. Continue?`)
+}
+
+function report({ terminal }: Session, what: string, volume: VolumeView): void {
+  const { copies, holders, sizeBytes, writer, summary } = volume
+  const placed = Math.min(copies, holders.length)
+  const kept =
+    copies === 0 ? 'without copies' : `with ${placed < copies ? `${placed} of ` : ''}${count(copies, 'copy', 'copies')}`
+  terminal.print(printable(`${what} (${showSize(sizeBytes)}) on ${writer?.node}, ${kept}.`))
+  if (placed < copies)
+    terminal.note(
+      printable(`Warning: copies: ${summary}.`),
+      'Each needs another member with `sudo agent install --volumes`, or with `volume_room` set. They are made as soon as there is one.',
+    )
 }
 
 function addSave(line: CommandLine, parent: Command): void {
