@@ -2,6 +2,7 @@
 import { z } from 'zod'
 import { decodeCbor } from '../cbor.ts'
 import { ordinal } from '../ordinal.ts'
+import { settings } from '../volume/volume.ts'
 import { APP_BYTES_MAX, appName, ITEMS_MAX, name } from './app.ts'
 import { call, group, vote } from './failover.ts'
 import { cidText, groupId, instanceBody, peerId, REPLICAS_MAX, slot } from './instance.ts'
@@ -23,6 +24,10 @@ const VALUES_MAX = 4_096
 const bytes = (max: number) =>
   z.custom<Uint8Array>((value) => value instanceof Uint8Array && value.byteLength <= max, `not ${max} bytes or fewer`)
 const count = z.int().min(0)
+/** Up to the year 9999, so that all times have the same length as text. */
+export const timeMs = count.max(Date.UTC(9_999, 0))
+/** A `note` is from the node, such as that output is missing. */
+export const stream = z.enum(['stdout', 'stderr', 'note'])
 const text = z.string().max(MESSAGE_LENGTH_MAX)
 export const terminalSize = z.strictObject({ columns: z.int().min(1).max(9_999), rows: z.int().min(1).max(9_999) })
 const authors = z.array(peerId).min(1).max(AUTHORS_MAX).exactOptional()
@@ -75,14 +80,25 @@ const request = z.discriminatedUnion('op', [
   z.strictObject({ op: z.literal('volumes') }),
   /** `name` is the volume's. */
   z.strictObject({ op: z.literal('delete-volume'), name }),
+  /** Makes a replicated volume on the node, with the files of its plain volume `name` if it has one. */
+  z.strictObject({ op: z.literal('replicate-volume'), name, ...settings }),
   /** The manifest of the instance's current or earlier app. */
   op('app', { slot, cid: cidText }),
-  /** With `follow`, until the container ends. */
-  op('logs', { slot, follow: z.boolean(), tail: count.exactOptional() }),
+  /** With `follow`, until the container ends. `latest` leaves out the earlier containers. */
+  op('logs', {
+    slot,
+    follow: z.boolean(),
+    tail: count.exactOptional(),
+    sinceMs: timeMs.exactOptional(),
+    untilMs: timeMs.exactOptional(),
+    timestamps: z.literal(true).exactOptional(),
+    latest: z.literal(true).exactOptional(),
+  }),
   op('stats', { slot }),
   op('exec', {
     slot,
-    command: z.array(z.string()).min(1),
+    /** Without any words, the input and the terminal's size go to the container's own program. */
+    command: z.array(z.string()),
     user: z.string().max(255).exactOptional(),
     terminal: terminalSize.exactOptional(),
   }),
@@ -124,12 +140,13 @@ export const usage = z.object({
 /** Any number of `step` and `output`, then one of the others. Unknown fields are ignored. */
 const reply = z.discriminatedUnion('type', [
   z.object({ type: z.literal('step'), text }),
-  z.object({ type: z.literal('output'), stream: z.enum(['stdout', 'stderr']), bytes: bytes(CHUNK_BYTES_MAX) }),
+  z.object({ type: z.literal('output'), stream, bytes: bytes(CHUNK_BYTES_MAX) }),
   z.object({ type: z.literal('room'), room }),
   z.object({ type: z.literal('instance'), instance: instanceBody }),
   z.object({ type: z.literal('removed') }),
   z.object({ type: z.literal('purged'), volumes: z.array(name) }),
   z.object({ type: z.literal('volumes'), volumes: z.array(name).max(VOLUMES_MAX) }),
+  z.object({ type: z.literal('replicated'), id: z.string().regex(/^[0-9a-f]{16}$/) }),
   z.object({ type: z.literal('fetched') }),
   z.object({ type: z.literal('seated') }),
   /** Without `vote`, the node has no seat in the group. */

@@ -1,16 +1,17 @@
 /** Apps on real agents with real rootless Podmans: started from another machine, updated, inspected, and back after crashes. */
 
 import { spawn } from 'node:child_process'
+import { createHash } from 'node:crypto'
 import { Resolver } from 'node:dns/promises'
 import { once } from 'node:events'
-import { readFileSync, rmSync } from 'node:fs'
+import { readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { createServer } from 'node:net'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
 import type { DnsConfView } from '../../agent/names/api.ts'
 import { inspect, removeContainer } from '../../agent/podman/containers.ts'
-import type { InstanceList, StatsList } from '../../agent/run/api.ts'
+import type { InstanceList, LogLine, StatsList } from '../../agent/run/api.ts'
 import { localVolumes, Volumes } from '../../agent/run/host/volumes.ts'
 import { openDatabase } from '../../agent/state/database.ts'
 import { freePort, run, until } from '../agents.ts'
@@ -253,6 +254,81 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     expect(await last()).toEqual({ text: '3\nbye\n', code: 0 })
   })
 
+  test('keeps a log with its times through an update, a failed one and a full file, until the app is removed', async () => {
+    const { laptop } = net
+    const deploy = (script: string) =>
+      laptop.run(...APP, '--name', 'diary', '--node', 'nas', '--', 'sh', '-c', `trap exit TERM; ${script} & wait`)
+    const log = (...flags: string[]) => says(laptop, 'logs', 'diary', ...flags)
+    await deploy('echo one; sleep 999')
+    await deploy('echo failed; exit 1; :')
+    await deploy('echo two; sleep 999')
+    const lines = (await log('-t')).split('\n')
+    expect(lines.map((line) => line.replace(/^[\d:T.-]{29}Z /, ''))).toEqual(['one', 'failed', 'one', 'two'])
+    const time = lines[1]?.split(' ')[0] ?? ''
+    expect(await log('--since', time, '--until', time)).toBe('failed')
+    expect(await log('--since', '1h', '--tail', '2')).toBe('one\ntwo')
+
+    const print = (from: number, to: number) =>
+      says(laptop, 'exec', 'diary', '--', 'sh', '-c', `seq ${from} ${to} | sed "s/$/ $(printf %01000d)/" >/proc/1/fd/1`)
+    const numbers = async () => {
+      const events = await Array.fromAsync(laptop.client.lines<LogLine>('instances/diary/logs', {}, over.signal))
+      const text = events.map((one) => ('data' in one ? atob(one.data) : '')).join('')
+      return text
+        .replaceAll(/ 0{1000}/g, '')
+        .trimEnd()
+        .split('\n')
+    }
+    await print(1, 17_000)
+    await expect.poll(() => log('--tail', '1')).toMatch(/^17000 /)
+    expect((await numbers()).slice(3)).toEqual(['two', ...Array.from({ length: 17_000 }, (_, at) => String(at + 1))])
+    await says(laptop, 'rm', 'diary')
+    await deploy('echo other; sleep 999')
+    expect(await log()).toBe('other')
+    await says(laptop, 'rm', 'diary')
+  })
+
+  test('merges a project’s lines by time, and keeps a service’s log within the size that its file gives', async () => {
+    const file = net.lab.path('clock.yaml')
+    const service = { image: 'team/app:1', command: ['sleep', '999'], stop_signal: 'SIGKILL' }
+    const logging = { options: { 'max-size': '512k', 'max-file': '2' } }
+    writeFileSync(file, JSON.stringify({ name: 'clock', services: { tick: { ...service, logging }, tock: service } }))
+    await says(net.laptop, 'up', file, '--node', 'nas')
+    const print = (name: string, script: string) =>
+      says(net.laptop, 'exec', `clock-${name}`, '--', 'sh', '-c', `(${script}) >/proc/1/fd/1`)
+    for (const [at, name] of ['tock', 'tick', 'tock'].entries()) await print(name, `echo ${at}`)
+    expect(await says(net.laptop, 'logs', 'clock')).toBe('tock | 0\ntick | 1\ntock | 2')
+    await print('tick', 'for i in 1 2 3 4 5 6 7 8; do seq "$i"0000 "$i"3999; sleep 0.1; done')
+    const { stdout, stderr } = await net.laptop.run('logs', 'clock-tick')
+    expect(stderr).toContain('Note: earlier output has been deleted, to keep the log within 1.0 MiB.')
+    expect(stdout).toMatch(/^[45]\d{4}\n.*\n83999\n$/s)
+    await says(net.laptop, 'down', 'clock')
+  })
+
+  test('gives a job its piped input only with -i, and shows none of an earlier run’s output', async () => {
+    const [node = '', ...entry] = net.lab.command
+    const input = readFileSync('/bin/busybox')
+    const job = async (...words: string[]) => {
+      const child = spawn(node, [...entry, ...APP, '--node', 'nas', '--socket', net.laptop.socket, ...words])
+      const exited = once(child, 'exit')
+      child.stdin.on('error', () => undefined).end(input)
+      return [(await Array.fromAsync(child.stdout)).join(''), (await exited)[0] as unknown]
+    }
+    const sum = createHash('sha256').update(input).digest('hex')
+    expect(await job('-i', '--name', 'fed', '--', 'sh', '-c', 'sha256sum; exit 3')).toEqual([`${sum}  -\n`, 3])
+    expect(await job('-i', '--name', 'fed', '--', 'echo', 'unread')).toEqual(['unread\n', 0])
+    expect(await job('--', 'wc', '-c')).toEqual(['0\n', 0])
+    expect(await refuses(net.laptop, ...APP, '-i', '--replicas', '2')).toContain('one container')
+    expect(await refuses(net.laptop, ...APP, '-it', '--', 'sh')).toContain('not a terminal')
+    const typed = [...net.lab.command, ...APP, '-it', '--socket', net.laptop.socket, '--', 'sh'].join(' ')
+    const shell = spawn('script', ['-qec', typed, '/dev/null'])
+    let shown = ''
+    shell.stdout.on('data', (chunk: Buffer) => (shown += chunk))
+    await until(() => shown.includes('/ #'), soon('the shell prompts'))
+    shell.stdin.write('tty; exit\r')
+    expect([(await once(shell, 'close'))[0], shown]).toEqual([0, expect.stringContaining('/dev/pts/0')])
+    await says(net.laptop, 'rm', 'fed')
+  })
+
   test('starts the same app elsewhere by its CID, and changes nothing when asked again', async () => {
     const [first] = await instancesOf(net.pi, 'web')
     const [before] = await running('nas', 'web')
@@ -464,15 +540,19 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     expect(await net.engines.pi.api.call('GET', '/volumes/json')).toEqual([])
   })
 
-  test('says that a job still runs when Podman dies, and that a frozen Podman does not answer', async () => {
+  test('follows a job while Podman restarts, says that it still runs if its log fails, and that a frozen Podman does not answer', async () => {
     const { pi } = net.engines
     const [node = '', ...entry] = net.lab.command
     const words = ['--name', 'long', '--restart', 'no', '--node', 'pi', '--socket', net.laptop.socket]
     const job = spawn(node, [...entry, ...APP, ...words, '--', 'sh', '-c', 'trap exit TERM; echo up; sleep 100 & wait'])
     await once(job.stdout, 'data')
     pi.signalService('SIGKILL')
+    const print = async () =>
+      (await net.laptop.run('exec', 'long', '--', 'sh', '-c', 'echo on >/proc/1/fd/1')).code === 0
+    await Promise.all([once(job.stdout, 'data'), until(print, soon('Podman is back'))])
+    await pi.run('kill', (await pi.run('ps', '--quiet', '--filter', 'name=_logs$')).stdout.trim())
     expect((await Array.fromAsync(job.stderr)).join('')).toMatch(/long still runs.*`agent logs -f long`/)
-    await until(() => pi.api.call('GET', '/version').catch(() => undefined), soon('Podman is back'))
+    expect(await says(net.laptop, 'logs', 'long')).toBe('up\non')
     pi.signalService('SIGSTOP')
     const commands = [
       ['logs', 'long'],
@@ -535,8 +615,9 @@ describe('apps', needs('rootless podman', 'curl'), () => {
   test('gives a member that has lost a volume no way back through its app, not even with help', async () => {
     const { laptop, nas, pi } = net
     const spy = [...APP, '--name', 'spy', '--node', 'nas', '-v', 'secrets:/s']
-    await says(pi, ...spy, '-e', 'VERSION=1')
-    await says(pi, ...spy, '-e', 'VERSION=2')
+    const command = ['--', 'sh', '-c', 'trap exit TERM; echo secret; sleep 999 & wait']
+    await says(pi, ...spy, '-e', 'VERSION=1', ...command)
+    await says(pi, ...spy, '-e', 'VERSION=2', ...command)
     await says(pi, 'publish', '--app', 'spy', '--name', 'gift', '--with-secrets')
     await says(laptop, 'deny', 'pi', 'volume:use *', '--yes')
     const isWarned = async () =>
@@ -558,6 +639,12 @@ describe('apps', needs('rootless podman', 'curl'), () => {
       stderr: expect.stringContaining('Restarting spy on nas'),
     })
     expect(await isWarned()).toBe(false)
+    // It may read another member's app, but not what its own has printed.
+    expect(await pi.run('logs', 'spy')).toMatchObject({
+      stdout: 'secret\n',
+      stderr: expect.stringContaining('an earlier version is left out'),
+    })
+    expect(await says(laptop, 'logs', 'spy')).toBe('secret\nsecret\nsecret')
     await says(laptop, 'rm', 'spy', '--volumes', '--yes')
     await says(laptop, 'policy', 'undo', '--yes')
   })
@@ -611,12 +698,14 @@ describe('apps', needs('rootless podman', 'curl'), () => {
   test('brings apps back after a power cut, except those that were stopped', async () => {
     await says(net.laptop, ...APP, '--name', 'idle', '--node', 'nas')
     expect(await says(net.laptop, 'stop', 'idle')).toBe('idle is stopped on nas.')
+    await says(net.laptop, 'exec', 'web', '--', 'sh', '-c', 'echo before the cut >/proc/1/fd/1')
     await net.nas.end('SIGKILL')
     await net.engines.nas.powerOff()
     net.nas = await net.lab.restart(net.nas)
     await net.engines.nas.powerOn()
     await until(async () => (await page()) === 'home/team/app:1', soon('web answers'))
     expect(await running('nas', 'idle')).toEqual([])
+    expect(await says(net.nas, 'logs', 'web')).toContain('before the cut')
     expect(await says(net.laptop, 'start', 'idle')).toBe('idle is running on nas.')
   })
 
@@ -630,9 +719,11 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     expect(await running('nas', 'web')).toEqual([])
   })
 
-  test('removes its containers when the node leaves the network', async () => {
+  test('removes its containers and logs when the node leaves the network', async () => {
     await says(net.nas, 'network', 'leave', 'home', '--yes')
-    expect(await net.engines.nas.containers()).toEqual([])
+    expect(await net.engines.nas.api.call('GET', '/containers/json', { query: { all: true } })).toEqual([])
+    const { store } = await net.engines.nas.api.call<{ store: { graphRoot: string } }>('GET', '/info')
+    expect(readdirSync(join(store.graphRoot, 'undernet-logs'), { recursive: true })).toHaveLength(1)
   })
 
   test('warns if it cannot remove its containers when the node leaves the network', async () => {

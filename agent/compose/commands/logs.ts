@@ -8,29 +8,46 @@ import { printable } from '../../printable.ts'
 import type { InstanceList, InstanceView } from '../../run/api.ts'
 import { type Reading, replicaLabel, showLogs } from '../../run/commands/logs.ts'
 import { labelOf } from '../../run/commands/ps.ts'
+import { spanOf } from '../../volumes/commands/moment.ts'
 import { composeFilesIn } from '../names.ts'
 import { instancesOf } from '../removal.ts'
 import { planOf, refusal } from './project-flags.ts'
 
 /** Each takes one of the 128 connections that the agent's API allows. */
-const FOLLOWED_MAX = 64
+const AT_ONCE_MAX = 64
+const TIME_HELP = '10m, 1h30m, 2d, yesterday, 14:00, "2026-12-24 14:00" or 2026-12-24T13:00:00Z'
+/** The agent takes no later time. */
+const TIME_MS_MAX = Date.UTC(9_999, 0)
+
+type Options = {
+  follow?: boolean
+  tail?: string
+  since?: string
+  until?: string
+  timestamps?: boolean
+  network?: string
+}
 
 export function addLogs(line: CommandLine): void {
   const command = line
     .command({
       usage: 'logs [name]',
       summary: 'show the output of an app or a compose project',
-      details:
-        'NAME.1 means one replica. Without a name, it shows the project of the compose file in this directory. Following ends when the containers do, or when their agent restarts.',
-      examples: [['logs web --tail 20', 'the last lines; add -f to keep watching']],
+      details: `NAME.1 means one replica. Without a name, it shows the project of the compose file in this directory. Lines are in the order of time, and include those of earlier versions on the same machine. A time is like ${TIME_HELP}. Following ends when the containers do, or when their agent restarts.`,
+      examples: [
+        ['logs web --tail 20', 'the last lines; add -f to keep watching'],
+        ['logs web --since 2h --until 10m -t', 'what it printed then, with times'],
+      ],
     })
     .option('-f, --follow', 'keep showing new output')
     .option('-n, --tail <lines>', 'begin this many lines before the end')
+    .option('--since <time>', 'only output from this time on')
+    .option('--until <time>', 'only output up to this time; a day counts in full')
+    .option('-t, --timestamps', 'begin each line with its time, in UTC')
     .option(...IN_NETWORK)
-  type Options = { follow?: boolean; tail?: string; network?: string }
-  line.asks<[string | undefined], Options>(command, async (session, { follow = false, tail, network }, ref) => {
-    const lines = tail === undefined ? undefined : readCount(tail, '--tail', { min: 0, max: 999_999_999 })
-    const reading = { network, follow, tail: lines }
+  line.asks<[string | undefined], Options>(command, async (session, options, ref) => {
+    const { network } = options
+    const reading = readingOf(options, new Date())
     const project = ref ?? (await projectHere())
     const { instances: all } = await session.client.get<InstanceList>('instances', { network })
     const meant = network === undefined ? await defaultNetwork(session.client) : undefined
@@ -45,8 +62,39 @@ export function addLogs(line: CommandLine): void {
       return await showProject(session, project, instances, reading)
     }
     const { instances } = await session.client.get<InstanceList>('instances', { ref, network })
-    await showLogs(session, ref, { ...reading, label: replicaLabel(instances) }, session.interrupted())
+    const replicas = replicasOf(instances.filter(({ online }) => online))
+    const refs = replicas.length > 1 && replicas.length <= AT_ONCE_MAX ? replicas : [ref]
+    await showLogs(session, refs, { ...reading, label: replicaLabel(instances) }, session.interrupted())
   })
+}
+
+/** @throws {AgentError} `usage` */
+export function readingOf({ follow = false, tail, since, until, timestamps, network }: Options, now: Date): Reading {
+  const sinceMs = since === undefined ? undefined : readTime(since, '--since', now).fromMs
+  const untilMs = until === undefined ? undefined : readTime(until, '--until', now).toMs
+  if (sinceMs !== undefined && untilMs !== undefined && sinceMs > untilMs)
+    throw new AgentError('usage', `--since ${since} is later than --until ${until}`)
+  if (sinceMs !== undefined && sinceMs > now.getTime() && !follow)
+    throw new AgentError('usage', `--since ${since} has not come yet`, {
+      next: 'Add the day, as in "yesterday 23:00".',
+    })
+  const isAll = tail === undefined || tail === 'all'
+  const lines = isAll ? undefined : readCount(tail, '--tail', { min: 0, max: 999_999_999 })
+  return { network, follow, tail: lines, sinceMs, untilMs, timestamps }
+}
+
+/** Also takes seconds since 1970, as Docker does. @throws {AgentError} `usage` */
+function readTime(text: string, flag: string, now: Date): { fromMs: number; toMs: number } {
+  const isUnix = /^(?:0|\d{9,10})(?:\.\d{1,9})?$/.test(text)
+  const span = spanOf(isUnix ? new Date(Number(text) * 1_000).toISOString() : text.trim(), now)
+  if (span === undefined)
+    throw new AgentError('usage', `${flag} must be like ${TIME_HELP}, not ${JSON.stringify(text)}`)
+  const limited = (timeMs: number) => Math.min(Math.max(0, timeMs), TIME_MS_MAX)
+  return { fromMs: limited(span.fromMs), toMs: limited(span.toMs) }
+}
+
+function replicasOf(instances: readonly InstanceView[]): string[] {
+  return [...new Set(instances.map(({ name, slot }) => `${name}.${slot}`))]
 }
 
 /** @throws {AgentError} the first failure, after showing all that it can */
@@ -54,27 +102,27 @@ async function showProject(session: Session, project: string, all: readonly Inst
   const names = [...new Set(all.map(({ name }) => name))]
   if (names.length === 0)
     throw new AgentError('not-found', `nothing of ${project} is running`, { next: '`agent up` starts it.' })
-  if (reading.follow && names.length > FOLLOWED_MAX)
-    throw new AgentError('limit', `${project} has more than ${FOLLOWED_MAX} services to follow`, {
+  if (reading.follow && names.length > AT_ONCE_MAX)
+    throw new AgentError('limit', `${project} has more than ${AT_ONCE_MAX} services to follow`, {
       next: `Follow one, as in \`agent logs -f ${names[0]}\`.`,
     })
   const serviceOf = (one: InstanceView) => labelOf(one, all).slice(project.length + 1)
   const width = columnWidth(all.map(serviceOf))
-  const signal = session.interrupted()
+  const label = ({ name, slot }: { name: string; slot: number }) =>
+    serviceOf({ ...(all.find((one) => one.name === name) ?? (all[0] as InstanceView)), slot }).padEnd(width)
   const failures: AgentError[] = []
-  const show = async (name: string) => {
-    const first = all.find((one) => one.name === name) as InstanceView
-    const label = ({ slot }: { slot: number }) => serviceOf({ ...first, slot }).padEnd(width)
-    try {
-      await showLogs(session, name, { ...reading, network: first.network, label }, signal)
-    } catch (error) {
-      if (!(error instanceof AgentError)) throw error
-      failures.push(error)
-      if (!session.isJson) session.terminal.note(printable(`Note: cannot show ${name}: ${error.message}`))
-    }
+  const onFailure = (ref: string, error: AgentError) => {
+    failures.push(error)
+    if (!session.isJson) session.terminal.note(printable(`Note: cannot show ${ref}: ${error.message}`))
   }
-  if (reading.follow) await Promise.all(names.map(show))
-  else for (const name of names) await show(name)
+  const replicas = names.flatMap((name) => {
+    const online = replicasOf(all.filter((one) => one.name === name && one.online))
+    return online.length > 1 ? online : name
+  })
+  const refs = replicas.length <= AT_ONCE_MAX ? replicas : names
+  const [shown, signal] = [{ ...reading, network: all[0]?.network, label, onFailure }, session.interrupted()]
+  for (let at = 0; at < refs.length; at += AT_ONCE_MAX)
+    await showLogs(session, refs.slice(at, at + AT_ONCE_MAX), shown, signal)
   if (failures[0] !== undefined) throw failures[0]
 }
 

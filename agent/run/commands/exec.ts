@@ -1,14 +1,14 @@
 /** `agent exec`: runs a command in an app's container, on any member. */
 import { StringDecoder } from 'node:string_decoder'
 import type { Conversation } from '../../api/client.ts'
-import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
+import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { AgentError } from '../../error.ts'
 import type { ExecMessage, ExecReply } from '../api.ts'
 import { harmless } from './logs.ts'
 import { instancePath } from './ps.ts'
 
-type Options = { interactive?: boolean; tty?: boolean; user?: string; network?: string }
+type Options = { interactive?: boolean; tty?: boolean; user?: string; network?: string | undefined }
 
 export function addExec(line: CommandLine): void {
   const command = line
@@ -25,34 +25,11 @@ export function addExec(line: CommandLine): void {
     .option('-u, --user <user>', 'user in the container')
     .option(...IN_NETWORK)
   line.asks<[string, string[]], Options>(command, async (session, options, ref, words) => {
-    const { client, terminal } = session
-    const { interactive = false, tty = false, user, network } = options
-    const { stdin, stdout } = process
-    if (tty && interactive && !stdin.isTTY)
-      throw new AgentError('usage', 'standard input is not a terminal', { next: 'Leave out -t.' })
-    using socket = await client.webSocket<ExecReply, ExecMessage>(
-      instancePath(ref, 'exec'),
-      { network },
-      session.interrupted(),
-    )
-    using restore = new DisposableStack()
-    const size = () => ({ columns: stdout.columns || 80, rows: stdout.rows || 24 })
-    // If a message cannot be sent, reading tells why.
-    const send = (message: ExecMessage) => socket.send(message).catch(() => undefined)
-    await send({ type: 'command', command: words, ...(user && { user }), ...(tty && { terminal: size() }) })
-    if (tty) {
-      const resize = () => void send({ type: 'resize', ...size() })
-      stdout.on('resize', resize)
-      restore.defer(() => stdout.off('resize', resize))
-    }
-    if (interactive) {
-      restore.defer(() => stdin.destroy())
-      if (tty) {
-        stdin.setRawMode(true)
-        restore.defer(() => stdin.setRawMode(false))
-      }
-      sendInput(socket).catch(() => undefined)
-    } else if (!tty) await send({ type: 'end' })
+    const { terminal } = session
+    const { tty = false } = options
+    expectTerminal(options)
+    using stack = new DisposableStack()
+    const socket = await enter(session, ref, words, options, stack)
     const [toStdout, toStderr] = [relayOf(terminal, 'stdout', tty), relayOf(terminal, 'stderr', tty)]
     for await (const message of socket) {
       if (message instanceof Uint8Array) await toStdout(message)
@@ -60,6 +37,43 @@ export function addExec(line: CommandLine): void {
       else line.endWith(message.exitCode)
     }
   })
+}
+
+/** @throws {AgentError} `usage` */
+export function expectTerminal({ interactive, tty }: Options): void {
+  if (tty && interactive && !process.stdin.isTTY)
+    throw new AgentError('usage', 'standard input is not a terminal', { next: 'Leave out -t.' })
+}
+
+/** Starts a command, or without one reaches the app's own. It has this process's input and terminal, as the options say, until `stack` is disposed. */
+export async function enter(
+  { client, interrupted }: Session,
+  ref: string,
+  command: string[],
+  { interactive = false, tty = false, user, network }: Options,
+  stack: DisposableStack,
+): Promise<Conversation<ExecReply, ExecMessage>> {
+  const { stdin, stdout } = process
+  const path = instancePath(ref, 'exec')
+  const socket = stack.use(await client.webSocket<ExecReply, ExecMessage>(path, { network }, interrupted()))
+  const size = () => ({ columns: stdout.columns || 80, rows: stdout.rows || 24 })
+  // If a message cannot be sent, reading tells why.
+  const send = (message: ExecMessage) => socket.send(message).catch(() => undefined)
+  await send({ type: 'command', command, ...(user && { user }), ...(tty && { terminal: size() }) })
+  if (tty) {
+    const resize = () => void send({ type: 'resize', ...size() })
+    stdout.on('resize', resize)
+    stack.defer(() => stdout.off('resize', resize))
+  }
+  if (interactive) {
+    stack.defer(() => stdin.destroy())
+    if (tty) {
+      stdin.setRawMode(true)
+      stack.defer(() => stdin.setRawMode(false))
+    }
+    sendInput(socket).catch(() => undefined)
+  } else if (!tty) await send({ type: 'end' })
+  return socket
 }
 
 /** Only -t hands the user's terminal to the command. Unlike a log, a prompt cannot wait for the end of its line. */

@@ -34,6 +34,8 @@ export type AppFlags = {
   gpu?: boolean
   device?: string[]
   privileged?: boolean
+  interactive?: boolean
+  tty?: boolean
 }
 
 /** `isServer` sets the default of --restart. @throws {AgentError} `usage` */
@@ -82,6 +84,8 @@ export function draftOf(flags: AppFlags, command: readonly string[], isServer: b
     ...(stopTimeout !== undefined && { stopSeconds: readCount(stopTimeout, '--stop-timeout', { min: 0, max: 600 }) }),
     ...(flags.gpu && { gpu: true }),
     devices: flags.device ?? [],
+    ...(flags.interactive && { openInput: true }),
+    ...(flags.tty && { terminal: true }),
     ...(flags.privileged && { privileged: true }),
   }
 }

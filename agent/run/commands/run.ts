@@ -1,4 +1,5 @@
 /** `agent run`: starts or updates an app on some member. */
+import { untilAborted } from '../../abort.ts'
 import { adviceIn } from '../../advice.ts'
 import { agreed } from '../../cli/agreement.ts'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
@@ -8,6 +9,7 @@ import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import { labelsIn } from '../../routing/service-values.ts'
 import type { DeployEvent, DeployRequest, InstanceList, PlanStep } from '../api.ts'
+import { enter, expectTerminal } from './exec.ts'
 import { type AppFlags, draftOf } from './flags.ts'
 import { replicaLabel, showLogs } from './logs.ts'
 import { instancePath, reportInstances } from './ps.ts'
@@ -61,10 +63,6 @@ export function addRun(line: CommandLine): void {
         [
           /^-p/,
           'Use --offer 8080:80 to reach it from your members, or --publish 8080:80 to open a port of its machine.',
-        ],
-        [
-          /^(-[it]+|--interactive|--tty)$/,
-          'For a shell, start the app with --name NAME, then run `agent exec -it NAME sh`.',
         ],
         [/^--rm$/, 'Leave it out: a job without a name is removed when it succeeds.'],
         [/^-\w/, 'If it belongs to the command, put -- before that, as in `agent run --image team/app:1 -- ls -l`.'],
@@ -124,11 +122,16 @@ export function addRun(line: CommandLine): void {
     .option('--force', 'move it even if its machine is offline or has its data; let an update drop a volume')
     .option(...IN_NETWORK)
     .optionsGroup('Options:')
+    .option('-i, --interactive', 'pass on standard input; the app is then a job, also with a name')
+    .option('-t, --tty', 'give it a terminal; with -i, also control of yours')
     .option('-d, --detach', 'do not wait for a job to end')
     .option('-y, --yes', 'let an update drop variables, ports, limits and other settings that you do not repeat')
     .option('--dry-run', 'show the plan and change nothing')
   line.asks<[string[]], Options>(command, async (session, options, words) => {
     const request = requestOf(options, words)
+    if (options.interactive && !options.detach && session.isJson)
+      throw new AgentError('usage', '--json does not wait for the job, so -i could not pass on its input')
+    if (!options.detach) expectTerminal(options)
     const signal = session.interrupted()
     const done = await deploy(session, request, signal)
     if (session.isJson || options.dryRun) return session.isJson ? session.terminal.json(done) : undefined
@@ -245,7 +248,13 @@ function requestOf(options: Options, words: readonly string[]): DeployRequest {
     if (from !== undefined)
       throw new AgentError('usage', '--from goes with a published app, not with --image or --env-path')
     const isServer = [name, flags.offer, flags.publish, replicas, failover].some((one) => one !== undefined)
-    return { ...where, app: draftOf(flags, words, isServer) }
+    const isFed = flags.interactive === true && !detach
+    const app = draftOf(flags, words, isServer && !isFed)
+    if (isFed && (app.restart !== undefined || everywhere || (where.replicas ?? node?.length ?? 1) > 1))
+      throw new AgentError('usage', 'with -i, the input goes to one container that runs once', {
+        next: 'Leave out --restart and further replicas. For a server, use `agent exec -i NAME COMMAND`.',
+      })
+    return { ...where, app }
   }
   if (first === undefined || (!CID.test(first) && (words.length > 1 || Object.keys(flags).length > 0)))
     throw new AgentError('usage', 'nothing to run: give --image, --env-path, or only the name or CID of an app', {
@@ -271,8 +280,23 @@ async function followJob(
   const remove = () => client.delete<InstanceList>(instancePath(name), query)
   let status: number
   try {
-    status = await showLogs(session, name, { ...query, follow: true, label: replicaLabel(instances) }, signal)
+    const { interactive = false, tty = false } = options
+    const reading = { ...query, follow: true, latest: true, isRaw: interactive && tty, label: replicaLabel(instances) }
+    using stack = new DisposableStack()
+    const input = interactive ? await enter(session, name, [], { ...query, interactive, tty }, stack) : undefined
+    const failed = new AbortController()
+    if (input !== undefined) Array.fromAsync(input).catch((error: unknown) => failed.abort(error))
+    status = await untilAborted(
+      showLogs(session, [name], reading, AbortSignal.any([signal, failed.signal])),
+      failed.signal,
+    )
   } catch (error) {
+    // It would wait for its input for ever, or take a part of it for the whole.
+    if (options.interactive && error instanceof AgentError)
+      throw await remove().then(
+        () => error,
+        () => leftRunning(name, error),
+      )
     if (!(error instanceof Interrupted)) throw leftRunning(name, error)
     terminal.note(`Stopping ${name}. Press Ctrl-C again to leave.`)
     await remove()

@@ -18,6 +18,7 @@ import {
   ERROR_CODES,
   MESSAGE_LENGTH_MAX,
   REQUEST_BYTES_MAX,
+  type ReplyOf,
   type RequestOf,
   type Room,
   RUN_PROTOCOL,
@@ -37,10 +38,12 @@ import type { Gate } from '../../mesh/admission/gate.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import { inspect, type Output } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
+import type { Logs } from '../logs/logs.ts'
+import type { Conversions } from './conversions.ts'
 import type { Grants } from './grants.ts'
 import type { Host } from './host.ts'
 import type { Instance } from './instance.ts'
-import { execIn, followLog, logOf, usageOf } from './output.ts'
+import { execIn, feedContainer, usageOf } from './output.ts'
 import { type Asker, isEntering, verbsOf } from './rights.ts'
 import type { Work } from './supply.ts'
 
@@ -59,6 +62,7 @@ const AUDITED = new Set<RunRequest['op']>([
   'remove',
   'purge',
   'delete-volume',
+  'replicate-volume',
   'exec',
   'app',
 ])
@@ -87,6 +91,8 @@ export type RunServerDeps = {
   network: ClosedNetwork
   host: Host
   guard: Guard
+  conversions: Pick<Conversions, 'replicate'>
+  logs: Pick<Logs, 'read'>
   grants: Grants
   podman: Podman
   gate: Pick<Gate, 'onProven'>
@@ -256,6 +262,10 @@ export class RunServer implements AsyncDisposable {
         return { type: 'volumes', volumes: await host.plainVolumes.list(work) }
       case 'delete-volume':
         return { type: 'purged', volumes: await host.plainVolumes.delete(request.name, work) }
+      case 'replicate-volume': {
+        const { op: _, name, ...settings } = request
+        return { type: 'replicated', id: await this.#deps.conversions.replicate(name, settings, work) }
+      }
       case 'app': {
         const instance = host.get(request)
         const { manifest, earlier } = instance.assignment
@@ -265,33 +275,37 @@ export class RunServer implements AsyncDisposable {
         return { type: 'app', app, askedBy, ...(authors.length > 0 && { authors: [...authors] }) }
       }
       case 'logs':
-        return await this.#logs(request, exchange)
+        return await this.#logs(request, asker, exchange)
       case 'stats':
         return { type: 'usage', usage: await usageOf(podman, await this.#running(request), signal) }
       case 'exec': {
+        if (request.command.length === 0) return await this.#feed(request, exchange)
         const io = { input: exchange.input, emit: (output: Output) => sendOutput(output, exchange) }
         return { type: 'ended', exitCode: await execIn(podman, await this.#running(request), request, io, signal) }
       }
     }
   }
 
-  async #logs(request: RequestOf<'logs'>, exchange: Exchange): Promise<RunReply> {
-    const { host, podman } = this.#deps
+  async #logs(request: RequestOf<'logs'>, asker: Asker, exchange: Exchange): Promise<RunReply> {
+    const { host, podman, logs } = this.#deps
     const instance = host.get(request)
-    const { container } = instance.assignment
     const isJob = instance.app.restart === undefined
     await podman.ping()
-    const { tail } = request
-    const log = request.follow
-      ? followLog(podman, container, { tail, isJob }, exchange.signal)
-      : logOf(podman, container, { tail }, exchange.signal)
     {
       using _following = instance.following()
-      for await (const output of log) await sendOutput(output, exchange)
+      for await (const output of logs.read(instance, request, asker, exchange.signal))
+        await sendOutput(output, exchange)
     }
     if (request.follow && isJob) await jobEnded(instance, exchange.signal)
     const { state, exitCode } = instance.status
     return { type: 'ended', ...(state === 'exited' && exitCode !== undefined && { exitCode }) }
+  }
+
+  async #feed(request: RequestOf<'exec'>, exchange: Exchange): Promise<RunReply> {
+    const { app, assignment } = this.#deps.host.get(request)
+    if (!app.openInput) throw new AgentError('usage', `${request.name} takes no input, since it was started without -i`)
+    await feedContainer(this.#deps.podman, assignment.container, request, exchange)
+    return { type: 'ended' }
   }
 
   /** The name of the instance's container. @throws {AgentError} `failed` unless it runs */
@@ -365,8 +379,9 @@ async function* inputOf(frames: Frames, signal: AbortSignal): AsyncGenerator<Run
   }
 }
 
-async function sendOutput({ stream, bytes }: Output, { send, signal }: Exchange): Promise<void> {
-  for (let at = 0; at < bytes.byteLength; at += CHUNK_BYTES_MAX)
+/** Empty output is sent too. */
+async function sendOutput({ stream, bytes }: Omit<ReplyOf<'output'>, 'type'>, { send, signal }: Exchange) {
+  for (let at = 0; at === 0 || at < bytes.byteLength; at += CHUNK_BYTES_MAX)
     await untilAborted(send({ type: 'output', stream, bytes: bytes.subarray(at, at + CHUNK_BYTES_MAX) }), signal)
 }
 
