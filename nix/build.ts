@@ -89,13 +89,14 @@ export async function bundle(
   const { metafile } = await build({
     absWorkingDir: root,
     // The others are started by file name: see agent/content/bulk/workers.ts, agent/mesh/transports/quic-thread.ts,
-    // agent/http/tls-thread.ts, agent/run/vpc/gateway.ts, agent/volumes/open/command.ts and agent/state-work.ts.
+    // agent/http/tls-thread.ts, agent/run/vpc/gateway.ts, agent/run/logs/keeper.ts, agent/volumes/open/command.ts and agent/state-work.ts.
     entryPoints: {
       main: 'agent/main.ts',
       'bulk-worker': 'agent/content/bulk/bulk-worker.ts',
       'quic-worker': 'agent/mesh/transports/quic-worker.ts',
       'tls-worker': 'agent/http/tls-worker.ts',
       'gateway-process': 'agent/run/vpc/gateway/gateway-process.ts',
+      'keeper-process': 'agent/run/logs/keeper/keeper-process.ts',
       'mount-process': 'agent/volumes/open/mount-process.ts',
       'state-process': 'agent/state-process.ts',
     },

@@ -141,9 +141,10 @@ export class TestPodman implements AsyncDisposable {
     return run('podman', ['--url', `unix://${this.socket}`, ...args])
   }
 
-  /** All containers. `Pid` counts within the engine's PID namespace. */
-  containers(): Promise<{ Names: string[]; State: string; Pid: number }[]> {
-    return this.api.call('GET', '/containers/json', { query: { all: true } })
+  /** All containers but the one that keeps the logs. `Pid` counts within the engine's PID namespace. */
+  async containers(): Promise<Listed[]> {
+    const all = await this.api.call<Listed[]>('GET', '/containers/json', { query: { all: true } })
+    return all.filter(({ Names }) => !Names[0]?.endsWith('_logs'))
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -220,6 +221,7 @@ function within(namespace: string | undefined): string[] {
   return namespace === undefined ? [] : ['nsenter', `--net=/run/netns/${namespace}`]
 }
 
+type Listed = { Names: string[]; State: string; Pid: number }
 type ImageContents = {
   files?: Record<string, string>
   config?: object

@@ -5,6 +5,7 @@ import { FILE_BYTES_MAX } from './document.ts'
 import type { Draft, Fields } from './draft.ts'
 import type { Field } from './field.ts'
 import { readLocalFile, shown } from './local-file.ts'
+import { readLogOptions } from './log-options.ts'
 import type { Project } from './project.ts'
 import { parseEnvFile } from './variables.ts'
 import { splitWords } from './words.ts'
@@ -268,8 +269,7 @@ function gpus(field: Field, draft: Draft): void {
   }
 }
 
-function logging(field: Field): void {
-  if (['json-file', 'local'].includes(field.get('driver')?.text ?? 'local'))
-    field.skip('the node keeps and limits the log itself; `agent logs` shows it')
+function logging(field: Field, draft: Draft): void {
+  if (['json-file', 'local'].includes(field.get('driver')?.text ?? 'local')) readLogOptions(field, draft)
   else field.refuse('only the log of the node is supported, which `agent logs` shows')
 }

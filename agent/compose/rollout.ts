@@ -228,7 +228,7 @@ export class Rollout {
   }
 
   async #lastOutput(ref: string): Promise<string> {
-    const query = { network: this.#scope.network, tail: LINES_SHOWN }
+    const query = { network: this.#scope.network, tail: LINES_SHOWN, latest: 'true' }
     const lines = this.#session.client.lines<LogLine>(
       instancePath(ref, 'logs'),
       query,

@@ -1,7 +1,7 @@
 /** The local API for apps and their instances, on any member. */
 import { z } from 'zod'
 import { appFields, appName, ENVIRONMENTS_MAX } from '../../protocols/run/app.ts'
-import { terminalSize, usage } from '../../protocols/run/exchange.ts'
+import { stream, terminalSize, timeMs, usage } from '../../protocols/run/exchange.ts'
 import { cidText, INSTANCES_PER_NODE_MAX, REPLICAS_MAX, STATES } from '../../protocols/run/instance.ts'
 import { networkFor } from '../api/caller.ts'
 import { type Call, type Route, route } from '../api/route.ts'
@@ -138,14 +138,25 @@ const deployEvent = z.discriminatedUnion('type', [
   z.object({ type: z.literal('done'), name: z.string(), cid: z.string(), isJob: z.boolean(), ...instanceList.shape }),
 ])
 
+const logQuery = ref.extend({
+  follow: yes,
+  tail: z.coerce.number().int().min(0).exactOptional(),
+  /** Milliseconds since 1970; both count. */
+  sinceMs: z.coerce.number().pipe(timeMs).exactOptional(),
+  untilMs: z.coerce.number().pipe(timeMs).exactOptional(),
+  /** Begins each line with its time. */
+  timestamps: yes,
+  /** Leaves out the earlier versions. */
+  latest: yes,
+})
 const logLine = z.discriminatedUnion('type', [
-  /** `data` is base64, since a container may write anything. */
+  /** `data` is base64, since a container may write anything. When following, it is empty once: after what was already there. */
   z.object({
     type: z.literal('output'),
     name: z.string(),
     slot: z.int(),
     node: z.string(),
-    stream: z.enum(['stdout', 'stderr']),
+    stream,
     data: z.base64(),
   }),
   z.object({
@@ -165,7 +176,8 @@ const statsList = z.object({
 const execMessage = z.discriminatedUnion('type', [
   z.strictObject({
     type: z.literal('command'),
-    command: z.array(z.string()).min(1).max(1_024),
+    /** Empty for the container's own program, whose output is in its log. */
+    command: z.array(z.string()).max(1_024),
     user: z.string().max(255).exactOptional(),
     terminal: terminalSize.exactOptional(),
   }),
@@ -187,6 +199,7 @@ export type DeployEvent = z.infer<typeof deployEvent>
 export type PlanStep = z.infer<typeof planStep>
 export type InstanceView = z.infer<typeof instanceView>
 export type InstanceList = z.infer<typeof instanceList>
+export type LogQuery = z.infer<typeof logQuery>
 export type LogLine = z.infer<typeof logLine>
 export type StatsList = z.infer<typeof statsList>
 export type ExecMessage = z.infer<typeof execMessage>
@@ -276,7 +289,7 @@ export function runRoutes(api: RunRequests): Route[] {
       remote: 'admin',
       confines: true,
       summary: 'Read or follow the output of an app',
-      input: ref.extend({ follow: yes, tail: z.coerce.number().int().min(0).optional() }),
+      input: logQuery,
       answers: 'lines',
       reply: logLine,
       handle: (call) => api.logs(confined(call), call.signal),

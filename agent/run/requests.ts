@@ -24,6 +24,7 @@ import type {
   InstanceList,
   InstanceView,
   LogLine,
+  LogQuery,
   MoveRequest,
   Ref,
   StatsList,
@@ -254,16 +255,22 @@ export class RunRequests {
     return { instances: views }
   }
 
-  async *logs(ref: Ref & { follow: boolean; tail?: number | undefined }, signal: AbortSignal): AsyncGenerator<LogLine> {
-    const { site, instances } = this.reachable(ref, { isPartial: true })
-    const { follow, tail } = ref
+  async *logs({ ref, network, timestamps, latest, ...query }: LogQuery, signal: AbortSignal): AsyncGenerator<LogLine> {
+    const { site, instances } = this.reachable({ ref, network }, { isPartial: true })
     const lines = new PassThrough({ objectMode: true }).setMaxListeners(0)
     const write = (line: LogLine) =>
       new Promise<void>((resolve, reject) => void lines.write(line, (error) => (error ? reject(error) : resolve())))
     const over = new AbortController()
     const read = async ({ name, slot, peerId }: Placed) => {
       const from = { name, slot, node: site.hosts.nameOf(peerId) }
-      const request = { op: 'logs', name, slot, follow, ...(tail !== undefined && { tail }) } as const
+      const request = {
+        op: 'logs',
+        name,
+        slot,
+        ...query,
+        ...(timestamps && { timestamps }),
+        ...(latest && { latest }),
+      } as const
       const { exitCode = null } = await site.hosts.ask(peerId, request, 'ended', {
         signal: AbortSignal.any([signal, over.signal]),
         async onReply(reply) {
@@ -274,7 +281,7 @@ export class RunRequests {
       await write({ type: 'ended', ...from, exitCode })
     }
     const readAll = async () => {
-      if (follow) await Promise.all(instances.map(read))
+      if (query.follow) await Promise.all(instances.map(read))
       else for (const one of instances) await read(one)
     }
     readAll().then(

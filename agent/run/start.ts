@@ -1,4 +1,5 @@
 /** Running apps in each closed network: this node's own instances, and requests about those of any member. */
+import type { Slot } from '../../protocols/run/instance.ts'
 import { adviceIn } from '../advice.ts'
 import type { Context } from '../context.ts'
 import { reasonOf } from '../error.ts'
@@ -30,6 +31,7 @@ import { Keeper } from './failover/keeper.ts'
 import { Seats } from './failover/seats.ts'
 import { Assignments } from './host/assignments.ts'
 import { OWNER_LABEL } from './host/container-spec.ts'
+import { Conversions } from './host/conversions.ts'
 import { Environments } from './host/environments.ts'
 import { Files } from './host/files.ts'
 import { Grants } from './host/grants.ts'
@@ -44,6 +46,7 @@ import { Volumes } from './host/volumes.ts'
 import { Hosts } from './hosts.ts'
 import { AppImages, type AppImagesDeps } from './images.ts'
 import type { RunConfig } from './keys.ts'
+import { forgetLogs, Logs } from './logs/logs.ts'
 import { NetworkContent, type NetworkContentDeps } from './network-content.ts'
 import { PublishedApps } from './published.ts'
 import { conflictWarnings, yieldWhenReplaced } from './replaced.ts'
@@ -94,6 +97,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
   const deployed = new Deployed(db)
   const requests = new RunRequests(networks, sites, new PublishedApps(deps), deployed)
   const gatewaysOf = (owner: string) => ({ podman, owner, files: new SharedFiles(config.runSockets, owner) })
+  const machineOf = (owner: string) => ({ podman, owner, sharedDirectory: config.runSockets })
   /** Why the containers of a network that this node has left could not be removed, by its id. */
   const leftBehind = new Map<string, string>()
   const drains = new Turns()
@@ -118,7 +122,9 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const directory = stack.use(new Directory(network))
     const users = { seats, instances, directory, swept: (): Promise<void> => host.swept }
     const replicated = stack.use(new Replicated({ volumes: shared, plain: volumes, podman, owner, ...users }))
-    const supplies: Supply[] = [...fetchers, replicated, volumes, new Files(podman)]
+    const has = (slot: Slot): boolean => host.find(slot) !== undefined
+    const logs = stack.use(new Logs({ ...machineOf(owner), grants, log: network.log, instances, has }))
+    const supplies: Supply[] = [...fetchers, replicated, volumes, new Files(podman), logs]
     const services = new InstanceServices({ network: network.name, offers: routed.offers, flows: router.flows })
     // The host needs these supplies until it has stopped.
     const networking = stack.use(new AsyncDisposableStack())
@@ -126,12 +132,17 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
       new Host({ network, podman, owner, assignments, grants, services, volumes, replicated, supplies }),
     )
     const vpcs = await startVpcs({ ...deps, ...gatewaysOf(owner), network, directory, instances, grants }, networking)
+    const conversions = stack.use(
+      new Conversions({ ...machineOf(owner), db, volumes: shared, plain: volumes, assignments, host }),
+    )
     // Seats come last, so that nothing slow happens between the check of the lease and the start.
-    supplies.push(...vpcs.supplies, seats)
+    supplies.push(...vpcs.supplies, conversions, seats)
     const { gate, audit } = admission
     const keeper = stack.use(new Keeper({ network, directory, podman, host, seats, grants }))
     const guard = new Guard({ network, host, seats, keeper, grants, fetchers, replicated })
-    const server = stack.use(await RunServer.start({ network, host, guard, grants, podman, gate, audit }))
+    const server = stack.use(
+      await RunServer.start({ network, host, guard, conversions, logs, grants, podman, gate, audit }),
+    )
     const site = {
       network,
       directory,
@@ -169,7 +180,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     routes: [
       ...runRoutes(requests),
       ...vpcRoutes(new VpcRequests(requests, networks, router.forwarded)),
-      ...volumeRoutes(new VolumeRequests(requests)),
+      ...volumeRoutes(new VolumeRequests(requests, deps.volumes)),
       ...drainRoutes({
         begin: (request, emit) =>
           drains.take(async () => void (await Promise.all(sites.values().map((site) => drain(site, request, emit))))),
@@ -205,6 +216,9 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
       const unfinished = assignments.listUnfinished(id)
       if (left.length + unfinished.length === 0) return
       try {
+        await forgetLogs(machineOf(ownerOf(key.peerId, id)), left[0]?.container).catch((error: unknown) =>
+          log.warn({ reason: reasonOf(error) }, 'logs.delete_failed'),
+        )
         for (const { name } of await listContainers(podman, `${OWNER_LABEL}=${ownerOf(key.peerId, id)}`))
           await removeContainer(podman, name)
         await forgetVpcs(gatewaysOf(ownerOf(key.peerId, id)))

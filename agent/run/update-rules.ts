@@ -27,6 +27,9 @@ const WORDS: Readonly<Record<string, string>> = {
   diskBytes: '--disk',
   gpu: '--gpu',
   privileged: '--privileged',
+  openInput: '--interactive',
+  terminal: '--tty',
+  logBytes: 'the size of the log',
 } satisfies Partial<Record<keyof App, string>>
 
 /** For people: those of the present settings that the new app lacks. */

@@ -56,6 +56,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   removals: 1,
   'retired-steps': 1,
   run: 1,
+  'run-conversions': 1,
   'run-deployed': 3,
   'run-unfinished': 1,
   'run-volumes': 1,

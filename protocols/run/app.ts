@@ -26,6 +26,8 @@ const TEXT_LENGTH_MAX = 128 * 1024 - 1
 const DAY_MS = 86_400_000
 /** The least that Podman accepts. */
 const MEMORY_BYTES_MIN = 6 * 1024 * 1024
+/** A log is four files, and each must hold many lines. */
+export const LOG_BYTES = { min: 2 ** 20, max: 2 ** 34 }
 export const STOP_SECONDS_MAX = 600
 
 export const name = z.string().regex(NAME_PATTERN, 'must be lower-case letters, digits and dashes, at most 63')
@@ -131,6 +133,8 @@ export const appFields = z.strictObject({
   milliCpus: z.int().min(10).max(1_024_000).exactOptional(),
   /** What the container may write outside its volumes. */
   diskBytes: bytes.exactOptional(),
+  /** The room for its log, with that of earlier versions. */
+  logBytes: bytes.min(LOG_BYTES.min).max(LOG_BYTES.max).exactOptional(),
   /** The size of /dev/shm. */
   shmBytes: bytes.exactOptional(),
   processes: z.int().min(1).exactOptional(),

@@ -5,6 +5,7 @@ import type { App, AppHealth } from '../../../protocols/run/app.ts'
 import { AgentError } from '../../error.ts'
 import type { ContainerSpec } from '../../podman/containers.ts'
 import type { Engine } from '../../podman/podman.ts'
+import { logQuotaOf } from '../logs/quota.ts'
 import { LOCALHOST, secretAddress } from './offered-ports.ts'
 import { closedPortOf } from './port-check.ts'
 import { isPrivileged, isPublicFile } from './rights.ts'
@@ -13,10 +14,6 @@ import type { Supplied } from './supply.ts'
 /** Marks everything that one node has created for one network. */
 export const OWNER_LABEL = 'undernet.owner'
 export const STOP_SECONDS = 10
-/** Podman empties a log that grows beyond this. */
-const LOG_BYTES_MAX = 16 * 1024 * 1024
-/** A job's output is its result. Podman adds about 45 bytes to each line. */
-export const JOB_LOG_BYTES_MAX = 1024 * 1024 * 1024
 /** The kernel's default period for CPU quotas. */
 const CPU_PERIOD_US = 100_000
 /** In glibc. systemd stops on SIGRTMIN+3. */
@@ -30,7 +27,7 @@ const GPUS = [
   { sign: '/sys/class/drm/renderD128', devices: ['/dev/dri'] },
 ]
 
-export function containerSpec({ name, app, container }: Supplied, owner: string): ContainerSpec {
+export function containerSpec({ name, app, container, project }: Supplied, owner: string): ContainerSpec {
   const {
     offers = [],
     publishes = [],
@@ -70,8 +67,8 @@ export function containerSpec({ name, app, container }: Supplied, owner: string)
     r_limits: app.ulimits?.map(({ name: type, soft, hard }) => ({ type, soft: rlimit(soft), hard: rlimit(hard) })),
     stop_signal: app.stopSignal && signalNumber(app.stopSignal),
     stop_timeout: app.stopSeconds ?? STOP_SECONDS,
-    // With journald, the API returns no logs.
-    log_configuration: { driver: 'k8s-file', size: app.restart === undefined ? JOB_LOG_BYTES_MAX : LOG_BYTES_MAX },
+    // ../logs reads these files.
+    log_configuration: { driver: 'k8s-file', size: logQuotaOf({ app, project }).fileBytes },
     resource_limits: (memoryBytes ?? milliCpus ?? processes) && {
       pids: processes && { limit: processes },
       memory: memoryBytes && { limit: memoryBytes, swap: memoryBytes },

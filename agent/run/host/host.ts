@@ -189,6 +189,23 @@ export class Host implements AsyncDisposable {
     })
   }
 
+  /** Stops the instances, the last one first, and starts those that were running again once `change` has ended. */
+  whileStopped(instances: readonly Instance[], change: () => Promise<void>): Promise<void> {
+    const last = instances.at(-1)
+    if (last === undefined) return change()
+    return this.#inTurn(last.assignment, async () => {
+      const wasUp = last.supervisor !== undefined && last.assignment.ended === undefined
+      try {
+        if (wasUp) await this.#halt(last)
+        await this.whileStopped(instances.slice(0, -1), change)
+      } finally {
+        last.isDraining = false
+        if (wasUp) last.supervise({ mustStart: true })
+        this.#changed(last.assignment)
+      }
+    })
+  }
+
   endDrain(): void {
     if (this.#draining.signal.aborted) this.#draining = new AbortController()
     for (const instance of this.#paused)

@@ -246,7 +246,7 @@ export class Instance implements AsyncDisposable {
     return { [Symbol.dispose]: () => void (this.#followers.delete(promise) && resolve()) }
   }
 
-  /** Podman can drop the last lines of a followed log, and followers can only read them again while the container exists. */
+  /** Resolves once those who follow the log have read its end, since it goes with the instance. */
   async logRead(): Promise<void> {
     await untilAborted(Promise.all(this.#followers), withTimeout(FOLLOWERS_MS_MAX)).catch(() => undefined)
   }

@@ -33,6 +33,7 @@ const VERBS: Record<Exclude<RunRequest['op'], 'volumes'>, string> = {
   remove: 'run:stop',
   purge: 'run:stop',
   'delete-volume': 'run:stop',
+  'replicate-volume': 'run:stop',
   logs: 'run:logs',
   stats: 'run:logs',
   exec: 'run:exec',

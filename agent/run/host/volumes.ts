@@ -77,8 +77,14 @@ export class Volumes implements Supply {
   }
 
   async has(name: string): Promise<boolean> {
-    const found = await this.#podman.find<{ Name: string }>('GET', `/volumes/${this.#nameOf(name)}/json`)
-    return found?.Name === this.#nameOf(name)
+    return (await this.directoryOf(name)) !== undefined
+  }
+
+  /** Where Podman keeps its files; undefined if there is no such volume. */
+  async directoryOf(name: string): Promise<string | undefined> {
+    type Found = { Name: string; Mountpoint: string }
+    const found = await this.#podman.find<Found>('GET', `/volumes/${this.#nameOf(name)}/json`)
+    return found?.Name === this.#nameOf(name) ? found.Mountpoint : undefined
   }
 
   async list(): Promise<string[]> {
