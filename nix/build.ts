@@ -89,7 +89,7 @@ export async function bundle(
   const { metafile } = await build({
     absWorkingDir: root,
     // The others are started by file name: see agent/content/bulk/workers.ts, agent/mesh/transports/quic-thread.ts,
-    // agent/http/tls-thread.ts, agent/run/vpc/gateway.ts, agent/volumes/open/command.ts and agent/state-work.ts.
+    // agent/http/tls-thread.ts, agent/run/vpc/gateway.ts, agent/run/logs/keeper.ts, agent/volumes/open/command.ts and agent/state-work.ts.
     entryPoints: {
       main: 'agent/main.ts',
       'bulk-worker': 'agent/content/bulk/bulk-worker.ts',
@@ -97,6 +97,7 @@ export async function bundle(
       'tls-worker': 'agent/http/tls-worker.ts',
       'update-process': 'agent/run/files/update-process.ts',
       'gateway-process': 'agent/run/vpc/gateway/gateway-process.ts',
+      'keeper-process': 'agent/run/logs/keeper/keeper-process.ts',
       'mount-process': 'agent/volumes/open/mount-process.ts',
       'state-process': 'agent/state-process.ts',
     },

@@ -4,6 +4,7 @@ import type { Draft, Fields } from './draft.ts'
 import { FILE_BYTES_MAX } from './environment.ts'
 import type { Field } from './field.ts'
 import { readLocalFile, shown } from './local-file.ts'
+import { readLogOptions } from './log-options.ts'
 import type { Project } from './project.ts'
 import { type Lookup, parseEnvFile, parseRawEnvFile } from './variables.ts'
 import { splitWords } from './words.ts'
@@ -330,7 +331,6 @@ function logging(field: Field, draft: Draft): void {
   if (driver?.text === 'none') {
     draft.set(driver, 'noLog', true)
     field.get('options')?.skip('there is no log')
-  } else if (['json-file', 'local', ''].includes(driver?.text ?? ''))
-    field.skip('the node keeps and limits the log itself; `agent logs` shows it')
+  } else if (['json-file', 'local', ''].includes(driver?.text ?? '')) readLogOptions(field, draft)
   else field.refuse('only `none` and the log of the node are supported, which `agent logs` shows')
 }
