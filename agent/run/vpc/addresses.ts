@@ -6,7 +6,6 @@
  * networks are the same with and without the VPN, and the packets need neither the agent nor a gateway.
  */
 import { createHash } from 'node:crypto'
-import { readFileSync } from 'node:fs'
 import { isDeepStrictEqual } from 'node:util'
 import { fromHex } from '../../../protocols/hex.ts'
 import { NUMBER_MAX } from '../../../protocols/vpc/vpc.ts'
@@ -22,6 +21,7 @@ import type { Supplied } from '../host/supply.ts'
 import { unshared, type VpcCatalog } from './catalog.ts'
 import { Gateway, type GatewayDeps } from './gateway.ts'
 import { gatewayOf } from './subnet.ts'
+import type { Standing } from './ways.ts'
 
 /** How long a container that has started can go unnoticed. */
 const LOOK_MS = 1_000
@@ -36,7 +36,7 @@ export type AddressesDeps = GatewayDeps & {
   catalog: VpcCatalog
   vpn: VpnContainers
   /** This node's, including those that are being deployed. */
-  instances: () => (Supplied & { cid: string; hasEnded: boolean; isRunning: boolean })[]
+  instances: () => (Supplied & { cid: string; hasEnded: boolean; isRunning: boolean; standing: Standing })[]
 }
 
 /** A container's number in a VPC. */
@@ -61,7 +61,7 @@ export class Addresses implements AsyncDisposable {
     this.gateway = gatewayOf(`${deps.owner}_addresses`)
     this.#deps = deps
     this.#onChange = onChange
-    this.#leases = storedLeases(deps.files.pathOf(this.gateway, 'json'))
+    this.#leases = deps.files.read(this.gateway) ?? []
     this.update()
   }
 
@@ -189,7 +189,7 @@ export class Addresses implements AsyncDisposable {
     const signal = withTimeout(ATTACH_MS_MAX, this.#stopping.signal)
     const init = { container: this.gateway, place: { netns: { nsmode: 'path', value: namespace } }, setsUpLinks: true }
     await using gateway = await Gateway.start(this.#deps, init, signal)
-    await this.#deps.vpn.attach(address, await gateway.pid(), (device) => gateway.setUpLink(device, address, signal))
+    await this.#deps.vpn.attach(address, await gateway.pid(), (device) => gateway.call('setUpLink', device, address))
   }
 }
 
@@ -204,12 +204,4 @@ export function servedAmong<Seat extends { container: string; vpc: string; isRun
     return 2 * +(isRunning || isWorking === true) + +(isWorking !== undefined)
   }
   return seats.toSorted((a, b) => rank(b) - rank(a)).slice(0, LEASES_MAX)
-}
-
-function storedLeases(path: string): Lease[] {
-  try {
-    return JSON.parse(readFileSync(path, 'utf8')) as Lease[]
-  } catch {
-    return []
-  }
 }

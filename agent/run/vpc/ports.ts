@@ -28,11 +28,11 @@ import { TunnelStream } from '../../routing/tunnel-stream.ts'
 import { chargeBuffers } from '../../socket-buffers.ts'
 import type { Grants } from '../host/grants.ts'
 import type { Instance } from '../host/instance.ts'
-import { isServing } from '../host/supervisor.ts'
 import { mayHost } from '../hosts.ts'
 import type { VpcCatalog } from './catalog.ts'
 import type { Permits } from './permits.ts'
 import type { Subnets } from './subnets.ts'
+import { STANDINGS } from './ways.ts'
 
 const REQUEST_MS_MAX = 30_000
 /** The gateway may have to start first. */
@@ -176,8 +176,7 @@ export class Ports implements AsyncDisposable {
     const vpc = 'vpc' in request ? request.vpc : undefined
     const matches = ({ assignment: { name, slot }, app }: Instance) =>
       name === request.app && ('vpc' in request ? app.vpcs?.some((one) => one.name === vpc) : slot === request.slot)
-    const rank = ({ status, isDraining }: Instance) =>
-      Number(isDraining) * 2 + Number(!isServing(status)) + Math.random()
+    const rank = ({ standing }: Instance) => STANDINGS.indexOf(standing) + Math.random()
     const [best] = instances()
       .filter((one) => matches(one) && one.supervisor !== undefined && one.assignment.ended === undefined)
       .map((one) => ({ one, rank: rank(one) }))

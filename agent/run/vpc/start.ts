@@ -15,21 +15,23 @@ import { GATEWAY_LABEL, type GatewayDeps } from './gateway.ts'
 import { Outbound } from './outbound.ts'
 import { Permits } from './permits.ts'
 import { Ports } from './ports.ts'
+import { SharedNetworks, type SharedNetworksDeps } from './shared-networks.ts'
 import { listNetworks, removeNetwork } from './subnet.ts'
 import { Subnets } from './subnets.ts'
 
 const RUNNING = ['starting', 'running', 'healthy', 'unhealthy']
 
-type Deps = GatewayDeps & {
-  network: ClosedNetwork
-  directory: Directory
-  grants: Grants
-  router: Router
-  vpn: VpnContainers
-  admission: Pick<AdmissionControl, 'gate' | 'audit'>
-  /** This node's, including those that are being deployed. */
-  instances: () => Instance[]
-}
+type Deps = GatewayDeps &
+  Pick<SharedNetworksDeps, 'restart'> & {
+    network: ClosedNetwork
+    directory: Directory
+    grants: Grants
+    router: Router
+    vpn: VpnContainers
+    admission: Pick<AdmissionControl, 'gate' | 'audit'>
+    /** This node's, including those that are being deployed. */
+    instances: () => Instance[]
+  }
 
 export type Vpcs = { catalog: VpcCatalog; ports: Pick<Ports, 'open'>; supplies: Supply[]; warnings(): Warning[] }
 
@@ -46,9 +48,10 @@ export async function startVpcs(deps: Deps, stack: AsyncDisposableStack): Promis
       ...deps,
       catalog,
       instances: () =>
-        deps.instances().map(({ supplied, cid, assignment, status }) => ({
+        deps.instances().map(({ supplied, cid, assignment, status, standing }) => ({
           ...supplied,
           cid,
+          standing,
           hasEnded: !!assignment.ended,
           isRunning: RUNNING.includes(status.state),
         })),
@@ -57,7 +60,8 @@ export async function startVpcs(deps: Deps, stack: AsyncDisposableStack): Promis
     }),
   )
   const ports: Ports = stack.use(await Ports.start({ ...deps, catalog, permits, audit, subnets }))
-  return { catalog, ports, supplies: [outbound, subnets], warnings: () => subnets.warnings() }
+  const supplies = [outbound, subnets, new SharedNetworks(deps)]
+  return { catalog, ports, supplies, warnings: () => subnets.warnings() }
 }
 
 /** Removes the gateways, networks and files of a network that this node has left. */

@@ -1,24 +1,24 @@
 /**
  * One Podman network on this node: a bridge that is isolated from all others.
  *
- * Containers get addresses from the lower half of its range. The upper half belongs to the gateway, with one address for each name that leads
- * elsewhere, so two such names can use the same port. A name keeps its address, since programs remember what they have looked up.
+ * Containers get addresses from the lower half of its range, and a new one at each start. The upper half belongs to the gateway, with one address for
+ * each name. A name keeps its address wherever its app runs, since programs remember what they have looked up.
  */
-import { readFileSync } from 'node:fs'
 import type { Socket } from 'node:net'
 import { networkInterfaces } from 'node:os'
 import { addressText, overlaps, type Range, rangeIn, rangeText, sizeOf } from '../../../protocols/vpc/range.ts'
 import { AgentError } from '../../error.ts'
-import type { Podman } from '../../podman/podman.ts'
+import type { Engine, Podman } from '../../podman/podman.ts'
 import { readSettings } from '../../read-settings.ts'
 import { OWNER_LABEL } from '../host/container-spec.ts'
+import type { Plan } from './gateway/greeting.ts'
 import { Gateway, type GatewayDeps } from './gateway.ts'
 
 /** Automatic ranges are 10.212.0.0/23 and the 511 after it. Each has room for about 250 containers and as many names. */
 const AUTOMATIC = { first: 0x0ad4_0000, prefix: 23, count: 512 }
-/** slirp4netns's own network, with the resolver that Podman's DNS asks for all VPCs. A wider range loses these addresses to its route. */
+/** slirp4netns's own network, with the resolver that all VPCs ask. A wider range loses these addresses to its route. */
 const SLIRP = { range: '10.0.2.0/24', prefixMin: 23 }
-/** Podman's DNS also asks the servers in these. */
+/** VPCs also ask the servers in these. */
 const RESOLVER_FILES = [
   '/etc/resolv.conf',
   '/run/systemd/resolve/resolv.conf',
@@ -32,6 +32,7 @@ const GATEWAY_MAC = '02:75:6e:64:00:01'
 export type PodmanNetwork = {
   name: string
   internal: boolean
+  dns_enabled?: boolean
   labels?: Record<string, string>
   subnets?: { subnet: string }[]
 }
@@ -42,14 +43,24 @@ export type OnConnection = (socket: Socket, name: string, port: number) => void
 export class Subnet {
   readonly name: string
   readonly range: Range
+  readonly isInternal: boolean
+  /** An older agent has created it, with Podman's DNS server, which knows only the containers of this machine. */
+  readonly hasPodmanDns: boolean
+  /** The gateway's own, where DNS answers. */
+  readonly address: string
   readonly #deps: GatewayDeps
   readonly #shape: Required<SubnetShape>
   readonly #far: Range
   readonly #onConnection: OnConnection
   readonly #addresses: Map<string, string>
   #gateway: Promise<Gateway> | undefined
+  /** The removal of the previous gateway. Undefined until this agent has had one. */
+  #before: Promise<void> | undefined
+  /** The last plan that was sent. */
+  #sent: { to: Gateway; text: string; done: Promise<void> } | undefined
 
-  constructor(deps: GatewayDeps, { name, internal, subnets }: PodmanNetwork, onConnection: OnConnection) {
+  constructor(deps: GatewayDeps, network: PodmanNetwork, onConnection: OnConnection) {
+    const { name, internal, subnets } = network
     const cidr = subnets?.[0]?.subnet ?? ''
     const range = rangeIn(cidr)
     if (range === undefined) throw new AgentError('failed', `Podman’s network ${name} has no IPv4 range`)
@@ -58,11 +69,14 @@ export class Subnet {
     this.#deps = deps
     this.#shape = { cidr, internal }
     this.#far = upperHalf(range)
+    this.isInternal = internal
+    this.hasPodmanDns = network.dns_enabled === true
+    this.address = addressText(this.#far.first)
     this.#onConnection = onConnection
-    this.#addresses = storedAddresses(deps.files.pathOf(name, 'json'))
+    this.#addresses = new Map(deps.files.read<[string, string][]>(name))
   }
 
-  /** Whether any name has led to the gateway. */
+  /** Whether any name has been given an address. */
   get hasAddresses(): boolean {
     return this.#addresses.size > 0
   }
@@ -92,29 +106,58 @@ export class Subnet {
   /** Starts the gateway unless it runs. `onEnded` is called when this one stops working, but not if it never started. */
   gateway(signal: AbortSignal, onEnded: () => void): Promise<Gateway> {
     if (this.#gateway !== undefined) return this.#gateway
-    const attachment = { static_ips: [addressText(this.#far.first)], static_mac: GATEWAY_MAC }
+    const attachment = { static_ips: [this.address], static_mac: GATEWAY_MAC }
     const place = { netns: { nsmode: 'bridge' }, networks: { [this.name]: attachment } }
     const onConnection = (socket: Socket, address: string, port: number) => {
       const [name] = this.#addresses.entries().find(([, one]) => one === address) ?? []
       if (name === undefined) socket.destroy()
       else this.#onConnection(socket, name, port)
     }
-    const init = { container: gatewayOf(this.name), place, captures: { range: rangeText(this.#far), onConnection } }
+    const captures = { range: rangeText(this.#far), onConnection }
+    const init = {
+      container: gatewayOf(this.name),
+      place,
+      captures,
+      dns: upstreamsOf,
+      mayBeRunning: this.#before === undefined,
+    }
+    const gateway = (this.#before ?? Promise.resolve()).then(() => Gateway.start(this.#deps, init, signal))
     const forget = () => {
-      this.#gateway = undefined
+      if (this.#gateway === gateway) this.#gateway = undefined
     }
     const ended = () => {
       forget()
       onEnded()
     }
-    this.#gateway = Gateway.start(this.#deps, init, signal)
-    this.#gateway.then(({ ended: end }) => (end.aborted ? ended() : end.addEventListener('abort', ended)), forget)
-    return this.#gateway
+    gateway.then(({ ended: end }) => (end.aborted ? ended() : end.addEventListener('abort', ended)), forget)
+    this.#before = Promise.resolve()
+    this.#gateway = gateway
+    return gateway
   }
 
-  /** Stops the gateway, and leaves the network as it is. */
+  /** Resolves once the gateway follows the plan. */
+  follow(gateway: Gateway, plan: Plan): Promise<void> {
+    const text = JSON.stringify(plan)
+    if (this.#sent?.to === gateway && this.#sent.text === text) return this.#sent.done
+    const done = gateway.call('follow', plan)
+    this.#sent = { to: gateway, text, done }
+    done.catch(() => {
+      this.#sent = undefined
+    })
+    return done
+  }
+
+  /** Leaves the gateway running. */
   async close(): Promise<void> {
+    await this.#before
     ;(await this.#gateway?.catch(() => undefined))?.close()
+  }
+
+  /** Removes the gateway, and leaves the network as it is. */
+  idle(): void {
+    if (this.#gateway === undefined) return
+    this.#before = this.#gateway.then((gateway) => gateway[Symbol.asyncDispose]()).catch(() => undefined)
+    this.#gateway = undefined
   }
 }
 
@@ -150,7 +193,7 @@ export async function createNetwork(
       name,
       internal,
       driver: 'bridge',
-      dns_enabled: true,
+      dns_enabled: false,
       options: { isolate: 'true' },
       labels: { [OWNER_LABEL]: owner },
       subnets: [{ subnet: rangeText(range), lease_range: lease }],
@@ -185,6 +228,16 @@ export function resolverIn(range: Range, servers = resolvers()): string | undefi
   return overlapping(range, [...(range.prefix >= SLIRP.prefixMin ? [SLIRP.range] : []), ...servers])
 }
 
+/**
+ * What a gateway asks about other names. The first passes them to the resolver that the machine has at that moment, even on its loopback. Left to
+ * itself, Podman would replace such a one with Google's.
+ */
+function upstreamsOf({ usesPasta, version }: Engine): string[] {
+  const pasta = /^5\.[0-2]\./.test(version) ? '169.254.0.1' : '169.254.1.1'
+  const direct = new Set(resolvers().map((one) => one.replace('/32', '')))
+  return [usesPasta ? pasta : '10.0.2.3', ...direct.values().filter((one) => !one.startsWith('127.'))].slice(0, 3)
+}
+
 /** The machine's DNS servers, as ranges. */
 export function resolvers(): string[] {
   const text = RESOLVER_FILES.map((path) => readSettings(path) ?? '').join('\n')
@@ -211,13 +264,4 @@ function automaticRange(used: readonly string[], reserved: readonly string[]): R
 
 function upperHalf(range: Range): Range {
   return { first: range.first + sizeOf(range) / 2, prefix: range.prefix + 1 }
-}
-
-/** Empty after a reboot, which no program's memory survives either. */
-function storedAddresses(path: string): Map<string, string> {
-  try {
-    return new Map(JSON.parse(readFileSync(path, 'utf8')) as [string, string][])
-  } catch {
-    return new Map()
-  }
 }

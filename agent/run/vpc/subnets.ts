@@ -2,26 +2,30 @@
  * Supplies containers with their networks: a subnet for each VPC, and a private one for the services that an app uses. That one has its own
  * gateway, so no other container can borrow the app's rights.
  *
- * Podman's DNS answers for the containers of this node. Names that lead elsewhere are in each container's /etc/hosts, which is kept up to date here.
- * A VPC whose apps are all on this node has no gateway, and works while the agent is down.
+ * Every name leads to the subnet's gateway, which passes it on: in the kernel to a container of this node, or through the agent to another machine.
+ * Each container has the names in its /etc/hosts, and its gateway tells it the same by DNS. All but the way to other machines works while the agent is
+ * down.
  */
 import type { Socket } from 'node:net'
-import { ITEMS_MAX } from '../../../protocols/run/app.ts'
+import { type App, ITEMS_MAX } from '../../../protocols/run/app.ts'
 import { instanceId } from '../../../protocols/run/instance.ts'
 import { rangeIn } from '../../../protocols/vpc/range.ts'
 import { ALIAS_PATTERN } from '../../../protocols/vpc/vpc.ts'
 import type { Warning } from '../../api/schemas.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
-import { inspect, listContainers, removeContainer } from '../../podman/containers.ts'
+import type { ClosedNetwork } from '../../networks/closed-network.ts'
+import { type Container, inspect, listContainers, removeContainer, stopContainer } from '../../podman/containers.ts'
 import { isReservedHost, LOOPBACK_HOSTS } from '../../reserved-names.ts'
-import { serviceName } from '../../routing/internal-names.ts'
 import type { Directory } from '../directory.ts'
 import { OWNER_LABEL } from '../host/container-spec.ts'
 import { hostsOf } from '../host/host-gateway.ts'
+import { isServing } from '../host/supervisor.ts'
 import type { Supplied, Supply } from '../host/supply.ts'
 import { Addresses, type AddressesDeps } from './addresses.ts'
+import type { Plan, Sockets } from './gateway/greeting.ts'
 import { GATEWAY_LABEL, Gateway } from './gateway.ts'
+import { hostsText, type View } from './hosts-file.ts'
 import { Roster } from './roster.ts'
 import {
   createNetwork,
@@ -36,22 +40,24 @@ import {
   type SubnetShape,
   weightOf,
 } from './subnet.ts'
+import { type Way, waysOf } from './ways.ts'
 
 /** Collects a burst of changes. */
 const REFRESH_MS = 20
 /** Before a gateway that has ended is started again. */
-const RETRY_MS = 2_000
-const HOSTS_HEAD = '127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n'
-/** `db.ipv6.internal` has only the addresses in the VPN. */
-const IPV6_SUFFIX = '.ipv6.internal'
+const RETRY_MS = 500
+/** Configurations name it, as in nginx's `resolver`. */
+const DOCKER_DNS = '127.0.0.11'
+/** Podman's reply to `init` for a container that has been through it. */
+const NOT_MODIFIED = 304
 /** Members choose how many names and addresses there are, and a hosts file has a line for each pair. */
 const ADDRESSES_PER_NAME_MAX = 8
 /** A quarter of the automatic ranges. A member's apps with `--use` can take another half. */
 const RANGES_PER_ASKER_MAX = 128
 const ROOM_ADVICE = 'Use fewer or shorter aliases, or remove apps with `agent rm`.'
-const DOWN = ['stopped', 'exited', 'failed']
 
 export type SubnetsDeps = AddressesDeps & {
+  network: Pick<ClosedNetwork, 'stateOf'>
   directory: Directory
   toVpc: (vpc: string) => OnConnection
   toServices: (instance: Supplied) => OnConnection
@@ -59,6 +65,11 @@ export type SubnetsDeps = AddressesDeps & {
 
 /** An instance's place in a subnet. `vpc` is undefined for its private one. */
 type Seat = { subnet: string; vpc: string | undefined; aliases: string[] }
+/** What is known of a subnet at one moment. `tenants` are its containers on this node. */
+type Survey = Pick<View, 'names'> & {
+  routes: Plan['routes']
+  tenants: { instance: Supplied; seat: Seat; address: string | undefined }[]
+}
 
 export class Subnets implements Supply, AsyncDisposable {
   readonly #deps: SubnetsDeps
@@ -68,9 +79,11 @@ export class Subnets implements Supply, AsyncDisposable {
   /** By Podman's name. */
   readonly #subnets = new Map<string, Subnet>()
   /** By container: its address in each subnet, the gateway in its own namespace, and the text of its hosts file. */
-  readonly #addresses = new Map<string, Record<string, { IPAddress: string }>>()
+  readonly #addresses = new Map<string, Record<string, string>>()
   readonly #inside = new Map<string, Promise<Gateway>>()
   readonly #hosts = new Map<string, string>()
+  /** The containers that `beforeStart` is working on. */
+  readonly #starting = new Set<string>()
   /** Networks are created and removed one at a time. */
   #turn: Promise<unknown> = Promise.resolve()
   /** Pending refreshes, by their delay. */
@@ -122,6 +135,8 @@ export class Subnets implements Supply, AsyncDisposable {
 
   prepare: NonNullable<Supply['prepare']> = async (instance, spec) => {
     const seats = this.#seatsOf(instance)
+    // The sweep also removes the files of shared-networks.ts.
+    if (instance.app.networkOf) this.#isEmpty = false
     if (seats.length === 0) return
     // Before any network is created, since other apps may have come after `check`.
     this.#announce()
@@ -129,9 +144,13 @@ export class Subnets implements Supply, AsyncDisposable {
     if (unlisted !== undefined) throw new AgentError('limit', unlisted, { next: ROOM_ADVICE })
     for (const [vpc, fault] of this.#deps.catalog.faults) if (seats.some((seat) => seat.vpc === vpc)) throw fault
     for (const seat of seats) await this.#subnetOf(instance, seat, { mustFit: true })
-    await this.#writeHosts(instance)
+    this.#setAddresses(instance.container)
+    this.#deps.files.write(instance.container, 'hosts', '')
+    this.#hosts.delete(instance.container)
     spec.netns = { nsmode: 'bridge' }
-    spec.networks = Object.fromEntries(seats.map(({ subnet, aliases }) => [subnet, { aliases }]))
+    const isOld = ({ subnet }: Seat) => this.#subnets.get(subnet)?.hasPodmanDns
+    spec.networks = Object.fromEntries(seats.map((one) => [one.subnet, isOld(one) ? { aliases: one.aliases } : {}]))
+    if (!seats.some(isOld)) spec.dns_server = [this.#resolverOf(instance)?.address]
     // Newer versions of Podman make the hostname an alias.
     if (this.#isReserved(instance.app.hostname ?? '')) spec.hostname = instance.name
     spec.use_image_hosts = true
@@ -140,11 +159,43 @@ export class Subnets implements Supply, AsyncDisposable {
     spec.mounts.push({ type: 'bind', source, destination: '/etc/hosts', options: ['bind', 'ro'] })
   }
 
-  async beforeStart(instance: Supplied): Promise<void> {
-    this.#addresses.delete(instance.container)
-    this.#hosts.delete(instance.container)
-    await this.#leave(instance.container)
-    await this.#connect(instance)
+  /** Has Podman create the container's network first, so that its program finds all in place. */
+  async beforeStart(instance: Supplied, signal: AbortSignal): Promise<void> {
+    const { container, app } = instance
+    await this.#leave(container)
+    const seats = this.#seatsOf(instance)
+    if (seats.length === 0) return
+    using starting = new DisposableStack()
+    starting.adopt(this.#starting.add(container), (all) => void all.delete(container))
+    this.#hosts.delete(container)
+    this.#setAddresses(container, {})
+    await this.#connect([instance])
+    await this.#initialise(container)
+    const { Networks, SandboxKey } = (await inspect(this.#deps.podman, container))?.NetworkSettings ?? {}
+    const addresses = this.#setAddresses(container, Networks)
+    await this.#connect([instance])
+    const resolver = this.#resolverOf(instance)
+    if (resolver === undefined || app.vpcs === undefined) return
+    const place = { netns: { nsmode: 'path', value: SandboxKey } }
+    await using inside = await Gateway.start(
+      this.#deps,
+      { container: gatewayOf(container), place, setsUpLinks: true },
+      signal,
+    )
+    await inside.call('divert', DOCKER_DNS, resolver.address, addresses[resolver.name] ?? '')
+  }
+
+  /** Never rejects: the next refresh repeats what has failed. */
+  async changed(instance: Supplied): Promise<void> {
+    if (this.#seatsOf(instance).length === 0) return
+    this.#refreshIn(REFRESH_MS)
+    if (this.#isUsing(instance.container)) await this.#connect([instance]).catch(() => undefined)
+  }
+
+  async sockets(instance: Supplied): Promise<Sockets | undefined> {
+    const ask = async () => await (await this.#enter(instance)).call('sockets')
+    // A sweep may just be removing the gateway.
+    return instance.app.vpcs && (await ask().catch(ask))
   }
 
   async sweep(): Promise<void> {
@@ -159,7 +210,7 @@ export class Subnets implements Supply, AsyncDisposable {
     await this.#inTurn(async () => {
       const wanted = () => instances().flatMap((one) => this.#seatsOf(one).map(({ subnet }) => subnet))
       const forVpn = () => (wanted().length > 0 ? [this.#inVpn.gateway] : [])
-      const gateways = () => [...[...wanted(), ...this.#inside.keys()].map(gatewayOf), ...forVpn()]
+      const gateways = () => [...[...wanted(), ...this.#inside.keys(), ...this.#starting].map(gatewayOf), ...forVpn()]
       // An instance that goes during this sweep may leave its network to the next.
       const wasUnused = gateways().length === 0
       for (const { name, labels } of await listNetworks(podman))
@@ -167,7 +218,7 @@ export class Subnets implements Supply, AsyncDisposable {
       for (const { name } of await listContainers(podman, `${GATEWAY_LABEL}=${owner}`))
         if (!gateways().includes(name)) await removeContainer(podman, name)
       files.keep([...wanted(), ...gateways(), ...instances().map(({ container }) => container)])
-      this.#isEmpty = wasUnused && gateways().length === 0
+      this.#isEmpty = wasUnused && gateways().length === 0 && !instances().some(({ app }) => app.networkOf)
     })
     this.#refreshIn(REFRESH_MS)
   }
@@ -179,7 +230,7 @@ export class Subnets implements Supply, AsyncDisposable {
   warnings(): Warning[] {
     const others = [...this.#recordWarnings(), ...this.#resolverWarnings()]
     if (this.#fault === undefined) return [...others, ...this.#inVpn.warnings()]
-    const message = `containers of ${this.#deps.network.name} may not reach other machines: ${this.#fault}`
+    const message = `containers of ${this.#deps.network.name} may not reach each other: ${this.#fault}`
     return [{ code: 'vpc.unreachable', message, next: '`agent doctor` checks the setup.' }, ...others]
   }
 
@@ -219,10 +270,8 @@ export class Subnets implements Supply, AsyncDisposable {
     const { container } = instance
     if (vpc === undefined) return await (await this.#enter(instance)).dial('127.0.0.1', port, signal)
     const subnet = await this.#subnetOf(instance, { subnet: this.#nameOf(vpc), vpc })
-    const addresses = this.#addresses.get(container) ?? (await this.#running(container)).Networks ?? {}
-    const address = addresses[subnet.name]?.IPAddress
+    const address = (await this.#addressesOf(container))[subnet.name]
     if (!address) throw new AgentError('failed', 'its container has no address in the VPC')
-    this.#addresses.set(container, addresses)
     return await (await this.#gatewayOf(subnet)).dial(address, port, signal)
   }
 
@@ -327,32 +376,138 @@ export class Subnets implements Supply, AsyncDisposable {
     if (subnet?.hasAddresses) files.write(name, 'json', '[]')
   }
 
-  /** Starts the gateways that an instance needs, and then tells it their names. */
-  async #connect(instance: Supplied): Promise<void> {
-    const seats = this.#seatsOf(instance)
-    for (const seat of seats) {
+  /** Starts the gateways of these instances, and brings them and the hosts files of all their containers up to date. */
+  async #connect(instances: readonly Supplied[]): Promise<void> {
+    const seats = new Map(
+      instances.flatMap((one) => this.#seatsOf(one).map((seat) => [seat.subnet, [one, seat] as const])),
+    )
+    const connect = async ([instance, seat]: readonly [Supplied, Seat]) => {
       const subnet = await this.#subnetOf(instance, seat)
-      if (subnet.hasAddresses || this.#farNames(instance, seat).size > 0) await this.#gatewayOf(subnet)
+      const gateway = await this.#gatewayOf(subnet)
+      const given = new Map<string, NonNullable<App['hosts']>>()
+      for (const one of this.#deps.instances().filter((one) => this.#seatIn(one, subnet))) {
+        given.set(one.container, await hostsOf(one.app, this.#deps.podman))
+        for (const other of this.#seatsOf(one)) await this.#subnetOf(one, other).catch(() => undefined)
+        await this.#addressesOf(one.container)
+      }
+      await subnet.follow(gateway, this.#planOf(subnet, given))
     }
-    if (seats.length > 0) await this.#writeHosts(instance)
+    await Promise.all(seats.values().map(connect))
+  }
+
+  /** Also writes the hosts files. `given` are the lines that each container's app asks for. */
+  #planOf(subnet: Subnet, given: ReadonlyMap<string, NonNullable<App['hosts']>>): Plan {
+    const surveys = new Map<Subnet, Survey>()
+    const survey = (one: Subnet) => surveys.getOrInsertComputed(one, () => this.#survey(one))
+    const { routes, names, tenants } = survey(subnet)
+    const containers = tenants.flatMap(({ instance, seat: { aliases }, address }) => {
+      const { container, name, app } = instance
+      const views = this.#seatsOf(instance).flatMap((seat): View[] => {
+        const one = this.#subnets.get(seat.subnet)
+        if (one === undefined) return []
+        const own = [
+          ...new Set([...seat.aliases, ...(app.hostname && !this.#isReserved(app.hostname) ? [app.hostname] : [])]),
+        ]
+        const address = this.#addresses.get(container)?.[seat.subnet]
+        return [{ vpc: seat.vpc, address, own, names: survey(one).names, ipv6: this.#ipv6Names(instance, seat) }]
+      })
+      const hosts = hostsText(this.#deps.network.name, given.get(container) ?? [], views)
+      if (this.#hosts.get(container) !== hosts) this.#deps.files.write(container, 'hosts', hosts)
+      this.#hosts.set(container, hosts)
+      // In a compose project, the first alias is the name of the service.
+      return address === undefined
+        ? []
+        : { address, as: names.get(aliases[1] ?? name)?.address, hosts, servers: app.dns }
+    })
+    return { routes, containers }
+  }
+
+  #survey(subnet: Subnet): Survey {
+    const { catalog, directory, network, instances } = this.#deps
+    const tenants = instances().flatMap((instance) => {
+      const seat = this.#seatIn(instance, subnet)
+      return seat ? { instance, seat, address: this.#addresses.get(instance.container)?.[subnet.name] } : []
+    })
+    const vpc = tenants[0]?.seat.vpc
+    const residents = vpc === undefined ? [] : catalog.residentsOf(vpc).filter(({ peerId }) => peerId !== network.self)
+    const far = residents.map(({ name, aliases, peerId }) => ({
+      // Another member must not decide where the names of this machine's other networks lead.
+      names: [name, ...aliases].filter((one) => !one.endsWith('.internal')),
+      isServing:
+        network.stateOf(peerId) === 'here' &&
+        directory.current(name).some((one) => one.peerId === peerId && isServing(one)),
+    }))
+    const near = tenants.map(({ instance, seat, address }) => ({
+      names: seat.aliases,
+      address,
+      standing: instance.standing,
+    }))
+    const ways =
+      vpc === undefined
+        ? new Map<string, Way>(tenants[0]?.instance.app.uses?.map((name) => [name, 'agent']))
+        : waysOf(near, far)
+    const assigned = subnet.assign(new Set(ways.keys()))
+    const names = new Map<string, { address: string; isFar: boolean }>()
+    const routes: Plan['routes'] = []
+    for (const [name, to] of ways) {
+      // When a small range has run out, the name leads straight to a container.
+      const address = assigned.get(name) ?? (to === 'agent' ? undefined : to[0])
+      if (address !== undefined) names.set(name, { address, isFar: to === 'agent' })
+      if (address !== undefined && assigned.has(name)) routes.push({ address, to })
+    }
+    return { tenants, names, routes }
+  }
+
+  #seatIn(instance: Supplied, { name }: Subnet): Seat | undefined {
+    return this.#seatsOf(instance).find(({ subnet }) => subnet === name)
+  }
+
+  /** The subnet whose gateway answers the instance's DNS. One that has a route out, if possible. */
+  #resolverOf(instance: Supplied): Subnet | undefined {
+    const all = this.#seatsOf(instance).flatMap(({ subnet }) => this.#subnets.get(subnet) ?? [])
+    return all.find(({ isInternal }) => !isInternal) ?? all[0]
+  }
+
+  #isUsing(container: string): boolean {
+    return this.#deps.instances().some((one) => one.container === container && !one.hasEnded)
+  }
+
+  /** One that is left from an interrupted start may hold mounts that are out of date. */
+  async #initialise(container: string): Promise<void> {
+    const { podman } = this.#deps
+    if ((await podman.stream('POST', `/containers/${container}/init`)).resume().statusCode !== NOT_MODIFIED) return
+    await stopContainer(podman, container, { seconds: 0 })
+    await podman.call('POST', `/containers/${container}/init`)
+  }
+
+  /** By subnet. Podman is asked only about a container that an older agent has started, since it may hang on one. */
+  async #addressesOf(container: string): Promise<Record<string, string>> {
+    const known = () => this.#addresses.get(container) ?? this.#deps.files.read<Record<string, string>>(container)
+    const seen = known() ? undefined : await inspect(this.#deps.podman, container)
+    const addresses = known() ?? this.#setAddresses(container, seen?.NetworkSettings.Networks)
+    this.#addresses.set(container, addresses)
+    return addresses
+  }
+
+  /** Podman may have given it the address of a container that has stopped. */
+  #setAddresses(container: string, networks: Container['NetworkSettings']['Networks'] = {}): Record<string, string> {
+    const store = (one: string, entries: [string, string][]) => {
+      this.#addresses.set(one, Object.fromEntries(entries))
+      this.#deps.files.write(one, 'json', JSON.stringify(this.#addresses.get(one)))
+    }
+    for (const [other, addresses] of this.#addresses) {
+      const kept = Object.entries(addresses).filter(([subnet, address]) => networks[subnet]?.IPAddress !== address)
+      if (kept.length < Object.keys(addresses).length) store(other, kept)
+    }
+    store(
+      container,
+      Object.entries(networks).flatMap(([subnet, { IPAddress }]) => (IPAddress ? [[subnet, IPAddress]] : [])),
+    )
+    return this.#addresses.get(container) ?? {}
   }
 
   #gatewayOf(subnet: Subnet): Promise<Gateway> {
     return subnet.gateway(this.#stopping.signal, () => this.#refreshIn(RETRY_MS))
-  }
-
-  /** The names in a subnet that its gateway answers for. A VPC's name is left to Podman while a container here has it. */
-  #farNames({ app }: Supplied, { vpc }: Seat): Set<string> {
-    if (vpc === undefined) return new Set(app.uses)
-    const { catalog, directory, network } = this.#deps
-    const residents = catalog.residentsOf(vpc)
-    const isUpHere = (name: string) => {
-      const own = directory.of(name).filter(({ peerId }) => peerId === network.self)
-      return own.length === 0 || own.some(({ state }) => !DOWN.includes(state))
-    }
-    const namesOf = (all: typeof residents) => new Set(all.flatMap(({ name, aliases }) => [name, ...aliases]))
-    const near = residents.filter(({ peerId, name }) => peerId === network.self && isUpHere(name))
-    return namesOf(residents.filter(({ peerId }) => peerId !== network.self)).difference(namesOf(near))
   }
 
   /** The addresses in the VPN of each name in a VPC. None unless the instance has one too. */
@@ -366,33 +521,6 @@ export class Subnets implements Supply, AsyncDisposable {
       for (const one of [name, ...aliases])
         names.set(one, [...(names.get(one) ?? []), address].slice(0, ADDRESSES_PER_NAME_MAX))
     return names
-  }
-
-  async #writeHosts(instance: Supplied): Promise<void> {
-    const { files, network, podman } = this.#deps
-    const given = await hostsOf(instance.app, podman)
-    const seats = this.#seatsOf(instance)
-    const own = new Set(seats.flatMap(({ aliases }) => aliases))
-    const lines = new Map<string, string>()
-    const inVpn: string[] = []
-    // The private subnet comes last, so the name of a service that the app uses wins.
-    for (const seat of seats) {
-      const names = this.#farNames(instance, seat)
-      const ipv6 = this.#ipv6Names(instance, seat)
-      const linesOf = (name: string, as = name) => (ipv6.get(name) ?? []).map((one) => `${one} ${as}\n`).join('')
-      for (const name of ipv6.keys()) inVpn.push(linesOf(name, name + IPV6_SUFFIX))
-      for (const [name, address] of this.#subnets.get(seat.subnet)?.assign(names) ?? []) {
-        if (seat.vpc === undefined)
-          lines.set(name, `${address} ${name} ${serviceName({ service: name, network: network.name })}\n`)
-        else if (names.has(name) && !own.has(name) && !name.endsWith('.internal'))
-          // The gateway comes first, for the sake of servers that listen only on IPv4.
-          lines.set(name, `${address} ${name}\n${linesOf(name)}`)
-      }
-    }
-    const fixed = given.map(({ name, address }) => `${address} ${name}\n`)
-    const text = HOSTS_HEAD + [...fixed, ...lines.values(), ...inVpn].join('')
-    if (this.#hosts.get(instance.container) !== text) files.write(instance.container, 'hosts', text)
-    this.#hosts.set(instance.container, text)
   }
 
   #announce(): void {
@@ -431,12 +559,13 @@ export class Subnets implements Supply, AsyncDisposable {
   /** Never rejects. The next sweep repeats what has failed. */
   async #refresh(): Promise<void> {
     const { instances, network } = this.#deps
-    const running = instances().filter(({ hasEnded }) => !hasEnded)
+    // One that is being stopped may still need the others.
+    const running = instances().filter(({ hasEnded, standing }) => !hasEnded || standing !== 'down')
     const used = new Set(running.flatMap((one) => this.#seatsOf(one).map(({ subnet }) => subnet)))
-    for (const [name, subnet] of this.#subnets) if (!used.has(name)) void subnet.close()
+    for (const [name, subnet] of this.#subnets) if (!used.has(name)) subnet.idle()
     try {
       this.#announce()
-      await Promise.all(running.map((one) => this.#connect(one)))
+      await this.#connect(running)
       this.#fault = undefined
     } catch (error) {
       if (this.#stopping.signal.aborted || this.#fault === reasonOf(error)) return
@@ -450,7 +579,9 @@ export class Subnets implements Supply, AsyncDisposable {
     const known = this.#inside.get(container)
     if (known !== undefined) return known
     const gateway = this.#running(container).then(({ SandboxKey }) => {
-      const place = { netns: app.hostNetwork ? { nsmode: 'host' } : { nsmode: 'path', value: SandboxKey } }
+      const value = app.networkOf ? this.#deps.files.pathOf(container, 'net') : SandboxKey
+      if (app.noNetwork) throw new AgentError('failed', 'its container has no network')
+      const place = { netns: app.hostNetwork ? { nsmode: 'host' } : { nsmode: 'path', value } }
       return Gateway.start(this.#deps, { container: gatewayOf(container), place }, this.#stopping.signal)
     })
     const forget = () => this.#inside.get(container) === gateway && this.#inside.delete(container)

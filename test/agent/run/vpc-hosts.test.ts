@@ -89,7 +89,7 @@ it('gives the VPCs of one member’s apps a quarter of the automatic ranges', as
     instances: () => [{ name: 'old', askedBy: peerIdOf(keyOf('thief')), app: { vpcs: held } }],
     catalog: { onChange, definitionOf: (name: string) => (name === 'wide' ? { cidr: '10.213.0.0/16' } : undefined) },
     directory: { onChange },
-    files: { pathOf: () => '' },
+    files: { read: vi.fn() },
     vpn: { isUp: () => false, want: vi.fn(), forget: vi.fn() },
   } as unknown as SubnetsDeps)
   const check =
@@ -117,7 +117,7 @@ it('takes a reserved alias from an app that an earlier version stored', async ()
     instances: () => [{ name: 'old', container: 'old', app, hasEnded: true }],
     catalog: { announce, onChange },
     directory: { onChange },
-    files: { pathOf: () => '', keep: vi.fn() },
+    files: { read: vi.fn(), keep: vi.fn() },
     vpn: { isUp: () => false, want: vi.fn(), forget: vi.fn() },
     podman: { call: async () => [] },
   } as unknown as SubnetsDeps)

@@ -36,7 +36,7 @@ function openHost() {
     catalog,
     instances: () => instances,
     directory: { onChange },
-    files: { pathOf: () => '', keep: vi.fn() },
+    files: { read: vi.fn(), keep: vi.fn() },
     vpn: { isUp: () => false, want: vi.fn(), forget: vi.fn() },
     podman: { call: async () => [] },
   } as unknown as SubnetsDeps)
