@@ -26,6 +26,8 @@ const soon = (what: string) => ({ what, ms: SOON_MS_MAX, everyMs: 100 })
 describe('apps', needs('rootless podman', 'curl'), () => {
   let net: RunLab
   const over = new AbortController()
+  /** Its warning takes a minute to appear, so other tests run meanwhile. */
+  let hidden: Promise<unknown>
   let page: () => Promise<string>
   const running = async (node: 'nas' | 'pi', name: string) =>
     (await net.engines[node].containers()).filter(
@@ -286,11 +288,12 @@ describe('apps', needs('rootless podman', 'curl'), () => {
   test('keeps the old version when the new one does not start, and shows its last words', async () => {
     const said = await refuses(net.laptop, ...APP, ...WEB, '--yes', '--', 'sh', '-c', 'echo no database; exit 4')
     expect(said).toMatch(
-      /nas: web exited with status 4\. Its last output:\s+no database\s+The previous version was put back/,
+      /nas: web exited with status 4\. Its last output:\s+no database\s+The previous version still runs/,
     )
     await whenInstances(net.laptop, 'web', (all) => all.every(({ state }) => state === 'healthy'))
     expect(await net.engines.nas.containers()).toHaveLength(1)
     await says(net.laptop, 'rm', 'web.1')
+    hidden = deployGated(net.pi, 'hidden', { image: 'team/app:1' }, over.signal).catch(String)
   })
 
   test('does not call an app healthy while nothing listens on its port', async () => {
@@ -306,20 +309,14 @@ describe('apps', needs('rootless podman', 'curl'), () => {
 
   test('says what a slow start waits for, and for how long', async () => {
     const app = { image: 'team/app:1', offers: [{ port: 80, target: 99, proto: 'tcp' }], restart: 'always' }
-    const request = { name: 'slow', nodes: ['pi'], app: { ...app, command: ['sh', '-c', 'sleep 8; httpd -f -p 99'] } }
+    const request = {
+      name: 'slow',
+      nodes: ['pi'],
+      app: { ...app, command: ['sh', '-c', 'trap exit TERM; sleep 8; httpd -f -p 99 & wait'] },
+    }
     const events = await Array.fromAsync(net.laptop.client.events('apps', request, over.signal))
     expect(events).toContainEqual(expect.objectContaining({ text: 'waiting up to 2 min for it to listen on port 99' }))
     await says(net.laptop, 'rm', 'slow')
-  })
-
-  test('warns of a container that its deployment keeps out of `agent ps`, with a command that removes it', async () => {
-    const outcome = deployGated(net.pi, 'hidden', { image: 'team/app:1' }, over.signal).catch(String)
-    const warning = async () => (await net.nas.status()).warnings.find(({ code }) => code === 'instance.unlisted')
-    await expect.poll(warning).toMatchObject({ next: expect.stringContaining(`agent deny pi 'run:start hidden'`) })
-    await says(net.laptop, 'deny', 'pi', 'run:start hidden', '--yes')
-    expect(await outcome).toContain('run:start hidden')
-    expect(await running('nas', 'hidden')).toEqual([])
-    await says(net.laptop, 'policy', 'undo', '--yes')
   })
 
   test('says what is wrong with a request, and leaves nothing behind', async () => {
@@ -462,6 +459,15 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     expect(await says(net.laptop, 'volume', 'rm', 'left')).toBe('Deleted the volume left on pi.')
     expect(await says(net.laptop, 'volume', 'rm', 'left', '--node', 'pi')).toBe('There is no volume left on pi.')
     expect(await net.engines.pi.api.call('GET', '/volumes/json')).toEqual([])
+  })
+
+  test('warns of a container that its deployment keeps out of `agent ps`, with a command that removes it', async () => {
+    const warning = async () => (await net.nas.status()).warnings.find(({ code }) => code === 'instance.unlisted')
+    await expect.poll(warning).toMatchObject({ next: expect.stringContaining(`agent deny pi 'run:start hidden'`) })
+    await says(net.laptop, 'deny', 'pi', 'run:start hidden', '--yes')
+    expect(await hidden).toContain('run:start hidden')
+    expect(await running('nas', 'hidden')).toEqual([])
+    await says(net.laptop, 'policy', 'undo', '--yes')
   })
 
   test('says that a job still runs when Podman dies, and that a frozen Podman does not answer', async () => {

@@ -34,6 +34,12 @@ export type Assignment = Slot & {
   imageVerbs?: readonly string[] | undefined
   /** The same for `earlier`. */
   earlierVerbs?: readonly string[] | undefined
+  /** Podman's id of its image, if the app names that by a tag alone. It keeps that image until an update asks for the newest. */
+  imageId?: string | undefined
+  /** The same for `earlier`. */
+  earlierImageId?: string | undefined
+  /** When that was last known to be the newest. */
+  pulledMs?: number | undefined
   /** Its replicated volumes, by name. */
   replicated?: [string, Binding][]
   /** Failover has brought it here. */

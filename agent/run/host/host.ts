@@ -5,7 +5,6 @@
  * before the change comes back.
  */
 import { createHash, randomBytes } from 'node:crypto'
-import { freemem, totalmem } from 'node:os'
 import { manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { type App, decodeApp, ID_PATTERN } from '../../../protocols/run/app.ts'
 import type { RequestOf, Room } from '../../../protocols/run/exchange.ts'
@@ -18,49 +17,39 @@ import {
   slotName,
   WHY_LENGTH_MAX,
 } from '../../../protocols/run/instance.ts'
-import { SETTINGS_MAX, settingsOf } from '../../../protocols/run/settings.ts'
-import { untilAborted } from '../../abort.ts'
 import type { Warning } from '../../api/schemas.ts'
-import { showSize } from '../../cli/measures.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 import { largestGroup } from '../../largest-group.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
-import { listContainers, removeContainer } from '../../podman/containers.ts'
-import type { Podman } from '../../podman/podman.ts'
+import { removeContainer } from '../../podman/containers.ts'
+import { isSameTag } from '../images.ts'
 import { adoptionHint } from '../wants.ts'
 import { Announcer, INSTANCE_LEASE_MS } from './announcer.ts'
 import type { Assignment, Assignments } from './assignments.ts'
 import { comingWarning } from './coming.ts'
-import { expectLimits, gpuDevices, OWNER_LABEL } from './container-spec.ts'
-import type { Grants } from './grants.ts'
+import { OWNER_LABEL } from './container-spec.ts'
+import { Handover } from './handover.ts'
 import { Instance, type InstanceDeps } from './instance.ts'
-import type { InstanceServices } from './instance-services.ts'
-import { abandonedWarning, LOCKED_MS, lockedWarning, probeContainer } from './locked.ts'
+import { abandonedWarning, lockedWarning, probeContainer } from './locked.ts'
 import { PlainVolumes } from './plain-volumes.ts'
-import type { Replicated } from './replicated.ts'
 import { verbsFor } from './rights.ts'
+import { type RoomDeps, roomFor } from './room.ts'
 import { isServing } from './supervisor.ts'
-import type { Supply, Work } from './supply.ts'
+import type { Work } from './supply.ts'
+import { Sweeper } from './sweeper.ts'
 import { Unfinished } from './unfinished.ts'
-import type { Volumes } from './volumes.ts'
 import { exposureWarnings, forgottenWarnings, lapseWarnings } from './warnings.ts'
 import { watchContainers } from './watcher.ts'
 
 /** How often Podman's containers are compared with the instances, in case an event was lost. */
 const SWEEP_MS = 30_000
 
-export type HostDeps = {
+export type HostDeps = RoomDeps & {
   network: Pick<ClosedNetwork, 'id' | 'name' | 'self' | 'nameOf' | 'membership' | 'records' | 'renew' | 'log'>
-  podman: Podman
   /** See `ownerOf`. */
   owner: string
   assignments: Assignments
-  grants: Grants
-  services: InstanceServices
-  volumes: Volumes
-  replicated: Pick<Replicated, 'has' | 'isHere'>
-  supplies: readonly Supply[]
 }
 
 export class Host implements AsyncDisposable {
@@ -78,20 +67,14 @@ export class Host implements AsyncDisposable {
   readonly #instances = new Map<string, Instance>()
   /** Instances that are being deployed, and have no row yet, with the time at which that began. */
   readonly #coming = new Map<Instance, number>()
+  /** Instances that have been replaced, and are finishing their requests. */
+  readonly #leaving = new Set<Instance>()
   /** The last change in line for each instance. */
   readonly #changes = new Map<string, Promise<unknown>>()
   #watching: AbortController | undefined
-  #sweeping: Promise<void> = Promise.resolve()
-  #isSweepQueued = false
+  readonly #sweeper: Sweeper
   readonly #swept = Promise.withResolvers<void>()
-  /** Whether Podman may hold something that no instance needs. */
-  #isUntidy = true
-  #engineFault: string | undefined
-  /** The instances whose containers held up the latest sweep. */
-  readonly #locked = new Set<Instance>()
   readonly #unfinished: Unfinished
-  /** Containers from before the database was lost. */
-  #forgotten: string[] = []
 
   constructor(deps: HostDeps) {
     const { network, podman, owner, supplies, assignments, grants } = deps
@@ -118,8 +101,17 @@ export class Host implements AsyncDisposable {
           )
         }
       },
-      onChange: (instance) => this.#isCurrent(instance) && this.#changed(instance.assignment),
+      onChange: (instance) =>
+        this.#isCurrent(instance) ? this.#changed(instance.assignment) : void this.#route(instance),
     }
+    this.#sweeper = new Sweeper({
+      ...deps,
+      unfinished: this.#unfinished,
+      instances: () => this.listWithComing(),
+      stop: (one) => void this.#inTurn(one.assignment, async () => one.supervisor ?? one.stop()).catch(() => undefined),
+      onFault: () => this.#instances.keys().forEach((name) => void this.#announcer.changed(name)),
+      stopping: this.#stopping.signal,
+    })
     this.#announcer = this.#stack.use(new Announcer(network.records, (name) => this.#bodyOf(name), network.log))
     this.#stack.use(network.renew(INSTANCE_KIND, INSTANCE_LEASE_MS))
     for (const one of assignments.list(network.id)) {
@@ -137,16 +129,17 @@ export class Host implements AsyncDisposable {
 
   /** Brings the instances back. Call once the agent serves images. */
   open(): void {
-    const isDue = () => this.#isUntidy || this.listWithComing().length > 0
-    const timer = setInterval(() => isDue() && this.#sweep(), SWEEP_MS).unref()
+    const isDue = () => this.#sweeper.isUntidy || this.listWithComing().length > 0
+    const timer = setInterval(() => isDue() && this.#sweeper.sweep(), SWEEP_MS).unref()
     this.#stack.defer(() => clearInterval(timer))
     this.#watch()
-    this.#sweep()
-    this.#swept.resolve(this.#sweeping)
+    this.#sweeper.sweep()
+    this.#swept.resolve(this.#sweeper.done)
     for (const instance of this.list()) {
       void this.#inTurn(instance.assignment, async () => {
         // The sweep comes before a start: after a crash, a half-deployed container may hold the volumes and ports. One locked container blocks the sweep.
-        if ((await Promise.race([this.swept, this.#probe(instance)])) === 'other') await this.swept
+        const probe = probeContainer(this.#deps.podman, instance.assignment.container, this.#stopping.signal)
+        if ((await Promise.race([this.swept, probe])) === 'other') await this.swept
         if (instance.assignment.ended === undefined) instance.supervise({ mustStart: false })
         else this.#changed(instance.assignment)
       }).catch(() => undefined)
@@ -161,7 +154,7 @@ export class Host implements AsyncDisposable {
   /** Leaves the containers running. */
   async [Symbol.asyncDispose](): Promise<void> {
     this.#stopping.abort(new AgentError('cancelled', 'the agent is stopping'))
-    await Promise.allSettled([...this.#changes.values(), this.#sweeping])
+    await Promise.allSettled([...this.#changes.values(), this.#sweeper.done])
     await Promise.all(this.list().map((one) => one[Symbol.asyncDispose]()))
     this.#stack.dispose()
   }
@@ -203,9 +196,9 @@ export class Host implements AsyncDisposable {
     return [...this.#instances.values()]
   }
 
-  /** Includes the instances that are being deployed. */
+  /** Includes the instances that are being deployed, and those that are being replaced. */
   listWithComing(): Instance[] {
-    return [...this.list(), ...this.#coming.keys()]
+    return [...this.#leaving, ...this.list(), ...this.#coming.keys()]
   }
 
   find(slot: Slot): Instance | undefined {
@@ -222,18 +215,18 @@ export class Host implements AsyncDisposable {
   warnings(): Warning[] {
     const { name: network } = this.#deps.network
     const ailing = this.list().flatMap((one) => lapseWarnings(this.#deps, one, this.#idOf(one)))
-    for (const one of this.list().filter((one) => this.#locked.has(one)))
+    for (const one of this.list().filter((one) => this.#sweeper.locked.has(one)))
       ailing.push(lockedWarning(this.#deps.podman, `${one.assignment.name} in ${network}`, this.#idOf(one)))
     for (const [one, since] of this.#coming) {
-      const warning = comingWarning(this.#deps, one, since, this.#locked.has(one))
+      const warning = comingWarning(this.#deps, one, since, this.#sweeper.locked.has(one))
       if (warning !== undefined) ailing.push(warning)
     }
-    ailing.push(...forgottenWarnings(this.#deps, this.#forgotten))
+    ailing.push(...forgottenWarnings(this.#deps, this.#sweeper.forgotten))
     for (const name of this.#unfinished.abandoned)
       ailing.push(abandonedWarning(this.#deps.podman, `${name} in ${network}`))
     ailing.push(...this.list().flatMap((one) => exposureWarnings(this.#deps, one)))
-    if (this.#engineFault === undefined || this.#instances.size === 0) return ailing
-    const message = `the instances of ${network} are not supervised: ${this.#engineFault}`
+    if (this.#sweeper.fault === undefined || this.#instances.size === 0) return ailing
+    const message = `the instances of ${network} are not supervised: ${this.#sweeper.fault}`
     return [{ code: 'podman.unreachable', message, next: '`agent doctor` shows what to do.' }, ...ailing]
   }
 
@@ -245,7 +238,9 @@ export class Host implements AsyncDisposable {
   /** How much room this node has for an app. @throws {AgentError} if it would refuse the app */
   async fit(name: string, app: App, work: Work): Promise<Room> {
     try {
-      return await this.#fit(name, app, work)
+      for (const verb of verbsFor(name, app)) work.asker.expect(verb)
+      this.#draining.signal.throwIfAborted()
+      return await roomFor(this.#deps, this, name, app, work)
     } catch (error) {
       throw this.#withComing(error)
     }
@@ -260,40 +255,6 @@ export class Host implements AsyncDisposable {
     return new AgentError(error.code, error.message, { cause: error, next: `${error.next ?? ''} ${note}`.trim() })
   }
 
-  async #fit(name: string, app: App, { asker, signal }: Work): Promise<Room> {
-    const { podman, services, supplies, volumes, replicated, grants } = this.#deps
-    for (const verb of verbsFor(name, app)) asker.expect(verb)
-    this.#draining.signal.throwIfAborted()
-    const engine = await podman.engine()
-    expectLimits(app, engine)
-    const all = this.listWithComing()
-    services.check(
-      name,
-      app,
-      all.filter(({ assignment }) => assignment.name !== name),
-    )
-    const others = all.filter(({ assignment }) => assignment.name !== name && assignment.ended === undefined)
-    const unreservedBytes = totalmem() - others.reduce((sum, one) => sum + (one.app.memoryBytes ?? 0), 0)
-    const isHere = all.some(({ assignment }) => assignment.name === name)
-    // An instance that is here already is among those that use the memory.
-    const freeBytes = Math.max(0, isHere ? unreservedBytes : Math.min(unreservedBytes, freemem()))
-    expectRoom('memory', app.memoryBytes, freeBytes)
-    if (!isHere) expectRoom('disk space', app.diskBytes, engine.freeDiskBytes)
-    for (const supply of supplies) await supply.check?.({ name, app, asker }, signal)
-    const names = app.volumes?.map((one) => one.name) ?? []
-    const held: string[] = []
-    for (const one of names) if (replicated.isHere(one) || (await volumes.has(one))) held.push(one)
-    const has = { volumes: held, replicated: names.filter((one) => replicated.has(one)) }
-    const restarts = this.list()
-      .filter((one) => one.assignment.name === name)
-      .filter((one) => one.supervisor?.exposure || !grants.mayPassTo(peerIdOf(asker.member.key), one.asked()))
-      .map(({ assignment }) => assignment.slot)
-    const hasGpu = gpuDevices().length > 0
-    const own = this.list().filter((one) => one.assignment.name === name && grants.mayEnter(asker, one.asked()))
-    const settings = [...new Set(own.flatMap((one) => settingsOf(one.app)))].slice(0, SETTINGS_MAX)
-    return { freeBytes, instances: this.#instances.size, ...has, hasGpu, restarts, settings, checksVolumeIds: true }
-  }
-
   /** Creates or replaces an instance. One that runs this app already stays if it may pass to the new asker, but a job that has ended runs again. */
   run(request: RequestOf<'run'>, work: Work): Promise<InstanceBody> {
     return this.#onRequest(request, work, async () => {
@@ -303,6 +264,7 @@ export class Host implements AsyncDisposable {
       const authors = this.#deps.grants.membersAmong(request)
       if (
         isSame &&
+        request.renew === undefined &&
         !old.supervisor?.exposure &&
         !['exited', 'failed'].includes(old.status.state) &&
         this.#deps.grants.mayPassTo(askedBy, old.asked())
@@ -316,9 +278,28 @@ export class Host implements AsyncDisposable {
         return await this.#resume(old, request.until, work)
       }
       const { name, slot, epoch, app: manifest, project, unnamed, until } = request
-      const { earlier, earlierBy, earlierAuthors, earlierVerbs } = isSame ? old.assignment : asEarlier(old?.assignment)
-      const before = { earlier, earlierBy, earlierAuthors, earlierVerbs }
-      const wanted = { name, slot, epoch, manifest, askedBy, authors, ...before, project, unnamed }
+      const isSameVersion = isSame && request.renew !== 'image'
+      const { earlier, earlierBy, earlierAuthors, earlierVerbs, earlierImageId } = isSameVersion
+        ? old.assignment
+        : asEarlier(old?.assignment)
+      const before = { earlier, earlierBy, earlierAuthors, earlierVerbs, earlierImageId }
+      const keepsImage = old && request.renew !== 'image' && isSameTag(old.app.image, decodeApp(manifest).image)
+      const { imageId, pulledMs, imageVerbs }: Partial<Assignment> =
+        keepsImage && old.assignment.imageId ? old.assignment : {}
+      const wanted = {
+        name,
+        slot,
+        epoch,
+        manifest,
+        askedBy,
+        authors,
+        ...before,
+        project,
+        unnamed,
+        imageId,
+        pulledMs,
+        imageVerbs,
+      }
       return await this.#replace(old, wanted, until, work, request.authors)
     })
   }
@@ -344,6 +325,23 @@ export class Host implements AsyncDisposable {
     })
   }
 
+  /** Starts an instance again if it runs, and `isDue` when its turn has come. */
+  restart(instance: Instance, isDue: () => Promise<boolean>): void {
+    const isRunning = () => this.#isCurrent(instance) && instance.supervisor !== undefined && !instance.assignment.ended
+    void this.#inTurn(instance.assignment, async () => {
+      if (!isRunning() || !(await isDue())) return
+      await this.#halt(instance).finally(() => {
+        instance.isDraining = false
+        instance.supervise({ mustStart: true })
+      })
+    }).catch(() => undefined)
+  }
+
+  /** Changes what is stored about an instance. */
+  note(instance: Instance, change: Pick<Assignment, 'imageId' | 'pulledMs'>): void {
+    if (this.#isCurrent(instance)) this.#store(instance, change)
+  }
+
   /** Call when a supply describes an instance differently. */
   announce(slot: Slot): void {
     this.#announcer.changed(slotName(slot))
@@ -360,7 +358,13 @@ export class Host implements AsyncDisposable {
       for (const verb of earlierVerbs ?? []) work.asker.expect(verb)
       return await this.#replace(
         old,
-        { ...old.assignment, ...swapped, placedBy, ...asEarlier(old.assignment) },
+        {
+          ...old.assignment,
+          ...swapped,
+          placedBy,
+          imageId: old.assignment.earlierImageId,
+          ...asEarlier(old.assignment),
+        },
         'healthy',
         work,
       )
@@ -399,11 +403,11 @@ export class Host implements AsyncDisposable {
       const plain = instance.volumes.filter((name) => !instance.replicated.has(name))
       const isUsed = (name: string) => this.listWithComing().some((one) => one.volumes.includes(name))
       const sweep = () => {
-        this.#sweep()
-        return this.#sweeping
+        this.#sweeper.sweep()
+        return this.#sweeper.done
       }
       if (withVolumes) await volumes.removeUnused(plain, isUsed, sweep)
-      this.#sweep()
+      this.#sweeper.sweep()
     })
   }
 
@@ -433,6 +437,7 @@ export class Host implements AsyncDisposable {
     const next = new Instance({ ...wanted, ...this.#fresh(wanted), imageVolumes, imageVerbs }, this.#instanceDeps)
     const undo = new AsyncDisposableStack()
     let mustResume = false
+    let handover: Handover | undefined
     this.#coming.set(next, Date.now())
     try {
       this.#watch()
@@ -440,33 +445,60 @@ export class Host implements AsyncDisposable {
       await next.create({ step: work.step, undo }, signal, authors)
       signal.throwIfAborted()
       this.#unfinished.begin(next.deployment)
-      if (old !== undefined) {
+      if (old !== undefined && until === 'healthy') handover = await Handover.plan(this.#deps, old, next, this.list())
+      next.isWaiting = handover !== undefined
+      if (old !== undefined && handover === undefined) {
         work.step('stopping the previous version')
         mustResume = old.assignment.ended === undefined
         await this.#halt(old)
       }
       signal.throwIfAborted()
       work.admit()
-      work.step('starting')
+      work.step(handover ? 'starting beside the previous version' : 'starting')
       undo.use(next)
       next.supervise({ mustStart: true })
       await next.comeUp(until, work.step, signal)
+      if (handover !== undefined) {
+        await handover.ready(work.step, signal)
+        // It may have crashed meanwhile.
+        await next.comeUp(until, work.step, signal)
+      }
       assignments.put(network.id, next.assignment)
       this.#instances.set(slotName(wanted), next)
+      this.#coming.delete(next)
+      if (old !== undefined && handover !== undefined) await this.#handOver(handover, old, next, work)
       return next.body
     } catch (error) {
       // What cannot be undone now, the sweep removes.
       await undo.disposeAsync().catch(() => undefined)
       if (old !== undefined) old.isDraining = false
       if (mustResume) old?.supervise({ mustStart: old.app.restart !== undefined })
-      if (!(mustResume && error instanceof AgentError)) throw error
-      const advice = `The previous version was put back. ${error.next ?? ''}`.trim()
+      if (!((mustResume || handover) && error instanceof AgentError)) throw error
+      const advice = `The previous version ${mustResume ? 'was put back' : 'still runs'}. ${error.next ?? ''}`.trim()
       throw new AgentError(error.code, error.message, { cause: error, next: advice })
     } finally {
       this.#coming.delete(next)
       this.#changed(wanted)
-      if (old !== undefined || !this.#isCurrent(next)) this.#sweep()
+      if (old !== undefined || !this.#isCurrent(next)) this.#sweeper.sweep()
     }
+  }
+
+  /** Never rejects: the update has succeeded, and the sweep removes the old container in any case. */
+  async #handOver(handover: Handover, old: Instance, next: Instance, { step }: Work): Promise<void> {
+    this.#leaving.add(old)
+    ;[old.isDraining, next.isWaiting] = [true, false]
+    this.#changed(next.assignment)
+    step('stopping the previous version')
+    await Promise.all([old[Symbol.asyncDispose](), this.#route(next), this.#route(old)])
+    await handover.drained(AbortSignal.any([this.#stopping.signal, this.#draining.signal]))
+    await old.stop().catch(() => undefined)
+    this.#leaving.delete(old)
+  }
+
+  /** Resolves once new connections follow the instance's standing. */
+  async #route({ supplied }: Instance): Promise<void> {
+    if (!this.#stopping.signal.aborted)
+      await Promise.all(this.#deps.supplies.map(async (one) => await one.changed?.(supplied)))
   }
 
   /** A check that covers what the pull will show the app to need. A publisher from another network may lack grants from the start. */
@@ -530,6 +562,7 @@ export class Host implements AsyncDisposable {
   async #halt(instance: Instance): Promise<void> {
     instance.isDraining = true
     this.#deps.services.update(this.list())
+    void this.#route(instance)
     await this.#deps.services.drained(instance)
     await instance.stop()
   }
@@ -546,10 +579,12 @@ export class Host implements AsyncDisposable {
   #changed(slot: Slot): void {
     if (this.#stopping.signal.aborted) return
     const { services, network } = this.#deps
-    const { state = 'removed', why } = this.#instances.get(slotName(slot))?.status ?? {}
+    const instance = this.find(slot)
+    const { state = 'removed', why } = instance?.status ?? {}
     network.log.info({ instance: slotName(slot), state, ...(why && { why }) }, 'instance.state_changed')
     this.#announcer.changed(slotName(slot))
     services.update(this.list())
+    if (instance !== undefined) void this.#route(instance)
     this.#watch()
   }
 
@@ -583,7 +618,7 @@ export class Host implements AsyncDisposable {
       this.#watching = new AbortController()
       const listeners = {
         onEnded: (name: string) => this.#named(name)?.supervisor?.ended(),
-        onGap: () => this.#sweep(),
+        onGap: () => this.#sweeper.sweep(),
       }
       const signal = AbortSignal.any([this.#watching.signal, this.#stopping.signal])
       void watchContainers(this.#deps.podman, `${OWNER_LABEL}=${this.#deps.owner}`, listeners, signal)
@@ -594,82 +629,10 @@ export class Host implements AsyncDisposable {
     return this.listWithComing().find(({ assignment }) => assignment.container === container)
   }
 
-  #sweep(): void {
-    this.#isUntidy = true
-    if (this.#isSweepQueued) return
-    this.#isSweepQueued = true
-    this.#sweeping = this.#sweeping.then(async () => {
-      this.#isSweepQueued = false
-      if (this.#stopping.signal.aborted) return
-      try {
-        this.#isUntidy = (await this.#tidy()) || this.#isSweepQueued
-        this.#setEngineFault(undefined)
-      } catch (error) {
-        if (this.#stopping.signal.aborted) return
-        if (this.#engineFault === undefined && this.#instances.size > 0)
-          this.#deps.network.log.warn({ reason: reasonOf(error) }, 'instances.sweep_failed')
-        this.#setEngineFault(reasonOf(error))
-      }
-    })
-  }
-
-  #setEngineFault(fault: string | undefined): void {
-    const hasChanged = (fault === undefined) !== (this.#engineFault === undefined)
-    this.#engineFault = fault
-    if (hasChanged && !this.#stopping.signal.aborted)
-      for (const name of this.#instances.keys()) this.#announcer.changed(name)
-  }
-
   #bodyOf(name: string): InstanceBody | undefined {
     const body = this.#instances.get(name)?.body
-    if (body === undefined || this.#engineFault === undefined || !isServing(body)) return body
-    return { ...body, why: `it may have stopped: ${this.#engineFault}`.slice(0, WHY_LENGTH_MAX) }
-  }
-
-  #probe({ assignment }: Instance): ReturnType<typeof probeContainer> {
-    return probeContainer(this.#deps.podman, assignment.container, this.#stopping.signal)
-  }
-
-  async #onSlowSweep(): Promise<void> {
-    for (const supply of this.#deps.supplies) supply.refresh?.()
-    const note = async (one: Instance) =>
-      (await this.#probe(one)) === 'locked' ? this.#locked.add(one) : this.#locked.delete(one)
-    await Promise.all(this.listWithComing().map(note))
-  }
-
-  /** Resolves with whether something is left for later. */
-  async #tidy(): Promise<boolean> {
-    const { podman, owner, supplies } = this.#deps
-    // Those that fail during this sweep wait for the next.
-    const failed = this.#unfinished.list().filter(({ container }) => this.#named(container) === undefined)
-    const slow = setTimeout(() => void this.#onSlowSweep(), LOCKED_MS).unref()
-    const listing = listContainers(podman, `${OWNER_LABEL}=${owner}`).finally(() => clearTimeout(slow))
-    const containers = await untilAborted(listing, this.#stopping.signal)
-    this.#locked.clear()
-    const running = new Set(containers.flatMap(({ name, isRunning }) => (isRunning ? [name] : [])))
-    this.#forgotten = []
-    for (const { name, isRunning, created } of containers) {
-      if (this.#named(name) !== undefined) continue
-      if (this.#deps.assignments.mayLack(created)) {
-        this.#forgotten.push(name)
-        // Nothing supervises it, and a standby may have taken over.
-        if (isRunning) await podman.find('POST', `/containers/${name}/stop`)
-      } else await removeContainer(podman, name)
-    }
-    this.#unfinished.forget(failed)
-    for (const instance of this.listWithComing()) {
-      const { container, ended } = instance.assignment
-      if (!running.has(container)) instance.supervisor?.ended()
-      // A crash interrupted its stop.
-      else if (ended !== undefined)
-        void this.#inTurn(instance.assignment, async () => instance.supervisor ?? instance.stop()).catch(
-          () => undefined,
-        )
-    }
-    const instances = () => this.listWithComing().map(({ supplied }) => supplied)
-    const left: unknown[] = []
-    for (const supply of supplies) left.push(await supply.sweep?.(instances, this.#stopping.signal))
-    return left.includes(true)
+    if (body === undefined || this.#sweeper.fault === undefined || !isServing(body)) return body
+    return { ...body, why: `it may have stopped: ${this.#sweeper.fault}`.slice(0, WHY_LENGTH_MAX) }
   }
 }
 
@@ -679,13 +642,12 @@ export function ownerOf(peerId: string, network: string): string {
 }
 
 /** What an assignment leaves to the next one, for a rollback. */
-function asEarlier({ manifest, askedBy, authors, imageVerbs }: Partial<Assignment> = {}) {
-  return { earlier: manifest, earlierBy: askedBy, earlierAuthors: authors, earlierVerbs: imageVerbs }
-}
-
-function expectRoom(what: string, wantedBytes: number | undefined, freeBytes: number): void {
-  if (wantedBytes === undefined || wantedBytes <= freeBytes) return
-  throw new AgentError('limit', `not enough ${what}: ${showSize(freeBytes)} free, ${showSize(wantedBytes)} needed`, {
-    next: 'Ask for less, or remove an app there with `agent rm`.',
-  })
+function asEarlier({ manifest, askedBy, authors, imageVerbs, imageId }: Partial<Assignment> = {}) {
+  return {
+    earlier: manifest,
+    earlierBy: askedBy,
+    earlierAuthors: authors,
+    earlierVerbs: imageVerbs,
+    earlierImageId: imageId,
+  }
 }

@@ -67,13 +67,13 @@ export class InstanceServices {
   }
 
   /** Waits a little for the connections that are open to an instance's services. */
-  async drained({ assignment, app }: Instance): Promise<void> {
+  async drained({ assignment, app }: Instance, msMax = DRAIN_MS_MAX, signal?: AbortSignal): Promise<void> {
     const names = namesOf(assignment.name, app)
     const open = this.#deps.flows
       .list()
       .filter(({ network, service }) => network === this.#deps.network && names.includes(service))
       .map(({ stream }) => new Promise<void>((resolve) => void stream.once('close', resolve)))
-    await Promise.race([Promise.all(open), delay(DRAIN_MS_MAX, undefined, { ref: false })])
+    await Promise.race([Promise.all(open), delay(msMax, undefined, { ref: false, signal }).catch(() => undefined)])
   }
 }
 

@@ -6,8 +6,9 @@ import { type App, decodeApp, ITEMS_MAX, servicesOf, sourceText } from '../../..
 import type { InstanceBody } from '../../../protocols/run/instance.ts'
 import { untilAborted, withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
-import { type HealthConfig, removeContainer } from '../../podman/containers.ts'
+import { type HealthConfig, removeContainer, stopContainer } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
+import type { Standing } from '../vpc/ways.ts'
 import type { Assignment, Deployment } from './assignments.ts'
 import { containerSpec, forbidCgroups, healthConfig, NS_PER_MS, STOP_SECONDS } from './container-spec.ts'
 import type { Asked, Grants } from './grants.ts'
@@ -47,6 +48,8 @@ export class Instance implements AsyncDisposable {
   readonly replicated: Map<string, Binding>
   /** It gets no new connections, because it is about to stop. */
   isDraining = false
+  /** It gets no connections yet, because the version before it still serves. */
+  isWaiting = false
   supervisor: Supervisor | undefined
   /** Since when a drain has kept it stopped. */
   pausedMs: number | undefined
@@ -77,15 +80,23 @@ export class Instance implements AsyncDisposable {
     return this.assignment.ended ?? this.supervisor?.status ?? idle
   }
 
+  get standing(): Standing {
+    const { state } = this.status
+    if (this.isDraining) return 'aside'
+    if (!['unknown', 'starting', 'unhealthy'].includes(state) && !isServing({ state })) return 'down'
+    return this.isWaiting ? 'aside' : isServing({ state }) ? 'serving' : 'starting'
+  }
+
   /** Its exit status is its result. Many compose files give their servers no `restart`. */
   get isJob(): boolean {
     return this.app.restart !== 'always' && this.assignment.project === undefined
   }
 
   get supplied(): Supplied {
-    const { name, slot, askedBy, container, project, unnamed, isTakeover } = this.assignment
+    const { name, slot, askedBy, container, project, unnamed, isTakeover, imageId, earlierImageId } = this.assignment
     const { app, replicated } = this
-    return { name, slot, askedBy, container, project, unnamed, isTakeover, app, replicated, earlier: this.#earlier }
+    const versions = { app, earlier: this.#earlier, imageId, earlierImageId }
+    return { name, slot, askedBy, container, project, unnamed, isTakeover, replicated, ...versions }
   }
 
   /** Its app, or its earlier one if that has the given CID. */
@@ -158,7 +169,7 @@ export class Instance implements AsyncDisposable {
     await chooseSecretPorts(spec.portmappings)
     spec.hostadd = (await hostsOf(this.app, podman)).map(({ name, address }) => `${name}:${address}`)
     for (const supply of supplies) await supply.prepare?.(preparation, spec, signal)
-    for (const verb of preparation.imageVerbs) expect(verb)
+    for (const verb of [...(had ?? []), ...preparation.imageVerbs]) expect(verb)
     this.assignment.imageVerbs = [...new Set([...(had ?? []), ...preparation.imageVerbs])]
     for (const { name } of preparation.imageVolumes) {
       // An earlier app of the same name may have left its data there. Those that it has already were checked when it was started or replaced.
@@ -168,6 +179,10 @@ export class Instance implements AsyncDisposable {
     }
     const health = this.app.health ?? imageHealth(spec.healthconfig)
     this.assignment.health = health
+    if (this.app.image && !this.app.image.digest) {
+      this.assignment.imageId = spec.image
+      this.assignment.pulledMs ??= Date.now()
+    }
     this.assignment.replicated = [...this.replicated]
     const names = [...preparation.imageVolumes.map(({ name }) => name), ...(this.assignment.imageVolumes ?? [])]
     this.assignment.imageVolumes = [...new Set(names)].slice(0, ITEMS_MAX)
@@ -234,7 +249,7 @@ export class Instance implements AsyncDisposable {
     await this[Symbol.asyncDispose]()
     const signal = withTimeout((this.app.stopSeconds ?? STOP_SECONDS) * 1_000 + STOPPED_MS_MAX)
     const { podman } = this.#deps
-    await podman.find('POST', `/containers/${this.assignment.container}/stop`, { signal }).catch((error: unknown) => {
+    await stopContainer(podman, this.assignment.container, { signal }).catch((error: unknown) => {
       throw signal.aborted ? stopTimedOut(podman, this.assignment.name, error) : error
     })
   }
@@ -270,7 +285,8 @@ export class Instance implements AsyncDisposable {
       }
     }
     while (this.volumes.some((name) => this.#deps.unfinished.isHeld(name))) await delay(HELD_MS, undefined, { signal })
-    for (const supply of supplies) await supply.beforeStart?.(this.supplied, signal)
+    for (const supply of supplies)
+      await supply.beforeStart?.(this.supplied, signal).catch((error: unknown) => Promise.reject(startError(error)))
     signal.throwIfAborted()
     const hadRun = this.#hasRun
     this.#hasRun = true
