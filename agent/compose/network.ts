@@ -3,11 +3,12 @@ import { ITEMS_MAX, PUBLISHES_MAX } from '../../protocols/run/app.ts'
 import type { Draft } from './draft.ts'
 import { EXTENSION, type Field } from './field.ts'
 import { externalName } from './mounts.ts'
-import { ownedName } from './names.ts'
+import { appName, ownedName } from './names.ts'
 import type { Project } from './project.ts'
 
 const ANY_ADDRESS = ['', '0.0.0.0', '::']
 const LOOPBACK = ['127.0.0.1', '::1']
+const SHARED = /^(service|container):(.*)$/
 
 type Ports = { address: string; published: string; target: string; protocol: string; isPublic: boolean }
 
@@ -15,7 +16,10 @@ export function translateNetwork(name: string, service: Field, draft: Draft, pro
   const mode = service.get('network_mode')
   if (mode === undefined || mode.text === '') joinNetworks(name, service, draft, project)
   else if (mode.text === 'host') draft.set(mode, 'hostNetwork', true)
-  else if (mode.text !== 'bridge' && mode.text !== 'default') mode.refuse('only `host` and `bridge` are supported')
+  else if (mode.text === 'none') draft.set(mode, 'noNetwork', true)
+  else if (SHARED.test(mode.text)) shareNetwork(service, mode, draft, project)
+  else if (mode.text !== 'bridge' && mode.text !== 'default')
+    mode.refuse('must be `host`, `bridge`, `none` or `service:NAME`; name other networks under `networks`')
   if (mode?.text) {
     service.get('networks')?.refuse('cannot be combined with `network_mode`')
     service.get('container_name')?.skip('the app is named after its project and service')
@@ -24,10 +28,43 @@ export function translateNetwork(name: string, service: Field, draft: Draft, pro
   const ports = service.get('ports')
   const isPublic = service.get(EXTENSION)?.get('publish')?.flag() ?? false
   if (draft.fields.hostNetwork) ports?.skip("the container listens on the node's own addresses")
+  else if (draft.fields.noNetwork) ports?.skip('the container has no network')
+  else if (SHARED.test(mode?.text ?? ''))
+    ports?.items().at(0)?.refuse('list the ports under the service whose network this one shares')
   else for (const item of ports?.items() ?? []) addPorts(item, portsOf(item, isPublic), draft)
   // As in Docker, it only documents: every port is open within a network.
   service.get('expose')
-  for (const item of service.get(EXTENSION)?.get('use')?.items() ?? []) draft.add(item, 'uses', item.text)
+  for (const item of service.get(EXTENSION)?.get('use')?.items() ?? [])
+    if (draft.fields.networkOf || draft.fields.noNetwork) item.refuse('needs a network of the service’s own')
+    else draft.add(item, 'uses', item.text)
+}
+
+/** The service whose own network a service shares, directly or through others. Undefined if there is none. */
+export function ownerOfNetwork(service: Field, { services }: Project): string | undefined {
+  const seen = new Set<string>()
+  for (let field: Field | undefined = service; field !== undefined;) {
+    const [, kind, target = ''] = SHARED.exec(field.get('network_mode')?.text ?? '') ?? []
+    if (kind === undefined) return [...seen].at(-1)
+    const name: string | undefined =
+      kind === 'service'
+        ? target
+        : services.entries().find(([, one]) => one.get('container_name')?.text === target)?.[0]
+    if (name === undefined || seen.has(name)) return undefined
+    seen.add(name)
+    field = services.get(name)
+  }
+  return undefined
+}
+
+function shareNetwork(service: Field, mode: Field, draft: Draft, project: Project): void {
+  const owner = ownerOfNetwork(service, project)
+  const theirs = project.services.get(owner ?? '')?.get('network_mode')?.text
+  if (owner === undefined) mode.refuse('must lead to another service of this project that is enabled')
+  else if (theirs === 'host') draft.set(mode, 'hostNetwork', true)
+  else if (theirs === 'none') mode.refuse(`${owner} has no network to share`)
+  else draft.set(mode, 'networkOf', appName(project.name, owner))
+  for (const key of ['dns', 'dns_search', 'dns_opt', 'extra_hosts', 'links'])
+    if (draft.fields.networkOf) service.get(key)?.refuse(`belongs to ${owner}, whose network this service shares`)
 }
 
 function joinNetworks(name: string, service: Field, draft: Draft, project: Project): void {
@@ -94,15 +131,19 @@ function addPorts(item: Field, { address, published, target, protocol, isPublic 
     item.refuse('must be like 80, 8080:80, 53:53/udp or 8000-8009:8000-8009')
   else if (targets.length > PUBLISHES_MAX) item.refuse(`a service can have at most ${PUBLISHES_MAX} ports`)
   else if (proto === undefined) item.refuse('only TCP and UDP are supported')
-  else if (!ANY_ADDRESS.includes(address) && !LOOPBACK.includes(address))
-    item.refuse(`a port cannot be tied to the address ${address}; leave the address out`)
   else {
     const mappings = targets.map((to, at) => ({ port: ports[at] ?? to, target: to, proto }))
-    const idOf = (one: { port: number; proto: string }) => `${one.port}/${one.proto}`
-    // The file keeps these ports from other machines, so they must not become services.
-    if (LOOPBACK.includes(address)) {
-      const local = mappings.map((one) => ({ ...one, loopback: true as const }))
-      draft.addAll(item, 'publishes', local, idOf)
+    const idOf = (one: { port: number; proto: string; address?: string }) =>
+      `${one.address ?? ''}:${one.port}/${one.proto}`
+    // The file keeps these ports from other addresses, so they must not become services.
+    if (!ANY_ADDRESS.includes(address)) {
+      const place = LOOPBACK.includes(address) ? { loopback: true as const } : { address }
+      draft.addAll(
+        item,
+        'publishes',
+        mappings.map((one) => ({ ...one, ...place })),
+        idOf,
+      )
       return
     }
     if (isPublic) draft.addAll(item, 'publishes', mappings, idOf)

@@ -205,6 +205,14 @@ export class Registry {
     return (await anonymous.head(path, reference, signal).catch(() => signal.throwIfAborted())) === undefined
   }
 
+  /** What a registry that is not mirrored has under a reference. Over plain HTTP, no login is sent. */
+  async digestAt(prefix: string, path: RepositoryPath, reference: Reference, signal: AbortSignal, scheme = 'https') {
+    const { log } = this.#deps
+    const url = `${scheme}://${prefix === 'docker.io' ? 'registry-1.docker.io' : prefix}`
+    const auth = scheme === 'https' ? new RegistryAuth(authFiles(this.#config.registryAuthFile), log) : undefined
+    return (await new UpstreamRegistry({ url, prefix, auth, log, pauseMs: 0 }).head(path, reference, signal))?.digest
+  }
+
   /** The id of the network in which an upstream's images are shared. */
   networkOfUpstream(prefix: string): string | undefined {
     return this.#upstreamOf(prefix)?.network?.id

@@ -23,6 +23,8 @@ export type RepositoryName = {
   readonly account?: number
   /** The content goes to a member's app, so a copy that is on disk for something else does not count. */
   readonly isForApp?: true
+  /** A mirror asks its registry about a tag, however lately it has. */
+  readonly isFresh?: true
   /** No client has named the content: it is fetched only to describe or verify an image. */
   readonly isUnasked?: true
 }

@@ -24,7 +24,7 @@ import { CONFIG_BYTES_MAX, exportedConfig } from '../podman/image-config.ts'
 import { noLoginAt, type Podman, podmanError } from '../podman/podman.ts'
 import { imageVolumesOf } from './host/image-volumes.ts'
 import { PROGRESS_MS } from './host/progress.ts'
-import type { Supply } from './host/supply.ts'
+import type { Supply, Work } from './host/supply.ts'
 import type { Unused } from './host/unused.ts'
 import { expectNoTriggers, expectPlain, type Metadata, partsOf, refusal } from './image-checks.ts'
 
@@ -40,7 +40,7 @@ const REFERENCE = /^(?<path>[^@]+?)(?::(?<tag>[^:/@]+))?(?:@(?<digest>.+))?$/
 export type AppImagesDeps = {
   network: Pick<ClosedNetwork, 'id' | 'name'>
   networks: Pick<RunningNetworks, 'joined'>
-  registry: Pick<Registry, 'places' | 'network' | 'networkOfUpstream' | 'needsLogin'>
+  registry: Pick<Registry, 'places' | 'network' | 'networkOfUpstream' | 'needsLogin' | 'digestAt'>
   repositories: Pick<Repositories, 'resolve' | 'blob'>
   loopback: Pick<Loopback, 'url'>
   passes: Pick<Passes, 'issue'>
@@ -55,6 +55,7 @@ type Inspected = Metadata & {
   Id: string
   ManifestType: string
   RepoTags: string[] | null
+  RepoDigests: string[] | null
   Healthcheck?: HealthConfig
   Config?: { Volumes?: Record<string, unknown> | null }
 }
@@ -68,7 +69,7 @@ export class AppImages implements Supply {
 
   /**
    * What a person means by `team/app:1`: the network's image if it has such a repository, and Docker Hub's if this node has never known one.
-   * `onHub` may refuse that.
+   * `onHub` may refuse that. With `isFresh`, a mirror asks its registry even if it has lately.
    *
    * @throws {AgentError} `usage`, `not-found`
    */
@@ -77,6 +78,7 @@ export class AppImages implements Supply {
     note: (text: string) => void,
     signal: AbortSignal,
     onHub?: (image: Image) => Promise<void>,
+    isFresh = false,
   ): Promise<Image> {
     const { network, registry } = this.#deps
     const { image: said, isOurs } = parseImage(text, network.name)
@@ -104,7 +106,11 @@ export class AppImages implements Supply {
       note(`${network.name} has no image ${said.repository}, so this means ${imageText(image)}`)
     }
     const name = this.#nameOf(image)
-    if (name !== undefined) return { ...image, digest: (await this.#manifestOf(name, image, signal)).digest }
+    if (name !== undefined) {
+      const { digest, warning } = await this.#manifestOf({ ...name, ...(isFresh && { isFresh }) }, image, signal)
+      if (isFresh && warning !== undefined) throw pullError(image, warning.replace(/; serving .*/, ''))
+      return { ...image, digest }
+    }
     if (image.digest === undefined)
       note(`${image.registry} is not in \`registries\`, so each machine downloads ${imageText(image)} by itself`)
     return image
@@ -162,8 +168,9 @@ export class AppImages implements Supply {
     if (image === undefined) return
     // Its mirror may come or go during the pull.
     const [before, loginVerb] = [this.verbsFor(image), this.#loginVerbOf(image)]
-    const found = await this.pull(image, instance.step, signal, () => instance.expect(loginVerb))
-    instance.imageVerbs.push(...before, ...this.verbsFor(image), ...(found.usedLogin ? [loginVerb] : []))
+    const newest = await this.pull(image, instance.step, signal, () => instance.expect(loginVerb))
+    instance.imageVerbs.push(...before, ...this.verbsFor(image), ...(newest.usedLogin ? [loginVerb] : []))
+    const found = (instance.imageId && (await this.#inspect(this.#tagOfId(instance.imageId)))) || newest
     spec.image = found.Id
     if (found.Healthcheck) spec.healthconfig ??= found.Healthcheck
     const volumes = imageVolumesOf(instance, Object.keys(found.Config?.Volumes ?? {}))
@@ -189,8 +196,11 @@ export class AppImages implements Supply {
     const all = await podman.call<{ RepoTags: string[] | null }[]>('GET', '/images/json', { fields: ['RepoTags'] })
     const ours = all.flatMap(({ RepoTags }) => RepoTags ?? []).filter((tag) => tag.startsWith(`localhost/${owner}:`))
     const apps = () => instances().flatMap(({ app, earlier }) => [app, earlier])
-    const needed = () =>
-      apps().flatMap((app) => (app?.image ? [this.#tagOf(app.image), this.#tagOf(app.image, 'public')] : []))
+    const ids = () => instances().flatMap(({ imageId, earlierImageId }) => [imageId ?? [], earlierImageId ?? []].flat())
+    const needed = () => [
+      ...apps().flatMap((app) => (app?.image ? [this.#tagOf(app.image), this.#tagOf(app.image, 'public')] : [])),
+      ...ids().map((id) => this.#tagOfId(id)),
+    ]
     return await unused.sweep(ours, needed, (tag) => this.#remove(tag))
   }
 
@@ -198,10 +208,10 @@ export class AppImages implements Supply {
    * Brings an image into Podman, unless it is there. It stays for as long as an instance needs it, and for a while longer. `onLogin` may refuse
    * the use of Podman's login, or of what was pulled with it.
    */
-  async pull(image: Image, step: (text: string) => void, signal: AbortSignal, onLogin?: () => void) {
+  async pull(image: Image, step: (text: string) => void, signal: AbortSignal, onLogin?: () => void, isFresh = false) {
     const access = this.#isUnproven(image) ? 'public' : 'any'
     let usedLogin = false
-    const found = await this.#pull(image, access, step, signal).catch((error: unknown) => {
+    const found = await this.#pull(image, access, isFresh, step, signal).catch((error: unknown) => {
       if (access === 'any' || signal.aborted || !(error instanceof AgentError) || error.code === 'limit') throw error
       try {
         onLogin?.()
@@ -214,11 +224,37 @@ export class AppImages implements Supply {
         throw new AgentError(cause.code, `${cause.message}, and without a login: ${error.message}`, { cause, next })
       }
       usedLogin = true
-      return this.#pull(image, 'any', step, signal)
+      return this.#pull(image, 'any', isFresh, step, signal)
     })
     // Containers are created by id, which may lead to another manifest than the name does.
     expectPlain(imageText(image), (await this.#inspect(found.Id)) ?? found)
     return { ...found, usedLogin }
+  }
+
+  /** Pulls a tag again, for the containers that are created from now on. Resolves with the image's id. */
+  async pullAgain(image: Image, { asker, step, signal }: Work): Promise<string> {
+    const { Id, usedLogin } = await this.pull(image, step, signal, () => asker.expect(this.#loginVerbOf(image)), true)
+    // It would be preferred.
+    if (usedLogin) await this.#remove(this.#tagOf(image, 'public'))
+    return Id
+  }
+
+  /** Whether the tag names another image by now. `id` is that of the image in Podman, if the app has no digest. Downloads no layer. */
+  async hasNewer({ digest, ...image }: Image, id: string | undefined, signal: AbortSignal): Promise<boolean> {
+    const { podman, registry: own } = this.#deps
+    const name = this.#nameOf(image)
+    const here = id === undefined ? undefined : await this.#inspect(id)
+    const known = digest === undefined ? here?.RepoDigests?.map((one) => one.replace(/.*@/, '')) : [digest]
+    const { registry = DOCKER_HUB, repository, tag = 'latest' } = canonical(image)
+    const [path, reference] = [parsePath(repository), parseReference(tag)]
+    if (!known?.length || path === undefined || reference === undefined) return false
+    const newest = name
+      ? (await this.#manifestOf(name, image, signal)).digest
+      : await own.digestAt(registry, path, reference, signal).catch(async (error: unknown) => {
+          if (!(await isInsecure(podman, registry, signal))) throw error
+          return await own.digestAt(registry, path, reference, signal, 'http')
+        })
+    return newest !== undefined && !known.includes(newest)
   }
 
   /** Like `pull`, for a build, which only this node's own users and admins can ask for. */
@@ -236,14 +272,22 @@ export class AppImages implements Supply {
     return { id: found.Id, usedLogin: found.usedLogin }
   }
 
-  async #pull(image: Image, access: Access, step: (text: string) => void, signal: AbortSignal): Promise<Inspected> {
+  async #pull(
+    image: Image,
+    access: Access,
+    isFresh: boolean,
+    step: (text: string) => void,
+    signal: AbortSignal,
+  ): Promise<Inspected> {
     const { podman, passes, unused } = this.#deps
     const own = this.#tagOf(image, access)
     const name = this.#nameOf(image)
     expectQualified(image)
     unused.used(own)
     const here = await this.#inspect(own)
-    if (here !== undefined) return here
+    if (here !== undefined && !isFresh) return here
+    // Instances may run it, or return to it.
+    if (here !== undefined) await this.#tag(here, this.#tagOfId(here.Id))
     step(`pulling ${imageText(image)}`)
     // A public manifest must not lead to the layers of a private image.
     const isPrivate = access === 'any' && this.isPrivate(image)
@@ -279,16 +323,28 @@ export class AppImages implements Supply {
       ...(access === 'public' && { headers: noLoginAt(reference.slice(0, reference.indexOf('/'))) }),
     }
     let pulledId: string | undefined
-    for await (const { error, id } of podman.lines<{ error?: string; id?: string }>('POST', '/images/pull', call)) {
-      if (error) throw pullError(image, pass ? error.replaceAll(pass.path, image.repository) : error)
-      pulledId = id ?? pulledId
+    try {
+      for await (const { error, id } of podman.lines<{ error?: string; id?: string }>('POST', '/images/pull', call)) {
+        if (error) throw podmanError(error)
+        pulledId = id ?? pulledId
+      }
+    } catch (error) {
+      // Podman 6 reports an early failure by its status, and earlier versions by a line.
+      const [, reason] = (error instanceof AgentError && /^Podman: (.*)/s.exec(error.message)) || []
+      if (reason === undefined) throw error
+      throw pullError(image, pass ? reason.replaceAll(pass.path, image.repository) : reason)
     }
     const found = await this.#inspect(reference)
     // The name may lead to another image, such as one that was pulled with the login meanwhile.
     if (found === undefined || found.Id !== pulledId) throw pullError(image, 'Podman does not have it after pulling it')
-    const [repo, tag] = own.split(':')
-    await podman.call('POST', `/images/${found.Id}/tag`, { query: { repo, tag } })
+    await this.#tag(found, own)
     return found
+  }
+
+  async #tag({ Id }: Inspected, name: string): Promise<void> {
+    const [repo, tag] = name.split(':')
+    this.#deps.unused.used(name)
+    await this.#deps.podman.call('POST', `/images/${Id}/tag`, { query: { repo, tag } })
   }
 
   /**
@@ -343,6 +399,11 @@ export class AppImages implements Supply {
   #tagOf({ registry = '', repository, tag, digest }: Image, access: Access = 'any'): string {
     const mark = access === 'public' ? 'public-' : ''
     return `localhost/${this.#deps.owner}:${mark}${hash('sha256', `${registry}/${repository} ${digest ?? tag}`)}`
+  }
+
+  /** Marks an image whose tag has been pulled again. */
+  #tagOfId(id: string): string {
+    return `localhost/${this.#deps.owner}:id-${id}`
   }
 
   /** Only takes the tag away if the image has another, for another network perhaps. */
@@ -454,6 +515,12 @@ export function parseImage(text: string, network: string): { image: Image; isOur
   return { image: { ...(registry && { registry }), repository, ...version }, isOurs }
 }
 
+/** Whether both name the same tag, and no digest. */
+export function isSameTag(a: Image | undefined, b: Image | undefined): boolean {
+  if (a === undefined || b === undefined || a.digest !== undefined || b.digest !== undefined) return false
+  return a.registry === b.registry && a.repository === b.repository && a.tag === b.tag
+}
+
 /** Whether the `source` of an instance is an image of its network. An environment's has neither a tag nor a digest. */
 export function isNetworkImage(source: string): boolean {
   const [first = '', ...rest] = source.split('/')
@@ -463,6 +530,13 @@ export function isNetworkImage(source: string): boolean {
 /** Podman would take any other registry for part of a short name, and match that against the images in its store. @throws {AgentError} `usage` */
 function expectQualified(image: Image): void {
   if (image.registry !== undefined && !HOST.test(image.registry)) throw notAnImage(imageText(image))
+}
+
+/** Whether the machine's registries.conf lets Podman use plain HTTP for it. */
+async function isInsecure(podman: Podman, registry: string, signal: AbortSignal): Promise<boolean> {
+  type Info = { registries: Record<string, { Insecure?: boolean }> | null }
+  const { registries } = await podman.call<Info>('GET', '/info', { signal })
+  return [registry, registry.replace(/:\d+$/, '')].some((one) => registries?.[one]?.Insecure === true)
 }
 
 function onRegistry({ registry = DOCKER_HUB, repository, ...version }: Image): Image {

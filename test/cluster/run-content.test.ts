@@ -33,6 +33,13 @@ import { allSee, findsNamed, refuses, SOON_MS_MAX, says } from './members.ts'
 import { instancesOf, openRunLab, type RunLab, whenInstances } from './run-lab.ts'
 
 const copyTo = (path: string) => `FROM scratch\nCOPY --from=team/app:1 /bin/busybox ${path}`
+/** Makes the agents find REGISTRY_HOST, as Podman does. */
+const KNOWS_REGISTRY = `const dns = process.getBuiltinModule('node:dns')
+for (const api of [dns, dns.promises]) {
+  const { lookup } = api
+  api.lookup = (host, ...rest) => lookup(host === '${REGISTRY_HOST}' ? '127.0.0.1' : host, ...rest)
+}
+process.getBuiltinModule('node:module').syncBuiltinESMExports()`
 const LONG = 'n'.repeat(150)
 /** `hello` is a script that needs a second store path, with busybox and a link whose name and target are too long for plain tar. */
 const expression = (salt: string) => `let
@@ -51,7 +58,7 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
   let siteDigest = ''
 
   beforeAll(async () => {
-    net = await openRunLab()
+    net = await openRunLab({ NODE_OPTIONS: `--import=data:text/javascript,${encodeURIComponent(KNOWS_REGISTRY)}` })
   })
   afterAll(async () => {
     await net?.[Symbol.asyncDispose]()
@@ -405,6 +412,45 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
     expect((await nas.run('build', lab.path('lent'))).stderr).toContain('image:private lent')
   })
 
+  test('says that an outside registry has a newer image, takes it when asked, and can return to the one before', async () => {
+    const { laptop, lab } = net
+    await using registry = await WayToRegistry.open((await laptop.status()).http ?? '')
+    const image = `${REGISTRY_HOST}:${new URL(registry.url).port}/home/team/tock:latest`
+    const push = (text: string) => pushBusybox(laptop, 'home/team/tock:latest', { files: { '/www/index.html': text } })
+    const look = () => says(laptop, 'exec', 'tag-t', '--', 'sh', '-c', 'cat /www/index.html; ls /tmp; touch /tmp/+used')
+    const up = async (more: string, ...flags: string[]) => {
+      writeFileSync(lab.path('tag.yaml'), `name: tag\nservices:\n  t: { image: '${image}', ${more} }`)
+      await says(laptop, 'up', lab.path('tag.yaml'), '--node', 'nas', ...flags)
+      return await look()
+    }
+    await push('one')
+    expect(await up('')).toBe('one')
+    await push('two')
+    await expect
+      .poll(() => says(laptop, 'ps'))
+      .toContain(`tag-t: there is a newer ${image}; to update it, run \`agent up --pull\``)
+    expect(await up('pull_policy: daily')).toBe('one+used')
+    expect(await up('pull_policy: always')).toBe('two')
+    expect(await says(laptop, 'ps')).not.toContain('tag-t: there is a newer')
+    expect(await up('', '--pull')).toBe('two+used')
+    await says(laptop, 'rollback', 'tag-t')
+    expect(await look()).toBe('one')
+    expect(await up('', '--force-recreate')).toBe('one')
+    expect(await up('', '--pull')).toBe('two')
+    await says(laptop, 'rm', 'tag-t')
+
+    const own = ['run', '--image', 'team/tock', '--name', 'tag-t', '--node', 'nas']
+    await says(laptop, ...own)
+    await push('three')
+    await expect.poll(() => says(laptop, 'ps')).toContain('there is a newer team/tock:latest')
+    await says(laptop, ...own, '--pull')
+    expect(await look()).toBe('three')
+    await says(laptop, 'rm', 'tag-t')
+    expect(await refuses(laptop, 'run', '--image', `${image}-absent`, '--node', 'nas')).toMatch(
+      /cannot pull.*Check the name/s,
+    )
+  })
+
   async function expectPrivateBuild(nas: RealAgent, member: RealAgent): Promise<void> {
     mkdirSync(net.lab.path('derived'))
     const lines = 'FROM team/app:1\nCOPY --from=closed.example/home/team/app:1 /bin/busybox /taken\nLABEL plan=secret'
@@ -448,6 +494,12 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
     const nas = await lab.restart(net.nas, { flags })
     const job = ['--name', 'private', '--restart', 'no', '--node', 'nas', '-v', 'data', '--', 'echo', 'hi']
     expect(await says(nas, 'run', '--image', 'closed.example/home/team/app:1', ...job)).toBe('hi')
+    // A mirror remembers a tag for some minutes, but not for --pull.
+    for (const text of ['old', 'new']) {
+      await pushBusybox(laptop, 'home/team/tick:1', { files: { '/www/index.html': text } })
+      const pulled = ['run', '--pull', '--image', 'closed.example/home/team/tick:1', '--node', 'nas']
+      expect(await says(nas, ...pulled, '--', 'cat', '/www/index.html')).toBe(text)
+    }
     const anonymous = `busybox wget -qO- ${(await nas.status()).http}/v2/closed.example/home/team/app/manifests/1`
     expect((await run('setpriv', ['--reuid', '65534', 'sh', '-c', anonymous])).stderr).toContain('403')
     await allSee([laptop, nas], ['laptop', 'nas', 'pi'])

@@ -395,7 +395,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     const { registry, path, name } = target
     const key = `${name.space}/${path}:${tag}${name.isForAnyone ? ` for ${name.account}` : ''}`
     const known = this.#answers(target, tag)
-    for (const one of known.filter((answer) => this.#isFresh(answer))) {
+    for (const one of known.filter((answer) => !name.isFresh && this.#isFresh(answer))) {
       const held = await this.#held(target, one, signal)
       if (held) return held
     }

@@ -7,6 +7,7 @@ import type { Style, Terminal } from '../../cli/terminal.ts'
 import { printable } from '../../printable.ts'
 import type { InstanceList, InstanceView, StatsList } from '../api.ts'
 import { isAiling } from '../ending.ts'
+import type { NewerImages } from '../newer-images.ts'
 
 const STYLES: Partial<Record<InstanceView['state'], Style>> = {
   healthy: 'green',
@@ -35,7 +36,18 @@ export function addPs(line: CommandLine): void {
   line.asks<[string | undefined], InNetwork>(command, async ({ client, terminal, isJson }, { network }, ref) => {
     const list = await client.get<InstanceList>('instances', { network, ref })
     const { instances } = list
-    if (isJson) return terminal.json(list)
+    // It asks registries, so the table does not wait for it.
+    const asking = client.get<NewerImages>('newer-images', { network }).then(
+      (newer) => newer.instances,
+      (): string[] => [],
+    )
+    if (isJson) {
+      const newer = await asking
+      return terminal.json({
+        ...list,
+        instances: instances.map((one) => ({ ...one, hasNewerImage: newer.includes(one.id) })),
+      })
+    }
     for (const note of list.notes ?? []) terminal.note(printable(`Note: ${note}`))
     if (instances.length === 0) return terminal.note('No apps. Start one with `agent run` or `agent up`.')
     const style = (text: string, row: number) => terminal.style(styleOf(instances[row]), text)
@@ -56,6 +68,11 @@ export function addPs(line: CommandLine): void {
     terminal.print(...table(columns, rows, terminal.columns))
     for (const one of instances)
       for (const remark of remarksOn(one)) terminal.print(printable(`${labelOf(one, instances)}: ${remark}`))
+    const newer = await asking
+    for (const one of instances.filter(({ id }) => newer.includes(id))) {
+      const how = one.project === null ? 'repeat its `agent run` with --pull' : 'run `agent up --pull`'
+      terminal.print(printable(`${labelOf(one, instances)}: there is a newer ${one.source}; to update it, ${how}`))
+    }
   })
 }
 
