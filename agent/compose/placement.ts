@@ -9,6 +9,8 @@ import { EXTENSION, type Field } from './field.ts'
 export type Wish = {
   from: Field
   volumes: readonly string[]
+  /** The service whose network it is in. */
+  network?: string
   node: string | undefined
   labels: Record<string, string>
   /** `each` is one on every node that matches. */
@@ -43,8 +45,6 @@ export function wishOf(service: Field, volumes: readonly string[]): Wish {
     else wish.labels[label] = value
     if (key === 'hostname' && wish.node !== value) item.refuse(`the service is already placed on ${wish.node}`)
   }
-  for (const key of ['update_config', 'rollback_config'])
-    deploy?.get(key)?.skip('replicas are stopped and replaced one at a time, and put back if one fails')
   return wish
 }
 
@@ -59,10 +59,13 @@ export function groupsOf(wishes: ReadonlyMap<string, Wish>, home: string | undef
         (node !== undefined && (group.node ?? node) !== node) ||
         Object.entries(labels).some(([key, value]) => (group.labels[key] ?? value) !== value) ||
         (replicas === 'each' && sharing.size > 1)
-      if (isAtOdds) from.refuse(`${group.services.join(' and ')} share a volume, so they must be on the same node`)
+      if (isAtOdds)
+        from.refuse(
+          `${group.services.join(' and ')} share ${volumes.length > 0 ? 'a volume' : 'a network'}, so they must be on the same node`,
+        )
       if (node !== undefined) group.node = node
       Object.assign(group.labels, labels)
-      group.isSpread = replicas === 'each' || (replicas > 1 && volumes.length === 0)
+      group.isSpread = replicas === 'each' || (replicas > 1 && volumes.length === 0 && sharing.size === 1)
     }
     const isPlaced = group.node !== undefined || Object.keys(group.labels).length > 0
     const isEverywhere = [...sharing.values()].some(({ replicas }) => replicas === 'each')
@@ -76,11 +79,12 @@ export function groupsOf(wishes: ReadonlyMap<string, Wish>, home: string | undef
 function sharingVolumes(wishes: ReadonlyMap<string, Wish>): Map<string, Wish>[] {
   let parts: { members: [string, Wish][]; volumes: Set<string> }[] = []
   for (const [name, wish] of wishes) {
-    const linked = parts.filter(({ volumes }) => wish.volumes.some((one) => volumes.has(one)))
+    const shared = [...wish.volumes, `network of ${wish.network ?? name}`]
+    const linked = parts.filter(({ volumes }) => shared.some((one) => volumes.has(one)))
     parts = parts.filter((one) => !linked.includes(one))
     parts.push({
       members: [...linked.flatMap(({ members }) => members), [name, wish]],
-      volumes: new Set([...linked.flatMap(({ volumes }) => [...volumes]), ...wish.volumes]),
+      volumes: new Set([...linked.flatMap(({ volumes }) => [...volumes]), ...shared]),
     })
   }
   return parts.map(({ members }) => new Map(members))

@@ -7,7 +7,7 @@ import { encodeApp } from '../../protocols/run/app.ts'
 import { containerfileIn } from '../build/commands/image.ts'
 import { ignoreFilesOf } from '../build/context.ts'
 import { AgentError } from '../error.ts'
-import type { AppDraft } from '../run/api.ts'
+import type { AppDraft, DeployRequest } from '../run/api.ts'
 import { parseImage } from '../run/images.ts'
 import { translateContainer } from './container.ts'
 import { Draft } from './draft.ts'
@@ -17,10 +17,11 @@ import { type Finding, Findings } from './findings.ts'
 import { locate, outsideOf } from './local-file.ts'
 import { sharedNameOf, translateMounts } from './mounts.ts'
 import { appName } from './names.ts'
-import { translateNetwork } from './network.ts'
+import { ownerOfNetwork, translateNetwork } from './network.ts'
 import { type Group, groupsOf, type Wish, wishOf } from './placement.ts'
 import { loadProject, type Project, type ProjectChoices } from './project.ts'
 import { type Repository, repositoryOf } from './repository.ts'
+import { pullOf, translateUpdates } from './updates.ts'
 
 /** Stands in for the image when a manifest is measured. */
 const LONGEST_IMAGE = { registry: 'r'.repeat(253), repository: 'r'.repeat(239), digest: `sha256:${'0'.repeat(64)}` }
@@ -42,6 +43,7 @@ export type PlannedService = {
   app: AppDraft
   build: Build | undefined
   replicas: Wish['replicas']
+  pull?: DeployRequest['pull']
   needs: { service: string; condition: Condition }[]
 }
 
@@ -79,10 +81,20 @@ export function planProject(choices: ProjectChoices & { node?: string | undefine
     translateContainer(field, draft, project)
     translateMounts(field, { service, draft, project, origins })
     translateNetwork(service, field, draft, project)
+    translateUpdates(field, draft)
     const { image, build } = sourceOf(field, project)
     const wish = wishOf(field, draft.fields.volumes?.map((one) => one.name) ?? [])
+    wish.network = ownerOfNetwork(field, project) ?? service
     const app = { ...draft.fields, ...(image && { image }) }
-    planned.set(service, { service, name, app, build, replicas: wish.replicas, needs: needsOf(field, project) })
+    planned.set(service, {
+      service,
+      name,
+      app,
+      build,
+      replicas: wish.replicas,
+      pull: pullOf(field),
+      needs: needsOf(field, project),
+    })
     if (wish.replicas !== 0) wishes.set(service, wish)
     field.refuseUnread()
     expectFits(field, draft)
@@ -117,11 +129,9 @@ function inputsOf({ context, file }: Build): string[] {
 }
 
 function sourceOf(service: Field, project: Project): { image?: string; build?: Build } {
-  const [image, build, policy, platform] = ['image', 'build', 'pull_policy', 'platform'].map((key) => service.get(key))
+  const [image, build, platform] = ['image', 'build', 'platform'].map((key) => service.get(key))
   if (platform && !/^(linux\/|$)/.test(platform.text)) platform.refuse('nodes run Linux containers only')
   else platform?.skip('the service goes to a node whose architecture the image supports')
-  if (policy && !['missing', 'if_not_present', 'build'].includes(policy.text))
-    policy.skip('each `agent up` looks for a newer image in your network and its `registries`, and nowhere else')
   if (build !== undefined) {
     image?.skip('the image is built, and named after the service')
     return { build: buildOf(build) }
@@ -166,9 +176,15 @@ function contextOf(build: Field): Build['context'] {
   return directory
 }
 
-function needsOf(service: Field, { services, disabled }: Project): PlannedService['needs'] {
+function needsOf(service: Field, project: Project): PlannedService['needs'] {
+  const { services, disabled } = project
+  const [owner, mode] = [ownerOfNetwork(service, project), service.get('network_mode')]
   const links = (service.get('links')?.items() ?? []).map((item) => [item.text.replace(/:.*/, ''), item] as const)
-  const named = new Map([...links, ...(service.get('depends_on')?.entries() ?? [])])
+  const named = new Map([
+    ...(owner && mode ? [[owner, mode] as const] : []),
+    ...links,
+    ...(service.get('depends_on')?.entries() ?? []),
+  ])
   return [...named].flatMap(([name, from]) => {
     const said = from.get('condition')?.text
     const condition = said === 'service_healthy' ? 'healthy' : said?.includes('completed') ? 'completed' : 'started'

@@ -31,7 +31,13 @@ const LINES_SHOWN = 10
 const SHOWN_BYTES_MAX = 64 * 1024
 const LOGS_MS_MAX = 10_000
 
-export type RolloutOptions = { network: string | undefined; isDetached: boolean; removesOrphans: boolean }
+export type RolloutOptions = {
+  network: string | undefined
+  isDetached: boolean
+  removesOrphans: boolean
+  pull?: string | undefined
+  recreate?: boolean | undefined
+}
 
 export class Rollout {
   readonly #session: Session
@@ -122,8 +128,10 @@ export class Rollout {
     }
   }
 
-  #requestOf({ name, app, replicas }: PlannedService): DeployRequest {
-    return { ...this.#scope, name, app, ...(replicas === 'each' ? { everywhere: true } : { replicas }) }
+  #requestOf({ name, app, replicas, pull: policy }: PlannedService): DeployRequest {
+    const { pull: flag, recreate } = this.#options
+    const pull = flag === undefined ? policy : flag === 'always' ? {} : undefined
+    return { ...this.#scope, name, app, pull, recreate, ...(replicas === 'each' ? { everywhere: true } : { replicas }) }
   }
 
   /** The running instances of these services that share a replicated volume with another. */
@@ -162,9 +170,15 @@ export class Rollout {
     const apps = members.map(({ app }) => app)
     const volumes = new Map(apps.flatMap((app) => app.volumes ?? []).map((one) => [one.name, one]))
     const memoryBytes = weightOf(first) > 0 ? 0 : apps.reduce((sum, app) => sum + (app.memoryBytes ?? 0), 0)
+    // Only one machine has these. The first app's own network has no bearing on the choice.
+    const addresses = apps
+      .flatMap(({ publishes = [] }) => publishes.filter(({ address }) => address))
+      .slice(0, ITEMS_MAX)
+    const { hostNetwork, networkOf, noNetwork, ...portable } = first.app
     const app = {
-      ...first.app,
+      ...(addresses.length > 0 ? portable : first.app),
       volumes: [...volumes.values()].slice(0, ITEMS_MAX),
+      ...(addresses.length > 0 && { publishes: addresses }),
       ...(memoryBytes > 0 && { memoryBytes }),
       ...(apps.some(({ gpu }) => gpu) && { gpu: true as const }),
     }

@@ -31,7 +31,19 @@ export type HealthConfig = {
 export type Container = {
   /** Its program. */
   Path: string
-  State: { Running: boolean; OOMKilled: boolean; ExitCode: number; StartedAt: string; FinishedAt: string }
+  /** The id of its image. */
+  Image: string
+  /** Podman's files for it. They are empty strings until its first start. */
+  HostsPath: string
+  ResolvConfPath: string
+  State: {
+    Status: string
+    Running: boolean
+    OOMKilled: boolean
+    ExitCode: number
+    StartedAt: string
+    FinishedAt: string
+  }
   NetworkSettings: {
     /** By `8080/tcp`. */
     Ports: Record<string, { HostIp: string; HostPort: string }[] | null> | null
@@ -69,9 +81,36 @@ type Listed = { name: string; isRunning: boolean; created: string }
 
 /** Kills it if necessary. Anonymous volumes go with it; named ones stay. Podman documents `v`, but 4.3 reads only `volumes`. */
 export async function removeContainer(podman: Podman, container: string): Promise<void> {
-  await podman.find('DELETE', `/containers/${container}`, {
-    query: { force: true, timeout: 0, v: true, volumes: true },
-  })
+  const query = { force: true, timeout: 0, v: true, volumes: true }
+  const remove = () => podman.find('DELETE', `/containers/${container}`, { query })
+  await remove().catch((error: unknown) => expectEnded(podman, container, error).then(remove))
+}
+
+/** Without `seconds`, it has the time that it was created with. Succeeds for one that is gone. */
+export async function stopContainer(
+  podman: Podman,
+  container: string,
+  { seconds, signal }: { seconds?: number; signal?: AbortSignal } = {},
+): Promise<void> {
+  try {
+    await podman.find('POST', `/containers/${container}/stop`, {
+      query: { timeout: seconds },
+      ...(signal && { signal }),
+    })
+  } catch (error) {
+    if (signal?.aborted) throw error
+    await expectEnded(podman, container, error)
+  }
+}
+
+/**
+ * Podman reports a failure to take a network down as that of the stop or removal, although the container has ended. AppArmor causes one on Ubuntu
+ * 25.10 (containers/podman#27372). A call that has timed out is not followed by another, which would hang too. @throws the error otherwise
+ */
+async function expectEnded(podman: Podman, container: string, error: unknown): Promise<void> {
+  if (!(error instanceof AgentError) || error.cause !== undefined) throw error
+  const seen = await inspect(podman, container).catch(() => Promise.reject(error))
+  if (seen !== undefined && !['exited', 'stopped', 'removing'].includes(seen.State.Status)) throw error
 }
 
 /** Splits what Podman sends of logs, and of commands without a terminal, into the two streams. Lines that arrive together stay together, since each piece costs a frame. */

@@ -52,6 +52,10 @@ const deployRequest = z
     movesWith: z.array(appName).max(INSTANCES_PER_NODE_MAX).optional(),
     /** Lets a standby take over when a replica's machine falls silent. An update without it needs `yes`, and turns failover off. */
     failover: z.boolean().optional(),
+    /** Takes the newest image of the tag from its registry. With `ageMs`, a machine that has looked within that time does not. */
+    pull: z.strictObject({ ageMs: z.int().min(0).optional() }).optional(),
+    /** Replaces the containers even if nothing has changed. */
+    recreate: z.boolean().optional(),
     /** What to wait for at each replica; `healthy` by default. */
     until: z.enum(['started', 'healthy']).optional(),
     /** Moves an instance away from an offline node, or from its volumes, and lets an update leave out a volume. */

@@ -23,6 +23,7 @@ import type { Directory, Placed } from './directory.ts'
 import { chooseGroup, expectMovable, formGroup, votersOf } from './failover/groups.ts'
 import { isImageVolume, isImageVolumeOf } from './host/image-volumes.ts'
 import { type Asking, type Hosts, mayHost } from './hosts.ts'
+import { pullOn, type Renewal, renew } from './newer-images.ts'
 import { type Candidate, place } from './placement.ts'
 import { expectNoConflict } from './replaced.ts'
 import { droppedBy, expectData } from './update-rules.ts'
@@ -68,13 +69,14 @@ export type Origin = {
   isForeign?: boolean
 }
 /** `before` is what holds the slot now. With failover, `standbys` are the members that may stand by, best first. */
-type Step = PlanStep & { before: Placed | undefined; standbys?: Candidate[] }
+type Step = PlanStep & Renewal & { before: Placed | undefined; standbys?: Candidate[] }
 
 /** Resolves with the replicas as they are afterwards; none for a dry run. @throws {AgentError} */
 export async function deploy(job: Job): Promise<Placed[]> {
   const { site, wanted, emit } = job
   const steps = await (wanted.failover ? planFailover(job) : plan(job))
-  emit({ type: 'plan', name: wanted.name, steps: steps.map(({ before, standbys, ...step }) => step) })
+  await renew(job, steps)
+  emit({ type: 'plan', name: wanted.name, steps: steps.map(({ before, standbys, renew, ...step }) => step) })
   if (wanted.dryRun) return []
   const undo: (() => Promise<unknown>)[] = []
   const placed: Placed[] = []
@@ -344,6 +346,7 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
     site.directory.of(name).filter((one) => one.slot === slot),
   )
   const failover = standbys && { failover: await formGroup(job, { slot, epoch }, peerId, standbys) }
+  for (const standby of failover?.failover.hosts.slice(1) ?? []) await pullOn(job, standby, slot)
   const later = (to: string, request: RunRequest, type: 'instance' | 'removed') =>
     undo.push(() => hosts.ask(to, request, type, { signal: withTimeout(UNDO_MS_MAX) }))
   const undoneBefore = undo.length
@@ -368,6 +371,7 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
   }
   const optional = {
     ...(project && { project }),
+    ...(step.renew && { renew: step.renew }),
     ...(wanted.origin && { authors: wanted.origin.authors }),
     ...(wanted.origin?.isForeign && { foreign: true as const }),
     ...(wanted.isUnnamed && { unnamed: true as const }),

@@ -88,7 +88,7 @@ export class RunRequests {
     const note = (text: string) => emit({ type: 'note', text })
     const current = request.name === undefined ? [] : directory.current(request.name)
     const { manifest, origin } = app
-      ? { manifest: await bake(site, app, current, note, signal), origin: undefined }
+      ? { manifest: await bake(site, app, current, note, signal, request.pull !== undefined), origin: undefined }
       : await this.#manifestOf(site, request, note, signal)
     const name = request.name ?? defaultName(decodeApp(manifest), published)
     if (request.name === undefined && directory.of(name).length > 0)
@@ -467,6 +467,7 @@ async function bake(
   current: Placed[],
   note: (text: string) => void,
   signal: AbortSignal,
+  isFresh: boolean,
 ) {
   const { image, environments: named = [], ...fields } = draft
   if (image === undefined && named.length > 0 && !fields.command?.length && !fields.entrypoint?.length)
@@ -476,7 +477,7 @@ async function bake(
   const environments: Environment[] = []
   for (const text of named) environments.push(await site.closures.pin(text, signal))
   const onHub = (theirs: Image) => expectNoSwitch(site, current, theirs, signal)
-  const pinned = image === undefined ? {} : { image: await site.images.pin(image, note, signal, onHub) }
+  const pinned = image === undefined ? {} : { image: await site.images.pin(image, note, signal, onHub, isFresh) }
   try {
     return encodeApp({ ...fields, ...pinned, environments })
   } catch (cause) {

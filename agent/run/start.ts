@@ -34,6 +34,7 @@ import { Environments } from './host/environments.ts'
 import { Files } from './host/files.ts'
 import { Grants } from './host/grants.ts'
 import { Host, ownerOf } from './host/host.ts'
+import { ImageUpdates } from './host/image-updates.ts'
 import type { Instance } from './host/instance.ts'
 import { InstanceServices } from './host/instance-services.ts'
 import { Replicated } from './host/replicated.ts'
@@ -45,6 +46,7 @@ import { Hosts } from './hosts.ts'
 import { AppImages, type AppImagesDeps } from './images.ts'
 import type { RunConfig } from './keys.ts'
 import { NetworkContent, type NetworkContentDeps } from './network-content.ts'
+import { newerImagesRoute } from './newer-images.ts'
 import { PublishedApps } from './published.ts'
 import { conflictWarnings, yieldWhenReplaced } from './replaced.ts'
 import { RunRequests, type RunSite } from './requests.ts'
@@ -110,7 +112,8 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const environments = new Environments({ podman, owner, content, closures, unused: new Unused() })
     const dataPlaces = stack.use(new DataPlaces(network))
     const volumes = new Volumes(podman, owner, db, (names) => dataPlaces.announce(names))
-    const grants = new Grants({ network, images })
+    const appsCalled = (name: string) => instances().flatMap((one) => (one.assignment.name === name ? one.asked() : []))
+    const grants = new Grants({ network, images, appsCalled })
     const seats = new Seats(db, network, grants)
     const fetchers = [seats.keeping(images), seats.keeping(environments)]
     const instances = (): Instance[] => host.listWithComing()
@@ -125,13 +128,18 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const host = stack.use(
       new Host({ network, podman, owner, assignments, grants, services, volumes, replicated, supplies }),
     )
-    const vpcs = await startVpcs({ ...deps, ...gatewaysOf(owner), network, directory, instances, grants }, networking)
+    const restart = host.restart.bind(host)
+    const vpcs = await startVpcs(
+      { ...deps, ...gatewaysOf(owner), network, directory, instances, grants, restart },
+      networking,
+    )
     // Seats come last, so that nothing slow happens between the check of the lease and the start.
     supplies.push(...vpcs.supplies, seats)
     const { gate, audit } = admission
     const keeper = stack.use(new Keeper({ network, directory, podman, host, seats, grants }))
     const guard = new Guard({ network, host, seats, keeper, grants, fetchers, replicated })
-    const server = stack.use(await RunServer.start({ network, host, guard, grants, podman, gate, audit }))
+    const updates = new ImageUpdates({ host, images, podman, grants })
+    const server = stack.use(await RunServer.start({ network, host, guard, updates, grants, podman, gate, audit }))
     const site = {
       network,
       directory,
@@ -168,6 +176,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     },
     routes: [
       ...runRoutes(requests),
+      newerImagesRoute(requests),
       ...vpcRoutes(new VpcRequests(requests, networks, router.forwarded)),
       ...volumeRoutes(new VolumeRequests(requests)),
       ...drainRoutes({

@@ -89,6 +89,10 @@ const health = z.strictObject({
 
 const capability = z.string().regex(/^[A-Z][A-Z_]{1,31}$/, 'not a capability')
 const address = z.union([z.ipv4(), z.ipv6()], 'not an IP address')
+/** The agent's own ports are on loopback. */
+const machineAddress = z
+  .ipv4('not an IPv4 address')
+  .refine((one) => !/^(?:127|0)\./.test(one), 'of the loopback addresses, only 127.0.0.1 can be used')
 const hostName = z.string().regex(/^\w[\w.-]{0,252}$/, 'not a host name')
 /** Podman and the node act on labels with these prefixes. */
 const label = word.regex(/^(?!undernet\.|io\.containers\.|io\.podman\.|podman_)/i, 'this label is reserved')
@@ -137,9 +141,15 @@ export const appFields = z.strictObject({
   ulimits: list(ulimit),
   sysctls: z.record(sysctl, z.string().regex(/^[ -~]{1,255}$/, 'not a value for a sysctl')).exactOptional(),
   offers: list(offer),
-  /** Ports opened on all addresses of the machine, for clients outside the network; or with `loopback`, for the machine alone. */
+  /** Ports opened on all addresses of the machine, for clients outside the network; or with `loopback`, for the machine alone; or on one `address` of it. */
   publishes: list(
-    z.strictObject({ port: port.min(1_024, 'must be 1024 or above'), target: port, proto, loopback: flag }),
+    z.strictObject({
+      port: port.min(1_024, 'must be 1024 or above'),
+      target: port,
+      proto,
+      loopback: flag,
+      address: machineAddress.exactOptional(),
+    }),
     PUBLISHES_MAX,
   ),
   /** Services of the network that the container reaches by these names. */
@@ -161,6 +171,8 @@ export const appFields = z.strictObject({
   health: health.exactOptional(),
   /** Without it, the app is a job: it runs once. */
   restart: z.enum(['always', 'on-failure']).exactOptional(),
+  /** An update never runs it beside the version before or after. */
+  stopFirst: flag,
   stopSeconds: z.int().min(0).max(STOP_SECONDS_MAX).exactOptional(),
   stopSignal: z
     .string()
@@ -178,6 +190,10 @@ export const appFields = z.strictObject({
   unconfined: list(z.enum(['seccomp', 'selinux'])),
   /** Shares the machine's network, with its loopback. */
   hostNetwork: flag,
+  /** Shares the network of that app, which runs on the same machine. */
+  networkOf: appName.exactOptional(),
+  /** Has only a loopback device. */
+  noNetwork: flag,
   /** Sees the machine's processes. */
   hostProcesses: flag,
   privileged: flag,
@@ -187,13 +203,16 @@ const app = appFields
   .extend({ v: z.literal(1), type: z.literal('app') })
   .refine((one) => one.image !== undefined || (one.environments?.length ?? 0) > 0, 'needs an image or an environment')
   .refine(
-    (one) => !one.hostNetwork || [one.offers, one.publishes, one.uses, one.vpcs].every((all) => all === undefined),
-    "an app on the machine's network has no offers, publishes, uses or vpcs",
+    (one) =>
+      [one.hostNetwork, one.networkOf, one.noNetwork, one.offers ?? one.publishes ?? one.uses ?? one.vpcs].filter(
+        Boolean,
+      ).length <= 1,
+    "an app on the machine's network, on another app's or on none has no offers, publishes, uses or vpcs",
   )
 
 const OUTLINE = new Set<keyof App>([
   ...(['image', 'environments', 'memoryBytes', 'milliCpus', 'diskBytes', 'processes', 'gpu'] as const),
-  ...(['offers', 'publishes', 'uses', 'vpcs', 'volumes', 'binds', 'devices'] as const),
+  ...(['offers', 'publishes', 'uses', 'vpcs', 'networkOf', 'volumes', 'binds', 'devices'] as const),
   ...(['addCapabilities', 'sysctls', 'unconfined', 'hostNetwork', 'hostProcesses', 'privileged'] as const),
 ])
 

@@ -4,7 +4,7 @@ import { decodeCbor } from '../cbor.ts'
 import { ordinal } from '../ordinal.ts'
 import { APP_BYTES_MAX, appName, ITEMS_MAX, name } from './app.ts'
 import { call, group, vote } from './failover.ts'
-import { cidText, groupId, instanceBody, peerId, REPLICAS_MAX, slot } from './instance.ts'
+import { cidText, groupId, INSTANCES_PER_NODE_MAX, instanceBody, peerId, REPLICAS_MAX, slot } from './instance.ts'
 import { SETTING_LENGTH_MAX, SETTINGS_MAX } from './settings.ts'
 
 export const RUN_PROTOCOL = '/undernet/run/1'
@@ -36,6 +36,10 @@ const request = z.discriminatedUnion('op', [
   op('fit', { app: bytes(APP_BYTES_MAX), authors }),
   /** Fetches the app's image and copies its replicated volumes, so that a move interrupts it only briefly. `app` is as for `fit`. */
   op('fetch', { app: bytes(APP_BYTES_MAX) }),
+  /** Fetches the image that the app's tag names now, unless the instances of that name have looked within `ageMs`. `app` is as for `fit`. */
+  op('pull', { app: bytes(APP_BYTES_MAX), ageMs: count }),
+  /** Lists the instances whose tag names another image by now. */
+  z.strictObject({ op: z.literal('newer') }),
   /** Creates or replaces an instance. If that fails, or the stream is reset first, the node undoes it. */
   op('run', {
     slot,
@@ -45,6 +49,8 @@ const request = z.discriminatedUnion('op', [
     /** A job with a made-up name. It is never updated, so its image's volumes go with its container. */
     unnamed: z.literal(true).exactOptional(),
     until: z.enum(['started', 'healthy']),
+    /** Even the same app gets a new container; with `image`, from the image that was pulled last. */
+    renew: z.enum(['container', 'image']).exactOptional(),
     /** As for `fit`, which cannot know the image's volumes. */
     authors,
     foreign,
@@ -131,6 +137,11 @@ const reply = z.discriminatedUnion('type', [
   z.object({ type: z.literal('purged'), volumes: z.array(name) }),
   z.object({ type: z.literal('volumes'), volumes: z.array(name).max(VOLUMES_MAX) }),
   z.object({ type: z.literal('fetched') }),
+  /** The instances that do not run the newest image. */
+  z.object({
+    type: z.literal('outdated'),
+    instances: z.array(z.object({ name: appName, slot })).max(INSTANCES_PER_NODE_MAX),
+  }),
   z.object({ type: z.literal('seated') }),
   /** Without `vote`, the node has no seat in the group. */
   z.object({ type: z.literal('vote'), vote: vote.exactOptional() }),

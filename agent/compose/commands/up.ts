@@ -19,7 +19,13 @@ import { filesOf, type ProjectFlags, planOf, refusal, repeated, withProjectFlags
 const FIRST_STEPS =
   'To connect this machine instead: `agent status` shows whether the agent is running, and how to start it. Then run `agent network create home` on your first machine and `agent join` on the others.'
 
-type Options = ProjectFlags & { detach?: boolean; dryRun?: boolean; removeOrphans?: boolean }
+type Options = ProjectFlags & {
+  detach?: boolean
+  dryRun?: boolean
+  removeOrphans?: boolean
+  pull?: string
+  forceRecreate?: boolean
+}
 
 export function addUp(line: CommandLine): void {
   const command = withProjectFlags(
@@ -37,6 +43,12 @@ export function addUp(line: CommandLine): void {
     .option('--profile <name>', 'also run the services of this profile; repeatable', repeated)
     .option('--node <name>', 'the member for services that the file does not place')
     .option('--remove-orphans', 'remove apps of services that are no longer in the file')
+    .addOption(
+      new Option('--pull [when]', 'take the newest image of each tag from its registry, whatever `pull_policy` says')
+        .choices(['always', 'missing', 'never'])
+        .preset('always'),
+    )
+    .option('--force-recreate', 'replace the containers even if nothing has changed')
     .option('-d, --detach', 'do not wait until new services are healthy')
     .option('--dry-run', 'show the plan and change nothing')
     .addOption(new Option('--build', 'as in Docker; what has changed is always built').hideHelp())
@@ -62,7 +74,13 @@ async function up(session: Session, plan: Plan, options: Options): Promise<void>
   for (const path of outside) say(`Note: the project reads ${path}, which is outside its directory.`)
 
   const { Rollout } = await import('../rollout.ts')
-  const rollout = new Rollout(session, plan, { network, isDetached: detach, removesOrphans: removeOrphans })
+  const rollout = new Rollout(session, plan, {
+    network,
+    isDetached: detach,
+    removesOrphans: removeOrphans,
+    pull: options.pull,
+    recreate: options.forceRecreate,
+  })
   const signal = session.interrupted()
   for (const { service, name, app, build } of dryRun ? [] : plan.services) {
     if (build === undefined) continue
@@ -120,7 +138,9 @@ function describe({ name, app, build, replicas, needs }: PlannedService, termina
     ['Offers', offers?.map((one) => `${port(one)} to the members`)],
     [
       'Opens',
-      publishes?.map((one) => `${port(one)} on ${one.loopback ? 'localhost' : 'all addresses'} of its machine`),
+      publishes?.map(
+        (one) => `${port(one)} on ${one.loopback ? 'localhost' : (one.address ?? 'all addresses')} of its machine`,
+      ),
     ],
     ['VPCs', vpcs?.map((one) => `${one.name}${one.internal ? ' (no route out)' : ''}, as ${one.aliases?.join(', ')}`)],
     ['Volumes', volumes?.map((one) => `${one.name} at ${one.path}${mode(one)}`)],
@@ -154,9 +174,9 @@ function report({ services }: Plan, all: readonly InstanceView[], terminal: Term
         hint ??= `For localhost:${one.port < 1_024 ? 8_080 : one.port}, run \`agent forward ${one.address} ${one.port < 1_024 ? 8_080 : one.port}\`.`
     }
     for (const node of new Set(instances.map((one) => one.node)))
-      for (const { port, loopback } of app.publishes ?? [])
+      for (const { port, loopback, address } of app.publishes ?? [])
         places.push(
-          `${service} is at ${loopback ? `localhost:${port} on ${node}` : `port ${port} of ${node}, for everybody who can reach it`}.`,
+          `${service} is at ${loopback ? `localhost:${port} on ${node}` : `${address ? `${address}:${port} on` : `port ${port} of`} ${node}, for everybody who can reach it`}.`,
         )
   }
   terminal.print(...places.map(printable))

@@ -65,7 +65,7 @@ export function draftOf(flags: AppFlags, command: readonly string[], isServer: b
     ...(cpu !== undefined && { milliCpus: milliCpusIn(cpu) }),
     ...(disk !== undefined && { diskBytes: sizeIn(disk, '--disk') }),
     offers: (flags.offer ?? []).map(offerIn),
-    publishes: (flags.publish ?? []).map((text) => portsIn(text, '--publish')),
+    publishes: (flags.publish ?? []).map(publishIn),
     uses: flags.use ?? [],
     vpcs: (flags.vpc ?? []).map((name) => ({ name })),
     volumes: mounts
@@ -119,6 +119,12 @@ function milliCpusIn(text: string): number {
 function offerIn(text: string): NonNullable<AppDraft['offers']>[number] {
   const at = text.indexOf('=')
   return { ...(at >= 0 && { service: text.slice(0, at) }), ...portsIn(text.slice(at + 1), '--offer') }
+}
+
+function publishIn(text: string): NonNullable<AppDraft['publishes']>[number] {
+  const [, address, ports = text] = /^(\d+(?:\.\d+){3}):(.*)$/.exec(text) ?? []
+  const place = address === '127.0.0.1' ? { loopback: true as const } : address && address !== '0.0.0.0' && { address }
+  return { ...portsIn(ports, '--publish'), ...place }
 }
 
 function portsIn(text: string, flag: string): { port: number; target: number; proto: 'tcp' | 'udp' } {

@@ -33,6 +33,8 @@ type Options = AppFlags & {
   spread?: string
   everywhere?: boolean
   failover?: boolean
+  pull?: boolean
+  forceRecreate?: boolean
   force?: boolean
   yes?: boolean
   dryRun?: boolean
@@ -101,7 +103,7 @@ export function addRun(line: CommandLine): void {
     .option('--vpc <name>', 'join a VPC, whose containers reach each other by name; repeatable', repeated)
     .option(
       '--publish <port>',
-      'open PORT[:CONTAINER_PORT][/udp] to everybody who can reach the machine; repeatable',
+      'open [ADDRESS:]PORT[:CONTAINER_PORT][/udp] to everybody who can reach the machine; repeatable',
       repeated,
     )
     .optionsGroup('Resources:')
@@ -124,6 +126,8 @@ export function addRun(line: CommandLine): void {
     .option('--force', 'move it even if its machine is offline or has its data; let an update drop a volume')
     .option(...IN_NETWORK)
     .optionsGroup('Options:')
+    .option('--pull', 'take the newest image of the tag from its registry, and update the app if that is another')
+    .option('--force-recreate', 'replace the container even if nothing has changed')
     .option('-d, --detach', 'do not wait for a job to end')
     .option('-y, --yes', 'let an update drop variables, ports, limits and other settings that you do not repeat')
     .option('--dry-run', 'show the plan and change nothing')
@@ -224,6 +228,8 @@ function requestOf(options: Options, words: readonly string[]): DeployRequest {
     detach,
     network,
     from,
+    pull,
+    forceRecreate,
     ...flags
   } = options
   if (everywhere && replicas !== undefined) throw new AgentError('usage', 'give either --everywhere or --replicas')
@@ -237,6 +243,8 @@ function requestOf(options: Options, words: readonly string[]): DeployRequest {
     force,
     yes,
     dryRun,
+    pull: pull ? {} : undefined,
+    recreate: forceRecreate,
     labels: label && labelsIn(label),
     replicas: replicas === undefined ? undefined : readCount(replicas, '--replicas', REPLICAS),
   }

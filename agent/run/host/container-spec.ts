@@ -91,7 +91,8 @@ export function containerSpec({ name, app, container }: Supplied, owner: string)
     devices: [...devices, ...(app.gpu ? gpuDevices() : [])].map((path) => ({ path })),
     portmappings: [
       ...offered.values().map(({ target, proto }) => ({ host_ip: address, container_port: target, protocol: proto })),
-      ...publishes.map(({ port, target, proto, loopback }) => ({
+      ...publishes.map(({ port, target, proto, loopback, address }) => ({
+        ...(address && { host_ip: address }),
         ...(loopback && { host_ip: LOCALHOST }),
         host_port: port,
         container_port: target,

@@ -28,6 +28,8 @@ type Lack = { verb: string; missing: string }
 export type GrantsDeps = {
   network: ClosedNetwork
   images: { verbsFor(image: Image, how: { mayBePrivate: boolean }): string[] }
+  /** The apps of that name on this node, including those that are being deployed. */
+  appsCalled: (name: string) => Asked[]
 }
 
 export class Grants {
@@ -53,7 +55,13 @@ export class Grants {
     const mayBePrivate = imageVerbs === undefined && peerId !== askedBy
     const image = app.image ? [...(imageVerbs ?? []), ...this.#deps.images.verbsFor(app.image, { mayBePrivate })] : []
     const volumes = imageVolumes.map((volume) => `volume:use ${volume}`)
-    return [...verbsFor(name, app), ...volumes, ...image, ...(app.environments ? ['content:fetch'] : [])]
+    const shared = this.#ownersOf(app).flatMap((owner) => this.verbsFor(owner, peerId))
+    return [...verbsFor(name, app), ...shared, ...volumes, ...image, ...(app.environments ? ['content:fetch'] : [])]
+  }
+
+  /** Whoever is in an app's network reaches its loopback, and all that it reaches. One that shares another's has none to share. */
+  #ownersOf({ networkOf }: App): Asked[] {
+    return networkOf === undefined ? [] : this.#deps.appsCalled(networkOf).filter(({ app }) => !app.networkOf)
   }
 
   /**
@@ -117,8 +125,9 @@ export class Grants {
     const lost = [`run:start ${asked.name}`, ...this.verbsFor(asked, asked.askedBy)].find(
       (verb) => !network.membership.allows(member, verb),
     )
-    if (lost === undefined) return undefined
-    return `it ${relation} ${network.nameOf(peerId)}, which no longer has ${lost}`.slice(0, WHY_LENGTH_MAX)
+    const shared = asked.app.networkOf === undefined ? undefined : this.missingService(member, asked)?.verb
+    if ((lost ?? shared) === undefined) return undefined
+    return `it ${relation} ${network.nameOf(peerId)}, which no longer has ${lost ?? shared}`.slice(0, WHY_LENGTH_MAX)
   }
 
   /**
@@ -154,9 +163,13 @@ export class Grants {
    * What is offered now counts for nothing: members can change that, and a process can wait. For the same reason, an asker that is not known
    * now may have any grant, and labels that a delegate removed may return.
    */
-  missingService(member: Member, { app: { uses = [] }, askedBy }: Omit<Asked, 'name'>): Lack | undefined {
+  missingService(member: Member, { app, askedBy }: Omit<Asked, 'name'>): Lack | undefined {
     const { network } = this.#deps
-    if (uses.length === 0) return undefined
+    const { uses = [] } = app
+    if (uses.length === 0)
+      return this.#ownersOf(app)
+        .map((owner) => this.missingService(member, owner))
+        .find(Boolean)
     const { membership, known } = network
     const present = this.memberOf(askedBy)
     const asker = present && (sameBytes(present.key, member.key) ? present : known.restored(present))

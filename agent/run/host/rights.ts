@@ -21,9 +21,10 @@ const PLAIN_SYSCTLS = [
   /^net\.ipv6\.conf\.[\w-]+\.disable_ipv6$/,
 ]
 
-const VERBS: Record<Exclude<RunRequest['op'], 'volumes'>, string> = {
+const VERBS: Record<Exclude<RunRequest['op'], 'volumes' | 'newer'>, string> = {
   fit: 'run:start',
   fetch: 'run:start',
+  pull: 'run:start',
   run: 'run:start',
   standby: 'run:start',
   vote: 'run:host',
@@ -53,7 +54,7 @@ export type Asker = {
 /** Without those for what an app uses. */
 export function verbsOf(request: RunRequest): string[] {
   // Its reply is filtered instead.
-  return request.op === 'volumes' ? [] : [`${VERBS[request.op]} ${request.name}`]
+  return request.op === 'volumes' || request.op === 'newer' ? [] : [`${VERBS[request.op]} ${request.name}`]
 }
 
 /** Whether the request reaches what the instance in its slot uses. The log of one's own app does: it shows whatever its author likes. */
@@ -68,6 +69,7 @@ export function verbsFor(name: string, app: App): string[] {
     ...servicesOf(name, app).map(({ service }) => `service:offer ${service}`),
     ...volumes.map((one) => `volume:use ${one.name}`),
     ...vpcs.map((one) => `vpc:use ${one.name}`),
+    ...(app.networkOf ? [`run:exec ${app.networkOf}`] : []),
     ...(publishes.length > 0 ? [`run:publish ${name}`] : []),
     ...(isPrivileged(app) ? [`run:privileged ${name}`] : []),
   ]

@@ -39,6 +39,7 @@ import { inspect, type Output } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
 import type { Grants } from './grants.ts'
 import type { Host } from './host.ts'
+import type { ImageUpdates } from './image-updates.ts'
 import type { Instance } from './instance.ts'
 import { execIn, followLog, logOf, usageOf } from './output.ts'
 import { type Asker, isEntering, verbsOf } from './rights.ts'
@@ -51,6 +52,7 @@ const ENDED_MS_MAX = 5_000
 const UPGRADE = 'If that machine has an older agent, upgrade it.'
 const AUDITED = new Set<RunRequest['op']>([
   'fetch',
+  'pull',
   'run',
   'standby',
   'rollback',
@@ -87,6 +89,7 @@ export type RunServerDeps = {
   network: ClosedNetwork
   host: Host
   guard: Guard
+  updates: ImageUpdates
   grants: Grants
   podman: Podman
   gate: Pick<Gate, 'onProven'>
@@ -232,6 +235,10 @@ export class RunServer implements AsyncDisposable {
       case 'fetch':
         await guard.fetch(request, work)
         return { type: 'fetched' }
+      case 'pull':
+        return { type: 'outdated', instances: await this.#deps.updates.pull(request, work) }
+      case 'newer':
+        return { type: 'outdated', instances: await this.#deps.updates.outdated(work) }
       case 'run':
         return { type: 'instance', instance: await guard.run(request, work) }
       case 'standby':

@@ -2,6 +2,7 @@
 import type { App } from '../../../protocols/run/app.ts'
 import type { InstanceBody, Slot } from '../../../protocols/run/instance.ts'
 import type { ContainerSpec } from '../../podman/containers.ts'
+import type { Sockets } from '../vpc/gateway/greeting.ts'
 import type { Asker } from './rights.ts'
 
 /** An instance as supplies see it. `askedBy` is the peer id of the member that deployed its app; `earlier` is what a rollback would run. */
@@ -14,6 +15,9 @@ export type Supplied = Slot & {
   container: string
   project?: string | undefined
   unnamed?: true | undefined
+  /** See `Assignment`. */
+  imageId?: string | undefined
+  earlierImageId?: string | undefined
   /** Its replicated volumes, by name. replicated.ts adds them. */
   replicated: Map<string, Binding>
   /** Failover has brought it here. */
@@ -65,6 +69,10 @@ export type Supply = {
   claim?(instance: Supplied, work: Work): Promise<void>
   /** Runs before every start, also after a crash or a reboot. */
   beforeStart?(instance: Supplied, signal: AbortSignal): Promise<void>
+  /** Runs when the instance's state or standing has changed. Resolves once new connections follow that, and never rejects. */
+  changed?(instance: Supplied): Promise<void> | void
+  /** Undefined if this supply leads no connections to the container. */
+  sockets?(instance: Supplied): Promise<Sockets | undefined>
   /** Runs while a sweep is held up, to do the part of `sweep` that running apps depend on. */
   refresh?(): void
   /** Adds to the instance's record. */
