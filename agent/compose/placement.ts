@@ -11,6 +11,8 @@ import type { Resilience } from './resilience.ts'
 /** What one service asks for. */
 export type Wish = {
   from: Field
+  /** The service whose network it is in. */
+  network?: string
   node: string | undefined
   labels: Record<string, string>
   /** `each` is one on every node that matches. */
@@ -44,8 +46,6 @@ export function wishOf(service: Field): Wish {
     else wish.labels[label] = value
     if (key === 'hostname' && wish.node !== value) item.refuse(`the service is already placed on ${wish.node}`)
   }
-  for (const key of ['update_config', 'rollback_config'])
-    deploy?.get(key)?.skip('replicas are stopped and replaced one at a time, and put back if one fails')
   return wish
 }
 
@@ -73,10 +73,13 @@ export function groupsOf(
         (node !== undefined && (group.node ?? node) !== node) ||
         Object.entries(labels).some(([key, value]) => (group.labels[key] ?? value) !== value) ||
         (replicas === 'each' && sharing.size > 1)
-      if (isAtOdds) from.refuse(`${group.services.join(' and ')} share a volume, so they must be on the same node`)
+      if (isAtOdds)
+        from.refuse(
+          `${group.services.join(' and ')} share ${volumes.length > 0 ? 'a volume' : 'a network'}, so they must be on the same node`,
+        )
       if (node !== undefined) group.node = node
       Object.assign(group.labels, labels)
-      group.isSpread = replicas === 'each' || (replicas > 1 && volumes.length === 0)
+      group.isSpread = replicas === 'each' || (replicas > 1 && volumes.length === 0 && sharing.size === 1)
     }
     const isPlaced = group.node !== undefined || Object.keys(group.labels).length > 0
     const isEverywhere = [...sharing.values()].some(({ replicas }) => replicas === 'each')
@@ -90,11 +93,12 @@ export function groupsOf(
 function sharingVolumes<One extends { volumes: string[] }>(wishes: ReadonlyMap<string, One>): Map<string, One>[] {
   let parts: { members: [string, One][]; volumes: Set<string> }[] = []
   for (const [name, wish] of wishes) {
-    const linked = parts.filter(({ volumes }) => wish.volumes.some((one) => volumes.has(one)))
+    const shared = [...wish.volumes, `network of ${wish.network ?? name}`]
+    const linked = parts.filter(({ volumes }) => shared.some((one) => volumes.has(one)))
     parts = parts.filter((one) => !linked.includes(one))
     parts.push({
       members: [...linked.flatMap(({ members }) => members), [name, wish]],
-      volumes: new Set([...linked.flatMap(({ volumes }) => [...volumes]), ...wish.volumes]),
+      volumes: new Set([...linked.flatMap(({ volumes }) => [...volumes]), ...shared]),
     })
   }
   return parts.map(({ members }) => new Map(members))

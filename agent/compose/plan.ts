@@ -4,7 +4,7 @@ import { dirname, resolve } from 'node:path'
 import { WireError } from '../../protocols/error.ts'
 import { encodeApp } from '../../protocols/run/app.ts'
 import { AgentError } from '../error.ts'
-import type { AppDraft } from '../run/api.ts'
+import type { AppDraft, DeployRequest } from '../run/api.ts'
 import { parseImage } from '../run/images.ts'
 import { type Build, buildOf, inputsOf } from './build.ts'
 import { translateContainer } from './container.ts'
@@ -17,10 +17,11 @@ import { outsideOf } from './local-file.ts'
 import { bindLocalMounts, type LocalMount, type Part, realOf } from './local-mounts.ts'
 import { sharedNameOf, translateMounts } from './mounts.ts'
 import { appName } from './names.ts'
-import { translateNetwork } from './network.ts'
+import { ownerOfNetwork, translateNetwork } from './network.ts'
 import { dataOf, type Group, groupsOf, type Wish, wishOf } from './placement.ts'
 import { loadProject, type Project, type ProjectChoices } from './project.ts'
 import { type Resilience, resilienceOf } from './resilience.ts'
+import { pullOf, translateUpdates } from './updates.ts'
 
 /** Stands in for the image when a manifest is measured. */
 const LONGEST_IMAGE = { registry: 'r'.repeat(253), repository: 'r'.repeat(239), digest: `sha256:${'0'.repeat(64)}` }
@@ -36,6 +37,7 @@ export type PlannedService = {
   app: AppDraft
   build: Build | undefined
   replicas: Wish['replicas']
+  pull?: DeployRequest['pull']
   /** With `isOptional`, it starts even if that condition is not met. With `restart`, it gets a new container whenever that service does. */
   needs: { service: string; condition: Condition; isOptional?: true; restart?: true }[]
   locals: LocalMount[]
@@ -81,8 +83,10 @@ export function planProject(choices: ProjectChoices & { node?: string | undefine
     translateContainer(field, draft, project)
     const locals = translateMounts(field, { service, draft, project, origins })
     translateNetwork(service, field, draft, project)
+    translateUpdates(field, draft)
     const { image, build } = sourceOf(field, project)
     const wish = wishOf(field)
+    wish.network = ownerOfNetwork(field, project) ?? service
     const app = { ...draft.fields, ...(image && { image }) }
     planned.set(service, {
       service,
@@ -90,6 +94,7 @@ export function planProject(choices: ProjectChoices & { node?: string | undefine
       app,
       build,
       replicas: wish.replicas,
+      pull: pullOf(field),
       needs: needsOf(field, project),
       locals,
       parts: [],
@@ -136,11 +141,9 @@ export function planProject(choices: ProjectChoices & { node?: string | undefine
 }
 
 function sourceOf(service: Field, project: Project): { image?: string; build?: Build } {
-  const [image, build, policy, platform] = ['image', 'build', 'pull_policy', 'platform'].map((key) => service.get(key))
+  const [image, build, platform] = ['image', 'build', 'platform'].map((key) => service.get(key))
   if (platform && !/^(linux\/|$)/.test(platform.text)) platform.refuse('nodes run Linux containers only')
   else platform?.skip('the service goes to a node whose architecture the image supports')
-  if (policy && !['missing', 'if_not_present', 'build'].includes(policy.text))
-    policy.skip('each `agent up` looks for a newer image in your network and its `registries`, and nowhere else')
   if (build !== undefined) {
     image?.skip('the image is built, and named after the service')
     return { build: buildOf(build, project) }
@@ -161,15 +164,22 @@ function sourceOf(service: Field, project: Project): { image?: string; build?: B
   return image ? { image: image.text } : {}
 }
 
-function needsOf(service: Field, { services, disabled }: Project): PlannedService['needs'] {
+function needsOf(service: Field, project: Project): PlannedService['needs'] {
+  const { services, disabled } = project
+  const [owner, mode] = [ownerOfNetwork(service, project), service.get('network_mode')]
   const links = (service.get('links')?.items() ?? []).map((item) => [item.text.replace(/:.*/, ''), item] as const)
-  const named = new Map([...links, ...(service.get('depends_on')?.entries() ?? [])])
+  const named = new Map([
+    ...(owner && mode ? [[owner, mode] as const] : []),
+    ...links,
+    ...(service.get('depends_on')?.entries() ?? []),
+  ])
   return [...named].flatMap(([name, from]) => {
     const said = from.get('condition')?.text
     const condition = said === 'service_healthy' ? 'healthy' : said?.includes('completed') ? 'completed' : 'started'
     const restarts = from.get('restart')?.flag() && { restart: true as const }
     const isRequired = from.get('required')?.flag() ?? true
-    if (services.has(name)) return [{ service: name, condition, ...restarts, ...(!isRequired && { isOptional: true as const }) }]
+    if (services.has(name))
+      return [{ service: name, condition, ...restarts, ...(!isRequired && { isOptional: true as const }) }]
     if (!disabled.includes(name)) from.refuse(`there is no service ${name}`)
     else if (isRequired) from.refuse(`${name} belongs to a profile; enable it with --profile`)
     return []

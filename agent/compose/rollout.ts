@@ -47,6 +47,8 @@ export type RolloutOptions = {
   force: boolean
   /** The user has named the project, and so means it even if another directory has deployed it. */
   isNamed: boolean
+  pull?: string | undefined
+  recreate?: boolean | undefined
 }
 
 export class Rollout {
@@ -225,7 +227,8 @@ export class Rollout {
       running.throwIfAborted()
       // One may have failed while another was starting.
       const ours = instances.filter(
-        ({ name, replaced }) => !replaced && this.#plan.services.some((one) => one.name === name && !this.#isOptional(one)),
+        ({ name, replaced }) =>
+          !replaced && this.#plan.services.some((one) => one.name === name && !this.#isOptional(one)),
       )
       if (!this.#options.isDetached) for (const one of ours) await this.#expectWell(one)
       return instances
@@ -240,13 +243,23 @@ export class Rollout {
     return needs.length > 0 && needs.every(({ isOptional }) => isOptional)
   }
 
-  #requestOf({ service, name, app, replicas }: PlannedService): DeployRequest {
+  #requestOf({ service, name, app, replicas, pull: policy }: PlannedService): DeployRequest {
     const { failover } = this.#plan
+    const { pull: flag, recreate } = this.#options
+    const pull = flag === undefined ? policy : flag === 'always' ? {} : undefined
     // A failover leaves the jobs that have ended behind.
     const isLeft =
       failover.length > 0 && this.#before.some((one) => one.name === name && !one.online && one.state === 'exited')
     const how = { ...(failover.includes(service) && { failover: true }), force: this.#options.force || isLeft }
-    return { ...this.#scope, name, app, ...how, ...(replicas === 'each' ? { everywhere: true } : { replicas }) }
+    return {
+      ...this.#scope,
+      name,
+      app,
+      pull,
+      recreate,
+      ...how,
+      ...(replicas === 'each' ? { everywhere: true } : { replicas }),
+    }
   }
 
   /** The running instances of these services that share a replicated volume with another. */
@@ -287,9 +300,15 @@ export class Rollout {
     const apps = members.map(({ app }) => app)
     const volumes = new Map(apps.flatMap((app) => app.volumes ?? []).map((one) => [one.name, one]))
     const memoryBytes = weightOf(first) > 0 ? 0 : apps.reduce((sum, app) => sum + (app.memoryBytes ?? 0), 0)
+    // Only one machine has these. The first app's own network has no bearing on the choice.
+    const addresses = apps
+      .flatMap(({ publishes = [] }) => publishes.filter(({ address }) => address))
+      .slice(0, ITEMS_MAX)
+    const { hostNetwork, networkOf, noNetwork, ...portable } = first.app
     const app = {
-      ...first.app,
+      ...(addresses.length > 0 ? portable : first.app),
       volumes: [...volumes.values()].slice(0, ITEMS_MAX),
+      ...(addresses.length > 0 && { publishes: addresses }),
       ...(memoryBytes > 0 && { memoryBytes }),
       ...(apps.some(({ gpu }) => gpu) && { gpu: true as const }),
     }

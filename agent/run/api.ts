@@ -62,6 +62,10 @@ const deployRequest = z
     failover: z.boolean().optional(),
     /** With failover: the apps that are deployed with the same `id` and `standbys` (peer ids) fail over together. */
     unit: z.strictObject({ id: groupId, standbys: z.array(peerId).min(1).max(STANDBYS_MAX) }).optional(),
+    /** Takes the newest image of the tag from its registry. With `ageMs`, a machine that has looked within that time does not. */
+    pull: z.strictObject({ ageMs: z.int().min(0).optional() }).optional(),
+    /** Replaces the containers even if nothing has changed. */
+    recreate: z.boolean().optional(),
     /** What to wait for at each replica; `healthy` by default. */
     until: z.enum(['started', 'healthy']).optional(),
     /** Moves an instance away from an offline node, or from its volumes, and lets an update leave out a volume. */

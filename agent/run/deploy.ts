@@ -23,6 +23,7 @@ import type { Directory, Placed } from './directory.ts'
 import { chooseGroup, expectMovable, formGroup, votersOf } from './failover/groups.ts'
 import { isImageVolume, isImageVolumeOf } from './host/image-volumes.ts'
 import { type Asking, type Hosts, mayHost } from './hosts.ts'
+import { pullOn, type Renewal, renew } from './newer-images.ts'
 import { type Candidate, place } from './placement.ts'
 import { expectNoConflict } from './replaced.ts'
 import { droppedBy, expectData } from './update-rules.ts'
@@ -68,12 +69,13 @@ export type Origin = {
   isForeign?: boolean
 }
 /** `before` is what holds the slot now. With failover, `standbys` are the members that may stand by, best first. */
-type Step = Omit<PlanStep, 'standbys'> & { before: Placed | undefined; standbys?: Candidate[] }
+type Step = Omit<PlanStep, 'standbys'> & Renewal & { before: Placed | undefined; standbys?: Candidate[] }
 
 /** Resolves with the replicas as they are afterwards; none for a dry run. @throws {AgentError} */
 export async function deploy(job: Job): Promise<Placed[]> {
   const { site, wanted, emit } = job
   const steps = await (wanted.failover ? planFailover(job) : plan(job))
+  await renew(job, steps)
   emit({ type: 'plan', name: wanted.name, steps: steps.map((step) => shown(job, step)) })
   if (wanted.fetches) for (const step of steps) if (step.action === 'move') await prefetch(job, step)
   if (wanted.dryRun) return []
@@ -98,7 +100,7 @@ export async function deploy(job: Job): Promise<Placed[]> {
   return placed
 }
 
-function shown(job: Job, { before, standbys, ...step }: Step): PlanStep {
+function shown(job: Job, { before, standbys, renew, ...step }: Step): PlanStep {
   const voters = standbys && votersOf(job)
   const able = standbys?.filter(({ peerId, room }) => room && peerId !== step.peerId && voters?.includes(peerId))
   return { ...step, ...(able && step.action !== 'remove' && { standbys: able.map(({ peerId }) => peerId) }) }
@@ -369,6 +371,7 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
     site.directory.of(name).filter((one) => one.slot === slot),
   )
   const failover = standbys && { failover: await formGroup(job, { slot, epoch }, peerId, standbys) }
+  for (const standby of failover?.failover.hosts.slice(1) ?? []) await pullOn(job, standby, slot)
   const later = (to: string, request: RunRequest, type: 'instance' | 'removed') =>
     undo.push(() => hosts.ask(to, request, type, { signal: withTimeout(UNDO_MS_MAX) }))
   const undoneBefore = undo.length
@@ -391,6 +394,7 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
   }
   const optional = {
     ...(project && { project }),
+    ...(step.renew && { renew: step.renew }),
     ...(wanted.origin && { authors: wanted.origin.authors }),
     ...(wanted.origin?.isForeign && { foreign: true as const }),
     ...(wanted.isUnnamed && { unnamed: true as const }),

@@ -40,6 +40,7 @@ import { Conversions } from './host/conversions.ts'
 import { Environments } from './host/environments.ts'
 import { Grants } from './host/grants.ts'
 import { Host, ownerOf } from './host/host.ts'
+import { ImageUpdates } from './host/image-updates.ts'
 import type { Instance } from './host/instance.ts'
 import { InstanceServices } from './host/instance-services.ts'
 import { Replicated } from './host/replicated.ts'
@@ -52,6 +53,7 @@ import { AppImages, type AppImagesDeps } from './images.ts'
 import type { RunConfig } from './keys.ts'
 import { forgetLogs, Logs } from './logs/logs.ts'
 import { NetworkContent, type NetworkContentDeps } from './network-content.ts'
+import { newerImagesRoute } from './newer-images.ts'
 import { projectRoutes } from './projects/api.ts'
 import { Projects } from './projects/projects.ts'
 import { ProjectRequests } from './projects/requests.ts'
@@ -121,7 +123,8 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const environments = new Environments({ podman, owner, content, closures, unused: new Unused() })
     const dataPlaces = stack.use(new DataPlaces(network))
     const volumes = new Volumes(podman, owner, db, (names) => dataPlaces.announce(names))
-    const grants = new Grants({ network, images })
+    const appsCalled = (name: string) => instances().flatMap((one) => (one.assignment.name === name ? one.asked() : []))
+    const grants = new Grants({ network, images, appsCalled })
     const seats = new Seats(db, network, grants)
     const fetchers = [seats.keeping(images), seats.keeping(environments)]
     const instances = (): Instance[] => host.listWithComing()
@@ -133,14 +136,25 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const logs = stack.use(new Logs({ ...machineOf(owner), grants, log: network.log, instances, has }))
     const views = new Views(podman, owner, config.runSockets)
     const subpaths = new Subpaths({ podman, views, plain: volumes, replicated })
-    const supplies: Supply[] = [...fetchers, replicated, volumes, subpaths, new CarriedFiles({ podman, owner, views }), logs]
+    const supplies: Supply[] = [
+      ...fetchers,
+      replicated,
+      volumes,
+      subpaths,
+      new CarriedFiles({ podman, owner, views }),
+      logs,
+    ]
     const services = new InstanceServices({ network: network.name, offers: routed.offers, flows: router.flows })
     // The host needs these supplies until it has stopped.
     const networking = stack.use(new AsyncDisposableStack())
     const host = stack.use(
       new Host({ network, podman, owner, assignments, grants, services, volumes, replicated, supplies }),
     )
-    const vpcs = await startVpcs({ ...deps, ...gatewaysOf(owner), network, directory, instances, grants }, networking)
+    const restart = host.restart.bind(host)
+    const vpcs = await startVpcs(
+      { ...deps, ...gatewaysOf(owner), network, directory, instances, grants, restart },
+      networking,
+    )
     const conversions = stack.use(
       new Conversions({ ...machineOf(owner), db, volumes: shared, plain: volumes, assignments, host }),
     )
@@ -149,9 +163,10 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const { gate, audit } = admission
     const keeper = stack.use(new Keeper({ network, directory, podman, host, seats, grants }))
     const guard = new Guard({ network, host, seats, keeper, grants, fetchers, replicated })
+    const updates = new ImageUpdates({ host, images, podman, grants })
     const files = new FileServer({ podman, host, views, subpaths, plain: volumes, replicated })
     const server = stack.use(
-      await RunServer.start({ network, host, guard, files, conversions, logs, grants, podman, gate, audit }),
+      await RunServer.start({ network, host, guard, files, conversions, logs, updates, grants, podman, gate, audit }),
     )
     const site = {
       network,
@@ -195,6 +210,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
         const site = requests.onlySite(claim.network)
         return site.projects.claim(site, claim)
       }),
+      newerImagesRoute(requests),
       ...vpcRoutes(new VpcRequests(requests, networks, router.forwarded)),
       ...volumeRoutes(new VolumeRequests(requests, deps.volumes)),
       ...drainRoutes({

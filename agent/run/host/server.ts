@@ -43,6 +43,7 @@ import type { Logs } from '../logs/logs.ts'
 import type { Conversions } from './conversions.ts'
 import type { Grants } from './grants.ts'
 import type { Host } from './host.ts'
+import type { ImageUpdates } from './image-updates.ts'
 import type { Instance } from './instance.ts'
 import { execIn, feedContainer, usageOf } from './output.ts'
 import { type Asker, isEntering, verbsOf } from './rights.ts'
@@ -55,6 +56,7 @@ const ENDED_MS_MAX = 5_000
 const UPGRADE = 'If that machine has an older agent, upgrade it.'
 const AUDITED = new Set<RunRequest['op']>([
   'fetch',
+  'pull',
   'run',
   'standby',
   'rollback',
@@ -97,6 +99,7 @@ export type RunServerDeps = {
   files: Pick<FileServer, 'answer'>
   conversions: Pick<Conversions, 'replicate'>
   logs: Pick<Logs, 'read'>
+  updates: ImageUpdates
   grants: Grants
   podman: Podman
   gate: Pick<Gate, 'onProven'>
@@ -242,6 +245,10 @@ export class RunServer implements AsyncDisposable {
       case 'fetch':
         await guard.fetch(request, work)
         return { type: 'fetched' }
+      case 'pull':
+        return { type: 'outdated', instances: await this.#deps.updates.pull(request, work) }
+      case 'newer':
+        return { type: 'outdated', instances: await this.#deps.updates.outdated(work) }
       case 'run':
         return { type: 'instance', instance: await guard.run(request, work) }
       case 'standby':
