@@ -3,8 +3,9 @@
  *
  * 1. `unit`: the files of a worker share modules, since loading them took longer than most tests. `alone` runs beside it, isolated, because
  *    its files mock modules or change the process.
- * 2. `crowd`: one file at a time, since each needs the whole machine.
- * 3. `cluster` (several real agents) and `lab` (network namespaces, real Nix): several files at a time.
+ * 2. `cluster` (several real agents) and `lab` (network namespaces, real Nix): several files at a time. `waiting` has those of their files that
+ *    mostly wait for timers. CI runs it in a process of its own, beside all the others.
+ * 3. `crowd`: one file at a time, since each needs the whole machine.
  *
  * Everything runs unless `--mode` selects less: `standard` for `npm test` and CI, `floods` for the rest (`npm run soak -- tests`), `quick` for `npm run test:quick`.
  */
@@ -24,6 +25,10 @@ const ALONE = globSync(UNIT).filter((path) =>
 )
 /** A comparison of response times, and a Nix build whose builder was killed when other tests built with Nix, too. */
 const CROWD = ['test/cluster/heavy-records.test.ts', 'test/lab/nix-package.test.ts']
+const WAITING = [
+  'test/cluster/{failover,invented-volumes,locked-container,vpc}.test.ts',
+  'test/lab/{damaged-host,projects,punch,revocation,stops,vpn}.test.ts',
+]
 /** Floods and crowds that show no feature which another file does not. */
 const FLOODS = ['test/agent/catalog/full-store.test.ts', 'test/lab/{mesh-thirty,small-world}.test.ts']
 /** Unit tests with floods, crashes or other programs: a few files that take about half the time. */
@@ -62,16 +67,17 @@ export default defineConfig(({ mode }) => {
     env: { NODE_COMPILE_CACHE: resolve('node_modules/.cache/compiled') },
   }
   const agents = { globalSetup: 'test/shared-bundle.ts' }
-  const parallel = { ...agents, maxWorkers, sequence: { groupOrder: 2 } }
+  const parallel = { ...agents, maxWorkers, sequence: { groupOrder: 1 } }
   return {
     test: {
       reporters: ['default', needsReporter],
       projects: [
         { test: { ...files('unit', UNIT, ALONE), ...unit, isolate: false, setupFiles: 'test/shared-worker.ts' } },
         { test: { ...files('alone', ALONE), ...unit } },
-        { test: { ...files('crowd', CROWD), ...agents, fileParallelism: false, sequence: { groupOrder: 1 } } },
-        { test: { ...files('cluster', ['test/cluster/**/*.test.ts'], CROWD), ...parallel } },
-        { test: { ...files('lab', ['test/lab/**/*.test.ts'], CROWD), ...parallel } },
+        { test: { ...files('crowd', CROWD), ...agents, fileParallelism: false, sequence: { groupOrder: 2 } } },
+        { test: { ...files('cluster', ['test/cluster/**/*.test.ts'], [...CROWD, ...WAITING]), ...parallel } },
+        { test: { ...files('lab', ['test/lab/**/*.test.ts'], [...CROWD, ...WAITING]), ...parallel } },
+        { test: { ...files('waiting', WAITING), ...parallel } },
       ],
     },
   }

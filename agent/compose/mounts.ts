@@ -14,13 +14,14 @@ import { ownedName, sharedName } from './names.ts'
 import type { Project } from './project.ts'
 import { subpathOf } from './subpaths.ts'
 
+const SLAVE = /^r?slave$/
 const ENGINE_SOCKET = /\/(docker|podman|containerd)\.sock$/
 /** They tune Docker Desktop, or label files for SELinux, which Podman does itself for volumes and copies. */
 const HARMLESS_OPTIONS = new Set(['rw', 'z', 'Z', 'cached', 'delegated', 'consistent', 'rprivate'])
 /** `nginx.conf`, but not `conf.d` or `.config`. */
 const LOOKS_LIKE_FILE = /[^/.]\.(?!d$)[a-z][a-z\d]{0,9}$/i
 
-type Mount = { from: Field; source: string; path: string; isReadOnly: boolean }
+type Mount = { from: Field; source: string; path: string; isReadOnly: boolean; isSlave: boolean }
 /** `origins` has, for the whole project, what each volume's name was made from. */
 export type Mounting = { service: string; draft: Draft; project: Project; origins: Map<string, string> }
 
@@ -38,6 +39,8 @@ export function translateMounts(service: Field, mounting: Mounting): LocalMount[
     if (type === 'tmpfs') longTmpfs(mount, mounting.draft)
     else if (type !== undefined && type !== 'bind' && type !== 'volume')
       from.refuse(`the type ${type} is not supported`)
+    else if (mount.isSlave && !source.startsWith('/'))
+      from.refuse('only an absolute path can follow mounts of the node')
     else if (!isPath) addVolume(mount, { ...mounting, service: owner })
     else if (ENGINE_SOCKET.test(source))
       from.refuse('a node has no Docker, and does not let containers control its engine')
@@ -75,13 +78,21 @@ function mountsOf(
 function shortMount(from: Field): Mount | undefined {
   const parts = from.text.split(':')
   const [source = '', path = '', options = ''] = parts.length === 1 ? ['', ...parts] : parts
-  const unknown = options.split(',').find((one) => one !== '' && one !== 'ro' && !HARMLESS_OPTIONS.has(one))
+  const unknown = options
+    .split(',')
+    .find((one) => one !== '' && one !== 'ro' && !SLAVE.test(one) && !HARMLESS_OPTIONS.has(one))
   if (parts.length > 3 || (parts.length > 1 && source === '') || path === '')
     from.refuse(`must be SOURCE:TARGET or SOURCE:TARGET:ro, not ${JSON.stringify(from.text)}`)
   else if (unknown !== undefined) from.refuse(`the option ${unknown} is not supported`)
   else {
     if (source.startsWith('/') && /z/i.test(options)) from.note("the node's files keep their SELinux labels")
-    return { from, source, path: targetOf(path), isReadOnly: options.split(',').includes('ro') }
+    return {
+      from,
+      source,
+      path: targetOf(path),
+      isReadOnly: options.split(',').includes('ro'),
+      isSlave: options.split(',').some((one) => SLAVE.test(one)),
+    }
   }
   return undefined
 }
@@ -90,9 +101,12 @@ function longMount(from: Field): Mount {
   from.get('consistency')
   from.get('bind')?.get('selinux')?.skip("the node's files keep their SELinux labels")
   const [source = '', path = ''] = ['source', 'target'].map((key) => from.get(key)?.text)
+  const propagation = from.get('bind')?.get('propagation')
+  const isSlave = SLAVE.test(propagation?.text ?? '')
+  if (!isSlave && propagation?.text !== 'rprivate') propagation?.refuse('only `rprivate` and `rslave` are supported')
   const creates = from.get('bind')?.get('create_host_path')
   if (source.startsWith('/')) creates?.skip('a path of the node must exist')
-  return { from, source, path: targetOf(path), isReadOnly: from.get('read_only')?.flag() ?? false }
+  return { from, source, path: targetOf(path), isReadOnly: from.get('read_only')?.flag() ?? false, isSlave }
 }
 
 function targetOf(path: string): string {
@@ -151,9 +165,14 @@ function isExternal(declared: Field): boolean {
   return external !== undefined && (external.isMap || external.flag() === true)
 }
 
-function addBind({ from, source, path, isReadOnly }: Mount, { draft }: Mounting): void {
+function addBind({ from, source, path, isReadOnly, isSlave }: Mount, { draft }: Mounting): void {
   from.note(`${source} must exist on the node, and its user undernet-run must have access`)
-  draft.add(from, 'binds', { source: targetOf(source), path, ...(isReadOnly && { readOnly: true }) })
+  draft.add(from, 'binds', {
+    source: targetOf(source),
+    path,
+    ...(isReadOnly && { readOnly: true }),
+    ...(isSlave && { slave: true }),
+  })
 }
 
 /** None if it is refused. */

@@ -90,7 +90,9 @@ export function groupsOf(
 }
 
 /** Splits the services so that no volume is used in two parts. */
-function sharingVolumes<One extends { volumes: string[] }>(wishes: ReadonlyMap<string, One>): Map<string, One>[] {
+function sharingVolumes<One extends { volumes: string[]; network?: string }>(
+  wishes: ReadonlyMap<string, One>,
+): Map<string, One>[] {
   let parts: { members: [string, One][]; volumes: Set<string> }[] = []
   for (const [name, wish] of wishes) {
     const shared = [...wish.volumes, `network of ${wish.network ?? name}`]

@@ -41,7 +41,7 @@ export function newerImagesRoute(requests: { sitesOf(network: string | undefined
 }
 
 /** Carries out `pull` and `recreate` for the steps of a plan, and changes their actions to match. A dry run pulls nothing. @throws {AgentError} */
-export async function renew(job: Job, steps: readonly (PlanStep & Renewal)[]): Promise<void> {
+export async function renew(job: Job, steps: readonly (Omit<PlanStep, 'standbys'> & Renewal)[]): Promise<void> {
   const { wanted, emit } = job
   const { image } = decodeApp(wanted.manifest)
   const isPulled = wanted.pull !== undefined && image !== undefined && image.digest === undefined

@@ -181,8 +181,8 @@ export const appFields = z.strictObject({
   ),
   /** With `subpath`, only that file or directory of the volume is mounted. */
   volumes: list(z.strictObject({ name, path, subpath: subpath.exactOptional(), readOnly: flag })),
-  /** Paths of the machine. */
-  binds: list(z.strictObject({ source: path, path, readOnly: flag })),
+  /** Paths of the machine. With `slave`, what the machine mounts there later appears in the container too. */
+  binds: list(z.strictObject({ source: path, path, readOnly: flag, slave: flag })),
   tmpfs: list(z.strictObject({ path, options: z.array(tmpfsOption).max(8) })),
   /** Mounted into the container; with `seed`, written into a volume that is new instead. `content` is base64, and empty for a `directory`. */
   files: list(

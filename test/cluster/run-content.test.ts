@@ -25,6 +25,7 @@ import { Environments } from '../../agent/run/host/environments.ts'
 import type { Supplied } from '../../agent/run/host/supply.ts'
 import { Unused } from '../../agent/run/host/unused.ts'
 import { AppImages } from '../../agent/run/images.ts'
+import { LOOPBACK_HOOK } from '../../agent/systemd/podman-units.ts'
 import { type RealAgent, run, until } from '../agents.ts'
 import { signer, WayToRegistry } from '../images.ts'
 import { needs } from '../needs.ts'
@@ -285,22 +286,14 @@ RUN ${cache},sharing=locked test -L /cache/link && ! touch /dev/.undernet-lock/n
     expect((await net.engines.nas.containers()).flatMap(({ Names }) => Names).join()).not.toContain('undernet-build')
   })
 
-  test('lets no datagram of a build or an app out to the machine’s loopback, or to a cloud’s metadata', async () => {
+  test('lets no datagram of a build or an app out to the machine’s loopback', async () => {
     const heard: string[] = []
     await using socket = createSocket('udp6').on('message', (bytes) => heard.push(String(bytes)))
     await once(socket.bind(0), 'listening')
     const { port } = socket.address()
-    const ipv4 = (address: string, to: number) => `pack('SnC4x8', 2, ${to}, ${address.replaceAll('.', ',')})`
-    const toMetadata = [
-      ...['169.254.169.254', '100.100.100.200'].map((address) => ipv4(address, 80)),
-      "pack('Snx4H32x4', 10, 80, 'fd000ec2000000000000000000000254')",
-    ]
     // Busybox cannot name the device (option 25 is SO_BINDTODEVICE), so the image gets this machine's Perl.
     const script = `for $to (pack('Sna4x8', 2, ${port}, "\\x7f\\0\\0\\1"), pack('Snx19Cx4', 10, ${port}, 1)) {
       socket(S, unpack('S', $to), 2, 0) or next; setsockopt(S, 1, 25, 'tap0') or die $!; send(S, 'out', 0, $to); close S }
-      for $to (${toMetadata.join(', ')}) {
-      socket(S, unpack('S', $to), 2, 0) or next; defined send(S, '', 0, $to) and die 'reached the metadata'; close S }
-      socket(S, 2, 2, 0); defined send(S, '', 0, ${ipv4('169.254.77.77', 53)}) or die 'no DNS';
       sleep 1; print "tried\\n"`
     const context = net.lab.path('sender')
     mkdirSync(context)
@@ -316,6 +309,17 @@ RUN ${cache},sharing=locked test -L /cache/link && ! touch /dev/.undernet-lock/n
 services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/perl /send", ulimits: { stack: { soft: 65536, hard: 8388608 } } } }`
     expect((await net.nas.run('up', net.lab.file('starved.yaml', starved), '--node', 'nas')).code).not.toBe(0)
     expect(heard).toEqual([])
+  })
+
+  test('drops what a container sends to a cloud’s metadata, except DNS', async () => {
+    // In a network namespace whose only link leads back into it, so that nothing can leave even if the rules fail.
+    const link = `ip link add a type veth peer name b; ip link set a up; ip link set b up
+      ip address add 192.0.2.1/24 dev a; ip address add 2001:db8::1/64 dev a nodad; ip route add default dev a; ip -6 route add default dev a`
+    const targets = ['169.254.169.254/80', '100.100.100.200/80', 'fd00:ec2::254/80', '169.254.77.77/53', '192.0.2.2/80']
+    const script = `${link}; "$@"; for to in ${targets.join(' ')}; do echo 2>/dev/null >/dev/udp/$to && echo $to; done`
+    const { hook } = JSON.parse(LOOPBACK_HOOK) as { hook: { args: string[] } }
+    const { stdout } = await run('unshare', ['--net', 'bash', '-ec', script, 'bash', ...hook.args])
+    expect(stdout.trim().split('\n')).toEqual(targets.slice(3))
   })
 
   test('builds the services of a compose file', async () => {

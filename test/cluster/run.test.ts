@@ -428,7 +428,7 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     expect(await says(net.laptop, 'rm', 'job')).toContain('Its volume "data" stays on pi.')
     const { stdout, stderr } = await net.laptop.run(...withData, '--', 'cat', '/data/note')
     expect([stdout, stderr]).toEqual(['kept\n', expect.stringContaining('on pi: it has the volume data')])
-    await says(net.laptop, 'rm', 'job', '--volumes')
+    await says(net.laptop, 'rm', 'job', '--volumes', '--yes')
     expect(await net.engines.pi.api.call('GET', '/volumes/json')).toEqual([])
   })
 
@@ -461,7 +461,7 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     const job = [...onPi, '--name', 'report-20261', '--restart', 'no', '--']
     await says(net.laptop, ...job, 'sh', '-c', 'echo kept > /www/note')
     expect(await says(net.laptop, ...job, 'cat', '/www/note')).toBe('kept')
-    await says(net.laptop, 'rm', 'report-20261', '--volumes')
+    await says(net.laptop, 'rm', 'report-20261', '--volumes', '--yes')
   })
 
   test('keeps a volume that another app has used when the deployment that created it is undone', async () => {
@@ -497,7 +497,7 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     const volumes = new Volumes(net.engines.pi.api, await ownerOfVolumes(), openDatabase(':memory:'), () => undefined)
     await Promise.all([volumes.remove('ci'), volumes.remove('ci'), volumes.remove('c')])
     expect(await volumes.list()).toEqual(['citadel'])
-    await says(net.laptop, 'volume', 'rm', 'citadel')
+    await says(net.laptop, 'volume', 'rm', 'citadel', '--yes')
 
     async function ownerOfVolumes(): Promise<string> {
       const [first] = await localVolumes(net.engines.pi.api)
@@ -516,7 +516,7 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     expect(await refuses(net.laptop, 'rm', 'holder', '--volumes', '--yes')).toContain('still uses its data in held')
     expect(await instancesOf(net.laptop, 'holder')).toEqual([])
     await removeContainer(engine.api, 'stray')
-    await says(net.laptop, 'volume', 'rm', 'held')
+    await says(net.laptop, 'volume', 'rm', 'held', '--yes')
   })
 
   test('lists the volumes of all machines, and deletes an unused one for a member that may use it', async () => {
@@ -524,16 +524,20 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     await says(net.laptop, ...job, '--node', 'pi', '--', 'true')
     await says(net.laptop, ...job, '--node', 'nas', '--name', 'user', '--', 'true')
     expect(await says(net.laptop, 'volume', 'ls')).toMatch(/^NAME +NODE +APPS\nleft +nas +user\nleft +pi +-$/)
-    expect(await refuses(net.laptop, 'volume', 'rm', 'left')).toContain('--node: nas or pi')
-    expect(await refuses(net.laptop, 'volume', 'rm', 'left', '--node', 'nas')).toContain('left is used by user')
+    expect(await refuses(net.laptop, 'volume', 'rm', 'left', '--yes')).toContain('--node: nas or pi')
+    expect(await refuses(net.laptop, 'volume', 'rm', 'left', '--node', 'nas', '--yes')).toContain(
+      'left is used by user',
+    )
     await says(net.laptop, 'deny', 'nas', 'volume:use *', '--yes')
     const isHidden = async () => (await says(net.nas, 'volume', 'ls', '--node', 'pi')) === ''
     await until(isHidden, soon('pi hides its volume'))
-    expect(await refuses(net.nas, 'volume', 'rm', 'left', '--node', 'pi')).toContain('volume:use left')
+    expect(await refuses(net.nas, 'volume', 'rm', 'left', '--node', 'pi', '--yes')).toContain('volume:use left')
     await says(net.laptop, 'policy', 'undo', '--yes')
-    await says(net.laptop, 'rm', 'user', '--volumes')
-    expect(await says(net.laptop, 'volume', 'rm', 'left')).toBe('Deleted the volume left on pi.')
-    expect(await says(net.laptop, 'volume', 'rm', 'left', '--node', 'pi')).toBe('There is no volume left on pi.')
+    await says(net.laptop, 'rm', 'user', '--volumes', '--yes')
+    expect(await says(net.laptop, 'volume', 'rm', 'left', '--yes')).toBe('Deleted the volume left on pi.')
+    expect(await says(net.laptop, 'volume', 'rm', 'left', '--node', 'pi', '--yes')).toBe(
+      'There is no volume left on pi.',
+    )
     expect(await net.engines.pi.api.call('GET', '/volumes/json')).toEqual([])
   })
 

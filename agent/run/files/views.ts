@@ -6,11 +6,12 @@
  * replace that part with a link to the machine's own files at any moment. Podman 4.3 has no such protection.
  */
 import { hash } from 'node:crypto'
+import { basename, dirname } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { untilAborted } from '../../abort.ts'
 import { removeContainer } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
-import { nodeContainer } from '../host/node-container.ts'
+import { machineContainer, readOnly } from '../host/machine-container.ts'
 
 /** Where the view's container has the volume. */
 export const VIEW_PATH = '/undernet-volume'
@@ -61,7 +62,7 @@ export class Views {
     })
     const program = writer
       ? { image: writer.image, user: writer.user, entrypoint: ['/proc/self/exe'], image_volume_mode: 'ignore' }
-      : nodeContainer({ directory: this.#directory, path: PROGRAM, args: [VIEW_PATH] })
+      : this.#updater(name)
     const volumes = [{ Name: name, Dest: VIEW_PATH, Options: ['nocopy'] }]
     const json = { ...program, name, volumes, work_dir: '/', systemd: 'false', netns: { nsmode: 'none' } }
     await podman.call('POST', '/containers/create', { json })
@@ -76,6 +77,15 @@ export class Views {
       if (!name.startsWith(this.#prefix) || this.#open.has(name)) continue
       using _held = this.#hold(name)
       await this.#remove(name)
+    }
+  }
+
+  #updater(name: string) {
+    const command = ['/agent/node', `/agent/program/${basename(PROGRAM)}`, VIEW_PATH]
+    const mounts = [readOnly(process.execPath, '/agent/node'), readOnly(dirname(PROGRAM), '/agent/program')]
+    return {
+      ...machineContainer(name, command, mounts, this.#directory),
+      cap_add: ['CHOWN', 'DAC_OVERRIDE', 'FOWNER', 'FSETID'],
     }
   }
 

@@ -81,11 +81,11 @@ export function containerSpec({ name, app, container, project }: Supplied, owner
     },
     ...(health && { healthconfig: healthConfig(health) }),
     mounts: [
-      ...binds.map(({ source, path, readOnly }) => ({
+      ...binds.map(({ source, path, readOnly, slave }) => ({
         type: 'bind',
         source,
         destination: path,
-        options: ['rbind', readOnly || isPublicFile(source) ? 'ro' : 'rw'],
+        options: ['rbind', readOnly || isPublicFile(source) ? 'ro' : 'rw', ...(slave ? ['rslave'] : [])],
       })),
       ...tmpfs.map(({ path, options }) => ({ type: 'tmpfs', source: 'tmpfs', destination: path, options })),
     ],

@@ -192,6 +192,7 @@ export class Logs implements Supply, AsyncDisposable {
 
   /** Undefined if the instance has no container. */
   async #keep(instance: Instance): Promise<Told | undefined> {
+    if (instance.app.noLog) return undefined
     const { container } = instance.assignment
     const asked = instance.asked()
     const about = JSON.stringify({ ...asked, app: outlineOf(asked.app) as App })

@@ -7,7 +7,7 @@
  */
 import { hash } from 'node:crypto'
 import { once } from 'node:events'
-import { chmodSync, existsSync, mkdirSync, readdirSync, readFileSync, rmSync } from 'node:fs'
+import { chmodSync, existsSync, readdirSync, readFileSync, rmSync } from 'node:fs'
 import { createServer, type Socket } from 'node:net'
 import { basename, dirname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -18,6 +18,7 @@ import { removeContainer } from '../../podman/containers.ts'
 import type { Engine, Podman } from '../../podman/podman.ts'
 import { printable } from '../../printable.ts'
 import { peerOf } from '../../socket-peer.ts'
+import { machineContainer, readOnly } from '../host/machine-container.ts'
 import { lastOutput } from '../host/output.ts'
 import { type Calls, GREETING_BYTES } from './gateway/greeting.ts'
 import type { SharedFiles } from './shared-files.ts'
@@ -45,14 +46,6 @@ const ROUTER_SYSCTLS = {
   'net.ipv4.conf.eth0.send_redirects': '0',
   'net.ipv4.ip_unprivileged_port_start': '0',
 }
-/** Where Node's libraries may be. Otherwise /nix is left alone, since any user may own it. */
-const LIBRARIES = [
-  '/usr',
-  '/lib',
-  '/lib64',
-  '/etc/ld.so.cache',
-  ...(process.execPath.startsWith('/nix/store/') ? ['/nix/store'] : []),
-]
 
 export type GatewayDeps = { podman: Podman; owner: string; files: SharedFiles }
 
@@ -272,12 +265,8 @@ function programHash(): string {
 
 function gatewaySpec({ owner, files }: GatewayDeps, init: GatewayInit, socket: string) {
   const { container, place, captures, setsUpLinks } = init
-  const rootfs = join(files.directory, 'empty')
-  mkdirSync(rootfs, { recursive: true })
-  chmodSync(rootfs, 0o755)
   const koffi = resolveLinks(fileURLToPath(import.meta.resolve('koffi'))).replace(/(.*\/koffi)\/.*/, '$1')
-  const mounts = [
-    ...LIBRARIES.map((path) => [path, path]),
+  const mounts: [string, string][] = [
     [process.execPath, '/gateway/node'],
     [dirname(PROCESS), '/gateway/program'],
     [koffi, '/gateway/node_modules/koffi'],
@@ -285,30 +274,14 @@ function gatewaySpec({ owner, files }: GatewayDeps, init: GatewayInit, socket: s
     captures ? [dirname(socket), '/gateway/agent'] : [socket, `/gateway/agent/${SOCKET}`],
   ]
   const program = `/gateway/program/${basename(PROCESS)}`
+  const command = ['/gateway/node', '--max-semi-space-size=2', program, `/gateway/agent/${SOCKET}`]
+  const present = mounts.filter(([source]) => existsSync(source)).map(([source, to]) => readOnly(source, to))
   return {
-    name: container,
+    ...machineContainer(container, [...command, ...(captures ? [captures.range] : [])], present, files.directory),
     labels: { [GATEWAY_LABEL]: owner, [PROGRAM_LABEL]: programHash() },
-    rootfs,
-    rootfs_overlay: true,
-    command: [
-      '/gateway/node',
-      '--max-semi-space-size=2',
-      program,
-      `/gateway/agent/${SOCKET}`,
-      ...(captures ? [captures.range] : []),
-    ],
-    mounts: mounts
-      .filter(([source = '']) => existsSync(source))
-      .map(([source, destination]) => ({ type: 'bind', source, destination, options: ['rbind', 'ro'] })),
-    cap_drop: ['ALL'],
     cap_add: captures || setsUpLinks ? ['NET_ADMIN'] : [],
     ...(captures && { sysctl: ROUTER_SYSCTLS }),
-    no_new_privileges: true,
-    systemd: 'false',
-    httpproxy: false,
-    // As a container's first process, Node ignores SIGTERM.
-    stop_timeout: 0,
-    log_configuration: { driver: 'k8s-file' },
+    netns: undefined,
     ...place,
   }
 }

@@ -1,7 +1,7 @@
 /** `agent volume rm`: deletes volumes, plain volumes, branches and named snapshots. */
 import type { Command } from 'commander'
-import { agreed } from '../../cli/agreement.ts'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
+import { consented } from '../../cli/consent.ts'
 import { count } from '../../cli/measures.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
@@ -44,10 +44,10 @@ export function addRemove(line: CommandLine, parent: Command): void {
       (name) => volumeTarget(name, volumes, plain, anyway) ?? plainTarget(name, plain, options),
     )
     const existing = targets.filter(({ isMissing }) => !isMissing)
-    await agreed(
+    await consented(
       session,
       yes || existing.length === 0,
-      printable(`Permanently delete ${existing.map(({ text }) => text).join(', ')}?`),
+      `${printable(`This deletes ${existing.map(({ text }) => text).join(', ')}.`)}\nContinue?`,
     )
     const signal = session.interrupted()
     for (const { path, query, text, isMissing } of targets) {

@@ -90,6 +90,12 @@ describe('a relative path', () => {
   })
 })
 
+it('an absolute path can follow what the node mounts there', () => {
+  const { services } = planned({ services: { a: service(['/:/host:ro,rslave']) } }) as Plan
+  expect(services[0]?.app.binds).toEqual([{ source: '/', path: '/host', readOnly: true, slave: true }])
+  expect(refusalsOf(planned({ services: { a: service(['./a:/a:rslave']) } }))).toHaveLength(1)
+})
+
 describe('a project with failover', () => {
   const failover = { 'x-undernet': { failover: true } }
 

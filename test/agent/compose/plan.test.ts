@@ -85,7 +85,9 @@ describe('a service', () => {
 
   it('gets an empty directory for a missing file, as in Docker, and says so', () => {
     const { services, notes } = planOf(web('volumes: ["./app.conf:/app.conf"]'))
-    expect(services[0]?.app.volumes).toEqual([{ name: 'blog--dir-app-conf', path: '/app.conf' }])
+    expect(services[0]?.app.volumes).toEqual([
+      { name: 'blog--directory', path: '/app.conf', subpath: 'project/app.conf' },
+    ])
     expect(notes[0]?.message).toContain('./app.conf does not exist, so /app.conf is an empty directory')
   })
 
@@ -100,15 +102,19 @@ describe('a service', () => {
     })
   })
 
-  it('copies files and read-only directories, and makes volumes of the others', () => {
+  it('carries secrets and read-only directories, and puts other paths into the project’s volume', () => {
     const volumes = '["./a.conf:/a.conf", "./conf:/conf:ro", "./data:/data", "./new:/new"]'
     const files = { 'a.conf': 'a', 'conf/b/c': 'c', 'data/d': 'd' }
     const plan = planOf(web(`volumes: ${volumes}, secrets: [s]`, 'secrets: { s: { environment: S } }'), files, {
       environment: { S: 's' },
     })
-    expect(contentsOf(plan)).toEqual(['/a.conf=a', '/conf/b/c=c', '/data/d=d once', '/run/secrets/s=s'])
-    expect(plan.services[0]?.app.volumes?.map(({ name }) => name)).toEqual(['blog--dir-data', 'blog--dir-new'])
-    expect(plan.notes).toHaveLength(4)
+    expect(contentsOf(plan)).toEqual(['/run/secrets/s=s', '/conf=', '/conf/b=', '/conf/b/c=c'])
+    expect(plan.services[0]?.app.volumes?.map(({ subpath }) => subpath)).toEqual([
+      'project/a.conf',
+      'project/data',
+      'project/new',
+    ])
+    expect(plan.notes).toHaveLength(3)
   })
 })
 
@@ -124,7 +130,7 @@ x-base: &base { restart: always, user: base }
 services:
   web: { <<: *base, user: own, extends: { file: lib/base.yaml, service: b }, command: [a], ports: ["80:80"], init: true, environment: [A=1, B=1] }`
     const plan = planOf(text, {
-      'lib/base.yaml': 'services: { b: { image: a, user: lib, volumes: ["./f.txt:/f"] } }',
+      'lib/base.yaml': 'services: { b: { image: a, user: lib, volumes: ["./f.txt:/f:ro"] } }',
       'lib/f.txt': 'f',
       'compose.override.yml':
         'services: { web: { command: [b], ports: ["80:81", 90], init: !reset null, environment: { B: 2 } } }',
@@ -144,8 +150,8 @@ services:
       'other.env': 'B=other',
       'db/.env': 'A=inner\nB=inner',
       'db/f.txt': 'f',
-      'db/compose.yaml': `services: { db: { image: a, environment: [A, B], volumes: ["./f.txt:/f", "v:/v"] } }\nvolumes: { v: }`,
-      'lib/a.yaml': 'services: { job: { image: a, volumes: ["./f.txt:/g"] } }\nvolumes: { v: }',
+      'db/compose.yaml': `services: { db: { image: a, environment: [A, B], volumes: ["./f.txt:/f:ro", "v:/v"] } }\nvolumes: { v: }`,
+      'lib/a.yaml': 'services: { job: { image: a, volumes: ["./f.txt:/g:ro"] } }\nvolumes: { v: }',
       'lib/b.yaml': 'services: { job: { user: $B } }',
       'compose.override.yaml': 'services: { db: { user: over } }',
     }
@@ -283,7 +289,6 @@ models: { small: { model: a } }`
     [web('', 'include: [compose.yaml]'), 'include[0]: goes in a circle'],
     [web('', 'include: [none.yaml]'), 'none.yaml does not exist'],
     [web('', 'include: ["oci://example.org/a"]'), 'download it first'],
-    [web('volumes: ["/srv:/srv", "./compose.yaml:/srv/a"]'), 'cannot be copied into a path of the node'],
     [web('ports: ["1-100:1-100"]'), 'at most 64 ports become services'],
     [web('ports: ["127.0.0.1:2000-2256:2000-2256"]'), 'at most 256 ports'],
     [web('ports: [70000]'), 'port: '],
@@ -298,7 +303,7 @@ models: { small: { model: a } }`
   ])('include %s', (text, message) => expect(refusalsOf(text)).toEqual([expect.stringContaining(message)]))
 
   it('leave no key of the specification without an effect, a note or a refusal', () => {
-    const outcomeOf = (keys: string) => JSON.stringify(attempt(write(web(keys))))
+    const outcomeOf = (keys: string) => JSON.stringify({ ...attempt(write(web(keys))), directory: undefined })
     const plain = outcomeOf('')
     const values = ['host', 'true', '9', '[a=b]', '{ a: b }', '{ test: a }', '{ replicas: 2 }']
     const silent = Object.keys(specification.definitions.service.properties).filter((key) =>
@@ -340,17 +345,13 @@ describe('hostile files', () => {
     expect((await run(['up', write('#'.repeat(600_000))])).err).toContain('is larger than 512 KiB')
   })
 
-  it('cannot copy pipes, links or too much', () => {
-    const directory = write(web('volumes: ["./pipe:/a", "./links:/b:ro", "./big:/c"]'), {
-      'links/a': '',
-      'big/a': 'a'.repeat(300_000),
-      'big/b': 'b'.repeat(300_000),
-    })
+  it('cannot carry a pipe, or what a link in a directory leads to', () => {
+    const directory = write(web('volumes: ["./pipe:/a"]'))
     execFileSync('mkfifo', [join(directory, 'pipe')])
-    symlinkSync('/etc', join(directory, 'links/etc'))
-    expect(refusalsIn(directory).join('\n')).toMatch(
-      /pipe is not a regular file\n.*contains etc, a symbolic link.*\n.*does not fit/,
-    )
+    expect(refusalsIn(directory).join()).toContain('pipe is not a regular file')
+    const linked = write(web('volumes: ["./links:/b:ro"]'), { 'links/a': '' })
+    symlinkSync('/etc/passwd', join(linked, 'links/passwd'))
+    expect(attempt(linked)).toMatchObject({ services: [{ locals: [{ copies: undefined }] }] })
   })
 
   it('cannot reach prototypes', () => {
@@ -446,11 +447,3 @@ it.each(['env_file: PATH', 'build: { context: ., dockerfile: PATH }'])(
     expect((await run(['up', directory, '--dry-run'])).err).toMatch(/which is outside|cannot tell where/)
   },
 )
-
-it('a mounted directory may have links to its own files, as in nginx’s sites-enabled', async () => {
-  const directory = write(web('volumes: ["./conf:/c:ro"]'), { 'conf/available/a': 'x', secret: 'y' })
-  symlinkSync('available/a', join(directory, 'conf/enabled'))
-  expect((await run(['up', directory, '--dry-run'])).out).toContain('2 files')
-  symlinkSync('../secret', join(directory, 'conf/other'))
-  expect((await run(['up', directory, '--dry-run'])).err).toContain('other, a symbolic link')
-})
