@@ -262,6 +262,22 @@ volumes: { pages: }`
     })
   })
 
+  test('replaces a service with the one that it depends on if the file says so, and shows no log that it has turned off', async () => {
+    const file = (version: number) => `
+x-undernet: { node: pi }
+x-idle: &idle { image: team/app:1, init: true, command: sh -c "echo said; exec sleep 600", network_mode: none }
+services:
+  api: { <<: *idle, environment: { VERSION: ${version} } }
+  proxy: { <<: *idle, depends_on: { api: { condition: service_started, restart: true } }, logging: { driver: none } }`
+    const up = async (version: number) =>
+      (await net.laptop.run('up', write('chain', { 'compose.yaml': file(version) }))).stderr
+    await up(1)
+    expect(await up(1)).toContain('Keeping chain-proxy')
+    expect(await up(2)).toMatch(/Updating chain-api.*Restarting chain-proxy/s)
+    expect(await says(net.laptop, 'logs', 'chain')).toMatch(/^(api +\| said\n?)+$/)
+    await says(net.laptop, 'down', 'chain')
+  })
+
   test('leaves nothing running after a failed first up, and says why', async () => {
     const text = `
 services:
