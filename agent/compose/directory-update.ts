@@ -11,6 +11,7 @@ import {
   directoryVolumeOf,
   INCOMING,
   SENT_FILE,
+  UNDO_FILE,
   type UpdateOutcome,
 } from '../../protocols/run/directory-volume.ts'
 import type { Client } from '../api/client.ts'
@@ -93,9 +94,10 @@ export class DirectoryUpdate {
 
   /** Resolves with some of the files that the user has deleted and that stay. @throws {AgentError} `taken` for a conflict */
   async apply(signal: AbortSignal): Promise<string[]> {
-    const { client, project } = this.#to
-    const reply = await Array.fromAsync(transfer(client, routeOf(this.#to, 'update', '/'), this.#archive(), signal))
-    const outcome = JSON.parse(Buffer.concat(reply).toString()) as UpdateOutcome
+    const { project } = this.#to
+    const own = { [CHANGES_FILE]: this.#changes, [SENT_FILE]: { ...this.#ledger, entries: [...this.#ledger.entries] } }
+    const sent = this.#changes.flatMap(({ path }) => this.#found.get(path) ?? [])
+    const outcome = await this.#send(own, sent, signal)
     const conflicts = outcome.conflicts.map(sourceAt)
     const [first] = conflicts
     if (first === undefined) return [...outcome.kept, ...this.#spared].map(sourceAt)
@@ -104,19 +106,24 @@ export class DirectoryUpdate {
     })
   }
 
-  #archive(): AsyncIterable<Uint8Array> {
-    const { from, entries } = this.#ledger
-    const json = (name: string, value: unknown) =>
-      new WriteEntry({ path: `${INCOMING}/${name}`, mode: 0o600 }, JSON.stringify(value))
-    const sent = this.#changes.flatMap(({ path }) => this.#found.get(path) ?? [])
-    return pack(
-      sent.map((one) => ({ ...one, name: `${INCOMING}/files/${one.name}` })),
+  /** Call after `apply`. Resolves with false if a container has changed one of the files meanwhile. */
+  async undo(signal: AbortSignal): Promise<boolean> {
+    return (await this.#send({ [UNDO_FILE]: true }, [], signal)).conflicts.length === 0
+  }
+
+  /** `own` has the JSON files beside the entries. */
+  async #send(own: Record<string, unknown>, entries: readonly Entry[], signal: AbortSignal): Promise<UpdateOutcome> {
+    const archive = pack(
+      entries.map((one) => ({ ...one, name: `${INCOMING}/files/${one.name}` })),
       [
         new WriteEntry({ path: INCOMING, type: 'Directory', mode: 0o700 }),
-        json(CHANGES_FILE, this.#changes),
-        json(SENT_FILE, { from, entries: [...entries] }),
+        ...Object.entries(own).map(
+          ([name, value]) => new WriteEntry({ path: `${INCOMING}/${name}`, mode: 0o600 }, JSON.stringify(value)),
+        ),
       ],
     )
+    const reply = await Array.fromAsync(transfer(this.#to.client, routeOf(this.#to, 'update', '/'), archive, signal))
+    return JSON.parse(Buffer.concat(reply).toString()) as UpdateOutcome
   }
 }
 

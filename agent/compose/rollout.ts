@@ -68,6 +68,8 @@ export class Rollout {
   /** The network's replicated volumes. */
   #replicated: readonly string[] = []
   #hasUpdated = false
+  /** Whether a service that mounts the directory volume has been updated. */
+  #hasNewFiles = false
   /** Shared by all who wait. */
   #polled: Promise<InstanceView[]> | undefined
 
@@ -223,6 +225,7 @@ export class Rollout {
         this.#before.some(({ name, app }) => name === one.name && app === one.earlier)
       const changed = [...new Set(instances.filter(isUpdated).map(({ name }) => name))]
       this.#hasUpdated = changed.length > 0
+      this.#hasNewFiles = this.#plan.services.some(({ name, parts }) => parts.length > 0 && changed.includes(name))
       if (this.#hasUpdated) await this.#claim({ changed })
       running.throwIfAborted()
       // One may have failed while another was starting.
@@ -424,6 +427,8 @@ export class Rollout {
     let left = this.#hasUpdated
       ? `Services that were updated stay updated; \`agent rollback ${this.#plan.project}\` puts them back.`
       : ''
+    // The previous version cannot start with the file that has made the new one fail.
+    if (this.#before.length > 0 && !this.#hasNewFiles) left = `${await this.#storage.undo()} ${left}`.trim()
     const stopped = await this.#putBack()
     if (stopped.length > 0)
       left += ` Still stopped for the move: ${stopped.join(', ')}. Repeat this command, or move back with \`agent up --node ${this.#leaving[0]?.node}\`.`

@@ -12,6 +12,8 @@ import type { Plan, PlannedService } from './plan.ts'
 /** It makes a service start again when the files that it mounts have changed. */
 const REVISION_LABEL = 'x-undernet.files'
 
+const UNDO_MS_MAX = 60_000
+
 /** The members, by peer id, that a service goes to. */
 export type Placing = { service: PlannedService; nodes: readonly string[] }
 
@@ -29,8 +31,7 @@ export class Storage {
 
   /** Continues from the newest copy of each volume whose machine is offline. */
   async takeOver(placings: readonly Placing[], signal: AbortSignal): Promise<void> {
-    const { volumes } = await this.#session.client.get<{ volumes: VolumeView[] }>('volumes', { network: this.#network })
-    for (const { name, writer } of volumes) {
+    for (const { name, writer } of await this.#volumes()) {
       const node = nodeWith(name, placings)
       if (node === undefined || writer === undefined || writer.isOnline) continue
       const { takenMs = 0 } = await this.#ask(name, 'attach', { how: 'anyway', node }, signal)
@@ -39,11 +40,13 @@ export class Storage {
     }
   }
 
-  /** Creates, converts or grows the volumes that the file wants replicated. */
+  /** Creates, converts or grows the volumes that the file wants replicated. One that is larger than the file says stays so. */
   async replicate(placings: readonly Placing[], signal: AbortSignal): Promise<void> {
-    for (const { name, ...wanted } of this.#plan.replicated) {
+    const volumes = this.#plan.replicated.length > 0 ? await this.#volumes() : []
+    for (const { name, sizeBytes: leastBytes, copies } of this.#plan.replicated) {
       const node = nodeWith(name, placings)
-      if (node !== undefined) await this.#ask(name, 'set', { ...wanted, node, create: true }, signal)
+      const sizeBytes = leastBytes && Math.max(leastBytes, volumes.find((one) => one.name === name)?.sizeBytes ?? 0)
+      if (node !== undefined) await this.#ask(name, 'set', { sizeBytes, copies, node, create: true }, signal)
     }
   }
 
@@ -78,6 +81,19 @@ export class Storage {
       const what = second === undefined ? `${first} is` : `${first} and others are`
       this.#say(`Note: ${what} gone here, but may be data, and so kept in ${directoryVolumeOf(this.#plan.project)}.`)
     }
+  }
+
+  /** Call after `send`. Resolves with a sentence about the files, if any were sent. */
+  async undo(): Promise<string> {
+    if (this.#updates.length === 0) return ''
+    const undone = this.#updates.map((one) => one.undo(AbortSignal.timeout(UNDO_MS_MAX)).catch(() => false))
+    return (await Promise.all(undone)).every(Boolean)
+      ? 'The previous files were put back.'
+      : 'The new files could not be taken back, so correct them and run `agent up` again.'
+  }
+
+  async #volumes(): Promise<VolumeView[]> {
+    return (await this.#session.client.get<{ volumes: VolumeView[] }>('volumes', { network: this.#network })).volumes
   }
 
   async #ask(

@@ -5,6 +5,8 @@ export const SENT_FILE = 'sent.json'
 /** An update is an archive of this directory, which has `CHANGES_FILE`, the new `SENT_FILE`, and the new entries below `files`. */
 export const INCOMING = 'incoming'
 export const CHANGES_FILE = 'changes.json'
+/** An update with only this file undoes the last one. */
+export const UNDO_FILE = 'undo'
 
 /**
  * `was` is what an earlier update has put at the path, and `now` what this one does; either is absent for nothing. They are `directory`, `link:`

@@ -239,6 +239,21 @@ volumes: { pages: }`
       expect(await inside('paths-reader', 'cat /site/index')).toBe('edited')
     })
 
+    test('are taken back if they keep a service from starting, so that its previous version runs again', async () => {
+      const service = `{ image: team/app:1, init: true, restart: always, network_mode: none, command: sh /start, volumes: [./start:/start],
+        healthcheck: { test: test -e /tmp/up, interval: 1s } }`
+      const project = write('typo', {
+        'compose.yaml': `services: { a: ${service} }`,
+        start: 'touch /tmp/up; exec sleep 600',
+      })
+      await says(net.laptop, 'up', project)
+      expect(await refuses(net.laptop, 'up', write('typo', { start: 'exit 1' }))).toContain(
+        'previous files were put back',
+      )
+      await expect.poll(async () => (await net.laptop.run('exec', 'typo-a', 'cat', '/start')).stdout).toContain('sleep')
+      await says(net.laptop, 'down', 'typo')
+    })
+
     test('are copied in and out by agent cp, also for an app that is stopped', async () => {
       const { laptop } = net
       const big = randomBytes(3_000_000)

@@ -57,6 +57,7 @@ describe('a project', needs('rootless podman', 'btrfs'), () => {
     expect(await laptop.json('volume', 'show', 'shop--data')).toMatchObject({ copies: 1, sizeBytes: 2 ** 28 })
     await inside('db', 'echo row > /data/rows')
     await inside('web', 'echo photo > /uploads/photo')
+    await says(laptop, 'volume', 'set', 'shop--data', '--size', '300MiB')
     await says(laptop, 'up', write('shop', shop({ version: '2' })))
     expect(await says(laptop, 'rollback', 'shop')).toBe('shop-web is healthy on nas.')
     expect(await inside('web', 'echo $VERSION')).toBe('1')

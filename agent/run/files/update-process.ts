@@ -13,6 +13,9 @@ import type * as Format from '../../../protocols/run/directory-volume.ts'
 const SENT_FILE: typeof Format.SENT_FILE = 'sent.json'
 const INCOMING: typeof Format.INCOMING = 'incoming'
 const CHANGES_FILE: typeof Format.CHANGES_FILE = 'changes.json'
+const UNDO_FILE: typeof Format.UNDO_FILE = 'undo'
+/** The update that undoes the last one. */
+const REVERSE = 'reverse'
 /** In each list of the outcome. */
 const PATHS_MAX = 5
 
@@ -21,6 +24,10 @@ if (import.meta.main) console.log(JSON.stringify(await update(process.argv[2] ??
 export async function update(volume: string): Promise<Format.UpdateOutcome> {
   const incoming = join(volume, INCOMING)
   try {
+    if (fs.existsSync(join(incoming, UNDO_FILE))) {
+      fs.rmSync(incoming, { recursive: true })
+      fs.renameSync(join(volume, REVERSE), incoming)
+    }
     const changes = JSON.parse(fs.readFileSync(join(incoming, CHANGES_FILE), 'utf8')) as Format.Change[]
     const found = new Map<string, string | undefined>()
     for (const { path } of changes) found.set(path, await stateOf(join(volume, path)))
@@ -35,14 +42,32 @@ export async function update(volume: string): Promise<Format.UpdateOutcome> {
     const conflicts = pathsOf(touched.filter(({ now }) => now !== undefined))
     if (conflicts.length > 0) return { conflicts, kept: [] }
     const kept = new Set(touched)
-    for (const change of changes.toReversed())
-      if (change.now === undefined && !kept.has(change)) remove(join(volume, change.path))
+    const made = changes.filter((one) => !kept.has(one))
+    writeReverse(volume, made, found)
+    for (const change of made.toReversed()) if (change.now === undefined) remove(join(volume, change.path))
     for (const { path, now } of changes) if (now !== undefined) put(join(incoming, 'files', path), join(volume, path))
     fs.renameSync(join(incoming, SENT_FILE), join(volume, SENT_FILE))
     return { conflicts, kept: pathsOf(touched.filter(({ was }) => was !== 'directory')) }
   } finally {
     fs.rmSync(incoming, { recursive: true, force: true })
   }
+}
+
+/** `found` has the present state of each path. The files are hard links, so this copies nothing. */
+function writeReverse(volume: string, changes: Format.Change[], found: Map<string, string | undefined>): void {
+  const reverse = join(volume, REVERSE)
+  fs.rmSync(reverse, { recursive: true, force: true })
+  fs.mkdirSync(reverse, { mode: 0o700 })
+  const undoing = changes.map(({ path, now }) => ({ path, was: now, now: found.get(path) }))
+  for (const { path, now } of undoing) {
+    if (now === undefined) continue
+    const [from, to] = [join(volume, path), join(reverse, 'files', path)]
+    fs.mkdirSync(now === 'directory' ? to : dirname(to), { recursive: true })
+    if (now !== 'directory') fs.linkSync(from, to)
+  }
+  fs.writeFileSync(join(reverse, CHANGES_FILE), JSON.stringify(undoing))
+  if (fs.existsSync(join(volume, SENT_FILE))) fs.linkSync(join(volume, SENT_FILE), join(reverse, SENT_FILE))
+  else fs.writeFileSync(join(reverse, SENT_FILE), JSON.stringify({ from: '', entries: [] }))
 }
 
 async function stateOf(path: string): Promise<string | undefined> {

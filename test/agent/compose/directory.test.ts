@@ -127,11 +127,16 @@ describe('an update', () => {
     expect(existsSync(join(volume, 'incoming'))).toBe(false)
     const read = (path: string) =>
       existsSync(join(volume, path)) ? readFileSync(join(volume, path), 'utf8') : undefined
-    return { ...outcome, read }
+    const undo = async () => {
+      mkdirSync(join(volume, 'incoming'))
+      writeFileSync(join(volume, 'incoming/undo'), '')
+      await update(volume)
+    }
+    return { ...outcome, read, undo }
   }
 
-  it('replaces and removes only what is as it was sent', async () => {
-    const { conflicts, kept, read } = await apply(
+  it('replaces and removes only what is as it was sent, and can be undone', async () => {
+    const { conflicts, kept, read, undo } = await apply(
       { a: '1', 'd/b': '1', 'd/c': 'written', e: '1' },
       { a: '2', 'e/f': '2' },
       [
@@ -145,6 +150,8 @@ describe('an update', () => {
     )
     expect([conflicts, kept]).toEqual([[], ['d/c']])
     expect(['a', 'd/b', 'd/c', 'e/f', 'sent.json'].map(read)).toEqual(['2', undefined, 'written', '2', 'new'])
+    await undo()
+    expect(['a', 'd/b', 'd/c', 'e', 'sent.json'].map(read)).toEqual(['1', '1', 'written', '1', 'old'])
   })
 
   it('changes nothing if a container has changed or created one of its files, or filled a directory that becomes a file', async () => {
