@@ -27,8 +27,8 @@ const ENTRIES_MAX = 200_000
 /** Whoever deletes more than this from a directory that containers write to is freeing space, and not editing configuration. */
 const REMOVED_BYTES_MAX = 1024 * 1024
 
-/** `state` is as in a `Change`. A file with the same size and time is not read again. */
-type Sent = { state: string; mode: number; sizeBytes: number; mtimeMs: number }
+/** `state` is as in a `Change`. A file with the same size and time is not read again. With `isData`, a container has written it. */
+type Sent = { state: string; mode: number; sizeBytes: number; mtimeMs: number; isData?: true }
 /** The volume's `SENT_FILE`. `from` stands for the directory that it was sent from. */
 type Ledger = { from: string; entries: Map<string, Sent> }
 type Found = Entry & Sent
@@ -52,7 +52,7 @@ export class DirectoryUpdate {
     this.#ledger = { from, entries: new Map(old.entries) }
     for (const [path, { state, mode, sizeBytes, mtimeMs }] of found) {
       const was = old.entries.get(path)
-      this.#ledger.entries.set(path, { state, mode, sizeBytes, mtimeMs })
+      this.#ledger.entries.set(path, { ...was, state, mode, sizeBytes, mtimeMs })
       if (was?.state !== state || (was.mode !== mode && state !== 'directory'))
         this.#changes.push({ path, ...(was && { was: was.state }), now: state })
     }
@@ -60,10 +60,10 @@ export class DirectoryUpdate {
     const gone = [...old.entries].filter(([path]) => !found.has(path) && partOf(path))
     const data = new Map(gone.filter(([path]) => partOf(path)?.isWritten))
     const isMuch = data.values().reduce((sum, { sizeBytes }) => sum + sizeBytes, 0) > REMOVED_BYTES_MAX
-    for (const [path, { state }] of gone) {
+    for (const [path, { state, isData }] of gone) {
       this.#ledger.entries.delete(path)
       // Another checkout may never have had the data.
-      if (!data.has(path) || (old.from === from && !isMuch)) this.#changes.push({ path, was: state })
+      if (!data.has(path) || (old.from === from && !isMuch && !isData)) this.#changes.push({ path, was: state })
       else if (old.from === from && state !== 'directory') this.#spared.push(path)
     }
     this.#changes.sort((a, b) => (a.path < b.path ? -1 : 1))
@@ -75,6 +75,10 @@ export class DirectoryUpdate {
     return new DirectoryUpdate(to, parts, await scan(parts, old, signal), old, from)
   }
 
+  get node(): string {
+    return this.#to.node
+  }
+
   /** Changes whenever the user's files in these parts do. */
   revisionOf(parts: readonly Part[]): string {
     const own = [...this.#found].filter(([path]) => parts.some(({ subpath }) => isBelow(subpath, path)))
@@ -82,14 +86,19 @@ export class DirectoryUpdate {
     return hash('sha256', lines.join('')).slice(0, 32)
   }
 
-  /** Such as `3 files (2 KiB) of ./www`; undefined if there is nothing to do. */
+  /** Such as `./www: 3 files to send (2 KiB), 1 to delete`; undefined if there is nothing to do. */
   get summary(): string | undefined {
     if (this.#changes.length === 0 && this.#spared.length === 0) return undefined
     const files = this.#changes.filter(({ was, now }) => (now ?? was) !== 'directory')
     const sizeBytes = files.reduce((sum, { path }) => sum + (this.#found.get(path)?.sizeBytes ?? 0), 0)
     const paths = [...this.#changes.map(({ path }) => path), ...this.#spared]
     const tops = new Set(this.#parts.map(({ top }) => top).filter((top) => paths.some((path) => isBelow(top, path))))
-    return `${count(files.length, 'file')} (${showSize(sizeBytes)}) of ${[...tops].map(sourceAt).join(', ')}`
+    const deleted = files.filter(({ now }) => now === undefined).length
+    const counts = [
+      ...(files.length > deleted ? [`${count(files.length - deleted, 'file')} to send (${showSize(sizeBytes)})`] : []),
+      ...(deleted > 0 ? [`${count(deleted, 'file')} to delete`] : []),
+    ]
+    return [...tops].map(sourceAt).join(', ') + (counts.length > 0 ? `: ${counts.join(', ')}` : '')
   }
 
   /** Resolves with some of the files that the user has deleted and that stay. @throws {AgentError} `taken` for a conflict */

@@ -138,9 +138,28 @@ export class Rollout {
     const isReady = (one.app.volumes ?? []).every(({ name }) => this.#replicated.includes(name))
     const session = { ...this.#session, isJson: this.#session.isJson || !isShown }
     const tried = { ...request, ...(failover && isReady && { failover }), dryRun: true, fetches }
-    const { plan } = await deploy(session, tried, signal).catch(about(one))
+    const { plan } = await deploy(session, tried, signal)
+      .catch((error: unknown) => {
+        if (!(tried.failover && error instanceof AgentError && error.code === 'failed')) throw error
+        return this.#withoutFailover(error, () => deploy(session, { ...tried, failover: false }, signal))
+      })
+      .catch(about(one))
     this.#steps.set(one.service, plan)
     return plan
+  }
+
+  /** A project must stay changeable while one of the machines that its failover needs is off. `retry` tells whether that is all that is wrong. */
+  async #withoutFailover<Result>(cause: AgentError, retry: () => Promise<Result>): Promise<Result> {
+    const result = await retry()
+    if (!this.#options.force)
+      throw new AgentError(cause.code, cause.message, {
+        cause,
+        next: 'Try again when more machines can take part, or add --force to do without failover until a later `agent up`.',
+      })
+    this.#say(`Note: ${cause.message}. ${this.#plan.project} has no failover until a later \`agent up\`.`)
+    this.#plan.failover = []
+    for (const request of this.#requests.values()) delete request.failover
+    return result
   }
 
   get #placings(): Placing[] {
@@ -157,7 +176,7 @@ export class Rollout {
     const written = mounts.flatMap(({ name, subpath, readOnly }) =>
       name === directoryVolumeOf(project) && subpath && !readOnly ? subpath : [],
     )
-    await this.#claim({ apps: services.map(({ name }) => name), written: [...new Set(written)].slice(0, LIST_MAX) })
+    await this.#claim({ written: [...new Set(written)].slice(0, LIST_MAX) })
     if (this.#options.force) await this.#storage.takeOver(this.#placings, signal)
     await this.#storage.replicate(this.#placings, signal)
     this.#replicated = [...this.#replicated, ...replicated.map(({ name }) => name)]
@@ -173,13 +192,16 @@ export class Rollout {
     for (const one of services)
       if (this.#leaving.some(({ name }) => name === one.name)) await this.#try(one, { fetches: true }, signal)
     await this.#storage.compare(this.#placings, signal)
+    if (this.#storage.nodes.length > 0) await this.#claim({ sentTo: [] })
     await this.#storage.send(signal)
   }
 
   #claim(said: Partial<ProjectClaim>): Promise<ProjectView> {
     const { isNamed, force } = this.#options
     const adopt = isNamed ? 'always' : force ? 'offline' : undefined
-    return claimProject(this.#session, { ...this.#scope, directory: this.#plan.directory, adopt, ...said })
+    const { directory, services, disabled } = this.#plan
+    const apps = [...services.map(({ name }) => name), ...disabled]
+    return claimProject(this.#session, { ...this.#scope, directory, apps, adopt, ...said })
   }
 
   /** Apps of the project that the file no longer has. */
@@ -226,7 +248,7 @@ export class Rollout {
       const changed = [...new Set(instances.filter(isUpdated).map(({ name }) => name))]
       this.#hasUpdated = changed.length > 0
       this.#hasNewFiles = this.#plan.services.some(({ name, parts }) => parts.length > 0 && changed.includes(name))
-      if (this.#hasUpdated) await this.#claim({ changed })
+      if (this.#hasUpdated) await this.#claim({ changed, sentTo: this.#hasNewFiles ? this.#storage.nodes : [] })
       running.throwIfAborted()
       // One may have failed while another was starting.
       const ours = instances.filter(

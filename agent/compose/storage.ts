@@ -72,6 +72,11 @@ export class Storage {
     return [...new Set(this.#updates.flatMap(({ summary }) => summary ?? []))]
   }
 
+  /** Those that `compare` has found files for. */
+  get nodes(): string[] {
+    return this.#updates.map(({ node }) => node)
+  }
+
   /** Sends what `compare` has found. */
   async send(signal: AbortSignal): Promise<void> {
     for (const update of this.#updates) {

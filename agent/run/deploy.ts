@@ -21,7 +21,7 @@ import type { DeployEvent, DeployRequest, PlanStep } from './api.ts'
 import type { DataPlaces } from './data-places.ts'
 import type { Directory, Placed } from './directory.ts'
 import { chooseGroup, expectMovable, formGroup, votersOf } from './failover/groups.ts'
-import { isImageVolume, isImageVolumeOf } from './host/image-volumes.ts'
+import { imageVolumeAt, isImageVolume, isImageVolumeOf } from './host/image-volumes.ts'
 import { type Asking, type Hosts, mayHost } from './hosts.ts'
 import { pullOn, type Renewal, renew } from './newer-images.ts'
 import { type Candidate, place } from './placement.ts'
@@ -163,25 +163,7 @@ async function plan(job: Job): Promise<Step[]> {
     const reason = action === 'keep' ? changeOf(before, wanted) : action === 'restart' ? WHY_RESTART : why
     return { slot, peerId, node: hosts.nameOf(peerId), why: reason, before, action }
   })
-  const leaving = steps.find(
-    ({ action, before }) =>
-      action === 'move' && before && plainVolumesOf(before).some((one) => volumes.has(one) || isImageVolume(one)),
-  )
-  if (leaving?.before !== undefined && !force)
-    throw new AgentError(
-      'usage',
-      `${name} has its data on ${hosts.nameOf(leaving.before.peerId)}, and only replicated volumes move`,
-      {
-        next: `To start it on ${leaving.node} without that data, add --force. The old volume is kept. \`agent volume set NAME --copies 1\` makes a volume a replicated one.`,
-      },
-    )
-  if (leaving?.before !== undefined) {
-    const left = plainVolumesOf(leaving.before).join(', ')
-    job.emit({
-      type: 'note',
-      text: `${name} starts without ${left}, which stays on ${hosts.nameOf(leaving.before.peerId)}`,
-    })
-  }
+  for (const step of steps) checkLeft(job, app, step)
   expectAttachable(site, wanted, app, steps)
   const chosen = steps.map(({ peerId }) => peerId)
   if (nodes.length === 0 && !force) expectData(name, places, chosen, candidates)
@@ -192,6 +174,41 @@ async function plan(job: Job): Promise<Step[]> {
     steps.push({ slot, peerId, node: hosts.nameOf(peerId), why: 'it is not needed any more', before, action: 'remove' })
   }
   return steps
+}
+
+/** The data that a replica leaves behind by moving, or that a new mount hides. @throws {AgentError} `usage` */
+function checkLeft({ site, wanted, emit }: Job, app: App, { action, before, node }: Step): void {
+  if (before === undefined) return
+  const { name, project, force } = wanted
+  const from = site.hosts.nameOf(before.peerId)
+  const paths = [app.volumes, app.binds, app.tmpfs].flatMap((mounts) => mounts?.map(({ path }) => path) ?? [])
+  const hidden = new Map(paths.map((path) => [imageVolumeAt({ ...before, project }, path), path]))
+  const isNew = app.volumes?.some((one) => !before.volumes.includes(one.name))
+  for (const volume of isNew ? before.volumes.filter((one) => hidden.has(one)) : [])
+    emit({
+      type: 'note',
+      text: `what ${name} has had at ${hidden.get(volume)} stays in the volume ${volume} on ${from}`,
+    })
+  const isUsed = (volume: string) =>
+    app.volumes?.some((one) => one.name === volume) || (isImageVolume(volume) && !hidden.has(volume))
+  const left = action === 'move' ? plainVolumesOf(before).filter(isUsed) : []
+  const [first] = left
+  if (first === undefined) return
+  if (force) {
+    emit({ type: 'note', text: `${name} starts without ${left.join(', ')}, which stays on ${from}` })
+    return
+  }
+  const copies = project === undefined ? '' : ' with `x-undernet: { copies: 1 }`'
+  const keep = isImageVolume(first)
+    ? `Its image declares that volume; to have it move in future, mount a replicated volume there${copies}.`
+    : `To take it along, first run \`agent volume set ${first} --copies 1\`.`
+  throw new AgentError(
+    'usage',
+    `${name} has its data on ${from} (${left.join(', ')}), and only replicated volumes move`,
+    {
+      next: `To start it on ${node} without that data, add --force. The old volume is kept. ${keep}`,
+    },
+  )
 }
 
 /** Where the app's plain volumes are, and those that its image has left behind when it last ran. */

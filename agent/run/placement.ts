@@ -113,7 +113,7 @@ function best(wish: Wish, fitting: readonly Able[], chosen: readonly { node: Abl
   if (node === undefined) return [undefined, '']
   const { volumes, hasGpu, freeBytes } = node.room
   const gpu = app.gpu && !hasGpu ? '; it has no GPU, so the app gets the CPU' : ''
-  if (volumes.length > 0) return [node, `it has the volume ${volumes.join(', ')}${gpu}`]
+  if (volumes.length > 0) return [node, `it has the volume ${[...new Set(volumes)].join(', ')}${gpu}`]
   if (wish.isNamed || wish.replicas === 'each') return [node, `as requested${gpu}`]
   if (formerHomes?.has(node.peerId)) return [node, `it has the data that ${wish.name} left there${gpu}`]
   if (app.gpu && hasGpu) return [node, 'it has a GPU']

@@ -2,6 +2,7 @@
 import { z } from 'zod'
 import { TIME_MS_MAX } from '../artifact/artifact.ts'
 import { appName } from './app.ts'
+import { peerId } from './instance.ts'
 
 export const PROJECT_KIND = 'project'
 /** Of one member. */
@@ -24,6 +25,8 @@ export const projectBody = z.object({
   apps: names,
   /** The apps that the last deployment which changed any has updated. */
   changed: names,
+  /** The nodes at which the last update of the directory volume belongs to that deployment. */
+  sentTo: z.array(peerId).max(LIST_MAX),
   /** The paths in its directory volume that containers could write to, now or earlier. */
   written: z.array(z.string().max(4_095)).max(LIST_MAX),
 })

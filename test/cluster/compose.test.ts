@@ -16,7 +16,7 @@ import { type AddressInfo, createServer, type Server } from 'node:net'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
 import type { InstanceList } from '../../agent/run/api.ts'
-import { freePort, until } from '../agents.ts'
+import { freePort, run, until } from '../agents.ts'
 import { needs } from '../needs.ts'
 import { pushBusybox } from '../podman.ts'
 import { refuses, SOON_MS_MAX, says } from './members.ts'
@@ -209,7 +209,7 @@ volumes: { pages: }`
       chmodSync(local('conf/run.sh'), 0o751)
       chownSync(local('data/seed'), 999, 70)
       symlinkSync('/etc/passwd', local('data/link'))
-      expect(await up()).toMatchObject({ code: 0, stderr: expect.stringContaining('Updating 5 files') })
+      expect(await up()).toMatchObject({ code: 0, stderr: expect.stringContaining('5 files to send') })
       const writes =
         'touch /site/token /data/media/a.jpg; echo new > /state.txt; cd /data; stat -c %u:%g seed; stat -c %a empty; readlink link'
       expect((await inside('paths-writer', writes)).split('\n')).toEqual(['999:70', '750', '/etc/passwd'])
@@ -239,6 +239,25 @@ volumes: { pages: }`
       expect(await inside('paths-reader', 'cat /site/index')).toBe('edited')
     })
 
+    test('keep a container’s file when a copy of it is deleted, and its owner in a backup', async () => {
+      const { laptop } = net
+      await inside(
+        'paths-writer',
+        'mkdir /data/db; head -c 3000000 /dev/urandom > /data/db/big; echo row > /data/db/t; chown -R 33:34 /data/db',
+      )
+      await says(laptop, 'cp', 'paths:./data/db/t', local('data/t'))
+      await inside('paths-writer', 'cp /data/db/t /data/t')
+      await up()
+      rmSync(local('data/t'))
+      expect((await up()).stderr).toContain('./data/t is gone here, but may be data')
+      const cp = [...net.lab.command, 'cp', '--socket', laptop.socket]
+      const copy = '"$@" paths:./data/db - > "$0" && "$@" - paths:./www < "$0"'
+      expect(await run('sh', ['-c', copy, net.lab.path('backup.tar'), ...cp])).toMatchObject({ code: 0 })
+      expect(await inside('paths-writer', 'cat /data/t; cmp /site/db/big /data/db/big; stat -c %u:%g /site/db/t')).toBe(
+        'row\n33:34',
+      )
+    })
+
     test('are taken back if they keep a service from starting, so that its previous version runs again', async () => {
       const service = `{ image: team/app:1, init: true, restart: always, network_mode: none, command: sh /start, volumes: [./start:/start],
         healthcheck: { test: test -e /tmp/up, interval: 1s } }`
@@ -251,6 +270,9 @@ volumes: { pages: }`
         'previous files were put back',
       )
       await expect.poll(async () => (await net.laptop.run('exec', 'typo-a', 'cat', '/start')).stdout).toContain('sleep')
+      await says(net.laptop, 'up', write('typo', { start: 'touch /tmp/up; exec sleep 700' }))
+      await says(net.laptop, 'rollback', 'typo')
+      expect(await inside('typo-a', 'cat /start')).toContain('sleep 600')
       await says(net.laptop, 'down', 'typo')
     })
 

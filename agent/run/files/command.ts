@@ -22,7 +22,7 @@ export function addCp(line: CommandLine): void {
       usage: 'cp <from> <to>',
       summary: 'copy files into or out of an app',
       details:
-        'APP:/PATH is a path in an app’s container. PROJECT:./PATH is a relative path of a compose project, which works while the project is down too. As with cp, the copy goes into <to> if that is a directory, and DIRECTORY/. means its contents. Use - for a tar archive on standard input or output.',
+        'APP:/PATH is a path in an app’s container. PROJECT:./PATH is a relative path of a compose project, which works while the project is down too. As with cp, the copy goes into <to> if that is a directory, and DIRECTORY/. means its contents. Use - for a tar archive on standard input or output; for a project, that keeps the owners too.',
       examples: [
         ['cp web:/etc/passwd .', 'get a file'],
         ['cp ./passwd web:/tmp/', 'put it into a directory'],

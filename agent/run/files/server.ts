@@ -1,7 +1,8 @@
 /** Answers requests for the files of a container or a volume on this node. ../host/server.ts has checked the grants. */
 import { posix } from 'node:path'
 import { INCOMING } from '../../../protocols/run/directory-volume.ts'
-import type { RequestOf, RunInput } from '../../../protocols/run/exchange.ts'
+import { MESSAGE_LENGTH_MAX, type RequestOf, type RunInput } from '../../../protocols/run/exchange.ts'
+import { onAbort } from '../../abort.ts'
 import { AgentError } from '../../error.ts'
 import { inspect, outputOf } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
@@ -47,6 +48,7 @@ export class FileServer {
     const found = await statIn(podman, container, path)
     if (request.action === 'read') {
       if (found === undefined) throw missing(request, request.path)
+      if (request.op === 'volume-files') return await this.#run(container, io, signal)
       const reply = await podman.stream('GET', `/containers/${container}/archive`, { query: { path }, signal })
       for await (const bytes of reply) await io.emit(bytes as Buffer)
       return
@@ -81,7 +83,17 @@ export class FileServer {
     const source = await (replicated.has(volume) ? replicated.pathFor(volume, work) : plain.pathOf(volume))
     // Updates share a directory in the volume, so they wait for each other.
     const key = action === 'update' ? volume : crypto.randomUUID()
-    const { container } = meanwhile.use(await views.open(key, source, work.signal))
+    // Podman's own archives would give every file to the container's user.
+    const path = posix.resolve(VIEW_PATH + request.path)
+    const tar = [
+      'tar',
+      '--create',
+      '--numeric-owner',
+      '--directory',
+      posix.dirname(path),
+      `--add-file=${posix.basename(path)}`,
+    ]
+    const { container } = meanwhile.use(await views.open(key, source, work.signal, action === 'read' ? tar : undefined))
     return { container, root: VIEW_PATH, keepsOwners: true }
   }
 
@@ -93,13 +105,32 @@ export class FileServer {
     await podman.call('PUT', `${path}/archive`, { query: { path: VIEW_PATH }, tar: blank, signal })
     const query = { path: VIEW_PATH, copyUIDGID: false }
     await podman.call('PUT', `${path}/archive`, { query, tar: bytesOf(io.input), signal })
-    await podman.call('POST', `${path}/start`)
+    await this.#run(container, io, signal)
+  }
+
+  /** Runs the program of a view, and passes its output on. */
+  async #run(container: string, io: Io, signal: AbortSignal): Promise<void> {
+    const { podman } = this.#deps
+    const path = `/containers/${container}`
+    const socket = await podman.upgrade(`${path}/attach`, {
+      query: { stream: true, stdout: true, stderr: true },
+      signal,
+    })
+    using _aborting = onAbort(signal, () => socket.destroy())
+    let said = ''
+    try {
+      await podman.call('POST', `${path}/start`)
+      for await (const { stream, bytes } of outputOf(socket))
+        if (stream === 'stdout') await io.emit(bytes)
+        else if (said.length < MESSAGE_LENGTH_MAX) said += Buffer.from(bytes).toString()
+    } finally {
+      socket.destroy()
+    }
     const status = await podman.call<number>('POST', `${path}/wait`, { signal })
-    const log = await podman.stream('GET', `${path}/logs`, { query: { stdout: true, stderr: true }, signal })
-    const output = Buffer.concat(await Array.fromAsync(outputOf(log), ({ bytes }) => bytes)).toString()
-    if (status === 0) return await io.emit(Buffer.from(output))
-    const reason = /^\w*Error: (.*)/m.exec(output)?.[1]?.replaceAll(`${VIEW_PATH}/`, '')
-    throw new AgentError('failed', `the project’s files could not be updated: ${reason ?? `exit status ${status}`}`)
+    // This is all that tar has to say about a file that was written to meanwhile.
+    if (status === 0 || (status === 1 && said.startsWith('tar: '))) return
+    const reason = /^(?:\w*Error|tar): (.*)/m.exec(said)?.[1]?.replaceAll(`${VIEW_PATH}/`, '')
+    throw new AgentError('failed', `the volume’s files could not be copied: ${reason ?? `exit status ${status}`}`)
   }
 }
 

@@ -46,11 +46,21 @@ export async function update(volume: string): Promise<Format.UpdateOutcome> {
     writeReverse(volume, made, found)
     for (const change of made.toReversed()) if (change.now === undefined) remove(join(volume, change.path))
     for (const { path, now } of changes) if (now !== undefined) put(join(incoming, 'files', path), join(volume, path))
+    const theirs = changes.filter(({ path, was, now }) => now !== undefined && now !== was && found.get(path) === now)
+    markAsData(join(incoming, SENT_FILE), new Set(theirs.map(({ path }) => path)))
     fs.renameSync(join(incoming, SENT_FILE), join(volume, SENT_FILE))
     return { conflicts, kept: pathsOf(touched.filter(({ was }) => was !== 'directory')) }
   } finally {
     fs.rmSync(incoming, { recursive: true, force: true })
   }
+}
+
+/** What the volume had before it was sent is a container's, of which the user has only made a copy. */
+function markAsData(sentFile: string, paths: ReadonlySet<string>): void {
+  if (paths.size === 0) return
+  const sent = JSON.parse(fs.readFileSync(sentFile, 'utf8')) as { entries: [string, { isData?: true }][] }
+  for (const [path, entry] of sent.entries) if (paths.has(path)) entry.isData = true
+  fs.writeFileSync(sentFile, JSON.stringify(sent))
 }
 
 /** `found` has the present state of each path. The files are hard links, so this copies nothing. */

@@ -43,10 +43,10 @@ export class Views {
   }
 
   /**
-   * Waits while a view with that key is open. `source` is the volume's path on the machine. Without `writer`, starting the container runs
-   * update-process.ts.
+   * Waits while a view with that key is open. `source` is the volume's path on the machine. Instead of a `writer`, the container can have a
+   * program of the machine to run, by default update-process.ts.
    */
-  async open(key: string, source: string, signal: AbortSignal, writer?: Writer): Promise<View> {
+  async open(key: string, source: string, signal: AbortSignal, writer?: Writer | string[]): Promise<View> {
     const podman = this.#podman
     const name = this.#prefix + hash('sha256', key).slice(0, 24)
     while (this.#open.has(name)) await untilAborted(Promise.resolve(this.#open.get(name)), signal)
@@ -60,9 +60,10 @@ export class Views {
     const volume = await podman.call<{ Mountpoint: string }>('POST', '/volumes/create', {
       json: { Name: name, Options },
     })
-    const program = writer
-      ? { image: writer.image, user: writer.user, entrypoint: ['/proc/self/exe'], image_volume_mode: 'ignore' }
-      : this.#updater(name)
+    const program =
+      writer && !Array.isArray(writer)
+        ? { image: writer.image, user: writer.user, entrypoint: ['/proc/self/exe'], image_volume_mode: 'ignore' }
+        : this.#running(name, writer)
     const volumes = [{ Name: name, Dest: VIEW_PATH, Options: ['nocopy'] }]
     const json = { ...program, name, volumes, work_dir: '/', systemd: 'false', netns: { nsmode: 'none' } }
     await podman.call('POST', '/containers/create', { json })
@@ -80,11 +81,12 @@ export class Views {
     }
   }
 
-  #updater(name: string) {
-    const command = ['/agent/node', `/agent/program/${basename(PROGRAM)}`, VIEW_PATH]
+  #running(name: string, command = ['/agent/node', `/agent/program/${basename(PROGRAM)}`, VIEW_PATH]) {
     const mounts = [readOnly(process.execPath, '/agent/node'), readOnly(dirname(PROGRAM), '/agent/program')]
     return {
       ...machineContainer(name, command, mounts, this.#directory),
+      // Its output is read as it comes.
+      log_configuration: { driver: 'none' },
       cap_add: ['CHOWN', 'DAC_OVERRIDE', 'FOWNER', 'FSETID'],
     }
   }

@@ -19,11 +19,15 @@ export function imageVolumesOf({ name, slot, project, app }: Supplied, declared:
   const paths = [...new Set(declared.map((path) => posix.resolve('/', path))).difference(taken)]
   if (volumes.length + paths.length > ITEMS_MAX)
     throw new AgentError('limit', `with those of its image, ${name} has more than ${ITEMS_MAX} volumes`)
-  return paths.map((path) => {
-    const words = `${prefixOf(project)}${name}${path.toLowerCase().replace(/[^a-z0-9]+/g, '-')}`
-    const unique = hash('sha256', `${name} ${slot} ${path}`).slice(0, LENGTH.hash)
-    return { name: `${words.slice(0, LENGTH.words)}-${unique}`, path }
-  })
+  return paths.map((path) => ({ name: imageVolumeAt({ name, slot, project }, path), path }))
+}
+
+export function imageVolumeAt(
+  { name, slot, project }: Pick<Supplied, 'name' | 'slot' | 'project'>,
+  path: string,
+): string {
+  const words = `${prefixOf(project)}${name}${path.toLowerCase().replace(/[^a-z0-9]+/g, '-')}`
+  return `${words.slice(0, LENGTH.words)}-${hash('sha256', `${name} ${slot} ${path}`).slice(0, LENGTH.hash)}`
 }
 
 export function isImageVolume(name: string): boolean {

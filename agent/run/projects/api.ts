@@ -9,10 +9,10 @@ const claim = z.strictObject({
   network: z.string().max(128).optional(),
   /** That of the compose file. */
   directory: z.string().max(4_095),
-  /** Whether the directory stands for an existing project that others have deployed: in any case, or while a machine of the project is offline. */
+  /** Whether the directory stands for an existing project that others have deployed: in any case, or if `apps` has all of its services and one of its machines is offline. */
   adopt: z.enum(['always', 'offline']).optional(),
   dryRun: z.boolean().optional(),
-  ...projectBody.pick({ apps: true, changed: true, written: true }).partial().shape,
+  ...projectBody.pick({ apps: true, changed: true, sentTo: true, written: true }).partial().shape,
 })
 
 const projectView = z.object({

@@ -60,13 +60,18 @@ export class Projects implements Disposable {
       updatedMs: nowMs,
       apps: request.apps ?? last?.apps ?? [],
       changed: request.changed ?? last?.changed ?? [],
+      sentTo: request.sentTo ?? last?.sentTo ?? [],
       written,
     }
     if (!dryRun) records.put({ kind: PROJECT_KIND, name: project, body, leaseMs: LEASE_MS_MAX })
     return { volumes, replicated, written }
   }
 
-  #expectFree({ directory, hosts }: ProjectSite, { project, adopt }: ProjectClaim, claims: readonly Claim[]): void {
+  #expectFree(
+    { directory, hosts }: ProjectSite,
+    { project, adopt, apps = [] }: ProjectClaim,
+    claims: readonly Claim[],
+  ): void {
     const instances = directory.list().filter((one) => one.project === project)
     // Without a record, the instances still tell which members have deployed them.
     const owners = claims.length > 0 ? claims : instances.map((one) => ({ peerId: one.placedBy ?? one.peerId }))
@@ -74,7 +79,9 @@ export class Projects implements Disposable {
     if (first === undefined || adopt === 'always') return
     if (claims.length === 0 && owners.some(({ peerId }) => peerId === this.#network.self)) return
     const isOffline = ({ peerId }: { peerId: string }) => !hosts.isOnline(peerId)
-    if (adopt === 'offline' && (instances.some(isOffline) || owners.every(isOffline))) return
+    const names = instances.length > 0 ? instances.map(({ name }) => name) : (claims[0]?.apps ?? [])
+    const isAlike = names.every((name) => apps.includes(name))
+    if (adopt === 'offline' && isAlike && (instances.some(isOffline) || owners.every(isOffline))) return
     const where = claims[0]?.directories[0]?.concat(' on ') ?? ''
     throw new AgentError(
       'taken',

@@ -1,7 +1,10 @@
 /** Stops, starts, rolls back and moves all the apps of a compose project, for a command that was given the project's name. */
+import { directoryVolumeOf, INCOMING, UNDO_FILE, type UpdateOutcome } from '../../../protocols/run/directory-volume.ts'
+import type { RunInput } from '../../../protocols/run/exchange.ts'
 import { withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { memberNamed } from '../../networks/member-named.ts'
+import { tarEnd, tarHeader } from '../../tar.ts'
 import type { DeployEvent, InstanceList, MoveRequest, PlanStep, Ref } from '../api.ts'
 import { idOf, type Placed } from '../directory.ts'
 import { unitOf } from '../failover/units.ts'
@@ -26,15 +29,56 @@ export class ProjectRequests {
   async change(change: Change, { ref, network }: Ref, signal: AbortSignal): Promise<InstanceList> {
     const api = this.#api
     const instances: InstanceList['instances'] = []
-    for (const name of appsMeant(api, change, { ref, network })) {
-      const one = { ref: name, network }
-      instances.push(...(await (change === 'restart' ? restart(api, one) : api.change(change, one, signal))).instances)
+    const names = appsMeant(api, change, { ref, network })
+    const hasFiles = change === 'rollback' && !names.includes(ref)
+    if (hasFiles) await swapFiles(api.onlySite(network), ref, names, signal)
+    try {
+      for (const name of names) {
+        const one = { ref: name, network }
+        instances.push(
+          ...(await (change === 'restart' ? restart(api, one) : api.change(change, one, signal))).instances,
+        )
+      }
+    } catch (error) {
+      if (hasFiles && instances.length === 0)
+        await swapFiles(api.onlySite(network), ref, names, withTimeout(PUT_BACK_MS_MAX)).catch(() => undefined)
+      throw error
     }
     return { instances }
   }
 
   move(request: MoveRequest, emit: Emit, signal: AbortSignal): Promise<void> {
     return moveMeant(this.#api, request, emit, signal)
+  }
+}
+
+/** Undoes the edits that the project's last deployment has sent, or does them again. @throws {AgentError} `taken` */
+async function swapFiles(site: RunSite, project: string, [name = '']: string[], signal: AbortSignal): Promise<void> {
+  const volume = directoryVolumeOf(project)
+  async function* input(): AsyncGenerator<RunInput> {
+    const directory = tarHeader({ type: 'directory', name: INCOMING, mode: 0o700 }, 0)
+    const undo = tarHeader({ type: 'file', name: `${INCOMING}/${UNDO_FILE}`, mode: 0o600, sizeBytes: 0 }, 0)
+    yield { type: 'input', bytes: Buffer.concat([directory, undo, tarEnd()]) }
+    yield { type: 'end' }
+  }
+  for (const node of site.projects.latest(project)?.sentTo ?? []) {
+    let outcome = ''
+    const peerId = site.volumes.find(volume)?.writer?.peerId ?? node
+    await site.hosts.ask(peerId, { op: 'volume-files', name, volume, action: 'update', path: '/' }, 'ended', {
+      signal,
+      input: input(),
+      onReply(reply) {
+        if (reply.type === 'output') outcome = Buffer.from(reply.bytes).toString()
+      },
+    })
+    if ((JSON.parse(outcome) as UpdateOutcome).conflicts.length > 0)
+      throw new AgentError(
+        'taken',
+        `a container has changed a file that the last \`agent up\` of ${project} has sent`,
+        {
+          next: `To roll back the services and keep the files, run \`agent rollback ${name}\`.`,
+        },
+      )
   }
 }
 
