@@ -7,6 +7,8 @@ export const INCOMING = 'incoming'
 export const CHANGES_FILE = 'changes.json'
 /** An update with only this file undoes the last one. */
 export const UNDO_FILE = 'undo'
+/** In an update with this file, `files` replace whatever is in the directory that it names. */
+export const TARGET_FILE = 'target'
 
 /**
  * `was` is what an earlier update has put at the path, and `now` what this one does; either is absent for nothing. They are `directory`, `link:`

@@ -258,6 +258,13 @@ volumes: { pages: }`
       )
     })
 
+    test('keep a file that a copy was replacing when it broke off', async () => {
+      const cp = [...net.lab.command, 'cp', '--socket', net.laptop.socket]
+      const cut = 'head -c 1000000 "$0" | "$@" - paths:./data'
+      expect((await run('sh', ['-c', cut, net.lab.path('backup.tar'), ...cp])).code).not.toBe(0)
+      expect(await inside('paths-writer', 'stat -c %s /data/db/big')).toBe('3000000')
+    })
+
     test('are taken back if they keep a service from starting, so that its previous version runs again', async () => {
       const service = `{ image: team/app:1, init: true, restart: always, network_mode: none, command: sh /start, volumes: [./start:/start],
         healthcheck: { test: test -e /tmp/up, interval: 1s } }`

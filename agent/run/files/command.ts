@@ -1,6 +1,6 @@
 /** `agent cp`: copies files between this machine and an app, or the directory of a compose project. */
-import { existsSync, rmSync, symlinkSync } from 'node:fs'
-import { basename, dirname, posix, resolve } from 'node:path'
+import { existsSync, mkdtempDisposableSync, symlinkSync } from 'node:fs'
+import { basename, dirname, join, posix, resolve } from 'node:path'
 import type { ReadEntry } from 'tar'
 import { directoryVolumeOf } from '../../../protocols/run/directory-volume.ts'
 import type { Query } from '../../api/client.ts'
@@ -9,6 +9,7 @@ import { subpathOf } from '../../compose/subpaths.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { resolveLinks } from '../../exact-path.ts'
 import { instancePath } from '../commands/ps.ts'
+import { mergeInto } from './merge.ts'
 
 /** A local path with a colon begins with ./ or /. */
 const REMOTE = /^([a-z0-9][a-z0-9.-]*):(.*)$/s
@@ -22,7 +23,7 @@ export function addCp(line: CommandLine): void {
       usage: 'cp <from> <to>',
       summary: 'copy files into or out of an app',
       details:
-        'APP:/PATH is a path in an app’s container. PROJECT:./PATH is a relative path of a compose project, which works while the project is down too. As with cp, the copy goes into <to> if that is a directory, and DIRECTORY/. means its contents. Use - for a tar archive on standard input or output; for a project, that keeps the owners too.',
+        'APP:/PATH is a path in an app’s container. PROJECT:./PATH is a relative path of a compose project, which works while the project is down too. As with cp, the copy goes into <to> if that is a directory, and DIRECTORY/. means its contents. Use - for a tar archive on standard input or output; for a project, that keeps the owners too. A copy into an app that breaks off leaves a part of a file there; any other changes nothing.',
       examples: [
         ['cp web:/etc/passwd .', 'get a file'],
         ['cp ./passwd web:/tmp/', 'put it into a directory'],
@@ -90,8 +91,10 @@ async function copyOut({ client, terminal, interrupted }: Session, { path, query
     return ['File', 'Directory', 'Link'].includes(entry.type) && entry.path !== '.'
   }
   try {
-    await extract({ input: archive, cwd, preserveOwner: false, strict: true, filter })
-    makeLinks(cwd, links)
+    using arriving = mkdtempDisposableSync(join(cwd, '.agent-cp-'))
+    await extract({ input: archive, cwd: arriving.path, preserveOwner: false, strict: true, filter })
+    makeLinks(arriving.path, links)
+    mergeInto(arriving.path, cwd)
   } catch (cause) {
     if (cause instanceof AgentError) throw cause
     throw new AgentError('failed', `cannot unpack the files in ${cwd}: ${reasonOf(cause)}`, { cause })
@@ -104,7 +107,6 @@ function makeLinks(directory: string, links: readonly { path: string; target: st
   for (const { path, target } of links) {
     const at = resolve(root, path)
     if (resolveLinks(dirname(at)) !== dirname(at)) throw new Error(`${path} lies behind a link`)
-    rmSync(at, { force: true })
     symlinkSync(target, at)
   }
 }

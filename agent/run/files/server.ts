@@ -1,12 +1,12 @@
 /** Answers requests for the files of a container or a volume on this node. ../host/server.ts has checked the grants. */
 import { posix } from 'node:path'
-import { INCOMING } from '../../../protocols/run/directory-volume.ts'
+import { INCOMING, TARGET_FILE } from '../../../protocols/run/directory-volume.ts'
 import { MESSAGE_LENGTH_MAX, type RequestOf, type RunInput } from '../../../protocols/run/exchange.ts'
 import { onAbort } from '../../abort.ts'
 import { AgentError } from '../../error.ts'
 import { inspect, outputOf } from '../../podman/containers.ts'
-import type { Podman } from '../../podman/podman.ts'
-import { tarEnd, tarHeader } from '../../tar.ts'
+import type { Call, Podman } from '../../podman/podman.ts'
+import { tarEnd, tarHeader, tarPadding } from '../../tar.ts'
 import type { Host } from '../host/host.ts'
 import type { Replicated } from '../host/replicated.ts'
 import type { Work } from '../host/supply.ts'
@@ -25,8 +25,6 @@ type Deps = {
 }
 type Request = RequestOf<'files' | 'volume-files'>
 type Io = { input: AsyncIterable<RunInput>; emit: (bytes: Uint8Array) => Promise<void> }
-/** `root` is what a request's `/` stands for in the container. */
-type Place = { container: string; root: string; keepsOwners: boolean }
 
 export class FileServer {
   readonly #deps: Deps
@@ -35,46 +33,72 @@ export class FileServer {
     this.#deps = deps
   }
 
-  /** @throws {AgentError} `not-found` if there is nothing to read */
+  /** @throws {AgentError} `not-found` if there is nothing to read; `limit` */
   async answer(request: Request, io: Io, work: Work): Promise<void> {
-    const { podman } = this.#deps
-    const { signal } = work
-    await podman.ping()
+    await this.#deps.podman.ping()
     await using meanwhile = new AsyncDisposableStack()
-    const place = await this.#placeOf(request, work, meanwhile)
-    const { container, root } = place
-    if (request.action === 'update') return await this.#update(container, io, signal)
-    const path = posix.join(root, request.path)
-    const found = await statIn(podman, container, path)
-    if (request.action === 'read') {
-      if (found === undefined) throw missing(request, request.path)
-      if (request.op === 'volume-files') return await this.#run(container, io, signal)
-      const reply = await podman.stream('GET', `/containers/${container}/archive`, { query: { path }, signal })
-      for await (const bytes of reply) await io.emit(bytes as Buffer)
-      return
+    const container = await this.#containerOf(request, work, meanwhile)
+    try {
+      if (request.action === 'read') await this.#read(container, request, io, work.signal)
+      else if (request.action === 'write') await this.#write(container, request, io, work.signal)
+      else
+        await this.#update(container, io, work.signal, () =>
+          this.#unpack(container, VIEW_PATH, bytesOf(io.input), work.signal),
+        )
+    } catch (cause) {
+      const isFull = cause instanceof AgentError && (cause.code === 'limit' || cause.message.includes('ENOSPC'))
+      if (!isFull) throw cause
+      const volumes = request.op === 'files' ? [...this.#deps.host.get(request).replicated.keys()] : [request.volume]
+      const [volume] = volumes.filter((name) => this.#deps.replicated.has(name))
+      throw new AgentError('limit', 'there is no room for the files', {
+        cause,
+        next: volume
+          ? `\`agent volume set ${volume} --size SIZE\` grows that volume.`
+          : 'Free some space on that machine’s disk.',
+      })
     }
-    const options = { keepsOwners: place.keepsOwners, signal }
-    if (found?.isDirectory) return await unpackIn(podman, container, path, bytesOf(io.input), options)
-    const { top } = request
-    const parent = posix.dirname(path)
-    if (top === undefined || path.endsWith('/') || !(await statIn(podman, container, parent))?.isDirectory)
-      throw missing(
-        request,
-        `directory ${top === undefined || path.endsWith('/') ? request.path : posix.dirname(request.path)}`,
-      )
-    await unpackIn(podman, container, parent, bytesOf(io.input), {
-      ...options,
-      rename: { [top]: posix.basename(path) },
+  }
+
+  async #read(container: string, request: Request, io: Io, signal: AbortSignal): Promise<void> {
+    const { podman } = this.#deps
+    const path = pathOf(request)
+    if (!(await statIn(podman, container, path))) throw missing(request, request.path)
+    if (request.op === 'volume-files') return await this.#run(container, io, signal)
+    const reply = await podman.stream('GET', `/containers/${container}/archive`, { query: { path }, signal })
+    for await (const bytes of reply) await io.emit(bytes as Buffer)
+  }
+
+  async #write(container: string, request: Request, io: Io, signal: AbortSignal): Promise<void> {
+    const { podman } = this.#deps
+    const isDirectory = async (path: string) =>
+      (await statIn(podman, container, pathOf({ ...request, path })))?.isDirectory
+    const { path, top } = request
+    const isInto = (await isDirectory(path)) || top === undefined || path.endsWith('/')
+    const directory = isInto ? path : posix.dirname(path)
+    if (!(await isDirectory(directory))) throw missing(request, `directory ${directory}`)
+    const options = { signal, ...(!isInto && { rename: { [top]: posix.basename(path) } }) }
+    if (request.op === 'files') return await unpackIn(podman, container, directory, bytesOf(io.input), options)
+    await this.#update(container, { ...io, emit: async () => undefined }, signal, async () => {
+      const target = Buffer.from(directory)
+      const tar = [
+        ...[INCOMING, `${INCOMING}/files`].map((name) => tarHeader({ type: 'directory', name, mode: 0o700 }, 0)),
+        tarHeader({ type: 'file', name: `${INCOMING}/${TARGET_FILE}`, mode: 0o600, sizeBytes: target.length }, 0),
+      ]
+      await this.#unpack(container, VIEW_PATH, [...tar, target, tarPadding(target.length), tarEnd()], signal)
+      await unpackIn(podman, container, `${VIEW_PATH}/${INCOMING}/files`, bytesOf(io.input), {
+        ...options,
+        keepsOwners: true,
+      })
     })
   }
 
-  async #placeOf(request: Request, work: Work, meanwhile: AsyncDisposableStack): Promise<Place> {
+  async #containerOf(request: Request, work: Work, meanwhile: AsyncDisposableStack): Promise<string> {
     const { podman, host, views, subpaths, plain, replicated } = this.#deps
     if (request.op === 'files') {
       const { supplied } = host.get(request)
       if (!(await inspect(podman, supplied.container))?.State.Running)
         await subpaths.beforeStart(supplied, work.signal, meanwhile)
-      return { container: supplied.container, root: '/', keepsOwners: false }
+      return supplied.container
     }
     const { volume, action } = request
     if (!replicated.has(volume) && action === 'update') await plain.ensure(volume)
@@ -82,9 +106,9 @@ export class FileServer {
       throw new AgentError('not-found', `it has no volume ${volume}`)
     const source = await (replicated.has(volume) ? replicated.pathFor(volume, work) : plain.pathOf(volume))
     // Updates share a directory in the volume, so they wait for each other.
-    const key = action === 'update' ? volume : crypto.randomUUID()
+    const key = action === 'read' ? crypto.randomUUID() : volume
     // Podman's own archives would give every file to the container's user.
-    const path = posix.resolve(VIEW_PATH + request.path)
+    const path = posix.resolve(pathOf(request))
     const tar = [
       'tar',
       '--create',
@@ -94,18 +118,26 @@ export class FileServer {
       `--add-file=${posix.basename(path)}`,
     ]
     const { container } = meanwhile.use(await views.open(key, source, work.signal, action === 'read' ? tar : undefined))
-    return { container, root: VIEW_PATH, keepsOwners: true }
+    return container
   }
 
-  async #update(container: string, io: Io, signal: AbortSignal): Promise<void> {
-    const { podman } = this.#deps
-    // Replacing it with a file removes what an interrupted update has left.
+  /** `receive` unpacks the update. One that breaks off is removed, since it may have filled the volume. */
+  async #update(container: string, io: Io, signal: AbortSignal, receive: () => Promise<void>): Promise<void> {
+    // Podman removes a directory that a file replaces.
     const blank = [tarHeader({ type: 'file', name: INCOMING, mode: 0o600, sizeBytes: 0 }, 0), tarEnd()]
-    const path = `/containers/${container}`
-    await podman.call('PUT', `${path}/archive`, { query: { path: VIEW_PATH }, tar: blank, signal })
-    const query = { path: VIEW_PATH, copyUIDGID: false }
-    await podman.call('PUT', `${path}/archive`, { query, tar: bytesOf(io.input), signal })
+    await this.#unpack(container, VIEW_PATH, blank, signal)
+    try {
+      await receive()
+    } catch (error) {
+      await this.#unpack(container, VIEW_PATH, blank).catch(() => undefined)
+      throw error
+    }
     await this.#run(container, io, signal)
+  }
+
+  async #unpack(container: string, path: string, tar: NonNullable<Call['tar']>, signal?: AbortSignal): Promise<void> {
+    const query = { path, copyUIDGID: false }
+    await this.#deps.podman.call('PUT', `/containers/${container}/archive`, { query, tar, ...(signal && { signal }) })
   }
 
   /** Runs the program of a view, and passes its output on. */
@@ -141,6 +173,11 @@ async function* bytesOf(input: AsyncIterable<RunInput>): AsyncGenerator<Uint8Arr
     if (message.type === 'input') yield message.bytes
   }
   throw new AgentError('cancelled', 'the archive ended early')
+}
+
+/** In the container that has the files. */
+function pathOf({ op, path }: Request): string {
+  return op === 'files' ? path : VIEW_PATH + path
 }
 
 function missing(request: Request, what: string): AgentError {

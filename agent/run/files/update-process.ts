@@ -8,12 +8,14 @@ import { createHash } from 'node:crypto'
 import * as fs from 'node:fs'
 import { dirname, join } from 'node:path'
 import type * as Format from '../../../protocols/run/directory-volume.ts'
+import { mergeInto } from './merge.ts'
 
 // Its container has only the files of this directory.
 const SENT_FILE: typeof Format.SENT_FILE = 'sent.json'
 const INCOMING: typeof Format.INCOMING = 'incoming'
 const CHANGES_FILE: typeof Format.CHANGES_FILE = 'changes.json'
 const UNDO_FILE: typeof Format.UNDO_FILE = 'undo'
+const TARGET_FILE: typeof Format.TARGET_FILE = 'target'
 /** The update that undoes the last one. */
 const REVERSE = 'reverse'
 /** In each list of the outcome. */
@@ -24,6 +26,14 @@ if (import.meta.main) console.log(JSON.stringify(await update(process.argv[2] ??
 export async function update(volume: string): Promise<Format.UpdateOutcome> {
   const incoming = join(volume, INCOMING)
   try {
+    if (fs.existsSync(join(incoming, TARGET_FILE))) {
+      const target = join(volume, fs.readFileSync(join(incoming, TARGET_FILE), 'utf8'))
+      mergeInto(join(incoming, 'files'), target, (path, { uid, gid, mode }) => {
+        fs.chownSync(path, uid, gid)
+        fs.chmodSync(path, mode)
+      })
+      return { conflicts: [], kept: [] }
+    }
     if (fs.existsSync(join(incoming, UNDO_FILE))) {
       fs.rmSync(incoming, { recursive: true })
       fs.renameSync(join(volume, REVERSE), incoming)

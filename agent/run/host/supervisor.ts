@@ -128,6 +128,9 @@ export class Supervisor implements AsyncDisposable {
           this.#set({ state: 'restarting', ...ending })
           await delay(backoffMs(failures++), undefined, { signal })
           this.#restarts++
+        } else if (!mustStart) {
+          // After a reboot, its record still says that it runs.
+          this.#init.onChange(this.status)
         }
         signal.throwIfAborted()
         hasRun = false
