@@ -56,7 +56,9 @@ export async function update(volume: string): Promise<Format.UpdateOutcome> {
     writeReverse(volume, made, found)
     for (const change of made.toReversed()) if (change.now === undefined) remove(join(volume, change.path))
     for (const { path, now } of changes) if (now !== undefined) put(join(incoming, 'files', path), join(volume, path))
-    const theirs = changes.filter(({ path, was, now }) => now !== undefined && now !== was && found.get(path) === now)
+    const theirs = changes.filter(
+      ({ path, was, now }) => ![undefined, was, 'directory'].includes(now) && found.get(path) === now,
+    )
     markAsData(join(incoming, SENT_FILE), new Set(theirs.map(({ path }) => path)))
     fs.renameSync(join(incoming, SENT_FILE), join(volume, SENT_FILE))
     return { conflicts, kept: pathsOf(touched.filter(({ was }) => was !== 'directory')) }
