@@ -7,7 +7,7 @@ const NETWORK_LENGTH_MAX = 128
 const IN_ANY_NETWORK = 'publish|unpublish|search|show|get|history|pin(?! ls)|content'
 const IN_CLOSED_NETWORK = [
   'service|member|invite(?! rm| show| dial)|allow|deny|policy(?! check)|dashboard --share|image ls',
-  'run|up|down|build|ps|logs|exec|stats|stop|start(?= \\w)|resume|restart|rollback|move|rm|vpc|volume(?! close)',
+  'run|up|down|build|ps|logs|exec|cp|stats|stop|start(?= \\w)|resume|restart|rollback|move|rm|vpc|volume(?! close)',
   'vpn (?:up|down|guest)|route(?! ls)|exit(?! off\\b)',
 ].join('|')
 

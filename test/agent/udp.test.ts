@@ -17,7 +17,8 @@ it('is the only code that sends to a variable port', () => {
   const senders = globSync('agent/**/*.ts').filter((path) =>
     /\.send\([\w.]+, [\w.]*port, /.test(readFileSync(path, 'utf8')),
   )
-  expect(senders).toEqual(['agent/udp.ts'])
+  // A gateway's container has only its own directory, so that checks the port itself.
+  expect(senders.sort()).toEqual(['agent/run/vpc/gateway/dns.ts', 'agent/udp.ts'])
 })
 
 it.each([

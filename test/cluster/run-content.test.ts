@@ -313,11 +313,11 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
 
   test('drops what a container sends to a cloud’s metadata, except DNS', async () => {
     // In a network namespace whose only link leads back into it, so that nothing can leave even if the rules fail.
-    const link = `ip link add a type veth peer name b; ip link set a up; ip link set b up
-      ip address add 192.0.2.1/24 dev a; ip address add 2001:db8::1/64 dev a nodad; ip route add default dev a; ip -6 route add default dev a`
+    const link = `ip link add v0 type veth peer name v1; ip link set v0 up; ip link set v1 up
+      ip address add 192.0.2.1/24 dev v0; ip address add 2001:db8::1/64 dev v0 nodad; ip route add default dev v0; ip -6 route add default dev v0`
     const targets = ['169.254.169.254/80', '100.100.100.200/80', 'fd00:ec2::254/80', '169.254.77.77/53', '192.0.2.2/80']
     const script = `${link}; "$@"; for to in ${targets.join(' ')}; do echo 2>/dev/null >/dev/udp/$to && echo $to; done`
-    const { hook } = JSON.parse(LOOPBACK_HOOK) as { hook: { args: string[] } }
+    const { hook } = JSON.parse(LOOPBACK_HOOK.join('')) as { hook: { args: string[] } }
     const { stdout } = await run('unshare', ['--net', 'bash', '-ec', script, 'bash', ...hook.args])
     expect(stdout.trim().split('\n')).toEqual(targets.slice(3))
   })
