@@ -406,7 +406,8 @@ export class Subnets implements Supply, AsyncDisposable {
         const one = this.#subnets.get(seat.subnet)
         if (one === undefined) return []
         const own = [
-          ...new Set([...seat.aliases, ...(app.hostname && !this.#isReserved(app.hostname) ? [app.hostname] : [])]),
+          // `hostname -f` prints the first.
+          ...new Set([...(app.hostname && !this.#isReserved(app.hostname) ? [app.hostname] : []), ...seat.aliases]),
         ]
         const address = this.#addresses.get(container)?.[seat.subnet]
         return [{ vpc: seat.vpc, address, own, names: survey(one).names, ipv6: this.#ipv6Names(instance, seat) }]
