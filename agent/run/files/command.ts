@@ -25,8 +25,8 @@ export function addCp(line: CommandLine): void {
       details:
         'APP:/PATH is a path in an app’s container. PROJECT:./PATH is a relative path of a compose project, which works while the project is down too. As with cp, the copy goes into <to> if that is a directory, and DIRECTORY/. means its contents. Use - for a tar archive on standard input or output; for a project, that keeps the owners too. A copy into an app that breaks off leaves a part of a file there; any other changes nothing.',
       examples: [
-        ['cp web:/etc/passwd .', 'get a file'],
-        ['cp ./passwd web:/tmp/', 'put it into a directory'],
+        ['cp web.0:/www/index.html .', 'get a file from the first replica'],
+        ['cp ./index.html web.0:/www/', 'put it into a directory'],
       ],
     })
     .option('--node <name>', 'for a project that has files on several machines')
