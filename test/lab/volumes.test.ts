@@ -67,7 +67,7 @@ describe('a volume with copies', needs('btrfs'), () => {
     expect(await fails('laptop', 'move', 'db', 'pi')).toMatch(
       /^[^:]+: nas( \(according to pi\))?: the volume db is in use/m,
     )
-    expect(await fails('laptop', 'rm', 'db')).toContain('in use')
+    expect(await fails('laptop', 'rm', 'db', '--yes')).toContain('in use')
     closeSync(file)
     await run('btrfs', ['subvolume', 'create', join(path, 'inner')])
     expect(await fails('laptop', 'move', 'db', 'pi')).toContain('contains a btrfs subvolume')
@@ -85,7 +85,7 @@ describe('a volume with copies', needs('btrfs'), () => {
     expect(await on('box', 'restore', 'db@good')).toContain('saved as db@before-restore.')
     expect(committed(await net.pathOf('pi', 'db'))).toEqual(['one', 'two'])
     expect(await on('box', 'show', 'db')).toMatch(/db@before-restore .*db@good /s)
-    await on('laptop', 'rm', 'db@before-restore')
+    await on('laptop', 'rm', 'db@before-restore', '--yes')
     await net.when('pi', 'db', ({ snapshots }) => snapshots.flatMap(({ label }) => label ?? []).join() === 'good')
   })
 
@@ -118,7 +118,7 @@ describe('a volume with copies', needs('btrfs'), () => {
     expect(committed(await net.pathOf('nas', 'db'))).toEqual(['one', 'two', 'saved', 'new'])
     await on('nas', 'restore', 'db@pi')
     expect(committed(await net.pathOf('nas', 'db'))).toEqual(['one', 'two', 'saved', 'late'])
-    await on('nas', 'rm', 'db@pi')
+    await on('nas', 'rm', 'db@pi', '--yes')
     for (const node of ['pi', 'box'] as const) await net.when(node, 'db', ({ branches }) => branches.length === 0)
   })
 
@@ -161,7 +161,7 @@ describe('a volume with copies', needs('btrfs'), () => {
     const declared = await new CommandLine(commands).withAllCommands()
     const examples = [...declared.examples].flatMap(([one, all]) => (one.parent?.name() === 'volume' ? all : []))
     const typed = [...block.trim().split('\n'), ...examples.map(([line]) => `agent ${line}`)]
-    await on('nas', 'rm', 'db')
+    await on('nas', 'rm', 'db', '--yes')
     for (const line of typed)
       await on('nas', ...line.replace(/ +#.*/, '').replace('~', net.lab.path('home')).split(' ').slice(2))
   })
@@ -169,11 +169,11 @@ describe('a volume with copies', needs('btrfs'), () => {
   test('is deleted everywhere, also on a member that was offline', async () => {
     await net.when('laptop', 'db', ({ goodCopies }) => goodCopies === 2)
     await net.agents.box.end('SIGKILL')
-    expect(await on('laptop', 'rm', 'db')).toMatch(/^Deleted the volume db and its 2 copies/)
+    expect(await on('laptop', 'rm', 'db', '--yes')).toMatch(/^Deleted the volume db and its 2 copies/)
     await net.restart('box')
     for (const node of ['nas', 'pi', 'box'] as const)
       await until(async () => (await net.imagesOn(node)).length === 0, soon(`${node} deletes its image`))
-    expect(await on('nas', 'rm', 'db')).toContain('There is no volume db')
+    expect(await on('nas', 'rm', 'db', '--yes')).toContain('There is no volume db')
   })
 
   test('is not moved to a member beyond the room that it offers', async () => {
@@ -192,7 +192,7 @@ describe('a volume with copies', needs('btrfs'), () => {
     expect(await refusal('move', 'unwanted', 'box')).toContain('no room within `volume_room`')
     await says(net.agents.box, 'network', 'leave', 'other', '--force')
     expect(await net.imagesOn('box')).toHaveLength(1)
-    await on('nas', 'rm', 'wanted', 'unwanted')
+    await on('nas', 'rm', 'wanted', 'unwanted', '--yes')
   })
 
   test('grows although a copy has no room, and says so', async () => {
@@ -201,7 +201,7 @@ describe('a volume with copies', needs('btrfs'), () => {
     const { stderr } = await net.agents.nas.run('volume', 'set', 'tight', '--size', '512MiB')
     expect(stderr).toContain('a copy has not grown yet: box: no room within `volume_room`')
     await net.when('laptop', 'tight', ({ summary }) => summary.startsWith('1 of 2: pi; box: no room'))
-    await on('nas', 'rm', 'tight')
+    await on('nas', 'rm', 'tight', '--yes')
     await expect.poll(() => net.imagesOn('pi')).toEqual([])
   })
 
@@ -246,7 +246,7 @@ describe('a volume with copies', needs('btrfs'), () => {
     expect(committed(await net.pathOf('pi', 'db'))).toEqual(['saved'])
     expect((await net.agents.pi.run('volume', 'restore', at, '--yes')).stderr).toContain(`Warning: ${at} comes from`)
     expect(committed(await net.pathOf('pi', 'db'))).toEqual(['saved', 'late'])
-    await on('pi', 'rm', at)
+    await on('pi', 'rm', at, '--yes')
     await net.when('box', 'db', ({ branches: left }) => left.length === 0)
   })
 })
@@ -269,7 +269,7 @@ describe('the copies of a volume', needs('btrfs'), () => {
       'db is saved on 2 of 3 other machines: small: no room',
     )
     expect(await says(net.agents.nas, 'status')).toContain('the volume db lacks copies')
-    await on('nas', 'rm', 'db')
+    await on('nas', 'rm', 'db', '--yes')
     await until(() => readdirSync(join(net.agents.old.state, 'volumes')).length === 0, soon('old deletes its files'))
   })
 
@@ -284,7 +284,7 @@ describe('the copies of a volume', needs('btrfs'), () => {
       expect(goodCopies).toBeGreaterThan(0)
       return all.length === 1
     })
-    await on('nas', 'rm', 'db')
+    await on('nas', 'rm', 'db', '--yes')
   })
 
   test('survive a full volume, which takes writes again once files are deleted', async () => {
@@ -327,7 +327,7 @@ describe('the copies of a volume', needs('btrfs'), () => {
     await on('nas', 'move', 'solo', 'pi')
     expect(committed(await net.pathOf('pi', 'solo'))).toEqual(['one'])
     await net.when('nas', 'solo', ({ holders }) => holders.length === 0)
-    await on('nas', 'rm', 'solo')
+    await on('nas', 'rm', 'solo', '--yes')
     await net.when('nas', 'db', ({ goodCopies }) => goodCopies === 2)
   })
 
