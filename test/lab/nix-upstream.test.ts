@@ -43,7 +43,8 @@ class Nginx implements AsyncDisposable {
   static async start(directory: string, cache: string): Promise<Nginx> {
     mkdirSync(directory)
     const nginx = new Nginx(directory, cache, await freePort())
-    await until(() => fetch(`${nginx.url}/nix-cache-info`).then((answer) => answer.ok), { what: 'nginx answers' })
+    const answers = async () => (await fetch(`${nginx.url}/nix-cache-info`).catch(() => undefined))?.ok
+    await until(answers, { what: 'nginx answers' })
     return nginx
   }
 
