@@ -1,8 +1,8 @@
 /**
- * `npm run soak -- sandboxes`: the README's torrent client, chat and notebook, each started by its line on one member and used from another.
+ * `npm run soak -- sandboxes`: the manual's torrent client, chat and notebook, each started by its line on one member and used from another.
  *
  * Their images need the Internet, so one stands in for all three: Debian with transmission-daemon, ngircd, Jupyter and PyTorch, made once and kept
- * in /var/cache. Only `--image` and the command differ from the README. Needs root and Debian's mirror.
+ * in /var/cache. Only `--image` and the command differ from the manual. Needs root and Debian's mirror.
  */
 import assert from 'node:assert/strict'
 import { execFileSync } from 'node:child_process'
@@ -64,9 +64,9 @@ try {
     `tarball:${LAYER}`,
     target,
   ])
-  const readme = readFileSync('README.md', 'utf8').replaceAll(/\\\n +/g, '')
+  const guide = readFileSync('docs/guides/apps.md', 'utf8').replaceAll(/\\\n +/g, '')
   for (const [name, { command, use }] of Object.entries(SANDBOXES)) {
-    const [line = ''] = new RegExp(`^agent run --name ${name} .*`, 'm').exec(readme) ?? []
+    const [line = ''] = new RegExp(`^agent run --name ${name} .*`, 'm').exec(guide) ?? []
     const typed = `${line.replace(/--image \S+/, '--image sandboxes:1')} -- ${command}`
     const env = { ...process.env, ...lab.env, UNDERNET_SOCKET: laptop.socket }
     execFileSync('bash', ['-c', `agent() { ${lab.command.join(' ')} "$@"; }; ${typed}`], { env, stdio: 'inherit' })

@@ -1,5 +1,5 @@
 /**
- * `npm run soak -- typed [12|13]`: the README, every --help example and doctor's repairs, typed by an ordinary user with sudo on machines that boot
+ * `npm run soak -- typed [12|13]`: the manual, every --help example and doctor's repairs, typed by an ordinary user with sudo on machines that boot
  * Debian 12 and 13. These are the tests that CI runs in boxes. Needs root, debootstrap and systemd-nspawn.
  */
 import { execFileSync, spawnSync } from 'node:child_process'
@@ -8,7 +8,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { machineRoot } from '../test/machines/root.ts'
 
-const TESTS = ['readme', 'repairs', 'examples'].map((name) => `test/lab/${name}.test.ts`)
+const TESTS = ['manual', 'repairs', 'examples'].map((name) => `test/lab/${name}.test.ts`)
 const RELEASES = [12, 13] as const
 
 const print = (line: string) => process.stdout.write(`${line}\n`)

@@ -4,8 +4,8 @@
  * agents of two versions live in one network (soak-versions.ts), `-- machines` boots three machines with the package on them
  * (soak-machines.ts), and `-- install` two for `agent install` and its unit (soak-install.ts). `-- upstreams` has an agent mirror a hostile
  * cache and registry for an hour (soak-upstreams.ts), and `-- nix` runs the Nix tests with a newer Nix (soak-nix.ts).
- * `-- tests` runs the floods that CI leaves out. `-- sandboxes` runs the README's three sandboxes (soak-sandboxes.ts).
- * `-- typed` follows the README and --help on Debian 12 and 13 (soak-typed.ts), and `-- run` runs containers on machines that boot (soak-machines.ts).
+ * `-- tests` runs the floods that CI leaves out. `-- sandboxes` runs the manual's three sandboxes (soak-sandboxes.ts).
+ * `-- typed` follows the manual and --help on Debian 12 and 13 (soak-typed.ts), and `-- run` runs containers on machines that boot (soak-machines.ts).
  * `-- failover` pulls plugs and cuts links under an app (soak-failover.ts). `-- full` runs the tests of many agents and many kills at full size.
  * `-- vpn` tries the VPN behind every pair of routers, and `-- wireguard` does so with the kernel's WireGuard (soak-vpn.ts).
  * `-- dashboard` keeps the dashboard of a busy network open for an hour (soak-dashboard.ts).

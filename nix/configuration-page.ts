@@ -1,4 +1,4 @@
-/** agent/reference/configuration.md: every key with its type and default, from agent/keys.ts. */
+/** docs/reference/configuration.md: every key with its type and default, from agent/keys.ts. */
 
 import type { Form } from '../agent/config/values.ts'
 import { KEYS } from '../agent/keys.ts'

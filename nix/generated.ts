@@ -7,9 +7,9 @@ import { metricsPage } from './metrics-page.ts'
 import { optionsJson, runJson, unitJson, volumesJson, vpnJson } from './options.ts'
 
 export const generated: ReadonlyMap<string, () => string> = new Map([
-  ['agent/reference/commands.md', commandsPage],
-  ['agent/reference/configuration.md', configurationPage],
-  ['agent/reference/metrics.md', metricsPage],
+  ['docs/reference/commands.md', commandsPage],
+  ['docs/reference/configuration.md', configurationPage],
+  ['docs/reference/metrics.md', metricsPage],
   ['nix/options.json', optionsJson],
   ['nix/run.json', runJson],
   ['nix/volumes.json', volumesJson],

@@ -1,4 +1,4 @@
-/** agent/reference/metrics.md: every metric of /metrics with its type and labels, from the tables of the features. */
+/** docs/reference/metrics.md: every metric of /metrics with its type and labels, from the tables of the features. */
 import { globSync } from 'node:fs'
 import { join } from 'node:path'
 import type { MetricTable } from '../agent/metric.ts'

@@ -21,10 +21,9 @@ import { layoutNar } from '../protocols/nar/write.ts'
 
 /** npm's name for each Nix system. */
 const SYSTEMS: Readonly<Record<string, string>> = { 'x86_64-linux': 'x64', 'aarch64-linux': 'arm64' }
-/** Comes from nixpkgs. */
-const OF_NIX = 'node'
-/** The development dependencies that the build needs. */
-const BUILDS = 'esbuild'
+/** The development dependencies that the build does not need. Node comes from nixpkgs, and the others are for tests and checks. */
+const UNNEEDED =
+  /^(?:node|@biomejs\/.*|@grpc\/.*|@types\/.*|axe-core|fast-check|knip|oxlint.*|playwright-core|protobufjs|typescript|vitest)$/
 
 const root = fileURLToPath(new URL('..', import.meta.url))
 const HASHES_FILE = join(root, 'nix', 'node-modules.json')
@@ -34,6 +33,8 @@ type Manifest = { name: string; version: string; dependencies: Dependencies; dev
 type LockEntry = {
   integrity?: string
   engines?: unknown
+  dev?: true
+  devOptional?: true
   dependencies?: Dependencies
   optionalDependencies?: Dependencies
   peerDependencies?: Dependencies
@@ -45,11 +46,12 @@ type Hashes = { lock: string } & Record<string, string>
 export function neededPackages(): { manifest: string; lock: string } {
   const { name, version, dependencies, devDependencies } = readJson<Manifest>('package.json')
   const { packages, lockfileVersion } = readJson<Lock>('package-lock.json')
-  const { [OF_NIX]: _, ...rest } = dependencies
-  const manifest = { name, version, dependencies: { ...rest, [BUILDS]: devDependencies[BUILDS] as string } }
+  const bundled = Object.entries(devDependencies).filter(([one]) => !UNNEEDED.test(one))
+  const manifest = { name, version, dependencies: { ...dependencies, ...Object.fromEntries(bundled) } }
   const needed = new Map<string, LockEntry>()
   const visit = (at: string, locked: LockEntry) => {
-    const entry = promised(packages, at, locked)
+    // Otherwise NODE_ENV=production would leave out what the bundle is made of.
+    const { dev, devOptional, ...entry } = promised(packages, at, locked)
     needed.set(at, entry)
     for (const dependency of namesIn(entry)) {
       const found = placeOf(packages, at, dependency)

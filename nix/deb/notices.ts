@@ -21,7 +21,7 @@ export function copyrightFile(metafile: Metafile, nodeLicense: string): string {
   const directories = new Set(Object.keys(metafile.inputs).flatMap((input) => packageOf(input) ?? []))
   directories.add('node_modules/koffi')
   const parts = [...directories].sort().map(partIn)
-  const node = { name: 'Node.js', version: manifest.dependencies.node, license: 'MIT', text: nodeLicense }
+  const node = { name: 'Node.js', version: manifest.devDependencies.node, license: 'MIT', text: nodeLicense }
   const byText = Map.groupBy([node, ...parts], ({ text }) => text)
   const blocks = [...byText].map(([text, those]) => {
     const names = those.map(({ name, version, license }) => `${name} ${version} (${license})`)

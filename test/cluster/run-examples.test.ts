@@ -1,13 +1,14 @@
 /**
- * The README's blocks marked `<!-- run with Podman -->`, and the examples in --help of the commands for apps, typed word for word on a member
+ * The manual's blocks marked `<!-- run with Podman -->`, and the examples in --help of the commands for apps, typed word for word on a member
  * without Podman (except to build an image), in a directory with the files that they expect. Those of `agent volume` are in test/lab/volumes.test.ts.
  */
-import { mkdirSync, readFileSync, writeFileSync } from 'node:fs'
+import { mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { CommandLine } from '../../agent/cli/command-line.ts'
 import { commands } from '../../agent/commands.ts'
 import { run } from '../agents.ts'
+import { linesMarked } from '../manual.ts'
 import { needs } from '../needs.ts'
 import { pushBusybox } from '../podman.ts'
 import { openRunLab, type RunLab } from './run-lab.ts'
@@ -21,8 +22,7 @@ const FILES: Readonly<Record<string, string>> = {
   }`,
 }
 
-const readme = [...readFileSync('README.md', 'utf8').matchAll(/<!-- run with Podman -->\n```sh\n(.*?)^```$/gms)]
-const typed = readme.flatMap(([, block = '']) => block.replaceAll('\\\n', ' ').trim().split('\n'))
+const typed = linesMarked('run with Podman')
 const declared = await new CommandLine(commands).withAllCommands()
 const examples = (commands.groups.Apps ?? [])
   .filter((word) => word !== 'volume')

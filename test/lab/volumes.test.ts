@@ -5,7 +5,6 @@ import {
   constants,
   openSync,
   readdirSync,
-  readFileSync,
   renameSync,
   rmdirSync,
   rmSync,
@@ -19,6 +18,7 @@ import { CommandLine } from '../../agent/cli/command-line.ts'
 import { commands } from '../../agent/commands.ts'
 import { run, until } from '../agents.ts'
 import { refuses, says } from '../cluster/members.ts'
+import { linesMarked } from '../manual.ts'
 import { needs } from '../needs.ts'
 import { SOON_MS_MAX } from '../waiting.ts'
 import { commit, committed, openVolumeLab, type VolumeLab } from './volume-lab.ts'
@@ -155,12 +155,10 @@ describe('a volume with copies', needs('btrfs'), () => {
     await net.when('nas', 'db', ({ goodCopies }) => goodCopies === 2)
   })
 
-  test('does what the README and --help say', needs('fuse'), async () => {
-    const [, block = ''] =
-      /<!-- run with volumes -->\n```sh\n(.*?)^```$/ms.exec(readFileSync('README.md', 'utf8')) ?? []
+  test('does what the manual and --help say', needs('fuse'), async () => {
     const declared = await new CommandLine(commands).withAllCommands()
     const examples = [...declared.examples].flatMap(([one, all]) => (one.parent?.name() === 'volume' ? all : []))
-    const typed = [...block.trim().split('\n'), ...examples.map(([line]) => `agent ${line}`)]
+    const typed = [...linesMarked('run with volumes'), ...examples.map(([line]) => `agent ${line}`)]
     await on('nas', 'rm', 'db', '--yes')
     for (const line of typed)
       await on('nas', ...line.replace(/ +#.*/, '').replace('~', net.lab.path('home')).split(' ').slice(2))

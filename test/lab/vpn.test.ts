@@ -1,6 +1,6 @@
 /** The VPN between real agents behind NAT routers, by the commands that people type. bench/soak-vpn.ts has the other kinds of routers. */
 import { once } from 'node:events'
-import { chownSync, existsSync, readFileSync, renameSync, statSync, utimesSync } from 'node:fs'
+import { chownSync, existsSync, renameSync, statSync, utimesSync } from 'node:fs'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import type { Check } from '../../agent/api/schemas.ts'
@@ -13,6 +13,7 @@ import { ROUTES_MAX } from '../../protocols/vpn/records.ts'
 import { until } from '../agents.ts'
 import { Dashboard, launchBrowser } from '../browser.ts'
 import { invite, joinWith, refuses, says } from '../cluster/members.ts'
+import { linesMarked } from '../manual.ts'
 import { needs } from '../needs.ts'
 import { soon } from '../waiting.ts'
 import { NatLab } from './nat-lab.ts'
@@ -417,12 +418,10 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await root('ufw disable')
   })
 
-  test('does what the README and --help say', async () => {
-    const [, block = ''] =
-      /<!-- run with the VPN -->\n```sh\n(.*?)^```$/ms.exec(readFileSync('README.md', 'utf8')) ?? []
+  test('does what the manual and --help say', async () => {
     const declared = await new CommandLine(commands).withAllCommands()
     const examples = [...declared.examples.values()].flat().map(([line]) => line)
-    const typed = block.split('\n').flatMap((line) => /^agent (.*?)(?: +#.*)?$/.exec(line)?.[1] ?? [])
+    const typed = linesMarked('run with the VPN').flatMap((line) => /^agent (.*?)(?: +#.*)?$/.exec(line)?.[1] ?? [])
     const own = examples.filter((line) => /^(vpn|route|exit) /.test(line) && !/^(vpn down|exit use)/.test(line))
     for (const line of [...typed, ...own]) await on('gate', line)
   })

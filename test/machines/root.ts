@@ -1,5 +1,5 @@
 /**
- * The root file system of a machine that boots: Debian with systemd, Nix and the other programs that README.md uses, made once with debootstrap (three minutes, 350 MB) and
+ * The root file system of a machine that boots: Debian with systemd, Nix and the other programs that the manual uses, made once with debootstrap (three minutes, 350 MB) and
  * kept in /var/cache for all that need it. Nobody writes to it: each machine has an overlay of its own on top.
  *
  * What is in it decides its name, so another list of packages makes another one. Of several processes one makes it, and the others wait.

@@ -365,8 +365,8 @@ describe('the flake', needs('nix'), () => {
       cpSync(join(root, one), join(flake, one), { recursive: true })
   })
 
-  it('makes a system of what README.md shows', async () => {
-    const [, shown = ''] = /^```nix\n(.*?)^```$/ms.exec(readFileSync(join(root, 'README.md'), 'utf8')) ?? []
+  it('makes a system of what the manual shows', async () => {
+    const [, shown = ''] = /^```nix\n(.*?)^```$/ms.exec(readFileSync(join(root, 'docs/operate/install.md'), 'utf8')) ?? []
     expect(shown).toContain('services.undernet')
     const machine = mkdtempSync(join(directory, 'machine-'))
     writeFileSync(join(machine, 'flake.nix'), shown.replace('"…"', JSON.stringify(`path:${flake}`)))
@@ -376,7 +376,7 @@ describe('the flake', needs('nix'), () => {
     expect(stderr).not.toContain('error')
   })
 
-  it('passes `nix flake check`, and has what its README says, for both systems', async () => {
+  it('passes `nix flake check`, and has what the manual says, for both systems', async () => {
     const checked = await nix('nix', ['flake', 'check', '--no-build', ...words, `path:${flake}`])
     expect([checked.code, checked.stderr]).toEqual([0, expect.stringContaining('evaluating flake')])
 

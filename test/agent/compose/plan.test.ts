@@ -227,8 +227,8 @@ volumes: { v: }`
     ])
   })
 
-  it('is placed as the README says', () => {
-    const [, text = ''] = /### Compose files.*?```yaml\n(.*?)```/s.exec(readFileSync('README.md', 'utf8')) ?? []
+  it('is placed as the manual says', () => {
+    const [, text = ''] = /```yaml\n(.*?)```/s.exec(readFileSync('docs/guides/compose.md', 'utf8')) ?? []
     expect(planOf(text).groups).toMatchObject([{ node: 'nas' }, { labels: { zone: 'a' }, isSpread: true }])
   })
 

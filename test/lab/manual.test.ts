@@ -1,5 +1,5 @@
 /**
- * Every block of shell in README.md, run in its order on machines in boxes, word for word. A comment above a block says where:
+ * Every block of shell in the manual, run in its order on machines in boxes, word for word. A comment above a block says where:
  *
  *   <!-- run on nas -->                       line by line, each of which has to succeed
  *   <!-- run on nas and laptop -->            at once
@@ -13,12 +13,13 @@
  *
  * A block without such a comment fails, and so does one that nobody can run.
  */
-import { readFileSync, writeFileSync } from 'node:fs'
+import { writeFileSync } from 'node:fs'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { loadConfig } from '../../agent/keys.ts'
 import { parsePolicy } from '../../protocols/membership/policy-text.ts'
 import { Bundle, type Outcome, until } from '../agents.ts'
 import { IS_BOOTED, Kind } from '../machines/booted-box.ts'
+import { BLOCKS, linesOf } from '../manual.ts'
 import { needs } from '../needs.ts'
 import { NixClosure } from '../nix-paths.ts'
 import { type Box, Boxes } from './boxes.ts'
@@ -29,27 +30,18 @@ const SHELLS = ['sh', 'console', 'bash']
 /** As one reads them. */
 const PATH_OF_HELLO = '/nix/store/…-hello'
 
-type Block = { line: number; title: string; language: string; text: string; comment: string | undefined }
-
-const readme = readFileSync('README.md', 'utf8')
-const blocks = [...readme.matchAll(/(?:<!-- ((?:(?!-->).)+) -->\n)?^```(\w*)\n(.*?)^```$/gms)].map(
-  ({ index, 1: comment, 2: language = '', 3: text = '' }): Block => {
-    const [title = ''] = text.split('\n', 1)
-    return { line: readme.slice(0, index).split('\n').length, title, language, text, comment }
-  },
-)
-const shellBlocks = blocks.filter(({ language }) => SHELLS.includes(language))
+const shellBlocks = BLOCKS.filter(({ language }) => SHELLS.includes(language))
 
 /** What a comment says. */
 function wayOf(comment = ''): { machines: string[]; how: string; command?: string | undefined } | 'not run' {
   if (/^(not run: .{10,}|run with (Podman|volumes|the VPN)$)/.test(comment)) return 'not run'
   const [, machines, how = '', command] =
     /^run on ([a-z]+(?: and [a-z]+)*)(?:, ([^:]+))?(?:: (.+))?$/.exec(comment) ?? []
-  if (machines === undefined) throw new Error(`a block of README.md says "${comment}", which nobody understands`)
+  if (machines === undefined) throw new Error(`a block of the manual says "${comment}", which nobody understands`)
   return { machines: machines.split(' and '), how, command }
 }
 
-describe('README.md', needs('namespaces', 'nix', 'curl', 'jq', 'python3', 'podman', 'dig'), () => {
+describe('the manual', needs('namespaces', 'nix', 'curl', 'jq', 'python3', 'podman', 'dig'), () => {
   const stack = new AsyncDisposableStack()
   let boxes: Boxes
   let bundle: Bundle
@@ -69,7 +61,7 @@ describe('README.md', needs('namespaces', 'nix', 'curl', 'jq', 'python3', 'podma
     for (const { comment } of shellBlocks) wayOf(comment)
   })
 
-  it.each(shellBlocks.filter(({ comment }) => wayOf(comment) !== 'not run'))('line $line: $title', async (block) => {
+  it.each(shellBlocks.filter(({ comment }) => wayOf(comment) !== 'not run'))('$page:$line: $title', async (block) => {
     const way = wayOf(block.comment)
     if (way === 'not run') return
     const { machines, how, command } = way
@@ -78,7 +70,7 @@ describe('README.md', needs('namespaces', 'nix', 'curl', 'jq', 'python3', 'podma
     printed = outputs.join('')
   })
 
-  it.each(blocks.filter(({ language }) => language === 'toml'))('line $line: $title', ({ text }) => {
+  it.each(BLOCKS.filter(({ language }) => language === 'toml'))('$page:$line: $title', ({ text }) => {
     if (text.includes('[[grants]]')) return expect(parsePolicy(text).length).toBeGreaterThan(0)
     const file = boxes.get('nas').path('/root/agent.toml')
     writeFileSync(file, text)
@@ -123,14 +115,6 @@ describe('README.md', needs('namespaces', 'nix', 'curl', 'jq', 'python3', 'podma
     return outcome
   }
 })
-
-/** One a line; what stands behind a # is for readers, and bash agrees. */
-function linesOf(text: string): string[] {
-  return text
-    .replaceAll('\\\n', ' ')
-    .split('\n')
-    .filter((line) => line.trim() !== '' && !line.startsWith('#'))
-}
 
 /** What somebody has who reads this: a build of Nix, some files, an application, an image. */
 async function furnish(nas: Box, laptop: Box, closure: NixClosure): Promise<void> {
