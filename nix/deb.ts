@@ -11,6 +11,7 @@ import { execFileSync } from 'node:child_process'
 import { createHash } from 'node:crypto'
 import {
   chmodSync,
+  globSync,
   mkdirSync,
   mkdtempSync,
   readdirSync,
@@ -126,7 +127,9 @@ async function writeDocuments(stage: string, { version, metafile, runtime, date 
   }
   write(stage, '/usr/share/man/man1/agent.1.gz', gzip(await manPage(version, date.toISOString().slice(0, 10))))
   write(stage, `${doc}/copyright`, copyrightFile(metafile, runtime.nodeLicense))
-  write(stage, `${doc}/README.md.gz`, gzip(readFileSync(join(root, 'README.md'), 'utf8')))
+  // Not compressed, so that the links between the pages work.
+  for (const page of globSync(['*.md', 'docs/**/*.*'], { cwd: root }))
+    write(stage, `${doc}/${page}`, readFileSync(join(root, page)))
   const changes = `undernet (${version}) unstable; urgency=medium
 
   * Release ${version}.

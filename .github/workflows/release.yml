@@ -1,4 +1,4 @@
-# Pushing a tag such as v0.1.0 publishes a release: a Debian package and a tarball for amd64 and arm64, and their checksums.
+# Pushing a tag such as v0.3.0 runs the tests and publishes a release: a Debian package and a tarball for amd64 and arm64, and their checksums.
 name: release
 
 on:
@@ -9,6 +9,19 @@ permissions:
   contents: read
 
 jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    # The tests need root, namespaces and loop devices, and Debian's builds of Podman, Nix and the other clients.
+    container:
+      image: node:26-bookworm
+      options: --privileged --init --volume /dev:/dev
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - run: git config --global safe.directory "$GITHUB_WORKSPACE" && .ci/run
+
   build:
     strategy:
       matrix:
@@ -19,7 +32,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Check that the tag matches the version
@@ -34,21 +47,21 @@ jobs:
       - name: Install the package
         run: |
           sudo apt-get install -y ./dist/undernet_*.deb
-          agent status
-      - uses: actions/upload-artifact@v4
+          sudo agent status
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.arch }}
           path: dist/undernet_*
           if-no-files-found: error
 
   publish:
-    needs: build
+    needs: [test, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           merge-multiple: true
       - run: sha256sum undernet_* > SHA256SUMS
