@@ -85,10 +85,14 @@ export function recordedHashes(): Hashes {
   return JSON.parse(readFileSync(HASHES_FILE, 'utf8')) as Hashes
 }
 
-/** Puts the packages for `system` into a new directory, in its folder node_modules. */
-function install(out: string, system: string): void {
+function cpuOf(system: string): string {
   const cpu = SYSTEMS[system]
   if (cpu === undefined) throw new Error(`${system} is not one of ${Object.keys(SYSTEMS).join(', ')}`)
+  return cpu
+}
+
+/** Puts the packages that the build needs into a directory's new folder node_modules. */
+export function install(out: string, cpu: string): void {
   const { manifest, lock } = neededPackages()
   mkdirSync(out, { recursive: true })
   const directory = mkdtempSync(join(dirname(out), '.npm-'))
@@ -97,7 +101,7 @@ function install(out: string, system: string): void {
     writeFileSync(join(directory, 'package-lock.json'), lock)
     const target = [`--cpu=${cpu}`, '--os=linux', '--libc=glibc']
     const quiet = ['--no-audit', '--no-fund', '--no-update-notifier', '--no-progress', '--loglevel=error']
-    const words = ['ci', '--ignore-scripts', '--no-bin-links', '--prefer-offline', ...target, ...quiet]
+    const words = ['ci', '--no-global', '--ignore-scripts', '--no-bin-links', '--prefer-offline', ...target, ...quiet]
     execFileSync('npm', words, { cwd: directory, stdio: ['ignore', 'inherit', 'inherit'] })
     // npm's own bookkeeping.
     rmSync(join(directory, 'node_modules', '.package-lock.json'), { force: true })
@@ -121,7 +125,7 @@ async function writeHashes(): Promise<void> {
   for (const system of Object.keys(SYSTEMS)) {
     const directory = mkdtempSync(join(tmpdir(), 'undernet-modules-'))
     try {
-      install(join(directory, 'out'), system)
+      install(join(directory, 'out'), cpuOf(system))
       hashes[system] = await narHash(join(directory, 'out'))
       process.stdout.write(`${system} ${hashes[system]}\n`)
     } finally {
@@ -172,5 +176,5 @@ function sha256(text: string): string {
 if (import.meta.main) {
   const [out, system] = process.argv.slice(2)
   if (out === undefined || system === undefined) await writeHashes()
-  else install(resolve(out), system)
+  else install(resolve(out), cpuOf(system))
 }

@@ -37,6 +37,8 @@ export type AgentOptions = {
   name: string
   /** agent/main.ts, or a bundle's main.js. */
   entry?: string
+  /** An installed `agent`, in place of this Node and `entry`. */
+  installed?: string
   /** Reused when given (a restart); otherwise made, and removed at the end. */
   state?: string
   bootstrap?: string[]
@@ -73,14 +75,17 @@ export class RealAgent implements AsyncDisposable {
   readonly client: Client
   /** Resolves when the process is gone and all that it said has been read. */
   readonly ended: Promise<Ending>
-  readonly #entry: string
+  readonly #program: string
+  /** The program's first arguments. */
+  readonly #entry: string[]
   readonly #process: ChildProcess
   readonly #namespace: string | undefined
   readonly #ownsState: boolean
 
   private constructor(options: AgentOptions) {
     this.name = options.name
-    this.#entry = options.entry ?? Bundle.shared?.entry ?? SOURCES
+    this.#program = options.installed ?? process.execPath
+    this.#entry = options.installed ? [] : [options.entry ?? Bundle.shared?.entry ?? SOURCES]
     this.#namespace = options.namespace
     this.#ownsState = options.state === undefined
     this.state = options.state ?? mkdtempSync(join(tmpdir(), `undernet-${options.name}-`))
@@ -152,7 +157,7 @@ export class RealAgent implements AsyncDisposable {
   /** Runs a command against this agent, as a user would. */
   run(...args: string[]): Promise<Outcome> {
     const env = { XDG_CONFIG_HOME: this.state, UNDERNET_SOCKET: this.socket, UNDERNET_STATE: this.state }
-    return run(process.execPath, [this.#entry, ...args], { ...Bundle.shared?.env, ...env })
+    return run(this.#program, [...this.#entry, ...args], { ...Bundle.shared?.env, ...env })
   }
 
   /** Runs a command that has to succeed, with --json. On an agent without a closed network, `publish` gets `--network open`; run() adds nothing. */
@@ -189,7 +194,7 @@ export class RealAgent implements AsyncDisposable {
 
   #spawn(options: AgentOptions): ChildProcess {
     const args = [
-      this.#entry,
+      ...this.#entry,
       'start',
       ...Object.entries({
         name: options.name,
@@ -215,8 +220,8 @@ export class RealAgent implements AsyncDisposable {
       ...users,
       ...user,
       ...(options.wrapper ?? []),
-      process.execPath,
-      YOUNG_HEAP_FLAG,
+      this.#program,
+      ...(options.installed ? [] : [YOUNG_HEAP_FLAG]),
     ]
     const child = spawn(command[0] ?? '', [...command.slice(1), ...args], {
       // Nobody's own configuration.

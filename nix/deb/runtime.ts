@@ -60,7 +60,12 @@ export function missingPackages(architecture: Architecture): string[] {
  */
 export function putRuntime(architecture: Architecture, directory: string, scratch: string): Runtime {
   const { cpu, sha256, triplet } = RUNTIMES[architecture]
-  const node = brought(`node-linux-${cpu}`, manifest.devDependencies.node, join(modules, 'node', 'node_modules'), scratch)
+  const node = brought(
+    `node-linux-${cpu}`,
+    manifest.devDependencies.node,
+    join(modules, 'node', 'node_modules'),
+    scratch,
+  )
   if (sha256Of(join(node, 'bin', 'node')) !== sha256)
     throw new Error(
       `${node}/bin/node does not match the SHA-256 in nix/deb/runtime.ts. If you upgraded Node, update the hash.`,

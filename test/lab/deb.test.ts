@@ -23,9 +23,11 @@ import { LAUNCHER } from '../../agent/install/layout.ts'
 import { socketUnits } from '../../agent/systemd/socket-unit.ts'
 import { serviceUnit } from '../../agent/systemd/unit.ts'
 import { VERSION } from '../../agent/version.ts'
+import { tarballOf } from '../../nix/tarball.ts'
 import type { Outcome } from '../agents.ts'
 import { run } from '../agents.ts'
 import { needs } from '../needs.ts'
+import { exchangeFile } from './installed.ts'
 
 const SCRIPT = fileURLToPath(new URL('../../nix/deb.ts', import.meta.url))
 const NEWER = `${VERSION}+next`
@@ -107,6 +109,12 @@ describe('the Debian package', needs('root', 'systemd', 'deb tools'), () => {
       encoding: 'utf8',
     })
     expect([said, stderr]).toEqual(['true\n', ''])
+  })
+
+  it('is repacked as a tarball, whose agents exchange a file', async () => {
+    execFileSync('tar', ['xf', tarballOf(file, '0'), '-C', directory])
+    await exchangeFile(at('undernet', 'agent'))
+    expect(readFileSync(at('undernet/doc/docs/getting-started.md'), 'utf8')).toContain('agent network create')
   })
 
   it('has scripts that a shell can read', () => {

@@ -1,0 +1,62 @@
+/** Installing with npm, into an empty prefix. */
+import { execFileSync } from 'node:child_process'
+import { cpSync, existsSync, globSync, mkdtempSync, rmSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { install } from '../../nix/node-modules.ts'
+import { run } from '../agents.ts'
+import { needs } from '../needs.ts'
+import { exchangeFile } from './installed.ts'
+
+describe('npm install --global', needs('git'), () => {
+  const directory = mkdtempSync(join(tmpdir(), 'undernet-npm-'))
+  const at = (...names: string[]) => join(directory, ...names)
+  const git = (...args: string[]) => execFileSync('git', args, { encoding: 'utf8' })
+  // `npm test` passes its own settings on, which a user's shell does not have.
+  const withoutNpm = Object.keys(process.env).flatMap((name) => (name.startsWith('npm_') ? ['-u', name] : []))
+
+  async function npm(where: string, ...args: string[]): Promise<void> {
+    const quiet = ['--prefer-offline', '--no-audit', '--no-fund']
+    const { code, stderr } = await run('env', [...withoutNpm, '-C', where, 'npm', ...args, ...quiet])
+    expect(code, stderr).toBe(0)
+  }
+
+  // A repository with the files as they are now, committed or not.
+  beforeAll(() => {
+    for (const file of git('ls-files', '--cached', '--others', '--exclude-standard', ':!test').split('\n'))
+      if (existsSync(file)) cpSync(file, at('clone', file))
+    const inClone = ['-C', at('clone'), '-c', 'user.name=test', '-c', 'user.email=test@example.org']
+    for (const step of [
+      ['init', '--quiet'],
+      ['add', '.'],
+      ['commit', '-m', 'All'],
+    ])
+      git(...inClone, ...step)
+  })
+  afterAll(() => rmSync(directory, { recursive: true, force: true }))
+
+  it('installs from a git URL an agent that exchanges a file', async () => {
+    await npm(directory, 'install', '--global', '--prefix', at('from-git'), `git+file://${at('clone')}`)
+    await exchangeFile(at('from-git/bin/agent'))
+  })
+
+  it('installs from `npm pack` the bundle and its native code, with no registry', async () => {
+    install(at('clone'), process.arch)
+    await npm(at('clone'), 'pack', '--pack-destination', directory)
+    rmSync(at('clone', 'node_modules'), { recursive: true })
+    const offline = ['--offline', '--cache', at('empty-cache')]
+    await npm(directory, 'install', '--global', '--prefix', at('packed'), ...offline, ...globSync(at('*.tgz')))
+    const contents = globSync(['*', 'node_modules/{@*/*,[!@]*}'], { cwd: at('packed/lib/node_modules/undernet') })
+    expect(contents.sort()).toEqual([
+      'LICENSE',
+      'README.md',
+      'dist',
+      'node_modules',
+      `node_modules/@koromix/koffi-linux-${process.arch}`,
+      'node_modules/koffi',
+      'package.json',
+    ])
+    await exchangeFile(at('packed/bin/agent'))
+  })
+})
