@@ -352,13 +352,14 @@ describe('a kill -9 in the middle of gc', () => {
 
 /** Kills it after so many of its lines `freed`; gives back what it said is pinned. */
 async function killedWhileCollecting(collector: ChildProcess, nth: number): Promise<string[]> {
+  const exited = once(collector, 'exit')
   let text = ''
   collector.stdout?.on('data', (chunk: Buffer) => {
     text += chunk.toString()
   })
   await until(() => text.split('freed').length > 3 + nth * 20)
   collector.kill('SIGKILL')
-  await once(collector, 'exit')
+  expect(await exited).toEqual([null, 'SIGKILL'])
   return [...text.matchAll(/^pinned (\w{64})$/gm)].map(([, digest]) => digest as string)
 }
 

@@ -2,7 +2,6 @@
  * A process that writes blobs, pins some of them and collects the others, telling of each, until somebody kills it. Arguments: state
  * directory, number of this run.
  */
-import { writeSync } from 'node:fs'
 import { flushCompileCache } from 'node:module'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { collectGarbage } from '../../../agent/content/store/gc.ts'
@@ -24,11 +23,11 @@ for (let at = 0; at < BLOBS; at++) {
   const { digest, sizeBytes } = await store.blobs.write(undefined, [pattern(3_000, Number(run) * BLOBS + at)], never)
   if (at % PINNED !== 0) continue
   await pins.add({ network: OPEN_NETWORK_ID, cid: digest, name: `n${at}`, type: 'file', sizeBytes }, [digest])
-  writeSync(1, `pinned ${digest}\n`)
+  process.stdout.write(`pinned ${digest}\n`)
 }
 await collectGarbage(
   store.blobs,
-  { all: true, dryRun: false, onFree: (digest) => void writeSync(1, `freed ${digest}\n`) },
+  { all: true, dryRun: false, onFree: (digest) => void process.stdout.write(`freed ${digest}\n`) },
   never,
 )
 // Killed a little too late, it waits for it.
