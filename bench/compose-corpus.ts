@@ -7,7 +7,7 @@
  * files to mount.
  *
  * Fails if a plan differs from Docker's, if a refusal lacks its key or line, or if after the setup fewer than 97 % are planned of the files that
- * Docker Compose accepts and that need no Docker daemon. Other people's files do not belong in this repository: agent/DECISIONS.md names the ones to clone.
+ * Docker Compose accepts and that need no Docker daemon. Other people's files do not belong in this repository: docs/figures.md names the ones to clone.
  */
 import { spawnSync } from 'node:child_process'
 import { cpSync, existsSync, globSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'

@@ -41,7 +41,7 @@ const LOOSE_START = /^.{0,4}HTTP/is
 const AFTER_GREETING = /\r[^\n]|\n\D/
 /** Eight lines of the longest that SMTP allows. */
 const GREETING_BYTES_MAX = 4096
-/** Here they take anything for one, as HTTP/0.9. Firefox does so on every port: see SECURITY.md. */
+/** Here they take anything for one, as HTTP/0.9. Firefox does so on every port, so a page that rebinds its name can read what a service sends unasked. */
 const HTTP_PORT = 80
 /** Clients send their request at once. Otherwise the response is a timeout of an idle connection, or the client is waiting for a greeting. */
 const EARLY_MS_MAX = 1_000

@@ -95,9 +95,9 @@ await unmountVolumes(${run}, "/var/top")' 2>/dev/null || echo failed; ls victim`
     expect(left.slice(0, 3)).toEqual(expected)
   })
 
-  it('add no arguments to the search for setuid files that SECURITY.md gives', () => {
+  it('add no arguments to the search for setuid files that the manual gives', () => {
     const [, places] =
-      /^sudo find (\$\(findmnt .*?\))/m.exec(readFileSync('.github/security/break-in.md', 'utf8')) ?? []
+      /^sudo find (\$\(findmnt .*?\))/m.exec(readFileSync('docs/operate/break-in.md', 'utf8')) ?? []
     const words = after(`mkdir 'x -quit'; fuse 3 '/var/x -quit'; printf '%s\\n' ${places}`)
     expect(words).toContain('/')
     expect(words.filter((word) => !word.startsWith('/'))).toEqual([])
