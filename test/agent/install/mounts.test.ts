@@ -96,8 +96,7 @@ await unmountVolumes(${run}, "/var/top")' 2>/dev/null || echo failed; ls victim`
   })
 
   it('add no arguments to the search for setuid files that the manual gives', () => {
-    const [, places] =
-      /^sudo find (\$\(findmnt .*?\))/m.exec(readFileSync('docs/operate/break-in.md', 'utf8')) ?? []
+    const [, places] = /^sudo find (\$\(findmnt .*?\))/m.exec(readFileSync('docs/operate/break-in.md', 'utf8')) ?? []
     const words = after(`mkdir 'x -quit'; fuse 3 '/var/x -quit'; printf '%s\\n' ${places}`)
     expect(words).toContain('/')
     expect(words.filter((word) => !word.startsWith('/'))).toEqual([])
