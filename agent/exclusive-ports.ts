@@ -1,6 +1,9 @@
 /**
  * Keeps other users out of a loopback port that the agent listens on. A listener alone does not: whoever binds a second socket to a TCP port can
  * intercept its clients by a simultaneous open, whoever shares a UDP port receives its datagrams, and whoever has it at another address can forge its replies.
+ *
+ * Known gap: a user who binds the port first, without listening, is not seen. Debian's 6.1.0-47 also lets the TCP ULP
+ * `smc` past the guard.
  */
 
 import { randomInt } from 'node:crypto'

@@ -5,6 +5,8 @@
  * helper and could hijack any program it started, so it starts none and inherits nothing from root: no terminal, working directory, open files or environment
  * (except SUDO_UID, for held-path.ts).
  * Linux protects its memory because it began as root, and Node's signal-activated debugger is disabled.
+ *
+ * Known gap: with fs.suid_dumpable = 1, the directory's owner can trace that process, and read a backup's passphrase.
  */
 import { spawn } from 'node:child_process'
 import { readFileSync } from 'node:fs'

@@ -1,4 +1,8 @@
-/** A FUSE file system reports any owners that it likes, root included. So all its entries count as belonging to the user who mounted it. */
+/**
+ * A FUSE file system reports any owners that it likes, root included. So all its entries count as belonging to the user who mounted it.
+ *
+ * Known gap: in a user namespace, a mount is believed if its user has the uid that the namespace's root has outside.
+ */
 import {
   closeSync,
   constants,

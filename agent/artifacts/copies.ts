@@ -1,6 +1,8 @@
 /**
  * Who has an artifact right now. Records only say who published it, so the connected peers are asked, about a sample of its blobs if it
  * has many. Their answers are shown, and nothing relies on them.
+ *
+ * Known gap: those peers learn what the user looks at.
  */
 import { blobOf, type Digest, MANIFEST_BYTES_MAX } from '../../protocols/artifact/artifact.ts'
 import {

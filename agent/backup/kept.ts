@@ -1,6 +1,9 @@
 /**
  * What a restore leaves in place: content, and other members' restic repositories. Whoever made the restore necessary may have changed both, and
  * the agent uses them on trust, so nothing stays just because of its name.
+ *
+ * Known gap: the contents of restic repositories are not checked, and what stays can hold disk space that `du` does not
+ * show.
  */
 import { createHash, randomUUID } from 'node:crypto'
 import {

@@ -1,6 +1,8 @@
 /**
  * Rewrites the `--mount` flags of a Containerfile. Podman 4.3 joins a cache's `id` (or else its target), a cache's lock file and a bind's `source` to
  * paths of the machine, and follows links there.
+ *
+ * Known gap: all builds on a machine share their cache mounts, and Podman never prunes them.
  */
 import { hash } from 'node:crypto'
 import { posix } from 'node:path'

@@ -3,6 +3,8 @@
  * has brought, or one that was built on a hostile copy of the base. It can only be told to ignore older images, and it says which one it takes.
  *
  * So all steps are retired after a revocation, and when a build has met a pulled image. `--rebuild` retires them for its repository.
+ *
+ * Known gap: a hostile base image can poison the steps that other builds have in common with its own.
  */
 import { createHash } from 'node:crypto'
 import type { RunningNetworks } from '../networks/networks.ts'

@@ -3,6 +3,8 @@
  *
  * FTS5 finds only whole words and prefixes, and a trigram index would be several times as large. So a word with few matches is widened
  * instead: a scan finds the indexed words that contain it or, if there are none, that are one typo away.
+ *
+ * Known gap: any publisher can keep a typo from being forgiven in its network, by publishing that word.
  */
 import type { StatementSync } from 'node:sqlite'
 import type { Database } from '../state/database.ts'

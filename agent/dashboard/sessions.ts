@@ -2,6 +2,9 @@
  * The secrets of the dashboard: one-time codes, the sessions that browsers get for them, and the key of the read-only link.
  *
  * Sessions survive a restart, and only their hashes are stored. The key is stored as it is, so that `--share` can print the same link again.
+ *
+ * Known gap: if systemd does not hold the port, another user can take it while the agent is down, and leave a script
+ * that later uses a session.
  */
 import { createHash, randomBytes } from 'node:crypto'
 import { type Database, durably, migrate } from '../state/database.ts'

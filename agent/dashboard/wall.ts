@@ -1,6 +1,8 @@
 /**
  * The read-only dashboard, for the tablet on the wall: a second listener on loopback, offered to the members of one network as a service. It
  * serves only `read` endpoints, confined to that network, and only with the key from the link, so it can ignore who connects.
+ *
+ * The main listener cannot do this job, since it must never be offered as a service.
  */
 
 import { once } from 'node:events'

@@ -4,6 +4,9 @@
  *
  * A caller that cannot be identified with certainty has no rights. The kernel reports uid 0 for a socket that its process has closed, and the port of
  * a closed connection may already belong to another user.
+ *
+ * Known gap: the kernel records only who created a socket, so a program that got one from root, as under inetd, can
+ * reconnect it as root.
  */
 
 import { readFileSync } from 'node:fs'

@@ -4,6 +4,9 @@
  *
  * The old socket must have been served to get its sequence numbers in step. So a server remembers whose each connection was until the client's socket
  * is gone, and closes another user's connection with the same ends. A lookup afterwards would not do, since the old socket can write and vanish.
+ *
+ * Known gap: this needs the module tcp_diag, and a user who opens hundreds of connections a second can make it reset
+ * all new ones.
  */
 import type { Server, Socket } from 'node:net'
 import { clientsOf, endsOf } from './caller.ts'

@@ -2,6 +2,9 @@
  * Limits what others can write to the audit log. Each source (a member, a signer, an access token, an invitation, or all strangers together) has
  * its own share of lines for each event and network. Repeats are counted and written once a minute. Beyond its share, a source's entries lose
  * their details, but still say who did what kind of thing, and how often. The first of each is written at once, so a crash loses only counts.
+ *
+ * Known gap: a source that has used up its share hides what it acted on, and a steady flood rotates its own kind of
+ * event away.
  */
 import { type AuditFields, KINDS } from './audit-events.ts'
 

@@ -1,4 +1,8 @@
-/** Which of a delegate's certificates may replace this node's valid one, whether it comes as a renewal or for a token. See protocols/membership/spec.md, "Renewal". */
+/**
+ * Which of a delegate's certificates may replace this node's valid one, whether it comes as a renewal or for a token. See protocols/membership/spec.md, "Renewal".
+ *
+ * Known gap: a replacement may expire sooner, and makes the member depend on that delegate.
+ */
 import type { Chain } from '../../protocols/membership/certificate.ts'
 import { invitedAs } from '../../protocols/membership/name-origin.ts'
 import { addsIssuer, isCutShort, POSTDATED_MS_MAX } from '../../protocols/membership/renewal.ts'

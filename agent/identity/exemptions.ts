@@ -5,6 +5,8 @@
  *
  * A revocation can exempt only a limited number of statements, while a delegate can revoke any number of invented keys. Known members therefore
  * come first, in order of arrival: a thief cannot crowd out what the delegate did before the theft.
+ *
+ * Known gap: only what this node knows is kept, so a member that has since renewed elsewhere may need a new invitation.
  */
 
 import { hash } from 'node:crypto'

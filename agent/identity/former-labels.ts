@@ -1,6 +1,9 @@
 /**
  * The labels that members have had. A delegate can remove a label for a moment and replace the certificate that showed it, so checks that get
  * looser when a member lacks a grant count it until the root key ends it.
+ *
+ * Known gap: a label that a delegate has yet to assign is not foreseen, so a delegate with `run:exec` should not assign
+ * the labels by which apps reach services.
  */
 import { hexOf } from '../../protocols/hex.ts'
 import type { LabelChanges, Labels } from '../../protocols/membership/labels.ts'

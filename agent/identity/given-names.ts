@@ -1,6 +1,9 @@
 /**
  * Remembers every key that this node has seen under each name, and which of them it gave the name to. Users, grants and DNS still associate a
  * name with its previous bearer, so it is not handed to anyone who asks, and an issuer cannot quietly make it mean another key.
+ *
+ * Known gap: a node that never saw a name's earlier key notices nothing, and DNS always follows a name to its present
+ * bearer.
  */
 
 import { isDeepStrictEqual } from 'node:util'

@@ -1,4 +1,9 @@
-/** Of two statements about a label, the later wins, so a change inherits the date of one that is dated ahead. */
+/**
+ * Of two statements about a label, the later wins, so a change inherits the date of one that is dated ahead.
+ *
+ * Known gap: a delegate can block a label by dating a change over a day ahead. The root ends that by removing the label
+ * and assigning it again.
+ */
 import { assignedBy, type LabelChanges, namedIn } from '../../protocols/membership/labels.ts'
 import { AgentError } from '../error.ts'
 import type { Membership } from './membership.ts'

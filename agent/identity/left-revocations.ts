@@ -1,6 +1,8 @@
 /**
  * What the root key had revoked when this node left a network, so that a revoked key cannot invite it back. The statements are encrypted with
  * the network's id, which leaving deletes and a token brings back: until then, they say nothing about the network.
+ *
+ * Known gap: a former member of whose revocation this node had not heard can still invite it back.
  */
 import { createCipheriv, createDecipheriv, hash, randomBytes } from 'node:crypto'
 import type { Revocation } from '../../protocols/membership/revocation.ts'

@@ -4,6 +4,9 @@
  * there, on nodes with the root key, and on the one that ended the delegate.
  *
  * A delegate signs again only what was made on this node, since a thief may have signed with a copy of its key, and never gives a label that way.
+ *
+ * Known gap: assignments and policies are not repeated, so a label that the delegate gave without the root's knowledge
+ * must be given again.
  */
 import { hexOf } from '../../protocols/hex.ts'
 import { isKept } from '../../protocols/membership/endings.ts'

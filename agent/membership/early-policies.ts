@@ -1,6 +1,9 @@
 /**
  * Remembers which members have offered a policy that is dated too far ahead of this node's clock, and reports each once that date is near enough. The
  * policy may be in force on them: if this node never asked again, it would miss a denial, or set policies that lose to one it has never shown.
+ *
+ * Known gap: a machine whose clock is over a day slow misses delegates' policies, denials included, until the clock is
+ * set.
  */
 import type { Signed } from '../../protocols/membership/certificate.ts'
 import type { Policy } from '../../protocols/membership/policy.ts'

@@ -4,6 +4,8 @@
  *
  * Results are only hints: former members know the keys too, and anyone can announce anything. The hello verifies a peer when it is dialled.
  * DHT replies carry addresses, so those are already in the peer store.
+ *
+ * Known gap: strangers see which peer ids share a key, and can count a node's closed networks.
  */
 import { CID } from 'multiformats/cid'
 import * as raw from 'multiformats/codecs/raw'

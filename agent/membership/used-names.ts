@@ -1,6 +1,9 @@
 /**
  * Shares the names of former members, from construction until disposed. A former member's records are dropped, so an issuer that came later would give
  * its name to anyone who asks, along with the scripts and bookmarks that still use it. Specification: protocols/records/spec.md.
+ *
+ * Known gap: names that a delegate has reported stay reserved after its revocation, even invented ones. That grants
+ * nothing.
  */
 
 import { isDeepStrictEqual } from 'node:util'

@@ -3,6 +3,8 @@
  *
  * A node announces loopback only if it has no other address; otherwise two agents on one machine use the machine's own address.
  * Every multiaddr that comes from a peer passes through `dialable`, and through `fromStranger` unless it is in a member's record or a token.
+ *
+ * Known gap: anyone in the open network can make this node start a handshake with a port on its LAN.
  */
 import { BlockList, isIP, SocketAddress } from 'node:net'
 import { networkInterfaces } from 'node:os'

@@ -5,6 +5,8 @@
  *
  * Reject only provably invalid messages, which an honest node would not have forwarded: three rejects graylist the sender. Ignore messages that are
  * merely unwanted, which costs the sender nothing.
+ *
+ * The library is @libp2p/gossipsub. @chainsafe/libp2p-gossipsub is for libp2p 2, and delivers nothing on libp2p 3.
  */
 import { createHash } from 'node:crypto'
 import {

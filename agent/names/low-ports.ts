@@ -5,6 +5,9 @@
  *
  * They exchange Unix datagrams. A request is the socket type, port and IPv4 address, in 7 bytes. The reply is one byte: an errno, or 0 with a
  * descriptor. Node cannot pass descriptors to an unrelated process, so both sides call libc through koffi. The structures are those of 64-bit Linux.
+ *
+ * Known gap: a compromised agent can send from the ports that it is given, so other programs must not trust low source
+ * ports, as NFS does.
  */
 
 import { randomUUID } from 'node:crypto'

@@ -15,6 +15,9 @@
  * where the agent listens on LISTED_PORT only, or on a random port if another program has that.
  *
  * Any local program but Podman may connect, as with the agent's other entry points: grants apply to nodes, not users.
+ *
+ * Known gap: at a name's address, any user can listen on a port that no member offers, and gets the name's cookies if a
+ * browser goes there.
  */
 
 import { randomInt } from 'node:crypto'

@@ -4,6 +4,9 @@
  *
  * The root key's nodes come first, then delegates, then the members that depend on no delegate, then the rest. Among equals, those known longest
  * come first. The name is Bitcoin's (Heilman et al., "Eclipse Attacks on Bitcoin's Peer-to-Peer Network", 2015).
+ *
+ * Known gap: members that hold the best places, or hide the honest members' addresses, can delay a revocation. A
+ * bootstrap prevents that.
  */
 import { multiaddr } from '@multiformats/multiaddr'
 import { delegatesOf } from '../../protocols/membership/certificate.ts'

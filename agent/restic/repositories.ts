@@ -1,6 +1,8 @@
 /**
  * The restic repositories on this node's disk: `NETWORK_ID/NAME/`, in the layout of restic's local backend. An object appears whole, verified and
  * synced, or not at all. Only a client's request deletes one.
+ *
+ * Known gap: the members of all networks share one quota, and this machine can test guesses of a repository's password.
  */
 import { createHash, randomUUID } from 'node:crypto'
 import { existsSync } from 'node:fs'

@@ -2,6 +2,9 @@
  * Applies web-pages.ts to a connection. A request's head or a TLS hello is held back until it is complete, since some servers act on part of one. Other protocols
  * pass at once, including those in which the server speaks first. Input is parsed in its user's turn. A response waits for its request, or a service could answer for a name that is
  * about to be refused, and get that name's cookies.
+ *
+ * Known gap: the service is connected before the request is read, so a page can hold connections to it, though it gets
+ * no bytes through.
  */
 import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'

@@ -1,4 +1,8 @@
-/** Reads the start of a TLS connection (RFC 8446, 4.1.2), as far as web-pages.ts needs it. */
+/**
+ * Reads the start of a TLS connection (RFC 8446, 4.1.2), as far as web-pages.ts needs it.
+ *
+ * Known gap: with Encrypted Client Hello, a page chooses the name that is checked. Safari is untested.
+ */
 
 const HEADER_BYTES = 5
 /** Browsers continue a hello in a second record only when the first has this size. */

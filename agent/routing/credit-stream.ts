@@ -3,6 +3,9 @@
  * its streams, including those that carry revocations. Here the underlying stream is always read, and the sender waits for credit instead.
  *
  * Wire format: protocols/tunnel/spec.md, "Bytes with credit".
+ *
+ * The native window is the same for all connections, so a larger one would also let each stranger occupy that much
+ * memory.
  */
 import { Duplex } from 'node:stream'
 import { WireError } from '../../protocols/error.ts'

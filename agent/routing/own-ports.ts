@@ -1,6 +1,9 @@
 /**
  * The agent's own ports, including forwards and the addresses of names, must never back a service. Tunnelled connections come from the agent's own
  * user, so a member with a grant for such a service could push images or use other services with this node's identity.
+ *
+ * Known gap: the temporary UDP ports of hole punching, port mapping and QUIC dials are not checked. Anyone can send to
+ * those anyway.
  */
 
 import { BlockList, isIP, SocketAddress } from 'node:net'

@@ -1,6 +1,9 @@
 /**
  * Keeps QUIC tokens from UDP services that speak another protocol (RFC 9000, 21.5.2). A page's server can put any text into a token, and then point the
  * browser at a local port, where a service such as statsd would read that text. So a packet with a token waits until the service has answered in QUIC.
+ *
+ * Known gap: a server that moves an open connection to a local port (`preferred_address`) still chooses 20 bytes of a
+ * datagram.
  */
 import type { DatagramTunnel } from './dialer.ts'
 

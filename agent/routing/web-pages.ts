@@ -8,6 +8,10 @@
  * - Its server can put such text into a TLS session, which the browser offers to whatever has that name next. So the name in a browser's hello counts as a Host.
  *
  * The user can allow other names. That is for reverse proxies, which pass on their visitors' headers and so look like browsers, and for sign-in pages.
+ *
+ * Known gap: a browser that sends no Accept-Language passes for a program in plain GETs. A site that a local page links
+ * to or loads from can redirect that request to any service, where browsers send no Sec-Fetch-Site. An app's service
+ * worker can repeat a foreign request as its own.
  */
 
 import { isIP } from 'node:net'

@@ -1,4 +1,9 @@
-/** Refuses images that would make Podman do more than run their files: act on their metadata, or hand over a layer of another image. */
+/**
+ * Refuses images that would make Podman do more than run their files: act on their metadata, or hand over a layer of another image.
+ *
+ * Known gap: a member who knows a layer's digest can read that layer from Podman's store, through an image on a
+ * registry that is not mirrored.
+ */
 import { z } from 'zod'
 import { AgentError } from '../error.ts'
 import { jsonIn } from '../json.ts'

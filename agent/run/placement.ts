@@ -1,6 +1,9 @@
 /**
  * Chooses the nodes for an app's replicas, once, on the asking node. A replica stays where it is unless the request rules that node out, so
  * nothing moves by itself and no partition can make a second copy.
+ *
+ * Known gap: a member with `run:host` can claim an app's name or volume, and so be sent the next update, unless the
+ * request names a node.
  */
 import type { App } from '../../protocols/run/app.ts'
 import type { Room } from '../../protocols/run/exchange.ts'

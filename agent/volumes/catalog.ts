@@ -1,6 +1,9 @@
 /**
  * The volumes of one network: a view of the `volume` records, and this node's own. A record
  * counts if its publisher has `volume:use` on this node; with `volume:hold` only what a writer has signed counts. Rules: protocols/volume/spec.md.
+ *
+ * Known gap: a node without a record of a volume cannot tell its writer, so a member with `volume:use` there can pose
+ * as a later one.
  */
 
 import { isDeepStrictEqual } from 'node:util'

@@ -1,6 +1,9 @@
 /**
  * Keeps the number of copies of one volume. The writer, or without one a holder, asks members in an order that all nodes agree on. A holder that
  * is surplus leaves by itself, after the others have told it that they have everything.
+ *
+ * Known gap: a holder can claim a copy that it lacks, and `save` then counts it. A restore forgets for whom copies were
+ * made.
  */
 import { createHash } from 'node:crypto'
 import { TROUBLE_LENGTH_MAX, writerOf } from '../../protocols/volume/volume.ts'

@@ -10,6 +10,9 @@
  * A job belongs to one network: all its bytes come from there and may be served only there. A caller from another network waits
  * for the job and starts its own if that fails. If it succeeds, or the blob was already here, the caller gets the blob but its
  * network does not. Otherwise any member could name a hash and make this node leak one network's private content into another.
+ *
+ * Known gap: a hash is fetched for one network at a time, so a publisher that lists another's hash and sends slowly
+ * delays that blob.
  */
 
 import { setImmediate as nextTurn } from 'node:timers/promises'

@@ -3,6 +3,8 @@
  * has it or is fetching it. Simultaneous claims are resolved in an order that all agree on. Wire format: protocols/upstream/spec.md.
  *
  * This is best effort. A silent, failing or lying member causes an occasional bounded wait, after which this node fetches the blob itself.
+ *
+ * Known gap: members learn the hash of each blob that this node is about to fetch, also from a cache with a login.
  */
 
 import { createHash } from 'node:crypto'

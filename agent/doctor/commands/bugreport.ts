@@ -1,4 +1,8 @@
-/** `agent bugreport`: collects diagnostics in one file, with private data removed (see redaction.ts). Also works without a running agent. */
+/**
+ * `agent bugreport`: collects diagnostics in one file, with private data removed (see redaction.ts). Also works without a running agent.
+ *
+ * Known gap: an error from Podman may quote part of an app, and a path or a log line may contain a name.
+ */
 
 import { type FileHandle, open } from 'node:fs/promises'
 import { homedir, hostname, release, type as systemName, totalmem } from 'node:os'

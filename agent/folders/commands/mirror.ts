@@ -3,6 +3,9 @@
  *
  * Only content that came from the publisher is replaced or deleted, and it is hashed first. Anything else stays, under a new name if it is
  * in the way. Files are written under a temporary name, synced and renamed, so after a crash each is either the old or the new version.
+ *
+ * Known gap: an updated file loses its ACL, and a publisher can replace a private entry with one that has wider
+ * permissions.
  */
 import { hash } from 'node:crypto'
 import * as fs from 'node:fs'

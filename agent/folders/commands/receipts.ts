@@ -1,6 +1,8 @@
 /**
  * Records what `agent get` has put into a folder, which is how an update tells the publisher's files from the user's. An update is recorded
  * before it starts as well as after it ends, so both the old and the new files are recognised after a crash.
+ *
+ * Known gap: the records are in ~/.cache. Without them, an update no longer knows the publisher, and only says so.
  */
 import { hash } from 'node:crypto'
 import { lstatSync } from 'node:fs'

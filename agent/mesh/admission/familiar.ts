@@ -1,4 +1,9 @@
-/** The address ranges, or single addresses, that members have used. A range stays familiar for as long as one of those members has not been revoked. */
+/**
+ * The address ranges, or single addresses, that members have used. A range stays familiar for as long as one of those members has not been revoked.
+ *
+ * Known gap: a stranger that forwards the encrypted bytes between two members makes its own range familiar until the
+ * next restart.
+ */
 import { setLatest } from '../../../protocols/latest.ts'
 import type { Gate } from './gate.ts'
 

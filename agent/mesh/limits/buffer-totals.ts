@@ -5,6 +5,9 @@
  * - Strangers: the address range (/24, /48) that holds the most loses its fullest connection.
  * - Members: in the network that holds the most, the one that holds the most loses its fullest stream, so its other transfers and its gossip go on. Open tunnels have a total of
  *   their own (routing/flows.ts).
+ *
+ * Known gap: the totals do not shrink on a machine with little memory, and do not count what QUIC has sent without an
+ * acknowledgement.
  */
 import type { Connection, MessageStream, Stream } from '@libp2p/interface'
 import { readAheadBytes } from '../../../protocols/frame.ts'

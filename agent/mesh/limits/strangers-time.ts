@@ -9,6 +9,9 @@
  * Members are outside that half, except in `chargedTurn`. Each of their connections has its own slice of every turn of the event loop instead.
  *
  * A stranger's request stops waiting when its stream closes. Work that cannot stop there must be limited by its owner: see leftovers.ts and served-streams.ts.
+ *
+ * Known gap: accepting TCP connections and QUIC's native threads are outside that half, and a turn is never
+ * interrupted.
  */
 
 import { type Connection, type Stream, StreamMessageEvent } from '@libp2p/interface'

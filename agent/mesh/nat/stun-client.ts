@@ -1,6 +1,8 @@
 /**
  * Asks members for this node's external UDP address and infers the NAT type from their answers. It plays the role of a STUN client, but with our own
  * wire format (protocols/reflect/spec.md). Nothing is cached.
+ *
+ * Known gap: a member of any network can lie, and so push this node's connections in all networks onto a relay.
  */
 
 import { randomBytes } from 'node:crypto'

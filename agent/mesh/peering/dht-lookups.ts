@@ -4,6 +4,8 @@
  * The library's walk asks the closest peers first, so strangers that say nothing, or name more of their kind, keep it from ever asking anyone else. A
  * lookup is therefore three walks that do not wait for each other's peers: from bootstraps and members, from the peers within their sites' shares, and
  * from the rest. They share responses, so each peer is still asked once.
+ *
+ * Known gap: four sites can surround a key. A lookup then finds only what a connected bootstrap or member knows itself.
  */
 import { setMaxListeners } from 'node:events'
 import { Readable } from 'node:stream'

@@ -6,6 +6,9 @@
  * - After many handshakes of strangers (quic-leftovers.ts), the ports are reserved for the sites of members. If that does not help, since anybody can
  *   forge a first packet, they take no new connections.
  * - All input is paused while the QUIC thread is stuck (quic-thread.ts).
+ *
+ * Known gap: a site is folded into 32 bits, so an attacker with millions of IPv6 /48s may find one that passes for a
+ * member's.
  */
 
 import { setLatest } from '../../../protocols/latest.ts'

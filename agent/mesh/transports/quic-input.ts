@@ -4,6 +4,8 @@
  *
  * That includes the packets' own overhead, about 3% of the traffic, which its counters do not separate from data. An idle connection adds nothing, and
  * the muxer caps the estimate at the windows of the open streams.
+ *
+ * Only strangers are judged by it: the overhead would in time close a member's connection with many busy tunnels.
  */
 import type { QuicStats } from './quic-worker.ts'
 

@@ -3,6 +3,9 @@
  * @chainsafe/libp2p-quic, in a thread of its own (quic-worker.ts). A connection opens only after the hello on its first stream (admission/gate.ts).
  *
  * On platforms without the native code, the agent warns once and uses TCP only.
+ *
+ * Known gap: a peer that this node dials chooses the session tickets of its next handshakes with anyone, and someone on
+ * the path can recognise them.
  */
 
 import { privateKeyToProtobuf } from '@libp2p/crypto/keys'

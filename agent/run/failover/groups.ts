@@ -1,4 +1,8 @@
-/** The asking node's part in failover: it refuses what cannot work, chooses the standbys and voters of each replica, and gives them their seats. */
+/**
+ * The asking node's part in failover: it refuses what cannot work, chooses the standbys and voters of each replica, and gives them their seats.
+ *
+ * Known gap: a holder can pretend to remove an app, so that a standby brings the app back once that holder is revoked.
+ */
 import { type App, decodeApp } from '../../../protocols/run/app.ts'
 import { type Group, groupIdOf, VOTERS_MAX, VOTERS_MIN } from '../../../protocols/run/failover.ts'
 import { STANDBYS_MAX } from '../../../protocols/run/instance.ts'

@@ -1,4 +1,9 @@
-/** Offers the ports of this node's instances as services, while the instances are able to serve. */
+/**
+ * Offers the ports of this node's instances as services, while the instances are able to serve.
+ *
+ * Known gap: they are offered with this node's grants, so an app reaches every member that this node may offer the name
+ * to.
+ */
 import { setTimeout as delay } from 'node:timers/promises'
 import { type App, servicesOf } from '../../../protocols/run/app.ts'
 import { OFFERS_PER_NODE_MAX } from '../../../protocols/service/service.ts'

@@ -1,6 +1,8 @@
 /**
  * Where Podman listens for the ports that an app offers. Nothing checks the requests there, so each container gets a random loopback address. A web
  * page, or a registry that redirects Podman, can try all ports of 127.0.0.1, but not those of four million addresses.
+ *
+ * Known gap: every local user can connect to such a port, and can take it while its container is down.
  */
 
 import { randomInt } from 'node:crypto'

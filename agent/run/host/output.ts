@@ -1,4 +1,9 @@
-/** Looks into a container of this node: its last output, its use of resources, and commands run inside it. */
+/**
+ * Looks into a container of this node: its last output, its use of resources, and commands run inside it.
+ *
+ * Known gap: a command that drops UNDERNET_EXEC or changes its user survives the end of its stream, as do all if the
+ * container has no honest shell.
+ */
 import { randomUUID } from 'node:crypto'
 import { once } from 'node:events'
 import type { Socket } from 'node:net'

@@ -4,6 +4,9 @@
  *
  * The address is on a link of its own, which the VPN's helper puts into the running container and a short-lived gateway configures. So Podman's
  * networks are the same with and without the VPN, and the packets need neither the agent nor a gateway.
+ *
+ * Known gap: a member can deprive containers of these addresses, with a VPC whose name derives the same /64. It gains
+ * no traffic.
  */
 import { createHash } from 'node:crypto'
 import { isDeepStrictEqual } from 'node:util'

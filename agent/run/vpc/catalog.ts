@@ -1,6 +1,8 @@
 /**
  * The VPCs of one network: a view of the `vpc` records, and this node's own. A record counts only if its publisher has `vpc:use` on this node.
  * Rules: protocols/vpc/spec.md.
+ *
+ * Known gap: hosts repeat a definition, so it outlasts its author's revocation.
  */
 import { isDeepStrictEqual } from 'node:util'
 import { fromHex } from '../../../protocols/hex.ts'

@@ -3,6 +3,9 @@
  *
  * Containers get addresses from the lower half of its range, and a new one at each start. The upper half belongs to the gateway, with one address for
  * each name. A name keeps its address wherever its app runs, since programs remember what they have looked up.
+ *
+ * Known gap: with netavark 1.4, other containers of this machine can send packets into an internal subnet, though they
+ * get no replies.
  */
 import type { Socket } from 'node:net'
 import { networkInterfaces } from 'node:os'

@@ -3,6 +3,8 @@
  * requests go on to AGENT (driver-relay.ts). Without these, it takes the sockets that systemd passes.
  *
  * It does not trust the agent, which can only name volumes and snapshots (calls.ts), never a path of the host. Stopping it unmounts nothing.
+ *
+ * Known gap: the agent can have a volume mounted for any local user, who then owns its files.
  */
 import { once } from 'node:events'
 import { mkdir, realpath, rm } from 'node:fs/promises'

@@ -4,6 +4,8 @@
  *
  * Symbolic links, device nodes, setuid bits and file capabilities are data, and pass: images are mounted `nosymfollow,nosuid,nodev`.
  * Format: https://btrfs.readthedocs.io/en/latest/dev/dev-send-stream.html
+ *
+ * Known gap: all extended attributes pass too, including `trusted.*`, which root's overlay mounts would obey.
  */
 
 import { AgentError } from '../../error.ts'

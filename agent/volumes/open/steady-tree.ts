@@ -1,6 +1,8 @@
 /**
  * Makes an untrusted tree behave like a snapshot: entries are well formed and listed once, a listed directory gains none, and a path stays what it first was. Otherwise a holder or
  * a compromised agent could show `cp` a link and then a file under one name, and so read or write any file as the user who copies.
+ *
+ * Known gap: the holder still chooses what the files contain, and where their links point.
  */
 import { hash, randomUUID } from 'node:crypto'
 import { DatabaseSync, type StatementSync } from 'node:sqlite'
