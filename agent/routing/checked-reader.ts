@@ -2,6 +2,9 @@
  * Applies web-pages.ts to a connection. A request's head or a TLS hello is held back until it is complete, since some servers act on part of one. Other protocols
  * pass at once, including those in which the server speaks first. Input is parsed in its user's turn. A response waits for its request, or a service could answer for a name that is
  * about to be refused, and get that name's cookies.
+ *
+ * Known gap: the service is connected before the request is read, so a page can hold connections to it, though it gets
+ * no bytes through.
  */
 import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
@@ -41,7 +44,7 @@ const LOOSE_START = /^.{0,4}HTTP/is
 const AFTER_GREETING = /\r[^\n]|\n\D/
 /** Eight lines of the longest that SMTP allows. */
 const GREETING_BYTES_MAX = 4096
-/** Here they take anything for one, as HTTP/0.9. Firefox does so on every port: see SECURITY.md. */
+/** Here they take anything for one, as HTTP/0.9. Firefox does so on every port, so a page that rebinds its name can read what a service sends unasked. */
 const HTTP_PORT = 80
 /** Clients send their request at once. Otherwise the response is a timeout of an idle connection, or the client is waiting for a greeting. */
 const EARLY_MS_MAX = 1_000
