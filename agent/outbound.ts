@@ -3,18 +3,21 @@
  *
  * It replaces `fetch`, which in Node 24 throws an uncatchable assertion when a server closes the connection while the reader is behind
  * (nodejs/undici#5360). Like `fetch`, it follows redirects, drops credentials when one leaves the origin, and decodes content encodings.
+ *
+ * A proxy (http/proxies.ts) resolves names itself. Behind one, only its own rules can keep a server from naming a host that leads to a local address.
  */
 
 import { randomUUID } from 'node:crypto'
-import type { Agent, IncomingHttpHeaders, IncomingMessage } from 'node:http'
+import type { Agent, ClientRequest, IncomingHttpHeaders, IncomingMessage } from 'node:http'
 import { type Socket, SocketAddress } from 'node:net'
 import { onAbort } from './abort.ts'
 import { mergeIn } from './chunks.ts'
 import { isMetadata } from './cloud-metadata.ts'
 import { decompressed } from './compression.ts'
 import { reasonOf } from './error.ts'
+import { type HttpProxy, proxyFor } from './http/proxies.ts'
 import { threadAgent } from './http/tls-thread.ts'
-import { type DialOptions, dialBy, LookupQueue } from './lookups.ts'
+import { addressesOf, type DialOptions, dialBy, LookupQueue } from './lookups.ts'
 import { isLoopbackName, pinnedHost } from './loopback-names.ts'
 import { parseUrl } from './parse-url.ts'
 import { isMetadataName } from './reserved-names.ts'
@@ -87,6 +90,8 @@ export type OutboundRequest = {
   /** The configured server, if it named the target, as a registry names its token endpoint. */
   namedBy?: URL
   redirect?: 'follow' | 'error'
+  /** Never through a proxy. */
+  isDirect?: boolean
   quietMs?: number | undefined
   /** The caller decompresses the body. */
   isCompressed?: boolean
@@ -206,7 +211,7 @@ export class OutboundResponse {
 
 /** One request, up to the headers of its response. */
 function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> {
-  const { method = 'GET', headers, body, signal, quietMs = QUIET_MS_MAX } = request
+  const { body, signal, quietMs = QUIET_MS_MAX } = request
   return new Promise((resolve, reject) => {
     signal.throwIfAborted()
     if (url.username !== '' || url.password !== '') throw new Error('it points to a URL that contains credentials')
@@ -214,16 +219,11 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
     const isAllowed = (address: string) => mayReach(address, url, server)
     // Even an empty connection can start a service, or open a tunnel.
     const literal = SocketAddress.parse(url.hostname)?.address
-    if (literal !== undefined && !isAllowed(literal)) throw new Error(POINTS_HERE)
-    // Importing node:http as an ES module loads all of undici. It rejects every other protocol.
-    const client = process.getBuiltinModule(url.protocol === 'https:' ? 'node:https' : 'node:http')
+    if (!isAllowed(literal ?? '')) throw new Error(POINTS_HERE)
+    const proxy = request.isDirect ? undefined : proxyFor(url)
     const failing = new AbortController()
-    const outgoing = client.request(url, {
-      method,
-      headers,
-      ...dialAmong(isAllowed, server, failing.signal),
-      agent: agentFor(url, method, server),
-    })
+    const dial = proxy ? dialBy((host) => addressesOf(pinnedHost(host))) : dialAmong(isAllowed, server, failing.signal)
+    const outgoing = begin(url, request, proxy, dial)
     let incoming: IncomingMessage | undefined
     const fail = (error: Error) => {
       failing.abort(error)
@@ -238,7 +238,7 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
     outgoing.on('socket', (socket) => {
       // A pooled connection needs no lookup, and has not sent this request yet.
       const check = () => {
-        if (!isAllowed(socket.remoteAddress ?? '')) fail(new Error(POINTS_HERE))
+        if (!proxy && !isAllowed(socket.remoteAddress ?? '')) fail(new Error(POINTS_HERE))
       }
       if (socket.connecting) socket.prependOnceListener('connect', check)
       else check()
@@ -275,6 +275,23 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
     })
     outgoing.end(body)
   })
+}
+
+function begin(url: URL, request: OutboundRequest, proxy: HttpProxy | undefined, dial: DialOptions): ClientRequest {
+  const { method = 'GET', headers, namedBy: server = url } = request
+  // HTTPS goes through a tunnel, whereas the proxy reads a plain request and passes it on.
+  const isPassedOn = proxy !== undefined && url.protocol === 'http:'
+  const next = isPassedOn ? new URL(proxy.origin) : url
+  const options = isPassedOn
+    ? {
+        path: url.origin + url.pathname + url.search,
+        headers: { ...headers, ...proxy.headers, host: url.host },
+        servername: proxy.servername,
+      }
+    : { headers, proxy }
+  // Importing node:http as an ES module loads all of undici. It rejects every other protocol.
+  const client = process.getBuiltinModule(next.protocol === 'https:' ? 'node:https' : 'node:http')
+  return client.request(next, { method, ...options, ...dial, agent: agentFor(next, method, server) })
 }
 
 /** A POST cannot be repeated, so it never risks a pooled connection. */

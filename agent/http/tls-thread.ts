@@ -8,6 +8,7 @@ import { Duplex } from 'node:stream'
 import { MessageChannel, Worker } from 'node:worker_threads'
 import type { DialOptions } from '../lookups.ts'
 import { trustSystemAuthorities } from '../system-authorities.ts'
+import type { HttpProxy } from './proxies.ts'
 import type { FromConnection, Opening, ToConnection, ToTlsWorker } from './tls-worker.ts'
 
 /** The source file or, in a bundle, the entry point next to this chunk. */
@@ -17,7 +18,7 @@ const LIMITS = { maxYoungGenerationSizeMb: 2, maxOldGenerationSizeMb: 64 }
 /** Without connections for this long, the thread ends and returns its memory. */
 const IDLE_MS = 5 * 60_000
 
-type Target = { host: string; port: number | string; servername?: string } & DialOptions
+type Target = { host: string; port: number | string; servername?: string; proxy?: HttpProxy } & DialOptions
 type Thread = {
   worker: Worker
   ready: Promise<unknown>
@@ -28,7 +29,7 @@ type Thread = {
 
 const threads = new Map<string, Thread>()
 
-/** `server` is the origin of the configured server. Requests must have the options from `dialBy`. */
+/** `server` is the origin of the configured server. Requests must have the options from `dialBy`, and may have a `proxy`. */
 export function threadAgent(server: string, options?: AgentOptions): Agent {
   const agent = new (process.getBuiltinModule('node:https').Agent)(options)
   return Object.assign(agent, { createConnection: (target: Target) => new ThreadSocket(server, target) })
@@ -52,7 +53,7 @@ class ThreadSocket extends Duplex {
 
   constructor(
     server: string,
-    { host, port, servername = '', lookup, autoSelectFamilyAttemptTimeout: attemptMs }: Target,
+    { host, port, servername = '', proxy, lookup, autoSelectFamilyAttemptTimeout: attemptMs }: Target,
   ) {
     super({ allowHalfOpen: false })
     const { port1, port2 } = this.#channel
@@ -69,6 +70,7 @@ class ThreadSocket extends Duplex {
             host,
             portNumber: Number(port),
             servername,
+            proxy,
             addresses,
             attemptMs,
           } as Opening),
@@ -77,7 +79,8 @@ class ThreadSocket extends Duplex {
         this.destroy(cause as Error)
       }
     }
-    if (isIP(host) === 0) lookup(host, { all: true }, open)
+    const dialled = proxy?.host ?? host
+    if (isIP(dialled) === 0) lookup(dialled, { all: true }, open)
     else open(null, [])
   }
 

@@ -206,7 +206,7 @@ function ask(socket: Socket, gateway: string): void {
 async function get(url: URL, request: Omit<OutboundRequest, 'signal'>, signal: AbortSignal): Promise<string> {
   const limited = withTimeout(REQUEST_MS_MAX, signal)
   try {
-    const response = await send(url, { ...request, redirect: 'error', signal: limited })
+    const response = await send(url, { ...request, redirect: 'error', isDirect: true, signal: limited })
     const text = (await response.whole(BODY_BYTES_MAX))?.toString('utf8')
     if (text === undefined) throw new WireError('too-large', 'the response from the router is too large')
     if (response.ok) return text
