@@ -28,6 +28,10 @@ const CAP_NET_ADMIN = '0000000000001000'
 const print = (line: string) => process.stdout.write(`${line}\n`)
 const brought = (name: string) => `/mnt/${name}/bin/node /mnt/${name}/dist/main.js`
 
+/** Stands in for Ubuntu's AppArmor profile, which lets wg read files only in the directory that its package creates. */
+const CONFINE_WG = `mkdir -m 700 /etc/wireguard; cd /usr/local/bin; mv wg wg-free
+  printf '%s\\n' '#!/bin/sh' 'case "$1 $3" in "syncconf /etc/wireguard/"*) ;; syncconf*) exit 1 ;; esac' 'exec wg-free "$@"' | install /dev/stdin wg`
+
 /** A stock peer in a namespace inside the machine, which it reaches at 10.9.0.2. */
 const MAKE_PEER = `umask 077; cd /root; wg genkey >own; wg genkey >peer
   ip netns add peer; ip link add wire type veth peer name wire netns peer
@@ -49,7 +53,7 @@ async function soak(machine: Machine): Promise<void> {
   const before = await shell(NETWORK_STATE)
 
   await assert.rejects(shell(`${brought('old')} install --vpn`), /apt install .*wireguard-tools/)
-  await shell(`cd /mnt; cp ${LENT.join(' ')} /usr/local/bin`)
+  await shell(`cd /mnt; cp ${LENT.join(' ')} /usr/local/bin; ${CONFINE_WG}`)
   print(await shell(`${brought('old')} install --vpn --no-dns`))
   assert.match(await shell('agent install --vpn'), /Nothing to change/)
   assert.equal(await shell(NETWORK_STATE), before)
@@ -133,7 +137,7 @@ async function soak(machine: Machine): Promise<void> {
   await shell('agent uninstall --purge --yes')
   assert.equal(await shell(NETWORK_STATE), before)
   const left =
-    'find /var/lib /run /etc -maxdepth 4 -name "*undernet-net*" -o -name "*undernet.net*" -o -name vpn.allow -o -name wireguard'
+    'find /var/lib /run /etc -maxdepth 4 -name "*undernet-net*" -o -name "*undernet.net*" -o -name vpn.allow -o -path "/run/*wireguard"'
   assert.equal(await shell(left), '')
 }
 

@@ -18,7 +18,9 @@ export const NET_SECRETS = [WANTED_FILE, `${WANTED_FILE}.new`]
   .map((name) => `/var/lib/private/${NET_UNIT}/${name}`)
   .concat(RUNTIME, `/run/private/${NET_UNIT}`)
 /** Where wireguard-go and `wg` meet. */
-const SCRATCH = '/run/wireguard'
+const SOCKETS = '/run/wireguard'
+/** The same directory again, under the only path where Ubuntu's AppArmor profile lets `wg` read a file. */
+const SCRATCH = '/etc/wireguard'
 const EARLY = ['DefaultDependencies=no', 'Conflicts=shutdown.target', 'Before=shutdown.target']
 
 export function netSocketUnit(): string[] {
@@ -63,7 +65,7 @@ export function netServiceUnit(agent: string): string[] {
     'RuntimeDirectoryPreserve=yes',
     '# It sees nothing else in /run, such as the sockets of other WireGuard devices.',
     'TemporaryFileSystem=/run:ro',
-    `BindPaths=/run/private/${NET_UNIT}:${SCRATCH} -/dev/net/tun`,
+    `BindPaths=/run/private/${NET_UNIT}:${SOCKETS} /run/private/${NET_UNIT}:${SCRATCH} -/dev/net/tun`,
     `BindReadOnlyPaths=${NET_SOCKET} /run/systemd/notify -${SANDBOX_LINKS}`,
     'DeviceAllow=/dev/net/tun rw',
     ...sandbox(),

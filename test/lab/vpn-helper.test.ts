@@ -120,6 +120,14 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
     expect(routes()).toBe('')
   })
 
+  test('does not blame IPv6 when wg is denied its file', async () => {
+    const { net, path } = await start()
+    const denied = '[ "$1" != syncconf ] || { echo "fopen: Permission denied" >&2; exit 1; }'
+    writeFileSync(path('wg'), `#!/bin/sh\n${denied}\nPATH=\${PATH#*:} exec wg "$@"`, { mode: 0o755 })
+    await expect(net.want(granting('240.1.1.1'))).rejects.toThrow('wg failed: fopen: Permission denied')
+    await net.clear()
+  })
+
   test('answers all of many commands that ask at once', async () => {
     const { net } = await start()
     expect(await Promise.all(Array.from({ length: 40 }, () => net.status()))).toHaveLength(40)

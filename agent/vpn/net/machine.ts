@@ -246,7 +246,7 @@ export class Machine {
           cause,
           next: `\`sudo ss -ulpn sport = ${VPN_PORT}\` shows which.`,
         })
-      if (/IPv6 is disabled|Permission denied/i.test(reasonOf(cause)))
+      if (/^ip failed: .*(?:IPv6 is disabled|Permission denied)/i.test(reasonOf(cause)))
         throw new AgentError('failed', 'the VPN needs IPv6 on its own device, but IPv6 is disabled', {
           cause,
           next: 'Run `sudo sysctl net.ipv6.conf.default.disable_ipv6=0`. Your network does not need IPv6.',

@@ -19,6 +19,12 @@ const having = (paths: string[]) => (path: string) => paths.includes(path)
 const TOOLS = ['/usr/bin/ip', '/usr/sbin/nft', '/usr/bin/wg']
 
 describe('the setup for the VPN', () => {
+  it('gives wg its file under /etc/wireguard, as Ubuntu’s AppArmor demands, but in the helper’s own directory', () => {
+    const unit = netServiceUnit('/usr/bin/agent').join('\n')
+    expect(unit).toMatch(/^ExecStart=\S+ serve-vpn \S+ \/etc\/wireguard /m)
+    expect(unit).toMatch(/^BindPaths=.*\/run\/private\/undernet-net:\/etc\/wireguard /m)
+  })
+
   it('names every missing package at once, and wireguard-go only if the kernel has no WireGuard', async () => {
     await expect(checkVpn(exitsWith(1), having(['/usr/bin/apt', '/usr/bin/ip']))).rejects.toMatchObject({
       next: 'Run `sudo apt install --no-install-recommends nftables wireguard-tools wireguard-go`.',
