@@ -119,6 +119,30 @@ export class NatLab implements Disposable {
     return () => this.#nft(router, 'delete table ip cut')
   }
 
+  /** From now on the router's uplink carries only small packets in both directions, and no ICMP error says so; until that is undone. */
+  narrow(lan: LanNumber, mtu: number): () => void {
+    const router = this.#router(lan)
+    // On routes, since a device with a lower MTU would also drop the large packets that a provider's router splits.
+    const limit = (bytes: number) => {
+      for (const [net, device] of [
+        ['45.10.0', 'wan'],
+        [this.#net(lan), 'lan'],
+      ] as const)
+        this.#ip('-n', router, 'route', 'replace', `${net}.0/24`, 'dev', device, 'mtu', 'lock', String(bytes))
+    }
+    limit(mtu)
+    this.#nft(
+      router,
+      `table ip narrow {
+         chain errors { type filter hook postrouting priority 0; icmp type destination-unreachable drop; }
+       }`,
+    )
+    return () => {
+      limit(1_500)
+      this.#nft(router, 'delete table ip narrow')
+    }
+  }
+
   /** From now on the routers know each other's LANs, and let everything through: as when somebody has put them into one VPN. */
   joinLans(): void {
     for (const lan of LANS) {

@@ -13,11 +13,14 @@ import { soon } from '../waiting.ts'
 
 const AGENT_UID = 65_533
 const DNS_PORT = 7453
-/** Greets with its name and the client's address, and then sends a dot ten times a second. */
+/** Greets with its name and the client's address, and then sends a dot ten times a second, besides an echo. */
 const SERVER = `for (const port of process.argv.slice(2)) net.createServer((socket) => {
   const timer = setInterval(() => socket.write('.'), 100)
-  socket.on('error', () => {}).on('close', () => clearInterval(timer)).write(process.argv[1] + ' ' + socket.remoteAddress.replace('::ffff:', '') + '\\n')
+  socket.pipe(socket).on('error', () => {}).on('close', () => clearInterval(timer)).write(process.argv[1] + ' ' + socket.remoteAddress.replace('::ffff:', '') + '\\n')
 }).listen(Number(port), () => console.log('ready'))`
+const ECHO_CLIENT = `const socket = net.connect(Number(process.argv[2]), process.argv[1])
+socket.on('data', (bytes) => bytes.includes('!') && process.exit()).on('close', () => process.exit(1))
+socket.write('!'.padStart(500_000))`
 
 export type VpnLab<Name extends string> = Awaited<ReturnType<typeof openVpnLab<Name>>>
 
@@ -180,6 +183,11 @@ export async function openVpnLab<Name extends string>(
     async greeting(from: string, address: string, port: number): Promise<string> {
       const { stdout, stderr } = await shell(from, `timeout 2 bash -c 'head -1 </dev/tcp/${address}/${port}'`)
       return stdout.trim() || (stderr.trim().split(': ').at(-1) ?? '') || 'timeout'
+    },
+    /** Whether SERVER returns a few hundred full packets within ten seconds. */
+    async echoes(from: string, address: string, port: number): Promise<boolean> {
+      const words = ['netns', 'exec', namespaceOf(from), 'timeout', '10', process.execPath, '-e', ECHO_CLIENT]
+      return (await run('ip', [...words, address, String(port)])).code === 0
     },
     /** Stays connected to SERVER. */
     watch(from: string, address: string, port: number) {

@@ -2,7 +2,7 @@
 import { once } from 'node:events'
 import { chownSync, existsSync, readFileSync, renameSync, statSync, utimesSync } from 'node:fs'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
 import type { Check } from '../../agent/api/schemas.ts'
 import { CommandLine } from '../../agent/cli/command-line.ts'
 import { commands } from '../../agent/commands.ts'
@@ -159,6 +159,13 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     const earlier = await echoes()
     await net.pings(stranger, nat.hostAddress(2), `-I ${laptop.ipv4}`)
     expect(await echoes()).toBe(earlier)
+  })
+
+  test('carries large transfers over an uplink with an MTU of 1280 that drops ICMP', async () => {
+    onTestFinished(nat.narrow(1, 1_280))
+    for (const address of [nas.address, nas.ipv4]) expect(await net.echoes('laptop', address, 22)).toBe(true)
+    // Whatever is not TCP travels in fragments.
+    expect(await net.pings('laptop', nas.address, '-M do -s 1372 -W 5')).toBe(true)
   })
 
   test('goes on through the mesh while UDP is blocked, and without the agents', async () => {
@@ -570,6 +577,11 @@ describe('a VPN behind symmetric NAT', NEEDS, () => {
     const relayed = async () => (await net.status('gate')).relayed + (await net.status('attic')).relayed
     await expect.poll(relayed).toBe(1)
     await watching.goesOn()
+  })
+
+  test('carries large transfers over an uplink with an MTU of 1280, although relays pass no fragments', async () => {
+    onTestFinished(nat.narrow(1, 1_280))
+    expect(await net.echoes('laptop', (await net.addressOf('nas')).address, 22)).toBe(true)
   })
 
   test('is carried in a relay’s kernel, and by another when that one dies, which takes over its subnet too', async () => {

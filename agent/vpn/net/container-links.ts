@@ -14,9 +14,9 @@ import { VPN_DEVICE } from '../../loopback-names.ts'
 import { runUid } from '../../run-user.ts'
 import { RUN_USER } from '../../systemd/podman-units.ts'
 import { listChains } from './firewalls.ts'
+import { CLAMP_TCP, MTU } from './mtu.ts'
 import { CONTAINER_DEVICES, TABLE } from './names.ts'
 import { deleteLink, listed, run } from './programs.ts'
-import { MTU, tunnelMtu } from './routing.ts'
 import { engine } from './wireguard.ts'
 
 const VPC_TABLE = `${TABLE}-vpc`
@@ -27,8 +27,6 @@ const END = ['address', '02:75:6e:64:00:02', 'arp', 'off', 'mtu', String(MTU.max
 const SPLIT = ['gso_max_segs', '1']
 /** `fwd` wants a next hop, but none of these devices looks for it. */
 const FORWARD = 'fwd ip6 to fe80::1 device'
-/** Of IPv6 and TCP. */
-const HEADERS_BYTES = 60
 /** nft refuses all rules if a container takes its device away meanwhile. */
 const TRIES_MAX = 3
 
@@ -97,7 +95,7 @@ export class ContainerLinks {
         await run('ip', ['link', 'set', ifname, 'mode', 'dormant', 'state', 'dormant'])
     const used = links.filter(({ ifname }) => wanted.has(ifname) || ifname === VPN_DEVICE)
     const linked = used.flatMap(({ ifname }) => wanted.get(ifname) ?? [])
-    const rules = linked.length === 0 ? '' : rulesFor(linked, await tunnelMtu())
+    const rules = linked.length === 0 ? '' : rulesFor(linked)
     const applied = JSON.stringify([rules, used.map(({ ifindex }) => ifindex)])
     const isPresent = (await listChains()).some(({ table }) => table === VPC_TABLE)
     if (isPresent ? applied !== this.#applied : rules !== '') await run('nft', ['-f', '-'], NO_RULES + rules)
@@ -118,13 +116,12 @@ export function containerDevice(address: string): string {
 }
 
 /** A container sends only from its address, and exchanges packets only within its /64. */
-function rulesFor(addresses: readonly string[], mtu: number): string {
+function rulesFor(addresses: readonly string[]): string {
   const ingress = (device: string) => `type filter hook ingress device "${device}" priority 0;`
-  const clamp = `tcp flags & (syn | rst) == syn tcp option maxseg size set ${mtu - HEADERS_BYTES}`
   const deliver = `ip6 daddr vmap { ${addresses.map((address, at) => `${address} : goto to${at}`).join(', ')} }`
   const chains = addresses.map(
     (address, at) => `chain to${at} {
-      ${clamp}
+      ${CLAMP_TCP}
       ip6 saddr ${address}/64 ${FORWARD} "${containerDevice(address)}"
     }
     chain from${at} {
@@ -136,7 +133,7 @@ function rulesFor(addresses: readonly string[], mtu: number): string {
     ${chains.join('\n')}
     chain route {
       ${deliver}
-      ${clamp}
+      ${CLAMP_TCP}
       ${FORWARD} "${VPN_DEVICE}"
     }
     chain tunnel {

@@ -3,6 +3,7 @@ import { isIPv4 } from 'node:net'
 import { contains, IPV4_RANGE, ipv4Of } from '../../../protocols/vpn/addresses.ts'
 import { isMetadata, METADATA } from '../../cloud-metadata.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
+import { MTU } from './mtu.ts'
 import { MARK, ROUTE_TABLE } from './names.ts'
 import { attempt, listed, run } from './programs.ts'
 import { ownAddresses, type Way } from './ruleset.ts'
@@ -20,7 +21,6 @@ const WIDE_PREFIX = 7
 const [MAIN, LOCAL] = ['254', '255']
 /** Broadcast and multicast, which the VPN's range or an exit would cover. */
 const LAN_ONLY = ['255.255.255.255', '224.0.0.0/4']
-export const MTU = { min: 1_280, max: 1_420, overhead: 80 }
 /** Stands for the internet in a lookup. It is reserved for documentation, so only a default route leads there. */
 const ANYWHERE = '198.51.100.1'
 /** Only so many routes are checked for diversions. */
@@ -170,7 +170,7 @@ async function ruleChanges(family: Family, wanted: ReadonlyMap<string, string>) 
   }
 }
 
-export async function tunnelMtu(): Promise<number> {
+async function tunnelMtu(): Promise<number> {
   const [route] = await listed<Route>('-4', 'route', 'show', 'default')
   const [uplink] = route?.dev === undefined ? [] : await listed<{ mtu: number }>('link', 'show', 'dev', route.dev)
   return Math.max(MTU.min, Math.min(MTU.max, (uplink?.mtu ?? Number.POSITIVE_INFINITY) - MTU.overhead))
