@@ -14,11 +14,15 @@ import { readSettings } from '../read-settings.ts'
 import { isFixedByRoot } from '../shared-directory.ts'
 import { RUN_USER } from '../systemd/podman-units.ts'
 import { NIX_DAEMON_DIRECTORY } from '../systemd/unit.ts'
+import { linesInBlock } from './block.ts'
 import type { Wanted } from './change.ts'
 import { UNIT } from './layout.ts'
 import { type Command, must, runCommand } from './machine.ts'
+import type { Root } from './root.ts'
 
 export const NIX_CONF = '/etc/nix/nix.conf'
+/** Determinate Nix keeps replacing nix.conf, and includes this file for everybody else's settings. */
+export const NIX_CUSTOM_CONF = '/etc/nix/nix.custom.conf'
 export const HIDDEN_DAEMON_FILE = `${UNIT_FILE}.d/nix-daemon.conf`
 export const RESTART_AGENT: Command = ['systemctl', 'try-restart', UNIT]
 
@@ -31,6 +35,13 @@ const PLAIN_PATH = /^[^"\\\p{Cc}]+$/u
 
 /** Returns undefined for a file that is missing or unreadable. */
 type Read = (path: string) => string | undefined
+
+/** The file for our block. A block that is in nix.conf already stays there, so that Nix never has two. */
+export function nixConfFile(root: Root): string {
+  const textOf = (path: string) => root.readSettings(path)?.toString('latin1') ?? ''
+  const hasCustom = /^\s*!?include\s+(?:\.\/|\/etc\/nix\/)?nix\.custom\.conf\s*$/m.test(textOf(NIX_CONF))
+  return hasCustom && linesInBlock(textOf(NIX_CONF)) === undefined ? NIX_CUSTOM_CONF : NIX_CONF
+}
 
 /** The drop-in that hides the other paths, if there are or were any. */
 export function hiddenDaemonFiles(usual = NIX_DAEMON_DIRECTORY): Wanted[] {

@@ -43,7 +43,15 @@ import type { Wanted } from './change.ts'
 import { LAUNCHER } from './layout.ts'
 import { type Command, isPackaged, NO_SUCH_UNIT, RELOAD, runCommand } from './machine.ts'
 import type { Part } from './manifest.ts'
-import { HIDDEN_DAEMON_FILE, hiddenDaemonFiles, NIX_CONF, RESTART_AGENT, unhiddenDaemonNotes } from './nix-daemon.ts'
+import {
+  HIDDEN_DAEMON_FILE,
+  hiddenDaemonFiles,
+  NIX_CONF,
+  NIX_CUSTOM_CONF,
+  nixConfFile,
+  RESTART_AGENT,
+  unhiddenDaemonNotes,
+} from './nix-daemon.ts'
 import { GATEWAY_ACCESS_FILE } from './podman.ts'
 import type { Root } from './root.ts'
 import { type Asking, checkDnsIsOn, nixConfOf, ociConfOf, serviceConfig, urlOf } from './said.ts'
@@ -77,7 +85,10 @@ export const OTHER_PARTS: readonly OtherPart[] = ['nix', 'containers', 'dns']
 
 /** The commands that each file needs to take effect, in order. */
 const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])[] = [
-  [[NIX_CONF], ['systemctl', 'try-restart', 'nix-daemon.service']],
+  [
+    [NIX_CONF, NIX_CUSTOM_CONF],
+    ['systemctl', 'try-restart', 'nix-daemon.service'],
+  ],
   [[CONTAINERD_CONF], ['systemctl', 'try-restart', 'containerd.service']],
   // Both cache it. Their containers keep running.
   [[PODMAN_CONF], ['systemctl', 'try-restart', 'podman.service']],
@@ -159,7 +170,7 @@ export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promi
   if (part === 'nix') {
     const { url, lines, publicKey } = await nixConfOf(agent, config)
     return {
-      wanted: nixFiles(url, lines),
+      wanted: nixFiles(url, lines, root),
       notes: unhiddenDaemonNotes(),
       ...(publicKey !== trustedKey(root) && { newKey: publicKey }),
     }
@@ -197,8 +208,8 @@ export async function refreshedFiles(part: OtherPart, root: Root): Promise<Wante
   const urlsIn = (path: string) => markedAddresses(textAt(path)).map((address) => `http://${address}`)
   if (part === 'dns') return root.has(DNS_UNIT_FILE) ? dnsFiles(root) : []
   if (part === 'nix') {
-    const [[url], key] = [urlsIn(NIX_CONF), trustedKey(root)]
-    return url && key ? nixFiles(url, nixConf(`${url}/nix`, key).lines) : []
+    const [[url], key] = [urlsIn(nixConfFile(root)), trustedKey(root)]
+    return url && key ? nixFiles(url, nixConf(`${url}/nix`, key).lines, root) : []
   }
   const config = await serviceConfig(root)
   const [url, registries] = [urlOf(config), config.registries.map(mirroredRegistry)]
@@ -210,12 +221,12 @@ export async function refreshedFiles(part: OtherPart, root: Root): Promise<Wante
 
 /** The key in our block of nix.conf. */
 function trustedKey(root: Root): string | undefined {
-  const ours = linesInBlock(root.readSettings(NIX_CONF)?.toString('latin1') ?? '') ?? []
+  const ours = linesInBlock(root.readSettings(nixConfFile(root))?.toString('latin1') ?? '') ?? []
   return /^extra-trusted-public-keys = (\S+)/m.exec(ours.join('\n'))?.[1]
 }
 
-function nixFiles(url: string, lines: readonly string[]): Wanted[] {
-  return [...hiddenDaemonFiles(), { kind: 'block', part: 'nix', path: NIX_CONF, lines: withMark(url, lines) }]
+function nixFiles(url: string, lines: readonly string[], root: Root): Wanted[] {
+  return [...hiddenDaemonFiles(), { kind: 'block', part: 'nix', path: nixConfFile(root), lines: withMark(url, lines) }]
 }
 
 export function dnsFiles(root: Root): Wanted[] {

@@ -17,7 +17,7 @@ export const MARK = '# undernet: systemd holds this address for the agent: '
 
 /** Where marks can be, as shell patterns, by the flag of `agent install`. */
 export const MARKED_FILES = {
-  nix: ['/etc/nix/nix.conf'],
+  nix: ['/etc/nix/nix.conf', '/etc/nix/nix.custom.conf'],
   containers: [PODMAN_CONF, '/etc/containerd/certs.d/*/hosts.toml'],
 } as const
 

@@ -76,6 +76,12 @@ describe('the installed service', needs('namespaces', 'systemd', 'curl'), () => 
     await prints(`chown root /etc/nix/nix.conf && agent uninstall --nix && ! grep -s :7000 /etc/nix/nix.conf`)
   })
 
+  it('keeps its settings when Determinate Nix replaces nix.conf, and removes them again', async () => {
+    const replace = `echo '!include nix.custom.conf' >/etc/nix/nix.conf`
+    await prints(`${replace} && agent install --nix && ${replace} && grep -q 7478/nix /etc/nix/nix.custom.conf`)
+    await prints('agent uninstall --nix && ! grep -rs 7478 /etc/nix && : >/etc/nix/nix.conf')
+  })
+
   it('points no client at a port that another user has, and warns of one on ::1', async () => {
     const listen = (host: string, port: number) =>
       `${AS_ANN} ${process.execPath} -e "net.createServer().listen(${port}, '${host}')" &>/dev/null & echo $! >>/tmp/ann; until ss -Hltn 'sport = :${port}' | grep -q .; do sleep 0.05; done`

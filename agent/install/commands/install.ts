@@ -35,7 +35,7 @@ import {
 import { Manifest, type Part } from '../manifest.ts'
 import { checkMountPoints } from '../mount-points.ts'
 import { uncover } from '../mounts.ts'
-import { checkDaemonUsers, HIDDEN_DAEMON_FILE, hideNixDaemon, NIX_CONF, RESTART_AGENT } from '../nix-daemon.ts'
+import { checkDaemonUsers, HIDDEN_DAEMON_FILE, hideNixDaemon, nixConfFile, RESTART_AGENT } from '../nix-daemon.ts'
 import { checkPodman, podmanCommands, podmanFiles, podmanState, SYSUSERS_FILE, UNLOCK_USER } from '../podman.ts'
 import { takenPorts, unheldPort } from '../ports.ts'
 import { runningProgram } from '../program.ts'
@@ -318,7 +318,7 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
     unheld = needsPort ? await unheldPort(part, root, runCommand) : undefined
     if (unheld) throw unheld
     files = await filesOf(part, client, root)
-    if (isUpdate && files.newKey !== undefined && changedBy(plan(files.wanted)).includes(NIX_CONF))
+    if (isUpdate && files.newKey !== undefined && changedBy(plan(files.wanted)).includes(nixConfFile(root)))
       throw new AgentError('failed', `the agent has a new signing key, ${files.newKey}`, {
         next: 'Make sure that you expected that.',
       })
@@ -339,7 +339,7 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
   const changed = changedBy(steps)
   const commands = commandsFor(manifest.isUnfinished(part) ? files.wanted.map(({ path }) => path) : changed)
   if (question !== undefined && changed.length === 0) return
-  const addsKey = files.newKey !== undefined && changed.includes(NIX_CONF)
+  const addsKey = files.newKey !== undefined && changed.includes(nixConfFile(root))
   const addsUser = part === 'dns' && accountOf(root, DNS_FILTER_USER) === undefined
   const userCommands = addsUser ? [createUserCommand(root, DNS_FILTER_SYSUSERS)] : []
   const shown = [...userCommands, ...(addsKey ? [RESTART_AGENT] : []), ...commands]

@@ -1,5 +1,6 @@
 /** What Nix, container engines and the resolver are given, from what the agent says. */
 import { execFileSync } from 'node:child_process'
+import { readFileSync } from 'node:fs'
 import { parse } from 'smol-toml'
 import { describe, expect, it } from 'vitest'
 import { withBlock } from '../../../agent/install/block.ts'
@@ -19,7 +20,7 @@ import { type Asking, dnsConfOf, nixConfOf, ociConfOf } from '../../../agent/ins
 import { dnsConf } from '../../../agent/names/client-conf.ts'
 import { nixConf } from '../../../agent/nix/client-conf.ts'
 import { ociConf } from '../../../agent/oci/client-conf.ts'
-import { MARK } from '../../../agent/systemd/client-marks.ts'
+import { MARK, marksIn } from '../../../agent/systemd/client-marks.ts'
 import { ZONES_FILTER } from '../../../agent/systemd/dns-unit.ts'
 import { Tree } from './tree.ts'
 
@@ -145,6 +146,21 @@ it('an upgrade that cannot rely on the agent updates the settings, but adds no k
   expect(JSON.stringify(files)).not.toContain('new.example')
   tree.put('etc/undernet/agent.toml', 'http = "127.0.0.1:8000"\n')
   expect(await refreshedFiles('containers', root)).toEqual([])
+})
+
+it('leaves the nix.conf of Determinate Nix alone, which is replaced, unless the settings are there already', async () => {
+  using tree = new Tree()
+  const [root, agent] = [new Root(tree.directory), agentSaying({ 'nix-conf': nixConf(`${URL}/nix`, KEY) })]
+  const theirs = '# do not modify! this file will be replaced!\nmax-jobs = auto\n!include nix.custom.conf\n'
+  const [path, lines] = ['/etc/nix/nix.custom.conf', [`${MARK}127.0.0.1:7478`, ...nixConf(`${URL}/nix`, KEY).lines]]
+  tree.put('etc/nix/nix.conf', theirs)
+  expect(await filesOf('nix', agent, root)).toMatchObject({ wanted: [{ path, lines }], newKey: KEY })
+  expect(commandsFor([path])).toEqual([['systemctl', 'try-restart', 'nix-daemon.service']])
+  tree.put(path.slice(1), withBlock('', lines))
+  expect(await refreshedFiles('nix', root)).toMatchObject([{ path, lines }])
+  expect(marksIn(tree.directory, (file) => readFileSync(file, 'utf8'))).toMatchObject([{ address: '127.0.0.1:7478' }])
+  tree.put('etc/nix/nix.conf', withBlock(theirs, lines))
+  expect(await filesOf('nix', agent, root)).toMatchObject({ wanted: [{ path: '/etc/nix/nix.conf' }] })
 })
 
 describe('what an agent says for the configuration of others', () => {
