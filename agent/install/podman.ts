@@ -5,6 +5,7 @@
  * A compromised agent controls that user. Root therefore reads and writes nothing in its directories; it only deletes them, without following links.
  */
 import { existsSync } from 'node:fs'
+import { findGroup } from '../account-files.ts'
 import { PACKAGE_LAUNCHER, UNIT_FILE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import { DRAIN_UNIT, drainUnit, PRE_DOWN_SCRIPT, preDownScript, SLEEP_UNIT, sleepUnit } from '../systemd/drain-units.ts'
@@ -41,6 +42,8 @@ export const GATEWAY_ACCESS_FILE = `${UNIT_FILE}.d/run.conf`
 /** `agent uninstall --run` leaves the user expired. */
 export const UNLOCK_USER: Command = ['usermod', '--expiredate=', RUN_USER]
 const TMPFILES_FILE = `/etc/tmpfiles.d/${RUN_USER}.conf`
+/** May compute on a GPU. The group `video` would also open cameras and screens. */
+const GPU_GROUP = 'render'
 const UNITS = '/etc/systemd/system'
 const USER_UNITS = '/etc/systemd/user'
 const SOCKET = `${PODMAN_UNIT}.socket`
@@ -111,6 +114,9 @@ export function podmanCommands(steps: readonly Step[], root: Root, state: Podman
   // The manager gets its controllers, and Podman its ids, only when they start.
   const isStale =
     commands.length > 0 || steps.some(({ wanted, action }) => wanted.path === managerFile(root) && action === 'create')
+  // A manager that is running gets the group at its next start, which is not worth stopping containers for.
+  if (findGroup(GPU_GROUP, root.read('/etc/group')?.toString('latin1') ?? '')?.members.includes(RUN_USER) === false)
+    commands.push(['usermod', '-aG', GPU_GROUP, RUN_USER])
   const needsDirectories = isChanged(TMPFILES_FILE) || !hasDirectories(root)
   if (needsDirectories) commands.push(['systemd-tmpfiles', '--create', TMPFILES_FILE])
   if (isChanged(`${UNITS}/`)) commands.push(RELOAD)

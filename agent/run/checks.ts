@@ -3,7 +3,7 @@
  * command in backticks; `npm run soak -- run` types them on a machine that boots.
  */
 
-import { accessSync, constants, existsSync, readFileSync } from 'node:fs'
+import { accessSync, constants, existsSync, globSync, readFileSync } from 'node:fs'
 import { withTimeout } from '../abort.ts'
 import { findUser } from '../account-files.ts'
 import type { Check } from '../api/schemas.ts'
@@ -19,6 +19,7 @@ import {
   RUN_HOME,
   RUN_USER,
 } from '../systemd/podman-units.ts'
+import { type GpuMachine, gpuDevices, unreadableGpuFiles } from './host/gpu.ts'
 import { unlockAdvice } from './host/locked.ts'
 
 /** Podman needs a second or two to start on a small machine. */
@@ -27,7 +28,7 @@ const CONTROLLERS = ['cpu', 'memory', 'pids']
 const OWN_PODMAN =
   'To let it use your own Podman, run `systemctl --user enable --now podman.socket`, set `podman` in the configuration to the path that `systemctl --user status podman.socket` shows, and restart the agent.'
 
-type RunMachine = {
+type RunMachine = Pick<GpuMachine, 'list'> & {
   /** Whether the agent is the system service. */
   isService: boolean
   exists: (path: string) => boolean
@@ -42,6 +43,7 @@ type Setup = { uid: string; repair: string }
 
 const thisMachine: RunMachine = {
   isService: isService(process.env),
+  list: globSync,
   exists: existsSync,
   isWritable: (path) => orElse(() => accessSync(path, constants.W_OK) === undefined, false),
   read: (path) => orElse(() => readFileSync(path, 'latin1'), ''),
@@ -143,6 +145,12 @@ function checkEngine(info: Info, machine: RunMachine, setup: Setup | undefined):
     return [finding('failed', 'podman-rootful', message, next)]
   }
   const found = checkControllers(info, machine, setup)
+  const unreadable = unreadableGpuFiles(version.Version, machine)
+  if (unreadable.length > 0 && gpuDevices(version.Version, machine).length === 0) {
+    const message = `apps get no GPU: Podman ${version.Version} cannot read ${unreadable.join(', ')}`
+    const next = `Run \`sudo nvidia-ctk cdi generate --feature-flag no-additional-gids-for-device-nodes --output /etc/cdi/nvidia.yaml\`, or install Podman 5.1 or later.`
+    found.push(finding('warning', 'gpu-unreadable', message, next))
+  }
   if (setup === undefined) return found
   if ((host.idMappings.uidmap?.length ?? 0) < 2) {
     const message = 'Podman started before its user had subordinate ids'

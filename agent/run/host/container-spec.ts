@@ -1,11 +1,11 @@
 /** Translates an app into Podman's description of a container. Supplies add the image, volumes and networks. */
-import { existsSync } from 'node:fs'
 import { constants } from 'node:os'
 import type { App, AppHealth } from '../../../protocols/run/app.ts'
 import { AgentError } from '../../error.ts'
 import type { ContainerSpec } from '../../podman/containers.ts'
 import type { Engine } from '../../podman/podman.ts'
 import { logQuotaOf } from '../logs/quota.ts'
+import { gpuDevices, isRenderDevice } from './gpu.ts'
 import { LOCALHOST, secretAddress } from './offered-ports.ts'
 import { closedPortOf } from './port-check.ts'
 import { isPrivileged, isPublicFile } from './rights.ts'
@@ -21,13 +21,6 @@ const SIGRTMIN = 34
 export const NS_PER_MS = 1_000_000
 /** As in Docker, any user of a container may listen on any port of its own network. */
 const LOW_PORTS = { 'net.ipv4.ip_unprivileged_port_start': '0' }
-/** A file that shows that the machine has a GPU (the agent's sandbox hides /dev), and the devices that Podman hands over for it. */
-const GPUS = [
-  { sign: '/etc/cdi/nvidia.yaml', devices: ['nvidia.com/gpu=all'] },
-  { sign: '/var/run/cdi/nvidia.yaml', devices: ['nvidia.com/gpu=all'] },
-  { sign: '/sys/class/kfd/kfd', devices: ['/dev/kfd', '/dev/dri'] },
-  { sign: '/sys/class/drm/renderD128', devices: ['/dev/dri'] },
-]
 
 export function containerSpec({ name, app, container, project }: Supplied, owner: string): ContainerSpec {
   const {
@@ -90,7 +83,7 @@ export function containerSpec({ name, app, container, project }: Supplied, owner
       ...tmpfs.map(({ path, options }) => ({ type: 'tmpfs', source: 'tmpfs', destination: path, options })),
     ],
     volumes: [],
-    devices: [...devices, ...(app.gpu ? gpuDevices() : [])].map((path) => ({ path })),
+    devices: devices.map((path) => ({ path })),
     portmappings: [
       ...offered.values().map(({ target, proto }) => ({ host_ip: address, container_port: target, protocol: proto })),
       ...publishes.map(({ port, target, proto, loopback, address }) => ({
@@ -134,6 +127,20 @@ export function forbidCgroups(spec: ContainerSpec, app: App, { hasOwnCgroups }: 
   spec.resource_limits = Object.assign({ unified: { 'cgroup.max.descendants': '0' } }, spec.resource_limits)
 }
 
+/**
+ * Lets the container use the files and devices that it gets from the machine. Call once the supplies have added theirs.
+ *
+ * SELinux denies a container whatever lacks a container's label, and Podman's user cannot relabel the files of the agent or the machine. So such a
+ * container is confined as on a machine without SELinux.
+ */
+export function openMachineFiles(spec: ContainerSpec, app: App, { version }: Pick<Engine, 'version'>): void {
+  if (app.gpu) spec.devices.push(...gpuDevices(version).map((path) => ({ path })))
+  // What `podman run --group-add keep-groups` sets. Only crun knows it.
+  if (spec.devices.some(({ path }) => isRenderDevice(path))) spec.annotations = { 'run.oci.keep_original_groups': '1' }
+  const hasFiles = spec.mounts.some(({ type, source }) => type === 'bind' && !isPublicFile(source))
+  if (hasFiles || spec.devices.length > 0) spec.selinux_opts = ['disable']
+}
+
 /** The kernel's value for unlimited does not fit into a number. */
 function rlimit(value: number): unknown {
   return value === -1 ? (JSON as JSON & { rawJSON(text: string): unknown }).rawJSON(String(2n ** 64n - 1n)) : value
@@ -156,11 +163,6 @@ export function healthConfig({ command, timeoutMs }: AppHealth): NonNullable<Con
 /** As Podman names a container's port. */
 export function portKey({ target, proto }: { target: number; proto: string }): string {
   return `${target}/${proto}`
-}
-
-/** Empty if this machine has no GPU. */
-export function gpuDevices(): string[] {
-  return GPUS.find(({ sign }) => existsSync(sign))?.devices ?? []
 }
 
 /** Podman would ignore a limit that it cannot enforce, or fail with a message about a missing file. @throws {AgentError} `failed` */

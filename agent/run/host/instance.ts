@@ -10,7 +10,14 @@ import { type HealthConfig, removeContainer, stopContainer } from '../../podman/
 import type { Podman } from '../../podman/podman.ts'
 import type { Standing } from '../vpc/ways.ts'
 import type { Assignment, Deployment } from './assignments.ts'
-import { containerSpec, forbidCgroups, healthConfig, NS_PER_MS, STOP_SECONDS } from './container-spec.ts'
+import {
+  containerSpec,
+  forbidCgroups,
+  healthConfig,
+  NS_PER_MS,
+  openMachineFiles,
+  STOP_SECONDS,
+} from './container-spec.ts'
 import type { Asked, Grants } from './grants.ts'
 import { hostsOf } from './host-gateway.ts'
 import { removeUnlessLocked, stopTimedOut } from './locked.ts'
@@ -166,10 +173,12 @@ export class Instance implements AsyncDisposable {
     const lists = { imageVerbs: [], imageVolumes: [], newVolumes: [], meanwhile }
     const preparation: Preparation = { ...this.supplied, ...progress, ...lists, expect, hasRun: () => this.#hasRun }
     const spec = containerSpec(preparation, owner)
-    forbidCgroups(spec, this.app, await podman.engine())
+    const engine = await podman.engine()
+    forbidCgroups(spec, this.app, engine)
     await chooseSecretPorts(spec.portmappings)
     spec.hostadd = (await hostsOf(this.app, podman)).map(({ name, address }) => `${name}:${address}`)
     for (const supply of supplies) await supply.prepare?.(preparation, spec, signal)
+    openMachineFiles(spec, this.app, engine)
     for (const verb of [...(had ?? []), ...preparation.imageVerbs]) expect(verb)
     this.assignment.imageVerbs = [...new Set([...(had ?? []), ...preparation.imageVerbs])]
     for (const { name } of preparation.imageVolumes) {

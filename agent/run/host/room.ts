@@ -7,7 +7,8 @@ import { showSize } from '../../cli/measures.ts'
 import { AgentError } from '../../error.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 import type { Podman } from '../../podman/podman.ts'
-import { expectLimits, gpuDevices } from './container-spec.ts'
+import { expectLimits } from './container-spec.ts'
+import { gpuDevices } from './gpu.ts'
 import type { Grants } from './grants.ts'
 import { expectAddresses } from './host-gateway.ts'
 import type { Instance } from './instance.ts'
@@ -61,7 +62,7 @@ export async function roomFor(
     .filter((one) => one.assignment.name === name)
     .filter((one) => one.supervisor?.exposure || !grants.mayPassTo(peerIdOf(asker.member.key), one.asked()))
     .map(({ assignment }) => assignment.slot)
-  const hasGpu = gpuDevices().length > 0
+  const hasGpu = gpuDevices(engine.version).length > 0
   const own = host.list().filter((one) => one.assignment.name === name && grants.mayEnter(asker, one.asked()))
   const settings = [...new Set(own.flatMap((one) => settingsOf(one.app)))].slice(0, SETTINGS_MAX)
   return { freeBytes, instances: host.list().length, ...has, hasGpu, restarts, settings, checksVolumeIds: true }

@@ -96,6 +96,11 @@ describe('installing again', needs('root'), () => {
     }
   })
 
+  it('gives Podman’s user the GPU’s group once, and leaves containers running', () => {
+    const withMembers = (names: string) => commandsAfter((tree) => tree.put('etc/group', `render:x:105:${names}\n`))
+    expect([withMembers('ann'), withMembers('ann,undernet-run')]).toEqual(['usermod -aG render undernet-run', ''])
+  })
+
   it('starts a stopped Podman only if that was asked for', () => {
     const stopped = { isManagerActive: false, isListening: false, isUnfinished: true }
     expect(commandsAfter(() => undefined, stopped)).toContain('start user@801')

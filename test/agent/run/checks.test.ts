@@ -37,7 +37,13 @@ function findings({ absent = /NIXOS/, files, host, version = '4.3.1', runRoot, i
   const podman = { socket: PODMAN_SOCKET, call: call ?? (async <Reply>() => info as Reply) }
   const exists = (path: string) => !absent.test(path)
   const read = (path: string) => ({ ...FILES, ...files })[path] ?? ''
-  return checkRunning(podman, new AbortController().signal, { isService, exists, isWritable: exists, read })
+  return checkRunning(podman, new AbortController().signal, {
+    isService,
+    list: () => Object.keys(files ?? {}),
+    exists,
+    isWritable: exists,
+    read,
+  })
 }
 
 describe('doctor', () => {
@@ -72,6 +78,7 @@ describe('doctor', () => {
       { call: () => Promise.reject(new DOMException('late', 'TimeoutError')) },
       /^[^`]*`sudo systemctl --user -M undernet-run@ restart undernet-podman.service`.*restart user@985/,
     ],
+    ['gpu-unreadable', 'warning', { files: { '/etc/cdi/a.yaml': 'nvidia.com/gpu additionalGids' } }, /nvidia-ctk cdi/],
     ['podman-old', 'failed', { version: '4.2.9' }, /4\.3/],
     ['podman-rootful', 'failed', { host: { security: { rootless: false } } }, /remove `podman`/],
     ['settings-changed', 'warning', { host: { logDriver: 'journald' } }, /containers\.conf/],
