@@ -42,7 +42,8 @@ export const OCI_KEYS = {
     byDefault: () => [],
     reloads: true,
     help: 'image registry to mirror; ?prefix=NAME sets the local prefix of its images, ?network=NAME shares them in that network',
-    details: 'The defaults are the registry’s host name, and your closed network if you have exactly one.',
+    details:
+      'The defaults are the registry’s host name, and your closed network if you have exactly one. Docker Hub is https://registry-1.docker.io?prefix=docker.io.',
   },
   registry_fresh: {
     field: 'registryFreshMs',

@@ -10,6 +10,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { z } from 'zod'
 import { safeParseAs } from '../../../protocols/schema.ts'
 import { untilAborted, withTimeout } from '../../abort.ts'
+import { isService } from '../../config/paths.ts'
 import { seemsToHaveToken } from '../../config/url-token.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { textMap } from '../../json.ts'
@@ -18,6 +19,7 @@ import { type OutboundRequest, type OutboundResponse, send } from '../../outboun
 import { parseJson } from '../../parse-json.ts'
 import { parseUrl } from '../../parse-url.ts'
 import { OciError } from '../errors.ts'
+import { OCI_KEYS } from '../keys.ts'
 import { MANIFEST_BYTES_MAX, VALUES_MAX } from '../manifests.ts'
 import {
   canonicalRegistry,
@@ -62,6 +64,8 @@ const ACCEPT = [
 ].join(', ')
 /** Pages of a list that are read for one request. */
 const PAGES_MAX = 100
+/** Amazon's registries refuse a request for more. */
+const PAGE_TAGS_MAX = 1_000
 /** Referrers of one manifest. */
 const DESCRIPTORS_MAX = 1_000
 const FOR_PUSHERS = 'The agent uses its credentials only for root and for users with access to its socket.'
@@ -173,7 +177,14 @@ export class UpstreamRegistry {
     digest: OciDigest,
     signal: AbortSignal,
   ): Promise<{ sizeBytes: number | undefined } | undefined> {
-    const answer = await this.#ask(path, { path: `blobs/${digest}`, method: 'HEAD', signal })
+    const request = { path: `blobs/${digest}`, signal }
+    const answer = await this.#ask(path, { ...request, method: 'HEAD' }).catch(async (error: unknown) => {
+      if (!(error instanceof AgentError) || error.code !== 'not-allowed') throw error
+      // public.ecr.aws refuses every HEAD of a blob.
+      const got = await this.#ask(path, request)
+      got?.response.discard()
+      return got
+    })
     return answer && { sizeBytes: lengthOf(answer.response) }
   }
 
@@ -197,10 +208,17 @@ export class UpstreamRegistry {
     signal: AbortSignal,
   ): Promise<TagPage | undefined> {
     // The extra tag shows whether there are more, even if the registry sends no Link.
-    const query = new URLSearchParams({ n: String(n + 1), ...(last !== undefined && { last }) })
+    const pageTags = Math.min(n + 1, PAGE_TAGS_MAX)
+    const queryAfter = (tag: string | undefined) =>
+      `?${new URLSearchParams({ n: String(pageTags), ...(tag !== undefined && { last: tag }) }).toString()}`
     const found = new Set<Tag>()
+    const afterFullPage = (bytes: Uint8Array) => {
+      const tags = tagsIn(bytes)
+      const isCut = pageTags <= n && tags.length === pageTags && !found.has(tags.at(-1) as Tag)
+      return isCut ? queryAfter(tags.at(-1)) : undefined
+    }
     let hasMore: boolean | undefined
-    for await (const { bytes, hasNext } of this.#pages(path, 'tags/list', `?${query.toString()}`, signal)) {
+    for await (const { bytes, hasNext } of this.#pages(path, 'tags/list', queryAfter(last), signal, afterFullPage)) {
       for (const tag of tagsIn(bytes)) {
         // Some registries ignore `last` and start from the beginning.
         if (tag === last) found.clear()
@@ -225,20 +243,21 @@ export class UpstreamRegistry {
     return found
   }
 
-  /** Follows a list's Link headers. Only their queries are used, so that a link cannot lead the token elsewhere. */
+  /** Follows a list's Link headers, or else `withoutLink`. Only their queries are used, so that a link cannot lead the token elsewhere. */
   async *#pages(
     repository: RepositoryPath,
     endpoint: string,
     firstQuery: string,
     signal: AbortSignal,
+    withoutLink?: (page: Uint8Array) => string | undefined,
   ): AsyncGenerator<{ bytes: Uint8Array; hasNext: boolean }> {
     let query: string | undefined = firstQuery
     let sizeBytes = 0
     for (let pages = 0; query !== undefined && pages < PAGES_MAX && sizeBytes < LIST_BYTES_MAX; pages++) {
       const answer = await this.#ask(repository, { path: `${endpoint}${query}`, signal })
       if (answer === undefined) return
-      query = nextQueryOf(answer.response, this.url)
       const bytes = await wholeOf(answer.response, LIST_BYTES_MAX)
+      query = nextQueryOf(answer.response, this.url) ?? withoutLink?.(bytes)
       sizeBytes += bytes.byteLength
       yield { bytes, hasNext: query !== undefined }
     }
@@ -306,7 +325,7 @@ export class UpstreamRegistry {
     }
     if (status === 401 || status === 403) {
       throw new AgentError('not-allowed', `${this.#described} denied access (HTTP ${status})`, {
-        next: this.#auth === undefined ? FOR_PUSHERS : `Log in: podman login ${canonicalRegistry(this.host)}`,
+        next: this.#auth === undefined ? FOR_PUSHERS : loginAdvice(canonicalRegistry(this.host)),
       })
     }
     throw this.#errorFor(response)
@@ -452,6 +471,13 @@ export function parseChallenge(header: string): { scheme: string; realm?: string
     ...(service !== undefined && { service }),
     ...(scope !== undefined && { scope }),
   }
+}
+
+/** The service sees no home directory, and systemd reads its credentials when it starts. */
+function loginAdvice(host: string): string {
+  if (!isService(process.env)) return `Log in: podman login ${host}`
+  const file = `/etc/credstore/${OCI_KEYS.registry_auth.credential}`
+  return `Log in: sudo podman login --authfile ${file} ${host} && sudo systemctl restart undernet`
 }
 
 function metadataOf(response: OutboundResponse, isPrivate: boolean): RegistryManifest {

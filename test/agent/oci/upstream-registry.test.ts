@@ -4,7 +4,7 @@ import { createServer, type IncomingMessage, type Server, type ServerResponse } 
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import * as fc from 'fast-check'
-import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, beforeEach, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { HttpServer } from '../../../agent/http/server.ts'
 import { Upstream } from '../../../agent/nix/upstream.ts'
 import { type OciDigest, parsePath, type RepositoryPath, type Tag } from '../../../agent/oci/names.ts'
@@ -182,6 +182,35 @@ describe('what it says', () => {
     expect(await registry.tags(path, { n: 10, last: 'a' }, never)).toEqual({ tags: ['1', 'b'], hasMore: false })
     expect(asked[0]).toContain('tags/list?n=11&last=a')
     expect(await registry.tags(path, { n: 1, last: '1' }, never)).toEqual({ tags: ['b'], hasMore: false })
+  })
+
+  it('lists more tags than Amazon’s registries give at once, also without a Link', async () => {
+    const all = Array.from({ length: 2_500 }, (_, nth) => `v${nth}`)
+    answer = (request, response) => {
+      const query = new URL(request.url ?? '', url).searchParams
+      const [n, from] = [Number(query.get('n')), all.indexOf(query.get('last') ?? '') + 1]
+      response.writeHead(n > 1_000 ? 405 : 200).end(JSON.stringify({ tags: all.slice(from, from + n) }))
+    }
+    const list = (n: number) => registry.tags(path, { n, last: undefined }, never)
+    expect(await list(10_000)).toEqual({ tags: all, hasMore: false })
+    expect(await list(1_000)).toEqual({ tags: all.slice(0, 1_000), hasMore: true })
+  })
+
+  it('has a blob although public.ecr.aws refuses its HEAD, unless it refuses a GET too', async () => {
+    answer = ({ method }, response) =>
+      void response.writeHead(method === 'HEAD' ? 401 : 200, { 'content-length': 3 }).end('abc')
+    expect(await registry.headBlob(path, digest, never)).toEqual({ sizeBytes: 3 })
+    answer = (_request, response) => void response.writeHead(401).end()
+    await expect(registry.headBlob(path, digest, never)).rejects.toMatchObject({ code: 'not-allowed' })
+  })
+
+  it('leads to a login that the service can read, if it is a refusal', async () => {
+    answer = (_request, response) => void response.writeHead(401).end()
+    vi.stubEnv('STATE_DIRECTORY', '/var/lib/undernet')
+    onTestFinished(() => void vi.unstubAllEnvs())
+    await expect(registry.head(path, { tag }, never)).rejects.toMatchObject({
+      next: expect.stringContaining('podman login --authfile /etc/credstore/undernet.registry-auth 127.0.0.1'),
+    })
   })
 
   it('is blamed on the registry if a list of tags is not JSON', async () => {
