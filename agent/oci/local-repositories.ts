@@ -151,6 +151,7 @@ export class LocalRepositories implements Repositories, Disposable {
   async putManifest(name: RepositoryName, push: ManifestPush, signal: AbortSignal): Promise<PushedManifest> {
     const manifest = readManifest(push.bytes, push.mediaType)
     this.#refuseMissing(name, manifest)
+    this.#refuseWrongSizes(manifest)
     return await this.#put(name, manifest, push, signal, () => this.#refuseMissing(name, manifest))
   }
 
@@ -510,6 +511,19 @@ export class LocalRepositories implements Repositories, Disposable {
         detail,
       },
     )
+  }
+
+  /** Clients check each size, so none could pull the image. Foreign layers are left out, since they may be another repository's. */
+  #refuseWrongSizes({ blobs, manifests }: Manifest): void {
+    for (const { digest, size } of [...blobs.filter(({ isForeign }) => !isForeign), ...manifests]) {
+      const blob = this.blobNamed(digest)
+      const sizeBytes = blob && this.#blobs.sizeOf(blob)
+      if (sizeBytes !== undefined && sizeBytes !== size)
+        throw new OciError(
+          'MANIFEST_INVALID',
+          `the manifest states ${size} bytes for ${digest}, which has ${sizeBytes}`,
+        )
+    }
   }
 }
 

@@ -161,3 +161,13 @@ it('does not pin a referrer that was only fetched, even when its subject is tagg
   await registry.putManifest(APP, 'v2', manifest)
   expect(registry.isPinned(digest)).toBe(false)
 })
+
+it('refuses a manifest that states a wrong size, which no client could pull', async () => {
+  await using registry = await Registry.start()
+  const { layer, descriptor } = await registry.pushImage(APP, undefined)
+  await expect(registry.pushImage(APP, 'v1', { layers: [{ ...layer, size: 99 }] })).rejects.toThrow(
+    new RegExp(`400 .*MANIFEST_INVALID.*states 99 bytes for ${layer.digest}, which has 100`),
+  )
+  await expect(registry.putIndex(APP, 'v1', [{ ...descriptor, size: 1 }])).rejects.toThrow('states 1 bytes')
+  expect((await registry.ask('GET', `${APP}/manifests/v1`)).status).toBe(404)
+})
