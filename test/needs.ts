@@ -134,6 +134,7 @@ const NEEDS = {
     packages: 'wireguard-tools wireguard-go iputils-ping conntrack',
     note: 'also requires /dev/net/tun',
   },
+  bzip2: programs('bzip2', 'bzip2'),
   xz: programs('xz-utils', 'xz'),
   zsh: programs('zsh', 'zsh'),
 } satisfies Record<string, Requirement>

@@ -5,8 +5,11 @@
  *
  * They are served to the local Nix only, never announced or sent to peers. Nothing is signed here: Nix verifies realisations by their own signatures.
  */
+import { spawn } from 'node:child_process'
+import { once } from 'node:events'
 import { constants } from 'node:fs'
 import { type FileHandle, open, realpath } from 'node:fs/promises'
+import { PassThrough } from 'node:stream'
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { isOpenedAt } from '../../protocols/nar/write.ts'
 import type { BlobStore } from '../content/content.ts'
@@ -24,10 +27,7 @@ const TRACE_PATTERN =
 /** The directories of a cache that hold such files. */
 export const SIDE_DIRECTORIES = ['log', 'realisations', 'build-trace-v2'] as const
 /** Nix compresses logs depending on its `compress-build-log` setting. */
-const LOG_ENDINGS = [
-  { ending: '.bz2', encoding: 'bzip2' },
-  { ending: '', encoding: undefined },
-] as const
+const LOG_ENDINGS = ['.bz2', '']
 
 const SCHEMA = [
   `CREATE TABLE nix_side_files (
@@ -104,12 +104,13 @@ export class SideFiles {
     const [, first, rest] = LOG_PATTERN.exec(name) ?? []
     const directory = this.#deps.logDirectory()
     if (first === undefined || rest === undefined || directory === undefined) return undefined
-    for (const { ending, encoding } of LOG_ENDINGS) {
+    for (const ending of LOG_ENDINGS) {
       const file = await openLog(directory, `drvs/${first}/${rest}${ending}`).catch(() => undefined)
       if (file === undefined) continue
+      if (ending !== '') return await unpacked(file)
       // Nobody reads it if the client has gone, and an unhandled error would end the agent.
       const bytes = file.createReadStream().on('error', () => undefined)
-      return { bytes, encoding, close: async () => void bytes.destroy() }
+      return { bytes, encoding: undefined, close: async () => void bytes.destroy() }
     }
     return undefined
   }
@@ -123,6 +124,21 @@ async function openLog(directory: string, name: string): Promise<FileHandle | un
   if (!(await file.stat()).isFile() || !isOpenedAt(file.fd, Buffer.from(path))) return undefined
   unused.move()
   return file
+}
+
+/** Nix 2.34 no longer accepts bzip2 as a content encoding, and Node has no decoder. The log of a build that is still running ends early. */
+async function unpacked(file: FileHandle): Promise<SideFile> {
+  await using _closing = file
+  const child = spawn('bzip2', ['--decompress'], { stdio: [file.fd, 'pipe', 'ignore'], detached: true })
+  // Node discards the output of a program that exits before anything reads it.
+  const bytes = new PassThrough()
+  child.stdout?.on('error', () => bytes.end()).pipe(bytes)
+  await once(child, 'spawn')
+  const close = async () => {
+    child.kill('SIGKILL')
+    child.stdout?.destroy()
+  }
+  return { bytes, encoding: undefined, close }
 }
 
 async function* bounded(chunks: AsyncIterable<Uint8Array>): AsyncGenerator<Uint8Array> {

@@ -1,16 +1,18 @@
 /** Logs and realisations beside the paths: kept as they were sent, and read where Nix has them. */
+import { execFileSync } from 'node:child_process'
 import { mkdirSync, mkdtempDisposableSync, mkdtempSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
+import { needs } from '../../needs.ts'
 import { Receiver } from './cache.ts'
 import { FakeNix } from './nix-database.ts'
 import { PushedTo } from './push.ts'
 
 const drv = `${'0sh8jlxsf1nb38r9cjfbkhzwax38zwgj'}-hello.drv`
 
-it('serves the log of a build on this machine as Nix keeps it', async () => {
+it('serves the log of a build on this machine without its compression', needs('bzip2'), async () => {
   const logDirectory = mkdtempSync(join(tmpdir(), 'undernet-logs-'))
   using nix = new FakeNix()
   await using here = new Receiver(nix.store, { logDirectory })
@@ -20,9 +22,9 @@ it('serves the log of a build on this machine as Nix keeps it', async () => {
   writeFileSync(join(directory, drv.slice(2)), 'built\n')
   const plain = await here.server.inject(`/nix/log/${drv}`)
   expect([plain.statusCode, plain.body]).toEqual([200, 'built\n'])
-  writeFileSync(join(directory, `${drv.slice(2)}.bz2`), 'BZh')
+  writeFileSync(join(directory, `${drv.slice(2)}.bz2`), execFileSync('bzip2', { input: 'packed\n' }))
   const packed = await here.server.inject(`/nix/log/${drv}`)
-  expect([packed.headers['content-encoding'], packed.body]).toEqual(['bzip2', 'BZh'])
+  expect([packed.headers['content-encoding'], packed.body]).toEqual([undefined, 'packed\n'])
   rmSync(logDirectory, { recursive: true })
 })
 
