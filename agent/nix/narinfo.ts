@@ -8,7 +8,7 @@ import { fromHex, hexOf } from '../../protocols/hex.ts'
 import { type Compression, compressionNamed } from '../compression.ts'
 import { AgentError } from '../error.ts'
 import { decodeNix32, encodeNix32 } from './nix32.ts'
-import { isSignature, type SignedFacts } from './signing.ts'
+import { fewSignatures, isSignature, type SignedFacts } from './signing.ts'
 
 /** No signature covers the deriver, and Nix refuses a narinfo with an invalid one. Some versions refuse any name that begins with a dot. */
 const DERIVER_PATTERN = /^[0-9a-df-np-sv-z]{32}-[\w+?=-][\w+?=.-]{0,206}\.drv$/
@@ -19,8 +19,6 @@ const PRIORITY = 30
 export const NARINFO_BYTES_MAX = 256 * 1024
 /** More than any package has; each is a base name. */
 const REFERENCES_MAX = 4_096
-/** The same per-path limit as in a closure's signature list. */
-const SIGNATURES_MAX = 8
 /** The size limit of any blob. */
 const SIZE_BYTES_MAX = 2 ** 40
 const URL_LENGTH_MAX = 1_024
@@ -113,9 +111,14 @@ export function baseName(path: string): string {
  * Parses a narinfo from an upstream cache or a pushing client. Stricter than Nix: identifying fields may appear only
  * once, and all names are validated. The result is untrusted: the caller verifies signatures and hashes.
  * @param directory the store that the path must be in, `/nix/store`
+ * @param trusted the keys whose signatures are kept if there are too many
  * @throws {AgentError} `corrupt` with the reason; `failed` for an unsupported compression method
  */
-export function parseNarinfo(text: string, directory: string): ForeignNarinfo {
+export function parseNarinfo(
+  text: string,
+  directory: string,
+  trusted: readonly { name: string }[] = [],
+): ForeignNarinfo {
   const { single, signatures } = fieldsOf(text)
   const need = (name: string) => single.get(name) ?? fail(`it has no ${name}`)
   const path = need('StorePath')
@@ -135,7 +138,7 @@ export function parseNarinfo(text: string, directory: string): ForeignNarinfo {
     narHash: hashOf(need('NarHash')),
     narSize: sizeOf(need('NarSize')),
     references,
-    signatures,
+    signatures: fewSignatures(signatures, trusted),
     ca: ca === '' ? undefined : ca,
     deriver: deriver === undefined || deriver === '' || deriver === 'unknown-deriver' ? undefined : inStore(deriver),
     url: urlOf(need('URL')),
@@ -175,7 +178,7 @@ function fieldsOf(text: string): { single: Map<string, string>; signatures: stri
       single.set(name, value)
     }
   }
-  return { single, signatures: [...new Set(signatures)].filter(isSignature).slice(0, SIGNATURES_MAX) }
+  return { single, signatures: signatures.filter(isSignature) }
 }
 
 function sizeOf(text: string): number {

@@ -26,11 +26,10 @@ import { safeParseAs } from '../../protocols/schema.ts'
 import type { BlobStore } from '../content/content.ts'
 import { AgentError } from '../error.ts'
 import { architectureOf } from './architecture.ts'
-import type { CacheKey } from './signing.ts'
+import { type CacheKey, fewSignatures } from './signing.ts'
 import type { NixStore, PathInfo } from './store/nix-store.ts'
 
-/** The per-path limits that readers enforce. */
-const SIGNATURES_MAX = 8
+/** The limit that readers enforce. */
 const SIGNATURE_LENGTH_MAX = 256
 
 export type StorePathArtifact = {
@@ -45,6 +44,8 @@ type Deps = {
   store: Pick<NixStore, 'storePathOf' | 'closure' | 'isInstalled' | 'refusal'>
   key: Pick<CacheKey, 'publicKey' | 'sign'>
   blobs: Pick<BlobStore, 'write'>
+  /** The keys whose signatures are kept if a path has too many. */
+  trusted?: readonly { name: string }[]
 }
 
 type Options = {
@@ -77,7 +78,7 @@ export async function publishPaths(
   storePath: string,
   infos: readonly PathInfo[],
   options: Options,
-  deps: Pick<Deps, 'key' | 'blobs'>,
+  deps: Omit<Deps, 'store'>,
 ): Promise<StorePathArtifact> {
   const { name, description } = checkTexts(storePath, options)
   if (!safeParseAs(storePathSchema, storePath).success)
@@ -89,7 +90,7 @@ export async function publishPaths(
   // A name needs a signature on its root even if that is content-addressed, and checking that address is as good as building it.
   const asBuilt = (info: PathInfo) =>
     info.path === storePath && info.ca !== undefined ? { ...info, ultimate: true } : info
-  const signatureBytes = encodeSignatures(infos.map((info) => signaturesOf(asBuilt(info), deps.key)))
+  const signatureBytes = encodeSignatures(infos.map((info) => signaturesOf(asBuilt(info), deps.key, deps.trusted)))
   const references = infos.reduce((sum, info) => sum + info.references.length, 0)
   const sizeBytes = Math.max(manifestBytes.byteLength, signatureBytes.byteLength)
   if (sizeBytes > MANIFEST_BYTES_MAX || references > REFERENCES_MAX) {
@@ -167,12 +168,15 @@ function manifestOf(root: string, infos: readonly PathInfo[]): ClosureManifest {
  * The signatures that peers get. The agent also signs what it merely verified, for the local Nix, which stores that signature. Passing it on would
  * make one build count as two.
  */
-export function signaturesOf(info: PathInfo, key: Deps['key']): string[] {
+export function signaturesOf(info: PathInfo, key: Deps['key'], trusted: Deps['trusted'] = []): string[] {
   // By value, since anyone can give a key the name of ours.
   const own = key.sign(info)
   const theirs = info.signatures.filter((signature) => signature !== own)
   const all = [...(info.ultimate || theirs.length === 0 ? [own] : []), ...theirs]
-  return [...new Set(all)].filter(({ length }) => length <= SIGNATURE_LENGTH_MAX).slice(0, SIGNATURES_MAX)
+  return fewSignatures(
+    all.filter(({ length }) => length <= SIGNATURE_LENGTH_MAX),
+    [key.publicKey, ...trusted],
+  )
 }
 
 function prefixesOf(infos: readonly PathInfo[]): Uint8Array<ArrayBuffer> {

@@ -60,7 +60,7 @@ export type PushesInit = {
   blobs: UploadBlobs & Pick<BlobStore, 'has' | 'unpin'>
   held: HeldPaths
   store: Pick<NixStore, 'directory' | 'info'>
-  trust: Pick<TrustedKeys, 'judge'>
+  trust: Pick<TrustedKeys, 'judge' | 'list'>
   /** Keys of members who may sign, by the network's id. */
   signersIn: (network: string) => readonly PublicKey[]
   heldSigners: Pick<HeldSigners, 'judge' | 'save'>
@@ -149,7 +149,7 @@ export class Pushes implements AsyncDisposable {
    */
   async putNarinfo(place: PushPlace, hashPart: string, text: string, signal: AbortSignal): Promise<void> {
     using _busy = this.#busy(place)
-    const narinfo = parseNarinfo(text, this.#init.store.directory)
+    const narinfo = parseNarinfo(text, this.#init.store.directory, this.#trustedIn(place))
     if (hashPartOf(narinfo.path) !== hashPart)
       throw new AgentError('usage', `the narinfo for ${hashPart} describes ${narinfo.path}`)
     const { held, blobs, log } = this.#init
@@ -257,10 +257,14 @@ export class Pushes implements AsyncDisposable {
   /** Being in the local store is enough for a push, but peers get only the signatures of those who built it. */
   #warnIfUntrusted(info: PathInfo, { id, name }: PushPlace): void {
     const { trust, key, signersIn } = this.#init
-    const judge = () => trust.judge(info, signaturesOf(info, key), signersIn(id))
+    const judge = () => trust.judge(info, signaturesOf(info, key, this.#trustedIn({ id })), signersIn(id))
     const verdict = judge()
     const warning = verdict.ok ? undefined : untrustedPushWarning(info.path, name, verdict.reason)
     this.untrusted.set(`${id} ${info.path}`, warning, () => judge().ok)
+  }
+
+  #trustedIn({ id }: Pick<PushPlace, 'id'>): { name: string }[] {
+    return [...this.#init.trust.list(), ...this.#init.signersIn(id)]
   }
 
   async #checkReferences({ path, references }: ForeignNarinfo, signal: AbortSignal): Promise<void> {
@@ -383,7 +387,11 @@ export class Pushes implements AsyncDisposable {
     const pin = `${TEMPORARY_PIN}${randomUUID()}`
     try {
       const options = { name, pin, signal: this.#stopping.signal }
-      const { body, manifest, blobs: made } = await publishPaths(root, infos, options, { key, blobs })
+      const {
+        body,
+        manifest,
+        blobs: made,
+      } = await publishPaths(root, infos, options, { key, blobs, trusted: this.#trustedIn(place) })
       const kept = infos
         .filter((info) => blobs.has(info.narHash) || !this.#isInStore(info))
         .map(({ narHash }) => narHash)

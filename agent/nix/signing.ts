@@ -18,6 +18,7 @@ import {
 import { closeSync, fsyncSync, linkSync, openSync, readFileSync, unlinkSync, writeSync } from 'node:fs'
 import { dirname } from 'node:path'
 import type { Digest } from '../../protocols/artifact/artifact.ts'
+import { SIGNATURES_MAX } from '../../protocols/artifact/artifact.ts'
 import { fromHex } from '../../protocols/hex.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { encodeNix32 } from './nix32.ts'
@@ -69,6 +70,14 @@ export function parsePublicKey(text: string): PublicKey {
 export function isSignature(text: string): boolean {
   const { name, bytes } = split(text)
   return isKeyName(name) && bytes?.byteLength === SIGNATURE_BYTES
+}
+
+/** At most as many as peers accept for a path. Those that name a `trusted` key are the last to go. */
+export function fewSignatures(signatures: readonly string[], trusted: readonly { name: string }[]): string[] {
+  const all = [...new Set(signatures)]
+  if (all.length <= SIGNATURES_MAX) return all
+  const names = new Set(trusted.map(({ name }) => name))
+  return [...new Set([...all.filter((one) => names.has(signerOf(one))), ...all])].slice(0, SIGNATURES_MAX)
 }
 
 /** The key name that a signature claims. */

@@ -56,7 +56,7 @@ import type { PathInfo } from './store/nix-store.ts'
 import type { SharedStore } from './store/shared-store.ts'
 import { StorePeers } from './store/store-peers.ts'
 import { Substituter } from './substituter.ts'
-import { TrustedKeys } from './trust.ts'
+import type { TrustedKeys } from './trust.ts'
 import { TrustedNetworks } from './trusted-networks.ts'
 import { Upstreams } from './upstreams.ts'
 import { daemonWarnings, FetchWarnings, missingPathWarnings, pushWarnings, upstreamWarnings } from './warnings.ts'
@@ -157,8 +157,7 @@ export function startNix(context: Context<NixConfig>, deps: NixDeps) {
 function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDeps) {
   const { host, networks, content, catalog, nixStore } = deps
   const { blobs, fetcher, passThrough, shared } = content
-  const { store, cacheKey, published, held, paths } = nixStore
-  const trust = new TrustedKeys(db, cacheKey.publicKey, config.trustedKeys, config.requireSignatures)
+  const { store, cacheKey, trust, published, held, paths } = nixStore
   const filters = new PerNetwork<Filters>()
   const announced = new PerNetwork<AnnouncedKeys>()
   const owners = new PerNetwork<KeyOwners>()
@@ -322,7 +321,11 @@ function closureArtifacts(
       })
     },
     async pack({ storePath, name, description }: PublishRequest, pin: string, signal: AbortSignal) {
-      const made = await publishStorePath(storePath, { name, description, pin, signal }, { store, key, blobs })
+      const made = await publishStorePath(
+        storePath,
+        { name, description, pin, signal },
+        { store, key, blobs, trusted: trust.list() },
+      )
       return { ...made, blobs: [made.blobs.manifest, made.blobs.signatures] }
     },
     async trustIn(entry: Artifact & { body: NixArtifactBody }) {

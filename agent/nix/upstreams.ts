@@ -65,7 +65,7 @@ export type UpstreamsInit = {
   /** Held while a NAR is downloaded for a network. */
   guardFile?: (digest: Digest, network: string) => Disposable
   held: Pick<HeldPaths, 'putCached' | 'pushed' | 'accessTo'>
-  trust: Pick<TrustedKeys, 'judge'>
+  trust: Pick<TrustedKeys, 'judge' | 'list'>
   storeDirectory: string
   /** Id of the network in which a cache's content is shared: the named one, or the only one. Undefined if it is not shared. */
   networkOf: (name: string | undefined) => string | undefined
@@ -438,7 +438,7 @@ export class Upstreams implements AsyncDisposable {
     try {
       const text = await upstream.narinfo(hashPart, signal, isPrivate)
       if (text === undefined) return 'absent'
-      const narinfo = parseNarinfo(text, storeDirectory)
+      const narinfo = parseNarinfo(text, storeDirectory, trust.list())
       if (hashPartOf(narinfo.path) !== hashPart)
         throw new AgentError('corrupt', `it returned a different path, ${narinfo.path}`)
       const spoilt = this.#whySpoilt(upstream, narinfo.narHash)

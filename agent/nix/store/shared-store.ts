@@ -13,6 +13,7 @@ import type { Network } from '../../networks/network.ts'
 import { HeldPaths } from '../held-paths.ts'
 import type { NixConfig } from '../keys.ts'
 import { CacheKey } from '../signing.ts'
+import { TrustedKeys } from '../trust.ts'
 import { shareWarnings, storeCheck } from '../warnings.ts'
 import { NarSource } from './nar-source.ts'
 import { NixStore } from './nix-store.ts'
@@ -26,6 +27,7 @@ import { StoreSource } from './store-source.ts'
 export class SharedStore {
   readonly store: NixStore
   readonly cacheKey: CacheKey
+  readonly trust: TrustedKeys
   /** The paths of published closures. */
   readonly published: NarSource
   /** The store paths of the NARs in the blob store. */
@@ -46,6 +48,7 @@ export class SharedStore {
     // Strangers see the key's name in what is published in the open network.
     const cacheKey = CacheKey.loadOrMake(state.file('cache.key'), isNamePublic ? config.name : 'node')
     this.cacheKey = cacheKey
+    this.trust = new TrustedKeys(db, cacheKey.publicKey, config.trustedKeys, config.requireSignatures)
     this.#rules = StoreRules.with(config.privatePaths)
     this.store = NixStore.ofMachine(process.env, users)
     this.published = new NarSource({ db, store: this.store, log })
@@ -62,6 +65,7 @@ export class SharedStore {
         rules: () => this.#rules,
         storeDirectory: store.directory,
         key: cacheKey,
+        trusted: () => this.trust.list(),
         mayFetch: (peerId, network) => access.mayFetch(peerId, network),
         log,
       }),

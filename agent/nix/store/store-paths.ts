@@ -8,7 +8,6 @@
 
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Stream } from '@libp2p/interface'
-import { SIGNATURES_MAX } from '../../../protocols/artifact/artifact.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { fromHex, hexOf } from '../../../protocols/hex.ts'
 import { setLatest } from '../../../protocols/latest.ts'
@@ -29,7 +28,7 @@ import type { Streams } from '../../mesh/streams.ts'
 import type { PublishedPath } from '../closures.ts'
 import { baseName } from '../narinfo.ts'
 import { signaturesOf } from '../publish.ts'
-import { type CacheKey, isSignature } from '../signing.ts'
+import { type CacheKey, fewSignatures, isSignature } from '../signing.ts'
 import type { PathInfo } from './nix-store.ts'
 import type { StoreIndex } from './store-index.ts'
 import { type StoreRules, storePathName } from './store-rules.ts'
@@ -73,6 +72,8 @@ type Init = {
   rules: () => StoreRules
   storeDirectory: string
   key: Pick<CacheKey, 'publicKey' | 'sign'>
+  /** The keys whose signatures are kept if a path has too many. */
+  trusted?: () => readonly { name: string }[]
   /** Whether the peer may fetch from this node at all. */
   mayFetch: (peerId: string, network: string) => boolean
   log: Log
@@ -320,7 +321,7 @@ export class StorePaths implements AsyncDisposable {
     const stored = isShared(network) && mayFetch() ? index.byHashPart(hashPart) : undefined
     const info = stored ?? (cached && mayFetch() ? cached(hashPart) : undefined)
     if (info === undefined || !info.path.startsWith(`${storeDirectory}/`)) return null
-    const facts = this.#factsOf(info, stored ? signaturesOf(stored, key) : info.signatures)
+    const facts = this.#factsOf(info, stored ? signaturesOf(stored, key, this.#init.trusted?.()) : info.signatures)
     this.#paces.of(network).workedMs += performance.now() - startMs
     return factsFit(facts) ? facts : null
   }
@@ -335,7 +336,7 @@ export class StorePaths implements AsyncDisposable {
       nar: fromHex(narHash),
       sizeBytes: narSize,
       references: references.map(baseName),
-      signatures: signatures.slice(0, SIGNATURES_MAX),
+      signatures: fewSignatures(signatures, this.#init.trusted?.() ?? []),
       ...(ca !== undefined && { ca }),
       ...(hasPublicDeriver && { deriver: baseName(deriver) }),
     }

@@ -50,6 +50,16 @@ async function narOf(path: string): Promise<Buffer> {
 const trusted = () => here.trust.add(builder.publicKey.text)
 
 describe('a push', () => {
+  it('is accepted and published with a trusted signature that follows many others', async () => {
+    trusted()
+    const { info, nar } = await elsewhere('popular', 'p')
+    const others = Array.from({ length: 20 }, (_, nth) => CacheKey.ephemeral(`a${nth}`).sign(info))
+    expect((await here.push({ ...info, signatures: [...others, ...info.signatures] }, nar)).statusCode).toBe(200)
+    await here.settled()
+    expect(here.published.size).toBe(1)
+    expect(here.held.info(info.path)?.signatures).toContain(builder.sign(info))
+  })
+
   it('is accepted, published as one closure for each root, and kept for good', async () => {
     trusted()
     const leaf = await elsewhere('leaf', 'l'.repeat(100_000))

@@ -32,6 +32,9 @@ describe('a signature', () => {
       deriver: undefined,
     }
     expect(signaturesOf(fetched, own)).toEqual([theirs])
+    const many = Array.from({ length: 9 }, (_, nth) => CacheKey.ephemeral(`a${nth}`).sign(facts))
+    const kept = signaturesOf({ ...fetched, signatures: [...many, theirs] }, own, [{ name: signerOf(theirs) }])
+    expect(kept).toEqual([theirs, ...many.slice(0, 7)])
     expect(signaturesOf({ ...fetched, signatures: [own.sign(facts)] }, own)).toEqual([own.sign(facts)])
   })
 

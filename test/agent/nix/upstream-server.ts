@@ -34,6 +34,8 @@ export class UpstreamServer implements AsyncDisposable {
   misbehaves: Misbehaviour | undefined
   /** The header that every request must have. */
   authorization: string | undefined
+  /** Their signatures come before the server's own. */
+  otherKeys: CacheKey[] = []
   delayMs = 0
   /** How many more NAR requests get a 503. */
   busyFor = 0
@@ -87,7 +89,7 @@ export class UpstreamServer implements AsyncDisposable {
 
   /** Serves a signed narinfo, whether or not the path exists. */
   describe(info: PathInfo, narName = 'missing.nar', compression = 'none'): void {
-    const signed = { ...info, signatures: [this.key.sign(info)] }
+    const signed = { ...info, signatures: [...this.otherKeys, this.key].map((key) => key.sign(info)) }
     const text = narinfoOf(signed, narName).replace(/^Compression: .*$/m, `Compression: ${compression}`)
     this.#files.set(`/cache/${hashPartOf(info.path)}.narinfo`, Buffer.from(text))
   }

@@ -8,7 +8,7 @@ import { markWithoutRights } from '../../../agent/content/store/holds.ts'
 import { AgentError } from '../../../agent/error.ts'
 import { formatNarinfo } from '../../../agent/nix/narinfo.ts'
 import { Netrc, parseNetrc } from '../../../agent/nix/netrc.ts'
-import { isSignedBy } from '../../../agent/nix/signing.ts'
+import { CacheKey, isSignedBy } from '../../../agent/nix/signing.ts'
 import { upstreamWarnings } from '../../../agent/nix/warnings.ts'
 import { SOON_MS_MAX, stopwatch } from '../../waiting.ts'
 import { publisher, Receiver } from './cache.ts'
@@ -66,6 +66,13 @@ describe('a cache upstream', () => {
       expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(200)
     },
   )
+
+  it('is believed if its signature follows many others', async () => {
+    upstream.otherKeys = Array.from({ length: 20 }, (_, nth) => CacheKey.ephemeral(`a${nth}`))
+    const root = await path('root')
+    await upstream.add(nix.store, root)
+    expect((await receiver().server.inject(narinfoUrl(root))).statusCode).toBe(200)
+  })
 
   it('is not believed after its key was removed, although it has answered before', async () => {
     const root = await path('root')
