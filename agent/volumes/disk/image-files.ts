@@ -20,6 +20,11 @@ const SPARE = { share: 0.05, bytesMin: 32 * MIB, bytesMax: 2048 * MIB }
  * in the volume must not put one there.
  */
 const TAIL_BYTES = 2 * MIB
+/**
+ * A second copy of the metadata in the same file would cost room and time; the copies are on other machines. All of those need the same sectors, or a
+ * snapshot's clones would be unaligned there. Before 6.7, mkfs.btrfs takes the page size, which is 16 KiB on a Raspberry Pi 5.
+ */
+const LAYOUT = ['--metadata', 'single', '--data', 'single', '--sectorsize', '4096']
 const STAT_BLOCK_BYTES = 512
 const BTRFS_MAGIC = 0x9123683e
 
@@ -74,8 +79,7 @@ export class ImageFiles {
       const draft = join(this.#directory, `${id}.new`)
       try {
         await allocate(draft, sizeBytes)
-        // A second copy of the metadata in the same file would cost room and time; the copies are on other machines.
-        await run('mkfs.btrfs', '--quiet', '--nodiscard', '--metadata', 'single', '--data', 'single', draft)
+        await run('mkfs.btrfs', '--quiet', '--nodiscard', ...LAYOUT, draft)
         await allocate(draft, sizeBytes + TAIL_BYTES)
         await rename(draft, this.pathOf(id))
       } finally {

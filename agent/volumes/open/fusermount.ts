@@ -87,5 +87,9 @@ function fusermount(args: string[], failure: string, socket?: number): void {
   if (status === 0) return
   if (stderr.includes('busy'))
     throw new AgentError('taken', `${failure}: a program is using it`, { next: 'Close that program, or use --force.' })
+  if (stderr.includes('mount failed: Permission denied'))
+    throw new AgentError('not-allowed', `${failure}: ${stderr.trim()}`, {
+      next: 'Choose a directory below your home, /mnt, /media or /tmp. On Ubuntu, AppArmor allows few others.',
+    })
   throw new AgentError('failed', `${failure}: ${stderr.trim()}`)
 }
