@@ -370,6 +370,8 @@ in
         group = "undernet-run";
         description = "undernet containers";
         inherit (run) home;
+        # For the GPU.
+        extraGroups = [ "render" ];
         autoSubUidGidRange = true;
         linger = true;
       };
@@ -618,8 +620,12 @@ in
       };
       # With stop and start, NixOS would release the ports in between.
       stopIfChanged = false;
-      # For upstream caches that use xz compression.
-      path = [ pkgs.xz ];
+      environment = config.networking.proxy.envVars;
+      # For Nix's build logs, and for upstream caches that use xz compression.
+      path = [
+        pkgs.bzip2
+        pkgs.xz
+      ];
       restartTriggers = [ (builtins.toJSON fixed) ];
       reloadTriggers = [ configFile ];
     };
@@ -658,14 +664,18 @@ in
     };
     nix.extraOptions = mkIf cfg.nix.substituter "!include /run/undernet-nix.conf";
 
-    networking.firewall = mkIf cfg.openFirewall {
-      allowedTCPPorts = lib.unique (portsOf "tcp" ++ lib.optional (lanes != "off" && lanes != 0) lanes);
-      allowedUDPPorts = lib.unique (
-        portsOf "udp" ++ stunPorts ++ lib.optional (valueOf "mdns") 5353 ++ lib.optional cfg.vpn.enable vpn.port
-      );
-      allowedUDPPortRanges = mkIf cfg.vpn.enable [ vpn.circuitPorts ];
-      # The helper's own rules decide what members reach.
-      trustedInterfaces = mkIf cfg.vpn.enable [ vpn.device ];
-    };
+    networking.firewall = lib.mkMerge [
+      (mkIf cfg.openFirewall {
+        allowedTCPPorts = lib.unique (portsOf "tcp" ++ lib.optional (lanes != "off" && lanes != 0) lanes);
+        allowedUDPPorts = lib.unique (
+          portsOf "udp" ++ stunPorts ++ lib.optional (valueOf "mdns") 5353 ++ lib.optional cfg.vpn.enable vpn.port
+        );
+        allowedUDPPortRanges = mkIf cfg.vpn.enable [ vpn.circuitPorts ];
+        # The helper's own rules decide what members reach.
+        trustedInterfaces = mkIf cfg.vpn.enable [ vpn.device ];
+      })
+      # With an exit, the way back to every sender is the tunnel, so the strict filter would drop WireGuard's own packets.
+      (mkIf (cfg.vpn.enable && builtins.elem "use exit" cfg.vpn.allow) { checkReversePath = lib.mkDefault "loose"; })
+    ];
   };
 }

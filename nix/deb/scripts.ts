@@ -30,8 +30,9 @@ export type Control = {
 }
 
 export function controlFile({ version, architecture, installedKiB, maintainer, libraries }: Control): string {
-  // sysusers creates the user and passwd removes it. Without xz, NARs are decompressed one at a time.
-  const depends = ['passwd', 'systemd | systemd-standalone-sysusers | systemd-sysusers', 'xz-utils']
+  // sysusers creates the user and passwd removes it. Without xz, NARs are decompressed one at a time. Nix compresses its build logs with bzip2.
+  // util-linux-extra has sg, which lets the installing user connect without logging in again.
+  const depends = ['bzip2', 'passwd', 'systemd | systemd-standalone-sysusers | systemd-sysusers', 'xz-utils']
   // The libraries come first, or `dpkg -i` could replace a working program with one that cannot start.
   return `Package: undernet
 Version: ${version}
@@ -40,7 +41,7 @@ Maintainer: ${maintainer}
 Installed-Size: ${installedKiB}
 Pre-Depends: ${libraries.join(', ')}
 Depends: ${depends.join(', ')}
-Recommends: btrfs-progs
+Recommends: btrfs-progs, util-linux-extra
 Suggests: fuse3, nftables, nix-bin, podman, systemd-resolved, wireguard-tools
 Section: net
 Priority: optional
@@ -117,6 +118,7 @@ case "$1" in
       if [ "$1" = configure ] && [ -z "$2" ]; then
         if [ "\${SUDO_USER:-root}" != root ] && usermod -aG ${SERVICE_NAME} -- "$SUDO_USER"; then
           echo "Added $SUDO_USER to the group ${SERVICE_NAME}, whose members can use the agent."
+          command -v sg >/dev/null || echo "Log in again for that to take effect, or run 'agent' with sudo until then."
         fi
         echo "Next: run 'agent network create home' on your first machine, and 'agent join' on the others."
         echo "To set up service names, Nix and container engines: sudo agent install"

@@ -210,7 +210,13 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     const ExecStart = [expect.stringMatching(/^\/nix\/store\/.*\/agent serve-vpn /)]
     expect(system).toMatchObject({
       environment: { etc: { 'undernet/vpn.allow': { text: 'use exit\n' } } },
-      networking: { firewall: { allowedUDPPorts: expect.arrayContaining([7480]), trustedInterfaces: ['undernet0'] } },
+      networking: {
+        firewall: {
+          allowedUDPPorts: expect.arrayContaining([7480]),
+          trustedInterfaces: ['undernet0'],
+          checkReversePath: 'loose',
+        },
+      },
       systemd: {
         sockets: { 'undernet-net': { socketConfig: { SocketUser: 'undernet', SocketMode: '0600' } } },
         services: { 'undernet-net': { wantedBy: ['multi-user.target'], serviceConfig: { ExecStart } } },
@@ -285,6 +291,7 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
       allowedTCPPorts: [7577, 7476],
       allowedUDPPorts: [7578, 7476, 7475, 5353],
       allowedUDPPortRanges: [],
+      checkReversePath: true,
       trustedInterfaces: [],
     })
     expect(users.users.alice).toEqual({ extraGroups: ['undernet'] })

@@ -20,9 +20,11 @@ let
     networking.firewall.allowedTCPPorts = anything [ ];
     networking.firewall.allowedUDPPorts = anything [ ];
     networking.firewall.allowedUDPPortRanges = anything [ ];
+    networking.firewall.checkReversePath = anything true;
     networking.firewall.trustedInterfaces = anything [ ];
     networking.networkmanager.dispatcherScripts = anything [ ];
     networking.networkmanager.unmanaged = anything [ ];
+    networking.proxy.envVars = anything { };
     nix.extraOptions = anything "";
     services.resolved.enable = anything false;
     services.udev.packages = anything [ ];

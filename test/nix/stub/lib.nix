@@ -244,6 +244,12 @@ let
       _type = "if";
       inherit condition content;
     };
+    mkMerge = contents: {
+      _type = "merge";
+      inherit contents;
+    };
+    # Priorities matter only among several definitions, and the module has one.
+    mkDefault = value: value;
     literalExpression = text: { inherit text; };
     filterAttrs =
       keep: set: removeAttrs set (filter (name: !(keep name set.${name})) (attrNames set));

@@ -106,6 +106,7 @@ let
     "jq"
     "makeWrapper"
     "nftables"
+    "bzip2"
     "python3"
     "redis"
     "skopeo"
