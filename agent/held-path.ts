@@ -26,6 +26,7 @@ import { LINKS_MAX, linkTarget, O_PATH, refuseReplacedBytes } from './exact-path
 import { isInVolume } from './in-volume.ts'
 import { isShared, refusePlanted } from './shared-directory.ts'
 import { mounterOf, NO_UID } from './true-owner.ts'
+import { decodeText } from './user-text.ts'
 
 /** Any user can add links there, and root owns them. */
 const NIX_STORE = '/nix/store/'
@@ -60,7 +61,7 @@ export async function openHeld(given: string, pid = process.pid): Promise<FileHa
 
 export function readHeld(given: string): string {
   using file = holdPath(given)
-  return readFileSync(file.alias, 'utf8')
+  return decodeText(readFileSync(file.alias))
 }
 
 export function realPathOf(given: string): string {

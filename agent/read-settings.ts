@@ -1,6 +1,8 @@
 /** Reads another program's settings, which a user may own and may have replaced with a pipe that blocks, or with a file without end. */
+
 import { closeSync, constants, fstatSync, openSync, readSync } from 'node:fs'
 import { O_PATH } from './exact-path.ts'
+import { decodeText } from './user-text.ts'
 
 /** Larger than any configuration file. */
 export const SETTINGS_BYTES_MAX = 16 * 1024 * 1024
@@ -18,7 +20,7 @@ export function readSettings(path: string): string | undefined {
     for (let totalBytes = 0; totalBytes <= SETTINGS_BYTES_MAX;) {
       const chunk = Buffer.allocUnsafe(READ_BYTES)
       const readBytes = readSync(fd, chunk)
-      if (readBytes === 0) return Buffer.concat(chunks).toString('utf8')
+      if (readBytes === 0) return decodeText(Buffer.concat(chunks))
       chunks.push(chunk.subarray(0, readBytes))
       totalBytes += readBytes
     }

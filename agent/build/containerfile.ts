@@ -3,8 +3,10 @@
  *
  * Podman gets the file as it was read here, one instruction per line and without comments, so it cannot split the lines differently.
  */
+
 import { posix } from 'node:path'
 import { AgentError } from '../error.ts'
+import { encodingFault } from '../user-text.ts'
 import { copiesOf, DOCUMENTS, type Document, documentsOf, runOf } from './documents.ts'
 import { confineMount, LOCK_MOUNT, type Mount, STAMP_ARGS, stampMount } from './mounts.ts'
 
@@ -41,15 +43,14 @@ type Stage = { name: string | undefined; directory: string | undefined }
 
 /** @throws {AgentError} `usage` if a step could read or write outside the context, the stages and the images that `basesOf` finds */
 export function confine(containerfile: string, additions: Additions = {}): Confined {
-  const [directive] = /^\uFEFF?[ \t]*#[ \t]*escape[ \t]*=[ \t]*[^\s\\]/im.exec(containerfile) ?? []
+  const [directive] = /^[ \t]*#[ \t]*escape[ \t]*=[ \t]*[^\s\\]/im.exec(containerfile) ?? []
   if (directive !== undefined) throw refused(directive, 'Use \\ to continue a line.')
   const stages: Stage[] = []
   const steps: Step[] = []
   const documents = new Map<string, string>()
   for (const instruction of instructionsOf(containerfile)) {
     const { line, keyword, rest } = instruction
-    if (keyword === '' || line.endsWith('\\'))
-      throw refused(line, 'Start it with an instruction, and put only spaces or tabs around its flags.')
+    if (keyword === '' || line.endsWith('\\')) throw malformed(line)
     if (keyword === 'ONBUILD') throw refused(line, 'Put that step into the Containerfile that needs it.')
     const fault = instruction.flags.map(flagFault).find(Boolean)
     if (fault !== undefined) throw refused(line, fault)
@@ -223,6 +224,13 @@ function unquote(text: string): string {
   return text.replace(/["']/g, '')
 }
 
+function malformed(line: string): AgentError {
+  const fault = encodingFault(line) ?? `is not an instruction: ${JSON.stringify(line.slice(0, 200))}`
+  return new AgentError('usage', `a line of the Containerfile ${fault}`, {
+    next: 'Start each line with an instruction, and put only spaces or tabs around its flags.',
+  })
+}
+
 function refused(line: string, next: string): AgentError {
   const shown = JSON.stringify(line.slice(0, 200))
   return new AgentError('usage', `this line of the Containerfile could reach outside the build: ${shown}`, { next })
@@ -275,7 +283,7 @@ function expansionIn(containerfile: string, args: Readonly<Record<string, string
 
 /** Joins continued lines, and skips comments. */
 function* instructionsOf(text: string): Generator<Instruction> {
-  const lines = text.replace(/^\uFEFF/, '').split(/\r?\n/)
+  const lines = text.split(/\r?\n/)
   let joined = ''
   for (let at = 0; at < lines.length;) {
     const line = lines[at++]?.trimEnd() ?? ''

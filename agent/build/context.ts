@@ -3,6 +3,7 @@
  *
  * The same files give the same archive on every machine: times and owners are left out, and names are sorted. The builder dates them.
  */
+
 import { createHash } from 'node:crypto'
 import { existsSync, lstatSync, type Stats } from 'node:fs'
 import { dirname, join, resolve } from 'node:path'
@@ -11,6 +12,7 @@ import { Directory } from '../folders/commands/directory.ts'
 import { readHeld, realPathOf } from '../held-path.ts'
 import { refuseCommonDirectory } from '../shared-directory.ts'
 import { tarEnd, tarFile, tarHeader, tarPadding } from '../tar.ts'
+import { encodingFault, splitLines } from '../user-text.ts'
 import { type Confined, isWithin } from './containerfile.ts'
 
 /** The Containerfile may be ignored, or lie outside the directory, so the archive has its own copy. */
@@ -85,7 +87,11 @@ async function rulesOf(directory: string, containerfile: string): Promise<Rules>
     .find((path) => existsSync(path))
   // It may lie beside a Containerfile in /tmp.
   if (file !== undefined) refuseCommonDirectory(dirname(file))
-  const lines = file === undefined ? [] : readHeld(file).split(/\r?\n/)
+  const lines = file === undefined ? [] : splitLines(readHeld(file))
+  for (const [at, line] of lines.entries()) {
+    const fault = line.startsWith('#') ? undefined : encodingFault(line)
+    if (fault !== undefined) throw new AgentError('usage', `${file}, line ${at + 1} ${fault}`)
+  }
   const { default: module } = await import('@balena/dockerignore')
   const matcher = module.default({ ignorecase: false }).add(lines)
   // What each exception starts with, up to its first wildcard.

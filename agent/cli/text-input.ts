@@ -1,16 +1,23 @@
 /** Text that a command takes from a file or from standard input: a token, a policy, a key. */
+
 import { AgentError } from '../error.ts'
 import { openHeld } from '../held-path.ts'
+import { decodeText } from '../user-text.ts'
 import type { Terminal } from './terminal.ts'
 
 /** Reads a whole file, or standard input for `-`. @throws {AgentError} `usage` above `bytesMax`; file system errors pass through */
 export async function readText(path: string, terminal: Pick<Terminal, 'input'>, bytesMax: number): Promise<string> {
+  return decodeText(await readBytes(path, terminal, bytesMax))
+}
+
+/** @throws as `readText` */
+export async function readBytes(path: string, terminal: Pick<Terminal, 'input'>, bytesMax: number): Promise<Buffer> {
   if (path === '-') return await gather(terminal.input, 'standard input', bytesMax)
   await using file = await openHeld(path)
   return await gather(file.createReadStream({ autoClose: false }), path, bytesMax)
 }
 
-async function gather(stream: AsyncIterable<unknown>, what: string, bytesMax: number): Promise<string> {
+async function gather(stream: AsyncIterable<unknown>, what: string, bytesMax: number): Promise<Buffer> {
   const chunks: Uint8Array[] = []
   let sizeBytes = 0
   for await (const chunk of stream) {
@@ -19,5 +26,5 @@ async function gather(stream: AsyncIterable<unknown>, what: string, bytesMax: nu
     if (sizeBytes > bytesMax) throw new AgentError('usage', `${what} is larger than the limit of ${bytesMax} bytes`)
     chunks.push(bytes)
   }
-  return Buffer.concat(chunks).toString('utf8')
+  return Buffer.concat(chunks)
 }

@@ -1,5 +1,7 @@
 /** The keys of a service that describe its process: command, variables, health, limits and rights. Each key has one entry in KEYS. */
+
 import { HOST_GATEWAY, STOP_SECONDS_MAX } from '../../protocols/run/app.ts'
+import { decodeText } from '../user-text.ts'
 import type { Draft, Fields } from './draft.ts'
 import { FILE_BYTES_MAX } from './environment.ts'
 import type { Field } from './field.ts'
@@ -170,7 +172,7 @@ function valueFiles(key: 'variables' | 'labels'): Translate {
       }
       const known: Lookup = (name) => (key === 'variables' ? item.tree.lookup(name) : undefined) ?? valueIn(own, name)
       const parse = format ? parseRawEnvFile : parseEnvFile
-      const values = parse(shown(named.path), file.bytes.toString(), known, findings, earlier)
+      const values = parse(shown(named.path), decodeText(file.bytes), known, findings, earlier)
       for (const [name, value] of values) {
         earlier.set(name, value)
         draft.put(item, key, name, value)

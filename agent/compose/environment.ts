@@ -1,8 +1,10 @@
 /** The variables of a project, which also choose its files ("Pre-defined environment variables" in Docker Compose's manual). */
+
 import { existsSync } from 'node:fs'
 import { join, resolve } from 'node:path'
 import { AgentError } from '../error.ts'
 import { refuseCommonDirectory } from '../shared-directory.ts'
+import { decodeText } from '../user-text.ts'
 import type { Findings } from './findings.ts'
 import { isBelow, readLocalFile, shown } from './local-file.ts'
 import { type Lookup, parseEnvFile } from './variables.ts'
@@ -48,6 +50,6 @@ export function envFileIn(directory: string): string | undefined {
 /** The project has chosen what lies below `own`, which may be a link. The user has typed any other. @throws {AgentError} `not-found`, `usage` */
 export function textOf(path: string, own: string | undefined, findings: Findings): string {
   const file = readLocalFile(path, FILE_BYTES_MAX, isBelow(resolve(own ?? ''), path) ? findings.paths : undefined)
-  if (file.fault === undefined) return file.bytes.toString()
+  if (file.fault === undefined) return decodeText(file.bytes)
   throw new AgentError(file.isMissing ? 'not-found' : 'usage', `${shown(path)} ${file.fault}`)
 }

@@ -1,6 +1,8 @@
 /** Reads the compose files of one project, and copies into each what it includes ("Include" in the Compose specification). */
+
 import { dirname, resolve } from 'node:path'
 import { isDeepStrictEqual } from 'node:util'
+import { decodeText } from '../user-text.ts'
 import { merged, parseTree, type Scope, type Tree } from './document.ts'
 import { envFileIn, FILE_BYTES_MAX } from './environment.ts'
 import { Field } from './field.ts'
@@ -124,7 +126,7 @@ export class ComposeFiles {
         : { fault: 'is one file too many' }
     if (!('bytes' in file)) return refused(from, `${shown(path)} ${file.fault}`)
     this.#count++
-    return file.bytes.toString()
+    return decodeText(file.bytes)
   }
 }
 

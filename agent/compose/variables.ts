@@ -2,6 +2,7 @@
  * `${VARIABLES}` and env files, as the Compose specification defines them ("Interpolation" and "Env_file format"). Node's own parser for env
  * files knows no variables and reports no lines.
  */
+import { encodingFault, splitLines } from '../user-text.ts'
 import type { Findings } from './findings.ts'
 
 /** Linux's limit for one variable. It also stops `A=$A$A`, repeated. */
@@ -64,7 +65,7 @@ export function parseEnvFile(
   earlier?: ReadonlyMap<string, string>,
 ): Map<string, string> {
   const values = new Map<string, string>()
-  const lines = text.replace(/^\uFEFF/, '').split(/\r?\n/)
+  const lines = splitLines(text)
   let totalLength = 0
   for (let at = 0; at < lines.length; at++) {
     const line = lines[at]?.trimStart() ?? ''
@@ -79,7 +80,9 @@ export function parseEnvFile(
       interpolate(value, (one) => lookup(one) ?? values.get(one) ?? earlier?.get(one), report)
     const quote = /^["']/.exec(rest ?? '')?.[0]
     let value: string | undefined
-    if (name === '') report.refuse('expected NAME=VALUE')
+    const fault = encodingFault(rest?.replace(/ #.*/s, '') ?? line)
+    if (fault !== undefined) report.refuse(fault)
+    else if (name === '') report.refuse('expected NAME=VALUE')
     else if (rest === undefined) value = lookup(name)
     else if (quote === undefined) value = expand(rest.replace(/ #.*/s, '').trimEnd())
     else {
@@ -107,10 +110,11 @@ export function parseEnvFile(
 /** `format: raw`, which is that of `docker run --env-file`: all that follows the `=` is the value. */
 export function parseRawEnvFile(file: string, text: string, lookup: Lookup, findings: Findings): Map<string, string> {
   const values = new Map<string, string>()
-  for (const [at, line] of text.split(/\r?\n/).entries()) {
+  for (const [at, line] of splitLines(text).entries()) {
     if (/^\s*(?:#|$)/.test(line)) continue
     const [, name, value = name && lookup(name)] = /^\s*([^\s=]+)(?:=(.*))?$/s.exec(line) ?? []
-    if (name === undefined) findings.refuse({ file, line: at + 1 }, '', 'expected NAME=VALUE')
+    const fault = encodingFault(line)
+    if (name === undefined || fault) findings.refuse({ file, line: at + 1 }, '', fault ?? 'expected NAME=VALUE')
     else if (value !== undefined) values.set(name, value)
   }
   return values

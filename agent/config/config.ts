@@ -2,10 +2,12 @@
  * Reads a table of keys from flags, the environment, a file and defaults, in that order of precedence, and records where each value came from.
  * All errors are reported together, and an unknown key comes with a suggestion.
  */
+
 import { existsSync, readFileSync } from 'node:fs'
 import { dirname, join, resolve } from 'node:path'
 import { parse, TomlError } from 'smol-toml'
 import { AgentError, reasonOf } from '../error.ts'
+import { decodeText } from '../user-text.ts'
 import { nearest } from './nearest.ts'
 import { configFile, type Environment } from './paths.ts'
 import { type KeyTable, path, quoted, type ValuesOf } from './values.ts'
@@ -100,7 +102,7 @@ export function changedKeys(before: LoadedConfig, after: LoadedConfig): { reload
 /** The socket set in a file, ignoring errors in its other keys. */
 export function socketInFile(file: string): string | undefined {
   try {
-    const { socket } = parse(readFileSync(file, 'utf8'))
+    const { socket } = parse(decodeText(readFileSync(file)))
     return socket === undefined ? undefined : path.read(socket, dirname(file))
   } catch {
     return undefined
@@ -137,7 +139,7 @@ function credentialFile(name: string | undefined, env: Environment): string | un
 function readToml(file: string, mustExist: boolean): Record<string, unknown> | undefined {
   let toml: string
   try {
-    toml = readFileSync(file, 'utf8')
+    toml = decodeText(readFileSync(file))
   } catch (cause) {
     if ((cause as NodeJS.ErrnoException).code === 'ENOENT' && !mustExist) return undefined
     throw new AgentError('usage', `the configuration ${file} cannot be read: ${reasonOf(cause)}`, {

@@ -5,6 +5,7 @@
  * https://github.com/sigstore/cosign/blob/main/specs/BUNDLE_SPEC.md
  * https://github.com/sigstore/cosign/blob/main/specs/SIGNATURE_SPEC.md
  */
+
 import { createPublicKey, type KeyObject, verify } from 'node:crypto'
 import { readFileSync } from 'node:fs'
 import { basename } from 'node:path'
@@ -15,6 +16,7 @@ import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { jsonIn, textMap } from '../json.ts'
 import type { Log } from '../log.ts'
+import { decodeText } from '../user-text.ts'
 import { wholeOf } from './fetched-manifests.ts'
 import { algorithmOf, digestHex, type OciDigest, parseDigest, parseTag, type Tag } from './names.ts'
 import type { Descriptor, Repositories, RepositoryName } from './repositories.ts'
@@ -95,7 +97,7 @@ export type FoundSignature = {
 export function readKeys(files: readonly string[]): SignatureKey[] {
   return files.map((file) => {
     try {
-      return { name: basename(file), key: createPublicKey(readFileSync(file)) }
+      return { name: basename(file), key: createPublicKey(decodeText(readFileSync(file))) }
     } catch (cause) {
       throw new AgentError('usage', `image_keys: ${file} is not a public key: ${reasonOf(cause)}`, {
         cause,

@@ -1,4 +1,5 @@
 /** The HTTPS endpoint: serves the API to programs that sign their requests with an access token. See protocols/api/spec.md. */
+
 import { createPrivateKey, generateKeyPairSync, X509Certificate } from 'node:crypto'
 import { once } from 'node:events'
 import { existsSync, readFileSync } from 'node:fs'
@@ -13,6 +14,7 @@ import type { Log } from '../log.ts'
 import { pinnedHost } from '../loopback-names.ts'
 import { rangeOf } from '../mesh/addresses.ts'
 import type { Host } from '../mesh/host.ts'
+import { decodeText } from '../user-text.ts'
 import { pinOf, selfSigned } from './certificate.ts'
 import { ClientSocket } from './client-socket.ts'
 import type { Address } from './keys.ts'
@@ -161,7 +163,7 @@ export function loadCertificate(file: string | undefined, keyFile: string): Cert
   if (file === undefined && !existsSync(keyFile))
     writeKeyFile(keyFile, generateKeyPairSync('ec', { namedCurve: 'P-256' }).privateKey)
   try {
-    const key = readFileSync(file ?? keyFile, 'utf8')
+    const key = decodeText(readFileSync(file ?? keyFile))
     const cert = file === undefined ? selfSigned(createPrivateKey(key)).toString() : key
     const tls = { cert, key, minVersion: 'TLSv1.3' } as const
     createSecureContext(tls)

@@ -4,10 +4,12 @@
  * Ignore files have the syntax of gitignore(5), and apply to their directory and those below. Every `.undernetignore` outranks every
  * `.gitignore`. Only the former can bring a secret back, with `!`: that git tracks a file says nothing about who may read it.
  */
+
 import { readFileSync, readSync, type Stats } from 'node:fs'
 import { basename } from 'node:path'
 import { parentOf, pathText } from '../../../protocols/artifact/tree.ts'
 import { AgentError } from '../../error.ts'
+import { decodeText, encodingFault, splitLines } from '../../user-text.ts'
 import { type Directory, stampOf, unlessGone } from './directory.ts'
 
 export const IGNORE_FILE = '.undernetignore'
@@ -25,7 +27,7 @@ const KEY_NAME = /^id_(rsa|dsa|ecdsa|ed25519)(_sk)?$|\.(key|p12|pfx|ppk|jks)$/i
 const PEM = '-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY( BLOCK)?-----'
 /** Further down, and in JSON, the header must be followed by a key: programs and manuals mention it too. */
 const KEY_TEXT = new RegExp(
-  `^\\W*${PEM}|${PEM}(\\s|\\\\[rn])+([\\w+/]{60}|Proc-Type:)|AGE-SECRET-KEY-1[A-Z0-9]{58}|^PuTTY-User-Key-File-`,
+  `^\\W*${PEM}|${PEM}(\\s|\\\\[rn])+([\\w+/]{60}|Proc-Type:)|AGE-SECRET-KEY-1[A-Z0-9]{58}|^\\W*PuTTY-User-Key-File-`,
 )
 
 /** `isByName`: the name does not begin with a wildcard. */
@@ -96,7 +98,8 @@ export class Exclusions {
     const read = () => {
       using file = root.open(path)
       const bytes = Buffer.allocUnsafe(KEY_BYTES_MAX)
-      return KEY_TEXT.test(decoded(bytes.subarray(0, readSync(file.fd, bytes))))
+      // A key is ASCII, so without the zero bytes it looks the same in every encoding.
+      return KEY_TEXT.test(bytes.toString('latin1', 0, readSync(file.fd, bytes)).replaceAll('\0', ''))
     }
     if (!this.#harmless.before.has(stamp) && unlessGone(read)) return true
     this.#harmless.now.add(stamp)
@@ -114,15 +117,7 @@ function linesOf(root: Directory, path: string): string[] {
     })
   }
   using file = root.open(path)
-  return decoded(readFileSync(file.fd)).split(/\r\n?|\n/)
-}
-
-/** Windows programs save UTF-16, or begin with a byte order mark. */
-function decoded(bytes: Buffer): string {
-  const mark = bytes.toString('hex', 0, 2)
-  const encoding =
-    mark === 'fffe' || bytes[1] === 0 ? 'utf-16le' : mark === 'feff' || bytes[0] === 0 ? 'utf-16be' : 'utf-8'
-  return new TextDecoder(encoding).decode(bytes)
+  return splitLines(decodeText(readFileSync(file.fd)))
 }
 
 /** @throws {AgentError} `usage` for a pattern that could not do what it was meant to */
@@ -136,6 +131,9 @@ function ruleOf(line: string, base: string, name: string): Rule | undefined {
     return part === '**' ? '(?:[^/]+/)*' : `${sourceOf(part)}/`
   })
   const file = base + name
+  const fault = encodingFault(trimmed)
+  if (fault !== undefined)
+    throw new AgentError('usage', `a pattern in ${file} ${fault}`, { next: 'Nothing new was published.' })
   try {
     const pattern = new RegExp(`${glob.includes('/') ? '^' : '(?:^|/)'}${source.join('')}$`, 'su')
     const isByName = !/^[*?]/.test(parts.at(-1) ?? '')

@@ -105,7 +105,7 @@ it.each([
   '\u0085COPY --from=other /a /b',
   '# escape=`',
 ])('refuses the step %j', (step) => {
-  expect(() => confine(`FROM a\n${step}`)).toThrow('could reach outside the build')
+  expect(() => confine(`FROM a\n${step}`)).toThrow(/could reach outside the build|is not an instruction/)
 })
 
 it('shows no Podman a here-document that it could read differently', () => {

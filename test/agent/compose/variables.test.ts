@@ -53,7 +53,7 @@ describe('variables', () => {
 
 describe('env files', () => {
   it('reads quotes, comments and earlier lines', () => {
-    const text = `\uFEFF# c\r\nB=x # c\nexport C = x#y\nD="$B\\t\\$B \\"q\\"" # c\nE='$B\\t\\'s'\nF="two\nlines"\nA\nUNSET\nG=`
+    const text = `# c\r\nB=x # c\nexport C = x#y\nD="$B\\t\\$B \\"q\\"" # c\nE='$B\\t\\'s'\nF="two\nlines"\nA\nUNSET\nG=`
     expect(envOf(text)).toEqual({
       values: { B: 'x', C: 'x#y', D: 'x\t$B "q"', E: "$B\\t's", F: 'two\nlines', A: 'a', G: '' },
       refusals: [],

@@ -100,6 +100,7 @@ describe('an ignore file', () => {
 
   it('that cannot be used stops the publication', async () => {
     await expect(published(folderOf({ '.undernetignore': '[z-a]' }))).rejects.toThrow('invalid pattern: [z-a]')
+    await expect(published(folderOf({ '.gitignore': Buffer.from('a', 'utf16le') }))).rejects.toThrow('not UTF-8')
     const folder = folderOf({ list: 'a' })
     symlinkSync('list', join(folder, '.undernetignore'))
     await expect(published(folder)).rejects.toThrow('not a link')
