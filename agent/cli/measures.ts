@@ -1,11 +1,10 @@
 /** Formats and parses sizes, durations and counts. */
-import { AgentError } from '../error.ts'
+import { AgentError, reasonOf } from '../error.ts'
 
 const SIZE_UNITS = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB']
 const MINUTE = 60
 const HOUR = 60 * MINUTE
 const DAY = 24 * HOUR
-const DURATION_UNITS: Readonly<Record<string, number>> = { s: 1, m: MINUTE, h: HOUR, d: DAY, w: 7 * DAY }
 
 /** `1.4 GiB` */
 export function showSize(bytes: number): string {
@@ -33,12 +32,13 @@ export function showShortDuration(seconds: number): string {
   return showDuration(seconds).split(' ').slice(0, 2).join(' ')
 }
 
-/** Parses `90m`, `24h` or `7d` into seconds. `what` names the value in errors. @throws {AgentError} `usage` */
-export function readDuration(text: string, what: string): number {
-  const [, digits, unit] = /^\s*(\d{1,9})\s*([smhdw])\s*$/.exec(text) ?? []
-  const seconds = Number(digits) * (DURATION_UNITS[unit ?? ''] ?? 0)
-  if (seconds > 0) return seconds
-  throw new AgentError('usage', `${what} must be like 90m, 24h or 7d, not ${JSON.stringify(text)}`)
+/** Applies a parser of config/quantities.ts to a flag's value. `what` names the flag. @throws {AgentError} `usage` */
+export function readQuantity(text: string, what: string, parse: (text: string) => number): number {
+  try {
+    return parse(text)
+  } catch (cause) {
+    throw new AgentError('usage', `${what} ${reasonOf(cause)}, not ${JSON.stringify(text)}`, { cause })
+  }
 }
 
 /** A whole number. @throws {AgentError} `usage` */

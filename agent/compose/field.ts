@@ -2,24 +2,15 @@
  * One key of a compose file. A field remembers which of its keys were read, so that `refuseUnread` can refuse all the others: a key that no
  * code knows cannot be dropped by accident. A value of the wrong form is refused, and read as undefined.
  */
+
 import { homedir } from 'node:os'
 import { resolve } from 'node:path'
+import { parseDuration, parseSize } from '../config/quantities.ts'
+import { reasonOf } from '../error.ts'
 import { entriesOf, keyOf, type Tree } from './document.ts'
 import type { Findings } from './findings.ts'
 
 export const EXTENSION = 'x-undernet'
-
-const UNIT_MS: Readonly<Record<string, number>> = {
-  ns: 1e-6,
-  us: 1e-3,
-  µs: 1e-3,
-  ms: 1,
-  s: 1_000,
-  m: 60_000,
-  h: 3_600_000,
-  d: 86_400_000,
-  w: 604_800_000,
-}
 
 export class Field {
   readonly key: string
@@ -100,16 +91,11 @@ export class Field {
 
   /** As in Docker, `1kb` is 1,024 bytes. */
   bytes(): number | undefined {
-    const [, digits, unit = ''] = /^(\d+(?:\.\d*)?|\.\d+) ?(?:([kmgt])i?)?b?$/.exec(this.text.toLowerCase()) ?? []
-    if (digits === undefined) return this.#expected('a size, such as 512M')
-    return Math.floor(Number(digits) * 1_024 ** (unit === '' ? 0 : 'kmgt'.indexOf(unit) + 1))
+    return this.#quantity((text) => parseSize(text, { isBinary: true, allowsBare: true }))
   }
 
   ms(): number | undefined {
-    const parts = [...this.text.matchAll(/(\d+(?:\.\d*)?|\.\d+)(ns|[uµ]s|ms|[smhdw])/gy)]
-    if (this.text !== '0' && (this.text === '' || parts.map(([part]) => part).join('') !== this.text))
-      return this.#expected('a duration, such as 1m30s')
-    return Math.round(parts.reduce((sum, [, digits, unit = '']) => sum + Number(digits) * (UNIT_MS[unit] ?? 0), 0))
+    return this.#quantity(parseDuration)
   }
 
   /** Permissions. Only a number without a leading zero is decimal. */
@@ -156,6 +142,15 @@ export class Field {
     const field = this.#read.get(name) ?? new Field(key, tree, this.#findings)
     this.#read.set(name, field)
     return field
+  }
+
+  #quantity(parse: (text: string) => number): number | undefined {
+    try {
+      return parse(this.text)
+    } catch (error) {
+      this.refuse(`${reasonOf(error)}, not ${JSON.stringify(this.text)}`)
+      return undefined
+    }
   }
 
   #expected(what: string): undefined {

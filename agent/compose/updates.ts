@@ -1,9 +1,9 @@
 /** How a service is updated: `pull_policy`, and the order in `deploy.update_config`. */
+import { parseDuration } from '../config/quantities.ts'
 import type { DeployRequest } from '../run/api.ts'
 import type { Draft } from './draft.ts'
 import type { Field } from './field.ts'
 
-const UNIT_MS: Readonly<Record<string, number>> = { s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000, w: 604_800_000 }
 const NAMED: Readonly<Record<string, string>> = { always: 'every_0s', daily: 'every_1d', weekly: 'every_1w' }
 
 /** Undefined if a machine keeps the image that it has. */
@@ -18,8 +18,7 @@ export function pullOf(service: Field): DeployRequest['pull'] {
   const [, period] = /^every_((?:\d{1,6}[smhdw]){1,5})$/.exec(text ?? '') ?? []
   if (period === undefined)
     return void policy.refuse('must be always, missing, never, build, daily, weekly or like every_12h')
-  const parts = [...period.matchAll(/(\d+)(\w)/g)].map(([, count, unit = '']) => Number(count) * (UNIT_MS[unit] ?? 0))
-  return { ageMs: parts.reduce((sum, one) => sum + one) }
+  return { ageMs: parseDuration(period) }
 }
 
 export function translateUpdates(service: Field, draft: Draft): void {

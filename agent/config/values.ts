@@ -2,11 +2,14 @@
  * The type of a configuration key, and parsers for common kinds of value. A parser takes a flag, a variable or a TOML value. On failure it
  * throws a plain Error whose message completes a sentence that starts with the key's name.
  */
+
 import { existsSync } from 'node:fs'
 import { isIPv6 } from 'node:net'
 import { homedir } from 'node:os'
 import { resolve } from 'node:path'
+import { reasonOf } from '../error.ts'
 import type { Environment } from './paths.ts'
+import { parseDuration, parseRate, parseSize } from './quantities.ts'
 
 /** Describes a value's syntax for the reference and the NixOS module. `read` may be stricter than the pattern, but never more lenient. */
 export type Form =
@@ -57,22 +60,8 @@ export type HttpAddress = {
 }
 
 export const PORT_MAX = 65_535
-const UNITS = new Map([
-  ['', 1],
-  ['b', 1],
-  ['kb', 1e3],
-  ['mb', 1e6],
-  ['gb', 1e9],
-  ['tb', 1e12],
-  ['k', 2 ** 10],
-  ['m', 2 ** 20],
-  ['g', 2 ** 30],
-  ['t', 2 ** 40],
-  ['kib', 2 ** 10],
-  ['mib', 2 ** 20],
-  ['gib', 2 ** 30],
-  ['tib', 2 ** 40],
-])
+/** The smallest first. */
+const SIZE_UNITS = ['B', 'KiB', 'MiB', 'GiB', 'TiB']
 /** The longest first. */
 const DURATION_MS = new Map([
   ['d', 24 * 3_600_000],
@@ -80,11 +69,12 @@ const DURATION_MS = new Map([
   ['m', 60_000],
   ['s', 1_000],
 ])
-const SIZE_PATTERN = /^\s*\d+(\.\d+)?\s*[a-zA-Z]*\s*$/
-const OPTIONAL_SIZE_PATTERN = /^(off|\s*\d+(\.\d+)?\s*[a-zA-Z]*\s*)$/
-const RATE_PATTERN = /^(off|\s*\d+(\.\d+)?\s*[a-zA-Z]*\s*(\/[sS]\s*)?)$/
-const DURATION_PATTERN = /^\s*\d+\s*[smhdSMHD]\s*$/
-const LOOPBACK_PATTERN = /^(off|(localhost|\[::1\]|127\.\d+\.\d+\.\d+):\d+)$/
+/** Parts of patterns. The NixOS module knows no flag for ignoring case. */
+export const OFF = '[oO][fF][fF]'
+const SIZE = String.raw`\s*[\d.,]+\s*[a-zA-Z]*\s*`
+const RATE_PATTERN = new RegExp(String.raw`^(${OFF}|${SIZE}(/\s?[a-zA-Z]+\s*)?)$`)
+const DURATION_PATTERN = /^\s*(0\s*|([\d.,]+\s*[^\d.,\s]+[\s,]*([aA][nN][dD]\s+)?)+)$/
+const LOOPBACK_PATTERN = new RegExp(String.raw`^(${OFF}|(localhost|\[::1\]|127\.\d+\.\d+\.\d+):\d+)$`)
 export const URL_PATTERN = /^[hH][tT][tT][pP][sS]?:\S+$/
 /** What an error may repeat of a refused value. Anything else could be a secret, or a piece of one. */
 const HARMLESS_SHAPES = [
@@ -92,6 +82,8 @@ const HARMLESS_SHAPES = [
   /^(?=.{0,20}$)(?:[A-Z]{1,5}|[A-Z]?[a-z]{0,15}\d?(?:[ _-][A-Z]?[a-z]{1,15}\d?)?)$/,
   // A number, with its unit.
   /^[-:]?\d{1,12}(?:[.,]\d{1,6})? ?[A-Za-z%]{0,7}(?:\/s)?$/,
+  // A duration of several parts.
+  /^(?:\d{1,3} ?[wdhms] ?){1,4}\d{0,3}$/i,
   // A host name or an IPv4 address, with a port or a prefix length.
   /^(?:localhost|[a-z\d*_-]{1,24}(?:\.[a-z\d_-]{1,24}){1,7})(?::\d{1,6}|\/\d{1,3})?$/,
   // The same for IPv6.
@@ -99,6 +91,15 @@ const HARMLESS_SHAPES = [
   // A peer id.
   /^12D3KooW\w{0,44}$/,
 ]
+
+export function isOff(raw: unknown): boolean {
+  return raw === false || isWord(raw, 'off')
+}
+
+/** Whether the value is that lower-case keyword, in any case. */
+export function isWord(raw: unknown, word: string): boolean {
+  return typeof raw === 'string' && raw.toLowerCase() === word
+}
 
 export const boolean: Kind<boolean> = {
   form: { is: 'boolean' },
@@ -127,7 +128,7 @@ export function integer(min: number, max: number): Kind<number> {
 export const optionalPort: Kind<number | undefined> = {
   form: { is: 'integer', min: 0, max: PORT_MAX, off: true },
   read(raw, base) {
-    if (raw === 'off' || raw === false) return undefined
+    if (isOff(raw)) return undefined
     try {
       return integer(0, PORT_MAX).read(raw, base)
     } catch {
@@ -141,7 +142,7 @@ export function oneOf<const T extends string>(choices: readonly T[]): Kind<T> {
   return {
     form: { is: 'choice', of: choices },
     read(raw) {
-      const choice = choices.find((one) => one === raw)
+      const choice = choices.find((one) => isWord(raw, one))
       if (choice === undefined) throw new Error(`must be one of ${choices.join(', ')}, not ${quoted(raw)}`)
       return choice
     },
@@ -178,7 +179,7 @@ export const path: Kind<string> = {
 /** A path, or `off`. */
 export const optionalPath: Kind<string | undefined> = {
   form: { is: 'path', off: true },
-  read: (raw, base) => (raw === 'off' || raw === false ? undefined : path.read(raw, base)),
+  read: (raw, base) => (isOff(raw) ? undefined : path.read(raw, base)),
   show: (value) => value ?? 'off',
 }
 
@@ -198,40 +199,42 @@ export const secretPath: Kind<string | undefined> = {
 /** Bytes: `20GiB`, `500 MB`, `1073741824`. */
 export function size(min: number): Kind<number> {
   return {
-    form: { is: 'text', what: 'a size like 20GiB', pattern: SIZE_PATTERN, orNumber: true },
-    read(raw) {
-      const [, digits, unit] = /^\s*(\d+(?:\.\d+)?)\s*([a-z]*)\s*$/i.exec(String(raw)) ?? []
-      const factor = UNITS.get((unit ?? '?').toLowerCase())
-      if (digits === undefined || factor === undefined) throw new Error(`must be a size like 20GiB, not ${quoted(raw)}`)
-      const bytes = Math.floor(Number(digits) * factor)
-      if (bytes < min || !Number.isSafeInteger(bytes))
-        throw new Error(`must be at least ${showSize(min)}, not ${quoted(raw)}`)
-      return bytes
-    },
+    form: { is: 'text', what: 'a size like 20GiB', pattern: new RegExp(`^${SIZE}$`), orNumber: true },
+    read: (raw) => quantity(raw, parseSize, { min, show: showSize }),
     show: showSize,
   }
 }
 
-/** A size, or `off`. */
-export function optionalSize(min: number): Kind<number | undefined> {
-  const bytes = size(min)
+/** A size, or a word such as `off`, which is read as undefined. */
+export function optionalSize(min: number, word = 'off'): Kind<number | undefined> {
+  const anyCase = word.replaceAll(/./g, (letter) => `[${letter}${letter.toUpperCase()}]`)
+  const pattern = new RegExp(`^(${anyCase}|${SIZE})$`)
   return {
-    form: { is: 'text', what: 'a size like 20GiB, or off', pattern: OPTIONAL_SIZE_PATTERN, orNumber: true },
-    read: (raw, base) => (raw === 'off' || raw === false ? undefined : bytes.read(raw, base)),
-    show: (value) => (value === undefined ? 'off' : showSize(value)),
+    form: { is: 'text', what: `a size like 20GiB, or ${word}`, pattern, orNumber: true },
+    read: (raw, base) => (isWord(raw === false ? 'off' : raw, word) ? undefined : size(min).read(raw, base)),
+    show: (value) => (value === undefined ? word : showSize(value)),
   }
 }
 
-/** Bytes a second: `10MiB`, `10 MB/s`; or `off`. */
+/** Bytes a second: `10MiB`, `10 MB/s`, `80 Mbps`; or `off`. */
 export function rate(min: number): Kind<number | undefined> {
-  const bytes = size(min)
+  const show = (bytes: number) => `${showSize(bytes)}/s`
   return {
-    form: { is: 'text', what: 'a size like 10MiB, or off', pattern: RATE_PATTERN, orNumber: true },
-    read(raw, base) {
-      if (raw === 'off' || raw === false) return undefined
-      return bytes.read(typeof raw === 'string' ? raw.replace(/\/s\s*$/i, '') : raw, base)
-    },
-    show: (value) => (value === undefined ? 'off' : `${showSize(value)}/s`),
+    form: { is: 'text', what: 'a rate like 10MiB/s or 80Mbit/s, or off', pattern: RATE_PATTERN, orNumber: true },
+    read: (raw) => (isOff(raw) ? undefined : quantity(raw, parseRate, { min, show })),
+    show: (value) => (value === undefined ? 'off' : show(value)),
+  }
+}
+
+type Range = { min: number; max?: number; show(value: number): string }
+
+function quantity(raw: unknown, parse: (text: string) => number, { min, max, show }: Range): number {
+  try {
+    const value = parse(String(raw))
+    if (value >= min && value <= (max ?? value)) return value
+    throw new Error(max === undefined ? `must be at least ${show(min)}` : `must be from ${show(min)} to ${show(max)}`)
+  } catch (cause) {
+    throw new Error(`${reasonOf(cause)}, not ${quoted(raw)}`, { cause })
   }
 }
 
@@ -245,7 +248,7 @@ export function loopback(example: number): Kind<HttpAddress | undefined> {
 }
 
 function readLoopback(raw: unknown, example: number): HttpAddress | undefined {
-  if (raw === 'off' || raw === false) return undefined
+  if (isOff(raw)) return undefined
   const [, bracketed, plain, digits] = /^(?:\[([^\]]+)\]|([^:[\]]+)):(\d+)$/.exec(String(raw)) ?? []
   const host = bracketed ?? plain
   const port = Number(digits)
@@ -268,18 +271,11 @@ export function httpUrl(raw: unknown): URL | undefined {
   return URL_PATTERN.test(text) && URL.canParse(text) ? new URL(text) : undefined
 }
 
-/** A time like `90s`, `5m`, `1h`, `2d`, in milliseconds. */
+/** A duration like `90s`, `1h30m` or `7 days`, in milliseconds. */
 export function duration(minMs: number, maxMs: number): Kind<number> {
   return {
-    form: { is: 'text', what: 'a time like 90s, 5m, 1h or 2d', pattern: DURATION_PATTERN },
-    read(raw) {
-      const [, digits, unit = ''] = /^\s*(\d+)\s*([smhd])\s*$/i.exec(String(raw)) ?? []
-      const ms = Number(digits) * (DURATION_MS.get(unit.toLowerCase()) ?? Number.NaN)
-      if (Number.isSafeInteger(ms) && ms >= minMs && ms <= maxMs) return ms
-      throw new Error(
-        `must be a time from ${showDuration(minMs)} to ${showDuration(maxMs)}, like 5m, not ${quoted(raw)}`,
-      )
-    },
+    form: { is: 'text', what: 'a duration like 90s, 1h30m or 7d', pattern: DURATION_PATTERN },
+    read: (raw) => quantity(raw, parseDuration, { min: minMs, max: maxMs, show: showDuration }),
     show: showDuration,
   }
 }
@@ -343,10 +339,8 @@ export function quotedOption(key: string): string {
   return quoted(/^[a-z_-]{1,15}$/.test(key) ? key : '…')
 }
 
+/** Exact, so that it can be read again. */
 function showSize(bytes: number): string {
-  for (const unit of ['TiB', 'GiB', 'MiB', 'KiB']) {
-    const factor = UNITS.get(unit.toLowerCase()) as number
-    if (bytes >= factor && bytes % factor === 0) return `${bytes / factor}${unit}`
-  }
-  return `${bytes}B`
+  const power = SIZE_UNITS.findLastIndex((_, at) => at === 0 || (bytes > 0 && bytes % 1_024 ** at === 0))
+  return `${bytes / 1_024 ** power}${SIZE_UNITS[power]}`
 }

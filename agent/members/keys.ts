@@ -15,7 +15,7 @@ export const MEMBERS_KEYS = {
     credential: 'undernet.join',
     help: 'file with invitation tokens of networks to join, one per line, or off',
     details:
-      '`#` starts a comment. `work=TOKEN` calls that network `work` here; otherwise its inviter chooses the name. Remove a network’s line when you leave it, or the next start joins it again. Tokens are secrets, so they are kept out of the configuration itself.',
+      '`#` starts a comment. `work=TOKEN` calls that network `work` here; otherwise its inviter chooses the name. A line that holds no token becomes a warning in `agent status`. Tokens are secrets, so they are kept out of the configuration itself.',
   },
 } as const satisfies KeyTable
 

@@ -1,8 +1,8 @@
 /** Configuration keys for reaching services by name: the proxy and the DNS server. */
-import { type KeyTable, type Kind, list, loopback, quoted, type ValuesOf } from '../config/values.ts'
+import { isWord, type KeyTable, type Kind, list, loopback, quoted, type ValuesOf } from '../config/values.ts'
 import { WEB_HOST_PATTERN } from '../routing/service-values.ts'
 
-const RANGE_PATTERN = /^(auto|127\.\d{1,3}\.\d{1,3}\.0\/(16|24))$/
+const RANGE_PATTERN = /^([aA][uU][tT][oO]|127\.\d{1,3}\.\d{1,3}\.0\/(16|24))$/
 
 /** A subnet of 127.0.0.0/8: its first address as a number, and its prefix length. */
 export type AddressRange = { base: number; bits: 16 | 24 }
@@ -13,7 +13,7 @@ export const dns = loopback(7453)
 export const addressRange: Kind<AddressRange | undefined> = {
   form: { is: 'text', what: 'auto, or a range like 127.77.0.0/16', pattern: RANGE_PATTERN },
   read(raw) {
-    if (raw === 'auto') return undefined
+    if (isWord(raw, 'auto')) return undefined
     const [, second, third, bits] = /^127\.(\d{1,3})\.(\d{1,3})\.0\/(16|24)$/.exec(String(raw)) ?? []
     const [b, c] = [Number(second), Number(third)]
     // 127.0.x.x is where everything else listens.

@@ -1,16 +1,26 @@
 /** Configuration keys for using this node's API from other machines. */
 import { isIP } from 'node:net'
-import { type KeyTable, type Kind, oneOf, PORT_MAX, quoted, secretPath, type ValuesOf } from '../config/values.ts'
+import {
+  isOff,
+  type KeyTable,
+  type Kind,
+  OFF,
+  oneOf,
+  PORT_MAX,
+  quoted,
+  secretPath,
+  type ValuesOf,
+} from '../config/values.ts'
 
 export type Address = { host: string; port: number }
 
 const WHAT = 'an IP address and port like 0.0.0.0:7443, or off'
-const ADDRESS_PATTERN = /^(off|(\[[0-9a-fA-F:.]+\]|[0-9.]+):(\d+))$/
+const ADDRESS_PATTERN = new RegExp(String.raw`^(${OFF}|(\[[0-9a-fA-F:.]+\]|[0-9.]+):(\d+))$`)
 
 const address: Kind<Address | undefined> = {
   form: { is: 'text', what: WHAT, pattern: ADDRESS_PATTERN },
   read(raw) {
-    if (raw === 'off' || raw === false) return undefined
+    if (isOff(raw)) return undefined
     const [, , written = '', port] = ADDRESS_PATTERN.exec(String(raw)) ?? []
     const host = written.replace(/^\[|\]$/g, '')
     if (isIP(host) === 0 || Number(port) > PORT_MAX) throw new Error(`must be ${WHAT}, not ${quoted(raw)}`)

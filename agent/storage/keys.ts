@@ -19,7 +19,7 @@ export const STORAGE_KEYS = {
     kind: rate(UPLOAD_RATE_BYTES_MIN),
     byDefault: () => 'off',
     reloads: true,
-    help: 'limit on content sent to peers, in bytes per second, or off',
+    help: 'limit on content sent to peers, such as 10MiB/s or 80Mbit/s, or off',
     details:
       'Shared fairly among the requesting peers. Other traffic to strangers, such as records, gets a further quarter of it, or at least 64 KiB/s.',
   },

@@ -1,21 +1,8 @@
 /** Configuration keys for volumes. */
-import { duration, type KeyTable, type Kind, optionalPath, size, type ValuesOf } from '../config/values.ts'
+import { duration, type KeyTable, optionalPath, optionalSize, type ValuesOf } from '../config/values.ts'
 import { VOLUMES_SOCKET } from '../systemd/volumes-unit.ts'
 
 const DAY_MS = 86_400_000
-const bytes = size(0)
-
-/** Undefined is `auto`. */
-const room: Kind<number | undefined> = {
-  form: {
-    is: 'text',
-    what: 'a size like 200GiB, or auto',
-    pattern: /^\s*(auto|\d+(\.\d+)?\s*[A-Za-z]*)\s*$/,
-    orNumber: true,
-  },
-  read: (raw, base) => (raw === 'auto' ? undefined : bytes.read(raw, base)),
-  show: (value) => (value === undefined ? 'auto' : bytes.show(value)),
-}
 
 export const VOLUME_KEYS = {
   volume_helper: {
@@ -27,7 +14,7 @@ export const VOLUME_KEYS = {
   },
   volume_room: {
     field: 'volumeRoomBytes',
-    kind: room,
+    kind: optionalSize(0, 'auto'),
     byDefault: () => 'auto',
     reloads: true,
     help: 'disk space for copies of other members’ volumes, or auto',

@@ -2,10 +2,11 @@
 
 import { type Command, Option } from 'commander'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
-import { count, readCount, readDuration } from '../../cli/measures.ts'
+import { count, readCount, readQuantity } from '../../cli/measures.ts'
 import { matching, validated } from '../../cli/reply-form.ts'
 import { fields, table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
+import { parseDuration } from '../../config/quantities.ts'
 import { AgentError } from '../../error.ts'
 import { printable, shellWord } from '../../printable.ts'
 import type { InvitationList, InvitationView, InviteRequest, InviteResult, MemberDetail } from '../api.ts'
@@ -139,7 +140,7 @@ export function printToken({ terminal, isJson }: Session, result: InviteResult):
 
 /** The seconds in a value of --expires. @throws {AgentError} `usage` */
 export function expiresIn(text: string): number {
-  const seconds = readDuration(text, '--expires')
+  const seconds = Math.round(readQuantity(text, '--expires', parseDuration) / 1_000)
   if (seconds >= EXPIRES_SECONDS_MIN && seconds <= EXPIRES_SECONDS_MAX) return seconds
   throw new AgentError('usage', '--expires must be from 1m to 366d')
 }

@@ -1,14 +1,23 @@
 /** Turns the flags of `agent run` into an app. */
-import { readCount } from '../../cli/measures.ts'
+
+import { readCount, readQuantity } from '../../cli/measures.ts'
+import { parseDuration, parseSize } from '../../config/quantities.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { resolveLinks } from '../../exact-path.ts'
 import { readHeld } from '../../held-path.ts'
 import { followLinks } from '../../store-links.ts'
+import { encodingFault, splitLines } from '../../user-text.ts'
 import type { AppDraft } from '../api.ts'
 
 const PORT = { min: 1, max: 65_535 }
 const STORE_PATH = /^\/nix\/store\/[^/]+$/
-const SIZE_UNITS = 'bkmgt'
+const STOP_SECONDS_MAX = 600
+/** The two dialects of env files disagree about these, and a wrong guess would change a password. */
+const DOUBTFUL_PARTS = [
+  [/^\s*(["'])(?:.*\1\s*(?:#.*)?|(?:(?!\1).)*)$/s, 'quotes'],
+  [/ #/, 'a comment'],
+  [/^\s|\s$/, 'spaces at its start or end'],
+] as const
 /** Sooner than Docker's 30 s, since traffic follows the result. */
 const HEALTH = { intervalMs: 10_000, timeoutMs: 10_000, retries: 3, startMs: 60_000 }
 
@@ -60,7 +69,7 @@ export function draftOf(flags: AppFlags, command: readonly string[], isServer: b
     environments: (flags.envPath ?? []).map(environmentIn),
     ...(entrypoint !== undefined && { entrypoint: entrypoint === '' ? [] : [entrypoint] }),
     command: [...command],
-    variables: Object.fromEntries([...linesOf(flags.envFile), ...(flags.env ?? [])].map(variableIn)),
+    variables: Object.fromEntries([...assignmentsIn(flags.envFile), ...(flags.env ?? [])].map(variableIn)),
     ...(user !== undefined && { user }),
     ...(dir !== undefined && { directory: dir }),
     ...(memory !== undefined && { memoryBytes: sizeIn(memory, '--memory') }),
@@ -81,7 +90,7 @@ export function draftOf(flags: AppFlags, command: readonly string[], isServer: b
       },
     }),
     ...(restart !== 'no' && { restart }),
-    ...(stopTimeout !== undefined && { stopSeconds: readCount(stopTimeout, '--stop-timeout', { min: 0, max: 600 }) }),
+    ...(stopTimeout !== undefined && { stopSeconds: stopSecondsIn(stopTimeout) }),
     ...(flags.gpu && { gpu: true }),
     devices: flags.device ?? [],
     ...(flags.interactive && { openInput: true }),
@@ -92,10 +101,16 @@ export function draftOf(flags: AppFlags, command: readonly string[], isServer: b
 
 /** `512M`, `1.5g`, `2GiB`. As in Docker, all units are powers of 1,024. @throws {AgentError} `usage` */
 function sizeIn(text: string, what: string): number {
-  const [, digits, unit = 'b'] = /^(\d{1,15}(?:\.\d{1,9})?) ?(?:([kmgt])i?)?b?$/i.exec(text) ?? []
-  const bytes = Math.floor(Number(digits) * 1_024 ** SIZE_UNITS.indexOf(unit.toLowerCase()))
-  if (bytes > 0 && Number.isSafeInteger(bytes)) return bytes
-  throw new AgentError('usage', `${what} must be a size like 512M or 2G, not ${JSON.stringify(text)}`)
+  const bytes = readQuantity(text, what, (written) => parseSize(written, { isBinary: true }))
+  if (bytes > 0) return bytes
+  throw new AgentError('usage', `${what} must be more than 0; leave it out for no limit`)
+}
+
+/** A duration, or a number of seconds as in Docker. @throws {AgentError} `usage` */
+function stopSecondsIn(text: string): number {
+  const ms = readQuantity(text, '--stop-timeout', (written) => parseDuration(written.replace(/^\d+$/, '$&s')))
+  if (ms <= STOP_SECONDS_MAX * 1_000) return Math.ceil(ms / 1_000)
+  throw new AgentError('usage', `--stop-timeout must be at most ${STOP_SECONDS_MAX} seconds`)
 }
 
 /** The agent may be unable to follow the user's links. A store path need not exist here. */
@@ -169,11 +184,29 @@ export function variableIn(text: string): [string, string] {
   })
 }
 
-function linesOf(file: string | undefined): string[] {
+/** The `NAME=VALUE` and `NAME` lines of an env file. @throws {AgentError} `usage` */
+function assignmentsIn(file: string | undefined): string[] {
+  let text: string
   try {
-    const lines = file === undefined ? [] : readHeld(file).split(/\r?\n/)
-    return lines.map((line) => line.trimStart()).filter((line) => line !== '' && !line.startsWith('#'))
+    text = file === undefined ? '' : readHeld(file)
   } catch (cause) {
     throw new AgentError('usage', `cannot read --env-file: ${reasonOf(cause)}`, { cause })
   }
+  return splitLines(text).flatMap((line, at) => {
+    if (/^\s*(?:#|$)/.test(line)) return []
+    const place = `${file}, line ${at + 1}`
+    const [, name, value] = /^\s*(?:export\s+)?([^\s=]+)(?:=(.*)|\s*)$/s.exec(line) ?? []
+    const fault =
+      encodingFault(line) ?? (name === undefined ? 'must be NAME=VALUE, with no space around the =' : undefined)
+    if (fault !== undefined) throw new AgentError('usage', `${place} ${fault}`)
+    const [, part] = DOUBTFUL_PARTS.find(([pattern]) => pattern.test(value ?? '')) ?? []
+    if (part === undefined) return value === undefined ? `${name}` : `${name}=${value}`
+    throw new AgentError(
+      'usage',
+      `${place}: the value of ${name} has ${part}, which \`docker run\` would keep and a compose file would drop`,
+      {
+        next: `Write the value alone after the =. For a value that does contain ${part}, use --env.`,
+      },
+    )
+  })
 }

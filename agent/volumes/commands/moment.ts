@@ -1,9 +1,8 @@
 /** Reads times as people type them, and finds the snapshot that they mean by `db@before-upgrade`, `db@nas` or `--at yesterday`. A time without a zone is local. */
+import { parseDuration } from '../../config/quantities.ts'
 import { AgentError } from '../../error.ts'
 import type { VolumeView } from '../api.ts'
 
-const UNIT_MS: Readonly<Record<string, number>> = { s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000, w: 604_800_000 }
-const DURATION_PART = /(\d{1,9}(?:\.\d{1,9})?) ?((?:sec(?:ond)?|min(?:ute)?|hour|day|week)s?|[smhdw]) ?/gy
 const DATE =
   /^(yesterday|today|\d{4}-\d\d-\d\d)?(?:(?:^|[ T])(\d\d?)(:\d\d(?::\d\d)?)(?:(?<=:\d\d:\d\d)(\.\d{1,9}))?(Z|[+-]\d\d:\d\d)?)?$/
 
@@ -79,11 +78,11 @@ export function spanOf(text: string, now: Date): { fromMs: number; toMs: number 
   return Number.isNaN(fromMs) ? undefined : { fromMs, toMs }
 }
 
-/** `90s`, `1h30m`, `1.5h`, `2 days` */
+/** Undefined for anything else, which may be a date or a snapshot's name. `0` is such a name. */
 function durationOf(text: string): number | undefined {
-  const parts = [...text.matchAll(DURATION_PART)]
-  if (text === '' || parts.map(([part]) => part).join('') !== text) return undefined
-  return Math.round(
-    parts.reduce((sum, [, digits, unit = '']) => sum + Number(digits) * (UNIT_MS[unit.charAt(0)] ?? 0), 0),
-  )
+  try {
+    return text === '0' ? undefined : parseDuration(text)
+  } catch {
+    return undefined
+  }
 }

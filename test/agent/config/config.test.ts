@@ -143,7 +143,7 @@ describe('loadConfig', () => {
     expect(message).toMatch(/unknown key listn; did you mean listen\?/)
     expect(message).toMatch(/unknown key log; did you mean/)
     expect(message).toMatch(/UNDERNET_BOOTSTRAPS; did you mean UNDERNET_BOOTSTRAP\?/)
-    expect(message).toMatch(/quota must be a size like 20GiB/)
+    expect(message).toMatch(/quota must be a size like/)
   })
 
   it('says where a file does not parse', () => {
@@ -175,7 +175,7 @@ describe('loadConfig', () => {
     [{ quota: '1KiB' }, /must be at least 1MiB/],
     [{ quota: '99999999999TiB' }, /must be/],
     [{ upload_rate: '1KiB' }, /must be at least 64KiB/],
-    [{ upload_rate: 'fast' }, /must be a size/],
+    [{ upload_rate: 'fast' }, /must be a rate/],
     [{ lanes: '65536' }, /must be a port from 0 to 65535, or off/],
     [{ lanes: 'fast' }, /must be a port/],
     [{ max_peers: '0' }, /whole number from 1/],
@@ -193,8 +193,8 @@ describe('loadConfig', () => {
     [{ registries: ['https://me:secret@registry.example'] }, /not have a password in its URL: log in/],
     [{ registries: ['https://registry.example?mirror=x'] }, /accepts only .* not "mirror"/],
     [{ registries: ['https://registry.example?prefix=a/b'] }, /must have a prefix like docker\.io/],
-    [{ registry_fresh: 'soon' }, /must be a time from 0s to 365d, like 5m/],
-    [{ registry_fresh: '366d' }, /must be a time/],
+    [{ registry_fresh: 'soon' }, /must be a duration like 90s/],
+    [{ registry_fresh: '366d' }, /must be from 0s to 365d/],
   ])('refuses %j', (flags, message) => {
     expect(mistake(() => loadConfig({ env, flags })).message).toMatch(message)
   })

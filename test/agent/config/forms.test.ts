@@ -7,6 +7,7 @@ import { KEYS } from '../../../agent/keys.ts'
 /** Values that are right for some key, in all the ways that they can be written. */
 const KNOWN = [
   ['nas', 'off', 'auto', '20GiB', ' 500 MB ', '1.5g', '1073741824', '10 MB/s', '10MiB/S', '5m', ' 2 D '],
+  ['Off', 'AUTO', '10Gi', '1,5 GB', '10 Mbps', '1h30m', '1 hour and 30 minutes'],
   ['127.0.0.1:7478', 'localhost:1', '[::1]:65535', '127.77.0.0/16', '127.1.5.0/24', '*.drv', 'id_rsa?'],
   ['/ip4/0.0.0.0/tcp/7477', '/ip6/::/tcp/0', '/dns/node.example/tcp/7477', '/ip4/192.0.2.1/tcp/1/p2p/12D3KooWA6WK'],
   ['https://cache.example', 'HTTP://cache.example:80/x?network=home', 'https://registry.example?prefix=docker.io'],

@@ -1,9 +1,10 @@
 /** What people see of closed networks: the screens, with the colours of what they should look at. */
+
 import { describe, expect, it } from 'vitest'
-import { readDuration } from '../../../agent/cli/measures.ts'
 import { textWidth } from '../../../agent/cli/table.ts'
 import type { Style } from '../../../agent/cli/terminal.ts'
 import type { MemberView, NetworkDetail, OwnMembership } from '../../../agent/members/api.ts'
+import { expiresIn } from '../../../agent/members/commands/invite.ts'
 import { endingOf } from '../../../agent/members/commands/lifetime.ts'
 import { membersScreen } from '../../../agent/members/commands/member.ts'
 import { networksScreen } from '../../../agent/members/commands/network.ts'
@@ -143,11 +144,9 @@ describe('status screen', () => {
 
 describe('times', () => {
   it('are read as people write them', () => {
-    expect(['90m', '24h', '7d', '2w', '30s', ' 1h '].map((text) => readDuration(text, 'x'))).toEqual([
-      5_400, 86_400, 604_800, 1_209_600, 30, 3_600,
-    ])
-    for (const text of ['', '0h', '1', 'h', '1.5h', '-1h', '1y', '1h30m', '9999999999s'])
-      expect(() => readDuration(text, '--expires')).toThrow(/--expires must be like 90m/)
+    expect(['90m', '1D', '7 days', '2w', '1h30m'].map(expiresIn)).toEqual([5_400, 86_400, 604_800, 1_209_600, 5_400])
+    for (const text of ['', '0h', '1', 'h', '1M', '-1h', '1y', '9999999999s'])
+      expect(() => expiresIn(text)).toThrow(/--expires must /)
   })
 
   it('that are left are rounded to what is shown', () => {

@@ -24,6 +24,7 @@ describe('flags', () => {
     const flags = {
       memory: '1.5g',
       cpu: '.5',
+      stopTimeout: '1m30s',
       offer: ['dns=53:5353/udp'],
       volume: ['data', '/srv:/srv:ro'],
       env: ['A=b=c'],
@@ -31,6 +32,7 @@ describe('flags', () => {
     expect(draftOf(flags, [], true)).toMatchObject({
       memoryBytes: 1.5 * 1024 ** 3,
       milliCpus: 500,
+      stopSeconds: 90,
       offers: [{ service: 'dns', port: 53, target: 5_353, proto: 'udp' }],
       volumes: [{ name: 'data', path: '/data' }],
       binds: [{ source: '/srv', path: '/srv', readOnly: true }],
@@ -41,6 +43,7 @@ describe('flags', () => {
 
   it.each<[AppFlags, RegExp]>([
     [{ memory: 'lots' }, /--memory must be a size/],
+    [{ disk: '500' }, /--disk must have a unit/],
     [{ offer: ['70000'] }, /port of --offer/],
     [{ volume: ['./data:/data'] }, /another machine/],
     [{ env: ['NOT_SET_ANYWHERE'] }, /has no value/],

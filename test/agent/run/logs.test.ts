@@ -141,7 +141,7 @@ describe('--since and --until', () => {
     expect(readingOf({ since: text, until: text }, now)).toMatchObject({ sinceMs, untilMs })
   })
 
-  it.each(['', '10', '5ms', '2 months', '2026-02-30', '25:00', '14:00.5', '23:00'])('refuse %j', (since) => {
+  it.each(['', '10', '1M', '2 months', '2026-02-30', '25:00', '14:00.5', '23:00'])('refuse %j', (since) => {
     expect(() => readingOf({ since }, now)).toThrow('--since')
   })
 
