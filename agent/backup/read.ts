@@ -6,7 +6,7 @@ import { Readable } from 'node:stream'
 import { createGunzip } from 'node:zlib'
 import { Decrypter } from 'age-encryption'
 import { AgentError, reasonOf } from '../error.ts'
-import { PassphraseIdentity, wrongPassphrase } from '../identity/passphrase.ts'
+import { type KnownPassphrase, PassphraseIdentity, wrongPassphrase } from '../identity/passphrase.ts'
 import { readTar } from '../tar.ts'
 import { BACKUP_BYTES_MAX, type BackupManifest, MANIFEST, MANIFEST_BYTES_MAX, readManifest } from './format.ts'
 
@@ -26,7 +26,7 @@ export type Keep = (name: string, bytes: AsyncIterable<Uint8Array>) => Promise<v
  */
 export async function readBackup(
   path: string,
-  passphrase: string,
+  passphrase: KnownPassphrase,
   keep: Keep = drain,
   judge: (manifest: BackupManifest) => void = () => undefined,
   opened?: FileHandle,

@@ -5,6 +5,7 @@
  * directory keeps agents from starting, so an interruption cannot give the node a new identity. Running the restore again completes it.
  * If a step of the swap fails, the earlier ones are undone. Only after the swap is anything deleted from what stays in place (kept.ts).
  */
+
 import {
   chmodSync,
   createWriteStream,
@@ -25,6 +26,7 @@ import { pipeline } from 'node:stream/promises'
 import { SERVICE_STATE } from '../config/paths.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { loadNodeKey } from '../identity/node-key.ts'
+import type { KnownPassphrase } from '../identity/passphrase.ts'
 import { databaseFiles, LOCK_FILES, RESTORED_SUFFIX, RESTORING, StateDirectory } from '../state/directory.ts'
 import { syncPathNow } from '../state/disk.ts'
 import { entriesOf, inside, type Path, remove } from '../state/entries.ts'
@@ -50,7 +52,7 @@ export type RestoreOptions = {
   /** The backup file and the target state directory. */
   file: string
   directory: string
-  passphrase: string
+  passphrase: KnownPassphrase
   /** Where to write the configuration, unless one exists. Undefined leaves it in the state directory. */
   configFile: string | undefined
   /** Whether an existing node may be moved aside. */

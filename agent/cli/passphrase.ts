@@ -1,11 +1,15 @@
 /** Reads a passphrase from a hidden prompt or a file. Never from an argument or environment variable, which other processes and logs can see. */
+
 import { AgentError } from '../error.ts'
+import { printable } from '../printable.ts'
+import { decodeText, encodingFault } from '../user-text.ts'
 import type { Terminal } from './terminal.ts'
-import { readText } from './text-input.ts'
+import { readBytes } from './text-input.ts'
 
 /** A shorter passphrase could be guessed. */
 const LENGTH_MIN = 8
 const LENGTH_MAX = 1_024
+const FILE_BYTES_MAX = 4 * LENGTH_MAX
 /** Attempts at entering a new passphrase. */
 const TRIES_MAX = 3
 
@@ -14,18 +18,32 @@ export const PASSPHRASE_FILE = [
   'read the passphrase from the first line of this file',
 ] as const
 
-/** @throws {AgentError} `usage` */
-export async function knownPassphrase(terminal: Terminal, file: string | undefined): Promise<string> {
-  if (file !== undefined) return await passphraseIn(terminal, file)
+/** The spellings to try, the likeliest first. @throws {AgentError} `usage` */
+export async function knownPassphrases(terminal: Terminal, file: string | undefined): Promise<string[]> {
+  const distinct = (...spellings: string[]) => [...new Set(spellings)].filter((one) => one !== '')
+  if (file !== undefined) {
+    const bytes = await readBytes(file, terminal, FILE_BYTES_MAX)
+    // Exports and backups exist that were sealed with the line as it stands, with its byte order mark and trailing spaces.
+    const spellings = distinct(passphraseIn(bytes), bytes.toString().split(/\r?\n/)[0] ?? '')
+    if (spellings.length === 0) throw emptyFile(file)
+    return spellings
+  }
   needSomebody(terminal)
-  const passphrase = await terminal.ask('Passphrase:', { isSecret: true })
-  if (passphrase === '') throw new AgentError('usage', 'no passphrase was given')
-  return passphrase
+  const typed = await terminal.ask('Passphrase:', { isSecret: true })
+  if (typed === '') throw new AgentError('usage', 'no passphrase was given')
+  return distinct(typed, typed.trimEnd())
 }
 
 /** Asks twice, because a typo would make the key unrecoverable. @throws {AgentError} `usage` */
 export async function newPassphrase(terminal: Terminal, file: string | undefined): Promise<string> {
-  if (file !== undefined) return checked(await passphraseIn(terminal, file))
+  if (file !== undefined) {
+    const passphrase = passphraseIn(await readBytes(file, terminal, FILE_BYTES_MAX))
+    if (passphrase === '') throw emptyFile(file)
+    // Not a refusal, since a file of random bytes is a good passphrase.
+    if (encodingFault(passphrase) !== undefined)
+      terminal.note(`${printable(file)} is not UTF-8 text, so its passphrase cannot be typed. Keep that very file.`)
+    return checked(passphrase)
+  }
   needSomebody(terminal)
   for (let tries = 0; tries < TRIES_MAX; tries++) {
     const passphrase = await terminal.ask(`New passphrase (at least ${LENGTH_MIN} characters):`, { isSecret: true })
@@ -39,10 +57,12 @@ export async function newPassphrase(terminal: Terminal, file: string | undefined
   throw new AgentError('usage', 'no passphrase was set', { next: 'Nothing was changed: run the command again.' })
 }
 
-async function passphraseIn(terminal: Terminal, file: string): Promise<string> {
-  const [first = ''] = (await readText(file, terminal, LENGTH_MAX * 4)).split(/\r?\n/)
-  if (first !== '') return first
-  throw new AgentError('usage', `the first line of ${file} is empty`, { next: 'It must contain the passphrase.' })
+function passphraseIn(bytes: Uint8Array): string {
+  return decodeText(bytes).split('\n')[0]?.trimEnd() ?? ''
+}
+
+function emptyFile(file: string): AgentError {
+  return new AgentError('usage', `the first line of ${file} is empty`, { next: 'It must contain the passphrase.' })
 }
 
 function checked(passphrase: string): string {

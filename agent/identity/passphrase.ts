@@ -61,13 +61,16 @@ class PassphraseRecipient implements Recipient {
   }
 }
 
+/** A passphrase, or several spellings of one, which are tried in turn. */
+export type KnownPassphrase = string | readonly string[]
+
 export class PassphraseIdentity implements Identity {
-  readonly #passphrase: string
+  readonly #spellings: readonly string[]
   /** Set if the file is passphrase-encrypted and this passphrase does not match. */
   isWrong = false
 
-  constructor(passphrase: string) {
-    this.#passphrase = passphrase
+  constructor(passphrase: KnownPassphrase) {
+    this.#spellings = [passphrase].flat()
   }
 
   async unwrapFileKey(stanzas: Stanza[]): Promise<Uint8Array | null> {
@@ -84,17 +87,23 @@ export class PassphraseIdentity implements Identity {
       stanza.body.byteLength === FILE_KEY_BYTES + TAG_BYTES
     if (!isWell) throw new Error('its header is malformed')
     if (Number(factor) > WORK_FACTOR_MAX) throw new Error(`its work factor is ${factor}, over ${WORK_FACTOR_MAX}`)
-    const key = await derive(this.#passphrase, salt, Number(factor))
-    const decipher = createDecipheriv('chacha20-poly1305', key, NONCE, { authTagLength: TAG_BYTES })
-    decipher.setAuthTag(stanza.body.subarray(FILE_KEY_BYTES))
-    try {
-      return Uint8Array.from(
-        Buffer.concat([decipher.update(stanza.body.subarray(0, FILE_KEY_BYTES)), decipher.final()]),
-      )
-    } catch {
-      this.isWrong = true
-      return null
+    for (const spelling of this.#spellings) {
+      const fileKey = unwrapped(stanza.body, await derive(spelling, salt, Number(factor)))
+      if (fileKey !== undefined) return fileKey
     }
+    this.isWrong = true
+    return null
+  }
+}
+
+/** Undefined if the key is wrong. */
+function unwrapped(body: Uint8Array, key: Buffer): Uint8Array | undefined {
+  const decipher = createDecipheriv('chacha20-poly1305', key, NONCE, { authTagLength: TAG_BYTES })
+  decipher.setAuthTag(body.subarray(FILE_KEY_BYTES))
+  try {
+    return Uint8Array.from(Buffer.concat([decipher.update(body.subarray(0, FILE_KEY_BYTES)), decipher.final()]))
+  } catch {
+    return undefined
   }
 }
 

@@ -3,7 +3,7 @@
  * age tool can decrypt. Commands seal and open it, so that the agent never sees a passphrase, which may also open other files.
  */
 import { AgentError, reasonOf } from '../error.ts'
-import { encrypterFor, PassphraseIdentity, wrongPassphrase } from './passphrase.ts'
+import { encrypterFor, type KnownPassphrase, PassphraseIdentity, wrongPassphrase } from './passphrase.ts'
 
 /** An export is about 700 bytes. */
 export const EXPORT_LENGTH_MAX = 16_384
@@ -16,7 +16,7 @@ export async function sealRoot(text: string, passphrase: string, workFactor?: nu
 }
 
 /** @throws {AgentError} `not-allowed` for a wrong passphrase; `corrupt` if the file is damaged or not an export */
-export async function openRoot(armored: string, passphrase: string): Promise<string> {
+export async function openRoot(armored: string, passphrase: KnownPassphrase): Promise<string> {
   const { armor, Decrypter } = await import('age-encryption')
   const identity = new PassphraseIdentity(passphrase)
   try {

@@ -4,7 +4,7 @@ import { existsSync, statSync } from 'node:fs'
 import { resolve } from 'node:path'
 import type { CommandLine } from '../../cli/command-line.ts'
 import { count, showSize } from '../../cli/measures.ts'
-import { knownPassphrase, PASSPHRASE_FILE } from '../../cli/passphrase.ts'
+import { knownPassphrases, PASSPHRASE_FILE } from '../../cli/passphrase.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import {
   configFile,
@@ -81,7 +81,7 @@ export function addRestore(line: CommandLine): void {
     const { manifest, replaced, config, laterContent, ended, ...found } = await workOnState('restore', {
       file,
       directory,
-      passphrase: await knownPassphrase(terminal, options.passphraseFile),
+      passphrase: await knownPassphrases(terminal, options.passphraseFile),
       // The agent wrote the backup, and root trusts its own configuration and the service's: a person has to look at it first.
       // With --state, the user's other nodes would read it too.
       configFile: isRoot || options.state !== undefined || configPlace === SERVICE_CONFIG ? undefined : configPlace,

@@ -9,7 +9,7 @@ import type { Command } from 'commander'
 import { agreed } from '../../cli/agreement.ts'
 import type { CommandLine } from '../../cli/command-line.ts'
 import { readCount } from '../../cli/measures.ts'
-import { knownPassphrase, newPassphrase, PASSPHRASE_FILE } from '../../cli/passphrase.ts'
+import { knownPassphrases, newPassphrase, PASSPHRASE_FILE } from '../../cli/passphrase.ts'
 import { matching, validated } from '../../cli/reply-form.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { readText } from '../../cli/text-input.ts'
@@ -144,7 +144,7 @@ async function readExported(terminal: Terminal, file: string, passphraseFile: st
       next: 'Use the file written by `agent network export-root`. For a backup of a node, use `agent restore`.',
     })
   })
-  return { root: await openRoot(armored, await knownPassphrase(terminal, passphraseFile)) }
+  return { root: await openRoot(armored, await knownPassphrases(terminal, passphraseFile)) }
 }
 
 function addRemove(line: CommandLine, parent: Command): void {
