@@ -93,18 +93,20 @@ export class Terminal {
   }
 
   /**
-   * Asks for a line; what is typed is not shown when it is a secret.
+   * Asks for a line; what is typed is not shown when it is a secret. With `mayWrap`, the answer includes the lines that were pasted with the first.
    *
    * @throws {Interrupted} on Ctrl-C
    * @throws {AgentError} `usage` when the input ends instead
    */
-  async ask(question: string, { isSecret = false } = {}): Promise<string> {
+  async ask(question: string, { isSecret = false, mayWrap = false } = {}): Promise<string> {
     const { createInterface } = process.getBuiltinModule('node:readline')
     const output = isSecret ? new Writable({ write: (_chunk, _encoding, done) => done() }) : this.#err
     const lines = createInterface({ input: this.input, output, terminal: true, historySize: 0 })
     const prompt = `${printable(question).trimEnd()} `
     if (isSecret) write(this.#err, prompt)
     let isAnswered = false
+    const further: string[] = []
+    lines.on('line', (line) => further.push(line))
     try {
       const answer = await new Promise<string>((resolve, reject) => {
         lines.once('SIGINT', () => reject(new Interrupted()))
@@ -112,7 +114,7 @@ export class Terminal {
         lines.question(isSecret ? '' : prompt, resolve)
       })
       isAnswered = true
-      return answer
+      return mayWrap ? [answer, ...further, lines.line].join('\n') : answer
     } finally {
       lines.close()
       // Start the next output on a new line.

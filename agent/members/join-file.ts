@@ -5,7 +5,9 @@ import { WireError } from '../../protocols/error.ts'
 import { decodeToken, type Token, tokenId } from '../../protocols/membership/token.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { type Database, migrate } from '../state/database.ts'
+import { decodeText } from '../user-text.ts'
 import { MEMBERS_KEYS } from './keys.ts'
+import { pastedTokens } from './pasted-tokens.ts'
 
 /** A machine is in at most sixteen networks, so a larger file is a mistake. */
 const FILE_BYTES_MAX = 128 * 1024
@@ -13,7 +15,9 @@ const CREDENTIAL_FILE = `/etc/credstore/${MEMBERS_KEYS.join_file.credential}`
 
 const SCHEMA = ['CREATE TABLE used_tokens (id BLOB PRIMARY KEY) STRICT']
 
-export type Line = { place: string; token: Token; networkName?: string }
+export type Line = { place: string; token: Token; networkName?: string | undefined }
+/** A line without a usable token, or a file that cannot be read. */
+export type Fault = { message: string; next: string; isGone?: boolean }
 
 /** The file's tokens whose networks this node has been in. It does not join with one again after it has left. */
 export class UsedTokens {
@@ -46,40 +50,35 @@ export function readToken(text: string): Token {
   }
 }
 
-/** One token a line, optionally after `NAME=`. @throws {AgentError} `usage` */
-export function tokensIn(path: string): Line[] {
-  return linesOf(path).map(({ place, text }) => {
-    try {
-      const at = text.indexOf('=')
-      return { place, token: readToken(text.slice(at + 1)), ...(at >= 0 && { networkName: text.slice(0, at).trim() }) }
-    } catch (cause) {
-      const next = 'Correct or remove that line, and restart the agent.'
-      throw new AgentError('usage', `${place}: ${reasonOf(cause)}`, { cause, next })
-    }
-  })
-}
-
-/** Lines that are neither empty nor comments, with their positions. */
-function linesOf(path: string): { place: string; text: string }[] {
-  // The user can change only the original of systemd's copy.
-  const shown =
-    path.startsWith('/run/credentials/') && basename(path) === basename(CREDENTIAL_FILE) ? CREDENTIAL_FILE : path
+/** The tokens, each optionally after `NAME=`, and the faults, in the order of the file. */
+export function readJoinFile(path: string): (Line | Fault)[] {
   let content: Buffer
   try {
     content = readFileSync(path)
-  } catch (cause) {
-    throw new AgentError('usage', `the token file ${path} cannot be read: ${reasonOf(cause)}`, {
-      cause,
-      next: `Correct or remove join_file in the configuration, and restart the agent. The service cannot read root’s files or home directories: put its tokens in ${CREDENTIAL_FILE}.`,
-    })
+  } catch (error) {
+    const message = `the token file ${path} cannot be read: ${reasonOf(error)}`
+    const next = `Correct or remove join_file in the configuration, and restart the agent. The service cannot read root’s files or home directories: put its tokens in ${CREDENTIAL_FILE}.`
+    return [{ message, next, isGone: (error as NodeJS.ErrnoException).code === 'ENOENT' }]
   }
   if (content.byteLength > FILE_BYTES_MAX)
-    throw new AgentError('usage', `${path} is too large for a token file`, {
-      next: 'Check join_file in the configuration.',
-    })
-  return content
-    .toString('utf8')
-    .split('\n')
-    .map((text, at) => ({ place: `${shown}, line ${at + 1}`, text: text.trim() }))
-    .filter(({ text }) => text !== '' && !text.startsWith('#'))
+    return [{ message: `${path} is too large for a token file`, next: 'Check join_file in the configuration.' }]
+  // The user can change only the original of systemd's copy.
+  const shown =
+    path.startsWith('/run/credentials/') && basename(path) === basename(CREDENTIAL_FILE) ? CREDENTIAL_FILE : path
+  const next = 'Correct or remove that line, and restart the agent.'
+  return pastedTokens(decodeText(content), (text) => typeof tokenOrReason(text) !== 'string').map((pasted) => {
+    const place = `${shown}, line ${pasted.line}`
+    if (pasted.fault !== undefined) return { message: `${place} ${pasted.fault}`, next }
+    const token = tokenOrReason(pasted.token)
+    if (typeof token === 'string') return { message: `${place}: ${token}`, next }
+    return { place, token, networkName: pasted.networkName }
+  })
+}
+
+function tokenOrReason(text: string): Token | string {
+  try {
+    return readToken(text)
+  } catch (error) {
+    return reasonOf(error)
+  }
 }

@@ -28,7 +28,7 @@ import type { Host } from '../mesh/host.ts'
 import type { Reach } from '../mesh/nat/reach.ts'
 import { stateAfter } from '../mesh/peering/bootstraps.ts'
 import type { Guests } from '../mesh/relay/guests.ts'
-import { type Line, readToken, tokensIn, type UsedTokens } from './join-file.ts'
+import { type Line, readJoinFile, readToken, type UsedTokens } from './join-file.ts'
 import { dialAdvice, isOutOfReach, whereabouts } from './whereabouts.ts'
 
 /** Covers the dial, the hello and the issuer's disk write. */
@@ -55,6 +55,10 @@ const SHOWN_AT_ONCE = 4
 const UNLIKELY_MS_MAX = 5_000
 /** How long a machine that could not reach its inviter waits to be dialled. */
 const WAIT_MS_MAX = 3_600_000
+/** A file of another kind has a fault in every line. */
+const FAULTS_SHOWN_MAX = 3
+/** Stands for the id of the network that a faulty line was meant to name. */
+const UNKNOWN_NETWORK = 'unknown'
 
 export type JoiningDeps = {
   gate: Pick<Gate, 'join' | 'refresh' | 'useDoor'>
@@ -83,7 +87,7 @@ export class Joining implements AsyncDisposable {
   readonly #waiting = new Map<string, Waiting>()
   /** The file's first line, while its network is still to become the default. */
   #awaitedDefault: Line | undefined
-  #fileFault: Warning | undefined
+  #fileFaults: Warning[] = []
 
   constructor(deps: JoiningDeps) {
     this.#deps = deps
@@ -137,23 +141,30 @@ export class Joining implements AsyncDisposable {
    * Reads the tokens in a file, one per line, optionally after `NAME=`. Returns a function that starts joining with them, skipping networks that this node is in or has left. On a node that is in none, the other
    * networks wait for the first line's, which becomes the default.
    *
-   * @throws {AgentError} `usage` when the file is unreadable or a line is not a token. A node that is in a network only warns of a missing file.
+   * A fault becomes a warning. Its network is still expected, so that neither a stranger nor a later line takes that network's place.
    */
   readFile(path: string): () => void {
-    const { networks, log } = this.#deps
-    let lines: Line[] = []
-    try {
-      lines = tokensIn(path).filter(({ token }) => networks.get(hexOf(token.network)) || !this.#deps.used.has(token))
-    } catch (error) {
-      // People delete a token once it has been used. A file that is still there may name networks that must not be taken for others.
-      const isGone =
-        error instanceof AgentError && (error.cause as NodeJS.ErrnoException | undefined)?.code === 'ENOENT'
-      if (!isGone || networks.first() === undefined) throw error
-      this.#fileFault = { code: 'join.failed', message: error.message, next: error.next ?? '' }
-      log.warn({ reason: error.message }, 'join.failed')
+    const { networks, used, log } = this.#deps
+    const isNew = networks.first() === undefined
+    const entries = readJoinFile(path).filter(
+      (one) => !('token' in one) || networks.get(hexOf(one.token.network)) || !used.has(one.token),
+    )
+    for (const one of entries) {
+      if ('token' in one) networks.expect(hexOf(one.token.network))
+      // People delete a token once it has been used.
+      else if (isNew || !one.isGone) networks.expect(UNKNOWN_NETWORK)
     }
-    for (const { token } of lines) networks.expect(hexOf(token.network))
-    if (networks.first() === undefined) this.#awaitedDefault = lines[0]
+    const lines = entries.filter((one) => 'token' in one)
+    const isHeld = isNew && lines.length > 0 && lines[0] !== entries[0]
+    const faults = entries.filter((one) => 'message' in one).slice(0, FAULTS_SHOWN_MAX)
+    this.#fileFaults = faults.map(({ message, next }, at) => ({
+      code: 'join.failed',
+      message,
+      next: isHeld && at === 0 ? `${next} The other lines wait, because the first names the default network.` : next,
+    }))
+    for (const { message } of faults) log.warn({ reason: message }, 'join.failed')
+    if (isHeld) return () => undefined
+    if (isNew) this.#awaitedDefault = lines[0]
     return () => this.#joinAll(lines)
   }
 
@@ -195,7 +206,7 @@ export class Joining implements AsyncDisposable {
         message: 'this machine could not reach the one that invited it, and waits to be dialled',
         next: dialAdvice(token, this.#deps.reach.addresses()).join(' '),
       }))
-    return [...(this.#fileFault ? [this.#fileFault] : []), ...failed, ...waiting]
+    return [...this.#fileFaults, ...failed, ...waiting]
   }
 
   async [Symbol.asyncDispose](): Promise<void> {

@@ -1,4 +1,5 @@
 /** `agent join`: joins a network with an invitation token. */
+
 import { NAME_PATTERN } from '../../../protocols/membership/words.ts'
 import type { CommandLine } from '../../cli/command-line.ts'
 import type { Terminal } from '../../cli/terminal.ts'
@@ -7,6 +8,7 @@ import { AgentError } from '../../error.ts'
 import { addShareStoreOptions, offerStore, type ShareStoreOptions } from '../../nix/commands/share.ts'
 import { printable } from '../../printable.ts'
 import type { JoinResult, NetworkDetail, NetworkList } from '../api.ts'
+import { pastedTokens } from '../pasted-tokens.ts'
 import { readName } from './labels.ts'
 import { furtherNetworkNotice } from './network-named.ts'
 
@@ -21,7 +23,7 @@ export function addJoin(line: CommandLine): void {
       usage: 'join [token]',
       summary: 'join a network with a token from `agent network create` or `agent invite`',
       details:
-        'If you omit the token, the command prompts for it or reads it from standard input. That is safer, because other users of this machine can see command arguments. A token file may contain comments (#).',
+        'If you omit the token, the command prompts for it or reads it from standard input. That is safer, because other users of this machine can see command arguments. Quotes, line breaks and comments (#) around or in the token do no harm.',
       examples: [
         ['join', 'asks for the token'],
         ['join --file token.txt --as web1', 'from a file, requesting the name web1'],
@@ -42,7 +44,8 @@ export function addJoin(line: CommandLine): void {
     const given = isAsked ? undefined : tokenIn(await tokenText(terminal, typed, file))
     // Before the prompt, so that nobody pastes a token only to hear that the agent is out of reach.
     const { networks: before } = await client.get<NetworkList>('networks')
-    const token = given ?? tokenIn(await terminal.ask('Paste the token (it is not shown):', { isSecret: true }))
+    const token =
+      given ?? tokenIn(await terminal.ask('Paste the token (it is not shown):', { isSecret: true, mayWrap: true }))
     const request = { token, name, networkName }
     const network = await client.post<JoinResult>('join', request, session.interrupted()).catch((error: unknown) => {
       // A script gets the error at once. The agent waits either way.
@@ -105,28 +108,27 @@ async function tokenText(terminal: Terminal, typed: string | undefined, file: st
   return await readText(file ?? '-', terminal, FILE_BYTES_MAX)
 }
 
-/** One token, without comments and line breaks. @throws {AgentError} `usage` */
+/** One token, without what was pasted along with it. @throws {AgentError} `usage` */
 function tokenIn(text: string): string {
-  const lines = text
-    .split('\n')
-    .map((line) => line.trim())
-    .filter((line) => line !== '' && !line.startsWith('#'))
-  const tokens = lines.filter((line) => /^un1/i.test(line)).length
-  if (tokens === 1) return lines.join('')
-  const [word = ''] = lines
-  if (/^[\w-]+\s*=\s*un1/i.test(word))
+  const found = pastedTokens(text)
+  const [first] = found
+  const next = 'To get one, run `agent invite` on a machine that is in the network.'
+  if (first === undefined) throw new AgentError('usage', 'no token was given', { next })
+  const bad = found.find((one) => one.fault !== undefined)
+  if (first.fault !== undefined || bad !== undefined) {
+    const place = text.trim().includes('\n') ? `line ${bad?.line}` : 'this'
+    throw new AgentError('usage', `${place} ${bad?.fault}`, {
+      next: NAME_PATTERN.test(text.trim())
+        ? 'You need a token to join a network, not its name: run `agent invite` on a member.'
+        : `Give the token alone. ${next}`,
+    })
+  }
+  if (first.networkName !== undefined)
     throw new AgentError('usage', 'NAME=TOKEN works only in join_file', {
       next: 'Give the token alone, and add --network-name NAME.',
     })
-  if (tokens === 0) {
-    const isName = NAME_PATTERN.test(word) && lines.length === 1
-    throw new AgentError('usage', word === '' ? 'no token was given' : 'this is not a token: tokens begin with un1', {
-      next: isName
-        ? 'You need a token to join a network, not its name: run `agent invite` on a member.'
-        : 'To get one, run `agent invite` on a machine that is in the network.',
-    })
-  }
-  throw new AgentError('usage', `expected one token, but found ${tokens} tokens`, {
+  if (found.length === 1) return first.token
+  throw new AgentError('usage', `expected one token, but found ${found.length} tokens`, {
     next: 'Give one at a time; join_file in the configuration may have several.',
   })
 }

@@ -90,6 +90,13 @@ describe('agent join', () => {
     expect(joined).toEqual(['UN1broken'])
   })
 
+  it('takes a token that is pasted with quotes or a command, and a wrapped one at the prompt', async () => {
+    await ask(['join', '"un1quoted"'], joining)
+    await ask(['join'], joining, { input: '> $ agent join `un1mai\n> led`\n' })
+    await ask(['join'], joining, { answers: ['un1wr\rap\rped'] })
+    expect(joined).toEqual(['un1quoted', 'un1mailed', 'un1wrapped'])
+  })
+
   it('passes on the name that is wished for', async () => {
     expect((await ask(['join', 'un1x', '--as', 'web7'])).out).toMatch(/This machine is web7/)
   })

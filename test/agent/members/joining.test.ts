@@ -175,20 +175,47 @@ describe('a file of tokens', () => {
     ])
   })
 
-  test('is refused at the start when a line is no token, and says which', () => {
-    const { joining, gate } = parts()
-    const path = file(`# ours\nun1nonsense\n`)
-    expect(() => joining.readFile(path)()).toThrow(`${path}, line 2: this is not a token`)
-    expect(() => joining.readFile('/nowhere/at/all')()).toThrow('the token file /nowhere/at/all cannot be read')
-    expect(gate.join).not.toHaveBeenCalled()
+  test('may have quotes, comments and wrapped tokens, in UTF-16', async () => {
+    const { joining, gate, enter, members, networks } = parts()
+    gate.join.mockImplementation(async ({ network }: Token) => enter(network[0] as number))
+    const path = file('')
+    const text = `\uFEFF"${token(1)}" # ours\r\nwork=${token(2).replace(/.{60}/g, '$&\r\n')}\r\n`
+    writeFileSync(path, text, 'utf16le')
+    joining.readFile(path)()
+    await vi.waitFor(() => expect(members.size).toBe(2), SOON_MS_MAX)
+    expect([networks.chooseName.mock.calls, joining.warnings()]).toEqual([[[idOf(2), 'work']], []])
   })
 
-  test('is only a warning for a member if it is gone, but not if it is damaged', () => {
-    const { joining, enter } = parts()
-    enter(1)
+  test('is used although a later line is no token, which becomes a warning', async () => {
+    const { joining, gate, enter, members } = parts()
+    gate.join.mockImplementation(async () => enter(1))
+    const path = file(`${token(1)}\nthanks\nun1nonsense\n`)
+    joining.readFile(path)()
+    await vi.waitFor(() => expect(members.size).toBe(1), SOON_MS_MAX)
+    expect(joining.warnings()).toMatchObject([
+      { code: 'join.failed', message: expect.stringContaining(`${path}, line 2 is not a token`) },
+      { code: 'join.failed', message: expect.stringContaining(`${path}, line 3: this is not a token`) },
+    ])
+  })
+
+  test('lets no other network become the default in the place of a damaged first line', async () => {
+    const { joining, gate, enter } = parts()
+    joining.readFile(file(`un1nonsense\n${token(2)}`))()
+    await nextTurn()
+    expect(gate.join).not.toHaveBeenCalled()
+    expect(joining.warnings()).toMatchObject([{ next: expect.stringContaining('The other lines wait') }])
+    gate.join.mockImplementation(async () => enter(1))
+    expect(await joining.join(token(1), undefined, signal)).toMatchObject({ name: 'network1' })
+  })
+
+  test('is a warning if it is gone, and only a node without a network goes on expecting one', () => {
+    const { joining, enter, networks } = parts()
     joining.readFile('/nowhere/at/all')()
     expect(joining.warnings()).toMatchObject([{ code: 'join.failed', message: expect.stringContaining('/nowhere') }])
-    expect(() => joining.readFile(file(`work=${token(2)}\nun1nonsense`))).toThrow('line 2')
+    expect(networks.expect).toHaveBeenCalledTimes(1)
+    enter(1)
+    joining.readFile('/nowhere/at/all')()
+    expect([joining.warnings().length, networks.expect.mock.calls.length]).toEqual([1, 1])
   })
 
   test('is not needed for networks that this node is in, and needed for those where its certificate ended', async () => {
