@@ -4,24 +4,39 @@
  * session.
  * https://github.com/containers/image/blob/main/docs/containers-auth.json.5.md
  */
+
 import { readFile, stat } from 'node:fs/promises'
 import { homedir } from 'node:os'
 import { join } from 'node:path'
 import { z } from 'zod'
 import { parseAs } from '../../../protocols/schema.ts'
+import type { Warning } from '../../api/schemas.ts'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
+import { RecentWarnings } from '../../recent-warnings.ts'
+import { decodeText } from '../../user-text.ts'
 import { canonicalRegistry } from '../names.ts'
 
 /** A person is logged in to a handful of registries. */
 const FILE_BYTES_MAX = 1024 * 1024
 
+const optionalText = z.string().optional()
+const entrySchema = z.object({
+  auth: optionalText,
+  username: optionalText,
+  password: optionalText,
+  identitytoken: optionalText,
+})
 const authFile = z.object({
-  auths: z
-    .record(z.string(), z.object({ auth: z.string().optional(), identitytoken: z.string().optional() }))
-    .optional(),
+  auths: z.record(z.string(), entrySchema).optional(),
+  credsStore: optionalText,
+  credHelpers: z.record(z.string(), z.string()).optional(),
 })
 
+const IN_HELPER = 'is kept by a credential helper, which the agent does not run'
+
+/** A login, or why the agent cannot use it. */
+type Entry = Credentials | { fault: string }
 export type Credentials = { readonly user: string; readonly password: string }
 
 /** The files to search, in order of precedence. `configured` replaces the defaults. */
@@ -39,6 +54,7 @@ export function authFiles(configured: string | undefined, env: NodeJS.ProcessEnv
 export class RegistryAuth {
   readonly #files: readonly string[]
   readonly #log: Log
+  readonly #warnings = new RecentWarnings()
 
   constructor(files: readonly string[], log: Log) {
     this.#files = files
@@ -47,40 +63,70 @@ export class RegistryAuth {
 
   /** The credentials of the most specific matching entry, if any: `host/team` before `host`. */
   async find(host: string, repository: string): Promise<Credentials | undefined> {
+    const registry = canonicalRegistry(host)
+    let fault: string | undefined
     for (const file of this.#files) {
-      const auths = await this.#read(file)
-      if (auths === undefined) continue
-      for (const key of prefixes(`${canonicalRegistry(host)}/${repository}`)) {
-        const entry = auths.get(key)
-        const [user, ...rest] = Buffer.from(entry ?? '', 'base64')
-          .toString('utf8')
-          .split(':')
-        if (user && rest.length > 0) return { user, password: rest.join(':').replace(/\0+$/, '') }
+      const entries = await this.#read(file)
+      for (const entry of prefixes(`${registry}/${repository}`).flatMap((key) => entries.get(key) ?? [])) {
+        if ('user' in entry) {
+          this.#report(registry, undefined)
+          return entry
+        }
+        fault ??= `the login for ${registry} in ${file} ${entry.fault}`
       }
     }
+    this.#report(registry, fault)
     return undefined
   }
 
-  async #read(file: string): Promise<Map<string, string> | undefined> {
+  /** The files and logins that were of no use when they were last needed. */
+  warnings(): Warning[] {
+    return this.#warnings.list()
+  }
+
+  async #read(file: string): Promise<Map<string, Entry>> {
+    let entries = new Map<string, Entry>()
+    let fault: string | undefined
     try {
       if ((await stat(file)).size > FILE_BYTES_MAX) throw new Error('it is too large')
-      const { auths = {} } = parseAs(authFile, JSON.parse(await readFile(file, 'utf8')))
-      return new Map(
-        Object.entries(auths).flatMap(([key, { auth }]) => (auth === undefined ? [] : [[registryNameOf(key), auth]])),
-      )
+      entries = entriesOf(parseAs(authFile, JSON.parse(decodeText(await readFile(file)))))
     } catch (error) {
+      // The parsers' messages quote the file, which has secrets.
+      const isMalformed = error instanceof z.ZodError || error instanceof SyntaxError
       if ((error as NodeJS.ErrnoException).code !== 'ENOENT')
-        // Never log the file's contents, which include secrets.
-        this.#log.warn(
-          {
-            file,
-            reason: error instanceof z.ZodError ? 'not in auth.json format' : reasonOf(error).replace(/".*"/s, '...'),
-          },
-          'registry.auth_read_failed',
-        )
-      return undefined
+        fault = `${file} cannot be read: ${isMalformed ? 'it is not JSON in the format of auth.json' : reasonOf(error)}`
     }
+    this.#report(file, fault)
+    return entries
   }
+
+  /** Undefined clears the subject's warning. */
+  #report(subject: string, message: string | undefined): void {
+    const next = 'Write a file with `podman login --authfile FILE REGISTRY`, and name it in `registry_auth`.'
+    this.#warnings.set(subject, message === undefined ? undefined : { code: 'registry.login-unusable', message, next })
+    if (message !== undefined) this.#log.warn({ reason: message }, 'registry.auth_read_failed')
+  }
+}
+
+function entriesOf({ auths = {}, credsStore, credHelpers = {} }: z.infer<typeof authFile>): Map<string, Entry> {
+  const entries = new Map<string, Entry>()
+  for (const key of Object.keys(credHelpers)) entries.set(registryNameOf(key), { fault: IN_HELPER })
+  for (const [key, entry] of Object.entries(auths)) {
+    const name = registryNameOf(key)
+    const login = loginOf(entry)
+    if (login !== undefined) entries.set(name, login)
+    else if (entry.identitytoken)
+      entries.getOrInsert(name, { fault: 'is an identity token, which the agent cannot use' })
+    else entries.getOrInsert(name, { fault: credsStore ? IN_HELPER : 'has no user name and password' })
+  }
+  return entries
+}
+
+/** As in Docker, `auth` comes before `username` and `password`. */
+function loginOf({ auth, username, password, identitytoken }: z.infer<typeof entrySchema>): Credentials | undefined {
+  const [, user = username, secret = password] =
+    /^([^:]+):(.*?)\0*$/s.exec(Buffer.from(auth ?? '', 'base64').toString()) ?? []
+  return user && secret !== undefined && (secret !== '' || !identitytoken) ? { user, password: secret } : undefined
 }
 
 /** Docker writes whole URLs: `https://host/v1/`. */

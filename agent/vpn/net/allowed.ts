@@ -2,24 +2,62 @@
  * The agent cannot decide where this machine's traffic goes, or what others reach through it. Root does, in a file with lines such as
  * `use 192.168.0.0/16`, `offer 192.168.7.0/24`, `use exit` and `offer exit`.
  */
+
 import { readFile } from 'node:fs/promises'
 import { BlockList, isIPv4 } from 'node:net'
 import { SKEW_MS_MAX } from '../../../protocols/membership/statement.ts'
 import { contains, IPV4_RANGE, prefixOf } from '../../../protocols/vpn/addresses.ts'
 import { CIRCUIT_LEASE_MS } from '../../../protocols/vpn/exchange.ts'
+import type { Warning } from '../../api/schemas.ts'
 import { isMetadata } from '../../cloud-metadata.ts'
+import { reasonOf } from '../../error.ts'
+import { decodeText, encodingFault, splitLines } from '../../user-text.ts'
 import type { Wanted } from './wanted.ts'
 
-const LINE = /^(use|offer) (exit|[\d.]{7,15}\/\d{1,2})$/
 /** The longest that a certificate from an agent lasts. A running agent repeats what it wants, so a longer one works too. */
 const PEER_MS_MAX = 90 * 24 * 3_600_000 + SKEW_MS_MAX
 const SYSTEM_PORT_MAX = 1_023
 const PRIVATE = ['10.0.0.0/8', '100.64.0.0/10', '169.254.0.0/16', '172.16.0.0/12', '192.168.0.0/16']
 
+/** `allowed` has one verb and one subnet, or `exit`, in each entry. `allowFault` describes the first line that allows nothing. */
+export async function readAllowFile(path: string): Promise<{ allowed: string[]; allowFault?: string }> {
+  let text: string
+  try {
+    text = decodeText(await readFile(path))
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code === 'ENOENT') return { allowed: [] }
+    return { allowed: [], allowFault: `${path} cannot be read: ${reasonOf(error)}` }
+  }
+  const lines = splitLines(text)
+  const entries = lines.map(entriesIn)
+  const allowed = entries.flatMap((some) => some ?? [])
+  const at = entries.indexOf(undefined)
+  if (at < 0) return { allowed }
+  const fault =
+    encodingFault(lines[at] ?? '') ?? 'must be `use` or `offer`, and then `exit` or IPv4 ranges like 192.168.7.0/24'
+  return { allowed, allowFault: `${path}, line ${at + 1} ${fault}` }
+}
+
 /** A missing file allows nothing. */
 export async function readAllowed(path: string): Promise<string[]> {
-  const lines = (await readFile(path, 'utf8').catch(() => '')).split('\n')
-  return lines.map((line) => line.replace(/#.*/, '').trim().replace(/\s+/, ' ')).filter((line) => LINE.test(line))
+  return (await readAllowFile(path)).allowed
+}
+
+export function allowFileWarning(allowFault: string): Warning {
+  return { code: 'vpn.allow_invalid', message: allowFault, next: 'That allows nothing until root corrects the file.' }
+}
+
+/** Undefined unless the whole line is understood. An address alone means that one host. */
+function entriesIn(line: string): string[] | undefined {
+  const [verb, ...words] =
+    line
+      .replace(/#.*/, '')
+      .toLowerCase()
+      .match(/[^\s,]+/g) ?? []
+  if (verb === undefined) return []
+  const targets = words.map((word) => (isIPv4(word) ? `${word}/32` : word))
+  const isValid = targets.length > 0 && targets.every((to) => to === 'exit' || contains(to, to))
+  return isValid && (verb === 'use' || verb === 'offer') ? targets.map((to) => `${verb} ${to}`) : undefined
 }
 
 /** `to` is a subnet, or `exit`. */

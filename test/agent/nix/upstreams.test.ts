@@ -466,7 +466,7 @@ describe('a private cache upstream', () => {
   it('is found in a netrc file with quotes, comments and macros', () => {
     const text =
       '# machine no\r\nmacdef x\nmachine no\n\nmachine A login machine password "a \\"b"\ndefault login c\nmachine a login d'
-    expect([...parseNetrc(text)]).toEqual([['a', { login: 'machine', password: 'a "b' }]])
+    expect([...parseNetrc(text).logins]).toEqual([['a', { login: 'machine', password: 'a "b' }]])
   })
 })
 
