@@ -20,6 +20,7 @@ export function pastedTokens(text: string, isWhole: (token: string) => boolean =
     const rest = written
       .replace(DECORATION, '')
       .replace(LEAD, '')
+      .replace(/#.*/, '')
       .trimEnd()
       .replace(/[\\.,;]$/, '')
     if (rest === '') continue
@@ -27,7 +28,8 @@ export function pastedTokens(text: string, isWhole: (token: string) => boolean =
     const [line, last, piece] = [at + 1, found.at(-1), letters.replaceAll(/\s/g, '')]
     const isStart = START.test(rest)
     if (isStart && PIECE.test(letters)) found.push({ line, token: piece, networkName })
-    else if (isStart) found.push({ line, fault: 'is not a token: tokens have only letters and digits, and only a comment may follow' })
+    else if (isStart)
+      found.push({ line, fault: 'is not a token: tokens have only letters and digits, and only a comment may follow' })
     else if (PIECE.test(rest) && last !== undefined && last.fault === undefined && !isWhole(last.token))
       last.token += piece
     else found.push({ line, fault: encodingFault(rest) ?? 'is not a token: tokens begin with un1' })

@@ -109,7 +109,7 @@ describe.each(SAVERS)('saved as %s', (_how, save) => {
 
   it('a Containerfile', () => {
     const text = 'FROM a\nRUN echo grün\n'
-    expect(confine(readHeld(saved(text))).text).toEqual(confine(text).text)
+    expect(confine(readHeld(saved(text))).write(String)).toBe(text)
   })
 
   it('an env file of `agent run`', () => {

@@ -18,7 +18,7 @@ it('finds a token whatever surrounds it and wherever it is wrapped', async () =>
   )
   const quotes = fc.constantFrom(['', ''], ['"', '"'], ["'", "'"], ['`', '`'], ['“', '”'])
   const wrap = fc.constantFrom('', '\n', '\r\n', '\r', ' ', '\n> ', ' \\\n  ', '\n\n', '\u200b')
-  const tail = fc.constantFrom('', '\n', '.', ' # for web1', '\n```\n')
+  const tail = fc.constantFrom('', '\n', '.', ' # for web1', '#web1', '\n```\n')
   const property = fc.property(letters, lead, quotes, wrap, tail, (body, before, [open, close], gap, after) => {
     const text = `${before}${open}un1${body.match(/.{1,17}/g)?.join(gap)}${close}${after}`
     expect(pastedTokens(text)).toMatchObject([{ token: `un1${body}`, networkName: undefined }])
