@@ -283,7 +283,8 @@ function expansionIn(containerfile: string, args: Readonly<Record<string, string
 
 /** Joins continued lines, and skips comments. */
 function* instructionsOf(text: string): Generator<Instruction> {
-  const lines = text.split(/\r?\n/)
+  // Where lines end in LF, a lone CR belongs to its command, as in a sed script.
+  const lines = text.split(text.includes('\n') ? /\r?\n/ : '\r')
   let joined = ''
   for (let at = 0; at < lines.length;) {
     const line = lines[at++]?.trimEnd() ?? ''

@@ -219,6 +219,10 @@ it('follows an ignore file whose lines end in CR, and packs what it does not lis
   expect(await contextWith('a\r')).toContain('hunter2')
 })
 
+it('reads a Containerfile whose lines end in CR', () => {
+  expect(confine('# note\rFROM a\rRUN b\r').write(String)).toBe('FROM a\nRUN b\n')
+})
+
 function fileOf(content: string | Uint8Array, name = 'file'): string {
   const directory = mkdtempSync(join(tmpdir(), 'undernet-text-'))
   onTestFinished(() => rmSync(directory, { recursive: true }))
