@@ -108,6 +108,7 @@ export function startNix(context: Context<NixConfig>, deps: NixDeps) {
       ...pushWarnings(pushes.failures()),
       ...pushes.untrusted.list(),
       ...upstreamWarnings(upstreams),
+      ...(cache.netrc?.warnings() ?? []),
       ...nixStore.warnings(),
       ...(isService(process.env) && !nixStore.store.refusal ? daemonWarnings(NIX_DAEMON_DIRECTORY) : []),
     ],
@@ -242,7 +243,20 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       log,
     }),
   )
-  return { trust, filters, announced, owners, misses, signersIn, forNix, heldSigners, closures, upstreams, substituter }
+  return {
+    trust,
+    filters,
+    announced,
+    owners,
+    misses,
+    signersIn,
+    forNix,
+    heldSigners,
+    closures,
+    upstreams,
+    substituter,
+    netrc,
+  }
 }
 
 function announceKeys(network: Network, { catalog, nixStore }: NixDeps): AnnouncedKeys {

@@ -59,6 +59,7 @@ export class Registry {
   readonly arrivals: Arrivals
   readonly parts: Parts
   readonly grants: BlobGrants
+  readonly auth: RegistryAuth
   /** Blob pushes in progress. */
   readonly uploads: Uploads
   readonly tags = new PerNetwork<ImageTags>()
@@ -90,7 +91,8 @@ export class Registry {
     )
     const parts = new Parts(db)
     this.parts = parts
-    this.#registries = registriesOf(config, parts, log)
+    this.auth = new RegistryAuth(authFiles(config.registryAuthFile), log)
+    this.#registries = registriesOf(config, parts, this.auth, log)
     const mirrorsIn = (network: string) => this.#mirrorsIn(network)
     const inPlace = holdings.except(blobs)
     const grants = new BlobGrants({ db, index: blobs.index, inPlace, parts, mirrorsIn, isPrivate })
@@ -133,7 +135,7 @@ export class Registry {
 
   configure(next: OciConfig): void {
     if (String(next.registries) !== String(this.#config.registries))
-      this.#registries = registriesOf(next, this.parts, this.#deps.log)
+      this.#registries = registriesOf(next, this.parts, this.auth, this.#deps.log)
     this.#config = next
   }
 
@@ -199,8 +201,7 @@ export class Registry {
   async needsLogin(prefix: string, path: RepositoryPath, reference: Reference, signal: AbortSignal): Promise<boolean> {
     const { log } = this.#deps
     const host = prefix === 'docker.io' ? 'registry-1.docker.io' : prefix
-    const auth = new RegistryAuth(authFiles(this.#config.registryAuthFile), log)
-    if ((await auth.find(prefix, path)) === undefined) return false
+    if ((await this.auth.find(prefix, path)) === undefined) return false
     const anonymous = new UpstreamRegistry({ url: `https://${host}`, prefix, auth: undefined, log })
     return (await anonymous.head(path, reference, signal).catch(() => signal.throwIfAborted())) === undefined
   }
@@ -209,7 +210,7 @@ export class Registry {
   async digestAt(prefix: string, path: RepositoryPath, reference: Reference, signal: AbortSignal, scheme = 'https') {
     const { log } = this.#deps
     const url = `${scheme}://${prefix === 'docker.io' ? 'registry-1.docker.io' : prefix}`
-    const auth = scheme === 'https' ? new RegistryAuth(authFiles(this.#config.registryAuthFile), log) : undefined
+    const auth = scheme === 'https' ? this.auth : undefined
     return (await new UpstreamRegistry({ url, prefix, auth, log, pauseMs: 0 }).head(path, reference, signal))?.digest
   }
 
@@ -438,8 +439,7 @@ function cidText(blob: Digest): string {
   return fileCid(blob).toString()
 }
 
-function registriesOf(config: OciConfig, parts: Parts, log: Log): RegistryOf[] {
-  const auth = new RegistryAuth(authFiles(config.registryAuthFile), log)
+function registriesOf(config: OciConfig, parts: Parts, auth: RegistryAuth, log: Log): RegistryOf[] {
   return config.registries.map((configured) => {
     const url = new URL(configured)
     const network = url.searchParams.get('network') ?? undefined

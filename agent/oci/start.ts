@@ -72,6 +72,7 @@ export function startOci(
     metrics: meter(METRICS, registry),
     warnings: () => [
       ...registryWarnings(registry.registries()),
+      ...registry.auth.warnings(),
       ...networks.closed().flatMap(({ name }) => (registry.isHidden(name) ? hiddenNetworkWarning(name) : [])),
     ],
     checks() {

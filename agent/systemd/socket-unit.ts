@@ -109,7 +109,9 @@ early=$2
 # words KEY: the words of a value, which may span lines.
 words() {
   [ -r $config ] || return 0
-  sed -nE "s/#.*//; /^[[:space:]]*([a-z_]+|[\"'][a-z_]+[\"'])[[:space:]]*=/h; G; /\n[[:space:]]*[\"']?$1[\"']?[[:space:]]*=/P" $config |
+  # Keys and addresses are ASCII, so this drops only byte order marks and the zeros of UTF-16.
+  tr -d '\000\200-\377' <$config |
+    sed -nE "s/#.*//; /^[[:space:]]*([a-z_]+|[\"'][a-z_]+[\"'])[[:space:]]*=/h; G; /\n[[:space:]]*[\"']?$1[\"']?[[:space:]]*=/P" |
     tr -s "\"',[:space:]" '\n'
 }
 

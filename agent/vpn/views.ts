@@ -10,7 +10,7 @@ import { SEARCHED_HOSTS } from '../reserved-names.ts'
 import { hidesService, isServiceName, takesName } from '../routing/member-names.ts'
 import type { GuestRequest, GuestView, RouteView, VpnStatus } from './api.ts'
 import { DEVICES_MAX } from './chosen-devices.ts'
-import { allows } from './net/allowed.ts'
+import { allowFileWarning, allows } from './net/allowed.ts'
 import { type PeerStatus, type Place, placeText } from './net/wanted.ts'
 import { diversionChecks, firewallChecks, managerChecks } from './obstacles.ts'
 import type { Peer } from './peer.ts'
@@ -84,6 +84,7 @@ export function warningsOf({ tunnel, fault, choices: { exit } }: Vpn): Warning[]
       next: fault.next ?? 'The agent keeps trying.',
     })
   if (tunnel?.status === undefined) return warnings
+  if (tunnel.status.allowFault !== undefined) warnings.push(allowFileWarning(tunnel.status.allowFault))
   if (exit !== undefined) {
     const peer = tunnel.peers.get(exit.peerId)
     const name = peer?.site.nameOf(exit.peerId) ?? 'the member'

@@ -9,7 +9,7 @@ import { VPN_PORT } from '../../../protocols/vpn/addresses.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
 import { containerUids } from '../../run-user.ts'
-import { allows, permitted, readAllowed } from './allowed.ts'
+import { allows, permitted, readAllowed, readAllowFile } from './allowed.ts'
 import { ContainerLinks, workingAmong } from './container-links.ts'
 import { firewallsAmong, isFilterStrict, listChains } from './firewalls.ts'
 import { Forwarding } from './forwarding.ts'
@@ -186,7 +186,7 @@ export class Machine {
       engine,
       peers: peers ?? [],
       containers: await workingAmong(this.#wanted?.containers ?? []),
-      allowed: await readAllowed(allowFile),
+      ...(await readAllowFile(allowFile)),
       allowFile,
       isFilterStrict: await isFilterStrict(),
     }

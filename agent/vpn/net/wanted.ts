@@ -118,6 +118,8 @@ export type NetStatus = {
   /** The valid lines of the allow file, and its path. */
   allowed: string[]
   allowFile: string
+  /** Why a line of that file, or all of it, allows nothing. */
+  allowFault?: string
   /** Strict reverse-path filtering would drop the packets of WireGuard itself while an exit is in use. */
   isFilterStrict: boolean
   firewalls: Firewall[]

@@ -73,6 +73,12 @@ describe('the socket units', () => {
     expect(heldWith('http = false\nproxy = "127.0.0.2:1"\n').slice(0, 2)).toEqual(['127.0.0.2:1', ''])
   })
 
+  it('hold them also if the configuration is in UTF-16', () => {
+    const bytes = Buffer.from('\uFEFFhttp = "127.0.0.1:8000"\r\n', 'utf16le')
+    const output = generate('', {}, (root) => writeFileSync(root + SERVICE_CONFIG, bytes))
+    expect(readFileSync(join(output, 'undernet.socket.d/ports.conf'), 'utf8')).toContain('=127.0.0.1:8000\n')
+  })
+
   it.each(['http = "127.0.0.2:7478"', 'http = "off"\nproxy = "off"\ndns = "off"'])(
     'stay valid with %j, which leaves some without an address',
     (config) => {
