@@ -1,6 +1,9 @@
 /**
  * Resolves the paths that commands are given. Root follows no symbolic link that another user or a publisher could have placed: it would
  * share or overwrite files of their choice. Root trusts whoever ran sudo. Other users follow all links, except a planted one in a destination.
+ *
+ * Known gap: links that git or tar made for root or the sudo user are trusted, and ACLs on their directories are not
+ * seen.
  */
 
 import {

@@ -269,7 +269,7 @@ in
     nix.substituter = mkOption {
       type = types.bool;
       default = false;
-      description = "Whether Nix uses the agent as its first substituter and trusts the paths that the agent has verified. Like any key that Nix trusts, the agent's key gives root to a local user who has it: see SECURITY.md.";
+      description = "Whether Nix uses the agent as its first substituter and trusts the paths that the agent has verified. Like any key that Nix trusts, the agent's key gives root to a local user who has it: see docs/security.md.";
     };
 
     containers.enable = mkOption {

@@ -2,6 +2,8 @@
  * Finds the images that a Containerfile names, so that the agent can fetch them, and refuses what would reach beyond them.
  *
  * Podman gets the file as it was read here, one instruction per line and without comments, so it cannot split the lines differently.
+ *
+ * Known gap: a FROM with variables may reach any image in Podman's store, and a caller of the API can skip this check.
  */
 
 import { posix } from 'node:path'

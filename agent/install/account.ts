@@ -3,6 +3,8 @@
  * installation would create the same name again, usually with the same uid.
  *
  * Keys for ssh, mail forwarding and user units are in the home, which only a purge deletes. The agent's own home is `/`, where it cannot write.
+ *
+ * Known gap: a process that keeps forking under a subordinate id can survive. Only a reboot certainly ends an intruder.
  */
 import { lstatSync, readdirSync, readFileSync } from 'node:fs'
 import { type IdRange, idsIn, rangesIn } from '../account-files.ts'

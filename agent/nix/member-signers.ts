@@ -1,6 +1,9 @@
 /**
  * Members' Nix signing keys that the policy lets this node trust: those that a member announces, or lists in its publications or shared store, as long as it has
  * the grant `content:sign` towards this node. Trust ends when the member is revoked, leaves or loses the grant.
+ *
+ * Known gap: keys are announced without proof, so a signer can vouch for another's key, and count twice if it also
+ * holds one of `trusted_keys`.
  */
 
 import { hexOf } from '../../protocols/hex.ts'

@@ -7,6 +7,8 @@
  *
  * A stalled narinfo fails a whole Nix command, so a lookup waits for peers no longer than ANSWER_MS_MAX. Only a connected member whose
  * record or filter lists the path gets longer: see awaitMembers.
+ *
+ * Known gap: a stranger who names a trusted key is asked, and so learns which paths this node wants.
  */
 
 import { setTimeout as delay, setImmediate as nextTurn } from 'node:timers/promises'

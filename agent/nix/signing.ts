@@ -4,6 +4,9 @@
  *
  * The agent's own cache key signs locally built paths, and verified paths served to the local Nix. Its file uses Nix's
  * format, so Nix's tools can read it. It is generated once and never overwritten.
+ *
+ * Known gap: a signature for the local Nix counts elsewhere as this machine's own. Preventing that would take a second
+ * key.
  */
 
 import {

@@ -5,6 +5,8 @@
  * recorded here unless they fail. Such a blob is served only under the grants of a repository that has it: without one
  * (it was deleted, its mirror left the network, it proved not to be a manifest) it is served to nobody.
  * A blob that was here as a file first stays one, since anyone can make it a layer of an image and then delete that.
+ *
+ * Known gap: a layer that two repositories share is served only under the grants of the one that was pulled first.
  */
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import type { BlobUse } from '../../protocols/pieces/exchange.ts'

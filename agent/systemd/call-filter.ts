@@ -5,6 +5,8 @@
  * - A file system's ioctls and extended attributes, to encrypt, seal or fill its state in ways that no restore can undo.
  * - Protocols such as SCTP, to make systemd wait for a socket that root cannot reset.
  * - Locks and leases that belong to a descriptor. Sent to another program, they outlive the intruder and block a restore.
+ *
+ * Known gap: if the kernel refuses the filter, the service starts without it, and logs `sandbox.filter_failed`.
  */
 import { constants } from 'node:os'
 import { getSystemErrorName } from 'node:util'

@@ -3,6 +3,9 @@
  *
  * A helper binds such ports on the addresses of names (names/low-ports.ts). And systemd holds one more port for DNS, which the DNS filter asks:
  * systemd marks UDP sockets as shareable, so any user could bind the ordinary DNS port too, until the agent has started.
+ *
+ * Known gap: a very deep tree in /dev/shm can crash systemd 252 when a unit with DynamicUser stops, or keep that unit
+ * from starting.
  */
 import { LOW_PORTS_COMMAND, LOW_PORTS_SOCKET } from '../config/paths.ts'
 import { RESOLVER_PLACE } from '../loopback-names.ts'

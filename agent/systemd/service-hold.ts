@@ -36,7 +36,7 @@ export async function holdService(path = HOLD_SOCKET, cgroup = CGROUP): Promise<
       'taken',
       'the service has stopped, but one of its processes still runs, which suggests a break-in',
       {
-        next: `End it with \`echo 1 | sudo tee ${cgroup}/cgroup.kill\`, and see "After a break-in" in SECURITY.md.`,
+        next: `End it with \`echo 1 | sudo tee ${cgroup}/cgroup.kill\`, and see "After a break-in" in the manual (docs/operate/break-in.md).`,
       },
     )
   return stack.move()
@@ -62,7 +62,7 @@ function refuseIfRunning(): void {
   const { status, stdout } = spawnSync('systemctl', words, { encoding: 'utf8', timeout: ANSWER_MS_MAX })
   if (status !== 0)
     throw new AgentError('failed', 'systemd does not say whether the service is running, so nothing was restored', {
-      next: 'Check with `systemctl status undernet`. If that hangs, see "After a break-in" in SECURITY.md.',
+      next: 'Check with `systemctl status undernet`. If that hangs, see "After a break-in" in the manual (docs/operate/break-in.md).',
     })
   if (/^ActiveState=(?!inactive$|failed$)/m.test(stdout))
     throw new AgentError('taken', `the service is running, and uses the state in ${SERVICE_STATE}`, {

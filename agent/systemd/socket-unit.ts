@@ -17,6 +17,9 @@
  * keeps it from writing that again: a unit that was generated would then lose its port.
  *
  * An address that has left the configuration stays held while another program's settings name it (client-marks.ts). The agent refuses connections there.
+ *
+ * Known gap: a user who can fill /run can make systemd release ports at its next reload, and a compromised agent can
+ * shut these sockets down.
  */
 
 import { RUNTIME_MASK, SERVICE_CONFIG, STOP_SERVICE, UNIT_FILE } from '../config/paths.ts'

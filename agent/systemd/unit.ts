@@ -5,6 +5,9 @@
  * Requires systemd 252 or newer. A test keeps the `systemd-analyze security` exposure at 2.0 or below. Deliberately not restricted: the network,
  * which is the agent's purpose; MemoryDenyWriteExecute, because V8 compiles code; PrivateUsers, because the agent identifies local users from the
  * kernel's socket table; and read access to the file system, because it shares the Nix store.
+ *
+ * Known gap: with systemd 252, an intruder can have another program killed, by naming a main process whose pid is then
+ * reused. A file system that is mounted after the start is not read-only for the service.
  */
 import { KEYS } from '../keys.ts'
 

@@ -1,6 +1,9 @@
 /**
  * Circuits: paths over members that rewrite WireGuard's datagrams in their kernels. This node can be the source, a relay or the target. Each
  * pair of neighbours meets on the ports that the circuit will use, so that a relay learns where their NATs show them. See protocols/vpn/spec.md.
+ *
+ * Known gap: circuits bypass the firewall and vpn.allow, and the kernel checks only the first of several datagrams that
+ * it has merged.
  */
 import { randomInt } from 'node:crypto'
 import type { RemoteInfo, Socket } from 'node:dgram'

@@ -1,6 +1,8 @@
 /**
  * The paths to one peer, and which of them is best. A path counts only while it answers probes. This file decides when to probe, and opens
  * no sockets. Times are on the monotonic clock.
+ *
+ * Known gap: whoever is on a path can pass its probes and drop its traffic, and the path then looks healthy.
  */
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { CIRCUIT_PORTS, VPN_PORT } from '../../protocols/vpn/addresses.ts'

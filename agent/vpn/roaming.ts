@@ -1,6 +1,8 @@
 /**
  * Suspends WireGuard's roaming while someone abuses it. WireGuard answers to where a peer's last packet came from. A former relay that has kept some packets
  * back can send them from anywhere, and gets new ones to keep each time. Always restricting the sources would cut off peers whose agents are down.
+ *
+ * Known gap: any member can keep roaming suspended, and a former relay can still divert a few packets unnoticed.
  */
 import { isIPv4 } from 'node:net'
 import { isAlive, type Link, type Path } from './link.ts'

@@ -6,6 +6,8 @@
  * it normally. It is then opened as immutable. That is only valid until the next write, so it is reopened for each use.
  *
  * A store that a user without rights can change counts as missing: see store-owner.ts.
+ *
+ * Known gap: a user of nix-daemon can register a path with signatures that crowd out the trusted one.
  */
 
 import { existsSync, statSync } from 'node:fs'

@@ -1,4 +1,8 @@
-/** Translates an app into Podman's description of a container. Supplies add the image, volumes and networks. */
+/**
+ * Translates an app into Podman's description of a container. Supplies add the image, volumes and networks.
+ *
+ * Known gap: the ban on new cgroups needs cgroup v2 with `nsdelegate`, and systemd as Podman's cgroup manager.
+ */
 import { constants } from 'node:os'
 import type { App, AppHealth } from '../../../protocols/run/app.ts'
 import { AgentError } from '../../error.ts'

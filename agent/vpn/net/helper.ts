@@ -3,6 +3,8 @@
  * socket that is passed to it. The socket's owner is the agent's user. `agent serve-vpn STATE` removes the VPN from the machine.
  *
  * It does not trust the agent (wanted.ts, allowed.ts). Stopping it removes nothing.
+ *
+ * Known gap: while the helper is down, its last state stays in force, and nothing expires.
  */
 import { once } from 'node:events'
 import { rm, stat } from 'node:fs/promises'

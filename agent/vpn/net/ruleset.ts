@@ -1,4 +1,9 @@
-/** The nftables rules of the VPN, as text that replaces our two tables in one transaction. They drop only what concerns the tunnel. */
+/**
+ * The nftables rules of the VPN, as text that replaces our two tables in one transaction. They drop only what concerns the tunnel.
+ *
+ * Known gap: where another firewall exempts UDP from tracking, datagrams from low ports count as replies. Whoever may
+ * use a route or exit can intercept what a host sends to a port from 61000 up, or in a protocol without ports.
+ */
 import { isIPv4 } from 'node:net'
 import { IPV4_RANGE, ipv4Of, ipv6Of, prefixOf, VPN_PORT } from '../../../protocols/vpn/addresses.ts'
 import { PROBE_MAGIC } from '../../../protocols/vpn/probe.ts'
