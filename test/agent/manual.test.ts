@@ -26,7 +26,11 @@ it('has no link to a missing file or heading', () => {
         .replaceAll(' ', '-'),
     )
   const broken = documents.flatMap((page) =>
-    [...proseOf(page).matchAll(/\]\((?!https?:)([^)#\s]*)(?:#([^)]+))?\)/g)].flatMap(([link, file, anchor]) => {
+    [
+      ...proseOf(page)
+        .replace(/`.*?`/g, '')
+        .matchAll(/\]\((?!https?:)([^)#\s]*)(?:#([^)]+))?\)/g),
+    ].flatMap(([link, file, anchor]) => {
       const target = file ? join(dirname(page), file) : page
       return existsSync(target) && (anchor === undefined || anchorsOf(target).includes(anchor))
         ? []
@@ -48,7 +52,7 @@ it('names only commands and flags that exist', async () => {
     if (command.commands.length > 0 && command.registeredArguments.length === 0 && /^[a-z]/.test(second ?? ''))
       return false
     const known = [command, top, program].flatMap(({ options }) => options.map(({ long }) => long))
-    return (line.split(' -- ')[0]?.match(/(?<= )--[a-z-]+/g) ?? []).every(
+    return (line.split(' -- ')[0]?.match(/(?<= )--[\w-]+/g) ?? []).every(
       (flag) => flag === '--help' || known.includes(flag),
     )
   }

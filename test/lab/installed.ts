@@ -1,3 +1,4 @@
+/** The main job, for each way to install. */
 import { randomBytes } from 'node:crypto'
 import { mkdtempDisposableSync, readFileSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'

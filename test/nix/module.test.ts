@@ -373,7 +373,8 @@ describe('the flake', needs('nix'), () => {
   })
 
   it('makes a system of what the manual shows', async () => {
-    const [, shown = ''] = /^```nix\n(.*?)^```$/ms.exec(readFileSync(join(root, 'docs/operate/install.md'), 'utf8')) ?? []
+    const [, shown = ''] =
+      /^```nix\n(.*?)^```$/ms.exec(readFileSync(join(root, 'docs/operate/install.md'), 'utf8')) ?? []
     expect(shown).toContain('services.undernet')
     const machine = mkdtempSync(join(directory, 'machine-'))
     writeFileSync(join(machine, 'flake.nix'), shown.replace('"…"', JSON.stringify(`path:${flake}`)))
