@@ -135,9 +135,9 @@ describe('a cache upstream', needs('nix', 'nginx'), () => {
       expect(answer.status).toBe(404)
     }
     for (let nth = 0; nth < 5; nth++) await ask(nth)
-    const startMs = performance.now()
+    const elapsedMs = stopwatch(...agents)
     for (let nth = 5; nth < 105; nth++) await ask(nth)
-    const each = (performance.now() - startMs) / 100
+    const each = elapsedMs() / 100
     console.log(`a miss with a cache that is down: ${each.toFixed(2)} ms`)
     expect(each).toBeLessThan(100)
     const { warnings } = await a.status()
