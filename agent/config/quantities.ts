@@ -38,7 +38,7 @@ type SizeRules = {
 
 /** In bytes: `10GiB`, `10Gi` and `10G` are powers of 1,024, and `10GB` of 1,000. */
 export function parseSize(text: string, { isBinary = false, allowsBare = false }: SizeRules = {}): number {
-  const expected = 'a size like 512MiB or 20GiB'
+  const expected = 'a size like 20GiB'
   const { number, unit, scale, counted } = amountIn(text, expected, isBinary)
   if (/^bit/i.test(counted)) throw new Error(`must be ${expected}, in bytes`)
   if (unit === '' && !allowsBare) refuseSmall(number, BARE_BYTES_MIN.size, `${number}MiB or ${number}GiB`)

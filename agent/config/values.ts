@@ -226,7 +226,7 @@ export function rate(min: number): Kind<number | undefined> {
   }
 }
 
-type Range = { min: number; max?: number; show(value: number): string }
+type Range = { min: number; max?: number; show: (value: number) => string }
 
 function quantity(raw: unknown, parse: (text: string) => number, { min, max, show }: Range): number {
   try {

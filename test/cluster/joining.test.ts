@@ -108,7 +108,9 @@ describe('a token', () => {
   })
 
   test('that is foreign, damaged, or made here is refused with the reason', async () => {
-    const stranger = await start('stranger')
+    const joinFile = lab.file('damaged', 'un1nonsense\n')
+    const stranger = await lab.start({ name: 'stranger', flags: ['--no-open', '--join-file', joinFile] })
+    expect(await says(stranger, 'status')).toMatch(/damaged,\s+line\s+1:\s+this\s+is\s+not\s+a\s+token/)
     const away = await stranger.json<NetworkDetail>('network', 'create', 'away')
     const token = await invite(founder)
     const foreign = altered(token, { network: Uint8Array.from(Buffer.from(away.id, 'hex')) })

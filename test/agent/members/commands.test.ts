@@ -80,7 +80,7 @@ describe('every command', () => {
     ['network delegate home pear --names a*b*', /--names cannot be/],
     ['network delegate home pear --labels zone', /"zone" is not a label/],
     ['network delegate home pear --days 0', /--days must be a whole number from 1/],
-    ['invite --expires soon', /--expires must be like 90m, 24h or 7d/],
+    ['invite --expires soon', /--expires must be a duration like 90s, 1h30m or 7d/],
     ['invite --expires 1s', /--expires must be from 1m/],
     ['invite --expires 999w', /--expires must be from 1m/],
     ['invite --uses 0', /--uses must be a whole number/],
