@@ -1,11 +1,11 @@
 /** Installing with npm, into an empty prefix. */
-import { execFileSync } from 'node:child_process'
+import { execFile, execFileSync } from 'node:child_process'
 import { cpSync, existsSync, globSync, mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { promisify } from 'node:util'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { install } from '../../nix/node-modules.ts'
-import { run } from '../agents.ts'
 import { needs } from '../needs.ts'
 import { exchangeFile } from './installed.ts'
 
@@ -14,13 +14,9 @@ describe('npm install --global', needs('git'), () => {
   const at = (...names: string[]) => join(directory, ...names)
   const git = (...args: string[]) => execFileSync('git', args, { encoding: 'utf8' })
   // `npm test` passes its own settings on, which a user's shell does not have.
-  const withoutNpm = Object.keys(process.env).flatMap((name) => (name.startsWith('npm_') ? ['-u', name] : []))
-
-  async function npm(where: string, ...args: string[]): Promise<void> {
-    const quiet = ['--prefer-offline', '--no-audit', '--no-fund']
-    const { code, stderr } = await run('env', [...withoutNpm, '-C', where, 'npm', ...args, ...quiet])
-    expect(code, stderr).toBe(0)
-  }
+  const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith('npm_')))
+  const npm = (cwd: string, ...args: string[]) =>
+    promisify(execFile)('npm', [...args, '--prefer-offline', '--no-audit', '--no-fund'], { cwd, env })
 
   // A repository with the files as they are now, committed or not.
   beforeAll(() => {
@@ -44,7 +40,6 @@ describe('npm install --global', needs('git'), () => {
   it('installs from `npm pack` the bundle and its native code, with no registry', async () => {
     install(at('clone'), process.arch)
     await npm(at('clone'), 'pack', '--pack-destination', directory)
-    rmSync(at('clone', 'node_modules'), { recursive: true })
     const offline = ['--offline', '--cache', at('empty-cache')]
     await npm(directory, 'install', '--global', '--prefix', at('packed'), ...offline, ...globSync(at('*.tgz')))
     const contents = globSync(['*', 'node_modules/{@*/*,[!@]*}'], { cwd: at('packed/lib/node_modules/undernet') })
