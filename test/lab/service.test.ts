@@ -43,6 +43,12 @@ describe('the installed service', needs('namespaces', 'systemd', 'curl'), () => 
     expect(await prints('curl -fsS http://127.0.0.1:7478/')).toContain('agent dashboard')
   })
 
+  it('keeps its settings when Determinate Nix replaces nix.conf, and removes them again', async () => {
+    const replace = `mkdir -p /etc/nix && echo '!include nix.custom.conf' >/etc/nix/nix.conf`
+    await prints(`${replace} && agent install --nix && ${replace} && grep -q 7478/nix /etc/nix/nix.custom.conf`)
+    await prints('agent uninstall --nix && ! grep -rs 7478 /etc/nix && : >/etc/nix/nix.conf')
+  })
+
   it('makes Nix trust no agent that has not restarted, since its sandbox may not hide nix-daemon', async () => {
     const systemctl = String.raw`printf '#!/bin/sh\n[ $1 != try-restart ] && exec %s "$@"' $(command -v systemctl)`
     const stuck = `mkdir -p /tmp/stuck && ${systemctl} >/tmp/stuck/systemctl && chmod +x /tmp/stuck/* && PATH=/tmp/stuck:$PATH`
@@ -74,12 +80,6 @@ describe('the installed service', needs('namespaces', 'systemd', 'curl'), () => 
     expect(await prints('agent uninstall --nix')).toContain('may still trust the agent')
     await prints(`grep -q :7000 /etc/nix/nix.conf && test -e ${hidden}`)
     await prints(`chown root /etc/nix/nix.conf && agent uninstall --nix && ! grep -s :7000 /etc/nix/nix.conf`)
-  })
-
-  it('keeps its settings when Determinate Nix replaces nix.conf, and removes them again', async () => {
-    const replace = `echo '!include nix.custom.conf' >/etc/nix/nix.conf`
-    await prints(`${replace} && agent install --nix && ${replace} && grep -q 7478/nix /etc/nix/nix.custom.conf`)
-    await prints('agent uninstall --nix && ! grep -rs 7478 /etc/nix && : >/etc/nix/nix.conf')
   })
 
   it('points no client at a port that another user has, and warns of one on ::1', async () => {
