@@ -1,6 +1,6 @@
 /** The client for external servers: whatever they do costs one request, and credentials stay with their origin. */
 import { randomBytes } from 'node:crypto'
-import { Socket } from 'node:net'
+import { BlockList, Socket } from 'node:net'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { gzipSync, zstdDecompressSync } from 'node:zlib'
 import { expect, it, vi } from 'vitest'
@@ -194,7 +194,19 @@ it('lets no server name another protocol’s port', async () => {
   await expect(get(new URL('https://registry.example:25'), { namedBy })).rejects.toThrow('port that is not allowed')
 })
 
+/** Until disposed, this thread's sockets cannot connect to another machine, even if the guard under test fails. */
+function staysOnThisMachine(): Disposable {
+  const blockList = new BlockList()
+  blockList.addRange('1.0.0.0', '126.255.255.255')
+  blockList.addRange('128.0.0.0', '255.255.255.255')
+  blockList.addSubnet('2000::', 3, 'ipv6')
+  blockList.addSubnet('f000::', 4, 'ipv6')
+  Object.assign(Socket.prototype, { blockList })
+  return { [Symbol.dispose]: () => void Reflect.deleteProperty(Socket.prototype, 'blockList') }
+}
+
 it('lets no server point it at a cloud’s metadata', async () => {
+  using _fence = staysOnThisMachine()
   using server = await rawServer((socket) => socket.write(OK))
   // Private in Node: the source of `remoteAddress`, which cannot be replaced itself.
   using peer = vi.spyOn(Socket.prototype as unknown as { _getpeername(): object }, '_getpeername')
@@ -210,12 +222,20 @@ it('lets no server point it at a cloud’s metadata', async () => {
   expect(await get(new URL(`http://0.0.0.0:${server.url.port}`))).toBe('ok')
 })
 
-it('does not follow the name of an HTTPS server to a cloud’s metadata', async () => {
+it('does not follow the name of a server to a cloud’s metadata', async () => {
+  using _fence = staysOnThisMachine()
   using _names = resolvingTo('168.63.129.16')
-  await expect(get(new URL('https://registry.example'))).rejects.toThrow('local address')
+  await expect(get(new URL('http://registry.example'))).rejects.toThrow('local address')
+})
+
+it('checks where the name of an HTTPS server leads before it connects', async () => {
+  using _names = resolvingTo('127.0.0.1')
+  const namedBy = new URL('https://registry.example:9')
+  await expect(get(new URL('https://blobs.example:9'), { namedBy })).rejects.toThrow('local address')
 })
 
 it('lets no server point it at the name of a cloud’s metadata, wherever that resolves', async () => {
+  using _fence = staysOnThisMachine()
   using _names = resolvingTo('203.0.113.1')
   const namedBy = new URL('https://registry.example')
   await expect(get(new URL('http://metadata.google.internal'), { namedBy })).rejects.toThrow('local address')

@@ -129,8 +129,9 @@ describe('a service of a network', needs('curl'), () => {
     const [, port = ''] = http.split(':')
     for (const where of [port, `localhost:${port}`, `0.0.0.0:${port}`, `[::1]:${port}`])
       expect(await refuses(loop, 'service', 'add', 'cache', where)).toContain('a port of the agent itself')
+    // Without a health check, nothing is sent there even if the refusal fails.
     for (const host of ['169.254.169.254', 'metadata.google.internal'])
-      expect(await refuses(loop, 'service', 'add', 'cache', `${host}:80`)).toContain('metadata')
+      expect(await refuses(loop, 'service', 'add', 'cache', `${host}:80`, '--check', 'none')).toContain('metadata')
   })
 
   test('never takes the name of another member, unless a grant spells it out', async () => {
