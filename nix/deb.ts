@@ -128,7 +128,7 @@ async function writeDocuments(stage: string, { version, metafile, runtime, date 
   write(stage, '/usr/share/man/man1/agent.1.gz', gzip(await manPage(version, date.toISOString().slice(0, 10))))
   write(stage, `${doc}/copyright`, copyrightFile(metafile, runtime.nodeLicense))
   // Not compressed, so that the links between the pages work.
-  for (const page of globSync(['*.md', 'docs/**/*.*'], { cwd: root }))
+  for (const page of globSync(['*.md', 'docs/**/*.*', '{.github,protocols}/**/*.md', 'nix/alerts.yml'], { cwd: root }))
     write(stage, `${doc}/${page}`, readFileSync(join(root, page)))
   const changes = `undernet (${version}) unstable; urgency=medium
 

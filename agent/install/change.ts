@@ -5,7 +5,7 @@
  * A file that the installer did not create is a conflict, unless `force` is set, which saves a copy. An installed file that was edited later is left
  * alone.
  */
-import { mkdirSync } from 'node:fs'
+import { mkdirSync, unlinkSync } from 'node:fs'
 import { dirname } from 'node:path'
 import { AgentError } from '../error.ts'
 import { MARKED_FILES } from '../systemd/client-marks.ts'
@@ -16,6 +16,8 @@ import { hashOf, type Root } from './root.ts'
 
 /** Hashes remembered per file: one for each version installed since the last uninstall. */
 const HASHES_MAX = 8
+/** Where npm's `agent` leads. With the prefix /usr/local, that link is in the launcher's place. */
+const NPM_LINK_TARGET = '../lib/node_modules/undernet/dist/main.js'
 
 export type Wanted =
   /** `isYours` marks a file that the user is meant to edit. An existing one is left alone. */
@@ -41,7 +43,7 @@ export function planChanges(wanted: readonly Wanted[], root: Root, manifest: Man
     const step = planOne(one, root, manifest, force)
     if (step !== undefined) return step
     const isLink = root.stat(one.path)?.isSymbolicLink() === true
-    conflicts.push(`${root.at(one.path)}${isLink ? ' (a link: remove it manually)' : ''}`)
+    conflicts.push(`${root.at(one.path)}${isLink ? ' (a link, which even --force leaves alone)' : ''}`)
     return { wanted: one, action: 'keep' }
   })
   if (conflicts.length === 0) return steps
@@ -116,6 +118,8 @@ function planFile(
   manifest: Manifest,
   force: boolean,
 ): Step | undefined {
+  if (root.linkTarget(wanted.path) === NPM_LINK_TARGET)
+    return { wanted, action: 'replace', after: wanted.text, note: 'in place of npm’s link' }
   // Do not overwrite the target of a symlink.
   if (root.stat(wanted.path)?.isSymbolicLink() && !wanted.isYours) return undefined
   const there = root.read(wanted.path)
@@ -172,6 +176,7 @@ export function applyChange({ wanted, action, after }: Step, root: Root, manifes
     case 'block': {
       const isBlock = wanted.kind === 'block'
       const bytes = Buffer.from(after ?? '', isBlock ? 'latin1' : 'utf8')
+      if (root.linkTarget(path) === NPM_LINK_TARGET) root.change(path, unlinkSync)
       const there = root.read(path)
       manifest.record(entryFor(wanted, there, bytes, root, manifest))
       const attributes =

@@ -289,6 +289,21 @@ describe('agent install, where it cannot be', needs('systemd'), () => {
     expect(tree.snapshot()).toEqual(before)
   })
 
+  it('replaces the link that npm has put in the launcher’s place, also after an upgrade by npm', async () => {
+    using tree = machine()
+    const [launcher, bundle] = ['usr/local/bin/agent', 'usr/local/lib/node_modules/undernet/dist/main.js']
+    tree.put(bundle, 'the bundle')
+    tree.put(launcher, '')
+    for (const _time of ['install', 'upgrade']) {
+      rmSync(join(tree.directory, launcher))
+      symlinkSync('../lib/node_modules/undernet/dist/main.js', join(tree.directory, launcher))
+      expect((await run(['install', '--root', tree.directory])).status).toBe(0)
+      expect([tree.read(launcher), tree.read(bundle)]).toEqual([expect.stringMatching(/^#!\/bin\/sh/), 'the bundle'])
+    }
+    expect((await run(['uninstall', '--root', tree.directory])).status).toBe(0)
+    expect(existsSync(join(tree.directory, launcher))).toBe(false)
+  })
+
   it('asks for what it needs: a directory that is there, an agent that runs', async () => {
     using tree = machine()
     expect((await run(['install', '--root', join(tree.directory, 'none')])).status).toBe(5)
