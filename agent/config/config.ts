@@ -7,7 +7,7 @@ import { existsSync, readFileSync } from 'node:fs'
 import { dirname, join, resolve } from 'node:path'
 import { parse, TomlError } from 'smol-toml'
 import { AgentError, reasonOf } from '../error.ts'
-import { decodeText } from '../user-text.ts'
+import { decodeText, encodingFault, splitLines } from '../user-text.ts'
 import { nearest } from './nearest.ts'
 import { configFile, type Environment } from './paths.ts'
 import { type KeyTable, path, quoted, type ValuesOf } from './values.ts'
@@ -102,7 +102,7 @@ export function changedKeys(before: LoadedConfig, after: LoadedConfig): { reload
 /** The socket set in a file, ignoring errors in its other keys. */
 export function socketInFile(file: string): string | undefined {
   try {
-    const { socket } = parse(decodeText(readFileSync(file)))
+    const { socket } = parse(tomlIn(file))
     return socket === undefined ? undefined : path.read(socket, dirname(file))
   } catch {
     return undefined
@@ -136,10 +136,15 @@ function credentialFile(name: string | undefined, env: Environment): string | un
   return existsSync(file) ? file : undefined
 }
 
+/** TOML allows no CR alone at the end of a line. */
+function tomlIn(file: string): string {
+  return splitLines(decodeText(readFileSync(file))).join('\n')
+}
+
 function readToml(file: string, mustExist: boolean): Record<string, unknown> | undefined {
   let toml: string
   try {
-    toml = decodeText(readFileSync(file))
+    toml = tomlIn(file)
   } catch (cause) {
     if ((cause as NodeJS.ErrnoException).code === 'ENOENT' && !mustExist) return undefined
     throw new AgentError('usage', `the configuration ${file} cannot be read: ${reasonOf(cause)}`, {
@@ -151,7 +156,7 @@ function readToml(file: string, mustExist: boolean): Record<string, unknown> | u
     return parse(toml)
   } catch (cause) {
     const where = cause instanceof TomlError ? `${file}:${cause.line}:${cause.column}` : file
-    const reason = reasonOf(cause).split('\n')[0]
+    const reason = toml.includes('\0') ? encodingFault(toml) : reasonOf(cause).split('\n')[0]
     throw new AgentError('usage', `${where}: ${reason}`, {
       cause,
       next: 'Correct the line. Text, sizes and times need quotes, like quota = "20GiB".',

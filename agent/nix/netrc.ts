@@ -27,24 +27,26 @@ type Parsed = { logins: Map<string, Login>; fault?: string }
 export class Netrc {
   readonly #file: string
   readonly #log: Log
-  #cached: { logins: Promise<Map<string, Login>>; untilMs: number } | undefined
+  #cached: { logins: Promise<Map<string, Login>>; untilMs: number }
   #fault: string | undefined
 
   constructor(file: string, log: Log) {
     this.#file = file
     this.#log = log
+    // At once, so that a fault shows in the status after a restart.
+    this.#cached = { logins: this.#read(), untilMs: 0 }
   }
 
   /** The Authorization header for a host; undefined if the file has no entry for it or cannot be read. */
   async authorization(hostname: string): Promise<string | undefined> {
-    if (this.#cached === undefined || this.#cached.untilMs < performance.now())
+    if (this.#cached.untilMs < performance.now())
       this.#cached = { logins: this.#read(), untilMs: performance.now() + FRESH_MS }
     const found = (await this.#cached.logins).get(hostname.replaceAll(/^\[|\]$/g, ''))
     // attic and Cachix write a password only.
     return found && `Basic ${Buffer.from(`${found.login ?? ''}:${found.password ?? ''}`).toString('base64')}`
   }
 
-  /** What was wrong when the file was last needed. */
+  /** What was wrong when the file was last read. */
   warnings(): Warning[] {
     if (this.#fault === undefined) return []
     const next = 'Correct the file. An entry looks like: machine cache.example.org login NAME password "SECRET"'
@@ -83,6 +85,7 @@ export function parseNetrc(text: string): Parsed {
     for (const [written, quoted] of line.matchAll(WORD)) {
       if (due === undefined && written.startsWith('#')) break
       refuse(encodingFault(written))
+      if (quoted === undefined && written.startsWith('"')) refuse('has a quote that is not closed')
       const word = quoted?.replaceAll(/\\(.)/g, '$1') ?? written
       const [keyword, lower] = [due, word.toLowerCase()]
       due = undefined

@@ -45,6 +45,19 @@ it('decodes any text as it was saved', async () => {
   await fc.assert(property, { seed: 88 })
 })
 
+it('reads a configuration with CR line ends, and names UTF-16 without a byte order mark', () => {
+  expect(configIn(fileOf('quota = "1G"\rlog_level = "warn"\r'))).toMatchObject({
+    quotaBytes: 2 ** 30,
+    logLevel: 'warn',
+  })
+  expect(() => configIn(fileOf(Buffer.from('quota = "1G"\n', 'utf16le')))).toThrow('save the file as UTF-8')
+})
+
+it('warns of an unclosed quote in a netrc file before the file is needed', async () => {
+  const netrc = new Netrc(fileOf('machine a password "secret\n'), log)
+  await expect.poll(() => netrc.warnings()[0]?.message).toMatch(/line 1 has a quote that is not closed$/)
+})
+
 describe.each(SAVERS)('saved as %s', (_how, save) => {
   const saved = (text: string, name?: string) => fileOf(save(text), name)
 
