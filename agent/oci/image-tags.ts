@@ -4,7 +4,6 @@
  *
  * In a closed network, repositories belong to the network: any member that may push can move a tag, and the latest move wins.
  * The open network has no authority, so a repository belongs to its publisher and is named `<publisher>/<repository>`.
- *
  * Any local user can cause an upstream lookup, so its result never replaces or deletes what was pushed under the same name.
  */
 

@@ -48,7 +48,7 @@ export type Token = {
   /** The issuer's addresses without a peer id, or relay addresses with the relay's peer id and `/p2p-circuit`. */
   readonly addresses: readonly Multiaddr[]
   readonly secret: Uint8Array
-  /** See `secretCommitment`. It takes the place of one of the eight addresses. Tokens from before January 4, 2027 have none. */
+  /** See `secretCommitment`. It takes the place of one of the eight addresses. Tokens of release 0.1.0 have none. */
   readonly commit?: Uint8Array | undefined
   /** Milliseconds since 1970. */
   readonly expires: number
