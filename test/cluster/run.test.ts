@@ -555,13 +555,15 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     const [node = '', ...entry] = net.lab.command
     const words = ['--name', 'long', '--restart', 'no', '--node', 'pi', '--socket', net.laptop.socket]
     const job = spawn(node, [...entry, ...APP, ...words, '--', 'sh', '-c', 'trap exit TERM; echo up; sleep 100 & wait'])
+    // At once: Node discards what nobody is reading when a process ends.
+    const complaint = Array.fromAsync(job.stderr)
     await once(job.stdout, 'data')
     pi.signalService('SIGKILL')
     const print = async () =>
       (await net.laptop.run('exec', 'long', '--', 'sh', '-c', 'echo on >/proc/1/fd/1')).code === 0
     await Promise.all([once(job.stdout, 'data'), until(print, soon('Podman is back'))])
     await pi.run('kill', (await pi.run('ps', '--quiet', '--filter', 'name=_logs$')).stdout.trim())
-    expect((await Array.fromAsync(job.stderr)).join('')).toMatch(/long still runs.*`agent logs -f long`/)
+    expect((await complaint).join('')).toMatch(/long still runs.*`agent logs -f long`/)
     expect(await says(net.laptop, 'logs', 'long')).toBe('up\non')
     pi.signalService('SIGSTOP')
     const commands = [
