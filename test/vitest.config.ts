@@ -66,13 +66,19 @@ export default defineConfig(({ mode }) => {
     // Otherwise every process that a test starts strips types and compiles the same modules again.
     env: { NODE_COMPILE_CACHE: resolve('node_modules/.cache/compiled') },
   }
+  const shared = {
+    isolate: false,
+    setupFiles: 'test/shared-worker.ts',
+    // Node runs the sources as they are. Vite would turn each use of an import into the call of a getter.
+    experimental: { viteModuleRunner: false, nodeLoader: false },
+  }
   const agents = { globalSetup: 'test/shared-bundle.ts' }
   const parallel = { ...agents, maxWorkers, sequence: { groupOrder: 1 } }
   return {
     test: {
       reporters: ['default', needsReporter],
       projects: [
-        { test: { ...files('unit', UNIT, ALONE), ...unit, isolate: false, setupFiles: 'test/shared-worker.ts' } },
+        { test: { ...files('unit', UNIT, ALONE), ...unit, ...shared } },
         { test: { ...files('alone', ALONE), ...unit } },
         { test: { ...files('crowd', CROWD), ...agents, fileParallelism: false, sequence: { groupOrder: 2 } } },
         { test: { ...files('cluster', ['test/cluster/**/*.test.ts'], [...CROWD, ...WAITING]), ...parallel } },
