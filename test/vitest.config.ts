@@ -21,7 +21,7 @@ process.env.PATH += ':/usr/sbin:/sbin'
 
 const UNIT = ['test/{agent,nix,protocols}/**/*.test.ts', 'test/architecture.test.ts']
 const ALONE = globSync(UNIT).filter((path) =>
-  /vi\.mock\(|process\.env\.PATH = |CpuBudget\.prototype/.test(readFileSync(path, 'utf8')),
+  /vi\.mock\(|import \* as \w+ from '\.|process\.env\.PATH = |CpuBudget\.prototype/.test(readFileSync(path, 'utf8')),
 )
 /** A comparison of response times, and a Nix build whose builder was killed when other tests built with Nix, too. */
 const CROWD = ['test/cluster/heavy-records.test.ts', 'test/lab/nix-package.test.ts']
