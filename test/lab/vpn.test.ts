@@ -163,12 +163,9 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
   })
 
   test('carries large transfers over an uplink with an MTU of 1280 that drops ICMP', async () => {
-    // Relays pass no fragments.
-    await Promise.all([net.whenPath('laptop', 'nas', 'punched'), net.whenPath('nas', 'laptop', 'punched')])
+    await net.whenPath('laptop', 'nas', 'punched')
     onTestFinished(nat.narrow(1, 1_280))
     for (const address of [nas.address, nas.ipv4]) expect(await net.echoes('laptop', address, 22)).toBe(true)
-    // Whatever is not TCP travels in fragments.
-    await expect.poll(() => net.pings('laptop', nas.address, '-M do -s 1372')).toBe(true)
   })
 
   test('goes on through the mesh while UDP is blocked, and without the agents', async () => {

@@ -9,7 +9,7 @@ import { IPV4_RANGE, ipv4Of, ipv6Of, prefixOf, VPN_PORT } from '../../../protoco
 import { PROBE_MAGIC } from '../../../protocols/vpn/probe.ts'
 import { METADATA } from '../../cloud-metadata.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
-import { CLAMP_TCP, MTU } from './mtu.ts'
+import { CLAMP_TCP } from './mtu.ts'
 import { CONTAINER_DEVICES, MARK, TABLE } from './names.ts'
 import type { Place, Ports, Wanted } from './wanted.ts'
 
@@ -31,8 +31,6 @@ const WIREGUARD = ['0x01000000', '0x02000000', '0x03000000', '0x04000000']
 const PROBE = `0x${PROBE_MAGIC.toString('hex')}`
 /** Linux's default. */
 const EPHEMERAL_PORT_MIN = 32_768
-/** The flag in an IPv4 header. */
-const DONT_FRAGMENT = '0x4000'
 const TUNNEL = `"${VPN_DEVICE}"`
 /** Only replies go by state, so that a revoked grant also cuts the connections that are open. */
 const REPLIES = 'ct direction reply ct state established'
@@ -122,14 +120,11 @@ function sharedPort({ holes, probePort, sources }: Wanted): string[] {
   ]
 }
 
-/** See mtu.ts. Routers may split what is still too large, such as UDP. The kernel's WireGuard allows that by itself, but wireguard-go does not. */
+/** See mtu.ts. Routers may split other large packets of the kernel's WireGuard, but wireguard-go forbids that, and Linux 7.3 lets no rule clear the flag. */
 function sizes(): string[] {
   return [
     chain('sized_in', 'filter hook prerouting priority -150', [`iifname ${TUNNEL} ${CLAMP_TCP}`]),
-    chain('sized_out', 'filter hook postrouting priority -150', [
-      `oifname ${TUNNEL} ${CLAMP_TCP}`,
-      `meta mark ${MARK} ip length > ${MTU.min} ip frag-off ${DONT_FRAGMENT} ip frag-off set 0`,
-    ]),
+    chain('sized_out', 'filter hook postrouting priority -150', [`oifname ${TUNNEL} ${CLAMP_TCP}`]),
   ]
 }
 
