@@ -43,7 +43,8 @@ if (process.argv[2] === 'tests') {
   process.exit(spawnSync('npm', words, { stdio: 'inherit' }).status ?? 1)
 }
 if (process.argv[2] === 'full') {
-  const files = ['many-agents', 'fleet', 'kill', 'content-kill', 'networks-kill'].map((one) => `cluster/${one}.test`)
+  const names = ['many-agents', 'fleet', 'hostile', 'kill', 'content-kill', 'networks-kill']
+  const files = names.map((one) => `cluster/${one}.test`)
   const words = ['run', 'test:all', '--', '--no-file-parallelism', ...files]
   process.exit(spawnSync('npm', words, { env: { ...process.env, TEST_SIZE: 'full' }, stdio: 'inherit' }).status ?? 1)
 }

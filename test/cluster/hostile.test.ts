@@ -18,7 +18,7 @@ import { Frames } from '../../protocols/frame.ts'
 import { PIECE_BYTES } from '../../protocols/pieces/tree.ts'
 import { offerPages, RECORDS_PROTOCOL, RecordsAsker } from '../../protocols/records/exchange.ts'
 import { encodeRecord, OPEN_NETWORK, PUBLISHER_RECORDS_MAX } from '../../protocols/records/record.ts'
-import { Bundle, RealAgent, run, until } from '../agents.ts'
+import { Bundle, IS_FULL_SIZE, RealAgent, run, until } from '../agents.ts'
 import { EvilPeer } from '../evil-peer.ts'
 
 const MIB = 2 ** 20
@@ -164,13 +164,15 @@ describe('a record of a gigabyte', () => {
   })
 })
 
-describe('10,000 records from one publisher', () => {
+describe('far more records than one publisher may have', () => {
+  const RECORDS = IS_FULL_SIZE ? 10_000 : 4 * PUBLISHER_RECORDS_MAX
+
   it('are bounded, the newest stay, and everybody agrees on which', async () => {
     await using b = await start('b')
     await using c = await start('c', [await b.address()])
     await using evil = await EvilPeer.start({ bootstrap: await b.address() })
     const now = Date.now()
-    const records = Array.from({ length: 10_000 }, (_, nth) => {
+    const records = Array.from({ length: RECORDS }, (_, nth) => {
       const body = {
         type: 'file',
         cid: fileCid('0'.repeat(64)),
@@ -197,11 +199,11 @@ describe('10,000 records from one publisher', () => {
       return accepted
     }
     const inFull = async () => expect(await offer()).toBeGreaterThanOrEqual(PUBLISHER_RECORDS_MAX)
-    await attack(b, '10,000 records offered', inFull, BUSY_GROWTH_BYTES_MAX)
+    await attack(b, `${RECORDS} records offered`, inFull, BUSY_GROWTH_BYTES_MAX)
     const again = async () => {
       for (let nth = 0; nth < 3; nth++) await offer()
     }
-    await attack(b, '10,000 records offered three times more', again, GROWTH_BYTES_MAX)
+    await attack(b, `${RECORDS} records offered three times more`, again, GROWTH_BYTES_MAX)
     const gossip = async () => {
       const topic = `undernet/records/${Buffer.from(OPEN_NETWORK).toString('hex')}`
       await until(() => evil.pubsub.getSubscribers(topic).length > 0, { what: 'they gossip' })
@@ -210,7 +212,7 @@ describe('10,000 records from one publisher', () => {
         if (nth % 50 === 0) await new Promise((resolve) => setImmediate(resolve))
       }
     }
-    await attack(b, '10,000 records gossiped', gossip, BUSY_GROWTH_BYTES_MAX)
+    await attack(b, `${RECORDS} records gossiped`, gossip, BUSY_GROWTH_BYTES_MAX)
     // Its presence is a record, too, and newer or older than the flood.
     const known = await until(
       async () => {
@@ -224,7 +226,7 @@ describe('10,000 records from one publisher', () => {
       const { artifacts } = await one.json<SearchResult>('search', 'flood', '-n', '500')
       expect(artifacts.length).toBe(500)
       expect(Math.min(...artifacts.map(({ sizeBytes }) => sizeBytes))).toBeGreaterThanOrEqual(
-        10_000 - PUBLISHER_RECORDS_MAX,
+        RECORDS - PUBLISHER_RECORDS_MAX,
       )
     }
     await expectServed(c, b)
