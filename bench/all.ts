@@ -3,7 +3,7 @@
  * see that a benchmark works. A full run takes about an hour and wants the machine for itself.
  */
 import { cpus, loadavg } from 'node:os'
-import { type Bench, Report } from './harness.ts'
+import { type Bench, Report } from './support/harness.ts'
 
 const LOAD_MAX = 0.5
 /** In the order of the table; the longest come last. */

@@ -14,10 +14,10 @@ import { cpSync, existsSync, globSync, mkdirSync, mkdtempSync, readFileSync, rmS
 import { homedir, tmpdir } from 'node:os'
 import { basename, dirname, join, resolve } from 'node:path'
 import { parse, TomlError } from 'smol-toml'
-import { filesOf, planOf } from '../agent/compose/commands/project-flags.ts'
-import type { Finding } from '../agent/compose/findings.ts'
-import { run } from '../test/agent/cli/capture.ts'
-import { configOf, differences } from './compose-meaning.ts'
+import { filesOf, planOf } from '../agent/features/apps/compose/commands/project-flags.ts'
+import type { Finding } from '../agent/features/apps/compose/findings.ts'
+import { run } from '../test/agent/tools/cli/capture.ts'
+import { configOf, differences } from './support/compose-meaning.ts'
 
 const PLANNED_SHARE_MIN = 0.97
 const NEEDS_DOCKER = 'a node has no Docker'

@@ -9,10 +9,10 @@ import { mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'nod
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { createInterface } from 'node:readline'
-import type { SearchResult } from '../agent/artifacts/api.ts'
-import { Bundle, type RealAgent, run, until } from '../test/agents.ts'
-import { Network } from '../test/network.ts'
-import { type Bench, scaled, timed } from './harness.ts'
+import type { SearchResult } from '../agent/features/artifacts/api.ts'
+import { Bundle, type RealAgent, run, until } from '../test/support/agents.ts'
+import { Network } from '../test/support/network.ts'
+import { type Bench, scaled, timed } from './support/harness.ts'
 
 const FILES = scaled(5_000)
 const FILE_BYTES = 400_000

@@ -3,14 +3,14 @@
  * wireguard-go, by turns in one run. Two hosts on one LAN, which are network namespaces of this machine where it may make some, and else its
  * loopback (then without the overlays). All processes share this machine.
  */
-import { startForwarding } from './forward-agents.ts'
-import { startForwardServer } from './forward-server.ts'
-import { startForwardUser, type Way } from './forward-user.ts'
-import { type Bench, byTurns, median, type Report, scaled } from './harness.ts'
-import { canMakeLan, Lan, type LanHost } from './lan.ts'
-import { startNebula, startWireguard } from './overlays.ts'
-import { cpuSecondsOf, rssBytesOf } from './process-cost.ts'
-import { SshForward } from './ssh.ts'
+import { startForwarding } from './support/forward-agents.ts'
+import { startForwardServer } from './support/forward-server.ts'
+import { startForwardUser, type Way } from './support/forward-user.ts'
+import { type Bench, byTurns, median, type Report, scaled } from './support/harness.ts'
+import { canMakeLan, Lan, type LanHost } from './support/lan.ts'
+import { startNebula, startWireguard } from './support/overlays.ts'
+import { cpuSecondsOf, rssBytesOf } from './support/process-cost.ts'
+import { SshForward } from './support/ssh.ts'
 
 const STREAM_BYTES = scaled(96, 32) * 1024 * 1024
 const ROUND_TRIPS = scaled(300, 100)

@@ -5,12 +5,12 @@
  * round trips do. A member's certificate, given by a delegate, is a new one in every hello, as if nobody had been here before.
  */
 import { randomBytes } from 'node:crypto'
-import { ephemeralNodeKey } from '../agent/identity/node-key.ts'
+import { ephemeralNodeKey } from '../agent/engine/credentials/keys/node-key.ts'
 import { issueCertificate, issueDelegation } from '../protocols/membership/certificate.ts'
 import { networkOf } from '../protocols/membership/network.ts'
-import { Distance } from './distance.ts'
-import { type Bench, byTurns, median, type Report, scaled } from './harness.ts'
-import { HelloNode, type Kind, type Membership, type Times } from './hello-node.ts'
+import { Distance } from './support/distance.ts'
+import { type Bench, byTurns, median, type Report, scaled } from './support/harness.ts'
+import { HelloNode, type Kind, type Membership, type Times } from './support/hello-node.ts'
 
 const KINDS = ['plain', 'open', 'member'] as const
 const NAMES = { plain: 'plain Noise', open: 'open network', member: 'members' } as const

@@ -9,11 +9,11 @@ import { mkdtempSync, readFileSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { Bundle, RealAgent, until } from '../test/agents.ts'
-import { type Bench, isQuick, median, type Report } from './harness.ts'
-import { canMakeLan, Lan, type LanHost } from './lan.ts'
-import { stockEntry } from './stock-bundle.ts'
-import { StockNode } from './stock-node.ts'
+import { Bundle, RealAgent, until } from '../test/support/agents.ts'
+import { type Bench, isQuick, median, type Report } from './support/harness.ts'
+import { canMakeLan, Lan, type LanHost } from './support/lan.ts'
+import { stockEntry } from './support/stock-bundle.ts'
+import { StockNode } from './support/stock-node.ts'
 
 const NODES = 6
 const SETTLE_MS = isQuick ? 20_000 : 60_000

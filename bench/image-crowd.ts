@@ -9,11 +9,11 @@ import { createReadStream, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { get, type IncomingMessage } from 'node:http'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { Bundle, RealAgent, until } from '../test/agents.ts'
-import { MANIFEST_TYPE, WayToRegistry } from '../test/images.ts'
-import { DockerRegistry } from './docker-registry.ts'
-import { type Bench, isQuick, type Report, timed } from './harness.ts'
-import { writeRandomFile } from './random.ts'
+import { Bundle, RealAgent, until } from '../test/support/agents.ts'
+import { MANIFEST_TYPE, WayToRegistry } from '../test/support/images.ts'
+import { DockerRegistry } from './support/docker-registry.ts'
+import { type Bench, isQuick, type Report, timed } from './support/harness.ts'
+import { writeRandomFile } from './support/random.ts'
 
 /** Of the image, in MiB: one large layer, as most have. */
 const LAYERS_MIB = isQuick ? [200, 80, 40] : [320, 128, 64]

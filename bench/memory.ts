@@ -5,12 +5,12 @@
 import { once } from 'node:events'
 import { get, type IncomingMessage } from 'node:http'
 import { setTimeout as delay } from 'node:timers/promises'
-import type { NixConfView } from '../agent/nix/api.ts'
-import { Bundle, RealAgent, until } from '../test/agents.ts'
-import { has } from '../test/needs.ts'
-import { trust } from '../test/network.ts'
-import { NixClosure } from '../test/nix-paths.ts'
-import { type Bench, isQuick, type Report, scaled } from './harness.ts'
+import type { NixConfView } from '../agent/features/nix/api.ts'
+import { Bundle, RealAgent, until } from '../test/support/agents.ts'
+import { has } from '../test/support/needs.ts'
+import { trust } from '../test/support/network.ts'
+import { NixClosure } from '../test/support/nix-paths.ts'
+import { type Bench, isQuick, type Report, scaled } from './support/harness.ts'
 
 const CLIENTS = 20
 const NARS = 16

@@ -9,9 +9,9 @@ import { closeSync, mkdirSync, mkdtempSync, openSync, rmSync, symlinkSync, write
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { layoutNar } from '../protocols/nar/write.ts'
-import { has } from '../test/needs.ts'
-import { type Bench, byTurns, type Report, scaled, timed } from './harness.ts'
-import { Random } from './random.ts'
+import { has } from '../test/support/needs.ts'
+import { type Bench, byTurns, type Report, scaled, timed } from './support/harness.ts'
+import { Random } from './support/random.ts'
 
 const TURNS = { countMax: 11, msMax: 90_000 }
 const MB = 1e6

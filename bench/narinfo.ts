@@ -3,15 +3,15 @@
  * each publishes something. Against nginx with a static cache on this machine, which has no other node to think of.
  */
 import { randomBytes } from 'node:crypto'
-import type { NixConfView } from '../agent/nix/api.ts'
-import { encodeNix32 } from '../agent/nix/nix32.ts'
-import { Bundle, RealAgent, until } from '../test/agents.ts'
-import { has } from '../test/needs.ts'
-import { Network } from '../test/network.ts'
-import { NixClosure } from '../test/nix-paths.ts'
-import { type Bench, byTurns, median, quantile, type Report, scaled, timed } from './harness.ts'
-import { askAll } from './requester.ts'
-import { StaticCache } from './static-cache.ts'
+import type { NixConfView } from '../agent/features/nix/api.ts'
+import { encodeNix32 } from '../agent/features/nix/formats/nix32.ts'
+import { Bundle, RealAgent, until } from '../test/support/agents.ts'
+import { has } from '../test/support/needs.ts'
+import { Network } from '../test/support/network.ts'
+import { NixClosure } from '../test/support/nix-paths.ts'
+import { type Bench, byTurns, median, quantile, type Report, scaled, timed } from './support/harness.ts'
+import { askAll } from './support/requester.ts'
+import { StaticCache } from './support/static-cache.ts'
 
 const NODES = 10
 /** What each of them publishes: a network has some ten thousand paths in all. */

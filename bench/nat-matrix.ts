@@ -7,12 +7,12 @@
  */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
-import { table } from '../agent/cli/table.ts'
-import type { PeerView } from '../agent/peers/api.ts'
-import { type RealAgent, run, until } from '../test/agents.ts'
+import type { PeerView } from '../agent/features/peers/api.ts'
+import { table } from '../agent/tools/cli/table.ts'
 import { invite, joinWith, Lab, says } from '../test/cluster/members.ts'
 import { NatLab, ROUTER_KINDS, type RouterKind } from '../test/lab/nat-lab.ts'
-import { type Bench, isQuick, median } from './harness.ts'
+import { type RealAgent, run, until } from '../test/support/agents.ts'
+import { type Bench, isQuick, median } from './support/harness.ts'
 
 /** Members that have not met by then will not. */
 const MEET_MS_MAX = 60_000

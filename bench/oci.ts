@@ -11,10 +11,10 @@ import { Agent, get, request } from 'node:http'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { promisify } from 'node:util'
-import { Bundle, RealAgent } from '../test/agents.ts'
-import { DockerRegistry } from './docker-registry.ts'
-import { type Bench, byTurns, quantile, type Report, scaled, timed } from './harness.ts'
-import { Random, writeRandomFile } from './random.ts'
+import { Bundle, RealAgent } from '../test/support/agents.ts'
+import { DockerRegistry } from './support/docker-registry.ts'
+import { type Bench, byTurns, quantile, type Report, scaled, timed } from './support/harness.ts'
+import { Random, writeRandomFile } from './support/random.ts'
 
 const LAYER_BYTES = scaled(512) * 1024 * 1024
 const LAYER_TURNS = { countMax: 5, msMax: 120_000 }

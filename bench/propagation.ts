@@ -4,12 +4,12 @@
  * nothing to check or store. All on one machine, so by one clock: each process notes the millisecond itself.
  */
 import { setTimeout as delay } from 'node:timers/promises'
-import type { PublishResult } from '../agent/artifacts/api.ts'
-import { Bundle, RealAgent, until } from '../test/agents.ts'
-import { type Bench, quantile, type Report, scaled } from './harness.ts'
-import { Random } from './random.ts'
-import { type StockEntry, stockEntry } from './stock-bundle.ts'
-import { StockNode } from './stock-node.ts'
+import type { PublishResult } from '../agent/features/artifacts/api.ts'
+import { Bundle, RealAgent, until } from '../test/support/agents.ts'
+import { type Bench, quantile, type Report, scaled } from './support/harness.ts'
+import { Random } from './support/random.ts'
+import { type StockEntry, stockEntry } from './support/stock-bundle.ts'
+import { StockNode } from './support/stock-node.ts'
 
 const SIZES = [3, 10, 30]
 const PUBLICATIONS = { 3: 60, 10: 40, 30: 30 } as Record<number, number>

@@ -3,10 +3,10 @@
  * the same rootless engine through its socket. Needs root, and what the tests of apps need.
  */
 import { setTimeout as delay } from 'node:timers/promises'
-import type { DeployEvent, DeployRequest } from '../agent/run/api.ts'
-import { Bundle, RealAgent, run } from '../test/agents.ts'
-import { pushBusybox, TestPodman } from '../test/podman.ts'
-import { type Bench, byTurns, scaled, timed } from './harness.ts'
+import type { DeployEvent, DeployRequest } from '../agent/features/apps/api.ts'
+import { Bundle, RealAgent, run } from '../test/support/agents.ts'
+import { pushBusybox, TestPodman } from '../test/support/podman.ts'
+import { type Bench, byTurns, scaled, timed } from './support/harness.ts'
 
 const TURNS = { countMax: 11, msMax: 120_000 }
 const INSTANCES = scaled(100)

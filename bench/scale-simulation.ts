@@ -9,12 +9,12 @@ import { randomInt } from 'node:crypto'
 import { mock } from 'node:test'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { Stream } from '@libp2p/interface'
-import { Nodes } from '../agent/catalog/nodes.ts'
-import { Presence, renewalIntervalMs } from '../agent/catalog/presence.ts'
-import { type Gossip, type Peers, Replicator } from '../agent/catalog/replicator.ts'
-import type { StreamHandler } from '../agent/mesh/streams.ts'
-import { DAY_MS, makeStore } from '../test/agent/catalog/catalog.ts'
-import { streamPair } from '../test/stream-pair.ts'
+import { Nodes } from '../agent/engine/catalog/nodes.ts'
+import { Presence, renewalIntervalMs } from '../agent/engine/catalog/presence.ts'
+import { type Gossip, type Peers, Replicator } from '../agent/engine/catalog/replicator.ts'
+import type { StreamHandler } from '../agent/engine/mesh/streams.ts'
+import { DAY_MS, makeStore } from '../test/agent/engine/catalog/catalog.ts'
+import { streamPair } from '../test/support/stream-pair.ts'
 
 /** One way, per hop. */
 const LATENCY_MS = 25

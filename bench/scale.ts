@@ -8,11 +8,11 @@ import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { setTimeout as delay } from 'node:timers/promises'
 import { promisify } from 'node:util'
-import { Bundle, RealAgent, until } from '../test/agents.ts'
-import { type Bench, isQuick, listOption, type Report, timed } from './harness.ts'
+import { Bundle, RealAgent, until } from '../test/support/agents.ts'
 import { watch } from './idle.ts'
-import { canMakeLan, Lan, type LanHost } from './lan.ts'
 import type { Simulated } from './scale-simulation.ts'
+import { type Bench, isQuick, listOption, type Report, timed } from './support/harness.ts'
+import { canMakeLan, Lan, type LanHost } from './support/lan.ts'
 
 const SETTLE_MS = isQuick ? 20_000 : 60_000
 const AGREE_MS_MAX = 120_000

@@ -4,14 +4,14 @@
  */
 import { once } from 'node:events'
 import { setTimeout as delay } from 'node:timers/promises'
-import type { PeerView } from '../agent/peers/api.ts'
-import { freePort, type RealAgent, run, until } from '../test/agents.ts'
+import type { PeerView } from '../agent/features/peers/api.ts'
 import { invite, joinWith, Lab, says } from '../test/cluster/members.ts'
-import { webServer } from '../test/web-server.ts'
-import { type Bench, scaled } from './harness.ts'
+import { freePort, type RealAgent, run, until } from '../test/support/agents.ts'
+import { webServer } from '../test/support/web-server.ts'
+import { type Bench, scaled } from './support/harness.ts'
 
 const SLEEP_MS = 60_000
-/** Noticed by then: see agent/mesh/liveness.ts. */
+/** Noticed by then: see agent/engine/mesh/liveness.ts. */
 const SLEEP_MS_LEAST = 20_000
 const AGAIN_MS_MAX = 60_000
 const POLICY = '[[grants]]\nfrom = "*"\nto = "*"\nallow = ["service:offer *", "service:connect *"]\n'

@@ -10,8 +10,8 @@ import { connect } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { Bundle, RealAgent, SOURCES } from '../test/agents.ts'
-import { type Bench, byTurns, listOption, type Report, timed } from './harness.ts'
+import { Bundle, RealAgent, SOURCES } from '../test/support/agents.ts'
+import { type Bench, byTurns, listOption, type Report, timed } from './support/harness.ts'
 
 const TURNS = { countMax: 15, msMax: 180_000 }
 const START_MS_MAX = 20_000

@@ -7,11 +7,11 @@
 import { createReadStream, mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import type { PublishResult } from '../agent/artifacts/api.ts'
-import { Bundle, RealAgent, until } from '../test/agents.ts'
-import { calm } from './calm.ts'
-import { type Bench, isQuick, type Report, timed } from './harness.ts'
-import { writeRandomFile } from './random.ts'
+import type { PublishResult } from '../agent/features/artifacts/api.ts'
+import { Bundle, RealAgent, until } from '../test/support/agents.ts'
+import { calm } from './support/calm.ts'
+import { type Bench, isQuick, type Report, timed } from './support/harness.ts'
+import { writeRandomFile } from './support/random.ts'
 
 const FILE_BYTES = (isQuick ? 128 : 512) * 1024 * 1024
 const SEED = 14

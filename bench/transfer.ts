@@ -10,14 +10,14 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { setTimeout as delay } from 'node:timers/promises'
-import type { PublishResult } from '../agent/artifacts/api.ts'
-import { type AgentOptions, Bundle, RealAgent, run as runProgram, until } from '../test/agents.ts'
-import { calm } from './calm.ts'
-import { type Bench, byTurns, type Report, scaled, timed } from './harness.ts'
-import { Nginx } from './nginx.ts'
-import { Random, writeRandomFile } from './random.ts'
-import { stockEntry } from './stock-bundle.ts'
-import { StockNode } from './stock-node.ts'
+import type { PublishResult } from '../agent/features/artifacts/api.ts'
+import { type AgentOptions, Bundle, RealAgent, run as runProgram, until } from '../test/support/agents.ts'
+import { calm } from './support/calm.ts'
+import { type Bench, byTurns, type Report, scaled, timed } from './support/harness.ts'
+import { Nginx } from './support/nginx.ts'
+import { Random, writeRandomFile } from './support/random.ts'
+import { stockEntry } from './support/stock-bundle.ts'
+import { StockNode } from './support/stock-node.ts'
 
 const FILE_BYTES = scaled(1_024) * 1024 * 1024
 const MB = 1e6
@@ -32,7 +32,7 @@ const WARM_MS_MAX = 30_000
 const CALM_MS = 500
 const SAMPLE_MS = 50
 const LOOP_DELAY = 'loop-delay.json'
-const LOOP_DELAY_MODULE = new URL('./loop-delay.ts', import.meta.url).href
+const LOOP_DELAY_MODULE = new URL('./support/loop-delay.ts', import.meta.url).href
 
 type StartAgent = (options: Pick<AgentOptions, 'name' | 'bootstrap' | 'flags'>) => Promise<RealAgent>
 
@@ -161,7 +161,7 @@ class Costs {
   }
 }
 
-/** As bench/loop-delay.ts writes it. */
+/** As bench/support/loop-delay.ts writes it. */
 async function delayOf(agent: RealAgent): Promise<number> {
   const file = join(agent.state, LOOP_DELAY)
   await until(async () => existsSync(file), { what: `${agent.name} says how late its event loop was` })

@@ -13,17 +13,17 @@ import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { Readable } from 'node:stream'
 import type { Plugin } from 'esbuild'
-import { formatNarinfo } from '../agent/nix/narinfo.ts'
-import { CacheKey } from '../agent/nix/signing.ts'
+import { formatNarinfo } from '../agent/features/nix/formats/narinfo.ts'
+import { CacheKey } from '../agent/features/nix/formats/signing.ts'
 import { bundle } from '../nix/build.ts'
 import { layoutNar } from '../protocols/nar/write.ts'
-import { type Bundle, type RealAgent, until } from '../test/agents.ts'
-import { startForwarding } from './forward-agents.ts'
-import { startForwardServer } from './forward-server.ts'
-import { startForwardUser } from './forward-user.ts'
-import { type Bench, listOption, quantile, type Report, scaled, timed } from './harness.ts'
-import { cpuSecondsOf, rssBytesOf } from './process-cost.ts'
-import { Random } from './random.ts'
+import { type Bundle, type RealAgent, until } from '../test/support/agents.ts'
+import { startForwarding } from './support/forward-agents.ts'
+import { startForwardServer } from './support/forward-server.ts'
+import { startForwardUser } from './support/forward-user.ts'
+import { type Bench, listOption, quantile, type Report, scaled, timed } from './support/harness.ts'
+import { cpuSecondsOf, rssBytesOf } from './support/process-cost.ts'
+import { Random } from './support/random.ts'
 
 const ROOT = join(import.meta.dirname, '..')
 const RUN_BYTES = scaled(192) * 1024 * 1024
@@ -33,11 +33,15 @@ const MEASURE_MS = scaled(100_000)
 /** The edit that switches each trick off. */
 const TRICKS: Record<string, { file: string; from: RegExp; to: string }> = {
   nothing: { file: 'agent/main.ts', from: /$/, to: '' },
-  'quick-channel': { file: 'agent/mesh/stack.ts', from: /\b(quick|thrifty)\(/g, to: '((make) => make)(' },
-  'evp-cipher': { file: 'agent/mesh/transports/noise-cipher.ts', from: /passedBytes >= BULK_BYTES_MIN/, to: 'false' },
-  'give-back': { file: 'agent/memory.ts', from: /buffer\.transfer\(0\)/, to: 'return' },
+  'quick-channel': { file: 'agent/engine/mesh/stack.ts', from: /\b(quick|thrifty)\(/g, to: '((make) => make)(' },
+  'evp-cipher': {
+    file: 'agent/engine/mesh/transports/noise-cipher.ts',
+    from: /passedBytes >= BULK_BYTES_MIN/,
+    to: 'false',
+  },
+  'give-back': { file: 'agent/linux/memory.ts', from: /buffer\.transfer\(0\)/, to: 'return' },
   'steady-socket': {
-    file: 'agent/routing/acceptor.ts',
+    file: 'agent/features/services/tunnels/acceptor.ts',
     from: /steadySocket\(offer\)/,
     to: `{ socket: require('node:net').connect({ host: offer.host, port: offer.port, allowHalfOpen: true, noDelay: true }) }`,
   },

@@ -8,11 +8,11 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { setTimeout as delay, setImmediate as turn } from 'node:timers/promises'
-import { connectDisks } from '../agent/volumes/disk/client.ts'
-import type { Disks } from '../agent/volumes/disk/disks.ts'
-import { startHelper } from '../test/agent/volumes/helper.ts'
-import { has } from '../test/needs.ts'
-import { type Bench, byTurns, timed } from './harness.ts'
+import { connectDisks } from '../agent/system/helpers/volumes/client.ts'
+import type { Disks } from '../agent/system/helpers/volumes/disks.ts'
+import { startHelper } from '../test/agent/features/volumes/helper.ts'
+import { has } from '../test/support/needs.ts'
+import { type Bench, byTurns, timed } from './support/harness.ts'
 
 const MIB = 1024 * 1024
 const ID = '0'.repeat(32)

@@ -4,17 +4,17 @@
  */
 import { randomBytes } from 'node:crypto'
 import { readFileSync } from 'node:fs'
-import { connectNet } from '../agent/vpn/net/client.ts'
-import { AGENT_PORTS } from '../agent/vpn/net/names.ts'
+import { connectNet } from '../agent/system/helpers/vpn/client.ts'
+import { AGENT_PORTS } from '../agent/system/helpers/vpn/names.ts'
 import { hexOf } from '../protocols/hex.ts'
 import { ipv4Of, ipv6Of } from '../protocols/vpn/addresses.ts'
 import { publicKeyOf } from '../protocols/vpn/probe.ts'
-import { until } from '../test/agents.ts'
 import { says } from '../test/cluster/members.ts'
 import { NatLab } from '../test/lab/nat-lab.ts'
 import { openVpnLab, type VpnLab } from '../test/lab/vpn-lab.ts'
-import { soon } from '../test/waiting.ts'
-import { type Bench, byTurns, type Report, timed } from './harness.ts'
+import { until } from '../test/support/agents.ts'
+import { soon } from '../test/support/waiting.ts'
+import { type Bench, byTurns, type Report, timed } from './support/harness.ts'
 
 const SECONDS = 2
 const PEERS = 1_000

@@ -35,7 +35,7 @@ const lean: Plugin = {
       contents: `export { default as en } from './en.js'`,
       resolveDir: dirname(path),
     }))
-    // See agent/http/schemaless.ts.
+    // See agent/tools/http/schemaless.ts.
     bundling.onLoad({ filter: /\/@fastify\/(ajv-compiler|fast-json-stringify-compiler)\/index\.js$/ }, () => ({
       contents: 'module.exports = undefined',
     }))
@@ -62,7 +62,7 @@ const page: Plugin = {
   name: 'page',
   setup(bundling) {
     bundling.onLoad({ filter: /\/agent\/dashboard\/assets\.ts$/ }, async () => {
-      const { script, style } = await import('../agent/dashboard/assets.ts')
+      const { script, style } = await import('../agent/features/dashboard/assets.ts')
       return { contents: `export const [script, style] = ${JSON.stringify([script, style])}` }
     })
   },
@@ -88,18 +88,18 @@ export async function bundle(
 ): Promise<Metafile> {
   const { metafile } = await build({
     absWorkingDir: root,
-    // The others are started by file name: see agent/content/bulk/workers.ts, agent/mesh/transports/quic-thread.ts,
-    // agent/http/tls-thread.ts, agent/run/vpc/gateway.ts, agent/run/logs/keeper.ts, agent/volumes/open/command.ts and agent/state-work.ts.
+    // The others are started by file name: see agent/engine/content/bulk/workers.ts, agent/engine/mesh/transports/quic-thread.ts,
+    // agent/tools/http/tls-thread.ts, agent/features/apps/vpc/gateway.ts, agent/features/apps/logs/keeper.ts, agent/features/volumes/open/command.ts and agent/system/helpers/state/state-work.ts.
     entryPoints: {
       main: 'agent/main.ts',
-      'bulk-worker': 'agent/content/bulk/bulk-worker.ts',
-      'quic-worker': 'agent/mesh/transports/quic-worker.ts',
-      'tls-worker': 'agent/http/tls-worker.ts',
-      'update-process': 'agent/run/files/update-process.ts',
-      'gateway-process': 'agent/run/vpc/gateway/gateway-process.ts',
-      'keeper-process': 'agent/run/logs/keeper/keeper-process.ts',
-      'mount-process': 'agent/volumes/open/mount-process.ts',
-      'state-process': 'agent/state-process.ts',
+      'bulk-worker': 'agent/engine/content/bulk/bulk-worker.ts',
+      'quic-worker': 'agent/engine/mesh/transports/quic-worker.ts',
+      'tls-worker': 'agent/tools/http/tls-worker.ts',
+      'update-process': 'agent/features/apps/files/update-process.ts',
+      'gateway-process': 'agent/features/apps/vpc/gateway/gateway-process.ts',
+      'keeper-process': 'agent/features/apps/logs/keeper/keeper-process.ts',
+      'mount-process': 'agent/features/volumes/open/mount-process.ts',
+      'state-process': 'agent/system/helpers/state/state-process.ts',
     },
     outdir,
     bundle: true,

@@ -1,12 +1,12 @@
-/** docs/reference/configuration.md: every key with its type and default, from agent/keys.ts. */
+/** docs/reference/configuration.md: every key with its type and default, from agent/features.ts. */
 
-import type { Form } from '../agent/config/values.ts'
-import { KEYS } from '../agent/keys.ts'
+import { KEYS } from '../agent/features.ts'
+import type { Form } from '../agent/tools/config/values.ts'
 import { defaultInWords } from './options.ts'
 
 const HEAD = `# Configuration
 
-<!-- Made by \`npm run reference\` from agent/*/keys.ts. -->
+<!-- Made by \`npm run reference\` from the keys.ts files in agent/. -->
 
 In order of precedence: flags of \`agent start\` (\`--max-peers 12\`), the environment (\`UNDERNET_MAX_PEERS=12\`), a TOML file (\`max_peers = 12\`), defaults. The
 file is \`/etc/undernet/agent.toml\` for the service, \`~/.config/undernet/agent.toml\` for an agent started by a user, or the file that \`--config\` or

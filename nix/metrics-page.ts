@@ -1,9 +1,9 @@
 /** docs/reference/metrics.md: every metric of /metrics with its type and labels, from the tables of the features. */
 import { globSync } from 'node:fs'
 import { join } from 'node:path'
-import type { MetricTable } from '../agent/metric.ts'
+import type { MetricTable } from '../agent/base/metric.ts'
 
-const files = globSync(join(import.meta.dirname, '../agent/*/start.ts')).sort()
+const files = globSync(join(import.meta.dirname, '../agent/features/*/feature.ts')).sort()
 const features: { METRICS?: MetricTable }[] = await Promise.all(files.map((file) => import(file)))
 
 /** The metrics of all features, with their names. */

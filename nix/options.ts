@@ -1,20 +1,20 @@
 /**
- * Generates the JSON that module.nix reads: an option for each configuration key in agent/keys.ts, and the unit settings from
- * agent/systemd/. This keeps the NixOS module consistent with the agent.
+ * Generates the JSON that module.nix reads: an option for each configuration key in agent/features.ts, and the unit settings from
+ * agent/system/systemd/. This keeps the NixOS module consistent with the agent.
  */
 
-import type { Environment } from '../agent/config/paths.ts'
-import type { Form } from '../agent/config/values.ts'
-import { netServiceUnit, netSocketUnit } from '../agent/install/vpn-units.ts'
-import { KEYS } from '../agent/keys.ts'
-import { VPN_DEVICE } from '../agent/loopback-names.ts'
-import { dnsFilterSettings } from '../agent/systemd/dns-filter-unit.ts'
-import * as drain from '../agent/systemd/drain-units.ts'
-import { lowPortsSettings } from '../agent/systemd/low-ports-unit.ts'
-import * as podman from '../agent/systemd/podman-units.ts'
-import { unitSections } from '../agent/systemd/unit.ts'
-import * as volumes from '../agent/systemd/volumes-unit.ts'
-import { CONTAINER_DEVICES } from '../agent/vpn/net/names.ts'
+import { VPN_DEVICE } from '../agent/base/loopback-names.ts'
+import { KEYS } from '../agent/features.ts'
+import { CONTAINER_DEVICES } from '../agent/system/helpers/vpn/names.ts'
+import { netServiceUnit, netSocketUnit } from '../agent/system/install/vpn-units.ts'
+import { dnsFilterSettings } from '../agent/system/systemd/dns-filter-unit.ts'
+import * as drain from '../agent/system/systemd/drain-units.ts'
+import { lowPortsSettings } from '../agent/system/systemd/low-ports-unit.ts'
+import * as podman from '../agent/system/systemd/podman-units.ts'
+import { unitSections } from '../agent/system/systemd/unit.ts'
+import * as volumes from '../agent/system/systemd/volumes-unit.ts'
+import type { Environment } from '../agent/tools/config/paths.ts'
+import type { Form } from '../agent/tools/config/values.ts'
 import { CIRCUIT_PORTS, VPN_PORT } from '../protocols/vpn/addresses.ts'
 
 /** As systemd gives it to the service. */

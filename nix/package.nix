@@ -91,7 +91,7 @@ stdenv.mkDerivation {
       cp -r --no-preserve=mode node_modules/$package/. $out/lib/undernet/node_modules/$package
     done
     rm -rf $out/lib/undernet/node_modules/*/{doc,vendor} $out/lib/undernet/node_modules/@*/*/musl_*
-    # NO_DEBUGGER_FLAG of agent/systemd/unit.ts, and YOUNG_HEAP_FLAG of agent/memory.ts.
+    # NO_DEBUGGER_FLAG of agent/system/systemd/unit.ts, and YOUNG_HEAP_FLAG of agent/linux/memory.ts.
     makeWrapper ${nodejs_26}/bin/node $out/bin/agent --add-flags "--disable-sigusr1 --max-semi-space-size=2 $out/lib/undernet/dist/main.js"
     for shell in bash zsh fish; do
       HOME=$TMPDIR $out/bin/agent completion $shell > agent.$shell

@@ -4,7 +4,7 @@ import { execFileSync } from 'node:child_process'
 import { copyFileSync, mkdirSync, mkdtempDisposableSync, renameSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { NO_DEBUGGER_FLAG } from '../agent/systemd/unit.ts'
+import { NO_DEBUGGER_FLAG } from '../agent/system/systemd/unit.ts'
 
 /** tar keeps the files that were in the directory before, and Node would load them. */
 export const LAUNCHER = `#!/bin/sh

@@ -13,8 +13,8 @@ import { globSync, readFileSync } from 'node:fs'
 import { availableParallelism } from 'node:os'
 import { resolve } from 'node:path'
 import { defineConfig } from 'vitest/config'
-import { needsReporter } from './needs-reporter.ts'
-import { SOON_MS_MAX } from './waiting.ts'
+import { needsReporter } from './support/needs-reporter.ts'
+import { SOON_MS_MAX } from './support/waiting.ts'
 
 // Debian keeps servers such as dnsmasq off the PATH of ordinary users.
 process.env.PATH += ':/usr/sbin:/sbin'
@@ -24,22 +24,22 @@ const ALONE = globSync(UNIT).filter((path) =>
   /vi\.mock\(|import \* as \w+ from '\.|process\.env\.PATH = |CpuBudget\.prototype/.test(readFileSync(path, 'utf8')),
 )
 /** A comparison of response times, and a Nix build whose builder was killed when other tests built with Nix, too. */
-const CROWD = ['test/cluster/heavy-records.test.ts', 'test/lab/nix-package.test.ts']
+const CROWD = ['test/cluster/mesh/heavy-records.test.ts', 'test/lab/install/nix-package.test.ts']
 const WAITING = [
-  'test/cluster/{failover,invented-volumes,lifecycle,locked-container,useful-peers,vpc}.test.ts',
-  'test/lab/{agents-netns,damaged-host,nix-liars,projects,punch,revocation,stops,vpn}.test.ts',
+  'test/cluster/*/{failover,invented-volumes,lifecycle,locked-container,useful-peers,vpc}.test.ts',
+  'test/lab/*/{agents-netns,damaged-host,nix-liars,projects,punch,revocation,stops,vpn}.test.ts',
 ]
 /** Floods and crowds that show no feature which another file does not. */
-const FLOODS = ['test/agent/catalog/full-store.test.ts', 'test/lab/{mesh-thirty,small-world}.test.ts']
+const FLOODS = ['test/agent/engine/catalog/full-store.test.ts', 'test/lab/*/{mesh-thirty,small-world}.test.ts']
 /** Unit tests with floods, crashes or other programs: a few files that take about half the time. */
 const HEAVY = [
-  'test/agent/{catalog,identity}/durability.test.ts',
-  'test/agent/catalog/{full-store,records,sync}.test.ts',
-  'test/agent/content/**/{bulk,gc,swarm,uploads,whole-blobs}.test.ts',
-  'test/agent/http/web-pages.test.ts',
-  'test/agent/routing/client-hello.test.ts',
-  'test/agent/membership/statements.test.ts',
-  'test/agent/mesh/**/{gossip-intake,host,quic}.test.ts',
+  'test/agent/engine/{catalog,credentials}/durability.test.ts',
+  'test/agent/engine/catalog/{full-store,records,sync}.test.ts',
+  'test/agent/engine/content/**/{bulk,gc,swarm,uploads,whole-blobs}.test.ts',
+  'test/agent/tools/http/web-pages.test.ts',
+  'test/agent/features/services/browser/client-hello.test.ts',
+  'test/agent/engine/statements/statements.test.ts',
+  'test/agent/engine/mesh/**/{gossip-intake,host,quic}.test.ts',
   'test/nix/module.test.ts',
   'test/protocols/soak.test.ts',
 ]
@@ -68,11 +68,11 @@ export default defineConfig(({ mode }) => {
   }
   const shared = {
     isolate: false,
-    setupFiles: 'test/shared-worker.ts',
+    setupFiles: 'test/support/shared-worker.ts',
     // Node runs the sources as they are. Vite would turn each use of an import into the call of a getter.
     experimental: { viteModuleRunner: false, nodeLoader: false },
   }
-  const agents = { globalSetup: 'test/shared-bundle.ts' }
+  const agents = { globalSetup: 'test/support/shared-bundle.ts' }
   const parallel = { ...agents, maxWorkers, sequence: { groupOrder: 1 } }
   return {
     test: {

@@ -3,10 +3,10 @@ import { existsSync, globSync, readFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import type { Command } from 'commander'
 import { expect, it } from 'vitest'
-import { CommandLine } from '../../agent/cli/command-line.ts'
 import { commands } from '../../agent/commands.ts'
+import { CommandLine } from '../../agent/tools/cli/command-line.ts'
 import manifest from '../../package.json' with { type: 'json' }
-import { PAGES } from '../manual.ts'
+import { PAGES } from '../support/manual.ts'
 
 const documents = globSync(['*.md', '{.github,docs,protocols}/**/*.md'])
 const textOf = (page: string) => readFileSync(page, 'utf8')

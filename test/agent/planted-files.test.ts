@@ -3,10 +3,10 @@ import { chmodSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { expect, it, onTestFinished } from 'vitest'
-import { buildWithNix, isFlakeReference } from '../../agent/build/nix.ts'
-import { envFileIn } from '../../agent/compose/environment.ts'
-import { composeFilesIn } from '../../agent/compose/names.ts'
-import { mirroredRegistry, ociConf } from '../../agent/oci/client-conf.ts'
+import { buildWithNix, isFlakeReference } from '../../agent/features/apps/build/nix.ts'
+import { envFileIn } from '../../agent/features/apps/compose/environment.ts'
+import { composeFilesIn } from '../../agent/features/apps/compose/names.ts'
+import { mirroredRegistry, ociConf } from '../../agent/features/oci/client-conf.ts'
 
 it('a project takes no files from a directory like /tmp', async () => {
   const directory = mkdtempSync(join(tmpdir(), 'undernet-planted-'))

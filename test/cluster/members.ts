@@ -7,15 +7,15 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { expect } from 'vitest'
-import type { PublishResult, SearchResult } from '../../agent/artifacts/api.ts'
-import type { MemberList, MemberView, NetworkDetail } from '../../agent/members/api.ts'
-import { type AgentOptions, Bundle, freePort, type Outcome, RealAgent, run, until } from '../agents.ts'
-import { SOON_MS_MAX } from '../waiting.ts'
+import type { PublishResult, SearchResult } from '../../agent/features/artifacts/api.ts'
+import type { MemberList, MemberView, NetworkDetail } from '../../agent/features/network-admin/api.ts'
+import { type AgentOptions, Bundle, freePort, type Outcome, RealAgent, run, until } from '../support/agents.ts'
+import { SOON_MS_MAX } from '../support/waiting.ts'
 
 export { SOON_MS_MAX }
 
 const POLL_MS = 100
-const SHIFT_CLOCK = new URL('../shift-clock.ts', import.meta.url).href
+const SHIFT_CLOCK = new URL('../support/shift-clock.ts', import.meta.url).href
 
 export type MemberOptions = AgentOptions & {
   /** How far ahead its clock is. */

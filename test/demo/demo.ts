@@ -9,12 +9,12 @@ import { mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'nod
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { styleText } from 'node:util'
-import type { PublishResult, SearchResult } from '../../agent/artifacts/api.ts'
-import { reasonOf } from '../../agent/error.ts'
-import type { NixConfView } from '../../agent/nix/api.ts'
-import { RealAgent, until } from '../agents.ts'
-import { has } from '../needs.ts'
-import { NixClosure, SecondStore } from '../nix-paths.ts'
+import { reasonOf } from '../../agent/base/error.ts'
+import type { PublishResult, SearchResult } from '../../agent/features/artifacts/api.ts'
+import type { NixConfView } from '../../agent/features/nix/api.ts'
+import { RealAgent, until } from '../support/agents.ts'
+import { has } from '../support/needs.ts'
+import { NixClosure, SecondStore } from '../support/nix-paths.ts'
 
 const CLOSURE_PATHS = 50
 const BYTES_EACH = 200_000

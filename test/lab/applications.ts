@@ -4,7 +4,7 @@
  */
 import { once } from 'node:events'
 import { createServer } from 'node:http2'
-import { webServer } from '../web-server.ts'
+import { webServer } from '../support/web-server.ts'
 
 const web = webServer().listen(8_080, '127.0.0.1')
 const http2 = createServer((request, response) => response.end(`h2 ${request.url}`)).listen(8_081, '127.0.0.1')

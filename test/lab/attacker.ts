@@ -4,12 +4,12 @@
  */
 import type { Stream } from '@libp2p/interface'
 import { peerIdFromString } from '@libp2p/peer-id'
-import { ephemeralNodeKey, type NodeKey } from '../../agent/identity/node-key.ts'
-import type { Log } from '../../agent/log.ts'
-import { parseAddress, peerIdIn } from '../../agent/mesh/addresses.ts'
-import { Gate } from '../../agent/mesh/admission/gate.ts'
-import type { Refusal } from '../../agent/mesh/admission/refusals.ts'
-import { Host } from '../../agent/mesh/host.ts'
+import type { Log } from '../../agent/base/log.ts'
+import { ephemeralNodeKey, type NodeKey } from '../../agent/engine/credentials/keys/node-key.ts'
+import { parseAddress, peerIdIn } from '../../agent/engine/mesh/addresses.ts'
+import { Gate } from '../../agent/engine/mesh/admission/gate.ts'
+import type { Refusal } from '../../agent/engine/mesh/admission/refusals.ts'
+import { Host } from '../../agent/engine/mesh/host.ts'
 import { WireError } from '../../protocols/error.ts'
 import { encodeFrame, Frames } from '../../protocols/frame.ts'
 import type { Admission, Credentials, Joined, Party } from '../../protocols/hello/hello.ts'
@@ -17,7 +17,7 @@ import type { Member } from '../../protocols/membership/certificate.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { decodeHeader, encodeHeader, HEADER_BYTES_MAX, NETWORK_PROTOCOL } from '../../protocols/membership/streams.ts'
 import type { Token } from '../../protocols/membership/token.ts'
-import { until } from '../agents.ts'
+import { until } from '../support/agents.ts'
 
 /** One dial, one stream, one answer. What takes longer is neither an answer nor a refusal. */
 export const TRY_MS_MAX = 10_000

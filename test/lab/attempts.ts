@@ -14,7 +14,7 @@ import { PIECES_PROTOCOL, PieceAsker } from '../../protocols/pieces/exchange.ts'
 import { RECORDS_PROTOCOL, RecordsAsker } from '../../protocols/records/exchange.ts'
 import { OPEN_NETWORK } from '../../protocols/records/record.ts'
 import { encodeRelayRequest, RELAY_PROTOCOL } from '../../protocols/relay/exchange.ts'
-import { until } from '../agents.ts'
+import { until } from '../support/agents.ts'
 import { type Attacker, TRY_MS_MAX } from './attacker.ts'
 import type { StockPeer } from './stock-peer.ts'
 

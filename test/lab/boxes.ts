@@ -11,8 +11,8 @@ import { symlink } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { basename, dirname, join, relative } from 'node:path'
 import { promisify, stripVTControlCharacters } from 'node:util'
-import { type Bundle, type Outcome, until } from '../agents.ts'
-import type { NixClosure } from '../nix-paths.ts'
+import { type Bundle, type Outcome, until } from '../support/agents.ts'
+import type { NixClosure } from '../support/nix-paths.ts'
 import { type Hosts, makeHosts } from './three-hosts.ts'
 
 /** A line that somebody types ends within this, on a busy machine. */

@@ -4,7 +4,7 @@ import { mkdtempDisposableSync, readFileSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { expect } from 'vitest'
-import { RealAgent } from '../agents.ts'
+import { RealAgent } from '../support/agents.ts'
 
 /** Starts an installed `agent` twice, joins the two in a network, and has one get a file that the other has published. */
 export async function exchangeFile(installed: string): Promise<void> {

@@ -3,7 +3,7 @@
  * looked at. It keeps to none of an agent's rules, and notes what it was given.
  */
 import { setTimeout as delay } from 'node:timers/promises'
-import { reasonOf } from '../../agent/error.ts'
+import { reasonOf } from '../../agent/base/error.ts'
 import { Frames } from '../../protocols/frame.ts'
 import { GET_PIECES_MAX, PIECES_PROTOCOL, PieceAsker } from '../../protocols/pieces/exchange.ts'
 import { PIECE_BYTES } from '../../protocols/pieces/tree.ts'

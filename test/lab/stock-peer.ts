@@ -19,7 +19,7 @@ import { ping } from '@libp2p/ping'
 import { tcp } from '@libp2p/tcp'
 import { multiaddr } from '@multiformats/multiaddr'
 import { createLibp2p } from 'libp2p'
-import { ephemeralNodeKey, type NodeKey } from '../../agent/identity/node-key.ts'
+import { ephemeralNodeKey, type NodeKey } from '../../agent/engine/credentials/keys/node-key.ts'
 
 const LOOPBACK = '/ip4/127.0.0.1/tcp/0'
 const TRY_MS_MAX = 10_000

@@ -3,11 +3,11 @@
  * subordinate ids. `laptop` has neither.
  */
 import { linkSync, rmSync, symlinkSync } from 'node:fs'
-import { driverSocket } from '../../agent/config/paths.ts'
-import { startHelper } from '../agent/volumes/helper.ts'
-import type { RealAgent } from '../agents.ts'
+import { driverSocket } from '../../agent/tools/config/paths.ts'
+import { startHelper } from '../agent/features/volumes/helper.ts'
 import { allSee, invite, joinWith, Lab, type MemberOptions } from '../cluster/members.ts'
-import { TestPodman } from '../podman.ts'
+import type { RealAgent } from '../support/agents.ts'
+import { TestPodman } from '../support/podman.ts'
 
 export type VolumeAppLab = Awaited<ReturnType<typeof openVolumeAppLab>>
 

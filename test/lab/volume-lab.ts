@@ -1,12 +1,12 @@
 /** Members of `home` with real root helpers, for tests of volumes. */
 import { DatabaseSync } from 'node:sqlite'
-import type { NetworkDetail } from '../../agent/members/api.ts'
-import type { VolumeView } from '../../agent/volumes/api.ts'
-import { connectDisks } from '../../agent/volumes/disk/client.ts'
-import { imageIdOf } from '../../agent/volumes/stores.ts'
-import { type Helper, type HelperOptions, startHelper } from '../agent/volumes/helper.ts'
-import { type RealAgent, until } from '../agents.ts'
+import type { NetworkDetail } from '../../agent/features/network-admin/api.ts'
+import type { VolumeView } from '../../agent/features/volumes/api.ts'
+import { imageIdOf } from '../../agent/features/volumes/stores.ts'
+import { connectDisks } from '../../agent/system/helpers/volumes/client.ts'
+import { type Helper, type HelperOptions, startHelper } from '../agent/features/volumes/helper.ts'
 import { allSee, invite, joinWith, Lab, type MemberOptions } from '../cluster/members.ts'
+import { type RealAgent, until } from '../support/agents.ts'
 
 /** With `helper: false`, the member has no btrfs. */
 type Machine = Partial<MemberOptions> & { helper?: HelperOptions | false }

@@ -5,7 +5,7 @@
 import { execFileSync } from 'node:child_process'
 import { writeFileSync } from 'node:fs'
 import { Box } from '../lab/boxes.ts'
-import type { NixClosure } from '../nix-paths.ts'
+import type { NixClosure } from '../support/nix-paths.ts'
 import { Machine } from './machine.ts'
 
 /** From machineRoot(), and a directory with the package and the tarball. */

@@ -9,7 +9,7 @@ import { type ChildProcess, execFile, execFileSync, spawn } from 'node:child_pro
 import { randomBytes } from 'node:crypto'
 import { existsSync, lstatSync, mkdirSync, readdirSync, readFileSync, rmdirSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { type Outcome, until } from '../agents.ts'
+import { type Outcome, until } from '../support/agents.ts'
 
 /** On a busy machine. */
 const BOOT_MS_MAX = 60_000

@@ -12,8 +12,8 @@ import { PATHS_MAX } from '../../protocols/artifact/artifact.ts'
 import { decodeCbor, encodeCbor, NUMERIC_MAP_VALUES, VALUES_MAX } from '../../protocols/cbor.ts'
 import { WireError } from '../../protocols/error.ts'
 import { encodeFrame, FRAME_BYTES_MAX, Frames } from '../../protocols/frame.ts'
-import { streamPair } from '../stream-pair.ts'
-import { stopwatch } from '../waiting.ts'
+import { streamPair } from '../support/stream-pair.ts'
+import { stopwatch } from '../support/waiting.ts'
 
 type Refused = { why: string; bytes: string; code?: string }
 const vectors = JSON.parse(readFileSync('protocols/vectors.json', 'utf8')) as {

@@ -8,7 +8,7 @@ import * as fc from 'fast-check'
 import { createLibp2p, type Libp2p } from 'libp2p'
 import { afterAll, beforeAll, describe, expect, test, vi } from 'vitest'
 import { encodeFrame, Frames, readAheadBytes } from '../../protocols/frame.ts'
-import { SOON_MS_MAX } from '../waiting.ts'
+import { SOON_MS_MAX } from '../support/waiting.ts'
 
 const PROTOCOL = '/test/frames/1'
 const never = new AbortController().signal

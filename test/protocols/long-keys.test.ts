@@ -1,7 +1,7 @@
 /** Keys of maps from outside. */
 import { expect, it } from 'vitest'
 import { z } from 'zod'
-import { parseJson } from '../../agent/parse-json.ts'
+import { parseJson } from '../../agent/base/parse-json.ts'
 import { CostlyValueError, decodeCbor, encodeCbor } from '../../protocols/cbor.ts'
 import { KEY_BYTES_MAX } from '../../protocols/numeric-keys.ts'
 

@@ -1,9 +1,9 @@
 /** The soak, short: `npm run soak` is the same with a million inputs, and looks at memory as well. */
 import { describe, expect, it } from 'vitest'
-import { Random } from '../../bench/random.ts'
-import { parsers } from '../../bench/soak-parsers.ts'
-import { type Parser, soak } from '../../bench/soak-run.ts'
+import { Random } from '../../bench/support/random.ts'
 import { WireError } from '../../protocols/error.ts'
+import { parsers } from '../soak/parsers/parsers.ts'
+import { type Parser, soak } from '../soak/parsers/run.ts'
 
 /** Three seconds of a machine that has nothing else to do. */
 const INPUTS = 10_000

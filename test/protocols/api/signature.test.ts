@@ -1,7 +1,7 @@
 /** Signed requests against the vectors, and against tampering. */
 import * as fc from 'fast-check'
 import { expect, it } from 'vitest'
-import { signedHeaders, verify } from '../../../agent/remote/signature.ts'
+import { signedHeaders, verify } from '../../../agent/features/remote/signature.ts'
 import { SKEW_MS_MAX } from '../../../protocols/api/api.ts'
 import vectors from '../../../protocols/api/vectors.json' with { type: 'json' }
 

@@ -12,7 +12,7 @@ import {
 } from '../../../protocols/arriving/exchange.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { Frames } from '../../../protocols/frame.ts'
-import { streamPair } from '../../stream-pair.ts'
+import { streamPair } from '../../support/stream-pair.ts'
 
 const vectors = JSON.parse(readFileSync('protocols/arriving/vectors.json', 'utf8')) as {
   requests: { name: string; digest: string; from: number; repository?: string; private?: true; bytes: string }[]

@@ -4,7 +4,7 @@ import { describe, expect, it, vi } from 'vitest'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { MESSAGE_BYTES_MAX, OPENING_BYTES_MAX, Transcript } from '../../../protocols/hello/messages.ts'
-import { stopwatch } from '../../waiting.ts'
+import { stopwatch } from '../../support/waiting.ts'
 import { makeKey, TestNetwork, TestParty } from '../membership/people.ts'
 import { converse, type Said, view } from './conversation.ts'
 

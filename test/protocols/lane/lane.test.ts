@@ -16,7 +16,7 @@ import {
   type LaneRequest,
 } from '../../../protocols/lane/lane.ts'
 import vectors from '../../../protocols/lane/vectors.json' with { type: 'json' }
-import { streamPair } from '../../stream-pair.ts'
+import { streamPair } from '../../support/stream-pair.ts'
 
 const never = new AbortController().signal
 const hex = (bytes: Uint8Array) => Buffer.from(bytes).toString('hex')

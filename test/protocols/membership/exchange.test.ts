@@ -21,7 +21,7 @@ import {
 import { decodePolicy } from '../../../protocols/membership/policy.ts'
 import { answerRenewal, askRenewal, handOver, RENEWAL_PROTOCOL } from '../../../protocols/membership/renewal.ts'
 import { decodeRevocation, REVOCATION_BYTES_MAX } from '../../../protocols/membership/revocation.ts'
-import { streamPair } from '../../stream-pair.ts'
+import { streamPair } from '../../support/stream-pair.ts'
 import { hex } from './people.ts'
 
 type Pair = { what: string; request: string; answer: string }

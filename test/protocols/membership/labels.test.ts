@@ -1,4 +1,4 @@
-/** What merging costs. The rules themselves are tested in test/agent/identity/label-changes.test.ts. */
+/** What merging costs. The rules themselves are tested in test/agent/engine/credentials/label-changes.test.ts. */
 import { expect, it, vi } from 'vitest'
 import { mergeLabels } from '../../../protocols/membership/labels.ts'
 import { NUMERIC_KEYS_MAX } from '../../../protocols/numeric-keys.ts'

@@ -21,7 +21,7 @@ import {
 } from '../../../protocols/membership/policy.ts'
 import { formatPolicy, parseFormatted, parsePolicy } from '../../../protocols/membership/policy-text.ts'
 import { Revocations } from '../../../protocols/membership/revocation.ts'
-import { stopwatch } from '../../waiting.ts'
+import { stopwatch } from '../../support/waiting.ts'
 import { makeKey, NOW, TestNetwork } from './people.ts'
 
 const vectors = JSON.parse(readFileSync('protocols/membership/vectors.json', 'utf8')) as {

@@ -16,12 +16,12 @@ import { tmpdir } from 'node:os'
 import { basename, dirname, join } from 'node:path'
 import * as fc from 'fast-check'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { unpackNar } from '../../../agent/artifacts/commands/unpack.ts'
-import { Directory } from '../../../agent/folders/commands/directory.ts'
+import { unpackNar } from '../../../agent/features/artifacts/commands/unpack.ts'
+import { Directory } from '../../../agent/features/artifacts/folders/commands/directory.ts'
 import { parseNar } from '../../../protocols/nar/read.ts'
 import vectors from '../../../protocols/nar/vectors.json' with { type: 'json' }
 import { layoutNar } from '../../../protocols/nar/write.ts'
-import { needs } from '../../needs.ts'
+import { needs } from '../../support/needs.ts'
 
 const never = new AbortController().signal
 async function narOf(path: string, offset = 0, length?: number): Promise<Buffer> {

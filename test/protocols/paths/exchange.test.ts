@@ -18,7 +18,7 @@ import {
   type PathFacts,
   REFERENCES_MAX,
 } from '../../../protocols/paths/exchange.ts'
-import { streamPair } from '../../stream-pair.ts'
+import { streamPair } from '../../support/stream-pair.ts'
 
 type ShownFacts = Omit<PathFacts, 'nar'> & { nar: string }
 const vectors = JSON.parse(readFileSync('protocols/paths/vectors.json', 'utf8')) as {

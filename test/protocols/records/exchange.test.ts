@@ -3,7 +3,7 @@ import { createHash } from 'node:crypto'
 import { readFileSync } from 'node:fs'
 import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
-import { Positions } from '../../../agent/catalog/positions.ts'
+import { Positions } from '../../../agent/engine/catalog/positions.ts'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import {
@@ -17,7 +17,7 @@ import {
   sliceOf,
 } from '../../../protocols/records/exchange.ts'
 import { keyTag, RECORD_BYTES_MAX } from '../../../protocols/records/record.ts'
-import { streamPair } from '../../stream-pair.ts'
+import { streamPair } from '../../support/stream-pair.ts'
 
 type Digests = {
   publishers: { publisher: string; digest: string; ids: string[] }[]

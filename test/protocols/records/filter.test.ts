@@ -20,7 +20,7 @@ import {
   readPart,
 } from '../../../protocols/records/filter.ts'
 import { RECORD_BYTES_MAX } from '../../../protocols/records/record.ts'
-import { randomFrom } from '../../random.ts'
+import { randomFrom } from '../../support/random.ts'
 
 type Part = { what: string; part: number; parts: number; paths: string[]; absent: string[]; body: string }
 type Changes = { what: string; signer: string; added: string[]; gone: string[]; body: string }

@@ -1,4 +1,4 @@
-/** Manifests, instance records and requests, against the vectors. bench/soak-apps.ts feeds the same parsers hostile input. */
+/** Manifests, instance records and requests, against the vectors. test/soak/parsers/apps.ts feeds the same parsers hostile input. */
 import { describe, expect, it } from 'vitest'
 import { manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { encodeCbor } from '../../../protocols/cbor.ts'

@@ -14,7 +14,7 @@ import {
   type UpstreamRequest,
   type UpstreamState,
 } from '../../../protocols/upstream/exchange.ts'
-import { streamPair } from '../../stream-pair.ts'
+import { streamPair } from '../../support/stream-pair.ts'
 
 const vectors = JSON.parse(readFileSync('protocols/upstream/vectors.json', 'utf8')) as {
   requests: { ask: UpstreamRequest['ask']; digest: string; bytes: string }[]

@@ -7,7 +7,7 @@
 import { History, type Told } from '../../../protocols/volume/history.ts'
 import { type Claim, Evidence, type Signers } from '../../../protocols/volume/proof.ts'
 import { type Snapshot, type Writer, writerOf } from '../../../protocols/volume/volume.ts'
-import { randomFrom } from '../../random.ts'
+import { randomFrom } from '../../support/random.ts'
 
 const NODES = 4
 const STEPS = 120

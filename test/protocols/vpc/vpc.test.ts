@@ -1,4 +1,4 @@
-/** VPC records, ranges and port requests, against the vectors. bench/soak-apps.ts feeds the same parsers hostile input. */
+/** VPC records, ranges and port requests, against the vectors. test/soak/parsers/apps.ts feeds the same parsers hostile input. */
 import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { encodeCbor } from '../../../protocols/cbor.ts'

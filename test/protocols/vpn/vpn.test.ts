@@ -1,4 +1,4 @@
-/** The VPN's addresses, probes, records, requests and verbs, against the vectors. bench/soak-apps.ts feeds the same parsers hostile input. */
+/** The VPN's addresses, probes, records, requests and verbs, against the vectors. test/soak/parsers/apps.ts feeds the same parsers hostile input. */
 import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { z } from 'zod'

@@ -1,8 +1,0 @@
-/** Tells the agent which directory a command about a project comes from: see ../run/projects/projects.ts. */
-import type { Session } from '../cli/command-line.ts'
-import type { ProjectClaim, ProjectView } from '../run/projects/api.ts'
-
-/** @throws {AgentError} `taken` if the project of that name is another directory's */
-export function claimProject({ client }: Session, { project, ...claim }: ProjectClaim): Promise<ProjectView> {
-  return client.post<ProjectView>(`projects/${project}`, claim)
-}

@@ -1,0 +1,46 @@
+/**
+ * The address ranges, or single addresses, that members have used. A range stays familiar for as long as one of those members has not been revoked.
+ *
+ * Known gap: a stranger that forwards the encrypted bytes between two members makes its own range familiar until the
+ * next restart.
+ */
+import { setLatest } from '../../../../protocols/latest.ts'
+import type { Gate } from './gate.ts'
+
+const RANGES_MAX = 1_024
+/** Per range, the latest. One is enough to keep it familiar. */
+const MEMBERS_MAX = 16
+/** The latest. A member, or anyone who forwards its connections, could otherwise favour any number of ranges, and displace those of the others. */
+const RANGES_PER_MEMBER_MAX = 8
+
+export class Familiar {
+  readonly #gate: Pick<Gate, 'revocationTest'>
+  /** By range and then by peer id, the latest last: whether that member has been revoked. */
+  readonly #ranges = new Map<string, Map<string, () => boolean>>()
+
+  constructor(gate: Pick<Gate, 'revocationTest'>) {
+    this.#gate = gate
+  }
+
+  note(range: string, peerId: string): void {
+    const members = this.#ranges.get(range) ?? new Map<string, () => boolean>()
+    setLatest(members, peerId, this.#gate.revocationTest(peerId), MEMBERS_MAX)
+    const own = this.#ranges.entries().filter(([one, users]) => one !== range && users.has(peerId))
+    for (const [one, users] of own.toArray().slice(0, 1 - RANGES_PER_MEMBER_MAX)) {
+      users.delete(peerId)
+      if (users.size === 0) this.#ranges.delete(one)
+    }
+    setLatest(this.#ranges, range, members, RANGES_MAX)
+  }
+
+  has(range: string): boolean {
+    for (const isRevoked of this.#ranges.get(range)?.values() ?? []) if (!isRevoked()) return true
+    this.#ranges.delete(range)
+    return false
+  }
+
+  /** The latest last. */
+  list(): string[] {
+    return [...this.#ranges.keys()].filter((range) => this.has(range))
+  }
+}

@@ -1,0 +1,24 @@
+/** Configuration keys for running containers. */
+
+import { GATEWAY_SOCKETS, PODMAN_SOCKET } from '../../system/systemd/podman-units.ts'
+import { type KeyTable, optionalPath, path, type ValuesOf } from '../../tools/config/values.ts'
+
+export const RUN_KEYS = {
+  podman: {
+    field: 'podman',
+    kind: optionalPath,
+    byDefault: () => PODMAN_SOCKET,
+    help: 'socket of the rootless Podman that runs containers, or off',
+    details: '`sudo agent install --run` creates the default one. Until then, this machine runs nothing.',
+  },
+  run_sockets: {
+    field: 'runSockets',
+    kind: path,
+    byDefault: () => GATEWAY_SOCKETS,
+    help: 'directory for the sockets and hosts files that the agent shares with containers',
+    details:
+      'Only the agent and Podman’s user may be able to enter it. `sudo agent install --run` creates the default one.',
+  },
+} as const satisfies KeyTable
+
+export type RunConfig = ValuesOf<typeof RUN_KEYS>

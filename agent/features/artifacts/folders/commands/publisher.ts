@@ -1,0 +1,193 @@
+/**
+ * `agent publish` for a folder. The command reads the files, because the agent may run as a user who cannot. The agent therefore needs a
+ * copy, unless the command keeps running (--follow) and supplies blocks as peers request them.
+ */
+
+import { existsSync } from 'node:fs'
+import { setTimeout as delay } from 'node:timers/promises'
+import { pathText } from '../../../../../protocols/artifact/tree.ts'
+import { AgentError } from '../../../../base/error.ts'
+import { printable } from '../../../../base/printable.ts'
+import { agreed } from '../../../../tools/cli/agreement.ts'
+import type { Session } from '../../../../tools/cli/command-line.ts'
+import { Progress } from '../../../../tools/cli/progress.ts'
+import type { FolderEvent, FolderResult } from '../api.ts'
+import { Directory } from './directory.ts'
+import { Exclusions, IGNORE_FILE } from './left-out.ts'
+import { Mounts } from './mounts.ts'
+import { Notes } from './notes.ts'
+import { Retries } from './retries.ts'
+import { Hashes, type Listing, listFolder } from './scan.ts'
+import { Supplier } from './supplier.ts'
+import { Watcher } from './watcher.ts'
+
+/** A file that changes during this many scans in a row is reported. */
+const BUSY_SCANS = 3
+/** For each reason. */
+const LEFT_OUT_NAMED_MAX = 20
+
+type Naming = { name: string; description?: string; network?: string }
+type OnVersion = (result: FolderResult, isFirst: boolean) => void
+
+export class Publisher {
+  readonly #session: Session
+  readonly #folder: string
+  readonly #mounts: Mounts
+  readonly #naming: Naming
+  readonly #hashes: Hashes
+  readonly #retries: Retries
+  readonly #exclusions: Exclusions
+  #leftOut = new Set<string>()
+  #skipped = new Set<string>()
+  #busyScans = new Map<string, number>()
+  #published: string | undefined
+
+  /** `folder` is absolute and contains no links. */
+  constructor(
+    session: Session,
+    folder: string,
+    naming: Naming,
+    { withSecrets = false }: { withSecrets?: boolean | undefined },
+  ) {
+    this.#exclusions = new Exclusions({ withSecrets })
+    this.#session = session
+    this.#folder = folder
+    this.#mounts = new Mounts(folder)
+    this.#naming = { ...naming }
+    this.#hashes = new Hashes(folder)
+    this.#retries = new Retries(session.terminal)
+  }
+
+  /** Two folders called `photos` would replace each other in every mirror. Scripts, and users who chose the name, get only a warning. */
+  async confirmName(isChosen: boolean): Promise<void> {
+    const { name, network } = this.#naming
+    const notes = new Notes<string>('named', `${network} ${name}`)
+    const earlier = notes.read() ?? this.#folder
+    const question = `You last published ${printable(earlier)} as ${name}; add --name to keep both. Replace it, also in its mirrors?`
+    const isOther = earlier !== this.#folder && existsSync(earlier)
+    const { terminal } = this.#session
+    await agreed(this.#session, !isOther || isChosen, question)
+    if (isOther && (isChosen || !terminal.canAsk))
+      terminal.note(
+        `Warning: this replaces ${printable(earlier)} as ${printable(name)}, also in its mirrors. Earlier versions stay available.`,
+      )
+    notes.write(this.#folder)
+  }
+
+  async copy(signal: AbortSignal): Promise<FolderResult> {
+    const { entries, changing, recent } = await this.#scan(signal)
+    if (changing[0] !== undefined) {
+      throw new AgentError('failed', `${pathText(changing[0])} changed while it was being read`, {
+        next: 'Run the command again, or add --follow to keep publishing changes.',
+      })
+    }
+    using supplier = new Supplier(this.#folder, signal)
+    const source = await supplier.connect(this.#session.client)
+    return await this.#publish({ source, manifest: supplier.offer(entries, recent), inPlace: false }, supplier.closed)
+  }
+
+  /** Runs until interrupted, or until the name is unpublished or reused. Once started, it outlasts restarts of the agent. */
+  async follow(onVersion: OnVersion, signal: AbortSignal): Promise<never> {
+    for (;;) {
+      try {
+        await this.#serve(onVersion, signal)
+      } catch (error) {
+        const isOver = signal.aborted || (error instanceof AgentError && error.code === 'taken')
+        if (isOver || this.#published === undefined) throw error
+        await delay(this.#retries.failed(error), undefined, { signal })
+      }
+    }
+  }
+
+  /** Publishes every change while the connection lasts. If one cannot be published, the previous version is still served. */
+  async #serve(onVersion: OnVersion, signal: AbortSignal): Promise<never> {
+    using supplier = new Supplier(this.#folder, signal)
+    const source = await supplier.connect(this.#session.client)
+    for (let served: string | undefined; ;) {
+      using watcher = new Watcher()
+      let retryMs: number | undefined
+      try {
+        const { entries, changing, recent } = await this.#scan(supplier.closed, watcher)
+        this.#reportBusy(changing)
+        const manifest = supplier.offer(entries, recent)
+        if (manifest !== served) {
+          const result = await this.#publish({ source, manifest, inPlace: true }, supplier.closed)
+          if (manifest !== this.#published) onVersion(result, this.#published === undefined)
+          served = manifest
+          this.#published = manifest
+        }
+        this.#retries.succeeded()
+      } catch (error) {
+        supplier.closed.throwIfAborted()
+        if (this.#published === undefined) throw error
+        retryMs = this.#retries.failed(error)
+      }
+      await watcher.settled(supplier.closed, retryMs)
+    }
+  }
+
+  #reportBusy(changing: readonly string[]): void {
+    this.#busyScans = new Map(changing.map((path) => [path, (this.#busyScans.get(path) ?? 0) + 1]))
+    for (const [path, scans] of this.#busyScans)
+      if (scans === BUSY_SCANS)
+        this.#session.terminal.note(
+          `${printable(pathText(path))} keeps changing, and will be published when it settles.`,
+        )
+  }
+
+  /** Names each once. Secrets are few, and come first. */
+  #reportLeftOut({ leftOut }: Listing): void {
+    const fresh = leftOut.filter(({ path }) => !this.#leftOut.has(path))
+    this.#leftOut = new Set(leftOut.map(({ path }) => path))
+    const { terminal } = this.#session
+    const sorted = fresh.toSorted((a, b) => Number(b.isSecret) - Number(a.isSecret))
+    for (const [why, all] of Map.groupBy(sorted, (one) => one.why)) {
+      const named = all.slice(0, LEFT_OUT_NAMED_MAX).map(({ path }) => pathText(path))
+      const more = all.length > named.length ? ` and ${all.length - named.length} more` : ''
+      terminal.note(printable(`Left out ${named.join(', ')}${more}: ${why}.`))
+    }
+    if (fresh.some(({ isSecret }) => isSecret))
+      terminal.note(`To publish such files, add --with-secrets, or a line like !NAME to ${IGNORE_FILE}.`)
+    if (fresh.some(({ why }) => why.includes('.gitignore')))
+      terminal.note(
+        `To publish what .gitignore lists, add a line such as !dist to ${IGNORE_FILE}, or !* for all of it.`,
+      )
+  }
+
+  async #scan(signal: AbortSignal, watcher?: Watcher) {
+    const { client, terminal } = this.#session
+    this.#mounts.check()
+    using root = new Directory(this.#folder)
+    const listing = await listFolder(root, watcher?.add, watcher && this.#hashes.newPaths(), this.#exclusions)
+    this.#reportLeftOut(listing)
+    const device = root.stat('')?.dev
+    this.#mounts.update(
+      listing.found.flatMap(({ path, stats }) => (stats.isDirectory() && stats.dev !== device ? path : [])),
+    )
+    for (const { path, why } of listing.skipped)
+      if (!this.#skipped.has(path)) terminal.note(`Skipped ${printable(pathText(path))}: ${why}.`)
+    this.#skipped = new Set(listing.skipped.map(({ path }) => path))
+    if (this.#published === undefined) {
+      const request = { ...this.#naming, copyBytes: watcher ? 0 : listing.sizeBytes }
+      // Later versions go to the same network, even if the default changes.
+      this.#naming.network = (await client.post<{ network: string }>('folders/check', request)).network
+    }
+    using progress = new Progress(terminal.progressOutput, `Reading ${this.#naming.name}`)
+    let doneBytes = 0
+    return await this.#hashes.entriesOf(root, listing, (bytes) => {
+      signal.throwIfAborted()
+      doneBytes += bytes
+      progress.show(doneBytes, listing.sizeBytes)
+    })
+  }
+
+  async #publish(what: { source: string; manifest: string; inPlace: boolean }, signal: AbortSignal) {
+    const { client, terminal } = this.#session
+    using progress = new Progress(terminal.progressOutput, `Copying ${this.#naming.name}`)
+    for await (const event of client.events<FolderEvent>('folders', { ...this.#naming, ...what }, signal)) {
+      if (event.type === 'progress') progress.show(event.doneBytes, event.totalBytes)
+      else if (event.type === 'done') return event.result
+    }
+    throw new Error('unreachable: the client throws on a truncated response')
+  }
+}

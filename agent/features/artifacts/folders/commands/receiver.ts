@@ -1,0 +1,205 @@
+/** `agent get` for a folder. The caller may be root, so everything that the agent sends is verified against the CID again. */
+import { hash, randomBytes, randomUUID } from 'node:crypto'
+import { readdir } from 'node:fs/promises'
+import { join } from 'node:path'
+import { CID } from 'multiformats/cid'
+import { blobOf, decodeManifest } from '../../../../../protocols/artifact/artifact.ts'
+import {
+  BLOCK_BYTES_MAX,
+  decodeTree,
+  type Entry,
+  filesOf,
+  type SizedBlob,
+  totalBytesOf,
+} from '../../../../../protocols/artifact/tree.ts'
+import { WireError } from '../../../../../protocols/error.ts'
+import { AgentError } from '../../../../base/error.ts'
+import { printable } from '../../../../base/printable.ts'
+import { createDestination } from '../../../../linux/files/held-path.ts'
+import { refusePlanted } from '../../../../linux/files/shared-directory.ts'
+import type { Client } from '../../../../tools/api/client.ts'
+import type { Session } from '../../../../tools/cli/command-line.ts'
+import { Progress } from '../../../../tools/cli/progress.ts'
+import type { ArtifactPart, FetchedArtifact } from '../../api.ts'
+import { originOf } from '../../commands/origin.ts'
+import { type Kept, type Placed, pathOf, taken } from '../../commands/place.ts'
+import { checkSize } from '../../stated-size.ts'
+import { BATCH_BLOBS_MAX, BATCH_BYTES_MAX, type BatchRequest } from '../api.ts'
+import { ByteReader } from '../byte-reader.ts'
+import { Directory } from './directory.ts'
+import { type Changes, Mirror, PARTIAL_PATTERN, type ReadBlobs } from './mirror.ts'
+import { Mounts } from './mounts.ts'
+import { Notes } from './notes.ts'
+import { Receipts } from './receipts.ts'
+
+/** Keeps the network busy while a batch is being written. */
+const BATCHES_AT_ONCE = 3
+
+type Receiving = {
+  /** The size in the record that the user chose, if any. */
+  statedBytes: number | undefined
+  to: string
+  update: boolean
+  /** Set if the user asked for exactly this content. Further files may be from an earlier fetch that left no receipts. */
+  cid?: CID | undefined
+  onKept: (kept: Kept) => void
+  signal: AbortSignal
+}
+
+/** Without `update`, the folder appears complete or not at all. `changes` is set if an existing folder was updated. */
+export async function receiveFolder(
+  session: Session,
+  artifact: FetchedArtifact,
+  manifest: ArtifactPart,
+  { statedBytes, to, update, cid, onKept, signal }: Receiving,
+): Promise<Placed & { sizeBytes: number; changes?: Changes }> {
+  const path = pathOf(manifest, { name: artifact.name, directory: to })
+  const read: ReadBlobs = (blobs) => readBlobs(session, artifact, blobs, signal, randomUUID())
+  const entries = await readEntries(artifact, manifest, (blobs) => readBlobs(session, artifact, blobs, signal))
+  const sizeBytes = totalBytesOf(filesOf(entries))
+  checkSize(artifact.name, sizeBytes, statedBytes)
+  new Mounts(path).update()
+  const destination = createDestination(to)
+  using parent = new Directory(destination.path)
+  const folder = join(parent.path, artifact.name)
+  using _lock = await new Notes('received', folder).lock(`another \`agent get\` is writing to ${folder}`)
+  const existing = parent.stat(artifact.name)
+  if (existing?.isSymbolicLink()) {
+    throw new AgentError('taken', `${path} is a symbolic link, which is never followed`, {
+      next: 'Give --to the directory that holds the real folder.',
+    })
+  }
+  if (existing?.isDirectory() === false) throw taken(path)
+  if (existing) refusePlanted(folder, existing)
+  const receipts = new Receipts(folder, { origin: originOf(artifact, { cid }), network: artifact.network })
+  if (!existing) receipts.begin(entries.slice(0, 1))
+  else receipts.load({ isReadOnly: !update })
+  if (update && receipts.paths().length === 0 && parent.names(artifact.name).length > 0)
+    session.terminal.note(
+      printable(
+        `There is no record of where the files in ${path} came from, so they all count as yours and none is deleted.`,
+      ),
+    )
+
+  const prefix = `.undernet-${hash('sha256', folder).slice(0, 8)}`
+  if (!existing && !destination.isExposed) await removeLeftovers(parent, prefix)
+  const target = existing || update ? artifact.name : `${prefix}${randomBytes(4).toString('hex')}.partial`
+  const mode = entries[0]?.type === 'directory' ? entries[0].mode | 0o700 : 0o700
+  if (!existing) parent.create(target, mode)
+  try {
+    using root = new Directory(join(parent.path, target))
+    const mirror = new Mirror({ root, entries, receipts, onKept, signal })
+    if (existing && !update) {
+      if ((await mirror.isCurrent()) && !(cid && mirror.hasUnlisted())) return { path, sizeBytes, isNew: false }
+      throw taken(path, { canUpdate: cid === undefined })
+    }
+    const changes = await mirror.update(read)
+    if (target !== artifact.name) parent.rename(target, artifact.name)
+    if (!receipts.finish(entries) && update)
+      session.terminal.note(
+        'Cannot write to ~/.cache, so the next update will keep old files as if they were yours. Set XDG_CACHE_HOME to a directory that you own.',
+      )
+    return { path, sizeBytes, isNew: !existing || changes.written + changes.removed > 0, ...(existing && { changes }) }
+  } finally {
+    if (target !== artifact.name) parent.remove(target)
+  }
+}
+
+/** Removes what a killed command of this user has left. Call it with the lock held. */
+async function removeLeftovers(parent: Directory, prefix: string): Promise<void> {
+  for (const name of await readdir(parent.path).catch(() => [])) {
+    if (!name.startsWith(prefix) || !PARTIAL_PATTERN.test(name)) continue
+    if (parent.stat(name)?.uid === process.getuid?.()) parent.remove(name, { isPrivate: true })
+  }
+}
+
+async function readEntries(
+  { cid, name }: FetchedArtifact,
+  { sizeBytes }: ArtifactPart,
+  read: ReadBlobs,
+): Promise<Entry[]> {
+  try {
+    if (!(sizeBytes <= BLOCK_BYTES_MAX)) throw new WireError('too-large', 'its manifest is too large')
+    const { digest } = blobOf(CID.parse(cid))
+    const manifest = decodeManifest(Buffer.concat(await Array.fromAsync(read([{ digest, sizeBytes }]))))
+    if (manifest.type !== 'tree') throw new WireError('malformed', 'its manifest is not a tree')
+    return await decodeTree(manifest, read)
+  } catch (cause) {
+    if (!(cause instanceof WireError)) throw cause
+    throw new AgentError('corrupt', `${name} is not a valid folder: ${cause.message}`, {
+      cause,
+      next: 'Nothing was written.',
+    })
+  }
+}
+
+/** With an `id`, the agent lists the blobs as a download. */
+async function* readBlobs(
+  { client, terminal }: Session,
+  { cid, name, network, publisher }: FetchedArtifact,
+  blobs: readonly SizedBlob[],
+  signal: AbortSignal,
+  id?: string,
+): AsyncGenerator<Uint8Array, void> {
+  using progress = new Progress(terminal.progressOutput, `Fetching ${name}`)
+  const ended = new AbortController()
+  const both = AbortSignal.any([signal, ended.signal])
+  const origin = { cid, name, ...(network && { network }), ...(publisher && { publisher: publisher.peerId }) }
+  const totalBytes = totalBytesOf(blobs)
+  const listed = id === undefined ? {} : { download: { id, totalBytes } }
+  const waiting = batchesOf(blobs)
+  const running: Promise<Uint8Array[]>[] = []
+  let [doneBytes, moreBytes] = [0, totalBytes]
+  try {
+    while (waiting.length + running.length > 0) {
+      for (const batch of waiting.splice(0, BATCHES_AT_ONCE - running.length)) {
+        moreBytes -= totalBytesOf(batch)
+        const reading = readBatch(client, { ...origin, ...listed, blobs: batch, moreBytes }, both)
+        // A failure is thrown when the batch's turn comes.
+        reading.catch(() => undefined)
+        running.push(reading)
+      }
+      for (const bytes of (await running.shift()) ?? []) {
+        doneBytes += bytes.byteLength
+        progress.show(doneBytes, totalBytes)
+        yield bytes
+      }
+    }
+  } catch (cause) {
+    if (!(cause instanceof AgentError) || cause.code !== 'not-found') throw cause
+    throw new AgentError('not-found', `no reachable machine has all of this version of ${name}`, {
+      cause,
+      next: `Check \`agent status\` on ${publisher?.name ?? 'its publisher'}. A folder that is served in place is available there only in its latest version, and only while \`agent publish --follow\` runs.`,
+    })
+  } finally {
+    ended.abort()
+  }
+}
+
+async function readBatch(client: Client, request: BatchRequest, signal: AbortSignal): Promise<Uint8Array[]> {
+  const reader = new ByteReader(client.download('folders/blobs', signal, request))
+  const blobs: Uint8Array[] = []
+  for (const { digest, sizeBytes } of request.blobs) {
+    const bytes = await reader.read(sizeBytes)
+    if (bytes === undefined || hash('sha256', bytes) !== digest) {
+      throw new AgentError('corrupt', 'the data that the agent sent does not match its digest', {
+        next: 'Run the command again; if it fails again, check the agent’s disk and memory.',
+      })
+    }
+    blobs.push(bytes)
+  }
+  // Reaching the end closes the connection.
+  await reader.read(1)
+  return blobs
+}
+
+function batchesOf(blobs: readonly SizedBlob[]): SizedBlob[][] {
+  const batches: SizedBlob[][] = []
+  for (const { digest, sizeBytes } of blobs) {
+    const last = batches.at(-1)
+    if (last && last.length < BATCH_BLOBS_MAX && totalBytesOf(last) + sizeBytes <= BATCH_BYTES_MAX)
+      last.push({ digest, sizeBytes })
+    else batches.push([{ digest, sizeBytes }])
+  }
+  return batches
+}

@@ -1,0 +1,96 @@
+/**
+ * The command's end of a source (../source.ts): answers the agent's requests for a folder's blobs. The agent gets only bytes that match a
+ * digest in a published list, whatever it requests and whatever has happened to the files since.
+ */
+import { hash } from 'node:crypto'
+import { type Block, blocksOf, type Entry, encodeTree, filesOf } from '../../../../../protocols/artifact/tree.ts'
+import { AgentError, reasonOf } from '../../../../base/error.ts'
+import type { Client } from '../../../../tools/api/client.ts'
+import type { SourceLine } from '../api.ts'
+import { Directory } from './directory.ts'
+import { RECENT_BYTES_MAX } from './scan.ts'
+
+/** A mirror may still be fetching one version when the next is published. */
+const HELD_BYTES_MAX = 2 * RECENT_BYTES_MAX
+const HELD_BLOCKS_MAX = 4_096
+
+export class Supplier implements Disposable {
+  readonly #folder: string
+  readonly #closing = new AbortController()
+  /** Fires when the connection to the agent ends, with the reason. */
+  readonly closed: AbortSignal
+  #blobs = new Map<string, Uint8Array | (Block & { path: string })>()
+  /** Oldest first. */
+  readonly #held = new Map<string, Uint8Array>()
+  #heldBytes = 0
+
+  constructor(folder: string, signal: AbortSignal) {
+    this.#folder = folder
+    this.closed = AbortSignal.any([signal, this.#closing.signal])
+  }
+
+  /** Starts answering, and returns the source's id. */
+  async connect(client: Client): Promise<string> {
+    const lines = client.lines<SourceLine>('folders/source', {}, this.closed)
+    const { value: first } = await lines.next()
+    const ended = new AgentError('failed', 'the agent closed the connection')
+    if (!first || !('source' in first)) throw ended
+    client.upload('folders/source', { source: first.source }, this.#answers(lines), this.closed).then(
+      () => this.#closing.abort(ended),
+      (error) => this.#closing.abort(error),
+    )
+    return first.source
+  }
+
+  /** Replaces what is on offer, and returns the digest of its manifest. `recent` blocks stay available after their files change. */
+  offer(entries: readonly Entry[], recent: ReadonlyMap<string, Uint8Array>): string {
+    const { manifest, pages } = this.#encode(entries)
+    this.#blobs = new Map()
+    for (const file of filesOf(entries))
+      for (const block of blocksOf(file)) this.#blobs.set(block.digest, { ...block, path: file.path })
+    for (const bytes of [manifest, ...pages]) this.#blobs.set(hash('sha256', bytes), bytes)
+    for (const [digest, bytes] of recent) if (this.#blobs.has(digest)) this.#hold(digest, bytes)
+    return hash('sha256', manifest)
+  }
+
+  [Symbol.dispose](): void {
+    this.#closing.abort()
+  }
+
+  #hold(digest: string, bytes: Uint8Array): void {
+    if (!this.#held.delete(digest)) this.#heldBytes += bytes.byteLength
+    this.#held.set(digest, bytes)
+    for (const [oldest, { byteLength }] of this.#held) {
+      if (this.#heldBytes <= HELD_BYTES_MAX && this.#held.size <= HELD_BLOCKS_MAX) return
+      this.#held.delete(oldest)
+      this.#heldBytes -= byteLength
+    }
+  }
+
+  #encode(entries: readonly Entry[]) {
+    try {
+      return encodeTree(entries)
+    } catch (cause) {
+      throw new AgentError('limit', `${this.#folder} cannot be published: ${reasonOf(cause)}`, { cause })
+    }
+  }
+
+  async *#answers(requests: AsyncIterable<SourceLine>): AsyncGenerator<Uint8Array> {
+    // Sends the headers now: the agent would time out during a long first scan.
+    yield new Uint8Array(0)
+    for await (const request of requests) {
+      const bytes = 'digest' in request ? await this.#read(request.digest).catch(() => undefined) : undefined
+      const length = Buffer.alloc(4)
+      length.writeUInt32BE(bytes?.byteLength ?? 0)
+      yield length
+      if (bytes) yield bytes
+    }
+  }
+
+  async #read(digest: string): Promise<Uint8Array | undefined> {
+    const blob = this.#held.get(digest) ?? this.#blobs.get(digest)
+    if (blob === undefined || blob instanceof Uint8Array) return blob
+    using root = new Directory(this.#folder)
+    return await root.block(blob.path, blob)
+  }
+}

@@ -1,0 +1,230 @@
+/**
+ * Publishes folders from their sources. The list of files is always stored. The files' blocks are either copied, unless they are stored
+ * already, or served in place for as long as the source stays open.
+ */
+import { randomUUID } from 'node:crypto'
+import { once } from 'node:events'
+import { blobOf, type Digest, manifestCid } from '../../../../protocols/artifact/artifact.ts'
+import {
+  type Entry,
+  filesOf,
+  pagesOf,
+  pathText,
+  type SizedBlob,
+  totalBytesOf,
+} from '../../../../protocols/artifact/tree.ts'
+import { onAbort, untilAborted } from '../../../base/abort.ts'
+import { AgentError } from '../../../base/error.ts'
+import type { Content } from '../../../engine/content/start.ts'
+import { FOLDER_MARK } from '../../../engine/content/store/blob-notes.ts'
+import { ClosedNetwork } from '../../../engine/networks/closed-network.ts'
+import type { RunningNetworks } from '../../../engine/networks/running-networks.ts'
+import { type Database, migrate } from '../../../engine/state/database.ts'
+import type { OnProgress } from '../../../tools/api/route.ts'
+import type { Warning } from '../../../tools/api/schemas.ts'
+import type { Artifact } from '../artifacts.ts'
+import type { Catalog } from '../catalog.ts'
+import { networkToPublish } from '../destination.ts'
+import { viewOf } from '../feature.ts'
+import { distinctBlocksOf, eachAtOnce, readEntries, readManifest } from '../fetch.ts'
+import { checkName, checkRoom } from '../upload.ts'
+import type { CheckRequest, FolderRequest, FolderResult, SourceLine } from './api.ts'
+import { fileWordsOf } from './file-words.ts'
+import type { InPlace } from './in-place.ts'
+import { Source } from './source.ts'
+
+/** Each takes two of the local API's connections. */
+const SOURCES_MAX = 32
+/** Concurrent writes share the cost of syncing the disk. */
+const COPIES_AT_ONCE = 16
+/** Blocks of earlier versions that a source is still asked for: it holds the latest ones for mirrors that are a little behind. */
+const EARLIER_BLOCKS_MAX = 1_024
+const REMOVED_NAMED_MAX = 5
+const NO_ROOM = 'Add --follow to serve the folder in place, without a copy, or raise `quota` in the configuration.'
+
+const SCHEMA = [
+  `CREATE TABLE folders_in_place (
+     network TEXT NOT NULL, name TEXT NOT NULL, cid TEXT NOT NULL, PRIMARY KEY (network, name)
+   ) STRICT, WITHOUT ROWID`,
+]
+
+export type FoldersDeps = { networks: RunningNetworks; content: Content; catalog: Catalog; inPlace: InPlace }
+
+/** One publication in progress. `held` protects its blobs from eviction until they are pinned. */
+type Copying = { name: string; source: Source; held: DisposableStack; signal: AbortSignal }
+
+export class Folders {
+  readonly #deps: FoldersDeps
+  readonly #sources = new Map<string, Source>()
+  readonly #sql
+
+  constructor(db: Database, deps: FoldersDeps) {
+    migrate(db, 'folders', SCHEMA)
+    this.#deps = deps
+    this.#sql = {
+      all: db.prepare('SELECT network, name, cid FROM folders_in_place'),
+      put: db.prepare('INSERT OR REPLACE INTO folders_in_place VALUES (?, ?, ?)'),
+      drop: db.prepare('DELETE FROM folders_in_place WHERE network = ? AND name = ?'),
+      forget: db.prepare('DELETE FROM folders_in_place WHERE network = ?'),
+    }
+  }
+
+  /** Compares with the whole quota, because it is not yet known how much of the folder is stored already. */
+  check({ name, network, copyBytes }: CheckRequest): { network: string } {
+    const chosen = networkToPublish(this.#deps.networks, network)
+    checkName(name)
+    checkRoom(name, copyBytes, { ...this.#deps.content.blobs.stats, keptBytes: 0 }, NO_ROOM)
+    return { network: chosen.name }
+  }
+
+  /** Runs until the source closes, and throws the reason. */
+  async openSource(emit: (line: SourceLine) => void, signal: AbortSignal): Promise<void> {
+    if (this.#sources.size >= SOURCES_MAX) {
+      throw new AgentError('limit', `${SOURCES_MAX} folders are already being published`, {
+        next: 'Stop one `agent publish --follow`, or publish a folder that contains several of them.',
+      })
+    }
+    const id = randomUUID()
+    const source = new Source((digest) => emit({ digest }))
+    const closed = once(source.closed, 'abort')
+    using _listening = onAbort(signal, () => source.close(signal.reason))
+    this.#sources.set(id, source)
+    emit({ source: id })
+    await closed
+    this.#sources.delete(id)
+    this.#deps.inPlace.served.delete(source)
+    source.closed.throwIfAborted()
+  }
+
+  async answer(id: string, answers: AsyncIterable<Uint8Array>): Promise<void> {
+    await this.#source(id).receive(answers)
+  }
+
+  async publish(request: FolderRequest, onProgress: OnProgress, signal: AbortSignal): Promise<FolderResult> {
+    const { networks, content, catalog, inPlace } = this.#deps
+    const { blobs } = content
+    const { name, description = '' } = request
+    const network = networkToPublish(networks, request.network)
+    checkName(name)
+    const source = this.#source(request.source)
+    using held = new DisposableStack()
+    const copying = { name, source, held, signal }
+    const { cid, entries, list } = await this.#copyList(request.manifest, copying)
+    const isResumed = request.inPlace && !inPlace.served.has(source)
+    if (isResumed && entries.length === 1 && catalog.artifacts.of(network).ownNamed(name)?.body.sizeBytes) {
+      throw new AgentError('usage', `the folder is empty, so publishing it would empty every mirror of ${name}`, {
+        next: 'Check that its disk is mounted. If it is meant to be empty, publish it once without --follow.',
+      })
+    }
+    const blocks = await distinctBlocksOf(entries, signal)
+    const copied = request.inPlace ? [] : blocks
+    const copiedBytes = totalBytesOf(copied.filter(({ digest }) => !blobs.has(digest)))
+    checkRoom(name, copiedBytes, { ...blobs.stats, keptBytes: blobs.index.pinnedBytes() }, NO_ROOM)
+    await this.#copy(copied, copying, onProgress)
+    const removed = await this.#removedSince(catalog.artifacts.of(network).ownNamed(name), entries, signal)
+    source.closed.throwIfAborted()
+
+    const files = filesOf(entries)
+    const { fileWords, isComplete } = fileWordsOf(entries)
+    const isHidden = network instanceof ClosedNetwork && !mayAllFetch(network)
+    const artifact = catalog.publications.of(network).publish({
+      name,
+      body: { type: 'folder', cid, sizeBytes: totalBytesOf(files), description, ...(!isHidden && { fileWords }) },
+      blobs: [...list, ...copied.map(({ digest }) => digest)],
+      ...(request.inPlace && { source }),
+    })
+    if (request.inPlace) {
+      const sizes = new Map(blocks.map(({ digest, sizeBytes }) => [digest, sizeBytes]))
+      const before = inPlace.served.get(source)
+      const earlier = before?.network === network.id ? [...before.sizes].filter(([digest]) => !sizes.has(digest)) : []
+      for (const [digest, sizeBytes] of earlier.slice(0, EARLIER_BLOCKS_MAX)) sizes.set(digest, sizeBytes)
+      inPlace.served.set(source, { network: network.id, name, sizes })
+      this.#sql.put.run(network.id, name, artifact.cid)
+    } else this.#sql.drop.run(network.id, name)
+    const published = { artifact: viewOf(artifact, networks), announcedTo: network.connected().length }
+    const notes = { ...(isHidden && { namesHidden: true as const }), ...(removed && { removed }) }
+    return { ...published, files: files.length, copiedBytes, allSearchable: isComplete && !isHidden, ...notes }
+  }
+
+  async #removedSince(before: Artifact | undefined, entries: readonly Entry[], signal: AbortSignal) {
+    if (before?.body.type !== 'folder') return undefined
+    const { blobs } = this.#deps.content
+    const listing = readManifest(blobs, blobOf(before.body.cid).digest, signal).then((manifest) =>
+      manifest.type === 'tree' ? readEntries(blobs, manifest, signal) : [],
+    )
+    // Publishing again is how a lost list is mended.
+    const earlier = await listing.catch(() => [])
+    signal.throwIfAborted()
+    const staying = new Set(entries.map(({ path }) => path))
+    const gone = filesOf(earlier).filter(({ path }) => !staying.has(path))
+    const paths = gone.slice(0, REMOVED_NAMED_MAX).map(({ path }) => pathText(path))
+    return gone.length === 0 ? undefined : { count: gone.length, paths }
+  }
+
+  /** Folders that are still listed although their source is gone. */
+  warnings(): Warning[] {
+    const { networks, catalog, inPlace } = this.#deps
+    return (this.#sql.all.all() as { network: string; name: string; cid: string }[]).flatMap((row) => {
+      const network = networks.get(row.network)
+      const isServed = inPlace.served.values().some((one) => one.network === row.network && one.name === row.name)
+      if (isServed || !network || catalog.artifacts.of(network).ownNamed(row.name)?.cid !== row.cid) return []
+      return {
+        code: 'folder.not_served',
+        message: `the folder ${row.name} is listed in ${network.name}, but this machine no longer serves its files`,
+        next: `Publish it again with --follow, or remove it: \`agent unpublish ${row.name} --network ${network.name}\`.`,
+      }
+    })
+  }
+
+  forget(network: string): void {
+    this.#sql.forget.run(network)
+  }
+
+  #source(id: string): Source {
+    const source = this.#sources.get(id)
+    if (source === undefined) throw new AgentError('cancelled', 'the source of the folder is closed')
+    return source
+  }
+
+  /** Stores and validates the manifest and its pages. */
+  async #copyList(digest: Digest, copying: Copying) {
+    const { blobs } = this.#deps.content
+    const { held, signal } = copying
+    held.defer(blobs.hold(digest))
+    const encoded = await readFrom(copying, digest)
+    await blobs.write(digest, [encoded], signal)
+    blobs.index.notes.name(digest, copying.name + FOLDER_MARK)
+    const manifest = await readManifest(blobs, digest, signal)
+    if (manifest.type !== 'tree') throw new AgentError('usage', 'the manifest is not a tree')
+    const entries = await readEntries(blobs, manifest, signal, (pages) => this.#copy(pages, copying))
+    return { cid: manifestCid(encoded), entries, list: [digest, ...pagesOf(manifest).map((page) => page.digest)] }
+  }
+
+  async #copy(wanted: readonly SizedBlob[], copying: Copying, onProgress?: OnProgress): Promise<void> {
+    const { blobs } = this.#deps.content
+    for (const { digest } of wanted) copying.held.defer(blobs.hold(digest))
+    const missing = wanted.filter(({ digest }) => !blobs.has(digest))
+    const totalBytes = totalBytesOf(missing)
+    let doneBytes = 0
+    await eachAtOnce(missing, COPIES_AT_ONCE, async ({ digest, sizeBytes }) => {
+      await blobs.write(digest, [await readFrom(copying, digest)], copying.signal)
+      blobs.index.notes.name(digest, copying.name + FOLDER_MARK)
+      doneBytes += sizeBytes
+      onProgress?.(doneBytes, totalBytes)
+    })
+  }
+}
+
+/** A record reaches every member. Each of these may read the list of files anyway. */
+function mayAllFetch({ members, membership, self }: ClosedNetwork): boolean {
+  return members.list().every((member) => member.peerId === self || membership.allows(member, 'content:fetch'))
+}
+
+async function readFrom({ source, signal }: Copying, digest: Digest): Promise<Uint8Array> {
+  const bytes = await untilAborted(source.read(digest), signal)
+  source.closed.throwIfAborted()
+  if (bytes !== undefined) return bytes
+  throw new AgentError('failed', 'a file changed while the folder was being copied', {
+    next: 'Run the command again, or add --follow to keep publishing changes.',
+  })
+}

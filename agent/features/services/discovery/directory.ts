@@ -1,0 +1,119 @@
+/**
+ * The services that discovery publishes: each usable instance, with the loopback address at which this machine reaches it. Unhealthy and draining
+ * instances are filtered out here, so no client ever sees them.
+ */
+import type { Socket } from 'node:net'
+import { AgentError } from '../../../base/error.ts'
+import { takeTurn } from '../../../tools/http/user-turns.ts'
+import { serviceName } from '../internal-names.ts'
+import type { Listed } from '../names/name-listeners.ts'
+import { type Instance, isUsable, preferAllowed, type Resolved, type ServiceNames } from '../services.ts'
+import { chosenInstances, chosenServices, type DelegateOf } from './listing.ts'
+
+export type Endpoint = Listed & { instance: Instance }
+export type Service = {
+  /** `web.home.internal`. */
+  name: string
+  network: string
+  service: string
+  /** Whether all its usable instances use the `http` protocol; if none is usable, whether all the others do. */
+  isHttp: boolean
+  /** Usable instances only. */
+  instances: readonly Instance[]
+}
+
+type Init = {
+  services: ServiceNames
+  /** Clients keep asking for a name, which must not pass from one network to another. */
+  lastingName: (name: string) => string | undefined
+  /** Returns a name's address and port, and starts listening there. */
+  hold: (name: string) => Promise<Listed | undefined>
+  /** Zone of this node in a network. */
+  zoneIn: (network: string) => string | undefined
+  delegateOf: DelegateOf
+  /** Called for each list, with the services for which it had no room. */
+  onListed: (leftOut: Resolved[]) => void
+}
+
+type Client = { socket: Socket; isWaiting: () => boolean }
+
+export class Directory {
+  readonly #init: Init
+  readonly #client: Client | undefined
+
+  constructor(init: Init, client?: Client) {
+    this.#init = init
+    this.#client = client
+  }
+
+  /** The same directory, working in the turns of the user behind a connection: one request can cover thousands of names and instances. */
+  for(socket: Socket, isWaiting = () => !socket.destroyed): Directory {
+    return new Directory(this.#init, { socket, isWaiting })
+  }
+
+  /** Sorted by name, and short enough for one request to name them all. */
+  list(): Service[] {
+    const { services, delegateOf, onListed } = this.#init
+    const all = services.list().flatMap((resolved) => streamsOf(resolved) ?? [])
+    const chosen = new Set(chosenServices(all, delegateOf))
+    onListed(all.filter((one) => !chosen.has(one)))
+    return Array.from(chosen, serviceOf).sort((a, b) => (a.name < b.name ? -1 : 1))
+  }
+
+  /** Accepts any form of the name. Undefined if no member offers the service. */
+  async find(name: string): Promise<Service | undefined> {
+    if (!(await this.#isWantedNextTurn())) return undefined
+    try {
+      const lasting = this.#init.lastingName(name)
+      const resolved = lasting === undefined ? undefined : this.#init.services.resolve(lasting)
+      const streams = resolved && streamsOf(resolved)
+      return streams && serviceOf(streams)
+    } catch (error) {
+      if (error instanceof AgentError) return undefined
+      throw error
+    }
+  }
+
+  /** Starts listening for a service's instances and returns their addresses. Omits instances whose port could not be bound. */
+  async endpointsOf({ instances }: Service): Promise<Endpoint[]> {
+    const endpoints: Endpoint[] = []
+    for (const instance of chosenInstances(instances, this.#init.delegateOf)) {
+      if (!(await this.#isWantedNextTurn())) break
+      const held = await this.#init.hold(serviceName(instance))
+      if (held !== undefined) endpoints.push({ instance, ...held })
+    }
+    return endpoints
+  }
+
+  zoneIn(network: string): string | undefined {
+    return this.#init.zoneIn(network)
+  }
+
+  onChange(listener: () => void): () => void {
+    return this.#init.services.onChange(listener)
+  }
+
+  /** False once the client has gone, or it could pile up work by asking and hanging up. */
+  async #isWantedNextTurn(): Promise<boolean> {
+    const client = this.#client
+    if (client?.isWaiting()) await takeTurn(client.socket)
+    return client?.isWaiting() ?? true
+  }
+}
+
+/** UDP instances are omitted, because Envoy and similar clients connect over TCP. Undefined if no other remains. */
+function streamsOf(resolved: Resolved): Resolved | undefined {
+  const instances = preferAllowed(resolved.instances).filter(({ proto }) => proto !== 'udp')
+  return instances.length === 0 ? undefined : { ...resolved, instances }
+}
+
+function serviceOf({ network, service, node, instances: streams }: Resolved): Service {
+  const usable = streams.filter(isUsable)
+  return {
+    name: serviceName({ service, node, network }),
+    network,
+    service,
+    isHttp: (usable.length > 0 ? usable : streams).every(({ proto }) => proto === 'http'),
+    instances: usable.sort((a, b) => (a.peerId < b.peerId ? -1 : 1)),
+  }
+}

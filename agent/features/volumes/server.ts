@@ -1,0 +1,182 @@
+/**
+ * Answers members' requests about volumes. Wire format: protocols/volume/spec.md.
+ *
+ * The grant is checked before anything else, and again whenever the policy or a certificate changes: a request that has lost it is aborted.
+ */
+import type { Stream } from '@libp2p/interface'
+import { encodeCbor } from '../../../protocols/cbor.ts'
+import { WireError } from '../../../protocols/error.ts'
+import { Frames } from '../../../protocols/frame.ts'
+import { ERROR_CODES, MESSAGE_LENGTH_MAX } from '../../../protocols/run/exchange.ts'
+import {
+  decodeVolumeRequest,
+  type Outcome,
+  type Pull,
+  VOLUME_FRAME_BYTES_MAX,
+  VOLUME_PROTOCOL,
+  VOLUME_STREAMS_MAX,
+  type VolumeReply,
+  type VolumeRequest,
+} from '../../../protocols/volume/exchange.ts'
+import { nameOf } from '../../../protocols/volume/volume.ts'
+import { untilAborted, withTimeout } from '../../base/abort.ts'
+import { AgentError, reasonOf } from '../../base/error.ts'
+import type { Audit } from '../../engine/credentials/audit/audit.ts'
+import { allowHint } from '../../engine/credentials/missing-right.ts'
+import type { Gate } from '../../engine/mesh/admission/gate.ts'
+import { refusalOf } from './askers.ts'
+import { MemberSlots } from './member-slots.ts'
+import { push, SILENCE_MS_MAX } from './transfer.ts'
+import type { Volumes } from './volumes.ts'
+
+/** For the request to arrive, and for the asker to take the last reply. */
+const FRAME_MS_MAX = 30_000
+const AUDITED = new Set<VolumeRequest['op']>(['hold', 'attach', 'set', 'restore', 'release', 'remove'])
+
+export type VolumeServerDeps = { volumes: Volumes; gate: Pick<Gate, 'onProven'>; audit: Pick<Audit, 'append'> }
+
+/** The asker's side of a request. */
+type Exchange = { peerId: string; key: string; write: (frame: Uint8Array) => Promise<void>; abort: AbortController }
+
+export class VolumeServer implements AsyncDisposable {
+  readonly #deps: VolumeServerDeps
+  readonly #running = new Set<AbortController>()
+  readonly #sends = new MemberSlots()
+
+  private constructor(deps: VolumeServerDeps) {
+    this.#deps = deps
+  }
+
+  static async start(deps: VolumeServerDeps): Promise<VolumeServer> {
+    const server = new VolumeServer(deps)
+    const handler = (stream: Stream, peerId: string) => server.#serve(stream, peerId)
+    await deps.volumes.network.scope.handle(VOLUME_PROTOCOL, handler, { maxInboundStreams: VOLUME_STREAMS_MAX })
+    return server
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    await this.#deps.volumes.network.scope.unhandle(VOLUME_PROTOCOL)
+    for (const abort of this.#running) abort.abort(new AgentError('failed', 'its agent is stopping'))
+  }
+
+  async #serve(stream: Stream, peerId: string): Promise<void> {
+    const { catalog, network } = this.#deps.volumes
+    const frames = new Frames(stream)
+    const [gone, abort] = [new AbortController(), new AbortController()]
+    stream.addEventListener('close', () => {
+      for (const one of [gone, abort]) one.abort(new AgentError('cancelled', 'the asker disconnected'))
+    })
+    const first = await frames.read(withTimeout(FRAME_MS_MAX, gone.signal), VOLUME_FRAME_BYTES_MAX)
+    if (first === undefined) return await frames.close()
+    // Each frame must be written whole before the next begins.
+    let sent = Promise.resolve()
+    const write = (frame: Uint8Array) => {
+      sent = sent.then(() => frames.write(frame, gone.signal))
+      return untilAborted(sent, abort.signal)
+    }
+    let last: VolumeReply
+    let told = () => ({})
+    this.#running.add(abort)
+    try {
+      const { volume: key, news, request } = decodeVolumeRequest(first)
+      using _allowed = this.#allow(request, { peerId, key, write, abort })
+      told = () => (catalog.allows(peerId, 'hold', key) ? catalog.news(key) : {})
+      if (news !== undefined) catalog.hear(peerId, key, news)
+      const outcome = await this.#answer(request, { peerId, key, write, abort })
+      last = { type: 'done', ...told(), outcome: JSON.parse(JSON.stringify(outcome)) }
+    } catch (error) {
+      if (gone.signal.aborted) return
+      if (!(error instanceof AgentError || error instanceof WireError || abort.signal.aborted))
+        network.log.error({ err: error, peerId }, 'volume.request_failed')
+      last = { ...errorReply(abort.signal.reason ?? error), ...told() }
+    } finally {
+      this.#running.delete(abort)
+    }
+    const limited = withTimeout(FRAME_MS_MAX)
+    await untilAborted(sent, limited)
+    await frames.write(encodeCbor(last), limited)
+    await frames.close(limited)
+  }
+
+  /** Aborts the request if the grant is lost before the result is disposed. @throws {AgentError} `not-allowed` */
+  #allow({ op }: VolumeRequest, { peerId, key, abort }: Exchange): Disposable {
+    const { volumes, gate, audit } = this.#deps
+    const { network, catalog, peers } = volumes
+    const [verb, name] = [op === 'state' || op === 'pull' ? 'hold' : 'use', peers.nameOf(peerId)] as const
+    const check = () => {
+      const grant = `volume:${verb} ${nameOf(key)}`
+      const next = allowHint(name, `'${grant}'`, network.name)
+      const refusal =
+        network.memberOf(peerId) !== undefined && catalog.allows(peerId, verb, key)
+          ? refusalOf(volumes, peerId, key, op)
+          : new AgentError('not-allowed', `${name} lacks the grant ${grant}`, { next })
+      if (refusal === undefined) return
+      audit.append({ event: 'access.refused', network: network.name, peerId, name, why: refusal.message })
+      abort.abort(refusal)
+    }
+    check()
+    abort.signal.throwIfAborted()
+    if (AUDITED.has(op))
+      audit.append({
+        event: 'volume.requested',
+        network: network.name,
+        peerId,
+        name,
+        why: `${op} ${nameOf(key)}`,
+        action: op,
+      })
+    const listening = new DisposableStack()
+    listening.defer(network.membership.onChange(check))
+    listening.defer(network.members.onChange(check))
+    listening.defer(gate.onProven((proven) => proven === peerId && check()))
+    return listening
+  }
+
+  async #answer(request: VolumeRequest, exchange: Exchange): Promise<Outcome> {
+    const { peerId, key, write, abort } = exchange
+    if (request.op === 'pull') return await this.#send(request, exchange)
+    // Progress is not worth waiting for, and an asker that has gone aborts the signal.
+    const step = (text: string) =>
+      void write(encodeCbor({ type: 'step', text: text.slice(0, MESSAGE_LENGTH_MAX) })).catch(() => undefined)
+    return await this.#deps.volumes.perform(key, request, {
+      step,
+      signal: abort.signal,
+      askedBy: peerId,
+    })
+  }
+
+  async #send(request: Pull, { peerId, key, write, abort }: Exchange): Promise<Outcome> {
+    using _slot = await this.#sends.take(peerId, abort.signal)
+    const { replica } = this.#deps.volumes.keptOf(key)
+    await replica.open()
+    const increment = replica.offer(peerId, request)
+    using pins = new DisposableStack()
+    const end = this.#deps.volumes.catalog.allows(peerId, 'use', key)
+      ? undefined
+      : () => abort.abort(new AgentError('failed', 'the volume is nearly full, and the transfer took too long'))
+    for (const name of [increment.snapshot.name, increment.parent]) if (name) pins.use(replica.pin(name, end))
+    const silence = setTimeout(() => abort.abort(new AgentError('failed', 'the transfer stalled')), SILENCE_MS_MAX)
+    pins.defer(() => clearTimeout(silence))
+    await write(encodeCbor({ type: 'stream', ...increment }))
+    const writePiece = (piece: Uint8Array) => write(piece).then(() => void silence.refresh())
+    try {
+      return {
+        checksum: await push(replica.store.send(increment, abort.signal), request.resume?.offset ?? 0, writePiece),
+      }
+    } catch (error) {
+      if (!abort.signal.aborted) replica.doubt()
+      throw error
+    }
+  }
+}
+
+function errorReply(error: unknown): Extract<VolumeReply, { type: 'error' }> {
+  const known = error instanceof AgentError ? error : undefined
+  const next = error instanceof WireError ? 'If that machine has an older agent, upgrade it.' : known?.next
+  return {
+    type: 'error',
+    code: ERROR_CODES.find((code) => code === known?.code) ?? 'failed',
+    message: reasonOf(error).slice(0, MESSAGE_LENGTH_MAX),
+    ...(next !== undefined && { next }),
+  }
+}

@@ -1,0 +1,25 @@
+/** Work that records call for is merged and paced. */
+import { expect, it, vi } from 'vitest'
+import { cpuMs } from '../../../../agent/base/slices.ts'
+import { Backlog, Chore } from '../../../../agent/engine/catalog/chore.ts'
+
+it('runs repeated work once, later, and again if it is asked for while it runs', async () => {
+  using backlog = new Backlog(false)
+  const done: string[] = []
+  for (let nth = 0; nth < 1_000; nth++) backlog.add('a', () => done.push('a'))
+  backlog.add('b', () => backlog.add('b', () => done.push('b')))
+  expect(done).toEqual([])
+  await expect.poll(() => done).toEqual(['a', 'b'])
+})
+
+it('splits one share among the busy chores of the open network', () => {
+  using _clock = vi.spyOn(performance, 'now').mockReturnValue(performance.now())
+  const burstMs = (chore: Chore) => {
+    const startedMs = cpuMs()
+    while (chore.waitMs === 0) chore.run(() => true)
+    return cpuMs() - startedMs
+  }
+  const [first = 0, , third = 0, closed = 0] = [false, false, false, true].map((one) => burstMs(new Chore(one)))
+  expect(third).toBeLessThan(first / 2)
+  expect(closed).toBeGreaterThan(first * 0.7)
+})
